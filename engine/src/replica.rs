@@ -34,19 +34,14 @@ use crate::replica::lag::Lag;
 use crate::replica::proposals::Incoming;
 use crate::replica::transfers::Transfers;
 use crate::replica::waiting::{Answer, Waiting};
-use crate::state_machine::machine::{Machine, MachineStream, Stopped, Unanswered, take_reply};
+use crate::state_machine::machine::{Machine, Unanswered, take_reply};
 use crate::transport::liveness::Sleepers;
-use crate::{
-    LogIndex, NodeId, ProposeError, QueryError, ReconfigureError, ShardId, SnapshotError,
-    SnapshotRequestError, Term,
-};
+use crate::{LogIndex, NodeId, ProposeError, QueryError, ReconfigureError, ShardId, Term};
 
 pub(crate) type ProposeAnswer = answer::Answer<Result<Committed, ProposeError>>;
 pub(crate) type AcceptedAnswer = Option<oneshot::Sender<Result<Position, ProposeError>>>;
 pub(crate) type ChangeAnswer = oneshot::Sender<Result<Position, ReconfigureError>>;
 pub(crate) type QueryAnswer = answer::Answer<Result<Bytes, QueryError>>;
-
-pub(crate) type SnapshotAnswer = oneshot::Sender<Result<LogIndex, SnapshotRequestError>>;
 
 pub(crate) type StatusAnswer = oneshot::Sender<Result<ShardStatus, QueryError>>;
 
@@ -75,14 +70,14 @@ impl Query {
     }
 }
 
-/// Buffers that the shards of a core use in turn.
+/// Scratch buffers that all shards of a core share.
 #[derive(Default)]
 pub(crate) struct Buffers {
     /// State machines write their replies here.
     replies: RefCell<BytesMut>,
     /// Small proposals are merged into runs here.
     proposals: RefCell<BytesMut>,
-    /// Memory for Raft's outputs that no replica is using, the most recently used last.
+    /// Spare buffers for Raft's outputs. The most recently used one is last.
     outputs: RefCell<Vec<visits::Outputs>>,
 }
 
@@ -100,13 +95,13 @@ struct ReadBatch {
 pub(crate) struct Replica {
     pub(crate) id: ShardId,
     pub(crate) raft: Raft,
-    /// The work from this turn's steps. The loop performs it and clears it.
+    /// The work that Raft produced in this turn. The event loop performs and clears it.
     pub(crate) ready: OnDemand<Ready>,
     /// Whether this shard is scheduled for the current turn.
     pub(crate) touched: bool,
     /// Whether this shard receives ticks.
     pub(crate) ticking: bool,
-    /// This shard's contribution to the quiescence digests.
+    /// This shard's contribution to the digests of quiescent shards that cores exchange.
     pub(crate) sleepers: Sleepers,
     /// The index of the newest snapshot (0 without one), and when it was taken or first seen.
     pub(crate) snapshot_seen: Option<(LogIndex, Duration)>,
@@ -114,7 +109,7 @@ pub(crate) struct Replica {
     pub(crate) hook: Option<Box<HookState>>,
     /// The reason why this replica halted, if it did.
     halted: Option<Rc<String>>,
-    /// Cost of the entries stored since the commit index was last stored.
+    /// Size of the entries stored since the commit index was last stored, including overhead.
     unhinted: usize,
     machine: Machine,
     applied: LogIndex,
@@ -125,9 +120,10 @@ pub(crate) struct Replica {
     reading_log: bool,
     /// Whether the state is being restored from a snapshot.
     restoring: bool,
-    /// Whether the state machine rejected that snapshot. The restore is retried later.
+    /// Whether the state machine rejected the snapshot being restored. The restore is retried
+    /// later.
     refuses: bool,
-    /// The cost of the proposals in `incoming`.
+    /// The size of the proposals in `incoming`, including per-entry overhead.
     incoming_bytes: usize,
     incoming: Vec<Incoming>,
     pub(crate) transfers: Transfers,
@@ -204,8 +200,7 @@ impl Replica {
 
     fn ask_leader(&mut self, query: Query) {
         if self.raft.role() != Role::Leader && !self.raft.holds_clients() {
-            let leader = self.raft.leader();
-            return query.refuse(QueryError::NotLeader { shard: self.id, leader });
+            return query.refuse(self.redirect());
         }
         if let Some(error) = self.too_many_reads() {
             return query.refuse(error);
@@ -223,13 +218,12 @@ impl Replica {
     /// Answers a query from the currently applied state.
     pub(crate) fn query_stale(&mut self, payload: &Bytes, answer: QueryAnswer) {
         if self.restoring || self.raft.is_damaged() {
-            let error = QueryError::NotLeader { shard: self.id, leader: self.raft.leader() };
-            return drop(answer.send(Err(error)));
+            return drop(answer.send(Err(self.redirect())));
         }
         let _ = answer.send(self.ask(payload));
     }
 
-    /// Passes one event to Raft, and adds the resulting work to this turn's.
+    /// Passes one event to Raft, which records the resulting work in `ready`.
     pub(crate) fn step(&mut self, event: Event) {
         self.raft.handle(event, &mut self.ready);
     }
@@ -257,8 +251,8 @@ impl Replica {
         self.raft.discard(&mut self.ready);
     }
 
-    /// Submits this turn's client requests to Raft, unless they are held. `now` must be read after
-    /// all of them arrived.
+    /// Submits this turn's client requests to Raft, unless a leadership transfer is holding them
+    /// back. `now` must be read after all of the requests arrived.
     pub(crate) fn submit(&mut self, now: Duration, counters: &mut CoreCounters) {
         if !self.raft.holds_clients() {
             self.incoming_bytes = 0;
@@ -370,10 +364,7 @@ impl Replica {
                         let _ = answer.send(Ok(self.status()));
                     }
                     // Leadership was lost since the request, so the status may be outdated.
-                    status @ Query::Status(_) => {
-                        let leader = self.raft.leader();
-                        status.refuse(QueryError::NotLeader { shard: self.id, leader });
-                    }
+                    status @ Query::Status(_) => status.refuse(self.redirect()),
                 }
             }
         }
@@ -392,14 +383,6 @@ impl Replica {
                 QueryError::Stopped { shard: self.id, reason: stopped.to_string() }
             }
         })
-    }
-
-    /// Starts a snapshot of the current state.
-    ///
-    /// # Errors
-    /// Returns the state machine's error.
-    pub(crate) fn snapshot(&self) -> Result<Result<MachineStream, SnapshotError>, Stopped> {
-        self.machine.snapshot()
     }
 
     /// Returns the term in which the hook may be called: the current term, if this replica is
@@ -428,11 +411,6 @@ impl Replica {
     /// Returns the state machine.
     pub(crate) fn machine(&self) -> &Machine {
         &self.machine
-    }
-
-    /// Returns the size limit of a proposal's payload.
-    pub(crate) fn payload_bytes_max(&self) -> usize {
-        self.limits.payload_bytes_max
     }
 
     /// Returns the index of the last applied entry.
@@ -492,6 +470,11 @@ impl Replica {
         if let Some(freshness) = &mut self.freshness {
             freshness.shrink();
         }
+    }
+
+    /// Returns the error that redirects a query to the leader.
+    fn redirect(&self) -> QueryError {
+        QueryError::NotLeader { shard: self.id, leader: self.raft.leader() }
     }
 
     fn not_leader(&self) -> ProposeError {

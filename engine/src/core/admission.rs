@@ -19,7 +19,7 @@ use crate::{
     TransferError,
 };
 
-/// Borrows the replicas for one request, with read access to the state that decides on it.
+/// Borrows the replicas, and the state that decides whether a client request is admitted.
 pub(super) struct Admission<'a, E: Env> {
     pub(super) replicas: &'a mut ReplicaSet<E>,
     pub(super) log: &'a CoreLog<E>,
@@ -55,7 +55,8 @@ impl<E: Env> Admission<'_, E> {
         batch: SealedBatch,
         answer: BatchAnswer,
     ) {
-        // The batch has been checked against the highest limit already.
+        // Sealing checked the batch against `PAYLOAD_BYTES_MAX`, so only a lower limit needs a
+        // check.
         let max = self.limits.payload_bytes_max;
         if max < PAYLOAD_BYTES_MAX
             && let Some((position, command)) =
@@ -88,12 +89,11 @@ impl<E: Env> Admission<'_, E> {
         sometimes!(proposal_too_large, bytes > max);
         match self.replicas.slot_of(shard) {
             Some(_) if bytes > max => Err(ProposeError::TooLarge { bytes, max }),
-            Some(_) if self.log.has_failed() => {
-                Err(ProposeError::StorageFailed(self.log.failure_text()))
-            }
+            Some(_) if self.log.failed => Err(ProposeError::StorageFailed(self.log.failure_text())),
             Some(slot) if self.replicas[slot].halted().is_none() => {
                 let shard = &self.replicas[slot];
-                // The commit that the proposal waits for brings the next visit.
+                // A proposal that is held for batching needs no visit now: the replica is visited
+                // when its earlier proposals commit.
                 if !(self.meter.is_collecting()
                     && shard.is_between_visits()
                     && shard.has_room_to_collect(bytes))
@@ -122,7 +122,7 @@ impl<E: Env> Admission<'_, E> {
         }
         match consistency {
             Consistency::Stale => self.replicas[slot].query_stale(&payload, answer),
-            Consistency::Linearizable | Consistency::Bounded { .. } if self.log.has_failed() => {
+            Consistency::Linearizable | Consistency::Bounded { .. } if self.log.failed => {
                 let _ = answer.send(Err(QueryError::NotLeader { shard, leader: None }));
             }
             Consistency::Linearizable => {
@@ -145,9 +145,7 @@ impl<E: Env> Admission<'_, E> {
         answer: ChangeAnswer,
     ) {
         let error = match self.replicas.slot_of(shard) {
-            Some(_) if self.log.has_failed() => {
-                ProposeError::StorageFailed(self.log.failure_text())
-            }
+            Some(_) if self.log.failed => ProposeError::StorageFailed(self.log.failure_text()),
             Some(_) if !self.log.storage.is_accepting() => ProposeError::Overloaded(
                 "the log of this core is not accepting writes at the moment",
             ),
@@ -169,7 +167,7 @@ impl<E: Env> Admission<'_, E> {
         to: Option<NodeId>,
         answer: oneshot::Sender<Result<NodeId, TransferError>>,
     ) {
-        let Some(slot) = self.replicas.running(shard).filter(|_| !self.log.has_failed()) else {
+        let Some(slot) = self.replicas.running(shard).filter(|_| !self.log.failed) else {
             let leader = self.membership.leader_elsewhere(shard);
             let error = match self.replicas.hosts(shard) {
                 true => TransferError::NotLeader { shard, leader },
@@ -182,7 +180,7 @@ impl<E: Env> Admission<'_, E> {
     }
 
     pub(super) fn confirm_status(&mut self, shard: ShardId, answer: StatusAnswer) {
-        let Some(slot) = self.replicas.running(shard).filter(|_| !self.log.has_failed()) else {
+        let Some(slot) = self.replicas.running(shard).filter(|_| !self.log.failed) else {
             return drop(answer.send(Err(self.no_replica(shard))));
         };
         self.replicas.touch(slot);
@@ -194,7 +192,7 @@ impl<E: Env> Admission<'_, E> {
     fn no_leader(&self, shard: ShardId, slot: Option<usize>) -> ProposeError {
         let reason = slot.and_then(|slot| self.replicas[slot].halted());
         let reason =
-            reason.or_else(|| self.replicas.failed().reasons.get(&shard).map(String::as_str));
+            reason.or_else(|| self.replicas.failed.reasons.get(&shard).map(String::as_str));
         match (reason, self.membership.leader_elsewhere(shard)) {
             (None, _) => ProposeError::UnknownShard(shard),
             (_, leader @ Some(_)) => ProposeError::NotLeader { shard, leader },

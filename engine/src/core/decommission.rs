@@ -54,7 +54,7 @@ use crate::transport::view::{ClusterView, MemberView};
 /// One core's view of the nodes that were removed from the cluster.
 #[derive(Debug, Default)]
 pub(super) struct Decommission {
-    /// The version of each record, and when this core learned of it.
+    /// For each removed node, the version of its member record and when this core learned of it.
     removed: BTreeMap<NodeId, (u64, Duration)>,
     /// The earliest time of the next check of the shards.
     due: Duration,
@@ -105,8 +105,7 @@ impl Decommission {
             let removed = self.removed.contains_key(&known.id);
             removed && known.id != view.node && shares_shard(view, known.id)
         };
-        let leaving: Vec<MemberView> = view.members.iter().filter(is_leaving).cloned().collect();
-        members.extend(leaving);
+        members.extend(view.members.iter().filter(is_leaving).cloned());
         members
     }
 

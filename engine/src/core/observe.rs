@@ -7,15 +7,6 @@ use std::collections::BTreeMap;
 
 use coracle_wal::Lsn;
 
-use crate::client::command_queue::CommandQueue;
-use crate::client::mailbox::Mailbox;
-use crate::core::config::CoreConfig;
-use crate::core::event_queue::EventQueue;
-use crate::core::log::CoreLog;
-use crate::core::peers::Peers;
-use crate::core::replicas::ReplicaSet;
-use crate::core::snapshots::Snapshots;
-use crate::env::Env;
 use crate::limits::Limits;
 use crate::raft::Raft;
 use crate::replica::Replica;
@@ -53,9 +44,9 @@ pub struct CoreView<'a> {
     pub disk: (u64, u64),
     /// Replicas that failed to start, with the reason.
     pub lost: &'a BTreeMap<ShardId, String>,
-    shards: &'a [Replica],
-    /// `None` stands for all shards.
-    touched: Option<&'a [usize]>,
+    pub(super) shards: &'a [Replica],
+    /// The slots of the shards that the turn touched, or `None` for all shards.
+    pub(super) touched: Option<&'a [usize]>,
 }
 
 impl std::fmt::Debug for CoreView<'_> {
@@ -68,33 +59,6 @@ impl std::fmt::Debug for CoreView<'_> {
 }
 
 impl<'a> CoreView<'a> {
-    pub(super) fn new<E: Env>(
-        config: &'a CoreConfig,
-        faults: u64,
-        queues: Queues,
-        log: &CoreLog<E>,
-        snapshots: &Snapshots<E>,
-        replicas: &'a ReplicaSet<E>,
-        touched: Option<&'a [usize]>,
-    ) -> Self {
-        let wal = log.storage.wal();
-        Self {
-            node: config.node,
-            core: config.core,
-            failed: log.has_failed(),
-            faults,
-            limits: &config.limits,
-            queues,
-            durable: wal.durable(),
-            appended: log.storage.appended(),
-            memory: (log.storage.memory_bytes(), config.tiers.log_memory_bytes),
-            disk: (wal.disk_bytes() + snapshots.store.disk_bytes(), log.disk_share.most()),
-            lost: &replicas.failed().reasons,
-            shards: replicas,
-            touched,
-        }
-    }
-
     /// Returns the shards that the turn touched.
     pub fn touched(&self) -> impl Iterator<Item = ShardView<'a>> {
         let shards = self.shards;
@@ -112,13 +76,13 @@ impl<'a> CoreView<'a> {
 /// The queue lengths of a core.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Queues {
-    /// Proposals and queries in the inbox.
+    /// Requests from the core's own tasks that are in its command queue.
     pub requests: usize,
     /// Payload bytes of the queued requests.
     pub request_bytes: usize,
-    /// Peer messages in the inbox.
+    /// Peer messages in the event queue.
     pub frames: usize,
-    /// Cost of the entries in the queued peer messages.
+    /// Size of the entries in the queued peer messages, including per-entry overhead.
     pub frame_bytes: usize,
     /// Commands in the mailbox.
     pub letters: usize,
@@ -126,38 +90,12 @@ pub struct Queues {
     pub link_bytes_max: usize,
     /// Connections that are up.
     pub links: usize,
-    /// Groups that the log refused and that await a retry.
+    /// Groups of records that the log refused and that await a retry.
     pub groups_refused: usize,
     /// Votes and acknowledgements waiting for log writes to become durable.
     pub promises: usize,
     /// Bytes appended to the log and not durable.
     pub backlog_bytes: usize,
-}
-
-impl Queues {
-    pub(super) fn measure<E: Env>(
-        commands: &CommandQueue,
-        mailbox: &Mailbox,
-        events: &EventQueue,
-        peers: &Peers<E>,
-        log: &CoreLog<E>,
-    ) -> Self {
-        let (requests, request_bytes) = commands.waiting();
-        let (frames, frame_bytes) = events.frames();
-        let (groups_refused, promises) = log.storage.waiting();
-        Self {
-            requests,
-            request_bytes,
-            frames,
-            frame_bytes,
-            letters: mailbox.len(),
-            link_bytes_max: peers.connections().map(|link| link.buffered()).max().unwrap_or(0),
-            links: peers.connections().len(),
-            groups_refused,
-            promises,
-            backlog_bytes: log.storage.wal().backlog_bytes(),
-        }
-    }
 }
 
 /// One replica of a core.

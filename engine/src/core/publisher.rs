@@ -7,7 +7,7 @@
 use std::rc::Rc;
 
 use crate::client::command::Command;
-use crate::client::events::{ClusterEvent, Source, Subscribers};
+use crate::client::events::{ClusterEvent, Subscribers};
 use crate::client::mailbox::Mailbox;
 use crate::core::config::CoreConfig;
 use crate::raft::membership::NodeSet;
@@ -53,7 +53,7 @@ pub(super) struct Publisher {
     replica_count: usize,
     /// Updates that did not fit into the mailboxes of other cores.
     missed: MissedUpdates,
-    subscribers: Subscribers,
+    pub(super) subscribers: Subscribers,
 }
 
 impl Publisher {
@@ -77,10 +77,6 @@ impl Publisher {
         Self { cluster, other_cores, replica_count: replicas.len(), missed, subscribers }
     }
 
-    pub(super) fn subscribe(&mut self, source: Source) {
-        self.subscribers.add(source);
-    }
-
     /// Sends an event to the subscribers, if there are any.
     pub(super) fn notify(&mut self, event: impl FnOnce() -> ClusterEvent) {
         self.subscribers.notify(event);
@@ -101,7 +97,7 @@ impl Publisher {
     pub(super) fn clear_leaders(&mut self, replicas: &[Replica]) {
         for replica in replicas {
             let (shard, (term, _)) = (replica.id, replica.leadership());
-            // A hint may have moved the view to a later term.
+            // A leader hint from a peer may have published a later term than the replica knows.
             let (published, _) = self.cluster.view.borrow().leaders[shard.0 as usize];
             self.publish_leader(shard, term.max(published), None);
         }

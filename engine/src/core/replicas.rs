@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use crate::client::command_queue::CommandQueue;
 use crate::client::status::{CoreCounters, ShardStatus};
+use crate::core::start::Started;
 use crate::env::Env;
 use crate::limits::{
     HOOKS_PER_TICK_MAX, PREFETCHED_SHARDS, QUEUE_KEPT, RESTING_ENTRIES_PER_TICK,
@@ -44,7 +45,7 @@ pub(super) struct ReplicaSet<E> {
     env: E,
     commands: Rc<CommandQueue>,
     shards: Vec<Replica>,
-    failed: FailedReplicas,
+    pub(super) failed: FailedReplicas,
     /// The slots of the replicas to visit in this turn.
     touched: Vec<usize>,
     /// The slots of the replicas that changed in this turn without a visit. `None` unless the core
@@ -74,13 +75,8 @@ impl<E> DerefMut for ReplicaSet<E> {
 }
 
 impl<E: Env> ReplicaSet<E> {
-    pub(super) fn new(
-        env: E,
-        commands: Rc<CommandQueue>,
-        shards: Vec<Replica>,
-        failed: FailedReplicas,
-        scratch: Scratch,
-    ) -> Self {
+    pub(super) fn new(env: E, commands: Rc<CommandQueue>, started: Started) -> Self {
+        let Started { replicas: shards, failed, scratch, .. } = started;
         Self {
             env,
             commands,
@@ -113,10 +109,6 @@ impl<E: Env> ReplicaSet<E> {
     /// Returns true if a shard belongs to this core, even if its replica failed to start.
     pub(super) fn hosts(&self, shard: ShardId) -> bool {
         self.slot_of(shard).is_some() || self.failed.reasons.contains_key(&shard)
-    }
-
-    pub(super) fn failed(&self) -> &FailedReplicas {
-        &self.failed
     }
 
     /// Returns the slots of the replicas that wait for a visit, in order.
@@ -152,8 +144,8 @@ impl<E: Env> ReplicaSet<E> {
         self.shards[slot].step(event);
     }
 
-    /// Gives a replica an acknowledgement from its disk or a follower. Most of them commit nothing,
-    /// and then the turn does not visit the replica.
+    /// Delivers an acknowledgement from the disk or a follower to a replica. Most acknowledgements
+    /// commit nothing, in which case the turn does not visit the replica.
     #[inline]
     pub(super) fn acknowledge(&mut self, slot: usize, step: impl FnOnce(&mut Replica)) {
         let shard = &mut self.shards[slot];
@@ -170,7 +162,8 @@ impl<E: Env> ReplicaSet<E> {
         }
     }
 
-    /// Ends the steps of a replica that left nothing to do, without a visit.
+    /// Skips the visit of a replica whose Raft steps produced no work, and releases its output
+    /// buffers.
     #[inline]
     fn skip_visit(&mut self, slot: usize) {
         sometimes!(visit_skipped);
@@ -193,7 +186,7 @@ impl<E: Env> ReplicaSet<E> {
         self.shards[slot].receive(from, envelope);
     }
 
-    /// Gives a turn to a replica whose committed entries may have waited for its snapshot.
+    /// Schedules a replica whose committed entries may have been blocked by a snapshot in progress.
     pub(super) fn resume_applying(&mut self, shard: ShardId) {
         if let Some(slot) = self.slot_of(shard)
             && self.shards[slot].applied() < self.shards[slot].raft.commit()
@@ -245,14 +238,15 @@ impl<E: Env> ReplicaSet<E> {
 
     /// Like [`Self::prefetch_shards`], for a range of the touched replicas.
     pub(super) fn prefetch_touched(&self, range: Range<usize>, also: impl Fn(ShardId, Depth)) {
-        // Reading the id from the replica would cause the cache miss that this avoids.
+        // Compute each shard id from its slot, because reading it from the replica would miss the
+        // cache.
         let first = self.shards[0].id.0;
         let slots = self.touched[range].iter();
         self.prefetch(slots.map(|&slot| (slot, ShardId(first + slot as u32))), also);
     }
 
-    /// A slot and its shard id do not match if an earlier replica failed to start, which only
-    /// wastes the hint.
+    /// Prefetches the first few replicas of `next`. A slot and its shard id do not match if an
+    /// earlier replica failed to start, which only wastes the prefetch.
     fn prefetch(
         &self,
         next: impl Iterator<Item = (usize, ShardId)> + Clone,
@@ -346,23 +340,16 @@ impl<E: Env> ReplicaSet<E> {
         }
     }
 
-    /// Frees the memory that a replica does not need while it is inactive.
-    pub(super) fn shrink_if_inactive(&mut self, slot: usize, storage: &mut Storage<E::Disk>) {
-        if !self.shards[slot].ticking && !self.shrink_inactive(slot, storage) {
-            // Continue evicting at the next tick.
-            self.shards[slot].ticking = true;
-            self.active.push(slot);
-        }
-    }
-
     /// Frees the memory that an inactive shard does not need until it wakes. Lagging followers then
     /// get applied entries from disk.
     ///
-    /// Returns false if entries remain. A burst can leave millions, and freeing them all at once
-    /// would stall the core.
-    #[must_use]
-    fn shrink_inactive(&mut self, slot: usize, storage: &mut Storage<E::Disk>) -> bool {
+    /// A burst can leave millions of entries, and freeing them all at once would stall the core. If
+    /// entries remain, the shard becomes active again, and eviction continues at the next tick.
+    pub(super) fn shrink_if_inactive(&mut self, slot: usize, storage: &mut Storage<E::Disk>) {
         let shard = &mut self.shards[slot];
+        if shard.ticking {
+            return;
+        }
         let last = shard.raft.last_index();
         let all = shard.applied() == last && shard.raft.evictable() == last;
         if all && shard.raft.is_asleep() && shard.halted().is_none() {
@@ -376,11 +363,11 @@ impl<E: Env> ReplicaSet<E> {
                 shard.raft.evict_to(up_to);
             }
             if up_to < last {
-                return false;
+                shard.ticking = true;
+                return self.active.push(slot);
             }
         }
         shard.rest();
-        true
     }
 
     /// Frees the entries that exceed the memory budget, and those that are applied and replicated.
