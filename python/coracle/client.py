@@ -25,10 +25,10 @@ def _connect(peers: str | Iterable[str], timeout: float | None, tls: Tls | None)
 
 
 class _BaseClient:
-    def __init__(self, client: _native.Client, sessions: bool) -> None:
+    def __init__(self, client: _native.Client, sessions: bool | None) -> None:
         self.__client: _native.Client | None = client
         self.__pid = os.getpid()
-        self._sessions = sessions
+        self._sessions = True if sessions is None else sessions
 
     @property
     def _client(self) -> _native.Client:
@@ -61,7 +61,12 @@ class Client(_BaseClient):
 
     @classmethod
     def connect(
-        cls, peers: str | Iterable[str], *, timeout: float | None = 10, sessions: bool = True, tls: Tls | None = None
+        cls,
+        peers: str | Iterable[str],
+        *,
+        timeout: float | None = 10,
+        sessions: bool | None = True,
+        tls: Tls | None = None,
     ) -> Client:
         """Connect through any of these peer addresses.
 
@@ -110,7 +115,12 @@ class AsyncClient(_BaseClient):
 
     @classmethod
     async def connect(
-        cls, peers: str | Iterable[str], *, timeout: float | None = 10, sessions: bool = True, tls: Tls | None = None
+        cls,
+        peers: str | Iterable[str],
+        *,
+        timeout: float | None = 10,
+        sessions: bool | None = True,
+        tls: Tls | None = None,
     ) -> AsyncClient:
         """As `Client.connect`."""
         return cls(await result(_connect(peers, timeout, tls)), sessions)

@@ -77,7 +77,7 @@ class Node:
         id: int,
         data_dir: str | os.PathLike[str],
         members: Iterable[str],
-        sessions: bool | Literal["over_old_log"] = True,
+        sessions: bool | Literal["over_old_log"] | None = True,
         maxmemory: int | str | None = None,
         **settings: object,
     ) -> None:
@@ -90,6 +90,8 @@ class Node:
         With `maxmemory`, in bytes or as `"4gb"`, proposals that add data raise `OutOfMemory` once the state machines
         report that size.
         """
+        if sessions is None:
+            sessions = True
         if isinstance(sessions, str) and sessions != "over_old_log":
             raise ValueError(f'sessions must be True, False or "over_old_log", not {sessions!r}')
 

@@ -163,12 +163,14 @@ def test_replies_are_bytes_like_or_none(alone: dict[str, Any], sessions: bool) -
 
 
 def test_none_leaves_an_option_unset(alone: dict[str, Any]) -> None:
-    unset = dict.fromkeys(["admin", "cores", "join", "listen", "maxmemory", "tls"])
+    unset = dict.fromkeys(["admin", "cores", "join", "listen", "maxmemory", "sessions", "tls"])
     with coracle.Node(Echo, **alone, **unset) as node, node.client(timeout=60) as client:
         with client.producer(0, max_in_flight=None) as producer:
             producer.send(b"")
         node.client(timeout=None).close()
         coracle.Client.connect(node.address, timeout=None, tls=None).close()
+        with coracle.Client.connect(node.address, timeout=60, sessions=None) as other:
+            assert other.propose(0, b"a") == b"a"
 
 
 def test_a_member_joins_votes_and_leaves(tmp_path: Path, free_members: Callable[[int], list[str]]) -> None:
