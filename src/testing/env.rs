@@ -76,10 +76,10 @@ impl ClientEnv for MemoryEnv {
     }
 
     async fn sleep_to_deadline(&self, left: Duration) {
-        // The cluster's clock may skip ahead, which must not shorten a timeout.
+        // The cluster's clock may skip ahead or lag behind, so check the real time often.
         let deadline = Instant::now() + left;
         while let Some(left) = deadline.checked_duration_since(Instant::now()) {
-            self.sleep(left).await;
+            self.sleep(left.min(Duration::from_millis(10))).await;
         }
     }
 }

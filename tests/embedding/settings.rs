@@ -52,6 +52,7 @@ fn a_node_warns_about_each_setting_that_it_ignores() {
         ("requirepass_file", &file("password", PASSWORD)),
         ("acl_file", &file("users", "user default on nopass ~* +@all")),
         ("replica_read_staleness_ms", "100"),
+        ("admin_token_file", &file("token", "a token that is long enough")),
     ] {
         let setting = format!("{name} = {value}");
         assert_eq!(warnings(library(&setting)), [name]);

@@ -22,7 +22,7 @@
 //! failures.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, poll_fn};
 use std::io;
 use std::ops::Range;
@@ -184,6 +184,8 @@ struct Node {
     /// `cached`.
     durable: Option<Image>,
     changes: Vec<Change>,
+    /// Each open [`MemFile`] holds a clone.
+    handles: Rc<()>,
 }
 
 impl Node {
@@ -231,7 +233,7 @@ impl Node {
                 (_, what) => what.apply(&mut image),
             }
         }
-        Node { cached: image, durable: None, changes: Vec::new() }
+        Node { cached: image, ..Node::default() }
     }
 }
 
@@ -294,6 +296,20 @@ impl State {
 
     fn used(&self) -> u64 {
         self.names.values().map(|node| self.nodes[*node].cached.size).sum()
+    }
+
+    /// Frees the content of files that are closed, and whose removal is durable.
+    fn free_removed_files(&mut self) {
+        if !self.name_changes.is_empty() {
+            return;
+        }
+        let named: BTreeSet<NodeId> = self.names.values().copied().collect();
+        for (id, node) in self.nodes.iter_mut().enumerate() {
+            if node.cached.size > 0 && !named.contains(&id) && Rc::strong_count(&node.handles) == 1
+            {
+                *node = Node::default();
+            }
+        }
     }
 
     fn number(&mut self) -> u64 {
@@ -441,8 +457,8 @@ impl MemDisk {
         .await;
     }
 
-    fn file(&self, node: NodeId) -> MemFile {
-        MemFile { disk: self.clone(), node }
+    fn file(&self, state: &State, node: NodeId) -> MemFile {
+        MemFile { disk: self.clone(), node, _handle: state.nodes[node].handles.clone() }
     }
 }
 
@@ -455,7 +471,7 @@ impl Disk for MemDisk {
         match (mode, found) {
             (OpenMode::Existing, Some(node)) => {
                 state.check(Operation::Open)?;
-                Ok(self.file(node))
+                Ok(self.file(&state, node))
             }
             (OpenMode::Existing, None) => Err(io::ErrorKind::NotFound.into()),
             (OpenMode::CreateNew, Some(_)) => Err(io::ErrorKind::AlreadyExists.into()),
@@ -464,7 +480,7 @@ impl Disk for MemDisk {
                 state.nodes.push(Node::default());
                 let node = state.nodes.len() - 1;
                 state.rename(NameChange::Create(name.to_owned(), node));
-                Ok(self.file(node))
+                Ok(self.file(&state, node))
             }
         }
     }
@@ -508,6 +524,7 @@ impl Disk for MemDisk {
         for change in settled {
             change.apply(&mut state.durable_names);
         }
+        state.free_removed_files();
         Ok(())
     }
 }
@@ -517,6 +534,7 @@ impl Disk for MemDisk {
 pub struct MemFile {
     disk: MemDisk,
     node: NodeId,
+    _handle: Rc<()>,
 }
 
 impl MemFile {

@@ -702,8 +702,11 @@ impl Config {
         const ADMIN: &str = "set the admin address with `NodeBuilder::admin`";
         const SERVICE: &str =
             "only a service can use it; query with `Consistency::Bounded` instead";
+        const NO_ADMIN: &str = "the node has no admin port";
+        const NO_SERVICE: &str = "the node has no service, and so no client port";
         let other_admin = !self.admin.is_default() && self.admin_address().as_deref() != admin;
         let unused_staleness = self.replica_read_staleness_ms != 0 && !has_service;
+        let has_client_ca = self.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some());
         [
             (other_admin, "admin", ADMIN),
             (self.clients_max != default_clients_max(), "clients_max", SERVER),
@@ -714,6 +717,8 @@ impl Config {
             (self.requirepass_file.is_some(), "requirepass_file", SERVER),
             (self.acl_file.is_some(), "acl_file", SERVER),
             (unused_staleness, "replica_read_staleness_ms", SERVICE),
+            (self.admin_token_file.is_some() && admin.is_none(), "admin_token_file", NO_ADMIN),
+            (has_client_ca && !has_service, "tls.client_ca", NO_SERVICE),
         ]
         .into_iter()
         .filter_map(|(is_ignored, name, reason)| is_ignored.then_some((name, reason)))

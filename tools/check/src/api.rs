@@ -65,20 +65,14 @@ fn describe(task: &mut Task, root: &Path, dir: &Path, label: &str) -> io::Result
     })
 }
 
-/// Fails on any breaking change, except that an item may be hidden from the documentation.
+/// Fails the step if the current API of `library` breaks the released one.
 fn compare(task: &mut Task, dir: &Path, library: &str) -> io::Result<()> {
+    // The tool treats hidden items as private, but we keep those that were released working.
+    let current = dir.join(format!("{library}.current.json"));
+    fs::write(&current, fs::read_to_string(&current)?.replace("#[doc(hidden)]", "#[doc(inline)]"))?;
     let tool = dir.join("bin/cargo-semver-checks");
     let mut command = task.command(tool, &["semver-checks", "--release-type", "minor"]);
     command.arg("--baseline-rustdoc").arg(dir.join(format!("{library}.released.json")));
-    command.arg("--current-rustdoc").arg(dir.join(format!("{library}.current.json")));
-    let mut lints = Vec::new();
-    let passed = task.try_run(command, |line| {
-        let failure = line.strip_prefix("--- failure ").and_then(|rest| rest.split_once(':'));
-        lints.extend(failure.map(|(lint, _)| lint.to_owned()));
-    })?;
-    let only_hides = !lints.is_empty() && lints.iter().all(|it| it.ends_with("_now_doc_hidden"));
-    if passed || only_hides {
-        return Ok(());
-    }
-    task.fail(&format!("{library} breaks the API of {RELEASE}, or could not be compared with it"))
+    command.arg("--current-rustdoc").arg(current);
+    task.run(command)
 }
