@@ -157,6 +157,13 @@ pub enum StartError {
     },
 }
 
+impl StartError {
+    /// Returns the error for a background thread that could not be started.
+    pub(crate) fn thread(error: std::io::Error) -> Self {
+        Self::Keeper(error)
+    }
+}
+
 /// Returns advice for errors that the node cannot repair by itself.
 fn way_out(error: &OpenError) -> &'static str {
     match error {
@@ -329,7 +336,7 @@ impl NodeBuilder {
         let mut node = start_cores(&shared, membership_queue.clone())?;
         node._cpus = held_cpus;
         let founding = membership.founds_alone();
-        let started = membership.start(membership_queue).map_err(StartError::Keeper)?;
+        let started = membership.start(membership_queue).map_err(StartError::thread)?;
         node.membership = Some(started);
         if let Some(listener) = monitor {
             let log = admin_options.log.clone();
@@ -890,7 +897,7 @@ fn core_config(
         cores: config.cores,
         shards: config.shards,
         members: membership.update().members.clone(),
-        book: membership.update().book.clone(),
+        book: membership.update().member_table().clone(),
         news: Some(membership_queue),
         join: membership.join(),
         voters: membership.voters(),

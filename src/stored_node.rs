@@ -150,7 +150,7 @@ impl StoredNode {
     /// Returns the node's last known member table, including removed members.
     #[must_use]
     pub fn member_table(&self) -> &MemberTable {
-        &self.knowledge.book
+        self.knowledge.member_table()
     }
 
     /// Former name of [`Self::member_table`].
@@ -249,7 +249,7 @@ impl StoredNode {
         }
         let own = ClusterIdentity { uuid: cluster, phase: Phase::Formed, settled: true };
         let voters = self.knowledge.voters.clone();
-        let knowledge = Knowledge { identity: Some(own), voters, join: None, book: table };
+        let knowledge = Knowledge::new(Some(own), voters, None, table);
         let node = Self { path: path.to_owned(), identity, incarnation, knowledge };
         for core in (0..self.cores()).map(CoreId) {
             fs::create_dir(node.core_dir(core))

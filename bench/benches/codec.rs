@@ -33,11 +33,11 @@ fn append(entries: u64, payload_bytes: usize) -> Message {
 }
 
 fn messages() -> Vec<(String, Message)> {
-    let reply = AppendReply {
-        term: Term(3),
-        outcome: AppendOutcome::Accepted { matched: LogIndex(1) },
-        standing: VotingStatus::Member,
-    };
+    let reply = AppendReply::new(
+        Term(3),
+        AppendOutcome::Accepted { matched: LogIndex(1) },
+        VotingStatus::Member,
+    );
     let mut messages = vec![("append_reply".to_owned(), Message::AppendReply(reply))];
     for (entries, bytes) in [(1, 128), (10, 128), (512, 128), (512, 1024), (16, 65536)] {
         messages.push((format!("append_{entries}x{bytes}"), append(entries, bytes)));

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use clap::Args;
 use coracle_engine::raft::{Append, Entry, EntryKind, Message};
-use coracle_engine::wire::{Frame, FrameDecoder, NodeHeartbeat, OutBuf};
+use coracle_engine::wire::{FrameDecoder, NodeHeartbeat, NodeHeartbeatFrame, OutBuf};
 use coracle_engine::{LogIndex, ShardId, Term};
 use hdrhistogram::Histogram;
 
@@ -162,7 +162,7 @@ fn receive(mut stream: TcpStream, count: u32) -> Vec<Option<Instant>> {
         }
         received.extend_from_slice(&piece[..bytes]);
         while let Ok(Some(frame)) = decoder.decode(&mut received) {
-            if let Frame::Pulse(heartbeat) = frame {
+            if let NodeHeartbeatFrame(heartbeat) = frame {
                 came[heartbeat.count as usize] = Some(Instant::now());
             }
         }
@@ -198,7 +198,9 @@ fn way_udp(args: &HeartbeatArgs, loaded: bool) -> io::Result<Histogram<u64>> {
         let mut frame = [0; 64];
         while let Ok(bytes) = far.recv(&mut frame) {
             let mut received = BytesMut::from(&frame[..bytes]);
-            if let Ok(Some(Frame::Pulse(heartbeat))) = FrameDecoder::new().decode(&mut received) {
+            if let Ok(Some(NodeHeartbeatFrame(heartbeat))) =
+                FrameDecoder::new().decode(&mut received)
+            {
                 came[heartbeat.count as usize] = Some(Instant::now());
             }
         }

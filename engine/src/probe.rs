@@ -15,9 +15,9 @@ macro_rules! sometimes {
 }
 
 /// Declares a crate's probes: one module with a counter for each, and a `probes()` function that
-/// lists them.
+/// lists them. A probe is listed under its identifier, unless `as "name"` gives another name.
 macro_rules! declare_probes {
-    ($($(#[doc = $what:literal])* $name:ident,)*) => {
+    ($($(#[doc = $what:literal])* $name:ident $(as $output:literal)?,)*) => {
         $(
             $(#[doc = $what])*
             pub(crate) mod $name {
@@ -35,7 +35,7 @@ macro_rules! declare_probes {
         /// Returns the name of every probe in this crate, with its hit count since the process
         /// started.
         pub fn probes() -> impl Iterator<Item = (&'static str, u64)> {
-            let counts = [$((stringify!($name), &$name::COUNT),)*];
+            let counts = [$(([$($output,)? stringify!($name)][0], &$name::COUNT),)*];
             let load = |count: &std::sync::atomic::AtomicU64| {
                 count.load(std::sync::atomic::Ordering::Relaxed)
             };
@@ -92,7 +92,7 @@ declare_probes! {
     /// A process extended its peers' deadlines after it had been paused.
     detector_forgave,
     /// A node heartbeat was not sent because the connection was full or closing.
-    pulse_withheld,
+    node_heartbeat_withheld as "pulse_withheld",
     /// A joining replica took no snapshot because its log had no configuration yet.
     snapshot_without_configuration,
     /// A segment got no summary because it contains a configuration entry.
@@ -179,11 +179,11 @@ declare_probes! {
     /// An acknowledgement changed nothing that needed a visit.
     visit_skipped,
     /// A follower's log was truncated below its first entry in memory.
-    cold_entries_cut,
+    evicted_entries_cut as "cold_entries_cut",
     /// A follower was probed at an index whose entries had been evicted.
     probe_without_entries,
     /// Entries that had been read from disk were sent.
-    cold_entries_sent,
+    evicted_entries_sent as "cold_entries_sent",
     /// Fetched entries arrived after the follower or the leader had moved on.
     fetched_too_late,
     /// Some or all fetched entries were not sent.
@@ -321,7 +321,7 @@ declare_probes! {
     /// Proposals were refused because the log is behind.
     log_backlog_full,
     /// A space-freeing proposal was accepted on a full disk.
-    relief_admitted,
+    space_freeing_admitted as "relief_admitted",
     /// A proposal was refused because no majority of its shard had disk space.
     majority_full,
     /// A state machine took so long that the rest of its entries waited for the next turn.
@@ -436,16 +436,16 @@ declare_probes! {
     /// A store was opened with an unfinished download.
     snapshot_unfinished_kept,
     /// Log reads were queued behind other reads.
-    cold_reads_queued,
+    log_reads_queued as "cold_reads_queued",
     /// A log read waited for reads at earlier positions.
-    cold_read_waits_for_sweep,
+    log_read_waits_for_sweep as "cold_read_waits_for_sweep",
     /// A log reader's cursor was evicted for another reader's.
-    cold_cursor_dropped,
+    log_cursor_dropped as "cold_cursor_dropped",
     /// Entries were trimmed from the log before they could be read.
     cold_read_gone,
-    cold_read_met_end,
-    cold_cursor_trimmed,
-    cold_read_too_early,
+    log_read_met_end as "cold_read_met_end",
+    log_cursor_trimmed as "cold_cursor_trimmed",
+    log_read_too_early as "cold_read_too_early",
     cold_read_moved,
     /// A log read for a state machine failed, but a snapshot had already advanced the machine past
     /// it.

@@ -530,7 +530,7 @@ fn supersedes(newer: &(NodeId, Message), older: &(NodeId, Message)) -> bool {
     let accepted = |(to, message): &(NodeId, Message)| match message {
         Message::AppendReply(reply) => match reply.outcome {
             AppendOutcome::Accepted { matched } => {
-                Some(((*to, reply.term, reply.standing), matched))
+                Some(((*to, reply.term, reply.voting_status()), matched))
             }
             AppendOutcome::Rejected { .. } => None,
         },

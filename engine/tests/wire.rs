@@ -18,14 +18,14 @@ use coracle_engine::limits::{
 use coracle_engine::members::MemberRecord;
 use coracle_engine::raft::membership::{Change, Configuration};
 use coracle_engine::raft::{
-    Append, AppendOutcome, AppendReply, BootstrapProbe, BootstrapProbeReply, CommitMark, Entry,
-    EntryKind, Heartbeat, HeartbeatReply, Message, PreVote, PreVoteReply, Quiesce, Quiesced,
-    ReadIndex, ReadIndexReply, Readmission, SnapshotOffer, TimeoutNow, Vote, VoteReply,
-    VotingStatus,
+    Append, AppendOutcome, AppendReply, BootstrapProbe, BootstrapProbeMessage, BootstrapProbeReply,
+    BootstrapProbeReplyMessage, CommitMark, Entry, EntryKind, Heartbeat, HeartbeatReply, Message,
+    PreVote, PreVoteReply, Quiesce, Quiesced, ReadIndex, ReadIndexReply, Readmission,
+    SnapshotOffer, TimeoutNow, Vote, VoteReply, VotingStatus,
 };
 use coracle_engine::wire::{
     EncodeError, Frame, FrameDecoder, HEADER_BYTES, Hello, HelloReply, MemberList, NodeHeartbeat,
-    OutBuf, RefuseReason, VERSION, VERSION_MIN, WireError,
+    NodeHeartbeatFrame, OutBuf, RefuseReason, VERSION, VERSION_MIN, WireError,
 };
 use coracle_engine::{CoreId, LogIndex, NodeId, ShardId, Term};
 use proptest::collection::vec;
@@ -45,7 +45,7 @@ fn encode_in(version: u8, frames: &[Frame]) -> Vec<Bytes> {
             Frame::SnapshotHello(hello) => out.push_snapshot_hello(hello).unwrap(),
             Frame::SnapshotHelloReply(reply) => out.push_snapshot_hello_reply(reply).unwrap(),
             Frame::Members(list) => out.push_members(list.identity, list.records.iter()).unwrap(),
-            Frame::Pulse(heartbeat) => out.push_node_heartbeat(heartbeat).unwrap(),
+            NodeHeartbeatFrame(heartbeat) => out.push_node_heartbeat(heartbeat).unwrap(),
             Frame::Raft { shard, message } => out.push_message(*shard, message).unwrap(),
         }
     }
@@ -144,32 +144,32 @@ fn message() -> impl Strategy<Value = Message> {
             }),
             4 => Message::Heartbeat(Heartbeat { term, commit: LogIndex(a), round: b }),
             5 => Message::HeartbeatReply(HeartbeatReply {
-                term,
-                round: b,
-                standing: status,
                 quiet_ms: a as u32,
                 priority: a as i8,
+                ..HeartbeatReply::new(term, b, status)
             }),
             6 => Message::SnapshotOffer(SnapshotOffer {
                 term,
                 index: last_index,
                 snapshot_term: last_term,
             }),
-            7 => Message::Census(BootstrapProbe { incarnation: a }),
-            8 => Message::CensusReply(BootstrapProbeReply { term, empty: yes, incarnation: a }),
+            7 => BootstrapProbeMessage(BootstrapProbe { incarnation: a }),
+            8 => {
+                BootstrapProbeReplyMessage(BootstrapProbeReply { term, empty: yes, incarnation: a })
+            }
             9 => Message::TimeoutNow(TimeoutNow { term }),
             10 => Message::Quiesce(Quiesce { term, last: last_index }),
             11 => Message::Quiesced(Quiesced { term, last: last_index, asleep: yes }),
-            12 => Message::ReadIndex(ReadIndex { term, id: b, standing: status }),
+            12 => Message::ReadIndex(ReadIndex::new(term, b, status)),
             13 => Message::ReadIndexReply(ReadIndexReply { term, id: b, committed }),
             14 => {
                 let outcome = AppendOutcome::Accepted { matched: LogIndex(a) };
-                Message::AppendReply(AppendReply { term, outcome, standing: status })
+                Message::AppendReply(AppendReply::new(term, outcome, status))
             }
             _ => {
                 let (prev_index, hint_index, hint_term) = (LogIndex(a), LogIndex(b), Term(c));
                 let outcome = AppendOutcome::Rejected { prev_index, hint_index, hint_term };
-                Message::AppendReply(AppendReply { term, outcome, standing: status })
+                Message::AppendReply(AppendReply::new(term, outcome, status))
             }
         }
     });
@@ -229,7 +229,7 @@ fn frame() -> impl Strategy<Value = Frame> {
         1 => hello().prop_map(|hello| Frame::SnapshotHelloReply(HelloReply::Accepted(hello))),
         1 => members().prop_map(Frame::Members),
         1 => (any::<u32>(), any::<u64>(), any::<bool>()).prop_map(|(count, hash, lacks_space)| {
-            Frame::Pulse(NodeHeartbeat { count, hash, lacks_space })
+            NodeHeartbeatFrame(NodeHeartbeat { count, hash, lacks_space })
         }),
         1 => refused.prop_map(Frame::HelloReply),
     ]
@@ -320,13 +320,7 @@ fn append_of(payloads: Vec<Bytes>) -> Message {
 fn large_payloads_are_referenced_and_small_ones_gathered() {
     let small = Bytes::from(vec![1; 100]);
     let large = Bytes::from(vec![2; GATHER_BYTES_MIN]);
-    let beat = Message::HeartbeatReply(HeartbeatReply {
-        term: Term(1),
-        round: 0,
-        standing: VotingStatus::Member,
-        quiet_ms: 0,
-        priority: 0,
-    });
+    let beat = Message::HeartbeatReply(HeartbeatReply::new(Term(1), 0, VotingStatus::Member));
     let frames = [
         raft(beat.clone()),
         raft(append_of(vec![small.clone(), large.clone(), small])),
@@ -496,22 +490,19 @@ fn golden_frames() -> Vec<(&'static str, Frame)> {
         HelloReply::Refused { reason: RefuseReason::Cluster, text: "other cluster".to_owned() };
     let busy = HelloReply::Refused { reason: RefuseReason::Busy, text: "not now".to_owned() };
     let heartbeat_reply = HeartbeatReply {
-        term,
-        round: 4,
-        standing: VotingStatus::Member,
         quiet_ms: 500,
         priority: -3,
+        ..HeartbeatReply::new(term, 4, VotingStatus::Member)
     };
     let status = VotingStatus::Returning(0x1112_1314_1516_1718);
-    let returning = HeartbeatReply { standing: status, ..heartbeat_reply };
+    let returning = heartbeat_reply.with_voting_status(status);
     let offer = SnapshotOffer { term, index: last_index, snapshot_term: last_term };
     let probe_reply = BootstrapProbeReply { term, empty: true, incarnation: 0x1112_1314_1516_1718 };
     let raft = |message| Frame::Raft { shard: ShardId(0x0A0B), message };
     let committed = CommitMark { index: LogIndex(0x1718), term: Term(0x191A) };
     let candidacy = NonZeroU64::new(0x1B1C_1D1E_1F20_2122);
-    let reply = |outcome| {
-        raft(Message::AppendReply(AppendReply { term, outcome, standing: VotingStatus::Member }))
-    };
+    let reply =
+        |outcome| raft(Message::AppendReply(AppendReply::new(term, outcome, VotingStatus::Member)));
     vec![
         ("Hello", Frame::Hello(golden_hello())),
         ("HelloReply accepted", Frame::HelloReply(HelloReply::Accepted(golden_hello()))),
@@ -526,7 +517,7 @@ fn golden_frames() -> Vec<(&'static str, Frame)> {
         ),
         (
             "Pulse",
-            Frame::Pulse(NodeHeartbeat {
+            NodeHeartbeatFrame(NodeHeartbeat {
                 count: 3,
                 hash: 0x1112_1314_1516_1718,
                 lacks_space: true,
@@ -574,11 +565,14 @@ fn golden_frames() -> Vec<(&'static str, Frame)> {
         ("HeartbeatReply returning", raft(Message::HeartbeatReply(returning))),
         ("TimeoutNow", raft(Message::TimeoutNow(TimeoutNow { term }))),
         ("SnapshotOffer", raft(Message::SnapshotOffer(offer))),
-        ("Census", raft(Message::Census(BootstrapProbe { incarnation: 0x1112_1314_1516_1718 }))),
-        ("CensusReply", raft(Message::CensusReply(probe_reply))),
+        (
+            "Census",
+            raft(BootstrapProbeMessage(BootstrapProbe { incarnation: 0x1112_1314_1516_1718 })),
+        ),
+        ("CensusReply", raft(BootstrapProbeReplyMessage(probe_reply))),
         ("Quiesce", raft(Message::Quiesce(Quiesce { term, last: last_index }))),
         ("Quiesced", raft(Message::Quiesced(Quiesced { term, last: last_index, asleep: true }))),
-        ("ReadIndex", raft(Message::ReadIndex(ReadIndex { term, id: 21, standing: status }))),
+        ("ReadIndex", raft(Message::ReadIndex(ReadIndex::new(term, 21, status)))),
         (
             "ReadIndexReply",
             raft(Message::ReadIndexReply(ReadIndexReply { term, id: 21, committed })),
@@ -678,8 +672,8 @@ fn as_said_in(version: u8, frame: Frame) -> Frame {
             let reply = VoteReply { candidacy: None, ..reply };
             Frame::Raft { shard, message: Message::VoteReply(reply) }
         }
-        Frame::Pulse(heartbeat) if version == 5 => {
-            Frame::Pulse(NodeHeartbeat { lacks_space: false, ..heartbeat })
+        NodeHeartbeatFrame(heartbeat) if version == 5 => {
+            NodeHeartbeatFrame(NodeHeartbeat { lacks_space: false, ..heartbeat })
         }
         Frame::Members(list) if version == 5 => {
             Frame::Members(MemberList { identity: None, ..list })
@@ -727,7 +721,7 @@ fn heartbeats_carry_the_memory_room_from_version_7_on() {
         for room in [Some(0), Some(u64::MAX), None] {
             let mut received = BytesMut::from(&heartbeat_with_room(version, room)[..]);
             let frame = decoder.decode(&mut received).unwrap();
-            assert_eq!(frame, Some(Frame::Pulse(NodeHeartbeat::default())));
+            assert_eq!(frame, Some(NodeHeartbeatFrame(NodeHeartbeat::default())));
             assert_eq!(decoder.memory_room(), room.filter(|_| version >= 7));
         }
     }

@@ -96,7 +96,8 @@ impl Cluster {
             founding: identity.is_some_and(|own| own.phase == Phase::Founding),
             provisional: identity.is_some_and(|own| !own.settled),
             join: knowledge.join.clone(),
-            protocol: (knowledge.book.stage() == UpgradeStage::Complete).then_some(FLOOR_VERSION),
+            protocol: (knowledge.member_table().stage() == UpgradeStage::Complete)
+                .then_some(FLOOR_VERSION),
         }
     }
 
@@ -189,7 +190,7 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
     let cluster = read_as(dir, CLUSTER_FILE, owner, parse_cluster);
     let found = read_as(dir, FILE, owner, |text| {
         let found = parse(text)?;
-        match found.book.get(NodeId(owner.node)).and_then(|own| own.incarnation) {
+        match found.member_table().get(NodeId(owner.node)).and_then(|own| own.incarnation) {
             Some(other) if format!("{other:032x}") != owner.incarnation => {
                 Err("it belongs to another data directory".to_owned())
             }
@@ -240,7 +241,7 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
     let (identity, join, is_complete) = cluster.value;
     let mut knowledge = Knowledge { identity, join, ..found.value };
     let is_raised = owner.format > REVERSIBLE_FORMAT;
-    knowledge.book.set_stage(match (is_complete, is_raised) {
+    knowledge.member_table_mut().set_stage(match (is_complete, is_raised) {
         (true, _) => UpgradeStage::Complete,
         (false, true) => UpgradeStage::Committed,
         (false, false) => UpgradeStage::Reversible,
@@ -259,7 +260,7 @@ fn is_same_directory(one: &Identity, other: &Identity) -> bool {
 /// unreadable.
 pub(super) fn read_member_table(dir: &Path) -> Option<MemberTable> {
     let found = sealed::read(dir, FILE, BYTES_MAX, |text| parse(&text.body));
-    found.ok()?.map(|found| found.value.book)
+    found.ok()?.map(|found| found.value.member_table().clone())
 }
 
 fn read_as<T>(
@@ -319,7 +320,7 @@ fn parse(text: &str) -> Result<Knowledge, String> {
         table.merge([record]);
     }
     let voters = content.voters.into_iter().map(NodeId).collect();
-    Ok(Knowledge { voters, book: table, ..Knowledge::default() })
+    Ok(Knowledge { voters, ..Knowledge::default() }.with_member_table(table))
 }
 
 /// Durably rewrites the files in which `now` differs from `before`, the state on disk. Blocking.
@@ -337,15 +338,15 @@ pub(super) fn write(
 ) -> Result<(), DataDirError> {
     let fail =
         |name| move |source| DataDirError::Io { path: dir.join(name), what: "write it", source };
-    if let Some(fence) = now.book.fence() {
+    if let Some(fence) = now.member_table().fence() {
         write_fence(dir, &fence.to_string()).map_err(fail(FENCE_FILE))?;
     }
-    let stage = now.book.stage();
-    let is_new_stage = before.is_none_or(|before| before.book.stage() != stage);
+    let stage = now.member_table().stage();
+    let is_new_stage = before.is_none_or(|before| before.member_table().stage() != stage);
     let mut owner = owner.clone();
     if stage >= UpgradeStage::Committed && owner.format < FORMAT {
         owner.format = FORMAT;
-        if before.is_none_or(|before| before.book.stage() < UpgradeStage::Committed) {
+        if before.is_none_or(|before| before.member_table().stage() < UpgradeStage::Committed) {
             write_identity(dir, &owner).map_err(fail(IDENTITY_FILE))?;
         }
     }
@@ -360,7 +361,9 @@ pub(super) fn write(
     };
     // The member table's seal also includes the cluster UUID.
     let uuid = |knowledge: &Knowledge| knowledge.identity.map(|own| own.uuid);
-    if (&before.voters, &before.book, uuid(before)) != (&now.voters, &now.book, uuid(now)) {
+    if (&before.voters, before.member_table(), uuid(before))
+        != (&now.voters, now.member_table(), uuid(now))
+    {
         write_member_table(dir, &seal, now)?;
     }
     if (before.identity, &before.join) != (now.identity, &now.join) || is_new_stage {
@@ -384,7 +387,7 @@ fn write_member_table(dir: &Path, seal: &Seal, knowledge: &Knowledge) -> Result<
     let content = Content {
         format: seal.owner.format,
         voters: knowledge.voters.iter().map(|id| id.0).collect(),
-        member: knowledge.book.records().map(Line::of).collect(),
+        member: knowledge.member_table().records().map(Line::of).collect(),
     };
     write_as(dir, FILE, seal, COMMENT, &content)
 }
@@ -430,7 +433,7 @@ mod tests {
         let uuid = ClusterUuid::from_random(7);
         let identity = Some(ClusterIdentity { uuid, phase: Phase::Formed, settled: true });
         let join = Some("a.example:8001".to_owned());
-        Knowledge { identity, voters: vec![NodeId(1)], join, book: table }
+        Knowledge::new(identity, vec![NodeId(1)], join, table)
     }
 
     fn put(dir: &Path, before: Option<&Knowledge>, now: &Knowledge) {
@@ -472,7 +475,7 @@ mod tests {
             (UpgradeStage::Complete, 2),
         ] {
             let mut now = stored();
-            now.book.set_stage(stage);
+            now.member_table_mut().set_stage(stage);
             put(dir.path(), before.as_ref(), &now);
             for file in fs::read_dir(dir.path()).unwrap() {
                 let text = fs::read_to_string(file.unwrap().path()).unwrap();
@@ -491,7 +494,7 @@ mod tests {
         put(dir.path(), None, &stored());
         let found = read(dir.path(), &Identity { format: 2, ..owner(1, OWN) }).unwrap().unwrap();
         assert_eq!(found.knowledge.identity, stored().identity);
-        assert_eq!(found.knowledge.book.stage(), UpgradeStage::Committed);
+        assert_eq!(found.knowledge.member_table().stage(), UpgradeStage::Committed);
     }
 
     #[test]
@@ -508,7 +511,7 @@ mod tests {
         assert!(found.is_drawn && !found.whole);
         let identity = found.knowledge.identity.unwrap();
         assert!(!identity.settled && identity.phase == Phase::Founding);
-        assert_eq!(found.knowledge.book, stored().book);
+        assert_eq!(found.knowledge.member_table(), stored().member_table());
         // Simulate a start that was interrupted before it wrote both files.
         fs::remove_file(file).unwrap();
         assert_eq!(get(dir.path()).unwrap(), None);
@@ -554,7 +557,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         put(dir.path(), None, &stored());
         lose(dir.path(), "members");
-        knows(dir.path(), &Knowledge { book: MemberTable::default(), ..stored() }, false);
+        knows(dir.path(), &stored().with_member_table(MemberTable::default()), false);
         lose(dir.path(), "cluster");
         let message = get(dir.path()).unwrap_err().to_string();
         assert!(message.contains("cluster.toml") || message.contains("members.toml"), "{message}");

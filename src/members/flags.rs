@@ -56,7 +56,7 @@ pub(super) fn members_to_obey(
     stored: Option<&Knowledge>,
 ) -> Result<Vec<MemberRecord>, DataDirError> {
     let mut named: Vec<MemberRecord> = config.members.iter().map(Member::record).collect();
-    let Some(table) = stored.filter(|it| it.identity.is_some()).map(|it| &it.book) else {
+    let Some(table) = stored.filter(|it| it.identity.is_some()).map(|it| it.member_table()) else {
         return Ok(named);
     };
     let last = Flags::read(dir);
@@ -128,7 +128,7 @@ pub(super) fn replaced_versions(
     obeyed: &[MemberRecord],
 ) -> Vec<(u64, u64)> {
     let earlier = Flags::read(dir).map(|last| last.replaced).unwrap_or_default();
-    let replaced = |flag: &MemberRecord| match stored?.book.get(flag.id)? {
+    let replaced = |flag: &MemberRecord| match stored?.member_table().get(flag.id)? {
         known if known.version == 0 => earlier.iter().copied().find(|(id, _)| *id == flag.id.0),
         known => (!known.has_addresses_of(flag)).then_some((flag.id.0, known.version)),
     };
@@ -172,7 +172,7 @@ mod tests {
         let identity = Some(ClusterIdentity::founded(ClusterUuid::from_bits(1)));
         let mut stored = Knowledge { identity, ..Knowledge::default() };
         for member in &config("a", "moved").members {
-            stored.book.put(member.record()).unwrap();
+            stored.member_table_mut().put(member.record()).unwrap();
         }
         stored
     }
@@ -184,8 +184,8 @@ mod tests {
         let replaced = replaced_versions(&config, dir.path(), Some(&stored), &obeyed);
         assert_eq!(replaced, [(2, 1)]);
         remember(&config, dir.path(), replaced);
-        stored.book = Default::default();
-        stored.book.merge(obeyed.clone());
+        *stored.member_table_mut() = Default::default();
+        stored.member_table_mut().merge(obeyed.clone());
         assert_eq!(replaced_versions(&config, dir.path(), Some(&stored), &obeyed), [(2, 1)]);
     }
 

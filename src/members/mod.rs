@@ -116,7 +116,8 @@ impl MembershipHandle {
         let whole = stored.as_ref().is_some_and(|stored| stored.whole);
         let is_drawn = stored.as_ref().is_some_and(|stored| stored.is_drawn);
         let found = stored.map(|stored| stored.knowledge);
-        let is_known = |found: &&Knowledge| !found.book.is_empty() || found.identity.is_some();
+        let is_known =
+            |found: &&Knowledge| !found.member_table().is_empty() || found.identity.is_some();
         let voters = match found.as_ref().filter(is_known) {
             Some(found) => voters(config, &found.voters)?,
             None => config.initial_voters(),
@@ -255,7 +256,7 @@ impl MembershipHandle {
     /// Fails if the thread cannot be spawned.
     pub(crate) fn start(mut self, queue: MembershipQueue) -> std::io::Result<MembershipThread> {
         self.decide(|_, _| {});
-        let name = format!("coracle-{}-book", self.service.own().id);
+        let name = format!("coracle-{}-members", self.service.own().id);
         let thread = thread::Builder::new().name(name).spawn(move || self.run())?;
         Ok(MembershipThread { queue, thread: Some(thread) })
     }
@@ -435,16 +436,16 @@ impl MembershipHandle {
                 }
             }
         }
-        if let (None, Some(fence)) = (before.book.fence(), now.book.fence()) {
+        if let (None, Some(fence)) = (before.member_table().fence(), now.member_table().fence()) {
             tracing::error!("this node stops serving: {fence}");
         }
         let is_reversible =
-            |knowledge: &Knowledge| knowledge.book.stage() == UpgradeStage::Reversible;
+            |knowledge: &Knowledge| knowledge.member_table().stage() == UpgradeStage::Reversible;
         if before.identity.is_some() && is_reversible(before) && !is_reversible(now) {
             tracing::info!("all members have been upgraded; this node can no longer be downgraded");
         }
-        for record in now.book.records() {
-            let known = before.book.get(record.id);
+        for record in now.member_table().records() {
+            let known = before.member_table().get(record.id);
             if known != Some(record) {
                 self.note_change(record, known);
             }
@@ -534,20 +535,16 @@ impl MembershipHandle {
 
     /// Builds an update for the cores, using the identity and upgrade stage that are on disk.
     fn current(&mut self) -> MemberUpdate {
-        let mut table: MemberTable = self.service.knowledge().book.clone();
-        table.set_stage(self.stored.book.stage());
-        MemberUpdate {
-            identity: self.stored.identity,
-            book: Arc::new(table),
-            members: self.views(),
-        }
+        let mut table: MemberTable = self.service.knowledge().member_table().clone();
+        table.set_stage(self.stored.member_table().stage());
+        MemberUpdate::new(self.stored.identity, Arc::new(table), self.views())
     }
 
     /// Sends the cores an update if anything has changed.
     fn tell(&mut self) {
         let now = self.current();
         if self.update.identity == now.identity
-            && self.update.book == now.book
+            && self.update.member_table() == now.member_table()
             && self.update.members == now.members
         {
             return;
@@ -568,7 +565,8 @@ impl MembershipHandle {
     /// node.
     fn views(&mut self) -> Vec<MemberView> {
         let own = self.service.own();
-        let others = self.service.knowledge().book.members().filter(|record| record.id != own.id);
+        let others =
+            self.service.knowledge().member_table().members().filter(|record| record.id != own.id);
         let shown: Vec<&MemberRecord> = others.chain([own]).collect();
         self.names.keep(&shown);
         shown.into_iter().map(|record| view_of(record, |host| self.names.resolve(host))).collect()
@@ -585,7 +583,7 @@ impl MembershipHandle {
 }
 
 fn is_removed(knowledge: &Knowledge, id: NodeId) -> bool {
-    knowledge.book.get(id).is_some_and(|known| known.removed)
+    knowledge.member_table().get(id).is_some_and(|known| known.removed)
 }
 
 /// Returns the voters of the first start, or an error if the configuration contradicts them.

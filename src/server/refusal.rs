@@ -79,7 +79,7 @@ pub(super) fn of_proposal(view: &ClusterView, slot: u16, why: &ProposeError) -> 
             error("NOSPACE disk full: writes are refused until space returns; reads are served")
         }
         ProposeError::StorageFailed(why) => error(&format!(
-            "IOERR the log of this core failed: {why}; restart the node after mending the disk"
+            "IOERR the log of this core failed: {why}; repair the disk, then restart the node"
         )),
         ProposeError::Stopped { in_log: true, .. } => error(
             "UNKNOWN outcome unknown: the replica has stopped while the write was under way, see the log of the node; \

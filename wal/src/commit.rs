@@ -6,7 +6,7 @@
 //! | the core | in flight | the batch is written |
 //! |---|---|---|
 //! | idle | nothing | immediately |
-//! | busy | nothing | when the core runs out of work ([`Disk::lull`](crate::Disk::lull)) |
+//! | busy | nothing | when the core runs out of work (see [`Disk`](crate::Disk)) |
 //! | | a write | when that write completes |
 //! | | one write or none | immediately, if it is [large enough for its own write](crate::Options::beside_bytes_min) |
 //!

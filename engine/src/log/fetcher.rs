@@ -204,7 +204,7 @@ impl Queue {
                     && now < sweep.since + LOG_SWEEP_IDLE_TIMEOUT
                     && !is_back(reader, sweep)
             });
-            sometimes!(cold_read_waits_for_sweep, ahead);
+            sometimes!(log_read_waits_for_sweep, ahead);
             !ahead && !running.iter().any(|other| near(*other, at))
         };
         let begin = first.into_iter().filter(|(reader, (at, _))| may_begin(reader, *at));
@@ -315,7 +315,7 @@ impl<D: Disk> LogFetcher<D> {
         let (running, mut queue) = (self.running.borrow(), self.queue.borrow_mut());
         let next =
             if running.len() < LOG_READS_MAX { queue.next(&running, span, now) } else { None };
-        sometimes!(cold_reads_queued, !queue.wants.is_empty());
+        sometimes!(log_reads_queued, !queue.wants.is_empty());
         next
     }
 
@@ -347,7 +347,7 @@ impl<D: Disk> LogFetcher<D> {
         let (entries, position) = match known {
             Some(known) => match self.collect(want, known.position).await {
                 Err(LogReadError::Gone(_)) => {
-                    sometimes!(cold_cursor_trimmed);
+                    sometimes!(log_cursor_trimmed);
                     self.collect(want, want.at).await?
                 }
                 other => other?,
@@ -367,7 +367,7 @@ impl<D: Disk> LogFetcher<D> {
         if cursors.len() > LOG_READ_CURSORS_MAX {
             let oldest = cursors.iter().min_by_key(|(_, cursor)| cursor.used).map(|(key, _)| *key);
             oldest.and_then(|oldest| cursors.remove(&oldest));
-            sometimes!(cold_cursor_dropped);
+            sometimes!(log_cursor_dropped);
         }
     }
 
@@ -386,13 +386,13 @@ impl<D: Disk> LogFetcher<D> {
                 Ok(Some(batch)) => batch,
                 // The rest of the run is newer and not durable yet.
                 Ok(None) if !entries.is_empty() => {
-                    sometimes!(cold_read_met_end);
+                    sometimes!(log_read_met_end);
                     return Ok((entries, position));
                 }
                 // The entry was durable when it was evicted, but it has been rewritten since, and
                 // the index points to the copy, which is not durable yet.
                 Ok(None) => {
-                    sometimes!(cold_read_too_early);
+                    sometimes!(log_read_too_early);
                     return Err(LogReadError::NotYet(durable));
                 }
                 Err(error @ ReadError::Trimmed { .. }) => {

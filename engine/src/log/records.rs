@@ -102,7 +102,7 @@ pub(crate) fn hard_state_head(state: &HardState) -> [u8; HARD_STATE_BYTES] {
     head[..8].copy_from_slice(&state.term.0.to_le_bytes());
     head[8..16].copy_from_slice(&state.vote.map_or(0, |node| node.0).to_le_bytes());
     head[16..24].copy_from_slice(&state.commit.0.to_le_bytes());
-    let (status, incarnation) = match state.standing {
+    let (status, incarnation) = match state.voting_status() {
         VotingStatus::Member => (STATUS_MEMBER, 0),
         VotingStatus::Returning(incarnation) => (STATUS_RECOVERING, incarnation),
     };
@@ -344,12 +344,12 @@ pub(crate) fn decode_hard_state(payload: &[u8]) -> Option<HardState> {
         _ => return None,
     };
     let vote = u64_at(payload, 8)?;
-    Some(HardState {
-        term: term_at(payload)?,
-        vote: (vote != 0).then_some(NodeId(vote)),
-        commit: LogIndex(u64_at(payload, 16)?),
-        standing: status,
-    })
+    Some(HardState::new(
+        term_at(payload)?,
+        (vote != 0).then_some(NodeId(vote)),
+        LogIndex(u64_at(payload, 16)?),
+        status,
+    ))
 }
 
 fn decode_base(payload: &[u8]) -> Option<Base> {

@@ -473,12 +473,13 @@ impl Recovery {
                 None => settle(shard, index, snapshot),
             };
             let settled = settled.and_then(|unstored| {
-                if pending.hard_state.standing == VotingStatus::DAMAGED {
+                if pending.hard_state.voting_status() == VotingStatus::DAMAGED {
                     if !self.trusts_marked || pending.ended_at == Lsn::default() {
                         return Err(ShardError::FoundBefore { shard });
                     }
                     sometimes!(replay_mark_forgiven);
-                    pending.hard_state.standing = VotingStatus::Member;
+                    pending.hard_state =
+                        pending.hard_state.with_voting_status(VotingStatus::Member);
                 }
                 match self.damaged_before {
                     Some(behind) => outlive(index, snapshot, pending.ended_at, behind)

@@ -25,9 +25,9 @@ use std::time::Duration;
 use crate::limits::WAKING_INTERVALS;
 use crate::raft::membership::Configuration;
 use crate::raft::message::{
-    Append, AppendOutcome, AppendReply, BootstrapProbe, BootstrapProbeReply, EntryKind, HardState,
-    Heartbeat, HeartbeatReply, Message, Quiesce, Quiesced, ReadIndex, ReadIndexReply,
-    SnapshotOffer, VotingStatus,
+    Append, AppendOutcome, AppendReply, BootstrapProbe, BootstrapProbeMessage, BootstrapProbeReply,
+    BootstrapProbeReplyMessage, EntryKind, HardState, Heartbeat, HeartbeatReply, Message, Quiesce,
+    Quiesced, ReadIndex, ReadIndexReply, SnapshotOffer, VotingStatus,
 };
 use crate::raft::quiescence::Quiescence;
 use crate::raft::ready::{Base, Event, Fault, Ready, Role};
@@ -145,8 +145,8 @@ impl Raft {
     }
 
     fn append_reply(&self, outcome: AppendOutcome) -> Message {
-        let standing = self.recovery.status();
-        Message::AppendReply(AppendReply { term: self.term, outcome, standing })
+        let status = self.recovery.status();
+        Message::AppendReply(AppendReply::new(self.term, outcome, status))
     }
 
     pub(super) fn on_heartbeat(&mut self, from: NodeId, m: Heartbeat, ready: &mut Ready) {
@@ -169,8 +169,12 @@ impl Raft {
     }
 
     pub(super) fn heartbeat_reply(&self, round: u64, quiet_ms: u32) -> Message {
-        let (term, standing, priority) = (self.term, self.recovery.status(), self.priority());
-        Message::HeartbeatReply(HeartbeatReply { term, round, standing, quiet_ms, priority })
+        let (term, status, priority) = (self.term, self.recovery.status(), self.priority());
+        Message::HeartbeatReply(HeartbeatReply {
+            quiet_ms,
+            priority,
+            ..HeartbeatReply::new(term, round, status)
+        })
     }
 }
 
@@ -274,9 +278,9 @@ impl Raft {
             ready.reads_failed.push(id);
             return;
         };
-        let (term, standing) = (self.term, self.recovery.status());
+        let (term, status) = (self.term, self.recovery.status());
         let id = self.read_requests.begin(id, term, leader);
-        ready.send(leader, Message::ReadIndex(ReadIndex { term, id, standing }));
+        ready.send(leader, Message::ReadIndex(ReadIndex::new(term, id, status)));
     }
 
     /// Handles the leader's reply to a read index request.
@@ -411,7 +415,7 @@ impl Raft {
         self.quiescence = Quiescence::default();
         self.log.begin_anew(index, term);
         self.recovery.mark_damaged(incarnation);
-        ready.hard_state = Some(HardState { standing: VotingStatus::DAMAGED, ..self.hard_state() });
+        ready.hard_state = Some(self.hard_state().with_voting_status(VotingStatus::DAMAGED));
         ready.soft_state = Some(self.soft_state());
     }
 
@@ -423,7 +427,7 @@ impl Raft {
         }
         if let Some(probe) = self.recovery.next_probe(&self.config, self.now) {
             for peer in &self.peers {
-                ready.send(peer.id, Message::Census(probe));
+                ready.send(peer.id, BootstrapProbeMessage(probe));
             }
         }
     }
@@ -437,8 +441,8 @@ impl Raft {
         ready: &mut Ready,
     ) -> bool {
         match message {
-            Message::Census(m) => self.on_bootstrap_probe(from, *m, ready),
-            Message::CensusReply(m) => self.on_bootstrap_probe_reply(from, *m, ready),
+            BootstrapProbeMessage(m) => self.on_bootstrap_probe(from, *m, ready),
+            BootstrapProbeReplyMessage(m) => self.on_bootstrap_probe_reply(from, *m, ready),
             Message::Append(_) | Message::Heartbeat(_) | Message::SnapshotOffer(_) => {
                 if self.awaits_snapshot() {
                     sometimes!(damaged_without_snapshot);
@@ -478,7 +482,7 @@ impl Raft {
     fn on_bootstrap_probe(&self, from: NodeId, m: BootstrapProbe, ready: &mut Ready) {
         let empty = self.log.is_empty() && !self.recovery.has_lost_data();
         let reply = BootstrapProbeReply { term: self.term, empty, incarnation: m.incarnation };
-        ready.send(from, Message::CensusReply(reply));
+        ready.send(from, BootstrapProbeReplyMessage(reply));
     }
 
     fn on_bootstrap_probe_reply(

@@ -225,21 +225,21 @@ impl Raft {
             Self::fault(ready, Fault::ImpossibleAck { from, position: matched.0 });
             return;
         }
-        let newly_recovering = self.record_voting_status(slot, m.standing);
+        let newly_recovering = self.record_voting_status(slot, m.voting_status());
         let progress = &mut self.peers[slot].progress;
         progress.answered = true;
         progress.stalled = false;
         match m.outcome {
             AppendOutcome::Accepted { matched } => {
                 progress.accepted(matched, self.log.base_index(), &self.config);
-                if m.standing == VotingStatus::Member {
+                if m.voting_status() == VotingStatus::Member {
                     progress.counted = progress.counted.max(matched);
                 }
                 self.advance_commit(ready);
                 self.readmit_if_caught_up(slot, ready);
             }
             AppendOutcome::Rejected { prev_index, hint_index, hint_term } => {
-                if let VotingStatus::Returning(incarnation) = m.standing
+                if let VotingStatus::Returning(incarnation) = m.voting_status()
                     && (newly_recovering || prev_index <= progress.matched)
                 {
                     sometimes!(returning_lost_acknowledged, !newly_recovering);
@@ -375,12 +375,12 @@ impl Raft {
             Self::fault(ready, Fault::ImpossibleAck { from, position: m.round });
             return;
         }
-        if self.record_voting_status(slot, m.standing) {
+        if self.record_voting_status(slot, m.voting_status()) {
             self.replicate_to(slot, ready);
         }
         let progress = &mut self.peers[slot].progress;
         progress.priority = m.priority;
-        if m.standing == VotingStatus::Member {
+        if m.voting_status() == VotingStatus::Member {
             if Lease::accepts_promise(&self.config, m.quiet_ms) {
                 progress.quiet_round = progress.quiet_round.max(m.round);
             }
@@ -492,7 +492,8 @@ impl Raft {
             return;
         }
         let (term, id, own) = (self.term, m.id, self.config.id);
-        let confirms = |node| node == own || (node == from && m.standing == VotingStatus::Member);
+        let confirms =
+            |node| node == own || (node == from && m.voting_status() == VotingStatus::Member);
         let confirmed = self.has_committed_in_term() && self.quorum_config().has_quorum(confirms);
         if confirmed {
             let committed = self.mark_at(self.log.committed());
@@ -592,7 +593,7 @@ impl Raft {
             && (progress.next, progress.state) == (next, State::Replicate)
             && let Some(budget) = progress.budget(&self.config)
         {
-            sometimes!(cold_entries_sent);
+            sometimes!(evicted_entries_sent);
             let unsent = rest.iter().filter_map(|run| run.slice(next, run.last()));
             let (sent, bytes) = fitting(unsent, budget);
             next = sent.last().map_or(next, |run| run.last().next());

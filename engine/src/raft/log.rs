@@ -441,7 +441,7 @@ impl RaftLog {
         if index > self.last {
             return;
         }
-        sometimes!(cold_entries_cut, index < self.first_in_memory());
+        sometimes!(evicted_entries_cut, index < self.first_in_memory());
         while self.runs.back().is_some_and(|run| run.last() >= index)
             && let Some(run) = self.runs.pop_back()
         {

@@ -55,10 +55,6 @@ impl Readmission {
     }
 }
 
-/// Former name of [`VotingStatus`].
-#[deprecated = "renamed to VotingStatus"]
-pub type Standing = VotingStatus;
-
 /// Whether a replica votes and counts towards quorums.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum VotingStatus {
@@ -112,6 +108,14 @@ pub struct HardState {
     pub commit: LogIndex,
     /// Whether the replica may vote and count towards quorums.
     pub standing: VotingStatus,
+}
+
+impl HardState {
+    /// Creates a hard state.
+    #[must_use]
+    pub fn new(term: Term, vote: Option<NodeId>, commit: LogIndex, status: VotingStatus) -> Self {
+        Self { term, vote, commit, ..Self::default() }.with_voting_status(status)
+    }
 }
 
 /// An entry that the sender knows to be committed, in any term.
@@ -244,6 +248,14 @@ pub struct AppendReply {
     pub standing: VotingStatus,
 }
 
+impl AppendReply {
+    /// Creates a reply from a replica with this voting status.
+    #[must_use]
+    pub fn new(term: Term, outcome: AppendOutcome, status: VotingStatus) -> Self {
+        Self { term, outcome, standing: status }
+    }
+}
+
 /// Keeps followers from campaigning, carries the commit index, and confirms leadership for reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
@@ -275,6 +287,14 @@ pub struct HeartbeatReply {
     pub priority: i8,
 }
 
+impl HeartbeatReply {
+    /// Creates a reply with priority 0 that makes no lease promise.
+    #[must_use]
+    pub fn new(term: Term, round: u64, status: VotingStatus) -> Self {
+        Self { term, round, standing: status, quiet_ms: 0, priority: 0 }
+    }
+}
+
 /// Asks a follower to fetch a snapshot, because it needs entries that the leader has compacted.
 ///
 /// Only the term's leader sends it, and repeats it with each heartbeat until the follower has
@@ -296,10 +316,6 @@ pub struct TimeoutNow {
     pub term: Term,
 }
 
-/// Former name of [`BootstrapProbe`].
-#[deprecated = "renamed to BootstrapProbe"]
-pub type Census = BootstrapProbe;
-
 /// Sent by a replica without data to ask its peers whether the cluster is new. It belongs to no
 /// term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -307,10 +323,6 @@ pub struct BootstrapProbe {
     /// The random id that the sender chose when it found its disk empty.
     pub incarnation: u64,
 }
-
-/// Former name of [`BootstrapProbeReply`].
-#[deprecated = "renamed to BootstrapProbeReply"]
-pub type CensusReply = BootstrapProbeReply;
 
 /// Answers a [`BootstrapProbe`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -356,6 +368,37 @@ pub struct ReadIndex {
     /// Whether the sender counts for reads.
     pub standing: VotingStatus,
 }
+
+impl ReadIndex {
+    /// Creates a request from a replica with this voting status.
+    #[must_use]
+    pub fn new(term: Term, id: u64, status: VotingStatus) -> Self {
+        Self { term, id, standing: status }
+    }
+}
+
+/// Implements the accessors of the types that carry a replica's [`VotingStatus`].
+macro_rules! voting_status_accessors {
+    ($($type:ty),*) => {$(
+        impl $type {
+            /// Returns the replica's voting status.
+            #[inline]
+            #[must_use]
+            pub fn voting_status(&self) -> VotingStatus {
+                self.standing
+            }
+
+            /// Returns a copy with this voting status.
+            #[inline]
+            #[must_use]
+            pub fn with_voting_status(self, status: VotingStatus) -> Self {
+                Self { standing: status, ..self }
+            }
+        }
+    )*};
+}
+
+voting_status_accessors!(HardState, AppendReply, HeartbeatReply, ReadIndex);
 
 /// Answers a [`ReadIndex`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -405,6 +448,9 @@ pub enum Message {
     ReadIndexReply(ReadIndexReply),
 }
 
+/// The [`Message`] variants that carry a [`BootstrapProbe`] and a [`BootstrapProbeReply`].
+pub use Message::{Census as BootstrapProbeMessage, CensusReply as BootstrapProbeReplyMessage};
+
 impl Message {
     /// Returns true if the message carries log entries.
     #[must_use]
@@ -426,8 +472,8 @@ impl Message {
             Self::HeartbeatReply(m) => m.term,
             Self::SnapshotOffer(m) => m.term,
             Self::TimeoutNow(m) => m.term,
-            Self::Census(_) => Term(0),
-            Self::CensusReply(m) => m.term,
+            BootstrapProbeMessage(_) => Term(0),
+            BootstrapProbeReplyMessage(m) => m.term,
             Self::Quiesce(m) => m.term,
             Self::Quiesced(m) => m.term,
             Self::ReadIndex(m) => m.term,

@@ -145,13 +145,11 @@ pub use config::{Config, StartError};
 pub use lease::LeaseConfig;
 pub use log::RaftLog;
 pub use message::{
-    Append, AppendOutcome, AppendReply, BootstrapProbe, BootstrapProbeReply, CommitMark, Entry,
-    EntryKind, HardState, Heartbeat, HeartbeatReply, Message, PreVote, PreVoteReply, Quiesce,
-    Quiesced, ReadIndex, ReadIndexReply, Readmission, SnapshotOffer, TimeoutNow, Vote, VoteReply,
-    VotingStatus,
+    Append, AppendOutcome, AppendReply, BootstrapProbe, BootstrapProbeMessage, BootstrapProbeReply,
+    BootstrapProbeReplyMessage, CommitMark, Entry, EntryKind, HardState, Heartbeat, HeartbeatReply,
+    Message, PreVote, PreVoteReply, Quiesce, Quiesced, ReadIndex, ReadIndexReply, Readmission,
+    SnapshotOffer, TimeoutNow, Vote, VoteReply, VotingStatus,
 };
-#[allow(deprecated)]
-pub use message::{Census, CensusReply, Standing};
 pub use progress::{FollowerStatus, Membership, Readiness};
 #[allow(deprecated)]
 pub use ready::Effects;
@@ -162,3 +160,15 @@ pub use ready::{
 pub use replica::{Raft, Status};
 pub use run::EntryRun;
 pub(crate) use run::{Envelope, Runs, cost_of, fitting};
+
+/// Former name of [`VotingStatus`].
+#[deprecated = "renamed to VotingStatus"]
+pub type Standing = VotingStatus;
+
+/// Former name of [`BootstrapProbe`].
+#[deprecated = "renamed to BootstrapProbe"]
+pub type Census = BootstrapProbe;
+
+/// Former name of [`BootstrapProbeReply`].
+#[deprecated = "renamed to BootstrapProbeReply"]
+pub type CensusReply = BootstrapProbeReply;

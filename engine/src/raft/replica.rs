@@ -17,7 +17,10 @@ use crate::raft::config::{Config, StartError};
 use crate::raft::lease::Lease;
 use crate::raft::log::RaftLog;
 use crate::raft::membership::Configuration;
-use crate::raft::message::{AppendOutcome, Entry, HardState, Message, VotingStatus};
+use crate::raft::message::{
+    AppendOutcome, BootstrapProbeMessage, BootstrapProbeReplyMessage, Entry, HardState, Message,
+    VotingStatus,
+};
 use crate::raft::priority::Priority;
 use crate::raft::progress::Progress;
 use crate::raft::quiescence::Quiescence;
@@ -155,7 +158,8 @@ impl Raft {
         now: Duration,
     ) -> Result<Self, StartError> {
         config.validate()?;
-        let HardState { term, vote, commit, standing: voting_status } = hard_state;
+        let HardState { term, vote, commit, .. } = hard_state;
+        let voting_status = hard_state.voting_status();
         if config.blank.is_some() && (hard_state != HardState::default() || !log.is_empty()) {
             let what = "marked as blank, but has a hard state or a log".to_owned();
             return Err(StartError::Config(what));
@@ -298,12 +302,7 @@ impl Raft {
     /// Returns the current hard state.
     #[must_use]
     pub fn hard_state(&self) -> HardState {
-        HardState {
-            term: self.term,
-            vote: self.vote,
-            commit: self.log.committed(),
-            standing: self.recovery.status(),
-        }
+        HardState::new(self.term, self.vote, self.log.committed(), self.recovery.status())
     }
 
     /// Returns the role, leader and term.
@@ -478,7 +477,7 @@ impl Raft {
             Message::Quiesced(m) => self.on_quiesced(from, m),
             Message::ReadIndex(m) => self.on_read_request(from, m, ready),
             Message::ReadIndexReply(m) => self.on_read_reply(m, ready),
-            Message::Census(_) | Message::CensusReply(_) => {} // belong to no term
+            BootstrapProbeMessage(_) | BootstrapProbeReplyMessage(_) => {} // belong to no term
         }
     }
 
@@ -494,7 +493,7 @@ impl Raft {
                 | Message::SnapshotOffer(_)
                 | Message::Quiesce(_)
                 | Message::TimeoutNow(_)
-                | Message::Census(_)
+                | BootstrapProbeMessage(_)
         );
         sometimes!(stranger_answered, is_request && from != self.config.id);
         is_request && from != self.config.id
@@ -691,10 +690,12 @@ impl Raft {
             Message::Quiesce(m) => m.term != self.term,
             Message::ReadIndexReply(m) => m.term > self.term,
             Message::Quiesced(m) => m.term != self.term || (self.role == Role::Leader && !m.asleep),
-            Message::HeartbeatReply(m) => m.term > self.term || m.standing != VotingStatus::Member,
+            Message::HeartbeatReply(m) => {
+                m.term > self.term || m.voting_status() != VotingStatus::Member
+            }
             Message::AppendReply(m) => {
                 let accepted = matches!(m.outcome, AppendOutcome::Accepted { .. });
-                m.term > self.term || m.standing != VotingStatus::Member || !accepted
+                m.term > self.term || m.voting_status() != VotingStatus::Member || !accepted
             }
             _ => self.peer(from).is_some() || Some(from) == self.leader,
         }

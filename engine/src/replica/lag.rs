@@ -93,7 +93,7 @@ impl Replica {
                 let status = self.raft.voting_status().filter(|_| self.lag.heartbeats == 0)?;
                 sometimes!(commit_index_requested);
                 // Raft ignores the reply, because its own requests have other ids.
-                return Some(Message::ReadIndex(ReadIndex { term, id: 0, standing: status }));
+                return Some(Message::ReadIndex(ReadIndex::new(term, 0, status)));
             }
             _ => return None,
         };

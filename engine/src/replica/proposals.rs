@@ -166,7 +166,7 @@ impl Replica {
         self.incoming_bytes = 0;
         for incoming in std::mem::take(&mut self.incoming) {
             if keep_freeing && incoming.frees_space(&self.machine) {
-                sometimes!(relief_admitted);
+                sometimes!(space_freeing_admitted);
                 self.incoming_bytes += incoming.cost();
                 self.incoming.push(incoming);
             } else {

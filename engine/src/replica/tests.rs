@@ -269,7 +269,7 @@ fn handing_over() -> (Replica, Term) {
     let mut shard = shard(&[OWN, FRIEND, RIVAL], Vec::new());
     let term = elect(&mut shard, Duration::from_secs(2));
     let outcome = AppendOutcome::Accepted { matched: LogIndex(1) };
-    let reply = AppendReply { term, outcome, standing: VotingStatus::Member };
+    let reply = AppendReply::new(term, outcome, VotingStatus::Member);
     shard.message(FRIEND, Message::AppendReply(reply));
     shard.transfer(Some(FRIEND), None);
     let told = |(to, message): &(NodeId, Message)| {
@@ -370,7 +370,7 @@ fn only_the_acknowledgement_that_commits_needs_a_visit() {
     let mark = shard.ready.write_mark.unwrap();
     let acknowledge = |shard: &mut Replica, from| {
         let outcome = AppendOutcome::Accepted { matched: LogIndex(1) };
-        let reply = AppendReply { term, outcome, standing: VotingStatus::Member };
+        let reply = AppendReply::new(term, outcome, VotingStatus::Member);
         shard.message(from, Message::AppendReply(reply));
     };
     shard.discard_ready();
@@ -549,14 +549,13 @@ fn a_status_is_confirmed_by_a_round_that_begins_after_the_question() {
     assert_eq!(confirmed_status(&mut shard).now_or_never(), Some(Ok(Err(elsewhere))));
     let term = elect(&mut shard, secs(2));
     let outcome = AppendOutcome::Accepted { matched: LogIndex(1) };
-    let reply = AppendReply { term, outcome, standing: VotingStatus::Member };
+    let reply = AppendReply::new(term, outcome, VotingStatus::Member);
     store(&mut shard);
     shard.message(FRIEND, Message::AppendReply(reply));
     let mut pending = confirmed_status(&mut shard);
     turn(&mut shard, secs(2));
     assert!((&mut pending).now_or_never().is_none(), "the read is not confirmed yet");
-    let reply =
-        HeartbeatReply { term, round: 1, standing: VotingStatus::Member, quiet_ms: 0, priority: 0 };
+    let reply = HeartbeatReply::new(term, 1, VotingStatus::Member);
     shard.message(FRIEND, Message::HeartbeatReply(reply));
     turn(&mut shard, secs(2));
     let Some(Ok(Ok(status))) = pending.now_or_never() else { panic!("it is confirmed") };

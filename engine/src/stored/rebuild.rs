@@ -133,12 +133,12 @@ impl<D: Disk> Rebuild<D> {
                 None => Base { index: LogIndex(0), term: Term(0), reset: true },
             };
             let last = stored.map_or(LogIndex(0), |stored| stored.last().0).max(base.index);
-            let state = HardState {
-                term: start.term,
-                vote: None,
-                commit: start.commit.clamp(base.index, last),
-                standing: VotingStatus::Member,
-            };
+            let state = HardState::new(
+                start.term,
+                None,
+                start.commit.clamp(base.index, last),
+                VotingStatus::Member,
+            );
             let (base_head, state_head) = (base_head(&base), hard_state_head(&state));
             let group = [base_record(*shard, &base_head), hard_state_record(*shard, &state_head)];
             self.append(&group).await?;

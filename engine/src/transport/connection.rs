@@ -32,7 +32,7 @@ use crate::transport::cluster::Cluster;
 use crate::transport::members::MemberTable;
 use crate::transport::wire::{
     AnyFrame, CANDIDACY_SINCE, EncodeError, Frame, FrameDecoder, HEADER_BYTES, LEADERS_SINCE,
-    LeaderReport, NodeHeartbeat, OutBuf,
+    LeaderReport, NodeHeartbeat, NodeHeartbeatFrame, OutBuf,
 };
 use crate::{CoreId, NodeId, ShardId};
 
@@ -238,7 +238,7 @@ impl PeerConnection {
     /// peer that is not reading.
     pub(crate) fn send_heartbeat(&self, heartbeat: &NodeHeartbeat, memory_room: Option<u64>) {
         if self.is_closed() || self.is_full() {
-            return sometimes!(pulse_withheld);
+            return sometimes!(node_heartbeat_withheld);
         }
         if let Err(error) = self.out.borrow_mut().push_heartbeat(heartbeat, memory_room) {
             tracing::error!(peer = %self.peer, "heartbeat not sent: {error}");
@@ -314,7 +314,7 @@ async fn receive<E: Env>(
             match decoded {
                 Ok(Some(frame)) => {
                     connection.frames_in.set(connection.frames_in.get() + 1);
-                    if let AnyFrame::Basic(Frame::Pulse(_)) = frame {
+                    if let AnyFrame::Basic(NodeHeartbeatFrame(_)) = frame {
                         connection.memory_room.set(Some(decoder.memory_room()));
                     }
                     if let Some(reason) = accept(own, connection, frame).await {
@@ -399,7 +399,7 @@ async fn accept(
                 return Some("too many membership events are queued".to_owned());
             }
         }
-        Frame::Pulse(heartbeat) => {
+        NodeHeartbeatFrame(heartbeat) => {
             note_space(connection, heartbeat.lacks_space);
             connection.heartbeat.set(Some((heartbeat, connection.heard_at.get())));
         }
@@ -499,13 +499,8 @@ mod tests {
     #[test]
     fn a_link_whose_peer_takes_nothing_ends_when_it_is_closed() {
         let connection = connection();
-        let message = Message::HeartbeatReply(HeartbeatReply {
-            term: Term(1),
-            round: 0,
-            standing: VotingStatus::Member,
-            quiet_ms: 0,
-            priority: 0,
-        });
+        let message =
+            Message::HeartbeatReply(HeartbeatReply::new(Term(1), 0, VotingStatus::Member));
         assert!(connection.send(ShardId(0), &message, &[]));
         let mut sending = std::pin::pin!(send(&connection, Deaf));
         assert_eq!(sending.as_mut().now_or_never(), None);
@@ -533,13 +528,7 @@ mod tests {
         });
         let runs = [entry.into()];
         while connection.send(ShardId(0), &append, &runs) {}
-        let answer = Message::HeartbeatReply(HeartbeatReply {
-            term: Term(1),
-            round: 0,
-            standing: VotingStatus::Member,
-            quiet_ms: 0,
-            priority: 0,
-        });
+        let answer = Message::HeartbeatReply(HeartbeatReply::new(Term(1), 0, VotingStatus::Member));
         let mut answers = 0;
         while connection.send(ShardId(1), &answer, &[]) {
             answers += 1;

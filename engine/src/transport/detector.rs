@@ -187,13 +187,17 @@ mod tests {
         Duration::from_millis(ms)
     }
 
+    fn beat(detector: &mut dyn FailureDetector, at: Duration) {
+        detector.pulsed(at);
+    }
+
     /// Replays heartbeats with these gaps, in milliseconds, and returns the time of the last one.
     fn replay(detector: &mut dyn FailureDetector, gaps: &[u64]) -> Duration {
         let mut at = Duration::ZERO;
         for gap in gaps {
             at += ms(*gap);
             assert!(!detector.suspects(at), "at {at:?}");
-            detector.pulsed(at);
+            beat(detector, at);
         }
         at
     }
@@ -229,7 +233,7 @@ mod tests {
         let last = replay(&mut phi, &[100; 50]);
         let before = time_to_suspect(&phi, last);
         assert!(phi.suspects(last + ms(3000)));
-        phi.pulsed(last + ms(3000));
+        beat(&mut phi, last + ms(3000));
         assert!(!phi.suspects(last + ms(3001)), "it is back");
         assert_eq!(time_to_suspect(&phi, last + ms(3000)), before);
     }
@@ -240,7 +244,7 @@ mod tests {
         let mut at = Duration::ZERO;
         for gap in [10, 990].repeat(40) {
             at += ms(gap);
-            phi.pulsed(at);
+            beat(&mut phi, at);
         }
         assert_eq!(time_to_suspect(&phi, at), TIMEOUT);
     }

@@ -193,6 +193,24 @@ pub struct MemberUpdate {
     pub members: Vec<MemberView>,
 }
 
+impl MemberUpdate {
+    /// Creates an update from its parts.
+    #[must_use]
+    pub fn new(
+        identity: Option<ClusterIdentity>,
+        table: Arc<MemberTable>,
+        members: Vec<MemberView>,
+    ) -> Self {
+        Self { identity, book: table, members }
+    }
+
+    /// Returns the full member table.
+    #[must_use]
+    pub fn member_table(&self) -> &Arc<MemberTable> {
+        &self.book
+    }
+}
+
 /// One node's view of a current or removed cluster member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberStatus {

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use coracle_engine::limits::READ_BATCHES_MAX;
 use coracle_engine::raft::membership::Configuration;
 use coracle_engine::raft::{
-    Append, AppendOutcome, AppendReply, Base, BootstrapProbe, BootstrapProbeReply, CommitMark,
-    Config, Entry, EntryKind, Event, Fault, HardState, Heartbeat, HeartbeatReply, Message, PreVote,
-    PreVoteReply, Raft, RaftLog, Ready, Refusal, Role, StartError, Vote, VoteReply, VotingStatus,
-    WriteMark,
+    Append, AppendOutcome, AppendReply, Base, BootstrapProbe, BootstrapProbeMessage,
+    BootstrapProbeReply, BootstrapProbeReplyMessage, CommitMark, Config, Entry, EntryKind, Event,
+    Fault, HardState, Heartbeat, HeartbeatReply, Message, PreVote, PreVoteReply, Raft, RaftLog,
+    Ready, Refusal, Role, StartError, Vote, VoteReply, VotingStatus, WriteMark,
 };
 use coracle_engine::{LogIndex, NodeId, Term};
 
@@ -67,7 +67,7 @@ fn vote(term: u64, last: (u64, u64)) -> Message {
 
 fn accepted(term: u64, matched: u64) -> Message {
     let outcome = AppendOutcome::Accepted { matched: LogIndex(matched) };
-    Message::AppendReply(AppendReply { term: Term(term), outcome, standing: VotingStatus::Member })
+    Message::AppendReply(AppendReply::new(Term(term), outcome, VotingStatus::Member))
 }
 
 /// Elects node 1 with the vote of node 2; its own first entry is not durable yet.
@@ -256,14 +256,8 @@ fn strangers_are_answered_but_do_not_count() {
             granted: false,
             committed: CommitMark::default(),
         }),
-        Message::HeartbeatReply(HeartbeatReply {
-            term,
-            round: 0,
-            standing: status,
-            quiet_ms: 0,
-            priority: 0,
-        }),
-        Message::AppendReply(AppendReply { term, outcome, standing: status }),
+        Message::HeartbeatReply(HeartbeatReply::new(term, 0, status)),
+        Message::AppendReply(AppendReply::new(term, outcome, status)),
     ] {
         assert!(tell(&mut raft, 4, message).is_empty());
         assert_eq!(raft.term(), Term(1));
@@ -332,13 +326,7 @@ fn an_answer_to_an_earlier_term_confirms_no_round() {
     let mut raft = start(hard_state(5, 0), &[1]).unwrap();
     let beat = Heartbeat { term: Term(4), commit: LogIndex(0), round: 7 };
     for message in [Message::Heartbeat(beat), append(4, (1, 1), 0, vec![]), vote(4, (9, 9))] {
-        let reply = HeartbeatReply {
-            term: Term(5),
-            round: 0,
-            standing: VotingStatus::Member,
-            quiet_ms: 0,
-            priority: 0,
-        };
+        let reply = HeartbeatReply::new(Term(5), 0, VotingStatus::Member);
         let ready = tell(&mut raft, 2, message);
         assert_eq!(ready.messages, [(NodeId(2), Message::HeartbeatReply(reply))]);
     }
@@ -379,13 +367,7 @@ fn what_no_correct_peer_says_is_reported_and_ignored() {
     assert!(matches!(ready.fault, Some(Fault::TwoLeaders { .. })), "{ready:?}");
     let ready = tell(&mut raft, 2, accepted(1, 2));
     assert!(matches!(ready.fault, Some(Fault::ImpossibleAck { position: 2, .. })));
-    let reply = HeartbeatReply {
-        term: Term(1),
-        round: 1,
-        standing: VotingStatus::Member,
-        quiet_ms: 0,
-        priority: 0,
-    };
+    let reply = HeartbeatReply::new(Term(1), 1, VotingStatus::Member);
     let ready = tell(&mut raft, 2, Message::HeartbeatReply(reply));
     assert!(matches!(ready.fault, Some(Fault::ImpossibleAck { position: 1, .. })));
     assert_eq!(raft.commit(), LogIndex(0));
@@ -524,13 +506,7 @@ fn a_leader_tells_what_each_voter_has_acknowledged() {
         Some(LogIndex(3)),
         "a vote request does not depose the leader"
     );
-    let newer = HeartbeatReply {
-        term: Term(term + 1),
-        round: 0,
-        standing: VotingStatus::Member,
-        quiet_ms: 0,
-        priority: 0,
-    };
+    let newer = HeartbeatReply::new(Term(term + 1), 0, VotingStatus::Member);
     tell(&mut raft, 2, Message::HeartbeatReply(newer));
     assert_eq!(matched(&raft, NodeId(2)), None, "it leads no more");
 }
@@ -567,12 +543,12 @@ fn a_damaged_replica_neither_votes_nor_stores_anything_until_a_leader_is_heard()
         raft.step(Event::Tick { now: Duration::from_secs(60) }, &mut ready);
         assert!(ready.is_empty(), "{ready:?}");
         let question = BootstrapProbe { incarnation: 5 };
-        let answers = tell(&mut raft, 3, Message::Census(question)).messages;
-        let [(_, Message::CensusReply(answer))] = answers[..] else { panic!("{answers:?}") };
+        let answers = tell(&mut raft, 3, BootstrapProbeMessage(question)).messages;
+        let [(_, BootstrapProbeReplyMessage(answer))] = answers[..] else { panic!("{answers:?}") };
         assert!(!answer.empty, "it was here before");
         let empty = BootstrapProbeReply { term: Term(0), empty: true, incarnation: 77 };
         for from in [2, 3] {
-            assert!(tell(&mut raft, from, Message::CensusReply(empty)).is_empty());
+            assert!(tell(&mut raft, from, BootstrapProbeReplyMessage(empty)).is_empty());
             assert!(tell(&mut raft, from, vote(9, (8, 8))).is_empty());
         }
         // A stale leader only learns the newer term.
@@ -586,7 +562,7 @@ fn a_damaged_replica_neither_votes_nor_stores_anything_until_a_leader_is_heard()
         let (index, term) = (LogIndex(base.1), Term(base.0));
         assert_eq!(ready.base, Some(Base { index, term, reset: true }));
         let status = VotingStatus::Returning(77);
-        let stored = HardState { term: Term(4), vote: None, commit: index, standing: status };
+        let stored = HardState::new(Term(4), None, index, status);
         assert_eq!(ready.hard_state, Some(stored));
         assert_eq!((raft.is_damaged(), raft.voting_status()), (false, Some(status)));
     }
@@ -603,7 +579,7 @@ fn a_leader_that_can_t_read_its_log_steps_down_and_keeps_its_term_and_vote() {
     );
     let stored = ready.hard_state.unwrap();
     assert_eq!((stored.term, stored.vote), (Term(2), Some(NodeId(1))));
-    assert_eq!((stored.standing, stored.commit), (VotingStatus::DAMAGED, LogIndex(1)));
+    assert_eq!((stored.voting_status(), stored.commit), (VotingStatus::DAMAGED, LogIndex(1)));
     assert!(tell(&mut raft, 2, vote(9, (8, 8))).is_empty());
     // A write issued before the damage says nothing about the current log.
     let mark = WriteMark { term: Term(2), index: LogIndex(3), rewrites: 0 };

@@ -83,7 +83,7 @@ fn elected(config: Config) -> Raft {
 fn acknowledge(raft: &mut Raft, from: NodeId) {
     let outcome = AppendOutcome::Accepted { matched: raft.last_index() };
     let (term, status) = (raft.term(), VotingStatus::Member);
-    tell(raft, from, Message::AppendReply(AppendReply { term, outcome, standing: status }));
+    tell(raft, from, Message::AppendReply(AppendReply::new(term, outcome, status)));
 }
 
 /// Like `elected`, but with the first entry committed.
@@ -107,11 +107,8 @@ fn beat(raft: &mut Raft, at: Duration) -> u64 {
 
 fn answer(raft: &mut Raft, from: NodeId, round: u64, quiet_ms: u32) {
     let reply = HeartbeatReply {
-        term: raft.term(),
-        round,
-        standing: VotingStatus::Member,
         quiet_ms,
-        priority: 0,
+        ..HeartbeatReply::new(raft.term(), round, VotingStatus::Member)
     };
     tell(raft, from, Message::HeartbeatReply(reply));
 }
@@ -266,13 +263,7 @@ fn a_voter_keeps_quiet_for_an_election_timeout_after_a_heartbeat() {
     assert_eq!((reply.round, reply.quiet_ms), (5, 1000));
     tick(&mut raft, ms(1010));
     // A message with a later term makes the voter forget its leader, but not its promise.
-    let reply = HeartbeatReply {
-        term: Term(4),
-        round: 0,
-        standing: VotingStatus::Member,
-        quiet_ms: 0,
-        priority: 0,
-    };
+    let reply = HeartbeatReply::new(Term(4), 0, VotingStatus::Member);
     tell(&mut raft, RIVAL, Message::HeartbeatReply(reply));
     assert_eq!((raft.term(), raft.leader()), (Term(4), None));
     tick(&mut raft, ms(2009));

@@ -543,7 +543,7 @@ fn what_was_acknowledged_before_a_readmission_needs_no_other_entry_to_be_committ
     assert_eq!(raft.role(), Role::Leader);
     let accepted = |matched: LogIndex, status| {
         let outcome = AppendOutcome::Accepted { matched };
-        Message::AppendReply(AppendReply { term, outcome, standing: status })
+        Message::AppendReply(AppendReply::new(term, outcome, status))
     };
     let returning = VotingStatus::Returning(9);
     let mut hear = |raft: &mut Raft, from, message| {
@@ -576,7 +576,7 @@ fn what_was_acknowledged_before_a_readmission_needs_no_other_entry_to_be_committ
         now += Duration::from_millis(60);
         raft.step(Event::Tick { now }, &mut ready);
         let (status, round) = (VotingStatus::Member, 0);
-        let reply = HeartbeatReply { term, round, standing: status, quiet_ms: 0, priority: 0 };
+        let reply = HeartbeatReply::new(term, round, status);
         message = Message::HeartbeatReply(reply);
     }
     assert!(asked, "3 has all entries, but nothing that it said counts");
@@ -672,7 +672,7 @@ fn votes_of_learners_do_not_elect() {
     let mark = ready.write_mark.unwrap();
     raft.step(Event::Durable(mark), &mut ready);
     let outcome = AppendOutcome::Accepted { matched: LogIndex(1) };
-    let reply = AppendReply { term: Term(1), outcome, standing: VotingStatus::Member };
+    let reply = AppendReply::new(Term(1), outcome, VotingStatus::Member);
     for (from, commit) in [(4, 0), (3, 1)] {
         let message = Message::AppendReply(reply);
         raft.step(Event::Message { from: NodeId(from), message }, &mut ready);

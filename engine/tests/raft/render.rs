@@ -2,7 +2,8 @@
 
 use coracle_engine::LogIndex;
 use coracle_engine::raft::{
-    AppendOutcome, Entry, EntryKind, Message, Raft, Readmission, Ready, VotingStatus,
+    AppendOutcome, BootstrapProbeMessage, BootstrapProbeReplyMessage, Entry, EntryKind, Message,
+    Raft, Readmission, Ready, VotingStatus,
 };
 
 pub fn entry(entry: &Entry) -> String {
@@ -58,7 +59,7 @@ pub fn message(message: &Message) -> String {
             format!("Append prev={prev} commit={commit} {}", entries(&m.entries))
         }
         Message::AppendReply(m) => {
-            let voting_status = status_suffix(m.standing);
+            let voting_status = status_suffix(m.voting_status());
             match m.outcome {
                 AppendOutcome::Accepted { matched } => {
                     format!("AppendReply accepted={matched}{voting_status}")
@@ -71,18 +72,20 @@ pub fn message(message: &Message) -> String {
         }
         Message::Heartbeat(m) => format!("Heartbeat commit={} round={}", m.commit, m.round),
         Message::HeartbeatReply(m) => {
-            format!("HeartbeatReply round={}{}", m.round, status_suffix(m.standing))
+            format!("HeartbeatReply round={}{}", m.round, status_suffix(m.voting_status()))
         }
         Message::TimeoutNow(_) => "TimeoutNow".to_owned(),
         Message::SnapshotOffer(m) => format!("SnapshotOffer {}/{}", m.snapshot_term, m.index),
-        Message::Census(m) => return format!("Census of {}", m.incarnation),
+        BootstrapProbeMessage(m) => return format!("Census of {}", m.incarnation),
         Message::Quiesce(m) => format!("Quiesce last={}", m.last),
         Message::Quiesced(m) => format!("Quiesced last={} asleep={}", m.last, m.asleep),
-        Message::ReadIndex(m) => format!("ReadIndex id={}{}", m.id, status_suffix(m.standing)),
+        Message::ReadIndex(m) => {
+            format!("ReadIndex id={}{}", m.id, status_suffix(m.voting_status()))
+        }
         Message::ReadIndexReply(m) => {
             format!("ReadIndexReply id={} {}/{}", m.id, m.committed.term, m.committed.index)
         }
-        Message::CensusReply(m) => {
+        BootstrapProbeReplyMessage(m) => {
             format!("CensusReply empty={} to {}", m.empty, m.incarnation)
         }
     };
@@ -108,7 +111,7 @@ pub fn effects(ready: &Ready, lines: &mut Vec<String>) {
     }
     if let Some(hs) = ready.hard_state {
         let vote = hs.vote.map_or("nobody".to_owned(), |vote| vote.to_string());
-        let (term, commit, voting_status) = (hs.term, hs.commit, status_suffix(hs.standing));
+        let (term, commit, voting_status) = (hs.term, hs.commit, status_suffix(hs.voting_status()));
         lines.push(format!("stores term={term} vote={vote} commit={commit}{voting_status}"));
     }
     if !ready.entries.is_empty() {

@@ -68,7 +68,7 @@ fn installed(term: u64, index: u64) -> Event {
 fn accepted(term: u64, matched: u64) -> Message {
     let outcome = AppendOutcome::Accepted { matched: LogIndex(matched) };
     let status = VotingStatus::Member;
-    Message::AppendReply(AppendReply { term: Term(term), outcome, standing: status })
+    Message::AppendReply(AppendReply::new(Term(term), outcome, status))
 }
 
 /// Elects a replica with the vote of node 2 and makes its log durable.
@@ -292,7 +292,7 @@ fn fetched_entries_are_sent_only_if_they_are_the_log_s() {
         hint_index: LogIndex(0),
         hint_term: Term(0),
     };
-    let reply = AppendReply { term: Term(3), outcome: hint, standing: VotingStatus::Member };
+    let reply = AppendReply::new(Term(3), hint, VotingStatus::Member);
     tell(&mut raft, 3, Message::AppendReply(reply));
     let ready = tell(&mut raft, 3, accepted(3, 0));
     assert_eq!((ready.fetches.len(), ready.fetches[0].first), (1, LogIndex(1)));
@@ -343,7 +343,7 @@ fn offers_that_are_held_back_are_of_the_next_snapshot() {
         hint_index: LogIndex(0),
         hint_term: Term(0),
     };
-    let reply = AppendReply { term: Term(3), outcome, standing: VotingStatus::Member };
+    let reply = AppendReply::new(Term(3), outcome, VotingStatus::Member);
     assert!(tell(&mut raft, 3, Message::AppendReply(reply)).is_empty(), "it has to wait");
     assert!(raft.is_offer_awaited());
     assert_eq!(raft.offered().count(), 0);
@@ -365,7 +365,7 @@ fn a_follower_catches_up_from_its_snapshot_until_it_has_the_log_or_falls_silent(
     raft.evict_to(LogIndex(5));
     let (prev_index, hint_index, hint_term) = (LogIndex(4), LogIndex(0), Term(0));
     let outcome = AppendOutcome::Rejected { prev_index, hint_index, hint_term };
-    let reply = AppendReply { term: Term(3), outcome, standing: VotingStatus::Member };
+    let reply = AppendReply::new(Term(3), outcome, VotingStatus::Member);
     tell(&mut raft, 3, Message::AppendReply(reply));
     let needs = |raft: &Raft| raft.catching_up().collect::<Vec<_>>();
     let beats = |raft: &mut Raft, count: u64| {
@@ -410,7 +410,7 @@ fn offers_that_are_no_longer_held_back_are_of_the_newest_snapshot() {
         hint_index: LogIndex(0),
         hint_term: Term(0),
     };
-    let reply = AppendReply { term: Term(3), outcome, standing: VotingStatus::Member };
+    let reply = AppendReply::new(Term(3), outcome, VotingStatus::Member);
     tell(&mut raft, 3, Message::AppendReply(reply));
     let beat = |raft: &mut Raft, ms| {
         let ready = step(raft, Event::Tick { now: Duration::from_millis(ms) });

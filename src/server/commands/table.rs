@@ -316,7 +316,7 @@ static COMMANDS: &[Spec] = &[
         "server",
         "4.0.0",
         "O(1)",
-        "What a key takes in memory",
+        "Returns the memory usage of a key",
         Handler::Container(MEMORY),
     ),
     spec("slowlog", -2, (0, 0, 0), "", "@slow").docs(

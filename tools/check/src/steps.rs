@@ -32,7 +32,7 @@ pub fn licences(task: &mut Task) -> io::Result<()> {
     task.run(task.cargo(&args))
 }
 
-pub fn book(task: &mut Task) -> io::Result<()> {
+pub fn site(task: &mut Task) -> io::Result<()> {
     with_tool(task, "book", "mdbook", &["mdbook", "build"])
 }
 

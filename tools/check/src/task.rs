@@ -210,8 +210,8 @@ mod tests {
 
     #[test]
     fn a_step_that_lacks_its_tool_is_not_reported_as_ok() {
-        let mut outcome = Outcome { name: "book", ..Outcome::default() };
-        outcome.skipped.insert(("book".into(), "mdbook is not installed".into()));
-        assert!(outcome.to_string().starts_with("skipped book"));
+        let mut outcome = Outcome { name: "wheel", ..Outcome::default() };
+        outcome.skipped.insert(("wheel".into(), "maturin is not installed".into()));
+        assert!(outcome.to_string().starts_with("skipped wheel"));
     }
 }

@@ -383,18 +383,17 @@ impl Cluster {
         queue: MembershipQueue,
     ) -> CoreConfig {
         let (settings, node) = (&self.settings, &self.nodes[at]);
-        let MemberUpdate { identity, book: table, members } =
-            members::update(service, !self.until_upgrade().is_zero());
+        let update = members::update(service, !self.until_upgrade().is_zero());
         let cores = node.disks.len() as u16;
         CoreConfig {
             cluster_id: "simulated".to_owned(),
-            identity,
+            identity: update.identity,
             node: node.id,
             core: CoreId(0),
             cores,
             shards: settings.shards,
-            members,
-            book: table,
+            book: update.member_table().clone(),
+            members: update.members,
             news: Some(queue),
             join: None,
             voters: node.voters.clone(),

@@ -52,7 +52,7 @@ pub fn open(own: NodeId, beginning: Beginning, file: &File) -> MembershipService
     let Beginning { nodes, voters, disk, ordered, found_after } = beginning;
     let first = || {
         let mut known = Knowledge::default();
-        known.book.merge(nodes.into_iter().map(record));
+        known.member_table_mut().merge(nodes.into_iter().map(record));
         known
     };
     let found = file.borrow().clone().unwrap_or_else(first);
@@ -76,7 +76,7 @@ fn record(id: NodeId) -> MemberRecord {
 /// upgrade is complete.
 #[must_use]
 pub fn update(service: &MembershipService, is_upgrading: bool) -> MemberUpdate {
-    let Knowledge { identity, book: table, .. } = service.knowledge();
+    let (identity, table) = (&service.knowledge().identity, service.knowledge().member_table());
     let own = service.own();
     let others = table.members().filter(|record| record.id != own.id);
     let view = |record: &MemberRecord| MemberView {
@@ -94,7 +94,7 @@ pub fn update(service: &MembershipService, is_upgrading: bool) -> MemberUpdate {
     if is_upgrading {
         table.set_stage(table.stage().min(UpgradeStage::Committed));
     }
-    MemberUpdate { identity: *identity, book: Arc::new(table), members }
+    MemberUpdate::new(*identity, Arc::new(table), members)
 }
 
 /// Runs the membership service for the lifetime of the process.

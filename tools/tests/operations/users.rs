@@ -41,7 +41,7 @@ fn nothing_is_done_without_a_login() {
         &mut connection,
         &[
             ("AUTH wrong", "WRONGPASS"),
-            ("AUTH nobody s3cret", "WRONGPASS"),
+            ("AUTH unknown s3cret", "WRONGPASS"),
             ("HELLO 3 AUTH default wrong", "WRONGPASS"),
             ("PING", "NOAUTH"),
             ("HELLO 2 AUTH default s3cret", "server"),

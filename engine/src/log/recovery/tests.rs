@@ -238,7 +238,7 @@ fn a_reset_counts_below_the_known_base_and_ends_contradictions() {
 
 #[test]
 fn a_shard_that_was_found_damaged_stays_so_until_it_begins_anew() {
-    let damaged = HardState { standing: VotingStatus::DAMAGED, ..hard_state(2, Some(3), 1) };
+    let damaged = hard_state(2, Some(3), 1).with_voting_status(VotingStatus::DAMAGED);
     let groups = [entries(1, 3, 1), vec![Given::HardState(damaged)]];
     assert_eq!(found(&groups, None), Err(ShardError::FoundBefore { shard: SHARD }));
     assert!(found(&[&groups[..], &[base(0, 0, true), state(2, 0)]].concat(), None).is_ok());
@@ -247,7 +247,7 @@ fn a_shard_that_was_found_damaged_stays_so_until_it_begins_anew() {
 /// Earlier versions marked a shard as damaged when its state machine rejected a snapshot.
 #[test]
 fn a_mark_is_forgiven_where_the_end_of_the_log_is_certain() {
-    let damaged = HardState { standing: VotingStatus::DAMAGED, ..hard_state(2, Some(3), 1) };
+    let damaged = hard_state(2, Some(3), 1).with_voting_status(VotingStatus::DAMAGED);
     let mark = vec![Given::HardState(damaged)];
     let trusting = |groups: &[Vec<Given>], snapshot| {
         let mut log = FakeLog::new();
@@ -260,7 +260,7 @@ fn a_mark_is_forgiven_where_the_end_of_the_log_is_certain() {
     let whole = whole.unwrap();
     assert_eq!(shape(&whole), ((2, 1), 5, vec![(3, 2)]));
     assert_eq!(
-        (whole.recorded.standing, whole.hard_state.vote),
+        (whole.recorded.voting_status(), whole.hard_state.vote),
         (VotingStatus::Member, Some(NodeId(3)))
     );
     let hole = trusting(&[base(2, 1, false), entries(6, 7, 2), mark.clone()], Some((4, 2)));

@@ -56,6 +56,37 @@ pub struct Knowledge {
     pub book: MemberTable,
 }
 
+impl Knowledge {
+    /// Creates the state from its parts.
+    #[must_use]
+    pub fn new(
+        identity: Option<ClusterIdentity>,
+        voters: Vec<NodeId>,
+        join: Option<String>,
+        table: MemberTable,
+    ) -> Self {
+        Self { identity, voters, join, ..Self::default() }.with_member_table(table)
+    }
+
+    /// Returns the member table.
+    #[must_use]
+    pub fn member_table(&self) -> &MemberTable {
+        &self.book
+    }
+
+    /// Returns the member table for modification.
+    pub fn member_table_mut(&mut self) -> &mut MemberTable {
+        &mut self.book
+    }
+
+    /// Replaces the member table.
+    #[must_use]
+    pub fn with_member_table(mut self, table: MemberTable) -> Self {
+        *self.member_table_mut() = table;
+        self
+    }
+}
+
 /// Whether a blank node may found its own cluster when no other node is configured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Alone {
@@ -186,13 +217,15 @@ impl MembershipService {
     /// Creates the service from the persisted state. `found` is `None` for a blank disk.
     #[must_use]
     pub fn new(found: Option<Knowledge>, voters: Vec<NodeId>, start: Start) -> Self {
-        let Knowledge { identity, join, book: table, .. } = found.unwrap_or_default();
+        let mut found = found.unwrap_or_default();
+        let table = std::mem::take(found.member_table_mut());
+        let Knowledge { identity, join, .. } = found;
         let moved = identity.is_some()
             && table.get(start.own.id).is_some_and(|last| !last.has_peer_address_of(&start.own));
         let table_lost = identity.is_some() && table.is_empty();
         let mut table = configured(table, &start);
         announce(&mut table, &start.own);
-        let knowledge = Knowledge { identity, voters, join, book: table };
+        let knowledge = Knowledge::new(identity, voters, join, table);
         let mut service = Self {
             knowledge,
             start,
@@ -239,7 +272,7 @@ impl MembershipService {
     ) {
         if protocol < FLOOR_VERSION {
             let greeting = Greeting { cluster: None, protocol, stage: UpgradeStage::Reversible };
-            self.greetings.insert(from, greeting, &self.knowledge.book);
+            self.greetings.insert(from, greeting, self.knowledge.member_table());
         }
         match self.knowledge.identity {
             None => self.find_cluster(now, (from, protocol), list, random),
@@ -278,7 +311,7 @@ impl MembershipService {
     pub fn report(&mut self, PeerReport { from, observed }: PeerReport) {
         let fence = match observed {
             Observed::Greeting(greeting) => {
-                return self.greetings.insert(from, greeting, &self.knowledge.book);
+                return self.greetings.insert(from, greeting, self.knowledge.member_table());
             }
             Observed::Accepted => {
                 self.accepted_by.insert(from);
@@ -291,14 +324,15 @@ impl MembershipService {
                 self.is_move_unconfirmed().then_some(Fence::Copied { witness: from })
             }
         };
-        self.knowledge.book.fence = self.knowledge.book.fence.or(fence);
+        let table = self.knowledge.member_table_mut();
+        table.fence = table.fence.or(fence);
     }
 
     /// Returns `true` if this node has a new address that not all members have accepted yet, which
     /// means that it may be a copy.
     #[must_use]
     pub fn is_move_unconfirmed(&self) -> bool {
-        let mut members = self.knowledge.book.members().map(|record| record.id);
+        let mut members = self.knowledge.member_table().members().map(|record| record.id);
         self.moved && members.any(|id| id != self.start.own.id && !self.accepted_by.contains(&id))
     }
 
@@ -318,7 +352,7 @@ impl MembershipService {
     fn merge_table(&mut self, from: NodeId, mut records: Vec<MemberRecord>) {
         let is_table = !records.is_empty();
         records.retain(|it| self.replaced.get(&it.id).is_none_or(|version| it.version > *version));
-        self.knowledge.book.hear(from, records);
+        self.knowledge.member_table_mut().hear(from, records);
         if is_table && self.is_member(from) {
             self.greetings.note_table(from);
         }
@@ -328,7 +362,8 @@ impl MembershipService {
     /// cluster by mistake.
     fn was_refounded(&self, claim: &MemberRecord) -> bool {
         let own = &self.start.own;
-        let mut others = self.knowledge.book.records().filter(|record| record.id != own.id);
+        let mut others =
+            self.knowledge.member_table().records().filter(|record| record.id != own.id);
         let had_others = others.any(|record| record.removed || record.incarnation.is_some());
         (self.founded || self.start.alone == Alone::Ordered)
             && !had_others
@@ -341,7 +376,7 @@ impl MembershipService {
     /// after every other change, before the state is persisted.
     pub fn advance_upgrade(&mut self) {
         let Some(identity) = self.knowledge.identity else { return };
-        let table = &mut self.knowledge.book;
+        let table = self.knowledge.member_table_mut();
         let was_founder = self.knowledge.voters.contains(&self.start.own.id);
         if table.records().len() <= 1 && (self.table_lost || !was_founder) {
             return; // there may be unknown members
@@ -435,22 +470,23 @@ impl MembershipService {
     /// Marks the cluster identity as final once every member has reported the same one.
     fn settle(&mut self) {
         let Some(own) = &mut self.knowledge.identity else { return };
-        if self.knowledge.book.members().count() > 1 {
+        if self.knowledge.member_table().members().count() > 1 {
             self.knowledge.join = None; // the member table is sufficient from now on
         }
-        let others = self.knowledge.book.members().filter(|record| record.id != self.start.own.id);
+        let others =
+            self.knowledge.member_table().members().filter(|record| record.id != self.start.own.id);
         own.settled |= others.map(|record| record.id).all(|id| self.agreeing.contains(&id));
     }
 
     /// Returns `true` if `node` is a member of the cluster.
     fn is_member(&self, node: NodeId) -> bool {
-        self.knowledge.book.get(node).is_some_and(|record| !record.removed)
+        self.knowledge.member_table().get(node).is_some_and(|record| !record.removed)
     }
 
     /// Sets the address from which to request the member table. It is remembered until another
     /// member is known.
     pub fn join_at(&mut self, address: Option<String>) {
-        if self.knowledge.book.members().count() <= 1 {
+        if self.knowledge.member_table().members().count() <= 1 {
             self.knowledge.join = address.or(self.knowledge.join.take());
         }
     }
@@ -462,30 +498,30 @@ impl MembershipService {
     ///
     /// Returns a [`MemberTableError`] and leaves the table unchanged.
     pub fn add(&mut self, record: MemberRecord) -> Result<MemberRecord, MemberTableError> {
-        let record = match self.knowledge.book.get(record.id) {
+        let record = match self.knowledge.member_table().get(record.id) {
             Some(known) => complete(&record, known),
             None => record,
         };
-        self.knowledge.book.put(MemberRecord { removed: false, ..record }).cloned()
+        self.knowledge.member_table_mut().put(MemberRecord { removed: false, ..record }).cloned()
     }
 
     /// Removes a member. Returns `None` if `id` is not a member.
     pub fn remove(&mut self, id: NodeId) -> Option<MemberRecord> {
-        let known = self.knowledge.book.get(id).filter(|known| !known.removed)?;
+        let known = self.knowledge.member_table().get(id).filter(|known| !known.removed)?;
         let removed = MemberRecord { removed: true, ..known.clone() };
-        self.knowledge.book.put(removed).ok().cloned()
+        self.knowledge.member_table_mut().put(removed).ok().cloned()
     }
 
     /// Returns `true` if this node's record in the member table is missing or differs from its own.
     #[must_use]
     pub fn is_misknown(&self) -> bool {
-        let known = self.knowledge.book.get(self.start.own.id);
+        let known = self.knowledge.member_table().get(self.start.own.id);
         known.is_none_or(|known| is_misknown(known, &self.start.own))
     }
 
     /// Updates this node's record in the member table. Returns the error if the update fails.
     pub fn announce(&mut self) -> Option<MemberTableError> {
-        announce(&mut self.knowledge.book, &self.start.own)
+        announce(self.knowledge.member_table_mut(), &self.start.own)
     }
 }
 

@@ -10,10 +10,10 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::limits::{PAYLOAD_BYTES_MAX, TERM_MAX};
 use crate::raft::{
-    Append, AppendOutcome, AppendReply, BootstrapProbe, BootstrapProbeReply, CommitMark, Entry,
-    EntryKind, Heartbeat, HeartbeatReply, Message, PreVote, PreVoteReply, Quiesce, Quiesced,
-    ReadIndex, ReadIndexReply, Readmission, SnapshotOffer, TimeoutNow, Vote, VoteReply,
-    VotingStatus,
+    Append, AppendOutcome, AppendReply, BootstrapProbe, BootstrapProbeMessage, BootstrapProbeReply,
+    BootstrapProbeReplyMessage, CommitMark, Entry, EntryKind, Heartbeat, HeartbeatReply, Message,
+    PreVote, PreVoteReply, Quiesce, Quiesced, ReadIndex, ReadIndexReply, Readmission,
+    SnapshotOffer, TimeoutNow, Vote, VoteReply, VotingStatus,
 };
 use crate::transport::wire::header::Kind;
 use crate::{LogIndex, Term};
@@ -53,8 +53,8 @@ pub(crate) fn kind_of(message: &Message) -> Kind {
         Message::HeartbeatReply(_) => Kind::HeartbeatReply,
         Message::SnapshotOffer(_) => Kind::SnapshotOffer,
         Message::TimeoutNow(_) => Kind::TimeoutNow,
-        Message::Census(_) => Kind::BootstrapProbe,
-        Message::CensusReply(_) => Kind::BootstrapProbeReply,
+        BootstrapProbeMessage(_) => Kind::BootstrapProbe,
+        BootstrapProbeReplyMessage(_) => Kind::BootstrapProbeReply,
         Message::Quiesce(_) => Kind::Quiesce,
         Message::Quiesced(_) => Kind::Quiesced,
         Message::ReadIndex(_) => Kind::ReadIndex,
@@ -99,7 +99,7 @@ pub(crate) fn encode_fixed(version: u8, message: &Message, out: &mut BytesMut) {
         Message::HeartbeatReply(m) => {
             out.put_u64_le(m.term.0);
             out.put_u64_le(m.round);
-            encode_voting_status(m.standing, out);
+            encode_voting_status(m.voting_status(), out);
             out.put_u32_le(m.quiet_ms);
             out.put_i8(m.priority);
         }
@@ -109,8 +109,8 @@ pub(crate) fn encode_fixed(version: u8, message: &Message, out: &mut BytesMut) {
             out.put_u64_le(m.snapshot_term.0);
         }
         Message::TimeoutNow(m) => out.put_u64_le(m.term.0),
-        Message::Census(m) => out.put_u64_le(m.incarnation),
-        Message::CensusReply(m) => {
+        BootstrapProbeMessage(m) => out.put_u64_le(m.incarnation),
+        BootstrapProbeReplyMessage(m) => {
             encode_answer(m.term, m.empty, out);
             out.put_u64_le(m.incarnation);
         }
@@ -125,7 +125,7 @@ pub(crate) fn encode_fixed(version: u8, message: &Message, out: &mut BytesMut) {
         Message::ReadIndex(m) => {
             out.put_u64_le(m.term.0);
             out.put_u64_le(m.id);
-            encode_voting_status(m.standing, out);
+            encode_voting_status(m.voting_status(), out);
         }
         Message::ReadIndexReply(m) => {
             out.put_u64_le(m.term.0);
@@ -215,7 +215,7 @@ fn encode_append_reply(m: &AppendReply, out: &mut BytesMut) {
             out.put_u64_le(hint_term.0);
         }
     }
-    encode_voting_status(m.standing, out);
+    encode_voting_status(m.voting_status(), out);
 }
 
 fn encode_voting_status(status: VotingStatus, out: &mut BytesMut) {
@@ -272,10 +272,14 @@ pub(crate) fn decode(version: u8, kind: Kind, mut body: Bytes) -> Result<Option<
             Message::SnapshotOffer(SnapshotOffer { term, index, snapshot_term })
         }
         Kind::TimeoutNow => Message::TimeoutNow(TimeoutNow { term: begun_term(b)? }),
-        Kind::BootstrapProbe => Message::Census(BootstrapProbe { incarnation: get_u64(b)? }),
+        Kind::BootstrapProbe => BootstrapProbeMessage(BootstrapProbe { incarnation: get_u64(b)? }),
         Kind::BootstrapProbeReply => {
             let (term, empty) = decode_answer(b)?;
-            Message::CensusReply(BootstrapProbeReply { term, empty, incarnation: get_u64(b)? })
+            BootstrapProbeReplyMessage(BootstrapProbeReply {
+                term,
+                empty,
+                incarnation: get_u64(b)?,
+            })
         }
         Kind::Quiesce => {
             Message::Quiesce(Quiesce { term: begun_term(b)?, last: LogIndex(get_u64(b)?) })
@@ -286,7 +290,7 @@ pub(crate) fn decode(version: u8, kind: Kind, mut body: Bytes) -> Result<Option<
         }
         Kind::ReadIndex => {
             let (term, id) = (begun_term(b)?, get_u64(b)?);
-            Message::ReadIndex(ReadIndex { term, id, standing: decode_voting_status(b)? })
+            Message::ReadIndex(ReadIndex::new(term, id, decode_voting_status(b)?))
         }
         Kind::ReadIndexReply => {
             let (term, id) = (begun_term(b)?, get_u64(b)?);
@@ -309,7 +313,7 @@ pub(super) fn decode_heartbeat_reply(body: &mut impl Buf) -> Result<HeartbeatRep
     let (term, round) = (Term(get_u64(body)?), get_u64(body)?);
     let (status, quiet_ms) = (decode_voting_status(body)?, get_u32(body)?);
     let priority = body.try_get_i8().map_err(|_| Problem::SHORT)?;
-    Ok(HeartbeatReply { term, round, standing: status, quiet_ms, priority })
+    Ok(HeartbeatReply { quiet_ms, priority, ..HeartbeatReply::new(term, round, status) })
 }
 
 fn decode_question(body: &mut Bytes) -> Result<(Term, LogIndex, Term), Problem> {
@@ -413,7 +417,7 @@ pub(super) fn decode_append_reply(body: &mut impl Buf) -> Result<AppendReply, Pr
         Ok(_) => return Err(Problem("neither accepted nor rejected")),
         Err(_) => return Err(Problem::SHORT),
     };
-    Ok(AppendReply { term, outcome, standing: decode_voting_status(body)? })
+    Ok(AppendReply::new(term, outcome, decode_voting_status(body)?))
 }
 
 fn decode_voting_status(body: &mut impl Buf) -> Result<VotingStatus, Problem> {

@@ -157,7 +157,7 @@ mod tests {
 
     fn frequent() -> Vec<Envelope> {
         let outcome = AppendOutcome::Accepted { matched: LogIndex(12) };
-        let reply = AppendReply { term: TERM, outcome, standing: VotingStatus::Member };
+        let reply = AppendReply::new(TERM, outcome, VotingStatus::Member);
         let heartbeat = Heartbeat { term: TERM, commit: LogIndex(12), round: 4 };
         let run = append(["ab", ""].into_iter().collect());
         vec![run, Message::AppendReply(reply).into(), Message::Heartbeat(heartbeat).into()]

@@ -54,6 +54,9 @@ pub enum Frame {
     },
 }
 
+/// The [`Frame`] variant that carries a [`NodeHeartbeat`].
+pub use Frame::Pulse as NodeHeartbeatFrame;
+
 /// A decoder that splits a byte stream into frames.
 ///
 /// ```
@@ -156,7 +159,7 @@ impl FrameDecoder {
     }
 
     /// Returns the headroom under the sender's memory limit in bytes, according to the latest
-    /// [`Frame::Pulse`]. Returns `None` if the sender has no limit.
+    /// [`NodeHeartbeatFrame`]. Returns `None` if the sender has no limit.
     #[must_use]
     pub fn memory_room(&self) -> Option<u64> {
         self.memory_room
@@ -208,7 +211,7 @@ fn decode_body(
         Kind::Members => members::decode(version, body).map(Frame::Members),
         Kind::NodeHeartbeat => NodeHeartbeat::decode(version, body).map(|(heartbeat, room)| {
             *memory_room = room;
-            Frame::Pulse(heartbeat)
+            NodeHeartbeatFrame(heartbeat)
         }),
         Kind::LeaderQuery => return leaders::decode_query(body).map(AnyFrame::LeaderQuery),
         Kind::LeaderReport => return LeaderReport::decode(body).map(AnyFrame::LeaderReport),

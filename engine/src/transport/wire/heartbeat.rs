@@ -16,10 +16,6 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::transport::wire::body::{self, Problem};
 use crate::{ShardId, Term};
 
-/// Former name of [`NodeHeartbeat`].
-#[deprecated = "renamed to NodeHeartbeat"]
-pub type Pulse = NodeHeartbeat;
-
 /// The first version whose heartbeats report low space.
 const SPACE_SINCE: u8 = 6;
 

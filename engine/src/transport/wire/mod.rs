@@ -39,12 +39,10 @@ mod out;
 pub use crate::transport::members::MemberList;
 pub(crate) use body::CANDIDACY_SINCE;
 pub use bundle::Bundle;
-pub use decoder::{AnyFrame, Frame, FrameDecoder};
+pub use decoder::{AnyFrame, Frame, FrameDecoder, NodeHeartbeatFrame};
 pub use error::{EncodeError, WireError};
 pub use header::{HEADER_BYTES, VERSION, VERSION_MIN};
 pub use heartbeat::NodeHeartbeat;
-#[allow(deprecated)]
-pub use heartbeat::Pulse;
 pub use hello::{Hello, HelloReply, RefuseReason};
 pub(crate) use leaders::LEADERS_SINCE;
 pub use leaders::LeaderReport;
@@ -55,3 +53,7 @@ pub use out::OutBuf;
 pub fn is_tls(received: &[u8]) -> bool {
     matches!(received, [0x15 | 0x16, 3, ..])
 }
+
+/// Former name of [`NodeHeartbeat`].
+#[deprecated = "renamed to NodeHeartbeat"]
+pub type Pulse = NodeHeartbeat;

@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use coracle_engine::raft::membership::{Configuration, NodeSet, Reconfiguration, Transition};
-use coracle_engine::raft::{AppendOutcome, Entry, EntryKind, Message, WriteMark};
+use coracle_engine::raft::{
+    AppendOutcome, BootstrapProbeMessage, BootstrapProbeReplyMessage, Entry, EntryKind, Message,
+    WriteMark,
+};
 use coracle_engine::{LogIndex, NodeId, Term};
 
 use super::confchange::change;
@@ -143,7 +146,7 @@ pub fn letter_text(letter: &Letter, words: &Words) -> String {
         Message::HeartbeatReply(_) => ("MsgHeartbeatResp", "0/0".to_owned(), String::new()),
         Message::TimeoutNow(_) => ("MsgTimeoutNow", "0/0".to_owned(), String::new()),
         Message::SnapshotOffer(_) => ("MsgSnap", "0/0".to_owned(), String::new()),
-        Message::Census(_) | Message::CensusReply(_) => {
+        BootstrapProbeMessage(_) | BootstrapProbeReplyMessage(_) => {
             unreachable!("these scenarios have no blank replicas")
         }
         Message::Quiesce(_) | Message::Quiesced(_) => {

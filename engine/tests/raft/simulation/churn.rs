@@ -14,7 +14,7 @@ impl Run {
             let node = self.cluster.node(*id);
             let asks = self.faults.bootstrap_probe || !self.initial.is_voter(*id);
             let stored = node.disk.written || !asks && node.lost.is_empty();
-            node.counts && stored && node.disk.hard_state.standing == VotingStatus::Member
+            node.counts && stored && node.disk.hard_state.voting_status() == VotingStatus::Member
         };
         ids.into_iter().filter(counts).collect()
     }

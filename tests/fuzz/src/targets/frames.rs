@@ -5,13 +5,14 @@ use coracle_engine::identity::{ClusterIdentity, ClusterUuid};
 use coracle_engine::limits::FRAME_BYTES_MAX;
 use coracle_engine::members::MemberRecord;
 use coracle_engine::raft::{
-    Append, AppendOutcome, AppendReply, BootstrapProbe, BootstrapProbeReply, CommitMark, Entry,
-    EntryKind, Heartbeat, HeartbeatReply, Message, PreVote, PreVoteReply, Quiesce, Quiesced,
-    ReadIndex, ReadIndexReply, SnapshotOffer, TimeoutNow, Vote, VoteReply, VotingStatus,
+    Append, AppendOutcome, AppendReply, BootstrapProbe, BootstrapProbeMessage, BootstrapProbeReply,
+    BootstrapProbeReplyMessage, CommitMark, Entry, EntryKind, Heartbeat, HeartbeatReply, Message,
+    PreVote, PreVoteReply, Quiesce, Quiesced, ReadIndex, ReadIndexReply, SnapshotOffer, TimeoutNow,
+    Vote, VoteReply, VotingStatus,
 };
 use coracle_engine::wire::{
-    Frame, FrameDecoder, HEADER_BYTES, Hello, HelloReply, MemberList, NodeHeartbeat, OutBuf,
-    RefuseReason, VERSION, VERSION_MIN, WireError,
+    Frame, FrameDecoder, HEADER_BYTES, Hello, HelloReply, MemberList, NodeHeartbeat,
+    NodeHeartbeatFrame, OutBuf, RefuseReason, VERSION, VERSION_MIN, WireError,
 };
 use coracle_engine::{CoreId, LogIndex, NodeId, ShardId, Term};
 
@@ -83,7 +84,7 @@ pub(super) fn encode_like(data: &[u8], frames: &[Frame]) -> Vec<u8> {
             Frame::SnapshotHelloReply(reply) => out.push_snapshot_hello_reply(reply),
             Frame::Raft { shard, message } => out.push_message(*shard, message),
             Frame::Members(list) => out.push_members(list.identity, list.records.iter()),
-            Frame::Pulse(heartbeat) => out.push_heartbeat(heartbeat, decoder.memory_room()),
+            NodeHeartbeatFrame(heartbeat) => out.push_heartbeat(heartbeat, decoder.memory_room()),
         };
         pushed.expect("a decoded frame can be encoded");
     }
@@ -108,7 +109,7 @@ pub(super) fn mend(data: &mut [u8]) {
     mend_with_length_at(12, data);
 }
 
-/// Like [`mend`], for headers that have the length of the body at this offset.
+/// Repairs the checksums of consecutive frames whose headers have the body length at `offset`.
 pub(super) fn mend_with_length_at(offset: usize, mut data: &mut [u8]) {
     while data.len() >= HEADER_BYTES {
         let length = u32_at(data, offset).map_or(0, |length| length as usize);
@@ -178,9 +179,8 @@ pub(super) fn examples() -> Vec<(&'static str, Frame)> {
     let refused =
         HelloReply::Refused { reason: RefuseReason::Cluster, text: "other cluster".to_owned() };
     let raft = |message| Frame::Raft { shard: ShardId(0x0A0B), message };
-    let answer = |outcome| {
-        raft(Message::AppendReply(AppendReply { term, outcome, standing: VotingStatus::Member }))
-    };
+    let answer =
+        |outcome| raft(Message::AppendReply(AppendReply::new(term, outcome, VotingStatus::Member)));
     let beat = Heartbeat { term, commit: LogIndex(12), round: 4 };
     let status = VotingStatus::Returning(77);
     let offer = SnapshotOffer { term, index: last_index, snapshot_term: last_term };
@@ -193,7 +193,7 @@ pub(super) fn examples() -> Vec<(&'static str, Frame)> {
         ("snapshot-hello", Frame::SnapshotHello(hello())),
         ("snapshot-hello-accepted", Frame::SnapshotHelloReply(HelloReply::Accepted(hello()))),
         ("members", Frame::Members(members())),
-        ("pulse", Frame::Pulse(NodeHeartbeat { count: 3, hash: 77, lacks_space: true })),
+        ("pulse", NodeHeartbeatFrame(NodeHeartbeat { count: 3, hash: 77, lacks_space: true })),
         (
             "pre-vote",
             raft(Message::PreVote(PreVote {
@@ -236,23 +236,14 @@ pub(super) fn examples() -> Vec<(&'static str, Frame)> {
         ("append-accepted", answer(accepted)),
         ("append-rejected", answer(rejected)),
         ("heartbeat", raft(Message::Heartbeat(beat))),
-        (
-            "heartbeat-reply",
-            raft(Message::HeartbeatReply(HeartbeatReply {
-                term,
-                round: 4,
-                standing: status,
-                quiet_ms: 0,
-                priority: 0,
-            })),
-        ),
+        ("heartbeat-reply", raft(Message::HeartbeatReply(HeartbeatReply::new(term, 4, status)))),
         ("timeout-now", raft(Message::TimeoutNow(TimeoutNow { term }))),
         ("snapshot-offer", raft(Message::SnapshotOffer(offer))),
-        ("census", raft(Message::Census(BootstrapProbe { incarnation: 77 }))),
-        ("census-reply", raft(Message::CensusReply(probe_reply))),
+        ("census", raft(BootstrapProbeMessage(BootstrapProbe { incarnation: 77 }))),
+        ("census-reply", raft(BootstrapProbeReplyMessage(probe_reply))),
         ("quiesce", raft(Message::Quiesce(Quiesce { term, last: last_index }))),
         ("quiesced", raft(Message::Quiesced(Quiesced { term, last: last_index, asleep: true }))),
-        ("read-index", raft(Message::ReadIndex(ReadIndex { term, id: 5, standing: status }))),
+        ("read-index", raft(Message::ReadIndex(ReadIndex::new(term, 5, status)))),
         (
             "read-index-reply",
             raft(Message::ReadIndexReply(ReadIndexReply {

@@ -6,7 +6,8 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use coracle_engine::raft::{
-    AppendOutcome, AppendReply, Entry, HeartbeatReply, Message, PreVoteReply, Role, VoteReply,
+    AppendOutcome, AppendReply, BootstrapProbeMessage, BootstrapProbeReplyMessage, Entry,
+    HeartbeatReply, Message, PreVoteReply, Role, VoteReply,
 };
 use coracle_engine::{LogIndex, NodeId};
 
@@ -374,8 +375,8 @@ fn count_decision(message: &Message) {
         Message::HeartbeatReply(HeartbeatReply { .. }) => Decision::HeartbeatAnswered,
         Message::Append(_) => Decision::AppendSent,
         Message::SnapshotOffer(_)
-        | Message::Census(_)
-        | Message::CensusReply(_)
+        | BootstrapProbeMessage(_)
+        | BootstrapProbeReplyMessage(_)
         | Message::Quiesce(_)
         | Message::Quiesced(_)
         | Message::ReadIndex(_)

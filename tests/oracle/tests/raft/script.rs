@@ -395,8 +395,7 @@ impl World {
                 }
                 self.acks.insert((term, peer), most.max(matched));
                 let outcome = AppendOutcome::Accepted { matched: LogIndex(matched) };
-                let reply =
-                    AppendReply { term: Term(term), outcome, standing: VotingStatus::Member };
+                let reply = AppendReply::new(Term(term), outcome, VotingStatus::Member);
                 vec![Input::Receive(peer, Message::AppendReply(reply))]
             }
             Op::Reject { peer, back, hint, term: hint_term } => {
@@ -414,21 +413,16 @@ impl World {
                 };
                 from_peer(
                     peer,
-                    Message::AppendReply(AppendReply {
-                        term: Term(term),
+                    Message::AppendReply(AppendReply::new(
+                        Term(term),
                         outcome,
-                        standing: VotingStatus::Member,
-                    }),
+                        VotingStatus::Member,
+                    )),
                 )
             }
             Op::AnswerHeartbeat { peer, ahead } => {
-                let reply = HeartbeatReply {
-                    term: Term(near(term, ahead).max(1)),
-                    round: 0,
-                    standing: VotingStatus::Member,
-                    quiet_ms: 0,
-                    priority: 0,
-                };
+                let reply =
+                    HeartbeatReply::new(Term(near(term, ahead).max(1)), 0, VotingStatus::Member);
                 from_peer(peer, Message::HeartbeatReply(reply))
             }
         }

@@ -251,13 +251,7 @@ impl Theirs {
     }
 
     fn term_notice(&self) -> HeartbeatReply {
-        HeartbeatReply {
-            term: Term(self.term()),
-            round: 0,
-            standing: VotingStatus::Member,
-            quiet_ms: 0,
-            priority: 0,
-        }
+        HeartbeatReply::new(Term(self.term()), 0, VotingStatus::Member)
     }
 
     /// Trims an append to start at the commit index, because the `raft` crate ignores one that

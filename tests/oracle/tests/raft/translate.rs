@@ -5,8 +5,9 @@
 
 use bytes::Bytes;
 use coracle_engine::raft::{
-    Append, AppendOutcome, AppendReply, CommitMark, Entry, EntryKind, Heartbeat, HeartbeatReply,
-    Message, PreVote, PreVoteReply, TimeoutNow, Vote, VoteReply, VotingStatus,
+    Append, AppendOutcome, AppendReply, BootstrapProbeMessage, BootstrapProbeReplyMessage,
+    CommitMark, Entry, EntryKind, Heartbeat, HeartbeatReply, Message, PreVote, PreVoteReply,
+    TimeoutNow, Vote, VoteReply, VotingStatus,
 };
 use coracle_engine::{LogIndex, NodeId, Term};
 use raft::eraftpb;
@@ -80,8 +81,8 @@ pub fn message_to_theirs(from: NodeId, to: NodeId, message: &Message) -> eraftpb
         Message::HeartbeatReply(_) => m.set_msg_type(MessageType::MsgHeartbeatResponse),
         Message::TimeoutNow(_) => m.set_msg_type(MessageType::MsgTimeoutNow),
         Message::SnapshotOffer(_)
-        | Message::Census(_)
-        | Message::CensusReply(_)
+        | BootstrapProbeMessage(_)
+        | BootstrapProbeReplyMessage(_)
         | Message::Quiesce(_)
         | Message::Quiesced(_)
         | Message::ReadIndex(_)
@@ -138,18 +139,14 @@ pub fn message_to_ours(m: &eraftpb::Message) -> Message {
             } else {
                 AppendOutcome::Accepted { matched: index }
             };
-            Message::AppendReply(AppendReply { term, outcome, standing: VotingStatus::Member })
+            Message::AppendReply(AppendReply::new(term, outcome, VotingStatus::Member))
         }
         MessageType::MsgHeartbeat => {
             Message::Heartbeat(Heartbeat { term, commit: LogIndex(m.commit), round: 0 })
         }
-        MessageType::MsgHeartbeatResponse => Message::HeartbeatReply(HeartbeatReply {
-            term,
-            round: 0,
-            standing: VotingStatus::Member,
-            quiet_ms: 0,
-            priority: 0,
-        }),
+        MessageType::MsgHeartbeatResponse => {
+            Message::HeartbeatReply(HeartbeatReply::new(term, 0, VotingStatus::Member))
+        }
         MessageType::MsgTimeoutNow => Message::TimeoutNow(TimeoutNow { term }),
         other => panic!("the `raft` crate sent {other:?}, which is not in this comparison"),
     }

@@ -167,7 +167,7 @@ pub fn problems(stored: &Stored) -> Vec<String> {
                 replica.recorded.term
             ));
         }
-        if matches!(found.hard_state().standing, VotingStatus::Returning(name) if name > 0) {
+        if matches!(found.hard_state().voting_status(), VotingStatus::Returning(name) if name > 0) {
             lines.push(format!(
                 "shard {shard}: this replica lost its data and does not vote until the other \
                  replicas readmit it"
@@ -243,7 +243,7 @@ fn replica(stored: &Stored, (shard, core, found): (ShardId, CoreId, &StoredShard
         "term": state.term.0,
         "vote": state.vote.map(|NodeId(vote)| vote),
         "commit": committed(found).0,
-        "counts": state.standing == VotingStatus::Member,
+        "counts": state.voting_status() == VotingStatus::Member,
         "first": log.map(|it| it.base.0.next().0),
         "last": log.map(|it| it.last.0),
         "last_term": log.map(|it| it.last_term().0),

@@ -94,7 +94,7 @@ pub fn choose(
     // Nodes that can vote and still have every entry that they acknowledged.
     let counts: BTreeSet<NodeId> = found()
         .filter(|(_, stored)| {
-            stored.replica.is_ok() && stored.hard_state().standing == VotingStatus::Member
+            stored.replica.is_ok() && stored.hard_state().voting_status() == VotingStatus::Member
         })
         .map(|(node, _)| node)
         .collect();

@@ -202,7 +202,7 @@ impl DurableShard {
     fn check_trimmed(&self, trimmed: Lsn) -> Checked {
         let gone = |at: Option<Lsn>| at.is_some_and(|at| at < trimmed);
         // A damaged replica discards everything except its hard state.
-        let damaged = self.hard_state.standing == VotingStatus::DAMAGED;
+        let damaged = self.hard_state.voting_status() == VotingStatus::DAMAGED;
         let base = if damaged { self.log.last() } else { self.base };
         let above = usize::try_from(base.0).unwrap_or(usize::MAX).min(self.places.len());
         let entry = self.places[above..].iter().position(|place| *place < trimmed);
@@ -236,7 +236,7 @@ impl DurableShard {
     /// Returns true if a durable hard state marks the replica as a full member.
     #[must_use]
     pub fn is_member(&self) -> bool {
-        self.hard_state_at.is_some() && self.hard_state.standing == VotingStatus::Member
+        self.hard_state_at.is_some() && self.hard_state.voting_status() == VotingStatus::Member
     }
 
     /// Returns true if any hard state is durable.
@@ -248,7 +248,7 @@ impl DurableShard {
     /// Returns true if the hard state marks the replica as recovering from data loss.
     #[must_use]
     pub fn is_returning(&self) -> bool {
-        matches!(self.hard_state.standing, VotingStatus::Returning(_))
+        matches!(self.hard_state.voting_status(), VotingStatus::Returning(_))
     }
 
     /// Returns true if the log prefix that ends with this link is durable, in the log or in the

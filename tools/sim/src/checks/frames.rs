@@ -16,7 +16,10 @@
 //! later term by then, the state promised in the earlier term may be gone, or may never have been
 //! written. This is safe because the sender will not act in the earlier term again.
 
-use coracle_engine::raft::{AppendOutcome, AppendReply, CommitMark, Message, Vote};
+use coracle_engine::raft::{
+    AppendOutcome, AppendReply, BootstrapProbeMessage, BootstrapProbeReplyMessage, CommitMark,
+    Message, Vote,
+};
 use coracle_engine::wire::Frame;
 use coracle_engine::{LogIndex, NodeId, ShardId, Term};
 
@@ -43,8 +46,8 @@ impl Checker {
         message: &Message,
     ) -> Checked {
         match message {
-            Message::PreVote(_) | Message::PreVoteReply(_) | Message::Census(_) => Ok(()),
-            Message::CensusReply(m) => self.check_term(from, shard, m.term),
+            Message::PreVote(_) | Message::PreVoteReply(_) | BootstrapProbeMessage(_) => Ok(()),
+            BootstrapProbeReplyMessage(m) => self.check_term(from, shard, m.term),
             Message::Vote(m) => self.check_candidate(from, shard, m),
             Message::VoteReply(m) if !m.granted => self.check_term(from, shard, m.term),
             Message::VoteReply(m) => self.check_vote(from, to, shard, m.term),

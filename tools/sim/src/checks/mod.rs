@@ -419,7 +419,8 @@ impl Checker {
     pub fn is_settled(&self, node: NodeId, shard: ShardId) -> bool {
         let mirror = self.truth(shard).and_then(|truth| truth.mirrors.get(&node));
         // The replica may have detected damage that is not yet recorded on disk.
-        let returns = mirror.is_some_and(|mirror| mirror.state.standing != VotingStatus::Member);
+        let returns =
+            mirror.is_some_and(|mirror| mirror.state.voting_status() != VotingStatus::Member);
         !returns && self.stored(node, shard).is_some_and(DurableShard::is_member)
     }
 

@@ -80,7 +80,7 @@ pub trait Replica {
     }
     /// Returns true if the replica votes and counts toward quorums.
     fn is_member(&self) -> bool {
-        self.hard_state().standing == VotingStatus::Member
+        self.hard_state().voting_status() == VotingStatus::Member
     }
     /// Returns a leader's view of its followers.
     fn followers(&self) -> impl Iterator<Item = FollowerStatus>;
@@ -270,12 +270,12 @@ impl Mirror {
     /// Returns true if the replica has detected damage since the last check, or is already damaged
     /// at the first check.
     pub(super) fn is_newly_damaged(&self, replica: &impl Replica) -> bool {
-        let status = replica.hard_state().standing;
+        let status = replica.hard_state().voting_status();
         // Each recovery from damage has a new number. An empty replica has nothing to lose.
         let returns_anew = matches!(status, VotingStatus::Returning(_))
-            && status != self.state.standing
+            && status != self.state.voting_status()
             && self.log.last() > LogIndex(0);
-        returns_anew || (replica.is_damaged() && status != self.state.standing)
+        returns_anew || (replica.is_damaged() && status != self.state.voting_status())
     }
 
     /// Discards the log and commit index, as a damaged replica does. Keeps the term, vote and

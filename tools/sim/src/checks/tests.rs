@@ -265,7 +265,7 @@ fn vote(term: u64, granted: bool) -> Message {
 
 fn ack(term: u64, matched: u64) -> Message {
     let outcome = AppendOutcome::Accepted { matched: LogIndex(matched) };
-    Message::AppendReply(AppendReply { term: Term(term), outcome, standing: VotingStatus::Member })
+    Message::AppendReply(AppendReply::new(Term(term), outcome, VotingStatus::Member))
 }
 
 #[test]
@@ -411,13 +411,7 @@ fn a_round_of_reads_that_too_few_have_answered() {
     };
     let answer = |term, round| {
         let voting_status = VotingStatus::Member;
-        Message::HeartbeatReply(HeartbeatReply {
-            term: Term(term),
-            round,
-            standing: voting_status,
-            quiet_ms: 0,
-            priority: 0,
-        })
+        Message::HeartbeatReply(HeartbeatReply::new(Term(term), round, voting_status))
     };
     let mut rig = Rig::new();
     for node in [B, C] {
@@ -592,13 +586,7 @@ fn messages_of_a_leader_from_somebody_else_and_answers_of_terms_to_come() {
     rig.sees(A, &fake(1, &[]).leads(A));
     rig.sends(A, B, beat.clone()).unwrap();
     expect(Invariant::Impersonation, rig.sends(B, A, beat));
-    let reply = Message::HeartbeatReply(HeartbeatReply {
-        term: Term(2),
-        round: 0,
-        standing: VotingStatus::Member,
-        quiet_ms: 0,
-        priority: 0,
-    });
+    let reply = Message::HeartbeatReply(HeartbeatReply::new(Term(2), 0, VotingStatus::Member));
     expect(Invariant::Impersonation, rig.sends(A, B, reply));
     expect(Invariant::Impersonation, rig.sends(A, B, vote(2, false)));
 }

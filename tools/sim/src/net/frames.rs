@@ -3,7 +3,9 @@
 use bytes::{Bytes, BytesMut};
 use coracle_engine::ShardId;
 use coracle_engine::limits::FRAME_BYTES_MAX;
-use coracle_engine::raft::{AppendOutcome, Message};
+use coracle_engine::raft::{
+    AppendOutcome, BootstrapProbeMessage, BootstrapProbeReplyMessage, Message,
+};
 use coracle_engine::wire::{AnyFrame, Frame, FrameDecoder, HEADER_BYTES, HelloReply, WireError};
 
 use super::HostId;
@@ -192,13 +194,13 @@ fn describe_message(shard: ShardId, message: Message) -> String {
         Message::TimeoutNow(_) => "TimeoutNow".to_owned(),
         Message::SnapshotOffer(m) => format!("SnapshotOffer {}/{}", m.snapshot_term, m.index),
         Message::Quiesce(m) => format!("Quiesce last={}", m.last),
-        Message::Quiesced(m) => format!("Quiesced last={} asleep={}", m.last, m.asleep),
+        Message::Quiesced(m) => format!("Quiesced last={} quiescent={}", m.last, m.asleep),
         Message::ReadIndex(m) => format!("ReadIndex id={:x}", m.id),
         Message::ReadIndexReply(m) => {
             format!("ReadIndexReply id={:x} {}/{}", m.id, m.committed.term, m.committed.index)
         }
-        Message::Census(m) => format!("BootstrapProbe of {}", m.incarnation),
-        Message::CensusReply(m) => format!("BootstrapProbeReply empty={}", m.empty),
+        BootstrapProbeMessage(m) => format!("BootstrapProbe of {}", m.incarnation),
+        BootstrapProbeReplyMessage(m) => format!("BootstrapProbeReply empty={}", m.empty),
     };
     format!("s{shard} t{term} {text}")
 }

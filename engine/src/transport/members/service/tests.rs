@@ -32,7 +32,7 @@ fn meet(now: Duration, from: &mut MembershipService, to: &mut MembershipService)
 }
 
 fn said(service: &MembershipService) -> MemberList {
-    let Knowledge { identity, book: table, .. } = service.knowledge();
+    let (identity, table) = (&service.knowledge().identity, service.knowledge().member_table());
     MemberList { identity: *identity, records: table.records().cloned().collect() }
 }
 
@@ -55,7 +55,7 @@ fn nodes_that_name_each_other_found_one_cluster_when_all_are_there() {
     meet(SOON, &mut two, &mut three);
     meet(SOON, &mut three, &mut one);
     assert_eq!([identity(&two), identity(&three)], [identity(&one); 2]);
-    assert!(three.knowledge().book.get(NodeId(1)).unwrap().incarnation.is_some());
+    assert!(three.knowledge().member_table().get(NodeId(1)).unwrap().incarnation.is_some());
 }
 
 /// A report of being blank is ignored if it predates the wait, when unconfigured nodes could not
@@ -89,7 +89,7 @@ fn a_founder_without_its_disk_comes_back_to_its_cluster() {
         assert_eq!(wiped.knowledge().identity, None);
         meet(SOON, &mut second, &mut wiped);
         assert_eq!(identity(&wiped), identity(&first));
-        assert!(wiped.knowledge().book.get(NodeId(2)).is_some());
+        assert!(wiped.knowledge().member_table().get(NodeId(2)).is_some());
     }
 }
 
@@ -150,7 +150,7 @@ fn upgraded(id: u64, members: &[u64], bits: u128) -> MembershipService {
     table.merge(members.iter().copied().map(record));
     let uuid = ClusterUuid::from_bits(bits);
     let identity = Some(ClusterIdentity { uuid, phase: Phase::Founding, settled: false });
-    let found = Knowledge { identity, voters: ids(members), join: None, book: table };
+    let found = Knowledge::new(identity, ids(members), None, table);
     let start =
         Start { own: record(id), named: Vec::new(), alone: Alone::Waits, found_after: SOON };
     MembershipService::new(Some(found), ids(members), start)
@@ -191,9 +191,9 @@ fn configured_addresses_replace_stored_ones_and_are_not_passed_on() {
     table.put(MemberRecord { removed: true, ..at(4, "old") }).unwrap();
     let named = [1, 2, 3, 4, 6].map(|id| at(id, "new")).to_vec();
     let start = Start { own: at(1, "new"), named, alone: Alone::Waits, found_after: SOON };
-    let found = Knowledge { book: table, ..Knowledge::default() };
+    let found = Knowledge::default().with_member_table(table);
     let service = MembershipService::new(Some(found), Vec::new(), start);
-    let table = &service.knowledge().book;
+    let table = service.knowledge().member_table();
     let hosts: Vec<&str> = table.records().map(|record| record.peer_host.as_str()).collect();
     assert_eq!(hosts, ["new", "new", "new", "old", "old", "new"]);
     assert_eq!(table.get(NodeId(3)).unwrap().version, 0);
@@ -239,16 +239,16 @@ fn what_only_a_node_itself_knows_is_taken_from_its_word() {
     own.admin = Some("a:9".to_owned());
     own.peer_host = "as it sees itself".to_owned();
     list.identity = one.knowledge().identity;
-    assert!(!one.knowledge().book.covers(NodeId(2), &list.records));
+    assert!(!one.knowledge().member_table().covers(NodeId(2), &list.records));
     one.hear(SOON, (NodeId(2), VERSION), list.clone(), || 0);
-    let known = one.knowledge().book.get(NodeId(2)).unwrap();
+    let known = one.knowledge().member_table().get(NodeId(2)).unwrap();
     assert_eq!(known.admin.as_deref(), Some("a:9"));
     assert_eq!(known.peer_host, "a", "how others reach it, their configuration says");
-    assert!(one.knowledge().book.covers(NodeId(2), &list.records));
+    assert!(one.knowledge().member_table().covers(NodeId(2), &list.records));
 }
 
 fn stage(service: &MembershipService) -> UpgradeStage {
-    service.knowledge().book.stage()
+    service.knowledge().member_table().stage()
 }
 
 /// Delivers a handshake from `from` to `to`, and returns the stage of `to`.
@@ -315,7 +315,7 @@ fn a_single_node_and_a_new_cluster_of_new_nodes_are_complete_at_once() {
 
 fn is_fenced_by(service: &mut MembershipService, observed: Observed) -> bool {
     service.report(PeerReport { from: NodeId(2), observed });
-    service.knowledge().book.fence().is_some()
+    service.knowledge().member_table().fence().is_some()
 }
 
 #[test]

@@ -6,7 +6,7 @@ use super::*;
 fn damaged(term: u64, vote: Option<NodeId>) -> Fake {
     let mut replica = fake(term, &[]);
     replica.state.vote = vote;
-    replica.state.standing = VotingStatus::Returning(7);
+    replica.state = replica.state.with_voting_status(VotingStatus::Returning(7));
     replica
 }
 
@@ -36,7 +36,7 @@ fn so_it_does_when_its_disk_gave_errors() {
     assert!(!rig.0.is_settled(C, SHARD));
     // Entries received from the leader are checked against the committed history.
     let mut again = fake(1, &[1, 1]);
-    again.state.standing = VotingStatus::Returning(7);
+    again.state = again.state.with_voting_status(VotingStatus::Returning(7));
     again.state.vote = Some(A);
     rig.sees(C, &again.commits(2));
 }
@@ -71,7 +71,7 @@ fn a_damaged_replica_whose_state_machine_goes_back() {
 #[test]
 fn what_a_damaged_replica_has_given_up_on_disk_is_not_needed() {
     let mut rig = begun();
-    let state = HardState { standing: VotingStatus::DAMAGED, ..rig.disk(C).hard_state };
+    let state = rig.disk(C).hard_state.with_voting_status(VotingStatus::DAMAGED);
     let disk = rig.disk(C);
     assert!(!disk.is_returning());
     disk.take(&LogRecord::HardState(state), Lsn(0), &no_history).unwrap();

@@ -128,7 +128,7 @@ fn a_member_that_lost_its_data_and_was_not_readmitted() {
     let mut rig = Rig::new();
     rig.commits(A, &fake(1, &[1]));
     rig.0.wiped(C);
-    let returning = HardState { standing: VotingStatus::Returning(7), ..HardState::default() };
+    let returning = HardState::default().with_voting_status(VotingStatus::Returning(7));
     let returning = Fake { state: returning, ..fake(0, &[]) };
     rig.stores(C, &returning);
     rig.sees(C, &returning);

@@ -156,13 +156,8 @@ impl Received {
 
 fn frame(round: u64) -> Vec<Bytes> {
     let mut out = OutBuf::new();
-    let message = Message::HeartbeatReply(HeartbeatReply {
-        term: Term(3),
-        round,
-        standing: VotingStatus::Member,
-        quiet_ms: 0,
-        priority: 0,
-    });
+    let message =
+        Message::HeartbeatReply(HeartbeatReply::new(Term(3), round, VotingStatus::Member));
     out.push_message(ShardId(5), &message).unwrap();
     let mut bufs = Vec::new();
     out.take(&mut bufs);
