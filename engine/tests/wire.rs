@@ -503,55 +503,24 @@ fn golden_frames() -> Vec<(&'static str, Frame)> {
     let candidacy = NonZeroU64::new(0x1B1C_1D1E_1F20_2122);
     let reply =
         |outcome| raft(Message::AppendReply(AppendReply::new(term, outcome, VotingStatus::Member)));
+    let vote =
+        Vote { term, last_index, last_term, transfer: false, committed, candidacy, early: false };
+    let members = MemberList { identity: Some(golden_identity()), records: golden_members() };
+    let node_heartbeat = NodeHeartbeat { count: 3, hash: 0x1112_1314_1516_1718, lacks_space: true };
     vec![
         ("Hello", Frame::Hello(golden_hello())),
         ("HelloReply accepted", Frame::HelloReply(HelloReply::Accepted(golden_hello()))),
         ("HelloReply refused", Frame::HelloReply(refused)),
         ("Introduction", Frame::Introduction(golden_hello())),
-        (
-            "Members",
-            Frame::Members(MemberList {
-                identity: Some(golden_identity()),
-                records: golden_members(),
-            }),
-        ),
-        (
-            "Pulse",
-            NodeHeartbeatFrame(NodeHeartbeat {
-                count: 3,
-                hash: 0x1112_1314_1516_1718,
-                lacks_space: true,
-            }),
-        ),
+        ("Members", Frame::Members(members)),
+        ("Pulse", NodeHeartbeatFrame(node_heartbeat)),
         ("PreVote", raft(Message::PreVote(PreVote { term, last_index, last_term, committed }))),
         (
             "PreVoteReply",
             raft(Message::PreVoteReply(PreVoteReply { term, granted: true, committed })),
         ),
-        (
-            "Vote",
-            raft(Message::Vote(Vote {
-                term,
-                last_index,
-                last_term,
-                transfer: false,
-                committed,
-                candidacy,
-                early: false,
-            })),
-        ),
-        (
-            "Vote of a transfer",
-            raft(Message::Vote(Vote {
-                term,
-                last_index,
-                last_term,
-                transfer: true,
-                committed,
-                candidacy,
-                early: true,
-            })),
-        ),
+        ("Vote", raft(Message::Vote(vote))),
+        ("Vote of a transfer", raft(Message::Vote(Vote { transfer: true, early: true, ..vote }))),
         (
             "VoteReply",
             raft(Message::VoteReply(VoteReply { term, granted: false, committed, candidacy })),

@@ -256,7 +256,7 @@ impl MembershipHandle {
     /// Fails if the thread cannot be spawned.
     pub(crate) fn start(mut self, queue: MembershipQueue) -> std::io::Result<MembershipThread> {
         self.decide(|_, _| {});
-        let name = format!("coracle-{}-members", self.service.own().id);
+        let name = format!("coracle-{}-table", self.service.own().id);
         let thread = thread::Builder::new().name(name).spawn(move || self.run())?;
         Ok(MembershipThread { queue, thread: Some(thread) })
     }

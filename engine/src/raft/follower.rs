@@ -26,8 +26,8 @@ use crate::limits::WAKING_INTERVALS;
 use crate::raft::membership::Configuration;
 use crate::raft::message::{
     Append, AppendOutcome, AppendReply, BootstrapProbe, BootstrapProbeMessage, BootstrapProbeReply,
-    BootstrapProbeReplyMessage, EntryKind, HardState, Heartbeat, HeartbeatReply, Message, Quiesce,
-    Quiesced, ReadIndex, ReadIndexReply, SnapshotOffer, VotingStatus,
+    BootstrapProbeReplyMessage, EntryKind, Heartbeat, HeartbeatReply, Message, Quiesce, Quiesced,
+    ReadIndex, ReadIndexReply, SnapshotOffer, VotingStatus,
 };
 use crate::raft::quiescence::Quiescence;
 use crate::raft::ready::{Base, Event, Fault, Ready, Role};
@@ -145,8 +145,7 @@ impl Raft {
     }
 
     fn append_reply(&self, outcome: AppendOutcome) -> Message {
-        let status = self.recovery.status();
-        Message::AppendReply(AppendReply::new(self.term, outcome, status))
+        Message::AppendReply(AppendReply::new(self.term, outcome, self.recovery.status()))
     }
 
     pub(super) fn on_heartbeat(&mut self, from: NodeId, m: Heartbeat, ready: &mut Ready) {
@@ -169,12 +168,8 @@ impl Raft {
     }
 
     pub(super) fn heartbeat_reply(&self, round: u64, quiet_ms: u32) -> Message {
-        let (term, status, priority) = (self.term, self.recovery.status(), self.priority());
-        Message::HeartbeatReply(HeartbeatReply {
-            quiet_ms,
-            priority,
-            ..HeartbeatReply::new(term, round, status)
-        })
+        let reply = HeartbeatReply::new(self.term, round, self.recovery.status());
+        Message::HeartbeatReply(HeartbeatReply { quiet_ms, priority: self.priority(), ..reply })
     }
 }
 
@@ -569,7 +564,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::raft::{Config, Entry, Envelope, RaftLog};
+    use crate::raft::{Config, Entry, Envelope, HardState, RaftLog};
 
     /// Returns an append of `count` entries after `prev`, in runs of at most `run_max`. The leader
     /// of `term` has entries of term 1 up to `fork`, and its own after that.

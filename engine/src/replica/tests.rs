@@ -55,27 +55,41 @@ fn apply(shard: &mut Replica, counters: &mut CoreCounters) -> bool {
 fn elect(shard: &mut Replica, now: Duration) -> Term {
     shard.step(Event::Tick { now });
     let term = Term(shard.raft.term().0 + 1);
-    shard.message(
-        FRIEND,
-        Message::PreVoteReply(PreVoteReply {
-            term,
-            granted: true,
-            committed: CommitMark::default(),
-        }),
-    );
+    let committed = CommitMark::default();
+    shard.message(FRIEND, Message::PreVoteReply(PreVoteReply { term, granted: true, committed }));
+    let vote = VoteReply { term, granted: true, committed, candidacy: None };
     for from in [OWN, FRIEND] {
-        shard.message(
-            from,
-            Message::VoteReply(VoteReply {
-                term,
-                granted: true,
-                committed: CommitMark::default(),
-                candidacy: None,
-            }),
-        );
+        shard.message(from, Message::VoteReply(vote));
     }
     assert_eq!((shard.raft.role(), shard.raft.term()), (Role::Leader, term));
     term
+}
+
+/// Returns the only voter of a shard, after it has stored its vote and its first entry.
+fn sole_leader(machine: impl StateMachine + 'static) -> Replica {
+    let mut shard = shard(&[OWN], Vec::new());
+    shard.machine = Machine::new(Box::new(machine));
+    shard.step(Event::Tick { now: Duration::from_secs(2) });
+    (0..2).for_each(|_| store(&mut shard));
+    shard
+}
+
+fn entry(index: u64) -> Entry {
+    Entry { term: Term(1), index: LogIndex(index), kind: EntryKind::Normal, payload: Bytes::new() }
+}
+
+/// Returns the append with which the leader of `term` starts an empty log.
+fn first_append(term: Term) -> Message {
+    let entries = vec![Entry { term, kind: EntryKind::Noop, ..entry(1) }];
+    let (prev_index, prev_term, commit) = (LogIndex(0), Term(0), LogIndex(0));
+    Message::Append(Append { term, prev_index, prev_term, commit, entries })
+}
+
+/// Delivers a follower's acknowledgement of the first entry.
+fn acknowledge(shard: &mut Replica, from: NodeId, term: Term) {
+    let outcome = AppendOutcome::Accepted { matched: LogIndex(1) };
+    shard
+        .message(from, Message::AppendReply(AppendReply::new(term, outcome, VotingStatus::Member)));
 }
 
 fn propose(shard: &mut Replica) -> oneshot::Receiver<Result<Committed, ProposeError>> {
@@ -101,10 +115,7 @@ impl StateMachine for Counter {
 /// Submits increments (`+`) and in-order reads (`?`) in one turn. Returns their replies and the
 /// number of entries appended.
 fn in_one_turn(requests: &str) -> (String, u64) {
-    let mut shard = shard(&[OWN], Vec::new());
-    shard.machine = Machine::new(Box::new(Counter(0)));
-    shard.step(Event::Tick { now: Duration::from_secs(2) });
-    (0..2).for_each(|_| store(&mut shard)); // the vote, then the first entry of the term
+    let mut shard = sole_leader(Counter(0));
     let before = shard.raft.last_index().0;
     let mut pending = Vec::new();
     for request in requests.chars() {
@@ -142,10 +153,7 @@ fn a_read_in_order_that_panics_fails_alone() {
             assert!(request != "stone", "no such key");
         }
     }
-    let mut shard = shard(&[OWN], Vec::new());
-    shard.machine = Machine::new(Box::new(Fragile));
-    shard.step(Event::Tick { now: Duration::from_secs(2) });
-    (0..2).for_each(|_| store(&mut shard));
+    let mut shard = sole_leader(Fragile);
     let (answer, written) = oneshot::channel();
     shard.propose(Bytes::new(), None, answer.into());
     let reads = ["stone", "bread"].map(|payload| {
@@ -171,11 +179,7 @@ fn proposals_that_were_cut_away_are_answered_when_this_replica_leads_again() {
     let first = elect(&mut shard, Duration::from_secs(2));
     let mut lost: Vec<_> = (0..3).map(|_| propose(&mut shard)).collect();
 
-    let (term, index, kind) = (Term(first.0 + 1), LogIndex(1), EntryKind::Noop);
-    let entries = vec![Entry { term, index, kind, payload: Bytes::new() }];
-    let (prev_index, prev_term, commit) = (LogIndex(0), Term(0), LogIndex(0));
-    let append = Append { term, prev_index, prev_term, commit, entries };
-    shard.message(RIVAL, Message::Append(append));
+    shard.message(RIVAL, first_append(Term(first.0 + 1)));
     let (now, timeout) = (Duration::from_secs(10), Duration::from_secs(60));
     shard.give_up_on_lost(Duration::from_secs(2), timeout);
     assert!(lost.iter_mut().all(|pending| pending.now_or_never().is_none()));
@@ -248,12 +252,6 @@ fn a_change_of_members_is_refused_or_answered_when_it_is_committed() {
 
 #[test]
 fn a_long_log_is_applied_in_turns() {
-    let entry = |index| Entry {
-        term: Term(1),
-        index: LogIndex(index),
-        kind: EntryKind::Normal,
-        payload: Bytes::new(),
-    };
     use crate::limits::ENTRIES_PER_TURN_MAX;
     let many = ENTRIES_PER_TURN_MAX + 1;
     let mut shard = shard(&[OWN], (1..=many).map(entry).collect());
@@ -268,9 +266,7 @@ fn a_long_log_is_applied_in_turns() {
 fn handing_over() -> (Replica, Term) {
     let mut shard = shard(&[OWN, FRIEND, RIVAL], Vec::new());
     let term = elect(&mut shard, Duration::from_secs(2));
-    let outcome = AppendOutcome::Accepted { matched: LogIndex(1) };
-    let reply = AppendReply::new(term, outcome, VotingStatus::Member);
-    shard.message(FRIEND, Message::AppendReply(reply));
+    acknowledge(&mut shard, FRIEND, term);
     shard.transfer(Some(FRIEND), None);
     let told = |(to, message): &(NodeId, Message)| {
         *to == FRIEND && matches!(message, Message::TimeoutNow(_))
@@ -282,8 +278,7 @@ fn handing_over() -> (Replica, Term) {
 fn query(shard: &mut Replica) -> oneshot::Receiver<Result<Bytes, QueryError>> {
     let (answer, pending) = oneshot::channel();
     shard.query(Bytes::new(), answer.into());
-    shard.submit(Duration::ZERO, &mut CoreCounters::default());
-    apply(shard, &mut CoreCounters::default());
+    turn(shard, Duration::ZERO);
     pending
 }
 
@@ -314,9 +309,7 @@ fn what_comes_during_a_transfer_waits_and_is_sent_to_the_new_leader() {
     let (prev_index, prev_term, commit) = (LogIndex(1), last_term, LogIndex(0));
     let append = Append { term, prev_index, prev_term, commit, entries: Vec::new() };
     shard.message(FRIEND, Message::Append(append));
-    let mut counters = CoreCounters::default();
-    shard.submit(Duration::ZERO, &mut counters);
-    apply(&mut shard, &mut counters);
+    turn(&mut shard, Duration::ZERO);
     let (at, leader) = (ShardId(0), Some(FRIEND));
     for pending in [proposal, late] {
         let moved = ProposeError::NotLeader { shard: at, leader };
@@ -368,19 +361,15 @@ fn only_the_acknowledgement_that_commits_needs_a_visit() {
     let mut shard = shard(&[OWN, FRIEND, RIVAL], Vec::new());
     let term = elect(&mut shard, Duration::from_secs(2));
     let mark = shard.ready.write_mark.unwrap();
-    let acknowledge = |shard: &mut Replica, from| {
-        let outcome = AppendOutcome::Accepted { matched: LogIndex(1) };
-        let reply = AppendReply::new(term, outcome, VotingStatus::Member);
-        shard.message(from, Message::AppendReply(reply));
-    };
+
     shard.discard_ready();
     shard.step(Event::Durable(mark));
     assert!(!shard.needs_visit());
-    acknowledge(&mut shard, FRIEND);
+    acknowledge(&mut shard, FRIEND, term);
     assert!(shard.needs_visit());
     apply(&mut shard, &mut CoreCounters::default());
     shard.return_outputs();
-    acknowledge(&mut shard, RIVAL);
+    acknowledge(&mut shard, RIVAL, term);
     assert!(!shard.needs_visit());
 }
 
@@ -439,11 +428,7 @@ fn turn(shard: &mut Replica, now: Duration) {
 /// Returns a follower of node 2 with one entry that it has not committed.
 fn following() -> Replica {
     let mut shard = shard(&[OWN, FRIEND, RIVAL], Vec::new());
-    let (term, index, kind) = (Term(1), LogIndex(1), EntryKind::Noop);
-    let entries = vec![Entry { term, index, kind, payload: Bytes::new() }];
-    let (prev_index, prev_term, commit) = (LogIndex(0), Term(0), LogIndex(0));
-    let append = Append { term, prev_index, prev_term, commit, entries };
-    shard.message(FRIEND, Message::Append(append));
+    shard.message(FRIEND, first_append(Term(1)));
     store(&mut shard);
     shard
 }
@@ -548,10 +533,8 @@ fn a_status_is_confirmed_by_a_round_that_begins_after_the_question() {
     let elsewhere = QueryError::NotLeader { shard: ShardId(0), leader: None };
     assert_eq!(confirmed_status(&mut shard).now_or_never(), Some(Ok(Err(elsewhere))));
     let term = elect(&mut shard, secs(2));
-    let outcome = AppendOutcome::Accepted { matched: LogIndex(1) };
-    let reply = AppendReply::new(term, outcome, VotingStatus::Member);
     store(&mut shard);
-    shard.message(FRIEND, Message::AppendReply(reply));
+    acknowledge(&mut shard, FRIEND, term);
     let mut pending = confirmed_status(&mut shard);
     turn(&mut shard, secs(2));
     assert!((&mut pending).now_or_never().is_none(), "the read is not confirmed yet");
@@ -573,12 +556,6 @@ fn a_status_is_confirmed_by_a_round_that_begins_after_the_question() {
 
 #[test]
 fn a_slow_state_machine_leaves_the_rest_to_the_next_turn() {
-    let entry = |index| Entry {
-        term: Term(1),
-        index: LogIndex(index),
-        kind: EntryKind::Normal,
-        payload: Bytes::new(),
-    };
     let mut shard = shard(&[OWN], (1..=100).map(entry).collect());
     let mut counters = CoreCounters::default();
     // Each clock reading advances the time by a millisecond. The clock is read after 0, 1, 2 and 4

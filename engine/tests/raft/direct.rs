@@ -5,109 +5,44 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_engine::limits::READ_BATCHES_MAX;
-use coracle_engine::raft::membership::Configuration;
 use coracle_engine::raft::{
-    Append, AppendOutcome, AppendReply, Base, BootstrapProbe, BootstrapProbeMessage,
-    BootstrapProbeReply, BootstrapProbeReplyMessage, CommitMark, Config, Entry, EntryKind, Event,
-    Fault, HardState, Heartbeat, HeartbeatReply, Message, PreVote, PreVoteReply, Raft, RaftLog,
-    Ready, Refusal, Role, StartError, Vote, VoteReply, VotingStatus, WriteMark,
+    Base, BootstrapProbe, BootstrapProbeMessage, BootstrapProbeReply, BootstrapProbeReplyMessage,
+    CommitMark, Config, Event, Fault, HardState, Heartbeat, Message, PreVote, Raft, RaftLog, Ready,
+    Refusal, Role, StartError, VoteReply, VotingStatus, WriteMark,
 };
 use coracle_engine::{LogIndex, NodeId, Term};
 
-fn entry(term: u64, index: u64) -> Entry {
-    let payload = Bytes::from_static(b"x");
-    Entry { term: Term(term), index: LogIndex(index), kind: EntryKind::Normal, payload }
-}
+use crate::support::{
+    accepted, append, config, entry, heartbeat, heartbeat_reply, pre_vote_reply, snapshot,
+    start_empty, step, tell, vote_reply, vote_request,
+};
 
 fn hard_state(term: u64, commit: u64) -> HardState {
     HardState { term: Term(term), commit: LogIndex(commit), ..HardState::default() }
-}
-
-/// Returns the shard configuration used in these tests.
-fn configuration() -> Configuration {
-    Configuration::of_voters([NodeId(1), NodeId(2), NodeId(3)]).unwrap()
 }
 
 /// Starts node 1 of three, with one log entry for each element of `terms`.
 fn start(state: HardState, terms: &[u64]) -> Result<Raft, StartError> {
     let entries = terms.iter().zip(1..).map(|(term, index)| entry(*term, index)).collect();
     let log = RaftLog::in_memory(LogIndex(0), Term(0), entries)?;
-    let config = Config::new(NodeId(1), vec![NodeId(1), NodeId(2), NodeId(3)], 7);
-    Raft::new(config, state, log, Duration::ZERO)
-}
-
-fn tell(raft: &mut Raft, from: u64, message: Message) -> Ready {
-    let mut ready = Ready::default();
-    raft.step(Event::Message { from: NodeId(from), message }, &mut ready);
-    ready
-}
-
-fn append(term: u64, prev: (u64, u64), commit: u64, entries: Vec<Entry>) -> Message {
-    Message::Append(Append {
-        term: Term(term),
-        prev_term: Term(prev.0),
-        prev_index: LogIndex(prev.1),
-        commit: LogIndex(commit),
-        entries,
-    })
+    Raft::new(config(), state, log, Duration::ZERO)
 }
 
 fn vote(term: u64, last: (u64, u64)) -> Message {
-    let (last_term, last_index) = (Term(last.0), LogIndex(last.1));
-    Message::Vote(Vote {
-        term: Term(term),
-        last_index,
-        last_term,
-        transfer: false,
-        committed: CommitMark::default(),
-        candidacy: None,
-        early: false,
-    })
-}
-
-fn accepted(term: u64, matched: u64) -> Message {
-    let outcome = AppendOutcome::Accepted { matched: LogIndex(matched) };
-    Message::AppendReply(AppendReply::new(Term(term), outcome, VotingStatus::Member))
+    vote_request(term, last, false)
 }
 
 /// Elects node 1 with the vote of node 2; its own first entry is not durable yet.
 fn leader(terms: &[u64]) -> Raft {
     let term = terms.last().copied().unwrap_or(0);
     let mut raft = start(hard_state(term, 0), terms).unwrap();
-    let mut ready = Ready::default();
-    raft.step(Event::Tick { now: Duration::from_secs(10) }, &mut ready);
+    step(&mut raft, Event::Tick { now: Duration::from_secs(10) });
     let term = Term(term + 1);
-    tell(
-        &mut raft,
-        2,
-        Message::PreVoteReply(PreVoteReply {
-            term,
-            granted: true,
-            committed: CommitMark::default(),
-        }),
-    );
+    tell(&mut raft, 2, pre_vote_reply(term.0, true));
     assert_eq!(raft.role(), Role::Candidate);
-    tell(
-        &mut raft,
-        2,
-        Message::VoteReply(VoteReply {
-            term,
-            granted: true,
-            committed: CommitMark::default(),
-            candidacy: None,
-        }),
-    );
+    tell(&mut raft, 2, vote_reply(term.0, true));
     assert_eq!(raft.role(), Role::Candidate, "two votes are not enough without the own one");
-    tell(
-        &mut raft,
-        1,
-        Message::VoteReply(VoteReply {
-            term,
-            granted: true,
-            committed: CommitMark::default(),
-            candidacy: None,
-        }),
-    );
+    tell(&mut raft, 1, vote_reply(term.0, true));
     assert_eq!(raft.role(), Role::Leader);
     raft
 }
@@ -147,14 +82,13 @@ fn bad_settings_are_refused() {
 #[test]
 fn an_ack_waits_for_the_term_even_if_all_entries_are_durable() {
     let mut raft = start(hard_state(1, 0), &[1, 1]).unwrap();
-    let beat = Heartbeat { term: Term(2), commit: LogIndex(0), round: 0 };
-    let ready = tell(&mut raft, 2, Message::Heartbeat(beat));
+    let ready = tell(&mut raft, 2, heartbeat(2, 0));
     let mark = ready.write_mark.unwrap();
     assert_eq!(ready.messages.len(), 1, "the heartbeat is answered at once");
     let ready = tell(&mut raft, 2, append(2, (1, 2), 0, vec![]));
     assert!(ready.messages.is_empty() && ready.after_durable.len() == 1, "{ready:?}");
     assert_eq!(ready.hard_state, Some(raft.hard_state()), "something to wait for");
-    raft.step(Event::Durable(mark), &mut Ready::default());
+    step(&mut raft, Event::Durable(mark));
     let ready = tell(&mut raft, 2, append(2, (1, 2), 0, vec![]));
     assert!(ready.messages.len() == 1 && ready.after_durable.is_empty(), "{ready:?}");
 }
@@ -165,22 +99,10 @@ fn a_repeated_vote_request_gets_the_same_answer_and_waits_for_the_disk_again() {
     for _ in 0..2 {
         let ready = tell(&mut raft, 2, vote(2, (1, 1)));
         assert_eq!(ready.hard_state.unwrap().vote, Some(NodeId(2)));
-        let reply = VoteReply {
-            term: Term(2),
-            granted: true,
-            committed: CommitMark::default(),
-            candidacy: None,
-        };
-        assert_eq!(ready.after_durable, [(NodeId(2), Message::VoteReply(reply))]);
+        assert_eq!(ready.after_durable, [(NodeId(2), vote_reply(2, true))]);
     }
     let ready = tell(&mut raft, 3, vote(2, (9, 9)));
-    let reply = VoteReply {
-        term: Term(2),
-        granted: false,
-        committed: CommitMark::default(),
-        candidacy: None,
-    };
-    assert_eq!(ready.messages, [(NodeId(3), Message::VoteReply(reply))]);
+    assert_eq!(ready.messages, [(NodeId(3), vote_reply(2, false))]);
 }
 
 #[test]
@@ -196,32 +118,20 @@ fn a_longer_log_of_an_earlier_term_does_not_win() {
 fn strangers_and_repeated_votes_do_not_count() {
     let voters = (1..=5).map(NodeId).collect();
     let config = Config::new(NodeId(1), voters, 7);
-    let mut raft =
-        Raft::new(config, HardState::default(), RaftLog::empty(), Duration::ZERO).unwrap();
-    raft.step(Event::Tick { now: Duration::from_secs(10) }, &mut Ready::default());
-    let yes = |term| {
-        Message::VoteReply(VoteReply {
-            term: Term(term),
-            granted: true,
-            committed: CommitMark::default(),
-            candidacy: None,
-        })
-    };
-    let pre = Message::PreVoteReply(PreVoteReply {
-        term: Term(1),
-        granted: true,
-        committed: CommitMark::default(),
-    });
+    let mut raft = start_empty(config);
+    step(&mut raft, Event::Tick { now: Duration::from_secs(10) });
+
+    let pre = pre_vote_reply(1, true);
     for from in [2, 2, 9, 2] {
         tell(&mut raft, from, pre.clone());
         assert_eq!(raft.role(), Role::PreCandidate);
     }
     tell(&mut raft, 3, pre);
     for from in [1, 2, 2, 9, 2] {
-        tell(&mut raft, from, yes(1));
+        tell(&mut raft, from, vote_reply(1, true));
         assert_eq!(raft.role(), Role::Candidate);
     }
-    tell(&mut raft, 4, yes(1));
+    tell(&mut raft, 4, vote_reply(1, true));
     assert_eq!(raft.role(), Role::Leader);
 }
 
@@ -242,23 +152,9 @@ fn strangers_are_answered_but_do_not_count() {
         assert_eq!(raft.term(), Term(9));
     }
     let mut raft = raft;
-    let (term, status) = (Term(9), VotingStatus::Member);
-    let outcome = AppendOutcome::Accepted { matched: LogIndex(1) };
-    for message in [
-        Message::VoteReply(VoteReply {
-            term,
-            granted: true,
-            committed: CommitMark::default(),
-            candidacy: None,
-        }),
-        Message::PreVoteReply(PreVoteReply {
-            term,
-            granted: false,
-            committed: CommitMark::default(),
-        }),
-        Message::HeartbeatReply(HeartbeatReply::new(term, 0, status)),
-        Message::AppendReply(AppendReply::new(term, outcome, status)),
-    ] {
+    for message in
+        [vote_reply(9, true), pre_vote_reply(9, false), heartbeat_reply(9, 0), accepted(9, 1)]
+    {
         assert!(tell(&mut raft, 4, message).is_empty());
         assert_eq!(raft.term(), Term(1));
     }
@@ -274,7 +170,7 @@ fn elections_tell_what_is_committed_but_only_of_the_same_entry() {
         Message::PreVote(PreVote { term: Term(3), last_index, last_term, committed })
     };
     let mut raft = start(hard_state(2, 0), &[1, 1, 2]).unwrap();
-    raft.step(Event::Tick { now: Duration::from_millis(300) }, &mut Ready::default());
+    step(&mut raft, Event::Tick { now: Duration::from_millis(300) });
     for (committed, expected) in [
         (mark(0, 0), 0),
         (mark(3, 1), 0), // a different entry
@@ -301,15 +197,9 @@ fn elections_tell_what_is_committed_but_only_of_the_same_entry() {
 #[test]
 fn nobody_leads_before_the_own_vote_is_durable() {
     let mut raft = start(hard_state(1, 0), &[1]).unwrap();
-    raft.step(Event::Tick { now: Duration::from_secs(10) }, &mut Ready::default());
-    let pre = PreVoteReply { term: Term(2), granted: true, committed: CommitMark::default() };
-    tell(&mut raft, 2, Message::PreVoteReply(pre));
-    let yes = Message::VoteReply(VoteReply {
-        term: Term(2),
-        granted: true,
-        committed: CommitMark::default(),
-        candidacy: None,
-    });
+    step(&mut raft, Event::Tick { now: Duration::from_secs(10) });
+    tell(&mut raft, 2, pre_vote_reply(2, true));
+    let yes = vote_reply(2, true);
     for from in [2, 3] {
         tell(&mut raft, from, yes.clone());
         assert_eq!(raft.role(), Role::Candidate);
@@ -324,11 +214,9 @@ fn nobody_leads_before_the_own_vote_is_durable() {
 #[test]
 fn an_answer_to_an_earlier_term_confirms_no_round() {
     let mut raft = start(hard_state(5, 0), &[1]).unwrap();
-    let beat = Heartbeat { term: Term(4), commit: LogIndex(0), round: 7 };
-    for message in [Message::Heartbeat(beat), append(4, (1, 1), 0, vec![]), vote(4, (9, 9))] {
-        let reply = HeartbeatReply::new(Term(5), 0, VotingStatus::Member);
+    for message in [heartbeat(4, 7), append(4, (1, 1), 0, vec![]), vote(4, (9, 9))] {
         let ready = tell(&mut raft, 2, message);
-        assert_eq!(ready.messages, [(NodeId(2), Message::HeartbeatReply(reply))]);
+        assert_eq!(ready.messages, [(NodeId(2), heartbeat_reply(5, 0))]);
     }
 }
 
@@ -337,13 +225,12 @@ fn a_report_about_an_earlier_term_says_nothing_about_the_present_one() {
     let mut raft = start(hard_state(1, 0), &[1, 1]).unwrap();
     let mut marks = Vec::new();
     for term in [2, 3] {
-        let beat = Heartbeat { term: Term(term), commit: LogIndex(0), round: 0 };
-        marks.extend(tell(&mut raft, term, Message::Heartbeat(beat)).write_mark);
+        marks.extend(tell(&mut raft, term, heartbeat(term, 0)).write_mark);
     }
-    raft.step(Event::Durable(marks[0]), &mut Ready::default());
+    step(&mut raft, Event::Durable(marks[0]));
     let ready = tell(&mut raft, 3, append(3, (1, 2), 0, vec![]));
     assert!(ready.messages.is_empty(), "term 3 is not durable");
-    raft.step(Event::Durable(marks[1]), &mut Ready::default());
+    step(&mut raft, Event::Durable(marks[1]));
     let ready = tell(&mut raft, 3, append(3, (1, 2), 0, vec![]));
     assert_eq!(ready.messages.len(), 1);
 }
@@ -360,15 +247,13 @@ fn a_committed_entry_is_not_replaced() {
 #[test]
 fn what_no_correct_peer_says_is_reported_and_ignored() {
     let mut raft = leader(&[]);
-    let beat = Heartbeat { term: Term(1), commit: LogIndex(0), round: 0 };
-    let ready = tell(&mut raft, 2, Message::Heartbeat(beat));
+    let ready = tell(&mut raft, 2, heartbeat(1, 0));
     assert!(matches!(ready.fault, Some(Fault::TwoLeaders { .. })), "{ready:?}");
     let ready = tell(&mut raft, 2, append(1, (0, 0), 0, vec![entry(1, 1)]));
     assert!(matches!(ready.fault, Some(Fault::TwoLeaders { .. })), "{ready:?}");
     let ready = tell(&mut raft, 2, accepted(1, 2));
     assert!(matches!(ready.fault, Some(Fault::ImpossibleAck { position: 2, .. })));
-    let reply = HeartbeatReply::new(Term(1), 1, VotingStatus::Member);
-    let ready = tell(&mut raft, 2, Message::HeartbeatReply(reply));
+    let ready = tell(&mut raft, 2, heartbeat_reply(1, 1));
     assert!(matches!(ready.fault, Some(Fault::ImpossibleAck { position: 1, .. })));
     assert_eq!(raft.commit(), LogIndex(0));
 
@@ -458,12 +343,11 @@ fn timeouts_of_nodes_with_the_same_seed_differ() {
     let due = |id: u64, seed: u64| {
         let config = Config::new(NodeId(id), (1..=5).map(NodeId).collect(), seed);
         let base = config.election_timeout;
-        let mut raft =
-            Raft::new(config, HardState::default(), RaftLog::empty(), Duration::ZERO).unwrap();
+        let mut raft = start_empty(config);
         let mut now = Duration::ZERO;
         while raft.role() == Role::Follower {
             now += Duration::from_millis(1);
-            raft.step(Event::Tick { now }, &mut Ready::default());
+            step(&mut raft, Event::Tick { now });
         }
         assert!(now >= base && now <= 2 * base + Duration::from_millis(1), "{now:?}");
         now
@@ -506,8 +390,7 @@ fn a_leader_tells_what_each_voter_has_acknowledged() {
         Some(LogIndex(3)),
         "a vote request does not depose the leader"
     );
-    let newer = HeartbeatReply::new(Term(term + 1), 0, VotingStatus::Member);
-    tell(&mut raft, 2, Message::HeartbeatReply(newer));
+    tell(&mut raft, 2, heartbeat_reply(term + 1, 0));
     assert_eq!(matched(&raft, NodeId(2)), None, "it leads no more");
 }
 
@@ -521,15 +404,11 @@ fn matched(raft: &Raft, node: NodeId) -> Option<LogIndex> {
 fn damaged(base: (u64, u64)) -> Raft {
     let (index, term) = (LogIndex(base.1), Term(base.0));
     let log = RaftLog::in_memory(index, term, Vec::new()).unwrap();
-    let voters = vec![NodeId(1), NodeId(2), NodeId(3)];
-    let config = Config { damaged: Some(77), ..Config::new(NodeId(1), voters, 7) };
+    let config = Config { damaged: Some(77), ..config() };
     let state = HardState { vote: Some(NodeId(2)), ..hard_state(3, base.1) };
     let mut raft = Raft::new(config, state, log, Duration::ZERO).unwrap();
     if index > LogIndex(0) {
-        raft.step(
-            Event::Snapshot { index, term, configuration: configuration() },
-            &mut Ready::default(),
-        );
+        step(&mut raft, snapshot(base.0, base.1));
     }
     raft
 }
@@ -539,8 +418,7 @@ fn a_damaged_replica_neither_votes_nor_stores_anything_until_a_leader_is_heard()
     for base in [(0, 0), (2, 5)] {
         let mut raft = damaged(base);
         assert_eq!((raft.is_damaged(), raft.voting_status()), (true, None));
-        let mut ready = Ready::default();
-        raft.step(Event::Tick { now: Duration::from_secs(60) }, &mut ready);
+        let ready = step(&mut raft, Event::Tick { now: Duration::from_secs(60) });
         assert!(ready.is_empty(), "{ready:?}");
         let question = BootstrapProbe { incarnation: 5 };
         let answers = tell(&mut raft, 3, BootstrapProbeMessage(question)).messages;
@@ -552,13 +430,11 @@ fn a_damaged_replica_neither_votes_nor_stores_anything_until_a_leader_is_heard()
             assert!(tell(&mut raft, from, vote(9, (8, 8))).is_empty());
         }
         // A stale leader only learns the newer term.
-        let beat = |term| {
-            Message::Heartbeat(Heartbeat { term: Term(term), commit: LogIndex(0), round: 0 })
-        };
-        let ready = tell(&mut raft, 2, beat(2));
+
+        let ready = tell(&mut raft, 2, heartbeat(2, 0));
         assert!(ready.hard_state.is_none() && raft.is_damaged(), "{ready:?}");
 
-        let ready = tell(&mut raft, 3, beat(4));
+        let ready = tell(&mut raft, 3, heartbeat(4, 0));
         let (index, term) = (LogIndex(base.1), Term(base.0));
         assert_eq!(ready.base, Some(Base { index, term, reset: true }));
         let status = VotingStatus::Returning(77);
@@ -590,10 +466,7 @@ fn a_leader_that_can_t_read_its_log_steps_down_and_keeps_its_term_and_vote() {
     assert!(raft.awaits_snapshot());
     let ready = tell(&mut raft, 2, append(3, (1, 1), 1, vec![entry(3, 2)]));
     assert!(ready.is_empty() && raft.last_index() == LogIndex(1));
-    raft.step(
-        Event::Snapshot { index: LogIndex(1), term: Term(1), configuration: configuration() },
-        &mut Ready::default(),
-    );
+    step(&mut raft, snapshot(1, 1));
     assert!(!raft.awaits_snapshot());
     let ready = tell(&mut raft, 2, append(3, (1, 1), 1, vec![entry(3, 2)]));
     assert_eq!(ready.base.map(|base| (base.index, base.reset)), Some((LogIndex(1), true)));
@@ -606,8 +479,7 @@ fn a_leader_that_can_t_read_its_log_steps_down_and_keeps_its_term_and_vote() {
 fn a_blank_voter_that_is_alone_waits_until_the_cluster_is_known_to_be_new() {
     let mut config = Config::new(NodeId(1), vec![NodeId(1)], 7);
     (config.blank, config.founding) = (Some(1), false);
-    let mut raft =
-        Raft::new(config, HardState::default(), RaftLog::empty(), Duration::ZERO).unwrap();
+    let mut raft = start_empty(config);
     let mut ready = Ready::default();
     for second in 1..20 {
         raft.step(Event::Tick { now: Duration::from_secs(second) }, &mut ready);

@@ -6,11 +6,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_engine::raft::membership::{Change, Configuration, Reconfiguration, Transition};
 use coracle_engine::raft::{
-    AppendOutcome, AppendReply, CommitMark, Config, Entry, EntryKind, Event, HardState, Heartbeat,
-    HeartbeatReply, LeaseConfig, Message, PreVote, PreVoteReply, Raft, RaftLog, Ready, Role,
-    StartError, Vote, VoteReply, VotingStatus,
+    CommitMark, Config, Entry, EntryKind, Event, HardState, HeartbeatReply, LeaseConfig, Message,
+    PreVote, Raft, RaftLog, Ready, Role, StartError, VotingStatus,
 };
 use coracle_engine::{LogIndex, NodeId, Term};
+
+use crate::support::{
+    accepted, entry, heartbeat, heartbeat_reply, pre_vote_reply, start_empty, step, vote_reply,
+    vote_request,
+};
 
 const OWN: NodeId = NodeId(1);
 const FRIEND: NodeId = NodeId(2);
@@ -32,16 +36,6 @@ fn config() -> Config {
     }
 }
 
-fn start(config: Config, now: Duration) -> Raft {
-    Raft::new(config, HardState::default(), RaftLog::empty(), now).unwrap()
-}
-
-fn step(raft: &mut Raft, event: Event) -> Ready {
-    let mut ready = Ready::default();
-    raft.step(event, &mut ready);
-    ready
-}
-
 fn tell(raft: &mut Raft, from: NodeId, message: Message) -> Ready {
     step(raft, Event::Message { from, message })
 }
@@ -52,38 +46,19 @@ fn tick(raft: &mut Raft, at: Duration) -> Ready {
 
 /// Returns the leader of term 1 at 10 s, before its first entry is committed.
 fn elected(config: Config) -> Raft {
-    let mut raft = start(config, Duration::ZERO);
+    let mut raft = start_empty(config);
     tick(&mut raft, ms(10_000));
-    let term = Term(1);
-    tell(
-        &mut raft,
-        FRIEND,
-        Message::PreVoteReply(PreVoteReply {
-            term,
-            granted: true,
-            committed: CommitMark::default(),
-        }),
-    );
+    tell(&mut raft, FRIEND, pre_vote_reply(1, true));
     for from in [OWN, FRIEND] {
-        tell(
-            &mut raft,
-            from,
-            Message::VoteReply(VoteReply {
-                term,
-                granted: true,
-                committed: CommitMark::default(),
-                candidacy: None,
-            }),
-        );
+        tell(&mut raft, from, vote_reply(1, true));
     }
     assert_eq!(raft.role(), Role::Leader);
     raft
 }
 
 fn acknowledge(raft: &mut Raft, from: NodeId) {
-    let outcome = AppendOutcome::Accepted { matched: raft.last_index() };
-    let (term, status) = (raft.term(), VotingStatus::Member);
-    tell(raft, from, Message::AppendReply(AppendReply::new(term, outcome, status)));
+    let reply = accepted(raft.term().0, raft.last_index().0);
+    tell(raft, from, reply);
 }
 
 /// Like `elected`, but with the first entry committed.
@@ -121,21 +96,8 @@ fn reads(raft: &mut Raft, at: Duration) -> bool {
     answered
 }
 
-fn heartbeat(term: u64, round: u64) -> Message {
-    Message::Heartbeat(Heartbeat { term: Term(term), commit: LogIndex(0), round })
-}
-
 fn vote(term: u64, transfer: bool) -> Message {
-    let (last_index, last_term) = (LogIndex(9), Term(1));
-    Message::Vote(Vote {
-        term: Term(term),
-        last_index,
-        last_term,
-        transfer,
-        committed: CommitMark::default(),
-        candidacy: None,
-        early: false,
-    })
+    vote_request(term, (1, 9), transfer)
 }
 
 fn pre_vote(term: u64) -> Message {
@@ -223,7 +185,7 @@ fn without_leases_every_read_takes_a_round_and_nobody_keeps_quiet() {
     let round = beat(&mut raft, ms(10_200));
     answer(&mut raft, FRIEND, round, 1000);
     assert!(!reads(&mut raft, ms(10_200)));
-    let mut voter = start(config, Duration::ZERO);
+    let mut voter = start_empty(config);
     assert!(grants(&mut voter, vote(2, false)), "at once after its start");
 }
 
@@ -254,7 +216,7 @@ fn who_was_told_to_campaign_ends_the_lease_for_the_rest_of_the_term() {
 
 #[test]
 fn a_voter_keeps_quiet_for_an_election_timeout_after_a_heartbeat() {
-    let mut raft = start(config(), Duration::ZERO);
+    let mut raft = start_empty(config());
     tick(&mut raft, ms(1000));
     let ready = tell(&mut raft, FRIEND, heartbeat(1, 5));
     let [(FRIEND, Message::HeartbeatReply(reply))] = ready.messages.as_slice() else {
@@ -263,8 +225,7 @@ fn a_voter_keeps_quiet_for_an_election_timeout_after_a_heartbeat() {
     assert_eq!((reply.round, reply.quiet_ms), (5, 1000));
     tick(&mut raft, ms(1010));
     // A message with a later term makes the voter forget its leader, but not its promise.
-    let reply = HeartbeatReply::new(Term(4), 0, VotingStatus::Member);
-    tell(&mut raft, RIVAL, Message::HeartbeatReply(reply));
+    tell(&mut raft, RIVAL, heartbeat_reply(4, 0));
     assert_eq!((raft.term(), raft.leader()), (Term(4), None));
     tick(&mut raft, ms(2009));
     for message in [pre_vote(5), vote(4, false), vote(5, false)] {
@@ -277,7 +238,7 @@ fn a_voter_keeps_quiet_for_an_election_timeout_after_a_heartbeat() {
 
 #[test]
 fn a_voter_answers_a_candidate_of_a_transfer() {
-    let mut raft = start(config(), Duration::ZERO);
+    let mut raft = start_empty(config());
     tick(&mut raft, ms(1500));
     tell(&mut raft, FRIEND, heartbeat(1, 5));
     assert!(!grants(&mut raft, vote(2, false)));
@@ -287,7 +248,7 @@ fn a_voter_answers_a_candidate_of_a_transfer() {
 /// A process that was paused handles its queued messages before it reads the clock.
 #[test]
 fn a_voter_that_stood_still_keeps_quiet_from_its_next_tick_on() {
-    let mut raft = start(config(), Duration::ZERO);
+    let mut raft = start_empty(config());
     tick(&mut raft, ms(1500));
     tell(&mut raft, FRIEND, heartbeat(1, 5)); // at 9 s, but its clock is stale
     assert!(!grants(&mut raft, vote(2, false)));
@@ -301,7 +262,7 @@ fn a_voter_that_stood_still_keeps_quiet_from_its_next_tick_on() {
 
 #[test]
 fn a_voter_that_has_just_started_keeps_quiet() {
-    let mut raft = start(config(), ms(5000));
+    let mut raft = Raft::new(config(), HardState::default(), RaftLog::empty(), ms(5000)).unwrap();
     assert!(!grants(&mut raft, vote(2, false)) && !grants(&mut raft, pre_vote(2)));
     tick(&mut raft, ms(5999));
     assert!(!grants(&mut raft, vote(2, false)));

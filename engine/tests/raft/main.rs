@@ -16,3 +16,4 @@ mod render;
 mod scenarios;
 mod simulation;
 mod snapshots;
+mod support;

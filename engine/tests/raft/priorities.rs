@@ -54,6 +54,14 @@ fn cluster(priorities: [i8; 3]) -> Cluster {
     cluster
 }
 
+/// Lets `count` heartbeat intervals pass on node `id`, and settles the cluster after each.
+fn beat(cluster: &mut Cluster, id: u64, count: usize) {
+    for _ in 0..count {
+        tick(cluster, id, 100);
+        settle(cluster, &[]);
+    }
+}
+
 pub fn leader(cluster: &Cluster) -> Option<u64> {
     let leads = |node: &&crate::cluster::Node| {
         node.raft.as_ref().is_some_and(|raft| raft.role() == Role::Leader)
@@ -71,15 +79,9 @@ pub fn elect(cluster: &mut Cluster, id: u64) {
 fn a_leader_hands_over_to_a_voter_of_higher_priority() {
     let mut cluster = cluster([0, 3, 5]);
     elect(&mut cluster, 1);
-    for _ in 0..2 {
-        tick(&mut cluster, 1, 100);
-        settle(&mut cluster, &[]);
-    }
+    beat(&mut cluster, 1, 2);
     assert_eq!(leader(&cluster), Some(3), "the highest");
-    for _ in 0..20 {
-        tick(&mut cluster, 3, 100);
-        settle(&mut cluster, &[]);
-    }
+    beat(&mut cluster, 3, 20);
     assert_eq!(leader(&cluster), Some(3), "and there it stays");
 }
 
@@ -123,10 +125,7 @@ fn a_priority_may_change_while_the_replica_runs() {
     cluster.node_mut(NodeId(3)).raft.as_mut().unwrap().set_priority(2, &mut Ready::default());
     cluster.node_mut(NodeId(2)).raft.as_mut().unwrap().decline();
     cluster.node_mut(NodeId(2)).raft.as_mut().unwrap().set_priority(8, &mut Ready::default());
-    for _ in 0..3 {
-        tick(&mut cluster, 1, 100);
-        settle(&mut cluster, &[]);
-    }
+    beat(&mut cluster, 1, 3);
     assert_eq!(leader(&cluster), Some(3), "2 goes on declining");
 }
 
@@ -149,10 +148,7 @@ fn whoever_declines_is_not_chosen() {
     let mut cluster = cluster([0, 5, 0]);
     cluster.node_mut(NodeId(2)).raft.as_mut().unwrap().decline();
     elect(&mut cluster, 1);
-    for _ in 0..3 {
-        tick(&mut cluster, 1, 100);
-        settle(&mut cluster, &[]);
-    }
+    beat(&mut cluster, 1, 3);
     assert_eq!(leader(&cluster), Some(1));
     let ended = step(&mut cluster, 1, Event::TransferLeadership { id: 1, to: Some(NodeId(2)) });
     let refusal = TransferRefusal::Declines { node: NodeId(2) };

@@ -5,13 +5,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_engine::raft::membership::{Change, Configuration, Reconfiguration, Transition};
 use coracle_engine::raft::{
-    AppendOutcome, AppendReply, CommitMark, Config, EntryKind, Event, HardState, HeartbeatReply,
-    Membership, Message, Raft, RaftLog, Readiness, Ready, ReconfigureRefusal, Reconfigured, Role,
-    TransferOutcome, TransferRefusal, VoteReply, VotingStatus,
+    AppendOutcome, AppendReply, Config, EntryKind, Event, HardState, Membership, Message, Raft,
+    RaftLog, Readiness, Ready, ReconfigureRefusal, Reconfigured, Role, TransferOutcome,
+    TransferRefusal, VoteReply, VotingStatus,
 };
 use coracle_engine::{LogIndex, NodeId, Term};
 
 use crate::cluster::{Cluster, Envelope};
+use crate::support::{
+    accepted, config, heartbeat_reply, pre_vote_reply, start_empty, tell, vote_reply,
+};
 
 const OWN: NodeId = NodeId(1);
 
@@ -27,6 +30,14 @@ impl World {
         let cluster = Cluster::with_spares(voters, nodes - voters, 7, |_| {});
         let mut world = Self { cluster, cut: Vec::new() };
         world.elect(1);
+        world
+    }
+
+    /// Returns three voters and node 4 as a learner that has caught up.
+    fn with_learner() -> Self {
+        let mut world = Self::new(4, 3);
+        world.change(1, auto(&[learner(4)]));
+        world.pass(600);
         world
     }
 
@@ -168,9 +179,7 @@ fn a_node_joins_as_a_learner_and_is_promoted_when_it_is_ready() {
 /// A learner that acknowledges everything still counts towards neither commit nor vote majorities.
 #[test]
 fn learners_do_not_count_and_never_campaign() {
-    let mut world = World::new(4, 3);
-    world.change(1, auto(&[learner(4)]));
-    world.pass(600);
+    let mut world = World::with_learner();
     world.cut = vec![2, 3];
     let before = world.raft(1).commit();
     world.propose(1);
@@ -365,9 +374,7 @@ fn not_a_voter(node: u64) -> Vec<(u64, TransferOutcome)> {
 
 #[test]
 fn leadership_goes_to_voters_only() {
-    let mut world = World::new(4, 3);
-    world.change(1, auto(&[learner(4)]));
-    world.pass(600);
+    let mut world = World::with_learner();
     assert_eq!(world.raft(1).readiness(NodeId(4)), Readiness::Ready);
     assert_eq!(transfer(&mut world, Some(4)), not_a_voter(4));
     // While a voter is being removed, it is still a peer.
@@ -381,9 +388,7 @@ fn leadership_goes_to_voters_only() {
     assert_eq!(world.raft(2).role(), Role::Leader, "the only other voter");
 
     // A new voter can lead as soon as its configuration is in effect.
-    let mut world = World::new(4, 3);
-    world.change(1, auto(&[learner(4)]));
-    world.pass(600);
+    let mut world = World::with_learner();
     world.change(1, auto(&[voter(4)]));
     assert_eq!(transfer(&mut world, Some(4)), []);
     world.settle();
@@ -479,9 +484,7 @@ fn a_removed_follower_is_told_and_disturbs_nobody() {
 /// 4 became a voter, but 2 missed that change. When 1 is gone, 2 must answer 4 or 3.
 #[test]
 fn a_voter_answers_those_it_does_not_know_yet() {
-    let mut world = World::new(4, 3);
-    world.change(1, auto(&[learner(4)]));
-    world.pass(600);
+    let mut world = World::with_learner();
     world.cut = vec![2];
     world.change(1, auto(&[voter(4)]));
     assert!(world.raft(1).is_configuration_committed());
@@ -523,19 +526,14 @@ fn a_node_that_comes_again_with_a_blank_disk_counts_when_it_is_readmitted() {
 /// and there are no further writes. The leader must ask 3 again, or that entry is never committed.
 #[test]
 fn what_was_acknowledged_before_a_readmission_needs_no_other_entry_to_be_committed() {
-    let voters = [1, 2, 3].map(NodeId).to_vec();
-    let config = Config::new(OWN, voters, 7);
     let mut now = Duration::from_secs(10);
-    let mut raft =
-        Raft::new(config, HardState::default(), RaftLog::empty(), Duration::ZERO).unwrap();
+    let mut raft = start_empty(config());
     let mut ready = Ready::default();
     raft.step(Event::Tick { now }, &mut ready);
-    let (term, committed) = (Term(1), CommitMark::default());
-    let pre = coracle_engine::raft::PreVoteReply { term, granted: true, committed };
-    let vote = VoteReply { term, granted: true, committed, candidacy: None };
+
     // Its own vote counts when it is durable.
-    let votes = [(2, Message::PreVoteReply(pre)), (1, Message::VoteReply(vote))];
-    for (from, message) in votes.into_iter().chain([(2, Message::VoteReply(vote))]) {
+    let votes = [(2, pre_vote_reply(1, true)), (1, vote_reply(1, true)), (2, vote_reply(1, true))];
+    for (from, message) in votes {
         raft.step(Event::Message { from: NodeId(from), message }, &mut ready);
     }
     let own = ready.write_mark.take().unwrap();
@@ -543,7 +541,7 @@ fn what_was_acknowledged_before_a_readmission_needs_no_other_entry_to_be_committ
     assert_eq!(raft.role(), Role::Leader);
     let accepted = |matched: LogIndex, status| {
         let outcome = AppendOutcome::Accepted { matched };
-        Message::AppendReply(AppendReply::new(term, outcome, status))
+        Message::AppendReply(AppendReply::new(Term(1), outcome, status))
     };
     let returning = VotingStatus::Returning(9);
     let mut hear = |raft: &mut Raft, from, message| {
@@ -575,9 +573,7 @@ fn what_was_acknowledged_before_a_readmission_needs_no_other_entry_to_be_committ
         }
         now += Duration::from_millis(60);
         raft.step(Event::Tick { now }, &mut ready);
-        let (status, round) = (VotingStatus::Member, 0);
-        let reply = HeartbeatReply::new(term, round, status);
-        message = Message::HeartbeatReply(reply);
+        message = heartbeat_reply(1, 0);
     }
     assert!(asked, "3 has all entries, but nothing that it said counts");
     let message = accepted(LogIndex(3), VotingStatus::Member);
@@ -649,21 +645,11 @@ fn votes_of_learners_do_not_elect() {
     let mut ready = Ready::default();
     raft.step(Event::Tick { now: Duration::from_secs(10) }, &mut ready);
     assert!(ready.messages.iter().all(|(to, _)| *to != NodeId(4)), "learners are not asked");
-    let pre = coracle_engine::raft::PreVoteReply {
-        term: Term(1),
-        granted: true,
-        committed: CommitMark::default(),
-    };
-    let message = Message::PreVoteReply(pre);
+    let message = pre_vote_reply(1, true);
     raft.step(Event::Message { from: NodeId(4), message: message.clone() }, &mut ready);
     assert_eq!(raft.role(), Role::PreCandidate);
     raft.step(Event::Message { from: NodeId(2), message }, &mut ready);
-    let yes = Message::VoteReply(VoteReply {
-        term: Term(1),
-        granted: true,
-        committed: CommitMark::default(),
-        candidacy: None,
-    });
+    let yes = vote_reply(1, true);
     for (from, role) in [(1, Role::Candidate), (4, Role::Candidate), (2, Role::Leader)] {
         raft.step(Event::Message { from: NodeId(from), message: yes.clone() }, &mut ready);
         assert_eq!(raft.role(), role, "after the vote of {from}");
@@ -671,10 +657,9 @@ fn votes_of_learners_do_not_elect() {
     // Learners' acknowledgements do not commit entries either.
     let mark = ready.write_mark.unwrap();
     raft.step(Event::Durable(mark), &mut ready);
-    let outcome = AppendOutcome::Accepted { matched: LogIndex(1) };
-    let reply = AppendReply::new(Term(1), outcome, VotingStatus::Member);
+
     for (from, commit) in [(4, 0), (3, 1)] {
-        let message = Message::AppendReply(reply);
+        let message = accepted(1, 1);
         raft.step(Event::Message { from: NodeId(from), message }, &mut ready);
         assert_eq!(raft.commit(), LogIndex(commit), "after {from}");
     }

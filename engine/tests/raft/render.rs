@@ -76,7 +76,7 @@ pub fn message(message: &Message) -> String {
         }
         Message::TimeoutNow(_) => "TimeoutNow".to_owned(),
         Message::SnapshotOffer(m) => format!("SnapshotOffer {}/{}", m.snapshot_term, m.index),
-        BootstrapProbeMessage(m) => return format!("Census of {}", m.incarnation),
+        BootstrapProbeMessage(m) => return format!("BootstrapProbe of {}", m.incarnation),
         Message::Quiesce(m) => format!("Quiesce last={}", m.last),
         Message::Quiesced(m) => format!("Quiesced last={} asleep={}", m.last, m.asleep),
         Message::ReadIndex(m) => {
@@ -86,7 +86,7 @@ pub fn message(message: &Message) -> String {
             format!("ReadIndexReply id={} {}/{}", m.id, m.committed.term, m.committed.index)
         }
         BootstrapProbeReplyMessage(m) => {
-            format!("CensusReply empty={} to {}", m.empty, m.incarnation)
+            format!("BootstrapProbeReply empty={} to {}", m.empty, m.incarnation)
         }
     };
     format!("{text} (term {})", message.term())

@@ -2,31 +2,19 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use coracle_engine::raft::membership::Configuration;
 use coracle_engine::raft::{
-    Append, AppendOutcome, AppendReply, Base, CommitMark, Config, Entry, EntryKind, Event, Fault,
-    HardState, Heartbeat, Message, PreVoteReply, Raft, RaftLog, Ready, Role, SnapshotOffer,
-    StartError, VoteReply, VotingStatus,
+    AppendOutcome, AppendReply, Base, Entry, Event, Fault, HardState, Message, Raft, RaftLog,
+    Ready, Role, SnapshotOffer, StartError, VotingStatus,
 };
 use coracle_engine::{LogIndex, NodeId, Term};
 
-fn entry(term: u64, index: u64) -> Entry {
-    let payload = Bytes::from_static(b"x");
-    Entry { term: Term(term), index: LogIndex(index), kind: EntryKind::Normal, payload }
-}
+use crate::support::{
+    self, accepted, config, configuration, entry, heartbeat, pre_vote_reply, snapshot, step, tell,
+    vote_reply,
+};
 
 fn entries(list: &[(u64, u64)]) -> Vec<Entry> {
     list.iter().map(|(term, index)| entry(*term, *index)).collect()
-}
-
-fn config() -> Config {
-    Config::new(NodeId(1), vec![NodeId(1), NodeId(2), NodeId(3)], 7)
-}
-
-/// Returns the shard configuration used in these tests.
-fn configuration() -> Configuration {
-    Configuration::of_voters([NodeId(1), NodeId(2), NodeId(3)]).unwrap()
 }
 
 /// Starts node 1 of three in `term`, with these entries.
@@ -36,24 +24,8 @@ fn start(term: u64, list: &[(u64, u64)]) -> Raft {
     Raft::new(config(), state, log, Duration::ZERO).unwrap()
 }
 
-fn step(raft: &mut Raft, event: Event) -> Ready {
-    let mut ready = Ready::default();
-    raft.step(event, &mut ready);
-    ready
-}
-
-fn tell(raft: &mut Raft, from: u64, message: Message) -> Ready {
-    step(raft, Event::Message { from: NodeId(from), message })
-}
-
 fn append(term: u64, prev: (u64, u64), commit: u64, list: &[(u64, u64)]) -> Message {
-    Message::Append(Append {
-        term: Term(term),
-        prev_term: Term(prev.0),
-        prev_index: LogIndex(prev.1),
-        commit: LogIndex(commit),
-        entries: entries(list),
-    })
+    support::append(term, prev, commit, entries(list))
 }
 
 fn offer(term: u64, snapshot: (u64, u64)) -> Message {
@@ -65,38 +37,32 @@ fn installed(term: u64, index: u64) -> Event {
     Event::Installed { index: LogIndex(index), term: Term(term), configuration: configuration() }
 }
 
-fn accepted(term: u64, matched: u64) -> Message {
-    let outcome = AppendOutcome::Accepted { matched: LogIndex(matched) };
-    let status = VotingStatus::Member;
-    Message::AppendReply(AppendReply::new(Term(term), outcome, status))
-}
-
 /// Elects a replica with the vote of node 2 and makes its log durable.
 fn elect(raft: &mut Raft) -> Ready {
     step(raft, Event::Tick { now: Duration::from_secs(10) });
     let term = Term(raft.term().0 + 1);
-    tell(
-        raft,
-        2,
-        Message::PreVoteReply(PreVoteReply {
-            term,
-            granted: true,
-            committed: CommitMark::default(),
-        }),
-    );
-    let vote = || {
-        Message::VoteReply(VoteReply {
-            term,
-            granted: true,
-            committed: CommitMark::default(),
-            candidacy: None,
-        })
-    };
-    tell(raft, 2, vote());
-    let ready = tell(raft, 1, vote());
+    tell(raft, 2, pre_vote_reply(term.0, true));
+
+    tell(raft, 2, vote_reply(term.0, true));
+    let ready = tell(raft, 1, vote_reply(term.0, true));
     assert_eq!(raft.role(), Role::Leader);
     step(raft, Event::Durable(ready.write_mark.unwrap()));
     ready
+}
+
+/// Returns the leader of term 3, which has committed its five entries with node 2.
+fn leader_with_five_entries() -> Raft {
+    let mut raft = start(2, &[(1, 1), (1, 2), (2, 3), (2, 4)]);
+    elect(&mut raft);
+    tell(&mut raft, 2, accepted(3, 5));
+    raft
+}
+
+/// Returns the reply of a follower without entries to that leader's first append.
+fn log_is_empty() -> Message {
+    let (prev_index, hint_index, hint_term) = (LogIndex(4), LogIndex(0), Term(0));
+    let outcome = AppendOutcome::Rejected { prev_index, hint_index, hint_term };
+    Message::AppendReply(AppendReply::new(Term(3), outcome, VotingStatus::Member))
 }
 
 #[test]
@@ -158,7 +124,7 @@ fn a_snapshot_replaces_entries_that_are_gathered_and_not_stored() {
     assert_eq!(ready.committed, Some(LogIndex(3)));
     assert_eq!(ready.hard_state.unwrap().term, Term(2));
     assert!(raft.log().is_being_replaced());
-    raft.step(Event::Durable(ready.write_mark.unwrap()), &mut Ready::default());
+    step(&mut raft, Event::Durable(ready.write_mark.unwrap()));
     assert!(!raft.log().is_being_replaced());
     assert_eq!(raft.log().durable(), LogIndex(4));
 }
@@ -166,8 +132,7 @@ fn a_snapshot_replaces_entries_that_are_gathered_and_not_stored() {
 #[test]
 fn nothing_is_acknowledged_before_the_new_base_is_durable() {
     let mut raft = start(1, &[(1, 1)]);
-    let beat = Heartbeat { term: Term(2), commit: LogIndex(0), round: 0 };
-    let term_mark = tell(&mut raft, 2, Message::Heartbeat(beat)).write_mark.unwrap();
+    let term_mark = tell(&mut raft, 2, heartbeat(2, 0)).write_mark.unwrap();
     step(&mut raft, Event::Durable(term_mark));
     let mark = step(&mut raft, installed(2, 5)).write_mark.unwrap();
     for message in [append(2, (2, 5), 5, &[]), offer(2, (2, 5)), append(2, (1, 4), 5, &[(2, 5)])] {
@@ -211,20 +176,14 @@ fn a_candidate_whose_log_is_replaced_is_none_any_more() {
 #[test]
 fn a_snapshot_beyond_the_stored_log_replaces_it_at_start() {
     let mut raft = start(3, &[(1, 1), (1, 2)]);
-    let ready = step(
-        &mut raft,
-        Event::Snapshot { index: LogIndex(7), term: Term(3), configuration: configuration() },
-    );
+    let ready = step(&mut raft, snapshot(3, 7));
     assert_eq!(ready.base, Some(Base { index: LogIndex(7), term: Term(3), reset: true }));
     let state = ready.hard_state.unwrap();
     assert_eq!((state.term, state.vote, state.commit), (Term(3), None, LogIndex(7)));
     assert_eq!((raft.commit(), raft.last_index()), (LogIndex(7), LogIndex(7)));
 
     let mut raft = start(3, &[(1, 1), (1, 2), (3, 3)]);
-    let ready = step(
-        &mut raft,
-        Event::Snapshot { index: LogIndex(2), term: Term(1), configuration: configuration() },
-    );
+    let ready = step(&mut raft, snapshot(1, 2));
     assert_eq!((ready.base, ready.committed), (None, Some(LogIndex(2))));
     assert_eq!(raft.compact_to(LogIndex(1)).unwrap().index, LogIndex(1));
     assert_eq!((raft.snapshot(), raft.last_index()), (Some((LogIndex(2), Term(1))), LogIndex(3)));
@@ -279,21 +238,13 @@ fn a_new_leader_commits_evicted_uncommitted_entries() {
 /// or if they were not requested.
 #[test]
 fn fetched_entries_are_sent_only_if_they_are_the_log_s() {
-    let mut raft = start(2, &[(1, 1), (1, 2), (2, 3), (2, 4)]);
-    elect(&mut raft);
-    tell(&mut raft, 2, accepted(3, 5));
+    let mut raft = leader_with_five_entries();
     raft.evict_to(LogIndex(5));
     let fetched = |list: &[(u64, u64)]| {
         let first = LogIndex(list.first().map_or(1, |(_, index)| *index));
         Event::Fetched { to: NodeId(3), first, entries: entries(list) }
     };
-    let hint = AppendOutcome::Rejected {
-        prev_index: LogIndex(4),
-        hint_index: LogIndex(0),
-        hint_term: Term(0),
-    };
-    let reply = AppendReply::new(Term(3), hint, VotingStatus::Member);
-    tell(&mut raft, 3, Message::AppendReply(reply));
+    tell(&mut raft, 3, log_is_empty());
     let ready = tell(&mut raft, 3, accepted(3, 0));
     assert_eq!((ready.fetches.len(), ready.fetches[0].first), (1, LogIndex(1)));
     assert!(step(&mut raft, fetched(&[(1, 2)])).is_empty(), "entry 2 was not requested");
@@ -307,10 +258,7 @@ fn fetched_entries_are_sent_only_if_they_are_the_log_s() {
     assert_eq!(ready.fetches[0].first, LogIndex(3), "3 is missing");
     assert!(step(&mut raft, fetched(&[])).is_empty(), "entry 1 was not requested");
     // The entries are compacted before the read completes.
-    step(
-        &mut raft,
-        Event::Snapshot { index: LogIndex(5), term: Term(3), configuration: configuration() },
-    );
+    step(&mut raft, snapshot(3, 5));
     raft.compact_to(LogIndex(5)).unwrap();
     let ready = step(&mut raft, fetched(&[(2, 3), (2, 4)]));
     let [(NodeId(3), Message::SnapshotOffer(offer))] = ready.messages.as_slice() else {
@@ -326,28 +274,16 @@ fn fetched_entries_are_sent_only_if_they_are_the_log_s() {
 /// already made stay valid.
 #[test]
 fn offers_that_are_held_back_are_of_the_next_snapshot() {
-    let mut raft = start(2, &[(1, 1), (1, 2), (2, 3), (2, 4)]);
-    elect(&mut raft);
-    tell(&mut raft, 2, accepted(3, 5));
-    let taken = |index, term| Event::Snapshot {
-        index: LogIndex(index),
-        term: Term(term),
-        configuration: configuration(),
-    };
-    step(&mut raft, taken(4, 2));
+    let mut raft = leader_with_five_entries();
+
+    step(&mut raft, snapshot(2, 4));
     raft.compact_to(LogIndex(4)).unwrap();
     raft.hold_offers(true);
     assert!(!raft.is_offer_awaited(), "no follower needs a snapshot");
-    let outcome = AppendOutcome::Rejected {
-        prev_index: LogIndex(4),
-        hint_index: LogIndex(0),
-        hint_term: Term(0),
-    };
-    let reply = AppendReply::new(Term(3), outcome, VotingStatus::Member);
-    assert!(tell(&mut raft, 3, Message::AppendReply(reply)).is_empty(), "it has to wait");
+    assert!(tell(&mut raft, 3, log_is_empty()).is_empty(), "it has to wait");
     assert!(raft.is_offer_awaited());
     assert_eq!(raft.offered().count(), 0);
-    let ready = step(&mut raft, taken(5, 3));
+    let ready = step(&mut raft, snapshot(3, 5));
     assert_eq!(ready.messages, [(NodeId(3), offer(3, (3, 5)))]);
     raft.hold_offers(true);
     assert!(!raft.is_offer_awaited());
@@ -356,17 +292,12 @@ fn offers_that_are_held_back_are_of_the_next_snapshot() {
 
 #[test]
 fn a_follower_catches_up_from_its_snapshot_until_it_has_the_log_or_falls_silent() {
-    let mut raft = start(2, &[(1, 1), (1, 2), (2, 3), (2, 4)]);
-    elect(&mut raft);
-    tell(&mut raft, 2, accepted(3, 5));
-    let (index, term) = (LogIndex(3), Term(2));
-    step(&mut raft, Event::Snapshot { index, term, configuration: configuration() });
-    raft.compact_to(index).unwrap();
+    let mut raft = leader_with_five_entries();
+    step(&mut raft, snapshot(2, 3));
+    raft.compact_to(LogIndex(3)).unwrap();
     raft.evict_to(LogIndex(5));
-    let (prev_index, hint_index, hint_term) = (LogIndex(4), LogIndex(0), Term(0));
-    let outcome = AppendOutcome::Rejected { prev_index, hint_index, hint_term };
-    let reply = AppendReply::new(Term(3), outcome, VotingStatus::Member);
-    tell(&mut raft, 3, Message::AppendReply(reply));
+
+    tell(&mut raft, 3, log_is_empty());
     let needs = |raft: &Raft| raft.catching_up().collect::<Vec<_>>();
     let beats = |raft: &mut Raft, count: u64| {
         for beat in 1..=count {
@@ -385,9 +316,8 @@ fn a_follower_catches_up_from_its_snapshot_until_it_has_the_log_or_falls_silent(
     assert_eq!(needs(&silent), []);
 
     let mut outrun = raft.clone();
-    let (index, term) = (LogIndex(5), Term(3));
-    step(&mut outrun, Event::Snapshot { index, term, configuration: configuration() });
-    outrun.compact_to(index).unwrap();
+    step(&mut outrun, snapshot(3, 5));
+    outrun.compact_to(LogIndex(5)).unwrap();
     assert_eq!(needs(&outrun), []);
 
     tell(&mut raft, 3, accepted(3, 5));
@@ -398,20 +328,11 @@ fn a_follower_catches_up_from_its_snapshot_until_it_has_the_log_or_falls_silent(
 /// If the planned snapshot is not taken, the old one is offered with the next heartbeat.
 #[test]
 fn offers_that_are_no_longer_held_back_are_of_the_newest_snapshot() {
-    let mut raft = start(2, &[(1, 1), (1, 2), (2, 3), (2, 4)]);
-    elect(&mut raft);
-    tell(&mut raft, 2, accepted(3, 5));
-    let (index, term) = (LogIndex(4), Term(2));
-    step(&mut raft, Event::Snapshot { index, term, configuration: configuration() });
+    let mut raft = leader_with_five_entries();
+    step(&mut raft, snapshot(2, 4));
     raft.compact_to(LogIndex(4)).unwrap();
     raft.hold_offers(true);
-    let outcome = AppendOutcome::Rejected {
-        prev_index: LogIndex(4),
-        hint_index: LogIndex(0),
-        hint_term: Term(0),
-    };
-    let reply = AppendReply::new(Term(3), outcome, VotingStatus::Member);
-    tell(&mut raft, 3, Message::AppendReply(reply));
+    tell(&mut raft, 3, log_is_empty());
     let beat = |raft: &mut Raft, ms| {
         let ready = step(raft, Event::Tick { now: Duration::from_millis(ms) });
         ready.messages.contains(&(NodeId(3), offer(3, (2, 4))))

@@ -42,8 +42,7 @@ fn check(disk: &MemDisk, seed: u64, allowed: &[SnapshotId]) -> (SnapshotId, MemD
 
 /// Returns a disk with a durable snapshot, and its store.
 fn with(id: SnapshotId) -> (MemDisk, Store) {
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (disk, store) = empty_store();
     run_to_end(write(&store, id, COUNT)).unwrap();
     (disk, store)
 }
@@ -107,8 +106,7 @@ fn while_a_snapshot_is_received() {
 #[test]
 fn what_a_reception_has_made_durable_is_not_asked_for_again() {
     let new = id(1, 20);
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (disk, store) = empty_store();
     let bytes = chunks(new, COUNT);
     let mut receiver = run_to_end(store.receive(manifest(new, COUNT))).unwrap();
     run_to_end(async {

@@ -17,8 +17,7 @@ const COUNT: usize = 9;
 
 /// Returns a disk with an old and a new snapshot of shard 1, and one snapshot of shard 2.
 fn disk() -> MemDisk {
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (disk, store) = empty_store();
     run_to_end(async {
         for id in [id(1, 10), id(1, 20), id(2, 5)] {
             write(&store, id, COUNT).await.unwrap();
@@ -265,8 +264,7 @@ async fn write_sealed(store: &SnapshotStore<MemDisk>, id: SnapshotId, state: &[u
 fn chunks_that_changed_places_are_noticed_although_their_checksums_agree() {
     let (one, two) = (id(1, 10), id(2, 10));
     for cluster in [None, Some(ClusterUuid::from_random(7))] {
-        let disk = MemDisk::new();
-        let (store, _) = open(&disk);
+        let (disk, store) = empty_store();
         store.set_cluster(cluster).unwrap();
         let tables = run_to_end(async {
             let first = write_sealed(&store, one, b"what shard 1 has").await;
@@ -336,8 +334,7 @@ fn two_chunks_in_each_others_place_are_damage() {
 
 #[test]
 fn chunks_of_strangers_are_refused_and_asked_for_again() {
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (_disk, store) = empty_store();
     let new = id(1, 20);
     let bytes = chunks(new, COUNT);
     run_to_end(async {
@@ -392,8 +389,7 @@ fn rot_in_an_unfinished_reception_is_fetched_again() {
 
 #[test]
 fn manifests_of_strangers_are_refused() {
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (disk, store) = empty_store();
     let good = manifest(id(1, 20), COUNT);
     let mut wrong = vec![good.clone(); 5];
     wrong[0].bytes += 1;

@@ -12,6 +12,16 @@ use crate::support::*;
 
 const COUNT: usize = 9;
 
+/// Receives the rest of a snapshot and checks that it survives crashes.
+#[track_caller]
+fn assert_received_durably(disk: &MemDisk, store: &Store, id: SnapshotId) {
+    run_to_end(receive(store, id, COUNT)).unwrap();
+    for seed in 0..20 {
+        let (store, _) = open(&disk.crash(&mut chooser(seed)));
+        assert_whole(&store, id, COUNT);
+    }
+}
+
 /// Makes the operation number `at`, counted from now, fail. Returns a counter of the matching
 /// operations.
 fn fail_at(
@@ -42,8 +52,7 @@ fn each_operation_fails(
     let (old, new) = (id(1, 10), id(1, 20));
     let mut errors = Vec::new();
     for at in 0.. {
-        let disk = MemDisk::new();
-        let (store, _) = open(&disk);
+        let (disk, store) = empty_store();
         run_to_end(write(&store, old, COUNT)).unwrap();
         let met = fail_at(&disk, at, kind, only);
         let result = run_to_end(what(&store, new));
@@ -137,8 +146,7 @@ async fn store_it(
 
 /// Returns a store with one snapshot, and the id of the next one.
 fn beside_an_old_one() -> (MemDisk, Store, SnapshotId) {
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (disk, store) = empty_store();
     run_to_end(write(&store, id(1, 10), COUNT)).unwrap();
     (disk, store, id(1, 20))
 }
@@ -194,8 +202,7 @@ fn a_quota_is_kept_at_every_moment() {
 
 #[test]
 fn a_failed_write_is_never_tried_again() {
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (disk, store) = empty_store();
     let new = id(1, 20);
     run_to_end(async {
         let mut receiver = store.receive(manifest(new, COUNT)).await.unwrap();
@@ -222,8 +229,7 @@ fn a_failed_write_is_never_tried_again() {
 /// page cache. The next receiver must not treat the cached bytes as written.
 #[test]
 fn a_write_that_failed_unseen_is_not_believed() {
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (disk, store) = empty_store();
     let new = id(1, 20);
     let bytes = chunks(new, COUNT);
     let mut receiver = run_to_end(store.receive(manifest(new, COUNT))).unwrap();
@@ -242,18 +248,13 @@ fn a_write_that_failed_unseen_is_not_believed() {
     }
     disk.hold(false);
     disk.on_operation(|_| Fate::Succeed);
-    run_to_end(receive(&store, new, COUNT)).unwrap();
-    for seed in 0..20 {
-        let (store, _) = open(&disk.crash(&mut chooser(seed)));
-        assert_whole(&store, new, COUNT);
-    }
+    assert_received_durably(&disk, &store, new);
 }
 
 /// Like the previous test, but the process has restarted while the page cache survived.
 #[test]
 fn a_write_that_failed_in_an_earlier_process_is_not_believed() {
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (disk, store) = empty_store();
     let new = id(1, 20);
     let bytes = chunks(new, COUNT);
     run_to_end(async {
@@ -268,35 +269,25 @@ fn a_write_that_failed_in_an_earlier_process_is_not_believed() {
     let receiver = run_to_end(store.receive(manifest(new, COUNT))).unwrap();
     assert_eq!(receiver.missing_count(), COUNT - 2, "it reads well");
     drop(receiver);
-    run_to_end(receive(&store, new, COUNT)).unwrap();
-    for seed in 0..20 {
-        let (store, _) = open(&disk.crash(&mut chooser(seed)));
-        assert_whole(&store, new, COUNT);
-    }
+    assert_received_durably(&disk, &store, new);
 }
 
 /// The process dies while writing the offer, and the write fails unnoticed.
 #[test]
 fn an_offer_that_failed_in_an_earlier_process_is_not_believed() {
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (disk, store) = empty_store();
     let new = id(1, 20);
     fail_at(&disk, 0, ErrorKind::Other, |operation| operation == Operation::WriteDurable);
     step_some(&disk, store.receive(manifest(new, COUNT)), 0);
     disk.on_operation(|_| Fate::Succeed);
     let (store, inventory) = open(&disk);
     assert_eq!(inventory.unfinished.len(), 1, "it reads well");
-    run_to_end(receive(&store, new, COUNT)).unwrap();
-    for seed in 0..20 {
-        let (store, _) = open(&disk.crash(&mut chooser(seed)));
-        assert_whole(&store, new, COUNT);
-    }
+    assert_received_durably(&disk, &store, new);
 }
 
 #[test]
 fn short_writes_and_reads_are_completed() {
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (disk, store) = empty_store();
     let (new, later) = (id(1, 20), id(1, 21));
     let mut turn = 0;
     disk.on_operation(move |operation| {
@@ -325,8 +316,7 @@ fn short_writes_and_reads_are_completed() {
 
 #[test]
 fn a_file_that_cannot_be_removed_is_removed_later() {
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (disk, store) = empty_store();
     let (old, new, newer) = (id(1, 10), id(1, 20), id(1, 30));
     run_to_end(async {
         write(&store, old, COUNT).await.unwrap();

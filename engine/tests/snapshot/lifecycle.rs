@@ -37,8 +37,7 @@ fn what_was_written_is_read_also_after_a_restart() {
 
 #[test]
 fn what_was_received_is_read() {
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (disk, store) = empty_store();
     let snapshot = id(3, 17);
     run_to_end(async {
         receive(&store, snapshot, 40).await.expect("it is received");
@@ -65,8 +64,7 @@ fn an_empty_state_is_a_snapshot_too() {
 
 #[test]
 fn chunks_of_the_largest_size_go_through_the_buffers_that_come_back() {
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (disk, store) = empty_store();
     let new = id(1, 1);
     let fill = |buf: &mut [u8], number: u32| buf.fill(number as u8 + 1);
     run_to_end(async {
@@ -101,8 +99,7 @@ fn chunks_of_the_largest_size_go_through_the_buffers_that_come_back() {
 
 #[test]
 fn only_newer_snapshots_are_taken() {
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (_disk, store) = empty_store();
     run_to_end(async {
         let (newest, older) = (id(1, 20), id(1, 10));
         write(&store, newest, 3).await.unwrap();
@@ -122,8 +119,7 @@ fn only_newer_snapshots_are_taken() {
 
 #[test]
 fn one_writer_and_one_receiver_at_a_time() {
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (disk, store) = empty_store();
     run_to_end(async {
         let (first, second) = (id(1, 20), id(1, 30));
         let busy = |id, busy| WriteError::Busy { id, busy };
@@ -147,8 +143,7 @@ fn one_writer_and_one_receiver_at_a_time() {
 
 #[test]
 fn what_is_overtaken_meanwhile_is_given_up() {
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (disk, store) = empty_store();
     run_to_end(async {
         let (slow, fast) = (id(1, 20), id(1, 30));
         let writer = store.create(slow).await.unwrap();
@@ -167,8 +162,7 @@ fn what_is_overtaken_meanwhile_is_given_up() {
 
 #[test]
 fn a_dropped_writer_leaves_garbage_that_goes_with_the_next_change() {
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (disk, store) = empty_store();
     run_to_end(async {
         for round in 0..3 {
             let mut writer = store.create(id(1, 20)).await.unwrap();
@@ -193,8 +187,7 @@ fn a_dropped_writer_leaves_garbage_that_goes_with_the_next_change() {
 
 #[test]
 fn an_older_snapshot_stays_as_long_as_it_is_pinned() {
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (disk, store) = empty_store();
     let (old, new) = (id(1, 10), id(1, 20));
     run_to_end(async {
         write(&store, old, 5).await.unwrap();
@@ -222,8 +215,7 @@ fn an_older_snapshot_stays_as_long_as_it_is_pinned() {
 
 #[test]
 fn a_discarded_snapshot_goes_when_nobody_reads_it() {
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (disk, store) = empty_store();
     let (old, new) = (id(1, 10), id(1, 20));
     run_to_end(async {
         write(&store, old, 5).await.unwrap();
@@ -243,8 +235,7 @@ fn a_discarded_snapshot_goes_when_nobody_reads_it() {
 
 #[test]
 fn a_reception_goes_on_in_the_same_process() {
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (disk, store) = empty_store();
     let new = id(1, 20);
     run_to_end(async {
         let mut receiver = store.receive(manifest(new, 9)).await.unwrap();
@@ -273,8 +264,7 @@ fn tasks_that_are_dropped_in_the_middle_harm_nobody() {
     let (old, new, later) = (id(1, 10), id(1, 20), id(1, 30));
     for what in 0..3 {
         for waits in 0.. {
-            let disk = MemDisk::new();
-            let (store, _) = open(&disk);
+            let (disk, store) = empty_store();
             run_to_end(write(&store, old, 3)).unwrap();
             if what == 2 {
                 run_to_end(write(&store, new, 3)).unwrap();
@@ -324,8 +314,7 @@ fn tasks_that_are_dropped_in_the_middle_harm_nobody() {
 #[test]
 fn a_snapshot_names_its_cluster_and_others_do_not_take_it() {
     let (own, other) = (ClusterUuid::from_bits(1), ClusterUuid::from_bits(2));
-    let disk = MemDisk::new();
-    let (store, _) = open(&disk);
+    let (disk, store) = empty_store();
     let before = run_to_end(write(&store, id(3, 1), 1)).unwrap();
     assert_eq!(before.cluster, None, "the cluster has not agreed on an identity yet");
     store.set_cluster(Some(own)).unwrap();

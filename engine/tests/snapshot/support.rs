@@ -42,6 +42,13 @@ pub fn open(disk: &MemDisk) -> (Store, Inventory) {
     run_to_end(SnapshotStore::open(disk.clone(), LOG_ID)).expect("the store opens")
 }
 
+/// Returns a new disk and a store on it.
+pub fn empty_store() -> (MemDisk, Store) {
+    let disk = MemDisk::new();
+    let (store, _) = open(&disk);
+    (disk, store)
+}
+
 /// Writes a snapshot with `count` chunks.
 pub async fn write(
     store: &Store,

@@ -376,8 +376,8 @@ impl MembershipService {
     /// after every other change, before the state is persisted.
     pub fn advance_upgrade(&mut self) {
         let Some(identity) = self.knowledge.identity else { return };
-        let table = self.knowledge.member_table_mut();
         let was_founder = self.knowledge.voters.contains(&self.start.own.id);
+        let table = self.knowledge.member_table_mut();
         if table.records().len() <= 1 && (self.table_lost || !was_founder) {
             return; // there may be unknown members
         }
@@ -469,13 +469,14 @@ impl MembershipService {
 
     /// Marks the cluster identity as final once every member has reported the same one.
     fn settle(&mut self) {
-        let Some(own) = &mut self.knowledge.identity else { return };
+        let Some(mut own) = self.knowledge.identity else { return };
         if self.knowledge.member_table().members().count() > 1 {
             self.knowledge.join = None; // the member table is sufficient from now on
         }
         let others =
             self.knowledge.member_table().members().filter(|record| record.id != self.start.own.id);
         own.settled |= others.map(|record| record.id).all(|id| self.agreeing.contains(&id));
+        self.knowledge.identity = Some(own);
     }
 
     /// Returns `true` if `node` is a member of the cluster.

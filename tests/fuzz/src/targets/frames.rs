@@ -185,6 +185,13 @@ pub(super) fn examples() -> Vec<(&'static str, Frame)> {
     let status = VotingStatus::Returning(77);
     let offer = SnapshotOffer { term, index: last_index, snapshot_term: last_term };
     let probe_reply = BootstrapProbeReply { term, empty: true, incarnation: 77 };
+    let read_reply =
+        ReadIndexReply { term, id: 5, committed: CommitMark { index: last_index, term } };
+    let (committed, candidacy) = (CommitMark::default(), None);
+    let pre_vote_reply = PreVoteReply { term, granted: true, committed };
+    let vote =
+        Vote { term, last_index, last_term, transfer: true, committed, candidacy, early: false };
+    let vote_reply = VoteReply { term, granted: false, committed, candidacy };
     vec![
         ("hello", Frame::Hello(hello())),
         ("hello-accepted", Frame::HelloReply(HelloReply::Accepted(hello()))),
@@ -193,45 +200,14 @@ pub(super) fn examples() -> Vec<(&'static str, Frame)> {
         ("snapshot-hello", Frame::SnapshotHello(hello())),
         ("snapshot-hello-accepted", Frame::SnapshotHelloReply(HelloReply::Accepted(hello()))),
         ("members", Frame::Members(members())),
-        ("pulse", NodeHeartbeatFrame(NodeHeartbeat { count: 3, hash: 77, lacks_space: true })),
         (
-            "pre-vote",
-            raft(Message::PreVote(PreVote {
-                term,
-                last_index,
-                last_term,
-                committed: CommitMark::default(),
-            })),
+            "node-heartbeat",
+            NodeHeartbeatFrame(NodeHeartbeat { count: 3, hash: 77, lacks_space: true }),
         ),
-        (
-            "pre-vote-reply",
-            raft(Message::PreVoteReply(PreVoteReply {
-                term,
-                granted: true,
-                committed: CommitMark::default(),
-            })),
-        ),
-        (
-            "vote",
-            raft(Message::Vote(Vote {
-                term,
-                last_index,
-                last_term,
-                transfer: true,
-                committed: CommitMark::default(),
-                candidacy: None,
-                early: false,
-            })),
-        ),
-        (
-            "vote-reply",
-            raft(Message::VoteReply(VoteReply {
-                term,
-                granted: false,
-                committed: CommitMark::default(),
-                candidacy: None,
-            })),
-        ),
+        ("pre-vote", raft(Message::PreVote(PreVote { term, last_index, last_term, committed }))),
+        ("pre-vote-reply", raft(Message::PreVoteReply(pre_vote_reply))),
+        ("vote", raft(Message::Vote(vote))),
+        ("vote-reply", raft(Message::VoteReply(vote_reply))),
         ("append", raft(Message::Append(append))),
         ("append-accepted", answer(accepted)),
         ("append-rejected", answer(rejected)),
@@ -239,19 +215,12 @@ pub(super) fn examples() -> Vec<(&'static str, Frame)> {
         ("heartbeat-reply", raft(Message::HeartbeatReply(HeartbeatReply::new(term, 4, status)))),
         ("timeout-now", raft(Message::TimeoutNow(TimeoutNow { term }))),
         ("snapshot-offer", raft(Message::SnapshotOffer(offer))),
-        ("census", raft(BootstrapProbeMessage(BootstrapProbe { incarnation: 77 }))),
-        ("census-reply", raft(BootstrapProbeReplyMessage(probe_reply))),
+        ("bootstrap-probe", raft(BootstrapProbeMessage(BootstrapProbe { incarnation: 77 }))),
+        ("bootstrap-probe-reply", raft(BootstrapProbeReplyMessage(probe_reply))),
         ("quiesce", raft(Message::Quiesce(Quiesce { term, last: last_index }))),
         ("quiesced", raft(Message::Quiesced(Quiesced { term, last: last_index, asleep: true }))),
         ("read-index", raft(Message::ReadIndex(ReadIndex::new(term, 5, status)))),
-        (
-            "read-index-reply",
-            raft(Message::ReadIndexReply(ReadIndexReply {
-                term,
-                id: 5,
-                committed: CommitMark { index: last_index, term },
-            })),
-        ),
+        ("read-index-reply", raft(Message::ReadIndexReply(read_reply))),
     ]
 }
 

@@ -351,26 +351,10 @@ impl World {
             }
             Op::AnswerPreVote { peer, pick, grant: true, .. } => {
                 let Some(term) = latest(&self.asked_before, pick) else { return Vec::new() };
-                let term = Term(term);
-                from_peer(
-                    peer,
-                    Message::PreVoteReply(PreVoteReply {
-                        term,
-                        granted: true,
-                        committed: CommitMark::default(),
-                    }),
-                )
+                from_peer(peer, pre_vote_reply(term, true))
             }
             Op::AnswerPreVote { peer, ahead, .. } => {
-                let term = Term(near(term, ahead).max(1));
-                from_peer(
-                    peer,
-                    Message::PreVoteReply(PreVoteReply {
-                        term,
-                        granted: false,
-                        committed: CommitMark::default(),
-                    }),
-                )
+                from_peer(peer, pre_vote_reply(near(term, ahead).max(1), false))
             }
             Op::AnswerVote { peer, pick, grant } => {
                 let Some(asked) = latest(&self.asked, pick) else { return Vec::new() };
@@ -395,8 +379,7 @@ impl World {
                 }
                 self.acks.insert((term, peer), most.max(matched));
                 let outcome = AppendOutcome::Accepted { matched: LogIndex(matched) };
-                let reply = AppendReply::new(Term(term), outcome, VotingStatus::Member);
-                vec![Input::Receive(peer, Message::AppendReply(reply))]
+                vec![Input::Receive(peer, append_reply(term, outcome))]
             }
             Op::Reject { peer, back, hint, term: hint_term } => {
                 let prev_index = before(last, back);
@@ -411,14 +394,7 @@ impl World {
                     hint_index: LogIndex(hint_index),
                     hint_term: Term(hint_term.max(u64::from(hint_index > 0))),
                 };
-                from_peer(
-                    peer,
-                    Message::AppendReply(AppendReply::new(
-                        Term(term),
-                        outcome,
-                        VotingStatus::Member,
-                    )),
-                )
+                from_peer(peer, append_reply(term, outcome))
             }
             Op::AnswerHeartbeat { peer, ahead } => {
                 let reply =
@@ -476,6 +452,15 @@ impl World {
         leader.commit = first + usize::from(pick) % (leader.log.len() - first + 1);
         self.committed = leader.log[..leader.commit.max(self.committed.len())].to_vec();
     }
+}
+
+fn pre_vote_reply(term: u64, granted: bool) -> Message {
+    let committed = CommitMark::default();
+    Message::PreVoteReply(PreVoteReply { term: Term(term), granted, committed })
+}
+
+fn append_reply(term: u64, outcome: AppendOutcome) -> Message {
+    Message::AppendReply(AppendReply::new(Term(term), outcome, VotingStatus::Member))
 }
 
 fn latest(terms: &[u64], pick: u8) -> Option<u64> {

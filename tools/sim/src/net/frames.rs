@@ -194,7 +194,7 @@ fn describe_message(shard: ShardId, message: Message) -> String {
         Message::TimeoutNow(_) => "TimeoutNow".to_owned(),
         Message::SnapshotOffer(m) => format!("SnapshotOffer {}/{}", m.snapshot_term, m.index),
         Message::Quiesce(m) => format!("Quiesce last={}", m.last),
-        Message::Quiesced(m) => format!("Quiesced last={} quiescent={}", m.last, m.asleep),
+        Message::Quiesced(m) => format!("Quiesced last={} asleep={}", m.last, m.asleep),
         Message::ReadIndex(m) => format!("ReadIndex id={:x}", m.id),
         Message::ReadIndexReply(m) => {
             format!("ReadIndexReply id={:x} {}/{}", m.id, m.committed.term, m.committed.index)
