@@ -6,8 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use coracle_engine::core::{
-    Core, CoreConfig, CoreHandle, Mailbox, MemberUpdate, MembershipEvents, MembershipQueue,
-    OpenError, RemoteCore,
+    Core, CoreConfig, CoreHandle, Mailbox, MembershipEvents, MembershipQueue, OpenError, RemoteCore,
 };
 use coracle_engine::env::Env;
 use coracle_engine::members::MembershipService;
