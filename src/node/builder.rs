@@ -189,7 +189,7 @@ impl NodeBuilder {
         let mut node = start_cores(&shared, membership_queue.clone())?;
         node._cpus = held_cpus;
         let founding = membership.founds_alone();
-        let started = membership.start(membership_queue).map_err(StartError::Keeper)?;
+        let started = membership.start(membership_queue).map_err(StartError::thread)?;
         node.membership = Some(started);
         if let Some(listener) = monitor {
             let log = admin_options.log.clone();

@@ -72,7 +72,7 @@ pub(super) fn core_config(
         cores: config.cores,
         shards: config.shards,
         members: membership.update().members.clone(),
-        book: membership.update().book.clone(),
+        book: membership.update().member_table().clone(),
         news: Some(membership_queue),
         join: membership.join(),
         voters: membership.voters(),

@@ -86,6 +86,13 @@ pub enum StartError {
     },
 }
 
+impl StartError {
+    /// Returns the error for a background thread that could not be started.
+    pub(crate) fn thread(error: std::io::Error) -> Self {
+        Self::Keeper(error)
+    }
+}
+
 /// Returns advice for errors that the node cannot repair by itself.
 fn advice(error: &OpenError) -> &'static str {
     match error {

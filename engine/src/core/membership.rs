@@ -69,7 +69,7 @@ impl<E: Env> Membership<E> {
         cluster: Rc<Cluster>,
         manager: Rc<ConnectionManager>,
     ) -> Self {
-        let decommission = Decommission::new(&config.book, env.now());
+        let decommission = Decommission::new(&cluster.member_table.borrow(), env.now());
         let (node, core) = (config.node, config.core);
         Self {
             env,
@@ -91,7 +91,8 @@ impl<E: Env> Membership<E> {
         replicas: &mut ReplicaSet<E>,
         publisher: &mut Publisher,
     ) -> Updated {
-        let MemberUpdate { identity, book: table, members } = Arc::unwrap_or_clone(update);
+        let table = update.member_table().clone();
+        let MemberUpdate { identity, members, .. } = Arc::unwrap_or_clone(update);
         let now = self.env.now();
         let members =
             self.decommission.on_member_table(&table, members, now, &self.cluster.view.borrow());

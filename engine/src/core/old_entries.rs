@@ -150,8 +150,8 @@ impl<E: Env> OldEntries<'_, E> {
     pub(super) fn on_log_read(&mut self, read: LogRead) -> Result<(), Halt> {
         let LogRead { want, result } = read;
         if let Err(error) = &result {
-            sometimes!(cold_read_gone, matches!(error, LogReadError::Gone(_)));
-            sometimes!(cold_read_damaged, matches!(error, LogReadError::Damaged(_)));
+            sometimes!(log_read_gone, matches!(error, LogReadError::Gone(_)));
+            sometimes!(log_read_damaged, matches!(error, LogReadError::Damaged(_)));
             tracing::warn!(
                 shard = %want.shard, first = %want.first, last = %want.last, at = %want.at,
                 "cannot read old entries: {error}"
@@ -199,7 +199,7 @@ impl<E: Env> OldEntries<'_, E> {
         if self.replicas[slot].wants_log_read() != Some(want.first) {
             // A snapshot has replaced the entry. Later entries may also need reading, and
             // nothing else would wake a quiescent shard.
-            sometimes!(cold_read_outdated);
+            sometimes!(log_read_outdated);
             self.replicas.touch(slot);
             return Ok(());
         }
@@ -211,7 +211,7 @@ impl<E: Env> OldEntries<'_, E> {
             // Retry at once: the read task has already waited for `LOG_READ_RETRY_PAUSE`.
             LogReadError::NotYet(_) | LogReadError::Failed(_) => self.replicas.touch(slot),
             LogReadError::Gone(_) if located.is_some_and(|current| current.at != want.at) => {
-                sometimes!(cold_read_moved);
+                sometimes!(log_read_moved);
                 self.replicas.touch(slot);
             }
             error => {

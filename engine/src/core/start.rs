@@ -317,15 +317,15 @@ fn incarnation<E: Env>(env: &E) -> u64 {
 /// Marks a hard state as damaged. The mark is stored immediately, because the evidence of damage
 /// may be gone at the next start.
 fn mark_damaged(hard_state: HardState) -> HardState {
-    HardState { standing: VotingStatus::DAMAGED, ..hard_state }
+    hard_state.with_voting_status(VotingStatus::DAMAGED)
 }
 
 /// Returns an empty log that starts after `snapshot`, or at 0.
 fn empty_log(hard_state: HardState, snapshot: Option<SnapshotId>) -> RecoveredShard {
     let base = snapshot.map_or((LogIndex(0), Term(0)), |id| (id.index, id.term));
-    let HardState { term, vote, standing: status, .. } = hard_state;
+    let HardState { term, vote, .. } = hard_state;
     // The vote in a lost term is unknown. The replica does not vote until its peers readmit it.
     let (term, vote) = if base.1 > term { (base.1, None) } else { (term, vote) };
-    let hard_state = HardState { term, vote, commit: base.0, standing: status };
+    let hard_state = HardState { term, vote, commit: base.0, ..hard_state };
     RecoveredShard { hard_state, base, last: base.0, ..RecoveredShard::default() }
 }

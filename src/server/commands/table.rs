@@ -219,7 +219,7 @@ static COMMANDS: &[Spec] = &[
         .docs("2.2.3", "How a value is kept"),
     spec("memory", -2, ("server", "", "@slow"), Container(MEMORY))
         .keys(2, 2, 1)
-        .docs("4.0.0", "What a key takes in memory"),
+        .docs("4.0.0", "Returns the memory usage of a key"),
     spec("slowlog", -2, ("server", "", "@slow"), Container(SLOWLOG))
         .docs("2.2.12", "Commands that took long, the time until they were durable included"),
     spec("latency", -2, ("server", "", "@slow"), Container(LATENCY)).docs(

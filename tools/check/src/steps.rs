@@ -32,8 +32,8 @@ pub fn licences(task: &mut Task) -> io::Result<()> {
     task.run(task.cargo(&args))
 }
 
-pub fn book(task: &mut Task) -> io::Result<()> {
-    with_tool(task, "book", "mdbook", &["mdbook", "build"])
+pub fn site(task: &mut Task) -> io::Result<()> {
+    with_tool(task, "mdbook", &["mdbook", "build"])
 }
 
 /// Lints the workspace with its default features, and the builds that leave features out.
@@ -84,17 +84,17 @@ pub fn package(task: &mut Task) -> io::Result<()> {
 
 /// Lints the Python code and builds the wheel.
 pub fn wheel(task: &mut Task) -> io::Result<()> {
-    with_tool(task, "wheel", "python3", &["bash", "python/check.sh", "--no-tests"])
+    with_tool(task, "python3", &["bash", "python/check.sh", "--no-tests"])
 }
 
 pub fn python(task: &mut Task) -> io::Result<()> {
-    with_tool(task, "python", "python3", &["bash", "python/check.sh"])
+    with_tool(task, "python3", &["bash", "python/check.sh"])
 }
 
-/// Runs `command`, or skips `step` if `tool` is missing.
-fn with_tool(task: &mut Task, step: &str, tool: &str, command: &[&str]) -> io::Result<()> {
+/// Runs `command`, or skips the step if `tool` is missing.
+fn with_tool(task: &mut Task, tool: &str, command: &[&str]) -> io::Result<()> {
     if !succeeds(task.command(tool, &["--version"])) {
-        task.skip(step, &format!("{tool} is not installed"));
+        task.skip(task.name(), &format!("{tool} is not installed"));
         return Ok(());
     }
     task.run(task.command(command[0], &command[1..]))

@@ -194,7 +194,7 @@ impl<W: Workload> Clients<W> {
 
     /// Starts a client that frees space in every shard, retrying until it succeeds.
     pub fn start_freeing_space(self: &Rc<Self>, client: u32) {
-        self.start_list(client, W::relief);
+        self.start_list(client, W::free_space);
     }
 
     /// Starts a client that sends the requests from `next`, retrying each until it is answered.

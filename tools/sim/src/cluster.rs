@@ -6,8 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use coracle_engine::core::{
-    Core, CoreConfig, CoreHandle, Mailbox, MemberUpdate, MembershipEvents, MembershipQueue,
-    OpenError, RemoteCore,
+    Core, CoreConfig, CoreHandle, Mailbox, MembershipEvents, MembershipQueue, OpenError, RemoteCore,
 };
 use coracle_engine::env::Env;
 use coracle_engine::members::MembershipService;
@@ -386,18 +385,17 @@ impl Cluster {
         queue: MembershipQueue,
     ) -> CoreConfig {
         let (settings, node) = (&self.settings, &self.nodes[at]);
-        let MemberUpdate { identity, book: table, members } =
-            members::update(service, !self.until_upgrade().is_zero());
+        let update = members::update(service, !self.until_upgrade().is_zero());
         let cores = node.disks.len() as u16;
         CoreConfig {
             cluster_id: "simulated".to_owned(),
-            identity,
+            identity: update.identity,
             node: node.id,
             core: CoreId(0),
             cores,
             shards: settings.shards,
-            members,
-            book: table,
+            book: update.member_table().clone(),
+            members: update.members,
             news: Some(queue),
             join: None,
             voters: node.voters.clone(),

@@ -12,7 +12,7 @@
 //!
 //! * `end`: the log's end covers all accepted records, even if the rest of their write was refused.
 //!   Replacement records must be durable before the older records are trimmed.
-//! * `relief`: once writes stop, the log accepts the writes that were waiting for space, without
+//! * `unblocks`: once writes stop, the log accepts the writes that were waiting for space, without
 //!   outside help.
 
 use std::cell::RefCell;
@@ -430,9 +430,11 @@ impl<'w> Scenario<'w> {
             self.run_until(self.world.now() + span, |_| false)?;
             if self.rng.bool() {
                 self.model.borrow_mut().quiet = true;
-                self.wait_for("relief", "the log has not accepted the pending records", |model| {
-                    model.rests
-                })?;
+                self.wait_for(
+                    "unblocks",
+                    "the log has not accepted the pending records",
+                    |model| model.rests,
+                )?;
             }
             self.world.kill(PROCESS);
             self.device.crash(self.rng.bool());

@@ -404,9 +404,9 @@ impl<W: Workload> Workload for WithSessions<W> {
         Some((words, self.send(client, request)))
     }
 
-    fn relief(&mut self, number: usize, ask: Ask<'_>) -> Option<(String, Request)> {
+    fn free_space(&mut self, number: usize, ask: Ask<'_>) -> Option<(String, Request)> {
         let client = ask.client;
-        let (words, request) = self.inner.relief(number, ask)?;
+        let (words, request) = self.inner.free_space(number, ask)?;
         Some((words, self.send(client, request)))
     }
 

@@ -17,7 +17,7 @@
 //!
 //! Checked at all times:
 //!
-//! * `patience`: errors without side effects never stop the log.
+//! * `retries`: errors without side effects never stop the log.
 //! * `room`: restarts that write nothing do not grow the log, whenever they are killed.
 //!
 //! Damage is injected only into data that a later batch confirms as durable, because damage to the
@@ -328,7 +328,7 @@ impl<'w> Scenario<'w> {
             && !self.may_fail
             && !model.closing
         {
-            model.report("patience", format!("the log has ended: {failure}"));
+            model.report("retries", format!("the log has ended: {failure}"));
         }
     }
 

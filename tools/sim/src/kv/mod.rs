@@ -416,7 +416,7 @@ impl Workload for KvWorkload {
         Some(self.begin(ask, key, Action::Get, None, false))
     }
 
-    fn relief(&mut self, number: usize, ask: Ask<'_>) -> Option<(String, Request)> {
+    fn free_space(&mut self, number: usize, ask: Ask<'_>) -> Option<(String, Request)> {
         let key = u32::try_from(number).ok().filter(|key| *key < self.mix.keys())?;
         Some(self.begin(ask, key, Action::Del, None, false))
     }

@@ -65,7 +65,7 @@ impl<W: Workload> Driver<W> {
                 self.time_limit(),
                 self.checks.describe()
             );
-            return Err(self.failure("relief", message));
+            return Err(self.failure("unblocks", message));
         }
         self.clients.expect_reserves(false);
         for at in &sound {
