@@ -12,9 +12,7 @@ use coracle_engine::raft::{
 use coracle_engine::{LogIndex, NodeId, Term};
 
 use crate::cluster::{Cluster, Envelope};
-use crate::support::{
-    accepted, config, heartbeat_reply, pre_vote_reply, start_empty, tell, vote_reply,
-};
+use crate::support::{accepted, config, heartbeat_reply, pre_vote_reply, start_empty, vote_reply};
 
 const OWN: NodeId = NodeId(1);
 
