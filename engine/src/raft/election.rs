@@ -10,7 +10,7 @@
 //! It ignores requests while it has leader contact or owes a lease promise (`lease.rs`), unless
 //! the leader itself asked for the election.
 //!
-//! A leader asks for an election in a transfer, which its owner requests or a voter of higher
+//! A leader asks for an election in a transfer, which its caller requests or a voter of higher
 //! priority causes. This file chooses the target; `transfer.rs` and `priority.rs` have the rules.
 
 use std::num::NonZeroU64;

@@ -9,7 +9,7 @@
 //!
 //! # Snapshots
 //! An offer implies that the snapshot's index is committed. If the log has that position, the
-//! histories match and the follower acknowledges it. Otherwise the owner is asked to pull the
+//! histories match and the follower acknowledges it. Otherwise the caller is asked to pull the
 //! snapshot. If the snapshot is still needed when it is installed ([`Event::Installed`]), the log
 //! is kept if it has reached that position in the meantime, and replaced otherwise. Replacing is
 //! safe, because a log that lacks a committed position is either covered by the snapshot, or

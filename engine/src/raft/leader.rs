@@ -7,23 +7,23 @@
 //! of an idle shard asks its followers to quiesce (`quiescence.rs`).
 //!
 //! # Followers that are far behind
-//! Entries that a follower lacks are sent from memory if possible, otherwise fetched by the owner
+//! Entries that a follower lacks are sent from memory if possible, otherwise fetched by the caller
 //! and then sent, and otherwise replaced by a snapshot. See `progress.rs` for the states. The
 //! snapshot offer is a message that is repeated with heartbeats. The data goes over a separate
-//! connection, which the follower's owner opens. The leader learns of success from an ordinary
+//! connection, which the follower's caller opens. The leader learns of success from an ordinary
 //! acknowledgement. It never learns of a failure, and simply keeps offering.
 //!
-//! An outstanding offer pins the snapshot ([`Raft::offered`]). The owner should keep its file and
-//! the log after it, or the follower could not continue from it. The owner may still compact beyond
-//! it when space runs out. The follower is then offered the newest snapshot when it finishes, or
-//! immediately after [`Raft::withdraw_offer`]. A follower that is silent for several election
-//! timeouts pins nothing.
+//! An outstanding offer pins the snapshot ([`Raft::offered`]). The caller should keep its file and
+//! the log after it, or the follower could not continue from it. The caller may still compact
+//! beyond it when space runs out. The follower is then offered the newest snapshot when it
+//! finishes, or immediately after [`Raft::withdraw_offer`]. A follower that is silent for several
+//! election timeouts pins nothing.
 //!
 //! After the snapshot, the follower must get the rest from the log, or it would never catch up
 //! under steady writes. It therefore counts as [catching up](Raft::catching_up) until it has been
 //! sent the whole log, or falls silent.
 //!
-//! An old snapshot is followed by a long log, which makes it expensive. The owner may therefore
+//! An old snapshot is followed by a long log, which makes it expensive. The caller may therefore
 //! hold offers back ([`Raft::hold_offers`]) while it takes a new snapshot, which is offered to the
 //! waiting followers once it is durable.
 //!

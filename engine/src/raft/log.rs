@@ -14,7 +14,7 @@
 //!
 //! Entries at or below the base are covered by a snapshot and have been *compacted*. Entries
 //! between the base and the first entry in memory have been *evicted*: they are durable, and the
-//! owner reads them from disk on demand. Terms never decrease along the log, so the first index of
+//! caller reads them from disk on demand. Terms never decrease along the log, so the first index of
 //! each term determines the term of every entry. Entries in memory are held as [`EntryRun`]s, which
 //! are split at cursors as needed.
 //!

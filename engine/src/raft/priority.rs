@@ -13,7 +13,7 @@
 //!   with `None`) picks the highest priority among the followers that are nearly caught up.
 //! - A replica **declines** leadership ([`Raft::decline`]) when its node is about to stop or its
 //!   disk has stalled. It is never chosen, ignores requests to campaign, and waits as if it had the
-//!   lowest priority. If it is leader, its owner must start the transfer.
+//!   lowest priority. If it is leader, its caller must start the transfer.
 //!
 //! Replicas of equal priority never transfer to each other, and each uses the priority that the
 //! other reports, so leadership cannot oscillate.

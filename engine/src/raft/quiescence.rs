@@ -1,7 +1,7 @@
 //! Quiescence: the replicas of an idle shard stop ticking and sending, so the shard costs nothing.
 //!
 //! Disabled unless [`Config::quiesce`](super::Config::quiesce) is set, because it requires the
-//! replica's owner to detect and report silent nodes ([`Event::PeerSuspected`],
+//! replica's caller to detect and report silent nodes ([`Event::PeerSuspected`],
 //! [`Event::PeerDoubted`]).
 //!
 //! # Protocol
@@ -14,9 +14,9 @@
 //! quiesces too. If a majority is quiescent, the leader does not wait for a member that has been
 //! silent for [`QUIESCE_ABSENT_TIMEOUTS`] election timeouts.
 //!
-//! A **quiescent** replica ignores ticks. Its owner may skip them, but must send a tick before any
+//! A **quiescent** replica ignores ticks. Its caller may skip them, but must send a tick before any
 //! other event. Node liveness replaces shard heartbeats: a quiescent follower considers its leader
-//! alive unless the owner suspects the leader's *node*, and the leader treats quiescent followers
+//! alive unless the caller suspects the leader's *node*, and the leader treats quiescent followers
 //! in the same way.
 //!
 //! A replica **wakes** on any event except ticks and durability reports. A leader that wakes sends
@@ -48,7 +48,7 @@
 //!   returns.
 //! - **A wakeup is lost**: an active follower without heartbeats campaigns, and its requests wake
 //!   all quiescent replicas. But a learner cannot campaign, and a leader may have halted or been
-//!   deposed without this follower's knowledge. So with each node heartbeat, the owners on two
+//!   deposed without this follower's knowledge. So with each node heartbeat, the callers on two
 //!   nodes compare, by shard and term, which followers on one node are quiescent under leaders on
 //!   the other. After a lasting mismatch the peer is *doubted*: the followers' side wakes all
 //!   quiescent followers of that node, and reports their terms to it.

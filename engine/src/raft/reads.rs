@@ -29,7 +29,7 @@
 //! - **The reply names the entry's index and term.** A replica that has that entry learns that it
 //!   is committed, as it does from votes, without waiting for the next append or heartbeat.
 //! - **A request fails** when the term or the leader changes. A lost request is not detected here;
-//!   the owner must retry. A leader that receives a request from an earlier term replies with its
+//!   the caller must retry. A leader that receives a request from an earlier term replies with its
 //!   own term.
 //!
 //! Learners and recovering replicas may also send requests, because their applied state is as

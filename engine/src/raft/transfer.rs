@@ -10,7 +10,7 @@
 //!    when the transfer began. A target that cannot catch up in time therefore costs clients
 //!    nothing.
 //! 2. **Holding.** The leader refuses proposals
-//!    ([`Refusal::Transferring`](super::Refusal::Transferring)). The owner holds them, and routes
+//!    ([`Refusal::Transferring`](super::Refusal::Transferring)). The caller holds them, and routes
 //!    them when the transfer ends. Replication and reads continue.
 //! 3. **Requested.** Once the target has stored the last entry, the leader sends [`TimeoutNow`],
 //!    and repeats it every heartbeat interval in case it is lost. The target campaigns immediately,

@@ -16,7 +16,7 @@ use crate::raft::{
 };
 use crate::{Apply, StateMachine};
 
-/// A state machine in which every entry takes memory.
+/// A state machine whose memory use grows with every entry.
 struct Growing;
 
 impl StateMachine for Growing {
@@ -106,8 +106,8 @@ impl StateMachine for Counter {
     }
 }
 
-/// Submits increments (`+`) and in-order reads (`?`) in one turn. Returns their replies and the
-/// number of entries appended.
+/// Submits increments (`+`) and log-ordered reads (`?`) in one iteration of the core loop. Returns
+/// their replies and the number of entries appended.
 fn in_one_turn(requests: &str) -> (String, u64) {
     let mut shard = sole_leader(Counter(0));
     let before = shard.raft.last_index().0;
@@ -237,7 +237,7 @@ fn a_change_of_members_is_refused_or_answered_when_it_is_committed() {
         panic!("{refused:?}")
     };
     assert!(matches!(refusal, ReconfigureRefusal::NotReady { node: FRIEND, .. }), "{refusal}");
-    // A pending change is also answered when the log fails.
+    // A pending membership change also gets a reply when the log fails.
     let pending = reconfigure(&mut shard, Change::Remove(FRIEND));
     shard.fail("a test");
     let unknown = Err(ReconfigureError::OutcomeUnknown { shard: id });
@@ -393,7 +393,7 @@ fn shared_buffers_carry_nothing_from_one_replica_to_the_next() {
     assert_eq!(first.ready.messages, heartbeats, "unsent messages stay with their replica");
 }
 
-/// A core has thousands of replicas, most of them quiescent.
+/// A replica's size matters because each CPU core hosts thousands of them, mostly quiescent.
 #[test]
 fn a_replica_is_small() {
     let sizes = [("Replica", size_of::<Replica>(), 1080), ("Raft", size_of::<Raft>(), 736)];
@@ -452,7 +452,7 @@ fn a_follower_asks_its_leader_and_answers_when_that_much_is_applied() {
     turn(&mut shard, secs(7));
     assert_eq!((first.now_or_never(), shard.applied), (Some(Ok(Ok(Bytes::new()))), LogIndex(1)));
     assert!((&mut later).now_or_never().is_none(), "it came after the question");
-    // The proof's time is second 5, regardless of when the reply arrived.
+    // Staleness is measured from second 5, when the read index was requested, not from the reply.
     let again = bounded(&mut shard, secs(8), secs(4));
     assert_eq!(again.now_or_never(), Some(Ok(Ok(Bytes::new()))));
     turn(&mut shard, secs(8));
@@ -538,7 +538,7 @@ fn a_status_is_confirmed_by_a_round_that_begins_after_the_question() {
     let Some(Ok(Ok(status))) = pending.now_or_never() else { panic!("it is confirmed") };
     assert_eq!((status.role, status.term, status.commit), (Role::Leader, term, LogIndex(1)));
     assert_eq!(status, shard.status());
-    // A leader that is deposed before the round ends redirects to the new leader.
+    // A leader that is deposed before a quorum confirms the read redirects to the new leader.
     let pending = confirmed_status(&mut shard);
     turn(&mut shard, secs(2));
     let beat = Heartbeat { term: Term(term.0 + 1), commit: LogIndex(1), round: 0 };

@@ -110,7 +110,7 @@ pub struct Write {
     pub base: Option<Base>,
     pub hard_state: Option<HardState>,
     pub entries: Vec<Entry>,
-    /// `None` if nothing waits for the write.
+    /// Identifies the write when it is reported as durable. `None` if Raft needs no report.
     pub mark: Option<WriteMark>,
     pub after_durable: Vec<(NodeId, Message)>,
 }
@@ -258,19 +258,19 @@ impl Cluster {
         &self.ready
     }
 
-    /// Like [`Cluster::step`], for a caller that keeps the effects for a while.
+    /// Like [`Cluster::step`], but lets the caller take the `Ready` and return it with `give_back`.
     pub fn step_owned(&mut self, id: NodeId, event: Event) -> &mut Ready {
         self.step(id, event);
         &mut self.ready
     }
 
-    /// Takes effects back, to reuse their buffers.
+    /// Takes back the `Ready` from `step_owned`, so that its buffers are reused.
     pub fn give_back(&mut self, ready: Ready) {
         self.ready = ready;
     }
 
-    /// Writes a node's oldest batch to its disk. The caller delivers the messages that waited for
-    /// it.
+    /// Writes a node's oldest batch to its disk. The caller must deliver the messages that waited
+    /// for the batch to be durable.
     pub fn write_one(&mut self, id: NodeId) -> Option<Write> {
         let node = self.node_mut(id);
         let write = node.writes.pop_front()?;

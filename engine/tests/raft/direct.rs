@@ -136,8 +136,8 @@ fn strangers_and_repeated_votes_do_not_count() {
 }
 
 /// Requests from an apparent non-member are answered, because the local configuration may be
-/// outdated. Its replies are ignored, including their term. So are messages that claim to come from
-/// this node.
+/// outdated. Replies from a non-member are ignored, including their term. Messages that claim to
+/// come from this node are ignored too.
 #[test]
 fn strangers_are_answered_but_do_not_count() {
     let raft = start(hard_state(1, 0), &[1]).unwrap();
@@ -160,8 +160,9 @@ fn strangers_are_answered_but_do_not_count() {
     }
 }
 
-/// Election messages carry a commit mark. A mark with a different term refers to an entry that this
-/// replica never had, or means that a leader will overwrite the local entry.
+/// Election messages carry the index and term of the sender's last committed entry. The receiver
+/// commits that index only if its own entry there has the same term. Otherwise it has a different
+/// entry, which a leader will overwrite.
 #[test]
 fn elections_tell_what_is_committed_but_only_of_the_same_entry() {
     let mark = |index, term| CommitMark { index: LogIndex(index), term: Term(term) };
@@ -185,7 +186,7 @@ fn elections_tell_what_is_committed_but_only_of_the_same_entry() {
         VoteReply { term: Term(2), granted: false, committed: mark(3, 2), candidacy: None };
     let ready = tell(&mut raft, 3, Message::VoteReply(refused));
     assert_eq!((raft.commit(), ready.committed), (LogIndex(3), Some(LogIndex(3))));
-    // The replica includes its own commit mark in replies.
+    // The replica's replies carry the index and term of its own last committed entry.
     let ready = tell(&mut raft, 2, question(mark(0, 0)));
     let told = ready.messages.iter().find_map(|(_, message)| match message {
         Message::PreVoteReply(reply) => Some(reply.committed),
@@ -457,7 +458,7 @@ fn a_leader_that_can_t_read_its_log_steps_down_and_keeps_its_term_and_vote() {
     assert_eq!((stored.term, stored.vote), (Term(2), Some(NodeId(1))));
     assert_eq!((stored.voting_status(), stored.commit), (VotingStatus::DAMAGED, LogIndex(1)));
     assert!(tell(&mut raft, 2, vote(9, (8, 8))).is_empty());
-    // A write issued before the damage says nothing about the current log.
+    // Completing a write issued before the log was damaged must not advance the durable index.
     let mark = WriteMark { term: Term(2), index: LogIndex(3), rewrites: 0 };
     raft.step(Event::Durable(mark), &mut ready);
     assert_eq!(raft.status().durable, LogIndex(1));
@@ -474,7 +475,8 @@ fn a_leader_that_can_t_read_its_log_steps_down_and_keeps_its_term_and_vote() {
     assert_eq!(raft.voting_status(), Some(VotingStatus::Returning(78)));
 }
 
-/// A node that lost its disk may have been the only voter, and other nodes may have its data.
+/// A sole voter with a blank disk must not assume that the cluster is new: it may have lost its
+/// disk, and other nodes may still have the data.
 #[test]
 fn a_blank_voter_that_is_alone_waits_until_the_cluster_is_known_to_be_new() {
     let mut config = Config::new(NodeId(1), vec![NodeId(1)], 7);

@@ -189,8 +189,8 @@ fn without_leases_every_read_takes_a_round_and_nobody_keeps_quiet() {
     assert!(grants(&mut voter, vote(2, false)), "at once after its start");
 }
 
-/// The request to campaign may arrive after the transfer was abandoned, and voters grant transfer
-/// votes even during their quiet period.
+/// `TimeoutNow` may arrive after the transfer was abandoned, and voters grant transfer votes even
+/// while they have promised not to vote. The leader therefore cannot rely on a lease again.
 #[test]
 fn who_was_told_to_campaign_ends_the_lease_for_the_rest_of_the_term() {
     let mut raft = leader(config());
@@ -224,7 +224,7 @@ fn a_voter_keeps_quiet_for_an_election_timeout_after_a_heartbeat() {
     };
     assert_eq!((reply.round, reply.quiet_ms), (5, 1000));
     tick(&mut raft, ms(1010));
-    // A message with a later term makes the voter forget its leader, but not its promise.
+    // A later term makes the voter forget its leader, but not its promise to withhold votes.
     tell(&mut raft, RIVAL, heartbeat_reply(4, 0));
     assert_eq!((raft.term(), raft.leader()), (Term(4), None));
     tick(&mut raft, ms(2009));
@@ -245,7 +245,8 @@ fn a_voter_answers_a_candidate_of_a_transfer() {
     assert!(grants(&mut raft, vote(2, true)));
 }
 
-/// A process that was paused handles its queued messages before it reads the clock.
+/// A process that was paused handles its queued heartbeats before it reads the clock. Its promise
+/// to withhold votes must therefore run from the next tick, not from the stale time.
 #[test]
 fn a_voter_that_stood_still_keeps_quiet_from_its_next_tick_on() {
     let mut raft = start_empty(config());
@@ -303,7 +304,7 @@ fn learners_and_those_that_leave_give_no_lease() {
     answer(&mut raft, FRIEND, round, 1000);
     assert_eq!(raft.lease_until(), Some(ms(11_000)));
 
-    // A leader that removes itself does not count itself.
+    // A leader that is removing itself does not count towards the quorum for its lease.
     let mut raft = leader(config());
     change(&mut raft, &[Change::Remove(OWN)], Transition::Auto);
     let round = beat(&mut raft, ms(10_200));

@@ -171,8 +171,8 @@ fn followers_of_a_suspected_node_elect_another_leader_in_time() {
         suspect(&mut cluster, id, 1);
     }
     assert_eq!(quiescent_nodes(&cluster), []);
-    // The leader has been silent for 400 ms. The longest timer expires 2 s after its last message,
-    // and the first candidate's pre-votes are answered.
+    // The leader has been silent for 400 ms. Election timers expire at most 2 s after its last
+    // message, and the first candidate gets its pre-votes, so the election ends within 1.7 s.
     let mut passed = 0;
     while leader(&cluster).is_none() {
         pass(&mut cluster, 50, &[1]);
@@ -203,8 +203,8 @@ fn a_suspected_follower_keeps_the_leader_awake_until_it_is_given_up() {
     assert_eq!(leader(&cluster), Some(1));
 }
 
-/// Only the core's caller can see that the leader's node is alive. A pre-vote from another follower
-/// therefore wakes the replica, but does not make it help to depose the leader.
+/// A quiescent follower assumes that its leader is alive until the caller reports otherwise. A
+/// pre-vote request therefore wakes the follower, but is not granted.
 #[test]
 fn a_question_for_votes_wakes_and_is_not_answered() {
     let mut cluster = sleeping();
@@ -234,8 +234,8 @@ fn a_lost_waking_is_made_good_by_doubt() {
     assert_eq!(quiescent_nodes(&cluster), ALL);
 }
 
-/// The others elected a new leader without this follower and quiesced. The old leader has seen the
-/// new term, and its node is still alive.
+/// A quiescent follower misses an election, after which the other replicas quiesce again. The old
+/// leader has seen the new term, but its node is still alive, so the follower does not suspect it.
 #[test]
 fn a_follower_that_missed_a_term_gets_to_it() {
     let mut cluster = sleeping();
@@ -259,7 +259,7 @@ fn a_follower_that_missed_a_term_gets_to_it() {
 }
 
 /// A leader is still quiescent while its followers have moved to a later term. It learns that term
-/// when they compare their quiescent shards.
+/// when the nodes compare their quiescent shards in node heartbeats.
 #[test]
 fn a_leader_that_missed_a_term_is_told() {
     let mut cluster = sleeping();

@@ -169,7 +169,7 @@ fn a_node_joins_as_a_learner_and_is_promoted_when_it_is_ready() {
     world.settle();
     assert_eq!(world.raft(1).configuration().to_string(), "voters=(1 2 3 4)");
     assert!(world.raft(1).is_configuration_committed());
-    // The new voter counts: with 2 cut off, 1, 3 and 4 commit.
+    // The new voter counts towards the quorum: nodes 1, 3 and 4 commit while node 2 is cut off.
     world.cut = vec![2];
     world.propose(1);
     world.settle();
@@ -194,7 +194,8 @@ fn learners_do_not_count_and_never_campaign() {
     assert_eq!(world.raft(4).leader(), None);
 }
 
-/// Two leaders, each with an uncommitted single-voter change, must not both win (raft-dev, 2015).
+/// Otherwise, two successive leaders could each make a single-voter change and end up with disjoint
+/// majorities. This is the membership bug reported on the raft-dev list in 2015.
 #[test]
 fn no_change_before_the_leader_has_committed_in_its_term() {
     let mut world = World::new(5, 4);
@@ -262,7 +263,7 @@ fn a_joint_configuration_is_left_once_by_whoever_leads() {
     world.pass(400);
     assert_eq!((world.says(1).as_str(), changes(world.raft(1))), ("voters=(1)", 2));
 
-    // The joint entry is on a majority of both halves when its leader stops.
+    // The leader crashes once a majority of both the old and the new voters have the joint entry.
     let mut world = World::new(5, 3);
     world.ask(1, auto(&[remove(3), remove(1)]), false).unwrap();
     for id in [1, 2, 3] {
@@ -289,7 +290,8 @@ fn a_joint_configuration_is_left_once_by_whoever_leads() {
     assert_eq!(world.raft(2).role(), Role::Leader);
 }
 
-/// Neither half has another voter, so the node must not wait for replies.
+/// The node is the only voter in both halves of the joint configuration, so it must win an election
+/// without waiting for replies.
 #[test]
 fn the_only_voter_of_a_joint_configuration_is_elected() {
     let mut world = World::new(2, 1);
@@ -330,7 +332,7 @@ fn a_removed_leader_does_not_count_itself_and_steps_down_when_it_is_committed() 
     world.cut = vec![3];
     world.ask(1, auto(&[remove(1)]), false).unwrap();
     world.settle();
-    // 1 and 2 have the entry, which is not a majority of (2 3).
+    // Nodes 1 and 2 have the entry, but only node 2 counts among the new voters, 2 and 3.
     assert_eq!(
         (world.raft(1).role(), world.raft(1).is_configuration_committed()),
         (Role::Leader, false)
@@ -348,7 +350,7 @@ fn a_removed_leader_does_not_count_itself_and_steps_down_when_it_is_committed() 
     assert!([2, 3].iter().any(|id| world.raft(*id).role() == Role::Leader));
 }
 
-/// The handover does not wait for an election timeout.
+/// A removed leader transfers leadership, so its successor need not wait for an election timeout.
 #[test]
 fn a_removed_leader_hands_over_when_it_is_committed() {
     let mut world = World::new(3, 3);
@@ -377,7 +379,7 @@ fn leadership_goes_to_voters_only() {
     let mut world = World::with_learner();
     assert_eq!(world.raft(1).readiness(NodeId(4)), Readiness::Ready);
     assert_eq!(transfer(&mut world, Some(4)), not_a_voter(4));
-    // While a voter is being removed, it is still a peer.
+    // A voter that is being removed is still replicated to, but cannot be a transfer target.
     world.cut = vec![3];
     world.change(1, auto(&[remove(3)]));
     assert!(world.raft(1).followers().any(|known| known.id == NodeId(3)));
@@ -398,7 +400,8 @@ fn leadership_goes_to_voters_only() {
 #[test]
 fn a_transfer_to_a_voter_that_becomes_none_is_given_up() {
     let mut world = World::new(3, 3);
-    // 3 lacks a committed entry, so the transfer waits, and a change is accepted in the meantime.
+    // Node 3 lacks a committed entry, so the transfer to it waits. The leader still accepts a
+    // membership change in the meantime.
     world.cut = vec![3];
     world.propose(1);
     world.settle();
@@ -423,8 +426,8 @@ fn no_change_is_taken_while_proposals_are_held() {
     assert_eq!(refused, Err(ReconfigureRefusal::Transferring { to: NodeId(3) }));
 }
 
-/// Of two up-to-date voters, the one that stays is chosen, even if the outgoing one has the higher
-/// priority.
+/// Of two up-to-date voters, the transfer goes to the one that stays in the new configuration, even
+/// if the outgoing voter has the higher priority.
 #[test]
 fn while_joint_leadership_goes_to_an_incoming_voter() {
     let mut world = World::new(4, 3);
@@ -441,7 +444,8 @@ fn while_joint_leadership_goes_to_an_incoming_voter() {
     assert_eq!(world.raft(1).transferring_to(), Some(NodeId(2)));
 }
 
-/// Raft thesis, 4.2.2: no other node can be elected.
+/// The remaining voter lacks the removal entry and cannot be elected, so the removed leader must
+/// campaign (Raft thesis, 4.2.2).
 #[test]
 fn a_removed_leader_campaigns_while_its_removal_is_not_committed() {
     let mut world = World::new(2, 2);
@@ -481,7 +485,8 @@ fn a_removed_follower_is_told_and_disturbs_nobody() {
     assert_eq!((world.raft(1).term(), world.raft(1).role()), (term, Role::Leader));
 }
 
-/// 4 became a voter, but 2 missed that change. When 1 is gone, 2 must answer 4 or 3.
+/// Node 2 missed the promotion of node 4 to voter. Once node 1 is gone, node 2 must still vote for
+/// node 3 or 4.
 #[test]
 fn a_voter_answers_those_it_does_not_know_yet() {
     let mut world = World::with_learner();
@@ -492,7 +497,7 @@ fn a_voter_answers_those_it_does_not_know_yet() {
     world.cluster.crash(NodeId(3));
     world.cut.clear();
     assert_eq!(world.says(2), "voters=(1 2 3) learners=(4)");
-    // 4 campaigns; 2's leader contact expires.
+    // Let node 2's contact with the old leader expire, so that it answers vote requests.
     world.tick(2, 600);
     world.cluster.restart(NodeId(3));
     for _ in 0..100 {
@@ -506,8 +511,8 @@ fn a_voter_answers_those_it_does_not_know_yet() {
     assert_eq!(world.says(2), "voters=(1 2 3 4)");
 }
 
-/// A node that was removed and lost its disk may have voted before, so it counts only after it is
-/// readmitted.
+/// A node that was removed and lost its disk may have voted before, so it counts towards quorums
+/// only after the leader has readmitted it.
 #[test]
 fn a_node_that_comes_again_with_a_blank_disk_counts_when_it_is_readmitted() {
     let mut world = World::new(4, 4);
@@ -522,8 +527,9 @@ fn a_node_that_comes_again_with_a_blank_disk_counts_when_it_is_readmitted() {
     assert_eq!(world.raft(1).readiness(NodeId(4)), Readiness::Ready);
 }
 
-/// 3 lost its disk and acknowledges the last entry before it learns of its readmission. 2 is gone
-/// and there are no further writes. The leader must ask 3 again, or that entry is never committed.
+/// Node 3 lost its disk, and acknowledges the last entry before it learns that it counts towards
+/// quorums again. Node 2 is gone and there are no further writes. The leader must ask node 3 for a
+/// new acknowledgement, or that entry is never committed.
 #[test]
 fn what_was_acknowledged_before_a_readmission_needs_no_other_entry_to_be_committed() {
     let mut now = Duration::from_secs(10);
@@ -531,7 +537,7 @@ fn what_was_acknowledged_before_a_readmission_needs_no_other_entry_to_be_committ
     let mut ready = Ready::default();
     raft.step(Event::Tick { now }, &mut ready);
 
-    // Its own vote counts when it is durable.
+    // Elect node 1. Its own vote arrives as a message, as it would once the vote is durable.
     let votes = [(2, pre_vote_reply(1, true)), (1, vote_reply(1, true)), (2, vote_reply(1, true))];
     for (from, message) in votes {
         raft.step(Event::Message { from: NodeId(from), message }, &mut ready);
@@ -552,7 +558,7 @@ fn what_was_acknowledged_before_a_readmission_needs_no_other_entry_to_be_committ
         std::mem::take(&mut ready)
     };
     hear(&mut raft, 2, accepted(LogIndex(1), VotingStatus::Member));
-    // The log holds the noop, the readmission and one later entry.
+    // Build a log of three entries: the no-op, the entry that readmits node 3, and a proposal.
     hear(&mut raft, 3, accepted(LogIndex(1), returning));
     hear(&mut raft, 2, accepted(LogIndex(2), VotingStatus::Member));
     assert_eq!((raft.last_index(), raft.commit()), (LogIndex(2), LogIndex(2)));
@@ -665,9 +671,10 @@ fn votes_of_learners_do_not_elect() {
     }
 }
 
-/// 4 became a voter, and 1 starts to remove it. Only 1 and 4 have that entry when all nodes lose
-/// power, and 1 never returns. 2 and 3 need the vote of 4, whose log is more up to date. So 4 must
-/// campaign, although it is not a voter in its newest configuration.
+/// Node 4 became a voter, and node 1 starts to remove it. Only nodes 1 and 4 have the removal entry
+/// when all nodes lose power, and node 1 never returns. Nodes 2 and 3 cannot get the vote that they
+/// need from node 4, whose log is more up to date. So node 4 must campaign, although it is not a
+/// voter in its newest configuration.
 #[test]
 fn a_majority_that_restarts_elects_a_leader() {
     let mut world = World::new(4, 3);
@@ -687,9 +694,9 @@ fn a_majority_that_restarts_elects_a_leader() {
     assert!([2, 3, 4].iter().any(|id| world.raft(*id).role() == Role::Leader));
 }
 
-/// Only 1 has stored the promotion of 4, so 1 needs three votes of four. 4 still considers itself a
-/// learner, and has an entry from a later leader that is permanently gone. All other logs are less
-/// up to date, so 4 must campaign.
+/// Only node 1 has stored the promotion of node 4, so node 1 needs three votes of four. Node 4
+/// still considers itself a learner, and has an entry from a later leader that is permanently gone.
+/// All other logs are less up to date, so node 4 must campaign.
 #[test]
 fn a_learner_with_the_best_log_campaigns_when_its_vote_is_needed() {
     let mut world = World::new(4, 3);
@@ -701,7 +708,7 @@ fn a_learner_with_the_best_log_campaigns_when_its_vote_is_needed() {
     while world.raft(3).role() != Role::PreCandidate {
         world.tick(3, 100);
     }
-    // 2 votes for 3, and only 4 gets the first entry of the new term.
+    // Node 2 votes for node 3, and only node 4 gets the first entry of the new term.
     while world.raft(3).role() != Role::Leader {
         [2, 3].map(NodeId).into_iter().for_each(|id| while world.write(id) {});
         for Envelope { from, to, message } in std::mem::take(&mut world.cluster.network) {
@@ -722,13 +729,14 @@ fn a_learner_with_the_best_log_campaigns_when_its_vote_is_needed() {
     assert_eq!(world.raft(1).commit(), world.raft(1).last_index());
 }
 
-/// 2 is asked to campaign, requests votes immediately, and crashes before storing anything. When it
-/// campaigns again in the same term with a longer log, 3's vote for the first candidacy arrives. In
-/// the meantime, 3 has lost its disk and been readmitted, and it now votes for 1.
+/// Node 2 is asked to campaign, requests votes immediately, and crashes before storing anything.
+/// When it campaigns again in the same term with a longer log, node 3's vote from the first
+/// campaign arrives. That vote must not count: node 3 has since lost its disk, been readmitted and
+/// voted for node 1.
 #[test]
 fn a_term_has_one_leader() {
     let (mut world, two, three) = (World::new(3, 3), NodeId(2), NodeId(3));
-    // 1 asks 2 to campaign. Returns the messages that 2 sends immediately.
+    // Makes node 1 ask node 2 to campaign. Returns the messages that node 2 sends immediately.
     let tell = |world: &mut World, id| {
         world.cluster.step(OWN, Event::TransferLeadership { id, to: Some(two) });
         let message = world.cluster.network.pop().unwrap().message;

@@ -99,19 +99,19 @@ struct Run {
     time: Duration,
     random: Random,
     faults: Faults,
-    /// Written to disk, not yet reported to the replica.
+    /// Writes that are on disk but have not been reported to their replica yet.
     reports: Vec<(NodeId, Write)>,
     /// The nodes on one side of the partition. Messages across the partition are lost.
     side: Vec<NodeId>,
-    /// Whether the clocks on that side are stopped, so that its nodes do not notice the partition.
+    /// Whether the clocks of the nodes in `side` are stopped, so that they miss the partition.
     frozen: bool,
     /// Messages that arrive much later.
     behind: Vec<Envelope>,
-    /// Nodes of an earlier version.
+    /// Nodes that run an earlier protocol version.
     old: Vec<NodeId>,
     /// Nodes that never return.
     dead: Vec<NodeId>,
-    /// Number of deliveries until more nodes die.
+    /// Number of message deliveries until more nodes are stopped permanently.
     death_in: Option<usize>,
     /// A node that will crash, and the number of steps until it does.
     doomed: Option<(NodeId, usize)>,
@@ -126,7 +126,8 @@ struct Run {
     /// For each pending read, the highest acknowledged index when it started.
     reads: BTreeMap<u64, LogIndex>,
     reads_answered: usize,
-    /// The same for read index requests, which any replica may make and which may get lost.
+    /// Like `reads`, but for read index requests, which any replica may make and which may get
+    /// lost.
     questions: BTreeMap<u64, LogIndex>,
     asked: usize,
     /// Number of reads answered immediately under a lease.
@@ -310,8 +311,8 @@ impl Run {
         }
     }
 
-    /// Checks that a leader has all entries committed in earlier terms. Votes may arrive so late
-    /// that a leader of a later term has committed more in the meantime.
+    /// Checks that a leader has all entries committed in earlier terms. Later terms are excluded,
+    /// because a leader's votes may arrive after a newer leader has already committed more.
     fn check_leader_completeness(&self, id: NodeId, term: Term) {
         let earlier = self.committed_by.range(..term).next_back();
         let last = earlier.map(|(_, index)| *index).unwrap_or_default();
@@ -403,7 +404,8 @@ impl Run {
         }
     }
 
-    /// Checks that the disk backs the votes and acknowledgements that may now be sent.
+    /// Checks that the votes and acknowledgements released by `write` are durable on the node's
+    /// disk.
     fn check_promises(&self, id: NodeId, write: &Write) {
         let disk = &self.cluster.node(id).disk;
         for (to, message) in &write.after_durable {
@@ -464,8 +466,8 @@ impl Run {
         }
     }
 
-    /// Compacts a node's log. Usually keeps what offered snapshots need, but sometimes ignores
-    /// them.
+    /// Compacts a node's log. Usually keeps the entries after any snapshot that the node has
+    /// offered to a follower, but sometimes drops them too.
     fn compact(&mut self, id: NodeId) {
         let Some(raft) = self.cluster.raft(id) else { return };
         let Some((newest, _)) = raft.snapshot() else { return };
@@ -755,7 +757,7 @@ fn clusters_stay_safe_under_faults_and_live_after_them() {
         total.changes += outcome.changes;
         total.dead += outcome.dead;
     }
-    // A run in which nothing happens proves nothing.
+    // Check that the runs did enough work for the invariant checks to be meaningful.
     let seeds = seeds as usize;
     assert!(total.terms > 3 * seeds, "hardly any elections: {total:?}");
     assert!(total.committed > 100 * seeds, "hardly anything committed: {total:?}");

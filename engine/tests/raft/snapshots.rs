@@ -58,7 +58,7 @@ fn leader_with_five_entries() -> Raft {
     raft
 }
 
-/// Returns the reply of a follower without entries to that leader's first append.
+/// Returns the rejection that a follower with an empty log sends to `leader_with_five_entries`.
 fn log_is_empty() -> Message {
     let (prev_index, hint_index, hint_term) = (LogIndex(4), LogIndex(0), Term(0));
     let outcome = AppendOutcome::Rejected { prev_index, hint_index, hint_term };
@@ -107,8 +107,8 @@ fn an_offer_of_what_is_there_commits_it() {
     assert!(ready.committed.is_none() && ready.offered.is_none());
 }
 
-/// Entries from an earlier step that a snapshot replaces need not be stored. If they were stored
-/// after the base, they would reappear.
+/// A snapshot removes the entries that it replaces from the pending `Ready`. If they were written
+/// after the log reset, they would reappear in the log.
 #[test]
 fn a_snapshot_replaces_entries_that_are_gathered_and_not_stored() {
     let mut raft = start(1, &[(1, 1)]);
@@ -172,7 +172,7 @@ fn a_candidate_whose_log_is_replaced_is_none_any_more() {
     assert!(ready.after_durable.is_empty(), "there is no peer to notify");
 }
 
-/// The snapshot became durable before the entries that it covers.
+/// A replica can restart with a snapshot that became durable before the entries that it covers.
 #[test]
 fn a_snapshot_beyond_the_stored_log_replaces_it_at_start() {
     let mut raft = start(3, &[(1, 1), (1, 2)]);
@@ -207,7 +207,8 @@ fn a_log_begins_behind_its_base_after_a_restart() {
     assert!(matches!(found, Err(StartError::Config(_))));
 }
 
-/// A leader's uncommitted entries stay in memory, because their cost is what limits new proposals.
+/// A leader's uncommitted entries stay in memory, because their size is used to limit new
+/// proposals.
 #[test]
 fn a_leader_evicts_only_what_is_committed() {
     let mut raft = start(1, &[(1, 1), (1, 2)]);
@@ -270,8 +271,8 @@ fn fetched_entries_are_sent_only_if_they_are_the_log_s() {
     assert_eq!(raft.offered().count(), 0);
 }
 
-/// A follower that lacks everything gets the snapshot being taken for it, not the old one. Offers
-/// already made stay valid.
+/// While offers are held back, a follower with an empty log waits for the next snapshot instead of
+/// getting the old one. Offers already made stay valid.
 #[test]
 fn offers_that_are_held_back_are_of_the_next_snapshot() {
     let mut raft = leader_with_five_entries();

@@ -218,8 +218,8 @@ fn while_two_shards_work_beside_each_other() {
     );
 }
 
-/// A process dies, its successor finds the files in the page cache, and then the power is cut. A
-/// snapshot that the successor reported must survive.
+/// A process dies, the restarted process finds the files in the page cache, and then the power is
+/// cut. A snapshot that the restarted process reported must survive.
 #[test]
 fn what_a_restart_has_found_survives_a_power_cut() {
     let (old, new) = (id(1, 10), id(1, 20));

@@ -50,7 +50,7 @@ fn only_problem(disk: &MemDisk) -> ProblemKind {
     // The damaged files are not removed until there is a newer snapshot.
     run_to_end(store.remove_older(old.shard)).unwrap();
     assert_eq!(names(disk), files);
-    // Replace it by writing or receiving the same snapshot again, or by writing a later one.
+    // Replace the damaged snapshot by writing or receiving it again, or by writing a later one.
     for way in 0..3 {
         let copy = disk.crash(&mut chooser(1));
         let (store, _) = open(&copy);
@@ -97,7 +97,7 @@ fn rot_in_every_field_of_an_offer() {
         let disk = before.crash(&mut chooser(1));
         disk.corrupt(&name(new, "offer"), at as u64, 1);
         let (store, inventory) = open(&disk);
-        // Nothing depends on the offer, so the transfer starts over.
+        // A corrupt `.offer` file only affects an unfinished transfer, which starts over.
         assert!(inventory.problems.is_empty() && inventory.unfinished.is_empty(), "byte {at}");
         assert_eq!(inventory.removed, [name(new, "offer"), name(new, "chunks")]);
         assert_eq!(names(&disk).len(), 6);
@@ -219,7 +219,7 @@ fn an_error_that_passes_says_nothing_about_snapshots() {
 
 #[test]
 fn a_manifest_or_label_that_cannot_be_read_is_a_problem_of_its_own() {
-    // Opening reads each snapshot's manifest and the label of its chunks.
+    // Opening the store reads two things per snapshot: the manifest and the chunk file's label.
     for at in 0..8 {
         let (_, inventory) = open(&failing(Operation::Read, (at, OPENING_TRIES_MAX as usize), 5));
         let expected = usize::from(at < 6);
@@ -359,7 +359,7 @@ fn chunks_of_strangers_are_refused_and_asked_for_again() {
         assert_eq!(receiver.missing().collect::<Vec<_>>(), [0, 1, 2, 3, 5, 6, 7, 8]);
         let error = receiver.finish().await.unwrap_err();
         assert_eq!(error, WriteError::Incomplete { id: new, missing: 8 });
-        // The received chunk is kept.
+        // The failed `finish` keeps the one chunk that was received.
         let again = store.receive(manifest(new, COUNT)).await.unwrap();
         assert_eq!(again.missing_count(), COUNT - 1);
     });

@@ -22,8 +22,8 @@ fn assert_received_durably(disk: &MemDisk, store: &Store, id: SnapshotId) {
     }
 }
 
-/// Makes the operation number `at`, counted from now, fail. Returns a counter of the matching
-/// operations.
+/// Lets `at` operations that match `only` succeed, and fails the next one. Returns a counter of the
+/// matching operations.
 fn fail_at(
     disk: &MemDisk,
     at: usize,
@@ -100,8 +100,8 @@ fn a_broken_disk_while_writing() {
     );
     let io = errors.iter().filter(|error| matches!(error, WriteError::Io { .. })).count();
     let latched = errors.iter().filter(|error| matches!(error, WriteError::Latched { .. })).count();
-    // Creating, allocating, writing and syncing two files can each fail. So can the directory
-    // operations, of which the rename is retried.
+    // Creating, allocating, writing and syncing each of the two files can fail with an I/O error.
+    // Failed directory operations make the store read-only, except the rename, which is retried.
     assert!(io > COUNT + 5, "{errors:?}");
     assert_eq!(latched, 2, "{errors:?}");
 }
@@ -251,7 +251,8 @@ fn a_write_that_failed_unseen_is_not_believed() {
     assert_received_durably(&disk, &store, new);
 }
 
-/// Like the previous test, but the process has restarted while the page cache survived.
+/// A write fails unnoticed and the process restarts. The new process must not treat the bytes in
+/// the page cache as written.
 #[test]
 fn a_write_that_failed_in_an_earlier_process_is_not_believed() {
     let (disk, store) = empty_store();
@@ -272,7 +273,7 @@ fn a_write_that_failed_in_an_earlier_process_is_not_believed() {
     assert_received_durably(&disk, &store, new);
 }
 
-/// The process dies while writing the offer, and the write fails unnoticed.
+/// The process dies while writing the `.offer` file of a transfer, and the write fails unnoticed.
 #[test]
 fn an_offer_that_failed_in_an_earlier_process_is_not_believed() {
     let (disk, store) = empty_store();

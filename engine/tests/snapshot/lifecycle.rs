@@ -78,7 +78,7 @@ fn chunks_of_the_largest_size_go_through_the_buffers_that_come_back() {
         }
         let manifest = writer.finish(voters()).await.unwrap();
         assert_eq!(manifest.file_bytes(), 7 * SNAPSHOT_CHUNK_BYTES_MAX as u64);
-        // At most an eighth too much was allocated.
+        // Disk usage exceeds the file size by at most an eighth, plus one block.
         assert!(disk.used() <= manifest.file_bytes() * 9 / 8 + 4096, "{}", disk.used());
         let reader = store.reader(new).await.unwrap();
         let mut buf = AlignedBuf::zeroed(manifest.buffer_bytes());
@@ -133,7 +133,8 @@ fn one_writer_and_one_receiver_at_a_time() {
         );
         drop(writer);
         assert_eq!(store.create(second).await.unwrap_err(), busy(second, second));
-        // The shard is no longer busy, and the local snapshot replaces the unfinished one.
+        // Dropping the receiver frees the shard. A local snapshot then replaces the unfinished
+        // transfer.
         drop(receiver);
         write(&store, second, 3).await.unwrap();
         assert_eq!(store.unfinished(second.shard), None);
@@ -286,7 +287,8 @@ fn tasks_that_are_dropped_in_the_middle_harm_nobody() {
             let store = match result {
                 Ok(_) => store,
                 Err(error) => {
-                    // This happens only if the task was dropped during the rename.
+                    // The store fails only if the task was dropped during the rename, which makes
+                    // the store read-only.
                     assert!(matches!(error, WriteError::Latched { .. }) && what < 2, "{error}");
                     let (store, inventory) = open(&disk);
                     assert!(inventory.problems.is_empty(), "{inventory:?}");
@@ -309,8 +311,8 @@ fn tasks_that_are_dropped_in_the_middle_harm_nobody() {
     }
 }
 
-/// Otherwise, files copied from another cluster, or that cluster's leader, could bring foreign
-/// state into a shard.
+/// A store rejects snapshots of another cluster. Otherwise, files copied from that cluster, or sent
+/// by its leader, could bring foreign state into a shard.
 #[test]
 fn a_snapshot_names_its_cluster_and_others_do_not_take_it() {
     let (own, other) = (ClusterUuid::from_bits(1), ClusterUuid::from_bits(2));

@@ -2,8 +2,8 @@
 //! three shards, against a simple model of the store's guarantees.
 //!
 //! At all times, each shard's newest snapshot is intact. It is the last finished one, or a later
-//! one whose outcome a latched failure or a crash left undetermined. Older snapshots exist until
-//! they are removed. No problem is ever reported, because these tests corrupt nothing.
+//! one whose outcome is unknown because of a crash or a failed directory change. Older snapshots
+//! exist until they are removed. No problem is ever reported, because these tests corrupt nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -29,7 +29,8 @@ enum Step {
     Remove { shard: u32 },
     /// Fails one operation of the next step, after `after` successful ones.
     Fail { after: usize, full: bool },
-    /// Cuts the power after `after` waits of the next step. `seed` decides what survives.
+    /// Cuts the power after the next step has waited for the disk `after` times. `seed` decides
+    /// which data survives.
     Crash { after: usize, seed: u64 },
     /// Restarts the process; the page cache survives.
     Restart,
@@ -68,7 +69,8 @@ impl Model {
         id(shard, self.next)
     }
 
-    /// Checks an idle store. If it was just `opened`, the snapshots that it has now must persist.
+    /// Checks an idle store against the model. If the store was just `opened`, the model requires
+    /// every snapshot that it found to persist from now on.
     fn check(&mut self, store: &Store, opened: bool) {
         for shard in 0..3 {
             let of = |all: &BTreeMap<SnapshotId, usize>| {
@@ -219,7 +221,7 @@ fn run(steps: &[Step]) {
         // An injected failure applies only to this step.
         disk.on_operation(|_| Fate::Succeed);
         if let Some(image) = image {
-            // The rest of the step never happened.
+            // The power was cut during this step, so discard whatever the step did afterwards.
             crash = None;
             if let Some(count) = count {
                 model.maybe.insert(target, count);

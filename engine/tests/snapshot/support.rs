@@ -173,7 +173,8 @@ pub fn step_through<T>(
     }
 }
 
-/// Polls `future` through at most `waits` waits and drops it. Returns whether it completed.
+/// Polls `future` until at most `waits` of its disk operations have been released, then drops it.
+/// Returns whether it completed.
 pub fn step_some(disk: &MemDisk, future: impl Future, waits: usize) -> bool {
     let mut context = Context::from_waker(Waker::noop());
     let mut future = std::pin::pin!(future);

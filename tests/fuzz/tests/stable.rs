@@ -129,7 +129,7 @@ fn every_target_has_a_test_an_entry_and_seeds() {
     assert_eq!((bins.len(), TESTED.len()), (TARGETS.len(), TARGETS.len()));
 }
 
-/// Detects format changes. After one, regenerate the seeds and review the changed files.
+/// Fails when a format changes. In that case, regenerate the seeds and review the changed files.
 #[test]
 fn committed_seeds_are_those_that_are_generated() {
     let _alone = alone();

@@ -1,8 +1,8 @@
-//! `confchange/`: sequences of membership changes. Every configuration and every rejection must
-//! match exactly.
+//! Runs etcd's `confchange/` test files, which are sequences of membership changes. Every
+//! configuration and every rejection must match exactly.
 //!
-//! Below each configuration, the tables list every member with `next`, which shows when its
-//! progress was created. A member that stays must keep its progress. The test checks this too,
+//! Below each configuration, the files list every member with its `next` index, which shows when
+//! its progress was created. A member that stays must keep its progress. The test checks this too,
 //! using a map that it maintains from [`Configuration::members`] as a leader would.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,8 @@ use coracle_engine::raft::membership::{Change, ChangeError, Configuration};
 
 use super::datadriven::{Case, parse};
 
-/// Parses a change such as `v1`. Returns `None` for `u1`, which only updates data outside of Raft.
+/// Parses a change such as `v1` (add voter 1). Returns `None` for an update such as `u1`, which
+/// only changes data outside of Raft.
 pub fn change(word: &str) -> Option<Change> {
     let (kind, id) = word.split_at(1);
     let node = NodeId(id.parse().unwrap_or_else(|_| panic!("a change, not {word:?}")));
@@ -39,7 +40,7 @@ fn run(configuration: &Configuration, case: &Case) -> Result<Configuration, Chan
     }
 }
 
-/// Returns the tables' wording for a rejection.
+/// Returns the message that etcd's test files use for `error`.
 fn words(error: ChangeError) -> &'static str {
     match error {
         ChangeError::AlreadyJoint => "config is already joint",
@@ -53,7 +54,7 @@ fn words(error: ChangeError) -> &'static str {
     }
 }
 
-/// Normalizes the two messages that the tables use for the same error.
+/// Normalizes the two messages that etcd's test files use for the same error.
 fn reason(line: &str) -> &str {
     match line {
         "can't apply simple config change in joint config" => "config is already joint",

@@ -16,7 +16,7 @@ pub struct Expected {
     pub unread: Vec<String>,
 }
 
-/// The activity that the current lines describe.
+/// The node activity that the current lines of etcd's output describe.
 #[derive(Clone, Copy, PartialEq)]
 enum Mode {
     Ready,
@@ -41,11 +41,12 @@ struct Reader<'a> {
     mode: Mode,
     section: Section,
     node: String,
-    /// Index of the storage report that was delivered last.
+    /// The log index in the write completion that the node last received from its append thread.
     report: Option<String>,
 }
 
-/// Returns whether a message carries a decision.
+/// Returns whether a message carries a decision and is therefore compared. Heartbeats and their
+/// replies, empty appends, self-acknowledgements and storage messages do not.
 pub fn is_decision(message: &str) -> bool {
     let Some((route, rest)) = message.split_once(' ') else { return false };
     let Some((from, to)) = route.split_once("->") else { return false };
@@ -202,7 +203,7 @@ impl Reader<'_> {
         self.decided(line, event);
     }
 
-    /// Records `event` for a message, if the message carries a decision.
+    /// Records `event`, unless `message` is not compared or repeats an earlier acknowledgement.
     fn decided(&mut self, message: &str, event: String) {
         let repeated = is_acknowledgement(message) && (self.is_repeated)(&event);
         if is_decision(message) && !repeated {
@@ -221,7 +222,7 @@ impl Reader<'_> {
         true
     }
 
-    /// Lines of `raft-state` and `status`: `1: StateLeader ...`.
+    /// Parses an output line of the `raft-state` or `status` command, such as `1: StateLeader ...`.
     fn member(&mut self, line: &str) -> bool {
         let Some((id, rest)) = line.split_once(": State") else { return false };
         let words: Vec<&str> = rest.split(' ').collect();

@@ -5,11 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Facts as text in etcd's wording, so that differences are readable.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
-    /// Values after the command, for example `2 commit` is `11`.
+    /// State after the command. For example, the key `2 commit` maps to node 2's commit index.
     states: BTreeMap<String, String>,
     /// Events during the command, for example `1 sends 1->2 MsgVote Term:1 Log:1/10`. This is a
-    /// set, because the number of repetitions and the batch in which an event occurs depend only on
-    /// pacing.
+    /// set, because how often and in which batch an event occurs depends only on timing.
     events: BTreeSet<String>,
 }
 

@@ -28,7 +28,8 @@ pub struct Node {
     pub id: NodeId,
     pub raft: Raft,
     pub now: Duration,
-    /// Whether a leader's message arrived since the clock was last advanced for a vote request.
+    /// Whether a message from a leader has arrived since the adapter last advanced this node's
+    /// clock to make the node accept a vote request.
     pub heard: bool,
     /// The number of ticks after which the scenario makes the node campaign. `waited` counts the
     /// elapsed ticks.
@@ -38,11 +39,12 @@ pub struct Node {
     pub told: Vec<LogIndex>,
     /// Effects collected since the last Ready.
     pub ready: Ready,
-    /// Indexes of the notices in `ready.messages`.
+    /// Positions in `ready.messages` of the replies that only report a newer term to a stale
+    /// sender.
     pub notices: BTreeSet<usize>,
     /// The state reported by the last Ready.
     pub shown: (HardState, Role, Option<NodeId>),
-    /// Entries up to here were handed out to be applied.
+    /// The last index that was handed out to be applied.
     pub handed: LogIndex,
     pub words: Words,
     pub disk: Vec<Entry>,
@@ -50,7 +52,7 @@ pub struct Node {
     pub apply_work: VecDeque<Vec<Entry>>,
     /// Membership changes that the leader has not accepted yet, with their text.
     pub changes: VecDeque<(Reconfiguration, String)>,
-    /// The snapshot line that the next Ready must report.
+    /// A newly installed snapshot in etcd's notation, to be reported with the next Ready.
     pub installed: Option<String>,
 }
 
@@ -140,7 +142,8 @@ impl Node {
         }
     }
 
-    /// Returns the first entry of an append whose term differs from the local entry's.
+    /// Finds the first entry of an append that conflicts with the local log. Returns its index, the
+    /// local term and the append's term at that index.
     pub fn conflict(&self, message: &Message) -> Option<(LogIndex, Term, Term)> {
         let Message::Append(append) = message else { return None };
         append.entries.iter().find_map(|entry| {

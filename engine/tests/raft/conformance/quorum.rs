@@ -1,5 +1,5 @@
-//! `quorum/`: commit indexes and vote results of majorities and joint majorities. Every case must
-//! match exactly.
+//! Runs etcd's `quorum/` test files, which cover commit indexes and vote results of majorities and
+//! joint majorities. Every case must match exactly.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,10 @@ use coracle_engine::raft::quorum::{
 
 use super::datadriven::{Case, parse};
 
-/// One test case of a table.
+/// One case from etcd's quorum test files.
 struct Question {
     incoming: Vec<u64>,
-    /// Absent for a plain majority.
+    /// The outgoing voters of a joint configuration, or `None` if it is not joint.
     outgoing: Option<Vec<u64>>,
     values: Vec<String>,
 }
@@ -28,7 +28,8 @@ impl Question {
         Self { incoming: case.numbers("cfg"), outgoing, values }
     }
 
-    /// Assigns the values to the voters, in order of first mention.
+    /// Pairs each voter with its acknowledged index or vote, in the order in which voters are
+    /// listed.
     fn by_voter(&self) -> BTreeMap<u64, &str> {
         let mut values = self.values.iter();
         let mut map = BTreeMap::new();
@@ -86,7 +87,7 @@ fn quorums_agree_with_etcd_or_the_test_says_that_it_ran_nothing() {
                 "vote" => question.vote(),
                 other => panic!("{}:{}: unknown command {other:?}", file.name, case.line),
             };
-            // The text before the answer is a diagram.
+            // The expected output ends with the answer. Skip the diagram that precedes it.
             let answer = case.expected.last().unwrap().rsplit('>').next().unwrap();
             assert_eq!(found, answer, "{}:{}: {}", file.name, case.line, case.text);
             count += 1;

@@ -53,7 +53,7 @@ pub struct Replay {
     words: Words,
     network: Vec<Letter>,
     options: Options,
-    /// Acknowledgement events before the current command; `acks_now` has those during it.
+    /// Acknowledgement events from earlier commands. `acks_now` has those of the current command.
     acks: BTreeSet<String>,
     acks_now: Vec<String>,
     facts: Facts,
@@ -167,7 +167,7 @@ impl Replay {
         self.acks.contains(event)
     }
 
-    /// Records `event` for a message, if the message carries a new decision.
+    /// Records `event`, unless `message` is not compared or repeats an earlier acknowledgement.
     fn decided(&mut self, message: &str, event: String) {
         if !is_decision(message) || self.acks.contains(&event) {
             return;
@@ -249,8 +249,8 @@ impl Replay {
         }
     }
 
-    /// Advances the clock by the minimum election timeout. Coracle never draws a timeout that
-    /// short, so a node campaigns only if the scenario has set its timeout.
+    /// Advances the clock by the minimum election timeout. Coracle's randomized timeout is always
+    /// longer, so a node campaigns only if the scenario has set its timeout explicitly.
     fn tick_election(&mut self, place: usize) {
         let node = &mut self.nodes[place];
         node.waited += ELECTION_TICKS;
@@ -369,8 +369,8 @@ impl Replay {
             let notice = notices.contains(&place);
             Letter { from: id, to, body: Body::Message { message, notice } }
         };
-        // In a transfer, Coracle's candidate repeats its request once its own vote is stored.
-        // etcd's sends it once.
+        // In a leadership transfer, Coracle's candidate repeats its vote request once its own vote
+        // is stored. Drop the repetition, because etcd sends the request only once.
         if ready.messages.iter().any(|(_, m)| matches!(m, Message::Vote(_))) {
             ready.after_durable.retain(|(_, m)| !matches!(m, Message::Vote(_)));
         }
@@ -586,8 +586,8 @@ impl Replay {
         let hears = newer && !checkquorum && (leads || node.heard);
         let trusts_leader = match message {
             Message::Vote(_) => hears,
-            // A leader would have to step down to answer a pre-vote for an election that may never
-            // happen.
+            // Leave a leader's clock alone. Advancing it would make the leader step down, for an
+            // election that may never happen.
             Message::PreVote(_) => hears && !leads,
             Message::Append(_) | Message::Heartbeat(_) => {
                 node.heard = true;

@@ -99,7 +99,7 @@ fn scenarios_agree_with_etcd_or_the_test_says_that_it_ran_nothing() {
         open.len(),
         lines.join("\n")
     ));
-    // A different scenario folder may lack the scenarios that have waivers.
+    // Ignore waivers for missing scenarios, since the test data may come from another directory.
     let present = |waiver: &Waiver| files.iter().any(|file| file.name == waiver.scenario);
     for (waiver, used) in WAIVERS.iter().zip(used) {
         if used != waiver.differences && present(waiver) {

@@ -16,7 +16,7 @@ use super::confchange::change;
 /// Context for formatting a scenario's entries. Clones share the recorded changes.
 #[derive(Clone, Default)]
 pub struct Words {
-    /// The base of the node's log.
+    /// The index just before the first entry of the node's log.
     pub base: LogIndex,
     /// The text of each requested membership change, keyed by its entry. Changes that a leader
     /// initiates itself are not included.
@@ -35,7 +35,7 @@ impl Words {
     }
 }
 
-/// A message or storage report in flight.
+/// A Raft message or a write completion in flight.
 pub struct Letter {
     pub from: NodeId,
     pub to: NodeId,
@@ -43,9 +43,9 @@ pub struct Letter {
 }
 
 pub enum Body {
-    /// `notice` marks a reply that only informs the sender of an outdated message of a newer term.
+    /// A Raft message. `notice` is set if it only reports a newer term to a stale sender.
     Message { message: Message, notice: bool },
-    /// A node's own storage report, which the network cannot lose.
+    /// A write completion from the node's own storage, which the network cannot lose.
     Stored(WriteMark),
 }
 

@@ -8,7 +8,8 @@ pub struct Waiver {
     pub scenario: &'static str,
     /// Line numbers of the commands in the scenario file.
     pub lines: RangeInclusive<usize>,
-    /// A substring of the differences' text. If empty, matches all differences of these commands.
+    /// Text that a difference must contain to be waived. If empty, all differences in `lines`
+    /// match.
     pub what: &'static str,
     /// The expected number of differences.
     pub differences: usize,

@@ -116,7 +116,7 @@ impl Run {
         self.changes += usize::from(before != after);
     }
 
-    /// Erases a node's disk, if the remaining nodes that count still form a majority.
+    /// Erases a node's disk, if the other nodes whose votes count still form a majority.
     pub(super) fn wipe(&mut self, id: NodeId) {
         let left: Vec<NodeId> = self.counting().into_iter().filter(|other| *other != id).collect();
         let enough = |own: &Configuration| own.has_quorum(|node| left.contains(&node));

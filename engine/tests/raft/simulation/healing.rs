@@ -52,7 +52,7 @@ impl Run {
                 let change = Reconfiguration::Leave;
                 self.step(leader, Event::Reconfigure { change, only_if_ready: true });
             }
-            // If the leader is deposed after all, its proposal may be lost.
+            // Propose again in each new term, because a deposed leader's proposal may be lost.
             if let Some((term, leader)) = leader
                 && goal.is_none_or(|(of, _)| of != term)
             {
@@ -72,8 +72,8 @@ impl Run {
         panic!("not at rest after healing:\n{}", states.collect::<Vec<_>>().join("\n"));
     }
 
-    /// Erases a disk. While that node recovers, another one dies at a random moment at which the
-    /// rest can tolerate it.
+    /// Erases one node's disk. While that node recovers, a second node dies at a random moment at
+    /// which the cluster can tolerate the loss.
     pub(super) fn lose_two(&mut self) {
         for id in std::mem::take(&mut self.dead) {
             self.restart(id);

@@ -37,7 +37,7 @@ impl Run {
         }
     }
 
-    /// Puts one of the kept messages back in flight.
+    /// Puts one of the messages saved by `leave_behind` back in flight.
     pub(super) fn catch_up(&mut self) {
         if !self.behind.is_empty() {
             let place = self.random.below(self.behind.len());
@@ -46,8 +46,8 @@ impl Run {
         }
     }
 
-    /// Adapts a message if either end runs protocol version 5, which has no candidacies. Returns
-    /// `None` if the message would not be sent.
+    /// Adapts a message if either end runs protocol version 5, whose vote messages have no
+    /// `candidacy` field. Returns `None` if the message would not be sent.
     pub(super) fn translate(&self, mut envelope: Envelope) -> Option<Envelope> {
         if self.old.contains(&envelope.from) || self.old.contains(&envelope.to) {
             match &mut envelope.message {
@@ -60,9 +60,9 @@ impl Run {
         Some(envelope)
     }
 
-    /// Permanently stops a tolerable number of nodes. The remaining nodes that count must form a
-    /// majority of every configuration that is in effect in one of their logs, or that a message in
-    /// flight may put there.
+    /// Permanently stops a tolerable number of nodes. The remaining nodes whose votes count must
+    /// form a majority of every configuration that is in effect in one of their logs, or that a
+    /// message in flight may put there.
     pub(super) fn bury(&mut self) {
         for id in self.cluster.ids() {
             let gone = [&self.dead[..], &[id]].concat();

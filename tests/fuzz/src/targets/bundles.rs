@@ -1,4 +1,5 @@
-//! Bundles of Raft messages, whose appends carry runs of entries.
+//! Fuzzes bundles: frames that hold several Raft messages, with the entries of appends encoded as
+//! runs.
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::raft::{Append, Entry, EntryKind, EntryRun, Message};

@@ -1,4 +1,5 @@
-//! Requests and responses of the client protocol, including batches: any bytes in any pieces.
+//! Fuzzes client requests and responses, including batches, with arbitrary bytes split into
+//! arbitrary pieces.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -28,7 +29,7 @@ pub(super) const TARGET: Target = Target {
 
 type Decode<T> = fn(&mut BytesMut) -> Result<Option<(u64, T)>, InvalidMessage>;
 
-/// Decodes all messages of `stream`, which arrives in pieces of these sizes.
+/// Decodes all messages of `stream`, fed to the decoder in pieces whose sizes come from `steps`.
 fn decode_all<T>(
     decode: Decode<T>,
     mut stream: &[u8],

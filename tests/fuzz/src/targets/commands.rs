@@ -28,7 +28,7 @@ pub(super) const TARGET: Target = Target {
 /// The shard is reset when it grows beyond this, since large values are not under test.
 const STORE_BYTES_MAX: usize = 16 << 10;
 
-/// Maximum snapshot chunk size. Fits a key as long as a whole input.
+/// Maximum snapshot chunk size. Large enough for a key that is as long as a whole fuzz input.
 const CHUNK_BYTES: usize = 128 << 10;
 
 /// The initial time of the clock, 2026-01-01.

@@ -72,7 +72,8 @@ pub(super) fn encode(frames: &[Frame]) -> Vec<u8> {
 pub(super) fn encode_like(data: &[u8], frames: &[Frame]) -> Vec<u8> {
     let version = data.get(2).copied().filter(|found| (VERSION_MIN..=VERSION).contains(found));
     let mut out = OutBuf::speaking(version.unwrap_or(VERSION));
-    // A heartbeat's memory headroom is not part of its `Frame`, so decode it again from `data`.
+    // A node heartbeat also reports the sender's free memory, which `Frame` omits. Decode `data`
+    // again to get that value.
     let (mut decoder, mut received) = (FrameDecoder::new(), BytesMut::from(data));
     for frame in frames {
         let _ = decoder.decode(&mut received);

@@ -62,8 +62,8 @@ fn run(data: &[u8]) {
                 assert!(shard.image() == before, "an invalid payload changes nothing");
             }
             Some(Op::Read(Read::Scan { .. } | Read::Expiring | Read::FirstDeadline { .. })) => {}
-            // Precomputed replies can be arbitrary bytes here. In the server, they are always its
-            // own.
+            // Skip the checks if a step holds a precomputed reply. The fuzzer can put arbitrary
+            // bytes there, whereas the server only stores valid replies.
             Some(Op::Read(Read::Each { steps }) | Op::Write(Write::Exec { steps, .. }))
                 if steps.iter().any(|step| matches!(Step::decode(step), Some(Step::Reply(_)))) => {}
             Some(Op::Read(_)) => {

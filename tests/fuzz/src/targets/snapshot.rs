@@ -46,8 +46,8 @@ fn run(data: &[u8]) {
     if restore_chunks(&mut kv, chunks(data)).is_err() {
         return;
     }
-    // A new snapshot may differ from the input: out-of-order items are now in order, and values are
-    // split differently.
+    // A snapshot of the restored shard may differ from the input, because it orders the items and
+    // may split values differently.
     let mut shard = Shard::of(kv);
     shard.survives_a_snapshot();
     // The shard keeps working: expired keys are removed and the rest are readable.

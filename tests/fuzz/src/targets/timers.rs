@@ -1,5 +1,5 @@
-//! Fuzzes timers, both their log entries and their snapshots. An empty entry stands for a call of
-//! the hook.
+//! Fuzzes timers, both their log entries and their snapshots. An empty entry in the input calls the
+//! leader hook, which proposes to fire the timers that are due.
 
 use bytes::Bytes;
 use coracle_engine::hook::{HookCall, LeaderHook};
@@ -21,7 +21,7 @@ pub(super) const TARGET: Target = Target {
     },
 };
 
-/// The time passed to hooks.
+/// The current Unix time, as passed to the hook that fires timers.
 const NOW_MS: u64 = 1_700_000_000_000;
 
 fn run(data: &[u8]) {
@@ -40,7 +40,8 @@ fn run(data: &[u8]) {
     });
 }
 
-/// Applies the hook's proposals and checks that each timer fires exactly once.
+/// Calls the hook that fires due timers, applies its proposals, and checks that each timer fires
+/// exactly once.
 fn fire(machine: &mut Timers<Echo>, mut index: u64) -> u64 {
     let call = HookCall { shard: ShardId(0), term: Term(1), unix_ms: NOW_MS, interval: false };
     let proposed = machine.call(call);

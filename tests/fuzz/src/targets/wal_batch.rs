@@ -22,7 +22,7 @@ pub(super) const TARGET: Target = Target {
     },
 };
 
-/// The offset of every batch.
+/// The offset in the segment at which every test batch is placed.
 const OFFSET: u64 = BLOCK as u64;
 const PLACE: wal_oracle::Segment = wal_oracle::Segment {
     generation: 3,
@@ -62,7 +62,7 @@ fn run(data: &[u8]) {
     let records: Vec<Record<'_>> = found
         .iter()
         .map(|found| {
-            // Exercise both the head and the body of a record.
+            // Split the payload, so that both the `head` and `body` fields of `Record` are used.
             let (head, body) = found.payload.split_at(found.payload.len() / 3);
             Record { stream: found.stream, kind: found.kind, head, body }
         })

@@ -20,10 +20,10 @@ const FILES_MAX: usize = 8;
 const BLOCKS_MAX: u8 = 0x3f;
 /// Flag in the size byte: the file ends in the middle of a block.
 const CUT: u8 = 0x40;
-/// Bytes missing from the last block if that flag is set.
+/// Bytes missing from a file's last block if `CUT` is set.
 const CUT_BYTES: usize = 100;
 
-/// The numbers that the highest name values map to, chosen to provoke overflows.
+/// File numbers chosen to provoke overflows. The four highest numbers in a name byte map to these.
 const LARGE_NUMBERS: [u64; 4] = [1 << 32, 1 << 62, u64::MAX - 1, u64::MAX];
 const LARGE_FROM: u8 = 0x40 - LARGE_NUMBERS.len() as u8;
 

@@ -30,7 +30,7 @@ pub(super) struct Segment {
     pub(super) sequence: u64,
     pub(super) base: u64,
     pub(super) bytes: u64,
-    /// Bytes at the end that hold no batches.
+    /// Bytes reserved for the summary at the end of the segment. They hold no batches.
     pub(super) summary: u64,
 }
 

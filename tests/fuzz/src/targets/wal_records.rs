@@ -54,8 +54,8 @@ fn run(data: &[u8]) {
     let Ok(shards) = replay(views(&records)) else { return };
     let mut encoded = Records::new();
     let mut whole = shards.clone();
-    // Skip shards with rewritten entries, because those and the entries before them are not kept in
-    // memory.
+    // Skip shards with rewritten entries, because replay does not keep a rewritten entry, or the
+    // entries before it, in memory.
     whole.retain(|_, found| found.entries.len() as u64 == found.last.0);
     for found in shards.values() {
         for (entry, index) in found.entries.iter().rev().zip((1..=found.last.0).rev()) {

@@ -66,7 +66,7 @@ fn open(disk: &MemDisk, start_on_damage: bool) -> (Opened, Vec<Found>) {
     (opened, found)
 }
 
-/// A visitor that accepts every summary.
+/// A recovery visitor that accepts every segment summary in place of the segment's records.
 #[derive(Default)]
 struct Taker {
     found: u64,
@@ -83,8 +83,8 @@ impl Replay for Taker {
     }
 }
 
-/// Opens the log using its summaries. The result must match a full replay, except for damage that
-/// the summaries skip over.
+/// Opens the log using its segment summaries. The result must match a full replay, except that
+/// damage in the summarized records goes unnoticed.
 fn open_quickly(files: &Files, full: &Opened, story: &str) {
     let mut taker = Taker::default();
     let opened = run_to_end(Wal::open(disk(files), options(false), &mut taker));
@@ -285,7 +285,7 @@ fn seeds() -> Vec<Seed> {
     write(&disk, &[large.as_slice(); 10], true, true);
     add("trimmed", &files_of(&disk));
 
-    // Files without a valid header whose names have the largest numbers.
+    // Add seeds with files that have no valid header and very large numbers in their names.
     for (name, file) in [("huge-names", 0x3c_u8), ("largest-name", 0x3f)] {
         let readable = &seeds[1].bytes.clone()[..];
         seeds.push(Seed::new(name, [readable, &[file, 16, 1, 1, 0, 1, file - 1, 16, 0]].concat()));

@@ -1,6 +1,6 @@
-//! Small clusters of replica pairs. One implementation's messages are delivered, and the other
-//! receives the same input and is compared at each step. Messages are lost, duplicated and
-//! reordered, disks are slow, and nodes crash.
+//! Small clusters in which each node is a pair: a Coracle replica and a `raft` crate replica. Both
+//! get the same input and are compared at each step, but only one's messages are delivered.
+//! Messages are lost, duplicated and reordered, disks are slow, and nodes crash.
 
 use coracle_engine::NodeId;
 use coracle_engine::raft::Message;

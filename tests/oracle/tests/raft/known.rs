@@ -26,7 +26,7 @@ pub enum Known {
     WhatIsSent,
 }
 
-/// A row of the table.
+/// The description of one known difference in `TABLE`.
 pub struct Difference {
     pub known: Known,
     /// The behavior that differs.

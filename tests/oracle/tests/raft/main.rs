@@ -33,7 +33,7 @@ fn clusters_of_either_kind_come_to_the_same() {
     search::search(twins::cases(), twins::run);
 }
 
-/// An unused row in the table could eventually hide a bug.
+/// A known difference that no longer occurs must be removed, or its exemption could hide a bug.
 #[test]
 fn every_known_difference_is_met() {
     search::search_some(500, cluster::cases(), cluster::run);

@@ -127,7 +127,8 @@ impl Ours {
         Ok(sends)
     }
 
-    /// Reports a batch as durable again, or reports one that a newer report has skipped.
+    /// Delivers a stale durability report, for a batch that was already reported or that a newer
+    /// report has covered.
     pub fn report_late(&mut self, back: usize) -> Result<(), String> {
         let Some(back) = back.checked_rem(self.marks.len()) else { return Ok(()) };
         let mark = self.marks[self.marks.len() - 1 - back];

@@ -136,8 +136,8 @@ impl Pair {
         Ok(sends)
     }
 
-    /// Queues batches for the disk. A batch that promises nothing only waits for earlier batches,
-    /// and needs no write of its own.
+    /// Queues batches for the disk. A batch on which no vote or acknowledgement depends only waits
+    /// for earlier batches, and needs no write of its own.
     fn hand_to_disk(&mut self, ours: Option<ours::Batch>, theirs: Vec<theirs::Batch>) -> Messages {
         let stored = self.theirs.stored_hard_state();
         let trivial = ours.is_none() && theirs.iter().all(|batch| batch.promises_nothing(stored));
@@ -244,8 +244,9 @@ impl Pair {
         Ok(())
     }
 
-    /// Checks that both probe the same index after a rejection, if the `raft` crate was probing
-    /// there. Unlike Coracle, it can be made to fall back below an acknowledged index.
+    /// Checks that both leaders probe the same index after a rejection, if the `raft` crate was
+    /// probing the rejected index. The `raft` crate may go below the follower's match index,
+    /// whereas Coracle stops there.
     fn compare_probe(
         &self,
         from: NodeId,
@@ -278,8 +279,8 @@ impl Pair {
         Err(format!("after a rejection ours asks {from} for {asked}, theirs for {expected}"))
     }
 
-    /// Checks that everything Coracle promises immediately is durable according to the `raft`
-    /// crate.
+    /// Checks that Coracle sends no vote or acknowledgement without waiting for a write, unless the
+    /// acknowledged state is already on the `raft` crate's disk.
     fn check_promises(&self, ours: &ours::Outcome) -> Result<(), String> {
         let (terms, term, _) = self.theirs.disk();
         for (to, message) in &ours.now {
@@ -348,8 +349,8 @@ impl Pair {
     }
 }
 
-/// Creates payloads that encode their own term and index, so that these determine an entry's
-/// content.
+/// Creates payloads that encode their own term and index, so that entries with the same term and
+/// index have the same content.
 fn payloads(view: &View, proposals: usize) -> Vec<Bytes> {
     let first = view.log.len() as u64 + 1;
     (first..).take(proposals).map(|index| payload(view.term.0, index)).collect()

@@ -1,5 +1,6 @@
-//! One replica pair among scripted peers. The peers may send anything that correct peers could send
-//! under crashes and an unreliable network, but reach the rare cases far more often.
+//! Tests one pair of replicas, Coracle's and the `raft` crate's, among scripted peers. The peers
+//! may send anything that correct peers could send under crashes and an unreliable network, but
+//! reach the rare cases far more often.
 //!
 //! The [`World`] keeps the script legal by tracking past leaders, their logs and the committed
 //! entries. A new leader's log contains every entry that is committed or that the pair, as leader,
@@ -20,7 +21,8 @@ use crate::pair::{Input, Pair, payload, term_at, terms};
 use crate::story::Story;
 use crate::theirs::{ELECTION_TICKS, View};
 
-/// An operation on the pair. Numbers select among the available choices, modulo their count.
+/// An operation on the replica pair under test. Numbers select among the available choices, modulo
+/// their count.
 #[derive(Clone, Debug)]
 pub enum Op {
     Tick {
@@ -36,9 +38,9 @@ pub enum Op {
         back: u8,
     },
     Restart,
-    /// The pair campaigns, and the peers grant their votes if that is legal.
+    /// The replica under test campaigns, and the peers grant their votes if Raft allows it.
     Campaign,
-    /// A peer is elected in a later term, with any log that is legal for it.
+    /// A peer is elected in a later term, with any log that Raft allows a leader to have.
     NewLeader {
         peer: u8,
         skip: u8,
@@ -62,7 +64,7 @@ pub enum Op {
         leader: u8,
         commit: u8,
     },
-    /// A peer requests a vote, with a log that ends near the end of the pair's log.
+    /// A peer requests a vote, with a log that ends near the last entry of the replica under test.
     Ask {
         peer: u8,
         ahead: i8,
@@ -147,7 +149,7 @@ pub fn cases() -> impl Strategy<Value = Case<Op>> {
 struct Leader {
     id: NodeId,
     term: u64,
-    /// Terms of its log entries.
+    /// The term of each entry in this leader's log.
     log: Vec<u64>,
     commit: usize,
 }
@@ -157,14 +159,14 @@ struct World {
     leaders: Vec<Leader>,
     /// Terms of the entries that any replica has committed.
     committed: Vec<u64>,
-    /// The latest term that has a leader or in which the pair was given a vote.
+    /// The latest term that has a leader or in which the replica under test was given a vote.
     era: u64,
-    /// Terms in which the pair requested pre-votes (`asked_before`) and votes (`asked`).
+    /// Terms in which the replica under test requested pre-votes. `asked` is the same for votes.
     asked_before: Vec<u64>,
     asked: Vec<u64>,
-    /// Highest index that the pair has acknowledged, by term.
+    /// Highest index that the replica under test has acknowledged, by term.
     acked: BTreeMap<u64, u64>,
-    /// Highest index that each peer has acknowledged to the pair, by term and peer.
+    /// Highest index that each peer has acknowledged to the replica under test, by term and peer.
     acks: BTreeMap<(u64, NodeId), u64>,
 }
 
@@ -404,7 +406,7 @@ impl World {
         }
     }
 
-    /// Returns whether peers may vote for the pair in `term`.
+    /// Returns whether peers may vote for the replica under test in `term`.
     fn may_win(&self, term: u64, view: &View) -> bool {
         term == view.term.0
             && term >= self.era
@@ -412,8 +414,8 @@ impl World {
             && terms(&view.log).starts_with(&self.committed)
     }
 
-    /// Returns the log prefix that the pair, as leader, has committed or could commit without
-    /// further replies.
+    /// Returns the log prefix that the replica under test, as leader, has committed or could commit
+    /// without further replies.
     fn bound(&self, view: &View) -> Vec<u64> {
         if view.role != Role::Leader {
             return Vec::new();

@@ -170,7 +170,7 @@ impl Theirs {
         {
             cut = self.cut_append(append, &mut m);
         }
-        // Measure the lease from the leader's last append or heartbeat.
+        // Like Coracle, measure leader contact from the leader's last append or heartbeat.
         let lease = self.clock - self.leader_heard;
         let extended = asks && self.node.raft.leader_id != 0 && lease > before.0 && !self.leads();
         if extended {
@@ -255,8 +255,8 @@ impl Theirs {
     }
 
     /// Trims an append to start at the commit index, because the `raft` crate ignores one that
-    /// starts below it. If the append ends below the commit index, returns the match index that it
-    /// proves.
+    /// starts below it. If the append ends below the commit index, returns the index up to which it
+    /// shows the logs to match.
     fn cut_append(&self, append: &Append, m: &mut eraftpb::Message) -> Option<LogIndex> {
         let committed = self.node.raft.raft_log.committed;
         if append.prev_index.0 >= committed {
@@ -274,8 +274,8 @@ impl Theirs {
     }
 
     /// Checks and normalizes the reply to an append below the commit index. The `raft` crate
-    /// acknowledges its commit index, whereas Coracle acknowledges the index that the message
-    /// proves.
+    /// acknowledges its commit index, whereas Coracle acknowledges only `proven`, the index up to
+    /// which the append shows the logs to match.
     fn check_below_commit(&self, outcome: &mut Outcome, proven: LogIndex) -> Result<(), String> {
         let committed = LogIndex(self.node.raft.raft_log.committed);
         let said = outcome.now.iter_mut();
@@ -306,9 +306,9 @@ impl Theirs {
         Ok(self.outcome(None))
     }
 
-    /// Collects the pending output. `answers` holds the sender being answered and whether its
-    /// message had an earlier term. In that case, every reply to that sender is reduced to a notice
-    /// of the current term.
+    /// Collects the pending output. `answers` holds the sender of the message just handled, and
+    /// whether that message had an earlier term. If it did, every reply to that sender is replaced
+    /// by one that only reports the current term.
     fn outcome(&mut self, answers: Option<(NodeId, bool)>) -> Outcome {
         let mut outcome = Outcome::default();
         while self.node.has_ready() {

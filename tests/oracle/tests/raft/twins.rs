@@ -162,7 +162,7 @@ struct Run<'a> {
     ours: Side<Ours>,
     theirs: Side<Theirs>,
     cut_off: BTreeSet<NodeId>,
-    /// The highest commit index of a leader.
+    /// The highest commit index seen on any leader so far.
     commit: LogIndex,
     story: &'a mut Story,
 }
