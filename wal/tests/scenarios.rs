@@ -317,7 +317,7 @@ fn short_and_refused_writes_are_submitted_again() {
     let expected = rig.commit_many(30, 13_000);
     let stats = rig.wal.stats();
     assert!(stats.short_writes > 0 && stats.resubmitted_writes > 0, "{stats:?}");
-    // Everything acknowledged is durable, although short writes are not flushed by themselves.
+    // A partial write is not durable, so the log must have completed it before acknowledging it.
     let crashed = disk.crash(&mut |_| 0);
     assert_eq!(Rig::open(&crashed).unwrap().payloads(), expected);
 }

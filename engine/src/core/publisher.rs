@@ -57,8 +57,8 @@ pub(super) struct Publisher {
 }
 
 impl Publisher {
-    /// Records the members of all shards at startup. Other cores need an update if a shard is not
-    /// on all nodes.
+    /// Records which nodes host each shard. The other cores assume that every node does, so this
+    /// schedules an update for them if any shard differs.
     pub(super) fn new(config: &CoreConfig, cluster: Rc<Cluster>, replicas: &[Replica]) -> Self {
         let mut missed = MissedUpdates::default();
         let mut view = cluster.view.borrow_mut();
