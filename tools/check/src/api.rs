@@ -3,10 +3,10 @@
 //! The tool compares descriptions of two APIs in rustdoc's JSON format. It can generate them
 //! itself, but then it compiles all dependencies again for each crate and version.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::time::SystemTime;
+use std::{env, fs, io};
 
 use crate::task::{Task, succeeds, target_dir};
 
@@ -34,10 +34,10 @@ pub fn check(task: &mut Task) -> io::Result<()> {
     let dir = target_dir()?.join("api");
     let released = dir.join(RELEASE);
     fs::create_dir_all(&released)?;
-    let mut install = task.cargo(&["install", "--quiet", "--locked", "--debug", "--root"]);
-    install.arg(&dir).arg(format!("cargo-semver-checks@{TOOL_VERSION}"));
-    install.env("CARGO_PROFILE_DEV_DEBUG", "0").env("CARGO_INCREMENTAL", "0");
-    task.run(install)?;
+    if !install_tool(task, &dir)? {
+        task.skip("api", "cargo-semver-checks could not be built before CORACLE_INSTALL_DEADLINE");
+        return Ok(());
+    }
 
     let mut extract = task.command("sh", &["-c", "git archive \"$0\" | tar -xC \"$1\"", RELEASE]);
     extract.arg(&released);
@@ -45,6 +45,24 @@ pub fn check(task: &mut Task) -> io::Result<()> {
     describe(task, &released, &dir, "released")?;
     describe(task, Path::new("."), &dir, "current")?;
     LIBRARIES.into_iter().try_for_each(|library| compare(task, &dir, library))
+}
+
+/// Builds the tool into `dir` unless it is there. Returns false if that takes until the Unix time in
+/// `CORACLE_INSTALL_DEADLINE`, which keeps CI within its time limit on a slow machine.
+fn install_tool(task: &mut Task, dir: &Path) -> io::Result<bool> {
+    let deadline = env::var("CORACLE_INSTALL_DEADLINE").ok().and_then(|text| text.parse().ok());
+    let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    // For `timeout`, 0 means no limit.
+    let seconds = deadline.map_or(0, |deadline: u64| deadline.saturating_sub(now()).max(1));
+    let mut install = task.command("timeout", &[&seconds.to_string(), "cargo", "install"]);
+    install.args(["--quiet", "--locked", "--debug", "--root"]).arg(dir);
+    install.arg(format!("cargo-semver-checks@{TOOL_VERSION}"));
+    install.env("CARGO_PROFILE_DEV_DEBUG", "0").env("CARGO_INCREMENTAL", "0");
+    match task.try_run(install, |_| {})? {
+        true => Ok(true),
+        false if deadline.is_some_and(|deadline| now() >= deadline) => Ok(false),
+        false => Err(io::Error::other("cargo-semver-checks could not be installed")),
+    }
 }
 
 /// Describes the libraries of the workspace at `root`, as `LIBRARY.LABEL.json` in `dir`.
