@@ -23,8 +23,8 @@ const LIBRARIES: [&str; 3] = ["coracle-wal", "coracle-engine", "coracle"];
 /// rebuild the dependencies.
 const JSON_RUSTDOC: &str = "#!/bin/sh\nRUSTC_BOOTSTRAP=1 exec rustdoc \"$@\"\n";
 
-const JSON_FLAGS: &str = "-Zunstable-options --output-format=json --document-private-items \
-                          --document-hidden-items --cap-lints=allow";
+const JSON_FLAGS: &str =
+    "-Zunstable-options --output-format=json --document-private-items --cap-lints=allow";
 
 pub fn check(task: &mut Task) -> io::Result<()> {
     if !succeeds(task.command("git", &["cat-file", "-e", RELEASE])) {
@@ -42,8 +42,9 @@ pub fn check(task: &mut Task) -> io::Result<()> {
     let mut extract = task.command("sh", &["-c", "git archive \"$0\" | tar -xC \"$1\"", RELEASE]);
     extract.arg(&released);
     task.run(extract)?;
-    describe(task, &released, &dir, "released")?;
-    describe(task, Path::new("."), &dir, "current")?;
+    // The released API is what the release documented. It may be hidden now, but must still work.
+    describe(task, &released, &dir, "released", "")?;
+    describe(task, Path::new("."), &dir, "current", "--document-hidden-items")?;
     LIBRARIES.into_iter().try_for_each(|library| compare(task, &dir, library))
 }
 
@@ -57,6 +58,8 @@ fn install_tool(task: &mut Task, dir: &Path) -> io::Result<bool> {
     let mut install = task.command("timeout", &[&seconds.to_string(), "cargo", "install"]);
     install.args(["--quiet", "--locked", "--debug", "--root"]).arg(dir);
     install.arg(format!("cargo-semver-checks@{TOOL_VERSION}"));
+    // The tool optimises its dependencies even in debug builds, which takes longer than it saves.
+    install.args(["--config", r#"profile.dev.package."*".opt-level=0"#]);
     install.env("CARGO_PROFILE_DEV_DEBUG", "0").env("CARGO_INCREMENTAL", "0");
     match task.try_run(install, |_| {})? {
         true => Ok(true),
@@ -66,7 +69,7 @@ fn install_tool(task: &mut Task, dir: &Path) -> io::Result<bool> {
 }
 
 /// Describes the libraries of the workspace at `root`, as `LIBRARY.LABEL.json` in `dir`.
-fn describe(task: &mut Task, root: &Path, dir: &Path, label: &str) -> io::Result<()> {
+fn describe(task: &mut Task, root: &Path, dir: &Path, label: &str, flag: &str) -> io::Result<()> {
     let rustdoc = dir.join("rustdoc");
     fs::write(&rustdoc, JSON_RUSTDOC)?;
     fs::set_permissions(&rustdoc, fs::Permissions::from_mode(0o755))?;
@@ -76,7 +79,7 @@ fn describe(task: &mut Task, root: &Path, dir: &Path, label: &str) -> io::Result
     let mut command = task.cargo(&["doc", "--quiet", "--locked", "--no-deps", "--lib"]);
     command.args(LIBRARIES.into_iter().flat_map(|library| ["-p", library]));
     command.current_dir(root).env("CARGO_TARGET_DIR", target_dir()?);
-    command.env("RUSTDOC", &rustdoc).env("RUSTDOCFLAGS", JSON_FLAGS);
+    command.env("RUSTDOC", &rustdoc).env("RUSTDOCFLAGS", format!("{JSON_FLAGS} {flag}"));
     task.run(command)?;
     LIBRARIES.into_iter().try_for_each(|library| {
         fs::rename(output(library)?, dir.join(format!("{library}.{label}.json")))
