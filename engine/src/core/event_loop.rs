@@ -573,7 +573,8 @@ impl<E: Env> Core<E> {
             self.peers.send(slot, from, request, &mut self.replicas, &mut self.counters);
         }
         if self.log.accepts_message(&envelope.runs) {
-            self.replicas.receive(slot, from, envelope);
+            let Self { replicas, peers, counters, .. } = self;
+            replicas.receive(slot, from, envelope, |shard| peers.send_messages(shard, counters));
         } else {
             self.counters.messages_dropped += 1;
         }

@@ -10,7 +10,7 @@ use crate::ShardId;
 use crate::limits::Limits;
 use crate::log::fetcher::LogRead;
 use crate::on_demand::give_back;
-use crate::raft::cost_of;
+use crate::raft::{Message, cost_of};
 use crate::report::Report;
 use crate::signal::Signal;
 use crate::snapshot::installer::{Pulled, Restored};
@@ -89,12 +89,17 @@ impl EventQueue {
         Some(event)
     }
 
-    /// Calls `visit` with the shard ids of the peer messages at the front of the queue, up to the
-    /// first event of another kind.
+    /// Calls `visit` with the shard ids of the appends and their replies at the front of the queue,
+    /// up to the first event of another kind. Other messages access too little memory to prefetch.
     pub(crate) fn with_next_shards(&self, visit: impl FnOnce(NextShards<'_>)) {
-        visit(self.events.borrow().iter().map_while(|event| match event {
-            Event::Peer(PeerEvent::Message { shard, .. }) => Some(*shard),
-            _ => None,
+        visit(self.events.borrow().iter().map_while(|event| {
+            match event {
+                Event::Peer(PeerEvent::Message { shard, envelope, .. }) => {
+                    matches!(envelope.message, Message::Append(_) | Message::AppendReply(_))
+                        .then_some(*shard)
+                }
+                _ => None,
+            }
         }));
     }
 

@@ -19,7 +19,7 @@ use crate::limits::{
 };
 use crate::log::Storage;
 use crate::prefetch::Depth;
-use crate::raft::{self, AppendOutcome, AppendReply, Envelope, Message};
+use crate::raft::{self, AppendOutcome, Envelope, Message, VotingStatus};
 use crate::replica::hook::Hooks;
 use crate::replica::{Replica, Scratch};
 use crate::{LogIndex, NodeId, ShardId};
@@ -144,8 +144,8 @@ impl<E: Env> ReplicaSet<E> {
         self.shards[slot].step(event);
     }
 
-    /// Delivers an acknowledgement from the disk or a follower to a replica. Most acknowledgements
-    /// commit nothing, in which case the turn does not visit the replica.
+    /// Delivers an acknowledgement from the disk or a follower, or a heartbeat, to a replica. Most
+    /// of these commit nothing, in which case the turn does not visit the replica.
     #[inline]
     pub(super) fn acknowledge(&mut self, slot: usize, step: impl FnOnce(&mut Replica)) {
         let shard = &mut self.shards[slot];
@@ -173,17 +173,32 @@ impl<E: Env> ReplicaSet<E> {
         }
     }
 
-    /// Delivers a peer's message.
+    /// Delivers a peer's message. A follower with no other work answers a heartbeat at once, through
+    /// `send`. Otherwise the heartbeats of thousands of shards would leave no time for elections.
     #[inline]
-    pub(super) fn receive(&mut self, slot: usize, from: NodeId, envelope: Envelope) {
-        if let Message::AppendReply(AppendReply {
-            outcome: AppendOutcome::Accepted { .. }, ..
-        }) = &envelope.message
-        {
-            return self.acknowledge(slot, |shard| shard.receive(from, envelope));
+    pub(super) fn receive(
+        &mut self,
+        slot: usize,
+        from: NodeId,
+        envelope: Envelope,
+        send: impl FnOnce(&mut Replica),
+    ) {
+        let (is_routine, replies) = match &envelope.message {
+            Message::AppendReply(m) => (matches!(m.outcome, AppendOutcome::Accepted { .. }), false),
+            Message::HeartbeatReply(m) => (m.voting_status() == VotingStatus::Member, false),
+            Message::Heartbeat(_) => (self.shards[slot].is_passive(), true),
+            _ => (false, false),
+        };
+        if !is_routine {
+            self.touch(slot);
+            return self.shards[slot].receive(from, envelope);
         }
-        self.touch(slot);
-        self.shards[slot].receive(from, envelope);
+        self.acknowledge(slot, |shard| {
+            shard.receive(from, envelope);
+            if replies {
+                send(shard);
+            }
+        });
     }
 
     /// Schedules a replica whose committed entries may have been blocked by a snapshot in progress.
