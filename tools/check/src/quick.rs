@@ -36,7 +36,6 @@ fn target_of(path: &str) -> Option<(&'static str, &'static str)> {
         // The Python module links only inside an interpreter.
         "coracle-python" => return None,
         "coracle" => path == "src/main.rs" || path.starts_with("src/cli/"),
-        "coracle-bench" => true,
         "coracle-check" => !path.contains("/layout/") && !path.ends_with("/lib.rs"),
         _ => false,
     };

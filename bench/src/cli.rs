@@ -1,0 +1,98 @@
+//! The `coracle-bench` command: load tests, disk measurements, and tests of the tiered log.
+
+use std::error::Error;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::{Parser, Subcommand};
+use coracle::manual::Generate;
+
+use crate::page::{self, Page};
+use crate::{
+    embedded, handover, heartbeat, idle, interrupt, load, pauses, reads, recovery, tiers, transfer,
+    wal,
+};
+
+/// Benchmarks Coracle and the baselines that it is compared with.
+#[derive(Parser)]
+#[command(version, about)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+    /// Also write the results, with charts, to this HTML file
+    #[arg(long, global = true, value_name = "FILE", help_heading = "Report")]
+    html: Option<PathBuf>,
+    /// Compare with the run in an earlier HTML report
+    #[arg(long, global = true, value_name = "FILE", requires = "html", help_heading = "Report")]
+    beside: Option<PathBuf>,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Load a cluster, or with --single any RESP server, and measure throughput and latency
+    Load(Box<load::LoadArgs>),
+    /// Load an in-process cluster through the embedding API
+    Embedded(embedded::EmbeddedArgs),
+    #[command(name = embedded::remote::SUBCOMMAND, hide = true)]
+    EmbeddedClient(embedded::remote::ChildArgs),
+    /// Compare ReadIndex reads and lease reads on an in-process cluster
+    Reads(reads::ReadsArgs),
+    /// Transfer leadership under load, and measure how long commits stall
+    Handover(handover::HandoverArgs),
+    /// Compare the log with the raw disk, and find the best sync method
+    Wal(wal::WalArgs),
+    /// Transfer a snapshot between two cores, compared with the raw disk and network
+    Transfer(transfer::TransferArgs),
+    /// Measure how fast a log is opened and replayed, compared with the raw disk
+    Recovery(recovery::RecoveryArgs),
+    /// Measure the cost of idle shards, and their failover time when a node dies
+    Idle(idle::IdleArgs),
+    /// Compare heartbeats between two cores over their existing connection and over datagrams
+    #[command(alias = "pulse")]
+    Heartbeat(heartbeat::HeartbeatArgs),
+    /// Measure how long other clients wait while one command affects many keys
+    Pauses(pauses::PausesArgs),
+    /// Test the tiered log, snapshots and snapshot transfer on a cluster of real processes
+    Tiers(Box<tiers::TiersArgs>),
+    /// Generate manual pages or shell completions
+    #[command(subcommand)]
+    Generate(Generate),
+}
+
+fn run(cli: Cli) -> Result<(), Box<dyn Error>> {
+    interrupt::watch()?;
+    let page = cli.html.map(|path| Page::begin(&path, cli.beside.as_deref())).transpose()?;
+    let result: Result<(), Box<dyn Error>> = match cli.command {
+        Command::Load(args) => load::run(&args).map_err(Into::into),
+        Command::Embedded(args) => embedded::run(&args).map_err(Into::into),
+        Command::EmbeddedClient(args) => embedded::remote::run_child(&args),
+        Command::Reads(args) => reads::run(&args).map_err(Into::into),
+        Command::Handover(args) => handover::run(&args).map_err(Into::into),
+        Command::Wal(args) => wal::run(&args).map_err(Into::into),
+        Command::Transfer(args) => transfer::run(&args).map_err(Into::into),
+        Command::Recovery(args) => recovery::run(&args).map_err(Into::into),
+        Command::Idle(args) => idle::run(&args).map_err(Into::into),
+        Command::Heartbeat(args) => heartbeat::run(&args).map_err(Into::into),
+        Command::Pauses(args) => pauses::run(&args).map_err(Into::into),
+        Command::Tiers(args) => tiers::run(&args).map_err(Into::into),
+        Command::Generate(what) => what.run::<Cli>().map_err(Into::into),
+    };
+    if let Err(error) = &result {
+        page::text(&format!("FAILED: {error}\n"));
+    }
+    result.and(page.map_or(Ok(()), Page::finish).map_err(Into::into))
+}
+
+/// Runs the `coracle-bench` command.
+pub fn main() -> ExitCode {
+    coracle::abort_on_panic();
+    coracle::tune_process();
+    match run(Cli::parse()) {
+        Ok(()) if interrupt::is_requested() => interrupt::EXIT_CODE.into(),
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("coracle-bench: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}

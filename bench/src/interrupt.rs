@@ -1,0 +1,98 @@
+//! Lets a run end early after Ctrl-C, report its results so far, and clean up.
+//!
+//! SIGINT, SIGTERM and SIGHUP are blocked in all threads. A dedicated thread receives them and sets
+//! a flag that every wait checks, so the program returns normally, stops its processes and removes
+//! its directory. A second signal exits immediately, and the child processes die with the program
+//! ([`coracle_process`]).
+
+#![allow(unsafe_code, reason = "the signal mask")]
+
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use thiserror::Error;
+
+/// The exit code of an interrupted run, which shells also use for SIGINT.
+pub const EXIT_CODE: u8 = 130;
+
+/// Signals within this interval count as one.
+const DUPLICATE_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest sleep between checks of the flag.
+const STEP: Duration = Duration::from_millis(20);
+
+static REQUESTED: AtomicBool = AtomicBool::new(false);
+
+/// The user asked the program to stop.
+#[derive(Debug, Error)]
+#[error("interrupted")]
+pub struct Interrupted;
+
+/// Blocks the signals in this thread and in all threads that it spawns later, and starts the signal
+/// thread. Call this once, before starting other threads.
+pub fn watch() -> io::Result<()> {
+    let signals = block()?;
+    std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
+        let mut first = None;
+        while wait_for(&signals).is_ok() {
+            // Some programs send a signal to both the process and its process group.
+            if first.get_or_insert_with(Instant::now).elapsed() > DUPLICATE_INTERVAL {
+                eprintln!("exiting immediately; temporary data is not removed");
+                std::process::exit(EXIT_CODE.into());
+            }
+            if !REQUESTED.swap(true, Ordering::Relaxed) {
+                eprintln!("stopping; interrupt again to exit immediately");
+            }
+        }
+    })?;
+    Ok(())
+}
+
+/// Returns true if the program has been asked to stop.
+pub fn is_requested() -> bool {
+    REQUESTED.load(Ordering::Relaxed)
+}
+
+/// Fails if the program has been asked to stop.
+pub fn check() -> Result<(), Interrupted> {
+    if is_requested() { Err(Interrupted) } else { Ok(()) }
+}
+
+/// Sleeps for `time`. Fails early if the program is asked to stop.
+pub fn sleep(time: Duration) -> Result<(), Interrupted> {
+    let end = Instant::now() + time;
+    loop {
+        check()?;
+        let left = end.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return Ok(());
+        }
+        std::thread::sleep(left.min(STEP));
+    }
+}
+
+/// Blocks the signals, so that [`wait_for`] gets them.
+fn block() -> io::Result<libc::sigset_t> {
+    // SAFETY: `set` is initialised by sigemptyset before it is read; the other arguments are valid
+    // signals and pointers.
+    unsafe {
+        let mut set = std::mem::zeroed();
+        libc::sigemptyset(&raw mut set);
+        for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
+            libc::sigaddset(&raw mut set, signal);
+        }
+        match libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()) {
+            0 => Ok(set),
+            error => Err(io::Error::from_raw_os_error(error)),
+        }
+    }
+}
+
+fn wait_for(set: &libc::sigset_t) -> io::Result<libc::c_int> {
+    let mut signal = 0;
+    // SAFETY: the set is initialised, `signal` is a valid place for the result.
+    match unsafe { libc::sigwait(set, &raw mut signal) } {
+        0 => Ok(signal),
+        error => Err(io::Error::from_raw_os_error(error)),
+    }
+}
