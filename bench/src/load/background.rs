@@ -5,10 +5,8 @@
 //! consists of the intervals that lie entirely within it. A request counts in the interval in which
 //! it ended.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -16,15 +14,15 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 
 use super::access::Access;
-use super::plan::Plan;
-use super::stats::{Stats, latency_histogram};
-use super::topology::{Topology, ask_cluster};
-use super::worker::{self, Interval, WorkerReport};
+use super::drive::drive;
+use super::mix::Mix;
+use super::plan::{Plan, UNLIMITED};
+use super::prepare::{new_run_id, raise_open_files};
+use super::topology::Topology;
 use super::workload::{Codec, KeySpace};
-use super::{LoadError, Outcome, cpu_time, new_run_id, raise_open_files};
+use super::{LoadError, Outcome};
+use crate::latency::latency_histogram;
 
-/// Upper bound on the length of a run. Callers are expected to stop it earlier.
-const DURATION_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 /// How long a temporarily refused request is retried before it counts as failed. Longer than an
 /// election.
 const GIVE_UP: Duration = Duration::from_secs(30);
@@ -76,7 +74,7 @@ pub struct Span {
     /// Writes that failed.
     pub errors: u64,
     /// Latency in nanoseconds, from the scheduled time in an open loop and from the first send
-    /// attempt otherwise.
+    /// attempt otherwise. Includes the writes that failed.
     pub latency: Histogram<u64>,
 }
 
@@ -108,20 +106,21 @@ impl Background {
     /// # Errors
     /// [`LoadError`] if no server can be reached, or the open file limit is too low.
     pub fn start(settings: &Settings) -> Result<Self, LoadError> {
-        raise_open_files(settings.clients, settings.addresses.len() as u64)?;
-        let topology = find_cluster(&settings.addresses)?;
+        raise_open_files(settings.clients, settings.addresses.len() as u64, 1)?;
+        let topology = Topology::discover(settings.addresses.clone(), false, Access::default())
+            .map_err(LoadError::Unreachable)?;
         let mut plan = Plan {
             start: Instant::now(),
             warmup: Duration::ZERO,
-            duration: DURATION_MAX,
+            duration: UNLIMITED,
             requests: settings.requests,
             clients: settings.clients,
             pipeline: settings.pipeline,
             threads: 1,
             rate: settings.rate,
-            read_percent: 0,
+            mix: Arc::new(Mix::updates(settings.keys)),
             waitaof: None,
-            check: false,
+            ledger: None,
             timeout: settings.timeout,
             give_up: GIVE_UP.max(settings.timeout),
             seed: settings.seed,
@@ -129,7 +128,7 @@ impl Background {
             interval: settings.interval,
             stop_at: Arc::new(AtomicU64::new(u64::MAX)),
             keys: Arc::new(KeySpace::new(settings.keys)),
-            codec: Codec::new(new_run_id(), settings.value_bytes),
+            codec: Codec::new(new_run_id(), settings.value_bytes.into()),
             topology,
         };
         // Restart the clock, because building a large key space takes a while.
@@ -206,64 +205,19 @@ impl Drop for Background {
     }
 }
 
-fn find_cluster(addresses: &[SocketAddr]) -> Result<Arc<Topology>, LoadError> {
-    let mut errors = Vec::new();
-    for &address in addresses {
-        match ask_cluster(address, &Access::default()) {
-            Ok(ranges) => {
-                return Ok(Topology::refreshed(ranges, addresses.to_vec(), Access::default()));
-            }
-            Err(error) => errors.push(error),
-        }
-    }
-    Err(LoadError::Unreachable(errors))
-}
-
 fn run(plan: &Plan, slices: &Mutex<Vec<Slice>>) -> Result<Outcome, LoadError> {
-    let cpu_before = cpu_time();
-    let (sender, intervals) = channel();
-    let reports = std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..plan.threads)
-            .map(|thread| {
-                let sender = sender.clone();
-                scope.spawn(move || worker::run(plan, thread, sender))
-            })
-            .collect();
-        drop(sender);
-        collect(plan, &intervals, slices);
-        threads
-            .into_iter()
-            .map(|thread| {
-                thread.join().map_err(|_| LoadError::WorkerPanicked)?.map_err(LoadError::Worker)
-            })
-            .collect::<Result<Vec<WorkerReport>, LoadError>>()
-    });
-    let cpu = cpu_time().saturating_sub(cpu_before);
-    Ok(Outcome::new(plan, reports?, Vec::new(), cpu))
-}
-
-/// Merges the threads' reports and stores them in interval order.
-fn collect(plan: &Plan, intervals: &Receiver<Interval>, slices: &Mutex<Vec<Slice>>) {
-    let mut open: BTreeMap<u64, (u32, Stats)> = BTreeMap::new();
-    for Interval { number, stats } in intervals {
-        let (heard, sum) = open.entry(number).or_insert_with(|| (0, Stats::new()));
-        *heard += 1;
-        sum.add(&stats);
-        if *heard < plan.threads {
-            continue;
-        }
-        let Some((_, sum)) = open.remove(&number) else { continue };
-        let latency = if plan.rate.is_some() { &sum.intended } else { &sum.service };
-        let slice = Slice {
-            ok: sum.ok,
-            errors: sum.errors_total(),
-            latencies: latency
-                .iter_recorded()
-                .map(|value| (value.value_iterated_to(), value.count_at_value()))
-                .collect(),
-        };
-        slices.lock().unwrap_or_else(PoisonError::into_inner).push(slice);
-    }
+    let totals = drive(
+        plan,
+        || false,
+        |_, stats| {
+            let latencies = stats.latency().iter_recorded();
+            let latencies =
+                latencies.map(|value| (value.value_iterated_to(), value.count_at_value())).collect();
+            let slice = Slice { ok: stats.ok, errors: stats.errors_total(), latencies };
+            slices.lock().unwrap_or_else(PoisonError::into_inner).push(slice);
+        },
+    )?;
+    Ok(Outcome::new(plan, totals, Vec::new()))
 }
 
 #[cfg(test)]

@@ -25,16 +25,21 @@ pub enum Act {
     Stall,
     /// Closes the connection.
     Drop,
+    /// Executes the command, and closes the connection without a reply.
+    ServeAndDrop,
 }
 
 /// Chooses the reaction to a command from its number and arguments. Commands are numbered from 1
 /// over all connections, excluding control commands.
 pub type Script = dyn Fn(u64, &[Vec<u8>]) -> Act + Send + Sync;
 
+/// The stored values, which several servers may share.
+pub type Data = Arc<Mutex<HashMap<Vec<u8>, Vec<u8>>>>;
+
 struct State {
     script: Box<Script>,
     slots: Mutex<String>,
-    data: Mutex<HashMap<Vec<u8>, Vec<u8>>>,
+    data: Data,
     commands: AtomicU64,
     open: Mutex<Vec<TcpStream>>,
     stopped: AtomicBool,
@@ -51,12 +56,17 @@ impl Fake {
     /// Starts a server on a free loopback port. Its `CLUSTER SLOTS` reply assigns all slots to
     /// itself.
     pub fn start(script: impl Fn(u64, &[Vec<u8>]) -> Act + Send + Sync + 'static) -> Self {
+        Self::over(&Data::default(), script)
+    }
+
+    /// Starts a server like [`Fake::start`] that stores its values in `data`.
+    pub fn over(data: &Data, script: impl Fn(u64, &[Vec<u8>]) -> Act + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let state = Arc::new(State {
             script: Box::new(script),
             slots: Mutex::new(slots(&[(0, 16383, address)])),
-            data: Mutex::default(),
+            data: Arc::clone(data),
             commands: AtomicU64::new(0),
             open: Mutex::default(),
             stopped: AtomicBool::new(false),
@@ -74,6 +84,13 @@ impl Fake {
     /// Sets the reply to `CLUSTER SLOTS`.
     pub fn set_slots(&self, ranges: &[(u16, u16, SocketAddr)]) {
         *self.state.slots.lock().unwrap() = slots(ranges);
+    }
+
+    /// Sets the reply to `CLUSTER SLOTS`: this server owns all slots, and has these replicas.
+    pub fn set_replicas(&self, replicas: &[SocketAddr]) {
+        let nodes = String::from_iter([&self.address].into_iter().chain(replicas).map(node));
+        let reply = format!("*1\r\n*{}\r\n:0\r\n:16383\r\n{nodes}", 3 + replicas.len());
+        *self.state.slots.lock().unwrap() = reply;
     }
 
     /// Returns the number of commands received, excluding control commands.
@@ -104,14 +121,14 @@ impl Drop for Fake {
 fn slots(ranges: &[(u16, u16, SocketAddr)]) -> String {
     let mut text = format!("*{}\r\n", ranges.len());
     for (first, last, owner) in ranges {
-        let host = owner.ip().to_string();
-        text.push_str(&format!(
-            "*3\r\n:{first}\r\n:{last}\r\n*3\r\n${}\r\n{host}\r\n:{}\r\n$2\r\nid\r\n",
-            host.len(),
-            owner.port()
-        ));
+        text += &format!("*3\r\n:{first}\r\n:{last}\r\n{}", node(owner));
     }
     text
+}
+
+fn node(address: &SocketAddr) -> String {
+    let (host, port) = (address.ip().to_string(), address.port());
+    format!("*3\r\n${}\r\n{host}\r\n:{port}\r\n$2\r\nid\r\n", host.len())
 }
 
 fn accept(listener: &TcpListener, state: &Arc<State>) {
@@ -120,6 +137,7 @@ fn accept(listener: &TcpListener, state: &Arc<State>) {
             return;
         }
         let stream = stream.unwrap();
+        stream.set_nodelay(true).unwrap();
         state.open.lock().unwrap().push(stream.try_clone().unwrap());
         let state = Arc::clone(state);
         std::thread::spawn(move || serve(stream, &state));
@@ -171,17 +189,19 @@ fn serve(mut stream: TcpStream, state: &State) {
 fn answer(state: &State, words: &[Vec<u8>]) -> Result<Vec<u8>, Act> {
     match &words[0][..] {
         b"PING" => return Ok(b"+PONG\r\n".to_vec()),
+        b"READONLY" => return Ok(b"+OK\r\n".to_vec()),
         b"CLUSTER" => return Ok(state.slots.lock().unwrap().clone().into_bytes()),
         _ => {}
     }
     let number = state.commands.fetch_add(1, Ordering::SeqCst) + 1;
-    match (state.script)(number, words) {
-        Act::Serve => {}
+    let act = (state.script)(number, words);
+    match act {
+        Act::Serve | Act::ServeAndDrop => {}
         Act::Say(text) => return Ok(text.into_bytes()),
         act => return Err(act),
     }
     let mut data = state.data.lock().unwrap();
-    Ok(match (&words[0][..], &words[1..]) {
+    let reply = match (&words[0][..], &words[1..]) {
         (b"SET", [key, value]) => {
             data.insert(key.clone(), value.clone());
             b"+OK\r\n".to_vec()
@@ -196,5 +216,6 @@ fn answer(state: &State, words: &[Vec<u8>]) -> Result<Vec<u8>, Act> {
             None => b"$-1\r\n".to_vec(),
         },
         _ => panic!("unexpected command {words:?}"),
-    })
+    };
+    if matches!(act, Act::Serve) { Ok(reply) } else { Err(act) }
 }

@@ -6,8 +6,13 @@ use std::time::{Duration, Instant};
 
 use coracle_resp::slots::SLOTS;
 
+use super::ledger::Ledger;
+use super::mix::Mix;
 use super::topology::Topology;
 use super::workload::{Codec, KeySpace};
+
+/// The duration of a run that ends by other means.
+pub const UNLIMITED: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// One run. All times inside the tool are nanoseconds since [`Plan::start`].
 #[derive(Clone, Debug)]
@@ -18,7 +23,7 @@ pub struct Plan {
     pub warmup: Duration,
     /// Length of the measurement.
     pub duration: Duration,
-    /// Number of requests after which the run ends early.
+    /// Number of requests, not counting the warm-up, after which the run ends early.
     pub requests: Option<u64>,
     /// Independent clients, over all threads.
     pub clients: u32,
@@ -28,12 +33,12 @@ pub struct Plan {
     pub threads: u32,
     /// Requests per second over all clients (open loop); `None` is a closed loop.
     pub rate: Option<f64>,
-    /// Percentage of reads.
-    pub read_percent: u32,
+    /// Chooses the requests.
+    pub mix: Arc<Mix>,
     /// Number of replicas that must have the writes of a batch on disk before the batch completes.
     pub waitaof: Option<u32>,
-    /// Whether to verify the values read.
-    pub check: bool,
+    /// The record of the writes, if the values read are verified.
+    pub ledger: Option<Arc<Ledger>>,
     /// Reply timeout, after which the connection is closed.
     pub timeout: Duration,
     /// How long to retry a temporarily refused request.
@@ -48,13 +53,18 @@ pub struct Plan {
     pub stop_at: Arc<AtomicU64>,
     /// The keys.
     pub keys: Arc<KeySpace>,
-    /// Encodes commands and verifies values.
+    /// Encodes commands and decodes values.
     pub codec: Codec,
     /// The owner of each slot.
     pub topology: Arc<Topology>,
 }
 
 impl Plan {
+    /// Returns a copy of this plan that starts now.
+    pub fn restarted(&self) -> Self {
+        Self { start: Instant::now(), stop_at: Arc::new(AtomicU64::new(u64::MAX)), ..self.clone() }
+    }
+
     /// Returns the nanoseconds since time zero.
     pub fn now(&self) -> u64 {
         nanos(self.start.elapsed())
@@ -68,6 +78,11 @@ impl Plan {
     /// Returns the end of the measurement, after which no new request starts.
     pub fn measure_to(&self) -> u64 {
         nanos(self.warmup + self.duration).min(self.stop_at.load(Ordering::Relaxed))
+    }
+
+    /// Ends the measurement now.
+    pub fn stop(&self) {
+        self.stop_at.fetch_min(self.now(), Ordering::Relaxed);
     }
 
     /// Returns the slot whose owner serves client number `client`. Clients are spread evenly over

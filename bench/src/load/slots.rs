@@ -43,6 +43,16 @@ impl SlotMap {
         self.owners[usize::from(slot)]
     }
 
+    /// Returns whether every owner has at least half of the `samples` that its number of slots
+    /// would give it.
+    pub fn is_covered_by(&self, samples: impl ExactSizeIterator<Item = u16>) -> bool {
+        let count = samples.len();
+        let mut shares = vec![(0, 0); self.addresses.len()];
+        self.owners.iter().flatten().for_each(|owner| shares[owner.0 as usize].0 += 1);
+        samples.filter_map(|slot| self.owner(slot)).for_each(|id| shares[id.0 as usize].1 += 1);
+        shares.iter().all(|(slots, samples)| 2 * samples * SLOTS >= slots * count)
+    }
+
     /// Returns the address of the server `id`.
     pub fn address(&self, id: ServerId) -> SocketAddr {
         self.addresses[id.0 as usize]

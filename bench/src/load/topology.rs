@@ -7,10 +7,10 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use coracle_resp::resp::Reply;
@@ -26,6 +26,9 @@ pub const CONTROL_TIMEOUT: Duration = Duration::from_millis(300);
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(20);
 /// Maximum number of queued refresh requests. More would be redundant.
 const REFRESH_QUEUE_MAX: usize = 16;
+
+/// The hosts and ports of servers.
+type Names = BTreeSet<(String, u16)>;
 
 /// Why a server cannot be measured.
 #[derive(Debug, Error)]
@@ -88,22 +91,32 @@ fn ask(address: SocketAddr, access: &Access, command: &str) -> Result<Reply<'sta
 /// # Errors
 /// [`ReachError`].
 pub fn ask_cluster(address: SocketAddr, access: &Access) -> Result<Vec<SlotRange>, ReachError> {
+    ask_slots(address, access).map(|(ranges, _)| ranges)
+}
+
+/// Fetches the slot ranges, and the host and port of every owner and replica.
+fn ask_slots(address: SocketAddr, access: &Access) -> Result<(Vec<SlotRange>, Names), ReachError> {
     let reply = ask(address, access, "CLUSTER SLOTS")?;
-    let nodes = BTreeSet::from_iter(
-        named_ranges(&reply).into_iter().flatten().flat_map(|range| range.nodes),
-    );
+    let nodes =
+        Names::from_iter(named_ranges(&reply).into_iter().flatten().flat_map(|range| range.nodes));
     nodes.iter().for_each(|(host, port)| access.learn(host, *port));
-    parse_cluster_slots(&reply, address).map_err(|source| match source {
+    let ranges = parse_cluster_slots(&reply, address).map_err(|source| match source {
         SlotsError::Refused(text) => ReachError::NotACluster { address, text },
         source => ReachError::Slots { address, source },
-    })
+    })?;
+    // A missing host means the host that was asked.
+    let complete = |(host, port): (String, u16)| match host.as_str() {
+        "" | "?" => (address.ip().to_string(), port),
+        _ => (host, port),
+    };
+    Ok((ranges, nodes.into_iter().map(complete).collect()))
 }
 
 /// Pings the server at `address`, then returns one range that assigns all slots to it.
 ///
 /// # Errors
 /// [`ReachError`].
-pub fn ask_single(address: SocketAddr, access: &Access) -> Result<Vec<SlotRange>, ReachError> {
+fn ask_single(address: SocketAddr, access: &Access) -> Result<Vec<SlotRange>, ReachError> {
     match ask(address, access, "PING")? {
         Reply::Error(text) => Err(ReachError::Refused { address, text: text.into_owned() }),
         _ => Ok(vec![SlotRange { first: 0, last: SLOTS as u16 - 1, owner: address }]),
@@ -117,33 +130,68 @@ pub struct Topology {
     pub access: Access,
     version: AtomicU64,
     ranges: Mutex<Arc<Vec<SlotRange>>>,
+    seeds: Vec<SocketAddr>,
+    /// Every owner and replica that the cluster has named.
+    members: Mutex<Names>,
     requests: Option<SyncSender<Option<SocketAddr>>>,
 }
 
 impl Topology {
-    /// Creates a topology that never changes.
-    pub fn fixed(ranges: Vec<SlotRange>, access: Access) -> Arc<Self> {
-        Arc::new(Self {
-            access,
-            version: AtomicU64::new(1),
-            ranges: Mutex::new(Arc::new(ranges)),
-            requests: None,
-        })
-    }
-
-    /// Creates a topology that starts as `ranges` and is refreshed on request from its servers or
-    /// from `seeds`. The refresh thread exits when the last handle is dropped.
-    pub fn refreshed(ranges: Vec<SlotRange>, seeds: Vec<SocketAddr>, access: Access) -> Arc<Self> {
+    /// Asks `seeds` for the slot ranges. If `single` is set, the first seed that answers gets all
+    /// slots permanently. Otherwise a thread refreshes the ranges on request, until the last handle
+    /// is dropped.
+    ///
+    /// # Errors
+    /// Returns the error of each seed if none answers.
+    pub fn discover(
+        seeds: Vec<SocketAddr>,
+        single: bool,
+        access: Access,
+    ) -> Result<Arc<Self>, Vec<ReachError>> {
+        let mut errors = Vec::new();
+        let found = seeds.iter().find_map(|&seed| {
+            let asked = match single {
+                true => ask_single(seed, &access).map(|ranges| (ranges, Names::new())),
+                false => ask_slots(seed, &access),
+            };
+            asked.map_err(|error| errors.push(error)).ok()
+        });
+        let (ranges, members) = found.ok_or(errors)?;
         let (sender, requests) = sync_channel(REFRESH_QUEUE_MAX);
         let topology = Arc::new(Self {
             access,
             version: AtomicU64::new(1),
             ranges: Mutex::new(Arc::new(ranges)),
-            requests: Some(sender),
+            seeds,
+            members: Mutex::new(members),
+            requests: (!single).then_some(sender),
         });
-        let shared = Arc::downgrade(&topology);
-        std::thread::spawn(move || refresh_loop(&requests, &shared, &seeds));
-        topology
+        if !single {
+            let shared = Arc::downgrade(&topology);
+            std::thread::spawn(move || refresh_loop(&requests, &shared));
+        }
+        Ok(topology)
+    }
+
+    /// Returns whether the target is a cluster.
+    pub fn is_cluster(&self) -> bool {
+        self.requests.is_some()
+    }
+
+    /// Returns the servers that own slots.
+    pub fn owners(&self) -> BTreeSet<SocketAddr> {
+        self.ranges().iter().map(|range| range.owner).collect()
+    }
+
+    /// Returns every owner and replica that the cluster has named so far, with its address if the
+    /// name can be resolved. Blocks.
+    pub fn members(&self) -> Vec<(String, Option<SocketAddr>)> {
+        let names = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let resolve = |(host, port): (String, u16)| {
+            let address = (host.as_str(), port).to_socket_addrs().into_iter().flatten().next();
+            (format!("{host}:{port}"), address)
+        };
+        names.into_iter().map(resolve).collect()
     }
 
     /// Returns a version that starts at 1 and increases whenever the ranges change.
@@ -164,36 +212,31 @@ impl Topology {
         }
     }
 
-    fn publish(&self, ranges: Vec<SlotRange>) {
+    /// Takes the ranges from the first server that answers, trying `hint` first. Blocks.
+    pub fn refresh(&self, hint: Option<SocketAddr>) {
+        if !self.is_cluster() {
+            return;
+        }
+        let ranges = self.ranges();
+        let owners = ranges.iter().map(|range| range.owner);
+        let mut asked = BTreeSet::new();
+        let found = (hint.into_iter().chain(owners).chain(self.seeds.iter().copied()))
+            .filter(|&address| asked.insert(address))
+            .find_map(|address| ask_slots(address, &self.access).ok());
+        let Some((ranges, members)) = found else { return };
+        self.members.lock().unwrap_or_else(PoisonError::into_inner).extend(members);
+        // Publish even if the ranges are unchanged, because a load thread may have changed its own
+        // copy after a `MOVED` reply.
         *self.ranges.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(ranges);
         self.version.fetch_add(1, Ordering::Release);
     }
 }
 
-fn refresh_loop(
-    requests: &Receiver<Option<SocketAddr>>,
-    shared: &std::sync::Weak<Topology>,
-    seeds: &[SocketAddr],
-) {
+fn refresh_loop(requests: &Receiver<Option<SocketAddr>>, shared: &Weak<Topology>) {
     while let Ok(first) = requests.recv() {
         std::thread::sleep(REFRESH_INTERVAL_MIN);
         let hint = requests.try_iter().fold(first, |newest, hint| hint.or(newest));
         let Some(topology) = shared.upgrade() else { return };
-        let mut candidates: Vec<SocketAddr> = hint.into_iter().collect();
-        candidates.extend(topology.ranges().iter().map(|range| range.owner));
-        candidates.extend(seeds);
-        let mut asked = Vec::new();
-        for address in candidates {
-            if asked.contains(&address) {
-                continue;
-            }
-            asked.push(address);
-            if let Ok(ranges) = ask_cluster(address, &topology.access) {
-                // Publish even if the ranges are unchanged, because a load thread may have changed
-                // its own copy after a `MOVED` reply.
-                topology.publish(ranges);
-                break;
-            }
-        }
+        topology.refresh(hint);
     }
 }

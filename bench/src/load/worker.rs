@@ -17,11 +17,11 @@ use rustix::time::{
     timerfd_settime,
 };
 
+use super::busy::Stopwatch;
 use super::plan::{Plan, nanos};
-use super::session::{Session, Shared};
-use super::slots::SlotMap;
+use super::request::{Recovery, Shared};
+use super::session::Session;
 use super::stats::Stats;
-use super::workload::Random;
 
 /// Token of the timer that fires when an open-loop request is due. Distinct from all session
 /// tokens.
@@ -41,17 +41,19 @@ const DRAIN_NS_MAX: u64 = 3_000_000_000;
 /// The statistics of one thread for one interval.
 #[derive(Debug)]
 pub struct Interval {
-    /// Number of completed intervals in the measurement.
+    /// The thread's number.
+    pub thread: u32,
+    /// The interval's number, starting at 1 after the warm-up.
     pub number: u64,
-    /// The statistics of the latest interval.
+    /// Whether the thread has ended, so that this is the remainder after its last whole interval.
+    pub is_last: bool,
+    /// The statistics of the interval.
     pub stats: Stats,
 }
 
 /// The final report of a thread.
 #[derive(Debug)]
 pub struct WorkerReport {
-    /// The statistics of the whole measurement.
-    pub stats: Stats,
     /// Length of the measurement in nanoseconds.
     pub measured_ns: u64,
     /// Longest time without a successful reply, in nanoseconds.
@@ -60,11 +62,16 @@ pub struct WorkerReport {
     pub unsent: u64,
     /// Requests without an outcome at the end.
     pub unfinished: u64,
+    /// The times of the last successes and failures.
+    pub recovery: Recovery,
+    /// The share of the measurement in which the thread was not idle.
+    pub busy: f64,
 }
 
 /// A thread's state.
 struct Worker<'a> {
     plan: &'a Plan,
+    thread: u32,
     poll: Poll,
     timer: OwnedFd,
     /// The timer's deadline, or `u64::MAX` if it is not set.
@@ -77,8 +84,10 @@ struct Worker<'a> {
     /// current round, and the session that is due next.
     round: u64,
     turn: usize,
-    total: Stats,
-    measuring_since: Option<u64>,
+    /// Starts at the end of the warm-up.
+    stopwatch: Option<Stopwatch>,
+    /// The stopwatch's reading at the end of the measurement.
+    busy: Option<f64>,
     intervals: u64,
     next_tick: u64,
     progress: Sender<Interval>,
@@ -103,38 +112,20 @@ impl<'a> Worker<'a> {
         registry.register(&mut SourceFd(&timer.as_raw_fd()), TIMER, Interest::READABLE)?;
         let numbers: Vec<u32> = (thread..plan.clients).step_by(plan.threads as usize).collect();
         let sessions = numbers.iter().enumerate();
-        let share = |all: u64| {
-            let (threads, thread) = (u64::from(plan.threads), u64::from(thread));
-            all / threads + u64::from(thread < all % threads)
-        };
-        let shared = Shared {
-            plan,
-            registry,
-            map: SlotMap::new(),
-            stats: Stats::new(),
-            random: Random::new(plan.seed.wrapping_add(u64::from(thread))),
-            out: Vec::new(),
-            acknowledged: vec![0; if plan.check { plan.keys.len() as usize / 64 + 1 } else { 0 }],
-            sequence: u64::from(thread) << 48,
-            next_key: u64::from(thread),
-            quota: plan.requests.map_or(u64::MAX, share),
-            closing: false,
-            last_ok: plan.measure_from(),
-            longest_pause: 0,
-        };
         Ok(Self {
             plan,
+            thread,
             poll,
             timer,
             timer_at: u64::MAX,
             sessions: sessions.map(|(place, &number)| Session::new(number, place)).collect(),
             numbers,
-            shared,
+            shared: Shared::new(plan, thread, registry),
             topology_version: 0,
             round: 0,
             turn: 0,
-            total: Stats::new(),
-            measuring_since: None,
+            stopwatch: None,
+            busy: None,
             intervals: 0,
             next_tick: 0,
             progress,
@@ -173,7 +164,7 @@ impl<'a> Worker<'a> {
         let version = self.plan.topology.version();
         if version != self.topology_version {
             self.topology_version = version;
-            self.shared.map.replace(&self.plan.topology.ranges());
+            self.shared.follow(&self.plan.topology.ranges());
         }
     }
 
@@ -181,7 +172,7 @@ impl<'a> Worker<'a> {
     /// when the run is ending.
     fn next_arrival(&self) -> u64 {
         match self.plan.rate {
-            Some(rate) if !self.sessions.is_empty() && !self.shared.closing => {
+            Some(rate) if self.shared.has_quota() && !self.shared.closing => {
                 self.plan.due(rate, self.numbers[self.turn], self.round)
             }
             _ => u64::MAX,
@@ -195,6 +186,7 @@ impl<'a> Worker<'a> {
         let end = now.min(self.plan.measure_to().saturating_sub(1));
         let first = self.turn;
         while self.next_arrival() <= end {
+            self.shared.take_quota(self.next_arrival());
             self.sessions[self.turn].arrive();
             due += 1;
             self.turn += 1;
@@ -228,23 +220,24 @@ impl<'a> Worker<'a> {
 
     /// Handles timed work: the end of the warm-up, intervals, timeouts and retries.
     fn tick(&mut self, now: u64) {
-        let from = self.plan.measure_from();
-        if self.measuring_since.is_none() && now >= from {
-            self.measuring_since = Some(from);
-            self.shared.stats = Stats::new();
-            self.shared.last_ok = now;
-            self.shared.longest_pause = 0;
+        if self.stopwatch.is_none() && now >= self.plan.measure_from() {
+            self.stopwatch = Some(Stopwatch::start());
+            self.shared.stats.notices.clear();
         }
-        self.shared.closing = now >= self.plan.measure_to() || self.shared.quota == 0;
+        self.shared.closing = now >= self.plan.measure_to();
+        if self.shared.closing {
+            self.stop_stopwatch();
+        }
         let mut paused = false;
         for session in &mut self.sessions {
             session.check_times(&mut self.shared, now);
             session.pump(&mut self.shared, now);
             paused |= session.is_paused(now);
         }
-        let interval_end = self.interval_end();
-        if now >= interval_end && interval_end <= self.plan.measure_to() {
-            self.end_interval();
+        while self.interval_end() <= now.min(self.plan.measure_to()) {
+            let oldest = self.sessions.iter().filter_map(|session| session.oldest_due(&self.shared));
+            self.shared.stats.waiting_ns = oldest.min().map_or(0, |due| now.saturating_sub(due));
+            self.end_interval(false);
         }
         self.next_tick = self.next_tick_after(now, paused);
     }
@@ -262,47 +255,47 @@ impl<'a> Worker<'a> {
         self.plan.measure_from() + (self.intervals + 1) * nanos(self.plan.interval)
     }
 
-    fn end_interval(&mut self) {
+    fn end_interval(&mut self, is_last: bool) {
         self.intervals += 1;
         let stats = std::mem::replace(&mut self.shared.stats, Stats::new());
-        self.total.add(&stats);
+        let interval = Interval { thread: self.thread, number: self.intervals, is_last, stats };
         // Sending fails only if the main thread has exited, and then the statistics are not needed.
-        let _ = self.progress.send(Interval { number: self.intervals, stats });
+        let _ = self.progress.send(interval);
     }
 
-    fn is_over(&mut self, now: u64) -> bool {
-        if self.shared.quota == 0 {
-            self.shared.closing = true;
+    /// Returns the share of the measurement in which this thread was not idle.
+    fn stop_stopwatch(&mut self) -> f64 {
+        *self.busy.get_or_insert_with(|| self.stopwatch.as_ref().map_or(0.0, Stopwatch::busy))
+    }
+
+    fn is_over(&self, now: u64) -> bool {
+        if self.shared.closing {
+            let drain = nanos(self.plan.timeout).min(DRAIN_NS_MAX);
+            return now > self.plan.measure_to() + drain
+                || self.sessions.iter().all(Session::is_idle);
         }
-        if !self.shared.closing {
-            return false;
-        }
-        let drain = nanos(self.plan.timeout).min(DRAIN_NS_MAX);
-        let idle = self.sessions.iter().all(Session::is_idle);
-        if self.shared.quota == 0 && now < self.plan.measure_to() {
-            return idle;
-        }
-        idle || now > self.plan.measure_to() + drain
+        let is_done = |session: &Session| session.is_idle() && session.arrivals_left() == 0;
+        !self.shared.has_quota() && self.sessions.iter().all(is_done)
     }
 
     fn into_report(mut self) -> WorkerReport {
-        let end = self.plan.now().min(self.plan.measure_to());
-        let since = self.measuring_since.unwrap_or(end);
+        let now = self.plan.now();
+        let end = now.min(self.plan.measure_to());
+        let busy = self.stop_stopwatch();
         let mut unfinished = 0;
         let mut unsent = 0;
         for session in &mut self.sessions {
-            unfinished += session.abandon(&mut self.shared);
+            unfinished += session.abandon(&mut self.shared, now);
             unsent += session.give_up_arrivals(&mut self.shared, end);
         }
-        self.total.add(&self.shared.stats);
-        self.shared.longest_pause =
-            self.shared.longest_pause.max(end.saturating_sub(self.shared.last_ok));
+        self.end_interval(true);
         WorkerReport {
-            stats: self.total,
-            measured_ns: end.saturating_sub(since),
-            longest_pause_ns: self.shared.longest_pause,
+            measured_ns: end.saturating_sub(self.plan.measure_from()),
+            longest_pause_ns: self.shared.longest_pause(end),
             unsent,
             unfinished,
+            recovery: self.shared.recovery,
+            busy,
         }
     }
 }

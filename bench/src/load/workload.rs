@@ -1,4 +1,4 @@
-//! The keys and values of the load, and the verification of values.
+//! The keys and values of the load, and their encoding.
 //!
 //! A key is `load:` and eleven digits. A value starts with a 40-byte stamp that identifies its
 //! origin. The filler after it depends on the sequence number, so that a mix of two values is
@@ -12,13 +12,14 @@
 
 use coracle::server::slot_of;
 
+use super::sizes::Sizes;
+pub use super::sizes::VALUE_BYTES_MAX;
+
 /// Length of every key.
 pub const KEY_BYTES: usize = 16;
 /// Length of the stamp (key, run id and sequence number) that starts each value. Shorter values
 /// cannot be checked.
 pub const STAMP_BYTES: usize = KEY_BYTES + 8 + 16;
-/// Maximum value size: the server's payload limit, less room for the rest of the command.
-pub const VALUE_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of keys. Their slots are kept in memory, two bytes each.
 pub const KEYS_MAX: u32 = 16 << 20;
 
@@ -60,9 +61,9 @@ impl KeySpace {
         self.slots.len() as u32
     }
 
-    /// Returns the slot of `key`.
+    /// Returns the slot of `key`, which may also be a key that an insert has added.
     pub fn slot(&self, key: u32) -> u16 {
-        self.slots[key as usize]
+        self.slots.get(key as usize).copied().unwrap_or_else(|| slot_of(&key_bytes(key)))
     }
 }
 
@@ -83,10 +84,11 @@ pub fn key_bytes(key: u32) -> [u8; KEY_BYTES] {
 #[derive(Clone, Debug)]
 pub struct Codec {
     run_id: u32,
-    value_bytes: usize,
+    sizes: Sizes,
     /// The RESP encoding of a `SET` command up to its key.
     set_head: Vec<u8>,
-    set_middle: Vec<u8>,
+    /// Each value size, with the encoding between the key and a value of that size.
+    set_middles: Vec<(usize, Vec<u8>)>,
     get_head: Vec<u8>,
     /// The pattern that pads values. Each value uses the slice that starts at `sequence %
     /// FILLER_PERIOD`.
@@ -103,21 +105,39 @@ pub enum Violation {
     /// A write of this key was acknowledged before the read was sent, but the read found nothing,
     /// or a value from an earlier run.
     LostWrite,
+    /// An acknowledged write had replaced the value before the read was sent.
+    Stale,
+    /// After the run, a replica does not reach the value that the leader has.
+    ReplicasDiffer,
+}
+
+impl Violation {
+    /// Returns the name under which reports count the violation.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::WrongOrigin => "not a value of this key",
+            Self::Mangled => "value mangled",
+            Self::LostWrite => "acknowledged write lost",
+            Self::Stale => "stale value",
+            Self::ReplicasDiffer => "replicas differ",
+        }
+    }
 }
 
 impl Codec {
-    /// Creates a codec for values of `value_bytes`, stamped with `run_id`.
-    pub fn new(run_id: u32, value_bytes: usize) -> Self {
+    /// Creates a codec for values of `sizes`, stamped with `run_id`.
+    pub fn new(run_id: u32, sizes: Sizes) -> Self {
         let set_head = format!("*3\r\n$3\r\nSET\r\n${KEY_BYTES}\r\n").into_bytes();
-        let set_middle = format!("\r\n${value_bytes}\r\n").into_bytes();
+        let middle = |bytes| (bytes, format!("\r\n${bytes}\r\n").into_bytes());
+        let set_middles = sizes.iter().map(middle).collect();
         let get_head = format!("*2\r\n$3\r\nGET\r\n${KEY_BYTES}\r\n").into_bytes();
-        let filler = FILLER.iter().copied().cycle().take(value_bytes + FILLER_PERIOD).collect();
-        Self { run_id, value_bytes, set_head, set_middle, get_head, filler }
+        let filler = FILLER.iter().copied().cycle().take(sizes.max() + FILLER_PERIOD).collect();
+        Self { run_id, sizes, set_head, set_middles, get_head, filler }
     }
 
-    /// Returns the size of each value.
-    pub fn value_bytes(&self) -> usize {
-        self.value_bytes
+    /// Returns the sizes of the values.
+    pub fn sizes(&self) -> &Sizes {
+        &self.sizes
     }
 
     /// Appends the command to `out`. The value of a write is stamped with `sequence`.
@@ -136,50 +156,42 @@ impl Codec {
             Op::Write => {
                 out.extend_from_slice(&self.set_head);
                 out.extend_from_slice(&key);
-                out.extend_from_slice(&self.set_middle);
+                let (bytes, middle) = &self.set_middles[self.sizes.index_of(sequence)];
+                out.extend_from_slice(middle);
                 let stamp = self.stamp(&key, sequence);
-                let stamped = self.value_bytes.min(STAMP_BYTES);
+                let stamped = STAMP_BYTES.min(*bytes);
                 out.extend_from_slice(&stamp[..stamped]);
-                out.extend_from_slice(self.filler_of(sequence));
+                out.extend_from_slice(self.filler_of(sequence, *bytes));
             }
         }
         out.extend_from_slice(b"\r\n");
     }
 
-    /// Verifies the `value` that a read of `key` returned. `acknowledged` says whether a write of
-    /// the key in this run was acknowledged before the read was sent.
+    /// Returns the sequence number of a `value` of `key`, or `None` if an earlier run wrote it.
     ///
     /// # Errors
-    /// Returns the [`Violation`] found.
-    pub fn check(
-        &self,
-        key: u32,
-        value: Option<&[u8]>,
-        acknowledged: bool,
-    ) -> Result<(), Violation> {
-        let Some(value) = value else {
-            return if acknowledged { Err(Violation::LostWrite) } else { Ok(()) };
-        };
-        let stamp = value.get(..STAMP_BYTES).ok_or(Violation::WrongOrigin)?;
-        let run_id = hex(&stamp[KEY_BYTES..KEY_BYTES + 8]).ok_or(Violation::WrongOrigin)?;
-        let sequence = hex(&stamp[KEY_BYTES + 8..]).ok_or(Violation::WrongOrigin)?;
-        if stamp[..KEY_BYTES] != key_bytes(key) {
+    /// Fails if no run has written this value to `key`.
+    pub fn decode(&self, key: u32, value: &[u8]) -> Result<Option<u64>, Violation> {
+        if value.is_empty() || !key_bytes(key).starts_with(&value[..value.len().min(KEY_BYTES)]) {
             return Err(Violation::WrongOrigin);
         }
+        // An earlier run may have used any value size.
+        let Some(stamp) = value.get(..STAMP_BYTES) else { return Ok(None) };
+        let run_id = hex(&stamp[KEY_BYTES..KEY_BYTES + 8]).ok_or(Violation::WrongOrigin)?;
+        let sequence = hex(&stamp[KEY_BYTES + 8..]).ok_or(Violation::WrongOrigin)?;
         if run_id != u64::from(self.run_id) {
-            // The value is from an earlier run, which may have used another value size. Only check
-            // that no acknowledged write should have replaced it.
-            return if acknowledged { Err(Violation::LostWrite) } else { Ok(()) };
+            return Ok(None);
         }
-        if value.len() != self.value_bytes || value[STAMP_BYTES..] != *self.filler_of(sequence) {
+        let (bytes, _) = self.set_middles[self.sizes.index_of(sequence)];
+        if value[STAMP_BYTES..] != *self.filler_of(sequence, bytes) {
             return Err(Violation::Mangled);
         }
-        Ok(())
+        Ok(Some(sequence))
     }
 
-    fn filler_of(&self, sequence: u64) -> &[u8] {
+    fn filler_of(&self, sequence: u64, value_bytes: usize) -> &[u8] {
         let start = (sequence % FILLER_PERIOD as u64) as usize;
-        &self.filler[start..start + self.value_bytes.saturating_sub(STAMP_BYTES)]
+        &self.filler[start..start + value_bytes.saturating_sub(STAMP_BYTES)]
     }
 
     fn stamp(&self, key: &[u8; KEY_BYTES], sequence: u64) -> [u8; STAMP_BYTES] {
@@ -204,37 +216,14 @@ fn hex(digits: &[u8]) -> Option<u64> {
         .try_fold(0u64, |value, &digit| Some(value << 4 | u64::from((digit as char).to_digit(16)?)))
 }
 
-/// A small, reproducible random number generator (SplitMix64), sufficient for choosing keys.
-#[derive(Clone, Debug)]
-pub struct Random(u64);
-
-impl Random {
-    /// Creates a generator whose output is determined by `seed`.
-    pub fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    /// Returns a number below `bound`, which must not be zero.
-    pub fn below(&mut self, bound: u32) -> u32 {
-        (((self.next() >> 32) * u64::from(bound)) >> 32) as u32
-    }
-}
-
 #[cfg(test)]
-mod tests {
+pub mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use coracle_resp::resp::{Reply, parse};
 
-    fn value_of(codec: &Codec, key: u32, sequence: u64) -> Vec<u8> {
+    /// Returns the value that `codec` writes.
+    pub fn value_of(codec: &Codec, key: u32, sequence: u64) -> Vec<u8> {
         let mut out = Vec::new();
         codec.encode(&mut out, Op::Write, key, sequence);
         let (command, used) = parse(&out).unwrap().unwrap();
@@ -251,46 +240,26 @@ mod tests {
     #[test]
     fn every_value_size_is_kept_exactly() {
         for size in [1, 15, 39, 40, 41, 128, 4096] {
-            assert_eq!(value_of(&Codec::new(7, size), 42, 123).len(), size);
+            assert_eq!(value_of(&Codec::new(7, size.into()), 42, 123).len(), size);
         }
     }
 
     #[test]
     fn a_value_passes_for_its_own_key_only() {
-        let codec = Codec::new(7, 128);
+        let codec = Codec::new(7, 128.into());
         let value = value_of(&codec, 42, 123);
-        assert_eq!(codec.check(42, Some(&value), true), Ok(()));
-        assert_eq!(codec.check(43, Some(&value), true), Err(Violation::WrongOrigin));
-        assert_eq!(codec.check(42, Some(b"hello"), false), Err(Violation::WrongOrigin));
+        assert_eq!(codec.decode(42, &value), Ok(Some(123)));
+        assert_eq!(codec.decode(43, &value), Err(Violation::WrongOrigin));
+        assert_eq!(codec.decode(42, b"hello"), Err(Violation::WrongOrigin));
     }
 
     #[test]
     fn a_mixed_or_shortened_value_is_mangled() {
-        let codec = Codec::new(7, 128);
+        let codec = Codec::new(7, 128.into());
         let mut value = value_of(&codec, 42, 123);
         value[60..].copy_from_slice(&value_of(&codec, 42, 124)[60..]);
-        assert_eq!(codec.check(42, Some(&value), true), Err(Violation::Mangled));
+        assert_eq!(codec.decode(42, &value), Err(Violation::Mangled));
         let value = value_of(&codec, 42, 123);
-        assert_eq!(codec.check(42, Some(&value[..127]), true), Err(Violation::Mangled));
-    }
-
-    #[test]
-    fn after_an_acknowledged_write_neither_nothing_nor_an_older_run_may_show() {
-        let codec = Codec::new(7, 128);
-        let old = value_of(&Codec::new(6, 64), 42, 9);
-        assert_eq!(codec.check(42, None, false), Ok(()));
-        assert_eq!(codec.check(42, None, true), Err(Violation::LostWrite));
-        assert_eq!(codec.check(42, Some(&old), false), Ok(()));
-        assert_eq!(codec.check(42, Some(&old), true), Err(Violation::LostWrite));
-    }
-
-    #[test]
-    fn random_numbers_stay_below_their_bound_and_reach_all_of_it() {
-        let mut random = Random::new(1);
-        let mut seen = [false; 10];
-        for _ in 0..1000 {
-            seen[random.below(10) as usize] = true;
-        }
-        assert_eq!(seen, [true; 10]);
+        assert_eq!(codec.decode(42, &value[..127]), Err(Violation::Mangled));
     }
 }

@@ -2,13 +2,19 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod check;
+mod results;
+mod workloads;
+
+use std::net::SocketAddr;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coracle::server::slot_of;
+use coracle::{LocalCluster, LocalClusterConfig};
 
-use super::fake::{Act, Fake};
+use super::fake::{Act, Data, Fake};
 use super::*;
 use crate::testing::parse;
 
@@ -17,14 +23,31 @@ const SECONDS_MAX: &str = "120";
 
 fn arguments(addresses: &[SocketAddr], options: &str) -> LoadArgs {
     let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-    let start = ["load", "--addr", &addresses.join(","), "--seconds", SECONDS_MAX];
-    let options = options.split_whitespace();
-    parse(start.into_iter().chain(options))
+    let start = ["load", "--addr", &addresses.join(",")];
+    let mut args: LoadArgs = parse(start.into_iter().chain(options.split_whitespace()));
+    args.spec.seconds.get_or_insert(SECONDS_MAX.parse().unwrap());
+    args
 }
 
+fn plan_of(args: &LoadArgs) -> Result<Plan, LoadError> {
+    prepare(args, &args.resolve()?)
+}
+
+fn execute_plan(plan: &Plan) -> Outcome {
+    execute(plan, &mut LatencyLog::new(None)).unwrap()
+}
+
+/// Runs only the measurement, so that the servers receive no other commands.
 fn measure(addresses: &[SocketAddr], options: &str) -> Outcome {
-    let plan = prepare(&arguments(addresses, options)).unwrap();
-    execute(&plan, &Progress::new("test", 1)).unwrap()
+    execute_plan(&plan_of(&arguments(addresses, options)).unwrap())
+}
+
+/// Runs the whole command, and returns its result and its JSON.
+fn command(addresses: &[SocketAddr], options: &str) -> (Result<(), LoadError>, serde_json::Value) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let args = LoadArgs { json: Some(file.path().to_owned()), ..arguments(addresses, options) };
+    let result = run(&args);
+    (result, serde_json::from_slice(&std::fs::read(file.path()).unwrap()).unwrap_or_default())
 }
 
 /// Starts a server that serves all commands except those with the listed numbers.
@@ -86,7 +109,7 @@ fn check_finds_the_value_of_another_key() {
     });
     let options = "--single --clients 2 --requests 400 --keys 50 --read-percent 50 --check";
     let outcome = measure(&[server.address], options);
-    let violations = outcome.violations.as_ref().unwrap();
+    let violations = outcome.findings.violations.as_ref().unwrap();
     assert!(violations.contains_key("not a value of this key"), "{outcome:?}");
 }
 
@@ -259,10 +282,7 @@ fn an_overloaded_open_loop_says_what_it_could_not_send() {
         std::thread::sleep(Duration::from_millis(20));
         Act::Serve
     });
-    let mut args = arguments(&[server.address], "--single --clients 1 --rate 10000");
-    args.seconds = 0.5;
-    let plan = prepare(&args).unwrap();
-    let outcome = execute(&plan, &Progress::new("test", 1)).unwrap();
+    let outcome = measure(&[server.address], "--single --clients 1 --rate 10000 --seconds 0.5");
     assert!(outcome.ok <= 26, "{outcome:?}");
     assert!(outcome.unsent >= 4_900, "{outcome:?}");
     let intended = outcome.intended.as_ref().unwrap();
@@ -275,15 +295,15 @@ fn nothing_to_measure_is_an_error_that_says_why() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.local_addr().unwrap()
     };
-    let error = prepare(&arguments(&[closed], "")).unwrap_err().to_string();
+    let error = plan_of(&arguments(&[closed], "")).unwrap_err().to_string();
     assert!(error.contains(&closed.to_string()) && error.contains("refused"), "{error}");
 
     let server = Fake::store();
     server.set_slots(&[]);
-    let error = prepare(&arguments(&[server.address], "")).unwrap_err().to_string();
+    let error = plan_of(&arguments(&[server.address], "")).unwrap_err().to_string();
     assert!(error.contains("no slot"), "{error}");
 
-    let error = prepare(&arguments(&[server.address], "--check --value-bytes 39")).unwrap_err();
+    let error = plan_of(&arguments(&[server.address], "--check --value-bytes 39")).unwrap_err();
     assert!(matches!(error, LoadError::ValueTooSmall), "{error}");
 }
 
@@ -297,7 +317,7 @@ fn a_server_without_cluster_mode_is_told_apart() {
         let _ = stream.read(&mut [0; 256]).unwrap();
         stream.write_all(b"-ERR This instance has cluster support disabled\r\n").unwrap();
     });
-    let error = prepare(&arguments(&[address], "")).unwrap_err().to_string();
+    let error = plan_of(&arguments(&[address], "")).unwrap_err().to_string();
     assert!(error.contains("--single") && error.contains("disabled"), "{error}");
     server.join().unwrap();
 }
@@ -348,7 +368,7 @@ fn a_server_with_tls_and_a_password_is_measured() {
             "load --single --addr localhost:{} --seconds {SECONDS_MAX} {options}",
             config.port
         );
-        prepare(&parse(line.split_whitespace())).map_err(|error| error.to_string())
+        plan_of(&parse(line.split_whitespace())).map_err(|error| error.to_string())
     };
     // Retry, because the first request to a server has a short timeout.
     let attempts = |options: String| (0..100).map(move |_| plan(&options));
@@ -360,7 +380,7 @@ fn a_server_with_tls_and_a_password_is_measured() {
     let plan = attempts(format!("{tls} --password-file {} {load}", password.display()))
         .find_map(Result::ok)
         .unwrap();
-    let outcome = execute(&plan, &Progress::new("test", 1)).unwrap();
+    let outcome = execute_plan(&plan);
     assert_eq!(outcome.ok, 200, "{outcome:?}");
     outcome.verdict().unwrap();
 }

@@ -1,0 +1,200 @@
+//! The end of `--check`: reads every acknowledged key from its leader, and compares the replicas.
+//!
+//! A key that cannot be read, or whose copies differ, is read again in the next pass. Each pass also
+//! reads the leader again, because a write with an unknown outcome may still take effect. The passes
+//! end when no key has been completed for `--retry-ms`.
+//!
+//! `CLUSTER SLOTS` does not list a server as a replica if it leads other slots. So every member is
+//! asked for every slot, and a member that has no copy redirects the read.
+
+use std::collections::{BTreeMap, HashSet};
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+
+use super::ledger::Ledger;
+use super::plan::Plan;
+use super::reader::{ReadError, Reader, Role, Value};
+use super::workload::{Violation, key_bytes};
+use crate::interrupt;
+
+/// Maximum number of keys in one pipeline. The commands fit in a socket's buffer.
+const BATCH_KEYS_MAX: usize = 256;
+/// Maximum size of the values of one pipeline.
+const BATCH_BYTES_MAX: usize = 8 << 20;
+/// Pause after a pass that completed no key.
+const PASS_PAUSE: Duration = Duration::from_millis(50);
+/// Maximum number of wrong keys that the report names.
+const EXAMPLES_MAX: usize = 5;
+
+/// The result of reading back the acknowledged writes.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct ReadBack {
+    /// Keys that have an acknowledged write.
+    pub keys: u64,
+    /// Keys that were not verified, because their leader did not answer or the run was interrupted.
+    pub unverified: u64,
+    /// The reason for the unverified keys.
+    pub unverified_because: Option<String>,
+    /// The lowest number of equal copies of a key, including the leader's. Only for a cluster.
+    pub copies_min: Option<u32>,
+    /// The reason for each replica that could not be read.
+    pub unreadable_replicas: BTreeMap<String, String>,
+    /// Some of the keys with wrong values.
+    pub examples: Vec<String>,
+    /// Keys with wrong values, by kind.
+    #[serde(skip)]
+    pub violations: BTreeMap<&'static str, u64>,
+}
+
+impl ReadBack {
+    fn count(&mut self, key: u32, violation: Violation, server: Option<SocketAddr>) {
+        *self.violations.entry(violation.name()).or_default() += 1;
+        if self.examples.len() < EXAMPLES_MAX {
+            let key = key_bytes(key).escape_ascii().to_string();
+            let place = server.map(|server| format!(" on {server}")).unwrap_or_default();
+            self.examples.push(format!("{key}{place}: {}", violation.name()));
+        }
+    }
+}
+
+/// A key that needs another pass, and the replica that differed, if that is the reason.
+type Pending = (u32, Option<SocketAddr>);
+
+/// The leader's value of a key, and the state of its comparison.
+struct Comparison {
+    key: u32,
+    value: Value,
+    copies: u32,
+    differing: Option<SocketAddr>,
+}
+
+struct Checker<'a> {
+    plan: &'a Plan,
+    ledger: &'a Ledger,
+    reader: Reader<'a>,
+    /// The members that can be read.
+    members: BTreeMap<SocketAddr, String>,
+    /// The slots of which a member has no copy.
+    elsewhere: HashSet<(SocketAddr, u16)>,
+    result: ReadBack,
+}
+
+/// Verifies the keys that have an acknowledged write in `ledger`.
+pub fn read_back(plan: &Plan, ledger: &Ledger) -> ReadBack {
+    let mut pending: Vec<Pending> = ledger.acknowledged().map(|key| (key, None)).collect();
+    let mut checker = Checker {
+        plan,
+        ledger,
+        reader: Reader::new(plan),
+        members: BTreeMap::new(),
+        elsewhere: HashSet::new(),
+        result: ReadBack { keys: pending.len() as u64, ..ReadBack::default() },
+    };
+    let mut last_progress = Instant::now();
+    while !pending.is_empty() && !interrupt::is_requested() {
+        let is_last = last_progress.elapsed() > plan.give_up;
+        let before = pending.len();
+        pending = checker.pass(&pending);
+        if pending.len() < before {
+            last_progress = Instant::now();
+        } else if is_last || interrupt::sleep(PASS_PAUSE).is_err() {
+            break;
+        }
+    }
+    let mut result = checker.result;
+    let is_interrupted = interrupt::is_requested();
+    for (key, differing) in pending {
+        match differing {
+            Some(_) if !is_interrupted => result.count(key, Violation::ReplicasDiffer, differing),
+            _ => result.unverified += 1,
+        }
+    }
+    if result.unverified == 0 {
+        result.unverified_because = None;
+    } else if is_interrupted {
+        result.unverified_because = Some("interrupted".to_owned());
+    }
+    result
+}
+
+impl Checker<'_> {
+    /// Reads each pending key once, and returns those that are still pending.
+    fn pass(&mut self, pending: &[Pending]) -> Vec<Pending> {
+        self.reader.refresh();
+        let unreadable = &mut self.result.unreadable_replicas;
+        for (name, address) in self.plan.topology.members() {
+            match address {
+                _ if unreadable.contains_key(&name) => {}
+                Some(address) => drop(self.members.insert(address, name)),
+                None => drop(unreadable.insert(name.clone(), format!("{name}: unknown host"))),
+            }
+        }
+        let batch_keys = (BATCH_BYTES_MAX / self.plan.codec.sizes().max()).min(BATCH_KEYS_MAX);
+        let mut left = Vec::new();
+        for batch in pending.chunks(batch_keys) {
+            if interrupt::is_requested() {
+                left.extend(batch);
+            } else {
+                self.verify(&Vec::from_iter(batch.iter().map(|&(key, _)| key)), &mut left);
+            }
+        }
+        left
+    }
+
+    /// Verifies `keys`, and appends those that need another pass to `left`.
+    fn verify(&mut self, keys: &[u32], left: &mut Vec<Pending>) {
+        let mut comparisons = Vec::new();
+        for (key, read) in self.reader.read_leaders(keys) {
+            let value = match read {
+                Ok(value) => value,
+                Err(error) => {
+                    self.result.unverified_because = Some(error.to_string());
+                    left.push((key, None));
+                    continue;
+                }
+            };
+            // No write is acknowledged any more, so the ticket is the same as before the read.
+            let ticket = self.ledger.begin_read(key);
+            match self.ledger.verify(&self.plan.codec, key, ticket, value.as_deref()) {
+                Ok(()) => comparisons.push(Comparison { key, value, copies: 1, differing: None }),
+                Err(violation) => self.result.count(key, violation, self.reader.leader(key)),
+            }
+        }
+        for member in Vec::from_iter(self.members.keys().copied()) {
+            self.compare(member, &mut comparisons);
+        }
+        for Comparison { key, copies, differing, .. } in comparisons {
+            if differing.is_some() {
+                left.push((key, differing));
+            } else if self.plan.topology.is_cluster() {
+                self.result.copies_min = Some(copies.min(self.result.copies_min.unwrap_or(copies)));
+            }
+        }
+    }
+
+    /// Compares the copies that `member` has with the leaders' values.
+    fn compare(&mut self, member: SocketAddr, comparisons: &mut [Comparison]) {
+        let place = |key| (member, self.plan.keys.slot(key));
+        let asked = Vec::from_iter(comparisons.iter_mut().filter(|Comparison { key, .. }| {
+            self.reader.leader(*key) != Some(member) && !self.elsewhere.contains(&place(*key))
+        }));
+        if asked.is_empty() {
+            return;
+        }
+        let keys = Vec::from_iter(asked.iter().map(|comparison| comparison.key));
+        let copies = self.reader.read(member, Role::Replica, &keys);
+        for (comparison, copy) in asked.into_iter().zip(copies) {
+            match copy {
+                Ok(copy) if copy == comparison.value => comparison.copies += 1,
+                Ok(_) => comparison.differing = Some(member),
+                Err(ReadError::Moved(_)) => drop(self.elsewhere.insert(place(comparison.key))),
+                Err(error) => {
+                    let name = self.members.remove(&member);
+                    self.result.unreadable_replicas.extend(name.zip(Some(error.to_string())));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Tests that the figures and the verdict of a run account for every request.
+
+use super::*;
+
+#[test]
+fn a_request_that_times_out_is_in_the_latencies() {
+    let server = scripted(vec![(1, Act::Stall)]);
+    let outcome = measure(&[server.address], "--clients 1 --requests 3 --timeout-ms 200");
+    assert_eq!(outcome.service.count, 3);
+    assert!(outcome.service.max_us >= 200_000.0, "{outcome:?}");
+}
+
+#[test]
+fn a_frozen_server_fails_the_run_and_every_due_request_is_counted() {
+    let server = Fake::start(|number, _| if number == 1 { Act::Serve } else { Act::Stall });
+    let options = "--clients 2 --pipeline 5 --rate 200 --seconds 0.5 --timeout-ms 200";
+    let plan = plan_of(&arguments(&[server.address], options)).unwrap();
+    let mut outcome = execute_plan(&plan);
+    let failed: u64 = outcome.errors.values().sum();
+    assert_eq!(outcome.ok + outcome.late + failed + outcome.unsent, 100, "{outcome:?}");
+    assert_eq!(outcome.intended.as_ref().unwrap().count, 100);
+    outcome.examine(&plan);
+    assert!(outcome.findings.outage.is_some() && outcome.verdict().is_err(), "{outcome:?}");
+}
+
+#[test]
+fn one_dead_leader_fails_the_run() {
+    let alive = Fake::store();
+    let dying = Fake::start(|number, _| if number < 10 { Act::Serve } else { Act::Drop });
+    for server in [&alive, &dying] {
+        server.set_slots(&[(0, 8191, alive.address), (8192, 16383, dying.address)]);
+    }
+    let (result, _) = command(&[alive.address], "--clients 1 --keys 100 --requests 30");
+    assert!(matches!(result, Err(LoadError::Outage(_))), "{result:?}");
+}
+
+#[test]
+fn a_run_that_recovers_succeeds() {
+    let server = scripted((5..10).map(|number| (number, Act::Drop)).collect());
+    let (result, json) = command(&[server.address], "--clients 1 --keys 9 --requests 20 --check");
+    result.unwrap();
+    assert_eq!((&json["ok"], &json["unknown_writes"]), (&15.into(), &5.into()));
+}
+
+#[test]
+fn writes_that_keep_failing_fail_the_run_although_reads_succeed() {
+    let server = Fake::start(|number, words| {
+        std::thread::sleep(Duration::from_millis(if number == 15 { 1100 } else { 0 }));
+        let is_full = number > 10 && words[0] == b"SET";
+        if is_full { Act::Say("-NOSPACE\r\n".into()) } else { Act::Serve }
+    });
+    let (result, _) = command(&[server.address], "--clients 1 --requests 30 --read-percent 50");
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains("writes kept failing: NOSPACE"), "{error}");
+}
+
+#[test]
+fn the_timeline_of_an_open_loop_counts_from_the_due_time() {
+    let server = Fake::start(|number, _| {
+        std::thread::sleep(Duration::from_millis(if number == 1 { 300 } else { 0 }));
+        Act::Serve
+    });
+    let args = arguments(&[server.address], "--clients 1 --rate 1000 --requests 600");
+    let plan = Plan { interval: Duration::from_millis(100), ..plan_of(&args).unwrap() };
+    let seconds = execute_plan(&plan).progress;
+    assert!(seconds[0].waiting_us >= 100_000.0 && seconds[0].line().contains("waiting for"));
+    // Only one request is slow to serve, so no median would be high without the waits.
+    let delayed = seconds.iter().filter(|second| second.ok > 2 && second.p50_us > 50_000.0);
+    assert!(delayed.count() > 0, "{seconds:?}");
+}
+
+#[test]
+fn the_warm_up_does_not_use_up_the_requests() {
+    for options in ["--threads 2 --pipeline 3", "--rate 500"] {
+        let server = Fake::store();
+        let options = format!("--clients 2 --warmup 0.2 --requests 21 {options}");
+        let outcome = measure(&[server.address], &options);
+        assert_eq!((outcome.ok, outcome.service.count, outcome.unsent), (21, 21, 0), "{outcome:?}");
+        assert!(outcome.seconds > 0.0);
+        if outcome.asked.rate.is_some() {
+            assert_eq!(server.commands(), 121);
+        }
+    }
+}
+
+#[test]
+fn every_leader_gets_its_share_of_the_load() {
+    let servers = [(); 2].map(|()| Fake::store());
+    // The home slots of one, two and four clients all lie in ranges of the first server.
+    let range = |index: u16| (index * 1024, index * 1024 + 1023, servers[index as usize % 2].address);
+    servers[0].set_slots(&Vec::from_iter((0..16).map(range)));
+    for options in ["--clients 1", "--clients 4 --pipeline 2", "--clients 2 --rate 100000"] {
+        let before = servers[1].commands();
+        measure(&[servers[0].address], &format!("--keys 1000 --requests 600 {options}"));
+        assert!((220..380).contains(&(servers[1].commands() - before)), "{options}");
+    }
+}
+
+#[test]
+fn the_generator_is_the_bottleneck_only_if_it_is_busy() {
+    let server = Fake::start(|_, _| {
+        std::thread::sleep(Duration::from_millis(200));
+        Act::Serve
+    });
+    let plan = plan_of(&arguments(&[server.address], "--clients 1 --requests 2")).unwrap();
+    let outcome = execute_plan(&plan);
+    assert!(outcome.generator_busy > 0.0 && !outcome.is_generator_bound, "{outcome:?}");
+
+    let mut totals = drive(&Plan { requests: Some(1), ..plan.restarted() }, || false, |_, _| {}).unwrap();
+    totals.reports[0].busy = 0.95;
+    let text = Outcome::new(&plan, totals, Vec::new()).render();
+    assert!(text.contains("the load generator was the bottleneck"), "{text}");
+}
+
+#[test]
+fn output_paths_are_checked_before_the_first_request() {
+    let (server, dir) = (Fake::store(), tempfile::tempdir().unwrap());
+    for flag in ["--json", "--hdr-log"] {
+        let options = format!("--preload --requests 1 {flag} {}/no/such", dir.path().display());
+        let error = run(&arguments(&[server.address], &options)).unwrap_err();
+        assert!(matches!(error, LoadError::Json(_)), "{error}");
+    }
+    assert_eq!(server.commands(), 0);
+}
+
+#[test]
+fn a_sweep_checks_and_logs_all_its_steps() {
+    let server = scripted(vec![(1, Act::Say("$5\r\nhello\r\n".into()))]);
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let options = format!(
+        "--sweep --sweep-max 200 --sweep-steps 2 --seconds 0.2 --clients 2 --keys 9 --check \
+         --read-percent 100 --hdr-log {}",
+        log.path().display()
+    );
+    let (result, json) = command(&[server.address], &options);
+    assert!(matches!(result, Err(LoadError::Violations(1))), "{result:?}");
+    for (step, due) in [20, 40].into_iter().enumerate() {
+        assert_eq!(json["sweep"]["steps"][step]["latency"]["count"], due, "{json}");
+    }
+    assert_eq!(std::fs::read_to_string(log.path()).unwrap().matches(",HISTF").count(), 2);
+}
