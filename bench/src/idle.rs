@@ -16,11 +16,10 @@ use clap::Args;
 
 use crate::load::access::Access;
 use crate::load::topology::ask_cluster;
-use crate::report;
 use crate::tiers::TiersError;
 use crate::tiers::cluster::{Cluster, Spec, server_beside_us};
-use crate::tiers::guard::StopSignal;
 use crate::tiers::monitor::{Monitor, rss_bytes};
+use crate::{interrupt, report};
 use coracle_resp::slots::SLOTS;
 
 /// Interval between polls for the leaders. With thousands of shards, each poll costs the node and
@@ -66,10 +65,9 @@ pub struct IdleArgs {
 /// # Errors
 /// [`TiersError`].
 pub fn run(args: &IdleArgs) -> Result<(), TiersError> {
-    let stop = StopSignal::watch().map_err(TiersError::Signals)?;
     let few = u32::from(args.cores);
-    let process = measure(args, few, false, &stop)?;
-    let found = measure(args, args.shards, !args.no_kill, &stop)?;
+    let process = measure(args, few, false)?;
+    let found = measure(args, args.shards, !args.no_kill)?;
     let replicas = u64::from(args.shards - few.min(args.shards)).max(1);
     let replica_bytes = found.rss_bytes.saturating_sub(process.rss_bytes) / replicas;
     report::print(&format!("nodes={} cores={} shards={}\n", args.nodes, args.cores, args.shards));
@@ -101,12 +99,7 @@ struct Found {
     failover: Option<(Duration, u64)>,
 }
 
-fn measure(
-    args: &IdleArgs,
-    shards: u32,
-    kill: bool,
-    stop: &StopSignal,
-) -> Result<Found, TiersError> {
+fn measure(args: &IdleArgs, shards: u32, kill: bool) -> Result<Found, TiersError> {
     let fail = |source| TiersError::Dir { dir: args.dir.display().to_string(), source };
     let directory =
         tempfile::Builder::new().prefix("coracle-idle-").tempdir_in(&args.dir).map_err(fail)?;
@@ -119,17 +112,17 @@ fn measure(
         shards,
         settings: args.settings.clone(),
     };
-    let mut cluster = Cluster::prepare(spec, monitor, stop.clone())?;
+    let mut cluster = Cluster::prepare(spec, monitor)?;
     let begun = Instant::now();
     cluster.start_stopped()?;
     let first = cluster.address(1);
     wait_for_leaders(&mut cluster, first, None)?;
     let up = begun.elapsed();
-    stop.sleep(Duration::from_secs(args.settle))?;
+    interrupt::sleep(Duration::from_secs(args.settle))?;
     let pids: Vec<u32> = cluster.ids().filter_map(|id| cluster.pid(id)).collect();
     let before: Vec<f64> = pids.iter().map(|pid| cpu_seconds(*pid)).collect();
     let since = Instant::now();
-    stop.sleep(Duration::from_secs(args.seconds))?;
+    interrupt::sleep(Duration::from_secs(args.seconds))?;
     let elapsed = since.elapsed().as_secs_f64();
     let used = pids.iter().zip(&before).map(|(pid, before)| cpu_seconds(*pid) - before);
     let cpu_percent = used.fold(0.0, f64::max) / elapsed * 100.0;

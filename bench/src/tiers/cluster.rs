@@ -17,8 +17,8 @@ use coracle_process::Process;
 
 use super::TiersError;
 use super::control::Control;
-use super::guard::StopSignal;
 use super::monitor::Monitor;
+use crate::interrupt;
 
 /// The start and the size of the range that is searched for free ports.
 const PORTS_FROM: u16 = 20_000;
@@ -57,7 +57,6 @@ pub struct Cluster {
     /// The running nodes and their start times.
     nodes: BTreeMap<u64, (Process, Instant)>,
     monitor: Arc<Monitor>,
-    stop: StopSignal,
 }
 
 impl Cluster {
@@ -65,17 +64,13 @@ impl Cluster {
     ///
     /// # Errors
     /// No ports are free.
-    pub fn prepare(
-        spec: Spec,
-        monitor: Arc<Monitor>,
-        stop: StopSignal,
-    ) -> Result<Self, TiersError> {
+    pub fn prepare(spec: Spec, monitor: Arc<Monitor>) -> Result<Self, TiersError> {
         let count = u16::try_from(spec.nodes * 2 * u64::from(spec.cores))
             .ok()
             .filter(|count| *count <= PORTS)
             .ok_or(TiersError::Ports)?;
         let base = find_ports(count).ok_or(TiersError::Ports)?;
-        Ok(Self { spec, base, nodes: BTreeMap::new(), monitor, stop })
+        Ok(Self { spec, base, nodes: BTreeMap::new(), monitor })
     }
 
     /// Returns the ids of all nodes.
@@ -198,7 +193,7 @@ impl Cluster {
         let start = Instant::now();
         let mut say_after = SAY_EVERY;
         loop {
-            self.stop.check()?;
+            interrupt::check()?;
             self.check_nodes()?;
             let last = match look(self) {
                 Ok(found) => return Ok(found),
@@ -278,11 +273,6 @@ impl Cluster {
         let dir = self.data_dir(id);
         fs::remove_dir_all(&dir)
             .map_err(|source| TiersError::Dir { dir: dir.display().to_string(), source })
-    }
-
-    /// Returns the stop signal.
-    pub fn stop(&self) -> &StopSignal {
-        &self.stop
     }
 }
 

@@ -4,7 +4,7 @@
 //! Each scenario starts a cluster of real `coracle serve` processes on loopback, loads it over
 //! RESP, samples the processes and their directories ([`monitor`]), measures the machine's baseline
 //! in the same run ([`raw`]), and prints the results next to their targets ([`targets`]). Its
-//! directory and processes are always cleaned up, even after Ctrl-C or a failure ([`guard`]).
+//! directory and processes are always cleaned up, even after Ctrl-C or a failure.
 //!
 //! | scenario | question |
 //! |---|---|
@@ -17,7 +17,6 @@
 pub(crate) mod cluster;
 mod control;
 mod endurance;
-pub(crate) mod guard;
 mod memory;
 pub(crate) mod monitor;
 mod raw;
@@ -36,6 +35,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use thiserror::Error;
 
+use crate::interrupt::Interrupted;
 use crate::load::LoadError;
 use crate::report::{self, JsonError};
 use settings::Common;
@@ -68,10 +68,7 @@ enum Scenario {
 pub enum TiersError {
     /// The run was interrupted, for example by Ctrl-C.
     #[error("stopped before the end; no result")]
-    Interrupted,
-    /// Signal handling cannot be set up.
-    #[error("cannot watch for signals: {0}")]
-    Signals(io::Error),
+    Interrupted(#[from] Interrupted),
     /// The `coracle` executable was not found.
     #[error("{0} not found; build it (cargo build --release), or specify it with --server")]
     NoServer(String),

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 use super::cluster::{Cluster, Spec, free_bytes, server_beside_us};
-use super::guard::StopSignal;
 use super::monitor::{Monitor, Watching};
 use super::raw::{RawRates, Relay};
 use super::settings::Common;
 use super::{Needs, TiersError};
+use crate::interrupt;
 use crate::load::Outcome;
 use crate::load::background::{Background, Settings, Span};
 use crate::load::workload::key_bytes;
@@ -52,7 +52,6 @@ impl Stage {
     /// # Errors
     /// [`TiersError`].
     pub fn set_up(common: &Common, needs: &Needs) -> Result<Self, TiersError> {
-        let stop = StopSignal::watch().map_err(TiersError::Signals)?;
         let server = common.server.clone().map_or_else(server_beside_us, Ok)?;
         let fail = |source| TiersError::Dir { dir: common.dir.display().to_string(), source };
         let dir = common.dir.canonicalize().map_err(fail)?;
@@ -76,7 +75,7 @@ impl Stage {
             shards: common.shards,
             settings: common.node_settings(&needs.defaults),
         };
-        let cluster = Cluster::prepare(spec, seen.clone(), stop)?;
+        let cluster = Cluster::prepare(spec, seen.clone())?;
         let progress = Progress::new("tiers", 1);
         if common.keep {
             progress.note(&format!("data and logs stay in {}", directory.path().display()));
@@ -146,7 +145,7 @@ impl Stage {
         let (mut last, mut since) = (0, Instant::now());
         let mut said = Instant::now();
         while !load.is_over() {
-            self.cluster.stop().sleep(LOOK_PAUSE)?;
+            interrupt::sleep(LOOK_PAUSE)?;
             self.cluster.check_nodes()?;
             let done = load.acknowledged();
             if done > last {
@@ -175,7 +174,7 @@ impl Stage {
         let from = Instant::now();
         while from.elapsed() < time {
             let left = time.saturating_sub(from.elapsed());
-            self.cluster.stop().sleep(left.min(Duration::from_millis(200)))?;
+            interrupt::sleep(left.min(Duration::from_millis(200)))?;
             self.cluster.check_nodes()?;
         }
         Ok((from, Instant::now()))
