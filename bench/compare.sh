@@ -4,14 +4,14 @@
 # figure is the median of ROUNDS runs, for this machine's speed may drift. Table and picture are those of
 # docs/performance.md.
 # Usage: bench/compare.sh [ROUNDS [SECONDS per run [picture.svg]]]
-# Needs: cargo build --release --workspace; redis-server, or another one in REDIS_SERVER
+# Needs: cargo build --release --workspace; jq; redis-server, or another one in REDIS_SERVER
 # BIN chooses another build, and READS, CLIENTS and PIPELINES other rows, as in READS=0 CLIENTS="64 512" PIPELINES=16.
-set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
-bin=${BIN:-target/release}
+# shellcheck source=bench/common.sh
+source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 rounds=${1:-5} seconds=${2:-2} picture=${3:-}
 redis=${REDIS_SERVER:-redis-server}
-command -v "$redis" >/dev/null || { echo "$redis is missing: install Redis to compare with it" >&2; exit 1; }
+positive "$rounds"
+need "$bin/coracle" "$bin/coracle-bench" "$redis" jq
 version=$("$redis" --version | sed 's/.* v=\([0-9.]*\).*/\1/')
 dir=$(mktemp -d "${TMPDIR:-/tmp}/coracle-compare-XXXXXX")
 declare -A pids=() address=()
@@ -57,7 +57,7 @@ load() { # who, then arguments of the tool
   local more=()
   [[ $1 != redis* ]] || more=(--single)
   [ "$1" != redis3 ] || more+=(--waitaof 1)
-  "$bin"/coracle-bench load --value-bytes 128 --addr "127.0.0.1:${address[$1]}" "${more[@]}" "${@:2}"
+  checked_load --value-bytes 128 --addr "127.0.0.1:${address[$1]}" "${more[@]}" "${@:2}"
 }
 cpu_ticks() { # of the processes of somebody
   local pid ticks=0
@@ -67,13 +67,16 @@ cpu_ticks() { # of the processes of somebody
 
 for who in "${all[@]}"; do
   for attempt in $(seq 200); do # until they listen, every shard has a leader, and replicas follow
-    if load "$who" --clients 8 --requests 20000 >"$dir/first.txt" 2>&1; then break; fi
-    [ "$attempt" -lt 200 ] || { cat "$dir/first.txt" "$dir"/*.log; exit 1; }
+    # shellcheck disable=SC2086 # a list of processes
+    (running ${pids[$who]}) || { tail "$dir"/*.log >&2; exit 1; }
+    if (load "$who" --clients 8 --requests 20000) >/dev/null 2>&1; then break; fi
+    [ "$attempt" -lt 200 ] || { tail "$dir"/*.log >&2; fail "$who does not serve"; }
     sleep 0.1
   done
 done
 sleep 5 # the first segments of the logs are being filled
-"$bin"/coracle-bench embedded --in-flight 1 --seconds 1 2>/dev/null | grep '  raw' || true
+checked '.errors == {}' "$bin/coracle-bench" embedded --in-flight 1 --seconds 1 >/dev/null
+grep '  raw' "$dir/run.log"
 
 echo "Redis $version. Requests/s (p50, p99, processor time of the server per request); one node to one Redis, three to two replicas or one"
 for reads in ${READS:-0 50 100}; do
@@ -85,13 +88,14 @@ for reads in ${READS:-0 50 100}; do
           time=$seconds
           [ "$who $clients" != "redis3 1" ] || time=3 # replicas may tell once a second what they have
           before=$(cpu_ticks "$who")
-          load "$who" --seconds "$time" --read-percent $reads --clients $clients --pipeline $pipeline >"$dir/run.txt" 2>&1 || true
+          result=$(load "$who" --seconds "$time" --read-percent $reads --clients $clients --pipeline $pipeline)
+          # shellcheck disable=SC2086 # a list of processes
+          running ${pids[$who]}
           after=$(cpu_ticks "$who")
-          awk -v who="$who" -v ticks=$((after - before)) -v seconds="$time" '
-            /requests\/s/ { rate = $2; gsub(",", "", rate) }
-            $1 == "service" { p50 = $4 " " $5; p99 = $8 " " $9 }
-            END { printf "%s\t%s\t%s\t%s\t%.1f us\n", who, rate, p50, p99, ticks * 10000 / (rate ? rate * seconds : 1) }
-          ' "$dir/run.txt" >>"$dir/runs.txt"
+          jq -r --arg who "$who" --argjson ticks $((after - before)) '
+            def time: if . < 1000 then "\(. * 10 | round / 10) us" else "\(. / 10 | round / 100) ms" end;
+            [$who, (.per_second | round), (.service.p50_us, .service.p99_us, $ticks * 10000 / .ok | time)] | @tsv
+          ' <<<"$result" >>"$dir/runs.txt"
         done
       done
       for who in redis redis3 one three; do

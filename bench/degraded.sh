@@ -2,21 +2,25 @@
 # Measures p99.9 of writes at a fixed rate on three nodes while node 3, which leads nothing, is healthy, runs for a tenth
 # of the time, or is dead. The three states take turns.
 # Usage: bench/degraded.sh [WRITES_PER_SECOND [ROUNDS]]
-# Needs: cargo build --release
-set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
+# Needs: cargo build --release; jq
+# BIN chooses another build.
+# shellcheck source=bench/common.sh
+source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 rate=${1:-12000} rounds=${2:-5}
+positive "$rounds"
+need "$bin/coracle" "$bin/coracle-bench" jq
 dir=$(mktemp -d) pids=()
 trap 'kill -9 "${pids[@]}" 2>/dev/null || true; wait 2>/dev/null; rm -rf "$dir"' EXIT
 
 serve() { # id, then arguments
-  target/release/coracle serve --id "$@" --data-dir "$dir/$1" --no-admin --log error \
+  "$bin/coracle" serve --id "$@" --data-dir "$dir/$1" --no-admin --log error \
     --member={1=127.0.0.1:27100\,127.0.0.1:28100,2=127.0.0.1:27200\,127.0.0.1:28200,3=127.0.0.1:27300\,127.0.0.1:28300} &
   pids[$1]=$!
 }
 measure() { # state
-  target/release/coracle-bench load --addr 127.0.0.1:27100 --rate "$rate" --warmup 1 --seconds 3 2>&1 |
-    awk -v state="$1" '$1 == "intended" { print state, $10 * ($11 == "us" ? 0.001 : $11 == "s" ? 1000 : 1), "ms" }' >>"$dir/runs"
+  checked_load --addr 127.0.0.1:27100 --rate "$rate" --warmup 1 --seconds 3 |
+    jq -r --arg state "$1" '"\($state) \(.intended.p999_us | round / 1000) ms"' >>"$dir/runs"
+  running "${pids[@]}"
 }
 
 serve 1
@@ -24,6 +28,7 @@ serve 2
 for _ in $(seq "$rounds"); do
   serve 3 --priority -8
   sleep 4 # it catches up
+  running "${pids[@]}"
   measure healthy
   while kill -STOP "${pids[3]}"; do sleep 0.09; kill -CONT "${pids[3]}"; sleep 0.01; done &
   pids[0]=$!

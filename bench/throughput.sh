@@ -2,11 +2,11 @@
 # Measures embedded throughput in turn with the floor and, if it is built, openraft. Prints a Markdown table of medians.
 # Usage: bench/throughput.sh [RUNS] [SECONDS]
 # Needs: cargo build --release; jq; optionally the build in bench/peers/openraft
-# DIR chooses the disk, and BENCH and OPENRAFT other builds.
-set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
+# DIR chooses the disk, BIN another build, and BENCH and OPENRAFT other programs.
+# shellcheck source=bench/common.sh
+source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 runs=${1:-5} seconds=${2:-5}
-bench=${BENCH:-target/release/coracle-bench}
+bench=${BENCH:-$bin/coracle-bench}
 openraft=${OPENRAFT:-bench/peers/openraft/target/release/openraft-peer}
 
 # A new log fills its files with zeros until it can reuse them. The floor and openraft start with filled files.
@@ -30,21 +30,14 @@ rows=(
   "producer 1 4096 1024"
 )
 
-fail() { echo "throughput.sh: $*" >&2; exit 1; }
-[[ $runs =~ ^[1-9][0-9]*$ && $seconds =~ ^[1-9][0-9]*$ ]] || fail "usage: bench/throughput.sh [RUNS] [SECONDS]"
-[ -x "$bench" ] || fail "$bench is missing: run cargo build --release"
-command -v jq >/dev/null || fail "jq is missing"
+positive "$runs" "$seconds"
+need "$bench" jq
 [ -x "$openraft" ] || echo "leaving out openraft, because $openraft is not built" >&2
-results=$(mktemp -d)
-trap 'rm -rf "$results"' EXIT
+dir=$(mktemp -d)
+trap 'rm -rf "$dir"' EXIT
 
 measure() { # the file that collects the results, a jq condition for a valid result, then the command
-  if ! "${@:3}" --warmup "$warmup" --seconds "$seconds" --dir "${DIR:-.}" --json "$results/last" >"$results/log" 2>&1 ||
-    ! jq -e ".committed > 0 and $2" "$results/last" >/dev/null; then
-    cat "$results/log" >&2
-    fail "this run failed or had errors: ${*:3}"
-  fi
-  cat "$results/last" >>"$results/$1"
+  checked ".committed > 0 and $2" "${@:3}" --warmup "$warmup" --seconds "$seconds" --dir "${DIR:-.}" >>"$dir/$1"
 }
 
 for run in $(seq "$runs"); do
@@ -54,7 +47,7 @@ for run in $(seq "$runs"); do
     options=(--shards "$shards" --value-bytes "$bytes" --in-flight "$in_flight" ${batch:+--batch "$batch"})
     [ "$load" != producer ] || options+=(--via client)
     measure "coracle-$row" '.errors == {} and .floor != null' "$bench" embedded "${options[@]}"
-    touch "$results/openraft-$row"
+    touch "$dir/openraft-$row"
     if [ -x "$openraft" ] && [ "$load" != producer ]; then
       measure "openraft-$row" true "$openraft" "${options[@]}"
     fi
@@ -66,7 +59,7 @@ echo '|---|---|---|---|---|---|---|---|---|---|---|---|'
 for row in "${!rows[@]}"; do
   read -r load shards bytes in_flight batch <<<"${rows[row]}"
   jq -nr --arg head "$load${batch:+ of $batch} | $shards | $bytes | $in_flight" \
-    --slurpfile ours "$results/coracle-$row" --slurpfile theirs "$results/openraft-$row" '
+    --slurpfile ours "$dir/coracle-$row" --slurpfile theirs "$dir/openraft-$row" '
     def median: sort | (.[(length - 1) / 2 | floor] + .[length / 2 | floor]) / 2;
     def rounded($scale): . * $scale | round / $scale;
     def rate: map(.commits_per_second) | median;
