@@ -5,22 +5,26 @@
 //! 1. the time from the start of the first process until every shard has a leader;
 //! 2. after a settling period, the CPU time and resident memory of each process; a second cluster
 //!    with one shard per core gives the fixed cost of the process;
-//! 3. after `kill -9` of one node, the time until every shard has a leader among the remaining
-//!    nodes, and the increase in the highest term of any shard.
+//! 3. after `kill -9` of the node that leads the most shards, the time until every shard has a
+//!    leader among the remaining nodes, and the increase in the highest term of any shard.
 
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use serde::Serialize;
 
+use crate::ending::conclude;
 use crate::load::access::Access;
 use crate::load::topology::ask_cluster;
+use crate::report::{self, Table};
+use crate::scratch::scratch;
 use crate::tiers::TiersError;
 use crate::tiers::cluster::{Cluster, Spec, server_beside_us};
 use crate::tiers::monitor::{Monitor, rss_bytes};
-use crate::{interrupt, report};
-use coracle_resp::slots::SLOTS;
+use coracle_resp::slots::{SLOTS, SlotRange};
 
 /// Interval between polls for the leaders. With thousands of shards, each poll costs the node and
 /// this program about ten milliseconds.
@@ -38,10 +42,10 @@ pub struct IdleArgs {
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=64))]
     cores: u16,
     /// Number of shards in the cluster
-    #[arg(long, default_value_t = 1000)]
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=SLOTS as i64))]
     shards: u32,
     /// Seconds to measure CPU time
-    #[arg(long, default_value_t = 10)]
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
     /// Seconds to wait before the measurement
     #[arg(long, default_value_t = 10)]
@@ -55,9 +59,49 @@ pub struct IdleArgs {
     /// The `coracle` executable; default: the one next to this program
     #[arg(long)]
     server: Option<PathBuf>,
+    /// Also write the results to this file
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
     /// Extra arguments for `coracle serve`, after `--`
     #[arg(last = true)]
     settings: Vec<String>,
+}
+
+/// The results. Figures are absent if the run ended before they were measured.
+#[derive(Debug, Default, Serialize)]
+struct Summary {
+    nodes: u64,
+    cores: u16,
+    /// The cluster with one shard per core.
+    baseline: Found,
+    /// The cluster with the requested number of shards.
+    #[serde(flatten)]
+    found: Found,
+    /// Absent unless there are more shards than in the baseline.
+    bytes_per_replica: Option<u64>,
+}
+
+/// The measurements of one cluster.
+#[derive(Debug, Default, Serialize)]
+struct Found {
+    shards: u32,
+    leaders_seconds: Option<f64>,
+    usage: Option<Usage>,
+    failover: Option<Failover>,
+}
+
+/// The maximum over the processes of a cluster.
+#[derive(Clone, Copy, Debug, Serialize)]
+struct Usage {
+    cpu_percent: f64,
+    rss_bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug, Serialize)]
+struct Failover {
+    seconds: f64,
+    /// The increase in the highest term of any shard.
+    terms: u64,
 }
 
 /// Runs the command.
@@ -65,120 +109,168 @@ pub struct IdleArgs {
 /// # Errors
 /// [`TiersError`].
 pub fn run(args: &IdleArgs) -> Result<(), TiersError> {
-    let few = u32::from(args.cores);
-    let process = measure(args, few, false)?;
-    let found = measure(args, args.shards, !args.no_kill)?;
-    let replicas = u64::from(args.shards - few.min(args.shards)).max(1);
-    let replica_bytes = found.rss_bytes.saturating_sub(process.rss_bytes) / replicas;
-    report::print(&format!("nodes={} cores={} shards={}\n", args.nodes, args.cores, args.shards));
-    report::print(&format!("all shards have leaders after  {:.2} s\n", found.up.as_secs_f64()));
-    report::print(&format!(
-        "processor time while idle      {:.2} % of a core per process (with {few} shards {:.2} %)\n",
-        found.cpu_percent, process.cpu_percent
-    ));
-    report::print(&format!(
-        "resident memory                {:.1} MiB per process (with {few} shards {:.1}), {replica_bytes} bytes \
-         per replica\n",
-        found.rss_bytes as f64 / f64::from(1 << 20),
-        process.rss_bytes as f64 / f64::from(1 << 20)
-    ));
-    if let Some((time, terms)) = found.failover {
-        report::print(&format!(
-            "one node killed: all shards have leaders after {} ms, the highest term rose by {terms}\n",
-            time.as_millis()
-        ));
+    report::check_output(args.json.as_deref())?;
+    let mut baseline = Found { shards: args.cores.into(), ..Found::default() };
+    let mut found = Found { shards: args.shards, ..Found::default() };
+    let ending =
+        measure(args, false, &mut baseline).and_then(|()| measure(args, !args.no_kill, &mut found));
+    let bytes_per_replica = found.usage.zip(baseline.usage).and_then(|(many, few)| {
+        let replicas = found.shards.saturating_sub(baseline.shards);
+        many.rss_bytes.saturating_sub(few.rss_bytes).checked_div(replicas.into())
+    });
+    let (nodes, cores) = (args.nodes, args.cores);
+    let summary = Summary { nodes, cores, baseline, found, bytes_per_replica };
+    summary.print();
+    conclude(args.json.as_deref(), &summary, ending)
+}
+
+impl Summary {
+    fn print(&self) {
+        let Self { nodes, cores, baseline, found, .. } = self;
+        let title = format!("nodes={nodes} cores={cores} shards={}", found.shards);
+        let heads = [found, baseline].map(|found| format!("{} shards", found.shards));
+        let mut table = Table::new(title, &["", &heads[0], &heads[1]]);
+        let mut row = |name: &str, cell: &dyn Fn(&Found) -> Option<String>| {
+            let cells = [found, baseline].map(|found| cell(found).unwrap_or("-".to_owned()));
+            table.row([name.to_owned()].into_iter().chain(cells));
+        };
+        row("all shards have leaders after", &|found| {
+            Some(format!("{:.2} s", found.leaders_seconds?))
+        });
+        row("processor time per idle process", &|found| {
+            Some(format!("{:.2} % of a core", found.usage?.cpu_percent))
+        });
+        row("resident memory per process", &|found| {
+            Some(format!("{:.1} MiB", found.usage?.rss_bytes as f64 / f64::from(1 << 20)))
+        });
+        if let Some(bytes) = self.bytes_per_replica {
+            table.row(["resident memory per replica".to_owned(), format!("{bytes} bytes")]);
+        }
+        table.print();
+        if let Some(Failover { seconds, terms }) = found.failover {
+            report::print(&format!(
+                "one node killed: all shards have leaders after {:.0} ms, the highest term rose by \
+                 {terms}\n",
+                seconds * 1e3
+            ));
+        }
     }
-    Ok(())
 }
 
-/// The measurements of one cluster. CPU and memory are the maximum over its processes.
-struct Found {
-    up: Duration,
-    cpu_percent: f64,
-    rss_bytes: u64,
-    failover: Option<(Duration, u64)>,
-}
-
-fn measure(args: &IdleArgs, shards: u32, kill: bool) -> Result<Found, TiersError> {
-    let fail = |source| TiersError::Dir { dir: args.dir.display().to_string(), source };
-    let directory =
-        tempfile::Builder::new().prefix("coracle-idle-").tempdir_in(&args.dir).map_err(fail)?;
+/// Measures a cluster of `found.shards` shards, and fills in `found` step by step.
+fn measure(args: &IdleArgs, kill: bool, found: &mut Found) -> Result<(), TiersError> {
+    let directory = scratch(&args.dir)?;
     let (monitor, _watching) = Monitor::start(directory.path());
     let spec = Spec {
         server: args.server.clone().map_or_else(server_beside_us, Ok)?,
         dir: directory.path().to_owned(),
         nodes: args.nodes,
         cores: args.cores,
-        shards,
+        shards: found.shards,
         settings: args.settings.clone(),
     };
     let mut cluster = Cluster::prepare(spec, monitor)?;
     let begun = Instant::now();
     cluster.start_stopped()?;
     let first = cluster.address(1);
-    wait_for_leaders(&mut cluster, first, None)?;
-    let up = begun.elapsed();
-    interrupt::sleep(Duration::from_secs(args.settle))?;
-    let pids: Vec<u32> = cluster.ids().filter_map(|id| cluster.pid(id)).collect();
-    let before: Vec<f64> = pids.iter().map(|pid| cpu_seconds(*pid)).collect();
-    let since = Instant::now();
-    interrupt::sleep(Duration::from_secs(args.seconds))?;
-    let elapsed = since.elapsed().as_secs_f64();
-    let used = pids.iter().zip(&before).map(|(pid, before)| cpu_seconds(*pid) - before);
-    let cpu_percent = used.fold(0.0, f64::max) / elapsed * 100.0;
-    let rss_bytes = pids.iter().filter_map(|pid| rss_bytes(*pid)).max().unwrap_or(0);
-    let mut failover = None;
+    wait_for_leaders(&mut cluster, first, &(0..0))?;
+    found.leaders_seconds = Some(begun.elapsed().as_secs_f64());
+    cluster.pass(Duration::from_secs(args.settle))?;
+    found.usage = Some(usage(&mut cluster, Duration::from_secs(args.seconds))?);
     if kill && args.nodes > 2 {
-        let asked = cluster.address(2);
-        let term = highest_term(&cluster, asked)?;
-        let dead = cluster.address(1);
-        cluster.kill(1);
-        let killed = Instant::now();
-        wait_for_leaders(&mut cluster, asked, Some((dead, args.cores)))?;
-        failover = Some((killed.elapsed(), highest_term(&cluster, asked)?.saturating_sub(term)));
+        found.failover = Some(fail_over(&mut cluster, args.cores)?);
     }
-    Ok(Found { up, cpu_percent, rss_bytes, failover })
+    Ok(())
 }
 
-/// Waits until the node at `address` reports a leader for every slot. Leaders on `dead`, given as a
-/// node's address and core count, are ignored.
+/// Measures the processes of `cluster` for `time`. Fails if one of them exits.
+fn usage(cluster: &mut Cluster, time: Duration) -> Result<Usage, TiersError> {
+    let pids: Vec<u32> = cluster.ids().filter_map(|id| cluster.pid(id)).collect();
+    let cpu = || pids.iter().map(|pid| cpu_seconds(*pid)).collect::<Option<Vec<f64>>>();
+    let before = cpu();
+    let (from, to) = cluster.pass(time)?;
+    let (after, rss_bytes) = (cpu(), pids.iter().filter_map(|pid| rss_bytes(*pid)).max());
+    cluster.check_nodes()?;
+    let (Some(before), Some(after), Some(rss_bytes)) = (before, after, rss_bytes) else {
+        return Err(TiersError::NoProcessStatistics);
+    };
+    let used = after.iter().zip(before).map(|(after, before)| after - before).fold(0.0, f64::max);
+    Ok(Usage { cpu_percent: used / (to - from).as_secs_f64() * 100.0, rss_bytes })
+}
+
+/// Kills the node that leads the most slots. Killing a node that leads none would measure nothing.
+fn fail_over(cluster: &mut Cluster, cores: u16) -> Result<Failover, TiersError> {
+    let ranges = wait_for_leaders(cluster, cluster.address(1), &(0..0))?;
+    let ports = |id| cluster.address(id).port()..cluster.address(id).port() + cores;
+    let victim = cluster.ids().min_by_key(|id| slots_without(&ranges, &ports(*id))).unwrap_or(1);
+    let (dead, asked) = (ports(victim), if victim == 1 { 2 } else { 1 });
+    let term = highest_term(cluster, asked)?;
+    cluster.kill(victim);
+    let killed = Instant::now();
+    wait_for_leaders(cluster, cluster.address(asked), &dead)?;
+    let seconds = killed.elapsed().as_secs_f64();
+    Ok(Failover { seconds, terms: highest_term(cluster, asked)?.saturating_sub(term) })
+}
+
+/// Returns the number of slots whose leader does not listen on one of `ports`.
+fn slots_without(ranges: &[SlotRange], ports: &Range<u16>) -> usize {
+    let others = ranges.iter().filter(|range| !ports.contains(&range.owner.port()));
+    others.map(|range| usize::from(range.last - range.first) + 1).sum()
+}
+
+/// Waits until the node at `address` reports a leader for every slot, and returns the leaders.
+/// Leaders on the ports `dead` are ignored.
 fn wait_for_leaders(
     cluster: &mut Cluster,
     address: SocketAddr,
-    dead: Option<(SocketAddr, u16)>,
-) -> Result<(), TiersError> {
-    let is_dead = |owner: SocketAddr| {
-        dead.is_some_and(|(first, cores)| {
-            (first.port()..first.port() + cores).contains(&owner.port())
-        })
-    };
+    dead: &Range<u16>,
+) -> Result<Vec<SlotRange>, TiersError> {
     cluster.until("a leader of every shard", LEADERS_BOUND, |_| {
         let ranges = ask_cluster(address, &Access::default()).map_err(|error| error.to_string())?;
-        let served = ranges.iter().filter(|range| !is_dead(range.owner));
-        let slots: usize = served.map(|range| usize::from(range.last - range.first) + 1).sum();
+        let slots = slots_without(&ranges, dead);
         if slots == SLOTS {
-            return Ok(());
+            return Ok(ranges);
         }
         std::thread::sleep(LOOK_PAUSE);
         Err(format!("{slots} of {SLOTS} slots have one"))
     })
 }
 
-fn highest_term(cluster: &Cluster, address: SocketAddr) -> Result<u64, TiersError> {
-    let info = cluster.control().call(address, &[b"CLUSTER", b"INFO"]).unwrap_or_default();
+fn highest_term(cluster: &Cluster, id: u64) -> Result<u64, TiersError> {
+    let info = cluster.control().call(cluster.address(id), &[b"CLUSTER", b"INFO"]);
+    let info =
+        info.map_err(|reason| TiersError::Refused { id, command: "CLUSTER INFO", reason })?;
     let line = info.lines().find_map(|line| line.strip_prefix("cluster_current_epoch:"));
     let term = line.and_then(|term| term.trim().parse().ok());
     term.ok_or(TiersError::NoField("cluster_current_epoch"))
 }
 
-/// Returns the CPU time used by the threads of a process, or 0 if the process has exited.
-fn cpu_seconds(pid: u32) -> f64 {
-    let Ok(tasks) = std::fs::read_dir(format!("/proc/{pid}/task")) else { return 0.0 };
+/// Returns the CPU time used by the threads of a process, or `None` if the kernel reports none.
+fn cpu_seconds(pid: u32) -> Option<f64> {
+    let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).ok()?;
     // The first field is the time on a processor in nanoseconds
     // (Documentation/scheduler/sched-stats.rst).
     let nanos = tasks.flatten().filter_map(|task| {
         let text = std::fs::read_to_string(task.path().join("schedstat")).ok()?;
         text.split_whitespace().next()?.parse::<u64>().ok()
     });
-    nanos.sum::<u64>() as f64 / 1e9
+    nanos.reduce(|sum, nanos| sum + nanos).map(|sum| sum as f64 / 1e9)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_dead_node_is_not_reported_as_idle() {
+        let dir = tempfile::tempdir().unwrap();
+        let (monitor, _watching) = Monitor::start(dir.path());
+        let (server, dir) = ("true".into(), dir.path().to_owned());
+        let spec = Spec { server, dir, nodes: 1, cores: 1, shards: 1, settings: Vec::new() };
+        let mut cluster = Cluster::prepare(spec, monitor).unwrap();
+        cluster.start_stopped().unwrap();
+        let ending = usage(&mut cluster, Duration::from_secs(60));
+        assert!(matches!(ending, Err(TiersError::NodeEnded { id: 1, .. })), "{ending:?}");
+    }
 }

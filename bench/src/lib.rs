@@ -2,6 +2,7 @@
 
 mod cli;
 mod embedded;
+mod ending;
 mod flame;
 mod handover;
 mod heartbeat;

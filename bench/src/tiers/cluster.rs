@@ -211,6 +211,20 @@ impl Cluster {
         }
     }
 
+    /// Waits for `time` while checking the nodes. Returns the start and end times.
+    ///
+    /// # Errors
+    /// A node exits, or the program is asked to stop.
+    pub fn pass(&mut self, time: Duration) -> Result<(Instant, Instant), TiersError> {
+        let from = Instant::now();
+        while from.elapsed() < time {
+            let left = time.saturating_sub(from.elapsed());
+            interrupt::sleep(left.min(Duration::from_millis(200)))?;
+            self.check_nodes()?;
+        }
+        Ok((from, Instant::now()))
+    }
+
     /// Waits until node `id` has logged `text` since its last start. Returns the time since that
     /// start.
     ///

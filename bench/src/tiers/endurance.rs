@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 use clap::Args;
 
 use super::settings::{Common, Tier};
+use super::spans::{latency_text, writes_per_second};
 use super::stage::{Stage, complete};
-use super::targets::{Report, Target, mib, short};
+use super::targets::{Report, Target, mib, peak, short, whole};
 use super::{Needs, TiersError};
 use crate::load::background::{Background, Settings, Span};
 use crate::load::workload::KEYS_MAX;
-use crate::report::{Table, grouped, micros};
+use crate::report::{Table, grouped};
 
 /// Number of nodes.
 const NODES: u64 = 3;
@@ -105,11 +106,12 @@ pub fn run(args: &EnduranceArgs, stage: &mut Stage, report: &mut Report) -> Resu
     stage.say(&format!("writing {} GiB of values, {} writes", args.gib, grouped(writes)));
     let start = Instant::now();
     let load = Background::start(&settings)?;
-    let bounds = watch_parts(stage, &load, writes, start)?;
+    let mut bounds = vec![start];
+    let ending = watch_parts(stage, &load, writes, &mut bounds);
+    let end = Instant::now();
+    bounds.push(end);
     let parts: Vec<Part> =
         bounds.windows(2).map(|bounds| part_of(stage, &load, bounds[0], bounds[1])).collect();
-    let end = Instant::now();
-    complete("writing", &load.finish()?, writes)?;
 
     let mut heads = vec!["part", "writes/s", "p99", "max"];
     let names: Vec<String> = stage
@@ -124,35 +126,36 @@ pub fn run(args: &EnduranceArgs, stage: &mut Stage, report: &mut Report) -> Resu
         let mut row = vec![
             (nth + 1).to_string(),
             grouped(part.span.per_second() as u64),
-            micros(part.span.us(0.99)),
-            micros(part.span.latency.max() as f64 / 1e3),
+            latency_text(&part.span, 0.99),
+            latency_text(&part.span, 1.0),
         ];
-        row.extend(part.rss_mib.iter().chain(&part.disk_mib).map(|mib| format!("{mib:.0}")));
+        row.extend(part.rss_mib.iter().chain(&part.disk_mib).map(|mib| whole(*mib)));
         table.row(row);
     }
     report.tables.push(table);
     let disk = disk_table(stage, start, end, report);
     report.tables.push(disk);
-    judge(args, &parts, report);
-    let per_second: Vec<f64> = parts.iter().map(|part| part.span.per_second()).collect();
+    let per_second: Vec<f64> = parts.iter().map(|part| writes_per_second(&part.span)).collect();
     report.figure("writes_per_second", per_second);
     report.figure("rss_mib", parts.iter().map(|part| part.rss_mib.clone()).collect::<Vec<_>>());
     report.figure("disk_mib", parts.iter().map(|part| part.disk_mib.clone()).collect::<Vec<_>>());
     report.figure("seconds", (end - start).as_secs_f64());
+    ending?;
+    complete("writing", &load.finish()?, writes)?;
+    judge(args, &parts, report);
     Ok(())
 }
 
-/// Waits for the load to finish. Returns the start time of each part, followed by the end time.
+/// Waits for the load to finish. Adds the start time of each later part to `bounds`.
 fn watch_parts(
     stage: &mut Stage,
     load: &Background,
     writes: u64,
-    start: Instant,
-) -> Result<Vec<Instant>, TiersError> {
-    let mut bounds = vec![start];
-    let (mut said, mut moved, mut last) = (start, start, 0);
+    bounds: &mut Vec<Instant>,
+) -> Result<(), TiersError> {
+    let (mut said, mut moved, mut last) = (bounds[0], bounds[0], 0);
     while !load.is_over() {
-        let (_, now) = stage.pass(Duration::from_millis(100))?;
+        let (_, now) = stage.cluster.pass(Duration::from_millis(100))?;
         let done = load.acknowledged();
         while (bounds.len() as u64) < PARTS && done >= writes * bounds.len() as u64 / PARTS {
             bounds.push(now);
@@ -169,28 +172,25 @@ fn watch_parts(
         }
         if now - said > SAY_EVERY {
             let span = load.between(said, now);
-            let disk = mib(stage.seen.disk_max(1, said, now).total());
-            let rss = mib(stage.seen.rss_max(1, said, now));
+            let disk = stage.seen.disk_mib(1, said, now);
+            let rss = stage.seen.rss_mib(1, said, now);
             said = now;
             stage.say(&format!(
                 "{:>3.0} %  {}/s  p99 {}  node 1: {rss:.0} MiB resident, {disk:.0} MiB on disk",
                 100.0 * done as f64 / writes as f64,
                 grouped(span.per_second() as u64),
-                micros(span.us(0.99)),
+                latency_text(&span, 0.99),
             ));
         }
     }
-    bounds.push(Instant::now());
-    Ok(bounds)
+    Ok(())
 }
 
 fn part_of(stage: &Stage, load: &Background, from: Instant, to: Instant) -> Part {
-    let of_all =
-        |figure: &dyn Fn(u64) -> u64| stage.cluster.ids().map(|id| mib(figure(id))).collect();
     Part {
         span: load.between(from, to),
-        rss_mib: of_all(&|id| stage.seen.rss_max(id, from, to)),
-        disk_mib: of_all(&|id| stage.seen.disk_max(id, from, to).total()),
+        rss_mib: stage.cluster.ids().map(|id| stage.seen.rss_mib(id, from, to)).collect(),
+        disk_mib: stage.cluster.ids().map(|id| stage.seen.disk_mib(id, from, to)).collect(),
     }
 }
 
@@ -208,21 +208,44 @@ fn disk_table(stage: &Stage, start: Instant, end: Instant, report: &mut Report) 
 }
 
 fn judge(args: &EnduranceArgs, parts: &[Part], report: &mut Report) {
-    let most = |figures: &dyn Fn(&Part) -> &[f64], parts: &[Part]| {
-        parts.iter().flat_map(|part| figures(part).to_vec()).fold(0.0, f64::max)
-    };
     if !args.common.bare {
         let budget = args.common.tier.log_disk_mib.unwrap_or(LOG_DISK_MIB) as f64;
-        let disk = most(&|part| &part.disk_mib, parts);
+        let disk =
+            peak(parts.iter().flat_map(|part| part.disk_mib.clone()).filter(|mib| !mib.is_nan()));
         report.targets.push(Target::at_most("disk of the fullest node", disk, budget, "MiB"));
     }
-    let (Some(first), Some(last)) = (parts.first(), parts.last()) else { return };
     let what = "throughput of the last part to that of the first";
-    let kept = last.span.per_second() / first.span.per_second();
+    // A run that is over within a few polls has fewer parts, or even only one.
+    let ([first, second, .., last], PARTS) = (parts, parts.len() as u64) else {
+        return report.targets.push(Target::at_least(what, f64::NAN, THROUGHPUT_KEPT, ""));
+    };
+    let kept = writes_per_second(&last.span) / writes_per_second(&first.span);
     report.targets.push(Target::at_least(what, kept, THROUGHPUT_KEPT, ""));
-    let Some(second) = parts.get(1) else { return };
     for (nth, (last, second)) in last.rss_mib.iter().zip(&second.rss_mib).enumerate() {
         let what = format!("resident memory of node {}, last part to second", nth + 1);
         report.targets.push(Target::at_most(what, last / second, MEMORY_GROWTH, ""));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::parse;
+    use crate::tiers::spans::span_of;
+
+    #[test]
+    fn throughput_is_flat_only_if_all_parts_have_samples() {
+        let verdict = |parts: u64, first: &[u64]| {
+            let part = |nth| {
+                let span = span_of(if nth == 0 { first } else { &[1000] });
+                Part { span, rss_mib: vec![1.0], disk_mib: vec![1.0] }
+            };
+            let mut report = Report::new("test", Vec::new());
+            judge(&parse(["test"]), &Vec::from_iter((0..parts).map(part)), &mut report);
+            report.verdict(true)
+        };
+        assert!(verdict(PARTS, &[1000]).is_ok());
+        assert!(matches!(verdict(PARTS, &[]), Err(TiersError::NoSamples(_))));
+        assert!(matches!(verdict(1, &[1000]), Err(TiersError::NoSamples(_))));
     }
 }

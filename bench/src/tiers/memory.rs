@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use clap::{Args, ValueEnum};
 
 use super::settings::{Common, NEVER_MIB, NEVER_S, Tier};
-use super::stage::{Stage, complete, span_figures, spans_table};
-use super::targets::{Report, Target, mib};
+use super::stage::{Stage, around};
+use super::targets::{Report, Target, peak, whole};
 use super::{Needs, TiersError};
 use crate::load::background::{Background, Settings};
 use crate::load::workload::VALUE_BYTES_MAX;
@@ -21,6 +21,8 @@ const NODES: u64 = 3;
 const LOG_MEMORY_MIB: u64 = 256;
 /// Maximum ratio of resident memory to the budget.
 const OVER_BUDGET: f64 = 1.25;
+/// Time in which the monitor samples every node.
+const SAMPLE_WITHIN: Duration = Duration::from_millis(300);
 /// Timeout for catching up.
 const CATCH_UP_BOUND: Duration = Duration::from_secs(1800);
 
@@ -81,7 +83,7 @@ impl MemoryArgs {
 pub fn run(args: &MemoryArgs, stage: &mut Stage, report: &mut Report) -> Result<(), TiersError> {
     let budget_mib = args.common.tier.log_memory_mib.unwrap_or(LOG_MEMORY_MIB);
     stage.cluster.start_all()?;
-    let (began, idle) = stage.pass(Duration::from_millis(500))?;
+    let (began, idle) = stage.cluster.pass(Duration::from_millis(500))?;
     stage.say(&format!("node {NODES} goes down"));
     stage.cluster.kill(NODES);
     stage.cluster.wait_ready()?;
@@ -90,16 +92,12 @@ pub fn run(args: &MemoryArgs, stage: &mut Stage, report: &mut Report) -> Result<
     let settings = Settings {
         clients: args.common.clients.unwrap_or(8),
         pipeline: args.common.pipeline.unwrap_or(1) as usize,
+        in_turn: true,
         requests: Some(args.entries),
         ..stage.load_settings(value_bytes, args.keys)
     };
     stage.say(&format!("writing {} entries of {} KiB", args.entries, args.value_kib));
-    let written_from = Instant::now();
-    let load = Background::start(&settings)?;
-    stage.run_to_end(&load, args.entries)?;
-    let written_to = Instant::now();
-    let span = load.between(written_from, written_to);
-    complete("writing the entries", &load.finish()?, args.entries)?;
+    let written = stage.write(&settings, ("writes, with one node down", "writes"), report)?;
 
     stage.say(&format!("node {NODES} is started"));
     let meanwhile =
@@ -108,24 +106,34 @@ pub fn run(args: &MemoryArgs, stage: &mut Stage, report: &mut Report) -> Result<
     let caught_from = stage.cluster.start(NODES)?;
     stage.catches_up(NODES, "after", CATCH_UP_BOUND)?;
     let caught_to = Instant::now();
-    drop(load);
+    load.map(Background::finish).transpose()?;
     let seconds = (caught_to - caught_from).as_secs_f64();
     stage.say(&format!("it has caught up after {seconds:.1} s"));
-    let same = stage.replicas_agree(args.keys)?;
+    let mut pace = Table::new("catching up", &[]);
+    pace.row(["seconds".to_owned(), format!("{seconds:.1}")]);
+    // A snapshot holds only the last value of each key.
+    if args.catch_up == CatchUp::Log {
+        let values_mib = args.entries as f64 * args.value_kib as f64 / 1024.0;
+        pace.row(["MiB/s of values".to_owned(), whole(values_mib / seconds)]);
+    }
+    report.tables.push(pace);
+    report.figure("catch_up_seconds", seconds);
+    let (_, ended) = stage.cluster.pass(SAMPLE_WITHIN)?;
+    let same = stage.replicas_agree(u64::from(args.keys).min(args.entries) as u32)?;
 
     let mut table = Table::new(
         "resident memory, most of it, in MiB",
         &["", "at the start", "while writing", "while node 3 catches up", "disk"],
     );
     for id in stage.cluster.ids() {
-        let rss = |from, to| mib(stage.seen.rss_max(id, from, to));
-        let (start, writing) = (rss(began, idle), rss(written_from, written_to));
-        let catching = rss(caught_from, caught_to);
-        let disk = mib(stage.seen.disk_max(id, written_from, caught_to).total());
-        let shown = |value: f64| if value > 0.0 { format!("{value:.0}") } else { "-".to_owned() };
-        let cells = [start, writing, catching, disk].map(shown);
+        let rss = |(from, to)| stage.seen.rss_mib(id, from, to);
+        let start = rss((began, idle));
+        let writing = if id == NODES { f64::NAN } else { rss(around(written)) };
+        let catching = rss((caught_from, ended));
+        let disk = stage.seen.disk_mib(id, written.0, ended);
+        let cells = [start, writing, catching, disk].map(whole);
         table.row([format!("node {id}")].into_iter().chain(cells));
-        let most = writing.max(catching);
+        let most = if id == NODES { catching } else { peak([writing, catching]) };
         let role = if id == NODES { "the node that catches up" } else { "a node that was up" };
         let what = format!("resident memory of node {id}, {role}");
         report.targets.push(Target::at_most(what, most, budget_mib as f64 * OVER_BUDGET, "MiB"));
@@ -134,12 +142,5 @@ pub fn run(args: &MemoryArgs, stage: &mut Stage, report: &mut Report) -> Result<
     }
     report.targets.push(Target::holds("all nodes have the same values", same));
     report.tables.push(table);
-    report.tables.push(spans_table("writes, with one node down", &[("all", &span)]));
-    let mut pace = Table::new("catching up", &[]);
-    pace.row(["seconds".to_owned(), format!("{seconds:.1}")]);
-    pace.row(["MiB/s of values".to_owned(), format!("{:.0}", args.written_mib() as f64 / seconds)]);
-    report.tables.push(pace);
-    report.figure("writes", span_figures(&span));
-    report.figure("catch_up_seconds", seconds);
     Ok(())
 }

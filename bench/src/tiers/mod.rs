@@ -24,6 +24,7 @@ mod rejoin;
 mod restart;
 mod settings;
 mod snapshot;
+mod spans;
 mod stage;
 mod targets;
 
@@ -35,9 +36,11 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use thiserror::Error;
 
+use crate::ending::conclude;
 use crate::interrupt::Interrupted;
 use crate::load::LoadError;
 use crate::report::{self, JsonError};
+use crate::scratch::ScratchError;
 use settings::Common;
 use stage::Stage;
 use targets::Report;
@@ -67,11 +70,14 @@ enum Scenario {
 #[derive(Debug, Error)]
 pub enum TiersError {
     /// The run was interrupted, for example by Ctrl-C.
-    #[error("stopped before the end; no result")]
+    #[error(transparent)]
     Interrupted(#[from] Interrupted),
     /// The `coracle` executable was not found.
     #[error("{0} not found; build it (cargo build --release), or specify it with --server")]
     NoServer(String),
+    /// The data directory cannot be created.
+    #[error(transparent)]
+    Scratch(#[from] ScratchError),
     /// The directory cannot be used.
     #[error("directory {dir}: {source}; choose another place with --dir")]
     Dir {
@@ -129,6 +135,9 @@ pub enum TiersError {
     /// A required field is missing from the nodes' `INFO`.
     #[error("cannot measure this server: INFO has no field {0}")]
     NoField(&'static str),
+    /// The kernel does not report the CPU time or the memory of the nodes.
+    #[error("cannot read /proc/PID/task/*/schedstat or /proc/PID/status of the nodes")]
+    NoProcessStatistics,
     /// A node refuses a command.
     #[error("node {id} refuses {command}: {reason}")]
     Refused {
@@ -160,6 +169,12 @@ pub enum TiersError {
     /// The run completed, but missed this many targets.
     #[error("{0} of the targets were missed")]
     Missed(usize),
+    /// The nodes lost data or stopped serving.
+    #[error("this check failed: {0}")]
+    Check(String),
+    /// A figure has no samples.
+    #[error("too few samples to measure \"{0}\"; use larger sizes or more time")]
+    NoSamples(String),
     /// The results cannot be written.
     #[error(transparent)]
     Json(#[from] JsonError),
@@ -168,7 +183,8 @@ pub enum TiersError {
 /// Runs the command.
 ///
 /// # Errors
-/// [`TiersError`]. Missed targets are an error only with `--strict`.
+/// [`TiersError`]. A failed check or a target without samples is always an error, and a missed
+/// target only with `--strict`.
 pub fn run(args: &TiersArgs) -> Result<(), TiersError> {
     match &args.scenario {
         Scenario::Memory(args) => play("memory", args, &args.common, args.needs(), memory::run),
@@ -201,14 +217,13 @@ fn play<A>(
     needs: Needs,
     scenario: fn(&A, &mut Stage, &mut Report) -> Result<(), TiersError>,
 ) -> Result<(), TiersError> {
+    report::check_output(common.json.as_deref())?;
     let mut stage = Stage::set_up(common, &needs)?;
     let mut report = Report::new(name, common.node_settings(&needs.defaults));
-    scenario(args, &mut stage, &mut report)?;
+    let ending = scenario(args, &mut stage, &mut report).and_then(|()| stage.cluster.check_nodes());
     drop(stage);
     report.print();
-    report::write_json(common.json.as_deref(), &report)?;
-    let missed = report.targets.iter().filter(|target| !target.met).count();
-    if common.strict && missed > 0 { Err(TiersError::Missed(missed)) } else { Ok(()) }
+    conclude(common.json.as_deref(), &report, ending.and_then(|()| report.verdict(common.strict)))
 }
 
 /// Parses a directory path, which must not be empty.

@@ -15,6 +15,8 @@ use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 use serde::Serialize;
 
+use super::targets::{mib, peak};
+
 /// Extension of snapshot chunk files.
 const CHUNKS: &str = "chunks";
 /// Sampling interval.
@@ -197,9 +199,14 @@ impl Monitor {
         samples.iter().filter(wanted).filter_map(pick).collect()
     }
 
-    /// Returns a node's peak resident memory in a time span, or 0 if there are no samples.
-    pub fn rss_max(&self, node: u64, from: Instant, to: Instant) -> u64 {
-        self.select(node, from, to, |sample| sample.rss_bytes).into_iter().max().unwrap_or(0)
+    /// Returns a node's peak resident memory in a time span, or NaN if there are no samples.
+    pub fn rss_mib(&self, node: u64, from: Instant, to: Instant) -> f64 {
+        peak(self.select(node, from, to, |sample| sample.rss_bytes.map(mib)))
+    }
+
+    /// Returns a node's peak disk usage in a time span, or NaN if there are no samples.
+    pub fn disk_mib(&self, node: u64, from: Instant, to: Instant) -> f64 {
+        peak(self.select(node, from, to, |sample| Some(mib(sample.disk.as_ref()?.total()))))
     }
 
     /// Returns a node's peak disk usage in a time span, by kind of file.
@@ -247,13 +254,15 @@ mod tests {
         let start = Instant::now();
         let (monitor, watching) = Monitor::start(dir.path());
         monitor.watch(1, std::process::id());
-        while monitor.rss_max(1, start, Instant::now()) == 0
+        while monitor.rss_mib(1, start, Instant::now()).is_nan()
             || monitor.chunks_written(1, start, Instant::now()).is_empty()
         {
             std::thread::yield_now();
         }
         let now = Instant::now();
-        assert!(monitor.rss_max(1, start, now) > 1 << 20);
+        assert!(monitor.rss_mib(1, start, now) > 1.0);
+        let unseen = [monitor.rss_mib(2, start, now), monitor.disk_mib(2, start, now)];
+        assert!(unseen.iter().all(|mib| mib.is_nan()), "no samples are not 0 MiB: {unseen:?}");
         let disk = monitor.disk_max(1, start, now);
         assert!(disk.total() >= 1 << 20, "{disk:?}");
         assert!((100_000..200_000).contains(&disk.chunks_written), "{disk:?}");

@@ -16,6 +16,8 @@ use coracle_wal::AlignedBuf;
 use serde::Serialize;
 use tempfile::TempDir;
 
+use crate::ending::check_interrupt;
+
 /// Size of one I/O request. This size gave the highest rate for uncached reads.
 const REQUEST_BYTES: u64 = 1 << 20;
 /// Reads in flight.
@@ -142,6 +144,7 @@ fn in_parallel(
                         if request >= requests {
                             return Ok(());
                         }
+                        check_interrupt()?;
                         work(request, &mut buf)?;
                     }
                 })
@@ -204,6 +207,7 @@ fn loopback(bytes: u64) -> io::Result<f64> {
     let buf = vec![7; REQUEST_BYTES as usize];
     let start = Instant::now();
     for _ in 0..bytes / REQUEST_BYTES {
+        check_interrupt()?;
         stream.write_all(&buf)?;
     }
     drop(stream);
@@ -227,6 +231,7 @@ fn relay(source: &File, target: &File, bytes: u64) -> io::Result<f64> {
             threads.push(scope.spawn(move || -> io::Result<()> {
                 let mut buf = AlignedBuf::zeroed(REQUEST_BYTES as usize);
                 for request in (nth..bytes / REQUEST_BYTES).step_by(RELAYS as usize) {
+                    check_interrupt()?;
                     source.read_exact_at(&mut buf, request * REQUEST_BYTES)?;
                     stream.write_all(&request.to_le_bytes())?;
                     stream.write_all(&buf)?;

@@ -25,10 +25,11 @@ use std::time::{Duration, Instant};
 use clap::Args;
 
 use super::control::{Control, Info};
-use super::raw::RawRates;
+use super::raw::{RawRates, Relay};
 use super::settings::{Common, Tier};
-use super::stage::{Stage, span_figures, spans_table};
-use super::targets::{Report, Target, mib};
+use super::spans::{latency_us, no_failures, report_spans};
+use super::stage::{Stage, around};
+use super::targets::{Report, Target, mib, short, whole};
 use super::{Needs, TiersError};
 use crate::load::background::{Background, Settings, Span};
 use crate::load::workload::KEYS_MAX;
@@ -46,6 +47,8 @@ const P99_RATIO_MAX: f64 = 2.0;
 /// Maximum bytes that an interrupted transfer may receive after the restart, relative to the bytes
 /// that were missing.
 const RESUMED_MAX: f64 = 1.2;
+/// The names of the phases of the load.
+const PHASES: [&str; 4] = ["before", "one node away", "while it comes back", "after"];
 /// Timeout for rejoining.
 const REJOIN_BOUND: Duration = Duration::from_secs(1200);
 /// Timeout for the first write after a node is killed.
@@ -142,27 +145,16 @@ pub fn run(args: &RejoinArgs, stage: &mut Stage, report: &mut Report) -> Result<
     };
     stage.say("full load");
     let load = Background::start(&settings)?;
-    stage.pass(SETTLE)?;
-    let (from, to) = stage.pass(Duration::from_secs(args.seconds))?;
-    let before = load.between(from, to);
-    stage.say("reading, sending and writing at full speed under load");
-    let beside_load = files.run().map_err(TiersError::Raw)?;
-    stage.pass(SETTLE)?;
-    stage.say(&format!("node {VICTIM} is killed and wiped"));
-    stage.cluster.kill(VICTIM);
-    stage.cluster.wipe(VICTIM)?;
-    stage.cluster.wait_ready()?;
-    // Let the requests that waited for the new leaders finish.
-    stage.pass(SETTLE)?;
-    let (from, to) = stage.pass(Duration::from_secs(args.away_s))?;
-    let away = load.between(from, to);
-    let comeback = come_back(args, stage)?;
-    let meanwhile = load.between(comeback.started, comeback.counts);
-    let (from, to) = stage.pass(Duration::from_secs(args.seconds.min(5)))?;
-    let after = load.between(from, to);
-    drop(load);
+    let mut bounds = Vec::new();
+    let ending = wipe_under_load(args, stage, (&raw, &files), &mut bounds, report);
+    let spans: Vec<Span> = bounds.iter().map(|&(from, to)| load.between(from, to)).collect();
+    report_spans("writes", &Vec::from_iter(PHASES.into_iter().zip(&spans)), report);
+    ending?;
+    load.finish()?;
+    judge(&spans, report);
 
     let same = stage.replicas_agree(keys.min(COMPARED_MAX))?;
+    report.targets.push(Target::holds("all replicas have the same values", same));
     stage.say(&format!("killing node {OTHER}: the quorum now depends on node {VICTIM}"));
     stage.cluster.kill(OTHER);
     let failover = Instant::now();
@@ -175,25 +167,37 @@ pub fn run(args: &RejoinArgs, stage: &mut Stage, report: &mut Report) -> Result<
         Err(TiersError::Timeout { .. }) => None,
         Err(error) => return Err(error),
     };
-
-    let spans = [
-        ("before", &before),
-        ("one node away", &away),
-        ("while it comes back", &meanwhile),
-        ("after", &after),
-    ];
-    report.tables.push(spans_table("writes", &spans));
-    for (name, span) in spans {
-        report.figure(name.replace(' ', "_"), span_figures(span));
-    }
-    raw_table(&raw, beside_load, report);
-    transfer(args, stage, &comeback, (&raw, beside_load), report);
-    drop(files);
-    judge(&before, &away, &meanwhile, report);
-    report.targets.push(Target::holds("all replicas have the same values", same));
     let what = format!("writes go on after node {OTHER} is killed");
     report.targets.push(Target::holds(what, goes_on.is_some()));
     report.figure("failover_seconds", goes_on.map(|time| time.as_secs_f64()));
+    Ok(())
+}
+
+/// Runs the [`PHASES`], and adds the times of each to `bounds`.
+fn wipe_under_load(
+    args: &RejoinArgs,
+    stage: &mut Stage,
+    (raw, files): (&RawRates, &Relay),
+    bounds: &mut Vec<(Instant, Instant)>,
+    report: &mut Report,
+) -> Result<(), TiersError> {
+    stage.cluster.pass(SETTLE)?;
+    bounds.push(stage.cluster.pass(Duration::from_secs(args.seconds))?);
+    stage.say("reading, sending and writing at full speed under load");
+    let beside_load = files.run().map_err(TiersError::Raw)?;
+    raw_table(raw, beside_load, report);
+    stage.cluster.pass(SETTLE)?;
+    stage.say(&format!("node {VICTIM} is killed and wiped"));
+    stage.cluster.kill(VICTIM);
+    stage.cluster.wipe(VICTIM)?;
+    stage.cluster.wait_ready()?;
+    // Let the requests that waited for the new leaders finish.
+    stage.cluster.pass(SETTLE)?;
+    bounds.push(stage.cluster.pass(Duration::from_secs(args.away_s))?);
+    let comeback = come_back(args, stage)?;
+    bounds.push(around((comeback.started, comeback.counts)));
+    transfer(args, stage, &comeback, (raw, beside_load), report);
+    bounds.push(stage.cluster.pass(Duration::from_secs(args.seconds.min(5)))?);
     Ok(())
 }
 
@@ -307,9 +311,9 @@ fn transfer(
         }
         None => f64::NAN,
     };
-    table.row(["transfer".to_owned(), format!("{rate:.0} MiB/s")]);
+    table.row(["transfer".to_owned(), format!("{} MiB/s", whole(rate))]);
     let share = rate / beside_load;
-    table.row(["to what is possible beside the load".to_owned(), format!("{share:.2}")]);
+    table.row(["to what is possible beside the load".to_owned(), short(share)]);
     report.figure("transfer_mib_per_s", rate);
     let what = "transfer to the least of raw read, raw write, loopback";
     report.targets.push(Target::at_least(what, rate / raw.bound(), OF_RAW, ""));
@@ -350,16 +354,32 @@ fn growth(begin: Instant, base: u64, samples: &[(Instant, u64)]) -> Option<Growt
     grown
 }
 
-fn judge(before: &Span, away: &Span, meanwhile: &Span, report: &mut Report) {
-    let ratio = |calm: &Span| meanwhile.us(0.99) / calm.us(0.99);
+fn judge(spans: &[Span], report: &mut Report) {
+    let [before, away, meanwhile, _] = spans else { unreachable!("a span for each phase") };
+    let ratio = |calm: &Span| latency_us(meanwhile, 0.99) / latency_us(calm, 0.99);
     let what = "p99 while it comes back, to before";
     report.targets.push(Target::at_most(what, ratio(before), P99_RATIO_MAX, ""));
     report.figure("p99_to_away", ratio(away));
+    report.targets.push(no_failures(spans));
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tiers::spans::span_of;
+
+    #[test]
+    fn a_rejoin_meets_its_targets_only_with_samples_and_without_failed_writes() {
+        let calm = || span_of(&[1000]);
+        let verdict = |meanwhile| {
+            let mut report = Report::new("test", Vec::new());
+            judge(&[calm(), calm(), meanwhile, calm()], &mut report);
+            report.verdict(true)
+        };
+        assert!(verdict(calm()).is_ok());
+        assert!(matches!(verdict(span_of(&[])), Err(TiersError::NoSamples(_))));
+        assert!(matches!(verdict(Span { errors: 1, ..calm() }), Err(TiersError::Missed(1))));
+    }
 
     #[test]
     fn growth_is_what_was_added_whatever_was_removed_meanwhile() {

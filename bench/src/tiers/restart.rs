@@ -5,7 +5,7 @@
 //! the end, all nodes restart together to measure the time to the first write.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use clap::Args;
 
@@ -13,10 +13,10 @@ use super::cluster::{READY_BOUND, SERVES};
 use super::monitor::files_below;
 use super::raw;
 use super::settings::{Common, NEVER_MIB, NEVER_S, Tier};
-use super::stage::{Stage, complete, span_figures, spans_table};
-use super::targets::{Report, Target, mib};
+use super::stage::Stage;
+use super::targets::{Report, Target, mib, whole};
 use super::{Needs, TiersError};
-use crate::load::background::{Background, Settings};
+use crate::load::background::Settings;
 use crate::load::workload::KEYS_MAX;
 use crate::report::Table;
 
@@ -24,6 +24,8 @@ use crate::report::Table;
 const SEGMENT: &str = "seg-";
 /// Minimum recovery rate, relative to raw reads.
 const OF_RAW: f64 = 0.7;
+/// Maximum number of keys that are read back at the end.
+const COMPARED_MAX: u32 = 500;
 
 /// Options of `coracle-bench tiers restart`.
 #[derive(Args, Clone, Debug)]
@@ -77,15 +79,12 @@ pub fn run(args: &RestartArgs, stage: &mut Stage, report: &mut Report) -> Result
     let settings = Settings {
         clients: args.common.clients.unwrap_or(32),
         pipeline: args.common.pipeline.unwrap_or(16) as usize,
+        in_turn: true,
         requests: Some(writes),
         ..stage.load_settings(value_bytes, args.keys)
     };
     stage.say(&format!("writing {} MiB of log, {writes} values", args.log_mib));
-    let from = Instant::now();
-    let load = Background::start(&settings)?;
-    stage.run_to_end(&load, writes)?;
-    let span = load.between(from, Instant::now());
-    complete("writing the log", &load.finish()?, writes)?;
+    let (from, _) = stage.write(&settings, ("writing the log", "writing"), report)?;
     stage.catches_up(1, "written", READY_BOUND)?;
     stage.cluster.kill_all();
     let values_mib = mib(writes * u64::from(args.value_bytes));
@@ -95,26 +94,36 @@ pub fn run(args: &RestartArgs, stage: &mut Stage, report: &mut Report) -> Result
         &["round", "raw MiB/s", "ready after", "MiB/s of log", "of raw"],
     );
     let (mut raws, mut readies, mut ratios, mut rates) = (vec![], vec![], vec![], vec![]);
-    for round in 1..=args.rounds {
+    let ending = (1..=args.rounds).try_for_each(|round| {
         let raw = raw::read_files(&log_files(stage, 1)?).map_err(TiersError::Raw)?;
         stage.cluster.start(1)?;
         let ready = stage.cluster.wait_for_line(1, SERVES, READY_BOUND)?;
         stage.cluster.kill(1);
-        let reading = ready.saturating_sub(empty).max(Duration::from_millis(1));
-        let rate = values_mib / reading.as_secs_f64();
+        // The rate is infinite, and so not measured, if the log is too short to delay the start.
+        let rate = values_mib / ready.saturating_sub(empty).as_secs_f64();
         let ratio = rate / raw;
         table.row([
             round.to_string(),
             format!("{raw:.0}"),
             crate::report::duration(ready),
-            format!("{rate:.0}"),
-            format!("{:.0} %", 100.0 * ratio),
+            whole(rate),
+            format!("{} %", whole(100.0 * ratio)),
         ]);
         raws.push(raw);
         readies.push(ready.as_secs_f64());
         rates.push(rate);
         ratios.push(ratio);
-    }
+        Ok::<_, TiersError>(())
+    });
+    let median = |figures: Vec<f64>| crate::report::median(figures).unwrap_or(f64::NAN);
+    report.tables.push(table);
+    report.figure("values_mib", values_mib);
+    report.figure("raw_mib_per_s", median(raws));
+    report.figure("recovery_mib_per_s", median(rates));
+    report.figure("ready_seconds", median(readies));
+    report.figure("ready_empty_seconds", empty.as_secs_f64());
+    ending?;
+
     stage.say("all nodes at once, to the first write");
     let started = Instant::now();
     stage.cluster.start_stopped()?;
@@ -126,19 +135,14 @@ pub fn run(args: &RestartArgs, stage: &mut Stage, report: &mut Report) -> Result
     times.row(["ready, with an empty log".to_owned(), shown(empty)]);
     times.row(["first accepted write, all nodes restarted".to_owned(), shown(first - started)]);
     times.row(["a write accepted in every shard".to_owned(), shown(last - started)]);
-    report.tables.extend([spans_table("writing the log", &[("all", &span)]), table, times]);
-    let median = |figures: Vec<f64>| crate::report::median(figures).unwrap_or(f64::NAN);
-    let what = "recovery (less the start with an empty log) to raw reads, median";
-    report.targets.push(Target::at_least(what, median(ratios), OF_RAW, ""));
-    report.figure("values_mib", values_mib);
+    report.tables.push(times);
     report.figure("disk", &disk);
-    report.figure("raw_mib_per_s", median(raws));
-    report.figure("recovery_mib_per_s", median(rates));
-    report.figure("ready_seconds", median(readies));
-    report.figure("ready_empty_seconds", empty.as_secs_f64());
     report.figure("first_write_seconds", (first - started).as_secs_f64());
     report.figure("all_shards_write_seconds", (last - started).as_secs_f64());
-    report.figure("writing", span_figures(&span));
+    let what = "recovery (less the start with an empty log) to raw reads, median";
+    report.targets.push(Target::at_least(what, median(ratios), OF_RAW, ""));
+    let kept = stage.replicas_agree(u64::from(args.keys.min(COMPARED_MAX)).min(writes) as u32)?;
+    report.targets.push(Target::holds("all nodes still have the written keys", kept));
     Ok(())
 }
 

@@ -12,8 +12,9 @@ use super::Needs;
 use super::TiersError;
 use super::control::SaveState;
 use super::settings::{Common, NEVER_MIB, NEVER_S, Tier};
-use super::stage::{Stage, span_figures, spans_table};
-use super::targets::{Report, Target, mib};
+use super::spans::{latency_us, no_failures, report_spans};
+use super::stage::{Stage, around};
+use super::targets::{Report, Target, mib, peak, whole};
 use crate::load::background::{Background, Settings, Span};
 use crate::load::workload::KEYS_MAX;
 use crate::report::{Table, grouped};
@@ -103,31 +104,40 @@ pub fn run(args: &SnapshotArgs, stage: &mut Stage, report: &mut Report) -> Resul
     };
     stage.say(&format!("steady load of {} writes per second", grouped(rate as u64)));
     let load = Background::start(&Settings { rate: Some(rate), ..base })?;
-    stage.pass(SETTLE)?;
-    let calm = Duration::from_secs(args.seconds);
-    let mut bounds = vec![("before", stage.pass(calm)?)];
-    stage.say("snapshot of node 1");
-    bounds.push(("one node's snapshot", save(stage, &[1])?));
-    bounds.push(("between", stage.pass(calm)?));
-    stage.say("snapshots of all nodes");
-    let all: Vec<u64> = stage.cluster.ids().collect();
-    bounds.push(("all nodes' snapshots", save(stage, &all)?));
-    bounds.push(("after", stage.pass(calm)?));
+    let mut bounds = Vec::new();
+    let ending = take_snapshots(args, stage, &mut bounds);
     let phases: Vec<Phase> = bounds
         .into_iter()
         .map(|(name, (from, to))| Phase { name, from, to, span: load.between(from, to) })
         .collect();
-    drop(load);
 
     let spans: Vec<_> = phases.iter().map(|phase| (phase.name, &phase.span)).collect();
-    report.tables.push(spans_table("writes, from the moment each was due", &spans));
+    report_spans("writes, from the moment each was due", &spans, report);
     let memory = memory_table(stage, &phases, report);
     report.tables.push(memory);
-    judge(args, stage, &phases, report);
     report.figure("rate", rate);
-    for phase in &phases {
-        report.figure(phase.name.replace([' ', '\''], "_"), span_figures(&phase.span));
-    }
+    ending?;
+    load.finish()?;
+    judge(args, stage, &phases, report);
+    Ok(())
+}
+
+/// Runs the phases, and adds the name and the times of each to `bounds`.
+fn take_snapshots(
+    args: &SnapshotArgs,
+    stage: &mut Stage,
+    bounds: &mut Vec<(&'static str, (Instant, Instant))>,
+) -> Result<(), TiersError> {
+    let calm = Duration::from_secs(args.seconds);
+    stage.cluster.pass(SETTLE)?;
+    bounds.push(("before", stage.cluster.pass(calm)?));
+    stage.say("snapshot of node 1");
+    bounds.push(("one node's snapshot", around(save(stage, &[1])?)));
+    bounds.push(("between", stage.cluster.pass(calm)?));
+    stage.say("snapshots of all nodes");
+    let all: Vec<u64> = stage.cluster.ids().collect();
+    bounds.push(("all nodes' snapshots", around(save(stage, &all)?)));
+    bounds.push(("after", stage.cluster.pass(calm)?));
     Ok(())
 }
 
@@ -139,10 +149,13 @@ fn steady_rate(
 ) -> Result<f64, TiersError> {
     stage.say("measuring the maximum throughput");
     let load = Background::start(settings)?;
-    let (from, to) = stage.pass(PROBE_FOR)?;
+    let (from, to) = stage.cluster.pass(PROBE_FOR)?;
     let most = load.between(from, to).per_second();
-    drop(load);
-    stage.pass(SETTLE)?;
+    load.finish()?;
+    if most == 0.0 {
+        return Err(TiersError::NoSamples("maximum throughput".to_owned()));
+    }
+    stage.cluster.pass(SETTLE)?;
     Ok((most * f64::from(args.load_percent) / 100.0).max(1.0))
 }
 
@@ -153,7 +166,7 @@ fn save(stage: &mut Stage, ids: &[u64]) -> Result<(Instant, Instant), TiersError
     let bound = SAVE_BOUND;
     // `INFO` reports snapshot times in whole seconds, so wait until a new snapshot gets a different
     // time from the previous one.
-    stage.pass(Duration::from_millis(1100))?;
+    stage.cluster.pass(Duration::from_millis(1100))?;
     let from = Instant::now();
     let began = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
     for &id in ids {
@@ -188,7 +201,7 @@ fn memory_table(stage: &Stage, phases: &[Phase], report: &mut Report) -> Table {
     let mut table = Table::new("most resident memory, in MiB", &columns);
     for phase in phases {
         let rss: Vec<f64> = rss_of(stage, phase);
-        let cells = rss.iter().map(|mib| format!("{mib:.0}"));
+        let cells = rss.iter().map(|mib| whole(*mib));
         table.row([phase.name.to_owned()].into_iter().chain(cells));
         report.figure(format!("rss_mib_{}", phase.name.replace([' ', '\''], "_")), rss);
     }
@@ -196,7 +209,7 @@ fn memory_table(stage: &Stage, phases: &[Phase], report: &mut Report) -> Table {
 }
 
 fn rss_of(stage: &Stage, phase: &Phase) -> Vec<f64> {
-    stage.cluster.ids().map(|id| mib(stage.seen.rss_max(id, phase.from, phase.to))).collect()
+    stage.cluster.ids().map(|id| stage.seen.rss_mib(id, phase.from, phase.to)).collect()
 }
 
 fn judge(args: &SnapshotArgs, stage: &Stage, phases: &[Phase], report: &mut Report) {
@@ -208,12 +221,13 @@ fn judge(args: &SnapshotArgs, stage: &Stage, phases: &[Phase], report: &mut Repo
             continue;
         }
         let what = format!("p99, {} to {}", busy.name, calm.name);
-        let ratio = busy.span.us(0.99) / calm.span.us(0.99);
+        let ratio = latency_us(&busy.span, 0.99) / latency_us(&calm.span, 0.99);
         report.targets.push(Target::at_most(what, ratio, P99_RATIO_MAX, ""));
         let (before, while_busy) = (rss_of(stage, calm), rss_of(stage, busy));
         let extra = before.iter().zip(&while_busy).map(|(before, most)| most - before);
         let what = format!("extra memory of a node, {}", busy.name);
-        let most = extra.fold(0.0, f64::max);
+        let most = peak(extra.chain([0.0]));
         report.targets.push(Target::at_most(what, most, state_mib * MEMORY_SHARE_MAX, "MiB"));
     }
+    report.targets.push(no_failures(phases.iter().map(|phase| &phase.span)));
 }

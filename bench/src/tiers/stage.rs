@@ -1,7 +1,6 @@
 //! The environment of a scenario (a directory, a cluster, a monitor and load), and steps that
 //! several scenarios share.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
@@ -10,12 +9,15 @@ use super::cluster::{Cluster, Spec, free_bytes, server_beside_us};
 use super::monitor::{Monitor, Watching};
 use super::raw::{RawRates, Relay};
 use super::settings::Common;
+use super::spans::{span_figures, spans_table};
+use super::targets::Report;
 use super::{Needs, TiersError};
 use crate::interrupt;
 use crate::load::Outcome;
-use crate::load::background::{Background, Settings, Span};
+use crate::load::background::{Background, Settings};
 use crate::load::workload::key_bytes;
-use crate::report::{Progress, Table, grouped, micros};
+use crate::report::{Progress, grouped};
+use crate::scratch::scratch;
 
 /// Polling interval for a running load.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
@@ -63,8 +65,7 @@ impl Stage {
             let (dir, needed_mib) = (dir.display().to_string(), needs.disk_mib);
             return Err(TiersError::Space { dir, free_mib, needed_mib });
         }
-        let mut directory =
-            tempfile::Builder::new().prefix("coracle-tiers-").tempdir_in(&dir).map_err(fail)?;
+        let mut directory = scratch(&dir)?;
         directory.disable_cleanup(common.keep);
         let (seen, watching) = Monitor::start(directory.path());
         let spec = Spec {
@@ -141,7 +142,7 @@ impl Stage {
     ///
     /// # Errors
     /// A node exits, the program is asked to stop, or the writes stall.
-    pub fn run_to_end(&mut self, load: &Background, writes: u64) -> Result<(), TiersError> {
+    fn run_to_end(&mut self, load: &Background, writes: u64) -> Result<(), TiersError> {
         let (mut last, mut since) = (0, Instant::now());
         let mut said = Instant::now();
         while !load.is_over() {
@@ -163,21 +164,30 @@ impl Stage {
                 self.say(&format!("{} of {} writes", grouped(done), grouped(writes)));
             }
         }
-        Ok(())
+        Ok(interrupt::check()?)
     }
 
-    /// Waits for `time` while checking the nodes. Returns the start and end times.
+    /// Makes the writes of `settings`. Adds their statistics to `report` as a table with `title`
+    /// and as the figure `name`, even if they end early. Returns the start and end times.
     ///
     /// # Errors
-    /// A node exits, or the program is asked to stop.
-    pub fn pass(&mut self, time: Duration) -> Result<(Instant, Instant), TiersError> {
-        let from = Instant::now();
-        while from.elapsed() < time {
-            let left = time.saturating_sub(from.elapsed());
-            interrupt::sleep(left.min(Duration::from_millis(200)))?;
-            self.cluster.check_nodes()?;
-        }
-        Ok((from, Instant::now()))
+    /// As [`Stage::run_to_end`], or a write failed.
+    pub fn write(
+        &mut self,
+        settings: &Settings,
+        (title, name): (&'static str, &str),
+        report: &mut Report,
+    ) -> Result<(Instant, Instant), TiersError> {
+        let (writes, from) = (settings.requests.unwrap_or(0), Instant::now());
+        let load = Background::start(settings)?;
+        let ending = self.run_to_end(&load, writes);
+        let to = Instant::now();
+        let span = load.between(from, to);
+        report.tables.push(spans_table(title, &[("all", &span)]));
+        report.figure(name, span_figures(&span));
+        ending?;
+        complete(title, &load.finish()?, writes)?;
+        Ok((from, to))
     }
 
     /// Writes `mark` to every shard, and waits until node `id` has applied it in all of them.
@@ -236,34 +246,8 @@ pub fn complete(what: &'static str, outcome: &Outcome, wanted: u64) -> Result<()
     Err(TiersError::Incomplete { what, ok: outcome.ok, wanted, errors: errors.join(", ") })
 }
 
-/// Returns a table of the client-side statistics of `spans`.
-pub fn spans_table(title: &str, spans: &[(&str, &Span)]) -> Table {
-    let mut table =
-        Table::new(title, &["", "seconds", "writes/s", "failed", "p50", "p99", "p99.9", "max"]);
-    for (name, span) in spans {
-        table.row([
-            (*name).to_owned(),
-            format!("{:.1}", span.seconds),
-            grouped(span.per_second() as u64),
-            grouped(span.errors),
-            micros(span.us(0.5)),
-            micros(span.us(0.99)),
-            micros(span.us(0.999)),
-            micros(span.latency.max() as f64 / 1e3),
-        ]);
-    }
-    table
-}
-
-/// Returns the statistics of a span for the JSON output.
-pub fn span_figures(span: &Span) -> BTreeMap<&'static str, f64> {
-    BTreeMap::from([
-        ("seconds", span.seconds),
-        ("writes_per_second", span.per_second()),
-        ("failed", span.errors as f64),
-        ("p50_us", span.us(0.5)),
-        ("p99_us", span.us(0.99)),
-        ("p999_us", span.us(0.999)),
-        ("max_us", span.latency.max() as f64 / 1e3),
-    ])
+/// Widens the time of an event by one sampling interval at each end. Otherwise a short event would
+/// have no samples, and the requests that a long one delayed until its end would be left out.
+pub fn around((from, to): (Instant, Instant)) -> (Instant, Instant) {
+    (from - INTERVAL, to + INTERVAL)
 }
