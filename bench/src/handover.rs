@@ -1,13 +1,14 @@
 //! `coracle-bench handover`: transfers leadership between the nodes of an in-process cluster under
 //! load.
 //!
-//! Measures the *gap*, the longest time without a commit, from the transfer request until shortly
-//! after its reply. For comparison, also measures the gap in a similar window without a transfer,
-//! and the time that this machine needs for two round trips and one durable write.
+//! Measures the *gap*, the longest time without a commit, from the transfer request until commits
+//! resume after its reply. For comparison, also measures the gap in a similar window without a
+//! transfer, and the time that this machine needs for two round trips and one durable write.
 //!
 //! Proposals may only be redirected. Any other failure ends the run with an error.
 
 use std::future::Future;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
@@ -22,20 +23,24 @@ use serde::Serialize;
 
 use crate::embedded::baseline::{Baseline, BaselineSummary};
 use crate::embedded::cluster::Cluster;
-use crate::embedded::drive::{Demand, DriveError, Target, block_on, drive};
+use crate::embedded::drive::{Demand, Target, block_on, drive};
 use crate::embedded::error::{RunError, check_no_failures};
-use crate::embedded::meter::Driven;
-use crate::load::{LatencySummary, latency_histogram};
-use crate::page;
-use crate::report::{Progress, Table, grouped, micros, write_json};
+use crate::ending::conclude;
+use crate::latency::{LatencySummary, latency_histogram};
+use crate::report::{self, Progress, Table, grouped, micros};
 use crate::scratch::{FileArgs, scratch};
+use crate::{interrupt, page};
 
 /// How long to keep measuring the time between commits after a leadership transfer completes.
 const WINDOW: Duration = Duration::from_millis(5);
+/// Polling interval while waiting for a commit.
+const POLL: Duration = Duration::from_micros(100);
 /// Time between two transfers.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Timeout of a transfer, after which the run fails.
 const TRANSFER_WITHIN: Duration = Duration::from_secs(30);
+/// Consecutive loads without a measured transfer, after which the run fails.
+const FRUITLESS_LOADS_MAX: u32 = 3;
 
 /// Options of `coracle-bench handover`.
 #[derive(Args, Clone, Debug)]
@@ -70,8 +75,10 @@ impl Watch {
 
     fn committed(&self) {
         let now = self.now_ns();
-        let gap = now.saturating_sub(self.last_ns.swap(now, Ordering::Relaxed));
+        let gap = now.saturating_sub(self.last_ns.load(Ordering::Relaxed));
         self.longest_ns.fetch_max(gap, Ordering::Relaxed);
+        // Only the load thread writes. A reader that sees this commit also sees its gap.
+        self.last_ns.store(now, Ordering::Release);
     }
 
     fn now_ns(&self) -> u64 {
@@ -82,10 +89,17 @@ impl Watch {
         self.longest_ns.store(0, Ordering::Relaxed);
     }
 
-    /// Returns the longest gap since [`Watch::begin`], including one that is still open.
-    fn longest_ns(&self) -> u64 {
-        let open = self.now_ns().saturating_sub(self.last_ns.load(Ordering::Relaxed));
-        self.longest_ns.load(Ordering::Relaxed).max(open)
+    /// Waits for the next commit, and returns the longest gap since [`Watch::begin`]. Returns
+    /// `None` if the load is `over` first, because the length of the gap is then unknown.
+    fn gap_until_commit(&self, over: &AtomicBool) -> Option<u64> {
+        let from = self.now_ns();
+        while self.last_ns.load(Ordering::Acquire) < from {
+            if over.load(Ordering::Relaxed) {
+                return None;
+            }
+            thread::sleep(POLL);
+        }
+        Some(self.longest_ns.load(Ordering::Relaxed))
     }
 }
 
@@ -140,6 +154,21 @@ struct Moves {
     took: Histogram<u64>,
 }
 
+impl Moves {
+    fn count(&self) -> u32 {
+        self.with.len() as u32
+    }
+}
+
+/// The totals of the load.
+#[derive(Default)]
+struct Totals {
+    committed: u64,
+    redirected: u64,
+    failed: u64,
+    elapsed: Duration,
+}
+
 #[derive(Debug, Serialize)]
 struct Outcome {
     nodes: u16,
@@ -147,6 +176,7 @@ struct Outcome {
     committed: u64,
     commits_per_second: f64,
     redirected: u64,
+    failed: u64,
     gap: LatencySummary,
     gap_without: LatencySummary,
     order: LatencySummary,
@@ -162,30 +192,68 @@ struct Outcome {
 /// # Errors
 /// [`RunError`].
 pub fn run(args: &HandoverArgs) -> Result<(), RunError> {
+    let json = args.files.json.as_deref();
+    report::check_output(json)?;
     let dir = scratch(&args.files.dir)?;
-    let mut raw = Baseline::measure(dir.path())?;
-    let cluster = Cluster::start(dir.path(), args.nodes, 1, 1, |_| {}).map_err(RunError::Start)?;
-    let watch = Watch::new();
-    let (driven, moves) = load(args, &cluster, &watch);
-    cluster.stop();
-    raw.add(&Baseline::measure(dir.path())?);
-    let (driven, moves) = (driven?, moves?);
-    check_no_failures(&driven, "proposals")?;
-    let outcome = Outcome::new(args, &driven, &moves, &raw);
+    let mut moves = Moves {
+        with: latency_histogram(),
+        without: latency_histogram(),
+        took: latency_histogram(),
+    };
+    let (mut raw, mut totals) = (None, Totals::default());
+    let ending = Baseline::measure(dir.path()).map_err(RunError::from).and_then(|before| {
+        let raw = raw.insert(before);
+        measure(args, dir.path(), &mut moves, &mut totals)?;
+        if !interrupt::is_requested() {
+            raw.add(&Baseline::measure(dir.path())?);
+        }
+        Ok(())
+    });
+    let Some(raw) = raw.filter(|_| !moves.with.is_empty()) else {
+        report::print("no transfer was measured\n");
+        return conclude(json, &serde_json::Map::new(), ending);
+    };
+    let outcome = Outcome::new(args, &totals, &moves, &raw);
     page::distribution(page::DISTRIBUTION, "gap with a transfer", &moves.with);
     page::distribution(page::DISTRIBUTION, "gap without", &moves.without);
     outcome.print();
-    Ok(write_json(args.files.json.as_deref(), &outcome)?)
+    conclude(json, &outcome, ending)
+}
+
+/// Starts the cluster, and loads it until all transfers are measured. A load has a fixed length, so
+/// slow transfers need more than one.
+fn measure(
+    args: &HandoverArgs,
+    dir: &Path,
+    moves: &mut Moves,
+    totals: &mut Totals,
+) -> Result<(), RunError> {
+    let cluster = Cluster::start(dir, args.nodes, 1, 1, |_| {}).map_err(RunError::Start)?;
+    let progress = Progress::new("handover", args.transfers.into());
+    let (mut ending, mut fruitless) = (Ok(()), 0);
+    while ending.is_ok() && moves.count() < args.transfers && !interrupt::is_requested() {
+        let before = moves.count();
+        ending = load(args, &cluster, &progress, moves, totals);
+        fruitless = if moves.count() > before { 0 } else { fruitless + 1 };
+        if fruitless == FRUITLESS_LOADS_MAX {
+            let reason = "commits did not resume before the load ended".to_owned();
+            ending = ending.and(Err(RunError::Transfer { number: before + 1, reason }));
+        }
+    }
+    cluster.stop();
+    ending
 }
 
 /// Loads the cluster from this thread while another one moves leadership.
 fn load(
     args: &HandoverArgs,
     cluster: &Cluster,
-    watch: &Watch,
-) -> (Result<Driven, DriveError>, Result<Moves, RunError>) {
+    progress: &Progress,
+    moves: &mut Moves,
+    totals: &mut Totals,
+) -> Result<(), RunError> {
     // Allow extra time for the first election and for slow transfers.
-    let time = Duration::from_secs(2) + 2 * PAUSE * args.transfers;
+    let time = Duration::from_secs(2) + 2 * PAUSE * (args.transfers - moves.count());
     let demand = Demand {
         shards: 1,
         value_bytes: args.value_bytes as usize,
@@ -193,51 +261,53 @@ fn load(
         warmup: Duration::ZERO,
         duration: time,
     };
-    let over = AtomicBool::new(false);
-    thread::scope(|scope| {
-        let moving = scope.spawn(|| move_leadership(args, cluster.handles(), watch, &over));
+    let (watch, over) = (&Watch::new(), &AtomicBool::new(false));
+    let (nodes, earlier) = (cluster.handles(), totals.elapsed.as_secs());
+    let (driven, moved) = thread::scope(|scope| {
+        let moving = scope.spawn(|| move_leadership(args, nodes, watch, over, progress, moves));
         let driven = drive(&Watched { cluster, watch }, demand, |second, commits| {
-            page::rate("commits", second, commits)
+            page::rate("commits", earlier + second, commits)
         });
         over.store(true, Ordering::Relaxed);
         (driven, moving.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
-    })
+    });
+    let driven = driven?;
+    totals.committed += driven.committed;
+    totals.redirected += driven.retries.get("not the leader").copied().unwrap_or(0);
+    totals.failed += driven.errors.values().sum::<u64>();
+    totals.elapsed += driven.elapsed;
+    moved.and(check_no_failures(&driven, "proposals"))
 }
 
+/// Measures transfers until there are enough or the load is `over`.
 fn move_leadership(
     args: &HandoverArgs,
     nodes: &[NodeHandle],
     watch: &Watch,
     over: &AtomicBool,
-) -> Result<Moves, RunError> {
-    let mut moves = Moves {
-        with: latency_histogram(),
-        without: latency_histogram(),
-        took: latency_histogram(),
-    };
-    let progress = Progress::new("handover", args.transfers.into());
-    while watch.last_ns.load(Ordering::Relaxed) == 0 && !over.load(Ordering::Relaxed) {
-        thread::sleep(Duration::from_millis(1));
-    }
-    for number in 1..=args.transfers {
+    progress: &Progress,
+    moves: &mut Moves,
+) -> Result<(), RunError> {
+    // Wait for the first leader. If the load ends instead, so does the loop below.
+    watch.gap_until_commit(over);
+    for number in moves.count() + 1..=args.transfers {
         thread::sleep(PAUSE);
         watch.begin();
         thread::sleep(WINDOW);
-        moves.without.saturating_record(watch.longest_ns());
+        let Some(calm_ns) = watch.gap_until_commit(over) else { break };
         watch.begin();
         let begun = Instant::now();
         let leader = transfer(nodes).map_err(|reason| RunError::Transfer { number, reason })?;
-        moves.took.saturating_record(begun.elapsed().as_nanos() as u64);
+        let took = begun.elapsed();
         thread::sleep(WINDOW);
-        let gap_ns = watch.longest_ns();
+        let Some(gap_ns) = watch.gap_until_commit(over) else { break };
+        moves.without.saturating_record(calm_ns);
+        moves.took.saturating_record(took.as_nanos() as u64);
         moves.with.saturating_record(gap_ns);
         let line = format!("to node {leader}, gap {}", micros(gap_ns as f64 / 1e3));
         progress.step(number.into(), &line);
-        if over.load(Ordering::Relaxed) {
-            break; // the load has ended
-        }
     }
-    Ok(moves)
+    Ok(())
 }
 
 /// Asks the current leader to transfer leadership. Returns the new leader.
@@ -259,15 +329,16 @@ fn transfer(nodes: &[NodeHandle]) -> Result<NodeId, String> {
 }
 
 impl Outcome {
-    fn new(args: &HandoverArgs, driven: &Driven, moves: &Moves, raw: &Baseline) -> Self {
+    fn new(args: &HandoverArgs, totals: &Totals, moves: &Moves, raw: &Baseline) -> Self {
         let trip = raw.round_trip.value_at_quantile(0.5);
         let bound_us = (trip + raw.commit_bound_ns()) as f64 / 1e3;
         Self {
             nodes: args.nodes,
             in_flight: args.in_flight,
-            committed: driven.committed,
-            commits_per_second: driven.committed as f64 / driven.elapsed.as_secs_f64(),
-            redirected: driven.retries.get("not the leader").copied().unwrap_or(0),
+            committed: totals.committed,
+            commits_per_second: totals.committed as f64 / totals.elapsed.as_secs_f64().max(1e-9),
+            redirected: totals.redirected,
+            failed: totals.failed,
             gap: LatencySummary::from(&moves.with),
             gap_without: LatencySummary::from(&moves.without),
             order: LatencySummary::from(&moves.took),
@@ -285,6 +356,7 @@ impl Outcome {
         let mut table = Table::new(title, &[]);
         table.row(["commits/s".to_owned(), grouped(self.commits_per_second as u64)]);
         table.row(["redirected proposals".to_owned(), grouped(self.redirected)]);
+        table.row(["failed proposals".to_owned(), grouped(self.failed)]);
         table.row(["two raw round trips + a durable write".to_owned(), micros(self.bound_us)]);
         table.row(["p50 of the gap / that".to_owned(), format!("{:.2}", self.gap_to_bound)]);
         table.print();
@@ -309,5 +381,24 @@ mod tests {
         let found = run_to_json(run, "--transfers 3 --in-flight 8");
         assert_eq!(found["gap"]["count"], 3, "{found}");
         assert!(found["committed"].as_u64() > Some(0) && found["redirected"].as_u64() > Some(0));
+    }
+
+    #[test]
+    fn a_gap_lasts_until_commits_resume() {
+        const STALL: Duration = Duration::from_millis(50);
+        let watch = Watch::new();
+        watch.committed();
+        watch.begin();
+        thread::sleep(WINDOW);
+        assert_eq!(watch.gap_until_commit(&AtomicBool::new(true)), None);
+        let gap_ns = thread::scope(|scope| {
+            let waiting = scope.spawn(|| watch.gap_until_commit(&AtomicBool::new(false)));
+            while !waiting.is_finished() {
+                thread::sleep(STALL);
+                watch.committed();
+            }
+            waiting.join().expect("the thread does not panic")
+        });
+        assert!(gap_ns >= Some(STALL.as_nanos() as u64), "{gap_ns:?}");
     }
 }

@@ -7,10 +7,12 @@
 //! 2. **way**: the one-way latency on an idle connection;
 //! 3. **behind bulk**: the one-way latency while the connection is saturated with append frames of
 //!    1 MiB. A datagram does not queue behind them.
+//!
+//! A lost heartbeat is counted, and its latency is the time until the receiver stopped waiting.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
-use std::sync::Arc;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -20,49 +22,144 @@ use clap::Args;
 use coracle_engine::raft::{Append, Entry, EntryKind, Message};
 use coracle_engine::wire::{FrameDecoder, NodeHeartbeat, NodeHeartbeatFrame, OutBuf};
 use coracle_engine::{LogIndex, ShardId, Term};
-use hdrhistogram::Histogram;
+use serde::Serialize;
+use thiserror::Error;
 
-use crate::report;
+use crate::ending::{check_interrupt, conclude};
+use crate::latency::{LatencySummary, latency_histogram};
+use crate::report::{self, JsonError};
+use crate::{interrupt, page};
 
 /// Payload of each bulk frame.
 const BULK_BYTES: usize = 1 << 20;
 /// Size of each read, the same as on a core's peer connections.
 const RECEIVE_BYTES: usize = 64 << 10;
-/// Number of initial heartbeats that are discarded as warm-up.
-const WARM_UP: u32 = 200;
-
-/// Largest recordable latency, in nanoseconds.
-const WAY_NS_MAX: u64 = 10_000_000_000;
+/// Maximum number of heartbeats in a latency measurement.
+const TIMED_MAX: u32 = 5000;
+/// Maximum number of heartbeats that warm up a latency measurement.
+const WARM_UP_MAX: u32 = 200;
+/// How long a receiver waits for more datagrams after the last one was sent.
+const SILENCE: Duration = Duration::from_millis(200);
 
 /// Options of `coracle-bench heartbeat`.
 #[derive(Args, Clone, Debug)]
 pub struct HeartbeatArgs {
-    /// Heartbeats per measurement
-    #[arg(long, default_value_t = 20_000)]
+    /// Heartbeats per measurement; the latency measurements use at most 5000
+    #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     count: u32,
     /// Interval between heartbeats in the latency measurements, in microseconds
-    #[arg(long, default_value_t = 200)]
+    #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(0..=60_000_000))]
     pause_us: u64,
+    /// Also write the results to this file
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
+}
+
+impl HeartbeatArgs {
+    /// Returns the number of heartbeats that precede the timed ones.
+    fn warm_up(&self) -> u32 {
+        (self.count / 10).min(WARM_UP_MAX)
+    }
+
+    /// Returns the number of heartbeats in a latency measurement, including the warm-up.
+    fn total(&self) -> u32 {
+        self.warm_up() + self.count.min(TIMED_MAX)
+    }
+
+    fn pause(&self) -> io::Result<()> {
+        interrupt::sleep(Duration::from_micros(self.pause_us)).map_err(io::Error::other)
+    }
+}
+
+/// The reason that a run has no valid result.
+#[derive(Debug, Error)]
+pub enum HeartbeatError {
+    /// A socket failed.
+    #[error("cannot send heartbeats over the loopback interface: {0}")]
+    Io(#[from] io::Error),
+    /// A measurement has no samples.
+    #[error("no heartbeat arrived in the measurement {0:?}; check the firewall rules for loopback")]
+    AllLost(&'static str),
+    /// The results cannot be written.
+    #[error(transparent)]
+    Json(#[from] JsonError),
+}
+
+/// The sender's mean time per heartbeat.
+#[derive(Debug, Serialize)]
+struct Cost {
+    name: &'static str,
+    mean_us: f64,
+}
+
+/// The one-way latency of heartbeats.
+#[derive(Debug, Serialize)]
+struct Way {
+    name: &'static str,
+    lost: u64,
+    latency: LatencySummary,
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Summary {
+    sends: Vec<Cost>,
+    ways: Vec<Way>,
+}
+
+/// The times of each heartbeat in a latency measurement.
+struct Times {
+    sent: Vec<Instant>,
+    came: Vec<Option<Instant>>,
 }
 
 /// Runs the command.
 ///
 /// # Errors
-/// Returns any I/O error.
-pub fn run(args: &HeartbeatArgs) -> io::Result<()> {
-    report::print(&format!("send, alone over TCP         {:>8.2} us\n", send_alone_tcp(args)?));
-    report::print(&format!("send, alone as a datagram    {:>8.2} us\n", send_alone_udp(args)?));
-    report::print(&format!("send, with others over TCP   {:>8.2} us\n", send_along(args)));
-    let way = |name: &str, ways: Histogram<u64>| {
-        let us = |quantile| ways.value_at_quantile(quantile) as f64 / 1000.0;
-        let (half, most) = (us(0.5), us(0.999));
-        report::print(&format!("{name} {half:>8.1} us median {most:>9.1} us at 99.9 %\n"));
+/// [`HeartbeatError`].
+pub fn run(args: &HeartbeatArgs) -> Result<(), HeartbeatError> {
+    report::check_output(args.json.as_deref())?;
+    let mut summary = Summary::default();
+    let ending = measure(args, &mut summary);
+    conclude(args.json.as_deref(), &summary, ending)
+}
+
+fn measure(args: &HeartbeatArgs, summary: &mut Summary) -> Result<(), HeartbeatError> {
+    let mut send = |name, mean_us: f64| {
+        report::print(&format!("{name:<28} {mean_us:>8.2} us\n"));
+        summary.sends.push(Cost { name, mean_us });
     };
-    way("way, TCP                    ", way_tcp(args, false)?);
-    way("way, datagram               ", way_udp(args, false)?);
-    way("way behind bulk, TCP        ", way_tcp(args, true)?);
-    way("way behind bulk, datagram   ", way_udp(args, true)?);
-    Ok(())
+    send("send, alone over TCP", send_alone_tcp(args)?);
+    send("send, alone as a datagram", send_alone_udp(args)?);
+    send("send, with others over TCP", send_along(args)?);
+    let mut way = |name, times| summary.add_way(name, &times, args.warm_up());
+    way("way, TCP", way_tcp(args, false)?)?;
+    way("way, datagram", way_udp(args, false)?)?;
+    way("way behind bulk, TCP", way_tcp(args, true)?)?;
+    way("way behind bulk, datagram", way_udp(args, true)?)
+}
+
+impl Summary {
+    /// Prints and adds a measurement that has just ended. Fails if no heartbeat arrived.
+    fn add_way(
+        &mut self,
+        name: &'static str,
+        times: &Times,
+        warm_up: u32,
+    ) -> Result<(), HeartbeatError> {
+        let (mut latencies, mut lost, end) = (latency_histogram(), 0, Instant::now());
+        for (sent, came) in times.sent.iter().zip(&times.came).skip(warm_up as usize) {
+            lost += u64::from(came.is_none());
+            latencies.saturating_record((came.unwrap_or(end) - *sent).as_nanos() as u64);
+        }
+        page::distribution(page::DISTRIBUTION, name, &latencies);
+        let latency = LatencySummary::from(&latencies);
+        report::print(&format!(
+            "{name:<28} {:>8.1} us median {:>9.1} us at 99.9 %, {lost} of {} lost\n",
+            latency.p50_us, latency.p999_us, latency.count
+        ));
+        self.ways.push(Way { name, lost, latency });
+        if lost == latencies.len() { Err(HeartbeatError::AllLost(name)) } else { Ok(()) }
+    }
 }
 
 fn heartbeat_frame(number: u32) -> Bytes {
@@ -89,6 +186,8 @@ fn udp_pair() -> io::Result<(UdpSocket, UdpSocket)> {
     let (near, far) =
         (UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?, UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?);
     near.connect(far.local_addr()?)?;
+    far.connect(near.local_addr()?)?;
+    far.set_read_timeout(Some(SILENCE))?;
     Ok((near, far))
 }
 
@@ -96,6 +195,7 @@ fn udp_pair() -> io::Result<(UdpSocket, UdpSocket)> {
 fn each(count: u32, mut call: impl FnMut(u32) -> io::Result<()>) -> io::Result<f64> {
     let begun = Instant::now();
     for number in 0..count {
+        check_interrupt()?;
         call(number)?;
     }
     Ok(begun.elapsed().as_secs_f64() * 1e6 / f64::from(count))
@@ -112,24 +212,23 @@ fn send_alone_tcp(args: &HeartbeatArgs) -> io::Result<f64> {
 
 fn send_alone_udp(args: &HeartbeatArgs) -> io::Result<f64> {
     let (near, far) = udp_pair()?;
-    far.set_read_timeout(Some(Duration::from_millis(200)))?;
-    let reading = thread::spawn(move || while far.recv(&mut [0; 64]).is_ok() {});
-    let cost = each(args.count, |number| near.send(&heartbeat_frame(number)).map(drop))?;
-    drop(reading.join());
-    Ok(cost)
+    thread::scope(|scope| {
+        scope.spawn(|| while far.recv(&mut [0; 64]).is_ok() {});
+        each(args.count, |number| near.send(&heartbeat_frame(number)).map(drop))
+    })
 }
 
 /// Measures the cost of adding a frame to a buffer that is sent anyway, which involves no system
 /// call.
-fn send_along(args: &HeartbeatArgs) -> f64 {
+fn send_along(args: &HeartbeatArgs) -> io::Result<f64> {
     let mut out = OutBuf::new();
     let cost = each(args.count, |number| {
         out.push_node_heartbeat(&NodeHeartbeat { count: number, ..NodeHeartbeat::default() })
             .expect("node heartbeats are short");
         Ok(())
-    });
+    })?;
     assert!(!out.is_empty());
-    cost.unwrap_or(0.0)
+    Ok(cost)
 }
 
 fn bulk() -> Bytes {
@@ -151,86 +250,138 @@ fn bulk() -> Bytes {
     joined(&mut out)
 }
 
+/// Decodes the frames in `received`, and notes in `came` that their heartbeats have arrived.
+fn note_arrivals(
+    decoder: &mut FrameDecoder,
+    received: &mut BytesMut,
+    came: &mut [Option<Instant>],
+) -> io::Result<()> {
+    while let Some(frame) = decoder.decode(received).map_err(io::Error::other)? {
+        if let NodeHeartbeatFrame(heartbeat) = frame
+            && let Some(time) = came.get_mut(heartbeat.count as usize)
+        {
+            *time = Some(Instant::now());
+        }
+    }
+    Ok(())
+}
+
 /// Reads frames until the other end closes. Returns the arrival time of each heartbeat.
-fn receive(mut stream: TcpStream, count: u32) -> Vec<Option<Instant>> {
+fn receive(mut stream: TcpStream, count: u32) -> io::Result<Vec<Option<Instant>>> {
     let mut came = vec![None; count as usize];
     let (mut decoder, mut received) = (FrameDecoder::new(), BytesMut::new());
     let mut piece = vec![0; RECEIVE_BYTES];
-    while let Ok(bytes) = stream.read(&mut piece) {
+    loop {
+        let bytes = stream.read(&mut piece)?;
         if bytes == 0 {
-            break;
+            return Ok(came);
         }
         received.extend_from_slice(&piece[..bytes]);
-        while let Ok(Some(frame)) = decoder.decode(&mut received) {
-            if let NodeHeartbeatFrame(heartbeat) = frame {
-                came[heartbeat.count as usize] = Some(Instant::now());
+        note_arrivals(&mut decoder, &mut received, &mut came)?;
+    }
+}
+
+/// Receives datagrams until the sender is `done` and no more arrive. Returns the arrival time of
+/// each heartbeat.
+fn receive_datagrams(
+    socket: &UdpSocket,
+    count: u32,
+    done: &AtomicBool,
+) -> io::Result<Vec<Option<Instant>>> {
+    let (mut came, mut frame) = (vec![None; count as usize], [0; 64]);
+    loop {
+        let was_done = done.load(Ordering::Acquire);
+        match socket.recv(&mut frame) {
+            Ok(bytes) => {
+                let mut received = BytesMut::from(&frame[..bytes]);
+                note_arrivals(&mut FrameDecoder::new(), &mut received, &mut came)?;
             }
+            Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
+            Err(_) if was_done => return Ok(came),
+            Err(_) => {}
         }
     }
-    came
 }
 
-fn way_tcp(args: &HeartbeatArgs, loaded: bool) -> io::Result<Histogram<u64>> {
-    let (mut near, far) = tcp_pair()?;
-    let count = args.count.min(5000);
-    let reading = thread::spawn(move || receive(far, count));
-    let bulk = bulk();
-    let mut sent = Vec::new();
-    for number in 0..count {
-        sent.push(Instant::now());
-        near.write_all(&heartbeat_frame(number))?;
-        if loaded {
-            near.write_all(&bulk)?;
-        } else {
-            thread::sleep(Duration::from_micros(args.pause_us));
-        }
-    }
-    drop(near);
-    Ok(ways(&sent, &reading.join().unwrap_or_default()))
+/// Passes the heartbeats of a latency measurement to `send`. Returns the time of each call.
+fn send_timed(
+    args: &HeartbeatArgs,
+    mut send: impl FnMut(Bytes) -> io::Result<()>,
+) -> io::Result<Vec<Instant>> {
+    let timed = |number| {
+        check_interrupt()?;
+        let at = Instant::now();
+        send(heartbeat_frame(number)).map(|()| at)
+    };
+    (0..args.total()).map(timed).collect()
 }
 
-fn way_udp(args: &HeartbeatArgs, loaded: bool) -> io::Result<Histogram<u64>> {
-    let count = args.count.min(5000);
-    let (near, far) = udp_pair()?;
-    far.set_read_timeout(Some(Duration::from_millis(200)))?;
-    let reading = thread::spawn(move || {
-        let mut came = vec![None; count as usize];
-        let mut frame = [0; 64];
-        while let Ok(bytes) = far.recv(&mut frame) {
-            let mut received = BytesMut::from(&frame[..bytes]);
-            if let Ok(Some(NodeHeartbeatFrame(heartbeat))) =
-                FrameDecoder::new().decode(&mut received)
-            {
-                came[heartbeat.count as usize] = Some(Instant::now());
+fn join<T>(thread: thread::ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+fn way_tcp(args: &HeartbeatArgs, loaded: bool) -> io::Result<Times> {
+    let ((mut near, far), bulk) = (tcp_pair()?, bulk());
+    thread::scope(|scope| {
+        let reading = scope.spawn(|| receive(far, args.total()));
+        let sent = send_timed(args, |frame| {
+            near.write_all(&frame)?;
+            if loaded { near.write_all(&bulk) } else { args.pause() }
+        });
+        drop(near);
+        Ok(Times { came: join(reading)?, sent: sent? })
+    })
+}
+
+fn way_udp(args: &HeartbeatArgs, loaded: bool) -> io::Result<Times> {
+    let ((near, far), (mut bulk_near, bulk_far)) = (udp_pair()?, tcp_pair()?);
+    let (bulk, done) = (bulk(), &AtomicBool::new(false));
+    thread::scope(|scope| {
+        let reading = scope.spawn(|| receive_datagrams(&far, args.total(), done));
+        scope.spawn(|| receive(bulk_far, 0));
+        let loading = scope.spawn(move || {
+            while loaded && !done.load(Ordering::Relaxed) {
+                bulk_near.write_all(&bulk)?;
             }
-        }
-        came
-    });
-    let (mut bulk_near, bulk_far) = tcp_pair()?;
-    let bulk_reading = thread::spawn(move || receive(bulk_far, 0));
-    let (bulk, done) = (bulk(), Arc::new(AtomicBool::new(false)));
-    let is_done = done.clone();
-    let loading = thread::spawn(move || {
-        while loaded && !is_done.load(Ordering::Relaxed) && bulk_near.write_all(&bulk).is_ok() {}
-    });
-    let mut sent = Vec::new();
-    for number in 0..count {
-        sent.push(Instant::now());
-        near.send(&heartbeat_frame(number))?;
-        thread::sleep(Duration::from_micros(args.pause_us));
-    }
-    done.store(true, Ordering::Relaxed);
-    drop((loading.join(), bulk_reading.join()));
-    Ok(ways(&sent, &reading.join().unwrap_or_default()))
+            io::Result::Ok(())
+        });
+        let sent = send_timed(args, |frame| near.send(&frame).and_then(|_| args.pause()));
+        done.store(true, Ordering::Release);
+        join(loading)?;
+        Ok(Times { came: join(reading)?, sent: sent? })
+    })
 }
 
-/// Returns the one-way latencies of the heartbeats that arrived, in nanoseconds.
-fn ways(sent: &[Instant], came: &[Option<Instant>]) -> Histogram<u64> {
-    let mut ways = Histogram::new_with_bounds(1, WAY_NS_MAX, 3).expect("the bounds are in order");
-    for (sent, came) in sent.iter().zip(came).skip(WARM_UP as usize) {
-        if let Some(came) = came {
-            ways.saturating_record((*came - *sent).as_nanos() as u64);
-        }
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::testing::parse;
+
+    #[test]
+    fn the_warm_up_leaves_all_heartbeats_to_the_measurement() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        run(&parse(["test", "--count", "10", "--json", file.path().to_str().unwrap()])).unwrap();
+        let found: serde_json::Value = serde_json::from_reader(file).unwrap();
+        let counts = found["ways"].as_array().unwrap().iter().map(|way| &way["latency"]["count"]);
+        assert_eq!(Vec::from_iter(counts), [10; 4], "{found}");
     }
-    ways
+
+    #[test]
+    fn a_long_pause_loses_no_datagram() {
+        let args = parse(["test", "--count", "2", "--pause-us", "300000"]);
+        assert!(way_udp(&args, false).unwrap().came.iter().all(Option::is_some));
+    }
+
+    #[test]
+    fn lost_heartbeats_are_in_the_counts_and_latencies() {
+        let sent = Instant::now() - Duration::from_secs(1);
+        let times = |came: [_; 2]| Times { sent: vec![sent; 2], came: came.into() };
+        let mut summary = Summary::default();
+        summary.add_way("half", &times([Some(sent), None]), 0).unwrap();
+        let Way { lost, latency, .. } = &summary.ways[0];
+        assert_eq!((*lost, latency.count), (1, 2));
+        assert!(latency.max_us >= 1e6, "{latency:?}");
+        assert!(summary.add_way("none", &times([None, None]), 0).is_err());
+    }
 }

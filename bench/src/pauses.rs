@@ -6,9 +6,12 @@
 //! all keys. The result is the maximum latency of `GET` and `SET` during each of these operations,
 //! and during two quiet seconds. The command also works against plain Redis.
 
-use std::io::{self, Read as _, Write as _};
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
+mod link;
+
+use std::io::{self, BufRead as _, BufReader, Read as _};
+use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::PathBuf;
+use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
@@ -19,7 +22,10 @@ use coracle_resp::resp::{Reply, encode, encode_command};
 use serde::Serialize;
 use thiserror::Error;
 
-use crate::report::{JsonError, Table, grouped, micros, write_json};
+use self::link::{Link, REPLY_WITHIN, STEP};
+use crate::ending::conclude;
+use crate::interrupt::{self, Interrupted};
+use crate::report::{self, JsonError, Table, grouped, micros};
 
 /// Number of commands per pipeline.
 const BATCH: u32 = 1000;
@@ -27,8 +33,12 @@ const BATCH: u32 = 1000;
 const THINK: Duration = Duration::from_micros(300);
 /// Length of the quiet measurement, with no other command running.
 const QUIET: Duration = Duration::from_secs(2);
-/// Timeout for a reply.
-const REPLY_WITHIN: Duration = Duration::from_secs(120);
+/// How long the measured clients run before the operation starts.
+const LEAD: Duration = Duration::from_millis(50);
+/// Attempts at writing the expiring keys before they expire.
+const EXPIRY_TRIES: u32 = 3;
+/// Longest first line of the reply to `KEYS`.
+const HEAD_BYTES_MAX: u64 = 4096;
 
 /// Options of `coracle-bench pauses`.
 #[derive(Args, Clone, Debug)]
@@ -74,6 +84,22 @@ pub enum PausesError {
         /// The server's reply.
         reply: String,
     },
+    /// The server does not have the keys that it should have.
+    #[error(
+        "{command} found {found} keys instead of {expected}; is the server dropping keys, or \
+             is another client using it?"
+    )]
+    KeyCount {
+        /// The command.
+        command: &'static str,
+        /// The number of keys in the reply.
+        found: i64,
+        /// The number of keys that the server should have.
+        expected: i64,
+    },
+    /// Keys expired before their measurement could start.
+    #[error("the keys expired while they were still being written; use fewer --keys")]
+    ExpiredEarly,
     /// The results cannot be written.
     #[error(transparent)]
     Json(#[from] JsonError),
@@ -93,6 +119,8 @@ struct Summary {
     keys: u32,
     deleted: u32,
     pauses: Vec<Pause>,
+    /// The server's reason for refusing `KEYS`, which is then not measured.
+    keys_refused: Option<String>,
 }
 
 /// Runs the command.
@@ -100,28 +128,47 @@ struct Summary {
 /// # Errors
 /// See [`PausesError`].
 pub fn run(args: &PausesArgs) -> Result<(), PausesError> {
+    report::check_output(args.json.as_deref())?;
     let failed = |source| PausesError::Io { address: args.addr.clone(), source };
     let mut addresses = args.addr.to_socket_addrs().map_err(failed)?;
     let none = || failed(io::Error::new(io::ErrorKind::NotFound, "the name has no address"));
     let server = Server { address: addresses.next().ok_or_else(none)? };
-    let pauses = measure(&server, args).map_err(|error| match error {
+    let mut summary =
+        Summary { keys: args.keys, deleted: args.deleted, pauses: Vec::new(), keys_refused: None };
+    let ending = server.check_empty(&args.addr).and_then(|()| {
+        let ending = measure(server, args, &mut summary);
+        let cleared = server.clear(ending.is_ok()).inspect_err(|_| {
+            eprintln!("{} may still have the keys of this run; send it FLUSHALL", args.addr);
+        });
+        ending.and(cleared)
+    });
+    summary.print(&args.addr);
+    let ending = ending.map_err(|error| match error {
         Failure::Io(source) => failed(source),
         Failure::Other(error) => error,
-    })?;
-    let title = format!(
-        "longest wait of other clients of {}, {} keys",
-        args.addr,
-        grouped(args.keys.into())
-    );
-    let mut table = Table::new(title, &["beside", "seconds", "GET", "SET"]);
-    for pause in &pauses {
-        let cells = [pause.longest_get_ms, pause.longest_set_ms].map(|ms| micros(ms * 1e3));
-        let seconds = format!("{:.2}", pause.seconds);
-        table.row([pause.beside.to_owned(), seconds].into_iter().chain(cells));
+    });
+    conclude(args.json.as_deref(), &summary, ending)
+}
+
+impl Summary {
+    fn print(&self, address: &str) {
+        let keys = grouped(self.keys.into());
+        let title = format!("longest wait of other clients of {address}, {keys} keys");
+        let mut table = Table::new(title, &["beside", "seconds", "GET", "SET"]);
+        for pause in &self.pauses {
+            let cells = [pause.longest_get_ms, pause.longest_set_ms].map(|ms| micros(ms * 1e3));
+            let seconds = format!("{:.2}", pause.seconds);
+            table.row([pause.beside.to_owned(), seconds].into_iter().chain(cells));
+        }
+        if !self.pauses.is_empty() {
+            table.print();
+        }
+        if let Some(reason) = &self.keys_refused {
+            report::print(&format!(
+                "KEYS was not measured, because the server refused: {reason}\n"
+            ));
+        }
     }
-    table.print();
-    let summary = Summary { keys: args.keys, deleted: args.deleted, pauses };
-    Ok(write_json(args.json.as_deref(), &summary)?)
 }
 
 enum Failure {
@@ -135,25 +182,24 @@ impl From<io::Error> for Failure {
     }
 }
 
-fn measure(server: &Server, args: &PausesArgs) -> Result<Vec<Pause>, Failure> {
-    let size = |connection: &mut Connection| match connection.call(&[b"DBSIZE"])? {
-        Reply::Integer(keys) => Ok(keys),
-        reply => Err(refused("DBSIZE", &reply)),
-    };
-    let mut connection = server.connect()?;
-    let keys = size(&mut connection)?;
-    if keys > 0 {
-        return Err(Failure::Other(PausesError::NotEmpty { address: args.addr.clone(), keys }));
+impl From<Interrupted> for Failure {
+    fn from(error: Interrupted) -> Self {
+        Self::Io(io::Error::other(error))
     }
+}
+
+fn measure(server: Server, args: &PausesArgs, summary: &mut Summary) -> Result<(), Failure> {
+    let (mut connection, pauses) = (server.connect()?, &mut summary.pauses);
     server.fill(args.keys, "key", None)?;
-    let mut pauses = vec![server.watch("nothing", || {
-        thread::sleep(QUIET);
-        Ok(())
-    })?];
-    match server.watch("KEYS *", || server.list(args.keys)) {
+    pauses.push(server.watch("nothing", || Ok(interrupt::sleep(QUIET)?))?);
+    // The measured clients have added one key.
+    let lasting = i64::from(args.keys) + 1;
+    match server.watch("KEYS *", || server.list(lasting)) {
         Ok(pause) => pauses.push(pause),
         // The server refuses `KEYS` if the reply would be too long.
-        Err(Failure::Other(error @ PausesError::Refused { .. })) => println!("{error}"),
+        Err(Failure::Other(PausesError::Refused { command: "KEYS", reply })) => {
+            summary.keys_refused = Some(reply);
+        }
         Err(error) => return Err(error),
     }
 
@@ -167,25 +213,36 @@ fn measure(server: &Server, args: &PausesArgs) -> Result<Vec<Pause>, Failure> {
         reply => Err(refused("DEL", &reply)),
     })?);
 
-    // Time a trial fill, to choose an expiry time that comes after the real fill has finished.
-    let begun = Instant::now();
-    server.fill(args.keys / 4, "due", None)?;
-    let due = SystemTime::now() + 2 * begun.elapsed() + Duration::from_secs(1);
-    let due_ms = due.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
-    server.fill(args.keys / 4, "due", i64::try_from(due_ms).ok())?;
-    thread::sleep(due.duration_since(SystemTime::now()).unwrap_or_default());
+    // Start the clients before the keys expire, because the longest pause may come first.
+    interrupt::sleep(server.fill_expiring(args.keys / 4)?.saturating_sub(LEAD))?;
     pauses.push(server.watch("keys that expire", || {
-        while size(&mut connection)? > i64::from(args.keys) + 1 {
-            thread::sleep(Duration::from_millis(10));
+        let begun = Instant::now();
+        loop {
+            match size(&mut connection)? {
+                found if found == lasting => return Ok(()),
+                found if found < lasting || begun.elapsed() > REPLY_WITHIN => {
+                    return Err(miscounted("DBSIZE", found, lasting));
+                }
+                _ => thread::sleep(Duration::from_millis(10)),
+            }
         }
-        Ok(())
     })?);
     pauses.push(server.watch("FLUSHALL", || match connection.call(&[b"FLUSHALL"])? {
         Reply::Simple(_) => Ok(()),
         reply => Err(refused("FLUSHALL", &reply)),
     })?);
-    connection.call(&[b"FLUSHALL"])?; // the measured clients have written again
-    Ok(pauses)
+    Ok(())
+}
+
+fn size(connection: &mut Link) -> Result<i64, Failure> {
+    match connection.call(&[b"DBSIZE"])? {
+        Reply::Integer(keys) => Ok(keys),
+        reply => Err(refused("DBSIZE", &reply)),
+    }
+}
+
+fn miscounted(command: &'static str, found: i64, expected: i64) -> Failure {
+    Failure::Other(PausesError::KeyCount { command, found, expected })
 }
 
 fn refused(command: &'static str, reply: &Reply<'_>) -> Failure {
@@ -203,8 +260,42 @@ struct Server {
 }
 
 impl Server {
-    fn connect(self) -> io::Result<Connection> {
-        Connection::open(self.address, REPLY_WITHIN)
+    fn connect(self) -> io::Result<Link> {
+        Link::open(self.address)
+    }
+
+    fn check_empty(self, name: &str) -> Result<(), Failure> {
+        match size(&mut self.connect()?)? {
+            0 => Ok(()),
+            keys => Err(Failure::Other(PausesError::NotEmpty { address: name.to_owned(), keys })),
+        }
+    }
+
+    /// Removes the keys of the run, also after an interrupt. Waits only briefly unless the run
+    /// `is_complete`, because the server may be frozen.
+    fn clear(self, is_complete: bool) -> Result<(), Failure> {
+        let timeout = if is_complete { REPLY_WITHIN } else { 2 * STEP };
+        match Connection::open(self.address, timeout)?.call(&[b"FLUSHALL"])? {
+            Reply::Simple(_) => Ok(()),
+            reply => Err(refused("FLUSHALL", &reply)),
+        }
+    }
+
+    /// Writes `keys` keys that expire at the same moment. Returns the time until that moment.
+    fn fill_expiring(self, keys: u32) -> Result<Duration, Failure> {
+        // Time a trial fill, to choose an expiry time that comes after the real fill has finished.
+        let mut begun = Instant::now();
+        self.fill(keys, "due", None)?;
+        for _ in 0..EXPIRY_TRIES {
+            let due = SystemTime::now() + 2 * begun.elapsed() + Duration::from_secs(1);
+            let due_ms = due.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
+            begun = Instant::now();
+            self.fill(keys, "due", i64::try_from(due_ms).ok())?;
+            if let Ok(left) = due.duration_since(SystemTime::now()) {
+                return Ok(left);
+            }
+        }
+        Err(Failure::Other(PausesError::ExpiredEarly))
     }
 
     /// Writes `keys` small keys. `due_ms` is their expiry time in milliseconds since the Unix
@@ -226,7 +317,7 @@ impl Server {
                     }
                 }
             }
-            connection.send_raw(&commands)?;
+            connection.send(&last)?;
             for _ in batch {
                 match connection.reply()? {
                     Reply::Simple(_) => {}
@@ -237,22 +328,27 @@ impl Server {
         Ok(())
     }
 
-    /// Runs `KEYS *` and discards the reply, which has two lines per key.
-    fn list(self, keys: u32) -> Result<(), Failure> {
-        let mut stream = TcpStream::connect(self.address)?;
-        stream.set_read_timeout(Some(REPLY_WITHIN))?;
-        stream.write_all(&encode(&[b"KEYS", b"*"]))?;
-        let (mut chunk, mut lines) = (vec![0; 1 << 20], 0);
-        while lines < 2 * u64::from(keys) {
-            let count = stream.read(&mut chunk)?;
-            if count == 0 {
-                return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+    /// Runs `KEYS *`, which must find `keys` keys, and discards the reply.
+    fn list(self, keys: i64) -> Result<(), Failure> {
+        let mut connection = self.connect()?;
+        connection.send(&encode(&[b"KEYS", b"*"]))?;
+        let (mut reply, mut head) = (BufReader::with_capacity(1 << 20, connection), String::new());
+        reply.by_ref().take(HEAD_BYTES_MAX).read_line(&mut head)?;
+        let head = head.trim_end();
+        match head.strip_prefix('*').and_then(|count| count.parse().ok()) {
+            Some(found) if found == keys => {}
+            Some(found) => return Err(miscounted("KEYS", found, keys)),
+            None => {
+                return Err(refused("KEYS", &Reply::Error(head.trim_start_matches('-').into())));
             }
-            if lines == 0 && chunk[0] == b'-' {
-                let text = String::from_utf8_lossy(&chunk[1..count]).trim_end().to_owned();
-                return Err(refused("KEYS", &Reply::Error(text.into())));
-            }
-            lines += chunk[..count].iter().filter(|byte| **byte == b'\n').count() as u64;
+        }
+        // Each key takes two lines.
+        let mut lines = 0;
+        while lines < 2 * keys {
+            let chunk = reply.fill_buf()?;
+            lines += chunk.iter().filter(|byte| **byte == b'\n').count() as i64;
+            let count = chunk.len();
+            reply.consume(count);
         }
         Ok(())
     }
@@ -263,37 +359,106 @@ impl Server {
         beside: &'static str,
         act: impl FnOnce() -> Result<(), Failure>,
     ) -> Result<Pause, Failure> {
-        let is_over = AtomicBool::new(false);
+        let (is_over, started) = (&AtomicBool::new(false), &Barrier::new(3));
+        let (getter, setter) = (self.connect()?, self.connect()?);
         thread::scope(|scope| {
-            let ask = |words: &'static [&'static [u8]]| {
-                let is_over = &is_over;
-                scope.spawn(move || self.longest_wait(words, is_over))
+            let ask = |connection, words: &'static [&'static [u8]]| {
+                scope.spawn(move || {
+                    started.wait();
+                    longest_wait(connection, words, is_over)
+                })
             };
-            let clients = [ask(&[b"GET", b"watched"]), ask(&[b"SET", b"watched", b"0"])];
-            thread::sleep(Duration::from_millis(50)); // let the clients start
+            let clients =
+                [ask(getter, &[b"GET", b"watched"]), ask(setter, &[b"SET", b"watched", b"0"])];
+            started.wait();
+            thread::sleep(LEAD);
             let begun = Instant::now();
             let done = act();
             let seconds = begun.elapsed().as_secs_f64();
             is_over.store(true, Ordering::Relaxed);
             let [get, set] = clients.map(|client| client.join().expect("it does not panic"));
-            done?;
             let [longest_get_ms, longest_set_ms] =
                 [get?, set?].map(|longest| longest.as_secs_f64() * 1e3);
+            done?;
             Ok(Pause { beside, seconds, longest_get_ms, longest_set_ms })
         })
     }
+}
 
-    fn longest_wait(self, words: &[&[u8]], is_over: &AtomicBool) -> Result<Duration, Failure> {
-        let (mut connection, mut longest) = (self.connect()?, Duration::ZERO);
-        while !is_over.load(Ordering::Relaxed) {
-            let asked = Instant::now();
-            let reply = connection.call(words)?;
-            longest = longest.max(asked.elapsed());
-            if reply.error().is_some() {
-                return Err(refused("a request beside it", &reply));
-            }
-            thread::sleep(THINK);
+/// Repeats a request until the measurement `is_over`, but sends it at least once. Returns the
+/// longest latency.
+fn longest_wait(
+    mut connection: Link,
+    words: &[&[u8]],
+    is_over: &AtomicBool,
+) -> Result<Duration, Failure> {
+    let mut longest = Duration::ZERO;
+    loop {
+        let asked = Instant::now();
+        let reply = connection.call(words)?;
+        longest = longest.max(asked.elapsed());
+        if reply.error().is_some() {
+            return Err(refused("a measured GET or SET", &reply));
         }
-        Ok(longest)
+        if is_over.load(Ordering::Relaxed) {
+            return Ok(longest);
+        }
+        thread::sleep(THINK);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::net::TcpListener;
+    use std::sync::{Arc, Mutex};
+
+    use super::*;
+    use crate::testing::parse;
+
+    /// Runs the command against a server that answers by the name of a request, and expects it to
+    /// fail. Returns the JSON and the name of the last request.
+    fn run_against(answer: fn(&str) -> &'static str) -> (serde_json::Value, String) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let last = Arc::new(Mutex::new(String::new()));
+        let seen = Arc::clone(&last);
+        thread::spawn(move || {
+            for stream in listener.incoming() {
+                let mut client = Connection::over(stream.unwrap(), REPLY_WITHIN).unwrap();
+                let seen = Arc::clone(&seen);
+                thread::spawn(move || {
+                    while let Ok(Reply::Array(words)) = client.reply() {
+                        let reply = answer(&words[0].to_string());
+                        *seen.lock().unwrap() = words[0].to_string();
+                        let _ = client.send_raw(format!("{reply}\r\n").as_bytes());
+                    }
+                });
+            }
+        });
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let json = file.path().to_str().unwrap();
+        run(&parse(["test", "--addr", &address, "--keys", "1000", "--json", json])).unwrap_err();
+        let last = last.lock().unwrap().clone();
+        (serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap(), last)
+    }
+
+    #[test]
+    fn a_server_that_drops_writes_fails_the_run_and_is_cleared() {
+        let (found, last) = run_against(|name| match name {
+            "DBSIZE" => ":0",
+            "KEYS" => "*0",
+            _ => "+OK",
+        });
+        assert!(found["error"].to_string().contains("KEYS found 0 keys"), "{found}");
+        assert_eq!(found["pauses"][0]["beside"], "nothing");
+        assert_eq!(last, "FLUSHALL");
+    }
+
+    #[test]
+    fn a_server_with_keys_is_not_cleared() {
+        let (found, last) = run_against(|_| ":1");
+        assert!(found["error"].to_string().contains("use an empty server"), "{found}");
+        assert_eq!(last, "DBSIZE");
     }
 }

@@ -14,14 +14,17 @@ use clap::Args;
 use coracle::Consistency;
 use hdrhistogram::Histogram;
 use serde::Serialize;
+use thiserror::Error;
 
 use crate::embedded::cluster::{Cluster, Reads};
 use crate::embedded::drive::{Demand, drive};
 use crate::embedded::error::{RunError, check_no_failures};
-use crate::load::{LatencySummary, latency_histogram};
-use crate::page;
-use crate::report::{Progress, Table, grouped, write_json};
+use crate::embedded::meter::Driven;
+use crate::ending::conclude;
+use crate::latency::{LatencySummary, latency_histogram};
+use crate::report::{JsonError, Progress, Table, check_output, grouped};
 use crate::scratch::{FileArgs, scratch};
+use crate::{interrupt, page};
 
 /// Maximum number of reads in flight. A shard refuses more.
 const IN_FLIGHT_MAX: i64 = 4096;
@@ -49,6 +52,20 @@ pub struct ReadsArgs {
     drift_ppm: u32,
     #[command(flatten)]
     files: FileArgs,
+}
+
+/// The reason that a run has no valid result.
+#[derive(Debug, Error)]
+pub enum ReadsError {
+    /// A cluster does not start, or reads failed.
+    #[error(transparent)]
+    Run(#[from] RunError),
+    /// A measurement has no samples.
+    #[error("no read was answered in the measurement {0:?}; try more --seconds")]
+    NoAnswer(&'static str),
+    /// The results cannot be written.
+    #[error(transparent)]
+    Json(#[from] JsonError),
 }
 
 /// A read mode.
@@ -86,6 +103,7 @@ struct Figure {
     way: &'static str,
     in_flight: u32,
     reads_per_second: f64,
+    failed: u64,
     latency: LatencySummary,
 }
 
@@ -94,6 +112,7 @@ struct Sum {
     way: Way,
     in_flight: u32,
     reads: u64,
+    failed: u64,
     elapsed: Duration,
     latency: Histogram<u64>,
 }
@@ -101,34 +120,17 @@ struct Sum {
 /// Runs the command: measures, prints the table, writes the JSON.
 ///
 /// # Errors
-/// [`RunError`].
-pub fn run(args: &ReadsArgs) -> Result<(), RunError> {
-    let dir = scratch(&args.files.dir)?;
+/// [`ReadsError`].
+pub fn run(args: &ReadsArgs) -> Result<(), ReadsError> {
+    check_output(args.files.json.as_deref())?;
+    let dir = scratch(&args.files.dir).map_err(RunError::from)?;
     let with = start(args, &dir.path().join("with"), Some(args.drift_ppm))?;
     let without = start(args, &dir.path().join("without"), None)?;
-    let in_flights = if args.in_flight == 1 { vec![1] } else { vec![1, args.in_flight] };
-    let empty = |way, in_flight| Sum {
-        way,
-        in_flight,
-        reads: 0,
-        elapsed: Duration::ZERO,
-        latency: latency_histogram(),
-    };
-    let pairs = in_flights.iter().flat_map(|in_flight| WAYS.map(|way| empty(way, *in_flight)));
-    let mut sums: Vec<Sum> = pairs.collect();
-    let progress = Progress::new("reads", u64::from(args.rounds) * sums.len() as u64);
-    for round in 0..args.rounds as usize {
-        for at in 0..sums.len() {
-            let cluster = if sums[at].way.leases { &with } else { &without };
-            let speed = sums[at].add(cluster, args)?;
-            let Sum { way, in_flight, .. } = &sums[at];
-            let line = format!("{} {}: {} reads/s", in_flight, way.name, grouped(speed));
-            progress.step((round * sums.len() + at + 1) as u64, &line);
-        }
-    }
-    drop(progress);
+    let mut sums = plan(args);
+    let ending = measure(args, &with, &without, &mut sums);
     with.stop();
     without.stop();
+    sums.retain(|sum| sum.reads + sum.failed > 0);
     let figures: Vec<Figure> = sums.iter().map(Sum::figure).collect();
     for sum in &sums {
         page::distribution(
@@ -138,7 +140,45 @@ pub fn run(args: &ReadsArgs) -> Result<(), RunError> {
         );
     }
     print(args, &figures);
-    Ok(write_json(args.files.json.as_deref(), &figures)?)
+    conclude(args.files.json.as_deref(), &figures, ending)
+}
+
+/// Returns an empty sum for each measurement. A single node has no follower to read from.
+fn plan(args: &ReadsArgs) -> Vec<Sum> {
+    let in_flights = if args.in_flight == 1 { vec![1] } else { vec![1, args.in_flight] };
+    let empty = |way, in_flight| Sum {
+        way,
+        in_flight,
+        reads: 0,
+        failed: 0,
+        elapsed: Duration::ZERO,
+        latency: latency_histogram(),
+    };
+    let sums = in_flights.iter().flat_map(|in_flight| WAYS.map(|way| empty(way, *in_flight)));
+    sums.filter(|sum| args.nodes > 1 || !sum.way.on_follower).collect()
+}
+
+fn measure(
+    args: &ReadsArgs,
+    with: &Cluster,
+    without: &Cluster,
+    sums: &mut [Sum],
+) -> Result<(), ReadsError> {
+    let steps = args.rounds as usize * sums.len();
+    let progress = Progress::new("reads", steps as u64);
+    for step in (0..steps).take_while(|_| !interrupt::is_requested()) {
+        let sum = &mut sums[step % sums.len()];
+        let driven = sum.read(if sum.way.leases { with } else { without }, args)?;
+        sum.add(&driven)?;
+        let speed = grouped(per_second(driven.committed, driven.elapsed) as u64);
+        let line = format!("{} {}: {speed} reads/s", sum.in_flight, sum.way.name);
+        progress.step(step as u64 + 1, &line);
+    }
+    Ok(())
+}
+
+fn per_second(reads: u64, elapsed: Duration) -> f64 {
+    if elapsed.is_zero() { 0.0 } else { reads as f64 / elapsed.as_secs_f64() }
 }
 
 fn start(args: &ReadsArgs, dir: &Path, drift_ppm: Option<u32>) -> Result<Cluster, RunError> {
@@ -147,8 +187,8 @@ fn start(args: &ReadsArgs, dir: &Path, drift_ppm: Option<u32>) -> Result<Cluster
 }
 
 impl Sum {
-    /// Adds one measurement and returns its reads per second.
-    fn add(&mut self, cluster: &Cluster, args: &ReadsArgs) -> Result<u64, RunError> {
+    /// Makes one measurement.
+    fn read(&self, cluster: &Cluster, args: &ReadsArgs) -> Result<Driven, RunError> {
         let demand = Demand {
             shards: args.shards,
             value_bytes: 0,
@@ -159,20 +199,26 @@ impl Sum {
         let instead =
             if self.way.on_follower { cluster.followers(args.shards) } else { Vec::new() };
         let target = Reads { cluster, consistency: self.way.consistency, instead };
-        let driven = drive(&target, demand, |_, _| {})?;
-        check_no_failures(&driven, &format!("reads {}", self.way.name))?;
+        Ok(drive(&target, demand, |_, _| {})?)
+    }
+
+    /// Adds a measurement, and then fails if a read failed or none was answered.
+    fn add(&mut self, driven: &Driven) -> Result<(), ReadsError> {
         self.reads += driven.committed;
+        self.failed += driven.errors.values().sum::<u64>();
         self.elapsed += driven.elapsed;
         let added = self.latency.add(&driven.latency);
         added.expect("histograms of the same kind can be added");
-        Ok((driven.committed as f64 / driven.elapsed.as_secs_f64()) as u64)
+        check_no_failures(driven, &format!("reads {}", self.way.name))?;
+        if driven.committed == 0 { Err(ReadsError::NoAnswer(self.way.name)) } else { Ok(()) }
     }
 
     fn figure(&self) -> Figure {
         Figure {
             way: self.way.name,
             in_flight: self.in_flight,
-            reads_per_second: self.reads as f64 / self.elapsed.as_secs_f64(),
+            reads_per_second: per_second(self.reads, self.elapsed),
+            failed: self.failed,
             latency: LatencySummary::from(&self.latency),
         }
     }
@@ -183,9 +229,13 @@ fn print(args: &ReadsArgs, figures: &[Figure]) {
         "{} nodes, {} shard(s), {} rounds of {} s, drift of {} ppm",
         args.nodes, args.shards, args.rounds, args.seconds, args.drift_ppm
     );
-    let mut table = Table::new(title, &["in flight, way", "reads/s"]);
-    for Figure { way, in_flight, reads_per_second, .. } in figures {
-        table.row([format!("{in_flight} {way}"), grouped(*reads_per_second as u64)]);
+    let mut table = Table::new(title, &["in flight, way", "reads/s", "failed"]);
+    for Figure { way, in_flight, reads_per_second, failed, .. } in figures {
+        table.row([
+            format!("{in_flight} {way}"),
+            grouped(*reads_per_second as u64),
+            grouped(*failed),
+        ]);
     }
     table.print();
     let mut table = Table::new("", &LatencySummary::HEADS);
@@ -198,7 +248,7 @@ fn print(args: &ReadsArgs, figures: &[Figure]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::run_to_json;
+    use crate::testing::{parse, run_to_json};
 
     #[test]
     fn every_way_answers() {
@@ -206,5 +256,23 @@ mod tests {
         let found = found.as_array().expect("a list of figures");
         assert_eq!(found.len(), 2 * WAYS.len());
         assert!(found.iter().all(|figure| figure["latency"]["count"].as_u64() > Some(0)));
+    }
+
+    #[test]
+    fn failed_reads_are_counted_and_a_measurement_needs_an_answer() {
+        let sum = &mut plan(&parse(["test"]))[0];
+        let mut driven = Driven::default();
+        assert!(matches!(sum.add(&driven), Err(ReadsError::NoAnswer(_))));
+        assert_eq!(sum.figure().reads_per_second, 0.0);
+        driven.committed = 5;
+        driven.errors.insert("stopped".to_owned(), 3);
+        assert!(matches!(sum.add(&driven), Err(ReadsError::Run(_))));
+        assert_eq!(sum.figure().failed, 3);
+    }
+
+    #[test]
+    fn a_single_node_reports_no_follower_reads() {
+        let sums = plan(&parse(["test", "--nodes", "1"]));
+        assert!(!sums.is_empty() && sums.iter().all(|sum| !sum.way.on_follower));
     }
 }

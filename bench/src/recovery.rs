@@ -15,9 +15,11 @@ use clap::Args;
 use coracle::runtime::{CoreSpec, GlommioEnv, RuntimeError, preflight, spawn_core};
 use coracle::uring::{UringDisk, UringOptions};
 use coracle_engine::env::Env;
-use coracle_wal::{AppendError, Options, Record, RecordView, Recovery, Replay, SegmentInfo, Wal};
+use coracle_wal::limits::BATCH_BYTES_MAX;
+use coracle_wal::{AppendError, Options, Record, RecordView, Replay, SegmentInfo, Wal};
 use serde::Serialize;
 
+use crate::ending::{conclude, interruptible};
 use crate::report::{self, Progress, Table};
 use crate::scratch::scratch;
 use crate::wal::{WalBenchError, raw};
@@ -29,13 +31,13 @@ pub struct RecoveryArgs {
     #[arg(long)]
     dir: PathBuf,
     /// MiB of records in the log
-    #[arg(long, default_value_t = 1024)]
+    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u64).range(1..=1 << 24))]
     mib: u64,
     /// Size of a record's payload in bytes
-    #[arg(long, default_value_t = 4096)]
-    record_bytes: usize,
+    #[arg(long, default_value_t = 4096, value_parser = clap::value_parser!(u64).range(0..=BATCH_BYTES_MAX as u64))]
+    record_bytes: u64,
     /// Number of times to repeat each measurement
-    #[arg(long, default_value_t = 5)]
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
     /// Pin the core to this CPU
     #[arg(long)]
@@ -43,6 +45,13 @@ pub struct RecoveryArgs {
     /// Write all results to this file, as JSON
     #[arg(long)]
     json: Option<PathBuf>,
+}
+
+impl RecoveryArgs {
+    /// Returns the number of records in the log.
+    fn records(&self) -> u64 {
+        (self.mib << 20).div_ceil(self.record_bytes.max(1))
+    }
 }
 
 /// The measurements of one method of reading the log.
@@ -90,16 +99,21 @@ impl Replay for Visitor {
 /// # Errors
 /// See [`WalBenchError`].
 pub fn run(args: &RecoveryArgs) -> Result<(), WalBenchError> {
+    report::check_output(args.json.as_deref())?;
     preflight::prepare(1, coracle::runtime::IO_MEMORY_BYTES).map_err(RuntimeError::from)?;
     let scratch = scratch(&args.dir)?;
     let spec = || CoreSpec::new("bench").pinned_to(args.cpu);
     let (path, arguments) = (scratch.path().to_owned(), args.clone());
-    spawn_core(spec(), move |env| async move { write(env, &path, &arguments).await })?.join()??;
+    let writing = spawn_core(spec(), move |env| async move {
+        interruptible(write(env, &path, &arguments)).await
+    })?;
     let (path, arguments) = (scratch.path().to_owned(), args.clone());
-    let core = spawn_core(spec(), move |_| async move { measure(&path, &arguments).await })?;
-    let layers = core.join()??;
+    let (layers, ending) = match writing.join()? {
+        Ok(()) => spawn_core(spec(), move |_| read_back(path, arguments))?.join()?,
+        Err(error) => (Vec::new(), Err(error)),
+    };
     print(&layers);
-    Ok(report::write_json(args.json.as_deref(), &layers)?)
+    conclude(args.json.as_deref(), &layers, ending)
 }
 
 /// Writes the log and leaves it as a killed process would.
@@ -112,9 +126,9 @@ async fn write(env: GlommioEnv, dir: &Path, args: &RecoveryArgs) -> Result<(), W
         // exits.
         let _ = driver.run().await;
     });
-    let payload = vec![0x5a; args.record_bytes];
+    let payload = vec![0x5a; args.record_bytes as usize];
     let record = [Record { stream: 1, kind: 1, head: &[], body: &payload }];
-    let mut left = (args.mib << 20) / (args.record_bytes as u64).max(1);
+    let mut left = args.records();
     while left > 0 {
         match wal.append(&record) {
             Ok(_) => left -= 1,
@@ -129,6 +143,9 @@ async fn write(env: GlommioEnv, dir: &Path, args: &RecoveryArgs) -> Result<(), W
         wal.durable_beyond(wal.durable()).await?;
     }
     while wal.stats().summaries + 1 < wal.stats().segments {
+        if let Some(failure) = wal.failure() {
+            return Err(failure.into());
+        }
         summarize(&wal);
         env.sleep(Duration::from_millis(1)).await;
     }
@@ -141,10 +158,21 @@ fn summarize(wal: &Wal<UringDisk>) {
     }
 }
 
-async fn measure(dir: &Path, args: &RecoveryArgs) -> Result<Vec<Layer>, WalBenchError> {
-    let disk = UringDisk::open_with(dir, UringOptions::default()).await?;
+/// Returns the methods that were measured at least once, and how the measurement ended.
+async fn read_back(dir: PathBuf, args: RecoveryArgs) -> (Vec<Layer>, Result<(), WalBenchError>) {
     let names = ["raw", "open", "summaries", "reader"];
     let mut layers = names.map(|name| Layer { name, ..Layer::default() });
+    let ending = interruptible(measure(&dir, &args, &mut layers)).await;
+    (layers.into_iter().filter(|layer| !layer.seconds.is_empty()).collect(), ending)
+}
+
+async fn measure(
+    dir: &Path,
+    args: &RecoveryArgs,
+    layers: &mut [Layer; 4],
+) -> Result<(), WalBenchError> {
+    let disk = UringDisk::open_with(dir, UringOptions::default()).await?;
+    let written = args.records() * args.record_bytes;
     let progress = Progress::new("reading", u64::from(args.rounds));
     for round in 0..args.rounds {
         let files = segment_files(dir)?;
@@ -153,7 +181,12 @@ async fn measure(dir: &Path, args: &RecoveryArgs) -> Result<Vec<Layer>, WalBench
         layers[0].add(bytes, start.elapsed());
         for (layer, summaries) in [(1, false), (2, true)] {
             let start = Instant::now();
-            let (wal, recovery) = open(&disk, summaries).await?;
+            let mut visitor = Visitor { summaries, payload_bytes: 0 };
+            let (wal, _, recovery) =
+                Wal::open(disk.clone(), Options::default(), &mut visitor).await?;
+            if !summaries && visitor.payload_bytes != written {
+                return Err(WalBenchError::Replayed { replayed: visitor.payload_bytes, written });
+            }
             layers[layer].add(recovery.bytes, start.elapsed());
             if !summaries {
                 continue;
@@ -167,16 +200,7 @@ async fn measure(dir: &Path, args: &RecoveryArgs) -> Result<Vec<Layer>, WalBench
         }
         progress.step(u64::from(round) + 1, "rounds");
     }
-    Ok(layers.to_vec())
-}
-
-async fn open(
-    disk: &UringDisk,
-    summaries: bool,
-) -> Result<(Wal<UringDisk>, Recovery), WalBenchError> {
-    let mut visitor = Visitor { summaries, payload_bytes: 0 };
-    let (wal, _, recovery) = Wal::open(disk.clone(), Options::default(), &mut visitor).await?;
-    Ok((wal, recovery))
+    Ok(())
 }
 
 /// Returns the paths of the segment files, in order.
@@ -206,4 +230,21 @@ fn print(layers: &[Layer]) {
         ]);
     }
     table.print();
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::testing::parse;
+
+    #[test]
+    fn a_log_that_lost_its_records_has_no_replay_rate() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, args) = (dir.path().to_owned(), parse("test --dir . --mib 1".split(' ')));
+        let core = spawn_core(CoreSpec::new("test"), move |_| read_back(path, args)).unwrap();
+        let (layers, ending) = core.join().unwrap();
+        assert!(matches!(ending, Err(WalBenchError::Replayed { replayed: 0, .. })), "{ending:?}");
+        assert!(layers.iter().all(|layer| layer.name == "raw"), "{layers:?}");
+    }
 }

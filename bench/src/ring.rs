@@ -9,6 +9,8 @@ use std::os::fd::AsRawFd;
 use coracle::uring::bare::{IoUring, opcode, types};
 use coracle_wal::AlignedBuf;
 
+use crate::ending::check_interrupt;
+
 /// Size of one read or write, the same as a chunk of a snapshot.
 pub const BLOCK_BYTES: usize = 1 << 20;
 
@@ -20,7 +22,7 @@ pub enum Way {
 }
 
 /// Reads or writes a block at each file and offset, with one request in flight for each buffer.
-/// Returns the number of bytes transferred. Blocks the thread.
+/// Returns the number of bytes transferred. Blocks the thread, and fails after an interrupt.
 pub fn transfer_blocks<'a>(
     way: Way,
     mut places: impl Iterator<Item = (&'a File, u64)>,
@@ -29,8 +31,12 @@ pub fn transfer_blocks<'a>(
     let mut ring = IoUring::new(bufs.len() as u32)?;
     let mut free: Vec<usize> = (0..bufs.len()).collect();
     let mut bytes = 0;
+    // After a failure, the requests in flight must complete before the caller frees the buffers.
+    let mut ending = Ok(());
     loop {
-        while let Some(&slot) = free.last()
+        ending = ending.and_then(|()| check_interrupt());
+        while ending.is_ok()
+            && let Some(&slot) = free.last()
             && let Some((file, offset)) = places.next()
         {
             free.pop();
@@ -41,19 +47,19 @@ pub fn transfer_blocks<'a>(
                 Way::Write => opcode::Write::new(fd, buf, len).offset(offset).build(),
             };
             // SAFETY: the file outlives this call, and the buffer is not touched until its
-            // completion is received. On an error, the program exits.
+            // completion is received. If the ring itself fails, the program exits.
             let pushed = unsafe { ring.submission().push(&entry.user_data(slot as u64)) };
             pushed.map_err(io::Error::other)?;
         }
         if free.len() == bufs.len() {
-            return Ok(bytes);
+            return ending.map(|()| bytes);
         }
         ring.submit_and_wait(1)?;
         for entry in ring.completion() {
-            if entry.result() < 0 {
-                return Err(io::Error::from_raw_os_error(-entry.result()));
+            match u64::try_from(entry.result()) {
+                Ok(count) => bytes += count,
+                Err(_) => ending = Err(io::Error::from_raw_os_error(-entry.result())),
             }
-            bytes += entry.result() as u64;
             free.push(entry.user_data() as usize);
         }
     }

@@ -27,6 +27,7 @@ use thiserror::Error;
 use self::log::Log;
 use self::raw::RawDevice;
 use self::verdict::{MethodFigures, verdict};
+use crate::ending::{conclude, interruptible};
 use crate::page;
 use crate::report::{self, Progress, Table};
 use crate::scratch::{ScratchError, scratch};
@@ -50,7 +51,7 @@ pub struct WalArgs {
     #[arg(long, default_value_t = 0)]
     spin_us: u64,
     /// Measure only the rows whose name contains this
-    #[arg(long)]
+    #[arg(long, value_parser = parse_only)]
     only: Option<String>,
     /// Run for a few seconds instead of about a minute
     #[arg(long)]
@@ -58,6 +59,13 @@ pub struct WalArgs {
     /// Write all results to this file, as JSON
     #[arg(long)]
     json: Option<PathBuf>,
+}
+
+fn parse_only(part: &str) -> Result<String, String> {
+    if CASES.iter().any(|case| case.name.contains(part)) {
+        return Ok(part.to_owned());
+    }
+    Err(format!("no row has such a name; the rows are {:?}", CASES.map(|case| case.name)))
 }
 
 /// Why a measurement of the log ended early.
@@ -84,6 +92,14 @@ pub enum WalBenchError {
     /// The log could not be read.
     #[error("{0}")]
     Read(#[from] coracle_wal::ReadError),
+    /// The log returned other records than were written to it.
+    #[error("the log replayed {replayed} bytes of payload, but {written} were written")]
+    Replayed {
+        /// Payload bytes that were replayed.
+        replayed: u64,
+        /// Payload bytes that were written.
+        written: u64,
+    },
     /// The results could not be written.
     #[error(transparent)]
     Json(#[from] report::JsonError),
@@ -234,63 +250,89 @@ struct Report {
     verdict: Vec<String>,
 }
 
+/// The measurements so far.
+#[derive(Default)]
+struct Measured {
+    sync: String,
+    o_direct: bool,
+    /// The samples of the three layers, for each case that has completed a round.
+    cases: Vec<(Case, [Sample; 3])>,
+    methods: Vec<MethodFigures>,
+}
+
 /// Runs the command.
 ///
 /// # Errors
 /// See [`WalBenchError`].
 pub fn run(args: &WalArgs) -> Result<(), WalBenchError> {
+    report::check_output(args.json.as_deref())?;
     preflight::prepare(1, coracle::runtime::IO_MEMORY_BYTES).map_err(RuntimeError::from)?;
     let scratch = scratch(&args.dir)?;
+    let device = DeviceFacts::of(scratch.path())?;
     let (spec, path) = (CoreSpec::new("bench").pinned_to(args.cpu), scratch.path().to_owned());
     let arguments = args.clone();
-    let core = spawn_core(spec, move |env| async move { measure(env, &path, &arguments).await })?;
-    let report = core.join()??;
+    let core = spawn_core(spec, move |env| async move {
+        let mut measured = Measured::default();
+        let ending = interruptible(measure(env, &path, &arguments, &mut measured)).await;
+        (measured, ending)
+    })?;
+    let (Measured { sync, o_direct, cases, methods }, ending) = core.join()?;
+    for (case, samples) in &cases {
+        for (layer, sample) in ["raw", "disk", "wal"].into_iter().zip(samples) {
+            page::distribution(case.name, layer, &sample.latency_ns);
+        }
+    }
+    let rows = cases.iter().map(|(case, samples)| row_of(case, samples)).collect();
+    let verdict = match ending {
+        Ok(()) => verdict(&device, &methods),
+        Err(_) => vec!["none, because the run ended early".to_owned()],
+    };
+    let report = Report { device, sync, o_direct, rows, methods, verdict };
     print(&report);
-    Ok(report::write_json(args.json.as_deref(), &report)?)
+    conclude(args.json.as_deref(), &report, ending)
 }
 
-async fn measure(env: GlommioEnv, dir: &Path, args: &WalArgs) -> Result<Report, WalBenchError> {
+async fn measure(
+    env: GlommioEnv,
+    dir: &Path,
+    args: &WalArgs,
+    measured: &mut Measured,
+) -> Result<(), WalBenchError> {
     let options =
         UringOptions { sync_method: args.sync_method, spin: Duration::from_micros(args.spin_us) };
     let disk = UringDisk::open_with(dir, options).await?;
-    let method = disk.sync_choice().method;
-    let mut raw = RawDevice::new(&dir.join("raw"), method, disk.is_direct())?;
+    (measured.sync, measured.o_direct) = (disk.sync_choice().reason.clone(), disk.is_direct());
+    let mut raw = RawDevice::new(&dir.join("raw"), disk.sync_choice().method, disk.is_direct())?;
     let file = disk.open("raw", OpenMode::Existing).await?;
     let (round, rounds) = if args.quick { (0.1, 2) } else { (0.4, 5) };
     let time = Duration::from_secs_f64(round);
     let wanted = |case: &Case| args.only.as_ref().is_none_or(|part| case.name.contains(part));
     let cases: Vec<Case> = CASES.into_iter().filter(wanted).collect();
     let progress = Progress::new("wal", cases.len() as u64);
-    let mut rows = Vec::new();
     let log = Log::open(&env, &dir.join("log"), options).await?;
     if !args.quick {
         log.warm_up().await?;
     }
-    for case in &cases {
-        let mut samples = [Sample::new(), Sample::new(), Sample::new()];
+    for (at, case) in cases.into_iter().enumerate() {
         for _ in 0..rounds {
             log.settle(&env).await?;
-            samples[0].add(&raw.run(case.raw_bytes, case.raw_depth, time, case.mode)?);
+            let on_device = raw.run(case.raw_bytes, case.raw_depth, time, case.mode)?;
             let busy = Computing::start(&env, case.mode);
-            samples[1].add(&run_disk(&file, case.raw_bytes, case.raw_depth, time).await?);
-            samples[2]
-                .add(&log.run(case.record_bytes, case.records, case.counted as u64, time).await?);
+            let on_disk = run_disk(&file, case.raw_bytes, case.raw_depth, time).await?;
+            let in_log =
+                log.run(case.record_bytes, case.records, case.counted as u64, time).await?;
             drop(busy);
+            let samples = [on_device, on_disk, in_log];
+            match measured.cases.get_mut(at) {
+                Some((_, sums)) => sums.iter_mut().zip(&samples).for_each(|(sum, s)| sum.add(s)),
+                None => measured.cases.push((case, samples)),
+            }
         }
-        for (layer, sample) in ["raw", "disk", "wal"].into_iter().zip(&samples) {
-            page::distribution(case.name, layer, &sample.latency_ns);
-        }
-        let row = row_of(case, &samples);
-        rows.push(row);
-        progress.step(rows.len() as u64, case.name);
+        progress.step(at as u64 + 1, case.name);
     }
     log.close().await?;
-    let (sync, o_direct) = (disk.sync_choice().reason.clone(), disk.is_direct());
     drop((file, disk)); // a directory has one owner at a time
-    let methods = measure_methods(&env, dir, time * rounds, &progress).await?;
-    let device = DeviceFacts::of(dir)?;
-    let verdict = verdict(&device, &methods);
-    Ok(Report { device, sync, o_direct, rows, methods, verdict })
+    measure_methods(&env, dir, time * rounds, &progress, &mut measured.methods).await
 }
 
 fn row_of(case: &Case, samples: &[Sample; 3]) -> Row {
@@ -311,8 +353,8 @@ async fn measure_methods(
     dir: &Path,
     time: Duration,
     progress: &Progress,
-) -> Result<Vec<MethodFigures>, WalBenchError> {
-    let mut all = Vec::new();
+    all: &mut Vec<MethodFigures>,
+) -> Result<(), WalBenchError> {
     for method in [SyncMethod::Linked, SyncMethod::Dsync, SyncMethod::BufferedNone] {
         let disk = UringDisk::open(dir, method).await?;
         let file = disk.open("raw", OpenMode::Existing).await?;
@@ -331,10 +373,11 @@ async fn measure_methods(
         });
         progress.note(&format!("{method} done"));
     }
-    Ok(all)
+    Ok(())
 }
 
-/// Keeps `depth` durable writes in flight through the disk of a core.
+/// Keeps `depth` durable writes in flight through the disk of a core. Makes at least one write,
+/// so that no figure comes from an empty sample.
 async fn run_disk(
     file: &UringFile,
     bytes: usize,
@@ -348,7 +391,7 @@ async fn run_disk(
         let position = position.clone();
         async move {
             let mut sample = Sample::new();
-            while start.elapsed() < time {
+            while sample.bytes == 0 || start.elapsed() < time {
                 let at = position.get();
                 let next = at + bytes as u64;
                 position.set(if next + bytes as u64 > raw::FILE_BYTES { 0 } else { next });

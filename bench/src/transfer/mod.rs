@@ -8,7 +8,7 @@
 mod raw;
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -29,11 +29,14 @@ use futures_util::StreamExt;
 use serde::Serialize;
 use thiserror::Error;
 
+use crate::ending::{conclude, interruptible};
 use crate::report::{self, Progress, Table};
 use crate::ring::Way;
 use crate::scratch::{ScratchError, scratch};
 
 const CHUNK_BYTES: usize = 1 << 20;
+/// Largest size that an option accepts, in MiB.
+const MIB_MAX: u64 = 1 << 24;
 const LOG_ID: [u8; 16] = [7; 16];
 const ID: SnapshotId = SnapshotId { shard: ShardId(0), index: LogIndex(1), term: Term(1) };
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,16 +51,16 @@ pub struct TransferArgs {
     #[arg(long)]
     to: Option<PathBuf>,
     /// Size of the snapshot in MiB
-    #[arg(long, default_value_t = 1024)]
+    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u64).range(1..=MIB_MAX))]
     mib: u64,
     /// Number of rounds; the median is reported
-    #[arg(long, default_value_t = 5)]
-    rounds: usize,
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
+    rounds: u64,
     /// Number of outstanding requests
-    #[arg(long, default_value_t = PullLimits::default().requests_outstanding)]
-    window: usize,
+    #[arg(long, default_value_t = PullLimits::default().requests_outstanding as u64, value_parser = clap::value_parser!(u64).range(1..))]
+    window: u64,
     /// MiB to receive between syncs
-    #[arg(long, default_value_t = PullLimits::default().sync_every_bytes >> 20)]
+    #[arg(long, default_value_t = PullLimits::default().sync_every_bytes >> 20, value_parser = clap::value_parser!(u64).range(0..=MIB_MAX))]
     sync_mib: u64,
     /// Pin sender and receiver to these CPUs
     #[arg(long, num_args = 2)]
@@ -110,12 +113,13 @@ struct Round {
 struct Report {
     mib: u64,
     rounds: Vec<Round>,
-    median: Round,
+    /// Absent, like the ratios, if no round was completed.
+    median: Option<Round>,
     /// The pull rate divided by the lowest of the read, write and loopback rates.
-    to_least: f64,
+    to_least: Option<f64>,
     /// The pull rate divided by the lower of the concurrent read-and-write rate and the loopback
     /// rate.
-    to_least_at_once: f64,
+    to_least_at_once: Option<f64>,
 }
 
 /// Runs the command.
@@ -123,67 +127,86 @@ struct Report {
 /// # Errors
 /// See [`TransferBenchError`].
 pub fn run(args: &TransferArgs) -> Result<(), TransferBenchError> {
+    report::check_output(args.json.as_deref())?;
     preflight::prepare(2, coracle::runtime::IO_MEMORY_BYTES).map_err(RuntimeError::from)?;
     let from = scratch(&args.dir)?;
     let to = scratch(args.to.as_ref().unwrap_or(&args.dir))?;
+    let mut rounds = Vec::new();
+    let ending = measure(args, from.path(), to.path(), &mut rounds);
+    let report = summary(args.mib, rounds);
+    show(&report);
+    conclude(args.json.as_deref(), &report, ending)
+}
+
+/// Transfers from the directory `from` to `to`, and adds each completed round to `rounds`.
+fn measure(args: &TransferArgs, from: &Path, to: &Path, rounds: &mut Vec<Round>) -> Outcome {
     for name in ["store", "raw"] {
-        std::fs::create_dir(from.path().join(name))?;
-        std::fs::create_dir(to.path().join(name))?;
+        std::fs::create_dir(from.join(name))?;
+        std::fs::create_dir(to.join(name))?;
     }
     let cpu = |place: usize| args.cpus.as_ref().map(|cpus| cpus[place]);
     let bytes = args.mib << 20;
-    let source = from.path().join("raw/source");
+    let (source, target) = (from.join("raw/source"), to.join("raw/target"));
     raw::run(&source, bytes, Way::Write)?;
 
-    let (address, sender) = start_sender(from.path().join("store"), args.mib, cpu(0))?;
-    let receiver = start_receiver(to.path().join("store"), address, args, cpu(1))?;
+    let (address, _sender) = start_sender(from.join("store"), args.mib, cpu(0))?;
+    let receiver = start_receiver(to.join("store"), address, args, cpu(1))?;
 
-    let progress = Progress::new("transfer", args.rounds as u64);
-    let target = to.path().join("raw/target");
+    let progress = Progress::new("transfer", args.rounds);
     let rate = |time: Duration| args.mib as f64 / time.as_secs_f64();
-    let mut rounds = Vec::new();
-    for number in 1..=args.rounds {
+    let ending = (1..=args.rounds).try_for_each(|number| {
         let read = rate(raw::run(&source, bytes, Way::Read)?);
         let write = rate(raw::run(&target, bytes, Way::Write)?);
         let read_and_write = rate(raw::both(&source, &target, bytes)?);
         std::fs::remove_file(&target)?;
         let loopback = rate(raw::loopback(bytes)?);
         let pull = rate(receiver.pull()?);
-        let round = Round { read, write, read_and_write, loopback, pull };
         let text = format!(
-            "pull {pull:.0} MiB/s; raw: read {read:.0}, write {write:.0}, both at once {read_and_write:.0}, \
-             loopback {loopback:.0}"
+            "pull {pull:.0} MiB/s; raw: read {read:.0}, write {write:.0}, both at once \
+             {read_and_write:.0}, loopback {loopback:.0}"
         );
-        progress.step(number as u64, &text);
-        rounds.push(round);
+        progress.step(number, &text);
+        rounds.push(Round { read, write, read_and_write, loopback, pull });
+        Ok(())
+    });
+    // If a pull failed, the receiver's error says why.
+    receiver.end().and(ending)
+}
+
+impl Round {
+    /// Returns the median of each rate, or `None` if there are no rounds.
+    fn median(rounds: &[Self]) -> Option<Self> {
+        let median = |part: fn(&Self) -> f64| report::median(rounds.iter().map(part));
+        Some(Self {
+            read: median(|round| round.read)?,
+            write: median(|round| round.write)?,
+            read_and_write: median(|round| round.read_and_write)?,
+            loopback: median(|round| round.loopback)?,
+            pull: median(|round| round.pull)?,
+        })
     }
-    drop(progress);
-    receiver.end()?;
-    drop(sender);
-    let report = summary(args.mib, rounds);
-    show(&report);
-    Ok(report::write_json(args.json.as_deref(), &report)?)
 }
 
 fn summary(mib: u64, rounds: Vec<Round>) -> Report {
-    let median = |part: fn(&Round) -> f64| report::median(rounds.iter().map(part)).unwrap_or(0.0);
-    let median = Round {
-        read: median(|round| round.read),
-        write: median(|round| round.write),
-        read_and_write: median(|round| round.read_and_write),
-        loopback: median(|round| round.loopback),
-        pull: median(|round| round.pull),
-    };
-    let least = median.read.min(median.write).min(median.loopback);
-    let at_once = median.read_and_write.min(median.loopback);
-    let (to_least, to_least_at_once) = (median.pull / least, median.pull / at_once);
+    let median = Round::median(&rounds);
+    let to_least = median.map(|rates| rates.pull / rates.read.min(rates.write).min(rates.loopback));
+    let to_least_at_once =
+        median.map(|rates| rates.pull / rates.read_and_write.min(rates.loopback));
     Report { mib, rounds, median, to_least, to_least_at_once }
 }
 
 fn show(report: &Report) {
+    let Report {
+        median: Some(median),
+        to_least: Some(to_least),
+        to_least_at_once: Some(at_once),
+        ..
+    } = *report
+    else {
+        return report::print("no round was completed\n");
+    };
     let title = format!("A snapshot of {} MiB, medians of {}", report.mib, report.rounds.len());
     let mut table = Table::new(title, &["", "MiB/s"]);
-    let median = &report.median;
     for (name, value) in [
         ("raw read", median.read),
         ("raw write", median.write),
@@ -194,25 +217,23 @@ fn show(report: &Report) {
         table.row([name.to_owned(), format!("{value:.0}")]);
     }
     let percent = |value: f64| format!("{:.0} %", value * 100.0);
-    table.row(["pull to least of read, write, loopback".to_owned(), percent(report.to_least)]);
-    table.row([
-        "pull to least of both at once, loopback".to_owned(),
-        percent(report.to_least_at_once),
-    ]);
+    table.row(["pull to least of read, write, loopback".to_owned(), percent(to_least)]);
+    table.row(["pull to least of both at once, loopback".to_owned(), percent(at_once)]);
     table.print();
 }
 
 type Outcome = Result<(), TransferBenchError>;
 
-/// Starts a core that serves a snapshot until the program exits.
+/// Starts a core that serves a snapshot until the program exits or is interrupted.
 fn start_sender(
     dir: PathBuf,
     mib: u64,
     cpu: Option<usize>,
 ) -> Result<(String, CoreHandle<Outcome>), TransferBenchError> {
     let (told, address) = mpsc::channel();
-    let core =
-        spawn_core(CoreSpec::new("sender").pinned_to(cpu), move |env| send(env, dir, mib, told))?;
+    let core = spawn_core(CoreSpec::new("sender").pinned_to(cpu), move |env| {
+        interruptible(send(env, dir, mib, told))
+    })?;
     match address.recv() {
         Ok(address) => Ok((address, core)),
         Err(_) => {
@@ -277,12 +298,12 @@ fn start_receiver(
     let (start, started) = unbounded();
     let (told, took) = mpsc::channel();
     let limits = PullLimits {
-        requests_outstanding: args.window,
+        requests_outstanding: args.window as usize,
         sync_every_bytes: args.sync_mib << 20,
         ..PullLimits::default()
     };
     let core = spawn_core(CoreSpec::new("receiver").pinned_to(cpu), move |env| {
-        receive(env, dir, address, limits, started, told)
+        interruptible(receive(env, dir, address, limits, started, told))
     })?;
     Ok(ReceiverCore { core, start, took })
 }

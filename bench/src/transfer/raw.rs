@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use coracle_wal::AlignedBuf;
 
+use crate::ending::check_interrupt;
 use crate::ring::{BLOCK_BYTES, Way, transfer_blocks};
 
 /// Requests in flight, enough to saturate a fast device.
@@ -60,6 +61,7 @@ pub(super) fn loopback(bytes: u64) -> io::Result<Duration> {
     let mut buf = vec![0; BLOCK_BYTES];
     let start = Instant::now();
     for _ in 0..bytes / BLOCK_BYTES as u64 {
+        check_interrupt()?;
         stream.read_exact(&mut buf)?;
     }
     let elapsed = start.elapsed();
@@ -71,7 +73,7 @@ pub(super) fn loopback(bytes: u64) -> io::Result<Duration> {
 pub(super) fn both(from: &Path, to: &Path, bytes: u64) -> io::Result<Duration> {
     let from = from.to_owned();
     let reading = thread::spawn(move || run(&from, bytes, Way::Read));
-    let wrote = run(to, bytes, Way::Write)?;
+    let wrote = run(to, bytes, Way::Write);
     let read = reading.join().map_err(|_| io::Error::other("the reading thread panicked"))??;
-    Ok(wrote.max(read))
+    Ok(wrote?.max(read))
 }

@@ -78,7 +78,8 @@ impl Log {
         let record = [Record { stream: 1, kind: 1, head: &[], body: &payload }];
         let mut sample = Sample::new();
         let mut window: VecDeque<(Lsn, Instant)> = VecDeque::with_capacity(count);
-        let (start, mut now) = (Instant::now(), Instant::now());
+        let start = Instant::now();
+        let mut now = start;
         let mut trimmed = self.wal.durable();
         loop {
             let goes_on = now - start < time;

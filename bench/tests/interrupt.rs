@@ -1,0 +1,185 @@
+//! Tests how the commands that measure the machine end: after Ctrl-C, and when a run cannot have a
+//! result. Signals and exit codes belong to a process, so the program runs as one.
+
+#![allow(clippy::unwrap_used)]
+
+use std::fs;
+use std::net::{SocketAddr, TcpListener};
+use std::process::{Command, ExitStatus};
+use std::time::{Duration, Instant};
+
+use coracle::{LocalCluster, LocalClusterConfig};
+use coracle_process::Process;
+use coracle_resp::connection::Connection;
+use coracle_resp::resp::Reply;
+use serde_json::Value;
+use tempfile::TempDir;
+
+/// Timeout of every wait. An uninterrupted run would take much longer.
+const TIMEOUT: Duration = Duration::from_secs(90);
+
+fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let begun = Instant::now();
+    loop {
+        if let Some(found) = poll() {
+            return found;
+        }
+        assert!(begun.elapsed() < TIMEOUT, "timed out waiting for {what}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// The program, running in a directory with an empty subdirectory `data`. With `--server /bin/sh`,
+/// its nodes run the script `serve`, and never become ready.
+struct Run {
+    process: Process,
+    dir: TempDir,
+}
+
+impl Run {
+    fn start(line: &str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("data")).unwrap();
+        fs::write(dir.path().join("serve"), ": >started; exec sleep 600").unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_coracle-bench"));
+        command.args(line.split(' ')).current_dir(&dir);
+        Self { process: Process::start(line, command, &dir.path().join("log")).unwrap(), dir }
+    }
+
+    fn wait_for_output(&self, text: &str) {
+        until(text, || self.process.output().contains(text).then_some(()));
+    }
+
+    /// Waits for the exit, and checks that no data is left.
+    fn end(&mut self) -> ExitStatus {
+        let status = until("the exit", || self.process.ended());
+        assert_eq!(fs::read_dir(self.dir.path().join("data")).unwrap().count(), 0);
+        status
+    }
+
+    /// Interrupts the run, and returns the file `out`.
+    fn interrupt(&mut self) -> Value {
+        self.process.signal(libc::SIGINT);
+        assert_eq!(self.end().code(), Some(130));
+        serde_json::from_slice(&fs::read(self.dir.path().join("out")).unwrap()).unwrap()
+    }
+}
+
+/// Interrupts `line` when it has printed `progress`. Its output must then have `table`, and its
+/// JSON a positive number at `pointer`.
+fn keeps_results(line: &str, progress: &str, table: &str, pointer: &str) {
+    let mut run = Run::start(&format!("{line} --json out"));
+    run.wait_for_output(progress);
+    let found = run.interrupt();
+    assert!(run.process.output().contains(table));
+    assert!(found.pointer(pointer).and_then(Value::as_f64) > Some(0.0), "{found}");
+}
+
+const FIRST_STEP: &str = "    1  ";
+
+#[test]
+fn wal_keeps_its_rows_and_gives_no_verdict() {
+    let verdict = "none, because the run ended early";
+    keeps_results("wal --dir data --quick", FIRST_STEP, verdict, "/rows/0/wal/per_s");
+}
+
+#[test]
+fn recovery_keeps_its_rounds() {
+    let line = "recovery --dir data --mib 1 --rounds 1000000";
+    keeps_results(line, FIRST_STEP, "reading a log", "/3/seconds/0");
+}
+
+#[test]
+fn transfer_keeps_its_rounds() {
+    let line = "transfer --dir data --mib 1 --rounds 1000000";
+    keeps_results(line, FIRST_STEP, "medians of", "/median/pull");
+}
+
+#[test]
+fn reads_keeps_its_measurements() {
+    let line = "reads --dir data --nodes 1 --seconds 1 --rounds 100";
+    keeps_results(line, FIRST_STEP, "in flight, way", "/0/reads_per_second");
+}
+
+#[test]
+fn handover_keeps_its_transfers() {
+    let line = "handover --dir data --in-flight 1 --transfers 10000";
+    keeps_results(line, FIRST_STEP, "gap with a transfer", "/gap/count");
+}
+
+#[test]
+fn heartbeat_keeps_its_measurements() {
+    let line = "heartbeat --count 100 --pause-us 60000000";
+    keeps_results(line, "send, with others", "send, alone", "/sends/2/mean_us");
+}
+
+#[test]
+fn commands_with_server_processes_stop_while_the_nodes_start() {
+    for command in ["idle", "tiers restart --log-mib 1"] {
+        let mut run = Run::start(&format!("{command} --dir data --server /bin/sh --json out"));
+        until("a node", || run.dir.path().join("started").exists().then_some(()));
+        assert_eq!(run.interrupt()["interrupted"], true);
+    }
+}
+
+#[test]
+fn pauses_removes_its_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let free = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
+    let config = LocalClusterConfig { nodes: 1, cores: 1, shards: 1, ..free };
+    let server = LocalCluster::start_with(&config, coracle::server::builder).unwrap();
+    let address = SocketAddr::from(([127, 0, 0, 1], config.port));
+    let call = |line| Connection::open(address, TIMEOUT).ok()?.command(line).ok();
+    until("the server", || call("DEL key").filter(|reply| *reply == Reply::Integer(0)));
+    let mut run = Run::start(&format!("pauses --addr {address} --keys 1000 --json out"));
+    until("the measurement", || call("EXISTS watched").filter(|reply| *reply == Reply::Integer(1)));
+    run.interrupt();
+    until("no keys", || call("EXISTS key:0000000000").filter(|reply| *reply == Reply::Integer(0)));
+    server.stop();
+}
+
+#[test]
+fn pauses_stops_while_the_server_is_frozen() {
+    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    server.set_nonblocking(true).unwrap();
+    let mut run = Run::start(&format!("pauses --addr {} --json out", server.local_addr().unwrap()));
+    let _silent = until("a connection", || server.accept().ok());
+    assert_eq!(run.interrupt()["interrupted"], true);
+}
+
+#[test]
+fn output_paths_are_checked_before_the_run() {
+    let frozen = TcpListener::bind("127.0.0.1:0").unwrap();
+    for line in [
+        "wal --dir data",
+        "recovery --dir data --mib 1 --rounds 1000000",
+        "transfer --dir data --mib 1 --rounds 1000000",
+        "reads --dir data --rounds 100",
+        "handover --dir data --transfers 10000",
+        "heartbeat --pause-us 60000000",
+        "idle --dir data --server /bin/sh",
+        "tiers restart --log-mib 1 --dir data --server /bin/sh",
+        &format!("pauses --addr {}", frozen.local_addr().unwrap()),
+    ] {
+        let mut run = Run::start(&format!("{line} --json missing/out"));
+        assert_eq!(run.end().code(), Some(1));
+        let output = run.process.output();
+        assert!(output.contains("missing/out") && output.lines().count() == 1, "{output}");
+    }
+}
+
+#[test]
+fn options_that_leave_nothing_to_measure_are_refused() {
+    for line in [
+        "wal --dir data --only nothing",
+        "recovery --dir data --rounds 0",
+        "recovery --dir data --mib 0",
+        "transfer --dir data --rounds 0",
+        "transfer --dir data --mib 0",
+        "transfer --dir data --window 0",
+        "heartbeat --count 0",
+        "idle --dir data --server /bin/sh --seconds 0",
+    ] {
+        assert_eq!(Run::start(line).end().code(), Some(2));
+    }
+}
