@@ -1,15 +1,14 @@
 //! The `coracle-bench` command: load tests, disk measurements, and tests of the tiered log.
 
 use std::error::Error;
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use coracle::manual::Generate;
 
-use crate::page::{self, Page};
+use crate::page::{self, PageArgs};
 use crate::{
-    embedded, handover, heartbeat, idle, interrupt, load, pauses, reads, recovery, tiers, transfer,
+    compare, embedded, handover, heartbeat, idle, load, pauses, reads, recovery, tiers, transfer,
     wal,
 };
 
@@ -19,12 +18,8 @@ use crate::{
 struct Cli {
     #[command(subcommand)]
     command: Command,
-    /// Also write the results, with charts, to this HTML file
-    #[arg(long, global = true, value_name = "FILE", help_heading = "Report")]
-    html: Option<PathBuf>,
-    /// Compare with the run in an earlier HTML report
-    #[arg(long, global = true, value_name = "FILE", requires = "html", help_heading = "Report")]
-    beside: Option<PathBuf>,
+    #[command(flatten)]
+    page: PageArgs,
 }
 
 #[derive(Subcommand)]
@@ -54,15 +49,15 @@ enum Command {
     Pauses(pauses::PausesArgs),
     /// Test the tiered log, snapshots and snapshot transfer on a cluster of real processes
     Tiers(Box<tiers::TiersArgs>),
+    /// Compare two JSON results, and fail on a regression
+    Compare(compare::CompareArgs),
     /// Generate manual pages or shell completions
     #[command(subcommand)]
     Generate(Generate),
 }
 
-fn run(cli: Cli) -> Result<(), Box<dyn Error>> {
-    interrupt::watch()?;
-    let page = cli.html.map(|path| Page::begin(&path, cli.beside.as_deref())).transpose()?;
-    let result: Result<(), Box<dyn Error>> = match cli.command {
+fn run(command: Command) -> Result<(), Box<dyn Error>> {
+    match command {
         Command::Load(args) => load::run(&args).map_err(Into::into),
         Command::Embedded(args) => embedded::run(&args).map_err(Into::into),
         Command::EmbeddedClient(args) => embedded::remote::run_child(&args),
@@ -75,24 +70,15 @@ fn run(cli: Cli) -> Result<(), Box<dyn Error>> {
         Command::Heartbeat(args) => heartbeat::run(&args).map_err(Into::into),
         Command::Pauses(args) => pauses::run(&args).map_err(Into::into),
         Command::Tiers(args) => tiers::run(&args).map_err(Into::into),
+        Command::Compare(args) => compare::run(&args).map_err(Into::into),
         Command::Generate(what) => what.run::<Cli>().map_err(Into::into),
-    };
-    if let Err(error) = &result {
-        page::text(&format!("FAILED: {error}\n"));
     }
-    result.and(page.map_or(Ok(()), Page::finish).map_err(Into::into))
 }
 
 /// Runs the `coracle-bench` command.
 pub fn main() -> ExitCode {
     coracle::abort_on_panic();
     coracle::tune_process();
-    match run(Cli::parse()) {
-        Ok(()) if interrupt::is_requested() => interrupt::EXIT_CODE.into(),
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("coracle-bench: {error}");
-            ExitCode::FAILURE
-        }
-    }
+    let Cli { command, page } = Cli::parse();
+    page::run_command("coracle-bench", &page, || run(command))
 }

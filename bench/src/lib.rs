@@ -1,13 +1,18 @@
 //! Load tests for Coracle and for your own state machine.
 
 mod cli;
+mod compare;
 mod embedded;
+mod environment;
 mod flame;
 mod handover;
 mod heartbeat;
 mod idle;
 mod interrupt;
+mod interval_log;
+mod latency;
 mod load;
+mod output;
 mod page;
 mod pauses;
 mod reads;
@@ -15,6 +20,7 @@ mod recovery;
 mod report;
 mod ring;
 mod scratch;
+mod sweep;
 #[cfg(test)]
 mod testing;
 mod tiers;

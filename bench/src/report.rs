@@ -3,14 +3,12 @@
 //! Progress goes to standard error, tables to standard output, and JSON to a file.
 
 use std::fmt::Write as _;
-use std::fs::File;
-use std::io::{self, BufWriter, IsTerminal, Write as _};
-use std::path::Path;
+use std::io::{self, IsTerminal, Write as _};
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
-use serde::Serialize;
-use thiserror::Error;
+
+pub use crate::output::{JsonError, check_output, write_json};
 
 /// A progress display: a bar on a terminal, one line per message elsewhere.
 #[derive(Debug)]
@@ -160,34 +158,6 @@ pub fn duration(duration: Duration) -> String {
     micros(duration.as_secs_f64() * 1e6)
 }
 
-/// The results could not be written to the file that `--json` names.
-#[derive(Debug, Error)]
-pub enum JsonError {
-    /// The file cannot be created or written.
-    #[error("cannot write the results to {path}: {source}")]
-    Write {
-        /// The file.
-        path: String,
-        /// The operating system error.
-        source: io::Error,
-    },
-}
-
-/// Writes `value` as JSON, with a line feed at the end. Does nothing without a `path`.
-///
-/// # Errors
-/// [`JsonError::Write`].
-pub fn write_json(path: Option<&Path>, value: &impl Serialize) -> Result<(), JsonError> {
-    let Some(path) = path else { return Ok(()) };
-    let write = || -> io::Result<()> {
-        let mut file = BufWriter::new(File::create(path)?);
-        serde_json::to_writer_pretty(&mut file, value).map_err(io::Error::from)?;
-        file.write_all(b"\n")?;
-        file.flush()
-    };
-    write().map_err(|source| JsonError::Write { path: path.display().to_string(), source })
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -213,16 +183,5 @@ mod tests {
         assert_eq!(micros(874.4), "874 us");
         assert_eq!(micros(4_120.0), "4.12 ms");
         assert_eq!(micros(1_500_000.0), "1.50 s");
-    }
-
-    #[test]
-    fn json_that_cannot_be_written_names_the_file() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("out.json");
-        write_json(Some(&path), &vec![1, 2]).unwrap();
-        assert_eq!(std::fs::read_to_string(&path).unwrap(), "[\n  1,\n  2\n]\n");
-        let missing = dir.path().join("no/such/dir.json");
-        let error = write_json(Some(&missing), &1).unwrap_err().to_string();
-        assert!(error.contains("no/such/dir.json"), "{error}");
     }
 }

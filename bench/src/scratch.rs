@@ -7,6 +7,8 @@ use clap::Args;
 use tempfile::TempDir;
 use thiserror::Error;
 
+use crate::environment;
+
 /// The options that say where a benchmark of a cluster puts its files.
 #[derive(Args, Clone, Debug)]
 pub struct FileArgs {
@@ -26,11 +28,12 @@ pub struct ScratchError {
     source: io::Error,
 }
 
-/// Creates a temporary directory in `dir`.
+/// Creates a temporary directory in `dir`, and notes its disk for the results.
 ///
 /// # Errors
 /// [`ScratchError`].
 pub fn scratch(dir: &Path) -> Result<TempDir, ScratchError> {
     let failed = |source| ScratchError { dir: dir.display().to_string(), source };
+    environment::note_disk(dir);
     tempfile::Builder::new().prefix("coracle-bench-").tempdir_in(dir).map_err(failed)
 }

@@ -7,6 +7,14 @@ use serde::{Deserialize, Serialize};
 pub(super) type Point = (f64, f64);
 type Curves = BTreeMap<String, Vec<Point>>;
 
+/// A labelled span of time, in seconds.
+#[derive(Debug, PartialEq, Deserialize, Serialize)]
+pub(super) struct Mark {
+    pub(super) from: f64,
+    pub(super) to: f64,
+    pub(super) label: String,
+}
+
 /// Pixel positions of the lowest and the highest value on each axis.
 const X: [f64; 2] = [56.0, 450.0];
 const Y: [f64; 2] = [234.0, 10.0];
@@ -18,6 +26,7 @@ const COLOURS: [&str; 6] = ["#2b7bd6", "#e0701a", "#2a9d62", "#b45fc9", "#d6455d
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]
 pub(super) enum Axes {
     LatencyByPercentile,
+    LatencyByRate,
     LatencyOverTime,
     RateOverTime,
 }
@@ -68,22 +77,34 @@ fn count(value: f64) -> String {
     }
 }
 
-/// Draws a chart. The curves of `earlier` are dashed.
-pub(super) fn draw(axes: Axes, curves: &Curves, earlier: Option<&Curves>) -> String {
+/// Draws a chart. The curves of `earlier` are dashed. Only charts over time show the `marks`.
+pub(super) fn draw(
+    axes: Axes,
+    curves: &Curves,
+    earlier: Option<&Curves>,
+    marks: &[Mark],
+) -> String {
+    let is_over_time = matches!(axes, Axes::LatencyOverTime | Axes::RateOverTime);
+    let marks = if is_over_time { marks } else { &[] };
     let scaled =
         |&(x, y): &Point| (x, if axes == Axes::RateOverTime { y } else { y.max(1.0).log10() });
     let all = || [curves].into_iter().chain(earlier).flat_map(Curves::values).flatten().map(scaled);
     let (widest, highest) =
         all().fold((0.0, 0.0), |most: Point, (x, y)| (most.0.max(x), most.1.max(y)));
     let xs = Ticks::linear(
-        widest,
-        if axes == Axes::LatencyByPercentile { percentile } else { |s| format!("{s} s") },
+        marks.iter().map(|mark| mark.to).fold(widest, f64::max),
+        match axes {
+            Axes::LatencyByPercentile => percentile,
+            Axes::LatencyByRate => |rate| format!("{}/s", count(rate)),
+            Axes::LatencyOverTime | Axes::RateOverTime => |seconds| format!("{seconds} s"),
+        },
     );
     let ys = match axes {
         Axes::RateOverTime => Ticks::linear(highest, count),
         _ => Ticks::decades(all().map(|(_, y)| y).fold(highest, f64::min), highest),
     };
     let (mut svg, mut legend) = (grid(&xs, &ys), String::new());
+    svg.extend(marks.iter().enumerate().map(|(number, mark)| band(mark, number, &xs)));
     for ((name, points), colour) in curves.iter().zip(COLOURS.iter().cycle()) {
         let before =
             earlier.and_then(|earlier| earlier.get(name)).map(|points| (points, "earlier"));
@@ -94,9 +115,25 @@ pub(super) fn draw(axes: Axes, curves: &Curves, earlier: Option<&Curves>) -> Str
                 pixels.map(|(x, y)| format!("{},{} ", xs.pixel(x, X), ys.pixel(y, Y))).collect();
             svg += &format!(r#"<polyline class="{class}" stroke="{colour}" points="{pixels}"/>"#);
         }
+        for (x, y) in points.iter().filter(|_| axes == Axes::LatencyByRate).map(scaled) {
+            let (x, y) = (xs.pixel(x, X), ys.pixel(y, Y));
+            svg += &format!(r#"<circle cx="{x}" cy="{y}" r="2.5" fill="{colour}"/>"#);
+        }
         legend += &format!(r#"<span style="border-color:{colour}">{}</span> "#, escape(name));
     }
     format!(r#"<svg viewBox="0 0 480 260">{svg}</svg><p>{legend}</p>"#)
+}
+
+/// Draws a mark. Its `number` selects the line of the label, so that labels do not overlap.
+fn band(mark: &Mark, number: usize, xs: &Ticks) -> String {
+    let [bottom, top] = Y;
+    let [left, right] = [mark.from, mark.to].map(|second| xs.pixel(second.max(0.0), X));
+    let (width, height) = ((right - left).max(2.0), bottom - top);
+    let (anchor, dx) = if left < X[0].midpoint(X[1]) { ("start", 4) } else { ("end", -4) };
+    let (y, label) = (top + 14.0 * (1 + number % 8) as f64, escape(&mark.label));
+    format!(
+        r#"<rect x="{left}" y="{top}" width="{width}" height="{height}"/><text x="{left}" y="{y}" dx="{dx}" text-anchor="{anchor}">{label}</text>"#
+    )
 }
 
 fn grid(xs: &Ticks, ys: &Ticks) -> String {
@@ -136,7 +173,17 @@ mod tests {
     #[test]
     fn two_runs_share_their_axes() {
         let curves = |rate| Curves::from([("requests".to_owned(), vec![(1.0, rate)])]);
-        let svg = draw(Axes::RateOverTime, &curves(50.0), Some(&curves(100.0)));
+        let svg = draw(Axes::RateOverTime, &curves(50.0), Some(&curves(100.0)), &[]);
         assert!(svg.contains("points=\"450,122 ") && svg.contains("points=\"450,10 "), "{svg}");
+    }
+
+    #[test]
+    fn marks_appear_only_in_charts_over_time() {
+        let curves = Curves::from([("requests".to_owned(), vec![(1.0, 5.0)])]);
+        let marks = [Mark { from: 1.0, to: 2.0, label: "<killed>".to_owned() }];
+        let svg = draw(Axes::RateOverTime, &curves, None, &marks);
+        assert!(svg.contains(r#"<rect x="253" y="10" width="197""#), "{svg}");
+        assert!(svg.contains("&lt;killed>"), "{svg}");
+        assert!(!draw(Axes::LatencyByRate, &curves, None, &marks).contains("killed"));
     }
 }

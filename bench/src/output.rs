@@ -1,0 +1,140 @@
+//! Result files: checks their paths before a run, and writes JSON after it.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+use serde::Serialize;
+use serde_json::{Value, json};
+use thiserror::Error;
+
+use crate::environment::Environment;
+use crate::interrupt;
+
+/// The JSON file that was written last, and its content.
+static WRITTEN: Mutex<Option<(PathBuf, Value)>> = Mutex::new(None);
+
+/// The results could not be written to a file.
+#[derive(Debug, Error)]
+pub enum JsonError {
+    /// The file cannot be created or written.
+    #[error("cannot write the results to {path}: {source}")]
+    Write {
+        /// The file.
+        path: String,
+        /// The operating system error.
+        source: io::Error,
+    },
+}
+
+impl JsonError {
+    /// Returns the error for a failed write to `path`.
+    pub fn at(path: &Path, source: io::Error) -> Self {
+        Self::Write { path: path.display().to_string(), source }
+    }
+}
+
+/// Checks that a file can be written. Neither changes an existing file nor leaves a new one.
+///
+/// # Errors
+/// [`JsonError::Write`].
+pub fn check_output(path: Option<&Path>) -> Result<(), JsonError> {
+    let Some(path) = path else { return Ok(()) };
+    let open = || File::options().create(true).append(true).open(path).map(drop);
+    let checked = match fs::metadata(path) {
+        // Closing a pipe would end its reader.
+        Ok(file) if file.file_type().is_fifo() => Ok(()),
+        Ok(_) => open(),
+        Err(_) => open().and_then(|()| fs::remove_file(path.canonicalize()?)),
+    };
+    checked.map_err(|source| JsonError::at(path, source))
+}
+
+/// Writes `value` as JSON, with a line feed at the end. Does nothing without a `path`.
+///
+/// Adds the key `environment`, and `interrupted` after an interrupt. If `value` is a list, each of
+/// its objects gets these keys.
+///
+/// # Errors
+/// [`JsonError::Write`].
+pub fn write_json(path: Option<&Path>, value: &impl Serialize) -> Result<(), JsonError> {
+    let Some(path) = path else { return Ok(()) };
+    let mut value =
+        serde_json::to_value(value).map_err(|error| JsonError::at(path, error.into()))?;
+    add(&mut value, "environment", &json!(Environment::current()));
+    if interrupt::is_requested() {
+        add(&mut value, "interrupted", &json!(true));
+    }
+    write(path, &value)?;
+    *WRITTEN.lock().unwrap_or_else(PoisonError::into_inner) = Some((path.to_owned(), value));
+    Ok(())
+}
+
+/// Adds the key `error` to the JSON that this process has written, so that the file of a failed run
+/// is not taken for a result. Pipes and devices cannot be rewritten, and are skipped.
+///
+/// # Errors
+/// [`JsonError::Write`].
+pub fn record_failure(reason: &str) -> Result<(), JsonError> {
+    let written = WRITTEN.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let Some((path, mut value)) = written.filter(|(path, _)| path.is_file()) else { return Ok(()) };
+    add(&mut value, "error", &json!(reason));
+    write(&path, &value)
+}
+
+fn add(results: &mut Value, key: &str, value: &Value) {
+    match results {
+        Value::Object(object) => drop(object.insert(key.to_owned(), value.clone())),
+        Value::Array(list) => list.iter_mut().for_each(|item| add(item, key, value)),
+        _ => {}
+    }
+}
+
+fn write(path: &Path, value: &Value) -> Result<(), JsonError> {
+    fs::write(path, format!("{value:#}\n")).map_err(|source| JsonError::at(path, source))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn json_that_cannot_be_written_names_the_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("out.json");
+        write_json(Some(&path), &vec![1, 2]).unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), "[\n  1,\n  2\n]\n");
+        let missing = dir.path().join("no/such/dir.json");
+        let error = write_json(Some(&missing), &1).unwrap_err().to_string();
+        assert!(error.contains("no/such/dir.json"), "{error}");
+    }
+
+    #[test]
+    fn objects_and_lists_keep_their_shape_and_get_the_environment() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (value, object) in [(json!({"ok": 1}), ""), (json!([{"ok": 1}]), "/0")] {
+            write_json(Some(file.path()), &value).unwrap();
+            let found: Value = serde_json::from_slice(&fs::read(file.path()).unwrap()).unwrap();
+            let found = found.pointer(object).unwrap();
+            assert_eq!(found["ok"], 1);
+            assert_eq!(found["environment"]["version"], env!("CARGO_PKG_VERSION"));
+            assert!(found["environment"]["machine"]["memory_mib"].as_u64() > Some(0), "{found}");
+        }
+    }
+
+    #[test]
+    fn checking_a_path_changes_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("out.json");
+        check_output(Some(&path)).unwrap();
+        assert!(!path.exists());
+        fs::write(&path, "earlier").unwrap();
+        check_output(Some(&path)).unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), "earlier");
+        check_output(Some(dir.path())).unwrap_err();
+        check_output(Some(&dir.path().join("no/out.json"))).unwrap_err();
+    }
+}
