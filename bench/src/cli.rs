@@ -8,8 +8,8 @@ use coracle::manual::Generate;
 
 use crate::page::{self, PageArgs};
 use crate::{
-    compare, embedded, handover, heartbeat, idle, load, pauses, reads, recovery, tiers, transfer,
-    wal,
+    compare, embedded, handover, heartbeat, idle, load, pauses, reads, recovery, suite, tiers,
+    transfer, wal,
 };
 
 /// Benchmarks Coracle and the baselines that it is compared with.
@@ -49,6 +49,8 @@ enum Command {
     Pauses(pauses::PausesArgs),
     /// Test the tiered log, snapshots and snapshot transfer on a cluster of real processes
     Tiers(Box<tiers::TiersArgs>),
+    /// Run a standard suite of a few minutes, and write coracle-suite.html and coracle-suite.json
+    Suite(suite::SuiteArgs),
     /// Compare two JSON results, and fail on a regression
     Compare(compare::CompareArgs),
     /// Generate manual pages or shell completions
@@ -70,6 +72,7 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
         Command::Heartbeat(args) => heartbeat::run(&args).map_err(Into::into),
         Command::Pauses(args) => pauses::run(&args).map_err(Into::into),
         Command::Tiers(args) => tiers::run(&args).map_err(Into::into),
+        Command::Suite(args) => suite::run(&args).map_err(Into::into),
         Command::Compare(args) => compare::run(&args).map_err(Into::into),
         Command::Generate(what) => what.run::<Cli>().map_err(Into::into),
     }
@@ -79,6 +82,9 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
 pub fn main() -> ExitCode {
     coracle::abort_on_panic();
     coracle::tune_process();
-    let Cli { command, page } = Cli::parse();
+    let Cli { command, mut page } = Cli::parse();
+    if matches!(command, Command::Suite(_)) {
+        page.html.get_or_insert_with(|| suite::PAGE.into());
+    }
     page::run_command("coracle-bench", &page, || run(command))
 }

@@ -20,6 +20,7 @@ mod recovery;
 mod report;
 mod ring;
 mod scratch;
+mod suite;
 mod sweep;
 #[cfg(test)]
 mod testing;

@@ -60,6 +60,7 @@ impl Drop for Progress {
 #[derive(Clone, Debug, Default)]
 pub struct Table {
     title: String,
+    has_heads: bool,
     rows: Vec<Vec<String>>,
 }
 
@@ -67,8 +68,9 @@ impl Table {
     /// Creates a table with a title and column headers. If `heads` is empty, there is no header
     /// row.
     pub fn new(title: impl Into<String>, heads: &[&str]) -> Self {
-        let mut table = Self { title: title.into(), rows: Vec::new() };
-        if !heads.is_empty() {
+        let mut table =
+            Self { title: title.into(), has_heads: !heads.is_empty(), rows: Vec::new() };
+        if table.has_heads {
             table.row(heads.iter().copied());
         }
         table
@@ -112,6 +114,12 @@ impl Table {
     /// Prints the table to standard output.
     pub fn print(&self) {
         print(&self.render());
+    }
+
+    /// Prints the table, and also puts it at the top of the page.
+    pub fn print_as_summary(&self) {
+        crate::page::summary(&self.title, self.has_heads, &self.rows);
+        self.print();
     }
 }
 

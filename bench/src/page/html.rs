@@ -1,7 +1,7 @@
 //! Renders a recorded run as HTML, and reads it back from the page.
 
 use super::chart::{self, escape};
-use super::{Chart, Run};
+use super::{Chart, FAILED, Run, Summary};
 
 /// The text before and after the data in a page.
 const DATA: [&str; 2] = [r#"<script type="application/json" id="run">"#, "</script>"];
@@ -34,6 +34,11 @@ pub(super) fn render(run: &Run, earlier: Option<&Run>) -> String {
     };
     let charts: String = run.charts.iter().rev().map(chart).collect();
     let tables: String = [run].into_iter().chain(earlier).map(tables).collect();
+    let mut tables = format!("<div>{tables}</div>");
+    let summaries: String = run.summaries.iter().map(summary).collect();
+    if !summaries.is_empty() {
+        tables = format!("<details><summary>Output and commands</summary>{tables}</details>");
+    }
     let alert = |text: &String| format!("<p role=\"alert\">{}</p>\n", escape(text));
     let alert = run.alert.as_ref().map(alert).unwrap_or_default();
     let (style, data) = (
@@ -42,8 +47,22 @@ pub(super) fn render(run: &Run, earlier: Option<&Run>) -> String {
     );
     format!(
         "<!doctype html>\n<html lang=\"en\"><meta charset=\"utf-8\"><meta name=\"viewport\" content=\"width=device-width\">\n\
-         <title>{title}</title><style>{style}</style>\n<h1>{title}</h1>\n{alert}<div>{charts}</div><div>{tables}</div>\n{data}\n</html>\n"
+         <title>{title}</title><style>{style}</style>\n<h1>{title}</h1>\n{alert}<header>{summaries}</header><div>{charts}</div>{tables}\n{data}\n</html>\n"
     )
+}
+
+fn summary(Summary { title, has_heads, rows }: &Summary) -> String {
+    let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
+    let row = |(number, cells): (usize, &Vec<String>)| {
+        let tag = if *has_heads && number == 0 { "th" } else { "td" };
+        let class = if cells.iter().any(|cell| cell == FAILED) { " class=\"failed\"" } else { "" };
+        let cells = (0..columns).map(|column| escape(cells.get(column).map_or("", String::as_str)));
+        let cells: String = cells.map(|cell| format!("<{tag}>{cell}</{tag}>")).collect();
+        format!("<tr{class}>{cells}</tr>\n")
+    };
+    let rows: String = rows.iter().enumerate().map(row).collect();
+    let class = if *has_heads { " class=\"numbers\"" } else { "" };
+    format!("<section{class}><h2>{}</h2><table>{rows}</table></section>\n", escape(title))
 }
 
 #[cfg(test)]
@@ -60,6 +79,11 @@ mod tests {
             text: markup.into(),
             machine: markup.into(),
             alert: Some(markup.into()),
+            summaries: vec![Summary {
+                title: markup.into(),
+                has_heads: true,
+                rows: vec![vec![markup.into()]],
+            }],
             ..Run::default()
         };
         run.plot(markup, Axes::RateOverTime, markup, &[(1.0, 10.0), (2.0, 20.0)]);

@@ -20,6 +20,9 @@ pub use self::command::{PageArgs, run_command};
 /// The chart title for commands that have only one distribution chart.
 pub const DISTRIBUTION: &str = "Latency distribution";
 
+/// The text of a summary cell that is highlighted as a failure.
+pub const FAILED: &str = "FAILED";
+
 static RUN: Mutex<Option<Run>> = Mutex::new(None);
 
 #[derive(Debug, Default, PartialEq, Deserialize, Serialize)]
@@ -32,6 +35,8 @@ struct Run {
     charts: BTreeMap<String, Chart>,
     #[serde(default)]
     marks: Vec<Mark>,
+    #[serde(default)]
+    summaries: Vec<Summary>,
     /// A one-line description of the machine.
     #[serde(default)]
     machine: String,
@@ -46,6 +51,15 @@ struct Run {
 struct Chart {
     axes: Axes,
     curves: BTreeMap<String, Vec<Point>>,
+}
+
+/// A table at the top of the page.
+#[derive(Debug, PartialEq, Deserialize, Serialize)]
+struct Summary {
+    title: String,
+    /// Whether the first row holds column headers. If so, the other rows hold numbers.
+    has_heads: bool,
+    rows: Vec<Vec<String>>,
 }
 
 impl Run {
@@ -66,6 +80,19 @@ fn record(change: impl FnOnce(&mut Run)) {
 /// Adds printed text.
 pub fn text(text: &str) {
     record(|run| run.text += text);
+}
+
+/// Adds a table at the top of the page.
+pub fn summary(title: &str, has_heads: bool, rows: &[Vec<String>]) {
+    let summary = Summary { title: title.to_owned(), has_heads, rows: rows.to_vec() };
+    record(|run| run.summaries.push(summary));
+}
+
+/// Adds one point of a distribution. `quantile` must be less than 1.
+pub fn percentile(title: &str, curve: &str, quantile: f64, us: f64) {
+    // Rounding keeps 0.999 from exceeding three nines, which would extend the axis.
+    let nines = (-100.0 * (1.0 - quantile).log10()).round() / 100.0;
+    record(|run| run.plot(title, Axes::LatencyByPercentile, curve, &[(nines, us)]));
 }
 
 /// Adds a distribution of latencies in nanoseconds, up to the highest percentile that the sample

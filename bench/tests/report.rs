@@ -1,0 +1,109 @@
+//! Runs `compare` and `suite` as processes, and checks their exit codes and files.
+
+#![allow(clippy::unwrap_used)]
+
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+
+const TOOL: &str = env!("CARGO_BIN_EXE_coracle-bench");
+
+/// Runs a shell command in which `$0` is the tool. Returns the exit code and all output.
+fn run(dir: &Path, line: &str) -> (Option<i32>, String) {
+    let output = Command::new("sh").args(["-c", line, TOOL]).current_dir(dir).output().unwrap();
+    (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+#[track_caller]
+fn expect(dir: &Path, arguments: &str, code: i32, text: &str) {
+    let (found, output) = run(dir, &format!("\"$0\" {arguments}"));
+    assert!(found == Some(code) && output.contains(text), "{found:?}: {output}");
+}
+
+fn read(dir: &Path, name: &str) -> String {
+    fs::read_to_string(dir.join(name)).unwrap()
+}
+
+#[test]
+fn compare_fails_on_regressions_and_on_bad_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    fs::write(dir.join("fast"), r#"{"ok": 100, "per_second": 100}"#).unwrap();
+    fs::write(dir.join("slow"), r#"{"ok": 80, "per_second": 80}"#).unwrap();
+    fs::write(dir.join("page"), "<html>").unwrap();
+    expect(dir, "compare slow fast", 0, "+25.0 %");
+    expect(dir, "compare fast slow", 1, "regression of more than 10 % in: per_second");
+    expect(dir, "compare fast slow --threshold 25", 0, "no regression");
+    expect(dir, "compare fast page", 1, "page is not JSON");
+    expect(dir, "compare missing fast", 1, "missing cannot be read");
+}
+
+#[test]
+fn the_page_of_a_failed_run_has_the_error_but_no_password() {
+    let dir = tempfile::tempdir().unwrap();
+    expect(dir.path(), "compare me:hunter2@a b --html out", 1, "cannot be read");
+    let page = read(dir.path(), "out");
+    assert!(
+        page.contains("Failed: me:***@a cannot be read") && !page.contains("hunter2"),
+        "{page}"
+    );
+}
+
+#[test]
+fn the_suite_writes_a_page_and_json_that_compare_reads() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    expect(dir, "suite --quick --only log", 0, "% of the device");
+    assert_eq!(fs::read_dir(dir).unwrap().count(), 2, "only the results are left");
+    let page = read(dir, "coracle-suite.html");
+    assert!(page.contains("<td>log: 4 KiB</td>") && page.contains("<polyline"), "{page}");
+
+    let mut results: Value = serde_json::from_str(&read(dir, "coracle-suite.json")).unwrap();
+    assert!(results["environment"]["disk"].is_string(), "{results}");
+    for row in results["summary"].as_array_mut().unwrap().iter_mut().take(2) {
+        row["rounds"][0]["per_second"] = json!(1e-6);
+    }
+    fs::write(dir.join("slow"), results.to_string()).unwrap();
+    expect(dir, "compare coracle-suite.json coracle-suite.json", 0, "no regression");
+    expect(dir, "compare coracle-suite.json slow", 1, "% in: summary.log: 4 KiB.per_second\n");
+}
+
+#[test]
+fn a_failed_part_fails_the_suite() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    // The limit on the size of files leaves room for the page, but not for a log.
+    let (code, output) = run(dir, "ulimit -c 0; ulimit -f 512; \"$0\" suite --quick --only log");
+    assert!(code == Some(1) && output.contains("2 part(s) of the suite failed"), "{output}");
+    assert!(read(dir, "coracle-suite.html").contains("<td>log: 4 KiB</td><td>FAILED</td>"));
+    expect(dir, "compare coracle-suite.json coracle-suite.json", 1, "from a failed run");
+}
+
+#[test]
+fn the_suite_checks_its_paths_first() {
+    let dir = tempfile::tempdir().unwrap();
+    expect(dir.path(), "suite --html no/page", 1, "no/page");
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
+    expect(dir.path(), "suite --json no/results", 1, "no/results");
+    assert!(!read(dir.path(), "coracle-suite.html").contains("<table>"));
+}
+
+#[test]
+fn an_interrupted_suite_writes_its_files_and_removes_its_data() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let mut command = Command::new(TOOL);
+    command.arg("suite").current_dir(dir).stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut suite = command.spawn().unwrap();
+    let mut progress = BufReader::new(suite.stderr.take().unwrap());
+    progress.read_line(&mut String::new()).unwrap();
+    kill_process(Pid::from_child(&suite), Signal::INT).unwrap();
+    assert_eq!(suite.wait().unwrap().code(), Some(130));
+    assert_eq!(fs::read_dir(dir).unwrap().count(), 2, "only the results are left");
+    assert!(read(dir, "coracle-suite.html").contains("<td>not run</td>"));
+    expect(dir, "compare coracle-suite.json coracle-suite.json", 1, "from an interrupted run");
+}
