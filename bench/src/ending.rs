@@ -1,6 +1,5 @@
 //! Ends a measurement that completed, failed or was interrupted, and keeps its results so far.
 
-use std::fmt::Display;
 use std::future::poll_fn;
 use std::io;
 use std::path::Path;
@@ -12,29 +11,20 @@ use serde::Serialize;
 use crate::interrupt;
 use crate::report::{JsonError, write_json};
 
-/// Writes `results` to `json`, and returns the result of the command. If the measurement failed,
-/// the key `error` of a JSON object says why.
+/// Writes `results` to `json`, and returns the result of the command.
 ///
 /// An error after an interrupt is ignored, because the interrupt causes such errors. The program
 /// still exits with [`interrupt::EXIT_CODE`].
 ///
 /// # Errors
 /// The error in `ending`, or else a [`JsonError`].
-pub fn conclude<E: Display + From<JsonError>>(
+pub fn conclude<E: From<JsonError>>(
     json: Option<&Path>,
     results: &impl Serialize,
     ending: Result<(), E>,
 ) -> Result<(), E> {
-    let ending = if interrupt::is_requested() { Ok(()) } else { ending };
-    let Err(error) = ending else { return Ok(write_json(json, results)?) };
-    let mut results = serde_json::json!(results);
-    if let Some(keys) = results.as_object_mut() {
-        keys.insert("error".to_owned(), error.to_string().into());
-    }
-    if let Err(unwritten) = write_json(json, &results) {
-        eprintln!("{unwritten}");
-    }
-    Err(error)
+    let written = write_json(json, results).map_err(E::from);
+    if interrupt::is_requested() { written } else { ending.and(written) }
 }
 
 /// Fails with an I/O error if the program has been asked to stop.

@@ -417,8 +417,8 @@ mod tests {
     use crate::testing::parse;
 
     /// Runs the command against a server that answers by the name of a request, and expects it to
-    /// fail. Returns the JSON and the name of the last request.
-    fn run_against(answer: fn(&str) -> &'static str) -> (serde_json::Value, String) {
+    /// fail. Returns the error, the JSON and the name of the last request.
+    fn run_against(answer: fn(&str) -> &'static str) -> (String, serde_json::Value, String) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let last = Arc::new(Mutex::new(String::new()));
@@ -438,27 +438,28 @@ mod tests {
         });
         let file = tempfile::NamedTempFile::new().unwrap();
         let json = file.path().to_str().unwrap();
-        run(&parse(["test", "--addr", &address, "--keys", "1000", "--json", json])).unwrap_err();
+        let args = parse(["test", "--addr", &address, "--keys", "1000", "--json", json]);
+        let error = run(&args).unwrap_err().to_string();
         let last = last.lock().unwrap().clone();
-        (serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap(), last)
+        (error, serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap(), last)
     }
 
     #[test]
     fn a_server_that_drops_writes_fails_the_run_and_is_cleared() {
-        let (found, last) = run_against(|name| match name {
+        let (error, found, last) = run_against(|name| match name {
             "DBSIZE" => ":0",
             "KEYS" => "*0",
             _ => "+OK",
         });
-        assert!(found["error"].to_string().contains("KEYS found 0 keys"), "{found}");
+        assert!(error.contains("KEYS found 0 keys"), "{error}");
         assert_eq!(found["pauses"][0]["beside"], "nothing");
         assert_eq!(last, "FLUSHALL");
     }
 
     #[test]
     fn a_server_with_keys_is_not_cleared() {
-        let (found, last) = run_against(|_| ":1");
-        assert!(found["error"].to_string().contains("use an empty server"), "{found}");
+        let (error, _, last) = run_against(|_| ":1");
+        assert!(error.contains("use an empty server"), "{error}");
         assert_eq!(last, "DBSIZE");
     }
 }
