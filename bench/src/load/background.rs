@@ -211,8 +211,9 @@ fn run(plan: &Plan, slices: &Mutex<Vec<Slice>>) -> Result<Outcome, LoadError> {
         || false,
         |_, stats| {
             let latencies = stats.latency().iter_recorded();
-            let latencies =
-                latencies.map(|value| (value.value_iterated_to(), value.count_at_value())).collect();
+            let latencies = latencies
+                .map(|value| (value.value_iterated_to(), value.count_at_value()))
+                .collect();
             let slice = Slice { ok: stats.ok, errors: stats.errors_total(), latencies };
             slices.lock().unwrap_or_else(PoisonError::into_inner).push(slice);
         },

@@ -109,7 +109,12 @@ mod tests {
     fn intervals_continue_after_a_thread_has_ended() {
         let mut merger = Merger::new(2);
         let mut report = |thread, number, is_last| {
-            merger.add(Interval { thread, number, is_last, stats: Stats { ok: 1, ..Stats::new() } });
+            merger.add(Interval {
+                thread,
+                number,
+                is_last,
+                stats: Stats { ok: 1, ..Stats::new() },
+            });
             merger.pop().map(|(number, stats)| (number, stats.ok))
         };
         assert_eq!(report(0, 1, true), None);

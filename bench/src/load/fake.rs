@@ -60,7 +60,10 @@ impl Fake {
     }
 
     /// Starts a server like [`Fake::start`] that stores its values in `data`.
-    pub fn over(data: &Data, script: impl Fn(u64, &[Vec<u8>]) -> Act + Send + Sync + 'static) -> Self {
+    pub fn over(
+        data: &Data,
+        script: impl Fn(u64, &[Vec<u8>]) -> Act + Send + Sync + 'static,
+    ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let state = Arc::new(State {

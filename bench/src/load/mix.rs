@@ -196,7 +196,10 @@ mod tests {
     fn zipfian_keys_are_chosen_by_rank() {
         // With 100 keys, rank r has the probability 0.189 / r^0.99.
         let counts = counts(&Mix::new(Shares::default(), Distribution::Zipfian, 100), 100);
-        assert!((1750..2050).contains(&counts[0]) && (850..1050).contains(&counts[1]), "{counts:?}");
+        assert!(
+            (1750..2050).contains(&counts[0]) && (850..1050).contains(&counts[1]),
+            "{counts:?}"
+        );
         assert!((5..40).contains(&counts[99]), "{counts:?}");
     }
 

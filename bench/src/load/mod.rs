@@ -188,7 +188,11 @@ struct SweepOutcome {
 }
 
 /// Runs `plan` at each rate of the sweep. The check covers all steps.
-fn run_sweep(args: &LoadArgs, plan: &Plan, log: &mut LatencyLog) -> Result<SweepOutcome, LoadError> {
+fn run_sweep(
+    args: &LoadArgs,
+    plan: &Plan,
+    log: &mut LatencyLog,
+) -> Result<SweepOutcome, LoadError> {
     let asked = Asked::new(plan);
     report::print(&format!("{asked}\n"));
     let (mut findings, mut has_failures) = (Findings::default(), false);

@@ -162,7 +162,9 @@ impl Outcome {
     pub(super) fn render(&self) -> String {
         let mut text = self.head().render();
         text.push_str(&self.latencies().render());
-        for (title, counts) in [("requests that failed", &self.errors), ("met and overcome", &self.notices)] {
+        for (title, counts) in
+            [("requests that failed", &self.errors), ("met and overcome", &self.notices)]
+        {
             if counts.is_empty() {
                 continue;
             }
@@ -183,7 +185,9 @@ impl Outcome {
                  raise --threads, or give it processors of its own\n",
                 self.generator_busy * 100.0
             )
-        } else if self.errors.is_empty() && self.unsent > self.ok / 100 + u64::from(self.asked.clients) {
+        } else if self.errors.is_empty()
+            && self.unsent > self.ok / 100 + u64::from(self.asked.clients)
+        {
             "the rate was not reached because all clients were waiting for replies; unless the \
              servers are saturated, raise --clients or --pipeline\n"
                 .to_owned()
@@ -233,7 +237,8 @@ impl Outcome {
     pub fn verdict(&self) -> Result<(), LoadError> {
         match self.findings.verdict() {
             Ok(()) | Err(LoadError::Outage(_)) if self.ok == 0 && !interrupt::is_requested() => {
-                let reasons = Some(reasons(&self.errors, &self.notices)).filter(|text| !text.is_empty());
+                let reasons =
+                    Some(reasons(&self.errors, &self.notices)).filter(|text| !text.is_empty());
                 Err(LoadError::NothingSucceeded(
                     reasons.unwrap_or_else(|| "the run was too short for a reply".to_owned()),
                 ))
@@ -272,7 +277,8 @@ impl fmt::Display for Asked {
         let Self { clients, pipeline, value_sizes, shares, keys, .. } = self;
         write!(f, "{clients} clients, pipeline {pipeline}, {value_sizes} B values, ")?;
         write!(f, "{} % reads, ", shares.read_percent)?;
-        let others = [(shares.insert_percent, "inserts"), (shares.rmw_percent, "read-modify-writes")];
+        let others =
+            [(shares.insert_percent, "inserts"), (shares.rmw_percent, "read-modify-writes")];
         for (percent, name) in others.into_iter().filter(|(percent, _)| *percent > 0) {
             write!(f, "{percent} % {name}, ")?;
         }

@@ -98,4 +98,3 @@ pub fn raise_open_files(clients: u32, servers: u64, servers_min: u64) -> Result<
     }
     Ok(())
 }
-

@@ -76,7 +76,9 @@ impl<'a> Reader<'a> {
         for (leader, keys) in groups {
             let values = match leader {
                 Some(leader) => self.read(leader, Role::Leader, &keys),
-                None => vec![Err(ReadError::Unavailable("a slot has no leader".into())); keys.len()],
+                None => {
+                    vec![Err(ReadError::Unavailable("a slot has no leader".into())); keys.len()]
+                }
             };
             results.extend(keys.into_iter().zip(values));
         }

@@ -99,7 +99,8 @@ mod tests {
 
     #[test]
     fn invalid_sizes_are_refused() {
-        for text in ["", "0", "1048577", "10:0", "10:", "10,", "1k", "1:2:3", &["1"; 65].join(",")] {
+        for text in ["", "0", "1048577", "10:0", "10:", "10,", "1k", "1:2:3", &["1"; 65].join(",")]
+        {
             assert!(text.parse::<Sizes>().is_err(), "{text}");
         }
     }

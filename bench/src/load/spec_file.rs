@@ -26,7 +26,8 @@ pub struct SpecFileError {
 /// Reads the workload file at `path`.
 pub fn read(path: &Path) -> Result<SpecArgs, SpecFileError> {
     let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+    let read =
+        File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
     let parsed = read.map_err(|error| error.to_string()).and_then(|_| parse(&bytes));
     parsed.map_err(|reason| SpecFileError { path: path.to_owned(), reason })
 }
@@ -55,7 +56,8 @@ fn parse(bytes: &[u8]) -> Result<SpecArgs, String> {
 /// Passes `value` to the parser of `flag`, and stores the result in `settings`.
 fn set(settings: &mut SpecArgs, flag: &str, value: &Value) -> Result<(), String> {
     let command = SpecArgs::augment_args(Command::new("workload"));
-    let Some(argument) = command.get_arguments().find(|known| known.get_long() == Some(flag)) else {
+    let Some(argument) = command.get_arguments().find(|known| known.get_long() == Some(flag))
+    else {
         let keys = Vec::from_iter(command.get_arguments().map(|known| known.get_id().as_str()));
         let hint = if value.is_table() { "; the file has no sections" } else { "" };
         return Err(format!("unknown key{hint}; the keys are {}", keys.join(", ")));
@@ -110,9 +112,15 @@ mod tests {
     #[test]
     fn errors_name_the_line_and_the_remedy() {
         for (file, expected) in [
-            (&b"keys = 1\r\nclinets = 2"[..], "line 2: `clinets`: unknown key; the keys are ycsb, "),
+            (
+                &b"keys = 1\r\nclinets = 2"[..],
+                "line 2: `clinets`: unknown key; the keys are ycsb, ",
+            ),
             (b"[workload]\nkeys = 1", "line 1: `workload`: unknown key; the file has no sections"),
-            (b"\n\nread_percent = 101", "line 3: `read_percent`: invalid value \"101\": 101 is not"),
+            (
+                b"\n\nread_percent = 101",
+                "line 3: `read_percent`: invalid value \"101\": 101 is not",
+            ),
             (b"read_percent = 0.5", "expected a whole number"),
             (b"ycsb = 'e'", "expected one of a, b, c, d, f"),
             (b"preload = 'yes'", "expected one of true, false"),

@@ -35,7 +35,15 @@ impl Second {
     pub fn new(second: u64, stats: &Stats) -> Self {
         let LatencySummary { p50_us, p99_us, max_us, .. } = stats.latency().into();
         let waiting_us = stats.waiting_ns as f64 / 1e3;
-        Self { second, ok: stats.ok, errors: stats.errors_total(), p50_us, p99_us, max_us, waiting_us }
+        Self {
+            second,
+            ok: stats.ok,
+            errors: stats.errors_total(),
+            p50_us,
+            p99_us,
+            max_us,
+            waiting_us,
+        }
     }
 
     fn has_latencies(&self) -> bool {
@@ -46,7 +54,8 @@ impl Second {
     pub fn line(&self) -> String {
         let [p50, p99, max] = [self.p50_us, self.p99_us, self.max_us]
             .map(|us| if self.has_latencies() { micros(us) } else { "-".to_owned() });
-        let mut line = format!("{:>9}/s  p50 {p50:>8}  p99 {p99:>8}  max {max:>8}", grouped(self.ok));
+        let mut line =
+            format!("{:>9}/s  p50 {p50:>8}  p99 {p99:>8}  max {max:>8}", grouped(self.ok));
         if self.errors > 0 {
             line += &format!("  errors {}", grouped(self.errors));
         }

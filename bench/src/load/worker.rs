@@ -235,7 +235,8 @@ impl<'a> Worker<'a> {
             paused |= session.is_paused(now);
         }
         while self.interval_end() <= now.min(self.plan.measure_to()) {
-            let oldest = self.sessions.iter().filter_map(|session| session.oldest_due(&self.shared));
+            let oldest =
+                self.sessions.iter().filter_map(|session| session.oldest_due(&self.shared));
             self.shared.stats.waiting_ns = oldest.min().map_or(0, |due| now.saturating_sub(due));
             self.end_interval(false);
         }

@@ -75,7 +75,10 @@ fn a_correct_server_that_refuses_drops_and_delays_passes() {
                    --read-percent 50 --rmw-percent 10 --value-bytes 40,300 --retry-ms 60000";
     let (_, json) = command(&[server.address], options);
     assert_eq!(json["violations"], serde_json::json!({}), "{json}");
-    assert_eq!((&json["read_back"]["keys"], &json["read_back"]["unverified"]), (&20.into(), &0.into()));
+    assert_eq!(
+        (&json["read_back"]["keys"], &json["read_back"]["unverified"]),
+        (&20.into(), &0.into())
+    );
     assert!(json["unknown_writes"].as_u64() > Some(0), "{json}");
 }
 
@@ -110,7 +113,8 @@ fn a_replica_that_never_catches_up_fails_the_check() {
     let (leader, empty) = (Fake::store(), Fake::store());
     leader.set_replicas(&[empty.address]);
     let mut plan =
-        plan_of(&arguments(&[leader.address], "--check --clients 2 --keys 5 --requests 100")).unwrap();
+        plan_of(&arguments(&[leader.address], "--check --clients 2 --keys 5 --requests 100"))
+            .unwrap();
     let mut outcome = execute_plan(&plan);
     plan.give_up = Duration::from_millis(100);
     outcome.examine(&plan);
@@ -127,7 +131,8 @@ fn writes_count_as_acknowledged_only_after_waitaof() {
         b"SET" => acknowledge(),
         _ => Act::Serve,
     });
-    let options = "--single --check --waitaof 1 --clients 1 --keys 1 --requests 40 --read-percent 50";
+    let options =
+        "--single --check --waitaof 1 --clients 1 --keys 1 --requests 40 --read-percent 50";
     let (result, json) = command(&[server.address], options);
     assert!(matches!(result, Err(LoadError::Outage(_))), "{result:?}");
     assert_eq!(json["unknown_writes"].as_u64().unwrap() + json["reads"].as_u64().unwrap(), 40);

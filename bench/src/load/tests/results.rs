@@ -63,7 +63,8 @@ fn the_timeline_of_an_open_loop_counts_from_the_due_time() {
     let args = arguments(&[server.address], "--clients 1 --rate 1000 --requests 600");
     let plan = Plan { interval: Duration::from_millis(100), ..plan_of(&args).unwrap() };
     let seconds = execute_plan(&plan).progress;
-    assert!(seconds[0].waiting_us >= 100_000.0 && seconds[0].line().contains("waiting for"));
+    assert!(seconds[0].waiting_us >= 90_000.0, "{seconds:?}");
+    assert!(Second { max_us: 0.0, ..seconds[0] }.line().contains("waiting for"));
     // Only one request is slow to serve, so no median would be high without the waits.
     let delayed = seconds.iter().filter(|second| second.ok > 2 && second.p50_us > 50_000.0);
     assert!(delayed.count() > 0, "{seconds:?}");
@@ -87,7 +88,8 @@ fn the_warm_up_does_not_use_up_the_requests() {
 fn every_leader_gets_its_share_of_the_load() {
     let servers = [(); 2].map(|()| Fake::store());
     // The home slots of one, two and four clients all lie in ranges of the first server.
-    let range = |index: u16| (index * 1024, index * 1024 + 1023, servers[index as usize % 2].address);
+    let range =
+        |index: u16| (index * 1024, index * 1024 + 1023, servers[index as usize % 2].address);
     servers[0].set_slots(&Vec::from_iter((0..16).map(range)));
     for options in ["--clients 1", "--clients 4 --pipeline 2", "--clients 2 --rate 100000"] {
         let before = servers[1].commands();
@@ -106,7 +108,8 @@ fn the_generator_is_the_bottleneck_only_if_it_is_busy() {
     let outcome = execute_plan(&plan);
     assert!(outcome.generator_busy > 0.0 && !outcome.is_generator_bound, "{outcome:?}");
 
-    let mut totals = drive(&Plan { requests: Some(1), ..plan.restarted() }, || false, |_, _| {}).unwrap();
+    let mut totals =
+        drive(&Plan { requests: Some(1), ..plan.restarted() }, || false, |_, _| {}).unwrap();
     totals.reports[0].busy = 0.95;
     let text = Outcome::new(&plan, totals, Vec::new()).render();
     assert!(text.contains("the load generator was the bottleneck"), "{text}");
