@@ -26,20 +26,24 @@ pub struct LoadArgs {
     pub(super) flamegraph: Option<PathBuf>,
     /// End each batch that has writes with `WAITAOF 1 N 0`, so that they count only when they are
     /// also on disk on N replicas (Redis 7.2 or newer)
-    #[arg(long, value_name = "N", conflicts_with = "rate", value_parser = clap::value_parser!(u32).range(1..=9))]
+    #[arg(long, value_name = "N", conflicts_with = "rate")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=9))]
     pub(super) waitaof: Option<u32>,
     /// Verify every value read, read back all acknowledged writes at the end, and compare replicas
     #[arg(long)]
     pub(super) check: bool,
     /// Number of load threads; one is enough unless it is the bottleneck
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
+    #[arg(long, default_value_t = 1)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=256))]
     pub(super) threads: u32,
     /// Reply timeout in milliseconds, after which the connection is closed
-    #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u64).range(1..=600_000))]
+    #[arg(long, default_value_t = 5_000)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=600_000))]
     pub(super) timeout_ms: u64,
     /// How long to retry a temporarily refused request, and to wait for a replica that lags at the
     /// end of --check, in milliseconds
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=600_000))]
+    #[arg(long, default_value_t = 10_000)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=600_000))]
     pub(super) retry_ms: u64,
     /// Also write the results to this file
     #[arg(long, value_name = "FILE")]

@@ -73,8 +73,8 @@ impl Findings {
         notes.iter().fold(table.render(), |text, note| format!("{text}  {note}\n"))
     }
 
-    /// Fails if a value was incorrect. Unless the run was interrupted, also fails if the servers did
-    /// not recover or the check is incomplete.
+    /// Fails if a value was incorrect. Unless the run was interrupted, also fails if the servers
+    /// did not recover or the check is incomplete.
     pub fn verdict(&self) -> Result<(), LoadError> {
         if self.violations_total() > 0 {
             return Err(LoadError::Violations(self.violations_total()));

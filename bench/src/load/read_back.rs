@@ -1,8 +1,8 @@
 //! The end of `--check`: reads every acknowledged key from its leader, and compares the replicas.
 //!
-//! A key that cannot be read, or whose copies differ, is read again in the next pass. Each pass also
-//! reads the leader again, because a write with an unknown outcome may still take effect. The passes
-//! end when no key has been completed for `--retry-ms`.
+//! A key that cannot be read, or whose copies differ, is read again in the next pass. Each pass
+//! also reads the leader again, because a write with an unknown outcome may still take effect. The
+//! passes end when no key has been completed for `--retry-ms`.
 //!
 //! `CLUSTER SLOTS` does not list a server as a replica if it leads other slots. So every member is
 //! asked for every slot, and a member that has no copy redirects the read.

@@ -100,7 +100,8 @@ mod tests {
     #[test]
     fn a_file_from_windows_means_the_same_as_the_flags() {
         let file = "\u{feff}# sessions\r\nycsb = \"A\"\r\nkeys = 1_000\r\nread-percent = 70\r\n\
-                    value_bytes = [\"100:9\", 4096]\r\npreload = false\r\nrate = 1e3\r\nseconds = 2";
+                    value_bytes = [\"100:9\", 4096]\r\npreload = false\r\nrate = 1e3\r\n\
+                    seconds = 2";
         let flags = "load --ycsb a --keys 1000 --read-percent 70 --value-bytes 100:9,4096 \
                      --preload=false --rate 1000 --seconds 2";
         assert_eq!(
