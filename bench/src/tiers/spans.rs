@@ -1,4 +1,4 @@
-//! Reports what the clients saw during the phases of a load. A phase without samples has no figures.
+//! Reports what the clients saw during the phases of a load. An empty phase has no figures.
 
 use std::collections::BTreeMap;
 

@@ -87,7 +87,7 @@ impl Report {
         self.figures.insert(name.into(), value);
     }
 
-    /// Fails if a check failed or a target has no samples, and if `strict` also for a missed target.
+    /// Fails if a check failed or a target has no samples, and if `strict` also for any miss.
     ///
     /// # Errors
     /// [`TiersError::Check`], [`TiersError::NoSamples`] or [`TiersError::Missed`].
