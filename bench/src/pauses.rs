@@ -317,7 +317,7 @@ impl Server {
                     }
                 }
             }
-            connection.send(&last)?;
+            connection.send(&commands)?;
             for _ in batch {
                 match connection.reply()? {
                     Reply::Simple(_) => {}
