@@ -248,11 +248,11 @@ mod tests {
         let server = Fake::store();
         let load = Background::start(&settings(&server)).unwrap();
         let start = load.start;
-        while load.lock().len() < 10 {
+        while load.lock().len() < 10 || load.acknowledged() == 0 {
             std::thread::yield_now();
         }
         let middle = start + 4 * load.interval;
-        let end = start + 10 * load.interval;
+        let end = start + (load.lock().len() as u32) * load.interval + load.interval / 2;
         let (whole, first, second) =
             (load.between(start, end), load.between(start, middle), load.between(middle, end));
         assert_eq!(whole.ok, first.ok + second.ok);
