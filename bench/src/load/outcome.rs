@@ -267,7 +267,7 @@ impl Asked {
             keys: plan.keys.len(),
             value_bytes: plan.codec.sizes().mean(),
             value_sizes: plan.codec.sizes().to_string(),
-            servers: plan.topology.owners().iter().map(ToString::to_string).collect(),
+            servers: plan.topology.first_owners.iter().map(ToString::to_string).collect(),
         }
     }
 }

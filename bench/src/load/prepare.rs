@@ -25,7 +25,7 @@ const DESCRIPTORS_SPARE: u64 = 64;
 /// Builds the plan for loading the servers in `args` with `spec`.
 pub fn prepare(args: &LoadArgs, spec: &Spec) -> Result<Plan, LoadError> {
     let topology = find_servers(&args.addr, args.single, Access::new(&args.access)?)?;
-    let servers = topology.owners().len() as u64;
+    let servers = topology.first_owners.len() as u64;
     let servers_min = if spec.distribution == Distribution::Uniform { 1 } else { servers };
     raise_open_files(spec.clients, servers, servers_min)?;
     let mix = Mix::new(spec.shares, spec.distribution, spec.keys);

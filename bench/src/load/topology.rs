@@ -128,6 +128,8 @@ fn ask_single(address: SocketAddr, access: &Access) -> Result<Vec<SlotRange>, Re
 pub struct Topology {
     /// The settings for connecting to the servers.
     pub access: Access,
+    /// The servers that owned slots at the time of the discovery.
+    pub first_owners: BTreeSet<SocketAddr>,
     version: AtomicU64,
     ranges: Mutex<Arc<Vec<SlotRange>>>,
     seeds: Vec<SocketAddr>,
@@ -160,6 +162,7 @@ impl Topology {
         let (sender, requests) = sync_channel(REFRESH_QUEUE_MAX);
         let topology = Arc::new(Self {
             access,
+            first_owners: ranges.iter().map(|range| range.owner).collect(),
             version: AtomicU64::new(1),
             ranges: Mutex::new(Arc::new(ranges)),
             seeds,
@@ -176,11 +179,6 @@ impl Topology {
     /// Returns whether the target is a cluster.
     pub fn is_cluster(&self) -> bool {
         self.requests.is_some()
-    }
-
-    /// Returns the servers that own slots.
-    pub fn owners(&self) -> BTreeSet<SocketAddr> {
-        self.ranges().iter().map(|range| range.owner).collect()
     }
 
     /// Returns every owner and replica that the cluster has named so far, with its address if the

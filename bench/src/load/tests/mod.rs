@@ -251,6 +251,7 @@ fn when_a_server_dies_its_clients_move_to_the_one_that_takes_over() {
     }
     drop(b);
     let outcome = run.join().unwrap();
+    assert_eq!(outcome.asked.servers.len(), 2);
     let failed: u64 = outcome.errors.values().sum();
     assert_eq!(outcome.ok + failed, 20_000, "{outcome:?}");
     assert!(failed > 0 && failed < 200, "only what the dying server had: {outcome:?}");
