@@ -1,9 +1,62 @@
 //! Load tests for Coracle and for your own state machine.
+//!
+//! Pass a state machine and a command generator to [`run_typed`] or [`run`], and your program has
+//! the command line of a load tester:
+//!
+//! ```no_run
+//! #[derive(Default, serde::Serialize, serde::Deserialize)]
+//! struct Counter(u64);
+//!
+//! impl coracle::typed::Machine for Counter {
+//!     type Command = u64;
+//!     type Query = ();
+//!     type Reply = u64;
+//!     type Error = String;
+//!
+//!     fn apply(&mut self, amount: u64) -> Result<u64, String> {
+//!         self.0 = self.0.checked_add(amount).ok_or("overflow")?;
+//!         Ok(self.0)
+//!     }
+//!
+//!     fn query(&self, (): ()) -> Result<u64, String> {
+//!         Ok(self.0)
+//!     }
+//! }
+//!
+//! fn main() -> std::process::ExitCode {
+//!     coracle_bench::run_typed::<Counter>(|next| next.number % 10)
+//! }
+//! ```
+//!
+//! | options | effect |
+//! |---|---|
+//! | none | loads three nodes in this process for 10 seconds, with 512 commands in flight |
+//! | `--processes` | runs each node in a child process, and loads them through a client |
+//! | `--addr HOST:PORT` | loads a running cluster, with TLS if you pass `--tls-ca` and `--tls-cert` |
+//! | `--rate N` | sends N commands per second, and measures each from the time at which it is due |
+//! | `--sweep` | raises the rate step by step, and draws latency against throughput |
+//! | `--batch N` | proposes batches (only with [`run`]) |
+//! | `--kill-leader S`, `--pause-leader S` | injects a fault after second S, and measures the outage |
+//! | `--json`, `--html`, `--hdr-log`, `--flamegraph` | write reports |
+//! | `serve FILE` | runs one node of a cluster for `--addr` |
+//! | `compare A.json B.json` | compares two runs, and fails on a regression |
+//!
+//! The exit code is 1 if nothing was committed, if a command failed in a run without a fault, or if
+//! the cluster did not recover from a fault. After Ctrl-C, the program reports its results so far
+//! and exits with 130.
+//!
+//! The generator runs on the thread that sends the commands, so keep it fast; the report says when
+//! that thread was the bottleneck. Commands go to the shards in turn. If a node refuses a command,
+//! for example because it is not the leader, the generator is called again for the retry.
+//!
+//! Child processes run your `main` again with other arguments, so do nothing before the call that
+//! must happen only once.
 
 mod cli;
 mod embedded;
 mod flame;
 mod handover;
+mod harness;
 mod heartbeat;
 mod idle;
 mod interrupt;
@@ -23,3 +76,5 @@ mod wal;
 
 #[doc(hidden)]
 pub use cli::main as run_tool;
+pub use harness::program::{run, run_typed};
+pub use harness::workload::Next;

@@ -19,7 +19,7 @@ use hdrhistogram::Histogram;
 use rustix::io::ReadWriteFlags;
 use thiserror::Error;
 
-use crate::load::{LatencySummary, latency_histogram};
+use crate::latency::{LatencySummary, latency_histogram};
 
 /// Number of concurrent writers, one per node.
 pub const WRITERS: usize = 3;

@@ -1,40 +1,25 @@
-//! The in-process cluster to which the benchmark sends proposals, batches and reads.
+//! The targets to which the benchmarks send batches and reads.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle::{
-    Batch, BatchError, Committed, CommittedBatch, Config, Consistency, LocalCluster,
-    LocalClusterConfig, Node, NodeHandle, NodeId, Pending, ProposeError, QueryError, Sessions,
-    ShardId, StateMachine,
+    Batch, BatchError, Client, ClientError, CommittedBatch, Config, Consistency, NodeHandle,
+    NodeId, Pending, ProposeError, QueryError, ShardId,
 };
 use futures_util::TryFutureExt;
 use futures_util::future::MapErr;
 
-use super::drive::{Target, block_on};
-use super::machine::{Reader, Tally};
+use super::machine;
+pub use crate::harness::cluster::{Cluster, StartError};
+use crate::harness::drive::{Target, block_on};
 
 /// How long a leader may take to answer a query.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// Total time allowed for reading the command counts of all shards.
-const TALLIES_WITHIN: Duration = Duration::from_secs(30);
-/// Delay before querying again the shards that did not report their command counts.
-const TALLY_PAUSE: Duration = Duration::from_millis(10);
-
-/// The reason that a cluster does not start.
-pub type StartError = Box<dyn std::error::Error + Send + Sync>;
-
-/// A running cluster with handles to its nodes.
-pub struct Cluster {
-    nodes: LocalCluster,
-    handles: Vec<NodeHandle>,
-    addresses: Vec<String>,
-}
 
 impl Cluster {
-    /// Starts `nodes` nodes of `cores` cores on free loopback ports, with their data in `dir`.
-    /// `adjust` may change the configuration of each.
+    /// Like [`Cluster::start_with`], with the state machine of the benchmarks.
     ///
     /// # Errors
     /// Fails if a node cannot start. The error suggests a remedy.
@@ -45,93 +30,7 @@ impl Cluster {
         shards: u32,
         adjust: impl Fn(&mut Config),
     ) -> Result<Self, StartError> {
-        Self::start_with(dir, (nodes, cores, shards), adjust, |_| Box::new(Reader::default()))
-    }
-
-    /// Starts a cluster for a load from `Producer`s. Its state machines have sessions, and check
-    /// the order of the commands.
-    ///
-    /// # Errors
-    /// As [`Cluster::start`].
-    pub fn start_ordered(
-        dir: &Path,
-        nodes: u16,
-        cores: u16,
-        shards: u32,
-    ) -> Result<Self, StartError> {
-        let machine = |_| Box::new(Sessions::new(Reader::ordered())) as Box<dyn StateMachine>;
-        Self::start_with(dir, (nodes, cores, shards), |_| {}, machine)
-    }
-
-    fn start_with(
-        dir: &Path,
-        (nodes, cores, shards): (u16, u16, u32),
-        adjust: impl Fn(&mut Config),
-        machine: fn(ShardId) -> Box<dyn StateMachine>,
-    ) -> Result<Self, StartError> {
-        let free = LocalClusterConfig::on_free_ports(dir)?;
-        let config = LocalClusterConfig { nodes, cores, shards, ..free };
-        let nodes = LocalCluster::start_with(&config, |mut node| {
-            adjust(&mut node);
-            Node::builder(node, machine)
-        })?;
-        let handles = nodes.handles();
-        let address =
-            |member: &coracle::Member| format!("{}:{}", member.peer_host, member.peer_port);
-        Ok(Self { nodes, handles, addresses: config.members().iter().map(address).collect() })
-    }
-
-    /// Returns the peer addresses of the nodes, to which clients connect.
-    pub fn addresses(&self) -> &[String] {
-        &self.addresses
-    }
-
-    /// Returns the node handles, ordered by node id.
-    pub fn handles(&self) -> &[NodeHandle] {
-        &self.handles
-    }
-
-    /// Reads the tally of every shard from its leader. Returns `None` if a shard does not answer in
-    /// time.
-    pub fn tallies(&self, shards: u32) -> Option<Vec<Tally>> {
-        let deadline = Instant::now() + TALLIES_WITHIN;
-        let mut tallies = vec![None; shards as usize];
-        for handle in self.handles.iter().cycle() {
-            let ask = |shard| handle.query(ShardId(shard), Bytes::new(), Consistency::Linearizable);
-            let missing = (0..).zip(&mut tallies).filter(|(_, tally)| tally.is_none());
-            let asked: Vec<_> = missing.map(|(shard, tally)| (ask(shard), tally)).collect();
-            for (answer, tally) in asked {
-                *tally = block_on(answer, deadline)?.ok().and_then(|bytes| Tally::decode(&bytes));
-            }
-            if tallies.iter().all(Option::is_some) || Instant::now() >= deadline {
-                break;
-            }
-            std::thread::sleep(TALLY_PAUSE);
-        }
-        tallies.into_iter().collect()
-    }
-
-    /// Stops all nodes.
-    pub fn stop(self) {
-        self.nodes.stop();
-    }
-}
-
-impl Target for Cluster {
-    type Reply = Committed;
-    type Error = ProposeError;
-    type Answer = Pending<Committed, ProposeError>;
-
-    fn request(&self, node: usize, shard: ShardId, payload: Bytes) -> Self::Answer {
-        self.handles[node].propose(shard, payload)
-    }
-
-    fn place(&self, id: NodeId) -> Option<usize> {
-        self.handles.iter().position(|handle| handle.id() == id)
-    }
-
-    fn nodes(&self) -> usize {
-        self.handles.len()
+        Self::start_with(dir, (nodes, cores, shards), adjust, machine::plain)
     }
 }
 
@@ -158,7 +57,7 @@ impl Target for Batches<'_> {
     type Answer = Pending<CommittedBatch, BatchError>;
 
     fn request(&self, node: usize, shard: ShardId, payload: Bytes) -> Self::Answer {
-        self.cluster.handles[node].propose_batch(shard, fill_batch(self.commands, &payload))
+        self.cluster.handles()[node].propose_batch(shard, fill_batch(self.commands, &payload))
     }
 
     fn place(&self, id: NodeId) -> Option<usize> {
@@ -174,7 +73,35 @@ impl Target for Batches<'_> {
     }
 
     fn probe(&self, node: usize, shard: ShardId) -> Self::Answer {
-        self.cluster.handles[node].propose_batch(shard, fill_batch(1, &[]))
+        self.cluster.handles()[node].propose_batch(shard, fill_batch(1, &[]))
+    }
+}
+
+/// A `Target` that proposes batches through a `Client`.
+pub struct ClientBatches<'a> {
+    /// The client.
+    pub client: &'a Client,
+    /// Commands in each batch.
+    pub commands: usize,
+    /// The command with which the batches are filled.
+    pub command: Vec<u8>,
+}
+
+impl Target for ClientBatches<'_> {
+    type Reply = CommittedBatch;
+    type Error = BatchError<ClientError>;
+    type Answer = Pending<CommittedBatch, Self::Error>;
+
+    fn request(&self, _: usize, shard: ShardId, _: Bytes) -> Self::Answer {
+        self.client.propose_batch(shard, fill_batch(self.commands, &self.command))
+    }
+
+    fn commands(&self) -> u64 {
+        self.commands as u64
+    }
+
+    fn probe(&self, _: usize, shard: ShardId) -> Self::Answer {
+        self.client.propose_batch(shard, fill_batch(1, &self.command))
     }
 }
 
@@ -199,7 +126,7 @@ impl Cluster {
                     block_on(handle.leader(ShardId(shard)), Instant::now() + ANSWER_WITHIN);
                 leader.flatten() == Some(handle.id())
             };
-            self.handles.iter().position(|handle| !leads(handle)).unwrap_or(0)
+            self.handles().iter().position(|handle| !leads(handle)).unwrap_or(0)
         };
         (0..shards).map(follower).collect()
     }
@@ -212,7 +139,7 @@ impl Target for Reads<'_> {
 
     fn request(&self, node: usize, shard: ShardId, payload: Bytes) -> Self::Answer {
         let node = self.instead.get(shard.0 as usize).copied().unwrap_or(node);
-        self.cluster.handles[node].query(shard, payload, self.consistency).map_err(as_proposal)
+        self.cluster.handles()[node].query(shard, payload, self.consistency).map_err(as_proposal)
     }
 
     fn place(&self, id: NodeId) -> Option<usize> {

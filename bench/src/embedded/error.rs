@@ -3,10 +3,10 @@
 use thiserror::Error;
 
 use super::baseline::BaselineError;
-use super::drive::DriveError;
-use super::meter::Driven;
 use super::outcome::Mismatch;
-use crate::flame::FlameError;
+use crate::harness::drive::DriveError;
+use crate::harness::error::HarnessError;
+use crate::harness::meter::Driven;
 use crate::report::JsonError;
 use crate::scratch::ScratchError;
 
@@ -49,12 +49,9 @@ pub enum RunError {
     /// The run ended early.
     #[error(transparent)]
     Drive(#[from] DriveError),
-    /// The client process that generates the load failed.
-    #[error("the client process failed: {0}")]
-    Client(std::io::Error),
-    /// The flame graph cannot be produced.
+    /// The load test has failed.
     #[error(transparent)]
-    FlameGraph(#[from] FlameError),
+    Harness(#[from] HarnessError),
     /// The applied commands do not match the acknowledged commands.
     #[error(transparent)]
     Mismatch(#[from] Mismatch),

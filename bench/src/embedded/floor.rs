@@ -22,7 +22,8 @@ use rustix::fs::{OFlags, fcntl_setfl};
 use serde::Serialize;
 use thiserror::Error;
 
-use super::meter::{Rate, processor_time};
+use crate::harness::meter::{Rate, processor_time};
+use crate::interrupt;
 
 /// Number of leader-and-follower groups that run concurrently and share the commands in flight.
 const GROUPS: usize = 2;
@@ -132,9 +133,10 @@ impl Shared {
     /// Counts commits for `load.duration`, or until the first commit if that takes longer.
     fn sample(&self, load: Load, has_failed: impl Fn() -> bool) -> Rate {
         let commits = || self.commits.load(Ordering::Relaxed);
-        thread::sleep(load.warmup);
+        // After an interrupt, the caller discards the result.
+        let _ = interrupt::sleep(load.warmup);
         let (before, began, used) = (commits(), Instant::now(), processor_time());
-        thread::sleep(load.duration);
+        let _ = interrupt::sleep(load.duration);
         while commits() == before && !has_failed() {
             thread::sleep(POLL_INTERVAL);
         }

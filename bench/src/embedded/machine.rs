@@ -2,12 +2,25 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle::{
-    Apply, ApplyRun, BufferedSnapshot, Restore, SnapshotBuffer, SnapshotError, SnapshotStream,
-    StateMachine,
+    Apply, ApplyRun, BufferedSnapshot, Restore, Sessions, ShardId, SnapshotBuffer, SnapshotError,
+    SnapshotStream, StateMachine,
 };
 
 /// Size of the sequence number with which the commands of a producer start.
 pub const SEQUENCE_BYTES: usize = 8;
+
+/// The byte with which commands are filled. A command that has only this byte has no sequence number.
+pub const FILLER: u8 = b'v';
+
+/// Creates the state machine for single proposals and batches.
+pub fn plain(_: ShardId) -> Box<dyn StateMachine> {
+    Box::new(Reader::default())
+}
+
+/// Creates the state machine for producers. It has sessions, and checks the order of the commands.
+pub fn ordered(_: ShardId) -> Box<dyn StateMachine> {
+    Box::new(Sessions::new(Reader::ordered()))
+}
 
 /// The state of a [`Reader`], which is also its answer to any query and its snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -36,8 +49,9 @@ impl Tally {
 
     #[inline]
     fn read(&mut self, command: &[u8], checks_order: bool) {
-        if checks_order {
-            self.misplaced += u64::from(command.first_chunk() != Some(&self.applied.to_le_bytes()));
+        if checks_order && command.first_chunk() != Some(&self.applied.to_le_bytes()) {
+            let has_number = command.iter().take(SEQUENCE_BYTES).any(|&byte| byte != FILLER);
+            self.misplaced += u64::from(has_number);
         }
         self.sum += u64::from(command.first().copied().unwrap_or(0));
         self.applied += 1;
@@ -93,7 +107,7 @@ impl StateMachine for Reader {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use coracle::{LogIndex, Payloads, ShardId, Term};
+    use coracle::{LogIndex, Payloads, Term};
 
     use super::*;
 
@@ -118,6 +132,12 @@ mod tests {
             let commands = numbers.map(u64::to_le_bytes).into_iter().collect();
             assert_eq!(tally(Reader::ordered, &commands).misplaced, misplaced, "{numbers:?}");
         }
+    }
+
+    #[test]
+    fn commands_without_a_number_are_not_misplaced() {
+        let commands = [&[FILLER; 20][..], &[], &2_u64.to_le_bytes()].into_iter().collect();
+        assert_eq!(tally(Reader::ordered, &commands).misplaced, 0);
     }
 
     #[test]

@@ -1,93 +1,82 @@
-//! `coracle-bench embedded`: measures commits on an in-process cluster through the embedding API,
-//! without RESP, and compares them with the limits of the machine.
+//! `coracle-bench embedded`: measures commits through the embedding API, without RESP, and compares
+//! them with the limits of the machine.
 //!
-//! The cluster and the load run in one process, so `--flamegraph FILE` shows both. With
-//! `--via client`, the load comes from a child process, which the flame graph omits.
+//! By default, the cluster and the load run in one process, so `--flamegraph FILE` shows both. With
+//! `--via client` or `--processes`, the nodes run in child processes, and the flame graph omits the
+//! load. The [harness](crate::harness) runs the load; this module adds the state machine, the check
+//! of the applied commands, and the baselines.
 
 pub mod baseline;
 pub mod cluster;
-pub mod drive;
 pub mod error;
-mod failure;
 mod floor;
 mod machine;
-pub mod meter;
 mod outcome;
 mod produce;
 pub mod remote;
+mod tallies;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
-use coracle::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, PAYLOAD_BYTES_MAX};
+use clap::{Args, Subcommand, ValueEnum};
+use coracle::{BATCH_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use serde::Serialize;
 
-use crate::flame::Profile;
-use crate::page;
-use crate::report::{Progress, grouped, write_json};
+use crate::harness::drive::{Demand, Plan, drive_with_marks};
+use crate::harness::error::HarnessError;
+use crate::harness::measure::{OnMark, measure};
+use crate::harness::meter::{Driven, Rate};
+use crate::harness::options::RunArgs;
+use crate::harness::results::Results;
+use crate::harness::serve::{self, ServeArgs};
+use crate::harness::site::Site;
+use crate::harness::workload::plain_prefix;
+pub use crate::harness::{drive, meter};
+use crate::interrupt;
+use crate::report::write_json;
 use crate::scratch::scratch;
 use baseline::Baseline;
-use cluster::{Batches, Cluster, fill_batch};
-use drive::{Demand, drive};
+use cluster::{Batches, ClientBatches, fill_batch};
 use error::RunError;
-use machine::{SEQUENCE_BYTES, Tally};
-use meter::{Driven, Rate};
+use machine::{FILLER, SEQUENCE_BYTES};
 use outcome::Outcome;
+use produce::produce;
+use tallies::Growth;
 
 /// Warm-up time for measuring the floor, the minimum cost of a durable commit on this machine.
 const FLOOR_WARMUP: Duration = Duration::from_millis(500);
 /// Maximum length of the floor measurement, which otherwise runs as long as the cluster
 /// measurement.
 const FLOOR_DURATION_MAX: Duration = Duration::from_secs(5);
-/// Maximum number of proposals in flight. More would be refused as overloaded.
-const IN_FLIGHT_MAX: i64 = 64 << 10;
 /// The largest command that a producer accepts. The rest of an entry is reserved for the session
 /// header.
 const PRODUCER_COMMAND_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 32;
 
 /// Options of `coracle-bench embedded`.
 #[derive(Args, Clone, Debug)]
+#[command(args_conflicts_with_subcommands = true, mut_args = |arg| arg.global(false))]
 pub struct EmbeddedArgs {
-    /// Number of nodes, all in this process
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
-    nodes: u16,
-    /// Cores per node
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=10))]
-    cores: u16,
-    /// Number of shards; proposals are spread round-robin
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=16_384))]
-    shards: u32,
+    #[command(subcommand)]
+    command: Option<Command>,
     /// Size of each command in bytes
     #[arg(long, default_value_t = 256, value_parser = parse_bytes)]
     value_bytes: usize,
-    /// Commands in flight at the same time
-    #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u32).range(1..=IN_FLIGHT_MAX))]
-    in_flight: u32,
-    /// Propose batches of N commands instead of single commands; N must divide --in-flight
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=BATCH_COMMANDS_MAX as i64))]
-    batch: Option<u32>,
-    /// Where the load comes from
+    /// Where the load comes from; --processes and --addr always use a client
     #[arg(long, value_enum, default_value_t = Via::Handle)]
+    #[arg(conflicts_with_all = ["processes", "addr"])]
     via: Via,
     /// Do not measure the floor, the minimum cost of a durable commit on this machine
     #[arg(long)]
     no_floor: bool,
-    /// Seconds to measure
-    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=86_400))]
-    seconds: u32,
-    /// Seconds of warm-up before the measurement
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(0..=3_600))]
-    warmup: u32,
-    /// Parent of the nodes' temporary data directory; choose one on the disk to measure
-    #[arg(long, default_value = ".")]
-    dir: PathBuf,
-    /// Write a flame graph (SVG) of the whole process to this file
-    #[arg(long, value_name = "FILE")]
-    flamegraph: Option<PathBuf>,
-    /// Also write the results to this file
-    #[arg(long, value_name = "FILE")]
-    json: Option<PathBuf>,
+    #[command(flatten)]
+    run: RunArgs,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+enum Command {
+    /// Run one node with the state machine of this benchmark, to be loaded with --addr
+    Serve(ServeArgs),
 }
 
 /// The API through which commands are proposed.
@@ -101,13 +90,17 @@ enum Via {
 }
 
 impl EmbeddedArgs {
+    fn via(&self) -> Via {
+        if self.run.processes || !self.run.addr.is_empty() { Via::Client } else { self.via }
+    }
+
     fn uses_producers(&self) -> bool {
-        self.via == Via::Client && self.batch.is_none()
+        self.via() == Via::Client && self.run.batch.is_none()
     }
 
     /// Rejects incompatible options.
     fn check(&self) -> Result<(), String> {
-        let Self { in_flight, value_bytes, shards, .. } = *self;
+        let value_bytes = self.value_bytes;
         if self.uses_producers() && value_bytes < SEQUENCE_BYTES {
             return Err(format!(
                 "a producer's commands carry a sequence number: use --value-bytes {SEQUENCE_BYTES} or more"
@@ -119,38 +112,24 @@ impl EmbeddedArgs {
                  {PRODUCER_COMMAND_BYTES_MAX} or less"
             ));
         }
-        if self.uses_producers() && in_flight < shards {
+        self.check_shards(self.run.shards)?;
+        let most = BATCH_BYTES_MAX / fill_batch(1, &vec![0; value_bytes]).bytes();
+        if let Some(batch) = self.run.batch.filter(|&batch| batch as usize > most) {
+            return Err(format!(
+                "--batch {batch} is too large: a batch holds {BATCH_BYTES_MAX} bytes, which is at \
+                 most {most} commands of {value_bytes} bytes"
+            ));
+        }
+        self.run.check()
+    }
+
+    fn check_shards(&self, shards: u32) -> Result<(), String> {
+        if self.uses_producers() && self.run.in_flight < shards {
             return Err(format!(
                 "each shard has its own producer: use --in-flight {shards} or more"
             ));
         }
-        let Some(batch) = self.batch else { return Ok(()) };
-        let most = BATCH_BYTES_MAX / fill_batch(1, &vec![0; value_bytes]).bytes();
-        if batch as usize > most {
-            Err(format!(
-                "--batch {batch} is too large: a batch holds {BATCH_BYTES_MAX} bytes, which is at most {most} \
-                 commands of {value_bytes} bytes"
-            ))
-        } else if !in_flight.is_multiple_of(batch) {
-            let next = in_flight.next_multiple_of(batch);
-            let fitting = if i64::from(next) <= IN_FLIGHT_MAX { next } else { next - batch };
-            Err(format!(
-                "--in-flight {in_flight} counts commands, so it must be a multiple of --batch {batch}: \
-                 try --in-flight {fitting}"
-            ))
-        } else {
-            Ok(())
-        }
-    }
-
-    fn demand(&self) -> Demand {
-        Demand {
-            shards: self.shards,
-            value_bytes: self.value_bytes,
-            in_flight: self.in_flight as usize,
-            warmup: Duration::from_secs(self.warmup.into()),
-            duration: Duration::from_secs(self.seconds.into()),
-        }
+        Ok(())
     }
 }
 
@@ -167,73 +146,104 @@ fn parse_bytes(text: &str) -> Result<usize, String> {
 /// # Errors
 /// [`RunError`].
 pub fn run(args: &EmbeddedArgs) -> Result<(), RunError> {
+    if let Some(Command::Serve(args)) = &args.command {
+        return Ok(serve::run(args, machine::ordered)?);
+    }
     args.check().map_err(RunError::Options)?;
-    let dir = scratch(&args.dir)?;
-    let progress = Progress::new("embedded", u64::from(args.seconds));
-    progress.note("measuring the disk and the loopback interface");
-    let mut raw = Baseline::measure(dir.path())?;
-    let (driven, tallies) = run_cluster(args, dir.path(), &progress)?;
-    raw.add(&Baseline::measure(dir.path())?);
-    let floor = if args.no_floor { None } else { run_floor(args, dir.path(), &progress) };
-    drop(progress);
-    let outcome = Outcome::new(args, &driven, tallies.as_deref(), &raw, floor);
-    page::distribution(page::DISTRIBUTION, "commit", &driven.latency);
-    outcome.print();
-    write_json(args.json.as_deref(), &outcome)?;
-    Ok(outcome.check()?)
+    args.run.check_outputs()?;
+    match measure_and_report(args) {
+        Err(RunError::Harness(HarnessError::Interrupted)) => Ok(()),
+        result => result,
+    }
 }
 
-/// Starts the cluster, runs the load against it and stops it. Also returns the command counts of
-/// each shard.
-fn run_cluster(
+fn measure_and_report(args: &EmbeddedArgs) -> Result<(), RunError> {
+    let scratch = args.run.addr.is_empty().then(|| scratch(&args.run.dir)).transpose()?;
+    let dir = scratch.as_ref().map(|dir| dir.path());
+    let mut raw = dir.map(measure_baseline).transpose()?;
+    let site = start(args, dir)?;
+    let measured = measure_site(args, &site);
+    let stopped = site.stop(&args.run);
+    let Ok((results, growth)) = measured else { return Ok(stopped.and(measured.map(drop))?) };
+    let dir = dir.filter(|_| !interrupt::is_requested());
+    if let Some((raw, dir)) = raw.as_mut().zip(dir) {
+        raw.add(&measure_baseline(dir)?);
+    }
+    // The floor is a closed loop, so it says nothing about a run at a given rate.
+    let wants_floor = !args.no_floor && args.run.rate.is_none();
+    let floor = dir.filter(|_| wants_floor).and_then(|dir| run_floor(args, dir));
+    let load = (args.value_bytes, args.via());
+    let outcome = Outcome::new(load, results, growth, raw.as_ref(), floor);
+    outcome.print();
+    write_json(args.run.json.as_deref(), &outcome)?;
+    stopped?;
+    outcome.check()?;
+    Ok(outcome.results.check()?)
+}
+
+fn measure_baseline(dir: &Path) -> Result<Baseline, RunError> {
+    eprintln!("measuring the disk and the loopback interface");
+    Ok(Baseline::measure(dir)?)
+}
+
+/// Starts a cluster in `dir`, or connects to the remote one.
+fn start(args: &EmbeddedArgs, dir: Option<&Path>) -> Result<Site, HarnessError> {
+    let Some(dir) = dir else { return Site::remote(&args.run) };
+    interrupt::check().map_err(|_| HarnessError::Interrupted)?;
+    eprintln!("starting the cluster");
+    match args.via() {
+        Via::Handle => Site::in_process(&args.run, dir, machine::plain),
+        Via::Client => Site::children(&args.run, dir, remote::subcommand(args.uses_producers())),
+    }
+}
+
+/// Runs the load. Also returns how the tallies have changed, if all shards report theirs.
+fn measure_site(
     args: &EmbeddedArgs,
-    dir: &Path,
-    progress: &Progress,
-) -> Result<(Driven, Option<Vec<Tally>>), RunError> {
-    progress.note("starting the cluster");
-    let cluster = if args.uses_producers() {
-        Cluster::start_ordered(dir, args.nodes, args.cores, args.shards)
-    } else {
-        Cluster::start(dir, args.nodes, args.cores, args.shards, |_| {})
+    site: &Site,
+) -> Result<(Results, Option<Growth>), HarnessError> {
+    args.check_shards(site.shards()).map_err(HarnessError::Options)?;
+    let before = match site {
+        Site::Remote(client) => tallies::read(client)?,
+        Site::InProcess(_) | Site::Children(..) => Vec::new(),
     };
-    let cluster = cluster.map_err(RunError::Start)?;
-    let profile = args.flamegraph.as_deref().map(Profile::start).transpose()?;
-    let driven = load(args, &cluster, |second, commits| {
-        page::rate("commits", second, commits);
-        progress.step(second, &format!("{:>9} commits/s", grouped(commits)));
-    });
-    let written = profile.map_or(Ok(()), Profile::write);
-    let tallies = driven.is_ok().then(|| cluster.tallies(args.shards)).flatten();
-    cluster.stop();
-    written?;
-    Ok((driven?, tallies))
+    let results = measure(&args.run, site, |plan, mark| load(args, site, plan, mark))?;
+    let after = site.client().and_then(|client| tallies::read(&client));
+    Ok((results, after.ok().map(|after| Growth::between(&before, &after))))
 }
 
 fn load(
     args: &EmbeddedArgs,
-    cluster: &Cluster,
-    each_second: impl FnMut(u64, u64),
-) -> Result<Driven, RunError> {
-    let demand = args.demand();
-    if args.via == Via::Client {
-        let job =
-            remote::Job { addresses: cluster.addresses().to_vec(), demand, batch: args.batch };
-        return remote::run_in_child(&job, each_second).map_err(RunError::Client);
-    }
-    Ok(match args.batch {
-        Some(batch) => drive(&Batches { cluster, commands: batch as usize }, demand, each_second)?,
-        None => drive(cluster, demand, each_second)?,
+    site: &Site,
+    mut plan: Plan,
+    mark: OnMark<'_>,
+) -> Result<Driven, HarnessError> {
+    plan.demand.value_bytes = args.value_bytes;
+    Ok(match (site, args.run.batch.map(|batch| batch as usize)) {
+        (Site::InProcess(cluster), None) => drive_with_marks(cluster, plan, mark)?,
+        (Site::InProcess(cluster), Some(commands)) => {
+            drive_with_marks(&Batches { cluster, commands }, plan, mark)?
+        }
+        (Site::Children(_, client) | Site::Remote(client), None) => {
+            produce(client, plan, &tallies::read(client)?, mark)?
+        }
+        (Site::Children(_, client) | Site::Remote(client), Some(commands)) => {
+            let mut command = plain_prefix(site.has_sessions()?).to_vec();
+            command.resize(command.len() + args.value_bytes, FILLER);
+            drive_with_marks(&ClientBatches { client, commands, command }, plan, mark)?
+        }
     })
 }
 
-/// Measures the floor. On failure, prints the reason and returns `None`.
-fn run_floor(args: &EmbeddedArgs, dir: &Path, progress: &Progress) -> Option<Rate> {
-    progress.note("measuring the floor");
-    let Demand { value_bytes, in_flight, warmup, duration, .. } = args.demand();
+/// Measures the floor. Returns `None` after an interrupt, or after it has printed an error.
+fn run_floor(args: &EmbeddedArgs, dir: &Path) -> Option<Rate> {
+    eprintln!("measuring the floor");
+    let Demand { in_flight, warmup, duration, .. } = args.run.plan(1).demand;
     let (warmup, duration) = (warmup.min(FLOOR_WARMUP), duration.min(FLOOR_DURATION_MAX));
-    let load = floor::Load { nodes: args.nodes.into(), value_bytes, in_flight, warmup, duration };
-    let skip = |error: &_| progress.note(&format!("skipping the floor: {error}"));
-    floor::measure(dir, load).inspect_err(skip).ok()
+    let (nodes, value_bytes) = (args.run.nodes.into(), args.value_bytes);
+    let load = floor::Load { nodes, value_bytes, in_flight, warmup, duration };
+    let skip = |error: &_| eprintln!("skipping the floor: {error}");
+    floor::measure(dir, load).inspect_err(skip).ok().filter(|_| !interrupt::is_requested())
 }
 
 #[cfg(test)]
@@ -257,11 +267,16 @@ mod tests {
         let (json, svg) = (dir.path().join("out.json"), dir.path().join("out.svg"));
         let options = "--shards 3 --in-flight 20 --batch 5 --seconds 1 --warmup 0 --no-floor";
         let mut args = arguments(dir.path(), options);
-        args.json = Some(json.clone());
-        args.flamegraph = Some(svg.clone());
-        run(&args).unwrap();
+        args.run.json = Some(json.clone());
+        args.run.flamegraph = Some(svg.clone());
+        // On an overloaded machine, an election may fail the commands that are in flight.
+        let result = run(&args);
+        let has_failures = matches!(result, Err(RunError::Harness(HarnessError::Failed { .. })));
+        assert!(result.is_ok() || has_failures, "{result:?}");
         let found: serde_json::Value = serde_json::from_reader(File::open(&json).unwrap()).unwrap();
         assert!(found["committed"].as_u64().unwrap() > 0, "{found}");
+        assert_eq!(found["failed"] != 0, has_failures, "{found}");
+        assert_eq!(found["progress"][0]["ok"], found["committed"], "{found}");
         let applied = found["applied"].as_u64();
         assert!(applied >= found["committed_ever"].as_u64(), "{found}");
         assert!(found["cpu_us_per_commit"].as_f64().unwrap() > 0.0, "{found}");
@@ -297,6 +312,15 @@ mod tests {
         assert_eq!(check("client", PRODUCER_COMMAND_BYTES_MAX), Ok(()));
         let error = check("client", PRODUCER_COMMAND_BYTES_MAX + 1).unwrap_err();
         assert!(error.contains(&format!("{PRODUCER_COMMAND_BYTES_MAX} or less")), "{error}");
+    }
+
+    #[test]
+    fn output_paths_are_checked_before_anything_else_is_done() {
+        for option in ["--json", "--hdr-log", "--flamegraph"] {
+            let args = arguments(Path::new("/no/such/place"), &format!("{option} /no/such/file"));
+            let error = run(&args).unwrap_err().to_string();
+            assert!(error.contains("/no/such/file"), "{error}");
+        }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! [`Failure`], the load driver's common error type for all kinds of requests.
 
-use coracle::{BatchError, ClientError, NodeId, ProposeError};
+use coracle::{BatchError, ClientError, NodeId, ProposeError, typed};
 
 /// Why a request was not acknowledged as a whole.
 #[derive(Debug)]
@@ -24,8 +24,12 @@ pub enum Cause {
     ShuttingDown,
     /// The commands may have been applied.
     Unknown,
-    /// The commands were not applied.
+    /// The commands were not applied, because the shard had no leader.
+    Unavailable,
+    /// The commands were not applied, and a retry would not help.
     Refused,
+    /// The command was applied, and the typed state machine returned its own error.
+    Machine,
 }
 
 impl From<ProposeError> for Failure {
@@ -51,7 +55,9 @@ impl From<ClientError> for Failure {
         let (cause, kind) = match error {
             ClientError::Overloaded => (Cause::Overloaded, "overloaded"),
             ClientError::OutcomeUnknown(_) => (Cause::Unknown, "outcome unknown"),
-            ClientError::Unavailable(_) => (Cause::Refused, "unavailable"),
+            ClientError::Unavailable(_) => (Cause::Unavailable, "unavailable"),
+            ClientError::OutOfMemory => (Cause::Refused, "out of memory"),
+            ClientError::TooLarge { .. } => (Cause::Refused, "too large"),
             ClientError::NoSpace => (Cause::Refused, "no space"),
             _ => (Cause::Refused, "refused"),
         };
@@ -69,5 +75,19 @@ impl<E: Into<Failure>> From<BatchError<E>> for Failure {
             BatchError::Rejected { .. } => Self { applied, cause: Cause::Unknown, kind: "dropped" },
             _ => Self { applied, cause: Cause::Refused, kind: "invalid batch" },
         }
+    }
+}
+
+impl<E> From<typed::Error<E>> for Failure {
+    fn from(error: typed::Error<E>) -> Self {
+        let (cause, kind) = match error {
+            typed::Error::Client(error) => return error.into(),
+            typed::Error::Propose(error) => return error.into(),
+            typed::Error::Machine(_) => (Cause::Machine, "error of the state machine"),
+            typed::Error::Unencodable(_) => (Cause::Refused, "cannot be encoded"),
+            typed::Error::Undecodable(_) => (Cause::Refused, "cannot be decoded"),
+            _ => (Cause::Unknown, "reply lost"),
+        };
+        Self { applied: u64::from(cause == Cause::Machine), cause, kind }
     }
 }

@@ -1,4 +1,7 @@
-//! Keeps a number of proposals, batches or reads in flight from one thread, and measures them.
+//! Sends proposals, batches or reads from one thread, and measures them.
+//!
+//! A closed loop keeps a number of commands in flight. An open loop follows a [`Schedule`], and
+//! measures each command from the time at which it was due.
 //!
 //! The driver shares the processors with the cluster, so it does little per request:
 //! - A replica answers in order. The requests to one replica therefore wait in a queue, a *lane*,
@@ -11,7 +14,7 @@
 
 use std::collections::VecDeque;
 use std::future::Future;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, Wake, Waker};
@@ -21,22 +24,28 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coracle::{NodeId, PAYLOAD_BYTES_MAX, ShardId};
 use crossbeam_queue::ArrayQueue;
-use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::failure::{Cause, Failure};
-use super::meter::{Driven, Mark, Meter};
+use super::meter::{Driven, Mark, Meter, count};
+use super::schedule::{NOT_SENT, Schedule};
+pub use super::wait::block_on;
+use super::wait::{Deadline, PARK_MAX};
+use crate::interrupt;
 
 /// Delay before retrying a request that was temporarily refused.
 const RETRY_PAUSE: Duration = Duration::from_millis(1);
 /// Pause between two rounds of probes for shards that have no leader yet.
 const PROBE_PAUSE: Duration = Duration::from_millis(5);
 /// How long all shards together may take to elect their first leaders.
-const LEADERS_WITHIN: Duration = Duration::from_secs(30);
-/// Longest time that the thread parks, so that it notices the end of the run.
-pub const PARK_MAX: Duration = Duration::from_millis(20);
+pub const LEADERS_WITHIN: Duration = Duration::from_secs(30);
+/// Time between two checks for requests that have timed out.
+const TIMEOUT_CHECK: Duration = Duration::from_millis(100);
 /// Answered commands after which the clock is read and new requests are sent.
 const COMMANDS_PER_READING: u64 = 32;
+
+/// The kind of error for commands that got no answer.
+pub const TIMED_OUT: &str = "timed out";
 
 /// The buffer from which every payload is sliced.
 static VALUE: LazyLock<Vec<u8>> = LazyLock::new(|| vec![b'v'; PAYLOAD_BYTES_MAX]);
@@ -52,10 +61,16 @@ pub trait Target {
 
     /// Sends `payload` to `shard` through the node with the zero-based index `node`.
     fn request(&self, node: usize, shard: ShardId, payload: Bytes) -> Self::Answer;
+
     /// Returns the index of the node `id`.
-    fn place(&self, id: NodeId) -> Option<usize>;
-    /// Returns the number of nodes.
-    fn nodes(&self) -> usize;
+    fn place(&self, _id: NodeId) -> Option<usize> {
+        None
+    }
+
+    /// Returns the number of nodes. A target that finds the leaders itself counts as one node.
+    fn nodes(&self) -> usize {
+        1
+    }
 
     /// Returns the number of commands in each request.
     fn commands(&self) -> u64 {
@@ -69,7 +84,7 @@ pub trait Target {
 }
 
 /// The parameters of the load.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug)]
 pub struct Demand {
     /// Number of shards. Requests are spread evenly over them.
     pub shards: u32,
@@ -83,6 +98,23 @@ pub struct Demand {
     pub duration: Duration,
 }
 
+/// A [`Demand`] and its timing.
+#[derive(Clone, Copy, Debug)]
+pub struct Plan {
+    /// The load. In an open loop, `in_flight` is an upper limit.
+    pub demand: Demand,
+    /// Commands per second of an open loop, or `None` for a closed loop.
+    pub rate: Option<f64>,
+    /// Time after which a command without an answer has failed.
+    pub timeout: Duration,
+}
+
+impl From<Demand> for Plan {
+    fn from(demand: Demand) -> Self {
+        Self { demand, rate: None, timeout: LEADERS_WITHIN }
+    }
+}
+
 /// The run ended early.
 #[derive(Debug, Error)]
 pub enum DriveError {
@@ -93,6 +125,14 @@ pub enum DriveError {
         shard: ShardId,
         /// The error of the last attempt.
         last: String,
+    },
+    /// The first command of a shard failed, and a retry would not help.
+    #[error("shard {shard} refuses the commands: {reason}")]
+    Refused {
+        /// The shard.
+        shard: ShardId,
+        /// The error.
+        reason: String,
     },
     /// The cluster shut down.
     #[error("the cluster stopped during the run")]
@@ -131,6 +171,7 @@ struct Lane<A> {
     requests: VecDeque<(Instant, A)>,
     /// Whether the lane is in [`Driver::unpolled`].
     is_unpolled: bool,
+    is_first_shard: bool,
     handle: Arc<LaneWaker>,
     waker: Waker,
 }
@@ -140,6 +181,15 @@ struct Retry {
     due: Instant,
     shard: usize,
     started: Instant,
+}
+
+/// The state that only an open loop has.
+struct OpenLoop {
+    schedule: Schedule,
+    /// Number of requests that may be sent before the limit on requests in flight is reached.
+    room: u64,
+    /// The last time at which the due requests were sent.
+    checked_at: Instant,
 }
 
 /// The requests in flight and the driver's view of the cluster.
@@ -161,13 +211,19 @@ struct Driver<'a, T: Target> {
     vacant: u64,
     /// Commands acknowledged since the clock was last read, grouped by start time.
     acknowledged: Vec<(Instant, u64)>,
-    /// Set at the end of the run, when no more requests are sent.
+    /// Whether shard 0 has committed a command since the clock was last read.
+    has_first_shard_committed: bool,
+    open_loop: Option<OpenLoop>,
+    timeout: Duration,
+    next_timeout_check: Instant,
+    /// Set at the end of the run, when no more requests become due.
     is_draining: bool,
     meter: Meter,
 }
 
 /// Waits until every shard commits, then keeps `demand.in_flight` commands in flight. After each
-/// measured second, calls `each_second` with the second's number and its commit count.
+/// measured second, calls `each_second` with the second's number and its commit count. An
+/// interrupt ends the run early, with the result so far.
 ///
 /// # Errors
 /// [`DriveError`].
@@ -176,41 +232,51 @@ pub fn drive<T: Target>(
     demand: Demand,
     mut each_second: impl FnMut(u64, u64),
 ) -> Result<Driven, DriveError> {
-    drive_with_marks(cluster, demand, |mark| {
-        if let Mark::Second { number, commits } = mark {
-            each_second(number, commits);
+    drive_with_marks(cluster, demand.into(), |mark| {
+        if let Mark::Second(number, interval) = mark {
+            each_second(number, interval.ok);
         }
     })
 }
 
-/// Like [`drive`], but also reports the start and the end of the measurement.
+/// Like [`drive`], but follows a plan and reports every [`Mark`].
 ///
 /// # Errors
 /// [`DriveError`].
 pub fn drive_with_marks<T: Target>(
     cluster: &T,
-    demand: Demand,
-    mut mark: impl FnMut(Mark),
+    plan: Plan,
+    mut mark: impl FnMut(Mark<'_>),
 ) -> Result<Driven, DriveError> {
-    let mut driver = Driver::new(cluster, demand);
+    let mut driver = Driver::new(cluster, plan);
     driver.await_leaders()?;
-    let schedule = (Instant::now() + demand.warmup, demand.duration);
-    while driver.meter.advance(Instant::now(), schedule, &mut mark) {
+    let mut now = Instant::now();
+    driver.open_loop = plan.rate.map(|rate| OpenLoop {
+        schedule: Schedule::new(now, rate / cluster.commands() as f64, plan.timeout),
+        room: 0,
+        checked_at: now,
+    });
+    let times = (now + plan.demand.warmup, plan.demand.duration);
+    while driver.meter.advance(now, times, &mut mark) {
+        driver.check_timeouts(now);
         driver.turn()?;
+        now = Instant::now();
     }
-    driver.drain()?;
-    Ok(driver.meter.driven)
+    driver.meter.end(now, &mut mark);
+    driver.drain(now)?;
+    Ok(driver.meter.finish(mark))
 }
 
 impl<'a, T: Target> Driver<'a, T> {
-    fn new(cluster: &'a T, demand: Demand) -> Self {
+    fn new(cluster: &'a T, Plan { demand, timeout, .. }: Plan) -> Self {
         let lanes = demand.shards as usize * cluster.nodes();
         let woken = Arc::new(Woken { lanes: ArrayQueue::new(lanes), thread: thread::current() });
-        let new_lane = |lane| {
+        let new_lane = |lane: usize| {
             let woken = Arc::clone(&woken);
             let handle = Arc::new(LaneWaker { lane, queued: AtomicBool::new(false), woken });
             let waker = Waker::from(Arc::clone(&handle));
-            Lane { requests: VecDeque::new(), is_unpolled: false, handle, waker }
+            let is_first_shard = lane.is_multiple_of(demand.shards as usize);
+            Lane { requests: VecDeque::new(), is_unpolled: false, is_first_shard, handle, waker }
         };
         Self {
             cluster,
@@ -224,6 +290,10 @@ impl<'a, T: Target> Driver<'a, T> {
             in_flight: 0,
             vacant: demand.in_flight as u64 / cluster.commands(),
             acknowledged: Vec::new(),
+            has_first_shard_committed: false,
+            open_loop: None,
+            timeout,
+            next_timeout_check: Instant::now(),
             is_draining: false,
             meter: Meter::default(),
         }
@@ -231,28 +301,36 @@ impl<'a, T: Target> Driver<'a, T> {
 
     /// Discovers the leaders by committing one probe in every shard concurrently.
     fn await_leaders(&mut self) -> Result<(), DriveError> {
-        let deadline = Instant::now() + LEADERS_WITHIN;
+        let mut deadline = Deadline::after(LEADERS_WITHIN);
         let mut left: Vec<usize> = (0..self.leaders.len()).collect();
-        while !left.is_empty() {
+        while !left.is_empty() && !interrupt::is_requested() {
             let probe = |at: usize| (at, self.cluster.probe(self.leaders[at], ShardId(at as u32)));
             let probes: Vec<_> = left.drain(..).map(probe).collect();
             let mut must_pause = false;
             for (at, answer) in probes {
-                let no_leader = |last| DriveError::NoLeader { shard: ShardId(at as u32), last };
-                let failure: Failure = match block_on(answer, deadline) {
+                let (reason, cause) = match deadline.wait(answer) {
                     Some(Ok(_)) => {
                         self.meter.driven.committed_ever += 1;
                         continue;
                     }
-                    Some(Err(error)) if Instant::now() < deadline => error.into(),
-                    Some(Err(error)) => return Err(no_leader(error.to_string())),
-                    None => return Err(no_leader("no answer".to_owned())),
+                    Some(Err(error)) => (error.to_string(), error.into().cause),
+                    None => ("no answer".to_owned(), Cause::Unknown),
                 };
-                if failure.cause == Cause::ShuttingDown {
-                    return Err(DriveError::ShutDown);
+                let shard = ShardId(at as u32);
+                match cause {
+                    Cause::Machine => {
+                        self.meter.driven.committed_ever += 1;
+                        self.meter.driven.machine_errors += 1;
+                        continue;
+                    }
+                    Cause::ShuttingDown => return Err(DriveError::ShutDown),
+                    Cause::Refused => return Err(DriveError::Refused { shard, reason }),
+                    _ if deadline.has_passed() && !interrupt::is_requested() => {
+                        return Err(DriveError::NoLeader { shard, last: reason });
+                    }
+                    _ => self.meter.driven.unknown += u64::from(cause == Cause::Unknown),
                 }
-                self.meter.driven.unknown += u64::from(failure.cause == Cause::Unknown);
-                must_pause |= !self.redirect(at, self.leaders[at], failure.cause);
+                must_pause |= !self.redirect(at, self.leaders[at], cause);
                 left.push(at);
             }
             if must_pause {
@@ -295,7 +373,9 @@ impl<'a, T: Target> Driver<'a, T> {
         self.refill();
         self.resend();
         if unpolled + woken == 0 && self.unpolled.is_empty() && self.woken.lanes.is_empty() {
-            thread::park_timeout(if self.retries.is_empty() { PARK_MAX } else { RETRY_PAUSE });
+            let limit = if self.retries.is_empty() { PARK_MAX } else { RETRY_PAUSE };
+            let until_due = self.open_loop.as_ref().map(|it| it.schedule.sleep(it.checked_at));
+            self.meter.park(until_due.map_or(limit, |until_due| until_due.min(limit)));
         }
         Ok(())
     }
@@ -303,6 +383,7 @@ impl<'a, T: Target> Driver<'a, T> {
     /// Collects the answers at the front of a lane.
     fn collect(&mut self, number: usize) -> Result<(), DriveError> {
         let commands = self.cluster.commands();
+        let is_first_shard = self.lanes[number].is_first_shard;
         for _ in 0..self.lanes[number].requests.len() {
             let Lane { requests, waker, .. } = &mut self.lanes[number];
             let Some((started, answer)) = requests.front_mut() else { break };
@@ -313,7 +394,10 @@ impl<'a, T: Target> Driver<'a, T> {
             requests.pop_front();
             self.in_flight -= 1;
             match result {
-                Ok(_) => self.finish(started, commands),
+                Ok(_) => {
+                    self.has_first_shard_committed |= is_first_shard;
+                    self.finish(started, commands);
+                }
                 Err(error) => self.fail(number, started, &error.into())?,
             }
             if self.vacant * commands >= COMMANDS_PER_READING {
@@ -351,7 +435,7 @@ impl<'a, T: Target> Driver<'a, T> {
         match cause {
             Cause::ShuttingDown => return Err(DriveError::ShutDown),
             Cause::NotLeader(_) | Cause::Overloaded => {
-                *driven.retries.entry(kind.to_owned()).or_default() += rest;
+                count(&mut driven.retries, kind, rest);
                 // Retry only if nothing was applied. A partly applied batch counts as finished, and
                 // a new batch replaces it.
                 if applied == 0 {
@@ -359,32 +443,66 @@ impl<'a, T: Target> Driver<'a, T> {
                     return Ok(());
                 }
             }
-            Cause::Unknown | Cause::Refused => {
-                *driven.errors.entry(kind.to_owned()).or_default() += rest;
+            Cause::Unknown | Cause::Unavailable | Cause::Refused => {
                 driven.unknown += if cause == Cause::Unknown { rest } else { 0 };
+                self.meter.record_failure(kind, rest, started, Instant::now());
             }
+            Cause::Machine => driven.machine_errors += 1,
         }
+        self.has_first_shard_committed |= shard == 0 && applied > 0;
         self.finish(started, applied);
         Ok(())
     }
 
-    /// Reads the clock, records the finished requests, and starts a new request for each.
+    /// Reads the clock, records the finished requests, and starts new ones.
     fn refill(&mut self) {
-        if self.vacant == 0 {
+        if self.vacant == 0 && self.open_loop.is_none() {
             return;
         }
         let (now, vacant) = (Instant::now(), std::mem::take(&mut self.vacant));
         for (started, commands) in self.acknowledged.drain(..) {
             self.meter.record(commands, started, now);
         }
+        if std::mem::take(&mut self.has_first_shard_committed) {
+            self.meter.end_stall(now);
+        }
+        if self.open_loop.is_some() {
+            return self.send_due(vacant, now);
+        }
         if self.is_draining {
             return;
         }
         for _ in 0..vacant {
-            let shard = self.next_shard;
-            self.next_shard = if shard + 1 == self.leaders.len() { 0 } else { shard + 1 };
-            self.send(shard, now);
+            self.send_to_next_shard(now);
         }
+    }
+
+    /// Sends the due requests of an open loop, which has gained room for `vacant` more.
+    fn send_due(&mut self, vacant: u64, now: Instant) {
+        let Some(mut open) = self.open_loop.take() else { return };
+        (open.room, open.checked_at) = (open.room + vacant, now);
+        self.count_unsent(open.schedule.drop_late(now), now);
+        while open.room > 0
+            && let Some(due) = open.schedule.peek(now)
+        {
+            open.schedule.advance();
+            open.room -= 1;
+            self.send_to_next_shard(due);
+        }
+        self.open_loop = Some(open);
+    }
+
+    fn count_unsent(&mut self, dropped: Option<(u64, Instant)>, now: Instant) {
+        if let Some((requests, due)) = dropped {
+            self.meter.record_failure(NOT_SENT, requests * self.cluster.commands(), due, now);
+        }
+    }
+
+    #[inline]
+    fn send_to_next_shard(&mut self, started: Instant) {
+        let shard = self.next_shard;
+        self.next_shard = if shard + 1 == self.leaders.len() { 0 } else { shard + 1 };
+        self.send(shard, started);
     }
 
     fn send(&mut self, shard: usize, started: Instant) {
@@ -401,7 +519,7 @@ impl<'a, T: Target> Driver<'a, T> {
 
     /// Resends the refused requests whose retry delay has passed.
     fn resend(&mut self) {
-        if self.retries.is_empty() || self.is_draining {
+        if self.retries.is_empty() {
             return;
         }
         let now = Instant::now();
@@ -411,249 +529,57 @@ impl<'a, T: Target> Driver<'a, T> {
         }
     }
 
-    /// Waits, with a timeout, for the requests that are still in flight.
-    fn drain(&mut self) -> Result<(), DriveError> {
+    fn check_timeouts(&mut self, now: Instant) {
+        if now >= self.next_timeout_check {
+            self.next_timeout_check = now + TIMEOUT_CHECK;
+            self.abandon(self.timeout, now);
+        }
+    }
+
+    /// Counts the requests that have had no answer for `age` as failed, and stops waiting for them.
+    #[cold]
+    fn abandon(&mut self, age: Duration, now: Instant) {
+        let commands = self.cluster.commands();
+        for number in 0..self.lanes.len() {
+            while let Some(&(started, _)) = self.lanes[number].requests.front()
+                && now - started >= age
+            {
+                self.lanes[number].requests.pop_front();
+                self.poll_next_turn(number);
+                (self.in_flight, self.vacant) = (self.in_flight - 1, self.vacant + 1);
+                self.meter.driven.unknown += commands;
+                self.meter.record_failure(TIMED_OUT, commands, started, now);
+            }
+        }
+        for retry in self.retries.extract_if(.., |retry| now - retry.started >= age) {
+            self.vacant += 1;
+            self.meter.record_failure(TIMED_OUT, commands, retry.started, now);
+        }
+    }
+
+    /// Waits until the requests that were due before `end` have succeeded or failed.
+    fn drain(&mut self, end: Instant) -> Result<(), DriveError> {
         self.is_draining = true;
-        let deadline = Instant::now() + LEADERS_WITHIN;
-        while self.in_flight > 0 && Instant::now() < deadline {
+        if let Some(open) = &mut self.open_loop {
+            open.schedule.close(end);
+        }
+        let mut deadline = Deadline::after(self.timeout);
+        while !self.is_drained() && !deadline.has_passed() {
+            self.check_timeouts(Instant::now());
             self.turn()?;
         }
-        if self.in_flight > 0 {
-            let left = self.in_flight as u64 * self.cluster.commands();
-            self.meter.driven.unknown += left;
-            self.meter.driven.errors.insert("no answer after the end of the run".to_owned(), left);
-        }
+        let now = Instant::now();
+        self.abandon(Duration::ZERO, now);
+        let unsent = self.open_loop.as_mut().and_then(|open| open.schedule.drop_before(now));
+        self.count_unsent(unsent, now);
         Ok(())
     }
-}
 
-/// Blocks this thread on `future`. Returns `None` if `deadline` passes first.
-pub fn block_on<F: Future>(future: F, deadline: Instant) -> Option<F::Output> {
-    let mut future = pin!(future);
-    let waker = thread_waker();
-    loop {
-        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            return Some(output);
-        }
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return None;
-        }
-        thread::park_timeout(left);
-    }
-}
-
-/// Returns a waker that unparks this thread.
-pub fn thread_waker() -> Waker {
-    Waker::from(Arc::new(Unpark(thread::current())))
-}
-
-struct Unpark(Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
+    fn is_drained(&self) -> bool {
+        let has_sent_all = self.open_loop.as_ref().is_none_or(|open| open.schedule.is_done());
+        has_sent_all && self.in_flight == 0 && self.retries.is_empty()
     }
 }
 
 #[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use std::cell::{Cell, RefCell};
-    use std::sync::mpsc;
-
-    use coracle::{BatchError, Committed, CommittedBatch, LogIndex, Payloads, ProposeError, Term};
-    use futures_channel::oneshot;
-
-    use super::*;
-
-    type Result_ = Result<Committed, ProposeError>;
-
-    /// Three nodes; shard `s` is led by node `s % 3`. Answers come from another thread.
-    struct FakeCluster {
-        answers: mpsc::Sender<oneshot::Sender<Result_>>,
-        accepted: RefCell<Vec<u64>>,
-        redirected: Cell<u64>,
-        refuse: Cell<u32>,
-    }
-
-    struct Answer(oneshot::Receiver<Result_>);
-
-    impl Future for Answer {
-        type Output = Result_;
-
-        fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result_> {
-            Pin::new(&mut self.0).poll(context).map(Result::unwrap)
-        }
-    }
-
-    fn committed() -> Result_ {
-        Ok(Committed { term: Term(1), index: LogIndex(1), reply: Bytes::new() })
-    }
-
-    impl FakeCluster {
-        fn new() -> (Self, thread::JoinHandle<()>) {
-            let (answers, queue) = mpsc::channel::<oneshot::Sender<Result_>>();
-            let worker = thread::spawn(move || {
-                for answer in queue {
-                    let _ = answer.send(committed());
-                }
-            });
-            let accepted = RefCell::new(vec![0; 7]);
-            let cluster =
-                Self { answers, accepted, redirected: Cell::new(0), refuse: Cell::new(0) };
-            (cluster, worker)
-        }
-    }
-
-    impl Target for FakeCluster {
-        type Reply = Committed;
-        type Error = ProposeError;
-        type Answer = Answer;
-
-        fn request(&self, node: usize, shard: ShardId, payload: Bytes) -> Answer {
-            let is_probe = self.accepted.borrow()[shard.0 as usize] == 0;
-            assert_eq!(payload.len(), if is_probe { 0 } else { 100 });
-            let (sender, receiver) = oneshot::channel();
-            let leader = shard.0 as usize % 3;
-            if node != leader {
-                self.redirected.set(self.redirected.get() + 1);
-                let leader = Some(NodeId(leader as u64 + 1));
-                sender.send(Err(ProposeError::NotLeader { shard, leader })).unwrap();
-            } else if self.refuse.get() > 0 && !is_probe {
-                self.refuse.set(self.refuse.get() - 1);
-                sender.send(Err(ProposeError::Overloaded("test"))).unwrap();
-            } else {
-                self.accepted.borrow_mut()[shard.0 as usize] += 1;
-                self.answers.send(sender).unwrap();
-            }
-            Answer(receiver)
-        }
-
-        fn place(&self, id: NodeId) -> Option<usize> {
-            usize::try_from(id.0).ok()?.checked_sub(1).filter(|&place| place < 3)
-        }
-
-        fn nodes(&self) -> usize {
-            3
-        }
-    }
-
-    fn demand(shards: u32, in_flight: usize) -> Demand {
-        let (warmup, duration) = (Duration::ZERO, Duration::from_millis(200));
-        Demand { shards, value_bytes: 100, in_flight, warmup, duration }
-    }
-
-    #[test]
-    fn leaders_are_found_once_and_every_shard_gets_its_part() {
-        let (cluster, worker) = FakeCluster::new();
-        let driven = drive(&cluster, demand(7, 32), |_, _| {}).unwrap();
-        assert!(driven.committed > 0 && driven.errors.is_empty(), "{driven:?}");
-        assert_eq!(driven.latency.len(), driven.committed);
-        assert_eq!(cluster.redirected.get(), 4, "shards 1, 2, 4 and 5 are not led by node 0");
-        let accepted = cluster.accepted.borrow().clone();
-        let (least, most) = (accepted.iter().min().unwrap(), accepted.iter().max().unwrap());
-        assert!(most - least <= 1, "{accepted:?}");
-        assert_eq!(driven.committed_ever, accepted.iter().sum::<u64>());
-        drop(cluster);
-        worker.join().unwrap();
-    }
-
-    #[test]
-    fn refused_proposals_are_tried_again_and_none_is_lost() {
-        let (cluster, worker) = FakeCluster::new();
-        cluster.refuse.set(10);
-        let driven = drive(&cluster, demand(1, 4), |_, _| {}).unwrap();
-        assert_eq!((cluster.refuse.get(), driven.retries["overloaded"]), (0, 10));
-        assert!(driven.committed > 0 && driven.errors.is_empty(), "{driven:?}");
-        drop(cluster);
-        worker.join().unwrap();
-    }
-
-    /// Answers every request immediately, so the driver never parks. The run must still end.
-    struct Instantly(Cell<u64>);
-
-    impl Target for Instantly {
-        type Reply = Committed;
-        type Error = ProposeError;
-        type Answer = std::future::Ready<Result_>;
-
-        fn request(&self, _: usize, shard: ShardId, _: Bytes) -> Self::Answer {
-            self.0.set(self.0.get() + 1);
-            match self.0.get() % 4 {
-                2 => std::future::ready(Err(ProposeError::OutcomeUnknown { shard })),
-                _ => std::future::ready(committed()),
-            }
-        }
-
-        fn place(&self, _: NodeId) -> Option<usize> {
-            Some(0)
-        }
-
-        fn nodes(&self) -> usize {
-            1
-        }
-    }
-
-    #[test]
-    fn failures_are_counted_apart_from_commits() {
-        let cluster = Instantly(Cell::new(0));
-        let mut seconds = 0;
-        let driven = drive(&cluster, demand(1, 3), |_, _| seconds += 1).unwrap();
-        let unknown = driven.errors["outcome unknown"];
-        let all = cluster.0.get();
-        assert!(unknown.abs_diff(all / 4) <= 1, "{unknown} of {all}");
-        assert!(driven.committed + unknown < all && driven.committed > unknown, "{driven:?}");
-        assert_eq!(seconds, 0, "no whole second passed");
-    }
-
-    /// Answers batches of 10 commands from a script, and with success once the script is exhausted.
-    #[derive(Default)]
-    struct Scripted {
-        script: RefCell<VecDeque<BatchError>>,
-        /// The node that each batch was sent to.
-        asked: RefCell<Vec<usize>>,
-    }
-
-    impl Target for Scripted {
-        type Reply = ();
-        type Error = BatchError;
-        type Answer = std::future::Ready<Result<(), BatchError>>;
-
-        fn request(&self, node: usize, _: ShardId, _: Bytes) -> Self::Answer {
-            self.asked.borrow_mut().push(node);
-            std::future::ready(self.script.borrow_mut().pop_front().map_or(Ok(()), Err))
-        }
-
-        fn place(&self, id: NodeId) -> Option<usize> {
-            Some(id.0 as usize)
-        }
-
-        fn nodes(&self) -> usize {
-            3
-        }
-
-        fn commands(&self) -> u64 {
-            10
-        }
-    }
-
-    #[test]
-    fn batches_are_counted_in_commands_and_follow_the_leader() {
-        let shard = ShardId(0);
-        let moved = BatchError::Failed(ProposeError::NotLeader { shard, leader: Some(NodeId(2)) });
-        let applied = CommittedBatch::new(Term(1), LogIndex(1), 3, Payloads::default());
-        let cut =
-            BatchError::Interrupted { applied, cause: ProposeError::OutcomeUnknown { shard } };
-        let cluster = Scripted::default();
-        cluster.script.borrow_mut().extend([cut, moved.clone(), moved]);
-        let mut driver = Driver::new(&cluster, demand(1, 30));
-        driver.turn().unwrap();
-        driver.turn().unwrap();
-        driver.drain().unwrap();
-        assert_eq!(*cluster.asked.borrow(), [0, 0, 0, 2, 2, 2]);
-        let driven = driver.meter.driven;
-        assert_eq!((driven.committed_ever, driven.unknown), (33, 7));
-        assert_eq!((driven.errors["outcome unknown"], driven.retries["not the leader"]), (7, 20));
-    }
-}
+mod tests;

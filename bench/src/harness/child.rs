@@ -1,0 +1,85 @@
+//! The child process that runs nodes for a load test.
+//!
+//! The child is the same program as its parent, with a hidden subcommand. It reports through files
+//! in the cluster's directory, and runs until it gets a signal.
+
+use std::path::PathBuf;
+use std::time::Instant;
+
+use clap::Args;
+use coracle::status::ClusterEvent;
+use coracle::{LocalClusterConfig, Node, NodeHandle, NodeId, ShardId};
+
+use super::cluster::Machines;
+use super::drive::LEADERS_WITHIN;
+use super::error::HarnessError;
+use super::wait::{PARK_MAX, block_on};
+use crate::flame::Profile;
+use crate::interrupt;
+
+/// The file to which each child writes the id of the leader of shard 0, whenever that changes.
+pub const LEADER_FILE: &str = "leader";
+/// The file to which a child that is profiled writes its flame graph when it gets SIGTERM.
+pub const FLAME_FILE: &str = "flame.svg";
+
+/// The cluster, and the part of it that a child runs.
+#[derive(Args, Clone, Debug)]
+pub struct NodesArgs {
+    #[arg(long)]
+    dir: PathBuf,
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=60_000))]
+    port: u16,
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=9))]
+    nodes: u16,
+    #[arg(long)]
+    cores: u16,
+    #[arg(long)]
+    shards: u32,
+    /// The node to run [default: all]
+    #[arg(long)]
+    only: Option<u64>,
+    #[arg(long)]
+    profile: bool,
+}
+
+/// Runs the nodes until the process is asked to stop.
+///
+/// # Errors
+/// Fails if a node cannot start, or a file cannot be written.
+pub fn run(args: &NodesArgs, machines: impl Machines) -> Result<(), HarnessError> {
+    let NodesArgs { dir, port, nodes, cores, shards, only, profile } = args.clone();
+    let (leader_file, flame_file) = (dir.join(LEADER_FILE), dir.join(FLAME_FILE));
+    let configs = LocalClusterConfig { nodes, cores, shards, port, data_dir: dir }.nodes();
+    let own = configs.into_iter().filter(|config| only.is_none_or(|id| config.id.0 == id));
+    let nodes = own.map(|config| Node::builder(config, machines.clone()).start());
+    let nodes: Vec<Node> =
+        nodes.collect::<Result<_, _>>().map_err(|error| HarnessError::Start(error.into()))?;
+    let node = nodes.first().ok_or(HarnessError::Options("there is no such node".to_owned()))?;
+    let profile = profile.then(|| Profile::start(&flame_file)).transpose()?;
+    watch_leader(&node.handle(), |leader| {
+        std::fs::write(&leader_file, leader.0.to_string())
+            .map_err(|source| HarnessError::File { path: leader_file.clone(), source })
+    })?;
+    Ok(profile.map_or(Ok(()), Profile::write)?)
+}
+
+/// Calls `report` with each new leader of shard 0, until the process is asked to stop.
+fn watch_leader(
+    node: &NodeHandle,
+    report: impl Fn(NodeId) -> Result<(), HarnessError>,
+) -> Result<(), HarnessError> {
+    let stopped = || HarnessError::Start("the node has stopped".into());
+    let current = || block_on(node.leader(ShardId(0)), Instant::now() + LEADERS_WITHIN).flatten();
+    let mut events = node.subscribe().ok_or_else(stopped)?;
+    let mut leader = current();
+    while !interrupt::is_requested() {
+        leader.map_or(Ok(()), &report)?;
+        leader = match block_on(events.next(), Instant::now() + PARK_MAX) {
+            Some(Some(ClusterEvent::Leader { shard: ShardId(0), leader, .. })) => leader,
+            Some(Some(ClusterEvent::Missed { .. })) => current(),
+            Some(None) => return Err(stopped()),
+            _ => None,
+        };
+    }
+    Ok(())
+}

@@ -1,0 +1,92 @@
+//! The errors of a load test of a state machine.
+
+use std::io;
+use std::path::PathBuf;
+
+use coracle::{ClientError, CredentialsError};
+use thiserror::Error;
+
+use super::cluster::StartError;
+use super::drive::DriveError;
+use crate::flame::FlameError;
+use crate::report::JsonError;
+use crate::scratch::ScratchError;
+use crate::sweep::NoRate;
+
+/// The reason that a load test has failed.
+#[derive(Debug, Error)]
+pub enum HarnessError {
+    /// The options are incompatible.
+    #[error("{0}")]
+    Options(String),
+    /// The data directory cannot be created.
+    #[error(transparent)]
+    Dir(#[from] ScratchError),
+    /// The cluster does not start.
+    #[error("cannot start the cluster: {0}")]
+    Start(StartError),
+    /// The configuration of a served node is unusable.
+    #[error("cannot start the node that {} describes: {reason}", path.display())]
+    Serve {
+        /// The configuration file.
+        path: PathBuf,
+        /// The cause.
+        reason: StartError,
+    },
+    /// A child process has exited, or does not do what it was asked to.
+    #[error("the process of {name} {problem}. Its last output:\n{output}")]
+    Child {
+        /// The nodes that the process runs.
+        name: String,
+        /// The problem.
+        problem: String,
+        /// The last lines that the process printed.
+        output: String,
+    },
+    /// A file that is shared with the child processes cannot be read or written.
+    #[error("cannot use {}: {source}", path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// The operating system error.
+        source: io::Error,
+    },
+    /// The TLS files are unusable.
+    #[error(transparent)]
+    Tls(#[from] CredentialsError),
+    /// No node answers.
+    #[error("cannot connect: {0}; check that the nodes run, their peer addresses, and TLS")]
+    Connect(ClientError),
+    /// The user stopped the program before the load began.
+    #[error("interrupted before the load began")]
+    Interrupted,
+    /// The run ended early.
+    #[error(transparent)]
+    Drive(#[from] DriveError),
+    /// Commands failed although no fault was injected.
+    #[error("{count} commands failed: {kinds}")]
+    Failed {
+        /// The number of failed commands.
+        count: u64,
+        /// The kinds of errors.
+        kinds: String,
+    },
+    /// No command was acknowledged in the measured time.
+    #[error("nothing was committed in the measured time: lower --in-flight, or raise --seconds")]
+    NothingMeasured,
+    /// The outage after a fault lasted until the end of the run.
+    #[error("shard 0 did not commit again after the fault: inject it earlier, or raise --seconds")]
+    NoRecovery,
+    /// The fault could not be injected.
+    #[error("no fault was injected, because no leader of shard 0 was known")]
+    NoFault,
+    /// No step of a sweep met the target.
+    #[error(transparent)]
+    Sweep(#[from] NoRate),
+    /// The flame graph cannot be produced.
+    #[error(transparent)]
+    FlameGraph(#[from] FlameError),
+    /// The results cannot be written.
+    #[error(transparent)]
+    Output(#[from] JsonError),
+}

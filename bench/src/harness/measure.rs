@@ -1,0 +1,124 @@
+//! Runs one load or a sweep against a [`Site`], and records the timeline.
+
+use std::time::Duration;
+
+use super::drive::Plan;
+use super::error::HarnessError;
+use super::fault::Injector;
+use super::meter::{Driven, Interval, Mark};
+use super::options::RunArgs;
+use super::processes::Processes;
+use super::results::{Results, Second};
+use super::site::Site;
+use crate::flame::Profile;
+use crate::interval_log::IntervalLog;
+use crate::report::{Progress, grouped, micros};
+use crate::{page, sweep};
+
+/// Receives the marks of a load.
+pub type OnMark<'a> = &'a mut dyn FnMut(Mark<'_>);
+
+/// Measures `load` as `args` ask: once, or once per step of a sweep.
+///
+/// # Errors
+/// Fails if the load cannot begin or a file cannot be written. [`Results::check`] reports the
+/// commands that failed.
+pub fn measure(
+    args: &RunArgs,
+    site: &Site,
+    mut load: impl FnMut(Plan, OnMark<'_>) -> Result<Driven, HarnessError>,
+) -> Result<Results, HarnessError> {
+    let own_profile = args.flamegraph.as_deref().filter(|_| site.processes().is_none());
+    let profile = own_profile.map(Profile::start).transpose()?;
+    let plan = args.plan(site.shards());
+    let results = if args.sweep.is_on() {
+        run_sweep(args, |rate| measure_once(args, site, Plan { rate, ..plan }, &mut load))?
+    } else {
+        measure_once(args, site, plan, &mut load)?
+    };
+    profile.map_or(Ok(()), Profile::write)?;
+    Ok(results)
+}
+
+/// Returns the results of the sweep's closed loop, with all steps attached.
+fn run_sweep(
+    args: &RunArgs,
+    mut measure: impl FnMut(Option<f64>) -> Result<Results, HarnessError>,
+) -> Result<Results, HarnessError> {
+    let mut first: Option<Results> = None;
+    let sweep = sweep::run(&args.sweep, |rate| {
+        let results = page::muted(|| measure(rate))?;
+        let step = results.step();
+        match &mut first {
+            Some(first) => first.add_totals(&results),
+            None => first = Some(results),
+        }
+        Ok::<_, HarnessError>(step)
+    })?;
+    let mut results = first.ok_or(HarnessError::Interrupted)?;
+    results.sweep = Some(sweep);
+    Ok(results)
+}
+
+fn measure_once(
+    args: &RunArgs,
+    site: &Site,
+    plan: Plan,
+    load: &mut impl FnMut(Plan, OnMark<'_>) -> Result<Driven, HarnessError>,
+) -> Result<Results, HarnessError> {
+    let mut log = args.hdr_log.as_deref().map(IntervalLog::create).transpose()?;
+    let mut logged = Ok(());
+    let mut write_log = |length, interval: &Interval| {
+        if let Some(log) = log.as_mut().filter(|_| logged.is_ok()) {
+            logged = log.write(interval.start, length, &interval.latency);
+        }
+    };
+    let mut injector = site.processes().map(|processes| Injector::new(&args.faults, processes));
+    let children_time = || site.processes().map_or(Duration::ZERO, Processes::processor_time);
+    let (mut children_used, mut timeline) = (Duration::ZERO, Vec::new());
+    let progress = Progress::new("load", args.seconds.into());
+    let driven = load(plan, &mut |mark| {
+        let fault = injector.as_mut().and_then(|injector| injector.follow(mark));
+        match mark {
+            Mark::Begin => children_used = children_time(),
+            Mark::End => children_used = children_time().saturating_sub(children_used),
+            Mark::Second(number, interval) => {
+                write_log(Duration::from_secs(1), interval);
+                let second = Second::new(number, interval, fault.map(|fault| fault.action()));
+                show(&second, &progress);
+                timeline.push(second);
+            }
+            Mark::Drained(length, interval) => write_log(length, interval),
+        }
+    })?;
+    drop(progress);
+    logged?;
+    let fault = injector.and_then(|injector| injector.fault());
+    if let Some(fault) = &fault {
+        let label = format!("{}: outage of {}", fault.action(), fault.outage());
+        page::mark(fault.outage_from, fault.outage_from + fault.outage_seconds, &label);
+    }
+    if timeline.iter().any(|second| second.failed > 0) {
+        timeline.iter().for_each(|second| page::rate("failed", second.second, second.failed));
+    }
+    page::distribution(page::DISTRIBUTION, "commit", &driven.latency);
+    Ok(Results::new(args, site, plan, (driven, children_used), timeline, fault))
+}
+
+/// Shows one second on the terminal and in the charts.
+fn show(second: &Second, progress: &Progress) {
+    let mut line = format!("{:>9} commits/s", grouped(second.ok));
+    page::rate("commits", second.second, second.ok);
+    if let Some((p50, p99)) = second.p50_us.zip(second.p99_us) {
+        page::latency("p50", second.second, p50);
+        page::latency("p99", second.second, p99);
+        line += &format!("  p99 {:>9}", micros(p99));
+    }
+    if second.failed > 0 {
+        line += &format!("  {} failed", grouped(second.failed));
+    }
+    progress.step(second.second, &line);
+    if let Some(fault) = &second.fault {
+        progress.note(fault);
+    }
+}

@@ -1,0 +1,334 @@
+//! Records commits, latencies and CPU time during the measured part of a run.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use hdrhistogram::Histogram;
+use rustix::time::{ClockId, clock_gettime};
+use serde::Serialize;
+
+use crate::interrupt;
+use crate::latency::latency_histogram;
+
+/// Returns the processor time that all threads of this process have used, in user and kernel mode.
+pub fn processor_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
+}
+
+fn thread_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
+}
+
+/// Throughput and its cost.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Rate {
+    /// Committed commands per second.
+    pub commits_per_second: f64,
+    /// CPU time per command, summed over all nodes and the load generator. Absent if nothing was
+    /// committed.
+    pub cpu_us_per_commit: Option<f64>,
+}
+
+impl Rate {
+    /// Computes the rate of `commits` that took `elapsed` and used `processor_time`.
+    pub fn new(commits: u64, elapsed: Duration, processor_time: Duration) -> Self {
+        let cost = processor_time.as_secs_f64() * 1e6 / commits as f64;
+        Self {
+            commits_per_second: if commits > 0 {
+                commits as f64 / elapsed.as_secs_f64()
+            } else {
+                0.0
+            },
+            cpu_us_per_commit: (commits > 0).then_some(cost),
+        }
+    }
+}
+
+/// The result of a load run. All counts are in commands, not requests.
+#[derive(Clone, Debug)]
+pub struct Driven {
+    /// Commands committed during the measurement.
+    pub committed: u64,
+    /// Commands committed during the whole run.
+    pub committed_ever: u64,
+    /// Commands that were not acknowledged, but may have been applied.
+    pub unknown: u64,
+    /// Length of the measurement.
+    pub elapsed: Duration,
+    /// CPU time used during the measurement.
+    pub processor_time: Duration,
+    /// The part of `processor_time` that the sending thread used.
+    pub sender_time: Duration,
+    /// How long the sending thread had nothing to do during the measurement.
+    pub sender_idle: Duration,
+    /// Latency in nanoseconds, from the time at which a command was due until it succeeded or
+    /// failed. Includes the commands that were still in flight at the end of the measurement.
+    pub latency: Histogram<u64>,
+    /// Commands that ended without being acknowledged, by reason.
+    pub errors: BTreeMap<String, u64>,
+    /// Redirects and refusals that were retried, by reason.
+    pub retries: BTreeMap<String, u64>,
+    /// Commands of the whole run that were applied, and for which a typed machine returned `Err`.
+    pub machine_errors: u64,
+}
+
+impl Default for Driven {
+    fn default() -> Self {
+        Self {
+            committed: 0,
+            committed_ever: 0,
+            unknown: 0,
+            elapsed: Duration::ZERO,
+            processor_time: Duration::ZERO,
+            sender_time: Duration::ZERO,
+            sender_idle: Duration::ZERO,
+            latency: latency_histogram(),
+            errors: BTreeMap::new(),
+            retries: BTreeMap::new(),
+            machine_errors: 0,
+        }
+    }
+}
+
+/// Adds `count` to the counter of `kind`.
+pub fn count(counters: &mut BTreeMap<String, u64>, kind: &str, count: u64) {
+    match counters.get_mut(kind) {
+        Some(counter) => *counter += count,
+        None => drop(counters.insert(kind.to_owned(), count)),
+    }
+}
+
+/// A time without a commit in shard 0. Both ends count from the start of the measurement.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Stall {
+    /// The last commit before the stall.
+    pub from: Duration,
+    /// The first commit after the stall, or the end of the measurement.
+    pub to: Duration,
+    /// Whether the stall lasted until the end of the run.
+    pub is_open: bool,
+}
+
+impl Stall {
+    /// Returns the time between the two ends.
+    pub fn length(self) -> Duration {
+        self.to.saturating_sub(self.from)
+    }
+
+    /// Replaces this stall with `other` if `other` is longer.
+    pub fn keep_longer(&mut self, other: Self) {
+        if other.length() > self.length() {
+            *self = other;
+        }
+    }
+}
+
+/// The commands that ended in one part of the measurement.
+#[derive(Debug)]
+pub struct Interval {
+    /// Time since the start of the measurement.
+    pub start: Duration,
+    /// Committed commands.
+    pub ok: u64,
+    /// Commands that failed or timed out.
+    pub failed: u64,
+    /// The latencies of both, in nanoseconds.
+    pub latency: Histogram<u64>,
+    /// The longest stall that ended in the interval.
+    pub stall: Stall,
+}
+
+/// A point in time during the measurement.
+#[derive(Clone, Copy, Debug)]
+pub enum Mark<'a> {
+    /// The warmup is over.
+    Begin,
+    /// The second with this number has passed. Numbers start at 1.
+    Second(u64, &'a Interval),
+    /// The measurement is over.
+    End,
+    /// No commands are in flight any more. Has the length and the commands of the time since the
+    /// last whole second.
+    Drained(Duration, &'a Interval),
+}
+
+/// Tracks the schedule of a run and accumulates its [`Driven`].
+#[derive(Debug)]
+pub struct Meter {
+    /// The result so far.
+    pub driven: Driven,
+    /// The start of the measurement. `None` during the warmup.
+    began: Option<Instant>,
+    /// The CPU times of the process and of this thread at the start of the measurement. `None`
+    /// outside the measurement.
+    counting: Option<(Duration, Duration)>,
+    interval: Interval,
+    /// The time of the last commit in shard 0, since the start of the measurement.
+    last_commit: Duration,
+}
+
+impl Default for Meter {
+    fn default() -> Self {
+        let (start, latency, stall) = (Duration::ZERO, latency_histogram(), Stall::default());
+        Self {
+            driven: Driven::default(),
+            began: None,
+            counting: None,
+            interval: Interval { start, ok: 0, failed: 0, latency, stall },
+            last_commit: Duration::ZERO,
+        }
+    }
+}
+
+impl Meter {
+    /// Counts `commands` that were due at `started` and found committed at `now`.
+    pub fn record(&mut self, commands: u64, started: Instant, now: Instant) {
+        self.driven.committed_ever += commands;
+        if self.counting.is_some() {
+            self.driven.committed += commands;
+        }
+        if self.began.is_some() {
+            self.interval.ok += commands;
+            self.record_latency(commands, started, now);
+        }
+    }
+
+    /// Counts `commands` that were due at `started` and failed with an error of `kind` at `now`.
+    pub fn record_failure(&mut self, kind: &str, commands: u64, started: Instant, now: Instant) {
+        count(&mut self.driven.errors, kind, commands);
+        if self.began.is_some() {
+            self.interval.failed += commands;
+            self.record_latency(commands, started, now);
+        }
+    }
+
+    fn record_latency(&mut self, commands: u64, started: Instant, now: Instant) {
+        let ns = u64::try_from((now - started).as_nanos()).unwrap_or(u64::MAX);
+        self.interval.latency.saturating_record_n(ns, commands);
+    }
+
+    /// Notes that shard 0 has committed a command.
+    pub fn end_stall(&mut self, now: Instant) {
+        let Some(began) = self.began else { return };
+        let to = now - began;
+        let from = std::mem::replace(&mut self.last_commit, to);
+        self.interval.stall.keep_longer(Stall { from, to, is_open: false });
+    }
+
+    /// Parks the sending thread for at most `limit`, and counts the time as idle.
+    pub fn park(&mut self, limit: Duration) {
+        let parked = Instant::now();
+        std::thread::park_timeout(limit);
+        if self.counting.is_some() {
+            self.driven.sender_idle += parked.elapsed();
+        }
+    }
+
+    /// Advances to `now` in a run that is measured for `duration` starting at `from`. Returns false
+    /// when the time is over, or after an interrupt.
+    pub fn advance(
+        &mut self,
+        now: Instant,
+        (from, duration): (Instant, Duration),
+        mut mark: impl FnMut(Mark<'_>),
+    ) -> bool {
+        let Some(began) = self.began else {
+            if now >= from {
+                mark(Mark::Begin);
+                (self.began, self.counting) = (Some(now), Some((processor_time(), thread_time())));
+            }
+            return !interrupt::is_requested();
+        };
+        let elapsed = now - began;
+        while elapsed.min(duration).as_secs() > self.interval.start.as_secs() {
+            mark(Mark::Second(self.interval.start.as_secs() + 1, &self.interval));
+            self.next_interval();
+        }
+        elapsed < duration && !interrupt::is_requested()
+    }
+
+    fn next_interval(&mut self) {
+        let Interval { start, ok, failed, latency, stall } = &mut self.interval;
+        self.driven.latency.add(&*latency).expect("all histograms have the same bounds");
+        latency.reset();
+        *start += Duration::from_secs(1);
+        (*ok, *failed, *stall) = Default::default();
+    }
+
+    /// Ends the measurement. Commands that end after `now` count only in the latencies and errors.
+    pub fn end(&mut self, now: Instant, mut mark: impl FnMut(Mark<'_>)) {
+        let Some((began, (process, thread))) = self.began.zip(self.counting.take()) else { return };
+        self.driven.elapsed = now - began;
+        self.driven.sender_time = thread_time() - thread;
+        self.driven.processor_time = processor_time() - process;
+        mark(Mark::End);
+    }
+
+    /// Returns the result, once no commands are in flight.
+    pub fn finish(mut self, mut mark: impl FnMut(Mark<'_>)) -> Driven {
+        if let Some(began) = self.began {
+            let open = Stall { from: self.last_commit, to: self.driven.elapsed, is_open: true };
+            self.interval.stall.keep_longer(open);
+            let length = began.elapsed().saturating_sub(self.interval.start);
+            mark(Mark::Drained(length, &self.interval));
+            self.next_interval();
+        }
+        self.driven
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn describe(mark: Mark<'_>) -> String {
+        match mark {
+            Mark::Second(number, it) => format!("{number}: {} ok, {} failed", it.ok, it.failed),
+            Mark::Drained(_, it) => format!("drained: {} ok, {} failed", it.ok, it.failed),
+            Mark::Begin | Mark::End => format!("{mark:?}"),
+        }
+    }
+
+    #[test]
+    fn only_the_counted_time_is_measured() {
+        let (start, mut meter, mut marks) = (Instant::now(), Meter::default(), Vec::new());
+        let mut mark = |mark: Mark<'_>| marks.push(describe(mark));
+        let at = |ms| start + Duration::from_millis(ms);
+        let schedule = (at(500), Duration::from_secs(2));
+        for (ms, commands, goes_on) in
+            [(100, 1, true), (600, 2, true), (1600, 4, true), (2500, 8, true), (2700, 16, false)]
+        {
+            meter.record(commands, at(ms - 50), at(ms));
+            assert_eq!(meter.advance(at(ms), schedule, &mut mark), goes_on);
+        }
+        meter.end(at(2700), &mut mark);
+        meter.record(32, at(2600), at(3000));
+        meter.record_failure("timed out", 5, at(2600), at(4600));
+        let Driven { committed, committed_ever, elapsed, latency, .. } = meter.finish(&mut mark);
+        let seconds = ["1: 4 ok, 0 failed", "2: 24 ok, 0 failed"];
+        assert_eq!(marks, ["Begin", seconds[0], seconds[1], "End", "drained: 32 ok, 5 failed"]);
+        assert_eq!((committed, committed_ever, latency.len()), (28, 63, 28 + 32 + 5));
+        assert_eq!(elapsed, Duration::from_millis(2100));
+        assert!(latency.equivalent(latency.value_at_quantile(0.4), 50_000_000));
+        assert!(latency.equivalent(latency.max(), 2_000_000_000));
+    }
+
+    #[test]
+    fn the_longest_stall_is_reported_even_if_it_never_ends() {
+        for (commits, from, to, is_open) in
+            [(&[10, 700, 750][..], 10, 700, false), (&[10, 200], 200, 900, true)]
+        {
+            let (start, mut meter, mut stall) = (Instant::now(), Meter::default(), None);
+            let ms = Duration::from_millis;
+            meter.advance(start, (start, ms(900)), |_| {});
+            commits.iter().for_each(|&at| meter.end_stall(start + ms(at)));
+            meter.end(start + ms(900), |_| {});
+            meter.finish(|mark| {
+                if let Mark::Drained(_, interval) = mark {
+                    stall = Some(interval.stall);
+                }
+            });
+            assert_eq!(stall, Some(Stall { from: ms(from), to: ms(to), is_open }));
+        }
+    }
+}

@@ -1,0 +1,23 @@
+//! Loads any state machine. `coracle-bench embedded` and the library's entry points share this code.
+//!
+//! A [`site::Site`] is the cluster under load. [`drive`] sends the commands, and a [`meter::Meter`]
+//! counts them. [`measure`] runs one load or a sweep, and returns the [`results::Results`].
+//! [`program`] is the command line around the [`workload`] of a library user.
+
+pub mod child;
+pub mod cluster;
+pub mod drive;
+pub mod error;
+pub mod failure;
+mod fault;
+pub mod measure;
+pub mod meter;
+pub mod options;
+mod processes;
+pub mod program;
+pub mod results;
+pub mod schedule;
+pub mod serve;
+pub mod site;
+pub mod wait;
+pub mod workload;

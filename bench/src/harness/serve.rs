@@ -1,0 +1,44 @@
+//! `serve`: runs one node of a cluster that another machine loads with `--addr`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use coracle::{Config, Node};
+
+use super::cluster::{Machines, StartError};
+use super::error::HarnessError;
+use crate::flame::Profile;
+use crate::interrupt;
+use crate::report::check_output;
+
+/// Options of `serve`.
+#[derive(Args, Clone, Debug)]
+pub struct ServeArgs {
+    /// The node's configuration, in the TOML format of `coracle serve --config`
+    #[arg(value_name = "FILE")]
+    config: PathBuf,
+    /// Write a flame graph (SVG) of the node to this file when it stops
+    #[arg(long, value_name = "FILE")]
+    flamegraph: Option<PathBuf>,
+}
+
+/// Runs the node until Ctrl-C.
+///
+/// # Errors
+/// Fails if the node cannot start, or the flame graph cannot be written.
+pub fn run(args: &ServeArgs, machines: impl Machines) -> Result<(), HarnessError> {
+    check_output(args.flamegraph.as_deref())?;
+    let start = || -> Result<Node, StartError> {
+        let config = Config::from_toml(&std::fs::read_to_string(&args.config)?)?;
+        Ok(Node::builder(config, machines).start()?)
+    };
+    let node =
+        start().map_err(|reason| HarnessError::Serve { path: args.config.clone(), reason })?;
+    let profile = args.flamegraph.as_deref().map(Profile::start).transpose()?;
+    eprintln!("node {} is running; stop it with Ctrl-C", node.handle().id());
+    while interrupt::sleep(Duration::from_secs(60)).is_ok() {}
+    let written = profile.map_or(Ok(()), Profile::write);
+    node.stop();
+    Ok(written?)
+}

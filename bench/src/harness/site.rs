@@ -1,0 +1,138 @@
+//! [`Site`], the cluster under load: in this process, in child processes, or remote.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use coracle::{Client, ClientBuilder, ClientError, LocalClusterConfig, Member, ShardId};
+
+use super::cluster::{Cluster, Machines};
+use super::drive::LEADERS_WITHIN;
+use super::error::HarnessError;
+use super::options::RunArgs;
+use super::processes::Processes;
+use super::wait::block_on;
+
+/// How long a remote cluster may take to answer, unless `--timeout-ms` is shorter.
+const CONNECT_WITHIN: Duration = Duration::from_secs(10);
+
+/// A running cluster and the means to load it.
+pub enum Site {
+    /// Nodes in this process.
+    InProcess(Cluster),
+    /// Nodes in child processes.
+    Children(Processes, Client),
+    /// Nodes that this program did not start.
+    Remote(Client),
+}
+
+impl Site {
+    /// Starts the nodes in this process, with their data in `dir`.
+    ///
+    /// # Errors
+    /// [`HarnessError::Start`].
+    pub fn in_process(
+        args: &RunArgs,
+        dir: &Path,
+        machines: impl Machines,
+    ) -> Result<Self, HarnessError> {
+        warn_of_unused_tls(args);
+        let size = (args.nodes, args.cores, args.shards);
+        let cluster = Cluster::start_with(dir, size, |_| {}, machines);
+        cluster.map(Self::InProcess).map_err(HarnessError::Start)
+    }
+
+    /// Starts the nodes by running this program with `subcommand`: each in its own process with
+    /// `--processes`, and otherwise all in one.
+    ///
+    /// # Errors
+    /// Fails if the nodes do not start or cannot be reached.
+    pub fn children(args: &RunArgs, dir: &Path, subcommand: &[&str]) -> Result<Self, HarnessError> {
+        warn_of_unused_tls(args);
+        let RunArgs { nodes, cores, shards, .. } = *args;
+        let free = LocalClusterConfig::on_free_ports(dir);
+        let free = free.map_err(|error| HarnessError::Start(error.into()))?;
+        let config = LocalClusterConfig { nodes, cores, shards, ..free };
+        let processes =
+            Processes::start(&config, subcommand, args.processes, args.flamegraph.is_some())?;
+        let address = |member: Member| format!("{}:{}", member.peer_host, member.peer_port);
+        let builder = Client::builder(config.members().into_iter().map(address));
+        let client = connect(builder, LEADERS_WITHIN)?;
+        Ok(Self::Children(processes, client.with_timeout(args.timeout())))
+    }
+
+    /// Connects to the cluster that `--addr` names.
+    ///
+    /// # Errors
+    /// Fails if the TLS files are unusable, or no node answers.
+    pub fn remote(args: &RunArgs) -> Result<Self, HarnessError> {
+        let builder = Client::builder(&args.addr).tls(args.tls.connector()?);
+        let client = connect(builder, args.timeout().min(CONNECT_WITHIN))?;
+        Ok(Self::Remote(client.with_timeout(args.timeout())))
+    }
+
+    /// Returns the number of shards.
+    pub fn shards(&self) -> u32 {
+        match self {
+            Self::InProcess(cluster) => cluster.handles()[0].shards(),
+            Self::Children(_, client) | Self::Remote(client) => client.shards(),
+        }
+    }
+
+    /// Returns a client of the cluster.
+    ///
+    /// # Errors
+    /// Fails if no node answers.
+    pub fn client(&self) -> Result<Client, HarnessError> {
+        match self {
+            Self::InProcess(cluster) => connect(cluster.client(), LEADERS_WITHIN),
+            Self::Children(_, client) | Self::Remote(client) => Ok(client.clone()),
+        }
+    }
+
+    /// Returns true if sessions are the outermost layer of the state machine of shard 0.
+    ///
+    /// # Errors
+    /// Fails if no node answers.
+    pub fn has_sessions(&self) -> Result<bool, HarnessError> {
+        let layers = answer(self.client()?.with_timeout(LEADERS_WITHIN).layers(ShardId(0)))?;
+        Ok(layers.unwrap_or_default().first().is_some_and(|layer| layer.is_sessions()))
+    }
+
+    /// Returns the child processes, if the nodes run in any.
+    pub fn processes(&self) -> Option<&Processes> {
+        if let Self::Children(processes, _) = self { Some(processes) } else { None }
+    }
+
+    /// Stops the nodes that this program has started. Child processes write their flame graph now.
+    ///
+    /// # Errors
+    /// Fails if a child has exited by itself, or the flame graph cannot be written.
+    pub fn stop(self, args: &RunArgs) -> Result<(), HarnessError> {
+        match self {
+            Self::InProcess(cluster) => cluster.stop(),
+            Self::Children(processes, _) => processes.stop(args.flamegraph.as_deref())?,
+            Self::Remote(_) => {}
+        }
+        Ok(())
+    }
+}
+
+/// Prints a warning rather than fails, because the TLS options may come from the environment.
+fn warn_of_unused_tls(args: &RunArgs) {
+    if !matches!(args.tls.connector(), Ok(None)) {
+        eprintln!("this run does not use TLS: the TLS options apply only with --addr");
+    }
+}
+
+fn connect(builder: ClientBuilder, timeout: Duration) -> Result<Client, HarnessError> {
+    answer(builder.timeout(timeout).connect())
+}
+
+/// Waits for a call of a client, whose own timeout is at most [`LEADERS_WITHIN`].
+///
+/// # Errors
+/// The error of the call, or [`HarnessError::Interrupted`].
+pub fn answer<T>(call: impl Future<Output = Result<T, ClientError>>) -> Result<T, HarnessError> {
+    let answer = block_on(call, Instant::now() + 2 * LEADERS_WITHIN);
+    answer.ok_or(HarnessError::Interrupted)?.map_err(HarnessError::Connect)
+}

@@ -1,0 +1,67 @@
+//! Blocks a thread on a future, with a time limit.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+use crate::interrupt;
+
+/// Longest time that a thread parks, so that it notices an interrupt or the end of the run.
+pub const PARK_MAX: Duration = Duration::from_millis(20);
+/// How long a wait continues after an interrupt.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// A deadline that an interrupt brings forward.
+#[derive(Clone, Copy, Debug)]
+pub struct Deadline(Instant);
+
+impl Deadline {
+    /// Creates a deadline that is `limit` from now.
+    pub fn after(limit: Duration) -> Self {
+        Self(Instant::now() + limit)
+    }
+
+    /// Returns true if the time is up.
+    pub fn has_passed(&mut self) -> bool {
+        let now = Instant::now();
+        if interrupt::is_requested() {
+            self.0 = self.0.min(now + GRACE);
+        }
+        now >= self.0
+    }
+
+    /// Blocks this thread on `future`. Returns `None` if the deadline passes first.
+    pub fn wait<F: Future>(&mut self, future: F) -> Option<F::Output> {
+        let mut future = pin!(future);
+        let waker = thread_waker();
+        loop {
+            if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+                return Some(output);
+            }
+            if self.has_passed() {
+                return None;
+            }
+            thread::park_timeout(PARK_MAX);
+        }
+    }
+}
+
+/// Blocks this thread on `future`. Returns `None` at `deadline`, or shortly after an interrupt.
+pub fn block_on<F: Future>(future: F, deadline: Instant) -> Option<F::Output> {
+    Deadline(deadline).wait(future)
+}
+
+/// Returns a waker that unparks this thread.
+pub fn thread_waker() -> Waker {
+    Waker::from(Arc::new(Unpark(thread::current())))
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}

@@ -1,0 +1,229 @@
+//! Turns the command generator of a library user into requests for the driver.
+
+use std::cell::RefCell;
+use std::fmt::Debug;
+
+use bytes::{Bytes, BytesMut};
+use coracle::sessions::Entry;
+use coracle::{Batch, NodeId, ShardId, typed};
+use serde::{Deserialize, Serialize};
+
+use super::drive::{Plan, Target, drive_with_marks};
+use super::error::HarnessError;
+use super::failure::Failure;
+use super::measure::{OnMark, measure};
+use super::meter::Driven;
+use super::options::RunArgs;
+use super::results::Results;
+use super::site::Site;
+
+/// Size of the buffers from which single commands are sliced, to avoid an allocation for each.
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// The command that a generator is asked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Next {
+    /// The number of commands that were generated before this one, over all shards.
+    pub number: u64,
+    /// The shard to which the command is sent.
+    pub shard: ShardId,
+}
+
+impl Next {
+    fn take(generated: &mut u64, shard: ShardId) -> Self {
+        *generated += 1;
+        Self { number: *generated - 1, shard }
+    }
+}
+
+/// Returns the bytes that precede a command which is proposed outside a session.
+pub fn plain_prefix(has_sessions: bool) -> Bytes {
+    if has_sessions { Entry::Plain(Bytes::new()).encode() } else { Bytes::new() }
+}
+
+/// Measures a state machine whose commands are the bytes that `generate` writes.
+///
+/// # Errors
+/// As [`measure`].
+pub fn measure_raw(
+    args: &RunArgs,
+    site: &Site,
+    generate: impl FnMut(Next, &mut Vec<u8>),
+) -> Result<Results, HarnessError> {
+    let has_sessions = site.has_sessions()?;
+    let is_once = has_sessions && args.batch.is_none() && !matches!(site, Site::InProcess(_));
+    let mut commands = Commands {
+        generate,
+        generated: 0,
+        prefix: plain_prefix(has_sessions && !is_once),
+        command: Vec::new(),
+        buffer: BytesMut::new(),
+    };
+    measure(args, site, |plan, mark| {
+        let load = Load { site, plan, mark, commands: args.batch.unwrap_or(1).into() };
+        match (site, args.batch) {
+            (Site::InProcess(cluster), None) => load.drive(|node, shard, _| {
+                cluster.handles()[node].propose(shard, commands.single(shard))
+            }),
+            (Site::InProcess(cluster), Some(_)) => load.drive(|node, shard, count| {
+                cluster.handles()[node].propose_batch(shard, commands.batch(shard, count))
+            }),
+            (Site::Children(_, client) | Site::Remote(client), None) if is_once => {
+                load.drive(|_, shard, _| client.propose_once(shard, commands.single(shard)))
+            }
+            (Site::Children(_, client) | Site::Remote(client), None) => {
+                load.drive(|_, shard, _| client.propose(shard, commands.single(shard)))
+            }
+            (Site::Children(_, client) | Site::Remote(client), Some(_)) => load
+                .drive(|_, shard, count| client.propose_batch(shard, commands.batch(shard, count))),
+        }
+    })
+}
+
+/// Measures the typed state machine `M` with the commands that `generate` returns.
+///
+/// # Errors
+/// As [`measure`].
+pub fn measure_typed<M: typed::Machine<Error: Debug>>(
+    args: &RunArgs,
+    site: &Site,
+    mut generate: impl FnMut(Next) -> M::Command,
+) -> Result<Results, HarnessError> {
+    let mut generated = 0;
+    let mut next = |shard| generate(Next::take(&mut generated, shard));
+    measure(args, site, |plan, mark| {
+        let load = Load { site, plan, mark, commands: 1 };
+        match site {
+            Site::InProcess(cluster) => {
+                let handles = cluster.handles().iter().cloned().map(typed::Handle::<M>::new);
+                let handles = Vec::from_iter(handles);
+                load.drive(|node, shard, _| handles[node].propose(shard, &next(shard)))
+            }
+            Site::Children(_, client) | Site::Remote(client) => {
+                let client = typed::Client::<M>::new(client.clone());
+                load.drive(|_, shard, _| client.propose(shard, &next(shard)))
+            }
+        }
+    })
+}
+
+/// The typed machine `M`, with an `apply` that is never inlined, so that flame graphs name it.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct NotInlined<M>(M);
+
+impl<M: typed::Machine> typed::Machine for NotInlined<M> {
+    type Command = M::Command;
+    type Query = M::Query;
+    type Reply = M::Reply;
+    type Error = M::Error;
+
+    fn apply(&mut self, command: M::Command) -> Result<M::Reply, M::Error> {
+        let apply: fn(&mut M, M::Command) -> _ = M::apply;
+        std::hint::black_box(apply)(&mut self.0, command)
+    }
+
+    fn query(&self, query: M::Query) -> Result<M::Reply, M::Error> {
+        self.0.query(query)
+    }
+}
+
+/// Produces the payloads and batches for a generator of bytes.
+struct Commands<G> {
+    generate: G,
+    generated: u64,
+    prefix: Bytes,
+    /// The latest command.
+    command: Vec<u8>,
+    buffer: BytesMut,
+}
+
+impl<G: FnMut(Next, &mut Vec<u8>)> Commands<G> {
+    fn generate(&mut self, shard: ShardId) {
+        self.command.clear();
+        (self.generate)(Next::take(&mut self.generated, shard), &mut self.command);
+        if !self.prefix.is_empty() {
+            self.command.splice(..0, self.prefix.iter().copied());
+        }
+    }
+
+    fn single(&mut self, shard: ShardId) -> Bytes {
+        self.generate(shard);
+        if self.buffer.capacity() < self.command.len() {
+            self.buffer = BytesMut::with_capacity(self.command.len().max(BUFFER_BYTES));
+        }
+        self.buffer.extend_from_slice(&self.command);
+        self.buffer.split().freeze()
+    }
+
+    fn batch(&mut self, shard: ShardId, count: usize) -> Batch {
+        let mut batch = Batch::with_capacity(count, count * self.command.len());
+        for _ in 0..count {
+            self.generate(shard);
+            batch.push(&self.command);
+        }
+        batch
+    }
+}
+
+/// One load of a site, in requests of `commands` commands.
+struct Load<'a, 'b> {
+    site: &'a Site,
+    plan: Plan,
+    mark: OnMark<'b>,
+    commands: u64,
+}
+
+impl Load<'_, '_> {
+    /// Runs the load. `send` gets the index of a node, a shard and a number of commands.
+    fn drive<A, T, E>(
+        self,
+        send: impl FnMut(usize, ShardId, usize) -> A,
+    ) -> Result<Driven, HarnessError>
+    where
+        A: Future<Output = Result<T, E>> + Unpin,
+        E: Into<Failure> + ToString,
+    {
+        let target = Sender { site: self.site, commands: self.commands, send: RefCell::new(send) };
+        Ok(drive_with_marks(&target, self.plan, self.mark)?)
+    }
+}
+
+/// A [`Target`] that generates its own commands, and so ignores the driver's payloads.
+struct Sender<'a, S> {
+    site: &'a Site,
+    commands: u64,
+    send: RefCell<S>,
+}
+
+impl<S, A, T, E> Target for Sender<'_, S>
+where
+    S: FnMut(usize, ShardId, usize) -> A,
+    A: Future<Output = Result<T, E>> + Unpin,
+    E: Into<Failure> + ToString,
+{
+    type Reply = T;
+    type Error = E;
+    type Answer = A;
+
+    fn request(&self, node: usize, shard: ShardId, _: Bytes) -> A {
+        self.send.borrow_mut()(node, shard, self.commands as usize)
+    }
+
+    fn place(&self, id: NodeId) -> Option<usize> {
+        if let Site::InProcess(cluster) = self.site { cluster.place(id) } else { None }
+    }
+
+    fn nodes(&self) -> usize {
+        if let Site::InProcess(cluster) = self.site { cluster.nodes() } else { 1 }
+    }
+
+    fn commands(&self) -> u64 {
+        self.commands
+    }
+
+    fn probe(&self, node: usize, shard: ShardId) -> A {
+        self.send.borrow_mut()(node, shard, 1)
+    }
+}
