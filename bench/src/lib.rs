@@ -53,14 +53,19 @@
 //! must happen only once.
 
 mod cli;
+mod compare;
 mod embedded;
+mod environment;
 mod flame;
 mod handover;
 mod harness;
 mod heartbeat;
 mod idle;
 mod interrupt;
+mod interval_log;
+mod latency;
 mod load;
+mod output;
 mod page;
 mod pauses;
 mod reads;
@@ -68,6 +73,8 @@ mod recovery;
 mod report;
 mod ring;
 mod scratch;
+mod suite;
+mod sweep;
 #[cfg(test)]
 mod testing;
 mod tiers;
