@@ -1,12 +1,18 @@
 //! Flame graphs of this process during a measurement.
+//!
+//! `symbols` names the frames of each sample, `fold` reduces them to those that a reader needs, and
+//! `draw` writes the graph.
 
+mod draw;
+mod fold;
 mod symbols;
 
 use std::fmt::Display;
-use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use thiserror::Error;
+
+use self::symbols::Stack;
 
 /// Samples per second of CPU time, chosen not to synchronize with periodic work.
 const SAMPLES_PER_SECOND: i32 = 997;
@@ -20,17 +26,17 @@ pub struct FlameError {
 }
 
 /// A running profile.
-pub struct Profile<'a> {
-    path: &'a Path,
+pub struct Profile {
+    path: PathBuf,
     guard: pprof::ProfilerGuard<'static>,
 }
 
-impl<'a> Profile<'a> {
+impl Profile {
     /// Starts sampling all threads.
     ///
     /// # Errors
     /// [`FlameError`] if the process is already being profiled.
-    pub fn start(path: &'a Path) -> Result<Self, FlameError> {
+    pub fn start(path: &Path) -> Result<Self, FlameError> {
         let guard = pprof::ProfilerGuardBuilder::default()
             .frequency(SAMPLES_PER_SECOND)
             // Taking a sample inside the unwinder could deadlock. libc is not on the blocklist,
@@ -38,18 +44,38 @@ impl<'a> Profile<'a> {
             .blocklist(&["libgcc", "vdso"])
             .build();
         let guard = guard.map_err(|error| failed(path, &error))?;
-        Ok(Self { path, guard })
+        Ok(Self { path: path.to_owned(), guard })
     }
 
-    /// Stops sampling and writes the flame graph.
+    /// Stops sampling and writes the flame graph of a load test. Its two roots are the nodes and
+    /// the load generator.
     ///
     /// # Errors
     /// [`FlameError`] if the file can't be written.
     pub fn write(self) -> Result<(), FlameError> {
-        let failed = |error: &dyn Display| failed(self.path, error);
-        let report = symbols::report(&self.guard).map_err(|error| failed(&error))?;
-        let file = File::create(self.path).map_err(|error| failed(&error))?;
-        report.flamegraph(file).map_err(|error| failed(&error))
+        self.write_graph("Processor time", fold::root_of)
+    }
+
+    /// Stops sampling and writes the flame graph of the criterion benchmark `name`, with one root
+    /// for all threads.
+    ///
+    /// # Errors
+    /// [`FlameError`] if the file can't be written.
+    pub fn write_benchmark(self, name: &str) -> Result<(), FlameError> {
+        self.write_graph(&format!("Processor time of {name}"), |_| "benchmark")
+    }
+
+    fn write_graph(self, title: &str, root_of: fn(&str) -> &'static str) -> Result<(), FlameError> {
+        let failed = |error: &dyn Display| failed(&self.path, error);
+        let stacks = symbols::stacks(self.guard).map_err(|error| failed(&error))?;
+        let mut graph = draw::Graph::new();
+        for Stack { thread, frames, samples } in stacks {
+            let mut names = fold::fold(&frames);
+            names.insert(0, root_of(&thread).to_owned());
+            *graph.entry(names).or_default() += samples;
+        }
+        let svg = draw::svg(title, &graph).map_err(|error| failed(&error))?;
+        std::fs::write(&self.path, svg).map_err(|error| failed(&error))
     }
 }
 

@@ -23,3 +23,6 @@ mod wal;
 
 #[doc(hidden)]
 pub use cli::main as run_tool;
+// For the profiler of the criterion benches.
+#[doc(hidden)]
+pub use flame::{FlameError, Profile};

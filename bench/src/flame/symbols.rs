@@ -1,26 +1,54 @@
-//! Gives the frames of a profile their full paths. The criterion benches use this file too.
+//! Gives the frames of a profile their full paths.
 //!
 //! Line tables, the only debug information in our builds, name a function without its module. The
-//! symbol table has the full path of every function that was not inlined. Inlined functions are
-//! counted as part of their callers.
+//! symbol table has the full path of every function that was not inlined.
+
+use std::error::Error;
+use std::path::PathBuf;
 
 use object::{Object, ObjectSymbol, SymbolKind};
-use pprof::{Frames, ProfilerGuard, Report, Symbol};
+use pprof::{Frames, ProfilerGuard, Symbol};
 
-/// Builds the report of `guard`, with full paths for the functions of this program.
+/// The samples that found one thread in the same functions.
+pub struct Stack {
+    /// The first 15 bytes of the thread's name.
+    pub thread: String,
+    /// The outermost frame comes first.
+    pub frames: Vec<Frame>,
+    pub samples: u64,
+}
+
+/// A function on a stack.
+pub struct Frame {
+    /// The full path of the function.
+    pub function: String,
+    /// The name and source file of each inlined function that was running, outermost first. This
+    /// describes only the first sample of a stack, because pprof merges samples by function.
+    pub inlined: Vec<(String, PathBuf)>,
+}
+
+/// Stops sampling, and returns the samples.
 ///
 /// # Errors
 /// If the profile or the program's own file cannot be read.
-pub fn report(guard: &ProfilerGuard<'_>) -> Result<Report, Box<dyn std::error::Error>> {
+pub fn stacks(guard: ProfilerGuard<'_>) -> Result<Vec<Stack>, Box<dyn Error>> {
+    let report = guard.report().build_unresolved()?;
+    // Looking up the names takes processor time that must not be sampled.
+    drop(guard);
     let functions = Functions::of_this_program()?;
-    Ok(guard.report().frames_post_processor(move |frames| functions.rename(frames)).build()?)
+    let stacks = report.data.into_iter().map(|(addresses, samples)| {
+        let Frames { frames, thread_name: thread, .. } = addresses.into();
+        let frames = frames.into_iter().rev().filter_map(|frame| functions.frame(frame)).collect();
+        Stack { thread, frames, samples: samples.unsigned_abs() as u64 }
+    });
+    Ok(stacks.collect())
 }
 
 /// The address range and the mangled name of each function, sorted by address.
 struct Functions(Vec<(u64, u64, Vec<u8>)>);
 
 impl Functions {
-    fn of_this_program() -> Result<Self, Box<dyn std::error::Error>> {
+    fn of_this_program() -> Result<Self, Box<dyn Error>> {
         let program = std::fs::read("/proc/self/exe")?;
         let file = object::File::parse(&program[..]).map_err(|error| error.to_string())?;
         let mut functions = Vec::new();
@@ -38,18 +66,16 @@ impl Functions {
         (address < *end).then_some(name)
     }
 
-    fn rename(&self, frames: &mut Frames) {
-        for frame in &mut frames.frames {
-            // The last symbol is the function into which the others were inlined.
-            frame.drain(..frame.len().saturating_sub(1));
-            let Some(symbol) = frame.first_mut().filter(|symbol| is_rust(symbol)) else { continue };
-            if let Some(name) = symbol.addr.and_then(|address| self.name_at(address as u64)) {
-                symbol.name = Some(name.to_vec());
-            }
-            // Flame graphs separate frames with semicolons, so one in a name such as `[u8; 4]`
-            // would split the frame in two.
-            symbol.name = Some(symbol.name().replace(';', ",").into_bytes());
+    fn frame(&self, mut symbols: Vec<Symbol>) -> Option<Frame> {
+        // The last symbol is the function into which the others were inlined.
+        let mut outer = symbols.pop()?;
+        if is_rust(&outer)
+            && let Some(name) = outer.addr.and_then(|address| self.name_at(address as u64))
+        {
+            outer.name = Some(name.to_vec());
         }
+        let inlined = symbols.into_iter().rev().filter_map(|it| Some((it.name(), it.filename?)));
+        Some(Frame { function: outer.name(), inlined: inlined.collect() })
     }
 }
 
