@@ -5,6 +5,7 @@
 
 mod profiler;
 
+use std::cell::LazyCell;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Waker};
@@ -71,9 +72,10 @@ fn append(criterion: &mut Criterion) {
     let mut benchmarks = criterion.benchmark_group("wal/append");
     for bytes in [128, 1024] {
         let body = vec![7; bytes];
-        let mut log = Log::open();
+        let mut log = LazyCell::new(Log::open);
         benchmarks.throughput(Throughput::Elements(1));
         benchmarks.bench_function(BenchmarkId::from_parameter(bytes), |bencher| {
+            let log = &mut *log;
             bencher.iter_custom(|iterations| {
                 let mut spent = Duration::ZERO;
                 let mut left = iterations;
@@ -97,9 +99,10 @@ fn batch(criterion: &mut Criterion) {
     let mut benchmarks = criterion.benchmark_group("wal/batch_of_512_to_durable");
     for bytes in [128, 1024] {
         let body = vec![7; bytes];
-        let mut log = Log::open();
+        let mut log = LazyCell::new(Log::open);
         benchmarks.throughput(Throughput::Elements(BATCH));
         benchmarks.bench_function(BenchmarkId::from_parameter(bytes), |bencher| {
+            let log = &mut *log;
             bencher.iter(|| {
                 let last = log.append(BATCH, &body);
                 log.settle(last);

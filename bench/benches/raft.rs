@@ -5,6 +5,7 @@
 
 mod profiler;
 
+use std::cell::LazyCell;
 use std::collections::VecDeque;
 use std::hint::black_box;
 use std::time::Duration;
@@ -100,16 +101,17 @@ fn step(criterion: &mut Criterion) {
     let payload = Bytes::from(vec![7; PAYLOAD_BYTES]);
     for batch in [1, 10, 512] {
         benchmarks.throughput(Throughput::Elements(batch));
-        let mut group = Group::elected();
-        let mut leader = group.leader().expect("an elected group has one");
+        let mut group = LazyCell::new(Group::elected);
         let input = || vec![payload.clone(); batch as usize];
         benchmarks.bench_function(BenchmarkId::from_parameter(batch), |bencher| {
+            let group = &mut *group;
+            let mut leader = group.leader().expect("an elected group has one");
             bencher.iter_batched(
                 input,
                 |payloads| {
                     let index = group.commit(leader, payloads);
                     if index.0 > GROUP_ENTRIES_MAX {
-                        group = Group::elected();
+                        *group = Group::elected();
                         leader = group.leader().expect("an elected group has one");
                     }
                 },
@@ -134,8 +136,8 @@ fn quorum(criterion: &mut Criterion) {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             LogIndex(1000 + (state >> 33) % 64)
         };
-        let inputs: Vec<Vec<LogIndex>> =
-            (0..4096).map(|_| (0..voters).map(|_| index()).collect()).collect();
+        let inputs: LazyCell<Vec<Vec<LogIndex>>, _> =
+            LazyCell::new(|| (0..4096).map(|_| (0..voters).map(|_| index()).collect()).collect());
         for (name, find) in ways {
             benchmarks.bench_function(BenchmarkId::new(name, voters), |bencher| {
                 let mut scratch = inputs[0].clone();

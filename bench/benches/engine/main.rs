@@ -1,0 +1,22 @@
+//! Benchmarks the engine above Raft and the log: batches, a core, apply, sessions and snapshots.
+
+#![allow(missing_docs)] // criterion's macros make public items
+
+mod apply;
+mod batches;
+mod machines;
+#[path = "../profiler/mod.rs"]
+mod profiler;
+mod sessions;
+mod snapshots;
+mod turns;
+
+use criterion::{criterion_group, criterion_main};
+
+criterion_group! {
+    name = benches;
+    config = profiler::criterion();
+    targets = batches::encode, batches::decode, turns::commit, apply::apply, sessions::requests,
+        sessions::producer, snapshots::take, snapshots::restore
+}
+criterion_main!(benches);
