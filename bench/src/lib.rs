@@ -85,3 +85,6 @@ mod wal;
 pub use cli::main as run_tool;
 pub use harness::program::{run, run_typed};
 pub use harness::workload::Next;
+// For the profiler of the criterion benches.
+#[doc(hidden)]
+pub use flame::{FlameError, Profile};
