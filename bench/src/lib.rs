@@ -55,6 +55,7 @@
 mod cli;
 mod compare;
 mod embedded;
+mod ending;
 mod environment;
 mod flame;
 mod handover;
