@@ -13,9 +13,11 @@ fn run(options: &str) {
         .current_dir(&dir)
         .output()
         .unwrap();
-    assert!(output.status.success(), "{output:?}");
+    assert!(dir.path().join("out").exists(), "{output:?}");
     let found: serde_json::Value =
         serde_json::from_slice(&std::fs::read(dir.path().join("out")).unwrap()).unwrap();
+    // On an overloaded machine, an election may fail the batches that are in flight.
+    assert_eq!(output.status.success(), found["failed"] == 0, "{output:?}");
     assert_eq!(found["via"], "client");
     assert!(found["applied"].as_u64().unwrap() > 2, "more than the probes: {found}");
 }

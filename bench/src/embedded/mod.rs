@@ -70,7 +70,7 @@ pub struct EmbeddedArgs {
     #[arg(long)]
     no_floor: bool,
     #[command(flatten)]
-    run: RunArgs,
+    run: Box<RunArgs>,
 }
 
 #[derive(Clone, Debug, Subcommand)]
@@ -170,7 +170,7 @@ fn measure_and_report(args: &EmbeddedArgs) -> Result<(), RunError> {
         raw.add(&measure_baseline(dir)?);
     }
     // The floor is a closed loop, so it says nothing about a run at a given rate.
-    let wants_floor = !args.no_floor && args.run.rate.is_none();
+    let wants_floor = !args.no_floor && args.run.rate.is_none() && !args.run.sweep.is_on();
     let floor = dir.filter(|_| wants_floor).and_then(|dir| run_floor(args, dir));
     let load = (args.value_bytes, args.via());
     let outcome = Outcome::new(load, results, growth, raw.as_ref(), floor);

@@ -4,16 +4,14 @@ use bytes::Bytes;
 use coracle::{Client, Consistency, ShardId};
 
 use super::machine::Tally;
-use crate::harness::drive::LEADERS_WITHIN;
 use crate::harness::error::HarnessError;
 use crate::harness::site::answer;
 
 /// Reads the tally of every shard from its leader.
 ///
 /// # Errors
-/// Fails if a shard does not answer in time, or has another state machine.
+/// Fails if a shard does not answer within the client's timeout, or has another state machine.
 pub fn read(client: &Client) -> Result<Vec<Tally>, HarnessError> {
-    let client = client.with_timeout(LEADERS_WITHIN);
     let ask = |shard| client.query(ShardId(shard), Bytes::new(), Consistency::Linearizable);
     let asked = Vec::from_iter((0..client.shards()).map(ask));
     let foreign = || {

@@ -40,14 +40,14 @@ pub fn measure(
     Ok(results)
 }
 
-/// Returns the results of the sweep's closed loop, with all steps attached.
+/// Returns the results of the sweep's first load, with all steps attached.
 fn run_sweep(
     args: &RunArgs,
     mut measure: impl FnMut(Option<f64>) -> Result<Results, HarnessError>,
 ) -> Result<Results, HarnessError> {
     let mut first: Option<Results> = None;
     let sweep = sweep::run(&args.sweep, |rate| {
-        let results = page::muted(|| measure(rate))?;
+        let results = measure(rate)?;
         let step = results.step();
         match &mut first {
             Some(first) => first.add_totals(&results),

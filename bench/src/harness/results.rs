@@ -67,7 +67,7 @@ impl Generator {
     }
 }
 
-/// The results of a run. In a sweep, the figures are those of the closed loop.
+/// The results of a run. In a sweep, the figures are those of its first load.
 #[derive(Debug, Serialize)]
 pub struct Results {
     /// `in-process`, `child process`, `processes` or `remote`.
@@ -263,7 +263,26 @@ pub fn rate_rows(table: &mut Table, prefix: &str, rate: Rate) {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::testing::parse;
+
+    #[test]
+    fn the_result_has_the_processor_time_of_all_processes() {
+        let (dir, args) = (tempfile::tempdir().unwrap(), parse(["test", "--nodes", "1"]));
+        let site = Site::in_process(&args, dir.path(), |_| Box::new(Idle)).unwrap();
+        let [elapsed, processor_time, children] = [1, 3, 4].map(Duration::from_secs);
+        let driven = Driven { committed: 1000, elapsed, processor_time, ..Driven::default() };
+        let results = Results::new(&args, &site, args.plan(1), (driven, children), vec![], None);
+        assert_eq!(results.rate.cpu_us_per_commit, Some(7000.0));
+    }
+
+    struct Idle;
+
+    impl coracle::StateMachine for Idle {
+        fn apply(&mut self, _: coracle::Apply<'_>, _: &mut bytes::BytesMut) {}
+        fn query(&self, _: &bytes::Bytes, _: &mut bytes::BytesMut) {}
+    }
 
     #[test]
     fn the_generator_is_the_bottleneck_if_either_of_its_threads_is_always_busy() {

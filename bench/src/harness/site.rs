@@ -128,11 +128,11 @@ fn connect(builder: ClientBuilder, timeout: Duration) -> Result<Client, HarnessE
     answer(builder.timeout(timeout).connect())
 }
 
-/// Waits for a call of a client, whose own timeout is at most [`LEADERS_WITHIN`].
+/// Waits for a call of a client, which has its own timeout.
 ///
 /// # Errors
 /// The error of the call, or [`HarnessError::Interrupted`].
 pub fn answer<T>(call: impl Future<Output = Result<T, ClientError>>) -> Result<T, HarnessError> {
-    let answer = block_on(call, Instant::now() + 2 * LEADERS_WITHIN);
+    let answer = block_on(call, Instant::now() + Duration::from_secs(86_400));
     answer.ok_or(HarnessError::Interrupted)?.map_err(HarnessError::Connect)
 }
