@@ -32,11 +32,11 @@
 //! |---|---|
 //! | none | loads three nodes in this process for 10 seconds, with 512 commands in flight |
 //! | `--processes` | runs each node in a child process, and loads them through a client |
-//! | `--addr HOST:PORT` | loads a running cluster, with TLS if you pass `--tls-ca` and `--tls-cert` |
+//! | `--addr HOST:PORT` | loads a running cluster, over TLS with `--tls-ca` and `--tls-cert` |
 //! | `--rate N` | sends N commands per second, and measures each from the time at which it is due |
 //! | `--sweep` | raises the rate step by step, and draws latency against throughput |
 //! | `--batch N` | proposes batches (only with [`run`]) |
-//! | `--kill-leader S`, `--pause-leader S` | injects a fault after second S, and measures the outage |
+//! | `--kill-leader S`, `--pause-leader S` | injects a fault at second S, and times the outage |
 //! | `--json`, `--html`, `--hdr-log`, `--flamegraph` | write reports |
 //! | `serve FILE` | runs one node of a cluster for `--addr` |
 //! | `compare A.json B.json` | compares two runs, and fails on a regression |

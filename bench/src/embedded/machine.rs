@@ -9,7 +9,7 @@ use coracle::{
 /// Size of the sequence number with which the commands of a producer start.
 pub const SEQUENCE_BYTES: usize = 8;
 
-/// The byte with which commands are filled. A command that has only this byte has no sequence number.
+/// The byte with which commands are filled. A command of only this byte has no sequence number.
 pub const FILLER: u8 = b'v';
 
 /// Creates the state machine for single proposals and batches.

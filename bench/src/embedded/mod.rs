@@ -40,7 +40,7 @@ use baseline::Baseline;
 use cluster::{Batches, ClientBatches, fill_batch};
 use error::RunError;
 use machine::{FILLER, SEQUENCE_BYTES};
-use outcome::Outcome;
+use outcome::{Mismatch, Outcome};
 use produce::produce;
 use tallies::Growth;
 
@@ -177,8 +177,12 @@ fn measure_and_report(args: &EmbeddedArgs) -> Result<(), RunError> {
     outcome.print();
     write_json(args.run.json.as_deref(), &outcome)?;
     stopped?;
-    outcome.check()?;
-    Ok(outcome.results.check()?)
+    let counts = outcome.check();
+    // Failed commands explain why a cluster does not report its tallies.
+    if matches!(counts, Ok(()) | Err(Mismatch::Unchecked)) {
+        outcome.results.check()?;
+    }
+    Ok(counts?)
 }
 
 fn measure_baseline(dir: &Path) -> Result<Baseline, RunError> {

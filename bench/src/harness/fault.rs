@@ -20,7 +20,8 @@ pub struct FaultArgs {
     kill_leader: Option<u32>,
     /// Pause the leader of shard 0 (SIGSTOP) after this second of the measurement
     #[arg(long, value_name = "SECOND", requires = "processes", help_heading = "Faults")]
-    #[arg(value_parser = value_parser!(u32).range(1..), conflicts_with_all = ["addr", "kill_leader"])]
+    #[arg(value_parser = value_parser!(u32).range(1..))]
+    #[arg(conflicts_with_all = ["addr", "kill_leader"])]
     pause_leader: Option<u32>,
     /// Seconds until the paused leader continues [default: 5]
     #[arg(long, value_name = "N", requires = "pause_leader", help_heading = "Faults")]

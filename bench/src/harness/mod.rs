@@ -1,4 +1,4 @@
-//! Loads any state machine. `coracle-bench embedded` and the library's entry points share this code.
+//! Loads any state machine, for `coracle-bench embedded` and for users of the library.
 //!
 //! A [`site::Site`] is the cluster under load. [`drive`] sends the commands, and a [`meter::Meter`]
 //! counts them. [`measure`] runs one load or a sweep, and returns the [`results::Results`].

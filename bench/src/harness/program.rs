@@ -74,7 +74,7 @@ enum Command {
 /// }
 ///
 /// fn main() -> std::process::ExitCode {
-///     coracle_bench::run(|_shard| Box::new(Length(0)), |next, command| command.put_u64(next.number))
+///     coracle_bench::run(|_| Box::new(Length(0)), |next, command| command.put_u64(next.number))
 /// }
 /// ```
 pub fn run(

@@ -21,8 +21,8 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Creates a schedule whose first request is due at `start`. A request is sent only in the first
-    /// half of its `timeout`, so that the cluster has time to answer it.
+    /// Creates a schedule whose first request is due at `start`. A request is sent only in the
+    /// first half of its `timeout`, so that the cluster has time to answer it.
     pub fn new(start: Instant, per_second: f64, timeout: Duration) -> Self {
         Self { start, per_second, delay_max: timeout / 2, taken: 0, total: u64::MAX }
     }
