@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use crate::report::{grouped, median, micros};
 
 /// Keys that are not compared: options, details, duplicates, and extremes that are mostly noise.
-const SKIPPED: [&str; 17] = [
+const SKIPPED: [&str; 15] = [
     "asked",
     "environment",
     "progress",
@@ -18,8 +18,6 @@ const SKIPPED: [&str; 17] = [
     "parts",
     "methods",
     "median",
-    "faults",
-    "mean_us",
     "p90_us",
     "p999_us",
     "max_us",
@@ -61,7 +59,7 @@ impl Unit {
             Some(Self::Time(1e3))
         } else if key.ends_with("_seconds") {
             Some(Self::Time(1e6))
-        } else if key.ends_with("cpu_percent") || has("rss") || key == "replica_bytes" {
+        } else if key.ends_with("cpu_percent") || has("rss") || key == "bytes_per_replica" {
             Some(Self::Cost)
         } else {
             None
@@ -91,6 +89,8 @@ pub struct Figure {
     pub value: f64,
     /// The results of the individual seconds or rounds, if they are known.
     pub samples: Vec<f64>,
+    /// The smallest difference that the measurement can detect, if that is significant.
+    pub resolution: Option<f64>,
     /// The unit of the value and the samples.
     pub unit: Unit,
     /// Whether the figure measures the machine rather than the system under test.
@@ -100,15 +100,26 @@ pub struct Figure {
 /// Returns the figures in `results`.
 pub fn find(results: &Value) -> Figures {
     let mut figures = Figures::new();
-    visit(results, &Place::default(), &mut figures);
+    let sweep = &results["sweep"];
+    if sweep.is_object() {
+        // The other figures of a sweep describe only one of its steps.
+        visit(sweep, &Place::default().enter("sweep"), &mut figures);
+        if let Some(best) = figures.get_mut("sweep.best_per_second") {
+            // Rates are rounded down, so a step can be larger than the first one.
+            best.resolution = sweep["steps"][0]["rate"].as_f64().map(|step| step + 1.0);
+        }
+    } else {
+        visit(results, &Place::default(), &mut figures);
+    }
     figures
 }
 
-/// Returns the numbers of successful and failed requests, if `run` has them.
+/// Returns the numbers of successful and failed requests, if `run` has them and is not a sweep.
 pub fn request_counts(run: &Value) -> Option<(f64, f64)> {
     let ok = run["ok"].as_f64().or(run["committed"].as_f64())?;
     let errors = run["errors"].as_object().into_iter().flat_map(Map::values);
-    Some((ok, errors.filter_map(Value::as_f64).sum()))
+    let failed = run["failed"].as_f64().unwrap_or_else(|| errors.filter_map(Value::as_f64).sum());
+    (!run["sweep"].is_object()).then_some((ok, failed))
 }
 
 /// A position in the JSON.
@@ -122,11 +133,13 @@ impl Place {
     fn enter(&self, key: &str) -> Self {
         let name = if self.name.is_empty() { key.into() } else { format!("{}.{key}", self.name) };
         let is_raw = key.split(['_', ' ', ',']).next() == Some("raw") || RAW_RATES.contains(&key);
-        Self { name, is_baseline: self.is_baseline || is_raw || key == "floor" }
+        let is_baseline = self.is_baseline || is_raw || matches!(key, "floor" | "baseline");
+        Self { name, is_baseline }
     }
 
     fn add(self, value: f64, samples: Vec<f64>, unit: Unit, figures: &mut Figures) {
-        figures.insert(self.name, Figure { value, samples, unit, is_baseline: self.is_baseline });
+        let Self { name, is_baseline } = self;
+        figures.insert(name, Figure { value, samples, resolution: None, unit, is_baseline });
     }
 
     fn add_median(self, samples: Vec<f64>, unit: Unit, figures: &mut Figures) {
@@ -155,8 +168,6 @@ fn visit(value: &Value, place: &Place, figures: &mut Figures) {
                 let samples = times.iter().filter_map(Value::as_f64).collect();
                 place.enter(key).add_median(samples, Unit::Time(1e6), figures);
             }
-            // The layers of `wal` give the same rate in two units.
-            ("per_s", _) if object.contains_key("mib_per_s") => {}
             (_, Value::Number(number)) => {
                 if let (Some(number), Some(unit)) = (number.as_f64(), unit_in(value, key)) {
                     place.enter(key).add(number, Vec::new(), unit, figures);
@@ -177,6 +188,11 @@ fn unit_in(object: &Value, key: &str) -> Option<Unit> {
     match (key, object["rule"].as_str()) {
         ("figure", Some("at-least")) => Some(Unit::Score),
         ("figure", Some("at-most")) => Some(Unit::Cost),
+        // These repeat `mib_per_s` and the percentiles.
+        ("per_s", _) => None,
+        ("mean_us", _) if object.get("p50_us").is_some() => None,
+        // Elsewhere, `seconds` is the length of a run. Here it is the time of a failover.
+        ("seconds", _) if object.get("terms").is_some() => Some(Unit::Time(1e6)),
         _ if RAW_RATES.contains(&key) && object.get("pull").is_some() => Some(Unit::Rate),
         _ => Unit::of(key),
     }

@@ -115,7 +115,8 @@ impl<'a> Change<'a> {
     fn new(name: &'a str, a: &'a Figure, b: &'a Figure, threshold: f64) -> Self {
         let percent_of_a = |x: f64| if x == 0.0 { 0.0 } else { 100.0 * x / a.value.abs() };
         let percent = percent_of_a(b.value - a.value);
-        let noise = noise::of_difference(&a.samples, &b.samples).map(percent_of_a);
+        let resolution = a.resolution.zip(b.resolution).map(|(a, b)| a.max(b));
+        let noise = noise::of_difference(&a.samples, &b.samples).or(resolution).map(percent_of_a);
         let verdict = if a.is_baseline {
             Verdict::Baseline
         } else if percent.abs() <= threshold {

@@ -15,7 +15,9 @@ use crate::environment::Environment;
 /// The size of the largest file that is read.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 /// Top-level keys that hold options. All keys of an object `asked` do so too.
-const OPTION_KEYS: [&str; 14] = [
+const OPTION_KEYS: [&str; 16] = [
+    "cluster",
+    "rate",
     "nodes",
     "cores",
     "shards",

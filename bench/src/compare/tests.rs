@@ -66,7 +66,12 @@ fn without_an_estimate_of_the_noise_the_threshold_decides() {
 fn each_format_is_understood_and_baselines_are_not_judged() {
     // The argument is a slowdown.
     type Format = fn(f64) -> Value;
-    let formats: [(Format, &str); 7] = [
+    let formats: [(Format, &str); 9] = [
+        (|x| json!({"sends": [{"name": "TCP", "mean_us": x}]}), "sends.TCP.mean_us"),
+        (
+            |x| json!({"baseline": {"leaders_seconds": x}, "failover": {"seconds": x, "terms": 1}}),
+            "failover.seconds",
+        ),
         (
             |x| json!({"commits_per_second": 9.0 / x, "floor": {"commits_per_second": 9.0 / x}}),
             "commits_per_second",
@@ -104,6 +109,13 @@ fn rounds_give_the_noise() {
     let rounds = |rates: [u32; 3]| json!({"rounds": rates.map(|pull| json!({"pull": pull}))});
     assert_eq!(regressions(&rounds([99, 100, 101]), &rounds([79, 80, 81])), ["pull"]);
     assert_eq!(regressions(&rounds([99, 100, 101]), &rounds([50, 80, 110])), [""; 0]);
+}
+
+#[test]
+fn the_noise_of_a_sweep_is_one_step() {
+    let sweep = |best: u32| json!({"sweep": {"steps": [{"rate": 200}], "best_per_second": best}});
+    assert_eq!(regressions(&sweep(1000), &sweep(800)), [""; 0]);
+    assert_eq!(regressions(&sweep(1000), &sweep(600)), ["sweep.best_per_second"]);
 }
 
 #[test]
