@@ -90,11 +90,15 @@ impl Processes {
         CLOCK_TICK * self.children.iter().filter_map(ticks).sum::<u32>()
     }
 
-    /// Fails if a child has exited by itself.
+    /// Fails if a child has exited by itself, or has panicked. A panic in a state machine stops
+    /// only its replica, and the message would be deleted with the directory.
     fn check(&mut self) -> Result<(), HarnessError> {
         for (index, child) in self.children.iter_mut().enumerate() {
             if let Some(status) = child.ended().filter(|_| self.killed.get() != Some(index)) {
                 return Err(failure(child, format!("has ended ({status})")));
+            }
+            if child.output().contains(" panicked at ") {
+                return Err(failure(child, "has panicked".to_owned()));
             }
         }
         Ok(())
@@ -103,7 +107,7 @@ impl Processes {
     /// Stops the children. Writes the flame graph of the leader of shard 0 to `flamegraph`.
     ///
     /// # Errors
-    /// Fails if a child has exited by itself, or the flame graph cannot be written.
+    /// Fails if a child has exited or panicked, or the flame graph cannot be written.
     pub fn stop(mut self, flamegraph: Option<&Path>) -> Result<(), HarnessError> {
         self.check()?;
         let Some(path) = flamegraph else { return Ok(()) };

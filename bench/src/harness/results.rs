@@ -244,7 +244,7 @@ impl Results {
                 self.busy()
             ));
         }
-        let reached = (self.committed + u64::from(self.in_flight)) as f64;
+        let reached = (self.committed + self.failed + u64::from(self.in_flight)) as f64;
         if self.requested_rate.is_some_and(|rate| reached < KEPT_UP_SHARE * rate * self.seconds) {
             report::print(
                 "The requested rate was not reached, so the latencies include a growing queue: \
