@@ -28,7 +28,7 @@ pub fn commit(criterion: &mut Criterion) {
             let client = LazyCell::new(|| {
                 let client = cluster.client();
                 let before = round_trip(&client, commands);
-                let per_shard = commands.div_ceil(shards).into();
+                let per_shard = u64::from(commands.div_ceil(shards));
                 assert_eq!(round_trip(&client, commands) - before, per_shard);
                 client
             });
