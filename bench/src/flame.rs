@@ -86,3 +86,48 @@ fn failed(path: &Path, error: &dyn Display) -> FlameError {
 /// Serializes tests, because a process can run only one profile at a time.
 #[cfg(test)]
 pub static ALONE: std::sync::Mutex<()> = std::sync::Mutex::new(());
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::hint::black_box;
+    use std::time::Duration;
+
+    use bytes::{Bytes, BytesMut};
+    use coracle::{Apply, LogIndex, ShardId, StateMachine, Term};
+    use rustix::time::{ClockId, clock_gettime};
+
+    use super::*;
+
+    /// Uses enough processor time for dozens of samples in each `apply`.
+    struct Busy;
+
+    impl StateMachine for Busy {
+        fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {
+            let used = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
+            while used() < Duration::from_millis(300) {
+                black_box((0..100_000).map(black_box).sum::<u64>());
+            }
+        }
+
+        fn query(&self, _: &Bytes, _: &mut BytesMut) {}
+    }
+
+    #[test]
+    fn the_graph_of_a_node_names_apply_and_not_the_start_of_its_thread() {
+        let _alone = ALONE.lock();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let profile = Profile::start(file.path()).unwrap();
+        let core = std::thread::Builder::new().name("coracle-123456789-0".to_owned()).spawn(|| {
+            let payload = &Bytes::new();
+            let entry = Apply { shard: ShardId(0), index: LogIndex(1), term: Term(1), payload };
+            black_box(&mut Busy as &mut dyn StateMachine).apply(entry, &mut BytesMut::new());
+        });
+        core.unwrap().join().unwrap();
+        profile.write().unwrap();
+        let svg = std::fs::read_to_string(file.path()).unwrap();
+        assert!(svg.contains("<title>nodes ("));
+        assert!(svg.contains("Busy as coracle_engine::state_machine::StateMachine&gt;::apply ("));
+        assert!(!svg.contains("thread_start") && !svg.contains("start_thread"));
+    }
+}

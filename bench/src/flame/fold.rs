@@ -19,8 +19,6 @@ const RUNTIME_PATHS: &[&str] = &[
     "__libc_start",
     "std::rt::",
     "std::sys::backtrace::",
-    "std::sys::thread::unix::Thread::new",
-    "std::sys::pal::unix::thread::Thread::new",
     "std::thread::Builder",
     "std::thread::lifecycle::",
     "std::thread::local::",
@@ -31,7 +29,8 @@ const RUNTIME_PATHS: &[&str] = &[
     "std::panicking::",
     "core::panic::unwind_safe::",
     "coracle_engine::state_machine::machine::contain_panic",
-    // Closures and futures.
+    // Closures, iterator adapters and futures.
+    "core::iter::",
     "core::ops::function::",
     "core::future::",
     "core::pin::",
@@ -45,14 +44,17 @@ const RUNTIME_PATHS: &[&str] = &[
     "glommio::",
     "glommio_ng::",
     "scoped_tls::",
-    "coracle::io::executor::Core::",
+    "coracle::io::executor::Core",
     "coracle::io::executor::drive",
     "coracle::io::executor::host::",
     "coracle::io::executor::run",
     "coracle::io::executor::spawn_as",
     "coracle::io::executor::with_core",
     "coracle::testing::executor::",
+    "coracle::testing::world::World::round",
     // The profiler and the benchmark harness.
+    "alloca::",
+    "c_with_alloca",
     "backtrace::",
     "criterion::",
     "pprof::",
@@ -121,6 +123,7 @@ fn is_runtime(name: &str) -> bool {
             .iter()
             .any(|name| path.contains(name));
     is_forwarded
+        || name.ends_with("::new::thread_start")
         || RUNTIME_FUNCTIONS.contains(&name.trim_start_matches("__GI_").trim_start_matches('_'))
         || RUNTIME_PATHS.iter().any(|start| path.starts_with(start))
 }
@@ -165,7 +168,7 @@ mod tests {
         let names = folded(&[
             "__GI___clone3",
             "start_thread",
-            "std::sys::thread::unix::Thread::new::thread_start",
+            "<std::sys::thread::unix::Thread>::new::thread_start",
             "<alloc::boxed::Box<F,A> as core::ops::function::FnOnce<Args>>::call_once",
             "core::ops::function::FnOnce::call_once{{vtable.shim}}",
             "glommio::executor::LocalExecutor::run",
