@@ -1,10 +1,9 @@
 //! The state machines and commands that the benchmarks share.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use coracle::batch::Payloads;
 use coracle::server::kv::op::{Encoder, Expiry, Head, Read, SetIf, SetReply, Write};
 use coracle::server::resp::Protocol;
-use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
 use coracle::{Apply, ApplyRun, LogIndex, ShardId, StateMachine, Term};
 
 /// The value of every key, and the command of a [`Counter`].
@@ -19,7 +18,6 @@ pub const KEYS: u64 = 128 * RUN;
 #[derive(Default)]
 pub struct Counter {
     pub count: u64,
-    buffer: SnapshotBuffer,
 }
 
 impl StateMachine for Counter {
@@ -34,17 +32,6 @@ impl StateMachine for Counter {
 
     fn query(&self, _: &Bytes, reply: &mut BytesMut) {
         reply.put_u64(self.count);
-    }
-
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        self.buffer.stream(self.count.to_be_bytes().to_vec())
-    }
-
-    fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
-        if let Some(snapshot) = self.buffer.take(part)? {
-            self.count = snapshot.as_slice().get_u64();
-        }
-        Ok(())
     }
 }
 

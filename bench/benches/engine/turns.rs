@@ -1,11 +1,11 @@
 //! The turns of a real core with 1 and with 1,000 shards, in a [`MemoryCluster`] of one node.
 //!
 //! An iteration is a round trip, not a single turn. It includes the client, the hand-over between
-//! the benchmark's thread and the cluster's thread, and the turns that append the commands to a log
-//! in memory and then commit, apply and answer them. There are no peers, sockets or files. Compare
-//! the two numbers of shards to see what the core spends per shard.
+//! the benchmark's thread and the cluster's thread, and the turns that append the commands to a
+//! growing log in memory and then commit, apply and answer them. There are no peers, sockets or
+//! files. Compare the two numbers of shards to see what the core spends per shard.
 
-use std::cell::LazyCell;
+use std::time::{Duration, Instant};
 
 use bytes::Buf;
 use coracle::testing::MemoryCluster;
@@ -19,26 +19,38 @@ use crate::machines::{Counter, VALUE};
 pub fn commit(criterion: &mut Criterion) {
     let mut benchmarks = criterion.benchmark_group("core/round_trip_in_memory");
     for (name, shards) in [("1_shard", 1), ("1000_shards", 1000)] {
-        let cluster = LazyCell::new(|| {
-            let builder = MemoryCluster::builder().nodes(1).shards(shards);
-            builder.start(|_| Box::new(Counter::default())).expect("a cluster in memory")
-        });
-        for commands in [1, 1000] {
+        for (commands, round_trips_max) in [(1, 10_000), (1000, 250)] {
             benchmarks.throughput(Throughput::Elements(commands.into()));
-            let client = LazyCell::new(|| {
-                let client = cluster.client();
-                let before = round_trip(&client, commands);
-                let per_shard = u64::from(commands.div_ceil(shards));
-                assert_eq!(round_trip(&client, commands) - before, per_shard);
-                client
-            });
+            let (mut cluster, mut left) = (None, 0);
             benchmarks.bench_function(BenchmarkId::new(name, commands), |bencher| {
-                let client = &*client;
-                bencher.iter(|| round_trip(client, commands));
+                bencher.iter_custom(|iterations| {
+                    let mut spent = Duration::ZERO;
+                    for _ in 0..iterations {
+                        // The log is never trimmed, so replace the cluster to limit its memory.
+                        if left == 0 {
+                            (cluster, left) = (None, round_trips_max);
+                        }
+                        left -= 1;
+                        let (_, client) = cluster.get_or_insert_with(|| start(shards, commands));
+                        let before = Instant::now();
+                        round_trip(client, commands);
+                        spent += before.elapsed();
+                    }
+                    spent
+                });
             });
         }
     }
     benchmarks.finish();
+}
+
+/// Starts a cluster, and asserts that a round trip spreads its commands over the shards.
+fn start(shards: u32, commands: u32) -> (MemoryCluster, Client) {
+    let builder = MemoryCluster::builder().nodes(1).shards(shards);
+    let cluster = builder.start(|_| Box::new(Counter::default())).expect("a cluster in memory");
+    let client = cluster.client();
+    assert_eq!(round_trip(&client, commands), u64::from(commands.div_ceil(shards)));
+    (cluster, client)
 }
 
 /// Proposes `commands` commands at once and waits for all of them. Returns the highest count that a
