@@ -26,10 +26,10 @@ struct Cli {
 enum Command {
     /// Load a cluster, or with --single any RESP server, and measure throughput and latency
     Load(Box<load::LoadArgs>),
-    /// Load an in-process cluster through the embedding API
+    /// Load a cluster through the embedding API, without RESP
     Embedded(embedded::EmbeddedArgs),
     #[command(name = embedded::remote::SUBCOMMAND, hide = true)]
-    EmbeddedClient(embedded::remote::ChildArgs),
+    EmbeddedChild(embedded::remote::ChildArgs),
     /// Compare ReadIndex reads and lease reads on an in-process cluster
     Reads(reads::ReadsArgs),
     /// Transfer leadership under load, and measure how long commits stall
@@ -62,7 +62,7 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
     match command {
         Command::Load(args) => load::run(&args).map_err(Into::into),
         Command::Embedded(args) => embedded::run(&args).map_err(Into::into),
-        Command::EmbeddedClient(args) => embedded::remote::run_child(&args),
+        Command::EmbeddedChild(args) => embedded::remote::run_child(&args),
         Command::Reads(args) => reads::run(&args).map_err(Into::into),
         Command::Handover(args) => handover::run(&args).map_err(Into::into),
         Command::Wal(args) => wal::run(&args).map_err(Into::into),

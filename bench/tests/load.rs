@@ -39,6 +39,7 @@ fn an_interrupted_run_prints_and_writes_its_results() {
     while values.len() < 2 {
         let reply = connection.command("GET load:00000000000").unwrap();
         values.extend(reply.text().filter(|value| value.starts_with("load:")));
+        assert!(process.ended().is_none(), "{}", process.output());
         wait("two writes");
     }
     process.signal(libc::SIGINT);

@@ -207,9 +207,10 @@ impl Meter {
         self.interval.latency.saturating_record_n(ns, commands);
     }
 
-    /// Notes that shard 0 has committed a command.
+    /// Notes that shard 0 has committed a command. A commit after the measurement ends no stall,
+    /// because a paused node has been resumed by then.
     pub fn end_stall(&mut self, now: Instant) {
-        let Some(began) = self.began else { return };
+        let Some(began) = self.began.filter(|_| self.counting.is_some()) else { return };
         let to = now - began;
         let from = std::mem::replace(&mut self.last_commit, to);
         self.interval.stall.keep_longer(Stall { from, to, is_open: false });

@@ -169,12 +169,15 @@ impl Results {
         self.machine_errors += later.machine_errors;
     }
 
-    /// Checks that the run has succeeded. Commands may fail only in a run with a fault, and an
-    /// interrupted run is not judged.
+    /// Checks that the run has succeeded. Commands may fail only in a sweep or in a run with a
+    /// fault, and an interrupted run is not judged.
     ///
     /// # Errors
     /// The first reason why the run has failed.
     pub fn check(&self) -> Result<(), HarnessError> {
+        if let Some(sweep) = &self.sweep {
+            return Ok(sweep.check()?);
+        }
         match self.fault {
             _ if interrupt::is_requested() => Ok(()),
             Some(Fault { recovered: false, .. }) => Err(HarnessError::NoRecovery),
@@ -184,7 +187,7 @@ impl Results {
                 Err(HarnessError::Failed { count: self.failed, kinds })
             }
             _ if self.committed == 0 => Err(HarnessError::NothingMeasured),
-            _ => Ok(self.sweep.as_ref().map_or(Ok(()), Sweep::check)?),
+            _ => Ok(()),
         }
     }
 

@@ -78,6 +78,8 @@ struct Checker<'a> {
     members: BTreeMap<SocketAddr, String>,
     /// The slots of which a member has no copy.
     elsewhere: HashSet<(SocketAddr, u16)>,
+    /// The members that have had a different copy. They are asked again after a temporary error.
+    lagging: HashSet<SocketAddr>,
     result: ReadBack,
 }
 
@@ -90,6 +92,7 @@ pub fn read_back(plan: &Plan, ledger: &Ledger) -> ReadBack {
         reader: Reader::new(plan),
         members: BTreeMap::new(),
         elsewhere: HashSet::new(),
+        lagging: HashSet::new(),
         result: ReadBack { keys: pending.len() as u64, ..ReadBack::default() },
     };
     let mut last_progress = Instant::now();
@@ -137,28 +140,31 @@ impl Checker<'_> {
             if interrupt::is_requested() {
                 left.extend(batch);
             } else {
-                self.verify(&Vec::from_iter(batch.iter().map(|&(key, _)| key)), &mut left);
+                self.verify(batch, &mut left);
             }
         }
         left
     }
 
-    /// Verifies `keys`, and appends those that need another pass to `left`.
-    fn verify(&mut self, keys: &[u32], left: &mut Vec<Pending>) {
+    /// Verifies `batch`, and appends the keys that need another pass to `left`.
+    fn verify(&mut self, batch: &[Pending], left: &mut Vec<Pending>) {
+        let batch = BTreeMap::from_iter(batch.iter().copied());
         let mut comparisons = Vec::new();
-        for (key, read) in self.reader.read_leaders(keys) {
+        for (key, read) in self.reader.read_leaders(&Vec::from_iter(batch.keys().copied())) {
+            // A replica that has differed must show an equal copy, or have become the leader.
+            let differing = batch[&key].filter(|replica| self.reader.leader(key) != Some(*replica));
             let value = match read {
                 Ok(value) => value,
                 Err(error) => {
                     self.result.unverified_because = Some(error.to_string());
-                    left.push((key, None));
+                    left.push((key, differing));
                     continue;
                 }
             };
             // No write is acknowledged any more, so the ticket is the same as before the read.
             let ticket = self.ledger.begin_read(key);
             match self.ledger.verify(&self.plan.codec, key, ticket, value.as_deref()) {
-                Ok(()) => comparisons.push(Comparison { key, value, copies: 1, differing: None }),
+                Ok(()) => comparisons.push(Comparison { key, value, copies: 1, differing }),
                 Err(violation) => self.result.count(key, violation, self.reader.leader(key)),
             }
         }
@@ -187,9 +193,19 @@ impl Checker<'_> {
         let copies = self.reader.read(member, Role::Replica, &keys);
         for (comparison, copy) in asked.into_iter().zip(copies) {
             match copy {
-                Ok(copy) if copy == comparison.value => comparison.copies += 1,
-                Ok(_) => comparison.differing = Some(member),
-                Err(ReadError::Moved(_)) => drop(self.elsewhere.insert(place(comparison.key))),
+                Ok(copy) if copy == comparison.value => {
+                    comparison.copies += 1;
+                    comparison.differing.take_if(|replica| *replica == member);
+                }
+                Ok(_) => {
+                    comparison.differing = Some(member);
+                    self.lagging.insert(member);
+                }
+                Err(ReadError::Moved(_)) => {
+                    self.elsewhere.insert(place(comparison.key));
+                    comparison.differing.take_if(|replica| *replica == member);
+                }
+                Err(ReadError::Unavailable(_)) if self.lagging.contains(&member) => {}
                 Err(error) => {
                     let name = self.members.remove(&member);
                     self.result.unreadable_replicas.extend(name.zip(Some(error.to_string())));

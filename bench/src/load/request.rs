@@ -58,7 +58,7 @@ pub enum Verdict {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Recovery {
     succeeded: [Option<u64>; 2],
-    /// The creation time of the newest request that failed.
+    /// The time of the last failure, or the end of the measurement if that is earlier.
     failed: [Option<u64>; 2],
 }
 
@@ -277,7 +277,7 @@ impl<'a> Shared<'a> {
     pub fn fail(&mut self, request: &Request, why: &str, now: u64) {
         if self.end(request, now) {
             let failed = &mut self.recovery.failed[usize::from(request.kind != Kind::Read)];
-            *failed = Some(request.born).max(*failed);
+            *failed = Some(now.min(self.plan.measure_to())).max(*failed);
             self.stats.count_error(why);
         }
     }

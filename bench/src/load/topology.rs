@@ -22,6 +22,8 @@ use super::access::Access;
 /// Timeout for a control command. It is short so that, during a failover, a refresh quickly moves
 /// on from a stopped server to one that has the current slot map.
 pub const CONTROL_TIMEOUT: Duration = Duration::from_millis(300);
+/// Timeout for the first command to a server, which may be far away or still starting.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum time between refreshes, so that a failover does not cause a refresh storm.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(20);
 /// Maximum number of queued refresh requests. More would be redundant.
@@ -69,9 +71,14 @@ pub enum ReachError {
     },
 }
 
-fn ask(address: SocketAddr, access: &Access, command: &str) -> Result<Reply<'static>, ReachError> {
+fn ask(
+    address: SocketAddr,
+    access: &Access,
+    timeout: Duration,
+    command: &str,
+) -> Result<Reply<'static>, ReachError> {
     access
-        .open(address, CONTROL_TIMEOUT)
+        .open(address, timeout)
         .and_then(|mut connection| connection.command(command))
         .and_then(|reply| match reply.error() {
             Some(text) if text.starts_with("NOAUTH") => {
@@ -91,12 +98,16 @@ fn ask(address: SocketAddr, access: &Access, command: &str) -> Result<Reply<'sta
 /// # Errors
 /// [`ReachError`].
 pub fn ask_cluster(address: SocketAddr, access: &Access) -> Result<Vec<SlotRange>, ReachError> {
-    ask_slots(address, access).map(|(ranges, _)| ranges)
+    ask_slots(address, access, CONTROL_TIMEOUT).map(|(ranges, _)| ranges)
 }
 
 /// Fetches the slot ranges, and the host and port of every owner and replica.
-fn ask_slots(address: SocketAddr, access: &Access) -> Result<(Vec<SlotRange>, Names), ReachError> {
-    let reply = ask(address, access, "CLUSTER SLOTS")?;
+fn ask_slots(
+    address: SocketAddr,
+    access: &Access,
+    timeout: Duration,
+) -> Result<(Vec<SlotRange>, Names), ReachError> {
+    let reply = ask(address, access, timeout, "CLUSTER SLOTS")?;
     let nodes =
         Names::from_iter(named_ranges(&reply).into_iter().flatten().flat_map(|range| range.nodes));
     nodes.iter().for_each(|(host, port)| access.learn(host, *port));
@@ -117,7 +128,7 @@ fn ask_slots(address: SocketAddr, access: &Access) -> Result<(Vec<SlotRange>, Na
 /// # Errors
 /// [`ReachError`].
 fn ask_single(address: SocketAddr, access: &Access) -> Result<Vec<SlotRange>, ReachError> {
-    match ask(address, access, "PING")? {
+    match ask(address, access, DISCOVERY_TIMEOUT, "PING")? {
         Reply::Error(text) => Err(ReachError::Refused { address, text: text.into_owned() }),
         _ => Ok(vec![SlotRange { first: 0, last: SLOTS as u16 - 1, owner: address }]),
     }
@@ -154,7 +165,7 @@ impl Topology {
         let found = seeds.iter().find_map(|&seed| {
             let asked = match single {
                 true => ask_single(seed, &access).map(|ranges| (ranges, Names::new())),
-                false => ask_slots(seed, &access),
+                false => ask_slots(seed, &access, DISCOVERY_TIMEOUT),
             };
             asked.map_err(|error| errors.push(error)).ok()
         });
@@ -220,7 +231,7 @@ impl Topology {
         let mut asked = BTreeSet::new();
         let found = (hint.into_iter().chain(owners).chain(self.seeds.iter().copied()))
             .filter(|&address| asked.insert(address))
-            .find_map(|address| ask_slots(address, &self.access).ok());
+            .find_map(|address| ask_slots(address, &self.access, CONTROL_TIMEOUT).ok());
         let Some((ranges, members)) = found else { return };
         self.members.lock().unwrap_or_else(PoisonError::into_inner).extend(members);
         // Publish even if the ranges are unchanged, because a load thread may have changed its own

@@ -169,7 +169,8 @@ fn commands_without_an_answer_time_out_and_have_latencies() {
         let timed_out = driven.errors[TIMED_OUT];
         assert!(timed_out >= 3 && driven.latency.min() > 49_000_000, "{driven:?}");
         assert_eq!((driven.committed, driven.latency.len()), (0, timed_out));
-        assert_eq!(driven.unknown, if refuses { 0 } else { timed_out });
+        // A refused command that is being retried at its deadline also has an unknown outcome.
+        assert!(refuses || driven.unknown == timed_out, "{driven:?}");
     }
 }
 
