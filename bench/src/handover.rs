@@ -17,7 +17,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
-use coracle::{Committed, NodeHandle, NodeId, Pending, ProposeError, ShardId, TransferError};
+use coracle::{
+    Committed, NodeHandle, NodeId, Pending, ProposeError, ShardId, TransferError, TransferRefusal,
+};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
@@ -290,7 +292,8 @@ fn move_leadership(
 ) -> Result<(), RunError> {
     // Wait for the first leader. If the load ends instead, so does the loop below.
     watch.gap_until_commit(over);
-    for number in moves.count() + 1..=args.transfers {
+    while moves.count() < args.transfers {
+        let number = moves.count() + 1;
         thread::sleep(PAUSE);
         watch.begin();
         thread::sleep(WINDOW);
@@ -299,6 +302,7 @@ fn move_leadership(
         let begun = Instant::now();
         let leader = transfer(nodes).map_err(|reason| RunError::Transfer { number, reason })?;
         let took = begun.elapsed();
+        let Some(leader) = leader else { continue };
         thread::sleep(WINDOW);
         let Some(gap_ns) = watch.gap_until_commit(over) else { break };
         moves.without.saturating_record(calm_ns);
@@ -310,14 +314,18 @@ fn move_leadership(
     Ok(())
 }
 
-/// Asks the current leader to transfer leadership. Returns the new leader.
-fn transfer(nodes: &[NodeHandle]) -> Result<NodeId, String> {
+/// Asks the current leader to transfer leadership. Returns the new leader, or `None` if the
+/// cluster is already making a transfer of its own.
+fn transfer(nodes: &[NodeHandle]) -> Result<Option<NodeId>, String> {
     let deadline = Instant::now() + TRANSFER_WITHIN;
     let mut at = 0;
     loop {
         let order = nodes[at].transfer_leadership(ShardId(0), None);
         let error = match block_on(order, deadline) {
-            Some(Ok(leader)) => return Ok(leader),
+            Some(Ok(leader)) => return Ok(Some(leader)),
+            Some(Err(TransferError::Refused {
+                reason: TransferRefusal::UnderWay { .. }, ..
+            })) => return Ok(None),
             Some(Err(error)) if Instant::now() < deadline => error,
             Some(Err(error)) => return Err(error.to_string()),
             None => return Err(format!("no answer within {TRANSFER_WITHIN:?}")),
