@@ -128,7 +128,7 @@ impl Summary {
     fn print(&self) {
         let Self { nodes, cores, baseline, found, .. } = self;
         let title = format!("nodes={nodes} cores={cores} shards={}", found.shards);
-        let heads = [found, baseline].map(|found| format!("{} shards", found.shards));
+        let heads = [found, baseline].map(|found| format!("{} shard(s)", found.shards));
         let mut table = Table::new(title, &["", &heads[0], &heads[1]]);
         let mut row = |name: &str, cell: &dyn Fn(&Found) -> Option<String>| {
             let cells = [found, baseline].map(|found| cell(found).unwrap_or("-".to_owned()));

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 
 use super::settings::{Common, Tier};
-use super::spans::{latency_text, writes_per_second};
+use super::spans::{latency_text, latency_us, writes_per_second};
 use super::stage::{Stage, complete};
 use super::targets::{Report, Target, mib, peak, short, whole};
 use super::{Needs, TiersError};
@@ -126,8 +126,8 @@ pub fn run(args: &EnduranceArgs, stage: &mut Stage, report: &mut Report) -> Resu
         let mut row = vec![
             (nth + 1).to_string(),
             grouped(part.span.per_second() as u64),
-            latency_text(&part.span, 0.99),
-            latency_text(&part.span, 1.0),
+            latency_text(latency_us(&part.span, 0.99)),
+            latency_text(latency_us(&part.span, 1.0)),
         ];
         row.extend(part.rss_mib.iter().chain(&part.disk_mib).map(|mib| whole(*mib)));
         table.row(row);
@@ -179,7 +179,7 @@ fn watch_parts(
                 "{:>3.0} %  {}/s  p99 {}  node 1: {rss:.0} MiB resident, {disk:.0} MiB on disk",
                 100.0 * done as f64 / writes as f64,
                 grouped(span.per_second() as u64),
-                latency_text(&span, 0.99),
+                latency_text(latency_us(&span, 0.99)),
             ));
         }
     }

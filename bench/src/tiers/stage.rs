@@ -9,7 +9,7 @@ use super::cluster::{Cluster, Spec, free_bytes, server_beside_us};
 use super::monitor::{Monitor, Watching};
 use super::raw::{RawRates, Relay};
 use super::settings::Common;
-use super::spans::{span_figures, spans_table};
+use super::spans::{self, Figures};
 use super::targets::Report;
 use super::{Needs, TiersError};
 use crate::interrupt;
@@ -182,11 +182,12 @@ impl Stage {
         let load = Background::start(settings)?;
         let ending = self.run_to_end(&load, writes);
         let to = Instant::now();
-        let span = load.between(from, to);
-        report.tables.push(spans_table(title, &[("all", &span)]));
-        report.figure(name, span_figures(&span));
+        let outcome = load.finish()?;
+        let figures = Figures::from(&outcome);
+        report.tables.push(spans::table(title, &[("all", figures)]));
+        report.figure(name, figures);
         ending?;
-        complete(title, &load.finish()?, writes)?;
+        complete(title, &outcome, writes)?;
         Ok((from, to))
     }
 
