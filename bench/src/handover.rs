@@ -205,7 +205,9 @@ pub fn run(args: &HandoverArgs) -> Result<(), RunError> {
     let (mut raw, mut totals) = (None, Totals::default());
     let ending = Baseline::measure(dir.path()).map_err(RunError::from).and_then(|before| {
         let raw = raw.insert(before);
-        measure(args, dir.path(), &mut moves, &mut totals)?;
+        if !interrupt::is_requested() {
+            measure(args, dir.path(), &mut moves, &mut totals)?;
+        }
         if !interrupt::is_requested() {
             raw.add(&Baseline::measure(dir.path())?);
         }

@@ -22,7 +22,7 @@ use crate::embedded::error::{RunError, check_no_failures};
 use crate::embedded::meter::Driven;
 use crate::ending::conclude;
 use crate::latency::{LatencySummary, latency_histogram};
-use crate::report::{JsonError, Progress, Table, check_output, grouped};
+use crate::report::{self, JsonError, Progress, Table, check_output, grouped};
 use crate::scratch::{FileArgs, scratch};
 use crate::{interrupt, page};
 
@@ -124,12 +124,15 @@ struct Sum {
 pub fn run(args: &ReadsArgs) -> Result<(), ReadsError> {
     check_output(args.files.json.as_deref())?;
     let dir = scratch(&args.files.dir).map_err(RunError::from)?;
-    let with = start(args, &dir.path().join("with"), Some(args.drift_ppm))?;
-    let without = start(args, &dir.path().join("without"), None)?;
     let mut sums = plan(args);
-    let ending = measure(args, &with, &without, &mut sums);
+    let with = start(args, &dir.path().join("with"), Some(args.drift_ppm))?;
+    let mut ending = Ok(());
+    if !interrupt::is_requested() {
+        let without = start(args, &dir.path().join("without"), None)?;
+        ending = measure(args, &with, &without, &mut sums);
+        without.stop();
+    }
     with.stop();
-    without.stop();
     sums.retain(|sum| sum.reads + sum.failed > 0);
     let figures: Vec<Figure> = sums.iter().map(Sum::figure).collect();
     for sum in &sums {
@@ -225,6 +228,9 @@ impl Sum {
 }
 
 fn print(args: &ReadsArgs, figures: &[Figure]) {
+    if figures.is_empty() {
+        return report::print("no read was measured\n");
+    }
     let title = format!(
         "{} nodes, {} shard(s), {} rounds of {} s, drift of {} ppm",
         args.nodes, args.shards, args.rounds, args.seconds, args.drift_ppm

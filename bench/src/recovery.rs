@@ -217,9 +217,11 @@ fn segment_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 fn print(layers: &[Layer]) {
+    let Some(raw) = layers.first().map(Layer::mib_per_s) else {
+        return report::print("the log was not read\n");
+    };
     let heads = ["", "MiB", "median s", "MiB/s", "of raw"];
     let mut table = Table::new("reading a log", &heads);
-    let raw = layers.first().map_or(1.0, Layer::mib_per_s);
     for layer in layers {
         table.row([
             layer.name.to_owned(),

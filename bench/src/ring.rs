@@ -14,6 +14,12 @@ use crate::ending::check_interrupt;
 /// Size of one read or write, the same as a chunk of a snapshot.
 pub const BLOCK_BYTES: usize = 1 << 20;
 
+/// Fills `buf` with nonzero data, because a host may optimize away writes of zeros.
+pub fn fill_with_pattern(buf: &mut [u8]) {
+    let pattern = Vec::from_iter(0..=250);
+    buf.chunks_mut(pattern.len()).for_each(|part| part.copy_from_slice(&pattern[..part.len()]));
+}
+
 /// The operation on a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {

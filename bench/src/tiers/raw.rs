@@ -17,6 +17,7 @@ use serde::Serialize;
 use tempfile::TempDir;
 
 use crate::ending::check_interrupt;
+use crate::ring::fill_with_pattern;
 
 /// Size of one I/O request. This size gave the highest rate for uncached reads.
 const REQUEST_BYTES: u64 = 1 << 20;
@@ -138,7 +139,7 @@ fn in_parallel(
                 let (next, work) = (&next, &work);
                 scope.spawn(move || {
                     let mut buf = AlignedBuf::zeroed(REQUEST_BYTES as usize);
-                    buf.iter_mut().zip((0..=250).cycle()).for_each(|(byte, value)| *byte = value);
+                    fill_with_pattern(&mut buf);
                     loop {
                         let request = next.fetch_add(1, Ordering::Relaxed);
                         if request >= requests {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use coracle_wal::AlignedBuf;
 
 use crate::ending::check_interrupt;
-use crate::ring::{BLOCK_BYTES, Way, transfer_blocks};
+use crate::ring::{BLOCK_BYTES, Way, fill_with_pattern, transfer_blocks};
 
 /// Requests in flight, enough to saturate a fast device.
 const DEPTH: usize = 8;
@@ -30,7 +30,7 @@ pub(super) fn run(path: &Path, bytes: u64, way: Way) -> io::Result<Duration> {
     }
     let file = options.open(path)?;
     let mut bufs: Vec<AlignedBuf> = (0..DEPTH).map(|_| AlignedBuf::zeroed(BLOCK_BYTES)).collect();
-    bufs.iter_mut().for_each(|buf| buf.iter_mut().zip((0..=250).cycle()).for_each(|(b, v)| *b = v));
+    bufs.iter_mut().for_each(|buf| fill_with_pattern(buf));
     let start = Instant::now();
     if way == Way::Write {
         rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes)?;

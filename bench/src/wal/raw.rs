@@ -19,7 +19,7 @@ use coracle_wal::AlignedBuf;
 use coracle_wal::limits::HUGE_PAGE_BYTES;
 
 use super::{Mode, Sample, compute};
-use crate::ring::{BLOCK_BYTES, Way, transfer_blocks};
+use crate::ring::{BLOCK_BYTES, Way, fill_with_pattern, transfer_blocks};
 
 /// Size of the file. Writes wrap around at its end.
 pub(super) const FILE_BYTES: u64 = 64 << 20;
@@ -143,10 +143,9 @@ pub(crate) fn read_files(paths: &[PathBuf], direct: bool) -> io::Result<u64> {
     transfer_blocks(Way::Read, places.into_iter(), &mut bufs)
 }
 
-/// Returns a buffer in huge pages with nonzero data, like the log's. A host may optimize away
-/// writes of zeros.
+/// Returns a buffer in huge pages with nonzero data, like the log's.
 pub(super) fn pattern(bytes: usize) -> AlignedBuf {
     let mut buf = AlignedBuf::zeroed(bytes.next_multiple_of(HUGE_PAGE_BYTES));
-    buf[..bytes].iter_mut().zip((0..=250).cycle()).for_each(|(byte, value)| *byte = value);
+    fill_with_pattern(&mut buf[..bytes]);
     buf
 }
