@@ -298,7 +298,9 @@ mod tests {
             change(&mut step);
             Ok::<_, ()>(step)
         };
-        run(&arguments(options), measure).unwrap()
+        let mut found = Sweep::new(&arguments(options));
+        found.climb(measure, || false).unwrap();
+        found
     }
 
     #[test]
