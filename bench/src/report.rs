@@ -83,6 +83,11 @@ impl Table {
 
     /// Renders the table as text, with a line feed at the end of each line.
     pub fn render(&self) -> String {
+        self.render_aligned(1)
+    }
+
+    /// Renders the table with the first `left` columns aligned to the left.
+    fn render_aligned(&self, left: usize) -> String {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
         let widths: Vec<usize> = (0..columns)
             .map(|column| {
@@ -100,6 +105,8 @@ impl Table {
             for (column, (cell, &width)) in row.iter().zip(&widths).enumerate() {
                 let written = if column == 0 {
                     write!(line, " {cell:<width$}")
+                } else if column < left {
+                    write!(line, "  {cell:<width$}")
                 } else {
                     write!(line, "  {cell:>width$}")
                 };
@@ -116,10 +123,11 @@ impl Table {
         print(&self.render());
     }
 
-    /// Prints the table, and also puts it at the top of the page.
+    /// Prints the table, and also puts it at the top of the page. A table without column headers
+    /// holds text rather than numbers.
     pub fn print_as_summary(&self) {
         crate::page::summary(&self.title, self.has_heads, &self.rows);
-        self.print();
+        print(&self.render_aligned(if self.has_heads { 1 } else { usize::MAX }));
     }
 }
 

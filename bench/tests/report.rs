@@ -78,7 +78,7 @@ fn a_failed_part_fails_the_suite() {
     let dir = dir.path();
     // The limit on the size of files leaves room for the page, but not for a log.
     let (code, output) = run(dir, "ulimit -c 0; ulimit -f 512; \"$0\" suite --quick --only log");
-    assert!(code == Some(1) && output.contains("2 part(s) of the suite failed"), "{output}");
+    assert!(code == Some(1) && output.contains("2 part(s) of the suite have no"), "{output}");
     assert!(read(dir, "coracle-suite.html").contains("<td>log: 4 KiB</td><td>FAILED</td>"));
     expect(dir, "compare coracle-suite.json coracle-suite.json", 1, "from a failed run");
 }

@@ -59,6 +59,19 @@ impl Ticks {
         Self((first..=last.max(first + 1)).map(|power| (power.into(), label(power))).collect())
     }
 
+    /// Adds ticks at two and five times each power of ten, if there is room for them.
+    fn subdivided(self) -> Self {
+        if self.0.len() > 4 {
+            return self;
+        }
+        let mut ticks = Vec::from_iter(self.0.iter().flat_map(|(power, label)| {
+            let label = |digit: u8| label.replacen('1', &digit.to_string(), 1);
+            [1, 2, 5].map(|digit| (power + f64::from(digit).log10(), label(digit)))
+        }));
+        ticks.truncate(ticks.len() - 2);
+        Self(ticks)
+    }
+
     fn pixel(&self, value: f64, [from, to]: [f64; 2]) -> f64 {
         let (first, last) = (self.0[0].0, self.0[self.0.len() - 1].0);
         (from + (value - first) / (last - first) * (to - from)).round()
@@ -101,7 +114,7 @@ pub(super) fn draw(
     );
     let ys = match axes {
         Axes::RateOverTime => Ticks::linear(highest, count),
-        _ => Ticks::decades(all().map(|(_, y)| y).fold(highest, f64::min), highest),
+        _ => Ticks::decades(all().map(|(_, y)| y).fold(highest, f64::min), highest).subdivided(),
     };
     let (mut svg, mut legend) = (grid(&xs, &ys), String::new());
     svg.extend(marks.iter().enumerate().map(|(number, mark)| band(mark, number, &xs)));
@@ -168,6 +181,7 @@ mod tests {
         assert_eq!(labels(Ticks::linear(0.0, count)), "0, 1");
         assert_eq!(labels(Ticks::linear(3.4, percentile)), "p0, p90, p99, p99.9, p99.99");
         assert_eq!(labels(Ticks::decades(2.5, 3.1)), "100 µs, 1 ms, 10 ms");
+        assert_eq!(labels(Ticks::decades(2.5, 2.6).subdivided()), "100 µs, 200 µs, 500 µs, 1 ms");
     }
 
     #[test]

@@ -62,7 +62,7 @@ pub enum SuiteError {
     #[error(transparent)]
     Json(#[from] JsonError),
     /// Some parts failed. Holds the command and the reason for each.
-    #[error("{} part(s) of the suite failed:\n  {}", .0.len(), .0.join("\n  "))]
+    #[error("{} part(s) of the suite have no results:\n  {}", .0.len(), .0.join("\n  "))]
     Parts(Vec<String>),
 }
 
