@@ -296,6 +296,7 @@ fn receive_datagrams(
                 let mut received = BytesMut::from(&frame[..bytes]);
                 note_arrivals(&mut FrameDecoder::new(), &mut received, &mut came)?;
             }
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
             Err(_) if was_done => return Ok(came),
             Err(_) => {}

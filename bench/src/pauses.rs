@@ -417,8 +417,11 @@ mod tests {
     use crate::testing::parse;
 
     /// Runs the command against a server that answers by the name of a request, and expects it to
-    /// fail. Returns the error, the JSON and the name of the last request.
-    fn run_against(answer: fn(&str) -> &'static str) -> (String, serde_json::Value, String) {
+    /// fail, and whose last request must be `last_request`. Returns the error and the JSON.
+    fn run_against(
+        last_request: &str,
+        answer: fn(&str) -> &'static str,
+    ) -> (String, serde_json::Value) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let last = Arc::new(Mutex::new(String::new()));
@@ -440,26 +443,29 @@ mod tests {
         let json = file.path().to_str().unwrap();
         let args = parse(["test", "--addr", &address, "--keys", "1000", "--json", json]);
         let error = run(&args).unwrap_err().to_string();
-        let last = last.lock().unwrap().clone();
-        (error, serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap(), last)
+        // A failed run does not wait long for the reply to its last request.
+        let ended = Instant::now();
+        while *last.lock().unwrap() != last_request {
+            assert!(ended.elapsed() < REPLY_WITHIN, "the last request was {last:?}");
+            thread::sleep(Duration::from_millis(10));
+        }
+        (error, serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap())
     }
 
     #[test]
     fn a_server_that_drops_writes_fails_the_run_and_is_cleared() {
-        let (error, found, last) = run_against(|name| match name {
+        let (error, found) = run_against("FLUSHALL", |name| match name {
             "DBSIZE" => ":0",
             "KEYS" => "*0",
             _ => "+OK",
         });
         assert!(error.contains("KEYS found 0 keys"), "{error}");
         assert_eq!(found["pauses"][0]["beside"], "nothing");
-        assert_eq!(last, "FLUSHALL");
     }
 
     #[test]
     fn a_server_with_keys_is_not_cleared() {
-        let (error, _, last) = run_against(|_| ":1");
+        let (error, _) = run_against("DBSIZE", |_| ":1");
         assert!(error.contains("use an empty server"), "{error}");
-        assert_eq!(last, "DBSIZE");
     }
 }
