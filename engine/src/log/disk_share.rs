@@ -11,11 +11,12 @@
 //! snapshot when its file grows. The log first checks its own budget ([`Wal::set_log_bytes_max`]).
 //! A snapshot first asks this type ([`Quota`]), which lowers the log's budget by the amount
 //! granted. Together they never exceed the budget, even briefly, except for single segments that a
-//! log cannot do without: the first one when it is opened, and one for the mark that frees other
-//! segments. If the budget is exceeded for this reason, or because it was reduced, snapshots
-//! continue, because they free the log. They also continue if the log has used the space reserved
-//! for them, which can happen when the disk stays full for a long time. Snapshots may then exceed
-//! the budget until they have freed the log.
+//! log cannot do without: the first one when it is opened, one for the mark that frees other
+//! segments, and one for compaction records after votes have used up the log's reserve. If the
+//! budget is exceeded for this reason, or because it was reduced, snapshots continue, because they
+//! free the log. They also continue if the log has used the space reserved for them, which can
+//! happen when the disk stays full for a long time. Snapshots may then exceed the budget until they
+//! have freed the log.
 //!
 //! The log can only shrink after the next snapshot, so it must not use that snapshot's space. The
 //! space stays free for as long as the log can do without it, and the
@@ -57,6 +58,10 @@ struct Shared {
     refuses: Cell<bool>,
     /// Whether a snapshot was allowed to exceed the configured budget and usage is still above it.
     exceeds: Cell<bool>,
+    /// Whether the log has no room left for the records that would free it.
+    is_log_blocked: Cell<bool>,
+    /// Whether a blocked log was allowed to exceed the configured budget, and may still be above it.
+    log_exceeds: Cell<bool>,
     /// Time of the next disk check. `None` while a check is running.
     look_at: Cell<Option<Duration>>,
 }
@@ -130,11 +135,34 @@ impl<D: Disk> DiskShare<D> {
         self.shared.refuses.set(refuses);
     }
 
+    /// Records whether the log has no room left for the records that would free it.
+    pub(crate) fn note_blocked(&self, is_blocked: bool) {
+        self.shared.is_log_blocked.set(is_blocked);
+    }
+
     /// Returns the current upper bound for log and snapshots; 0 means unlimited. This is normally
-    /// the configured budget. It is twice the budget while a snapshot is allowed to exceed the
-    /// budget because the log has used the space reserved for that snapshot.
+    /// the configured budget. It is twice the budget while a snapshot or a blocked log is allowed to
+    /// exceed the budget.
     pub(crate) fn most(&self) -> u64 {
-        if self.shared.exceeds.get() { self.configured.saturating_mul(2) } else { self.configured }
+        let exceeds = self.shared.exceeds.get() || self.shared.log_exceeds.get();
+        if exceeds { self.configured.saturating_mul(2) } else { self.configured }
+    }
+
+    /// Returns the size that the log may have although its share of the budget is only `share`, or
+    /// 0. A blocked log gets one more segment if the disk has room, because it could otherwise never
+    /// shrink. It keeps the segments that it needs until it fits its share again.
+    fn log_bytes_beyond_budget(&self, share: u64, snapshot_bytes: u64) -> u64 {
+        let Shared { is_log_blocked, log_exceeds, there, .. } = &*self.shared;
+        let is_blocked = is_log_blocked.get() && !self.is_short();
+        let needed = self.wal.needed_bytes();
+        let is_over = log_exceeds.get() && needed.max(self.wal.disk_bytes()) > share;
+        log_exceeds.set(is_blocked || is_over);
+        if !log_exceeds.get() {
+            return 0;
+        }
+        let wanted = needed.saturating_add(if is_blocked { self.segment_bytes } else { 0 });
+        let max = bytes_max(self.most(), self.segment_bytes).into_iter().chain(there.get()).min();
+        wanted.min(max.unwrap_or(0).saturating_sub(snapshot_bytes))
     }
 
     /// Returns whether a snapshot fits on the disk but not in the configured budget, because the
@@ -162,7 +190,8 @@ impl<D: Disk> DiskShare<D> {
         // relies on its preallocated segments and leaves the free space to the next snapshot.
         let reserve = if self.is_short() { 0 } else { COMPACTION_RESERVE_SEGMENTS };
         let needed = self.wal.needed_bytes().saturating_add(reserve * self.segment_bytes);
-        self.wal.set_log_bytes_max(most.saturating_sub(next_bytes).max(needed).min(most));
+        let within = most.saturating_sub(next_bytes).max(needed).min(most);
+        self.wal.set_log_bytes_max(within.max(self.log_bytes_beyond_budget(most, snapshot_bytes)));
     }
 
     /// Returns whether snapshots may grow from `before` to `snapshot_bytes` in total. If so, the
@@ -291,6 +320,33 @@ mod tests {
         share.note_refusing(true);
         assert!(share.grants(segments(1), segments(4)));
         assert!(!share.grants(segments(1), segments(11)), "no log is small enough for that");
+    }
+
+    #[test]
+    fn a_blocked_log_gets_segments_beyond_the_budget_up_to_twice_its_size() {
+        let budget = SEGMENTS * SEGMENT_BYTES_MIN;
+        let mut options = Options::default();
+        options.segment_bytes = SEGMENT_BYTES_MIN;
+        options.log_bytes_max = budget;
+        let mut nobody = |_: RecordView<'_>| {};
+        let (log, driver, _) = run_to_end(Wal::open(MemDisk::new(), options, &mut nobody)).unwrap();
+        let mut driver = pin!(driver.run());
+        let share = DiskShare::new(log.clone(), budget, SEGMENT_BYTES_MIN);
+        let mut fill = |is_blocked| {
+            share.note_blocked(is_blocked);
+            for _ in 0..1000 {
+                share.give_log_the_rest(0, 0);
+                log.retry_space();
+                let _ = log.append(&[Record { stream: 1, kind: 1, head: &[], body: &[7; 4000] }]);
+                let _ = driver.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+                assert!(log.disk_bytes() <= share.most());
+            }
+            log.disk_bytes()
+        };
+        assert!(fill(false) <= budget);
+        let beyond = fill(true);
+        assert!(beyond > budget && beyond <= 2 * budget, "{beyond}");
+        assert_eq!(fill(false), beyond, "a log that is not blocked gets no more");
     }
 
     proptest! {

@@ -74,6 +74,8 @@ struct Bookkeeping {
     memory: Memory,
     /// The newest hard state of each shard.
     hard_states: BTreeMap<ShardId, HardState>,
+    /// Whether the log refused the last append for lack of space.
+    found_no_space: bool,
 }
 
 /// The event loop's interface to a core's log.
@@ -102,7 +104,9 @@ impl<D: Disk> Storage<D> {
         hard_states: BTreeMap<ShardId, HardState>,
         limits: Limits,
     ) -> Self {
-        let bookkeeping = Bookkeeping { appended: wal.durable(), index, memory, hard_states };
+        let appended = wal.durable();
+        let bookkeeping =
+            Bookkeeping { appended, index, memory, hard_states, found_no_space: false };
         Self {
             wal,
             refused: VecDeque::new(),
@@ -131,6 +135,12 @@ impl<D: Disk> Storage<D> {
     /// all input that could add more.
     pub fn is_overdue(&self) -> bool {
         self.refused.len() >= self.limits.groups_refused_max
+    }
+
+    /// Returns whether the log has used up even its reserve, so that it refuses the records that
+    /// would free space.
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.bookkeeping.found_no_space && !self.wal.keeps_reserve(0)
     }
 
     /// Returns whether any appended or queued records are not durable yet.
@@ -465,9 +475,11 @@ fn append_records<D: Disk>(
     records.extend(base_bytes.as_ref().map(|head| base_record(shard, head)));
     records.extend(state_bytes.as_ref().map(|head| hard_state_record(shard, head)));
     records.extend(runs.iter().zip(&heads).map(|(run, head)| run_record(shard, head, run, kept)));
-    let coracle_wal::Appended { batch, end } = wal.append(&records)?;
+    let result = wal.append(&records);
+    bookkeeping.found_no_space = matches!(result, Err(AppendError::NoSpace));
+    let coracle_wal::Appended { batch, end } = result?;
 
-    let Bookkeeping { appended, index, memory, hard_states } = bookkeeping;
+    let Bookkeeping { appended, index, memory, hard_states, .. } = bookkeeping;
     *appended = end;
     let bytes_of = |it: &Record<'_>| (RECORD_HEADER_BYTES + it.head.len() + it.body.len()) as u64;
     let mut position = end.0 - records.iter().map(bytes_of).sum::<u64>();
