@@ -76,7 +76,6 @@ use crate::interval_log::IntervalLog;
 use crate::report::{self, Progress, grouped};
 use crate::sweep::{self, Sweep};
 
-pub use crate::latency::LatencySummary;
 pub use args::LoadArgs;
 pub use error::LoadError;
 pub use outcome::Outcome;
