@@ -17,8 +17,8 @@ fn run(options: &str) {
     let found: serde_json::Value =
         serde_json::from_slice(&std::fs::read(dir.path().join("out")).unwrap()).unwrap();
     // On an overloaded machine, an election may fail the batches that are in flight.
-    let is_clean = found["failed"] == 0 && found["committed"] != 0;
-    assert_eq!(output.status.success(), is_clean, "{output:?}");
+    assert_eq!(output.status.success(), found["failed"] == 0, "{output:?}");
+    assert!(found["committed"].as_u64().unwrap() > 0, "{found}");
     assert_eq!(found["via"], "client");
     assert!(found["applied"].as_u64().unwrap() > 2, "more than the probes: {found}");
 }
