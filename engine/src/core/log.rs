@@ -194,7 +194,7 @@ impl<E: Env> CoreLog<E> {
         let running = snapshots.scheduler.running().map(|id| id.shard);
         let written = snapshots.store.writing_bytes();
         let next_snapshot_bytes = shards.next_snapshot_bytes(running, written);
-        self.disk_share.note_blocked(self.storage.is_blocked());
+        self.disk_share.note_blocked(self.storage.blocked());
         self.disk_share.give_log_the_rest(snapshot_bytes, next_snapshot_bytes);
         let segments = self.storage.wal().segments().into_iter();
         let segments: Vec<_> =

@@ -29,6 +29,7 @@ use std::time::Duration;
 use coracle_wal::limits::{BUDGET_SEGMENTS_MIN, POSITION_MAX};
 use coracle_wal::{Disk, Wal};
 
+use super::storage::Blocked;
 use crate::limits::{
     COMPACTION_RESERVE_SEGMENTS, DISK_LOOK_INTERVAL, SMALL_FILES_BYTES_MIN,
     SMALL_FILES_SEGMENT_PARTS,
@@ -58,8 +59,8 @@ struct Shared {
     refuses: Cell<bool>,
     /// Whether a snapshot was allowed to exceed the configured budget and usage is still above it.
     exceeds: Cell<bool>,
-    /// Whether the log has no room left for the records that would free it.
-    is_log_blocked: Cell<bool>,
+    /// The records that are waiting, if the log has used up its reserve.
+    blocked: Cell<Option<Blocked>>,
     /// Whether a blocked log was allowed to exceed the configured budget, and may still be above it.
     log_exceeds: Cell<bool>,
     /// Time of the next disk check. `None` while a check is running.
@@ -135,9 +136,9 @@ impl<D: Disk> DiskShare<D> {
         self.shared.refuses.set(refuses);
     }
 
-    /// Records whether the log has no room left for the records that would free it.
-    pub(crate) fn note_blocked(&self, is_blocked: bool) {
-        self.shared.is_log_blocked.set(is_blocked);
+    /// Records what is waiting for the log, if it has used up its reserve.
+    pub(crate) fn note_blocked(&self, blocked: Option<Blocked>) {
+        self.shared.blocked.set(blocked);
     }
 
     /// Returns the current upper bound for log and snapshots; 0 means unlimited. This is normally
@@ -152,8 +153,10 @@ impl<D: Disk> DiskShare<D> {
     /// 0. A blocked log gets one more segment if the disk has room, because it could otherwise never
     /// shrink. It keeps the segments that it needs until it fits its share again.
     fn log_bytes_beyond_budget(&self, share: u64, snapshot_bytes: u64) -> u64 {
-        let Shared { is_log_blocked, log_exceeds, there, .. } = &*self.shared;
-        let is_blocked = is_log_blocked.get() && !self.is_short();
+        let Shared { blocked, log_exceeds, there, .. } = &*self.shared;
+        // On a short disk the segment takes the next snapshot's room, so votes do not justify it.
+        let is_justified = |blocked| blocked == Blocked::Compaction || !self.is_short();
+        let is_blocked = blocked.get().is_some_and(is_justified);
         let needed = self.wal.needed_bytes();
         let is_over = log_exceeds.get() && needed.max(self.wal.disk_bytes()) > share;
         log_exceeds.set(is_blocked || is_over);
@@ -332,8 +335,8 @@ mod tests {
         let (log, driver, _) = run_to_end(Wal::open(MemDisk::new(), options, &mut nobody)).unwrap();
         let mut driver = pin!(driver.run());
         let share = DiskShare::new(log.clone(), budget, SEGMENT_BYTES_MIN);
-        let mut fill = |is_blocked| {
-            share.note_blocked(is_blocked);
+        let mut fill = |blocked| {
+            share.note_blocked(blocked);
             for _ in 0..1000 {
                 share.give_log_the_rest(0, 0);
                 log.retry_space();
@@ -343,10 +346,36 @@ mod tests {
             }
             log.disk_bytes()
         };
-        assert!(fill(false) <= budget);
-        let beyond = fill(true);
+        assert!(fill(None) <= budget);
+        let beyond = fill(Some(Blocked::Votes));
         assert!(beyond > budget && beyond <= 2 * budget, "{beyond}");
-        assert_eq!(fill(false), beyond, "a log that is not blocked gets no more");
+        assert_eq!(fill(None), beyond, "a log that is not blocked gets no more");
+    }
+
+    #[test]
+    fn on_a_short_disk_only_compaction_gets_the_room_of_the_next_snapshot() {
+        let (capacity, next_snapshot) = (SEGMENTS * SEGMENT_BYTES_MIN, 4 * SEGMENT_BYTES_MIN);
+        let mut options = Options::default();
+        options.segment_bytes = SEGMENT_BYTES_MIN;
+        options.log_bytes_max = capacity;
+        let mut nobody = |_: RecordView<'_>| {};
+        let (log, driver, _) = run_to_end(Wal::open(MemDisk::new(), options, &mut nobody)).unwrap();
+        let mut driver = pin!(driver.run());
+        let share = DiskShare::new(log.clone(), 0, SEGMENT_BYTES_MIN);
+        share.shared.there.set(Some(capacity));
+        let mut fill = |blocked| {
+            share.note_blocked(blocked);
+            for _ in 0..1000 {
+                share.give_log_the_rest(0, next_snapshot);
+                log.retry_space();
+                let _ = log.append(&[Record { stream: 1, kind: 1, head: &[], body: &[7; 4000] }]);
+                let _ = driver.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+            }
+            log.disk_bytes()
+        };
+        assert!(fill(Some(Blocked::Votes)) <= capacity - next_snapshot);
+        let size = fill(Some(Blocked::Compaction));
+        assert!(size > capacity - next_snapshot && size <= capacity, "{size}");
     }
 
     proptest! {

@@ -78,6 +78,15 @@ struct Bookkeeping {
     found_no_space: bool,
 }
 
+/// The records that wait for a log that has used up its reserve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Blocked {
+    /// Only records that free no space, such as votes.
+    Votes,
+    /// Records without which no segment can be freed.
+    Compaction,
+}
+
 /// The event loop's interface to a core's log.
 pub struct Storage<D: Disk> {
     wal: Wal<D>,
@@ -85,6 +94,8 @@ pub struct Storage<D: Disk> {
     refused: VecDeque<Group>,
     /// Whether the oldest rejected group is waiting for disk space.
     lacks_space: bool,
+    /// Whether the log refused the last rewrite.
+    is_rewrite_refused: bool,
     /// Work that waits for the log to become durable up to a position, ordered by that position.
     pending_syncs: VecDeque<(Lsn, PendingSync)>,
     /// Empty message lists of completed syncs, for reuse.
@@ -110,6 +121,7 @@ impl<D: Disk> Storage<D> {
         Self {
             wal,
             refused: VecDeque::new(),
+            is_rewrite_refused: false,
             lacks_space: false,
             pending_syncs: VecDeque::new(),
             spare_lists: Vec::new(),
@@ -137,10 +149,14 @@ impl<D: Disk> Storage<D> {
         self.refused.len() >= self.limits.groups_refused_max
     }
 
-    /// Returns whether the log has used up even its reserve, so that it refuses the records that
-    /// would free space.
-    pub(crate) fn is_blocked(&self) -> bool {
-        self.bookkeeping.found_no_space && !self.wal.keeps_reserve(0)
+    /// Returns which records are waiting, if the log has used up even its reserve.
+    pub(crate) fn blocked(&self) -> Option<Blocked> {
+        if !self.bookkeeping.found_no_space || self.wal.keeps_reserve(0) {
+            return None;
+        }
+        let is_compacting =
+            self.is_rewrite_refused || self.refused.iter().any(|group| group.base.is_some());
+        Some(if is_compacting { Blocked::Compaction } else { Blocked::Votes })
     }
 
     /// Returns whether any appended or queued records are not durable yet.
@@ -240,6 +256,7 @@ impl<D: Disk> Storage<D> {
         let mut group = Group { base, hard_state, runs, kept: true, promise };
         let bytes_max = self.limits.append_group_bytes_max;
         let outcome = append(&self.wal, &mut group, &mut self.bookkeeping, bytes_max);
+        self.is_rewrite_refused = outcome.is_err();
         sometimes!(rewriting_refused, outcome.is_err());
         if reads && outcome.is_ok() {
             self.pending_syncs.push_back((self.bookkeeping.appended, group.promise));
