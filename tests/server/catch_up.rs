@@ -137,9 +137,11 @@ fn a_damaged_snapshot_of_an_idle_shard_is_replaced_for_a_follower() {
     let mut cluster = start(Cluster::prepare());
     cluster.kill(3);
     cluster.wipe(3);
-    write(&cluster, 3);
+    // Overflow the in-memory log, from which the leader could otherwise serve node 3.
+    (0..10).for_each(|_| write(&cluster, 3));
     let last = save_both(&cluster, "saved");
     // Make node 1 snapshot the latest writes too.
+    catches_up(&cluster, 1, &last);
     let before = manifests(&cluster, 1);
     cluster.connect(1).command("BGSAVE").unwrap();
     wait::until("a new snapshot", SOON, || {
