@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
 use coracle_tools::repository_root;
 use coracle_tools::sim::campaign::run_caught;
@@ -39,15 +40,22 @@ fn kept_plans() -> Vec<(PathBuf, Plan)> {
     paths.into_iter().map(read).collect()
 }
 
+/// The stored plans with their reports, so that each plan is simulated once for all tests.
+static KEPT_RUNS: LazyLock<Vec<(PathBuf, Plan, Report)>> = LazyLock::new(|| {
+    let run = |(path, plan)| {
+        let report = simulate(&plan);
+        (path, plan, report)
+    };
+    kept_plans().into_iter().map(run).collect()
+});
+
 #[test]
 fn every_plan_that_is_kept_runs_without_a_violation() {
-    let plans = kept_plans();
-    assert!(!plans.is_empty());
+    assert!(!KEPT_RUNS.is_empty());
     let mut failures = Vec::new();
-    for (path, plan) in plans {
-        let report = simulate(&plan);
-        if let Some(failure) = report.failure {
-            let path = path.strip_prefix(repository_root()).unwrap_or(&path).display();
+    for (path, plan, report) in &*KEPT_RUNS {
+        if let Some(failure) = report.failure.clone() {
+            let path = path.strip_prefix(repository_root()).unwrap_or(path).display();
             let failed = Failed { seed: plan.seed, failure };
             failures.push(format!("{path}: {failed}\nreplay: cargo sim --plan {path}"));
         }
@@ -57,8 +65,8 @@ fn every_plan_that_is_kept_runs_without_a_violation() {
 
 #[test]
 fn a_plan_that_is_kept_hits_somebody() {
-    for (path, plan) in kept_plans() {
-        let happened = simulate(&plan).faults;
+    for (path, plan, report) in &*KEPT_RUNS {
+        let happened = &report.faults;
         let hit = plan.faults.iter().any(|timed| happened.contains_key(timed.fault.name()));
         assert!(hit || plan.faults.is_empty(), "{}: nothing happened", path.display());
     }
