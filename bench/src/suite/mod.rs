@@ -38,7 +38,7 @@ pub struct SuiteArgs {
     /// Directory on the disk to measure; temporary files are created in it
     #[arg(long, default_value = ".")]
     dir: PathBuf,
-    /// Run shorter measurements, which take less than a minute in all
+    /// Run shorter measurements, which take about a minute in all
     #[arg(long)]
     quick: bool,
     /// Number of times to run each part; default: 3, or 1 with --quick
@@ -193,8 +193,11 @@ fn show(lines: &[Line], outcomes: &[Outcome]) {
     terms.row(["device", "durable writes with plain io_uring, one at a time"]);
     terms.row(["log", "durable appends to the write-ahead log of one core"]);
     terms.row(["floor", "the unavoidable work of a replicated commit, without Raft"]);
-    terms.row(["commits, shards", "commands of 256 bytes, on three nodes in one process"]);
+    terms.row(["batches, single proposals", "commits of one shard, on three nodes in one process"]);
+    terms.row(["producer", "the same, sent in order and exactly once from another process"]);
+    terms.row(["shards", "single proposals, spread over that many shards"]);
     terms.row(["ReadIndex, lease, follower", "three kinds of linearizable read"]);
+    terms.row(["CPU", "processor time per commit, of all nodes and the load generator"]);
     terms.row(["spread", "the largest deviation of a round's throughput from the median"]);
     terms.print_as_summary();
 

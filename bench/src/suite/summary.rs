@@ -15,6 +15,7 @@ pub struct Round {
     p50_us: Option<f64>,
     p99_us: Option<f64>,
     p999_us: Option<f64>,
+    cpu_us_per_commit: Option<f64>,
 }
 
 impl Round {
@@ -29,6 +30,7 @@ impl Round {
             p50_us: us("p50_us"),
             p99_us: us("p99_us"),
             p999_us: us("p999_us"),
+            cpu_us_per_commit: found["cpu_us_per_commit"].as_f64(),
         })
     }
 }
@@ -42,6 +44,8 @@ pub struct Line {
     failed: bool,
     rounds: Vec<Round>,
     #[serde(skip)]
+    against: Option<&'static str>,
+    #[serde(skip)]
     chart: Option<&'static str>,
 }
 
@@ -54,8 +58,8 @@ impl Line {
             Topic::Reads => "reads/s",
         };
         let rounds = runs.iter().filter(|_| !failed).filter_map(|json| Round::new(row, json));
-        let (name, baseline, chart) = (row.name, row.is_baseline, row.chart);
-        Self { name, unit, baseline, failed, rounds: rounds.collect(), chart }
+        let Row { name, is_baseline: baseline, against, chart, .. } = *row;
+        Self { name, unit, baseline, failed, rounds: rounds.collect(), against, chart }
     }
 
     fn median(&self, figure: fn(&Round) -> Option<f64>) -> Option<f64> {
@@ -86,6 +90,8 @@ impl Line {
             if self.rounds.len() > 1 { spread } else { "-".into() },
             self.median(|round| round.p50_us).map_or("-".into(), micros),
             self.median(|round| round.p99_us).map_or("-".into(), micros),
+            self.median(|round| round.cpu_us_per_commit)
+                .map_or("-".into(), |us| format!("{us:.2} us")),
             share.unwrap_or_default(),
         ]
     }
@@ -111,11 +117,9 @@ pub fn table(lines: &[Line]) -> Table {
         Some(rounds @ 2..) => format!("Summary: medians of {rounds} rounds"),
         _ => "Summary: one round".to_owned(),
     };
-    let mut table = Table::new(title, &["", "throughput", "spread", "p50", "p99", "share"]);
-    let mut baseline = None;
+    let mut table = Table::new(title, &["", "throughput", "spread", "p50", "p99", "CPU", "share"]);
     for line in lines {
-        table.row(line.cells(baseline));
-        baseline = line.baseline.then_some(line);
+        table.row(line.cells(lines.iter().find(|other| Some(other.name) == line.against)));
     }
     table
 }
@@ -131,13 +135,17 @@ mod tests {
     fn a_row_shows_medians_and_the_share_of_its_baseline() {
         let runs = [3000, 1800, 2000].map(|rate| {
             let floor = json!({"commits_per_second": 8000});
-            json!({"commits_per_second": rate, "floor": floor, "latency": {"p50_us": rate}})
+            json!({"commits_per_second": rate, "cpu_us_per_commit": 0.5, "floor": floor,
+                "latency": {"p50_us": rate}})
         });
         let part = &PARTS[3];
         let lines = part.rows.iter().map(|row| Line::new(part.topic, row, &runs, false));
         let text = table(&Vec::from_iter(lines)).render();
         let words = Vec::from_iter(text.split_whitespace()).join(" ");
-        assert!(words.ends_with("2,000 commits/s ±50 % 2.00 ms - 25 % of the floor"), "{text}");
+        assert!(
+            words.ends_with("2,000 commits/s ±50 % 2.00 ms - 0.50 us 25 % of the floor"),
+            "{text}"
+        );
         assert!(Round::new(&part.rows[0], &json!({"floor": null})).is_none());
     }
 }
