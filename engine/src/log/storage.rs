@@ -94,7 +94,7 @@ pub struct Storage<D: Disk> {
     refused: VecDeque<Group>,
     /// Whether the oldest rejected group is waiting for disk space.
     lacks_space: bool,
-    /// Whether the log refused the last rewrite.
+    /// Whether the last rewrite found no space, and the log has had no reserve since.
     is_rewrite_refused: bool,
     /// Work that waits for the log to become durable up to a position, ordered by that position.
     pending_syncs: VecDeque<(Lsn, PendingSync)>,
@@ -150,8 +150,10 @@ impl<D: Disk> Storage<D> {
     }
 
     /// Returns which records are waiting, if the log has used up even its reserve.
-    pub(crate) fn blocked(&self) -> Option<Blocked> {
-        if !self.bookkeeping.found_no_space || self.wal.keeps_reserve(0) {
+    pub(crate) fn blocked(&mut self) -> Option<Blocked> {
+        let has_reserve = self.wal.keeps_reserve(0);
+        self.is_rewrite_refused &= !has_reserve;
+        if has_reserve || !self.bookkeeping.found_no_space {
             return None;
         }
         let is_compacting =
@@ -256,7 +258,7 @@ impl<D: Disk> Storage<D> {
         let mut group = Group { base, hard_state, runs, kept: true, promise };
         let bytes_max = self.limits.append_group_bytes_max;
         let outcome = append(&self.wal, &mut group, &mut self.bookkeeping, bytes_max);
-        self.is_rewrite_refused = outcome.is_err();
+        self.is_rewrite_refused = matches!(outcome, Err(AppendError::NoSpace));
         sometimes!(rewriting_refused, outcome.is_err());
         if reads && outcome.is_ok() {
             self.pending_syncs.push_back((self.bookkeeping.appended, group.promise));

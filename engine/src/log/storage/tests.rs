@@ -120,3 +120,21 @@ fn entries_that_are_written_again_are_announced_when_that_is_durable() {
     let promise = storage.next_synced().unwrap();
     assert_eq!((promise.shard, promise.mark), (ShardId(0), None));
 }
+
+#[test]
+fn a_log_without_reserve_reports_whether_compaction_is_waiting() {
+    let (mut storage, mut work) = storage();
+    let last = fill(&mut storage, &mut work, ENTRY_BYTES);
+    assert_eq!(storage.blocked(), None, "entries leave the reserve free");
+    for term in 1..100_000 {
+        work();
+        take(&mut storage, 1, |ready| ready.hard_state = Some(vote(term)));
+        if storage.blocked().is_some() {
+            break;
+        }
+    }
+    assert_eq!(storage.blocked(), Some(Blocked::Votes));
+    let base = Base { index: LogIndex(last - 1), term: Term(1), reset: false };
+    take(&mut storage, 0, |ready| ready.base = Some(base));
+    assert_eq!(storage.blocked(), Some(Blocked::Compaction));
+}
