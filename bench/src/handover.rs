@@ -195,7 +195,7 @@ struct Outcome {
 /// [`RunError`].
 pub fn run(args: &HandoverArgs) -> Result<(), RunError> {
     let json = args.files.json.as_deref();
-    report::check_output(json)?;
+    report::begin_run(json)?;
     let dir = scratch(&args.files.dir)?;
     let mut moves = Moves {
         with: latency_histogram(),

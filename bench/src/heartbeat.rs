@@ -117,7 +117,7 @@ struct Times {
 /// # Errors
 /// [`HeartbeatError`].
 pub fn run(args: &HeartbeatArgs) -> Result<(), HeartbeatError> {
-    report::check_output(args.json.as_deref())?;
+    report::begin_run(args.json.as_deref())?;
     let mut summary = Summary::default();
     let ending = measure(args, &mut summary);
     conclude(args.json.as_deref(), &summary, ending)

@@ -109,7 +109,7 @@ struct Failover {
 /// # Errors
 /// [`TiersError`].
 pub fn run(args: &IdleArgs) -> Result<(), TiersError> {
-    report::check_output(args.json.as_deref())?;
+    report::begin_run(args.json.as_deref())?;
     let mut baseline = Found { shards: args.cores.into(), ..Found::default() };
     let mut found = Found { shards: args.shards, ..Found::default() };
     let ending =

@@ -22,27 +22,22 @@ const LEGEND: &str =
 pub struct IntervalLog {
     path: PathBuf,
     file: File,
+    has_header: bool,
 }
 
 impl IntervalLog {
-    /// Creates the file and writes its header.
+    /// Creates the file. The header follows with the first interval, when the time at which the
+    /// warm-up ended is known.
     ///
     /// # Errors
     /// [`JsonError::Write`].
     pub fn create(path: &Path) -> Result<Self, JsonError> {
-        let create = || {
-            let mut file = File::create(path)?;
-            IntervalLogWriterBuilder::new()
-                .add_comment("[Histogram log format version 1.3]")
-                .with_start_time(SystemTime::now())
-                .begin_log_with(&mut file, &mut V2DeflateSerializer::new())?;
-            writeln!(file, "{LEGEND}")?;
-            Ok(Self { path: path.to_owned(), file })
-        };
-        create().map_err(|source| JsonError::at(path, source))
+        let file = File::create(path).map_err(|source| JsonError::at(path, source))?;
+        Ok(Self { path: path.to_owned(), file, has_header: false })
     }
 
-    /// Appends the latencies of the interval that begins `start` after the start of the run.
+    /// Appends the latencies of the interval that has just ended, and that began `start` after the
+    /// start of the run.
     ///
     /// # Errors
     /// [`JsonError::Write`].
@@ -53,6 +48,13 @@ impl IntervalLog {
         latencies_ns: &Histogram<u64>,
     ) -> Result<(), JsonError> {
         let mut write = || {
+            if !std::mem::replace(&mut self.has_header, true) {
+                IntervalLogWriterBuilder::new()
+                    .add_comment("[Histogram log format version 1.3]")
+                    .with_start_time(SystemTime::now() - (start + length))
+                    .begin_log_with(&mut self.file, &mut V2DeflateSerializer::new())?;
+                writeln!(self.file, "{LEGEND}")?;
+            }
             let mut lines = Vec::new();
             IntervalLogWriterBuilder::new()
                 .with_max_value_divisor(1e6)

@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use serde::Serialize;
@@ -13,7 +14,10 @@ use thiserror::Error;
 use crate::environment::Environment;
 use crate::interrupt;
 
-/// The JSON file that was written last, and its content.
+/// Whether a command has accepted its options and begun its run.
+static HAS_BEGUN: AtomicBool = AtomicBool::new(false);
+
+/// The JSON file of the run, and the results that it has so far.
 static WRITTEN: Mutex<Option<(PathBuf, Value)>> = Mutex::new(None);
 
 /// The results could not be written to a file.
@@ -52,6 +56,24 @@ pub fn check_output(path: Option<&Path>) -> Result<(), JsonError> {
     checked.map_err(|source| JsonError::at(path, source))
 }
 
+/// Checks the path of the JSON results, and notes that the run begins. From now on, a failure
+/// replaces the results of an earlier run.
+///
+/// # Errors
+/// [`JsonError::Write`].
+pub fn begin_run(json: Option<&Path>) -> Result<(), JsonError> {
+    check_output(json)?;
+    HAS_BEGUN.store(true, Ordering::Relaxed);
+    let empty = |path: &Path| (path.to_owned(), json!({"environment": Environment::current()}));
+    *WRITTEN.lock().unwrap_or_else(PoisonError::into_inner) = json.map(empty);
+    Ok(())
+}
+
+/// Returns whether [`begin_run`] has succeeded.
+pub fn has_begun() -> bool {
+    HAS_BEGUN.load(Ordering::Relaxed)
+}
+
 /// Writes `value` as JSON, with a line feed at the end. Does nothing without a `path`.
 ///
 /// Adds the key `environment`, and `interrupted` after an interrupt. If `value` is a list, each of
@@ -72,14 +94,15 @@ pub fn write_json(path: Option<&Path>, value: &impl Serialize) -> Result<(), Jso
     Ok(())
 }
 
-/// Adds the key `error` to the JSON that this process has written, so that the file of a failed run
-/// is not taken for a result. Pipes and devices cannot be rewritten, and are skipped.
+/// Adds the key `error` to the JSON of the run, so that the file of a failed run is not taken for a
+/// result. Pipes and devices cannot be rewritten, and are skipped.
 ///
 /// # Errors
 /// [`JsonError::Write`].
 pub fn record_failure(reason: &str) -> Result<(), JsonError> {
     let written = WRITTEN.lock().unwrap_or_else(PoisonError::into_inner).take();
-    let Some((path, mut value)) = written.filter(|(path, _)| path.is_file()) else { return Ok(()) };
+    let written = written.filter(|(path, _)| path.is_file() || !path.exists());
+    let Some((path, mut value)) = written else { return Ok(()) };
     add(&mut value, "error", &json!(reason));
     write(&path, &value)
 }

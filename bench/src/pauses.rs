@@ -128,7 +128,7 @@ struct Summary {
 /// # Errors
 /// See [`PausesError`].
 pub fn run(args: &PausesArgs) -> Result<(), PausesError> {
-    report::check_output(args.json.as_deref())?;
+    report::begin_run(args.json.as_deref())?;
     let failed = |source| PausesError::Io { address: args.addr.clone(), source };
     let mut addresses = args.addr.to_socket_addrs().map_err(failed)?;
     let none = || failed(io::Error::new(io::ErrorKind::NotFound, "the name has no address"));

@@ -22,7 +22,7 @@ use crate::embedded::error::{RunError, check_no_failures};
 use crate::embedded::meter::Driven;
 use crate::ending::conclude;
 use crate::latency::{LatencySummary, latency_histogram};
-use crate::report::{self, JsonError, Progress, Table, check_output, grouped};
+use crate::report::{self, JsonError, Progress, Table, begin_run, grouped};
 use crate::scratch::{FileArgs, scratch};
 use crate::{interrupt, page};
 
@@ -122,7 +122,7 @@ struct Sum {
 /// # Errors
 /// [`ReadsError`].
 pub fn run(args: &ReadsArgs) -> Result<(), ReadsError> {
-    check_output(args.files.json.as_deref())?;
+    begin_run(args.files.json.as_deref())?;
     let dir = scratch(&args.files.dir).map_err(RunError::from)?;
     let mut sums = plan(args);
     let with = start(args, &dir.path().join("with"), Some(args.drift_ppm))?;

@@ -99,7 +99,7 @@ impl Replay for Visitor {
 /// # Errors
 /// See [`WalBenchError`].
 pub fn run(args: &RecoveryArgs) -> Result<(), WalBenchError> {
-    report::check_output(args.json.as_deref())?;
+    report::begin_run(args.json.as_deref())?;
     preflight::prepare(1, coracle::runtime::IO_MEMORY_BYTES).map_err(RuntimeError::from)?;
     let scratch = scratch(&args.dir)?;
     let spec = || CoreSpec::new("bench").pinned_to(args.cpu);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-pub use crate::output::{JsonError, check_output, write_json};
+pub use crate::output::{JsonError, begin_run, check_output, write_json};
 
 /// A progress display: a bar on a terminal, one line per message elsewhere.
 #[derive(Debug)]
@@ -143,7 +143,8 @@ pub fn print(text: &str) {
 pub fn median(figures: impl IntoIterator<Item = f64>) -> Option<f64> {
     let mut sorted = Vec::from_iter(figures);
     sorted.sort_by(f64::total_cmp);
-    sorted.get(sorted.len() / 2).copied()
+    let lower = sorted.get(sorted.len().checked_sub(1)? / 2)?;
+    Some(lower.midpoint(sorted[sorted.len() / 2]))
 }
 
 /// Formats a number with thousands separators: `1234567` gives `1,234,567`.
@@ -187,6 +188,13 @@ mod tests {
         let expected = "latency\n                p50       p99\n  service   87.4 us   1.00 ms\n  \
                         intended   9.0 us  12.00 ms\n";
         assert_eq!(table.render(), expected);
+    }
+
+    #[test]
+    fn the_median_of_an_even_count_is_between_the_middle_values() {
+        assert_eq!(median([4.0, 1.0, 2.0, 9.0]), Some(3.0));
+        assert_eq!(median([4.0, 1.0, 2.0]), Some(2.0));
+        assert_eq!(median([]), None);
     }
 
     #[test]

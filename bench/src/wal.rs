@@ -265,7 +265,7 @@ struct Measured {
 /// # Errors
 /// See [`WalBenchError`].
 pub fn run(args: &WalArgs) -> Result<(), WalBenchError> {
-    report::check_output(args.json.as_deref())?;
+    report::begin_run(args.json.as_deref())?;
     preflight::prepare(1, coracle::runtime::IO_MEMORY_BYTES).map_err(RuntimeError::from)?;
     let scratch = scratch(&args.dir)?;
     let device = DeviceFacts::of(scratch.path())?;

@@ -37,7 +37,10 @@ fn compare_fails_on_regressions_and_on_bad_files() {
     fs::write(dir.join("page"), "<html>").unwrap();
     expect(dir, "compare slow fast", 0, "+25.0 %");
     expect(dir, "compare fast slow", 1, "regression of more than 10 % in: per_second");
-    expect(dir, "compare fast slow --threshold 25", 0, "no regression");
+    expect(dir, "compare fast slow --threshold 25 --json out", 0, "no regression");
+    let out: Value = serde_json::from_str(&read(dir, "out")).unwrap();
+    let change = out["changes"].as_array().unwrap().iter().find(|it| it["name"] == "per_second");
+    assert_eq!(change.unwrap()["change_percent"], -20.0);
     expect(dir, "compare fast page", 1, "page is not JSON");
     expect(dir, "compare missing fast", 1, "missing cannot be read");
 }
@@ -51,6 +54,23 @@ fn the_page_of_a_failed_run_has_the_error_but_no_password() {
         page.contains("Failed: me:***@a cannot be read") && !page.contains("hunter2"),
         "{page}"
     );
+}
+
+#[test]
+fn a_failed_run_replaces_earlier_results_but_a_wrong_path_does_not() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    for name in ["coracle-suite.html", "coracle-suite.json"] {
+        fs::write(dir.join(name), "earlier").unwrap();
+    }
+    expect(dir, "suite --dir coracle-suite.json/data", 1, "coracle-suite.json/data");
+    assert_eq!(
+        read(dir, "coracle-suite.html") + &read(dir, "coracle-suite.json"),
+        "earlierearlier"
+    );
+    let line = "recovery --dir coracle-suite.json/data --json coracle-suite.json";
+    expect(dir, line, 1, "coracle-suite.json/data");
+    expect(dir, "compare coracle-suite.json coracle-suite.json", 1, "from a failed run");
 }
 
 #[test]

@@ -12,11 +12,13 @@ mod tests;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use serde::Serialize;
+use serde_json::{Value, json};
 use thiserror::Error;
 
 use self::figures::Figure;
 use self::results::{Results, Unusable};
-use crate::report::{self, Table, grouped};
+use crate::report::{self, JsonError, Table, grouped};
 
 /// Options of `coracle-bench compare`.
 #[derive(Args, Clone, Debug)]
@@ -30,6 +32,9 @@ pub struct CompareArgs {
     /// Fail if a figure of B is worse by more than this percentage, and by more than its noise
     #[arg(long, value_name = "PERCENT", default_value_t = 10.0, value_parser = parse_percent)]
     threshold: f64,
+    /// Write the differences to this file
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
 }
 
 fn parse_percent(text: &str) -> Result<f64, String> {
@@ -53,6 +58,9 @@ pub enum CompareError {
     /// The files come from different kinds of runs.
     #[error("the files have too few figures in common; compare two results of the same command")]
     Unrelated,
+    /// The differences cannot be written.
+    #[error(transparent)]
+    Json(#[from] JsonError),
     /// The second run is worse.
     #[error("regression of more than {threshold} % in: {}", .figures.join("; "))]
     Regression {
@@ -73,14 +81,16 @@ pub fn run(args: &CompareArgs) -> Result<(), CompareError> {
             .map_err(|source| CompareError::File { path: path.display().to_string(), source })
     };
     let (a, b) = (read(&args.a)?, read(&args.b)?);
+    report::begin_run(args.json.as_deref())?;
     let changes = changes(&a, &b, args.threshold)?;
     let title = format!("A is {}, B is {}", args.a.display(), args.b.display());
     let mut table = Table::new(title, &["", "A", "B", "change", "noise", ""]);
     changes.iter().for_each(|change| table.row(change.row()));
     table.print();
-    for warning in warnings(&a, &b, &changes) {
-        report::print(&format!("warning: {warning}\n"));
-    }
+    let warnings = warnings(&a, &b, &changes);
+    warnings.iter().for_each(|warning| report::print(&format!("warning: {warning}\n")));
+    let rows = Vec::from_iter(changes.iter().map(Change::to_json));
+    report::write_json(args.json.as_deref(), &json!({"changes": rows, "warnings": warnings}))?;
     let regressed = changes.iter().filter(|change| change.verdict == Verdict::Regression);
     let figures = Vec::from_iter(regressed.map(|change| change.name.to_owned()));
     if !figures.is_empty() {
@@ -90,7 +100,8 @@ pub fn run(args: &CompareArgs) -> Result<(), CompareError> {
     Ok(())
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
 enum Verdict {
     Baseline,
     WithinThreshold,
@@ -129,6 +140,17 @@ impl<'a> Change<'a> {
             Verdict::Regression
         };
         Self { name, a, b, percent, noise, verdict }
+    }
+
+    fn to_json(&self) -> Value {
+        json!({
+            "name": self.name,
+            "a": self.a.value,
+            "b": self.b.value,
+            "change_percent": self.percent,
+            "noise_percent": self.noise,
+            "verdict": self.verdict,
+        })
     }
 
     fn row(&self) -> [String; 6] {

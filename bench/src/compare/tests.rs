@@ -44,7 +44,9 @@ fn a_regression_exceeds_the_threshold_and_the_noise() {
     assert_eq!(against(load(&[800, 810, 790, 800], 500.0)), ["per_second"]);
     assert_eq!(against(load(&[2000; 4], 600.0)), ["service.p99_us"]);
     assert_eq!(against(load(&[950; 4], 100.0)), [""; 0], "within the threshold");
-    assert_eq!(against(load(&[400, 1200, 500, 1100], 500.0)), [""; 0], "within the noise");
+    let unsteady = load(&[400, 1200, 500, 1100], 500.0);
+    assert_eq!(regressions(&load(&[600, 1400, 700, 1300], 500.0), &unsteady), [""; 0], "noise");
+    assert_eq!(against(unsteady), ["per_second"], "only the second run has stalls");
     assert_eq!(against(with(steady(), "errors", json!({"timeout": 1000}))), ["successful_percent"]);
 }
 
@@ -108,7 +110,7 @@ fn each_format_is_understood_and_baselines_are_not_judged() {
 fn rounds_give_the_noise() {
     let rounds = |rates: [u32; 3]| json!({"rounds": rates.map(|pull| json!({"pull": pull}))});
     assert_eq!(regressions(&rounds([99, 100, 101]), &rounds([79, 80, 81])), ["pull"]);
-    assert_eq!(regressions(&rounds([99, 100, 101]), &rounds([50, 80, 110])), [""; 0]);
+    assert_eq!(regressions(&rounds([70, 100, 130]), &rounds([50, 80, 110])), [""; 0]);
 }
 
 #[test]

@@ -63,6 +63,8 @@ fn finish(page: Option<Page>, result: Result<(), Box<dyn Error>>) -> Vec<Box<dyn
         alert = Some(format!("Failed: {reason}"));
         errors.extend(output::record_failure(&reason).err().map(Into::into));
     }
+    // A mistake in the options must not cost the page of an earlier run.
+    let page = page.filter(|page| errors.is_empty() || output::has_begun() || !page.path.is_file());
     errors.extend(page.and_then(|page| page.finish(alert).err()).map(Into::into));
     errors
 }

@@ -107,8 +107,8 @@ struct Report<'a> {
 /// # Errors
 /// [`SuiteError`]. The other parts still run after one has failed.
 pub fn run(args: &SuiteArgs) -> Result<(), SuiteError> {
-    report::check_output(Some(&args.json))?;
     let dir = scratch(&args.dir)?;
+    report::begin_run(Some(&args.json))?;
     let outcomes = measure(args, dir.path());
     let lines =
         Vec::from_iter(outcomes.iter().flat_map(|Outcome { part, runs, error, .. }| {

@@ -217,7 +217,7 @@ fn play<A>(
     needs: Needs,
     scenario: fn(&A, &mut Stage, &mut Report) -> Result<(), TiersError>,
 ) -> Result<(), TiersError> {
-    report::check_output(common.json.as_deref())?;
+    report::begin_run(common.json.as_deref())?;
     let mut stage = Stage::set_up(common, &needs)?;
     let mut report = Report::new(name, common.node_settings(&needs.defaults));
     let ending = scenario(args, &mut stage, &mut report).and_then(|()| stage.cluster.check_nodes());

@@ -127,7 +127,7 @@ struct Report {
 /// # Errors
 /// See [`TransferBenchError`].
 pub fn run(args: &TransferArgs) -> Result<(), TransferBenchError> {
-    report::check_output(args.json.as_deref())?;
+    report::begin_run(args.json.as_deref())?;
     preflight::prepare(2, coracle::runtime::IO_MEMORY_BYTES).map_err(RuntimeError::from)?;
     let from = scratch(&args.dir)?;
     let to = scratch(args.to.as_ref().unwrap_or(&args.dir))?;
