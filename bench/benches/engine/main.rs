@@ -17,6 +17,6 @@ criterion_group! {
     name = benches;
     config = profiler::criterion();
     targets = batches::encode, batches::decode, turns::commit, apply::apply, sessions::requests,
-        sessions::producer, snapshots::take, snapshots::restore
+        sessions::producer, snapshots::write_and_restore
 }
 criterion_main!(benches);
