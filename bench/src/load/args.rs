@@ -40,8 +40,8 @@ pub struct LoadArgs {
     #[arg(long, default_value_t = 5_000)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=600_000))]
     pub(super) timeout_ms: u64,
-    /// How long to retry a temporarily refused request, and to wait for a replica that lags at the
-    /// end of --check, in milliseconds
+    /// How long to retry a temporarily refused request, and to wait for a replica that lags or is
+    /// unavailable at the end of --check, in milliseconds
     #[arg(long, default_value_t = 10_000)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=600_000))]
     pub(super) retry_ms: u64,

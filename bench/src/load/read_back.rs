@@ -1,8 +1,11 @@
 //! The end of `--check`: reads every acknowledged key from its leader, and compares the replicas.
 //!
-//! A key that cannot be read, or whose copies differ, is read again in the next pass. Each pass
-//! also reads the leader again, because a write with an unknown outcome may still take effect. The
-//! passes end when no key has been completed for `--retry-ms`.
+//! A key whose leader cannot be read, or whose copies differ, is read again in the next pass. Each
+//! pass also reads the leader again, because a write with an unknown outcome may still take effect.
+//! The passes end when no key has been completed for `--retry-ms`.
+//!
+//! A replica with a temporary error is retried within the pass. If it answers no read for
+//! `--retry-ms`, it is not asked again, so a dead node delays the check only once.
 //!
 //! `CLUSTER SLOTS` does not list a server as a replica if it leads other slots. So every member is
 //! asked for every slot, and a member that has no copy redirects the read.
@@ -23,8 +26,8 @@ use crate::interrupt;
 const BATCH_KEYS_MAX: usize = 256;
 /// Maximum size of the values of one pipeline.
 const BATCH_BYTES_MAX: usize = 8 << 20;
-/// Pause after a pass that completed no key.
-const PASS_PAUSE: Duration = Duration::from_millis(50);
+/// Pause after a pass that completed no key, and before a replica is retried.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of wrong keys that the report names.
 const EXAMPLES_MAX: usize = 5;
 
@@ -78,8 +81,6 @@ struct Checker<'a> {
     members: BTreeMap<SocketAddr, String>,
     /// The slots of which a member has no copy.
     elsewhere: HashSet<(SocketAddr, u16)>,
-    /// The members that have had a different copy. They are asked again after a temporary error.
-    lagging: HashSet<SocketAddr>,
     result: ReadBack,
 }
 
@@ -92,7 +93,6 @@ pub fn read_back(plan: &Plan, ledger: &Ledger) -> ReadBack {
         reader: Reader::new(plan),
         members: BTreeMap::new(),
         elsewhere: HashSet::new(),
-        lagging: HashSet::new(),
         result: ReadBack { keys: pending.len() as u64, ..ReadBack::default() },
     };
     let mut last_progress = Instant::now();
@@ -102,7 +102,7 @@ pub fn read_back(plan: &Plan, ledger: &Ledger) -> ReadBack {
         pending = checker.pass(&pending);
         if pending.len() < before {
             last_progress = Instant::now();
-        } else if is_last || interrupt::sleep(PASS_PAUSE).is_err() {
+        } else if is_last || interrupt::sleep(RETRY_PAUSE).is_err() {
             break;
         }
     }
@@ -190,27 +190,47 @@ impl Checker<'_> {
             return;
         }
         let keys = Vec::from_iter(asked.iter().map(|comparison| comparison.key));
-        let copies = self.reader.read(member, Role::Replica, &keys);
+        let copies = self.read_copies(member, &keys);
         for (comparison, copy) in asked.into_iter().zip(copies) {
             match copy {
                 Ok(copy) if copy == comparison.value => {
                     comparison.copies += 1;
                     comparison.differing.take_if(|replica| *replica == member);
                 }
-                Ok(_) => {
-                    comparison.differing = Some(member);
-                    self.lagging.insert(member);
-                }
+                Ok(_) => comparison.differing = Some(member),
                 Err(ReadError::Moved(_)) => {
                     self.elsewhere.insert(place(comparison.key));
                     comparison.differing.take_if(|replica| *replica == member);
                 }
-                Err(ReadError::Unavailable(_)) if self.lagging.contains(&member) => {}
                 Err(error) => {
                     let name = self.members.remove(&member);
                     self.result.unreadable_replicas.extend(name.zip(Some(error.to_string())));
                 }
             }
+        }
+    }
+
+    /// Reads the copies that `member` has of `keys`. Repeats the reads that fail temporarily, until
+    /// none of them has been answered for `--retry-ms`.
+    fn read_copies(&mut self, member: SocketAddr, keys: &[u32]) -> Vec<Result<Value, ReadError>> {
+        let is_temporary = |copy: &Result<_, _>| matches!(copy, Err(ReadError::Unavailable(_)));
+        let mut copies = self.reader.read(member, Role::Replica, keys);
+        let mut last_progress = Instant::now();
+        loop {
+            let (keys, failed): (Vec<u32>, Vec<_>) =
+                keys.iter().zip(&mut copies).filter(|(_, copy)| is_temporary(copy)).unzip();
+            if keys.is_empty()
+                || last_progress.elapsed() >= self.plan.give_up
+                || interrupt::sleep(RETRY_PAUSE).is_err()
+            {
+                return copies;
+            }
+            self.reader.forget_failure(member);
+            let retried = self.reader.read(member, Role::Replica, &keys);
+            if !retried.iter().all(is_temporary) {
+                last_progress = Instant::now();
+            }
+            failed.into_iter().zip(retried).for_each(|(copy, new)| *copy = new);
         }
     }
 }

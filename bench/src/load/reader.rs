@@ -63,6 +63,11 @@ impl<'a> Reader<'a> {
         self.connections.retain(|_, connection| connection.is_ok());
     }
 
+    /// Allows a new connection to `server` if the last one has failed.
+    pub fn forget_failure(&mut self, server: SocketAddr) {
+        self.connections.retain(|(address, _), state| *address != server || state.is_ok());
+    }
+
     /// Returns the leader of `key`.
     pub fn leader(&self, key: u32) -> Option<SocketAddr> {
         self.map.owner(self.plan.keys.slot(key)).map(|owner| self.map.address(owner))

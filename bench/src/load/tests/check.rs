@@ -99,13 +99,55 @@ fn a_replica_may_lag_and_one_that_cannot_be_read_is_named() {
         ..=12 => Act::Say("$-1\r\n".into()),
         _ => Act::Serve,
     });
-    let broken = Fake::start(|_, _| Act::Drop);
+    let broken = Fake::start(|_, _| Act::Say("-NOPERM no reads\r\n".into()));
     leader.set_replicas(&[lagging.address, broken.address]);
     let (result, json) = command(&[leader.address], "--check --clients 2 --keys 5 --requests 100");
     result.unwrap();
     assert_eq!(json["read_back"]["copies_min"], 2);
     let unreadable = json["read_back"]["unreadable_replicas"].as_object().unwrap();
     assert_eq!(Vec::from_iter(unreadable.keys()), [&broken.address.to_string()]);
+    assert_eq!(broken.commands(), 5, "a permanent error is not retried");
+}
+
+#[test]
+fn a_replica_is_compared_after_temporary_errors() {
+    let data = Data::default();
+    let leader = Fake::over(&data, |_, _| Act::Serve);
+    let replica = Fake::over(&data, |number, _| match number {
+        1 => Act::Drop,
+        3 => Act::Say("-LOADING the data\r\n".into()),
+        5 | 8 => Act::Say("-TRYAGAIN later\r\n".into()),
+        _ => Act::Serve,
+    });
+    leader.set_replicas(&[replica.address]);
+    let (result, json) = command(&[leader.address], "--check --clients 2 --keys 5 --requests 100");
+    result.unwrap();
+    assert_eq!(json["read_back"]["copies_min"], 2, "{json}");
+    assert_eq!(json["read_back"]["unreadable_replicas"], serde_json::json!({}));
+    assert_eq!(replica.commands(), 5 + 4, "only the failed reads are repeated");
+}
+
+#[test]
+fn a_dead_replica_is_named_and_delays_the_check_only_once() {
+    let data = Data::default();
+    let [leader, replica] = [(); 2].map(|()| Fake::over(&data, |_, _| Act::Serve));
+    let dead = Fake::start(|_, _| Act::Drop);
+    leader.set_replicas(&[replica.address, dead.address]);
+    let options = "--check --clients 2 --pipeline 50 --keys 2000 --requests 2000";
+    let mut plan = plan_of(&arguments(&[leader.address], options)).unwrap();
+    let mut outcome = execute_plan(&plan);
+    plan.give_up = Duration::from_millis(100);
+    outcome.examine(&plan);
+    outcome.verdict().unwrap();
+    let read_back = outcome.findings.read_back.unwrap();
+    assert!(read_back.keys > 1024, "the keys must fill several pipelines: {read_back:?}");
+    assert_eq!(read_back.copies_min, Some(2));
+    assert_eq!(
+        Vec::from_iter(read_back.unreadable_replicas.into_keys()),
+        [dead.address.to_string()]
+    );
+    // Each attempt ends at its first command, and at most two pauses fit into the retry time.
+    assert!(dead.commands() <= 3, "{} attempts", dead.commands());
 }
 
 #[test]
