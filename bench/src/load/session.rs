@@ -170,7 +170,7 @@ impl Session {
                 return self.pause(now);
             };
             match self.connection(owner, shared) {
-                Ok(true) => self.send_to(owner, shared),
+                Ok(true) => self.send_to(owner, shared, now),
                 Ok(false) => return,
                 Err(error) => return self.lose_connection(owner, &error, shared, now),
             }
@@ -205,10 +205,9 @@ impl Session {
     }
 
     /// Sends the requests at the head of the queue that `server` owns, as one write.
-    fn send_to(&mut self, server: ServerId, shared: &mut Shared<'_>) {
+    fn send_to(&mut self, server: ServerId, shared: &mut Shared<'_>, now: u64) {
         let mut out = std::mem::take(&mut shared.out);
         out.clear();
-        let now = shared.plan.now();
         let mut count = 0;
         for request in &mut self.queue {
             if shared.map.owner(shared.plan.keys.slot(request.key)) != Some(server) {

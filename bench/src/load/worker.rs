@@ -146,7 +146,7 @@ impl<'a> Worker<'a> {
                 return Ok(());
             }
             self.set_timer(now)?;
-            let wait = Duration::from_nanos(self.next_tick.saturating_sub(self.plan.now()));
+            let wait = Duration::from_nanos(self.next_tick.saturating_sub(now));
             match self.poll.poll(&mut events, Some(wait)) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 other => other?,

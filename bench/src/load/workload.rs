@@ -10,6 +10,8 @@
 //!
 //! Shorter values hold only a prefix of the stamp and cannot be checked.
 
+use std::io::Write as _;
+
 use coracle::server::slot_of;
 
 use super::sizes::Sizes;
@@ -145,9 +147,8 @@ impl Codec {
         let key = key_bytes(key);
         match op {
             Op::WaitAof { replicas } => {
-                let command =
-                    format!("*4\r\n$7\r\nWAITAOF\r\n$1\r\n1\r\n$1\r\n{replicas}\r\n$1\r\n0");
-                out.extend_from_slice(command.as_bytes());
+                write!(out, "*4\r\n$7\r\nWAITAOF\r\n$1\r\n1\r\n$1\r\n{replicas}\r\n$1\r\n0")
+                    .expect("writing to a vector cannot fail");
             }
             Op::Read => {
                 out.extend_from_slice(&self.get_head);
