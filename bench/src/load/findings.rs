@@ -67,6 +67,9 @@ impl Findings {
         }
         let unreadable = read_back.unreadable_replicas.values();
         notes.extend(unreadable.map(|reason| format!("replica not compared: {reason}")));
+        if read_back.keys == 0 {
+            notes.push("no write was acknowledged, so lost values cannot be detected".to_owned());
+        }
         if read_back.copies_min == Some(1) {
             notes.push("some keys have no replica that could be compared".to_owned());
         }

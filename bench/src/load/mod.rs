@@ -91,9 +91,10 @@ const PRELOAD_PIPELINE_MAX: usize = 16;
 /// [`LoadError`]. The module documentation says when a run counts as failed.
 pub fn run(args: &LoadArgs) -> Result<(), LoadError> {
     let spec = args.resolve()?;
-    for path in [&args.json, &args.hdr_log, &args.flamegraph] {
+    for path in [&args.hdr_log, &args.flamegraph] {
         report::check_output(path.as_deref())?;
     }
+    report::begin_run(args.json.as_deref())?;
     let Some(path) = &args.flamegraph else { return load(args, &spec) };
     let server = OwnServer::start()?;
     let args = LoadArgs { addr: vec![server.address.clone()], ..args.clone() };
@@ -199,10 +200,15 @@ fn run_sweep(
         let outcome = execute(&Plan { rate, ..plan.clone() }, log)?;
         outcome.findings.violations.iter().for_each(|more| findings.add_violations(more));
         has_failures = !outcome.errors.is_empty();
+        let has_written = outcome.ok > outcome.reads;
+        findings.outage = outcome.findings.outage.clone().filter(|_| !has_written);
         Ok::<_, LoadError>(outcome.into_step())
     })?;
-    // A sweep overloads the servers on purpose, so only their state afterwards can be an outage.
-    findings.outage = has_failures.then(|| probe(plan)).flatten();
+    // A sweep overloads the servers on purpose, so failures alone are no outage. It is one if no
+    // write of the last step succeeded, or if the servers do not answer afterwards.
+    if has_failures && findings.outage.is_none() {
+        findings.outage = probe(plan);
+    }
     findings.read_back(plan);
     Ok(SweepOutcome { asked, sweep, findings })
 }
