@@ -7,6 +7,7 @@ use hdrhistogram::Histogram;
 use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
 
+use super::trend::Trend;
 use crate::interrupt;
 use crate::latency::latency_histogram;
 
@@ -49,6 +50,8 @@ impl Rate {
 pub struct Driven {
     /// Commands committed during the measurement.
     pub committed: u64,
+    /// The distribution of those commits over time.
+    pub trend: Trend,
     /// Commands committed during the whole run.
     pub committed_ever: u64,
     /// Commands that were not acknowledged, but may have been applied.
@@ -72,10 +75,21 @@ pub struct Driven {
     pub machine_errors: u64,
 }
 
+impl Driven {
+    /// Returns the commands per second that the cluster served in an open loop at `rate`. Commands
+    /// that were in flight at the end lower the result only if their number was growing.
+    pub fn served_per_second(&self, rate: f64) -> f64 {
+        let mean = Rate::new(self.committed, self.elapsed, self.processor_time).commits_per_second;
+        // The mean is the higher one if the cluster caught up after a stall.
+        self.trend.per_second(self.elapsed).min(rate).max(mean)
+    }
+}
+
 impl Default for Driven {
     fn default() -> Self {
         Self {
             committed: 0,
+            trend: Trend::default(),
             committed_ever: 0,
             unknown: 0,
             elapsed: Duration::ZERO,
@@ -184,13 +198,13 @@ impl Meter {
     /// Counts `commands` that were due at `started` and found committed at `now`.
     pub fn record(&mut self, commands: u64, started: Instant, now: Instant) {
         self.driven.committed_ever += commands;
+        let Some(began) = self.began else { return };
         if self.counting.is_some() {
             self.driven.committed += commands;
+            self.driven.trend.record(commands, now - began);
         }
-        if self.began.is_some() {
-            self.interval.ok += commands;
-            self.record_latency(commands, started, now);
-        }
+        self.interval.ok += commands;
+        self.record_latency(commands, started, now);
     }
 
     /// Counts `commands` that were due at `started` and failed with an error of `kind` at `now`.
@@ -312,6 +326,27 @@ mod tests {
         assert_eq!(elapsed, Duration::from_millis(2100));
         assert!(latency.equivalent(latency.value_at_quantile(0.4), 50_000_000));
         assert!(latency.equivalent(latency.max(), 2_000_000_000));
+    }
+
+    #[test]
+    fn a_short_run_serves_its_rate_unless_the_backlog_grows() {
+        let served = |commit_at: fn(u64) -> u64| {
+            let (start, mut meter) = (Instant::now(), Meter::default());
+            let at = |ms| start + Duration::from_millis(ms);
+            meter.advance(start, (start, Duration::from_secs(1)), |_| {});
+            for due in 0..1000 {
+                if commit_at(due) >= 1000 {
+                    meter.end(at(1000), |_| {});
+                }
+                meter.record(1, at(due), at(commit_at(due)));
+            }
+            let driven = meter.finish(|_| {});
+            (driven.committed, driven.served_per_second(1000.0).round() as u64)
+        };
+        assert_eq!(served(|due| due + 200), (800, 1000));
+        assert_eq!(served(|due| due * 2 + 200), (400, 500));
+        assert_eq!(served(|due| if due < 500 { due } else { due.max(990) + 1 }), (999, 999));
+        assert_eq!(served(|due| due.max(300) + 100), (900, 1000));
     }
 
     #[test]

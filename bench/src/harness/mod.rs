@@ -19,5 +19,6 @@ pub mod results;
 pub mod schedule;
 pub mod serve;
 pub mod site;
+mod trend;
 pub mod wait;
 pub mod workload;

@@ -88,6 +88,9 @@ pub struct Results {
     /// The throughput and its cost.
     #[serde(flatten)]
     pub rate: Rate,
+    /// The throughput by which a sweep judges an open loop.
+    #[serde(skip)]
+    served_per_second: Option<f64>,
     /// The latencies of committed and failed commands.
     pub latency: LatencySummary,
     errors: BTreeMap<String, u64>,
@@ -138,6 +141,7 @@ impl Results {
             committed: driven.committed,
             failed: driven.errors.values().sum(),
             rate,
+            served_per_second: plan.rate.map(|rate| driven.served_per_second(rate)),
             latency: LatencySummary::from(&driven.latency),
             generator: Generator::new(&driven, !matches!(site, Site::InProcess(_))),
             errors: driven.errors,
@@ -155,7 +159,7 @@ impl Results {
     /// Returns the results as a step of a sweep.
     pub fn step(&self) -> Step {
         Step {
-            per_second: self.rate.commits_per_second,
+            per_second: self.served_per_second.unwrap_or(self.rate.commits_per_second),
             failed: self.failed,
             latency: self.latency.clone(),
             is_generator_bound: self.generator.is_bottleneck,
@@ -278,6 +282,20 @@ mod tests {
         let driven = Driven { committed: 1000, elapsed, processor_time, ..Driven::default() };
         let results = Results::new(&args, &site, args.plan(1), (driven, children), vec![], None);
         assert_eq!(results.rate.cpu_us_per_commit, Some(7000.0));
+    }
+
+    #[test]
+    fn a_step_in_an_open_loop_leaves_out_the_wait_for_replies() {
+        let (dir, args) = (tempfile::tempdir().unwrap(), parse(["test", "--nodes", "1"]));
+        let site = Site::in_process(&args, dir.path(), |_| Box::new(Idle)).unwrap();
+        let mut driven =
+            Driven { committed: 800, elapsed: Duration::from_secs(1), ..Driven::default() };
+        (200..1000).for_each(|ms| driven.trend.record(1, Duration::from_millis(ms)));
+        for (rate, expected) in [(Some(1000.0), 1000.0), (None, 800.0)] {
+            let (plan, load) = (Plan { rate, ..args.plan(1) }, (driven.clone(), Duration::ZERO));
+            let results = Results::new(&args, &site, plan, load, vec![], None);
+            assert_eq!(results.step().per_second.round(), expected);
+        }
     }
 
     struct Idle;
