@@ -156,8 +156,11 @@ impl Stream {
     /// Records the commands that were acknowledged since the last call, and returns the time.
     fn record(&mut self, meter: &mut Meter) -> Instant {
         let (acknowledged, now) = (self.producer.acknowledged(), Instant::now());
-        if self.is_first_shard && self.acknowledged < acknowledged {
-            meter.end_stall(now);
+        if self.is_first_shard
+            && self.acknowledged < acknowledged
+            && let Some(&(started, _)) = self.started.front()
+        {
+            meter.end_stall(started, now);
         }
         while self.acknowledged < acknowledged {
             let &(started, end) = self.started.front().expect("acknowledged commands were sent");
@@ -224,6 +227,9 @@ impl Stream {
     fn abandon(&mut self, kind: &str, end: Instant, meter: &mut Meter) {
         let now = self.record(meter);
         meter.driven.unknown += self.sent - self.acknowledged;
+        if let Some(&(started, _)) = self.started.front().filter(|_| self.is_first_shard) {
+            meter.note_wait(started, now);
+        }
         for (started, reached) in self.started.drain(..) {
             meter.record_failure(kind, reached - self.acknowledged, started, now);
             self.acknowledged = reached;

@@ -5,8 +5,9 @@ use std::time::Duration;
 use clap::{Args, value_parser};
 use serde::Serialize;
 
-use super::meter::{Mark, Stall};
+use super::meter::Mark;
 use super::processes::Processes;
+use super::stall::Stall;
 
 /// How long a leader is paused by default.
 const PAUSE_SECONDS: u32 = 5;
@@ -65,7 +66,10 @@ pub struct Fault {
     pub second: u64,
     /// Time since the start of the measurement at which the outage began, in seconds.
     pub outage_from: f64,
-    /// The longest time without a commit in shard 0 after the fault, as the client saw it.
+    /// Time since the start of the measurement at which the outage ended, in seconds.
+    pub outage_to: f64,
+    /// The longest time without a commit in shard 0 after the fault, as the client saw it. Counts
+    /// only the time in which a command for the shard was due and unanswered.
     pub outage_seconds: f64,
     /// Whether the shard committed again before the end of the run.
     pub recovered: bool,
@@ -107,8 +111,7 @@ impl<'a> Injector<'a> {
             return self.inject_if_due(number);
         };
         if let Mark::Second(_, interval) | Mark::Drained(_, interval) = mark {
-            let from = interval.stall.from.max(Duration::from_secs(second));
-            self.longest.keep_longer(Stall { from, ..interval.stall });
+            self.longest.keep_longer(interval.stall.after(Duration::from_secs(second)));
         }
         let resume_at = second + u64::from(self.args.pause_seconds.unwrap_or(PAUSE_SECONDS));
         if self.is_paused && !matches!(mark, Mark::Second(number, _) if number < resume_at) {
@@ -125,8 +128,7 @@ impl<'a> Injector<'a> {
         self.is_paused = self.args.pause_leader.is_some();
         self.processes.signal(node, if self.is_paused { libc::SIGSTOP } else { libc::SIGKILL });
         self.injected = Some((node, number));
-        let at = Duration::from_secs(number);
-        self.longest = Stall { from: at, to: at, is_open: true };
+        self.longest = Stall::at(Duration::from_secs(number));
         self.fault()
     }
 
@@ -137,7 +139,8 @@ impl<'a> Injector<'a> {
             node,
             second,
             outage_from: self.longest.from.as_secs_f64(),
-            outage_seconds: self.longest.length().as_secs_f64(),
+            outage_to: self.longest.to.as_secs_f64(),
+            outage_seconds: self.longest.length.as_secs_f64(),
             recovered: !self.longest.is_open,
         })
     }

@@ -96,7 +96,7 @@ fn measure_once(
     let fault = injector.and_then(|injector| injector.fault());
     if let Some(fault) = &fault {
         let label = format!("{}: outage of {}", fault.action(), fault.outage());
-        page::mark(fault.outage_from, fault.outage_from + fault.outage_seconds, &label);
+        page::mark(fault.outage_from, fault.outage_to, &label);
     }
     if timeline.iter().any(|second| second.failed > 0) {
         timeline.iter().for_each(|second| page::rate("failed", second.second, second.failed));

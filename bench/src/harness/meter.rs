@@ -7,6 +7,7 @@ use hdrhistogram::Histogram;
 use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
 
+use super::stall::{Stall, Waits};
 use super::trend::Trend;
 use crate::interrupt;
 use crate::latency::latency_histogram;
@@ -112,31 +113,6 @@ pub fn count(counters: &mut BTreeMap<String, u64>, kind: &str, count: u64) {
     }
 }
 
-/// A time without a commit in shard 0. Both ends count from the start of the measurement.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stall {
-    /// The last commit before the stall.
-    pub from: Duration,
-    /// The first commit after the stall, or the end of the measurement.
-    pub to: Duration,
-    /// Whether the stall lasted until the end of the run.
-    pub is_open: bool,
-}
-
-impl Stall {
-    /// Returns the time between the two ends.
-    pub fn length(self) -> Duration {
-        self.to.saturating_sub(self.from)
-    }
-
-    /// Replaces this stall with `other` if `other` is longer.
-    pub fn keep_longer(&mut self, other: Self) {
-        if other.length() > self.length() {
-            *self = other;
-        }
-    }
-}
-
 /// The commands that ended in one part of the measurement.
 #[derive(Debug)]
 pub struct Interval {
@@ -148,7 +124,7 @@ pub struct Interval {
     pub failed: u64,
     /// The latencies of both, in nanoseconds.
     pub latency: Histogram<u64>,
-    /// The longest stall that ended in the interval.
+    /// The longest stall of shard 0 that ended in the interval.
     pub stall: Stall,
 }
 
@@ -177,8 +153,8 @@ pub struct Meter {
     /// outside the measurement.
     counting: Option<(Duration, Duration)>,
     interval: Interval,
-    /// The time of the last commit in shard 0, since the start of the measurement.
-    last_commit: Duration,
+    /// The waits of the commands for shard 0.
+    waits: Waits,
 }
 
 impl Default for Meter {
@@ -189,7 +165,7 @@ impl Default for Meter {
             began: None,
             counting: None,
             interval: Interval { start, ok: 0, failed: 0, latency, stall },
-            last_commit: Duration::ZERO,
+            waits: Waits::default(),
         }
     }
 }
@@ -221,13 +197,20 @@ impl Meter {
         self.interval.latency.saturating_record_n(ns, commands);
     }
 
-    /// Notes that shard 0 has committed a command. A commit after the measurement ends no stall,
-    /// because a paused node has been resumed by then.
-    pub fn end_stall(&mut self, now: Instant) {
-        let Some(began) = self.began.filter(|_| self.counting.is_some()) else { return };
-        let to = now - began;
-        let from = std::mem::replace(&mut self.last_commit, to);
-        self.interval.stall.keep_longer(Stall { from, to, is_open: false });
+    /// Notes that a command for shard 0 was unanswered from `due` until `now`.
+    pub fn note_wait(&mut self, due: Instant, now: Instant) {
+        let Some(began) = self.began else { return };
+        let ended = if self.counting.is_some() { now - began } else { self.driven.elapsed };
+        self.waits.add(due.saturating_duration_since(began), ended);
+    }
+
+    /// Like [`Meter::note_wait`], for a command that has committed. A commit after the measurement
+    /// ends no stall, because a paused node has been resumed by then.
+    pub fn end_stall(&mut self, due: Instant, now: Instant) {
+        self.note_wait(due, now);
+        if let Some(began) = self.began.filter(|_| self.counting.is_some()) {
+            self.interval.stall.keep_longer(self.waits.commit(now - began));
+        }
     }
 
     /// Parks the sending thread for at most `limit`, and counts the time as idle.
@@ -282,8 +265,7 @@ impl Meter {
     /// Returns the result, once no commands are in flight.
     pub fn finish(mut self, mut mark: impl FnMut(Mark<'_>)) -> Driven {
         if let Some(began) = self.began {
-            let open = Stall { from: self.last_commit, to: self.driven.elapsed, is_open: true };
-            self.interval.stall.keep_longer(open);
+            self.interval.stall.keep_longer(self.waits.open());
             let length = began.elapsed().saturating_sub(self.interval.start);
             mark(Mark::Drained(length, &self.interval));
             self.next_interval();
@@ -351,20 +333,30 @@ mod tests {
 
     #[test]
     fn the_longest_stall_is_reported_even_if_it_never_ends() {
-        for (commits, from, to, is_open) in
-            [(&[10, 700, 750][..], 10, 700, false), (&[10, 200], 200, 900, true)]
-        {
+        // Each command has the times at which it is due and commits. The measurement ends at 900.
+        for (commands, from, to, is_open) in [
+            (&[(0, 10), (10, 700), (700, 750), (750, 2000)][..], 10, 700, false),
+            (&[(0, 10), (10, 200), (200, 2000)], 200, 900, true),
+            (&[(0, 10), (400, 430)], 400, 430, false),
+            (&[(0, 10), (850, 2000), (860, 2100)], 850, 900, true),
+        ] {
             let (start, mut meter, mut stall) = (Instant::now(), Meter::default(), None);
             let ms = Duration::from_millis;
             meter.advance(start, (start, ms(900)), |_| {});
-            commits.iter().for_each(|&at| meter.end_stall(start + ms(at)));
+            for &(due, at) in commands {
+                if at > 900 {
+                    meter.end(start + ms(900), |_| {});
+                }
+                meter.end_stall(start + ms(due), start + ms(at));
+            }
             meter.end(start + ms(900), |_| {});
             meter.finish(|mark| {
                 if let Mark::Drained(_, interval) = mark {
                     stall = Some(interval.stall);
                 }
             });
-            assert_eq!(stall, Some(Stall { from: ms(from), to: ms(to), is_open }));
+            let (from, to) = (ms(from), ms(to));
+            assert_eq!(stall, Some(Stall { from, to, length: to - from, is_open }));
         }
     }
 }

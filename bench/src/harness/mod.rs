@@ -19,6 +19,7 @@ pub mod results;
 pub mod schedule;
 pub mod serve;
 pub mod site;
+mod stall;
 mod trend;
 pub mod wait;
 pub mod workload;

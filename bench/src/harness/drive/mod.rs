@@ -211,8 +211,8 @@ struct Driver<'a, T: Target> {
     vacant: u64,
     /// Commands acknowledged since the clock was last read, grouped by start time.
     acknowledged: Vec<(Instant, u64)>,
-    /// Whether shard 0 has committed a command since the clock was last read.
-    has_first_shard_committed: bool,
+    /// The start time of the first command that shard 0 has committed since the clock was read.
+    first_shard_commit: Option<Instant>,
     open_loop: Option<OpenLoop>,
     timeout: Duration,
     next_timeout_check: Instant,
@@ -290,7 +290,7 @@ impl<'a, T: Target> Driver<'a, T> {
             in_flight: 0,
             vacant: demand.in_flight as u64 / cluster.commands(),
             acknowledged: Vec::new(),
-            has_first_shard_committed: false,
+            first_shard_commit: None,
             open_loop: None,
             timeout,
             next_timeout_check: Instant::now(),
@@ -394,10 +394,7 @@ impl<'a, T: Target> Driver<'a, T> {
             requests.pop_front();
             self.in_flight -= 1;
             match result {
-                Ok(_) => {
-                    self.has_first_shard_committed |= is_first_shard;
-                    self.finish(started, commands);
-                }
+                Ok(_) => self.finish(started, commands, is_first_shard),
                 Err(error) => self.fail(number, started, &error.into())?,
             }
             if self.vacant * commands >= COMMANDS_PER_READING {
@@ -417,8 +414,11 @@ impl<'a, T: Target> Driver<'a, T> {
     }
 
     /// Ends a request of which `commands` were acknowledged.
-    fn finish(&mut self, started: Instant, commands: u64) {
+    fn finish(&mut self, started: Instant, commands: u64, is_first_shard: bool) {
         self.vacant += 1;
+        if is_first_shard && commands > 0 {
+            self.first_shard_commit.get_or_insert(started);
+        }
         match self.acknowledged.last_mut() {
             Some((last, count)) if *last == started => *count += commands,
             _ if commands == 0 => {}
@@ -445,13 +445,19 @@ impl<'a, T: Target> Driver<'a, T> {
             }
             Cause::Unknown | Cause::Unavailable | Cause::Refused => {
                 driven.unknown += if cause == Cause::Unknown { rest } else { 0 };
-                self.meter.record_failure(kind, rest, started, Instant::now());
+                self.count_failed(shard, kind, rest, started, Instant::now());
             }
             Cause::Machine => driven.machine_errors += 1,
         }
-        self.has_first_shard_committed |= shard == 0 && applied > 0;
-        self.finish(started, applied);
+        self.finish(started, applied, shard == 0);
         Ok(())
+    }
+
+    fn count_failed(&mut self, shard: usize, kind: &str, count: u64, due: Instant, now: Instant) {
+        self.meter.record_failure(kind, count, due, now);
+        if shard == 0 {
+            self.meter.note_wait(due, now);
+        }
     }
 
     /// Reads the clock, records the finished requests, and starts new ones.
@@ -463,8 +469,8 @@ impl<'a, T: Target> Driver<'a, T> {
         for (started, commands) in self.acknowledged.drain(..) {
             self.meter.record(commands, started, now);
         }
-        if std::mem::take(&mut self.has_first_shard_committed) {
-            self.meter.end_stall(now);
+        if let Some(started) = self.first_shard_commit.take() {
+            self.meter.end_stall(started, now);
         }
         if self.open_loop.is_some() {
             return self.send_due(vacant, now);
@@ -548,12 +554,13 @@ impl<'a, T: Target> Driver<'a, T> {
                 self.poll_next_turn(number);
                 (self.in_flight, self.vacant) = (self.in_flight - 1, self.vacant + 1);
                 self.meter.driven.unknown += commands;
-                self.meter.record_failure(TIMED_OUT, commands, started, now);
+                self.count_failed(number % self.leaders.len(), TIMED_OUT, commands, started, now);
             }
         }
-        for retry in self.retries.extract_if(.., |retry| now - retry.started >= age) {
+        let expired: Vec<_> = self.retries.extract_if(.., |it| now - it.started >= age).collect();
+        for Retry { shard, started, .. } in expired {
             self.vacant += 1;
-            self.meter.record_failure(TIMED_OUT, commands, retry.started, now);
+            self.count_failed(shard, TIMED_OUT, commands, started, now);
         }
     }
 

@@ -9,6 +9,7 @@ use futures_channel::oneshot;
 use futures_util::future::Either;
 
 use super::*;
+use crate::harness::meter::Interval;
 
 type Result_ = Result<Committed, ProposeError>;
 
@@ -171,6 +172,30 @@ fn commands_without_an_answer_time_out_and_have_latencies() {
         assert_eq!((driven.committed, driven.latency.len()), (0, timed_out));
         // A refused command that is being retried at its deadline also has an unknown outcome.
         assert!(refuses || driven.unknown == timed_out, "{driven:?}");
+    }
+}
+
+#[test]
+fn commands_that_time_out_are_a_stall_from_the_time_they_were_due() {
+    for refuses in [false, true] {
+        let (cluster, start) = (Stuck { refuses }, Instant::now());
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut driver = Driver::new(&cluster, demand(2, 0).into());
+        driver.meter.advance(start, (start, Duration::from_secs(1)), |_| {});
+        for (shard, due, timed_out) in [(0, 100, 150), (1, 200, 400), (0, 700, 730)] {
+            driver.send(shard, at(due));
+            driver.turn().unwrap();
+            driver.abandon(Duration::ZERO, at(timed_out));
+            // Send no replacement.
+            driver.vacant = 0;
+        }
+        let mut found = None;
+        driver.meter.finish(|mark| {
+            if let Mark::Drained(_, Interval { stall, .. }) = mark {
+                found = Some([stall.from, stall.to, stall.length].map(|time| time.as_millis()));
+            }
+        });
+        assert_eq!(found, Some([100, 730, 80]));
     }
 }
 
