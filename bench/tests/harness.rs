@@ -110,6 +110,17 @@ fn a_sweep_on_three_processes_has_a_chart_and_a_flame_graph_that_names_apply() {
 }
 
 #[test]
+fn batches_of_a_typed_machine_are_refused_with_the_cause_and_the_alternatives() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut run = Run::start(example(), dir.path(), "--batch 4");
+    assert_eq!(run.exit_code(), 2);
+    let output = run.process.output();
+    for part in ["only single commands", "--in-flight", "coracle_bench::run"] {
+        assert!(output.contains(part), "{output}");
+    }
+}
+
+#[test]
 fn a_killed_or_paused_leader_is_marked_with_its_outage() {
     for (option, action, state) in [("kill", "killed", 'Z'), ("pause", "paused", 'T')] {
         let dir = tempfile::tempdir().unwrap();

@@ -88,14 +88,19 @@ pub fn run(
 /// Call it from `main`, before you start any thread, and return its result.
 ///
 /// `generate` returns the next command. A command for which the machine returns `Err` counts as
-/// committed, and the report says how many there were. Typed machines have no batches, so
-/// `--batch` is refused. The [crate documentation](crate) has an example.
+/// committed, and the report says how many there were. The [crate documentation](crate) has an
+/// example.
+///
+/// `--batch` is refused, because [`typed::Handle`] and [`typed::Client`] cannot propose batches.
 pub fn run_typed<M: typed::Machine<Error: Debug>>(
     generate: impl FnMut(Next) -> M::Command,
 ) -> ExitCode {
     let cli = Cli::parse();
     if cli.run.batch.is_some() {
-        let advice = "a typed state machine has no batches: raise --in-flight instead of --batch\n";
+        let advice = "--batch does not work with a typed state machine, because coracle::typed \
+                      proposes only single commands: raise --in-flight, since commands in flight \
+                      share messages and disk writes, or implement StateMachine and call \
+                      coracle_bench::run\n";
         clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, advice).exit();
     }
     run_cli(cli, typed::machine::<NotInlined<M>>, |args, site| {
