@@ -204,12 +204,11 @@ pub fn run(args: &HandoverArgs) -> Result<(), RunError> {
     };
     let (mut raw, mut totals) = (None, Totals::default());
     let ending = Baseline::measure(dir.path()).map_err(RunError::from).and_then(|before| {
+        let Some(before) = before else { return Ok(()) };
         let raw = raw.insert(before);
-        if !interrupt::is_requested() {
-            measure(args, dir.path(), &mut moves, &mut totals)?;
-        }
-        if !interrupt::is_requested() {
-            raw.add(&Baseline::measure(dir.path())?);
+        measure(args, dir.path(), &mut moves, &mut totals)?;
+        if let Some(after) = Baseline::measure(dir.path())? {
+            raw.add(&after);
         }
         Ok(())
     });

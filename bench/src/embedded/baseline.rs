@@ -19,6 +19,7 @@ use hdrhistogram::Histogram;
 use rustix::io::ReadWriteFlags;
 use thiserror::Error;
 
+use crate::interrupt;
 use crate::latency::{LatencySummary, latency_histogram};
 
 /// Number of concurrent writers, one per node.
@@ -75,17 +76,19 @@ pub enum BaselineError {
 }
 
 impl Baseline {
-    /// Measures the baseline, which takes about 1.5 seconds.
+    /// Measures the baseline, which takes about 1.5 seconds. Returns `None` after an interrupt.
     ///
     /// # Errors
     /// [`BaselineError`].
-    pub fn measure(dir: &Path) -> Result<Self, BaselineError> {
+    pub fn measure(dir: &Path) -> Result<Option<Self>, BaselineError> {
         let disk = |source| BaselineError::Disk { dir: dir.display().to_string(), source };
-        Ok(Self {
-            flush: durable_writes(dir, write_and_flush).map_err(disk)?,
-            dsync: durable_writes(dir, write_dsync).map_err(disk)?,
-            round_trip: round_trips().map_err(BaselineError::Network)?,
-        })
+        let stop = interrupt::is_requested;
+        let baseline = Self {
+            flush: durable_writes(dir, write_and_flush, stop).map_err(disk)?,
+            dsync: durable_writes(dir, write_dsync, stop).map_err(disk)?,
+            round_trip: round_trips(stop).map_err(BaselineError::Network)?,
+        };
+        Ok((!stop()).then_some(baseline))
     }
 
     /// Merges in another measurement, since the speed of the machine may vary over time.
@@ -117,6 +120,8 @@ impl Baseline {
     }
 }
 
+/// Returns true if a measurement must end early.
+type Stop = fn() -> bool;
 type WriteDurably = fn(&File, &[u8], u64) -> io::Result<()>;
 
 fn write_and_flush(file: &File, block: &[u8], position: u64) -> io::Result<()> {
@@ -130,9 +135,10 @@ fn write_dsync(file: &File, block: &[u8], position: u64) -> io::Result<()> {
     if written == block.len() { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
 }
 
-fn durable_writes(dir: &Path, write: WriteDurably) -> io::Result<Histogram<u64>> {
-    let files: Vec<File> = (0..WRITERS).map(|_| prepared_file(dir)).collect::<io::Result<_>>()?;
-    let barrier = Barrier::new(WRITERS);
+fn durable_writes(dir: &Path, write: WriteDurably, stop: Stop) -> io::Result<Histogram<u64>> {
+    let files = (0..WRITERS).take_while(|_| !stop()).map(|_| prepared_file(dir));
+    let files: Vec<File> = files.collect::<io::Result<_>>()?;
+    let barrier = Barrier::new(files.len());
     let results: Vec<io::Result<Histogram<u64>>> = std::thread::scope(|scope| {
         let writers: Vec<_> = files
             .iter()
@@ -140,7 +146,7 @@ fn durable_writes(dir: &Path, write: WriteDurably) -> io::Result<Histogram<u64>>
                 let barrier = &barrier;
                 scope.spawn(move || {
                     barrier.wait();
-                    write_for(file, write)
+                    write_for(file, write, stop)
                 })
             })
             .collect();
@@ -167,14 +173,14 @@ fn prepared_file(dir: &Path) -> io::Result<File> {
     }
 }
 
-fn write_for(file: &File, write: WriteDurably) -> io::Result<Histogram<u64>> {
+fn write_for(file: &File, write: WriteDurably, stop: Stop) -> io::Result<Histogram<u64>> {
     let block = AlignedBuf::zeroed(BLOCK_BYTES);
     let mut latency = latency_histogram();
     let start = Instant::now();
     let mut position = 0;
     loop {
         let before = Instant::now();
-        if before - start > WRITE_FOR {
+        if before - start > WRITE_FOR || stop() {
             return Ok(latency);
         }
         write(file, &block, position)?;
@@ -183,7 +189,7 @@ fn write_for(file: &File, write: WriteDurably) -> io::Result<Histogram<u64>> {
     }
 }
 
-fn round_trips() -> io::Result<Histogram<u64>> {
+fn round_trips(stop: Stop) -> io::Result<Histogram<u64>> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
     let echo = std::thread::spawn(move || -> io::Result<()> {
@@ -199,7 +205,7 @@ fn round_trips() -> io::Result<Histogram<u64>> {
     stream.set_nodelay(true)?;
     let mut latency = latency_histogram();
     let mut message = [7; MESSAGE_BYTES];
-    for number in 0..ROUND_TRIPS {
+    for number in (0..ROUND_TRIPS).take_while(|_| !stop()) {
         let before = Instant::now();
         stream.write_all(&message)?;
         stream.read_exact(&mut message)?;
@@ -220,7 +226,7 @@ mod tests {
     #[test]
     fn the_baseline_is_taken_and_leaves_nothing_behind() {
         let dir = tempfile::tempdir().unwrap();
-        let mut baseline = Baseline::measure(dir.path()).unwrap();
+        let mut baseline = Baseline::measure(dir.path()).unwrap().unwrap();
         assert!(baseline.flush.len() >= WRITERS as u64);
         assert!(baseline.dsync.len() >= WRITERS as u64);
         assert_eq!(baseline.round_trip.len(), (ROUND_TRIPS - ROUND_TRIPS / 10) as u64);
@@ -229,6 +235,14 @@ mod tests {
         let once = baseline.clone();
         baseline.add(&once);
         assert_eq!(baseline.flush.len(), 2 * once.flush.len());
+    }
+
+    #[test]
+    fn every_part_stops_on_request() {
+        let (stop, file) = (|| true, tempfile::tempfile().unwrap());
+        assert!(durable_writes(Path::new("/no/such/place"), write_dsync, stop).unwrap().is_empty());
+        assert!(write_for(&file, write_dsync, stop).unwrap().is_empty());
+        assert!(round_trips(stop).unwrap().is_empty());
     }
 
     #[test]

@@ -22,6 +22,7 @@ use rustix::fs::{OFlags, fcntl_setfl};
 use serde::Serialize;
 use thiserror::Error;
 
+use crate::ending::check_interrupt;
 use crate::harness::meter::{Rate, processor_time};
 use crate::interrupt;
 
@@ -67,7 +68,7 @@ pub enum FloorError {
     /// The file system refuses direct I/O.
     #[error("the file system does not support O_DIRECT; choose another one with --dir")]
     NoDirectIo,
-    /// A file or a connection failed.
+    /// A file or a connection failed, or an interrupt stopped the preparation of the files.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -137,7 +138,7 @@ impl Shared {
         let _ = interrupt::sleep(load.warmup);
         let (before, began, used) = (commits(), Instant::now(), processor_time());
         let _ = interrupt::sleep(load.duration);
-        while commits() == before && !has_failed() {
+        while commits() == before && !has_failed() && !interrupt::is_requested() {
             thread::sleep(POLL_INTERVAL);
         }
         Rate::new(commits() - before, began.elapsed(), processor_time() - used)
@@ -158,6 +159,7 @@ impl Node {
             fcntl_setfl(&file, OFlags::DIRECT)?;
             let zeros = huge_buffer(HUGE_PAGE_BYTES);
             for position in (0..FILE_BYTES).step_by(HUGE_PAGE_BYTES) {
+                check_interrupt()?;
                 file.write_all_at(&zeros, position as u64)?;
             }
             file.sync_all()

@@ -160,18 +160,21 @@ pub fn run(args: &EmbeddedArgs) -> Result<(), RunError> {
 fn measure_and_report(args: &EmbeddedArgs) -> Result<(), RunError> {
     let scratch = args.run.addr.is_empty().then(|| scratch(&args.run.dir)).transpose()?;
     let dir = scratch.as_ref().map(|dir| dir.path());
-    let mut raw = dir.map(measure_baseline).transpose()?;
+    let mut raw = dir.map(measure_baseline).transpose()?.flatten();
     let site = start(args, dir)?;
     let measured = measure_site(args, &site);
     let stopped = site.stop(&args.run);
     let Ok((results, growth)) = measured else { return Ok(stopped.and(measured.map(drop))?) };
     let dir = dir.filter(|_| !interrupt::is_requested());
-    if let Some((raw, dir)) = raw.as_mut().zip(dir) {
-        raw.add(&measure_baseline(dir)?);
+    if let Some((raw, dir)) = raw.as_mut().zip(dir)
+        && let Some(after) = measure_baseline(dir)?
+    {
+        raw.add(&after);
     }
     // The floor is a closed loop, so it says nothing about a run at a given rate.
     let wants_floor = !args.no_floor && args.run.rate.is_none() && !args.run.sweep.is_on();
-    let floor = dir.filter(|_| wants_floor).and_then(|dir| run_floor(args, dir));
+    let dir = dir.filter(|_| wants_floor && !interrupt::is_requested());
+    let floor = dir.and_then(|dir| run_floor(args, dir));
     let load = (args.value_bytes, args.via());
     let outcome = Outcome::new(load, results, growth, raw.as_ref(), floor);
     outcome.print();
@@ -185,7 +188,7 @@ fn measure_and_report(args: &EmbeddedArgs) -> Result<(), RunError> {
     Ok(counts?)
 }
 
-fn measure_baseline(dir: &Path) -> Result<Baseline, RunError> {
+fn measure_baseline(dir: &Path) -> Result<Option<Baseline>, RunError> {
     eprintln!("measuring the disk and the loopback interface");
     Ok(Baseline::measure(dir)?)
 }
