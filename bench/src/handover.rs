@@ -25,9 +25,10 @@ use serde::Serialize;
 
 use crate::embedded::baseline::{Baseline, BaselineSummary};
 use crate::embedded::cluster::Cluster;
-use crate::embedded::drive::{Demand, Target, block_on, drive};
 use crate::embedded::error::{RunError, check_no_failures};
 use crate::ending::conclude;
+use crate::harness::drive::{Demand, Target, drive};
+use crate::harness::wait::block_on;
 use crate::latency::{LatencySummary, latency_histogram};
 use crate::report::{self, Progress, Table, grouped, micros};
 use crate::scratch::{FileArgs, scratch};

@@ -13,7 +13,8 @@ use futures_util::future::MapErr;
 
 use super::machine;
 pub use crate::harness::cluster::{Cluster, StartError};
-use crate::harness::drive::{Target, block_on};
+use crate::harness::drive::Target;
+use crate::harness::wait::block_on;
 
 /// How long a leader may take to answer a query.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);

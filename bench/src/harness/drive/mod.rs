@@ -4,41 +4,38 @@
 //! measures each command from the time at which it was due.
 //!
 //! The driver shares the processors with the cluster, so it does little per request:
-//! - A replica answers in order. The requests to one replica therefore wait in a queue, a *lane*,
-//!   and only the oldest is polled. Each lane has one waker, so answers that arrive together cost
-//!   one wake-up.
+//! - Only the oldest request to each replica is polled; see [`lanes`].
 //! - The clock is read once per [`COMMANDS_PER_READING`] commands: after their answers are taken,
 //!   and before the requests that replace them are made. A latency can come out a few microseconds
 //!   too long, but never too short.
 //! - Payloads are static, so threads share no reference count.
 
-use std::collections::VecDeque;
-use std::future::Future;
-use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock};
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
+mod error;
+mod lanes;
+mod leaders;
+mod plan;
+mod target;
+
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle::{NodeId, PAYLOAD_BYTES_MAX, ShardId};
-use crossbeam_queue::ArrayQueue;
-use thiserror::Error;
+use coracle::{PAYLOAD_BYTES_MAX, ShardId};
 
 use super::failure::{Cause, Failure};
 use super::meter::{Driven, Mark, Meter, count};
 use super::schedule::{NOT_SENT, Schedule};
-pub use super::wait::block_on;
 use super::wait::{Deadline, PARK_MAX};
-use crate::interrupt;
+use lanes::Lanes;
+use leaders::Leaders;
+
+pub use error::DriveError;
+pub use leaders::LEADERS_WITHIN;
+pub use plan::{Demand, Plan};
+pub use target::Target;
 
 /// Delay before retrying a request that was temporarily refused.
 const RETRY_PAUSE: Duration = Duration::from_millis(1);
-/// Pause between two rounds of probes for shards that have no leader yet.
-const PROBE_PAUSE: Duration = Duration::from_millis(5);
-/// How long all shards together may take to elect their first leaders.
-pub const LEADERS_WITHIN: Duration = Duration::from_secs(30);
 /// Time between two checks for requests that have timed out.
 const TIMEOUT_CHECK: Duration = Duration::from_millis(100);
 /// Answered commands after which the clock is read and new requests are sent.
@@ -49,132 +46,6 @@ pub const TIMED_OUT: &str = "timed out";
 
 /// The buffer from which every payload is sliced.
 static VALUE: LazyLock<Vec<u8>> = LazyLock::new(|| vec![b'v'; PAYLOAD_BYTES_MAX]);
-
-/// A cluster that accepts one kind of request. Tests implement it with fakes.
-pub trait Target {
-    /// The reply to a successful request.
-    type Reply;
-    /// The error of a failed request.
-    type Error: Into<Failure> + ToString;
-    /// The future of a request in flight.
-    type Answer: Future<Output = Result<Self::Reply, Self::Error>> + Unpin;
-
-    /// Sends `payload` to `shard` through the node with the zero-based index `node`.
-    fn request(&self, node: usize, shard: ShardId, payload: Bytes) -> Self::Answer;
-
-    /// Returns the index of the node `id`.
-    fn place(&self, _id: NodeId) -> Option<usize> {
-        None
-    }
-
-    /// Returns the number of nodes. A target that finds the leaders itself counts as one node.
-    fn nodes(&self) -> usize {
-        1
-    }
-
-    /// Returns the number of commands in each request.
-    fn commands(&self) -> u64 {
-        1
-    }
-
-    /// Sends one empty command, to find out whether `node` leads `shard`.
-    fn probe(&self, node: usize, shard: ShardId) -> Self::Answer {
-        self.request(node, shard, Bytes::new())
-    }
-}
-
-/// The parameters of the load.
-#[derive(Clone, Copy, Debug)]
-pub struct Demand {
-    /// Number of shards. Requests are spread evenly over them.
-    pub shards: u32,
-    /// Bytes of each command.
-    pub value_bytes: usize,
-    /// Commands in flight: a multiple of [`Target::commands`].
-    pub in_flight: usize,
-    /// Time before the measurement starts.
-    pub warmup: Duration,
-    /// Length of the measurement.
-    pub duration: Duration,
-}
-
-/// A [`Demand`] and its timing.
-#[derive(Clone, Copy, Debug)]
-pub struct Plan {
-    /// The load. In an open loop, `in_flight` is an upper limit.
-    pub demand: Demand,
-    /// Commands per second of an open loop, or `None` for a closed loop.
-    pub rate: Option<f64>,
-    /// Time after which a command without an answer has failed.
-    pub timeout: Duration,
-}
-
-impl From<Demand> for Plan {
-    fn from(demand: Demand) -> Self {
-        Self { demand, rate: None, timeout: LEADERS_WITHIN }
-    }
-}
-
-/// The run ended early.
-#[derive(Debug, Error)]
-pub enum DriveError {
-    /// A shard did not elect a leader in time.
-    #[error("shard {shard} accepted no proposal within {LEADERS_WITHIN:?}: {last}")]
-    NoLeader {
-        /// The shard.
-        shard: ShardId,
-        /// The error of the last attempt.
-        last: String,
-    },
-    /// The first command of a shard failed, and a retry would not help.
-    #[error("shard {shard} refuses the commands: {reason}")]
-    Refused {
-        /// The shard.
-        shard: ShardId,
-        /// The error.
-        reason: String,
-    },
-    /// The cluster shut down.
-    #[error("the cluster stopped during the run")]
-    ShutDown,
-}
-
-/// The lanes (per-replica request queues) whose oldest request may have an answer.
-struct Woken {
-    lanes: ArrayQueue<usize>,
-    thread: Thread,
-}
-
-struct LaneWaker {
-    lane: usize,
-    /// Whether this lane is already in the queue of woken lanes. Prevents queuing it twice.
-    queued: AtomicBool,
-    woken: Arc<Woken>,
-}
-
-impl Wake for LaneWaker {
-    fn wake(self: Arc<Self>) {
-        self.wake_by_ref();
-    }
-
-    fn wake_by_ref(self: &Arc<Self>) {
-        if !self.queued.swap(true, Ordering::AcqRel) {
-            let full = self.woken.lanes.push(self.lane).is_err();
-            debug_assert!(!full, "the queue has room for every lane once");
-            self.woken.thread.unpark();
-        }
-    }
-}
-
-/// The requests to one replica, oldest first, each with the time of its first attempt.
-struct Lane<A> {
-    requests: VecDeque<(Instant, A)>,
-    /// Whether the lane is in [`Driver::unpolled`].
-    is_unpolled: bool,
-    is_first_shard: bool,
-    handle: Arc<LaneWaker>,
-    waker: Waker,
-}
 
 /// A refused request that is waiting to be retried.
 struct Retry {
@@ -196,17 +67,12 @@ struct OpenLoop {
 struct Driver<'a, T: Target> {
     cluster: &'a T,
     payload: &'static [u8],
-    /// One request queue for each node and shard, at index `node * shards + shard`.
-    lanes: Vec<Lane<T::Answer>>,
-    woken: Arc<Woken>,
-    /// Lanes to poll in the next turn, although they were not woken.
-    unpolled: Vec<usize>,
-    /// The node that is believed to lead each shard.
-    leaders: Vec<usize>,
+    shards: usize,
+    /// One lane for each node and shard, with the number `node * shards + shard`.
+    lanes: Lanes<T::Answer>,
+    leaders: Leaders<'a, T>,
     retries: Vec<Retry>,
     next_shard: usize,
-    /// Number of requests in flight, over all lanes.
-    in_flight: usize,
     /// Number of finished requests for which no new request has been started yet.
     vacant: u64,
     /// Commands acknowledged since the clock was last read, grouped by start time.
@@ -249,7 +115,7 @@ pub fn drive_with_marks<T: Target>(
     mut mark: impl FnMut(Mark<'_>),
 ) -> Result<Driven, DriveError> {
     let mut driver = Driver::new(cluster, plan);
-    driver.await_leaders()?;
+    driver.leaders.discover(&mut driver.meter.driven)?;
     let mut now = Instant::now();
     driver.open_loop = plan.rate.map(|rate| OpenLoop {
         schedule: Schedule::new(now, rate / cluster.commands() as f64, plan.timeout),
@@ -269,25 +135,15 @@ pub fn drive_with_marks<T: Target>(
 
 impl<'a, T: Target> Driver<'a, T> {
     fn new(cluster: &'a T, Plan { demand, timeout, .. }: Plan) -> Self {
-        let lanes = demand.shards as usize * cluster.nodes();
-        let woken = Arc::new(Woken { lanes: ArrayQueue::new(lanes), thread: thread::current() });
-        let new_lane = |lane: usize| {
-            let woken = Arc::clone(&woken);
-            let handle = Arc::new(LaneWaker { lane, queued: AtomicBool::new(false), woken });
-            let waker = Waker::from(Arc::clone(&handle));
-            let is_first_shard = lane.is_multiple_of(demand.shards as usize);
-            Lane { requests: VecDeque::new(), is_unpolled: false, is_first_shard, handle, waker }
-        };
+        let shards = demand.shards as usize;
         Self {
             cluster,
             payload: &VALUE[..demand.value_bytes],
-            lanes: (0..lanes).map(new_lane).collect(),
-            woken,
-            unpolled: Vec::new(),
-            leaders: vec![0; demand.shards as usize],
+            shards,
+            lanes: Lanes::new(shards * cluster.nodes()),
+            leaders: Leaders::new(cluster, shards),
             retries: Vec::new(),
             next_shard: 0,
-            in_flight: 0,
             vacant: demand.in_flight as u64 / cluster.commands(),
             acknowledged: Vec::new(),
             first_shard_commit: None,
@@ -299,80 +155,23 @@ impl<'a, T: Target> Driver<'a, T> {
         }
     }
 
-    /// Discovers the leaders by committing one probe in every shard concurrently.
-    fn await_leaders(&mut self) -> Result<(), DriveError> {
-        let mut deadline = Deadline::after(LEADERS_WITHIN);
-        let mut left: Vec<usize> = (0..self.leaders.len()).collect();
-        while !left.is_empty() && !interrupt::is_requested() {
-            let probe = |at: usize| (at, self.cluster.probe(self.leaders[at], ShardId(at as u32)));
-            let probes: Vec<_> = left.drain(..).map(probe).collect();
-            let mut must_pause = false;
-            for (at, answer) in probes {
-                let (reason, cause) = match deadline.wait(answer) {
-                    Some(Ok(_)) => {
-                        self.meter.driven.committed_ever += 1;
-                        continue;
-                    }
-                    Some(Err(error)) => (error.to_string(), error.into().cause),
-                    None => ("no answer".to_owned(), Cause::Unknown),
-                };
-                let shard = ShardId(at as u32);
-                match cause {
-                    Cause::Machine => {
-                        self.meter.driven.committed_ever += 1;
-                        self.meter.driven.machine_errors += 1;
-                        continue;
-                    }
-                    Cause::ShuttingDown => return Err(DriveError::ShutDown),
-                    Cause::Refused => return Err(DriveError::Refused { shard, reason }),
-                    _ if deadline.has_passed() && !interrupt::is_requested() => {
-                        return Err(DriveError::NoLeader { shard, last: reason });
-                    }
-                    _ => self.meter.driven.unknown += u64::from(cause == Cause::Unknown),
-                }
-                must_pause |= !self.redirect(at, self.leaders[at], cause);
-                left.push(at);
-            }
-            if must_pause {
-                thread::sleep(PROBE_PAUSE);
-            }
-        }
-        Ok(())
-    }
-
-    /// Updates the leader of `shard` after the node `asked` refused a request. Returns whether to
-    /// retry immediately.
-    fn redirect(&mut self, shard: usize, asked: usize, cause: Cause) -> bool {
-        let Cause::NotLeader(hint) = cause else { return false };
-        let known = &mut self.leaders[shard];
-        let hint = hint.and_then(|id| self.cluster.place(id)).filter(|&node| node != asked);
-        // If `known` is not `asked`, an earlier refusal has already updated the shard's leader.
-        if *known == asked {
-            *known = hint.unwrap_or((asked + 1) % self.cluster.nodes());
-        }
-        hint.is_some()
-    }
-
     /// Collects the answers that have arrived and sends new requests in their place. Parks the
     /// thread if no answer has arrived.
     fn turn(&mut self) -> Result<(), DriveError> {
         // Poll only the lanes that are queued now, so that this call returns and the caller can
         // check the time.
-        let (unpolled, woken) = (self.unpolled.len(), self.woken.lanes.len());
-        for at in 0..unpolled {
-            let lane = self.unpolled[at];
-            self.lanes[lane].is_unpolled = false;
+        let (unpolled, woken) = self.lanes.ready();
+        for _ in 0..unpolled {
+            let Some(lane) = self.lanes.next_unpolled() else { break };
             self.collect(lane)?;
         }
-        self.unpolled.drain(..unpolled);
         for _ in 0..woken {
-            let Some(lane) = self.woken.lanes.pop() else { break };
-            self.lanes[lane].handle.queued.swap(false, Ordering::AcqRel);
+            let Some(lane) = self.lanes.next_woken() else { break };
             self.collect(lane)?;
         }
         self.refill();
         self.resend();
-        if unpolled + woken == 0 && self.unpolled.is_empty() && self.woken.lanes.is_empty() {
+        if unpolled + woken == 0 && self.lanes.ready() == (0, 0) {
             let limit = if self.retries.is_empty() { PARK_MAX } else { RETRY_PAUSE };
             let until_due = self.open_loop.as_ref().map(|it| it.schedule.sleep(it.checked_at));
             self.meter.park(until_due.map_or(limit, |until_due| until_due.min(limit)));
@@ -381,36 +180,21 @@ impl<'a, T: Target> Driver<'a, T> {
     }
 
     /// Collects the answers at the front of a lane.
-    fn collect(&mut self, number: usize) -> Result<(), DriveError> {
+    fn collect(&mut self, lane: usize) -> Result<(), DriveError> {
         let commands = self.cluster.commands();
-        let is_first_shard = self.lanes[number].is_first_shard;
-        for _ in 0..self.lanes[number].requests.len() {
-            let Lane { requests, waker, .. } = &mut self.lanes[number];
-            let Some((started, answer)) = requests.front_mut() else { break };
-            let Poll::Ready(result) = Pin::new(answer).poll(&mut Context::from_waker(waker)) else {
-                return Ok(());
-            };
-            let started = *started;
-            requests.pop_front();
-            self.in_flight -= 1;
+        let is_first_shard = lane.is_multiple_of(self.shards);
+        for _ in 0..self.lanes.requests(lane) {
+            let Some((started, result)) = self.lanes.pop_answered(lane) else { return Ok(()) };
             match result {
                 Ok(_) => self.finish(started, commands, is_first_shard),
-                Err(error) => self.fail(number, started, &error.into())?,
+                Err(error) => self.fail(lane, started, &error.into())?,
             }
             if self.vacant * commands >= COMMANDS_PER_READING {
                 self.refill();
             }
         }
-        if !self.lanes[number].requests.is_empty() {
-            self.poll_next_turn(number);
-        }
+        self.lanes.poll_later(lane);
         Ok(())
-    }
-
-    fn poll_next_turn(&mut self, lane: usize) {
-        if !std::mem::replace(&mut self.lanes[lane].is_unpolled, true) {
-            self.unpolled.push(lane);
-        }
     }
 
     /// Ends a request of which `commands` were acknowledged.
@@ -429,8 +213,9 @@ impl<'a, T: Target> Driver<'a, T> {
     #[cold]
     fn fail(&mut self, lane: usize, started: Instant, failure: &Failure) -> Result<(), DriveError> {
         let &Failure { applied, cause, kind } = failure;
-        let (node, shard) = (lane / self.leaders.len(), lane % self.leaders.len());
-        let pause = if self.redirect(shard, node, cause) { Duration::ZERO } else { RETRY_PAUSE };
+        let (node, shard) = (lane / self.shards, lane % self.shards);
+        let pause =
+            if self.leaders.redirect(shard, node, cause) { Duration::ZERO } else { RETRY_PAUSE };
         let (rest, driven) = (self.cluster.commands() - applied, &mut self.meter.driven);
         match cause {
             Cause::ShuttingDown => return Err(DriveError::ShutDown),
@@ -507,20 +292,15 @@ impl<'a, T: Target> Driver<'a, T> {
     #[inline]
     fn send_to_next_shard(&mut self, started: Instant) {
         let shard = self.next_shard;
-        self.next_shard = if shard + 1 == self.leaders.len() { 0 } else { shard + 1 };
+        self.next_shard = if shard + 1 == self.shards { 0 } else { shard + 1 };
         self.send(shard, started);
     }
 
     fn send(&mut self, shard: usize, started: Instant) {
-        let node = self.leaders[shard];
+        let node = self.leaders.of(shard);
         let payload = Bytes::from_static(self.payload);
         let answer = self.cluster.request(node, ShardId(shard as u32), payload);
-        let lane = node * self.leaders.len() + shard;
-        if self.lanes[lane].requests.is_empty() {
-            self.poll_next_turn(lane);
-        }
-        self.lanes[lane].requests.push_back((started, answer));
-        self.in_flight += 1;
+        self.lanes.push(node * self.shards + shard, started, answer);
     }
 
     /// Resends the refused requests whose retry delay has passed.
@@ -546,15 +326,11 @@ impl<'a, T: Target> Driver<'a, T> {
     #[cold]
     fn abandon(&mut self, age: Duration, now: Instant) {
         let commands = self.cluster.commands();
-        for number in 0..self.lanes.len() {
-            while let Some(&(started, _)) = self.lanes[number].requests.front()
-                && now - started >= age
-            {
-                self.lanes[number].requests.pop_front();
-                self.poll_next_turn(number);
-                (self.in_flight, self.vacant) = (self.in_flight - 1, self.vacant + 1);
+        for lane in 0..self.lanes.count() {
+            while let Some(started) = self.lanes.pop_expired(lane, age, now) {
+                self.vacant += 1;
                 self.meter.driven.unknown += commands;
-                self.count_failed(number % self.leaders.len(), TIMED_OUT, commands, started, now);
+                self.count_failed(lane % self.shards, TIMED_OUT, commands, started, now);
             }
         }
         let expired: Vec<_> = self.retries.extract_if(.., |it| now - it.started >= age).collect();
@@ -584,7 +360,7 @@ impl<'a, T: Target> Driver<'a, T> {
 
     fn is_drained(&self) -> bool {
         let has_sent_all = self.open_loop.as_ref().is_none_or(|open| open.schedule.is_done());
-        has_sent_all && self.in_flight == 0 && self.retries.is_empty()
+        has_sent_all && self.lanes.is_empty() && self.retries.is_empty()
     }
 }
 

@@ -2,9 +2,15 @@
 
 #![allow(clippy::unwrap_used)]
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::pin::Pin;
 use std::sync::mpsc;
+use std::task::{Context, Poll};
+use std::thread;
 
-use coracle::{BatchError, Committed, CommittedBatch, LogIndex, Payloads, ProposeError, Term};
+use coracle::{
+    BatchError, Committed, CommittedBatch, LogIndex, NodeId, Payloads, ProposeError, Term,
+};
 use futures_channel::oneshot;
 use futures_util::future::Either;
 
