@@ -24,9 +24,9 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use crate::embedded::baseline::{Baseline, BaselineSummary};
-use crate::embedded::cluster::Cluster;
 use crate::embedded::error::{RunError, check_no_failures};
 use crate::ending::conclude;
+use crate::harness::cluster::Cluster;
 use crate::harness::drive::{Demand, Target, drive};
 use crate::harness::wait::block_on;
 use crate::latency::{LatencySummary, latency_histogram};
@@ -232,7 +232,7 @@ fn measure(
     moves: &mut Moves,
     totals: &mut Totals,
 ) -> Result<(), RunError> {
-    let cluster = Cluster::start(dir, args.nodes, 1, 1, |_| {}).map_err(RunError::Start)?;
+    let cluster = Cluster::start(dir, args.nodes, 1, 1, |_| {})?;
     let progress = Progress::new("handover", args.transfers.into());
     let (mut ending, mut fruitless) = (Ok(()), 0);
     while ending.is_ok() && moves.count() < args.transfers && !interrupt::is_requested() {

@@ -16,11 +16,12 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 use thiserror::Error;
 
-use crate::embedded::cluster::{Cluster, Reads};
-use crate::embedded::drive::{Demand, drive};
+use crate::embedded::cluster::Reads;
 use crate::embedded::error::{RunError, check_no_failures};
-use crate::embedded::meter::Driven;
 use crate::ending::conclude;
+use crate::harness::cluster::Cluster;
+use crate::harness::drive::{Demand, drive};
+use crate::harness::meter::Driven;
 use crate::latency::{LatencySummary, latency_histogram};
 use crate::report::{self, JsonError, Progress, Table, begin_run, grouped};
 use crate::scratch::{FileArgs, scratch};
@@ -186,7 +187,7 @@ fn per_second(reads: u64, elapsed: Duration) -> f64 {
 
 fn start(args: &ReadsArgs, dir: &Path, drift_ppm: Option<u32>) -> Result<Cluster, RunError> {
     let adjust = |config: &mut coracle::Config| config.lease_drift_ppm = drift_ppm;
-    Cluster::start(dir, args.nodes, 1, args.shards, adjust).map_err(RunError::StartOne)
+    Ok(Cluster::start(dir, args.nodes, 1, args.shards, adjust)?)
 }
 
 impl Sum {

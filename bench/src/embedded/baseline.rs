@@ -189,20 +189,25 @@ fn write_for(file: &File, write: WriteDurably, stop: Stop) -> io::Result<Histogr
     }
 }
 
-fn round_trips(stop: Stop) -> io::Result<Histogram<u64>> {
+/// Returns both ends of a loopback TCP connection that sends without delay.
+pub fn connected_pair() -> io::Result<(TcpStream, TcpStream)> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
-    let address = listener.local_addr()?;
+    let near = TcpStream::connect(listener.local_addr()?)?;
+    let (far, _) = listener.accept()?;
+    near.set_nodelay(true)?;
+    far.set_nodelay(true)?;
+    Ok((near, far))
+}
+
+fn round_trips(stop: Stop) -> io::Result<Histogram<u64>> {
+    let (mut stream, mut far) = connected_pair()?;
     let echo = std::thread::spawn(move || -> io::Result<()> {
-        let (mut stream, _) = listener.accept()?;
-        stream.set_nodelay(true)?;
         let mut message = [0; MESSAGE_BYTES];
-        while stream.read_exact(&mut message).is_ok() {
-            stream.write_all(&message)?;
+        while far.read_exact(&mut message).is_ok() {
+            far.write_all(&message)?;
         }
         Ok(())
     });
-    let mut stream = TcpStream::connect(address)?;
-    stream.set_nodelay(true)?;
     let mut latency = latency_histogram();
     let mut message = [7; MESSAGE_BYTES];
     for number in (0..ROUND_TRIPS).take_while(|_| !stop()) {

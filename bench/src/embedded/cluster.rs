@@ -1,19 +1,19 @@
-//! The targets to which the benchmarks send batches and reads.
+//! Starts an in-process cluster with the state machine of the benchmarks, and reads from it.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle::{
-    Batch, BatchError, Client, ClientError, CommittedBatch, Config, Consistency, NodeHandle,
-    NodeId, Pending, ProposeError, QueryError, ShardId,
+    Config, Consistency, NodeHandle, NodeId, Pending, ProposeError, QueryError, ShardId,
 };
 use futures_util::TryFutureExt;
 use futures_util::future::MapErr;
 
 use super::machine;
-pub use crate::harness::cluster::{Cluster, StartError};
+use crate::harness::cluster::Cluster;
 use crate::harness::drive::Target;
+use crate::harness::error::HarnessError;
 use crate::harness::wait::block_on;
 
 /// How long a leader may take to answer a query.
@@ -30,79 +30,9 @@ impl Cluster {
         cores: u16,
         shards: u32,
         adjust: impl Fn(&mut Config),
-    ) -> Result<Self, StartError> {
+    ) -> Result<Self, HarnessError> {
         Self::start_with(dir, (nodes, cores, shards), adjust, machine::plain)
-    }
-}
-
-/// Fills a batch with `commands` copies of `payload`, one by one as an application would.
-pub fn fill_batch(commands: usize, payload: &[u8]) -> Batch {
-    let mut batch = Batch::with_capacity(commands, commands * payload.len());
-    for _ in 0..commands {
-        batch.push(payload);
-    }
-    batch
-}
-
-/// A `Target` that proposes batches to the cluster.
-pub struct Batches<'a> {
-    /// The cluster.
-    pub cluster: &'a Cluster,
-    /// Commands in each batch.
-    pub commands: usize,
-}
-
-impl Target for Batches<'_> {
-    type Reply = CommittedBatch;
-    type Error = BatchError;
-    type Answer = Pending<CommittedBatch, BatchError>;
-
-    fn request(&self, node: usize, shard: ShardId, payload: Bytes) -> Self::Answer {
-        self.cluster.handles()[node].propose_batch(shard, fill_batch(self.commands, &payload))
-    }
-
-    fn place(&self, id: NodeId) -> Option<usize> {
-        self.cluster.place(id)
-    }
-
-    fn nodes(&self) -> usize {
-        self.cluster.nodes()
-    }
-
-    fn commands(&self) -> u64 {
-        self.commands as u64
-    }
-
-    fn probe(&self, node: usize, shard: ShardId) -> Self::Answer {
-        self.cluster.handles()[node].propose_batch(shard, fill_batch(1, &[]))
-    }
-}
-
-/// A `Target` that proposes batches through a `Client`.
-pub struct ClientBatches<'a> {
-    /// The client.
-    pub client: &'a Client,
-    /// Commands in each batch.
-    pub commands: usize,
-    /// The command with which the batches are filled.
-    pub command: Vec<u8>,
-}
-
-impl Target for ClientBatches<'_> {
-    type Reply = CommittedBatch;
-    type Error = BatchError<ClientError>;
-    type Answer = Pending<CommittedBatch, Self::Error>;
-
-    fn request(&self, _: usize, shard: ShardId, _: Bytes) -> Self::Answer {
-        self.client.propose_batch(shard, fill_batch(self.commands, &self.command))
-    }
-
-    fn commands(&self) -> u64 {
-        self.commands as u64
-    }
-
-    fn probe(&self, _: usize, shard: ShardId) -> Self::Answer {
-        self.client.propose_batch(shard, fill_batch(1, &self.command))
+            .map_err(HarnessError::Start)
     }
 }
 

@@ -13,21 +13,12 @@ use crate::scratch::ScratchError;
 /// The reason that a run has no valid result.
 #[derive(Debug, Error)]
 pub enum RunError {
-    /// The options are incompatible.
-    #[error("{0}")]
-    Options(String),
     /// The data directory cannot be created.
     #[error(transparent)]
     Dir(#[from] ScratchError),
     /// The baseline cannot be measured.
     #[error(transparent)]
     Baseline(#[from] BaselineError),
-    /// The cluster does not start.
-    #[error("cannot start the cluster: {0}")]
-    Start(Box<dyn std::error::Error + Send + Sync>),
-    /// One of several clusters does not start.
-    #[error("cannot start a cluster: {0}")]
-    StartOne(Box<dyn std::error::Error + Send + Sync>),
     /// Requests failed with an error other than a redirect.
     #[error("{count} {requests} failed: {kind}")]
     Failed {

@@ -9,7 +9,7 @@
 use std::fs::File;
 use std::hint::black_box;
 use std::io::{self, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,6 +22,7 @@ use rustix::fs::{OFlags, fcntl_setfl};
 use serde::Serialize;
 use thiserror::Error;
 
+use super::baseline::connected_pair;
 use crate::ending::check_interrupt;
 use crate::harness::meter::{Rate, processor_time};
 use crate::interrupt;
@@ -113,15 +114,6 @@ fn batch_sizes(in_flight: usize, value_bytes: usize) -> impl Iterator<Item = usi
     let most = BATCH_BYTES_MAX / (LENGTH_BYTES + value_bytes);
     let shares = (0..GROUPS).map(move |group| (in_flight + group) / GROUPS);
     shares.filter(|&commands| commands > 0).map(move |commands| commands.min(most))
-}
-
-fn connected_pair() -> io::Result<(TcpStream, TcpStream)> {
-    let listener = TcpListener::bind("127.0.0.1:0")?;
-    let near = TcpStream::connect(listener.local_addr()?)?;
-    let (far, _) = listener.accept()?;
-    near.set_nodelay(true)?;
-    far.set_nodelay(true)?;
-    Ok((near, far))
 }
 
 #[derive(Default)]

@@ -20,7 +20,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use coracle::{BATCH_BYTES_MAX, PAYLOAD_BYTES_MAX};
+use coracle::{BATCH_BYTES_MAX, Batch, PAYLOAD_BYTES_MAX};
 use serde::Serialize;
 
 use crate::harness::drive::{Demand, Plan, drive_with_marks};
@@ -29,15 +29,14 @@ use crate::harness::measure::{OnMark, measure};
 use crate::harness::meter::{Driven, Rate};
 use crate::harness::options::RunArgs;
 use crate::harness::results::Results;
+use crate::harness::sender::Load;
 use crate::harness::serve::{self, ServeArgs};
 use crate::harness::site::Site;
 use crate::harness::workload::plain_prefix;
-pub use crate::harness::{drive, meter};
 use crate::interrupt;
 use crate::report::write_json;
 use crate::scratch::scratch;
 use baseline::Baseline;
-use cluster::{Batches, ClientBatches, fill_batch};
 use error::RunError;
 use machine::{FILLER, SEQUENCE_BYTES};
 use outcome::{Mismatch, Outcome};
@@ -149,7 +148,7 @@ pub fn run(args: &EmbeddedArgs) -> Result<(), RunError> {
     if let Some(Command::Serve(args)) = &args.command {
         return Ok(serve::run(args, machine::ordered)?);
     }
-    args.check().map_err(RunError::Options)?;
+    args.check().map_err(HarnessError::Options)?;
     args.run.check_outputs()?;
     match measure_and_report(args) {
         Err(RunError::Harness(HarnessError::Interrupted)) => Ok(()),
@@ -226,20 +225,34 @@ fn load(
     mark: OnMark<'_>,
 ) -> Result<Driven, HarnessError> {
     plan.demand.value_bytes = args.value_bytes;
-    Ok(match (site, args.run.batch.map(|batch| batch as usize)) {
-        (Site::InProcess(cluster), None) => drive_with_marks(cluster, plan, mark)?,
-        (Site::InProcess(cluster), Some(commands)) => {
-            drive_with_marks(&Batches { cluster, commands }, plan, mark)?
+    let Some(commands) = args.run.batch else {
+        return Ok(match site {
+            Site::InProcess(cluster) => drive_with_marks(cluster, plan, mark)?,
+            Site::Children(_, client) | Site::Remote(client) => {
+                produce(client, plan, &tallies::read(client)?, mark)?
+            }
+        });
+    };
+    let load = Load { site, plan, mark, commands: commands.into() };
+    let mut command = vec![FILLER; args.value_bytes];
+    match site {
+        Site::InProcess(cluster) => load.drive(|node, shard, count| {
+            cluster.handles()[node].propose_batch(shard, fill_batch(count, &command))
+        }),
+        Site::Children(_, client) | Site::Remote(client) => {
+            command.splice(..0, plain_prefix(site.has_sessions()?));
+            load.drive(|_, shard, count| client.propose_batch(shard, fill_batch(count, &command)))
         }
-        (Site::Children(_, client) | Site::Remote(client), None) => {
-            produce(client, plan, &tallies::read(client)?, mark)?
-        }
-        (Site::Children(_, client) | Site::Remote(client), Some(commands)) => {
-            let mut command = plain_prefix(site.has_sessions()?).to_vec();
-            command.resize(command.len() + args.value_bytes, FILLER);
-            drive_with_marks(&ClientBatches { client, commands, command }, plan, mark)?
-        }
-    })
+    }
+}
+
+/// Fills a batch with `commands` copies of `payload`, one by one as an application would.
+fn fill_batch(commands: usize, payload: &[u8]) -> Batch {
+    let mut batch = Batch::with_capacity(commands, commands * payload.len());
+    for _ in 0..commands {
+        batch.push(payload);
+    }
+    batch
 }
 
 /// Measures the floor. Returns `None` after an interrupt, or after it has printed an error.

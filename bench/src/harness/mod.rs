@@ -17,6 +17,7 @@ mod processes;
 pub mod program;
 pub mod results;
 pub mod schedule;
+pub mod sender;
 pub mod serve;
 pub mod site;
 mod stall;

@@ -1,20 +1,17 @@
 //! Turns the command generator of a library user into requests for the driver.
 
-use std::cell::RefCell;
 use std::fmt::Debug;
 
 use bytes::{Bytes, BytesMut};
 use coracle::sessions::Entry;
-use coracle::{Batch, NodeId, ShardId, typed};
+use coracle::{Batch, ShardId, typed};
 use serde::{Deserialize, Serialize};
 
-use super::drive::{Plan, Target, drive_with_marks};
 use super::error::HarnessError;
-use super::failure::Failure;
-use super::measure::{OnMark, measure};
-use super::meter::Driven;
+use super::measure::measure;
 use super::options::RunArgs;
 use super::results::Results;
+use super::sender::Load;
 use super::site::Site;
 
 /// Size of the buffers from which single commands are sliced, to avoid an allocation for each.
@@ -164,66 +161,5 @@ impl<G: FnMut(Next, &mut Vec<u8>)> Commands<G> {
             batch.push(&self.command);
         }
         batch
-    }
-}
-
-/// One load of a site, in requests of `commands` commands.
-struct Load<'a, 'b> {
-    site: &'a Site,
-    plan: Plan,
-    mark: OnMark<'b>,
-    commands: u64,
-}
-
-impl Load<'_, '_> {
-    /// Runs the load. `send` gets the index of a node, a shard and a number of commands.
-    fn drive<A, T, E>(
-        self,
-        send: impl FnMut(usize, ShardId, usize) -> A,
-    ) -> Result<Driven, HarnessError>
-    where
-        A: Future<Output = Result<T, E>> + Unpin,
-        E: Into<Failure> + ToString,
-    {
-        let target = Sender { site: self.site, commands: self.commands, send: RefCell::new(send) };
-        Ok(drive_with_marks(&target, self.plan, self.mark)?)
-    }
-}
-
-/// A [`Target`] that generates its own commands, and so ignores the driver's payloads.
-struct Sender<'a, S> {
-    site: &'a Site,
-    commands: u64,
-    send: RefCell<S>,
-}
-
-impl<S, A, T, E> Target for Sender<'_, S>
-where
-    S: FnMut(usize, ShardId, usize) -> A,
-    A: Future<Output = Result<T, E>> + Unpin,
-    E: Into<Failure> + ToString,
-{
-    type Reply = T;
-    type Error = E;
-    type Answer = A;
-
-    fn request(&self, node: usize, shard: ShardId, _: Bytes) -> A {
-        self.send.borrow_mut()(node, shard, self.commands as usize)
-    }
-
-    fn place(&self, id: NodeId) -> Option<usize> {
-        if let Site::InProcess(cluster) = self.site { cluster.place(id) } else { None }
-    }
-
-    fn nodes(&self) -> usize {
-        if let Site::InProcess(cluster) = self.site { cluster.nodes() } else { 1 }
-    }
-
-    fn commands(&self) -> u64 {
-        self.commands
-    }
-
-    fn probe(&self, node: usize, shard: ShardId) -> A {
-        self.send.borrow_mut()(node, shard, 1)
     }
 }

@@ -1,0 +1,81 @@
+//! Loads a [`Site`] with the requests that a closure sends.
+
+use std::cell::RefCell;
+
+use bytes::Bytes;
+use coracle::{NodeId, ShardId};
+
+use super::drive::{Plan, Target, drive_with_marks};
+use super::error::HarnessError;
+use super::failure::Failure;
+use super::measure::OnMark;
+use super::meter::Driven;
+use super::site::Site;
+
+/// One load of a site, in requests of `commands` commands.
+pub struct Load<'a, 'b> {
+    /// The cluster.
+    pub site: &'a Site,
+    /// The size and the timing of the load.
+    pub plan: Plan,
+    /// The receiver of the marks.
+    pub mark: OnMark<'b>,
+    /// Commands in each request.
+    pub commands: u64,
+}
+
+impl Load<'_, '_> {
+    /// Runs the load. `send` gets the index of a node, a shard and a number of commands.
+    ///
+    /// # Errors
+    /// [`HarnessError::Drive`].
+    pub fn drive<A, T, E>(
+        self,
+        send: impl FnMut(usize, ShardId, usize) -> A,
+    ) -> Result<Driven, HarnessError>
+    where
+        A: Future<Output = Result<T, E>> + Unpin,
+        E: Into<Failure> + ToString,
+    {
+        let target = Sender { site: self.site, commands: self.commands, send: RefCell::new(send) };
+        Ok(drive_with_marks(&target, self.plan, self.mark)?)
+    }
+}
+
+/// A [`Target`] that generates its own commands, and so ignores the driver's payloads.
+struct Sender<'a, S> {
+    site: &'a Site,
+    commands: u64,
+    send: RefCell<S>,
+}
+
+impl<S, A, T, E> Target for Sender<'_, S>
+where
+    S: FnMut(usize, ShardId, usize) -> A,
+    A: Future<Output = Result<T, E>> + Unpin,
+    E: Into<Failure> + ToString,
+{
+    type Reply = T;
+    type Error = E;
+    type Answer = A;
+
+    fn request(&self, node: usize, shard: ShardId, _: Bytes) -> A {
+        self.send.borrow_mut()(node, shard, self.commands as usize)
+    }
+
+    fn place(&self, id: NodeId) -> Option<usize> {
+        if let Site::InProcess(cluster) = self.site { cluster.place(id) } else { None }
+    }
+
+    fn nodes(&self) -> usize {
+        if let Site::InProcess(cluster) = self.site { cluster.nodes() } else { 1 }
+    }
+
+    fn commands(&self) -> u64 {
+        self.commands
+    }
+
+    fn probe(&self, node: usize, shard: ShardId) -> A {
+        self.send.borrow_mut()(node, shard, 1)
+    }
+}
