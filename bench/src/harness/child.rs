@@ -57,8 +57,8 @@ pub fn run(args: &NodesArgs, machines: impl Machines) -> Result<(), HarnessError
     let node = nodes.first().ok_or(HarnessError::Options("there is no such node".to_owned()))?;
     let profile = profile.then(|| Profile::start(&flame_file)).transpose()?;
     watch_leader(&node.handle(), |leader| {
-        // The parent may read the file at any time.
-        let new_file = leader_file.with_extension("new");
+        // The parent may read the file at any time, and the other children write it too.
+        let new_file = leader_file.with_extension(std::process::id().to_string());
         std::fs::write(&new_file, leader.0.to_string())
             .and_then(|()| std::fs::rename(&new_file, &leader_file))
             .map_err(|source| HarnessError::File { path: leader_file.clone(), source })
