@@ -17,9 +17,45 @@ use crate::report::JsonError;
 const LEGEND: &str =
     r#""StartTimestamp","Interval_Length","Interval_Max","Interval_Compressed_Histogram""#;
 
+/// The file of `--hdr-log`, if there is one. A write error does not stop the run.
+pub struct LatencyLog {
+    log: Result<Option<IntervalLog>, JsonError>,
+    /// The end of the last interval. The steps of a sweep follow each other without gaps.
+    end: Duration,
+}
+
+impl LatencyLog {
+    /// Creates the file. Without a `path`, the log does nothing.
+    ///
+    /// # Errors
+    /// [`JsonError::Write`].
+    pub fn create(path: Option<&Path>) -> Result<Self, JsonError> {
+        let log = path.map(IntervalLog::create).transpose()?;
+        Ok(Self { log: Ok(log), end: Duration::ZERO })
+    }
+
+    /// Appends an interval of `length`.
+    pub fn write(&mut self, length: Duration, latencies_ns: &Histogram<u64>) {
+        if let Ok(Some(log)) = &mut self.log
+            && let Err(error) = log.write(self.end, length, latencies_ns)
+        {
+            self.log = Err(error);
+        }
+        self.end += length;
+    }
+
+    /// Closes the file.
+    ///
+    /// # Errors
+    /// The first write error.
+    pub fn finish(self) -> Result<(), JsonError> {
+        self.log.map(drop)
+    }
+}
+
 /// An open interval log. Each interval is written at once, so the file is always complete.
 #[derive(Debug)]
-pub struct IntervalLog {
+struct IntervalLog {
     path: PathBuf,
     file: File,
     has_header: bool,
@@ -31,7 +67,7 @@ impl IntervalLog {
     ///
     /// # Errors
     /// [`JsonError::Write`].
-    pub fn create(path: &Path) -> Result<Self, JsonError> {
+    fn create(path: &Path) -> Result<Self, JsonError> {
         let file = File::create(path).map_err(|source| JsonError::at(path, source))?;
         Ok(Self { path: path.to_owned(), file, has_header: false })
     }
@@ -41,7 +77,7 @@ impl IntervalLog {
     ///
     /// # Errors
     /// [`JsonError::Write`].
-    pub fn write(
+    fn write(
         &mut self,
         start: Duration,
         length: Duration,
@@ -92,11 +128,10 @@ mod tests {
         let mut written = [latency_histogram(), latency_histogram()];
         written[0].record_n(50_000, 99).unwrap();
         written[0].record(7_000_000).unwrap();
-        let mut log = IntervalLog::create(file.path()).unwrap();
+        let mut log = LatencyLog::create(Some(file.path())).unwrap();
         let length = Duration::from_millis(500);
-        for (number, latencies) in (0..).zip(&written) {
-            log.write(length * number, length, latencies).unwrap();
-        }
+        written.iter().for_each(|latencies| log.write(length, latencies));
+        log.finish().unwrap();
 
         let bytes = std::fs::read(file.path()).unwrap();
         let entries = Vec::from_iter(IntervalLogIterator::new(&bytes).map(Result::unwrap));

@@ -52,6 +52,7 @@
 //! Child processes run your `main` again with other arguments, so do nothing before the call that
 //! must happen only once.
 
+mod busy;
 mod cli;
 mod compare;
 mod embedded;
@@ -80,6 +81,7 @@ mod sweep;
 mod testing;
 mod tiers;
 mod transfer;
+mod trend;
 mod wal;
 
 #[doc(hidden)]

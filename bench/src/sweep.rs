@@ -125,6 +125,9 @@ pub struct Sweep {
     best_per_second: Option<u64>,
     #[serde(skip)]
     is_interrupted: bool,
+    /// Whether an error has ended the sweep early.
+    #[serde(skip)]
+    has_failed: bool,
 }
 
 /// No step of a sweep counts.
@@ -137,25 +140,31 @@ pub struct NoRate(String);
 /// `measure(None)` must run a closed loop, and `measure(Some(rate))` an open loop. An interrupt
 /// ends the sweep, and discards the step that it has cut short.
 ///
-/// # Errors
-/// Returns the first error of `measure`, after printing the steps before it.
+/// The first error of `measure` also ends the sweep. It is returned with the steps before it.
 pub fn run<E>(
     args: &SweepArgs,
     measure: impl FnMut(Option<f64>) -> Result<Step, E>,
-) -> Result<Sweep, E> {
+) -> (Sweep, Result<(), E>) {
     let mut sweep = Sweep::new(args);
     let result = page::muted(|| sweep.climb(measure, interrupt::is_requested));
     if sweep.capacity.is_some() || !sweep.steps.is_empty() {
         report::print(&sweep.render());
         sweep.plot();
     }
-    result.map(|()| sweep)
+    (sweep, result)
 }
 
 impl Sweep {
     fn new(args: &SweepArgs) -> Self {
         let (asked, steps) = (args.clone(), Vec::new());
-        Self { asked, capacity: None, steps, best_per_second: None, is_interrupted: false }
+        Self {
+            asked,
+            capacity: None,
+            steps,
+            best_per_second: None,
+            is_interrupted: false,
+            has_failed: false,
+        }
     }
 
     fn climb<E>(
@@ -166,6 +175,7 @@ impl Sweep {
         let mut measure = |rate: Option<u64>| {
             let step = measure(rate.map(|rate| rate as f64));
             self.is_interrupted = is_interrupted();
+            self.has_failed = step.is_err();
             if self.is_interrupted { Ok(None) } else { step.map(Some) }
         };
         let highest = match self.asked.sweep_max {
@@ -252,6 +262,8 @@ impl Sweep {
         }
         if self.is_interrupted {
             text += "the sweep was interrupted, so the higher rates were not measured\n";
+        } else if self.has_failed {
+            text += "an error ended the sweep, so the higher rates were not measured\n";
         } else if self.steps.last().is_some_and(|last| last.verdict == Verdict::Sustained) {
             text += "the last step was sustained; try a higher --sweep-max\n";
         }
@@ -346,5 +358,13 @@ mod tests {
         found.climb(measure, || calls.get() == 4).unwrap();
         assert_eq!((found.steps.len(), calls.get()), (2, 4));
         found.check().unwrap();
+    }
+
+    #[test]
+    fn an_error_keeps_the_complete_steps() {
+        let measure = |rate| if rate < Some(250.0) { Ok(model(rate)) } else { Err("broken") };
+        let (found, ending) = run(&arguments(""), measure);
+        assert_eq!((found.steps.len(), ending), (2, Err("broken")));
+        assert!(found.conclusion().contains("an error ended the sweep"));
     }
 }

@@ -74,6 +74,21 @@ fn a_failed_run_replaces_earlier_results_but_a_wrong_path_does_not() {
 }
 
 #[test]
+fn a_failed_load_replaces_earlier_results_but_wrong_options_do_not() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    for name in ["json", "html"] {
+        fs::write(dir.join(name), "earlier").unwrap();
+    }
+    let line = "embedded --json json --html html";
+    expect(dir, &format!("{line} --batch 7"), 1, "multiple of --batch");
+    expect(dir, &format!("{line} --hdr-log no/log"), 1, "no/log");
+    assert_eq!(read(dir, "json") + &read(dir, "html"), "earlierearlier");
+    expect(dir, &format!("{line} --dir json/data"), 1, "json/data");
+    assert!(read(dir, "json").contains("\"error\"") && read(dir, "html").contains("Failed: "));
+}
+
+#[test]
 fn the_suite_writes_a_page_and_json_that_compare_reads() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();

@@ -23,8 +23,9 @@ use serde::Serialize;
 use thiserror::Error;
 
 use super::baseline::connected_pair;
+use crate::busy::processor_time;
 use crate::ending::check_interrupt;
-use crate::harness::meter::{Rate, processor_time};
+use crate::harness::meter::Rate;
 use crate::interrupt;
 
 /// Number of leader-and-follower groups that run concurrently and share the commands in flight.

@@ -165,26 +165,28 @@ fn measure_and_report(args: &EmbeddedArgs) -> Result<(), RunError> {
     let stopped = site.stop(&args.run);
     let Ok((results, growth)) = measured else { return Ok(stopped.and(measured.map(drop))?) };
     let dir = dir.filter(|_| !interrupt::is_requested());
-    if let Some((raw, dir)) = raw.as_mut().zip(dir)
-        && let Some(after) = measure_baseline(dir)?
-    {
-        raw.add(&after);
+    let mut second_baseline = Ok(());
+    if let Some((raw, dir)) = raw.as_mut().zip(dir) {
+        second_baseline =
+            measure_baseline(dir).map(|after| after.iter().for_each(|it| raw.add(it)));
     }
     // The floor is a closed loop, so it says nothing about a run at a given rate.
     let wants_floor = !args.no_floor && args.run.rate.is_none() && !args.run.sweep.is_on();
     let dir = dir.filter(|_| wants_floor && !interrupt::is_requested());
     let floor = dir.and_then(|dir| run_floor(args, dir));
     let load = (args.value_bytes, args.via());
-    let outcome = Outcome::new(load, results, growth, raw.as_ref(), floor);
+    let mut outcome = Outcome::new(load, results, growth, raw.as_ref(), floor);
     outcome.print();
     write_json(args.run.json.as_deref(), &outcome)?;
     stopped?;
+    outcome.results.error.take().map_or(Ok(()), Err)?;
     let counts = outcome.check();
     // Failed commands explain why a cluster does not report its tallies.
     if matches!(counts, Ok(()) | Err(Mismatch::Unchecked)) {
         outcome.results.check()?;
     }
-    Ok(counts?)
+    counts?;
+    second_baseline
 }
 
 fn measure_baseline(dir: &Path) -> Result<Option<Baseline>, RunError> {

@@ -74,9 +74,18 @@ pub enum HarnessError {
     /// No command was acknowledged in the measured time.
     #[error("nothing was committed in the measured time: lower --in-flight, or raise --seconds")]
     NothingMeasured,
-    /// The outage after a fault lasted until the end of the run.
-    #[error("shard 0 did not commit again after the fault: inject it earlier, or raise --seconds")]
+    /// Commands were failing or stalled at the end of a run with a fault.
+    #[error(
+        "the cluster had not recovered from the fault at the end of the run: inject it earlier, \
+         or raise --seconds"
+    )]
     NoRecovery,
+    /// The cluster has stopped working during a sweep.
+    #[error(
+        "commands failed in the last step of the sweep, and the cluster did not commit \
+         afterwards ({0}); check that the nodes run"
+    )]
+    Outage(String),
     /// The fault could not be injected.
     #[error("no fault was injected, because no leader of shard 0 was known")]
     NoFault,

@@ -5,12 +5,17 @@ use std::time::Duration;
 use clap::{Args, value_parser};
 use serde::Serialize;
 
-use super::meter::Mark;
+use super::meter::{Driven, Mark};
 use super::processes::Processes;
 use super::stall::Stall;
+use crate::report::median;
 
 /// How long a leader is paused by default.
 const PAUSE_SECONDS: u32 = 5;
+/// The shortest stall at the end of a run that counts as a new outage.
+const RELAPSE_MIN: Duration = Duration::from_secs(2);
+/// How many times longer than a normal stall that stall must also be.
+const RELAPSE_FACTOR: f64 = 4.0;
 
 /// The fault to inject.
 #[derive(Args, Clone, Debug)]
@@ -71,7 +76,7 @@ pub struct Fault {
     /// The longest time without a commit in shard 0 after the fault, as the client saw it. Counts
     /// only the time in which a command for the shard was due and unanswered.
     pub outage_seconds: f64,
-    /// Whether the shard committed again before the end of the run.
+    /// Whether the shard committed again, and the cluster still worked at the end of the run.
     pub recovered: bool,
 }
 
@@ -96,16 +101,30 @@ pub struct Injector<'a> {
     injected: Option<(u16, u64)>,
     is_paused: bool,
     longest: Stall,
+    /// The length of the longest stall of each second that had a commit.
+    stalls: Vec<Duration>,
 }
 
 impl<'a> Injector<'a> {
     /// Creates the injector for one run.
     pub fn new(args: &'a FaultArgs, processes: &'a Processes) -> Self {
-        Self { args, processes, injected: None, is_paused: false, longest: Stall::default() }
+        Self {
+            args,
+            processes,
+            injected: None,
+            is_paused: false,
+            longest: Stall::default(),
+            stalls: Vec::new(),
+        }
     }
 
     /// Advances to `mark`. Returns the fault if it was injected just now.
     pub fn follow(&mut self, mark: Mark<'_>) -> Option<Fault> {
+        if let Mark::Second(_, interval) = mark
+            && !interval.stall.length.is_zero()
+        {
+            self.stalls.push(interval.stall.length);
+        }
         let Some((node, second)) = self.injected else {
             let Mark::Second(number, _) = mark else { return None };
             return self.inject_if_due(number);
@@ -132,8 +151,14 @@ impl<'a> Injector<'a> {
         self.fault()
     }
 
+    /// Returns the fault, if it was injected, with its effect on the run that ended as `driven`.
+    pub fn finish(self, driven: &Driven) -> Option<Fault> {
+        let recovered = has_recovered(self.longest, &self.stalls, driven);
+        self.fault().map(|fault| Fault { recovered, ..fault })
+    }
+
     /// Returns the fault, if it has been injected, with the outage so far.
-    pub fn fault(&self) -> Option<Fault> {
+    fn fault(&self) -> Option<Fault> {
         self.injected.map(|(node, second)| Fault {
             leader: if self.args.pause_leader.is_some() { "paused" } else { "killed" },
             node,
@@ -143,5 +168,34 @@ impl<'a> Injector<'a> {
             outage_seconds: self.longest.length.as_secs_f64(),
             recovered: !self.longest.is_open,
         })
+    }
+}
+
+/// Returns true if the `outage` is over, and commands were neither failing nor stalled at the end.
+/// The median of the other `stalls` is taken as normal, so that a slow cluster does not fail.
+fn has_recovered(outage: Stall, stalls: &[Duration], driven: &Driven) -> bool {
+    let others = stalls.iter().filter(|&&length| length < outage.length);
+    let normal = median(others.map(Duration::as_secs_f64)).unwrap_or(0.0);
+    let limit = RELAPSE_MIN.max(Duration::from_secs_f64(normal * RELAPSE_FACTOR));
+    !outage.is_open && !driven.ends_in_failure && driven.last_stall < limit
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cluster_that_stops_again_has_not_recovered_but_a_slow_one_has() {
+        let ms = Duration::from_millis;
+        let recovered = |is_open, normal, last, ends_in_failure| {
+            let outage = Stall { from: ms(1000), to: ms(6000), length: ms(5000), is_open };
+            let driven = Driven { last_stall: ms(last), ends_in_failure, ..Driven::default() };
+            has_recovered(outage, &[ms(normal), outage.length], &driven)
+        };
+        assert!(recovered(false, 10, 900, false), "a short delay");
+        assert!(recovered(false, 1500, 3000, false), "a slow cluster");
+        assert!(!recovered(false, 10, 3000, false), "a second outage");
+        assert!(!recovered(false, 10, 10, true), "failing commands");
+        assert!(!recovered(true, 1500, 5000, false), "the outage continues");
     }
 }

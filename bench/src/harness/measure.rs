@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use super::drive::Plan;
+use super::drive::{Demand, Plan};
 use super::error::HarnessError;
 use super::fault::Injector;
-use super::meter::{Driven, Interval, Mark};
+use super::meter::{Driven, Mark};
 use super::options::RunArgs;
 use super::processes::Processes;
 use super::results::{Results, Second};
 use super::site::Site;
 use crate::flame::Profile;
-use crate::interval_log::IntervalLog;
+use crate::interval_log::LatencyLog;
 use crate::report::{Progress, grouped, micros};
-use crate::{page, sweep};
+use crate::{interrupt, page, sweep};
 
 /// Receives the marks of a load.
 pub type OnMark<'a> = &'a mut dyn FnMut(Mark<'_>);
@@ -21,8 +21,8 @@ pub type OnMark<'a> = &'a mut dyn FnMut(Mark<'_>);
 /// Measures `load` as `args` ask: once, or once per step of a sweep.
 ///
 /// # Errors
-/// Fails if the load cannot begin or a file cannot be written. [`Results::check`] reports the
-/// commands that failed.
+/// Fails if nothing could be measured. Later errors are in [`Results::error`], and
+/// [`Results::check`] reports the commands that failed.
 pub fn measure(
     args: &RunArgs,
     site: &Site,
@@ -31,32 +31,55 @@ pub fn measure(
     let own_profile = args.flamegraph.as_deref().filter(|_| site.processes().is_none());
     let profile = own_profile.map(Profile::start).transpose()?;
     let plan = args.plan(site.shards());
-    let results = if args.sweep.is_on() {
-        run_sweep(args, |rate| measure_once(args, site, Plan { rate, ..plan }, &mut load))?
+    let mut results = if args.sweep.is_on() {
+        run_sweep(args, site, plan, &mut load)?
     } else {
         measure_once(args, site, plan, &mut load)?
     };
-    profile.map_or(Ok(()), Profile::write)?;
+    results.defer(profile.map_or(Ok(()), Profile::write));
     Ok(results)
 }
 
 /// Returns the results of the sweep's first load, with all steps attached.
 fn run_sweep(
     args: &RunArgs,
-    mut measure: impl FnMut(Option<f64>) -> Result<Results, HarnessError>,
+    site: &Site,
+    plan: Plan,
+    load: &mut impl FnMut(Plan, OnMark<'_>) -> Result<Driven, HarnessError>,
 ) -> Result<Results, HarnessError> {
-    let mut first: Option<Results> = None;
-    let sweep = sweep::run(&args.sweep, |rate| {
-        let results = measure(rate)?;
+    let (mut first, mut has_failures) = (None::<Results>, false);
+    let (sweep, ending) = sweep::run(&args.sweep, |rate| {
+        let results = measure_once(args, site, Plan { rate, ..plan }, load)?;
         let step = results.step();
+        has_failures = step.failed > 0;
         match &mut first {
             Some(first) => first.add_totals(&results),
             None => first = Some(results),
         }
-        Ok::<_, HarnessError>(step)
-    })?;
-    let mut results = first.ok_or(HarnessError::Interrupted)?;
+        Ok(step)
+    });
+    let Some(mut results) = first else {
+        return Err(ending.err().unwrap_or(HarnessError::Interrupted));
+    };
     results.sweep = Some(sweep);
+    // A sweep overloads the cluster on purpose, so failures alone are no outage.
+    if has_failures && ending.is_ok() && !interrupt::is_requested() {
+        eprintln!("sweep: checking that the cluster still commits");
+        let demand = Demand { warmup: Duration::ZERO, duration: Duration::ZERO, ..plan.demand };
+        let plan = Plan { demand, rate: Some(1.0), ..plan };
+        // Every load begins with one commit in each shard.
+        let outage = match load(plan, &mut |_| {}) {
+            Ok(driven) => {
+                let outage = (driven.committed_ever == 0).then(|| "no answer".to_owned());
+                let probe = (driven, Duration::ZERO);
+                results.add_totals(&Results::new(args, site, plan, probe, Vec::new(), None));
+                outage
+            }
+            Err(error) => Some(error.to_string()),
+        };
+        results.error = outage.filter(|_| !interrupt::is_requested()).map(HarnessError::Outage);
+    }
+    results.defer(ending);
     Ok(results)
 }
 
@@ -66,13 +89,7 @@ fn measure_once(
     plan: Plan,
     load: &mut impl FnMut(Plan, OnMark<'_>) -> Result<Driven, HarnessError>,
 ) -> Result<Results, HarnessError> {
-    let mut log = args.hdr_log.as_deref().map(IntervalLog::create).transpose()?;
-    let mut logged = Ok(());
-    let mut write_log = |length, interval: &Interval| {
-        if let Some(log) = log.as_mut().filter(|_| logged.is_ok()) {
-            logged = log.write(interval.start, length, &interval.latency);
-        }
-    };
+    let mut log = LatencyLog::create(args.hdr_log.as_deref())?;
     let mut injector = site.processes().map(|processes| Injector::new(&args.faults, processes));
     let children_time = || site.processes().map_or(Duration::ZERO, Processes::processor_time);
     let (mut children_used, mut timeline) = (Duration::ZERO, Vec::new());
@@ -83,17 +100,16 @@ fn measure_once(
             Mark::Begin => children_used = children_time(),
             Mark::End => children_used = children_time().saturating_sub(children_used),
             Mark::Second(number, interval) => {
-                write_log(Duration::from_secs(1), interval);
+                log.write(Duration::from_secs(1), &interval.latency);
                 let second = Second::new(number, interval, fault.map(|fault| fault.action()));
                 show(&second, &progress);
                 timeline.push(second);
             }
-            Mark::Drained(length, interval) => write_log(length, interval),
+            Mark::Drained(length, interval) => log.write(length, &interval.latency),
         }
     })?;
     drop(progress);
-    logged?;
-    let fault = injector.and_then(|injector| injector.fault());
+    let fault = injector.and_then(|injector| injector.finish(&driven));
     if let Some(fault) = &fault {
         let label = format!("{}: outage of {}", fault.action(), fault.outage());
         page::mark(fault.outage_from, fault.outage_to, &label);
@@ -102,7 +118,9 @@ fn measure_once(
         timeline.iter().for_each(|second| page::rate("failed", second.second, second.failed));
     }
     page::distribution(page::DISTRIBUTION, "commit", &driven.latency);
-    Ok(Results::new(args, site, plan, (driven, children_used), timeline, fault))
+    let mut results = Results::new(args, site, plan, (driven, children_used), timeline, fault);
+    results.defer(log.finish());
+    Ok(results)
 }
 
 /// Shows one second on the terminal and in the charts.

@@ -4,22 +4,13 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
-use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
 
 use super::stall::{Stall, Waits};
-use super::trend::Trend;
+use crate::busy::{processor_time, thread_time};
 use crate::interrupt;
 use crate::latency::latency_histogram;
-
-/// Returns the processor time that all threads of this process have used, in user and kernel mode.
-pub fn processor_time() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
-}
-
-fn thread_time() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
-}
+use crate::trend::Trend;
 
 /// Throughput and its cost.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -74,16 +65,11 @@ pub struct Driven {
     pub retries: BTreeMap<String, u64>,
     /// Commands of the whole run that were applied, and for which a typed machine returned `Err`.
     pub machine_errors: u64,
-}
-
-impl Driven {
-    /// Returns the commands per second that the cluster served in an open loop at `rate`. Commands
-    /// that were in flight at the end lower the result only if their number was growing.
-    pub fn served_per_second(&self, rate: f64) -> f64 {
-        let mean = Rate::new(self.committed, self.elapsed, self.processor_time).commits_per_second;
-        // The mean is the higher one if the cluster caught up after a stall.
-        self.trend.per_second(self.elapsed).min(rate).max(mean)
-    }
+    /// How long shard 0 had been stalled at the end of the measurement.
+    pub last_stall: Duration,
+    /// Whether a command has failed, and no command that was due later has committed. False after
+    /// an interrupt, which abandons the last commands.
+    pub ends_in_failure: bool,
 }
 
 impl Default for Driven {
@@ -101,6 +87,8 @@ impl Default for Driven {
             errors: BTreeMap::new(),
             retries: BTreeMap::new(),
             machine_errors: 0,
+            last_stall: Duration::ZERO,
+            ends_in_failure: false,
         }
     }
 }
@@ -155,6 +143,10 @@ pub struct Meter {
     interval: Interval,
     /// The waits of the commands for shard 0.
     waits: Waits,
+    /// The latest time at which a committed command was due.
+    newest_committed: Option<Instant>,
+    /// The latest time at which a failed command was due.
+    newest_failed: Option<Instant>,
 }
 
 impl Default for Meter {
@@ -166,6 +158,8 @@ impl Default for Meter {
             counting: None,
             interval: Interval { start, ok: 0, failed: 0, latency, stall },
             waits: Waits::default(),
+            newest_committed: None,
+            newest_failed: None,
         }
     }
 }
@@ -174,6 +168,7 @@ impl Meter {
     /// Counts `commands` that were due at `started` and found committed at `now`.
     pub fn record(&mut self, commands: u64, started: Instant, now: Instant) {
         self.driven.committed_ever += commands;
+        self.newest_committed = self.newest_committed.max(Some(started));
         let Some(began) = self.began else { return };
         if self.counting.is_some() {
             self.driven.committed += commands;
@@ -186,6 +181,7 @@ impl Meter {
     /// Counts `commands` that were due at `started` and failed with an error of `kind` at `now`.
     pub fn record_failure(&mut self, kind: &str, commands: u64, started: Instant, now: Instant) {
         count(&mut self.driven.errors, kind, commands);
+        self.newest_failed = self.newest_failed.max(Some(started));
         if self.began.is_some() {
             self.interval.failed += commands;
             self.record_latency(commands, started, now);
@@ -266,6 +262,10 @@ impl Meter {
     pub fn finish(mut self, mut mark: impl FnMut(Mark<'_>)) -> Driven {
         if let Some(began) = self.began {
             self.interval.stall.keep_longer(self.waits.open());
+            self.driven.last_stall = self.waits.open().length;
+            self.driven.ends_in_failure = self.newest_failed.is_some()
+                && self.newest_failed >= self.newest_committed
+                && !interrupt::is_requested();
             let length = began.elapsed().saturating_sub(self.interval.start);
             mark(Mark::Drained(length, &self.interval));
             self.next_interval();
@@ -323,7 +323,8 @@ mod tests {
                 meter.record(1, at(due), at(commit_at(due)));
             }
             let driven = meter.finish(|_| {});
-            (driven.committed, driven.served_per_second(1000.0).round() as u64)
+            let served = driven.trend.served_per_second(driven.elapsed, 1000.0);
+            (driven.committed, served.round() as u64)
         };
         assert_eq!(served(|due| due + 200), (800, 1000));
         assert_eq!(served(|due| due * 2 + 200), (400, 500));
@@ -357,6 +358,22 @@ mod tests {
             });
             let (from, to) = (ms(from), ms(to));
             assert_eq!(stall, Some(Stall { from, to, length: to - from, is_open }));
+        }
+    }
+
+    #[test]
+    fn the_end_of_a_run_has_its_last_stall_and_the_outcome_of_its_newest_command() {
+        for (failed_due, ends_in_failure) in [(5, false), (650, true)] {
+            let (start, mut meter, ms) = (Instant::now(), Meter::default(), Duration::from_millis);
+            meter.advance(start, (start, ms(900)), |_| {});
+            meter.record(1, start + ms(10), start + ms(600));
+            meter.end_stall(start + ms(10), start + ms(600));
+            meter.end(start + ms(900), |_| {});
+            meter.record_failure("timed out", 1, start + ms(failed_due), start + ms(2000));
+            meter.note_wait(start + ms(failed_due), start + ms(2000));
+            let driven = meter.finish(|_| {});
+            assert_eq!(driven.last_stall, ms(900 - failed_due.max(600)));
+            assert_eq!(driven.ends_in_failure, ends_in_failure);
         }
     }
 }

@@ -21,6 +21,5 @@ pub mod sender;
 pub mod serve;
 pub mod site;
 mod stall;
-mod trend;
 pub mod wait;
 pub mod workload;

@@ -10,7 +10,7 @@ use coracle::tls::ConnectorArgs;
 use super::drive::{Demand, Plan};
 use super::error::HarnessError;
 use super::fault::FaultArgs;
-use crate::report::check_output;
+use crate::report::{begin_run, check_output};
 use crate::sweep::SweepArgs;
 
 /// Maximum number of proposals in flight. More would be refused as overloaded.
@@ -107,13 +107,16 @@ impl RunArgs {
         self.faults.check(self.nodes, self.seconds)
     }
 
-    /// Checks that the output files can be written.
+    /// Checks that the output files can be written, and begins the run. Call this after all other
+    /// checks of the options, because a later failure replaces the results of an earlier run.
     ///
     /// # Errors
     /// [`HarnessError::Output`].
     pub fn check_outputs(&self) -> Result<(), HarnessError> {
-        let paths = [&self.json, &self.hdr_log, &self.flamegraph];
-        Ok(paths.into_iter().try_for_each(|path| check_output(path.as_deref()))?)
+        for path in [&self.hdr_log, &self.flamegraph] {
+            check_output(path.as_deref())?;
+        }
+        Ok(begin_run(self.json.as_deref())?)
     }
 
     /// Returns the time after which a command has failed.

@@ -151,7 +151,8 @@ fn load(
     results.latency_table().print();
     results.print_warnings();
     write_json(args.json.as_deref(), &results)?;
-    stopped.and(results.check())
+    let verdict = results.check();
+    stopped.and(results.error.map_or(verdict, Err))
 }
 
 #[cfg(test)]
@@ -163,6 +164,9 @@ mod tests {
     use coracle::{Apply, PAYLOAD_BYTES_MAX, Sessions};
 
     use super::*;
+    use crate::harness::drive::DriveError;
+    use crate::harness::measure::measure;
+    use crate::harness::meter::Driven;
     use crate::testing::parse;
 
     type Applied = Arc<Mutex<Vec<Bytes>>>;
@@ -243,6 +247,45 @@ mod tests {
             results.latency.count, results.committed_ever,
             "with the failure, not the probe"
         );
+    }
+
+    #[test]
+    fn a_sweep_keeps_its_steps_and_fails_if_the_cluster_is_gone() {
+        let dir = tempfile::tempdir().unwrap();
+        let args = arguments("--sweep --sweep-steps 2 --sweep-max 2");
+        let (site, _) = start(&args, dir.path(), false);
+        let load = |committed_ever, failed| {
+            let mut driven = Driven { committed_ever, ..Driven::default() };
+            driven.errors.insert("timed out".to_owned(), failed);
+            Ok(driven)
+        };
+        let gone = || Err(DriveError::ShutDown.into());
+        let sweep = |later: Vec<Result<Driven, HarnessError>>| {
+            let mut loads = [load(1, 0)].into_iter().chain(later);
+            let results = measure(&args, &site, |_, _| loads.next().unwrap()).unwrap();
+            assert!(results.sweep.is_some() && loads.next().is_none());
+            (results.committed_ever, results.error)
+        };
+        assert!(matches!(sweep(vec![load(2, 0)]), (3, None)));
+        assert!(matches!(sweep(vec![load(2, 9), load(4, 0)]), (7, None)), "only overloaded");
+        for probe in [load(0, 1), gone()] {
+            assert!(matches!(sweep(vec![load(2, 9), probe]), (3, Some(HarnessError::Outage(_)))));
+        }
+        assert!(matches!(sweep(vec![gone()]), (1, Some(HarnessError::Drive(_)))));
+    }
+
+    #[test]
+    fn a_log_or_flame_graph_that_cannot_be_written_keeps_the_results() {
+        let _alone = crate::flame::ALONE.lock();
+        let dir = tempfile::tempdir().unwrap();
+        let (site, _) = start(&arguments("--shards 1"), dir.path(), false);
+        for option in ["--hdr-log", "--flamegraph"] {
+            let mut args = arguments(&format!("--in-flight 1 {option} /dev/full"));
+            args.seconds = 0;
+            let results = measure_raw(&args, &site, |_, _| {}).unwrap();
+            assert!(results.committed_ever > 0);
+            assert!(results.error.unwrap().to_string().contains("/dev/full"), "{option}");
+        }
     }
 
     #[test]

@@ -11,13 +11,12 @@ use super::fault::Fault;
 use super::meter::{Driven, Interval, Rate};
 use super::options::RunArgs;
 use super::site::Site;
+use crate::busy::BOTTLENECK_SHARE;
 use crate::interrupt;
 use crate::latency::LatencySummary;
 use crate::report::{self, Table, grouped};
 use crate::sweep::{Step, Sweep};
 
-/// The share of the time from which a busy load generator counts as the bottleneck.
-const BUSY_SHARE: f64 = 0.9;
 /// The share of the requested rate that an open loop must reach to have kept up.
 const KEPT_UP_SHARE: f64 = 0.95;
 
@@ -63,7 +62,7 @@ impl Generator {
         let client = driven.processor_time.saturating_sub(driven.sender_time);
         let busiest = if has_client { sender.max(client) } else { sender };
         let busy = if busiest.is_zero() { 0.0 } else { busiest.div_duration_f64(driven.elapsed) };
-        Self { busy: busy.min(1.0), is_bottleneck: busy >= BUSY_SHARE }
+        Self { busy: busy.min(1.0), is_bottleneck: busy >= BOTTLENECK_SHARE }
     }
 }
 
@@ -107,6 +106,9 @@ pub struct Results {
     expects_fault: bool,
     /// The steps of a sweep.
     pub sweep: Option<Sweep>,
+    /// The first error that left these results intact. It fails the run once they are reported.
+    #[serde(skip)]
+    pub error: Option<HarnessError>,
 }
 
 impl Results {
@@ -141,7 +143,9 @@ impl Results {
             committed: driven.committed,
             failed: driven.errors.values().sum(),
             rate,
-            served_per_second: plan.rate.map(|rate| driven.served_per_second(rate)),
+            served_per_second: plan
+                .rate
+                .map(|rate| driven.trend.served_per_second(driven.elapsed, rate)),
             latency: LatencySummary::from(&driven.latency),
             generator: Generator::new(&driven, !matches!(site, Site::InProcess(_))),
             errors: driven.errors,
@@ -153,6 +157,7 @@ impl Results {
             fault,
             expects_fault: args.faults.is_on(),
             sweep: None,
+            error: None,
         }
     }
 
@@ -171,6 +176,11 @@ impl Results {
         self.committed_ever += later.committed_ever;
         self.unknown_outcomes += later.unknown_outcomes;
         self.machine_errors += later.machine_errors;
+    }
+
+    /// Keeps the error of `result`, unless there is an earlier one.
+    pub fn defer(&mut self, result: Result<(), impl Into<HarnessError>>) {
+        self.error = self.error.take().or(result.err().map(Into::into));
     }
 
     /// Checks that the run has succeeded. Commands may fail only in a sweep or in a run with a

@@ -10,7 +10,7 @@ use super::cluster::{Machines, StartError};
 use super::error::HarnessError;
 use crate::flame::Profile;
 use crate::interrupt;
-use crate::report::check_output;
+use crate::report::{begin_run, check_output};
 
 /// Options of `serve`.
 #[derive(Args, Clone, Debug)]
@@ -29,6 +29,7 @@ pub struct ServeArgs {
 /// Fails if the node cannot start, or the flame graph cannot be written.
 pub fn run(args: &ServeArgs, machines: impl Machines) -> Result<(), HarnessError> {
     check_output(args.flamegraph.as_deref())?;
+    begin_run(None)?;
     let start = || -> Result<Node, StartError> {
         let config = Config::from_toml(&std::fs::read_to_string(&args.config)?)?;
         Ok(Node::builder(config, machines).start()?)

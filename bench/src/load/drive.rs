@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
-use super::busy::process_cpu_time;
 use super::error::LoadError;
 use super::plan::Plan;
 use super::stats::Stats;
 use super::worker::{self, Interval, WorkerReport};
+use crate::busy::processor_time;
 
 /// Longest time between two checks of whether the run must stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -33,7 +33,7 @@ pub fn drive(
     must_stop: impl Fn() -> bool,
     mut on_interval: impl FnMut(u64, &Stats),
 ) -> Result<Totals, LoadError> {
-    let cpu_before = process_cpu_time();
+    let cpu_before = processor_time();
     let (sender, intervals) = channel();
     let mut merger = Merger::new(plan.threads);
     let mut stats = Stats::new();
@@ -68,7 +68,7 @@ pub fn drive(
     let mut remainder = Stats::new();
     merger.open.values().for_each(|part| remainder.add(part));
     stats.add(&remainder);
-    Ok(Totals { stats, remainder, reports, cpu: process_cpu_time().saturating_sub(cpu_before) })
+    Ok(Totals { stats, remainder, reports, cpu: processor_time().saturating_sub(cpu_before) })
 }
 
 /// Adds up the intervals of the threads, which may end at different times.

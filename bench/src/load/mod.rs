@@ -25,7 +25,6 @@
 pub mod access;
 mod args;
 pub mod background;
-mod busy;
 pub mod client;
 mod drive;
 mod error;
@@ -68,11 +67,11 @@ use plan::{Plan, UNLIMITED};
 use prepare::prepare;
 use serde::Serialize;
 use spec::Spec;
-use timeline::{LatencyLog, Second};
+use timeline::Second;
 
 use crate::flame::Profile;
 use crate::interrupt;
-use crate::interval_log::IntervalLog;
+use crate::interval_log::LatencyLog;
 use crate::report::{self, Progress, grouped};
 use crate::sweep::{self, Sweep};
 
@@ -110,12 +109,12 @@ fn load(args: &LoadArgs, spec: &Spec) -> Result<(), LoadError> {
     if spec.preload {
         preload(&plan)?;
     }
-    let mut log = LatencyLog::new(args.hdr_log.as_deref().map(IntervalLog::create).transpose()?);
+    let mut log = LatencyLog::create(args.hdr_log.as_deref())?;
     let verdict = if args.sweep.is_on() {
-        let outcome = run_sweep(args, &plan, &mut log)?;
+        let (outcome, ending) = run_sweep(args, &plan, &mut log);
         report::print(&outcome.findings.render());
         report::write_json(args.json.as_deref(), &outcome)?;
-        outcome.findings.verdict().and(outcome.sweep.check().map_err(Into::into))
+        outcome.findings.verdict().and(ending).and(outcome.sweep.check().map_err(Into::into))
     } else {
         let mut outcome = execute(&plan, &mut log)?;
         outcome.print();
@@ -168,12 +167,12 @@ fn execute(plan: &Plan, log: &mut LatencyLog) -> Result<Outcome, LoadError> {
     let totals = drive(&plan, interrupt::is_requested, |number, stats| {
         let second = Second::new(number, stats);
         progress.step(whole_seconds(plan.warmup) + number, &second.line());
-        log.write(plan.interval, stats);
+        log.write(plan.interval, stats.latency());
         seconds.push(second);
     })?;
     if !totals.remainder.latency().is_empty() {
         let logged = plan.warmup + plan.interval * seconds.len() as u32;
-        log.write(plan.start.elapsed().saturating_sub(logged), &totals.remainder);
+        log.write(plan.start.elapsed().saturating_sub(logged), totals.remainder.latency());
     }
     Ok(Outcome::new(&plan, totals, seconds))
 }
@@ -187,28 +186,29 @@ struct SweepOutcome {
     findings: Findings,
 }
 
-/// Runs `plan` at each rate of the sweep. The check covers all steps.
+/// Runs `plan` at each rate of the sweep. The check covers all steps. Also returns the error of a
+/// step that has ended the sweep early.
 fn run_sweep(
     args: &LoadArgs,
     plan: &Plan,
     log: &mut LatencyLog,
-) -> Result<SweepOutcome, LoadError> {
+) -> (SweepOutcome, Result<(), LoadError>) {
     let asked = Asked::new(plan);
     report::print(&format!("{asked}\n"));
     let (mut findings, mut has_failures) = (Findings::default(), false);
-    let sweep = sweep::run(&args.sweep, |rate| {
+    let (sweep, ending) = sweep::run(&args.sweep, |rate| {
         let outcome = execute(&Plan { rate, ..plan.clone() }, log)?;
         outcome.findings.violations.iter().for_each(|more| findings.add_violations(more));
         has_failures = !outcome.errors.is_empty();
         let has_written = outcome.ok > outcome.reads;
         findings.outage = outcome.findings.outage.clone().filter(|_| !has_written);
-        Ok::<_, LoadError>(outcome.into_step())
-    })?;
+        Ok(outcome.into_step())
+    });
     // A sweep overloads the servers on purpose, so failures alone are no outage. It is one if no
     // write of the last step succeeded, or if the servers do not answer afterwards.
     if has_failures && findings.outage.is_none() {
         findings.outage = probe(plan);
     }
     findings.read_back(plan);
-    Ok(SweepOutcome { asked, sweep, findings })
+    (SweepOutcome { asked, sweep, findings }, ending)
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::time::Duration;
 
 use serde::Serialize;
 
@@ -13,13 +14,11 @@ use super::plan::Plan;
 use super::request::Recovery;
 use super::stats::Stats;
 use super::timeline::Second;
+use crate::busy::BOTTLENECK_SHARE;
 use crate::latency::LatencySummary;
 use crate::report::{self, Table, grouped, micros};
 use crate::sweep::Step;
 use crate::{interrupt, page};
-
-/// A load thread that is busy for this share of the time limits the results.
-const BUSY_MAX: f64 = 0.9;
 
 /// The parameters of a run.
 #[derive(Clone, Debug, Serialize)]
@@ -60,6 +59,9 @@ pub struct Outcome {
     pub late: u64,
     /// Successful requests per second.
     pub per_second: f64,
+    /// The throughput by which a sweep judges an open loop.
+    #[serde(skip)]
+    served_per_second: Option<f64>,
     /// Successful reads.
     pub reads: u64,
     /// Reads that found no value.
@@ -101,7 +103,8 @@ impl Outcome {
         plot(&stats, &progress);
         let measured_ns = reports.iter().map(|report| report.measured_ns).max().unwrap_or(0);
         let pause_ns = reports.iter().map(|report| report.longest_pause_ns).min().unwrap_or(0);
-        let seconds = measured_ns as f64 / 1e9;
+        let measured = Duration::from_nanos(measured_ns);
+        let seconds = measured.as_secs_f64();
         let busy = reports.iter().map(|report| report.busy).fold(0.0, f64::max);
         let recovery = reports.iter().map(|report| report.recovery);
         let failing = recovery.fold(Recovery::default(), Recovery::merge).still_failing();
@@ -118,6 +121,7 @@ impl Outcome {
             ok: stats.ok,
             late: stats.late,
             per_second: if measured_ns == 0 { 0.0 } else { stats.ok as f64 / seconds },
+            served_per_second: plan.rate.map(|rate| stats.trend.served_per_second(measured, rate)),
             reads: stats.reads,
             misses: stats.misses,
             service: LatencySummary::from(&stats.service),
@@ -131,7 +135,7 @@ impl Outcome {
             longest_pause_ms: pause_ns as f64 / 1e6,
             tool_cpu_seconds: cpu.as_secs_f64(),
             generator_busy: busy,
-            is_generator_bound: busy >= BUSY_MAX && stats.ok > 0,
+            is_generator_bound: busy >= BOTTLENECK_SHARE && stats.ok > 0,
             progress,
         }
     }
@@ -147,7 +151,7 @@ impl Outcome {
     /// Converts the result to a step of a sweep.
     pub fn into_step(self) -> Step {
         Step {
-            per_second: self.per_second,
+            per_second: self.served_per_second.unwrap_or(self.per_second),
             failed: self.errors.values().sum(),
             latency: self.intended.unwrap_or(self.service),
             is_generator_bound: self.is_generator_bound,

@@ -1,5 +1,7 @@
 //! Creates requests, interprets their replies and records their outcomes.
 
+use std::time::Duration;
+
 use coracle_resp::resp::Reply;
 use coracle_resp::slots::{SlotRange, parse_moved};
 use mio::Registry;
@@ -267,6 +269,9 @@ impl<'a> Shared<'a> {
             return;
         }
         self.stats.ok += 1;
+        if self.plan.rate.is_some() {
+            self.stats.trend.record(1, Duration::from_nanos(now.saturating_sub(self.measure_from)));
+        }
         self.stats.reads += u64::from(is_read);
         self.stats.misses += u64::from(is_miss);
         self.longest_pause = self.longest_pause(now);

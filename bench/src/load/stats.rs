@@ -6,6 +6,7 @@ use hdrhistogram::Histogram;
 
 use super::workload::Violation;
 use crate::latency::latency_histogram;
+use crate::trend::Trend;
 
 /// Maximum number of kinds that are counted separately. The limit is needed because error texts may
 /// contain numbers that vary.
@@ -21,6 +22,8 @@ pub struct Stats {
     pub intended: Histogram<u64>,
     /// Successful requests.
     pub ok: u64,
+    /// The distribution of those requests over time. Empty in a closed loop.
+    pub trend: Trend,
     /// Requests that succeeded after the end of the measurement. They are not part of `ok`.
     pub late: u64,
     /// Successful reads.
@@ -47,6 +50,7 @@ impl Stats {
             service: latency_histogram(),
             intended: latency_histogram(),
             ok: 0,
+            trend: Trend::default(),
             late: 0,
             reads: 0,
             misses: 0,
@@ -87,6 +91,7 @@ impl Stats {
             mine.add(theirs).expect("all histograms have the same bounds");
         }
         self.ok += other.ok;
+        self.trend.add(&other.trend);
         self.late += other.late;
         self.waiting_ns = self.waiting_ns.max(other.waiting_ns);
         self.reads += other.reads;

@@ -1,14 +1,11 @@
-//! Reports a run second by second: as progress lines, in the charts, and in the interval log.
-
-use std::time::Duration;
+//! Reports a run second by second: as progress lines, and in the charts.
 
 use serde::Serialize;
 
 use super::stats::Stats;
-use crate::interval_log::IntervalLog;
 use crate::latency::LatencySummary;
 use crate::page;
-use crate::report::{JsonError, grouped, micros};
+use crate::report::{grouped, micros};
 
 /// One second of a run. The latencies are those of the requests that ended in it, including the
 /// failed ones. In an open loop they count from the time at which a request was due.
@@ -78,34 +75,5 @@ impl Second {
         if worst > 0.0 {
             page::latency("worst", self.second, worst);
         }
-    }
-}
-
-/// The file of `--hdr-log`, if there is one. A write error does not stop the run.
-pub struct LatencyLog {
-    log: Result<Option<IntervalLog>, JsonError>,
-    /// The end of the last interval. The steps of a sweep follow each other without gaps.
-    end: Duration,
-}
-
-impl LatencyLog {
-    /// Creates a writer that does nothing without a `log`.
-    pub fn new(log: Option<IntervalLog>) -> Self {
-        Self { log: Ok(log), end: Duration::ZERO }
-    }
-
-    /// Appends an interval of `length`.
-    pub fn write(&mut self, length: Duration, stats: &Stats) {
-        if let Ok(Some(log)) = &mut self.log
-            && let Err(error) = log.write(self.end, length, stats.latency())
-        {
-            self.log = Err(error);
-        }
-        self.end += length;
-    }
-
-    /// Returns the first write error.
-    pub fn finish(self) -> Result<(), JsonError> {
-        self.log.map(drop)
     }
 }

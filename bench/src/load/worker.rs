@@ -17,11 +17,11 @@ use rustix::time::{
     timerfd_settime,
 };
 
-use super::busy::Stopwatch;
 use super::plan::{Plan, nanos};
 use super::request::{Recovery, Shared};
 use super::session::Session;
 use super::stats::Stats;
+use crate::busy::Stopwatch;
 
 /// Token of the timer that fires when an open-loop request is due. Distinct from all session
 /// tokens.

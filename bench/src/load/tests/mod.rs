@@ -34,7 +34,7 @@ fn plan_of(args: &LoadArgs) -> Result<Plan, LoadError> {
 }
 
 fn execute_plan(plan: &Plan) -> Outcome {
-    execute(plan, &mut LatencyLog::new(None)).unwrap()
+    execute(plan, &mut LatencyLog::create(None).unwrap()).unwrap()
 }
 
 /// Runs only the measurement, so that the servers receive no other commands.

@@ -154,3 +154,22 @@ fn a_sweep_fails_if_its_last_step_cannot_write() {
     let (result, _) = command(&[server.address], options);
     assert!(matches!(result, Err(LoadError::Outage(_))), "{result:?}");
 }
+
+#[test]
+fn a_short_step_reaches_its_rate_unless_the_backlog_grows() {
+    let server = Fake::store();
+    let options = "--clients 2 --threads 2 --rate 1000 --requests 4";
+    let plan = plan_of(&arguments(&[server.address], options)).unwrap();
+    let achieved = |reply_at: fn(u64) -> u64| {
+        let mut totals = drive(&plan.restarted(), || false, |_, _| {}).unwrap();
+        let recorded = std::mem::take(&mut totals.stats.trend);
+        assert_eq!(recorded.served_per_second(Duration::from_secs(1), 0.0), 4.0);
+        totals.reports.iter_mut().for_each(|report| report.measured_ns = 1_000_000_000);
+        for ms in (0..1000).map(reply_at).filter(|&ms| ms < 1000) {
+            totals.stats.trend.record(1, Duration::from_millis(ms));
+        }
+        Outcome::new(&plan, totals, Vec::new()).into_step().per_second.round()
+    };
+    assert_eq!(achieved(|due| due + 200), 1000.0);
+    assert_eq!(achieved(|due| due * 2 + 200), 500.0);
+}

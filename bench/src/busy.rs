@@ -1,12 +1,20 @@
-//! Measures how much of its time a load thread is busy, to tell when it limits the results.
+//! Measures processor time, to tell the cost of a load and when its generator limits the results.
 
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Returns the CPU time that this process has used.
-pub fn process_cpu_time() -> Duration {
+/// The share of the time from which a busy load generator counts as the bottleneck.
+pub const BOTTLENECK_SHARE: f64 = 0.9;
+
+/// Returns the processor time that all threads of this process have used, in user and kernel mode.
+pub fn processor_time() -> Duration {
     read(ClockId::ProcessCPUTime)
+}
+
+/// Returns the processor time that this thread has used.
+pub fn thread_time() -> Duration {
+    read(ClockId::ThreadCPUTime)
 }
 
 fn read(clock: ClockId) -> Duration {
@@ -18,7 +26,7 @@ fn runnable_time() -> Duration {
     // The second figure is the time in the run queue. Not every kernel provides the file.
     let figures = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let waited = figures.split(' ').nth(1).and_then(|nanos| nanos.parse().ok());
-    read(ClockId::ThreadCPUTime) + Duration::from_nanos(waited.unwrap_or(0))
+    thread_time() + Duration::from_nanos(waited.unwrap_or(0))
 }
 
 /// A measurement of the thread that starts it.
@@ -50,7 +58,7 @@ mod tests {
         let stopwatch = Stopwatch::start();
         std::thread::sleep(Duration::from_millis(100));
         let after_sleep = stopwatch.busy();
-        while read(ClockId::ThreadCPUTime) < Duration::from_millis(100) {}
+        while thread_time() < Duration::from_millis(100) {}
         assert!(stopwatch.busy() > after_sleep && after_sleep < 0.99, "{after_sleep}");
     }
 }

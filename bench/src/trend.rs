@@ -28,9 +28,25 @@ impl Trend {
         self.squares += commits * time * time;
     }
 
+    /// Adds the commits of `other`.
+    pub fn add(&mut self, other: &Self) {
+        self.first = self.first.into_iter().chain(other.first).min();
+        self.commits += other.commits;
+        self.times += other.times;
+        self.squares += other.squares;
+    }
+
+    /// Returns the commands per second that were served until `end` in an open loop at `rate`.
+    /// Commands that were in flight at the end lower the result only if their number was growing.
+    pub fn served_per_second(&self, end: Duration, rate: f64) -> f64 {
+        let mean = if end.is_zero() { 0.0 } else { self.commits / end.as_secs_f64() };
+        // The mean is the higher one if the cluster caught up after a stall.
+        self.per_second(end).min(rate).max(mean)
+    }
+
     /// Returns the slope of the least-squares line until `end`, in commits per second. The line
     /// covers at least the second half of the time, so that a late burst is not taken for a rate.
-    pub fn per_second(&self, end: Duration) -> f64 {
+    fn per_second(&self, end: Duration) -> f64 {
         let Some(first) = self.first.filter(|_| !end.is_zero()) else { return 0.0 };
         let (from, to) = (first.min(end / 2).as_secs_f64(), end.as_secs_f64());
         // A commit at time t adds 6 (t - from) (to - t) / (to - from)^3 to the slope.
