@@ -76,12 +76,12 @@ pub enum CompareError {
 /// # Errors
 /// [`CompareError`].
 pub fn run(args: &CompareArgs) -> Result<(), CompareError> {
+    report::begin_run(args.json.as_deref())?;
     let read = |path: &Path| {
         Results::read(path)
             .map_err(|source| CompareError::File { path: path.display().to_string(), source })
     };
     let (a, b) = (read(&args.a)?, read(&args.b)?);
-    report::begin_run(args.json.as_deref())?;
     let changes = changes(&a, &b, args.threshold)?;
     let title = format!("A is {}, B is {}", args.a.display(), args.b.display());
     let mut table = Table::new(title, &["", "A", "B", "change", "noise", ""]);

@@ -262,10 +262,12 @@ impl Meter {
     pub fn finish(mut self, mut mark: impl FnMut(Mark<'_>)) -> Driven {
         if let Some(began) = self.began {
             self.interval.stall.keep_longer(self.waits.open());
-            self.driven.last_stall = self.waits.open().length;
-            self.driven.ends_in_failure = self.newest_failed.is_some()
-                && self.newest_failed >= self.newest_committed
-                && !interrupt::is_requested();
+            // An interrupt can come at any moment, so it says nothing about the cluster.
+            if !interrupt::is_requested() {
+                self.driven.last_stall = self.waits.open().length;
+                self.driven.ends_in_failure =
+                    self.newest_failed.is_some() && self.newest_failed >= self.newest_committed;
+            }
             let length = began.elapsed().saturating_sub(self.interval.start);
             mark(Mark::Drained(length, &self.interval));
             self.next_interval();

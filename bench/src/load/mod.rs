@@ -200,12 +200,11 @@ fn run_sweep(
         let outcome = execute(&Plan { rate, ..plan.clone() }, log)?;
         outcome.findings.violations.iter().for_each(|more| findings.add_violations(more));
         has_failures = !outcome.errors.is_empty();
-        let has_written = outcome.ok > outcome.reads;
-        findings.outage = outcome.findings.outage.clone().filter(|_| !has_written);
+        findings.outage.clone_from(&outcome.findings.outage);
         Ok(outcome.into_step())
     });
-    // A sweep overloads the servers on purpose, so failures alone are no outage. It is one if no
-    // write of the last step succeeded, or if the servers do not answer afterwards.
+    // A sweep overloads the servers on purpose, so failures alone are no outage. It is one if
+    // requests kept failing in the last step, or if the servers do not answer afterwards.
     if has_failures && findings.outage.is_none() {
         findings.outage = probe(plan);
     }

@@ -145,12 +145,13 @@ fn a_sweep_checks_and_logs_all_its_steps() {
 
 #[test]
 fn a_sweep_fails_if_its_last_step_cannot_write() {
-    // The first step has 20 writes.
+    // The first step has 20 writes, and the pipelines have room for all of them.
     let server = Fake::start(|number, words| match words[0] == b"SET" && number > 20 {
         true => Act::Say("-ERR the disk is full\r\n".into()),
         false => Act::Serve,
     });
-    let options = "--single --sweep --sweep-max 200 --sweep-steps 2 --seconds 0.2 --clients 2";
+    let options = "--single --sweep --sweep-max 200 --sweep-steps 2 --seconds 0.2 --clients 2 \
+                   --pipeline 20";
     let (result, _) = command(&[server.address], options);
     assert!(matches!(result, Err(LoadError::Outage(_))), "{result:?}");
 }
