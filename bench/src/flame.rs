@@ -127,7 +127,7 @@ mod tests {
         profile.write().unwrap();
         let svg = std::fs::read_to_string(file.path()).unwrap();
         assert!(svg.contains("<title>nodes ("));
-        assert!(svg.contains("Busy as coracle_engine::state_machine::StateMachine&gt;::apply ("));
+        assert!(svg.contains("::Busy::apply ("));
         assert!(!svg.contains("thread_start") && !svg.contains("start_thread"));
     }
 }

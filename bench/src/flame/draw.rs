@@ -32,11 +32,11 @@ pub fn svg(title: &str, graph: &Graph) -> Result<Vec<u8>, Box<dyn Error>> {
     palette.insert("", colour_of(""));
     for (stack, samples) in graph {
         // Semicolons separate frames, so one in a name such as `[u8; 4]` would split it in two.
-        let names: Vec<_> = stack.iter().map(|name| name.replace(';', ",")).collect();
-        for name in &names {
-            palette.insert(name, colour_of(name));
+        let labels: Vec<_> = stack.iter().map(|name| label_of(name).replace(';', ",")).collect();
+        for (label, name) in labels.iter().zip(stack) {
+            palette.insert(label, colour_of(name));
         }
-        lines.push(format!("{} {samples}", names.join(";")));
+        lines.push(format!("{} {samples}", labels.join(";")));
     }
     let mut options = Options::default();
     options.title = format!("{title}: {}", shares(graph));
@@ -50,6 +50,14 @@ pub fn svg(title: &str, graph: &Graph) -> Result<Vec<u8>, Box<dyn Error>> {
     let mut svg = Vec::new();
     flamegraph::from_lines(&mut options, lines.iter().map(String::as_str), &mut svg)?;
     Ok(svg)
+}
+
+/// Names a method after its type alone, because a narrow frame shows only the end of its label.
+fn label_of(name: &str) -> String {
+    let Some((owner, method)) = name.rsplit_once(">::") else { return name.to_owned() };
+    let in_trait = || Some(owner.strip_prefix('<')?.rsplit_once(" as ")?.0);
+    let in_module = || owner.split_once("::<impl ")?.1.rsplit(" for ").next();
+    in_trait().or_else(in_module).map_or(name.to_owned(), |owner| format!("{owner}::{method}"))
 }
 
 /// Lists each root with its share of the samples.
@@ -66,7 +74,9 @@ fn shares(graph: &Graph) -> String {
 /// Returns the colour that [`LEGEND`] describes.
 fn colour_of(name: &str) -> Color {
     let is_in = |modules: &[&str]| modules.iter().any(|module| path_of(name).starts_with(module));
-    let (red, green, blue) = if is_state_machine(name) || is_in(&["coracle::server::kv::"]) {
+    let is_layer = is_in(&["coracle::", "coracle_engine::"]);
+    let is_machine = is_state_machine(name) && !is_layer;
+    let (red, green, blue) = if is_machine || is_in(&["coracle::server::kv::"]) {
         (140, 215, 140)
     } else if is_in(&["coracle_engine::", "coracle::node::"]) || name == NODES {
         (250, 175, 110)
@@ -103,6 +113,26 @@ mod tests {
         ] {
             assert!(svg.contains(text), "{text}");
         }
+    }
+
+    #[test]
+    fn methods_are_labelled_with_their_type() {
+        for (name, label) in [
+            ("<bank::Bank as coracle::typed::Machine>::apply", "bank::Bank::apply"),
+            ("<a::List<T> as a::Push<T>>::push", "a::List<T>::push"),
+            ("a::apply::<impl a::Replica>::apply", "a::Replica::apply"),
+            ("a::<impl a::Read for a::File>::read", "a::File::read"),
+            ("a::Core<E>::turn", "a::Core<E>::turn"),
+        ] {
+            assert_eq!(label_of(name), label);
+        }
+    }
+
+    #[test]
+    fn only_the_state_machine_itself_is_green() {
+        let green = colour_of("coracle::server::kv::Store::set");
+        assert_eq!(colour_of("<bank::Bank as coracle::typed::Machine>::apply"), green);
+        assert_ne!(colour_of("<coracle_engine::Sessions<M> as StateMachine>::apply"), green);
     }
 
     #[test]

@@ -56,6 +56,8 @@ const RUNTIME_PATHS: &[&str] = &[
     "alloca::",
     "c_with_alloca",
     "backtrace::",
+    "coracle_bench::harness::workload::NotInlined",
+    "src/harness/workload.rs::apply",
     "criterion::",
     "pprof::",
 ];
@@ -86,7 +88,8 @@ pub fn fold(frames: &[Frame]) -> Vec<String> {
         }
         if is_in_machine {
             // Layers have an `apply` too, and the innermost one is the user's.
-            names.extend(inlined.iter().rev().find_map(|(name, file)| inlined_apply(name, file)));
+            let apply = inlined.iter().rev().find_map(|(name, file)| inlined_apply(name, file));
+            names.extend(apply.filter(|name| !is_runtime(name)));
         }
     }
     names.dedup();
