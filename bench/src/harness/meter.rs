@@ -63,7 +63,7 @@ pub struct Driven {
     pub errors: BTreeMap<String, u64>,
     /// Redirects and refusals that were retried, by reason.
     pub retries: BTreeMap<String, u64>,
-    /// Commands of the whole run that were applied, and for which a typed machine returned `Err`.
+    /// The part of `committed` for which a typed machine returned `Err`.
     pub machine_errors: u64,
     /// How long shard 0 had been stalled at the end of the measurement.
     pub last_stall: Duration,
@@ -186,6 +186,11 @@ impl Meter {
             self.interval.failed += commands;
             self.record_latency(commands, started, now);
         }
+    }
+
+    /// Notes that a typed machine returned `Err` for a command that is about to be recorded.
+    pub fn record_machine_error(&mut self) {
+        self.driven.machine_errors += u64::from(self.counting.is_some());
     }
 
     fn record_latency(&mut self, commands: u64, started: Instant, now: Instant) {
@@ -377,5 +382,21 @@ mod tests {
             assert_eq!(driven.last_stall, ms(900 - failed_due.max(600)));
             assert_eq!(driven.ends_in_failure, ends_in_failure);
         }
+    }
+
+    #[test]
+    fn errors_of_the_machine_cover_the_same_commands_as_the_commits() {
+        let (now, mut meter) = (Instant::now(), Meter::default());
+        let commit_with_error = |meter: &mut Meter| {
+            meter.record_machine_error();
+            meter.record(1, now, now);
+        };
+        commit_with_error(&mut meter);
+        meter.advance(now, (now, Duration::from_secs(1)), |_| {});
+        commit_with_error(&mut meter);
+        meter.end(now, |_| {});
+        commit_with_error(&mut meter);
+        let Driven { committed, machine_errors, committed_ever, .. } = meter.finish(|_| {});
+        assert_eq!((committed, machine_errors, committed_ever), (1, 1, 3));
     }
 }

@@ -94,6 +94,7 @@ pub struct Results {
     pub latency: LatencySummary,
     errors: BTreeMap<String, u64>,
     retries: BTreeMap<String, u64>,
+    /// The part of `committed` for which a typed machine returned `Err`.
     machine_errors: u64,
     /// Commands acknowledged during the whole run.
     pub committed_ever: u64,
@@ -175,7 +176,6 @@ impl Results {
     pub fn add_totals(&mut self, later: &Self) {
         self.committed_ever += later.committed_ever;
         self.unknown_outcomes += later.unknown_outcomes;
-        self.machine_errors += later.machine_errors;
     }
 
     /// Keeps the error of `result`, unless there is an earlier one.

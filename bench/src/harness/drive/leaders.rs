@@ -57,7 +57,6 @@ impl<'a, T: Target> Leaders<'a, T> {
                 match cause {
                     Cause::Machine => {
                         driven.committed_ever += 1;
-                        driven.machine_errors += 1;
                         continue;
                     }
                     Cause::ShuttingDown => return Err(DriveError::ShutDown),

@@ -232,7 +232,7 @@ impl<'a, T: Target> Driver<'a, T> {
                 driven.unknown += if cause == Cause::Unknown { rest } else { 0 };
                 self.count_failed(shard, kind, rest, started, Instant::now());
             }
-            Cause::Machine => driven.machine_errors += 1,
+            Cause::Machine => self.meter.record_machine_error(),
         }
         self.finish(started, applied, shard == 0);
         Ok(())
