@@ -34,13 +34,13 @@ pub enum HarnessError {
         reason: StartError,
     },
     /// A child process has exited, or does not do what it was asked to.
-    #[error("the process of {name} {problem}. Its last output:\n{output}")]
+    #[error("the process of {name} {problem}. From its output:\n{output}")]
     Child {
         /// The nodes that the process runs.
         name: String,
         /// The problem.
         problem: String,
-        /// The last lines that the process printed.
+        /// The first panic of the process, or else the last lines that it printed.
         output: String,
     },
     /// A file that is shared with the child processes cannot be read or written.

@@ -18,6 +18,10 @@ use crate::interrupt;
 const FLAME_WITHIN: Duration = Duration::from_secs(120);
 /// The unit of the times in `/proc`.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
+/// The text by which the first line of a panic is recognised.
+const PANICKED: &str = " panicked at ";
+/// How many lines of a panic are shown: its location, its message and the innermost frames.
+const PANIC_LINES_MAX: usize = 40;
 
 /// The running children. Dropping them kills them.
 pub struct Processes {
@@ -97,7 +101,7 @@ impl Processes {
             if let Some(status) = child.ended().filter(|_| self.killed.get() != Some(index)) {
                 return Err(failure(child, format!("has ended ({status})")));
             }
-            if child.output().contains(" panicked at ") {
+            if child.output().contains(PANICKED) {
                 return Err(failure(child, "has panicked".to_owned()));
             }
         }
@@ -133,7 +137,15 @@ impl Processes {
 }
 
 fn failure(child: &Process, problem: String) -> HarnessError {
-    HarnessError::Child { name: child.name().to_owned(), problem, output: child.last_lines() }
+    let output = first_panic(&child.output()).unwrap_or_else(|| child.last_lines());
+    HarnessError::Child { name: child.name().to_owned(), problem, output }
+}
+
+/// Returns the beginning of the first panic in `output`, which a backtrace may follow.
+fn first_panic(output: &str) -> Option<String> {
+    let lines = output.lines().skip_while(|line| !line.contains(PANICKED));
+    let lines = Vec::from_iter(lines.take(PANIC_LINES_MAX));
+    (!lines.is_empty()).then(|| lines.join("\n"))
 }
 
 /// Returns the sum of the user and system times in the text of `/proc/PID/stat`.
@@ -151,5 +163,14 @@ mod tests {
     fn the_processor_time_of_a_child_is_its_user_and_system_time() {
         let stat = "71 (a b) c) S 1 71 71 0 -1 4194304 500 0 2 0 300 40 9 9 20 0 4 0 8000";
         assert_eq!((used_ticks(stat), used_ticks("")), (Some(340), None));
+    }
+
+    #[test]
+    fn a_long_backtrace_does_not_hide_the_panic() {
+        let panic = "thread 'core-0' panicked at src/main.rs:7:9:\nno such word\n";
+        let output = format!("started\n{panic}stack backtrace:\n{}", "  1: frame\n".repeat(200));
+        let shown = first_panic(&output).unwrap_or_default();
+        assert!(shown.starts_with(panic) && shown.lines().count() == PANIC_LINES_MAX, "{shown}");
+        assert_eq!(first_panic("started\n"), None);
     }
 }
