@@ -270,9 +270,21 @@ impl Sweep {
         text
     }
 
+    /// Returns the series that marks a step in the chart, if there is one.
+    fn marker(&self, rated: &RatedStep) -> Option<&'static str> {
+        if rated.verdict == Verdict::Sustained {
+            (self.best_per_second == Some(rated.rate)).then_some(page::BEST_STEP)
+        } else {
+            Some(page::REJECTED_STEPS)
+        }
+    }
+
     fn plot(&self) {
-        let steps = self.steps.iter().map(|rated| &rated.step);
-        for Step { per_second, latency, .. } in steps.filter(|step| step.latency.count > 0) {
+        for rated in self.steps.iter().filter(|rated| rated.step.latency.count > 0) {
+            let Step { per_second, latency, .. } = &rated.step;
+            if let Some(series) = self.marker(rated) {
+                page::latency_at_rate(series, *per_second, latency.p99_us);
+            }
             page::latency_at_rate("p50", *per_second, latency.p50_us);
             page::latency_at_rate("p99", *per_second, latency.p99_us);
             page::latency_at_rate("p99.9", *per_second, latency.p999_us);
@@ -366,5 +378,12 @@ mod tests {
         let (found, ending) = run(&arguments(""), measure);
         assert_eq!((found.steps.len(), ending), (2, Err("broken")));
         assert!(found.conclusion().contains("an error ended the sweep"));
+    }
+
+    #[test]
+    fn the_chart_marks_the_best_step_and_those_that_do_not_count() {
+        let found = sweep("--sweep-steps 3 --sweep-max 1500", |_| {});
+        let markers = Vec::from_iter(found.steps.iter().map(|step| found.marker(step)));
+        assert_eq!(markers, [None, Some(page::BEST_STEP), Some(page::REJECTED_STEPS)]);
     }
 }

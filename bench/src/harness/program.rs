@@ -264,6 +264,7 @@ mod tests {
             let mut loads = [load(1, 0)].into_iter().chain(later);
             let results = measure(&args, &site, |_, _| loads.next().unwrap()).unwrap();
             assert!(results.sweep.is_some() && loads.next().is_none());
+            assert!(results.table("").render().starts_with("the first load of the sweep (its"));
             (results.committed_ever, results.error)
         };
         assert!(matches!(sweep(vec![load(2, 0)]), (3, None)));

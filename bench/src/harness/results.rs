@@ -215,7 +215,13 @@ impl Results {
             format!("{} per second", grouped(rate as u64))
         });
         let batches = self.batch.map_or(String::new(), |batch| format!(" in batches of {batch}"));
-        let title = format!("{nodes} ({cluster}), {shards} shard(s), {commands}{load}{batches}");
+        let part = match (&self.sweep, self.requested_rate) {
+            (None, _) => "",
+            (Some(_), None) => "the first load of the sweep (the closed loop):\n",
+            (Some(_), Some(_)) => "the first load of the sweep (its lowest rate):\n",
+        };
+        let title =
+            format!("{part}{nodes} ({cluster}), {shards} shard(s), {commands}{load}{batches}");
         let mut table = Table::new(title, &[]);
         table.row(["commits".to_owned(), grouped(self.committed)]);
         rate_rows(&mut table, "", self.rate);

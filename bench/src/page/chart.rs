@@ -21,6 +21,11 @@ const Y: [f64; 2] = [234.0, 10.0];
 
 const COLOURS: [&str; 6] = ["#2b7bd6", "#e0701a", "#2a9d62", "#b45fc9", "#d6455d", "#8a8f98"];
 
+/// The series that marks the best step of a sweep. It is drawn as a ring, not as a line.
+pub const BEST_STEP: &str = "step with the highest sustained rate";
+/// The series that marks the steps of a sweep that were not sustained, also as rings.
+pub const REJECTED_STEPS: &str = "steps that did not count";
+
 /// The kind of chart. Latencies are in microseconds and times in seconds. A percentile is given as
 /// its number of nines, so 3 means 99.9%.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]
@@ -121,14 +126,25 @@ pub(super) fn draw(
     for ((name, points), colour) in curves.iter().zip(COLOURS.iter().cycle()) {
         let before =
             earlier.and_then(|earlier| earlier.get(name)).map(|points| (points, "earlier"));
+        let is_rings = [BEST_STEP, REJECTED_STEPS].contains(&name.as_str());
         for (points, class) in before.into_iter().chain([(points, "now")]) {
+            if is_rings {
+                for (x, y) in points.iter().map(scaled) {
+                    let (x, y) = (xs.pixel(x, X), ys.pixel(y, Y));
+                    svg += &format!(
+                        r#"<circle class="{class}" cx="{x}" cy="{y}" r="7" fill="none" stroke="{colour}" stroke-width="2"/>"#
+                    );
+                }
+                continue;
+            }
             // Repeat the first point, so that a single point shows as a dot.
             let pixels = points.first().into_iter().chain(points).map(scaled);
             let pixels: String =
                 pixels.map(|(x, y)| format!("{},{} ", xs.pixel(x, X), ys.pixel(y, Y))).collect();
             svg += &format!(r#"<polyline class="{class}" stroke="{colour}" points="{pixels}"/>"#);
         }
-        for (x, y) in points.iter().filter(|_| axes == Axes::LatencyByRate).map(scaled) {
+        for (x, y) in points.iter().filter(|_| axes == Axes::LatencyByRate && !is_rings).map(scaled)
+        {
             let (x, y) = (xs.pixel(x, X), ys.pixel(y, Y));
             svg += &format!(r#"<circle cx="{x}" cy="{y}" r="2.5" fill="{colour}"/>"#);
         }
@@ -199,5 +215,13 @@ mod tests {
         assert!(svg.contains(r#"<rect x="253" y="10" width="197""#), "{svg}");
         assert!(svg.contains("&lt;killed>"), "{svg}");
         assert!(!draw(Axes::LatencyByRate, &curves, None, &marks).contains("killed"));
+    }
+
+    #[test]
+    fn marked_steps_are_labelled_rings_without_a_line() {
+        let curves = Curves::from([(REJECTED_STEPS.to_owned(), vec![(9.0, 5.0), (8.0, 50.0)])]);
+        let svg = draw(Axes::LatencyByRate, &curves, None, &[]);
+        assert_eq!((svg.matches("<circle").count(), svg.matches("<polyline").count()), (2, 0));
+        assert!(svg.contains(REJECTED_STEPS), "{svg}");
     }
 }

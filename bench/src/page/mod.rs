@@ -15,6 +15,7 @@ use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
 use self::chart::{Axes, Mark, Point};
+pub use self::chart::{BEST_STEP, REJECTED_STEPS};
 pub use self::command::{PageArgs, run_command};
 
 /// The chart title for commands that have only one distribution chart.
