@@ -9,6 +9,7 @@ mod results;
 #[cfg(test)]
 mod tests;
 
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -18,6 +19,7 @@ use thiserror::Error;
 
 use self::figures::Figure;
 use self::results::{Results, Unusable};
+use crate::environment::Environment;
 use crate::report::{self, JsonError, Table, grouped};
 
 /// Options of `coracle-bench compare`.
@@ -187,6 +189,11 @@ fn changes<'a>(
     if 2 * common <= judged(a).min(judged(b)) { Err(CompareError::Unrelated) } else { Ok(changes) }
 }
 
+/// Returns the file name of the program that wrote a result.
+fn program(environment: &Environment) -> Option<&OsStr> {
+    Path::new(environment.command_line.first()?).file_name()
+}
+
 /// Returns the reasons to doubt the comparison.
 fn warnings(a: &Results, b: &Results, changes: &[Change<'_>]) -> Vec<String> {
     let mut warnings = Vec::new();
@@ -196,6 +203,10 @@ fn warnings(a: &Results, b: &Results, changes: &[Change<'_>]) -> Vec<String> {
         }
     }
     if let (Some(a), Some(b)) = (&a.environment, &b.environment) {
+        if let Some((in_a, in_b)) = program(a).zip(program(b)).filter(|(a, b)| a != b) {
+            let (in_a, in_b) = (in_a.display(), in_b.display());
+            warnings.push(format!("the program differs: \"{in_a}\" in A, \"{in_b}\" in B"));
+        }
         let facts = b.facts();
         for (name, in_a) in a.facts() {
             if let Some((_, in_b)) = facts.iter().find(|fact| fact.0 == name && fact.1 != in_a) {

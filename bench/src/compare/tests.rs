@@ -157,6 +157,9 @@ fn other_options_and_machines_cause_warnings() {
     assert_eq!(warnings_of(&a, &run(2, "bench --html b load --seed=1 --check --json=b")), "");
     assert!(warnings_of(&a, &run(2, "bench load --check")).contains("the options differ"));
     assert!(warnings_of(&a, &run(4, "bench load")).contains("the machine differs"));
+    assert_eq!(warnings_of(&a, &run(2, "old/bench load --check --seed 1")), "");
+    let renamed = warnings_of(&a, &run(2, "./other load --check --seed 1"));
+    assert_eq!(renamed, r#"the program differs: "bench" in A, "other" in B"#);
     let released = warnings_of(&with(steady(), "asked", json!({"clients": 1})), &a);
     assert!(released.contains("clients is 1 in A, 64 in B"), "{released}");
     assert!(released.contains("A does not record its machine"), "{released}");
