@@ -20,6 +20,9 @@ static HAS_BEGUN: AtomicBool = AtomicBool::new(false);
 /// The JSON file of the run, and the results that it has so far.
 static WRITTEN: Mutex<Option<(PathBuf, Value)>> = Mutex::new(None);
 
+/// The output files that have been checked for the run that is about to begin.
+static CLAIMED: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+
 /// The results could not be written to a file.
 #[derive(Debug, Error)]
 pub enum JsonError {
@@ -40,20 +43,39 @@ impl JsonError {
     }
 }
 
-/// Checks that a file can be written. Neither changes an existing file nor leaves a new one.
+/// Checks that a file can be written, and that no other output of the run goes to it. Call this
+/// once for each output, before [`begin_run`]. Neither changes an existing file nor leaves a new
+/// one.
 ///
 /// # Errors
 /// [`JsonError::Write`].
 pub fn check_output(path: Option<&Path>) -> Result<(), JsonError> {
     let Some(path) = path else { return Ok(()) };
-    let open = || File::options().create(true).append(true).open(path).map(drop);
-    let checked = match fs::metadata(path) {
-        // Closing a pipe would end its reader.
-        Ok(file) if file.file_type().is_fifo() => Ok(()),
-        Ok(_) => open(),
-        Err(_) => open().and_then(|()| fs::remove_file(path.canonicalize()?)),
+    let mut claimed = CLAIMED.lock().unwrap_or_else(PoisonError::into_inner);
+    claim(path, &mut claimed).map_err(|source| JsonError::at(path, source))
+}
+
+/// Adds a writable file to `claimed`, unless it is there already. Outputs may share a pipe or a
+/// device, where they do not replace each other.
+fn claim(path: &Path, claimed: &mut Vec<PathBuf>) -> io::Result<()> {
+    let existing = fs::metadata(path).ok().map(|file| file.file_type());
+    // Closing a pipe would end its reader.
+    if existing.is_some_and(|kind| kind.is_fifo()) {
+        return Ok(());
+    }
+    File::options().create(true).append(true).open(path)?;
+    let file = match existing {
+        Some(kind) if !kind.is_file() => return Ok(()),
+        // A deleted file that is still open, such as `/dev/stdout` can be, has no other name.
+        Some(_) => path.canonicalize().unwrap_or_else(|_| path.to_owned()),
+        None => path.canonicalize().and_then(|file| fs::remove_file(&file).map(|()| file))?,
     };
-    checked.map_err(|source| JsonError::at(path, source))
+    if claimed.contains(&file) {
+        let advice = "another output goes to the same file; give each output its own path";
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, advice));
+    }
+    claimed.push(file);
+    Ok(())
 }
 
 /// Checks the path of the JSON results, and notes that the run begins. From now on, a failure
@@ -63,6 +85,7 @@ pub fn check_output(path: Option<&Path>) -> Result<(), JsonError> {
 /// [`JsonError::Write`].
 pub fn begin_run(json: Option<&Path>) -> Result<(), JsonError> {
     check_output(json)?;
+    CLAIMED.lock().unwrap_or_else(PoisonError::into_inner).clear();
     HAS_BEGUN.store(true, Ordering::Relaxed);
     let empty = |path: &Path| (path.to_owned(), json!({"environment": Environment::current()}));
     *WRITTEN.lock().unwrap_or_else(PoisonError::into_inner) = json.map(empty);
@@ -152,12 +175,25 @@ mod tests {
     fn checking_a_path_changes_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("out.json");
-        check_output(Some(&path)).unwrap();
+        claim(&path, &mut Vec::new()).unwrap();
         assert!(!path.exists());
         fs::write(&path, "earlier").unwrap();
         check_output(Some(&path)).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "earlier");
         check_output(Some(dir.path())).unwrap_err();
         check_output(Some(&dir.path().join("no/out.json"))).unwrap_err();
+    }
+
+    #[test]
+    fn outputs_may_share_a_device_but_not_a_file() {
+        let (dir, mut claimed) = (tempfile::tempdir().unwrap(), Vec::new());
+        std::os::unix::fs::symlink("out", dir.path().join("link")).unwrap();
+        for name in ["out", "other", "/dev/null", "/dev/null"] {
+            claim(&dir.path().join(name), &mut claimed).unwrap();
+        }
+        for name in ["out", "link"] {
+            let error = claim(&dir.path().join(name), &mut claimed).unwrap_err();
+            assert!(error.to_string().contains("the same file"), "{error}");
+        }
     }
 }

@@ -89,6 +89,20 @@ fn a_failed_load_replaces_earlier_results_but_wrong_options_do_not() {
 }
 
 #[test]
+fn two_outputs_cannot_share_a_file_but_a_page_can_replace_the_one_beside_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    fs::write(dir.join("a"), r#"{"ok": 100, "per_second": 100}"#).unwrap();
+    expect(dir, "compare a a --html same", 0, "no regression");
+    let page = read(dir, "same");
+    for other in ["--html", "--hdr-log", "--flamegraph"] {
+        expect(dir, &format!("embedded --json same {other} ./same"), 1, "the same file");
+    }
+    assert_eq!(read(dir, "same"), page);
+    expect(dir, "compare a a --beside same --html same", 0, "no regression");
+}
+
+#[test]
 fn the_suite_writes_a_page_and_json_that_compare_reads() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
