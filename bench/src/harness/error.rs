@@ -76,8 +76,9 @@ pub enum HarnessError {
     NothingMeasured,
     /// Commands were failing or stalled at the end of a run with a fault.
     #[error(
-        "the cluster had not recovered from the fault at the end of the run: inject it earlier, \
-         or raise --seconds"
+        "the cluster had not recovered from the fault at the end of the run, which may have \
+         been too short for a failover: raise --seconds, inject the fault earlier, or end a pause \
+         sooner with --pause-seconds"
     )]
     NoRecovery,
     /// The cluster has stopped working during a sweep.

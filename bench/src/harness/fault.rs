@@ -40,6 +40,11 @@ impl FaultArgs {
         self.kill_leader.or(self.pause_leader)
     }
 
+    /// Returns the second after which a leader that was paused after `second` continues.
+    fn resume_at(&self, second: u64) -> u64 {
+        second + u64::from(self.pause_seconds.unwrap_or(PAUSE_SECONDS))
+    }
+
     /// Returns true if the run has a fault.
     pub fn is_on(&self) -> bool {
         self.second().is_some()
@@ -54,6 +59,14 @@ impl FaultArgs {
             Err(format!("the run ends before the fault: use more than --seconds {second}"))
         } else if self.kill_leader.is_some() && nodes < 3 {
             Err("the other nodes need a majority to replace the leader: use --nodes 3".to_owned())
+        } else if let Some(end) = self.pause_leader.map(|second| self.resume_at(second.into()))
+            && end >= seconds.into()
+            && nodes < 3
+        {
+            Err(format!(
+                "the pause lasts until the run ends, and no majority is left to replace the \
+                 leader: lower --pause-seconds, use more than --seconds {end}, or use --nodes 3"
+            ))
         } else {
             Ok(())
         }
@@ -132,7 +145,7 @@ impl<'a> Injector<'a> {
         if let Mark::Second(_, interval) | Mark::Drained(_, interval) = mark {
             self.longest.keep_longer(interval.stall.after(Duration::from_secs(second)));
         }
-        let resume_at = second + u64::from(self.args.pause_seconds.unwrap_or(PAUSE_SECONDS));
+        let resume_at = self.args.resume_at(second);
         if self.is_paused && !matches!(mark, Mark::Second(number, _) if number < resume_at) {
             self.is_paused = false;
             self.processes.signal(node, libc::SIGCONT);

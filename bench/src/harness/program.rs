@@ -294,11 +294,14 @@ mod tests {
         for (options, advice) in [
             ("--processes --kill-leader 3", "--nodes 3"),
             ("--processes --pause-leader 10", "--seconds 10"),
+            ("--processes --pause-leader 5", "--pause-seconds"),
             ("--sweep --rate 10", "--sweep cannot"),
         ] {
             let error = arguments(options).check().unwrap_err();
             assert!(error.contains(advice), "{error}");
         }
+        arguments("--processes --pause-leader 5 --pause-seconds 4").check().unwrap();
+        RunArgs { nodes: 3, ..arguments("--processes --pause-leader 5") }.check().unwrap();
         for options in ["--kill-leader 3", "--addr a:1 --shards 2", "--addr a:1 --pause-leader 1"] {
             let error = Cli::try_parse_from(["test"].into_iter().chain(options.split(' '))).err();
             assert_eq!(error.map(|error| error.exit_code()), Some(2), "{options}");
