@@ -364,7 +364,7 @@ impl Outcome {
             self.nodes, self.in_flight, self.gap.count
         );
         let mut table = Table::new(title, &[]);
-        table.row(["commits/s".to_owned(), grouped(self.commits_per_second as u64)]);
+        table.row(["commits/s".to_owned(), grouped(self.commits_per_second.round() as u64)]);
         table.row(["redirected proposals".to_owned(), grouped(self.redirected)]);
         table.row(["failed proposals".to_owned(), grouped(self.failed)]);
         table.row(["two raw round trips + a durable write".to_owned(), micros(self.bound_us)]);

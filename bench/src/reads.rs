@@ -174,7 +174,7 @@ fn measure(
         let sum = &mut sums[step % sums.len()];
         let driven = sum.read(if sum.way.leases { with } else { without }, args)?;
         sum.add(&driven)?;
-        let speed = grouped(per_second(driven.committed, driven.elapsed) as u64);
+        let speed = grouped(per_second(driven.committed, driven.elapsed).round() as u64);
         let line = format!("{} {}: {speed} reads/s", sum.in_flight, sum.way.name);
         progress.step(step as u64 + 1, &line);
     }
@@ -240,7 +240,7 @@ fn print(args: &ReadsArgs, figures: &[Figure]) {
     for Figure { way, in_flight, reads_per_second, failed, .. } in figures {
         table.row([
             format!("{in_flight} {way}"),
-            grouped(*reads_per_second as u64),
+            grouped(reads_per_second.round() as u64),
             grouped(*failed),
         ]);
     }

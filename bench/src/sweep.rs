@@ -227,7 +227,8 @@ impl Sweep {
             let [p50, p99, p999] = [p50_us, p99_us, p999_us].map(latency);
             let bound = step.is_generator_bound.then_some("generator at its limit");
             let notes = Vec::from_iter(verdict.map(Verdict::text).into_iter().chain(bound));
-            let (achieved, failed) = (grouped(step.per_second as u64), grouped(step.failed));
+            let (achieved, failed) =
+                (grouped(step.per_second.round() as u64), grouped(step.failed));
             table.row([rate, achieved, p50, p99, p999, failed, notes.join(", ")]);
         };
         if let Some(step) = &self.capacity {

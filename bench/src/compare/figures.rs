@@ -77,7 +77,7 @@ impl Unit {
             Self::Time(us) if value * us < 10.0 => format!("{:.2} us", value * us),
             Self::Time(us) => micros(value * us),
             _ if value < 1000.0 => format!("{value:.2}"),
-            _ => grouped(value as u64),
+            _ => grouped(value.round() as u64),
         }
     }
 }

@@ -212,7 +212,7 @@ impl Results {
             format!("{nodes} nodes of {cores} core(s)")
         });
         let load = self.requested_rate.map_or(format!("{in_flight} in flight"), |rate| {
-            format!("{} per second", grouped(rate as u64))
+            format!("{} per second", grouped(rate.round() as u64))
         });
         let batches = self.batch.map_or(String::new(), |batch| format!(" in batches of {batch}"));
         let part = match (&self.sweep, self.requested_rate) {
@@ -280,7 +280,7 @@ impl Results {
 /// Appends the rows for a throughput and its cost.
 pub fn rate_rows(table: &mut Table, prefix: &str, rate: Rate) {
     let cost = rate.cpu_us_per_commit.map_or("unknown".to_owned(), |us| format!("{us:.3} us"));
-    table.row([format!("{prefix}commits/s"), grouped(rate.commits_per_second as u64)]);
+    table.row([format!("{prefix}commits/s"), grouped(rate.commits_per_second.round() as u64)]);
     table.row([format!("{prefix}processor time per commit"), cost]);
 }
 
@@ -333,5 +333,12 @@ mod tests {
         assert!(is_bottleneck(50, 400, false) && is_bottleneck(700, 1250, true));
         assert!(!is_bottleneck(700, 1250, false) && !is_bottleneck(700, 1000, true));
         assert!(!Generator::new(&Driven::default(), true).is_bottleneck);
+    }
+
+    #[test]
+    fn a_rate_is_rounded() {
+        let mut table = Table::default();
+        rate_rows(&mut table, "", Rate::new(200, Duration::from_millis(2001), Duration::ZERO));
+        assert!(table.render().contains(" 100\n"), "{}", table.render());
     }
 }

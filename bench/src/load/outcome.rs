@@ -209,7 +209,7 @@ impl Outcome {
         let mut table = Table::new(format!("{loop_kind}: {asked}"), &[]);
         table.row(["requests".to_owned(), grouped(self.ok)]);
         table.row(["seconds".to_owned(), format!("{:.2}", self.seconds)]);
-        table.row(["requests/s".to_owned(), grouped(self.per_second as u64)]);
+        table.row(["requests/s".to_owned(), grouped(self.per_second.round() as u64)]);
         let optional = [
             ("failed", self.errors.values().sum()),
             ("reads without a value", self.misses),

@@ -77,7 +77,7 @@ impl Line {
                 if self.failed { page::FAILED } else { "not run" }.into(),
             ];
         };
-        let number = if rate < 100.0 { format!("{rate:.1}") } else { grouped(rate as u64) };
+        let number = if rate < 100.0 { format!("{rate:.1}") } else { grouped(rate.round() as u64) };
         let deviations = self.rounds.iter().map(|round| (round.per_second / rate - 1.0).abs());
         let spread = format!("±{:.0} %", 100.0 * deviations.fold(0.0, f64::max));
         let share = baseline.and_then(|line| {

@@ -125,7 +125,7 @@ pub fn run(args: &EnduranceArgs, stage: &mut Stage, report: &mut Report) -> Resu
     for (nth, part) in parts.iter().enumerate() {
         let mut row = vec![
             (nth + 1).to_string(),
-            grouped(part.span.per_second() as u64),
+            grouped(part.span.per_second().round() as u64),
             latency_text(latency_us(&part.span, 0.99)),
             latency_text(latency_us(&part.span, 1.0)),
         ];
@@ -178,7 +178,7 @@ fn watch_parts(
             stage.say(&format!(
                 "{:>3.0} %  {}/s  p99 {}  node 1: {rss:.0} MiB resident, {disk:.0} MiB on disk",
                 100.0 * done as f64 / writes as f64,
-                grouped(span.per_second() as u64),
+                grouped(span.per_second().round() as u64),
                 latency_text(latency_us(&span, 0.99)),
             ));
         }

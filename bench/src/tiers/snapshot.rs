@@ -102,7 +102,7 @@ pub fn run(args: &SnapshotArgs, stage: &mut Stage, report: &mut Report) -> Resul
         Some(rate) => rate.into(),
         None => steady_rate(args, stage, &base)?,
     };
-    stage.say(&format!("steady load of {} writes per second", grouped(rate as u64)));
+    stage.say(&format!("steady load of {} writes per second", grouped(rate.round() as u64)));
     let load = Background::start(&Settings { rate: Some(rate), ..base })?;
     let mut bounds = Vec::new();
     let ending = take_snapshots(args, stage, &mut bounds);

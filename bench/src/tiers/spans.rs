@@ -86,7 +86,7 @@ pub fn table(title: &str, phases: &[(&str, Figures)]) -> Table {
         Table::new(title, &["", "seconds", "writes/s", "failed", "p50", "p99", "p99.9", "max"]);
     for &(name, phase) in phases {
         let rate = phase.writes_per_second;
-        let rate = if rate.is_finite() { grouped(rate as u64) } else { "-".to_owned() };
+        let rate = if rate.is_finite() { grouped(rate.round() as u64) } else { "-".to_owned() };
         let counts =
             [name.to_owned(), format!("{:.1}", phase.seconds), rate, grouped(phase.failed)];
         let latencies = [phase.p50_us, phase.p99_us, phase.p999_us, phase.max_us];
