@@ -41,9 +41,10 @@ pub struct SuiteArgs {
     /// Run shorter measurements, which take about a minute in all
     #[arg(long)]
     quick: bool,
-    /// Number of times to run each part; default: 3, or 1 with --quick
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=100))]
-    rounds: Option<u64>,
+    /// Number of times to run each part, at about three minutes each; `compare` needs 3 to know the
+    /// noise
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=100))]
+    rounds: u64,
     /// Run only the parts on these topics
     #[arg(long, value_enum, value_name = "TOPIC", value_delimiter = ',')]
     only: Vec<Topic>,
@@ -130,8 +131,7 @@ fn measure(args: &SuiteArgs, dir: &Path) -> Vec<Outcome> {
         let words = Vec::from_iter(part.arguments(args.quick).into_iter().map(quote));
         Outcome { part, command: words.join(" "), runs: Vec::new(), error: None }
     }));
-    let rounds = args.rounds.unwrap_or(if args.quick { 1 } else { 3 });
-    let count = outcomes.len() as u64;
+    let (rounds, count) = (args.rounds, outcomes.len() as u64);
     let progress = Progress::new("suite", rounds * count);
     for step in 0..rounds * count {
         let outcome = &mut outcomes[(step % count) as usize];
