@@ -279,6 +279,21 @@ mod tests {
 
     const SEGMENTS: u64 = 12;
 
+    /// Returns a log with a budget, and a function that appends one record if there is room.
+    fn log_of(bytes_max: u64) -> (Wal<MemDisk>, impl FnMut()) {
+        let mut options = Options::default();
+        options.segment_bytes = SEGMENT_BYTES_MIN;
+        options.log_bytes_max = bytes_max;
+        let mut nobody = |_: RecordView<'_>| {};
+        let (log, driver, _) = run_to_end(Wal::open(MemDisk::new(), options, &mut nobody)).unwrap();
+        let mut driver = Box::pin(driver.run());
+        (log.clone(), move || {
+            log.retry_space();
+            let _ = log.append(&[Record { stream: 1, kind: 1, head: &[], body: &[7; 4000] }]);
+            let _ = driver.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        })
+    }
+
     #[test]
     fn a_budget_that_was_made_smaller_does_not_keep_snapshots_from_freeing_the_log() {
         let share = |segments: u64, log: &Wal<MemDisk>| {
@@ -328,20 +343,13 @@ mod tests {
     #[test]
     fn a_blocked_log_gets_segments_beyond_the_budget_up_to_twice_its_size() {
         let budget = SEGMENTS * SEGMENT_BYTES_MIN;
-        let mut options = Options::default();
-        options.segment_bytes = SEGMENT_BYTES_MIN;
-        options.log_bytes_max = budget;
-        let mut nobody = |_: RecordView<'_>| {};
-        let (log, driver, _) = run_to_end(Wal::open(MemDisk::new(), options, &mut nobody)).unwrap();
-        let mut driver = pin!(driver.run());
+        let (log, mut append) = log_of(budget);
         let share = DiskShare::new(log.clone(), budget, SEGMENT_BYTES_MIN);
         let mut fill = |blocked| {
             share.note_blocked(blocked);
             for _ in 0..1000 {
                 share.give_log_the_rest(0, 0);
-                log.retry_space();
-                let _ = log.append(&[Record { stream: 1, kind: 1, head: &[], body: &[7; 4000] }]);
-                let _ = driver.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+                append();
                 assert!(log.disk_bytes() <= share.most());
             }
             log.disk_bytes()
@@ -355,21 +363,14 @@ mod tests {
     #[test]
     fn on_a_short_disk_only_compaction_gets_the_room_of_the_next_snapshot() {
         let (capacity, next_snapshot) = (SEGMENTS * SEGMENT_BYTES_MIN, 4 * SEGMENT_BYTES_MIN);
-        let mut options = Options::default();
-        options.segment_bytes = SEGMENT_BYTES_MIN;
-        options.log_bytes_max = capacity;
-        let mut nobody = |_: RecordView<'_>| {};
-        let (log, driver, _) = run_to_end(Wal::open(MemDisk::new(), options, &mut nobody)).unwrap();
-        let mut driver = pin!(driver.run());
+        let (log, mut append) = log_of(capacity);
         let share = DiskShare::new(log.clone(), 0, SEGMENT_BYTES_MIN);
         share.shared.there.set(Some(capacity));
         let mut fill = |blocked| {
             share.note_blocked(blocked);
             for _ in 0..1000 {
                 share.give_log_the_rest(0, next_snapshot);
-                log.retry_space();
-                let _ = log.append(&[Record { stream: 1, kind: 1, head: &[], body: &[7; 4000] }]);
-                let _ = driver.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+                append();
             }
             log.disk_bytes()
         };
