@@ -73,13 +73,18 @@ fn deny_io_uring() -> io::Result<()> {
     let code = |code: u32| u16::try_from(code).unwrap_or(u16::MAX);
     let step = |code, k, jt, jf| libc::sock_filter { code, jt, jf, k };
     let errno = libc::SECCOMP_RET_ERRNO | libc::EPERM.cast_unsigned();
-    let mut filter = [
+    install_filter(&[
         step(code(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS), SECCOMP_DATA_NUMBER, 0, 0),
         step(code(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K), SYS_IO_URING_SETUP, 0, 1),
         step(code(libc::BPF_RET | libc::BPF_K), errno, 0, 0),
         step(code(libc::BPF_RET | libc::BPF_K), libc::SECCOMP_RET_ALLOW, 0, 0),
-    ];
-    let program = libc::sock_fprog { len: 4, filter: filter.as_mut_ptr() };
+    ])
+}
+
+/// Installs a seccomp filter in this process.
+pub(super) fn install_filter(filter: &[libc::sock_filter]) -> io::Result<()> {
+    let len = u16::try_from(filter.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
+    let program = libc::sock_fprog { len, filter: filter.as_ptr().cast_mut() };
     // SAFETY: `program` and `filter` outlive the calls; the kernel copies them.
     check(unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) })?;
     // SAFETY: as above.

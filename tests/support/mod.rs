@@ -39,6 +39,7 @@ pub mod probe;
 pub mod process;
 pub mod random;
 pub mod replicas;
+pub mod seccomp;
 pub mod single;
 pub mod small_disk;
 pub mod snapshots;

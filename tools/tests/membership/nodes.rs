@@ -1,7 +1,7 @@
 //! Starts nodes individually, joins them through one member's address, and runs `coraclectl`.
 
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -147,7 +147,7 @@ impl Nodes {
         let timeout_flag = if line.contains("--timeout-s") { "" } else { TIMEOUT_FLAG };
         let admin = |id: &u64| self.admin_address(*id).to_string();
         let admin: Vec<String> = self.running.keys().map(admin).collect();
-        let child = Command::new(env!("CARGO_BIN_EXE_coraclectl"))
+        let child = crate::support::seccomp::command(env!("CARGO_BIN_EXE_coraclectl"))
             .args(["--admin", &admin.join(",")])
             .args(timeout_flag.split_whitespace())
             .args(line.split_whitespace())

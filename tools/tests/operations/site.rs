@@ -10,7 +10,7 @@ use coracle::tls::{Connector, Stream};
 use crate::support::client::Client;
 use crate::support::harness::{Harness, extends_harness};
 use crate::support::wait::{self, SOON};
-use crate::support::{Connection, Reply};
+use crate::support::{Connection, Reply, seccomp};
 
 const CTL: &str = env!("CARGO_BIN_EXE_coraclectl");
 
@@ -43,8 +43,15 @@ impl Site {
         std::fs::read(self.path(name)).unwrap()
     }
 
+    /// Returns a command that runs in the site's directory. `coraclectl` runs under the seccomp
+    /// profile for containers.
     pub fn command(&self, program: impl AsRef<Path>, line: &str) -> Command {
-        let mut command = Command::new(program.as_ref());
+        let program = program.as_ref();
+        let mut command = if program == Path::new(CTL) {
+            seccomp::command(program)
+        } else {
+            Command::new(program)
+        };
         command.current_dir(self.path("")).args(line.split_whitespace());
         command
     }
@@ -90,9 +97,12 @@ impl Site {
     }
 
     pub fn ctl(&self, line: &str) -> Result<String, String> {
+        run(&mut self.ctl_command(line))
+    }
+
+    pub fn ctl_command(&self, line: &str) -> Command {
         let first = self.running.keys().next().map_or(1, |id| *id);
-        run(&mut self
-            .command(CTL, &format!("--admin {}:{} {line}", self.host, self.ports.admin(first))))
+        self.command(CTL, &format!("--admin {}:{} {line}", self.host, self.ports.admin(first)))
     }
 
     pub fn connect(&self, id: u64) -> Connection {

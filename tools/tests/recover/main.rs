@@ -18,6 +18,7 @@ mod nodes;
 mod support;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::Path;
 
 use coracle::server::{shard_of_slot, slot_of};
@@ -157,6 +158,11 @@ fn one_node_takes_the_newest_replicas_of_all_that_are_left() {
     [3, 4].into_iter().for_each(|id| nodes.wipe(id));
     let (dir, copy) = (nodes.data_dir(1), nodes.data_dir(2));
     let before = (digest(&dir), digest(&copy));
+    if support::confine::is_root() {
+        // The new files must then be given to the node's user.
+        chown(&dir, Some(10_001), None).unwrap();
+    }
+    let owner = |path: &Path| path.metadata().unwrap().uid();
 
     let plan = tool::json(&["recover", text(&dir), text(&copy), "--yes"]);
     println!("{plan:#}");
@@ -165,6 +171,7 @@ fn one_node_takes_the_newest_replicas_of_all_that_are_left() {
     }
     let old = Path::new(plan["old_directory"].as_str().unwrap());
     assert_eq!((digest(old), digest(&copy)), before, "the old data");
+    assert_eq!(owner(&dir.join("coracle.toml")), owner(old));
     nodes.start_with(1, &nodes.alone(1));
     nodes.wait_for_a_write(1);
     assert_eq!(missing(&nodes, 1, &acknowledged), BTreeSet::new());
@@ -182,7 +189,7 @@ fn a_recovery_that_is_killed_leaves_the_old_data() {
     // Kill the recovery at three points: after it has created the directory, started the log, and
     // completed a segment.
     for step in ["", "core-000", "core-000/seg-0000000000000001"] {
-        let mut running = std::process::Command::new(env!("CARGO_BIN_EXE_coraclectl"))
+        let mut running = support::seccomp::command(env!("CARGO_BIN_EXE_coraclectl"))
             .args(["recover", text(&dir), "--yes"])
             .stdout(std::process::Stdio::null())
             .spawn()

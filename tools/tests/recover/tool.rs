@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Output, Stdio};
 
 use serde_json::Value;
 
-/// Runs `coraclectl` non-interactively.
+use crate::support::seccomp;
+
+/// Runs `coraclectl` non-interactively, under the seccomp profile for containers.
 pub fn ctl(arguments: &[&str]) -> Output {
-    let output = Command::new(env!("CARGO_BIN_EXE_coraclectl"))
+    let output = seccomp::command(env!("CARGO_BIN_EXE_coraclectl"))
         .args(arguments)
         .stdin(Stdio::null())
         .output()
