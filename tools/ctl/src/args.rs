@@ -12,6 +12,7 @@ use coracle::{Member, ShardId};
 pub use super::backup::{ImportArgs, RestoreArgs, TargetArgs};
 use super::inspect::InspectArgs;
 use super::recover::RecoverArgs;
+use super::stdio;
 pub use super::top::TopArgs;
 pub use super::trace::TraceArgs;
 
@@ -151,16 +152,17 @@ pub enum Command {
     /// Back up all keys and users of the running cluster, with a point-in-time copy of each shard.
     Backup {
         /// A new directory for the backup.
+        #[arg(value_parser = stdio::directory())]
         dir: PathBuf,
     },
     /// Restore a backup to an empty, running cluster of any size.
     Restore(RestoreArgs),
     /// Write all keys to an RDB file, which Redis can load.
     Export {
-        /// The new file.
+        /// The new file, or - for standard output.
         file: PathBuf,
     },
-    /// Copy string keys and their expiry from Redis.
+    /// Copy string keys and their expiry from Redis or Valkey.
     Import(ImportArgs),
     /// Show the contents of a node's data directory, or the log entries of a shard. Read-only; the
     /// node may be running.
@@ -171,6 +173,16 @@ pub enum Command {
     /// Generate manual pages or shell completions.
     #[command(subcommand)]
     Generate(Generate),
+}
+
+impl Command {
+    /// Returns whether standard output carries the command's data, and must not get messages.
+    pub(super) fn writes_data_to_stdout(&self) -> bool {
+        match self {
+            Self::Export { file } | Self::Trace(TraceArgs { file, .. }) => stdio::is_dash(file),
+            _ => false,
+        }
+    }
 }
 
 /// Nodes to operate on, optionally limited to some shards.

@@ -41,6 +41,8 @@ pub fn run(args: Args) -> ExitCode {
     if let Some(done) = printed {
         return done.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
     }
+    let say =
+        if args.command.writes_data_to_stdout() { |text: &str| eprint!("{text}") } else { say };
     match open(&args).and_then(|mut session| carry_out_command(&mut session, args.command)) {
         Ok(done) => {
             say(&if args.json { format!("{:#}\n", done.json) } else { done.text });

@@ -31,6 +31,10 @@ impl NewFile {
         })
     }
 
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
     pub(super) fn file(&self) -> &File {
         self.temporary.as_file()
     }

@@ -9,16 +9,16 @@ use coracle::NodeId;
 use coracle::admin::protocol::{Answer, Request, SpanInfo};
 use serde_json::{Value, json};
 
-use super::new_file::NewFile;
 use super::session::Session;
 use super::show::count_of;
+use super::stdio::Output;
 use super::{CtlError, Done};
 
 /// The arguments of `trace`.
 #[derive(Debug, clap::Args)]
 pub struct TraceArgs {
-    /// The JSON file to write.
-    file: PathBuf,
+    /// The JSON file to write, or - for standard output.
+    pub(super) file: PathBuf,
     /// Recording duration.
     #[arg(long, default_value_t = 1, value_name = "S", value_parser = clap::value_parser!(u64).range(1..=300))]
     seconds: u64,
@@ -28,7 +28,7 @@ pub struct TraceArgs {
 }
 
 pub(super) fn run(session: &mut Session, args: &TraceArgs) -> Result<Done, CtlError> {
-    let (file, cluster) = (NewFile::create(&args.file)?, session.look_once()?);
+    let (output, cluster) = (Output::text(&args.file)?, session.look_once()?);
     let request = Request::Trace { ms: args.seconds * 1000, min_us: args.min_us };
     let (mut nodes, mut notes) = (BTreeMap::new(), String::new());
     for (id, answer) in session.call_all(&cluster, &request, Duration::from_secs(args.seconds + 20))
@@ -48,15 +48,14 @@ pub(super) fn run(session: &mut Session, args: &TraceArgs) -> Result<Done, CtlEr
     if nodes.is_empty() {
         return Err(CtlError::Refused(format!("nothing was recorded{notes}")));
     }
-    write(&nodes, BufWriter::new(file.file()))
-        .map_err(|error| CtlError::file(&args.file, error))?;
-    file.finish(b"\n")?;
+    write(&nodes, BufWriter::new(output.file())).map_err(|error| output.failed(error))?;
     let spans = nodes.values().map(Vec::len).sum();
     let text = format!(
         "wrote {} to {}; open it in Perfetto{notes}",
         count_of(spans, "span"),
-        args.file.display()
+        output.name().display()
     );
+    output.finish()?;
     Ok(Done::new(text, json!({"spans": spans})))
 }
 
@@ -86,6 +85,6 @@ fn write(nodes: &BTreeMap<NodeId, Vec<SpanInfo>>, mut out: impl Write) -> io::Re
     for (place, event) in names.chain(events).enumerate() {
         write!(out, "{}\n{event}", if place == 0 { "" } else { "," })?;
     }
-    out.write_all(b"]}")?;
+    out.write_all(b"]}\n")?;
     out.flush()
 }

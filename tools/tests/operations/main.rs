@@ -1,7 +1,8 @@
 //! End-to-end tests of TLS, users, backups and the monitoring tools, run on real processes as an
 //! operator would.
 //!
-//! Tests that need `redis-server`, `redis-cli` or redis-py print `SKIPPED` if those are missing.
+//! Tests that need Redis, Valkey, `redis-cli` or redis-py print `SKIPPED` if those are missing.
+//! `CORACLE_TEST_REDIS` and `CORACLE_TEST_VALKEY` name current servers that are not on the `PATH`.
 #![allow(clippy::unwrap_used)]
 
 mod authority;

@@ -43,6 +43,13 @@ fn other_paths_are_told_by_what_they_are() {
         fails(&["recover", "--yes", text(&at(path))], why);
     }
     assert_eq!(digest(&at("many")), before);
+    for line in
+        ["inspect -", "recover -", "recover a -", "recover a --to -", "backup -", "restore -"]
+    {
+        let output = tool::ctl(&Vec::from_iter(line.split(' ')));
+        assert_eq!(output.status.code(), Some(2));
+        assert!(String::from_utf8_lossy(&output.stderr).contains("needs a directory"), "{line}");
+    }
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::path::Path;
+use std::fs::File;
 use std::time::Duration;
 
 use coracle::admin::protocol::{Answer, FailureKind, Request};
@@ -10,11 +10,12 @@ use coracle::server::dump::Dump;
 use coracle::{NodeId, ShardId};
 use indicatif::ProgressBar;
 
-use super::{FORMAT, Manifest, checksum_of, unix_ms};
+use super::{FORMAT, Manifest, checksum_of};
 use crate::client::{AdminClient, CallError, unexpected};
 use crate::cluster::Cluster;
-use crate::new_file::NewFile;
+use crate::date::unix_ms;
 use crate::session::Session;
+use crate::stdio::Output;
 use crate::{CtlError, rdb};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -37,26 +38,26 @@ impl From<CallError> for Setback {
 }
 
 struct Export<'a> {
-    path: &'a Path,
-    writer: rdb::Writer<'a>,
+    output: &'a Output,
+    writer: rdb::Writer<&'a File>,
     manifest: Manifest,
     connections: BTreeMap<NodeId, AdminClient>,
 }
 
-/// Exports all keys to `path`. The session's timeout applies to each shard.
-pub(super) fn write(session: &mut Session, path: &Path) -> Result<Manifest, CtlError> {
-    let unwritable = |error| CtlError::file(path, error);
-    let file = NewFile::create(path)?;
+/// Exports all keys to `output`. The session's timeout applies to each shard.
+pub(super) fn write(session: &mut Session, output: Output) -> Result<Manifest, CtlError> {
+    let unwritable = |error| output.failed(error);
     let mut cluster = session.look_once()?;
     let manifest = Manifest {
         format: FORMAT,
         cluster: cluster.name.clone(),
+        cluster_uuid: uuid_of(&cluster),
         began_unix_ms: unix_ms(),
         ..Manifest::default()
     };
     let mut export = Export {
-        path,
-        writer: rdb::Writer::new(file.file()).map_err(unwritable)?,
+        output: &output,
+        writer: rdb::Writer::new(output.file()).map_err(unwritable)?,
         manifest,
         connections: BTreeMap::new(),
     };
@@ -75,17 +76,31 @@ pub(super) fn write(session: &mut Session, path: &Path) -> Result<Manifest, CtlE
                         "shard {shard} could not be copied within --timeout-s: {reason}"
                     )));
                 }
+                Setback::Passing(reason)
+                    if matches!(output, Output::Stdout(_)) && export.writer.has_passed(&mark) =>
+                {
+                    return Err(CtlError::Unfit(format!(
+                        "the copy of shard {shard} broke off: {reason}; the output is incomplete, \
+                         so discard it and repeat the command"
+                    )));
+                }
                 Setback::Passing(_) => session.pause(RETRY_PAUSE),
             }
             export.connections.clear();
-            export.writer.rewind(mark.clone()).map_err(unwritable)?;
+            if export.writer.has_passed(&mark) {
+                export.writer.rewind(mark.clone()).map_err(unwritable)?;
+            }
             cluster = session.look()?;
         }
     }
     let Export { writer, manifest, .. } = { export };
-    let checksum = format!("{:016x}", writer.finish().map_err(unwritable)?);
+    let checksum = format!("{:016x}", writer.finish().map_err(unwritable)?.1);
     let manifest = Manifest { checksum, users_checksum: checksum_of(&manifest.users), ..manifest };
-    file.finish(&[]).map(|()| manifest)
+    output.finish().map(|()| manifest)
+}
+
+fn uuid_of(cluster: &Cluster) -> Option<String> {
+    cluster.nodes.values().find_map(|node| node.heard.as_ref().ok()?.status.cluster_uuid.clone())
 }
 
 fn leader_of(cluster: &Cluster, shard: ShardId) -> Result<NodeId, Setback> {
@@ -121,7 +136,7 @@ impl Export<'_> {
         for (bytes, checksum) in chunks {
             for item in dump.chunk(&client.chunk(bytes, checksum)?).map_err(foreign)? {
                 let written = self.writer.key(&item.key, &item.value, item.deadline_ms);
-                written.map_err(|error| Setback::Final(CtlError::file(self.path, error)))?;
+                written.map_err(|error| Setback::Final(self.output.failed(error)))?;
                 keys += 1;
             }
         }

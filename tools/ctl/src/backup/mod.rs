@@ -1,13 +1,13 @@
 //! `backup`, `export`, `restore` and `import`: copy all keys out of or into a running cluster.
 //!
 //! `export` fetches a new snapshot of each shard from its leader's admin port and writes the keys
-//! to one RDB file. `import` validates a whole RDB file and then writes its keys as a client, so
+//! to one RDB file. `import` validates a whole source and then writes its keys as a client, so
 //! the target may have any number of nodes, cores and shards. A backup is an export plus a
 //! [`Manifest`], which is written last.
 //!
 //! | failure | result |
 //! |---|---|
-//! | a leader is lost, or a chunk is damaged, while a shard is fetched | that shard is fetched again |
+//! | a leader is lost, or a chunk is damaged, while a shard is fetched | that shard is fetched again, unless a part of it has gone to standard output |
 //! | a backup is interrupted | it has no manifest, and `restore` refuses it |
 //! | a file is damaged, or has keys that the target cannot store | nothing is written |
 //! | a leader is lost while keys are written | the writes are repeated, which is harmless |
@@ -16,24 +16,27 @@
 mod export;
 mod import;
 mod redis;
+mod scan;
+mod source;
 mod target;
 
 use std::fs::File;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 pub use self::import::ImportArgs;
-use self::import::Source;
 pub(super) use self::import::import;
+use self::source::Source;
 use self::target::Target;
 pub use self::target::TargetArgs;
+use super::date::utc;
 use super::new_file::{NewFile, create_dir};
 use super::session::Session;
 use super::show::count_of;
+use super::stdio::{Output, directory};
 use super::{CtlError, Done};
 
 const FORMAT: u32 = 1;
@@ -45,6 +48,8 @@ const MANIFEST: &str = "backup.json";
 struct Manifest {
     format: u32,
     cluster: String,
+    /// Backups of the first release lack it.
+    cluster_uuid: Option<String>,
     began_unix_ms: u64,
     keys: usize,
     /// Checksum of the RDB file, in hexadecimal.
@@ -87,14 +92,12 @@ fn checksum_of(users: &[String]) -> u32 {
     crc32fast::hash(users.join("\n").as_bytes())
 }
 
-fn unix_ms() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
-}
-
 pub(super) fn export(session: &mut Session, path: &Path) -> Result<Done, CtlError> {
-    let Manifest { keys, .. } = export::write(session, path)?;
+    let output = Output::binary(path)?;
+    let name = output.name().to_owned();
+    let Manifest { keys, .. } = export::write(session, output)?;
     Ok(Done::new(
-        format!("exported {} to {}", count_of(keys, "key"), path.display()),
+        format!("exported {} to {}", count_of(keys, "key"), name.display()),
         json!({"keys": keys}),
     ))
 }
@@ -102,7 +105,7 @@ pub(super) fn export(session: &mut Session, path: &Path) -> Result<Done, CtlErro
 pub(super) fn backup(session: &mut Session, dir: &Path) -> Result<Done, CtlError> {
     create_dir(dir).map_err(|error| CtlError::file(dir, error))?;
     let file = NewFile::create(&dir.join(MANIFEST))?;
-    let manifest = export::write(session, &dir.join(KEYS))?;
+    let manifest = export::write(session, Output::binary(&dir.join(KEYS))?)?;
     file.finish(format!("{:#}\n", json!(manifest)).as_bytes())?;
     Ok(summary("backed up", &manifest, 0))
 }
@@ -111,8 +114,10 @@ pub(super) fn backup(session: &mut Session, dir: &Path) -> Result<Done, CtlError
 #[derive(Debug, clap::Args)]
 pub struct RestoreArgs {
     /// The directory of the backup.
+    #[arg(value_parser = directory())]
     dir: PathBuf,
-    /// Only verify that the backup is intact; no cluster is needed.
+    /// Only verify that the backup is intact, and show when and from which cluster it was taken;
+    /// no cluster is needed.
     #[arg(long)]
     check: bool,
     /// Restore the keys only.
@@ -132,10 +137,11 @@ pub(super) fn restore(session: &mut Session, args: &RestoreArgs) -> Result<Done,
         ));
     }
     if args.check {
-        return Ok(summary("the backup is intact:", &manifest, 0));
+        return Ok(with_provenance(summary("the backup is intact:", &manifest, 0), &manifest));
     }
     let mut target = Target::open(session, &args.target)?;
-    let expired = source.write_to(&mut target)?;
+    target.check_value_size(source.longest_value)?;
+    let expired = source.write_to(&mut target)?.expired;
     if args.skip_users {
         manifest.users.clear();
     }
@@ -156,6 +162,17 @@ fn summary(verb: &str, manifest: &Manifest, expired: usize) -> Done {
         note_on(expired)
     );
     Done::new(text, json!({"keys": keys, "users": users, "expired": expired}))
+}
+
+/// Adds when and from which cluster a backup was taken.
+fn with_provenance(Done { mut text, mut json }: Done, manifest: &Manifest) -> Done {
+    let Manifest { cluster, cluster_uuid, began_unix_ms, .. } = manifest;
+    let uuid = cluster_uuid.as_ref().map_or(String::new(), |uuid| format!(" (uuid {uuid})"));
+    text += &format!("taken at {} UTC from cluster {cluster:?}{uuid}\n", utc(*began_unix_ms));
+    json["cluster"] = json!(cluster);
+    json["cluster_uuid"] = json!(cluster_uuid);
+    json["began_unix_ms"] = json!(began_unix_ms);
+    Done { text, json }
 }
 
 fn note_on(expired: usize) -> String {

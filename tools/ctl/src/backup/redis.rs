@@ -8,9 +8,11 @@ use coracle::Secret;
 use coracle::config::host_port;
 use coracle::tls::Connector;
 use coracle_resp::connection::Connection;
+use coracle_resp::resp::Reply;
 
 use crate::CtlError;
 use crate::client::open_stream;
+use crate::rdb::Marker;
 use crate::session::Session;
 
 /// Maximum length of a line that precedes the `SYNC` payload.
@@ -90,27 +92,52 @@ impl Server {
         Ok(connection)
     }
 
-    /// Requests the RDB file that Redis sends to a new replica.
-    pub(super) fn sync(&self) -> io::Result<impl Read + use<>> {
+    /// Connects to the server from which keys are imported.
+    pub(super) fn connect_to_source(&self) -> io::Result<Connection> {
         let mut connection = self.connect(&self.url.address, self.timeout)?;
-        // Without `rdb-only`, Redis buffers all later writes for this connection. A server that
-        // does not support the option replies with an error.
-        connection.command("REPLCONF rdb-only 1")?;
-        connection.send(&[b"SYNC"])?;
-        let (mut stream, mut line) = (BufReader::new(connection), "\n".to_owned());
-        // Redis sends empty lines until its file is ready.
-        while line == "\n" {
-            line.clear();
-            stream.by_ref().take(LINE_BYTES_MAX).read_line(&mut line)?;
-        }
-        match line.trim_end().strip_prefix('$').and_then(|bytes| bytes.parse().ok()) {
-            Some(bytes) => Ok(stream.take(bytes)),
-            None if line.starts_with("-NOAUTH") => {
+        match connection.command("PING")? {
+            Reply::Error(text) if text.starts_with("NOAUTH") => {
                 Err(io::Error::other("the server requires a password; use --source-password-file"))
             }
+            _ => Ok(connection),
+        }
+    }
+
+    /// Requests the RDB data that a server sends to a new replica. Returns the stream, and the
+    /// marker that follows the data if the stream does not end with it.
+    pub(super) fn sync(&self) -> io::Result<(impl Read + use<>, Option<Marker>)> {
+        let mut connection = self.connect_to_source()?;
+        // A server replies with an error to an option that it does not have, which is harmless.
+        for option in [
+            // Do not buffer later writes for this connection.
+            "rdb-only 1",
+            // The data may be sent without a length, so that it need not be written to a file.
+            "capa eof",
+            // Valkey chooses the RDB version by this, and its default cannot hold all types.
+            "version 9.0.0",
+        ] {
+            connection.command(&format!("REPLCONF {option}"))?;
+        }
+        connection.send(&[b"SYNC"])?;
+        let (mut stream, mut line) = (BufReader::new(connection), "\n".to_owned());
+        // The server sends empty lines until its snapshot is ready.
+        while line == "\n" {
+            line.clear();
+            stream.by_ref().take(LINE_BYTES_MAX).read_line(&mut line).map_err(|error| {
+                io::Error::other(format!(
+                    "no snapshot arrived: {error}; see the server's log. If it cannot write files, \
+                     set repl-diskless-sync to yes there, or use --scan"
+                ))
+            })?;
+        }
+        let line = line.trim_end();
+        if let Some(Ok(marker)) = line.strip_prefix("$EOF:").map(|it| it.as_bytes().try_into()) {
+            return Ok((stream.take(u64::MAX), Some(marker)));
+        }
+        match line.strip_prefix('$').and_then(|bytes| bytes.parse().ok()) {
+            Some(bytes) => Ok((stream.take(bytes), None)),
             None => Err(io::Error::other(format!(
-                "the server replied to SYNC with {:?}; import its RDB file instead",
-                line.trim_end()
+                "the server replied to SYNC with {line:?}; use --scan, or import its RDB file"
             ))),
         }
     }

@@ -14,13 +14,14 @@ use serde_json::json;
 
 use super::CtlError;
 use super::show::count_of;
+use super::stdio::directory;
 use super::stored::Stored;
 
 /// The arguments of `inspect`.
 #[derive(Debug, clap::Args)]
 pub struct InspectArgs {
     /// Data directory of a node.
-    #[arg(value_name = "DIR")]
+    #[arg(value_name = "DIR", value_parser = directory())]
     pub dir: PathBuf,
     /// List the log entries of this shard.
     #[arg(long, value_name = "SHARD")]

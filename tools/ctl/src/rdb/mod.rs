@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! file = "REDIS" | version, 4 digits | record ... | 0xFF | CRC-64 of all before, LE; 0 if it was not computed
+//!        (Valkey 9 starts with "VALKEY" and 3 digits)
 //! key  = [0xFC | expiry in ms, u64 LE] | type, 0 for a string | key | value
 //! ```
 
@@ -12,7 +13,7 @@ mod write;
 #[cfg(test)]
 mod tests;
 
-pub(super) use read::{Key, Reader, Record};
+pub(super) use read::{Key, LONG_NAMES, LONG_VALUES, Marker, Reader, Record};
 pub(super) use write::Writer;
 
 use crc::{CRC_64_REDIS, Crc, Table};

@@ -1,4 +1,6 @@
-//! Reads RDB versions 1 to 12 (Redis 7.4), one key at a time. Non-string values are skipped.
+//! Reads the RDB files of Redis and Valkey, one key at a time. Non-string values are skipped.
+
+mod skip;
 
 use std::io::{self, BufRead};
 
@@ -7,9 +9,16 @@ use thiserror::Error;
 
 use super::{CRC, DATABASE, Digest, END, EXPIRY_MS, STRING};
 
-const VERSION_MAX: u32 = 12;
+/// The version that Redis 8.8 writes.
+const REDIS_VERSION_MAX: u32 = 14;
+/// The version that Valkey 9.0 and 9.1 write. Earlier releases write the format of Redis.
+const VALKEY_VERSION_MAX: u32 = 80;
 const CHECKSUM_SINCE: u32 = 5;
 
+/// Only in Redis.
+const KEY_METADATA: u8 = 0xf3;
+/// Only in Valkey.
+const SLOT_IMPORT: u8 = 0xf3;
 const SLOT_SIZES: u8 = 0xf4;
 const FUNCTIONS: u8 = 0xf5;
 const MODULE_DATA: u8 = 0xf7;
@@ -19,13 +28,23 @@ const PROPERTY: u8 = 0xfa;
 const TABLE_SIZES: u8 = 0xfb;
 const EXPIRY_S: u8 = 0xfd;
 
+pub(crate) const LONG_NAMES: &str = "names over 1 MiB";
+pub(crate) const LONG_VALUES: &str = "values over 16 MiB";
+
+/// The random bytes that a server sends after RDB data whose length it does not know in advance.
+pub(crate) type Marker = [u8; 40];
+
 #[derive(Debug, Error)]
 pub(crate) enum RdbError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error("not an RDB file; decompress it if it is compressed, or create one in Redis with SAVE")]
     NotRdb,
-    #[error("RDB version {0} is not supported, only 1 to {VERSION_MAX}")]
+    #[error(
+        "RDB version {0} is not supported, only up to {REDIS_VERSION_MAX} from Redis and \
+         {VALKEY_VERSION_MAX} from Valkey; read the keys from a running server that has this data, \
+         with coraclectl import --scan redis://HOST:PORT"
+    )]
     Version(u32),
     #[error("the file is truncated at byte {0}")]
     CutOff(u64),
@@ -62,8 +81,17 @@ enum Length {
     Encoding(u8),
 }
 
+/// The two formats, which give different meanings to the types from 22 and to opcode `0xf3`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Dialect {
+    Redis,
+    Valkey,
+}
+
 pub(crate) struct Reader<R> {
     input: R,
+    marker: Option<Marker>,
+    dialect: Dialect,
     position: u64,
     digest: Digest,
     version: u32,
@@ -71,8 +99,11 @@ pub(crate) struct Reader<R> {
 }
 
 impl<R: BufRead> Reader<R> {
-    pub(crate) fn new(input: R) -> Result<Self> {
-        let mut reader = Self { input, position: 0, digest: CRC.digest(), version: 0, database: 0 };
+    /// Reads the header. The data must be followed by `marker`, or else by the end of the input.
+    pub(crate) fn new(input: R, marker: Option<Marker>) -> Result<Self> {
+        let (dialect, digest) = (Dialect::Redis, CRC.digest());
+        let mut reader =
+            Self { input, marker, dialect, position: 0, digest, version: 0, database: 0 };
         let head: [u8; 9] = match reader.array() {
             Err(RdbError::CutOff(_)) => return Err(RdbError::NotRdb),
             head => head?,
@@ -81,10 +112,13 @@ impl<R: BufRead> Reader<R> {
         reader.version = digits
             .and_then(|digits| str::from_utf8(digits).ok()?.parse().ok())
             .ok_or(RdbError::NotRdb)?;
-        if (1..=VERSION_MAX).contains(&reader.version) {
-            Ok(reader)
-        } else {
-            Err(RdbError::Version(reader.version))
+        match reader.version {
+            0 => Err(RdbError::NotRdb),
+            1..=REDIS_VERSION_MAX => Ok(reader),
+            VALKEY_VERSION_MAX if head.starts_with(b"VALKEY") => {
+                Ok(Self { dialect: Dialect::Valkey, ..reader })
+            }
+            newer => Err(RdbError::Version(newer)),
         }
     }
 
@@ -106,14 +140,16 @@ impl<R: BufRead> Reader<R> {
                 PROPERTY => self.skip_strings(2)?,
                 FUNCTIONS => self.skip_strings(1)?,
                 MODULE_DATA => self.skip_module()?,
+                KEY_METADATA if self.dialect == Dialect::Redis => self.skip_key_metadata()?,
+                SLOT_IMPORT => self.skip_slot_import()?,
                 STRING => {
                     return Ok(
                         match (self.string(BULK_BYTES_MAX)?, self.string(LONG_VALUE_BYTES_MAX)?) {
                             _ if self.database != 0 => {
                                 Record::Unsupported("strings outside of database 0")
                             }
-                            (None, _) => Record::Unsupported("names over 1 MiB"),
-                            (_, None) => Record::Unsupported("values over 16 MiB"),
+                            (None, _) => Record::Unsupported(LONG_NAMES),
+                            (_, None) => Record::Unsupported(LONG_VALUES),
                             (Some(name), Some(value)) => {
                                 Record::Key(Key { name, value, deadline_ms })
                             }
@@ -132,91 +168,14 @@ impl<R: BufRead> Reader<R> {
         {
             return Err(self.damaged("the checksum is wrong"));
         }
-        if self.input.fill_buf()?.is_empty() {
-            Ok(Record::End(computed))
-        } else {
-            Err(RdbError::Trailing(self.position))
-        }
-    }
-
-    /// Skips a non-string key and returns its kind. Each kind has several encodings, with elements
-    /// stored individually or packed into strings.
-    fn skip_key(&mut self, value_type: u8) -> Result<&'static str> {
-        let kind = match value_type {
-            1 | 10 | 14 | 18 => "lists",
-            2 | 11 | 20 => "sets",
-            3 | 5 | 12 | 17 => "sorted sets",
-            4 | 9 | 13 | 16 | 24 | 25 => "hashes",
-            15 | 19 | 21 => "streams",
-            7 => "values of modules",
-            _ => return Err(self.damaged("unknown value type")),
-        };
-        self.skip_strings(1)?;
-        if matches!(value_type, 24 | 25) {
-            self.skip(8)?; // earliest field expiry
-        }
-        match value_type {
-            1 | 2 | 14 => self.each(|this| this.skip_strings(1)),
-            3 => self.each(|this| {
-                this.skip_strings(1)?;
-                // The score is text; three special lengths encode NaN and the infinities.
-                let length = this.byte()?;
-                this.skip(if length < 253 { length.into() } else { 0 })
-            }),
-            4 => self.each(|this| this.skip_strings(2)),
-            5 => self.each(|this| this.skip_strings(1).and_then(|()| this.skip(8))),
-            7 => self.skip_module(),
-            18 => self.each(|this| this.skip_numbers(1).and_then(|()| this.skip_strings(1))),
-            24 => self.each(|this| this.skip_numbers(1).and_then(|()| this.skip_strings(2))),
-            15 | 19 | 21 => self.skip_stream(value_type >= 19, value_type == 21),
-            _ => self.skip_strings(1),
-        }?;
-        Ok(kind)
-    }
-
-    /// Skips a stream: its entries, counters, and groups with their pending entries and consumers.
-    fn skip_stream(&mut self, has_lag: bool, has_active_times: bool) -> Result<()> {
-        const ID: u64 = 16;
-        const TIME: u64 = 8;
-        self.each(|this| this.skip_strings(2))?;
-        self.skip_numbers(if has_lag { 8 } else { 3 })?;
-        self.each(|group| {
-            group.skip_strings(1)?;
-            group.skip_numbers(if has_lag { 3 } else { 2 })?;
-            group.each(|pending| pending.skip(ID + TIME).and_then(|()| pending.skip_numbers(1)))?;
-            group.each(|consumer| {
-                consumer.skip_strings(1)?;
-                consumer.skip(if has_active_times { 2 * TIME } else { TIME })?;
-                consumer.each(|pending| pending.skip(ID))
-            })
-        })
-    }
-
-    /// Skips module data: the module id, followed by type-tagged fields.
-    fn skip_module(&mut self) -> Result<()> {
-        self.skip_numbers(1)?;
-        loop {
-            match self.number()? {
-                0 => return Ok(()),
-                1 | 2 => self.skip_numbers(1)?,
-                3 => self.skip(4)?,
-                4 => self.skip(8)?,
-                5 => self.skip_strings(1)?,
-                _ => return Err(self.damaged("unknown module field")),
+        if let Some(marker) = self.marker {
+            if self.array()? != marker {
+                return Err(self.damaged("the end marker is wrong"));
             }
+        } else if !self.input.fill_buf()?.is_empty() {
+            return Err(RdbError::Trailing(self.position));
         }
-    }
-
-    fn each(&mut self, element: impl Fn(&mut Self) -> Result<()>) -> Result<()> {
-        (0..self.number()?).try_for_each(|_| element(self))
-    }
-
-    fn skip_numbers(&mut self, count: usize) -> Result<()> {
-        (0..count).try_for_each(|_| self.number().map(drop))
-    }
-
-    fn skip_strings(&mut self, count: usize) -> Result<()> {
-        (0..count).try_for_each(|_| self.string(0).map(drop))
+        Ok(Record::End(computed))
     }
 
     /// Reads a string. A string longer than `bytes_max` is skipped and yields `None`.

@@ -1,12 +1,12 @@
 //! Writes RDB version 9, which Redis 5.0 and later can read.
 
 use std::fs::File;
-use std::io::{self, BufWriter, Seek as _, SeekFrom, Write as _};
+use std::io::{self, BufWriter, Seek as _, SeekFrom, Write};
 
 use super::{CRC, DATABASE, Digest, END, EXPIRY_MS, STRING};
 
-pub(crate) struct Writer<'a> {
-    out: BufWriter<&'a File>,
+pub(crate) struct Writer<W: Write> {
+    out: BufWriter<W>,
     end: Mark,
 }
 
@@ -17,8 +17,17 @@ pub(crate) struct Mark {
     digest: Digest,
 }
 
-impl<'a> Writer<'a> {
-    pub(crate) fn new(empty: &'a File) -> io::Result<Self> {
+impl Writer<&File> {
+    pub(crate) fn rewind(&mut self, mark: Mark) -> io::Result<()> {
+        self.out.seek(SeekFrom::Start(mark.bytes))?;
+        self.out.get_ref().set_len(mark.bytes)?;
+        self.end = mark;
+        Ok(())
+    }
+}
+
+impl<W: Write> Writer<W> {
+    pub(crate) fn new(empty: W) -> io::Result<Self> {
         let mut writer = Self {
             out: BufWriter::with_capacity(1 << 20, empty),
             end: Mark { bytes: 0, digest: CRC.digest() },
@@ -47,19 +56,16 @@ impl<'a> Writer<'a> {
         self.end.clone()
     }
 
-    pub(crate) fn rewind(&mut self, mark: Mark) -> io::Result<()> {
-        self.out.seek(SeekFrom::Start(mark.bytes))?;
-        self.out.get_ref().set_len(mark.bytes)?;
-        self.end = mark;
-        Ok(())
+    pub(crate) fn has_passed(&self, mark: &Mark) -> bool {
+        self.end.bytes > mark.bytes
     }
 
-    /// Ends the file and returns its checksum.
-    pub(crate) fn finish(mut self) -> io::Result<u64> {
+    /// Ends the file and returns it with its checksum.
+    pub(crate) fn finish(mut self) -> io::Result<(W, u64)> {
         self.put(&[END])?;
         let checksum = self.end.digest.finalize();
         self.out.write_all(&checksum.to_le_bytes())?;
-        self.out.flush().map(|()| checksum)
+        Ok((self.out.into_inner()?, checksum))
     }
 
     fn string(&mut self, bytes: &[u8]) -> io::Result<()> {

@@ -36,6 +36,7 @@ use serde_json::json;
 
 use super::CtlError;
 use super::inspect::entry;
+use super::stdio::directory;
 use super::stored::Stored;
 use plan::{Candidate, ShardPlan};
 
@@ -46,14 +47,14 @@ const TIMED_ENTRIES: u64 = 64;
 #[derive(Debug, clap::Args)]
 pub struct RecoverArgs {
     /// Data directory of the surviving node, which must be stopped.
-    #[arg(value_name = "DIR")]
+    #[arg(value_name = "DIR", value_parser = directory())]
     pub dir: PathBuf,
     /// Copies of the data directories of other survivors; read-only.
-    #[arg(value_name = "COPY")]
+    #[arg(value_name = "COPY", value_parser = directory())]
     pub copies: Vec<PathBuf>,
     /// Write the new data directory here and leave the old one in place: to clone a cluster, or if
     /// DIR is a mount point.
-    #[arg(long, value_name = "NEW_DIR")]
+    #[arg(long, value_name = "NEW_DIR", value_parser = directory())]
     pub to: Option<PathBuf>,
     /// Continue even if some shards are lost entirely; they start empty.
     #[arg(long)]
