@@ -53,6 +53,23 @@ fn redis_cli_follows_the_cluster() {
     }
     let hello = cli(1, &["-3", "hello", "3"]).unwrap();
     assert!(hello.contains("proto") && hello.contains('3'), "{hello}");
+
+    // A check fails if a leader moves while it runs. The second one makes 32,768 round trips, and
+    // would report the slots of `ready` and `greeting` if followers counted their keys.
+    let address = dev.address(2).to_string();
+    for options in [&[][..], &["--cluster-search-multiple-owners"]] {
+        wait::until("redis-cli to pass the cluster", 4 * SOON, || {
+            let mut check = Command::new("redis-cli");
+            let output =
+                check.args(["--cluster", "check", &address]).args(options).output().unwrap();
+            let text = String::from_utf8_lossy(&output.stdout).into_owned();
+            if output.status.success() && text.contains("[OK] 2 keys in") {
+                Ok(())
+            } else {
+                Err(text)
+            }
+        });
+    }
 }
 
 #[test]

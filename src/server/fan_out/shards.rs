@@ -237,13 +237,19 @@ impl<E: Env> Shards<'_, E> {
         self.reply(|out| out.count(reached))
     }
 
-    /// Queries the shard of `slot`, or returns an empty result if this core does not host it.
+    /// Queries the shard of `slot`, or returns an empty result if this core does not serve it.
+    ///
+    /// A core that clients see as a master reports the keys of a shard that it follows only under
+    /// `READONLY`. Cluster tools take any master with keys in a slot for an owner of that slot.
     pub(super) async fn slot(&self, slot: u16, read: &Read<'_>) -> Result<Bytes, Bytes> {
         let (shard, led) = {
             let view = self.server.core.view();
             let shard = shard_of_slot(slot, view.shards);
             let led = view.leader(shard) == Some(view.node);
-            (view.is_local(shard).then_some(shard), led)
+            let leads = |shard| view.leader(shard) == Some(view.node) && view.is_local(shard);
+            let is_master = || (0..view.shards).map(ShardId).any(leads);
+            let serves = led || view.may_hold(view.node, shard) && (self.stale || !is_master());
+            ((view.is_local(shard) && serves).then_some(shard), led)
         };
         let Some(shard) = shard else {
             return Ok(self.reply(|out| match read {
