@@ -16,7 +16,7 @@ use super::data_dir::{DataDir, layer_record};
 use super::members::MembershipHandle;
 use super::monitor::Monitor;
 use super::security::Security;
-use super::service::{LocalFuture, Service, ServiceContext, ServiceFactory};
+use super::service::{LocalFuture, Service, ServiceContext, ServiceFactory, ServiceMetrics};
 use super::{Node, StartError};
 use crate::client::{Client, ClientBuilder};
 use crate::io::runtime;
@@ -51,6 +51,7 @@ impl Node {
             config,
             machines: Arc::new(move |shard| machines(shard).map_err(|error| with_sources(&*error))),
             service: None,
+            service_metrics: None,
             admin: None,
             admin_options: AdminOptions::default(),
             memory_limit: None,
@@ -65,6 +66,7 @@ pub struct NodeBuilder {
     config: Config,
     machines: TryFactory,
     service: Option<ServiceFactory>,
+    service_metrics: Option<Arc<dyn Fn() -> ServiceMetrics + Send + Sync>>,
     admin: Option<String>,
     admin_options: AdminOptions,
     memory_limit: Option<MemoryLimit>,
@@ -134,6 +136,16 @@ impl NodeBuilder {
         self
     }
 
+    /// Sets the function that returns the service's numbers. It may be called on any thread.
+    #[cfg(feature = "server")]
+    pub(crate) fn service_metrics(
+        mut self,
+        read: impl Fn() -> ServiceMetrics + Send + Sync + 'static,
+    ) -> Self {
+        self.service_metrics = Some(Arc::new(read));
+        self
+    }
+
     /// Validates the configuration and the files that it refers to, without touching the data
     /// directory or any port. Like [`NodeBuilder::start`], it logs a warning for each
     /// [server setting](Config#server-settings) that the node would ignore.
@@ -150,8 +162,9 @@ impl NodeBuilder {
     /// # Errors
     /// [`StartError`], whose message suggests a remedy. Nothing is left running.
     pub fn start(self) -> Result<Node, StartError> {
-        let Self { config, machines, service, admin, admin_options, memory_limit, detectors } =
-            self;
+        let Self {
+            config, machines, service, admin, admin_options, memory_limit, detectors, ..
+        } = self;
         let (security, client, service) = prepare(&config, admin.as_deref(), service)?;
         runtime::preflight::prepare(usize::from(config.cores), runtime::IO_MEMORY_BYTES)?;
         let data_dir = Arc::new(DataDir::open(&config)?);

@@ -31,3 +31,5 @@ pub use error::StartError;
 pub use handle::{NodeHandle, Subscription};
 pub use running::Node;
 pub use service::ServiceContext;
+#[cfg(feature = "server")]
+pub(crate) use service::ServiceMetrics;

@@ -19,6 +19,24 @@ pub struct ServiceContext {
     pub listener: TcpListener,
 }
 
+/// The numbers that a service reports for the whole node.
+#[derive(Clone, Copy, Debug, Default)]
+#[cfg_attr(not(test), expect(dead_code, reason = "the monitor does not export them yet"))]
+pub(crate) struct ServiceMetrics {
+    /// Keys in all replicas of this node.
+    pub(crate) keys: u64,
+    /// Open client connections.
+    pub(crate) clients: u64,
+    /// The sum of the cores' limits on client connections.
+    pub(crate) clients_max: u64,
+    /// Connections that were rejected at a core's limit since the node started.
+    pub(crate) clients_rejected: u64,
+    /// Logins that were refused since the node started.
+    pub(crate) failed_logins: u64,
+    /// Commands whose user lacked a command or key permission since the node started.
+    pub(crate) denied_commands: u64,
+}
+
 pub(super) type LocalFuture = Pin<Box<dyn Future<Output = ()>>>;
 pub(super) type Service = Arc<dyn Fn(ServiceContext) -> LocalFuture + Send + Sync>;
 /// Creates a service before the cores start, given a client builder for the cluster.

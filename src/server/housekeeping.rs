@@ -1,4 +1,5 @@
-//! A core's periodic work: removing expired keys, updating permissions and closing stalled clients.
+//! A core's periodic work: removing expired keys, counting keys, updating permissions and closing
+//! stalled clients.
 
 use std::rc::Rc;
 
@@ -7,22 +8,27 @@ use coracle_engine::env::Env;
 use coracle_engine::{CoreId, ShardId, Term};
 use tracing::{debug, warn};
 
-use super::kv::ExpiryReport;
 use super::kv::op::Read;
+use super::kv::{ExpiryReport, key_count};
 use super::limits::{
-    ANONYMOUS_IDLE_MAX, HOUSEKEEPING_PERIOD, LINGER_MAX, SLOW_READER_MAX, STALL_MIN,
-    TICKS_PER_PERIOD_MAX,
+    ANONYMOUS_IDLE_MAX, HOUSEKEEPING_PERIOD, KEY_COUNT_INTERVAL, LINGER_MAX, SLOW_READER_MAX,
+    STALL_MIN, TICKS_PER_PERIOD_MAX,
 };
 use super::state::Shared;
 
 /// Does the periodic work until the server stops.
 pub(super) async fn run<E: Env>(server: Rc<Shared<E>>) {
+    let mut next_count = server.env.now();
     while !server.stopping.get() {
         server.env.sleep(HOUSEKEEPING_PERIOD).await;
         server.refresh_users();
         check_clients(&server);
         check_clock(&server);
         server.leaderships.note(&server.core.view(), server.env.now());
+        if server.env.now() >= next_count {
+            next_count = server.env.now() + KEY_COUNT_INTERVAL;
+            server.metrics.keys.set(server.shards(true).into_iter().map(key_count).sum());
+        }
         remove_expired(&server).await;
     }
     // The server is shutting down. The drain timeout now closes slow and lingering clients.

@@ -321,6 +321,17 @@ pub const USERS_READ_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Timeout for a change of stored users.
 pub const USERS_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Maximum number of `ACL LOG` entries of a node, as in Redis. An entry takes at most 21 KiB: the
+/// names of a user, a client and its library, and the first bytes of a key.
+pub(super) const ACL_LOG_ENTRIES_MAX: usize = 128;
+
+/// Equal denials share an `ACL LOG` entry if they are at most this many milliseconds apart, as in
+/// Redis.
+pub(super) const ACL_LOG_MERGE_MS: u64 = 60_000;
+
+/// Interval at which a core counts its keys for the metrics, which visits each of its replicas.
+pub(super) const KEY_COUNT_INTERVAL: Duration = Duration::from_secs(1);
+
 /// How long after a request arrives its reply may be delayed to batch it with replies to requests
 /// that arrived at the same time.
 pub(super) const REPLY_DELAY_MAX: Duration = Duration::from_millis(5);

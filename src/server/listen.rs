@@ -12,11 +12,10 @@ use futures_util::future::{Either, select};
 use thiserror::Error;
 use tracing::{debug, info, warn};
 
-use super::acl::Directory;
 use super::client::Client;
 use super::connection::{self, Registration};
 use super::limits::{ACCEPT_RETRY, CLIENTS_PER_CORE_MAX, DRAIN_MAX};
-use super::state::{Shared, add};
+use super::state::{NodeHandles, Shared, add};
 use super::{housekeeping, refusal};
 use crate::Config;
 
@@ -89,19 +88,19 @@ impl<E: Env> Server<E> {
         listener: E::Listener,
         options: ServerOptions,
     ) -> Self {
-        Self::with_users(env, core, listener, &options, Directory::default())
+        Self::in_node(env, core, listener, &options, NodeHandles::default())
     }
 
-    pub(super) fn with_users(
+    pub(super) fn in_node(
         env: E,
         core: CoreHandle,
         listener: E::Listener,
         options: &ServerOptions,
-        directory: Directory,
+        handles: NodeHandles,
     ) -> Self {
         let address = own_address(&core, options).unwrap_or_default();
         Self {
-            shared: Rc::new(Shared::new(env, core, options.clients_max, address, directory)),
+            shared: Rc::new(Shared::new(env, core, options.clients_max, address, handles)),
             listener,
         }
     }
@@ -121,6 +120,7 @@ impl<E: Env> Server<E> {
         let Self { shared, listener } = self;
         let mut stopping = pin!(stopping);
         info!(address = %shared.address, "serving clients");
+        shared.publish_clients();
         shared.env.spawn(housekeeping::run(shared.clone()));
         loop {
             let accepting = pin!(listener.accept());
@@ -163,6 +163,7 @@ fn accept<E: Env>(
     add(&shared.stats.connections, 1);
     if shared.clients.borrow().len() as u64 >= shared.settings.clients_max.get() {
         add(&shared.stats.rejected, 1);
+        shared.metrics.clients_rejected.increment();
         shared.env.spawn(async move {
             let mut reply: Vec<Bytes> = vec![refusal::error("ERR max number of clients reached")];
             // Ignore errors: the connection is closed anyway.
@@ -179,6 +180,7 @@ fn accept<E: Env>(
     let client = Rc::new(Client::new(id, address, shared.env.now(), reply_bytes));
     client.login.reset(&shared.users.borrow());
     shared.clients.borrow_mut().insert(id, client.clone());
+    shared.publish_clients();
     debug!(id, address = %client.address, "client connected");
     let registration = Registration { server: shared.clone(), client };
     shared.env.spawn(connection::run(registration, reader, writer));

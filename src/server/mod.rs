@@ -53,6 +53,7 @@ mod leadership;
 pub mod limits;
 mod listen;
 mod machine;
+mod metrics;
 mod node;
 mod order;
 mod refusal;

@@ -2,9 +2,12 @@
 //! core.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
-use super::acl::Directory;
+use super::acl::{self, Directory};
 use super::limits::FILES_KEPT_PER_CORE;
+use super::metrics::{self, CoreMetrics};
+use super::state::NodeHandles;
 use super::{KvSessions, Server, ServerConfig, ServerOptions};
 use crate::io::runtime::preflight::open_files_max;
 use crate::memory::{MemoryLimit, default_limit};
@@ -38,14 +41,22 @@ pub fn builder_with(mut config: Config, mut server: ServerConfig) -> NodeBuilder
     let merged = server.merged_with(&config);
     let admin = merged.admin_address();
     let limit = MemoryLimit::new(default_limit(&config));
+    let cores: Arc<[Arc<CoreMetrics>]> = (0..config.cores).map(|_| Arc::default()).collect();
+    let published = cores.clone();
     let node = Node::builder(config, |shard| Box::new(KvSessions::of(shard))).service_from(
         move |cluster| {
             merged.validate()?;
             let directory = Directory::start(&merged, cluster)?;
-            Ok(move |context| serve_core(context, merged.clone(), directory.clone()))
+            let acl_log = Arc::<acl::Log>::default();
+            Ok(move |context: ServiceContext| {
+                let metrics = cores[usize::from(context.core.view().core.0)].clone();
+                let handles =
+                    NodeHandles { directory: directory.clone(), acl_log: acl_log.clone(), metrics };
+                serve_core(context, merged.clone(), handles)
+            })
         },
     );
-    let node = node.memory_limit(limit);
+    let node = node.memory_limit(limit).service_metrics(move || metrics::total(&published));
     match admin {
         Some(address) => node.admin(address),
         None => node,
@@ -60,11 +71,11 @@ pub fn start(config: Config) -> Result<Node, StartError> {
     builder(config).start()
 }
 
-async fn serve_core(context: ServiceContext, config: Config, directory: Directory) {
+async fn serve_core(context: ServiceContext, config: Config, handles: NodeHandles) {
     let (clients_max, cores) = (config.clients_max, config.cores.into());
     let ServiceContext { env, core, listener } = context;
     if core.view().core == CoreId(0) {
-        warn_if_exposed(listener.address(), &config, directory.users().need_login());
+        warn_if_exposed(listener.address(), &config, handles.directory.users().need_login());
     }
     let files = open_files_max();
     let most = clients_of_files(files, cores);
@@ -76,7 +87,7 @@ async fn serve_core(context: ServiceContext, config: Config, directory: Director
     }
     let clients_max = clients_max.min(most);
     let options = ServerOptions { clients_max, ..ServerOptions::default() };
-    let server = Server::with_users(env, core.clone(), listener, &options, directory);
+    let server = Server::in_node(env, core.clone(), listener, &options, handles);
     server.configured(&config).run(core.stopping()).await;
 }
 

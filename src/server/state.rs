@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -10,7 +11,7 @@ use coracle_engine::core::{Consistency, CoreHandle};
 use coracle_engine::env::Env;
 use coracle_engine::{ProposeError, QueryError, ShardId};
 
-use super::acl::{Directory, Users};
+use super::acl::{self, Directory, Users};
 use super::client::Client;
 use super::clock::Clocks;
 use super::cluster::Topology;
@@ -20,6 +21,7 @@ use super::kv::TIME_MUST_ADVANCE;
 use super::kv::op::{Encoder, Head};
 use super::leadership::Leaderships;
 use super::limits::{FIND_LEADERS_MAX, READ_REFUSED_PAUSE, SLOTS, TIME_ADVANCES_MAX};
+use super::metrics::CoreMetrics;
 use super::refusal;
 use super::resp::Protocol;
 use super::settings::Settings;
@@ -35,6 +37,9 @@ pub(super) struct Stats {
     pub(super) input_bytes: Cell<u64>,
     pub(super) output_bytes: Cell<u64>,
     pub(super) errors: Cell<u64>,
+    pub(super) denied_logins: Cell<u64>,
+    pub(super) denied_commands: Cell<u64>,
+    pub(super) denied_keys: Cell<u64>,
 }
 
 pub(super) fn add(counter: &Cell<u64>, number: u64) {
@@ -43,11 +48,30 @@ pub(super) fn add(counter: &Cell<u64>, number: u64) {
 
 impl Stats {
     pub(super) fn reset(&self) {
-        let Self { connections, rejected, commands, input_bytes, output_bytes, errors } = self;
-        for counter in [connections, rejected, commands, input_bytes, output_bytes, errors] {
+        let Self {
+            connections,
+            rejected,
+            commands,
+            input_bytes,
+            output_bytes,
+            errors,
+            denied_logins,
+            denied_commands,
+            denied_keys,
+        } = self;
+        let traffic = [connections, rejected, commands, input_bytes, output_bytes, errors];
+        for counter in traffic.into_iter().chain([denied_logins, denied_commands, denied_keys]) {
             counter.set(0);
         }
     }
+}
+
+/// The state that a core's server shares with the other threads of its node.
+#[derive(Clone, Default)]
+pub(super) struct NodeHandles {
+    pub(super) directory: Directory,
+    pub(super) acl_log: Arc<acl::Log>,
+    pub(super) metrics: Arc<CoreMetrics>,
 }
 
 /// The shared state of one core's server.
@@ -59,6 +83,8 @@ pub(super) struct Shared<E: Env> {
     pub(super) stats: Stats,
     pub(super) command_stats: CommandStats,
     pub(super) settings: Settings,
+    pub(super) metrics: Arc<CoreMetrics>,
+    pub(super) acl_log: Arc<acl::Log>,
     pub(super) directory: Directory,
     /// The users currently in effect for this core's connections.
     pub(super) users: RefCell<Users>,
@@ -101,7 +127,7 @@ impl<E: Env> Shared<E> {
         core: CoreHandle,
         clients_max: usize,
         address: String,
-        directory: Directory,
+        NodeHandles { directory, acl_log, metrics }: NodeHandles,
     ) -> Self {
         let started = env.now();
         let settings = Settings::new(clients_max, core.memory_limit());
@@ -113,6 +139,8 @@ impl<E: Env> Shared<E> {
             stats: Stats::default(),
             command_stats: CommandStats::default(),
             settings,
+            metrics,
+            acl_log,
             users: directory.users().into(),
             directory,
             run_id,
@@ -148,6 +176,12 @@ impl<E: Env> Shared<E> {
                 client.drain();
             }
         }
+    }
+
+    /// Updates the number of clients and its limit in the metrics.
+    pub(super) fn publish_clients(&self) {
+        self.metrics.clients.set(self.clients.borrow().len() as u64);
+        self.metrics.clients_max.set(self.settings.clients_max.get());
     }
 
     /// Counts an error reply and returns it.

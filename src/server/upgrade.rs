@@ -14,6 +14,10 @@ const PROTOCOL_MIN: u8 = 6;
 /// Version of the peer protocol that introduced atomic transactions.
 const ATOMIC_TRANSACTIONS_SINCE: u8 = 7;
 
+/// First peer protocol version whose nodes can read stored users with rules about commands that
+/// they do not have.
+const FOREIGN_RULES_SINCE: u8 = 7;
+
 /// Checks that all members can apply the new kinds of entries. A member that has not reported its
 /// version since this node started may be an old one.
 ///
@@ -21,6 +25,15 @@ const ATOMIC_TRANSACTIONS_SINCE: u8 = 7;
 /// Returns an error that names the first member that is too old or whose version is unknown.
 pub(super) fn new_entries_allowed(view: &ClusterView) -> Result<(), CommandError> {
     require(view, PROTOCOL_MIN)
+}
+
+/// Checks that all members can read a [foreign rule](super::acl::is_foreign_rule). An older node
+/// would fail to read any of the stored users.
+///
+/// # Errors
+/// As [`new_entries_allowed`].
+pub(super) fn foreign_rules_allowed(view: &ClusterView) -> Result<(), CommandError> {
+    require(view, FOREIGN_RULES_SINCE)
 }
 
 /// Encodes a transaction that all members apply completely or not at all. `value_bytes_max` is the

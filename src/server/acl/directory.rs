@@ -93,16 +93,20 @@ pub(in crate::server) struct Directory {
 /// Creates the directory for a server without a node: a single user with all permissions.
 impl Default for Directory {
     fn default() -> Self {
-        let open = Table::configured(None, None).expect("the rules of the default user are valid");
-        Self {
-            configured: ArcSwap::from_pointee(open).into(),
-            stored: ArcSwapOption::from_pointee(Table::default()).into(),
-            jobs: None,
-        }
+        Self::fixed(Table::configured(None, None).expect("the rules of the default user are valid"))
     }
 }
 
 impl Directory {
+    /// Creates a directory whose users never change.
+    pub(in crate::server) fn fixed(configured: Table) -> Self {
+        Self {
+            configured: ArcSwap::from_pointee(configured).into(),
+            stored: ArcSwapOption::from_pointee(Table::default()).into(),
+            jobs: None,
+        }
+    }
+
     pub(in crate::server) fn start(
         config: &Config,
         cluster: ClientBuilder,

@@ -9,10 +9,14 @@
 //! is never left unprotected because it has not yet received a change. Only password hashes are
 //! written to the log.
 //!
-//! `user`, `rights` and `table` are pure. `directory` keeps a node's users up to date on a
-//! dedicated thread, and `login` holds the user of a connection.
+//! `user`, `rights`, `foreign`, `file` and `table` parse and check rules. `directory` keeps a
+//! node's users up to date on a dedicated thread, `login` holds the user of a connection, and `log`
+//! records denials.
 
 mod directory;
+mod file;
+mod foreign;
+mod log;
 mod login;
 mod rights;
 mod table;
@@ -22,6 +26,8 @@ mod user;
 mod tests;
 
 pub(super) use directory::{Directory, Job, Users};
+pub(super) use foreign::is_foreign_rule;
+pub(super) use log::{Denial, Log, Reason};
 pub(super) use login::Login;
 pub(super) use rights::{CATEGORIES, Operation};
 pub(super) use table::Table;

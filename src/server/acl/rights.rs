@@ -1,6 +1,7 @@
 //! Command and key permissions: granted by rules and required by requests.
 
-use crate::server::commands::{self, Handler, Spec, quoted};
+use super::foreign;
+use crate::server::commands::{self, Handler, Spec};
 use crate::server::kv::glob_matches;
 use crate::server::resp::Args;
 
@@ -92,9 +93,12 @@ impl Default for Commands {
 }
 
 impl Commands {
-    /// Applies a lowercase rule that begins with `+` or `-`.
+    /// Applies a lowercase rule that begins with `+` or `-`. A rule about a command that only Redis
+    /// has is kept, so that it takes effect in a version that gains the command.
     pub(super) fn apply(&mut self, rule: &str) -> Result<(), String> {
         let (sign, target) = rule.split_at(1);
+        // There is no other database.
+        let target = if target == "select|0" { "select" } else { target };
         let category = target.strip_prefix('@');
         let is_meant = |operation: &Operation| match category {
             Some(category) => category == "all" || operation.is_in(category),
@@ -109,14 +113,11 @@ impl Commands {
                 if sign == "+" { self.allowed[word] | bit } else { self.allowed[word] & !bit };
             is_known = true;
         }
-        if !is_known {
-            return Err(format!(
-                "Unknown command or category name in ACL: '{}'",
-                quoted(target.as_bytes())
-            ));
+        if !is_known && !foreign::contains(target) {
+            return Err(unknown(target));
         }
         self.rules.retain(|earlier| target != "@all" && &earlier[1..] != target);
-        self.rules.push(rule.to_owned());
+        self.rules.push(format!("{sign}{target}"));
         Ok(())
     }
 
@@ -124,6 +125,35 @@ impl Commands {
         let (word, bit) = operation.place();
         self.allowed[word] & bit != 0
     }
+}
+
+/// Explains why a rule's target is refused. The target is not quoted, because it may be a part of a
+/// password.
+fn unknown(target: &str) -> String {
+    let has_no_subcommands = |name: &str| {
+        commands::find(name.as_bytes()).is_some_and(|spec| spec.subcommands().is_empty())
+    };
+    if target.split_once('|').is_some_and(|(command, _)| has_no_subcommands(command)) {
+        return "rules about a command's first argument are not supported".to_owned();
+    }
+    let categories = CATEGORIES.iter().chain(&["all"]).map(|name| format!("@{name}"));
+    let names = Operation::all().map(Operation::name).chain(categories);
+    let names = names.chain(foreign::names().map(str::to_owned));
+    let nearest = names.min_by_key(|name| difference(name.as_bytes(), target.as_bytes()));
+    let advice =
+        nearest.filter(|name| difference(name.as_bytes(), target.as_bytes()) <= 2).map_or_else(
+            || "correct or remove the rule".to_owned(),
+            |name| format!("did you mean '{name}'?"),
+        );
+    format!("Unknown command or category name in ACL; {advice}")
+}
+
+/// Returns the length of the longer name without the beginning and the end that both names share.
+fn difference(a: &[u8], b: &[u8]) -> usize {
+    let head = a.iter().zip(b).take_while(|(a, b)| a == b).count();
+    let (a, b) = (&a[head..], &b[head..]);
+    let tail = a.iter().rev().zip(b.iter().rev()).take_while(|(a, b)| a == b).count();
+    a.len().max(b.len()) - tail
 }
 
 /// Bit set of permissions on a key.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::file;
 use super::user::{DEFAULT, User};
 use crate::Secret;
 use crate::server::commands::AclError;
@@ -14,26 +15,37 @@ pub(in crate::server) struct Table(BTreeMap<String, Arc<User>>);
 impl Table {
     /// Builds the users from a node's configuration. With an ACL file, `default` is disabled unless
     /// the file or the password enables it.
-    pub(super) fn configured(
-        file: Option<&str>,
+    pub(in crate::server) fn configured(
+        text: Option<&str>,
         password: Option<&Secret>,
     ) -> Result<Self, String> {
         let mut table = Self::default();
-        let lines = (1..).zip(file.unwrap_or_default().lines().map(str::trim));
-        for (number, line) in lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
-            table.add_line(line, 0).map_err(|reason| format!("line {number}: {reason}"))?;
+        for (number, line) in file::lines(text.unwrap_or_default()) {
+            let at_line = |reason: &str| format!("line {number}: {reason}");
+            let words = file::words(line).map_err(at_line)?;
+            match (
+                table.add_line(words.iter().map(String::as_str), 0),
+                file::advice_on_quotes(&words),
+            ) {
+                (Ok(()), None) => {}
+                (Ok(()), Some(advice)) => tracing::warn!("ACL file, {}", at_line(advice)),
+                (Err(reason), None) => return Err(at_line(&reason)),
+                (Err(reason), Some(advice)) => {
+                    return Err(at_line(&format!("{reason} ({advice})")));
+                }
+            }
+            if password.is_some() && table.0.contains_key(DEFAULT) {
+                return Err(at_line(
+                    "it defines the default user, but requirepass is also set; keep one",
+                ));
+            }
         }
         let rule = password.map(|password| format!(">{}", password.expose()));
-        let rules: &[&str] = match (table.get(DEFAULT.as_bytes()), &rule) {
-            (Some(_), Some(_)) => {
-                return Err(
-                    "it defines the default user, but requirepass is also set; keep one".to_owned()
-                );
-            }
-            (Some(_), None) => return Ok(table),
-            (None, Some(rule)) => &["on", rule, "~*", "+@all"],
-            (None, None) if file.is_some() => &[],
-            (None, None) => &["on", "nopass", "~*", "+@all"],
+        let rules: &[&str] = match &rule {
+            Some(rule) => &["on", rule, "~*", "+@all"],
+            // No rules: `default` stays as the file defines it, or is created disabled.
+            None if text.is_some() => &[],
+            None => &["on", "nopass", "~*", "+@all"],
         };
         table.set(DEFAULT.as_bytes(), rules, 0).map_err(|error| error.to_string())?;
         Ok(table)
@@ -45,7 +57,8 @@ impl Table {
         let mut table = Self::default();
         for line in String::from_utf8_lossy(value).lines() {
             let (created, line) = line.split_once(' ').unwrap_or_default();
-            table.add_line(line, created.parse().map_err(|_| "a stored user has no version")?)?;
+            let created = created.parse().map_err(|_| "a stored user has no version")?;
+            table.add_line(line.split_whitespace(), created)?;
         }
         Ok(table)
     }
@@ -60,9 +73,13 @@ impl Table {
         self.iter().map(ToString::to_string).collect()
     }
 
-    fn add_line(&mut self, line: &str, created: u64) -> Result<(), String> {
-        let mut words = line.split_whitespace();
-        let (Some("user"), Some(name)) = (words.next(), words.next()) else {
+    fn add_line<'a>(
+        &mut self,
+        mut words: impl Iterator<Item = &'a str>,
+        created: u64,
+    ) -> Result<(), String> {
+        let is_user = words.next().is_some_and(|word| word.eq_ignore_ascii_case("user"));
+        let Some(name) = words.next().filter(|_| is_user) else {
             return Err("expected `user NAME RULE...`".to_owned());
         };
         if self.0.contains_key(name) {

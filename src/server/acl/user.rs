@@ -66,7 +66,9 @@ impl User {
             // Redis writes channel and payload rules into every line. They have no effect here.
             [b'&', ..] | [] => {}
             _ => match &*text()?.to_ascii_lowercase() {
-                "allchannels" | "resetchannels" | "clearselectors" | "sanitize-payload" | "skip-sanitize-payload" => {}
+                "allchannels" | "resetchannels" | "alldbs" | "clearselectors" | "sanitize-payload" | "skip-sanitize-payload" => {}
+                // Valkey's database rules. Ignoring one that excludes database 0 would grant more.
+                word if word == "resetdbs" || word.starts_with("db=") => check_databases(word)?,
                 word @ ("on" | "off") => self.is_on = word == "on",
                 word @ ("nopass" | "resetpass") => (self.takes_any_password, self.password_hashes) = (word == "nopass", Vec::new()),
                 "allkeys" => self.keys.apply("~*")?,
@@ -165,6 +167,13 @@ impl fmt::Display for User {
             .chain(self.commands.rules.clone())
             .try_for_each(|rule| write!(f, " {rule}"))
     }
+}
+
+fn check_databases(rule: &str) -> Result<(), &'static str> {
+    let has_zero = rule.strip_prefix("db=").is_some_and(|list| list.split(',').any(|db| db == "0"));
+    has_zero
+        .then_some(())
+        .ok_or("database 0 is the only one, so a rule cannot exclude it; use 'off'")
 }
 
 fn valid_hash(hash: &[u8]) -> Result<String, &'static str> {

@@ -132,6 +132,7 @@ pub enum Sub {
     AclSetuser,
     AclDeluser,
     AclHelp,
+    AclLog,
 }
 
 /// A subcommand of a container command.

@@ -15,6 +15,7 @@ const ACL: &[Subcommand] = &[
     sub("dryrun", -4, Sub::AclDryrun),
     sub("setuser", -3, Sub::AclSetuser),
     sub("deluser", -3, Sub::AclDeluser),
+    sub("log", -2, Sub::AclLog),
     sub("help", 2, Sub::AclHelp),
 ];
 

@@ -10,7 +10,7 @@ use super::context::{CommandResult, Context, Step};
 use super::once::Once;
 use super::router::{self, Router};
 use super::transaction::{self, Exec, Multi, Transaction};
-use super::{local, users};
+use super::{denials, local, users};
 use crate::server::acl::Job;
 use crate::server::client::{Mute, RequestInfo};
 use crate::server::cluster::Topology;
@@ -87,6 +87,7 @@ impl<E: Env> Dispatcher<E> {
             return self.unless_http(args, CommandError::WrongArity(spec.name.to_owned()));
         }
         if let Err(refused) = self.cx.client.login.check(spec, args) {
+            denials::note_refusal(&self.cx, &refused);
             if spec.name == "exec" {
                 self.multi.end(&self.cx);
             }

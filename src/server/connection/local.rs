@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use super::clients::{self, client_name};
 use super::context::{CommandResult, Context, Step};
 use super::router::Router;
-use super::users;
+use super::{client_info, denials, users};
 use crate::server::cluster::{ClusterCommand, Topology, cluster_reply, slot_of};
 use crate::server::commands::info::REDIS_VERSION;
 use crate::server::commands::{
@@ -41,7 +41,7 @@ pub(super) fn hello<E: Env>(cx: &mut Context<E>, args: Args<'_>) -> CommandResul
         }
     }
     if let Some((user, password)) = credentials
-        && let Some(first) = users::log_in(cx, user, password)?
+        && let Some(first) = users::log_in(cx, &args[0], user, password)?
     {
         return Ok(first);
     }
@@ -108,7 +108,7 @@ pub(super) fn subcommand<E: Env>(
             cx.answer(|out| out.integer(id.cast_signed()))
         }
         Sub::ClientInfo => {
-            let line = clients::line(cx, &cx.client);
+            let line = client_info::line(cx, &cx.client);
             cx.answer(|out| out.verbatim(&line))
         }
         Sub::ClientList => clients::list(cx, args),
@@ -179,6 +179,7 @@ pub(super) fn subcommand<E: Env>(
         }
         Sub::ConfigSet => {
             config::set(args.from(2), &cx.server.settings)?;
+            cx.server.publish_clients();
             cx.answer(|out| out.ok())
         }
         Sub::ConfigResetstat => {
@@ -229,6 +230,7 @@ pub(super) fn subcommand<E: Env>(
             let name = cx.client.login.name();
             cx.answer(|out| out.text(&name))
         }
+        Sub::AclLog => denials::log(cx, args),
         Sub::AclCat => users::categories(cx, args),
         Sub::AclUsers | Sub::AclList | Sub::AclGetuser | Sub::AclDryrun => {
             users::read(cx, sub, args)

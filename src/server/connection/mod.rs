@@ -4,13 +4,16 @@
 //! Imports run from left to right:
 //!
 //! ```text
-//! requests -> dispatch -> transaction, local -> router, clients -> users -> context
+//! requests -> dispatch -> transaction, local -> router, clients -> users -> denials
 //!          -> input                             router -> once
+//! denials  -> client_info -> context
 //! replies  -> output, once
 //! ```
 
+mod client_info;
 mod clients;
 mod context;
+mod denials;
 mod dispatch;
 mod input;
 mod local;
@@ -46,6 +49,7 @@ impl<E: Env> Drop for Registration<E> {
         self.client.drop_replies();
         self.server.watches.reset(&self.client.watching, Watching::Nothing);
         self.server.clients.borrow_mut().remove(&self.client.id);
+        self.server.publish_clients();
         self.server.client_left.notify();
     }
 }

@@ -125,7 +125,8 @@ fn is_listing(sub: Sub) -> bool {
     use Sub::*;
     matches!(
         sub,
-        ClientList
+        AclLog
+            | ClientList
             | ClusterSlots
             | ClusterShards
             | ClusterNodes

@@ -6,11 +6,12 @@
 use coracle_engine::env::Env;
 
 use super::context::{CommandResult, Context, Step};
-use crate::server::acl::{CATEGORIES, DEFAULT, Job, Operation, User, Users};
+use super::denials;
+use crate::server::acl::{CATEGORIES, DEFAULT, Job, Operation, User, Users, is_foreign_rule};
 use crate::server::commands::{self, AclError, CommandError, Sub, quoted};
 use crate::server::limits::USER_BYTES_MAX;
 use crate::server::resp::{Args, Writer};
-use crate::server::upgrade::new_entries_allowed;
+use crate::server::upgrade::{foreign_rules_allowed, new_entries_allowed};
 
 /// Returns the most recent users available, or `None` if they must be read first.
 pub(super) fn read_users<E: Env>(cx: &Context<E>) -> Result<Option<Users>, AclError> {
@@ -23,9 +24,10 @@ pub(super) fn read_users<E: Env>(cx: &Context<E>) -> Result<Option<Users>, AclEr
     }
 }
 
-/// Logs in, or returns the step that reads the stored users if they are needed first.
+/// Logs in for `command`, or returns the step that reads the stored users if they are needed first.
 pub(super) fn log_in<E: Env>(
     cx: &mut Context<E>,
+    command: &[u8],
     name: &[u8],
     password: &[u8],
 ) -> Result<Option<Step>, CommandError> {
@@ -35,12 +37,7 @@ pub(super) fn log_in<E: Env>(
         user = users.get(name).cloned();
     }
     if !user.as_ref().is_some_and(|user| user.accepts(password)) {
-        // Do not log an unknown name: it may be a misplaced password.
-        tracing::info!(
-            client = cx.client.address,
-            user = user.as_ref().map(|user| &user.name),
-            "refused a login"
-        );
+        denials::note_login(cx, command, user.as_deref());
         return Err(CommandError::WrongPassword);
     }
     cx.client.login.set(user);
@@ -55,7 +52,7 @@ pub(super) fn auth<E: Env>(cx: &mut Context<E>, args: Args<'_>) -> CommandResult
         3 => &args[1],
         _ => return Err(CommandError::Syntax),
     };
-    log_in(cx, name, &args[args.len() - 1])?.map_or_else(|| cx.answer(|out| out.ok()), Ok)
+    log_in(cx, &args[0], name, &args[args.len() - 1])?.map_or_else(|| cx.answer(|out| out.ok()), Ok)
 }
 
 /// Handles `ACL CAT`.
@@ -121,6 +118,12 @@ pub(super) fn change<E: Env>(cx: &mut Context<E>, sub: Sub, args: Args<'_>) -> C
     }
     if !sets {
         return Ok(Step::Users(Job::Delete(names().map(Vec::from).collect())));
+    }
+    if let Err(refusal) = foreign_rules_allowed(&cx.server.core.view())
+        && let Some(at) = args.from(3).iter().position(is_foreign_rule)
+    {
+        let hint = format!("older versions cannot read ACL rule {}", at + 1);
+        return Err(AclError::Upgrade(format!("{refusal} ({hint})")).into());
     }
     let may_be_first = new_entries_allowed(&cx.server.core.view())
         .map_err(|refusal| AclError::Upgrade(refusal.to_string()));

@@ -226,6 +226,10 @@ fn about_stats<E: Env>(server: &Shared<E>, totals: &Totals) -> Vec<(&'static str
         ("evicted_keys", "0".to_owned()),
         ("keyspace_hits", totals.hits.to_string()),
         ("keyspace_misses", totals.misses.to_string()),
+        ("acl_access_denied_auth", stats.denied_logins.get().to_string()),
+        ("acl_access_denied_cmd", stats.denied_commands.get().to_string()),
+        ("acl_access_denied_key", stats.denied_keys.get().to_string()),
+        ("acl_access_denied_channel", "0".to_owned()),
     ]
 }
 

@@ -4,29 +4,14 @@
 //! The engine does this for one shard's batch, whereas a pipeline's keys span many shards.
 //! Prefetching never affects a reply.
 
-use std::cell::{Ref, RefCell};
-use std::rc::{Rc, Weak};
+use std::cell::Ref;
+use std::rc::Weak;
 
 use coracle_engine::ShardId;
 
+use super::State;
+use super::registry::STATES;
 use super::table::{self, PREFETCHED_MAX};
-use super::{Kv, State};
-
-thread_local! {
-    /// The key-value state of each shard on this core, indexed by shard.
-    static STATES: RefCell<Vec<Weak<RefCell<State>>>> = RefCell::default();
-}
-
-impl Kv {
-    /// Registers this state for [`prefetch`] on the current thread.
-    pub(in crate::server) fn register_as(&self, shard: ShardId) {
-        STATES.with_borrow_mut(|states| {
-            let at = shard.0 as usize;
-            states.resize(states.len().max(at + 1), Weak::new());
-            states[at] = Rc::downgrade(&self.state);
-        });
-    }
-}
 
 /// Prefetches the records of up to [`PREFETCHED_MAX`] keys. Returns how many of those keys belong
 /// to shards on this core.
@@ -49,6 +34,7 @@ pub(in crate::server) fn prefetch<'k>(keys: impl Iterator<Item = (ShardId, &'k [
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::server::Kv;
 
     #[test]
     fn only_living_shards_of_this_core_are_touched_and_no_lookup_is_counted() {

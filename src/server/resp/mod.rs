@@ -16,6 +16,7 @@ mod write;
 mod tests;
 
 pub use decode::{Args, Decoder, OwnedArgs, ProtocolError};
+pub(super) use inline::word as inline_word;
 pub use number::{parse_f64, parse_i64, parse_u64};
 pub(super) use reply::array_elements;
 pub(super) use whole::next_get;

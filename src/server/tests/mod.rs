@@ -4,10 +4,12 @@
 
 mod clients;
 mod costs;
+mod denials;
 mod expiry;
 mod golden;
 mod hostile;
 mod long_values;
+mod metrics;
 mod ordering;
 mod scan;
 mod sessions;

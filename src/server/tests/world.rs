@@ -21,6 +21,7 @@ use coracle_wal::{AlignedBuf, Disk, DiskFile, OpenMode};
 use futures_executor::{LocalPool, LocalSpawner};
 use futures_util::task::LocalSpawnExt;
 
+use crate::server::state::NodeHandles;
 use crate::server::{KvSessions, Server, ServerOptions};
 
 /// Initial wall clock of every test: 2026-01-01.
@@ -335,12 +336,21 @@ impl World {
     }
 
     pub(super) fn with_options(view: ClusterView, options: ServerOptions) -> Self {
+        Self::build(view, options, None)
+    }
+
+    /// Creates a world that is one core of a node.
+    pub(super) fn in_node(view: ClusterView, handles: NodeHandles) -> Self {
+        Self::build(view, ServerOptions::default(), Some(handles))
+    }
+
+    fn build(view: ClusterView, options: ServerOptions, handles: Option<NodeHandles>) -> Self {
         let pool = LocalPool::new();
         let clock = Rc::new(Clock::default());
         clock.unix_ms.set(START_MS);
         let accepting = Rc::new(Accepting::default());
         let machines =
-            (0..view.shards).map(|shard| (ShardId(shard), KvSessions::default())).collect();
+            (0..view.shards).map(ShardId).map(|shard| (shard, KvSessions::of(shard))).collect();
         let core = CoreHandle::detached(view);
         let (stop, ended) = (Rc::new(Pipe::default()), Rc::new(Cell::new(false)));
         let env =
@@ -348,7 +358,13 @@ impl World {
         let (server_env, handle, order, end) =
             (env.clone(), core.clone(), stop.clone(), ended.clone());
         env.spawn(async move {
-            let server = Server::bind(server_env, handle, options).await.unwrap();
+            let server = match handles {
+                None => Server::bind(server_env, handle, options).await.unwrap(),
+                Some(handles) => {
+                    let listener = server_env.listen("").await.unwrap();
+                    Server::in_node(server_env, handle, listener, &options, handles)
+                }
+            };
             server.run(async move { order.ready(|_| false).await }).await;
             end.set(true);
         });

@@ -7,6 +7,7 @@ use coracle_testkit::resp::encode;
 use crate::assert_has;
 use crate::site::{Site, run, say, until_has, words};
 use crate::support::Connection;
+use crate::support::wait::SOON;
 
 const PROTECTED: &str = "--requirepass-file password --log debug";
 
@@ -124,11 +125,19 @@ fn users_are_the_same_on_all_nodes_and_outlive_them() {
         }
     });
     site.ctl("snapshot 0").unwrap();
-    until_has("OK", || say(&mut site.log_in(2, "s3cret"), "ACL SETUSER u10 +echo"));
+    until_has("OK", || say(&mut site.log_in(2, "s3cret"), "ACL SETUSER u10 +echo -debug"));
     site.start_all(&format!("{PROTECTED} {flags}"), "");
     let mut open = [1, 2, 3].map(|id| site.log_in(id, "u10 pw"));
     open.iter_mut().for_each(|connection| talk(connection, &[("ECHO a", "a"), ("TIME", "NOPERM")]));
     assert_eq!(say(&mut site.log_in(3, "s3cret"), "ACL USERS").split(' ').count(), 16);
+    assert_has(say(&mut site.log_in(3, "s3cret"), "ACL GETUSER u10"), "+echo -debug");
+
+    // The second core reports the command that the first core denied.
+    let mut second_core = site.address(1);
+    second_core.set_port(second_core.port() + 1);
+    let mut second_core = Connection::open(second_core, SOON).unwrap();
+    let denied = "count 1 reason command context toplevel object time username u10";
+    talk(&mut second_core, &[("AUTH s3cret", "OK"), ("ACL LOG 1", denied)]);
 
     // A new user with the same name does not inherit the connections.
     let mut root = site.log_in(1, "s3cret");
@@ -175,6 +184,8 @@ fn passwords_show_nowhere() {
         "ACL SETUSER ann <s3cret2",
         "AUTH s3cret ann",
         "AUTH ann s3cret2",
+        "ACL SETUSER ann -s3cret",
+        "ACL LOG",
         "ACL LIST",
         "ACL GETUSER default",
         "CONFIG GET *",
