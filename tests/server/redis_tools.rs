@@ -5,6 +5,7 @@
 
 use std::process::{Command, Stdio};
 
+use coracle::server::slot_of;
 use coracle_testkit::skip;
 
 use crate::support::cluster::{Cluster, Dev};
@@ -54,22 +55,18 @@ fn redis_cli_follows_the_cluster() {
     let hello = cli(1, &["-3", "hello", "3"]).unwrap();
     assert!(hello.contains("proto") && hello.contains('3'), "{hello}");
 
-    // A check fails if a leader moves while it runs. The second one makes 32,768 round trips, and
-    // would report the slots of `ready` and `greeting` if followers counted their keys.
-    let address = dev.address(2).to_string();
-    for options in [&[][..], &["--cluster-search-multiple-owners"]] {
-        wait::until("redis-cli to pass the cluster", 4 * SOON, || {
-            let mut check = Command::new("redis-cli");
-            let output =
-                check.args(["--cluster", "check", &address]).args(options).output().unwrap();
-            let text = String::from_utf8_lossy(&output.stdout).into_owned();
-            if output.status.success() && text.contains("[OK] 2 keys in") {
-                Ok(())
-            } else {
-                Err(text)
-            }
-        });
-    }
+    // `--cluster-search-multiple-owners` makes 32,768 round trips, so this test makes only those
+    // that concern one key. Both checks can fail while leaders move.
+    let (address, slot) = (dev.address(2).to_string(), slot_of(b"greeting").to_string());
+    wait::until("redis-cli to pass the cluster", SOON, || {
+        let check =
+            Command::new("redis-cli").args(["--cluster", "check", &address]).output().unwrap();
+        let text = String::from_utf8_lossy(&check.stdout);
+        let counts = [1, 2, 3].map(|id| cli(id, &["cluster", "countkeysinslot", &slot]).unwrap());
+        let has_one_owner = counts.iter().filter(|count| count.trim() != "0").count() == 1;
+        let passes = check.status.success() && text.contains("[OK] 2 keys in") && has_one_owner;
+        if passes { Ok(()) } else { Err(format!("{counts:?}\n{text}")) }
+    });
 }
 
 #[test]
