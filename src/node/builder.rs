@@ -1,7 +1,6 @@
 //! [`NodeBuilder`] collects the options of a node and starts its parts in order.
 
 use std::error::Error as StdError;
-use std::io;
 use std::net::TcpListener as AdminListener;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,13 +10,14 @@ use coracle_engine::{MemoryLimit, NodeId, ShardId, StateMachine};
 
 use super::admin::{self, AdminOptions};
 use super::config::{Config, ConfigError};
-use super::cores::{CoreStart, TryFactory, choose_cpus, core_config, listen_hosts, start_cores};
+use super::cores::{CoreStart, TryFactory, choose_cpus, core_config, start_cores};
 use super::data_dir::{DataDir, layer_record};
 use super::members::MembershipHandle;
 use super::monitor::Monitor;
+use super::ports::{CorePorts, listen_beside_cores};
 use super::security::Security;
 use super::service::{LocalFuture, Service, ServiceContext, ServiceFactory, ServiceMetrics};
-use super::{Node, StartError};
+use super::{Node, StartError, dry_run};
 use crate::client::{Client, ClientBuilder};
 use crate::io::runtime;
 use crate::limits::FOUND_AFTER;
@@ -149,12 +149,31 @@ impl NodeBuilder {
     /// Validates the configuration and the files that it refers to, without touching the data
     /// directory or any port. Like [`NodeBuilder::start`], it logs a warning for each
     /// [server setting](Config#server-settings) that the node would ignore.
+    /// [`NodeBuilder::dry_run`] checks more.
     ///
     /// # Errors
     /// The same [`StartError::Config`] or [`StartError::Credentials`] that starting the node would
     /// return.
     pub fn check(self) -> Result<(), StartError> {
         prepare(&self.config, self.admin.as_deref(), self.service).map(drop)
+    }
+
+    /// Checks whether the node would start on this machine, as this user. In addition to what
+    /// [`NodeBuilder::check`] does, it reads the data directory, resolves host names and opens each
+    /// port for a moment. It changes nothing on disk. Blocking.
+    ///
+    /// If the node is running, the result applies to a restart: the node's own lock and ports do
+    /// not count as in use.
+    ///
+    /// It creates no state machines, reads neither log entries nor snapshots, and contacts no other
+    /// node. A start can therefore still fail because of damaged data, mismatched
+    /// [layers](crate::status::Layer) or a full disk.
+    ///
+    /// # Errors
+    /// The [`StartError`] that starting the node would return.
+    pub fn dry_run(self) -> Result<(), StartError> {
+        let (_, _, service) = prepare(&self.config, self.admin.as_deref(), self.service)?;
+        dry_run::run(&self.config, self.admin.as_deref(), service.is_some())
     }
 
     /// Starts the node. Returns once all cores have read their logs and are listening and running.
@@ -169,23 +188,21 @@ impl NodeBuilder {
         runtime::preflight::prepare(usize::from(config.cores), runtime::IO_MEMORY_BYTES)?;
         let data_dir = Arc::new(DataDir::open(&config)?);
         let given = admin.clone().unwrap_or_default();
-        let admin = admin.map(|address| {
-            listen_beside_cores(&config, &address)
-                .map_err(|source| StartError::Admin { address, source })
-        });
-        let admin = admin.transpose()?;
+        let bind = |addresses: &[_]| AdminListener::bind(addresses);
+        let [admin, monitor] = listen_beside_cores(&config, admin.as_deref(), bind)?;
         let admin_address =
             admin.as_ref().and_then(|listener| advertised(&config, &given, listener));
         let metrics = config.metrics.clone().unwrap_or_default();
         let no_metrics = |source| StartError::Metrics { address: metrics.clone(), source };
-        let monitor = config.metrics.as_ref().map(|address| listen_beside_cores(&config, address));
-        let monitor = monitor.transpose().map_err(no_metrics)?;
         let mailboxes: Vec<Mailbox> = (0..config.cores).map(|_| Mailbox::new()).collect();
         let (mut membership, membership_queue) =
             MembershipHandle::open(&config, &data_dir, admin_address.clone(), mailboxes.clone())?;
+        let ports = CorePorts::resolve(&config, service.is_some())?;
+        let others = admin.iter().chain(&monitor).filter_map(|port| port.local_addr().ok());
+        data_dir.record_addresses(ports.addresses().chain(others));
         let (cpus, held_cpus) = choose_cpus(&config, &membership);
         let shared = Arc::new(CoreStart {
-            listen: listen_hosts(&config)?,
+            ports,
             core_config: core_config(&config, &membership, membership_queue.clone(), mailboxes)?,
             recorded: layer_record::read(data_dir.path())?,
             cpus,
@@ -198,7 +215,7 @@ impl NodeBuilder {
             security,
             client,
         });
-        shared.security.warn_of_peer_port(&shared.listen[1]);
+        shared.security.warn_of_peer_port(&shared.ports.peer_host());
         let mut node = start_cores(&shared, membership_queue.clone())?;
         node._cpus = held_cpus;
         let founding = membership.founds_alone();
@@ -253,19 +270,6 @@ fn with_sources(error: &(dyn StdError + 'static)) -> String {
     sources.map(ToString::to_string).fold(error.to_string(), |text, source| {
         if text.contains(&source) { text } else { format!("{text}: {source}") }
     })
-}
-
-/// Binds `address`, unless its port belongs to one of the node's cores.
-fn listen_beside_cores(config: &Config, address: &str) -> io::Result<AdminListener> {
-    // Report a conflict with a core's port here. Otherwise it would surface later as a failure of
-    // the client or peer port.
-    let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
-    let is_in = |first: u16| port.is_some_and(|port| port >= first && port - first < config.cores);
-    let own = config.own_member().is_some_and(|own| is_in(own.client_port) || is_in(own.peer_port));
-    match own {
-        true => Err(std::io::Error::other("this node uses the port for its clients or its peers")),
-        false => AdminListener::bind(address),
-    }
 }
 
 /// Returns the admin address to advertise. Uses the peer host if the port listens on all

@@ -16,10 +16,11 @@ use coracle_engine::{CoreId, MemoryLimit, ShardId, StateMachine};
 use futures_channel::oneshot;
 use futures_util::future::select;
 
-use super::config::{Config, ConfigError, Pin};
+use super::config::{Config, Pin};
 use super::data_dir::{DataDir, layer_record, random_u128};
 use super::handle::HandleInner;
-use super::members::{self, MembershipHandle};
+use super::members::MembershipHandle;
+use super::ports::CorePorts;
 use super::security::Security;
 use super::service::{LocalFuture, Service, ServiceContext};
 use super::{Node, NodeHandle, StartError};
@@ -38,8 +39,7 @@ const CLIENT_REFUSAL: &[u8] = b"-ERR this port requires TLS: use rediss://, or r
 /// The inputs for starting each core, shared until all cores have started.
 pub(super) struct CoreStart {
     pub(super) config: Config,
-    /// The hosts to listen on for clients and for peers.
-    pub(super) listen: [String; 2],
+    pub(super) ports: CorePorts,
     /// The configuration of core 0. The others differ in `core` and ports.
     pub(super) core_config: CoreConfig,
     pub(super) cpus: Option<Vec<usize>>,
@@ -256,17 +256,13 @@ async fn open_core(
 ) -> Result<(Core<GlommioEnv>, CoreLayers, Option<LocalFuture>), StartError> {
     let config = &shared.config;
     let dir: PathBuf = shared.data_dir.core_dir(core);
-    let disk = open_disk(&dir, config.sync_method).await.map_err(|error| StartError::Core {
-        core,
-        reason: format!("its log directory {}: {error}", dir.display()),
-    })?;
+    let disk = open_disk(&dir, config.sync_method).await;
+    let disk = disk.map_err(|error| StartError::log_directory(core, &dir, &error))?;
     let mut core_config = shared.core_config.clone();
     core_config.core = core;
     core_config.wal.log_id = shared.data_dir.log_id(core);
-    let own = config.own_member().ok_or(ConfigError::NotAMember(config.id))?;
-    let [client_host, peer_host] = &shared.listen;
-    core_config.peer_listen = format!("{peer_host}:{}", own.peer_port + core.0);
-    let client = format!("{client_host}:{}", own.client_port + core.0);
+    core_config.peer_listen = shared.ports.peer(core).to_string();
+    let client = shared.ports.client(core).to_string();
 
     let tls = shared.security.tls.clone();
     // Bind the client port first, so that a port conflict is detected before anything is written.
@@ -296,11 +292,4 @@ async fn open_core(
         service(ServiceContext { env: env.clone(), core: opened.handle(), listener })
     });
     Ok((opened, layers, service))
-}
-
-/// Returns the resolved hosts to listen on for clients and for peers.
-pub(super) fn listen_hosts(config: &Config) -> Result<[String; 2], StartError> {
-    let own = config.own_member().ok_or(ConfigError::NotAMember(config.id))?;
-    let address = |host| members::resolve(config.listen.as_deref().unwrap_or(host));
-    Ok([address(&own.client_host)?, address(&own.peer_host)?])
 }

@@ -1,5 +1,7 @@
 //! [`StartError`], the reason that a node failed to start.
 
+use std::path::Path;
+
 use coracle_engine::CoreId;
 use coracle_engine::core::OpenError;
 use thiserror::Error;
@@ -90,6 +92,11 @@ impl StartError {
     /// Returns the error for a background thread that could not be started.
     pub(crate) fn thread(error: std::io::Error) -> Self {
         Self::Keeper(error)
+    }
+
+    /// Returns the error for a core that cannot use the directory of its log.
+    pub(super) fn log_directory(core: CoreId, dir: &Path, error: &std::io::Error) -> Self {
+        Self::Core { core, reason: format!("its log directory {}: {error}", dir.display()) }
     }
 }
 

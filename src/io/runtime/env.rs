@@ -22,9 +22,9 @@ use crate::io::uring::UringDisk;
 /// Maximum time to wait for a port that is in use. The kernel tears down a killed process's rings,
 /// and with them its listening sockets, in the background after the process is gone. A node that
 /// restarts immediately would otherwise find its own ports taken.
-const PORT_RELEASE_MAX: Duration = Duration::from_secs(2);
+pub(crate) const PORT_RELEASE_MAX: Duration = Duration::from_secs(2);
 /// Retry interval for a port that is in use.
-const PORT_RETRY: Duration = Duration::from_millis(10);
+pub(crate) const PORT_RETRY: Duration = Duration::from_millis(10);
 /// The reply to plain text on a TLS peer port: the fatal TLS alert "unexpected message", which
 /// nodes and clients recognize.
 const PEER_REFUSAL: &[u8] = &[0x15, 3, 3, 0, 2, 2, 10];

@@ -249,17 +249,7 @@ impl SocketListener {
     /// Listens on `ip:port`. Port 0 selects a free port; see [`SocketListener::address`].
     pub(super) fn bind(poller: &Poller, address: &str) -> io::Result<Self> {
         let wanted = parse(address)?;
-        let explain = |error: io::Error| {
-            let hint = match error.kind() {
-                io::ErrorKind::AddrInUse => {
-                    "; another process is using the port: stop it or choose another port"
-                }
-                io::ErrorKind::AddrNotAvailable => "; the address does not belong to this machine",
-                io::ErrorKind::PermissionDenied => "; ports below 1024 need privileges",
-                _ => "",
-            };
-            io::Error::new(error.kind(), format!("cannot listen at {wanted}: {error}{hint}"))
-        };
+        let explain = |error| listen_error(wanted, &error);
         // The standard library sets SO_REUSEADDR, so a restart need not wait for old connections.
         // It does not set SO_REUSEPORT, so a second server fails to bind.
         let listener = CloseOnFork::new(std::net::TcpListener::bind(wanted).map_err(explain)?);
@@ -272,6 +262,19 @@ impl SocketListener {
         let watched = poller.watch(listener.as_raw_fd()).map_err(explain)?;
         Ok(Self { watched, poller: poller.clone(), listener, address })
     }
+}
+
+/// Adds the address and the likely cause to an error from opening a port.
+pub(crate) fn listen_error(address: SocketAddr, error: &io::Error) -> io::Error {
+    let hint = match error.kind() {
+        io::ErrorKind::AddrInUse => {
+            "; another process is using the port: stop it or choose another port"
+        }
+        io::ErrorKind::AddrNotAvailable => "; the address does not belong to this machine",
+        io::ErrorKind::PermissionDenied => "; ports below 1024 need privileges",
+        _ => "",
+    };
+    io::Error::new(error.kind(), format!("cannot listen at {address}: {error}{hint}"))
 }
 
 impl Listener for SocketListener {

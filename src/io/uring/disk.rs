@@ -606,7 +606,7 @@ struct DiskError {
 }
 
 /// Adds the operation and path to an error, preserving its kind.
-fn on(source: io::Error, what: &'static str, place: impl fmt::Display) -> io::Error {
+pub(crate) fn on(source: io::Error, what: &'static str, place: impl fmt::Display) -> io::Error {
     if is_retried(&source) {
         return source; // the caller retries, so skip formatting
     }

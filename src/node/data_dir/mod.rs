@@ -9,7 +9,7 @@
 //! DIR/MOVING          present until all members have accepted a new address of this node
 //! DIR/FENCED          if present, why the directory must not be used
 //! DIR/*.copy          the second copies of these files
-//! DIR/LOCK            locked by the process that uses the directory
+//! DIR/LOCK            locked by the process that uses the directory; lists its addresses
 //! DIR/core-000/       log of core 0
 //! DIR/core-001/       ...
 //! ```
@@ -21,19 +21,23 @@
 //!
 //! The directory is opened before any core runs, so blocking file operations are fine here.
 
+pub(super) mod access;
 pub(super) mod layer_record;
+pub(super) mod lock_file;
 pub(super) mod sealed;
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File};
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use coracle_engine::CoreId;
 use coracle_wal::limits::BLOCK_BYTES;
 use thiserror::Error;
 
+use self::lock_file::Holder;
+pub(crate) use self::lock_file::lock;
 use self::sealed::{Found, Identity, Seal, Text};
-use crate::io::uring::LOCKS_NEEDED;
 use crate::node::config::Config;
 
 /// The newest supported data directory format. Later formats are rejected. Format 2 has the same
@@ -154,7 +158,7 @@ pub struct DataDir {
     path: PathBuf,
     identity: Identity,
     incarnation: u128,
-    _lock: crate::io::fork::CloseOnFork<File>,
+    lock: crate::io::fork::CloseOnFork<File>,
 }
 
 impl DataDir {
@@ -164,13 +168,10 @@ impl DataDir {
     /// [`DataDirError`]. On error nothing is modified, except that missing directories and the lock
     /// file may have been created.
     pub fn open(config: &Config) -> Result<Self, DataDirError> {
-        // The program may change its working directory later.
-        let path =
-            std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
+        let path = absolute_path(config);
         let fail = |what| io_error(path.clone(), what);
         fs::create_dir_all(&path).map_err(fail("create it"))?;
         let lock = crate::io::fork::CloseOnFork::new(lock(&path)?);
-        let cores = (0..config.cores).map(|core| core_dir(&path, CoreId(core)));
         let identity = match read_identity(&path)? {
             Some((identity, is_whole)) => {
                 // Repair the files only if the directory belongs to this node.
@@ -184,7 +185,7 @@ impl DataDir {
             }
             None => {
                 let identity = new_identity(config).map_err(fail("generate random numbers"))?;
-                for dir in cores.clone() {
+                for dir in core_dirs(&path, config) {
                     fs::create_dir_all(&dir).map_err(fail("create the directory of a core"))?;
                 }
                 // Write the identity last, so that its presence proves that the core directories
@@ -193,18 +194,14 @@ impl DataDir {
                 identity
             }
         };
-        check(&path, &identity, config)?;
-        if let Ok(reason) = fs::read_to_string(path.join(FENCE_FILE)) {
-            let text = format!("{}. If that is wrong, delete the file {FENCE_FILE}", reason.trim());
-            return Err(fail("use it")(io::Error::other(text)));
-        }
-        let number = identity.number();
-        let incarnation = number
-            .map_err(|reason| DataDirError::Damaged { path: path.join(IDENTITY_FILE), reason })?;
-        if let Some(missing) = cores.into_iter().find(|dir| !dir.is_dir()) {
-            return Err(DataDirError::CoreMissing(missing));
-        }
-        Ok(Self { path, identity, incarnation, _lock: lock })
+        let incarnation = verify(&path, &identity, config)?;
+        require_core_dirs(&path, config)?;
+        Ok(Self { path, identity, incarnation, lock })
+    }
+
+    /// Records the addresses that the node listens on, for [`inspect`].
+    pub(crate) fn record_addresses(&self, addresses: impl Iterator<Item = SocketAddr>) {
+        lock_file::record_addresses(&self.lock, addresses);
     }
 
     /// Returns the directory of a core's log.
@@ -229,8 +226,73 @@ impl DataDir {
 
     /// Returns the unique ID of a core's log.
     pub fn log_id(&self, core: CoreId) -> [u8; 16] {
-        (self.incarnation ^ u128::from(core.0)).to_be_bytes()
+        log_id(self.incarnation, core)
     }
+}
+
+/// A data directory as [`DataDir::open`] would find or create it.
+pub(super) struct Inspected {
+    pub(super) path: PathBuf,
+    pub(super) identity: Identity,
+    pub(super) incarnation: u128,
+    /// The process that uses the directory now, if any.
+    pub(super) holder: Option<Holder>,
+}
+
+/// Runs the checks of [`DataDir::open`] without changing anything. The directory may be in use.
+pub(super) fn inspect(config: &Config) -> Result<Inspected, DataDirError> {
+    let path = absolute_path(config);
+    let fail = |what| io_error(path.clone(), what);
+    access::may_create_dir(&path).map_err(fail("create it"))?;
+    let exists = path.is_dir();
+    let holder = if exists { lock_file::holder(&path)? } else { None };
+    let found = if exists { read_identity(&path)? } else { None };
+    let is_new = found.is_none();
+    let identity = match found {
+        Some((identity, _)) => identity,
+        None => {
+            for dir in core_dirs(&path, config) {
+                access::may_create_dir(&dir).map_err(fail("create the directory of a core"))?;
+            }
+            new_identity(config).map_err(fail("generate random numbers"))?
+        }
+    };
+    let incarnation = verify(&path, &identity, config)?;
+    if !is_new {
+        require_core_dirs(&path, config)?;
+    }
+    Ok(Inspected { path, identity, incarnation, holder })
+}
+
+/// Returns the data directory as an absolute path, since the program may change its working
+/// directory later.
+fn absolute_path(config: &Config) -> PathBuf {
+    std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone())
+}
+
+/// Checks that the node of `config` may use the directory, and returns its incarnation number.
+fn verify(path: &Path, identity: &Identity, config: &Config) -> Result<u128, DataDirError> {
+    check(path, identity, config)?;
+    if let Ok(reason) = fs::read_to_string(path.join(FENCE_FILE)) {
+        let text = format!("{}. If that is wrong, delete the file {FENCE_FILE}", reason.trim());
+        return Err(io_error(path, "use it")(io::Error::other(text)));
+    }
+    let damaged = |reason| DataDirError::Damaged { path: path.join(IDENTITY_FILE), reason };
+    identity.number().map_err(damaged)
+}
+
+fn require_core_dirs(path: &Path, config: &Config) -> Result<(), DataDirError> {
+    let missing = core_dirs(path, config).find(|dir| !dir.is_dir());
+    missing.map_or(Ok(()), |dir| Err(DataDirError::CoreMissing(dir)))
+}
+
+fn core_dirs(path: &Path, config: &Config) -> impl Iterator<Item = PathBuf> {
+    (0..config.cores).map(|core| core_dir(path, CoreId(core)))
+}
+
+/// Returns the unique ID of a core's log in the directory with this incarnation number.
+pub(super) fn log_id(incarnation: u128, core: CoreId) -> [u8; 16] {
+    (incarnation ^ u128::from(core.0)).to_be_bytes()
 }
 
 pub(crate) fn core_dir(path: &Path, core: CoreId) -> PathBuf {
@@ -241,17 +303,6 @@ pub(crate) fn core_dir(path: &Path, core: CoreId) -> PathBuf {
 /// directories behind.
 fn is_empty(path: &Path) -> bool {
     fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none())
-}
-
-pub(crate) fn lock(path: &Path) -> Result<File, DataDirError> {
-    let file = File::create(path.join(LOCK_FILE)).map_err(io_error(path, "create its lock"))?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(DataDirError::InUse(path.to_owned())),
-        Err(TryLockError::Error(error)) => {
-            Err(io_error(path, "lock it")(io::Error::other(format!("{error}: {LOCKS_NEEDED}"))))
-        }
-    }
 }
 
 /// Reads the identity, and returns it with a flag that is false if the identity file or its copy
@@ -322,12 +373,15 @@ fn parse_identity(text: &str) -> Result<Result<Identity, u32>, String> {
 fn log_number(path: &Path) -> Option<u128> {
     let entries = fs::read_dir(core_dir(path, CoreId(0))).ok()?.filter_map(Result::ok);
     let segments = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("seg-"));
-    let log_id = |entry: fs::DirEntry| {
-        let mut block = vec![0; BLOCK_BYTES];
-        io::Read::read_exact(&mut File::open(entry.path()).ok()?, &mut block).ok()?;
-        coracle_wal::log_id_of(&block)
-    };
+    let log_id = |entry: fs::DirEntry| log_id_in(File::open(entry.path()).ok()?);
     segments.take(SEGMENTS_ASKED_MAX).find_map(log_id).map(u128::from_be_bytes)
+}
+
+/// Returns the log ID in the header of a segment, if the header is readable.
+pub(super) fn log_id_in(mut segment: File) -> Option<[u8; 16]> {
+    let mut block = vec![0; BLOCK_BYTES];
+    io::Read::read_exact(&mut segment, &mut block).ok()?;
+    coracle_wal::log_id_of(&block)
 }
 
 /// Returns the cluster name and node ID of `path`, if it is a readable data directory.
@@ -397,7 +451,11 @@ mod tests {
     }
 
     fn refused(config: &Config) -> DataDirError {
-        DataDir::open(config).unwrap_err()
+        let foreseen = inspect(config).err().map(|error| error.to_string());
+        let error = DataDir::open(config).unwrap_err();
+        let is_in_use = matches!(error, DataDirError::InUse(_));
+        assert_eq!(foreseen, (!is_in_use).then(|| error.to_string()));
+        error
     }
 
     #[test]

@@ -18,6 +18,7 @@
 mod file;
 mod flags;
 mod founding;
+mod merge;
 mod moves;
 mod names;
 pub(crate) mod stored;
@@ -34,8 +35,8 @@ use coracle_engine::core::{
     Mailbox, MemberUpdate, MemberView, MembershipEvent, MembershipEvents, MembershipQueue,
 };
 use coracle_engine::members::{
-    Alone, Knowledge, MemberRecord, MemberTable, MemberTableError, MembershipService, Start,
-    UpgradeStage, Waiting,
+    Knowledge, MemberRecord, MemberTable, MemberTableError, MembershipService, UpgradeStage,
+    Waiting,
 };
 use coracle_engine::{AddMemberError, CoreId, NodeId, RemoveMemberError};
 
@@ -45,13 +46,14 @@ use crate::limits::{
     MEMBERS_TELL_INTERVAL,
 };
 use crate::node::StartError;
-use crate::node::config::{Config, ConfigError, host_port};
+use crate::node::config::{Config, host_port};
 use crate::node::data_dir::sealed::Identity;
 use crate::node::data_dir::{DataDir, DataDirError, random_u128};
 
-use founding::Prospects;
-use names::Names;
-pub(crate) use names::resolve;
+use merge::Merged;
+pub(super) use merge::check;
+use names::{Names, resolve};
+pub(crate) use names::{host_of, resolve_ip};
 
 /// The membership service and its I/O state, before the thread starts.
 pub(crate) struct MembershipHandle {
@@ -114,54 +116,14 @@ impl MembershipHandle {
     ) -> Result<(Self, MembershipQueue), StartError> {
         let dir = data_dir.path().to_owned();
         let owner = data_dir.identity().clone();
-        let stored = file::read(&dir, &owner)?;
-        let whole = stored.as_ref().is_some_and(|stored| stored.whole);
-        let is_drawn = stored.as_ref().is_some_and(|stored| stored.is_drawn);
-        let found = stored.map(|stored| stored.knowledge);
-        let is_known =
-            |found: &&Knowledge| !found.member_table().is_empty() || found.identity.is_some();
-        let voters = match found.as_ref().filter(is_known) {
-            Some(found) => voters(config, &found.voters)?,
-            None => config.initial_voters(),
-        };
-        let is_blank = found.as_ref().is_none_or(|found| found.identity.is_none());
-        let prospects = match is_blank {
-            true => founding::prospects(config, &dir),
-            false => {
-                let alone = if config.new_cluster { Alone::Ordered } else { Alone::Waits };
-                Prospects { alone, wait: Duration::ZERO, neighbours: Vec::new() }
-            }
-        };
-        if config.new_cluster {
-            tracing::warn!(
-                "remove --new-cluster (`new_cluster`) {}: if this node loses its disk, that setting makes it create a \
-                 second, empty cluster",
-                if is_blank { "after this start" } else { "now that the cluster exists" }
-            );
-        }
-        let own = config.own_member().ok_or(ConfigError::NotAMember(config.id))?.record();
-        let own = MemberRecord { admin, incarnation: Some(data_dir.incarnation()), ..own };
-        let mut named = flags::members_to_obey(config, &dir, found.as_ref())?;
-        let replaced = flags::replaced_versions(config, &dir, found.as_ref(), &named);
-        named.extend(prospects.neighbours);
-        let start = Start { own, named, alone: prospects.alone, found_after: prospects.wait };
-        let mut service = MembershipService::new(found.clone(), voters, start);
-        let join = config.join.as_deref().and_then(host_port);
-        service.join_at(join.map(|(host, port)| format!("{host}:{port}")));
-        replaced.iter().for_each(|(id, version)| service.prefer_configured(NodeId(*id), *version));
+        let Merged { mut service, found, whole, is_drawn, replaced } =
+            merge::merge(config, (&dir, &owner), data_dir.incarnation(), admin)?;
         // If this node's address has changed, record that on disk before the member table
         // overwrites the old address.
         if moves::is_marked(&dir) {
             service.resume_move();
         } else if service.is_move_unconfirmed() {
             moves::mark(&dir)?;
-        }
-        if is_removed(service.knowledge(), config.id) {
-            tracing::error!(
-                "this node, {}, was removed from the cluster; it is inactive until it is added \
-                 again",
-                config.id
-            );
         }
         let (queue, events) = MembershipQueue::new();
         let mut handle = Self {
@@ -181,11 +143,6 @@ impl MembershipHandle {
             reported: None,
             found: None,
         };
-        // Fail early if the join host does not resolve. The hosts of members may resolve later, as
-        // in Kubernetes, where a pod has no address before it runs.
-        if let Some((host, _)) = handle.stored.join.as_deref().and_then(host_port) {
-            resolve(&host)?;
-        }
         let before = found.as_ref().filter(|_| whole);
         if let Err(error) = file::write((&handle.dir, &handle.owner), before, &handle.stored) {
             // The disk may be full. Continue with the stored state and write the changes later.
@@ -566,27 +523,6 @@ impl MembershipHandle {
         let shown: Vec<&MemberRecord> = others.chain([own]).collect();
         self.names.keep(&shown);
         shown.into_iter().map(|record| view_of(record, |host| self.names.resolve(host))).collect()
-    }
-}
-
-fn is_removed(knowledge: &Knowledge, id: NodeId) -> bool {
-    knowledge.member_table().get(id).is_some_and(|known| known.removed)
-}
-
-/// Returns the voters of the first start, or an error if the configuration contradicts them.
-fn voters(config: &Config, first: &[NodeId]) -> Result<Vec<NodeId>, StartError> {
-    let sorted = |ids: &[NodeId]| {
-        let mut ids = ids.to_vec();
-        ids.sort();
-        ids
-    };
-    match &config.voters {
-        Some(_) if sorted(&config.initial_voters()) != sorted(first) => {
-            let list =
-                |ids: &[NodeId]| format!("{:?}", ids.iter().map(|id| id.0).collect::<Vec<_>>());
-            Err(StartError::Voters { first: list(first), now: list(&config.initial_voters()) })
-        }
-        _ => Ok(first.to_vec()),
     }
 }
 

@@ -55,15 +55,22 @@ impl Names {
 }
 
 /// Resolves a host to an IP address, formatted so that `:port` can be appended.
-pub(crate) fn resolve(host: &str) -> Result<String, ResolveError> {
-    let addresses = runtime::resolve(&format!("{host}:1"))?;
+pub(super) fn resolve(host: &str) -> Result<String, ResolveError> {
+    resolve_ip(host).map(host_of)
+}
+
+/// Resolves a host to an IP address.
+pub(crate) fn resolve_ip(host: &str) -> Result<IpAddr, ResolveError> {
+    let address = format!("{host}:1");
+    let found = runtime::resolve(&address)?;
     // Prefer IPv4, which clients of a dual-stack name use more often.
-    let address = addresses.iter().find(|address| address.is_ipv4()).or(addresses.first());
-    Ok(match address.map(SocketAddr::ip) {
-        Some(IpAddr::V6(ip)) => format!("[{ip}]"),
-        Some(IpAddr::V4(ip)) => ip.to_string(),
-        None => host.to_owned(),
-    })
+    let first = found.iter().find(|address| address.is_ipv4()).or(found.first());
+    first.map(SocketAddr::ip).ok_or(ResolveError::Nothing { address })
+}
+
+/// Formats an IP address so that `:port` can be appended.
+pub(crate) fn host_of(ip: IpAddr) -> String {
+    if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() }
 }
 
 #[cfg(test)]
