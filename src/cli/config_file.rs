@@ -1,29 +1,149 @@
-//! The configuration file of `coracle serve`: the keys of [`Config`], and `maxmemory`.
+//! The configuration file of `coracle serve`: the keys of [`Config`], and those of the command.
 
-use coracle::Config;
-use coracle::error::ConfigError;
-use coracle::memory::{ParseSizeError, parse_size};
+use std::fs::File;
+use std::io::Read as _;
+use std::path::Path;
+
+use clap::ValueEnum as _;
+use coracle::memory::{default_limit, parse_size};
+use coracle::{Config, NodeId};
 use toml::de::{DeTable, DeValue};
 
-/// Parses a configuration file. Returns `maxmemory` separately, in bytes, because [`Config`] has no
-/// field for it.
-pub fn parse(text: &str) -> Result<(Config, Option<u64>), ConfigError> {
-    let text = text.trim_start_matches('\u{feff}');
-    // Syntax errors are left to `Config::from_toml`, which keeps passwords out of its messages.
-    let table = DeTable::parse(text).ok();
-    let entry = table.as_ref().and_then(|table| table.get_ref().get_key_value("maxmemory"));
-    let Some((key, value)) = entry else { return Ok((Config::from_toml(text)?, None)) };
-    let bytes = match value.get_ref() {
-        DeValue::String(size) => parse_size(size),
-        DeValue::Integer(number) if number.radix() == 10 => parse_size(number.as_str()),
-        _ => parse_size(""),
+use super::log;
+
+/// Maximum size of the file, far more than the longest list of members needs.
+const BYTES_MAX: u64 = 1 << 20;
+
+/// The text that [`Config`] serializes in place of the password.
+const HIDDEN: &str = "<hidden>";
+
+/// The contents of a configuration file. The default is that of an empty file.
+#[derive(Debug)]
+pub struct ConfigFile {
+    pub config: Config,
+    /// The memory limit in bytes.
+    pub maxmemory: Option<u64>,
+    pub log: log::Options,
+    /// Set if the file has the placeholder for a password: the error to report unless a flag or the
+    /// environment supplies the password. The node must not start without one.
+    pub missing_password: Option<String>,
+}
+
+impl Default for ConfigFile {
+    fn default() -> Self {
+        let config = Config::new(NodeId(0), "", Vec::new());
+        Self { config, maxmemory: None, log: log::Options::default(), missing_password: None }
+    }
+}
+
+impl ConfigFile {
+    /// Reads and parses a file. It runs before the log is set up, so it must not log.
+    pub fn read(path: &Path) -> Result<Self, String> {
+        let mut bytes = Vec::new();
+        let read =
+            File::open(path).and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes));
+        read.map_err(|error| error.to_string())
+            .and_then(|_| Self::parse(&decode(&bytes)?))
+            .map_err(|error| format!("{}: {error}", path.display()))
+    }
+
+    /// Takes the keys that [`Config`] has no fields for out of `text`, and leaves the rest to it.
+    fn parse(text: &str) -> Result<Self, String> {
+        let text = text.trim_start_matches('\u{feff}');
+        let (mut file, mut rest) = (Self::default(), text.to_owned());
+        // Syntax errors are left to `Config::from_toml`, which keeps passwords out of its messages.
+        let table = DeTable::parse(text).map(toml::Spanned::into_inner).unwrap_or_default();
+        for (key, value) in &table {
+            let entry = key.span().start..value.span().end;
+            let (key, value) = (key.get_ref(), value.get_ref());
+            let line = || line_after(&text.as_bytes()[..entry.start]);
+            let invalid = |reason: String| format!("{key}: {reason} (line {})", line());
+            match key.as_ref() {
+                "maxmemory" => file.maxmemory = Some(size(value).map_err(invalid)?),
+                "log" => file.log.log = Some(log_filter(value).map_err(invalid)?),
+                "log_format" => file.log.log_format = Some(log_format(value).map_err(invalid)?),
+                "requirepass" if value.as_str() == Some(HIDDEN) => {
+                    file.missing_password = Some(invalid(format!(
+                        "{HIDDEN} is a placeholder: replace it with the password, or set \
+                         CORACLE_REQUIREPASS or --requirepass-file"
+                    )));
+                }
+                _ => continue,
+            }
+            // Blank the entry out, so that all others keep their offsets and line numbers.
+            let blank = |byte| if byte == b'\n' { '\n' } else { ' ' };
+            let blanks: String = text[entry.clone()].bytes().map(blank).collect();
+            rest.replace_range(entry, &blanks);
+        }
+        // The error for an unknown key lists the known ones.
+        let all_keys = "one of `log`, `log_format`, `maxmemory`, `id`,";
+        file.config = Config::from_toml(&rest)
+            .map_err(|error| error.to_string().replace("one of `id`,", all_keys))?;
+        Ok(file)
+    }
+}
+
+/// Returns the text of a configuration file with these settings, with a placeholder for the
+/// password.
+pub fn format(
+    config: &Config,
+    maxmemory: Option<u64>,
+    logging: &log::Settings,
+) -> Result<String, toml::ser::Error> {
+    let maxmemory = match maxmemory {
+        Some(bytes) => format!("maxmemory = {bytes}\n"),
+        None => format!("# maxmemory = {} (the default on this machine)\n", default_limit(config)),
     };
-    let invalid = |error: ParseSizeError| ConfigError::Toml(format!("maxmemory: {error}"));
-    let bytes = bytes.map_err(invalid)?;
-    // Remove the `maxmemory` entry but keep its newline, so that later errors report the right line
-    // numbers.
-    let rest = [&text[..key.span().start], &text[value.span().end..]].concat();
-    Ok((Config::from_toml(&rest)?, Some(bytes)))
+    Ok([maxmemory, toml::to_string(logging)?, toml::to_string(config)?].concat())
+}
+
+/// Decodes UTF-8, or UTF-16 with a byte-order mark, as Windows PowerShell writes it.
+fn decode(bytes: &[u8]) -> Result<String, String> {
+    if bytes.len() as u64 > BYTES_MAX {
+        return Err(format!("larger than {BYTES_MAX} bytes, so not a configuration file"));
+    }
+    let utf16 = |unit: fn([u8; 2]) -> u16| {
+        let (pairs, rest) = bytes.as_chunks();
+        let units: Vec<_> = pairs.iter().copied().map(unit).collect();
+        let text = String::from_utf16(&units).ok().filter(|_| rest.is_empty());
+        text.ok_or("invalid UTF-16; save the file as UTF-8")
+    };
+    let text = match bytes {
+        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes)?,
+        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes)?,
+        _ => str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
+            let line = line_after(&bytes[..error.valid_up_to()]);
+            format!("line {line} is not UTF-8; save the file as UTF-8")
+        })?,
+    };
+    if text.contains('\0') {
+        return Err("contains zero bytes, as UTF-16 or UTF-32 does; save the file as UTF-8".into());
+    }
+    Ok(text)
+}
+
+/// Returns the number of the line in which the text after `before` starts.
+fn line_after(before: &[u8]) -> usize {
+    before.split(|byte| *byte == b'\n').count()
+}
+
+fn size(value: &DeValue<'_>) -> Result<u64, String> {
+    let text = match value {
+        DeValue::String(size) => size,
+        DeValue::Integer(number) if number.radix() == 10 => number.as_str(),
+        _ => "",
+    };
+    parse_size(text).map_err(|error| error.to_string())
+}
+
+fn log_filter(value: &DeValue<'_>) -> Result<String, String> {
+    let filter = value.as_str().ok_or("expected a filter in quotes, such as \"info\"")?;
+    log::parse_filter(filter).map(|_| filter.to_owned())
+}
+
+fn log_format(value: &DeValue<'_>) -> Result<log::Format, String> {
+    let format = value.as_str().and_then(|name| log::Format::from_str(name, false).ok());
+    format.ok_or_else(|| "expected \"text\" or \"json\"".to_owned())
 }
 
 #[cfg(test)]
@@ -39,18 +159,66 @@ mod tests {
             ("maxmemory = 1_000 # bytes", Some(1000)),
             ("'maxmemory' = \"2mb\"", Some(2 << 20)),
         ] {
-            let (config, found) = parse(&format!("cores = 2\n{line}\nshards = 3")).unwrap();
-            assert_eq!((config.cores, config.shards, found), (2, 3, bytes));
+            let file = ConfigFile::parse(&format!("cores = 2\n{line}\nshards = 3")).unwrap();
+            assert_eq!((file.config.cores, file.config.shards, file.maxmemory), (2, 3, bytes));
         }
     }
 
     #[test]
     fn errors_name_the_key_or_the_line() {
-        let error = |text| parse(text).unwrap_err().to_string();
+        let error = |text| ConfigFile::parse(text).unwrap_err();
         for bad in ["maxmemory = -1", "maxmemory = 'much'", "[maxmemory]", "maxmemory.a = 1"] {
             assert!(error(bad).starts_with("maxmemory: expected"), "{bad}");
         }
         assert!(error("maxmemory = 1\nshardz = 4").contains("line 2"));
         assert!(error("maxmemory = 1\nmaxmemory = 2").contains("duplicate"));
+        for (bad, start) in [
+            ("\nlog = 'a=loud'", "log: 'a=loud': "),
+            ("\nlog = 3", "log: expected a filter"),
+            ("\n[log]\nlevel = 'info'", "log: expected a filter"),
+            ("log = 'info'\nlog_format = 'xml'", "log_format: expected \"text\" or \"json\""),
+            ("\r\nmaxmemory = true", "maxmemory: expected"),
+        ] {
+            let error = error(bad);
+            assert!(error.starts_with(start) && error.ends_with("(line 2)"), "{error}");
+        }
+        let unknown =
+            error("log = \"\"\"\r\ninfo\"\"\" # é\r\nlog_format = 'json'\r\nlog_level = 1");
+        assert!(unknown.contains("line 4") && unknown.contains("`log_format`"), "{unknown}");
+    }
+
+    #[test]
+    fn a_printed_file_reads_back_without_the_password() {
+        let text = "log = 'warn,a[{b=\"c\"}]=debug'\nlog_format = 'json'\nmaxmemory = '1kb'\n\
+                    requirepass = 's3cret'\nid = 18446744073709551615\n[tls]\ncert = 'a'";
+        let mut file = ConfigFile::parse(text).unwrap();
+        let logging = log::Options::default().or(&file.log);
+        let printed = format(&file.config, file.maxmemory, &logging).unwrap();
+        assert!(!printed.contains("s3cret"), "{printed}");
+        let read = ConfigFile::parse(&printed).unwrap();
+        assert!(file.missing_password.is_none() && read.missing_password.is_some());
+        assert_eq!((read.log, read.maxmemory), (file.log, Some(1024)));
+        file.config.requirepass = None;
+        assert_eq!(format!("{:?}", read.config), format!("{:?}", file.config));
+    }
+
+    #[test]
+    fn files_are_read_as_editors_save_them() {
+        let text = "\u{feff}log = 'warn'\r\ndata_dir = 'é😀'\r\n";
+        let utf16 = |unit: fn(u16) -> [u8; 2]| Vec::from_iter(text.encode_utf16().flat_map(unit));
+        let little = utf16(u16::to_le_bytes);
+        for bytes in [text.as_bytes(), &little, &utf16(u16::to_be_bytes)] {
+            let file = ConfigFile::parse(&decode(bytes).unwrap()).unwrap();
+            assert_eq!(file.log.log.unwrap(), "warn");
+            assert_eq!(file.config.data_dir, Path::new("é😀"));
+        }
+        for (bytes, cause) in [
+            (&b"id = 1\n# caf\xe9"[..], "line 2 is not UTF-8"),
+            (&little[..5], "invalid UTF-16"),
+            (&little[2..20], "zero bytes"),
+            (&vec![b' '; BYTES_MAX as usize + 1], "larger than"),
+        ] {
+            assert!(decode(bytes).unwrap_err().contains(cause), "{cause}");
+        }
     }
 }

@@ -17,10 +17,48 @@ use super::lines::Lines;
 
 static LINES: OnceLock<Lines> = OnceLock::new();
 
-#[derive(Clone, Copy, clap::ValueEnum)]
+/// The filter to use if none is configured.
+const DEFAULT_FILTER: &str = "info";
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Format {
+    #[default]
     Text,
     Json,
+}
+
+/// The log settings from one source: the flags and the environment, or the configuration file.
+#[derive(Debug, Default, PartialEq, Eq, clap::Args)]
+pub struct Options {
+    /// Log filter, e.g. `info`, `debug`, `coracle_engine=trace` [default: info].
+    #[arg(long, global = true, env = "CORACLE_LOG", value_name = "FILTER")]
+    pub log: Option<String>,
+    /// Format of the log on stderr [default: text].
+    #[arg(long, global = true, env = "CORACLE_LOG_FORMAT", value_name = "FORMAT")]
+    pub log_format: Option<Format>,
+}
+
+/// The log settings in effect. They serialize as keys of the configuration file.
+#[derive(serde::Serialize)]
+pub struct Settings {
+    pub log: String,
+    pub log_format: Format,
+}
+
+impl Options {
+    /// Takes each missing setting from `file`, or else uses its default.
+    pub fn or(self, file: &Self) -> Settings {
+        Settings {
+            log: self.log.or(file.log.clone()).unwrap_or_else(|| DEFAULT_FILTER.to_owned()),
+            log_format: self.log_format.or(file.log_format).unwrap_or_default(),
+        }
+    }
+}
+
+/// Parses a log filter. The error quotes the filter.
+pub fn parse_filter(filter: &str) -> Result<EnvFilter, String> {
+    EnvFilter::try_new(filter).map_err(|error| format!("'{filter}': {error}"))
 }
 
 /// A handle for changing the log filter.
@@ -61,7 +99,6 @@ impl LogFilter for Filter {
     }
 
     fn set(&self, filter: &str) -> Result<(), String> {
-        let filter = EnvFilter::try_new(filter).map_err(|error| format!("'{filter}': {error}"))?;
-        self.0.reload(filter).map_err(|error| error.to_string())
+        self.0.reload(parse_filter(filter)?).map_err(|error| error.to_string())
     }
 }

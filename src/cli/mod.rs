@@ -19,25 +19,16 @@ use clap::{Parser, Subcommand};
 use coracle::admin::AdminOptions;
 use coracle::manual::Generate;
 use coracle_engine::core::is_panic_contained;
-use tracing_subscriber::EnvFilter;
+
+use self::config_file::ConfigFile;
 
 #[derive(Parser)]
 #[command(name = "coracle", version, about = "A replicated, sharded, durable key-value server")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
-    /// Log filter, e.g. `info`, `debug`, `coracle_engine=trace`.
-    #[arg(long, global = true, default_value = "info", env = "CORACLE_LOG", value_name = "FILTER")]
-    log: String,
-    /// Format of the log on stderr.
-    #[arg(
-        long,
-        global = true,
-        default_value = "text",
-        env = "CORACLE_LOG_FORMAT",
-        value_name = "FORMAT"
-    )]
-    log_format: log::Format,
+    #[command(flatten)]
+    log: log::Options,
 }
 
 #[derive(Subcommand)]
@@ -55,15 +46,25 @@ enum Command {
 pub fn run() -> ExitCode {
     let cli = Cli::parse();
     coracle::process::tune_process();
-    let filter = match EnvFilter::try_new(&cli.log) {
+    // The file may configure the log, so read it first. Anything that can log comes later.
+    let path = match &cli.command {
+        Command::Serve(args) => args.config.as_deref(),
+        Command::Dev(_) | Command::Generate(_) => None,
+    };
+    let file = match path.map(ConfigFile::read).transpose() {
+        Ok(file) => file.unwrap_or_default(),
+        Err(error) => return fail(&error),
+    };
+    let logging = cli.log.or(&file.log);
+    let filter = match log::parse_filter(&logging.log) {
         Ok(filter) => filter,
-        Err(error) => return fail(&format!("--log '{}': {error}", cli.log)),
+        Err(error) => return fail(&format!("--log (or CORACLE_LOG) {error}")),
     };
     // Block the signals before the log thread starts, so that it inherits the mask.
     if let Err(error) = signals::block() {
         return fail(&format!("SIGTERM and SIGINT can't be waited for: {error}"));
     }
-    let log = match log::start(filter, cli.log_format) {
+    let log = match log::start(filter, logging.log_format) {
         Ok(log) => log,
         Err(error) => return fail(&format!("cannot start the logging thread: {error}")),
     };
@@ -72,7 +73,7 @@ pub fn run() -> ExitCode {
     let admin = AdminOptions { log: Some(Arc::new(log)) };
     let result = match cli.command {
         Command::Dev(args) => dev::run(&args, &admin),
-        Command::Serve(args) => serve::run(*args, admin),
+        Command::Serve(args) => serve::run(*args, file, &logging, admin),
         Command::Generate(what) => what.run::<Cli>().map_err(Into::into),
     };
     log::flush();

@@ -1,6 +1,7 @@
 //! `coracle serve`: one node of a cluster.
 
 use std::error::Error;
+use std::io::{self, Write as _};
 use std::net::Ipv6Addr;
 use std::path::PathBuf;
 use std::time::Instant;
@@ -11,16 +12,17 @@ use coracle::memory::{MemoryLimit, default_limit, parse_size};
 use coracle::server;
 use coracle::{Node, NodeId};
 
+use super::config_file::{self, ConfigFile};
 use super::notify::notify;
 use super::security::SecurityArgs;
 use super::signals::{Request, StopSignals};
-use super::{config_file, restart, set, trim};
+use super::{log, restart, set, trim};
 
 #[derive(clap::Args)]
 pub struct Args {
     /// TOML configuration file; flags override it.
     #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
     /// ID of this node, unique in the cluster.
     #[arg(long, value_name = "N", required_unless_present = "config")]
     id: Option<u64>,
@@ -50,7 +52,8 @@ pub struct Args {
     /// --peer).
     #[arg(long, value_name = "HOST", requires = "client")]
     announce: Option<String>,
-    /// Print the effective configuration and exit.
+    /// Check that the node would start, print the effective configuration and exit. Changes
+    /// nothing, and works while the node is running.
     #[arg(long)]
     check: bool,
     /// Initial voter of a new cluster; repeat for each [default: all members].
@@ -208,17 +211,9 @@ fn parse_detector(text: &str) -> Result<DetectorKind, String> {
 }
 
 impl Args {
-    /// Loads the configuration file, if any, and applies the flags on top. Also returns
-    /// `maxmemory`, if it is set.
-    fn into_config(self) -> Result<(Config, Option<u64>), Box<dyn Error>> {
-        let (mut config, maxmemory) = match &self.config {
-            Some(path) => {
-                let file = path.display();
-                let text = std::fs::read_to_string(path).map_err(|e| format!("{file}: {e}"))?;
-                config_file::parse(&text).map_err(|e| format!("{file}: {e}"))?
-            }
-            None => (Config::new(NodeId(0), "", Vec::new()), None),
-        };
+    /// Applies the flags on top of the configuration file. Also returns `maxmemory`, if it is set.
+    fn into_config(self, file: ConfigFile) -> Result<(Config, Option<u64>), Box<dyn Error>> {
+        let ConfigFile { mut config, maxmemory, missing_password, .. } = file;
         set(&mut config.id, self.id.map(NodeId));
         set(&mut config.data_dir, self.data_dir);
         set(&mut config.cores, self.cores);
@@ -253,6 +248,10 @@ impl Args {
         set(&mut config.sync_method, self.sync_method);
         set(&mut config.segment_mib, self.segment_mib);
         self.security.apply(&mut config);
+        let has_password = config.requirepass.is_some() || config.requirepass_file.is_some();
+        if let Some((error, path)) = missing_password.filter(|_| !has_password).zip(self.config) {
+            return Err(format!("{}: {error}", path.display()).into());
+        }
         self.tiers.apply(&mut config);
         set(&mut config.pin, self.pin);
         set(&mut config.admin, self.no_admin.then_some(AdminAddress::Off).or(self.admin));
@@ -268,20 +267,19 @@ impl Args {
 
 /// Runs a node until the process receives a stop signal. Restarts the node if the log of a core
 /// fails.
-pub fn run(args: Args, admin: AdminOptions) -> Result<(), Box<dyn Error>> {
-    let only_check = args.check;
-    let (config, maxmemory) = args.into_config()?;
-    let limit = MemoryLimit::new(maxmemory.unwrap_or_else(|| default_limit(&config)));
-    if only_check {
-        server::builder(config.clone()).check()?;
-        match maxmemory {
-            Some(bytes) => println!("maxmemory = {bytes}"),
-            None => println!("# maxmemory = {} (the default on this machine)", limit.bytes()),
-        }
-        print!("{}", toml::to_string(&config)?);
-        return Ok(());
-    }
+pub fn run(
+    args: Args,
+    file: ConfigFile,
+    logging: &log::Settings,
+    admin: AdminOptions,
+) -> Result<(), Box<dyn Error>> {
     let signals = StopSignals::watch()?;
+    let only_check = args.check;
+    let (config, maxmemory) = args.into_config(file)?;
+    if only_check {
+        return check(&config, maxmemory, logging);
+    }
+    let limit = MemoryLimit::new(maxmemory.unwrap_or_else(|| default_limit(&config)));
     let began = Instant::now();
     let (id, cores) = (config.id, config.cores);
     let node: Node =
@@ -305,6 +303,27 @@ pub fn run(args: Args, admin: AdminOptions) -> Result<(), Box<dyn Error>> {
         && signals.wait_for_end(restart::pause_after(began.elapsed())).is_none()
     {
         return Err(restart::begin_anew());
+    }
+    Ok(())
+}
+
+/// Checks that the node would start, and prints its configuration file.
+fn check(
+    config: &Config,
+    maxmemory: Option<u64>,
+    logging: &log::Settings,
+) -> Result<(), Box<dyn Error>> {
+    server::builder(config.clone()).dry_run()?;
+    match config_file::format(config, maxmemory, logging) {
+        Ok(text) => match io::stdout().write_all(text.as_bytes()) {
+            // The reader may stop early, as `head` does.
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+                return Err(format!("cannot print the configuration: {error}").into());
+            }
+            _ => {}
+        },
+        // A flag may name a path that is not UTF-8, which TOML cannot express.
+        Err(error) => tracing::warn!("the configuration is valid, but has no TOML form: {error}"),
     }
     Ok(())
 }

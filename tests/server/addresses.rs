@@ -78,12 +78,15 @@ fn an_address_of_all_interfaces_is_not_announced() {
 
 #[test]
 fn a_node_shows_the_configuration_that_would_run() {
-    let settings = "--client 0.0.0.0:7001 --peer 0.0.0.0:8001 --announce 10.0.0.7 --check";
-    let (directory, process) = serve("the check", settings);
+    let ports = Ports::reserve();
+    let (client, peer) = (ports.client(1), ports.peer(1));
+    let settings =
+        format!("--client 0.0.0.0:{client} --peer 0.0.0.0:{peer} --announce 10.0.0.7 --check");
+    let (directory, process) = serve("the check", &settings);
     let ended = process.wait_end(SOON);
     assert!(ended.status.success(), "{}", ended.output);
-    for line in ["id = 1", "listen = \"0.0.0.0\"", "members = [\"1=10.0.0.7:7001,10.0.0.7:8001\"]"]
-    {
+    let members = format!("members = [\"1=10.0.0.7:{client},10.0.0.7:{peer}\"]");
+    for line in ["id = 1", "listen = \"0.0.0.0\"", &members] {
         assert!(ended.output.contains(line), "{line}:\n{}", ended.output);
     }
     assert!(!directory.path().join("data").exists(), "nothing was started");
@@ -156,10 +159,12 @@ fn a_peer_that_is_too_far_away_is_named_with_the_setting_to_change() {
 
 #[test]
 fn a_shared_file_from_windows_is_checked_with_the_flags_of_one_node() {
+    let ports = Ports::reserve();
+    let (client, peer) = (ports.client(1), ports.peer(1));
     let check = |cores: &str| {
         let file = tempfile::NamedTempFile::new().unwrap();
         let text = format!(
-            "\u{feff}members = [\"1=127.0.0.1:7001,127.0.0.1:8001\"]\r\ncores = {cores}\r\n"
+            "\u{feff}members = [\"1=127.0.0.1:{client},127.0.0.1:{peer}\"]\r\ncores = {cores}\r\n"
         );
         std::fs::write(&file, text).unwrap();
         let (directory, node) =

@@ -11,6 +11,7 @@ mod support;
 mod addresses;
 mod blocked_log;
 mod catch_up;
+mod check;
 mod clients;
 mod clients_restart;
 mod crash;
