@@ -65,8 +65,8 @@ pub(super) fn merge(
     };
     if config.new_cluster {
         tracing::warn!(
-            "remove --new-cluster (`new_cluster`) {}: if this node loses its disk, that setting makes it create a \
-                 second, empty cluster",
+            "remove --new-cluster (`new_cluster`) {}: if this node loses its disk, that setting \
+             makes it create a second, empty cluster",
             if is_blank { "after this start" } else { "now that the cluster exists" }
         );
     }
