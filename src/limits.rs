@@ -161,8 +161,14 @@ pub const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a TLS handshake while other connections are waiting for a slot.
 pub const TLS_HANDSHAKE_TIMEOUT_CROWDED: Duration = Duration::from_secs(2);
 
-/// Minimum interval between warnings about rejected connections on one port.
-pub const TLS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval between warnings about connections that one port refuses for the same reason.
+pub const TLS_REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Maximum number of reasons for refusals that one port warns about per [`TLS_REPORT_INTERVAL`].
+pub(crate) const TLS_REPORTS_MAX: usize = 8;
+
+/// Time before the expiry of a certificate at which warnings begin. It allows for a manual renewal.
+pub(crate) const CERTIFICATE_WARNING: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// Maximum number of bytes that a connection encrypts per send or reads per receive.
 pub const TLS_BATCH_BYTES: usize = 64 << 10;

@@ -8,6 +8,7 @@ pub(crate) mod affinity;
 pub(crate) mod credentials;
 pub(crate) mod executor;
 pub(crate) mod fork;
+pub(crate) mod refusals;
 pub mod runtime;
 pub mod tls;
 pub(crate) mod tuning;

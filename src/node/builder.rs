@@ -256,7 +256,7 @@ fn prepare(
     for (name, reason) in config.ignored_settings(admin, service.is_some()) {
         tracing::warn!("the setting `{name}` has no effect on this node: {reason}");
     }
-    let security = Security::load(config)?;
+    let security = Security::load(config, admin)?;
     let own = config.own_member().ok_or(ConfigError::NotAMember(config.id))?;
     let client = Client::builder([format!("{}:{}", own.peer_host, own.peer_port)])
         .tls(security.tls.connector.clone());

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use crate::io::credentials::{self, CredentialsError, Reloaded, Secret};
-use crate::io::tls::{NodeTls, Port};
+use crate::io::tls::{Hosts, NodeTls, Port};
 use crate::node::config::Config;
 
 #[derive(Clone, Default)]
@@ -14,19 +14,15 @@ pub(crate) struct Security {
 }
 
 impl Security {
-    /// Loads the credential files of a validated configuration.
-    pub(crate) fn load(config: &Config) -> Result<Self, CredentialsError> {
+    /// Loads the credential files of a validated configuration, for a node whose admin port is at
+    /// `admin`.
+    pub(crate) fn load(config: &Config, admin: Option<&str>) -> Result<Self, CredentialsError> {
         let file = config.admin_token_file.clone();
         let admin_token = file
             .map(|file| credentials::watch(vec![file.clone()], move || Secret::read(&file)))
             .transpose()?;
         let Some(files) = &config.tls else { return Ok(Self { admin_token, ..Self::default() }) };
-        let tls = NodeTls::load(files, admin_token.is_some())?;
-        if let Some(objection) =
-            config.own_member().and_then(|own| files.objection_of_peers(&own.peer_host))
-        {
-            tracing::warn!("peers will refuse this node: {} {objection}", files.cert.display());
-        }
+        let tls = NodeTls::load(files, hosts(config, admin), admin_token.is_some())?;
         if files.client_ca.is_some() && files.client_ca == files.ca {
             tracing::warn!(
                 "clients and nodes share a certificate authority, so any client has full access: \
@@ -59,6 +55,12 @@ impl Security {
             ),
         }
     }
+}
+
+fn hosts(config: &Config, admin: Option<&str>) -> Hosts {
+    let own = config.own_member().expect("a validated configuration lists the node itself");
+    let admin = admin.and_then(|address| address.rsplit_once(':')).map(|(host, _)| host.to_owned());
+    Hosts { client: own.client_host.clone(), peer: own.peer_host.clone(), admin }
 }
 
 fn takes_plain_text(port: Option<&Port>) -> bool {

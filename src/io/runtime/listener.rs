@@ -9,8 +9,11 @@
 //! Each handshake runs as its own task, so a slow one does not delay the others. While all
 //! handshake slots are in use, the timeout is shorter and new connections wait in the kernel's
 //! backlog.
+//!
+//! The health checks of load balancers send nothing, or leave during the handshake. Such
+//! connections are not logged as refusals.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
@@ -30,10 +33,9 @@ use super::net::{SocketListener, SocketReader, SocketWriter};
 use super::stream::{TcpReader, TcpWriter, halves};
 use super::tls::{Session, receive};
 use crate::io::executor;
+use crate::io::refusals::Refusals;
 use crate::io::tls::{HANDSHAKE, Port};
-use crate::limits::{
-    TLS_HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_TIMEOUT_CROWDED, TLS_HANDSHAKES_MAX, TLS_REPORT_INTERVAL,
-};
+use crate::limits::{TLS_HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_TIMEOUT_CROWDED, TLS_HANDSHAKES_MAX};
 
 type Accepted = (TcpReader, TcpWriter, String);
 
@@ -49,15 +51,15 @@ struct Handshakes {
     /// The reply to plain text when TLS is required.
     refusal: &'static [u8],
     running: RefCell<FuturesUnordered<oneshot::Receiver<Accepted>>>,
-    reported: Cell<Option<Instant>>,
+    refusals: RefCell<Refusals>,
 }
 
 impl TcpListener {
     pub(super) fn new(socket: SocketListener, port: Option<Port>, refusal: &'static [u8]) -> Self {
-        let (address, (running, reported)) = (socket.address, Default::default());
+        let (address, (running, refusals)) = (socket.address, Default::default());
         Self {
             socket,
-            tls: port.map(|port| Rc::new(Handshakes { port, address, refusal, running, reported })),
+            tls: port.map(|port| Rc::new(Handshakes { port, address, refusal, running, refusals })),
         }
     }
 
@@ -115,9 +117,9 @@ impl Handshakes {
         done: oneshot::Sender<Accepted>,
     ) {
         let (mut incoming, began) = (BytesMut::new(), Instant::now());
-        let tls = match self.in_time(began, receive(&mut reader, &mut incoming, 0)).await {
-            // Log nothing, because the health checks of load balancers connect and close without
-            // sending.
+        let first = self.in_time(began, receive(&mut reader, &mut incoming, 0)).await;
+        let is_silent = incoming.is_empty();
+        let tls = match first {
             Some(Ok(false) | Err(_)) => return,
             _ if incoming.first() == Some(&HANDSHAKE) => {
                 let handshake = async {
@@ -131,7 +133,7 @@ impl Handshakes {
             }
             _ if self.port.takes_plain_text => Ok(None),
             _ => {
-                writer.try_send(Bytes::from_static(self.refusal));
+                let _ = writer.try_send(Bytes::from_static(self.refusal)); // closed either way
                 Err(io::Error::other(
                     "this port requires TLS, but the other side did not start a TLS handshake",
                 ))
@@ -143,7 +145,11 @@ impl Handshakes {
                 drop(done.send((reader, writer, from)));
             }
             Err(error) => {
-                self.report(&from, &error);
+                if is_silent || has_left(&error) {
+                    tracing::debug!(from, at = %self.address, "connection closed: {error}");
+                } else {
+                    self.refusals.borrow_mut().report("a connection", &from, self.address, error);
+                }
                 // Closing with unread bytes would reset the connection, and the error reply might
                 // be lost.
                 writer.finish();
@@ -172,12 +178,10 @@ impl Handshakes {
         }
         None
     }
+}
 
-    fn report(&self, from: &str, error: &io::Error) {
-        if self.reported.get().is_some_and(|last| last.elapsed() < TLS_REPORT_INTERVAL) {
-            return tracing::debug!(from, at = %self.address, "refused a connection: {error}");
-        }
-        self.reported.set(Some(Instant::now()));
-        tracing::warn!(from, at = %self.address, "refused a connection: {error}");
-    }
+/// Returns true if `error` only says that the other side has closed the connection.
+fn has_left(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
 }

@@ -162,9 +162,9 @@ impl StreamReader for SocketReader {
 pub(super) struct SocketWriter(Rc<Socket>);
 
 impl SocketWriter {
-    /// Sends a few final bytes if the socket has room for them. No other write may be in progress.
-    pub(super) fn try_send(&self, bytes: Bytes) {
-        let _ = send(self.0.stream.as_raw_fd(), &[bytes]);
+    /// Sends as many bytes as the socket has room for. No other write may be in progress.
+    pub(super) fn try_send(&self, bytes: Bytes) -> io::Result<usize> {
+        send(self.0.stream.as_raw_fd(), &[bytes])
     }
 
     /// Shuts down only the sending direction.

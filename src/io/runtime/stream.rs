@@ -104,6 +104,7 @@ impl StreamWriter for TcpWriter {
     }
 
     fn shutdown(&mut self) {
+        self.tls.iter().for_each(|tls| tls.close());
         self.socket.shutdown();
     }
 }

@@ -1,10 +1,10 @@
 //! TLS over a core's socket.
 //!
-//! The handshake completes before a stream is split. From then on only the sending half writes to
-//! the socket, so reads are cancel-safe.
+//! The handshake completes before a stream is split. From then on only the sending half waits for
+//! room in the socket, so reads are cancel-safe.
 
 use std::cell::{Cell, RefCell};
-use std::io::{self, BufRead as _, IoSlice, Write as _};
+use std::io::{self, BufRead as _, IoSlice, Write};
 use std::rc::Rc;
 
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
@@ -12,7 +12,7 @@ use coracle_engine::env::{StreamReader as _, StreamWriter as _};
 use rustls::Connection;
 
 use super::net::{SocketReader, SocketWriter};
-use crate::io::tls::{closed_in_handshake, explain, is_valid_for};
+use crate::io::tls::{closed_in_handshake, is_valid_for, process};
 use crate::limits::{TLS_BATCH_BYTES, TLS_RECEIVE_BYTES_MIN};
 
 /// The state that the two halves of a stream share.
@@ -73,7 +73,9 @@ impl Session {
             if has_some && incoming.is_empty() || !receive(reader, incoming, wanted).await? {
                 break;
             }
-            self.decrypt(incoming)?;
+            let processed = self.decrypt(incoming);
+            self.try_flush();
+            processed?;
         }
         Ok(wanted - room.remaining_mut())
     }
@@ -101,7 +103,7 @@ impl Session {
         if connection.read_tls(&mut incoming.reader())? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        connection.process_new_packets().map(drop).map_err(|error| explain(&error))
+        process(&mut connection)
     }
 
     pub(super) async fn write_all(&self, bufs: &mut Vec<Bytes>) -> io::Result<()> {
@@ -124,7 +126,26 @@ impl Session {
         let records = self.records(plain_bytes);
         self.socket.clone().write_all(&mut vec![records.into()]).await?;
         self.is_writing.set(false);
+        // The receiving half may have queued an answer in the meantime.
+        self.try_flush();
         Ok(())
+    }
+
+    /// Sends queued records without waiting, unless a write is in progress. Bytes for which the
+    /// socket has no room stay queued for the next read or write.
+    fn try_flush(&self) {
+        let mut connection = self.connection.borrow_mut();
+        while connection.wants_write()
+            && !self.is_writing.get()
+            && connection.write_tls(&mut NonBlocking(&self.socket)).is_ok_and(|count| count > 0)
+        {
+        }
+    }
+
+    /// Sends close_notify, because OpenSSL reports an error for a stream that ends without it.
+    pub(super) fn close(&self) {
+        self.connection.borrow_mut().send_close_notify();
+        self.try_flush();
     }
 
     fn records(&self, plain_bytes: usize) -> Vec<u8> {
@@ -137,12 +158,21 @@ impl Session {
 }
 
 impl Drop for Session {
-    /// Sends close_notify, because OpenSSL reports an error for a stream that ends without it.
     fn drop(&mut self) {
-        if !self.is_writing.get() {
-            self.connection.get_mut().send_close_notify();
-            self.socket.try_send(self.records(0).into());
-        }
+        self.close();
+    }
+}
+
+/// A socket whose writes fail instead of waiting.
+struct NonBlocking<'a>(&'a SocketWriter);
+
+impl Write for NonBlocking<'_> {
+    fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
+        self.0.try_send(Bytes::copy_from_slice(buf))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -4,7 +4,7 @@ use std::io;
 
 use rustls::{AlertDescription as Alert, CertificateError as Certificate, Error};
 
-pub(crate) fn explain(error: &Error) -> io::Error {
+pub(super) fn explain(error: &Error) -> io::Error {
     let refused = |why| format!("the other side refuses our certificate: {why}");
     let text = match error {
         Error::NoCertificatesPresented => "the other side has shown no certificate".to_owned(),

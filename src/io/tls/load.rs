@@ -7,123 +7,30 @@ use std::sync::Arc;
 use rustls::client::{Resumption, verify_server_name};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{
-    ClientConfig, ClientConnection, Connection, Error, RootCertStore, ServerConfig,
-    ServerConnection,
-};
+use rustls::{ClientConfig, Error, RootCertStore, ServerConfig};
 
-use super::explain::{explain, flaw_of};
-use super::{TlsConfig, TlsMode};
-use crate::io::credentials::{self, CredentialsError, Reloaded, read_text};
+use super::explain::flaw_of;
+use crate::io::credentials::{CredentialsError, read_text};
 
-/// Client-side TLS settings: the trusted CAs and an optional client certificate.
-#[derive(Clone, Debug)]
-pub struct Connector(Reloaded<ClientConfig>);
-
-impl Connector {
-    /// Creates a connector that trusts the CAs in the PEM file `ca`. `identity` is a certificate
-    /// and its key, which peer ports require. The files are reloaded when they change.
-    ///
-    /// # Errors
-    /// Fails if a file is unreadable or invalid.
-    pub fn new(ca: &Path, identity: Option<(&Path, &Path)>) -> Result<Self, CredentialsError> {
-        let (ca, identity) =
-            (ca.to_owned(), identity.map(|(cert, key)| [cert, key].map(Path::to_owned)));
-        let files = identity.iter().flatten().chain([&ca]).cloned().collect();
-        let load = move || {
-            let builder = ClientConfig::builder_with_provider(provider())
-                .with_safe_default_protocol_versions()
-                .expect(HAS_VERSIONS)
-                .with_root_certificates(authorities(&[&ca])?);
-            let mut config = match &identity {
-                Some([cert, key]) => builder.with_client_cert_resolver(Arc::new(
-                    SingleCertAndKey::from(certified_key(cert, key)?),
-                )),
-                None => builder.with_no_client_auth(),
-            };
-            config.resumption = Resumption::disabled();
-            Ok(config)
-        };
-        credentials::watch(files, load).map(Self)
-    }
-
-    pub(crate) fn begin(&self, host: &str) -> io::Result<Connection> {
-        let connection = ClientConnection::new(self.0.load_full(), server_name(host)?);
-        connection.map(Into::into).map_err(|error| explain(&error))
-    }
+/// The CA certificates in one file. There is at least one.
+pub(super) struct Authorities {
+    pub(super) file: PathBuf,
+    pub(super) certificates: Vec<CertificateDer<'static>>,
+    /// The trust anchors, in the order of `certificates`.
+    pub(super) store: RootCertStore,
 }
 
-/// Server-side TLS settings for one kind of port.
-#[derive(Clone, Debug)]
-pub(crate) struct Port {
-    pub(crate) takes_plain_text: bool,
-    config: Reloaded<ServerConfig>,
-}
-
-impl Port {
-    pub(crate) fn begin(&self) -> io::Result<Connection> {
-        ServerConnection::new(self.config.load_full())
-            .map(Into::into)
-            .map_err(|error| explain(&error))
-    }
-}
-
-/// All TLS settings of a node. `None` means plain text.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct NodeTls {
-    pub(crate) clients: Option<Port>,
-    pub(crate) peers: Option<Port>,
-    pub(crate) admin: Option<Port>,
-    pub(crate) connector: Option<Connector>,
-}
-
-impl NodeTls {
-    /// Loads a validated configuration. With an admin token, client certificates are optional on
-    /// the admin port.
-    pub(crate) fn load(tls: &TlsConfig, has_admin_token: bool) -> Result<Self, CredentialsError> {
-        let port = |mode, trusted: Vec<PathBuf>, is_optional| {
-            if mode == TlsMode::Off {
-                return Ok(None);
-            }
-            let (cert, key) = (tls.cert.clone(), tls.key.clone());
-            let files = [&cert, &key].into_iter().chain(&trusted).cloned().collect();
-            let load = move || {
-                Ok(server_config(certified_key(&cert, &key)?, verifier(&trusted, is_optional)?))
-            };
-            Ok(Some(Port {
-                takes_plain_text: mode != TlsMode::Require,
-                config: credentials::watch(files, load)?,
-            }))
-        };
-        let cluster = Vec::from_iter(tls.ca.clone());
-        let clients =
-            tls.client_ca.iter().flat_map(|ca| cluster.iter().chain([ca])).cloned().collect();
-        let dials = tls.ca.as_ref().filter(|_| tls.peers >= TlsMode::Prefer);
-        Ok(Self {
-            clients: port(tls.clients, clients, false)?,
-            peers: port(tls.peers, cluster.clone(), false)?,
-            admin: port(tls.admin, cluster, has_admin_token)?,
-            connector: dials
-                .map(|ca| Connector::new(ca, Some((&tls.cert, &tls.key))))
-                .transpose()?,
-        })
-    }
-}
-
-impl TlsConfig {
-    /// Returns the reason, if any, that peers trusting the same CAs would reject a node at `host`.
-    pub(crate) fn objection_of_peers(&self, host: &str) -> Option<String> {
-        let ca = self.ca.clone().filter(|_| self.peers != TlsMode::Off)?;
-        let chain = certificates(&self.cert).ok()?;
-        let (own, intermediates) = chain.split_first()?;
-        match verifier(&[ca], false).ok()?.verify_client_cert(own, intermediates, UnixTime::now()) {
-            Err(Error::InvalidCertificate(flaw)) => Some(flaw_of(&flaw)),
-            _ => (!is_valid_for(own, host)).then(|| format!("is not valid for the host {host}")),
+impl Authorities {
+    pub(super) fn read(file: &Path) -> Result<Self, CredentialsError> {
+        let (certificates, mut store) = (certificates(file)?, RootCertStore::empty());
+        for certificate in &certificates {
+            store.add(certificate.clone()).map_err(|error| CredentialsError::new(file, error))?;
         }
+        Ok(Self { file: file.to_owned(), certificates, store })
     }
 }
 
@@ -137,17 +44,33 @@ const HAS_VERSIONS: &str = "the provider has cipher suites for TLS 1.2 and 1.3";
 
 /// Returns our own crypto provider. The process-wide default belongs to the embedding program and
 /// is never used.
-fn provider() -> Arc<CryptoProvider> {
+pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
-fn server_name(host: &str) -> io::Result<ServerName<'static>> {
+pub(super) fn server_name(host: &str) -> io::Result<ServerName<'static>> {
     ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(|_| {
         io::Error::new(io::ErrorKind::InvalidInput, format!("TLS: {host:?} is not a host name"))
     })
 }
 
-fn server_config(own: CertifiedKey, verifier: Arc<dyn ClientCertVerifier>) -> ServerConfig {
+pub(super) fn client_config(trusted: &Authorities, own: Option<CertifiedKey>) -> Arc<ClientConfig> {
+    let builder = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .expect(HAS_VERSIONS)
+        .with_root_certificates(trusted.store.clone());
+    let mut config = match own {
+        Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
+        None => builder.with_no_client_auth(),
+    };
+    config.resumption = Resumption::disabled();
+    Arc::new(config)
+}
+
+pub(super) fn server_config(
+    own: CertifiedKey,
+    verifier: Arc<dyn ClientCertVerifier>,
+) -> Arc<ServerConfig> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .expect(HAS_VERSIONS)
@@ -157,33 +80,29 @@ fn server_config(own: CertifiedKey, verifier: Arc<dyn ClientCertVerifier>) -> Se
     // let a certificate be used past its expiry.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
-    config
+    Arc::new(config)
 }
 
 /// Builds a client certificate verifier. If `trusted` is empty, no certificate is requested.
-fn verifier(
-    trusted: &[PathBuf],
+pub(super) fn verifier(
+    trusted: &[&Authorities],
     is_optional: bool,
 ) -> Result<Arc<dyn ClientCertVerifier>, CredentialsError> {
     let Some(first) = trusted.first() else { return Ok(WebPkiClientVerifier::no_client_auth()) };
-    let builder =
-        WebPkiClientVerifier::builder_with_provider(authorities(trusted)?.into(), provider());
+    let store: RootCertStore = trusted.iter().flat_map(|ca| ca.store.roots.clone()).collect();
+    let builder = WebPkiClientVerifier::builder_with_provider(store.into(), provider());
     let builder = if is_optional { builder.allow_unauthenticated() } else { builder };
-    builder.build().map_err(|error| CredentialsError::new(first, error))
+    builder.build().map_err(|error| CredentialsError::new(&first.file, error))
 }
 
-fn authorities(files: &[impl AsRef<Path>]) -> Result<RootCertStore, CredentialsError> {
-    let mut store = RootCertStore::empty();
-    for file in files.iter().map(AsRef::as_ref) {
-        for certificate in certificates(file)? {
-            store.add(certificate).map_err(|error| CredentialsError::new(file, error))?;
-        }
-    }
-    Ok(store)
+/// Reads a PEM file, which may be the concatenation of several. The parser would silently skip a
+/// part that has its own byte-order mark, or that follows a part without a final newline.
+fn read_pem(file: &Path) -> Result<String, CredentialsError> {
+    Ok(read_text(file)?.replace('\u{feff}', "").replace("----------BEGIN ", "-----\n-----BEGIN "))
 }
 
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, CredentialsError> {
-    match CertificateDer::pem_slice_iter(read_text(file)?.as_bytes()).collect::<Result<Vec<_>, _>>()
+    match CertificateDer::pem_slice_iter(read_pem(file)?.as_bytes()).collect::<Result<Vec<_>, _>>()
     {
         Ok(chain) if !chain.is_empty() => Ok(chain),
         _ => Err(CredentialsError::new(
@@ -193,8 +112,8 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Credentials
     }
 }
 
-fn certified_key(cert: &Path, key: &Path) -> Result<CertifiedKey, CredentialsError> {
-    let (chain, text) = (certificates(cert)?, read_text(key)?);
+pub(super) fn certified_key(cert: &Path, key: &Path) -> Result<CertifiedKey, CredentialsError> {
+    let (chain, text) = (certificates(cert)?, read_pem(key)?);
     let refused = |reason: &str| CredentialsError::new(key, reason);
     let der = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| {
         match text.contains("ENCRYPTED") {

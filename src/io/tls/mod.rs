@@ -10,17 +10,28 @@
 #[cfg(feature = "server")]
 mod args;
 mod config;
+mod connector;
+mod expiry;
 mod explain;
+mod inspect;
 mod load;
+mod node;
+mod records;
 mod stream;
+mod validity;
 
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub use args::ConnectorArgs;
 pub use config::{TlsConfig, TlsMode};
-pub(crate) use explain::{closed_in_handshake, explain};
-pub use load::Connector;
-pub(crate) use load::{NodeTls, Port, is_valid_for};
+pub use connector::Connector;
+#[expect(unused_imports)]
+pub(crate) use expiry::Expiry;
+pub(crate) use explain::closed_in_handshake;
+pub(crate) use inspect::Hosts;
+pub(crate) use load::is_valid_for;
+pub(crate) use node::{NodeTls, Port};
+pub(crate) use records::process;
 pub use stream::Stream;
 
 /// The first byte of a TLS connection. None of our protocols begins with it.

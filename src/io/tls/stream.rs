@@ -4,7 +4,7 @@ use std::io::{self, Read, Write};
 
 use rustls::Connection;
 
-use super::{Connector, Port, closed_in_handshake, explain};
+use super::{Connector, Port, closed_in_handshake, process};
 
 /// A socket with or without TLS. Written bytes may stay buffered until [`Write::flush`].
 #[derive(Debug)]
@@ -77,6 +77,12 @@ impl<S: Read + Write> Stream<S> {
     pub(crate) fn is_certified(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.peer_certificates().is_some())
     }
+
+    /// Sends close_notify, because OpenSSL reports an error for a stream that ends without it.
+    pub(crate) fn close(&mut self) -> io::Result<()> {
+        self.tls.iter_mut().for_each(|tls| tls.send_close_notify());
+        self.flush()
+    }
 }
 
 fn send(tls: &mut Connection, socket: &mut impl Write) -> io::Result<()> {
@@ -91,11 +97,14 @@ fn send(tls: &mut Connection, socket: &mut impl Write) -> io::Result<()> {
 /// Reads and processes TLS records. Returns false at the end of the stream.
 fn receive(tls: &mut Connection, socket: &mut (impl Read + Write)) -> io::Result<bool> {
     let count = tls.read_tls(socket)?;
-    if let Err(error) = tls.process_new_packets() {
-        let _ = send(tls, socket); // send the alert if possible
-        return Err(explain(&error));
+    let awaits_flush = tls.wants_write();
+    let processed = process(tls);
+    // Send any answer, unless the caller has yet to flush its own data, which could block. If the
+    // socket has failed, its next use reports the error.
+    if processed.is_err() || !awaits_flush && !tls.is_handshaking() {
+        let _ = send(tls, socket);
     }
-    Ok(count > 0)
+    processed.map(|()| count > 0)
 }
 
 impl<S: Read + Write> Read for Stream<S> {

@@ -11,7 +11,7 @@
 
 use std::io::{self, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::Mutex;
+use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use super::AdminOptions;
@@ -19,6 +19,7 @@ use super::answer::Administered;
 use super::limits::{CONNECTIONS_MAX, IDLE_MAX, LOGIN_MAX, REQUEST_BYTES_MAX};
 use super::protocol::{Envelope, Failure, FailureKind, Reply};
 use crate::io::acceptor::{Acceptor, Timed, receive};
+use crate::io::refusals::Refusals;
 use crate::io::tls::{HANDSHAKE, Stream};
 use crate::node::NodeHandle;
 use crate::node::security::Security;
@@ -36,14 +37,19 @@ pub(crate) fn start(
     let full = format!("{CONNECTIONS_MAX} admin connections are already open; close one");
     let busy = encode(&Reply::Error(Failure::new(FailureKind::NotYet, full)))?;
     let node = Administered { handle, options, tracing: Mutex::default() };
+    let refusals = Mutex::new(Refusals::default());
     Acceptor::start(format!("admin-{id}"), listener, busy, move |socket| {
-        match Connection::open(&socket, &security)
-            .and_then(|connection| serve(connection, &security, &node))
-        {
+        let from = socket.peer_addr()?.to_string();
+        let served = Connection::open(&socket, &security).and_then(|mut connection| {
+            serve(&mut connection, &security, &node).and(connection.stream.close())
+        });
+        match served {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                tracing::warn!(
-                    from = socket.peer_addr().ok().map(display),
-                    "refused an admin connection: {error}"
+                refusals.lock().unwrap_or_else(PoisonError::into_inner).report(
+                    "an admin connection",
+                    &from,
+                    address,
+                    error,
                 );
                 // Closing with unread bytes would reset the connection, and the error reply might
                 // be lost.
@@ -58,7 +64,7 @@ pub(crate) fn start(
 
 /// Serves requests until the client closes the connection or sends an invalid request.
 fn serve(
-    mut connection: Connection<'_>,
+    connection: &mut Connection<'_>,
     security: &Security,
     node: &Administered,
 ) -> io::Result<()> {
@@ -90,7 +96,10 @@ fn serve(
                 return connection.refuse("this port needs the admin token: pass --token-file");
             }
             (Some(ours), Some(theirs)) if **ours.load() != *theirs => {
-                return connection.refuse("the admin token is wrong");
+                return connection.refuse(match ours.load().trimmed() == theirs.trimmed() {
+                    true => "the admin token is wrong: check for white space at its start or end",
+                    false => "the admin token is wrong",
+                });
             }
             _ => is_admitted = true,
         }
@@ -138,7 +147,7 @@ impl<'a> Connection<'a> {
         }
     }
 
-    fn refuse<T>(mut self, message: &str) -> io::Result<T> {
+    fn refuse<T>(&mut self, message: &str) -> io::Result<T> {
         self.reply(&Reply::Error(Failure::new(FailureKind::Invalid, message)))?;
         Err(io::Error::new(io::ErrorKind::PermissionDenied, message))
     }

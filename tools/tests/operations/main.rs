@@ -7,6 +7,7 @@
 
 mod authority;
 mod backup;
+mod exchanges;
 mod redis;
 mod site;
 #[path = "../../../tests/support/mod.rs"]

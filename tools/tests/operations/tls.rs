@@ -98,6 +98,7 @@ fn a_node_with_a_bad_certificate_stays_outside() {
             site.node(1).output().contains("peers will refuse this node"),
             !flags.is_empty()
         );
+        assert_eq!(site.node(1).output().contains("; replace it"), flags.contains("expired"));
     }
     site.start(1, &flags("node"));
     site.wait_until_whole(&flags("node"));
@@ -141,6 +142,11 @@ fn certificates_change_without_a_restart() {
     let ping = |ca| say(&mut site.connect_tls(1, &site.connector(ca, None)), "PING");
     let mut open = site.connect_tls(1, &site.connector("ca", None));
     assert_eq!(say(&mut open, "PING"), "PONG");
+
+    site.write("node.key", site.read("expired.key"));
+    site.write("node.crt", site.read("expired.crt"));
+    site.wait_for_output(1, "has expired (at 2001-01-01T00:00:00Z); the previous contents stay");
+    assert_eq!(ping("ca"), "PONG");
 
     site.write("node.crt", site.read("stranger.crt"));
     site.wait_for_output(1, "this is not the key of node.crt; the previous contents stay");
@@ -192,6 +198,7 @@ fn the_admin_port_opens_to_a_token_or_a_certificate() {
     let mut site = site(1);
     site.write("token", "first\r\n");
     site.write("other", "second");
+    site.write("spaced", "first \r\n");
     for (serve, ctl) in [(String::new(), ""), (flags("node"), "--tls-ca ca.crt")] {
         site.start_all(
             &format!("{serve} --admin-token-file token"),
@@ -201,6 +208,10 @@ fn the_admin_port_opens_to_a_token_or_a_certificate() {
         assert_has(
             site.ctl(&format!("status {ctl} --token-file other")).unwrap_err(),
             "token is wrong",
+        );
+        assert_has(
+            site.ctl(&format!("status {ctl} --token-file spaced")).unwrap_err(),
+            "white space",
         );
         match site.ctl(&format!("status {}", flags("node"))) {
             Err(error) if serve.is_empty() => assert_has(error, "does not speak TLS"),

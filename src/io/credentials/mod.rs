@@ -1,0 +1,13 @@
+//! Secrets, and the files that hold certificates, passwords and users. The files are read at
+//! startup and reloaded when they change.
+
+mod error;
+mod secret;
+mod text;
+mod watch;
+
+pub use error::CredentialsError;
+pub use secret::Secret;
+pub(crate) use secret::sha256_hex;
+pub(crate) use text::read_text;
+pub(crate) use watch::{Reloaded, Watcher, watch};

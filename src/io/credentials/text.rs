@@ -1,0 +1,95 @@
+//! Reads text files in the encodings that editors and shells produce.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use super::CredentialsError;
+use crate::limits::CREDENTIALS_FILE_BYTES_MAX;
+
+/// Reads a file in UTF-8, or in UTF-16 with a byte-order mark, and strips the mark.
+pub(crate) fn read_text(path: &Path) -> Result<String, CredentialsError> {
+    let mut bytes = Vec::new();
+    let read = File::open(path)
+        .and_then(|file| file.take(CREDENTIALS_FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+    match read {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            Err(format!("{error}; {}", access_needed(path)))
+        }
+        Err(error) => Err(error.to_string()),
+        Ok(count) if count as u64 > CREDENTIALS_FILE_BYTES_MAX => {
+            Err(format!("larger than {CREDENTIALS_FILE_BYTES_MAX} bytes"))
+        }
+        Ok(_) => decode(&bytes).map_err(|flaw| {
+            format!("{flaw}; save the file as UTF-8, and certificates and keys as PEM")
+        }),
+    }
+    .map_err(|reason| CredentialsError::new(path, reason))
+}
+
+fn decode(bytes: &[u8]) -> Result<String, String> {
+    let utf16 = |order: fn([u8; 2]) -> u16| {
+        let (pairs, rest) = bytes.as_chunks();
+        let text: Result<String, _> =
+            char::decode_utf16(pairs.iter().copied().map(order)).collect();
+        text.ok().filter(|_| rest.is_empty()).ok_or("not valid UTF-16")
+    };
+    let text = match bytes {
+        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes)?,
+        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes)?,
+        _ => str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
+            let line = bytes[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
+            format!("line {line} is not UTF-8 text")
+        })?,
+    };
+    if text.contains('\0') {
+        return Err("contains zero bytes, as in UTF-16 without a byte-order mark".to_owned());
+    }
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
+}
+
+/// Says which user needs access to `path`, and which file or directory denies it.
+fn access_needed(path: &Path) -> String {
+    let user = name_in("/etc/passwd", rustix::process::geteuid().as_raw());
+    let visible = path.ancestors().find_map(|part| Some((part, fs::metadata(part).ok()?)));
+    let Some((part, metadata)) = visible else {
+        return format!("the user {user} needs read access to the file");
+    };
+    let obstacle = match part == path {
+        true => "read access to the file".to_owned(),
+        false => format!("access to the file through {}", part.display()),
+    };
+    format!(
+        "the user {user} needs {obstacle}, which has owner {}, group {} and mode {:03o}",
+        name_in("/etc/passwd", metadata.uid()),
+        name_in("/etc/group", metadata.gid()),
+        metadata.mode() & 0o777
+    )
+}
+
+/// Returns the name of a user or group, or its id if `table` does not list it.
+fn name_in(table: &str, id: u32) -> String {
+    let (table, id) = (fs::read_to_string(table).unwrap_or_default(), id.to_string());
+    let entry = table.lines().find(|line| line.split(':').nth(2) == Some(&id));
+    entry.and_then(|line| line.split(':').next()).map_or(id, str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_denial_names_the_user_and_the_obstacle() {
+        assert_eq!(name_in("/etc/passwd", 0), "root");
+        assert_eq!(name_in("/etc/passwd", 4_000_000_123), "4000000123");
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let user = name_in("/etc/passwd", fs::metadata(&file).unwrap().uid());
+        let direct = access_needed(file.path());
+        assert!(direct.starts_with(&format!("the user {user} needs read access")), "{direct}");
+        assert!(direct.contains(&format!("owner {user},")) && direct.ends_with("600"), "{direct}");
+        let hidden = access_needed(&file.path().join("hidden/key"));
+        assert!(hidden.contains(&format!("through {},", file.path().display())), "{hidden}");
+    }
+}

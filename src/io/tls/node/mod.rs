@@ -1,0 +1,188 @@
+//! The TLS settings of a node. Its files are loaded and reloaded together, for all ports.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+use rustls::pki_types::UnixTime;
+use rustls::{ClientConfig, Connection, ServerConfig, ServerConnection};
+
+use super::expiry::{Expiry, Reminders};
+use super::explain::explain;
+use super::inspect::{Findings, Hosts};
+use super::load::{Authorities, certified_key, client_config, server_config, verifier};
+use super::{Connector, TlsConfig, TlsMode};
+use crate::io::credentials::{CredentialsError, Watcher};
+
+/// All TLS settings of a node. `None` means plain text.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NodeTls {
+    pub(crate) clients: Option<Port>,
+    pub(crate) peers: Option<Port>,
+    pub(crate) admin: Option<Port>,
+    pub(crate) connector: Option<Connector>,
+    state: Option<Arc<State>>,
+}
+
+/// Server-side TLS settings for one kind of port.
+#[derive(Clone, Debug)]
+pub(crate) struct Port {
+    pub(crate) takes_plain_text: bool,
+    state: Arc<State>,
+    config: fn(&Loaded) -> &Arc<ServerConfig>,
+}
+
+/// The state that the ports share. The files are watched until it is dropped.
+#[derive(Debug)]
+struct State {
+    in_use: ArcSwap<Loaded>,
+    rejected: ArcSwapOption<CredentialsError>,
+}
+
+/// The result of reading the files once.
+#[derive(Debug)]
+struct Loaded {
+    clients: Arc<ServerConfig>,
+    peers: Arc<ServerConfig>,
+    admin: Arc<ServerConfig>,
+    outgoing: Option<Arc<ClientConfig>>,
+    findings: Findings,
+}
+
+/// Loads and reloads the files of a node.
+struct Loader {
+    tls: TlsConfig,
+    hosts: Hosts,
+    has_admin_token: bool,
+    connector: Option<Connector>,
+    reminders: Reminders,
+}
+
+impl NodeTls {
+    /// Loads a validated configuration, warns of its flaws, and starts to watch its files. With an
+    /// admin token, client certificates are optional on the admin port.
+    pub(crate) fn load(
+        tls: &TlsConfig,
+        hosts: Hosts,
+        has_admin_token: bool,
+    ) -> Result<Self, CredentialsError> {
+        let now = || UnixTime::now().as_secs();
+        let mut loader = Loader::new(tls, hosts, has_admin_token);
+        let watcher = loader.watcher();
+        let node = loader.start(now())?;
+        if let Some(state) = &node.state {
+            watcher.spawn(state, move |watcher, state| loader.poll(watcher, state, now()))?;
+        }
+        Ok(node)
+    }
+
+    /// Returns when the certificates in use expire, with at most one entry per role. Takes no lock.
+    #[cfg_attr(not(test), expect(dead_code))]
+    pub(crate) fn expiries(&self) -> Vec<Expiry> {
+        let of = |state: &Arc<State>| state.in_use.load().findings.expiries.clone();
+        self.state.as_ref().map(of).unwrap_or_default()
+    }
+
+    /// Returns the reason why the files on disk are not in use, if any. Takes no lock.
+    #[cfg_attr(not(test), expect(dead_code))]
+    pub(crate) fn rejected(&self) -> Option<CredentialsError> {
+        self.state.as_ref()?.rejected.load().as_deref().cloned()
+    }
+}
+
+impl Port {
+    pub(crate) fn begin(&self) -> io::Result<Connection> {
+        let config = (self.config)(&self.state.in_use.load()).clone();
+        ServerConnection::new(config).map(Into::into).map_err(|error| explain(&error))
+    }
+}
+
+impl Loader {
+    fn new(tls: &TlsConfig, hosts: Hosts, has_admin_token: bool) -> Self {
+        let mut tls = tls.clone();
+        tls.client_ca.take_if(|_| tls.clients == TlsMode::Off);
+        // If no port needs `ca`, it only serves to check the node's certificate, and is optional.
+        if tls.peers == TlsMode::Off && tls.admin == TlsMode::Off && tls.client_ca.is_none() {
+            tls.ca.take_if(|ca| !ca.is_file() || Authorities::read(ca).is_err());
+        }
+        Self { tls, hosts, has_admin_token, connector: None, reminders: Reminders::default() }
+    }
+
+    fn watcher(&self) -> Watcher {
+        let TlsConfig { cert, key, ca, client_ca, .. } = &self.tls;
+        let files: Vec<PathBuf> =
+            [cert, key].into_iter().chain(ca).chain(client_ca).cloned().collect();
+        Watcher::new(files).with_retries()
+    }
+
+    fn start(&mut self, now: u64) -> Result<NodeTls, CredentialsError> {
+        let TlsConfig { clients, peers, admin, .. } = self.tls;
+        if [clients, peers, admin] == [TlsMode::Off; 3] {
+            return Ok(NodeTls::default());
+        }
+        let loaded = self.load()?;
+        warn(loaded.findings.warnings(now));
+        warn(self.reminders.due(&loaded.findings.expiries, now));
+        self.connector = loaded.outgoing.clone().map(|new| Connector(ArcSwap::new(new).into()));
+        let state =
+            Arc::new(State { in_use: ArcSwap::from_pointee(loaded), rejected: None.into() });
+        let port = |mode, config| {
+            let takes_plain_text = mode != TlsMode::Require;
+            (mode != TlsMode::Off).then(|| Port { takes_plain_text, state: state.clone(), config })
+        };
+        Ok(NodeTls {
+            clients: port(clients, |loaded| &loaded.clients),
+            peers: port(peers, |loaded| &loaded.peers),
+            admin: port(admin, |loaded| &loaded.admin),
+            connector: self.connector.clone(),
+            state: Some(state),
+        })
+    }
+
+    fn poll(&mut self, watcher: &mut Watcher, state: &State, now: u64) {
+        watcher.poll(|| {
+            let loaded = self.load()?;
+            loaded.findings.may_replace(&state.in_use.load().findings, now)?;
+            warn(loaded.findings.warnings(now));
+            if let Some((connector, new)) = self.connector.as_ref().zip(loaded.outgoing.clone()) {
+                connector.0.store(new);
+            }
+            state.in_use.store(Arc::new(loaded));
+            Ok(())
+        });
+        state.rejected.store(watcher.rejected().cloned().map(Arc::new));
+        warn(self.reminders.due(&state.in_use.load().findings.expiries, now));
+    }
+
+    fn load(&self) -> Result<Loaded, CredentialsError> {
+        let tls = &self.tls;
+        let own = certified_key(&tls.cert, &tls.key)?;
+        let ca = tls.ca.as_deref().map(Authorities::read).transpose()?;
+        let client_ca = tls.client_ca.as_deref().map(Authorities::read).transpose()?;
+        let (ca, client_ca) = (ca.as_ref(), client_ca.as_ref());
+        let port = |trusted: &[&Authorities], is_optional| {
+            verifier(trusted, is_optional).map(|verifier| server_config(own.clone(), verifier))
+        };
+        let of_clients =
+            Vec::from_iter(client_ca.into_iter().flat_map(|apps| ca.into_iter().chain([apps])));
+        Ok(Loaded {
+            clients: port(&of_clients, false)?,
+            peers: port(ca.as_slice(), false)?,
+            admin: port(ca.as_slice(), self.has_admin_token)?,
+            outgoing: ca
+                .filter(|_| tls.peers >= TlsMode::Prefer)
+                .map(|ca| client_config(ca, Some(own.clone()))),
+            findings: Findings::of(tls, &self.hosts, &own.cert, ca, client_ca),
+        })
+    }
+}
+
+fn warn(warnings: Vec<String>) {
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
+}
+
+#[cfg(test)]
+mod tests;
