@@ -19,7 +19,7 @@ done
 work=$(mktemp -d)
 trap 'rm -rf --one-file-system "$work"' EXIT
 root=$work/root
-debootstrap --variant=minbase --include=systemd,systemd-sysv,redis-tools "$VERSION_CODENAME" "$root" >"$work/log" 2>&1 ||
+debootstrap --variant=minbase --include=systemd,systemd-sysv,redis-tools,openssl "$VERSION_CODENAME" "$root" >"$work/log" 2>&1 ||
   skip "debootstrap has failed: $(tail -1 "$work/log")"
 container=(systemd-nspawn --quiet --directory "$root" --private-network --register=no --console=pipe --link-journal=no)
 [ -d /run/systemd/system ] || container+=(--keep-unit)
