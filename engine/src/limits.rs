@@ -296,6 +296,10 @@ pub const GOODBYE_TIME: Duration = Duration::from_millis(200);
 /// Distinct peer refusals that a core remembers, to avoid logging them repeatedly.
 pub const REFUSALS_REMEMBERED_MAX: usize = 64;
 
+/// Minimum interval between a core's warnings of one kind about connections without a valid
+/// handshake. Much longer than the interval of a health check.
+pub const PEER_PORT_WARNING_INTERVAL: Duration = Duration::from_secs(600);
+
 const _: () = assert!(
     APPEND_GROUP_BYTES_MAX + PAYLOAD_BYTES_MAX < coracle_wal::limits::BATCH_BYTES_MAX,
     "a group with one more maximal entry fits a batch"

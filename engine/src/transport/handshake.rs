@@ -2,6 +2,7 @@
 //! for unverified peers.
 
 use std::io;
+use std::mem::take;
 use std::pin::pin;
 
 use bytes::{Bytes, BytesMut};
@@ -74,25 +75,48 @@ pub(crate) async fn read_frame_within<E: Env>(
     mut buf: BytesMut,
     bytes_max: usize,
 ) -> Result<(Frame, BytesMut, UpgradeStage), DialError> {
+    read_into(env, reader, &mut buf, bytes_max).await
+}
+
+/// Reads the first frame of an accepted connection, like [`read_frame`]. Returns `None` if the
+/// connection ends or times out before its first byte, as the probes of load balancers do.
+pub(crate) async fn read_greeting<E: Env>(
+    env: &E,
+    reader: &mut E::Reader,
+) -> Option<Result<(Frame, BytesMut, UpgradeStage), DialError>> {
+    let mut buf = BytesMut::with_capacity(HANDSHAKE_BYTES_MAX);
+    match read_into(env, reader, &mut buf, HANDSHAKE_BYTES_MAX).await {
+        Err(DialError::Io(_) | DialError::Timeout | DialError::Closed) if buf.is_empty() => None,
+        result => Some(result),
+    }
+}
+
+/// Reads a frame. If the connection ends or times out first, `buf` keeps the bytes received.
+async fn read_into<E: Env>(
+    env: &E,
+    reader: &mut E::Reader,
+    buf: &mut BytesMut,
+    bytes_max: usize,
+) -> Result<(Frame, BytesMut, UpgradeStage), DialError> {
     let reading = pin!(async {
         let mut decoder = FrameDecoder::new();
         loop {
-            if is_tls(&buf) {
+            if is_tls(buf) {
                 return Err(DialError::Tls);
             }
-            match decoder.decode(&mut buf) {
-                Ok(Some(frame)) => return Ok((frame, buf, decoder.stage())),
+            match decoder.decode(buf) {
+                Ok(Some(frame)) => return Ok((frame, take(buf), decoder.stage())),
                 Ok(None) if buf.len() >= bytes_max => {
                     return Err(DialError::BadFrame("too long".to_owned()));
                 }
                 Ok(None) => {}
                 Err(WireError::Magic { found: client::MAGIC, .. }) => {
-                    return Err(DialError::Client(buf));
+                    return Err(DialError::Client(take(buf)));
                 }
                 Err(error) => return Err(error.into()),
             }
             buf.reserve(bytes_max - buf.len());
-            if reader.read(&mut buf).await? == 0 {
+            if reader.read(buf).await? == 0 {
                 return Err(DialError::Closed);
             }
         }

@@ -41,6 +41,7 @@ mod dialling;
 mod fencing;
 mod joining;
 mod upgrade;
+mod warnings;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,8 +61,9 @@ use crate::limits::{
     ROUND_TRIPS_MIN, ROUND_TRIPS_WANTED, SILENCE_TIMEOUTS,
 };
 use crate::transport::connection::{self, Endpoint, PeerConnection, PeerCore};
-use crate::transport::handshake::{DialError, read_frame, read_frame_within, write};
+use crate::transport::handshake::{DialError, read_frame, read_frame_within, read_greeting, write};
 use crate::transport::manager::fencing::Acceptance;
+use crate::transport::manager::warnings::{Cause, Warnings};
 use crate::transport::members::UpgradeStage;
 use crate::transport::snapshot_dial::{self, ConnectError};
 use crate::transport::wire::{
@@ -110,6 +112,7 @@ pub(crate) struct ConnectionManager {
     /// Rejections that were already logged. A rejected node keeps retrying, but is logged only
     /// once.
     refused: RefCell<BTreeSet<String>>,
+    warnings: Warnings,
     handshakes: Cell<usize>,
     silence_max: Duration,
     /// Set when the core stops communicating with peers.
@@ -154,6 +157,7 @@ impl ConnectionManager {
             peers: RefCell::new(peers),
             leaving: RefCell::default(),
             refused: RefCell::default(),
+            warnings: Warnings::default(),
             handshakes: Cell::new(0),
             silence_max,
             closing: Cancel::default(),
@@ -626,7 +630,8 @@ async fn accept_all<E: Env>(
             }
             Ok((_, _, from)) => {
                 sometimes!(handshakes_full);
-                tracing::warn!(from, "too many handshakes in progress, closing the connection");
+                let why = "too many handshakes are in progress";
+                manager.warnings.closed(Cause::Crowded, env.now(), &from, why);
             }
             Err(error) => {
                 tracing::warn!("cannot accept peer connections: {error}");
@@ -685,14 +690,20 @@ async fn greet<E: Env>(
     (mut reader, mut writer): (E::Reader, E::Writer),
     from: String,
 ) {
-    let first = read_frame(&env, &mut reader).await;
+    let first = read_greeting(&env, &mut reader).await;
     manager.handshakes.set(manager.handshakes.get() - 1);
+    let Some(first) = first else {
+        return tracing::debug!(from, "a connection to the peer port sent nothing");
+    };
     let stage = first.as_ref().map(|(_, _, stage)| *stage).unwrap_or_default();
     let (hello, purpose, received) = match first {
         Ok((Frame::Hello(hello), received, _)) => (hello, Purpose::PeerConnection, received),
         Ok((Frame::Introduction(hello), received, _)) => (hello, Purpose::Introduction, received),
         Ok((Frame::SnapshotHello(hello), received, _)) => (hello, Purpose::Snapshots, received),
-        Ok((other, ..)) => return tracing::warn!(from, "expected HELLO, got {other:?}; closed"),
+        Ok((other, ..)) => {
+            let why = format_args!("expected HELLO, got {other:?}");
+            return manager.warnings.closed(Cause::Garbage, env.now(), &from, why);
+        }
         Err(DialError::Client(received)) => {
             return clients.serve(env, (reader, writer), received).await;
         }
@@ -710,7 +721,10 @@ async fn greet<E: Env>(
             )
             .await;
         }
-        Err(error) => return tracing::warn!(from, "peer port: {error}; closed"),
+        Err(error) => {
+            let cause = if matches!(error, DialError::Tls) { Cause::Tls } else { Cause::Garbage };
+            return manager.warnings.closed(cause, env.now(), &from, error);
+        }
     };
     let spoken = (purpose, hello.protocol);
     let impostor = manager.impostor(hello.node, &reader);

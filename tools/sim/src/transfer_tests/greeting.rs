@@ -7,6 +7,7 @@ use bytes::{Bytes, BytesMut};
 use coracle_engine::core::MemberView;
 use coracle_engine::env::{Env, StreamReader, StreamWriter};
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid};
+use coracle_engine::limits::{HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, PEER_PORT_WARNING_INTERVAL};
 use coracle_engine::snapshot::Manifest;
 use coracle_engine::transfer::budget::TransferBudget;
 use coracle_engine::transfer::cancel::Cancel;
@@ -16,7 +17,8 @@ use coracle_engine::transfer::pull::{ConnectError, Pull, PullError, PullLimits, 
 use coracle_engine::wire::{Frame, FrameDecoder, Hello, HelloReply, OutBuf, VERSION};
 use coracle_engine::{CoreId, NodeId};
 
-use super::rig::{ADDRESS, Rig, chunks_of, id};
+use super::rig::{self, ADDRESS, Rig, chunks_of, id};
+use crate::story::with_logs;
 
 const SENDER: (NodeId, CoreId) = (NodeId(1), CoreId(0));
 
@@ -150,4 +152,46 @@ fn requests_that_come_with_the_greeting_are_answered() {
     let accepted = HelloReply::Accepted(hello(1));
     assert_eq!(greeted, Frame::SnapshotHelloReply(accepted));
     assert_eq!((answer.part, answer.status, answer.bytes), (Part::Chunk(0), Status::Ok, 10));
+}
+
+#[test]
+fn probes_and_health_checks_do_not_fill_the_log() {
+    const HTTP: &[u8] = b"GET /healthz HTTP/1.1\r\nHost: n1\r\nUser-Agent: probe\r\n\r\n";
+    const TLS: &[u8] = &[0x16, 3, 1, 0, 5];
+    let mut rig = Rig::new(5);
+    // The core has no other members, whose absence it would log.
+    rig.start_core(hello(1), members()[..1].to_vec(), false);
+    rig.world.keep_story();
+    // Returns the number of lines that `act` and its consequences log above the debug level.
+    let logged = |act: &dyn Fn()| {
+        with_logs(&rig.world, || {
+            act();
+            rig.run_for(2 * HANDSHAKE_TIMEOUT);
+        });
+        let is_shown =
+            |line: &&String| ["INFO", "WARN", "ERROR"].iter().any(|it| line.contains(it));
+        rig.world.take_story().iter().filter(is_shown).count()
+    };
+    let send = |bytes: &'static [u8]| {
+        let (_reader, mut writer) = rig.dial();
+        rig.at_receiver(async move {
+            writer.write_all(&mut vec![Bytes::from_static(bytes)]).await.unwrap();
+        });
+        rig.run_for(Duration::from_millis(10));
+    };
+    let stay_silent = |then: &dyn Fn()| {
+        let _stream = rig.dial();
+        rig.run_for(Duration::from_millis(10));
+        then();
+    };
+
+    assert_eq!(logged(&|| stay_silent(&|| {})), 0, "closed");
+    assert_eq!(logged(&|| stay_silent(&|| rig.net.reset(rig::SENDER, rig::RECEIVER))), 0, "reset");
+    assert_eq!(logged(&|| stay_silent(&|| rig.run_for(2 * HANDSHAKE_TIMEOUT))), 0, "timed out");
+    assert_eq!(logged(&|| (0..20).for_each(|_| send(HTTP))), 1);
+    assert_eq!(logged(&|| (0..20).for_each(|_| send(TLS))), 1, "a different cause is not hidden");
+    rig.run_for(PEER_PORT_WARNING_INTERVAL);
+    assert_eq!(logged(&|| send(b"x")), 1, "one byte is not silence");
+    let crowd = || drop((0..2 * HANDSHAKES_MAX).map(|_| rig.dial()).collect::<Vec<_>>());
+    assert_eq!(logged(&crowd), 1, "too many handshakes");
 }
