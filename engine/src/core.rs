@@ -47,6 +47,7 @@ mod metrics;
 mod observe;
 mod old_entries;
 mod open;
+mod outages;
 mod peers;
 mod publisher;
 mod replicas;

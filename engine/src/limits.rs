@@ -405,6 +405,24 @@ pub const SPREAD_TRANSFERS_MAX: usize = 16;
 /// [`PRIORITY_PAUSE_TIMEOUTS`].
 pub const SPREAD_RETRY_TIMEOUTS: u32 = PRIORITY_PAUSE_TIMEOUTS;
 
+/// Election timeouts for which a node must stay up after its second recent failure, before
+/// leadership moves to it automatically. Ten seconds by default: longer than a process in a tight
+/// crash loop lives, and hardly noticed after two unrelated restarts.
+pub const BACK_OFF_TIMEOUTS_MIN: u32 = 20;
+
+/// Limit of [`BACK_OFF_TIMEOUTS_MIN`] as it doubles with each further failure. About five minutes
+/// by default, so that a repaired node soon takes its share of the load again.
+pub const BACK_OFF_TIMEOUTS_MAX: u32 = 640;
+
+/// Election timeouts after a node last failed or returned until its failures are forgotten. Ten
+/// minutes by default: longer than [`BACK_OFF_TIMEOUTS_MAX`], and than the five minutes that
+/// Kubernetes waits at most before it restarts a container.
+pub const FAILURES_KEPT_TIMEOUTS: u32 = 1200;
+
+/// Recent failures from which a node is reported as flapping. Two may be a crash and the restart
+/// that repairs its cause.
+pub const FLAPPING_FAILURES_MIN: u32 = 3;
+
 /// Maximum duration of a drain, in election timeouts: enough for two transfer attempts.
 pub const DRAIN_ELECTION_TIMEOUTS: u32 = 2;
 

@@ -470,6 +470,10 @@ declare_probes! {
     log_read_damaged as "cold_read_damaged",
     /// A transfer started by the leader balancer failed.
     spread_failed,
+    /// A core stopped moving leadership to a node that keeps failing.
+    back_off_began,
+    /// A quiescent leader was woken because its back-off from a replica of higher priority ended.
+    back_off_woke_leader,
     /// A shard's entries were evicted because it was quiescent.
     entries_left_asleep,
     /// A shard that an earlier start had marked as damaged was found intact.

@@ -14,6 +14,7 @@
 //!   shards of the group. The target must be connected, not suspected, and eligible
 //!   ([`Raft::peers_to_lead`](crate::raft::Raft::peers_to_lead)): a voter with all committed
 //!   entries and the same priority that does not decline leadership.
+//! - A node that keeps failing is not eligible until it has stayed up for a while (`outages.rs`).
 //! - Each round starts at most [`SPREAD_TRANSFERS_MAX`] transfers, and moves at most half the
 //!   difference between the two cores, divided by the number of overloaded cores. A round runs
 //!   every [`SPREAD_PAUSE_TIMEOUTS`] election timeouts, or less often with many shards, so the
@@ -33,6 +34,7 @@
 //! |---|---|
 //! | a node dies | the others elect leaders and balance among themselves; a disconnected node is never a target |
 //! | the node returns | it leads nothing; the others each transfer a few shards per round |
+//! | the node fails again soon | it gets no shards until it has stayed up for a time that doubles with each failure |
 //! | a node lags, is recovering, or has a stalled disk | it gets no shards until it has caught up, counts as a voter and accepts leadership |
 //! | a shard is quiescent | its transfer wakes it once |
 //! | a shard is being reconfigured or transferred | it is skipped |

@@ -4,6 +4,9 @@
 //! an event. Quiescent shards wake only if they depend on that node. When the two cores disagree
 //! about which shards are quiescent, every shard that they share gets [`raft::Event::PeerDoubted`].
 //! Quiescent followers of that peer then wake and report to it.
+//!
+//! The replicas also learn which nodes keep failing (`outages.rs`), and do not move leadership to
+//! those nodes.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,6 +14,7 @@ use std::time::Duration;
 use crate::client::events::ClusterEvent;
 use crate::client::status::CoreCounters;
 use crate::core::config::CoreConfig;
+use crate::core::outages::{BackOff, Contact, Outages};
 use crate::core::publisher::Publisher;
 use crate::core::replicas::ReplicaSet;
 use crate::env::Env;
@@ -24,7 +28,7 @@ use crate::transport::detector::DetectorFactory;
 use crate::transport::liveness::{Connections, Found, Liveness, Sleepers};
 use crate::transport::view::ClusterView;
 use crate::transport::wire::LeaderReport;
-use crate::{NodeId, ShardId};
+use crate::{CoreId, NodeId, ShardId};
 
 /// The established connections of a core.
 pub(super) struct Peers<E> {
@@ -34,6 +38,7 @@ pub(super) struct Peers<E> {
     pub(super) cluster: Rc<Cluster>,
     connections: Connections,
     liveness: Liveness,
+    outages: Outages,
     /// Replaces the configured kind of failure detector.
     pub(super) detectors: Option<DetectorFactory>,
 }
@@ -46,6 +51,7 @@ impl<E: Env> Peers<E> {
             cluster,
             connections: Connections::new(),
             liveness: Liveness::new(env.now()),
+            outages: Outages::new(config.election_timeout, env.now()),
             detectors: None,
             env,
         }
@@ -79,6 +85,13 @@ impl<E: Env> Peers<E> {
     /// Returns true if any core of `node` is responsive.
     pub(super) fn reaches(&self, node: NodeId) -> bool {
         self.connections.keys().any(|peer| peer.node == node && !self.liveness.suspects(*peer))
+    }
+
+    /// Returns the nodes that have failed at least three times recently and have not been stable
+    /// since, each with its number of failures.
+    #[expect(dead_code)]
+    pub(super) fn flapping(&self, now: Duration) -> Vec<(NodeId, u32)> {
+        self.outages.flapping(now)
     }
 
     pub(super) fn on_connected(
@@ -207,6 +220,29 @@ impl<E: Env> Peers<E> {
             self.step_shards_of(peer, replicas, |node| raft::Event::PeerDoubted { node });
         }
         self.send_heartbeats(now);
+        for (node, change) in self.record_outages(now) {
+            if let BackOff::Began(uptime) = change {
+                sometimes!(back_off_began);
+                tracing::warn!(core = %config.core, "node {node} keeps failing: leadership will \
+                    not move to it automatically until it has stayed up for {uptime:?}, or longer \
+                    if it fails again");
+            }
+            // Repeat this for an extended back-off, because the node may have joined more shards.
+            set_back_off(replicas, node, change != BackOff::Ended);
+        }
+    }
+
+    fn record_outages(&mut self, now: Duration) -> Vec<(NodeId, BackOff)> {
+        let contact = |node| {
+            let all = self.connections.range(PeerCore { node, core: CoreId(0) }..);
+            let of_node = all.take_while(|(peer, _)| peer.node == node);
+            let contacts =
+                of_node.map(|(_, it)| Contact { heard: it.heard_at.get(), instance: it.instance });
+            contacts.min_by_key(|contact| contact.heard)
+        };
+        let view = self.cluster.view.borrow();
+        let others = view.members.iter().filter(|member| member.id != self.node);
+        self.outages.observe(now, others.map(|member| (member.id, contact(member.id))))
     }
 
     fn send_heartbeats(&mut self, now: Duration) {
@@ -292,6 +328,21 @@ impl<E: Env> Peers<E> {
             if live && concerned && core == Some(peer.core) {
                 replicas.step(slot, event(peer.node));
             }
+        }
+    }
+}
+
+/// Starts or ends the back-off from `node` in all replicas. Wakes only the quiescent leaders that
+/// must now transfer leadership to the node.
+fn set_back_off<E: Env>(replicas: &mut ReplicaSet<E>, node: NodeId, backs_off: bool) {
+    for slot in 0..replicas.len() {
+        let shard = &mut replicas[slot];
+        let is_preferred = shard.raft.set_back_off(node, backs_off);
+        if is_preferred && shard.halted().is_none() {
+            sometimes!(back_off_woke_leader, shard.raft.is_asleep());
+            replicas.touch(slot);
+            let shard = &mut replicas[slot];
+            shard.raft.wake_for_heartbeats(&mut shard.ready);
         }
     }
 }

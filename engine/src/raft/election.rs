@@ -441,6 +441,23 @@ impl Raft {
         self.wake_for_heartbeats(ready);
     }
 
+    /// Returns the peers to which this replica does not move leadership automatically, because their
+    /// nodes keep failing.
+    pub fn backed_off_peers(&self) -> impl Iterator<Item = NodeId> {
+        self.peers.iter().filter(|peer| peer.is_backed_off).map(|peer| peer.id)
+    }
+
+    /// Sets whether this replica backs off from `node`, which keeps failing. Such a node is not
+    /// preferred for its priority, and is not among [`Raft::peers_to_lead`]. Elections and requested
+    /// transfers are not affected.
+    ///
+    /// Returns true if this replica leads and now prefers `node`. The caller must then wake it.
+    pub(crate) fn set_back_off(&mut self, node: NodeId, backs_off: bool) -> bool {
+        let Some(slot) = self.peer(node) else { return false };
+        self.peers[slot].is_backed_off = backs_off;
+        self.role == Role::Leader && self.is_preferred(&self.peers[slot])
+    }
+
     /// Starts a transfer to a voter of higher priority, if one is ready. Called with each periodic
     /// heartbeat.
     pub(super) fn transfer_to_higher_priority(&mut self) {
@@ -449,7 +466,9 @@ impl Raft {
             return;
         }
         let better = self.peers.iter().enumerate().filter(|(slot, peer)| {
-            self.is_preferred(peer) && self.is_caught_up(*slot) && self.successor(peer.id).is_ok()
+            self.is_preferred(peer)
+                && self.has_committed_entries(*slot)
+                && self.successor(peer.id).is_ok()
         });
         let Some((_, best)) = better.max_by_key(|(_, peer)| peer.progress.priority) else { return };
         let successor = best.id;
@@ -460,10 +479,11 @@ impl Raft {
         assert!(begun.is_ok(), "{successor} was able to take over: {begun:?}");
     }
 
-    /// Returns true if `peer` has a higher priority than this leader, and is a voter that no
-    /// ongoing membership change removes or demotes.
+    /// Returns true if `peer` has a higher priority than this leader, does not keep failing, and is
+    /// a voter that no ongoing membership change removes or demotes.
     pub(super) fn is_preferred(&self, peer: &Peer) -> bool {
         peer.progress.priority > self.priority()
+            && !peer.is_backed_off
             && self.configuration().incoming().contains(peer.id)
     }
 }
@@ -579,8 +599,8 @@ impl Raft {
 /// The choice of a successor.
 impl Raft {
     /// Returns the peers that could replace this leader immediately: voters of the same priority
-    /// that are not recovering from data loss, have all committed entries, and have responded
-    /// recently or are quiescent.
+    /// that are not recovering from data loss, do not keep failing, have all committed entries, and
+    /// have responded recently or are quiescent.
     ///
     /// Returns none during a reconfiguration or a transfer, or if a voter of higher priority should
     /// lead.
@@ -598,10 +618,10 @@ impl Raft {
         let slots = if settled { 0..self.peers.len() } else { 0..0 };
         slots.map(|at| (at, &self.peers[at])).filter_map(move |(at, peer)| {
             let progress = &peer.progress;
-            let has_all = self.is_caught_up(at) || progress.matched == self.log.last_index();
+            let has_all = self.has_committed_entries(at);
             let alive = progress.quiescent || self.successor(peer.id).is_ok();
             let able = votes(peer) && progress.recovering.is_none() && has_all && alive;
-            (able && progress.priority == self.priority()).then_some(peer.id)
+            (able && !peer.is_backed_off && progress.priority == self.priority()).then_some(peer.id)
         })
     }
 
@@ -641,6 +661,12 @@ impl Raft {
             None => Ok(slot),
             Some(_) => Err(TransferRefusal::Returning { node: id }),
         }
+    }
+
+    /// Returns true if a peer is caught up or has the whole log. After a reconnect, a follower stays
+    /// in the probe state for as long as there is nothing to send.
+    fn has_committed_entries(&self, slot: usize) -> bool {
+        self.is_caught_up(slot) || self.peers[slot].progress.matched == self.log.last_index()
     }
 
     /// Returns true if a peer is replicating and has all committed entries.

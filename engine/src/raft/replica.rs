@@ -106,6 +106,8 @@ pub(super) struct Peer {
     pub(super) id: NodeId,
     /// The peer's reply in the current election or pre-vote.
     pub(super) vote: Option<bool>,
+    /// Whether the peer's node keeps failing. See [`Raft::set_back_off`].
+    pub(super) is_backed_off: bool,
     /// The peer's replication progress. Meaningful only on a leader.
     pub(super) progress: OnDemand<Progress>,
     /// Present if the peer was removed.
@@ -114,7 +116,7 @@ pub(super) struct Peer {
 
 impl Peer {
     pub(super) fn new(id: NodeId) -> Self {
-        Self { id, vote: None, progress: OnDemand::new(), leaving: None }
+        Self { id, vote: None, is_backed_off: false, progress: OnDemand::new(), leaving: None }
     }
 }
 
@@ -710,7 +712,7 @@ impl Raft {
 
     /// Wakes the replica so that heartbeats flow again: a follower has a change to report in its
     /// replies, or a leader needs the replies for a decision.
-    pub(super) fn wake_for_heartbeats(&mut self, ready: &mut Ready) {
+    pub(crate) fn wake_for_heartbeats(&mut self, ready: &mut Ready) {
         if self.role == Role::Leader {
             self.wake_leader(ready);
         } else if self.role == Role::Follower && self.quiescence.wake() {

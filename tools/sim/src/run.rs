@@ -22,6 +22,8 @@
 //! batches that were never written, so a node that goes down before its log has advanced past the
 //! damage is taken out. All other faults are unlimited.
 
+#[cfg(test)]
+mod back_off_tests;
 mod churn;
 mod faults;
 mod full;

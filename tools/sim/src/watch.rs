@@ -2,7 +2,7 @@
 //! disk.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use coracle_engine::core::{CoreView, Observer};
@@ -39,6 +39,8 @@ struct Progress {
     failed: BTreeMap<NodeId, bool>,
     /// The size in bytes of each core's directory, and the budget that it must eventually fit.
     disk: BTreeMap<(NodeId, CoreId), (u64, u64)>,
+    /// The nodes from which a replica has backed off, because they kept failing.
+    backed_off: BTreeSet<NodeId>,
 }
 
 /// Returns the ID of a core's log.
@@ -215,6 +217,11 @@ impl Checks {
         self.0.watch.machine(node, shard, machine)
     }
 
+    /// Returns true if a replica has backed off from `node` at any time in the run.
+    pub fn was_backed_off(&self, node: NodeId) -> bool {
+        self.0.progress.borrow().backed_off.contains(&node)
+    }
+
     /// Returns the commit index of each shard.
     pub fn commits(&self) -> Vec<LogIndex> {
         let checker = self.0.watch.checker();
@@ -290,6 +297,7 @@ impl Observer for Turns {
             progress.disk.insert((core.node, core.core), (bytes, most));
         }
         for shard in core.touched() {
+            progress.backed_off.extend(shard.raft().backed_off_peers());
             let place = (core.node, shard.id());
             if progress.applied.insert(place, shard.applied()) != Some(shard.applied()) {
                 self.checks

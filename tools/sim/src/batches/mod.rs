@@ -54,7 +54,7 @@ pub fn run(plan: &Plan, story: bool) -> Report {
 }
 
 /// Makes the state machines, and reads their state at the end of each phase.
-struct Batches {
+pub(super) struct Batches {
     world: World,
     ledger: Rc<RefCell<Ledger>>,
     /// Whether the state machines are wrapped in [`Sessions`], which strips the session headers
@@ -67,7 +67,7 @@ struct Batches {
 }
 
 impl Batches {
-    fn make(settings: &Settings, world: &World) -> Self {
+    pub(super) fn make(settings: &Settings, world: &World) -> Self {
         let mut rng = world.rng_for("batch machines");
         Self {
             world: world.clone(),

@@ -4,9 +4,13 @@
 //! Among shards with the same members, no core may lead two more shards than another core that
 //! could take over one of them. Once leaders are balanced, transfers happen only to correct the
 //! effects of elections. A few are tolerated, because frames may still be lost.
+//!
+//! A node that kept failing may get its share later, by up to the longest back-off. The other nodes
+//! must be balanced within the usual time limit.
 
 use std::collections::BTreeMap;
 
+use coracle_engine::limits::BACK_OFF_TIMEOUTS_MAX;
 use coracle_engine::raft::membership::{Configuration, NodeSet};
 use coracle_engine::{CoreId, NodeId, ShardId};
 
@@ -16,6 +20,14 @@ use super::{Driver, Failure, Workload};
 /// each core.
 const WATCHED_TIMEOUTS: u32 = 24;
 
+/// The nodes that are expected to take over shards.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Targets {
+    /// The nodes that did not keep failing.
+    Stable,
+    All,
+}
+
 impl<W: Workload> Driver<W> {
     /// Checks leader balancing. Called once all nodes are back and have converged.
     pub(super) fn leaders_must_spread(&mut self) -> Result<(), Failure> {
@@ -23,15 +35,20 @@ impl<W: Workload> Driver<W> {
         if !self.settings.spread_leaders || self.settings.priorities.iter().any(|own| *own != 0) {
             return Ok(());
         }
-        let deadline = self.world.now() + self.time_limit();
-        if !self.advance(deadline, |driver| driver.crowded_core().is_none())? {
-            let message = format!(
-                "leaders were not balanced within {:?}: {}; {}",
-                self.time_limit(),
-                self.crowded_core().unwrap_or_default(),
-                self.checks.describe()
-            );
-            return Err(self.failure("spread", message));
+        let began = self.world.now();
+        let back_off = self.settings.election_timeout() * BACK_OFF_TIMEOUTS_MAX;
+        for (targets, limit) in
+            [(Targets::Stable, self.time_limit()), (Targets::All, self.time_limit() + back_off)]
+        {
+            let is_balanced = |driver: &Self| driver.crowded_core(targets).is_none();
+            if !is_balanced(self) && !self.advance(began + limit, is_balanced)? {
+                let message = format!(
+                    "leaders were not balanced within {limit:?}: {}; {}",
+                    self.crowded_core(targets).unwrap_or_default(),
+                    self.checks.describe()
+                );
+                return Err(self.failure("spread", message));
+            }
         }
         let before = self.cluster.borrow().leaders_spread();
         let end = self.world.now() + self.settings.election_timeout() * WATCHED_TIMEOUTS;
@@ -49,8 +66,13 @@ impl<W: Workload> Driver<W> {
         Ok(())
     }
 
+    /// Returns true if a node failed so often that another node backed off from it.
+    pub(super) fn kept_failing(&self, at: usize) -> bool {
+        self.checks.was_backed_off(NodeId(at as u64 + 1))
+    }
+
     /// Describes a core that leads too many shards, or a shard without a leader, if there is one.
-    fn crowded_core(&self) -> Option<String> {
+    fn crowded_core(&self, targets: Targets) -> Option<String> {
         let cluster = self.cluster.borrow();
         let sound = self.sound();
         let mut groups: BTreeMap<NodeSet, Vec<(ShardId, usize, Configuration)>> = BTreeMap::new();
@@ -73,7 +95,8 @@ impl<W: Workload> Driver<W> {
             for (shard, at, configuration) in group.iter().filter(|(.., c)| !c.is_joint()) {
                 let could = |node: NodeId| {
                     let other = cluster.place(node);
-                    sound.contains(&other) && cluster.is_settled(other, *shard)
+                    let is_target = targets == Targets::All || !self.kept_failing(other);
+                    is_target && sound.contains(&other) && cluster.is_settled(other, *shard)
                 };
                 let heirs = configuration.incoming().iter().filter(|node| could(*node));
                 let fewest = heirs.map(|node| load(cluster.place(node), *shard)).min();
