@@ -1,4 +1,5 @@
 # Alerting rules for Prometheus. CoracleNodeDown expects a job whose name begins with "coracle".
+# `coracle_problems` counts the problems that the live page and `coraclectl health` show.
 groups:
   - name: coracle
     rules:
@@ -16,34 +17,66 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot reach node {{ $labels.member }}"
-          description: Start it or check the network. If it is lost, use coraclectl replace.
+          description: Start it or check the network. coraclectl health names the cause and what to do.
 
       - alert: CoracleShardsWithoutLeader
-        expr: coracle_replicas_leaderless > 0
+        expr: coracle_problems{kind=~"no_quorum|no_leader"} > 0
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} shards on {{ $labels.instance }} have no leader"
-          description: A majority of their voters is down or cut off. Start the missing nodes.
+          summary: "Shards on {{ $labels.instance }} accept no writes ({{ $labels.kind }})"
+          description: coraclectl health names the cause and what to do.
+
+      - alert: CoracleShardsUnderReplicated
+        expr: max without (instance) (coracle_shards_under_replicated) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} shards are under-replicated"
+          description: coraclectl health names the cause and what to do.
+
+      - alert: CoracleReplicasLag
+        expr: coracle_problems{kind=~"replicas_behind|replicas_recovering|no_contact"} > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Replicas on {{ $labels.instance }} do not keep up ({{ $labels.kind }})"
+          description: Do not stop another node. See coracle_replication_lag_entries, and check the disk and network.
+
+      - alert: CoracleNodeNotTakingPart
+        expr: coracle_problems{kind=~"removed|no_cluster|no_report|former_member"} > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} reports a node that does not take part in the cluster ({{ $labels.kind }})"
+          description: coraclectl health names the cause and what to do.
+
+      - alert: CoracleNodeFlapping
+        expr: coracle_problems{kind="flapping"} > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} keeps losing contact with another node"
+          description: coraclectl health names the node. Check its log, its machine and its network.
 
       - alert: CoracleCoreFailed
-        expr: coracle_core_up == 0 or coracle_log_failed == 1 or coracle_disk_stalled == 1
+        expr: coracle_problems{kind=~"core_hung|log_failed|disk_stalled"} > 0
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "Core {{ $labels.core }} of {{ $labels.instance }} hangs or cannot write"
+          summary: "A core of {{ $labels.instance }} hangs or cannot write ({{ $labels.kind }})"
           description: Check the disk and the log of the node.
 
       - alert: CoracleReplicasStopped
-        expr: coracle_replicas_stopped > 0
+        expr: coracle_problems{kind="replicas_stopped"} > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} replicas on {{ $labels.instance }} have stopped"
+          summary: "Replicas on {{ $labels.instance }} have stopped"
           description: coraclectl status gives the reason.
 
       - alert: CoracleDiskFull
-        expr: coracle_disk_full == 1
+        expr: coracle_problems{kind="disk_full"} > 0
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -51,12 +84,76 @@ groups:
           description: Delete data, enlarge the disk, or raise log_disk_mib.
 
       - alert: CoracleDiskNearlyFull
-        expr: coracle_disk_used_bytes / (coracle_disk_limit_bytes > 0) > 0.85
+        expr: coracle_problems{kind="disk_nearly_full"} > 0
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its disk space"
+          summary: "{{ $labels.instance }} is running out of disk space"
           description: Delete data, enlarge the disk, or raise log_disk_mib.
+
+      - alert: CoracleMemoryFull
+        expr: coracle_problems{kind="memory_full"} > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has reached its memory limit, and writes that add data fail"
+          description: Delete data, or raise maxmemory.
+
+      - alert: CoracleMemoryNearlyFull
+        expr: sum without (kind) (coracle_problems{kind=~"memory_nearly_full|memory_full"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is close to its memory limit"
+          description: Delete data, or raise maxmemory.
+
+      - alert: CoracleCertificateExpired
+        expr: coracle_problems{kind="certificate_expired"} > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} has expired, and new connections fail"
+          description: Replace the file. The node reloads it without a restart.
+
+      - alert: CoracleCertificateNeedsAttention
+        expr: coracle_problems{kind=~"certificate_expiring|certificate_rejected"} > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} expires within 30 days, or its replacement was refused ({{ $labels.kind }})"
+          description: coraclectl health names the cause and what to do.
+
+      - alert: CoracleClientsNearLimit
+        expr: coracle_clients / (coracle_clients_limit > 0) > 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its client connections"
+          description: Look for leaked connections with CLIENT LIST, or raise clients_max.
+
+      - alert: CoracleClientsRejected
+        expr: increase(coracle_clients_rejected_total[5m]) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} refuses clients at its limit"
+          description: Look for leaked connections with CLIENT LIST, or raise clients_max.
+
+      - alert: CoracleFailedLogins
+        expr: increase(coracle_failed_logins_total[10m]) > 20
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Logins keep failing on {{ $labels.instance }}"
+          description: ACL LOG shows the users and their addresses.
+
+      - alert: CoracleKeysDropped
+        expr: coracle_keys < 0.5 * (coracle_keys offset 15m > 1000)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has lost more than half of its keys in 15 minutes"
+          description: Check whether they expired, were deleted on purpose, or the node is being rebuilt.
 
       - alert: CoracleSlowFlushes
         expr: histogram_quantile(0.99, rate(coracle_flush_duration_seconds_bucket[5m])) > 0.1

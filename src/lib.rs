@@ -68,6 +68,9 @@
 )]
 
 mod client;
+#[doc(hidden)]
+#[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
+pub mod health;
 mod io;
 pub mod limits;
 // This module is public only because existing programs use paths such as `coracle::node::Node`.
@@ -251,7 +254,7 @@ pub mod snapshot {
 pub mod status {
     pub use coracle_engine::core::{
         ClusterEvent, CoreCounters, CoreMetrics, CoreStatus, DrainReport, Histogram, MemberStatus,
-        ShardMetrics, ShardStatus,
+        ReplicaGroup, ReplicaState, ShardMetrics, ShardStatus,
     };
     pub use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase as ClusterPhase};
     pub use coracle_engine::layers::Layer;
@@ -273,6 +276,10 @@ pub mod guide {}
 #[doc(hidden)]
 #[path = "cli/manual.rs"]
 pub mod manual;
+
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub use io::credentials::decode_text;
 
 #[doc(hidden)]
 pub use self::{

@@ -131,6 +131,19 @@ pub const MONITOR_HISTORY: Duration = Duration::from_secs(300);
 /// usual scrape timeout.
 pub const MONITOR_ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Time allowed for another node to send its health report. A page or a scrape waits this long at
+/// most twice, after [`MONITOR_ANSWER_TIMEOUT`], which stays below the usual scrape timeout.
+pub const HEALTH_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Maximum number of health reports that a core prepares at once for other nodes: one for each.
+pub const HEALTH_REQUESTS_MAX: usize = MEMBERS_MAX;
+
+/// Disk usage of a core, as a percentage of its limit, at which a warning is raised.
+pub const DISK_WARNING_PERCENT: u8 = 85;
+
+/// Memory usage of a node's data, as a percentage of its limit, at which a warning is raised.
+pub const MEMORY_WARNING_PERCENT: u8 = 90;
+
 /// Timeout for receiving an HTTP request.
 pub const MONITOR_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 

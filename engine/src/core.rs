@@ -50,6 +50,7 @@ mod open;
 mod outages;
 mod peers;
 mod publisher;
+mod replica_groups;
 mod replicas;
 mod snapshots;
 mod stall_detector;
@@ -61,7 +62,9 @@ pub use crate::client::command::{Committed, Consistency, Position};
 pub use crate::client::events::{ClusterEvent, ClusterEvents};
 pub use crate::client::handle::CoreHandle;
 pub use crate::client::mailbox::{Mailbox, RemoteCore};
-pub use crate::client::metrics::{CoreMetrics, Histogram, ShardMetrics};
+pub use crate::client::metrics::{
+    CoreMetrics, Histogram, ReplicaGroup, ReplicaState, ShardMetrics,
+};
 pub use crate::client::settings::{Setting, SettingError, Settings};
 pub use crate::client::status::{CoreCounters, CoreStatus, DrainReport, ShardStatus};
 pub use crate::client::trace::{Span, Trace};

@@ -50,6 +50,10 @@ pub const REMOTE_REQUESTS_MAX: usize = 1024;
 /// small queries often have large replies.
 pub const REMOTE_QUERIES_MAX: usize = 64;
 
+/// Maximum number of stopped replicas whose reasons a core includes in its metrics. If more have
+/// stopped, they usually share a cause.
+pub const STOP_REASONS_MAX: usize = 8;
+
 /// Total size of one remote client's outstanding batches at which a core stops reading its
 /// requests.
 pub const REMOTE_BATCH_BYTES_MAX: usize = 4 * BATCH_BYTES_MAX;

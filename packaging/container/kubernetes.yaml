@@ -3,7 +3,7 @@
 #
 #   kubectl create secret generic coracle --from-file=ca.crt,node.crt,node.key,password
 #   kubectl apply -f kubernetes.yaml
-#   kubectl exec coracle-1 -- coraclectl status
+#   kubectl exec coracle-1 -- coraclectl health
 apiVersion: v1
 kind: Service
 metadata: { name: coracle }
@@ -39,6 +39,8 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
+      # Covers the preStop hook. Raise both if a node can take longer to catch up.
+      terminationGracePeriodSeconds: 660
       securityContext:
         runAsNonRoot: true
         fsGroup: 10001
@@ -79,6 +81,9 @@ spec:
           startupProbe: { httpGet: { path: /healthz, port: 9101 }, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 360 }
           livenessProbe: { httpGet: { path: /healthz, port: 9101 }, timeoutSeconds: 5, failureThreshold: 6 }
           readinessProbe: { httpGet: { path: /readyz, port: 9101 }, timeoutSeconds: 5 }
+          # Delays a restart or an eviction while the other nodes could not accept writes without this one.
+          lifecycle:
+            preStop: { exec: { command: [coraclectl, health, --safe-to-stop, --wait, --timeout-s=600] } }
           resources: { requests: { cpu: "1", memory: 1Gi } }
           securityContext:
             allowPrivilegeEscalation: false

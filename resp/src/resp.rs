@@ -51,7 +51,7 @@ impl Reply<'_> {
     /// another node, and [`io::ErrorKind::PermissionDenied`] otherwise.
     pub fn into_result(self) -> io::Result<Self> {
         let Self::Error(text) = self else { return Ok(self) };
-        let passes = ["MOVED", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "UNKNOWN", "IOERR"]
+        let passes = ["MOVED", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "UNKNOWN", "IOERR", "UPGRADE"]
             .iter()
             .any(|code| text.starts_with(code));
         Err(io::Error::new(

@@ -97,29 +97,12 @@ pub fn format(
     Ok([maxmemory, toml::to_string(logging)?, toml::to_string(config)?].concat())
 }
 
-/// Decodes UTF-8, or UTF-16 with a byte-order mark, as Windows PowerShell writes it.
+/// Checks the size of the file, and decodes it.
 fn decode(bytes: &[u8]) -> Result<String, String> {
     if bytes.len() as u64 > BYTES_MAX {
         return Err(format!("larger than {BYTES_MAX} bytes, so not a configuration file"));
     }
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let (pairs, rest) = bytes.as_chunks();
-        let units: Vec<_> = pairs.iter().copied().map(unit).collect();
-        let text = String::from_utf16(&units).ok().filter(|_| rest.is_empty());
-        text.ok_or("invalid UTF-16; save the file as UTF-8")
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes)?,
-        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes)?,
-        _ => str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
-            let line = line_after(&bytes[..error.valid_up_to()]);
-            format!("line {line} is not UTF-8; save the file as UTF-8")
-        })?,
-    };
-    if text.contains('\0') {
-        return Err("contains zero bytes, as UTF-16 or UTF-32 does; save the file as UTF-8".into());
-    }
-    Ok(text)
+    coracle::decode_text(bytes).map_err(|flaw| format!("{flaw}; save the file as UTF-8"))
 }
 
 /// Returns the number of the line in which the text after `before` starts.
@@ -214,7 +197,7 @@ mod tests {
         }
         for (bytes, cause) in [
             (&b"id = 1\n# caf\xe9"[..], "line 2 is not UTF-8"),
-            (&little[..5], "invalid UTF-16"),
+            (&little[..5], "not valid UTF-16"),
             (&little[2..20], "zero bytes"),
             (&vec![b' '; BYTES_MAX as usize + 1], "larger than"),
         ] {

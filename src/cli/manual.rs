@@ -32,6 +32,9 @@ impl Generate {
                 clap_complete::generate(*shell, &mut command, name, &mut script);
                 io::stdout().write_all(&script)
             }
+            Self::Man { dir } if dir.as_os_str() == "-" => {
+                Err(io::Error::other("the manual has several pages, so it needs a directory"))
+            }
             Self::Man { dir } => std::fs::create_dir_all(dir)
                 .and_then(|()| clap_mangen::generate_to(command, dir))
                 .map_err(|error| {

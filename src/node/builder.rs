@@ -13,7 +13,7 @@ use super::config::{Config, ConfigError};
 use super::cores::{CoreStart, TryFactory, choose_cpus, core_config, start_cores};
 use super::data_dir::{DataDir, layer_record};
 use super::members::MembershipHandle;
-use super::monitor::Monitor;
+use super::monitor::{Monitor, Sources};
 use super::ports::{CorePorts, listen_beside_cores};
 use super::security::Security;
 use super::service::{LocalFuture, Service, ServiceContext, ServiceFactory, ServiceMetrics};
@@ -182,7 +182,14 @@ impl NodeBuilder {
     /// [`StartError`], whose message suggests a remedy. Nothing is left running.
     pub fn start(self) -> Result<Node, StartError> {
         let Self {
-            config, machines, service, admin, admin_options, memory_limit, detectors, ..
+            config,
+            machines,
+            service,
+            admin,
+            admin_options,
+            memory_limit,
+            detectors,
+            service_metrics,
         } = self;
         let (security, client, service) = prepare(&config, admin.as_deref(), service)?;
         runtime::preflight::prepare(usize::from(config.cores), runtime::IO_MEMORY_BYTES)?;
@@ -194,6 +201,7 @@ impl NodeBuilder {
             admin.as_ref().and_then(|listener| advertised(&config, &given, listener));
         let metrics = config.metrics.clone().unwrap_or_default();
         let no_metrics = |source| StartError::Metrics { address: metrics.clone(), source };
+        let page = monitor.as_ref().and_then(|listener| advertised(&config, &metrics, listener));
         let mailboxes: Vec<Mailbox> = (0..config.cores).map(|_| Mailbox::new()).collect();
         let (mut membership, membership_queue) =
             MembershipHandle::open(&config, &data_dir, admin_address.clone(), mailboxes.clone())?;
@@ -214,6 +222,7 @@ impl NodeBuilder {
             detectors,
             security,
             client,
+            page,
         });
         shared.security.warn_of_peer_port(&shared.ports.peer_host());
         let mut node = start_cores(&shared, membership_queue.clone())?;
@@ -223,9 +232,9 @@ impl NodeBuilder {
         node.membership = Some(started);
         if let Some(listener) = monitor {
             let log = admin_options.log.clone();
-            let started = Monitor::start(listener, node.handle(), move || {
-                Some(log.as_ref()?.dropped_lines())
-            });
+            let dropped_lines = Box::new(move || Some(log.as_ref()?.dropped_lines()));
+            let sources = Sources { dropped_lines, service: service_metrics };
+            let started = Monitor::start(listener, node.handle(), sources);
             node.monitor = Some(started.map_err(no_metrics)?);
         }
         if let Some(listener) = admin {
@@ -272,7 +281,7 @@ fn with_sources(error: &(dyn StdError + 'static)) -> String {
     })
 }
 
-/// Returns the admin address to advertise. Uses the peer host if the port listens on all
+/// Returns the address of a port to advertise. Uses the peer host if the port listens on all
 /// interfaces.
 fn advertised(config: &Config, given: &str, listener: &AdminListener) -> Option<String> {
     let address = listener.local_addr().ok()?;

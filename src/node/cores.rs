@@ -20,6 +20,7 @@ use super::config::{Config, Pin};
 use super::data_dir::{DataDir, layer_record, random_u128};
 use super::handle::HandleInner;
 use super::members::MembershipHandle;
+use super::monitor::{self, Vitals};
 use super::ports::CorePorts;
 use super::security::Security;
 use super::service::{LocalFuture, Service, ServiceContext};
@@ -52,6 +53,8 @@ pub(super) struct CoreStart {
     pub(super) detectors: Option<DetectorFactory>,
     pub(super) security: Security,
     pub(super) client: ClientBuilder,
+    /// The address at which other machines find the live page.
+    pub(super) page: Option<String>,
 }
 
 /// Builds the engine configuration of core 0.
@@ -128,6 +131,11 @@ pub(super) fn start_cores(
         core_dirs: (0..shared.config.cores)
             .map(|core| shared.data_dir.core_dir(CoreId(core)))
             .collect(),
+        vitals: Vitals {
+            tls: shared.security.tls.clone(),
+            memory: shared.memory_limit.clone(),
+            page: shared.page.clone(),
+        },
         layers: OnceLock::new(),
         id: shared.config.id,
         cluster_id: shared.config.cluster_id.clone(),
@@ -153,9 +161,10 @@ pub(super) fn start_cores(
             cpu: shared.cpus.as_ref().map(|cpus| cpus[usize::from(core.0)]),
             ..CoreSpec::new(format!("coracle-{}-{}", shared.config.id, core))
         };
-        let (shared, ready_here) = (shared.clone(), ready.clone());
-        let thread = runtime::spawn_core(spec, move |env| run_core(shared, core, env, ready_here))
-            .map_err(|error| StartError::Core { core, reason: error.to_string() })?;
+        let (shared, handle, ready) = (shared.clone(), node.handle(), ready.clone());
+        let thread =
+            runtime::spawn_core(spec, move |env| run_core(shared, handle, core, env, ready))
+                .map_err(|error| StartError::Core { core, reason: error.to_string() })?;
         node.threads.push(thread);
     }
     drop(ready);
@@ -202,15 +211,17 @@ fn record_layers(shared: &CoreStart, cores: Vec<OpenedCore>) -> Result<LayerMap,
 /// The main task of a core's thread.
 async fn run_core(
     shared: Arc<CoreStart>,
+    node: NodeHandle,
     core: CoreId,
     env: GlommioEnv,
     ready: mpsc::Sender<Result<OpenedCore, StartError>>,
 ) {
-    let (opened, layers, service) = match open_core(&shared, core, &env).await {
+    let (mut opened, layers, service) = match open_core(&shared, core, &env).await {
         Ok(opened) => opened,
         Err(error) => return drop(ready.send(Err(error))),
     };
     drop(shared);
+    opened.report_health_with(monitor::reporter(node));
     let (is_changed, (recorded, may_run)) = (layers.is_changed, oneshot::channel());
     let _ = ready.send(Ok(OpenedCore { layers, recorded }));
     drop(ready);

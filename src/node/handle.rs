@@ -23,6 +23,7 @@ use coracle_engine::{
 };
 use futures_util::Stream;
 
+use super::monitor::Vitals;
 use crate::client::{ClientBuilder, slots};
 
 /// A handle for using a node from any thread and any runtime. Cheap to clone.
@@ -39,6 +40,7 @@ pub(super) struct HandleInner {
     pub(super) membership_queue: MembershipQueue,
     pub(super) client: ClientBuilder,
     pub(super) core_dirs: Vec<PathBuf>,
+    pub(super) vitals: Vitals,
     /// Set once the cores have created their state machines.
     pub(super) layers: OnceLock<LayerMap>,
     /// Each subscription holds a clone, so the reference count tracks the number of subscriptions.
@@ -389,6 +391,10 @@ impl NodeHandle {
     pub(crate) fn dir_of(&self, shard: ShardId) -> &Path {
         let dirs = &self.0.core_dirs;
         &dirs[usize::from(CoreId::hosting(shard, self.0.shards, dirs.len() as u16).0)]
+    }
+
+    pub(super) fn vitals(&self) -> &Vitals {
+        &self.0.vitals
     }
 
     fn core_of(&self, shard: ShardId) -> Option<&RemoteCore> {

@@ -21,7 +21,6 @@ pub struct ServiceContext {
 
 /// The numbers that a service reports for the whole node.
 #[derive(Clone, Copy, Debug, Default)]
-#[cfg_attr(not(test), expect(dead_code, reason = "the monitor does not export them yet"))]
 pub(crate) struct ServiceMetrics {
     /// Keys in all replicas of this node.
     pub(crate) keys: u64,

@@ -101,6 +101,9 @@ fn a_node_is_ready_only_when_it_has_caught_up() {
     cluster.kill(3);
     (0..3).for_each(|_| write(&cluster, KEYS));
     let last = save_both(&cluster, "missed");
+    // The leaders report the lag of a node that is down.
+    let metrics = page(port(&cluster, 1), "/metrics", 200, "replication_lag_entries{member=\"3\"}");
+    assert!(!metrics.contains("replication_lag_entries{member=\"3\"} 0\n"), "{metrics}");
     start_node(&mut cluster, 3);
     wait_until_ready(&cluster, 3);
     assert_eq!(logged(&cluster, 3, "snapshot installed"), 1);
@@ -169,8 +172,16 @@ fn a_node_learns_leaders_behind_a_failed_link_through_the_third_node() {
     // After a restart, the partitioned node does not even know the leader's core count.
     cluster.kill(cut_off);
     start_node(&mut cluster, cut_off);
-    let text = format!("The link to node {leader} at");
-    page(port(&cluster, cut_off), "/overview.json", 200, &text);
+    let (low, high) = (leader.min(cut_off), leader.max(cut_off));
+    let text = format!("The link between nodes {low} and {high} is down.");
+    for id in [cut_off, leader, third] {
+        // Each node has the reports of all three, or it could not count the tolerated failures.
+        wait::until("the link on the page", SOON, || {
+            let body = page(port(&cluster, id), "/overview.json", 200, &text);
+            let is_complete = body.contains(r#""failures_tolerated":0"#);
+            (is_complete && !body.contains(r#""replicas":null"#)).then_some(()).ok_or(body)
+        });
+    }
     page(port(&cluster, leader), "/metrics", 200, "coracle_peer_links_failed{core=\"0\"} 1");
     assert!(cluster.node(cut_off).output().contains(&format!("the link to node {leader} is down")));
     for key in (0..SHARDS).map(|shard| key_in_shard("probe", shard)) {

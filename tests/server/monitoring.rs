@@ -65,7 +65,7 @@ fn readiness_follows_the_cluster_and_health_does_not() {
     page(first, "/overview.json", 200, "Node 2 is down");
     page(first, "/readyz", 200, "ok");
     cluster.kill(3);
-    page(first, "/readyz", 503, &format!("Shards without a leader: {SHARDS}."));
+    page(first, "/readyz", 503, &format!("No quorum: writes fail in shards 0-{}.", SHARDS - 1));
     page(first, "/healthz", 200, "ok");
     page(first, "/other", 404, "/metrics");
     assert_eq!(http::request(first, "POST /metrics", "").unwrap().0, 405);
@@ -133,7 +133,9 @@ fn a_browser_shows_the_page() {
         .args(["--virtual-time-budget=1000", "--dump-dom", &format!("http://127.0.0.1:{port}/")])
         .output();
     let document = String::from_utf8(output.unwrap().stdout).unwrap();
-    for part in ["shop</h1>", "shard 3: node 1", "Commit latency"] {
+    for part in
+        ["shop</h1>", "The cluster is healthy.", "4 of 4", "shard 3: node 1", "Commit latency"]
+    {
         assert!(document.contains(part), "no {part} in {document}");
     }
 }

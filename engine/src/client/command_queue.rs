@@ -2,10 +2,12 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
+use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 
 use crate::answer::{Answer, ReplyPool, Sender};
 use crate::cancel::Cancel;
@@ -61,6 +63,20 @@ impl Request {
     }
 }
 
+/// Produces the answer to
+/// [`HealthReports`](crate::transport::wire::client::AnyRequest::HealthReports), given its `relay`
+/// flag.
+pub(crate) struct HealthReporter(pub(crate) Box<dyn Fn(bool) -> HealthReports>);
+
+/// Resolves to encoded reports, or to `None` if the node is too busy.
+type HealthReports = LocalBoxFuture<'static, Option<Bytes>>;
+
+impl fmt::Debug for HealthReporter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("HealthReporter")
+    }
+}
+
 /// State shared by a core's event loop and all of its handles. It never leaves the core's thread.
 #[derive(Debug)]
 pub(crate) struct CommandQueue {
@@ -82,6 +98,7 @@ pub(crate) struct CommandQueue {
     pub(crate) replica_read_staleness: Cell<Option<Duration>>,
     /// The node's memory limit, for use by services.
     pub(crate) memory_limit: RefCell<Option<crate::MemoryLimit>>,
+    pub(crate) health_reporter: RefCell<Option<HealthReporter>>,
     /// Set when the core begins to shut down. Later requests are rejected.
     pub(crate) stop: Cancel,
 }
@@ -102,6 +119,7 @@ impl CommandQueue {
             counters: Cell::default(),
             replica_read_staleness: Cell::new(None),
             memory_limit: RefCell::default(),
+            health_reporter: RefCell::default(),
             stop: Cancel::default(),
         }
     }

@@ -1,8 +1,11 @@
 //! Per-core metrics: latencies, queue depths and sizes.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::client::status::CoreCounters;
+use crate::identity::ClusterUuid;
+use crate::raft::membership::NodeSet;
 use crate::{CoreId, NodeId, ShardId, Term};
 
 /// A histogram of durations with bucket bounds that double from 8 us to 8.4 s. The last bucket is
@@ -81,6 +84,8 @@ impl std::iter::Sum for Histogram {
 pub struct CoreMetrics {
     /// The core.
     pub core: CoreId,
+    /// The UUID of the node's cluster, once it has one.
+    pub cluster_uuid: Option<ClusterUuid>,
     /// The core's counters.
     pub counters: CoreCounters,
     /// Time from appending a proposal to the leader's log until the leader applies it.
@@ -114,6 +119,48 @@ pub struct CoreMetrics {
     pub failed_links: Vec<NodeId>,
     /// The shards that have a running replica here.
     pub shards: Vec<ShardMetrics>,
+    /// The replicas, including stopped ones, grouped by state, leader and voters.
+    pub replica_groups: Vec<ReplicaGroup>,
+    /// The committed entries that each follower lacks, in all shards that this core leads.
+    pub follower_lag: BTreeMap<NodeId, u64>,
+    /// The nodes that keep failing, each with its number of recent failures.
+    pub flapping: Vec<(NodeId, u32)>,
+    /// Whether the core was drained. It then leads no shard until it restarts.
+    pub is_drained: bool,
+    /// Why the log has failed, if it has.
+    pub log_failure: Option<String>,
+}
+
+/// Replicas of one core that have the same state, leader and voters.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ReplicaGroup {
+    /// The shards of the replicas.
+    pub shards: Vec<ShardId>,
+    /// Their state.
+    pub state: ReplicaState,
+    /// Why they have stopped. Given only for a core's first few stopped replicas.
+    pub reason: Option<String>,
+    /// Their leader, if they know one.
+    pub leader: Option<NodeId>,
+    /// The voters. In a joint configuration, the incoming voters.
+    pub voters: NodeSet,
+    /// In a joint configuration, the outgoing voters.
+    pub outgoing: NodeSet,
+}
+
+/// How far a replica takes part in its shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum ReplicaState {
+    /// It has a leader, and stores and applies entries about as fast as the shard commits them.
+    CaughtUp,
+    /// It lacks committed entries, or has no leader.
+    Behind,
+    /// It is new or has lost its data, and does not vote yet.
+    Recovering,
+    /// It has stopped.
+    Stopped,
 }
 
 /// The metrics of one replica.

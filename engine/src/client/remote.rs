@@ -14,7 +14,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, LocalBoxFuture, select};
 use futures_util::stream::{self, FuturesUnordered, Stream};
 use futures_util::{FutureExt, StreamExt};
 
@@ -123,6 +123,13 @@ impl ClientService {
             AnyRequest::IsUpgraded => {
                 let is_upgraded = self.core.view().all_support(BATCHES_SINCE);
                 return AnyResponse::upgraded(is_upgraded).encode(id, out);
+            }
+            AnyRequest::HealthReports { relay } => {
+                let Some(reporter) = &*self.core.commands().health_reporter.borrow() else {
+                    return failed(Cause::Elsewhere, None, &"it has no health report")
+                        .encode(id, out);
+                };
+                return window.health_reports = Some((id, reporter.0(relay)));
             }
             AnyRequest::Batch(shard, batch) => {
                 let (bytes, replies) = (batch.commands().packed_bytes(), batch.replies());
@@ -234,12 +241,14 @@ struct Window {
     batch_bytes: usize,
     /// Number of batches that request all replies.
     answered_batches: usize,
+    health_reports: Option<(u64, LocalBoxFuture<'static, Option<Bytes>>)>,
 }
 
 impl Window {
     fn new(node: NodeId) -> Self {
         let (proposals, queries, batches) = Default::default();
-        Self { node, proposals, queries, batches, batch_bytes: 0, answered_batches: 0 }
+        let (batch_bytes, answered_batches, health_reports) = (0, 0, None);
+        Self { node, proposals, queries, batches, batch_bytes, answered_batches, health_reports }
     }
 
     fn is_full(&self) -> bool {
@@ -247,6 +256,7 @@ impl Window {
             || self.queries.len() >= REMOTE_QUERIES_MAX
             || self.batch_bytes >= REMOTE_BATCH_BYTES_MAX
             || self.answered_batches >= REMOTE_ANSWERED_BATCHES_MAX
+            || self.health_reports.is_some()
     }
 
     /// Waits for the next result and appends its response to `out`. Cancel safe.
@@ -262,6 +272,14 @@ impl Window {
                 self.batch_bytes -= bytes;
                 self.answered_batches -= usize::from(is_answered);
                 return Poll::Ready((id, of_batch(outcome, self.node)));
+            }
+            if let Some((id, reports)) = &mut self.health_reports
+                && let (id, Poll::Ready(reports)) = (*id, reports.poll_unpin(cx))
+            {
+                self.health_reports = None;
+                let busy = || failed(Cause::Overloaded, None, &"it is busy with other reports");
+                let response = reports.map_or_else(busy, Response::Answer);
+                return Poll::Ready((id, AnyResponse::Basic(response)));
             }
             match ready!(self.queries.poll_next_unpin(cx)) {
                 Some((id, outcome)) => {

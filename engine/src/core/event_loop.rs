@@ -11,7 +11,7 @@ use coracle_wal::{AlignedBuf, Recovery};
 
 use crate::answer::Answer;
 use crate::client::command::Command;
-use crate::client::command_queue::{CommandQueue, Request};
+use crate::client::command_queue::{CommandQueue, HealthReporter, Request};
 use crate::client::events::ClusterEvent;
 use crate::client::handle::CoreHandle;
 use crate::client::mailbox::MailboxReceiver;
@@ -250,6 +250,17 @@ impl<E: Env> Core<E> {
         self.memory.set_limit(limit, self.env.now(), &self.config, index, &self.replicas);
     }
 
+    /// Sets the source of the health reports that other nodes request on the peer port. The
+    /// argument of `reports` says whether to include those of other nodes. Its result is opaque to
+    /// the engine, and `None` means that the node is too busy.
+    pub fn report_health_with<F>(&mut self, reports: impl Fn(bool) -> F + 'static)
+    where
+        F: Future<Output = Option<bytes::Bytes>> + 'static,
+    {
+        let reporter = HealthReporter(Box::new(move |relay| Box::pin(reports(relay))));
+        self.commands.health_reporter.replace(Some(reporter));
+    }
+
     /// Returns the result of log recovery.
     #[must_use]
     pub fn recovery(&self) -> &Recovery {
@@ -448,8 +459,14 @@ impl<E: Env> Core<E> {
             }
             Command::Metrics { with_sizes, answer } => {
                 let Self { env, meter, stall, leader_hints: hints, .. } = &*self;
-                let _ =
-                    answer.send(self.inspect().metrics(meter, stall, hints, env.now(), with_sizes));
+                let _ = answer.send(self.inspect().metrics(
+                    meter,
+                    stall,
+                    hints,
+                    env.now(),
+                    self.drain.is_requested(),
+                    with_sizes,
+                ));
             }
             Command::Trace { shortest, answer } => {
                 drop(answer.send(self.commands.tracer.restart(shortest, self.env.now())));

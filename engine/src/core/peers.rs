@@ -89,7 +89,6 @@ impl<E: Env> Peers<E> {
 
     /// Returns the nodes that have failed at least three times recently and have not been stable
     /// since, each with its number of failures.
-    #[expect(dead_code)]
     pub(super) fn flapping(&self, now: Duration) -> Vec<(NodeId, u32)> {
         self.outages.flapping(now)
     }

@@ -14,6 +14,7 @@ use crate::core::log::CoreLog;
 use crate::core::metrics::Meter;
 use crate::core::observe::{CoreView, Queues};
 use crate::core::peers::Peers;
+use crate::core::replica_groups;
 use crate::core::replicas::ReplicaSet;
 use crate::core::snapshots::Snapshots;
 use crate::core::stall_detector::StallDetector;
@@ -109,6 +110,7 @@ impl<'a, E: Env> Inspector<'a, E> {
         stall: &StallDetector,
         hints: &LeaderHints,
         now: Duration,
+        is_drained: bool,
         with_sizes: bool,
     ) -> CoreMetrics {
         let Self { config, log, replicas, .. } = *self;
@@ -133,6 +135,7 @@ impl<'a, E: Env> Inspector<'a, E> {
         };
         CoreMetrics {
             core: config.core,
+            cluster_uuid: self.commands.cluster.identity.get().map(|identity| identity.uuid),
             counters: *self.counters,
             commit: meter.commit,
             flush: meter.flush,
@@ -149,6 +152,11 @@ impl<'a, E: Env> Inspector<'a, E> {
             log_has_failed: log.failed,
             failed_links: hints.failed_links(),
             shards: replicas.iter().filter(runs_here).map(of_shard).collect(),
+            replica_groups: replica_groups::groups(config.node, replicas, self.snapshots, now),
+            follower_lag: replica_groups::follower_lag(replicas),
+            flapping: self.peers.flapping(now),
+            is_drained,
+            log_failure: log.storage.wal().failure().map(|failure| failure.to_string()),
         }
     }
 }

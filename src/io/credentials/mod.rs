@@ -9,5 +9,7 @@ mod watch;
 pub use error::CredentialsError;
 pub use secret::Secret;
 pub(crate) use secret::sha256_hex;
+#[cfg(feature = "server")]
+pub use text::decode_text;
 pub(crate) use text::read_text;
 pub(crate) use watch::{Reloaded, Watcher, watch};

@@ -21,14 +21,18 @@ pub(crate) fn read_text(path: &Path) -> Result<String, CredentialsError> {
         Ok(count) if count as u64 > CREDENTIALS_FILE_BYTES_MAX => {
             Err(format!("larger than {CREDENTIALS_FILE_BYTES_MAX} bytes"))
         }
-        Ok(_) => decode(&bytes).map_err(|flaw| {
+        Ok(_) => decode_text(&bytes).map_err(|flaw| {
             format!("{flaw}; save the file as UTF-8, and certificates and keys as PEM")
         }),
     }
     .map_err(|reason| CredentialsError::new(path, reason))
 }
 
-fn decode(bytes: &[u8]) -> Result<String, String> {
+/// Decodes UTF-8, or UTF-16 with a byte-order mark, and strips the mark.
+///
+/// # Errors
+/// Says what is wrong with the encoding.
+pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
     let utf16 = |order: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks();
         let text: Result<String, _> =

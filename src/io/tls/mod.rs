@@ -25,8 +25,6 @@ mod validity;
 pub use args::ConnectorArgs;
 pub use config::{TlsConfig, TlsMode};
 pub use connector::Connector;
-#[expect(unused_imports)]
-pub(crate) use expiry::Expiry;
 pub(crate) use explain::closed_in_handshake;
 pub(crate) use inspect::Hosts;
 pub(crate) use load::is_valid_for;

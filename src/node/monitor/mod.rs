@@ -2,13 +2,15 @@
 //! over HTTP.
 //!
 //! Like the admin port, it runs on its own threads and queries the cores through their mailboxes,
-//! so it responds even if a core hangs. Every request takes a new `sample`, which `health`
-//! evaluates and `prometheus` and `overview` render. The port is read-only.
+//! so it responds even if a core hangs. Every request takes a new `sample` and makes a `report` of
+//! it. The health checks need no more than that. For the metrics (`prometheus`) and the page
+//! (`overview`), `exchange` adds the reports of the other nodes. The port is read-only.
 
-mod health;
+mod exchange;
 mod http;
 mod overview;
 mod prometheus;
+mod report;
 mod sample;
 
 use std::io;
@@ -17,14 +19,17 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 
-use self::health::Severity;
+pub(crate) use self::exchange::reporter;
 use self::http::Response;
 use self::overview::History;
 pub(crate) use self::overview::measure;
+pub(crate) use self::report::Vitals;
 use self::sample::Sample;
+use crate::health::{self, Severity};
 use crate::io::acceptor::Acceptor;
 use crate::limits::MONITOR_INTERVAL;
 use crate::node::NodeHandle;
+use crate::node::service::ServiceMetrics;
 
 /// A running monitoring port. Dropping it stops its threads.
 pub(crate) struct Monitor {
@@ -32,9 +37,15 @@ pub(crate) struct Monitor {
     _sampling: mpsc::Sender<()>,
 }
 
+/// The sources of metrics that only some nodes have.
+pub(crate) struct Sources {
+    pub(crate) dropped_lines: Box<dyn Fn() -> Option<u64> + Send + Sync>,
+    pub(crate) service: Option<Arc<dyn Fn() -> ServiceMetrics + Send + Sync>>,
+}
+
 struct Pages {
     node: NodeHandle,
-    dropped_lines: Box<dyn Fn() -> Option<u64> + Send + Sync>,
+    sources: Sources,
     history: Mutex<History>,
 }
 
@@ -42,7 +53,7 @@ impl Monitor {
     pub(crate) fn start(
         listener: TcpListener,
         node: NodeHandle,
-        dropped_lines: impl Fn() -> Option<u64> + Send + Sync + 'static,
+        sources: Sources,
     ) -> io::Result<Self> {
         tracing::info!(
             "node {}: metrics and live page at http://{}/",
@@ -50,11 +61,7 @@ impl Monitor {
             listener.local_addr()?
         );
         let name = format!("monitor-{}", node.id());
-        let pages = Arc::new(Pages {
-            node,
-            dropped_lines: Box::new(dropped_lines),
-            history: Mutex::default(),
-        });
+        let pages = Arc::new(Pages { node, sources, history: Mutex::default() });
         let (sampled, (sampling, stop)) = (pages.clone(), mpsc::channel());
         thread::Builder::new().name(name.clone()).spawn(move || {
             while stop.recv_timeout(MONITOR_INTERVAL) == Err(RecvTimeoutError::Timeout) {
@@ -79,19 +86,21 @@ impl Pages {
             "/" => Response::ok("text/html", include_str!("page.html")),
             "/page.css" => Response::ok("text/css", include_str!("page.css")),
             "/page.js" => Response::ok("text/javascript", include_str!("page.js")),
-            "/overview.json" => Response::ok(
-                "application/json",
-                overview::render(&self.node, &sample(), &self.history()).to_string(),
-            ),
-            "/metrics" => {
-                let dropped = (self.dropped_lines)();
-                Response::ok(prometheus::TYPE, prometheus::node(&self.node, &sample(), dropped))
+            "/overview.json" => {
+                let sample = sample();
+                let observation = exchange::observe_cluster(&self.node, &sample);
+                let overview = overview::render(&self.node, &sample, &observation, &self.history());
+                Response::ok("application/json", overview.to_string())
             }
+            "/metrics" => Response::ok(
+                prometheus::TYPE,
+                prometheus::node(&self.node, &sample(), &self.sources),
+            ),
             "/metrics/shards" => {
                 Response::ok(prometheus::TYPE, prometheus::shards(&Sample::take(&self.node, true)))
             }
-            "/healthz" => check(&sample(), Severity::Failed),
-            "/readyz" => check(&sample(), Severity::NotReady),
+            "/healthz" => check(&self.node, &sample(), Severity::Failed),
+            "/readyz" => check(&self.node, &sample(), Severity::NotReady),
             _ => Response::text(
                 "404 Not Found",
                 "try /, /metrics, /metrics/shards, /healthz or /readyz\n",
@@ -100,11 +109,12 @@ impl Pages {
     }
 }
 
-/// Runs a health check that fails if any problem has at least severity `least`, and lists those
-/// problems.
-fn check(sample: &Sample, least: Severity) -> Response {
-    let problems = health::problems(sample).into_iter().filter(|problem| problem.severity >= least);
-    let lines: String = problems.map(|problem| problem.text + "\n").collect();
+/// Runs a health check that fails if this node has a problem of at least severity `least`, and lists
+/// those problems. It does not depend on an answer from any other node.
+fn check(node: &NodeHandle, sample: &Sample, least: Severity) -> Response {
+    let health = health::assess(&report::observe_locally(node, sample));
+    let problems = health.problems_of(node.id().0, least);
+    let lines: String = problems.map(|problem| format!("{}\n", problem.text)).collect();
     if lines.is_empty() {
         Response::ok("text/plain", "ok\n")
     } else {

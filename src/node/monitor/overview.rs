@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use coracle_engine::core::{CoreMetrics, Histogram};
 use serde_json::{Value, json};
 
-use super::health;
+use super::exchange::observe_cluster;
 use super::sample::{LATENCIES, Sample, led_by};
+use crate::health::{self, Health, NodeHealth, Observation, Problem, Report, Usage};
 use crate::limits::{MONITOR_HISTORY, MONITOR_INTERVAL};
 use crate::node::NodeHandle;
 
@@ -48,17 +49,38 @@ fn between(before: &Sample, after: &Sample) -> Value {
     point
 }
 
-/// Measures the node for `time`, and returns an overview with that single point of history.
+/// Measures the node for `time`, and returns an overview with that single point of history. It also
+/// has the nodes' `reports`, which `coraclectl` combines with those that it gets elsewhere.
 pub(crate) fn measure(node: &NodeHandle, time: Duration) -> Value {
-    let mut history = History::default();
-    history.push(Sample::take(node, false));
-    std::thread::sleep(time);
-    let sample = Sample::take(node, false);
-    history.push(sample.clone());
-    render(node, &sample, &history)
+    let (mut history, mut sample) = (History::default(), Sample::take(node, false));
+    if !time.is_zero() {
+        history.push(sample);
+        std::thread::sleep(time);
+        sample = Sample::take(node, false);
+        history.push(sample.clone());
+    }
+    let observation = observe_cluster(node, &sample);
+    let mut overview = render(node, &sample, &observation, &history);
+    overview["reports"] = json!(Vec::from_iter(observation.reports.values().flatten()));
+    overview
 }
 
-pub(super) fn render(node: &NodeHandle, sample: &Sample, history: &History) -> Value {
+pub(super) fn render(
+    node: &NodeHandle,
+    sample: &Sample,
+    observation: &Observation,
+    history: &History,
+) -> Value {
+    let health = health::assess(observation);
+    let problem = |problem: &Problem| {
+        json!({
+            "kind": problem.kind,
+            "impact": problem.kind.impact(),
+            "severity": problem.severity_for(sample.node.0),
+            "text": problem.text,
+            "advice": problem.advice,
+        })
+    };
     // Send IDs as strings, because JavaScript would round large numbers.
     let members = sample.members.iter().map(|member| {
         let record = &member.record;
@@ -87,11 +109,41 @@ pub(super) fn render(node: &NodeHandle, sample: &Sample, history: &History) -> V
         "cluster": node.cluster_id(),
         "node": sample.node.to_string(),
         "version": env!("CARGO_PKG_VERSION"),
-        "problems": health::problems(sample),
+        "problems": Value::from_iter(health.problems.iter().map(problem)),
+        "health": cluster(&health, observation),
         "members": Value::from_iter(members),
         "cores": Value::from_iter(cores),
         "shards": Value::from_iter(shards),
         "interval_s": MONITOR_INTERVAL.as_secs(),
         "history": Value::from_iter(points),
+    })
+}
+
+/// Returns the state of the whole cluster.
+fn cluster(health: &Health, observation: &Observation) -> Value {
+    let node = |node: &NodeHealth| {
+        let report = observation.reports.get(&node.id).and_then(|report| report.as_ref().ok());
+        // The fullest disk is the one that matters.
+        let disk = |report: &Report| {
+            let share = |it: &Usage| it.used_bytes.saturating_mul(1000) / it.limit_bytes.max(1);
+            report.cores.iter().map(|core| core.disk).max_by_key(share)
+        };
+        let mut fields = json!(node);
+        fields["id"] = json!(node.id.to_string());
+        fields["page"] = json!(report.map(|report| &report.page));
+        fields["version"] = json!(report.map(|report| &report.version));
+        fields["is_drained"] = json!(report.is_some_and(|report| report.is_drained));
+        fields["memory"] = json!(report.map(|report| report.memory));
+        fields["disk"] = json!(report.map(disk));
+        fields
+    };
+    let shards =
+        health.shards.iter().map(|it| json!([it.leader.map(|id| id.to_string()), it.state]));
+    json!({
+        "status": health.status,
+        "summary": health.summary,
+        "failures_tolerated": health.failures_tolerated,
+        "nodes": Value::from_iter(health.nodes.iter().map(node)),
+        "shards": Value::from_iter(shards),
     })
 }

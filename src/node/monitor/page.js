@@ -3,7 +3,7 @@
 
 const SVG = "http://www.w3.org/2000/svg";
 const LABELLED_SHARDS_MAX = 256;
-// No red: that marks a shard without a leader.
+// No red: that marks a shard that accepts no writes.
 const NODE_COLOURS = ["#1769c4", "#0d7d6c", "#7a4fc9", "#8a6d00", "#4d6479", "#a8408f", "#4c7a15", "#0b7595"];
 
 function scaled(value, step, units) {
@@ -67,41 +67,68 @@ function chart(history, [key, title, names, format]) {
 }
 
 function showProblems(problems) {
-  fill("problems", problems, ({ severity, text, advice }) =>
-    element("p", severity, element("b", "", text), " ", element("span", "", advice)));
+  fill("problems", problems, ({ impact, text, advice }) =>
+    element("p", impact, element("b", "", text), " ", element("span", "", advice)));
 }
 
-function show({ cluster, node, version, problems, members, cores, shards, history }) {
+function usage(used, limit) {
+  return used == null ? "–" : bytes(used) + (limit ? ` of ${bytes(limit)}` : "");
+}
+
+function chip(id, title, state = "") {
+  const made = Object.assign(element("span", `chip ${state}`, id ?? (state === "unavailable" ? "!" : "?")), { title });
+  if (id && state !== "unavailable") made.style.background = NODE_COLOURS[(id - 1) % NODE_COLOURS.length];
+  return made;
+}
+
+// Links to another node's page, unless that is on the loopback interface of a different machine.
+function linkTo(page) {
+  const isLoopback = (host) => /^(localhost|127\.|\[::1\])/.test(host);
+  if (!page || (isLoopback(page) && !isLoopback(location.host))) return "";
+  return Object.assign(element("a", "", "page"), { href: `http://${page}/` });
+}
+
+const STATE_STYLES = { up: "healthy", down: "unavailable" };
+
+function nodeRow({ id, state, is_drained, caught_up, replicas, lag_entries, leads, memory, disk, address, version, page, is_this }) {
+  return row(
+    element("span", "", chip(id, `node ${id}`), " ", is_this ? "this page" : linkTo(page)),
+    element("b", STATE_STYLES[state] ?? "degraded", is_drained ? `${state}, drained` : state),
+    replicas == null ? "–" : `${caught_up} of ${replicas}`,
+    lag_entries.toLocaleString("en"),
+    leads,
+    usage(memory?.used_bytes, memory?.limit_bytes),
+    usage(disk?.used_bytes, disk?.limit_bytes),
+    address ?? "–",
+    version ?? "–",
+  );
+}
+
+function show({ cluster, node, version, problems, health, members, cores, history }) {
   document.title = `${problems.length ? "⚠ " : ""}${cluster}, node ${node}`;
   fill("cluster", [cluster], String);
   fill("identity", [`seen from node ${node}, Coracle ${version}`], String);
-  const healthy = { severity: "good", text: "Healthy.", advice: "All nodes are up, and every shard here has a leader." };
-  showProblems(problems.length ? problems : [healthy]);
+  const { status, summary, nodes, shards } = health;
+  const headline = `The cluster ${status === "warning" ? "needs attention" : `is ${status}`}.`;
+  showProblems([{ impact: `${status} headline`, text: headline, advice: summary }, ...problems]);
 
-  const chip = (id, title) => {
-    const made = Object.assign(element("span", "chip", id ?? "!"), { title });
-    if (id) made.style.background = NODE_COLOURS[(id - 1) % NODE_COLOURS.length];
-    return made;
-  };
-  for (const member of members) member.leads = shards.filter(([, leader]) => leader === member.id).length;
-  fill("members", members, ({ id, up, address, cores, leads }) =>
-    row(chip(id, `node ${id}`), element("b", up ? "good" : "failed", up ? "up" : "down"), address, cores ?? "–", leads));
+  const addresses = new Map(members.map(({ id, address }) => [id, address]));
+  fill("members", nodes.map((it) => ({ ...it, address: addresses.get(it.id), is_this: it.id === node })), nodeRow);
   document.getElementById("shards").classList.toggle("many", shards.length > LABELLED_SHARDS_MAX);
-  fill("shards", shards, ([shard, leader]) => chip(leader, `shard ${shard}: ${leader ? `node ${leader}` : "no leader"}`));
-  fill("cores", cores, (core) => {
-    const disk = bytes(core.disk_bytes) + (core.disk_limit_bytes ? ` of ${bytes(core.disk_limit_bytes)}` : "");
-    return row(core.core, core.leads, core.in_flight, bytes(core.log_memory_bytes), disk);
-  });
+  fill("shards", shards, ([leader, state], shard) =>
+    chip(leader, `shard ${shard}: ${leader ? `node ${leader}` : "no known leader"}, ${state.replace("_", "-")}`, state));
+  fill("cores", cores, (core) =>
+    row(core.core, core.leads, core.in_flight, bytes(core.log_memory_bytes), usage(core.disk_bytes, core.disk_limit_bytes)));
   document.getElementById("charts").replaceChildren(...CHARTS.map((kind) => chart(history, kind)));
 }
 
 async function refresh() {
-  const response = fetch("overview.json", { signal: AbortSignal.timeout(8000) });
+  const response = fetch("overview.json", { signal: AbortSignal.timeout(10000) });
   const overview = await response.then((answer) => answer.json()).catch(() => null);
   setTimeout(refresh, 1000 * (overview?.interval_s ?? 2));
   document.querySelector("main").classList.toggle("outdated", !overview);
   if (overview) return show(overview);
-  showProblems([{ severity: "failed", text: "This node does not answer.", advice: "Open the page of another node." }]);
+  showProblems([{ impact: "unavailable", text: "This node does not answer.", advice: "Open the page of another node." }]);
 }
 
 refresh();

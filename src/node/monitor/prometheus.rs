@@ -5,8 +5,12 @@ use std::fmt::{Arguments, Display, Write as _};
 use coracle_engine::core::{Histogram, ShardMetrics};
 use rustix::time::{ClockId, clock_gettime};
 
+use super::Sources;
+use super::exchange::observe_cluster;
 use super::sample::{LATENCIES, Reading, Sample, behind, led_by};
+use crate::health::{self, Kind, Observation, Problem};
 use crate::node::NodeHandle;
+use crate::node::service::ServiceMetrics;
 
 pub(super) const TYPE: &str = "text/plain; version=0.0.4";
 
@@ -45,9 +49,22 @@ const BY_CORE: &[Reading<u64>] = &[
     ("replicas_stopped", "Replicas that have stopped.", |core| core.counters.shards_halted),
 ];
 
+/// A service metric's name, help text and accessor.
+type ServiceReading = (&'static str, &'static str, fn(&ServiceMetrics) -> u64);
+
+#[rustfmt::skip]
+const OF_SERVICE: &[ServiceReading] = &[
+    ("coracle_keys", "Keys in all replicas of this node.", |it| it.keys),
+    ("coracle_clients", "Open client connections.", |it| it.clients),
+    ("coracle_clients_limit", "Maximum number of client connections.", |it| it.clients_max),
+    ("coracle_clients_rejected_total", "Connections refused at that limit.", |it| it.clients_rejected),
+    ("coracle_failed_logins_total", "Failed logins of clients.", |it| it.failed_logins),
+    ("coracle_denied_commands_total", "Commands denied by a user's rules.", |it| it.denied_commands),
+];
+
 /// Renders the time series of the node and its cores. The number of series does not depend on the
 /// number of shards.
-pub(super) fn node(node: &NodeHandle, sample: &Sample, dropped_lines: Option<u64>) -> String {
+pub(super) fn node(node: &NodeHandle, sample: &Sample, sources: &Sources) -> String {
     let mut out = Exposition::default();
     // A valid cluster name contains no characters that need escaping.
     let (cluster, id, version) = (node.cluster_id(), sample.node, env!("CARGO_PKG_VERSION"));
@@ -79,9 +96,62 @@ pub(super) fn node(node: &NodeHandle, sample: &Sample, dropped_lines: Option<u64
     out.single(
         "coracle_dropped_log_lines_total",
         "Messages dropped because stderr was slow.",
-        dropped_lines,
+        (sources.dropped_lines)(),
     );
+    write_health(&mut out, id.0, &observe_cluster(node, sample));
+    if let Some(service) = sources.service.as_ref().map(|read| read()) {
+        OF_SERVICE
+            .iter()
+            .for_each(|(name, help, read)| out.single(name, help, Some(read(&service))));
+    }
     out.0
+}
+
+/// Renders the health of the cluster as seen from node `own`, and that node's limits.
+fn write_health(out: &mut Exposition, own: u64, observation: &Observation) {
+    let health = health::assess(observation);
+    let report = observation.reports.get(&own).and_then(|report| report.as_ref().ok());
+    let memory = report.map(|report| report.memory);
+    #[rustfmt::skip]
+    let gauges = [
+        ("coracle_health_status", "0 healthy, 1 warning, 2 degraded, 3 unavailable.", Some(health.status as u64)),
+        ("coracle_shards_unavailable", "Shards that accept no writes.", Some(health.unavailable_shards.len() as u64)),
+        ("coracle_shards_under_replicated", "Shards in which a voter is not caught up.", Some(health.under_replicated_shards.len() as u64)),
+        ("coracle_failures_tolerated", "Nodes that may fail without stopping writes.", health.failures_tolerated.map(|it| it as u64)),
+        ("coracle_memory_used_bytes", "Bytes of data in this node's state machines.", memory.map(|it| it.used_bytes)),
+        ("coracle_memory_limit_bytes", "The limit for that data; 0 if there is none.", memory.map(|it| it.limit_bytes)),
+    ];
+    gauges.into_iter().for_each(|(name, help, value)| out.single(name, help, value));
+    // Each node counts its own problems, so that an alert names the right instance.
+    let problems = Kind::ALL.iter().map(|kind| {
+        let is_ours = |it: &&Problem| {
+            kind.is_seen_by_others() || it.nodes.is_empty() || it.nodes.contains(&own)
+        };
+        (
+            kind.name(),
+            health.problems.iter().filter(|it| it.kind == *kind).filter(is_ours).count() as u64,
+        )
+    });
+    out.family(
+        "problems",
+        "Problems of this node, and of nodes that cannot report them.",
+        "kind",
+        problems,
+    );
+    let lag = health.nodes.iter().map(|node| (node.id, node.lag_entries));
+    out.family(
+        "replication_lag_entries",
+        "Committed entries that the member lacks.",
+        "member",
+        lag,
+    );
+    let certificates = report.into_iter().flat_map(|report| &report.certificates);
+    out.family(
+        "certificate_expiry_timestamp_seconds",
+        "When the certificate in use expires, in seconds since the Unix epoch.",
+        "role",
+        certificates.map(|it| (&it.role, it.expires_unix_s)),
+    );
 }
 
 /// Renders the series of each replica.

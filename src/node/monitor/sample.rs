@@ -1,6 +1,6 @@
 //! A point-in-time view of a node, from the cores that respond in time.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use coracle_engine::NodeId;
 use coracle_engine::core::{CoreMetrics, Histogram, MemberStatus, ShardMetrics};
@@ -24,8 +24,12 @@ pub(super) struct Sample {
 
 impl Sample {
     pub(super) fn take(node: &NodeHandle, with_sizes: bool) -> Self {
+        Self::take_within(node, with_sizes, MONITOR_ANSWER_TIMEOUT)
+    }
+
+    pub(super) fn take_within(node: &NodeHandle, with_sizes: bool, timeout: Duration) -> Self {
         let taken = Instant::now();
-        let deadline = taken + MONITOR_ANSWER_TIMEOUT;
+        let deadline = taken + timeout;
         let cores: Vec<_> =
             node.cores().iter().map(|core| ask(core.metrics(with_sizes), deadline)).collect();
         let (members, waiting) = (ask(node.members(), deadline), ask(node.waits_for(), deadline));

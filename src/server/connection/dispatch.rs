@@ -1,5 +1,6 @@
 //! Looks up a request's command, checks its arity and permissions, and calls its handler.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -275,8 +276,14 @@ impl<E: Env> Dispatcher<E> {
         if !is_http {
             return Err(refused);
         }
-        warn!(client = %self.cx.client.address, "closing a connection that sent HTTP to the Redis \
-            client port");
+        // A misdirected health check would repeat this warning forever.
+        static IS_REPORTED: AtomicBool = AtomicBool::new(false);
+        let (client, text) = (&self.cx.client.address, "closing a connection that sent HTTP");
+        if IS_REPORTED.swap(true, Ordering::Relaxed) {
+            tracing::debug!(%client, "{text}");
+        } else {
+            warn!(%client, "{text} to the Redis client port; this is logged only once");
+        }
         Ok(Step::Close)
     }
 }

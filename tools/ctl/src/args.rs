@@ -10,11 +10,15 @@ use coracle::tls::ConnectorArgs;
 use coracle::{Member, ShardId};
 
 pub use super::backup::{ImportArgs, RestoreArgs, TargetArgs};
+use super::health::HealthArgs;
 use super::inspect::InspectArgs;
 use super::recover::RecoverArgs;
 use super::stdio;
 pub use super::top::TopArgs;
 pub use super::trace::TraceArgs;
+
+/// A command line with one of the commands in [`Command`].
+pub type Args = CommandLine<Command>;
 
 /// Manages a Coracle cluster.
 ///
@@ -22,7 +26,7 @@ pub use super::trace::TraceArgs;
 /// it again to continue.
 #[derive(Debug, Parser)]
 #[command(name = "coraclectl", version)]
-pub struct Args {
+pub struct CommandLine<C: Subcommand> {
     /// Admin address of a node, or a comma-separated list in case one is down.
     #[arg(long, global = true, env = "CORACLE_ADMIN", default_value = "127.0.0.1:9001")]
     #[arg(value_name = "HOST:PORT", value_delimiter = ',')]
@@ -48,7 +52,28 @@ pub struct Args {
     pub tls: ConnectorArgs,
     /// Command.
     #[command(subcommand)]
-    pub command: Command,
+    pub command: C,
+}
+
+impl<C: Subcommand> CommandLine<C> {
+    /// Replaces the command, and keeps the options.
+    pub(super) fn map<D: Subcommand>(self, map: impl FnOnce(C) -> D) -> CommandLine<D> {
+        let Self { admin, json, timeout_s, token_file, tls, command } = self;
+        CommandLine { admin, json, timeout_s, token_file, tls, command: map(command) }
+    }
+}
+
+// `Command` cannot grow, because programs may match on it exhaustively. New commands go here.
+#[derive(Debug, Subcommand)]
+pub(super) enum AnyCommand {
+    /// Check the health of the cluster, or whether a node is safe to stop.
+    ///
+    /// Exits with 0 if all nodes take part, even if there are warnings; with 3 if the cluster is
+    /// degraded, or the node is not safe to stop; with 4 if writes fail; and with 1 if no node
+    /// answers.
+    Health(HealthArgs),
+    #[command(flatten)]
+    Basic(Command),
 }
 
 /// The subcommands of `coraclectl`.
@@ -263,7 +288,7 @@ mod tests {
 
     #[test]
     fn the_command_line_is_consistent() {
-        Args::command().debug_assert();
+        CommandLine::<AnyCommand>::command().debug_assert();
     }
 
     #[test]
@@ -288,7 +313,8 @@ mod tests {
 
     #[test]
     fn what_makes_no_sense_is_refused() {
-        let refused = |line: &str| Args::try_parse_from(line.split(' ')).is_err();
+        let refused =
+            |line: &str| CommandLine::<AnyCommand>::try_parse_from(line.split(' ')).is_err();
         for line in [
             "coraclectl",
             "coraclectl conquer",
@@ -300,6 +326,7 @@ mod tests {
             "coraclectl set priority",
             "coraclectl set priority 1 --all --node 2",
             "coraclectl --timeout-s 0 status",
+            "coraclectl health --strict --safe-to-stop 1",
         ] {
             assert!(refused(line), "{line}");
         }

@@ -10,30 +10,45 @@ use coracle::admin::protocol::{Answer, FailureKind, Request};
 use coracle::{NodeId, Secret, ShardId};
 use serde_json::{Value, json};
 
-use super::args::{Args, Command, Newcomer, OnNodes, Shards};
+use super::args::{AnyCommand, Args, Command, CommandLine, Newcomer, OnNodes, Shards};
 use super::client::{CallError, Credentials, unexpected};
 use super::cluster::{Cluster, Shard};
 use super::drive::{Goals, Progress, carry_out, reach};
 use super::plan::{self, Goal, Step, Want};
 use super::session::Session;
 use super::show::{self, count_of, shard_list};
-use super::{CtlError, Done, backup, inspect, recover, top, trace};
+use super::{CtlError, Done, backup, health, inspect, observe, recover, top, trace};
 
 /// Pause before a retry.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
+/// Runs the command line of this process.
+#[must_use]
+pub fn main() -> ExitCode {
+    run_any(clap::Parser::parse())
+}
+
 /// Runs a command and prints its result.
 #[must_use]
 pub fn run(args: Args) -> ExitCode {
+    run_any(args.map(AnyCommand::Basic))
+}
+
+fn run_any(args: CommandLine<AnyCommand>) -> ExitCode {
     let mut stdout = std::io::stdout().lock();
     let printed = match &args.command {
-        Command::Inspect(what) => Some(inspect::run(what, args.json, &mut stdout)),
-        Command::Recover(what) => Some(recover::run(what, args.json, &mut stdout)),
-        Command::Generate(what) => {
-            Some(what.run::<Args>().map_err(|error| CtlError::Unfit(error.to_string())))
+        AnyCommand::Basic(Command::Inspect(what)) => {
+            Some(inspect::run(what, args.json, &mut stdout))
         }
-        Command::Top(what) => {
-            Some(open(&args).and_then(|mut session| top::run(&mut session, what, args.json)))
+        AnyCommand::Basic(Command::Recover(what)) => {
+            Some(recover::run(what, args.json, &mut stdout))
+        }
+        AnyCommand::Basic(Command::Generate(what)) => Some(
+            what.run::<CommandLine<AnyCommand>>()
+                .map_err(|error| CtlError::Unfit(error.to_string())),
+        ),
+        AnyCommand::Basic(Command::Top(what)) => {
+            Some(open(&args).and_then(|session| top::run(session, what, args.json)))
         }
         _ => None,
     };
@@ -41,12 +56,16 @@ pub fn run(args: Args) -> ExitCode {
     if let Some(done) = printed {
         return done.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
     }
-    let say =
-        if args.command.writes_data_to_stdout() { |text: &str| eprint!("{text}") } else { say };
-    match open(&args).and_then(|mut session| carry_out_command(&mut session, args.command)) {
-        Ok(done) => {
+    let has_data = matches!(&args.command, AnyCommand::Basic(it) if it.writes_data_to_stdout());
+    let say = if has_data { |text: &str| eprint!("{text}") } else { say };
+    let outcome = open(&args).and_then(|mut session| match args.command {
+        AnyCommand::Health(what) => health::run(&mut session, &what, args.admin.len()),
+        AnyCommand::Basic(command) => Ok((carry_out_command(&mut session, command)?, 0)),
+    });
+    match outcome {
+        Ok((done, code)) => {
             say(&if args.json { format!("{:#}\n", done.json) } else { done.text });
-            ExitCode::SUCCESS
+            ExitCode::from(code)
         }
         Err(error) => {
             if args.json {
@@ -57,7 +76,7 @@ pub fn run(args: Args) -> ExitCode {
     }
 }
 
-fn open(args: &Args) -> Result<Session, CtlError> {
+fn open(args: &CommandLine<AnyCommand>) -> Result<Session, CtlError> {
     let mut session = Session::new(args.admin.clone(), Duration::from_secs(args.timeout_s));
     session.credentials = Credentials {
         tls: args.tls.connector()?,
@@ -81,8 +100,10 @@ fn carry_out_command(session: &mut Session, command: Command) -> Result<Done, Ct
     let mut progress = Progress::default();
     match command {
         Command::Status => {
-            let cluster = session.look_once()?;
-            Ok(Done { text: show::status(&cluster), json: show::status_json(&cluster) })
+            let (cluster, observation) = observe::now(session)?;
+            let health = coracle::health::assess(&observation);
+            let (text, json) = (show::status_with, show::status_json_with);
+            Ok(Done { text: text(&cluster, &health), json: json(&cluster, &health) })
         }
         Command::Members => {
             let cluster = session.look_once()?;

@@ -22,6 +22,7 @@
 //! | 0 | the command succeeded, or there was nothing to do |
 //! | 1 | the command failed or is incomplete: the message says what is missing and what to do |
 //! | 2 | the command line is invalid |
+//! | 3, 4 | `health` only: the cluster is degraded or a node is not safe to stop; writes fail |
 
 pub mod args;
 mod backup;
@@ -31,8 +32,11 @@ mod commands;
 mod date;
 mod disk;
 mod drive;
+mod health;
 pub mod inspect;
+mod keyboard;
 mod new_file;
+mod observe;
 pub mod plan;
 mod rdb;
 pub mod recover;
@@ -43,7 +47,7 @@ mod stored;
 mod top;
 mod trace;
 
-pub use commands::run;
+pub use commands::{main, run};
 
 use std::path::Path;
 

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
+pub use coracle::health::text::{count_of, thousands};
+use coracle::health::{Health, Problem, Status, assess, text};
 use coracle::{NodeId, ShardId};
 use serde_json::{Value, json};
 
 use super::cluster::{Cluster, Node, Shard};
-
-/// Maximum number of shard ranges listed on one line; the rest are elided.
-const NAMED_MAX: usize = 8;
+use super::observe;
 
 /// Formats a table with two spaces between columns. The columns in `right` are right-aligned.
 #[must_use]
@@ -37,20 +37,6 @@ pub fn table(heads: &[&str], right: &[usize], rows: &[Vec<String>]) -> String {
     text
 }
 
-/// Formats a count and a noun, pluralized unless the count is one.
-#[must_use]
-pub fn count_of(count: usize, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
-}
-
-/// Formats a number with commas as thousands separators.
-#[must_use]
-pub fn thousands(number: u64) -> String {
-    let digits = number.to_string();
-    let groups = digits.as_bytes().rchunks(3).rev().map(String::from_utf8_lossy);
-    groups.collect::<Vec<_>>().join(",")
-}
-
 pub(super) fn mib(bytes: u64) -> String {
     format!("{} MiB", bytes >> 20)
 }
@@ -67,26 +53,16 @@ pub(super) fn or_dash(text: String) -> String {
 /// Formats shard ids in command-line syntax: `0-3,7`.
 #[must_use]
 pub fn shard_list(shards: impl IntoIterator<Item = ShardId>) -> String {
-    let mut ranges: Vec<(u32, u32)> = Vec::new();
-    for ShardId(shard) in shards {
-        match ranges.last_mut() {
-            Some((_, last)) if last.checked_add(1) == Some(shard) => *last = shard,
-            _ => ranges.push((shard, shard)),
-        }
-    }
-    let text = |(first, last): &(u32, u32)| match first == last {
-        true => first.to_string(),
-        false => format!("{first}-{last}"),
-    };
-    let more = ranges.len().saturating_sub(NAMED_MAX);
-    let mut all: Vec<String> = ranges.iter().take(NAMED_MAX).map(text).collect();
-    all.extend((more > 0).then(|| "...".to_owned()));
-    all.join(",")
+    text::ranges(shards.into_iter().map(|shard| shard.0))
 }
 
 /// Formats the cluster status as text.
 #[must_use]
 pub fn status(cluster: &Cluster) -> String {
+    status_with(cluster, &assess(&observe::from_status(cluster)))
+}
+
+pub(super) fn status_with(cluster: &Cluster, health: &Health) -> String {
     let heads = [
         "node",
         "state",
@@ -128,7 +104,8 @@ pub fn status(cluster: &Cluster) -> String {
         uuid_line(cluster)
     );
     text += &table(&heads, &[0, 2, 3, 4, 5, 6, 7], &rows);
-    text + &paragraph(&problems(cluster))
+    let lines = [all_problems(cluster, health, "\n  "), warnings(health, "\n  ")].concat();
+    text + "\n" + &headline(health) + &paragraph(&lines)
 }
 
 /// Formats `lines` after an empty line. Returns an empty string if there are none.
@@ -164,82 +141,54 @@ fn absent(cluster: &Cluster) -> Vec<String> {
     cluster.nodes.iter().filter_map(line).collect()
 }
 
-/// Describes pairs of responding nodes in which at least one has no connection to the other.
-fn failed_links(cluster: &Cluster) -> Vec<String> {
-    let heard = |id: &NodeId| {
-        let heard = cluster.nodes.get(id)?.heard.as_ref().ok()?;
-        heard.status.waits_for.is_none().then_some(heard)
-    };
-    let mut pairs = BTreeSet::new();
-    for id in cluster.nodes.keys() {
-        let members = heard(id).into_iter().flat_map(|heard| &heard.members);
-        let down = members.filter(|it| !it.up && !it.removed).map(|member| NodeId(member.id));
-        let running = down.filter(|other| heard(other).is_some());
-        pairs.extend(running.map(|other| (other.min(*id), other.max(*id))));
-    }
-    let line = |(a, b)| {
-        format!(
-            "nodes {a} and {b} are up, but not connected to each other; if this persists, check \
-             the network between them"
-        )
-    };
-    pairs.into_iter().map(line).collect()
+/// Formats the status and the summary on one line.
+pub(super) fn headline(health: &Health) -> String {
+    format!("{}: {}\n", health.status.name(), health.summary)
+}
+
+/// Formats a problem, with `separator` before its advice.
+pub(super) fn problem(problem: &Problem, separator: &str) -> String {
+    let label = if is_warning(problem) { "Warning: " } else { "" };
+    let separator = if problem.advice.is_empty() { "" } else { separator };
+    format!("{label}{}{separator}{}", printable(&problem.text), printable(&problem.advice))
+}
+
+/// Returns whether the cluster is complete in spite of `problem`.
+pub(super) fn is_warning(problem: &Problem) -> bool {
+    problem.kind.impact() == Status::Warning
+}
+
+/// Replaces control characters, so that text from a node cannot control the terminal.
+pub(super) fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
 }
 
 /// Returns the problems that need an operator's attention, one per line.
 #[must_use]
 pub fn problems(cluster: &Cluster) -> Vec<String> {
-    let mut lines = absent(cluster);
-    lines.extend(failed_links(cluster));
-    for (id, node) in &cluster.nodes {
-        let Ok(heard) = &node.heard else { continue };
-        for core in &heard.status.cores {
-            let at = format!("node {id}, core {}", core.core);
-            if let Some(failure) = &core.storage_failure {
-                lines.push(format!("{at}: its log has failed: {failure}"));
-            }
-            if core.returning > 0 {
-                let replicas = count_of(core.returning as usize, "replica");
-                lines.push(format!(
-                    "{at}: {replicas} on the way into a shard, not counted there yet"
-                ));
-            }
-            if core.halted > 0 {
-                let replicas = count_of(core.halted as usize, "replica");
-                lines.push(format!("{at}: {replicas} halted"));
-            }
-        }
-    }
-    for shard in cluster.shards.values() {
-        for (node, reason) in &shard.halted {
-            lines.push(format!("shard {} on node {node}: {reason}", shard.id));
-        }
-    }
-    let mut leaving: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
-    for shard in cluster.shards.values().filter(|shard| shard.leader.is_some()) {
-        let all = [&shard.voters, &shard.outgoing, &shard.learners].into_iter().flatten();
-        let strangers: BTreeSet<NodeId> =
-            all.copied().filter(|node| !cluster.nodes.contains_key(node)).collect();
-        strangers.iter().for_each(|node| leaving.entry(*node).or_default().push(shard.id));
-    }
-    for (node, shards) in leaving {
-        lines.push(format!(
-            "node {node} is not a member of the cluster but still belongs to shards {}; their \
-             leaders will remove it as soon as other nodes can vote in them",
-            shard_list(shards)
-        ));
-    }
-    let led = |shard: &ShardId| cluster.shards.get(shard).is_some_and(|s| s.leader.is_some());
-    let leaderless: Vec<ShardId> = cluster.shard_ids().filter(|shard| !led(shard)).collect();
-    if !leaderless.is_empty() {
-        lines.push(format!("no leader answers for shards {}", shard_list(leaderless)));
-    }
-    lines
+    all_problems(cluster, &assess(&observe::from_status(cluster)), " ")
+}
+
+/// Returns the problems of the cluster, and then the admin ports that cannot be used. Warnings are
+/// left out, because scripts wait for this list to become empty.
+fn all_problems(cluster: &Cluster, health: &Health, separator: &str) -> Vec<String> {
+    let silent =
+        cluster.nodes.keys().filter_map(|id| Some(format!("node {id}: {}", cluster.silence(*id)?)));
+    let serious = health.problems.iter().filter(|it| !is_warning(it));
+    serious.map(|it| problem(it, separator)).chain(silent).collect()
+}
+
+fn warnings(health: &Health, separator: &str) -> Vec<String> {
+    health.problems.iter().filter(|it| is_warning(it)).map(|it| problem(it, separator)).collect()
 }
 
 /// Returns the cluster status as JSON.
 #[must_use]
 pub fn status_json(cluster: &Cluster) -> Value {
+    status_json_with(cluster, &assess(&observe::from_status(cluster)))
+}
+
+pub(super) fn status_json_with(cluster: &Cluster, health: &Health) -> Value {
     let nodes: Vec<Value> = cluster
         .nodes
         .iter()
@@ -253,7 +202,9 @@ pub fn status_json(cluster: &Cluster) -> Value {
         "cluster_uuid": cluster.uuid(),
         "shards": cluster.shard_count,
         "nodes": nodes,
-        "problems": problems(cluster),
+        "problems": all_problems(cluster, health, " "),
+        "warnings": warnings(health, " "),
+        "health": health.status,
     })
 }
 

@@ -1,16 +1,20 @@
 //! `top`: a live view of the rates, latencies, leaders and problems of all nodes.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io::{self, IsTerminal as _, Write as _};
+use std::sync::mpsc;
+use std::thread;
 use std::time::{Duration, Instant};
 
-use coracle::NodeId;
-use coracle::admin::protocol::{Answer, Request};
+use coracle::health::{Health, assess};
 use serde_json::{Value, json};
 
 use super::CtlError;
+use super::cluster::Cluster;
+use super::keyboard::Keyboard;
+use super::observe::{self, Overviews};
 use super::session::Session;
-use super::show::{mib, shard_list, table, thousands};
+use super::show::{self, mib, shard_list, table, thousands};
 
 /// Number of points in the rate sparkline.
 const HISTORY: usize = 60;
@@ -18,6 +22,8 @@ const HISTORY: usize = 60;
 const SHARDS_WIDTH: usize = 48;
 /// Moves the cursor home and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[J";
+
+const QUIT: &str = "\nq quits\n";
 
 /// The arguments of `top`.
 #[derive(Debug, clap::Args)]
@@ -30,60 +36,64 @@ pub struct TopArgs {
     count: Option<u64>,
 }
 
-/// The overview of each node, or the reason it is unavailable.
-type Overviews = BTreeMap<NodeId, Result<Value, String>>;
-
-pub(super) fn run(session: &mut Session, args: &TopArgs, as_json: bool) -> Result<(), CtlError> {
+pub(super) fn run(mut session: Session, args: &TopArgs, as_json: bool) -> Result<(), CtlError> {
     let (interval, is_live) =
         (Duration::from_secs(args.interval_s), io::stdout().is_terminal() && !as_json);
-    let (mut cluster, mut history) = (session.look_once()?, VecDeque::new());
-    for screen in 0..args.count.unwrap_or(if is_live { u64::MAX } else { 1 }) {
-        let began = Instant::now();
-        if screen > 0 {
-            // If no node responds, show the last known nodes as down.
-            cluster = session.look_once().unwrap_or(cluster);
-        }
-        let answers = session.call_all(
-            &cluster,
-            &Request::Overview { ms: args.interval_s * 1000 },
-            interval + Duration::from_secs(4),
-        );
-        let overview = |answer| match answer {
-            Answer::Overview(overview) => Ok(overview),
-            _ => Err("unexpected answer".to_owned()),
-        };
-        let nodes: Overviews =
-            answers.into_iter().map(|(id, answer)| (id, answer.and_then(overview))).collect();
-        history.push_back(
-            nodes
-                .values()
-                .flatten()
-                .flat_map(|node| list(&latest(node)["operations"]))
-                .filter_map(Value::as_f64)
-                .sum(),
-        );
-        history.drain(..history.len().saturating_sub(HISTORY));
-        let text = match as_json {
-            true => {
-                let each = nodes.into_iter().map(|(id, node)| {
-                    node.unwrap_or_else(|error| json!({"node": id.to_string(), "error": error}))
-                });
-                format!("{}\n", json!({"nodes": Value::from_iter(each)}))
+    let count = args.count.unwrap_or(if is_live { u64::MAX } else { 1 });
+    let mut watch = Watch { cluster: session.look_once()?, session, rates: VecDeque::new() };
+    // Screens are prepared on another thread, so that a key takes effect at once. `None` ends the
+    // display.
+    let (screens, next) = mpsc::sync_channel(0);
+    let quit = screens.clone();
+    let keyboard = is_live.then(|| Keyboard::on_quit(move || drop(quit.send(None)))).flatten();
+    thread::spawn(move || {
+        for screen in 0..count {
+            let began = Instant::now();
+            if screens.send(Some(watch.screen(interval, screen > 0, as_json))).is_err() {
+                return;
             }
-            false => format!(
-                "{}cluster {}   {}\n\n{}",
-                if is_live { CLEAR } else { "" },
-                cluster.name,
-                trend(&history),
-                render(&nodes)
-            ),
-        };
-        if io::stdout().write_all(text.as_bytes()).is_err() {
+            thread::sleep(interval.saturating_sub(began.elapsed()));
+        }
+        let _ = screens.send(None);
+    });
+    let (clear, hint) = (if is_live { CLEAR } else { "" }, keyboard.as_ref().map_or("", |_| QUIT));
+    while let Ok(Some(text)) = next.recv() {
+        if write!(io::stdout(), "{clear}{text}{hint}").is_err() {
             break; // stdout was closed
         }
-        std::thread::sleep(interval.saturating_sub(began.elapsed()));
     }
     Ok(())
+}
+
+/// The state that is kept between screens.
+struct Watch {
+    session: Session,
+    cluster: Cluster,
+    /// Recent operations per second, of all nodes together.
+    rates: VecDeque<f64>,
+}
+
+impl Watch {
+    /// Measures the nodes for `interval` and formats the result.
+    fn screen(&mut self, interval: Duration, looks_again: bool, as_json: bool) -> String {
+        // If no node responds, show the last known nodes as down.
+        if looks_again && let Ok(cluster) = self.session.look_once() {
+            self.cluster = cluster;
+        }
+        let (nodes, observation) = observe::during(&mut self.session, &self.cluster, interval);
+        let health = assess(&observation);
+        if as_json {
+            let each = nodes.into_iter().map(|(id, node)| {
+                node.unwrap_or_else(|error| json!({"node": id.to_string(), "error": error}))
+            });
+            return format!("{}\n", json!({"nodes": Value::from_iter(each), "health": health}));
+        }
+        let rates = nodes.values().flatten().flat_map(|node| list(&latest(node)["operations"]));
+        self.rates.push_back(rates.filter_map(Value::as_f64).sum());
+        self.rates.drain(..self.rates.len().saturating_sub(HISTORY));
+        let (name, trend) = (&self.cluster.name, trend(&self.rates));
+        format!("cluster {name}   {trend}\n\n{}", render(&nodes, &health))
+    }
 }
 
 fn list(value: &Value) -> &[Value] {
@@ -102,30 +112,32 @@ fn trend(rates: &VecDeque<f64>) -> String {
     format!("{} operations/s\n{bars}", thousands(rates.back().map_or(0, |rate| *rate as u64)))
 }
 
-fn render(nodes: &Overviews) -> String {
-    let (mut rates, mut cores, mut leaders, mut problems) =
-        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+fn render(nodes: &Overviews, health: &Health) -> String {
+    let (mut rates, mut cores, mut leaders) = (Vec::new(), Vec::new(), Vec::new());
+    let line = |problem| format!("! {}\n", show::problem(problem, "\n  "));
+    let (warnings, problems): (Vec<_>, Vec<_>) =
+        health.problems.iter().partition(|it| show::is_warning(it));
+    let mut problems: Vec<String> = problems.into_iter().map(line).collect();
     for (id, node) in nodes {
         let row = |cells: Vec<String>| [vec![id.to_string()], cells].concat();
         let node = match node {
             Ok(node) => node,
             Err(reason) => {
                 problems.push(format!("! node {id} does not answer: {reason}\n"));
-                rates.push(row(vec!["down".to_owned()]));
+                let state = health.nodes.iter().find(|it| it.id == id.0).map(|it| it.state.name());
+                rates.push(row(vec![state.unwrap_or_default().to_owned()]));
                 continue;
             }
         };
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        problems.extend(list(&node["problems"]).iter().map(|problem| {
-            format!("! node {id}: {}\n  {}\n", text(&problem["text"]), text(&problem["advice"]))
-        }));
         rates.push(row(rates_of(latest(node))));
         cores.extend(list(&node["cores"]).iter().map(|core| row(sizes_of(core))));
         leaders.push(row(vec![led_by(node)]));
     }
     let heads = ["NODE", "WRITES/S", "READS/S", "LOG/S", "REQUEST", "COMMIT", "FLUSH", "APPLY"];
     [
-        if problems.is_empty() { "no problems\n".to_owned() } else { problems.concat() },
+        show::headline(health)
+            + &if problems.is_empty() { "no problems\n".to_owned() } else { problems.concat() }
+            + &String::from_iter(warnings.into_iter().map(line)),
         table(&heads, &[0, 1, 2, 3, 4, 5, 6, 7], &rates) + "latencies: p50/p99 in ms\n",
         table(
             &["NODE", "CORE", "LEADS", "IN FLIGHT", "LOG MEMORY", "DISK", "DISK LIMIT"],

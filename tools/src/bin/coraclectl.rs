@@ -2,10 +2,7 @@
 
 use std::process::ExitCode;
 
-use clap::Parser as _;
-use coracle_tools::ctl::{self, args::Args};
-
 fn main() -> ExitCode {
     coracle::tune_process();
-    ctl::run(Args::parse())
+    coracle_tools::ctl::main()
 }

@@ -338,8 +338,8 @@ impl Scene<'_> {
         wait::until("coraclectl to say that no shard has a leader", SOON, || {
             let problems = self.nodes.status()?["problems"].to_string();
             let says_so = problems
-                .contains(&format!("no leader answers for shards 0-{}", SHARDS - 1))
-                && problems.contains("on the way into a shard, not counted there yet");
+                .contains(&format!("No quorum: writes fail in shards 0-{}", SHARDS - 1))
+                && problems.contains("is new or has lost data in shards");
             if says_so { Ok(()) } else { Err(problems) }
         });
         self.story.tell("coraclectl says that no shard has a leader");

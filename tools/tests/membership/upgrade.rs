@@ -83,6 +83,7 @@ impl Upgrade {
 
     /// Restarts node `id` with the new binary.
     fn replace(&mut self, id: u64) {
+        self.nodes.ctl(&format!("health --safe-to-stop {id} --wait"));
         self.nodes.stop(id);
         self.start(id, false);
         self.wait_until_whole();

@@ -109,12 +109,14 @@ fn probes_are_not_logged_and_refusals_are_limited() {
 
     site.start(1, &format!("--metrics {metrics}"));
     for resets in [false, true] {
-        [client, admin, metrics].into_iter().for_each(|port| probe(port, b"", resets));
+        ports.into_iter().for_each(|port| probe(port, b"", resets));
     }
     assert_eq!(say(&mut site.connect(1), "PING"), "PONG");
     assert_has(handshake(&site, client), "does not speak TLS");
+    for _ in 0..3 {
+        assert_has(handshake(&site, peer), "does it use TLS?");
+    }
     assert_has(handshake(&site, admin), "does not speak TLS");
     site.wait_for_output(1, "this port does not use TLS");
-    assert_eq!(logged(&site).len(), 1, "{:#?}", logged(&site));
-    assert_has(handshake(&site, peer), "does it use TLS?");
+    assert_eq!(logged(&site).len(), 2, "{:#?}", logged(&site));
 }

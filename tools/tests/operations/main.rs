@@ -8,6 +8,7 @@
 mod authority;
 mod backup;
 mod exchanges;
+mod health;
 mod redis;
 mod site;
 #[path = "../../../tests/support/mod.rs"]

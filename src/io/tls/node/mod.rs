@@ -78,14 +78,12 @@ impl NodeTls {
     }
 
     /// Returns when the certificates in use expire, with at most one entry per role. Takes no lock.
-    #[cfg_attr(not(test), expect(dead_code))]
     pub(crate) fn expiries(&self) -> Vec<Expiry> {
         let of = |state: &Arc<State>| state.in_use.load().findings.expiries.clone();
         self.state.as_ref().map(of).unwrap_or_default()
     }
 
     /// Returns the reason why the files on disk are not in use, if any. Takes no lock.
-    #[cfg_attr(not(test), expect(dead_code))]
     pub(crate) fn rejected(&self) -> Option<CredentialsError> {
         self.state.as_ref()?.rejected.load().as_deref().cloned()
     }

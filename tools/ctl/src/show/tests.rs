@@ -136,16 +136,13 @@ fn what_belongs_together_and_does_not_is_said() {
         let (lines, members) = (problems(cluster), members(cluster));
         (lines.iter().any(|line| line.contains(what)), members.contains(what))
     };
-    assert_eq!(said(&cluster, "NO CLUSTER"), (false, false));
+    assert_eq!(said(&cluster, ": for node 1"), (false, false));
     assert_eq!(said(&cluster, "is not a member"), (false, false));
     let heard = cluster.nodes.get_mut(&NodeId(2)).unwrap().heard.as_mut().unwrap();
     (heard.status.cluster_uuid, heard.status.waits_for) = (None, Some("for node 1".to_owned()));
-    assert_eq!(said(&cluster, "node 2 HAS FOUND NO CLUSTER YET: for node 1"), (true, true));
+    assert_eq!(said(&cluster, ": for node 1"), (true, true));
     cluster.nodes.remove(&NodeId(3));
-    assert_eq!(
-        said(&cluster, "node 3 is not a member of the cluster but still belongs"),
-        (true, false)
-    );
+    assert_eq!(said(&cluster, "Node 3 is not a member, but is still a voter"), (true, false));
 }
 
 #[test]
@@ -162,8 +159,11 @@ fn a_failed_link_is_reported_once_and_a_dead_node_is_no_failed_link() {
         }
     }
     let mut lines = problems(&cluster);
-    lines.retain(|line| line.contains("not connected"));
-    assert!(matches!(&lines[..], [line] if line.starts_with("nodes 1 and 2 ")), "{lines:?}");
+    lines.retain(|line| line.contains(" link"));
+    assert!(
+        matches!(&lines[..], [line] if line.starts_with("The link between nodes 1 and 2 ")),
+        "{lines:?}"
+    );
 }
 
 #[test]

@@ -15,6 +15,12 @@ use crate::{CommittedBatch, LogIndex, Payloads, Replies, SealedBatch, ShardId, T
 /// Set in the id of a Describe message that is an [`AnyRequest::IsUpgraded`].
 const IS_UPGRADED_BIT: u64 = 1 << 63;
 
+/// Set in the id of a Describe message that is an [`AnyRequest::HealthReports`].
+const HEALTH_BIT: u64 = 1 << 62;
+
+/// Set with [`HEALTH_BIT`] if the reports of the other nodes are wanted too.
+const RELAY_BIT: u64 = 1 << 61;
+
 /// The reply modes of a batch, indexed by their wire values.
 const REPLIES: [Replies; 3] = [Replies::None, Replies::Last, Replies::All];
 
@@ -29,6 +35,12 @@ pub enum AnyRequest {
     IsUpgraded,
     /// Proposes a batch to a shard.
     Batch(ShardId, SealedBatch),
+    /// Asks for the node's health report. It is safe to send to any node: one that has no report
+    /// responds with something other than [`Response::Answer`].
+    HealthReports {
+        /// Whether to include the reports of the nodes that it can reach.
+        relay: bool,
+    },
 }
 
 /// A response from a node of any version.
@@ -51,7 +63,12 @@ impl AnyRequest {
     /// Returns the id to use for this request when it is request `number` on its connection.
     #[must_use]
     pub fn id(&self, number: u64) -> u64 {
-        if matches!(self, Self::IsUpgraded) { number | IS_UPGRADED_BIT } else { number }
+        match self {
+            Self::IsUpgraded => number | IS_UPGRADED_BIT,
+            Self::HealthReports { relay: false } => number | HEALTH_BIT,
+            Self::HealthReports { relay: true } => number | HEALTH_BIT | RELAY_BIT,
+            Self::Basic(_) | Self::Batch(..) => number,
+        }
     }
 
     /// Returns true if the request may change the state of a shard.
@@ -64,7 +81,7 @@ impl AnyRequest {
     pub fn encode(&self, id: u64, out: &mut BytesMut) {
         match self {
             Self::Basic(request) => request.encode(id, out),
-            Self::IsUpgraded => Request::Describe.encode(id, out),
+            Self::IsUpgraded | Self::HealthReports { .. } => Request::Describe.encode(id, out),
             Self::Batch(shard, batch) => put_message(id, out, |out| {
                 let replies = REPLIES.iter().position(|replies| *replies == batch.replies());
                 out.put_u32_le(shard.0);
@@ -93,6 +110,9 @@ impl AnyRequest {
         } else {
             match Request::from_body(kind, body)? {
                 Request::Describe if id & IS_UPGRADED_BIT != 0 => Self::IsUpgraded,
+                Request::Describe if id & HEALTH_BIT != 0 => {
+                    Self::HealthReports { relay: id & RELAY_BIT != 0 }
+                }
                 request => Self::Basic(request),
             }
         };

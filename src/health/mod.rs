@@ -1,0 +1,207 @@
+//! The health of a cluster, as a pure function of what its nodes report.
+//!
+//! ```text
+//! Report of each node -> Observation -> assess -> Health -> /healthz, /readyz, metrics, alerts,
+//!                                                           the live page, coraclectl
+//! ```
+//!
+//! A node reports only what it knows first-hand. Any report may be missing, and the reports are
+//! taken at slightly different moments. `network` decides which nodes and links are up, `shards`
+//! decides which shards have a quorum, and `resources` checks disks, memory and certificates.
+
+mod network;
+mod problem;
+mod report;
+mod resources;
+mod shards;
+pub mod text;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+
+use self::network::Network;
+pub use self::problem::{Kind, Problem, Severity, Status};
+pub use self::report::{Certificate, CoreReport, Link, Replicas, Report, State, Usage};
+use self::shards::Shards;
+pub use self::shards::{ShardHealth, ShardState};
+
+/// Everything that is known about a cluster at one moment.
+#[derive(Clone, Debug, Default)]
+pub struct Observation {
+    /// The number of shards.
+    pub shards: u32,
+    /// The peer address of each member. Empty if the members are not known.
+    pub members: BTreeMap<u64, String>,
+    /// The report of each node that was asked, or the reason why there is none.
+    pub reports: BTreeMap<u64, Result<Report, String>>,
+    /// The time, in seconds since the Unix epoch.
+    pub unix_s: u64,
+}
+
+/// The result of [`assess`].
+#[derive(Clone, Debug, Serialize)]
+pub struct Health {
+    /// The overall status.
+    pub status: Status,
+    /// Describes replication in one or two sentences.
+    pub summary: String,
+    /// The problems, most serious first, and causes before their effects.
+    pub problems: Vec<Problem>,
+    /// How many more nodes may fail, whichever they are, without stopping the writes of any shard.
+    /// `None` if missing reports leave this open.
+    pub failures_tolerated: Option<usize>,
+    /// The shards that accept no writes.
+    pub unavailable_shards: Vec<u32>,
+    /// The shards in which a voter is not caught up.
+    pub under_replicated_shards: Vec<u32>,
+    /// The members.
+    pub nodes: Vec<NodeHealth>,
+    /// The shards, in order.
+    #[serde(skip)]
+    pub shards: Vec<ShardHealth>,
+}
+
+/// The health of one member.
+#[derive(Clone, Debug, Serialize)]
+pub struct NodeHealth {
+    /// Its id.
+    pub id: u64,
+    /// Its state.
+    pub state: NodeState,
+    /// The number of shards that it leads.
+    pub leads: usize,
+    /// The number of its replicas that are caught up, if it sent a report.
+    pub caught_up: Option<usize>,
+    /// The number of its replicas, if it sent a report.
+    pub replicas: Option<usize>,
+    /// The committed entries that it lacks in all shards, according to their leaders.
+    pub lag_entries: u64,
+}
+
+/// The state of a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NodeState {
+    /// It is running, and all its replicas are caught up.
+    Up,
+    /// It is running, but some of its replicas are not caught up.
+    Behind,
+    /// It is running, but has not found the cluster yet.
+    Waiting,
+    /// It is connected to other nodes, but sent no report.
+    Connected,
+    /// No node that sent a report reaches it.
+    Down,
+    /// No node can tell.
+    Unknown,
+}
+
+impl NodeState {
+    /// Returns the name of the state, as in JSON.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Up => "up",
+            Self::Behind => "behind",
+            Self::Waiting => "waiting",
+            Self::Connected => "connected",
+            Self::Down => "down",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+/// Assesses the health of a cluster.
+#[must_use]
+pub fn assess(observation: &Observation) -> Health {
+    let network = Network::new(observation);
+    let shards = Shards::new(&network);
+    let mut problems = shards.problems();
+    problems.extend(network.problems(shards.have_quorum()));
+    for report in observation.reports.values().flatten() {
+        problems.extend(resources::problems(report, observation.unix_s));
+    }
+    problems.sort_by_key(|problem| problem.kind);
+
+    let each = shards.each();
+    let with = |states: &[ShardState]| -> Vec<u32> {
+        (0..).zip(&each).filter(|(_, it)| states.contains(&it.state)).map(|(id, _)| id).collect()
+    };
+    let unavailable_shards = with(&[ShardState::Unavailable]);
+    let worst = problems.iter().map(|problem| problem.kind.impact()).max();
+    let is_serving = unavailable_shards.is_empty() && network.witnesses().next().is_some();
+    let mut health = Health {
+        status: if is_serving { worst.unwrap_or(Status::Healthy) } else { Status::Unavailable },
+        summary: String::new(),
+        problems,
+        failures_tolerated: shards.failures_tolerated(),
+        unavailable_shards,
+        under_replicated_shards: shards.under_replicated(),
+        nodes: observation.members.keys().map(|id| node_health(*id, &network, &each)).collect(),
+        shards: each,
+    };
+    health.summary = health.summarize();
+    health
+}
+
+/// Checks whether stopping `nodes` leaves every shard that they vote in with a quorum of voters
+/// that are caught up and connected, so that writes pause for at most an election.
+///
+/// # Errors
+/// Returns the reason why it is not safe, or why that cannot be told.
+pub fn check_stop(observation: &Observation, nodes: &BTreeSet<u64>) -> Result<(), String> {
+    Shards::new(&Network::new(observation)).check_stop(nodes)
+}
+
+fn node_health(id: u64, network: &Network<'_>, shards: &[ShardHealth]) -> NodeHealth {
+    let report = network.witness(id);
+    let count = |wanted: fn(&Replicas) -> bool| {
+        Some(report?.replicas.iter().filter(|it| wanted(it)).map(|it| it.shards.len()).sum())
+    };
+    let (caught_up, replicas) = (count(|it| it.state == State::CaughtUp), count(|_| true));
+    let state = match report {
+        Some(_) if caught_up == replicas => NodeState::Up,
+        Some(_) => NodeState::Behind,
+        None if network.is_waiting(id) => NodeState::Waiting,
+        None if network.is_up(id) => NodeState::Connected,
+        None if network.is_known() => NodeState::Down,
+        None => NodeState::Unknown,
+    };
+    let leads = shards.iter().filter(|shard| shard.leader == Some(id)).count();
+    NodeHealth { id, state, leads, caught_up, replicas, lag_entries: network.lag(id) }
+}
+
+impl Health {
+    /// Returns the problems of `node` that have at least the severity `least`.
+    pub fn problems_of(&self, node: u64, least: Severity) -> impl Iterator<Item = &Problem> {
+        self.problems.iter().filter(move |problem| problem.severity_for(node) >= least)
+    }
+
+    fn summarize(&self) -> String {
+        let of_all = |shards: &[u32]| {
+            format!("{} of {}", text::thousands(shards.len() as u64), self.shard_count())
+        };
+        if !self.unavailable_shards.is_empty() {
+            return format!("Writes fail in {}.", of_all(&self.unavailable_shards));
+        }
+        let replication = match (&self.under_replicated_shards[..], self.failures_tolerated) {
+            ([], None) => return "The state of some replicas is not known.".to_owned(),
+            ([], Some(_)) => "All voters are caught up.".to_owned(),
+            (shards, _) => format!("Under-replicated: {}.", of_all(shards)),
+        };
+        match self.failures_tolerated {
+            None => replication,
+            Some(0) => format!("{replication} One more failure can stop writes."),
+            Some(1) => format!("{replication} Any one node may fail."),
+            Some(count) => format!("{replication} Any {count} nodes may fail."),
+        }
+    }
+
+    fn shard_count(&self) -> String {
+        text::count_of(self.shards.len(), "shard")
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,147 @@
+//! What a node reports about itself. Nodes of different versions exchange reports as JSON, so every
+//! field is optional and unknown fields are ignored.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// The first-hand knowledge of one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    /// The node's id.
+    pub node: u64,
+    /// The UUID of its cluster, if it has one.
+    pub cluster_uuid: Option<String>,
+    /// Its software version.
+    pub version: String,
+    /// The address (`host:port`) of its live page, if it has one.
+    pub page: Option<String>,
+    /// Whether it was removed from the cluster.
+    pub is_removed: bool,
+    /// Whether it was drained, and so cannot become leader.
+    pub is_drained: bool,
+    /// What it is waiting for, if it has not found a cluster yet.
+    pub waits_for: Option<String>,
+    /// Its cores, in order.
+    pub cores: Vec<CoreReport>,
+    /// Its connection to each other member.
+    pub links: BTreeMap<u64, Link>,
+    /// The members that keep failing, each with its number of recent failures.
+    pub flapping: BTreeMap<u64, u32>,
+    /// Its replicas.
+    pub replicas: Vec<Replicas>,
+    /// The committed entries that each follower lacks, in all shards that this node leads.
+    pub lag: BTreeMap<u64, u64>,
+    /// The memory of its state machines.
+    pub memory: Usage,
+    /// The certificates that it uses.
+    pub certificates: Vec<Certificate>,
+    /// Why it does not use the TLS files that are on its disk.
+    pub rejected_certificate: Option<String>,
+}
+
+/// The state of a core.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CoreReport {
+    /// Whether it failed to respond in time. Nothing else is known then, not even its replicas.
+    pub is_hung: bool,
+    /// Why its log has failed, if it has.
+    pub log_failure: Option<String>,
+    /// Whether its disk is unresponsive.
+    pub disk_is_stalled: bool,
+    /// Whether it refuses writes for lack of space.
+    pub disk_is_full: bool,
+    /// The space of its log and snapshots.
+    pub disk: Usage,
+}
+
+impl CoreReport {
+    /// Returns whether the core can store new entries.
+    #[must_use]
+    pub fn can_store(&self) -> bool {
+        self.log_failure.is_none() && !self.disk_is_stalled && !self.disk_is_full
+    }
+}
+
+/// The use of a limited resource.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Usage {
+    /// Bytes in use.
+    pub used_bytes: u64,
+    /// The limit, or 0 if there is none.
+    pub limit_bytes: u64,
+}
+
+impl Usage {
+    /// Returns whether at least `percent` of the limit is in use.
+    pub(super) fn reaches(self, percent: u8) -> bool {
+        let (used, limit) = (u128::from(self.used_bytes), u128::from(self.limit_bytes));
+        limit > 0 && used * 100 >= limit * u128::from(percent)
+    }
+}
+
+/// A node's connection to another member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Link {
+    /// They are connected.
+    Up,
+    /// They are not connected, but a third node reaches the member.
+    Failed,
+    /// They are not connected.
+    #[serde(other)]
+    Down,
+}
+
+/// Replicas of one node that have the same state, leader and voters.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Replicas {
+    /// Their shards.
+    pub shards: Vec<u32>,
+    /// Their state.
+    pub state: State,
+    /// Whether their core cannot store entries.
+    pub is_blocked: bool,
+    /// Why they have stopped, if that is known.
+    pub reason: Option<String>,
+    /// Their leader, if they know one.
+    pub leader: Option<u64>,
+    /// The voters. In a joint configuration, the incoming voters.
+    pub voters: Vec<u64>,
+    /// In a joint configuration, the outgoing voters.
+    pub outgoing: Vec<u64>,
+}
+
+/// How far a replica takes part in its shard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum State {
+    /// It keeps pace with its leader.
+    CaughtUp,
+    /// It lacks committed entries, or has no leader.
+    Behind,
+    /// It is new or has lost its data, and does not vote yet.
+    Recovering,
+    /// It has stopped.
+    Stopped,
+    /// The state cannot be determined, or this version does not know it.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+/// A certificate that a node uses.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Certificate {
+    /// `node`, `ca` or `client_ca`.
+    pub role: String,
+    /// The file that it was loaded from.
+    pub file: String,
+    /// When it expires, in seconds since the Unix epoch.
+    pub expires_unix_s: u64,
+}

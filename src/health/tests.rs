@@ -1,0 +1,340 @@
+//! A table of situations and what the model makes of each, and properties of arbitrary reports.
+#![allow(clippy::unwrap_used)]
+
+use proptest::prelude::*;
+
+use super::Kind::*;
+use super::Status::{Degraded, Healthy, Unavailable, Warning};
+use super::*;
+
+const NOW: u64 = 1_800_000_000;
+const DAY: u64 = 86_400;
+
+/// A cluster in which node 1 leads shard 0, node 2 leads shard 1, and so on.
+#[derive(Clone, Debug)]
+struct World(Observation);
+
+impl World {
+    fn of(size: u64) -> Self {
+        let ids = || 1..=size;
+        let replica = |leader: u64| Replicas {
+            shards: vec![leader as u32 - 1],
+            state: State::CaughtUp,
+            leader: Some(leader),
+            voters: ids().collect(),
+            ..Replicas::default()
+        };
+        let report = |node| Report {
+            node,
+            cores: vec![CoreReport::default()],
+            links: ids().filter(|id| *id != node).map(|id| (id, Link::Up)).collect(),
+            replicas: ids().map(replica).collect(),
+            ..Report::default()
+        };
+        Self(Observation {
+            shards: size as u32,
+            members: ids().map(|id| (id, format!("db{id}:8001"))).collect(),
+            reports: ids().map(|id| (id, Ok(report(id)))).collect(),
+            unix_s: NOW,
+        })
+    }
+
+    fn node(mut self, id: u64, change: impl FnOnce(&mut Report)) -> Self {
+        change(self.0.reports.get_mut(&id).unwrap().as_mut().unwrap());
+        self
+    }
+
+    fn replicas(self, id: u64, change: impl Fn(&mut Replicas)) -> Self {
+        self.node(id, |report| report.replicas.iter_mut().for_each(change))
+    }
+
+    fn everywhere(mut self, change: impl Fn(&mut Replicas)) -> Self {
+        self.0.reports.values_mut().flatten().flat_map(|it| &mut it.replicas).for_each(change);
+        self
+    }
+
+    /// Makes node 1 the leader of all shards.
+    fn led_by_first(self) -> Self {
+        self.everywhere(|replicas| replicas.leader = Some(1))
+    }
+
+    fn leaderless(self) -> Self {
+        self.everywhere(|replicas| (replicas.leader, replicas.state) = (None, State::Behind))
+    }
+
+    fn in_state(self, id: u64, state: State) -> Self {
+        self.led_by_first().replicas(id, |replicas| replicas.state = state)
+    }
+
+    fn down(mut self, id: u64) -> Self {
+        self.0.reports.remove(&id);
+        let links = self.0.reports.values_mut().flatten().filter_map(|it| it.links.get_mut(&id));
+        links.for_each(|link| *link = Link::Down);
+        self.led_by_first()
+    }
+
+    /// Breaks a link. Each end loses contact with the shards that the other leads.
+    fn cut(self, a: u64, b: u64) -> Self {
+        [(a, b), (b, a)].into_iter().fold(self, |world, (from, to)| {
+            world.node(from, |report| {
+                report.links.insert(to, Link::Failed);
+                for replicas in report.replicas.iter_mut().filter(|it| it.leader == Some(to)) {
+                    (replicas.leader, replicas.state) = (None, State::Behind);
+                }
+            })
+        })
+    }
+
+    fn blocked(self, id: u64, core: CoreReport) -> Self {
+        self.led_by_first()
+            .replicas(id, |it| it.is_blocked = true)
+            .node(id, |it| it.cores[0] = core)
+    }
+
+    fn certificate(self, expires_unix_s: u64) -> Self {
+        let (role, file) = ("node".to_owned(), "node.crt".to_owned());
+        self.node(2, |it| it.certificates.push(Certificate { role, file, expires_unix_s }))
+    }
+
+    /// Removes node 3 from the cluster. It keeps running, and the others ignore it.
+    fn without_third(self) -> Self {
+        let mut world = self.led_by_first().everywhere(|replicas| replicas.voters = vec![1, 2]);
+        world.0.members.remove(&3);
+        world.0.reports.values_mut().flatten().for_each(|it| it.links.retain(|id, _| *id != 3));
+        world.replicas(3, |it| (it.leader, it.state) = (None, State::Behind)).node(3, |report| {
+            report.is_removed = true;
+            report.links.values_mut().for_each(|link| *link = Link::Down);
+        })
+    }
+
+    /// Keeps only the report of `id`, as its own health checks do.
+    fn seen_from(mut self, id: u64) -> Self {
+        self.0.reports.retain(|node, _| *node == id);
+        self
+    }
+
+    fn text(&self) -> String {
+        let health = assess(&self.0);
+        let problems = health.problems.iter().map(|it| format!("\n{} {}", it.text, it.advice));
+        health.summary.clone() + &problems.collect::<String>()
+    }
+
+    fn failing(&self, least: Severity) -> Vec<u64> {
+        let health = assess(&self.0);
+        let fails = |id: &u64| health.problems_of(*id, least).next().is_some();
+        self.0.reports.keys().copied().filter(fails).collect()
+    }
+
+    fn safe_to_stop(&self) -> Vec<u64> {
+        self.0
+            .members
+            .keys()
+            .copied()
+            .filter(|id| check_stop(&self.0, &[*id].into()).is_ok())
+            .collect()
+    }
+}
+
+fn usage(used_mib: u64, limit_mib: u64) -> Usage {
+    Usage { used_bytes: used_mib << 20, limit_bytes: limit_mib << 20 }
+}
+
+/// A situation; its status, problems and tolerated failures; the nodes that are not ready; the nodes
+/// that are safe to stop; and a part of the text.
+type Row =
+    (World, Status, &'static [Kind], Option<usize>, &'static [u64], &'static [u64], &'static str);
+
+#[rustfmt::skip]
+fn situations() -> Vec<Row> {
+    let three = || World::of(3);
+    let full = || CoreReport { disk_is_full: true, ..CoreReport::default() };
+    let stalled = CoreReport { disk_is_stalled: true, ..CoreReport::default() };
+    let failed = CoreReport { log_failure: Some("EIO".to_owned()), ..CoreReport::default() };
+    let silent = |mut world: World| { world.0.reports.insert(3, Err("too old".to_owned())); world };
+    let drained = |world: World, id| world.led_by_first().node(id, |it| it.is_drained = true);
+    let wiped = |world: World, id| world.replicas(id, |it| it.state = State::Recovering);
+    let stopped = |world: World, id| world.replicas(id, |it| (it.state, it.reason, it.leader) = (State::Stopped, Some("it panicked".to_owned()), None));
+    let joint = || World::of(4).led_by_first().everywhere(|it| (it.voters, it.outgoing) = (vec![1, 2, 4], vec![1, 2, 3]));
+    let not_a_member = |mut world: World| { world.0.members.remove(&3); world };
+    vec![
+        (three(), Healthy, &[], Some(1), &[], &[1, 2, 3], "All voters are caught up. Any one node may fail."),
+        (World::of(1), Healthy, &[], Some(0), &[], &[], "One more failure can stop writes."),
+        (World::of(4), Healthy, &[], Some(1), &[], &[1, 2, 3, 4], "Any one node"),
+        (World::of(5), Healthy, &[], Some(2), &[], &[1, 2, 3, 4, 5], "Any 2 nodes"),
+        (joint(), Healthy, &[], Some(1), &[], &[1, 2, 3, 4], "Any one node"),
+        (drained(drained(three(), 2), 3), Healthy, &[], Some(0), &[], &[2, 3], "One more failure"),
+        // Replicas.
+        (three().in_state(3, State::Behind), Degraded, &[ReplicasBehind], Some(0), &[3], &[3], "Under-replicated: 3 of 3 shards. One more failure can stop writes.\nNode 3 is behind in shards 0-2."),
+        (three().replicas(3, |it| if it.shards == [1] { it.state = State::Behind }), Degraded, &[ReplicasBehind], Some(0), &[3], &[3], "Under-replicated: 1 of 3 shards."),
+        (World::of(5).in_state(3, State::Behind), Degraded, &[ReplicasBehind], Some(1), &[3], &[1, 2, 3, 4, 5], "Any one node"),
+        (three().led_by_first().node(3, |it| it.replicas.clear()), Degraded, &[ReplicasBehind], Some(0), &[3], &[3], "Node 3 is behind"),
+        (three().in_state(3, State::Recovering), Degraded, &[ReplicasRecovering], Some(0), &[3], &[3], "does not vote"),
+        (stopped(three().led_by_first(), 3), Degraded, &[ReplicasStopped], Some(0), &[3], &[3], "Node 3 has stopped in shards 0-2: it panicked."),
+        // Nodes and links.
+        (three().down(3), Degraded, &[NodeDown], Some(0), &[], &[3], "Node 3 is down or unreachable at db3:8001. Start it or check the network. If it is lost, use coraclectl replace."),
+        (joint().down(4), Degraded, &[NodeDown], Some(0), &[], &[3, 4], "One more failure"),
+        (three().cut(1, 3), Degraded, &[LinkDown, NoContact, NoContact], Some(0), &[1, 3], &[], "The link between nodes 1 and 3 is down."),
+        (three().everywhere(|it| it.leader = Some(2)).cut(1, 3), Degraded, &[LinkDown], Some(0), &[], &[1, 3], "between db1:8001 and db3:8001"),
+        (three().cut(1, 3).seen_from(1), Degraded, &[LinkDown, NoContact], Some(0), &[1], &[], "Node 1 has no contact with the leader of shard 2."),
+        (three().led_by_first().cut(3, 1).cut(3, 2), Degraded, &[LinkDown, NoContact], Some(0), &[3], &[3], "The links from node 3 to nodes 1 and 2 are down."),
+        (silent(three()), Degraded, &[NoReport], None, &[], &[3], "Node 3 is connected, but sends no health report: too old."),
+        (three().node(1, |it| it.flapping = [(3, 4)].into()), Warning, &[Flapping], Some(1), &[], &[1, 2, 3], "Node 3 keeps failing: contact was lost 4 times"),
+        (three().without_third(), Warning, &[Removed], Some(0), &[3], &[], "Node 3 was removed"),
+        (three().without_third().seen_from(3), Unavailable, &[Removed], None, &[3], &[], "Node 3 was removed"),
+        (not_a_member(three().down(3)), Degraded, &[FormerMember], Some(0), &[], &[], "Node 3 is not a member, but is still a voter"),
+        (three().seen_from(1).node(1, |it| it.waits_for = Some("node 2".to_owned())), Unavailable, &[NoCluster], None, &[1], &[], "No cluster yet on node 1: node 2"),
+        // Outages.
+        (three().down(2).down(3).leaderless(), Unavailable, &[NoQuorum, NodeDown, NodeDown], Some(0), &[1], &[], "No quorum: writes fail in shards 0-2. Start nodes 2 and 3"),
+        (three().down(2).down(3), Unavailable, &[NoQuorum, NodeDown, NodeDown], Some(0), &[1], &[], "Writes fail in 3 of 3 shards."),
+        (wiped(wiped(three().leaderless(), 2), 3), Unavailable, &[NoQuorum, ReplicasRecovering, ReplicasRecovering], Some(0), &[1, 2, 3], &[], "Too few voters have their data."),
+        (stopped(stopped(three().leaderless(), 2), 3), Unavailable, &[NoQuorum, ReplicasStopped, ReplicasStopped], Some(0), &[1, 2, 3], &[], "Too many replicas have stopped"),
+        (three().leaderless(), Unavailable, &[NoLeader], Some(0), &[1, 2, 3], &[], "An election takes"),
+        (drained(drained(three().down(3), 1), 2).leaderless(), Unavailable, &[NodeDown, NoLeader], Some(0), &[1, 2], &[], "were drained. Restart one"),
+        // Disks, memory and certificates.
+        (three().node(2, |it| it.cores[0].disk = usage(84, 100)), Healthy, &[], Some(1), &[], &[1, 2, 3], ""),
+        (three().node(2, |it| it.cores[0].disk = usage(85, 100)), Warning, &[DiskNearlyFull], Some(1), &[], &[1, 2, 3], "Core 0 of node 2 is running out of disk space: 85 of 100 MiB"),
+        (three().blocked(2, full()), Degraded, &[DiskFull], Some(0), &[], &[2], "for lack of space"),
+        (three().blocked(1, full()), Unavailable, &[DiskFull], Some(0), &[], &[1], "Writes fail"),
+        (three().blocked(2, full()).blocked(3, full()), Unavailable, &[DiskFull, DiskFull], Some(0), &[], &[], "Writes fail"),
+        (three().blocked(2, stalled), Degraded, &[DiskStalled], Some(0), &[2], &[2], "no response from its disk"),
+        (three().blocked(2, failed), Degraded, &[LogFailed], Some(0), &[2], &[2], "cannot write its log: EIO."),
+        (three().node(2, |it| (it.cores[0].is_hung, it.replicas) = (true, Vec::new())), Degraded, &[CoreHung], None, &[2], &[2], "Core 0 of node 2 does not answer."),
+        (three().node(2, |it| it.memory = usage(900, 0)), Healthy, &[], Some(1), &[], &[1, 2, 3], ""),
+        (three().node(2, |it| it.memory = usage(900, 1000)), Warning, &[MemoryNearlyFull], Some(1), &[], &[1, 2, 3], "900 of 1,000 MiB"),
+        (three().node(2, |it| it.memory = usage(1000, 1000)), Unavailable, &[MemoryFull], Some(0), &[], &[1, 2, 3], "CONFIG SET maxmemory"),
+        (three().certificate(NOW + 31 * DAY), Healthy, &[], Some(1), &[], &[1, 2, 3], ""),
+        (three().certificate(NOW + 21 * DAY), Warning, &[CertificateExpiring], Some(1), &[], &[1, 2, 3], "node.crt on node 2 expires in 21 days."),
+        (three().certificate(NOW - 7200), Degraded, &[CertificateExpired], Some(1), &[2], &[1, 2, 3], "expired 2 hours ago."),
+        (three().node(2, |it| it.rejected_certificate = Some("it has expired".to_owned())), Warning, &[CertificateRejected], Some(1), &[], &[1, 2, 3], "its new TLS files: it has expired."),
+    ]
+}
+
+#[test]
+fn each_situation_is_assessed_as_the_table_says() {
+    for (row, (world, status, kinds, tolerated, unready, safe, part)) in
+        situations().iter().enumerate()
+    {
+        let (health, text) = (assess(&world.0), world.text());
+        let found: Vec<_> = health.problems.iter().map(|problem| problem.kind).collect();
+        assert_eq!(
+            (health.status, &*found, health.failures_tolerated),
+            (*status, *kinds, *tolerated),
+            "row {row}: {text}"
+        );
+        assert_eq!(world.failing(Severity::NotReady), *unready, "not ready in row {row}: {text}");
+        assert_eq!(world.safe_to_stop(), *safe, "safe to stop in row {row}: {text}");
+        assert!(text.contains(part), "row {row}: {text}");
+    }
+}
+
+#[test]
+fn the_table_and_the_alerts_cover_every_kind_of_problem() {
+    let tested: BTreeSet<_> = situations().iter().flat_map(|row| row.2).copied().collect();
+    assert_eq!(Vec::from_iter(tested), Kind::ALL);
+    let alerts =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/monitoring/alerts.yml"));
+    let alerts = alerts.unwrap();
+    let selectors = alerts.split("coracle_problems{kind").skip(1);
+    let alerted = selectors.flat_map(|rest| rest.split('"').nth(1).unwrap().split('|'));
+    // `CoracleMemberUnreachable` covers these two, and names the member.
+    let alerted: BTreeSet<_> = alerted.chain(["node_down", "link_down"]).collect();
+    assert_eq!(alerted, Kind::ALL.iter().map(|kind| kind.name()).collect());
+}
+
+#[test]
+fn a_node_needs_only_its_own_report_to_know_whether_it_is_ready() {
+    for (row, (world, ..)) in situations().into_iter().enumerate() {
+        for least in [Severity::NotReady, Severity::Failed] {
+            let alone =
+                world.0.reports.keys().flat_map(|id| world.clone().seen_from(*id).failing(least));
+            // One node cannot know that it has yet to receive a replica.
+            let is_missing = world
+                .0
+                .reports
+                .values()
+                .flatten()
+                .any(|it| it.replicas.is_empty() && !it.cores[0].is_hung);
+            assert!(is_missing || alone.eq(world.failing(least)), "row {row}: {}", world.text());
+        }
+    }
+}
+
+#[test]
+fn only_a_hung_core_or_a_failed_log_calls_for_a_restart() {
+    for (world, _, kinds, ..) in situations() {
+        let needs_restart = kinds.contains(&CoreHung) || kinds.contains(&LogFailed);
+        assert_eq!(world.failing(Severity::Failed), if needs_restart { vec![2] } else { vec![] });
+    }
+}
+
+#[test]
+fn a_refusal_to_stop_names_the_obstacle() {
+    let three = || World::of(3);
+    for (world, nodes, reason) in [
+        (three().in_state(3, State::Behind), &[2][..], "shards 0-2: node 3 is behind"),
+        (three().down(3), &[1], "shards 0-2: node 3 is down"),
+        (three(), &[1, 2], "shards 0-2: too few voters would be left"),
+        (
+            three().everywhere(|it| it.leader = Some(2)).cut(1, 3),
+            &[2],
+            "nodes 1 and 3 are not connected",
+        ),
+        (three().seen_from(1), &[2], "node 3 does not report whether it is caught up"),
+    ] {
+        let found = check_stop(&world.0, &nodes.iter().copied().collect()).unwrap_err();
+        assert!(found.contains(reason), "{found}");
+    }
+    assert_eq!(check_stop(&World::of(5).0, &[1, 2].into()), Ok(()));
+}
+
+#[test]
+fn lag_is_summed_over_the_leaders() {
+    let world =
+        World::of(3).node(1, |it| it.lag = [(3, 40)].into()).node(2, |it| it.lag = [(3, 2)].into());
+    assert_eq!(Vec::from_iter(assess(&world.0).nodes.iter().map(|it| it.lag_entries)), [0, 0, 42]);
+}
+
+#[test]
+fn a_report_of_a_later_version_is_understood() {
+    let json =
+        r#"{"node":2,"new":1,"links":{"1":"slow"},"replicas":[{"shards":[0],"state":"moving"}]}"#;
+    let report: Report = serde_json::from_str(json).unwrap();
+    assert_eq!((report.links[&1], report.replicas[0].state), (Link::Down, State::Unknown));
+}
+
+/// Returns clusters of up to five nodes in which arbitrary things are wrong.
+fn worlds() -> impl Strategy<Value = World> {
+    let faults = prop::collection::vec((0..9, 1..=5u64, 1..=5u64), 0..5);
+    (1..=5u64, faults).prop_map(|(size, faults)| {
+        faults.into_iter().fold(World::of(size), |world, (fault, a, b)| {
+            let is_running = |id| world.0.reports.contains_key(&id);
+            match fault {
+                _ if !is_running(a) => world,
+                0 => world.down(a),
+                1 if a != b && is_running(b) => world.cut(a, b),
+                2 => world.in_state(a, State::Behind),
+                3 => world.in_state(a, State::Recovering),
+                4 => world.in_state(a, State::Stopped),
+                5 => world.node(a, |report| report.is_drained = true),
+                6 => world.node(a, |report| report.replicas.truncate(b as usize)),
+                7 => world.replicas(a, |replicas| replicas.shards.push(u32::MAX)),
+                _ => world.leaderless(),
+            }
+        })
+    })
+}
+
+proptest! {
+    #[test]
+    fn the_parts_of_an_assessment_agree(world in worlds()) {
+        let (health, text) = (assess(&world.0), world.text());
+        let has = |kind| health.problems.iter().any(|problem| problem.kind == kind);
+        prop_assert!(!has(NoQuorum) || !text.contains("coraclectl replace"), "{}", text);
+        prop_assert!(health.under_replicated_shards.is_empty() || health.status >= Degraded, "{}", text);
+        prop_assert!(health.unavailable_shards.is_empty() || !health.problems.is_empty(), "{}", text);
+        if let Some(tolerated) = health.failures_tolerated.filter(|_| health.status != Unavailable) {
+            let any_may_stop = world.safe_to_stop().len() == world.0.members.len();
+            prop_assert_eq!(any_may_stop, tolerated > 0, "{}", text);
+        }
+    }
+}
