@@ -10,7 +10,7 @@ pip install --quiet maturin mypy pytest ruff
 
 ruff check --no-cache .
 ruff format --no-cache --check .
-mypy --strict --cache-dir "$work/mypy" python/coracle python/examples src/server/testdata
+mypy --strict --cache-dir "$work/mypy" python/coracle python/examples src/server/testdata bench/rolling_restart.py
 
 rm -rf "$work/wheels"
 CARGO_PROFILE_DEV_OPT_LEVEL=0 maturin build --quiet --locked --manifest-path python/Cargo.toml --out "$work/wheels"
