@@ -174,7 +174,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(1);
     const TICKS_PER_SECOND: u32 = 10;
 
-    /// What happens at a given second. Durations are in ticks.
+    /// An event in a test. Durations are in ticks.
     #[derive(Clone, Copy)]
     enum Event {
         /// The node's connections stay open, but deliver nothing.

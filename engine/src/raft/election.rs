@@ -441,15 +441,15 @@ impl Raft {
         self.wake_for_heartbeats(ready);
     }
 
-    /// Returns the peers to which this replica does not move leadership automatically, because their
-    /// nodes keep failing.
+    /// Returns the peers to which this replica does not move leadership automatically, because
+    /// their nodes keep failing.
     pub fn backed_off_peers(&self) -> impl Iterator<Item = NodeId> {
         self.peers.iter().filter(|peer| peer.is_backed_off).map(|peer| peer.id)
     }
 
     /// Sets whether this replica backs off from `node`, which keeps failing. Such a node is not
-    /// preferred for its priority, and is not among [`Raft::peers_to_lead`]. Elections and requested
-    /// transfers are not affected.
+    /// preferred for its priority, and is not among [`Raft::peers_to_lead`]. Elections and
+    /// requested transfers are not affected.
     ///
     /// Returns true if this replica leads and now prefers `node`. The caller must then wake it.
     pub(crate) fn set_back_off(&mut self, node: NodeId, backs_off: bool) -> bool {
@@ -663,8 +663,8 @@ impl Raft {
         }
     }
 
-    /// Returns true if a peer is caught up or has the whole log. After a reconnect, a follower stays
-    /// in the probe state for as long as there is nothing to send.
+    /// Returns true if a peer is caught up or has the whole log. After a reconnect, a follower
+    /// stays in the probe state for as long as there is nothing to send.
     fn has_committed_entries(&self, slot: usize) -> bool {
         self.is_caught_up(slot) || self.peers[slot].progress.matched == self.log.last_index()
     }
