@@ -19,6 +19,14 @@ groups:
           summary: "{{ $labels.instance }} cannot reach node {{ $labels.member }}"
           description: Start it or check the network. coraclectl health names the cause and what to do.
 
+      - alert: CoracleLinkDown
+        expr: coracle_problems{kind="link_down"} > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is not connected to another running node"
+          description: coraclectl health names the link. Check the network and firewall.
+
       - alert: CoracleShardsWithoutLeader
         expr: coracle_problems{kind=~"no_quorum|no_leader"} > 0
         for: 30s

@@ -24,7 +24,7 @@ use self::network::Network;
 pub use self::problem::{Kind, Problem, Severity, Status};
 pub use self::report::{Certificate, CoreReport, Link, Replicas, Report, State, Usage};
 use self::shards::Shards;
-pub use self::shards::{ShardHealth, ShardState};
+pub use self::shards::{ShardHealth, ShardState, Unsafe};
 
 /// Everything that is known about a cluster at one moment.
 #[derive(Clone, Debug, Default)]
@@ -87,6 +87,8 @@ pub enum NodeState {
     Up,
     /// It is running, but some of its replicas are not caught up.
     Behind,
+    /// It is running, but a core hangs, a log has failed, or all its replicas have stopped.
+    Failed,
     /// It is running, but has not found the cluster yet.
     Waiting,
     /// It is connected to other nodes, but sent no report.
@@ -104,6 +106,7 @@ impl NodeState {
         match self {
             Self::Up => "up",
             Self::Behind => "behind",
+            Self::Failed => "failed",
             Self::Waiting => "waiting",
             Self::Connected => "connected",
             Self::Down => "down",
@@ -138,7 +141,11 @@ pub fn assess(observation: &Observation) -> Health {
         failures_tolerated: shards.failures_tolerated(),
         unavailable_shards,
         under_replicated_shards: shards.under_replicated(),
-        nodes: observation.members.keys().map(|id| node_health(*id, &network, &each)).collect(),
+        nodes: observation
+            .members
+            .keys()
+            .map(|id| node_health(*id, &network, &shards, &each))
+            .collect(),
         shards: each,
     };
     health.summary = health.summarize();
@@ -149,18 +156,23 @@ pub fn assess(observation: &Observation) -> Health {
 /// that are caught up and connected, so that writes pause for at most an election.
 ///
 /// # Errors
-/// Returns the reason why it is not safe, or why that cannot be told.
-pub fn check_stop(observation: &Observation, nodes: &BTreeSet<u64>) -> Result<(), String> {
+/// Fails if it is not safe, or if that cannot be told.
+pub fn check_stop(observation: &Observation, nodes: &BTreeSet<u64>) -> Result<(), Unsafe> {
     Shards::new(&Network::new(observation)).check_stop(nodes)
 }
 
-fn node_health(id: u64, network: &Network<'_>, shards: &[ShardHealth]) -> NodeHealth {
+fn node_health(
+    id: u64,
+    network: &Network<'_>,
+    shards: &Shards<'_>,
+    each: &[ShardHealth],
+) -> NodeHealth {
     let report = network.witness(id);
-    let count = |wanted: fn(&Replicas) -> bool| {
-        Some(report?.replicas.iter().filter(|it| wanted(it)).map(|it| it.shards.len()).sum())
-    };
-    let (caught_up, replicas) = (count(|it| it.state == State::CaughtUp), count(|_| true));
+    let (caught_up, replicas) = report.map(|_| shards.replicas_on(id)).unzip();
     let state = match report {
+        Some(report) if report.has_withdrawn() || report.cores.iter().any(|core| core.is_hung) => {
+            NodeState::Failed
+        }
         Some(_) if caught_up == replicas => NodeState::Up,
         Some(_) => NodeState::Behind,
         None if network.is_waiting(id) => NodeState::Waiting,
@@ -168,7 +180,7 @@ fn node_health(id: u64, network: &Network<'_>, shards: &[ShardHealth]) -> NodeHe
         None if network.is_known() => NodeState::Down,
         None => NodeState::Unknown,
     };
-    let leads = shards.iter().filter(|shard| shard.leader == Some(id)).count();
+    let leads = each.iter().filter(|shard| shard.leader == Some(id)).count();
     NodeHealth { id, state, leads, caught_up, replicas, lag_entries: network.lag(id) }
 }
 

@@ -109,7 +109,9 @@ impl<'a> Network<'a> {
     /// Returns the failed links, attributed to as few nodes as possible.
     fn failed_links(&self) -> Vec<Problem> {
         let members = self.observation.members.keys().copied();
-        let mut nodes: BTreeSet<u64> = members.filter(|node| self.is_up(*node)).collect();
+        let has_withdrawn = |node| self.witness(node).is_some_and(Report::has_withdrawn);
+        let mut nodes: BTreeSet<u64> =
+            members.filter(|it| self.is_up(*it) && !has_withdrawn(*it)).collect();
         let mut found = Vec::new();
         loop {
             let cut_from =

@@ -41,6 +41,17 @@ pub struct Report {
     pub rejected_certificate: Option<String>,
 }
 
+impl Report {
+    /// Returns whether the node may have closed its own connections, as it does when a log fails or
+    /// when it is fenced off. A link that is down then says nothing about the other end.
+    #[must_use]
+    pub fn has_withdrawn(&self) -> bool {
+        let is_stopped = |replicas: &Replicas| replicas.state == State::Stopped;
+        self.cores.iter().any(|core| core.log_failure.is_some())
+            || !self.replicas.is_empty() && self.replicas.iter().all(is_stopped)
+    }
+}
+
 /// The state of a core.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -96,7 +107,7 @@ pub enum Link {
     Down,
 }
 
-/// Replicas of one node that have the same state, leader and voters.
+/// Replicas of one node that have the same state, leader and members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Replicas {
@@ -114,6 +125,14 @@ pub struct Replicas {
     pub voters: Vec<u64>,
     /// In a joint configuration, the outgoing voters.
     pub outgoing: Vec<u64>,
+    /// The learners.
+    pub learners: Vec<u64>,
+}
+
+impl Replicas {
+    pub(super) fn has_member(&self, node: u64) -> bool {
+        [&self.voters, &self.outgoing, &self.learners].into_iter().any(|set| set.contains(&node))
+    }
 }
 
 /// How far a replica takes part in its shard.

@@ -31,6 +31,15 @@ pub enum ShardState {
     Unknown,
 }
 
+/// The refusal to let nodes stop.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unsafe {
+    /// Why it is not safe, or why that cannot be told.
+    pub reason: String,
+    /// Whether waiting cannot help, because the shards have too few voters.
+    pub is_lasting: bool,
+}
+
 /// All shards of the cluster.
 pub(super) struct Shards<'a> {
     network: &'a Network<'a>,
@@ -115,27 +124,39 @@ impl<'a> Shards<'a> {
         if each.contains(&Some(0)) { Some(0) } else { each.into_iter().min()? }
     }
 
-    pub(super) fn check_stop(&self, nodes: &BTreeSet<u64>) -> Result<(), String> {
+    /// Returns the number of replicas on `node` that are caught up, and the number of all.
+    pub(super) fn replicas_on(&self, node: u64) -> (usize, usize) {
+        let held = self.groups.iter().filter(|group| group.replicas.contains_key(&node));
+        let caught_up = held.clone().filter(|group| group.is_caught_up(node));
+        (caught_up.map(|it| it.shards.len()).sum(), held.map(|it| it.shards.len()).sum())
+    }
+
+    pub(super) fn check_stop(&self, nodes: &BTreeSet<u64>) -> Result<(), Unsafe> {
         let unknown = self.shards_where(|group| group.voter_sets.is_empty());
         if !unknown.is_empty() {
-            return Err(format!("no node reports the voters of {}", text::shards(unknown)));
+            let reason = format!("no node reports the voters of {}", text::shards(unknown));
+            return Err(Unsafe { reason, is_lasting: false });
         }
-        let left = |group: &Group<'_>| group.voters().filter(|it| !nodes.contains(it)).collect();
         let fails = |group: &Group<'_>| {
+            // A shard loses nothing with a replica that has stopped, and a restart may repair it.
+            let is_lost =
+                |node| nodes.contains(&node) && group.state_of(node) != Some(State::Stopped);
             let is_caught_up = |node| !nodes.contains(&node) && group.is_caught_up(node);
-            group.voters().any(|it| nodes.contains(&it)) && !group.can_write_with(is_caught_up)
+            group.voters().any(is_lost) && !group.can_write_with(is_caught_up)
         };
         let Some(first) = self.groups.iter().find(|group| fails(group)) else { return Ok(()) };
-        let left: BTreeSet<u64> = left(first);
+        let left: BTreeSet<u64> = first.voters().filter(|it| !nodes.contains(it)).collect();
         let obstacles: Vec<_> = left.iter().filter_map(|node| first.obstacle(*node)).collect();
-        let reason = if !first.is_quorum(|node| left.contains(&node)) {
+        let is_lasting = !first.is_quorum(|node| left.contains(&node));
+        let cause = if is_lasting {
             "too few voters would be left".to_owned()
         } else if obstacles.is_empty() {
             format!("{} are not connected to each other", text::nodes(&left))
         } else {
             obstacles.join(", and ")
         };
-        Err(format!("writes would stop in {}: {reason}", text::shards(self.shards_where(fails))))
+        let shards = text::shards(self.shards_where(fails));
+        Err(Unsafe { reason: format!("writes would stop in {shards}: {cause}"), is_lasting })
     }
 
     fn shards_where(&self, wanted: impl Fn(&Group<'a>) -> bool) -> Vec<u32> {
@@ -231,7 +252,7 @@ impl<'a> Group<'a> {
     fn new(
         network: &'a Network<'a>,
         shards: Vec<u32>,
-        replicas: BTreeMap<u64, &'a Replicas>,
+        mut replicas: BTreeMap<u64, &'a Replicas>,
     ) -> Self {
         // A node that sent a report is a leader only if it says so. Otherwise its followers are
         // believed, as long as it is up.
@@ -250,7 +271,16 @@ impl<'a> Group<'a> {
             let has_data = it.state != State::Recovering;
             (!it.voters.is_empty(), Some(**node) == leader, it.leader.is_some(), has_data)
         });
-        let sets = best.into_iter().flat_map(|(_, it)| [&it.voters[..], &it.outgoing[..]]);
+        let best = best.map(|(_, it)| *it).filter(|it| !it.voters.is_empty());
+        // A node keeps blank replicas for the shards that it is not in, and an outdated one if it
+        // was down when it left a shard. No leader ever contacts these.
+        replicas.retain(|node, own| {
+            let is_excluded = |best: &Replicas| {
+                !best.has_member(*node) && (best.leader.is_some() || own.voters.is_empty())
+            };
+            own.leader.is_some() || own.state == State::Stopped || !best.is_some_and(is_excluded)
+        });
+        let sets = best.into_iter().flat_map(|it| [&it.voters[..], &it.outgoing[..]]);
         let voter_sets = sets.filter(|set| (1..=VOTERS_MAX).contains(&set.len())).collect();
         Self { network, shards, replicas, leader, voter_sets }
     }

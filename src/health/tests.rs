@@ -154,6 +154,8 @@ fn situations() -> Vec<Row> {
     let drained = |world: World, id| world.led_by_first().node(id, |it| it.is_drained = true);
     let wiped = |world: World, id| world.replicas(id, |it| it.state = State::Recovering);
     let stopped = |world: World, id| world.replicas(id, |it| (it.state, it.reason, it.leader) = (State::Stopped, Some("it panicked".to_owned()), None));
+    let log_failed = |world: World| stopped(world.blocked(2, failed.clone()), 2).node(2, |it| it.links.values_mut().for_each(|link| *link = Link::Down)).node(1, |it| _ = it.links.insert(2, Link::Down));
+    let fourth = |state, voters: &[u64]| World::of(4).led_by_first().everywhere(|it| it.voters = vec![1, 2, 3]).replicas(4, |it| (it.state, it.leader, it.voters) = (state, None, voters.to_vec()));
     let joint = || World::of(4).led_by_first().everywhere(|it| (it.voters, it.outgoing) = (vec![1, 2, 4], vec![1, 2, 3]));
     let not_a_member = |mut world: World| { world.0.members.remove(&3); world };
     vec![
@@ -170,6 +172,10 @@ fn situations() -> Vec<Row> {
         (three().led_by_first().node(3, |it| it.replicas.clear()), Degraded, &[ReplicasBehind], Some(0), &[3], &[3], "Node 3 is behind"),
         (three().in_state(3, State::Recovering), Degraded, &[ReplicasRecovering], Some(0), &[3], &[3], "does not vote"),
         (stopped(three().led_by_first(), 3), Degraded, &[ReplicasStopped], Some(0), &[3], &[3], "Node 3 has stopped in shards 0-2: it panicked."),
+        // Node 4 was never in these shards, left them while it was down, or is a new learner.
+        (fourth(State::Recovering, &[]), Healthy, &[], Some(1), &[], &[1, 2, 3, 4], "All voters"),
+        (fourth(State::Behind, &[1, 2, 4]), Healthy, &[], Some(1), &[], &[1, 2, 3, 4], "All voters"),
+        (fourth(State::Recovering, &[]).replicas(1, |it| it.learners = vec![4]), Degraded, &[ReplicasRecovering], Some(1), &[4], &[1, 2, 3, 4], "Node 4 is new"),
         // Nodes and links.
         (three().down(3), Degraded, &[NodeDown], Some(0), &[], &[3], "Node 3 is down or unreachable at db3:8001. Start it or check the network. If it is lost, use coraclectl replace."),
         (joint().down(4), Degraded, &[NodeDown], Some(0), &[], &[3, 4], "One more failure"),
@@ -187,7 +193,7 @@ fn situations() -> Vec<Row> {
         (three().down(2).down(3).leaderless(), Unavailable, &[NoQuorum, NodeDown, NodeDown], Some(0), &[1], &[], "No quorum: writes fail in shards 0-2. Start nodes 2 and 3"),
         (three().down(2).down(3), Unavailable, &[NoQuorum, NodeDown, NodeDown], Some(0), &[1], &[], "Writes fail in 3 of 3 shards."),
         (wiped(wiped(three().leaderless(), 2), 3), Unavailable, &[NoQuorum, ReplicasRecovering, ReplicasRecovering], Some(0), &[1, 2, 3], &[], "Too few voters have their data."),
-        (stopped(stopped(three().leaderless(), 2), 3), Unavailable, &[NoQuorum, ReplicasStopped, ReplicasStopped], Some(0), &[1, 2, 3], &[], "Too many replicas have stopped"),
+        (stopped(stopped(three().leaderless(), 2), 3), Unavailable, &[NoQuorum, ReplicasStopped, ReplicasStopped], Some(0), &[1, 2, 3], &[2, 3], "Too many replicas have stopped"),
         (three().leaderless(), Unavailable, &[NoLeader], Some(0), &[1, 2, 3], &[], "An election takes"),
         (drained(drained(three().down(3), 1), 2).leaderless(), Unavailable, &[NodeDown, NoLeader], Some(0), &[1, 2], &[], "were drained. Restart one"),
         // Disks, memory and certificates.
@@ -197,7 +203,8 @@ fn situations() -> Vec<Row> {
         (three().blocked(1, full()), Unavailable, &[DiskFull], Some(0), &[], &[1], "Writes fail"),
         (three().blocked(2, full()).blocked(3, full()), Unavailable, &[DiskFull, DiskFull], Some(0), &[], &[], "Writes fail"),
         (three().blocked(2, stalled), Degraded, &[DiskStalled], Some(0), &[2], &[2], "no response from its disk"),
-        (three().blocked(2, failed), Degraded, &[LogFailed], Some(0), &[2], &[2], "cannot write its log: EIO."),
+        (log_failed(three()), Degraded, &[LogFailed, ReplicasStopped], Some(0), &[2], &[2], "cannot write its log: EIO."),
+        (log_failed(three().down(3)), Unavailable, &[NoQuorum, LogFailed, NodeDown, ReplicasStopped], Some(0), &[1, 2], &[2], "Start node 3"),
         (three().node(2, |it| (it.cores[0].is_hung, it.replicas) = (true, Vec::new())), Degraded, &[CoreHung], None, &[2], &[2], "Core 0 of node 2 does not answer."),
         (three().node(2, |it| it.memory = usage(900, 0)), Healthy, &[], Some(1), &[], &[1, 2, 3], ""),
         (three().node(2, |it| it.memory = usage(900, 1000)), Warning, &[MemoryNearlyFull], Some(1), &[], &[1, 2, 3], "900 of 1,000 MiB"),
@@ -236,25 +243,22 @@ fn the_table_and_the_alerts_cover_every_kind_of_problem() {
     let alerts = alerts.unwrap();
     let selectors = alerts.split("coracle_problems{kind").skip(1);
     let alerted = selectors.flat_map(|rest| rest.split('"').nth(1).unwrap().split('|'));
-    // `CoracleMemberUnreachable` covers these two, and names the member.
-    let alerted: BTreeSet<_> = alerted.chain(["node_down", "link_down"]).collect();
+    // `CoracleMemberUnreachable` covers this one, and names the member.
+    let alerted: BTreeSet<_> = alerted.chain(["node_down"]).collect();
     assert_eq!(alerted, Kind::ALL.iter().map(|kind| kind.name()).collect());
 }
 
 #[test]
-fn a_node_needs_only_its_own_report_to_know_whether_it_is_ready() {
+fn a_node_that_is_not_ready_can_tell_from_its_own_report() {
     for (row, (world, ..)) in situations().into_iter().enumerate() {
         for least in [Severity::NotReady, Severity::Failed] {
-            let alone =
-                world.0.reports.keys().flat_map(|id| world.clone().seen_from(*id).failing(least));
-            // One node cannot know that it has yet to receive a replica.
-            let is_missing = world
-                .0
-                .reports
-                .values()
-                .flatten()
-                .any(|it| it.replicas.is_empty() && !it.cores[0].is_hung);
-            assert!(is_missing || alone.eq(world.failing(least)), "row {row}: {}", world.text());
+            for id in world.failing(least) {
+                // A node cannot know that it has yet to receive a replica.
+                let own = world.0.reports[&id].as_ref().unwrap();
+                let is_missing = own.replicas.is_empty() && !own.cores[0].is_hung;
+                let alone = world.clone().seen_from(id).failing(least);
+                assert!(is_missing || alone == [id], "row {row}: {}", world.text());
+            }
         }
     }
 }
@@ -282,7 +286,8 @@ fn a_refusal_to_stop_names_the_obstacle() {
         (three().seen_from(1), &[2], "node 3 does not report whether it is caught up"),
     ] {
         let found = check_stop(&world.0, &nodes.iter().copied().collect()).unwrap_err();
-        assert!(found.contains(reason), "{found}");
+        assert!(found.reason.contains(reason), "{found:?}");
+        assert_eq!(found.is_lasting, nodes.len() == 2);
     }
     assert_eq!(check_stop(&World::of(5).0, &[1, 2].into()), Ok(()));
 }

@@ -119,7 +119,7 @@ pub struct CoreMetrics {
     pub failed_links: Vec<NodeId>,
     /// The shards that have a running replica here.
     pub shards: Vec<ShardMetrics>,
-    /// The replicas, including stopped ones, grouped by state, leader and voters.
+    /// The replicas, including stopped ones, grouped by state, leader and members.
     pub replica_groups: Vec<ReplicaGroup>,
     /// The committed entries that each follower lacks, in all shards that this core leads.
     pub follower_lag: BTreeMap<NodeId, u64>,
@@ -131,7 +131,7 @@ pub struct CoreMetrics {
     pub log_failure: Option<String>,
 }
 
-/// Replicas of one core that have the same state, leader and voters.
+/// Replicas of one core that have the same state, leader and members.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ReplicaGroup {
@@ -147,6 +147,8 @@ pub struct ReplicaGroup {
     pub voters: NodeSet,
     /// In a joint configuration, the outgoing voters.
     pub outgoing: NodeSet,
+    /// The learners.
+    pub learners: NodeSet,
 }
 
 /// How far a replica takes part in its shard.

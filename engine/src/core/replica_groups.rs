@@ -13,8 +13,8 @@ use crate::limits::STOP_REASONS_MAX;
 use crate::raft::VotingStatus;
 use crate::replica::Replica;
 
-/// Groups the replicas by state, leader and voters. Omits those that merely wait for `node` to be
-/// added to their shard.
+/// Groups the replicas by state, leader and members. Omits those that know that `node` is no
+/// longer a member of their shard.
 pub(super) fn groups<E: Env>(
     node: NodeId,
     replicas: &ReplicaSet<E>,
@@ -41,12 +41,14 @@ pub(super) fn groups<E: Env>(
     let (mut groups, mut reasons) = (BTreeMap::<_, Vec<_>>::new(), 0..STOP_REASONS_MAX);
     for (shard, state, reason, leader, configuration) in running.chain(failed) {
         let reason = reason.filter(|_| reasons.next().is_some());
-        let key = (state, reason, leader, configuration.incoming(), configuration.outgoing());
+        let sets = [configuration.incoming(), configuration.outgoing(), configuration.learners()];
+        let key = (state, reason, leader, sets);
         groups.entry(key).or_default().push(shard);
     }
-    let groups = groups.into_iter().map(|((state, reason, leader, voters, outgoing), shards)| {
-        let (voters, outgoing) = (voters.clone(), outgoing.clone());
-        ReplicaGroup { shards, state, reason: reason.map(str::to_owned), leader, voters, outgoing }
+    let groups = groups.into_iter().map(|((state, reason, leader, sets), shards)| {
+        let ([voters, outgoing, learners], reason) =
+            (sets.map(Clone::clone), reason.map(str::to_owned));
+        ReplicaGroup { shards, state, reason, leader, voters, outgoing, learners }
     });
     groups.collect()
 }

@@ -4,7 +4,7 @@
 //! its report is requested through a third node.
 
 use std::io::{self, Write as _};
-use std::net::{TcpStream, ToSocketAddrs as _};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
 use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -83,7 +83,7 @@ fn ask_directly(
 ) -> Report {
     let own = observation.reports.values().flatten().next().cloned().unwrap_or_default();
     // A node outside the cluster has no connections, which says nothing about the members.
-    let is_outside = own.is_removed || own.waits_for.is_some();
+    let is_outside = own.is_removed || own.waits_for.is_some() || own.has_withdrawn();
     let others = sample.members.iter().filter(|it| it.record.id != sample.node);
     let others = others.filter(|it| it.up || is_outside).map(|it| &it.record);
     for (id, answer) in ask_all(node, others, false, timeout) {
@@ -138,7 +138,10 @@ fn ask(
 ) -> io::Result<Vec<Report>> {
     let left = || deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
     let mut socket = Err(io::ErrorKind::AddrNotAvailable.into());
-    for address in format!("{host}:{port}").to_socket_addrs()? {
+    let mut addresses: Vec<_> = format!("{host}:{port}").to_socket_addrs()?.collect();
+    // Prefer IPv4, as the connections between nodes do.
+    addresses.sort_by_key(SocketAddr::is_ipv6);
+    for address in addresses {
         socket = socket.or_else(|_| TcpStream::connect_timeout(&address, left()));
     }
     let socket = socket?;

@@ -3,8 +3,8 @@
 //!
 //! Like the admin port, it runs on its own threads and queries the cores through their mailboxes,
 //! so it responds even if a core hangs. Every request takes a new `sample` and makes a `report` of
-//! it. The health checks need no more than that. For the metrics (`prometheus`) and the page
-//! (`overview`), `exchange` adds the reports of the other nodes. The port is read-only.
+//! it. For the metrics (`prometheus`) and the page (`overview`), `exchange` adds the reports of the
+//! other nodes. The port is read-only.
 
 mod exchange;
 mod http;
@@ -110,11 +110,22 @@ impl Pages {
 }
 
 /// Runs a health check that fails if this node has a problem of at least severity `least`, and lists
-/// those problems. It does not depend on an answer from any other node.
+/// those problems.
 fn check(node: &NodeHandle, sample: &Sample, least: Severity) -> Response {
-    let health = health::assess(&report::observe_locally(node, sample));
-    let problems = health.problems_of(node.id().0, least);
-    let lines: String = problems.map(|problem| format!("{}\n", problem.text)).collect();
+    let failures = |observation| -> String {
+        let health = health::assess(&observation);
+        let problems = health.problems_of(node.id().0, least);
+        problems.map(|problem| format!("{}\n", problem.text)).collect()
+    };
+    let mut lines = failures(report::observe_locally(node, sample));
+    // A node that is well does not wait for the others. Otherwise they may know better: only they
+    // can tell that a replica without a leader is not part of its shard.
+    if !lines.is_empty()
+        && least == Severity::NotReady
+        && sample.cores().count() == node.cores().len()
+    {
+        lines = failures(exchange::observe_cluster(node, sample));
+    }
     if lines.is_empty() {
         Response::ok("text/plain", "ok\n")
     } else {

@@ -88,7 +88,7 @@ function linkTo(page) {
   return Object.assign(element("a", "", "page"), { href: `http://${page}/` });
 }
 
-const STATE_STYLES = { up: "healthy", down: "unavailable" };
+const STATE_STYLES = { up: "healthy", down: "unavailable", failed: "unavailable" };
 
 function nodeRow({ id, state, is_drained, caught_up, replicas, lag_entries, leads, memory, disk, address, version, page, is_this }) {
   return row(

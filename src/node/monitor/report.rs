@@ -109,5 +109,6 @@ fn replicas(core: &CoreMetrics, group: &ReplicaGroup) -> Replicas {
         leader: group.leader.map(|leader| leader.0),
         voters: ids(&group.voters),
         outgoing: ids(&group.outgoing),
+        learners: ids(&group.learners),
     }
 }

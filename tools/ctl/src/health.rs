@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle::NodeId;
-use coracle::health::{Health, NodeHealth, Status, assess, check_stop, text};
+use coracle::health::{Health, NodeHealth, Status, Unsafe, assess, check_stop, text};
 use serde_json::json;
 
 use super::session::Session;
@@ -37,7 +37,7 @@ pub(super) struct HealthArgs {
 struct Verdict {
     health: Health,
     /// The nodes to stop, and the reason why that is not safe.
-    stop: Option<(BTreeSet<u64>, Result<(), String>)>,
+    stop: Option<(BTreeSet<u64>, Result<(), Unsafe>)>,
 }
 
 /// Returns the output and the exit code. `addresses` is the number of addresses in `--admin`.
@@ -55,7 +55,10 @@ pub(super) fn run(
         let verdict = check(session, &mut nodes);
         let obstacle = match &verdict {
             Ok(verdict) if verdict.code(args.strict) == 0 => None,
-            Ok(verdict) => Some(verdict.obstacle()),
+            Ok(verdict) => verdict.obstacle(),
+            // The node to stop does not answer, or is not a member. Waiting would only delay the
+            // restart that it needs.
+            Err(_) if nodes.as_ref().is_some_and(Vec::is_empty) => None,
             Err(error @ CtlError::NoContact(_)) => Some(error.to_string()),
             Err(_) => None,
         };
@@ -98,11 +101,14 @@ impl Verdict {
         }
     }
 
-    fn obstacle(&self) -> String {
+    /// Returns what to wait for, or `None` if waiting cannot help.
+    fn obstacle(&self) -> Option<String> {
         match (&self.stop, self.health.problems.first()) {
-            (Some((_, Err(reason))), _) => reason.clone(),
-            (_, Some(problem)) => show::printable(&problem.text),
-            _ => self.health.summary.clone(),
+            (Some((_, Err(Unsafe { reason, is_lasting }))), _) => {
+                (!is_lasting).then(|| reason.clone())
+            }
+            (_, Some(problem)) => Some(show::printable(&problem.text)),
+            _ => Some(self.health.summary.clone()),
         }
     }
 
@@ -110,8 +116,9 @@ impl Verdict {
         let Self { health, stop } = self;
         let (mut text, mut json) = (String::new(), json!(health));
         if let Some((nodes, result)) = stop {
+            let result = result.as_ref().map_err(|refusal| &refusal.reason);
             json["safe_to_stop"] =
-                json!({"nodes": nodes, "safe": result.is_ok(), "reason": result.as_ref().err()});
+                json!({"nodes": nodes, "safe": result.is_ok(), "reason": result.err()});
             text = match result {
                 Ok(()) => format!("it is safe to stop {}\n\n", text::nodes(nodes)),
                 Err(reason) => {

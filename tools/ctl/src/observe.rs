@@ -118,6 +118,7 @@ fn report(heard: &Heard, cluster: &Cluster, earlier: Option<&Cluster>) -> Report
             leader: replica.leader,
             voters: replica.voters.clone(),
             outgoing: replica.outgoing.clone(),
+            learners: replica.learners.clone(),
         })
     });
     Report {
@@ -148,9 +149,9 @@ fn state(
     let has_applied = goal.is_none_or(|goal| replica.applied >= goal);
     Some(match shard.followers.get(&node).map(|follower| follower.state) {
         _ if replica.halted.is_some() => State::Stopped,
+        _ if !shard.has(node) && !shard.voters.is_empty() => return None,
         Some(FollowerState::Returning) => State::Recovering,
         None if core_has_recovering && replica.leader.is_none() => State::Recovering,
-        _ if !shard.has(node) => return None,
         _ if replica.leader.is_none() || !has_applied => State::Behind,
         Some(FollowerState::Replicating) => State::CaughtUp,
         Some(FollowerState::Probing | FollowerState::Snapshot) => State::Behind,

@@ -83,11 +83,29 @@ fn the_exit_code_follows_the_cluster() {
     (2..=3).for_each(|id| start(&mut site, id));
     assert!(waiting.unwrap().wait().unwrap().success());
 
+    // A node that was down when it left a shard never hears from that shard again.
+    site.kill(3);
+    site.ctl("remove 3 --shards 0").unwrap();
+    start(&mut site, 3);
+    assert_has(health(&site, "--wait"), "exit 0: ");
+    until_has("200 ok", || get(&site, 3, "/readyz"));
+    assert_has(health(&site, "--safe-to-stop 1 --wait"), "too few voters would be left");
+
     site.ctl("remove 3").unwrap();
     until_has("503 Node 3 was removed from the cluster", || get(&site, 3, "/readyz"));
     until_has(r#""summary":"All voters are caught up."#, || get(&site, 3, "/overview.json"));
     assert!(!get(&site, 3, "/overview.json").contains("is down"));
     assert_has(health(&site, "--safe-to-stop 3"), "exit 0: ");
+
+    // A new node with only one of the shards.
+    let (client, peer, join) = (site.address(4), site.peer_address(4), site.peer_address(1));
+    let flags = format!("--shards 2 --segment-mib 16 --metrics 127.0.0.1:{}", page_port(&site, 4));
+    let line =
+        format!("serve --id 4 --data-dir node-4 --client {client} --peer {peer} --join {join}");
+    site.spawn(4, site.own("coracle", &format!("{line} {flags}")));
+    site.ctl(&format!("add 4={client},{peer} --shards 1 --promote")).unwrap();
+    assert_has(health(&site, "--wait"), "exit 0: ");
+    until_has("200 ok", || get(&site, 4, "/readyz"));
 }
 
 #[test]
