@@ -7,8 +7,10 @@
 //!
 //! A node reports only what it knows first-hand. Any report may be missing, and the reports are
 //! taken at slightly different moments. `network` decides which nodes and links are up, `shards`
-//! decides which shards have a quorum, and `resources` checks disks, memory and certificates.
+//! and `group` decide which shards have a quorum, and `resources` checks disks, memory and
+//! certificates.
 
+mod group;
 mod network;
 mod problem;
 mod report;
@@ -20,11 +22,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
+pub use self::group::ShardState;
 use self::network::Network;
 pub use self::problem::{Kind, Problem, Severity, Status};
 pub use self::report::{Certificate, CoreReport, Link, Replicas, Report, State, Usage};
 use self::shards::Shards;
-pub use self::shards::{ShardHealth, ShardState, Unsafe};
+pub use self::shards::{ShardHealth, Unsafe};
 
 /// Everything that is known about a cluster at one moment.
 #[derive(Clone, Debug, Default)]

@@ -32,7 +32,7 @@ impl CorePorts {
         // Hosts that differ in the configuration may be the same after `listen` and resolution.
         let first_shared = SocketAddr::new(peer.ip(), client.port().max(peer.port()));
         if has_service
-            && client.ip() == peer.ip()
+            && collide(SocketAddr::new(client.ip(), peer.port()), peer)
             && client.port().abs_diff(peer.port()) < config.cores
         {
             return Err(

@@ -47,6 +47,9 @@ impl Watcher {
     pub(crate) fn new(files: Vec<PathBuf>) -> Self {
         // A pipe can be read only once, so reloading is impossible if any of the files is one.
         let is_reloadable = files.iter().all(|file| file.is_file());
+        if files.len() > 1 && files.iter().any(|file| file.exists() && !file.is_file()) {
+            tracing::info!(?files, "these will not be reloaded, because one is not a regular file");
+        }
         let seen = if is_reloadable { contents(&files) } else { Vec::new() };
         Self { files, is_reloadable, retries: false, tried: seen.clone(), seen, rejected: None }
     }

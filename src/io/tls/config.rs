@@ -50,6 +50,12 @@ impl TlsConfig {
         Self { cert: cert.into(), key: key.into(), ca: Some(ca.into()), ..Self::default() }
     }
 
+    /// Returns whether a port verifies certificates with `ca`. Otherwise that file only serves to
+    /// check the node's own certificate, and may be missing or invalid.
+    pub(super) fn needs_ca(&self) -> bool {
+        self.peers != TlsMode::Off || self.admin != TlsMode::Off || self.client_ca.is_some()
+    }
+
     /// Returns the reason that these settings are invalid, if any.
     pub(crate) fn flaw(&self, has_admin_token: bool) -> Option<&'static str> {
         if self.cert.as_os_str().is_empty() || self.key.as_os_str().is_empty() {

@@ -67,8 +67,10 @@ impl Findings {
         let trusted = ca.and_then(|ca| {
             (1..=chain.len()).map(|n| &chain[..n]).find(|part| as_server(part, &ca.store).is_ok())
         });
+        // Without such a path, there is no telling which of them clients need. Public bundles often
+        // end in an expired root that they do not.
+        let validity = Validity::of(trusted.unwrap_or(&chain[..1]));
         let chain = trusted.unwrap_or(chain);
-        let validity = Validity::of(chain);
 
         let mut lasting = Vec::from_iter(flaw_of_chain(tls, chain, ca));
         for (check, mode, host) in [
@@ -85,7 +87,7 @@ impl Findings {
 
         let mut expiries =
             vec![Expiry { role: "node", file: tls.cert.clone(), unix_s: validity.until }];
-        expiries.extend(ca.and_then(|ca| expiry_of("ca", ca, trusted)));
+        expiries.extend(ca.filter(|_| tls.needs_ca()).and_then(|ca| expiry_of("ca", ca, trusted)));
         expiries.extend(client_ca.and_then(|ca| expiry_of("client_ca", ca, None)));
         Self { expiries, tls: tls.clone(), validity, lasting }
     }

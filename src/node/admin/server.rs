@@ -16,7 +16,7 @@ use std::time::Instant;
 
 use super::AdminOptions;
 use super::answer::Administered;
-use super::limits::{CONNECTIONS_MAX, IDLE_MAX, LOGIN_MAX, REQUEST_BYTES_MAX};
+use super::limits::{CONNECTIONS_MAX, IDLE_MAX, LOGIN_MAX, REQUEST_BYTES_MAX, WAIT_MAX, WRITE_MAX};
 use super::protocol::{Envelope, Failure, FailureKind, Reply};
 use crate::io::acceptor::{Acceptor, Timed, receive};
 use crate::io::refusals::Refusals;
@@ -106,7 +106,12 @@ fn serve(
         let mut follows = None;
         let reply = node.answer(envelope, &mut follows);
         connection.reply(&reply)?;
-        follows.map_or(Ok(()), |copy| copy.send(&mut connection.stream))?;
+        if let Some(copy) = follows {
+            // The client may pass the copy on to a slow pipe.
+            connection.stream.socket().stream.set_write_timeout(Some(WAIT_MAX))?;
+            copy.send(&mut connection.stream)?;
+            connection.stream.socket().stream.set_write_timeout(Some(WRITE_MAX))?;
+        }
         if matches!(&reply, Reply::Error(failure) if failure.kind == FailureKind::Invalid) {
             return Ok(());
         }

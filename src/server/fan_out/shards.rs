@@ -248,7 +248,8 @@ impl<E: Env> Shards<'_, E> {
             let led = view.leader(shard) == Some(view.node);
             let leads = |shard| view.leader(shard) == Some(view.node) && view.is_local(shard);
             let is_master = || (0..view.shards).map(ShardId).any(leads);
-            let serves = led || view.may_hold(view.node, shard) && (self.stale || !is_master());
+            let may_follow = self.stale || view.leader(shard).is_none() || !is_master();
+            let serves = led || view.may_hold(view.node, shard) && may_follow;
             ((view.is_local(shard) && serves).then_some(shard), led)
         };
         let Some(shard) = shard else {

@@ -100,9 +100,8 @@ impl Loader {
     fn new(tls: &TlsConfig, hosts: Hosts, has_admin_token: bool) -> Self {
         let mut tls = tls.clone();
         tls.client_ca.take_if(|_| tls.clients == TlsMode::Off);
-        // If no port needs `ca`, it only serves to check the node's certificate, and is optional.
-        if tls.peers == TlsMode::Off && tls.admin == TlsMode::Off && tls.client_ca.is_none() {
-            tls.ca.take_if(|ca| !ca.is_file() || Authorities::read(ca).is_err());
+        if !tls.needs_ca() {
+            tls.ca.take_if(|ca| !ca.is_file());
         }
         Self { tls, hosts, has_admin_token, connector: None, reminders: Reminders::default() }
     }
@@ -156,7 +155,8 @@ impl Loader {
     fn load(&self) -> Result<Loaded, CredentialsError> {
         let tls = &self.tls;
         let own = certified_key(&tls.cert, &tls.key)?;
-        let ca = tls.ca.as_deref().map(Authorities::read).transpose()?;
+        let ca = tls.ca.as_deref().map(Authorities::read);
+        let ca = ca.filter(|read| read.is_ok() || tls.needs_ca()).transpose()?;
         let client_ca = tls.client_ca.as_deref().map(Authorities::read).transpose()?;
         let (ca, client_ca) = (ca.as_ref(), client_ca.as_ref());
         let port = |trusted: &[&Authorities], is_optional| {

@@ -205,6 +205,22 @@ fn a_file_that_no_port_needs_may_be_invalid() {
     let mut node = Node::start("invalid", &good(&ca, 2035), clients_only);
     assert_eq!(node.replace(&good(&ca, 2040)), None);
     assert_eq!(node.expiries(), [("node", year(2040))]);
+
+    let expired = authority(2025);
+    let mut node = Node::start(&expired.pem(), &good(&expired, 2035), clients_only);
+    assert_eq!(node.expiries(), [("node", year(2035))]);
+    std::fs::remove_file(node.dir.path().join("ca")).unwrap();
+    assert_eq!(node.replace(&good(&ca, 2040)), None);
+}
+
+#[test]
+fn an_expired_root_at_the_end_of_a_public_bundle_is_ignored() {
+    let (ca, old) = (authority(2090), authority(2025).pem());
+    let bundle = |[cert, key]: Identity| [cert + &old, key];
+    let mut node = Node::start("", &bundle(good(&ca, 2035)), without_ca);
+    assert_eq!((node.expiries(), node.warnings()), (vec![("node", year(2035))], String::new()));
+    assert!(node.replace(&bundle(good(&ca, 2029))).unwrap().contains("has expired"));
+    assert_eq!(node.replace(&bundle(good(&ca, 2040))), None);
 }
 
 #[test]
