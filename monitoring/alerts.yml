@@ -116,20 +116,28 @@ groups:
           description: Delete data, or raise maxmemory.
 
       - alert: CoracleCertificateExpired
-        expr: coracle_problems{kind="certificate_expired"} > 0
+        expr: coracle_problems{kind=~"certificate_expired|certificate_invalid"} > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "A certificate of {{ $labels.instance }} has expired, and new connections fail"
+          summary: "A certificate of {{ $labels.instance }} has expired or is invalid, and new connections fail"
           description: Replace the file. The node reloads it without a restart.
 
-      - alert: CoracleCertificateNeedsAttention
-        expr: coracle_problems{kind=~"certificate_expiring|certificate_rejected"} > 0
+      - alert: CoracleCertificateExpiring
+        expr: coracle_problems{kind="certificate_expiring"} > 0
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "A certificate of {{ $labels.instance }} expires within 30 days, or its replacement was refused ({{ $labels.kind }})"
-          description: coraclectl health names the cause and what to do.
+          summary: "A certificate of {{ $labels.instance }} expires within 30 days"
+          description: coraclectl health names the file. Replace it; the node reloads it without a restart.
+
+      - alert: CoracleFileRejected
+        expr: coracle_problems{kind="file_rejected"} > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has rejected a changed certificate, password or user file"
+          description: coraclectl health names the error. Correct it before the node restarts.
 
       - alert: CoracleClientsNearLimit
         expr: coracle_clients / (coracle_clients_limit > 0) > 0.8

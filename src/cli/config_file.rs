@@ -121,6 +121,12 @@ fn size(value: &DeValue<'_>) -> Result<u64, String> {
 
 fn log_filter(value: &DeValue<'_>) -> Result<String, String> {
     let filter = value.as_str().ok_or("expected a filter in quotes, such as \"info\"")?;
+    // Any other word would be taken for the name of a module, and would silence the log.
+    let is_level = |word: &str| word.parse::<tracing::level_filters::LevelFilter>().is_ok();
+    let is_word = filter.bytes().all(|byte| byte.is_ascii_alphabetic());
+    if is_word && !is_level(filter) && filter != "coracle" {
+        return Err(format!("'{filter}' is not a level; use error, warn, info, debug or trace"));
+    }
     log::parse_filter(filter).map(|_| filter.to_owned())
 }
 
@@ -157,6 +163,7 @@ mod tests {
         assert!(error("maxmemory = 1\nmaxmemory = 2").contains("duplicate"));
         for (bad, start) in [
             ("\nlog = 'a=loud'", "log: 'a=loud': "),
+            ("\nlog = 'warning'", "log: 'warning' is not a level"),
             ("\nlog = 3", "log: expected a filter"),
             ("\n[log]\nlevel = 'info'", "log: expected a filter"),
             ("log = 'info'\nlog_format = 'xml'", "log_format: expected \"text\" or \"json\""),

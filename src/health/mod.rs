@@ -72,6 +72,8 @@ pub struct NodeHealth {
     pub id: u64,
     /// Its state.
     pub state: NodeState,
+    /// Whether it was drained, and so cannot become leader until it restarts.
+    pub is_drained: bool,
     /// The number of shards that it leads.
     pub leads: usize,
     /// The number of its replicas that are caught up, if it sent a report.
@@ -184,7 +186,8 @@ fn node_health(
         None => NodeState::Unknown,
     };
     let leads = each.iter().filter(|shard| shard.leader == Some(id)).count();
-    NodeHealth { id, state, leads, caught_up, replicas, lag_entries: network.lag(id) }
+    let is_drained = report.is_some_and(|report| report.is_drained);
+    NodeHealth { id, state, is_drained, leads, caught_up, replicas, lag_entries: network.lag(id) }
 }
 
 impl Health {

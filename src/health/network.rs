@@ -90,7 +90,9 @@ impl<'a> Network<'a> {
             let advice = "The state of its replicas is not known. Check its log and its /readyz.";
             return Some(Problem::new(Kind::NoReport, [node], text, advice));
         }
-        let text = format!("Node {node} is down or unreachable at {}.", self.address(node));
+        let error = report.and_then(|it| it.as_ref().err());
+        let error = error.map(|error| format!(" ({error})")).unwrap_or_default();
+        let text = format!("Node {node} is down or unreachable at {}{error}.", self.address(node));
         let advice = match has_quorum {
             true => "Start it or check the network. If it is lost, use coraclectl replace.",
             false => "Start it or check the network.",

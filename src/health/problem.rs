@@ -91,6 +91,10 @@ macro_rules! kinds {
 kinds! {
     /// A node that was removed from the cluster is still running.
     Removed = "removed", Warning, NotReady;
+    /// A certificate has expired.
+    CertificateExpired = "certificate_expired", Degraded, NotReady;
+    /// A node's certificate has the wrong host, authority or usage.
+    CertificateInvalid = "certificate_invalid", Degraded, NotReady;
     /// A node has not found its cluster yet.
     NoCluster = "no_cluster", Degraded, NotReady;
     /// Too few voters of some shards are able to vote.
@@ -105,8 +109,6 @@ kinds! {
     DiskStalled = "disk_stalled", Degraded, NotReady;
     /// A core refuses writes for lack of space.
     DiskFull = "disk_full", Degraded, Warning;
-    /// A certificate has expired.
-    CertificateExpired = "certificate_expired", Degraded, NotReady;
     /// No node reaches a member.
     NodeDown = "node_down", Degraded, Warning;
     /// Two running nodes are not connected.
@@ -131,8 +133,8 @@ kinds! {
     DiskNearlyFull = "disk_nearly_full", Warning, Warning;
     /// A node's data is close to its memory limit.
     MemoryNearlyFull = "memory_nearly_full", Warning, Warning;
-    /// A node has refused new TLS files.
-    CertificateRejected = "certificate_rejected", Warning, Warning;
+    /// A node has rejected a change to its certificate, password or user files.
+    FileRejected = "file_rejected", Warning, Warning;
     /// A certificate expires soon.
     CertificateExpiring = "certificate_expiring", Warning, Warning;
 }

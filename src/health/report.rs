@@ -37,8 +37,10 @@ pub struct Report {
     pub memory: Usage,
     /// The certificates that it uses.
     pub certificates: Vec<Certificate>,
-    /// Why it does not use the TLS files that are on its disk.
-    pub rejected_certificate: Option<String>,
+    /// Why its peers refuse its certificate, apart from the dates.
+    pub certificate_flaw: Option<String>,
+    /// The errors in its certificate, password or user files, for which it has not reloaded them.
+    pub rejected_files: Vec<String>,
 }
 
 impl Report {

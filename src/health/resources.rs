@@ -2,8 +2,10 @@
 //! and certificates.
 
 use super::text::{duration, thousands};
-use super::{Certificate, CoreReport, Kind, Problem, Report, Usage};
+use super::{Certificate, CoreReport, Kind, Link, Problem, Report, Usage};
 use crate::limits::{CERTIFICATE_WARNING, DISK_WARNING_PERCENT, MEMORY_WARNING_PERCENT};
+
+const REPLACE: &str = "Replace the file. The node reloads it without a restart.";
 
 pub(super) fn problems(report: &Report, unix_s: u64) -> Vec<Problem> {
     let node = report.node;
@@ -20,13 +22,20 @@ pub(super) fn problems(report: &Report, unix_s: u64) -> Vec<Problem> {
     }
     found.extend(of_memory(node, report.memory));
     found.extend(report.certificates.iter().filter_map(|it| of_certificate(node, it, unix_s)));
-    if let Some(reason) = &report.rejected_certificate {
-        found.push((
-            Kind::CertificateRejected,
-            format!("Node {node} has refused its new TLS files: {reason}."),
-            "It keeps using the previous ones. Correct the files before you restart it.",
-        ));
-    }
+    // The other nodes may trust an authority that this one does not. A connection proves that.
+    let is_isolated = !report.links.is_empty() && !report.links.values().any(|it| *it == Link::Up);
+    found.extend(report.certificate_flaw.iter().filter(|_| is_isolated).map(|flaw| {
+        let text = format!("Other nodes refuse the certificate of node {node}: {flaw}.");
+        (Kind::CertificateInvalid, text, REPLACE)
+    }));
+    found.extend(report.rejected_files.iter().map(|error| {
+        let text = format!("Node {node} has rejected a changed file: {error}.");
+        (
+            Kind::FileRejected,
+            text,
+            "It uses the previous contents. Correct the file before a restart.",
+        )
+    }));
     found.into_iter().map(problem).collect()
 }
 
@@ -82,7 +91,7 @@ fn of_certificate(node: u64, certificate: &Certificate, unix_s: u64) -> Option<F
         }
     };
     let text = format!("The {what} in {file} on node {node} {when}.");
-    Some((kind, text, "Replace the file. The node reloads it without a restart."))
+    Some((kind, text, REPLACE))
 }
 
 fn in_use(Usage { used_bytes, limit_bytes }: Usage) -> String {

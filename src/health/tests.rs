@@ -212,7 +212,8 @@ fn situations() -> Vec<Row> {
         (three().certificate(NOW + 31 * DAY), Healthy, &[], Some(1), &[], &[1, 2, 3], ""),
         (three().certificate(NOW + 21 * DAY), Warning, &[CertificateExpiring], Some(1), &[], &[1, 2, 3], "node.crt on node 2 expires in 21 days."),
         (three().certificate(NOW - 7200), Degraded, &[CertificateExpired], Some(1), &[2], &[1, 2, 3], "expired 2 hours ago."),
-        (three().node(2, |it| it.rejected_certificate = Some("it has expired".to_owned())), Warning, &[CertificateRejected], Some(1), &[], &[1, 2, 3], "its new TLS files: it has expired."),
+        (three().node(2, |it| it.rejected_files = vec!["users.acl: line 3".to_owned()]), Warning, &[FileRejected], Some(1), &[], &[1, 2, 3], "Node 2 has rejected a changed file: users.acl: line 3."),
+        (three().down(2).down(3).node(1, |it| it.certificate_flaw = Some("wrong host".to_owned())), Unavailable, &[CertificateInvalid, NoQuorum, NodeDown, NodeDown], Some(0), &[1], &[], "Other nodes refuse the certificate of node 1: wrong host."),
     ]
 }
 

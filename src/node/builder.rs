@@ -19,6 +19,7 @@ use super::security::Security;
 use super::service::{LocalFuture, Service, ServiceContext, ServiceFactory, ServiceMetrics};
 use super::{Node, StartError, dry_run};
 use crate::client::{Client, ClientBuilder};
+use crate::io::credentials::Rejection;
 use crate::io::runtime;
 use crate::limits::FOUND_AFTER;
 
@@ -117,20 +118,20 @@ impl NodeBuilder {
         S: Fn(ServiceContext) -> F + Send + Sync + 'static,
         F: Future<Output = ()> + 'static,
     {
-        self.service_from(|_| Ok(service))
+        self.service_from(|_, _| Ok(service))
     }
 
     /// Like [`NodeBuilder::service`], for a service whose setup can fail.
     pub(crate) fn service_from<F, S>(
         mut self,
-        make: impl FnOnce(ClientBuilder) -> Result<S, StartError> + Send + Sync + 'static,
+        make: impl FnOnce(ClientBuilder, Rejection) -> Result<S, StartError> + Send + Sync + 'static,
     ) -> Self
     where
         S: Fn(ServiceContext) -> F + Send + Sync + 'static,
         F: Future<Output = ()> + 'static,
     {
-        self.service = Some(Box::new(|client| {
-            let service = make(client)?;
+        self.service = Some(Box::new(|client, rejection| {
+            let service = make(client, rejection)?;
             Ok(Arc::new(move |context| Box::pin(service(context)) as LocalFuture))
         }));
         self
@@ -269,7 +270,8 @@ fn prepare(
     let own = config.own_member().ok_or(ConfigError::NotAMember(config.id))?;
     let client = Client::builder([format!("{}:{}", own.peer_host, own.peer_port)])
         .tls(security.tls.connector.clone());
-    let service = service.map(|make| make(client.clone())).transpose()?;
+    let service =
+        service.map(|make| make(client.clone(), security.service_rejection.clone())).transpose()?;
     Ok((security, client, service))
 }
 

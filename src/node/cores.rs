@@ -132,7 +132,7 @@ pub(super) fn start_cores(
             .map(|core| shared.data_dir.core_dir(CoreId(core)))
             .collect(),
         vitals: Vitals {
-            tls: shared.security.tls.clone(),
+            security: shared.security.clone(),
             memory: shared.memory_limit.clone(),
             page: shared.page.clone(),
         },

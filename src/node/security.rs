@@ -3,33 +3,45 @@
 
 use std::net::IpAddr;
 
-use crate::io::credentials::{self, CredentialsError, Reloaded, Secret};
+use crate::io::credentials::{self, CredentialsError, Rejection, Reloaded, Secret};
 use crate::io::tls::{Hosts, NodeTls, Port};
 use crate::node::config::Config;
 
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Security {
     pub(crate) tls: NodeTls,
     pub(crate) admin_token: Option<Reloaded<Secret>>,
+    token_rejection: Rejection,
+    /// Set by the service, if it has files with passwords or users.
+    pub(crate) service_rejection: Rejection,
 }
 
 impl Security {
     /// Loads the credential files of a validated configuration, for a node whose admin port is at
     /// `admin`.
     pub(crate) fn load(config: &Config, admin: Option<&str>) -> Result<Self, CredentialsError> {
-        let file = config.admin_token_file.clone();
-        let admin_token = file
-            .map(|file| credentials::watch(vec![file.clone()], move || Secret::read(&file)))
-            .transpose()?;
-        let Some(files) = &config.tls else { return Ok(Self { admin_token, ..Self::default() }) };
-        let tls = NodeTls::load(files, hosts(config, admin), admin_token.is_some())?;
+        let mut security = Self::default();
+        if let Some(file) = config.admin_token_file.clone() {
+            let (files, rejection) = (vec![file.clone()], security.token_rejection.clone());
+            let token = credentials::watch(files, rejection, move || Secret::read(&file))?;
+            security.admin_token = Some(token);
+        }
+        let Some(files) = &config.tls else { return Ok(security) };
+        security.tls = NodeTls::load(files, hosts(config, admin), security.admin_token.is_some())?;
         if files.client_ca.is_some() && files.client_ca == files.ca {
             tracing::warn!(
                 "clients and nodes share a certificate authority, so any client has full access: \
                  use a separate authority for clients"
             );
         }
-        Ok(Self { tls, admin_token })
+        Ok(security)
+    }
+
+    /// Returns the errors in the files whose latest contents are not in use.
+    pub(crate) fn rejected_files(&self) -> Vec<CredentialsError> {
+        let others = [&self.token_rejection, &self.service_rejection];
+        let others = others.into_iter().filter_map(|it| it.load().as_deref().cloned());
+        self.tls.rejected().into_iter().chain(others).collect()
     }
 
     pub(crate) fn warn_of_peer_port(&self, address: &str) {

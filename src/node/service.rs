@@ -7,6 +7,7 @@ use coracle_engine::core::CoreHandle;
 
 use super::StartError;
 use crate::client::ClientBuilder;
+use crate::io::credentials::Rejection;
 use crate::io::runtime::{GlommioEnv, TcpListener};
 
 /// The context passed to a service on each core.
@@ -38,6 +39,7 @@ pub(crate) struct ServiceMetrics {
 
 pub(super) type LocalFuture = Pin<Box<dyn Future<Output = ()>>>;
 pub(super) type Service = Arc<dyn Fn(ServiceContext) -> LocalFuture + Send + Sync>;
-/// Creates a service before the cores start, given a client builder for the cluster.
+/// Creates a service before the cores start, given a client builder for the cluster and the place to
+/// report rejected credentials.
 pub(super) type ServiceFactory =
-    Box<dyn FnOnce(ClientBuilder) -> Result<Service, StartError> + Send + Sync>;
+    Box<dyn FnOnce(ClientBuilder, Rejection) -> Result<Service, StartError> + Send + Sync>;

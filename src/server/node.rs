@@ -44,9 +44,9 @@ pub fn builder_with(mut config: Config, mut server: ServerConfig) -> NodeBuilder
     let cores: Arc<[Arc<CoreMetrics>]> = (0..config.cores).map(|_| Arc::default()).collect();
     let published = cores.clone();
     let node = Node::builder(config, |shard| Box::new(KvSessions::of(shard))).service_from(
-        move |cluster| {
+        move |cluster, rejection| {
             merged.validate()?;
-            let directory = Directory::start(&merged, cluster)?;
+            let directory = Directory::start(&merged, cluster, rejection)?;
             let acl_log = Arc::<acl::Log>::default();
             Ok(move |context: ServiceContext| {
                 let metrics = cores[usize::from(context.core.view().core.0)].clone();

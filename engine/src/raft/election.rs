@@ -665,7 +665,7 @@ impl Raft {
 
     /// Returns true if a peer is caught up or has the whole log. After a reconnect, a follower
     /// stays in the probe state for as long as there is nothing to send.
-    fn has_committed_entries(&self, slot: usize) -> bool {
+    pub(super) fn has_committed_entries(&self, slot: usize) -> bool {
         self.is_caught_up(slot) || self.peers[slot].progress.matched == self.log.last_index()
     }
 

@@ -151,7 +151,7 @@ impl Raft {
             Readiness::Silent
         } else if progress.recovering.is_some() {
             Readiness::Returning
-        } else if progress.state != State::Replicate {
+        } else if progress.state != State::Replicate && !self.has_committed_entries(slot) {
             Readiness::Catching
         } else if behind > PROMOTION_ENTRIES_BEHIND_MAX {
             Readiness::Behind { entries: behind }

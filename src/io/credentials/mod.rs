@@ -12,4 +12,4 @@ pub(crate) use secret::sha256_hex;
 #[cfg(feature = "server")]
 pub use text::decode_text;
 pub(crate) use text::read_text;
-pub(crate) use watch::{Reloaded, Watcher, watch};
+pub(crate) use watch::{Rejection, Reloaded, Watcher, watch};

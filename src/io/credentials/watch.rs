@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 
 use super::{CredentialsError, read_text};
 use crate::limits::CREDENTIALS_RELOAD_INTERVAL;
@@ -12,16 +12,21 @@ use crate::limits::CREDENTIALS_RELOAD_INTERVAL;
 /// A value that is reloaded when its files change. Reads are lock-free, so cores may use it.
 pub(crate) type Reloaded<T> = Arc<ArcSwap<T>>;
 
+/// The reason why the files on disk are not in use, if there is one.
+pub(crate) type Rejection = Arc<ArcSwapOption<CredentialsError>>;
+
 /// Calls `load` now, and again on a background thread whenever one of `files` changes, until the
-/// result is dropped. If a reload fails, the previous value stays in use.
+/// result is dropped. If a reload fails, the previous value stays in use and `rejection` is set.
 pub(crate) fn watch<T: Send + Sync + 'static>(
     files: Vec<PathBuf>,
+    rejection: Rejection,
     load: impl Fn() -> Result<T, CredentialsError> + Send + 'static,
 ) -> Result<Reloaded<T>, CredentialsError> {
     let watcher = Watcher::new(files);
     let value = Arc::new(ArcSwap::from_pointee(load()?));
     watcher.spawn(&value, move |watcher, value| {
         watcher.poll(|| load().map(|new| value.store(Arc::new(new))));
+        rejection.store(watcher.rejected().cloned().map(Arc::new));
     })?;
     Ok(value)
 }

@@ -118,6 +118,13 @@ impl Findings {
         self.flaws(now).into_iter().filter_map(warning).collect()
     }
 
+    /// Returns a flaw, other than its dates, for which peers refuse the certificate.
+    pub(super) fn objection_of_peers(&self) -> Option<CredentialsError> {
+        let matters = |(check, _): &&Flaw| !matches!(check, Check::ClientHost | Check::AdminHost);
+        let flaw = self.lasting.iter().find(matters).filter(|_| self.tls.peers >= TlsMode::Prefer);
+        flaw.map(|(_, error)| error.clone())
+    }
+
     /// Checks that these files may replace the files in use.
     pub(super) fn may_replace(&self, in_use: &Self, now: u64) -> Result<(), CredentialsError> {
         // Everyone refuses a certificate outside its dates, so any current one is an improvement.

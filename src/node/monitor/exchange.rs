@@ -113,7 +113,7 @@ fn ask_all<'a>(
     let start = |member: &MemberRecord| {
         let (sender, answer) = mpsc::channel();
         let (host, port) = (member.peer_host.clone(), member.peer_port);
-        let tls = node.vitals().tls.connector.clone();
+        let tls = node.vitals().security.tls.connector.clone();
         let ask = move || drop(sender.send(ask(&host, port, tls.as_ref(), relay, deadline)));
         (member.id.0, thread::Builder::new().name("health".to_owned()).spawn(ask).map(|_| answer))
     };

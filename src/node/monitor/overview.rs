@@ -132,7 +132,6 @@ fn cluster(health: &Health, observation: &Observation) -> Value {
         fields["id"] = json!(node.id.to_string());
         fields["page"] = json!(report.map(|report| &report.page));
         fields["version"] = json!(report.map(|report| &report.version));
-        fields["is_drained"] = json!(report.is_some_and(|report| report.is_drained));
         fields["memory"] = json!(report.map(|report| report.memory));
         fields["disk"] = json!(report.map(disk));
         fields

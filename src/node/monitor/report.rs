@@ -9,13 +9,13 @@ use coracle_engine::raft::membership::NodeSet;
 
 use super::sample::Sample;
 use crate::health::{Certificate, CoreReport, Link, Observation, Replicas, Report, State, Usage};
-use crate::io::tls::NodeTls;
 use crate::node::NodeHandle;
+use crate::node::security::Security;
 
 /// The parts of a node, other than its cores, that its health report covers.
 #[derive(Clone, Debug)]
 pub(crate) struct Vitals {
-    pub(crate) tls: NodeTls,
+    pub(in crate::node) security: Security,
     pub(crate) memory: Option<MemoryLimit>,
     /// The address at which other machines find the live page.
     pub(crate) page: Option<String>,
@@ -36,7 +36,7 @@ pub(super) fn observe_locally(node: &NodeHandle, sample: &Sample) -> Observation
 }
 
 fn report(node: &NodeHandle, sample: &Sample) -> Report {
-    let Vitals { tls, memory, page } = node.vitals();
+    let Vitals { security, memory, page } = node.vitals();
     let link = |member: &MemberStatus| {
         let id = member.record.id;
         let has_failed = sample.cores().any(|core| core.failed_links.contains(&id));
@@ -56,7 +56,7 @@ fn report(node: &NodeHandle, sample: &Sample) -> Report {
     }
     let replicas =
         sample.cores().flat_map(|core| core.replica_groups.iter().map(|it| replicas(core, it)));
-    let certificates = tls.expiries().into_iter().map(|expiry| Certificate {
+    let certificates = security.tls.expiries().into_iter().map(|expiry| Certificate {
         role: expiry.role.to_owned(),
         file: expiry.file.display().to_string(),
         expires_unix_s: expiry.unix_s,
@@ -77,7 +77,8 @@ fn report(node: &NodeHandle, sample: &Sample) -> Report {
         lag,
         memory: memory.as_ref().map(usage).unwrap_or_default(),
         certificates: certificates.collect(),
-        rejected_certificate: tls.rejected().map(|error| error.to_string()),
+        certificate_flaw: security.tls.objection_of_peers().map(|error| error.to_string()),
+        rejected_files: security.rejected_files().iter().map(ToString::to_string).collect(),
     }
 }
 

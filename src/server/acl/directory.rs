@@ -110,10 +110,11 @@ impl Directory {
     pub(in crate::server) fn start(
         config: &Config,
         cluster: ClientBuilder,
+        rejection: credentials::Rejection,
     ) -> Result<Self, StartError> {
         let Config { acl_file, requirepass, requirepass_file, .. } = config.clone();
         let files = acl_file.iter().chain(&requirepass_file).cloned().collect();
-        let configured = credentials::watch(files, move || {
+        let configured = credentials::watch(files, rejection, move || {
             let text = acl_file.as_deref().map(read_text).transpose()?;
             let password =
                 requirepass_file.as_deref().map(Secret::read).transpose()?.or(requirepass.clone());

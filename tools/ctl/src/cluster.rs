@@ -90,6 +90,19 @@ impl Shard {
         sets.into_iter().any(|set| set.contains(&node))
     }
 
+    /// Counts `node` as replicating if its `replica` follows the leader and lacks nothing. After a
+    /// reconnect, a leader keeps probing a follower for as long as there is nothing to send.
+    fn confirm(&mut self, node: NodeId, replica: &ReplicaInfo) {
+        let follows = replica.leader.map(NodeId) == self.leader && replica.halted.is_none();
+        if let Some(follower) = self.followers.get_mut(&node)
+            && follower.state == FollowerState::Probing
+            && follows
+            && follower.matched.min(replica.last) >= self.commit
+        {
+            follower.state = FollowerState::Replicating;
+        }
+    }
+
     /// Returns the number of committed entries that `node` lacks, according to the leader.
     #[must_use]
     pub fn lag(&self, node: NodeId) -> Option<u64> {
@@ -135,6 +148,13 @@ impl Cluster {
                     best.insert(shard, rank);
                     shards.insert(shard, shard_of(*id, leads, replica));
                 }
+            }
+        }
+        for (id, node) in &nodes {
+            for replica in node.heard.iter().flat_map(|heard| &heard.replicas) {
+                shards
+                    .entry(ShardId(replica.shard))
+                    .and_modify(|shard| shard.confirm(*id, replica));
             }
         }
         for (shard, reasons) in halted {

@@ -131,7 +131,7 @@ impl Verdict {
                 node.caught_up.zip(node.replicas).map(|(n, all)| format!("{n} of {all}"));
             vec![
                 node.id.to_string(),
-                node.state.name().to_owned(),
+                node.state.name().to_owned() + if node.is_drained { ", drained" } else { "" },
                 node.leads.to_string(),
                 show::or_dash(caught_up.unwrap_or_default()),
                 thousands(node.lag_entries),

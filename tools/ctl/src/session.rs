@@ -258,7 +258,7 @@ impl Session {
     /// Returns the address and status of the first member that responds, and merges its member
     /// records.
     fn contact(&mut self) -> Result<(String, NodeStatus), CtlError> {
-        let mut reasons = BTreeSet::new();
+        let (mut reasons, mut refusal) = (BTreeSet::new(), None);
         for at in 0..self.addresses.len() {
             let address = self.addresses[at].clone();
             match ask_contact(&address, self.cluster.clone(), self.credentials.clone()) {
@@ -278,15 +278,16 @@ impl Session {
                     };
                     reasons.insert(format!("{address}: node {node} {what}"));
                 }
-                // Fail immediately, because retrying an invalid request would give the same error.
+                // Another node may accept us, for example if only this one has a bad certificate.
                 Err(CallError::Failed(failure)) if failure.kind == FailureKind::Invalid => {
-                    return Err(CtlError::Refused(format!("{address}: {}", failure.message)));
+                    refusal.get_or_insert(format!("{address}: {}", failure.message));
                 }
                 Err(error) => drop(reasons.insert(error.to_string())),
             }
         }
         let reasons: Vec<String> = reasons.into_iter().collect();
-        Err(CtlError::NoContact(reasons.join("; ")))
+        // A refusal is final, because a retry would get the same one.
+        Err(refusal.map_or_else(|| CtlError::NoContact(reasons.join("; ")), CtlError::Refused))
     }
 
     /// Returns the admin address of `member` as reachable from this host. `contact` is the first

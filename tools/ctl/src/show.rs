@@ -172,8 +172,9 @@ pub fn problems(cluster: &Cluster) -> Vec<String> {
 /// Returns the problems of the cluster, and then the admin ports that cannot be used. Warnings are
 /// left out, because scripts wait for this list to become empty.
 fn all_problems(cluster: &Cluster, health: &Health, separator: &str) -> Vec<String> {
-    let silent =
-        cluster.nodes.keys().filter_map(|id| Some(format!("node {id}: {}", cluster.silence(*id)?)));
+    let is_new = |reason: &&str| !health.problems.iter().any(|it| it.text.contains(reason));
+    let line = |id: &NodeId| Some(format!("node {id}: {}", cluster.silence(*id).filter(is_new)?));
+    let silent = cluster.nodes.keys().filter_map(line);
     let serious = health.problems.iter().filter(|it| !is_warning(it));
     serious.map(|it| problem(it, separator)).chain(silent).collect()
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::assert_has;
 use crate::authority::Authority;
-use crate::site::{Site, until_has};
+use crate::site::{Site, run, until_has};
 use crate::support::http;
 use crate::support::wait::{self, SOON};
 use crate::tls;
@@ -103,9 +103,14 @@ fn the_exit_code_follows_the_cluster() {
     let line =
         format!("serve --id 4 --data-dir node-4 --client {client} --peer {peer} --join {join}");
     site.spawn(4, site.own("coracle", &format!("{line} {flags}")));
-    site.ctl(&format!("add 4={client},{peer} --shards 1 --promote")).unwrap();
+    site.ctl(&format!("add 4={client},{peer} --shards 1")).unwrap();
     assert_has(health(&site, "--wait"), "exit 0: ");
     until_has("200 ok", || get(&site, 4, "/readyz"));
+
+    // Once it has restarted, it can be promoted without a write to prove its progress.
+    site.spawn(4, site.own("coracle", &format!("{line} {flags}")));
+    assert_has(health(&site, "--wait"), "exit 0: ");
+    site.ctl("promote 4 --shards 1").unwrap();
 }
 
 #[test]
@@ -123,9 +128,29 @@ fn certificates_are_reported_before_and_after_they_expire() {
     assert_has(get(&site, 1, "/metrics"), &metric);
 
     authority.issue_until(&site, "node", site.host, 2001);
-    until_has("problems{kind=\"certificate_rejected\"} 1", || get(&site, 1, "/metrics"));
+    until_has("problems{kind=\"file_rejected\"} 1", || get(&site, 1, "/metrics"));
     site.start(1, &flags(&site, 1));
     until_has("The certificate in node.crt on node 1 expired", || get(&site, 1, "/readyz"));
+    // Node 2 still has its good certificate, and answers in place of node 1.
+    let mut both = site.own("coraclectl", &format!("health {tls} --admin"));
+    let both = both.arg(format!("{},{}", site.admin_address(1), site.admin_address(2)));
+    assert_has(run(both).unwrap_err(), "the other side has expired).\n");
+
+    authority.issue(&site, "node", "elsewhere");
+    until_has("refuse the certificate of node 1: node.crt", || get(&site, 1, "/readyz"));
+}
+
+#[test]
+fn a_rejected_file_is_a_warning_until_it_is_corrected() {
+    let mut site = Site::new(1);
+    let files = [("users", "user app on >secret\n"), ("token", "secret\n")];
+    files.iter().for_each(|(name, text)| site.write(name, text));
+    let flags = format!("--metrics 127.0.0.1:{} --shards 1", page_port(&site, 1));
+    site.start(1, &format!("{flags} --acl-file users --admin-token-file token"));
+    files.iter().for_each(|(name, _)| site.write(name, "two\nlines"));
+    until_has("problems{kind=\"file_rejected\"} 2", || get(&site, 1, "/metrics"));
+    files.iter().for_each(|(name, text)| site.write(name, text));
+    until_has("problems{kind=\"file_rejected\"} 0", || get(&site, 1, "/metrics"));
 }
 
 #[test]

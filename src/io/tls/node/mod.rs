@@ -83,6 +83,11 @@ impl NodeTls {
         self.state.as_ref().map(of).unwrap_or_default()
     }
 
+    /// Returns why peers refuse the certificate in use, apart from its dates. Takes no lock.
+    pub(crate) fn objection_of_peers(&self) -> Option<CredentialsError> {
+        self.state.as_ref()?.in_use.load().findings.objection_of_peers()
+    }
+
     /// Returns the reason why the files on disk are not in use, if any. Takes no lock.
     pub(crate) fn rejected(&self) -> Option<CredentialsError> {
         self.state.as_ref()?.rejected.load().as_deref().cloned()

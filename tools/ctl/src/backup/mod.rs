@@ -129,7 +129,12 @@ pub struct RestoreArgs {
 
 pub(super) fn restore(session: &mut Session, args: &RestoreArgs) -> Result<Done, CtlError> {
     let (mut manifest, path) = (Manifest::read(&args.dir)?, args.dir.join(KEYS));
-    let source = Source::open(&path)?;
+    let source = Source::open(&path).map_err(|error| {
+        // Drop the advice after the cause, which is meant for files from Redis.
+        let error = error.to_string();
+        let cause = error.split_once("; ").map_or(&*error, |(cause, _)| cause);
+        CtlError::Unfit(format!("{cause}; the backup is not intact"))
+    })?;
     if format!("{:016x}", source.checksum) != manifest.checksum {
         return Err(CtlError::file(
             &path,

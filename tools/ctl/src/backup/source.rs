@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use indicatif::ProgressBar;
 use tempfile::SpooledTempFile;
 
+use coracle::config::host_port;
+
 use super::redis::Server;
 use super::scan::Scan;
 use super::target::Target;
@@ -110,9 +112,15 @@ pub(super) struct Source {
 impl Source {
     /// Validates a file, or standard input for `-`.
     pub(super) fn open(path: &Path) -> Result<Self, CtlError> {
+        let unopened = |error| match path.to_str().filter(|it| host_port(it).is_some()) {
+            Some(address) => {
+                CtlError::file(path, format!("{error}; for a server, write redis://{address}"))
+            }
+            None => CtlError::file(path, error),
+        };
         let (name, mut file) = match stdio::is_dash(path) {
             true => (Path::new(stdio::STDIN), stdio::input()?),
-            false => (path, File::open(path).map_err(|error| CtlError::file(path, error))?),
+            false => (path, File::open(path).map_err(unopened)?),
         };
         let failed = |error| CtlError::file(name, error);
         let kind = file.metadata().map_err(failed)?.file_type();
