@@ -88,7 +88,7 @@ pub struct NodeHealth {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
-    /// It is running, and all its replicas are caught up.
+    /// It is running, and keeps up with the shards that have a leader.
     Up,
     /// It is running, but some of its replicas are not caught up.
     Behind,
@@ -137,6 +137,8 @@ pub fn assess(observation: &Observation) -> Health {
         (0..).zip(&each).filter(|(_, it)| states.contains(&it.state)).map(|(id, _)| id).collect()
     };
     let unavailable_shards = with(&[ShardState::Unavailable]);
+    let node = |id: &u64| node_health(*id, &network, &shards, &each, &problems);
+    let nodes = observation.members.keys().map(node).collect();
     let worst = problems.iter().map(|problem| problem.kind.impact()).max();
     let is_serving = unavailable_shards.is_empty() && network.witnesses().next().is_some();
     let mut health = Health {
@@ -146,11 +148,7 @@ pub fn assess(observation: &Observation) -> Health {
         failures_tolerated: shards.failures_tolerated(),
         unavailable_shards,
         under_replicated_shards: shards.under_replicated(),
-        nodes: observation
-            .members
-            .keys()
-            .map(|id| node_health(*id, &network, &shards, &each))
-            .collect(),
+        nodes,
         shards: each,
     };
     health.summary = health.summarize();
@@ -171,15 +169,20 @@ fn node_health(
     network: &Network<'_>,
     shards: &Shards<'_>,
     each: &[ShardHealth],
+    problems: &[Problem],
 ) -> NodeHealth {
+    use Kind::{NoContact, ReplicasBehind, ReplicasRecovering, ReplicasStopped};
+    let is_behind = problems.iter().filter(|it| it.nodes == [id]).any(|problem| {
+        matches!(problem.kind, NoContact | ReplicasBehind | ReplicasRecovering | ReplicasStopped)
+    });
     let report = network.witness(id);
     let (caught_up, replicas) = report.map(|_| shards.replicas_on(id)).unzip();
     let state = match report {
         Some(report) if report.has_withdrawn() || report.cores.iter().any(|core| core.is_hung) => {
             NodeState::Failed
         }
-        Some(_) if caught_up == replicas => NodeState::Up,
-        Some(_) => NodeState::Behind,
+        Some(_) if is_behind => NodeState::Behind,
+        Some(_) => NodeState::Up,
         None if network.is_waiting(id) => NodeState::Waiting,
         None if network.is_up(id) => NodeState::Connected,
         None if network.is_known() => NodeState::Down,

@@ -99,11 +99,14 @@ impl<'a> Shards<'a> {
         let Some(first) = self.groups.iter().find(|group| fails(group)) else { return Ok(()) };
         let left: BTreeSet<u64> = first.voters().filter(|it| !nodes.contains(it)).collect();
         let obstacles: Vec<_> = left.iter().filter_map(|node| first.obstacle(*node)).collect();
+        let up = || left.iter().copied().filter(|node| self.network.is_up(*node));
+        let mut pairs = up().flat_map(|a| up().map(move |b| (a, b)));
+        let unlinked = pairs.find(|(a, b)| !self.network.is_linked(*a, *b));
         let is_lasting = !first.is_quorum(|node| left.contains(&node));
         let cause = if is_lasting {
             "too few voters would be left".to_owned()
-        } else if obstacles.is_empty() {
-            format!("{} are not connected to each other", text::nodes(&left))
+        } else if let Some((a, b)) = unlinked {
+            format!("nodes {a} and {b} are not connected to each other")
         } else {
             obstacles.join(", and ")
         };

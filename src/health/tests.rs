@@ -294,6 +294,18 @@ fn a_refusal_to_stop_names_the_obstacle() {
 }
 
 #[test]
+fn a_node_is_not_called_behind_for_lack_of_a_leader() {
+    let states =
+        |world: World| Vec::from_iter(assess(&world.0).nodes.iter().map(|it| it.state.name()));
+    assert_eq!(states(World::of(3).down(2).down(3).leaderless()), ["up", "down", "down"]);
+    assert_eq!(states(World::of(3).cut(1, 3)), ["behind", "up", "behind"]);
+    assert_eq!(
+        states(World::of(3).in_state(2, State::Stopped).seen_from(2)),
+        ["connected", "failed", "connected"]
+    );
+}
+
+#[test]
 fn lag_is_summed_over_the_leaders() {
     let world =
         World::of(3).node(1, |it| it.lag = [(3, 40)].into()).node(2, |it| it.lag = [(3, 2)].into());

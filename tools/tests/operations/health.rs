@@ -132,7 +132,8 @@ fn certificates_are_reported_before_and_after_they_expire() {
     site.start(1, &flags(&site, 1));
     until_has("The certificate in node.crt on node 1 expired", || get(&site, 1, "/readyz"));
     // Node 2 still has its good certificate, and answers in place of node 1.
-    let mut both = site.own("coraclectl", &format!("health {tls} --admin"));
+    authority.issue(&site, "admin", site.host);
+    let mut both = site.own("coraclectl", &format!("health {} --admin", tls::flags("admin")));
     let both = both.arg(format!("{},{}", site.admin_address(1), site.admin_address(2)));
     assert_has(run(both).unwrap_err(), "the other side has expired).\n");
 

@@ -155,6 +155,7 @@ fn a_failed_link_is_reported_once_and_a_dead_node_is_no_failed_link() {
         .collect();
     for (id, node) in &mut cluster.nodes {
         if let Ok(heard) = &mut node.heard {
+            heard.status.cores[0].storage_failure = None;
             heard.members = down.iter().filter(|member| member.id != id.0).cloned().collect();
         }
     }
