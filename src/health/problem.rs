@@ -24,7 +24,7 @@ impl Status {
     }
 }
 
-/// What a problem means for one node's health checks.
+/// The effect of a problem on one node's health checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
@@ -43,9 +43,9 @@ pub struct Problem {
     pub kind: Kind,
     /// The nodes that have the problem.
     pub nodes: Vec<u64>,
-    /// What is wrong.
+    /// The description.
     pub text: String,
-    /// What to do.
+    /// The suggested action.
     pub advice: String,
 }
 

@@ -1,4 +1,4 @@
-//! What a node reports about itself. Nodes of different versions exchange reports as JSON, so every
+//! The health report of a node. Nodes of different versions exchange reports as JSON, so every
 //! field is optional and unknown fields are ignored.
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ pub struct Report {
     pub is_removed: bool,
     /// Whether it was drained, and so cannot become leader.
     pub is_drained: bool,
-    /// What it is waiting for, if it has not found a cluster yet.
+    /// The reason why it has not found a cluster yet, if it has not.
     pub waits_for: Option<String>,
     /// Its cores, in order.
     pub cores: Vec<CoreReport>,

@@ -21,7 +21,7 @@ pub(crate) struct Vitals {
     pub(crate) page: Option<String>,
 }
 
-/// Returns what the node knows of its cluster without asking other nodes.
+/// Returns an observation that has only this node's report.
 pub(super) fn observe_locally(node: &NodeHandle, sample: &Sample) -> Observation {
     let address = |member: &MemberStatus| {
         let record = &member.record;
