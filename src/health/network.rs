@@ -55,6 +55,11 @@ impl<'a> Network<'a> {
         self.is_up(node) && self.witness(node).is_none_or(is_hung)
     }
 
+    /// Returns whether `node` is up and has not closed its own connections.
+    pub(super) fn wants_links(&self, node: u64) -> bool {
+        self.is_up(node) && !self.witness(node).is_some_and(Report::has_withdrawn)
+    }
+
     /// Returns false if either node reports that it is not connected to the other.
     pub(super) fn is_linked(&self, a: u64, b: u64) -> bool {
         let link = |from, to| self.witness(from)?.links.get(&to);
@@ -111,9 +116,7 @@ impl<'a> Network<'a> {
     /// Returns the failed links, attributed to as few nodes as possible.
     fn failed_links(&self) -> Vec<Problem> {
         let members = self.observation.members.keys().copied();
-        let has_withdrawn = |node| self.witness(node).is_some_and(Report::has_withdrawn);
-        let mut nodes: BTreeSet<u64> =
-            members.filter(|it| self.is_up(*it) && !has_withdrawn(*it)).collect();
+        let mut nodes: BTreeSet<u64> = members.filter(|node| self.wants_links(*node)).collect();
         let mut found = Vec::new();
         loop {
             let cut_from =

@@ -98,17 +98,16 @@ impl<'a> Shards<'a> {
         };
         let Some(first) = self.groups.iter().find(|group| fails(group)) else { return Ok(()) };
         let left: BTreeSet<u64> = first.voters().filter(|it| !nodes.contains(it)).collect();
-        let obstacles: Vec<_> = left.iter().filter_map(|node| first.obstacle(*node)).collect();
-        let up = || left.iter().copied().filter(|node| self.network.is_up(*node));
+        let up = || left.iter().copied().filter(|node| self.network.wants_links(*node));
         let mut pairs = up().flat_map(|a| up().map(move |b| (a, b)));
         let unlinked = pairs.find(|(a, b)| !self.network.is_linked(*a, *b));
+        let unlinked = unlinked.map(|(a, b)| format!("nodes {a} and {b} are not connected"));
+        let obstacles =
+            unlinked.into_iter().chain(left.iter().filter_map(|it| first.obstacle(*it)));
         let is_lasting = !first.is_quorum(|node| left.contains(&node));
-        let cause = if is_lasting {
-            "too few voters would be left".to_owned()
-        } else if let Some((a, b)) = unlinked {
-            format!("nodes {a} and {b} are not connected to each other")
-        } else {
-            obstacles.join(", and ")
+        let cause = match is_lasting {
+            true => "too few voters would be left".to_owned(),
+            false => Vec::from_iter(obstacles).join(", and "),
         };
         let shards = text::shards(self.shards_where(fails));
         Err(Unsafe { reason: format!("writes would stop in {shards}: {cause}"), is_lasting })

@@ -278,6 +278,7 @@ fn a_refusal_to_stop_names_the_obstacle() {
     for (world, nodes, reason) in [
         (three().in_state(3, State::Behind), &[2][..], "shards 0-2: node 3 is behind"),
         (three().down(3), &[1], "shards 0-2: node 3 is down"),
+        (three().cut(2, 3).in_state(2, State::Stopped), &[1], "2: node 2 has stopped its replica"),
         (three(), &[1, 2], "shards 0-2: too few voters would be left"),
         (
             three().everywhere(|it| it.leader = Some(2)).cut(1, 3),

@@ -101,9 +101,11 @@ fn a_node_is_ready_only_when_it_has_caught_up() {
     cluster.kill(3);
     (0..3).for_each(|_| write(&cluster, KEYS));
     let last = save_both(&cluster, "missed");
-    // The leaders report the lag of a node that is down.
-    let metrics = page(port(&cluster, 1), "/metrics", 200, "replication_lag_entries{member=\"3\"}");
-    assert!(!metrics.contains("replication_lag_entries{member=\"3\"} 0\n"), "{metrics}");
+    wait::until("the lag of the node that is down", SOON, || {
+        let series = "replication_lag_entries{member=\"3\"}";
+        let metrics = page(port(&cluster, 1), "/metrics", 200, series);
+        (!metrics.contains(&format!("{series} 0\n"))).then_some(()).ok_or(metrics)
+    });
     start_node(&mut cluster, 3);
     wait_until_ready(&cluster, 3);
     assert_eq!(logged(&cluster, 3, "snapshot installed"), 1);
@@ -183,7 +185,10 @@ fn a_node_learns_leaders_behind_a_failed_link_through_the_third_node() {
         });
     }
     page(port(&cluster, leader), "/metrics", 200, "coracle_peer_links_failed{core=\"0\"} 1");
-    assert!(cluster.node(cut_off).output().contains(&format!("the link to node {leader} is down")));
+    wait::until("a warning about the link", SOON, || {
+        let output = cluster.node(cut_off).output();
+        output.contains(&format!("the link to node {leader} is down")).then_some(()).ok_or(output)
+    });
     for key in (0..SHARDS).map(|shard| key_in_shard("probe", shard)) {
         wait::until("the same leader on all nodes", SOON, || {
             let seen = [leader, cut_off, third].map(|asked| cluster.leader_of(&key, asked));

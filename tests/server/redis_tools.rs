@@ -62,7 +62,12 @@ fn redis_cli_follows_the_cluster() {
         let check =
             Command::new("redis-cli").args(["--cluster", "check", &address]).output().unwrap();
         let text = String::from_utf8_lossy(&check.stdout);
-        let counts = [1, 2, 3].map(|id| cli(id, &["cluster", "countkeysinslot", &slot]).unwrap());
+        let masters = (1..=3).filter(|id| {
+            let address = dev.address(*id).to_string();
+            text.lines().any(|line| line.starts_with("M: ") && line.ends_with(&address))
+        });
+        let count = |id| cli(id, &["cluster", "countkeysinslot", &slot]).unwrap();
+        let counts: Vec<_> = masters.map(count).collect();
         let has_one_owner = counts.iter().filter(|count| count.trim() != "0").count() == 1;
         let passes = check.status.success() && text.contains("[OK] 2 keys in") && has_one_owner;
         if passes { Ok(()) } else { Err(format!("{counts:?}\n{text}")) }

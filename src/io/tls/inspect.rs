@@ -68,8 +68,16 @@ impl Findings {
             (1..=chain.len()).map(|n| &chain[..n]).find(|part| as_server(part, &ca.store).is_ok())
         });
         // Without such a path, there is no telling which of them clients need. Public bundles often
-        // end in an expired root that they do not.
-        let validity = Validity::of(trusted.unwrap_or(&chain[..1]));
+        // end in an expired root that they do not. But a path also fails if one of its certificates
+        // expired before another was issued.
+        let has_expired_link = ca.filter(|_| tls.needs_ca()).is_some_and(|ca| {
+            let Err(Error::InvalidCertificate(cause)) = as_server(chain, &ca.store) else {
+                return false;
+            };
+            matches!(cause, Certificate::Expired | Certificate::ExpiredContext { .. })
+        });
+        let untrusted = if has_expired_link { chain } else { &chain[..1] };
+        let validity = Validity::of(trusted.unwrap_or(untrusted));
         let chain = trusted.unwrap_or(chain);
 
         let mut lasting = Vec::from_iter(flaw_of_chain(tls, chain, ca));

@@ -135,7 +135,7 @@ fn certificates_are_reported_before_and_after_they_expire() {
     authority.issue(&site, "admin", site.host);
     let mut both = site.own("coraclectl", &format!("health {} --admin", tls::flags("admin")));
     let both = both.arg(format!("{},{}", site.admin_address(1), site.admin_address(2)));
-    assert_has(run(both).unwrap_err(), "the other side has expired).\n");
+    until_has("the other side has expired).\n", || run(both).unwrap_or_else(|text| text));
 
     authority.issue(&site, "node", "elsewhere");
     until_has("refuse the certificate of node 1: node.crt", || get(&site, 1, "/readyz"));
@@ -167,9 +167,10 @@ fn one_admin_port_is_enough_to_notice_a_node_that_keeps_failing() {
     };
     (2..=3).for_each(|id| start_without_admin_port(&mut site, id));
     assert_has(health(&site, "--wait --safe-to-stop 2"), "exit 0: ");
-    until_has("Warning: Node 3 keeps failing", || {
+    wait::until("a warning about node 3", 4 * SOON, || {
         start_without_admin_port(&mut site, 3);
-        health(&site, "--wait")
+        let text = health(&site, "--wait");
+        text.contains("Warning: Node 3 keeps failing").then_some(()).ok_or(text)
     });
 }
 

@@ -214,6 +214,18 @@ fn a_file_that_no_port_needs_may_be_invalid() {
 }
 
 #[test]
+fn an_expired_intermediate_certificate_is_rejected() {
+    let (root, key) = (authority(2090), KeyPair::generate().unwrap());
+    let middle = Authority::signed_by(authority_params("middle", 2025), key, &root).unwrap();
+    let mut node = Node::start(&root.pem(), &good(&root, 2035), |_| {});
+    for issued in [2020, 2027] {
+        let [cert, key] = issue(&middle, HOSTS, [issued, 2040], &[]);
+        let rejected = node.replace(&[cert + &middle.pem(), key]);
+        assert!(rejected.unwrap().contains("has expired (at 2025"), "{issued}");
+    }
+}
+
+#[test]
 fn an_expired_root_at_the_end_of_a_public_bundle_is_ignored() {
     let (ca, old) = (authority(2090), authority(2025).pem());
     let bundle = |[cert, key]: Identity| [cert + &old, key];
