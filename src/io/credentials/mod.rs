@@ -8,6 +8,7 @@ mod watch;
 
 pub use error::CredentialsError;
 pub use secret::Secret;
+#[cfg(feature = "server")]
 pub(crate) use secret::sha256_hex;
 #[cfg(feature = "server")]
 pub use text::decode_text;
