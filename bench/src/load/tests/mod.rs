@@ -350,6 +350,9 @@ fn a_server_in_this_process_is_loaded_and_drawn() {
 
 #[test]
 fn a_server_with_tls_and_a_password_is_measured() {
+    // The profiler of another test would crash the process if it sampled the key exchange, whose
+    // assembly code it cannot unwind.
+    let _alone = crate::flame::ALONE.lock();
     let dir = tempfile::tempdir().unwrap();
     let (pem, password) = (dir.path().join("node.pem"), dir.path().join("password"));
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
