@@ -64,7 +64,7 @@ fn redis_cli_follows_the_cluster() {
         let text = String::from_utf8_lossy(&check.stdout);
         let masters = (1..=3).filter(|id| {
             let address = dev.address(*id).to_string();
-            text.lines().any(|line| line.starts_with("M: ") && line.ends_with(&address))
+            text.lines().any(|line| line.contains("M: ") && line.ends_with(&address))
         });
         let count = |id| cli(id, &["cluster", "countkeysinslot", &slot]).unwrap();
         let counts: Vec<_> = masters.map(count).collect();
