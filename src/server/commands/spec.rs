@@ -132,7 +132,6 @@ pub enum Sub {
     AclSetuser,
     AclDeluser,
     AclHelp,
-    AclLog,
 }
 
 /// A subcommand of a container command.

@@ -60,3 +60,8 @@ pub(super) fn log<E: Env>(cx: &mut Context<E>, args: Args<'_>) -> CommandResult 
     };
     cx.answer(|out| log.write(usize::try_from(count).unwrap_or(0), now_ms, out))
 }
+
+/// Returns whether a request with an `ACL` subcommand is `ACL LOG`.
+pub(super) fn is_log(args: Args<'_>) -> bool {
+    args[1].eq_ignore_ascii_case(b"log")
+}

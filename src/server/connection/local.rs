@@ -230,7 +230,7 @@ pub(super) fn subcommand<E: Env>(
             let name = cx.client.login.name();
             cx.answer(|out| out.text(&name))
         }
-        Sub::AclLog => denials::log(cx, args),
+        Sub::AclCat if denials::is_log(args) => denials::log(cx, args),
         Sub::AclCat => users::categories(cx, args),
         Sub::AclUsers | Sub::AclList | Sub::AclGetuser | Sub::AclDryrun => {
             users::read(cx, sub, args)

@@ -121,12 +121,14 @@ impl Drop for Transaction {
 }
 
 /// Returns whether the reply to a subcommand can be far longer than its request.
-fn is_listing(sub: Sub) -> bool {
+fn is_listing(sub: Sub, args: Args<'_>) -> bool {
     use Sub::*;
+    if sub == AclCat {
+        return super::denials::is_log(args);
+    }
     matches!(
         sub,
-        AclLog
-            | ClientList
+        ClientList
             | ClusterSlots
             | ClusterShards
             | ClusterNodes
@@ -243,7 +245,7 @@ impl Multi {
                 | Sub::MemoryUsage => {
                     return Err(CommandError::NotInTransaction(spec.name));
                 }
-                sub => self.queue_local(cx, args, is_listing(sub))?,
+                sub => self.queue_local(cx, args, is_listing(sub, args))?,
             },
             Handler::Once | Handler::Fan(_) => {
                 return Err(CommandError::NotInTransaction(spec.name));
