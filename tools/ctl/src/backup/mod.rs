@@ -133,7 +133,7 @@ pub(super) fn restore(session: &mut Session, args: &RestoreArgs) -> Result<Done,
         // Drop the advice after the cause, which is meant for files from Redis.
         let error = error.to_string();
         let cause = error.split_once("; ").map_or(&*error, |(cause, _)| cause);
-        CtlError::Unfit(format!("{cause}; the backup is not intact"))
+        CtlError::Unfit(format!("{cause}; the backup cannot be used"))
     })?;
     if format!("{:016x}", source.checksum) != manifest.checksum {
         return Err(CtlError::file(
