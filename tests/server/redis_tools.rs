@@ -77,7 +77,9 @@ fn redis_cli_follows_the_cluster() {
 #[test]
 fn redis_benchmark_ends_without_an_error() {
     let _alone = wait::alone();
-    let cluster = Cluster::start();
+    // redis-benchmark exits if a node becomes a leader during the run, so a busy machine must not
+    // cause an election.
+    let cluster = Cluster::start_with("--election-timeout-ms 5000 --failure-detector fixed");
     let port = cluster.address(1).port().to_string();
     let requests = wait::from_env("CORACLE_BENCHMARK_REQUESTS", 20_000).to_string();
     let arguments = "--cluster -t set,get,incr -r 10000 -d 128 -c 50 -q".split(' ');
