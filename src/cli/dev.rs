@@ -65,7 +65,10 @@ pub fn run(args: &Args, admin: &AdminOptions) -> Result<(), Box<dyn Error>> {
         // The nodes share the memory of this process.
         let limit = limits[node.id.0 as usize - 1].clone();
         limit.set_bytes(coracle::memory::default_limit(&node) / u64::from(args.nodes));
-        server::builder(node).admin_options(admin.clone()).memory_limit(limit)
+        server::builder(node)
+            .admin_options(admin.clone())
+            .before_serving(signals.on_serving())
+            .memory_limit(limit)
     })?;
     super::trim::start(limits)?;
     // Keep running if stdout is closed, as with `| head`.

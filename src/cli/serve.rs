@@ -282,13 +282,15 @@ pub fn run(
     let limit = MemoryLimit::new(maxmemory.unwrap_or_else(|| default_limit(&config)));
     let began = Instant::now();
     let (id, cores) = (config.id, config.cores);
-    let node: Node =
-        server::builder(config).admin_options(admin).memory_limit(limit.clone()).start()?;
+    let node: Node = server::builder(config)
+        .admin_options(admin)
+        .memory_limit(limit.clone())
+        .before_serving(signals.on_serving())
+        .start()?;
     tracing::info!("maxmemory is {} bytes", limit.bytes());
     trim::start(vec![limit])?;
     tracing::info!("node {id} serves on {cores} core(s)");
     restart::watch(node.handle(), signals.requester())?;
-    signals.drain_from_now_on();
     notify("READY=1");
     let request = signals.wait()?;
     if let Request::End(signal) = request {

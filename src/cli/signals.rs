@@ -2,8 +2,8 @@
 //!
 //! | signal arrives | effect |
 //! |---|---|
-//! | during startup | exit immediately, rather than wait for a long log to be read |
-//! | while the node runs | drain and stop |
+//! | before any core serves | exit immediately, rather than wait for a long log to be read |
+//! | once a core serves | finish starting, then drain and stop |
 //! | again during shutdown | exit immediately, rather than wait for an unresponsive disk |
 //!
 //! Exiting immediately is equivalent to a crash: no acknowledged write is lost.
@@ -63,9 +63,11 @@ impl StopSignals {
         Ok(Self { requests, own, awaited })
     }
 
-    /// Marks startup as complete, so that the next signal is delivered to [`StopSignals::wait`].
-    pub fn drain_from_now_on(&self) {
-        self.awaited.store(true, Ordering::SeqCst);
+    /// Returns a function to call before the node serves. The next signal after that call is
+    /// delivered to [`StopSignals::wait`].
+    pub fn on_serving(&self) -> impl Fn() + Send + Sync + 'static {
+        let awaited = self.awaited.clone();
+        move || awaited.store(true, Ordering::SeqCst)
     }
 
     /// Waits for a stop signal or an internal request.
@@ -73,7 +75,6 @@ impl StopSignals {
     /// # Errors
     /// Fails if signals can no longer be received.
     pub fn wait(&self) -> io::Result<Request> {
-        self.drain_from_now_on();
         self.requests.recv().map_err(io::Error::other)
     }
 

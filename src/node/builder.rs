@@ -57,6 +57,7 @@ impl Node {
             admin_options: AdminOptions::default(),
             memory_limit: None,
             detectors: None,
+            before_serving: None,
         }
     }
 }
@@ -72,6 +73,7 @@ pub struct NodeBuilder {
     admin_options: AdminOptions,
     memory_limit: Option<MemoryLimit>,
     detectors: Option<DetectorFactory>,
+    before_serving: Option<Box<dyn Fn() + Send + Sync>>,
 }
 
 impl NodeBuilder {
@@ -106,6 +108,14 @@ impl NodeBuilder {
         make: impl Fn(NodeId, Duration) -> Box<dyn FailureDetector> + Send + Sync + 'static,
     ) -> Self {
         self.detectors = Some(Arc::new(make));
+        self
+    }
+
+    /// Calls `notify` on each core just before it serves, which may be before
+    /// [`NodeBuilder::start`] returns.
+    #[doc(hidden)]
+    pub fn before_serving(mut self, notify: impl Fn() + Send + Sync + 'static) -> Self {
+        self.before_serving = Some(Box::new(notify));
         self
     }
 
@@ -191,6 +201,7 @@ impl NodeBuilder {
             memory_limit,
             detectors,
             service_metrics,
+            before_serving,
         } = self;
         let (security, client, service) = prepare(&config, admin.as_deref(), service)?;
         runtime::preflight::prepare(usize::from(config.cores), runtime::IO_MEMORY_BYTES)?;
@@ -221,6 +232,7 @@ impl NodeBuilder {
             machines,
             service,
             detectors,
+            before_serving,
             security,
             client,
             page,

@@ -51,6 +51,7 @@ pub(super) struct CoreStart {
     pub(super) recorded: (LayerMap, bool),
     pub(super) service: Option<Service>,
     pub(super) detectors: Option<DetectorFactory>,
+    pub(super) before_serving: Option<Box<dyn Fn() + Send + Sync>>,
     pub(super) security: Security,
     pub(super) client: ClientBuilder,
     /// The address at which other machines find the live page.
@@ -220,6 +221,7 @@ async fn run_core(
         Ok(opened) => opened,
         Err(error) => return drop(ready.send(Err(error))),
     };
+    shared.before_serving.iter().for_each(|notify| notify());
     drop(shared);
     opened.report_health_with(monitor::reporter(node));
     let (is_changed, (recorded, may_run)) = (layers.is_changed, oneshot::channel());
