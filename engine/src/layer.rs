@@ -21,16 +21,19 @@ pub enum Layer {
     LongEntries = 5,
     /// A compare-and-set register, created with `Register::new`.
     Register = 6,
+    /// Not a wrapper, but a mark that the innermost state machine keeps its state on disk.
+    Durable = 7,
 }
 
 impl Layer {
-    pub(crate) const ALL: [Self; 6] = [
+    pub(crate) const ALL: [Self; 7] = [
         Self::Sessions,
         Self::SessionsOverOldLog,
         Self::Timers,
         Self::TimersOverOldLog,
         Self::LongEntries,
         Self::Register,
+        Self::Durable,
     ];
 
     /// Returns true for `Sessions` and `SessionsOverOldLog`.
@@ -74,6 +77,7 @@ impl Layer {
             Self::TimersOverOldLog => "timers-over-old-log",
             Self::LongEntries => "long-entries",
             Self::Register => "register",
+            Self::Durable => "durable",
         }
     }
 }

@@ -11,6 +11,7 @@ mod batch;
 mod cancel;
 mod client;
 pub mod core;
+pub mod durable;
 pub mod env;
 mod error;
 pub mod hook;

@@ -1,0 +1,193 @@
+//! The interface of a state machine that keeps its state on disk.
+
+use std::error::Error as StdError;
+use std::{fmt, io};
+
+use bytes::{Bytes, BytesMut};
+
+use crate::state_machine::ChunkSink;
+use crate::{Apply, LogIndex};
+
+/// The state of one shard, kept in the application's own files.
+///
+/// The Raft log is its write-ahead log, so it needs no log of its own and need not flush after each
+/// write. Its methods run on threads beside the cores, one at a time, and may block.
+///
+/// Coracle calls [`apply`](Self::apply) for each entry of a batch, and then
+/// [`commit`](Self::commit). The one rule for the files is: **after a crash, they hold the state as
+/// of one of the commits, and not an earlier one than the last [`flush`](Self::flush) covered.**
+///
+/// An error or a panic stops the replica on this node, with the cause in its status. Other shards
+/// and other nodes continue. Only a panic in [`query`](Self::query) fails just that request. Report
+/// invalid input in the reply, because an error that depends on the entry would stop every replica.
+pub trait DurableMachine: Send + 'static {
+    /// Returns all records that [`commit`](Self::commit) has stored, in any order. Called once,
+    /// after opening. A new machine has none.
+    ///
+    /// The records tell Coracle the applied index, and only later entries are replayed.
+    ///
+    /// # Errors
+    /// The files cannot be read.
+    fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, MachineError>;
+
+    /// Applies one committed entry, and writes the proposer's reply into the empty `reply`. It must
+    /// be deterministic, and must see the effects of earlier entries of the same batch.
+    ///
+    /// # Errors
+    /// The files cannot be read or written.
+    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) -> Result<(), MachineError>;
+
+    /// Stores the changes since the last commit together with [`Commit::records`], **atomically**.
+    /// They need not be durable yet.
+    ///
+    /// # Errors
+    /// The files cannot be written.
+    fn commit(&mut self, commit: &Commit) -> Result<(), MachineError>;
+
+    /// Answers a read from the state as of the last commit, by writing into the empty `reply`.
+    ///
+    /// # Errors
+    /// The files cannot be read.
+    fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Result<(), MachineError>;
+
+    /// Makes all commits durable. Coracle then frees the log that they cover.
+    ///
+    /// # Errors
+    /// The files cannot be written. A failed flush is never retried.
+    fn flush(&mut self) -> Result<(), MachineError>;
+
+    /// Returns a view of the state as of the last commit, without the records. It is called only
+    /// when another replica needs the whole state, and should not copy the data.
+    ///
+    /// # Errors
+    /// The files cannot be read.
+    fn view(&mut self) -> Result<Box<dyn StateView>, MachineError>;
+
+    /// Removes all data and all records. Called before the first entry of a new machine, and before
+    /// the state of another replica is loaded.
+    ///
+    /// It need not be atomic, but the records must disappear first: a crash must not leave them
+    /// beside a part of the data.
+    ///
+    /// # Errors
+    /// The files cannot be written.
+    fn clear(&mut self) -> Result<(), MachineError>;
+
+    /// Adds a chunk that [`StateView::read`] wrote on another replica. The chunks come in order,
+    /// after [`clear`](Self::clear), and are followed by one [`commit`](Self::commit). They may be
+    /// stored before that commit, because a state without records is never used.
+    ///
+    /// # Errors
+    /// The files cannot be written, or the chunk is not in this machine's format.
+    fn load(&mut self, chunk: &[u8]) -> Result<(), MachineError>;
+
+    /// Returns the disk space of the files, which counts towards the node's disk budget. Called
+    /// after each batch, so it must be cheap.
+    fn disk_use(&self) -> DiskUse;
+
+    /// Returns [`Commit::applied`] of a commit that is known to be durable. A machine that flushes
+    /// on its own saves calls of [`flush`](Self::flush) by reporting it. The default is 0.
+    fn durable_index(&self) -> LogIndex {
+        LogIndex(0)
+    }
+}
+
+/// An unchanging view of a [`DurableMachine`]'s state, which stays valid while entries are applied.
+pub trait StateView: Send + Sync + 'static {
+    /// Writes the part of the state that starts at the position `from` into the empty `chunk`,
+    /// until [`ChunkSink::is_full`] returns true. Returns the position of the next part, or `None`
+    /// after the last one.
+    ///
+    /// The first position is empty, and the others are opaque to Coracle; a key works well. Each
+    /// position is read at least twice, in any order, and must give the same bytes every time.
+    ///
+    /// # Errors
+    /// The files cannot be read. This stops the replica.
+    fn read(&self, from: &[u8], chunk: &mut ChunkSink<'_>)
+    -> Result<Option<Vec<u8>>, MachineError>;
+}
+
+/// The end of a batch. See [`DurableMachine::commit`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Commit {
+    /// The index of the batch's last entry.
+    pub applied: LogIndex,
+    /// Changes to Coracle's own records, which hold the applied index, the membership, sessions and
+    /// timers. Store each value under its number, and remove the number if the value is `None`. A
+    /// number occurs at most once, and a value has at most 2 MiB.
+    pub records: Vec<(u64, Option<Vec<u8>>)>,
+}
+
+impl Commit {
+    /// Creates a commit, for example to test a state machine.
+    #[must_use]
+    pub fn new(applied: LogIndex, records: Vec<(u64, Option<Vec<u8>>)>) -> Self {
+        Self { applied, records }
+    }
+}
+
+/// The disk space that a [`DurableMachine`] needs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DiskUse {
+    /// The size of its files, in bytes. Machines that share files each report a part.
+    pub bytes: u64,
+    /// Further bytes to keep free, such as the room for a compaction. A core keeps the largest
+    /// reserve of its shards.
+    pub reserve_bytes: u64,
+}
+
+impl DiskUse {
+    /// Creates the report of a machine whose files take `bytes`, and that needs `reserve_bytes`
+    /// more from time to time.
+    #[must_use]
+    pub fn new(bytes: u64, reserve_bytes: u64) -> Self {
+        Self { bytes, reserve_bytes }
+    }
+}
+
+/// A failure of a [`DurableMachine`]. Any [`io::Error`] converts into one that is not damage.
+#[derive(Debug)]
+pub struct MachineError {
+    cause: Box<dyn StdError + Send + Sync>,
+    is_damage: bool,
+}
+
+impl MachineError {
+    /// Creates an error that leaves the files usable once the cause is removed, such as a full disk
+    /// or a missing permission.
+    pub fn failed(cause: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
+        Self { cause: cause.into(), is_damage: false }
+    }
+
+    /// Creates an error for files that are damaged, such as a wrong checksum. The next start of the
+    /// node sets them aside, and rebuilds the state from the other replicas.
+    pub fn damaged(cause: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
+        Self { cause: cause.into(), is_damage: true }
+    }
+
+    /// Returns true if the files are damaged.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        self.is_damage
+    }
+}
+
+impl fmt::Display for MachineError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.cause.fmt(f)
+    }
+}
+
+impl StdError for MachineError {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        self.cause.source()
+    }
+}
+
+impl From<io::Error> for MachineError {
+    fn from(error: io::Error) -> Self {
+        Self::failed(error)
+    }
+}

@@ -1,0 +1,59 @@
+//! What a core needs from its host in order to run durable state machines.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use super::contract::{DurableMachine, MachineError};
+use crate::ShardId;
+use crate::layers::Layer;
+
+/// Threads that run blocking jobs for a core.
+pub trait Workers: 'static {
+    /// Starts `job` on another thread, without blocking. A job that blocks should not delay others.
+    ///
+    /// A core has at most one job per shard, and a few per transfer. Jobs do not panic.
+    fn run(&self, job: Box<dyn FnOnce() + Send>);
+}
+
+/// The files of a node's durable state machines. The methods are called from [`Workers`].
+pub trait MachineFiles: Send + Sync + 'static {
+    /// Opens the state machine of a shard, which is empty if it has no files.
+    ///
+    /// # Errors
+    /// The core then fails to start. To have damaged files rebuilt instead, set them aside and
+    /// return an empty machine.
+    fn open(&self, shard: ShardId) -> Result<Box<dyn DurableMachine>, MachineError>;
+
+    /// Records that a shard's files are [damaged](MachineError::damaged), so that the next start
+    /// does not use them.
+    fn mark_damaged(&self, shard: ShardId);
+}
+
+/// The durable state machines of a core. See [`Core::open_durable`](crate::core::Core::open_durable).
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct DurableShards {
+    /// Opens the state machines.
+    pub files: Arc<dyn MachineFiles>,
+    /// Runs them.
+    pub workers: Rc<dyn Workers>,
+    /// The layers around each machine. Only sessions and timers are supported, in either form.
+    /// Sessions are always the outer layer.
+    pub layers: Vec<Layer>,
+    /// Like [`StateMachine::frees_space`](crate::StateMachine::frees_space). It runs on the core.
+    pub frees_space: fn(&[u8]) -> bool,
+}
+
+impl DurableShards {
+    /// Describes machines without layers, of which no payload frees space.
+    #[must_use]
+    pub fn new(files: Arc<dyn MachineFiles>, workers: Rc<dyn Workers>) -> Self {
+        Self { files, workers, layers: Vec::new(), frees_space: |_| false }
+    }
+}
+
+impl std::fmt::Debug for DurableShards {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("DurableShards").field("layers", &self.layers).finish_non_exhaustive()
+    }
+}

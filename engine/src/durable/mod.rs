@@ -1,0 +1,33 @@
+//! State machines that keep their state on disk, and run on threads beside the core.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `contract.rs` | what the application implements |
+//! | `host.rs` | what the node or the simulator provides: threads and files |
+//! | `stack.rs` | a machine inside its layers; the work of each job |
+//! | `records.rs` | the applied index, sessions and timers, stored with each batch |
+//! | `worker.rs` | the core's handle, which lends the stack to one job at a time |
+//! | `export.rs` | the whole state, served to a follower like a snapshot |
+//!
+//! # Checkpoints
+//! A machine's files are self-contained: they also hold the applied index, the membership and the
+//! state of the layers. A *checkpoint* is therefore a snapshot without chunks. It is written after
+//! the machine has made its index durable, and it frees the log as any snapshot does.
+//!
+//! # Starting
+//! | the machine is | result |
+//! |---|---|
+//! | at or after the checkpoint, and the log has its last entry | the later entries are replayed |
+//! | ahead of a log that was damaged | a new checkpoint replaces the log |
+//! | behind a snapshot from the leader | the interrupted installation is repeated |
+//! | behind the checkpoint, or empty | it has lost data, and is rebuilt from the log or the peers |
+//! | at an entry that this node's log never had | the core does not start |
+//!
+//! A machine applies only entries that are durable in the local log, so that a crash alone never
+//! leaves it ahead of the log.
+
+mod contract;
+mod host;
+
+pub use contract::{Commit, DiskUse, DurableMachine, MachineError, StateView};
+pub use host::{DurableShards, MachineFiles, Workers};
