@@ -1069,3 +1069,33 @@ pub const COMMIT_HINT_BYTES: usize = 256 << 10;
 
 /// Maximum spans that a core keeps for one trace: 3 MiB.
 pub const TRACE_SPANS_MAX: usize = 50_000;
+
+/// Bytes of entries, including overhead, at which a batch for a durable state machine is full.
+/// Larger batches save little, and delay the replies to their first entries.
+pub const JOB_ENTRY_BYTES: usize = 1 << 20;
+
+/// Maximum queries in one job of a durable state machine, so that reads from disk cannot hold back
+/// the shard's writes for long.
+pub const JOB_QUERIES_MAX: usize = 256;
+
+/// Bytes of replies after which a job leaves its remaining entries, or queries, to the next one.
+pub const JOB_REPLY_BYTES: usize = 4 << 20;
+
+/// Bytes of committed entries, including overhead, that may wait for a durable state machine before
+/// its leader refuses proposals.
+pub const MACHINE_BACKLOG_BYTES: usize = 16 << 20;
+
+/// Multiple of [`MACHINE_BACKLOG_BYTES`] at which a follower drops entries. It is above 1, so that
+/// a follower that is as fast as its leader drops none.
+pub const FOLLOWER_BACKLOG_FACTOR: usize = 4;
+
+/// Maximum shards of a core whose durable state is being offered to followers. Each holds on to old
+/// data, and a follower's core downloads no more than this at a time.
+pub const EXPORTS_MAX: usize = PULLS_MAX;
+
+/// Size in bytes below which the journal of a durable machine's layers is never replaced by a
+/// snapshot of them. Replaying this much at a start takes about a millisecond.
+pub const JOURNAL_COST_MIN: usize = 64 << 10;
+
+/// Maximum bytes of that journal which each batch rewrites, instead of adding a record.
+pub const JOURNAL_TAIL_BYTES_MAX: usize = 256;

@@ -112,6 +112,8 @@ pub(crate) struct Replica {
     /// Size of the entries stored since the commit index was last stored, including overhead.
     unhinted: usize,
     machine: Machine,
+    /// `None` if the state machine is in memory.
+    pub(crate) durable: Option<Box<durable::Durable>>,
     applied: LogIndex,
     lag: Lag,
     /// Entries from `applied + 1` on that were read back from the log.
@@ -166,6 +168,7 @@ impl Replica {
             halted: None,
             unhinted: 0,
             machine,
+            durable: None,
             applied,
             lag: Lag::default(),
             fetched: OnDemand::new(),
@@ -220,7 +223,7 @@ impl Replica {
         if self.restoring || self.raft.is_damaged() {
             return drop(answer.send(Err(self.redirect())));
         }
-        let _ = answer.send(self.ask(payload));
+        self.answer_now(payload, answer);
     }
 
     /// Passes one event to Raft, which records the resulting work in `ready`.
@@ -303,6 +306,7 @@ impl Replica {
     /// Starts a restore and returns the state machine, or `None` if a restore is already in
     /// progress.
     pub(crate) fn begin_restore(&mut self) -> Option<Machine> {
+        self.redirect_queued_queries();
         let again = std::mem::take(&mut self.refuses);
         (!std::mem::replace(&mut self.restoring, true) || again).then(|| self.machine.clone())
     }
@@ -315,6 +319,7 @@ impl Replica {
         self.applied = index;
         self.fetched.free();
         self.drop_restored(index);
+        self.skip_backlog(index);
     }
 
     /// Processes Raft's results for ReadIndex rounds.
@@ -359,7 +364,7 @@ impl Replica {
                 }
                 let Some(query) = queries.next() else { break };
                 match query {
-                    Query::State(payload, answer) => drop(answer.send(self.ask(&payload))),
+                    Query::State(payload, answer) => self.answer(&payload, answer),
                     Query::Status(answer) if self.raft.role() == Role::Leader => {
                         let _ = answer.send(Ok(self.status()));
                     }
@@ -370,19 +375,24 @@ impl Replica {
         }
     }
 
-    /// Runs a query on the state machine.
-    fn ask(&mut self, payload: &Bytes) -> Result<Bytes, QueryError> {
+    /// Like [`Replica::answer`], for a query that has not been counted against the limit yet.
+    fn answer_now(&mut self, payload: &Bytes, answer: QueryAnswer) {
+        match self.durable.as_ref().and_then(|_| self.too_many_reads()) {
+            Some(error) => drop(answer.send(Err(error))),
+            None => self.answer(payload, answer),
+        }
+    }
+
+    /// Runs a query on the state machine. A durable machine gets it with its next job.
+    fn answer(&mut self, payload: &Bytes, answer: QueryAnswer) {
+        if let Some(durable) = &mut self.durable {
+            self.reads_count += 1;
+            return durable.push_query(payload.clone(), answer);
+        }
         let scratch = &mut *self.scratch.replies.borrow_mut();
-        let Err(error) = self.machine.query(payload, scratch) else {
-            return Ok(take_reply(scratch));
-        };
+        let result = self.machine.query(payload, scratch).map(|()| take_reply(scratch));
         scratch.clear();
-        Err(match error {
-            Unanswered::Panicked(why) => QueryError::rejected(self.id, &why),
-            Unanswered::Stopped(stopped) => {
-                QueryError::Stopped { shard: self.id, reason: stopped.to_string() }
-            }
-        })
+        let _ = answer.send(result.map_err(|error| query_error(self.id, error)));
     }
 
     /// Returns the term in which the hook may be called: the current term, if this replica is
@@ -401,6 +411,9 @@ impl Replica {
     /// may not. This requires that all committed entries are applied, and that no other leader can
     /// exist before that time.
     pub(crate) fn answers_until(&self) -> Option<Duration> {
+        if self.durable.is_some() {
+            return None; // its queries may block
+        }
         let is_settled = self.raft.term_start().is_some_and(|start| start <= self.applied);
         if !is_settled || self.applied < self.raft.commit() || !self.has_state() {
             return None;
@@ -440,6 +453,9 @@ impl Replica {
         let runs = self.raft.take_unstored();
         if runs.is_empty() {
             return runs;
+        }
+        if let Some(durable) = &mut self.durable {
+            durable.note_appended(&runs);
         }
         self.unhinted += cost_of(&runs);
         if self.ready.hard_state.is_none() && self.unhinted >= COMMIT_HINT_BYTES {
@@ -508,6 +524,13 @@ impl Replica {
     }
 }
 
+fn query_error(shard: ShardId, error: Unanswered) -> QueryError {
+    match error {
+        Unanswered::Panicked(why) => QueryError::rejected(shard, &why),
+        Unanswered::Stopped(stopped) => QueryError::Stopped { shard, reason: stopped.to_string() },
+    }
+}
+
 /// Returns true if `newer` acknowledges everything that `older` does, to the same leader.
 fn supersedes(newer: &(NodeId, Message), older: &(NodeId, Message)) -> bool {
     let accepted = |(to, message): &(NodeId, Message)| match message {
@@ -526,6 +549,7 @@ mod admission;
 mod apply;
 mod bounded;
 mod bounded_reads;
+pub(crate) mod durable;
 mod halt;
 pub(crate) mod hook;
 mod lag;

@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use coracle_wal::{AlignedBuf, Recovery};
+use futures_util::future::join_all;
 
 use crate::answer::Answer;
 use crate::client::command::Command;
@@ -20,11 +21,12 @@ use crate::client::status::CoreCounters;
 use crate::core::admission::Admission;
 use crate::core::config::{CoreConfig, OpenError};
 use crate::core::drain::Drain;
+use crate::core::durable_start::DurableWorkers;
 use crate::core::event_queue::{Event, EventQueue};
 use crate::core::leader_balancer::LeaderBalancer;
 use crate::core::leader_hints::LeaderHints;
 use crate::core::log::CoreLog;
-use crate::core::machines::{CheckedOpenError, CoreLayers, Machines, TryMachine};
+use crate::core::machines::{self, CheckedOpenError, CoreLayers, Machines, TryMachine};
 use crate::core::membership::Membership;
 use crate::core::memory_guard::MemoryGuard;
 use crate::core::metrics::Meter;
@@ -38,6 +40,7 @@ use crate::core::snapshots::Snapshots;
 use crate::core::stall_detector::StallDetector;
 use crate::core::start::start_replicas;
 use crate::core::status::{self, Inspector};
+use crate::durable::{DurableShards, Worker};
 use crate::env::Env;
 use crate::layers::LayerMap;
 use crate::limits::{APPLY_TURN_MAX, EVENTS_PER_SHARD_OF_TURN, PREFETCHED_SHARDS};
@@ -46,6 +49,7 @@ use crate::log::{self, RUN_RECORDS_SINCE, Storage};
 use crate::prefetch::Depth;
 use crate::raft::{self, Envelope, Message};
 use crate::replica::Replica;
+use crate::replica::durable::JobDone;
 use crate::state_machine::machine::Machine;
 use crate::transport::cluster::Cluster;
 use crate::transport::connection::{PeerConnection, PeerEvent};
@@ -94,7 +98,8 @@ impl<E: Env> Core<E> {
         machines: &dyn Fn(ShardId) -> Box<dyn StateMachine>,
     ) -> Result<Self, OpenError> {
         let machines = |shard| Ok::<_, OpenError>(Machine::new(machines(shard)));
-        let mut core = Self::recover(env, disk, config, &machines, None).await?;
+        let mut core =
+            Self::recover(env, disk, config, &machines, None, &DurableWorkers::new()).await?;
         core.finish_open().await;
         Ok(core)
     }
@@ -112,10 +117,49 @@ impl<E: Env> Core<E> {
         factory: &TryMachine<'_>,
         recorded: &LayerMap,
     ) -> Result<(Self, CoreLayers), CheckedOpenError> {
-        let machines = Machines::new(&config, factory, recorded)?;
-        let take = |shard| machines.take(shard);
-        let mut core = Self::recover(env, disk, config, &take, Some(&machines.current)).await?;
+        let make = |shard| machines::make(factory, shard);
+        let machines = Machines::new(&config, &make, recorded)?;
+        Self::open_with(env, disk, config, machines, Some(recorded), &DurableWorkers::new()).await
+    }
+
+    /// Opens a core like [`Core::open_checked`], with state machines that keep their state on disk.
+    /// Without `recorded`, the layers are not checked.
+    ///
+    /// # Errors
+    /// [`CheckedOpenError`].
+    pub async fn open_durable(
+        env: E,
+        disk: E::Disk,
+        config: CoreConfig,
+        shards: &DurableShards,
+        recorded: Option<&LayerMap>,
+    ) -> Result<(Self, CoreLayers), CheckedOpenError> {
+        let host = Rc::new(shards.clone());
+        let worker = |shard| (shard, Worker::new(&host, shard, config.wal.log_id));
+        let workers: DurableWorkers = config.hosted_shards().map(worker).collect();
+        let make = |shard| Ok(workers[&shard].machine().clone());
+        let machines = Machines::new(&config, &make, recorded.unwrap_or(&LayerMap::default()))?;
+        let opened = join_all(workers.values().map(Worker::open)).await;
+        for (&shard, result) in workers.keys().zip(opened) {
+            result.map_err(|reason| CheckedOpenError::Factory { shard, reason })?;
+        }
+        Self::open_with(env, disk, config, machines, recorded, &workers).await
+    }
+
+    async fn open_with(
+        env: E,
+        disk: E::Disk,
+        config: CoreConfig,
+        machines: Machines<'_>,
+        recorded: Option<&LayerMap>,
+        workers: &DurableWorkers,
+    ) -> Result<(Self, CoreLayers), CheckedOpenError> {
+        let (take, layers) = (|shard| machines.take(shard), Some(&machines.current));
+        let mut core = Self::recover(env, disk, config, &take, layers, workers).await?;
         let checks = async {
+            if recorded.is_none() {
+                return Ok(());
+            }
             let (store, refused) = (&core.snapshots.store, &core.replicas.failed.refused);
             machines.check_data(&core.env, &core.log.storage, store, refused).await?;
             // The peer port is open by now, so of two nodes that start together at least one sees
@@ -127,6 +171,8 @@ impl<E: Env> Core<E> {
             return Err(error);
         }
         core.finish_open().await;
+        let nothing = LayerMap::default();
+        let recorded = recorded.unwrap_or(&nothing);
         let layers = machines.into_layers(&core.config, recorded, &core.replicas.failed.refused);
         Ok((core, layers))
     }
@@ -138,6 +184,7 @@ impl<E: Env> Core<E> {
         config: CoreConfig,
         machines: &dyn Fn(ShardId) -> Result<Machine, F>,
         layers: Option<&LayerMap>,
+        workers: &DurableWorkers,
     ) -> Result<Self, F> {
         // Take the mailbox first, so that senders get an answer even if the core fails to start.
         let mailbox = MailboxReceiver(config.mailboxes[usize::from(config.core.0)].clone());
@@ -148,7 +195,7 @@ impl<E: Env> Core<E> {
         let (wal, driver, recovery) = open::wal(&env, disk, &config, &store, &mut replay).await?;
         let disk_share = open::share_disk(&env, &config, &wal, &store).await;
         let (restored, mut found) =
-            open::restore_machines(&env, &config, &store, replay, machines).await?;
+            open::restore_machines(&env, &config, &store, replay, machines, workers).await?;
         let (core, address) = (config.core, config.peer_listen.clone());
         let listener = env.listen(&address).await;
         let listener = listener.map_err(|source| OpenError::Listen { core, address, source })?;
@@ -164,6 +211,12 @@ impl<E: Env> Core<E> {
         store.limit(disk_share.quota());
         let unreadable = std::mem::take(&mut started.unreadable);
         let snapshots = Snapshots::new(&env, &config.tiers, store, unreadable, &events, &manager);
+        for replica in &mut started.replicas {
+            if let Some(worker) = workers.get(&replica.id) {
+                replica.make_durable(worker.clone(), worker.progress().index);
+            }
+        }
+        workers.keys().for_each(|shard| snapshots.service.serve_export(*shard, None));
         let clients = ClientService::new(handle, config.cores, config.election_timeout, layers);
         manager.start(&env, listener, Some(snapshots.service.clone()), clients);
         if let Some(address) = config.join.clone().filter(|_| core == CoreId(0)) {
@@ -561,10 +614,27 @@ impl<E: Env> Core<E> {
                         log.note_snapshot(shard);
                     }
                 }
+                Some(Event::JobDone(done)) => self.on_job_done(*done),
+                Some(Event::ExportPrepared(shard)) => {
+                    replicas.running(*shard).into_iter().for_each(|slot| replicas.touch(slot));
+                }
                 None => break,
             }
         }
         false
+    }
+
+    fn on_job_done(&mut self, done: JobDone) {
+        let Some(slot) = self.replicas.slot_of(done.shard) else { return };
+        self.replicas.touch(slot);
+        let shard = &mut self.replicas[slot];
+        if let Some(view) = shard.end_job(done, &mut self.counters) {
+            self.snapshots.exports.on_view(shard, view, self.snapshots.store.cluster());
+        }
+        // Under load the next job starts before any tick, so this is the hook's only chance.
+        if shard.take_missed_hook() && shard.call_hook(self.env.now(), self.env.unix_ms()) {
+            self.counters.hook_calls += 1;
+        }
     }
 
     /// Prefetches a shard's log and metrics state, which an append uses, into the CPU cache.
@@ -589,7 +659,8 @@ impl<E: Env> Core<E> {
         if let Some(request) = self.replicas[slot].observe_leader(message) {
             self.peers.send(slot, from, request, &mut self.replicas, &mut self.counters);
         }
-        if self.log.accepts_message(&envelope.runs) {
+        let is_behind = self.replicas[slot].refuses_entries() && !envelope.runs.is_empty();
+        if self.log.accepts_message(&envelope.runs) && !is_behind {
             let Self { replicas, peers, counters, .. } = self;
             replicas.receive(slot, from, envelope, |shard| peers.send_messages(shard, counters));
         } else {
@@ -685,6 +756,9 @@ impl<E: Env> Core<E> {
                 shard.submit_reads(now);
             } else {
                 self.memory.submit(slot, shard, now, counters);
+            }
+            if shard.durable.is_some() {
+                self.snapshots.exports.visit(shard);
             }
             self.meter.proposed(shard, counters.proposals - before, now);
             self.peers.send_messages(shard, counters);
@@ -789,6 +863,10 @@ impl<E: Env> Core<E> {
             clock.now = self.env.now();
             clock.spent += clock.now.saturating_sub(began);
         }
+        if let Some(job) = shard.start_job() {
+            let done = self.events.report(Event::JobDone);
+            self.env.spawn(async move { done.send(job.await) });
+        }
         if has_more {
             self.replicas.touch(slot);
         }
@@ -820,7 +898,7 @@ impl<E: Env> Core<E> {
         let now = self.env.now();
         for _ in 0..self.snapshots.scheduler.count() {
             let Some(shard) = self.snapshots.scheduler.next() else { break };
-            let result = self.snapshots.begin(shard, now, &self.replicas, &mut self.counters);
+            let result = self.snapshots.begin(shard, now, &mut self.replicas, &mut self.counters);
             self.halt_on(result);
         }
     }
@@ -829,6 +907,7 @@ impl<E: Env> Core<E> {
     fn halt(&mut self, slot: usize, reason: &str) {
         self.replicas[slot].halt(reason);
         self.commands.local_reads.close(self.replicas[slot].id);
+        self.snapshots.exports.end(self.replicas[slot].id);
         self.update_schedules(slot, self.env.now());
         self.publisher.publish_halt(&self.replicas[slot], reason);
     }

@@ -11,6 +11,7 @@ use crate::limits::Limits;
 use crate::log::fetcher::LogRead;
 use crate::on_demand::give_back;
 use crate::raft::{Message, cost_of};
+use crate::replica::durable::JobDone;
 use crate::report::Report;
 use crate::signal::Signal;
 use crate::snapshot::installer::{Pulled, Restored};
@@ -35,6 +36,10 @@ pub(crate) enum Event {
     SnapshotPulled(Box<Pulled>),
     /// A state machine finished restoring a snapshot, or failed to.
     SnapshotRestored(Box<Restored>),
+    /// A job of a durable state machine has ended.
+    JobDone(Box<JobDone>),
+    /// The state of a durable machine is ready to be offered, or could not be read.
+    ExportPrepared(Box<ShardId>),
 }
 
 type NextShards<'a> = MapWhile<vec_deque::Iter<'a, Event>, fn(&Event) -> Option<ShardId>>;

@@ -29,6 +29,9 @@ use crate::{CoreId, ShardId, StateMachine};
 /// A fallible factory for the state machine of a shard.
 pub type TryMachine<'a> = dyn Fn(ShardId) -> Result<Box<dyn StateMachine>, String> + 'a;
 
+/// Returns the state machine of a shard, with its layers.
+pub(super) type MakeMachine<'a> = dyn Fn(ShardId) -> Result<Machine, CheckedOpenError> + 'a;
+
 /// Why [`Core::open_checked`](super::Core::open_checked) failed. The stored entries and snapshots
 /// are unchanged.
 #[derive(Debug, Error)]
@@ -50,7 +53,8 @@ pub enum CheckedOpenError {
         "the state machine of shard {shard} has {}, but {evidence}: use the same layers, in the \
          same order. To add sessions or timers to a shard that has data, use \
          `Sessions::over_old_log` or `Timers::over_old_log` (in Python, \
-         `sessions=\"over_old_log\"`). Layers cannot be removed: copy the data to a new cluster \
+         `sessions=\"over_old_log\"`). Layers cannot be removed, and a shard cannot \
+         change between memory and disk: copy the data to a new cluster \
          instead",
         stack::describe(.layers)
     )]
@@ -79,7 +83,7 @@ pub struct CoreLayers {
 
 /// The state machines of a core that is starting, and their layers.
 pub(super) struct Machines<'a> {
-    factory: &'a TryMachine<'a>,
+    factory: &'a MakeMachine<'a>,
     /// The machines that no replica has taken yet.
     made: RefCell<BTreeMap<ShardId, Machine>>,
     pub(super) current: LayerMap,
@@ -91,13 +95,13 @@ impl<'a> Machines<'a> {
     /// Creates the state machines, and compares their layers with the `recorded` ones.
     pub(super) fn new(
         config: &CoreConfig,
-        factory: &'a TryMachine<'a>,
+        factory: &'a MakeMachine<'a>,
         recorded: &LayerMap,
     ) -> Result<Self, CheckedOpenError> {
         let (mut made, mut current) = (BTreeMap::new(), LayerMap::default());
         let mut unrecorded = BTreeMap::new();
         for shard in config.hosted_shards() {
-            let machine = make(factory, shard)?;
+            let machine = factory(shard)?;
             let layers = machine.layers();
             match recorded.get(shard) {
                 Some(old) if !stack::can_replace(old, layers) => {
@@ -116,7 +120,7 @@ impl<'a> Machines<'a> {
     /// Returns a shard's state machine. A repeated call, which is needed after an unreadable
     /// snapshot, creates a new one.
     pub(super) fn take(&self, shard: ShardId) -> Result<Machine, CheckedOpenError> {
-        self.made.borrow_mut().remove(&shard).map_or_else(|| make(self.factory, shard), Ok)
+        self.made.borrow_mut().remove(&shard).map_or_else(|| (self.factory)(shard), Ok)
     }
 
     /// Returns the layers to record. `refused` has the shards that rejected their snapshots.
@@ -269,7 +273,7 @@ async fn first_entries<E: Env>(
     samples
 }
 
-fn make(factory: &TryMachine<'_>, shard: ShardId) -> Result<Machine, CheckedOpenError> {
+pub(super) fn make(factory: &TryMachine<'_>, shard: ShardId) -> Result<Machine, CheckedOpenError> {
     let (made, layers) = stack::observe(|| contain_panic(|| factory(shard)));
     match made.unwrap_or_else(|text| Err(format!("the factory panicked: {text}"))) {
         Ok(machine) => Ok(Machine::with_layers(machine, layers)),

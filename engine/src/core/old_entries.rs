@@ -38,7 +38,7 @@ impl<E: Env> OldEntries<'_, E> {
         let begun = self.env.now();
         let index = self.log.storage.index();
         let begins = |shard: &Replica| {
-            let first = shard.wants_log_read()?;
+            let first = shard.wants_log_read().filter(|_| shard.durable.is_none())?;
             index.shard(shard.id)?.runs.locate(first).map(|run| run.batch)
         };
         let Some(from) = self.replicas.iter().filter_map(begins).min() else { return };
@@ -111,6 +111,9 @@ impl<E: Env> OldEntries<'_, E> {
     /// A follower that has just installed a snapshot continues from the log, because under steady
     /// writes the next snapshot would be equally outdated on arrival.
     fn is_snapshot_cheaper(&self, shard: &Replica, to: NodeId, first: LogIndex) -> bool {
+        if shard.durable.is_some() {
+            return false; // its state is usually far larger than the log that is kept
+        }
         let Some(newest) = self.snapshots.store.newest(shard.id) else { return false };
         if newest.id.index < first || shard.raft.snapshot().is_none() {
             return false;

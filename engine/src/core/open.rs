@@ -7,6 +7,7 @@ use coracle_wal::{Disk, Driver, Recovery, Wal};
 
 use crate::client::command_queue::CommandQueue;
 use crate::core::config::{CoreConfig, OpenError};
+use crate::core::durable_start::{self, DurableWorkers};
 use crate::core::event_queue::EventQueue;
 use crate::core::start::{self, Restored};
 use crate::env::Env;
@@ -109,13 +110,17 @@ pub(super) async fn restore_machines<E: Env, F: From<OpenError>>(
     store: &SnapshotStore<E::Disk>,
     mut replay: log::Recovery,
     machines: &dyn Fn(ShardId) -> Result<Machine, F>,
+    workers: &DurableWorkers,
 ) -> Result<(BTreeMap<ShardId, Restored>, Recovered), F> {
     let core = config.core;
     // Restore before reconciling the log with the snapshots, so that a rejected snapshot leaves
     // the log unchanged.
     let mut restored = BTreeMap::new();
     for id in config.hosted_shards() {
-        let found = start::restore(env, store, id, machines(id)?).await;
+        let found = match workers.get(&id) {
+            Some(worker) => durable_start::restore(store, worker).await,
+            None => start::restore(env, store, id, machines(id)?).await,
+        };
         let found = found.map_err(|source| OpenError::Snapshots { core, source })?;
         if let Restored::Refused { .. } = found {
             replay.leave(id);
@@ -123,12 +128,21 @@ pub(super) async fn restore_machines<E: Env, F: From<OpenError>>(
         restored.insert(id, found);
     }
     let newest = |id: ShardId| {
+        // The files of a durable machine stand in for a snapshot at its last entry.
+        let progress = workers.get(&id).map(|worker| worker.progress());
+        if let Some(progress) = progress.filter(|progress| progress.index.0 > 0) {
+            return Some((id, (progress.index, progress.term)));
+        }
         let manifest = store.newest(id)?;
         Some((id, (manifest.id.index, manifest.id.term)))
     };
     let recovered = replay
         .finish(&config.hosted_shards().filter_map(newest).collect())
         .map_err(|source| OpenError::Replay { core, source })?;
+    for (worker, found) in workers.values().zip(restored.values_mut()) {
+        let covered = durable_start::cover(store, worker, found, &recovered).await;
+        covered.map_err(|source| OpenError::Snapshots { core, source })?;
+    }
     Ok((restored, recovered))
 }
 

@@ -15,6 +15,7 @@ use crate::client::events::ClusterEvent;
 use crate::client::status::CoreCounters;
 use crate::core::catch_up::CatchUps;
 use crate::core::event_queue::{Event, EventQueue};
+use crate::core::exports::Exports;
 use crate::core::publisher::Publisher;
 use crate::core::replicas::{Halt, ReplicaSet};
 use crate::env::Env;
@@ -26,6 +27,7 @@ use crate::log::config::TierConfig;
 use crate::log::fetcher::LogFetcher;
 use crate::log::maintenance::LogMaintenance;
 use crate::log::{self, Index, ShardState};
+use crate::raft::membership::Configuration;
 use crate::raft::{self, Role};
 use crate::replica::Replica;
 use crate::snapshot::installer::{self, Pulled, RestoreError, Restored, SnapshotInstaller};
@@ -48,6 +50,7 @@ pub(super) struct Snapshots<E: Env> {
     pub(super) installer: SnapshotInstaller,
     /// Serves snapshots to peers.
     pub(super) service: Rc<SnapshotService<E::Disk>>,
+    pub(super) exports: Exports<E>,
     catch_ups: CatchUps,
     /// Snapshots that could not be restored at startup. Each is deleted once its shard continues
     /// without it.
@@ -75,11 +78,14 @@ impl<E: Env> Snapshots<E> {
     ) -> Self {
         let budget = |rate| Rc::new(TransferBudget::new(rate, burst(rate)));
         let transfers = budget(tiers.transfer_bytes_per_s);
+        let service =
+            SnapshotService::new(store.clone(), transfers.clone(), ServeLimits::default());
         Self {
             env: env.clone(),
             events: events.clone(),
             manager: manager.clone(),
-            service: SnapshotService::new(store.clone(), transfers.clone(), ServeLimits::default()),
+            exports: Exports::new(env, events, &service),
+            service,
             store,
             scheduler: SnapshotScheduler::default(),
             installer: SnapshotInstaller::default(),
@@ -121,6 +127,7 @@ impl<E: Env> Snapshots<E> {
         log_failure: Option<String>,
         replicas: &ReplicaSet<E>,
     ) {
+        replicas.slot_of(shard).into_iter().for_each(|slot| replicas[slot].request_flush());
         let refusal = match replicas.slot_of(shard) {
             _ if log_failure.is_some() => log_failure.map(SnapshotRequestError::StorageFailed),
             Some(slot) => replicas[slot]
@@ -139,7 +146,7 @@ impl<E: Env> Snapshots<E> {
         &mut self,
         shard: ShardId,
         now: Duration,
-        replicas: &ReplicaSet<E>,
+        replicas: &mut ReplicaSet<E>,
         counters: &mut CoreCounters,
     ) -> Result<(), Halt> {
         let Some(slot) = replicas.slot_of(shard) else { return Ok(()) };
@@ -151,7 +158,13 @@ impl<E: Env> Snapshots<E> {
             return Ok(());
         }
         let newest = self.store.newest(shard).map(|manifest| manifest.id.index);
-        let index = replica.applied();
+        let Some(index) = replica.snapshot_index(newest.unwrap_or_default()) else {
+            if !replica.has_job() {
+                replicas.touch(slot); // the visit starts the flush
+            }
+            self.scheduler.postpone(shard);
+            return Ok(());
+        };
         if newest == Some(index) || index == LogIndex(0) {
             self.scheduler.already(shard, index);
             return Ok(());
@@ -169,6 +182,10 @@ impl<E: Env> Snapshots<E> {
         if !replica.raft.is_term_durable(term) {
             sometimes!(snapshot_before_term_durable);
             self.scheduler.postpone(shard);
+            return Ok(());
+        }
+        if replica.durable.is_some() {
+            self.begin_checkpoint(SnapshotId { shard, index, term }, configuration);
             return Ok(());
         }
         let abandoned = |stopped: Stopped| Err(SnapshotError::Abandoned(stopped.to_string()));
@@ -213,6 +230,16 @@ impl<E: Env> Snapshots<E> {
             }
         }
         Ok(())
+    }
+
+    /// Starts the checkpoint of a durable state machine that is flushed up to `id`.
+    fn begin_checkpoint(&mut self, id: SnapshotId, configuration: Configuration) {
+        self.scheduler.begin(id);
+        let (store, done) = (self.store.clone(), self.events.report(Event::SnapshotTaken));
+        self.env.spawn(async move {
+            let result = scheduler::checkpoint(&store, id, configuration).await;
+            done.send(Taken { id, result: result.map_err(TakeError::from) });
+        });
     }
 
     /// Counts a failed snapshot, which leaves the log uncompacted. Logs each reason only once,
@@ -369,6 +396,9 @@ impl<E: Env> Snapshots<E> {
     /// Pins the snapshots that were offered to followers. Withdraws offers of deleted snapshots, so
     /// that the newest is offered next.
     pub(super) fn pin_offered(&mut self, replica: &mut Replica) {
+        if replica.durable.is_some() {
+            return; // it offers exports instead
+        }
         let (id, raft) = (replica.id, &mut replica.raft);
         let offered: Vec<(NodeId, LogIndex)> = raft.offered().collect();
         let pins = &mut self.offered;
@@ -490,8 +520,12 @@ impl<E: Env> Snapshots<E> {
             self.installer.restoring(manifest.id);
             let (env, store) = (self.env.clone(), self.store.clone());
             let done = self.events.report(Event::SnapshotRestored);
+            let worker = replica.durable.as_ref().map(|durable| durable.worker.clone());
             self.env.spawn(async move {
-                let result = installer::restore(&env, &store, &manifest, &machine).await;
+                let result = match worker {
+                    Some(worker) => worker.restore(&store, &manifest).await,
+                    None => installer::restore(&env, &store, &manifest, &machine).await,
+                };
                 done.send(Restored { manifest, result });
             });
         }
@@ -596,7 +630,7 @@ impl<E: Env> Snapshots<E> {
         // Writes accepted on a full disk shrink the state, but only the next snapshot frees the
         // space.
         let frees_space = maintenance.refuses() && grown > 0 && age >= DISK_FULL_SNAPSHOT_PAUSE;
-        let state = ShardState {
+        let mut state = ShardState {
             applied: shard.applied(),
             snapshot,
             snapshot_bytes,
@@ -608,6 +642,19 @@ impl<E: Env> Snapshots<E> {
             rewriting: maintenance.is_rewriting(id),
             given_up: shard.raft.is_damaged(),
         };
+        if let Some(durable) = &shard.durable {
+            // A snapshot from the leader is a second copy of the data until a checkpoint replaces it.
+            let newest = self.store.newest(id).filter(|newest| !newest.chunks.is_empty());
+            state.snapshot_due |= newest.is_some_and(|copy| copy.id.index < shard.applied());
+            let reserve = durable.worker.status().disk.reserve_bytes;
+            state.next_snapshot_bytes = if never { 0 } else { least + grown + reserve };
+            state.pins.extend(
+                self.exports
+                    .first_needed(id)
+                    .filter(|_| is_preparing(shard))
+                    .map(log::Pin::catching_up),
+            );
+        }
         // Do not offer an outdated snapshot: a new one is cheaper to fetch than this one plus the
         // log that follows it.
         let outdated = tiers.is_outdated(grown, snapshot_bytes) && shard.applied() > snapshot;
@@ -641,6 +688,11 @@ impl<E: Env> Snapshots<E> {
         });
         slow.chain(offered).collect()
     }
+}
+
+/// Returns true if a replica's export is not offered yet. Afterwards, the offer pins the log.
+fn is_preparing(replica: &Replica) -> bool {
+    replica.raft.offered().next().is_none()
 }
 
 /// Returns the burst size of a bandwidth budget.

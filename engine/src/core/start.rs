@@ -52,6 +52,7 @@ pub(super) async fn start_replicas<E: Env, F: From<OpenError>>(
     for (id, restored) in restored {
         let log = recovered.shards.remove(&id).or_else(|| Some(Err(missing_records(id, damaged?))));
         let hard_state = log.as_ref().and_then(|log| log.as_ref().ok()).map(|found| found.recorded);
+        let mut cause = None;
         let (machine, snapshot) = match (restored, hard_state) {
             (Restored::Intact(machine, snapshot), _) => {
                 // An earlier process may have kept older snapshots for peers, or failed to
@@ -79,6 +80,7 @@ pub(super) async fn start_replicas<E: Env, F: From<OpenError>>(
             ) => {
                 tracing::error!(%core, shard = %id, "{} can't be restored: {reason}", snapshot.id);
                 started.unreadable.insert(id, snapshot.id);
+                cause = snapshot.chunks.is_empty().then_some(reason);
                 (machines(id)?, None)
             }
         };
@@ -86,6 +88,8 @@ pub(super) async fn start_replicas<E: Env, F: From<OpenError>>(
         let found = classify(id, log, newest, started.unreadable.get(&id).copied());
         started.hard_states.extend(found.hard_state().map(|hard_state| (id, hard_state)));
         if let ShardData::Damaged { hard_state, reason } = &found {
+            // For a durable state machine, the problem is in its files and not in the checkpoint.
+            let reason = cause.as_ref().unwrap_or(reason);
             recovered.memory.reset(id);
             if config.members.len() == 1 {
                 // There are no peers to recover from.
@@ -186,22 +190,34 @@ pub(super) async fn restore<E: Env>(
     machine: Machine,
 ) -> Result<Restored, snapshot::OpenError> {
     let Some(snapshot) = store.newest(shard) else { return Ok(Restored::Intact(machine, None)) };
-    Ok(match installer::restore(env, store, &snapshot, &machine).await {
-        Ok(()) => Restored::Intact(machine, Some(snapshot)),
-        Err(RestoreError::Machine(refusal)) => {
-            Restored::Refused { reason: refused(snapshot.id, &refusal), snapshot }
-        }
-        Err(RestoreError::Stopped(stopped)) => {
-            Restored::Refused { reason: stopped.to_string(), snapshot }
-        }
-        Err(RestoreError::Store(ReadError::Io { file, kind, message, .. })) => {
-            let (what, source) = (file.to_string(), io::Error::new(kind, &*message));
-            return Err(snapshot::OpenError { action: "reading", what, source });
-        }
-        Err(RestoreError::Store(error)) => {
-            Restored::Unreadable { reason: error.to_string(), snapshot }
-        }
-    })
+    let result = installer::restore(env, store, &snapshot, &machine).await;
+    Restored::of(machine, snapshot, result)
+}
+
+impl Restored {
+    /// Interprets the result of restoring `machine` from `snapshot`.
+    pub(super) fn of(
+        machine: Machine,
+        snapshot: Rc<Manifest>,
+        result: Result<(), RestoreError>,
+    ) -> Result<Self, snapshot::OpenError> {
+        Ok(match result {
+            Ok(()) => Restored::Intact(machine, Some(snapshot)),
+            Err(RestoreError::Machine(refusal)) => {
+                Restored::Refused { reason: refused(snapshot.id, &refusal), snapshot }
+            }
+            Err(RestoreError::Stopped(stopped)) => {
+                Restored::Refused { reason: stopped.to_string(), snapshot }
+            }
+            Err(RestoreError::Store(ReadError::Io { file, kind, message, .. })) => {
+                let (what, source) = (file.to_string(), io::Error::new(kind, &*message));
+                return Err(snapshot::OpenError { action: "reading", what, source });
+            }
+            Err(RestoreError::Store(error)) => {
+                Restored::Unreadable { reason: error.to_string(), snapshot }
+            }
+        })
+    }
 }
 
 /// Returns the error for a shard that has no records in a damaged log. Its records may have been in

@@ -115,7 +115,7 @@ pub struct Commit {
     pub applied: LogIndex,
     /// Changes to Coracle's own records, which hold the applied index, the membership, sessions and
     /// timers. Store each value under its number, and remove the number if the value is `None`. A
-    /// number occurs at most once, and a value has at most 2 MiB.
+    /// number occurs at most once, and a value has at most about 2 MiB.
     pub records: Vec<(u64, Option<Vec<u8>>)>,
 }
 

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `contract.rs` | what the application implements |
 //! | `host.rs` | what the node or the simulator provides: threads and files |
-//! | `stack.rs` | a machine inside its layers; the work of each job |
+//! | `layered.rs`, `stack.rs` | a machine inside its layers; the work of each job |
 //! | `records.rs` | the applied index, sessions and timers, stored with each batch |
 //! | `worker.rs` | the core's handle, which lends the stack to one job at a time |
 //! | `export.rs` | the whole state, served to a follower like a snapshot |
@@ -27,7 +27,18 @@
 //! leaves it ahead of the log.
 
 mod contract;
+mod export;
 mod host;
+mod layered;
+mod records;
+mod stack;
+#[cfg(test)]
+mod tests;
+mod worker;
 
 pub use contract::{Commit, DiskUse, DurableMachine, MachineError, StateView};
+pub(crate) use export::{Export, Frozen};
 pub use host::{DurableShards, MachineFiles, Workers};
+pub(crate) use records::Progress;
+pub(crate) use stack::{Job, Outcome};
+pub(crate) use worker::Worker;

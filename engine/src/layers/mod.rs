@@ -16,7 +16,7 @@ pub(crate) mod stack;
 #[cfg(test)]
 pub(crate) mod testing;
 pub mod timers;
-mod varint;
+pub(crate) mod varint;
 
 pub use crate::layer::Layer;
 pub use map::{LayerMap, LayerRun};

@@ -3,8 +3,8 @@
 //! A snapshot starts with the layer's [`Section`], in chunks of its own. The inner machine's chunks
 //! follow unchanged.
 
-use std::cell::Cell;
-use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::layers::section::{Section, SectionReader, SectionWriter, damaged};
 use crate::layers::stack;
@@ -18,7 +18,7 @@ pub(super) struct Snapshots<S: Section> {
     is_optional: bool,
     restoring: Restoring<S>,
     /// Number of restores so far. A snapshot stream created at an earlier count fails.
-    restores: Rc<Cell<u64>>,
+    restores: Arc<AtomicU64>,
 }
 
 /// The progress of a restore.
@@ -38,7 +38,7 @@ impl<S: Section> Snapshots<S> {
     /// also omitted from new snapshots while the layer's state is empty, so that nodes without the
     /// layer can read them.
     pub(super) fn new(is_optional: bool) -> Self {
-        let restores = Rc::default();
+        let restores = Arc::default();
         stack::register(S::MAGIC, is_optional, &restores);
         Self { is_optional, restoring: Restoring::No, restores }
     }
@@ -55,7 +55,7 @@ impl<S: Section> Snapshots<S> {
         }
         let outer = Some(SectionWriter::new(outer));
         let restores = self.restores.clone();
-        let begun_at = restores.get();
+        let begun_at = restores.load(Ordering::Relaxed);
         Ok(Box::new(Stream { outer, inner, restores, begun_at }))
     }
 
@@ -72,7 +72,7 @@ impl<S: Section> Snapshots<S> {
         };
         match part {
             Restore::Begin => {
-                self.restores.set(self.restores.get() + 1);
+                self.restores.fetch_add(1, Ordering::Relaxed);
                 self.restoring = Restoring::Begun;
                 *outer = S::default();
                 inner.restore(part)
@@ -113,13 +113,13 @@ impl<S: Section> Snapshots<S> {
 struct Stream {
     outer: Option<SectionWriter>,
     inner: Box<dyn SnapshotStream>,
-    restores: Rc<Cell<u64>>,
+    restores: Arc<AtomicU64>,
     begun_at: u64,
 }
 
 impl SnapshotStream for Stream {
     fn fill(&mut self, chunk: &mut ChunkSink<'_>) -> Result<bool, SnapshotError> {
-        if self.restores.get() != self.begun_at {
+        if self.restores.load(Ordering::Relaxed) != self.begun_at {
             return Err(SnapshotError::Abandoned("another state was restored".to_owned()));
         }
         match &mut self.outer {

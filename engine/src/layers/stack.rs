@@ -4,8 +4,9 @@
 //! constructed, and `observe` collects them while the factory runs. A `StateMachine` method would
 //! not work, because an application's wrapper that does not forward it would hide the inner layers.
 
-use std::cell::{Cell, RefCell};
-use std::rc::{Rc, Weak};
+use std::cell::RefCell;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 
@@ -93,7 +94,7 @@ pub(crate) fn why_dropped(layer: Layer) -> &'static str {
 }
 
 /// A constructed layer, and a weak reference that shows whether it still exists.
-type Constructed = (Layer, Weak<Cell<u64>>);
+type Constructed = (Layer, Weak<AtomicU64>);
 
 thread_local! {
     /// The layers constructed so far on this thread. `Some` only while [`observe`] runs.
@@ -102,7 +103,7 @@ thread_local! {
 
 /// Registers a newly constructed layer. The layer owns `alive`, so a weak reference to it shows
 /// whether the layer still exists.
-pub(super) fn register(magic: &[u8], passes_through: bool, alive: &Rc<Cell<u64>>) {
+pub(super) fn register(magic: &[u8], passes_through: bool, alive: &Arc<AtomicU64>) {
     let layer = match Layer::of_magic(magic) {
         Some(Layer::Sessions) if passes_through => Layer::SessionsOverOldLog,
         Some(Layer::Timers) if passes_through => Layer::TimersOverOldLog,
@@ -111,7 +112,7 @@ pub(super) fn register(magic: &[u8], passes_through: bool, alive: &Rc<Cell<u64>>
     };
     CONSTRUCTED.with_borrow_mut(|all| {
         if let Some(all) = all {
-            all.push((layer, Rc::downgrade(alive)));
+            all.push((layer, Arc::downgrade(alive)));
         }
     });
 }

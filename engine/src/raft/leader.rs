@@ -676,8 +676,27 @@ impl Raft {
     #[must_use]
     pub fn is_offer_awaited(&self) -> bool {
         let waits = |peer: &Peer| peer.progress.state == State::Snapshot { offer: None };
-        self.offers_held
+        (self.offers_held || self.offers_only_exports)
             && self.led_peers().iter().any(|peer| waits(peer) && self.is_responsive(peer))
+    }
+
+    /// Stops offering this replica's snapshots, because they hold no data. Followers that need one
+    /// wait for [`Raft::offer_export`] instead.
+    pub(crate) fn offer_only_exports(&mut self) {
+        self.offers_only_exports = true;
+    }
+
+    /// Offers the state after the entry at `index` to the responsive followers that wait for an
+    /// offer. The log must have the later entries.
+    pub(crate) fn offer_export(&mut self, index: LogIndex, term: Term, ready: &mut Ready) {
+        for slot in 0..self.led_peers().len() {
+            let peer = &self.peers[slot];
+            if self.is_responsive(peer) && peer.progress.state == (State::Snapshot { offer: None })
+            {
+                self.peers[slot].progress.state = State::Snapshot { offer: Some((index, term)) };
+                self.send_offer(slot, ready);
+            }
+        }
     }
 
     /// Offers a snapshot to a follower that needs compacted entries.
@@ -722,7 +741,7 @@ impl Raft {
     /// Returns the snapshot to use for new offers, if any.
     fn offerable(&self) -> Option<(LogIndex, Term)> {
         sometimes!(snapshot_offer_held, self.offers_held);
-        self.snapshot.filter(|_| !self.offers_held)
+        self.snapshot.filter(|_| !self.offers_held && !self.offers_only_exports)
     }
 
     fn send_offer(&self, slot: usize, ready: &mut Ready) {

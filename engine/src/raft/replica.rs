@@ -80,6 +80,8 @@ pub struct Raft {
     /// Whether snapshot offers to followers are delayed until a newer snapshot exists. See
     /// [`Raft::hold_offers`].
     pub(super) offers_held: bool,
+    /// Whether snapshots hold no data, so that only [`Raft::offer_export`] makes offers.
+    pub(super) offers_only_exports: bool,
     pub(super) recovery: Recovery,
     pub(super) lease: Lease,
     pub(super) quiescence: Quiescence,
@@ -214,6 +216,7 @@ impl Raft {
             term_start: LogIndex(0),
             snapshot: None,
             offers_held: false,
+            offers_only_exports: false,
             recovery: Recovery::new(&config, voting_status, now),
             lease: Lease::new(&config, now),
             quiescence: Quiescence::default(),

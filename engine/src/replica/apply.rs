@@ -44,7 +44,8 @@ impl Replica {
         }
         assert!(self.applied <= commit, "applied {} > commit {commit}", self.applied);
         let last = commit.min(LogIndex(self.applied.0 + self.limits.entries_per_turn_max));
-        if self.applied < last {
+        let is_in_memory = self.durable.is_none(); // a durable machine gets its entries in jobs
+        if self.applied < last && is_in_memory {
             // Each turn applies at least one entry, so a single entry needs no time limit.
             let is_single = self.applied.next() == last;
             let mut pace = if is_single { Pace::unlimited() } else { Pace::new(&now, share) };
@@ -55,6 +56,9 @@ impl Replica {
         self.answer_reads(counters);
         self.answer_fresh(counters);
         sometimes!(entries_left_over, self.applied < commit);
+        if !is_in_memory {
+            return false;
+        }
         // If a snapshot in progress is blocking entries, its progress event schedules the next
         // turn.
         self.applied < commit && !self.lacks_next() && !self.machine.is_snapshot_behind()
@@ -67,7 +71,7 @@ impl Replica {
         let scratch = self.scratch.clone();
         let scratch = &mut *scratch.replies.borrow_mut();
         while self.applied < last
-            && let Some(run) = self.next_run(last)
+            && let Some(run) = self.run_at(self.applied.next(), last)
             && self.apply_run(&run, pace, scratch)
         {}
         scratch.clear();
@@ -78,9 +82,9 @@ impl Replica {
         }
     }
 
-    /// Returns the next entries to apply, up to `last`.
-    fn next_run(&self, last: LogIndex) -> Option<EntryRun> {
-        let (log, next) = (self.raft.log(), self.applied.next());
+    /// Returns the entries to apply that start at `next`, up to `last`.
+    pub(super) fn run_at(&self, next: LogIndex, last: LogIndex) -> Option<EntryRun> {
+        let log = self.raft.log();
         if next >= log.first_in_memory() {
             return log.runs(next, last).next();
         }
@@ -178,7 +182,9 @@ impl Replica {
 
     /// Returns the first committed entry that must be read from disk, unless a read is in progress.
     pub(crate) fn wants_log_read(&self) -> Option<LogIndex> {
-        (self.lacks_next() && !self.reading_log && self.has_state()).then(|| self.applied.next())
+        let is_next = || !self.durable.as_ref().is_some_and(|durable| durable.is_applying());
+        let wants = self.lacks_next() && !self.reading_log && self.has_state() && is_next();
+        wants.then(|| self.applied.next())
     }
 
     /// Applies entries that were read back, if they include the one that

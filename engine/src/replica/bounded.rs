@@ -32,8 +32,8 @@ impl Replica {
         }
         let fresh = |freshness: &BoundedReads<_>| freshness.is_fresh(now, staleness);
         if !self.restoring && self.freshness.as_deref().is_some_and(fresh) {
-            let _ = answer.send(self.ask(&payload));
-            return false;
+            self.answer_now(&payload, answer);
+            return self.durable.is_some();
         }
         if let Some(error) = self.too_many_reads() {
             let _ = answer.send(Err(error));
@@ -75,7 +75,7 @@ impl Replica {
                 sometimes!(bounded_read_on_follower, self.raft.role() == Role::Follower);
                 self.reads_count -= 1;
                 counters.queries += 1;
-                let _ = answer.send(self.ask(&payload));
+                self.answer(&payload, answer);
             }
         }
     }

@@ -77,7 +77,8 @@ impl Replica {
         self.waiting.drain(..).for_each(|waiting| waiting.fail(lost.clone()));
         let reads = std::mem::take(&mut self.reads).into_iter().flat_map(|batch| batch.queries);
         let bounded = self.freshness.iter_mut().flat_map(|freshness| freshness.take_all());
-        let bounded = bounded.map(|(payload, answer)| Query::State(payload, answer));
+        let queued = self.durable.iter_mut().flat_map(|durable| durable.take_queries());
+        let bounded = bounded.chain(queued).map(|(payload, answer)| Query::State(payload, answer));
         for query in reads.chain(std::mem::take(&mut self.reads_new)).chain(bounded) {
             query.refuse(unanswered.clone());
         }

@@ -133,22 +133,35 @@ impl Replica {
             sometimes!(hook_held);
             return false;
         };
+        if let Some(durable) = self.durable.as_mut().filter(|durable| durable.is_running()) {
+            durable.missed_hook = true;
+            return false;
+        }
         let Some(mut state) = self.hook.take() else { return false };
         state.lead(term);
-        let Due { time, clock } = state.due(self.machine().hook_times(), now);
+        let Due { time, clock } = state.due(self.hook_times(), now);
         let interval = time.is_some_and(|time| time <= now);
         if !interval && clock.is_none_or(|clock| clock > unix_ms) {
             self.hook = Some(state);
             return false;
         }
-        let payloads =
-            self.machine().call_hook(HookCall { shard: self.id, term, unix_ms, interval });
+        let call = HookCall { shard: self.id, term, unix_ms, interval };
+        let payloads = match &self.durable {
+            Some(durable) => durable.worker.call_hook(call),
+            None => self.machine().call_hook(call),
+        };
         if interval {
             state.called = Some(now);
         }
         sometimes!(hook_retried, state.paused.take().is_some());
         self.propose_for_hook(state, payloads);
         true
+    }
+
+    fn hook_times(&self) -> HookTimes {
+        self.durable
+            .as_ref()
+            .map_or_else(|| self.machine().hook_times(), |it| it.worker.hook_times())
     }
 
     /// Updates the hook's due time, and returns the old and new values. Returns `None` without a
@@ -159,7 +172,7 @@ impl Replica {
         let due = match self.hook_term().filter(|_| self.halted().is_none()) {
             Some(term) if state.under_way.is_empty() => {
                 state.lead(term);
-                state.due(self.machine().hook_times(), now)
+                state.due(self.hook_times(), now)
             }
             _ => Due::default(),
         };

@@ -117,6 +117,9 @@ impl Replica {
             sometimes!(proposal_held);
         } else if self.raft.role() != Role::Leader {
             return incoming.refuse(self.not_leader());
+        } else if self.refuses_proposals() {
+            let what = "the state machine of this shard is behind";
+            return incoming.refuse(ProposeError::Overloaded(what));
         }
         self.incoming_bytes = bytes;
         self.incoming.push(incoming);
@@ -130,7 +133,8 @@ impl Replica {
     pub(crate) fn read_in_order(&mut self, payload: Bytes, answer: ProposeAnswer) {
         let waiting = self.waiting.len() + self.incoming.len();
         let is_small = payload.len() <= PIGGYBACKED_READ_BYTES_MAX;
-        if self.incoming.is_empty() || !is_small || waiting >= self.limits.queries_per_shard_max {
+        let may_ride = is_small && self.durable.is_none();
+        if self.incoming.is_empty() || !may_ride || waiting >= self.limits.queries_per_shard_max {
             return self.propose(payload, None, answer);
         }
         self.incoming.push(Incoming::Read { payload, answer });

@@ -233,3 +233,12 @@ pub(crate) async fn write<E: Env>(
         env.yield_now().await;
     }
 }
+
+/// Writes a snapshot without chunks, for a durable state machine that is flushed up to `id`.
+pub(crate) async fn checkpoint<D: coracle_wal::Disk>(
+    store: &SnapshotStore<D>,
+    id: SnapshotId,
+    configuration: Configuration,
+) -> Result<Rc<Manifest>, WriteError> {
+    store.create(id).await?.finish(configuration).await
+}

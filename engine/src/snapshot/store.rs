@@ -81,6 +81,8 @@ pub(super) struct State {
     pub(super) garbage: BTreeSet<FileName>,
     /// The size of each file.
     pub(super) files: FileSizes,
+    /// The size of the files of durable state machines, which share the disk budget.
+    pub(super) machine_bytes: u64,
     /// Whether files were removed since the last completed directory sync.
     pub(super) unsynced_removals: bool,
     /// The first directory failure. Once it is set, the store no longer modifies the directory.
@@ -239,10 +241,22 @@ impl<D: Disk> SnapshotStore<D> {
     }
 
     /// Returns the total size of all snapshot files, including partial and damaged ones and garbage
-    /// that is not removed yet.
+    /// that is not removed yet. The files of durable state machines count too, because they hold
+    /// the data of their checkpoints.
     #[must_use]
     pub fn disk_bytes(&self) -> u64 {
-        self.0.state.borrow().files.total
+        let state = self.0.state.borrow();
+        state.files.total.saturating_add(state.machine_bytes)
+    }
+
+    /// Records the total size of the files of durable state machines.
+    pub(crate) fn set_machine_bytes(&self, bytes: u64) {
+        self.0.state.borrow_mut().machine_bytes = bytes;
+    }
+
+    /// Returns the cluster that new snapshots name.
+    pub(crate) fn cluster(&self) -> Option<ClusterUuid> {
+        self.0.cluster.get()
     }
 
     /// Returns the size of the files of a shard's newest snapshot. This exceeds the size of the
@@ -461,8 +475,8 @@ impl<D: Disk> Shared<D> {
         bytes: u64,
     ) -> Result<(), WriteError> {
         let (used, has) = {
-            let files = &self.state.borrow().files;
-            (files.total, files.get(&name).copied().unwrap_or(0))
+            let State { files, machine_bytes, .. } = &*self.state.borrow();
+            (files.total + machine_bytes, files.get(&name).copied().unwrap_or(0))
         };
         let refuses = |quota: &Quota| !quota(used, used - has + bytes);
         if bytes > has && self.quota.borrow().as_ref().is_some_and(refuses) {

@@ -18,6 +18,7 @@ use std::any::Any;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use thiserror::Error;
@@ -76,7 +77,10 @@ pub(super) fn contain_hint(prefetch: impl FnOnce()) {
 }
 
 /// Runs `method` of a state machine for one request.
-fn contain_request<T>(method: &'static str, code: impl FnOnce() -> T) -> Result<T, Unanswered> {
+pub(crate) fn contain_request<T>(
+    method: &'static str,
+    code: impl FnOnce() -> T,
+) -> Result<T, Unanswered> {
     let before = IN_REQUEST.replace(true);
     let result = contain_panic(code);
     IN_REQUEST.set(before);
@@ -92,7 +96,7 @@ fn text_of(panic: &(dyn Any + Send)) -> String {
 /// The error from a state machine that has panicked, in this call or earlier.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{0}")]
-pub(crate) struct Stopped(Rc<str>);
+pub(crate) struct Stopped(Arc<str>);
 
 /// Why a state machine did not answer a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -170,6 +174,11 @@ impl Machine {
             "its state machine panicked while it {doing}: {text}; its log and snapshots are \
              unchanged: start this node with a program that fixes the panic"
         );
+        self.stop_because(&reason)
+    }
+
+    /// Stops the machine. If it has already stopped, the first reason stays.
+    pub(crate) fn stop_because(&self, reason: &str) -> Stopped {
         self.0.stopped.get_or_init(|| Stopped(reason.into())).clone()
     }
 

@@ -93,6 +93,10 @@ impl<M: StateMachine> Sessions<M> {
         &self.machine
     }
 
+    pub(crate) fn machine_mut(&mut self) -> &mut M {
+        &mut self.machine
+    }
+
     /// Returns the shard's current session limits.
     pub fn limits(&self) -> SessionLimits {
         self.table.limits()

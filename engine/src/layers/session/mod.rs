@@ -145,6 +145,7 @@ use std::fmt;
 
 pub use bounds::SessionLimits;
 pub use client::{Answer, BeginError, ClientSession, OpenError, RequestError};
+pub(crate) use codec::may_keep_reply;
 pub use codec::{Entry, Malformed, SessionReply};
 pub use machine::Sessions;
 pub use ordered::OrderedEntry;

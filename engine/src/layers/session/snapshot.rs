@@ -10,7 +10,7 @@
 //! Sessions and replies are ordered by id, so equal tables have equal encodings.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::BufMut;
 
@@ -45,7 +45,7 @@ impl Section for Table {
         varint::put_all(header, [wall_ms, clock_ms, sessions.len() as u64]);
         let mut sessions = sessions.into_iter();
         // The session whose replies are being written, and the id at which to continue.
-        let mut open: Option<(Rc<Session>, RequestId)> = None;
+        let mut open: Option<(Arc<Session>, RequestId)> = None;
         Box::new(move |out| {
             if let Some((session, from)) = &mut open
                 && let Some((request, reply)) = session.replies.range(*from..).next()

@@ -7,7 +7,7 @@
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -84,7 +84,7 @@ pub(crate) struct Table {
     /// The session clock: elapsed time as measured by ticks.
     clock_ms: u64,
     /// The sessions, shared copy-on-write with a snapshot in progress.
-    sessions: BTreeMap<SessionId, Rc<Session>>,
+    sessions: BTreeMap<SessionId, Arc<Session>>,
     /// The sessions, indexed by their last use. An entry uses at most one session.
     by_use: BTreeMap<LogIndex, SessionId>,
     kept_bytes: u64,
@@ -121,7 +121,7 @@ impl Table {
     }
 
     /// Returns shared pointers to all current sessions. Later changes are made to copies.
-    pub(crate) fn share(&self) -> Vec<(SessionId, Rc<Session>)> {
+    pub(crate) fn share(&self) -> Vec<(SessionId, Arc<Session>)> {
         self.sessions.iter().map(|(id, session)| (*id, session.clone())).collect()
     }
 
@@ -129,7 +129,7 @@ impl Table {
     pub(crate) fn insert(&mut self, id: SessionId, session: Session) -> bool {
         self.kept_bytes += session.kept_bytes;
         self.by_use.insert(session.used, id).is_none()
-            && self.sessions.insert(id, Rc::new(session)).is_none()
+            && self.sessions.insert(id, Arc::new(session)).is_none()
     }
 
     /// Opens a session for the entry at `index`.
@@ -211,7 +211,7 @@ impl Table {
         // Copy the reply, because it may be a slice of a much larger buffer.
         let kept = fits.then(|| Bytes::copy_from_slice(reply));
         let added = cost(kept.as_ref());
-        let session = Rc::make_mut(session);
+        let session = Arc::make_mut(session);
         session.kept_bytes += added;
         self.kept_bytes += added;
         session.replies.insert(request, kept);
@@ -254,7 +254,7 @@ impl Table {
 
     /// Records the reply to an ordered request that was admitted.
     pub(crate) fn applied_in_order(&mut self, id: SessionId, request: RequestId, reply: &[u8]) {
-        if let Some(session) = self.sessions.get_mut(&id).map(Rc::make_mut)
+        if let Some(session) = self.sessions.get_mut(&id).map(Arc::make_mut)
             && let Some(last) = session.replies.last_entry()
             && last.get().is_none()
         {
@@ -349,7 +349,7 @@ impl Table {
         if self.sessions.get(&id).is_some_and(|session| self.is_due(session)) {
             self.remove(id);
         }
-        let session = Rc::make_mut(self.sessions.get_mut(&id)?);
+        let session = Arc::make_mut(self.sessions.get_mut(&id)?);
         self.by_use.remove(&session.used);
         self.by_use.insert(index, id);
         session.used = index;

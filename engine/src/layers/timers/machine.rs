@@ -51,6 +51,10 @@ impl<M: StateMachine> Timers<M> {
         &self.machine
     }
 
+    pub(crate) fn machine_mut(&mut self) -> &mut M {
+        &mut self.machine
+    }
+
     /// Returns the shard's current timer limits.
     pub fn limits(&self) -> TimerLimits {
         self.table.limits()

@@ -35,7 +35,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use coracle_wal::Disk;
+use coracle_wal::{AlignedBuf, Disk};
 use futures_util::future::{Either, LocalBoxFuture, select};
 use futures_util::stream::{FuturesOrdered, StreamExt};
 
@@ -49,7 +49,7 @@ use crate::snapshot::transfer::limits::{
 use crate::snapshot::transfer::message::{Answer, Part, Request, Status};
 use crate::snapshot::transfer::requests::Requests;
 use crate::snapshot::transfer::stream::{Incoming, beside, within};
-use crate::snapshot::{Pin, ReadError, Reader, SnapshotId, SnapshotStore};
+use crate::snapshot::{Manifest, Pin, ReadError, Reader, SnapshotId, SnapshotStore};
 use crate::transport::manager::ServeSnapshots;
 use crate::transport::wire::VERSION;
 
@@ -109,13 +109,44 @@ pub struct SnapshotService<D: Disk> {
     /// For each shard, the furthest chunk that was served since
     /// [`SnapshotService::forget_progress`].
     furthest: RefCell<BTreeMap<ShardId, (SnapshotId, u32)>>,
+    /// The shards whose stored snapshots are never served, and what is served instead.
+    exports: RefCell<BTreeMap<ShardId, Option<Rc<dyn ChunkSource>>>>,
+}
+
+/// A snapshot that is not in the store, and whose chunks are made on demand.
+pub(crate) trait ChunkSource {
+    fn manifest(&self) -> &Rc<Manifest>;
+
+    /// Like [`Reader::chunk`].
+    fn chunk(&self, number: u32) -> LocalBoxFuture<'_, Result<AlignedBuf, ReadError>>;
+}
+
+enum Source<D: Disk> {
+    Stored(Reader<D>),
+    Exported(Rc<dyn ChunkSource>),
+}
+
+impl<D: Disk> Source<D> {
+    fn manifest(&self) -> &Rc<Manifest> {
+        match self {
+            Self::Stored(reader) => reader.manifest(),
+            Self::Exported(export) => export.manifest(),
+        }
+    }
+
+    async fn chunk(&self, number: u32) -> Result<AlignedBuf, ReadError> {
+        match self {
+            Self::Stored(reader) => reader.chunk(number).await,
+            Self::Exported(export) => export.chunk(number).await,
+        }
+    }
 }
 
 /// A snapshot that a connection has requested.
 struct Held<D: Disk> {
     id: SnapshotId,
     /// Pins the snapshot's files while the connection uses them.
-    reader: Reader<D>,
+    reader: Source<D>,
 }
 
 /// A response header and its body.
@@ -137,7 +168,20 @@ impl<D: Disk> SnapshotService<D> {
             counters: Cell::default(),
             lingering: RefCell::default(),
             furthest: RefCell::default(),
+            exports: RefCell::default(),
         })
+    }
+
+    /// Serves `export` for a shard, and none of the shard's stored snapshots from now on.
+    pub(crate) fn serve_export(&self, shard: ShardId, export: Option<Rc<dyn ChunkSource>>) {
+        self.exports.borrow_mut().insert(shard, export);
+    }
+
+    async fn open(&self, id: SnapshotId) -> Result<Source<D>, ReadError> {
+        let export = self.exports.borrow().get(&id.shard).cloned();
+        let Some(export) = export else { return self.store.reader(id).await.map(Source::Stored) };
+        let export = export.filter(|export| export.manifest().id == id);
+        export.map(Source::Exported).ok_or(ReadError::Missing { id })
     }
 
     /// Returns the service's counters.
@@ -292,7 +336,7 @@ impl<D: Disk> SnapshotService<D> {
         if let Some(known) = held.as_ref().filter(|known| known.id == id) {
             return Ok(known.clone());
         }
-        let reader = match self.store.reader(id).await {
+        let reader = match self.open(id).await {
             Ok(reader) => reader,
             Err(ReadError::Missing { .. }) => return Err(Status::Unknown),
             Err(error) => {

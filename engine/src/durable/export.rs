@@ -1,0 +1,161 @@
+//! [`Export`]: the whole state of a durable machine, served like a snapshot but never stored.
+//!
+//! A transfer starts with a manifest that lists the checksum of every chunk. The state is therefore
+//! read twice: once for the manifest, and again as the follower asks for each chunk. The chunks are
+//! a header, those of the layers, and those of the machine.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use coracle_wal::AlignedBuf;
+use futures_util::future::{FutureExt, LocalBoxFuture};
+
+use super::contract::{MachineError, StateView};
+use super::records::Progress;
+use super::worker::Worker;
+use crate::LogIndex;
+use crate::identity::ClusterUuid;
+use crate::limits::{SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_CHUNKS_MAX};
+use crate::snapshot::transfer::serve::ChunkSource;
+use crate::snapshot::{Chunk, Manifest, ReadError, SnapshotId};
+use crate::state_machine::ChunkSink;
+
+/// The start of the header. The number of the layers' chunks follows, as a little-endian `u32`.
+const MAGIC: &[u8; 4] = b"CDU1";
+
+/// Decodes the header, and returns the number of the layers' chunks.
+pub(super) fn layer_chunks(header: &[u8]) -> Option<u32> {
+    header.strip_prefix(MAGIC)?.try_into().ok().map(u32::from_le_bytes)
+}
+
+/// The state of a shard after one entry.
+pub(crate) struct Frozen {
+    progress: Progress,
+    /// The header and the chunks of the layers.
+    leading: Vec<Vec<u8>>,
+    view: Box<dyn StateView>,
+}
+
+impl Frozen {
+    pub(super) fn new(progress: Progress, layers: Vec<Vec<u8>>, view: Box<dyn StateView>) -> Self {
+        let header = [*MAGIC, (layers.len() as u32).to_le_bytes()].concat();
+        Self { progress, leading: std::iter::once(header).chain(layers).collect(), view }
+    }
+
+    pub(crate) fn index(&self) -> LogIndex {
+        self.progress.index
+    }
+
+    /// Reads the machine's chunk at `from`. Also returns the position of the next one.
+    fn read(&self, from: &[u8]) -> Result<(AlignedBuf, Chunk, Option<Vec<u8>>), MachineError> {
+        let mut buf = AlignedBuf::arbitrary(SNAPSHOT_CHUNK_BYTES_MAX);
+        let mut sink = ChunkSink::new(&mut buf);
+        let next = self.view.read(from, &mut sink)?;
+        if next.as_deref() == Some(from) {
+            return Err(MachineError::failed("its view returned the position that it was given"));
+        }
+        let chunk = describe(sink.bytes());
+        Ok((buf, chunk, next))
+    }
+}
+
+fn describe(bytes: &[u8]) -> Chunk {
+    Chunk { bytes: bytes.len() as u32, checksum: crc32fast::hash(bytes) }
+}
+
+/// Reads a [`Frozen`] state on other threads, and drops it there.
+struct Reader {
+    worker: Rc<Worker>,
+    /// `None` only while it is dropped.
+    frozen: Option<Arc<Frozen>>,
+}
+
+impl Reader {
+    /// Runs `code` on another thread. An error stops the replica.
+    async fn read<T: Send + 'static>(
+        &self,
+        code: impl FnOnce(&Frozen) -> Result<T, MachineError> + Send + 'static,
+    ) -> Option<T> {
+        let frozen = self.frozen.clone()?;
+        let result = self.worker.run(move || code(&frozen)).await;
+        result.map_err(|error| self.worker.stop(&error)).ok()
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        self.worker.drop_elsewhere(self.frozen.take());
+    }
+}
+
+/// A state that followers can download.
+pub(crate) struct Export {
+    reader: Reader,
+    manifest: Rc<Manifest>,
+    /// The position of each of the machine's chunks in its view.
+    positions: Vec<Vec<u8>>,
+}
+
+impl Export {
+    /// Reads the whole state in order to make the manifest. Returns `None` if `is_wanted` turns
+    /// false, or if the replica stops.
+    pub(crate) async fn prepare(
+        worker: Rc<Worker>,
+        frozen: Frozen,
+        cluster: Option<ClusterUuid>,
+        is_wanted: impl Fn() -> bool,
+    ) -> Option<Self> {
+        let Progress { index, term, configuration, .. } = frozen.progress.clone();
+        let id = SnapshotId { shard: worker.shard(), index, term };
+        let reader = Reader { worker, frozen: Some(Arc::new(frozen)) };
+        let leading = |it: &Frozen| Ok(it.leading.iter().map(|bytes| describe(bytes)).collect());
+        let mut chunks: Vec<Chunk> = reader.read(leading).await?;
+        let (mut positions, mut next) = (Vec::new(), Some(Vec::new()));
+        while let Some(from) = next.filter(|_| chunks.len() <= SNAPSHOT_CHUNKS_MAX) {
+            if !is_wanted() {
+                return None;
+            }
+            let position = from.clone();
+            let chunk;
+            (_, chunk, next) = reader.read(move |frozen| frozen.read(&from)).await?;
+            if chunk.bytes > 0 {
+                chunks.push(chunk);
+                positions.push(position);
+            }
+        }
+        let manifest = Manifest::new(id, configuration, chunks).map_err(|flaw| {
+            reader.worker.stop(&MachineError::failed(format!("its state cannot be sent: {flaw}")))
+        });
+        let manifest = Rc::new(Manifest { cluster, ..manifest.ok()? });
+        Some(Self { reader, manifest, positions })
+    }
+
+    async fn read(&self, number: usize) -> Option<AlignedBuf> {
+        let expected = *self.manifest.chunks.get(number)?;
+        let leading = self.manifest.chunks.len() - self.positions.len();
+        let from = number.checked_sub(leading).map(|own| self.positions[own].clone());
+        let read = move |frozen: &Frozen| {
+            let Some(from) = from else {
+                let bytes = &frozen.leading[number];
+                let mut buf = AlignedBuf::arbitrary(bytes.len());
+                buf[..bytes.len()].copy_from_slice(bytes);
+                return Ok(buf);
+            };
+            let (buf, found, _) = frozen.read(&from)?;
+            let changed = || MachineError::failed("its view gave different data for one position");
+            (found == expected).then_some(buf).ok_or_else(changed)
+        };
+        self.reader.read(read).await
+    }
+}
+
+impl ChunkSource for Export {
+    fn manifest(&self) -> &Rc<Manifest> {
+        &self.manifest
+    }
+
+    fn chunk(&self, number: u32) -> LocalBoxFuture<'_, Result<AlignedBuf, ReadError>> {
+        let missing = ReadError::Missing { id: self.manifest.id };
+        self.read(number as usize).map(|buf| buf.ok_or(missing)).boxed_local()
+    }
+}

@@ -1,0 +1,228 @@
+//! [`Records`]: the engine's part of a durable machine's files, which is stored with each batch.
+//!
+//! Storing all sessions and timers with each batch would cost too much. The records therefore hold
+//! a *base*, which is a snapshot of the layers, and a *journal* of what the layers have seen since:
+//! each entry without the machine's payload, and the machine's reply if a session keeps it. A
+//! journal that outgrows its base is replaced by a new base. `docs/snapshot-format.md` specifies
+//! the encoding.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::contract::{Commit, MachineError};
+use crate::layers::varint::{self, Taken};
+use crate::limits::{JOURNAL_COST_MIN, JOURNAL_TAIL_BYTES_MAX, SNAPSHOT_CHUNK_TARGET_BYTES};
+use crate::raft::membership::Configuration;
+use crate::{LogIndex, Term};
+
+const VERSION: u8 = 1;
+/// The number of the record that names all others.
+const HEAD: u64 = 0;
+/// What an entry adds to the cost of a journal besides its bytes, for the time to replay it.
+const ENTRY_COST: usize = 4;
+
+/// The last entry that a machine has applied.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Progress {
+    pub(crate) index: LogIndex,
+    pub(crate) term: Term,
+    /// The shard's membership at `index`. Empty on a joining replica that does not know it yet.
+    pub(crate) configuration: Configuration,
+    /// The id of the log that the entry came from.
+    pub(crate) log_id: [u8; 16],
+}
+
+/// Consecutive entries that look the same to the layers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Item {
+    pub(super) indexes: Range<u64>,
+    pub(super) header: Vec<u8>,
+    pub(super) reply: Vec<u8>,
+}
+
+/// The state of the layers, as read from the records.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Stored {
+    /// The chunks of the base. Without any, the layers start empty.
+    pub(super) base: Vec<Vec<u8>>,
+    pub(super) journal: Vec<Item>,
+}
+
+/// Tracks which records exist, and encodes the changes to them.
+#[derive(Debug)]
+pub(super) struct Records {
+    pub(super) progress: Progress,
+    /// The numbers of the base's records. The journal's records follow, up to `next`.
+    base: Range<u64>,
+    next: u64,
+    base_bytes: usize,
+    journal_cost: usize,
+    /// The end of the journal, which is kept in the head until it is worth a record of its own.
+    tail: Vec<u8>,
+    /// The item after `tail`, which later entries may extend.
+    last: Item,
+}
+
+impl Default for Records {
+    fn default() -> Self {
+        Self {
+            progress: Progress::default(),
+            base: 1..1,
+            next: 1,
+            base_bytes: 0,
+            journal_cost: 0,
+            tail: Vec::new(),
+            last: Item::default(),
+        }
+    }
+}
+
+impl Records {
+    /// Decodes the records of a machine.
+    pub(super) fn decode(records: Vec<(u64, Vec<u8>)>) -> Result<(Self, Stored), MachineError> {
+        if records.is_empty() {
+            return Ok(Default::default());
+        }
+        let damaged = || MachineError::damaged("its record of the applied index is damaged");
+        let mut records: BTreeMap<_, _> = records.into_iter().collect();
+        let head = take_record(&mut records, HEAD).ok_or_else(damaged)?;
+        match head.split_first() {
+            Some((&VERSION, head)) => Self::decode_parts(head, &mut records).ok_or_else(damaged),
+            _ => Err(MachineError::failed("its files were written by a newer version of Coracle")),
+        }
+    }
+
+    fn decode_parts(head: &[u8], all: &mut BTreeMap<u64, Vec<u8>>) -> Option<(Self, Stored)> {
+        let (log_id, mut rest) = head.split_first_chunk()?;
+        let rest = &mut rest;
+        let (index, term) = (LogIndex(take_number(rest)?), Term(take_number(rest)?));
+        let (base, next) = (take_number(rest)?..take_number(rest)?, take_number(rest)?);
+        let configuration = Configuration::decode(take_bytes(rest)?).unwrap_or_default();
+        let mut take = |numbers: Range<u64>| -> Option<Vec<_>> {
+            numbers.map(|number| take_record(all, number)).collect()
+        };
+        let mut stored = Stored { base: take(base.clone())?, journal: Vec::new() };
+        let journal = [&take(base.end..next)?.concat(), *rest].concat();
+        let mut items = &journal[..];
+        while !items.is_empty() {
+            stored.journal.push(Item::decode(&mut items)?);
+        }
+        let records = Self {
+            progress: Progress { index, term, configuration, log_id: *log_id },
+            base,
+            next,
+            base_bytes: stored.base.iter().map(Vec::len).sum(),
+            journal_cost: stored.journal.iter().map(Item::cost).sum(),
+            tail: rest.to_vec(),
+            last: Item::default(),
+        };
+        Some((records, stored))
+    }
+
+    /// Adds an entry to the journal.
+    pub(super) fn note(&mut self, index: LogIndex, header: &[u8], reply: &[u8]) {
+        self.journal_cost += ENTRY_COST;
+        let last = &mut self.last;
+        if last.indexes.end != index.0 || last.header != header || last.reply != reply {
+            last.encode(&mut self.tail);
+            last.indexes.start = index.0;
+            header.clone_into(&mut last.header);
+            reply.clone_into(&mut last.reply);
+            self.journal_cost += header.len() + reply.len();
+        }
+        last.indexes.end = index.0 + 1;
+    }
+
+    /// Returns true if the next commit should replace the journal with a new base.
+    pub(super) fn wants_base(&self) -> bool {
+        self.journal_cost >= self.base_bytes.max(JOURNAL_COST_MIN)
+    }
+
+    /// Returns the changes since the last commit. `base` replaces the old base and the journal.
+    pub(super) fn commit(&mut self, base: Option<Vec<Vec<u8>>>) -> Commit {
+        let mut records = Vec::new();
+        if let Some(chunks) = base {
+            records.extend((self.base.start..self.next).map(|number| (number, None)));
+            self.base = self.next..self.next + chunks.len() as u64;
+            self.base_bytes = chunks.iter().map(Vec::len).sum();
+            records.extend(self.base.clone().zip(chunks.into_iter().map(seal)));
+            (self.next, self.journal_cost) = (self.base.end, 0);
+            (self.tail, self.last) = Default::default();
+        }
+        let Item { header, reply, .. } = &self.last;
+        if self.tail.len() + header.len() + reply.len() > JOURNAL_TAIL_BYTES_MAX {
+            std::mem::take(&mut self.last).encode(&mut self.tail);
+            for part in std::mem::take(&mut self.tail).chunks(SNAPSHOT_CHUNK_TARGET_BYTES) {
+                records.push((self.next, seal(part.to_vec())));
+                self.next += 1;
+            }
+        }
+        let Progress { index, term, configuration, log_id } = &self.progress;
+        let mut head = [&[VERSION], &log_id[..]].concat();
+        varint::put_all(&mut head, [index.0, term.0, self.base.start, self.base.end, self.next]);
+        put_bytes(&mut head, &configuration.encode());
+        head.extend_from_slice(&self.tail);
+        self.last.encode(&mut head);
+        records.push((HEAD, seal(head)));
+        Commit::new(*index, records)
+    }
+}
+
+impl Item {
+    /// Returns the entry that has the same effect on the layers as each of the original ones.
+    pub(super) fn payload(&self) -> Bytes {
+        Bytes::copy_from_slice(&self.header)
+    }
+
+    fn cost(&self) -> usize {
+        let count = (self.indexes.end - self.indexes.start) as usize;
+        count * ENTRY_COST + self.header.len() + self.reply.len()
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        let Range { start, end } = self.indexes;
+        if start < end {
+            varint::put_all(out, [start, end - start]);
+            put_bytes(out, &self.header);
+            put_bytes(out, &self.reply);
+        }
+    }
+
+    fn decode(rest: &mut &[u8]) -> Option<Self> {
+        let start = take_number(rest)?;
+        let indexes = start..start.checked_add(take_number(rest)?)?;
+        Some(Self { indexes, header: take_bytes(rest)?.into(), reply: take_bytes(rest)?.into() })
+    }
+}
+
+/// Appends the checksum that ends every record.
+fn seal(mut record: Vec<u8>) -> Option<Vec<u8>> {
+    record.extend_from_slice(&crc32fast::hash(&record).to_le_bytes());
+    Some(record)
+}
+
+/// Removes a record and returns its content, if its checksum is right.
+fn take_record(records: &mut BTreeMap<u64, Vec<u8>>, number: u64) -> Option<Vec<u8>> {
+    let mut record = records.remove(&number)?;
+    let checksum = record.split_off(record.len().checked_sub(size_of::<u32>())?);
+    (checksum == crc32fast::hash(&record).to_le_bytes()).then_some(record)
+}
+
+fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    varint::put(out, bytes.len() as u64);
+    out.extend_from_slice(bytes);
+}
+
+fn take_number(rest: &mut &[u8]) -> Option<u64> {
+    match varint::take(rest) {
+        Taken::Number(number) => Some(number),
+        Taken::Truncated | Taken::Invalid => None,
+    }
+}
+
+fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let len = usize::try_from(take_number(rest)?).ok()?;
+    rest.split_off(..len)
+}

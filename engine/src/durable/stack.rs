@@ -1,0 +1,285 @@
+//! [`Stack`]: a durable state machine inside its layers, and the blocking work done on it.
+
+use bytes::{Bytes, BytesMut};
+
+use super::contract::{DiskUse, DurableMachine, MachineError};
+use super::export::Frozen;
+use super::layered::Layered;
+use super::records::{Progress, Records};
+use crate::hook::LeaderHook;
+use crate::layers::{Layer, session};
+use crate::limits::JOB_REPLY_BYTES;
+use crate::raft::membership::Configuration;
+use crate::raft::{EntryKind, EntryRun};
+use crate::state_machine::machine::{Unanswered, contain_request, take_reply};
+use crate::{Apply, LogIndex, ShardId, restore_chunks, snapshot_chunks};
+
+/// The work of one job, in the order in which it is done.
+#[derive(Debug, Default)]
+pub(crate) struct Job {
+    /// The shard's initial membership, if the machine has applied nothing yet.
+    pub(crate) configuration: Option<Configuration>,
+    pub(crate) runs: Vec<EntryRun>,
+    pub(crate) wants_replies: bool,
+    pub(crate) queries: Vec<Bytes>,
+    pub(crate) flushes: bool,
+    pub(crate) freezes: bool,
+}
+
+/// The results of a job. A job whose replies grow too large leaves some entries and queries undone.
+pub(crate) struct Outcome {
+    pub(crate) runs: Vec<EntryRun>,
+    pub(crate) applied: LogIndex,
+    /// One reply for each applied entry, if replies were wanted.
+    pub(crate) replies: Vec<Bytes>,
+    pub(crate) answers: Vec<Result<Bytes, Unanswered>>,
+    pub(crate) frozen: Option<Frozen>,
+}
+
+/// The state of a machine after a job.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Status {
+    /// The index up to which the machine's files are durable.
+    pub(crate) flushed: LogIndex,
+    pub(crate) disk: DiskUse,
+}
+
+/// A shard's state machine and layers. It moves to a thread for each job.
+pub(crate) struct Stack {
+    shard: ShardId,
+    log_id: [u8; 16],
+    layers: Vec<Layer>,
+    layered: Layered,
+    records: Records,
+    /// Whether the files may hold data that the records do not describe.
+    needs_clear: bool,
+    status: Status,
+}
+
+impl Stack {
+    /// Creates a stack without a machine. [`Stack::open`] must be its first job.
+    pub(super) fn new(shard: ShardId, log_id: [u8; 16], layers: Vec<Layer>) -> Self {
+        let (layered, records) = (Layered::new(&layers, |_| false), Records::default());
+        Self {
+            shard,
+            log_id,
+            layers,
+            layered,
+            records,
+            needs_clear: true,
+            status: Status::default(),
+        }
+    }
+
+    /// Adopts `machine`, and restores the layers from its records.
+    pub(super) fn open(
+        &mut self,
+        mut machine: Box<dyn DurableMachine>,
+    ) -> Result<(), MachineError> {
+        let (records, stored) = match machine.records().and_then(Records::decode) {
+            Err(error) if error.is_damage() => {
+                tracing::error!(shard = %self.shard, "the state machine is unusable: {error}");
+                Default::default()
+            }
+            found => found?,
+        };
+        self.restore_layers(&stored.base)?;
+        let (shard, term, mut reply) = (self.shard, records.progress.term, BytesMut::new());
+        for item in stored.journal {
+            let payload = &item.payload();
+            self.layered.inner().reply = item.reply;
+            for index in item.indexes.map(LogIndex) {
+                self.layered.outer().apply(Apply { shard, index, term, payload }, &mut reply);
+                reply.clear();
+            }
+        }
+        self.layered.inner().machine = Some(machine);
+        self.needs_clear = records.progress.index == LogIndex(0);
+        self.records = records;
+        // After a crash of the process alone, the files may be only in the page cache.
+        self.flush()?;
+        self.update_status()
+    }
+
+    pub(super) fn progress(&self) -> &Progress {
+        &self.records.progress
+    }
+
+    pub(super) fn status(&self) -> Status {
+        self.status
+    }
+
+    pub(super) fn hook(&mut self) -> Option<&dyn LeaderHook> {
+        self.layered.outer().hook()
+    }
+
+    /// Makes the state empty. The files are cleared only by the next job, because they may be the
+    /// last copy until a leader has been found.
+    pub(super) fn forget(&mut self) {
+        let machine = self.layered.inner().machine.take();
+        self.layered = Layered::new(&self.layers, |_| false);
+        self.layered.inner().machine = machine;
+        (self.records, self.needs_clear) = (Records::default(), true);
+        self.status.flushed = LogIndex(0);
+    }
+
+    fn machine(&mut self) -> Result<&mut dyn DurableMachine, MachineError> {
+        let machine = self.layered.inner().machine.as_deref_mut();
+        machine.ok_or_else(|| MachineError::failed("it has not been opened"))
+    }
+
+    pub(super) fn run(&mut self, job: Job) -> Result<Outcome, MachineError> {
+        if self.needs_clear {
+            self.clear()?;
+        }
+        if let Some(configuration) = job.configuration {
+            self.records.progress.configuration = configuration;
+        }
+        let mut replies = Vec::new();
+        if !job.runs.is_empty() {
+            self.apply_all(&job.runs, job.wants_replies.then_some(&mut replies))?;
+            self.commit(self.records.wants_base())?;
+        }
+        let answers = self.answer(&job.queries)?;
+        if job.flushes {
+            self.flush()?;
+        }
+        let frozen = job.freezes.then(|| self.freeze()).transpose()?;
+        self.update_status()?;
+        Ok(Outcome { runs: job.runs, applied: self.progress().index, replies, answers, frozen })
+    }
+
+    fn apply_all(
+        &mut self,
+        runs: &[EntryRun],
+        mut replies: Option<&mut Vec<Bytes>>,
+    ) -> Result<(), MachineError> {
+        let (shard, mut reply, mut reply_bytes) = (self.shard, BytesMut::new(), 0);
+        for entry in runs.iter().flat_map(EntryRun::entries) {
+            let (index, term) = (entry.index, entry.term);
+            assert_eq!(index, self.progress().index.next(), "entries are applied in order");
+            if entry.kind == EntryKind::Normal {
+                self.apply(Apply { shard, index, term, payload: &entry.payload }, &mut reply)?;
+            } else if let Some(configuration) = entry.configuration() {
+                self.records.progress.configuration = configuration;
+            }
+            (self.records.progress.index, self.records.progress.term) = (index, term);
+            reply_bytes += reply.len();
+            match &mut replies {
+                Some(replies) => replies.push(take_reply(&mut reply)),
+                None => reply.clear(),
+            }
+            if reply_bytes >= JOB_REPLY_BYTES {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes an entry through the layers to the machine, and adds it to the journal.
+    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) -> Result<(), MachineError> {
+        let inner = self.layered.inner();
+        inner.keeps_reply = self.layers[0].is_sessions() && session::may_keep_reply(entry.payload);
+        inner.reply.clear();
+        self.layered.outer().apply(entry, reply);
+        let inner = self.layered.inner();
+        if let Some(error) = inner.error.take() {
+            return Err(error);
+        }
+        if self.layers[0] != Layer::Durable {
+            // The machine's payload is the end of the entry, unless it is that of a timer.
+            let end = entry.payload.as_ptr_range().end.addr();
+            let own = inner.received.take().filter(|(at, _)| *at == end).map_or(0, |(_, len)| len);
+            let header = &entry.payload[..entry.payload.len().saturating_sub(own)];
+            self.records.note(entry.index, header, &inner.reply);
+        }
+        Ok(())
+    }
+
+    fn commit(&mut self, with_base: bool) -> Result<(), MachineError> {
+        let base = with_base.then(|| self.layer_chunks()).transpose()?;
+        self.records.progress.log_id = self.log_id;
+        let commit = self.records.commit(base);
+        self.machine()?.commit(&commit)
+    }
+
+    fn answer(
+        &mut self,
+        queries: &[Bytes],
+    ) -> Result<Vec<Result<Bytes, Unanswered>>, MachineError> {
+        let (machine, mut reply, mut reply_bytes) = (self.machine()?, BytesMut::new(), 0);
+        let mut answers = Vec::with_capacity(queries.len());
+        for request in queries {
+            let answered = contain_request("query", || machine.query(request, &mut reply));
+            reply_bytes += reply.len();
+            let reply = take_reply(&mut reply);
+            answers.push(match answered {
+                Ok(result) => Ok(result.map(|()| reply)?),
+                Err(panicked) => Err(panicked),
+            });
+            if reply_bytes >= JOB_REPLY_BYTES {
+                break;
+            }
+        }
+        Ok(answers)
+    }
+
+    fn flush(&mut self) -> Result<(), MachineError> {
+        let applied = self.progress().index;
+        if self.status.flushed < applied {
+            self.machine()?.flush()?;
+            self.status.flushed = applied;
+        }
+        Ok(())
+    }
+
+    fn update_status(&mut self) -> Result<(), MachineError> {
+        let (applied, machine) = (self.progress().index, self.machine()?);
+        let (durable, disk) = (machine.durable_index().min(applied), machine.disk_use());
+        self.status = Status { flushed: self.status.flushed.max(durable), disk };
+        Ok(())
+    }
+
+    fn freeze(&mut self) -> Result<Frozen, MachineError> {
+        let layers = self.layer_chunks()?;
+        Ok(Frozen::new(self.progress().clone(), layers, self.machine()?.view()?))
+    }
+
+    fn layer_chunks(&mut self) -> Result<Vec<Vec<u8>>, MachineError> {
+        self.layered.outer().snapshot().and_then(snapshot_chunks).map_err(MachineError::failed)
+    }
+
+    /// Restores empty layers from `chunks`, if there are any.
+    fn restore_layers(&mut self, chunks: &[Vec<u8>]) -> Result<(), MachineError> {
+        match chunks {
+            [] => Ok(()),
+            _ => restore_chunks(self.layered.outer(), chunks).map_err(MachineError::failed),
+        }
+    }
+
+    /// Removes the whole state.
+    pub(super) fn clear(&mut self) -> Result<(), MachineError> {
+        self.forget();
+        self.needs_clear = false;
+        self.machine()?.clear()
+    }
+
+    /// Adds a chunk of another replica's state, after [`Stack::clear`].
+    pub(super) fn load(&mut self, chunk: &[u8]) -> Result<(), MachineError> {
+        self.needs_clear = true;
+        self.machine()?.load(chunk)
+    }
+
+    /// Completes the loaded state, and makes it durable.
+    pub(super) fn install(
+        &mut self,
+        progress: Progress,
+        layers: &[Vec<u8>],
+    ) -> Result<(), MachineError> {
+        self.restore_layers(layers)?;
+        (self.records.progress, self.needs_clear) = (progress, false);
+        self.commit(true)?;
+        self.flush()?;
+        self.update_status()
+    }
+}

@@ -1,0 +1,219 @@
+//! [`Worker`]: a core's handle to a durable state machine.
+//!
+//! The [`Stack`] is either here or with a job on another thread, so it needs no lock. After an
+//! error or a panic it is dropped, and the replica stops.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use coracle_wal::Disk;
+use futures_channel::oneshot;
+
+use super::contract::MachineError;
+use super::export;
+use super::host::DurableShards;
+use super::layered::{Layered, stack_of};
+use super::records::Progress;
+use super::stack::{Job, Outcome, Stack, Status};
+use crate::hook::{HookCall, HookTimes};
+use crate::signal::Signal;
+use crate::snapshot::installer::RestoreError;
+use crate::snapshot::{Manifest, SnapshotId, SnapshotStore};
+use crate::state_machine::machine::{Machine, Stopped, contain_panic};
+use crate::{ShardId, SnapshotError};
+
+/// Runs the jobs of one shard, one at a time.
+pub(crate) struct Worker {
+    shard: ShardId,
+    host: Rc<DurableShards>,
+    /// Layers without a state, which tell the core whether a payload frees space. It also records
+    /// why the machine has stopped.
+    machine: Machine,
+    stack: RefCell<Option<Box<Stack>>>,
+    /// Set when a job ends.
+    returned: Signal,
+    status: Cell<Status>,
+    hook_times: Cell<HookTimes>,
+}
+
+impl Worker {
+    /// Creates the worker of a shard. [`Worker::open`] must be called next.
+    pub(crate) fn new(host: &Rc<DurableShards>, shard: ShardId, log_id: [u8; 16]) -> Rc<Self> {
+        let layers = stack_of(&host.layers);
+        let stateless = Layered::new(&layers, host.frees_space).into_outer();
+        Rc::new(Self {
+            shard,
+            host: host.clone(),
+            machine: Machine::with_layers(stateless, layers.clone()),
+            stack: RefCell::new(Some(Box::new(Stack::new(shard, log_id, layers)))),
+            returned: Signal::default(),
+            status: Cell::default(),
+            hook_times: Cell::default(),
+        })
+    }
+
+    /// Opens the machine's files. The error is the cause.
+    pub(crate) async fn open(self: &Rc<Self>) -> Result<(), String> {
+        let (files, shard) = (self.host.files.clone(), self.shard);
+        self.lend(move |stack| stack.open(files.open(shard)?)).await.map_err(|it| it.to_string())
+    }
+
+    pub(crate) fn shard(&self) -> ShardId {
+        self.shard
+    }
+
+    pub(crate) fn machine(&self) -> &Machine {
+        &self.machine
+    }
+
+    /// Returns the state after the last job.
+    pub(crate) fn status(&self) -> Status {
+        self.status.get()
+    }
+
+    /// Returns the schedule of the layers' hook after the last job.
+    pub(crate) fn hook_times(&self) -> HookTimes {
+        self.hook_times.get()
+    }
+
+    /// Calls the layers' hook, unless a job is running. The layers do not block.
+    pub(crate) fn call_hook(&self, call: HookCall) -> Vec<bytes::Bytes> {
+        let mut stack = self.stack.borrow_mut();
+        let hook = stack.as_mut().and_then(|stack| stack.hook());
+        hook.map(|hook| hook.call(call)).unwrap_or_default()
+    }
+
+    /// Returns the last applied entry. Only for the start, when no job is running.
+    pub(crate) fn progress(&self) -> Progress {
+        self.stack.borrow().as_ref().map(|stack| stack.progress().clone()).unwrap_or_default()
+    }
+
+    /// Treats the machine as empty from now on. Only for the start, when no job is running.
+    pub(crate) fn forget(&self) {
+        if let Some(mut stack) = self.stack.take() {
+            stack.forget();
+            self.take_back(stack);
+        }
+    }
+
+    /// Starts a job at once. No other job may be running.
+    pub(crate) fn start(
+        self: &Rc<Self>,
+        job: Job,
+    ) -> impl Future<Output = Result<Outcome, Stopped>> + use<> {
+        let (worker, outcome) = (self.clone(), self.lend(move |stack| stack.run(job)));
+        async move { outcome.await.map_err(|error| worker.stop(&error)) }
+    }
+
+    /// Replaces the state with a snapshot from another replica. The replica must start no jobs
+    /// meanwhile.
+    pub(crate) async fn restore<D: Disk>(
+        self: &Rc<Self>,
+        store: &SnapshotStore<D>,
+        manifest: &Manifest,
+    ) -> Result<(), RestoreError> {
+        let refused = |why: &str| SnapshotError::Damaged(why.to_owned());
+        let mut chunks = store.reader(manifest.id).await?.sequential(0);
+        let header = chunks.next().await.transpose()?;
+        let count = header.and_then(|header| export::layer_chunks(header.bytes()));
+        let count = count.ok_or_else(|| refused("it is not that of a durable state machine"))?;
+        let mut layers = Vec::new();
+        for _ in 0..count {
+            let piece = chunks.next().await.ok_or_else(|| refused("it ends too early"))?;
+            layers.push(piece?.bytes().to_vec());
+        }
+        while self.stack.borrow().is_none() && self.machine.stopped().is_none() {
+            self.returned.wait().await;
+        }
+        let stop = |error| self.stop(&error);
+        self.lend(Stack::clear).await.map_err(stop)?;
+        while let Some(piece) = chunks.next().await.transpose()? {
+            self.lend(move |stack| stack.load(piece.bytes())).await.map_err(stop)?;
+        }
+        let (SnapshotId { index, term, .. }, configuration) =
+            (manifest.id, manifest.configuration.clone());
+        let progress = Progress { index, term, configuration, ..Progress::default() };
+        Ok(self.lend(move |stack| stack.install(progress, &layers)).await.map_err(stop)?)
+    }
+
+    /// Lends the stack to `job`, which starts at once.
+    fn lend<T: Send + 'static, F>(
+        self: &Rc<Self>,
+        job: F,
+    ) -> impl Future<Output = Result<T, MachineError>> + use<T, F>
+    where
+        F: FnOnce(&mut Stack) -> Result<T, MachineError> + Send + 'static,
+    {
+        let (worker, stack) = (self.clone(), self.stack.take());
+        let result = self.run(move || {
+            let mut stack = stack.ok_or_else(|| MachineError::failed("it has stopped"))?;
+            job(&mut stack).map(|result| (stack, result))
+        });
+        async move {
+            let result = result.await;
+            worker.returned.set();
+            let (stack, result) = result?;
+            worker.take_back(stack);
+            Ok(result)
+        }
+    }
+
+    fn take_back(&self, mut stack: Box<Stack>) {
+        self.status.set(stack.status());
+        self.hook_times.set(HookTimes::of(stack.hook()));
+        self.stack.replace(Some(stack));
+    }
+
+    /// Runs the application's code on another thread, and turns its panic into an error.
+    pub(super) fn run<T: Send + 'static, F>(
+        &self,
+        code: F,
+    ) -> impl Future<Output = Result<T, MachineError>> + use<T, F>
+    where
+        F: FnOnce() -> Result<T, MachineError> + Send + 'static,
+    {
+        let (files, shard) = (self.host.files.clone(), self.shard);
+        let (sender, receiver) = oneshot::channel();
+        self.host.workers.run(Box::new(move || {
+            let panicked = |text| Err(MachineError::failed(format!("it panicked: {text}")));
+            let result = contain_panic(code).unwrap_or_else(panicked);
+            // If the core has ended, the result is dropped here, which runs more of that code.
+            let _ = contain_panic(move || {
+                if result.as_ref().is_err_and(MachineError::is_damage) {
+                    files.mark_damaged(shard);
+                }
+                drop(sender.send(result));
+            });
+        }));
+        async {
+            receiver.await.unwrap_or_else(|_| Err(MachineError::failed("its thread has ended")))
+        }
+    }
+
+    /// Drops a value that holds the application's resources, which may block.
+    pub(crate) fn drop_elsewhere(&self, value: impl Send + 'static) {
+        self.host.workers.run(Box::new(move || drop(contain_panic(move || drop(value)))));
+    }
+
+    /// Stops the replica because of `error`.
+    pub(super) fn stop(&self, error: &MachineError) -> Stopped {
+        self.machine.stop_because(&match error.is_damage() {
+            true => format!(
+                "the files of its state machine are damaged: {error}; restart this node to rebuild \
+                 them from the other replicas"
+            ),
+            false => format!(
+                "its state machine failed: {error}; its log is unchanged: remove the cause and \
+                 restart this node"
+            ),
+        })
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        if let Some(stack) = self.stack.take() {
+            self.drop_elsewhere(stack);
+        }
+    }
+}

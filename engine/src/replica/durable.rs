@@ -1,0 +1,252 @@
+//! A replica whose state machine is [durable](crate::durable), and runs on other threads.
+//!
+//! The replica has at most one job running. Meanwhile, committed entries wait in the log and queries
+//! in a queue. The visit after a job starts the next one with everything that has collected.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use bytes::Bytes;
+
+use super::{QueryAnswer, Replica};
+use crate::client::command::Position;
+use crate::client::status::CoreCounters;
+use crate::durable::{Frozen, Job, Outcome, Worker};
+use crate::limits::{
+    FOLLOWER_BACKLOG_FACTOR, JOB_ENTRY_BYTES, JOB_QUERIES_MAX, MACHINE_BACKLOG_BYTES,
+};
+use crate::raft::EntryRun;
+use crate::state_machine::machine::Stopped;
+use crate::{LogIndex, ShardId};
+
+/// The result of a shard's job.
+pub(crate) struct JobDone {
+    pub(crate) shard: ShardId,
+    result: Result<Outcome, Stopped>,
+}
+
+impl std::fmt::Debug for JobDone {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("JobDone").field("shard", &self.shard).finish_non_exhaustive()
+    }
+}
+
+/// The state that only replicas with a durable machine have.
+pub(crate) struct Durable {
+    pub(crate) worker: Rc<Worker>,
+    running: Option<Running>,
+    /// Queries that may be answered from the applied state, or from a later one.
+    queries: VecDeque<(Bytes, QueryAnswer)>,
+    /// The index up to which the machine must be flushed for the next checkpoint.
+    flush_goal: Cell<LogIndex>,
+    /// Whether the next job is to take a view of the state, for a follower.
+    pub(crate) wants_view: bool,
+    /// Whether the hook was due while a job was running.
+    pub(super) missed_hook: bool,
+    backlog: Backlog,
+}
+
+struct Running {
+    has_entries: bool,
+    /// The number of queries at the front of the queue that the job has.
+    queries: usize,
+}
+
+impl Durable {
+    pub(super) fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
+    pub(super) fn is_applying(&self) -> bool {
+        self.running.as_ref().is_some_and(|job| job.has_entries)
+    }
+
+    /// Removes all queries, including those that the running job has.
+    pub(super) fn take_queries(&mut self) -> VecDeque<(Bytes, QueryAnswer)> {
+        self.running.iter_mut().for_each(|job| job.queries = 0);
+        std::mem::take(&mut self.queries)
+    }
+
+    pub(super) fn push_query(&mut self, payload: Bytes, answer: QueryAnswer) {
+        self.queries.push_back((payload, answer));
+    }
+
+    /// Counts entries that are about to be stored.
+    pub(super) fn note_appended(&mut self, runs: &[EntryRun]) {
+        runs.iter().for_each(|run| self.backlog.append(run));
+    }
+}
+
+/// The size of the entries that are not applied yet.
+#[derive(Default)]
+struct Backlog {
+    /// The last index of each run, and the size of all runs up to it.
+    runs: VecDeque<(LogIndex, usize)>,
+    /// The size of the runs that were applied.
+    applied: usize,
+}
+
+impl Backlog {
+    fn append(&mut self, run: &EntryRun) {
+        self.runs.truncate(self.runs.partition_point(|(last, _)| *last < run.first()));
+        let before = self.runs.back().map_or(self.applied, |(_, total)| *total);
+        self.runs.push_back((run.last(), before + run.cost()));
+    }
+
+    fn remove_to(&mut self, index: LogIndex) {
+        self.applied += self.bytes_to(index);
+        self.runs.drain(..self.runs.partition_point(|(last, _)| *last <= index));
+    }
+
+    fn bytes_to(&self, index: LogIndex) -> usize {
+        let count = self.runs.partition_point(|(last, _)| *last <= index);
+        count.checked_sub(1).map_or(0, |last| self.runs[last].1 - self.applied)
+    }
+}
+
+impl Replica {
+    /// Lets `worker` run this new replica's machine, which has applied the entries up to `applied`.
+    pub(crate) fn make_durable(&mut self, worker: Rc<Worker>, applied: LogIndex) {
+        self.applied = applied;
+        self.raft.offer_only_exports();
+        self.durable = Some(Box::new(Durable {
+            worker,
+            running: None,
+            queries: VecDeque::new(),
+            flush_goal: Cell::default(),
+            wants_view: false,
+            missed_hook: false,
+            backlog: Backlog::default(),
+        }));
+    }
+
+    /// Returns true if the machine is so far behind that this leader must refuse proposals.
+    pub(super) fn refuses_proposals(&self) -> bool {
+        self.is_backlog_above(1)
+    }
+
+    /// Returns true if the machine is so far behind that this follower must drop entries. The
+    /// leader sends them again.
+    pub(crate) fn refuses_entries(&self) -> bool {
+        self.is_backlog_above(FOLLOWER_BACKLOG_FACTOR)
+    }
+
+    /// Counts only committed entries, because the others may need further entries to commit.
+    #[inline]
+    fn is_backlog_above(&self, factor: usize) -> bool {
+        self.durable.as_ref().is_some_and(|durable| {
+            let max = factor * MACHINE_BACKLOG_BYTES.min(self.limits.uncommitted_bytes_max);
+            durable.backlog.bytes_to(self.raft.commit()) > max
+        })
+    }
+
+    /// Makes the next checkpoint cover everything that is applied now.
+    pub(crate) fn request_flush(&self) {
+        self.durable.iter().for_each(|durable| durable.flush_goal.set(self.applied));
+    }
+
+    /// Returns the index for a snapshot that follows the one at `newest`. Returns `None` if a
+    /// durable machine has to be flushed first, which its next job does.
+    pub(crate) fn snapshot_index(&self, newest: LogIndex) -> Option<LogIndex> {
+        let Some(durable) = &self.durable else { return Some(self.applied) };
+        // The worker learns of a job's end before the replica does.
+        let flushed = durable.worker.status().flushed.min(self.applied);
+        let is_idle = durable.flush_goal.get() <= flushed;
+        if self.raft.awaits_snapshot() || (is_idle && flushed <= newest) {
+            self.request_flush();
+        }
+        (durable.flush_goal.get() <= flushed).then_some(flushed.max(newest))
+    }
+
+    /// Returns true if a job of the machine is running.
+    pub(crate) fn has_job(&self) -> bool {
+        self.durable.as_ref().is_some_and(|durable| durable.is_running())
+    }
+
+    /// Starts a job if there is work for one, and none is running.
+    pub(crate) fn start_job(&mut self) -> Option<impl Future<Output = JobDone> + use<>> {
+        if self.durable.as_ref()?.is_running() || !self.has_state() {
+            return None;
+        }
+        let (runs, log) = (self.next_runs(), self.raft.log());
+        let durable = self.durable.as_mut()?;
+        let is_new = self.applied == LogIndex(0);
+        let queries = durable.queries.iter().take(JOB_QUERIES_MAX);
+        let job = Job {
+            configuration: is_new.then(|| log.configuration_at(self.applied).clone()),
+            runs,
+            wants_replies: !self.waiting.is_empty(),
+            queries: queries.map(|(payload, _)| payload.clone()).collect(),
+            flushes: durable.flush_goal.get() > durable.worker.status().flushed,
+            freezes: std::mem::take(&mut durable.wants_view),
+        };
+        let running = Running { has_entries: !job.runs.is_empty(), queries: job.queries.len() };
+        if !(running.has_entries || running.queries > 0 || job.flushes || job.freezes) {
+            return None;
+        }
+        durable.running = Some(running);
+        let (shard, result) = (self.id, durable.worker.start(job));
+        Some(async move { JobDone { shard, result: result.await } })
+    }
+
+    /// Returns the entries for the next job. They must be durable in the local log, so that the
+    /// machine's files never get ahead of it.
+    fn next_runs(&self) -> Vec<EntryRun> {
+        let last = self.raft.commit().min(self.raft.log().durable());
+        let last = last.min(LogIndex(self.applied.0 + self.limits.entries_per_turn_max));
+        let (mut runs, mut next, mut bytes) = (Vec::new(), self.applied.next(), 0);
+        while next <= last
+            && bytes < JOB_ENTRY_BYTES
+            && let Some(run) = self.run_at(next, last)
+        {
+            (next, bytes) = (run.last().next(), bytes + run.cost());
+            runs.push(run);
+        }
+        runs
+    }
+
+    /// Answers the requests of a job that has ended. Returns the view that it took, if any.
+    pub(crate) fn end_job(&mut self, done: JobDone, counters: &mut CoreCounters) -> Option<Frozen> {
+        let durable = self.durable.as_mut()?;
+        let asked = durable.running.take()?.queries;
+        // After an error, the visit halts the replica.
+        let Outcome { runs, applied, replies, answers, frozen } = done.result.ok()?;
+        durable.backlog.remove_to(applied);
+        let count = asked.min(answers.len());
+        for ((_, answer), result) in durable.queries.drain(..count).zip(answers) {
+            let _ = answer.send(result.map_err(|error| super::query_error(self.id, error)));
+        }
+        self.reads_count -= count;
+        if runs.is_empty() {
+            return frozen;
+        }
+        counters.applied += applied.0 - self.applied.0;
+        self.applied = applied;
+        self.fetched.retain(|run| run.last() > applied);
+        let scratch = self.scratch.clone();
+        let scratch = &mut *scratch.replies.borrow_mut();
+        for (reply, entry) in replies.iter().zip(runs.iter().flat_map(EntryRun::entries)) {
+            scratch.extend_from_slice(reply);
+            self.settle(Position { term: entry.term, index: entry.index }, &entry.payload, scratch);
+        }
+        frozen
+    }
+
+    /// Returns true, once, if the hook was due during the last job.
+    pub(crate) fn take_missed_hook(&mut self) -> bool {
+        self.durable.as_mut().is_some_and(|durable| std::mem::take(&mut durable.missed_hook))
+    }
+
+    /// Redirects the queries that wait for a job, because a restore can take long.
+    pub(super) fn redirect_queued_queries(&mut self) {
+        let queries = self.durable.as_mut().map(|it| it.take_queries()).unwrap_or_default();
+        self.reads_count -= queries.len();
+        queries.into_iter().for_each(|(_, answer)| drop(answer.send(Err(self.redirect()))));
+    }
+
+    /// Stops counting the entries that a restored snapshot at `index` covers.
+    pub(super) fn skip_backlog(&mut self, index: LogIndex) {
+        self.durable.iter_mut().for_each(|durable| durable.backlog.remove_to(index));
+    }
+}
