@@ -6,13 +6,12 @@ use super::contract::{DiskUse, DurableMachine, MachineError};
 use super::export::Frozen;
 use super::layered::Layered;
 use super::records::{Progress, Records};
-use crate::hook::LeaderHook;
 use crate::layers::{Layer, session};
 use crate::limits::JOB_REPLY_BYTES;
 use crate::raft::membership::Configuration;
 use crate::raft::{EntryKind, EntryRun};
 use crate::state_machine::machine::{Unanswered, contain_request, take_reply};
-use crate::{Apply, LogIndex, ShardId, restore_chunks, snapshot_chunks};
+use crate::{Apply, LogIndex, ShardId, StateMachine, restore_chunks, snapshot_chunks};
 
 /// The work of one job, in the order in which it is done.
 #[derive(Debug, Default)]
@@ -109,8 +108,8 @@ impl Stack {
         self.status
     }
 
-    pub(super) fn hook(&mut self) -> Option<&dyn LeaderHook> {
-        self.layered.outer().hook()
+    pub(super) fn layers(&mut self) -> &mut dyn StateMachine {
+        self.layered.outer()
     }
 
     /// Makes the state empty. The files are cleared only by the next job, because they may be the

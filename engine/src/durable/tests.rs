@@ -1,1 +1,210 @@
-//! Tests.
+//! Tests that a machine's records bring its layers back, whichever commit a crash leaves.
+
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf, Bytes, BytesMut};
+
+use super::records::{Progress, Records};
+use super::stack::{Job, Stack};
+use super::{Commit, DiskUse, DurableMachine, MachineError, StateView};
+use crate::layers::Layer;
+use crate::layers::session::{self, OrderedEntry, RequestId, SessionId, SessionReply};
+use crate::layers::timers::{self, TimerId};
+use crate::raft::membership::Configuration;
+use crate::raft::{Entry, EntryKind};
+use crate::state_machine::ChunkSink;
+use crate::{Apply, LogIndex, NodeId, ShardId, Term, snapshot_chunks};
+
+/// Replies with the number of entries that it has applied.
+#[derive(Clone, Default)]
+struct Counter {
+    count: u64,
+    records: BTreeMap<u64, Vec<u8>>,
+}
+
+impl DurableMachine for Counter {
+    fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, MachineError> {
+        Ok(self.records.clone().into_iter().collect())
+    }
+
+    fn apply(&mut self, _: Apply<'_>, reply: &mut BytesMut) -> Result<(), MachineError> {
+        self.count += 1;
+        reply.extend_from_slice(&self.count.to_le_bytes());
+        Ok(())
+    }
+
+    fn commit(&mut self, commit: &Commit) -> Result<(), MachineError> {
+        for (number, value) in commit.records.clone() {
+            match value {
+                Some(value) => self.records.insert(number, value),
+                None => Some(self.records.remove(&number).unwrap()),
+            };
+        }
+        Ok(())
+    }
+
+    /// Returns the files.
+    fn query(&self, _: &Bytes, reply: &mut BytesMut) -> Result<(), MachineError> {
+        reply.extend_from_slice(&self.count.to_le_bytes());
+        for (number, value) in &self.records {
+            reply.extend([*number, value.len() as u64].map(u64::to_le_bytes).concat());
+            reply.extend_from_slice(value);
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn view(&mut self) -> Result<Box<dyn StateView>, MachineError> {
+        Ok(Box::new(self.clone()))
+    }
+
+    fn clear(&mut self) -> Result<(), MachineError> {
+        *self = Self::default();
+        Ok(())
+    }
+
+    fn load(&mut self, _: &[u8]) -> Result<(), MachineError> {
+        Err(MachineError::failed("these tests load nothing"))
+    }
+
+    fn disk_use(&self) -> DiskUse {
+        DiskUse::default()
+    }
+}
+
+impl StateView for Counter {
+    fn read(&self, _: &[u8], _: &mut ChunkSink<'_>) -> Result<Option<Vec<u8>>, MachineError> {
+        Ok(None)
+    }
+}
+
+const LAYERS: [Layer; 3] = [Layer::Sessions, Layer::TimersOverOldLog, Layer::Durable];
+
+fn open(files: Counter) -> Stack {
+    let mut stack = Stack::new(ShardId(0), [7; 16], LAYERS.to_vec());
+    stack.open(Box::new(files)).unwrap();
+    stack
+}
+
+fn files(stack: &mut Stack) -> Counter {
+    let job = Job { queries: vec![Bytes::new()], ..Job::default() };
+    let mut bytes = stack.run(job).unwrap().answers.remove(0).unwrap();
+    let mut files = Counter { count: bytes.get_u64_le(), ..Counter::default() };
+    while !bytes.is_empty() {
+        let (number, len) = (bytes.get_u64_le(), bytes.get_u64_le());
+        files.records.insert(number, bytes.split_to(len as usize).to_vec());
+    }
+    files
+}
+
+fn apply(stack: &mut Stack, payloads: &[Bytes]) -> Vec<Bytes> {
+    let entry = |(index, payload): (u64, &Bytes)| {
+        let (index, payload) = (LogIndex(index), payload.clone());
+        Entry { term: Term(1), index, kind: EntryKind::Normal, payload }.into()
+    };
+    let runs = (stack.progress().index.0 + 1..).zip(payloads).map(entry).collect();
+    stack.run(Job { runs, wants_replies: true, ..Job::default() }).unwrap().replies
+}
+
+/// Returns an entry of any kind for `index`. Session 1 is open.
+fn draw(index: u64, rng: &mut fastrand::Rng, requests: &mut u64) -> Bytes {
+    let (session, payload) = (SessionId(1), Bytes::from(vec![b'x'; rng.usize(..300)]));
+    let plain = |entry: timers::Entry| session::Entry::Plain(entry.encode()).encode();
+    match rng.u8(..8) {
+        0 => plain(timers::Entry::Set { at_ms: 1, payload }),
+        1 => plain(timers::Entry::Fire {
+            timer: TimerId(index - rng.u64(..index.min(9))),
+            now_ms: 1,
+        }),
+        2 | 3 => session::Entry::Plain(payload).encode(),
+        4 => session::Entry::Tick { now_ms: index }.encode(),
+        kind => {
+            *requests += u64::from(kind > 5); // otherwise it is a retry
+            let (request, first) =
+                (RequestId(*requests), RequestId(requests.saturating_sub(3).max(1)));
+            OrderedEntry::Request { session, request, first, payload }.encode()
+        }
+    }
+}
+
+#[test]
+fn a_machine_that_is_reopened_after_any_batch_continues_like_one_that_kept_running() {
+    let (mut rng, mut requests) = (fastrand::Rng::with_seed(1), 1);
+    let (mut running, mut reopened) = (open(Counter::default()), open(Counter::default()));
+    let (mut duplicates, mut most_records, mut has_shrunk) = (0, 0, false);
+    let (session, first) = (SessionId(1), RequestId(1));
+    let request = OrderedEntry::Request { session, request: first, first, payload: Bytes::new() };
+    let mut batch = vec![session::Entry::Open.encode(), request.encode()];
+    for _ in 0..150 {
+        let replies = apply(&mut running, &batch);
+        assert_eq!(apply(&mut reopened, &batch), replies);
+        let is_duplicate =
+            |it: &&Bytes| matches!(SessionReply::decode(it), Ok(SessionReply::Duplicate(_)));
+        duplicates += replies.iter().filter(is_duplicate).count();
+
+        let left = files(&mut reopened);
+        has_shrunk |= left.records.len() < most_records;
+        most_records = most_records.max(left.records.len());
+        reopened = open(left);
+        assert_eq!(reopened.progress(), running.progress());
+        let next = running.progress().index.0 + 1;
+        batch = (next..next + rng.u64(1..40)).map(|at| draw(at, &mut rng, &mut requests)).collect();
+    }
+    let layers = |stack: &mut Stack| snapshot_chunks(stack.layers().snapshot().unwrap()).unwrap();
+    assert!(layers(&mut reopened) == layers(&mut running));
+    assert!(duplicates > 100 && has_shrunk, "{duplicates} duplicates, {most_records} records");
+}
+
+#[test]
+fn entries_outside_of_sessions_add_no_records() {
+    let mut stack = open(Counter::default());
+    let batch = vec![session::Entry::Plain(vec![b'x'; 100].into()).encode(); 10];
+    (0..100).for_each(|_| drop(apply(&mut stack, &batch)));
+    let files = files(&mut stack);
+    assert_eq!((files.count, files.records.len()), (1000, 1));
+    assert!(files.records[&0].len() < 64);
+}
+
+#[test]
+fn a_machine_with_a_damaged_or_missing_record_counts_as_empty() {
+    let mut stack = open(Counter::default());
+    let set = timers::Entry::Set { at_ms: 1, payload: vec![0; 500].into() };
+    apply(&mut stack, &[session::Entry::Plain(set.encode()).encode()]);
+    let whole = files(&mut stack);
+    assert_eq!((whole.records.len(), open(whole.clone()).progress().index), (2, LogIndex(1)));
+    for number in 0..2 {
+        let (mut flipped, mut missing) = (whole.clone(), whole.clone());
+        flipped.records.get_mut(&number).unwrap()[20] ^= 1;
+        missing.records.remove(&number);
+        for mut stack in [flipped, missing].map(open) {
+            assert_eq!(stack.progress().index, LogIndex(0));
+            assert!(files(&mut stack).records.is_empty(), "the first job clears the files");
+        }
+    }
+}
+
+#[test]
+fn the_head_record_keeps_its_format() {
+    let mut records = Records::default();
+    let configuration = Configuration::of_voters([NodeId(3)]).unwrap();
+    records.progress =
+        Progress { index: LogIndex(300), term: Term(2), configuration, log_id: [9; 16] };
+    records.note(LogIndex(299), b"h", b"r");
+    records.note(LogIndex(300), b"h", b"r");
+    let parts: [&[u8]; 5] = [
+        &[1],
+        &[9; 16],
+        &[0xac, 2, 2, 1, 1, 1],
+        &[14, 1, 1, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0],
+        &[0xab, 2, 2, 1, b'h', 1, b'r'],
+    ];
+    let mut head = parts.concat();
+    head.extend(crc32fast::hash(&head).to_le_bytes());
+    assert_eq!(records.commit(None).records, [(0, Some(head.clone()))]);
+    assert_eq!(Records::decode(vec![(0, head)]).unwrap().0.progress, records.progress);
+}

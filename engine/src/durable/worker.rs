@@ -79,7 +79,7 @@ impl Worker {
     /// Calls the layers' hook, unless a job is running. The layers do not block.
     pub(crate) fn call_hook(&self, call: HookCall) -> Vec<bytes::Bytes> {
         let mut stack = self.stack.borrow_mut();
-        let hook = stack.as_mut().and_then(|stack| stack.hook());
+        let hook = stack.as_mut().and_then(|stack| stack.layers().hook());
         hook.map(|hook| hook.call(call)).unwrap_or_default()
     }
 
@@ -160,7 +160,7 @@ impl Worker {
 
     fn take_back(&self, mut stack: Box<Stack>) {
         self.status.set(stack.status());
-        self.hook_times.set(HookTimes::of(stack.hook()));
+        self.hook_times.set(HookTimes::of(stack.layers().hook()));
         self.stack.replace(Some(stack));
     }
 
