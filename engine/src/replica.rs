@@ -12,6 +12,7 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::num::NonZeroU64;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -132,8 +133,8 @@ pub(crate) struct Replica {
     /// Whether a change to "no leader" is unpublished because a new leader is expected soon.
     pub(crate) unpublished: bool,
     waiting: VecDeque<Waiting>,
-    /// The deadline for proposals that were pending when leadership was lost.
-    give_up_at: Option<Duration>,
+    /// The deadline for proposals that were pending when leadership was lost, in nanoseconds.
+    give_up_at: Option<NonZeroU64>,
     reads_new: Vec<Query>,
     reads: VecDeque<ReadBatch>,
     /// The total number of pending reads, in all queues.

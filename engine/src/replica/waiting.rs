@@ -5,6 +5,7 @@
 //! applied in its place, the request is known to be lost and may be sent again. If neither happens,
 //! or this replica leads again without the entry, the request fails with an unknown outcome.
 
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -249,8 +250,9 @@ impl Replica {
             }
             return;
         }
-        let give_up_at = *self.give_up_at.get_or_insert(now + timeout);
-        if now >= give_up_at {
+        let nanos = |time: Duration| NonZeroU64::new(time.as_nanos() as u64);
+        self.give_up_at = self.give_up_at.or(nanos(now + timeout));
+        if nanos(now) >= self.give_up_at {
             sometimes!(proposals_given_up);
             self.give_up_at = None;
             let error = ProposeError::OutcomeUnknown { shard: self.id };
