@@ -1099,3 +1099,11 @@ pub const JOURNAL_COST_MIN: usize = 64 << 10;
 
 /// Maximum bytes of that journal which each batch rewrites, instead of adding a record.
 pub const JOURNAL_TAIL_BYTES_MAX: usize = 256;
+
+/// Attempts of a fold snapshot to read the same entries. After a failure, the next snapshot is
+/// taken from the live state machine instead.
+pub const FOLD_READ_TRIES: u32 = 5;
+
+/// Time after which a fold snapshot gives up a read of the log. A read is dropped without an answer
+/// when its shard installs a snapshot.
+pub const FOLD_READ_TIMEOUT: Duration = Duration::from_secs(10);

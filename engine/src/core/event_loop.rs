@@ -50,6 +50,7 @@ use crate::prefetch::Depth;
 use crate::raft::{self, Envelope, Message};
 use crate::replica::Replica;
 use crate::replica::durable::JobDone;
+use crate::snapshot::FoldTask;
 use crate::state_machine::machine::Machine;
 use crate::transport::cluster::Cluster;
 use crate::transport::connection::{PeerConnection, PeerEvent};
@@ -293,6 +294,12 @@ impl<E: Env> Core<E> {
     /// kind.
     pub fn detect_failures_with(&mut self, detectors: DetectorFactory) {
         self.peers.detectors = Some(detectors);
+    }
+
+    /// Takes snapshots with a second instance of each state machine, so that the one that serves
+    /// requests never pauses. `host` must run each task on another thread, without blocking.
+    pub fn fold_snapshots_with(&mut self, host: impl Fn(FoldTask) + 'static) {
+        self.snapshots.folds.host = Some(Box::new(host));
     }
 
     /// Counts this core's state machines towards `limit`. All cores of a node get clones of the
@@ -614,6 +621,7 @@ impl<E: Env> Core<E> {
                         log.note_snapshot(shard);
                     }
                 }
+                Some(Event::EntriesWanted(wanted)) => self.old_entries().read_for_fold(*wanted),
                 Some(Event::JobDone(done)) => self.on_job_done(*done),
                 Some(Event::ExportPrepared(shard)) => {
                     replicas.running(*shard).into_iter().for_each(|slot| replicas.touch(slot));

@@ -14,6 +14,7 @@ use crate::raft::{Message, cost_of};
 use crate::replica::durable::JobDone;
 use crate::report::Report;
 use crate::signal::Signal;
+use crate::snapshot::fold::EntriesWanted;
 use crate::snapshot::installer::{Pulled, Restored};
 use crate::snapshot::scheduler::Taken;
 use crate::transport::connection::{Inbound, PeerEvent};
@@ -36,6 +37,8 @@ pub(crate) enum Event {
     SnapshotPulled(Box<Pulled>),
     /// A state machine finished restoring a snapshot, or failed to.
     SnapshotRestored(Box<Restored>),
+    /// A fold snapshot needs its next entries.
+    EntriesWanted(Box<EntriesWanted>),
     /// A job of a durable state machine has ended.
     JobDone(Box<JobDone>),
     /// The state of a durable machine is ready to be offered, or could not be read.

@@ -17,6 +17,7 @@ use crate::log::fetcher::{LogRead, LogReadError, ReadRequest, Reader};
 use crate::log::run_of;
 use crate::raft::{self, Fetch, Runs};
 use crate::replica::Replica;
+use crate::snapshot::fold::EntriesWanted;
 use crate::{LogIndex, NodeId, ShardId};
 
 /// Borrows the components that request, perform and consume reads of evicted entries.
@@ -105,6 +106,22 @@ impl<E: Env> OldEntries<'_, E> {
         self.replicas[slot].ready.fetches = fetches; // reuses the allocation
     }
 
+    /// Gives a fold snapshot its next entries, or requests them if they are evicted.
+    pub(super) fn read_for_fold(&mut self, wanted: EntriesWanted) {
+        let EntriesWanted { shard, first, last, .. } = wanted;
+        let Some(slot) = self.replicas.running(shard) else { return };
+        let log = self.replicas[slot].raft.log();
+        if first >= log.first_in_memory() {
+            let (runs, _) = raft::fitting(log.runs(first, last), LOG_READ_APPLY_BYTES);
+            let _ = wanted.answer.send(runs);
+        } else if let Some(want) =
+            self.locate_live(slot, Reader::Fold, (first, last), LOG_READ_APPLY_BYTES)
+        {
+            self.snapshots.folds.reading = Some(wanted);
+            self.log.fetcher.want(want);
+        }
+    }
+
     /// Returns true if a follower that needs entries from `first` on should get the newest snapshot
     /// instead: it has lost its data, or the missing log is far larger than the state.
     ///
@@ -166,6 +183,16 @@ impl<E: Env> OldEntries<'_, E> {
                 self.log.abandon_rewrite();
                 if let (LogReadError::Damaged(_), Some(slot)) = (error, slot) {
                     self.replace_damaged(slot, want.last);
+                }
+            }
+            (Reader::Fold, _, result) => {
+                let is_it =
+                    |it: &mut EntriesWanted| (it.shard, it.first) == (want.shard, want.first);
+                if let (Some(wanted), Ok(runs)) =
+                    (self.snapshots.folds.reading.take_if(is_it), result)
+                {
+                    let runs = runs.iter().filter_map(|run| run.slice(wanted.first, wanted.last));
+                    let _ = wanted.answer.send(runs.collect());
                 }
             }
             (_, None, _) => {}

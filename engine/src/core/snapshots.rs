@@ -3,7 +3,7 @@
 //!
 //! This work runs between turns or in background tasks, and results arrive as events.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -30,6 +30,7 @@ use crate::log::{self, Index, ShardState};
 use crate::raft::membership::Configuration;
 use crate::raft::{self, Role};
 use crate::replica::Replica;
+use crate::snapshot::fold::{EntriesWanted, Fold, FoldTask};
 use crate::snapshot::installer::{self, Pulled, RestoreError, Restored, SnapshotInstaller};
 use crate::snapshot::scheduler::{self, SnapshotAnswer, SnapshotScheduler, TakeError, Taken};
 use crate::snapshot::transfer::budget::TransferBudget;
@@ -39,6 +40,18 @@ use crate::snapshot::{Manifest, Pin, ReadError, SnapshotId, SnapshotStore, Write
 use crate::state_machine::machine::Stopped;
 use crate::transport::manager::ConnectionManager;
 use crate::{LogIndex, NodeId, ShardId, SnapshotError, SnapshotRequestError, Term};
+
+/// The state of a core's fold snapshots.
+#[derive(Default)]
+pub(super) struct Folds {
+    /// Starts a task on another thread. `None` if snapshots are not folded.
+    pub(super) host: Option<Box<dyn Fn(FoldTask)>>,
+    /// The request whose entries are being read from disk.
+    pub(super) reading: Option<EntriesWanted>,
+    /// Shards whose last snapshot failed. The cause may be a damaged snapshot or log, so their next
+    /// one is taken from the live state machine.
+    failed: BTreeSet<ShardId>,
+}
 
 /// The snapshot state of a core.
 pub(super) struct Snapshots<E: Env> {
@@ -51,6 +64,7 @@ pub(super) struct Snapshots<E: Env> {
     /// Serves snapshots to peers.
     pub(super) service: Rc<SnapshotService<E::Disk>>,
     pub(super) exports: Exports<E>,
+    pub(super) folds: Folds,
     catch_ups: CatchUps,
     /// Snapshots that could not be restored at startup. Each is deleted once its shard continues
     /// without it.
@@ -89,6 +103,7 @@ impl<E: Env> Snapshots<E> {
             store,
             scheduler: SnapshotScheduler::default(),
             installer: SnapshotInstaller::default(),
+            folds: Folds::default(),
             catch_ups: CatchUps::default(),
             unreadable,
             damaged: BTreeMap::new(),
@@ -188,6 +203,9 @@ impl<E: Env> Snapshots<E> {
             self.begin_checkpoint(SnapshotId { shard, index, term }, configuration);
             return Ok(());
         }
+        if self.begin_fold(replica, SnapshotId { shard, index, term }, &configuration) {
+            return Ok(());
+        }
         let abandoned = |stopped: Stopped| Err(SnapshotError::Abandoned(stopped.to_string()));
         let begun = replica.machine().snapshot().unwrap_or_else(abandoned);
         match begun {
@@ -232,6 +250,34 @@ impl<E: Env> Snapshots<E> {
         Ok(())
     }
 
+    /// Starts a fold snapshot and returns true, unless the live state machine has to be used.
+    fn begin_fold(
+        &mut self,
+        replica: &Replica,
+        id: SnapshotId,
+        configuration: &Configuration,
+    ) -> bool {
+        let Some(host) = &self.folds.host else { return false };
+        let previous = self.store.newest(id.shard).map(|newest| newest.id);
+        let first = previous.map_or(LogIndex(0), |previous| previous.index);
+        let has_entries = (replica.raft.log().base_index()..id.index).contains(&first);
+        if !has_entries || self.folds.failed.contains(&id.shard) {
+            return false;
+        }
+        self.scheduler.begin(id);
+        let (fold, task) =
+            Fold::new(self.env.clone(), id, self.events.report(Event::EntriesWanted));
+        host(task);
+        let (store, writes, configuration) =
+            (self.store.clone(), self.writes.clone(), configuration.clone());
+        let done = self.events.report(Event::SnapshotTaken);
+        self.env.spawn(async move {
+            let result = fold.write(&store, previous, configuration, &writes).await;
+            done.send(Taken { id, result });
+        });
+        true
+    }
+
     /// Starts the checkpoint of a durable state machine that is flushed up to `id`.
     fn begin_checkpoint(&mut self, id: SnapshotId, configuration: Configuration) {
         self.scheduler.begin(id);
@@ -267,6 +313,10 @@ impl<E: Env> Snapshots<E> {
     ) {
         self.scheduler.end(taken, self.env.now());
         let SnapshotId { shard, index, term } = taken.id;
+        match taken.result {
+            Err(TakeError::Machine(_) | TakeError::Stopped(_)) => self.folds.failed.insert(shard),
+            _ => self.folds.failed.remove(&shard),
+        };
         replicas.resume_applying(shard);
         if let (Err(TakeError::Stopped(_)), Some(slot)) = (&taken.result, replicas.slot_of(shard)) {
             replicas.touch(slot); // it halts at the end of this turn

@@ -111,14 +111,19 @@ fn apply(stack: &mut Stack, payloads: &[Bytes]) -> Vec<Bytes> {
     stack.run(Job { runs, wants_replies: true, ..Job::default() }).unwrap().replies
 }
 
+/// Returns an arbitrary number below `bound`, which depends only on the arguments.
+fn below(bound: u64, seed: u64) -> u64 {
+    u64::from(crc32fast::hash(format!("{bound} {}", seed * seed).as_bytes())) % bound
+}
+
 /// Returns an entry of any kind for `index`. Session 1 is open.
-fn draw(index: u64, rng: &mut fastrand::Rng, requests: &mut u64) -> Bytes {
-    let (session, payload) = (SessionId(1), Bytes::from(vec![b'x'; rng.usize(..300)]));
+fn draw(index: u64, requests: &mut u64) -> Bytes {
+    let (session, payload) = (SessionId(1), Bytes::from(vec![b'x'; below(300, index) as usize]));
     let plain = |entry: timers::Entry| session::Entry::Plain(entry.encode()).encode();
-    match rng.u8(..8) {
+    match below(8, index) {
         0 => plain(timers::Entry::Set { at_ms: 1, payload }),
         1 => plain(timers::Entry::Fire {
-            timer: TimerId(index - rng.u64(..index.min(9))),
+            timer: TimerId(index - below(index.min(9), index)),
             now_ms: 1,
         }),
         2 | 3 => session::Entry::Plain(payload).encode(),
@@ -134,7 +139,7 @@ fn draw(index: u64, rng: &mut fastrand::Rng, requests: &mut u64) -> Bytes {
 
 #[test]
 fn a_machine_that_is_reopened_after_any_batch_continues_like_one_that_kept_running() {
-    let (mut rng, mut requests) = (fastrand::Rng::with_seed(1), 1);
+    let mut requests = 1;
     let (mut running, mut reopened) = (open(Counter::default()), open(Counter::default()));
     let (mut duplicates, mut most_records, mut has_shrunk) = (0, 0, false);
     let (session, first) = (SessionId(1), RequestId(1));
@@ -153,7 +158,7 @@ fn a_machine_that_is_reopened_after_any_batch_continues_like_one_that_kept_runni
         reopened = open(left);
         assert_eq!(reopened.progress(), running.progress());
         let next = running.progress().index.0 + 1;
-        batch = (next..next + rng.u64(1..40)).map(|at| draw(at, &mut rng, &mut requests)).collect();
+        batch = (next..next + 1 + below(39, next)).map(|at| draw(at, &mut requests)).collect();
     }
     let layers = |stack: &mut Stack| snapshot_chunks(stack.layers().snapshot().unwrap()).unwrap();
     assert!(layers(&mut reopened) == layers(&mut running));

@@ -1,8 +1,10 @@
 //! [`LogFetcher`] reads evicted entries back from the log's segments.
 //!
-//! Three kinds of readers need old entries: followers that lag far behind, state machines that
-//! catch up after a restart or a burst, and log maintenance, which rewrites the last live entries
-//! of an old segment. Each reader has at most one outstanding request per shard, covering one run
+//! Four kinds of readers need old entries: followers that lag far behind, state machines that
+//! catch up after a restart or a burst, log maintenance, which rewrites the last live entries
+//! of an old segment, and fold snapshots.
+//!
+//! Each reader has at most one outstanding request per shard, covering one run
 //! of the index, and a bounded number of requests run concurrently. Results are delivered as
 //! events, so no caller blocks.
 //!
@@ -20,7 +22,7 @@
 //! [`LOG_SWEEP_IDLE_TIMEOUT`], the sweep moves on.
 //!
 //! Recently read batches are cached briefly, up to [`LOG_READ_CACHE_BYTES`], so the log is read
-//! about once. The three kinds of readers take turns. Disk readers are shared: a request reuses the
+//! about once. The kinds of readers take turns. Disk readers are shared: a request reuses the
 //! one that is already at its position, including its read-ahead data.
 //!
 //! Fetched entries go only to the caller, so catching up never evicts the newest entries from
@@ -63,6 +65,8 @@ pub(crate) enum Reader {
     Follower(NodeId),
     /// Log maintenance, which rewrites entries.
     Rewrite,
+    /// A fold snapshot.
+    Fold,
 }
 
 /// A request to read entries from one run, a range of consecutive entries of one shard and term.

@@ -64,6 +64,7 @@
 
 mod error;
 mod fifo_lock;
+pub(crate) mod fold;
 pub(crate) mod installer;
 mod label;
 mod manifest;
@@ -79,6 +80,7 @@ mod writer;
 
 pub use crate::state_machine::{ChunkFull, ChunkSink};
 pub use error::{ChunkError, Damage, OpenError, ReadError, WriteError};
+pub use fold::FoldTask;
 pub use manifest::{Chunk, Manifest, ManifestError};
 pub use name::SnapshotId;
 pub use open::{Inventory, Problem, ProblemKind};
