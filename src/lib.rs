@@ -53,6 +53,7 @@
 //! | stream commands exactly once and in order | [`Producer`], with [`sessions`] |
 //! | write at the highest rate | [`Batch`] and [`NodeHandle::propose_batch`] |
 //! | keep the log short | [`snapshot`] |
+//! | keep more state than fits in memory | [`durable`] |
 //! | act later or periodically | [`timers`], [`hook`] |
 //! | observe or change the cluster | [`status`], [`membership`], [`admin`] |
 //! | serve your own protocol on the cores | [`service`] |
@@ -68,6 +69,7 @@
 )]
 
 mod client;
+pub mod durable;
 #[doc(hidden)]
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub mod health;

@@ -10,7 +10,7 @@ use coracle_engine::{MemoryLimit, NodeId, ShardId, StateMachine};
 
 use super::admin::{self, AdminOptions};
 use super::config::{Config, ConfigError};
-use super::cores::{CoreStart, TryFactory, choose_cpus, core_config, start_cores};
+use super::cores::{CoreStart, Machines, choose_cpus, core_config, start_cores};
 use super::data_dir::{DataDir, layer_record};
 use super::members::MembershipHandle;
 use super::monitor::{Monitor, Sources};
@@ -19,6 +19,7 @@ use super::security::Security;
 use super::service::{LocalFuture, Service, ServiceContext, ServiceFactory, ServiceMetrics};
 use super::{Node, StartError, dry_run};
 use crate::client::{Client, ClientBuilder};
+use crate::durable::Durable;
 use crate::io::credentials::Rejection;
 use crate::io::runtime;
 use crate::limits::FOUND_AFTER;
@@ -48,17 +49,16 @@ impl Node {
         + Sync
         + 'static,
     ) -> NodeBuilder {
-        NodeBuilder {
-            config,
-            machines: Arc::new(move |shard| machines(shard).map_err(|error| with_sources(&*error))),
-            service: None,
-            service_metrics: None,
-            admin: None,
-            admin_options: AdminOptions::default(),
-            memory_limit: None,
-            detectors: None,
-            before_serving: None,
-        }
+        let factory = move |shard| machines(shard).map_err(|error| with_sources(&*error));
+        NodeBuilder::new(config, Machines::InMemory(Arc::new(factory)))
+    }
+
+    /// Like [`Node::builder`], for state machines that keep their state [on disk](crate::durable).
+    ///
+    /// [`NodeBuilder::start`] fails if a machine cannot be opened, or if the data directory belongs
+    /// to state machines that are not durable.
+    pub fn durable_builder(config: Config, machines: impl Into<Durable>) -> NodeBuilder {
+        NodeBuilder::new(config, Machines::Durable(machines.into()))
     }
 }
 
@@ -66,7 +66,7 @@ impl Node {
 #[must_use = "a builder does nothing until it is started"]
 pub struct NodeBuilder {
     config: Config,
-    machines: TryFactory,
+    machines: Machines<Durable>,
     service: Option<ServiceFactory>,
     service_metrics: Option<Arc<dyn Fn() -> ServiceMetrics + Send + Sync>>,
     admin: Option<String>,
@@ -77,6 +77,20 @@ pub struct NodeBuilder {
 }
 
 impl NodeBuilder {
+    fn new(config: Config, machines: Machines<Durable>) -> Self {
+        Self {
+            config,
+            machines,
+            service: None,
+            service_metrics: None,
+            admin: None,
+            admin_options: AdminOptions::default(),
+            memory_limit: None,
+            detectors: None,
+            before_serving: None,
+        }
+    }
+
     /// Opens an [admin port](crate::admin) at `host:port`. Port 0 selects a free port, which is
     /// logged. [`Config::tls`] and [`Config::admin_token_file`] protect it. By default there is no
     /// admin port.
@@ -221,6 +235,7 @@ impl NodeBuilder {
         let others = admin.iter().chain(&monitor).filter_map(|port| port.local_addr().ok());
         data_dir.record_addresses(ports.addresses().chain(others));
         let (cpus, held_cpus) = choose_cpus(&config, &membership);
+        let (machines, workers) = machines.start(&data_dir, &membership)?;
         let shared = Arc::new(CoreStart {
             ports,
             core_config: core_config(&config, &membership, membership_queue.clone(), mailboxes)?,
@@ -238,7 +253,7 @@ impl NodeBuilder {
             page,
         });
         shared.security.warn_of_peer_port(&shared.ports.peer_host());
-        let mut node = start_cores(&shared, membership_queue.clone())?;
+        let mut node = start_cores(&shared, membership_queue.clone(), workers)?;
         node._cpus = held_cpus;
         let founding = membership.founds_alone();
         let started = membership.start(membership_queue).map_err(StartError::thread)?;

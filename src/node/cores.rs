@@ -26,6 +26,8 @@ use super::security::Security;
 use super::service::{LocalFuture, Service, ServiceContext};
 use super::{Node, NodeHandle, StartError};
 use crate::client::ClientBuilder;
+use crate::durable::{Durable, Host, Pool};
+use crate::io::fork::ProcessLocal;
 use crate::io::runtime::{self, CoreSpec, GlommioEnv};
 use crate::io::uring::{SyncMethod, UringDisk};
 use crate::limits::{DRAIN_TIMEOUT, EARLIER_WRITES_WAITS};
@@ -33,6 +35,34 @@ use crate::limits::{DRAIN_TIMEOUT, EARLIER_WRITES_WAITS};
 /// A fallible state machine factory. The error is a message.
 pub(super) type TryFactory =
     Arc<dyn Fn(ShardId) -> Result<Box<dyn StateMachine>, String> + Send + Sync>;
+
+/// The state machines of a node. `D` is [`Durable`] until the node starts, and then [`Host`].
+pub(super) enum Machines<D> {
+    InMemory(TryFactory),
+    Durable(D),
+}
+
+impl Machines<Durable> {
+    /// Starts the threads that durable machines need.
+    pub(super) fn start(
+        self,
+        data_dir: &DataDir,
+        membership: &MembershipHandle,
+    ) -> Result<(Machines<Host>, Option<Pool>), StartError> {
+        match self {
+            Self::InMemory(factory) => Ok((Machines::InMemory(factory), None)),
+            Self::Durable(durable) => {
+                let pool = Pool::start().map_err(|error| StartError::Core {
+                    core: CoreId(0),
+                    reason: format!("cannot start a thread for the state machines: {error}"),
+                })?;
+                let has_peers = membership.update().members.len() > 1;
+                let host = durable.host(data_dir.path(), has_peers, &pool);
+                Ok((Machines::Durable(host), Some(pool)))
+            }
+        }
+    }
+}
 
 /// The reply to a plain-text connection on a client port that requires TLS.
 const CLIENT_REFUSAL: &[u8] = b"-ERR this port requires TLS: use rediss://, or redis-cli --tls\r\n";
@@ -45,8 +75,9 @@ pub(super) struct CoreStart {
     pub(super) core_config: CoreConfig,
     pub(super) cpus: Option<Vec<usize>>,
     pub(super) memory_limit: Option<MemoryLimit>,
+    /// Dropped before the directory is unlocked, because a factory may keep files open.
+    pub(super) machines: Machines<Host>,
     pub(super) data_dir: Arc<DataDir>,
-    pub(super) machines: TryFactory,
     /// The layers recorded in `layers.toml`, and whether both copies of that file are intact.
     pub(super) recorded: (LayerMap, bool),
     pub(super) service: Option<Service>,
@@ -124,6 +155,7 @@ pub(super) fn choose_cpus(
 pub(super) fn start_cores(
     shared: &Arc<CoreStart>,
     membership_queue: MembershipQueue,
+    workers: Option<Pool>,
 ) -> Result<Node, StartError> {
     let mailboxes = shared.core_config.mailboxes.clone();
     let cores = mailboxes.iter().cloned().map(RemoteCore::new).collect();
@@ -153,6 +185,7 @@ pub(super) fn start_cores(
         membership: None,
         monitor: None,
         admin: None,
+        _workers: workers.map(ProcessLocal::new),
         _data_dir: shared.data_dir.clone(),
         _cpus: Vec::new(),
     };
@@ -289,9 +322,16 @@ async fn open_core(
         )),
     };
     let peers = env.with_tls(tls.peers, tls.connector);
-    let opened =
-        Core::open_checked(peers, disk, core_config, &*shared.machines, &shared.recorded.0);
-    let (mut opened, layers) = opened.await.map_err(|error| match error {
+    let recorded = &shared.recorded.0;
+    let opened = match &shared.machines {
+        Machines::InMemory(factory) => {
+            Core::open_checked(peers, disk, core_config, &**factory, recorded).await
+        }
+        Machines::Durable(host) => {
+            Core::open_durable(peers, disk, core_config, &host.shards(), Some(recorded)).await
+        }
+    };
+    let (mut opened, layers) = opened.map_err(|error| match error {
         CheckedOpenError::Open(error) => StartError::Open(error),
         error => StartError::Core { core, reason: error.to_string() },
     })?;

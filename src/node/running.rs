@@ -8,7 +8,9 @@ use super::NodeHandle;
 use super::data_dir::DataDir;
 use super::members::MembershipThread;
 use super::monitor::Monitor;
+use crate::durable::Pool;
 use crate::io::acceptor::Acceptor;
+use crate::io::fork::ProcessLocal;
 use crate::io::runtime::{self, CoreHandle as CoreThread};
 
 /// A running node. Dropping it also stops it, but only [`Node::stop`] transfers leadership first.
@@ -23,6 +25,9 @@ pub struct Node {
     /// then.
     pub(super) admin: Option<Acceptor>,
     pub(super) monitor: Option<Monitor>,
+    /// The threads of durable state machines. Their last jobs close the machines' files, so they
+    /// must end after the cores and before the directory lock is released.
+    pub(super) _workers: Option<ProcessLocal<Pool>>,
     /// Keeps the directory locked until all cores have exited.
     pub(super) _data_dir: Arc<DataDir>,
     /// The CPU reservations of the cores.
@@ -41,7 +46,7 @@ impl Node {
     ///
     /// The node first transfers leadership, which takes at most two election timeouts. It then
     /// stops accepting requests, finishes in-flight requests within a bounded time, and makes the
-    /// logs durable.
+    /// logs durable. It also waits for any call of a [durable](crate::durable) state machine.
     pub fn stop(mut self) {
         self.stop_cores(Mailbox::drain_and_stop);
     }
