@@ -14,6 +14,12 @@ use std::{fmt, io, mem};
 use coracle_engine::ShardId;
 use coracle_engine::durable::{DurableMachine, MachineError, MachineFiles};
 
+/// The directory, within a data directory, of the machines' files.
+pub(crate) const STATE_DIR: &str = "state";
+
+/// The extension of a directory that was set aside.
+const DAMAGED: &str = "damaged";
+
 type Opened = Result<Box<dyn DurableMachine>, MachineError>;
 
 /// The application's function that opens a shard's machine in a directory.
@@ -37,7 +43,7 @@ impl Files {
         shared_directory: Option<&'static str>,
         has_peers: bool,
     ) -> Self {
-        let root = data_dir.join("state");
+        let root = data_dir.join(STATE_DIR);
         Self { open, root, shared_directory, has_peers, is_tried: Mutex::new(false) }
     }
 
@@ -114,6 +120,32 @@ impl MachineFiles for Files {
     }
 }
 
+/// Copies the machines' files from the data directory of a stopped node to a new one, durably.
+/// Leaves out those that were set aside.
+pub(crate) fn copy_state(from: &Path, to: &Path) -> io::Result<()> {
+    let is_current = |path: &Path| path.extension().is_none_or(|extension| extension != DAMAGED);
+    copy(&from.join(STATE_DIR), &to.join(STATE_DIR), is_current)?;
+    sync_name(&to.join(STATE_DIR))
+}
+
+/// Copies a file, or a directory with those of its direct entries that are `wanted`.
+fn copy(from: &Path, to: &Path, wanted: fn(&Path) -> bool) -> io::Result<()> {
+    let found = fs::metadata(from)?;
+    if found.is_dir() {
+        fs::create_dir(to)?;
+        for entry in fs::read_dir(from)? {
+            let entry = entry?;
+            if wanted(&entry.path()) {
+                copy(&entry.path(), &to.join(entry.file_name()), |_| true)?;
+            }
+        }
+        fs::set_permissions(to, found.permissions())?;
+    } else {
+        fs::copy(from, to)?;
+    }
+    File::open(to)?.sync_all()
+}
+
 fn marker(dir: &Path) -> PathBuf {
     dir.with_added_extension("rebuild")
 }
@@ -129,7 +161,7 @@ fn set_aside(dir: &Path, cause: &dyn fmt::Display) -> Result<(), MachineError> {
     if !dir.try_exists().map_err(cannot("read", dir))? {
         return Ok(());
     }
-    let aside = dir.with_added_extension("damaged");
+    let aside = dir.with_added_extension(DAMAGED);
     match fs::remove_dir_all(&aside) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         removed => removed.map_err(cannot("remove", &aside))?,

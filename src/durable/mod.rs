@@ -19,6 +19,7 @@ pub use coracle_engine::durable::{Commit, DiskUse, DurableMachine, MachineError,
 use coracle_engine::layers::Layer;
 
 use self::files::{Files, Open};
+pub(crate) use self::files::{STATE_DIR, copy_state};
 pub(crate) use self::pool::Pool;
 use self::pool::Queue;
 

@@ -8,14 +8,16 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase};
+use coracle_engine::layers::Layer;
 use coracle_engine::members::{Knowledge, MemberRecord, MemberTable, UpgradeStage};
 use coracle_engine::{CoreId, NodeId};
 use thiserror::Error;
 
+use crate::durable::{STATE_DIR, copy_state};
 use crate::node::data_dir::sealed::Identity;
 use crate::node::data_dir::{
-    CORE_PREFIX, DataDirError, FORMAT, IDENTITY_FILE, LOCK_FILE, core_dir, io_error, lock,
-    random_u128, read_identity, write_identity,
+    CORE_PREFIX, DataDirError, FORMAT, IDENTITY_FILE, LOCK_FILE, core_dir, io_error, layer_record,
+    lock, random_u128, read_identity, write_identity,
 };
 use crate::node::members::stored as members;
 
@@ -68,6 +70,7 @@ pub struct StoredNode {
     identity: Identity,
     incarnation: u128,
     knowledge: Knowledge,
+    is_durable: bool,
 }
 
 impl StoredNode {
@@ -99,7 +102,13 @@ impl StoredNode {
             return Err(damaged("its core or shard count is out of range".to_owned()).into());
         }
         let knowledge = members::read(path, &identity)?.unwrap_or_default();
-        Ok(Self { path: path.to_owned(), identity, incarnation, knowledge })
+        let is_durable = match layer_record::read(path) {
+            Ok((map, _)) if !map.runs().is_empty() => {
+                map.runs().iter().any(|(_, layers)| layers.contains(&Layer::Durable))
+            }
+            _ => path.join(STATE_DIR).is_dir(),
+        };
+        Ok(Self { path: path.to_owned(), identity, incarnation, knowledge, is_durable })
     }
 
     /// Returns the directory's path.
@@ -143,6 +152,12 @@ impl StoredNode {
     #[must_use]
     pub fn shards(&self) -> u32 {
         self.identity.shards
+    }
+
+    /// Returns true if the node's state machines keep their state [on disk](crate::durable).
+    #[must_use]
+    pub fn is_durable(&self) -> bool {
+        self.is_durable
     }
 
     /// Returns the node's last known member table, including removed members.
@@ -244,7 +259,7 @@ impl StoredNode {
         let own = ClusterIdentity { uuid: cluster, phase: Phase::Formed, settled: true };
         let voters = self.knowledge.voters.clone();
         let knowledge = Knowledge::new(Some(own), voters, None, table);
-        let node = Self { path: path.to_owned(), identity, incarnation, knowledge };
+        let node = Self { path: path.to_owned(), identity, incarnation, knowledge, ..*self };
         for core in (0..self.cores()).map(CoreId) {
             fs::create_dir(node.core_dir(core))
                 .map_err(fail("create the directory of a core in it"))?;
@@ -310,16 +325,20 @@ impl Successor {
         &self.node
     }
 
-    /// Writes the metadata files that complete the data directory. Call it once the core
-    /// directories are complete and durable. Blocking.
+    /// Copies the files of any durable state machines, and writes the metadata files that complete
+    /// the data directory. Call it once the core directories are complete and durable. Blocking.
     ///
     /// # Errors
     /// [`DataDirError::Io`].
     pub fn finish(self) -> Result<StoredNode, DataDirError> {
         let path = &self.node.path;
         let fail = |what| io_error(path, what);
+        if self.node.is_durable {
+            copy_state(&self.model, path)
+                .map_err(fail("copy `state/` into it from the old directory"))?;
+        }
         members::write((path, &self.node.identity), None, &self.node.knowledge)?;
-        crate::node::data_dir::layer_record::copy(&self.model, path, &self.node.identity)?;
+        layer_record::copy(&self.model, path, &self.node.identity)?;
         write_identity(path, &self.node.identity).map_err(fail("write its identity file"))?;
         like(path, &self.model)
             .map_err(fail("change the owner of its files to match the old directory"))?;
@@ -331,23 +350,20 @@ impl Successor {
 /// tool may run as a different user than the node.
 fn like(path: &Path, model: &Path) -> io::Result<()> {
     let wanted = fs::metadata(model)?;
-    let give = |path: &Path| {
-        let found = fs::metadata(path)?;
-        if (found.uid(), found.gid()) != (wanted.uid(), wanted.gid()) {
-            chown(path, Some(wanted.uid()), Some(wanted.gid()))?;
-            File::open(path)?.sync_all()?;
-        }
-        Ok::<_, io::Error>(found.is_dir())
-    };
-    for entry in fs::read_dir(path)? {
-        let entry = entry?.path();
-        if give(&entry)? {
-            for inner in fs::read_dir(&entry)? {
-                give(&inner?.path())?;
-            }
-        }
-    }
-    give(path)?;
+    give(path, (wanted.uid(), wanted.gid()))?;
     fs::set_permissions(path, wanted.permissions())?;
     File::open(path)?.sync_all()
+}
+
+/// Changes the user and group of `path`, and of everything below it.
+fn give(path: &Path, owner: (u32, u32)) -> io::Result<()> {
+    let found = fs::metadata(path)?;
+    if found.is_dir() {
+        fs::read_dir(path)?.try_for_each(|entry| give(&entry?.path(), owner))?;
+    }
+    if (found.uid(), found.gid()) != owner {
+        chown(path, Some(owner.0), Some(owner.1))?;
+        File::open(path)?.sync_all()?;
+    }
+    Ok(())
 }

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod alone;
+mod durable;
 mod inspecting;
 mod journal;
 mod refusals;

@@ -33,6 +33,10 @@ pub fn text(stored: &Stored) -> String {
         Some(cluster) => format!("cluster uuid: {} (not all members have it yet)\n", cluster.uuid),
         None => "cluster uuid: none yet\n".to_owned(),
     };
+    if node.is_durable() {
+        text += "durable shards: their state is in state/, which is not checked; their snapshots \
+                 are checkpoints\n";
+    }
     let members = node.member_table().records().map(|record| {
         let (client, peer) = (
             format!("{}:{}", record.client_host, record.client_port),
@@ -280,6 +284,7 @@ pub fn json(stored: &Stored) -> Value {
         "node": node.node().0,
         "cores": node.cores(),
         "shards": node.shards(),
+        "durable": node.is_durable(),
         "first_voters": first,
         "members": members.collect::<Vec<_>>(),
         "logs": stored.logs.iter().map(|logs| log(stored, logs)).collect::<Vec<_>>(),

@@ -9,7 +9,8 @@
 //! Only **one node** is recovered: the survivor whose directory is listed first. It takes the
 //! newest replica of each shard, including from copies of other survivors' directories. All other
 //! nodes join as new nodes (`coraclectl add`). This yields a single history and needs no agreement
-//! between machines that have lost quorum.
+//! between machines that have lost quorum. Durable shards come from the first directory only,
+//! because their files may be shared and must match the log.
 //!
 //! The new cluster has a new identity, so it rejects nodes of the old cluster that come back.
 //!
@@ -152,6 +153,14 @@ fn look(args: &RecoverArgs) -> Result<Recovery, CtlError> {
             Err(_) => dir.clone(), // the read below reports the error
         };
         let node = StoredNode::read(&dir).map_err(unfit)?;
+        if node.is_durable() && !args.copies.is_empty() {
+            return Err(unfit(format!(
+                "the shards of {} keep their state on disk, and the files of different nodes \
+                 cannot be combined; specify only one data directory. Use coraclectl inspect to \
+                 find the node with the latest entries",
+                dir.display()
+            )));
+        }
         if let Some(first) = survivors.first() {
             fits(&first.stored.node, &node)?;
         }
@@ -230,10 +239,14 @@ fn check(recovery: &Recovery, args: &RecoverArgs) -> Result<(), CtlError> {
         return Err(unfit("nothing is left of any shard, so there is nothing to recover"));
     }
     if !args.empty_shards && recovery.shards.iter().any(|plan| plan.from.is_none()) {
-        return Err(unfit(
-            "nothing is left of some shards; specify copies of other nodes' data directories, or \
-             use --empty-shards to start these shards empty",
-        ));
+        let remedy = match recovery.first().is_durable() {
+            true => "recover another node",
+            false => "specify copies of other nodes' data directories",
+        };
+        return Err(unfit(format!(
+            "nothing is left of some shards; {remedy}, or use --empty-shards to start these \
+             shards empty"
+        )));
     }
     Ok(())
 }

@@ -70,8 +70,11 @@ pub(super) fn text(recovery: &Recovery) -> String {
     }
     if recovery.shards.iter().any(|plan| plan.may_lack) {
         text += "The lost nodes may have acknowledged writes after the surviving entries. Only \
-                 their disks show how many.\nIf one of these disks is readable, stop here and \
-                 also specify a copy of its data directory.\n";
+                 their disks show how many.\nIf one of these disks is readable, stop here and ";
+        text += match first.is_durable() {
+            true => "compare its entries with coraclectl inspect.\n",
+            false => "also specify a copy of its data directory.\n",
+        };
     }
     if recovery.shards.iter().any(|plan| !plan.may_lack) {
         text += "Shards listed without possible loss are safe only if their voters did not change \

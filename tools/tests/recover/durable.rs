@@ -1,0 +1,47 @@
+//! `inspect` and `recover` on a node whose state machines keep their state on disk.
+
+#[path = "../../../tests/embedding/durable/tally.rs"]
+mod tally;
+
+use std::fs;
+
+use bytes::Buf;
+use coracle::{Config, LocalClusterConfig, Node, ShardId};
+
+use super::support::ports::Ports;
+use super::support::wait::SOON;
+use super::tool::{self, digest, fails, text};
+
+/// Starts a node, adds an entry, and takes a checkpoint. Returns the count.
+fn add_one(config: &Config) -> u64 {
+    let node = Node::durable_builder(config.clone(), tally::tallies(|_| Ok(()))).start().unwrap();
+    let client = node.handle().client().timeout(SOON).connect().wait().unwrap();
+    let count = client.propose_once(ShardId(0), "one").wait().unwrap().get_u64();
+    node.handle().snapshot(ShardId(0)).wait().unwrap();
+    node.stop();
+    count
+}
+
+#[test]
+fn a_recovery_keeps_the_files_of_durable_shards() {
+    let (ports, place) = (Ports::reserve(), tempfile::tempdir().unwrap());
+    let (port, data_dir) = (ports.base, place.path().into());
+    let one = LocalClusterConfig { nodes: 1, cores: 1, shards: 1, port, data_dir };
+    let mut config = one.nodes().remove(0);
+    config.segment_mib = 16;
+    assert_eq!(add_one(&config), 1);
+    let (dir, clone) = (config.data_dir.clone(), place.path().join("clone"));
+    let files = digest(&dir.join("state"));
+    fs::create_dir(dir.join("state/shard-0.damaged")).unwrap();
+    fs::write(dir.join("state/shard-0.damaged/old"), "").unwrap();
+
+    assert_eq!(tool::json(&["inspect", text(&dir)])["durable"], true);
+    let shown = String::from_utf8(tool::ctl(&["inspect", text(&dir)]).stdout).unwrap();
+    assert!(shown.contains("checkpoints"), "{shown}");
+    fails(&["recover", text(&dir), "another", "--yes"], "only one data directory");
+
+    tool::json(&["recover", text(&dir), "--to", text(&clone), "--yes"]);
+    assert_eq!(digest(&clone.join("state")), files);
+    config.data_dir = clone;
+    assert_eq!(add_one(&config), 2);
+}
