@@ -30,6 +30,7 @@ fn every_listing_is_code_that_tests_run() {
         include_str!("guide.rs"),
         include_str!("../../examples/counter.rs"),
         include_str!("../../examples/large_state.rs"),
+        include_str!("../../examples/redb.rs"),
         // Its `main` is visible only so that a test can call it.
         &include_str!("../../examples/typed_counter.rs").replace("pub(crate) ", ""),
     ]

@@ -21,6 +21,7 @@ mod backpressure;
 mod batches;
 mod client;
 mod compatibility;
+mod durable;
 mod examples;
 mod guide;
 mod handle;

@@ -16,7 +16,7 @@ use super::tool::{self, digest, fails, text};
 fn add_one(config: &Config) -> u64 {
     let node = Node::durable_builder(config.clone(), tally::tallies(|_| Ok(()))).start().unwrap();
     let client = node.handle().client().timeout(SOON).connect().wait().unwrap();
-    let count = client.propose_once(ShardId(0), "one").wait().unwrap().get_u64();
+    let count = client.propose_once(ShardId(0), "one").wait().unwrap().reply.unwrap().get_u64();
     node.handle().snapshot(ShardId(0)).wait().unwrap();
     node.stop();
     count
