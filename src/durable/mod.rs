@@ -43,9 +43,9 @@ impl Durable {
     /// It must return an empty machine if the directory is empty. It may block, and is called for
     /// several shards at once.
     ///
-    /// If it returns [`MachineError::damaged`], the node renames the directory to `shard-N.damaged`,
-    /// calls `open` again, and rebuilds the state from the other replicas. Any other error fails
-    /// the start, and so does damage in a cluster with one member.
+    /// If it returns [`MachineError::damaged`], the node renames the directory to
+    /// `shard-N.damaged`, calls `open` again, and rebuilds the state from the other replicas. Any
+    /// other error fails the start, and so does damage in a cluster with one member.
     pub fn new<M: DurableMachine>(
         open: impl Fn(ShardId, &Path) -> Result<M, MachineError> + Send + Sync + 'static,
     ) -> Self {

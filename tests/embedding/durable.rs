@@ -64,7 +64,7 @@ impl Place {
 }
 
 fn small(mut config: Config) -> Config {
-    config.segment_mib = 16;
+    (config.segment_mib, config.keep_log_mib) = (16, 0);
     config
 }
 
@@ -102,6 +102,11 @@ fn reaches(node: &NodeHandle, shard: ShardId, count: u64) {
 
 fn checkpoint(node: &NodeHandle) -> LogIndex {
     wait::until("a checkpoint", SOON, || node.snapshot(SHARD).wait().map_err(|e| e.to_string()))
+}
+
+fn log_bytes(node: &NodeHandle) -> u64 {
+    let mut shards = block_on(node.metrics()).into_iter().flat_map(|core| core.shards);
+    shards.find(|metrics| metrics.shard == SHARD).unwrap().log_bytes.unwrap()
 }
 
 fn halted(node: &NodeHandle, shard: ShardId) -> Option<String> {
@@ -224,11 +229,22 @@ fn a_shard_cannot_move_between_memory_and_disk() {
 fn deleted_files_are_rebuilt_from_the_state_of_another_replica() {
     let place = Place::new(3);
     let (cluster, client) = place.start(plain);
-    assert_eq!([(); 3].map(|()| add(&client, SHARD)), [1, 2, 3]);
-    for node in cluster.handles() {
-        reaches(&node, SHARD, 3);
-        checkpoint(&node);
-    }
+    let (nodes, large) = (cluster.handles(), Bytes::from(vec![0; 1 << 20]));
+    let mut count = 0;
+    wait::until("every log to be compacted", SOON, || {
+        // More than a segment, because only older segments are compacted.
+        for _ in 0..17 {
+            client.propose_once(SHARD, large.clone()).wait().unwrap();
+            count += 1;
+        }
+        for node in &nodes {
+            reaches(node, SHARD, count);
+            checkpoint(node);
+        }
+        let sizes: Vec<u64> = nodes.iter().map(log_bytes).collect();
+        let written = count * large.len() as u64;
+        sizes.iter().all(|size| *size < written).then_some(()).ok_or(format!("{sizes:?}"))
+    });
     cluster.stop();
     fs::remove_dir_all(place.state(3)).unwrap();
 
@@ -236,8 +252,8 @@ fn deleted_files_are_rebuilt_from_the_state_of_another_replica() {
     let (cluster, client) =
         place.start(|node| if node == NodeId(3) { recording(&applied) } else { plain(node) });
     let rebuilt = &cluster.handles()[2];
-    reaches(rebuilt, SHARD, 3);
+    reaches(rebuilt, SHARD, count);
     assert_eq!(*applied.lock().unwrap(), [], "the state came from a view, not from the log");
-    assert_eq!(add(&client, SHARD), 4);
-    reaches(rebuilt, SHARD, 4);
+    assert_eq!(add(&client, SHARD), count + 1);
+    reaches(rebuilt, SHARD, count + 1);
 }
