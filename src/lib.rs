@@ -80,6 +80,8 @@ pub mod limits;
 pub mod node;
 #[cfg(feature = "server")]
 pub mod server;
+#[cfg(feature = "store")]
+pub mod store;
 pub mod testing;
 pub mod typed;
 

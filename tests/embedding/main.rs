@@ -34,5 +34,7 @@ mod memory_limit;
 mod mistakes;
 mod producer;
 mod settings;
+#[cfg(feature = "store")]
+mod store;
 mod timers;
 mod typed;

@@ -1,0 +1,169 @@
+//! [`StoreClient`], which sends the built-in commands.
+
+use std::fmt;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+
+use super::batch::WriteBatch;
+use super::codec::{self, Query};
+use super::error::{Error, Refusal};
+use super::keys::KeyRange;
+use super::scan::Scan;
+use crate::{Client, Consistency, ShardId};
+
+/// A client for a cluster that runs [`Store::new`](super::Store::new). It works from any process,
+/// thread or async runtime, finds the leaders, and retries. Clones share their connections.
+///
+/// A write is sent when the method is called, and is applied **exactly once**. Writes to one shard
+/// are applied in the order of the calls. Every call can fail with an [`Error`].
+#[derive(Clone, Debug)]
+pub struct StoreClient {
+    client: Client,
+    consistency: Consistency,
+}
+
+impl StoreClient {
+    /// Wraps a connected client. Reads are linearizable.
+    #[must_use]
+    pub fn new(client: Client) -> Self {
+        Self { client, consistency: Consistency::Linearizable }
+    }
+
+    /// Returns a clone whose reads have the given consistency.
+    #[must_use]
+    pub fn with_consistency(&self, consistency: Consistency) -> Self {
+        Self { client: self.client.clone(), consistency }
+    }
+
+    /// Returns the shard that owns `key`. If the key has a `{tag}`, only the tag counts.
+    #[must_use]
+    pub fn shard_of(&self, key: impl AsRef<[u8]>) -> ShardId {
+        self.client.shard_of(key.as_ref())
+    }
+
+    /// Returns the value of `key`.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Pending<Option<Bytes>> {
+        let key = key.as_ref();
+        let sent = Refusal::check(key, None).map(|()| {
+            self.client.query(self.shard_of(key), Query::Get(key).encode(), self.consistency)
+        });
+        Pending::new(async move {
+            let (exists, value) = codec::decode_reply(sent?.await?)?;
+            Ok(exists.then_some(value))
+        })
+    }
+
+    /// Sets `key` to `value`.
+    pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Pending<()> {
+        self.send(WriteBatch::new().put(key, value), drop)
+    }
+
+    /// Removes `key`, if it exists.
+    pub fn delete(&self, key: impl AsRef<[u8]>) -> Pending<()> {
+        self.send(WriteBatch::new().delete(key), drop)
+    }
+
+    /// Sets `key` to `new` if its value is `expected`, and returns whether it did. `None` stands
+    /// for an absent key.
+    pub fn compare_and_set(
+        &self,
+        key: impl AsRef<[u8]>,
+        expected: Option<&[u8]>,
+        new: Option<&[u8]>,
+    ) -> Pending<bool> {
+        let key = key.as_ref();
+        self.write(WriteBatch::new().add(true, key, expected).add(false, key, new))
+    }
+
+    /// Applies `batch` atomically. Returns false, and changes nothing, if a condition is not met.
+    pub fn write(&self, batch: WriteBatch) -> Pending<bool> {
+        self.send(batch, |is_applied| is_applied)
+    }
+
+    /// Returns the first `limit` keys in `range` with their values, in ascending order. To
+    /// continue, scan the range [after](KeyRange::after) the last key.
+    ///
+    /// A scan merges several reads of every shard, so it is not atomic: it may see only some of
+    /// the writes that are made while it runs.
+    pub fn scan(&self, range: KeyRange, limit: usize) -> Pending<Vec<(Bytes, Bytes)>> {
+        self.scan_shards((0..self.client.shards()).map(ShardId).collect(), range, limit)
+    }
+
+    /// Like [`scan`](Self::scan), but reads only one shard. Use it for keys with the same `{tag}`.
+    pub fn scan_shard(
+        &self,
+        shard: ShardId,
+        range: KeyRange,
+        limit: usize,
+    ) -> Pending<Vec<(Bytes, Bytes)>> {
+        self.scan_shards(vec![shard], range, limit)
+    }
+
+    fn scan_shards(
+        &self,
+        shards: Vec<ShardId>,
+        range: KeyRange,
+        limit: usize,
+    ) -> Pending<Vec<(Bytes, Bytes)>> {
+        let (client, consistency) = (self.client.clone(), self.consistency);
+        Pending::new(Scan { client, consistency, shards, range, limit }.run())
+    }
+
+    fn send<T: 'static>(&self, batch: WriteBatch, result: fn(bool) -> T) -> Pending<T> {
+        let sent = batch.encode().map_err(Error::from).and_then(|command| {
+            Ok(self.client.propose_once(self.shard_of_command(&command)?, command))
+        });
+        Pending::new(async move {
+            let reply = sent?.await?.reply.ok_or(Error::UnknownReply)?;
+            Ok(result(codec::decode_reply(reply)?.0))
+        })
+    }
+
+    fn shard_of_command(&self, command: &[u8]) -> Result<ShardId, Error> {
+        let mut shard = None;
+        for operation in codec::operations(command)? {
+            let second = self.shard_of(operation?.key);
+            let first = *shard.get_or_insert(second);
+            if first != second {
+                return Err(Error::CrossShard { first, second });
+            }
+        }
+        Ok(shard.unwrap_or(ShardId(0)))
+    }
+}
+
+/// The result of a [`StoreClient`]'s call. Await it on any runtime, or call [`wait`](Self::wait).
+/// Dropping it does not cancel a write.
+#[must_use = "the call may fail"]
+pub struct Pending<T>(BoxFuture<'static, Result<T, Error>>);
+
+impl<T> Pending<T> {
+    fn new(future: impl Future<Output = Result<T, Error>> + Send + 'static) -> Self {
+        Self(Box::pin(future))
+    }
+
+    /// Blocks the thread until the result is there. Do not call it from async code.
+    ///
+    /// # Errors
+    /// The call failed.
+    pub fn wait(self) -> Result<T, Error> {
+        futures_executor::block_on(self)
+    }
+}
+
+impl<T> Future for Pending<T> {
+    type Output = Result<T, Error>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        self.0.as_mut().poll(context)
+    }
+}
+
+impl<T> fmt::Debug for Pending<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Pending").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,169 @@
+//! An open tree, with the threads that flush and compact it.
+
+use std::fs::File;
+use std::ops::Deref;
+use std::panic::{self, AssertUnwindSafe};
+use std::path::Path;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+
+use lsm_tree::compaction::Leveled;
+use lsm_tree::{AbstractTree, SeqNo};
+
+use super::error::StorageError;
+use super::files;
+use super::limits::{
+    COMPACTION_THREADS, IDLE_TIME, LEVEL_0_RUNS_MAX, ROOM_MARGIN_BYTES, TOMBSTONES_ONE_IN,
+};
+use super::tree::{Options, State, Tree};
+
+/// Dropping it waits for the threads, and does not flush: the Raft log has the recent writes.
+pub(super) struct Database {
+    tree: Arc<Tree>,
+    threads: Vec<JoinHandle<()>>,
+    /// Declared last, so that it is released after the tree is closed.
+    _lock: File,
+}
+
+impl Database {
+    pub fn open(path: &Path, options: Options) -> Result<Self, StorageError> {
+        let lock = files::lock(path)?;
+        let tree = Arc::new(Tree::open(path, options)?);
+        let mut database = Self { tree, threads: Vec::new(), _lock: lock };
+        database.spawn("store-flush", flush)?;
+        for number in 0..COMPACTION_THREADS {
+            database.spawn("store-compact", move |tree| compact(tree, number == 0))?;
+        }
+        Ok(database)
+    }
+
+    fn spawn(
+        &mut self,
+        name: &str,
+        work: impl FnOnce(&Tree) -> lsm_tree::Result<()> + Send + 'static,
+    ) -> Result<(), StorageError> {
+        let tree = Arc::clone(&self.tree);
+        let run = move || {
+            let error = match panic::catch_unwind(AssertUnwindSafe(|| work(&tree))) {
+                Ok(Ok(())) => return,
+                Ok(Err(error)) => tree.error(error),
+                Err(_) => StorageError::failed(&tree.path, "a flush or a compaction panicked"),
+            };
+            tracing::error!(%error, "the store has stopped");
+            tree.fail(error);
+        };
+        let thread = thread::Builder::new().name(name.into()).spawn(run);
+        self.threads.push(thread.map_err(|error| StorageError::failed(&self.tree.path, error))?);
+        Ok(())
+    }
+}
+
+impl Deref for Database {
+    type Target = Tree;
+
+    fn deref(&self) -> &Tree {
+        &self.tree
+    }
+}
+
+impl Drop for Database {
+    fn drop(&mut self) {
+        // A running compaction is not interrupted: `lsm-tree` would install its partial output.
+        self.tree.update(|state| state.is_closing = true);
+        for thread in self.threads.drain(..) {
+            drop(thread.join());
+        }
+    }
+}
+
+/// Writes each memtable to disk when it is full, wanted or idle.
+fn flush(tree: &Tree) -> lsm_tree::Result<()> {
+    let is_due =
+        |state: &State| tree.needs_flush(state) || state.active_bytes > 0 && is_idle(state);
+    while wait_for(tree, is_due) {
+        let (generation, bytes) = tree.rotate();
+        if !wait_for_room(tree, bytes)? {
+            break;
+        }
+        tree.lsm.flush(&tree.lsm.get_flush_lock(), SeqNo::MAX)?;
+        tree.note_tables();
+        tree.update(|state| state.flushed = generation);
+    }
+    Ok(())
+}
+
+/// Compacts whenever the tables have changed. One thread also `tidies` the idle tree.
+fn compact(tree: &Tree, tidies: bool) -> lsm_tree::Result<()> {
+    let strategy = Arc::new(Leveled::default().with_table_target_size(tree.table_bytes()));
+    let (mut compacted, mut tidied) = (None, None);
+    while wait_for(tree, |state| {
+        compacted != Some(state.version) || tidies && tidied != compacted && is_idle(state)
+    }) {
+        let state = tree.state();
+        let (version, all_bytes) = (Some(state.version), state.disk_bytes);
+        let bytes = tree.compaction_bytes(&state);
+        drop(state);
+        if compacted != version {
+            if !wait_for_room(tree, bytes)? {
+                break;
+            }
+            tree.lsm.compact(strategy.clone(), SeqNo::MAX)?;
+            compacted = version;
+        } else {
+            if needs_rewrite(tree) && has_room(tree, all_bytes + bytes)? {
+                tree.lsm.major_compact(tree.table_bytes(), SeqNo::MAX)?;
+            }
+            tidied = version;
+        }
+        tree.note_tables();
+    }
+    Ok(())
+}
+
+/// Leveled compaction only acts on levels that grow, so on its own it frees little after deletes.
+/// It may also find no step to take although level 0 is keeping the writers waiting.
+fn needs_rewrite(tree: &Tree) -> bool {
+    let version = tree.lsm.current_version();
+    let is_stuck = tree.lsm.l0_run_count() >= LEVEL_0_RUNS_MAX
+        && !matches!(&tree.lsm, lsm_tree::AnyTree::Standard(lsm) if lsm.is_compacting());
+    let items: u64 = version.iter_tables().map(|table| table.metadata.item_count).sum();
+    is_stuck || tree.lsm.tombstone_count() * TOMBSTONES_ONE_IN > items
+}
+
+fn is_idle(state: &State) -> bool {
+    state.last_write.elapsed() >= IDLE_TIME
+}
+
+/// Returns true when `is_due` does, or false when the thread should end.
+fn wait_for(tree: &Tree, is_due: impl Fn(&State) -> bool) -> bool {
+    let mut state = tree.state();
+    while !state.is_closing && tree.check().is_ok() {
+        if is_due(&state) {
+            return true;
+        }
+        state = tree.pause(state);
+    }
+    false
+}
+
+/// Returns true when the disk has room for `bytes`, or false when the thread should end.
+fn wait_for_room(tree: &Tree, bytes: u64) -> lsm_tree::Result<bool> {
+    if has_room(tree, bytes)? {
+        return Ok(true);
+    }
+    tracing::warn!(path = %tree.path.display(), bytes, "the store is waiting for disk space");
+    tree.update(|state| state.short_of_room += 1);
+    while !has_room(tree, bytes)? {
+        let state = tree.state();
+        if state.is_closing {
+            return Ok(false);
+        }
+        drop(tree.pause(state));
+    }
+    tree.update(|state| state.short_of_room -= 1);
+    Ok(true)
+}
+
+fn has_room(tree: &Tree, bytes: u64) -> lsm_tree::Result<bool> {
+    Ok((tree.options.free_bytes)(&tree.path)? >= bytes + ROOM_MARGIN_BYTES)
+}

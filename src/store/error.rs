@@ -1,0 +1,125 @@
+//! The errors of the store.
+
+use std::io;
+use std::path::Path;
+
+use thiserror::Error;
+
+use super::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX, TRANSACTION_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::durable::MachineError;
+use crate::{ClientError, ShardId};
+
+/// A call of a [`StoreClient`](super::StoreClient) failed.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Error {
+    /// The request is invalid, and changed nothing.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    /// The keys of a batch belong to different shards. Nothing was sent.
+    #[error(
+        "the batch has keys in shards {} and {}; give its keys the same tag in braces, as in \
+         `{{user1}}.name` and `{{user1}}.email`, to keep them in one shard",
+        .first.0, .second.0
+    )]
+    #[non_exhaustive]
+    CrossShard {
+        /// The shard of the first key.
+        first: ShardId,
+        /// The shard of another key.
+        second: ShardId,
+    },
+    /// The cluster did not answer. The cause says whether a write may have been applied.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    /// The reply is not one of the store's.
+    #[error("the reply cannot be decoded; check that the cluster runs `Store::new()`")]
+    UnknownReply,
+}
+
+/// The reason why a request is invalid. Every replica refuses it alike, and it changes nothing.
+#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Refusal {
+    /// A key has this many bytes, which is more than [`KEY_BYTES_MAX`].
+    #[error("a key has {0} bytes, but the limit is {KEY_BYTES_MAX}")]
+    KeyTooLong(usize),
+    /// A value has this many bytes, which is more than [`VALUE_BYTES_MAX`].
+    #[error(
+        "a value has {0} bytes, but the limit is {VALUE_BYTES_MAX}; split it over several keys"
+    )]
+    ValueTooLong(usize),
+    /// A batch has this many bytes, which is more than [`BATCH_BYTES_MAX`].
+    #[error("a batch has {0} bytes, but the limit is {BATCH_BYTES_MAX}; split it")]
+    BatchTooLarge(usize),
+    /// The writes of one entry exceed [`TRANSACTION_BYTES_MAX`].
+    #[error("one entry writes more than {TRANSACTION_BYTES_MAX} bytes; split it")]
+    TransactionTooLarge,
+    /// The request cannot be decoded.
+    #[error("the request cannot be decoded; check that the client matches the cluster's logic")]
+    Malformed,
+}
+
+impl Refusal {
+    pub(super) fn check(key: &[u8], value: Option<&[u8]>) -> Result<(), Self> {
+        match value {
+            _ if key.len() > KEY_BYTES_MAX => Err(Self::KeyTooLong(key.len())),
+            Some(value) if value.len() > VALUE_BYTES_MAX => Err(Self::ValueTooLong(value.len())),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// An error in a [`Logic`](super::Logic). Pass it on with `?`.
+#[derive(Clone, Debug, Error)]
+#[non_exhaustive]
+pub enum LogicError {
+    /// The request is invalid. Its writes are undone, and
+    /// [`Logic::refuse`](super::Logic::refuse) writes the reply.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    /// The files cannot be read. The replica stops, even if the logic ignores the error.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+}
+
+/// The store's files cannot be read or written.
+#[derive(Clone, Debug, Error)]
+#[error("{message}")]
+pub struct StorageError {
+    message: String,
+    is_damage: bool,
+}
+
+impl StorageError {
+    pub(super) fn failed(path: &Path, cause: impl std::fmt::Display) -> Self {
+        let message = format!("the store in {} failed: {cause}", path.display());
+        Self { message, is_damage: false }
+    }
+
+    pub(super) fn damaged(path: &Path, cause: impl std::fmt::Display) -> Self {
+        let message = format!("the store in {} is damaged: {cause}", path.display());
+        Self { message, is_damage: true }
+    }
+
+    /// Tells damage from failures that leave the files usable.
+    pub(super) fn of(path: &Path, error: impl Into<lsm_tree::Error>) -> Self {
+        use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
+        match error.into() {
+            lsm_tree::Error::Io(error) => match error.kind() {
+                InvalidData | NotFound | UnexpectedEof => Self::damaged(path, error),
+                _ => Self::failed(path, error),
+            },
+            lsm_tree::Error::InvalidVersion(version) => {
+                Self::failed(path, format_args!("this release cannot read format {version}"))
+            }
+            error => Self::damaged(path, format_args!("{error:?}")),
+        }
+    }
+}
+
+impl From<StorageError> for MachineError {
+    fn from(error: StorageError) -> Self {
+        if error.is_damage { Self::damaged(error) } else { Self::failed(error) }
+    }
+}

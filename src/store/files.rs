@@ -1,0 +1,79 @@
+//! Locks, checks and opens the files of the tree.
+
+use std::fs::{self, File, TryLockError};
+use std::io::{self, Write};
+use std::path::Path;
+use std::sync::Arc;
+use std::thread;
+use std::time::Instant;
+
+use lsm_tree::checksum::ChecksummedWriter;
+use lsm_tree::config::PinningPolicy;
+use lsm_tree::file::{CURRENT_VERSION_FILE, TABLES_FOLDER};
+use lsm_tree::{AbstractTree, AnyTree, Cache, Config, SequenceNumberCounter};
+
+use super::error::StorageError;
+use super::limits::{POLL_INTERVAL, WAIT_MAX};
+
+/// Locks the directory until the result is dropped. After a restart within one process, the
+/// previous tree may still be finishing a compaction.
+pub(super) fn lock(path: &Path) -> Result<File, StorageError> {
+    let directory = File::open(path).map_err(|error| StorageError::failed(path, error))?;
+    let start = Instant::now();
+    loop {
+        match directory.try_lock() {
+            Ok(()) => return Ok(directory),
+            Err(TryLockError::WouldBlock) if start.elapsed() < WAIT_MAX => {
+                thread::sleep(POLL_INTERVAL);
+            }
+            Err(TryLockError::WouldBlock) => {
+                return Err(StorageError::failed(path, "another node still uses it"));
+            }
+            Err(TryLockError::Error(error)) => return Err(StorageError::failed(path, error)),
+        }
+    }
+}
+
+/// Opens or creates the tree, and returns it with the counter for its next writes.
+pub(super) fn open(
+    path: &Path,
+    cache_bytes: u64,
+) -> Result<(AnyTree, SequenceNumberCounter), StorageError> {
+    if !is_table_list_intact(path).map_err(|error| StorageError::of(path, error))? {
+        return Err(StorageError::damaged(path, "its list of tables is missing or corrupt"));
+    }
+    let seqno = SequenceNumberCounter::default();
+    // Below level 0, indexes and filters are only cached, so memory does not grow with the data.
+    let tree = Config::new(path, seqno.clone(), SequenceNumberCounter::default())
+        .use_cache(Arc::new(Cache::with_capacity_bytes(cache_bytes)))
+        .index_block_pinning_policy(PinningPolicy::new([true, false]))
+        .filter_block_pinning_policy(PinningPolicy::new([true, false]))
+        .index_block_partitioning_policy(PinningPolicy::new([false, true]))
+        .filter_block_partitioning_policy(PinningPolicy::new([false, true]))
+        .open()
+        .map_err(|error| StorageError::of(path, error))?;
+    seqno.set(tree.get_highest_persisted_seqno().map_or(0, |highest| highest + 1));
+    Ok((tree, seqno))
+}
+
+/// Verifies the checksum of the list of tables, which `lsm-tree` writes but does not check. It
+/// would delete every table that a damaged list omits.
+fn is_table_list_intact(path: &Path) -> io::Result<bool> {
+    let current = match fs::read(path.join(CURRENT_VERSION_FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let tables = path.join(TABLES_FOLDER);
+            return Ok(!tables.try_exists()? || fs::read_dir(tables)?.next().is_none());
+        }
+        current => current?,
+    };
+    let Some((version, checksum)) = current.split_first_chunk() else { return Ok(false) };
+    let mut hasher = ChecksummedWriter::new(io::sink());
+    hasher.write_all(&fs::read(path.join(format!("v{}", u64::from_le_bytes(*version))))?)?;
+    Ok(checksum.starts_with(&hasher.checksum().into_u128().to_le_bytes()))
+}
+
+/// Returns the bytes that can still be written to the file system of `path`.
+pub(super) fn free_bytes(path: &Path) -> io::Result<u64> {
+    let stats = rustix::fs::statvfs(path)?;
+    Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
+}

@@ -1,0 +1,69 @@
+//! Limits of the store and their rationale.
+
+use std::time::Duration;
+
+use crate::limits::PAYLOAD_BYTES_MAX;
+
+/// Longest key. Keys are repeated in indexes, which compete with the data for the cache.
+pub const KEY_BYTES_MAX: usize = 4 << 10;
+
+/// Longest value. With its key, it fits one log entry and one chunk of a transfer.
+pub const VALUE_BYTES_MAX: usize = 1 << 20;
+
+/// Largest encoded [`WriteBatch`](super::WriteBatch): one log entry, less room for the session's
+/// header.
+pub const BATCH_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - (1 << 10);
+
+/// Maximum size of the writes of one entry, which stay in memory until they are committed. Each
+/// write counts as its key, its value and [`WRITE_OVERHEAD_BYTES`].
+pub const TRANSACTION_BYTES_MAX: usize = 8 << 20;
+
+/// Memory that a buffered write takes beside its key and value: the node of a skiplist, and the
+/// headers of its allocations. It decides which entries are refused, so it must never change.
+pub const WRITE_OVERHEAD_BYTES: usize = 128;
+
+/// Default memory budget of a node's store, in MiB.
+pub const MEMORY_MIB: u64 = 128;
+
+/// Largest memory budget, in MiB. It keeps sizes in bytes far from overflowing.
+pub const MEMORY_MIB_MAX: u64 = 1 << 20;
+
+/// Size at which the reply to a scan ends, so that one scan does not hold up its shard.
+pub(super) const SCAN_REPLY_BYTES: usize = 256 << 10;
+
+/// Number of shards that a scan asks at once, well within a client's window.
+pub(super) const SCAN_SHARDS_AT_ONCE: usize = 64;
+
+/// Number of keys that clearing a shard deletes at once, which bounds its memory.
+pub(super) const CLEAR_KEYS_AT_ONCE: usize = 1024;
+
+/// Number of compaction threads. With two, a long compaction does not keep level 0 waiting.
+pub(super) const COMPACTION_THREADS: usize = 2;
+
+/// Number of runs in level 0 at which writers wait for a compaction. A read searches every run.
+pub(super) const LEVEL_0_RUNS_MAX: usize = 12;
+
+/// Largest target size of a table. Larger tables make each compaction need more room.
+pub(super) const TABLE_BYTES_MAX: u64 = 64 << 20;
+
+/// Estimate of the tables that compactions rewrite at once: a full level 0, and what it overlaps.
+pub(super) const COMPACTION_TABLES: u64 = 24;
+
+/// Room for the list of tables and for partly used blocks, added to each flush and compaction.
+pub(super) const ROOM_MARGIN_BYTES: u64 = 1 << 20;
+
+/// One in this many items must be a tombstone before an idle store rewrites all its tables. That
+/// is the case once a third of the keys are deleted.
+pub(super) const TOMBSTONES_ONE_IN: u64 = 4;
+
+/// Time without writes after which the store flushes, so that a restart has little to replay.
+pub(super) const IDLE_TIME: Duration = Duration::from_secs(3);
+
+/// Interval at which waiting threads look at the clock and at the free disk space.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Longest wait for disk space, or for an earlier user of the files. A node cannot stop while one
+/// of its machines waits.
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(30);
+
+const _: () = assert!(KEY_BYTES_MAX + VALUE_BYTES_MAX + 64 <= BATCH_BYTES_MAX);

@@ -1,0 +1,206 @@
+//! [`Logic`], and the [`Reader`] and [`Transaction`] through which it uses a shard's keys.
+
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::{fmt, iter, mem};
+
+use bytes::{Bytes, BytesMut};
+
+use super::database::Database;
+use super::error::{LogicError, Refusal, StorageError};
+use super::keys::{KeyRange, Space};
+use super::limits::TRANSACTION_BYTES_MAX;
+use super::tree::{self, Write};
+use crate::{Apply, ShardId};
+
+/// The application's commands and queries over the keys of a shard. See
+/// [`Store::with_logic`](super::Store::with_logic).
+///
+/// One instance serves all shards of a node, on threads beside the cores. Keep all state in the
+/// store, because nothing else is replicated or survives a restart.
+pub trait Logic: Send + Sync + 'static {
+    /// Applies one committed entry, and writes the proposer's reply into the empty `reply`. It must
+    /// be deterministic. The writes of an entry are atomic.
+    ///
+    /// # Errors
+    /// A [`Refusal`] undoes the entry's writes, and a storage error stops the replica.
+    fn apply(
+        &self,
+        entry: Apply<'_>,
+        keys: &mut Transaction,
+        reply: &mut BytesMut,
+    ) -> Result<(), LogicError>;
+
+    /// Answers a read by writing into the empty `reply`.
+    ///
+    /// # Errors
+    /// As for [`apply`](Self::apply).
+    fn query(&self, request: &Bytes, keys: &Reader, reply: &mut BytesMut)
+    -> Result<(), LogicError>;
+
+    /// Writes the reply to a request that was refused into the empty `reply`. The default is `ERR `
+    /// followed by the reason as text.
+    fn refuse(&self, refusal: Refusal, reply: &mut BytesMut) {
+        reply.extend_from_slice(format!("ERR {refusal}").as_bytes());
+    }
+}
+
+/// Reads the keys of one shard.
+pub struct Reader {
+    database: Arc<Database>,
+    shard: ShardId,
+    /// The writes since the last commit, by their keys in the tree.
+    pending: BTreeMap<Vec<u8>, Option<Bytes>>,
+    /// The first failed read. The logic may have ignored it, and would then diverge from its peers.
+    failure: OnceCell<StorageError>,
+}
+
+impl Reader {
+    pub(super) fn new(database: Arc<Database>, shard: ShardId) -> Self {
+        Self { database, shard, pending: BTreeMap::new(), failure: OnceCell::new() }
+    }
+
+    /// Returns the value of `key`.
+    ///
+    /// # Errors
+    /// The key is too long, or the files cannot be read.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, LogicError> {
+        Refusal::check(key.as_ref(), None)?;
+        let key = Space::data(self.shard).key(key.as_ref());
+        if let Some(value) = self.pending.get(&key) {
+            return Ok(value.clone());
+        }
+        let value = self.database.get(&key).map_err(|error| self.latch(error))?;
+        Ok(value.map(|value| Bytes::copy_from_slice(&value)))
+    }
+
+    /// Returns the keys in `range` with their values, in ascending order. They are read on demand.
+    pub fn scan<'a>(
+        &'a self,
+        range: &KeyRange,
+    ) -> impl Iterator<Item = Result<(Bytes, Bytes), LogicError>> + use<'a> {
+        let range = Space::data(self.shard).range(range);
+        let mut pending = self.pending.range(range.clone()).peekable();
+        let mut stored = self.database.range(range).peekable();
+        let user_key = |key: &[u8]| Bytes::copy_from_slice(Space::strip(key));
+        iter::from_fn(move || {
+            loop {
+                let next = pending.next_if(|(key, _)| match stored.peek() {
+                    Some(Ok((stored, _))) => key[..] <= stored[..],
+                    Some(Err(_)) => false,
+                    None => true,
+                });
+                let Some((key, value)) = next else {
+                    return Some(match stored.next()? {
+                        Ok((key, value)) => Ok((user_key(&key), Bytes::copy_from_slice(&value))),
+                        Err(error) => Err(self.latch(error)),
+                    });
+                };
+                stored.next_if(|pair| matches!(pair, Ok((stored, _)) if stored[..] == key[..]));
+                if let Some(value) = value {
+                    return Some(Ok((user_key(key), value.clone())));
+                }
+            }
+        })
+    }
+
+    fn latch(&self, error: StorageError) -> LogicError {
+        self.failure.get_or_init(|| error).clone().into()
+    }
+
+    /// Returns the refusal, if any, in the `outcome` of a logic that used this reader.
+    pub(super) fn settle(
+        &self,
+        outcome: Result<(), LogicError>,
+    ) -> Result<Option<Refusal>, StorageError> {
+        self.database.check()?;
+        match (self.failure.get().cloned(), outcome) {
+            (Some(error), _) | (None, Err(LogicError::Storage(error))) => Err(error),
+            (None, Err(LogicError::Refused(refusal))) => Ok(Some(refusal)),
+            (None, Ok(())) => Ok(None),
+        }
+    }
+}
+
+impl fmt::Debug for Reader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reader").field("shard", &self.shard).finish_non_exhaustive()
+    }
+}
+
+/// Reads and writes the keys of one shard. Reads see all earlier writes.
+#[derive(Debug)]
+pub struct Transaction {
+    reader: Reader,
+    /// What each write of the current entry replaced in `pending`.
+    undo: Vec<(Vec<u8>, Option<Option<Bytes>>)>,
+    /// The size of the current entry's writes.
+    bytes: usize,
+}
+
+impl Transaction {
+    pub(super) fn new(reader: Reader) -> Self {
+        Self { reader, undo: Vec::new(), bytes: 0 }
+    }
+
+    /// Sets `key` to `value`.
+    ///
+    /// # Errors
+    /// The key, the value or the sum of this entry's writes exceeds its [limit](super::limits).
+    pub fn put(&mut self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<(), Refusal> {
+        self.write(key.as_ref(), Some(value.as_ref()))
+    }
+
+    /// Removes `key`, if it exists.
+    ///
+    /// # Errors
+    /// The key or the sum of this entry's writes exceeds its [limit](super::limits).
+    pub fn delete(&mut self, key: impl AsRef<[u8]>) -> Result<(), Refusal> {
+        self.write(key.as_ref(), None)
+    }
+
+    fn write(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), Refusal> {
+        Refusal::check(key, value)?;
+        let bytes = self.bytes + tree::cost(key, value);
+        if bytes > TRANSACTION_BYTES_MAX {
+            return Err(Refusal::TransactionTooLarge);
+        }
+        self.bytes = bytes;
+        let key = Space::data(self.reader.shard).key(key);
+        let replaced = self.reader.pending.insert(key.clone(), value.map(Bytes::copy_from_slice));
+        self.undo.push((key, replaced));
+        Ok(())
+    }
+
+    /// Starts the next entry.
+    pub(super) fn begin(&mut self) {
+        self.undo.clear();
+        self.bytes = 0;
+    }
+
+    /// Undoes the writes of the current entry.
+    pub(super) fn roll_back(&mut self) {
+        for (key, replaced) in self.undo.drain(..).rev() {
+            match replaced {
+                Some(value) => self.reader.pending.insert(key, value),
+                None => self.reader.pending.remove(&key),
+            };
+        }
+    }
+
+    /// Removes and returns the writes of all entries since the last call.
+    pub(super) fn take_writes(&mut self) -> Vec<Write> {
+        self.undo = Vec::new();
+        mem::take(&mut self.reader.pending).into_iter().collect()
+    }
+}
+
+impl Deref for Transaction {
+    type Target = Reader;
+
+    fn deref(&self) -> &Reader {
+        &self.reader
+    }
+}

@@ -1,0 +1,337 @@
+//! Tests of the store's machine on real files, without a cluster.
+
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use bytes::{Bytes, BytesMut};
+use coracle_wal::AlignedBuf;
+
+use super::codec::{self, Query};
+use super::commands::{self, Commands};
+use super::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX, WAIT_MAX};
+use super::*;
+use crate::durable::{Commit, DurableMachine, MachineError, StateView};
+use crate::{Apply, ChunkSink, LogIndex, Term};
+
+type Model = BTreeMap<Vec<u8>, Vec<u8>>;
+
+const TINY: Options =
+    Options { memory_bytes: 64 << 10, free_bytes: files::free_bytes, wait_max: WAIT_MAX };
+const ROOMY: Options = Options { memory_bytes: 256 << 20, ..TINY };
+
+fn open(path: &Path, options: Options) -> [Machine; 2] {
+    let database = Arc::new(Database::open(path, options).unwrap());
+    [0, 1].map(|shard| Machine::new(Arc::clone(&database), ShardId(shard), Arc::new(Commands)))
+}
+
+fn apply(machine: &mut Machine, payload: &Bytes) -> Result<Bytes, MachineError> {
+    let mut reply = BytesMut::new();
+    let entry = Apply { shard: ShardId(0), index: LogIndex(1), term: Term(1), payload };
+    machine.apply(entry, &mut reply).map(|()| reply.freeze())
+}
+
+fn write(machine: &mut Machine, batch: WriteBatch) -> Result<bool, Error> {
+    Ok(codec::decode_reply(apply(machine, &batch.encode().unwrap()).unwrap())?.0)
+}
+
+fn commit(machine: &mut Machine, index: u64) -> Result<(), MachineError> {
+    machine.commit(&Commit::new(LogIndex(index), vec![(index, Some(vec![7])), (index - 1, None)]))
+}
+
+fn applied(machine: &mut Machine) -> u64 {
+    let records = machine.records().unwrap();
+    assert!(records.len() <= 1, "{records:?}");
+    records.first().map_or(0, |(index, _)| *index)
+}
+
+fn contents(machine: &Machine) -> Model {
+    let mut reply = BytesMut::new();
+    machine.query(&Query::Scan(KeyRange::all(), u32::MAX).encode(), &mut reply).unwrap();
+    let (has_more, body) = codec::decode_reply(reply.freeze()).unwrap();
+    assert!(!has_more);
+    codec::decode_pairs(&body).unwrap().iter().map(|(k, v)| (k.to_vec(), v.to_vec())).collect()
+}
+
+fn copy(view: &dyn StateView, to: &mut Machine, target: usize) {
+    let mut buffer = AlignedBuf::zeroed(2 << 20);
+    let mut position = Some(Vec::new());
+    to.clear().unwrap();
+    assert_eq!((applied(to), to.durable_index(), contents(to)), (0, LogIndex(0), Model::new()));
+    while let Some(from) = position {
+        let mut chunk = ChunkSink::with_target(&mut buffer, target);
+        position = view.read(&from, &mut chunk).unwrap();
+        let length = chunk.len();
+        to.load(&buffer[..length]).unwrap();
+    }
+}
+
+fn random_key(random: &mut fastrand::Rng) -> Vec<u8> {
+    (0..random.usize(..4)).map(|_| [0, 1, 7, 255][random.usize(..4)]).collect()
+}
+
+/// Applies and commits a few random batches, and appends the new state to `history`.
+fn step(machine: &mut Machine, history: &mut Vec<Model>, random: &mut fastrand::Rng) {
+    let mut model = history.last().unwrap().clone();
+    for _ in 0..3 {
+        let (mut batch, mut next, mut holds) = (WriteBatch::new(), model.clone(), true);
+        for _ in 0..random.usize(1..5) {
+            let (key, value) = (random_key(random), vec![random.u8(..); random.usize(..300)]);
+            batch = match random.u8(..10) {
+                0 => {
+                    holds &= !model.contains_key(&key);
+                    batch.if_absent(key)
+                }
+                1 => {
+                    holds &= model.contains_key(&key);
+                    batch.if_equal(&key, model.get(&key).unwrap_or(&value))
+                }
+                2..5 => {
+                    next.remove(&key);
+                    batch.delete(key)
+                }
+                _ => {
+                    next.insert(key.clone(), value.clone());
+                    batch.put(key, value)
+                }
+            };
+        }
+        assert_eq!(write(machine, batch), Ok(holds));
+        if holds {
+            model = next;
+        }
+    }
+    commit(machine, history.len() as u64).unwrap();
+    assert_eq!(contents(machine), model);
+    history.push(model);
+}
+
+#[test]
+fn shards_match_a_model_across_crashes_and_transfers() {
+    let (dir, mut random) = (tempfile::tempdir().unwrap(), fastrand::Rng::with_seed(39));
+    // The state of each shard after each of its commits.
+    let mut histories = [vec![Model::new()], vec![Model::new()]];
+    let mut machines = open(dir.path(), TINY);
+    for round in 0..6 {
+        let (from, to) = (round % 2, 1 - round % 2);
+        let view = machines[from].view().unwrap();
+        let viewed = histories[from].last().unwrap().clone();
+        for _ in 0..60 {
+            let shard = random.usize(..2);
+            step(&mut machines[shard], &mut histories[shard], &mut random);
+        }
+        copy(&*view, &mut machines[to], 500);
+        commit(&mut machines[to], histories[to].len() as u64).unwrap();
+        assert_eq!(contents(&machines[to]), viewed);
+        histories[to].push(viewed);
+        machines[to].flush().unwrap();
+        assert_eq!(machines[to].durable_index().0, histories[to].len() as u64 - 1);
+        for shard in [0, 1].repeat(random.usize(..12)) {
+            step(&mut machines[shard], &mut histories[shard], &mut random);
+        }
+
+        let durable = machines.each_ref().map(|machine| machine.durable_index().0);
+        drop((view, machines));
+        machines = open(dir.path(), TINY);
+        for (shard, machine) in machines.iter_mut().enumerate() {
+            let index = applied(machine);
+            assert!(index >= durable[shard], "{index} < {durable:?}");
+            histories[shard].truncate(index as usize + 1);
+            assert_eq!(contents(machine), histories[shard][index as usize]);
+        }
+    }
+}
+
+#[test]
+fn a_transaction_scans_its_own_writes_over_the_stored_keys() {
+    let (dir, mut random) = (tempfile::tempdir().unwrap(), fastrand::Rng::with_seed(1));
+    let database = Arc::new(Database::open(dir.path(), ROOMY).unwrap());
+    let mut keys = Transaction::new(Reader::new(Arc::clone(&database), ShardId(3)));
+    let mut model = Model::new();
+    for round in 0..500_u32 {
+        let key = random_key(&mut random);
+        if random.bool() {
+            keys.put(&key, round.to_be_bytes()).unwrap();
+            model.insert(key, round.to_be_bytes().to_vec());
+        } else {
+            keys.delete(&key).unwrap();
+            model.remove(&key);
+        }
+        if round % 40 == 0 {
+            database.write(keys.take_writes()).unwrap();
+        }
+        let [a, b] = [(); 2].map(|()| random_key(&mut random));
+        let check = |range: KeyRange, contains: &dyn Fn(&Vec<u8>) -> bool| {
+            let found = keys.scan(&range).map(Result::unwrap).map(|(k, v)| (k.into(), v.into()));
+            let expected = model.clone().into_iter().filter(|(key, _)| contains(key));
+            assert!(found.eq(expected), "{range:?}");
+        };
+        check(KeyRange::prefix(&a), &|key| key.starts_with(&a));
+        check(KeyRange::all().after(&a).before(&b), &|key| a < *key && *key < b);
+        check(KeyRange::all().before(vec![1; 70_000]), &|key| key[..] < [1; 4][..]);
+    }
+}
+
+#[test]
+fn invalid_requests_get_a_reply_and_change_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut machine, _] = open(dir.path(), ROOMY);
+    assert_eq!(write(&mut machine, WriteBatch::new().put("kept", "1")), Ok(true));
+    let huge = (0..70_000)
+        .fold(WriteBatch::new().put("kept", "2").put("new", ""), |batch, _| batch.delete("kept"));
+    assert_eq!(write(&mut machine, huge), Err(Refusal::TransactionTooLarge.into()));
+
+    let valid = WriteBatch::new().put("key", "value").encode().unwrap();
+    let mut long = BytesMut::from(&valid[..]);
+    codec::Operation { is_condition: false, key: &[0; KEY_BYTES_MAX + 1], value: None }
+        .encode(&mut long);
+    let reply = codec::decode_reply(apply(&mut machine, &long.freeze()).unwrap());
+    assert_eq!(reply, Err(Refusal::KeyTooLong(KEY_BYTES_MAX + 1).into()));
+    let cut = (2..valid.len()).map(|length| valid.slice(..length));
+    for request in cut.chain([Bytes::new(), vec![2].into(), vec![1, 17, 0].into()]) {
+        let mut reply = BytesMut::new();
+        machine.query(&request, &mut reply).unwrap();
+        for reply in [reply.freeze(), apply(&mut machine, &request).unwrap()] {
+            assert_eq!(codec::decode_reply(reply), Err(Refusal::Malformed.into()));
+        }
+        assert!(!commands::frees_space(&request));
+    }
+    commit(&mut machine, 1).unwrap();
+    assert_eq!(contents(&machine), Model::from([(b"kept".into(), b"1".into())]));
+    assert!(!machine.load(&[9]).unwrap_err().is_damage());
+
+    let delete = WriteBatch::new().if_equal("a", "b").delete("a");
+    assert!(commands::frees_space(&delete.clone().encode().unwrap()));
+    assert!(!commands::frees_space(&delete.put("a", "").encode().unwrap()));
+}
+
+#[test]
+fn the_largest_pairs_fit_the_chunks_of_a_transfer() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut from, mut to] = open(dir.path(), ROOMY);
+    let pairs = [(vec![1], VALUE_BYTES_MAX - 100), (vec![2; KEY_BYTES_MAX], VALUE_BYTES_MAX)];
+    for (key, bytes) in &pairs {
+        write(&mut from, WriteBatch::new().put(key, vec![5; *bytes])).unwrap();
+    }
+    commit(&mut from, 1).unwrap();
+    copy(&*from.view().unwrap(), &mut to, 1 << 20);
+    for (key, bytes) in &pairs {
+        let mut reply = BytesMut::new();
+        to.query(&Query::Get(key).encode(), &mut reply).unwrap();
+        assert_eq!(reply.len(), bytes + 1);
+    }
+}
+
+/// Reads a key, and ignores any error.
+struct Careless;
+
+impl Logic for Careless {
+    fn apply(
+        &self,
+        _: Apply<'_>,
+        keys: &mut Transaction,
+        r: &mut BytesMut,
+    ) -> Result<(), LogicError> {
+        self.query(&Bytes::new(), keys, r)
+    }
+
+    fn query(&self, _: &Bytes, keys: &Reader, _: &mut BytesMut) -> Result<(), LogicError> {
+        drop(keys.get("key"));
+        Ok(())
+    }
+}
+
+#[test]
+fn damage_is_reported_even_if_the_logic_ignores_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut machine, other] = open(dir.path(), ROOMY);
+    write(&mut machine, WriteBatch::new().put("key", [0; 1000])).unwrap();
+    commit(&mut machine, 1).unwrap();
+    machine.flush().unwrap();
+    drop((machine, other));
+    let flip = |name: &str, at: usize| {
+        let mut bytes = fs::read(dir.path().join(name)).unwrap();
+        bytes[at] ^= 1;
+        fs::write(dir.path().join(name), bytes).unwrap();
+    };
+    let is_damaged =
+        || MachineError::from(Database::open(dir.path(), ROOMY).err().unwrap()).is_damage();
+
+    flip("tables/0", 500);
+    let database = Arc::new(Database::open(dir.path(), ROOMY).unwrap());
+    let mut machine = Machine::new(database, ShardId(0), Arc::new(Careless));
+    assert!(machine.query(&Bytes::new(), &mut BytesMut::new()).unwrap_err().is_damage());
+    assert!(apply(&mut machine, &Bytes::new()).unwrap_err().is_damage());
+    drop(machine);
+
+    let current = fs::read(dir.path().join("current")).unwrap();
+    let list = format!("v{}", current[0]);
+    flip(&list, 20);
+    assert!(is_damaged());
+    flip(&list, 20);
+    fs::remove_file(dir.path().join("current")).unwrap();
+    assert!(is_damaged());
+    fs::write(dir.path().join("current"), current).unwrap();
+    fs::remove_file(dir.path().join("tables/0")).unwrap();
+    assert!(is_damaged());
+}
+
+#[test]
+fn a_failed_flush_fails_every_shard() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut machine, mut other] = open(dir.path(), ROOMY);
+    fs::remove_dir(dir.path().join("tables")).unwrap();
+    commit(&mut machine, 1).unwrap();
+    machine.flush().unwrap_err();
+    assert_eq!(machine.durable_index(), LogIndex(0));
+    commit(&mut other, 1).unwrap_err();
+    other.query(&Query::Get(b"").encode(), &mut BytesMut::new()).unwrap_err();
+}
+
+fn until(mut is_done: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !is_done() {
+        assert!(start.elapsed() < Duration::from_secs(120));
+        thread::sleep(Duration::from_millis(10));
+    }
+}
+
+#[test]
+fn a_full_disk_delays_flushes_and_does_not_prevent_closing() {
+    static FREE: AtomicU64 = AtomicU64::new(0);
+    let free_bytes = |_: &Path| Ok(FREE.load(Ordering::Relaxed));
+    let dir = tempfile::tempdir().unwrap();
+    let [mut machine, _] =
+        open(dir.path(), Options { free_bytes, wait_max: Duration::ZERO, ..ROOMY });
+    commit(&mut machine, 1).unwrap();
+    let error = machine.flush().unwrap_err();
+    assert!(!error.is_damage() && error.to_string().contains("the disk is full"), "{error}");
+    FREE.store(u64::MAX, Ordering::Relaxed);
+    until(|| machine.durable_index() == LogIndex(1));
+    FREE.store(0, Ordering::Relaxed);
+    commit(&mut machine, 2).unwrap();
+    machine.flush().unwrap_err();
+    drop(machine);
+    assert_eq!(applied(&mut open(dir.path(), ROOMY)[0]), 1);
+}
+
+#[test]
+fn an_idle_store_flushes_and_frees_the_space_of_deleted_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut machine, _] = open(dir.path(), ROOMY);
+    let keys = || (0..100_u32).map(u32::to_be_bytes);
+    let puts = keys().fold(WriteBatch::new(), |batch, key| batch.put(key, [1; 5000]));
+    write(&mut machine, puts).unwrap();
+    commit(&mut machine, 1).unwrap();
+    machine.flush().unwrap();
+    assert!(machine.disk_use().bytes > 500_000);
+    write(&mut machine, keys().fold(WriteBatch::new(), WriteBatch::delete)).unwrap();
+    commit(&mut machine, 2).unwrap();
+    until(|| machine.durable_index() == LogIndex(2) && machine.disk_use().bytes < 5000);
+    until(|| fs::read_dir(dir.path().join("tables")).unwrap().count() == 1);
+}

@@ -1,0 +1,215 @@
+//! Tests of the store on a cluster: commands, limits, custom logic, restarts and rebuilds.
+
+use std::fs;
+use std::path::Path;
+
+use bytes::{Bytes, BytesMut};
+use coracle::store::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use coracle::store::{
+    Error, KeyRange, Logic, LogicError, Reader, Refusal, Store, StoreClient, Transaction,
+    WriteBatch,
+};
+use coracle::{
+    Apply, Client, Consistency, LocalCluster, LocalClusterConfig, Node, NodeHandle, ShardId,
+};
+use tempfile::TempDir;
+
+use crate::support::ports::Ports;
+use crate::support::wait::{self, SOON};
+
+const SHARDS: [ShardId; 2] = [ShardId(0), ShardId(1)];
+
+struct Place {
+    config: LocalClusterConfig,
+    _held: (Ports, TempDir),
+}
+
+impl Place {
+    fn new(nodes: u16) -> Self {
+        let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
+        let (port, data_dir) = (ports.base, dir.path().into());
+        let config = LocalClusterConfig { nodes, cores: 1, shards: 2, port, data_dir };
+        Self { config, _held: (ports, dir) }
+    }
+
+    fn start(&self, store: &Store) -> (LocalCluster, Client) {
+        let cluster = LocalCluster::start_with(&self.config, |mut config| {
+            (config.segment_mib, config.keep_log_mib, config.keep_log_s) = (16, 0, 0);
+            (config.election_timeout_ms, config.heartbeat_interval_ms) = (200, 20);
+            Node::durable_builder(config, store.clone().memory_mib(4))
+        });
+        let cluster = cluster.unwrap();
+        let client = cluster.client().timeout(SOON).connect().wait().unwrap();
+        (cluster, client)
+    }
+}
+
+/// Writes enough that a scan needs several replies from each shard.
+fn fill(store: &StoreClient) -> Vec<(Bytes, Bytes)> {
+    let pair = |number: u8| (format!("key/{number:03}").into(), vec![number; 8000].into());
+    let pairs: Vec<(Bytes, Bytes)> = (0..100).map(pair).collect();
+    let puts: Vec<_> = pairs.iter().map(|(key, value)| store.put(key, value)).collect();
+    puts.into_iter().for_each(|put| put.wait().unwrap());
+    pairs
+}
+
+#[test]
+fn commands_work_within_their_limits_and_survive_a_restart() {
+    let place = Place::new(3);
+    let (cluster, client) = place.start(&Store::new());
+    let store = StoreClient::new(client);
+    let get = |key: &str| store.get(key).wait().unwrap();
+    let swap = |old: Option<&str>, new: Option<&str>| {
+        store
+            .compare_and_set("lock", old.map(str::as_bytes), new.map(str::as_bytes))
+            .wait()
+            .unwrap()
+    };
+    assert!(swap(None, Some("a")) && !swap(None, Some("b")) && !swap(Some("b"), None));
+    assert_eq!(get("lock").unwrap(), "a");
+    assert!(swap(Some("a"), None) && get("lock").is_none());
+
+    let batch = WriteBatch::new().if_absent("{u}a").put("{u}a", "").put("{u}b", "2");
+    assert_eq!(store.write(batch.clone()).wait(), Ok(true));
+    store.delete("{u}b").wait().unwrap();
+    assert_eq!(store.write(batch).wait(), Ok(false));
+    assert_eq!((get("{u}a"), get("{u}b")), (Some(Bytes::new()), None));
+    let tagged = store.scan_shard(store.shard_of("{u}"), KeyRange::prefix("{u}"), 9).wait();
+    assert_eq!(tagged.unwrap(), [("{u}a".into(), Bytes::new())]);
+    let spread = (0..20).fold(WriteBatch::new(), |batch, key| batch.delete(key.to_string()));
+    assert!(matches!(store.write(spread).wait(), Err(Error::CrossShard { .. })));
+
+    let (key, value) = (vec![b'x'; KEY_BYTES_MAX], vec![1; VALUE_BYTES_MAX]);
+    store.put(&key, &value).wait().unwrap();
+    let refused = store.get(vec![0; KEY_BYTES_MAX + 1]).wait();
+    assert_eq!(refused, Err(Refusal::KeyTooLong(KEY_BYTES_MAX + 1).into()));
+    let refused = store.put("", vec![0; VALUE_BYTES_MAX + 1]).wait();
+    assert_eq!(refused, Err(Refusal::ValueTooLong(VALUE_BYTES_MAX + 1).into()));
+    let refused = store.compare_and_set(&key, Some(&value), Some(&value)).wait();
+    assert!(matches!(refused, Err(Error::Refused(Refusal::BatchTooLarge(_)))));
+
+    let pairs = fill(&store);
+    for limit in [0, 1, 7, 70] {
+        let found = store.scan(KeyRange::all().after("key/009"), limit).wait().unwrap();
+        assert!(found == pairs[10..10 + limit], "{limit}");
+    }
+    cluster.stop();
+
+    let (cluster, client) = place.start(&Store::new());
+    let store = StoreClient::new(client);
+    assert!(store.scan(KeyRange::prefix("key/"), usize::MAX).wait().unwrap() == pairs);
+    assert!(store.get(&key).wait().unwrap().unwrap() == value);
+    cluster.stop();
+}
+
+/// Appends each payload to one value, and replies with the value's length.
+struct Append;
+
+impl Logic for Append {
+    fn apply(
+        &self,
+        entry: Apply<'_>,
+        keys: &mut Transaction,
+        reply: &mut BytesMut,
+    ) -> Result<(), LogicError> {
+        let value = [&keys.get("value")?.unwrap_or_default()[..], entry.payload].concat();
+        keys.put("length", value.len().to_string())?;
+        self.query(&Bytes::new(), keys, reply)?;
+        Ok(keys.put("value", value)?)
+    }
+
+    fn query(&self, _: &Bytes, keys: &Reader, reply: &mut BytesMut) -> Result<(), LogicError> {
+        reply.extend_from_slice(&keys.get("length")?.unwrap_or_default());
+        Ok(())
+    }
+}
+
+#[test]
+fn a_limit_undoes_the_entry_of_a_custom_logic() {
+    let place = Place::new(1);
+    let (cluster, client) = place.start(&Store::with_logic(Append).with_sessions());
+    let append = |bytes| client.propose_once(SHARDS[0], vec![0; bytes]).wait().unwrap().reply;
+    assert_eq!(append(3).unwrap(), "3");
+    assert!(append(VALUE_BYTES_MAX).unwrap().starts_with(b"ERR a value has 1048579 bytes"));
+    assert_eq!(client.query(SHARDS[0], "", Consistency::Linearizable).wait().unwrap(), "3");
+    assert_eq!(append(1).unwrap(), "4");
+    cluster.stop();
+}
+
+/// Returns the number of the filled keys that `node` has in its own files.
+fn local_keys(node: &NodeHandle) -> Result<usize, String> {
+    // A client would ask other nodes too, so this encodes the gets itself.
+    let has = |number: u8| {
+        let key = format!("key/{number:03}");
+        let get = [&[1, 16, 7, 0, 0, 0], key.as_bytes()].concat();
+        let reply = node.query(node.shard_of(key.as_bytes()), get, Consistency::Stale).wait();
+        Ok(usize::from(reply.map_err(|error| error.to_string())?[1..] == [number; 8000]))
+    };
+    (0..100).map(has).sum()
+}
+
+fn wait_for_all_keys(node: &NodeHandle) {
+    wait::until("the node to have all keys", SOON, || match local_keys(node)? {
+        100 => Ok(()),
+        count => Err(format!("it has {count}")),
+    });
+}
+
+/// Flips a bit in every stored copy of one value.
+fn damage(store: &Path) {
+    for table in fs::read_dir(store.join("tables")).unwrap() {
+        let path = table.unwrap().path();
+        let mut bytes = fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(100).position(|window| window == [50; 100]) {
+            bytes[at + 50] ^= 1;
+            fs::write(path, bytes).unwrap();
+        }
+    }
+}
+
+#[test]
+fn lost_and_damaged_files_are_rebuilt_from_the_peers() {
+    let place = Place::new(3);
+    let state = place.config.data_dir.join("node-3/state");
+    let checkpoint = |cluster: &LocalCluster| {
+        for node in cluster.handles() {
+            wait_for_all_keys(&node);
+            for shard in SHARDS {
+                let checkpoint = || node.snapshot(shard).wait().map_err(|error| error.to_string());
+                wait::until("a checkpoint", SOON, checkpoint);
+            }
+        }
+    };
+    let (cluster, client) = place.start(&Store::new());
+    let store = StoreClient::new(client);
+    fill(&store);
+    checkpoint(&cluster);
+    // The log is compacted only once its segment is full, so fill it.
+    let filler = WriteBatch::new().if_equal("absent", vec![0; VALUE_BYTES_MAX]);
+    let writes: Vec<_> = (0..18).map(|_| store.write(filler.clone())).collect();
+    writes.into_iter().for_each(|write| assert_eq!(write.wait(), Ok(false)));
+    checkpoint(&cluster);
+    cluster.stop();
+
+    fs::remove_dir_all(state.join("store")).unwrap();
+    let (cluster, _) = place.start(&Store::new());
+    wait::until("a transfer of each shard", SOON, || {
+        let metrics = futures_executor::block_on(cluster.handles()[2].metrics());
+        let received = metrics[0].counters.snapshots_received;
+        (received >= 2).then_some(()).ok_or(format!("{received} transfers"))
+    });
+    checkpoint(&cluster);
+    cluster.stop();
+
+    damage(&state.join("store"));
+    let (cluster, _) = place.start(&Store::new());
+    wait::until("the damage to be found", SOON, || {
+        let keys = local_keys(&cluster.handles()[2]);
+        state.join("store.rebuild").exists().then_some(()).ok_or(format!("{keys:?}"))
+    });
+    cluster.stop();
+    let (cluster, _) = place.start(&Store::new());
+    wait_for_all_keys(&cluster.handles()[2]);
+    assert!(state.join("store.damaged").exists());
+    cluster.stop();
+}
