@@ -6,10 +6,12 @@ from .errors import CoracleError, OutcomeUnknown, OutOfMemory, Rejected, Unavail
 from .members import Member, Replicas
 from .node import Node, StateMachine
 from .producer import AsyncProducer, Producer
+from .store import AsyncStoreClient, Store, StoreClient
 
 __all__ = [
     "AsyncClient",
     "AsyncProducer",
+    "AsyncStoreClient",
     "Client",
     "Committed",
     "CommittedBatch",
@@ -23,6 +25,8 @@ __all__ = [
     "Rejected",
     "Replicas",
     "StateMachine",
+    "Store",
+    "StoreClient",
     "Unavailable",
     "current_entry",
 ]

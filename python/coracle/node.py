@@ -16,6 +16,7 @@ from ._buffer import Buffer
 from .client import Client
 from .entries import CommittedBatch
 from .members import Member, Replicas
+from .store import Store
 
 # Seconds between two checks for a request to stop.
 _STOP_INTERVAL = 0.1
@@ -72,7 +73,7 @@ class Node:
 
     def __init__(
         self,
-        machine: Callable[[int], StateMachine],
+        machine: Callable[[int], StateMachine] | Store,
         *,
         id: int,
         data_dir: str | os.PathLike[str],
@@ -81,7 +82,7 @@ class Node:
         maxmemory: int | str | None = None,
         **settings: object,
     ) -> None:
-        """Start a node; `machine` makes the state machine for the number of a shard.
+        """Start a node; `machine` makes the state machine for the number of a shard, or is a `Store`.
 
         Each member is `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`. `settings` are keys of the configuration file, and
         `None` leaves a key unset.
@@ -94,8 +95,12 @@ class Node:
             sessions = True
         if isinstance(sessions, str) and sessions != "over_old_log":
             raise ValueError(f'sessions must be True, False or "over_old_log", not {sessions!r}')
+        store_mib = machine.memory_mib if isinstance(machine, Store) else None
+        if store_mib is not None and (maxmemory or sessions is not True):
+            raise ValueError("a Store takes neither sessions nor maxmemory; use Store(memory_mib=...)")
 
         def checked(shard: int) -> StateMachine:
+            assert not isinstance(machine, Store)
             made = machine(shard)
             if not isinstance(made, StateMachine):
                 raise TypeError(f"{type(made).__name__} is not a subclass of coracle.StateMachine")
@@ -109,7 +114,8 @@ class Node:
         settings = _without_none(settings)
         config = {"id": id, "data_dir": os.fspath(data_dir), "members": list(members), "admin": "off", **settings}
         toml = "\n".join(f"{key} = {_toml(value)}" for key, value in config.items())
-        self._node = _native.Node(toml, checked, bool(sessions), sessions == "over_old_log", str(maxmemory or 0))
+        over_old_log = sessions == "over_old_log"
+        self._node = _native.Node(toml, checked, bool(sessions), over_old_log, str(maxmemory or 0), store_mib)
         self._sessions = bool(sessions)
         self._is_stopping = False
         atexit.register(self.stop)

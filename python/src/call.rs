@@ -27,6 +27,9 @@ pub(crate) enum Value {
     Members(Vec<(u64, String, String, bool, bool)>),
     /// The voters and the learners.
     Replicas(Vec<u64>, Vec<u64>),
+    List(Vec<Vec<u8>>),
+    Pairs(Vec<(Vec<u8>, Vec<u8>)>),
+    Flag(bool),
     Number(Option<u64>),
     Client(crate::Client),
 }

@@ -5,11 +5,13 @@ mod buffer;
 mod call;
 mod machine;
 mod members;
+mod store;
 
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use coracle::store::Store;
 use coracle::tls::Connector;
 use coracle::{
     ClientBuilder, ClientError, Config, Consistency, NodeHandle, ProposeError, Sessions, ShardId,
@@ -68,6 +70,14 @@ fn raise_by_outcome(text: String, is_unknown: bool, is_retryable: bool) -> PyErr
 fn duration(seconds: f64) -> PyResult<Duration> {
     Duration::try_from_secs_f64(seconds)
         .map_err(|_| PyValueError::new_err(format!("{seconds} is not a number of seconds")))
+}
+
+fn consistency(staleness: Option<f64>) -> PyResult<Consistency> {
+    Ok(match staleness {
+        None => Consistency::Linearizable,
+        Some(f64::INFINITY) => Consistency::Stale,
+        Some(seconds) => Consistency::Bounded { staleness: duration(seconds)? },
+    })
 }
 
 fn connect(mut builder: ClientBuilder, timeout: Option<f64>) -> PyResult<Call> {
@@ -169,15 +179,31 @@ impl Client {
         request: &Bound<'_, PyAny>,
         staleness: Option<f64>,
     ) -> PyResult<Call> {
-        let consistency = match staleness {
-            None => Consistency::Linearizable,
-            Some(f64::INFINITY) => Consistency::Stale,
-            Some(seconds) => Consistency::Bounded { staleness: duration(seconds)? },
-        };
         let request = bytes_of(request, "a request")?.to_vec();
-        let pending = self.0.query(ShardId(shard), request, consistency);
+        let pending = self.0.query(ShardId(shard), request, consistency(staleness)?);
         Ok(Call::new(async { Ok(Value::Bytes(pending.await.map_err(raise)?.into())) }))
     }
+}
+
+/// Returns the builder of a node whose state machines `factory` makes.
+fn with_machines(
+    config: Config,
+    factory: &Bound<'_, PyAny>,
+    sessions: bool,
+    over_old_log: bool,
+) -> PyResult<coracle::NodeBuilder> {
+    // Create the state machines here so that an exception from the factory reaches the caller.
+    let machines = (0..config.shards).map(|shard| Ok(factory.call1((shard,))?.unbind()));
+    let machines = machines.collect::<PyResult<Vec<_>>>()?;
+    Ok(coracle::Node::builder(config, move |shard| {
+        let machine =
+            PythonMachine::new(Python::attach(|py| machines[shard.0 as usize].clone_ref(py)));
+        match (sessions, over_old_log) {
+            (false, _) => Box::new(machine),
+            (true, false) => Box::new(Sessions::new(machine)),
+            (true, true) => Box::new(Sessions::over_old_log(machine)),
+        }
+    }))
 }
 
 /// An embedded node. Its worker threads call into Python, so methods must detach from the
@@ -201,26 +227,19 @@ impl Node {
         sessions: bool,
         over_old_log: bool,
         maxmemory: &str,
+        store_mib: Option<u64>,
     ) -> PyResult<Self> {
         let maxmemory = coracle::memory::parse_size(maxmemory)
             .map_err(|error| PyValueError::new_err(format!("maxmemory: {error}")))?;
         let config =
             Config::from_toml(config).and_then(|config| config.validate().map(|()| config));
         let config = config.map_err(|error| PyValueError::new_err(error.to_string()))?;
-        // Create the state machines here so that an exception from the factory reaches the caller.
-        let machines = (0..config.shards).map(|shard| Ok(factory.call1((shard,))?.unbind()));
-        let machines = machines.collect::<PyResult<Vec<_>>>()?;
         let address = config.own_member().map(|own| format!("{}:{}", own.peer_host, own.peer_port));
         let admin = config.admin_address();
-        let mut builder = coracle::Node::builder(config, move |shard| {
-            let machine =
-                PythonMachine::new(Python::attach(|py| machines[shard.0 as usize].clone_ref(py)));
-            match (sessions, over_old_log) {
-                (false, _) => Box::new(machine),
-                (true, false) => Box::new(Sessions::new(machine)),
-                (true, true) => Box::new(Sessions::over_old_log(machine)),
-            }
-        });
+        let mut builder = match store_mib {
+            Some(mib) => coracle::Node::durable_builder(config, Store::new().memory_mib(mib)),
+            None => with_machines(config, factory, sessions, over_old_log)?,
+        };
         if maxmemory > 0 {
             builder = builder.memory_limit(coracle::MemoryLimit::new(maxmemory));
         }
@@ -314,5 +333,6 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<Membership>()?;
     module.add_class::<Node>()?;
     module.add_class::<batch::Producer>()?;
+    module.add_class::<store::Store>()?;
     module.add_class::<Notifier>()
 }
