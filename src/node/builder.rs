@@ -73,6 +73,7 @@ pub struct NodeBuilder {
     admin_options: AdminOptions,
     memory_limit: Option<MemoryLimit>,
     detectors: Option<DetectorFactory>,
+    folds_snapshots: bool,
     before_serving: Option<Box<dyn Fn() + Send + Sync>>,
 }
 
@@ -87,6 +88,7 @@ impl NodeBuilder {
             admin_options: AdminOptions::default(),
             memory_limit: None,
             detectors: None,
+            folds_snapshots: false,
             before_serving: None,
         }
     }
@@ -111,6 +113,19 @@ impl NodeBuilder {
     /// no limit.
     pub fn memory_limit(mut self, limit: MemoryLimit) -> Self {
         self.memory_limit = Some(limit);
+        self
+    }
+
+    /// Takes snapshots without a pause, even if [`StateMachine::snapshot`] serializes the whole
+    /// state at once. A second instance from the factory, on another thread, restores the previous
+    /// snapshot, applies the entries since, and writes the next one.
+    ///
+    /// Each core then holds one more copy of a shard's state while it takes a snapshot. That copy
+    /// does not count towards the [memory limit](Self::memory_limit). The instances must not share
+    /// state or have side effects. [Durable](crate::durable) state machines take no such snapshots,
+    /// and ignore this option.
+    pub fn fold_snapshots(mut self) -> Self {
+        self.folds_snapshots = true;
         self
     }
 
@@ -215,6 +230,7 @@ impl NodeBuilder {
             memory_limit,
             detectors,
             service_metrics,
+            folds_snapshots,
             before_serving,
         } = self;
         let (security, client, service) = prepare(&config, admin.as_deref(), service)?;
@@ -247,6 +263,7 @@ impl NodeBuilder {
             machines,
             service,
             detectors,
+            folds_snapshots,
             before_serving,
             security,
             client,

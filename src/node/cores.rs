@@ -27,6 +27,7 @@ use super::service::{LocalFuture, Service, ServiceContext};
 use super::{Node, NodeHandle, StartError};
 use crate::client::ClientBuilder;
 use crate::durable::{Durable, Host, Pool};
+use crate::io::executor::spawn_blocking_or_drop;
 use crate::io::fork::ProcessLocal;
 use crate::io::runtime::{self, CoreSpec, GlommioEnv};
 use crate::io::uring::{SyncMethod, UringDisk};
@@ -82,6 +83,7 @@ pub(super) struct CoreStart {
     pub(super) recorded: (LayerMap, bool),
     pub(super) service: Option<Service>,
     pub(super) detectors: Option<DetectorFactory>,
+    pub(super) folds_snapshots: bool,
     pub(super) before_serving: Option<Box<dyn Fn() + Send + Sync>>,
     pub(super) security: Security,
     pub(super) client: ClientBuilder,
@@ -337,6 +339,13 @@ async fn open_core(
     })?;
     if let Some(detectors) = &shared.detectors {
         opened.detect_failures_with(detectors.clone());
+    }
+    if let (true, Machines::InMemory(factory)) = (shared.folds_snapshots, &shared.machines) {
+        let factory = factory.clone();
+        opened.fold_snapshots_with(move |task| {
+            let factory = factory.clone();
+            spawn_blocking_or_drop(move || futures_executor::block_on(task.run(&*factory)));
+        });
     }
     if let Some(limit) = &shared.memory_limit {
         opened.limit_memory(limit.clone());

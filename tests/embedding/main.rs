@@ -23,6 +23,7 @@ mod client;
 mod compatibility;
 mod durable;
 mod examples;
+mod fold;
 mod guide;
 mod handle;
 mod leader_kills;

@@ -63,6 +63,11 @@ pub(crate) fn spawn_blocking(job: impl FnOnce() + Send + 'static) {
     }
 }
 
+/// Like [`spawn_blocking`], for a job that waits for this thread and so must never run on it.
+pub(crate) fn spawn_blocking_or_drop(job: impl FnOnce() + Send + 'static) {
+    let _ = POOL.try_with(|pool| drop(pool.submit(Box::new(job))));
+}
+
 impl Pool {
     fn submit(&self, job: Job) -> Result<(), Job> {
         let spare = &self.shared.spare;

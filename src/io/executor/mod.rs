@@ -23,7 +23,7 @@ mod timers;
 #[cfg(feature = "glommio")]
 mod waiter;
 
-pub(crate) use blocking::{spawn_blocking, unblock};
+pub(crate) use blocking::{spawn_blocking, spawn_blocking_or_drop, unblock};
 pub(crate) use poller::{Poller, Watched, Way};
 pub(crate) use ring::RingStream;
 pub(crate) use timers::sleep;
