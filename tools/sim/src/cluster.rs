@@ -6,7 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use coracle_engine::core::{
-    Core, CoreConfig, CoreHandle, Mailbox, MembershipEvents, MembershipQueue, OpenError, RemoteCore,
+    CheckedOpenError, Core, CoreConfig, CoreHandle, Mailbox, MembershipEvents, MembershipQueue,
+    OpenError, RemoteCore,
 };
 use coracle_engine::env::Env;
 use coracle_engine::members::MembershipService;
@@ -15,6 +16,7 @@ use fastrand::Rng;
 
 use super::clock::HostClock;
 use super::disk::{SimDevice, SimDisk};
+use super::durable::{Host, INJECTED};
 use super::env::SimEnv;
 use super::members::{self, Beginning, PEER_PORT};
 use super::net::Net;
@@ -104,6 +106,8 @@ pub struct Cluster {
     random: Rng,
     /// Spawns a server for clients on a core. If set, it is called for every core that starts.
     pub start_server: Option<fn(&SimEnv, CoreHandle)>,
+    /// If set, the shards have its durable state machines instead of `machines`.
+    pub host: Option<Rc<Host>>,
     /// The time before which no core learns that the upgrade is complete.
     upgrade_at: Duration,
 }
@@ -151,6 +155,7 @@ impl Cluster {
             machines,
             random: world.rng_for("cluster"),
             start_server: None,
+            host: None,
             upgrade_at: Duration::ZERO,
         }
     }
@@ -309,6 +314,12 @@ impl Cluster {
         self.world.name(process, format!("n{}", node.id));
         self.world.story(|| format!("node {} starts (process {})", node.id, node.incarnation));
         self.checks.started(node.id, node.disks.len() as u16);
+        let durable = self.host.as_ref().map(|host| {
+            for shard in (0..self.settings.shards).map(ShardId) {
+                self.checks.machine_found(node.id, shard, host.applied(node.id, shard));
+            }
+            host.start(node.id, process)
+        });
         let random = Rng::with_seed(self.random.u64(..));
         let place = (host_of(node.id), process);
         let env =
@@ -337,9 +348,18 @@ impl Cluster {
             let disk = node.disks[core].clone();
             let (report, checks) = (node.report.clone(), self.checks.clone());
             let (machines, id, start_server) = (self.machines.clone(), node.id, self.start_server);
-            let memory_limit = memory_limit.clone();
+            let (memory_limit, durable) = (memory_limit.clone(), durable.clone());
             self.world.spawn(process, async move {
-                match Core::open(env.clone(), disk, config, &|shard| machines(id, shard)).await {
+                let opened = match &durable {
+                    Some(shards) => Core::open_durable(env.clone(), disk, config, shards, None)
+                        .await
+                        .map(|(core, _)| core)
+                        .map_err(|error| durable_refusal(&error)),
+                    None => Core::open(env.clone(), disk, config, &|shard| machines(id, shard))
+                        .await
+                        .map_err(|error| refusal(&error)),
+                };
+                match opened {
                     Ok(mut opened) => {
                         opened.observe(checks.observer());
                         report.handles.borrow_mut()[core] = Some(opened.handle());
@@ -350,8 +370,8 @@ impl Cluster {
                         opened.run().await;
                         report.ended.set(report.ended.get() + 1);
                     }
-                    Err(error) => {
-                        report.refused.borrow_mut().get_or_insert_with(|| refusal(&error));
+                    Err(refusal) => {
+                        report.refused.borrow_mut().get_or_insert(refusal);
                     }
                 }
             });
@@ -451,6 +471,7 @@ impl Cluster {
         self.world.story(|| {
             format!("node {} {}", node.id, if power_cut { "loses power" } else { "crashes" })
         });
+        self.host.iter().for_each(|host| host.crash(node.id, power_cut));
         self.net.kill_process(node.process, power_cut);
         self.world.kill(node.process);
         node.device.crash(power_cut);
@@ -524,6 +545,7 @@ impl Cluster {
             disk.disarm();
             disk.wipe();
         }
+        self.host.iter().for_each(|host| host.wipe(node.id));
         node.device.set_lying(false);
         node.device.heal();
         let _ = node.device.drain_damage();
@@ -536,7 +558,10 @@ impl Cluster {
     /// Returns true if a node's disk is undamaged and its replica of `shard` is a full member.
     #[must_use]
     pub fn is_settled(&self, at: usize, shard: ShardId) -> bool {
-        !self.is_damaged(at) && self.checks.is_settled(self.nodes[at].id, shard)
+        let node = self.nodes[at].id;
+        !self.is_damaged(at)
+            && self.checks.is_settled(node, shard)
+            && self.host.as_ref().is_none_or(|host| host.is_intact(node, shard))
     }
 
     /// Returns true if a node has started but not all of its replicas have been observed yet.
@@ -592,6 +617,7 @@ impl Cluster {
                     ));
                 }
             } else if node.report.ended.get() == node.disks.len() {
+                self.host.iter().for_each(|host| host.crash(node.id, false));
                 self.net.kill_process(node.process, false);
                 self.world.kill(node.process);
                 node.device.crash_process();
@@ -623,6 +649,16 @@ async fn vary_limit(env: SimEnv, world: World, limit: MemoryLimit) {
         env.sleep(Duration::from_millis(env.random() % 600)).await;
     }
     limit.set_bytes(0);
+}
+
+/// Only an injected failure may keep an undamaged node's state machines from starting.
+fn durable_refusal(error: &CheckedOpenError) -> Refusal {
+    let text = error.to_string();
+    match error {
+        _ if text.contains(INJECTED) => Refusal { text, damage: false },
+        CheckedOpenError::Open(error) => refusal(error),
+        _ => Refusal { text, damage: true },
+    }
 }
 
 fn refusal(error: &OpenError) -> Refusal {

@@ -20,6 +20,7 @@ mod cluster;
 #[cfg(feature = "server")]
 pub mod connections;
 pub mod disk;
+pub mod durable;
 mod env;
 mod forward;
 pub mod full_log;

@@ -453,7 +453,7 @@ fn move_leadership(rng: &mut Rng, settings: &Settings) -> Vec<Timed> {
 }
 
 /// Draws membership changes, some of them repeated, and faults on the nodes involved.
-fn change_members(rng: &mut Rng, settings: &mut Settings) -> Vec<Timed> {
+pub(super) fn change_members(rng: &mut Rng, settings: &mut Settings) -> Vec<Timed> {
     let timeout = settings.election_timeout_ms;
     settings.chaos_ms = settings.chaos_ms.max(rng.u64(20..60) * timeout);
     let mut faults = Vec::new();

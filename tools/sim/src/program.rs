@@ -40,7 +40,7 @@ impl Programs {
         }
     }
 
-    fn flaw(&self, node: NodeId) -> Option<Flaw> {
+    pub(super) fn flaw(&self, node: NodeId) -> Option<Flaw> {
         self.0.borrow().get(&node).copied()
     }
 

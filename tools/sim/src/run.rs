@@ -27,6 +27,7 @@ mod back_off_tests;
 mod churn;
 mod faults;
 mod full;
+mod machines;
 mod spread;
 
 use std::cell::RefCell;
@@ -53,6 +54,8 @@ use super::watch::{Checks, host_of};
 use super::workload::Workload;
 use super::world::{Step, World};
 use churn::Operators;
+
+pub(super) use machines::run_on_host;
 
 /// A violation found in a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -196,6 +199,14 @@ pub(super) fn run_with_clients<W: Workload>(
     clients: &MakeClients<'_, W>,
     story: bool,
 ) -> Report {
+    let world = new_world(plan, story);
+    let mut driver = Driver::new(&world, plan, make);
+    driver.users = clients(&driver.workload.borrow(), &driver.net, &driver.cluster);
+    driver.report(plan, story)
+}
+
+/// Creates the world of a cluster.
+fn new_world(plan: &Plan, story: bool) -> World {
     let world = World::new(plan.seed);
     if story {
         world.keep_story();
@@ -203,21 +214,15 @@ pub(super) fn run_with_clients<W: Workload>(
     if plan.settings.shuffle_tasks {
         world.shuffle_tasks();
     }
-    let mut driver = Driver::new(&world, plan, make);
-    driver.users = clients(&driver.workload.borrow(), &driver.net, &driver.cluster);
-    if story {
-        driver.net.tell_arrivals();
-    }
-    let failure = match story {
-        true => with_logs(&world, || driver.run(plan)).err(),
-        false => driver.run(plan).err(),
-    };
-    let tally = driver.users.as_ref().map_or_else(|| driver.clients.tally(), |users| users.tally());
-    Report::finish(&world, failure, tally)
+    world
 }
 
 impl<W: Workload> Driver<W> {
     fn new(world: &World, plan: &Plan, make: &dyn Fn(&Settings, &World) -> W) -> Self {
+        Self::with(world, plan, make(&plan.settings, world), Programs::default())
+    }
+
+    fn with(world: &World, plan: &Plan, workload: W, programs: Programs) -> Self {
         let settings = plan.settings.clone();
         let mut rng = world.rng_for("driver");
         let mut net_weather =
@@ -235,9 +240,8 @@ impl<W: Workload> Driver<W> {
                 device
             })
             .collect();
-        let workload = Rc::new(RefCell::new(make(&settings, world)));
+        let workload = Rc::new(RefCell::new(workload));
         let checks = Checks::new(world, &settings, &devices);
-        let programs = Programs::default();
         let machines: Rc<dyn Fn(NodeId, ShardId) -> _> = {
             let (workload, checks) = (workload.clone(), checks.clone());
             let programs = programs.clone();
@@ -272,6 +276,19 @@ impl<W: Workload> Driver<W> {
             blocks: BTreeMap::new(),
             rng,
         }
+    }
+
+    /// Runs all phases, and ends the world.
+    fn report(&mut self, plan: &Plan, story: bool) -> Report {
+        let world = self.world.clone();
+        let failure = if story {
+            self.net.tell_arrivals();
+            with_logs(&world, || self.run(plan)).err()
+        } else {
+            self.run(plan).err()
+        };
+        let tally = self.users.as_ref().map_or_else(|| self.clients.tally(), |users| users.tally());
+        Report::finish(&world, failure, tally)
     }
 
     fn run(&mut self, plan: &Plan) -> Result<(), Failure> {
@@ -319,6 +336,7 @@ impl<W: Workload> Driver<W> {
         self.agenda.clear();
         self.cuts.clear();
         self.blocks.clear();
+        self.calm_machines();
         self.net.heal();
         let mut sound = self.sound();
         self.rng.shuffle(&mut sound);
@@ -493,6 +511,7 @@ impl<W: Workload> Driver<W> {
                 let invariant = violation.invariant.to_string();
                 return Err(self.failure(&invariant, violation.to_string()));
             }
+            self.look_at_machines()?;
             if !self.cuts.is_empty() {
                 self.cut_power();
             }

@@ -3,7 +3,7 @@
 use super::plan::Plan;
 use super::run::{Report, run};
 use super::sessions::WithSessions;
-use super::{batches, connections};
+use super::{batches, connections, durable};
 
 /// The part of the product that a run tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,6 +15,8 @@ pub enum Scope {
     Connections,
     /// Batched proposals and the log entries that they produce; see [`batches`].
     Batches,
+    /// State machines that keep their state on disk; see [`durable`]. No seed has it by default.
+    Durable,
 }
 
 impl Scope {
@@ -36,6 +38,7 @@ impl Scope {
             Self::Engine => Plan::draw(seed),
             Self::Connections => Plan::draw_for_connections(seed),
             Self::Batches => batches::draw(seed),
+            Self::Durable => durable::draw(seed),
         }
     }
 
@@ -46,6 +49,7 @@ impl Scope {
             Self::Engine => run(plan, &WithSessions::make, story),
             Self::Connections => connections::run(plan, story),
             Self::Batches => batches::run(plan, story),
+            Self::Durable => durable::run(plan, story),
         }
     }
 }

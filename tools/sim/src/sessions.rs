@@ -138,6 +138,11 @@ impl<W: Workload> WithSessions<W> {
         }
     }
 
+    /// Returns true if the state machines of this seed need sessions.
+    pub(super) fn has_sessions(&self) -> bool {
+        self.habits.is_some()
+    }
+
     /// Wraps a request of the workload for sending.
     fn send(&mut self, client: u32, request: Request) -> Request {
         let Some(habits) = &mut self.habits else { return request };

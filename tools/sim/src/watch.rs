@@ -100,6 +100,11 @@ impl Checks {
         progress.applied.retain(|(of, _), _| *of != node);
     }
 
+    /// Records the applied index of a durable state machine whose node is starting.
+    pub fn machine_found(&self, node: NodeId, shard: ShardId, applied: LogIndex) {
+        self.0.watch.checker_mut().machine_found(node, shard, applied);
+    }
+
     /// Records that a node's process resumed after a pause.
     pub fn resumed(&self, node: NodeId) {
         self.0.contact.borrow_mut().resumed(node);

@@ -57,6 +57,8 @@ enum With {
     Tests,
     /// The simulator's WAL-only scenario, run as a test (`CORACLE_SEEDS` seeds).
     WalOnly,
+    /// The simulator's durable state machines, run as a test (`CORACLE_SEEDS` seeds).
+    Durable,
     /// Only the compiler.
     Check,
 }
@@ -178,7 +180,9 @@ impl Trials<'_> {
     fn build(&self, part: Part) -> Result<Built, BuildError> {
         let (simulator, took) = match self.options.with {
             With::Check => (None, self.builder.check()?),
-            With::Tests | With::WalOnly => (None, self.builder.tests(self.selection(part))?),
+            With::Tests | With::WalOnly | With::Durable => {
+                (None, self.builder.tests(self.selection(part))?)
+            }
             With::Sim => {
                 let (simulator, took) = self.builder.simulator()?;
                 (Some(simulator), took)
@@ -231,6 +235,7 @@ impl Trials<'_> {
     fn selection(&self, part: Part) -> &'static [&'static str] {
         match self.options.with {
             With::WalOnly => &["-p", "coracle-sim", "--lib", "wal_only::tests::the_log"],
+            With::Durable => &["-p", "coracle-sim", "--lib", "durable::tests::seeds"],
             _ => test_selection(part),
         }
     }

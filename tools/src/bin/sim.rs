@@ -43,6 +43,9 @@ struct Args {
     /// does.
     #[arg(long, conflicts_with = "connections")]
     batches: bool,
+    /// Use a short run with state machines on disk for every seed, or for the plan.
+    #[arg(long, conflicts_with_all = ["connections", "batches"])]
+    durable: bool,
     /// Stop starting new seeds after a failure.
     #[arg(long)]
     until_failure: bool,
@@ -69,6 +72,7 @@ impl Args {
         match &self.plan {
             _ if self.connections => Scope::Connections,
             _ if self.batches => Scope::Batches,
+            _ if self.durable => Scope::Durable,
             Some(_) => Scope::Engine,
             None => Scope::of(seed),
         }
@@ -249,6 +253,7 @@ fn explain(args: &Args, failed: &Failed) {
     let flag = match scope {
         Scope::Connections => " --connections",
         Scope::Batches => " --batches",
+        Scope::Durable => " --durable",
         _ => "",
     };
     println!("replay: cargo sim{flag} --seed {}", failed.seed);

@@ -79,6 +79,8 @@ pub struct Checker {
     /// Cores that have not yet been within their disk budget since startup. They are exempt from
     /// the budget check, because opening a log may create a segment.
     started: BTreeSet<(NodeId, CoreId)>,
+    /// The applied index of each durable state machine when its node last started.
+    machines: BTreeMap<(NodeId, ShardId), LogIndex>,
     /// Number of replicas and frames checked.
     looks: u64,
 }
@@ -100,6 +102,7 @@ impl Checker {
             flawed: BTreeSet::new(),
             wiped: BTreeSet::new(),
             started: BTreeSet::new(),
+            machines: BTreeMap::new(),
             looks: 0,
         }
     }
@@ -137,6 +140,12 @@ impl Checker {
         self.nodes.insert(node, cores);
         self.started.extend((0..cores).map(|core| (node, CoreId(core))));
         self.stopped(node);
+    }
+
+    /// Records the applied index of a durable state machine whose node is starting. The replica
+    /// knows that the entries up to there are committed, even if its log does not say so.
+    pub(crate) fn machine_found(&mut self, node: NodeId, shard: ShardId, applied: LogIndex) {
+        self.machines.insert((node, shard), applied);
     }
 
     /// Records that a node's process ended, for any reason.
@@ -460,8 +469,10 @@ impl Checker {
             None => return Ok(()),
         };
         let state = replica.hard_state();
+        let applied = self.machines.get(&(node, id)).copied().unwrap_or_default();
         let Some(disk) = self.on_disk(node, id)? else { return Ok(()) };
-        let stored = disk.recovered();
+        let mut stored = disk.recovered();
+        stored.commit = stored.commit.max(applied.min(state.commit).min(disk.log().last()));
         if replica.is_damaged() {
             return check_promised(stored, state);
         }

@@ -14,7 +14,7 @@ use crate::workload::Workload;
 
 impl<W: Workload> Driver<W> {
     /// Returns the node that a fault targets, unless that node is permanently lost.
-    fn victim(&self, who: Who) -> Option<usize> {
+    pub(super) fn victim(&self, who: Who) -> Option<usize> {
         let lost = |at: &usize| matches!(self.cluster.borrow().health(*at), Health::Lost(_));
         self.place_of(who).filter(|at| !lost(at))
     }
@@ -65,7 +65,7 @@ impl<W: Workload> Driver<W> {
 
     pub(super) fn inflict(&mut self, fault: Fault) {
         let millis = Duration::from_millis;
-        if !self.do_inflict(fault, millis) {
+        if self.inflict_on_machines(fault) || !self.do_inflict(fault, millis) {
             return;
         }
         self.world.count(fault.name());
@@ -299,7 +299,7 @@ impl<W: Workload> Driver<W> {
 
     /// Returns true if every shard keeps an intact quorum when this node is damaged. A replica that
     /// lost its data, or belongs to a new cluster, counts as intact once it is a member.
-    fn may_damage(&self, at: usize) -> bool {
+    pub(super) fn may_damage(&self, at: usize) -> bool {
         let damaged = self.cluster.borrow().is_damaged(at);
         damaged || self.operators.can_spare(at, self.settings.shards)
     }

@@ -1,0 +1,205 @@
+//! Provides threads and files to the cores of all nodes, and injects the faults that affect them.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_engine::durable::{DurableShards, Workers};
+use coracle_engine::layers::Layer;
+use coracle_engine::{LogIndex, NodeId, ShardId};
+
+use super::ledger::Wrong;
+use super::machine::{Call, Model, NodeFiles, Shared, Trap};
+use crate::program::Programs;
+use crate::settings::{Settings, log_uniform, one_of};
+use crate::world::{ProcessId, World};
+
+/// The steps of checkpoints, exports and installations.
+const STEPS: [Call; 6] =
+    [Call::Flush, Call::Flush, Call::View, Call::Read, Call::Clear, Call::Load];
+
+/// The other calls of a running machine.
+const ROUTINE: [Call; 3] = [Call::Apply, Call::Commit, Call::Query];
+
+/// The durable state machines of a cluster.
+pub(crate) struct Host {
+    /// The layers around each machine.
+    pub(super) layers: Vec<Layer>,
+    world: World,
+    model: Shared,
+    programs: Programs,
+    shards: u32,
+    election_timeout: Duration,
+    /// The fraction of jobs that take long.
+    slow_jobs: Cell<f64>,
+    /// The process of each running node.
+    processes: RefCell<BTreeMap<NodeId, ProcessId>>,
+    /// Power cuts that wait for a call, with their downtimes.
+    armed_cuts: RefCell<Vec<(NodeId, Call, Duration)>>,
+    /// Power cuts whose call has happened, with their downtimes.
+    due_cuts: RefCell<Vec<(NodeId, Duration)>>,
+}
+
+impl Host {
+    pub(super) fn new(world: &World, settings: &Settings, programs: &Programs) -> Self {
+        let mut rng = world.rng_for("durable machines");
+        Self {
+            layers: Vec::new(),
+            world: world.clone(),
+            programs: programs.clone(),
+            shards: settings.shards,
+            election_timeout: settings.election_timeout(),
+            slow_jobs: Cell::new(one_of(&mut rng, &[0.0, 0.003, 0.02])),
+            model: Shared::new(settings.shards, rng),
+            processes: RefCell::default(),
+            armed_cuts: RefCell::default(),
+            due_cuts: RefCell::default(),
+        }
+    }
+
+    pub(super) fn model(&self) -> Shared {
+        self.model.clone()
+    }
+
+    /// Returns the machines for a process that is starting.
+    pub(crate) fn start(self: &Rc<Self>, node: NodeId, process: ProcessId) -> DurableShards {
+        self.processes.borrow_mut().insert(node, process);
+        let files = Arc::new(NodeFiles { model: self.model(), node });
+        let workers = Rc::new(Jobs { host: self.clone(), node, process });
+        let mut shards = DurableShards::new(files, workers);
+        shards.layers.clone_from(&self.layers);
+        shards
+    }
+
+    /// Ends a node's process. Its machines may lose commits that were not flushed.
+    pub(crate) fn crash(&self, node: NodeId, power_cut: bool) {
+        self.processes.borrow_mut().remove(&node);
+        let Model { files, rng, .. } = &mut *self.model.lock();
+        for (_, files) in files.iter_mut().filter(|((owner, _), _)| *owner == node) {
+            if files.crash(power_cut, rng) {
+                self.world.count("durable.commits_lost");
+            }
+        }
+    }
+
+    /// Gives a node that is down an empty disk.
+    pub(crate) fn wipe(&self, node: NodeId) {
+        let mut model = self.model.lock();
+        model.files.retain(|(owner, _), _| *owner != node);
+        model.traps.remove(&node);
+    }
+
+    /// Removes the files of one machine of a node that is down, or rolls them back.
+    pub(crate) fn tamper(&self, node: NodeId, removes: bool) {
+        let Model { files, rng, .. } = &mut *self.model.lock();
+        let shard = ShardId(rng.u32(..self.shards));
+        let files = files.entry((node, shard)).or_default();
+        if removes {
+            files.remove();
+        } else {
+            files.roll_back(rng);
+        }
+        let applied = files.current().applied;
+        self.world.count(if removes { "durable.removed" } else { "durable.rolled_back" });
+        self.world.story(|| format!("node {node}: the machine of {shard} goes back to {applied}"));
+    }
+
+    /// Makes one of a node's next calls fail.
+    pub(crate) fn fail(&self, node: NodeId, is_damage: bool) {
+        let Model { traps, rng, .. } = &mut *self.model.lock();
+        let call = match rng.u8(..8) {
+            0 if !is_damage => one_of(rng, &[Call::Open, Call::Records]),
+            0..4 => one_of(rng, &ROUTINE),
+            _ => one_of(rng, &STEPS),
+        };
+        traps.entry(node).or_insert(Trap { call, is_damage });
+    }
+
+    /// Cuts a node's power soon after a step of a checkpoint, an export or an installation.
+    pub(crate) fn cut_after_step(&self, node: NodeId, down: Duration) {
+        let call = one_of(&mut self.model.lock().rng, &STEPS);
+        self.armed_cuts.borrow_mut().push((node, call, down));
+    }
+
+    /// Takes a power cut that is due, with its downtime.
+    pub(crate) fn take_cut(&self) -> Option<(NodeId, Duration)> {
+        self.due_cuts.borrow_mut().pop()
+    }
+
+    /// Ends all faults.
+    pub(crate) fn calm(&self) {
+        self.slow_jobs.set(0.0);
+        self.armed_cuts.borrow_mut().clear();
+        self.model.lock().traps.clear();
+    }
+
+    /// Returns the index of a machine's last commit.
+    pub(crate) fn applied(&self, node: NodeId, shard: ShardId) -> LogIndex {
+        self.model.lock().files((node, shard)).current().applied
+    }
+
+    /// Returns true unless a machine lacks data that was durable, or is about to lose it.
+    pub(crate) fn is_intact(&self, node: NodeId, shard: ShardId) -> bool {
+        let mut model = self.model.lock();
+        model.traps.get(&node).is_none_or(|trap| !trap.is_damage)
+            && model.files((node, shard)).is_intact()
+    }
+
+    /// Takes the first violation.
+    pub(crate) fn take_wrong(&self) -> Option<Wrong> {
+        self.model.lock().wrong.take()
+    }
+
+    fn draw_delay(&self) -> Duration {
+        let rng = &mut self.model.lock().rng;
+        if rng.f64() < self.slow_jobs.get() {
+            self.world.count("durable.slow_job");
+            return self.election_timeout.mul_f64(4.0 * rng.f64());
+        }
+        let most_us = if rng.u8(..8) == 0 { 20_000 } else { 200 };
+        Duration::from_micros(log_uniform(rng, 1, most_us))
+    }
+
+    fn run_job(self: &Rc<Self>, node: NodeId, job: Box<dyn FnOnce() + Send>) {
+        self.model.lock().flaw = self.programs.flaw(node);
+        job();
+        let Model { calls, events, rng, .. } = &mut *self.model.lock();
+        for (event, shard, applied) in events.drain(..) {
+            self.world.count(event);
+            self.world.story(|| format!("node {node}: {event}, shard {shard} at {applied}"));
+        }
+        let mut armed = self.armed_cuts.borrow_mut();
+        if let Some(at) = armed.iter().position(|(of, call, _)| *of == node && calls.contains(call))
+        {
+            let ((.., down), host) = (armed.swap_remove(at), self.clone());
+            // The delays cover the writes to the disk that follow the step.
+            let delay = Duration::from_micros(log_uniform(rng, 1, 30_000));
+            self.world.call_in(delay, move || host.due_cuts.borrow_mut().push((node, down)));
+        }
+        calls.clear();
+    }
+}
+
+/// Runs each job of a process as a task, after a random delay.
+struct Jobs {
+    host: Rc<Host>,
+    node: NodeId,
+    process: ProcessId,
+}
+
+impl Workers for Jobs {
+    fn run(&self, job: Box<dyn FnOnce() + Send>) {
+        let (host, node) = (self.host.clone(), self.node);
+        // Destructors may start jobs while the process is being killed.
+        if host.processes.borrow().get(&node) != Some(&self.process) {
+            return;
+        }
+        let delay = host.draw_delay();
+        self.host.world.spawn(self.process, async move {
+            host.world.sleep(delay).await;
+            host.run_job(node, job);
+        });
+    }
+}

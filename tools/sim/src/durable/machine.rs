@@ -1,0 +1,348 @@
+//! A durable state machine on modelled files, which checks every call and fails some on demand.
+
+use std::collections::BTreeMap;
+use std::panic::resume_unwind;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::{Bytes, BytesMut};
+use coracle_engine::durable::{
+    Commit, DiskUse, DurableMachine, MachineError, MachineFiles, StateView,
+};
+use coracle_engine::snapshot::ChunkSink;
+use coracle_engine::{Apply, LogIndex, NodeId, ShardId};
+use fastrand::Rng;
+
+use super::files::Files;
+use super::ledger::{Ledger, State, WriteId, Wrong};
+use crate::program::Flaw;
+use crate::settings::one_of;
+
+/// The text of every error and panic that the simulator injects.
+pub(crate) const INJECTED: &str = "an injected failure of the state machine";
+
+/// The size that each machine reports, and its reserve.
+const DISK_BYTES: u64 = 4096;
+
+/// A method that may fail, or be followed by a power cut.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Call {
+    Open,
+    Records,
+    Apply,
+    Commit,
+    Query,
+    Flush,
+    View,
+    Read,
+    Clear,
+    Load,
+}
+
+/// An error that a node's next call of one kind returns.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Trap {
+    pub(super) call: Call,
+    pub(super) is_damage: bool,
+}
+
+/// Everything that the machines of a run share.
+pub(super) struct Model {
+    pub(super) ledgers: Vec<Ledger>,
+    pub(super) files: BTreeMap<(NodeId, ShardId), Files>,
+    pub(super) traps: BTreeMap<NodeId, Trap>,
+    /// The flaw of the program whose job is running.
+    pub(super) flaw: Option<Flaw>,
+    /// The calls of the running job.
+    pub(super) calls: Vec<Call>,
+    /// The notable events of the running job, with the applied index of the machine.
+    pub(super) events: Vec<(&'static str, ShardId, LogIndex)>,
+    /// The first violation.
+    pub(super) wrong: Option<Wrong>,
+    pub(super) rng: Rng,
+    /// The fraction of commits after which a machine flushes on its own.
+    own_flushes: f64,
+    chunk_words: usize,
+}
+
+/// A handle to the [`Model`]. All jobs run on one thread, so the lock is never contended.
+#[derive(Clone)]
+pub(super) struct Shared(Arc<Mutex<Model>>);
+
+impl Shared {
+    pub(super) fn new(shards: u32, mut rng: Rng) -> Self {
+        Self(Arc::new(Mutex::new(Model {
+            ledgers: (0..shards).map(|_| Ledger::new()).collect(),
+            files: BTreeMap::new(),
+            traps: BTreeMap::new(),
+            flaw: None,
+            calls: Vec::new(),
+            events: Vec::new(),
+            wrong: None,
+            own_flushes: one_of(&mut rng, &[0.0, 0.0, 0.05, 0.3, 1.0]),
+            chunk_words: one_of(&mut rng, &[1, 2, 5, 100]),
+            rng,
+        })))
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Model> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Model {
+    pub(super) fn files(&mut self, place: (NodeId, ShardId)) -> &mut Files {
+        self.files.entry(place).or_default()
+    }
+
+    fn flush(&mut self, place: (NodeId, ShardId)) {
+        self.files.entry(place).or_default().flush(&mut self.rng);
+    }
+
+    fn note(&mut self, place: (NodeId, ShardId), event: &'static str) {
+        let applied = self.files(place).current().applied;
+        self.events.push((event, place.1, applied));
+    }
+
+    fn keep(&mut self, (node, shard): (NodeId, ShardId), checked: Result<(), Wrong>) {
+        if let Err((invariant, message)) = checked {
+            self.wrong.get_or_insert((invariant, format!("node {node}, shard {shard}: {message}")));
+        }
+    }
+
+    /// Records a call, and fails it if it is trapped.
+    fn call(&mut self, place: (NodeId, ShardId), call: Call) -> Result<(), MachineError> {
+        self.calls.push(call);
+        let Some(trap) = self.traps.get(&place.0).copied().filter(|trap| trap.call == call) else {
+            return Ok(());
+        };
+        self.note(place, if trap.is_damage { "durable.damage" } else { "durable.error" });
+        if trap.is_damage {
+            // The trap stays until the damage is recorded.
+            return Err(MachineError::damaged(INJECTED));
+        }
+        self.traps.remove(&place.0);
+        Err(MachineError::failed(INJECTED))
+    }
+}
+
+/// The files of one node.
+pub(super) struct NodeFiles {
+    pub(super) model: Shared,
+    pub(super) node: NodeId,
+}
+
+impl MachineFiles for NodeFiles {
+    fn open(&self, shard: ShardId) -> Result<Box<dyn DurableMachine>, MachineError> {
+        let (mut model, place) = (self.model.lock(), (self.node, shard));
+        model.call(place, Call::Open)?;
+        if model.files(place).is_marked {
+            model.note(place, "durable.set_aside");
+            model.files(place).remove();
+        }
+        let image = model.files(place).current();
+        let (state, applied) = (image.state.clone(), image.applied);
+        if applied > LogIndex(0) {
+            model.note(place, "durable.resumed");
+        } else if !state.0.is_empty() {
+            model.note(place, "durable.found_incomplete");
+        }
+        let model = self.model.clone();
+        Ok(Box::new(Machine { model, place, state, applied, phase: Phase::Applying }))
+    }
+
+    fn mark_damaged(&self, shard: ShardId) {
+        let mut model = self.model.lock();
+        model.traps.remove(&self.node);
+        model.files((self.node, shard)).is_marked = true;
+    }
+}
+
+/// What a machine has done since its last commit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Applying,
+    /// It was cleared, and had applied entries up to this index.
+    Cleared(LogIndex),
+    Loading,
+}
+
+struct Machine {
+    model: Shared,
+    place: (NodeId, ShardId),
+    /// The state, including the changes since the last commit.
+    state: State,
+    /// The index of the last entry in `state`.
+    applied: LogIndex,
+    phase: Phase,
+}
+
+impl Machine {
+    /// Checks that the engine may pass the entry at `index` now.
+    fn check_order(&self, files: &Files, index: LogIndex) -> Result<(), Wrong> {
+        let message = match self.phase {
+            _ if index <= self.applied => {
+                format!("entry {index} is applied to a machine at {}", self.applied)
+            }
+            Phase::Loading => format!("entry {index} is applied before a loaded state's commit"),
+            Phase::Cleared(had) if had > LogIndex(0) && !files.has_ever_lost_data() => {
+                format!("an intact machine at {had} is cleared, and entry {index} is replayed")
+            }
+            _ => return Ok(()),
+        };
+        Err(("order", message))
+    }
+}
+
+impl DurableMachine for Machine {
+    fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, MachineError> {
+        let mut model = self.model.lock();
+        model.call(self.place, Call::Records)?;
+        let records = model.files(self.place).current().records.clone();
+        let mut records: Vec<_> = records.into_iter().collect();
+        model.rng.shuffle(&mut records);
+        Ok(records)
+    }
+
+    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) -> Result<(), MachineError> {
+        let mut model = self.model.lock();
+        model.call(self.place, Call::Apply)?;
+        if matches!(model.flaw, Some(Flaw::Panics(every)) if entry.index.0.is_multiple_of(every)) {
+            drop(model);
+            resume_unwind(Box::new(INJECTED)); // skips the panic hook
+        }
+        let in_order = self.check_order(model.files(self.place), entry.index);
+        let before = self.state.summary();
+        self.state.apply(entry.index, entry.payload);
+        self.applied = entry.index;
+        let after = self.state.summary();
+        after.put(reply);
+        let id = entry.payload.first_chunk().copied().map_or(0, WriteId::from_be_bytes);
+        let ledger = &mut model.ledgers[self.place.1.0 as usize];
+        let checked = in_order.and_then(|()| ledger.applied(entry.index, id, (before, after)));
+        model.keep(self.place, checked);
+        Ok(())
+    }
+
+    fn commit(&mut self, commit: &Commit) -> Result<(), MachineError> {
+        let mut model = self.model.lock();
+        model.call(self.place, Call::Commit)?;
+        let checked = if commit.applied < self.applied {
+            Err(("order", format!("a machine at {} commits {}", self.applied, commit.applied)))
+        } else {
+            model.ledgers[self.place.1.0 as usize].reached(commit.applied, self.state.summary())
+        };
+        model.keep(self.place, checked);
+        self.applied = commit.applied;
+        let was_intact = model.files(self.place).is_intact();
+        model.files(self.place).write(|image| {
+            image.state = self.state.clone();
+            image.applied = commit.applied;
+            for (number, value) in &commit.records {
+                match value {
+                    Some(value) => image.records.insert(*number, value.clone()),
+                    None => image.records.remove(number),
+                };
+            }
+        });
+        match (std::mem::replace(&mut self.phase, Phase::Applying), was_intact) {
+            (Phase::Loading, true) => model.note(self.place, "durable.installed"),
+            (Phase::Loading, false) => model.note(self.place, "durable.rebuilt_from_peer"),
+            (Phase::Cleared(_), false) => model.note(self.place, "durable.rebuilt_from_log"),
+            _ => {}
+        }
+        if model.rng.f64() < model.own_flushes {
+            model.flush(self.place);
+        }
+        Ok(())
+    }
+
+    fn query(&self, _: &Bytes, reply: &mut BytesMut) -> Result<(), MachineError> {
+        let mut model = self.model.lock();
+        model.call(self.place, Call::Query)?;
+        model.files(self.place).current().state.summary().put(reply);
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), MachineError> {
+        let mut model = self.model.lock();
+        model.call(self.place, Call::Flush)?;
+        model.flush(self.place);
+        model.note(self.place, "durable.flushed");
+        Ok(())
+    }
+
+    fn view(&mut self) -> Result<Box<dyn StateView>, MachineError> {
+        let mut model = self.model.lock();
+        model.call(self.place, Call::View)?;
+        model.note(self.place, "durable.exported");
+        let state = model.files(self.place).current().state.clone();
+        Ok(Box::new(View { model: self.model.clone(), place: self.place, state }))
+    }
+
+    fn clear(&mut self) -> Result<(), MachineError> {
+        let mut model = self.model.lock();
+        model.call(self.place, Call::Clear)?;
+        let files = model.files(self.place);
+        files.write(|image| {
+            image.records.clear();
+            image.applied = LogIndex(0);
+            image.state.0.truncate(image.state.0.len() / 2);
+        });
+        files.write(|image| image.state = State::default());
+        self.phase = Phase::Cleared(std::mem::take(&mut self.applied));
+        self.state = State::default();
+        Ok(())
+    }
+
+    fn load(&mut self, chunk: &[u8]) -> Result<(), MachineError> {
+        let mut model = self.model.lock();
+        model.call(self.place, Call::Load)?;
+        if model.flaw == Some(Flaw::Refuses) {
+            return Err(MachineError::failed(INJECTED));
+        }
+        if self.phase == Phase::Applying {
+            let message = "a chunk is loaded into a machine that was not cleared".to_owned();
+            model.keep(self.place, Err(("order", message)));
+        }
+        self.phase = Phase::Loading;
+        self.state.0.extend(chunk.as_chunks().0.iter().copied().map(u64::from_be_bytes));
+        model.files(self.place).write(|image| image.state = self.state.clone());
+        if model.rng.f64() < model.own_flushes {
+            model.flush(self.place);
+        }
+        Ok(())
+    }
+
+    fn disk_use(&self) -> DiskUse {
+        DiskUse::new(DISK_BYTES, DISK_BYTES)
+    }
+
+    fn durable_index(&self) -> LogIndex {
+        let mut model = self.model.lock();
+        if model.own_flushes > 0.0 { model.files(self.place).durable_index() } else { LogIndex(0) }
+    }
+}
+
+/// A copy of a state. A position is the number of a word.
+struct View {
+    model: Shared,
+    place: (NodeId, ShardId),
+    state: State,
+}
+
+impl StateView for View {
+    fn read(
+        &self,
+        from: &[u8],
+        chunk: &mut ChunkSink<'_>,
+    ) -> Result<Option<Vec<u8>>, MachineError> {
+        let mut model = self.model.lock();
+        model.call(self.place, Call::Read)?;
+        let first = from.first().copied().map_or(0, usize::from);
+        for word in self.state.0.iter().skip(first).take(model.chunk_words) {
+            chunk.put(&word.to_be_bytes()).map_err(MachineError::failed)?;
+        }
+        let next = first + model.chunk_words;
+        Ok((next < self.state.0.len()).then(|| vec![next as u8]))
+    }
+}

@@ -1,0 +1,34 @@
+//! Runs a few seeds. `CORACLE_SEEDS` runs more, and `CORACLE_SEED` starts at another one.
+
+use super::{draw, run};
+use crate::Campaign;
+
+const SEEDS: u64 = 12;
+
+fn variable(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|value| value.parse().unwrap())
+}
+
+#[test]
+fn seeds_pass_and_reach_every_step() {
+    let campaign = Campaign {
+        first_seed: variable("CORACLE_SEED").unwrap_or(0),
+        ..Campaign::of(variable("CORACLE_SEEDS").unwrap_or(SEEDS))
+    };
+    let total = campaign.run_plans(&draw, &run, &|_| {});
+    println!("{total}");
+    let failures: Vec<String> = total.failures.iter().map(ToString::to_string).collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    for step in ["flushed", "commits_lost", "resumed", "exported", "installed", "rebuilt_from_peer"]
+    {
+        assert!(total.faults.contains_key(&*format!("durable.{step}")), "no seed reached {step}");
+    }
+}
+
+#[test]
+fn story() {
+    let Some(seed) = variable("STORY") else { return };
+    let plan = draw(seed);
+    let report = crate::campaign::run_caught(&plan, &run, true);
+    println!("{plan:?}\n{}\n{:?}", report.story.join("\n"), report.failure);
+}
