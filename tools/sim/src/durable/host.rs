@@ -16,9 +16,18 @@ use crate::program::Programs;
 use crate::settings::{Settings, log_uniform, one_of};
 use crate::world::{ProcessId, World};
 
-/// The steps of checkpoints, exports and installations.
-const STEPS: [Call; 6] =
-    [Call::Flush, Call::Flush, Call::View, Call::Read, Call::Clear, Call::Load];
+/// The steps of checkpoints, exports and installations. `Load` is the rarest call, so it is chosen
+/// most often.
+const STEPS: [Call; 8] = [
+    Call::Flush,
+    Call::Flush,
+    Call::View,
+    Call::Read,
+    Call::Clear,
+    Call::Load,
+    Call::Load,
+    Call::Load,
+];
 
 /// The other calls of a running machine.
 const ROUTINE: [Call; 3] = [Call::Apply, Call::Commit, Call::Query];
@@ -52,7 +61,7 @@ impl Host {
             shards: settings.shards,
             election_timeout: settings.election_timeout(),
             slow_jobs: Cell::new(one_of(&mut rng, &[0.0, 0.003, 0.02])),
-            model: Shared::new(settings.shards, rng),
+            model: Shared::new(settings, rng),
             processes: RefCell::default(),
             armed_cuts: RefCell::default(),
             due_cuts: RefCell::default(),
@@ -89,6 +98,7 @@ impl Host {
         let mut model = self.model.lock();
         model.files.retain(|(owner, _), _| *owner != node);
         model.traps.remove(&node);
+        model.founders.remove(&node);
     }
 
     /// Removes the files of one machine of a node that is down, or rolls them back.

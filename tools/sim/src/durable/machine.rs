@@ -1,6 +1,6 @@
 //! A durable state machine on modelled files, which checks every call and fails some on demand.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -15,7 +15,7 @@ use fastrand::Rng;
 use super::files::Files;
 use super::ledger::{Ledger, State, WriteId, Wrong};
 use crate::program::Flaw;
-use crate::settings::one_of;
+use crate::settings::{Settings, one_of};
 
 /// The text of every error and panic that the simulator injects.
 pub(crate) const INJECTED: &str = "an injected failure of the state machine";
@@ -50,6 +50,9 @@ pub(super) struct Model {
     pub(super) ledgers: Vec<Ledger>,
     pub(super) files: BTreeMap<(NodeId, ShardId), Files>,
     pub(super) traps: BTreeMap<NodeId, Trap>,
+    /// The nodes that have the initial membership from the start. The others replay the log after
+    /// each restart until they have applied a membership.
+    pub(super) founders: BTreeSet<NodeId>,
     /// The flaw of the program whose job is running.
     pub(super) flaw: Option<Flaw>,
     /// The calls of the running job.
@@ -69,11 +72,12 @@ pub(super) struct Model {
 pub(super) struct Shared(Arc<Mutex<Model>>);
 
 impl Shared {
-    pub(super) fn new(shards: u32, mut rng: Rng) -> Self {
+    pub(super) fn new(settings: &Settings, mut rng: Rng) -> Self {
         Self(Arc::new(Mutex::new(Model {
-            ledgers: (0..shards).map(|_| Ledger::new()).collect(),
+            ledgers: (0..settings.shards).map(|_| Ledger::new()).collect(),
             files: BTreeMap::new(),
             traps: BTreeMap::new(),
+            founders: settings.initial_voters().collect(),
             flaw: None,
             calls: Vec::new(),
             events: Vec::new(),
@@ -178,13 +182,15 @@ struct Machine {
 
 impl Machine {
     /// Checks that the engine may pass the entry at `index` now.
-    fn check_order(&self, files: &Files, index: LogIndex) -> Result<(), Wrong> {
+    fn check_order(&self, model: &mut Model, index: LogIndex) -> Result<(), Wrong> {
+        let must_resume =
+            model.founders.contains(&self.place.0) && !model.files(self.place).has_ever_lost_data();
         let message = match self.phase {
             _ if index <= self.applied => {
                 format!("entry {index} is applied to a machine at {}", self.applied)
             }
             Phase::Loading => format!("entry {index} is applied before a loaded state's commit"),
-            Phase::Cleared(had) if had > LogIndex(0) && !files.has_ever_lost_data() => {
+            Phase::Cleared(had) if had > LogIndex(0) && must_resume => {
                 format!("an intact machine at {had} is cleared, and entry {index} is replayed")
             }
             _ => return Ok(()),
@@ -210,7 +216,7 @@ impl DurableMachine for Machine {
             drop(model);
             resume_unwind(Box::new(INJECTED)); // skips the panic hook
         }
-        let in_order = self.check_order(model.files(self.place), entry.index);
+        let in_order = self.check_order(&mut model, entry.index);
         let before = self.state.summary();
         self.state.apply(entry.index, entry.payload);
         self.applied = entry.index;
