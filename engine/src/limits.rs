@@ -1093,6 +1093,10 @@ pub const FOLLOWER_BACKLOG_FACTOR: usize = 4;
 /// data, and a follower's core downloads no more than this at a time.
 pub const EXPORTS_MAX: usize = PULLS_MAX;
 
+/// Time without a new chunk after which such an offer is withdrawn. It is twice as long as a chunk
+/// takes at the lowest transfer rate.
+pub const EXPORT_STALL_MAX: Duration = Duration::from_secs(64);
+
 /// Size in bytes below which the journal of a durable machine's layers is never replaced by a
 /// snapshot of them. Replaying this much at a start takes about a millisecond.
 pub const JOURNAL_COST_MIN: usize = 64 << 10;

@@ -110,7 +110,12 @@ fn compact(tree: &Tree, tidies: bool) -> lsm_tree::Result<()> {
             tree.lsm.compact(strategy.clone(), SeqNo::MAX)?;
             compacted = version;
         } else {
-            if needs_rewrite(tree) && has_room(tree, all_bytes + bytes)? {
+            // Writers that are waiting cannot change the version, so nothing would cause a retry.
+            let is_due = match is_stuck(tree) {
+                true => wait_for_room(tree, all_bytes + bytes)?,
+                false => has_many_tombstones(tree) && has_room(tree, all_bytes + bytes)?,
+            };
+            if is_due {
                 tree.lsm.major_compact(tree.table_bytes(), SeqNo::MAX)?;
             }
             tidied = version;
@@ -120,14 +125,17 @@ fn compact(tree: &Tree, tidies: bool) -> lsm_tree::Result<()> {
     Ok(())
 }
 
+/// Leveled compaction may find no step to take although level 0 is keeping the writers waiting.
+fn is_stuck(tree: &Tree) -> bool {
+    tree.lsm.l0_run_count() >= LEVEL_0_RUNS_MAX
+        && !matches!(&tree.lsm, lsm_tree::AnyTree::Standard(lsm) if lsm.is_compacting())
+}
+
 /// Leveled compaction only acts on levels that grow, so on its own it frees little after deletes.
-/// It may also find no step to take although level 0 is keeping the writers waiting.
-fn needs_rewrite(tree: &Tree) -> bool {
+fn has_many_tombstones(tree: &Tree) -> bool {
     let version = tree.lsm.current_version();
-    let is_stuck = tree.lsm.l0_run_count() >= LEVEL_0_RUNS_MAX
-        && !matches!(&tree.lsm, lsm_tree::AnyTree::Standard(lsm) if lsm.is_compacting());
     let items: u64 = version.iter_tables().map(|table| table.metadata.item_count).sum();
-    is_stuck || tree.lsm.tombstone_count() * TOMBSTONES_ONE_IN > items
+    tree.lsm.tombstone_count() * TOMBSTONES_ONE_IN > items
 }
 
 fn is_idle(state: &State) -> bool {

@@ -138,11 +138,13 @@ pub struct Transaction {
     undo: Vec<(Vec<u8>, Option<Option<Bytes>>)>,
     /// The size of the current entry's writes.
     bytes: usize,
+    /// The size of the writes of earlier entries since the last commit.
+    earlier_bytes: usize,
 }
 
 impl Transaction {
     pub(super) fn new(reader: Reader) -> Self {
-        Self { reader, undo: Vec::new(), bytes: 0 }
+        Self { reader, undo: Vec::new(), bytes: 0, earlier_bytes: 0 }
     }
 
     /// Sets `key` to `value`.
@@ -177,7 +179,12 @@ impl Transaction {
     /// Starts the next entry.
     pub(super) fn begin(&mut self) {
         self.undo.clear();
-        self.bytes = 0;
+        self.earlier_bytes += mem::take(&mut self.bytes);
+    }
+
+    /// Returns true if the writes since the last commit are as large as those of one entry may be.
+    pub(super) fn is_full(&self) -> bool {
+        self.earlier_bytes + self.bytes >= TRANSACTION_BYTES_MAX
     }
 
     /// Undoes the writes of the current entry.
@@ -192,7 +199,7 @@ impl Transaction {
 
     /// Removes and returns the writes of all entries since the last call.
     pub(super) fn take_writes(&mut self) -> Vec<Write> {
-        self.undo = Vec::new();
+        (self.undo, self.bytes, self.earlier_bytes) = (Vec::new(), 0, 0);
         mem::take(&mut self.reader.pending).into_iter().collect()
     }
 }

@@ -29,7 +29,6 @@ pub(super) struct Machine {
 
 impl Machine {
     pub fn new(database: Arc<Database>, shard: ShardId, logic: Arc<dyn Logic>) -> Self {
-        database.state().shards += 1;
         let transaction = Transaction::new(Reader::new(Arc::clone(&database), shard));
         Self { database, shard, logic, transaction, written: 0, commits: VecDeque::new() }
     }
@@ -48,12 +47,6 @@ impl Machine {
     ) -> Result<Vec<Write>, StorageError> {
         let pairs = self.database.range(space.range(range)).take(limit);
         pairs.map(|pair| Ok((pair?.0.to_vec(), None))).collect()
-    }
-}
-
-impl Drop for Machine {
-    fn drop(&mut self) {
-        self.database.state().shards -= 1;
     }
 }
 
@@ -151,6 +144,10 @@ impl DurableMachine for Machine {
 
     fn disk_use(&self) -> DiskUse {
         self.database.disk_use()
+    }
+
+    fn is_batch_full(&self) -> bool {
+        self.transaction.is_full()
     }
 
     fn durable_index(&self) -> LogIndex {

@@ -282,6 +282,19 @@ fn damage_is_reported_even_if_the_logic_ignores_it() {
 }
 
 #[test]
+fn a_batch_is_full_when_its_writes_reach_the_limit_of_one_entry() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut machine, _] = open(dir.path(), ROOMY);
+    for key in 0..8_u8 {
+        assert!(!machine.is_batch_full());
+        write(&mut machine, WriteBatch::new().put([key], vec![0; 1 << 20])).unwrap();
+    }
+    assert!(machine.is_batch_full());
+    commit(&mut machine, 1).unwrap();
+    assert!(!machine.is_batch_full());
+}
+
+#[test]
 fn a_failed_flush_fails_every_shard() {
     let dir = tempfile::tempdir().unwrap();
     let [mut machine, mut other] = open(dir.path(), ROOMY);
@@ -329,9 +342,9 @@ fn an_idle_store_flushes_and_frees_the_space_of_deleted_keys() {
     write(&mut machine, puts).unwrap();
     commit(&mut machine, 1).unwrap();
     machine.flush().unwrap();
-    assert!(machine.disk_use().bytes > 500_000);
+    assert!(machine.disk_use().shared_bytes > 500_000);
     write(&mut machine, keys().fold(WriteBatch::new(), WriteBatch::delete)).unwrap();
     commit(&mut machine, 2).unwrap();
-    until(|| machine.durable_index() == LogIndex(2) && machine.disk_use().bytes < 5000);
+    until(|| machine.durable_index() == LogIndex(2) && machine.disk_use().shared_bytes < 5000);
     until(|| fs::read_dir(dir.path().join("tables")).unwrap().count() == 1);
 }

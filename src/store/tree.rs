@@ -70,7 +70,6 @@ pub(super) struct State {
     pub disk_bytes: u64,
     /// The number of background threads that wait for disk space.
     pub short_of_room: usize,
-    pub shards: u64,
     pub is_closing: bool,
 }
 
@@ -87,7 +86,6 @@ impl Tree {
             level_0_runs: 0,
             disk_bytes: 0,
             short_of_room: 0,
-            shards: 0,
             is_closing: false,
         };
         let tree = Self {
@@ -173,11 +171,11 @@ impl Tree {
         released.map_err(|error| self.error(error))
     }
 
-    /// Returns one shard's part of the files, and the room for a flush and a compaction.
+    /// Returns the size of the files, and the room for a flush and a compaction.
     pub fn disk_use(&self) -> DiskUse {
         let state = self.state();
         let reserve = self.memtable_bytes() + self.compaction_bytes(&state) + ROOM_MARGIN_BYTES;
-        DiskUse::new(state.disk_bytes / state.shards.max(1), reserve)
+        DiskUse::shared(state.disk_bytes, reserve)
     }
 
     /// Fails if a flush or a compaction has failed.

@@ -5,17 +5,18 @@
 //! ```
 //!
 //! A view holds on to old data in the machine's files. An export therefore ends, at any step, as
-//! soon as no follower needs it.
+//! soon as no follower needs it, or when its download stalls.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use crate::core::event_queue::{Event, EventQueue};
 use crate::durable::{Export, Frozen};
 use crate::env::Env;
 use crate::identity::ClusterUuid;
-use crate::limits::EXPORTS_MAX;
+use crate::limits::{EXPORT_STALL_MAX, EXPORTS_MAX, PULL_RETRY_PAUSE};
 use crate::replica::Replica;
 use crate::snapshot::transfer::serve::{ChunkSource, SnapshotService};
 use crate::{LogIndex, ShardId};
@@ -26,6 +27,8 @@ pub(super) struct Exports<E: Env> {
     events: Rc<EventQueue>,
     service: Rc<SnapshotService<E::Disk>>,
     shards: BTreeMap<ShardId, Entry>,
+    /// The shards whose downloads stalled, and until when they let other shards go first.
+    paused: BTreeMap<ShardId, Duration>,
 }
 
 struct Entry {
@@ -33,6 +36,8 @@ struct Entry {
     index: LogIndex,
     /// Receives the export from the task that prepares it. `None` until the view is taken.
     export: Option<Rc<OnceCell<Rc<Export>>>>,
+    /// The number of chunks that were served, and since when. `None` until the export is offered.
+    served: Option<(usize, Duration)>,
 }
 
 impl<E: Env> Exports<E> {
@@ -42,7 +47,7 @@ impl<E: Env> Exports<E> {
         service: &Rc<SnapshotService<E::Disk>>,
     ) -> Self {
         let (env, events, service) = (env.clone(), events.clone(), service.clone());
-        Self { env, events, service, shards: BTreeMap::new() }
+        Self { env, events, service, shards: BTreeMap::new(), paused: BTreeMap::new() }
     }
 
     /// Starts, offers or ends the export of a replica, as its followers need it.
@@ -50,10 +55,14 @@ impl<E: Env> Exports<E> {
         let (shard, has_state) = (replica.id, replica.has_state());
         let Replica { raft, ready, durable: Some(durable), .. } = replica else { return };
         let (is_awaited, is_offered) = (raft.is_offer_awaited(), raft.offered().next().is_some());
-        let Some(entry) = self.shards.get(&shard) else {
+        let Some(entry) = self.shards.get_mut(&shard) else {
             if is_awaited && has_state && self.shards.len() < EXPORTS_MAX {
-                durable.wants_view = true;
-                self.shards.insert(shard, Entry { index: replica.applied(), export: None });
+                self.paused.retain(|_, until| self.env.now() < *until);
+                if !self.paused.contains_key(&shard) {
+                    durable.wants_view = true;
+                    let entry = Entry { index: replica.applied(), export: None, served: None };
+                    self.shards.insert(shard, entry);
+                }
             }
             return;
         };
@@ -62,10 +71,23 @@ impl<E: Env> Exports<E> {
             durable.wants_view = false;
             return self.end(shard);
         }
-        if is_useful && let Some(export) = entry.export.as_ref().and_then(|cell| cell.get()) {
-            let id = export.manifest().id;
+        let Some(export) = entry.export.as_ref().and_then(|cell| cell.get()) else { return };
+        let (manifest, now) = (export.manifest(), self.env.now());
+        if is_useful {
             self.service.serve_export(shard, Some(export.clone()));
-            raft.offer_export(id.index, id.term, ready);
+            raft.offer_export(manifest.id.index, manifest.id.term, ready);
+        }
+        let furthest = self.service.progress(shard).filter(|(id, _)| *id == manifest.id);
+        let served = furthest.map_or(0, |(_, number)| number as usize + 1);
+        let since = entry.served.filter(|(before, _)| *before == served).map_or(now, |it| it.1);
+        entry.served = Some((served, since));
+        // A follower that has all chunks is loading them, which may take any time.
+        if served < manifest.chunks.len() && now >= since + EXPORT_STALL_MAX {
+            tracing::warn!(%shard, "a follower does not download the state; is its disk full?");
+            let followers: Vec<_> = raft.offered().map(|(node, _)| node).collect();
+            followers.into_iter().for_each(|node| raft.withdraw_offer(node));
+            self.paused.insert(shard, now + PULL_RETRY_PAUSE);
+            self.end(shard);
         }
     }
 

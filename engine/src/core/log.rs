@@ -189,8 +189,7 @@ impl<E: Env> CoreLog<E> {
             self.storage.wal().give_back_spares(1);
         }
         let shards = self.shard_states(now, config, replicas, snapshots);
-        let machines = replicas.iter().filter_map(|shard| shard.durable.as_ref());
-        snapshots.store.set_machine_bytes(machines.map(|it| it.worker.status().disk.bytes).sum());
+        snapshots.measure_machines(replicas, config.cores, self.maintenance.refuses());
         // Snapshots get their part of the budget first, because only the log can shrink.
         let snapshot_bytes = snapshots.store.disk_bytes();
         let running = snapshots.scheduler.running().map(|id| id.shard);

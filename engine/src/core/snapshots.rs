@@ -65,6 +65,8 @@ pub(super) struct Snapshots<E: Env> {
     pub(super) service: Rc<SnapshotService<E::Disk>>,
     pub(super) exports: Exports<E>,
     pub(super) folds: Folds,
+    /// The latest report of [`DiskUse::shared_bytes`](crate::durable::DiskUse::shared_bytes).
+    pub(super) shared_machine_bytes: Option<u64>,
     catch_ups: CatchUps,
     /// Snapshots that could not be restored at startup. Each is deleted once its shard continues
     /// without it.
@@ -104,6 +106,7 @@ impl<E: Env> Snapshots<E> {
             scheduler: SnapshotScheduler::default(),
             installer: SnapshotInstaller::default(),
             folds: Folds::default(),
+            shared_machine_bytes: None,
             catch_ups: CatchUps::default(),
             unreadable,
             damaged: BTreeMap::new(),
@@ -649,6 +652,31 @@ impl<E: Env> Snapshots<E> {
             }
         }
         false
+    }
+
+    /// Counts the files of durable state machines towards the disk budget of one of `cores`.
+    ///
+    /// A machine can free space in the background. While the disk `is_full` it gets no writes, so it
+    /// is asked for a new report.
+    pub(super) fn measure_machines(
+        &mut self,
+        replicas: &mut ReplicaSet<E>,
+        cores: u16,
+        is_full: bool,
+    ) {
+        let mut bytes = 0;
+        for slot in 0..replicas.len() {
+            let Some(durable) = &mut replicas[slot].durable else { continue };
+            let disk = durable.worker.status().disk;
+            bytes += disk.bytes;
+            self.shared_machine_bytes.get_or_insert(disk.shared_bytes);
+            if is_full {
+                durable.wants_status = true;
+                replicas.touch(slot);
+            }
+        }
+        let shared = self.shared_machine_bytes.unwrap_or(0) / u64::from(cores.max(1));
+        self.store.set_machine_bytes(bytes + shared);
     }
 
     /// Describes a replica and its snapshots to the compactor.

@@ -85,6 +85,12 @@ pub trait DurableMachine: Send + 'static {
     /// after each batch, so it must be cheap.
     fn disk_use(&self) -> DiskUse;
 
+    /// Returns true if the changes since the last commit take so much memory that the batch should
+    /// end. Called after each entry. The default is `false`.
+    fn is_batch_full(&self) -> bool {
+        false
+    }
+
     /// Returns [`Commit::applied`] of a commit that is known to be durable. A machine that flushes
     /// on its own saves calls of [`flush`](Self::flush) by reporting it. The default is 0.
     fn durable_index(&self) -> LogIndex {
@@ -131,8 +137,10 @@ impl Commit {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DiskUse {
-    /// The size of its files, in bytes. Machines that share files each report a part.
+    /// The size of its own files, in bytes.
     pub bytes: u64,
+    /// The size of files that all shards of the node share. Only the latest report counts.
+    pub shared_bytes: u64,
     /// Further bytes to keep free, such as the room for a compaction. A core keeps the largest
     /// reserve of its shards.
     pub reserve_bytes: u64,
@@ -143,7 +151,13 @@ impl DiskUse {
     /// more from time to time.
     #[must_use]
     pub fn new(bytes: u64, reserve_bytes: u64) -> Self {
-        Self { bytes, reserve_bytes }
+        Self { bytes, shared_bytes: 0, reserve_bytes }
+    }
+
+    /// Like [`DiskUse::new`], for a machine whose files all shards of the node share.
+    #[must_use]
+    pub fn shared(shared_bytes: u64, reserve_bytes: u64) -> Self {
+        Self { bytes: 0, shared_bytes, reserve_bytes }
     }
 }
 

@@ -25,7 +25,7 @@ pub(crate) struct Job {
     pub(crate) freezes: bool,
 }
 
-/// The results of a job. A job whose replies grow too large leaves some entries and queries undone.
+/// The results of a job. A job whose replies or writes grow too large leaves some entries and queries undone.
 pub(crate) struct Outcome {
     pub(crate) runs: Vec<EntryRun>,
     pub(crate) applied: LogIndex,
@@ -168,7 +168,7 @@ impl Stack {
                 Some(replies) => replies.push(take_reply(&mut reply)),
                 None => reply.clear(),
             }
-            if reply_bytes >= JOB_REPLY_BYTES {
+            if reply_bytes >= JOB_REPLY_BYTES || self.machine()?.is_batch_full() {
                 break;
             }
         }

@@ -42,6 +42,8 @@ pub(crate) struct Durable {
     flush_goal: Cell<LogIndex>,
     /// Whether the next job is to take a view of the state, for a follower.
     pub(crate) wants_view: bool,
+    /// Whether a job is to run even without work, so that the machine reports its disk use.
+    pub(crate) wants_status: bool,
     /// Whether the hook was due while a job was running.
     pub(super) missed_hook: bool,
     backlog: Backlog,
@@ -116,6 +118,7 @@ impl Replica {
             queries: VecDeque::new(),
             flush_goal: Cell::default(),
             wants_view: false,
+            wants_status: false,
             missed_hook: false,
             backlog: Backlog::default(),
         }));
@@ -182,7 +185,9 @@ impl Replica {
             freezes: std::mem::take(&mut durable.wants_view),
         };
         let running = Running { has_entries: !job.runs.is_empty(), queries: job.queries.len() };
-        if !(running.has_entries || running.queries > 0 || job.flushes || job.freezes) {
+        let has_work = running.has_entries || running.queries > 0 || job.flushes || job.freezes;
+        // A damaged replica's first job would clear files that may be the last copy.
+        if !(std::mem::take(&mut durable.wants_status) && !is_new || has_work) {
             return None;
         }
         durable.running = Some(running);
