@@ -181,25 +181,29 @@ fn lost_and_damaged_files_are_rebuilt_from_the_peers() {
         }
     };
     let (cluster, client) = place.start(&Store::new());
-    let store = StoreClient::new(client);
-    fill(&store);
-    checkpoint(&cluster);
-    // The log is compacted only once its segment is full, so fill it.
-    let filler = WriteBatch::new().if_equal("absent", vec![0; VALUE_BYTES_MAX]);
-    let writes: Vec<_> = (0..18).map(|_| store.write(filler.clone())).collect();
-    writes.into_iter().for_each(|write| assert_eq!(write.wait(), Ok(false)));
-    checkpoint(&cluster);
+    fill(&StoreClient::new(client));
     cluster.stop();
 
-    fs::remove_dir_all(state.join("store")).unwrap();
-    let (cluster, _) = place.start(&Store::new());
-    wait::until("a transfer of each shard", SOON, || {
+    // Until the log is compacted, a rebuild replays it instead.
+    wait::until("a rebuild that transfers each shard", SOON, || {
+        let (cluster, client) = place.start(&Store::new());
+        checkpoint(&cluster);
+        // The log is compacted only once its segment is full, so fill it.
+        let store = StoreClient::new(client);
+        let filler = WriteBatch::new().if_equal("absent", vec![0; VALUE_BYTES_MAX]);
+        let writes: Vec<_> = (0..18).map(|_| store.write(filler.clone())).collect();
+        writes.into_iter().for_each(|write| assert_eq!(write.wait(), Ok(false)));
+        checkpoint(&cluster);
+        cluster.stop();
+
+        fs::remove_dir_all(state.join("store")).unwrap();
+        let (cluster, _) = place.start(&Store::new());
+        checkpoint(&cluster);
         let metrics = futures_executor::block_on(cluster.handles()[2].metrics());
+        cluster.stop();
         let received = metrics[0].counters.snapshots_received;
         (received >= 2).then_some(()).ok_or(format!("{received} transfers"))
     });
-    checkpoint(&cluster);
-    cluster.stop();
 
     damage(&state.join("store"));
     let (cluster, _) = place.start(&Store::new());

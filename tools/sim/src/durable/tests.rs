@@ -3,10 +3,10 @@
 use super::{draw, run};
 use crate::Campaign;
 
-const SEEDS: u64 = 12;
+const SEEDS: u64 = 16;
 
 fn variable(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|value| value.parse().unwrap())
+    std::env::var(name).ok().map(|value| value.parse().expect("it is a number"))
 }
 
 #[test]
@@ -23,12 +23,4 @@ fn seeds_pass_and_reach_every_step() {
     {
         assert!(total.faults.contains_key(&*format!("durable.{step}")), "no seed reached {step}");
     }
-}
-
-#[test]
-fn story() {
-    let Some(seed) = variable("STORY") else { return };
-    let plan = draw(seed);
-    let report = crate::campaign::run_caught(&plan, &run, true);
-    println!("{plan:?}\n{}\n{:?}", report.story.join("\n"), report.failure);
 }
