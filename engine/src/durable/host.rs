@@ -1,4 +1,4 @@
-//! What a core needs from its host in order to run durable state machines.
+//! The threads and files that a core uses for durable state machines.
 
 use std::rc::Rc;
 use std::sync::Arc;

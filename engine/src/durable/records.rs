@@ -20,7 +20,7 @@ use crate::{LogIndex, Term};
 const VERSION: u8 = 1;
 /// The number of the record that names all others.
 const HEAD: u64 = 0;
-/// What an entry adds to the cost of a journal besides its bytes, for the time to replay it.
+/// The cost of replaying one entry of the journal, expressed in bytes.
 const ENTRY_COST: usize = 4;
 
 /// The last entry that a machine has applied.
