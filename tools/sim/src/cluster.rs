@@ -16,7 +16,7 @@ use fastrand::Rng;
 
 use super::clock::HostClock;
 use super::disk::{SimDevice, SimDisk};
-use super::durable::{Host, INJECTED};
+use super::durable_model::{Host, INJECTED};
 use super::env::SimEnv;
 use super::members::{self, Beginning, PEER_PORT};
 use super::net::Net;

@@ -21,6 +21,7 @@ mod cluster;
 pub mod connections;
 pub mod disk;
 pub mod durable;
+mod durable_model;
 mod env;
 mod forward;
 pub mod full_log;

@@ -7,9 +7,8 @@ use bytes::{Bytes, BytesMut};
 use coracle_engine::timers::{Entry, TimerReply};
 use coracle_engine::{ShardId, StateMachine};
 
-use super::ledger::WriteId;
-use super::machine::Shared;
 use crate::clock::UNIX_START_MS;
+use crate::durable_model::{Shared, WriteId};
 use crate::settings::{Settings, log_uniform};
 use crate::workload::{Ask, Outcome, Request, Then, Workload};
 

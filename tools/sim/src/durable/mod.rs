@@ -1,19 +1,9 @@
 //! Short runs with state machines that keep their state on disk.
 //!
-//! | file | contents |
-//! |---|---|
-//! | `files.rs` | a model of a machine's files, which loses unflushed commits |
-//! | `machine.rs` | the state machine on those files, and its errors |
-//! | `host.rs` | the threads and files of all nodes, and the faults that affect them |
-//! | `ledger.rs` | the history of each shard, against which states and replies are checked |
-//! | `clients.rs` | the requests of clients |
-//! | `plan.rs` | the cluster and its faults |
+//! `plan.rs` draws the cluster and its faults, and `clients.rs` makes the requests. The machines
+//! are in `durable_model/`.
 
 mod clients;
-mod files;
-mod host;
-mod ledger;
-mod machine;
 mod plan;
 #[cfg(test)]
 mod tests;
@@ -21,12 +11,11 @@ mod tests;
 use coracle_engine::layers::Layer;
 
 use self::clients::Requests;
+use super::durable_model::Host;
 use super::plan::Plan;
 use super::run::{Report, run_on_host};
 use super::sessions::WithSessions;
 
-pub(super) use host::Host;
-pub(super) use machine::INJECTED;
 pub use plan::draw;
 
 /// Runs a plan, usually one from [`draw`]. If `story` is set, records a readable event log.

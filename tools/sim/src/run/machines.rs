@@ -6,7 +6,7 @@ use std::time::Duration;
 use coracle_engine::NodeId;
 
 use super::{Driver, Failure, Report, new_world};
-use crate::durable::Host;
+use crate::durable_model::Host;
 use crate::plan::{Damage, Fault, Plan, Tampering, Who};
 use crate::program::Programs;
 use crate::workload::Workload;

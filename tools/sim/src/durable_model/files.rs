@@ -12,16 +12,16 @@ const OLD_MAX: usize = 32;
 
 /// The content of the files at one moment.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Image {
-    pub(super) state: State,
-    pub(super) records: BTreeMap<u64, Vec<u8>>,
+pub(crate) struct Image {
+    pub(crate) state: State,
+    pub(crate) records: BTreeMap<u64, Vec<u8>>,
     /// The index of the last commit, or 0 if there are no records.
-    pub(super) applied: LogIndex,
+    pub(crate) applied: LogIndex,
 }
 
 /// The files of one shard on one node.
 #[derive(Debug, Default)]
-pub(super) struct Files {
+pub(crate) struct Files {
     durable: Image,
     /// The images since `durable`, oldest first. A crash may leave any of them.
     unflushed: Vec<Image>,
@@ -32,29 +32,29 @@ pub(super) struct Files {
     /// The value of `highest` when the files last lost durable data.
     lost: Option<LogIndex>,
     /// Whether the files were reported as damaged, and have not been set aside yet.
-    pub(super) is_marked: bool,
+    pub(crate) is_marked: bool,
 }
 
 impl Files {
-    pub(super) fn current(&self) -> &Image {
+    pub(crate) fn current(&self) -> &Image {
         self.unflushed.last().unwrap_or(&self.durable)
     }
 
-    pub(super) fn durable_index(&self) -> LogIndex {
+    pub(crate) fn durable_index(&self) -> LogIndex {
         // The durable commit of a machine that is being replaced says nothing about the new state.
         let is_replaced = self.unflushed.iter().any(|image| image.records.is_empty());
         if is_replaced { LogIndex(0) } else { self.durable.applied }
     }
 
     /// Makes one atomic change, which is not durable yet.
-    pub(super) fn write(&mut self, change: impl FnOnce(&mut Image)) {
+    pub(crate) fn write(&mut self, change: impl FnOnce(&mut Image)) {
         let mut image = self.current().clone();
         change(&mut image);
         self.highest = self.highest.max(image.applied);
         self.unflushed.push(image);
     }
 
-    pub(super) fn flush(&mut self, rng: &mut Rng) {
+    pub(crate) fn flush(&mut self, rng: &mut Rng) {
         let Some(newest) = self.unflushed.pop() else { return };
         self.unflushed.clear();
         if self.old.len() == OLD_MAX {
@@ -65,7 +65,7 @@ impl Files {
 
     /// Loses some of the unflushed changes, and returns true if there were any. Without a power
     /// cut, the others stay in the system's cache and may be lost later.
-    pub(super) fn crash(&mut self, power_cut: bool, rng: &mut Rng) -> bool {
+    pub(crate) fn crash(&mut self, power_cut: bool, rng: &mut Rng) -> bool {
         let all = self.unflushed.len();
         let kept = [0, all, rng.usize(..=all), rng.usize(..=all)][rng.usize(..4)];
         self.unflushed.truncate(kept);
@@ -75,12 +75,12 @@ impl Files {
         kept < all
     }
 
-    pub(super) fn remove(&mut self) {
+    pub(crate) fn remove(&mut self) {
         self.replace(Image::default());
     }
 
     /// Replaces the files with an old copy.
-    pub(super) fn roll_back(&mut self, rng: &mut Rng) {
+    pub(crate) fn roll_back(&mut self, rng: &mut Rng) {
         let image = rng.choice(&self.old).cloned().unwrap_or_default();
         self.replace(image);
     }
@@ -92,12 +92,12 @@ impl Files {
         self.is_marked = false;
     }
 
-    pub(super) fn has_ever_lost_data(&self) -> bool {
+    pub(crate) fn has_ever_lost_data(&self) -> bool {
         self.lost.is_some()
     }
 
     /// Returns true unless the files have lost data, or are about to, and have not made up for it.
-    pub(super) fn is_intact(&self) -> bool {
+    pub(crate) fn is_intact(&self) -> bool {
         !self.is_marked && self.lost.is_none_or(|lost| self.durable.applied >= lost)
     }
 }

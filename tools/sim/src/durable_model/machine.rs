@@ -25,7 +25,7 @@ const DISK_BYTES: u64 = 4096;
 
 /// A method that may fail, or be followed by a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Call {
+pub(crate) enum Call {
     Open,
     Records,
     Apply,
@@ -40,28 +40,28 @@ pub(super) enum Call {
 
 /// An error that a node's next call of one kind returns.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Trap {
-    pub(super) call: Call,
-    pub(super) is_damage: bool,
+pub(crate) struct Trap {
+    pub(crate) call: Call,
+    pub(crate) is_damage: bool,
 }
 
 /// Everything that the machines of a run share.
-pub(super) struct Model {
-    pub(super) ledgers: Vec<Ledger>,
-    pub(super) files: BTreeMap<(NodeId, ShardId), Files>,
-    pub(super) traps: BTreeMap<NodeId, Trap>,
+pub(crate) struct Model {
+    pub(crate) ledgers: Vec<Ledger>,
+    pub(crate) files: BTreeMap<(NodeId, ShardId), Files>,
+    pub(crate) traps: BTreeMap<NodeId, Trap>,
     /// The nodes that have the initial membership from the start. The others replay the log after
     /// each restart until they have applied a membership.
-    pub(super) founders: BTreeSet<NodeId>,
+    pub(crate) founders: BTreeSet<NodeId>,
     /// The flaw of the program whose job is running.
-    pub(super) flaw: Option<Flaw>,
+    pub(crate) flaw: Option<Flaw>,
     /// The calls of the running job.
-    pub(super) calls: Vec<Call>,
+    pub(crate) calls: Vec<Call>,
     /// The notable events of the running job, with the applied index of the machine.
-    pub(super) events: Vec<(&'static str, ShardId, LogIndex)>,
+    pub(crate) events: Vec<(&'static str, ShardId, LogIndex)>,
     /// The first violation.
-    pub(super) wrong: Option<Wrong>,
-    pub(super) rng: Rng,
+    pub(crate) wrong: Option<Wrong>,
+    pub(crate) rng: Rng,
     /// The fraction of commits after which a machine flushes on its own.
     own_flushes: f64,
     chunk_words: usize,
@@ -69,10 +69,10 @@ pub(super) struct Model {
 
 /// A handle to the [`Model`]. All jobs run on one thread, so the lock is never contended.
 #[derive(Clone)]
-pub(super) struct Shared(Arc<Mutex<Model>>);
+pub(crate) struct Shared(Arc<Mutex<Model>>);
 
 impl Shared {
-    pub(super) fn new(settings: &Settings, mut rng: Rng) -> Self {
+    pub(crate) fn new(settings: &Settings, mut rng: Rng) -> Self {
         Self(Arc::new(Mutex::new(Model {
             ledgers: (0..settings.shards).map(|_| Ledger::new()).collect(),
             files: BTreeMap::new(),
@@ -88,13 +88,13 @@ impl Shared {
         })))
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, Model> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Model> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Model {
-    pub(super) fn files(&mut self, place: (NodeId, ShardId)) -> &mut Files {
+    pub(crate) fn files(&mut self, place: (NodeId, ShardId)) -> &mut Files {
         self.files.entry(place).or_default()
     }
 
@@ -130,9 +130,9 @@ impl Model {
 }
 
 /// The files of one node.
-pub(super) struct NodeFiles {
-    pub(super) model: Shared,
-    pub(super) node: NodeId,
+pub(crate) struct NodeFiles {
+    pub(crate) model: Shared,
+    pub(crate) node: NodeId,
 }
 
 impl MachineFiles for NodeFiles {

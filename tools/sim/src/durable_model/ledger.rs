@@ -11,18 +11,18 @@ use crate::checks::hash_bytes;
 const WORDS: usize = 24;
 
 /// The unique number at the start of each write.
-pub(super) type WriteId = u64;
+pub(crate) type WriteId = u64;
 
 /// The name of a violated invariant, and a message.
-pub(super) type Wrong = (&'static str, String);
+pub(crate) type Wrong = (&'static str, String);
 
 /// A count of entries, a hash chain of them, and earlier values of that chain. It has no words
 /// before the first entry.
 #[derive(Clone, Debug, Default)]
-pub(super) struct State(pub(super) Vec<u64>);
+pub(crate) struct State(pub(super) Vec<u64>);
 
 impl State {
-    pub(super) fn apply(&mut self, index: LogIndex, payload: &[u8]) {
+    pub(crate) fn apply(&mut self, index: LogIndex, payload: &[u8]) {
         self.0.resize(WORDS, 0);
         let link = [self.0[1], index.0, hash_bytes(payload)].map(u64::to_be_bytes);
         let chain = hash_bytes(link.as_flattened());
@@ -31,7 +31,7 @@ impl State {
         self.0[2 + chain as usize % (WORDS - 2)] = chain;
     }
 
-    pub(super) fn summary(&self) -> Summary {
+    pub(crate) fn summary(&self) -> Summary {
         let bytes: Vec<u8> = self.0.iter().flat_map(|word| word.to_be_bytes()).collect();
         Summary { count: self.0.first().copied().unwrap_or(0), digest: hash_bytes(&bytes) }
     }
@@ -39,13 +39,13 @@ impl State {
 
 /// Identifies a state. It is the reply to every write and read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Summary {
+pub(crate) struct Summary {
     count: u64,
     digest: u64,
 }
 
 impl Summary {
-    pub(super) fn put(self, reply: &mut impl BufMut) {
+    pub(crate) fn put(self, reply: &mut impl BufMut) {
         reply.put_u64(self.count);
         reply.put_u64(self.digest);
     }
@@ -59,7 +59,7 @@ impl Summary {
 }
 
 /// The history of one shard.
-pub(super) struct Ledger {
+pub(crate) struct Ledger {
     /// The empty state at index 0, and the state after each entry that reached a machine.
     states: Vec<(LogIndex, Summary)>,
     /// The index up to which `states` is complete.
@@ -68,13 +68,13 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let states = vec![(LogIndex(0), State::default().summary())];
         Self { states, known: LogIndex(0), writes: BTreeMap::new() }
     }
 
     /// Checks that a machine has `state` after all entries up to `index`.
-    pub(super) fn reached(&mut self, index: LogIndex, state: Summary) -> Result<(), Wrong> {
+    pub(crate) fn reached(&mut self, index: LogIndex, state: Summary) -> Result<(), Wrong> {
         self.known = self.known.max(index);
         let (_, expected) = self.states[self.states.partition_point(|(at, _)| *at <= index) - 1];
         if state == expected {
@@ -84,7 +84,7 @@ impl Ledger {
     }
 
     /// Checks that the write at `index` takes a machine from the state `before` to `after`.
-    pub(super) fn applied(
+    pub(crate) fn applied(
         &mut self,
         index: LogIndex,
         id: WriteId,
@@ -102,16 +102,16 @@ impl Ledger {
     }
 
     /// Returns the number of writes that any replica has applied.
-    pub(super) fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.states.len() as u64 - 1
     }
 
-    pub(super) fn has_applied(&self, id: WriteId) -> bool {
+    pub(crate) fn has_applied(&self, id: WriteId) -> bool {
         self.writes.contains_key(&id)
     }
 
     /// Checks the reply to a read that began when `least` writes had been applied.
-    pub(super) fn check_read(&self, least: u64, reply: &[u8]) -> Result<(), String> {
+    pub(crate) fn check_read(&self, least: u64, reply: &[u8]) -> Result<(), String> {
         let state = Summary::decode(reply)?;
         if self.states.get(state.count as usize).is_none_or(|(_, known)| *known != state) {
             return Err(format!("a read returns {state:?}, which no replica had"));
@@ -123,7 +123,7 @@ impl Ledger {
     }
 
     /// Checks that a write's reply is the one that its first application gave.
-    pub(super) fn check_write(&self, id: WriteId, reply: &[u8]) -> Result<(), String> {
+    pub(crate) fn check_write(&self, id: WriteId, reply: &[u8]) -> Result<(), String> {
         let state = Summary::decode(reply)?;
         match self.writes.get(&id) {
             Some((_, known)) if *known == state => Ok(()),

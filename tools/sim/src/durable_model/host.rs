@@ -35,7 +35,7 @@ const ROUTINE: [Call; 3] = [Call::Apply, Call::Commit, Call::Query];
 /// The durable state machines of a cluster.
 pub(crate) struct Host {
     /// The layers around each machine.
-    pub(super) layers: Vec<Layer>,
+    pub(crate) layers: Vec<Layer>,
     world: World,
     model: Shared,
     programs: Programs,
@@ -52,7 +52,7 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    pub(super) fn new(world: &World, settings: &Settings, programs: &Programs) -> Self {
+    pub(crate) fn new(world: &World, settings: &Settings, programs: &Programs) -> Self {
         let mut rng = world.rng_for("durable machines");
         Self {
             layers: Vec::new(),
@@ -68,7 +68,7 @@ impl Host {
         }
     }
 
-    pub(super) fn model(&self) -> Shared {
+    pub(crate) fn model(&self) -> Shared {
         self.model.clone()
     }
 
