@@ -134,7 +134,7 @@ impl fmt::Debug for Reader {
 #[derive(Debug)]
 pub struct Transaction {
     reader: Reader,
-    /// What each write of the current entry replaced in `pending`.
+    /// The values in `pending` that the current entry has replaced.
     undo: Vec<(Vec<u8>, Option<Option<Bytes>>)>,
     /// The size of the current entry's writes.
     bytes: usize,

@@ -54,7 +54,7 @@ pub(super) struct Tree {
     failure: OnceLock<StorageError>,
 }
 
-/// What the writers and the background threads tell each other.
+/// The state that the writers and the background threads share.
 pub(super) struct State {
     /// The generation of the active memtable.
     active: u64,

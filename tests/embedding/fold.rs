@@ -15,7 +15,7 @@ use crate::support::wait::{self, SOON};
 
 const SHARD: ShardId = ShardId(0);
 
-/// What the test sees of the machines, and how it controls them.
+/// Lets the test observe and control the machines.
 #[derive(Default)]
 struct Probe {
     /// The thread of the last query, which is the core's.

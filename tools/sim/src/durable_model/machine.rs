@@ -161,7 +161,7 @@ impl MachineFiles for NodeFiles {
     }
 }
 
-/// What a machine has done since its last commit.
+/// The changes since the last commit of a machine.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Applying,
