@@ -8,8 +8,8 @@ use coracle::manual::Generate;
 
 use crate::page::{self, PageArgs};
 use crate::{
-    compare, embedded, handover, heartbeat, idle, load, pauses, reads, recovery, suite, tiers,
-    transfer, wal,
+    compare, embedded, handover, heartbeat, idle, load, pauses, reads, recovery, store, suite,
+    tiers, transfer, wal,
 };
 
 /// Benchmarks Coracle and the baselines that it is compared with.
@@ -30,6 +30,10 @@ enum Command {
     Embedded(embedded::EmbeddedArgs),
     #[command(name = embedded::remote::SUBCOMMAND, hide = true)]
     EmbeddedChild(embedded::remote::ChildArgs),
+    /// Run the YCSB workloads and faults on the store, which keeps its data on disk
+    Store(store::StoreArgs),
+    #[command(name = store::node::SUBCOMMAND, hide = true)]
+    StoreNode(store::node::NodeArgs),
     /// Compare ReadIndex reads and lease reads on an in-process cluster
     Reads(reads::ReadsArgs),
     /// Transfer leadership under load, and measure how long commits stall
@@ -63,6 +67,8 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
         Command::Load(args) => load::run(&args).map_err(Into::into),
         Command::Embedded(args) => embedded::run(&args).map_err(Into::into),
         Command::EmbeddedChild(args) => embedded::remote::run_child(&args),
+        Command::Store(args) => store::run(&args).map_err(Into::into),
+        Command::StoreNode(args) => store::node::run(&args),
         Command::Reads(args) => reads::run(&args).map_err(Into::into),
         Command::Handover(args) => handover::run(&args).map_err(Into::into),
         Command::Wal(args) => wal::run(&args).map_err(Into::into),

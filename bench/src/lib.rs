@@ -75,6 +75,7 @@ mod recovery;
 mod report;
 mod ring;
 mod scratch;
+mod store;
 mod suite;
 mod sweep;
 #[cfg(test)]

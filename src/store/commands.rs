@@ -8,7 +8,28 @@ use super::limits::SCAN_REPLY_BYTES;
 use super::logic::{Logic, Reader, Transaction};
 use crate::Apply;
 
-pub(super) struct Commands;
+/// The commands and queries that a [`StoreClient`](super::StoreClient) sends. They all start with
+/// the byte 1. Your own [`Logic`] can pass those on to this one, and handle the others itself.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct Commands;
+
+impl Commands {
+    /// Returns the built-in commands.
+    #[must_use]
+    pub fn new() -> Self {
+        Self
+    }
+
+    /// Returns true if `command` is a built-in command that puts nothing. See
+    /// [`Store::frees_space`](super::Store::frees_space).
+    #[must_use]
+    pub fn frees_space(command: &[u8]) -> bool {
+        codec::operations(command).is_ok_and(|mut operations| {
+            operations.all(|next| next.is_ok_and(|next| next.is_condition || next.value.is_none()))
+        })
+    }
+}
 
 impl Logic for Commands {
     fn apply(
@@ -64,11 +85,4 @@ impl Logic for Commands {
     fn refuse(&self, refusal: Refusal, reply: &mut BytesMut) {
         codec::encode_refusal(refusal, reply);
     }
-}
-
-/// Returns true if `command` puts nothing.
-pub(super) fn frees_space(command: &[u8]) -> bool {
-    codec::operations(command).is_ok_and(|mut operations| {
-        operations.all(|next| next.is_ok_and(|next| next.is_condition || next.value.is_none()))
-    })
 }

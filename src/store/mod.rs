@@ -47,6 +47,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 pub use self::batch::WriteBatch;
 pub use self::client::{Pending, StoreClient};
+pub use self::commands::Commands;
 use self::database::Database;
 pub use self::error::{Error, LogicError, Refusal, StorageError};
 pub use self::keys::KeyRange;
@@ -72,8 +73,8 @@ impl Store {
     pub fn new() -> Self {
         Self {
             sessions: Some(Layer::SessionsOverOldLog),
-            frees_space: commands::frees_space,
-            ..Self::with_logic(commands::Commands)
+            frees_space: Commands::frees_space,
+            ..Self::with_logic(Commands)
         }
     }
 

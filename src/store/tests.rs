@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use coracle_wal::AlignedBuf;
 
 use super::codec::{self, Query};
-use super::commands::{self, Commands};
+use super::commands::Commands;
 use super::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX, WAIT_MAX};
 use super::*;
 use crate::durable::{Commit, DurableMachine, MachineError, StateView};
@@ -199,15 +199,15 @@ fn invalid_requests_get_a_reply_and_change_nothing() {
         for reply in [reply.freeze(), apply(&mut machine, &request).unwrap()] {
             assert_eq!(codec::decode_reply(reply), Err(Refusal::Malformed.into()));
         }
-        assert!(!commands::frees_space(&request));
+        assert!(!Commands::frees_space(&request));
     }
     commit(&mut machine, 1).unwrap();
     assert_eq!(contents(&machine), Model::from([(b"kept".into(), b"1".into())]));
     assert!(!machine.load(&[9]).unwrap_err().is_damage());
 
     let delete = WriteBatch::new().if_equal("a", "b").delete("a");
-    assert!(commands::frees_space(&delete.clone().encode().unwrap()));
-    assert!(!commands::frees_space(&delete.put("a", "").encode().unwrap()));
+    assert!(Commands::frees_space(&delete.clone().encode().unwrap()));
+    assert!(!Commands::frees_space(&delete.put("a", "").encode().unwrap()));
 }
 
 #[test]

@@ -129,6 +129,8 @@ pub struct CoreMetrics {
     pub is_drained: bool,
     /// Why the log has failed, if it has.
     pub log_failure: Option<String>,
+    /// Time for which the event loop ran without letting the core's other tasks run.
+    pub turn: Histogram,
 }
 
 /// Replicas of one core that have the same state, leader and members.

@@ -387,6 +387,7 @@ impl<E: Env> Core<E> {
             let few_shards = self.env.now().saturating_sub(began) < APPLY_TURN_MAX;
             intake = Intake { commands: false, few_shards };
         }
+        self.meter.turn.record(self.env.now().saturating_sub(began), 1);
     }
 
     /// Runs one turn; see the module documentation. Returns true if the turn ended early with

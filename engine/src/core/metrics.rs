@@ -25,6 +25,7 @@ pub(super) struct Meter {
     pub(super) commit: Histogram,
     pub(super) flush: Histogram,
     pub(super) apply: Histogram,
+    pub(super) turn: Histogram,
     pub(super) elections_won: u64,
 }
 

@@ -140,6 +140,7 @@ impl<'a, E: Env> Inspector<'a, E> {
             commit: meter.commit,
             flush: meter.flush,
             apply: meter.apply,
+            turn: meter.turn,
             request: *self.commands.request_latency.borrow(),
             elections_won: meter.elections_won,
             proposals_in_flight: meter.proposals_in_flight(),

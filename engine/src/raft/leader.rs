@@ -695,7 +695,21 @@ impl Raft {
             {
                 self.peers[slot].progress.state = State::Snapshot { offer: Some((index, term)) };
                 self.send_offer(slot, ready);
+                self.append_after(index, ready);
             }
+        }
+    }
+
+    /// Makes sure that an entry follows `index`. A follower keeps the copy of an export until it
+    /// has a checkpoint at a later index, which would never happen in a shard without writes.
+    fn append_after(&mut self, index: LogIndex, ready: &mut Ready) {
+        // After a transfer of leadership, the new leader appends an entry anyway.
+        if self.log.last_index() == index && self.transfer.is_none() {
+            let before = self.begin_step();
+            self.wake_leader(ready);
+            self.append_own(EntryKind::Noop, Bytes::new());
+            self.replicate_to_all(ready);
+            self.end_step(before, ready);
         }
     }
 

@@ -76,7 +76,7 @@ pub(super) fn behind(core: &CoreMetrics) -> u64 {
 /// A metric's name, help text and accessor.
 pub(super) type Reading<T> = (&'static str, &'static str, fn(&CoreMetrics) -> T);
 
-pub(super) const LATENCIES: [Reading<Histogram>; 4] = [
+pub(super) const LATENCIES: [Reading<Histogram>; 5] = [
     ("request", "Time from reading a client's request until its reply is ready.", |core| {
         core.request
     }),
@@ -87,4 +87,5 @@ pub(super) const LATENCIES: [Reading<Histogram>; 4] = [
     ("apply", "Time to apply the committed entries of one event loop iteration.", |core| {
         core.apply
     }),
+    ("turn", "Time for which the event loop ran without a pause.", |core| core.turn),
 ];

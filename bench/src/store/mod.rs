@@ -1,0 +1,120 @@
+//! `coracle-bench store`: runs the YCSB workloads and three faults on the store, with each node in
+//! its own process.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `ycsb.rs` | the keys, values and operations of each workload |
+//! | `drive.rs` | the load: a fixed number of operations in flight |
+//! | `phases.rs` | the events during each phase |
+//! | `node.rs`, `cluster.rs`, `cgroup.rs` | a node's process, all of them, and their memory limits |
+//! | `outcome.rs` | the results |
+
+mod cgroup;
+mod cluster;
+mod drive;
+mod error;
+pub mod node;
+mod outcome;
+mod phases;
+mod ycsb;
+
+use std::path::PathBuf;
+
+use clap::{Args, value_parser};
+use serde::Serialize;
+
+use self::cluster::Cluster;
+use self::error::StoreError;
+use self::outcome::Outcome;
+use self::phases::{Phase, Run};
+use self::ycsb::Distribution;
+use crate::ending::conclude;
+use crate::report::{self, Progress, grouped};
+use crate::scratch::{FileArgs, scratch};
+
+/// Options of `coracle-bench store`.
+#[derive(Args, Clone, Debug)]
+pub struct StoreArgs {
+    /// Phases to run after the records are loaded, in this order
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "a,b,c,d,e,f", num_args = 0..=1)]
+    phases: Vec<Phase>,
+    #[command(flatten)]
+    load: LoadArgs,
+    #[command(flatten)]
+    node: NodeSettings,
+    /// Limit each node's memory, including its page cache, with a cgroup of this size
+    #[arg(long, value_name = "MIB", value_parser = value_parser!(u64).range(64..=1 << 30))]
+    cgroup_mib: Option<u64>,
+    /// Parent of these cgroups [default: this process's own with cgroup v1, else /sys/fs/cgroup]
+    #[arg(long, value_name = "DIR", requires = "cgroup_mib")]
+    cgroup_parent: Option<PathBuf>,
+    #[command(flatten)]
+    files: FileArgs,
+}
+
+/// The size of the data and of the load.
+#[derive(Args, Clone, Copy, Debug, Serialize)]
+struct LoadArgs {
+    /// Number of records to load; each has a key of 16 bytes
+    #[arg(long, default_value_t = 1_000_000, value_parser = value_parser!(u64).range(1..=1 << 40))]
+    records: u64,
+    /// Size of each value in bytes
+    #[arg(long, default_value_t = 256, value_parser = value_parser!(u32).range(8..=65_536))]
+    value_bytes: u32,
+    /// Operations in flight at the same time
+    #[arg(long, default_value_t = 1024, value_parser = value_parser!(u32).range(1..=16_384))]
+    in_flight: u32,
+    /// Duration of each of the phases a to f, in seconds
+    #[arg(long, default_value_t = 10, value_parser = value_parser!(u32).range(1..=86_400))]
+    seconds: u32,
+    /// How records are chosen
+    #[arg(long, value_enum, default_value_t = Distribution::Zipfian)]
+    distribution: Distribution,
+}
+
+/// The settings that all nodes share.
+#[derive(Args, Clone, Copy, Debug, Serialize)]
+struct NodeSettings {
+    /// Number of nodes, each in its own process
+    #[arg(long, default_value_t = 3, value_parser = value_parser!(u16).range(1..=9))]
+    nodes: u16,
+    /// Cores per node
+    #[arg(long, default_value_t = 1, value_parser = value_parser!(u16).range(1..=10))]
+    cores: u16,
+    /// Number of shards
+    #[arg(long, default_value_t = 16, value_parser = value_parser!(u32).range(1..=16_384))]
+    shards: u32,
+    /// The store's memory budget on each node
+    #[arg(long, value_name = "MIB", default_value_t = 128, value_parser = value_parser!(u64).range(1..=1 << 20))]
+    memory_mib: u64,
+    /// The log's memory budget on each node
+    #[arg(long, value_name = "MIB", default_value_t = 32, value_parser = value_parser!(u64).range(10..=1 << 20))]
+    log_memory_mib: u64,
+}
+
+/// Runs the command: loads the records, runs the phases, and reports the results.
+///
+/// # Errors
+/// [`StoreError`]. The results of the completed phases are still reported.
+pub fn run(args: &StoreArgs) -> Result<(), StoreError> {
+    if args.phases.contains(&Phase::Rebuild) && args.node.nodes < 3 {
+        return Err(StoreError::TooFewNodes);
+    }
+    let json = args.files.json.as_deref();
+    report::begin_run(json)?;
+    let dir = scratch(&args.files.dir)?;
+    let mut outcome = Outcome::new(args);
+    let ending = Cluster::start(args, dir.path()).and_then(|cluster| {
+        let mut run = Run::new(cluster, args.load)?;
+        let progress = Progress::new("store", args.phases.len() as u64 + 1);
+        for (done, phase) in (1..).zip([Phase::Load].iter().chain(&args.phases)) {
+            let result = run.phase(*phase)?;
+            let rate = grouped(result.per_second as u64);
+            progress.step(done, &format!("{}: {rate} operations/s", phase.title()));
+            outcome.phases.push(result);
+        }
+        Ok(())
+    });
+    outcome.print();
+    conclude(json, &outcome, ending)
+}
