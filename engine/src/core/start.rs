@@ -166,7 +166,7 @@ enum ShardData {
     /// The shard is intact.
     Intact(RecoveredShard),
     /// The replica may have lost acknowledged data. Everything except its hard state must be
-    /// rebuilt.
+    /// rebuilt. That is the stored one, because a lost snapshot must not raise the commit index.
     Damaged { hard_state: HardState, reason: String },
 }
 
@@ -248,7 +248,7 @@ fn classify(
                 found.last_term(),
                 found.hard_state.term
             );
-            ShardData::Damaged { hard_state: found.hard_state, reason }
+            ShardData::Damaged { hard_state: found.recorded, reason }
         }
         (Some(Ok(found)), None) => ShardData::Intact(found),
         (Some(Ok(found)), Some(lost)) => {
@@ -261,7 +261,7 @@ fn classify(
                  earlier entries, can't be read",
                 found.base.0
             );
-            ShardData::Damaged { hard_state: found.hard_state, reason }
+            ShardData::Damaged { hard_state: found.recorded, reason }
         }
         (Some(Err(unusable)), _) => ShardData::Damaged {
             hard_state: unusable.hard_state,
@@ -344,4 +344,20 @@ fn empty_log(hard_state: HardState, snapshot: Option<SnapshotId>) -> RecoveredSh
     let (term, vote) = if base.1 > term { (base.1, None) } else { (term, vote) };
     let hard_state = HardState { term, vote, commit: base.0, ..hard_state };
     RecoveredShard { hard_state, base, last: base.0, ..RecoveredShard::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreadable_snapshot_does_not_raise_the_stored_commit_index() {
+        let (shard, index, term) = (ShardId(0), LogIndex(15), Term(3));
+        let recorded = HardState { term, commit: LogIndex(1), ..HardState::default() };
+        let hard_state = HardState { commit: index, ..recorded };
+        let base = (index, term);
+        let log = RecoveredShard { hard_state, recorded, base, last: index, ..Default::default() };
+        let found = classify(shard, Some(Ok(log)), None, Some(SnapshotId { shard, index, term }));
+        assert_eq!(found.hard_state(), Some(mark_damaged(recorded)));
+    }
 }

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 use coracle_engine::core::LogRecord;
 use coracle_engine::log::decode_records;
-use coracle_engine::raft::{HardState, VotingStatus};
+use coracle_engine::raft::{EntryKind, HardState, Readmission, VotingStatus};
 use coracle_engine::snapshot::Manifest;
 use coracle_engine::{LogIndex, NodeId, ShardId, Term};
 use coracle_wal::Lsn;
@@ -234,6 +234,17 @@ impl DurableShard {
         let snapshot = self.snapshot.map_or(LogIndex(0), |(index, _)| index);
         let commit = self.hard_state.commit.max(snapshot).max(self.base).min(self.log().last());
         HardState { commit, ..self.hard_state }
+    }
+
+    /// Returns `state` as that of a full member, if its commit index covers the entry that readmits
+    /// `node`. A replica that starts with such a state becomes a member in its first step.
+    pub(super) fn readmitted(&self, node: NodeId, state: HardState) -> Option<HardState> {
+        let VotingStatus::Returning(incarnation) = state.voting_status() else { return None };
+        let hash = hash_entry(EntryKind::Readmission, &Readmission { node, incarnation }.encode());
+        let mut committed = (1..=state.commit.0).filter_map(|at| self.log().at(LogIndex(at)));
+        committed
+            .any(|link| link.hash == hash)
+            .then(|| state.with_voting_status(VotingStatus::Member))
     }
 
     /// Returns true if a durable hard state marks the replica as a full member.

@@ -476,7 +476,7 @@ impl Checker {
         if replica.is_damaged() {
             return check_promised(stored, state);
         }
-        if stored != state {
+        if stored != state && disk.readmitted(node, stored) != Some(state) {
             let (expected, seen) = (format!("{stored:?}, as on disk"), format!("{state:?}"));
             return fail(Violation::new(Invariant::Recovery, expected, seen).term(state.term));
         }

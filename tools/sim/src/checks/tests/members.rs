@@ -136,3 +136,18 @@ fn a_member_that_lost_its_data_and_was_not_readmitted() {
     rig.commits(A, &again);
     rig.sees(C, &again);
 }
+
+#[test]
+fn a_restart_as_a_member_needs_a_committed_readmission_of_that_incarnation() {
+    let (mut disk, payload) =
+        (DurableShard::default(), Readmission { node: C, incarnation: 7 }.encode());
+    let entry = Entry { term: Term(1), index: LogIndex(1), kind: EntryKind::Readmission, payload };
+    disk.take(&record(&entry), Lsn(0), &no_history).unwrap();
+    let is_readmitted = |node, incarnation, commit| {
+        let state = fake(1, &[]).commits(commit).state;
+        disk.readmitted(node, state.with_voting_status(VotingStatus::Returning(incarnation)))
+            .is_some()
+    };
+    assert!(is_readmitted(C, 7, 1));
+    assert!(!is_readmitted(C, 7, 0) && !is_readmitted(C, 8, 1) && !is_readmitted(B, 7, 1));
+}
