@@ -120,6 +120,17 @@ fn two_writes_only_if_absent_that_both_happen_are_caught() {
 }
 
 #[test]
+fn a_compare_and_set_with_the_wrong_result_is_caught() {
+    let swap = |start, end, old, new| op(start, end, Call::CompareAndSet(bytes(old), bytes(new)));
+    let (first, won) = (write(1, 2, "a"), swap(3, at(6, Reply::Ok), "a", "b"));
+    accepted(&[first.clone(), won.clone(), swap(4, at(5, Reply::Nil), "a", "c")]);
+    refused(&[first.clone(), won.clone(), swap(4, at(5, Reply::Ok), "a", "c")]);
+    refused(&[first.clone(), won, read(7, 8, Some("a"))]);
+    refused(&[first, swap(3, at(4, Reply::Nil), "a", "b")]);
+    accepted(&[op(1, Unknown, set("a")), swap(2, Unknown, "a", "b"), read(3, 4, Some("b"))]);
+}
+
+#[test]
 fn a_deleted_value_that_comes_back_is_caught() {
     let delete = |start| op(start, at(start + 1, Reply::Int(1)), Call::Del);
     let start = [write(1, 2, "a"), delete(3)];
@@ -175,7 +186,8 @@ fn run(call: &Call, value: Option<&str>) -> (Option<String>, Reply) {
         Call::Set(new, None) => (Some(text(new)), Reply::Ok),
         Call::SetGet(new) => (Some(text(new)), found(value)),
         Call::SetNx(new) if value.is_none() => (Some(text(new)), Reply::Ok),
-        Call::SetNx(_) => (same, Reply::Nil),
+        Call::CompareAndSet(old, new) if value == Some(&text(old)) => (Some(text(new)), Reply::Ok),
+        Call::SetNx(_) | Call::CompareAndSet(..) => (same, Reply::Nil),
         Call::Del => (None, Reply::Int(value.is_some().into())),
         Call::Incr(by) => match value.unwrap_or("0").parse::<i64>() {
             Ok(number) => (Some((number + by).to_string()), Reply::Int(number + by)),
@@ -217,21 +229,25 @@ fn call(family: u8, kind: u8, nth: usize) -> Call {
     let value = format!("v{nth}");
     match (family, kind % 5) {
         (_, 0) => Call::Get,
-        (0, _) | (1, 3) => set(&value),
+        (0, _) | (1, 3) | (4, 1 | 2) => set(&value),
         (1, 1) => Call::SetGet(bytes(&value)),
         (1, 2) => Call::SetNx(bytes(&value)),
         (2, 1 | 2) => Call::Incr(1),
         (3, 1 | 2) => Call::Append(bytes(&format!("{}", nth % 3))),
         (1..=3, _) => Call::Del,
-        _ => unreachable!("four families"),
+        (4, _) => {
+            let earlier = nth.saturating_sub(usize::from(kind) - 2);
+            Call::CompareAndSet(bytes(&format!("v{earlier}")), bytes(&value))
+        }
+        _ => unreachable!("five families"),
     }
 }
 
 /// Returns a different reply that the operation could have received in another run.
 fn confused(call: &Call, reply: &Reply, with: &Call) -> Reply {
     match (call, reply, with) {
-        (Call::SetNx(_), Reply::Ok, _) => Reply::Nil,
-        (Call::SetNx(_), _, _) => Reply::Ok,
+        (Call::SetNx(_) | Call::CompareAndSet(..), Reply::Ok, _) => Reply::Nil,
+        (Call::SetNx(_) | Call::CompareAndSet(..), _, _) => Reply::Ok,
         (Call::Get, _, Call::Set(value, _) | Call::SetGet(value)) => Reply::Value(value.clone()),
         (_, Reply::Value(_), _) => Reply::Nil,
         (_, Reply::Nil, _) => Reply::Value(bytes("1")),
@@ -245,7 +261,7 @@ fn confused(call: &Call, reply: &Reply, with: &Call) -> Reply {
 fn histories() -> impl Strategy<Value = Vec<Operation>> {
     let moments = Just((1..=21).collect::<Vec<u64>>()).prop_shuffle();
     let kinds = prop::collection::vec((0..5_u8, 0..8_u8, 0..12_u8, 0..7_usize), 1..=7);
-    (moments, 0..4_u8, kinds).prop_map(|(moments, family, kinds)| {
+    (moments, 0..5_u8, kinds).prop_map(|(moments, family, kinds)| {
         let mut operations = Vec::new();
         let mut points = Vec::new();
         for (nth, (kind, fate, ..)) in kinds.iter().enumerate() {

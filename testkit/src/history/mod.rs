@@ -59,6 +59,9 @@ pub enum Call {
     SetNx(Bytes),
     /// `SET key value GET`: replies with the old value, like [`Call::Get`].
     SetGet(Bytes),
+    /// Replaces the first value with the second: replies [`Reply::Ok`] if the key had the first
+    /// value, otherwise [`Reply::Nil`].
+    CompareAndSet(Bytes, Bytes),
     /// `GET key`: replies [`Reply::Value`] or [`Reply::Nil`].
     Get,
     /// `DEL key`: replies with the number of deleted keys.
@@ -330,6 +333,7 @@ fn is_phantom(read: &Operation, history: &[Operation]) -> bool {
                 Call::Set(part, _)
                 | Call::SetNx(part)
                 | Call::SetGet(part)
+                | Call::CompareAndSet(_, part)
                 | Call::Append(part) => value.starts_with(part),
                 Call::Incr(_) => value.first().is_some_and(|b| *b == b'-' || b.is_ascii_digit()),
                 Call::Get | Call::Del | Call::Expire(_) | Call::Persist | Call::ExpireTime => false,

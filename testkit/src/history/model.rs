@@ -74,7 +74,10 @@ impl State {
             Call::SetNx(value) if old.is_none() => {
                 (Reply::Ok, Next::Changed(Self::of(value, None)))
             }
-            Call::SetNx(_) => (Reply::Nil, Next::Same),
+            Call::CompareAndSet(expected, value) if old == Some(expected) => {
+                (Reply::Ok, Next::Changed(Self::of(value, None)))
+            }
+            Call::SetNx(_) | Call::CompareAndSet(..) => (Reply::Nil, Next::Same),
             Call::Get => (found(old), Next::Same),
             Call::SetGet(value) => (found(old), Next::Changed(Self::of(value, None))),
             Call::Del if old.is_some() => (Reply::Int(1), Next::Changed(Self::NONE)),

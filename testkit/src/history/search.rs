@@ -85,10 +85,10 @@ struct Op<'h> {
 }
 
 impl<'h> Op<'h> {
-    /// Returns the value that the operation read.
+    /// Returns the value that the operation read, or that it compared the key with.
     fn value_read(&self) -> Option<&'h [u8]> {
-        match self.reply {
-            Some(Reply::Value(value)) => Some(value),
+        match (&self.operation.call, self.reply) {
+            (Call::CompareAndSet(value, _), _) | (_, Some(Reply::Value(value))) => Some(value),
             _ => None,
         }
     }
@@ -98,7 +98,7 @@ impl<'h> Op<'h> {
         matches!(
             (&self.operation.call, self.reply),
             (Call::Get | Call::ExpireTime, _)
-                | (Call::SetNx(_), Some(Reply::Nil))
+                | (Call::SetNx(_) | Call::CompareAndSet(..), Some(Reply::Nil))
                 | (Call::Del | Call::Expire(_) | Call::Persist, Some(Reply::Int(0)))
                 | (Call::Incr(_), Some(Reply::Error))
         )
@@ -326,7 +326,8 @@ impl<'h> Search<'h> {
         let needs = |at: &usize| {
             let other = &self.ops[*at];
             let sets = matches!(other.operation.call, Call::Set(..));
-            *at != wanted && (other.reply.is_some() || deadline.is_some()) && !sets
+            let compares = matches!(other.operation.call, Call::CompareAndSet(..));
+            *at != wanted && (other.reply.is_some() || deadline.is_some() || compares) && !sets
         };
         op.reply.is_some()
             || value.starts_with(part)
