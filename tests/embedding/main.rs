@@ -37,5 +37,7 @@ mod producer;
 mod settings;
 #[cfg(feature = "store")]
 mod store;
+#[cfg(all(feature = "store", feature = "server"))]
+mod store_faults;
 mod timers;
 mod typed;

@@ -1,0 +1,115 @@
+//! The process of a node. It answers [`Request`]s from its own state, because a client may be
+//! served by any replica.
+
+use std::io::{self, Write as _};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::path::PathBuf;
+use std::thread;
+
+use coracle::status::ReplicaState;
+use coracle::store::Store;
+use coracle::{Consistency, LocalClusterConfig, Node, NodeHandle, ShardId};
+use serde::{Deserialize, Serialize};
+
+use super::logic::Numbered;
+use crate::support::wait::SOON;
+
+pub const ENTRY_POINT: &str = "store_faults::node::node";
+/// The variable that holds the [`Arguments`], as JSON.
+pub const ARGUMENTS: &str = "CORACLE_STORE_NODE";
+pub const SHARDS: [ShardId; 2] = [ShardId(0), ShardId(1)];
+pub const SEGMENT_MIB: u32 = 16;
+
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub enum Commands {
+    BuiltIn,
+    Numbered,
+}
+
+#[derive(Deserialize, Serialize)]
+pub struct Arguments {
+    pub id: u64,
+    /// The first port of the cluster.
+    pub port: u16,
+    pub data_dir: PathBuf,
+    pub commands: Commands,
+    /// The address for [`Request`]s.
+    pub control: SocketAddr,
+}
+
+#[derive(Deserialize, Serialize)]
+pub enum Request {
+    /// Succeeds if all replicas vote and are caught up. Otherwise the error has their states.
+    IsCaughtUp,
+    /// A stale query of a shard.
+    Query(u32, Vec<u8>),
+}
+
+impl Request {
+    pub fn send(&self, control: SocketAddr) -> Result<Vec<u8>, String> {
+        let exchange = || -> io::Result<Vec<u8>> {
+            let (mut stream, mut reply) = (TcpStream::connect(control)?, Vec::new());
+            stream.set_read_timeout(Some(SOON))?;
+            stream.write_all(&serde_json::to_vec(self)?)?;
+            stream.shutdown(Shutdown::Write)?;
+            io::copy(&mut stream, &mut reply)?;
+            Ok(reply)
+        };
+        // The status is at the end, so that a reply that was cut short is an error.
+        let mut reply = exchange().map_err(|error| error.to_string())?;
+        match reply.pop() {
+            Some(b'+') => Ok(reply),
+            _ => Err(String::from_utf8_lossy(&reply).into()),
+        }
+    }
+
+    fn answer(self, node: &NodeHandle) -> Result<Vec<u8>, String> {
+        match self {
+            Self::IsCaughtUp => {
+                let core = futures_executor::block_on(node.metrics()).pop().ok_or("no core")?;
+                let groups = core.replica_groups;
+                match groups.iter().all(|group| group.state == ReplicaState::CaughtUp) {
+                    true => Ok(Vec::new()),
+                    false => Err(format!("{groups:?}")),
+                }
+            }
+            Self::Query(shard, query) => {
+                let reply = node.query(ShardId(shard), query, Consistency::Stale).wait();
+                reply.map(Vec::from).map_err(|error| error.to_string())
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "the entry point of the nodes that the other tests start"]
+fn node() {
+    let Ok(arguments) = std::env::var(ARGUMENTS) else { return };
+    let Arguments { id, port, data_dir, commands, control } =
+        serde_json::from_str(&arguments).unwrap();
+    tracing_subscriber::fmt().with_ansi(false).init();
+
+    let shards = SHARDS.len() as u32;
+    let cluster = LocalClusterConfig { nodes: 3, cores: 1, shards, port, data_dir: PathBuf::new() };
+    let mut config = cluster.nodes().remove(id as usize - 1);
+    config.data_dir = data_dir;
+    (config.election_timeout_ms, config.heartbeat_interval_ms) = (300, 30);
+    (config.segment_mib, config.keep_log_mib, config.keep_log_s) = (SEGMENT_MIB, 0, 0);
+    (config.snapshot_log_mib, config.snapshot_interval_s) = (1, 1);
+    let store = match commands {
+        Commands::BuiltIn => Store::new(),
+        Commands::Numbered => Store::with_logic(Numbered).with_sessions(),
+    };
+    let node = Node::durable_builder(config, store.memory_mib(1)).start().unwrap();
+
+    for stream in TcpListener::bind(control).unwrap().incoming() {
+        let (mut stream, node) = (stream.unwrap(), node.handle());
+        thread::spawn(move || {
+            let request: Request = serde_json::from_reader(&stream)?;
+            match request.answer(&node) {
+                Ok(reply) => stream.write_all(&[&reply[..], b"+"].concat()),
+                Err(error) => write!(stream, "{error}-"),
+            }
+        });
+    }
+}
