@@ -93,6 +93,13 @@ impl SmallDisk {
         }
         path
     }
+
+    /// Like [`SmallDisk::fill`], but leaves `room` bytes free throughout.
+    pub fn fill_except(&self, room: u64) -> PathBuf {
+        let (path, stats) = (self.mount.join("filler"), rustix::fs::statvfs(&self.mount).unwrap());
+        allocate(&File::create(&path).unwrap(), stats.f_bavail * stats.f_frsize - room).unwrap();
+        path
+    }
 }
 
 /// A guard that keeps a file system frozen.

@@ -76,11 +76,6 @@ impl Cluster {
         Request::IsCaughtUp.send(self.admin_address(id)).map(drop)
     }
 
-    /// Waits until a replica of node `id` has stopped, and its status contains `cause`.
-    pub fn wait_for_stop(&mut self, id: u64, cause: &str) {
-        self.wait(&format!("node {id} to report {cause:?}"), |it| it.has_stopped(id, cause));
-    }
-
     /// Succeeds if a replica of node `id` has stopped, and its status contains `cause`.
     pub fn has_stopped(&self, id: u64, cause: &str) -> Result<(), String> {
         let states = self.is_caught_up(id).err().ok_or("it is caught up")?;

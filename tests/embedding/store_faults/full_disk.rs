@@ -1,9 +1,8 @@
 //! Fills the disk under a store with the built-in commands. Requires root to mount a file system.
 
-use std::fs::{self, File};
+use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::symlink;
-use std::path::PathBuf;
 
 use coracle::error::ClientError;
 use coracle::store::{Error, StoreClient};
@@ -13,16 +12,16 @@ use super::cluster::{Cluster, NODES};
 use super::node::Commands;
 use crate::support::small_disk::SmallDisk;
 
-const DISK_BYTES: u64 = 1 << 30;
+const DISK_BYTES: u64 = 256 << 20;
 const VALUE_BYTES: usize = 64 << 10;
 
-/// Starts a cluster in which the nodes `ids` are on `disk`.
-fn start(disk: &SmallDisk, ids: &[u64]) -> (Cluster, StoreClient) {
+/// Starts a cluster whose first nodes each have one of `disks`.
+fn start(disks: &[SmallDisk]) -> (Cluster, StoreClient) {
     let mut cluster = Cluster::new(Commands::BuiltIn);
-    for id in ids {
-        let data_dir = disk.path().join(format!("node-{id}"));
+    for (id, disk) in NODES.into_iter().zip(disks) {
+        let data_dir = disk.path().join("data");
         fs::create_dir(&data_dir).unwrap();
-        symlink(data_dir, cluster.data_dir(*id)).unwrap();
+        symlink(data_dir, cluster.data_dir(id)).unwrap();
     }
     cluster.start_all();
     let store = StoreClient::new(cluster.connect());
@@ -41,21 +40,13 @@ fn put(store: &StoreClient, number: u64) -> Result<(), Error> {
     store.put(key(number), value(number)).wait()
 }
 
-/// Puts keys from `first` on until one is refused, and returns its number.
-fn put_until_refused(store: &StoreClient, first: u64) -> u64 {
-    let refused = (first..DISK_BYTES / VALUE_BYTES as u64)
+/// Puts keys until one is refused, and returns its number.
+fn put_until_refused(store: &StoreClient) -> u64 {
+    let refused = (0..DISK_BYTES / VALUE_BYTES as u64)
         .find_map(|number| Some((number, put(store, number).err()?)));
     let (number, error) = refused.expect("more was acknowledged than the disk can hold");
     assert_eq!(error, Error::Client(ClientError::NoSpace));
     number
-}
-
-/// Fills the disk except for `room` bytes, and returns the file that does so.
-fn fill(disk: &SmallDisk, room: u64) -> PathBuf {
-    let filler = disk.fill();
-    let file = File::options().write(true).open(&filler).unwrap();
-    file.set_len(file.metadata().unwrap().len() - room).unwrap();
-    filler
 }
 
 /// Waits until node `id` has the keys in `present`, and none of the others up to the next one.
@@ -77,24 +68,24 @@ fn check_node(cluster: &mut Cluster, store: &StoreClient, id: u64, present: Rang
 
 #[test]
 fn a_full_disk_refuses_puts_but_serves_reads_and_deletes_until_it_has_room() {
-    let disk = match SmallDisk::mount(DISK_BYTES) {
-        Ok(disk) => disk,
+    let disks: Vec<_> = match NODES.iter().map(|_| SmallDisk::mount(DISK_BYTES)).collect() {
+        Ok(disks) => disks,
         Err(reason) => return skip(reason),
     };
-    let (mut cluster, store) = start(&disk, &NODES);
+    // Enough for the log's segments and the reserves, and for a few MiB of data.
+    let fillers: Vec<_> = disks.iter().map(|disk| disk.fill_except(72 << 20)).collect();
+    let (mut cluster, store) = start(&disks);
     let kept = 16;
-    (0..kept).for_each(|number| put(&store, number).unwrap());
-
-    let filler = fill(&disk, 24 << 20);
-    let refused = put_until_refused(&store, kept);
+    let refused = put_until_refused(&store);
     println!("{refused} puts were acknowledged");
+    assert!(refused > 3 * kept, "the store did not use the room");
     for number in 0..refused {
         assert!(store.get(key(number)).wait().unwrap().unwrap() == value(number), "{number}");
     }
     let deleted = refused - kept;
     (0..deleted).for_each(|number| store.delete(key(number)).wait().unwrap());
 
-    fs::remove_file(filler).unwrap();
+    fillers.into_iter().for_each(|filler| fs::remove_file(filler).unwrap());
     cluster.wait("puts to resume", |_| put(&store, refused).map_err(|error| error.to_string()));
     // An idle store frees the space of the deleted keys.
     for id in NODES {
@@ -111,20 +102,21 @@ fn a_full_disk_refuses_puts_but_serves_reads_and_deletes_until_it_has_room() {
 #[test]
 #[ignore = "waits 30 seconds for the replica to stop"]
 fn a_replica_without_room_to_flush_stops_and_recovers_after_a_restart() {
-    let disk = match SmallDisk::mount(DISK_BYTES) {
-        Ok(disk) => disk,
+    let disks = match SmallDisk::mount(DISK_BYTES) {
+        Ok(disk) => [disk],
         Err(reason) => return skip(reason),
     };
-    let (mut cluster, store) = start(&disk, &[3]);
-    (0..16).for_each(|number| put(&store, number).unwrap());
-    let filler = fill(&disk, 0);
-    (16..64).for_each(|number| put(&store, number).unwrap());
-    cluster.wait_for_stop(3, "the disk is full");
+    let (mut cluster, store) = start(&disks);
+    put(&store, 0).unwrap();
+    // Enough for a flush that is running, but not for the store to begin another.
+    let filler = disks[0].fill_except(512 << 10);
+    (1..64).for_each(|number| put(&store, number).unwrap());
+    cluster.wait("node 1 to stop", |cluster| cluster.has_stopped(1, "the disk is full"));
     (64..80).for_each(|number| put(&store, number).unwrap());
 
     fs::remove_file(filler).unwrap();
-    cluster.kill(3);
+    cluster.kill(1);
     cluster.start_all();
     NODES.into_iter().for_each(|id| check_node(&mut cluster, &store, id, 0..80));
-    assert!(!cluster.state(3, "store.damaged").exists());
+    assert!(!cluster.state(1, "store.damaged").exists());
 }
