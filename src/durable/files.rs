@@ -31,6 +31,7 @@ pub(super) struct Files {
     /// `DATA_DIR/state`.
     root: PathBuf,
     shared_directory: Option<&'static str>,
+    shards: u32,
     has_peers: bool,
     /// Whether a shard has tried to open the shared directory. Locked during that first attempt.
     is_tried: Mutex<bool>,
@@ -41,10 +42,11 @@ impl Files {
         open: Open,
         data_dir: &Path,
         shared_directory: Option<&'static str>,
+        shards: u32,
         has_peers: bool,
     ) -> Self {
         let root = data_dir.join(STATE_DIR);
-        Self { open, root, shared_directory, has_peers, is_tried: Mutex::new(false) }
+        Self { open, root, shared_directory, shards, has_peers, is_tried: Mutex::new(false) }
     }
 
     fn directory(&self, shard: ShardId) -> PathBuf {
@@ -66,7 +68,7 @@ impl Files {
             removed.map_err(cannot("remove", &marker(dir)))?;
         }
         create(dir).map_err(cannot("create", dir))?;
-        match (self.open)(shard, dir) {
+        match self.open_and_check(shard, dir) {
             Err(error) if error.is_damage() && self.has_peers => {
                 set_aside(dir, &error)?;
                 create(dir).map_err(cannot("create", dir))?;
@@ -75,6 +77,18 @@ impl Files {
             Err(error) if error.is_damage() => Err(only_copy(dir, &error)),
             opened => opened,
         }
+    }
+
+    /// Opens a machine. If its directory is shared, also reads the records of every shard, because
+    /// damage that a later shard finds in them would take another start to repair.
+    fn open_and_check(&self, shard: ShardId, dir: &Path) -> Opened {
+        let machine = (self.open)(shard, dir)?;
+        if self.shared_directory.is_some() && self.has_peers {
+            for shard in (0..self.shards).map(ShardId) {
+                (self.open)(shard, dir)?.records()?;
+            }
+        }
+        Ok(machine)
     }
 
     /// Opens a directory that other machines may use already.
@@ -210,11 +224,16 @@ mod tests {
 
     use super::*;
 
-    struct Unused;
+    struct Unused {
+        has_bad_records: bool,
+    }
 
     impl DurableMachine for Unused {
         fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, MachineError> {
-            unreachable!()
+            match self.has_bad_records {
+                true => Err(MachineError::damaged("wrong checksum")),
+                false => Ok(Vec::new()),
+            }
         }
         fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) -> Result<(), MachineError> {
             unreachable!()
@@ -242,16 +261,18 @@ mod tests {
         }
     }
 
-    /// Returns files in which shard N is damaged if its directory has the file `bad-N`.
+    /// Returns files in which shard N is damaged if its directory has the file `bad-N`, and its
+    /// records are if it has `bad-records-N`.
     fn files(dir: &TempDir, shared: Option<&'static str>, has_peers: bool) -> Files {
         let open = |shard: ShardId, dir: &Path| -> Opened {
             if dir.join(format!("bad-{}", shard.0)).exists() {
                 return Err(MachineError::damaged("wrong checksum"));
             }
             fs::write(dir.join(format!("opened-{}", shard.0)), "")?;
-            Ok(Box::new(Unused))
+            let has_bad_records = dir.join(format!("bad-records-{}", shard.0)).exists();
+            Ok(Box::new(Unused { has_bad_records }))
         };
-        Files::new(Arc::new(open), dir.path(), shared, has_peers)
+        Files::new(Arc::new(open), dir.path(), shared, 3, has_peers)
     }
 
     fn put(dir: &TempDir, file: &str) {
@@ -312,9 +333,9 @@ mod tests {
     #[test]
     fn a_shared_directory_is_set_aside_once_and_never_while_it_is_in_use() {
         let dir = tempdir().unwrap();
-        put(&dir, "all/bad-1");
         let first = files(&dir, Some("all"), true);
         first.open(ShardId(0)).unwrap();
+        put(&dir, "all/bad-1");
         let error = first.open(ShardId(1)).err().unwrap().to_string();
         assert!(error.contains("start the node again"), "{error}");
         assert_eq!(list(&dir, ""), ["all", "all.rebuild"]);
@@ -326,6 +347,15 @@ mod tests {
             }
         });
         assert_eq!(list(&dir, "all"), ["opened-0", "opened-1", "opened-2"]);
-        assert_eq!(list(&dir, "all.damaged"), ["bad-1", "opened-0"]);
+        assert_eq!(list(&dir, "all.damaged"), ["bad-1", "opened-0", "opened-1", "opened-2"]);
+    }
+
+    #[test]
+    fn damaged_records_of_any_shard_set_a_shared_directory_aside_before_its_first_use() {
+        let dir = tempdir().unwrap();
+        put(&dir, "all/bad-records-2");
+        let files = files(&dir, Some("all"), true);
+        assert!((0..3).all(|shard| files.open(ShardId(shard)).unwrap().records().is_ok()));
+        assert_eq!(list(&dir, ""), ["all", "all.damaged"]);
     }
 }

@@ -97,8 +97,9 @@ impl Durable {
 
     /// Places the machines in `data_dir`, to be run by `pool`. Damaged files are set aside only if
     /// the node `has_peers` to rebuild them from.
-    pub(crate) fn host(&self, data_dir: &Path, has_peers: bool, pool: &Pool) -> Host {
-        let files = Files::new(self.open.clone(), data_dir, self.shared_directory, has_peers);
+    pub(crate) fn host(&self, data_dir: &Path, shards: u32, has_peers: bool, pool: &Pool) -> Host {
+        let files =
+            Files::new(self.open.clone(), data_dir, self.shared_directory, shards, has_peers);
         Host {
             files: Arc::new(files),
             queue: pool.queue(),

@@ -251,7 +251,7 @@ impl NodeBuilder {
         let others = admin.iter().chain(&monitor).filter_map(|port| port.local_addr().ok());
         data_dir.record_addresses(ports.addresses().chain(others));
         let (cpus, held_cpus) = choose_cpus(&config, &membership);
-        let (machines, workers) = machines.start(&data_dir, &membership)?;
+        let (machines, workers) = machines.start(&data_dir, config.shards, &membership)?;
         let shared = Arc::new(CoreStart {
             ports,
             core_config: core_config(&config, &membership, membership_queue.clone(), mailboxes)?,

@@ -48,6 +48,7 @@ impl Machines<Durable> {
     pub(super) fn start(
         self,
         data_dir: &DataDir,
+        shards: u32,
         membership: &MembershipHandle,
     ) -> Result<(Machines<Host>, Option<Pool>), StartError> {
         match self {
@@ -58,7 +59,7 @@ impl Machines<Durable> {
                     reason: format!("cannot start a thread for the state machines: {error}"),
                 })?;
                 let has_peers = membership.update().members.len() > 1;
-                let host = durable.host(data_dir.path(), has_peers, &pool);
+                let host = durable.host(data_dir.path(), shards, has_peers, &pool);
                 Ok((Machines::Durable(host), Some(pool)))
             }
         }
