@@ -1,6 +1,6 @@
 //! [`WriteBatch`], which builds a command.
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 
 use super::codec::{Operation, VERSION};
 use super::error::Refusal;
@@ -14,13 +14,14 @@ use super::limits::BATCH_BYTES_MAX;
 #[derive(Clone, Debug)]
 #[must_use = "a batch does nothing until it is written"]
 pub struct WriteBatch {
+    /// Empty until the first operation, so that a single one takes a single allocation.
     command: Result<BytesMut, Refusal>,
 }
 
 impl WriteBatch {
     /// Creates an empty batch.
     pub fn new() -> Self {
-        Self { command: Ok(BytesMut::from(&[VERSION][..])) }
+        Self { command: Ok(BytesMut::new()) }
     }
 
     /// Sets `key` to `value`.
@@ -46,7 +47,12 @@ impl WriteBatch {
     pub(super) fn add(self, is_condition: bool, key: &[u8], value: Option<&[u8]>) -> Self {
         let command = self.command.and_then(|mut command| {
             Refusal::check(key, value)?;
-            Operation { is_condition, key, value }.encode(&mut command);
+            let operation = Operation { is_condition, key, value };
+            command.reserve(1 + operation.encoded_bytes());
+            if command.is_empty() {
+                command.put_u8(VERSION);
+            }
+            operation.encode(&mut command);
             Ok(command)
         });
         Self { command }
@@ -57,6 +63,7 @@ impl WriteBatch {
             command if command.len() > BATCH_BYTES_MAX => {
                 Err(Refusal::BatchTooLarge(command.len()))
             }
+            command if command.is_empty() => Ok(Bytes::from_static(&[VERSION])),
             command => Ok(command.freeze()),
         }
     }

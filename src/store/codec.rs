@@ -42,6 +42,10 @@ pub(super) struct Operation<'a> {
 }
 
 impl<'a> Operation<'a> {
+    pub fn encoded_bytes(self) -> usize {
+        1 + field_bytes(self.key) + self.value.map_or(0, field_bytes)
+    }
+
     pub fn encode(self, command: &mut BytesMut) {
         command.put_u8(match (self.is_condition, self.value) {
             (false, Some(_)) => PUT,
@@ -83,6 +87,7 @@ impl<'a> Query<'a> {
         let mut request = BytesMut::new();
         match self {
             Self::Get(key) => {
+                request.reserve(2 + field_bytes(key));
                 request.put_slice(&[VERSION, GET]);
                 put_field(&mut request, key);
             }
@@ -178,6 +183,10 @@ pub(super) fn decode_chunk(chunk: &[u8]) -> Result<Vec<Pair<'_>>, Refusal> {
         [VERSION, pairs @ ..] => decode_pairs(pairs),
         _ => Err(Refusal::Malformed),
     }
+}
+
+fn field_bytes(field: &[u8]) -> usize {
+    size_of::<u32>() + field.len()
 }
 
 /// The callers have checked the length against the limits.

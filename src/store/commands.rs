@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::codec::{self, NO, Query, YES};
+use super::codec::{self, NO, Operation, Query, YES};
 use super::error::{LogicError, Refusal};
 use super::limits::SCAN_REPLY_BYTES;
 use super::logic::{Logic, Reader, Transaction};
@@ -38,17 +38,20 @@ impl Logic for Commands {
         keys: &mut Transaction,
         reply: &mut BytesMut,
     ) -> Result<(), LogicError> {
-        let operations = codec::operations(entry.payload)?.collect::<Result<Vec<_>, _>>()?;
-        for condition in operations.iter().filter(|operation| operation.is_condition) {
-            if keys.get(condition.key)?.as_deref() != condition.value {
-                reply.put_u8(NO);
-                return Ok(());
-            }
+        let mut holds = true;
+        for operation in codec::operations(entry.payload)? {
+            let Operation { is_condition, key, value } = operation?;
+            holds = holds && (!is_condition || keys.get(key)?.as_deref() == value);
         }
-        for write in operations.iter().filter(|operation| !operation.is_condition) {
-            match write.value {
-                Some(value) => keys.put(write.key, value)?,
-                None => keys.delete(write.key)?,
+        if !holds {
+            reply.put_u8(NO);
+            return Ok(());
+        }
+        for operation in codec::operations(entry.payload)? {
+            match operation? {
+                Operation { is_condition: true, .. } => {}
+                Operation { key, value: Some(value), .. } => keys.put(key, value)?,
+                Operation { key, value: None, .. } => keys.delete(key)?,
             }
         }
         reply.put_u8(YES);

@@ -27,14 +27,18 @@ pub(super) struct Database {
 
 impl Database {
     pub fn open(path: &Path, options: Options) -> Result<Self, StorageError> {
-        let lock = files::lock(path)?;
-        let tree = Arc::new(Tree::open(path, options)?);
-        let mut database = Self { tree, threads: Vec::new(), _lock: lock };
+        let mut database = Self::without_threads(path, options)?;
         database.spawn("store-flush", flush)?;
         for number in 0..COMPACTION_THREADS {
             database.spawn("store-compact", move |tree| compact(tree, number == 0))?;
         }
         Ok(database)
+    }
+
+    pub fn without_threads(path: &Path, options: Options) -> Result<Self, StorageError> {
+        let lock = files::lock(path)?;
+        let tree = Arc::new(Tree::open(path, options)?);
+        Ok(Self { tree, threads: Vec::new(), _lock: lock })
     }
 
     fn spawn(
@@ -76,18 +80,16 @@ impl Drop for Database {
     }
 }
 
-/// Writes each memtable to disk when it is full, wanted or idle.
+/// Writes each generation to disk when it is full, wanted or idle.
 fn flush(tree: &Tree) -> lsm_tree::Result<()> {
     let is_due =
         |state: &State| tree.needs_flush(state) || state.active_bytes > 0 && is_idle(state);
     while wait_for(tree, is_due) {
-        let (generation, bytes) = tree.rotate();
-        if !wait_for_room(tree, bytes)? {
+        let sealed = tree.seal();
+        if !wait_for_room(tree, sealed.bytes)? {
             break;
         }
-        tree.lsm.flush(&tree.lsm.get_flush_lock(), SeqNo::MAX)?;
-        tree.note_tables();
-        tree.update(|state| state.flushed = generation);
+        tree.store(sealed)?;
     }
     Ok(())
 }

@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use lsm_tree::Slice;
+
 use super::limits::KEY_BYTES_MAX;
 use crate::ShardId;
 
@@ -57,42 +59,58 @@ fn bound(key: &[u8]) -> Vec<u8> {
     key[..key.len().min(KEY_BYTES_MAX + 1)].to_vec()
 }
 
-/// A part of the tree. Its keys start with the shard in big-endian order, and a byte for the kind.
+/// A part of a shard. Its keys start with this byte.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Space {
-    shard: ShardId,
-    kind: u8,
+pub(super) enum Space {
+    /// Coracle's own records.
+    Records = 0,
+    /// The application's keys.
+    Data = 1,
 }
 
 impl Space {
-    const PREFIX_BYTES: usize = 5;
-
-    /// Coracle's own records of `shard`.
-    pub fn records(shard: ShardId) -> Self {
-        Self { shard, kind: 0 }
-    }
-
-    /// The application's keys in `shard`.
-    pub fn data(shard: ShardId) -> Self {
-        Self { shard, kind: 1 }
-    }
-
-    /// Returns the key in the tree for a key of this space.
-    pub fn key(self, key: &[u8]) -> Vec<u8> {
-        [&self.shard.0.to_be_bytes()[..], &[self.kind], key].concat()
+    /// Returns the key in the shard for a key of this space.
+    pub fn key(self, key: &[u8]) -> Slice {
+        join(&[self as u8], key)
     }
 
     /// Reverses [`key`](Self::key).
-    pub fn strip(stored: &[u8]) -> &[u8] {
-        stored.get(Self::PREFIX_BYTES..).unwrap_or_default()
+    pub fn strip(key: &[u8]) -> &[u8] {
+        key.get(1..).unwrap_or_default()
     }
 
-    /// Returns the range in the tree for a range of this space. It never ends before its start.
-    pub fn range(self, range: &KeyRange) -> Range<Vec<u8>> {
+    /// Returns the range in the shard for a range of this space. It never ends before its start.
+    pub fn range(self, range: &KeyRange) -> Range<Slice> {
         let end = match &range.end {
             Some(end) => self.key(end.max(&range.start)),
-            None => Self { kind: self.kind + 1, ..self }.key(&[]),
+            None => Slice::from([self as u8 + 1]),
         };
         self.key(&range.start)..end
     }
+}
+
+/// Returns the key in the tree for a key in a shard, by prefixing the shard in big-endian order.
+pub(super) fn in_tree(shard: ShardId, key: &[u8]) -> Slice {
+    join(&shard.0.to_be_bytes(), key)
+}
+
+/// Applies [`in_tree`] to both ends of `range`.
+pub(super) fn range_in_tree(shard: ShardId, range: &Range<Slice>) -> Range<Slice> {
+    in_tree(shard, &range.start)..in_tree(shard, &range.end)
+}
+
+/// Reverses [`in_tree`].
+pub(super) fn from_tree(key: &[u8]) -> &[u8] {
+    key.get(size_of::<u32>()..).unwrap_or_default()
+}
+
+/// Concatenates two parts of a key. Usual keys need no temporary allocation.
+fn join(prefix: &[u8], rest: &[u8]) -> Slice {
+    let mut room = [0; 64];
+    let Some(key) = room.get_mut(..prefix.len() + rest.len()) else {
+        return [prefix, rest].concat().into();
+    };
+    key[..prefix.len()].copy_from_slice(prefix);
+    key[prefix.len()..].copy_from_slice(rest);
+    Slice::new(key)
 }

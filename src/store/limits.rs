@@ -18,7 +18,7 @@ pub const BATCH_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - (1 << 10);
 /// write counts as its key, its value and [`WRITE_OVERHEAD_BYTES`].
 pub const TRANSACTION_BYTES_MAX: usize = 8 << 20;
 
-/// Memory that a buffered write takes beside its key and value: the node of a skiplist, and the
+/// Memory that a buffered write takes beside its key and value: its place in a map, and the
 /// headers of its allocations. It decides which entries are refused, so it must never change.
 pub const WRITE_OVERHEAD_BYTES: usize = 128;
 

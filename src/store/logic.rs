@@ -1,19 +1,18 @@
 //! [`Logic`], and the [`Reader`] and [`Transaction`] through which it uses a shard's keys.
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::sync::Arc;
-use std::{fmt, iter, mem};
+use std::{fmt, mem};
 
 use bytes::{Bytes, BytesMut};
+use lsm_tree::Slice;
 
-use super::database::Database;
+use super::buffer::{self, Writes};
 use super::error::{LogicError, Refusal, StorageError};
 use super::keys::{KeyRange, Space};
 use super::limits::TRANSACTION_BYTES_MAX;
-use super::tree::{self, Write};
-use crate::{Apply, ShardId};
+use super::shard::Shard;
+use crate::Apply;
 
 /// The application's commands and queries over the keys of a shard. See
 /// [`Store::with_logic`](super::Store::with_logic).
@@ -49,17 +48,16 @@ pub trait Logic: Send + Sync + 'static {
 
 /// Reads the keys of one shard.
 pub struct Reader {
-    database: Arc<Database>,
-    shard: ShardId,
-    /// The writes since the last commit, by their keys in the tree.
-    pending: BTreeMap<Vec<u8>, Option<Bytes>>,
+    shard: Shard,
+    /// The writes since the last commit.
+    pending: Writes,
     /// The first failed read. The logic may have ignored it, and would then diverge from its peers.
     failure: OnceCell<StorageError>,
 }
 
 impl Reader {
-    pub(super) fn new(database: Arc<Database>, shard: ShardId) -> Self {
-        Self { database, shard, pending: BTreeMap::new(), failure: OnceCell::new() }
+    pub(super) fn new(shard: Shard) -> Self {
+        Self { shard, pending: Writes::new(), failure: OnceCell::new() }
     }
 
     /// Returns the value of `key`.
@@ -68,11 +66,11 @@ impl Reader {
     /// The key is too long, or the files cannot be read.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, LogicError> {
         Refusal::check(key.as_ref(), None)?;
-        let key = Space::data(self.shard).key(key.as_ref());
-        if let Some(value) = self.pending.get(&key) {
-            return Ok(value.clone());
-        }
-        let value = self.database.get(&key).map_err(|error| self.latch(error))?;
+        let key = Space::Data.key(key.as_ref());
+        let value = match self.pending.get(&key) {
+            Some(value) => value.clone(),
+            None => self.shard.get(&key).map_err(|error| self.latch(error))?,
+        };
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
@@ -81,28 +79,10 @@ impl Reader {
         &'a self,
         range: &KeyRange,
     ) -> impl Iterator<Item = Result<(Bytes, Bytes), LogicError>> + use<'a> {
-        let range = Space::data(self.shard).range(range);
-        let mut pending = self.pending.range(range.clone()).peekable();
-        let mut stored = self.database.range(range).peekable();
-        let user_key = |key: &[u8]| Bytes::copy_from_slice(Space::strip(key));
-        iter::from_fn(move || {
-            loop {
-                let next = pending.next_if(|(key, _)| match stored.peek() {
-                    Some(Ok((stored, _))) => key[..] <= stored[..],
-                    Some(Err(_)) => false,
-                    None => true,
-                });
-                let Some((key, value)) = next else {
-                    return Some(match stored.next()? {
-                        Ok((key, value)) => Ok((user_key(&key), Bytes::copy_from_slice(&value))),
-                        Err(error) => Err(self.latch(error)),
-                    });
-                };
-                stored.next_if(|pair| matches!(pair, Ok((stored, _)) if stored[..] == key[..]));
-                if let Some(value) = value {
-                    return Some(Ok((user_key(key), value.clone())));
-                }
-            }
+        let range = Space::Data.range(range);
+        buffer::overlay(Some(&self.pending), &range, self.shard.range(&range)).map(|pair| {
+            let (key, value) = pair.map_err(|error| self.latch(error))?;
+            Ok((Bytes::copy_from_slice(Space::strip(&key)), Bytes::copy_from_slice(&value)))
         })
     }
 
@@ -115,7 +95,7 @@ impl Reader {
         &self,
         outcome: Result<(), LogicError>,
     ) -> Result<Option<Refusal>, StorageError> {
-        self.database.check()?;
+        self.shard.database.check()?;
         match (self.failure.get().cloned(), outcome) {
             (Some(error), _) | (None, Err(LogicError::Storage(error))) => Err(error),
             (None, Err(LogicError::Refused(refusal))) => Ok(Some(refusal)),
@@ -126,7 +106,7 @@ impl Reader {
 
 impl fmt::Debug for Reader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Reader").field("shard", &self.shard).finish_non_exhaustive()
+        f.debug_struct("Reader").field("shard", &self.shard.id).finish_non_exhaustive()
     }
 }
 
@@ -135,7 +115,7 @@ impl fmt::Debug for Reader {
 pub struct Transaction {
     reader: Reader,
     /// The values in `pending` that the current entry has replaced.
-    undo: Vec<(Vec<u8>, Option<Option<Bytes>>)>,
+    undo: Vec<(Slice, Option<Option<Slice>>)>,
     /// The size of the current entry's writes.
     bytes: usize,
     /// The size of the writes of earlier entries since the last commit.
@@ -165,13 +145,13 @@ impl Transaction {
 
     fn write(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), Refusal> {
         Refusal::check(key, value)?;
-        let bytes = self.bytes + tree::cost(key, value);
+        let bytes = self.bytes + buffer::cost(key, value);
         if bytes > TRANSACTION_BYTES_MAX {
             return Err(Refusal::TransactionTooLarge);
         }
         self.bytes = bytes;
-        let key = Space::data(self.reader.shard).key(key);
-        let replaced = self.reader.pending.insert(key.clone(), value.map(Bytes::copy_from_slice));
+        let key = Space::Data.key(key);
+        let replaced = self.reader.pending.insert(key.clone(), value.map(Slice::new));
         self.undo.push((key, replaced));
         Ok(())
     }
@@ -198,9 +178,9 @@ impl Transaction {
     }
 
     /// Removes and returns the writes of all entries since the last call.
-    pub(super) fn take_writes(&mut self) -> Vec<Write> {
+    pub(super) fn take_writes(&mut self) -> Writes {
         (self.undo, self.bytes, self.earlier_bytes) = (Vec::new(), 0, 0);
-        mem::take(&mut self.reader.pending).into_iter().collect()
+        mem::take(&mut self.reader.pending)
     }
 }
 

@@ -4,20 +4,22 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use lsm_tree::Slice;
 
+use super::buffer::Writes;
 use super::codec;
 use super::database::Database;
 use super::error::StorageError;
-use super::keys::{KeyRange, Space};
+use super::keys::{KeyRange, Space, from_tree, range_in_tree};
 use super::limits::CLEAR_KEYS_AT_ONCE;
 use super::logic::{Logic, Reader, Transaction};
-use super::tree::{Frozen, Write};
+use super::shard::Shard;
+use super::tree::Frozen;
 use crate::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 use crate::{Apply, ChunkSink, LogIndex, ShardId};
 
 pub(super) struct Machine {
-    database: Arc<Database>,
-    shard: ShardId,
+    shard: Shard,
     logic: Arc<dyn Logic>,
     transaction: Transaction,
     /// The generation of the last write.
@@ -29,12 +31,13 @@ pub(super) struct Machine {
 
 impl Machine {
     pub fn new(database: Arc<Database>, shard: ShardId, logic: Arc<dyn Logic>) -> Self {
-        let transaction = Transaction::new(Reader::new(Arc::clone(&database), shard));
-        Self { database, shard, logic, transaction, written: 0, commits: VecDeque::new() }
+        let shard = Shard::new(database, shard);
+        let transaction = Transaction::new(Reader::new(shard.clone()));
+        Self { shard, logic, transaction, written: 0, commits: VecDeque::new() }
     }
 
-    fn write(&mut self, writes: Vec<Write>) -> Result<(), StorageError> {
-        self.written = self.database.write(writes)?;
+    fn write(&mut self, writes: Writes) -> Result<(), StorageError> {
+        self.written = self.shard.write(writes)?;
         Ok(())
     }
 
@@ -44,19 +47,19 @@ impl Machine {
         space: Space,
         range: &KeyRange,
         limit: usize,
-    ) -> Result<Vec<Write>, StorageError> {
-        let pairs = self.database.range(space.range(range)).take(limit);
-        pairs.map(|pair| Ok((pair?.0.to_vec(), None))).collect()
+    ) -> Result<Writes, StorageError> {
+        let pairs = self.shard.range(&space.range(range)).take(limit);
+        pairs.map(|pair| Ok((pair?.0, None))).collect()
     }
 }
 
 impl DurableMachine for Machine {
     fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, MachineError> {
-        let pairs = self.database.range(Space::records(self.shard).range(&KeyRange::all()));
+        let pairs = self.shard.range(&Space::Records.range(&KeyRange::all()));
         let record = |pair: Result<lsm_tree::KvPair, StorageError>| {
             let (key, value) = pair?;
             let number = Space::strip(&key).try_into().map_err(|_| {
-                StorageError::damaged(&self.database.path, "a record has an invalid key")
+                StorageError::damaged(&self.shard.database.path, "a record has an invalid key")
             })?;
             Ok((u64::from_be_bytes(number), value.to_vec()))
         };
@@ -77,13 +80,13 @@ impl DurableMachine for Machine {
     fn commit(&mut self, commit: &Commit) -> Result<(), MachineError> {
         let mut writes = self.transaction.take_writes();
         writes.extend(commit.records.iter().map(|(number, value)| {
-            let key = Space::records(self.shard).key(&number.to_be_bytes());
-            (key, value.as_deref().map(Bytes::copy_from_slice))
+            let key = Space::Records.key(&number.to_be_bytes());
+            (key, value.as_ref().map(Slice::from))
         }));
         self.write(writes)?;
         self.commits.retain(|(generation, _)| *generation != self.written);
         self.commits.push_back((self.written, commit.applied));
-        let flushed = self.database.state().flushed;
+        let flushed = self.shard.database.state().flushed;
         while self.commits.get(1).is_some_and(|(generation, _)| *generation <= flushed) {
             self.commits.pop_front();
         }
@@ -91,7 +94,7 @@ impl DurableMachine for Machine {
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Result<(), MachineError> {
-        let reader = Reader::new(Arc::clone(&self.database), self.shard);
+        let reader = Reader::new(self.shard.clone());
         if let Some(refusal) = reader.settle(self.logic.query(request, &reader, reply))? {
             reply.clear();
             self.logic.refuse(refusal, reply);
@@ -100,21 +103,20 @@ impl DurableMachine for Machine {
     }
 
     fn flush(&mut self) -> Result<(), MachineError> {
-        Ok(self.database.flush(self.written)?)
+        Ok(self.shard.database.flush(self.written)?)
     }
 
     fn view(&mut self) -> Result<Box<dyn StateView>, MachineError> {
         self.flush()?;
-        let (tables, database) = (self.database.freeze(), Arc::clone(&self.database));
-        Ok(Box::new(View { tables, space: Space::data(self.shard), database }))
+        Ok(Box::new(View { tables: self.shard.database.freeze(), shard: self.shard.clone() }))
     }
 
     fn clear(&mut self) -> Result<(), MachineError> {
-        self.database.check()?;
+        self.shard.database.check()?;
         self.transaction.take_writes();
         self.commits.clear();
-        let (all, data) = (KeyRange::all(), Space::data(self.shard));
-        let records = self.deletions(Space::records(self.shard), &all, usize::MAX)?;
+        let (all, data) = (KeyRange::all(), Space::Data);
+        let records = self.deletions(Space::Records, &all, usize::MAX)?;
         if !records.is_empty() {
             self.write(records)?;
             self.flush()?;
@@ -123,11 +125,11 @@ impl DurableMachine for Machine {
             return Ok(());
         }
         // Only the data: dropping the tombstones of the records could bring old records back.
-        self.database.drop_tables(data.range(&all))?;
+        self.shard.database.drop_tables(range_in_tree(self.shard.id, &data.range(&all)))?;
         let mut rest = all;
         loop {
             let deletions = self.deletions(data, &rest, CLEAR_KEYS_AT_ONCE)?;
-            let Some((last, _)) = deletions.last() else { return Ok(()) };
+            let Some((last, _)) = deletions.last_key_value() else { return Ok(()) };
             rest = rest.after(Space::strip(last));
             self.write(deletions)?;
         }
@@ -137,13 +139,12 @@ impl DurableMachine for Machine {
         let pairs = codec::decode_chunk(chunk).map_err(|_| {
             MachineError::failed("the state from another replica is not in this store's format")
         })?;
-        let space = Space::data(self.shard);
-        let write = |(key, value)| (space.key(key), Some(Bytes::copy_from_slice(value)));
+        let write = |(key, value)| (Space::Data.key(key), Some(Slice::new(value)));
         Ok(self.write(pairs.into_iter().map(write).collect())?)
     }
 
     fn disk_use(&self) -> DiskUse {
-        self.database.disk_use()
+        self.shard.database.disk_use()
     }
 
     fn is_batch_full(&self) -> bool {
@@ -151,7 +152,7 @@ impl DurableMachine for Machine {
     }
 
     fn durable_index(&self) -> LogIndex {
-        let flushed = self.database.state().flushed;
+        let flushed = self.shard.database.state().flushed;
         let durable = self.commits.iter().rfind(|(generation, _)| *generation <= flushed);
         durable.map_or(LogIndex(0), |(_, applied)| *applied)
     }
@@ -160,9 +161,8 @@ impl DurableMachine for Machine {
 /// The flushed keys of a shard. A position is the first key of a chunk.
 struct View {
     tables: Frozen,
-    space: Space,
     /// Keeps the directory locked until `tables` has released its files.
-    database: Arc<Database>,
+    shard: Shard,
 }
 
 impl StateView for View {
@@ -172,9 +172,10 @@ impl StateView for View {
         chunk: &mut ChunkSink<'_>,
     ) -> Result<Option<Vec<u8>>, MachineError> {
         let mut encoded = BytesMut::new();
-        for pair in (self.tables)(self.space.range(&KeyRange::all().at_or_after(from))) {
-            let (key, value) = pair.map_err(|error| self.database.error(error))?;
-            let key = Space::strip(&key);
+        let range = Space::Data.range(&KeyRange::all().at_or_after(from));
+        for pair in (self.tables)(range_in_tree(self.shard.id, &range)) {
+            let (key, value) = pair.map_err(|error| self.shard.database.error(error))?;
+            let key = Space::strip(from_tree(&key));
             encoded.clear();
             codec::encode_chunk_pair(&mut encoded, chunk.is_empty(), key, &value);
             if !chunk.is_empty() && (chunk.is_full() || encoded.len() > chunk.remaining()) {

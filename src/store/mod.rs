@@ -25,6 +25,7 @@
 //! [memory budget](Store::memory_mib). The Raft log is its only write-ahead log.
 
 mod batch;
+mod buffer;
 mod client;
 mod codec;
 mod commands;
@@ -36,6 +37,7 @@ pub mod limits;
 mod logic;
 mod machine;
 mod scan;
+mod shard;
 #[cfg(test)]
 mod tests;
 mod tree;

@@ -148,10 +148,11 @@ fn shards_match_a_model_across_crashes_and_transfers() {
 }
 
 #[test]
-fn a_transaction_scans_its_own_writes_over_the_stored_keys() {
+fn a_transaction_reads_its_own_writes_over_the_buffers_and_the_tree() {
     let (dir, mut random) = (tempfile::tempdir().unwrap(), fastrand::Rng::with_seed(1));
-    let database = Arc::new(Database::open(dir.path(), ROOMY).unwrap());
-    let mut keys = Transaction::new(Reader::new(Arc::clone(&database), ShardId(3)));
+    let database = Arc::new(Database::without_threads(dir.path(), ROOMY).unwrap());
+    let shard = shard::Shard::new(Arc::clone(&database), ShardId(3));
+    let (mut keys, mut sealed) = (Transaction::new(Reader::new(shard.clone())), None);
     let mut model = Model::new();
     for round in 0..500_u32 {
         let key = random_key(&mut random);
@@ -162,10 +163,16 @@ fn a_transaction_scans_its_own_writes_over_the_stored_keys() {
             keys.delete(&key).unwrap();
             model.remove(&key);
         }
+        if round % 10 == 0 {
+            shard.write(keys.take_writes()).unwrap();
+        }
+        // Keeps writes in every layer: pending, active, sealed and stored.
         if round % 40 == 0 {
-            database.write(keys.take_writes()).unwrap();
+            sealed.into_iter().for_each(|sealed| database.store(sealed).unwrap());
+            sealed = Some(database.seal());
         }
         let [a, b] = [(); 2].map(|()| random_key(&mut random));
+        assert_eq!(keys.get(&a).unwrap().map(Vec::from), model.get(&a).cloned());
         let check = |range: KeyRange, contains: &dyn Fn(&Vec<u8>) -> bool| {
             let found = keys.scan(&range).map(Result::unwrap).map(|(k, v)| (k.into(), v.into()));
             let expected = model.clone().into_iter().filter(|(key, _)| contains(key));

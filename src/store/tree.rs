@@ -1,35 +1,36 @@
 //! The tree that all shards of a node share: reads, atomic writes, and waiting for flushes.
 //!
-//! The tree has no log. A crash loses whole memtables, and a write never spans two of them, so
-//! writes are atomic. Memtables are numbered from 1, and the number is called a *generation*.
+//! The tree has no log. Writes go to the [buffers](super::buffer) of their shard, and a flush stores
+//! the buffers of all shards in one atomic step. The writes between two flushes are a *generation*,
+//! numbered from 1. A crash loses whole generations, and a write never spans two of them.
 //!
 //! Only one job at a time uses a shard's keys. Reads therefore always want the newest version of a
 //! key, and older versions can be dropped at once.
 
-use std::io;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Instant;
+use std::{io, mem};
 
-use bytes::Bytes;
 use lsm_tree::{
-    AbstractTree, AnyTree, Guard, KvPair, Memtable, SeqNo, SequenceNumberCounter, Slice,
+    AbstractTree, AnyTree, Guard, InternalValue, KvPair, SeqNo, SequenceNumberCounter, Slice,
+    ValueType,
 };
 
+use super::buffer::{self, Buffers, Writes};
 use super::error::StorageError;
 use super::files;
+use super::keys::in_tree;
 use super::limits::{
     COMPACTION_TABLES, LEVEL_0_RUNS_MAX, POLL_INTERVAL, ROOM_MARGIN_BYTES, TABLE_BYTES_MAX,
-    WRITE_OVERHEAD_BYTES,
 };
+use crate::ShardId;
 use crate::durable::DiskUse;
 
-/// A key of the tree with its new value, or `None` to delete it.
-pub(super) type Write = (Vec<u8>, Option<Bytes>);
-
 /// Reads a range from tables that do not change.
-pub(super) type Frozen = Box<dyn Fn(Range<Vec<u8>>) -> Pairs + Send + Sync>;
+pub(super) type Frozen = Box<dyn Fn(Range<Slice>) -> Pairs + Send + Sync>;
 
 type Pairs = Box<dyn Iterator<Item = lsm_tree::Result<KvPair>>>;
 
@@ -47,7 +48,7 @@ pub(super) struct Tree {
     pub path: PathBuf,
     pub options: Options,
     seqno: SequenceNumberCounter,
-    /// Shared by writers, and exclusive while the memtable is replaced. Taken before `state`.
+    /// Shared by writers, and exclusive while a generation ends. Taken before `state`.
     rotation: RwLock<()>,
     state: Mutex<State>,
     changed: Condvar,
@@ -56,8 +57,12 @@ pub(super) struct Tree {
 
 /// The state that the writers and the background threads share.
 pub(super) struct State {
-    /// The generation of the active memtable.
+    /// The buffers of each shard that was opened.
+    buffers: HashMap<ShardId, Arc<Buffers>>,
+    /// The generation that takes new writes.
     active: u64,
+    /// The shards that have writes in that generation.
+    written: BTreeMap<ShardId, Arc<Buffers>>,
     pub active_bytes: u64,
     /// The newest generation that someone needs on disk.
     wanted: u64,
@@ -73,11 +78,21 @@ pub(super) struct State {
     pub is_closing: bool,
 }
 
+/// A generation that has ended and is not on disk yet.
+pub(super) struct Sealed {
+    generation: u64,
+    pub bytes: u64,
+    /// In the order of the shards.
+    shards: Vec<(ShardId, Arc<Buffers>, Arc<Writes>)>,
+}
+
 impl Tree {
     pub fn open(path: &Path, options: Options) -> Result<Self, StorageError> {
         let (lsm, seqno) = files::open(path, options.memory_bytes / 2)?;
         let state = State {
+            buffers: HashMap::new(),
             active: 1,
+            written: BTreeMap::new(),
             active_bytes: 0,
             wanted: 0,
             flushed: 0,
@@ -102,24 +117,25 @@ impl Tree {
         Ok(tree)
     }
 
+    /// Returns the write buffers of a shard.
+    pub fn buffers(&self, shard: ShardId) -> Arc<Buffers> {
+        Arc::clone(self.state().buffers.entry(shard).or_default())
+    }
+
+    /// Returns the value of a key as of the last flush.
     pub fn get(&self, key: &[u8]) -> Result<Option<Slice>, StorageError> {
         self.lsm.get(key, SeqNo::MAX).map_err(|error| self.error(error))
     }
 
-    pub fn range(
-        &self,
-        range: Range<Vec<u8>>,
-    ) -> impl Iterator<Item = Result<KvPair, StorageError>> {
+    /// Returns the pairs in `range` as of the last flush.
+    pub fn range(&self, range: Range<Slice>) -> impl Iterator<Item = Result<KvPair, StorageError>> {
         let pairs = self.lsm.range(range, SeqNo::MAX, None);
         pairs.map(|pair| pair.into_inner().map_err(|error| self.error(error)))
     }
 
     /// Returns a reader of what has been flushed so far. It keeps the current tables on disk.
-    ///
-    /// An ordinary snapshot of `lsm-tree` would keep every later memtable in memory.
     pub fn freeze(&self) -> Frozen {
-        let mut version = self.lsm.get_version_history_lock().latest_version();
-        version.active_memtable = Arc::new(Memtable::new(0));
+        let version = self.lsm.get_version_history_lock().latest_version();
         Box::new(move |range| {
             let items =
                 lsm_tree::Tree::create_internal_range(version.clone(), &range, SeqNo::MAX, None);
@@ -127,10 +143,16 @@ impl Tree {
         })
     }
 
-    /// Stores `writes` atomically, and returns their generation. No key may occur twice. Waits
-    /// while flushes or compactions are behind.
-    pub fn write(&self, writes: Vec<Write>) -> Result<u64, StorageError> {
-        let bytes: usize = writes.iter().map(|(key, value)| cost(key, value.as_deref())).sum();
+    /// Adds `writes` to the `buffers` of a shard, and returns their generation. Waits while flushes
+    /// or compactions are behind.
+    pub fn write(
+        &self,
+        shard: ShardId,
+        buffers: &Arc<Buffers>,
+        writes: Writes,
+    ) -> Result<u64, StorageError> {
+        let costs = writes.iter().map(|(key, value)| buffer::cost(key, value.as_deref()));
+        let bytes: usize = costs.sum();
         let has_room =
             |state: &State| !self.is_full(state) && state.level_0_runs < LEVEL_0_RUNS_MAX;
         let (_rotation, generation) = loop {
@@ -146,12 +168,8 @@ impl Tree {
                 break (rotation, state.active);
             }
         };
-        let seqno = self.seqno.next();
-        for (key, value) in writes {
-            match value {
-                Some(value) => self.lsm.insert(key, &value[..], seqno),
-                None => self.lsm.remove(key, seqno),
-            };
+        if buffers.add(writes) {
+            self.state().written.insert(shard, Arc::clone(buffers));
         }
         Ok(generation)
     }
@@ -163,7 +181,7 @@ impl Tree {
     }
 
     /// Removes the tables that lie wholly in `range`. This may uncover older values in the range.
-    pub fn drop_tables(&self, range: Range<Vec<u8>>) -> Result<(), StorageError> {
+    pub fn drop_tables(&self, range: Range<Slice>) -> Result<(), StorageError> {
         self.lsm.drop_range(range).map_err(|error| self.error(error))?;
         // The files stay on disk while an older version refers to them.
         let released = self.lsm.get_version_history_lock().maintenance(&self.path, SeqNo::MAX);
@@ -174,7 +192,7 @@ impl Tree {
     /// Returns the size of the files, and the room for a flush and a compaction.
     pub fn disk_use(&self) -> DiskUse {
         let state = self.state();
-        let reserve = self.memtable_bytes() + self.compaction_bytes(&state) + ROOM_MARGIN_BYTES;
+        let reserve = self.generation_bytes() + self.compaction_bytes(&state) + ROOM_MARGIN_BYTES;
         DiskUse::shared(state.disk_bytes, reserve)
     }
 
@@ -192,14 +210,37 @@ impl Tree {
         StorageError::of(&self.path, error)
     }
 
-    /// Starts a new memtable, and returns the generation and size of the previous one.
-    pub fn rotate(&self) -> (u64, u64) {
+    /// Ends the active generation. The previous one must have been [stored](Self::store).
+    pub fn seal(&self) -> Sealed {
         let _rotation = self.rotation.write().unwrap_or_else(PoisonError::into_inner);
-        self.lsm.rotate_memtable();
         self.update(|state| {
+            let seal =
+                |(shard, buffers): (_, Arc<Buffers>)| (shard, Arc::clone(&buffers), buffers.seal());
+            let shards = mem::take(&mut state.written).into_iter().map(seal).collect();
             state.active += 1;
-            (state.active - 1, std::mem::take(&mut state.active_bytes))
+            let bytes = mem::take(&mut state.active_bytes);
+            Sealed { generation: state.active - 1, bytes, shards }
         })
+    }
+
+    /// Writes a generation to disk, as one new run of level 0.
+    pub fn store(&self, sealed: Sealed) -> lsm_tree::Result<()> {
+        let seqno = self.seqno.next();
+        let items = sealed.shards.iter().flat_map(|(shard, _, writes)| {
+            writes.iter().map(move |(key, value)| {
+                let kind = if value.is_some() { ValueType::Value } else { ValueType::Tombstone };
+                let (key, value) = (in_tree(*shard, key), value.clone().unwrap_or_default());
+                Ok(InternalValue::from_components(key, value, seqno, kind))
+            })
+        });
+        let tables = self.lsm.flush_to_tables(items)?.filter(|(tables, _)| !tables.is_empty());
+        if let Some((tables, _)) = tables {
+            self.lsm.register_tables(&tables, None, None, &[], SeqNo::MAX)?;
+        }
+        sealed.shards.iter().for_each(|(_, buffers, _)| buffers.release());
+        self.note_tables();
+        self.update(|state| state.flushed = sealed.generation);
+        Ok(())
     }
 
     /// Brings the state up to date after the set of tables may have changed.
@@ -217,12 +258,12 @@ impl Tree {
     }
 
     pub fn table_bytes(&self) -> u64 {
-        self.memtable_bytes().min(TABLE_BYTES_MAX)
+        self.generation_bytes().min(TABLE_BYTES_MAX)
     }
 
     /// Estimates the room that the next compactions need.
     pub fn compaction_bytes(&self, state: &State) -> u64 {
-        state.disk_bytes.min(COMPACTION_TABLES * self.memtable_bytes())
+        state.disk_bytes.min(COMPACTION_TABLES * self.generation_bytes())
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
@@ -260,16 +301,11 @@ impl Tree {
         }
     }
 
-    fn memtable_bytes(&self) -> u64 {
+    fn generation_bytes(&self) -> u64 {
         self.options.memory_bytes / 4
     }
 
     fn is_full(&self, state: &State) -> bool {
-        state.active_bytes >= self.memtable_bytes()
+        state.active_bytes >= self.generation_bytes()
     }
-}
-
-/// Returns the memory that a buffered write takes.
-pub(super) fn cost(key: &[u8], value: Option<&[u8]>) -> usize {
-    key.len() + value.map_or(0, <[u8]>::len) + WRITE_OVERHEAD_BYTES
 }
