@@ -73,6 +73,21 @@ pub const CLIENT_UNSENT_BYTES_MAX: usize = 16 << 20;
 /// proposals are queued.
 pub const CLIENT_ORDERED_BYTES_MAX: usize = 8 << 20;
 
+/// Maximum number of the store's writes that a client sends as one entry. The session keeps one byte
+/// of reply for each.
+pub(crate) const CLIENT_GROUP_PROPOSALS_MAX: usize = 256;
+
+/// Maximum size of such an entry. Larger ones save nothing more, and this size keeps their writes
+/// far below the limit of a transaction.
+pub(crate) const CLIENT_GROUP_BYTES_MAX: usize = 64 << 10;
+
+/// Such an entry waits for more writes while its shard has this many times as many in flight. At
+/// most a fifth of a caller's writes are therefore held back, and none of its first few.
+pub(crate) const CLIENT_GROUP_HOLD_FACTOR: usize = 4;
+
+/// Largest difference between the deadlines of such writes, which all get that of the first.
+pub(crate) const CLIENT_GROUP_DEADLINE_SPREAD: Duration = Duration::from_millis(100);
+
 /// Interval at which a client checks whether an upgrade has finished, so that it can send ordered
 /// entries.
 pub const CLIENT_UPGRADE_CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -46,7 +46,7 @@ pub(super) async fn run<E: ClientEnv>(
                     router.env().spawn(work(shard.clone(), working.clone()));
                 }
             }
-            Kind::ProposeOnce(answer) => {
+            Kind::ProposeOnce(answer, grouping) => {
                 let calls = ordered.entry(id).or_insert_with(|| {
                     let ((sender, calls), shard, working) =
                         (mpsc::unbounded(), shard.clone(), working.clone());
@@ -56,7 +56,7 @@ pub(super) async fn run<E: ClientEnv>(
                     });
                     sender
                 });
-                if let Some(proposal) = Proposal::new(payload, deadline, answer, permit) {
+                if let Some(proposal) = Proposal::new(payload, grouping, deadline, answer, permit) {
                     drop(calls.unbounded_send(proposal));
                 }
             }

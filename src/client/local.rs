@@ -36,7 +36,7 @@ impl<E: ClientEnv> LocalClient<E> {
 
     /// See [`Client::propose_once`].
     pub fn propose_once(&self, shard: ShardId, payload: Bytes) -> Pending<Answer, ClientError> {
-        self.client.submit_at(self.env.instant(), shard, payload, Kind::ProposeOnce)
+        self.client.submit_at(self.env.instant(), shard, payload, Kind::propose_once)
     }
 
     /// See [`Client::propose_batch`].

@@ -9,6 +9,7 @@ mod connection;
 mod dispatch;
 mod env;
 mod error;
+mod group;
 #[cfg(feature = "internals")]
 mod local;
 mod once;
@@ -32,6 +33,7 @@ use futures_channel::{mpsc, oneshot};
 
 pub use self::env::ClientEnv;
 pub use self::error::ClientError;
+pub(crate) use self::group::Grouping;
 #[cfg(feature = "internals")]
 pub use self::local::LocalClient;
 use self::producer::Outlet;
@@ -281,7 +283,18 @@ impl Client {
         shard: ShardId,
         payload: impl Into<Bytes>,
     ) -> Pending<Answer, ClientError> {
-        self.submit(shard, payload.into(), Kind::ProposeOnce)
+        self.submit(shard, payload.into(), Kind::propose_once)
+    }
+
+    /// Like [`propose_once`](Self::propose_once), for a proposal that may share its entry.
+    #[cfg(feature = "store")]
+    pub(crate) fn propose_grouped(
+        &self,
+        shard: ShardId,
+        payload: Bytes,
+        grouping: Grouping,
+    ) -> Pending<Answer, ClientError> {
+        self.submit(shard, payload, |answer| Kind::ProposeOnce(answer, Some(grouping)))
     }
 
     /// Queries the state machine of `shard`. Linearizable queries go to the leader. Other queries
@@ -372,12 +385,16 @@ struct Job {
 #[derive(Debug)]
 enum Kind {
     Unordered(Request),
-    ProposeOnce(Reply<Answer>),
+    ProposeOnce(Reply<Answer>, Option<Grouping>),
     /// Starts a producer with this timeout.
     Produce(Outlet, Duration),
 }
 
 impl Kind {
+    fn propose_once(answer: Reply<Answer>) -> Self {
+        Self::ProposeOnce(answer, None)
+    }
+
     fn propose(answer: Reply<Committed>) -> Self {
         Self::Unordered(Request::Propose(answer))
     }

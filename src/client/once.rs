@@ -4,6 +4,8 @@
 //! that it has its own reply and can be rejected individually. The leader batches consecutive
 //! proposals. Until all nodes support ordered session entries (`OrderedEntry`), plain session
 //! requests are sent instead, which keep their order only as long as none has to be retried.
+//!
+//! Proposals with a [`Grouping`] are the exception: those that wait together become one request.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -18,11 +20,15 @@ use futures_channel::mpsc;
 use futures_util::StreamExt;
 
 use super::env::ClientEnv;
+use super::group::{Group, Grouping};
 use super::pipeline::Pipeline;
 use super::router::{MISMATCH, Route};
 use super::session::{EXPIRED, Session, check_size, in_doubt};
 use super::{ClientError, Permit, Reply};
-use crate::limits::{CLIENT_ORDERED_BYTES_MAX, CLIENT_UPGRADE_CHECK_INTERVAL};
+use crate::limits::{
+    CLIENT_GROUP_DEADLINE_SPREAD, CLIENT_GROUP_HOLD_FACTOR, CLIENT_ORDERED_BYTES_MAX,
+    CLIENT_UPGRADE_CHECK_INTERVAL,
+};
 
 /// A call of [`Client::propose_once`](super::Client::propose_once).
 pub(super) struct Proposal {
@@ -32,12 +38,16 @@ pub(super) struct Proposal {
     answer: Option<Reply<Answer>>,
     /// Whether an earlier attempt may have been applied, or may still be.
     is_in_doubt: bool,
-    _permit: Permit,
+    permit: Permit,
+    grouping: Option<Grouping>,
+    /// Present once the proposal is queued, if it has a grouping.
+    group: Option<Box<Group>>,
 }
 
 impl Proposal {
     pub(super) fn new(
         payload: Bytes,
+        grouping: Option<Grouping>,
         deadline: Instant,
         answer: Reply<Answer>,
         permit: Permit,
@@ -46,10 +56,31 @@ impl Proposal {
             drop(answer.send(Err(error)));
             return None;
         }
-        Some(Self { payload, deadline, answer: Some(answer), is_in_doubt: false, _permit: permit })
+        let answer = Some(answer);
+        Some(Self { payload, deadline, answer, is_in_doubt: false, permit, grouping, group: None })
     }
 
-    fn finish(&mut self, result: Result<Answer, ClientError>) {
+    /// Adds `next` to this proposal's group, or else returns it.
+    fn absorb(&mut self, next: Self) -> Option<Self> {
+        let spread = next.deadline.checked_duration_since(self.deadline);
+        match (&mut self.group, next) {
+            (
+                Some(group),
+                Self { payload, answer: Some(answer), permit, grouping: Some(how), .. },
+            ) if group.accepts(how, &payload)
+                && spread.is_some_and(|spread| spread <= CLIENT_GROUP_DEADLINE_SPREAD) =>
+            {
+                group.add(payload, answer, permit);
+                None
+            }
+            (_, next) => Some(next),
+        }
+    }
+
+    fn finish(&mut self, mut result: Result<Answer, ClientError>) {
+        if let Some(group) = &mut self.group {
+            result = group.finish(&result);
+        }
         // The caller may have dropped the receiver.
         drop(self.answer.take().map(|answer| answer.send(result)));
     }
@@ -70,6 +101,7 @@ pub(super) async fn run(
         route,
         pipeline: Pipeline::new(route),
         bytes_in_flight: 0,
+        calls_in_flight: 0,
         session: None,
         is_expired: false,
         queue: VecDeque::new(),
@@ -79,7 +111,7 @@ pub(super) async fn run(
         reply_cost: SESSION_REPLY_COST_BYTES,
     };
     while let Some(proposal) = calls.next().await {
-        once.queue.push_back(proposal);
+        once.push(proposal);
         while let Some(deadline) = once.queue.front().map(|oldest| oldest.deadline) {
             if once.pipeline.in_flight() > 0 || once.can_send(deadline) {
                 poll_fn(|cx| once.poll_exchange(cx, &mut calls)).await;
@@ -97,9 +129,10 @@ pub(super) async fn run(
 
 struct Once<'a, E: ClientEnv> {
     route: &'a Route<E>,
-    /// Each proposal is tagged with its number and payload length.
-    pipeline: Pipeline<'a, E, (u64, usize)>,
+    /// Each proposal is tagged with its number, its payload length and its number of calls.
+    pipeline: Pipeline<'a, E, (u64, usize, usize)>,
     bytes_in_flight: usize,
+    calls_in_flight: usize,
     session: Option<Session>,
     /// Whether the shard has reported the session as unknown.
     is_expired: bool,
@@ -117,6 +150,17 @@ struct Once<'a, E: ClientEnv> {
 }
 
 impl<E: ClientEnv> Once<'_, E> {
+    fn push(&mut self, proposal: Proposal) {
+        let rest = match self.queue.back_mut() {
+            Some(last) => last.absorb(proposal),
+            None => Some(proposal),
+        };
+        if let Some(mut new) = rest {
+            new.group = new.grouping.map(|how| Box::new(Group::new(how, new.payload.clone())));
+            self.queue.push_back(new);
+        }
+    }
+
     fn can_send(&self, deadline: Instant) -> bool {
         !self.pipeline.is_halted() && self.route.env().instant() < deadline
     }
@@ -165,15 +209,16 @@ impl<E: ClientEnv> Once<'_, E> {
         while self.queue.len() < SESSION_WINDOW_MAX as usize
             && let Poll::Ready(Some(proposal)) = calls.poll_next_unpin(cx)
         {
-            self.queue.push_back(proposal);
+            self.push(proposal);
         }
         self.send();
         let mut has_outcomes = false;
         while let Some(deadline) = self.queue.front().map(|oldest| oldest.deadline)
-            && let Poll::Ready(((number, bytes), outcome)) =
+            && let Poll::Ready(((number, bytes, count), outcome)) =
                 self.pipeline.poll_outcome(cx, deadline)
         {
             self.bytes_in_flight -= bytes;
+            self.calls_in_flight -= count;
             self.receive(number, outcome);
             self.pop_finished();
             has_outcomes = true;
@@ -189,14 +234,25 @@ impl<E: ClientEnv> Once<'_, E> {
         if self.unordered_until.is_some_and(|until| self.route.env().instant() > until) {
             self.pipeline.halt();
         }
+        let end = self.first + self.queue.len() as u64;
         while !self.pipeline.is_halted()
             && self.next - self.first < window
             && self.bytes_in_flight < CLIENT_ORDERED_BYTES_MAX
-            && let Some(proposal) = self.queue.get((self.next - self.first) as usize)
+            && let Some(proposal) = self.queue.get_mut((self.next - self.first) as usize)
         {
             let (request, first) = (RequestId(self.next), RequestId(self.first));
             if proposal.answer.is_none() && self.unordered_until.is_none() {
                 break; // it may have left a gap, so later ones wait until they can acknowledge it
+            }
+            let count = proposal.group.as_ref().map_or(1, |group| group.len());
+            if let Some(group) = &mut proposal.group {
+                let may_grow = group.is_open() && self.next + 1 == end;
+                if may_grow && count * CLIENT_GROUP_HOLD_FACTOR < self.calls_in_flight {
+                    break;
+                }
+                if let Some(joined) = group.close() {
+                    proposal.payload = joined;
+                }
             }
             self.next += 1;
             if proposal.answer.is_none() {
@@ -211,7 +267,8 @@ impl<E: ClientEnv> Once<'_, E> {
                 Entry::Request { session, request, first, payload }.encode()
             };
             let proposal = AnyRequest::Basic(Request::Propose(self.route.shard(), entry));
-            self.pipeline.send((request.0, bytes), &proposal);
+            self.pipeline.send((request.0, bytes, count), &proposal);
+            self.calls_in_flight += count;
             self.bytes_in_flight += bytes;
         }
     }

@@ -9,16 +9,18 @@ use futures_util::future::BoxFuture;
 
 use super::batch::WriteBatch;
 use super::codec::{self, Query};
+use super::commands::Commands;
 use super::error::{Error, Refusal};
 use super::keys::KeyRange;
 use super::scan::Scan;
+use crate::client::Grouping;
 use crate::{Client, Consistency, ShardId};
 
 /// A client for a cluster that runs [`Store::new`](super::Store::new). It works from any process,
 /// thread or async runtime, finds the leaders, and retries. Clones share their connections.
 ///
 /// A write is sent when the method is called, and is applied **exactly once**. Writes to one shard
-/// are applied in the order of the calls. Every call can fail with an [`Error`].
+/// are applied in the order of the calls, and share log entries when many are in flight. Every call can fail with an [`Error`].
 #[derive(Clone, Debug)]
 pub struct StoreClient {
     client: Client,
@@ -114,7 +116,9 @@ impl StoreClient {
 
     fn send<T: 'static>(&self, batch: WriteBatch, result: fn(bool) -> T) -> Pending<T> {
         let sent = batch.encode().map_err(Error::from).and_then(|command| {
-            Ok(self.client.propose_once(self.shard_of_command(&command)?, command))
+            let grouping =
+                Grouping { join: codec::join, frees_space: Commands::frees_space(&command) };
+            Ok(self.client.propose_grouped(self.shard_of_command(&command)?, command, grouping))
         });
         Pending::new(async move {
             let reply = sent?.await?.reply.ok_or(Error::UnknownReply)?;

@@ -5,9 +5,11 @@
 //! | message | bytes |
 //! |---|---|
 //! | command | version, then operations: a tag, a key field and, for tags 1 and 3, a value field |
+//! | group | version, 5, then a field with each command |
 //! | get | version, 16, a key field |
 //! | scan | version, 17, a `u32` limit, a start field, and an end field unless there is no end |
 //! | reply | 0 for no, 1 for yes, or 2 with a refusal's code and a `u64` size |
+//! | reply to a group | no or yes for each command, or one refusal for all |
 //! | reply to a get | no, or yes followed by the value |
 //! | reply to a scan | whether more keys follow, then key and value fields |
 //! | chunk | nothing, or the version followed by key and value fields |
@@ -26,6 +28,7 @@ const PUT: u8 = 1;
 const DELETE: u8 = 2;
 const IF_EQUAL: u8 = 3;
 const IF_ABSENT: u8 = 4;
+const GROUP: u8 = 5;
 const GET: u8 = 16;
 const SCAN: u8 = 17;
 
@@ -74,6 +77,23 @@ pub(super) fn operations(
 ) -> Result<impl Iterator<Item = Result<Operation<'_>, Refusal>>, Refusal> {
     let mut input = command.strip_prefix(&[VERSION]).ok_or(Refusal::Malformed)?;
     Ok(iter::from_fn(move || (!input.is_empty()).then(|| Operation::decode(&mut input))))
+}
+
+/// Encodes several commands as a group.
+pub(super) fn join(commands: &[Bytes]) -> Bytes {
+    let fields: usize = commands.iter().map(|command| field_bytes(command)).sum();
+    let mut group = BytesMut::with_capacity(2 + fields);
+    group.put_slice(&[VERSION, GROUP]);
+    commands.iter().for_each(|command| put_field(&mut group, command));
+    group.freeze()
+}
+
+/// Returns the commands of a group, or else `payload` itself. Stop at the first error.
+pub(super) fn commands(payload: &[u8]) -> impl Iterator<Item = Result<&[u8], Refusal>> {
+    let group = payload.strip_prefix(&[VERSION, GROUP]).filter(|fields| !fields.is_empty());
+    let (single, mut fields) = (group.is_none().then_some(Ok(payload)), group.unwrap_or_default());
+    let next = move || (!fields.is_empty()).then(|| take_field(&mut fields));
+    single.into_iter().chain(iter::from_fn(next))
 }
 
 #[derive(Debug)]

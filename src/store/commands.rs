@@ -25,8 +25,10 @@ impl Commands {
     /// [`Store::frees_space`](super::Store::frees_space).
     #[must_use]
     pub fn frees_space(command: &[u8]) -> bool {
-        codec::operations(command).is_ok_and(|mut operations| {
-            operations.all(|next| next.is_ok_and(|next| next.is_condition || next.value.is_none()))
+        let puts_nothing = |next: Operation<'_>| next.is_condition || next.value.is_none();
+        codec::commands(command).all(|command| {
+            let operations = command.and_then(codec::operations);
+            operations.is_ok_and(|mut all| all.all(|next| next.is_ok_and(puts_nothing)))
         })
     }
 }
@@ -38,23 +40,9 @@ impl Logic for Commands {
         keys: &mut Transaction,
         reply: &mut BytesMut,
     ) -> Result<(), LogicError> {
-        let mut holds = true;
-        for operation in codec::operations(entry.payload)? {
-            let Operation { is_condition, key, value } = operation?;
-            holds = holds && (!is_condition || keys.get(key)?.as_deref() == value);
+        for command in codec::commands(entry.payload) {
+            reply.put_u8(if run(command?, keys)? { YES } else { NO });
         }
-        if !holds {
-            reply.put_u8(NO);
-            return Ok(());
-        }
-        for operation in codec::operations(entry.payload)? {
-            match operation? {
-                Operation { is_condition: true, .. } => {}
-                Operation { key, value: Some(value), .. } => keys.put(key, value)?,
-                Operation { key, value: None, .. } => keys.delete(key)?,
-            }
-        }
-        reply.put_u8(YES);
         Ok(())
     }
 
@@ -88,4 +76,21 @@ impl Logic for Commands {
     fn refuse(&self, refusal: Refusal, reply: &mut BytesMut) {
         codec::encode_refusal(refusal, reply);
     }
+}
+
+/// Applies the writes of `command` if its conditions hold, and returns whether they do.
+fn run(command: &[u8], keys: &mut Transaction) -> Result<bool, LogicError> {
+    let mut holds = true;
+    for operation in codec::operations(command)? {
+        let Operation { is_condition, key, value } = operation?;
+        holds = holds && (!is_condition || keys.get(key)?.as_deref() == value);
+    }
+    for operation in codec::operations(command)?.take_while(|_| holds) {
+        match operation? {
+            Operation { is_condition: true, .. } => {}
+            Operation { key, value: Some(value), .. } => keys.put(key, value)?,
+            Operation { key, value: None, .. } => keys.delete(key)?,
+        }
+    }
+    Ok(holds)
 }

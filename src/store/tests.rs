@@ -218,6 +218,25 @@ fn invalid_requests_get_a_reply_and_change_nothing() {
 }
 
 #[test]
+fn a_group_runs_its_commands_in_order_and_is_refused_as_a_whole() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut machine, _] = open(dir.path(), ROOMY);
+    let claim = |value| WriteBatch::new().if_absent("a").put("a", value).encode().unwrap();
+    let delete = WriteBatch::new().delete("a").encode().unwrap();
+    let group = codec::join(&[claim("1"), claim("2"), delete.clone(), claim("3")]);
+    assert_eq!(apply(&mut machine, &group).unwrap(), [1, 0, 1, 1][..]);
+    let nested = codec::join(&[delete.clone(), group.clone()]);
+    for broken in [group.slice(..2), group.slice(..group.len() - 1), nested] {
+        let reply = codec::decode_reply(apply(&mut machine, &broken).unwrap());
+        assert_eq!(reply, Err(Refusal::Malformed.into()));
+    }
+    commit(&mut machine, 1).unwrap();
+    assert_eq!(contents(&machine), Model::from([(b"a".into(), b"3".into())]));
+    assert!(Commands::frees_space(&codec::join(&[delete.clone(), delete])));
+    assert!(!Commands::frees_space(&group));
+}
+
+#[test]
 fn the_largest_pairs_fit_the_chunks_of_a_transfer() {
     let dir = tempfile::tempdir().unwrap();
     let [mut from, mut to] = open(dir.path(), ROOMY);

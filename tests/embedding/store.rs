@@ -102,6 +102,36 @@ fn commands_work_within_their_limits_and_survive_a_restart() {
     cluster.stop();
 }
 
+#[test]
+fn writes_that_share_entries_keep_their_order_and_their_replies_across_a_failover() {
+    const STEPS: u32 = 3000;
+    let place = Place::new(3);
+    let (cluster, client) = place.start(&Store::new());
+    let (store, nodes) = (StoreClient::new(client), cluster.handles());
+    let shard = store.shard_of("step");
+    store.put("step", 0_u32.to_be_bytes()).wait().unwrap();
+    // Each step succeeds once, and only after the previous one. Some are repeated, and must fail.
+    let steps = (0..STEPS).flat_map(|step| {
+        [(step, true), (step, false)].into_iter().take(1 + usize::from(step % 7 == 0))
+    });
+    let swap = |(step, is_first): (u32, bool)| {
+        if step == STEPS / 2 && is_first {
+            let leader = futures_executor::block_on(nodes[0].leader(shard)).map_or(1, |id| id.0);
+            futures_executor::block_on(nodes[leader as usize - 1].drain());
+        }
+        let (old, new) = (step.to_be_bytes(), (step + 1).to_be_bytes());
+        (store.compare_and_set("step", Some(&old), Some(&new)), is_first)
+    };
+    for (at, (swapped, is_first)) in Vec::from_iter(steps.map(swap)).into_iter().enumerate() {
+        assert_eq!(swapped.wait(), Ok(is_first), "call {at}");
+    }
+    assert_eq!(store.get("step").wait().unwrap().unwrap(), STEPS.to_be_bytes()[..]);
+    let cores = nodes.iter().flat_map(|node| futures_executor::block_on(node.status()));
+    let entries = cores.flat_map(|core| core.shards).map(|shard| shard.last.0).max().unwrap();
+    assert!(entries < STEPS.into(), "{entries} entries");
+    cluster.stop();
+}
+
 /// Appends each payload to one value, and replies with the value's length.
 struct Append;
 
