@@ -73,19 +73,23 @@ pub const CLIENT_UNSENT_BYTES_MAX: usize = 16 << 20;
 /// proposals are queued.
 pub const CLIENT_ORDERED_BYTES_MAX: usize = 8 << 20;
 
-/// Maximum number of the store's writes that a client sends as one entry. The session keeps one byte
-/// of reply for each.
-pub(crate) const CLIENT_GROUP_PROPOSALS_MAX: usize = 256;
+/// Maximum number of the store's writes, or reads, that a client sends as one *group*. The session
+/// keeps one byte of reply for each write.
+pub(crate) const CLIENT_GROUP_CALLS_MAX: usize = 256;
 
-/// Maximum size of such an entry. Larger ones save nothing more, and this size keeps their writes
-/// far below the limit of a transaction.
+/// Maximum size of a group. Larger ones save nothing more, and this size keeps their writes far
+/// below the limit of a transaction.
 pub(crate) const CLIENT_GROUP_BYTES_MAX: usize = 64 << 10;
 
-/// Such an entry waits for more writes while its shard has this many times as many in flight. At
-/// most a fifth of a caller's writes are therefore held back, and none of its first few.
+/// A group of writes waits for more while its shard has this many times as many in flight. At most
+/// about a fifth of a caller's writes are therefore held back, and none of its first few.
 pub(crate) const CLIENT_GROUP_HOLD_FACTOR: usize = 4;
 
-/// Largest difference between the deadlines of such writes, which all get that of the first.
+/// Maximum number of groups of reads that a client has in flight to one shard. Later reads wait, and
+/// form the next group. The shard runs one job at a time, so more would only make its jobs smaller.
+pub(crate) const CLIENT_QUERY_GROUPS_MAX: usize = 3;
+
+/// Largest difference between the deadlines of a group's calls, which all get that of the first.
 pub(crate) const CLIENT_GROUP_DEADLINE_SPREAD: Duration = Duration::from_millis(100);
 
 /// Interval at which a client checks whether an upgrade has finished, so that it can send ordered

@@ -8,11 +8,13 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use coracle_engine::ShardId;
+use coracle_engine::core::Consistency;
 use futures_channel::mpsc;
 use futures_util::StreamExt;
 
 use super::env::ClientEnv;
 use super::once::{self, Proposal};
+use super::query_group::{Query, QueryGroups};
 use super::router::{Route, Router};
 use super::{Job, Kind, Permit, Request, producer};
 use crate::limits::CLIENT_REQUESTS_PER_SHARD_MAX;
@@ -22,6 +24,18 @@ struct Shard<E: ClientEnv> {
     /// Requests that may run in any order, each with its payload, deadline and permit.
     queue: RefCell<VecDeque<(Request, Bytes, Instant, Permit)>>,
     workers: Cell<usize>,
+    /// One for each kind of consistency, so that stale reads do not wait for a leader.
+    groups: [QueryGroups; 3],
+}
+
+impl<E: ClientEnv> Shard<E> {
+    fn groups(&self, consistency: Consistency) -> &QueryGroups {
+        match consistency {
+            Consistency::Linearizable => &self.groups[0],
+            Consistency::Bounded { .. } => &self.groups[1],
+            Consistency::Stale => &self.groups[2],
+        }
+    }
 }
 
 /// Runs until all handles of the client and its producers are dropped, and their jobs are finished.
@@ -36,7 +50,8 @@ pub(super) async fn run<E: ClientEnv>(
     while let Some(Job { shard: id, payload, deadline, kind, permit }) = jobs.next().await {
         let shard = shards.entry(id).or_insert_with(|| {
             let route = Route::new(router.clone(), id);
-            Rc::new(Shard { route, queue: RefCell::default(), workers: Cell::new(0) })
+            let (queue, workers, groups) = Default::default();
+            Rc::new(Shard { route, queue, workers, groups })
         });
         match kind {
             Kind::Unordered(request) => {
@@ -60,6 +75,17 @@ pub(super) async fn run<E: ClientEnv>(
                     drop(calls.unbounded_send(proposal));
                 }
             }
+            Kind::GroupedQuery(answer, consistency, grouping) => {
+                let (request, _permit) = (payload, permit);
+                let query = Query { grouping, request, consistency, deadline, answer, _permit };
+                if shard.groups(consistency).push(query) {
+                    let (shard, working) = (shard.clone(), working.clone());
+                    router.env().spawn(async move {
+                        shard.groups(consistency).work(&shard.route).await;
+                        drop(working);
+                    });
+                }
+            }
             Kind::Produce(outlet, timeout) => {
                 let (shard, working) = (shard.clone(), working.clone());
                 router.env().spawn(async move {
@@ -74,7 +100,7 @@ pub(super) async fn run<E: ClientEnv>(
 }
 
 async fn work<E: ClientEnv>(shard: Rc<Shard<E>>, _working: mpsc::Sender<()>) {
-    let Shard { route, queue, workers } = &*shard;
+    let Shard { route, queue, workers, .. } = &*shard;
     let next = || queue.borrow_mut().pop_front();
     while let Some((request, payload, deadline, _permit)) = next() {
         // Ignore send errors: the caller may have dropped the receiver.

@@ -7,11 +7,10 @@ use bytes::Bytes;
 use coracle_engine::session::Answer;
 
 use super::{ClientError, Permit, Reply};
-use crate::limits::{CLIENT_GROUP_BYTES_MAX, CLIENT_GROUP_PROPOSALS_MAX};
+use crate::limits::{CLIENT_GROUP_BYTES_MAX, CLIENT_GROUP_CALLS_MAX};
 
 /// Allows a proposal to share its entry with its neighbours.
 #[derive(Clone, Copy, Debug)]
-#[cfg_attr(not(feature = "store"), expect(dead_code, reason = "only the store makes groups"))]
 pub(crate) struct Grouping {
     /// Makes one payload of several. The reply to it has one byte for each, which is its own reply.
     pub join: fn(&[Bytes]) -> Bytes,
@@ -41,7 +40,7 @@ impl Group {
 
     /// Returns true if the group has not been sent, and could still grow.
     pub(super) fn is_open(&self) -> bool {
-        (1..CLIENT_GROUP_PROPOSALS_MAX).contains(&self.payloads.len())
+        (1..CLIENT_GROUP_CALLS_MAX).contains(&self.payloads.len())
             && self.bytes < CLIENT_GROUP_BYTES_MAX / 2
     }
 

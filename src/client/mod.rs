@@ -15,6 +15,7 @@ mod local;
 mod once;
 mod pipeline;
 mod producer;
+mod query_group;
 mod router;
 mod session;
 pub(crate) mod slots;
@@ -38,6 +39,7 @@ pub(crate) use self::group::Grouping;
 pub use self::local::LocalClient;
 use self::producer::Outlet;
 pub use self::producer::{Producer, ProducerError};
+pub(crate) use self::query_group::QueryGrouping;
 use self::router::Router;
 use crate::io::runtime::{self, host_port};
 use crate::io::tls::Connector;
@@ -312,6 +314,18 @@ impl Client {
         self.submit(shard, request.into(), |answer| Kind::query(consistency, answer))
     }
 
+    /// Like [`query`](Self::query), for a query that may share its request.
+    #[cfg(feature = "store")]
+    pub(crate) fn query_grouped(
+        &self,
+        shard: ShardId,
+        request: Bytes,
+        consistency: Consistency,
+        grouping: QueryGrouping,
+    ) -> Pending<Bytes, ClientError> {
+        self.submit(shard, request, |answer| Kind::GroupedQuery(answer, consistency, grouping))
+    }
+
     /// Returns the layers of the state machine of `shard`, outermost first, or `None` if the
     /// responding node's version is too old to report them.
     ///
@@ -386,6 +400,8 @@ struct Job {
 enum Kind {
     Unordered(Request),
     ProposeOnce(Reply<Answer>, Option<Grouping>),
+    #[cfg_attr(not(feature = "store"), expect(dead_code, reason = "only the store makes groups"))]
+    GroupedQuery(Reply<Bytes>, Consistency, QueryGrouping),
     /// Starts a producer with this timeout.
     Produce(Outlet, Duration),
 }

@@ -50,7 +50,8 @@ impl StoreClient {
     pub fn get(&self, key: impl AsRef<[u8]>) -> Pending<Option<Bytes>> {
         let key = key.as_ref();
         let sent = Refusal::check(key, None).map(|()| {
-            self.client.query(self.shard_of(key), Query::Get(key).encode(), self.consistency)
+            let (shard, request) = (self.shard_of(key), Query::Get(key).encode());
+            self.client.query_grouped(shard, request, self.consistency, codec::QUERY_GROUPING)
         });
         Pending::new(async move {
             let (exists, value) = codec::decode_reply(sent?.await?)?;

@@ -5,11 +5,12 @@
 //! | message | bytes |
 //! |---|---|
 //! | command | version, then operations: a tag, a key field and, for tags 1 and 3, a value field |
-//! | group | version, 5, then a field with each command |
+//! | group | version, 5, then a field with each command, or with each query |
 //! | get | version, 16, a key field |
 //! | scan | version, 17, a `u32` limit, a start field, and an end field unless there is no end |
 //! | reply | 0 for no, 1 for yes, or 2 with a refusal's code and a `u64` size |
-//! | reply to a group | no or yes for each command, or one refusal for all |
+//! | reply to a group of commands | no or yes for each, or one refusal for all |
+//! | reply to a group of queries | yes and a field with the reply to each of the first ones, or one refusal |
 //! | reply to a get | no, or yes followed by the value |
 //! | reply to a scan | whether more keys follow, then key and value fields |
 //! | chunk | nothing, or the version followed by key and value fields |
@@ -20,6 +21,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::error::{Error, Refusal};
 use super::keys::KeyRange;
+use crate::client::QueryGrouping;
 
 /// Outside `0xD0..=0xEF`, which the layers use, so a command can be proposed without a session.
 pub(super) const VERSION: u8 = 1;
@@ -35,6 +37,9 @@ const SCAN: u8 = 17;
 pub(super) const NO: u8 = 0;
 pub(super) const YES: u8 = 1;
 const REFUSED: u8 = 2;
+
+/// How a client sends several queries as one.
+pub(super) const QUERY_GROUPING: QueryGrouping = QueryGrouping { join, split };
 
 /// A part of a command. A value of `None` stands for an absent key.
 #[derive(Clone, Copy, Debug)]
@@ -79,21 +84,30 @@ pub(super) fn operations(
     Ok(iter::from_fn(move || (!input.is_empty()).then(|| Operation::decode(&mut input))))
 }
 
-/// Encodes several commands as a group.
-pub(super) fn join(commands: &[Bytes]) -> Bytes {
-    let fields: usize = commands.iter().map(|command| field_bytes(command)).sum();
-    let mut group = BytesMut::with_capacity(2 + fields);
+/// Encodes several commands, or several queries, as a group.
+pub(super) fn join(members: &[Bytes]) -> Bytes {
+    let bytes: usize = members.iter().map(|member| field_bytes(member)).sum();
+    let mut group = BytesMut::with_capacity(2 + bytes);
     group.put_slice(&[VERSION, GROUP]);
-    commands.iter().for_each(|command| put_field(&mut group, command));
+    members.iter().for_each(|member| put_field(&mut group, member));
     group.freeze()
+}
+
+/// Returns the members of a group, or `None` if `payload` is not one. Stop at the first error.
+pub(super) fn members(payload: &[u8]) -> Option<impl Iterator<Item = Result<&[u8], Refusal>>> {
+    payload.strip_prefix(&[VERSION, GROUP]).filter(|rest| !rest.is_empty()).map(fields)
 }
 
 /// Returns the commands of a group, or else `payload` itself. Stop at the first error.
 pub(super) fn commands(payload: &[u8]) -> impl Iterator<Item = Result<&[u8], Refusal>> {
-    let group = payload.strip_prefix(&[VERSION, GROUP]).filter(|fields| !fields.is_empty());
-    let (single, mut fields) = (group.is_none().then_some(Ok(payload)), group.unwrap_or_default());
-    let next = move || (!fields.is_empty()).then(|| take_field(&mut fields));
-    single.into_iter().chain(iter::from_fn(next))
+    let group = members(payload);
+    group.is_none().then_some(Ok(payload)).into_iter().chain(group.into_iter().flatten())
+}
+
+/// Returns the replies in the reply to a group of queries. A refusal has none.
+pub(super) fn split(reply: &Bytes) -> Vec<Bytes> {
+    let replies = fields(reply.strip_prefix(&[YES]).unwrap_or_default());
+    replies.map_while(Result::ok).map(|one| reply.slice_ref(one)).collect()
 }
 
 #[derive(Debug)]
@@ -210,9 +224,13 @@ fn field_bytes(field: &[u8]) -> usize {
 }
 
 /// The callers have checked the length against the limits.
-fn put_field(output: &mut BytesMut, field: &[u8]) {
+pub(super) fn put_field(output: &mut BytesMut, field: &[u8]) {
     output.put_u32_le(field.len() as u32);
     output.put_slice(field);
+}
+
+fn fields(mut input: &[u8]) -> impl Iterator<Item = Result<&[u8], Refusal>> {
+    iter::from_fn(move || (!input.is_empty()).then(|| take_field(&mut input)))
 }
 
 fn take_field<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], Refusal> {

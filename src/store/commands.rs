@@ -52,22 +52,15 @@ impl Logic for Commands {
         keys: &Reader,
         reply: &mut BytesMut,
     ) -> Result<(), LogicError> {
-        match Query::decode(request)? {
-            Query::Get(key) => {
-                let value = keys.get(key)?;
-                reply.put_u8(if value.is_some() { YES } else { NO });
-                reply.put_slice(&value.unwrap_or_default());
-            }
-            Query::Scan(range, limit) => {
-                reply.put_u8(NO);
-                for (count, pair) in keys.scan(&range).enumerate() {
-                    let (key, value) = pair?;
-                    if count >= limit as usize || reply.len() >= SCAN_REPLY_BYTES {
-                        reply[0] = YES;
-                        break;
-                    }
-                    codec::encode_pair(reply, &key, &value);
-                }
+        let Some(queries) = codec::members(request) else { return answer(request, keys, reply) };
+        reply.put_u8(YES);
+        let mut one = BytesMut::new();
+        for query in queries {
+            one.clear();
+            answer(query?, keys, &mut one)?;
+            codec::put_field(reply, &one);
+            if reply.len() >= SCAN_REPLY_BYTES {
+                break;
             }
         }
         Ok(())
@@ -93,4 +86,27 @@ fn run(command: &[u8], keys: &mut Transaction) -> Result<bool, LogicError> {
         }
     }
     Ok(holds)
+}
+
+/// Answers a get or a scan by writing into the empty `reply`.
+fn answer(request: &[u8], keys: &Reader, reply: &mut BytesMut) -> Result<(), LogicError> {
+    match Query::decode(request)? {
+        Query::Get(key) => {
+            let value = keys.get(key)?;
+            reply.put_u8(if value.is_some() { YES } else { NO });
+            reply.put_slice(&value.unwrap_or_default());
+        }
+        Query::Scan(range, limit) => {
+            reply.put_u8(NO);
+            for (count, pair) in keys.scan(&range).enumerate() {
+                let (key, value) = pair?;
+                if count >= limit as usize || reply.len() >= SCAN_REPLY_BYTES {
+                    reply[0] = YES;
+                    break;
+                }
+                codec::encode_pair(reply, &key, &value);
+            }
+        }
+    }
+    Ok(())
 }

@@ -13,7 +13,8 @@ use lsm_tree::{AbstractTree, SeqNo};
 use super::error::StorageError;
 use super::files;
 use super::limits::{
-    COMPACTION_THREADS, IDLE_TIME, LEVEL_0_RUNS_MAX, ROOM_MARGIN_BYTES, TOMBSTONES_ONE_IN,
+    COMPACTION_THREADS, IDLE_TIME, LEVEL_0_RUNS_MAX, LEVEL_0_TABLES, LEVEL_RATIO_MAX,
+    ROOM_MARGIN_BYTES, TOMBSTONES_ONE_IN,
 };
 use super::tree::{Options, State, Tree};
 
@@ -96,7 +97,6 @@ fn flush(tree: &Tree) -> lsm_tree::Result<()> {
 
 /// Compacts whenever the tables have changed. One thread also `tidies` the idle tree.
 fn compact(tree: &Tree, tidies: bool) -> lsm_tree::Result<()> {
-    let strategy = Arc::new(Leveled::default().with_table_target_size(tree.table_bytes()));
     let (mut compacted, mut tidied) = (None, None);
     while wait_for(tree, |state| {
         compacted != Some(state.version) || tidies && tidied != compacted && is_idle(state)
@@ -109,7 +109,7 @@ fn compact(tree: &Tree, tidies: bool) -> lsm_tree::Result<()> {
             if !wait_for_room(tree, bytes)? {
                 break;
             }
-            tree.lsm.compact(strategy.clone(), SeqNo::MAX)?;
+            tree.lsm.compact(Arc::new(strategy(tree.table_bytes(), all_bytes)), SeqNo::MAX)?;
             compacted = version;
         } else {
             // Writers that are waiting cannot change the version, so nothing would cause a retry.
@@ -125,6 +125,18 @@ fn compact(tree: &Tree, tidies: bool) -> lsm_tree::Result<()> {
         tree.note_tables();
     }
     Ok(())
+}
+
+/// Returns the strategy for a tree of `all_bytes`. Its levels grow by equal ratios up to that size.
+/// With a fixed ratio, the last two levels can be equally large, which doubles the disk use.
+fn strategy(table_bytes: u64, all_bytes: u64) -> Leveled {
+    let level_1_bytes = table_bytes * u64::from(LEVEL_0_TABLES);
+    let growth = (all_bytes as f64 / level_1_bytes as f64).max(2.0);
+    let ratio = growth.powf(growth.log(LEVEL_RATIO_MAX).ceil().recip());
+    Leveled::default()
+        .with_l0_threshold(LEVEL_0_TABLES)
+        .with_table_target_size(table_bytes)
+        .with_level_ratio_policy(vec![ratio as f32])
 }
 
 /// Leveled compaction may find no step to take although level 0 is keeping the writers waiting.

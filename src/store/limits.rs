@@ -28,7 +28,8 @@ pub const MEMORY_MIB: u64 = 128;
 /// Largest memory budget, in MiB. It keeps sizes in bytes far from overflowing.
 pub const MEMORY_MIB_MAX: u64 = 1 << 20;
 
-/// Size at which the reply to a scan ends, so that one scan does not hold up its shard.
+/// Size at which the reply to a scan or to a group of queries ends, so that it does not hold up
+/// its shard.
 pub(super) const SCAN_REPLY_BYTES: usize = 256 << 10;
 
 /// Number of shards that a scan asks at once, well within a client's window.
@@ -40,14 +41,22 @@ pub(super) const CLEAR_KEYS_AT_ONCE: usize = 1024;
 /// Number of compaction threads. With two, a long compaction does not keep level 0 waiting.
 pub(super) const COMPACTION_THREADS: usize = 2;
 
-/// Number of runs in level 0 at which writers wait for a compaction. A read searches every run.
-pub(super) const LEVEL_0_RUNS_MAX: usize = 12;
+/// Number of tables in level 0 at which it is compacted. More of them at once rewrite level 1 less
+/// often, but a read searches every one.
+pub(super) const LEVEL_0_TABLES: u8 = 10;
+
+/// Number of runs in level 0 at which writers wait for a compaction.
+pub(super) const LEVEL_0_RUNS_MAX: usize = 26;
+
+/// Largest ratio between the sizes of two adjacent levels, at which another level is added.
+pub(super) const LEVEL_RATIO_MAX: f64 = 10.0;
 
 /// Largest target size of a table. Larger tables make each compaction need more room.
 pub(super) const TABLE_BYTES_MAX: u64 = 64 << 20;
 
-/// Estimate of the tables that compactions rewrite at once: a full level 0, and what it overlaps.
-pub(super) const COMPACTION_TABLES: u64 = 24;
+/// Estimate of what compactions rewrite at once, in generations: a full level 0, and what it
+/// overlaps.
+pub(super) const COMPACTION_GENERATIONS: u64 = 28;
 
 /// Room for the list of tables and for partly used blocks, added to each flush and compaction.
 pub(super) const ROOM_MARGIN_BYTES: u64 = 1 << 20;

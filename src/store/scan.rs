@@ -61,7 +61,10 @@ impl Scan {
         // Keys are spread evenly, so twice a shard's share rarely needs a second request.
         let limit = (missing / self.shards.len()).saturating_add(2).saturating_mul(2).min(missing);
         let request = Query::Scan(range, limit.try_into().unwrap_or(u32::MAX)).encode();
-        let reply = self.client.query(shard, request, self.consistency).await?;
+        let reply = self
+            .client
+            .query_grouped(shard, request, self.consistency, codec::QUERY_GROUPING)
+            .await?;
         let (has_more, body) = codec::decode_reply(reply)?;
         let pairs = codec::decode_pairs(&body).map_err(|_| Error::UnknownReply)?;
         let pairs = pairs.iter().map(|(key, value)| (body.slice_ref(key), body.slice_ref(value)));

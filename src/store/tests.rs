@@ -237,6 +237,22 @@ fn a_group_runs_its_commands_in_order_and_is_refused_as_a_whole() {
 }
 
 #[test]
+fn a_group_of_queries_is_answered_until_its_reply_is_full() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut machine, _] = open(dir.path(), ROOMY);
+    write(&mut machine, WriteBatch::new().put("a", vec![7; 200 << 10])).unwrap();
+    commit(&mut machine, 1).unwrap();
+    let lengths = |requests: &[Bytes]| {
+        let mut reply = BytesMut::new();
+        machine.query(&codec::join(requests), &mut reply).unwrap();
+        Vec::from_iter(codec::split(&reply.freeze()).iter().map(Bytes::len))
+    };
+    let gets = [b"b", b"a", b"b", b"a", b"b"].map(|key| Query::Get(key).encode());
+    assert_eq!(lengths(&gets), [1, 1 + (200 << 10), 1, 1 + (200 << 10)]);
+    assert_eq!(lengths(&[gets[0].clone(), codec::join(&gets)]), [0; 0]);
+}
+
+#[test]
 fn the_largest_pairs_fit_the_chunks_of_a_transfer() {
     let dir = tempfile::tempdir().unwrap();
     let [mut from, mut to] = open(dir.path(), ROOMY);

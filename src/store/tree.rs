@@ -24,7 +24,7 @@ use super::error::StorageError;
 use super::files;
 use super::keys::in_tree;
 use super::limits::{
-    COMPACTION_TABLES, LEVEL_0_RUNS_MAX, POLL_INTERVAL, ROOM_MARGIN_BYTES, TABLE_BYTES_MAX,
+    COMPACTION_GENERATIONS, LEVEL_0_RUNS_MAX, POLL_INTERVAL, ROOM_MARGIN_BYTES, TABLE_BYTES_MAX,
 };
 use crate::ShardId;
 use crate::durable::DiskUse;
@@ -263,7 +263,7 @@ impl Tree {
 
     /// Estimates the room that the next compactions need.
     pub fn compaction_bytes(&self, state: &State) -> u64 {
-        state.disk_bytes.min(COMPACTION_TABLES * self.generation_bytes())
+        state.disk_bytes.min(COMPACTION_GENERATIONS * self.generation_bytes())
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
@@ -301,6 +301,7 @@ impl Tree {
         }
     }
 
+    /// Two generations are in memory at once, and the cache has the other half.
     fn generation_bytes(&self) -> u64 {
         self.options.memory_bytes / 4
     }

@@ -89,6 +89,11 @@ fn commands_work_within_their_limits_and_survive_a_restart() {
     assert!(matches!(refused, Err(Error::Refused(Refusal::BatchTooLarge(_)))));
 
     let pairs = fill(&store);
+    // Concurrent reads share requests, and these values need several replies.
+    let gets = Vec::from_iter(pairs.iter().map(|(key, _)| store.get(key)));
+    for (get, (key, value)) in gets.into_iter().zip(&pairs) {
+        assert!(get.wait().unwrap().as_ref() == Some(value), "{key:?}");
+    }
     for limit in [0, 1, 7, 70] {
         let found = store.scan(KeyRange::all().after("key/009"), limit).wait().unwrap();
         assert!(found == pairs[10..10 + limit], "{limit}");

@@ -1,4 +1,4 @@
-//! `lsm-tree` without a log, configured, flushed and compacted as in `coracle::store`.
+//! `lsm-tree` without a log, with the memory, the tables and the threads of `coracle::store`.
 
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -13,7 +13,6 @@ use crate::embedded::{Engine, Reader, count};
 use crate::error::{Error, Result};
 use crate::workload::Key;
 
-// See `src/store/limits.rs` in Coracle for the reasons.
 const WRITE_OVERHEAD_BYTES: usize = 128;
 const LEVEL_0_RUNS_MAX: usize = 12;
 const TABLE_BYTES_MAX: u64 = 64 << 20;
