@@ -1,6 +1,8 @@
-//! A node loses its files, and is rebuilt while the load continues.
+//! A node loses its files or falls behind, and receives the whole state.
 
 use std::fs;
+
+use coracle::store::StoreClient;
 
 use super::cluster::{Cluster, TRANSFER_DONE};
 use super::load::Load;
@@ -41,4 +43,25 @@ fn a_node_that_lost_its_disk_or_its_state_is_rebuilt_under_load() {
     load.wait_for_progress(&mut cluster);
     cluster.start_all();
     load.finish(&mut cluster);
+}
+
+#[test]
+fn a_follower_deletes_its_download_although_no_write_follows() {
+    let mut cluster = Cluster::new(Commands::BuiltIn);
+    cluster.start_all();
+    let (store, value) = (StoreClient::new(cluster.connect()), vec![7; 1 << 20]);
+    let has_transferred = (1..=10).any(|round| {
+        cluster.kill(3);
+        (0..round * 20).for_each(|_| store.put("key", &value).wait().unwrap());
+        cluster.start_all();
+        cluster.logged(3, TRANSFER_DONE) > 0
+    });
+    assert!(has_transferred);
+    cluster.wait("the download to be deleted", |cluster| {
+        let files = fs::read_dir(cluster.data_dir(3).join("core-0")).unwrap().map(Result::unwrap);
+        let mut snapshots =
+            files.filter(|file| file.file_name().as_encoded_bytes().starts_with(b"snap-"));
+        let copy = snapshots.find(|file| file.metadata().is_ok_and(|found| found.len() >= 1 << 20));
+        copy.map_or(Ok(()), |file| Err(format!("{:?} remains", file.file_name())))
+    });
 }
