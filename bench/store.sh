@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs the YCSB workloads on the store and on other engines in turn, each process in its own memory cgroup. Prints a
-# Markdown table of operations per second.
+# Runs the YCSB workloads on the store and on other engines in turn, each process in its own memory cgroup. Prints
+# Markdown tables of the operations per second, and of the store's behaviour under faults.
 # Usage: bench/store.sh [RECORDS] [SECONDS] [ENGINE...]
 # Needs: cargo build --release; the build in bench/peers/engines; jq; db_bench; etcd; ports 27101 to 27106; root
 # DIR chooses the disk, BIN another build, and PEER and DB_BENCH other programs. CGROUP is the parent of the cgroups, and
@@ -8,7 +8,7 @@
 # shellcheck source=bench/common.sh
 source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 records=${1:-15800000} seconds=${2:-10} engines=("${@:3}") # 4 GiB of keys and values
-[ ${#engines[@]} -gt 0 ] || engines=(coracle fjall rocksdb lsm-tree redb coracle-3 etcd-3)
+[ ${#engines[@]} -gt 0 ] || engines=(coracle coracle-tenth fjall rocksdb lsm-tree redb coracle-3 etcd-3)
 peer=${PEER:-bench/peers/engines/target/release/engines-peer}
 db_bench=${DB_BENCH:-db_bench}
 limit_mib=${CGROUP_MIB:-512}
@@ -60,7 +60,8 @@ embedded() { # the engine, then options for its load
 
 rocksdb() {
   local keys=$(((records + 1023) / 1024 * 1024)) rate
-  (limited rocksdb "$db_bench" --db="$dir/data/rocksdb" --benchmarks=filluniquerandom --num="$keys" --key_size=16 \
+  # Its list of keys, 8 bytes each, does not count against the engine.
+  (limit_mib=$((limit_mib + (8 * keys >> 20))) limited rocksdb "$db_bench" --db="$dir/data/rocksdb" --benchmarks=filluniquerandom --num="$keys" --key_size=16 \
     --value_size=256 --compression_type=none --compression_ratio=1 --sync=1 --batch_size=1024 \
     --write_buffer_size=$((32 << 20)) --max_write_buffer_number=2 --cache_size=$((64 << 20)) \
     --cache_index_and_filter_blocks=1 --bloom_bits=10 --max_background_jobs=3) >"$dir/rocksdb.log" 2>&1 ||
@@ -93,6 +94,7 @@ for engine in "${engines[@]}"; do
   mkdir "$dir/data"
   case $engine in
     coracle) coracle 1 a,b,c,d,e,f,restart,restart,restart ;;
+    coracle-tenth) records=$((records / 10 + 1)) coracle 1 restart,restart,restart ;;
     coracle-3) coracle 3 a,b,c,d,e,f,block,restart,restart,restart,rebuild ;;
     fjall | lsm-tree) embedded "$engine" ;;
     redb) embedded redb --load-seconds-max $slow_load_seconds ;;
@@ -104,7 +106,7 @@ for engine in "${engines[@]}"; do
   sync
 done
 
-echo '| engine | records | load | A | B | C | D | E | F | MiB on disk |'
+echo '| engine | records | load | A | B | C | D | E | F | MiB on disk after the load |'
 echo '|---|---|---|---|---|---|---|---|---|---|'
 for engine in "${engines[@]}"; do
   jq -r --arg engine "$engine" '. as $run
@@ -112,4 +114,16 @@ for engine in "${engines[@]}"; do
        (("load", "a", "b", "c", "d", "e", "f") as $name | [$run.workloads[] | select(.name == $name).per_second | round][0]),
        (.disk_bytes | if . then . / 1048576 | round else null end)]
     | "| \(map(. // "" | tostring) | join(" | ")) |"' "$results/$engine.json"
+done
+
+echo
+echo '| store | serves again after a kill, s | rebuilt after, s | elections without a kill | turn p99.9 below, ms | resident MiB | store MiB | log MiB |'
+echo '|---|---|---|---|---|---|---|---|'
+for engine in "${engines[@]}"; do
+  jq -r --arg engine "$engine" 'select(.phases)
+    | def times($name): [.phases[] | select(.name == $name).recovery_seconds * 10 | round / 10] | map(tostring) | join(", ");
+      [.phases[] | select(.recovery_seconds | not).nodes[]] as $steady
+    | [$engine, times("restart"), times("rebuild"), ([$steady[].elections_won] | add), ([$steady[].turn_p999_us] | max / 1000),
+       (("peak_resident_bytes", "store_bytes", "log_bytes") as $key | [.phases[].nodes[][$key]] | max / 1048576 | round)]
+    | "| \(map(tostring) | join(" | ")) |"' "$results/$engine.json"
 done

@@ -8,13 +8,12 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use coracle_engine::ShardId;
-use coracle_engine::core::Consistency;
 use futures_channel::mpsc;
 use futures_util::StreamExt;
 
 use super::env::ClientEnv;
 use super::once::{self, Proposal};
-use super::query_group::{Query, QueryGroups};
+use super::query_group::{Class, Query, QueryGroups};
 use super::router::{Route, Router};
 use super::{Job, Kind, Permit, Request, producer};
 use crate::limits::CLIENT_REQUESTS_PER_SHARD_MAX;
@@ -24,18 +23,7 @@ struct Shard<E: ClientEnv> {
     /// Requests that may run in any order, each with its payload, deadline and permit.
     queue: RefCell<VecDeque<(Request, Bytes, Instant, Permit)>>,
     workers: Cell<usize>,
-    /// One for each kind of consistency, so that stale reads do not wait for a leader.
-    groups: [QueryGroups; 3],
-}
-
-impl<E: ClientEnv> Shard<E> {
-    fn groups(&self, consistency: Consistency) -> &QueryGroups {
-        match consistency {
-            Consistency::Linearizable => &self.groups[0],
-            Consistency::Bounded { .. } => &self.groups[1],
-            Consistency::Stale => &self.groups[2],
-        }
-    }
+    groups: QueryGroups,
 }
 
 /// Runs until all handles of the client and its producers are dropped, and their jobs are finished.
@@ -75,13 +63,14 @@ pub(super) async fn run<E: ClientEnv>(
                     drop(calls.unbounded_send(proposal));
                 }
             }
-            Kind::GroupedQuery(answer, consistency, grouping) => {
+            Kind::GroupedQuery(answer, consistency, timeout, grouping) => {
                 let (request, _permit) = (payload, permit);
                 let query = Query { grouping, request, consistency, deadline, answer, _permit };
-                if shard.groups(consistency).push(query) {
+                let class = Class::new(consistency, timeout);
+                if shard.groups.push(class, query) {
                     let (shard, working) = (shard.clone(), working.clone());
                     router.env().spawn(async move {
-                        shard.groups(consistency).work(&shard.route).await;
+                        shard.groups.work(class, &shard.route).await;
                         drop(working);
                     });
                 }

@@ -3,17 +3,26 @@
 //! This saves most of the work per proposal in the client, the log and the session. It needs a state
 //! machine that understands the joined payload, as the store does.
 
+use std::time::Instant;
+
 use bytes::Bytes;
 use coracle_engine::session::Answer;
 
 use super::{ClientError, Permit, Reply};
-use crate::limits::{CLIENT_GROUP_BYTES_MAX, CLIENT_GROUP_CALLS_MAX};
+use crate::limits::{CLIENT_GROUP_BYTES_MAX, CLIENT_GROUP_CALLS_MAX, CLIENT_GROUP_DEADLINE_SPREAD};
+
+/// Returns true if two calls can share a deadline.
+pub(super) fn are_close(a: Instant, b: Instant) -> bool {
+    a.max(b) - a.min(b) <= CLIENT_GROUP_DEADLINE_SPREAD
+}
 
 /// Allows a proposal to share its entry with its neighbours.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Grouping {
-    /// Makes one payload of several. The reply to it has one byte for each, which is its own reply.
+    /// Makes one payload of several.
     pub join: fn(&[Bytes]) -> Bytes,
+    /// Returns true if the reply to that has one byte for each. Otherwise all get the whole reply.
+    pub has_parts: fn(&[u8]) -> bool,
     /// Whether a full disk accepts the proposal. A group is accepted or refused as a whole.
     pub frees_space: bool,
 }
@@ -68,11 +77,12 @@ impl Group {
         &mut self,
         result: &Result<Answer, ClientError>,
     ) -> Result<Answer, ClientError> {
-        let count = self.len();
+        let (count, has_parts) = (self.len(), self.grouping.has_parts);
         let part = |at: usize| {
             let Answer { reply, is_duplicate } = result.as_ref().map_err(Clone::clone)?;
-            let own =
-                |all: &Bytes| if all.len() == count { all.slice(at..=at) } else { all.clone() };
+            let own = |all: &Bytes| {
+                if all.len() == count && has_parts(all) { all.slice(at..=at) } else { all.clone() }
+            };
             Ok(Answer { reply: reply.as_ref().map(own), is_duplicate: *is_duplicate })
         };
         self.payloads.clear();

@@ -323,7 +323,9 @@ impl Client {
         consistency: Consistency,
         grouping: QueryGrouping,
     ) -> Pending<Bytes, ClientError> {
-        self.submit(shard, request, |answer| Kind::GroupedQuery(answer, consistency, grouping))
+        self.submit(shard, request, |answer| {
+            Kind::GroupedQuery(answer, consistency, self.timeout, grouping)
+        })
     }
 
     /// Returns the layers of the state machine of `shard`, outermost first, or `None` if the
@@ -401,7 +403,7 @@ enum Kind {
     Unordered(Request),
     ProposeOnce(Reply<Answer>, Option<Grouping>),
     #[cfg_attr(not(feature = "store"), expect(dead_code, reason = "only the store makes groups"))]
-    GroupedQuery(Reply<Bytes>, Consistency, QueryGrouping),
+    GroupedQuery(Reply<Bytes>, Consistency, Duration, QueryGrouping),
     /// Starts a producer with this timeout.
     Produce(Outlet, Duration),
 }

@@ -20,14 +20,13 @@ use futures_channel::mpsc;
 use futures_util::StreamExt;
 
 use super::env::ClientEnv;
-use super::group::{Group, Grouping};
+use super::group::{Group, Grouping, are_close};
 use super::pipeline::Pipeline;
 use super::router::{MISMATCH, Route};
 use super::session::{EXPIRED, Session, check_size, in_doubt};
 use super::{ClientError, Permit, Reply};
 use crate::limits::{
-    CLIENT_GROUP_DEADLINE_SPREAD, CLIENT_GROUP_HOLD_FACTOR, CLIENT_ORDERED_BYTES_MAX,
-    CLIENT_UPGRADE_CHECK_INTERVAL,
+    CLIENT_GROUP_HOLD_FACTOR, CLIENT_ORDERED_BYTES_MAX, CLIENT_UPGRADE_CHECK_INTERVAL,
 };
 
 /// A call of [`Client::propose_once`](super::Client::propose_once).
@@ -62,14 +61,12 @@ impl Proposal {
 
     /// Adds `next` to this proposal's group, or else returns it.
     fn absorb(&mut self, next: Self) -> Option<Self> {
-        let spread = next.deadline.checked_duration_since(self.deadline);
+        let is_in_time = are_close(self.deadline, next.deadline);
         match (&mut self.group, next) {
             (
                 Some(group),
                 Self { payload, answer: Some(answer), permit, grouping: Some(how), .. },
-            ) if group.accepts(how, &payload)
-                && spread.is_some_and(|spread| spread <= CLIENT_GROUP_DEADLINE_SPREAD) =>
-            {
+            ) if group.accepts(how, &payload) && is_in_time => {
                 group.add(payload, answer, permit);
                 None
             }

@@ -117,8 +117,11 @@ impl StoreClient {
 
     fn send<T: 'static>(&self, batch: WriteBatch, result: fn(bool) -> T) -> Pending<T> {
         let sent = batch.encode().map_err(Error::from).and_then(|command| {
-            let grouping =
-                Grouping { join: codec::join, frees_space: Commands::frees_space(&command) };
+            let grouping = Grouping {
+                join: codec::join,
+                has_parts: codec::has_parts,
+                frees_space: Commands::frees_space(&command),
+            };
             Ok(self.client.propose_grouped(self.shard_of_command(&command)?, command, grouping))
         });
         Pending::new(async move {

@@ -104,6 +104,11 @@ pub(super) fn commands(payload: &[u8]) -> impl Iterator<Item = Result<&[u8], Ref
     group.is_none().then_some(Ok(payload)).into_iter().chain(group.into_iter().flatten())
 }
 
+/// Returns true unless the reply to a group of commands is a refusal.
+pub(super) fn has_parts(reply: &[u8]) -> bool {
+    matches!(reply, [NO | YES, ..])
+}
+
 /// Returns the replies in the reply to a group of queries. A refusal has none.
 pub(super) fn split(reply: &Bytes) -> Vec<Bytes> {
     let replies = fields(reply.strip_prefix(&[YES]).unwrap_or_default());

@@ -112,10 +112,16 @@ fn compact(tree: &Tree, tidies: bool) -> lsm_tree::Result<()> {
             tree.lsm.compact(Arc::new(strategy(tree.table_bytes(), all_bytes)), SeqNo::MAX)?;
             compacted = version;
         } else {
-            // Writers that are waiting cannot change the version, so nothing would cause a retry.
-            let is_due = match is_stuck(tree) {
-                true => wait_for_room(tree, all_bytes + bytes)?,
-                false => has_many_tombstones(tree) && has_room(tree, all_bytes + bytes)?,
+            let is_due = if is_stuck(tree) {
+                wait_for_room(tree, all_bytes + bytes)?
+            } else if !has_many_tombstones(tree) {
+                false
+            } else if has_room(tree, all_bytes + bytes)? {
+                true
+            } else {
+                // Writers need not wait for this, but it is tried again until there is room.
+                drop(tree.pause(tree.state()));
+                continue;
             };
             if is_due {
                 tree.lsm.major_compact(tree.table_bytes(), SeqNo::MAX)?;

@@ -10,11 +10,11 @@ use super::buffer::Writes;
 use super::codec;
 use super::database::Database;
 use super::error::StorageError;
+use super::frozen::Frozen;
 use super::keys::{KeyRange, Space, from_tree, range_in_tree};
 use super::limits::CLEAR_KEYS_AT_ONCE;
 use super::logic::{Logic, Reader, Transaction};
 use super::shard::Shard;
-use super::tree::Frozen;
 use crate::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 use crate::{Apply, ChunkSink, LogIndex, ShardId};
 
@@ -108,7 +108,8 @@ impl DurableMachine for Machine {
 
     fn view(&mut self) -> Result<Box<dyn StateView>, MachineError> {
         self.flush()?;
-        Ok(Box::new(View { tables: self.shard.database.freeze(), shard: self.shard.clone() }))
+        let data = range_in_tree(self.shard.id, &Space::Data.range(&KeyRange::all()));
+        Ok(Box::new(View { tables: self.shard.database.freeze(&data), shard: self.shard.clone() }))
     }
 
     fn clear(&mut self) -> Result<(), MachineError> {
@@ -160,9 +161,16 @@ impl DurableMachine for Machine {
 
 /// The flushed keys of a shard. A position is the first key of a chunk.
 struct View {
-    tables: Frozen,
+    tables: Arc<Frozen>,
     /// Keeps the directory locked until `tables` has released its files.
     shard: Shard,
+}
+
+impl Drop for View {
+    fn drop(&mut self) {
+        self.tables = Arc::default();
+        self.shard.database.note_tables();
+    }
 }
 
 impl StateView for View {
@@ -173,7 +181,7 @@ impl StateView for View {
     ) -> Result<Option<Vec<u8>>, MachineError> {
         let mut encoded = BytesMut::new();
         let range = Space::Data.range(&KeyRange::all().at_or_after(from));
-        for pair in (self.tables)(range_in_tree(self.shard.id, &range)) {
+        for pair in self.tables.range(&range_in_tree(self.shard.id, &range)) {
             let (key, value) = pair.map_err(|error| self.shard.database.error(error))?;
             let key = Space::strip(from_tree(&key));
             encoded.clear();

@@ -32,6 +32,7 @@ mod commands;
 mod database;
 mod error;
 mod files;
+mod frozen;
 mod keys;
 pub mod limits;
 mod logic;

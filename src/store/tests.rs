@@ -234,6 +234,10 @@ fn a_group_runs_its_commands_in_order_and_is_refused_as_a_whole() {
     assert_eq!(contents(&machine), Model::from([(b"a".into(), b"3".into())]));
     assert!(Commands::frees_space(&codec::join(&[delete.clone(), delete])));
     assert!(!Commands::frees_space(&group));
+    assert!(
+        codec::has_parts(&[1, 0])
+            && !codec::has_parts(&apply(&mut machine, &Bytes::new()).unwrap())
+    );
 }
 
 #[test]
@@ -378,15 +382,21 @@ fn a_full_disk_delays_flushes_and_does_not_prevent_closing() {
 #[test]
 fn an_idle_store_flushes_and_frees_the_space_of_deleted_keys() {
     let dir = tempfile::tempdir().unwrap();
-    let [mut machine, _] = open(dir.path(), ROOMY);
+    let database = Arc::new(Database::open(dir.path(), ROOMY).unwrap());
+    let mut machine = Machine::new(Arc::clone(&database), ShardId(0), Arc::new(Commands));
     let keys = || (0..100_u32).map(u32::to_be_bytes);
     let puts = keys().fold(WriteBatch::new(), |batch, key| batch.put(key, [1; 5000]));
     write(&mut machine, puts).unwrap();
     commit(&mut machine, 1).unwrap();
     machine.flush().unwrap();
     assert!(machine.disk_use().shared_bytes > 500_000);
+    let view = machine.view().unwrap();
     write(&mut machine, keys().fold(WriteBatch::new(), WriteBatch::delete)).unwrap();
     commit(&mut machine, 2).unwrap();
+    // The view keeps the old table, which still counts.
+    until(|| database.state().disk_bytes < 5000);
+    assert!(machine.disk_use().shared_bytes > 500_000);
+    drop(view);
     until(|| machine.durable_index() == LogIndex(2) && machine.disk_use().shared_bytes < 5000);
     until(|| fs::read_dir(dir.path().join("tables")).unwrap().count() == 1);
 }

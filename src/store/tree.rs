@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
 use std::time::Instant;
 use std::{io, mem};
 
@@ -22,17 +22,13 @@ use lsm_tree::{
 use super::buffer::{self, Buffers, Writes};
 use super::error::StorageError;
 use super::files;
+use super::frozen::Frozen;
 use super::keys::in_tree;
 use super::limits::{
     COMPACTION_GENERATIONS, LEVEL_0_RUNS_MAX, POLL_INTERVAL, ROOM_MARGIN_BYTES, TABLE_BYTES_MAX,
 };
 use crate::ShardId;
 use crate::durable::DiskUse;
-
-/// Reads a range from tables that do not change.
-pub(super) type Frozen = Box<dyn Fn(Range<Slice>) -> Pairs + Send + Sync>;
-
-type Pairs = Box<dyn Iterator<Item = lsm_tree::Result<KvPair>>>;
 
 /// The resources of a tree.
 #[derive(Clone, Copy, Debug)]
@@ -73,6 +69,9 @@ pub(super) struct State {
     pub version: u64,
     pub level_0_runs: usize,
     pub disk_bytes: u64,
+    frozen: Vec<Weak<Frozen>>,
+    /// The size of the tables that are on disk only because they are frozen.
+    frozen_bytes: u64,
     /// The number of background threads that wait for disk space.
     pub short_of_room: usize,
     pub is_closing: bool,
@@ -100,6 +99,8 @@ impl Tree {
             version: 0,
             level_0_runs: 0,
             disk_bytes: 0,
+            frozen: Vec::new(),
+            frozen_bytes: 0,
             short_of_room: 0,
             is_closing: false,
         };
@@ -133,14 +134,12 @@ impl Tree {
         pairs.map(|pair| pair.into_inner().map_err(|error| self.error(error)))
     }
 
-    /// Returns a reader of what has been flushed so far. It keeps the current tables on disk.
-    pub fn freeze(&self) -> Frozen {
-        let version = self.lsm.get_version_history_lock().latest_version();
-        Box::new(move |range| {
-            let items =
-                lsm_tree::Tree::create_internal_range(version.clone(), &range, SeqNo::MAX, None);
-            Box::new(items.map(|item| item.map(|item| (item.key.user_key, item.value))))
-        })
+    /// Returns the keys in `range` as of the last flush. Call [`note_tables`](Self::note_tables)
+    /// after dropping the result.
+    pub fn freeze(&self, range: &Range<Slice>) -> Arc<Frozen> {
+        let frozen = Arc::new(Frozen::new(&self.lsm, range));
+        self.state().frozen.push(Arc::downgrade(&frozen));
+        frozen
     }
 
     /// Adds `writes` to the `buffers` of a shard, and returns their generation. Waits while flushes
@@ -193,7 +192,7 @@ impl Tree {
     pub fn disk_use(&self) -> DiskUse {
         let state = self.state();
         let reserve = self.generation_bytes() + self.compaction_bytes(&state) + ROOM_MARGIN_BYTES;
-        DiskUse::shared(state.disk_bytes, reserve)
+        DiskUse::shared(state.disk_bytes + state.frozen_bytes, reserve)
     }
 
     /// Fails if a flush or a compaction has failed.
@@ -247,9 +246,19 @@ impl Tree {
     pub fn note_tables(&self) {
         self.update(|state| {
             // Read first, so that a concurrent change is never taken as seen.
-            state.version = self.lsm.current_version().id();
+            let version = self.lsm.current_version();
+            state.version = version.id();
             state.level_0_runs = self.lsm.l0_run_count();
             state.disk_bytes = self.lsm.disk_space();
+            state.frozen.retain(|frozen| frozen.strong_count() > 0);
+            let mut sizes = HashMap::new();
+            for frozen in state.frozen.iter().filter_map(Weak::upgrade) {
+                sizes.extend(frozen.tables().map(|table| (table.id(), table.metadata.file_size)));
+            }
+            for table in version.iter_tables() {
+                sizes.remove(&table.id());
+            }
+            state.frozen_bytes = sizes.values().sum();
         });
     }
 

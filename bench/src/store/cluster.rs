@@ -44,7 +44,7 @@ struct Node {
 #[derive(Debug, Serialize)]
 pub struct Activity {
     pub elections_won: u64,
-    /// The duration of its cores' turns at the 99.9th percentile.
+    /// An upper bound of its cores' turns at the 99.9th percentile: a power of two.
     pub turn_p999_us: f64,
     /// The highest resident memory since the node's last start.
     pub peak_resident_bytes: u64,
@@ -194,7 +194,7 @@ impl Node {
         let store_bytes = disk_bytes(&self.dir.join("state"));
         Ok(Activity {
             elections_won: now.elections_won - before.elections_won,
-            turn_p999_us: turn_p999.as_secs_f64() * 1e6,
+            turn_p999_us: (turn_p999.as_micros() as u64).next_power_of_two() as f64,
             peak_resident_bytes: now.peak_resident_bytes,
             store_bytes,
             log_bytes: disk_bytes(&self.dir).saturating_sub(store_bytes),

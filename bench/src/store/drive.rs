@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use coracle::store::{KeyRange, Pending, StoreClient};
 use futures_util::TryStreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -92,13 +91,11 @@ impl Driver {
                 self.put(record).await?;
                 self.state.borrow_mut().inserting.remove(&record);
             }
-            Operation::Read(record) => drop(self.read(record).await?),
+            Operation::Read(record) => self.read(record).await?,
             Operation::Update(record) => self.put(record).await?,
             Operation::Modify(record) => {
-                let old = self.read(record).await?;
-                let swap =
-                    |new: &[u8]| self.store.compare_and_set(key(record), Some(&old), Some(new));
-                self.with_value(record, swap).await?;
+                self.read(record).await?;
+                self.put(record).await?;
             }
             Operation::Scan(record, limit) => {
                 let pairs =
@@ -120,19 +117,17 @@ impl Driver {
         state.next_record - 1
     }
 
-    async fn read(&self, record: u64) -> Result<Bytes, StoreError> {
+    async fn read(&self, record: u64) -> Result<(), StoreError> {
         let value = self.store.get(key(record)).await?;
-        value.filter(|value| belongs_to(value, record)).ok_or(StoreError::WrongRecord(record))
+        value
+            .is_some_and(|value| belongs_to(&value, record))
+            .then_some(())
+            .ok_or(StoreError::WrongRecord(record))
     }
 
     fn put(&self, record: u64) -> Pending<()> {
-        self.with_value(record, |value| self.store.put(key(record), value))
-    }
-
-    /// Calls `send` with a new value for `record`.
-    fn with_value<T>(&self, record: u64, send: impl FnOnce(&[u8]) -> T) -> T {
         let State { generator, value, .. } = &mut *self.state.borrow_mut();
         generator.fill(record, value);
-        send(value)
+        self.store.put(key(record), value)
     }
 }

@@ -102,7 +102,8 @@ impl Outcome {
         );
         let heads = ["phase", "operations/s", "p50", "p99", "max", "serves again after"];
         let mut load = Table::new(title, &heads);
-        let heads = ["phase", "elections", "turn p99.9", "resident MiB", "store MiB", "log MiB"];
+        let heads =
+            ["phase", "elections", "turn p99.9 below", "resident MiB", "store MiB", "log MiB"];
         let mut nodes =
             Table::new("elections on all nodes, and the highest figure of any node", &heads);
         for phase in &self.phases {

@@ -42,7 +42,7 @@ pub enum Phase {
     D,
     /// YCSB E: 95 % scans of 1 to 100 records, 5 % inserts
     E,
-    /// YCSB F: 50 % reads, 50 % reads followed by a compare-and-set
+    /// YCSB F: 50 % reads, 50 % reads followed by an update
     F,
     /// Only updates, while one shard's `apply` blocks for 2 seconds
     Block,

@@ -34,7 +34,7 @@ pub enum Workload {
     Latest,
     /// Scans, with 5 % inserts.
     Scans,
-    /// Reads, of which half are followed by a conditional update.
+    /// Reads, of which half are followed by an update.
     Modifies,
 }
 

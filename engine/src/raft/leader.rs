@@ -689,6 +689,10 @@ impl Raft {
     /// Offers the state after the entry at `index` to the responsive followers that wait for an
     /// offer. The log must have the later entries.
     pub(crate) fn offer_export(&mut self, index: LogIndex, term: Term, ready: &mut Ready) {
+        // An offer may append an entry, which would disturb a transfer of leadership.
+        if self.transfer.is_some() && self.log.last_index() == index {
+            return;
+        }
         for slot in 0..self.led_peers().len() {
             let peer = &self.peers[slot];
             if self.is_responsive(peer) && peer.progress.state == (State::Snapshot { offer: None })
@@ -703,8 +707,7 @@ impl Raft {
     /// Makes sure that an entry follows `index`. A follower keeps the copy of an export until it
     /// has a checkpoint at a later index, which would never happen in a shard without writes.
     fn append_after(&mut self, index: LogIndex, ready: &mut Ready) {
-        // After a transfer of leadership, the new leader appends an entry anyway.
-        if self.log.last_index() == index && self.transfer.is_none() {
+        if self.log.last_index() == index {
             let before = self.begin_step();
             self.wake_leader(ready);
             self.append_own(EntryKind::Noop, Bytes::new());

@@ -1,4 +1,4 @@
-//! `lsm-tree` without a log, with the memory, the tables and the threads of `coracle::store`.
+//! `lsm-tree` without a log, configured and compacted as in `coracle::store`.
 
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -13,8 +13,10 @@ use crate::embedded::{Engine, Reader, count};
 use crate::error::{Error, Result};
 use crate::workload::Key;
 
+// See `src/store/limits.rs` in Coracle for the reasons.
 const WRITE_OVERHEAD_BYTES: usize = 128;
-const LEVEL_0_RUNS_MAX: usize = 12;
+const LEVEL_0_TABLES: u8 = 10;
+const LEVEL_0_RUNS_MAX: usize = 26;
 const TABLE_BYTES_MAX: u64 = 64 << 20;
 const IDLE_TIME: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -146,7 +148,15 @@ impl Shared {
     /// although level 0 is full, so one thread `rescues` the writers with a major compaction.
     fn keep_compacting(&self, rescues: bool) -> lsm_tree::Result<()> {
         let table_bytes = self.memtable_bytes.min(TABLE_BYTES_MAX);
-        let strategy = Arc::new(Leveled::default().with_table_target_size(table_bytes));
+        let strategy = || {
+            let level_1_bytes = table_bytes * u64::from(LEVEL_0_TABLES);
+            let growth = (self.tree.disk_space() as f32 / level_1_bytes as f32).max(2.0);
+            let leveled = Leveled::default()
+                .with_l0_threshold(LEVEL_0_TABLES)
+                .with_table_target_size(table_bytes)
+                .with_level_ratio_policy(vec![growth.powf(growth.log10().ceil().recip())]);
+            Arc::new(leveled)
+        };
         let version = || Some(self.tree.current_version().id());
         let mut compacted = None;
         while self
@@ -157,7 +167,7 @@ impl Shared {
                 self.tree.major_compact(table_bytes, SeqNo::MAX)?;
             } else {
                 compacted = version();
-                self.tree.compact(strategy.clone(), SeqNo::MAX)?;
+                self.tree.compact(strategy(), SeqNo::MAX)?;
             }
             self.update(|_| ());
         }
