@@ -58,7 +58,7 @@ fn a_follower_deletes_its_download_although_no_write_follows() {
     });
     assert!(has_transferred);
     cluster.wait("the download to be deleted", |cluster| {
-        let files = fs::read_dir(cluster.data_dir(3).join("core-0")).unwrap().map(Result::unwrap);
+        let files = fs::read_dir(cluster.data_dir(3).join("core-000")).unwrap().map(Result::unwrap);
         let mut snapshots =
             files.filter(|file| file.file_name().as_encoded_bytes().starts_with(b"snap-"));
         let copy = snapshots.find(|file| file.metadata().is_ok_and(|found| found.len() >= 1 << 20));
