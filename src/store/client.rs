@@ -61,12 +61,12 @@ impl StoreClient {
 
     /// Sets `key` to `value`.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Pending<()> {
-        self.send(WriteBatch::new().put(key, value), drop)
+        self.send(WriteBatch::new().put(key, value), |is_applied| is_applied.then_some(()))
     }
 
     /// Removes `key`, if it exists.
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Pending<()> {
-        self.send(WriteBatch::new().delete(key), drop)
+        self.send(WriteBatch::new().delete(key), |is_applied| is_applied.then_some(()))
     }
 
     /// Sets `key` to `new` if its value is `expected`, and returns whether it did. `None` stands
@@ -83,7 +83,7 @@ impl StoreClient {
 
     /// Applies `batch` atomically. Returns false, and changes nothing, if a condition is not met.
     pub fn write(&self, batch: WriteBatch) -> Pending<bool> {
-        self.send(batch, |is_applied| is_applied)
+        self.send(batch, Some)
     }
 
     /// Returns the first `limit` keys in `range` with their values, in ascending order. To
@@ -115,7 +115,8 @@ impl StoreClient {
         Pending::new(Scan { client, consistency, shards, range, limit }.run())
     }
 
-    fn send<T: 'static>(&self, batch: WriteBatch, result: fn(bool) -> T) -> Pending<T> {
+    /// `result` returns `None` for an answer that the built-in commands never give.
+    fn send<T: 'static>(&self, batch: WriteBatch, result: fn(bool) -> Option<T>) -> Pending<T> {
         let sent = batch.encode().map_err(Error::from).and_then(|command| {
             let grouping = Grouping {
                 join: codec::join,
@@ -126,7 +127,8 @@ impl StoreClient {
         });
         Pending::new(async move {
             let reply = sent?.await?.reply.ok_or(Error::UnknownReply)?;
-            Ok(result(codec::decode_reply(reply)?.0))
+            let (is_applied, rest) = codec::decode_reply(reply)?;
+            result(is_applied).filter(|_| rest.is_empty()).ok_or(Error::UnknownReply)
         })
     }
 

@@ -49,8 +49,11 @@ pub enum Refusal {
         "a value has {0} bytes, but the limit is {VALUE_BYTES_MAX}; split it over several keys"
     )]
     ValueTooLong(usize),
-    /// A batch has this many bytes, which is more than [`BATCH_BYTES_MAX`].
-    #[error("a batch has {0} bytes, but the limit is {BATCH_BYTES_MAX}; split it")]
+    /// A batch or a compare-and-set has this many bytes, which is more than [`BATCH_BYTES_MAX`].
+    #[error(
+        "a batch or a compare-and-set has {0} bytes, but the limit is {BATCH_BYTES_MAX}; use fewer \
+         or smaller values"
+    )]
     BatchTooLarge(usize),
     /// The writes of one entry exceed [`TRANSACTION_BYTES_MAX`].
     #[error("one entry writes more than {TRANSACTION_BYTES_MAX} bytes; split it")]
@@ -112,6 +115,9 @@ impl StorageError {
             },
             lsm_tree::Error::InvalidVersion(version) => {
                 Self::failed(path, format_args!("this release cannot read format {version}"))
+            }
+            lsm_tree::Error::ChecksumMismatch { .. } => {
+                Self::damaged(path, "a block has a wrong checksum")
             }
             error => Self::damaged(path, format_args!("{error:?}")),
         }

@@ -168,6 +168,8 @@ fn a_limit_undoes_the_entry_of_a_custom_logic() {
     assert!(append(VALUE_BYTES_MAX).unwrap().starts_with(b"ERR a value has 1048579 bytes"));
     assert_eq!(client.query(SHARDS[0], "", Consistency::Linearizable).wait().unwrap(), "3");
     assert_eq!(append(1).unwrap(), "4");
+    // This logic does not know the built-in commands, so their calls must not succeed.
+    assert_eq!(StoreClient::new(client.clone()).put("a", "").wait(), Err(Error::UnknownReply));
     cluster.stop();
 }
 
