@@ -93,7 +93,7 @@ for engine in "${engines[@]}"; do
   echo "measuring $engine" >&2
   mkdir "$dir/data"
   case $engine in
-    coracle) coracle 1 a,b,c,d,e,f,restart,restart,restart ;;
+    coracle) coracle 1 a,b,c,d,e,f,block,restart,restart,restart ;;
     coracle-tenth) records=$((records / 10 + 1)) coracle 1 restart,restart,restart ;;
     coracle-3) coracle 3 a,b,c,d,e,f,block,restart,restart,restart,rebuild ;;
     fjall | lsm-tree) embedded "$engine" ;;

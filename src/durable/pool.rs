@@ -104,6 +104,7 @@ impl Shared {
 
     fn work(self: &Arc<Self>) {
         affinity::unpin();
+        affinity::run_in_background();
         // On Linux, this affects only the calling thread. If it fails, only latency suffers.
         let _ = setpriority_process(None, self.niceness);
         loop {

@@ -1,4 +1,4 @@
-//! CPU affinity of threads.
+//! Where and when threads run: their CPU affinity and scheduling policy.
 
 #![allow(unsafe_code, reason = "io_uring takes CPU sets in the form that libc uses")]
 
@@ -29,6 +29,13 @@ pub(crate) fn unpin() {
         // unchanged.
         unsafe { libc::sched_setaffinity(0, mem::size_of::<libc::cpu_set_t>(), &cpus) };
     }
+}
+
+/// Keeps the calling thread, and those that it spawns, from preempting a core when they wake up.
+pub(crate) fn run_in_background() {
+    // SAFETY: the parameters are plain integers, and this policy needs them to be zero. If the call
+    // fails, the policy is unchanged.
+    unsafe { libc::sched_setscheduler(0, libc::SCHED_BATCH, &mem::zeroed()) };
 }
 
 /// Returns the CPUs for the calling thread's kernel I/O workers, or `None` to keep the default.
