@@ -218,4 +218,4 @@ pub(crate) const WORKER_IDLE_MAX: Duration = Duration::from_secs(10);
 
 /// Amount by which such a thread raises its nice value, so that a core that shares its CPU runs
 /// first. A larger amount would starve the state machines on a busy host.
-pub(crate) const WORKER_NICENESS: i32 = 10;
+pub(crate) const WORKER_NICENESS: i32 = 5;
