@@ -1,8 +1,8 @@
 //! The writes of a shard that are not on disk yet.
 //!
 //! These buffers take the place of the tree's memtable. Because only one job at a time uses a
-//! shard, each is a plain map that keeps only the newest value of a key, which is several times
-//! cheaper to fill than a skiplist that all shards share.
+//! shard, each is a plain map that keeps only the newest value of a key. That is cheaper to fill
+//! than a skiplist that all shards share.
 
 use std::collections::BTreeMap;
 use std::iter;

@@ -20,7 +20,8 @@ use crate::{Client, Consistency, ShardId};
 /// thread or async runtime, finds the leaders, and retries. Clones share their connections.
 ///
 /// A write is sent when the method is called, and is applied **exactly once**. Writes to one shard
-/// are applied in the order of the calls, and share log entries when many are in flight. Every call can fail with an [`Error`].
+/// are applied in the order of the calls, and share log entries when many are in flight. Every call
+/// can fail with an [`Error`].
 #[derive(Clone, Debug)]
 pub struct StoreClient {
     client: Client,

@@ -166,7 +166,8 @@ enum ShardData {
     /// The shard is intact.
     Intact(RecoveredShard),
     /// The replica may have lost acknowledged data. Everything except its hard state must be
-    /// rebuilt. That is the stored one, because a lost snapshot must not raise the commit index.
+    /// rebuilt. The hard state is the one in the log, so that a lost snapshot cannot raise its
+    /// commit index.
     Damaged { hard_state: HardState, reason: String },
 }
 
