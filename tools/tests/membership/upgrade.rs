@@ -209,9 +209,14 @@ fn a_single_node_cannot_go_back() {
     let _alone = wait::alone();
     let mut nodes = Nodes::prepare(SHARDS);
     for program in [Some(old.clone()), None] {
+        let is_upgrade = program.is_none();
         nodes.run_program(program);
         nodes.start_with(1, &nodes.alone(1));
         nodes.wait_for_a_write(1);
+        if is_upgrade {
+            // A node serves before it has raised its format.
+            nodes.wait_for_floor(1);
+        }
         nodes.kill(1);
     }
     nodes.run_program(Some(old));
