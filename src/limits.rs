@@ -219,3 +219,6 @@ pub(crate) const WORKER_IDLE_MAX: Duration = Duration::from_secs(10);
 /// Amount by which such a thread raises its nice value, so that a core that shares its CPU runs
 /// first. A larger amount would starve the state machines on a busy host.
 pub(crate) const WORKER_NICENESS: i32 = 5;
+
+/// Number of shards in one directory whose records are checked at the same time during a start.
+pub(crate) const RECORD_CHECKS_AT_ONCE: usize = 16;

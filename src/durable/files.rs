@@ -9,10 +9,13 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::{fmt, io, mem};
+use std::thread::{self, ScopedJoinHandle};
+use std::{fmt, io, mem, panic};
 
 use coracle_engine::ShardId;
 use coracle_engine::durable::{DurableMachine, MachineError, MachineFiles};
+
+use crate::limits::RECORD_CHECKS_AT_ONCE;
 
 /// The directory, within a data directory, of the machines' files.
 pub(crate) const STATE_DIR: &str = "state";
@@ -84,11 +87,24 @@ impl Files {
     fn open_and_check(&self, shard: ShardId, dir: &Path) -> Opened {
         let machine = (self.open)(shard, dir)?;
         if self.shared_directory.is_some() && self.has_peers {
-            for shard in (0..self.shards).map(ShardId) {
-                (self.open)(shard, dir)?.records()?;
-            }
+            self.check_records(dir)?;
         }
         Ok(machine)
+    }
+
+    /// Reads the records of all shards, on several threads because each mostly waits for the disk.
+    fn check_records(&self, dir: &Path) -> Result<(), MachineError> {
+        let check = |first| {
+            let mut shards = (first..self.shards).step_by(RECORD_CHECKS_AT_ONCE).map(ShardId);
+            shards.try_for_each(|shard| (self.open)(shard, dir)?.records().map(drop))
+        };
+        thread::scope(|scope| {
+            let start = |first| thread::Builder::new().spawn_scoped(scope, move || check(first));
+            let firsts = (0..self.shards).take(RECORD_CHECKS_AT_ONCE);
+            let threads = firsts.map(start).collect::<io::Result<Vec<_>>>()?;
+            let mut results = threads.into_iter().map(ScopedJoinHandle::join);
+            results.try_for_each(|result| result.unwrap_or_else(|it| panic::resume_unwind(it)))
+        })
     }
 
     /// Opens a directory that other machines may use already.

@@ -6,6 +6,7 @@ use std::panic::{self, AssertUnwindSafe};
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
+use std::time::Instant;
 
 use lsm_tree::compaction::Leveled;
 use lsm_tree::{AbstractTree, SeqNo};
@@ -13,8 +14,8 @@ use lsm_tree::{AbstractTree, SeqNo};
 use super::error::StorageError;
 use super::files;
 use super::limits::{
-    COMPACTION_THREADS, IDLE_TIME, LEVEL_0_RUNS_MAX, LEVEL_0_TABLES, LEVEL_RATIO_MAX,
-    ROOM_MARGIN_BYTES, TOMBSTONES_ONE_IN,
+    COMPACTION_DELAY, COMPACTION_THREADS, IDLE_TIME, LEVEL_0_RUNS_MAX, LEVEL_0_TABLES,
+    LEVEL_RATIO_MAX, ROOM_MARGIN_BYTES, TOMBSTONES_ONE_IN,
 };
 use super::tree::{Options, State, Tree};
 
@@ -38,7 +39,10 @@ impl Database {
 
     pub fn without_threads(path: &Path, options: Options) -> Result<Self, StorageError> {
         let lock = files::lock(path)?;
+        let began = Instant::now();
         let tree = Arc::new(Tree::open(path, options)?);
+        let (bytes, ms) = (tree.state().disk_bytes, began.elapsed().as_millis() as u64);
+        tracing::info!(bytes, ms, "store opened");
         Ok(Self { tree, threads: Vec::new(), _lock: lock })
     }
 
@@ -98,6 +102,8 @@ fn flush(tree: &Tree) -> lsm_tree::Result<()> {
 /// Compacts whenever the tables have changed. One thread also `tidies` the idle tree.
 fn compact(tree: &Tree, tidies: bool) -> lsm_tree::Result<()> {
     let (mut compacted, mut tidied) = (None, None);
+    let opened = Instant::now();
+    wait_for(tree, |_| opened.elapsed() >= COMPACTION_DELAY);
     while wait_for(tree, |state| {
         compacted != Some(state.version) || tidies && tidied != compacted && is_idle(state)
     }) {

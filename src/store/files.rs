@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
+use std::num::NonZeroU64;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread;
@@ -11,9 +12,10 @@ use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::config::PinningPolicy;
 use lsm_tree::file::{CURRENT_VERSION_FILE, TABLES_FOLDER};
 use lsm_tree::{AbstractTree, AnyTree, Cache, Config, SequenceNumberCounter};
+use rustix::fs::Advice;
 
 use super::error::StorageError;
-use super::limits::{POLL_INTERVAL, WAIT_MAX};
+use super::limits::{POLL_INTERVAL, PREFETCH_BYTES_MAX, PREFETCH_ONE_IN, WAIT_MAX};
 
 /// Locks the directory until the result is dropped. After a restart within one process, the
 /// previous tree may still be finishing a compaction.
@@ -42,6 +44,8 @@ pub(super) fn open(
     if !is_table_list_intact(path).map_err(|error| StorageError::of(path, error))? {
         return Err(StorageError::damaged(path, "its list of tables is missing or corrupt"));
     }
+    // Opening the tree reports the errors that matter.
+    let _ = prefetch_tables(path);
     let seqno = SequenceNumberCounter::default();
     // Below level 0, indexes and filters are only cached, so memory does not grow with the data.
     let tree = Config::new(path, seqno.clone(), SequenceNumberCounter::default())
@@ -54,6 +58,22 @@ pub(super) fn open(
         .map_err(|error| StorageError::of(path, error))?;
     seqno.set(tree.get_highest_persisted_seqno().map_or(0, |highest| highest + 1));
     Ok((tree, seqno))
+}
+
+/// Starts to read the ends of the tables, which hold their indexes and filters. `lsm-tree` reads
+/// them one after another, which takes seconds on a busy disk.
+fn prefetch_tables(path: &Path) -> io::Result<()> {
+    let mut budget = PREFETCH_BYTES_MAX;
+    for entry in fs::read_dir(path.join(TABLES_FOLDER))? {
+        let table = File::open(entry?.path())?;
+        let size = table.metadata()?.len();
+        let bytes = size.div_ceil(PREFETCH_ONE_IN).min(budget);
+        if let Some(length) = NonZeroU64::new(bytes) {
+            rustix::fs::fadvise(&table, size - bytes, Some(length), Advice::WillNeed)?;
+        }
+        budget -= bytes;
+    }
+    Ok(())
 }
 
 /// Verifies the checksum of the list of tables, which `lsm-tree` writes but does not check. It

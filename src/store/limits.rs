@@ -48,6 +48,19 @@ pub(super) const LEVEL_0_TABLES: u8 = 10;
 /// Number of runs in level 0 at which writers wait for a compaction.
 pub(super) const LEVEL_0_RUNS_MAX: usize = 26;
 
+/// Further runs that level 0 may take after a start, until its first compaction. The replay of the
+/// log then need not wait for the compaction that a crash has interrupted.
+pub(super) const LEVEL_0_RUNS_AT_START: usize = 6;
+
+/// Time after opening the tree in which compactions leave the disk to the start of the node.
+pub(super) const COMPACTION_DELAY: Duration = Duration::from_secs(2);
+
+/// Part of each table, at its end, that is read ahead at a start.
+pub(super) const PREFETCH_ONE_IN: u64 = 64;
+
+/// Most bytes that are read ahead at a start, so that they stay in a small page cache.
+pub(super) const PREFETCH_BYTES_MAX: u64 = 128 << 20;
+
 /// Largest ratio between the sizes of two adjacent levels, at which another level is added.
 pub(super) const LEVEL_RATIO_MAX: f64 = 10.0;
 

@@ -25,7 +25,8 @@ use super::files;
 use super::frozen::Frozen;
 use super::keys::in_tree;
 use super::limits::{
-    COMPACTION_GENERATIONS, LEVEL_0_RUNS_MAX, POLL_INTERVAL, ROOM_MARGIN_BYTES, TABLE_BYTES_MAX,
+    COMPACTION_GENERATIONS, LEVEL_0_RUNS_AT_START, LEVEL_0_RUNS_MAX, POLL_INTERVAL,
+    ROOM_MARGIN_BYTES, TABLE_BYTES_MAX,
 };
 use crate::ShardId;
 use crate::durable::DiskUse;
@@ -67,7 +68,9 @@ pub(super) struct State {
     pub last_write: Instant,
     /// Changes whenever the set of tables does.
     pub version: u64,
-    pub level_0_runs: usize,
+    level_0_runs: usize,
+    /// The number of runs in level 0 at which writers wait.
+    level_0_runs_max: usize,
     pub disk_bytes: u64,
     frozen: Vec<Weak<Frozen>>,
     /// The size of the tables that are on disk only because they are frozen.
@@ -98,6 +101,7 @@ impl Tree {
             last_write: Instant::now(),
             version: 0,
             level_0_runs: 0,
+            level_0_runs_max: LEVEL_0_RUNS_MAX + LEVEL_0_RUNS_AT_START,
             disk_bytes: 0,
             frozen: Vec::new(),
             frozen_bytes: 0,
@@ -153,7 +157,7 @@ impl Tree {
         let costs = writes.iter().map(|(key, value)| buffer::cost(key, value.as_deref()));
         let bytes: usize = costs.sum();
         let has_room =
-            |state: &State| !self.is_full(state) && state.level_0_runs < LEVEL_0_RUNS_MAX;
+            |state: &State| !self.is_full(state) && state.level_0_runs < state.level_0_runs_max;
         let (_rotation, generation) = loop {
             self.wait_until(has_room)?;
             let rotation = self.rotation.read().unwrap_or_else(PoisonError::into_inner);
@@ -248,7 +252,10 @@ impl Tree {
             // Read first, so that a concurrent change is never taken as seen.
             let version = self.lsm.current_version();
             state.version = version.id();
-            state.level_0_runs = self.lsm.l0_run_count();
+            let runs = self.lsm.l0_run_count();
+            if runs < mem::replace(&mut state.level_0_runs, runs) {
+                state.level_0_runs_max = LEVEL_0_RUNS_MAX;
+            }
             state.disk_bytes = self.lsm.disk_space();
             state.frozen.retain(|frozen| frozen.strong_count() > 0);
             let mut sizes = HashMap::new();
