@@ -54,6 +54,7 @@
 //! | write at the highest rate | [`Batch`] and [`NodeHandle::propose_batch`] |
 //! | keep the log short | [`snapshot`] |
 //! | keep more state than fits in memory | [`durable`] |
+//! | read or follow the committed commands | [`log`] |
 //! | act later or periodically | [`timers`], [`hook`] |
 //! | observe or change the cluster | [`status`], [`membership`], [`admin`] |
 //! | serve your own protocol on the cores | [`service`] |
@@ -68,6 +69,7 @@
     allow(deprecated, reason = "internal items are deprecated for other crates only")
 )]
 
+mod call;
 mod client;
 pub mod durable;
 #[doc(hidden)]
@@ -75,6 +77,7 @@ pub mod durable;
 pub mod health;
 mod io;
 pub mod limits;
+pub mod log;
 // This module is public only because existing programs use paths such as `coracle::node::Node`.
 #[doc(hidden)]
 pub mod node;
@@ -86,6 +89,7 @@ pub mod testing;
 pub mod typed;
 
 pub use bytes;
+pub use call::Call;
 pub use client::{Client, ClientBuilder, Producer};
 pub use coracle_engine::core::{Committed, Consistency, Pending, Position};
 pub use coracle_engine::{

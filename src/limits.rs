@@ -132,6 +132,15 @@ pub const CLIENT_PAUSE_MIN: Duration = Duration::from_millis(2);
 /// Maximum backoff between client retries, which is short compared to an election.
 pub const CLIENT_PAUSE_MAX: Duration = Duration::from_millis(100);
 
+/// Time that a single read of a log waits for its replica to apply a command that is committed.
+pub(crate) const LOG_CATCH_UP_WAIT: Duration = Duration::from_secs(1);
+
+/// Number of such waits after which the read fails. A change of leader ends one early.
+pub(crate) const LOG_CATCH_UP_TRIES: u32 = 10;
+
+/// Size of the parts in which a log for readers goes to the disk before it is synced.
+pub(crate) const LOG_WRITEBACK_BYTES: u64 = 2 << 20;
+
 /// Maximum unread bytes in one direction of a [`MemoryCluster`](crate::testing::MemoryCluster)'s
 /// connection before the sender waits.
 pub(crate) const MEMORY_STREAM_BYTES_MAX: usize = 1 << 20;

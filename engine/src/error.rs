@@ -347,6 +347,13 @@ impl ProposeError {
         "out of memory: a replica of the shard has reached its memory limit; delete data or raise the limit",
     );
 
+    /// The shard's log has reached the size at which its retention refuses proposals. The proposal is
+    /// not in the log. This is a kind of [`Overloaded`](Self::Overloaded), and can be used as a
+    /// pattern.
+    pub const LOG_FULL: Self = Self::Overloaded(
+        "the log of this shard has reached its retention limit; trim it or raise the limit",
+    );
+
     /// Returns true if a retry, later or on another node, may succeed and cannot apply the proposal
     /// twice.
     #[must_use]

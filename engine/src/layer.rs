@@ -23,10 +23,12 @@ pub enum Layer {
     Register = 6,
     /// Not a wrapper, but a mark that the innermost state machine keeps its state on disk.
     Durable = 7,
+    /// Not a wrapper, but a mark that the shard keeps its commands for readers.
+    Log = 8,
 }
 
 impl Layer {
-    pub(crate) const ALL: [Self; 7] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::Sessions,
         Self::SessionsOverOldLog,
         Self::Timers,
@@ -34,6 +36,7 @@ impl Layer {
         Self::LongEntries,
         Self::Register,
         Self::Durable,
+        Self::Log,
     ];
 
     /// Returns true for `Sessions` and `SessionsOverOldLog`.
@@ -78,6 +81,7 @@ impl Layer {
             Self::LongEntries => "long-entries",
             Self::Register => "register",
             Self::Durable => "durable",
+            Self::Log => "log",
         }
     }
 }

@@ -14,6 +14,7 @@ pub mod core;
 pub mod durable;
 pub mod env;
 mod error;
+mod fifo_lock;
 pub mod hook;
 pub mod identity;
 mod layer;

@@ -308,6 +308,7 @@ impl Replica {
     /// progress.
     pub(crate) fn begin_restore(&mut self) -> Option<Machine> {
         self.redirect_queued_queries();
+        self.interrupt_readers();
         let again = std::mem::take(&mut self.refuses);
         (!std::mem::replace(&mut self.restoring, true) || again).then(|| self.machine.clone())
     }
@@ -552,6 +553,7 @@ mod bounded;
 mod bounded_reads;
 pub(crate) mod durable;
 mod halt;
+mod history;
 pub(crate) mod hook;
 mod lag;
 mod proposals;

@@ -15,7 +15,7 @@ use super::env::ClientEnv;
 use super::once::{self, Proposal};
 use super::query_group::{Class, Query, QueryGroups};
 use super::router::{Route, Router};
-use super::{Job, Kind, Permit, Request, producer};
+use super::{Job, Kind, Permit, Request, log, producer};
 use crate::limits::CLIENT_REQUESTS_PER_SHARD_MAX;
 
 struct Shard<E: ClientEnv> {
@@ -24,6 +24,7 @@ struct Shard<E: ClientEnv> {
     queue: RefCell<VecDeque<(Request, Bytes, Instant, Permit)>>,
     workers: Cell<usize>,
     groups: QueryGroups,
+    has_log: Cell<bool>,
 }
 
 /// Runs until all handles of the client and its producers are dropped, and their jobs are finished.
@@ -38,8 +39,8 @@ pub(super) async fn run<E: ClientEnv>(
     while let Some(Job { shard: id, payload, deadline, kind, permit }) = jobs.next().await {
         let shard = shards.entry(id).or_insert_with(|| {
             let route = Route::new(router.clone(), id);
-            let (queue, workers, groups) = Default::default();
-            Rc::new(Shard { route, queue, workers, groups })
+            let (queue, workers, groups, has_log) = Default::default();
+            Rc::new(Shard { route, queue, workers, groups, has_log })
         });
         match kind {
             Kind::Unordered(request) => {
@@ -74,6 +75,13 @@ pub(super) async fn run<E: ClientEnv>(
                         drop(working);
                     });
                 }
+            }
+            Kind::Log(request, answer) => {
+                let (shard, working) = (shard.clone(), working.clone());
+                router.env().spawn(async move {
+                    log::serve(&shard.route, &shard.has_log, *request, answer).await;
+                    drop((working, permit));
+                });
             }
             Kind::Produce(outlet, timeout) => {
                 let (shard, working) = (shard.clone(), working.clone());

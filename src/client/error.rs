@@ -77,13 +77,29 @@ pub enum ClientError {
          `propose` and `propose_once` until then"
     )]
     UpgradeUnfinished,
+    /// The shard's log has reached the size at which its [retention](crate::log::Retention) refuses
+    /// proposals.
+    #[error("the log of the shard has reached its retention limit; trim it or raise the limit")]
+    LogFull,
+    /// The shard keeps no [log](crate::log) for readers.
+    #[error(
+        "shard {0} keeps no log for readers: its nodes must run `coracle::log::Log` from their first start"
+    )]
+    NoLog(ShardId),
 }
 
 impl ClientError {
     /// Returns true if a retry may succeed and cannot apply a proposal twice.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
-        matches!(self, Self::Unavailable(_) | Self::Overloaded | Self::NoSpace | Self::OutOfMemory)
+        matches!(
+            self,
+            Self::Unavailable(_)
+                | Self::Overloaded
+                | Self::NoSpace
+                | Self::OutOfMemory
+                | Self::LogFull
+        )
     }
 
     /// Returns true if the proposal may have been applied, or may still be.

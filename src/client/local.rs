@@ -13,7 +13,7 @@ use super::{Client, ClientError, Kind, Producer, THREAD_ENDED, run};
 /// A [`Client`] that uses `E` for its tasks, clock and network.
 pub struct LocalClient<E> {
     env: E,
-    client: Client,
+    pub(crate) client: Client,
 }
 
 #[allow(clippy::missing_errors_doc)] // as the methods of `Client`

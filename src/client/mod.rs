@@ -12,6 +12,7 @@ mod error;
 mod group;
 #[cfg(feature = "internals")]
 mod local;
+mod log;
 mod once;
 mod pipeline;
 mod producer;
@@ -37,6 +38,7 @@ pub use self::error::ClientError;
 pub(crate) use self::group::Grouping;
 #[cfg(feature = "internals")]
 pub use self::local::LocalClient;
+pub(crate) use self::log::LogRequest;
 use self::producer::Outlet;
 pub use self::producer::{Producer, ProducerError};
 pub(crate) use self::query_group::QueryGrouping;
@@ -337,6 +339,17 @@ impl Client {
         self.submit(shard, Bytes::new(), |answer| Kind::Unordered(Request::Layers(answer)))
     }
 
+    /// Sends a request to the log of `shard`, and resolves to the encoded reply.
+    pub(crate) fn call_log(
+        &self,
+        shard: ShardId,
+        request: LogRequest,
+    ) -> Pending<Bytes, ClientError> {
+        self.submit(shard, Bytes::new(), |answer| {
+            Kind::Log(Box::new((request, self.timeout)), answer)
+        })
+    }
+
     fn submit<T>(
         &self,
         shard: ShardId,
@@ -406,6 +419,8 @@ enum Kind {
     GroupedQuery(Reply<Bytes>, Consistency, Duration, QueryGrouping),
     /// Starts a producer with this timeout.
     Produce(Outlet, Duration),
+    /// A request with its timeout, which does not count the time that a read waits for commands.
+    Log(Box<(LogRequest, Duration)>, Reply<Bytes>),
 }
 
 impl Kind {

@@ -294,7 +294,9 @@ impl<E: ClientEnv> Once<'_, E> {
             Ok(None) => return,
             Err(ClientError::OutcomeUnknown(_)) => return proposal.is_in_doubt = true,
             // This attempt was rejected, but the earlier one may still be applied.
-            Err(ClientError::NoSpace | ClientError::OutOfMemory) if proposal.is_in_doubt => {
+            Err(ClientError::NoSpace | ClientError::OutOfMemory | ClientError::LogFull)
+                if proposal.is_in_doubt =>
+            {
                 return self.pipeline.halt();
             }
             Err(error) => Err(error),

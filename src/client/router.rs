@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_engine::core::{Committed, Consistency};
+use coracle_engine::durable::history::Read;
 use coracle_engine::identity::{self, ClusterIdentity, ClusterUuid, Comparison};
 use coracle_engine::members::MemberTable;
 use coracle_engine::wire::client::{
@@ -258,6 +259,33 @@ impl<E: ClientEnv> Route<E> {
         }
     }
 
+    /// Reads the shard's log. The time that a node holds the request does not count towards the
+    /// deadline.
+    pub(super) async fn read_log(
+        &self,
+        read: Read,
+        mut deadline: Instant,
+    ) -> Result<Bytes, ClientError> {
+        let target = if read.prefers_leader { &self.leader } else { &self.replica };
+        let (request, mut backoff) =
+            (AnyRequest::ReadLog(self.shard, read.encode()), Backoff::default());
+        loop {
+            let node = target.node.get();
+            let connection = before(self.env(), deadline, self.connection(target, node)).await;
+            let sent = self.env().instant();
+            let response = match connection.ok_or_else(|| self.unavailable())? {
+                Ok(connection) => connection.call(&request, deadline + read.wait).await,
+                Err(text) => failed(Cause::Elsewhere, &text),
+            };
+            deadline += (self.env().instant() - sent).min(read.wait);
+            match self.review(target, node, response, false)? {
+                Some(AnyResponse::Basic(Response::Answer(reply))) => return Ok(reply),
+                Some(_) => return Err(ClientError::Unavailable(MISMATCH.into())),
+                None => backoff.pause(self.env(), deadline).await,
+            }
+        }
+    }
+
     /// Proposes a batch, retrying only if no part of it can be in the log.
     pub(super) async fn propose_batch(
         &self,
@@ -396,6 +424,7 @@ impl<E: ClientEnv> Route<E> {
             return Ok(Some(response));
         };
         let is_out_of_memory = text == coracle_engine::wire::client::OUT_OF_MEMORY_TEXT;
+        let is_log_full = text == coracle_engine::wire::client::LOG_FULL_TEXT;
         let text = format!("node {node}: {text}");
         self.failure.replace(Some(text.clone()));
         // Many requests can fail at the same node together, and only the first of them should move
@@ -405,6 +434,7 @@ impl<E: ClientEnv> Route<E> {
         }
         match cause {
             Cause::NoSpace if is_out_of_memory => Err(ClientError::OutOfMemory),
+            Cause::NoSpace if is_log_full => Err(ClientError::LogFull),
             Cause::NoSpace => Err(ClientError::NoSpace),
             Cause::ReplyTooLarge => Err(ClientError::ReplyTooLarge),
             Cause::OutcomeUnknown if is_proposal => Err(ClientError::OutcomeUnknown(text.into())),

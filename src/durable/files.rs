@@ -3,6 +3,7 @@
 //! | in `DATA_DIR/state/` | meaning |
 //! |---|---|
 //! | `NAME/` | the files of one shard, or of all shards if they share a directory |
+//! | `log-N/` | the commands that shard N keeps for readers (`log_files.rs`) |
 //! | `NAME.rebuild` | damage was found, and the next start sets the directory aside |
 //! | `NAME.damaged/` | the files that were last set aside; they are never read |
 
@@ -207,17 +208,17 @@ fn set_aside(dir: &Path, cause: &dyn fmt::Display) -> Result<(), MachineError> {
 }
 
 /// Creates `dir` unless it exists, and makes its name durable.
-fn create(dir: &Path) -> io::Result<()> {
+pub(super) fn create(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     sync_name(dir)
 }
 
 /// Syncs the directory that contains `path`.
-fn sync_name(path: &Path) -> io::Result<()> {
+pub(super) fn sync_name(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
 }
 
-fn cannot(what: &str, path: &Path) -> impl FnOnce(io::Error) -> MachineError {
+pub(super) fn cannot(what: &str, path: &Path) -> impl FnOnce(io::Error) -> MachineError {
     move |error| MachineError::failed(format!("cannot {what} {}: {error}", path.display()))
 }
 

@@ -6,6 +6,8 @@
 //! files do not have. The [guide](crate::guide#state-on-disk) has an example.
 
 mod files;
+mod in_memory;
+mod log_files;
 mod pool;
 
 use std::fmt;
@@ -13,13 +15,16 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use coracle_engine::ShardId;
-use coracle_engine::durable::DurableShards;
+use coracle_engine::durable::history::Retention;
 pub use coracle_engine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
+use coracle_engine::durable::{DurableShards, KeptLog};
 use coracle_engine::layers::Layer;
+use coracle_engine::{ShardId, StateMachine};
 
 use self::files::{Files, Open};
 pub(crate) use self::files::{STATE_DIR, copy_state};
+use self::in_memory::InMemory;
+use self::log_files::LogFiles;
 pub(crate) use self::pool::Pool;
 use self::pool::Queue;
 
@@ -34,6 +39,8 @@ pub struct Durable {
     layers: Vec<Layer>,
     frees_space: fn(&[u8]) -> bool,
     shared_directory: Option<&'static str>,
+    /// Set if the shards keep their commands for readers.
+    retention: Option<Retention>,
 }
 
 impl Durable {
@@ -54,7 +61,25 @@ impl Durable {
             layers: Vec::new(),
             frees_space: |_| false,
             shared_directory: None,
+            retention: None,
         }
+    }
+
+    /// Describes ordinary state machines, which `make` creates empty. Use it to give them a
+    /// [log](crate::log::Log::around) for readers.
+    ///
+    /// They run beside the cores like any durable machine, and must have snapshots. A checkpoint
+    /// writes a snapshot, and the shard applies nothing meanwhile. A transfer to a follower holds a
+    /// second copy of the state in memory. Their [hooks](crate::hook) are not supported, and their
+    /// memory does not count towards a [limit](crate::MemoryLimit).
+    pub fn in_memory<M: StateMachine + Send>(
+        make: impl Fn(ShardId) -> M + Send + Sync + 'static,
+    ) -> Self {
+        let make = Arc::new(make);
+        Self::new(move |shard, dir| {
+            let make = make.clone();
+            InMemory::open(Arc::new(move || make(shard)), dir)
+        })
     }
 
     /// Adds [sessions](crate::sessions), which apply a request exactly once. They are stored with
@@ -81,8 +106,12 @@ impl Durable {
         self
     }
 
+    /// Makes the shards keep their commands for readers.
+    pub(crate) fn with_log(self, retention: Retention) -> Self {
+        Self { retention: Some(retention), ..self }
+    }
+
     /// Replaces the layers, outermost first.
-    #[cfg(feature = "store")]
     pub(crate) fn with_layers(mut self, layers: Vec<Layer>) -> Self {
         self.layers = layers;
         self
@@ -100,7 +129,12 @@ impl Durable {
     pub(crate) fn host(&self, data_dir: &Path, shards: u32, has_peers: bool, pool: &Pool) -> Host {
         let files =
             Files::new(self.open.clone(), data_dir, self.shared_directory, shards, has_peers);
+        let root = data_dir.join(STATE_DIR);
+        let open_log = move |shard: ShardId| {
+            Ok(Arc::new(LogFiles::open(root.join(format!("log-{}", shard.0)))?) as _)
+        };
         Host {
+            log: self.retention.map(|retention| KeptLog::new(open_log, retention)),
             files: Arc::new(files),
             queue: pool.queue(),
             layers: self.layers.clone(),
@@ -117,6 +151,7 @@ impl fmt::Debug for Durable {
 
 /// The files and threads of one node's machines, in a form that can be sent to its cores.
 pub(crate) struct Host {
+    log: Option<KeptLog>,
     files: Arc<Files>,
     queue: Queue,
     layers: Vec<Layer>,
@@ -129,6 +164,7 @@ impl Host {
         let mut shards = DurableShards::new(self.files.clone(), Rc::new(self.queue.clone()));
         shards.layers.clone_from(&self.layers);
         shards.frees_space = self.frees_space;
+        shards.log.clone_from(&self.log);
         shards
     }
 }

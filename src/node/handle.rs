@@ -12,6 +12,7 @@ use coracle_engine::core::{
     MemberStatus, MembershipQueue, Pending, Position, RemoteCore, Setting, SettingError,
     ShardStatus,
 };
+use coracle_engine::durable::history::Read;
 use coracle_engine::identity::ClusterUuid;
 use coracle_engine::layers::{Layer, LayerMap};
 use coracle_engine::limits::SUBSCRIBERS_MAX;
@@ -193,6 +194,14 @@ impl NodeHandle {
     ) -> Pending<Bytes, QueryError> {
         match self.core_of(shard) {
             Some(core) => core.query(shard, request.into(), consistency),
+            None => Pending::ready(Err(QueryError::UnknownShard(shard))),
+        }
+    }
+
+    /// Reads the log that this node's replica of `shard` keeps, and resolves to the encoded reply.
+    pub(crate) fn read_history(&self, shard: ShardId, read: Read) -> Pending<Bytes, QueryError> {
+        match self.core_of(shard) {
+            Some(core) => core.read_history(shard, read),
             None => Pending::ready(Err(QueryError::UnknownShard(shard))),
         }
     }

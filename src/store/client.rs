@@ -1,11 +1,6 @@
 //! [`StoreClient`], which sends the built-in commands.
 
-use std::fmt;
-use std::pin::Pin;
-use std::task::{Context, Poll};
-
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 
 use super::batch::WriteBatch;
 use super::codec::{self, Query};
@@ -13,6 +8,7 @@ use super::commands::Commands;
 use super::error::{Error, Refusal};
 use super::keys::KeyRange;
 use super::scan::Scan;
+use crate::call::Call;
 use crate::client::Grouping;
 use crate::{Client, Consistency, ShardId};
 
@@ -146,35 +142,5 @@ impl StoreClient {
     }
 }
 
-/// The result of a [`StoreClient`]'s call. Await it on any runtime, or call [`wait`](Self::wait).
-/// Dropping it does not cancel a write.
-#[must_use = "the call may fail"]
-pub struct Pending<T>(BoxFuture<'static, Result<T, Error>>);
-
-impl<T> Pending<T> {
-    fn new(future: impl Future<Output = Result<T, Error>> + Send + 'static) -> Self {
-        Self(Box::pin(future))
-    }
-
-    /// Blocks the thread until the result is there. Do not call it from async code.
-    ///
-    /// # Errors
-    /// The call failed.
-    pub fn wait(self) -> Result<T, Error> {
-        futures_executor::block_on(self)
-    }
-}
-
-impl<T> Future for Pending<T> {
-    type Output = Result<T, Error>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        self.0.as_mut().poll(context)
-    }
-}
-
-impl<T> fmt::Debug for Pending<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pending").finish_non_exhaustive()
-    }
-}
+/// The result of a [`StoreClient`]'s call.
+pub type Pending<T> = Call<T, Error>;

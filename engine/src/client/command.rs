@@ -12,6 +12,7 @@ use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
 use crate::client::status::{CoreStatus, DrainReport, ShardStatus};
 use crate::client::trace::Trace;
+use crate::durable::history::Read;
 use crate::limits::{CONFIGURATION_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use crate::raft::membership::{NodeSet, Reconfiguration};
 use crate::snapshot::SnapshotId;
@@ -119,6 +120,8 @@ pub(crate) enum Command {
         consistency: Consistency,
         answer: oneshot::Sender<Result<Bytes, QueryError>>,
     },
+    /// Reads the shard's history.
+    ReadHistory { shard: ShardId, read: Read, answer: oneshot::Sender<Result<Bytes, QueryError>> },
     /// Returns the shard's status as seen by its leader.
     Status { shard: ShardId, answer: oneshot::Sender<Result<ShardStatus, QueryError>> },
     /// Changes the shard's membership.
@@ -181,7 +184,9 @@ impl Command {
                 let _ = answer.send(Err(refused.into()));
             }
             Self::ProposeBatch { answer, .. } => drop(answer.send(Err(refused.into()))),
-            Self::Query { answer, .. } => drop(answer.send(Err(refused.into()))),
+            Self::Query { answer, .. } | Self::ReadHistory { answer, .. } => {
+                drop(answer.send(Err(refused.into())))
+            }
             Self::Status { answer, .. } => drop(answer.send(Err(refused.into()))),
             Self::Reconfigure { answer, .. } => drop(answer.send(Err(refused.into()))),
             Self::Snapshot { answer, .. } => drop(answer.send(Err(refused.into()))),

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_channel::oneshot;
 use futures_util::future::LocalBoxFuture;
 
 use crate::answer::{Answer, ReplyPool, Sender};
@@ -16,6 +17,8 @@ use crate::client::local_reads::LocalReads;
 use crate::client::metrics::Histogram;
 use crate::client::status::CoreCounters;
 use crate::client::trace::Tracer;
+use crate::durable::history::Read;
+use crate::durable::{HistorySource, Lanes};
 use crate::limits::{Limits, QUEUE_KEPT};
 use crate::on_demand::give_back;
 use crate::signal::Signal;
@@ -38,6 +41,12 @@ pub(crate) enum Request {
         consistency: Consistency,
         answer: Sender<Result<Bytes, QueryError>>,
     },
+    /// Asks for a shard's history, for the read of a remote client.
+    History {
+        shard: ShardId,
+        read: Read,
+        answer: oneshot::Sender<Result<HistorySource, QueryError>>,
+    },
 }
 
 impl Request {
@@ -47,6 +56,7 @@ impl Request {
             Self::Propose { payload, .. }
             | Self::ReadInOrder { payload, .. }
             | Self::Query { payload, .. } => payload.len(),
+            Self::History { .. } => 0,
         }
     }
 
@@ -59,6 +69,7 @@ impl Request {
             Self::Query { answer, .. } => {
                 let _ = Answer::Pooled(answer).send(Err(QueryError::ShuttingDown));
             }
+            Self::History { answer, .. } => drop(answer.send(Err(QueryError::ShuttingDown))),
         }
     }
 }
@@ -86,6 +97,8 @@ pub(crate) struct CommandQueue {
     pub(crate) proposed: ReplyPool<Result<Committed, ProposeError>>,
     pub(crate) asked: ReplyPool<Result<Bytes, QueryError>>,
     pub(crate) local_reads: LocalReads,
+    /// Shared by the readers of histories in this process.
+    pub(crate) history_lanes: Rc<Lanes>,
     /// Set when a request is queued.
     arrived: Rc<Signal>,
     pub(crate) cluster: Rc<Cluster>,
@@ -112,6 +125,7 @@ impl CommandQueue {
             proposed: ReplyPool::default(),
             asked: ReplyPool::default(),
             local_reads: LocalReads::default(),
+            history_lanes: Rc::default(),
             arrived,
             cluster,
             request_latency: RefCell::default(),

@@ -11,6 +11,8 @@ use crate::answer::Sender;
 use crate::client::command::{Command, Committed, Consistency, Position, Refused, check_size};
 use crate::client::command_queue::{CommandQueue, Request};
 use crate::client::status::{CoreCounters, ShardStatus};
+use crate::durable::HistorySource;
+use crate::durable::history::Read;
 use crate::limits::Limits;
 use crate::pending::{CorePending, Pending};
 use crate::raft::membership::Reconfiguration;
@@ -161,6 +163,15 @@ impl CoreHandle {
         match self.0.submit(Request::Query { shard, payload, consistency, answer }) {
             Ok(()) => CorePending::waiting(outcome, shard, |_| QueryError::ShuttingDown),
             Err(refused) => CorePending::ready(Err(refused.into())),
+        }
+    }
+
+    /// Returns the history of `shard`, unless a remote client should send `read` elsewhere.
+    pub(crate) fn history(&self, shard: ShardId, read: Read) -> Pending<HistorySource, QueryError> {
+        let (answer, pending) = Pending::channel(QueryError::ShuttingDown);
+        match self.0.submit(Request::History { shard, read, answer }) {
+            Ok(()) => pending,
+            Err(refused) => Pending::ready(Err(refused.into())),
         }
     }
 

@@ -22,6 +22,7 @@ use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
 use crate::client::status::{CoreStatus, DrainReport, ShardStatus};
 use crate::client::trace::Trace;
+use crate::durable::history::Read;
 use crate::limits::{MAILBOX_COMMANDS_MAX, REQUEST_BYTES_PER_CORE_MAX};
 use crate::origin::Origin;
 use crate::pending::Pending;
@@ -224,6 +225,13 @@ impl RemoteCore {
     ) -> Pending<Bytes, QueryError> {
         let query = |answer| Command::Query { shard, payload, consistency, answer };
         self.call(QueryError::ShuttingDown, query)
+    }
+
+    /// Reads the [history](crate::durable::history) of this core's replica of `shard`. Resolves to an
+    /// encoded [`Reply`](crate::durable::history::Reply).
+    pub fn read_history(&self, shard: ShardId, read: Read) -> Pending<Bytes, QueryError> {
+        let read = Read::new(read.from, read.max_bytes, read.wait);
+        self.call(QueryError::ShuttingDown, |answer| Command::ReadHistory { shard, read, answer })
     }
 
     /// Like [`CoreHandle::shard_status`](crate::core::CoreHandle::shard_status).

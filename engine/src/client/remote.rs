@@ -20,6 +20,9 @@ use futures_util::{FutureExt, StreamExt};
 
 use crate::client::command::{Committed, Consistency};
 use crate::client::handle::CoreHandle;
+use crate::durable::history::Read;
+use crate::durable::history::limits::READS_PER_CONNECTION_MAX;
+use crate::durable::{HistorySource, Lanes};
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::layers::LayerMap;
 use crate::limits::{
@@ -101,7 +104,7 @@ impl ClientService {
                 && !window.is_full()
                 && let Some((id, request)) = requests.pop_front()
             {
-                self.submit(id, request, &mut window, &mut out);
+                self.submit(env, id, request, &mut window, &mut out);
             }
             if !out.is_empty() {
                 send(env, writer, &mut out).await?;
@@ -117,7 +120,14 @@ impl ClientService {
         }
     }
 
-    fn submit(&self, id: u64, request: AnyRequest, window: &mut Window, out: &mut BytesMut) {
+    fn submit(
+        &self,
+        env: &impl Env,
+        id: u64,
+        request: AnyRequest,
+        window: &mut Window,
+        out: &mut BytesMut,
+    ) {
         let request = match request {
             AnyRequest::Basic(request) => request,
             AnyRequest::IsUpgraded => {
@@ -130,6 +140,19 @@ impl ClientService {
                         .encode(id, out);
                 };
                 return window.health_reports = Some((id, reporter.0(relay)));
+            }
+            AnyRequest::ReadLog(shard, read) => {
+                let refusal = match Read::decode(&read) {
+                    None => failed(Cause::Overloaded, Some(window.node), &"the read is malformed"),
+                    // Waiting for room would hold up the other requests for as long as reads wait.
+                    Some(_) if window.reads.len() >= READS_PER_CONNECTION_MAX => {
+                        failed(Cause::Overloaded, None, &"this connection has too many readers")
+                    }
+                    Some(read) => {
+                        return window.read(env, id, self.core.history(shard, read), read);
+                    }
+                };
+                return refusal.encode(id, out);
             }
             AnyRequest::Batch(shard, batch) => {
                 let (bytes, replies) = (batch.commands().packed_bytes(), batch.replies());
@@ -237,6 +260,8 @@ struct Window {
     node: NodeId,
     proposals: FuturesUnordered<Call<Committed, ProposeError>>,
     queries: FuturesUnordered<Call<Bytes, QueryError>>,
+    reads: FuturesUnordered<LocalBoxFuture<'static, (u64, Result<Bytes, QueryError>)>>,
+    lanes: Rc<Lanes>,
     batches: FuturesUnordered<BatchCall>,
     batch_bytes: usize,
     /// Number of batches that request all replies.
@@ -246,9 +271,33 @@ struct Window {
 
 impl Window {
     fn new(node: NodeId) -> Self {
-        let (proposals, queries, batches) = Default::default();
+        let (proposals, queries, reads, lanes, batches) = Default::default();
         let (batch_bytes, answered_batches, health_reports) = (0, 0, None);
-        Self { node, proposals, queries, batches, batch_bytes, answered_batches, health_reports }
+        Self {
+            node,
+            proposals,
+            queries,
+            reads,
+            lanes,
+            batches,
+            batch_bytes,
+            answered_batches,
+            health_reports,
+        }
+    }
+
+    fn read(
+        &self,
+        env: &impl Env,
+        id: u64,
+        source: Pending<HistorySource, QueryError>,
+        read: Read,
+    ) {
+        let (env, lanes) = (env.clone(), self.lanes.clone());
+        let reply = async move {
+            source.await?.read(&read, async { env.sleep(read.wait).await }, &lanes).await
+        };
+        self.reads.push(reply.map(move |reply| (id, reply)).boxed_local());
     }
 
     fn is_full(&self) -> bool {
@@ -281,7 +330,12 @@ impl Window {
                 let response = reports.map_or_else(busy, Response::Answer);
                 return Poll::Ready((id, AnyResponse::Basic(response)));
             }
-            match ready!(self.queries.poll_next_unpin(cx)) {
+            let answered = match self.queries.poll_next_unpin(cx) {
+                Poll::Ready(Some(answered)) => Some(answered),
+                _ if self.reads.is_empty() => None,
+                _ => ready!(self.reads.poll_next_unpin(cx)),
+            };
+            match answered {
                 Some((id, outcome)) => {
                     Poll::Ready((id, AnyResponse::Basic(of_query(outcome, self.node))))
                 }
@@ -357,6 +411,9 @@ fn of_proposal(outcome: Result<Committed, ProposeError>, node: NodeId) -> Respon
         }
         Err(ProposeError::OUT_OF_MEMORY) => {
             failed(Cause::NoSpace, None, &crate::transport::wire::client::OUT_OF_MEMORY_TEXT)
+        }
+        Err(ProposeError::LOG_FULL) => {
+            failed(Cause::NoSpace, None, &crate::transport::wire::client::LOG_FULL_TEXT)
         }
         Err(error @ ProposeError::Overloaded(_)) => failed(Cause::Overloaded, None, &error),
         Err(error @ ProposeError::NoSpace) => failed(Cause::NoSpace, None, &error),

@@ -1,14 +1,20 @@
 //! Admission control: passes a client's request to its replica, or answers with the reason why the
 //! replica cannot take it.
 
+use std::pin::pin;
+use std::rc::Rc;
+
 use bytes::Bytes;
 use futures_channel::oneshot;
+use futures_util::future::select;
 
 use crate::client::command::Consistency;
 use crate::core::log::CoreLog;
 use crate::core::membership::Membership;
 use crate::core::metrics::Meter;
 use crate::core::replicas::ReplicaSet;
+use crate::durable::history::Read;
+use crate::durable::{HistorySource, Lanes};
 use crate::env::Env;
 use crate::limits::{Limits, PAYLOAD_BYTES_MAX};
 use crate::raft::membership::Reconfiguration;
@@ -140,6 +146,47 @@ impl<E: Env> Admission<'_, E> {
                 }
             }
         }
+    }
+
+    /// Serves a reader in this process, in a task of its own.
+    pub(super) fn read_history(
+        &mut self,
+        shard: ShardId,
+        read: Read,
+        lanes: Rc<Lanes>,
+        mut answer: oneshot::Sender<Result<Bytes, QueryError>>,
+    ) {
+        let (source, env) = match self.history(shard) {
+            Ok((_, source)) => (source, self.env.clone()),
+            Err(error) => return drop(answer.send(Err(error))),
+        };
+        self.env.spawn(async move {
+            let timeout =
+                async { drop(select(pin!(env.sleep(read.wait)), answer.cancellation()).await) };
+            let reply = source.read(&read, timeout, &lanes).await;
+            drop(answer.send(reply));
+        });
+    }
+
+    /// Admits a reader in another process, which can be sent to another replica.
+    pub(super) fn remote_reader(
+        &mut self,
+        shard: ShardId,
+        read: &Read,
+    ) -> Result<HistorySource, QueryError> {
+        let (slot, source) = self.history(shard)?;
+        self.replicas[slot].redirect_reader(read).map_or(Ok(source), Err)
+    }
+
+    fn history(&mut self, shard: ShardId) -> Result<(usize, HistorySource), QueryError> {
+        let slot = self.replicas.running(shard).ok_or_else(|| self.no_replica(shard))?;
+        if self.log.failed {
+            return Err(QueryError::NotLeader { shard, leader: None });
+        }
+        self.membership.has_left(&self.replicas[slot]).map_or(Ok(()), Err)?;
+        // If an earlier read has found damage, the visit halts the replica.
+        let source = self.replicas[slot].history().inspect_err(|_| self.replicas.touch(slot))?;
+        Ok((slot, source))
     }
 
     pub(super) fn reconfigure(

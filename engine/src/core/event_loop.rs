@@ -471,6 +471,9 @@ impl<E: Env> Core<E> {
                 Some(Request::Query { shard, payload, consistency, answer }) => {
                     self.admission().query(shard, payload, consistency, Answer::Pooled(answer));
                 }
+                Some(Request::History { shard, read, answer }) => {
+                    drop(answer.send(self.admission().remote_reader(shard, &read)));
+                }
                 None => break,
             }
         }
@@ -503,6 +506,10 @@ impl<E: Env> Core<E> {
             }
             Command::Query { shard, payload, consistency, answer } => {
                 self.admission().query(shard, payload, consistency, answer.into());
+            }
+            Command::ReadHistory { shard, read, answer } => {
+                let lanes = self.commands.history_lanes.clone();
+                self.admission().read_history(shard, read, lanes, answer);
             }
             Command::Reconfigure { shard, change, answer } => {
                 self.admission().reconfigure(shard, change, answer);
@@ -850,6 +857,7 @@ impl<E: Env> Core<E> {
             self.publisher.publish_members(shard);
         }
         if leadership_changed {
+            shard.interrupt_readers();
             self.leader_hints.publish(shard, &mut self.publisher);
         }
         if let Some(offered) = offered {

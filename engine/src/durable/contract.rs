@@ -91,6 +91,12 @@ pub trait DurableMachine: Send + 'static {
         false
     }
 
+    /// Returns false if a crash always leaves the state of the last [`flush`](Self::flush), and never
+    /// a later one. A shard that keeps its log for readers then writes less. The default is `true`.
+    fn stores_unflushed_commits(&self) -> bool {
+        true
+    }
+
     /// Returns [`Commit::applied`] of a commit that is known to be durable. A machine that flushes
     /// on its own saves calls of [`flush`](Self::flush) by reporting it. The default is 0.
     fn durable_index(&self) -> LogIndex {

@@ -1,9 +1,12 @@
 //! The threads and files that a core uses for durable state machines.
 
+use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use super::contract::{DurableMachine, MachineError};
+use super::history::{HistoryFiles, Retention};
+use super::readers::ReadQueue;
 use crate::ShardId;
 use crate::layers::Layer;
 
@@ -42,13 +45,36 @@ pub struct DurableShards {
     pub layers: Vec<Layer>,
     /// Like [`StateMachine::frees_space`](crate::StateMachine::frees_space). It runs on the core.
     pub frees_space: fn(&[u8]) -> bool,
+    /// Where the shards keep their commands for readers, if they do.
+    pub log: Option<KeptLog>,
+    pub(super) reads: Arc<ReadQueue>,
+}
+
+/// The files and the configured retention of the shards' [histories](super::history).
+#[derive(Clone)]
+pub struct KeptLog {
+    pub(super) open: Arc<dyn Fn(ShardId) -> OpenedFiles + Send + Sync>,
+    pub(super) retention: Retention,
+}
+
+type OpenedFiles = io::Result<Arc<dyn HistoryFiles>>;
+
+impl KeptLog {
+    /// Describes histories whose files `open` returns. It is called from [`Workers`].
+    pub fn new(
+        open: impl Fn(ShardId) -> OpenedFiles + Send + Sync + 'static,
+        retention: Retention,
+    ) -> Self {
+        Self { open: Arc::new(open), retention }
+    }
 }
 
 impl DurableShards {
     /// Describes machines without layers, of which no payload frees space.
     #[must_use]
     pub fn new(files: Arc<dyn MachineFiles>, workers: Rc<dyn Workers>) -> Self {
-        Self { files, workers, layers: Vec::new(), frees_space: |_| false }
+        let (layers, log, reads) = Default::default();
+        Self { files, workers, layers, frees_space: |_| false, log, reads }
     }
 }
 

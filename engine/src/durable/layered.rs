@@ -3,6 +3,7 @@
 use bytes::{Bytes, BytesMut};
 
 use super::contract::{DurableMachine, MachineError};
+use super::parts::Parts;
 use crate::layers::Layer;
 use crate::layers::session::Sessions;
 use crate::layers::timers::Timers;
@@ -21,7 +22,7 @@ pub(super) enum Layered {
 /// the layers holds only their own state.
 pub(super) struct Inner {
     /// `None` while the layers are brought up to date from the records.
-    pub(super) machine: Option<Box<dyn DurableMachine>>,
+    pub(super) machine: Option<Parts>,
     frees_space: fn(&[u8]) -> bool,
     /// Without a machine, the reply to give. With one, its last reply if `keeps_reply` is set.
     pub(super) reply: Vec<u8>,
@@ -32,10 +33,12 @@ pub(super) struct Inner {
     pub(super) error: Option<MachineError>,
 }
 
-/// Returns the supported layers of `wanted` in their fixed order, followed by [`Layer::Durable`].
-pub(super) fn stack_of(wanted: &[Layer]) -> Vec<Layer> {
+/// Returns the supported layers of `wanted` in their fixed order, followed by [`Layer::Durable`],
+/// and by [`Layer::Log`] if the shard `has_history`.
+pub(super) fn stack_of(wanted: &[Layer], has_history: bool) -> Vec<Layer> {
     let find = |kind| wanted.iter().copied().find(|layer| layer.kind() == kind);
-    let layers = [find(Layer::Sessions), find(Layer::Timers), Some(Layer::Durable)];
+    let log = has_history.then_some(Layer::Log);
+    let layers = [find(Layer::Sessions), find(Layer::Timers), Some(Layer::Durable), log];
     layers.into_iter().flatten().collect()
 }
 
@@ -56,7 +59,7 @@ impl Layered {
             received: None,
             error: None,
         };
-        match *stack {
+        match *stack.strip_suffix(&[Layer::Log]).unwrap_or(stack) {
             [outer, next, _] => Self::Both(sessions(outer, timers(next, inner))),
             [only, _] if only.is_sessions() => Self::Sessions(sessions(only, inner)),
             [only, _] => Self::Timers(timers(only, inner)),

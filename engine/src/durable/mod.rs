@@ -7,6 +7,7 @@
 //! | `layered.rs`, `stack.rs` | a machine inside its layers; the work of each job |
 //! | `records.rs` | the applied index, sessions and timers, stored with each batch |
 //! | `worker.rs` | the core's handle, which lends the stack to one job at a time |
+//! | `history/`, `parts.rs`, `readers.rs` | the commands that are kept for readers; storing and serving them |
 //! | `export.rs` | the whole state, served to a follower like a snapshot |
 //!
 //! # Checkpoints
@@ -28,8 +29,11 @@
 
 mod contract;
 mod export;
+pub mod history;
 mod host;
 mod layered;
+mod parts;
+mod readers;
 mod records;
 mod stack;
 #[cfg(test)]
@@ -38,7 +42,8 @@ mod worker;
 
 pub use contract::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 pub(crate) use export::{Export, Frozen};
-pub use host::{DurableShards, MachineFiles, Workers};
+pub use host::{DurableShards, KeptLog, MachineFiles, Workers};
+pub(crate) use readers::{HistorySource, Lanes};
 pub(crate) use records::Progress;
 pub(crate) use stack::{Job, Outcome};
 pub(crate) use worker::Worker;

@@ -198,14 +198,18 @@ impl Item {
 }
 
 /// Appends the checksum that ends every record.
-fn seal(mut record: Vec<u8>) -> Option<Vec<u8>> {
+pub(super) fn seal(mut record: Vec<u8>) -> Option<Vec<u8>> {
     record.extend_from_slice(&crc32fast::hash(&record).to_le_bytes());
     Some(record)
 }
 
 /// Removes a record and returns its content, if its checksum is right.
 fn take_record(records: &mut BTreeMap<u64, Vec<u8>>, number: u64) -> Option<Vec<u8>> {
-    let mut record = records.remove(&number)?;
+    unseal(records.remove(&number)?)
+}
+
+/// Returns the content of a record, if its checksum is right.
+pub(super) fn unseal(mut record: Vec<u8>) -> Option<Vec<u8>> {
     let checksum = record.split_off(record.len().checked_sub(size_of::<u32>())?);
     (checksum == crc32fast::hash(&record).to_le_bytes()).then_some(record)
 }

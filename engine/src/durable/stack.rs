@@ -4,8 +4,11 @@ use bytes::{Bytes, BytesMut};
 
 use super::contract::{DiskUse, DurableMachine, MachineError};
 use super::export::Frozen;
+use super::history::{Appended, History, Retained, is_reserved};
 use super::layered::Layered;
+use super::parts::Parts;
 use super::records::{Progress, Records};
+use crate::hook::{HookCall, HookTimes};
 use crate::layers::{Layer, session};
 use crate::limits::JOB_REPLY_BYTES;
 use crate::raft::membership::Configuration;
@@ -41,6 +44,8 @@ pub(crate) struct Status {
     /// The index up to which the machine's files are durable.
     pub(crate) flushed: LogIndex,
     pub(crate) disk: DiskUse,
+    /// The bytes that the history has room for, if it refuses proposals at its limit.
+    pub(crate) history_room: Option<u64>,
 }
 
 /// A shard's state machine and layers. It moves to a thread for each job.
@@ -71,10 +76,7 @@ impl Stack {
     }
 
     /// Adopts `machine`, and restores the layers from its records.
-    pub(super) fn open(
-        &mut self,
-        mut machine: Box<dyn DurableMachine>,
-    ) -> Result<(), MachineError> {
+    pub(super) fn open(&mut self, mut machine: Parts) -> Result<(), MachineError> {
         let (records, stored) = match machine.records().and_then(Records::decode) {
             Err(error) if error.is_damage() => {
                 tracing::error!(shard = %self.shard, "the state machine is unusable: {error}");
@@ -112,6 +114,34 @@ impl Stack {
         self.layered.outer()
     }
 
+    fn history(&mut self) -> Option<&mut History> {
+        self.layered.inner().machine.as_mut()?.history.as_mut()
+    }
+
+    /// Returns the history, unless the state is missing or incomplete, and its last batch.
+    pub(super) fn take_history(&mut self) -> (Option<Retained>, Option<Appended>) {
+        let is_whole = self.progress().index > LogIndex(0);
+        let history = self.history().filter(|_| is_whole);
+        history.map_or((None, None), |it| (Some(it.retained().clone()), it.take_appended()))
+    }
+
+    /// Returns the schedule of the layers' hook and of the history's ticks.
+    pub(super) fn hook_times(&mut self) -> HookTimes {
+        let layers = HookTimes::of(self.layers().hook());
+        let own = self.history().map_or(HookTimes::NEVER, |history| history.tick_times());
+        HookTimes { every: layers.every.or(own.every), ..layers }.or_at(own.at_unix_ms)
+    }
+
+    /// Returns the proposals of the layers' hook and of the history. Neither blocks.
+    pub(super) fn call_hook(&mut self, call: HookCall) -> Vec<Bytes> {
+        let hook = self.layers().hook();
+        let interval = call.interval && HookTimes::of(hook).every.is_some();
+        let mut payloads =
+            hook.map(|it| it.call(HookCall { interval, ..call })).unwrap_or_default();
+        payloads.extend(self.history().and_then(|history| history.tick(call.unix_ms)));
+        payloads
+    }
+
     /// Makes the state empty. The files are cleared only by the next job, because they may be the
     /// last copy until a leader has been found.
     pub(super) fn forget(&mut self) {
@@ -122,8 +152,8 @@ impl Stack {
         self.status.flushed = LogIndex(0);
     }
 
-    fn machine(&mut self) -> Result<&mut dyn DurableMachine, MachineError> {
-        let machine = self.layered.inner().machine.as_deref_mut();
+    fn machine(&mut self) -> Result<&mut Parts, MachineError> {
+        let machine = self.layered.inner().machine.as_mut();
         machine.ok_or_else(|| MachineError::failed("it has not been opened"))
     }
 
@@ -140,9 +170,10 @@ impl Stack {
             self.commit(self.records.wants_base())?;
         }
         let answers = self.answer(&job.queries)?;
-        if job.flushes {
+        if job.flushes || self.machine()?.wants_flush() {
             self.flush()?;
         }
+        self.history().map_or(Ok(()), History::tidy)?;
         let frozen = job.freezes.then(|| self.freeze()).transpose()?;
         self.update_status()?;
         Ok(Outcome { runs: job.runs, applied: self.progress().index, replies, answers, frozen })
@@ -177,6 +208,9 @@ impl Stack {
 
     /// Passes an entry through the layers to the machine, and adds it to the journal.
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) -> Result<(), MachineError> {
+        if let Some(history) = self.history().filter(|_| is_reserved(entry.payload)) {
+            return history.change(entry.payload, reply);
+        }
         let inner = self.layered.inner();
         inner.keeps_reply = self.layers[0].is_sessions() && session::may_keep_reply(entry.payload);
         inner.reply.clear();
@@ -235,7 +269,8 @@ impl Stack {
     fn update_status(&mut self) -> Result<(), MachineError> {
         let (applied, machine) = (self.progress().index, self.machine()?);
         let (durable, disk) = (machine.durable_index().min(applied), machine.disk_use());
-        self.status = Status { flushed: self.status.flushed.max(durable), disk };
+        let history_room = machine.history.as_ref().and_then(History::room);
+        self.status = Status { flushed: self.status.flushed.max(durable), disk, history_room };
         Ok(())
     }
 

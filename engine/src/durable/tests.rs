@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes, BytesMut};
 
+use super::parts::Parts;
 use super::records::{Progress, Records};
 use super::stack::{Job, Stack};
 use super::{Commit, DiskUse, DurableMachine, MachineError, StateView};
@@ -87,7 +88,7 @@ const LAYERS: [Layer; 3] = [Layer::Sessions, Layer::TimersOverOldLog, Layer::Dur
 
 fn open(files: Counter) -> Stack {
     let mut stack = Stack::new(ShardId(0), [7; 16], LAYERS.to_vec());
-    stack.open(Box::new(files)).unwrap();
+    stack.open(Parts::new(Box::new(files), None)).unwrap();
     stack
 }
 

@@ -11,8 +11,10 @@ use futures_channel::oneshot;
 
 use super::contract::MachineError;
 use super::export;
+use super::history::{Feed, History};
 use super::host::DurableShards;
 use super::layered::{Layered, stack_of};
+use super::parts::Parts;
 use super::records::Progress;
 use super::stack::{Job, Outcome, Stack, Status};
 use crate::hook::{HookCall, HookTimes};
@@ -34,12 +36,14 @@ pub(crate) struct Worker {
     returned: Signal,
     status: Cell<Status>,
     hook_times: Cell<HookTimes>,
+    /// The history after the last job, and its readers.
+    pub(crate) feed: Feed,
 }
 
 impl Worker {
     /// Creates the worker of a shard. [`Worker::open`] must be called next.
     pub(crate) fn new(host: &Rc<DurableShards>, shard: ShardId, log_id: [u8; 16]) -> Rc<Self> {
-        let layers = stack_of(&host.layers);
+        let layers = stack_of(&host.layers, host.log.is_some());
         let stateless = Layered::new(&layers, host.frees_space).into_outer();
         Rc::new(Self {
             shard,
@@ -49,13 +53,31 @@ impl Worker {
             returned: Signal::default(),
             status: Cell::default(),
             hook_times: Cell::default(),
+            feed: Feed::default(),
         })
     }
 
     /// Opens the machine's files. The error is the cause.
     pub(crate) async fn open(self: &Rc<Self>) -> Result<(), String> {
-        let (files, shard) = (self.host.files.clone(), self.shard);
-        self.lend(move |stack| stack.open(files.open(shard)?)).await.map_err(|it| it.to_string())
+        let (files, log, shard) = (self.host.files.clone(), self.host.log.clone(), self.shard);
+        let open = move |stack: &mut Stack| {
+            let machine = files.open(shard)?;
+            let needs_copies = machine.stores_unflushed_commits();
+            let history = log.map(|log| {
+                (log.open)(shard).map(|files| History::new(files, log.retention, needs_copies))
+            });
+            stack.open(Parts::new(machine, history.transpose()?))
+        };
+        self.lend(open).await.map_err(|it| it.to_string())
+    }
+
+    pub(super) fn host(&self) -> &DurableShards {
+        &self.host
+    }
+
+    /// Returns true if the shard keeps its commands for readers.
+    pub(crate) fn has_history(&self) -> bool {
+        self.host.log.is_some()
     }
 
     pub(crate) fn shard(&self) -> ShardId {
@@ -78,9 +100,7 @@ impl Worker {
 
     /// Calls the layers' hook, unless a job is running. The layers do not block.
     pub(crate) fn call_hook(&self, call: HookCall) -> Vec<bytes::Bytes> {
-        let mut stack = self.stack.borrow_mut();
-        let hook = stack.as_mut().and_then(|stack| stack.layers().hook());
-        hook.map(|hook| hook.call(call)).unwrap_or_default()
+        self.stack.borrow_mut().as_mut().map(|stack| stack.call_hook(call)).unwrap_or_default()
     }
 
     /// Returns the last applied entry. Only for the start, when no job is running.
@@ -160,7 +180,9 @@ impl Worker {
 
     fn take_back(&self, mut stack: Box<Stack>) {
         self.status.set(stack.status());
-        self.hook_times.set(HookTimes::of(stack.layers().hook()));
+        self.hook_times.set(stack.hook_times());
+        let (retained, appended) = stack.take_history();
+        self.feed.publish(retained, appended);
         self.stack.replace(Some(stack));
     }
 
@@ -172,9 +194,21 @@ impl Worker {
     where
         F: FnOnce() -> Result<T, MachineError> + Send + 'static,
     {
+        self.run_with(&|job| self.host.workers.run(job), code)
+    }
+
+    /// Like [`Worker::run`], with `start` in place of the host's threads.
+    pub(super) fn run_with<T: Send + 'static, F>(
+        &self,
+        start: &dyn Fn(Box<dyn FnOnce() + Send>),
+        code: F,
+    ) -> impl Future<Output = Result<T, MachineError>> + use<T, F>
+    where
+        F: FnOnce() -> Result<T, MachineError> + Send + 'static,
+    {
         let (files, shard) = (self.host.files.clone(), self.shard);
         let (sender, receiver) = oneshot::channel();
-        self.host.workers.run(Box::new(move || {
+        start(Box::new(move || {
             let panicked = |text| Err(MachineError::failed(format!("it panicked: {text}")));
             let result = contain_panic(code).unwrap_or_else(panicked);
             // If the core has ended, the result is dropped here, which runs more of that code.

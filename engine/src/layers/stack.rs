@@ -30,7 +30,8 @@ pub(crate) fn describe(stack: &[Layer]) -> String {
 /// the same result. This holds if `new` only adds layers that pass payloads in other formats
 /// through unchanged.
 pub(crate) fn can_replace(old: &[Layer], new: &[Layer]) -> bool {
-    let is_optional = |layer: &Layer| !layer.is_strict() && *layer != Layer::Durable;
+    let is_optional =
+        |layer: &Layer| !layer.is_strict() && !matches!(layer, Layer::Durable | Layer::Log);
     let mut old = old.iter().peekable();
     new.iter().all(|layer| old.next_if_eq(&layer).is_some() || is_optional(layer))
         && old.next().is_none()

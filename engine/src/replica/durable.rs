@@ -74,6 +74,11 @@ impl Durable {
         self.queries.push_back((payload, answer));
     }
 
+    /// Returns the size of the entries that are stored and not applied.
+    pub(super) fn backlog_bytes(&self) -> usize {
+        self.backlog.bytes()
+    }
+
     /// Counts entries that are about to be stored.
     pub(super) fn note_appended(&mut self, runs: &[EntryRun]) {
         runs.iter().for_each(|run| self.backlog.append(run));
@@ -101,6 +106,10 @@ impl Backlog {
         self.runs.drain(..self.runs.partition_point(|(last, _)| *last <= index));
     }
 
+    fn bytes(&self) -> usize {
+        self.runs.back().map_or(0, |(_, total)| total - self.applied)
+    }
+
     fn bytes_to(&self, index: LogIndex) -> usize {
         let count = self.runs.partition_point(|(last, _)| *last <= index);
         count.checked_sub(1).map_or(0, |last| self.runs[last].1 - self.applied)
@@ -112,6 +121,9 @@ impl Replica {
     pub(crate) fn make_durable(&mut self, worker: Rc<Worker>, applied: LogIndex) {
         self.applied = applied;
         self.raft.offer_only_exports();
+        if worker.has_history() {
+            self.hook.get_or_insert_default();
+        }
         self.durable = Some(Box::new(Durable {
             worker,
             running: None,

@@ -83,5 +83,6 @@ impl Replica {
             query.refuse(unanswered.clone());
         }
         self.reads_count = 0;
+        self.interrupt_readers();
     }
 }

@@ -120,6 +120,8 @@ impl Replica {
         } else if self.refuses_proposals() {
             let what = "the state machine of this shard is behind";
             return incoming.refuse(ProposeError::Overloaded(what));
+        } else if let Some(error) = self.history_refusal(&incoming) {
+            return incoming.refuse(error);
         }
         self.incoming_bytes = bytes;
         self.incoming.push(incoming);
@@ -169,7 +171,9 @@ impl Replica {
     ) {
         self.incoming_bytes = 0;
         for incoming in std::mem::take(&mut self.incoming) {
-            if keep_freeing && incoming.frees_space(&self.machine) {
+            if keep_freeing
+                && (self.changes_history(&incoming) || incoming.frees_space(&self.machine))
+            {
                 sometimes!(space_freeing_admitted);
                 self.incoming_bytes += incoming.cost();
                 self.incoming.push(incoming);

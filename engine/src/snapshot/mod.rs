@@ -63,7 +63,6 @@
 //! directory changes are serialized.
 
 mod error;
-mod fifo_lock;
 pub(crate) mod fold;
 pub(crate) mod installer;
 mod label;

@@ -5,9 +5,9 @@ use std::rc::Rc;
 use coracle_wal::limits::BLOCK_BYTES;
 use coracle_wal::{AlignedBuf, Disk, OpenMode};
 
+use crate::fifo_lock::Turn;
 use crate::identity::ClusterUuid;
 use crate::snapshot::error::{ChunkError, ReadError, WriteError};
-use crate::snapshot::fifo_lock::Turn;
 use crate::snapshot::manifest::{padded, position};
 use crate::snapshot::name::{FileName, Kind};
 use crate::snapshot::pipe::Pipe;

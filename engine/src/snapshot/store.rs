@@ -9,9 +9,9 @@ use std::sync::Arc;
 use coracle_wal::limits::BLOCK_BYTES;
 use coracle_wal::{AlignedBuf, Disk, DiskFile, OpenMode, patiently, transfer};
 
+use crate::fifo_lock::{FifoLock, Turn};
 use crate::identity::ClusterUuid;
 use crate::snapshot::error::{OpenError, WriteError};
-use crate::snapshot::fifo_lock::{FifoLock, Turn};
 use crate::snapshot::name::{FileName, Kind};
 use crate::snapshot::pipe::Pipe;
 use crate::snapshot::{Manifest, SnapshotId};

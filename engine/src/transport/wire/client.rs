@@ -41,6 +41,7 @@ mod kind {
     pub(super) const QUERY: u8 = 3;
     pub(super) const QUERY_REPLICA: u8 = 4;
     pub(super) const BATCH: u8 = 5;
+    pub(super) const READ_LOG: u8 = 6;
     pub(super) const DESCRIPTION: u8 = 129;
     pub(super) const COMMITTED: u8 = 130;
     pub(super) const ANSWER: u8 = 131;
@@ -107,6 +108,9 @@ pub struct Description {
 /// The message of a [`Cause::NoSpace`] failure that is caused by a memory limit. It is part of the
 /// wire format.
 pub const OUT_OF_MEMORY_TEXT: &str = "out of memory";
+
+/// Like [`OUT_OF_MEMORY_TEXT`], for a log that has reached its retention limit.
+pub const LOG_FULL_TEXT: &str = "log full";
 
 /// The cause of a [`Response::Failed`]. The numeric values are part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -35,6 +35,10 @@ pub enum AnyRequest {
     IsUpgraded,
     /// Proposes a batch to a shard.
     Batch(ShardId, SealedBatch),
+    /// Reads the commands that a shard keeps, with an encoded
+    /// [`Read`](crate::durable::history::Read). It is sent only to shards that have
+    /// [`Layer::Log`](crate::layers::Layer::Log), whose nodes all know it.
+    ReadLog(ShardId, Bytes),
     /// Asks for the node's health report. It is safe to send to any node: one that has no report
     /// responds with something other than [`Response::Answer`].
     HealthReports {
@@ -67,7 +71,7 @@ impl AnyRequest {
             Self::IsUpgraded => number | IS_UPGRADED_BIT,
             Self::HealthReports { relay: false } => number | HEALTH_BIT,
             Self::HealthReports { relay: true } => number | HEALTH_BIT | RELAY_BIT,
-            Self::Basic(_) | Self::Batch(..) => number,
+            Self::Basic(_) | Self::Batch(..) | Self::ReadLog(..) => number,
         }
     }
 
@@ -89,6 +93,11 @@ impl AnyRequest {
                 put_payloads(batch.commands(), out);
                 kind::BATCH
             }),
+            Self::ReadLog(shard, read) => put_message(id, out, |out| {
+                out.put_u32_le(shard.0);
+                out.put_slice(read);
+                kind::READ_LOG
+            }),
         }
     }
 
@@ -107,6 +116,8 @@ impl AnyRequest {
             let replies = *replies.ok_or(InvalidMessage("unknown reply mode"))?;
             let batch = SealedBatch::from_packed(get_u32(&mut body)?, body, replies);
             Self::Batch(shard, batch.ok_or(InvalidMessage("a malformed or oversized batch"))?)
+        } else if kind == kind::READ_LOG {
+            Self::ReadLog(ShardId(get_u32(&mut body)?), body)
         } else {
             match Request::from_body(kind, body)? {
                 Request::Describe if id & IS_UPGRADED_BIT != 0 => Self::IsUpgraded,

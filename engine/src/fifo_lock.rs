@@ -1,7 +1,7 @@
-//! [`FifoLock`]: lets one task at a time change directory entries, in arrival order.
+//! [`FifoLock`]: lets one task at a time proceed, in arrival order.
 //!
-//! All tasks run on one thread. The lock serializes sequences of operations on the same file names,
-//! which would otherwise interleave whenever a task awaits the disk.
+//! All tasks run on one thread. The lock serializes sequences of operations, such as changes to the
+//! same file names, which would otherwise interleave whenever a task awaits the disk.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -28,17 +28,17 @@ impl Line {
 
 /// A first-in, first-out async lock for the tasks of one thread.
 #[derive(Debug, Default)]
-pub(super) struct FifoLock(RefCell<Line>);
+pub(crate) struct FifoLock(RefCell<Line>);
 
 impl FifoLock {
     /// Acquires the lock after all earlier callers have released it.
-    pub(super) fn enter(&self) -> Enter<'_> {
+    pub(crate) fn enter(&self) -> Enter<'_> {
         Enter { gate: self, ticket: None }
     }
 }
 
 /// A future that resolves to a [`Turn`]. Dropping it leaves the queue.
-pub(super) struct Enter<'a> {
+pub(crate) struct Enter<'a> {
     gate: &'a FifoLock,
     ticket: Option<u64>,
 }
@@ -79,7 +79,7 @@ impl Drop for Enter<'_> {
 }
 
 /// A guard that permits changing directory entries. Dropping it releases the lock.
-pub(super) struct Turn<'a>(&'a FifoLock);
+pub(crate) struct Turn<'a>(&'a FifoLock);
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {

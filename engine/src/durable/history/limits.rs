@@ -1,0 +1,63 @@
+//! Limits of a shard's history and their rationale.
+
+use std::time::Duration;
+
+/// Default size of a read. It is large enough to keep a disk and a connection busy.
+pub const READ_BYTES: usize = 1 << 20;
+
+/// Largest size of a read. A single larger command is still returned.
+pub const READ_BYTES_MAX: usize = 4 << 20;
+
+/// Longest time that a read waits for new commands. It bounds the life of a read whose client has
+/// given up.
+pub const READ_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// Maximum reads of one connection, most of which only wait. Further ones are refused.
+pub const READS_PER_CONNECTION_MAX: usize = 4096;
+
+/// Maximum reads of one connection that hold data from the disk. It bounds the memory of a client
+/// that does not take its responses.
+pub const DISK_READS_PER_CONNECTION_MAX: usize = 4;
+
+/// Maximum threads that read for one core, so that the others remain free for state machines.
+pub const READ_THREADS_MAX: usize = 4;
+
+/// Largest batch that is handed to waiting readers from memory. They read larger ones from the file.
+pub const SHARED_BATCH_BYTES_MAX: usize = 256 << 10;
+
+/// Maximum stored positions of a shard. They are stored as one record.
+pub const POSITIONS_MAX: usize = 1024;
+
+/// Longest name of a stored position, in bytes.
+pub const NAME_BYTES_MAX: usize = u8::MAX as usize;
+
+/// Interval at which a leader records the time while there are new commands.
+pub const TIME_STEP: Duration = Duration::from_secs(1);
+
+/// Interval at which a leader checks that the recorded time is not ahead of its own clock.
+pub(super) const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Number of times that an idle shard is woken during its maximum age, to drop old commands.
+pub(super) const AGE_STEPS: u64 = 16;
+
+/// Number of segments that a full history has. The oldest is dropped as a whole.
+pub(super) const SEGMENTS_PER_LIMIT: u64 = 8;
+
+/// Smallest size at which a segment ends. Removing a segment takes a flush.
+pub(super) const SEGMENT_BYTES_MIN: u64 = 256 << 10;
+
+/// Largest size at which a segment ends. It is part of the format.
+pub(super) const SEGMENT_BYTES_MAX: u64 = 32 << 20;
+
+/// Trimmed bytes in the newest segment at which it ends, so that it can be removed later.
+pub(super) const TRIMMED_BYTES_MAX: u64 = 1 << 20;
+
+/// Size of a machine's files up to which it is flushed for any segment that can then be removed.
+/// A flush may rewrite those files, so a larger machine waits until as much can be removed.
+pub(super) const CHEAP_FLUSH_BYTES: u64 = 1 << 20;
+
+/// Maximum bytes of unsynced writes that are copied into a machine's records.
+pub(super) const COPIED_BYTES_MAX: usize = 1 << 20;
+
+/// Maximum number of records with such copies.
+pub(super) const COPIED_RECORDS_MAX: u64 = 256;

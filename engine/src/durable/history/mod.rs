@@ -1,0 +1,51 @@
+//! The *history* of a shard: the commands that its state machine has seen, kept in files of their
+//! own so that readers can follow them.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `protocol.rs`, `retention.rs` | what clients send and receive |
+//! | `format.rs` | records, and places between them |
+//! | `files.rs` | the files, and what makes writes to them durable |
+//! | `segments.rs` | appending to the newest segment, and removing old ones |
+//! | `retained.rs` | finding and reading records, on any thread |
+//! | `state.rs` | retention, time and stored positions |
+//! | `transfer.rs` | the history as part of a state that is sent to a follower |
+//! | `feed.rs` | the readers that wait on a core |
+//!
+//! # Consistency
+//! A history is written by the jobs of a [durable](crate::durable) machine, inside its sessions. It
+//! depends only on the applied entries, so all replicas have the same one. Its bounds are stored in
+//! the machine's [records](super::Commit::records). After a crash it therefore ends exactly where
+//! the machine does, and the replay of the Raft log writes the rest again.
+//!
+//! | after a crash | result |
+//! |---|---|
+//! | the files have more than the records say | the excess is never read, and is overwritten |
+//! | the files lack writes that were not synced | the records hold copies, which are written again |
+//! | the files lack anything else | the state is damaged, and is rebuilt from the peers |
+//! | a file is not in the records | it is removed by the first job |
+//!
+//! A segment is removed only after a flush has made durable that it is no longer needed.
+
+mod feed;
+mod files;
+mod format;
+pub mod limits;
+mod protocol;
+mod retained;
+mod retention;
+mod segments;
+mod state;
+#[cfg(test)]
+mod tests;
+mod transfer;
+
+pub(crate) use feed::{Feed, Next};
+pub use files::HistoryFiles;
+pub use format::{Entries, Entry, IntoIter};
+pub(crate) use protocol::is_reserved;
+pub use protocol::{Change, Info, Located, Question, Read, Reply, Start};
+pub(crate) use retained::Retained;
+pub use retention::{Retention, WhenFull};
+pub(crate) use segments::Appended;
+pub(crate) use state::{History, RECORDS_FROM};

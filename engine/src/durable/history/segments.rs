@@ -1,0 +1,274 @@
+//! [`Segments`]: appends records to the newest segment of a history, and removes the old ones.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::{io, mem};
+
+use bytes::Bytes;
+
+use super::files::{Changes, HistoryFiles, Write, Writer};
+use super::format::{Place, Record, SLOT_BYTES, STRIDE, TABLE_BYTES};
+use super::limits::SHARED_BATCH_BYTES_MAX;
+use super::retained::{Retained, Segment};
+use crate::LogIndex;
+use crate::durable::contract::MachineError;
+
+/// The records of one commit, for the readers that are waiting for them.
+#[derive(Clone)]
+pub(crate) struct Appended {
+    /// The reads that start with exactly these records.
+    pub(super) from: RangeInclusive<LogIndex>,
+    pub(super) records: Bytes,
+}
+
+/// A file that is no longer part of the history.
+struct Dropped {
+    bytes: u64,
+    /// Whether the machine's durable records do not list it either.
+    is_flushed: bool,
+}
+
+pub(super) struct Segments {
+    /// Its files lack the end of `batch` until [`Segments::readable`] is called.
+    retained: Retained,
+    writer: Writer,
+    pub(super) changes: Changes,
+    next_file: u64,
+    /// The records since the last commit, and the reads that they serve.
+    batch: Vec<u8>,
+    batch_from: Option<RangeInclusive<LogIndex>>,
+    /// The size of the previous batch.
+    usual_bytes: usize,
+    /// The bytes at the end of `batch` that are not in the file yet.
+    unwritten: usize,
+    /// The end of the newest segment's table, which is not in the file yet.
+    slots: Vec<u8>,
+    dropped: BTreeMap<u64, Dropped>,
+    /// The files that views need, for as long as each view exists.
+    pins: Vec<(Weak<()>, RangeInclusive<u64>)>,
+}
+
+impl Segments {
+    /// The number of the record that describes file 0.
+    pub(super) const RECORDS_FROM: u64 = 6 << 61;
+
+    pub(super) fn new(files: Arc<dyn HistoryFiles>, needs_copies: bool) -> Self {
+        let (dropped_below, segments, first, end) = Default::default();
+        Self {
+            retained: Retained { files: files.clone(), dropped_below, segments, first, end },
+            writer: Writer::new(files, needs_copies),
+            changes: Changes::new(),
+            next_file: 0,
+            batch: Vec::new(),
+            batch_from: None,
+            usual_bytes: 0,
+            unwritten: 0,
+            slots: Vec::new(),
+            dropped: BTreeMap::new(),
+            pins: Vec::new(),
+        }
+    }
+
+    /// Adopts the files that `records` describe, and repeats the writes that they may have lost.
+    pub(super) fn open(
+        &mut self,
+        (first, end): (Place, Place),
+        records: &BTreeMap<u64, Vec<u8>>,
+    ) -> Result<(), MachineError> {
+        let corrupt = || MachineError::damaged("its record of the log's files is corrupt");
+        let segment = |(number, record): (&u64, &Vec<u8>)| {
+            Some(Segment {
+                file: number - Self::RECORDS_FROM,
+                start: Place::take(&mut &record[..])?,
+            })
+        };
+        let segments: Option<Vec<_>> = records.range(Self::RECORDS_FROM..).map(segment).collect();
+        let segments = segments.ok_or_else(corrupt)?;
+        self.next_file = segments.last().map_or(0, |newest| newest.file + 1);
+        let starts = segments.iter().map(|segment| segment.start.offset);
+        let oldest = starts.clone().next().unwrap_or(end.offset);
+        if !starts.chain([end.offset]).is_sorted()
+            || ![oldest, first.offset, end.offset].is_sorted()
+        {
+            return Err(corrupt());
+        }
+        let copies: Vec<_> = records.range(Writer::RECORDS_FROM..Self::RECORDS_FROM).collect();
+        let writes: Option<Vec<_>> = copies.iter().map(|(_, it)| Write::decode_all(it)).collect();
+        let mut writes: Vec<_> = writes.ok_or_else(corrupt)?.into_iter().flatten().collect();
+        writes.retain(|write| segments.binary_search_by_key(&write.file, |it| it.file).is_ok());
+        self.retained =
+            Retained { segments: Arc::new(segments), first, end, ..self.retained.clone() };
+        let mut sizes = self.writer.files.list()?;
+        for (at, Segment { file, .. }) in self.retained.segments.iter().enumerate() {
+            let copied = writes.iter().filter(|it| it.file == *file && it.offset >= TABLE_BYTES);
+            let size = TABLE_BYTES + self.retained.segment_bytes(at);
+            let synced = copied.map(|write| write.offset).fold(size, u64::min);
+            if sizes.remove(file).unwrap_or(0).max(TABLE_BYTES) < synced {
+                return Err(MachineError::damaged(format!(
+                    "file {file} of its log is missing or too short"
+                )));
+            }
+        }
+        self.drop_unlisted(sizes);
+        Ok(self.writer.repeat(writes, copies.len() as u64, &mut self.changes)?)
+    }
+
+    /// Starts again without any records, and removes the files that no view needs.
+    pub(super) fn clear(&mut self) -> io::Result<()> {
+        let empty = Self::new(self.writer.files.clone(), self.writer.needs_copies);
+        let old = mem::replace(self, empty);
+        (self.next_file, self.pins) = (old.next_file, old.pins);
+        self.drop_unlisted(self.writer.files.list()?);
+        old.retained.dropped_below.store(u64::MAX, Ordering::SeqCst);
+        self.remove_dropped()
+    }
+
+    fn drop_unlisted(&mut self, sizes: BTreeMap<u64, u64>) {
+        for (file, bytes) in sizes {
+            self.next_file = self.next_file.max(file + 1);
+            self.dropped.insert(file, Dropped { bytes, is_flushed: true });
+        }
+    }
+
+    /// Returns the bounds. Use [`Segments::readable`] to read the records of the current batch.
+    pub(super) fn retained(&self) -> &Retained {
+        &self.retained
+    }
+
+    /// Returns the size of the newest segment, if there is one.
+    pub(super) fn newest_bytes(&self) -> Option<u64> {
+        self.retained.segments.last().map(|newest| self.retained.end.offset - newest.start.offset)
+    }
+
+    /// Sets the place at which an empty history starts.
+    pub(super) fn start_at(&mut self, place: Place) {
+        (self.retained.first, self.retained.end) = (place, place);
+    }
+
+    /// Ends the newest segment, and starts an empty one. Its file is created with its first record.
+    pub(super) fn roll(&mut self) -> io::Result<()> {
+        self.readable()?;
+        let segment = Segment { file: self.next_file, start: self.retained.end };
+        self.next_file += 1;
+        let mut record = Vec::new();
+        segment.start.put(&mut record);
+        self.changes.insert(Self::RECORDS_FROM + segment.file, Some(record));
+        Arc::make_mut(&mut self.retained.segments).push(segment);
+        Ok(())
+    }
+
+    /// Appends a record to the newest segment, which must exist.
+    pub(super) fn append(&mut self, record: &Record<'_>) {
+        let (before, size) = (self.retained.end, self.newest_bytes().expect("a segment exists"));
+        if size == 0 {
+            before.put(&mut self.slots);
+        }
+        if self.batch.is_empty() {
+            self.batch.reserve(self.usual_bytes);
+        }
+        if let Record::Command(index, _) = *record {
+            self.batch_from.get_or_insert(before.last.next()..=index);
+        }
+        record.put(&mut self.batch);
+        self.unwritten += record.len();
+        self.retained.end = before.after(record);
+        for _ in size / STRIDE..(size + record.len() as u64) / STRIDE {
+            self.retained.end.put(&mut self.slots);
+        }
+    }
+
+    /// Writes the appended records to their file, so that all records can be read.
+    pub(super) fn readable(&mut self) -> io::Result<&Retained> {
+        if let Some((newest, size)) = self.retained.segments.last().zip(self.newest_bytes()) {
+            let (file, unwritten) = (newest.file, mem::take(&mut self.unwritten));
+            let offset = TABLE_BYTES + size - unwritten as u64;
+            let bytes = &self.batch[self.batch.len() - unwritten..];
+            self.writer.write(Write { file, offset, bytes })?;
+            let offset = (size / STRIDE + 1) * SLOT_BYTES as u64 - self.slots.len() as u64;
+            self.writer.write(Write { file, offset, bytes: &self.slots })?;
+            self.slots.clear();
+        }
+        Ok(&self.retained)
+    }
+
+    /// Drops the records before `place`, unless they are dropped already.
+    pub(super) fn drop_before(&mut self, place: Place) {
+        if place.offset < self.retained.first.offset {
+            return;
+        }
+        self.retained.first = place;
+        let started = self.retained.segments.partition_point(|it| it.start.offset <= place.offset);
+        if started < 2 {
+            return;
+        }
+        for at in 0..started - 1 {
+            let (file, bytes) = (self.retained.segments[at].file, self.retained.segment_bytes(at));
+            self.dropped.insert(file, Dropped { bytes, is_flushed: false });
+            self.writer.forget(file);
+            if self.changes.remove(&(Self::RECORDS_FROM + file)).is_none() {
+                self.changes.insert(Self::RECORDS_FROM + file, None);
+            }
+            self.retained.dropped_below.store(file + 1, Ordering::SeqCst);
+        }
+        Arc::make_mut(&mut self.retained.segments).drain(..started - 1);
+    }
+
+    /// Ends the batch. Returns its records if they include a command and are few.
+    pub(super) fn end_batch(&mut self) -> io::Result<Option<Appended>> {
+        self.readable()?;
+        let batch = mem::take(&mut self.batch);
+        self.usual_bytes = batch.len();
+        let from = self.batch_from.take().filter(|_| batch.len() <= SHARED_BATCH_BYTES_MAX);
+        Ok(from.map(|from| Appended { from, records: batch.into_boxed_slice().into() }))
+    }
+
+    /// Returns the changes to the machine's records since the last commit.
+    pub(super) fn commit(&mut self) -> io::Result<Changes> {
+        self.writer.commit(&mut self.changes)?;
+        Ok(mem::take(&mut self.changes))
+    }
+
+    /// Makes the written records durable.
+    pub(super) fn sync(&mut self) -> io::Result<()> {
+        self.writer.sync(&mut self.changes)
+    }
+
+    /// Records that the machine has flushed the last commit.
+    pub(super) fn note_flushed(&mut self) {
+        self.dropped.values_mut().for_each(|dropped| dropped.is_flushed = true);
+    }
+
+    /// Returns the size of the files that wait for a flush before they can be removed.
+    pub(super) fn unflushed_dropped_bytes(&self) -> u64 {
+        self.dropped.values().filter(|it| !it.is_flushed).map(|it| it.bytes).sum()
+    }
+
+    /// Removes the dropped files that neither a restart nor a view needs.
+    pub(super) fn remove_dropped(&mut self) -> io::Result<()> {
+        self.pins.retain(|(view, _)| view.strong_count() > 0);
+        let is_unused = |file: &u64, dropped: &mut Dropped| {
+            dropped.is_flushed && !self.pins.iter().any(|(_, files)| files.contains(file))
+        };
+        self.dropped
+            .extract_if(.., is_unused)
+            .try_for_each(|(file, _)| self.writer.files.remove(file))
+    }
+
+    /// Keeps the current files on disk until the result is dropped.
+    pub(super) fn pin(&mut self) -> Arc<()> {
+        let (pin, segments) = (Arc::new(()), &self.retained.segments);
+        if let Some((oldest, newest)) = segments.first().zip(segments.last()) {
+            self.pins.push((Arc::downgrade(&pin), oldest.file..=newest.file));
+        }
+        pin
+    }
+
+    /// Returns the size of all files, without their tables.
+    pub(super) fn disk_bytes(&self) -> u64 {
+        let Retained { segments, end, .. } = &self.retained;
+        let listed = segments.first().map_or(0, |oldest| end.offset - oldest.start.offset);
+        listed + self.dropped.values().map(|dropped| dropped.bytes).sum::<u64>()
+    }
+}

@@ -1,0 +1,347 @@
+//! [`History`]: decides which commands a shard keeps, and answers questions about them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+
+use super::files::{Changes, HistoryFiles};
+use super::format::{Place, Record};
+use super::limits::{
+    AGE_STEPS, CHEAP_FLUSH_BYTES, CLOCK_CHECK_INTERVAL, POSITIONS_MAX, SEGMENTS_PER_LIMIT,
+    TIME_STEP, TRIMMED_BYTES_MAX,
+};
+use super::protocol::{
+    Change, Info, Located, Question, Read, Start, decode_positions, put_positions, take_number,
+    unix_ms,
+};
+use super::retained::Retained;
+use super::retention::{Retention, WhenFull};
+use super::segments::{Appended, Segments};
+use crate::LogIndex;
+use crate::durable::contract::MachineError;
+use crate::hook::HookTimes;
+
+/// The lowest number of the records that belong to a history.
+pub(crate) const RECORDS_FROM: u64 = 4 << 61;
+const HEAD: u64 = RECORDS_FROM;
+const POSITIONS: u64 = RECORDS_FROM + 1;
+const VERSION: u8 = 1;
+
+/// The history of one shard.
+pub(crate) struct History {
+    pub(super) segments: Segments,
+    /// The retention in this node's configuration. It takes effect when this replica leads.
+    configured: Retention,
+    settings: Settings,
+    pub(super) positions: BTreeMap<String, LogIndex>,
+    has_new_positions: bool,
+    /// The records of the last commit, until the core takes them.
+    appended: Option<Appended>,
+}
+
+/// The state that [changes](Change) set.
+#[derive(Clone, Copy, Debug, Default)]
+struct Settings {
+    /// The time of the last tick.
+    ticked_ms: u64,
+    /// The retention of the last tick.
+    ticked: Retention,
+    /// The shard's own retention, which overrides the other.
+    own: Option<Retention>,
+}
+
+impl History {
+    /// Creates an empty history. It `needs_copies` of unsynced writes if its machine can become
+    /// durable without a flush.
+    pub(crate) fn new(
+        files: Arc<dyn HistoryFiles>,
+        retention: Retention,
+        needs_copies: bool,
+    ) -> Self {
+        Self {
+            segments: Segments::new(files, needs_copies),
+            configured: retention.rounded(),
+            settings: Settings::default(),
+            positions: BTreeMap::new(),
+            has_new_positions: false,
+            appended: None,
+        }
+    }
+
+    /// Restores the history that the records of a machine describe.
+    pub(crate) fn open(&mut self, records: &BTreeMap<u64, Vec<u8>>) -> Result<(), MachineError> {
+        let corrupt = || MachineError::damaged("its record of the log is missing or corrupt");
+        let bounds = self.restore_head(&mut &records.get(&HEAD).ok_or_else(corrupt)?[..])?;
+        let positions = records.get(&POSITIONS).map_or(&[][..], Vec::as_slice);
+        self.positions = decode_positions(positions).ok_or_else(corrupt)?;
+        self.segments.open(bounds, records)
+    }
+
+    /// Removes all commands and all settings.
+    pub(crate) fn clear(&mut self) -> Result<(), MachineError> {
+        (self.settings, self.positions, self.has_new_positions, self.appended) = Default::default();
+        Ok(self.segments.clear()?)
+    }
+
+    /// Encodes the bounds and the settings.
+    pub(super) fn put_head(&self, out: &mut Vec<u8>) {
+        let (Retained { first, end, .. }, settings) = (self.retained(), self.settings);
+        out.push(VERSION);
+        [first, end].into_iter().for_each(|place| place.put(out));
+        out.extend_from_slice(&settings.ticked_ms.to_le_bytes());
+        settings.ticked.put(out);
+        out.push(settings.own.is_some().into());
+        settings.own.unwrap_or_default().put(out);
+    }
+
+    /// Decodes and adopts the settings, and returns the bounds.
+    pub(super) fn restore_head(
+        &mut self,
+        rest: &mut &[u8],
+    ) -> Result<(Place, Place), MachineError> {
+        if rest.split_off_first() != Some(&VERSION) {
+            return Err(MachineError::failed("its log was written by a newer version of Coracle"));
+        }
+        let mut decode = || {
+            let bounds = (Place::take(rest)?, Place::take(rest)?);
+            let (ticked_ms, ticked) = (take_number(rest)?, Retention::take(rest)?);
+            let (has_own, own) = (*rest.split_off_first()? != 0, Retention::take(rest)?);
+            self.settings = Settings { ticked_ms, ticked, own: has_own.then_some(own) };
+            Some(bounds)
+        };
+        decode().ok_or_else(|| MachineError::damaged("its record of the log is too short"))
+    }
+
+    pub(super) fn set_positions(&mut self, positions: BTreeMap<String, LogIndex>) {
+        (self.positions, self.has_new_positions) = (positions, true);
+    }
+
+    /// Returns the history as of the last commit. Only valid between batches.
+    pub(crate) fn retained(&self) -> &Retained {
+        self.segments.retained()
+    }
+
+    /// Returns the retention that all replicas apply.
+    fn retention(&self) -> Retention {
+        self.settings.own.unwrap_or(self.settings.ticked)
+    }
+
+    /// Returns the retention that applies while this replica leads.
+    fn intended_retention(&self) -> Retention {
+        self.settings.own.unwrap_or(self.configured)
+    }
+
+    /// Appends a command that the state machine has seen.
+    pub(crate) fn append(&mut self, index: LogIndex, command: &[u8]) -> Result<(), MachineError> {
+        let size = self.retention().segment_bytes();
+        if self.segments.newest_bytes().is_none_or(|bytes| bytes >= size) {
+            self.segments.roll()?;
+        }
+        self.segments.append(&Record::Command(index, command));
+        self.keep_size()
+    }
+
+    /// Applies an entry with the reserved prefix.
+    pub(crate) fn change(
+        &mut self,
+        entry: &[u8],
+        reply: &mut BytesMut,
+    ) -> Result<(), MachineError> {
+        match Change::decode(entry) {
+            None => return Ok(()),
+            Some(Change::Tick(now_ms, retention)) => {
+                (self.settings.ticked_ms, self.settings.ticked) = (now_ms, retention);
+                self.mark_and_expire(now_ms)?;
+            }
+            Some(Change::Trim(before)) => {
+                let place = self.segments.readable()?.place_of(before)?;
+                self.trim(place, TRIMMED_BYTES_MAX)?;
+            }
+            Some(Change::SetRetention(retention)) => self.settings.own = retention,
+            Some(Change::SetPosition(name, index)) => {
+                let has_room =
+                    self.positions.len() < POSITIONS_MAX || self.positions.contains_key(&name);
+                match index {
+                    Some(_) if !has_room => return Ok(()),
+                    Some(index) => self.positions.insert(name, index),
+                    None => self.positions.remove(&name),
+                };
+                self.has_new_positions = true;
+            }
+        }
+        reply.extend_from_slice(Change::DONE);
+        self.keep_size()
+    }
+
+    fn mark_and_expire(&mut self, now_ms: u64) -> Result<(), MachineError> {
+        let end = self.retained().end;
+        if end.is_unmarked {
+            self.segments.append(&Record::Mark(now_ms.max(end.time_ms.saturating_add(1))));
+        }
+        if let Some(age_ms) = self.retention().max_age_ms()
+            && let Some(place) =
+                self.segments.readable()?.place_at(now_ms.saturating_sub(age_ms))?
+        {
+            // End the segment at once, so that expired commands also leave the disk.
+            self.trim(place, 1)?;
+        }
+        Ok(())
+    }
+
+    /// Drops the oldest commands while the history is above its size limit.
+    fn keep_size(&mut self) -> Result<(), MachineError> {
+        let Some(limit) = self.retention().limit(WhenFull::DropOldest) else { return Ok(()) };
+        let step = limit / SEGMENTS_PER_LIMIT;
+        while self.retained().bytes() > limit {
+            let retained = self.segments.readable()?;
+            let (first, end) = (retained.first, retained.end);
+            let keeps_newest = |place: &Place| place.last < end.last;
+            let keeps_enough = |place: &Place| end.offset - place.offset >= limit - 2 * step;
+            let second = retained.segments.get(1).map(|segment| segment.start);
+            let place = match second.filter(keeps_newest).filter(keeps_enough) {
+                Some(place) => place,
+                None => {
+                    let offset = end.offset - (limit - step);
+                    let is_reached = |place: &Place| place.offset >= offset || !keeps_newest(place);
+                    if is_reached(&first) {
+                        break;
+                    }
+                    let found = retained.find(is_reached, 0)?;
+                    Some(found.after).filter(keeps_newest).unwrap_or(found.before)
+                }
+            };
+            if place == first {
+                break;
+            }
+            self.trim(place, TRIMMED_BYTES_MAX)?;
+        }
+        Ok(())
+    }
+
+    /// Drops the records before `place`. Ends the newest segment if `trimmed_max` bytes of it are
+    /// dropped.
+    fn trim(&mut self, place: Place, trimmed_max: u64) -> Result<(), MachineError> {
+        let newest = self.retained().segments.last();
+        if newest.is_some_and(|newest| place.offset >= newest.start.offset + trimmed_max) {
+            self.segments.roll()?;
+        }
+        self.segments.drop_before(place);
+        Ok(())
+    }
+
+    /// Ends a batch, and returns the changes to the machine's records.
+    pub(crate) fn commit(&mut self) -> Result<Changes, MachineError> {
+        self.appended = self.segments.end_batch()?;
+        let (mut changes, mut head) = (self.segments.commit()?, Vec::new());
+        self.put_head(&mut head);
+        changes.insert(HEAD, Some(head));
+        if std::mem::take(&mut self.has_new_positions) {
+            let mut record = Vec::new();
+            put_positions(&mut record, &self.positions);
+            changes.insert(POSITIONS, Some(record));
+        }
+        Ok(changes)
+    }
+
+    pub(crate) fn take_appended(&mut self) -> Option<Appended> {
+        self.appended.take()
+    }
+
+    /// Makes the history durable, and then calls the machine's `flush`.
+    pub(crate) fn flush(
+        &mut self,
+        flush: impl FnOnce() -> Result<(), MachineError>,
+    ) -> Result<(), MachineError> {
+        self.segments.sync()?;
+        flush()?;
+        self.segments.note_flushed();
+        Ok(())
+    }
+
+    /// Returns true if a flush of a machine with `machine_bytes` would free enough files.
+    pub(crate) fn wants_flush(&self, machine_bytes: u64) -> bool {
+        self.segments.unflushed_dropped_bytes() > machine_bytes.saturating_sub(CHEAP_FLUSH_BYTES)
+    }
+
+    /// Removes the files that are no longer needed.
+    pub(crate) fn tidy(&mut self) -> Result<(), MachineError> {
+        Ok(self.segments.remove_dropped()?)
+    }
+
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        self.segments.disk_bytes()
+    }
+
+    /// Returns the bytes that are left before a leader refuses proposals, if it ever does.
+    pub(crate) fn room(&self) -> Option<u64> {
+        let (retained, limit) =
+            (self.retained(), self.intended_retention().limit(WhenFull::Refuse)?);
+        // A mark may remain after all commands are trimmed.
+        let is_empty = retained.first.last == retained.end.last;
+        Some(limit.saturating_sub(if is_empty { 0 } else { retained.bytes() }))
+    }
+
+    /// Answers a query with the reserved prefix.
+    pub(crate) fn answer(&self, query: &[u8], reply: &mut BytesMut) -> Result<(), MachineError> {
+        let retained = self.retained();
+        let (first, end) = (retained.first.last.next(), retained.end.last.next());
+        match Question::decode(query) {
+            None => {}
+            Some(Question::Info) => {
+                let (retention, positions) = (self.intended_retention(), self.positions.clone());
+                Info { first, end, bytes: retained.bytes(), retention, positions }.put(reply);
+            }
+            Some(Question::Locate(start)) => {
+                Located { from: self.locate(start)?, first, end }.put(reply)
+            }
+        }
+        Ok(())
+    }
+
+    fn locate(&self, start: Start) -> Result<LogIndex, MachineError> {
+        let retained @ Retained { first, end, .. } = self.retained();
+        Ok(match start {
+            Start::First => Read::FIRST,
+            Start::Last if first.last < end.last => end.last,
+            Start::Last | Start::End => end.last.next(),
+            Start::Index(index) => index.max(LogIndex(1)),
+            Start::Stored(name) => {
+                self.positions.get(&name).map_or(Read::FIRST, |index| LogIndex(index.0.max(1)))
+            }
+            Start::Time(time) => match retained.place_at(unix_ms(time))? {
+                Some(place) => place.last.next(),
+                None if first.last == LogIndex(0) => LogIndex(1),
+                None if !first.is_unmarked && first.time_ms < unix_ms(time) => first.last.next(),
+                // A dropped command may be that recent, so the read must fail.
+                None => first.last,
+            },
+        })
+    }
+
+    /// Returns when a leader should call [`History::tick`].
+    pub(crate) fn tick_times(&self) -> HookTimes {
+        let at_unix_ms = self.tick_due_ms();
+        HookTimes { every: at_unix_ms.map(|_| CLOCK_CHECK_INTERVAL), at_unix_ms }
+    }
+
+    fn tick_due_ms(&self) -> Option<u64> {
+        let (Retained { first, end, .. }, step_ms) =
+            (self.retained(), TIME_STEP.as_millis() as u64);
+        let pause_ms = if self.settings.ticked != self.configured {
+            0
+        } else if end.is_unmarked {
+            step_ms
+        } else {
+            let age_ms = self.retention().max_age_ms().filter(|_| first.last < end.last)?;
+            step_ms.max(age_ms / AGE_STEPS)
+        };
+        Some(self.settings.ticked_ms.saturating_add(pause_ms))
+    }
+
+    /// Returns the tick to propose, if one is due or the last one came from a clock that was ahead.
+    pub(crate) fn tick(&self, now_ms: u64) -> Option<Bytes> {
+        let is_due = now_ms >= self.tick_due_ms()? || now_ms < self.settings.ticked_ms;
+        is_due.then(|| Change::Tick(now_ms, self.configured).encode())
+    }
+}

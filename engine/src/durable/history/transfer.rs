@@ -1,0 +1,121 @@
+//! Sends a history to another replica, in front of the state of its machine.
+//!
+//! | first byte of a chunk | rest |
+//! |---|---|
+//! | [`SEGMENT`] | the place at which a segment starts, and its first records |
+//! | [`RECORDS`] | further records of that segment |
+//! | [`END`] | the bounds, the settings and the stored positions; the machine's chunks follow |
+
+use std::sync::Arc;
+
+use bytes::BufMut;
+
+use super::format::{Place, Record};
+use super::protocol::{decode_positions, put_positions, take_number};
+use super::retained::Retained;
+use super::state::History;
+use crate::durable::contract::{MachineError, StateView};
+use crate::state_machine::ChunkSink;
+
+const SEGMENT: u8 = 0;
+const RECORDS: u8 = 1;
+const END: u8 = 2;
+
+/// Starts a position in the history. The number of a segment and an offset in it follow.
+const IN_HISTORY: u8 = 0;
+/// Starts a position of the machine.
+const IN_MACHINE: u8 = 1;
+
+struct View {
+    retained: Retained,
+    last_chunk: Vec<u8>,
+    machine: Box<dyn StateView>,
+    _pin: Arc<()>,
+}
+
+impl History {
+    /// Returns a view of this history, followed by that of its `machine`.
+    pub(crate) fn view(&mut self, machine: Box<dyn StateView>) -> Box<dyn StateView> {
+        let mut last_chunk = vec![END];
+        self.put_head(&mut last_chunk);
+        put_positions(&mut last_chunk, &self.positions);
+        let retained = self.retained().clone();
+        Box::new(View { retained, last_chunk, machine, _pin: self.segments.pin() })
+    }
+
+    /// Adds a chunk to a history that was cleared. Returns true if it was the last one.
+    pub(crate) fn load(&mut self, chunk: &[u8]) -> Result<bool, MachineError> {
+        let invalid = || MachineError::failed("the log that it received is invalid");
+        let (&kind, mut rest) = chunk.split_first().ok_or_else(invalid)?;
+        let is_started = self.segments.newest_bytes().is_some();
+        match kind {
+            SEGMENT => {
+                let start = Place::take(&mut rest).ok_or_else(invalid)?;
+                if !is_started {
+                    self.segments.start_at(start);
+                } else if start != self.retained().end {
+                    return Err(invalid());
+                }
+                self.segments.sync()?;
+                self.segments.roll()?;
+            }
+            RECORDS if is_started => {}
+            END => {
+                let (first, end) = self.restore_head(&mut rest)?;
+                if end != self.retained().end || first.offset > end.offset {
+                    return Err(invalid());
+                }
+                self.set_positions(decode_positions(rest).ok_or_else(invalid)?);
+                self.segments.drop_before(first);
+                return Ok(true);
+            }
+            _ => return Err(invalid()),
+        }
+        while !rest.is_empty() {
+            let record = Record::unverified(rest).ok_or_else(invalid)?;
+            self.segments.append(&record);
+            rest = &rest[record.len()..];
+        }
+        self.segments.end_batch()?;
+        Ok(false)
+    }
+}
+
+impl StateView for View {
+    fn read(
+        &self,
+        from: &[u8],
+        chunk: &mut ChunkSink<'_>,
+    ) -> Result<Option<Vec<u8>>, MachineError> {
+        let in_machine = |position: Vec<u8>| [&[IN_MACHINE], &position[..]].concat();
+        let (at, offset) = match from.split_first() {
+            Some((&IN_MACHINE, from)) => {
+                return Ok(self.machine.read(from, chunk)?.map(in_machine));
+            }
+            Some((_, mut rest)) => {
+                take_number(&mut rest).zip(take_number(&mut rest)).unwrap_or_default()
+            }
+            None => (0, 0),
+        };
+        let Some(segment) = self.retained.segments.get(at as usize) else {
+            chunk.put(&self.last_chunk).map_err(MachineError::failed)?;
+            return Ok(Some(in_machine(Vec::new())));
+        };
+        let mut header = vec![if offset == 0 { SEGMENT } else { RECORDS }];
+        if offset == 0 {
+            segment.start.put(&mut header);
+        }
+        chunk.put(&header).map_err(MachineError::failed)?;
+        let (size, mut end) = (self.retained.segment_bytes(at as usize), offset);
+        if size > 0 {
+            let is_reached = |place: &Place| place.offset > segment.start.offset + offset;
+            let records = self.retained.find(is_reached, chunk.until_full())?.records;
+            chunk.put(&records).map_err(MachineError::failed)?;
+            end += records.len() as u64;
+        }
+        let mut next = vec![IN_HISTORY];
+        let numbers = if end < size { [at, end] } else { [at + 1, 0] };
+        numbers.into_iter().for_each(|number| next.put_u64_le(number));
+        Ok(Some(next))
+    }
+}

@@ -1,0 +1,107 @@
+//! Serves reads of a shard's [history](super::history), beside the jobs of its machine.
+//!
+//! A read takes no part in the core's turns. It waits on the shard's feed, and then gets the newest
+//! batch from memory, or reads the files on another thread.
+
+use std::cell::Cell;
+use std::fmt;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use crossbeam_queue::SegQueue;
+
+use super::history::limits::{DISK_READS_PER_CONNECTION_MAX, READ_THREADS_MAX};
+use super::history::{Next, Read, Reply};
+use super::host::Workers;
+use super::worker::Worker;
+use crate::QueryError;
+use crate::fifo_lock::FifoLock;
+
+/// Access to the history of one replica.
+pub(crate) struct HistorySource(pub(crate) Rc<Worker>);
+
+impl fmt::Debug for HistorySource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("HistorySource").field(&self.0.shard()).finish()
+    }
+}
+
+impl HistorySource {
+    /// Returns the encoded [`Reply`]. The wait for new commands ends when `timeout` resolves.
+    pub(crate) async fn read(
+        &self,
+        read: &Read,
+        timeout: impl Future,
+        lanes: &Lanes,
+    ) -> Result<Bytes, QueryError> {
+        let (worker, max_bytes) = (&self.0, read.max_bytes);
+        let (retained, from) = match worker.feed.next(read, timeout).await {
+            Next::Reply(reply) => return Ok(reply),
+            Next::Fetch(retained, from) => (retained, from),
+        };
+        let _lane = lanes.next().enter().await;
+        let host = worker.host();
+        let threads = ReadThreads { queue: &host.reads, workers: &*host.workers };
+        let fetch =
+            worker.run_with(&|job| threads.run(job), move || retained.read(from, max_bytes));
+        match fetch.await {
+            // If the records were dropped meanwhile, the next read says so.
+            Ok(records) => Ok(records.unwrap_or_else(|| Reply::none(from))),
+            Err(error) => {
+                let reason = match error.is_damage() {
+                    true => worker.stop(&error).to_string(),
+                    false => format!("its log cannot be read: {error}"),
+                };
+                Err(QueryError::Stopped { shard: worker.shard(), reason })
+            }
+        }
+    }
+}
+
+/// Limits how many reads of one client hold data from the disk.
+#[derive(Debug, Default)]
+pub(crate) struct Lanes {
+    locks: [FifoLock; DISK_READS_PER_CONNECTION_MAX],
+    last: Cell<usize>,
+}
+
+impl Lanes {
+    fn next(&self) -> &FifoLock {
+        self.last.update(|last| (last + 1) % self.locks.len());
+        &self.locks[self.last.get()]
+    }
+}
+
+/// The reads of a core that wait for a thread.
+#[derive(Default)]
+pub(super) struct ReadQueue {
+    jobs: SegQueue<Box<dyn FnOnce() + Send>>,
+    /// The number of reads that are queued or running.
+    unfinished: AtomicUsize,
+}
+
+/// Runs reads on at most [`READ_THREADS_MAX`] threads. The threads take the next read themselves, so
+/// that a client that is stuck delays no other.
+struct ReadThreads<'a> {
+    queue: &'a Arc<ReadQueue>,
+    workers: &'a dyn Workers,
+}
+
+impl ReadThreads<'_> {
+    fn run(&self, job: Box<dyn FnOnce() + Send>) {
+        let queue = self.queue.clone();
+        queue.jobs.push(job);
+        if queue.unfinished.fetch_add(1, Ordering::SeqCst) < READ_THREADS_MAX {
+            self.workers.run(Box::new(move || {
+                while let Some(job) = queue.jobs.pop() {
+                    job();
+                    if queue.unfinished.fetch_sub(1, Ordering::SeqCst) <= READ_THREADS_MAX {
+                        break;
+                    }
+                }
+            }));
+        }
+    }
+}

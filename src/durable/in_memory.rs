@@ -1,0 +1,247 @@
+//! [`InMemory`]: runs an ordinary state machine as a durable one, by writing its snapshot at each
+//! flush.
+//!
+//! The file `checkpoint` is a series of items, each a length, a checksum and bytes. They are a
+//! header, Coracle's records, the chunks of the snapshot, and an empty item.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes, BytesMut};
+use coracle_engine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
+use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
+use coracle_engine::snapshot::ChunkSink;
+use coracle_engine::{Apply, LogIndex, Restore, SnapshotError, StateMachine, snapshot_chunks};
+use coracle_wal::AlignedBuf;
+
+use super::files::{cannot, sync_name};
+
+/// Starts the header, and is the first chunk of a transfer.
+const MAGIC: &[u8] = b"CIM1";
+/// An item is a chunk, or a record with its number.
+const ITEM_BYTES_MAX: usize = 2 * SNAPSHOT_CHUNK_BYTES_MAX;
+
+pub(super) struct InMemory<M> {
+    make: Arc<dyn Fn() -> M + Send + Sync>,
+    machine: M,
+    path: PathBuf,
+    records: BTreeMap<u64, Vec<u8>>,
+    applied: LogIndex,
+    flushed: LogIndex,
+    file_bytes: u64,
+    is_restoring: bool,
+}
+
+impl<M: StateMachine + Send> InMemory<M> {
+    pub(super) fn open(
+        make: Arc<dyn Fn() -> M + Send + Sync>,
+        dir: &Path,
+    ) -> Result<Self, MachineError> {
+        let mut machine = make();
+        if machine.hook().is_some() {
+            return Err(MachineError::failed(
+                "`Durable::in_memory` calls no leader hooks; for sessions or timers, use \
+                 `with_sessions` or `with_timers` instead of wrapping the state machine",
+            ));
+        }
+        if let Err(SnapshotError::Unsupported) = machine.snapshot() {
+            return Err(MachineError::failed(
+                "`Durable::in_memory` needs a state machine with snapshots",
+            ));
+        }
+        let (path, (records, applied, flushed)) = (dir.join("checkpoint"), Default::default());
+        let mut this = Self {
+            make,
+            machine,
+            path,
+            records,
+            applied,
+            flushed,
+            file_bytes: 0,
+            is_restoring: false,
+        };
+        match File::open(&this.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            file => {
+                this.read(file.map_err(cannot("open", &this.path))?)?;
+                // The process may have ended between the rename and its sync.
+                sync_name(&this.path).map_err(cannot("sync", dir))?;
+            }
+        }
+        Ok(this)
+    }
+
+    fn read(&mut self, file: File) -> Result<(), MachineError> {
+        self.file_bytes = file.metadata()?.len();
+        let (mut file, path) = (BufReader::new(file), &self.path);
+        let corrupt = || MachineError::damaged(format!("{} is corrupt", path.display()));
+        let mut next = || match read_item(&mut file) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(corrupt()),
+            item => item.map_err(cannot("read", path))?.ok_or_else(corrupt),
+        };
+        let header = next()?;
+        let mut header =
+            header.strip_prefix(MAGIC).filter(|it| it.len() == 16).ok_or_else(|| {
+                MachineError::failed(format!(
+                    "{} is from a newer version of Coracle",
+                    path.display()
+                ))
+            })?;
+        self.applied = LogIndex(header.get_u64_le());
+        self.flushed = self.applied;
+        for _ in 0..header.get_u64_le() {
+            let item = next()?;
+            let (number, record) = item.split_first_chunk().ok_or_else(corrupt)?;
+            self.records.insert(u64::from_le_bytes(*number), record.to_vec());
+        }
+        self.machine.restore(Restore::Begin).map_err(MachineError::failed)?;
+        while let Some(chunk) = Some(next()?).filter(|chunk| !chunk.is_empty()) {
+            self.machine.restore(Restore::Chunk(&chunk)).map_err(MachineError::failed)?;
+        }
+        self.machine.restore(Restore::End).map_err(MachineError::failed)
+    }
+
+    /// Writes a checkpoint to `path`, durably, and returns its size.
+    fn write(&mut self, path: &Path) -> io::Result<u64> {
+        let mut file = BufWriter::new(File::create(path)?);
+        let numbers = [self.applied.0, self.records.len() as u64].map(u64::to_le_bytes);
+        write_item(&mut file, &[MAGIC, numbers.as_flattened()].concat())?;
+        for (number, record) in &self.records {
+            write_item(&mut file, &[&number.to_le_bytes(), &record[..]].concat())?;
+        }
+        let mut stream = self.machine.snapshot().map_err(io::Error::other)?;
+        let (mut buffer, mut has_more) = (AlignedBuf::arbitrary(SNAPSHOT_CHUNK_BYTES_MAX), true);
+        while has_more {
+            let mut chunk = ChunkSink::new(&mut buffer);
+            has_more = stream.fill(&mut chunk).map_err(io::Error::other)?;
+            if !chunk.is_empty() {
+                write_item(&mut file, chunk.bytes())?;
+            }
+        }
+        write_item(&mut file, &[])?;
+        let file = file.into_inner().map_err(io::IntoInnerError::into_error)?;
+        file.sync_all()?;
+        Ok(file.metadata()?.len())
+    }
+}
+
+fn write_item(file: &mut impl Write, item: &[u8]) -> io::Result<()> {
+    // The checksum is inverted, so that zeros are not a valid item.
+    let header = [item.len() as u32, !crc32fast::hash(item)].map(u32::to_le_bytes);
+    file.write_all(header.as_flattened())?;
+    file.write_all(item)
+}
+
+/// Returns the next item, or `None` if it is corrupt.
+fn read_item(file: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
+    let mut header = [[0; 4]; 2];
+    file.read_exact(header.as_flattened_mut())?;
+    let [length, checksum] = header.map(u32::from_le_bytes);
+    if length as usize > ITEM_BYTES_MAX {
+        return Ok(None);
+    }
+    let mut item = vec![0; length as usize];
+    file.read_exact(&mut item)?;
+    Ok((!crc32fast::hash(&item) == checksum).then_some(item))
+}
+
+impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
+    fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, MachineError> {
+        Ok(self.records.clone().into_iter().collect())
+    }
+
+    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) -> Result<(), MachineError> {
+        self.machine.apply(entry, reply);
+        Ok(())
+    }
+
+    fn commit(&mut self, commit: &Commit) -> Result<(), MachineError> {
+        if std::mem::take(&mut self.is_restoring) {
+            self.machine.restore(Restore::End).map_err(MachineError::failed)?;
+        }
+        for (number, record) in &commit.records {
+            match record {
+                Some(record) => self.records.insert(*number, record.clone()),
+                None => self.records.remove(number),
+            };
+        }
+        self.applied = commit.applied;
+        Ok(())
+    }
+
+    fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Result<(), MachineError> {
+        self.machine.query(request, reply);
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), MachineError> {
+        if self.flushed < self.applied {
+            let new = self.path.with_extension("new");
+            self.file_bytes = self.write(&new).map_err(cannot("write", &new))?;
+            let renamed = fs::rename(&new, &self.path).and_then(|()| sync_name(&self.path));
+            renamed.map_err(cannot("rename", &new))?;
+            self.flushed = self.applied;
+        }
+        Ok(())
+    }
+
+    fn view(&mut self) -> Result<Box<dyn StateView>, MachineError> {
+        let chunks =
+            self.machine.snapshot().and_then(snapshot_chunks).map_err(MachineError::failed)?;
+        Ok(Box::new(Chunks(std::iter::once(MAGIC.to_vec()).chain(chunks).collect())))
+    }
+
+    fn clear(&mut self) -> Result<(), MachineError> {
+        match fs::remove_file(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            removed => removed
+                .and_then(|()| sync_name(&self.path))
+                .map_err(cannot("remove", &self.path))?,
+        }
+        self.machine = (self.make)();
+        (self.records, self.applied, self.flushed, self.file_bytes, self.is_restoring) =
+            Default::default();
+        Ok(())
+    }
+
+    fn load(&mut self, chunk: &[u8]) -> Result<(), MachineError> {
+        let part = match std::mem::replace(&mut self.is_restoring, true) {
+            true => Restore::Chunk(chunk),
+            false if chunk == MAGIC => Restore::Begin,
+            false => {
+                return Err(MachineError::failed("the sender runs another kind of state machine"));
+            }
+        };
+        self.machine.restore(part).map_err(MachineError::failed)
+    }
+
+    fn disk_use(&self) -> DiskUse {
+        DiskUse::new(self.file_bytes, self.file_bytes)
+    }
+
+    fn stores_unflushed_commits(&self) -> bool {
+        false
+    }
+
+    fn durable_index(&self) -> LogIndex {
+        self.flushed
+    }
+}
+
+/// A copy of the state. A position is the number of a chunk.
+struct Chunks(Vec<Vec<u8>>);
+
+impl StateView for Chunks {
+    fn read(
+        &self,
+        from: &[u8],
+        chunk: &mut ChunkSink<'_>,
+    ) -> Result<Option<Vec<u8>>, MachineError> {
+        let number = from.try_into().map_or(0, usize::from_le_bytes);
+        chunk.put(&self.0[number]).map_err(MachineError::failed)?;
+        Ok((number + 1 < self.0.len()).then(|| (number + 1).to_le_bytes().to_vec()))
+    }
+}

@@ -1,0 +1,80 @@
+//! The errors of a [`LogClient`](super::LogClient).
+
+use coracle_engine::{LogIndex, ProposeError, QueryError, ShardId};
+
+use super::limits::{NAME_BYTES_MAX, POSITIONS_MAX};
+use crate::client::ClientError;
+
+/// An error from a call of a [`LogClient`](super::LogClient), or from a
+/// [`Follower`](super::Follower).
+#[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Error {
+    /// A command that the reader has not seen may have been trimmed, or dropped by the retention.
+    #[error(
+        "shard {shard} no longer has the commands at that position; to skip them, read from index \
+         {first}"
+    )]
+    #[non_exhaustive]
+    Gone {
+        /// The shard.
+        shard: ShardId,
+        /// The lowest index from which its log can be read.
+        first: LogIndex,
+    },
+    /// The shard keeps no log for readers.
+    #[error("{}", ClientError::NoLog(*.0))]
+    NoLog(ShardId),
+    /// The replica that serves the read has not caught up with the leader.
+    #[error("the replica of shard {0} that serves this read is behind its leader; try again")]
+    Behind(ShardId),
+    /// The name of a position is too long.
+    #[error("the name has {0} bytes, at most {NAME_BYTES_MAX} are allowed")]
+    NameTooLong(usize),
+    /// The shard has no room for another stored position.
+    #[error("shard {0} already stores {POSITIONS_MAX} positions; remove one that is not used")]
+    TooManyPositions(ShardId),
+    /// The command **was** appended, but the shard's state machine replied instead of the log.
+    #[error(
+        "the command was applied, but shard {0} has a state machine and does not report the index; \
+         use `propose` or `propose_once`"
+    )]
+    HasMachine(ShardId),
+    /// The node's reply is not in a format that this version knows.
+    #[error("the reply of shard {0} is not understood; does the node run a newer version?")]
+    UnknownReply(ShardId),
+    /// A request through a [`Client`](crate::Client) failed.
+    #[error(transparent)]
+    Client(ClientError),
+    /// A read through a [`NodeHandle`](crate::NodeHandle) failed.
+    #[error(transparent)]
+    Query(#[from] QueryError),
+    /// A write through a [`NodeHandle`](crate::NodeHandle) failed.
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+}
+
+impl Error {
+    /// Returns true if the same call may succeed later, and cannot append a command twice.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Behind(_) => true,
+            Self::Client(error) => error.is_retryable(),
+            // A handle belongs to one replica, which does not come back.
+            Self::Query(QueryError::ShuttingDown | QueryError::Stopped { .. }) => false,
+            Self::Query(error) => error.is_retryable(),
+            Self::Propose(error) => error.is_retryable(),
+            _ => false,
+        }
+    }
+}
+
+impl From<ClientError> for Error {
+    fn from(error: ClientError) -> Self {
+        match error {
+            ClientError::NoLog(shard) => Self::NoLog(shard),
+            other => Self::Client(other),
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! [`Pure`]: the state machine of a shard that is only a log.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use coracle_engine::{
+    Apply, BufferedSnapshot, LogIndex, Restore, SnapshotError, SnapshotStream, StateMachine,
+};
+
+/// Starts a reply, to tell it from that of another state machine.
+const TAG: &[u8] = b"CLI1";
+
+/// Has no state. It replies with the entry's index, which a session then keeps for retries.
+pub(super) struct Pure;
+
+impl Pure {
+    pub(super) fn decode_reply(reply: &[u8]) -> Option<LogIndex> {
+        reply.strip_prefix(TAG)?.try_into().ok().map(u64::from_le_bytes).map(LogIndex)
+    }
+}
+
+impl StateMachine for Pure {
+    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
+        reply.put_slice(TAG);
+        reply.put_u64_le(entry.index.0);
+    }
+
+    fn query(&self, _: &Bytes, _: &mut BytesMut) {}
+
+    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
+        Ok(Box::new(BufferedSnapshot::new(Vec::new())))
+    }
+
+    fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
+        match part {
+            Restore::Begin | Restore::End => Ok(()),
+            Restore::Chunk(_) => Err(SnapshotError::Damaged(
+                "it has the state of a state machine; use `Log::around` instead of `Log::new`"
+                    .to_owned(),
+            )),
+        }
+    }
+}
