@@ -127,15 +127,12 @@ impl LogClient {
     /// Through a [`Client`], it is sent like [`Client::propose_once`]: exactly once, and in the
     /// order of the calls. A [`Producer`](crate::Producer) is faster if you do not need the index.
     pub fn append(&self, shard: ShardId, command: impl Into<Bytes>) -> Pending<LogIndex> {
-        let (log, command) = (self.clone(), command.into());
+        let command = command.into();
         match &self.source {
             Source::Cluster(client) => {
                 let answer = client.propose_once(shard, command);
                 Call::new(async move {
                     let index = answer.await?.reply.as_deref().and_then(Pure::decode_reply);
-                    if index.is_none() {
-                        log.info(shard).await?;
-                    }
                     index.ok_or(Error::HasMachine(shard))
                 })
             }

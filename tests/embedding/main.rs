@@ -27,6 +27,7 @@ mod fold;
 mod guide;
 mod handle;
 mod leader_kills;
+mod log;
 mod machines;
 mod member_races;
 mod members;

@@ -1,1 +1,346 @@
-//! Tests.
+//! Tests a history against a list of its commands, on files that lose what is not synced.
+
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, UNIX_EPOCH};
+
+use bytes::BytesMut;
+use coracle_wal::AlignedBuf;
+use proptest::prelude::*;
+
+use super::format::TABLE_BYTES;
+use super::limits::{POSITIONS_MAX, SEGMENT_BYTES_MIN};
+use super::*;
+use crate::LogIndex;
+use crate::durable::contract::{MachineError, StateView};
+use crate::limits::SNAPSHOT_CHUNK_BYTES_MAX;
+use crate::state_machine::ChunkSink;
+
+type Contents = BTreeMap<u64, Vec<u8>>;
+
+#[derive(Default)]
+struct Files {
+    current: Mutex<Contents>,
+    synced: Mutex<Contents>,
+}
+
+impl HistoryFiles for Files {
+    fn list(&self) -> io::Result<BTreeMap<u64, u64>> {
+        Ok(self.current.lock().unwrap().iter().map(|(file, it)| (*file, it.len() as u64)).collect())
+    }
+
+    fn write(&self, file: u64, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let (mut files, end) = (self.current.lock().unwrap(), offset as usize + bytes.len());
+        let content = files.entry(file).or_default();
+        content.extend_from_slice(&vec![0; end.saturating_sub(content.len())]);
+        content[offset as usize..end].copy_from_slice(bytes);
+        Ok(())
+    }
+
+    fn sync(&self, file: u64) -> io::Result<()> {
+        self.synced.lock().unwrap().insert(file, self.current.lock().unwrap()[&file].clone());
+        Ok(())
+    }
+
+    fn read(&self, file: u64, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let files = self.current.lock().unwrap();
+        let found = files.get(&file).and_then(|it| it.get(offset as usize..)?.get(..buffer.len()));
+        buffer.copy_from_slice(found.ok_or(io::ErrorKind::NotFound)?);
+        Ok(())
+    }
+
+    fn remove(&self, file: u64) -> io::Result<()> {
+        [&self.current, &self.synced].iter().for_each(|it| drop(it.lock().unwrap().remove(&file)));
+        Ok(())
+    }
+}
+
+struct NoState;
+
+impl StateView for NoState {
+    fn read(&self, _: &[u8], _: &mut ChunkSink<'_>) -> Result<Option<Vec<u8>>, MachineError> {
+        Ok(None)
+    }
+}
+
+/// A history whose machine makes every commit durable at once.
+struct Shard {
+    files: Arc<Files>,
+    history: History,
+    records: Contents,
+    commands: Vec<(LogIndex, Vec<u8>)>,
+}
+
+impl Shard {
+    fn new() -> Self {
+        let files = Arc::new(Files::default());
+        let history = History::new(files.clone(), Retention::new(), true);
+        Self { files, history, records: Contents::new(), commands: Vec::new() }
+    }
+
+    fn append(&mut self, bytes: usize) -> LogIndex {
+        let index = LogIndex(2 * self.commands.len() as u64 + 2);
+        self.commands.push((index, vec![index.0 as u8; bytes]));
+        self.history.append(index, &self.commands.last().unwrap().1).unwrap();
+        index
+    }
+
+    fn change(&mut self, change: &Change) -> bool {
+        let mut reply = BytesMut::new();
+        self.history.change(&change.encode(), &mut reply).unwrap();
+        reply == Change::DONE
+    }
+
+    fn tick(&mut self, now_ms: u64) {
+        assert!(self.change(&Change::Tick(now_ms, Retention::new())));
+    }
+
+    fn commit(&mut self) {
+        for (number, record) in self.history.commit().unwrap() {
+            match record {
+                Some(record) => self.records.insert(number, record),
+                None => Some(self.records.remove(&number).unwrap()),
+            };
+        }
+        if self.history.wants_flush(0) {
+            self.history.flush(|| Ok(())).unwrap();
+        }
+        self.history.tidy().unwrap();
+    }
+
+    fn cut_power(&mut self) -> Result<(), MachineError> {
+        self.files.current.lock().unwrap().clone_from(&self.files.synced.lock().unwrap());
+        self.history = History::new(self.files.clone(), Retention::new(), true);
+        self.history.open(&self.records)
+    }
+
+    fn receive(&mut self, view: &dyn StateView) {
+        self.records.clear();
+        self.history.clear().unwrap();
+        let (mut buffer, mut from) = (AlignedBuf::zeroed(SNAPSHOT_CHUNK_BYTES_MAX), Vec::new());
+        loop {
+            let mut chunk = ChunkSink::with_target(&mut buffer, 100_000);
+            from = view.read(&from, &mut chunk).unwrap().unwrap();
+            if self.history.load(chunk.bytes()).unwrap() {
+                break;
+            }
+        }
+        self.commit();
+    }
+
+    fn ask(&self, question: &Question) -> BytesMut {
+        let mut reply = BytesMut::new();
+        self.history.answer(&question.encode(), &mut reply).unwrap();
+        reply
+    }
+
+    fn info(&self) -> Info {
+        Info::decode(&self.ask(&Question::Info)).unwrap()
+    }
+
+    fn locate_ms(&self, ms: u64) -> LogIndex {
+        let start = Start::Time(UNIX_EPOCH + Duration::from_millis(ms));
+        Located::decode(&self.ask(&Question::Locate(start))).unwrap().from
+    }
+
+    /// Reads everything, and compares it with the commands from the first one that is kept.
+    fn check(&self, max_bytes: usize) -> Result<(), MachineError> {
+        let (Info { first, end, .. }, mut found) = (self.info(), Vec::new());
+        let mut from = first;
+        while from < end {
+            let records = self.history.retained().read(from, max_bytes)?.unwrap();
+            let bytes = records.len();
+            let entries = Entries::decode(records, from).unwrap();
+            assert!(entries.len() == 1 || (entries.len() > 1 && bytes <= max_bytes));
+            from = entries.next_index();
+            found.extend(entries.into_iter().map(|entry| (entry.index, entry.payload.to_vec())));
+        }
+        let kept = self.commands.partition_point(|(index, _)| *index < first);
+        assert!(found == self.commands[kept..], "the commands from {first} differ");
+        Ok(())
+    }
+
+    fn file_bytes(&self) -> u64 {
+        self.files.list().unwrap().values().map(|bytes| bytes - TABLE_BYTES).sum()
+    }
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    Append(usize, usize),
+    Tick(u64),
+    Trim(u64),
+    Retain(Option<u64>, Option<u64>),
+    Commit,
+    CutPower,
+    Transfer,
+}
+
+fn steps() -> impl Strategy<Value = Vec<Step>> {
+    let limit = prop::option::of(prop_oneof![0..2000_u64, 100_000..3_000_000_u64]);
+    let step = prop_oneof![
+        4 => (1..30_usize, 0..3000_usize).prop_map(|(count, bytes)| Step::Append(count, bytes)),
+        3 => (1..4_usize, 30_000..200_000_usize).prop_map(|(count, bytes)| Step::Append(count, bytes)),
+        3 => (0..2000_u64).prop_map(Step::Tick),
+        1 => (0..200_u64).prop_map(Step::Trim),
+        1 => (limit, prop::option::of(0..9000_u64)).prop_map(|(bytes, ms)| Step::Retain(bytes, ms)),
+        3 => Just(Step::Commit),
+        1 => Just(Step::CutPower),
+        1 => Just(Step::Transfer),
+    ];
+    prop::collection::vec(step, 1..60)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    /// One replica commits every step and never fails. The other must end up the same.
+    #[test]
+    fn replicas_keep_the_same_commands_through_batches_crashes_and_transfers(
+        steps in steps(),
+        max_bytes in prop_oneof![0..5000_usize, 100_000..2_000_000_usize],
+    ) {
+        let (mut steady, mut other, mut now_ms) = (Shard::new(), Shard::new(), 10_000);
+        for step in &steps {
+            for shard in [&mut steady, &mut other] {
+                match *step {
+                    Step::Append(count, bytes) => (0..count).for_each(|_| _ = shard.append(bytes)),
+                    Step::Tick(ms) => shard.tick(now_ms + ms),
+                    Step::Trim(index) => assert!(shard.change(&Change::Trim(LogIndex(index)))),
+                    Step::Retain(max_bytes, ms) => {
+                        let max_age = ms.map(Duration::from_millis);
+                        let retention = Retention { max_bytes, max_age, ..Retention::new() };
+                        assert!(shard.change(&Change::SetRetention(Some(retention))));
+                    }
+                    Step::Commit | Step::CutPower => shard.commit(),
+                    Step::Transfer => {}
+                }
+            }
+            steady.commit();
+            match *step {
+                Step::Tick(ms) => now_ms += ms / 2,
+                Step::CutPower => other.cut_power().unwrap(),
+                Step::Transfer => other.receive(&*steady.history.view(Box::new(NoState))),
+                _ => {}
+            }
+        }
+        other.commit();
+        prop_assert_eq!(steady.info(), other.info());
+        prop_assert_eq!(steady.file_bytes(), other.file_bytes());
+        steady.check(max_bytes).unwrap();
+        other.check(max_bytes).unwrap();
+    }
+
+    #[test]
+    fn any_request_is_refused_or_understood(bytes: Vec<u8>, tag in 0..8_u8) {
+        let prefix = Question::Info.encode();
+        let request = [&prefix[..prefix.len() - 1], &[tag], &bytes].concat();
+        let mut shard = Shard::new();
+        shard.append(10);
+        shard.history.change(&request, &mut BytesMut::new()).unwrap();
+        shard.commit();
+        shard.history.answer(&request, &mut BytesMut::new()).unwrap();
+        shard.check(100).unwrap();
+    }
+}
+
+#[test]
+fn the_size_stays_near_the_limit_and_the_newest_command_is_kept() {
+    let (mut shard, limit) = (Shard::new(), 8 * SEGMENT_BYTES_MIN);
+    shard.change(&Change::SetRetention(Some(Retention::new().max_bytes(limit))));
+    for count in 0..2000 {
+        shard.append(4000);
+        shard.commit();
+        assert!(shard.file_bytes() <= limit);
+        assert!(count < 600 || shard.info().bytes >= limit * 3 / 4);
+    }
+    shard.change(&Change::SetRetention(Some(Retention::new().max_bytes(100_000))));
+    shard.commit();
+    assert!((75_000..=100_000).contains(&shard.info().bytes));
+    let large = shard.append(200_000);
+    shard.commit();
+    assert_eq!(shard.info().first, LogIndex(large.0 - 1));
+    shard.check(1).unwrap();
+}
+
+#[test]
+fn times_find_commands_and_expire_them() {
+    let mut shard = Shard::new();
+    let indexes = [1000, 2000, 3000].map(|now_ms| {
+        let index = shard.append(70_000);
+        shard.tick(now_ms);
+        index
+    });
+    shard.commit();
+    let found = [0, 1000, 1001, 2500, 3001].map(|ms| shard.locate_ms(ms));
+    assert_eq!(
+        found,
+        [LogIndex(1), LogIndex(1), indexes[0].next(), indexes[1].next(), indexes[2].next()]
+    );
+    assert_eq!(shard.history.tick(9000), None, "an idle shard without a maximum age");
+
+    shard.change(&Change::SetRetention(Some(Retention::new().max_age(Duration::from_secs(2)))));
+    shard.tick(3500);
+    shard.commit();
+    assert_eq!(shard.info().first, indexes[0].next());
+    assert_eq!(shard.locate_ms(1001), indexes[0].next());
+    assert!(shard.locate_ms(1000) < shard.info().first, "a dropped command is not skipped");
+    let ticks = [3400, 4499, 4500].map(|now_ms| shard.history.tick(now_ms).is_some());
+    assert_eq!(ticks, [true, false, true]);
+    shard.tick(5001);
+    shard.commit();
+    assert_eq!((shard.info().bytes, shard.file_bytes()), (0, 0));
+}
+
+#[test]
+fn a_view_keeps_its_files_until_it_is_dropped() {
+    let (mut sender, mut receiver) = (Shard::new(), Shard::new());
+    (0..20).for_each(|_| _ = sender.append(100_000));
+    sender.commit();
+    let (view, before) =
+        (sender.history.view(Box::new(NoState)), sender.history.retained().clone());
+    receiver.commands.clone_from(&sender.commands);
+    sender.change(&Change::Trim(LogIndex(u64::MAX)));
+    sender.commit();
+    receiver.receive(&*view);
+    assert_eq!(receiver.info().first, LogIndex(1));
+    receiver.check(1 << 20).unwrap();
+    drop(view);
+    sender.commit();
+    assert_eq!(sender.file_bytes(), 0);
+    assert_eq!(before.read(LogIndex(1), 1).unwrap(), None, "a late reader sees no damage");
+}
+
+#[test]
+fn changed_short_and_missing_files_are_damage() {
+    let mut shard = Shard::new();
+    (0..20).for_each(|_| _ = shard.append(100_000));
+    shard.commit();
+    for offset in [3, 40, TABLE_BYTES + 9, TABLE_BYTES + 100_016 + 5, TABLE_BYTES + 1_999_000] {
+        let flip =
+            || shard.files.current.lock().unwrap().get_mut(&0).unwrap()[offset as usize] ^= 1;
+        flip();
+        assert!(shard.check(1).unwrap_err().is_damage(), "byte {offset}");
+        flip();
+    }
+    shard.files.synced.lock().unwrap().get_mut(&0).unwrap().pop();
+    assert!(shard.cut_power().unwrap_err().is_damage());
+    shard.files.remove(0).unwrap();
+    assert!(shard.cut_power().unwrap_err().is_damage());
+}
+
+#[test]
+fn positions_are_limited_and_survive_a_crash() {
+    let mut shard = Shard::new();
+    let mut set =
+        |number: usize, index| shard.change(&Change::SetPosition(number.to_string(), index));
+    assert!((0..POSITIONS_MAX).all(|number| set(number, Some(LogIndex(7)))));
+    assert!(!set(POSITIONS_MAX, Some(LogIndex(7))) && set(0, Some(LogIndex(8))) && set(1, None));
+    shard.commit();
+    shard.cut_power().unwrap();
+    let positions = shard.info().positions;
+    assert_eq!((positions.len(), positions["0"]), (POSITIONS_MAX - 1, LogIndex(8)));
+}

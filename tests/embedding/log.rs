@@ -1,0 +1,290 @@
+//! Tests of shards that keep a log for readers: reading, following, retention, and failures.
+
+use std::fs;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use coracle::durable::Durable;
+use coracle::error::ClientError;
+use coracle::log::{Entry, Error, Follower, Log, LogClient, Retention, Start, WhenFull};
+use coracle::{Client, Consistency, LocalClusterConfig, LogIndex, Node, ShardId};
+use coracle_engine::durable::history::Change;
+use tempfile::TempDir;
+
+use crate::counter::Counter;
+use crate::support::ports::Ports;
+use crate::support::wait::{self, SOON};
+
+const SHARD: ShardId = ShardId(0);
+
+struct Cluster {
+    nodes: Vec<Option<Node>>,
+    machines: Durable,
+    config: LocalClusterConfig,
+    _held: (Ports, TempDir),
+}
+
+impl Cluster {
+    fn new(nodes: u16, machines: impl Into<Durable>) -> Self {
+        let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
+        let (port, data_dir) = (ports.base, dir.path().into());
+        let config = LocalClusterConfig { nodes, cores: 1, shards: 2, port, data_dir };
+        let (machines, nodes) = (machines.into(), (0..nodes).map(|_| None).collect());
+        let mut cluster = Self { nodes, machines, config, _held: (ports, dir) };
+        (0..cluster.nodes.len()).for_each(|at| cluster.start(at));
+        cluster
+    }
+
+    fn start(&mut self, at: usize) {
+        let mut config = self.config.nodes().swap_remove(at);
+        (config.segment_mib, config.keep_log_mib, config.keep_log_s) = (16, 0, 0);
+        (config.election_timeout_ms, config.heartbeat_interval_ms) = (200, 20);
+        self.nodes[at] =
+            Some(Node::durable_builder(config, self.machines.clone()).start().unwrap());
+    }
+
+    fn stop(&mut self, at: usize) {
+        self.nodes[at].take().unwrap().stop();
+    }
+
+    fn node(&self, at: usize) -> coracle::NodeHandle {
+        self.nodes[at].as_ref().unwrap().handle()
+    }
+
+    fn client(&self) -> Client {
+        self.node(0).client().timeout(SOON).connect().wait().unwrap()
+    }
+
+    fn log_files(&self, at: usize) -> Vec<std::path::PathBuf> {
+        let dir = self.config.nodes()[at].data_dir.join("state/log-0");
+        fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect()
+    }
+}
+
+fn command(number: usize, bytes: usize) -> Bytes {
+    let mut command = number.to_string().into_bytes();
+    command.resize(bytes, b' ');
+    command.into()
+}
+
+fn produce(client: &Client, numbers: std::ops::Range<usize>, bytes: usize) {
+    let mut producer = client.producer(SHARD);
+    numbers.for_each(|number| producer.blocking_send(command(number, bytes)).unwrap());
+    producer.blocking_flush().unwrap();
+}
+
+/// Returns the next entries, at least `count` of them.
+fn take(follower: &mut Follower, count: usize) -> Vec<Entry> {
+    let mut entries = Vec::new();
+    while entries.len() < count {
+        match follower.blocking_next().unwrap() {
+            Ok(batch) => entries.extend(batch),
+            Err(error) => assert!(error.is_retryable(), "{error}"),
+        }
+    }
+    entries
+}
+
+#[track_caller]
+fn assert_follows(follower: &mut Follower, numbers: std::ops::Range<usize>, bytes: usize) {
+    let payloads = take(follower, numbers.len()).into_iter().map(|entry| entry.payload);
+    assert!(payloads.eq(numbers.map(|number| command(number, bytes))));
+}
+
+fn read(log: &LogClient, start: impl Into<Start>) -> Result<Vec<Bytes>, Error> {
+    Ok(log.read(SHARD, start, 1 << 20).wait()?.into_iter().map(|entry| entry.payload).collect())
+}
+
+#[test]
+fn readers_see_the_commands_and_nothing_else_from_any_start() {
+    let cluster = Cluster::new(3, Log::new());
+    let (client, began) = (cluster.client(), SystemTime::now());
+    let log = client.log();
+    assert_eq!(read(&log, Start::Last), Ok(vec![]));
+    let first = log.append(SHARD, "first").wait().unwrap();
+    let mut new = log.follow(SHARD, Start::End).wait().unwrap();
+    let second = client.propose(SHARD, "second").wait().unwrap().index;
+    // Bytes that would be a request to the log itself are a command like any other.
+    let trim = Change::Trim(LogIndex(u64::MAX)).encode();
+    let third = log.append(SHARD, trim.clone()).wait().unwrap();
+    let indexes: Vec<_> = take(&mut new, 2).iter().map(|entry| entry.index).collect();
+    assert_eq!(indexes, [second, third]);
+
+    log.store_position(SHARD, "mailer", first.next()).wait().unwrap();
+    let all = [Bytes::from("first"), "second".into(), trim];
+    let stale = log.with_consistency(Consistency::Bounded { staleness: Duration::ZERO });
+    for log in (0..3).map(|at| cluster.node(at).log()).chain([log.clone(), stale]) {
+        let starts = [
+            (Start::First, 0),
+            (Start::Index(LogIndex(0)), 0),
+            (Start::Time(began), 0),
+            (Start::Stored("unknown".into()), 0),
+            (Start::Stored("mailer".into()), 1),
+            (Start::Index(second), 1),
+            (Start::Last, 2),
+            (Start::End, 3),
+        ];
+        for (start, skipped) in starts {
+            let found = wait::until("a read", SOON, || {
+                read(&log, start.clone()).map_err(|it| it.to_string())
+            });
+            assert_eq!(found, all[skipped..], "{start:?}");
+        }
+    }
+    assert_eq!(log.read(SHARD, first, 0).wait().unwrap().len(), 1);
+    let later = SystemTime::now() + Duration::from_secs(3600);
+    wait::until("the leader to record the time", SOON, || {
+        let found = read(&log, Start::Time(later)).unwrap();
+        found.is_empty().then_some(()).ok_or(format!("{found:?}"))
+    });
+
+    log.trim(SHARD, second).wait().unwrap();
+    let gone = read(&log, first).unwrap_err();
+    assert!(matches!(gone, Error::Gone { first: from, .. } if from == first.next()), "{gone}");
+    assert_eq!(read(&log, Start::Time(began)), Err(gone.clone()));
+    assert_eq!(read(&log, Start::First).unwrap(), all[1..]);
+    let mut late = log.follow(SHARD, first).wait().unwrap();
+    assert_eq!((late.blocking_next(), late.blocking_next()), (Some(Err(gone)), None));
+    let long = "x".repeat(256);
+    assert_eq!(log.store_position(SHARD, &long, first).wait(), Err(Error::NameTooLong(256)));
+}
+
+#[test]
+fn followers_continue_while_nodes_stop_and_a_lost_disk_gets_the_log_back() {
+    let mut cluster = Cluster::new(3, Log::new());
+    let client = cluster.client();
+    let logs = [client.log(), client.log().with_consistency(Consistency::Stale)];
+    let mut followers = logs.map(|log| log.follow(SHARD, Start::First).wait().unwrap());
+    for at in 0..3 {
+        let numbers = 2000 * at..2000 * (at + 1);
+        std::thread::scope(|scope| {
+            scope.spawn(|| produce(&client, numbers.clone(), 300));
+            cluster.stop(at);
+        });
+        followers.iter_mut().for_each(|it| assert_follows(it, numbers.clone(), 300));
+        cluster.start(at);
+    }
+    client.log().store_position(SHARD, "mailer", LogIndex(5)).wait().unwrap();
+    cluster.stop(2);
+    fs::remove_dir_all(&cluster.config.nodes()[2].data_dir).unwrap();
+    produce(&client, 6000..6001, 300);
+    for node in [0, 1].map(|at| cluster.node(at)) {
+        assert_follows(&mut node.log().follow(SHARD, Start::First).wait().unwrap(), 0..6001, 300);
+        node.snapshot(SHARD).wait().unwrap();
+    }
+    cluster.start(2);
+    let rebuilt = cluster.node(2).log().with_consistency(Consistency::Stale);
+    assert_follows(&mut rebuilt.follow(SHARD, Start::First).wait().unwrap(), 0..6001, 300);
+    assert_eq!(rebuilt.info(SHARD).wait().unwrap().positions["mailer"], LogIndex(5));
+}
+
+#[test]
+fn retention_drops_old_commands_or_refuses_new_ones() {
+    let limit = 2 << 20;
+    let retention = Retention::new().max_bytes(limit);
+    let cluster = Cluster::new(1, Log::new().retention(retention));
+    let client = cluster.client();
+    let log = client.log();
+    let wait_for_files = |most: u64| {
+        wait::until("old files to be removed", SOON, || {
+            let sizes =
+                cluster.log_files(0).into_iter().filter_map(|it| Some(it.metadata().ok()?.len()));
+            let bytes: u64 = sizes.sum();
+            (bytes <= most).then_some(()).ok_or(format!("{bytes} bytes"))
+        });
+    };
+    produce(&client, 0..100, 10_000);
+    produce(&client, 100..2000, 10_000);
+    wait::until("the retention to apply", SOON, || {
+        let bytes = log.info(SHARD).wait().unwrap().bytes;
+        (limit * 3 / 4..=limit).contains(&bytes).then_some(()).ok_or(format!("{bytes} bytes"))
+    });
+    produce(&client, 2000..2300, 10_000);
+    wait_for_files(limit * 5 / 4);
+
+    log.set_retention(SHARD, retention.when_full(WhenFull::Refuse)).wait().unwrap();
+    let first = log.info(SHARD).wait().unwrap().first;
+    let refusal = (0..100).find_map(|_| log.append(SHARD, vec![0; 100_000]).wait().err());
+    assert_eq!(refusal, Some(Error::Client(ClientError::LogFull)));
+    let full = log.info(SHARD).wait().unwrap();
+    assert!(full.first == first && (limit..limit + 100_100).contains(&full.bytes), "{full:?}");
+    log.append(ShardId(1), "another shard").wait().unwrap();
+    log.trim(SHARD, full.end).wait().unwrap();
+    log.append(SHARD, "there is room again").wait().unwrap();
+
+    log.set_retention(SHARD, Retention::new().max_age(Duration::from_millis(1))).wait().unwrap();
+    wait_for_files(0);
+    assert_eq!(read(&log, Start::First), Ok(vec![]));
+}
+
+#[test]
+fn one_connection_follows_more_than_it_may_query_and_writers_go_on() {
+    let cluster = Cluster::new(1, Log::new());
+    let log = cluster.client().log();
+    let follow = |_| log.follow(SHARD, Start::First).wait().unwrap();
+    let mut followers: Vec<_> = (0..200).map(follow).collect();
+    for number in 0..2 {
+        log.append(SHARD, command(number, 10)).wait().unwrap();
+        followers.iter_mut().for_each(|it| assert_follows(it, number..number + 1, 10));
+    }
+}
+
+#[test]
+fn a_state_machine_keeps_its_state_beside_the_log_and_damage_is_repaired() {
+    let machines = Durable::in_memory(|_| Counter::default()).with_sessions();
+    let mut cluster = Cluster::new(3, Log::around(machines));
+    let client = cluster.client();
+    let commands = [3_u64, 4, 5].map(|it| Bytes::copy_from_slice(&it.to_le_bytes()));
+    commands.iter().for_each(|it| drop(client.propose_once(SHARD, it.clone()).wait().unwrap()));
+    let sum = client.query(SHARD, "", Consistency::Linearizable).wait().unwrap();
+    let check = |cluster: &Cluster| {
+        let node = cluster.node(2);
+        let found = take(&mut node.log().follow(SHARD, Start::First).wait().unwrap(), 3);
+        assert!(found.iter().map(|entry| &entry.payload).eq(&commands));
+        let query =
+            || node.query(SHARD, "", Consistency::Stale).wait().map_err(|it| it.to_string());
+        assert_eq!(wait::until("a query", SOON, query), sum);
+        node.snapshot(SHARD).wait().unwrap();
+    };
+    check(&cluster);
+    cluster.stop(2);
+    cluster.start(2);
+    check(&cluster);
+
+    let file = cluster.log_files(2).remove(0);
+    fs::write(&file, vec![7; file.metadata().unwrap().len() as usize]).unwrap();
+    let mut follower = cluster.node(2).log().follow(SHARD, Start::First).wait().unwrap();
+    let error = follower.blocking_next().unwrap().unwrap_err().to_string();
+    assert!(error.contains("damaged"), "{error}");
+    assert_eq!(read(&client.log(), Start::First).unwrap(), commands);
+    cluster.stop(2);
+    cluster.start(2);
+    check(&cluster);
+}
+
+#[test]
+fn a_shard_without_a_log_says_so_and_gets_no_request() {
+    let cluster = Cluster::new(1, Durable::in_memory(|_| Counter::default()));
+    for log in [cluster.client().log(), cluster.node(0).log()] {
+        assert_eq!(log.trim(SHARD, LogIndex(1)).wait(), Err(Error::NoLog(SHARD)));
+        assert_eq!(log.follow(SHARD, Start::First).wait().err(), Some(Error::NoLog(SHARD)));
+    }
+}
+
+#[cfg(feature = "store")]
+#[test]
+fn the_commands_of_a_store_can_be_followed_across_a_restart() {
+    use coracle::store::{Store, StoreClient};
+    let mut cluster = Cluster::new(1, Log::around(Store::new().memory_mib(4)));
+    let client = cluster.client();
+    let store = StoreClient::new(client.clone());
+    let shard = store.shard_of("key");
+    store.put("key", "old").wait().unwrap();
+    cluster.node(0).snapshot(shard).wait().unwrap();
+    store.put("key", "new").wait().unwrap();
+    cluster.stop(0);
+    cluster.start(0);
+    let entries = take(&mut client.log().follow(shard, Start::First).wait().unwrap(), 2);
+    assert!(entries[0].payload.ends_with(b"old") && entries[1].payload.ends_with(b"new"));
+    assert_eq!(store.get("key").wait().unwrap().unwrap(), "new");
+}
