@@ -10,6 +10,7 @@
 //! | a durable batch | [`DurableBatch`]; batches without records are skipped |
 //! | the end of the durable log | `None`; more may follow later |
 //! | a segment that was trimmed, before or during the read | [`ReadError::Trimmed`] |
+//! | the inside of a batch | [`ReadError::Io`] of the kind `InvalidInput` |
 //! | a live segment, but no intact batch | [`ReadError::Damaged`], with its extent |
 //! | a disk error that outlasts the same retries as when opening the log | [`ReadError::Io`]; the content is unknown |
 //!
@@ -31,7 +32,7 @@ use thiserror::Error;
 
 use self::window::Window;
 use crate::format::{self, BATCH_HEADER_BYTES, BatchHeader, Chain, FIRST_BATCH_OFFSET, Flaw};
-use crate::limits::{BLOCK_BYTES, READER_FILES_MAX, READS_IN_FLIGHT_MAX};
+use crate::limits::{BATCH_BYTES_MAX, BLOCK_BYTES, READER_FILES_MAX, READS_IN_FLIGHT_MAX};
 use crate::recovery::Extent;
 use crate::retry::RetryState;
 use crate::segment::FileName;
@@ -53,7 +54,7 @@ pub enum ReadError {
         /// The damaged range, up to the segment's next intact batch or the end of its records.
         extent: Extent,
     },
-    /// The disk failed.
+    /// The disk failed, or the position is inside a batch (`InvalidInput`).
     #[error("reading {file} failed: {source}")]
     Io {
         /// Name of the file in the log's directory.
@@ -224,6 +225,9 @@ impl<D: Disk> LogReader<D> {
             }
             Locate::At(spot) => spot,
         };
+        if !spot.offset.is_multiple_of(BLOCK_BYTES as u64) {
+            return Err(self.inside_batch(&spot));
+        }
         sometimes!(read_next_segment, self.chain.is_some_and(|chain| chain.end < spot.lsn()));
         self.aim(&spot).await?;
         let (batch, header) = match self.read(&spot, spot.offset).await? {
@@ -310,9 +314,39 @@ impl<D: Disk> LogReader<D> {
             return self.trimmed();
         }
         match self.damage_end(spot).await {
+            Ok(_) if self.chain.is_none() && self.is_inside_batch(spot).await => {
+                self.inside_batch(spot)
+            }
             Ok(to) => self.damage(spot, spot.lsn(), to),
             Err(error) => error,
         }
+    }
+
+    /// Returns whether an intact batch starts before `spot` and ends after it.
+    async fn is_inside_batch(&mut self, spot: &Spot<D::File>) -> bool {
+        self.window.sequential = false;
+        let lowest = spot.offset.saturating_sub(BATCH_BYTES_MAX as u64).max(FIRST_BATCH_OFFSET);
+        let mut offset = spot.offset;
+        while offset > lowest {
+            offset -= BLOCK_BYTES as u64;
+            self.window.aim(spot.id.sequence, offset);
+            match self.read(spot, offset).await {
+                Ok(Found::Batch(batch, _)) => return batch.next > spot.lsn(),
+                Ok(Found::Damage) => {}
+                Err(_) => break,
+            }
+        }
+        false
+    }
+
+    /// Returns the error for a position that is not the start of a batch.
+    fn inside_batch(&mut self, spot: &Spot<D::File>) -> ReadError {
+        let message = format!(
+            "position {} is inside a batch; start the reader at `Appended::batch`, \
+             `RecordView::batch` or `DurableBatch::next`, and skip the records up to that position",
+            self.position
+        );
+        self.failed(spot.id.sequence, io::Error::new(io::ErrorKind::InvalidInput, message))
     }
 
     /// Returns the start of the next intact batch after `spot`.

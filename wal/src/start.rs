@@ -88,11 +88,24 @@ impl Found {
         self.newest.filter(|newest| self.lost_to.is_none() && few(newest))
     }
 
-    /// Prepares the log for writing; see the module documentation.
+    /// Returns the size of this start's first segment, if the log's segments are still growing.
+    ///
+    /// A log that has a file of the full size has stopped growing. Spares therefore always fit the
+    /// next segment.
+    fn growing_bytes(&self, options: &Options) -> Option<u64> {
+        let has_grown = !self.survey.spares.is_empty()
+            || self.live.iter().any(|live| live.bytes >= options.segment_bytes);
+        let last = self.live.last().and_then(|live| live.id).map_or(0, |id| id.bytes);
+        let grows = options.first_segment_bytes != 0 && !has_grown;
+        grows.then(|| last.clamp(options.first_segment_bytes, options.segment_bytes))
+    }
+
+    /// Prepares the log for writing; see the module documentation. Clears
+    /// [`Options::first_segment_bytes`] if the segments have stopped growing.
     pub(crate) async fn begin<D: Disk>(
         mut self,
         disk: &D,
-        options: &Options,
+        options: &mut Options,
     ) -> Result<Start<D::File>, OpenError> {
         let last = self.live.last().map_or(0, |live| live.sequence);
         let highest = self.survey.last_sequence();
@@ -113,6 +126,11 @@ impl Found {
         self.retire_unused(disk).await?;
         let rewritten = self.rewritten();
         let mut bytes = options.segment_bytes;
+        match self.growing_bytes(options) {
+            Some(smaller) => bytes = smaller,
+            None => options.first_segment_bytes = 0,
+        }
+        let wanted = bytes;
         let (file, first) = loop {
             let first = match &rewritten {
                 Some(newest) => self.write_anew(disk, options, generation, newest, bytes).await?,
@@ -131,7 +149,7 @@ impl Found {
                     let smaller = (bytes / SEGMENT_SHRINK).next_multiple_of(BLOCK_BYTES as u64);
                     bytes = smaller.max(SEGMENT_BYTES_MIN);
                 }
-                Err(_) => return Err(OpenError::NoSpace { bytes: options.segment_bytes }),
+                Err(_) => return Err(OpenError::NoSpace { bytes: wanted }),
             }
         };
         step(disk, async || segment::set_tail(disk, tail, Tail::of(&first.id)).await).await?;

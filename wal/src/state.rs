@@ -99,7 +99,7 @@ pub(crate) struct State<F> {
     continued: Option<u64>,
     appended: Lsn,
     pub(crate) durable: Lsn,
-    trimmed: Lsn,
+    pub(crate) trimmed: Lsn,
     trim_submitted: Lsn,
     trim_durable: Lsn,
     /// End of the last submitted batch with records.
@@ -235,7 +235,13 @@ impl<F: Clone> State<F> {
             self.offset += open.padded_bytes() as u64;
             self.full.push_back(open);
         }
-        if (self.room() as usize) < needed && !self.enter_next_segment() {
+        while (self.room() as usize) < needed {
+            if self.offset == FIRST_BATCH_OFFSET {
+                self.mark_skipped_segment();
+            }
+            if self.enter_next_segment() {
+                continue;
+            }
             self.refusals += 1;
             if self.refusals >= REFUSALS_BEFORE_RETRY {
                 self.retry_space();
@@ -246,6 +252,16 @@ impl<F: Clone> State<F> {
         let limit = self.options.batch_bytes_max.min(self.room() as usize);
         self.open = Some(Batch::new(self.id, self.offset, limit, bytes, &mut self.pool));
         Ok(())
+    }
+
+    /// Queues a batch without records for a segment of a growing log that is too small for the next
+    /// group. Recovery would report a segment without any batch as damage.
+    fn mark_skipped_segment(&mut self) {
+        let batch = Batch::new(self.id, self.offset, BLOCK_BYTES, 0, &mut self.pool);
+        self.offset += batch.padded_bytes() as u64;
+        self.stats.marks += 1;
+        self.full.push_back(batch);
+        self.wake_driver();
     }
 
     /// Returns the space left for batches with records in the current segment.
@@ -272,8 +288,8 @@ impl<F: Clone> State<F> {
     }
 
     fn next_id(&self, id: &SegmentId) -> SegmentId {
-        let Options { log_id, segment_bytes, .. } = &self.options;
-        SegmentId::new(log_id, id.generation, id.sequence + 1, id.end(), *segment_bytes)
+        let bytes = self.options.segment_bytes_after(id.bytes);
+        SegmentId::new(&self.options.log_id, id.generation, id.sequence + 1, id.end(), bytes)
     }
 
     /// Records where the current segment's records end.

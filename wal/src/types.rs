@@ -107,6 +107,10 @@ pub struct Options {
     /// Size of new segments in bytes, a multiple of the block size. Existing segments keep their
     /// size.
     pub segment_bytes: u64,
+    /// Size of a new log's first segment in bytes, a multiple of the block size. Each further
+    /// segment is twice as large as the previous one, up to `segment_bytes`, so a small log takes
+    /// little disk space. The default is 0, which gives every segment its full size.
+    pub first_segment_bytes: u64,
     /// Number of segments to keep prepared ahead of the current one.
     pub spares: usize,
     /// Maximum number of durable writes in flight.
@@ -148,6 +152,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             segment_bytes: 64 << 20,
+            first_segment_bytes: 0,
             spares: 2,
             writes_in_flight: 2,
             beside_bytes_min: BESIDE_BYTES_MIN,
@@ -175,6 +180,14 @@ impl Options {
         self.batch_bytes_max.min(room.unwrap_or(usize::MAX)).saturating_sub(BATCH_HEADER_BYTES)
     }
 
+    /// Returns the size of the segment that follows one of `bytes` bytes.
+    pub(crate) fn segment_bytes_after(&self, bytes: u64) -> u64 {
+        match self.first_segment_bytes {
+            0 => self.segment_bytes,
+            _ => (2 * bytes).min(self.segment_bytes),
+        }
+    }
+
     /// Describes the first invalid option.
     pub(crate) fn flaw(&self) -> Option<String> {
         let segment = SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX;
@@ -186,6 +199,15 @@ impl Options {
                 self.segment_bytes,
                 segment.start(),
                 segment.end()
+            ));
+        }
+        let first = self.first_segment_bytes;
+        let fits = (SEGMENT_BYTES_MIN..=self.segment_bytes).contains(&first);
+        if first != 0 && !(fits && first.is_multiple_of(BLOCK_BYTES as u64)) {
+            return Some(format!(
+                "first_segment_bytes is {first}; it must be 0 or a multiple of {BLOCK_BYTES} from \
+                 {SEGMENT_BYTES_MIN} to segment_bytes, {}",
+                self.segment_bytes
             ));
         }
         if !(1..=SPARES_MAX).contains(&self.spares) {

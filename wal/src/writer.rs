@@ -45,7 +45,7 @@ impl<D: Disk> Wal<D> {
     /// [`OpenError`]; the caller must discard everything that `replay` has received.
     pub async fn open(
         disk: D,
-        options: Options,
+        mut options: Options,
         replay: &mut dyn Replay,
     ) -> Result<(Self, Driver<D>, Recovery), OpenError> {
         if let Some(flaw) = options.flaw() {
@@ -66,7 +66,7 @@ impl<D: Disk> Wal<D> {
         let found = Found { survey, live, chain, trimmed, newest, lost_to };
         recovery.end = found.end();
         recovery.known_durable = recovery.known_durable.min(recovery.end);
-        let start = found.begin(&disk, &options).await?;
+        let start = found.begin(&disk, &mut options).await?;
         let state = Rc::new(RefCell::new(State::new(options, start)));
         let wal = Self { disk: disk.clone(), state };
         Ok((wal.clone(), Driver::new(disk, wal), recovery))
@@ -187,6 +187,13 @@ impl<D: Disk> Wal<D> {
         self.state.borrow_mut().trim(before);
     }
 
+    /// Returns the position up to which the log has been [trimmed](Wal::trim).
+    ///
+    /// A trim becomes durable with the next batch, so the position can be lower after a crash.
+    pub fn trimmed(&self) -> Lsn {
+        self.state.borrow().trimmed
+    }
+
     /// Writes a one-block batch whose header states that all records are durable, unless an earlier
     /// batch already states this.
     ///
@@ -244,7 +251,9 @@ impl<D: Disk> Wal<D> {
     ///
     /// `from` must be the start or the end of a batch, such as [`Appended::batch`],
     /// [`RecordView::batch`](crate::RecordView::batch) or
-    /// [`DurableBatch::next`](crate::DurableBatch::next).
+    /// [`DurableBatch::next`](crate::DurableBatch::next). Reading from a position inside a batch,
+    /// such as [`Appended::end`], fails with [`ReadError::Io`](crate::ReadError::Io) of the kind
+    /// `InvalidInput`.
     pub fn reader(&self, from: Lsn) -> LogReader<D> {
         LogReader::new(self.clone(), from)
     }

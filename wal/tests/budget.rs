@@ -367,3 +367,79 @@ fn a_removal_that_fails_is_tried_again_at_the_owners_tick() {
     assert!(disk.used() <= 3 * SEGMENT_BYTES);
     assert_eq!(disk.used(), rig.wal.disk_bytes());
 }
+
+fn growing() -> Options {
+    let mut options = options();
+    options.first_segment_bytes = SEGMENT_BYTES;
+    options.segment_bytes = 16 * SEGMENT_BYTES;
+    options.spares = 1;
+    options
+}
+
+/// Returns the sizes of the segment files as multiples of the smallest size.
+fn sizes(disk: &MemDisk) -> Vec<u64> {
+    let size = |name: &String| disk.contents(name).unwrap().len() as u64 / SEGMENT_BYTES;
+    segments(disk).iter().map(size).collect()
+}
+
+#[test]
+fn segments_double_up_to_their_full_size_and_are_then_reused() {
+    let disk = MemDisk::new();
+    let mut rig = Rig::open_with(&disk, growing()).unwrap();
+    while rig.wal.segments().len() < 6 {
+        rig.commit(&[1; 20_000]);
+        assert_eq!(rig.wal.disk_bytes(), sizes(&disk).iter().sum::<u64>() * SEGMENT_BYTES);
+    }
+    assert_eq!(sizes(&disk), [1, 2, 4, 8, 16, 16, 16]);
+    rig.wal.trim(rig.wal.durable());
+    rig.driver.pump();
+    assert_eq!((sizes(&disk), rig.wal.stats().spares), (vec![16, 16], 1));
+}
+
+#[test]
+fn restarts_do_not_make_a_small_log_grow() {
+    let disk = MemDisk::new();
+    for _ in 0..20 {
+        let mut rig = Rig::open_with(&disk, growing()).unwrap();
+        rig.driver.pump();
+        if rig.found.is_empty() {
+            rig.commit(b"only");
+        }
+        rig.close();
+        assert_eq!(sizes(&disk), [1, 2]);
+    }
+}
+
+#[test]
+fn a_new_growing_log_takes_the_largest_group_within_the_smallest_budget() {
+    let (disk, mut options) = (MemDisk::new(), growing());
+    options.log_bytes_max = 3 * options.segment_bytes;
+    let largest = vec![7; options.group_bytes_max() - coracle_wal::limits::RECORD_HEADER_BYTES];
+    let mut rig = Rig::open_with(&disk, options.clone()).unwrap();
+    rig.commit(&largest);
+    assert!(rig.wal.disk_bytes() <= options.log_bytes_max);
+    let rig = Rig::open_with(&disk.crash(&mut |_| 0), options).unwrap();
+    assert!(rig.payloads() == [largest]);
+}
+
+#[test]
+fn a_log_with_segments_of_the_full_size_does_not_start_small_again() {
+    let (disk, mut full) = (MemDisk::new(), growing());
+    full.first_segment_bytes = 0;
+    let mut rig = Rig::open_with(&disk, full).unwrap();
+    rig.commit(b"old");
+    rig.close();
+    let mut rig = Rig::open_with(&disk, growing()).unwrap();
+    rig.commit(b"new");
+    assert_eq!(sizes(&disk), [16, 16]);
+}
+
+#[test]
+fn an_invalid_size_of_the_first_segment_is_refused() {
+    for bytes in [4096, SEGMENT_BYTES + 1, 17 * SEGMENT_BYTES, u64::MAX] {
+        let mut options = growing();
+        options.first_segment_bytes = bytes;
+        let error = Rig::open_with(&MemDisk::new(), options).err().unwrap().to_string();
+        assert!(error.contains(&format!("first_segment_bytes is {bytes}")), "{error}");
+    }
+}

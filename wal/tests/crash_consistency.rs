@@ -53,6 +53,10 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
+fn large_append() -> impl Strategy<Value = Step> {
+    (10..45_usize).prop_map(|records| Step::Append { records, len: 7000 })
+}
+
 /// Returns a seeded chooser for crash outcomes.
 fn chooser(seed: u64) -> impl FnMut(u32) -> u32 {
     let mut state = seed | 1;
@@ -249,6 +253,19 @@ proptest! {
         let mut options = options();
         options.log_bytes_max = if budget < 3 { 0 } else { budget * SEGMENT_BYTES };
         options.archive = archive;
+        run(&steps, &options);
+    }
+
+    /// Some groups are too large for the next segments, which the log then skips.
+    #[test]
+    fn every_crash_of_a_growing_log_keeps_what_was_acknowledged(
+        steps in prop::collection::vec(prop_oneof![15 => step(), 1 => large_append()], 1..80),
+        budget in 0..6_u64,
+    ) {
+        let mut options = options();
+        options.first_segment_bytes = SEGMENT_BYTES;
+        options.segment_bytes = 6 * SEGMENT_BYTES;
+        options.log_bytes_max = if budget < 3 { 0 } else { budget * options.segment_bytes };
         run(&steps, &options);
     }
 

@@ -520,3 +520,18 @@ fn the_writer_takes_no_notice_of_a_reader() {
     let _ = reading.as_mut().poll(&mut std::task::Context::from_waker(waker));
     rig.commit(b"beside it");
 }
+
+#[test]
+fn a_position_inside_a_batch_is_reported_as_a_mistake_and_not_as_damage() {
+    let mut rig = Rig::open(&MemDisk::new()).unwrap();
+    // The headers of the batch and the record take 88 bytes.
+    let ends = [2 * 4096 - 88, 100, 5000].map(|len| append(&rig, &payload(0, len)).end);
+    rig.driver.pump();
+    assert!(ends[0].0.is_multiple_of(4096));
+    for end in ends {
+        let error = next(&mut rig.wal.reader(end)).unwrap_err();
+        let ReadError::Io { source, .. } = &error else { panic!("{error}") };
+        assert_eq!(source.kind(), std::io::ErrorKind::InvalidInput);
+        assert!(error.to_string().contains(&format!("{end} is inside a batch")), "{error}");
+    }
+}

@@ -19,6 +19,8 @@
 //! remove the others: trims come in bursts, the log may soon need the spares again, and a file
 //! system that discards freed blocks can keep the disk busy for longer than a write may take.
 
+use std::iter::successors;
+
 use super::State;
 use crate::AlignedBuf;
 use crate::format::SegmentId;
@@ -93,7 +95,9 @@ impl<F: Clone> State<F> {
         let tail = self.marked_tail;
         let task = match self.spares.pop() {
             Some(spare) => Task::Reuse { id, spare, tail },
-            None if self.fits_budget(1) || self.mark_needs_segment() => Task::Create { id, tail },
+            None if self.fits_budget(id.bytes) || self.mark_needs_segment() => {
+                Task::Create { id, tail }
+            }
             None if std::mem::take(&mut self.may_replace) => {
                 sometimes!(segment_replaced_beyond_budget);
                 Task::Create { id, tail }
@@ -155,8 +159,10 @@ impl<F: Clone> State<F> {
     pub(crate) fn disk_bytes(&self) -> u64 {
         let made = self.files.back().map_or(0, |(id, _)| id.sequence);
         let live = self.live.iter().filter(|live| live.sequence <= made);
-        let others = (self.ready() + self.spares.len()) as u64 * self.options.segment_bytes;
-        live.map(|live| live.bytes).sum::<u64>() + others + self.in_work_bytes
+        let ready = self.files.iter().filter(|(id, _)| id.sequence > self.id.sequence);
+        let segments = live.map(|live| live.bytes).chain(ready.map(|(id, _)| id.bytes));
+        let spares = self.spares.len() as u64 * self.options.segment_bytes;
+        segments.sum::<u64>() + spares + self.in_work_bytes
     }
 
     /// Returns the space that the log currently needs: [`State::disk_bytes`] without the spare
@@ -164,9 +170,16 @@ impl<F: Clone> State<F> {
     pub(crate) fn needed_bytes(&self) -> u64 {
         let made = self.files.back().map_or(0, |(id, _)| id.sequence);
         let promised = self.id.sequence.saturating_sub(made);
-        let coming = promised.saturating_sub(u64::from(self.in_work_bytes > 0));
+        let coming = self.future_bytes(promised, u64::from(self.in_work_bytes > 0));
         let spares = self.spares.len() as u64 * self.options.segment_bytes;
-        self.disk_bytes() - spares + coming * self.options.segment_bytes
+        self.disk_bytes() - spares + coming
+    }
+
+    /// Returns the total size of the next `count` segments to be prepared, without the first `skip`.
+    fn future_bytes(&self, count: u64, skip: u64) -> u64 {
+        let last = self.files.back().map(|(id, _)| id.bytes);
+        let sizes = successors(last, |bytes| Some(self.options.segment_bytes_after(*bytes)));
+        sizes.skip(1).take(count as usize).skip(skip as usize).sum()
     }
 
     fn is_over_budget(&self) -> bool {
@@ -174,10 +187,10 @@ impl<F: Clone> State<F> {
         max != 0 && self.disk_bytes() > max
     }
 
-    /// Returns whether the budget has room for `files` more segments.
-    fn fits_budget(&self, files: u64) -> bool {
+    /// Returns whether the budget has room for `bytes` more.
+    fn fits_budget(&self, bytes: u64) -> bool {
         let max = self.options.log_bytes_max;
-        max == 0 || self.disk_bytes() + files * self.options.segment_bytes <= max
+        max == 0 || self.disk_bytes() + bytes <= max
     }
 
     /// Returns whether the budget allows moving to the next segment before its file exists.
@@ -185,7 +198,7 @@ impl<F: Clone> State<F> {
         let made = self.files.back().map_or(0, |(id, _)| id.sequence);
         let promised = self.id.sequence.saturating_sub(made) + 1;
         let coming = self.spares.len() as u64 + u64::from(self.in_work_bytes > 0);
-        let missing = promised.saturating_sub(coming);
+        let missing = self.future_bytes(promised, coming);
         let may = missing == 0 || self.fits_budget(missing);
         if !may {
             self.use_up_budget();
