@@ -1,23 +1,21 @@
-//! A minimal durable log: append records, wait until they are durable, reopen the log and read them
-//! back.
+//! A durable log without Raft: tasks append to it, another task follows it, and the next run
+//! recovers it.
 //!
-//! Run `cargo run --release --example wal -- /some/directory`. Without an argument, a temporary
-//! directory is used.
+//! Run `cargo run --release --example wal -- /some/directory` several times. Without an argument, a
+//! temporary directory is used.
 
 use std::error::Error;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use coracle::wal::{self, Options, Record, RecordView, UringOptions};
+use coracle::wal::{Lsn, SharedLog, SharedLogError};
+use futures_util::{StreamExt, TryStreamExt};
 
-/// Record kinds are defined by the application. The log only stores them.
-const DEPOSIT: u8 = 1;
-
-/// Any error from opening, using or closing the log.
-pub type Failure = Box<dyn Error + Send + Sync>;
+/// Number of tasks that append. Each appends two records.
+const WRITERS: usize = 5;
 
 fn main() -> ExitCode {
-    match write_and_read() {
+    match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{error}");
@@ -26,49 +24,52 @@ fn main() -> ExitCode {
     }
 }
 
-fn write_and_read() -> Result<(), Failure> {
+fn run() -> Result<(), Box<dyn Error>> {
     let temporary = tempfile::tempdir()?;
     let dir = std::env::args_os().nth(1).map_or_else(|| temporary.path().into(), PathBuf::from);
-    let before = wal::run({
-        let dir = dir.clone();
-        move |_| async move { write(dir).await }
-    })??;
-    let after = wal::run(move |_| async move { read(dir).await })??;
-    println!("{before} records before, {after} after");
+    println!("{} records before", count(&dir)?);
+    tokio::runtime::Builder::new_current_thread().build()?.block_on(write(&dir))?;
+    println!("{} records after", count(&dir)?);
     Ok(())
 }
 
-/// Appends ten records and returns the number of records that the log held before.
-pub async fn write(dir: PathBuf) -> Result<usize, Failure> {
-    let mut count = 0;
-    let mut visit = |_: RecordView<'_>| count += 1;
-    let (log, recovery) =
-        wal::open(&dir, UringOptions::default(), Options::default(), &mut visit).await?;
-    println!("opened: {recovery:?}");
-
-    // Appends do not block. The records of one call survive a crash together or not at all.
-    let mut last = None;
-    for amount in 1..=5_u64 {
-        let body = amount.to_le_bytes();
-        let one = Record { stream: 0, kind: DEPOSIT, head: b"alice", body: &body };
-        let two = Record { head: b"bob", ..one };
-        last = Some(log.append(&[one, two])?.end);
+/// Appends ten records from several tasks, and prints them as they become durable.
+pub async fn write(dir: &Path) -> Result<(), Box<dyn Error>> {
+    let log = SharedLog::open(dir).await?;
+    let printer = tokio::spawn(print(log.clone(), log.end(), 2 * WRITERS));
+    // Concurrent appends share durable writes.
+    let writers: Vec<_> = (1..=WRITERS).map(|n| tokio::spawn(transfer(log.clone(), n))).collect();
+    for writer in writers {
+        writer.await??;
     }
-    // Waiting for the last record waits for all of them. They most likely share one durable write.
-    if let Some(last) = last {
-        wal::until_durable(&log, last).await?;
-    }
-    let stats = log.stats();
-    println!("{} records in {} durable writes", stats.records, stats.durable_writes);
-    log.close().await;
-    Ok(count)
+    printer.await??;
+    Ok(log.close().await?)
 }
 
-/// Returns the number of records in the log.
-pub async fn read(dir: PathBuf) -> Result<usize, Failure> {
-    let mut count = 0;
-    let mut visit = |_: RecordView<'_>| count += 1;
-    let (log, _) = wal::open(&dir, UringOptions::default(), Options::default(), &mut visit).await?;
-    log.close().await;
+async fn transfer(log: SharedLog, amount: usize) -> Result<(), SharedLogError> {
+    // After a crash, the log has both records or neither.
+    let span = log.append_all(&[format!("alice -{amount}"), format!("bob +{amount}")]).await?;
+    println!("durable from {} to {}", span.start, span.end);
+    Ok(())
+}
+
+async fn print(log: SharedLog, from: Lsn, count: usize) -> Result<(), SharedLogError> {
+    let mut records = log.follow(from).take(count);
+    while let Some(record) = records.try_next().await? {
+        println!("{}: {:?}", record.start, record.payload);
+    }
+    Ok(())
+}
+
+/// Counts the records of the log, without an async runtime.
+pub fn count(dir: &Path) -> Result<usize, SharedLogError> {
+    let log = SharedLog::open(dir).wait()?;
+    let (mut position, mut count) = (log.first(), 0);
+    while position < log.end() {
+        for record in log.read(position).wait()? {
+            count += 1;
+            position = record.end;
+        }
+    }
     Ok(count)
 }

@@ -62,7 +62,7 @@
 //! | run a whole cluster in one process | [`LocalCluster`] |
 //!
 //! The `server` module is a ready-made key-value server built on this interface, and [`wal`]
-//! exposes the write-ahead log on its own.
+//! offers the write-ahead log on its own, for any thread or runtime.
 
 #![cfg_attr(
     not(feature = "internals"),

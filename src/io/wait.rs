@@ -1,4 +1,4 @@
-//! Blocks an ordinary thread on a future, with a deadline.
+//! Blocks an ordinary thread on a future.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -17,6 +17,20 @@ impl Wake for Unpark {
 /// Returns a waker that unparks the calling thread.
 pub(crate) fn thread_waker() -> Waker {
     Arc::new(Unpark(thread::current())).into()
+}
+
+/// Blocks until `future` completes. Unlike `futures_executor::block_on`, this does not panic inside
+/// another executor, so destructors can call it.
+pub(crate) fn wait<F: Future>(future: F) -> F::Output {
+    let mut future = pin!(future);
+    let waker = thread_waker();
+    let mut context = Context::from_waker(&waker);
+    loop {
+        match future.as_mut().poll(&mut context) {
+            Poll::Ready(outcome) => return outcome,
+            Poll::Pending => thread::park(),
+        }
+    }
 }
 
 /// Blocks until `future` completes, or returns `None` at `deadline`.

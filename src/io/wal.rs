@@ -1,13 +1,27 @@
-//! The write-ahead log without Raft: segmented, group-committed and verified on recovery. It runs
-//! on any core started by [`run`] or [`spawn_core`].
+//! The write-ahead log without Raft: segmented, group-committed and verified on recovery.
 //!
-//! A directory holds one log, which is written by one core. [`open`] replays the existing records,
-//! starts a new generation and spawns the log's driver. [`Log::append`](coracle_wal::Wal::append)
-//! then accepts groups of records immediately and in order, and [`until_durable`] waits for a
-//! record to become durable. Records appended in the meantime, by any number of tasks, share one
-//! durable write.
+//! [`SharedLog`] works from any thread and with any runtime, or with none:
+//!
+//! ```
+//! use coracle::wal::SharedLog;
+//!
+//! # let dir = tempfile::tempdir()?;
+//! let log = SharedLog::open(&dir).wait()?;
+//! let span = log.append("hello").wait()?; // or `.await`
+//! let records = log.read(span.start).wait()?;
+//! assert_eq!(records[0].payload, "hello");
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 //!
 //! See `examples/wal.rs` for a complete program.
+//!
+//! # On a core
+//! Code that runs on a core started by [`run`] or [`spawn_core`] can use a [`Log`] directly, which
+//! avoids the hand-off to another thread. [`open`] replays the existing records and spawns the
+//! log's driver. [`Log::append`](coracle_wal::Wal::append) then accepts groups of records
+//! immediately and in order, and [`until_durable`] waits for a record to become durable.
+
+mod shared;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,6 +37,10 @@ pub use coracle_wal::{
 pub use coracle_wal::{ColdBatch, ColdRecord};
 use thiserror::Error;
 
+pub use self::shared::{
+    Append, Durable, Enqueue, Follow, Pending, SharedLog, SharedLogError, SharedLogOptions, Span,
+    StoredRecord,
+};
 use crate::io::executor;
 #[doc(inline)]
 pub use crate::io::runtime::{CoreHandle as CoreThread, CoreSpec, spawn_core};
@@ -64,13 +82,19 @@ pub enum OpenLogError {
 /// See [`OpenLogError`]. On error, discard any records already passed to `replay`.
 ///
 /// # Panics
-/// Panics if called outside a core.
+/// Panics if called outside a core. Use [`SharedLog::open`] on other threads.
 pub async fn open(
     dir: &Path,
     disk: UringOptions,
     options: Options,
     replay: &mut dyn Replay,
 ) -> Result<(Log, Recovery), OpenLogError> {
+    assert!(
+        executor::is_core(),
+        "cannot open the log in {}: `wal::open` must run on a Coracle core; use \
+         `wal::SharedLog::open`, which works on any thread, or call it inside `wal::run`",
+        dir.display()
+    );
     let at = |source| OpenLogError::Directory { dir: dir.to_owned(), source };
     make_dir(dir).map_err(at)?;
     let disk = UringDisk::open_with(dir, disk).await.map_err(at)?;

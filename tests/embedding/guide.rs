@@ -31,6 +31,7 @@ fn every_listing_is_code_that_tests_run() {
         include_str!("../../examples/counter.rs"),
         include_str!("../../examples/large_state.rs"),
         include_str!("../../examples/redb.rs"),
+        include_str!("../../examples/wal.rs"),
         // Its `main` is visible only so that a test can call it.
         &include_str!("../../examples/typed_counter.rs").replace("pub(crate) ", ""),
     ]

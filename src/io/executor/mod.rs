@@ -62,6 +62,10 @@ const IDLE_WAIT_MAX: Duration = Duration::from_millis(1);
 /// Delay before resubmitting requests that the kernel has temporarily refused.
 const REFUSED_PAUSE: Duration = Duration::from_millis(1);
 
+/// The message of the panic when code that needs a core runs on another thread.
+const OUTSIDE_CORE: &str = "this call needs a Coracle core: make it in a service of a node, or \
+    inside `coracle::wal::run`";
+
 /// A source of completions that can be polled without a system call.
 pub(crate) trait Completions {
     /// Wakes the tasks whose operations have completed.
@@ -132,7 +136,12 @@ thread_local! {
 
 fn with_core<T>(use_it: impl FnOnce(&Core) -> T) -> T {
     resume();
-    CORE.with(|core| use_it(core.get().expect("called on the thread of a core")))
+    CORE.with(|core| use_it(core.get().expect(OUTSIDE_CORE)))
+}
+
+/// Returns true if the current thread is a core.
+pub(crate) fn is_core() -> bool {
+    CORE.with(|core| core.get().is_some())
 }
 
 /// Resumes the loop if it is suspended in glommio, whose tasks may give it work.

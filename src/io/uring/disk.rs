@@ -48,6 +48,22 @@ pub struct UringOptions {
     pub spin: Duration,
 }
 
+/// The internal settings of a [`UringDisk`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Tuning {
+    /// Time after which opening a locked directory fails with [`io::ErrorKind::ResourceBusy`].
+    pub(crate) lock_timeout: Duration,
+    /// Durable writes up to this size block the thread if no other operation is in flight. That
+    /// saves the hand-off to a kernel worker and back, but suits only a thread without other work.
+    pub(crate) blocking_bytes_max: Option<u32>,
+}
+
+impl Default for Tuning {
+    fn default() -> Self {
+        Self { lock_timeout: LOCK_TIMEOUT, blocking_bytes_max: None }
+    }
+}
+
 /// A directory of files, read and written through an io_uring of the core that opened it.
 ///
 /// Clones share the ring. The ring is closed once the last clone and the last file are dropped and
@@ -67,6 +83,8 @@ struct Directory {
     /// Whether the file system is copy-on-write. If so, copy-on-write is disabled for new files.
     copies_on_write: bool,
     names: SyncLatch,
+    /// See [`Tuning::blocking_bytes_max`].
+    blocking_bytes_max: Option<u32>,
 }
 
 /// The backend that executes file operations.
@@ -172,8 +190,18 @@ impl UringDisk {
     /// # Panics
     /// Panics outside a core started by [`crate::runtime`].
     pub async fn open_with(dir: &Path, options: UringOptions) -> io::Result<Self> {
+        Self::open_tuned(dir, options, Tuning::default()).await
+    }
+
+    /// Like [`UringDisk::open_with`], with the settings that are not public.
+    pub(crate) async fn open_tuned(
+        dir: &Path,
+        options: UringOptions,
+        tuning: Tuning,
+    ) -> io::Result<Self> {
+        let Tuning { lock_timeout, blocking_bytes_max } = tuning;
         let at = |error| on(error, "open the directory", dir.display());
-        let (fd, file) = lock(dir).await.map_err(at)?;
+        let (fd, file) = lock(dir, lock_timeout).await.map_err(at)?;
         let (fd, lock) = (OwnedFd::from(fd), file.map(OwnedFd::from));
         let choice = choose_sync_method(options.sync_method, &DeviceFacts::of(dir).map_err(at)?);
         let direct = choice.method != SyncMethod::BufferedNone && accepts_direct(dir)?;
@@ -185,8 +213,17 @@ impl UringDisk {
             dir = %dir.display(), sync = choice.reason, direct, copies_on_write, "disk opened"
         );
         let (path, names) = (dir.to_owned(), SyncLatch::default());
-        let directory =
-            Directory { operations, fd, lock, path, choice, direct, copies_on_write, names };
+        let directory = Directory {
+            operations,
+            fd,
+            lock,
+            path,
+            choice,
+            direct,
+            copies_on_write,
+            names,
+            blocking_bytes_max,
+        };
         Ok(Self(Rc::new(directory)))
     }
 
@@ -206,14 +243,14 @@ impl UringDisk {
 ///
 /// If the directory cannot be locked, the second returned file holds the lock instead. NFS locks
 /// only files that are open for writing.
-async fn lock(dir: &Path) -> io::Result<(fs::File, Option<fs::File>)> {
+async fn lock(dir: &Path, timeout: Duration) -> io::Result<(fs::File, Option<fs::File>)> {
     let directory = fs::File::open(dir)?;
-    match wait_for_lock(&directory).await {
+    match wait_for_lock(&directory, timeout).await {
         Ok(()) => Ok((directory, None)),
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Err(error),
         Err(_) => {
             let file = fs::File::options().create(true).append(true).open(dir.join(LOCK_FILE))?;
-            match wait_for_lock(&file).await {
+            match wait_for_lock(&file, timeout).await {
                 Err(error) if error.kind() != io::ErrorKind::ResourceBusy => {
                     let message = format!("{error}: {LOCKS_NEEDED}");
                     Err(io::Error::new(error.kind(), message))
@@ -224,12 +261,12 @@ async fn lock(dir: &Path) -> io::Result<(fs::File, Option<fs::File>)> {
     }
 }
 
-async fn wait_for_lock(file: &fs::File) -> io::Result<()> {
+async fn wait_for_lock(file: &fs::File, timeout: Duration) -> io::Result<()> {
     let start = Instant::now();
     loop {
         match file.try_lock() {
             Ok(()) => return Ok(()),
-            Err(fs::TryLockError::WouldBlock) if start.elapsed() < LOCK_TIMEOUT => {
+            Err(fs::TryLockError::WouldBlock) if start.elapsed() < timeout => {
                 executor::sleep(LOCK_PAUSE).await;
             }
             Err(fs::TryLockError::WouldBlock) => {
@@ -260,6 +297,14 @@ impl Drop for Directory {
 }
 
 impl Directory {
+    /// Returns true if `request` should run as blocking system calls on this thread.
+    fn may_block(&self, request: Request) -> bool {
+        let Request::Write { len, durable, .. } = request else { return false };
+        self.blocking_bytes_max.is_some_and(|max| len <= max)
+            && durable != Durable::No
+            && self.operations.is_idle()
+    }
+
     /// Runs an operation on the directory and returns its raw result.
     async fn op(&self, payload: Payload, request: Request) -> i32 {
         self.operations.run(payload, &self.fd, request).await.0.result
@@ -374,8 +419,11 @@ struct OpenFile {
 }
 
 impl OpenFile {
-    async fn op(&self, payload: Payload, request: Request) -> (Outcome, Payload) {
+    async fn op(&self, mut payload: Payload, request: Request) -> (Outcome, Payload) {
         let fd = self.fd.as_ref().expect("a file is open until it is dropped");
+        if self.directory.may_block(request) {
+            return (request.carry_out(fd.as_raw_fd(), &mut payload), payload);
+        }
         self.directory.operations.run(payload, fd, request).await
     }
 

@@ -26,7 +26,7 @@ mod threads;
 pub use device::{
     DeviceFacts, SyncChoice, SyncMethod, UnknownSyncMethod, WriteCache, choose_sync_method,
 };
-pub(crate) use disk::{LOCKS_NEEDED, on as disk_error};
+pub(crate) use disk::{LOCKS_NEEDED, Tuning, on as disk_error};
 pub use disk::{UringDisk, UringFile, UringOptions};
 /// The underlying crate, for a probe that measures the device without any Coracle code in between.
 #[doc(hidden)]
