@@ -266,6 +266,7 @@ impl<E: ClientEnv> Route<E> {
         read: Read,
         mut deadline: Instant,
     ) -> Result<Bytes, ClientError> {
+        let latest = deadline + read.wait;
         let target = if read.prefers_leader { &self.leader } else { &self.replica };
         let (request, mut backoff) =
             (AnyRequest::ReadLog(self.shard, read.encode()), Backoff::default());
@@ -277,7 +278,7 @@ impl<E: ClientEnv> Route<E> {
                 Ok(connection) => connection.call(&request, deadline + read.wait).await,
                 Err(text) => failed(Cause::Elsewhere, &text),
             };
-            deadline += (self.env().instant() - sent).min(read.wait);
+            deadline = latest.min(deadline + (self.env().instant() - sent));
             match self.review(target, node, response, false)? {
                 Some(AnyResponse::Basic(Response::Answer(reply))) => return Ok(reply),
                 Some(_) => return Err(ClientError::Unavailable(MISMATCH.into())),

@@ -106,15 +106,16 @@ impl LogClient {
 
     /// Returns a stream of the commands of `shard` from `start` on, including future ones.
     pub fn follow(&self, shard: ShardId, start: impl Into<Start>) -> Pending<Follower> {
-        let (log, start) = (self.clone(), start.into());
-        Call::new(async move {
-            let from = match start {
-                Start::First => log.check(shard, Read::FIRST).await?,
-                Start::Index(index) => log.check(shard, index.max(LogIndex(1))).await?,
-                start => log.locate(shard, start).await?.from,
-            };
-            Ok(Follower::new(log, shard, from))
-        })
+        let from = match start.into() {
+            Start::First => self.check(shard, Read::FIRST),
+            Start::Index(index) => self.check(shard, index.max(LogIndex(1))),
+            start => {
+                let located = self.locate(shard, start);
+                Call::new(async move { Ok(located.await?.from) })
+            }
+        };
+        let log = self.clone();
+        Call::new(async move { Ok(Follower::new(log, shard, from.await?)) })
     }
 
     /// Returns the bounds, the retention and the stored positions of a shard's log.
@@ -192,9 +193,9 @@ impl LogClient {
     }
 
     /// Returns `from` if the shard has a log. Unlike [`Self::locate`], this needs no leader.
-    async fn check(&self, shard: ShardId, from: LogIndex) -> Result<LogIndex, Error> {
-        let beyond = Read::new(LogIndex(u64::MAX), 0, Duration::ZERO);
-        self.fetch(shard, beyond).await.map(|_| from)
+    fn check(&self, shard: ShardId, from: LogIndex) -> Pending<LogIndex> {
+        let beyond = self.fetch(shard, Read::new(LogIndex(u64::MAX), 0, Duration::ZERO));
+        Call::new(async move { beyond.await.map(|_| from) })
     }
 
     /// Sends a read at once.

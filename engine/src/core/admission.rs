@@ -180,10 +180,12 @@ impl<E: Env> Admission<'_, E> {
 
     fn history(&mut self, shard: ShardId) -> Result<(usize, HistorySource), QueryError> {
         let slot = self.replicas.running(shard).ok_or_else(|| self.no_replica(shard))?;
+        let stopped = |reason| Err(QueryError::Stopped { shard, reason });
         if self.log.failed {
-            return Err(QueryError::NotLeader { shard, leader: None });
+            return stopped(self.log.failure_text());
+        } else if self.membership.has_left(&self.replicas[slot]).is_some() {
+            return stopped("it is not a member of the shard".to_owned());
         }
-        self.membership.has_left(&self.replicas[slot]).map_or(Ok(()), Err)?;
         // If an earlier read has found damage, the visit halts the replica.
         let source = self.replicas[slot].history().inspect_err(|_| self.replicas.touch(slot))?;
         Ok((slot, source))

@@ -23,8 +23,8 @@ impl Parts {
     }
 
     /// Returns true if a flush would let the history remove files.
-    pub(super) fn wants_flush(&self) -> bool {
-        self.history.as_ref().is_some_and(|it| it.wants_flush(self.machine.disk_use().bytes))
+    pub(super) fn wants_flush(&self, flushed: LogIndex) -> bool {
+        self.history.as_ref().is_some_and(|it| it.wants_flush(flushed, self.machine.disk_use()))
     }
 }
 
@@ -49,7 +49,10 @@ impl DurableMachine for Parts {
 
     fn commit(&mut self, commit: &Commit) -> Result<(), MachineError> {
         let Some(history) = &mut self.history else { return self.machine.commit(commit) };
-        let own = history.commit()?.into_iter().map(|(number, it)| (number, it.and_then(seal)));
+        let own = history
+            .commit(commit.applied)?
+            .into_iter()
+            .map(|(number, it)| (number, it.and_then(seal)));
         let records = commit.records.iter().cloned().chain(own).collect();
         self.machine.commit(&Commit::new(commit.applied, records))
     }
@@ -62,10 +65,8 @@ impl DurableMachine for Parts {
     }
 
     fn flush(&mut self) -> Result<(), MachineError> {
-        match &mut self.history {
-            Some(history) => history.flush(|| self.machine.flush()),
-            None => self.machine.flush(),
-        }
+        self.history.as_mut().map_or(Ok(()), History::sync)?;
+        self.machine.flush()
     }
 
     fn view(&mut self) -> Result<Box<dyn StateView>, MachineError> {

@@ -48,7 +48,7 @@ impl HistorySource {
             worker.run_with(&|job| threads.run(job), move || retained.read(from, max_bytes));
         match fetch.await {
             // If the records were dropped meanwhile, the next read says so.
-            Ok(records) => Ok(records.unwrap_or_else(|| Reply::none(from))),
+            Ok(records) => Ok(records.unwrap_or_else(|| Reply::none(read.from))),
             Err(error) => {
                 let reason = match error.is_damage() {
                     true => worker.stop(&error).to_string(),

@@ -170,10 +170,12 @@ impl Stack {
             self.commit(self.records.wants_base())?;
         }
         let answers = self.answer(&job.queries)?;
-        if job.flushes || self.machine()?.wants_flush() {
+        let flushed = self.status.flushed;
+        if job.flushes || self.machine()?.wants_flush(flushed) {
             self.flush()?;
         }
-        self.history().map_or(Ok(()), History::tidy)?;
+        let flushed = self.status.flushed;
+        self.history().map_or(Ok(()), |history| history.tidy(flushed))?;
         let frozen = job.freezes.then(|| self.freeze()).transpose()?;
         self.update_status()?;
         Ok(Outcome { runs: job.runs, applied: self.progress().index, replies, answers, frozen })

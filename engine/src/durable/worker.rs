@@ -146,6 +146,7 @@ impl Worker {
             self.returned.wait().await;
         }
         let stop = |error| self.stop(&error);
+        self.feed.publish(None, None);
         self.lend(Stack::clear).await.map_err(stop)?;
         while let Some(piece) = chunks.next().await.transpose()? {
             self.lend(move |stack| stack.load(piece.bytes())).await.map_err(stop)?;

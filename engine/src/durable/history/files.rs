@@ -73,7 +73,7 @@ pub(super) struct Writer {
 
 impl Writer {
     /// The number of the first record with copies.
-    pub(super) const RECORDS_FROM: u64 = 5 << 61;
+    pub(super) const RECORDS_FROM: u64 = 5 << 60;
 
     pub(super) fn new(files: Arc<dyn HistoryFiles>, needs_copies: bool) -> Self {
         let (unsynced, copies) = Default::default();

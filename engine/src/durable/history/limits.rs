@@ -56,6 +56,10 @@ pub(super) const TRIMMED_BYTES_MAX: u64 = 1 << 20;
 /// A flush may rewrite those files, so a larger machine waits until as much can be removed.
 pub(super) const CHEAP_FLUSH_BYTES: u64 = 1 << 20;
 
+/// Most that is assumed as the cost of flushing files that all shards share. Such a flush affects
+/// every shard, but does not rewrite everything.
+pub(super) const SHARED_FLUSH_BYTES: u64 = 16 << 20;
+
 /// Maximum bytes of unsynced writes that are copied into a machine's records.
 pub(super) const COPIED_BYTES_MAX: usize = 1 << 20;
 

@@ -26,8 +26,14 @@ pub(crate) struct Appended {
 /// A file that is no longer part of the history.
 struct Dropped {
     bytes: u64,
-    /// Whether the machine's durable records do not list it either.
-    is_flushed: bool,
+    /// The first commit whose records do not list it, or `None` if that is the next one.
+    commit: Option<LogIndex>,
+}
+
+impl Dropped {
+    fn is_gone_by(&self, flushed: LogIndex) -> bool {
+        self.commit.is_some_and(|commit| commit <= flushed)
+    }
 }
 
 pub(super) struct Segments {
@@ -52,7 +58,7 @@ pub(super) struct Segments {
 
 impl Segments {
     /// The number of the record that describes file 0.
-    pub(super) const RECORDS_FROM: u64 = 6 << 61;
+    pub(super) const RECORDS_FROM: u64 = 6 << 60;
 
     pub(super) fn new(files: Arc<dyn HistoryFiles>, needs_copies: bool) -> Self {
         let (dropped_below, segments, first, end) = Default::default();
@@ -122,13 +128,13 @@ impl Segments {
         (self.next_file, self.pins) = (old.next_file, old.pins);
         self.drop_unlisted(self.writer.files.list()?);
         old.retained.dropped_below.store(u64::MAX, Ordering::SeqCst);
-        self.remove_dropped()
+        self.remove_dropped(LogIndex(0))
     }
 
     fn drop_unlisted(&mut self, sizes: BTreeMap<u64, u64>) {
         for (file, bytes) in sizes {
             self.next_file = self.next_file.max(file + 1);
-            self.dropped.insert(file, Dropped { bytes, is_flushed: true });
+            self.dropped.insert(file, Dropped { bytes, commit: Some(LogIndex(0)) });
         }
     }
 
@@ -205,7 +211,7 @@ impl Segments {
         }
         for at in 0..started - 1 {
             let (file, bytes) = (self.retained.segments[at].file, self.retained.segment_bytes(at));
-            self.dropped.insert(file, Dropped { bytes, is_flushed: false });
+            self.dropped.insert(file, Dropped { bytes, commit: None });
             self.writer.forget(file);
             if self.changes.remove(&(Self::RECORDS_FROM + file)).is_none() {
                 self.changes.insert(Self::RECORDS_FROM + file, None);
@@ -225,7 +231,8 @@ impl Segments {
     }
 
     /// Returns the changes to the machine's records since the last commit.
-    pub(super) fn commit(&mut self) -> io::Result<Changes> {
+    pub(super) fn commit(&mut self, applied: LogIndex) -> io::Result<Changes> {
+        self.dropped.values_mut().for_each(|dropped| _ = dropped.commit.get_or_insert(applied));
         self.writer.commit(&mut self.changes)?;
         Ok(mem::take(&mut self.changes))
     }
@@ -235,21 +242,16 @@ impl Segments {
         self.writer.sync(&mut self.changes)
     }
 
-    /// Records that the machine has flushed the last commit.
-    pub(super) fn note_flushed(&mut self) {
-        self.dropped.values_mut().for_each(|dropped| dropped.is_flushed = true);
+    /// Returns the size of the dropped files that a machine needs as of the commit `flushed`.
+    pub(super) fn unflushed_dropped_bytes(&self, flushed: LogIndex) -> u64 {
+        self.dropped.values().filter(|it| !it.is_gone_by(flushed)).map(|it| it.bytes).sum()
     }
 
-    /// Returns the size of the files that wait for a flush before they can be removed.
-    pub(super) fn unflushed_dropped_bytes(&self) -> u64 {
-        self.dropped.values().filter(|it| !it.is_flushed).map(|it| it.bytes).sum()
-    }
-
-    /// Removes the dropped files that neither a restart nor a view needs.
-    pub(super) fn remove_dropped(&mut self) -> io::Result<()> {
+    /// Removes the dropped files that neither a view nor the commit `flushed` needs.
+    pub(super) fn remove_dropped(&mut self, flushed: LogIndex) -> io::Result<()> {
         self.pins.retain(|(view, _)| view.strong_count() > 0);
         let is_unused = |file: &u64, dropped: &mut Dropped| {
-            dropped.is_flushed && !self.pins.iter().any(|(_, files)| files.contains(file))
+            dropped.is_gone_by(flushed) && !self.pins.iter().any(|(_, files)| files.contains(file))
         };
         self.dropped
             .extract_if(.., is_unused)

@@ -9,7 +9,7 @@ use super::files::{Changes, HistoryFiles};
 use super::format::{Place, Record};
 use super::limits::{
     AGE_STEPS, CHEAP_FLUSH_BYTES, CLOCK_CHECK_INTERVAL, POSITIONS_MAX, SEGMENTS_PER_LIMIT,
-    TIME_STEP, TRIMMED_BYTES_MAX,
+    SHARED_FLUSH_BYTES, TIME_STEP, TRIMMED_BYTES_MAX,
 };
 use super::protocol::{
     Change, Info, Located, Question, Read, Start, decode_positions, put_positions, take_number,
@@ -19,11 +19,11 @@ use super::retained::Retained;
 use super::retention::{Retention, WhenFull};
 use super::segments::{Appended, Segments};
 use crate::LogIndex;
-use crate::durable::contract::MachineError;
+use crate::durable::contract::{DiskUse, MachineError};
 use crate::hook::HookTimes;
 
 /// The lowest number of the records that belong to a history.
-pub(crate) const RECORDS_FROM: u64 = 4 << 61;
+pub(crate) const RECORDS_FROM: u64 = 4 << 60;
 const HEAD: u64 = RECORDS_FROM;
 const POSITIONS: u64 = RECORDS_FROM + 1;
 const VERSION: u8 = 1;
@@ -231,9 +231,9 @@ impl History {
     }
 
     /// Ends a batch, and returns the changes to the machine's records.
-    pub(crate) fn commit(&mut self) -> Result<Changes, MachineError> {
+    pub(crate) fn commit(&mut self, applied: LogIndex) -> Result<Changes, MachineError> {
         self.appended = self.segments.end_batch()?;
-        let (mut changes, mut head) = (self.segments.commit()?, Vec::new());
+        let (mut changes, mut head) = (self.segments.commit(applied)?, Vec::new());
         self.put_head(&mut head);
         changes.insert(HEAD, Some(head));
         if std::mem::take(&mut self.has_new_positions) {
@@ -248,25 +248,21 @@ impl History {
         self.appended.take()
     }
 
-    /// Makes the history durable, and then calls the machine's `flush`.
-    pub(crate) fn flush(
-        &mut self,
-        flush: impl FnOnce() -> Result<(), MachineError>,
-    ) -> Result<(), MachineError> {
-        self.segments.sync()?;
-        flush()?;
-        self.segments.note_flushed();
-        Ok(())
+    /// Makes the history durable. The machine may be flushed only after this.
+    pub(crate) fn sync(&mut self) -> Result<(), MachineError> {
+        Ok(self.segments.sync()?)
     }
 
-    /// Returns true if a flush of a machine with `machine_bytes` would free enough files.
-    pub(crate) fn wants_flush(&self, machine_bytes: u64) -> bool {
-        self.segments.unflushed_dropped_bytes() > machine_bytes.saturating_sub(CHEAP_FLUSH_BYTES)
+    /// Returns true if another flush of a machine that is durable up to `flushed` would let enough
+    /// files be removed.
+    pub(crate) fn wants_flush(&self, flushed: LogIndex, machine: DiskUse) -> bool {
+        let cost = machine.bytes + machine.shared_bytes.min(SHARED_FLUSH_BYTES);
+        self.segments.unflushed_dropped_bytes(flushed) > cost.saturating_sub(CHEAP_FLUSH_BYTES)
     }
 
-    /// Removes the files that are no longer needed.
-    pub(crate) fn tidy(&mut self) -> Result<(), MachineError> {
-        Ok(self.segments.remove_dropped()?)
+    /// Removes the files that are not needed once the machine is durable up to `flushed`.
+    pub(crate) fn tidy(&mut self, flushed: LogIndex) -> Result<(), MachineError> {
+        Ok(self.segments.remove_dropped(flushed)?)
     }
 
     pub(crate) fn disk_bytes(&self) -> u64 {

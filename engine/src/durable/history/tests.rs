@@ -99,16 +99,13 @@ impl Shard {
     }
 
     fn commit(&mut self) {
-        for (number, record) in self.history.commit().unwrap() {
+        for (number, record) in self.history.commit(LogIndex(1)).unwrap() {
             match record {
                 Some(record) => self.records.insert(number, record),
                 None => Some(self.records.remove(&number).unwrap()),
             };
         }
-        if self.history.wants_flush(0) {
-            self.history.flush(|| Ok(())).unwrap();
-        }
-        self.history.tidy().unwrap();
+        self.history.tidy(LogIndex(1)).unwrap();
     }
 
     fn cut_power(&mut self) -> Result<(), MachineError> {
