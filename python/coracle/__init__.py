@@ -2,7 +2,10 @@
 
 from .client import AsyncClient, Client
 from .entries import Committed, CommittedBatch, Entry, current_entry
-from .errors import CoracleError, OutcomeUnknown, OutOfMemory, Rejected, Unavailable
+from .errors import CoracleError, Gone, LogFull, NoLog, OutcomeUnknown, OutOfMemory, Rejected, Unavailable
+from .follower import AsyncFollower, Follower
+from .log import AsyncLogClient, LogClient
+from .log_types import Log, LogEntries, LogEntry, LogInfo, Retention, Start, Stored
 from .members import Member, Replicas
 from .node import Node, StateMachine
 from .producer import AsyncProducer, Producer
@@ -10,6 +13,8 @@ from .store import AsyncStoreClient, Store, StoreClient
 
 __all__ = [
     "AsyncClient",
+    "AsyncFollower",
+    "AsyncLogClient",
     "AsyncProducer",
     "AsyncStoreClient",
     "Client",
@@ -17,16 +22,28 @@ __all__ = [
     "CommittedBatch",
     "CoracleError",
     "Entry",
+    "Follower",
+    "Gone",
+    "Log",
+    "LogClient",
+    "LogEntries",
+    "LogEntry",
+    "LogFull",
+    "LogInfo",
     "Member",
+    "NoLog",
     "Node",
     "OutOfMemory",
     "OutcomeUnknown",
     "Producer",
     "Rejected",
     "Replicas",
+    "Retention",
+    "Start",
     "StateMachine",
     "Store",
     "StoreClient",
+    "Stored",
     "Unavailable",
     "current_entry",
 ]

@@ -13,6 +13,10 @@ class OutOfMemory(Unavailable):
     """A node has reached `maxmemory`. Nothing was done; delete data or raise the limit."""
 
 
+class LogFull(Unavailable):
+    """A log has reached the size at which it refuses proposals. Nothing was done; trim it or raise the limit."""
+
+
 class OutcomeUnknown(CoracleError):
     """The proposal may or may not be applied. Read before you repeat it."""
 
@@ -22,3 +26,14 @@ class OutcomeUnknown(CoracleError):
 
 class Rejected(CoracleError):
     """`query` raised an exception, or `sessions` does not match the nodes. Repeating the call does not help."""
+
+
+class Gone(CoracleError):
+    """Entries that the reader has not seen may have been trimmed, or dropped by the retention."""
+
+    first: int = 0
+    """The lowest index from which the log can be read."""
+
+
+class NoLog(CoracleError):
+    """The shard keeps no log for readers, because its nodes do not run a `Log`."""

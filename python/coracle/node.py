@@ -15,6 +15,7 @@ from . import _native
 from ._buffer import Buffer
 from .client import Client
 from .entries import CommittedBatch
+from .log_types import Log, _limits
 from .members import Member, Replicas
 from .store import Store
 
@@ -73,7 +74,7 @@ class Node:
 
     def __init__(
         self,
-        machine: Callable[[int], StateMachine] | Store,
+        machine: Callable[[int], StateMachine] | Store | Log,
         *,
         id: int,
         data_dir: str | os.PathLike[str],
@@ -82,7 +83,7 @@ class Node:
         maxmemory: int | str | None = None,
         **settings: object,
     ) -> None:
-        """Start a node; `machine` makes the state machine for the number of a shard, or is a `Store`.
+        """Start a node; `machine` makes the state machine for the number of a shard, or is a `Store` or a `Log`.
 
         Each member is `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`. `settings` are keys of the configuration file, and
         `None` leaves a key unset.
@@ -95,12 +96,18 @@ class Node:
             sessions = True
         if isinstance(sessions, str) and sessions != "over_old_log":
             raise ValueError(f'sessions must be True, False or "over_old_log", not {sessions!r}')
-        store_mib = machine.memory_mib if isinstance(machine, Store) else None
-        if store_mib is not None and (maxmemory or sessions is not True):
-            raise ValueError("a Store takes neither sessions nor maxmemory; use Store(memory_mib=...)")
+        built_in: int | _native._Limits | None = None
+        if isinstance(machine, Store):
+            if maxmemory or sessions is not True:
+                raise ValueError("a Store takes neither sessions nor maxmemory; use Store(memory_mib=...)")
+            built_in = machine.memory_mib
+        elif isinstance(machine, Log):
+            if maxmemory or sessions is not True:
+                raise ValueError("a Log takes neither sessions nor maxmemory; use Log(Retention(max_bytes=...))")
+            built_in = _limits(machine.retention)
 
         def checked(shard: int) -> StateMachine:
-            assert not isinstance(machine, Store)
+            assert not isinstance(machine, Store | Log)
             made = machine(shard)
             if not isinstance(made, StateMachine):
                 raise TypeError(f"{type(made).__name__} is not a subclass of coracle.StateMachine")
@@ -115,7 +122,7 @@ class Node:
         config = {"id": id, "data_dir": os.fspath(data_dir), "members": list(members), "admin": "off", **settings}
         toml = "\n".join(f"{key} = {_toml(value)}" for key, value in config.items())
         over_old_log = sessions == "over_old_log"
-        self._node = _native.Node(toml, checked, bool(sessions), over_old_log, str(maxmemory or 0), store_mib)
+        self._node = _native.Node(toml, checked, bool(sessions), over_old_log, str(maxmemory or 0), built_in)
         self._sessions = bool(sessions)
         self._is_stopping = False
         atexit.register(self.stop)

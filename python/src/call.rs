@@ -29,9 +29,14 @@ pub(crate) enum Value {
     Replicas(Vec<u64>, Vec<u64>),
     List(Vec<Vec<u8>>),
     Pairs(Vec<(Vec<u8>, Vec<u8>)>),
+    /// The index and the payload of each entry, and the index from which to continue.
+    Entries(Vec<(u64, Vec<u8>)>, u64),
+    /// The first index, the end, the size, the retention, and the stored positions of a log.
+    LogInfo(u64, u64, u64, crate::log::Limits, Vec<(String, u64)>),
     Flag(bool),
     Number(Option<u64>),
     Client(crate::Client),
+    Follower(crate::follower::Follower),
 }
 
 impl Value {
@@ -128,6 +133,6 @@ impl Wake for Notify {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

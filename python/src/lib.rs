@@ -3,6 +3,8 @@
 mod batch;
 mod buffer;
 mod call;
+mod follower;
+mod log;
 mod machine;
 mod members;
 mod store;
@@ -11,6 +13,7 @@ use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use coracle::log::Log;
 use coracle::store::Store;
 use coracle::tls::Connector;
 use coracle::{
@@ -27,6 +30,9 @@ use machine::PythonMachine;
 use members::Membership;
 
 pyo3::import_exception!(coracle.errors, CoracleError);
+pyo3::import_exception!(coracle.errors, Gone);
+pyo3::import_exception!(coracle.errors, LogFull);
+pyo3::import_exception!(coracle.errors, NoLog);
 pyo3::import_exception!(coracle.errors, OutcomeUnknown);
 pyo3::import_exception!(coracle.errors, OutOfMemory);
 pyo3::import_exception!(coracle.errors, Rejected);
@@ -47,6 +53,7 @@ fn raise(error: ClientError) -> PyErr {
             "shard {shard} has no sessions: connect with `sessions=False`"
         )),
         ClientError::OutOfMemory => OutOfMemory::new_err(text),
+        ClientError::LogFull => LogFull::new_err(text),
         _ => raise_by_outcome(text, error.outcome_is_unknown(), error.is_retryable()),
     }
 }
@@ -55,6 +62,7 @@ fn raise_local(error: ProposeError) -> PyErr {
     let text = error.to_string();
     match error {
         ProposeError::OUT_OF_MEMORY => OutOfMemory::new_err(text),
+        ProposeError::LOG_FULL => LogFull::new_err(text),
         _ => raise_by_outcome(text, error.outcome_is_unknown(), error.is_retryable()),
     }
 }
@@ -206,6 +214,14 @@ fn with_machines(
     }))
 }
 
+/// What a node runs instead of state machines that are written in Python.
+#[derive(FromPyObject)]
+enum BuiltIn {
+    /// The key-value store, with its memory in MiB.
+    Store(u64),
+    Log(log::Limits),
+}
+
 /// An embedded node. Its worker threads call into Python, so methods must detach from the
 /// interpreter (release the GIL) before waiting for those threads.
 #[pyclass(frozen)]
@@ -227,7 +243,7 @@ impl Node {
         sessions: bool,
         over_old_log: bool,
         maxmemory: &str,
-        store_mib: Option<u64>,
+        built_in: Option<BuiltIn>,
     ) -> PyResult<Self> {
         let maxmemory = coracle::memory::parse_size(maxmemory)
             .map_err(|error| PyValueError::new_err(format!("maxmemory: {error}")))?;
@@ -236,8 +252,14 @@ impl Node {
         let config = config.map_err(|error| PyValueError::new_err(error.to_string()))?;
         let address = config.own_member().map(|own| format!("{}:{}", own.peer_host, own.peer_port));
         let admin = config.admin_address();
-        let mut builder = match store_mib {
-            Some(mib) => coracle::Node::durable_builder(config, Store::new().memory_mib(mib)),
+        let mut builder = match built_in {
+            Some(BuiltIn::Store(mib)) => {
+                coracle::Node::durable_builder(config, Store::new().memory_mib(mib))
+            }
+            Some(BuiltIn::Log(limits)) => coracle::Node::durable_builder(
+                config,
+                Log::new().retention(log::retention(limits)?),
+            ),
             None => with_machines(config, factory, sessions, over_old_log)?,
         };
         if maxmemory > 0 {
@@ -333,6 +355,8 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<Membership>()?;
     module.add_class::<Node>()?;
     module.add_class::<batch::Producer>()?;
+    module.add_class::<follower::Follower>()?;
+    module.add_class::<log::Log>()?;
     module.add_class::<store::Store>()?;
     module.add_class::<Notifier>()
 }
