@@ -14,6 +14,7 @@ use super::health::HealthArgs;
 use super::inspect::InspectArgs;
 use super::recover::RecoverArgs;
 use super::stdio;
+use super::tail::TailArgs;
 pub use super::top::TopArgs;
 pub use super::trace::TraceArgs;
 
@@ -72,6 +73,11 @@ pub(super) enum AnyCommand {
     /// degraded, or the node is not safe to stop; with 4 if writes fail; and with 1 if no node
     /// answers.
     Health(HealthArgs),
+    /// Print the commands in the log of a shard, and optionally follow new ones.
+    ///
+    /// The shard must keep a log for readers, and the peer ports of the nodes must be reachable.
+    /// With --json, each line is a JSON document.
+    Tail(TailArgs),
     #[command(flatten)]
     Basic(Command),
 }
@@ -327,6 +333,9 @@ mod tests {
             "coraclectl set priority 1 --all --node 2",
             "coraclectl --timeout-s 0 status",
             "coraclectl health --strict --safe-to-stop 1",
+            "coraclectl tail",
+            "coraclectl tail 0 --from middle",
+            "coraclectl tail 0 --from first --stored billing",
         ] {
             assert!(refused(line), "{line}");
         }

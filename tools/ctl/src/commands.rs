@@ -17,7 +17,7 @@ use super::drive::{Goals, Progress, carry_out, reach};
 use super::plan::{self, Goal, Step, Want};
 use super::session::Session;
 use super::show::{self, count_of, shard_list};
-use super::{CtlError, Done, backup, health, inspect, observe, recover, top, trace};
+use super::{CtlError, Done, backup, health, inspect, observe, recover, tail, top, trace};
 
 /// Pause before a retry.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
@@ -50,6 +50,7 @@ fn run_any(args: CommandLine<AnyCommand>) -> ExitCode {
         AnyCommand::Basic(Command::Top(what)) => {
             Some(open(&args).and_then(|session| top::run(session, what, args.json)))
         }
+        AnyCommand::Tail(what) => Some(tail::run(open(&args), what, args.json, &mut stdout)),
         _ => None,
     };
     drop(stdout);
@@ -60,6 +61,7 @@ fn run_any(args: CommandLine<AnyCommand>) -> ExitCode {
     let say = if has_data { |text: &str| eprint!("{text}") } else { say };
     let outcome = open(&args).and_then(|mut session| match args.command {
         AnyCommand::Health(what) => health::run(&mut session, &what, args.admin.len()),
+        AnyCommand::Tail(_) => unreachable!("this command prints its own output"),
         AnyCommand::Basic(command) => Ok((carry_out_command(&mut session, command)?, 0)),
     });
     match outcome {

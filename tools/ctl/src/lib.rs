@@ -14,7 +14,8 @@
 //! again. It keeps no state between polls, so it tolerates leader changes and node failures, and an
 //! interrupted command continues when it is run again.
 //!
-//! [`inspect`] and [`recover`] read data directories and do not contact any node.
+//! [`inspect`] and [`recover`] read data directories and do not contact any node. `tail` finds
+//! the nodes through an admin port, and then reads from their peer ports.
 //!
 //! # Exit codes
 //! | exit code | meaning |
@@ -44,6 +45,7 @@ mod session;
 pub mod show;
 mod stdio;
 mod stored;
+mod tail;
 mod top;
 mod trace;
 

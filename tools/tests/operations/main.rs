@@ -13,6 +13,7 @@ mod redis;
 mod site;
 #[path = "../../../tests/support/mod.rs"]
 mod support;
+mod tail;
 mod tls;
 mod users;
 mod watching;

@@ -1,0 +1,40 @@
+//! Formats a command as one line, for people or as JSON.
+
+use std::fmt::Write as _;
+
+use coracle::ShardId;
+use coracle::log::Entry;
+use serde_json::{Value, json};
+
+/// Returns `payload` as text that cannot affect a terminal. Backslashes, characters that are not
+/// printable, and bytes that are not UTF-8 are escaped.
+pub(super) fn escape(payload: &[u8]) -> String {
+    let mut text = String::with_capacity(payload.len());
+    for chunk in payload.utf8_chunks() {
+        for character in chunk.valid().chars() {
+            match character {
+                '"' | '\'' => text.push(character),
+                '\0'..='\x7f' => text.extend((character as u8).escape_ascii().map(char::from)),
+                _ => text.extend(character.escape_debug()),
+            }
+        }
+        text.extend(chunk.invalid().escape_ascii().map(char::from));
+    }
+    text
+}
+
+pub(super) fn json(shard: ShardId, entry: &Entry) -> Value {
+    let mut line = json!({"shard": shard.0, "index": entry.index.0, "bytes": entry.payload.len()});
+    match str::from_utf8(&entry.payload) {
+        Ok(text) => line["text"] = text.into(),
+        Err(_) => line["hex"] = hex(&entry.payload).into(),
+    }
+    line
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut text, byte| {
+        let _ = write!(text, "{byte:02x}");
+        text
+    })
+}

@@ -1,0 +1,164 @@
+//! `coraclectl tail`: prints the commands in the log of a shard.
+
+mod line;
+
+use std::io::{self, BufWriter, Write};
+use std::thread;
+
+use coracle::log::limits::READ_BYTES;
+use coracle::log::{self, Entries, LogClient, Start};
+use coracle::{Client, LogIndex, ShardId};
+use rustix::event::{PollFd, PollFlags, poll};
+use serde_json::json;
+
+use super::CtlError;
+use super::session::Session;
+
+/// The arguments of `tail`.
+#[derive(Debug, clap::Args)]
+pub(super) struct TailArgs {
+    /// The shard.
+    #[arg(value_name = "SHARD")]
+    shard: u32,
+    /// Start at the oldest command, at the newest, after the newest, or at an index.
+    #[arg(long, default_value = "last", value_name = "first|last|end|INDEX")]
+    #[arg(value_parser = parse_start)]
+    from: Start,
+    /// Start at the position that a consumer has stored under this name, without changing it.
+    #[arg(long, value_name = "NAME", conflicts_with = "from")]
+    stored: Option<String>,
+    /// Keep printing new commands until interrupted.
+    #[arg(long, short)]
+    follow: bool,
+}
+
+fn parse_start(text: &str) -> Result<Start, &'static str> {
+    match text {
+        "first" => Ok(Start::First),
+        "last" => Ok(Start::Last),
+        "end" => Ok(Start::End),
+        _ => match text.parse() {
+            Ok(index) => Ok(Start::Index(LogIndex(index))),
+            Err(_) => Err("expected first, last, end or an index"),
+        },
+    }
+}
+
+/// Runs the command. It takes the result of opening the session, to report a failure as JSON too.
+pub(super) fn run(
+    session: Result<Session, CtlError>,
+    args: &TailArgs,
+    as_json: bool,
+    out: &mut dyn Write,
+) -> Result<(), CtlError> {
+    let mut tail =
+        Tail { shard: ShardId(args.shard), as_json, out: BufWriter::new(out), next: None };
+    let start = args.stored.clone().map_or_else(|| args.from.clone(), Start::Stored);
+    let result = session.and_then(connect).and_then(|log| {
+        let printed = if args.follow { tail.follow(&log, start) } else { tail.read(&log, start) };
+        printed.or_else(|stop| tail.explain(stop))
+    });
+    if let (Err(error), true) = (&result, as_json) {
+        // The error also goes to stderr, so a failure to write it here loses nothing.
+        let _ = writeln!(tail.out, "{}", json!({"error": error.to_string()}));
+    }
+    result
+}
+
+/// Connects to the peer ports of the nodes that the session finds.
+fn connect(mut session: Session) -> Result<LogClient, CtlError> {
+    let cluster = session.look_once()?;
+    // A node that did not answer may belong to another cluster.
+    let nodes =
+        cluster.nodes.iter().filter(|(id, node)| node.heard.is_ok() || **id == cluster.contact);
+    let builder = Client::builder(nodes.map(|(_, node)| &node.member.peer))
+        .tls(session.credentials.tls.clone())
+        .timeout(session.timeout());
+    builder.connect().wait().map(|client| client.log()).map_err(|error| {
+        CtlError::Unfit(format!(
+            "{error}; tail must be able to reach the peer ports, and with TLS it needs --tls-cert"
+        ))
+    })
+}
+
+/// The reason for stopping early.
+#[derive(Debug, thiserror::Error)]
+enum Stop {
+    #[error(transparent)]
+    Read(#[from] log::Error),
+    #[error("cannot write to standard output: {0}")]
+    Write(#[from] io::Error),
+}
+
+struct Tail<'a> {
+    shard: ShardId,
+    as_json: bool,
+    out: BufWriter<&'a mut dyn Write>,
+    /// The index after the commands that were printed.
+    next: Option<LogIndex>,
+}
+
+impl Tail<'_> {
+    /// Prints the commands up to the present end of the log, so that it also finishes on a busy
+    /// shard.
+    fn read(&mut self, log: &LogClient, mut start: Start) -> Result<(), Stop> {
+        let end = log.info(self.shard).wait()?.end;
+        loop {
+            let entries = log.read(self.shard, start, READ_BYTES).wait()?;
+            self.print(&entries)?;
+            if entries.is_empty() || entries.next_index() >= end {
+                return Ok(());
+            }
+            start = entries.next_index().into();
+        }
+    }
+
+    fn follow(&mut self, log: &LogClient, start: Start) -> Result<(), Stop> {
+        let mut follower = log.follow(self.shard, start).wait()?;
+        exit_when_stdout_closes();
+        while let Some(entries) = follower.blocking_next() {
+            self.print(&entries?)?;
+        }
+        Ok(())
+    }
+
+    fn print(&mut self, entries: &Entries) -> io::Result<()> {
+        for entry in entries {
+            match self.as_json {
+                true => writeln!(self.out, "{}", line::json(self.shard, &entry))?,
+                false => writeln!(self.out, "{}  {}", entry.index, line::escape(&entry.payload))?,
+            }
+        }
+        self.next = Some(entries.next_index());
+        self.out.flush()
+    }
+
+    /// Returns the error to report, if any.
+    fn explain(&self, stop: Stop) -> Result<(), CtlError> {
+        Err(CtlError::Unfit(match (stop, self.next) {
+            (Stop::Write(error), _) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
+            (Stop::Read(log::Error::Gone { shard, first, .. }), _) => format!(
+                "shard {shard} no longer has the commands at that position; to skip them, use \
+                 --from {first}"
+            ),
+            (Stop::Read(error @ log::Error::NoLog(_)), _) => {
+                format!("{error}; `coraclectl inspect` shows the Raft log of any shard")
+            }
+            (Stop::Read(error), Some(next)) => format!("{error}; to continue, use --from {next}"),
+            (stop, _) => stop.to_string(),
+        }))
+    }
+}
+
+/// Ends the process when the reader of its pipe exits. On an idle shard, no write would notice.
+fn exit_when_stdout_closes() {
+    // Without the thread, the next write still ends the command.
+    let _ = thread::Builder::new().spawn(|| {
+        let stdout = io::stdout();
+        // Errors and hangups are reported although no event is requested.
+        let mut watched = [PollFd::new(&stdout, PollFlags::empty())];
+        if rustix::io::retry_on_intr(|| poll(&mut watched, None)).is_ok() {
+            std::process::exit(0);
+        }
+    });
+}
