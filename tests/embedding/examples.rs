@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::support::harness::Harness;
 use crate::support::http;
 use crate::support::wait::{self, SOON};
-use crate::{counter, job_queue, large_state};
+use crate::{counter, job_queue, large_state, stream};
 
 const ARGUMENTS: &str = "CORACLE_EXAMPLE_ARGUMENTS";
 
@@ -22,6 +22,7 @@ fn child() {
     match &arguments.lines().collect::<Vec<_>>()[..] {
         ["counter", rest @ ..] => counter::run(rest).unwrap(),
         ["job_queue", rest @ ..] => job_queue::run(rest).unwrap(),
+        ["stream", rest @ ..] => stream::run(rest).unwrap(),
         other => panic!("no such example: {other:?}"),
     }
 }
@@ -92,6 +93,48 @@ fn every_process_serves_the_job_queue_and_one_may_crash() {
     assert_eq!(ask(3, "POST /empty/claim", "").0, 404);
     assert_eq!([ask(3, "DELETE /mail/2", "").0, ask(2, "DELETE /mail/2", "").0], [200, 404]);
     assert_eq!(ask(1, "GET /mail", "").1["jobs"], 2);
+}
+
+#[test]
+fn a_consumer_of_the_stream_sees_each_event_once_and_resumes_at_its_position() {
+    const COUNT: usize = 1000;
+    let (consumer, producers) = (4, [(5, "ann"), (6, "bob")]);
+    let mut processes = Harness::new();
+    (1..=3).for_each(|id| start(&mut processes, "stream\nnode", id));
+    let peers = [1, 2, 3].map(|id| processes.peer_address(id).to_string());
+    let log = Client::builder(&peers).timeout(4 * SOON).connect().wait().unwrap().log();
+    let start_client = |processes: &mut Harness, id, command: &str| {
+        let arguments = format!("stream {command} {}", peers.join(" ")).replace(' ', "\n");
+        processes.start_test(id, "examples::child", (ARGUMENTS, arguments));
+    };
+
+    // The second round has a new consumer process, and one node fewer.
+    for round in 1..=2 {
+        start_client(&mut processes, consumer, "consume billing");
+        for (id, name) in producers {
+            start_client(&mut processes, id, &format!("produce {name}{round} {COUNT}"));
+        }
+        for (id, _) in producers {
+            let ended = processes.take(id).wait_end(SOON);
+            assert!(ended.status.success(), "{}", ended.output);
+        }
+        wait::until("the consumer to store its position", SOON, || {
+            let info = log.info(ShardId(0)).wait().map_err(|error| error.to_string())?;
+            let is_done = info.positions.get("billing") == Some(&info.end);
+            is_done.then_some(()).ok_or(format!("{info:?}"))
+        });
+
+        let output = processes.node(consumer).output();
+        let events = Vec::from_iter(output.lines().filter_map(|line| line.split_once(": event ")));
+        assert_eq!(events.len(), producers.len() * COUNT, "{output}");
+        for (_, name) in producers {
+            let suffix = format!(" from {name}{round}");
+            let numbers = events.iter().filter_map(|(_, event)| event.strip_suffix(&suffix));
+            assert!(numbers.map(|it| it.parse::<usize>().unwrap()).eq(1..=COUNT), "{output}");
+        }
+        processes.kill(consumer);
+        processes.kill(round);
+    }
 }
 
 #[test]

@@ -14,6 +14,9 @@ mod job_queue;
 #[path = "../../examples/large_state.rs"]
 #[allow(dead_code, reason = "its `main`")]
 mod large_state;
+#[path = "../../examples/stream.rs"]
+#[allow(dead_code, reason = "its `main`")]
+mod stream;
 #[path = "../../examples/typed_counter.rs"]
 mod typed_counter;
 
