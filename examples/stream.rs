@@ -13,7 +13,7 @@
 
 use std::error::Error;
 
-use coracle::log::{Log, Retention, Start};
+use coracle::logs::{Log, Retention, Start};
 use coracle::{Client, Config, Node, NodeId, ShardId};
 
 const USAGE: &str =

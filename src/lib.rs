@@ -54,7 +54,7 @@
 //! | write at the highest rate | [`Batch`] and [`NodeHandle::propose_batch`] |
 //! | keep the log short | [`snapshot`] |
 //! | keep more state than fits in memory | [`durable`] |
-//! | read or follow the committed commands | [`log`] |
+//! | read or follow the committed commands | [`logs`] |
 //! | act later or periodically | [`timers`], [`hook`] |
 //! | observe or change the cluster | [`status`], [`membership`], [`admin`] |
 //! | serve your own protocol on the cores | [`service`] |
@@ -77,7 +77,7 @@ pub mod durable;
 pub mod health;
 mod io;
 pub mod limits;
-pub mod log;
+pub mod logs;
 // This module is public only because existing programs use paths such as `coracle::node::Node`.
 #[doc(hidden)]
 pub mod node;

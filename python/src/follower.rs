@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
 
-use coracle::log::{Error, IntoIter};
+use coracle::logs::{Error, IntoIter};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
@@ -20,7 +20,7 @@ pub(crate) struct Follower(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     /// `None` once the follower is closed.
-    stream: Option<coracle::log::Follower>,
+    stream: Option<coracle::logs::Follower>,
     /// The rest of the last batch.
     entries: Option<IntoIter>,
     /// The waiting call, which `close` must wake.
@@ -40,7 +40,7 @@ impl State {
 }
 
 impl Follower {
-    pub(crate) fn new(stream: coracle::log::Follower) -> Self {
+    pub(crate) fn new(stream: coracle::logs::Follower) -> Self {
         Self(Arc::new(Mutex::new(State { stream: Some(stream), ..State::default() })))
     }
 }

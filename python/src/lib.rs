@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use coracle::log::Log;
+use coracle::logs::Log;
 use coracle::store::Store;
 use coracle::tls::Connector;
 use coracle::{

@@ -2,7 +2,7 @@
 
 use std::time::UNIX_EPOCH;
 
-use coracle::log::{Error, Info, LogClient, Pending, Retention, Start, WhenFull};
+use coracle::logs::{Error, Info, LogClient, Pending, Retention, Start, WhenFull};
 use coracle::{LogIndex, ShardId};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;

@@ -77,13 +77,13 @@ pub enum ClientError {
          `propose` and `propose_once` until then"
     )]
     UpgradeUnfinished,
-    /// The shard's log has reached the size at which its [retention](crate::log::Retention) refuses
+    /// The shard's log has reached the size at which its [retention](crate::logs::Retention) refuses
     /// proposals.
     #[error("the log of the shard has reached its retention limit; trim it or raise the limit")]
     LogFull,
-    /// The shard keeps no [log](crate::log) for readers.
+    /// The shard keeps no [log](crate::logs) for readers.
     #[error(
-        "shard {0} keeps no log for readers: its nodes must run `coracle::log::Log` from their first start"
+        "shard {0} keeps no log for readers: its nodes must run `coracle::logs::Log` from their first start"
     )]
     NoLog(ShardId),
 }

@@ -66,7 +66,7 @@ impl Durable {
     }
 
     /// Describes ordinary state machines, which `make` creates empty. Use it to give them a
-    /// [log](crate::log::Log::around) for readers.
+    /// [log](crate::logs::Log::around) for readers.
     ///
     /// They run beside the cores like any durable machine, and must have snapshots. A checkpoint
     /// writes a snapshot, and the shard applies nothing meanwhile. A transfer to a follower holds a

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use coracle::durable::Durable;
 use coracle::error::ClientError;
-use coracle::log::{Entry, Error, Follower, Log, LogClient, Retention, Start, WhenFull};
+use coracle::logs::{Entry, Error, Follower, Log, LogClient, Retention, Start, WhenFull};
 use coracle::{Client, Consistency, LocalClusterConfig, LogIndex, Node, ShardId};
 use coracle_engine::durable::history::Change;
 use tempfile::TempDir;

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
-use coracle::log::Log;
+use coracle::logs::Log;
 use coracle::{Config, Node, ShardId};
 use serde_json::{Value, json};
 

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use coracle::ShardId;
-use coracle::log::Entry;
+use coracle::logs::Entry;
 use serde_json::{Value, json};
 
 /// Returns `payload` as text that cannot affect a terminal. Backslashes, characters that are not

@@ -5,8 +5,8 @@ mod line;
 use std::io::{self, BufWriter, Write};
 use std::thread;
 
-use coracle::log::limits::READ_BYTES;
-use coracle::log::{self, Entries, LogClient, Start};
+use coracle::logs::limits::READ_BYTES;
+use coracle::logs::{self, Entries, LogClient, Start};
 use coracle::{Client, LogIndex, ShardId};
 use rustix::event::{PollFd, PollFlags, poll};
 use serde_json::json;
@@ -85,7 +85,7 @@ fn connect(mut session: Session) -> Result<LogClient, CtlError> {
 #[derive(Debug, thiserror::Error)]
 enum Stop {
     #[error(transparent)]
-    Read(#[from] log::Error),
+    Read(#[from] logs::Error),
     #[error("cannot write to standard output: {0}")]
     Write(#[from] io::Error),
 }
@@ -137,11 +137,11 @@ impl Tail<'_> {
     fn explain(&self, stop: Stop) -> Result<(), CtlError> {
         Err(CtlError::Unfit(match (stop, self.next) {
             (Stop::Write(error), _) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
-            (Stop::Read(log::Error::Gone { shard, first, .. }), _) => format!(
+            (Stop::Read(logs::Error::Gone { shard, first, .. }), _) => format!(
                 "shard {shard} no longer has the commands at that position; to skip them, use \
                  --from {first}"
             ),
-            (Stop::Read(error @ log::Error::NoLog(_)), _) => {
+            (Stop::Read(error @ logs::Error::NoLog(_)), _) => {
                 format!("{error}; `coraclectl inspect` shows the Raft log of any shard")
             }
             (Stop::Read(error), Some(next)) => format!("{error}; to continue, use --from {next}"),

@@ -37,7 +37,7 @@ enum Source {
 }
 
 impl Client {
-    /// Returns a client for the [logs](crate::log) of the shards. It reads from their leaders, and
+    /// Returns a client for the [logs](crate::logs) of the shards. It reads from their leaders, and
     /// moves to another replica when one fails.
     #[must_use]
     pub fn log(&self) -> LogClient {
@@ -46,7 +46,7 @@ impl Client {
 }
 
 impl NodeHandle {
-    /// Returns a client for the [logs](crate::log) of this node's replicas, which need not lead.
+    /// Returns a client for the [logs](crate::logs) of this node's replicas, which need not lead.
     /// Calls that write fail unless this node leads the shard.
     #[must_use]
     pub fn log(&self) -> LogClient {

@@ -3,7 +3,7 @@
 //! Run a [`Log`] on each node. Write to it like to any shard, and read it through a [`LogClient`]:
 //!
 //! ```no_run
-//! use coracle::log::{Log, Retention, Start};
+//! use coracle::logs::{Log, Retention, Start};
 //! use coracle::{Config, Node, NodeId, ShardId};
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
