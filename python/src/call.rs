@@ -17,6 +17,9 @@ use pyo3::prelude::*;
 /// Interval at which a waiting thread checks for signals such as Ctrl-C.
 const SIGNALS_INTERVAL: Duration = Duration::from_millis(50);
 
+/// A log's size limit, its age limit in seconds, and whether it refuses proposals when full.
+pub(crate) type Limits = (Option<u64>, Option<f64>, bool);
+
 /// The result of a call.
 #[derive(IntoPyObject)]
 pub(crate) enum Value {
@@ -32,11 +35,11 @@ pub(crate) enum Value {
     /// The index and the payload of each entry, and the index from which to continue.
     Entries(Vec<(u64, Vec<u8>)>, u64),
     /// The first index, the end, the size, the retention, and the stored positions of a log.
-    LogInfo(u64, u64, u64, crate::log::Limits, Vec<(String, u64)>),
+    LogInfo(u64, u64, u64, Limits, Vec<(String, u64)>),
     Flag(bool),
     Number(Option<u64>),
     Client(crate::Client),
-    Follower(crate::follower::Follower),
+    Object(Py<PyAny>),
 }
 
 impl Value {

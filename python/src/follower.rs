@@ -12,7 +12,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
 use crate::call::{Call, Value, lock};
-use crate::log::raise;
+use crate::log_error::raise;
 
 #[pyclass(frozen)]
 pub(crate) struct Follower(Arc<Mutex<State>>);

@@ -5,6 +5,7 @@ mod buffer;
 mod call;
 mod follower;
 mod log;
+mod log_error;
 mod machine;
 mod members;
 mod store;
@@ -219,7 +220,7 @@ fn with_machines(
 enum BuiltIn {
     /// The key-value store, with its memory in MiB.
     Store(u64),
-    Log(log::Limits),
+    Log(call::Limits),
 }
 
 /// An embedded node. Its worker threads call into Python, so methods must detach from the

@@ -2,38 +2,19 @@
 
 use std::time::UNIX_EPOCH;
 
-use coracle::logs::{Error, Info, LogClient, Pending, Retention, Start, WhenFull};
+use coracle::logs::{Info, LogClient, Pending, Retention, Start, WhenFull};
 use coracle::{LogIndex, ShardId};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use crate::buffer::bytes_of;
-use crate::call::{Call, Value};
+use crate::call::{Call, Limits, Value};
 use crate::follower::Follower;
-use crate::{Client, Gone, NoLog, consistency, duration, raise_by_outcome};
-
-/// The size limit, the age limit in seconds, and whether a full log refuses proposals.
-pub(crate) type Limits = (Option<u64>, Option<f64>, bool);
+use crate::log_error::raise;
+use crate::{Client, consistency, duration};
 
 /// The kind of a start, and its index, Unix time or name.
 type StartArgument<'py> = (String, Bound<'py, PyAny>);
-
-pub(crate) fn raise(error: Error) -> PyErr {
-    let text = error.to_string();
-    match error {
-        Error::Client(error) => crate::raise(error),
-        Error::Gone { first, .. } => Python::attach(|py| {
-            let exception = Gone::new_err(text);
-            exception.value(py).setattr("first", first.0).err().unwrap_or(exception)
-        }),
-        Error::NoLog(shard) => NoLog::new_err(format!(
-            "shard {shard} keeps no log for readers: its nodes must run a `Log` from their first \
-             start"
-        )),
-        Error::NameTooLong(_) => PyValueError::new_err(text),
-        _ => raise_by_outcome(text, false, error.is_retryable()),
-    }
-}
 
 pub(crate) fn retention((max_bytes, max_age, refuses): Limits) -> PyResult<Retention> {
     let mut retention = Retention::new();
@@ -91,7 +72,8 @@ impl Log {
     fn follow(&self, shard: u32, start: StartArgument<'_>, max_bytes: usize) -> PyResult<Call> {
         let pending = self.0.follow(ShardId(shard), parse_start(start)?);
         Ok(Call::new(async move {
-            Ok(Value::Follower(Follower::new(pending.await.map_err(raise)?.max_bytes(max_bytes))))
+            let follower = Follower::new(pending.await.map_err(raise)?.max_bytes(max_bytes));
+            Python::attach(|py| Ok(Value::Object(Py::new(py, follower)?.into_any())))
         }))
     }
 
