@@ -215,7 +215,7 @@ fn with_machines(
     }))
 }
 
-/// What a node runs instead of state machines that are written in Python.
+/// A built-in application, which a node runs instead of state machines written in Python.
 #[derive(FromPyObject)]
 enum BuiltIn {
     /// The key-value store, with its memory in MiB.

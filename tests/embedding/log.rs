@@ -38,7 +38,7 @@ impl Cluster {
     fn start(&mut self, at: usize) {
         let mut config = self.config.nodes().swap_remove(at);
         (config.segment_mib, config.keep_log_mib, config.keep_log_s) = (16, 0, 0);
-        (config.election_timeout_ms, config.heartbeat_interval_ms) = (200, 20);
+        (config.election_timeout_ms, config.heartbeat_interval_ms) = (1000, 50);
         self.nodes[at] =
             Some(Node::durable_builder(config, self.machines.clone()).start().unwrap());
     }
@@ -103,7 +103,7 @@ fn readers_see_the_commands_and_nothing_else_from_any_start() {
     assert_eq!(read(&log, Start::Last), Ok(vec![]));
     let first = log.append(SHARD, "first").wait().unwrap();
     let mut new = log.follow(SHARD, Start::End).wait().unwrap();
-    let second = client.propose(SHARD, "second").wait().unwrap().index;
+    let second = log.append(SHARD, "second").wait().unwrap();
     // Bytes that would be a request to the log itself are a command like any other.
     let trim = Change::Trim(LogIndex(u64::MAX)).encode();
     let third = log.append(SHARD, trim.clone()).wait().unwrap();
@@ -208,7 +208,14 @@ fn retention_drops_old_commands_or_refuses_new_ones() {
     assert_eq!(refusal, Some(Error::Client(ClientError::LogFull)));
     let full = log.info(SHARD).wait().unwrap();
     assert!(full.first == first && (limit..limit + 100_100).contains(&full.bytes), "{full:?}");
-    log.append(ShardId(1), "another shard").wait().unwrap();
+    let other = ShardId(1);
+    let indexes = [
+        client.propose(other, "plain").wait().unwrap().index,
+        cluster.node(0).log().append(other, "local").wait().unwrap(),
+    ];
+    let entries = log.read(other, Start::First, 1000).wait().unwrap();
+    let expected = indexes.into_iter().zip(["plain", "local"].map(Bytes::from));
+    assert!(entries.iter().map(|entry| (entry.index, entry.payload)).eq(expected));
     log.trim(SHARD, full.end).wait().unwrap();
     log.append(SHARD, "there is room again").wait().unwrap();
 

@@ -162,7 +162,7 @@ impl<E: Env> Admission<'_, E> {
         };
         self.env.spawn(async move {
             let timeout =
-                async { drop(select(pin!(env.sleep(read.wait)), answer.cancellation()).await) };
+                async { _ = select(pin!(env.sleep(read.wait)), answer.cancellation()).await };
             let reply = source.read(&read, timeout, &lanes).await;
             drop(answer.send(reply));
         });

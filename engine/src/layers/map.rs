@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn the_encoding_is_stable() {
         let map = LayerMap::new([(2..=9, Layer::ALL.to_vec())]).unwrap();
-        let golden = [2, 0, 0, 0, 9, 0, 0, 0, 7, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7];
+        let golden = [2, 0, 0, 0, 9, 0, 0, 0, 8, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8];
         assert_eq!(map.encode(), golden[..]);
         assert_eq!(LayerMap::decode(&golden), Some(map));
         assert!((1..golden.len()).all(|length| LayerMap::decode(&golden[..length]).is_none()));

@@ -1,8 +1,10 @@
-//! What clients send to a history, and what they receive. `docs/log.md` specifies the encoding.
+//! The requests that clients send to a history, and its replies. `docs/log.md` specifies the encoding.
 //!
 //! A [`Change`] is a proposal, and a [`Question`] is a query. Both start with a reserved prefix, and
 //! reach neither the layers nor the state machine. A command inside a session is never taken for
 //! one, whatever its bytes. A [`Read`] is a request of its own, because it may wait.
+
+#![allow(clippy::disallowed_types, reason = "a reader passes a time, and no clock is read")]
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

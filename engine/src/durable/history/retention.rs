@@ -15,11 +15,11 @@ pub struct Retention {
     pub max_bytes: Option<u64>,
     /// The age at which commands are dropped, by the leader's clock.
     pub max_age: Option<Duration>,
-    /// What happens at the size limit.
+    /// The behavior at the size limit.
     pub when_full: WhenFull,
 }
 
-/// What a shard does when its log has reached [`Retention::max_bytes`].
+/// The behavior of a shard whose log has reached [`Retention::max_bytes`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WhenFull {

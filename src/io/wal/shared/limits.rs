@@ -47,3 +47,6 @@ pub(super) const TICK: Duration = Duration::from_millis(500);
 
 /// Number of ticks after which a busy log deletes a spare segment. It may soon need its spares.
 pub(super) const TICKS_PER_SPARE: u64 = 20;
+
+/// Longest time that the log's thread busy-polls. It serves no reads meanwhile.
+pub(super) const SPIN_MAX: Duration = Duration::from_millis(10);

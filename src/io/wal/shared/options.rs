@@ -27,6 +27,7 @@ pub struct SharedLogOptions {
     pub sync_method: SyncMethod,
     /// Maximum time for which the log's thread busy-polls after a write, so that the callers it
     /// has just woken can share the next one. The default is 100 µs, and zero turns it off.
+    /// The maximum is 10 ms.
     pub spin: Duration,
     /// Maximum time to wait for a directory that is in use. A killed process keeps the directory
     /// locked until the kernel has finished its writes. The default is 2 seconds.

@@ -12,7 +12,7 @@ use coracle_wal::{AlignedBuf, Disk, Lsn, RecordView, Wal, WalFailure};
 use futures_channel::oneshot;
 
 use super::index::Index;
-use super::limits::{BLOCKING_BYTES_MAX, READERS, TICK, TICKS_PER_SPARE};
+use super::limits::{BLOCKING_BYTES_MAX, READERS, SPIN_MAX, TICK, TICKS_PER_SPARE};
 use super::link::Link;
 use super::readers::Readers;
 use super::round::Queue;
@@ -107,7 +107,7 @@ async fn run<D: Disk>(disk: D, options: &SharedLogOptions, link: Arc<Link>, open
     let owner = Owner { link: link.clone(), thread: thread::current().id() };
     // If the caller is gone, this drops the only handle, which closes the log.
     drop(opened.send(Ok(SharedLog(Arc::new(owner)))));
-    Writer::new(wal, link, index, spare, options.spin).run(driver).await;
+    Writer::new(wal, link, index, spare, options.spin.min(SPIN_MAX)).run(driver).await;
 }
 
 /// Does the log's periodic work, forever.
