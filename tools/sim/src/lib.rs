@@ -9,12 +9,15 @@
 //! code. [Disks](disk), the [network](net), clocks and the scheduler ([`world`]) are simulated.
 //!
 //! The feature `server` adds the workloads of Coracle's key-value server (the modules `kv`,
-//! `connections` and `scope`). Without it, this crate depends only on the engine and the log.
+//! `connections` and `scope`), and the readers of [`durable`] runs. Without it, this crate depends
+//! only on the engine and the log.
 
 pub mod batches;
 pub mod campaign;
 pub mod checks;
 mod client;
+#[cfg(any(test, feature = "server"))]
+mod client_env;
 mod clock;
 mod cluster;
 #[cfg(feature = "server")]

@@ -130,16 +130,22 @@ fn run_alone(name: &str, scenario: Scenario, plan: &Plan, story: bool) -> Report
     Report::finish(&world, failure, Tally::default())
 }
 
-/// Clients of a special kind of run, which work in place of those of the workload.
+/// Clients of a special kind of run.
 pub(super) trait ScopeClients {
+    /// Returns true if these clients work in place of those of the workload, and not beside them.
+    fn replace_workload(&self) -> bool {
+        true
+    }
     /// Starts clients numbered from `first`, each for up to `rounds` rounds before `end`.
     fn start(&self, first: u32, rounds: u32, end: Duration);
     /// Returns true if all clients have finished.
     fn are_done(&self) -> bool;
     /// Takes the first violation: the name of the invariant, and a message.
     fn take_wrong(&self) -> Option<(&'static str, String)>;
-    /// Returns the outcome counts of the requests so far.
-    fn tally(&self) -> Tally;
+    /// Returns the outcome counts of the requests that replace those of the workload.
+    fn tally(&self) -> Tally {
+        Tally::default()
+    }
 }
 
 /// Creates the run's [`ScopeClients`], if it has any. Called before any node starts.
@@ -154,7 +160,7 @@ struct Driver<W: Workload> {
     programs: Programs,
     operators: Rc<Operators>,
     clients: Rc<Clients<W>>,
-    /// Special-purpose clients that, if present, send the requests in place of `clients`.
+    /// Special-purpose clients, which work beside `clients` or in their place.
     users: Option<Box<dyn ScopeClients>>,
     workload: Rc<RefCell<W>>,
     settings: Settings,
@@ -287,7 +293,8 @@ impl<W: Workload> Driver<W> {
         } else {
             self.run(plan).err()
         };
-        let tally = self.users.as_ref().map_or_else(|| self.clients.tally(), |users| users.tally());
+        let users = self.users.as_ref().filter(|users| users.replace_workload());
+        let tally = users.map_or_else(|| self.clients.tally(), |users| users.tally());
         Report::finish(&world, failure, tally)
     }
 
@@ -322,7 +329,10 @@ impl<W: Workload> Driver<W> {
 
     fn start_clients(&self, first: u32, operations: u32, end: Duration) {
         if let Some(users) = &self.users {
-            return users.start(first, operations, end);
+            users.start(first, operations, end);
+            if users.replace_workload() {
+                return;
+            }
         }
         let think_max = Duration::from_millis(self.settings.think_ms_max);
         for client in first..first + self.settings.clients {

@@ -1,38 +1,24 @@
 //! A program that uses the client library: proposals, proposals in sessions, batches, producers and
 //! queries, several at a time.
 
-use std::io;
-use std::sync::LazyLock;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle::server::kv::op::{Read, Write};
-use coracle::{Batch, BatchError, ClientEnv, ClientError, Consistency, LocalClient, Replies};
+use coracle::{Batch, BatchError, ClientError, Consistency, LocalClient, Replies};
 use coracle_engine::ShardId;
-use coracle_engine::env::Env;
 use fastrand::Rng;
 use futures_util::future::{join, join_all};
 
+use super::Users;
 use super::history::{Call, Origin};
 use super::model::{Key, Step, WriteId, decode};
 use super::witness::encoder;
-use super::{FIRST_HOST, Users};
+use crate::client_env::FIRST_HOST;
 use crate::env::SimEnv;
 use crate::members::PEER_PORT;
 use crate::net::HostId;
 use crate::settings::one_of;
-
-impl ClientEnv for SimEnv {
-    fn instant(&self) -> Instant {
-        // Only differences between instants matter, so any origin gives the same run.
-        static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
-        *ORIGIN + self.now()
-    }
-
-    async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<String>> {
-        Ok(vec![format!("{host}:{port}")])
-    }
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Method {

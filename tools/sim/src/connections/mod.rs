@@ -26,6 +26,7 @@ use self::script::Mix;
 use self::witness::Witnessed;
 use super::campaign::{CONNECTION_RUNS, run_caught};
 use super::client::Tally;
+use super::client_env::FIRST_HOST;
 use super::cluster::{CLIENTS, Cluster};
 use super::env::SimEnv;
 use super::net::{HostId, Net};
@@ -33,9 +34,6 @@ use super::plan::Plan;
 use super::run::{Report, ScopeClients, run_with_clients};
 use super::settings::Settings;
 use super::world::World;
-
-/// The host of the first client. Nodes have lower host numbers.
-const FIRST_HOST: u16 = 100;
 
 /// Runs a plan, usually one from [`Plan::draw_for_connections`]. If `story` is set, records a
 /// readable event log.

@@ -1,6 +1,7 @@
 //! Clients that write, read and set timers, and check the replies against the ledger.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -25,7 +26,7 @@ enum Doing {
 pub(super) struct Requests {
     model: Shared,
     has_timers: bool,
-    value_bytes_max: u64,
+    value_bytes: RangeInclusive<u64>,
     /// How far ahead timers are set.
     horizon_ms: u64,
     last_id: WriteId,
@@ -38,10 +39,11 @@ pub(super) struct Requests {
 
 impl Requests {
     pub(super) fn new(model: Shared, settings: &Settings, has_timers: bool) -> Self {
+        let large = model.lock().logs.as_ref().and_then(|logs| logs.large_values.clone());
         Self {
             model,
             has_timers,
-            value_bytes_max: settings.value_bytes_max as u64,
+            value_bytes: large.unwrap_or(1..=settings.value_bytes_max as u64),
             horizon_ms: settings.chaos_ms / 2,
             last_id: 0,
             doing: BTreeMap::new(),
@@ -94,7 +96,9 @@ impl Workload for Requests {
         self.last_id += 1;
         let id = self.last_id;
         let mut payload = BytesMut::from(&id.to_be_bytes()[..]);
-        payload.resize(payload.len() + log_uniform(ask.rng, 1, self.value_bytes_max) as usize, 7);
+        let bytes = log_uniform(ask.rng, *self.value_bytes.start(), *self.value_bytes.end());
+        payload.resize(payload.len() + bytes as usize, 7);
+        self.model.lock().ledgers[shard.0 as usize].sent.insert(id, ask.now);
         let payload = payload.freeze();
         let (words, doing, payload) = if !self.has_timers {
             ("write", Doing::Write(id), payload)

@@ -1,10 +1,12 @@
 //! Short runs with state machines that keep their state on disk.
 //!
-//! `plan.rs` draws the cluster and its faults, and `clients.rs` makes the requests. The machines
-//! are in `durable_model/`.
+//! `plan.rs` draws the cluster and its faults, and `clients.rs` makes the requests. If the shards
+//! keep logs, the clients in `readers/` follow them. The machines are in `durable_model/`.
 
 mod clients;
 mod plan;
+#[cfg(any(test, feature = "server"))]
+mod readers;
 #[cfg(test)]
 mod tests;
 
@@ -13,15 +15,17 @@ use coracle_engine::layers::Layer;
 use self::clients::Requests;
 use super::durable_model::Host;
 use super::plan::Plan;
+use super::program::Programs;
 use super::run::{Report, run_on_host};
 use super::sessions::WithSessions;
+use super::world::World;
 
 pub use plan::draw;
 
 /// Runs a plan, usually one from [`draw`]. If `story` is set, records a readable event log.
 #[must_use]
 pub fn run(plan: &Plan, story: bool) -> Report {
-    run_on_host(plan, story, |world, programs| {
+    let make = |world: &World, programs: &Programs| {
         world.count("durable.runs");
         let mut host = Host::new(world, &plan.settings, programs);
         let has_timers = world.rng_for("timers").bool();
@@ -30,5 +34,10 @@ pub fn run(plan: &Plan, story: bool) -> Report {
         host.layers.extend(workload.has_sessions().then_some(Layer::Sessions));
         host.layers.extend(has_timers.then_some(Layer::Timers));
         (host, workload)
-    })
+    };
+    #[cfg(any(test, feature = "server"))]
+    let readers = |host: &Host, net: &_| readers::Users::of(plan, host.model(), net);
+    #[cfg(not(any(test, feature = "server")))]
+    let readers = |_: &Host, _: &_| None;
+    run_on_host(plan, story, make, readers)
 }

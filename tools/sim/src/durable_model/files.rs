@@ -33,6 +33,8 @@ pub(crate) struct Files {
     lost: Option<LogIndex>,
     /// Whether the files were reported as damaged, and have not been set aside yet.
     pub(crate) is_marked: bool,
+    /// Whether the shard's log has lost data, and the machine has not been flushed since.
+    pub(crate) has_damaged_log: bool,
 }
 
 impl Files {
@@ -75,6 +77,16 @@ impl Files {
         kept < all
     }
 
+    /// Loses all unflushed changes, and returns true if there were any.
+    pub(crate) fn return_to_flush(&mut self) -> bool {
+        !std::mem::take(&mut self.unflushed).is_empty()
+    }
+
+    /// Records that the shard's log has lost data, which may make these files unusable.
+    pub(crate) fn note_damaged_log(&mut self) {
+        (self.lost, self.has_damaged_log) = (Some(self.highest), true);
+    }
+
     pub(crate) fn remove(&mut self) {
         self.replace(Image::default());
     }
@@ -98,6 +110,8 @@ impl Files {
 
     /// Returns true unless the files have lost data, or are about to, and have not made up for it.
     pub(crate) fn is_intact(&self) -> bool {
-        !self.is_marked && self.lost.is_none_or(|lost| self.durable.applied >= lost)
+        !self.is_marked
+            && !self.has_damaged_log
+            && self.lost.is_none_or(|lost| self.durable.applied >= lost)
     }
 }

@@ -6,11 +6,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_engine::durable::{DurableShards, Workers};
+use coracle_engine::durable::{DurableShards, KeptLog, Workers};
 use coracle_engine::layers::Layer;
 use coracle_engine::{LogIndex, NodeId, ShardId};
 
 use super::ledger::Wrong;
+use super::log::Logs;
+use super::log_files::LogFiles;
 use super::machine::{Call, Model, NodeFiles, Shared, Trap};
 use crate::program::Programs;
 use crate::settings::{Settings, log_uniform, one_of};
@@ -31,6 +33,12 @@ const STEPS: [Call; 8] = [
 
 /// The other calls of a running machine.
 const ROUTINE: [Call; 3] = [Call::Apply, Call::Commit, Call::Query];
+
+/// The calls that change the files of a log.
+const LOG_STEPS: [Call; 3] = [Call::LogWrite, Call::LogSync, Call::LogRemove];
+
+/// The calls that read the files of a log.
+const LOG_READS: [Call; 3] = [Call::LogRead, Call::LogRead, Call::LogList];
 
 /// The durable state machines of a cluster.
 pub(crate) struct Host {
@@ -61,7 +69,7 @@ impl Host {
             shards: settings.shards,
             election_timeout: settings.election_timeout(),
             slow_jobs: Cell::new(one_of(&mut rng, &[0.0, 0.003, 0.02])),
-            model: Shared::new(settings, rng),
+            model: Shared::new(settings, Logs::draw(world.rng_for("kept log"), settings), rng),
             processes: RefCell::default(),
             armed_cuts: RefCell::default(),
             due_cuts: RefCell::default(),
@@ -79,17 +87,28 @@ impl Host {
         let workers = Rc::new(Jobs { host: self.clone(), node, process });
         let mut shards = DurableShards::new(files, workers);
         shards.layers.clone_from(&self.layers);
+        shards.log = self.model.lock().logs.as_ref().map(|logs| {
+            let model = self.model();
+            let open = move |shard| Ok(Arc::new(LogFiles::new(model.clone(), (node, shard))) as _);
+            KeptLog::new(open, logs.retention)
+        });
         shards
     }
 
     /// Ends a node's process. Its machines may lose commits that were not flushed.
     pub(crate) fn crash(&self, node: NodeId, power_cut: bool) {
         self.processes.borrow_mut().remove(&node);
-        let Model { files, rng, .. } = &mut *self.model.lock();
+        let keeps_commits = self.model.lock().stores_unflushed_commits();
+        let Model { files, logs, rng, .. } = &mut *self.model.lock();
         for (_, files) in files.iter_mut().filter(|((owner, _), _)| *owner == node) {
-            if files.crash(power_cut, rng) {
+            if keeps_commits && files.crash(power_cut, rng) {
                 self.world.count("durable.commits_lost");
+            } else if !keeps_commits && files.return_to_flush() {
+                self.world.count("durable.returned_to_flush");
             }
+        }
+        if let Some(logs) = logs.as_mut().filter(|_| power_cut) {
+            logs.cut_power(node).into_iter().for_each(|loss| self.world.count(loss));
         }
     }
 
@@ -97,15 +116,25 @@ impl Host {
     pub(crate) fn wipe(&self, node: NodeId) {
         let mut model = self.model.lock();
         model.files.retain(|(owner, _), _| *owner != node);
+        model.logs.iter_mut().for_each(|logs| logs.wipe(node));
         model.traps.remove(&node);
         model.founders.remove(&node);
     }
 
-    /// Removes the files of one machine of a node that is down, or rolls them back.
+    /// Removes the files of one machine of a node that is down, or rolls them back. If it has a
+    /// log, may remove or truncate a file of the log instead.
     pub(crate) fn tamper(&self, node: NodeId, removes: bool) {
-        let Model { files, rng, .. } = &mut *self.model.lock();
+        let Model { files, logs, rng, .. } = &mut *self.model.lock();
         let shard = ShardId(rng.u32(..self.shards));
         let files = files.entry((node, shard)).or_default();
+        if let Some(logs) = logs {
+            if let Some(file) = logs.tamper((node, shard), removes) {
+                files.note_damaged_log();
+                self.world.count("durable.log.tampered");
+                return self.world.story(|| format!("node {node}: log {shard} loses file {file}"));
+            }
+            logs.outlive_machine((node, shard));
+        }
         if removes {
             files.remove();
         } else {
@@ -118,8 +147,12 @@ impl Host {
 
     /// Makes one of a node's next calls fail.
     pub(crate) fn fail(&self, node: NodeId, is_damage: bool) {
-        let Model { traps, rng, .. } = &mut *self.model.lock();
+        let Model { traps, logs, rng, .. } = &mut *self.model.lock();
         let call = match rng.u8(..8) {
+            _ if logs.is_some() && rng.bool() => match is_damage {
+                true => Call::LogRead,
+                false => one_of(rng, [LOG_STEPS, LOG_READS].as_flattened()),
+            },
             0 if !is_damage => one_of(rng, &[Call::Open, Call::Records]),
             0..4 => one_of(rng, &ROUTINE),
             _ => one_of(rng, &STEPS),
@@ -129,7 +162,9 @@ impl Host {
 
     /// Cuts a node's power soon after a step of a checkpoint, an export or an installation.
     pub(crate) fn cut_after_step(&self, node: NodeId, down: Duration) {
-        let call = one_of(&mut self.model.lock().rng, &STEPS);
+        let Model { logs, rng, .. } = &mut *self.model.lock();
+        let steps = if logs.is_some() && rng.bool() { &LOG_STEPS[..] } else { &STEPS };
+        let call = one_of(rng, steps);
         self.armed_cuts.borrow_mut().push((node, call, down));
     }
 

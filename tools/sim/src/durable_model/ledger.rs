@@ -1,8 +1,9 @@
 //! The state of a machine, and the one history of states that all replicas of a shard must follow.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use bytes::BufMut;
+use bytes::{BufMut, Bytes};
 use coracle_engine::LogIndex;
 
 use crate::checks::hash_bytes;
@@ -65,12 +66,17 @@ pub(crate) struct Ledger {
     /// The index up to which `states` is complete.
     known: LogIndex,
     writes: BTreeMap<WriteId, (LogIndex, Summary)>,
+    /// The payloads that reached a machine.
+    pub(crate) commands: BTreeMap<LogIndex, Bytes>,
+    /// The time at which a client first sent each write.
+    pub(crate) sent: BTreeMap<WriteId, Duration>,
 }
 
 impl Ledger {
     pub(crate) fn new() -> Self {
         let states = vec![(LogIndex(0), State::default().summary())];
-        Self { states, known: LogIndex(0), writes: BTreeMap::new() }
+        let (writes, commands, sent) = Default::default();
+        Self { states, known: LogIndex(0), writes, commands, sent }
     }
 
     /// Checks that a machine has `state` after all entries up to `index`.

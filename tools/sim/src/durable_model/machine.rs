@@ -14,6 +14,7 @@ use fastrand::Rng;
 
 use super::files::Files;
 use super::ledger::{Ledger, State, WriteId, Wrong};
+use super::log::Logs;
 use crate::program::Flaw;
 use crate::settings::{Settings, one_of};
 
@@ -36,6 +37,11 @@ pub(crate) enum Call {
     Read,
     Clear,
     Load,
+    LogList,
+    LogWrite,
+    LogSync,
+    LogRead,
+    LogRemove,
 }
 
 /// An error that a node's next call of one kind returns.
@@ -49,6 +55,8 @@ pub(crate) struct Trap {
 pub(crate) struct Model {
     pub(crate) ledgers: Vec<Ledger>,
     pub(crate) files: BTreeMap<(NodeId, ShardId), Files>,
+    /// Set if the shards keep their commands for readers.
+    pub(crate) logs: Option<Logs>,
     pub(crate) traps: BTreeMap<NodeId, Trap>,
     /// The nodes that have the initial membership from the start. The others replay the log after
     /// each restart until they have applied a membership.
@@ -72,17 +80,20 @@ pub(crate) struct Model {
 pub(crate) struct Shared(Arc<Mutex<Model>>);
 
 impl Shared {
-    pub(crate) fn new(settings: &Settings, mut rng: Rng) -> Self {
+    pub(crate) fn new(settings: &Settings, logs: Option<Logs>, mut rng: Rng) -> Self {
+        let own_flushes = one_of(&mut rng, &[0.0, 0.0, 0.05, 0.3, 1.0]);
+        let may_flush = logs.as_ref().is_none_or(|logs| logs.stores_unflushed_commits);
         Self(Arc::new(Mutex::new(Model {
             ledgers: (0..settings.shards).map(|_| Ledger::new()).collect(),
             files: BTreeMap::new(),
+            logs,
             traps: BTreeMap::new(),
             founders: settings.initial_voters().collect(),
             flaw: None,
             calls: Vec::new(),
             events: Vec::new(),
             wrong: None,
-            own_flushes: one_of(&mut rng, &[0.0, 0.0, 0.05, 0.3, 1.0]),
+            own_flushes: if may_flush { own_flushes } else { 0.0 },
             chunk_words: one_of(&mut rng, &[1, 2, 5, 100]),
             rng,
         })))
@@ -98,11 +109,15 @@ impl Model {
         self.files.entry(place).or_default()
     }
 
+    pub(super) fn stores_unflushed_commits(&self) -> bool {
+        self.logs.as_ref().is_none_or(|logs| logs.stores_unflushed_commits)
+    }
+
     fn flush(&mut self, place: (NodeId, ShardId)) {
         self.files.entry(place).or_default().flush(&mut self.rng);
     }
 
-    fn note(&mut self, place: (NodeId, ShardId), event: &'static str) {
+    pub(super) fn note(&mut self, place: (NodeId, ShardId), event: &'static str) {
         let applied = self.files(place).current().applied;
         self.events.push((event, place.1, applied));
     }
@@ -114,7 +129,11 @@ impl Model {
     }
 
     /// Records a call, and fails it if it is trapped.
-    fn call(&mut self, place: (NodeId, ShardId), call: Call) -> Result<(), MachineError> {
+    pub(super) fn call(
+        &mut self,
+        place: (NodeId, ShardId),
+        call: Call,
+    ) -> Result<(), MachineError> {
         self.calls.push(call);
         let Some(trap) = self.traps.get(&place.0).copied().filter(|trap| trap.call == call) else {
             return Ok(());
@@ -156,7 +175,10 @@ impl MachineFiles for NodeFiles {
 
     fn mark_damaged(&self, shard: ShardId) {
         let mut model = self.model.lock();
-        model.traps.remove(&self.node);
+        if model.traps.remove(&self.node).is_none_or(|trap| !trap.is_damage) {
+            let message = "its files are reported as damaged, but nothing damaged them".to_owned();
+            model.keep((self.node, shard), Err(("damage", message)));
+        }
         model.files((self.node, shard)).is_marked = true;
     }
 }
@@ -224,6 +246,7 @@ impl DurableMachine for Machine {
         after.put(reply);
         let id = entry.payload.first_chunk().copied().map_or(0, WriteId::from_be_bytes);
         let ledger = &mut model.ledgers[self.place.1.0 as usize];
+        ledger.commands.entry(entry.index).or_insert_with(|| Bytes::copy_from_slice(entry.payload));
         let checked = in_order.and_then(|()| ledger.applied(entry.index, id, (before, after)));
         model.keep(self.place, checked);
         Ok(())
@@ -273,6 +296,7 @@ impl DurableMachine for Machine {
         let mut model = self.model.lock();
         model.call(self.place, Call::Flush)?;
         model.flush(self.place);
+        model.files(self.place).has_damaged_log = false;
         model.note(self.place, "durable.flushed");
         Ok(())
     }
@@ -321,6 +345,10 @@ impl DurableMachine for Machine {
 
     fn disk_use(&self) -> DiskUse {
         DiskUse::new(DISK_BYTES, DISK_BYTES)
+    }
+
+    fn stores_unflushed_commits(&self) -> bool {
+        self.model.lock().stores_unflushed_commits()
     }
 
     fn durable_index(&self) -> LogIndex {

@@ -4,14 +4,22 @@
 //! |---|---|
 //! | `files.rs` | a model of a machine's files, which loses unflushed commits |
 //! | `machine.rs` | the state machine on those files, and its errors |
+//! | `log.rs` | the settings of the logs that the shards keep for readers, and their directories |
+//! | `log_directory.rs` | a model of one log's files, which loses unsynced writes and names |
+//! | `log_files.rs` | the engine's access to those files, and its errors |
 //! | `host.rs` | the threads and files of all nodes, and the faults that affect them |
 //! | `ledger.rs` | the history of each shard, against which states and replies are checked |
 
 mod files;
 mod host;
 mod ledger;
+mod log;
+mod log_directory;
+mod log_files;
 mod machine;
 
 pub(crate) use host::Host;
 pub(crate) use ledger::WriteId;
+#[cfg(any(test, feature = "server"))]
+pub(crate) use log::draw_retention;
 pub(crate) use machine::{INJECTED, Shared};

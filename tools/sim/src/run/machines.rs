@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use coracle_engine::NodeId;
 
-use super::{Driver, Failure, Report, new_world};
+use super::{Driver, Failure, Report, ScopeClients, new_world};
 use crate::durable_model::Host;
+use crate::net::Net;
 use crate::plan::{Damage, Fault, Plan, Tampering, Who};
 use crate::program::Programs;
 use crate::workload::Workload;
@@ -15,15 +16,18 @@ use crate::world::World;
 /// The fraction of suitable faults that affect the machines instead of the log and the snapshots.
 const SHARE: f64 = 0.75;
 
-/// Runs the cluster of a plan with the machines and the workload that `make` creates.
+/// Runs the cluster of a plan with the machines and the workload that `make` creates, and with
+/// the further clients that `clients` creates.
 pub(crate) fn run_on_host<W: Workload>(
     plan: &Plan,
     story: bool,
     make: impl FnOnce(&World, &Programs) -> (Host, W),
+    clients: impl FnOnce(&Host, &Net) -> Option<Box<dyn ScopeClients>>,
 ) -> Report {
     let (world, programs) = (new_world(plan, story), Programs::default());
     let (host, workload) = make(&world, &programs);
     let mut driver = Driver::with(&world, plan, workload, programs);
+    driver.users = clients(&host, &driver.net);
     driver.cluster.borrow_mut().host = Some(Rc::new(host));
     driver.report(plan, story)
 }

@@ -1,0 +1,25 @@
+//! Lets the client library run in the simulator.
+
+use std::io;
+use std::sync::LazyLock;
+use std::time::Instant;
+
+use coracle::ClientEnv;
+use coracle_engine::env::Env;
+
+use super::env::SimEnv;
+
+/// The host of the first client. Nodes have lower host numbers.
+pub(crate) const FIRST_HOST: u16 = 100;
+
+impl ClientEnv for SimEnv {
+    fn instant(&self) -> Instant {
+        // Only differences between instants matter, so any origin gives the same run.
+        static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+        *ORIGIN + self.now()
+    }
+
+    async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<String>> {
+        Ok(vec![format!("{host}:{port}")])
+    }
+}
