@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use coracle::LocalClient;
-use coracle::log::{Error, LogClient};
+use coracle::logs::{Error, LogClient};
 use coracle_engine::ShardId;
 use fastrand::Rng;
 

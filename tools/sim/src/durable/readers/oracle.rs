@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use coracle::log::{Entries, Info, Retention};
+use coracle::logs::{Entries, Info, Retention};
 use coracle_engine::{LogIndex, ShardId};
 
 use crate::durable_model::{Shared, WriteId};

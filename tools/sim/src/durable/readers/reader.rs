@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use coracle::Consistency;
-use coracle::log::{Entries, Error, Follower, LogClient, Start};
+use coracle::logs::{Entries, Error, Follower, LogClient, Start};
 use coracle_engine::{LogIndex, ShardId};
 use fastrand::Rng;
 use futures_util::future::{Either, select};
