@@ -1,6 +1,7 @@
 //! Tests a history against a list of its commands, on files that lose what is not synced.
 
 #![allow(clippy::unwrap_used)]
+#![allow(clippy::disallowed_types, reason = "the files are shared between threads by contract")]
 
 use std::collections::BTreeMap;
 use std::io;
