@@ -54,8 +54,8 @@ pub enum CheckedOpenError {
          same order. To add sessions or timers to a shard that has data, use \
          `Sessions::over_old_log` or `Timers::over_old_log` (in Python, \
          `sessions=\"over_old_log\"`). Layers cannot be removed, and a shard cannot \
-         change between memory and disk: copy the data to a new cluster \
-         instead",
+         change between memory and disk or gain a log for readers: copy the data to a new \
+         cluster instead",
         stack::describe(.layers)
     )]
     Layers {

@@ -105,7 +105,9 @@ impl Retained {
         let (Segment { file, start }, size) = (self.segments[at], self.segment_bytes(at));
         let damaged = |place: Place| {
             let offset = TABLE_BYTES + place.offset - start.offset;
-            MachineError::damaged(format!("file {file} of its log is corrupt at byte {offset}"))
+            MachineError::damaged(format!(
+                "segment {file} in its `state/log-*` directory is corrupt at byte {offset}"
+            ))
         };
         let (mut before, until) = self.narrow(at, &is_reached)?;
         let skipped = before.offset - start.offset;
@@ -142,8 +144,11 @@ impl Retained {
         let (Segment { file, start }, size) = (self.segments[at], self.segment_bytes(at));
         let count = (size / STRIDE) as usize + 1;
         let table = self.read_file(file, 0, count * SLOT_BYTES)?;
-        let damaged =
-            || MachineError::damaged(format!("file {file} of its log has a corrupt table"));
+        let damaged = || {
+            MachineError::damaged(format!(
+                "segment {file} in its `state/log-*` directory has a corrupt table"
+            ))
+        };
         let slot = |number: usize| Place::take(&mut &table[number * SLOT_BYTES..]);
         let mut low = (0, slot(0).filter(|place| *place == start).ok_or_else(damaged)?);
         let mut high = (count, start.offset + size);

@@ -113,7 +113,7 @@ impl Segments {
             let synced = copied.map(|write| write.offset).fold(size, u64::min);
             if sizes.remove(file).unwrap_or(0).max(TABLE_BYTES) < synced {
                 return Err(MachineError::damaged(format!(
-                    "file {file} of its log is missing or too short"
+                    "segment {file} in its `state/log-*` directory is missing or too short"
                 )));
             }
         }
