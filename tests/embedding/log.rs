@@ -32,6 +32,12 @@ impl Cluster {
         let (machines, nodes) = (machines.into(), (0..nodes).map(|_| None).collect());
         let mut cluster = Self { nodes, machines, config, _held: (ports, dir) };
         (0..cluster.nodes.len()).for_each(|at| cluster.start(at));
+        // A new shard tolerates the loss of a node only once all its replicas have a leader.
+        let fresh = Consistency::Bounded { staleness: Duration::ZERO };
+        for node in (0..cluster.nodes.len()).map(|at| cluster.node(at)) {
+            let query = || node.query(SHARD, "", fresh).wait().map_err(|it| it.to_string());
+            wait::until("the shard to start", SOON, query);
+        }
         cluster
     }
 
