@@ -8,8 +8,8 @@ use coracle::manual::Generate;
 
 use crate::page::{self, PageArgs};
 use crate::{
-    compare, embedded, handover, heartbeat, idle, load, pauses, reads, recovery, store, suite,
-    tiers, transfer, wal,
+    compare, embedded, follow, handover, heartbeat, idle, load, pauses, reads, recovery, store,
+    suite, tiers, transfer, wal,
 };
 
 /// Benchmarks Coracle and the baselines that it is compared with.
@@ -34,6 +34,10 @@ enum Command {
     Store(store::StoreArgs),
     #[command(name = store::node::SUBCOMMAND, hide = true)]
     StoreNode(store::node::NodeArgs),
+    /// Append to the logs of shards and follow them: throughput, latency, catch-up and retention
+    Follow(follow::FollowArgs),
+    #[command(name = follow::node::SUBCOMMAND, hide = true)]
+    FollowNode(follow::node::NodeArgs),
     /// Compare ReadIndex reads and lease reads on an in-process cluster
     Reads(reads::ReadsArgs),
     /// Transfer leadership under load, and measure how long commits stall
@@ -69,6 +73,8 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
         Command::EmbeddedChild(args) => embedded::remote::run_child(&args),
         Command::Store(args) => store::run(&args).map_err(Into::into),
         Command::StoreNode(args) => store::node::run(&args),
+        Command::Follow(args) => follow::run(&args).map_err(Into::into),
+        Command::FollowNode(args) => follow::node::run(&args),
         Command::Reads(args) => reads::run(&args).map_err(Into::into),
         Command::Handover(args) => handover::run(&args).map_err(Into::into),
         Command::Wal(args) => wal::run(&args).map_err(Into::into),

@@ -23,7 +23,8 @@ use crate::report::{self, Table};
 use crate::scratch::scratch;
 use crate::tiers::TiersError;
 use crate::tiers::cluster::{Cluster, Spec, server_beside_us};
-use crate::tiers::monitor::{Monitor, rss_bytes};
+use crate::tiers::monitor::Monitor;
+use crate::usage::{cpu_seconds, rss_bytes};
 use coracle_resp::slots::{SLOTS, SlotRange};
 
 /// Interval between polls for the leaders. With thousands of shards, each poll costs the node and
@@ -243,18 +244,6 @@ fn highest_term(cluster: &Cluster, id: u64) -> Result<u64, TiersError> {
     let line = info.lines().find_map(|line| line.strip_prefix("cluster_current_epoch:"));
     let term = line.and_then(|term| term.trim().parse().ok());
     term.ok_or(TiersError::NoField("cluster_current_epoch"))
-}
-
-/// Returns the CPU time used by the threads of a process, or `None` if the kernel reports none.
-fn cpu_seconds(pid: u32) -> Option<f64> {
-    let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).ok()?;
-    // The first field is the time on a processor in nanoseconds
-    // (Documentation/scheduler/sched-stats.rst).
-    let nanos = tasks.flatten().filter_map(|task| {
-        let text = std::fs::read_to_string(task.path().join("schedstat")).ok()?;
-        text.split_whitespace().next()?.parse::<u64>().ok()
-    });
-    nanos.reduce(|sum, nanos| sum + nanos).map(|sum| sum as f64 / 1e9)
 }
 
 #[cfg(test)]

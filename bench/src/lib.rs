@@ -59,6 +59,7 @@ mod embedded;
 mod ending;
 mod environment;
 mod flame;
+mod follow;
 mod handover;
 mod harness;
 mod heartbeat;
@@ -67,6 +68,7 @@ mod interrupt;
 mod interval_log;
 mod latency;
 mod load;
+mod nodes;
 mod output;
 mod page;
 mod pauses;
@@ -78,11 +80,13 @@ mod scratch;
 mod store;
 mod suite;
 mod sweep;
+mod target;
 #[cfg(test)]
 mod testing;
 mod tiers;
 mod transfer;
 mod trend;
+mod usage;
 mod wal;
 
 #[doc(hidden)]

@@ -1,4 +1,4 @@
-//! `coracle-bench store` starts the program as a child, so it is tested as a process.
+//! `coracle-bench store` and `follow` start child processes, so they are tested as processes.
 
 #![allow(clippy::unwrap_used)]
 
@@ -7,11 +7,14 @@ use std::process::{Command, Output};
 use serde_json::Value;
 
 fn run(options: &str) -> (Output, Value) {
+    let store = "store --records 2000 --shards 2 --in-flight 32 --seconds 1 --memory-mib 1";
+    run_line(&format!("{store} {options}"))
+}
+
+fn run_line(line: &str) -> (Output, Value) {
     let dir = tempfile::tempdir().unwrap();
-    let line =
-        "store --records 2000 --shards 2 --in-flight 32 --seconds 1 --memory-mib 1 --json out";
     let output = Command::new(env!("CARGO_BIN_EXE_coracle-bench"))
-        .args(line.split(' ').chain(options.split(' ')))
+        .args(line.split(' ').chain(["--json", "out"]))
         .current_dir(&dir)
         .output()
         .unwrap();
@@ -45,4 +48,31 @@ fn impossible_runs_are_refused_with_the_cause() {
         let is_explained = String::from_utf8_lossy(&output.stderr).contains(cause);
         assert!(!output.status.success() && is_explained, "{output:?}");
     }
+}
+
+#[test]
+fn every_phase_of_follow_verifies_its_messages() {
+    let follow = |phases: &str| {
+        let (output, found) = run_line(&format!(
+            "follow --nodes 1 --shards 2 --busy-shards 3 --idle-followers 10 --in-flight 256 \
+             --seconds 0.05 --backlog-mib 0.0625 --retention-mib 0.015625 --log-disk-mib 128 \
+             --phases {phases}"
+        ));
+        assert!(output.status.success(), "{output:?}");
+        found["phases"].as_array().unwrap().clone()
+    };
+    // Most of the time is spent waiting for nodes to start, so two runs share the phases.
+    let phases = std::thread::scope(|scope| {
+        let last = scope.spawn(|| follow("catch-up,retention"));
+        [follow("stream,latency,idle"), last.join().unwrap()].concat()
+    });
+    let names = phases.iter().map(|phase| &phase["name"]);
+    assert!(names.eq(["stream", "latency", "idle", "catch-up", "retention"]), "{phases:?}");
+    for phase in &phases {
+        assert!(phase["figures"]["verified"].as_f64() > Some(0.0), "{phase}");
+        assert!(phase["targets"][0]["limit"].is_f64(), "{phase}");
+    }
+    assert_eq!(phases[2]["figures"]["verified"], 10.0, "each idle follower gets one message");
+    let retention = &phases[4]["figures"];
+    assert!(retention["verified"].as_f64() < retention["appended"].as_f64(), "{retention}");
 }

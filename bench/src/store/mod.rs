@@ -6,11 +6,9 @@
 //! | `ycsb.rs` | the keys, values and operations of each workload |
 //! | `drive.rs` | the load: a fixed number of operations in flight |
 //! | `phases.rs` | the events during each phase |
-//! | `node.rs`, `cluster.rs`, `cgroup.rs` | a node's process, all of them, and their memory limits |
+//! | `node.rs` | a node's process |
 //! | `outcome.rs` | the results |
 
-mod cgroup;
-mod cluster;
 mod drive;
 mod error;
 pub mod node;
@@ -23,12 +21,12 @@ use std::path::PathBuf;
 use clap::{Args, value_parser};
 use serde::Serialize;
 
-use self::cluster::Cluster;
 use self::error::StoreError;
 use self::outcome::Outcome;
 use self::phases::{Phase, Run};
 use self::ycsb::Distribution;
 use crate::ending::conclude;
+use crate::nodes::{Cluster, Spec};
 use crate::report::{self, Progress, grouped};
 use crate::scratch::{FileArgs, scratch};
 
@@ -50,6 +48,15 @@ pub struct StoreArgs {
     cgroup_parent: Option<PathBuf>,
     #[command(flatten)]
     files: FileArgs,
+}
+
+impl StoreArgs {
+    fn spec(&self) -> Spec {
+        let NodeSettings { nodes, cores, shards, memory_mib, log_memory_mib } = self.node;
+        let command = format!("{} --memory-mib {memory_mib}", node::SUBCOMMAND);
+        let (cgroup_mib, cgroup_parent) = (self.cgroup_mib, self.cgroup_parent.clone());
+        Spec { command, nodes, cores, shards, log_memory_mib, cgroup_mib, cgroup_parent }
+    }
 }
 
 /// The size of the data and of the load.
@@ -104,17 +111,18 @@ pub fn run(args: &StoreArgs) -> Result<(), StoreError> {
     report::begin_run(json)?;
     let dir = scratch(&args.files.dir)?;
     let mut outcome = Outcome::new(args);
-    let ending = Cluster::start(args, dir.path()).and_then(|cluster| {
-        let mut run = Run::new(cluster, args.load)?;
-        let progress = Progress::new("store", args.phases.len() as u64 + 1);
-        for (done, phase) in (1..).zip([Phase::Load].iter().chain(&args.phases)) {
-            let result = run.phase(*phase)?;
-            let rate = grouped(result.per_second as u64);
-            progress.step(done, &format!("{}: {rate} operations/s", phase.title()));
-            outcome.phases.push(result);
-        }
-        Ok(())
-    });
+    let ending =
+        Cluster::start(&args.spec(), dir.path()).map_err(StoreError::from).and_then(|cluster| {
+            let mut run = Run::new(cluster, args.load)?;
+            let progress = Progress::new("store", args.phases.len() as u64 + 1);
+            for (done, phase) in (1..).zip([Phase::Load].iter().chain(&args.phases)) {
+                let result = run.phase(*phase)?;
+                let rate = grouped(result.per_second as u64);
+                progress.step(done, &format!("{}: {rate} operations/s", phase.title()));
+                outcome.phases.push(result);
+            }
+            Ok(())
+        });
     outcome.print();
     conclude(json, &outcome, ending)
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use super::cluster::Activity;
 use super::phases::Phase;
 use super::{LoadArgs, NodeSettings, StoreArgs};
 use crate::latency::LatencySummary;
+use crate::nodes::Activity;
 use crate::page;
 use crate::report::{Table, grouped, micros};
 
@@ -78,7 +78,7 @@ impl PhaseResult {
             grouped(nodes().map(|node| node.elections_won).sum()),
             micros(nodes().map(|node| node.turn_p999_us).fold(0.0, f64::max)),
             mib(|node| node.peak_resident_bytes),
-            mib(|node| node.store_bytes),
+            mib(|node| node.state_bytes),
             mib(|node| node.log_bytes),
         ]
     }

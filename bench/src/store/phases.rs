@@ -11,19 +11,15 @@ use futures_util::future::try_join_all;
 use serde::Serialize;
 
 use super::LoadArgs;
-use super::cluster::Cluster;
 use super::drive::Driver;
 use super::error::StoreError;
 use super::node::{BLOCK, NOTHING};
 use super::outcome::PhaseResult;
 use super::ycsb::Workload;
-use crate::harness::wait::Deadline;
-use crate::interrupt::Interrupted;
+use crate::nodes::{Cluster, finish};
 
 /// How long the load runs before a fault.
 const BEFORE_FAULT: Duration = Duration::from_secs(2);
-/// The timeout of an operation. It covers a restart of the only node.
-const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A part of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
@@ -97,7 +93,7 @@ impl Run {
     /// # Errors
     /// The cluster does not answer.
     pub fn new(cluster: Cluster, args: LoadArgs) -> Result<Self, StoreError> {
-        let client = finish(cluster.client().timeout(TIMEOUT).connect())??;
+        let client = finish(cluster.client().connect())??;
         write_to_all_shards(&client)?;
         let driver = Driver::new(StoreClient::new(client.clone()), args);
         Ok(Self { cluster, client, driver, length: Duration::from_secs(args.seconds.into()) })
@@ -182,9 +178,4 @@ fn write_to_all_shards(client: &Client) -> Result<(), StoreError> {
         finish(try_join_all(writes))??;
     }
     Ok(())
-}
-
-/// Waits for calls of a client, which have their own timeout.
-fn finish<T>(calls: impl Future<Output = T>) -> Result<T, Interrupted> {
-    Deadline::after(2 * TIMEOUT).wait(calls).ok_or(Interrupted)
 }

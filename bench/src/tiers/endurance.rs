@@ -9,11 +9,12 @@ use clap::Args;
 use super::settings::{Common, Tier};
 use super::spans::{latency_text, latency_us, writes_per_second};
 use super::stage::{Stage, complete};
-use super::targets::{Report, Target, mib, peak, short, whole};
+use super::targets::Report;
 use super::{Needs, TiersError};
 use crate::load::background::{Background, Settings, Span};
 use crate::load::workload::KEYS_MAX;
 use crate::report::{Table, grouped};
+use crate::target::{Target, mib, peak, short, whole};
 
 /// Number of nodes.
 const NODES: u64 = 3;

@@ -9,11 +9,12 @@ use clap::{Args, ValueEnum};
 
 use super::settings::{Common, NEVER_MIB, NEVER_S, Tier};
 use super::stage::{Stage, around};
-use super::targets::{Report, Target, peak, whole};
+use super::targets::Report;
 use super::{Needs, TiersError};
 use crate::load::background::{Background, Settings};
 use crate::load::workload::VALUE_BYTES_MAX;
 use crate::report::Table;
+use crate::target::{Target, peak, whole};
 
 /// Number of nodes. The last one is down while the entries are written.
 const NODES: u64 = 3;

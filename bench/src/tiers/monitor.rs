@@ -15,7 +15,8 @@ use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 use serde::Serialize;
 
-use super::targets::{mib, peak};
+use crate::target::{mib, peak};
+use crate::usage::rss_bytes;
 
 /// Extension of snapshot chunk files.
 const CHUNKS: &str = "chunks";
@@ -120,14 +121,6 @@ fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
-}
-
-/// Returns the `VmRSS` of a process in bytes, or `None` if the process has exited.
-pub fn rss_bytes(pid: u32) -> Option<u64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    let kib: u64 = line.trim().strip_suffix(" kB")?.trim().parse().ok()?;
-    Some(kib << 10)
 }
 
 /// The samples of a run.

@@ -29,11 +29,12 @@ use super::raw::{RawRates, Relay};
 use super::settings::{Common, Tier};
 use super::spans::{latency_us, no_failures, report_spans};
 use super::stage::{Stage, around};
-use super::targets::{Report, Target, mib, short, whole};
+use super::targets::Report;
 use super::{Needs, TiersError};
 use crate::load::background::{Background, Settings, Span};
 use crate::load::workload::KEYS_MAX;
 use crate::report::{Table, duration};
+use crate::target::{Target, mib, short, whole};
 
 /// Number of nodes.
 const NODES: u64 = 3;

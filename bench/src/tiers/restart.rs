@@ -14,11 +14,12 @@ use super::monitor::files_below;
 use super::raw;
 use super::settings::{Common, NEVER_MIB, NEVER_S, Tier};
 use super::stage::Stage;
-use super::targets::{Report, Target, mib, whole};
+use super::targets::Report;
 use super::{Needs, TiersError};
 use crate::load::background::Settings;
 use crate::load::workload::KEYS_MAX;
 use crate::report::Table;
+use crate::target::{Target, mib, whole};
 
 /// File name prefix of log segments.
 const SEGMENT: &str = "seg-";

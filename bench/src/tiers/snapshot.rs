@@ -14,10 +14,11 @@ use super::control::SaveState;
 use super::settings::{Common, NEVER_MIB, NEVER_S, Tier};
 use super::spans::{latency_us, no_failures, report_spans};
 use super::stage::{Stage, around};
-use super::targets::{Report, Target, mib, peak, whole};
+use super::targets::Report;
 use crate::load::background::{Background, Settings, Span};
 use crate::load::workload::KEYS_MAX;
 use crate::report::{Table, grouped};
+use crate::target::{Target, mib, peak, whole};
 
 /// Number of nodes.
 const NODES: u64 = 3;

@@ -2,10 +2,11 @@
 
 use serde::Serialize;
 
-use super::targets::{Report, Target};
+use super::targets::Report;
 use crate::load::Outcome;
 use crate::load::background::Span;
 use crate::report::{Table, grouped, micros};
+use crate::target::Target;
 
 /// The statistics of a phase. Figures without samples are NaN, which is `null` in JSON.
 #[derive(Clone, Copy, Debug, Serialize)]

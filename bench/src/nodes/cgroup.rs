@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::error::StoreError;
+use super::error::ClusterError;
 
 /// A memory cgroup of version 1 or 2. Dropping it removes it, so end its processes first.
 pub struct Cgroup(PathBuf);
@@ -12,11 +12,11 @@ impl Cgroup {
     /// Creates the cgroup of node `id`.
     ///
     /// # Errors
-    /// [`StoreError::Cgroup`].
-    pub fn create(parent: Option<&Path>, id: u16, mib: u64) -> Result<Self, StoreError> {
+    /// [`ClusterError::Cgroup`].
+    pub fn create(parent: Option<&Path>, id: u16, mib: u64) -> Result<Self, ClusterError> {
         let parent = parent.map_or_else(default_parent, Path::to_owned);
         let path = parent.join(format!("coracle-bench-{}-{id}", std::process::id()));
-        let failed = |source| StoreError::Cgroup { path: parent.clone(), source };
+        let failed = |source| ClusterError::Cgroup { path: parent.clone(), source };
         fs::create_dir(&path).map_err(failed)?;
         let cgroup = Self(path);
         let version_2 = cgroup.0.join("memory.max");

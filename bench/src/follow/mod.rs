@@ -1,0 +1,70 @@
+//! `coracle-bench follow`: measures the log for readers, with each node in its own process.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `stream.rs`, `idle.rs`, `catch_up.rs`, `retention.rs` | the phases |
+//! | `message.rs` | the messages, and how a reader verifies them |
+//! | `writers.rs`, `probes.rs`, `readers.rs`, `worker.rs` | the load, and its threads |
+//! | `site.rs`, `node.rs` | the cluster of a phase, and a node's process |
+//! | `files.rs` | evicting a shard's files, and reading them directly |
+//! | `options.rs`, `outcome.rs` | the settings and the results |
+
+mod catch_up;
+mod error;
+mod files;
+mod idle;
+mod message;
+pub mod node;
+mod options;
+mod outcome;
+mod probes;
+mod readers;
+mod retention;
+mod site;
+mod stream;
+mod worker;
+mod writers;
+
+use self::error::FollowError;
+pub use self::options::FollowArgs;
+use self::options::Phase;
+use self::outcome::Outcome;
+use crate::ending::conclude;
+use crate::report::{self, Progress};
+
+/// Runs the command: runs each phase on a new cluster, and reports the results.
+///
+/// # Errors
+/// [`FollowError`]. The results of the completed phases are still reported.
+pub fn run(args: &FollowArgs) -> Result<(), FollowError> {
+    let json = args.files.json.as_deref();
+    report::begin_run(json)?;
+    let mut outcome = Outcome::new(args.settings);
+    let ending = run_phases(args, &mut outcome);
+    outcome.print();
+    conclude(json, &outcome, ending)
+}
+
+fn run_phases(args: &FollowArgs, outcome: &mut Outcome) -> Result<(), FollowError> {
+    let progress = Progress::new("follow", args.phases.len() as u64);
+    let mut full_rate = None;
+    for (done, phase) in (1..).zip(&args.phases) {
+        let result = match phase {
+            Phase::Stream => {
+                let (result, rate) = stream::throughput(args)?;
+                full_rate = Some(rate);
+                result
+            }
+            Phase::Latency => match full_rate {
+                Some(rate) => stream::latency(args, rate)?,
+                None => stream::latency(args, stream::throughput(args)?.1)?,
+            },
+            Phase::Idle => idle::run(args)?,
+            Phase::CatchUp => catch_up::run(args)?,
+            Phase::Retention => retention::run(args)?,
+        };
+        progress.step(done, &result.summary());
+        outcome.phases.push(result);
+    }
+    Ok(())
+}

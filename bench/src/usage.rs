@@ -1,0 +1,29 @@
+//! The resources that another process has used, from `/proc`.
+
+use std::fs;
+
+/// Returns the CPU time used by the threads of a process, or `None` if the kernel reports none.
+pub fn cpu_seconds(pid: u32) -> Option<f64> {
+    let tasks = fs::read_dir(format!("/proc/{pid}/task")).ok()?;
+    // The first field is the time on a processor in nanoseconds
+    // (Documentation/scheduler/sched-stats.rst).
+    let nanos = tasks.flatten().filter_map(|task| {
+        let text = fs::read_to_string(task.path().join("schedstat")).ok()?;
+        text.split_whitespace().next()?.parse::<u64>().ok()
+    });
+    nanos.reduce(|sum, nanos| sum + nanos).map(|sum| sum as f64 / 1e9)
+}
+
+/// Returns the `VmRSS` of a process in bytes, or `None` if the process has exited.
+pub fn rss_bytes(pid: u32) -> Option<u64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let kib: u64 = line.trim().strip_suffix(" kB")?.trim().parse().ok()?;
+    Some(kib << 10)
+}
+
+/// Returns the bytes that a process has read from storage, or `None` if the kernel reports none.
+pub fn read_bytes(pid: u32) -> Option<u64> {
+    let io = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+    io.lines().find_map(|line| line.strip_prefix("read_bytes:"))?.trim().parse().ok()
+}
