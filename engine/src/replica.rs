@@ -367,7 +367,9 @@ impl Replica {
                 let Some(query) = queries.next() else { break };
                 match query {
                     Query::State(payload, answer) => self.answer(&payload, answer),
-                    Query::Status(answer) if self.raft.role() == Role::Leader => {
+                    Query::Status(answer)
+                        if self.raft.role() == Role::Leader && self.has_state() =>
+                    {
                         let _ = answer.send(Ok(self.status()));
                     }
                     // Leadership was lost since the request, so the status may be outdated.
