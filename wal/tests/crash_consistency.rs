@@ -143,6 +143,8 @@ impl Model {
         assert!(found == self.records[start..end], "what was found is not what was appended");
         assert!(end >= self.acknowledged, "{end} found, {} acknowledged", self.acknowledged);
         assert!(end == 0 || self.group_ends.contains(&end), "a group is torn at {end}");
+        // A start drops the empty batches at the end, and later records reuse their positions.
+        self.trimmed = self.trimmed.min(rig.wal.durable());
         self.records.truncate(end);
         self.group_ends.retain(|group_end| *group_end <= end);
         // From now on, recovered records are guaranteed like acknowledged ones.
@@ -241,6 +243,26 @@ fn run(steps: &[Step], options: &Options) {
     reopen(&disk, options, &mut model);
 }
 
+fn growing() -> Options {
+    let mut options = options();
+    options.first_segment_bytes = SEGMENT_BYTES;
+    options.segment_bytes = 6 * SEGMENT_BYTES;
+    options
+}
+
+/// A start drops the batches without records at the end of the log, so a new record can get a
+/// position below an earlier trim. That trim does not apply to it.
+#[test]
+fn a_trim_among_empty_batches_does_not_cover_later_records() {
+    for completions in 0..40 {
+        let mut steps = vec![Step::Append { records: 44, len: 7000 }, Step::Pump];
+        (0..completions).for_each(|_| steps.extend([Step::Complete(0), Step::Trim(0)]));
+        steps.push(Step::Crash(0));
+        steps.extend([Step::Append { records: 1, len: 0 }, Step::Crash(0)]);
+        run(&steps, &growing());
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
@@ -262,9 +284,7 @@ proptest! {
         steps in prop::collection::vec(prop_oneof![15 => step(), 1 => large_append()], 1..80),
         budget in 0..6_u64,
     ) {
-        let mut options = options();
-        options.first_segment_bytes = SEGMENT_BYTES;
-        options.segment_bytes = 6 * SEGMENT_BYTES;
+        let mut options = growing();
         options.log_bytes_max = if budget < 3 { 0 } else { budget * options.segment_bytes };
         run(&steps, &options);
     }
