@@ -2,18 +2,19 @@
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
-use coracle_engine::durable::history::Read;
+use coracle_engine::durable::history::{Read, ReadAhead};
 use futures_util::{FutureExt, Stream, StreamExt};
 
-use super::limits::{READ_BYTES, READ_WAIT_MAX};
+use super::limits::{READ_BYTES, READ_BYTES_MAX, READ_WAIT_MAX, READ_WAIT_MIN};
 use super::{Entries, Error, LogClient, Pending};
 use crate::{LogIndex, ShardId};
 
 /// A stream of the commands of one shard, in batches that are never empty. It is created by
 /// [`LogClient::follow`].
 ///
-/// It continues across failures of nodes without a gap or a duplicate. It reads at most one batch
+/// It continues across failures of nodes without a gap or a duplicate. It reads at most four batches
 /// ahead, so a slow consumer holds up nothing else.
 ///
 /// After a [retryable](Error::is_retryable) error, such as a cluster that is down for longer than the
@@ -23,21 +24,24 @@ use crate::{LogIndex, ShardId};
 pub struct Follower {
     log: LogClient,
     shard: ShardId,
-    /// The index after the commands that were returned, or `None` after the stream has ended.
-    next: Option<LogIndex>,
+    /// `None` after the stream has ended.
+    position: Option<ReadAhead<Pending<Entries>>>,
     max_bytes: usize,
-    reading: Option<Pending<Entries>>,
+    /// How long the next read waits for new commands.
+    wait: Duration,
 }
 
 impl Follower {
     pub(super) fn new(log: LogClient, shard: ShardId, from: LogIndex) -> Self {
-        Self { log, shard, next: Some(from), max_bytes: READ_BYTES, reading: None }
+        let position = Some(ReadAhead::new(from));
+        Self { log, shard, position, max_bytes: READ_BYTES, wait: READ_WAIT_MIN }
     }
 
     /// Sets the size that a batch exceeds only if it has a single command. The default is 1 MiB, and
     /// the maximum 4 MiB.
-    pub fn max_bytes(self, max_bytes: usize) -> Self {
-        Self { max_bytes, reading: None, ..self }
+    pub fn max_bytes(mut self, max_bytes: usize) -> Self {
+        self.position.as_mut().map(ReadAhead::reset);
+        Self { max_bytes: max_bytes.min(READ_BYTES_MAX), ..self }
     }
 
     /// Waits for the next commands. It is cancel safe.
@@ -50,9 +54,32 @@ impl Follower {
         futures_executor::block_on(self.next())
     }
 
+    /// Starts the reads that are due, and returns the one to wait for.
     fn read(&mut self) -> Option<&mut Pending<Entries>> {
-        let read = Read::new(self.next?, self.max_bytes, READ_WAIT_MAX);
-        Some(self.reading.get_or_insert_with(|| self.log.fetch(self.shard, read)))
+        Some(self.position.as_mut()?.fill(|from, is_guess| {
+            let wait = if is_guess { Duration::ZERO } else { self.wait };
+            self.log.fetch(self.shard, Read::new(from, self.max_bytes, wait))
+        }))
+    }
+
+    /// Takes the result of that read, and returns the stream's next item, if there is one.
+    fn receive(&mut self, result: Result<Entries, Error>) -> Option<Result<Entries, Error>> {
+        let position = self.position.as_mut()?;
+        match result {
+            Ok(entries) => {
+                let entries = position.advance(entries, self.max_bytes);
+                self.wait = if entries.is_empty() { READ_WAIT_MAX } else { READ_WAIT_MIN };
+                self.read();
+                (!entries.is_empty()).then_some(Ok(entries))
+            }
+            Err(_) if position.reset() => None,
+            Err(error) => {
+                if !error.is_retryable() {
+                    self.position = None;
+                }
+                Some(Err(error))
+            }
+        }
     }
 }
 
@@ -62,17 +89,8 @@ impl Stream for Follower {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         while let Some(reading) = self.read() {
             let result = ready!(reading.poll_unpin(cx));
-            self.reading = None;
-            match &result {
-                Ok(entries) => {
-                    self.next = Some(entries.next_index());
-                    self.read();
-                }
-                Err(error) if error.is_retryable() => {}
-                Err(_) => self.next = None,
-            }
-            if !result.as_ref().is_ok_and(Entries::is_empty) {
-                return Poll::Ready(Some(result));
+            if let Some(item) = self.receive(result) {
+                return Poll::Ready(Some(item));
             }
         }
         Poll::Ready(None)

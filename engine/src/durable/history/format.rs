@@ -162,6 +162,24 @@ impl Entries {
         Some(Self { records, len, next })
     }
 
+    /// Returns the size of the records.
+    pub(super) fn bytes(&self) -> usize {
+        self.records.len()
+    }
+
+    /// Removes the commands before `index`.
+    pub(super) fn skip_to(&mut self, index: LogIndex) {
+        while let Some(record) = Record::unverified(&self.records) {
+            match record {
+                Record::Command(at, _) if at >= index => break,
+                Record::Command(..) => self.len -= 1,
+                Record::Mark(_) => {}
+            }
+            self.records.advance(record.len());
+        }
+        self.next = self.next.max(index);
+    }
+
     /// Returns the number of commands.
     #[must_use]
     pub fn len(&self) -> usize {

@@ -12,6 +12,17 @@ pub const READ_BYTES_MAX: usize = 4 << 20;
 /// given up.
 pub const READ_WAIT_MAX: Duration = Duration::from_secs(30);
 
+/// Time that a follower's read waits after a batch. A node is not told when a follower is dropped,
+/// so only followers that have outlived such a read wait longer.
+pub const READ_WAIT_MIN: Duration = Duration::from_secs(1);
+
+/// Delay of a retryable error for a follower in the node's own process.
+pub(crate) const READ_RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// Maximum reads that a follower has in flight while it catches up. It matches
+/// [`DISK_READS_PER_CONNECTION_MAX`].
+pub const READS_AHEAD_MAX: usize = 4;
+
 /// Maximum reads of one connection, most of which only wait. Further ones are refused.
 pub const READS_PER_CONNECTION_MAX: usize = 4096;
 

@@ -11,6 +11,7 @@
 //! | `state.rs` | retention, time and stored positions |
 //! | `transfer.rs` | the history as part of a state that is sent to a follower |
 //! | `feed.rs` | the readers that wait on a core |
+//! | `ahead.rs` | the reads that a follower has in flight |
 //!
 //! # Consistency
 //! A history is written by the jobs of a [durable](crate::durable) machine, inside its sessions. It
@@ -27,6 +28,7 @@
 //!
 //! A segment is removed only after a flush has made durable that it is no longer needed.
 
+mod ahead;
 mod feed;
 mod files;
 mod format;
@@ -40,6 +42,7 @@ mod state;
 mod tests;
 mod transfer;
 
+pub use ahead::ReadAhead;
 pub(crate) use feed::{Feed, Next};
 pub use files::HistoryFiles;
 pub use format::{Entries, Entry, IntoIter};
