@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import weakref
 from collections.abc import Iterable, Mapping
+from typing import Protocol
 
 from . import _native
 from ._asyncio import result
@@ -24,10 +26,15 @@ def _connect(peers: str | Iterable[str], timeout: float | None, tls: Tls | None)
     return _native.Client.connect(peers.split(",") if isinstance(peers, str) else list(peers), timeout, files)
 
 
+class _Reader(Protocol):
+    def _end(self) -> None: ...
+
+
 class _BaseClient:
     def __init__(self, client: _native.Client, sessions: bool | None) -> None:
         self.__client: _native.Client | None = client
         self.__pid = os.getpid()
+        self._followers: weakref.WeakSet[_Reader] = weakref.WeakSet()
         self._sessions = True if sessions is None else sessions
 
     @property
@@ -42,6 +49,8 @@ class _BaseClient:
     def _close(self) -> None:
         # The client's thread exits when the last reference is gone and all requests have finished.
         self.__client = None
+        for follower in list(self._followers):
+            follower._end()
 
     def _producer(self, shard: int, max_in_flight: int | None) -> _native.Producer:
         return self._client.producer(shard, _MAX_IN_FLIGHT if max_in_flight is None else max_in_flight)

@@ -15,6 +15,10 @@ class _BaseFollower:
     def __init__(self, follower: _native.Follower, client: Client | AsyncClient) -> None:
         self._follower = follower
         self.__client = client
+        client._followers.add(self)
+
+    def _end(self) -> None:
+        self._follower.close()
 
     def _fill(self) -> _native.Call[bool]:
         # This raises if the client is closed, or belongs to the parent process.

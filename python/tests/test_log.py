@@ -5,6 +5,7 @@ import signal
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import datetime, timedelta, timezone
 from itertools import islice
 from typing import Any
@@ -81,6 +82,21 @@ def test_a_follower_continues_after_ctrl_c_and_ends_when_closed(log: coracle.Log
         assert [entry.index for entry in received.result(120)] == indexes
         rest = threads.submit(lambda: list(follower))
     assert rest.result() == []
+
+
+def test_closing_the_client_ends_a_waiting_follower(node: coracle.Node) -> None:
+    with ThreadPoolExecutor() as threads:
+        with node.client(timeout=120) as client:
+            log = coracle.LogClient(client)
+            follower = log.follow(0)
+            rest = threads.submit(lambda: list(follower))
+            log.info(0)
+        try:
+            # The error is for a thread that had not started to wait yet.
+            with suppress(coracle.CoracleError):
+                assert rest.result(60) == []
+        finally:
+            follower.close()
 
 
 def test_an_async_follower_can_be_cancelled(node: coracle.Node) -> None:
