@@ -10,6 +10,10 @@ use crate::nodes::ChildArgs;
 /// The hidden subcommand that runs a node.
 pub const SUBCOMMAND: &str = "follow-node";
 
+/// The number of segments in the budget of the Raft log. With the minimum of eight, a node under
+/// full load has to refuse writes before it can free a segment.
+const BUDGET_SEGMENTS: u32 = 32;
+
 /// Options of a node's process.
 #[derive(Args, Clone, Debug)]
 pub struct NodeArgs {
@@ -29,9 +33,8 @@ pub struct NodeArgs {
 /// The node cannot start.
 pub fn run(args: &NodeArgs) -> Result<(), Box<dyn Error>> {
     args.child.run(|config| {
-        // A budget must cover eight segments.
-        config.segment_mib = config.segment_mib.min(args.log_disk_mib / 8);
         let Some(limit) = args.retention_bytes else { return Log::new() };
+        config.segment_mib = (args.log_disk_mib / BUDGET_SEGMENTS).clamp(16, config.segment_mib);
         // The retained messages count towards the node's budget.
         let retained_mib = limit.saturating_mul(config.shards.into()).div_ceil(1 << 20);
         config.log_disk_mib = retained_mib + u64::from(args.log_disk_mib);

@@ -81,7 +81,7 @@ pub struct Settings {
     #[arg(long, value_name = "MIB", default_value_t = 32.0, value_parser = amount)]
     pub retention_mib: f64,
     /// Each node's disk budget for the Raft log, in addition to these limits
-    #[arg(long, value_name = "MIB", default_value_t = 1024, value_parser = value_parser!(u32).range(128..=1 << 20))]
+    #[arg(long, value_name = "MIB", default_value_t = 512, value_parser = value_parser!(u32).range(128..=1 << 20))]
     pub log_disk_mib: u32,
     /// The Raft log's memory budget on each node
     #[arg(long, value_name = "MIB", default_value_t = 32, value_parser = value_parser!(u64).range(10..=1 << 20))]

@@ -1,6 +1,6 @@
 //! The phase `retention`: writes ten times the limit to shards with and without that limit.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coracle::ShardId;
 
@@ -11,7 +11,7 @@ use super::outcome::PhaseResult;
 use super::readers::read_until;
 use super::site::Site;
 use super::writers::{Plan, Written};
-use crate::nodes::Activity;
+use crate::nodes::{Activity, TIMEOUT, finish};
 use crate::target::{Target, mib, peak};
 use crate::usage::rss_bytes;
 
@@ -47,6 +47,14 @@ pub fn run(args: &FollowArgs) -> Result<PhaseResult, FollowError> {
     let mut site = Site::start(args, shards, Some(limit))?;
     let (limited, samples) = fill(&mut site, &settings, messages)?;
     let log = site.connect()?.log();
+    // A new leader takes a moment to record its retention, which may outlast a short run.
+    let is_over = |shard| Ok::<_, FollowError>(finish(log.info(ShardId(shard)))??.bytes > limit);
+    let deadline = Instant::now() + TIMEOUT;
+    for shard in 0..shards {
+        while is_over(shard)? && Instant::now() < deadline {
+            site.cluster.watch(SAMPLE_INTERVAL, || false)?;
+        }
+    }
     let verify = |shard| read_until(&log, Verifier::after_drops(ShardId(shard)), messages);
     let verified = (0..shards).map(verify).sum::<Result<u64, _>>()?;
 
