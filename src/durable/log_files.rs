@@ -96,8 +96,12 @@ impl HistoryFiles for LogFiles {
         read.map_err(cannot("read", &path))
     }
 
-    fn remove(&self, file: u64) -> io::Result<()> {
+    fn close(&self, file: u64) {
         self.unsynced().remove(&file);
+    }
+
+    fn remove(&self, file: u64) -> io::Result<()> {
+        self.close(file);
         match fs::remove_file(self.path(file)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed.map_err(cannot("remove", &self.path(file))),

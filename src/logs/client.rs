@@ -194,6 +194,9 @@ impl LogClient {
 
     /// Returns `from` if the shard has a log. Unlike [`Self::locate`], this needs no leader.
     fn check(&self, shard: ShardId, from: LogIndex) -> Pending<LogIndex> {
+        if let Source::Node(node) = &self.source {
+            return Call::new(std::future::ready(has_log(node, shard).map(|()| from)));
+        }
         let beyond = self.fetch(shard, Read::new(LogIndex(u64::MAX), 0, Duration::ZERO));
         Call::new(async move { beyond.await.map(|_| from) })
     }
@@ -218,7 +221,12 @@ impl LogClient {
         decode: fn(&[u8]) -> Option<T>,
     ) -> Pending<T> {
         let reply = self.send(shard, LogRequest::Ask(question.encode(), self.consistency));
-        Call::new(async move { decode(&reply.await?).ok_or(Error::UnknownReply(shard)) })
+        Call::new(async move {
+            match &reply.await?[..] {
+                Question::UNREADABLE => Err(Error::Unreadable(shard)),
+                reply => decode(reply).ok_or(Error::UnknownReply(shard)),
+            }
+        })
     }
 
     fn change(

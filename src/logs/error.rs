@@ -28,6 +28,9 @@ pub enum Error {
     /// The replica that serves the read has not caught up with the leader.
     #[error("the replica of shard {0} that serves this read is behind its leader; try again")]
     Behind(ShardId),
+    /// The replica failed to read its files, although they are not damaged.
+    #[error("a replica of shard {0} cannot read its log at present; its node reports the cause")]
+    Unreadable(ShardId),
     /// The name of a position is too long.
     #[error("the name has {0} bytes, at most {NAME_BYTES_MAX} are allowed")]
     NameTooLong(usize),
@@ -59,7 +62,7 @@ impl Error {
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Behind(_) => true,
+            Self::Behind(_) | Self::Unreadable(_) => true,
             Self::Client(error) => error.is_retryable(),
             // A handle belongs to one replica, which does not come back.
             Self::Query(QueryError::ShuttingDown | QueryError::Stopped { .. }) => false,

@@ -1,14 +1,16 @@
 //! Tests of shards that keep a log for readers: reading, following, retention, and failures.
 
 use std::fs;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use coracle::durable::Durable;
 use coracle::error::ClientError;
 use coracle::logs::{Entry, Error, Follower, Log, LogClient, Retention, Start, WhenFull};
+use coracle::membership::{self, Reconfiguration, Transition};
 use coracle::{Client, Consistency, LocalClusterConfig, LogIndex, Node, ShardId};
 use coracle_engine::durable::history::Change;
+use futures_util::FutureExt;
 use tempfile::TempDir;
 
 use crate::counter::Counter;
@@ -81,11 +83,11 @@ fn produce(client: &Client, numbers: std::ops::Range<usize>, bytes: usize) {
 
 /// Returns the next entries, at least `count` of them.
 fn take(follower: &mut Follower, count: usize) -> Vec<Entry> {
-    let mut entries = Vec::new();
+    let (mut entries, deadline) = (Vec::new(), Instant::now() + 4 * SOON);
     while entries.len() < count {
         match follower.blocking_next().unwrap() {
             Ok(batch) => entries.extend(batch),
-            Err(error) => assert!(error.is_retryable(), "{error}"),
+            Err(error) => assert!(error.is_retryable() && Instant::now() < deadline, "{error}"),
         }
     }
     entries
@@ -182,6 +184,29 @@ fn followers_continue_while_nodes_stop_and_a_lost_disk_gets_the_log_back() {
     let rebuilt = cluster.node(2).log().with_consistency(Consistency::Stale);
     assert_follows(&mut rebuilt.follow(SHARD, Start::First).wait().unwrap(), 0..6001, 300);
     assert_eq!(rebuilt.info(SHARD).wait().unwrap().positions["mailer"], LogIndex(5));
+}
+
+#[test]
+fn a_node_that_joins_can_follow_its_replica_from_its_start() {
+    let cluster = Cluster::new(1, Log::new());
+    produce(&cluster.client(), 0..10, 300);
+    let mut config = LocalClusterConfig { nodes: 2, ..cluster.config.clone() }.nodes().remove(1);
+    let (first, joining) = (config.members.remove(0), config.members[0].record());
+    config.join = Some(format!("{}:{}", first.peer_host, first.peer_port));
+    config.segment_mib = 16;
+    cluster.node(0).add_member(joining.clone()).wait().unwrap();
+    let node = Node::durable_builder(config, Log::new()).start().unwrap();
+    let mut follower = node.handle().log().follow(SHARD, Start::First).wait().unwrap();
+    // This starts a read while the node is not a member.
+    assert!(
+        follower.next().now_or_never().flatten().is_none_or(|it| it.unwrap_err().is_retryable())
+    );
+    wait::until("the node to be added", SOON, || {
+        let changes = vec![membership::Change::AddLearner(joining.id)];
+        let change = Reconfiguration::Change { changes, transition: Transition::Auto };
+        cluster.node(0).reconfigure(SHARD, change).wait().map_err(|it| it.to_string())
+    });
+    assert_follows(&mut follower, 0..10, 300);
 }
 
 #[test]

@@ -14,6 +14,7 @@ use crate::core::membership::Membership;
 use crate::core::metrics::Meter;
 use crate::core::replicas::ReplicaSet;
 use crate::durable::history::Read;
+use crate::durable::history::limits::READ_RETRY_PAUSE;
 use crate::durable::{HistorySource, Lanes};
 use crate::env::Env;
 use crate::limits::{Limits, PAYLOAD_BYTES_MAX};
@@ -156,14 +157,21 @@ impl<E: Env> Admission<'_, E> {
         lanes: Rc<Lanes>,
         mut answer: oneshot::Sender<Result<Bytes, QueryError>>,
     ) {
-        let (source, env) = match self.history(shard) {
-            Ok((_, source)) => (source, self.env.clone()),
-            Err(error) => return drop(answer.send(Err(error))),
-        };
+        let (admitted, env) = (self.history(shard), self.env.clone());
         self.env.spawn(async move {
-            let timeout =
-                async { _ = select(pin!(env.sleep(read.wait)), answer.cancellation()).await };
-            let reply = source.read(&read, timeout, &lanes).await;
+            let reply = match admitted {
+                Ok((_, source)) => {
+                    let timeout = async {
+                        _ = select(pin!(env.sleep(read.wait)), answer.cancellation()).await;
+                    };
+                    source.read(&read, timeout, &lanes).await
+                }
+                Err(error) => Err(error),
+            };
+            // A follower has no timer with which to pause before it tries again.
+            if matches!(reply, Err(QueryError::NotLeader { .. } | QueryError::Overloaded(_))) {
+                env.sleep(read.wait.min(READ_RETRY_PAUSE)).await;
+            }
             drop(answer.send(reply));
         });
     }
@@ -180,11 +188,11 @@ impl<E: Env> Admission<'_, E> {
 
     fn history(&mut self, shard: ShardId) -> Result<(usize, HistorySource), QueryError> {
         let slot = self.replicas.running(shard).ok_or_else(|| self.no_replica(shard))?;
-        let stopped = |reason| Err(QueryError::Stopped { shard, reason });
         if self.log.failed {
-            return stopped(self.log.failure_text());
-        } else if self.membership.has_left(&self.replicas[slot]).is_some() {
-            return stopped("it is not a member of the shard".to_owned());
+            return Err(QueryError::Stopped { shard, reason: self.log.failure_text() });
+        } else if let Some(error) = self.membership.has_left(&self.replicas[slot]) {
+            // The replica may also be about to join.
+            return Err(error);
         }
         // If an earlier read has found damage, the visit halts the replica.
         let source = self.replicas[slot].history().inspect_err(|_| self.replicas.touch(slot))?;

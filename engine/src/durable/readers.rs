@@ -49,12 +49,13 @@ impl HistorySource {
         match fetch.await {
             // If the records were dropped meanwhile, the next read says so.
             Ok(records) => Ok(records.unwrap_or_else(|| Reply::none(read.from))),
-            Err(error) => {
-                let reason = match error.is_damage() {
-                    true => worker.stop(&error).to_string(),
-                    false => format!("its log cannot be read: {error}"),
-                };
+            Err(error) if error.is_damage() => {
+                let reason = worker.stop(&error).to_string();
                 Err(QueryError::Stopped { shard: worker.shard(), reason })
+            }
+            Err(error) => {
+                tracing::warn!(shard = %worker.shard(), %error, "cannot read a shard's log");
+                Err(QueryError::Overloaded("the replica cannot read its log at present"))
             }
         }
     }

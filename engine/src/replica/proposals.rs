@@ -114,6 +114,9 @@ impl Replica {
                 let what = "too many proposals are waiting for a new leader of this shard";
                 return incoming.refuse(ProposeError::Overloaded(what));
             }
+            if let Some(error) = self.history_refusal(&incoming) {
+                return incoming.refuse(error);
+            }
             sometimes!(proposal_held);
         } else if self.raft.role() != Role::Leader {
             return incoming.refuse(self.not_leader());

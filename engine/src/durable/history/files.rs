@@ -32,6 +32,9 @@ pub trait HistoryFiles: Send + Sync + 'static {
     /// Fills `buffer`. Fails with `NotFound` or `UnexpectedEof` if the data is missing.
     fn read(&self, file: u64, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 
+    /// Gives up the unsynced writes of a file that gets no more of them. It can still be read.
+    fn close(&self, _file: u64) {}
+
     /// Removes a file if it exists. A crash may bring it back.
     fn remove(&self, file: u64) -> io::Result<()>;
 }
@@ -132,5 +135,6 @@ impl Writer {
     /// Stops tracking a file that no later commit needs.
     pub(super) fn forget(&mut self, file: u64) {
         self.unsynced.remove(&file);
+        self.files.close(file);
     }
 }

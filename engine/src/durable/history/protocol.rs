@@ -118,6 +118,9 @@ pub enum Question {
 }
 
 impl Question {
+    /// The reply of a replica that cannot read its files at present.
+    pub const UNREADABLE: &[u8] = &[0];
+
     /// Returns the payload of the query.
     #[must_use]
     pub fn encode(&self) -> Bytes {

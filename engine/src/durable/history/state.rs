@@ -288,9 +288,14 @@ impl History {
                 let (retention, positions) = (self.intended_retention(), self.positions.clone());
                 Info { first, end, bytes: retained.bytes(), retention, positions }.put(reply);
             }
-            Some(Question::Locate(start)) => {
-                Located { from: self.locate(start)?, first, end }.put(reply)
-            }
+            Some(Question::Locate(start)) => match self.locate(start) {
+                Ok(from) => Located { from, first, end }.put(reply),
+                Err(error) if error.is_damage() => return Err(error),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot read a shard's log");
+                    reply.extend_from_slice(Question::UNREADABLE);
+                }
+            },
         }
         Ok(())
     }

@@ -3,8 +3,9 @@
 #![allow(clippy::unwrap_used)]
 #![allow(clippy::disallowed_types, reason = "the files are shared between threads by contract")]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -26,6 +27,9 @@ type Contents = BTreeMap<u64, Vec<u8>>;
 struct Files {
     current: Mutex<Contents>,
     synced: Mutex<Contents>,
+    /// The files with writes that are neither synced nor given up.
+    open: Mutex<BTreeSet<u64>>,
+    refuses_reads: AtomicBool,
 }
 
 impl HistoryFiles for Files {
@@ -38,15 +42,24 @@ impl HistoryFiles for Files {
         let content = files.entry(file).or_default();
         content.extend_from_slice(&vec![0; end.saturating_sub(content.len())]);
         content[offset as usize..end].copy_from_slice(bytes);
+        self.open.lock().unwrap().insert(file);
         Ok(())
     }
 
     fn sync(&self, file: u64) -> io::Result<()> {
         self.synced.lock().unwrap().insert(file, self.current.lock().unwrap()[&file].clone());
+        self.close(file);
         Ok(())
     }
 
+    fn close(&self, file: u64) {
+        self.open.lock().unwrap().remove(&file);
+    }
+
     fn read(&self, file: u64, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        if self.refuses_reads.load(Ordering::SeqCst) {
+            return Err(io::Error::other("too many open files"));
+        }
         let files = self.current.lock().unwrap();
         let found = files.get(&file).and_then(|it| it.get(offset as usize..)?.get(..buffer.len()));
         buffer.copy_from_slice(found.ok_or(io::ErrorKind::NotFound)?);
@@ -341,4 +354,30 @@ fn positions_are_limited_and_survive_a_crash() {
     shard.cut_power().unwrap();
     let positions = shard.info().positions;
     assert_eq!((positions.len(), positions["0"]), (POSITIONS_MAX - 1, LogIndex(8)));
+}
+
+#[test]
+fn dropped_segments_are_closed_although_nothing_is_synced() {
+    let mut shard = Shard::new();
+    shard.history = History::new(shard.files.clone(), Retention::new(), false);
+    shard.change(&Change::SetRetention(Some(Retention::new().max_bytes(SEGMENT_BYTES_MIN))));
+    for _ in 0..20 {
+        shard.append(SEGMENT_BYTES_MIN as usize);
+        shard.history.commit(LogIndex(1)).unwrap();
+    }
+    assert_eq!(shard.files.list().unwrap().len(), 20);
+    assert!(shard.files.open.lock().unwrap().len() <= 2);
+}
+
+#[test]
+fn a_question_that_cannot_read_the_files_does_not_stop_the_replica() {
+    let mut shard = Shard::new();
+    for now_ms in [1000, 2000] {
+        shard.append(10);
+        shard.tick(now_ms);
+    }
+    shard.commit();
+    shard.files.refuses_reads.store(true, Ordering::SeqCst);
+    let start = Start::Time(UNIX_EPOCH + Duration::from_millis(1500));
+    assert_eq!(shard.ask(&Question::Locate(start)), Question::UNREADABLE);
 }
