@@ -39,8 +39,8 @@ pub enum Error {
     TooManyPositions(ShardId),
     /// The command **was** appended, but the shard's state machine replied instead of the log.
     #[error(
-        "the command was applied, but shard {0} has a state machine and does not report the index; \
-         use `propose` or `propose_once`"
+        "the command was applied, so do not send it again; shard {0} has a state machine and does \
+         not report the index, so use `propose_once` for further commands"
     )]
     HasMachine(ShardId),
     /// The node's reply is not in a format that this version knows.
