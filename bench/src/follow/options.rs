@@ -78,7 +78,7 @@ pub struct Settings {
     #[arg(long, value_name = "MIB", default_value_t = 256.0, value_parser = amount)]
     pub backlog_mib: f64,
     /// Each shard's limit in the phase retention
-    #[arg(long, value_name = "MIB", default_value_t = 32.0, value_parser = amount)]
+    #[arg(long, value_name = "MIB", default_value_t = 96.0, value_parser = amount)]
     pub retention_mib: f64,
     /// Each node's disk budget for the Raft log, in addition to these limits
     #[arg(long, value_name = "MIB", default_value_t = 512, value_parser = value_parser!(u32).range(128..=1 << 20))]
