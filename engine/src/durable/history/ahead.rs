@@ -34,8 +34,8 @@ impl<R> ReadAhead<R> {
         Self { next, reads: VecDeque::new(), stride: 0 }
     }
 
-    /// Starts the reads that are missing, and returns the one to wait for. `start` is told whether
-    /// its index is a guess.
+    /// Starts the reads that are missing, and returns the one to wait for. `start` gets the index
+    /// of a read, and whether that is a guess.
     pub fn fill(&mut self, mut start: impl FnMut(LogIndex, bool) -> R) -> &mut R {
         while self.reads.get(1).is_some_and(|(from, _)| *from <= self.next) {
             self.reads.pop_front();
