@@ -79,7 +79,10 @@ fn describe(task: &mut Task, root: &Path, dir: &Path, label: &str, flag: &str) -
     let mut command = task.cargo(&["doc", "--quiet", "--locked", "--no-deps", "--lib"]);
     command.args(LIBRARIES.into_iter().flat_map(|library| ["-p", library]));
     command.current_dir(root).env("CARGO_TARGET_DIR", target_dir()?);
-    command.env("RUSTDOC", &rustdoc).env("RUSTDOCFLAGS", format!("{JSON_FLAGS} {flag}"));
+    // Cargo does not notice that the output of an earlier run was moved. A new flag makes it run.
+    let run = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
+    let flags = format!("{JSON_FLAGS} {flag} --cfg run_{run}");
+    command.env("RUSTDOC", &rustdoc).env("RUSTDOCFLAGS", flags);
     task.run(command)?;
     LIBRARIES.into_iter().try_for_each(|library| {
         fs::rename(output(library)?, dir.join(format!("{library}.{label}.json")))
