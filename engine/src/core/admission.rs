@@ -190,9 +190,10 @@ impl<E: Env> Admission<'_, E> {
         let slot = self.replicas.running(shard).ok_or_else(|| self.no_replica(shard))?;
         if self.log.failed {
             return Err(QueryError::Stopped { shard, reason: self.log.failure_text() });
-        } else if let Some(error) = self.membership.has_left(&self.replicas[slot]) {
-            // The replica may also be about to join.
-            return Err(error);
+        } else if self.membership.has_left(&self.replicas[slot]).is_some() {
+            // The error is retryable, because the replica may be about to join. It names no leader,
+            // because replicas that have left may name each other.
+            return Err(QueryError::NotLeader { shard, leader: None });
         }
         // If an earlier read has found damage, the visit halts the replica.
         let source = self.replicas[slot].history().inspect_err(|_| self.replicas.touch(slot))?;
