@@ -98,7 +98,7 @@ pub(crate) struct Export {
 
 impl Export {
     /// Reads the whole state in order to make the manifest. Returns `None` if `is_wanted` turns
-    /// false, if the state is too large, or if the replica stops.
+    /// false, or if the replica stops.
     pub(crate) async fn prepare(
         worker: Rc<Worker>,
         frozen: Frozen,
@@ -123,8 +123,8 @@ impl Export {
                 positions.push(position);
             }
         }
-        let manifest = Manifest::new(id, configuration, chunks).inspect_err(|flaw| {
-            tracing::error!(shard = %id.shard, "the shard's state cannot be sent: {flaw}");
+        let manifest = Manifest::new(id, configuration, chunks).map_err(|flaw| {
+            reader.worker.stop(&MachineError::failed(format!("its state cannot be sent: {flaw}")))
         });
         let manifest = Rc::new(Manifest { cluster, ..manifest.ok()? });
         Some(Self { reader, manifest, positions })
