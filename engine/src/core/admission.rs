@@ -169,7 +169,7 @@ impl<E: Env> Admission<'_, E> {
                 Err(error) => Err(error),
             };
             // A follower has no timer with which to pause before it tries again.
-            if matches!(reply, Err(QueryError::NotLeader { .. } | QueryError::Overloaded(_))) {
+            if matches!(reply, Err(QueryError::NotLeader { .. })) {
                 env.sleep(read.wait.min(READ_RETRY_PAUSE)).await;
             }
             drop(answer.send(reply));

@@ -55,7 +55,8 @@ impl HistorySource {
             }
             Err(error) => {
                 tracing::warn!(shard = %worker.shard(), %error, "cannot read a shard's log");
-                Err(QueryError::Overloaded("the replica cannot read its log at present"))
+                // This error is retryable, and sends a remote reader to another replica.
+                Err(QueryError::NotLeader { shard: worker.shard(), leader: None })
             }
         }
     }
