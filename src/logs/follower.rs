@@ -1,5 +1,6 @@
 //! [`Follower`]: a stream of a shard's commands.
 
+use std::mem;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -57,7 +58,8 @@ impl Follower {
     /// Starts the reads that are due, and returns the one to wait for.
     fn read(&mut self) -> Option<&mut Pending<Entries>> {
         Some(self.position.as_mut()?.fill(|from, is_guess| {
-            let wait = if is_guess { Duration::ZERO } else { self.wait };
+            let wait =
+                if is_guess { Duration::ZERO } else { mem::replace(&mut self.wait, READ_WAIT_MAX) };
             self.log.fetch(self.shard, Read::new(from, self.max_bytes, wait))
         }))
     }
@@ -68,7 +70,9 @@ impl Follower {
         match result {
             Ok(entries) => {
                 let entries = position.advance(entries, self.max_bytes);
-                self.wait = if entries.is_empty() { READ_WAIT_MAX } else { READ_WAIT_MIN };
+                if !entries.is_empty() {
+                    self.wait = READ_WAIT_MIN;
+                }
                 self.read();
                 (!entries.is_empty()).then_some(Ok(entries))
             }
