@@ -137,6 +137,8 @@ impl History {
         let size = self.retention().segment_bytes();
         if self.segments.newest_bytes().is_none_or(|bytes| bytes >= size) {
             self.segments.roll()?;
+            // The previous segment may be trimmed to its end.
+            self.segments.drop_before(self.retained().first);
         }
         self.segments.append(&Record::Command(index, command));
         self.keep_size()

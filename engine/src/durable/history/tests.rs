@@ -278,6 +278,18 @@ fn the_size_stays_near_the_limit_and_the_newest_command_is_kept() {
 }
 
 #[test]
+fn a_segment_that_is_trimmed_to_its_end_is_removed_when_the_next_one_starts() {
+    let mut shard = Shard::new();
+    shard.append(SEGMENT_BYTES_MIN as usize);
+    shard.change(&Change::Trim(LogIndex(u64::MAX)));
+    shard.change(&Change::SetRetention(Some(Retention::new().max_bytes(SEGMENT_BYTES_MIN))));
+    shard.append(10);
+    shard.commit();
+    assert_eq!(shard.file_bytes(), shard.info().bytes);
+    shard.check(1).unwrap();
+}
+
+#[test]
 fn times_find_commands_and_expire_them() {
     let mut shard = Shard::new();
     let indexes = [1000, 2000, 3000].map(|now_ms| {
