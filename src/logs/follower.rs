@@ -15,7 +15,7 @@ use crate::{LogIndex, ShardId};
 /// A stream of the commands of one shard, in batches that are never empty. It is created by
 /// [`LogClient::follow`].
 ///
-/// It continues across failures of nodes without a gap or a duplicate. It reads at most four batches
+/// It continues across failures of nodes without a gap or a duplicate. It reads at most two batches
 /// ahead, so a slow consumer holds up nothing else.
 ///
 /// After a [retryable](Error::is_retryable) error, such as a cluster that is down for longer than the

@@ -19,9 +19,9 @@ pub const READ_WAIT_MIN: Duration = Duration::from_secs(1);
 /// Delay of a retryable error for a follower in the node's own process.
 pub(crate) const READ_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Maximum reads that a follower has in flight while it catches up. It matches
-/// [`DISK_READS_PER_CONNECTION_MAX`].
-pub const READS_AHEAD_MAX: usize = 4;
+/// Maximum reads that a follower has in flight while it catches up. More would take too much
+/// processor time from the writers on a small machine.
+pub const READS_AHEAD_MAX: usize = 2;
 
 /// Maximum reads of one connection, most of which only wait. Further ones are refused.
 pub const READS_PER_CONNECTION_MAX: usize = 4096;
