@@ -626,6 +626,14 @@ pub const SNAPSHOT_INDEX_MAX: u64 = 1 << 62;
 /// would delay commits.
 pub const SNAPSHOT_WRITES_IN_FLIGHT_MAX: usize = 4;
 
+/// Largest snapshot that is collected in memory and stored in a group, including the padding of its
+/// chunks. Writing it takes much less time than a flush.
+pub(crate) const SMALL_SNAPSHOT_BYTES_MAX: usize = 64 << 10;
+
+/// Maximum small snapshots that a core stores together. Each has two open files. As many again may
+/// wait for the next group, so they take at most 4 MiB of memory.
+pub(crate) const SNAPSHOT_GROUP_MAX: usize = 32;
+
 /// Maximum reads in flight while one snapshot is read sequentially.
 pub const SNAPSHOT_READS_IN_FLIGHT_MAX: usize = 8;
 

@@ -234,6 +234,10 @@ declare_probes! {
     damaged_without_snapshot,
     /// Recovery found data of a later term than the stored hard state.
     hard_state_lost,
+    /// Several small snapshots were stored together.
+    snapshots_grouped,
+    /// A snapshot relied on a sync of the directory that another one had started.
+    snapshot_dir_sync_shared,
     /// A snapshot had to wait for the term of its last entry to be durable.
     snapshot_before_term_durable,
     /// A follower was offered a snapshot before it had durably stored the leader's term.

@@ -613,6 +613,7 @@ impl<E: Env> Core<E> {
                     self.halt_on(result);
                 }
                 Some(Event::SnapshotProgress(shard)) => replicas.resume_applying(*shard),
+                Some(Event::SnapshotCollected(shard)) => snapshots.scheduler.release(*shard),
                 Some(Event::SnapshotTaken(taken)) => {
                     snapshots.on_taken(&taken, replicas, log.storage.wal(), publisher, counters);
                     if taken.result.is_ok() {

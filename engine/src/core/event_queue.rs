@@ -31,6 +31,8 @@ pub(crate) enum Event {
     LogRead(Box<LogRead>),
     /// A snapshot that was blocking its shard from applying entries has made progress.
     SnapshotProgress(Box<ShardId>),
+    /// A small snapshot is complete in memory, and is being stored.
+    SnapshotCollected(Box<ShardId>),
     /// A local snapshot is durable, or was abandoned.
     SnapshotTaken(Box<Taken>),
     /// A snapshot pulled from the leader is durable, or the pull failed.

@@ -218,21 +218,14 @@ impl<E: Env> Snapshots<E> {
                 if replica.is_snapshot_awaited() {
                     self.set_write_rate(true); // log maintenance may not run until later
                 }
-                let (env, store) = (self.env.clone(), self.store.clone());
-                let (writes, done) =
-                    (self.writes.clone(), self.events.report(Event::SnapshotTaken));
+                let (env, budget) = (self.env.clone(), self.writes.clone());
                 let progress = self.events.report(Event::SnapshotProgress);
+                let source = scheduler::Source { env, id, stream, budget, progress };
+                let (store, done) = (self.store.clone(), self.events.report(Event::SnapshotTaken));
+                let collected = self.events.report(Event::SnapshotCollected);
                 self.env.spawn(async move {
-                    let write = scheduler::write(
-                        &env,
-                        &store,
-                        id,
-                        configuration,
-                        stream,
-                        &writes,
-                        &progress,
-                    );
-                    done.send(Taken { id, result: write.await });
+                    let result = source.write(&store, configuration, &collected).await;
+                    done.send(Taken { id, result });
                 });
             }
             Err(SnapshotError::Unsupported) => {
@@ -284,6 +277,7 @@ impl<E: Env> Snapshots<E> {
     /// Starts the checkpoint of a durable state machine that is flushed up to `id`.
     fn begin_checkpoint(&mut self, id: SnapshotId, configuration: Configuration) {
         self.scheduler.begin(id);
+        self.scheduler.release(id.shard);
         let (store, done) = (self.store.clone(), self.events.report(Event::SnapshotTaken));
         self.env.spawn(async move {
             let result = scheduler::checkpoint(&store, id, configuration).await;

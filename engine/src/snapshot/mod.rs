@@ -60,7 +60,7 @@
 //! MiB. A writer uses 4 buffers of 2 MiB plus the one being filled. A receiver uses the same number
 //! of buffers, sized for the largest chunk, and a sequential read uses 8 of that size. Each shard
 //! has at most one writer and one receiver at a time. One thread owns the store, and sequences of
-//! directory changes are serialized.
+//! directory changes are serialized, except within a group of small snapshots (`small.rs`).
 
 mod error;
 pub(crate) mod fold;
@@ -73,6 +73,7 @@ mod pipe;
 mod reader;
 mod receiver;
 pub(crate) mod scheduler;
+mod small;
 mod store;
 pub mod transfer;
 mod writer;

@@ -274,7 +274,9 @@ impl<D: Disk> SnapshotStore<D> {
         let state = Rc::new(RefCell::new(state));
         let left = RefCell::default();
         let (gate, quota, cluster) = (FifoLock::default(), RefCell::default(), Cell::default());
-        let store = Self(Rc::new(Shared { disk, log_id, state, gate, left, quota, cluster }));
+        let (dir_syncs, small) = Default::default();
+        let shared = Shared { disk, log_id, state, gate, dir_syncs, small, left, quota, cluster };
+        let store = Self(Rc::new(shared));
         let mut inventory = Inventory {
             snapshots: verdict.good,
             unfinished: verdict.offers,

@@ -6,22 +6,30 @@
 //! submits it to the disk and yields to the event loop. An event reports when all chunks and the
 //! manifest are durable. Only then may the log be compacted.
 //!
+//! A small snapshot is collected in memory instead. The next snapshot starts while it is stored, so
+//! that they can share their flushes.
+//!
 //! ```text
-//! wanted -> running(shard, index, term) -> durable: reported to Raft, older snapshots are removed
-//!                                       -> failed: nothing has changed; retried after a pause
+//! wanted -> running -> storing, if small -> durable: reported to Raft, older snapshots are removed
+//!                                        -> failed: nothing has changed; retried after a pause
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
+use coracle_wal::AlignedBuf;
 use futures_channel::oneshot;
 use thiserror::Error;
 
 use crate::env::Env;
-use crate::limits::{SNAPSHOT_ANSWERS_MAX, SNAPSHOT_RETRY_PAUSE};
+use crate::limits::{
+    SMALL_SNAPSHOT_BYTES_MAX, SNAPSHOT_ANSWERS_MAX, SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_GROUP_MAX,
+    SNAPSHOT_RETRY_PAUSE,
+};
 use crate::raft::membership::Configuration;
 use crate::report::Report;
+use crate::snapshot::manifest::padded;
 use crate::snapshot::transfer::budget::TransferBudget;
 use crate::snapshot::{ChunkSink, Manifest, SnapshotId, SnapshotStore, WriteError};
 use crate::state_machine::machine::{MachineStream, Stopped};
@@ -51,7 +59,7 @@ pub(crate) struct Taken {
     pub(crate) result: Result<Rc<Manifest>, TakeError>,
 }
 
-/// Tracks the queued snapshots and the one in progress.
+/// Tracks the queued snapshots and those in progress.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotScheduler {
     wanted: VecDeque<ShardId>,
@@ -60,8 +68,8 @@ pub(crate) struct SnapshotScheduler {
     running: Option<SnapshotId>,
     /// Callers waiting for the next snapshot of a shard to start and complete.
     asking: BTreeMap<ShardId, Vec<SnapshotAnswer>>,
-    /// Callers waiting for the snapshot in progress.
-    waiting: Vec<SnapshotAnswer>,
+    /// The shards whose snapshot is running or being stored, with the callers that wait for it.
+    waiting: BTreeMap<ShardId, Vec<SnapshotAnswer>>,
     /// Retry times for shards whose last snapshot failed.
     paused: BTreeMap<ShardId, Duration>,
     /// The last failure reason that was logged for each shard.
@@ -103,22 +111,23 @@ impl SnapshotScheduler {
 
     /// Returns `true` if a snapshot of the shard is in progress or queued.
     pub(crate) fn is_wanted(&self, shard: ShardId) -> bool {
-        self.running.is_some_and(|id| id.shard == shard) || self.queued.contains(&shard)
+        self.waiting.contains_key(&shard) || self.queued.contains(&shard)
     }
 
     /// Returns the number of snapshots in progress or queued.
     pub(crate) fn count(&self) -> usize {
-        usize::from(self.running.is_some()) + self.wanted.len()
+        self.waiting.len() + self.wanted.len()
     }
 
-    /// Returns the snapshot in progress.
+    /// Returns the snapshot that is being taken from a state machine.
     pub(crate) fn running(&self) -> Option<SnapshotId> {
         self.running
     }
 
-    /// Dequeues the next shard, unless a snapshot is in progress.
+    /// Dequeues the next shard, unless it has to wait for snapshots in progress.
     pub(crate) fn next(&mut self) -> Option<ShardId> {
-        if self.running.is_some() {
+        let is_busy = self.running.is_some() || self.waiting.len() >= 2 * SNAPSHOT_GROUP_MAX;
+        if is_busy || self.waiting.contains_key(self.wanted.front()?) {
             return None;
         }
         let shard = self.wanted.pop_front()?;
@@ -140,7 +149,12 @@ impl SnapshotScheduler {
     pub(crate) fn begin(&mut self, id: SnapshotId) {
         assert!(self.running.is_none(), "{:?} is still being taken", self.running);
         self.running = Some(id);
-        self.waiting = self.asking.remove(&id.shard).unwrap_or_default();
+        self.waiting.insert(id.shard, self.asking.remove(&id.shard).unwrap_or_default());
+    }
+
+    /// Lets the next snapshot start, because that of `shard` no longer needs its state machine.
+    pub(crate) fn release(&mut self, shard: ShardId) {
+        self.running.take_if(|id| id.shard == shard);
     }
 
     /// Fails the requests for a shard that has nothing to snapshot or cannot take a snapshot.
@@ -165,9 +179,9 @@ impl SnapshotScheduler {
         self.told.insert(shard, reason.clone()).is_none_or(|before| before != reason)
     }
 
-    /// Records that the snapshot in progress has completed or failed, and replies to its callers.
+    /// Records that a snapshot has completed or failed, and replies to its callers.
     pub(crate) fn end(&mut self, taken: &Taken, now: Duration) {
-        self.running = None;
+        self.release(taken.id.shard);
         if taken.result.is_ok() {
             self.told.remove(&taken.id.shard);
         }
@@ -184,53 +198,88 @@ impl SnapshotScheduler {
                 })
             }
         };
-        for answer in self.waiting.drain(..) {
+        for answer in self.waiting.remove(&taken.id.shard).unwrap_or_default() {
             let _ = answer.send(outcome.clone());
         }
     }
 }
 
-/// Writes one snapshot. Sends to `progress` whenever a step ends that was delaying the shard's
-/// entries.
-pub(crate) async fn write<E: Env>(
-    env: &E,
-    store: &SnapshotStore<E::Disk>,
-    id: SnapshotId,
-    configuration: Configuration,
-    mut stream: MachineStream,
-    budget: &TransferBudget,
-    progress: &Report<ShardId>,
-) -> Result<Rc<Manifest>, TakeError> {
-    let mut writer = store.create(id).await?;
-    loop {
-        let mut buf = writer.buffer();
-        let mut sink = ChunkSink::new(&mut buf);
-        let is_behind = stream.is_behind();
-        let filled = stream.fill(&mut sink);
+/// Reads the chunks of a snapshot from its state machine.
+pub(crate) struct Source<E> {
+    pub(crate) env: E,
+    pub(crate) id: SnapshotId,
+    pub(crate) stream: MachineStream,
+    pub(crate) budget: Rc<TransferBudget>,
+    /// Told whenever a step ends that was delaying the shard's entries.
+    pub(crate) progress: Report<ShardId>,
+}
+
+impl<E: Env> Source<E> {
+    /// Fills `buf` with the next chunk. Returns its length, which may be 0, and whether more follow.
+    async fn fill(&mut self, buf: &mut AlignedBuf) -> Result<(usize, bool), TakeError> {
+        let mut sink = ChunkSink::new(buf);
+        let is_behind = self.stream.is_behind();
+        let filled = self.stream.fill(&mut sink);
         if is_behind {
-            progress.send(id.shard);
+            self.progress.send(self.id.shard);
         }
-        let len = sink.len();
-        let filled = filled.map_err(TakeError::from).and_then(|filled| Ok(filled?));
-        let more = match filled {
-            Ok(more) => more,
-            Err(error) => {
-                writer.abandon().await;
-                return Err(error);
+        let (len, more) = (sink.len(), filled??);
+        // The rate limit keeps snapshots from slowing down client writes. Skip it while those
+        // writes are waiting for this snapshot.
+        if len > 0 && !is_behind {
+            self.budget.take(&self.env, len).await;
+        }
+        Ok((len, more))
+    }
+
+    /// Writes the snapshot. If it is small, tells `collected` as soon as all of it is in memory.
+    pub(crate) async fn write(
+        mut self,
+        store: &SnapshotStore<E::Disk>,
+        configuration: Configuration,
+        collected: &Report<ShardId>,
+    ) -> Result<Rc<Manifest>, TakeError> {
+        let (id, mut buf) = (self.id, AlignedBuf::arbitrary(SNAPSHOT_CHUNK_BYTES_MAX));
+        let (mut chunks, mut bytes) = (Vec::new(), 0);
+        let mut more = loop {
+            let (len, more) = self.fill(&mut buf).await?;
+            bytes += padded(len);
+            if bytes > SMALL_SNAPSHOT_BYTES_MAX {
+                chunks.push((buf, len));
+                break more;
             }
+            if len > 0 {
+                let mut copy = AlignedBuf::zeroed(padded(len));
+                copy[..len].copy_from_slice(&buf[..len]);
+                chunks.push((copy, len));
+            }
+            if !more {
+                drop((self, buf));
+                collected.send(id.shard);
+                return Ok(store.put_small(id, configuration, chunks).await?);
+            }
+            self.env.yield_now().await;
         };
-        if len > 0 {
-            // The rate limit keeps snapshots from slowing down client writes. Skip it while those
-            // writes are waiting for this snapshot.
-            if !is_behind {
-                budget.take(env, len).await;
-            }
+        let mut writer = store.create(id).await?;
+        for (buf, len) in chunks {
             writer.put(buf, len).await?;
         }
-        if !more {
-            return Ok(writer.finish(configuration).await?);
+        while more {
+            self.env.yield_now().await;
+            let mut buf = writer.buffer();
+            match self.fill(&mut buf).await {
+                Ok((0, has_more)) => more = has_more,
+                Ok((len, has_more)) => {
+                    writer.put(buf, len).await?;
+                    more = has_more;
+                }
+                Err(error) => {
+                    writer.abandon().await;
+                    return Err(error);
+                }
+            }
         }
-        env.yield_now().await;
+        Ok(writer.finish(configuration).await?)
     }
 }
 
@@ -240,5 +289,5 @@ pub(crate) async fn checkpoint<D: coracle_wal::Disk>(
     id: SnapshotId,
     configuration: Configuration,
 ) -> Result<Rc<Manifest>, WriteError> {
-    store.create(id).await?.finish(configuration).await
+    store.put_small(id, configuration, Vec::new()).await
 }

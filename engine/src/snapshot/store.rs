@@ -14,7 +14,7 @@ use crate::identity::ClusterUuid;
 use crate::snapshot::error::{OpenError, WriteError};
 use crate::snapshot::name::{FileName, Kind};
 use crate::snapshot::pipe::Pipe;
-use crate::snapshot::{Manifest, SnapshotId};
+use crate::snapshot::{Manifest, SnapshotId, small};
 use crate::{LogIndex, ShardId, Term};
 
 /// The snapshots of a core's shards. Clones share the same store, which belongs to one thread.
@@ -37,12 +37,23 @@ pub(super) struct Shared<D: Disk> {
     pub(super) log_id: [u8; 16],
     pub(super) state: Rc<RefCell<State>>,
     pub(super) gate: FifoLock,
+    pub(super) dir_syncs: DirSyncs,
+    pub(super) small: small::Queue,
     /// Writes that were in flight when a receiver was dropped, by shard.
     pub(super) left: RefCell<BTreeMap<ShardId, Pipe<D::File>>>,
     pub(super) quota: RefCell<Option<Quota>>,
     /// The cluster identity recorded in new snapshots. Received snapshots must not name a different
     /// one.
     pub(super) cluster: Cell<Option<ClusterUuid>>,
+}
+
+/// Lets concurrent callers share a sync of the directory.
+#[derive(Default)]
+pub(super) struct DirSyncs {
+    in_progress: FifoLock,
+    begun: Cell<u64>,
+    /// The value of `begun` for the last sync that succeeded.
+    done: Cell<u64>,
 }
 
 /// A callback that decides whether a store may grow. It receives the current and the proposed total
@@ -77,6 +88,8 @@ pub(super) struct State {
     pub(super) writing: BTreeMap<ShardId, SnapshotId>,
     /// The snapshot that a `Receiver` is receiving, at most one per shard.
     pub(super) receiving: BTreeMap<ShardId, SnapshotId>,
+    /// Shards for which a call of [`SnapshotStore::remove_older`] is waiting.
+    pub(super) superseded: BTreeSet<ShardId>,
     /// Unused files that are waiting to be removed.
     pub(super) garbage: BTreeSet<FileName>,
     /// The size of each file.
@@ -159,6 +172,27 @@ impl State {
         let files = [Kind::Manifest, Kind::Offer, Kind::Part, Kind::Chunks];
         let there = files.map(|kind| FileName::new(id, kind));
         self.garbage.extend(there.iter().filter(|name| self.files.contains_key(name)));
+    }
+
+    /// Marks the files that a shard's newest snapshot supersedes as garbage.
+    fn give_up_older(&mut self, shard: ShardId) {
+        let Some(newest) = self.newest(shard).map(|manifest| manifest.id) else { return };
+        let old = |id: &SnapshotId| id.shard == shard && id.index <= newest.index;
+        let useless = |(id, held): (&SnapshotId, &Held)| {
+            sometimes!(snapshot_pinned, *id != newest && old(id) && held.pins > 0);
+            (*id != newest && old(id) && held.pins == 0).then_some(*id)
+        };
+        let useless: Vec<SnapshotId> = self.held.range(ids_of(shard)).filter_map(useless).collect();
+        for id in &useless {
+            self.held.remove(id);
+        }
+        let damaged: Vec<SnapshotId> = self.damaged.iter().copied().filter(old).collect();
+        for id in useless.into_iter().chain(damaged) {
+            self.give_up(id);
+        }
+        if self.offers.get(&shard).is_some_and(|offer| old(&offer.id)) {
+            self.give_up_offer(shard);
+        }
     }
 
     /// Discards a shard's partial download, unless a receiver is active.
@@ -306,27 +340,13 @@ impl<D: Disk> SnapshotStore<D> {
     /// Returns [`WriteError::Io`] if some files could not be removed, in which case the next call
     /// retries. Returns [`WriteError::Latched`] if the store has failed.
     pub async fn remove_older(&self, shard: ShardId) -> Result<u64, WriteError> {
+        self.0.state.borrow_mut().superseded.insert(shard);
         let turn = self.0.gate.enter().await;
         {
+            // Serve all waiting calls at once, so that they share the syncs of the directory.
             let state = &mut *self.0.state.borrow_mut();
-            if let Some(newest) = state.newest(shard).map(|manifest| manifest.id) {
-                let old = |id: &SnapshotId| id.shard == shard && id.index <= newest.index;
-                let useless = |(id, held): (&SnapshotId, &Held)| {
-                    sometimes!(snapshot_pinned, *id != newest && old(id) && held.pins > 0);
-                    (*id != newest && old(id) && held.pins == 0).then_some(*id)
-                };
-                let useless: Vec<SnapshotId> =
-                    state.held.range(ids_of(shard)).filter_map(useless).collect();
-                for id in &useless {
-                    state.held.remove(id);
-                }
-                let damaged: Vec<SnapshotId> = state.damaged.iter().copied().filter(old).collect();
-                for id in useless.into_iter().chain(damaged) {
-                    state.give_up(id);
-                }
-                if state.offers.get(&shard).is_some_and(|offer| old(&offer.id)) {
-                    state.give_up_offer(shard);
-                }
+            for shard in std::mem::take(&mut state.superseded) {
+                state.give_up_older(shard);
             }
         }
         self.0.sweep(&turn).await
@@ -405,8 +425,21 @@ impl<D: Disk> Shared<D> {
     /// Syncs the directory. A failure makes the store read-only, because it is then unknown which
     /// names are durable, and a retry could falsely report success.
     pub(super) async fn sync_dir(&self, _turn: &Turn<'_>) -> Result<(), WriteError> {
+        let DirSyncs { in_progress, begun, done } = &self.dir_syncs;
+        // A sync that has already begun may not include the caller's changes.
+        let needed = begun.get() + 1;
+        let _alone = in_progress.enter().await;
+        if done.get() >= needed {
+            sometimes!(snapshot_dir_sync_shared);
+            return Ok(());
+        }
+        if let Some(latched) = &self.state.borrow().latched {
+            return Err(latched.clone());
+        }
+        begun.set(begun.get() + 1);
         match self.disk.sync_dir().await {
             Ok(()) => {
+                done.set(begun.get());
                 self.state.borrow_mut().unsynced_removals = false;
                 Ok(())
             }
@@ -447,7 +480,7 @@ impl<D: Disk> Shared<D> {
         self.sync_dir(turn).await
     }
 
-    fn latch(&self, message: String) -> WriteError {
+    pub(super) fn latch(&self, message: String) -> WriteError {
         sometimes!(snapshot_store_latched);
         tracing::error!("the snapshot store has failed: {message}");
         let error = WriteError::Latched { message: message.into() };
@@ -504,9 +537,8 @@ impl<D: Disk> Shared<D> {
         buf[..bytes.len()].copy_from_slice(bytes);
         let len = bytes.len().next_multiple_of(BLOCK_BYTES);
         self.state.borrow_mut().files.insert(name, len as u64);
-        let (result, _) = transfer::write_durable(&file, 0, buf, len).await;
+        let (result, _) = transfer::write_all(&file, 0, buf, len).await;
         result.map_err(|error| WriteError::io("writing", name, &error))?;
-        // The write made the data durable, but the file length may still need a sync.
         file.sync().await.map_err(|error| WriteError::io("syncing", name, &error))
     }
 
@@ -550,10 +582,19 @@ impl<D: Disk> Shared<D> {
     /// Removes garbage and ensures that no file of `id` remains. Other files that cannot be removed
     /// are left for a later sweep.
     pub(super) async fn clear(&self, id: SnapshotId, turn: &Turn<'_>) -> Result<(), WriteError> {
-        let result = self.sweep(turn).await;
+        let swept = self.sweep(turn).await;
+        self.check_cleared(id, &swept)
+    }
+
+    /// Returns the error of a sweep if it has left a file of `id`, or has made the store read-only.
+    pub(super) fn check_cleared(
+        &self,
+        id: SnapshotId,
+        swept: &Result<u64, WriteError>,
+    ) -> Result<(), WriteError> {
         let state = self.state.borrow();
         let in_the_way = state.garbage.iter().any(|name| name.id == id);
-        if in_the_way || state.latched.is_some() { result.map(drop) } else { Ok(()) }
+        if in_the_way || state.latched.is_some() { swept.clone().map(drop) } else { Ok(()) }
     }
 
     async fn remove(&self, name: FileName) -> Result<u64, WriteError> {

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use coracle_wal::limits::BLOCK_BYTES;
 use coracle_wal::{AlignedBuf, Disk};
 
+use crate::fifo_lock::Turn;
 use crate::limits::{SNAPSHOT_ALLOCATION_BYTES_MAX, SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_CHUNKS_MAX};
 use crate::raft::membership::Configuration;
 use crate::snapshot::error::WriteError;
@@ -33,7 +34,7 @@ pub struct Writer<D: Disk> {
 
 /// A guard that marks a snapshot as being written. When it is dropped, the files become garbage
 /// unless `leave` is set.
-struct Claim<D: Disk> {
+pub(super) struct Claim<D: Disk> {
     shared: Rc<Shared<D>>,
     id: SnapshotId,
     /// Whether the files must be kept, because the store now owns them or their state is uncertain.
@@ -57,32 +58,63 @@ impl<D: Disk> SnapshotStore<D> {
     ///
     /// Returns any [`WriteError`] except [`WriteError::Incomplete`].
     pub async fn create(&self, id: SnapshotId) -> Result<Writer<D>, WriteError> {
+        let turn = self.0.gate.enter().await;
+        let claim = self.claim(id, &turn)?;
+        self.0.clear(id, &turn).await?;
+        claim.create(&turn).await
+    }
+
+    /// Reserves `id` for a writer, and marks any leftover files of that snapshot as garbage.
+    pub(super) fn claim(&self, id: SnapshotId, _turn: &Turn<'_>) -> Result<Claim<D>, WriteError> {
         if let Some(flaw) = id.flaw() {
             return Err(WriteError::Impossible { id, flaw: ManifestError::Field(flaw) });
         }
-        let shared = self.0.clone();
-        let turn = shared.gate.enter().await;
-        let claim = {
-            let state = &mut *shared.state.borrow_mut();
-            state.check_new(id)?;
-            let receiving = state.receiving.get(&id.shard).filter(|busy| **busy == id);
-            if let Some(busy) = state.writing.get(&id.shard).or(receiving) {
-                return Err(WriteError::Busy { id, busy: *busy });
-            }
-            if state.offers.get(&id.shard).is_some_and(|offer| offer.id == id) {
-                sometimes!(snapshot_offer_overtaken);
-                state.give_up_offer(id.shard);
-            }
-            // Mark any leftover files of this snapshot as garbage.
-            state.give_up(id);
-            state.writing.insert(id.shard, id);
-            Claim { shared: self.0.clone(), id, leave: false }
-        };
-        shared.clear(id, &turn).await?;
-        let name = FileName::new(id, Kind::Chunks);
-        let file = shared.create(name, &turn).await?;
+        let state = &mut *self.0.state.borrow_mut();
+        state.check_new(id)?;
+        let receiving = state.receiving.get(&id.shard).filter(|busy| **busy == id);
+        if let Some(busy) = state.writing.get(&id.shard).or(receiving) {
+            return Err(WriteError::Busy { id, busy: *busy });
+        }
+        if state.offers.get(&id.shard).is_some_and(|offer| offer.id == id) {
+            sometimes!(snapshot_offer_overtaken);
+            state.give_up_offer(id.shard);
+        }
+        state.give_up(id);
+        state.writing.insert(id.shard, id);
+        Ok(Claim { shared: self.0.clone(), id, leave: false })
+    }
+}
+
+impl<D: Disk> Claim<D> {
+    /// Creates the chunk file. The leftover files of the snapshot must have been removed.
+    async fn create(self, turn: &Turn<'_>) -> Result<Writer<D>, WriteError> {
+        let name = FileName::new(self.id, Kind::Chunks);
+        let file = self.shared.create(name, turn).await?;
         let pipe = Pipe::new(file, name, SNAPSHOT_CHUNK_BYTES_MAX);
-        Ok(Writer { pipe, chunks: Vec::new(), position: 0, allocated: 0, claim })
+        Ok(Writer { pipe, chunks: Vec::new(), position: 0, allocated: 0, claim: self })
+    }
+
+    /// Stores a whole snapshot within one `turn`. After an error, its files are garbage.
+    pub(super) async fn write(
+        self,
+        chunks: Vec<(AlignedBuf, usize)>,
+        configuration: Configuration,
+        turn: &Turn<'_>,
+    ) -> Result<Rc<Manifest>, WriteError> {
+        let mut writer = self.create(turn).await?;
+        let write = async {
+            let bytes: usize = chunks.iter().map(|(_, len)| padded(*len)).sum();
+            writer.allocate((bytes + BLOCK_BYTES) as u64).await?;
+            for (buf, len) in chunks {
+                writer.try_put(buf, len).await?;
+            }
+            let manifest = writer.seal(configuration).await?;
+            writer.publish(manifest, turn).await
+        };
+        let result = write.await;
+        // The file must not be removed while writes are in flight.
+        let _ = writer.pipe.drain().await;
+        result
     }
 }
 
@@ -117,25 +149,26 @@ impl<D: Disk> Writer<D> {
     /// # Panics
     ///
     /// Panics if `len` is 0, or exceeds [`SNAPSHOT_CHUNK_BYTES_MAX`] or the length of `buf`.
-    pub async fn put(&mut self, mut buf: AlignedBuf, len: usize) -> Result<(), WriteError> {
+    pub async fn put(&mut self, buf: AlignedBuf, len: usize) -> Result<(), WriteError> {
+        self.pipe.check()?;
+        match self.try_put(buf, len).await {
+            Ok(()) => Ok(()),
+            Err(error) => Err(self.fail(error).await),
+        }
+    }
+
+    async fn try_put(&mut self, mut buf: AlignedBuf, len: usize) -> Result<(), WriteError> {
         let range = 1..=SNAPSHOT_CHUNK_BYTES_MAX.min(buf.len());
         assert!(range.contains(&len), "a chunk of {len} bytes in a buffer of {}", buf.len());
-        self.pipe.check()?;
         if self.chunks.len() == SNAPSHOT_CHUNKS_MAX {
             let flaw = format!("it has more than {SNAPSHOT_CHUNKS_MAX} chunks");
-            let flaw = ManifestError::Field(flaw);
-            return Err(self.fail(WriteError::Impossible { id: self.id(), flaw }).await);
+            return Err(WriteError::Impossible { id: self.id(), flaw: ManifestError::Field(flaw) });
         }
         let checksum = crc32fast::hash(&buf[..len]);
         let padded = padded(len);
         buf[len..padded].fill(0);
-        let ready = async {
-            self.pipe.room().await?;
-            self.allocate(self.position + padded as u64).await
-        };
-        if let Err(error) = ready.await {
-            return Err(self.fail(error).await);
-        }
+        self.pipe.room().await?;
+        self.allocate(self.position + padded as u64).await?;
         self.chunks.push(Chunk { bytes: len as u32, checksum });
         let position = self.position;
         self.position += padded as u64;
@@ -190,26 +223,41 @@ impl<D: Disk> Writer<D> {
         &mut self,
         configuration: Configuration,
     ) -> Result<Rc<Manifest>, WriteError> {
-        let id = self.id();
+        let manifest = self.seal(configuration).await?;
+        let shared = self.claim.shared.clone();
+        let turn = shared.gate.enter().await;
+        self.publish(manifest, &turn).await
+    }
+
+    /// Writes the label, makes the chunk file durable, and returns its manifest.
+    async fn seal(&mut self, configuration: Configuration) -> Result<Manifest, WriteError> {
+        let (id, block) = (self.id(), AlignedBuf::zeroed(BLOCK_BYTES));
         self.pipe.room().await?;
         self.allocate(self.position + BLOCK_BYTES as u64).await?;
-        let label = label::encode(id, &self.claim.shared.log_id, self.pipe.buffer());
+        let label = label::encode(id, &self.claim.shared.log_id, block);
         self.pipe.submit(self.position, label, BLOCK_BYTES).await;
         self.pipe.sync().await?;
         let chunks = std::mem::take(&mut self.chunks);
         let manifest = Manifest::new(id, configuration, chunks);
         let manifest = manifest.map_err(|flaw| WriteError::Impossible { id, flaw })?;
-        let shared = self.claim.shared.clone();
-        let manifest = Manifest { cluster: shared.cluster.get(), ..manifest };
-        let turn = shared.gate.enter().await;
+        Ok(Manifest { cluster: self.claim.shared.cluster.get(), ..manifest })
+    }
+
+    /// Stores the manifest, which completes the snapshot.
+    async fn publish(
+        &mut self,
+        manifest: Manifest,
+        turn: &Turn<'_>,
+    ) -> Result<Rc<Manifest>, WriteError> {
+        let (id, shared) = (self.id(), self.claim.shared.clone());
         shared.state.borrow().check_new(id)?;
         let (part, name) = (FileName::new(id, Kind::Part), FileName::new(id, Kind::Manifest));
-        shared.write_file(part, &manifest.encode(&shared.log_id), &turn).await?;
+        shared.write_file(part, &manifest.encode(&shared.log_id), turn).await?;
         // The names of the chunk file and the temporary manifest must be durable before the rename
         // marks the snapshot as complete.
-        shared.sync_dir(&turn).await?;
+        shared.sync_dir(turn).await?;
         self.claim.leave = true;
-        shared.put_in_place(part, name, &turn).await?;
+        shared.put_in_place(part, name, turn).await?;
         let manifest = Rc::new(manifest);
         shared.state.borrow_mut().hold(manifest.clone());
         Ok(manifest)
