@@ -99,9 +99,6 @@ pub(super) fn core_config(
     membership_queue: MembershipQueue,
     mailboxes: Vec<Mailbox>,
 ) -> Result<CoreConfig, StartError> {
-    let mut wal = coracle_wal::Options::default();
-    wal.segment_bytes = u64::from(config.segment_mib) << 20;
-    wal.start_on_damage = config.start_on_damage;
     Ok(CoreConfig {
         cluster_id: config.cluster_id.clone(),
         identity: membership.update().identity,
@@ -127,11 +124,19 @@ pub(super) fn core_config(
         replica_read_staleness: config.replica_read_staleness(),
         heartbeat_interval: config.heartbeat_interval(),
         peer_listen: String::new(),
-        wal,
+        wal: wal_options(config),
         limits: Limits::default(),
         tiers: config.tiers(),
         mailboxes,
     })
+}
+
+/// Returns the options of each core's log, without its id.
+pub(super) fn wal_options(config: &Config) -> coracle_wal::Options {
+    let mut options = coracle_wal::Options::default();
+    options.segment_bytes = u64::from(config.segment_mib) << 20;
+    options.start_on_damage = config.start_on_damage;
+    options
 }
 
 /// Chooses one CPU per core, or `None` to run unpinned. Also returns the reservations that keep
@@ -286,7 +291,7 @@ async fn run_core(
 /// Opens the directory of a core's log, waiting while the log is locked. The data directory lock
 /// excludes other live processes, so a locked log belongs to a killed process whose last writes the
 /// kernel is still finishing. The wait lasts as long as the disk is stalled.
-async fn open_disk(dir: &Path, method: SyncMethod) -> io::Result<UringDisk> {
+pub(super) async fn open_disk(dir: &Path, method: SyncMethod) -> io::Result<UringDisk> {
     for _ in 1..EARLIER_WRITES_WAITS {
         match UringDisk::open(dir, method).await {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {

@@ -10,6 +10,7 @@
 pub mod admin;
 mod builder;
 pub mod config;
+mod core_count;
 mod cores;
 pub mod data_dir;
 mod dry_run;

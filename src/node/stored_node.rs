@@ -17,7 +17,7 @@ use crate::durable::{STATE_DIR, copy_state};
 use crate::node::data_dir::sealed::Identity;
 use crate::node::data_dir::{
     CORE_PREFIX, DataDirError, FORMAT, IDENTITY_FILE, LOCK_FILE, core_dir, io_error, layer_record,
-    lock, random_u128, read_identity, write_identity,
+    lock, new_cores, random_u128, read_identity, write_identity,
 };
 use crate::node::members::stored as members;
 
@@ -100,6 +100,10 @@ impl StoredNode {
             || !in_range(identity.shards.into(), crate::limits::SHARDS_MAX.into())
         {
             return Err(damaged("its core or shard count is out of range".to_owned()).into());
+        }
+        if new_cores::committed(path).map_err(io_error(path, "list it"))?.is_some() {
+            let advice = "a change of its number of cores is not finished: start its node first";
+            return Err(io_error(path, "read it")(io::Error::other(advice)).into());
         }
         let knowledge = members::read(path, &identity)?.unwrap_or_default();
         let is_durable = match layer_record::read(path) {

@@ -254,3 +254,29 @@ fn lost_and_damaged_files_are_rebuilt_from_the_peers() {
     assert!(state.join("store.damaged").exists());
     cluster.stop();
 }
+
+#[test]
+fn a_single_node_keeps_its_data_when_its_number_of_cores_changes() {
+    let (mut place, mut pairs) = (Place::new(1), Vec::new());
+    for cores in [1, 2, 1] {
+        place.config.cores = cores;
+        let (cluster, client) = place.start(&Store::new());
+        let store = StoreClient::new(client);
+        if pairs.is_empty() {
+            pairs = fill(&store);
+            cluster.handles()[0].snapshot(SHARDS[0]).wait().unwrap();
+        }
+        for (key, value) in &mut pairs {
+            assert_eq!(store.get(&key).wait().unwrap().as_ref(), Some(&*value));
+            *value = vec![cores as u8; 100].into();
+        }
+        let puts: Vec<_> = pairs.iter().map(|(key, value)| store.put(key, value)).collect();
+        puts.into_iter().for_each(|put| put.wait().unwrap());
+        let identity = place.config.data_dir.join("node-1/coracle.toml");
+        wait::until("the current format", SOON, || {
+            let text = fs::read_to_string(&identity).unwrap();
+            if text.contains("format = 2") { Ok(()) } else { Err(text) }
+        });
+        cluster.stop();
+    }
+}

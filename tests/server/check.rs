@@ -157,7 +157,6 @@ fn a_check_and_a_start_agree() {
         ("--data-dir .", Some("is not empty")),
         ("--id 2 --member 2=127.0.0.1:CLIENT,127.0.0.1:PEER", Some("node 1, not 2")),
         ("--cluster-id other", Some("cluster coracle, not other")),
-        ("--cores 2", Some("core count is 1, not 2")),
         ("--shards 3", Some("shard count is 2, not 3")),
         (
             "--member 2=not..there:1,not..there:2 --client 127.0.0.1:CLIENT \

@@ -14,6 +14,7 @@ mod catch_up;
 mod check;
 mod clients;
 mod clients_restart;
+mod core_count;
 mod crash;
 mod dev;
 mod disk_errors;

@@ -155,7 +155,6 @@ fn a_data_directory_made_with_other_settings() {
     let elsewhere = [ours.clone(), words("--cluster-id other")].concat();
     cluster.refuses(&elsewhere, FREE, &[directory, "cluster coracle, not other"]);
     cluster.refuses(&with(&ours, "--shards", "16"), FREE, &[directory, "shard count", "not 16"]);
-    cluster.refuses(&with(&ours, "--cores", "2"), FREE, &[directory, "core count", "not 2"]);
     still_serves(cluster);
 }
 

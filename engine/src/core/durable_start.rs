@@ -68,7 +68,7 @@ pub(super) async fn cover<D: Disk>(
         what: format!("the state machine of shard {shard}"),
         source: io::Error::other(text),
     };
-    if has_entry.is_none() && log_id != store.log_id() {
+    if has_entry.is_none() && !is_same_node(log_id, store.log_id()) {
         let text = format!(
             "its files end at entry {index} of another log than this node's: move them away, so \
              that the shard is rebuilt from the other replicas, or restore the data directory that \
@@ -80,4 +80,10 @@ pub(super) async fn cover<D: Disk>(
     let written = checkpoint.await.map_err(|why| error("checkpointing", why.to_string()))?;
     *newest = Some(written);
     Ok(())
+}
+
+/// Returns true for two logs of one data directory. Their ids differ only in the last two bytes,
+/// and a shard moves between them when the number of cores changes.
+fn is_same_node(one: [u8; 16], other: [u8; 16]) -> bool {
+    one[..14] == other[..14]
 }

@@ -15,6 +15,7 @@
 //! Hard state and base are rewritten unchanged, except that `reset` is cleared: a rewritten base
 //! does not affect the entries above it.
 
+use bytes::Bytes;
 use coracle_wal::{DurableRecord, Record, RecordView};
 use thiserror::Error;
 
@@ -247,17 +248,27 @@ impl<'a> RunRecord<'a> {
 
 /// Returns the entries that a record holds, if it holds any. They share the buffer that was read.
 pub(crate) fn run_of(record: &DurableRecord) -> Option<EntryRun> {
-    let share = |part| record.payload.slice_ref(part);
-    if let Some(run) = RunRecord::decode(record.kind, &record.payload) {
+    share_run(record.kind, &record.payload)
+}
+
+fn share_run(record_kind: u8, record: &Bytes) -> Option<EntryRun> {
+    let share = |part| record.slice_ref(part);
+    if let Some(run) = RunRecord::decode(record_kind, record) {
         let payloads = Payloads::from_valid(run.count, share(run.packed));
         return Some(EntryRun::new(run.term, run.first, payloads));
     }
     let (LogRecord::Entry { term, index, kind, payload }
-    | LogRecord::Kept { term, index, kind, payload }) = decode(record.kind, &record.payload)?
+    | LogRecord::Kept { term, index, kind, payload }) = decode(record_kind, record)?
     else {
         return None;
     };
     Some(Entry { term, index, kind, payload: share(payload) }.into())
+}
+
+/// Like [`run_of`], with a copy of the payload. Also returns whether the entries were rewritten.
+pub(crate) fn copy_run(record: &RecordView<'_>) -> Option<(EntryRun, bool)> {
+    let run = share_run(record.kind, &Bytes::copy_from_slice(record.payload))?;
+    Some((run, matches!(record.kind, KIND_KEPT | KIND_KEPT_RUN)))
 }
 
 /// Decodes any record of a core's log. A run yields one item per entry, and other records yield one

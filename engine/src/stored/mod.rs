@@ -5,6 +5,7 @@
 //! [`StoredLog`] for the consequences.
 //!
 //! [`Rebuild`] writes replicas that were read this way into the log and snapshots of a new core.
+//! [`Redistribution`] copies them unchanged to another number of cores.
 //!
 //! # Memory
 //! Reading keeps an index of the log (about 100 bytes per 256 KiB of a shard's entries) and the
@@ -12,6 +13,7 @@
 //! is normal for its size is refused with [`StoredError::Irregular`].
 
 mod rebuild;
+mod redistribute;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +30,7 @@ use crate::snapshot::{self, Manifest, Problem, ProblemKind, SnapshotId, Snapshot
 use crate::{LogIndex, ShardId, Term};
 
 pub use rebuild::{Rebuild, RebuildError, Start};
+pub use redistribute::{RedistributeError, Redistribution};
 
 /// An error from reading a core's directory. Damaged data is not an error, and is reported with the
 /// results.

@@ -86,7 +86,7 @@ pub enum RebuildError {
 #[derive(Debug)]
 pub struct Rebuild<D: Disk> {
     wal: Wal<D>,
-    store: SnapshotStore<D>,
+    pub(super) store: SnapshotStore<D>,
 }
 
 impl<D: Disk> Rebuild<D> {
@@ -100,9 +100,17 @@ impl<D: Disk> Rebuild<D> {
         options: Options,
         cluster: ClusterUuid,
     ) -> Result<(Self, Driver<D>), RebuildError> {
+        Self::create(disk, options, Some(cluster)).await
+    }
+
+    pub(super) async fn create(
+        disk: D,
+        options: Options,
+        cluster: Option<ClusterUuid>,
+    ) -> Result<(Self, Driver<D>), RebuildError> {
         let store = SnapshotStore::open(disk.clone(), options.log_id).await;
         let (store, _) = store.map_err(RebuildError::Snapshots)?;
-        store.set_cluster(Some(cluster)).map_err(RebuildError::Snapshots)?;
+        store.set_cluster(cluster).map_err(RebuildError::Snapshots)?;
         let nothing = &mut |_: RecordView<'_>| ();
         let (wal, driver, _) =
             Wal::open(disk, options, nothing).await.map_err(RebuildError::Open)?;
@@ -139,9 +147,7 @@ impl<D: Disk> Rebuild<D> {
                 start.commit.clamp(base.index, last),
                 VotingStatus::Member,
             );
-            let (base_head, state_head) = (base_head(&base), hard_state_head(&state));
-            let group = [base_record(*shard, &base_head), hard_state_record(*shard, &state_head)];
-            self.append(&group).await?;
+            self.begin_log(*shard, &base, &state).await?;
             if stored.is_some_and(|stored| stored.replica.is_ok()) {
                 copied.insert(*shard, (base.index, last, 0));
             }
@@ -165,6 +171,17 @@ impl<D: Disk> Rebuild<D> {
             self.append(&[run_record(*shard, &run_head(&run), &run, false)]).await?;
         }
         Ok(())
+    }
+
+    /// Writes the first records of a shard.
+    pub(super) async fn begin_log(
+        &self,
+        shard: ShardId,
+        base: &Base,
+        state: &HardState,
+    ) -> Result<(), RebuildError> {
+        let (base, state) = (base_head(base), hard_state_head(state));
+        self.append(&[base_record(shard, &base), hard_state_record(shard, &state)]).await
     }
 
     async fn copy_entries<S: Disk>(
@@ -202,7 +219,7 @@ impl<D: Disk> Rebuild<D> {
         }
     }
 
-    async fn copy_snapshot<S: Disk>(
+    pub(super) async fn copy_snapshot<S: Disk>(
         &self,
         from: &StoredCore<S>,
         manifest: &Manifest,
@@ -219,7 +236,7 @@ impl<D: Disk> Rebuild<D> {
     }
 
     /// Appends a group of records to the new log, as soon as there is room for it.
-    async fn append(&self, group: &[Record<'_>]) -> Result<(), RebuildError> {
+    pub(super) async fn append(&self, group: &[Record<'_>]) -> Result<(), RebuildError> {
         loop {
             match self.wal.append(group) {
                 Ok(_) => return Ok(()),

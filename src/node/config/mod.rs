@@ -150,7 +150,8 @@ pub struct Config {
     /// The data directory. It is created if missing, and belongs to exactly one node and one
     /// process.
     pub data_dir: PathBuf,
-    /// Number of cores to run, each with its own log, ports and shards.
+    /// Number of cores to run, each with its own log, ports and shards. A start with another number
+    /// than before first copies the node's logs and snapshots.
     pub cores: u16,
     /// Number of shards (Raft groups) in the cluster. Must be the same on all nodes and cannot be
     /// changed later.

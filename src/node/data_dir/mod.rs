@@ -12,6 +12,7 @@
 //! DIR/LOCK            locked by the process that uses the directory; lists its addresses
 //! DIR/core-000/       log of core 0
 //! DIR/core-001/       ...
+//! DIR/new-cores*/     present while the number of cores changes
 //! ```
 //!
 //! The log is the authority on the directory's identity, because every segment carries the
@@ -24,6 +25,7 @@
 pub(super) mod access;
 pub(super) mod layer_record;
 pub(super) mod lock_file;
+pub(super) mod new_cores;
 pub(super) mod sealed;
 
 use std::fs::{self, File};
@@ -168,6 +170,14 @@ impl DataDir {
     /// [`DataDirError`]. On error nothing is modified, except that missing directories and the lock
     /// file may have been created.
     pub fn open(config: &Config) -> Result<Self, DataDirError> {
+        let dir = Self::open_as_stored(config)?;
+        check_cores(&dir.path, &dir.identity, config)?;
+        Ok(dir)
+    }
+
+    /// Like [`DataDir::open`], but accepts another number of cores if that number can be changed.
+    /// Completes or discards a change that was interrupted.
+    pub(super) fn open_as_stored(config: &Config) -> Result<Self, DataDirError> {
         let path = absolute_path(config);
         let fail = |what| io_error(path.clone(), what);
         fs::create_dir_all(&path).map_err(fail("create it"))?;
@@ -195,8 +205,16 @@ impl DataDir {
             }
         };
         let incarnation = verify(&path, &identity, config)?;
-        require_core_dirs(&path, config)?;
-        Ok(Self { path, identity, incarnation, lock })
+        let mut dir = Self { path, identity, incarnation, lock };
+        dir.settle_cores()?;
+        require_core_dirs(&dir.path, &dir.identity)?;
+        Ok(dir)
+    }
+
+    /// Puts committed new cores in place, and removes those that are not committed.
+    pub(super) fn settle_cores(&mut self) -> Result<(), DataDirError> {
+        let settled = new_cores::settle(&self.path, &mut self.identity);
+        settled.map_err(io_error(&self.path, "finish changing its number of cores"))
     }
 
     /// Records the addresses that the node listens on, for [`inspect`].
@@ -258,8 +276,8 @@ pub(super) fn inspect(config: &Config) -> Result<Inspected, DataDirError> {
         }
     };
     let incarnation = verify(&path, &identity, config)?;
-    if !is_new {
-        require_core_dirs(&path, config)?;
+    if !is_new && new_cores::committed(&path).map_err(fail("list it"))?.is_none() {
+        require_core_dirs(&path, &identity)?;
     }
     Ok(Inspected { path, identity, incarnation, holder })
 }
@@ -281,8 +299,9 @@ fn verify(path: &Path, identity: &Identity, config: &Config) -> Result<u128, Dat
     identity.number().map_err(damaged)
 }
 
-fn require_core_dirs(path: &Path, config: &Config) -> Result<(), DataDirError> {
-    let missing = core_dirs(path, config).find(|dir| !dir.is_dir());
+fn require_core_dirs(path: &Path, identity: &Identity) -> Result<(), DataDirError> {
+    let missing =
+        (0..identity.cores).map(|core| core_dir(path, CoreId(core))).find(|dir| !dir.is_dir());
     missing.map_or(Ok(()), |dir| Err(DataDirError::CoreMissing(dir)))
 }
 
@@ -430,13 +449,26 @@ fn check(path: &Path, identity: &Identity, config: &Config) -> Result<(), DataDi
     if identity.node != config.id.0 {
         return Err(foreign("node", &identity.node, &config.id));
     }
-    if identity.cores != config.cores {
-        return Err(foreign("a node whose core count is", &identity.cores, &config.cores));
+    // Older releases would not notice a change of the number of cores that was interrupted.
+    if identity.format == REVERSIBLE_FORMAT {
+        check_cores(path, identity, config)?;
     }
     if identity.shards != config.shards {
         return Err(foreign("a cluster whose shard count is", &identity.shards, &config.shards));
     }
     Ok(())
+}
+
+fn check_cores(path: &Path, identity: &Identity, config: &Config) -> Result<(), DataDirError> {
+    if identity.cores == config.cores {
+        return Ok(());
+    }
+    Err(DataDirError::Foreign {
+        path: path.to_owned(),
+        what: "a node whose core count is",
+        theirs: identity.cores.to_string(),
+        ours: config.cores.to_string(),
+    })
 }
 
 #[cfg(test)]

@@ -245,14 +245,17 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
         (false, true) => UpgradeStage::Committed,
         (false, false) => UpgradeStage::Reversible,
     });
-    let whole = found.whole && cluster.whole && (is_raised || !is_complete);
+    // A seal can stand in for a lost identity file, so it must have the current number of cores.
+    let is_current = |seal: &Seal| seal.owner.cores == owner.cores;
+    let are_current = found.seal.iter().chain(&cluster.seal).all(is_current);
+    let whole = found.whole && cluster.whole && are_current && (is_raised || !is_complete);
     Ok(Some(Stored { knowledge, is_drawn, whole }))
 }
 
-/// Compares two identities, ignoring their format versions. During an upgrade, the files of one
-/// directory can have different versions.
+/// Compares two identities, ignoring their format versions and numbers of cores. While those
+/// change, the files of one directory can disagree about them.
 fn is_same_directory(one: &Identity, other: &Identity) -> bool {
-    Identity { format: other.format, ..one.clone() } == *other
+    Identity { format: other.format, cores: other.cores, ..one.clone() } == *other
 }
 
 /// Reads the member table from another node's data directory. Returns `None` if it is missing or

@@ -1,0 +1,72 @@
+//! Changes the number of cores of a data directory before its node starts.
+//!
+//! The engine copies the replicas into the logs of new cores, which then replace the old ones in
+//! one atomic step (`data_dir/new_cores.rs`). The files of durable state machines belong to shards,
+//! so they stay where they are.
+
+use std::error::Error;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use coracle_engine::CoreId;
+use coracle_engine::env::Env;
+use coracle_engine::stored::Redistribution;
+use coracle_wal::{Driver, Options};
+
+use super::config::Config;
+use super::cores::{open_disk, wal_options};
+use super::data_dir::{DataDir, DataDirError, core_dir, io_error, new_cores};
+use crate::io::runtime::{self, CoreSpec, GlommioEnv};
+
+type Failure = Box<dyn Error + Send + Sync>;
+
+/// The directory and the log id of each core.
+type Logs = Vec<(PathBuf, [u8; 16])>;
+
+/// Opens the data directory of `config`, and gives it the configured number of cores. Blocking.
+pub(super) fn open(config: &Config) -> Result<DataDir, DataDirError> {
+    let mut dir = DataDir::open_as_stored(config)?;
+    let (old, new, began) = (dir.identity().cores, config.cores, Instant::now());
+    if old == new {
+        return Ok(dir);
+    }
+    tracing::warn!("changing the number of cores from {old} to {new}: copying logs and snapshots");
+    let committed = replace_cores(&dir, config);
+    dir.settle_cores()?;
+    committed.map_err(|error| {
+        let text = format!("{error}. Nothing is lost: the node can still start with {old} core(s)");
+        io_error(dir.path(), "change its number of cores")(io::Error::other(text))
+    })?;
+    tracing::info!(ms = began.elapsed().as_millis(), "the number of cores is now {new}");
+    Ok(dir)
+}
+
+/// Writes the new cores and commits them.
+fn replace_cores(dir: &DataDir, config: &Config) -> Result<(), Failure> {
+    let logs = |parent: &Path, cores: u16| -> Logs {
+        (0..cores).map(CoreId).map(|core| (core_dir(parent, core), dir.log_id(core))).collect()
+    };
+    let draft = new_cores::begin(dir.path(), dir.identity().cores, config.cores)?;
+    let (old, new) = (logs(dir.path(), dir.identity().cores), logs(&draft, config.cores));
+    let (spec, own) = (CoreSpec::new(format!("coracle-{}-copy", config.id)), config.clone());
+    runtime::spawn_core(spec, move |env| copy(env, own, old, new))?.join()??;
+    Ok(new_cores::commit(dir.path(), config.cores)?)
+}
+
+async fn copy(env: GlommioEnv, config: Config, old: Logs, new: Logs) -> Result<(), Failure> {
+    let mut cores = Vec::new();
+    for (dir, log_id) in new {
+        let mut options: Options = wal_options(&config);
+        options.log_id = log_id;
+        cores.push((open_disk(&dir, config.sync_method).await?, options));
+    }
+    // A log records the failure of its driver, and reports it when it is closed.
+    let spawn = |driver: Driver<_>| env.spawn(async move { drop(driver.run().await) });
+    let mut copy = Redistribution::begin(config.shards, cores, spawn).await?;
+    for (core, (dir, log_id)) in (0..).map(CoreId).zip(&old) {
+        let disk = open_disk(dir, config.sync_method).await?;
+        copy.take((core, old.len() as u16), disk, *log_id).await?;
+    }
+    Ok(copy.finish().await?)
+}
