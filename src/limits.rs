@@ -5,6 +5,11 @@ use std::time::Duration;
 /// Maximum number of cores per node, bounded by available ports and realistic machine sizes.
 pub const CORES_MAX: u16 = 256;
 
+/// How often, and at what interval, a change of the number of cores retries on a full disk before it
+/// gives up. A file system may need a moment to free the blocks of removed files.
+pub(crate) const CORE_COPY_SPACE_RETRIES: u32 = 20;
+pub(crate) const CORE_COPY_SPACE_PAUSE: Duration = Duration::from_millis(100);
+
 /// Maximum number of shards in a cluster. Each needs its own range of Redis Cluster slots.
 pub const SHARDS_MAX: u32 = 16_384;
 

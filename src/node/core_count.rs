@@ -7,17 +7,21 @@
 use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::time::Instant;
 
 use coracle_engine::CoreId;
 use coracle_engine::env::Env;
 use coracle_engine::stored::Redistribution;
-use coracle_wal::{Driver, Options};
+use coracle_wal::{Driver, Wal};
+use futures_util::future::{Either, select};
 
 use super::config::Config;
 use super::cores::{open_disk, wal_options};
 use super::data_dir::{DataDir, DataDirError, core_dir, io_error, new_cores};
 use crate::io::runtime::{self, CoreSpec, GlommioEnv};
+use crate::io::uring::UringDisk;
+use crate::limits::{CORE_COPY_SPACE_PAUSE, CORE_COPY_SPACE_RETRIES};
 
 type Failure = Box<dyn Error + Send + Sync>;
 
@@ -57,16 +61,33 @@ fn replace_cores(dir: &DataDir, config: &Config) -> Result<(), Failure> {
 async fn copy(env: GlommioEnv, config: Config, old: Logs, new: Logs) -> Result<(), Failure> {
     let mut cores = Vec::new();
     for (dir, log_id) in new {
-        let mut options: Options = wal_options(&config);
+        let mut options = wal_options(&config);
         options.log_id = log_id;
         cores.push((open_disk(&dir, config.sync_method).await?, options));
     }
     // A log records the failure of its driver, and reports it when it is closed.
     let spawn = |driver: Driver<_>| env.spawn(async move { drop(driver.run().await) });
     let mut copy = Redistribution::begin(config.shards, cores, spawn).await?;
-    for (core, (dir, log_id)) in (0..).map(CoreId).zip(&old) {
-        let disk = open_disk(dir, config.sync_method).await?;
-        copy.take((core, old.len() as u16), disk, *log_id).await?;
+    let is_full = pin!(until_disk_is_full(&env, copy.logs()));
+    let copied = pin!(async {
+        for (core, (dir, log_id)) in (0..).map(CoreId).zip(&old) {
+            let disk = open_disk(dir, config.sync_method).await?;
+            copy.take((core, old.len() as u16), disk, *log_id).await?;
+        }
+        Ok(copy.finish().await?)
+    });
+    match select(copied, is_full).await {
+        Either::Left((result, _)) => result,
+        Either::Right(_) => Err("the disk has no room for a copy of the logs and snapshots".into()),
     }
-    Ok(copy.finish().await?)
+}
+
+/// Returns once a log has lacked space for several retries in a row.
+async fn until_disk_is_full(env: &GlommioEnv, logs: Vec<Wal<UringDisk>>) {
+    let mut retries = 0;
+    while retries < CORE_COPY_SPACE_RETRIES {
+        env.sleep(CORE_COPY_SPACE_PAUSE).await;
+        retries = if logs.iter().any(Wal::is_waiting_for_space) { retries + 1 } else { 0 };
+        logs.iter().for_each(Wal::retry_space);
+    }
 }

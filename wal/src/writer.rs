@@ -155,6 +155,12 @@ impl<D: Disk> Wal<D> {
         self.state.borrow().keeps_reserve(bytes)
     }
 
+    /// Returns whether an operation failed because the disk was full, and waits for
+    /// [`Wal::retry_space`].
+    pub fn is_waiting_for_space(&self) -> bool {
+        self.state.borrow().is_waiting_for_space()
+    }
+
     /// Retries the operations that failed because the disk was full. Call this periodically; it is
     /// cheap when the disk is not full.
     pub fn retry_space(&self) {

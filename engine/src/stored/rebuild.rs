@@ -85,7 +85,7 @@ pub enum RebuildError {
 /// A core that is being written.
 #[derive(Debug)]
 pub struct Rebuild<D: Disk> {
-    wal: Wal<D>,
+    pub(super) wal: Wal<D>,
     pub(super) store: SnapshotStore<D>,
 }
 

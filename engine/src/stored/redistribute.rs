@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use coracle_wal::{Disk, Driver, Lsn, Options, RecordView};
+use coracle_wal::{Disk, Driver, Lsn, Options, RecordView, Wal};
 use thiserror::Error;
 
 use crate::log::{RecoveredShard, copy_run, run_head, run_record};
@@ -96,6 +96,13 @@ impl<D: Disk> Redistribution<D> {
             spawn(driver);
         }
         Ok(this)
+    }
+
+    /// Returns the new logs. On a full disk, the other methods may wait until they are told to
+    /// [retry](Wal::retry_space).
+    #[must_use]
+    pub fn logs(&self) -> Vec<Wal<D>> {
+        self.cores.iter().map(|core| core.wal.clone()).collect()
     }
 
     /// Copies all replicas of `core`, which is one of `cores` old cores, from its directory `disk`.

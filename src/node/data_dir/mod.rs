@@ -278,6 +278,10 @@ pub(super) fn inspect(config: &Config) -> Result<Inspected, DataDirError> {
     let incarnation = verify(&path, &identity, config)?;
     if !is_new && new_cores::committed(&path).map_err(fail("list it"))?.is_none() {
         require_core_dirs(&path, &identity)?;
+        if identity.cores != config.cores {
+            let replaceable = new_cores::check_replaceable(&path, identity.cores);
+            replaceable.map_err(fail("change its number of cores"))?;
+        }
     }
     Ok(Inspected { path, identity, incarnation, holder })
 }

@@ -31,8 +31,9 @@ pub(in crate::node) fn begin(path: &Path, old: u16, cores: u16) -> io::Result<Pa
     Ok(draft)
 }
 
-/// Checks that the core directories can be renamed, and that only the `old` ones have data.
-fn check_replaceable(path: &Path, old: u16) -> io::Result<()> {
+/// Checks that the core directories can be renamed, that only the `old` ones have data, and that
+/// they have no files that would be lost.
+pub(super) fn check_replaceable(path: &Path, old: u16) -> io::Result<()> {
     let device = fs::metadata(path)?.dev();
     for core in 0..CORES_MAX {
         let dir = core_dir(path, CoreId(core));
@@ -41,12 +42,33 @@ fn check_replaceable(path: &Path, old: u16) -> io::Result<()> {
             "is a link, a file or a mount point, which cannot be replaced"
         } else if core >= old && !is_empty(&dir) {
             "has files, although the node does not have that core"
+        } else if let Some(file) = file_of_operator(&dir)? {
+            &format!("has the file {file}, which would be deleted; move such files elsewhere")
         } else {
             continue;
         };
         return Err(io::Error::other(format!("{} {flaw}", dir.display())));
     }
     Ok(())
+}
+
+/// Returns the name of an archived segment, or of any other file that a core does not manage.
+fn file_of_operator(dir: &Path) -> io::Result<Option<String>> {
+    let is_managed = |name: &str| {
+        let (stem, extension) = name.split_once('.').unwrap_or((name, ""));
+        match stem.split('-').next() {
+            Some("snap") => ["manifest", "chunks", "offer", "part"].contains(&extension),
+            Some("seg" | "spare" | "fill" | "tail" | "LOCK") => extension.is_empty(),
+            _ => name.starts_with(".tmp"),
+        }
+    };
+    for entry in fs::read_dir(dir)? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        if !is_managed(&name) {
+            return Ok(Some(name));
+        }
+    }
+    Ok(None)
 }
 
 /// Makes the `cores` new cores the current ones. Their files must be durable.
@@ -120,7 +142,7 @@ mod tests {
 
     fn mark(parent: &Path, cores: u16, text: &str) {
         for core in 0..cores {
-            fs::write(core_dir(parent, CoreId(core)).join("log"), text).unwrap();
+            fs::write(core_dir(parent, CoreId(core)).join("seg-1"), text).unwrap();
         }
     }
 
@@ -139,7 +161,7 @@ mod tests {
         assert!(inspect(&config(path, cores)).is_ok());
         DataDir::open(&config(path, cores)).unwrap();
         assert!(!path.join(DRAFT).exists() && committed(path).unwrap().is_none());
-        let read = |core| fs::read_to_string(core_dir(path, CoreId(core)).join("log")).ok();
+        let read = |core| fs::read_to_string(core_dir(path, CoreId(core)).join("seg-1")).ok();
         (0..CORES_MAX).filter_map(read).collect()
     }
 
@@ -169,11 +191,14 @@ mod tests {
     }
 
     #[test]
-    fn links_and_cores_that_the_identity_lacks_are_not_replaced() {
+    fn links_archives_and_cores_that_the_identity_lacks_are_not_replaced() {
         let temp = drafted(2, 1);
         let refusal = |old| check_replaceable(temp.path(), old).unwrap_err().to_string();
         assert!(refusal(1).contains("core-001 has files"));
         std::os::unix::fs::symlink("core-000", core_dir(temp.path(), CoreId(2))).unwrap();
         assert!(refusal(3).contains("core-002 is a link"));
+        fs::write(core_dir(temp.path(), CoreId(0)).join("archive-1"), "").unwrap();
+        assert!(refusal(2).contains("core-000 has the file archive-1"));
+        assert!(inspect(&config(temp.path(), 1)).is_err());
     }
 }

@@ -283,6 +283,10 @@ impl<F: Clone> State<F> {
         room && self.refused_writes.is_empty()
     }
 
+    pub(crate) fn is_waiting_for_space(&self) -> bool {
+        self.out_of_space || !self.refused_writes.is_empty()
+    }
+
     /// Returns whether no next segment can be prepared and half of the current one is used.
     pub(crate) fn is_nearly_full(&self) -> bool {
         self.out_of_space && self.ready() == 0 && self.room() < self.id.bytes / 2
