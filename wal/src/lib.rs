@@ -91,7 +91,7 @@ pub use disk::{Disk, DiskFile, OpenMode, SyncLatch};
 pub use driver::Driver;
 pub use error::{AppendError, OpenError, WalFailure};
 pub use format::log_id_of;
-pub use log_reader::{DurableBatch, DurableRecord, LogReader, ReadError};
+pub use log_reader::{DurableBatch, DurableRecord, IndexedBatch, LogReader, ReadError};
 #[doc(hidden)]
 pub use notifier::Notifier;
 pub use probe::probes;

@@ -98,12 +98,18 @@ impl DurableBatch {
     pub fn records(&self) -> impl Iterator<Item = DurableRecord> + '_ {
         let mut at = BATCH_HEADER_BYTES;
         std::iter::from_fn(move || {
-            let record = format::record_at(&self.bytes, at)?;
-            let payload = self.bytes.slice(record.payload.clone());
-            at = record.payload.end;
-            let lsn = Lsn(self.position.0 + at as u64);
-            Some(DurableRecord { stream: record.stream, kind: record.kind, lsn, payload })
+            let record;
+            (record, at) = self.record_at(at)?;
+            Some(record)
         })
+    }
+
+    /// Returns the record at offset `at`, and the offset of the next one.
+    fn record_at(&self, at: usize) -> Option<(DurableRecord, usize)> {
+        let record = format::record_at(&self.bytes, at)?;
+        let end = record.payload.end;
+        let (lsn, payload) = (Lsn(self.position.0 + end as u64), self.bytes.slice(record.payload));
+        Some((DurableRecord { stream: record.stream, kind: record.kind, lsn, payload }, end))
     }
 
     /// Returns the number of records.
@@ -126,6 +132,47 @@ impl DurableBatch {
     /// Returns the size of the header and records.
     pub fn bytes(&self) -> usize {
         self.bytes.len()
+    }
+}
+
+/// A batch with an index of its records, for reading many streams from it one after another.
+#[derive(Clone, Debug)]
+pub struct IndexedBatch {
+    batch: DurableBatch,
+    /// The stream and offset of each record, sorted. A batch is smaller than 4 GiB.
+    index: Vec<(u32, u32)>,
+}
+
+impl IndexedBatch {
+    /// Indexes the records of `batch`.
+    #[must_use]
+    pub fn new(batch: DurableBatch) -> Self {
+        let (mut index, mut at) = (Vec::with_capacity(batch.len()), BATCH_HEADER_BYTES);
+        while let Some(record) = format::record_at(&batch.bytes, at) {
+            index.push((record.stream, at as u32));
+            at = record.payload.end;
+        }
+        index.sort_unstable();
+        Self { batch, index }
+    }
+
+    /// Returns the batch.
+    #[must_use]
+    pub fn batch(&self) -> &DurableBatch {
+        &self.batch
+    }
+
+    /// Returns the records of one stream, in order.
+    pub fn records_of(&self, stream: u32) -> impl Iterator<Item = DurableRecord> + '_ {
+        let first = self.index.partition_point(|(other, _)| *other < stream);
+        let own = self.index[first..].iter().take_while(move |(other, _)| *other == stream);
+        own.filter_map(|(_, at)| Some(self.batch.record_at(*at as usize)?.0))
+    }
+
+    /// Returns the memory that the batch and its index hold.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.batch.memory_bytes + size_of_val(&self.index[..])
     }
 }
 

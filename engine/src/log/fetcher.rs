@@ -22,7 +22,8 @@
 //! [`LOG_SWEEP_IDLE_TIMEOUT`], the sweep moves on.
 //!
 //! Recently read batches are cached briefly, up to [`LOG_READ_CACHE_BYTES`], so the log is read
-//! about once. The kinds of readers take turns. Disk readers are shared: a request reuses the
+//! about once. They are indexed by shard, so that a request does not parse the records of the
+//! others. The kinds of readers take turns. Disk readers are shared: a request reuses the
 //! one that is already at its position, including its read-ahead data.
 //!
 //! Fetched entries go only to the caller, so catching up never evicts the newest entries from
@@ -42,7 +43,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use coracle_wal::{Disk, DurableBatch, LogReader, Lsn, ReadError, Wal, is_unreadable};
+use coracle_wal::{Disk, IndexedBatch, LogReader, Lsn, ReadError, Wal, is_unreadable};
 use thiserror::Error;
 
 use crate::env::Env;
@@ -137,7 +138,7 @@ struct Cursor {
 struct Recent {
     /// Cached batches, keyed by the position that was requested. Each value is the first batch with
     /// records at or after its key.
-    batches: BTreeMap<Lsn, DurableBatch>,
+    batches: BTreeMap<Lsn, Rc<IndexedBatch>>,
     /// The keys of `batches`, in the order in which they were read.
     order: VecDeque<Lsn>,
     bytes: usize,
@@ -150,12 +151,12 @@ impl Recent {
     }
 
     /// Returns the first batch with records at or after `at`, if it is cached.
-    fn get(&self, at: Lsn) -> Option<DurableBatch> {
+    fn get(&self, at: Lsn) -> Option<Rc<IndexedBatch>> {
         let (_, batch) = self.batches.range(..=at).next_back()?;
-        (at <= batch.position).then(|| batch.clone())
+        (at <= batch.batch().position).then(|| batch.clone())
     }
 
-    fn put(&mut self, at: Lsn, batch: DurableBatch) {
+    fn put(&mut self, at: Lsn, batch: Rc<IndexedBatch>) {
         self.bytes += batch.memory_bytes();
         self.order.push_back(at);
         if let Some(old) = self.batches.insert(at, batch) {
@@ -417,8 +418,7 @@ impl<D: Disk> LogFetcher<D> {
                     });
                 }
             };
-            let own = batch.records().filter(|record| record.stream == want.shard.0);
-            for run in own.filter_map(|record| run_of(&record)) {
+            for run in batch.records_of(want.shard.0).filter_map(|record| run_of(&record)) {
                 if !want.is_for(next, &run) {
                     continue;
                 }
@@ -432,7 +432,7 @@ impl<D: Disk> LogFetcher<D> {
                     return Ok((entries, position));
                 }
             }
-            position = batch.next;
+            position = batch.batch().next;
         }
         if entries.is_empty() {
             let ReadRequest { first, at, end, .. } = want;
@@ -442,13 +442,13 @@ impl<D: Disk> LogFetcher<D> {
     }
 
     /// Returns the first batch with records at or after `position`.
-    async fn batch(&self, position: Lsn) -> Result<Option<DurableBatch>, ReadError> {
+    async fn batch(&self, position: Lsn) -> Result<Option<Rc<IndexedBatch>>, ReadError> {
         let recent = self.recent.borrow().get(position);
         if recent.is_some() {
             return Ok(recent);
         }
         let mut reader = self.reader(position);
-        let batch = reader.next().await?;
+        let batch = reader.next().await?.map(|batch| Rc::new(IndexedBatch::new(batch)));
         if let Some(batch) = &batch {
             self.recent.borrow_mut().put(position, batch.clone());
         }
