@@ -56,10 +56,10 @@ impl<D: Disk> SnapshotStore<D> {
         let claim = |waiting: Waiting| (self.claim(waiting.id, turn), waiting);
         let group: Vec<_> = self.0.small.borrow_mut().drain(..count).map(claim).collect();
         let swept = &self.0.sweep(turn).await;
-        let writes = group.into_iter().map(|(claim, waiting)| async move {
+        let writes = group.into_iter().enumerate().map(|(at, (claim, waiting))| async move {
             let Waiting { id, configuration, chunks, answer } = waiting;
             let result = match claim.and_then(|it| self.0.check_cleared(id, swept).map(|()| it)) {
-                Ok(claim) => claim.write(chunks, configuration, turn).await,
+                Ok(claim) => claim.write(chunks, configuration, at == 0, turn).await,
                 Err(error) => Err(error),
             };
             (answer, result)

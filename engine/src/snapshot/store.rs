@@ -312,7 +312,8 @@ impl<D: Disk> SnapshotStore<D> {
     }
 
     /// Sets the quota that decides whether chunk files may grow. Existing files are not affected.
-    /// Manifests are small, so they count toward the total but are not checked against the quota.
+    /// Manifests count toward the total, but are checked against the quota only if several are
+    /// written at once.
     pub fn limit(&self, quota: Quota) {
         *self.0.quota.borrow_mut() = Some(quota);
     }
@@ -494,19 +495,15 @@ impl<D: Disk> Shared<D> {
         _turn: &Turn<'_>,
     ) -> Result<D::File, WriteError> {
         // Record the file first, because this future may be dropped during the open.
-        self.state.borrow_mut().files.insert(name, 0);
+        let reserved = self.state.borrow().files.get(&name).copied().unwrap_or(0);
+        self.state.borrow_mut().files.insert(name, reserved);
         let file = self.disk.open(&name.text(), OpenMode::CreateNew).await;
         file.map_err(|error| WriteError::io("creating", name, &error))
     }
 
-    /// Allocates `bytes` of disk space for a file. The space is counted before it is allocated,
-    /// because other tasks may check the quota meanwhile.
-    pub(super) async fn allocate(
-        &self,
-        file: &D::File,
-        name: FileName,
-        bytes: u64,
-    ) -> Result<(), WriteError> {
+    /// Counts `bytes` for a file if the quota allows it, and returns the size that was counted
+    /// before. The file need not exist yet.
+    pub(super) fn reserve(&self, name: FileName, bytes: u64) -> Result<u64, WriteError> {
         let (used, has) = {
             let State { files, machine_bytes, .. } = &*self.state.borrow();
             (files.total + machine_bytes, files.get(&name).copied().unwrap_or(0))
@@ -517,6 +514,18 @@ impl<D: Disk> Shared<D> {
             return Err(WriteError::NoRoom { file: name.text().into() });
         }
         self.state.borrow_mut().files.insert(name, bytes.max(has));
+        Ok(has)
+    }
+
+    /// Allocates `bytes` of disk space for a file. The space is counted before it is allocated,
+    /// because other tasks may check the quota meanwhile.
+    pub(super) async fn allocate(
+        &self,
+        file: &D::File,
+        name: FileName,
+        bytes: u64,
+    ) -> Result<(), WriteError> {
+        let has = self.reserve(name, bytes)?;
         let allocated = file.allocate(bytes).await;
         allocated.map_err(|error| {
             self.state.borrow_mut().files.insert(name, has);

@@ -99,12 +99,18 @@ impl<D: Disk> Claim<D> {
         self,
         chunks: Vec<(AlignedBuf, usize)>,
         configuration: Configuration,
+        is_first: bool,
         turn: &Turn<'_>,
     ) -> Result<Rc<Manifest>, WriteError> {
         let mut writer = self.create(turn).await?;
         let write = async {
             let bytes: usize = chunks.iter().map(|(_, len)| padded(*len)).sum();
             writer.allocate((bytes + BLOCK_BYTES) as u64).await?;
+            // The disk budget has a margin for a few manifests, but not for those of a whole group.
+            if !is_first {
+                let manifest = FileName::new(writer.id(), Kind::Part);
+                writer.claim.shared.reserve(manifest, BLOCK_BYTES as u64)?;
+            }
             for (buf, len) in chunks {
                 writer.try_put(buf, len).await?;
             }

@@ -1,3 +1,4 @@
+//! Tests of snapshots that are stored in groups, with failures and crashes.
 #![allow(clippy::unwrap_used)]
 
 use std::cell::Cell;

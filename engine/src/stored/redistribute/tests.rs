@@ -1,3 +1,4 @@
+//! Tests of dealing a node's replicas out to another number of cores.
 #![allow(clippy::unwrap_used)]
 
 use std::cell::RefCell;
