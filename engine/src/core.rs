@@ -51,6 +51,7 @@ mod old_entries;
 mod open;
 mod outages;
 mod peers;
+mod placement;
 mod publisher;
 mod replica_groups;
 mod replicas;

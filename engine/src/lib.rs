@@ -7,6 +7,7 @@
 mod probe;
 
 mod answer;
+pub mod balancer;
 mod batch;
 mod cancel;
 mod client;
@@ -27,6 +28,7 @@ mod on_demand;
 pub mod origin;
 mod payloads;
 mod pending;
+pub mod placement;
 mod prefetch;
 pub mod raft;
 mod replica;

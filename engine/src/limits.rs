@@ -401,6 +401,32 @@ pub const SPREAD_PAUSE_TIMEOUTS: u32 = 2;
 /// microseconds per shard, so balancing uses a thousandth of the core's time.
 pub const SPREAD_SHARD_PAUSE: Duration = Duration::from_micros(100);
 
+/// Maximum length of the name of a zone, which is sent in every report to the balancer.
+pub const ZONE_BYTES_MAX: usize = 64;
+
+/// Default time after which the balancer replaces the replicas of an unreachable node. It is long
+/// enough to reboot a machine.
+pub const BALANCER_DEAD_AFTER: Duration = Duration::from_mins(15);
+
+/// The longest such time, a year, which in practice leaves replacements to operators.
+pub const BALANCER_DEAD_AFTER_MAX: Duration = Duration::from_hours(365 * 24);
+
+/// Default number of replicas that the balancer copies at a time.
+pub const BALANCER_MOVES: usize = 16;
+
+/// The highest such number, at which the steps of a round still fit into one request.
+pub const BALANCER_MOVES_MAX: usize = 256;
+
+/// Maximum number of steps that a node takes in one round of the balancer.
+pub const BALANCER_ORDERS_MAX: usize = 1024;
+
+/// Maximum number of requests that a node's balancer handles at a time, from operators and from
+/// other nodes each. Every member may send one.
+pub const BALANCER_REQUESTS_MAX: usize = MEMBERS_MAX;
+
+/// Maximum number of steps in a forecast, each round of which costs as much as a plan.
+pub const BALANCER_FORECAST_STEPS_MAX: usize = 1000;
+
 /// Maximum transfers that one core starts per balancing round. Each pauses the shard's clients for
 /// about a millisecond.
 pub const SPREAD_TRANSFERS_MAX: usize = 16;

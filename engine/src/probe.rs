@@ -474,6 +474,12 @@ declare_probes! {
     log_read_damaged as "cold_read_damaged",
     /// A transfer started by the leader balancer failed.
     spread_failed,
+    /// A node tried to coordinate the balancer, and reached no majority.
+    balancer_without_majority,
+    /// The balancer moved nothing, because too many nodes were unreachable.
+    balancer_stopped,
+    /// A leader ignored an order of the balancer that no longer applied.
+    balancer_order_outdated,
     /// A core stopped moving leadership to a node that keeps failing.
     back_off_began,
     /// A quiescent leader was woken because its back-off from a replica of higher priority ended.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_channel::oneshot;
 
+use crate::client::balancer::{BalancerCall, CorePlacement};
 use crate::client::events::Source;
 use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
@@ -14,6 +15,7 @@ use crate::client::status::{CoreStatus, DrainReport, ShardStatus};
 use crate::client::trace::Trace;
 use crate::durable::history::Read;
 use crate::limits::{CONFIGURATION_BYTES_MAX, PAYLOAD_BYTES_MAX};
+use crate::placement::BalancerError;
 use crate::raft::membership::{NodeSet, Reconfiguration};
 use crate::snapshot::SnapshotId;
 use crate::transport::view::{MemberStatus, MemberUpdate};
@@ -90,7 +92,7 @@ macro_rules! from_refused {
 }
 
 from_refused!(ProposeError, QueryError, ReconfigureError, SnapshotRequestError, TransferError);
-from_refused!(SettingError);
+from_refused!(SettingError, BalancerError);
 
 impl From<Refused> for BatchError {
     fn from(refused: Refused) -> Self {
@@ -145,6 +147,10 @@ pub(crate) enum Command {
     Trace { shortest: Option<Duration>, answer: oneshot::Sender<Trace> },
     /// Returns the member table and the liveness of each member.
     Members(oneshot::Sender<Vec<MemberStatus>>),
+    /// Returns what the balancer needs to know about the core.
+    Placement(oneshot::Sender<CorePlacement>),
+    /// Passes a request to the balancer, which runs on the first core.
+    Balancer(Box<BalancerCall>),
     /// Subscribes to future events.
     Subscribe(Source),
     /// Changes a setting.
@@ -191,12 +197,14 @@ impl Command {
             Self::Reconfigure { answer, .. } => drop(answer.send(Err(refused.into()))),
             Self::Snapshot { answer, .. } => drop(answer.send(Err(refused.into()))),
             Self::Transfer { answer, .. } => drop(answer.send(Err(refused.into()))),
+            Self::Balancer(call) => call.refuse(refused.into()),
             // Dropping the reply channel signals that the core has stopped.
             Self::CoreStatus(_)
             | Self::Metrics { .. }
             | Self::Trace { .. }
             | Self::SnapshotDamaged(_)
             | Self::Members(_)
+            | Self::Placement(_)
             | Self::Subscribe(_)
             | Self::Set { .. }
             | Self::Drain(_)

@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::fmt;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use futures_util::future::LocalBoxFuture;
 
 use crate::answer::{Answer, ReplyPool, Sender};
 use crate::cancel::Cancel;
+use crate::client::balancer::BalancerPort;
 use crate::client::command::{Command, Committed, Consistency, Refused};
 use crate::client::local_reads::LocalReads;
 use crate::client::metrics::Histogram;
@@ -112,11 +113,18 @@ pub(crate) struct CommandQueue {
     /// The node's memory limit, for use by services.
     pub(crate) memory_limit: RefCell<Option<crate::MemoryLimit>>,
     pub(crate) health_reporter: RefCell<Option<HealthReporter>>,
+    /// The node's balancer, if it runs on this core.
+    pub(crate) balancer: RefCell<Option<Weak<dyn BalancerPort>>>,
     /// Set when the core begins to shut down. Later requests are rejected.
     pub(crate) stop: Cancel,
 }
 
 impl CommandQueue {
+    /// Returns the node's balancer, if it runs on this core.
+    pub(crate) fn balancer(&self) -> Option<Rc<dyn BalancerPort>> {
+        self.balancer.borrow().as_ref()?.upgrade()
+    }
+
     pub(crate) fn new(cluster: Rc<Cluster>, limits: Limits, arrived: Rc<Signal>) -> Self {
         Self {
             limits,
@@ -134,6 +142,7 @@ impl CommandQueue {
             replica_read_staleness: Cell::new(None),
             memory_limit: RefCell::default(),
             health_reporter: RefCell::default(),
+            balancer: RefCell::default(),
             stop: Cancel::default(),
         }
     }

@@ -16,6 +16,7 @@ use crossbeam_queue::ArrayQueue;
 use futures_channel::oneshot;
 use futures_util::task::AtomicWaker;
 
+use crate::client::balancer::{BalancerCall, CorePlacement};
 use crate::client::command::{Command, Committed, Consistency, Position, Refused, check_size};
 use crate::client::events::ClusterEvents;
 use crate::client::metrics::CoreMetrics;
@@ -26,6 +27,7 @@ use crate::durable::history::Read;
 use crate::limits::{MAILBOX_COMMANDS_MAX, REQUEST_BYTES_PER_CORE_MAX};
 use crate::origin::Origin;
 use crate::pending::Pending;
+use crate::placement::{BalancerError, Change, Settings, Status};
 use crate::raft::membership::Reconfiguration;
 use crate::snapshot::SnapshotId;
 use crate::transport::view::{MemberStatus, MemberUpdate};
@@ -337,6 +339,33 @@ impl RemoteCore {
     }
 
     /// Like `call`, for a command whose reply has no error type.
+    /// Returns what the balancer needs to know about the core.
+    pub(crate) async fn placement(&self) -> Option<CorePlacement> {
+        self.ask(Command::Placement).await
+    }
+
+    /// Changes the settings of the balancer, which must run on this core, for the whole cluster.
+    pub fn change_balancer(&self, change: Change) -> Pending<Settings, BalancerError> {
+        self.call_balancer(|answer| BalancerCall::Change(change, answer))
+    }
+
+    /// Returns the status of the balancer as it would be after `change`, which is not made.
+    pub fn preview_balancer(&self, change: Change) -> Pending<Status, BalancerError> {
+        self.call_balancer(|answer| BalancerCall::Preview(change, answer))
+    }
+
+    /// Returns the status of the balancer after about a round, and without a forecast.
+    pub fn poll_balancer(&self) -> Pending<Status, BalancerError> {
+        self.call_balancer(BalancerCall::Poll)
+    }
+
+    fn call_balancer<T>(
+        &self,
+        call: impl FnOnce(oneshot::Sender<Result<T, BalancerError>>) -> BalancerCall,
+    ) -> Pending<T, BalancerError> {
+        self.call(BalancerError::ShuttingDown, |answer| Command::Balancer(Box::new(call(answer))))
+    }
+
     async fn ask<T>(&self, make: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
         let (answer, reply) = oneshot::channel();
         self.0.post(make(answer)).ok()?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::client::status::CoreCounters;
 use crate::identity::ClusterUuid;
+use crate::placement::Activity;
 use crate::raft::membership::NodeSet;
 use crate::{CoreId, NodeId, ShardId, Term};
 
@@ -131,6 +132,8 @@ pub struct CoreMetrics {
     pub log_failure: Option<String>,
     /// Time for which the event loop ran without letting the core's other tasks run.
     pub turn: Histogram,
+    /// What the balancer is doing. Only a node's first core reports it.
+    pub balancer: Option<Activity>,
 }
 
 /// Replicas of one core that have the same state, leader and members.

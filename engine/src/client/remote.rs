@@ -139,7 +139,13 @@ impl ClientService {
                     return failed(Cause::Elsewhere, None, &"it has no health report")
                         .encode(id, out);
                 };
-                return window.health_reports = Some((id, reporter.0(relay)));
+                return window.node_request = Some((id, reporter.0(relay)));
+            }
+            AnyRequest::Balancer(message) => {
+                let Some(balancer) = self.core.commands().balancer() else {
+                    return failed(Cause::Elsewhere, None, &"it has no balancer").encode(id, out);
+                };
+                return window.node_request = Some((id, balancer.answer(message)));
             }
             AnyRequest::ReadLog(shard, read) => {
                 let refusal = match Read::decode(&read) {
@@ -266,13 +272,14 @@ struct Window {
     batch_bytes: usize,
     /// Number of batches that request all replies.
     answered_batches: usize,
-    health_reports: Option<(u64, LocalBoxFuture<'static, Option<Bytes>>)>,
+    /// A request for health reports or to the balancer, which the node answers as a whole.
+    node_request: Option<(u64, LocalBoxFuture<'static, Option<Bytes>>)>,
 }
 
 impl Window {
     fn new(node: NodeId) -> Self {
         let (proposals, queries, reads, lanes, batches) = Default::default();
-        let (batch_bytes, answered_batches, health_reports) = (0, 0, None);
+        let (batch_bytes, answered_batches, node_request) = (0, 0, None);
         Self {
             node,
             proposals,
@@ -282,7 +289,7 @@ impl Window {
             batches,
             batch_bytes,
             answered_batches,
-            health_reports,
+            node_request,
         }
     }
 
@@ -305,7 +312,7 @@ impl Window {
             || self.queries.len() >= REMOTE_QUERIES_MAX
             || self.batch_bytes >= REMOTE_BATCH_BYTES_MAX
             || self.answered_batches >= REMOTE_ANSWERED_BATCHES_MAX
-            || self.health_reports.is_some()
+            || self.node_request.is_some()
     }
 
     /// Waits for the next result and appends its response to `out`. Cancel safe.
@@ -322,11 +329,11 @@ impl Window {
                 self.answered_batches -= usize::from(is_answered);
                 return Poll::Ready((id, of_batch(outcome, self.node)));
             }
-            if let Some((id, reports)) = &mut self.health_reports
+            if let Some((id, reports)) = &mut self.node_request
                 && let (id, Poll::Ready(reports)) = (*id, reports.poll_unpin(cx))
             {
-                self.health_reports = None;
-                let busy = || failed(Cause::Overloaded, None, &"it is busy with other reports");
+                self.node_request = None;
+                let busy = || failed(Cause::Overloaded, None, &"it cannot answer now");
                 let response = reports.map_or_else(busy, Response::Answer);
                 return Poll::Ready((id, AnyResponse::Basic(response)));
             }

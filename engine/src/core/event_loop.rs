@@ -11,11 +11,12 @@ use coracle_wal::{AlignedBuf, Recovery};
 use futures_util::future::join_all;
 
 use crate::answer::Answer;
+use crate::balancer::{self, Balancer};
 use crate::client::command::Command;
 use crate::client::command_queue::{CommandQueue, HealthReporter, Request};
 use crate::client::events::ClusterEvent;
 use crate::client::handle::CoreHandle;
-use crate::client::mailbox::MailboxReceiver;
+use crate::client::mailbox::{MailboxReceiver, RemoteCore};
 use crate::client::remote::ClientService;
 use crate::client::status::CoreCounters;
 use crate::core::admission::Admission;
@@ -46,6 +47,7 @@ use crate::layers::LayerMap;
 use crate::limits::{APPLY_TURN_MAX, EVENTS_PER_SHARD_OF_TURN, PREFETCHED_SHARDS};
 use crate::log::fetcher::LogFetcher;
 use crate::log::{self, RUN_RECORDS_SINCE, Storage};
+use crate::placement::{BalancerError, Directives};
 use crate::prefetch::Depth;
 use crate::raft::{self, Envelope, Message};
 use crate::replica::Replica;
@@ -321,6 +323,14 @@ impl<E: Env> Core<E> {
         self.commands.health_reporter.replace(Some(reporter));
     }
 
+    /// Runs the node's [balancer](crate::balancer) on this core, which must be the node's first.
+    /// `stored` is what `host` has stored last.
+    pub fn run_balancer(&self, host: impl balancer::Host, stored: Directives) {
+        let cores = self.config.mailboxes.iter().cloned().map(RemoteCore::new).collect();
+        let (env, timeout) = (self.env.clone(), self.config.election_timeout);
+        Balancer::start(env, host, (self.handle(), cores), timeout, stored);
+    }
+
     /// Returns the result of log recovery.
     #[must_use]
     pub fn recovery(&self) -> &Recovery {
@@ -540,6 +550,14 @@ impl<E: Env> Core<E> {
                 drop(answer.send(self.commands.tracer.restart(shortest, self.env.now())));
             }
             Command::Members(answer) => drop(answer.send(self.membership.member_statuses())),
+            Command::Placement(answer) => {
+                let declines = self.drain.is_requested() || self.stall.is_stalled();
+                drop(answer.send(self.inspect().placement(declines)));
+            }
+            Command::Balancer(call) => match self.commands.balancer() {
+                Some(balancer) => balancer.call(*call),
+                None => call.refuse(BalancerError::ShuttingDown),
+            },
             Command::Subscribe(source) => self.publisher.subscribers.add(source),
             Command::Set { setting, answer } => {
                 let Self { config, commands, replicas, snapshots, .. } = self;

@@ -157,6 +157,7 @@ impl<'a, E: Env> Inspector<'a, E> {
             follower_lag: replica_groups::follower_lag(replicas),
             flapping: self.peers.flapping(now),
             is_drained,
+            balancer: self.commands.balancer().map(|balancer| balancer.activity()),
             log_failure: log.storage.wal().failure().map(|failure| failure.to_string()),
         }
     }

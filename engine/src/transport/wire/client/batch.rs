@@ -45,6 +45,9 @@ pub enum AnyRequest {
         /// Whether to include the reports of the nodes that it can reach.
         relay: bool,
     },
+    /// A message from the [balancer](crate::balancer) of another node. It is sent only once the
+    /// cluster's upgrade is complete.
+    Balancer(Bytes),
 }
 
 /// A response from a node of any version.
@@ -71,7 +74,7 @@ impl AnyRequest {
             Self::IsUpgraded => number | IS_UPGRADED_BIT,
             Self::HealthReports { relay: false } => number | HEALTH_BIT,
             Self::HealthReports { relay: true } => number | HEALTH_BIT | RELAY_BIT,
-            Self::Basic(_) | Self::Batch(..) | Self::ReadLog(..) => number,
+            Self::Basic(_) | Self::Batch(..) | Self::ReadLog(..) | Self::Balancer(_) => number,
         }
     }
 
@@ -98,6 +101,10 @@ impl AnyRequest {
                 out.put_slice(read);
                 kind::READ_LOG
             }),
+            Self::Balancer(message) => put_message(id, out, |out| {
+                out.put_slice(message);
+                kind::BALANCER
+            }),
         }
     }
 
@@ -118,6 +125,8 @@ impl AnyRequest {
             Self::Batch(shard, batch.ok_or(InvalidMessage("a malformed or oversized batch"))?)
         } else if kind == kind::READ_LOG {
             Self::ReadLog(ShardId(get_u32(&mut body)?), body)
+        } else if kind == kind::BALANCER {
+            Self::Balancer(body)
         } else {
             match Request::from_body(kind, body)? {
                 Request::Describe if id & IS_UPGRADED_BIT != 0 => Self::IsUpgraded,

@@ -1,0 +1,82 @@
+//! Handles the requests of operators. Any member can do so, not only the coordinator.
+
+use super::{Balancer, Host};
+use crate::NodeId;
+use crate::client::balancer::BalancerCall;
+use crate::env::Env;
+use crate::limits::BALANCER_FORECAST_STEPS_MAX;
+use crate::placement::{
+    self, BalancerError, Change, Directives, NodeLoad, NodeRole, Settings, Status,
+};
+
+impl<E: Env, H: Host> Balancer<E, H> {
+    pub(super) async fn handle_call(&self, call: BalancerCall) {
+        match call {
+            BalancerCall::Change(change, answer) => drop(answer.send(self.change(&change).await)),
+            BalancerCall::Preview(change, answer) => {
+                drop(answer.send(self.status(&change, BALANCER_FORECAST_STEPS_MAX).await));
+            }
+            BalancerCall::Poll(answer) => {
+                self.env.sleep(2 * self.pace.pause(true)).await;
+                drop(answer.send(self.status(&Change::new(), 0).await));
+            }
+        }
+    }
+
+    async fn change(&self, change: &Change) -> Result<Settings, BalancerError> {
+        let (members, replies) = self.share(false).await?;
+        let (members, reached) = (members.len(), replies.len());
+        if 2 * reached <= members {
+            return Err(BalancerError::NoMajority { reached, members });
+        }
+        let directives = self.after(change)?;
+        self.learn(&directives).await;
+        let (members, replies) = self.share(false).await?;
+        let (members, stored) = (members.len(), replies.values().filter(|it| it.is_stored).count());
+        if 2 * stored <= members {
+            return Err(BalancerError::OutcomeUnknown { stored, members });
+        }
+        Ok(self.settings())
+    }
+
+    /// Returns the directives that would result from `change`.
+    fn after(&self, change: &Change) -> Result<Directives, BalancerError> {
+        // The other roles may be set before a node is added, and after it is removed.
+        let members = self.members();
+        let mut leaving = change.roles.iter().filter(|(_, role)| **role == NodeRole::Leaving);
+        if let Some((node, _)) = leaving.find(|(node, _)| !members.contains(node)) {
+            return Err(BalancerError::UnknownNode(*node));
+        }
+        self.directives.borrow().after(change)
+    }
+
+    /// Returns the status as it would be after `change`, with a forecast of up to `steps_max` steps.
+    async fn status(&self, change: &Change, steps_max: usize) -> Result<Status, BalancerError> {
+        let survey = self.survey().await?;
+        let (directives, outages) = (self.after(change)?, self.outages_of(&survey));
+        let shards = self.first.view().shards;
+        self.compute(move || {
+            let rules = survey.rules(&directives);
+            let is_manual_newcomer = |node: &NodeId| {
+                directives.role(*node) == NodeRole::Manual && !survey.members.contains(node)
+            };
+            let manual_newcomers =
+                directives.roles.keys().copied().filter(is_manual_newcomer).collect();
+            let cluster = survey.into_cluster(shards, &directives, &outages.down);
+            let forecast = rules.filter(|_| steps_max > 0);
+            let forecast = forecast.map(|rules| placement::forecast(&cluster, &rules, steps_max));
+            let forecast = forecast.unwrap_or_default();
+            Status {
+                settings: directives.settings.1,
+                nodes: NodeLoad::of_all(&cluster),
+                manual_newcomers,
+                unreported_shards: shards as usize - cluster.shards.len(),
+                changing_shards: cluster.shards.iter().filter(|it| it.is_changing).count(),
+                plan: rules.map(|rules| placement::plan(&cluster, &rules)).unwrap_or_default(),
+                forecast: forecast.steps,
+                forecast_ends_balanced: forecast.is_balanced,
+            }
+        })
+        .await
+    }
+}

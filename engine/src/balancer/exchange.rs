@@ -1,0 +1,91 @@
+//! Sends requests to the balancers of the other members, through the peer port of their first core.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::future::{Either, join_all, select};
+
+use super::wire::{BALANCER_SINCE, Body, Request, Shared};
+use super::{Balancer, Host};
+use crate::NodeId;
+use crate::env::{Env, StreamReader as _, StreamWriter as _};
+use crate::identity::ClusterUuid;
+use crate::limits::RECEIVE_CHUNK_BYTES;
+use crate::placement::BalancerError;
+use crate::transport::wire::client::{AnyRequest, Response};
+
+impl<E: Env, H: Host> Balancer<E, H> {
+    /// Returns the cluster's UUID, once all members understand the balancer's requests.
+    pub(super) fn cluster_uuid(&self) -> Result<ClusterUuid, BalancerError> {
+        let identity = self.first.commands().cluster.identity.get();
+        let identity = identity.filter(|_| self.first.view().all_support(BALANCER_SINCE));
+        identity.map(|identity| identity.uuid).ok_or(BalancerError::NotUpgraded)
+    }
+
+    /// Exchanges directives with all members. Returns the members, and the replies of those that
+    /// responded.
+    pub(super) async fn share(
+        &self,
+        wants_report: bool,
+    ) -> Result<(Vec<NodeId>, BTreeMap<NodeId, Shared>), BalancerError> {
+        self.cluster_uuid()?;
+        let (members, mut directives) = (self.members(), self.directives.borrow().clone());
+        let ask = |&node: &NodeId| {
+            let reply =
+                self.ask(node, Body::Share { directives: directives.clone(), wants_report });
+            async move { Some((node, Shared::decode(node, reply.await?)?)) }
+        };
+        let replies: BTreeMap<_, _> =
+            join_all(members.iter().map(ask)).await.into_iter().flatten().collect();
+        replies.values().for_each(|reply| directives.merge(&reply.directives));
+        self.learn(&directives).await;
+        Ok((members, replies))
+    }
+
+    /// Sends a request to a member, which may be this node. Returns its reply, if one arrives in
+    /// time.
+    pub(super) async fn ask(&self, to: NodeId, body: Body) -> Option<Bytes> {
+        if to == self.node {
+            return self.handle(to, body).await;
+        }
+        // Do not wait for a member that is known to be down. A removed node cannot know that.
+        let is_removed = !self.members().contains(&self.node);
+        let address = {
+            let view = self.first.view();
+            let member = view.member(to).filter(|member| member.up || is_removed)?;
+            format!("{}:{}", member.peer_host, member.peer_port)
+        };
+        let request = Request { cluster: self.cluster_uuid().ok()?, from: self.node, to, body };
+        let timeout = self.pace.timeout();
+        within(&self.env, timeout, call(&self.env, &address, request.encode(), timeout)).await?
+    }
+}
+
+async fn call(env: &impl Env, address: &str, request: Bytes, timeout: Duration) -> Option<Bytes> {
+    let (mut reader, mut writer) = env.connect(address, timeout).await.ok()?;
+    let (request, mut buffer) = (AnyRequest::Balancer(request), BytesMut::new());
+    request.encode(request.id(1), &mut buffer);
+    writer.write_all(&mut vec![buffer.split().freeze()]).await.ok()?;
+    loop {
+        match Response::decode(&mut buffer).ok()? {
+            Some((_, Response::Answer(reply))) => return Some(reply),
+            Some(_) => return None,
+            None => buffer.reserve(RECEIVE_CHUNK_BYTES),
+        }
+        reader.read(&mut buffer).await.ok().filter(|bytes| *bytes > 0)?;
+    }
+}
+
+/// Returns the output of `future`, unless it takes longer than `timeout`.
+pub(super) async fn within<F: Future>(
+    env: &impl Env,
+    timeout: Duration,
+    future: F,
+) -> Option<F::Output> {
+    match select(pin!(future), pin!(env.sleep(timeout))).await {
+        Either::Left((output, _)) => Some(output),
+        Either::Right(_) => None,
+    }
+}

@@ -1,0 +1,53 @@
+//! The requests that reach the balancer of a node through its first core, and what the balancer
+//! asks of each core.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use futures_channel::oneshot;
+use futures_util::future::LocalBoxFuture;
+
+use crate::Term;
+use crate::placement::{Activity, BalancerError, Change, Settings, Shard, Status};
+
+/// A node's balancer, as its first core sees it.
+pub(crate) trait BalancerPort {
+    /// Starts to handle an operator's request.
+    fn call(self: Rc<Self>, call: BalancerCall);
+
+    /// Handles a request from another node. Resolves to `None` if it is refused.
+    fn answer(self: Rc<Self>, request: Bytes) -> LocalBoxFuture<'static, Option<Bytes>>;
+
+    fn activity(&self) -> Activity;
+}
+
+/// An operator's request.
+#[derive(Debug)]
+pub(crate) enum BalancerCall {
+    /// Makes a change, and returns the resulting settings.
+    Change(Change, oneshot::Sender<Result<Settings, BalancerError>>),
+    /// Returns the status as it would be after a change.
+    Preview(Change, oneshot::Sender<Result<Status, BalancerError>>),
+    /// Returns the status after a pause, and without a forecast.
+    Poll(oneshot::Sender<Result<Status, BalancerError>>),
+}
+
+impl BalancerCall {
+    pub(crate) fn refuse(self, error: BalancerError) {
+        match self {
+            Self::Change(_, answer) => drop(answer.send(Err(error))),
+            Self::Preview(_, answer) | Self::Poll(answer) => drop(answer.send(Err(error))),
+        }
+    }
+}
+
+/// What a core reports to the balancer.
+#[derive(Debug)]
+pub(crate) struct CorePlacement {
+    /// The shards that the core leads, each with the leader's term.
+    pub(crate) shards: Vec<(Term, Shard)>,
+    /// See [`Node::has_room`](crate::placement::Node::has_room).
+    pub(crate) has_room: bool,
+    pub(crate) priority: i8,
+    pub(crate) spreads_leaders: bool,
+}

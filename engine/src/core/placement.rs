@@ -1,0 +1,61 @@
+//! Describes a core and the shards that it leads to the [balancer](crate::balancer).
+
+use crate::client::balancer::CorePlacement;
+use crate::core::status::Inspector;
+use crate::env::Env;
+use crate::limits::PROMOTION_ENTRIES_BEHIND_MAX;
+use crate::placement::Shard;
+use crate::raft::FollowerStatus;
+use crate::replica::Replica;
+use crate::{MemoryLimit, Term};
+
+impl<E: Env> Inspector<'_, E> {
+    /// Returns the core's report. `declines` says whether the core is drained or stalled.
+    pub(super) fn placement(&self, declines: bool) -> CorePlacement {
+        // Leave a tenth of the memory for the writes to the replicas that the node already has.
+        let is_nearly_full =
+            |limit: &MemoryLimit| limit.bytes() > 0 && limit.used_bytes() >= limit.bytes() / 10 * 9;
+        let lacks_memory = self.commands.memory_limit.borrow().as_ref().is_some_and(is_nearly_full);
+        let led = self.replicas.iter().filter(|it| it.is_led_here() && !self.log.failed);
+        CorePlacement {
+            shards: led.map(|replica| self.describe(replica)).collect(),
+            has_room: !(declines || lacks_memory || self.log.failed || self.log.lacks_space()),
+            priority: self.config.priority,
+            spreads_leaders: self.config.spread_leaders,
+        }
+    }
+
+    fn describe(&self, replica: &Replica) -> (Term, Shard) {
+        let (raft, leader) = (&replica.raft, self.config.node);
+        let configuration = raft.configuration();
+        let is_caught_up = |follower: &FollowerStatus| {
+            follower.returning.is_none()
+                && !follower.snapshot
+                && follower.matched.0 > 0
+                && raft.commit().0.saturating_sub(follower.matched.0)
+                    <= PROMOTION_ENTRIES_BEHIND_MAX
+                && configuration.is_member(follower.id)
+        };
+        let caught_up = raft.followers().filter(is_caught_up).map(|follower| follower.id);
+        let shard = Shard {
+            id: replica.id,
+            leader,
+            voters: configuration.incoming().clone(),
+            learners: configuration.learners().clone(),
+            caught_up: caught_up.chain([leader]).collect(),
+            is_changing: configuration.is_joint() || !raft.is_configuration_committed(),
+            bytes: self.state_bytes(replica),
+        };
+        (raft.term(), shard)
+    }
+
+    /// Estimates the size of a replica's state. The log is left out, because its size follows the
+    /// schedule of snapshots.
+    fn state_bytes(&self, replica: &Replica) -> u64 {
+        if let Some(durable) = &replica.durable {
+            return durable.worker.status().disk.bytes;
+        }
+        let snapshot = self.snapshots.store.newest(replica.id).map_or(0, |newest| newest.bytes);
+        replica.machine().memory_bytes().unwrap_or(0).max(snapshot)
+    }
+}
