@@ -58,6 +58,7 @@
 //! | act later or periodically | [`timers`], [`hook`] |
 //! | observe or change the cluster | [`status`], [`membership`], [`admin`] |
 //! | serve your own protocol on the cores | [`service`] |
+//! | grow or shrink a cluster, and place replicas automatically | [`placement`] |
 //! | unit-test a state machine | [`testing::MemoryCluster`] |
 //! | run a whole cluster in one process | [`LocalCluster`] |
 //!
@@ -187,6 +188,33 @@ pub mod membership {
     pub use coracle_engine::raft::membership::*;
     pub use coracle_engine::raft::quorum::VoteResult;
     pub use coracle_engine::raft::{Membership, Readiness};
+}
+
+/// Automatic placement of replicas: a replication factor, zones, and growing or shrinking a
+/// cluster with one call. The balancer is off until you switch it on.
+///
+/// ```no_run
+/// use coracle::membership::MemberRecord;
+/// use coracle::placement::{BalancerError, Change};
+/// use coracle::{NodeHandle, NodeId};
+///
+/// /// Replaces node 1 with node 4, which was started with `Config::join`.
+/// async fn replace(node: &NodeHandle) -> Result<(), BalancerError> {
+///     let balancer = node.balancer();
+///     balancer.change(Change::new().replicas(3).enabled(true)).await?;
+///     let new = MemberRecord::new(NodeId(4), ("10.0.0.4", 7000), ("10.0.0.4", 8000));
+///     balancer.grow([new]).await?;
+///     balancer.shrink([NodeId(1)]).await
+/// }
+/// ```
+pub mod placement {
+    pub use coracle_engine::placement::{
+        Action, Activity, BalancerError, Change, Liveness, Node, NodeLoad, NodeRole, Obstacle,
+        Plan, Reason, Settings, Status, Step, Zone,
+    };
+
+    #[doc(inline)]
+    pub use crate::node::Balancer;
 }
 
 /// Optional settings for the whole process: resource limits, the allocator and panic hooks.

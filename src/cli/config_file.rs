@@ -6,6 +6,7 @@ use std::path::Path;
 
 use clap::ValueEnum as _;
 use coracle::memory::{default_limit, parse_size};
+use coracle::placement::{BalancerError, Zone};
 use coracle::{Config, NodeId};
 use toml::de::{DeTable, DeValue};
 
@@ -23,6 +24,7 @@ pub struct ConfigFile {
     pub config: Config,
     /// The memory limit in bytes.
     pub maxmemory: Option<u64>,
+    pub zone: Option<Zone>,
     pub log: log::Options,
     /// Set if the file has the placeholder for a password: the error to report unless a flag or the
     /// environment supplies the password. The node must not start without one.
@@ -32,7 +34,13 @@ pub struct ConfigFile {
 impl Default for ConfigFile {
     fn default() -> Self {
         let config = Config::new(NodeId(0), "", Vec::new());
-        Self { config, maxmemory: None, log: log::Options::default(), missing_password: None }
+        Self {
+            config,
+            maxmemory: None,
+            zone: None,
+            log: log::Options::default(),
+            missing_password: None,
+        }
     }
 }
 
@@ -60,6 +68,7 @@ impl ConfigFile {
             let invalid = |reason: String| format!("{key}: {reason} (line {})", line());
             match key.as_ref() {
                 "maxmemory" => file.maxmemory = Some(size(value).map_err(invalid)?),
+                "zone" => file.zone = Some(zone(value).map_err(invalid)?),
                 "log" => file.log.log = Some(log_filter(value).map_err(invalid)?),
                 "log_format" => file.log.log_format = Some(log_format(value).map_err(invalid)?),
                 "requirepass" if value.as_str() == Some(HIDDEN) => {
@@ -76,7 +85,7 @@ impl ConfigFile {
             rest.replace_range(entry, &blanks);
         }
         // The error for an unknown key lists the known ones.
-        let all_keys = "one of `log`, `log_format`, `maxmemory`, `id`,";
+        let all_keys = "one of `log`, `log_format`, `maxmemory`, `zone`, `id`,";
         file.config = Config::from_toml(&rest)
             .map_err(|error| error.to_string().replace("one of `id`,", all_keys))?;
         Ok(file)
@@ -88,13 +97,16 @@ impl ConfigFile {
 pub fn format(
     config: &Config,
     maxmemory: Option<u64>,
+    zone: Option<&Zone>,
     logging: &log::Settings,
 ) -> Result<String, toml::ser::Error> {
     let maxmemory = match maxmemory {
         Some(bytes) => format!("maxmemory = {bytes}\n"),
         None => format!("# maxmemory = {} (the default on this machine)\n", default_limit(config)),
     };
-    Ok([maxmemory, toml::to_string(logging)?, toml::to_string(config)?].concat())
+    // The name of a zone has no characters that need escaping.
+    let zone = zone.map_or_else(String::new, |zone| format!("zone = \"{zone}\"\n"));
+    Ok([maxmemory, zone, toml::to_string(logging)?, toml::to_string(config)?].concat())
 }
 
 /// Checks the size of the file, and decodes it.
@@ -128,6 +140,11 @@ fn log_filter(value: &DeValue<'_>) -> Result<String, String> {
         return Err(format!("'{filter}' is not a level; use error, warn, info, debug or trace"));
     }
     log::parse_filter(filter).map(|_| filter.to_owned())
+}
+
+fn zone(value: &DeValue<'_>) -> Result<Zone, String> {
+    let name = value.as_str().ok_or("expected a name in quotes")?;
+    name.parse().map_err(|error: BalancerError| error.to_string())
 }
 
 fn log_format(value: &DeValue<'_>) -> Result<log::Format, String> {
@@ -180,13 +197,15 @@ mod tests {
     #[test]
     fn a_printed_file_reads_back_without_the_password() {
         let text = "log = 'warn,a[{b=\"c\"}]=debug'\nlog_format = 'json'\nmaxmemory = '1kb'\n\
+                    zone = 'eu-1a'\n\
                     requirepass = 's3cret'\nid = 18446744073709551615\n[tls]\ncert = 'a'";
         let mut file = ConfigFile::parse(text).unwrap();
         let logging = log::Options::default().or(&file.log);
-        let printed = format(&file.config, file.maxmemory, &logging).unwrap();
+        let printed = format(&file.config, file.maxmemory, file.zone.as_ref(), &logging).unwrap();
         assert!(!printed.contains("s3cret"), "{printed}");
         let read = ConfigFile::parse(&printed).unwrap();
         assert!(file.missing_password.is_none() && read.missing_password.is_some());
+        assert_eq!(read.zone, "eu-1a".parse().ok());
         assert_eq!((read.log, read.maxmemory), (file.log, Some(1024)));
         file.config.requirepass = None;
         assert_eq!(format!("{:?}", read.config), format!("{:?}", file.config));

@@ -9,8 +9,9 @@ use std::time::Instant;
 use coracle::admin::{AdminAddress, AdminOptions};
 use coracle::config::{Config, DetectorKind, Member, Pin, SyncMethod, host_port};
 use coracle::memory::{MemoryLimit, default_limit, parse_size};
+use coracle::placement::Zone;
 use coracle::server;
-use coracle::{Node, NodeId};
+use coracle::{Node, NodeBuilder, NodeId};
 
 use super::config_file::{self, ConfigFile};
 use super::notify::notify;
@@ -84,6 +85,10 @@ pub struct Args {
     /// Leader priority, -8 to 8 [default: 0].
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     priority: Option<i8>,
+    /// Zone of this node, such as a rack. The balancer keeps the replicas of a shard in different
+    /// zones [default: a zone of its own].
+    #[arg(long, value_name = "NAME")]
+    zone: Option<Zone>,
     /// Balance the number of leaders per node; set it on all nodes [default: off].
     #[arg(long)]
     spread_leaders: bool,
@@ -275,14 +280,17 @@ pub fn run(
 ) -> Result<(), Box<dyn Error>> {
     let signals = StopSignals::watch()?;
     let only_check = args.check;
+    let zone = args.zone.clone().or_else(|| file.zone.clone());
     let (config, maxmemory) = args.into_config(file)?;
     if only_check {
-        return check(&config, maxmemory, logging);
+        return check(&config, maxmemory, zone.as_ref(), logging);
     }
     let limit = MemoryLimit::new(maxmemory.unwrap_or_else(|| default_limit(&config)));
     let began = Instant::now();
     let (id, cores) = (config.id, config.cores);
-    let node: Node = server::builder(config)
+    let node: Node = zone
+        .into_iter()
+        .fold(server::builder(config), NodeBuilder::zone)
         .admin_options(admin)
         .memory_limit(limit.clone())
         .before_serving(signals.on_serving())
@@ -313,10 +321,11 @@ pub fn run(
 fn check(
     config: &Config,
     maxmemory: Option<u64>,
+    zone: Option<&Zone>,
     logging: &log::Settings,
 ) -> Result<(), Box<dyn Error>> {
     server::builder(config.clone()).dry_run()?;
-    match config_file::format(config, maxmemory, logging) {
+    match config_file::format(config, maxmemory, zone, logging) {
         Ok(text) => match io::stdout().write_all(text.as_bytes()) {
             // The reader may stop early, as `head` does.
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {

@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_engine::core::{DetectorFactory, FailureDetector, Mailbox};
+use coracle_engine::placement::Zone;
 use coracle_engine::{MemoryLimit, NodeId, ShardId, StateMachine};
 
 use super::admin::{self, AdminOptions};
 use super::config::{Config, ConfigError};
 use super::cores::{CoreStart, Machines, choose_cpus, core_config, start_cores};
-use super::data_dir::layer_record;
+use super::data_dir::{balancer_record, layer_record};
 use super::members::MembershipHandle;
 use super::monitor::{Monitor, Sources};
 use super::ports::{CorePorts, listen_beside_cores};
@@ -74,6 +75,7 @@ pub struct NodeBuilder {
     memory_limit: Option<MemoryLimit>,
     detectors: Option<DetectorFactory>,
     folds_snapshots: bool,
+    zone: Option<Zone>,
     before_serving: Option<Box<dyn Fn() + Send + Sync>>,
 }
 
@@ -89,6 +91,7 @@ impl NodeBuilder {
             memory_limit: None,
             detectors: None,
             folds_snapshots: false,
+            zone: None,
             before_serving: None,
         }
     }
@@ -113,6 +116,13 @@ impl NodeBuilder {
     /// no limit.
     pub fn memory_limit(mut self, limit: MemoryLimit) -> Self {
         self.memory_limit = Some(limit);
+        self
+    }
+
+    /// Sets the node's zone, such as a rack or an availability zone. The
+    /// [balancer](crate::placement) keeps the replicas of a shard in different zones.
+    pub fn zone(mut self, zone: Zone) -> Self {
+        self.zone = Some(zone);
         self
     }
 
@@ -231,6 +241,7 @@ impl NodeBuilder {
             detectors,
             service_metrics,
             folds_snapshots,
+            zone,
             before_serving,
         } = self;
         let (security, client, service) = prepare(&config, admin.as_deref(), service)?;
@@ -256,6 +267,7 @@ impl NodeBuilder {
             ports,
             core_config: core_config(&config, &membership, membership_queue.clone(), mailboxes)?,
             recorded: layer_record::read(data_dir.path())?,
+            directives: balancer_record::read(data_dir.path())?,
             cpus,
             memory_limit,
             config,
@@ -264,6 +276,7 @@ impl NodeBuilder {
             service,
             detectors,
             folds_snapshots,
+            zone,
             before_serving,
             security,
             client,

@@ -11,11 +11,13 @@ use coracle_engine::core::{
 use coracle_engine::env::Env;
 use coracle_engine::layers::LayerMap;
 use coracle_engine::limits::Limits;
+use coracle_engine::placement::{Directives, Zone};
 use coracle_engine::raft::LeaseConfig;
 use coracle_engine::{CoreId, MemoryLimit, ShardId, StateMachine};
 use futures_channel::oneshot;
 use futures_util::future::select;
 
+use super::balancer::NodeHost;
 use super::config::{Config, Pin};
 use super::data_dir::{DataDir, layer_record, random_u128};
 use super::handle::HandleInner;
@@ -82,6 +84,9 @@ pub(super) struct CoreStart {
     pub(super) data_dir: Arc<DataDir>,
     /// The layers recorded in `layers.toml`, and whether both copies of that file are intact.
     pub(super) recorded: (LayerMap, bool),
+    /// The balancer's stored directives.
+    pub(super) directives: Directives,
+    pub(super) zone: Option<Zone>,
     pub(super) service: Option<Service>,
     pub(super) detectors: Option<DetectorFactory>,
     pub(super) folds_snapshots: bool,
@@ -355,6 +360,10 @@ async fn open_core(
     }
     if let Some(limit) = &shared.memory_limit {
         opened.limit_memory(limit.clone());
+    }
+    if core == CoreId(0) {
+        let host = NodeHost { zone: shared.zone.clone(), data_dir: shared.data_dir.clone() };
+        opened.run_balancer(host, shared.directives.clone());
     }
     let service = listener.map(|(service, listener)| {
         service(ServiceContext { env: env.clone(), core: opened.handle(), listener })

@@ -24,6 +24,7 @@ use coracle_engine::{
 };
 use futures_util::Stream;
 
+use super::Balancer;
 use super::monitor::Vitals;
 use crate::client::{ClientBuilder, slots};
 
@@ -326,6 +327,13 @@ impl NodeHandle {
             }
         }
         self.0.membership_queue.remove(id).await
+    }
+
+    /// Returns a handle to the cluster's balancer, which places replicas automatically, and grows or
+    /// shrinks the cluster with one call.
+    #[must_use]
+    pub fn balancer(&self) -> Balancer {
+        Balancer(self.clone())
     }
 
     /// Changes a setting on all cores until the node stops.

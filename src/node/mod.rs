@@ -8,6 +8,7 @@
 #![warn(missing_docs)]
 
 pub mod admin;
+mod balancer;
 mod builder;
 pub mod config;
 mod core_count;
@@ -29,6 +30,7 @@ pub(crate) mod session_client;
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub mod stored_node;
 
+pub use balancer::Balancer;
 pub use builder::{MachineFactory, NodeBuilder};
 pub use error::StartError;
 pub use handle::{NodeHandle, Subscription};

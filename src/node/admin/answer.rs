@@ -33,11 +33,17 @@ impl Administered {
     /// Executes a request and waits a bounded time for the outcome. Stores any data to send after
     /// the reply in `follows`.
     pub(super) fn answer(&self, envelope: Envelope, follows: &mut Option<SnapshotCopy>) -> Reply {
+        let result = self.admit(&envelope);
+        let result =
+            result.and_then(|deadline| self.carry_out(envelope.request, deadline, follows));
+        result.map_or_else(Reply::Error, Reply::Ok)
+    }
+
+    /// Checks that a request is meant for this node, and returns its deadline.
+    pub(super) fn admit(&self, envelope: &Envelope) -> Result<Instant, Failure> {
         let wait = envelope.wait_ms.map_or(WAIT_DEFAULT, Duration::from_millis).min(WAIT_MAX);
         let deadline = Instant::now() + wait;
-        let result = self.check_recipient(&envelope, deadline);
-        let result = result.and_then(|()| self.carry_out(envelope.request, deadline, follows));
-        result.map_or_else(Reply::Error, Reply::Ok)
+        self.check_recipient(envelope, deadline).map(|()| deadline)
     }
 
     fn check_recipient(&self, envelope: &Envelope, deadline: Instant) -> Result<(), Failure> {

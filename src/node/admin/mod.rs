@@ -11,6 +11,7 @@
 //! reach the port through a browser on the same machine.
 
 mod answer;
+pub mod balancer;
 mod copy;
 pub mod limits;
 mod members;

@@ -14,10 +14,14 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
+use serde::Serialize;
+use serde_json::{Value, json};
+
 use super::AdminOptions;
 use super::answer::Administered;
+use super::balancer::BalancerRequest;
 use super::limits::{CONNECTIONS_MAX, IDLE_MAX, LOGIN_MAX, REQUEST_BYTES_MAX, WAIT_MAX, WRITE_MAX};
-use super::protocol::{Envelope, Failure, FailureKind, Reply};
+use super::protocol::{Envelope, Failure, FailureKind, Reply, Request};
 use crate::io::acceptor::{Acceptor, Timed, receive};
 use crate::io::refusals::Refusals;
 use crate::io::tls::{HANDSHAKE, Stream};
@@ -84,8 +88,8 @@ fn serve(
                 )));
             }
         };
-        let envelope: Envelope = match serde_json::from_slice(&line) {
-            Ok(envelope) => envelope,
+        let (envelope, for_balancer) = match parse(&line) {
+            Ok(request) => request,
             Err(error) => {
                 return connection
                     .reply(&invalid(format!("this is no request of the admin protocol: {error}")));
@@ -104,7 +108,18 @@ fn serve(
             _ => is_admitted = true,
         }
         let mut follows = None;
-        let reply = node.answer(envelope, &mut follows);
+        let reply = match for_balancer {
+            None => node.answer(envelope, &mut follows),
+            Some(request) => {
+                match node.admit(&envelope).and_then(|end| node.balance(&request, end)) {
+                    Err(failure) => Reply::Error(failure),
+                    Ok(info) => {
+                        connection.reply(&json!({"ok": {"balancer": info}}))?;
+                        continue;
+                    }
+                }
+            }
+        };
         connection.reply(&reply)?;
         if let Some(copy) = follows {
             // The client may pass the copy on to a slow pipe.
@@ -116,6 +131,22 @@ fn serve(
             return Ok(());
         }
     }
+}
+
+/// Parses a request. One for the balancer is returned beside an envelope whose own request is a
+/// placeholder.
+fn parse(line: &[u8]) -> serde_json::Result<(Envelope, Option<BalancerRequest>)> {
+    let error = match serde_json::from_slice(line) {
+        Ok(envelope) => return Ok((envelope, None)),
+        Err(error) => error,
+    };
+    let Ok(mut document) = serde_json::from_slice::<Value>(line) else { return Err(error) };
+    let request = match document.get_mut("request").and_then(Value::as_object_mut) {
+        Some(request) if request.len() == 1 => request.remove("balancer").ok_or(error)?,
+        _ => return Err(error),
+    };
+    document["request"] = json!(Request::Status);
+    Ok((serde_json::from_value(document)?, Some(serde_json::from_value(request)?)))
 }
 
 enum Line {
@@ -177,13 +208,13 @@ impl<'a> Connection<'a> {
         }
     }
 
-    fn reply(&mut self, reply: &Reply) -> io::Result<()> {
+    fn reply(&mut self, reply: &impl Serialize) -> io::Result<()> {
         self.stream.write_all(&encode(reply)?)?;
         self.stream.flush()
     }
 }
 
-fn encode(reply: &Reply) -> io::Result<Vec<u8>> {
+fn encode(reply: &impl Serialize) -> io::Result<Vec<u8>> {
     let mut line = serde_json::to_vec(reply)?;
     line.push(b'\n');
     Ok(line)

@@ -4,6 +4,7 @@
 //! DIR/coracle.toml    whose data this is, and its format
 //! DIR/cluster.toml    which cluster the node belongs to
 //! DIR/members.toml    where the members of the cluster are reached, as last known
+//! DIR/balancer.toml   the settings of the balancer, once it has been configured
 //! DIR/layers.toml     which layers the state machines of the shards have
 //! DIR/last-start.toml the --member and --join flags of the last start
 //! DIR/MOVING          present until all members have accepted a new address of this node
@@ -23,6 +24,7 @@
 //! The directory is opened before any core runs, so blocking file operations are fine here.
 
 pub(super) mod access;
+pub(super) mod balancer_record;
 pub(super) mod layer_record;
 pub(super) mod lock_file;
 pub(super) mod new_cores;

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use coracle_engine::core::{CoreMetrics, Histogram};
+use coracle_engine::placement::Activity;
 use serde_json::{Value, json};
 
 use super::exchange::observe_cluster;
@@ -111,12 +112,29 @@ pub(super) fn render(
         "version": env!("CARGO_PKG_VERSION"),
         "problems": Value::from_iter(health.problems.iter().map(problem)),
         "health": cluster(&health, observation),
+        "balancer": balancer(sample.balancer()),
         "members": Value::from_iter(members),
         "cores": Value::from_iter(cores),
         "shards": Value::from_iter(shards),
         "interval_s": MONITOR_INTERVAL.as_secs(),
         "history": Value::from_iter(points),
     })
+}
+
+/// Describes what the balancer is doing, unless it is off.
+fn balancer(activity: Activity) -> Option<String> {
+    let state = match activity {
+        Activity { is_enabled: false, .. } => return None,
+        Activity { coordinator: None, .. } => "is waiting for its next round".to_owned(),
+        Activity { is_balanced: true, .. } => "has nothing to do".to_owned(),
+        Activity { moves: 0, is_obstructed: true, .. } => {
+            "is held back; coraclectl balancer shows why".to_owned()
+        }
+        Activity { moves: 0, .. } => "is evening out the nodes".to_owned(),
+        Activity { moves: 1, .. } => "is moving 1 replica".to_owned(),
+        Activity { moves, .. } => format!("is moving {moves} replicas"),
+    };
+    Some(format!("The balancer {state}."))
 }
 
 /// Returns the state of the whole cluster.

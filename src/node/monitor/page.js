@@ -104,7 +104,7 @@ function nodeRow({ id, state, is_drained, caught_up, replicas, lag_entries, lead
   );
 }
 
-function show({ cluster, node, version, problems, health, members, cores, history }) {
+function show({ cluster, node, version, problems, health, balancer, members, cores, history }) {
   document.title = `${problems.length ? "⚠ " : ""}${cluster}, node ${node}`;
   fill("cluster", [cluster], String);
   fill("identity", [`seen from node ${node}, Coracle ${version}`], String);
@@ -114,6 +114,7 @@ function show({ cluster, node, version, problems, health, members, cores, histor
 
   const addresses = new Map(members.map(({ id, address }) => [id, address]));
   fill("members", nodes.map((it) => ({ ...it, address: addresses.get(it.id), is_this: it.id === node })), nodeRow);
+  fill("balancer", balancer ? [balancer] : [], (text) => element("p", "", text));
   document.getElementById("shards").classList.toggle("many", shards.length > LABELLED_SHARDS_MAX);
   fill("shards", shards, ([leader, state], shard) =>
     chip(leader, `shard ${shard}: ${leader ? `node ${leader}` : "no known leader"}, ${state.replace("_", "-")}`, state));

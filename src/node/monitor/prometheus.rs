@@ -3,6 +3,7 @@
 use std::fmt::{Arguments, Display, Write as _};
 
 use coracle_engine::core::{Histogram, ShardMetrics};
+use coracle_engine::placement::Activity;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Sources;
@@ -98,6 +99,7 @@ pub(super) fn node(node: &NodeHandle, sample: &Sample, sources: &Sources) -> Str
         "Messages dropped because stderr was slow.",
         (sources.dropped_lines)(),
     );
+    write_balancer(&mut out, sample.balancer());
     write_health(&mut out, id.0, &observe_cluster(node, sample));
     if let Some(service) = sources.service.as_ref().map(|read| read()) {
         OF_SERVICE
@@ -105,6 +107,20 @@ pub(super) fn node(node: &NodeHandle, sample: &Sample, sources: &Sources) -> Str
             .for_each(|(name, help, read)| out.single(name, help, Some(read(&service))));
     }
     out.0
+}
+
+/// Renders the balancer's latest round, which is the same on all nodes, and this node's part in it.
+fn write_balancer(out: &mut Exposition, activity: Activity) {
+    #[rustfmt::skip]
+    let all = [
+        ("coracle_balancer_enabled", "1 while the balancer is on.", u64::from(activity.is_enabled)),
+        ("coracle_balancer_coordinator", "The node that plans the moves; 0 if there is none.", activity.coordinator.map_or(0, |node| node.0)),
+        ("coracle_balancer_balanced", "1 if the balancer has nothing left to do.", activity.is_balanced.into()),
+        ("coracle_balancer_obstructed", "1 while the balancer cannot make some moves.", activity.is_obstructed.into()),
+        ("coracle_balancer_moves", "Replicas being moved in the cluster.", activity.moves.into()),
+        ("coracle_balancer_steps_total", "Steps of the balancer that this node has carried out.", activity.steps_done),
+    ];
+    all.into_iter().for_each(|(name, help, value)| out.single(name, help, Some(value)));
 }
 
 /// Renders the health of the cluster as seen from node `own`, and that node's limits.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use coracle_engine::NodeId;
 use coracle_engine::core::{CoreMetrics, Histogram, MemberStatus, ShardMetrics};
 use coracle_engine::members::Waiting;
+use coracle_engine::placement::Activity;
 use futures_util::FutureExt as _;
 
 use crate::io::wait::wait_until;
@@ -23,6 +24,11 @@ pub(super) struct Sample {
 }
 
 impl Sample {
+    /// Returns what the balancer is doing.
+    pub(super) fn balancer(&self) -> Activity {
+        self.cores().find_map(|core| core.balancer).unwrap_or_default()
+    }
+
     pub(super) fn take(node: &NodeHandle, with_sizes: bool) -> Self {
         Self::take_within(node, with_sizes, MONITOR_ANSWER_TIMEOUT)
     }

@@ -10,6 +10,7 @@ use coracle::tls::ConnectorArgs;
 use coracle::{Member, ShardId};
 
 pub use super::backup::{ImportArgs, RestoreArgs, TargetArgs};
+use super::balancer::{BalancerArgs, GrowArgs, ShrinkArgs};
 use super::health::HealthArgs;
 use super::inspect::InspectArgs;
 use super::recover::RecoverArgs;
@@ -78,6 +79,12 @@ pub(super) enum AnyCommand {
     /// The shard must keep a log for readers, and the peer ports of the nodes must be reachable.
     /// With --json, each line is a JSON document.
     Tail(TailArgs),
+    /// Show or control the balancer, which places replicas and leaders automatically.
+    Balancer(BalancerArgs),
+    /// Add members, and wait until the balancer has given them their share of the replicas.
+    Grow(GrowArgs),
+    /// Let the balancer empty members, and then remove them from the cluster.
+    Shrink(ShrinkArgs),
     #[command(flatten)]
     Basic(Command),
 }

@@ -1,15 +1,20 @@
 //! A client for one admin port.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle::admin::balancer::{BalancerInfo, BalancerRequest};
 use coracle::admin::limits::{LOGIN_MAX, REPLY_BYTES_MAX, WAIT_MAX};
-use coracle::admin::protocol::{Answer, Envelope, Failure, FailureKind, Reply, Request};
+use coracle::admin::protocol::{Answer, Envelope, Failure, FailureKind, Request};
 use coracle::tls::{Connector, Stream};
 use coracle::{NodeId, Secret};
 use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use thiserror::Error;
 
 /// Connect timeout. It is short because a reachable node accepts immediately.
@@ -52,6 +57,14 @@ impl CallError {
             Self::Failed(failure) => failure.kind,
         }
     }
+}
+
+/// A [reply](coracle::admin::protocol::Reply) with any kind of answer.
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Reply<T> {
+    Ok(T),
+    Error(Failure),
 }
 
 /// The intended recipient of the requests on a connection.
@@ -123,13 +136,33 @@ impl AdminClient {
     /// # Errors
     /// Returns a [`CallError`]. After [`CallError::Broken`] the connection is unusable.
     pub fn call(&mut self, request: Request, wait: Duration) -> Result<Answer, CallError> {
+        self.send(&request, wait)
+    }
+
+    /// Like [`AdminClient::call`], for a request to the balancer.
+    pub(super) fn call_balancer(
+        &mut self,
+        request: &BalancerRequest,
+        wait: Duration,
+    ) -> Result<BalancerInfo, CallError> {
+        let mut answer: BTreeMap<String, _> = self.send(&json!({"balancer": request}), wait)?;
+        answer.remove("balancer").ok_or_else(|| unexpected(&self.address))
+    }
+
+    fn send<T: DeserializeOwned>(
+        &mut self,
+        request: &impl Serialize,
+        wait: Duration,
+    ) -> Result<T, CallError> {
         let wait = wait.min(WAIT_MAX);
-        let mut envelope = Envelope::new(request);
+        let mut envelope = Envelope::new(Request::Status);
         envelope.cluster.clone_from(&self.recipient.cluster);
         envelope.cluster_uuid.clone_from(&self.recipient.cluster_uuid);
         envelope.token.clone_from(&self.recipient.credentials.token);
         envelope.node = self.recipient.node.map(|node| node.0);
         envelope.wait_ms = u64::try_from(wait.as_millis()).ok();
+        let mut envelope = json!(envelope);
+        envelope["request"] = json!(request);
         match self.exchange(&envelope, wait + ANSWER_MARGIN) {
             Ok(Reply::Ok(answer)) => Ok(answer),
             Ok(Reply::Error(mut failure)) => {
@@ -166,7 +199,11 @@ impl AdminClient {
         CallError::Broken { address: self.address.clone(), reason }
     }
 
-    fn exchange(&mut self, envelope: &Envelope, timeout: Duration) -> io::Result<Reply> {
+    fn exchange<T: DeserializeOwned>(
+        &mut self,
+        envelope: &Value,
+        timeout: Duration,
+    ) -> io::Result<Reply<T>> {
         let mut line = serde_json::to_vec(envelope)?;
         line.push(b'\n');
         let stream = self.stream.get_mut();

@@ -17,7 +17,9 @@ use super::drive::{Goals, Progress, carry_out, reach};
 use super::plan::{self, Goal, Step, Want};
 use super::session::Session;
 use super::show::{self, count_of, shard_list};
-use super::{CtlError, Done, backup, health, inspect, observe, recover, tail, top, trace};
+use super::{
+    CtlError, Done, backup, balancer, health, inspect, observe, recover, tail, top, trace,
+};
 
 /// Pause before a retry.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
@@ -61,6 +63,9 @@ fn run_any(args: CommandLine<AnyCommand>) -> ExitCode {
     let say = if has_data { |text: &str| eprint!("{text}") } else { say };
     let outcome = open(&args).and_then(|mut session| match args.command {
         AnyCommand::Health(what) => health::run(&mut session, &what, args.admin.len()),
+        AnyCommand::Balancer(what) => Ok((balancer::run(&mut session, what)?, 0)),
+        AnyCommand::Grow(what) => Ok((balancer::grow(&mut session, &what)?, 0)),
+        AnyCommand::Shrink(what) => Ok((balancer::shrink(&mut session, what)?, 0)),
         AnyCommand::Tail(_) => unreachable!("this command prints its own output"),
         AnyCommand::Basic(command) => Ok((carry_out_command(&mut session, command)?, 0)),
     });
@@ -99,13 +104,22 @@ fn say(text: &str) {
 }
 
 fn carry_out_command(session: &mut Session, command: Command) -> Result<Done, CtlError> {
+    let placed = placed_by_hand(&command);
+    if !placed.is_empty() {
+        balancer::check_manual(session, &placed, matches!(command, Command::Remove(_)))?;
+    }
     let mut progress = Progress::default();
     match command {
         Command::Status => {
             let (cluster, observation) = observe::now(session)?;
             let health = coracle::health::assess(&observation);
             let (text, json) = (show::status_with, show::status_json_with);
-            Ok(Done { text: text(&cluster, &health), json: json(&cluster, &health) })
+            let mut done = Done { text: text(&cluster, &health), json: json(&cluster, &health) };
+            if let Some((line, info)) = balancer::summary(session, cluster.contact) {
+                done.text += &line;
+                done.json["balancer"] = json!(info);
+            }
+            Ok(done)
         }
         Command::Members => {
             let cluster = session.look_once()?;
@@ -151,6 +165,17 @@ fn carry_out_command(session: &mut Session, command: Command) -> Result<Done, Ct
         Command::Inspect(_) | Command::Recover(_) | Command::Generate(_) | Command::Top(_) => {
             unreachable!("these commands print their own output")
         }
+    }
+}
+
+/// Returns the nodes whose replicas `command` changes.
+fn placed_by_hand(command: &Command) -> Vec<u64> {
+    match command {
+        Command::Add { members, .. } => members.iter().map(Newcomer::id).collect(),
+        Command::Promote(on) | Command::Demote(on) | Command::Remove(on) => on.nodes.clone(),
+        Command::Replace { old, new } => vec![*old, new.id()],
+        Command::Move { from, to, .. } => vec![*from, *to],
+        _ => Vec::new(),
     }
 }
 

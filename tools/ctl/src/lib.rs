@@ -27,6 +27,7 @@
 
 pub mod args;
 mod backup;
+mod balancer;
 pub mod client;
 pub mod cluster;
 mod commands;

@@ -8,6 +8,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod archive;
+mod balancer;
 mod churn;
 mod clones;
 mod founder;

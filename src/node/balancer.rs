@@ -1,0 +1,201 @@
+//! [`Balancer`] controls automatic placement from any thread and any runtime.
+
+use std::sync::Arc;
+
+use coracle_engine::balancer::Host;
+use coracle_engine::core::{Pending, RemoteCore};
+use coracle_engine::members::MemberRecord;
+use coracle_engine::placement::{
+    BalancerError, Change, Directives, Liveness, NodeLoad, NodeRole, Settings, Status, Zone,
+};
+use coracle_engine::{NodeId, RemoveMemberError};
+
+use super::NodeHandle;
+use super::data_dir::{DataDir, balancer_record};
+use crate::io::executor::{spawn_blocking_or_drop, unblock};
+
+/// A handle to the cluster's balancer, from [`NodeHandle::balancer`]. It works on any member.
+///
+/// Every call can be cancelled and repeated. See [`placement`](crate::placement) for an example.
+#[derive(Clone, Debug)]
+pub struct Balancer(pub(super) NodeHandle);
+
+impl Balancer {
+    fn core(&self) -> &RemoteCore {
+        &self.0.cores()[0]
+    }
+
+    /// Changes the settings and roles for the whole cluster. Resolves to the new settings once a
+    /// majority of the members has stored them.
+    ///
+    /// # Errors
+    /// [`BalancerError`]. Only after `OutcomeUnknown` and `ShuttingDown` may the change take effect.
+    pub fn change(&self, change: Change) -> Pending<Settings, BalancerError> {
+        self.core().change_balancer(change)
+    }
+
+    /// Asks all members for their replicas, and returns the placement and the balancer's plan. The
+    /// balancer need not be on.
+    ///
+    /// # Errors
+    /// [`BalancerError`].
+    pub fn status(&self) -> Pending<Status, BalancerError> {
+        self.preview(Change::new())
+    }
+
+    /// Like [`Balancer::status`], as if `change` had been made. Nothing is changed.
+    ///
+    /// # Errors
+    /// [`BalancerError`].
+    pub fn preview(&self, change: Change) -> Pending<Status, BalancerError> {
+        self.core().preview_balancer(change)
+    }
+
+    /// Waits until the cluster is balanced. It waits for as long as an
+    /// [obstacle](crate::placement::Obstacle) lasts, so apply a timeout.
+    ///
+    /// # Errors
+    /// [`BalancerError::Disabled`] if the balancer is off.
+    pub async fn balanced(&self) -> Result<Status, BalancerError> {
+        self.wait_for(|status| status.plan.is_balanced).await
+    }
+
+    /// Adds nodes to the cluster, and waits until they have their share of the replicas. Start each
+    /// of them with [`Config::join`](crate::Config::join), before or during the call.
+    ///
+    /// # Errors
+    /// [`BalancerError::Disabled`] if the balancer is off, in which case no node is added.
+    pub async fn grow(
+        &self,
+        members: impl IntoIterator<Item = MemberRecord>,
+    ) -> Result<Status, BalancerError> {
+        let members: Vec<MemberRecord> = members.into_iter().collect();
+        let ids: Vec<NodeId> = members.iter().map(|member| member.id).collect();
+        let status = self.wait_for(|_| true).await?;
+        // A change needs a majority, which nodes that are added but not started yet may prevent.
+        let is_active =
+            |id: &NodeId| find(&status, *id).is_some_and(|it| it.node.role == NodeRole::Active);
+        if !ids.iter().all(is_active) {
+            self.set_roles(&ids, NodeRole::Active).await?;
+        }
+        for member in members {
+            self.0.add_member(member).await.map_err(membership)?;
+        }
+        self.wait_for(|status| {
+            let is_up =
+                |id: &NodeId| find(status, *id).is_none_or(|it| it.node.liveness == Liveness::Up);
+            status.plan.is_balanced && ids.iter().all(is_up)
+        })
+        .await
+    }
+
+    /// Moves all replicas off `nodes`, and then removes them from the cluster, after which they can
+    /// be stopped. They may be down already, and may include this node.
+    ///
+    /// If the call is cancelled, the nodes are still emptied, but stay members.
+    ///
+    /// # Errors
+    /// [`BalancerError`]. Nothing is changed if the balancer is off, if a node was never a member,
+    /// or if fewer nodes than the replication factor would remain.
+    pub async fn shrink(
+        &self,
+        nodes: impl IntoIterator<Item = NodeId>,
+    ) -> Result<(), BalancerError> {
+        let (known, status) = (self.0.members().await, self.wait_for(|_| true).await?);
+        let mut nodes: Vec<NodeId> = nodes.into_iter().collect();
+        if let Some(node) = nodes.iter().find(|id| !known.iter().any(|it| it.record.id == **id)) {
+            return Err(BalancerError::UnknownNode(*node));
+        }
+        nodes.retain(|id| find(&status, *id).is_some());
+        if nodes.is_empty() {
+            return Ok(());
+        }
+        check_remaining(&status, &nodes)?;
+        self.set_roles(&nodes, NodeRole::Leaving).await?;
+        let leaving = |status: &Status| -> Vec<NodeLoad> {
+            nodes.iter().filter_map(|id| find(status, *id).cloned()).collect()
+        };
+        let is_kept = |load: &NodeLoad| load.node.role != NodeRole::Leaving;
+        let status = self.wait_for(|status| {
+            let loads = leaving(status);
+            let is_settled = status.unreported_shards == 0 && status.changing_shards == 0;
+            let are_empty = is_settled && loads.iter().all(|it| it.voters + it.learners == 0);
+            are_empty || loads.iter().any(is_kept)
+        });
+        if let Some(NodeLoad { node, .. }) = leaving(&status.await?).into_iter().find(is_kept) {
+            let (id, role) = (node.id, node.role);
+            return Err(BalancerError::Invalid(format!("node {id} was made {role} meanwhile")));
+        }
+        // This node goes last, because it cannot spread changes once it is removed.
+        nodes.sort_by_key(|id| *id == self.0.id());
+        for id in nodes {
+            // Force it, because this node may have outdated copies of shards that it has left.
+            match self.0.remove_member(id, true).await {
+                Ok(_) | Err(RemoveMemberError::Unknown(_)) => {}
+                Err(error) => return Err(membership(error)),
+            }
+        }
+        Ok(())
+    }
+
+    async fn set_roles(&self, nodes: &[NodeId], role: NodeRole) -> Result<Settings, BalancerError> {
+        self.change(nodes.iter().fold(Change::new(), |change, node| change.role(*node, role))).await
+    }
+
+    async fn wait_for(&self, is_done: impl Fn(&Status) -> bool) -> Result<Status, BalancerError> {
+        loop {
+            let status = self.core().poll_balancer().await?;
+            if !status.settings.is_enabled {
+                return Err(BalancerError::Disabled);
+            }
+            if is_done(&status) {
+                return Ok(status);
+            }
+        }
+    }
+}
+
+fn find(status: &Status, id: NodeId) -> Option<&NodeLoad> {
+    status.nodes.iter().find(|load| load.node.id == id)
+}
+
+fn membership(error: impl ToString) -> BalancerError {
+    BalancerError::Membership(error.to_string())
+}
+
+/// Checks that the nodes that stay without `leaving` can hold all replicas.
+fn check_remaining(status: &Status, leaving: &[NodeId]) -> Result<(), BalancerError> {
+    let stays =
+        |it: &&NodeLoad| it.node.role != NodeRole::Leaving && !leaving.contains(&it.node.id);
+    let (left, replicas) = (status.nodes.iter().filter(stays).count(), status.settings.replicas);
+    match replicas.filter(|replicas| left < *replicas) {
+        Some(replicas) => Err(BalancerError::Invalid(format!(
+            "each shard needs {replicas} nodes, and only {left} would remain; add a node or lower \
+             the replication factor first"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Gives the balancer on a node's first core its file, and threads for planning.
+pub(super) struct NodeHost {
+    pub(super) zone: Option<Zone>,
+    pub(super) data_dir: Arc<DataDir>,
+}
+
+impl Host for NodeHost {
+    fn zone(&self) -> Option<Zone> {
+        self.zone.clone()
+    }
+
+    async fn store(&self, directives: Directives) -> Result<(), String> {
+        let dir = self.data_dir.clone();
+        let written =
+            unblock(move || balancer_record::write(dir.path(), dir.identity(), &directives));
+        written.await.map_err(|error| format!("{}: {error}", self.data_dir.path().display()))
+    }
+
+    fn offload(&self, job: Box<dyn FnOnce() + Send>) {
+        spawn_blocking_or_drop(job);
+    }
+}

@@ -1,0 +1,74 @@
+//! Formats the balancer's status.
+
+use coracle::admin::balancer::{BalancerInfo, LoadInfo, StepInfo};
+
+use crate::show::{count_of, mib, or_dash, printable, table};
+
+/// The number of steps in the table. The JSON form has more.
+const STEPS_SHOWN: usize = 20;
+
+/// Returns the settings, the load of each node, and the plan.
+pub(super) fn status(info: &BalancerInfo) -> String {
+    let state = if info.enabled { "on" } else { "off" };
+    let replicas = info.replicas.map_or("no replication factor".to_owned(), |replicas| {
+        format!("{} per shard", count_of(replicas, "replica"))
+    });
+    let (dead_after, moves) = (info.dead_after_s, count_of(info.moves, "move"));
+    let mut text = format!(
+        "the balancer is {state}: {replicas}, nodes are dead after {dead_after} s, {moves} at a \
+         time\n\n"
+    );
+    let heads = ["node", "zone", "role", "state", "votes in", "learns in", "leads", "data"];
+    text += &table(&heads, &[0, 4, 5, 6, 7], &Vec::from_iter(info.nodes.iter().map(node_row)));
+    text += &format!("\n{}\n", remaining(info));
+    if !info.steps.is_empty() {
+        let rows = Vec::from_iter(info.steps.iter().take(STEPS_SHOWN).map(step_row));
+        text += &format!("\n{}", table(&["shard", "next step", "because"], &[0], &rows));
+    }
+    if info.steps.len() > STEPS_SHOWN {
+        text += "--json lists more steps\n";
+    }
+    text
+}
+
+fn node_row(node: &LoadInfo) -> Vec<String> {
+    let lacks_room = node.state == "up" && !node.has_room;
+    vec![
+        node.id.to_string(),
+        or_dash(printable(node.zone.as_deref().unwrap_or(""))),
+        printable(&node.role),
+        if lacks_room { "full or drained".to_owned() } else { printable(&node.state) },
+        node.voters.to_string(),
+        node.learners.to_string(),
+        node.leaders.to_string(),
+        mib(node.bytes),
+    ]
+}
+
+fn step_row(step: &StepInfo) -> Vec<String> {
+    vec![step.shard.to_string(), printable(&step.action), printable(&step.reason)]
+}
+
+/// Describes in one line what is left to do.
+pub(super) fn remaining(info: &BalancerInfo) -> String {
+    if info.replicas.is_none() {
+        return "to see a plan, run: coraclectl balancer on --replicas 3 --dry-run".to_owned();
+    }
+    let mut parts = Vec::new();
+    if !info.copying.is_empty() {
+        parts.push(format!("copying {}", count_of(info.copying.len(), "shard")));
+    }
+    if !info.steps.is_empty() {
+        let bound = if info.steps_end_balanced { "" } else { "at least " };
+        parts.push(format!("{bound}{} to go", count_of(info.steps.len(), "step")));
+    }
+    parts.extend(info.obstacles.iter().map(|obstacle| printable(obstacle)));
+    if parts.is_empty() {
+        parts.push(
+            if info.balanced { "balanced" } else { "waiting for changes to commit" }.to_owned(),
+        );
+    }
+    let down = info.nodes.iter().filter(|node| node.state != "up" && node.voters == 0);
+    parts.extend(down.map(|node| format!("node {} is empty and does not respond", node.id)));
+    parts.join("; ")
+}
