@@ -95,6 +95,9 @@ pub struct Node {
     disk_failed: bool,
 }
 
+/// A function of a node, the number of its disk, and its first core.
+type OnFirstCore = dyn Fn(NodeId, u128, &Core<SimEnv>);
+
 /// All machines of the cluster.
 pub struct Cluster {
     world: World,
@@ -106,6 +109,8 @@ pub struct Cluster {
     random: Rng,
     /// Spawns a server for clients on a core. If set, it is called for every core that starts.
     pub start_server: Option<fn(&SimEnv, CoreHandle)>,
+    /// If set, it is called before the first core of a node runs.
+    pub on_first_core: Option<Rc<OnFirstCore>>,
     /// If set, the shards have its durable state machines instead of `machines`.
     pub host: Option<Rc<Host>>,
     /// The time before which no core learns that the upgrade is complete.
@@ -155,6 +160,7 @@ impl Cluster {
             machines,
             random: world.rng_for("cluster"),
             start_server: None,
+            on_first_core: None,
             host: None,
             upgrade_at: Duration::ZERO,
         }
@@ -349,6 +355,8 @@ impl Cluster {
             let (report, checks) = (node.report.clone(), self.checks.clone());
             let (machines, id, start_server) = (self.machines.clone(), node.id, self.start_server);
             let (memory_limit, durable) = (memory_limit.clone(), durable.clone());
+            let (on_open, disk_number) =
+                (self.on_first_core.clone().filter(|_| core == 0), node.disk_number);
             self.world.spawn(process, async move {
                 let opened = match &durable {
                     Some(shards) => Core::open_durable(env.clone(), disk, config, shards, None)
@@ -367,6 +375,7 @@ impl Cluster {
                             opened.limit_memory(memory_limit);
                             start_server(&env, opened.handle());
                         }
+                        on_open.inspect(|call| call(id, disk_number, &opened));
                         opened.run().await;
                         report.ended.set(report.ended.get() + 1);
                     }

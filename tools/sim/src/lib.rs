@@ -12,6 +12,7 @@
 //! `connections` and `scope`), and the readers of [`durable`] runs. Without it, this crate depends
 //! only on the engine and the log.
 
+pub mod balancer;
 pub mod batches;
 pub mod campaign;
 pub mod checks;

@@ -24,6 +24,7 @@
 
 #[cfg(test)]
 mod back_off_tests;
+mod balancing;
 mod churn;
 mod faults;
 mod full;
@@ -53,8 +54,10 @@ use super::wal_only::{self, Finding};
 use super::watch::{Checks, host_of};
 use super::workload::Workload;
 use super::world::{Step, World};
+use balancing::Balancing;
 use churn::Operators;
 
+pub(super) use balancing::run_balanced;
 pub(super) use machines::run_on_host;
 
 /// A violation found in a run.
@@ -159,6 +162,8 @@ struct Driver<W: Workload> {
     checks: Checks,
     programs: Programs,
     operators: Rc<Operators>,
+    /// Set if the nodes run a balancer.
+    balancing: Option<Rc<Balancing>>,
     clients: Rc<Clients<W>>,
     /// Special-purpose clients, which work beside `clients` or in their place.
     users: Option<Box<dyn ScopeClients>>,
@@ -272,6 +277,7 @@ impl<W: Workload> Driver<W> {
             checks,
             programs,
             operators,
+            balancing: None,
             clients,
             users: None,
             workload,
@@ -302,6 +308,7 @@ impl<W: Workload> Driver<W> {
         self.chaos(plan)?;
         self.serve_with_a_quorum()?;
         self.bring_all_back()?;
+        self.replicas_must_be_placed()?;
         self.fill_up()?;
         self.scan()?;
         let verdict = self.workload.borrow_mut().verdict();
@@ -539,6 +546,7 @@ impl<W: Workload> Driver<W> {
                 let message = "tasks wake each other in an endless loop".to_owned();
                 return Err(self.failure("livelock", message));
             }
+            self.look_at_balancer()?;
             self.look()?;
             if done(self) {
                 return Ok(true);

@@ -3,7 +3,7 @@
 use super::plan::Plan;
 use super::run::{Report, run};
 use super::sessions::WithSessions;
-use super::{batches, connections, durable};
+use super::{balancer, batches, connections, durable};
 
 /// The part of the product that a run tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +17,8 @@ pub enum Scope {
     Batches,
     /// State machines that keep their state on disk; see [`durable`]. No seed has it by default.
     Durable,
+    /// Automatic placement; see [`balancer`]. No seed has it by default.
+    Balancer,
 }
 
 impl Scope {
@@ -39,6 +41,7 @@ impl Scope {
             Self::Connections => Plan::draw_for_connections(seed),
             Self::Batches => batches::draw(seed),
             Self::Durable => durable::draw(seed),
+            Self::Balancer => balancer::draw(seed),
         }
     }
 
@@ -50,6 +53,7 @@ impl Scope {
             Self::Connections => connections::run(plan, story),
             Self::Batches => batches::run(plan, story),
             Self::Durable => durable::run(plan, story),
+            Self::Balancer => balancer::run(plan, story),
         }
     }
 }

@@ -59,6 +59,8 @@ enum With {
     WalOnly,
     /// The simulator's durable state machines, run as a test (`CORACLE_SEEDS` seeds).
     Durable,
+    /// The simulator's balancer, run as a test (`CORACLE_SEEDS` seeds).
+    Balancer,
     /// Only the compiler.
     Check,
 }
@@ -180,7 +182,7 @@ impl Trials<'_> {
     fn build(&self, part: Part) -> Result<Built, BuildError> {
         let (simulator, took) = match self.options.with {
             With::Check => (None, self.builder.check()?),
-            With::Tests | With::WalOnly | With::Durable => {
+            With::Tests | With::WalOnly | With::Durable | With::Balancer => {
                 (None, self.builder.tests(self.selection(part))?)
             }
             With::Sim => {
@@ -236,6 +238,7 @@ impl Trials<'_> {
         match self.options.with {
             With::WalOnly => &["-p", "coracle-sim", "--lib", "wal_only::tests::the_log"],
             With::Durable => &["-p", "coracle-sim", "--lib", "durable::tests::seeds"],
+            With::Balancer => &["-p", "coracle-sim", "--lib", "balancer::tests::seeds"],
             _ => test_selection(part),
         }
     }

@@ -46,6 +46,9 @@ struct Args {
     /// Use a short run with state machines on disk for every seed, or for the plan.
     #[arg(long, conflicts_with_all = ["connections", "batches"])]
     durable: bool,
+    /// Let the balancer place the replicas in every seed, or in the plan.
+    #[arg(long, conflicts_with_all = ["connections", "batches", "durable"])]
+    balancer: bool,
     /// Stop starting new seeds after a failure.
     #[arg(long)]
     until_failure: bool,
@@ -73,6 +76,7 @@ impl Args {
             _ if self.connections => Scope::Connections,
             _ if self.batches => Scope::Batches,
             _ if self.durable => Scope::Durable,
+            _ if self.balancer => Scope::Balancer,
             Some(_) => Scope::Engine,
             None => Scope::of(seed),
         }
@@ -254,6 +258,7 @@ fn explain(args: &Args, failed: &Failed) {
         Scope::Connections => " --connections",
         Scope::Batches => " --batches",
         Scope::Durable => " --durable",
+        Scope::Balancer => " --balancer",
         _ => "",
     };
     println!("replay: cargo sim{flag} --seed {}", failed.seed);

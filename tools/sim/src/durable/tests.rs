@@ -34,21 +34,7 @@ const STEPS: &[&str] = &[
     "log.end_reached",
 ];
 
-fn variable(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|value| value.parse().expect("it is a number"))
-}
-
 #[test]
 fn seeds_pass_and_reach_every_step() {
-    let campaign = Campaign {
-        first_seed: variable("CORACLE_SEED").unwrap_or(0),
-        ..Campaign::of(variable("CORACLE_SEEDS").unwrap_or(SEEDS))
-    };
-    let total = campaign.run_plans(&draw, &run, &|_| {});
-    println!("{total}");
-    let failures: Vec<String> = total.failures.iter().map(ToString::to_string).collect();
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
-    for step in STEPS {
-        assert!(total.faults.contains_key(&*format!("durable.{step}")), "no seed reached {step}");
-    }
+    Campaign::assert_reaches(SEEDS, (&draw, &run), "durable", STEPS);
 }

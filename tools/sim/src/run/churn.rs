@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use coracle_engine::core::{Pending, Position};
+use coracle_engine::core::{Pending, Position, RemoteCore};
 use coracle_engine::raft::membership::{Change, Configuration, Reconfiguration, Transition};
 use coracle_engine::{NodeId, ReconfigureError, ShardId};
 
@@ -62,6 +62,10 @@ impl Operators {
     /// Stops the operators from making further requests.
     pub(super) fn end(&self) {
         self.ended.set(true);
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.ended.get()
     }
 
     /// Returns every configuration that a shard may reach if `next` is also requested, or `None` if
@@ -122,7 +126,7 @@ impl Operators {
         let Some(asked) = self.ask(shard, &change) else { return false };
         let operators = self.clone();
         self.world.spawn(CLIENTS, async move {
-            operators.end_of(shard, &change, asked).await;
+            let _ = operators.end_of(shard, &change, asked).await;
         });
         true
     }
@@ -140,7 +144,7 @@ impl Operators {
                     break;
                 };
                 if let Some(asked) = operators.ask(shard, &change) {
-                    operators.end_of(shard, &change, asked).await;
+                    let _ = operators.end_of(shard, &change, asked).await;
                 }
                 operators.world.sleep(operators.heartbeat).await;
             }
@@ -154,7 +158,7 @@ impl Operators {
             self.world.spawn(CLIENTS, async move {
                 while operators.checks.configuration(shard).is_joint() {
                     if let Some(asked) = operators.ask(shard, &Reconfiguration::Leave) {
-                        operators.end_of(shard, &Reconfiguration::Leave, asked).await;
+                        let _ = operators.end_of(shard, &Reconfiguration::Leave, asked).await;
                     }
                     operators.world.sleep(operators.heartbeat).await;
                 }
@@ -169,16 +173,44 @@ impl Operators {
         change: &Reconfiguration,
     ) -> Option<(u64, Pending<Position, ReconfigureError>)> {
         let at = self.cluster.borrow().leader_of(shard)?;
+        let cluster = self.cluster.borrow();
+        self.ask_with(shard, change, |id| match id % 2 {
+            0 => Some(cluster.core_of(at, shard)?.reconfigure(shard, change.clone())),
+            _ => Some(cluster.handle_of(at, shard)?.reconfigure(shard, change.clone())),
+        })
+    }
+
+    /// Sends a request to `core`, unless the change is unsafe. The request is tracked even if the
+    /// caller's process dies.
+    pub(super) fn ask_core(
+        self: Rc<Self>,
+        core: &RemoteCore,
+        shard: ShardId,
+        change: &Reconfiguration,
+    ) -> Option<Pending<Position, ReconfigureError>> {
+        let asked =
+            self.ask_with(shard, change, |_| Some(core.reconfigure(shard, change.clone())))?;
+        let ((answer, pending), change) =
+            (Pending::channel(ReconfigureError::ShuttingDown), change.clone());
+        self.world.clone().spawn(CLIENTS, async move {
+            drop(answer.send(self.end_of(shard, &change, asked).await));
+        });
+        Some(pending)
+    }
+
+    /// Sends a request with `send`, which gets the request's number, unless the change is unsafe.
+    fn ask_with(
+        &self,
+        shard: ShardId,
+        change: &Reconfiguration,
+        send: impl FnOnce(u64) -> Option<Pending<Position, ReconfigureError>>,
+    ) -> Option<(u64, Pending<Position, ReconfigureError>)> {
         if !self.is_safe(shard, Some(change), None) {
             return None;
         }
         let id = self.asked.get() + 1;
         self.asked.set(id);
-        let cluster = self.cluster.borrow();
-        let pending = match id % 2 {
-            0 => cluster.core_of(at, shard)?.reconfigure(shard, change.clone()),
-            _ => cluster.handle_of(at, shard)?.reconfigure(shard, change.clone()),
-        };
+        let pending = send(id)?;
         self.pending.borrow_mut().entry(shard).or_default().push((id, change.clone()));
         Some((id, pending))
     }
@@ -189,7 +221,7 @@ impl Operators {
         shard: ShardId,
         change: &Reconfiguration,
         (id, pending): (u64, Pending<Position, ReconfigureError>),
-    ) {
+    ) -> Result<Position, ReconfigureError> {
         let answer = pending.await;
         if let Some(asked) = self.pending.borrow_mut().get_mut(&shard) {
             asked.retain(|(own, _)| *own != id);
@@ -200,6 +232,7 @@ impl Operators {
             Err(_) => "members.refused",
         });
         self.world.story(|| format!("shard {shard} is asked for {change:?}: {answer:?}"));
+        answer
     }
 }
 

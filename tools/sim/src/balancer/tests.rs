@@ -1,0 +1,12 @@
+//! Runs a few seeds. `CORACLE_SEEDS` runs more, and `CORACLE_SEED` starts at another one.
+
+use super::{draw, run};
+use crate::Campaign;
+
+/// The counters under `balancer.` that the seeds must reach.
+const STEPS: &[&str] = &["configured", "added", "replaced", "removed", "placed"];
+
+#[test]
+fn seeds_pass_and_reach_every_step() {
+    Campaign::assert_reaches(12, (&draw, &run), "balancer", STEPS);
+}
