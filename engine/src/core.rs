@@ -53,6 +53,7 @@ mod outages;
 mod peers;
 mod placement;
 mod publisher;
+mod removals;
 mod replica_groups;
 mod replicas;
 mod snapshots;

@@ -531,6 +531,13 @@ pub const PROMOTION_ENTRIES_BEHIND_MAX: u64 = 4096;
 /// Heartbeats after which a leader stops trying to notify a node that its removal is committed.
 pub const LEAVING_BEATS: u32 = 8;
 
+/// Maximum replicas of a core that ask in one round whether they were removed. After a node failure
+/// thousands have no leader, and their queries must not delay the elections.
+pub(crate) const REMOVAL_QUERIES_MAX: usize = 1024;
+
+/// Maximum freed replicas of a core whose files are deleted at once. Each may occupy a thread.
+pub(crate) const DELETIONS_MAX: usize = 64;
+
 /// Overhead counted per entry, in addition to its payload, in windows and limits. Approximates the
 /// overhead in memory and on the wire.
 pub const ENTRY_COST_BYTES: usize = 64;

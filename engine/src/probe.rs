@@ -45,6 +45,20 @@ macro_rules! declare_probes {
 }
 
 declare_probes! {
+    /// A replica that was removed from its shard discarded its data.
+    replica_freed,
+    /// A replica was freed although its own log did not have its removal.
+    unaware_replica_freed,
+    /// A replica whose state machine could not be replaced was freed when its core stopped.
+    replica_freed_at_stop,
+    /// A freed replica had a snapshot to delete.
+    freed_snapshot_deleted,
+    /// A leader contacted a freed replica.
+    freed_replica_returned,
+    /// A leader contacted a freed replica whose files were not deleted yet.
+    freed_replica_added_early,
+    /// A removal notice was outdated, or its replica was busy.
+    removal_notice_ignored,
     /// A node of another cluster with the same name was refused.
     foreign_cluster_refused,
     /// A snapshot of another cluster was refused.

@@ -554,6 +554,7 @@ mod apply;
 mod bounded;
 mod bounded_reads;
 pub(crate) mod durable;
+mod free;
 mod halt;
 mod history;
 pub(crate) mod hook;

@@ -347,6 +347,16 @@ pub trait StateMachine: 'static {
         None
     }
 
+    /// Returns true if this value holds the shard's whole state, so that another call of the
+    /// factory gives an empty state machine that shares nothing with this one.
+    ///
+    /// A node then frees a replica as soon as it is moved away, by dropping this value on the core's
+    /// thread and calling the factory. With the default, `false`, the node keeps the replica until
+    /// it is stopped and started again.
+    fn is_self_contained(&self) -> bool {
+        false
+    }
+
     /// Returns the hook that is called on the leader only. See [`hook`](crate::hook).
     ///
     /// Whether a state machine has a hook must not change during its lifetime. The default is
@@ -399,6 +409,10 @@ impl<M: StateMachine + ?Sized> StateMachine for Box<M> {
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         (**self).restore(part)
+    }
+
+    fn is_self_contained(&self) -> bool {
+        (**self).is_self_contained()
     }
 
     fn hook(&self) -> Option<&dyn LeaderHook> {

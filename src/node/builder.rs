@@ -25,7 +25,8 @@ use crate::io::credentials::Rejection;
 use crate::io::runtime;
 use crate::limits::FOUND_AFTER;
 
-/// Creates the state machine of a shard. Called once per shard, on its core's thread.
+/// Creates the state machine of a shard. Called once per shard, on its core's thread, and again to
+/// replace a [self-contained](StateMachine::is_self_contained) machine whose replica was moved away.
 pub type MachineFactory = Arc<dyn Fn(ShardId) -> Box<dyn StateMachine> + Send + Sync>;
 
 impl Node {

@@ -358,6 +358,10 @@ async fn open_core(
             spawn_blocking_or_drop(move || futures_executor::block_on(task.run(&*factory)));
         });
     }
+    if let Machines::InMemory(factory) = &shared.machines {
+        let factory = factory.clone();
+        opened.free_replicas_with(move |shard| factory(shard));
+    }
     if let Some(limit) = &shared.memory_limit {
         opened.limit_memory(limit.clone());
     }

@@ -113,6 +113,10 @@ impl StateMachine for KvSessions {
         long::id_of(payload).and_then(noted).unwrap_or_else(|| self.0.memory_growth(payload))
     }
 
+    fn is_self_contained(&self) -> bool {
+        true
+    }
+
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         self.0.snapshot()
     }

@@ -110,6 +110,10 @@ impl<M: Machine> StateMachine for Adapter<M> {
         }
     }
 
+    fn is_self_contained(&self) -> bool {
+        true
+    }
+
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         let abandon = |problem, reason| {
             SnapshotError::Abandoned(format!("`{}` {problem}: {reason}", type_name::<M>()))

@@ -36,6 +36,7 @@ use crate::core::old_entries::OldEntries;
 use crate::core::open;
 use crate::core::peers::Peers;
 use crate::core::publisher::Publisher;
+use crate::core::removals::{RemovalState, Removals, is_about_removal};
 use crate::core::replicas::{Halt, ReplicaSet};
 use crate::core::snapshots::Snapshots;
 use crate::core::stall_detector::StallDetector;
@@ -77,6 +78,7 @@ pub struct Core<E: Env> {
     peers: Peers<E>,
     membership: Membership<E>,
     leader_hints: LeaderHints,
+    removals: RemovalState,
     drain: Drain,
     stall: StallDetector,
     balancer: LeaderBalancer,
@@ -236,6 +238,7 @@ impl<E: Env> Core<E> {
         }
         Ok(Self {
             publisher: Publisher::new(&config, cluster.clone(), &replicas),
+            removals: RemovalState::new(&replicas),
             replicas,
             peers: Peers::new(env.clone(), &config, cluster.clone()),
             membership: Membership::new(env.clone(), &config, cluster.clone(), manager.clone()),
@@ -304,6 +307,18 @@ impl<E: Env> Core<E> {
         self.snapshots.folds.host = Some(Box::new(host));
     }
 
+    /// Lets the core call `factory` to replace the state machine of a replica that was removed from
+    /// its shard, if that machine is [self-contained](StateMachine::is_self_contained). Other
+    /// replicas with a state in memory are freed only when the core stops.
+    pub fn free_replicas_with(
+        &mut self,
+        factory: impl Fn(ShardId) -> Result<Box<dyn StateMachine>, String> + 'static,
+    ) {
+        if self.replicas.iter().any(|shard| shard.machine().is_self_contained()) {
+            self.removals.factory = Some(Box::new(factory));
+        }
+    }
+
     /// Counts this core's state machines towards `limit`. All cores of a node get clones of the
     /// same limit.
     pub fn limit_memory(&mut self, limit: MemoryLimit) {
@@ -349,6 +364,7 @@ impl<E: Env> Core<E> {
             poll_fn(|cx| self.poll_work(cx)).await;
             self.take_turns();
             if self.commands.stop.is_cancelled() {
+                self.removals().on_stop();
                 let deadline = self.env.now() + self.config.election_timeout;
                 let deadline = *stop_by.get_or_insert(deadline);
                 let idle = !self.has_pending_work()
@@ -498,6 +514,12 @@ impl<E: Env> Core<E> {
     fn old_entries(&mut self) -> OldEntries<'_, E> {
         let Self { env, config, replicas, log, snapshots, .. } = self;
         OldEntries { env, config, replicas, log, snapshots }
+    }
+
+    fn removals(&mut self) -> Removals<'_, E> {
+        let Self { removals: state, env, config, replicas, log, snapshots, .. } = self;
+        let (peers, counters) = (&self.peers, &mut self.counters);
+        Removals { state, env, config, replicas, log, snapshots, peers, counters }
     }
 
     fn inspect(&self) -> Inspector<'_, E> {
@@ -692,6 +714,9 @@ impl<E: Env> Core<E> {
             }
             return;
         };
+        if is_about_removal(message) {
+            return self.removals().on_message(slot, from, message);
+        }
         // Track lag even for dropped messages, because a replica with a full disk falls behind.
         if let Some(request) = self.replicas[slot].observe_leader(message) {
             self.peers.send(slot, from, request, &mut self.replicas, &mut self.counters);
@@ -733,6 +758,7 @@ impl<E: Env> Core<E> {
         }
         self.membership.maintain(config, &log.storage, peers, replicas);
         self.membership.check_formed(&log.storage, replicas);
+        self.removals().on_tick(now);
         // Shrink the queues that grew in a burst. Doing this every turn would cost too much under
         // load.
         self.events.shrink();

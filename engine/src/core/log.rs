@@ -127,6 +127,12 @@ impl<E: Env> CoreLog<E> {
         self.maintenance.note_snapshot(shard, self.env.unix_ms());
     }
 
+    /// Forgets the snapshot and the read positions of a freed replica.
+    pub(super) fn forget(&mut self, shard: ShardId) {
+        self.maintenance.forget_snapshot(shard);
+        self.fetcher.forget(shard);
+    }
+
     /// Locates the entries from `first` on in the log, up to the end of their run.
     pub(super) fn locate(
         &self,
@@ -263,7 +269,8 @@ impl<E: Env> CoreLog<E> {
         counters: &mut CoreCounters,
     ) {
         let failed = replicas.failed.reasons.len();
-        let hosted = replicas.len() + failed;
+        let held = || replicas.iter().filter(|shard| !shard.raft.is_freed());
+        let hosted = held().count() + failed;
         let recovers = |shard: &&Replica| shard.raft.voting_status() != Some(VotingStatus::Member);
         let refuses = |shard: &Replica| snapshots.installer.refusal(shard.id).is_some();
         let halts = |shard: &&Replica| shard.halted().is_some() || refuses(shard);
@@ -272,7 +279,7 @@ impl<E: Env> CoreLog<E> {
         counters.disk_bytes = self.storage.wal().disk_bytes() + snapshots.store.disk_bytes();
         counters.snapshots_now = snapshots.scheduler.count() as u64;
         counters.snapshot_bytes_received = snapshots.installer.bytes();
-        counters.shards_returning = replicas.iter().filter(recovers).count() as u64;
+        counters.shards_returning = held().filter(recovers).count() as u64;
         counters.shards_halted = (halted + failed) as u64;
     }
 

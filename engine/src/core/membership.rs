@@ -182,7 +182,8 @@ impl<E: Env> Membership<E> {
         let durable = storage.wal().durable();
         let is_stored = |shard: &Replica| {
             let stored = storage.index().shard(shard.id).and_then(|own| own.hard_state_at());
-            shard.raft.voting_status().is_some() && stored.is_some_and(|lsn| lsn < durable)
+            let has_status = shard.raft.voting_status().is_some() || shard.raft.is_freed();
+            has_status && stored.is_some_and(|lsn| lsn < durable)
         };
         if replicas.iter().all(is_stored) {
             self.formed = self.cluster.tell_formed(self.core);

@@ -11,6 +11,7 @@ use crate::core::config::CoreConfig;
 use crate::core::log::CoreLog;
 use crate::core::replicas::{Halt, ReplicaSet};
 use crate::core::snapshots::Snapshots;
+use crate::core::start::incarnation;
 use crate::env::Env;
 use crate::limits::LOG_READ_APPLY_BYTES;
 use crate::log::fetcher::{LogRead, LogReadError, ReadRequest, Reader};
@@ -264,7 +265,7 @@ impl<E: Env> OldEntries<'_, E> {
             );
             return Err(Halt { slot, reason });
         }
-        let incarnation = self.env.random().max(1);
+        let incarnation = incarnation(self.env);
         let shard = &mut self.replicas[slot];
         shard.become_damaged(incarnation, reason);
         self.log.fetcher.forget(shard.id);

@@ -118,6 +118,11 @@ pub(super) async fn restore_machines<E: Env, F: From<OpenError>>(
     let mut restored = BTreeMap::new();
     for id in config.hosted_shards() {
         let found = match workers.get(&id) {
+            Some(worker) if replay.is_freed(id) => {
+                worker.forget();
+                Ok(Restored::Intact(worker.machine().clone(), None))
+            }
+            None if replay.is_freed(id) => Ok(Restored::Intact(machines(id)?, None)),
             Some(worker) => durable_start::restore(store, worker).await,
             None => start::restore(env, store, id, machines(id)?).await,
         };

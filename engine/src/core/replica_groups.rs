@@ -26,6 +26,7 @@ pub(super) fn groups<E: Env>(
         let reason = replica.halted().or_else(|| snapshots.installer.refusal(replica.id));
         let state = match reason {
             Some(_) => ReplicaState::Stopped,
+            None if raft.is_freed() => return None,
             None if raft.voting_status() != Some(VotingStatus::Member) => ReplicaState::Recovering,
             None if !configuration.is_member(node) => return None,
             None if replica.is_caught_up(now) => ReplicaState::CaughtUp,

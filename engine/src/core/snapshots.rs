@@ -137,6 +137,20 @@ impl<E: Env> Snapshots<E> {
         }
     }
 
+    /// Returns true if a snapshot of a shard is being taken or installed, or is about to be taken.
+    pub(super) fn is_busy(&self, shard: ShardId) -> bool {
+        self.scheduler.is_wanted(shard) || self.installer.is_busy(shard)
+    }
+
+    /// Forgets the offers, exports and damaged snapshots of a freed replica. Deletes no files.
+    pub(super) fn forget(&mut self, shard: ShardId) {
+        self.installer.forget(shard);
+        self.exports.end(shard);
+        self.folds.failed.remove(&shard);
+        self.unreadable.remove(&shard);
+        self.damaged.retain(|id, _| id.shard != shard);
+    }
+
     /// Handles a client's request for a snapshot of a shard.
     pub(super) fn on_request(
         &mut self,

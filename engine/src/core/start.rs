@@ -172,6 +172,15 @@ enum ShardData {
 }
 
 impl ShardData {
+    /// Returns true if the replica is damaged or freed, and so stays idle until a leader contacts it.
+    fn awaits_leader(&self) -> bool {
+        match self {
+            Self::Blank => false,
+            Self::Intact(found) => found.recorded.voting_status() == VotingStatus::FREED,
+            Self::Damaged { .. } => true,
+        }
+    }
+
     /// Returns the hard state as stored in the log, or as it will be stored by the first write.
     fn hard_state(&self) -> Option<HardState> {
         match self {
@@ -298,7 +307,7 @@ fn new_raft<E: Env>(
         quiesce: config.quiesce,
         blank: matches!(found, ShardData::Blank).then(|| incarnation(env)),
         founding: config.identity.is_some_and(|own| own.phase == Phase::Founding),
-        damaged: matches!(found, ShardData::Damaged { .. }).then(|| incarnation(env)),
+        damaged: found.awaits_leader().then(|| incarnation(env)),
         ..raft::Config::new(config.node, config.voters.clone(), seed)
     };
     let mark = found.hard_state().filter(|_| matches!(found, ShardData::Damaged { .. }));
@@ -306,6 +315,8 @@ fn new_raft<E: Env>(
         ShardData::Blank => RecoveredShard::default(),
         ShardData::Intact(found) => found,
         ShardData::Damaged { hard_state, .. } => {
+            // A damaged log may have lost the records that followed a mark as freed.
+            let hard_state = mark_damaged(hard_state);
             empty_log(hard_state, snapshot.as_ref().map(|newest| newest.id))
         }
     };
@@ -326,9 +337,10 @@ fn new_raft<E: Env>(
     Ok((raft, ready, applied))
 }
 
-/// Returns a random id for this start of a replica. The id is never 0, which stands for no id.
-fn incarnation<E: Env>(env: &E) -> u64 {
-    env.random().max(1)
+/// Returns a random id for this start of a replica. The id is never that of
+/// [`VotingStatus::DAMAGED`] or [`VotingStatus::FREED`].
+pub(super) fn incarnation<E: Env>(env: &E) -> u64 {
+    env.random().clamp(1, u64::MAX - 1)
 }
 
 /// Marks a hard state as damaged. The mark is stored immediately, because the evidence of damage

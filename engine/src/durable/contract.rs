@@ -63,8 +63,8 @@ pub trait DurableMachine: Send + 'static {
     /// The files cannot be read.
     fn view(&mut self) -> Result<Box<dyn StateView>, MachineError>;
 
-    /// Removes all data and all records. Called before the first entry of a new machine, and before
-    /// the state of another replica is loaded.
+    /// Removes all data and all records. Called before the first entry of a new machine, before the
+    /// state of another replica is loaded, and while the replica is moved away from this node.
     ///
     /// It need not be atomic, but the records must disappear first: a crash must not leave them
     /// beside a part of the data.

@@ -23,6 +23,7 @@
 //! | behind a snapshot from the leader | the interrupted installation is repeated |
 //! | behind the checkpoint, or empty | it has lost data, and is rebuilt from the log or the peers |
 //! | at an entry that this node's log never had | the core does not start |
+//! | that of a freed replica | it is cleared |
 //!
 //! A machine applies only entries that are durable in the local log, so that a crash alone never
 //! leaves it ahead of the log.

@@ -300,6 +300,14 @@ impl Stack {
         self.machine()?.clear()
     }
 
+    /// Removes the whole state, durably. The machine is then like a new one.
+    pub(super) fn free(&mut self) -> Result<(), MachineError> {
+        self.clear()?;
+        self.machine()?.flush()?;
+        self.needs_clear = true;
+        self.update_status()
+    }
+
     /// Adds a chunk of another replica's state, after [`Stack::clear`].
     pub(super) fn load(&mut self, chunk: &[u8]) -> Result<(), MachineError> {
         self.needs_clear = true;

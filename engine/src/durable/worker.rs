@@ -125,6 +125,12 @@ impl Worker {
         async move { outcome.await.map_err(|error| worker.stop(&error)) }
     }
 
+    /// Starts to remove the whole state of a freed replica. No job may be running.
+    pub(crate) fn free(self: &Rc<Self>) -> impl Future<Output = Result<(), Stopped>> + use<> {
+        let (worker, outcome) = (self.clone(), self.lend(Stack::free));
+        async move { outcome.await.map_err(|error| worker.stop(&error)) }
+    }
+
     /// Replaces the state with a snapshot from another replica. The replica must start no jobs
     /// meanwhile.
     pub(crate) async fn restore<D: Disk>(

@@ -238,6 +238,10 @@ impl<M: StateMachine> StateMachine for LongEntries<M> {
         Part::decode(payload).map_or(0, |part| part.length as u64)
     }
 
+    fn is_self_contained(&self) -> bool {
+        self.machine.is_self_contained()
+    }
+
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         self.snapshots.snapshot(&self.gathered, &mut self.machine)
     }

@@ -146,6 +146,10 @@ impl<M: StateMachine> StateMachine for Register<M> {
         if payload.first() == Some(&MARK) { 0 } else { self.machine.memory_growth(payload) }
     }
 
+    fn is_self_contained(&self) -> bool {
+        self.machine.is_self_contained()
+    }
+
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         self.snapshots.snapshot(&self.content, &mut self.machine)
     }

@@ -60,6 +60,11 @@ impl LogMaintenance {
         self.saved_ms.insert(shard, unix_ms);
     }
 
+    /// Records that a shard no longer has a snapshot.
+    pub(crate) fn forget_snapshot(&mut self, shard: ShardId) {
+        self.saved_ms.remove(&shard);
+    }
+
     /// Returns whether writes that grow the log must be rejected, except those that eventually free
     /// space.
     pub(crate) fn refuses(&self) -> bool {

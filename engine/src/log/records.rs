@@ -433,6 +433,9 @@ mod tests {
         (golden[0], golden[1], golden[5], golden[13], golden[21]) = (2, 7, 3, 4, 5);
         assert_eq!(bytes_of(&hard_state_record(shard, &hard_state_head(&state))), golden);
 
+        let freed = hard_state_head(&state.with_voting_status(VotingStatus::FREED));
+        assert_eq!(freed[24..], *b"\x01\xff\xff\xff\xff\xff\xff\xff\xff");
+
         let base = Base { index: LogIndex(9), term: Term(8), reset: true };
         let mut golden = [0; 22];
         (golden[0], golden[1], golden[5], golden[13], golden[21]) = (4, 7, 8, 9, 1);

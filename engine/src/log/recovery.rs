@@ -26,6 +26,8 @@
 //! | has a damaged part that may have held records of the shard | the shard is unusable |
 //! | was marked unusable by an earlier start, and was not reset since | the shard is unusable, unless [`Recovery::trust_marked`] |
 //!
+//! A shard that is [freed](Recovery::is_freed) has an empty log, whatever else is found.
+//!
 //! An unusable shard does not affect the others. Its hard state is retained, so that its votes are
 //! preserved.
 //!
@@ -254,6 +256,26 @@ impl Recovery {
         self.trusts_marked = true;
     }
 
+    /// Returns true if the newest hard state of a shard marks its replica as freed, and no later one
+    /// can have been lost. All its other records and its files are then obsolete.
+    pub(crate) fn is_freed(&self, shard: ShardId) -> bool {
+        let stored_at = self.index.shard(shard).and_then(ShardIndex::hard_state_at);
+        let status = self.shards.get(&shard).map(|found| found.hard_state.voting_status());
+        status == Some(VotingStatus::FREED) && stored_at >= self.damaged_before
+    }
+
+    /// Empties the log of a freed shard, and returns its state.
+    fn take_freed(&mut self, shard: ShardId) -> RecoveredShard {
+        let index = self.index.shard_mut(shard);
+        if index.last() > LogIndex(0) {
+            index.take_base(Base { index: LogIndex(0), term: Term(0), reset: true }, None);
+        }
+        self.memory.reset(shard);
+        let found = self.shards.remove(&shard).unwrap_or_default();
+        let hard_state = HardState { commit: LogIndex(0), ..found.hard_state };
+        RecoveredShard { hard_state, recorded: hard_state, ..RecoveredShard::default() }
+    }
+
     /// Replays the next record, which is in the batch at `batch`. After a record that cannot be
     /// decoded, all further records are ignored.
     pub fn record(&mut self, record: &RecordView<'_>, batch: Lsn) {
@@ -466,7 +488,9 @@ impl Recovery {
         }
         // Records appended after recovery do not directly follow the replayed ones.
         self.index.interrupt();
-        let mut shards = BTreeMap::new();
+        let freed: Vec<_> = self.shards.keys().copied().filter(|id| self.is_freed(*id)).collect();
+        let mut shards: BTreeMap<_, _> =
+            freed.into_iter().map(|shard| (shard, Ok(self.take_freed(shard)))).collect();
         for (shard, mut pending) in std::mem::take(&mut self.shards) {
             let snapshot = snapshots.get(&shard).copied();
             let index = self.index.shard_mut(shard);

@@ -450,14 +450,20 @@ impl Raft {
                     sometimes!(damaged_without_snapshot);
                     return false;
                 }
+                if self.recovery.has_old_files() {
+                    self.answer_while_deleting(from, message, ready);
+                    return false;
+                }
                 // A sender from an earlier term may no longer lead, so its message does not start
                 // recovery. It only gets a reply with the current term.
                 if !self.recovery.is_determined() && message.term() >= self.term {
-                    sometimes!(blank_found_leader, !self.is_damaged());
+                    sometimes!(blank_found_leader, !self.recovery.has_lost_data());
                     sometimes!(damaged_found_leader, self.is_damaged());
                     if self.is_damaged() {
                         let (index, term) = (self.log.base_index(), self.log.base_term());
                         ready.base = Some(Base { index, term, reset: true });
+                    } else if self.is_freed() {
+                        self.begin_return(ready);
                     }
                     self.become_recovering(ready);
                 }

@@ -74,6 +74,10 @@ impl VotingStatus {
     /// until it is reset. It uses 0, which no replica picks as its random incarnation id. Used only
     /// in hard states.
     pub const DAMAGED: Self = Self::Returning(0);
+
+    /// The [`VotingStatus::Returning`] value of a replica that was removed from its shard, and whose
+    /// data is obsolete. No replica picks this incarnation id either.
+    pub const FREED: Self = Self::Returning(u64::MAX);
 }
 
 /// One entry of a shard's log. Clones share the payload.

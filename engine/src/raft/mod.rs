@@ -137,6 +137,7 @@ mod reads;
 mod ready;
 mod reconfigure;
 mod recovery;
+mod removal;
 mod replica;
 mod run;
 mod transfer;
@@ -157,6 +158,7 @@ pub use ready::{
     Base, Event, Fault, Fetch, Proposed, Ready, ReconfigureRefusal, Reconfigured, Refusal, Role,
     SoftState, TransferOutcome, TransferRefusal, WriteMark,
 };
+pub(crate) use removal::REMOVAL_ID;
 pub use replica::{Raft, Status};
 pub use run::EntryRun;
 pub(crate) use run::{Envelope, Runs, cost_of, fitting};

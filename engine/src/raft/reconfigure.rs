@@ -60,7 +60,7 @@
 //!
 //! A replica that is unaware of its removal keeps sending pre-votes, which replicas with leader
 //! contact ignore. A leader keeps replicating to a removed node until the node has the removal, or
-//! for [`LEAVING_BEATS`] heartbeats.
+//! for [`LEAVING_BEATS`] heartbeats. Afterwards the node frees its replica (`removal.rs`).
 //!
 //! # Joining nodes
 //! A joining node starts with a blank disk and no configured voters. It is in the [probing
@@ -155,6 +155,9 @@ impl Raft {
             Readiness::Catching
         } else if behind > PROMOTION_ENTRIES_BEHIND_MAX {
             Readiness::Behind { entries: behind }
+        } else if progress.counted < self.log.configuration_index() {
+            // Until a learner has the entry that added it, it may be freed. See `removal.rs`.
+            Readiness::Catching
         } else {
             Readiness::Ready
         }

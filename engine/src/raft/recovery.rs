@@ -31,6 +31,9 @@
 //! snapshot of its applied state, because its new log starts after that state and a member's data
 //! must survive a crash.
 //!
+//! **Freed.** A replica that was removed from its shard discards all its data (`removal.rs`), and
+//! then behaves like a damaged one.
+//!
 //! **Recovering.** The replica accepts and acknowledges entries and snapshots, and marks every
 //! reply as recovering. It does not vote, campaign or answer pre-votes, even after a restart. It
 //! ignores the commit index in heartbeats, which may be based on acknowledgements from before the
@@ -124,8 +127,16 @@ pub(super) struct Recovery {
 struct Undetermined {
     incarnation: u64,
     /// The state of the probes with which a replica without data asks its peers whether the cluster
-    /// is new. `None` on a damaged replica, which only waits for a leader.
+    /// is new. `None` on a damaged or freed replica, which only waits for a leader.
     probing: Option<Probing>,
+    /// Whether the replica is freed, and may still have files. See `removal.rs`.
+    has_old_files: bool,
+}
+
+impl Undetermined {
+    fn new(incarnation: u64, probing: Option<Probing>) -> Box<Self> {
+        Box::new(Self { incarnation, probing, has_old_files: false })
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -145,10 +156,13 @@ impl Recovery {
         // The sole voter of a new cluster has no peers to probe.
         let founds_alone = config.founding && config.voters == [config.id];
         if let Some(incarnation) = config.damaged {
-            recovery.mark_damaged(incarnation);
+            match status {
+                VotingStatus::FREED => recovery.mark_freed(incarnation),
+                _ => recovery.mark_damaged(incarnation),
+            }
         } else if let Some(incarnation) = config.blank.filter(|_| !founds_alone) {
             let probing = Some(Probing { founding: config.founding, due: now, empty: Vec::new() });
-            recovery.undetermined = Some(Box::new(Undetermined { incarnation, probing }));
+            recovery.undetermined = Some(Undetermined::new(incarnation, probing));
         }
         recovery
     }
@@ -174,14 +188,34 @@ impl Recovery {
     }
 
     pub(super) fn is_damaged(&self) -> bool {
-        self.undetermined.as_ref().is_some_and(|state| state.probing.is_none())
+        self.undetermined.as_ref().is_some_and(|state| state.probing.is_none()) && !self.is_freed()
+    }
+
+    pub(super) fn is_freed(&self) -> bool {
+        self.undetermined.is_some() && self.status == VotingStatus::FREED
+    }
+
+    /// Returns true if the replica is freed, and its files may not be deleted yet.
+    pub(super) fn has_old_files(&self) -> bool {
+        self.undetermined.as_ref().is_some_and(|state| state.has_old_files)
+    }
+
+    /// Marks the replica as freed. It uses `incarnation` if it is added to the shard again.
+    pub(super) fn mark_freed(&mut self, incarnation: u64) {
+        let state = Undetermined { incarnation, probing: None, has_old_files: true };
+        let (status, undetermined) = (VotingStatus::FREED, Some(Box::new(state)));
+        *self = Self { status, undetermined, readmission: None };
+    }
+
+    pub(super) fn record_files_deleted(&mut self) {
+        self.undetermined.iter_mut().for_each(|state| state.has_old_files = false);
     }
 
     /// Marks the replica as damaged. From now on it reports its status as recovering, but it stores
     /// that status only when it discards its old log.
     pub(super) fn mark_damaged(&mut self, incarnation: u64) {
         self.status = VotingStatus::Returning(incarnation);
-        self.undetermined = Some(Box::new(Undetermined { incarnation, probing: None }));
+        self.undetermined = Some(Undetermined::new(incarnation, None));
         self.readmission = None;
     }
 

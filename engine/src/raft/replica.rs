@@ -180,7 +180,9 @@ impl Raft {
         };
         let initial = initial.map_err(|flaw| StartError::Config(flaw.to_string()))?;
         let mut log = log;
-        log.begin_with(initial);
+        if voting_status != VotingStatus::FREED {
+            log.begin_with(initial);
+        }
         if log.last_term() > term {
             return Err(StartError::TermBehindLog { term, last: log.last_term() });
         }
@@ -631,10 +633,11 @@ impl Raft {
     }
 
     /// Returns true if ticks must not be skipped: the replica is not quiescent, or its promise not
-    /// to vote during the leader's lease has yet to expire.
+    /// to vote during the leader's lease has yet to expire. A freed replica needs no ticks.
     #[must_use]
     pub fn needs_ticks(&self) -> bool {
-        !self.quiescence.quiescent || self.lease.owes_quiet(&self.config, self.now)
+        (!self.quiescence.quiescent || self.lease.owes_quiet(&self.config, self.now))
+            && !self.is_freed()
     }
 
     /// Returns the nodes with which this replica has stopped exchanging heartbeats because of

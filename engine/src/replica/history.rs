@@ -25,7 +25,8 @@ impl Replica {
             Some(leader) => read.prefers_leader && leader != self.raft.config().id,
             None => !self.durable.as_ref()?.worker.feed.has(read.from) && !read.wait.is_zero(),
         };
-        (is_misplaced || self.restoring || self.raft.is_damaged()).then(|| self.redirect())
+        let is_empty = self.raft.is_damaged() || self.raft.is_freed();
+        (is_misplaced || self.restoring || is_empty).then(|| self.redirect())
     }
 
     /// Makes the waiting readers ask again.

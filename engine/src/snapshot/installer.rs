@@ -163,6 +163,12 @@ impl SnapshotInstaller {
         self.refusals.remove(&shard);
     }
 
+    /// Forgets the queued offer and the failures of a shard whose replica is freed.
+    pub(crate) fn forget(&mut self, shard: ShardId) {
+        self.waiting.remove(&shard);
+        self.refusals.remove(&shard);
+    }
+
     /// Returns the shards that are due for another restore attempt.
     pub(crate) fn due_again(&self, now: Duration) -> Vec<ShardId> {
         let due = self.refusals.iter().filter(|(_, refusal)| refusal.again_at <= now);

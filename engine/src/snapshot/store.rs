@@ -195,6 +195,21 @@ impl State {
         }
     }
 
+    /// Discards all snapshots of a shard. Pinned ones become garbage when they are unpinned.
+    fn discard_all(&mut self, shard: ShardId) {
+        let mut unused: Vec<SnapshotId> = self.damaged.range(ids_of(shard)).copied().collect();
+        for (id, held) in self.held.range_mut(ids_of(shard)) {
+            held.discarded = true;
+            unused.extend((held.pins == 0).then_some(*id));
+        }
+        for id in unused {
+            self.held.remove(&id);
+            self.give_up(id);
+        }
+        self.rotten.retain(|id| id.shard != shard);
+        self.give_up_offer(shard);
+    }
+
     /// Discards a shard's partial download, unless a receiver is active.
     pub(super) fn give_up_offer(&mut self, shard: ShardId) {
         if self.receiving.contains_key(&shard) {
@@ -351,6 +366,19 @@ impl<D: Disk> SnapshotStore<D> {
             }
         }
         self.0.sweep(&turn).await
+    }
+
+    /// Discards all snapshots of a shard, and removes their files. Returns true if the removal is
+    /// complete and durable. Otherwise a transfer still uses a file, or the disk has failed.
+    pub(crate) async fn remove_shard(&self, shard: ShardId) -> bool {
+        let turn = self.0.gate.enter().await;
+        self.0.state.borrow_mut().discard_all(shard);
+        let _ = self.0.sweep(&turn).await; // it logs its errors
+        let state = self.0.state.borrow();
+        state.latched.is_none()
+            && state.held.range(ids_of(shard)).next().is_none()
+            && !state.offers.contains_key(&shard)
+            && !state.garbage.iter().any(|name| name.id.shard == shard)
     }
 
     /// Discards a snapshot with damaged chunks, so that an older one becomes the newest again and a

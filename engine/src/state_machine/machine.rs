@@ -268,6 +268,16 @@ impl Machine {
         }))
     }
 
+    pub(crate) fn is_self_contained(&self) -> bool {
+        self.serve("is_self_contained", |machine| machine.is_self_contained()).unwrap_or(false)
+    }
+
+    /// Drops the state machine, and continues with `new`, which must have the same layers.
+    pub(crate) fn replace(&self, new: Box<dyn StateMachine>) {
+        let old = self.0.code.replace(new);
+        let _ = self.call(|| "was dropped".to_owned(), || drop(old));
+    }
+
     pub(crate) fn is_writing_snapshot(&self) -> bool {
         self.0.stream.borrow().strong_count() > 0
     }

@@ -25,7 +25,7 @@ use thiserror::Error;
 use crate::limits::STORED_IRREGULAR_MAX;
 use crate::log::{self, Index, LogRecord, RecoveredShard, ReplayError, Unusable, decode_records};
 use crate::raft::membership::Configuration;
-use crate::raft::{EntryKind, HardState};
+use crate::raft::{EntryKind, HardState, VotingStatus};
 use crate::snapshot::{self, Manifest, Problem, ProblemKind, SnapshotId, SnapshotStore};
 use crate::{LogIndex, ShardId, Term};
 
@@ -108,6 +108,12 @@ impl StoredShard {
         }
     }
 
+    /// Returns true if the replica was removed from its shard, and has discarded its data.
+    #[must_use]
+    pub fn is_freed(&self) -> bool {
+        self.replica.is_ok() && self.hard_state().voting_status() == VotingStatus::FREED
+    }
+
     /// Returns the highest index that is known to be committed.
     #[must_use]
     pub fn committed(&self) -> LogIndex {
@@ -179,8 +185,10 @@ impl<D: Disk> StoredCore<D> {
             problems.entry(problem.id.shard).or_default().push(problem.to_string());
         }
         let known: BTreeSet<ShardId> = inventory.snapshots.iter().map(|it| it.id.shard).collect();
+        // The files of a freed replica are about to be deleted.
+        problems.retain(|shard, _| !recovery.is_freed(*shard));
         let mut newest = BTreeMap::new();
-        for shard in known {
+        for shard in known.into_iter().filter(|shard| !recovery.is_freed(*shard)) {
             while let Some(manifest) = store.newest(shard) {
                 let damage = match depth {
                     Depth::Quick => None,

@@ -169,6 +169,10 @@ impl<M: StateMachine> StateMachine for Timers<M> {
         }
     }
 
+    fn is_self_contained(&self) -> bool {
+        self.machine.is_self_contained()
+    }
+
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         self.snapshots.snapshot(&self.table, &mut self.machine)
     }

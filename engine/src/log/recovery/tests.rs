@@ -342,6 +342,19 @@ fn a_shard_outlives_damage_if_all_that_counts_lies_behind_it() {
 }
 
 #[test]
+fn a_freed_shard_is_empty_unless_later_records_may_be_lost() {
+    let freed = hard_state(2, Some(3), 0).with_voting_status(VotingStatus::FREED);
+    let (old, mark) = (entries(1, 9, 1), vec![Given::HardState(freed)]);
+    let empty = RecoveredShard { hard_state: freed, recorded: freed, ..RecoveredShard::default() };
+    let whole = [old.clone(), base(0, 0, true), mark.clone()];
+    assert_eq!(found(&whole, Some((5, 1))), Ok(empty.clone()));
+    // The mark was rewritten, and the reset is in the damaged part.
+    assert_eq!(found_around_damage(&[old], &[mark], Some((5, 1))), Ok(empty));
+    let after_mark = found_around_damage(&whole, &[], None);
+    assert!(matches!(after_mark, Err(ShardError::LogDamaged { .. })), "{after_mark:?}");
+}
+
+#[test]
 fn one_unusable_shard_leaves_the_others_alone() {
     let mut log = FakeLog::new();
     log.append(ShardId(1), &entries(5, 6, 1));

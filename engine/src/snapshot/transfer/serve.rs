@@ -459,6 +459,11 @@ impl<D: Disk> SnapshotService<D> {
         self.lingering.borrow_mut().retain(|_, (pin, _)| pin.id() != id);
     }
 
+    /// Like [`SnapshotService::release`], for any snapshot of `shard`.
+    pub(crate) fn release_shard(&self, shard: ShardId) {
+        self.lingering.borrow_mut().remove(&shard);
+    }
+
     /// Removes a shard's outdated snapshots.
     async fn remove_older(&self, shard: ShardId) {
         if let Err(error) = self.store.remove_older(shard).await {

@@ -107,6 +107,13 @@ fn votes_and_uncommitted_entries_move_to_more_cores_and_back() {
 }
 
 #[test]
+fn a_freed_replica_stays_freed() {
+    let freed = HardState { commit: LogIndex(0), ..vote(VotingStatus::FREED) };
+    let two = redistribute(&[core_with(freed, &[(run(1, 1, 3), false)])], 2).unwrap();
+    assert_eq!(stored(&two, ShardId(0)), (freed, Vec::new()));
+}
+
+#[test]
 fn a_damaged_replica_is_not_copied() {
     let marked = core_with(vote(VotingStatus::DAMAGED), &[(run(1, 1, 3), false)]);
     let with_gap = core_with(vote(VotingStatus::Member), &[(run(1, 2, 3), false)]);

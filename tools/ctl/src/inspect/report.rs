@@ -70,6 +70,7 @@ fn row(stored: &Stored, shard: ShardId, core: CoreId, found: &StoredShard) -> Ve
         Ok(replica) if replica.last > replica.base.0 => {
             format!("{}-{}", replica.base.0.next(), replica.last)
         }
+        Ok(_) if found.is_freed() => "freed".to_owned(),
         Ok(_) => "-".to_owned(),
         Err(_) => "DAMAGED".to_owned(),
     };
@@ -106,9 +107,13 @@ fn size(bytes: u64) -> String {
     }
 }
 
-/// Returns a shard's stored configuration, or the initial voters if it has none.
+/// Returns a shard's stored configuration, or the initial voters if it has none. A freed replica
+/// knows no members.
 #[must_use]
 pub fn configuration(stored: &Stored, found: &StoredShard) -> Configuration {
+    if found.is_freed() {
+        return Configuration::default();
+    }
     found.configuration().cloned().unwrap_or_else(|| {
         let first = stored.node.first_voters().iter().copied();
         Configuration::of_voters(first).unwrap_or_default()
@@ -171,7 +176,8 @@ pub fn problems(stored: &Stored) -> Vec<String> {
                 replica.recorded.term
             ));
         }
-        if matches!(found.hard_state().voting_status(), VotingStatus::Returning(name) if name > 0) {
+        let status = found.hard_state().voting_status();
+        if ![VotingStatus::Member, VotingStatus::DAMAGED, VotingStatus::FREED].contains(&status) {
             lines.push(format!(
                 "shard {shard}: this replica lost its data and does not vote until the other \
                  replicas readmit it"

@@ -1,0 +1,29 @@
+//! Empties a replica that was removed from its shard. See `raft/removal.rs` for the protocol.
+
+use crate::LogIndex;
+use crate::replica::Replica;
+use crate::replica::lag::Lag;
+
+impl Replica {
+    /// Returns true if no request, job, log read or output of Raft is pending.
+    pub(crate) fn is_idle(&self) -> bool {
+        let has_output = !self.ready.is_empty() || self.raft.has_unstored();
+        let is_running = self.halted.is_none() && self.machine.stopped().is_none();
+        is_running && !(has_output || self.is_busy() || self.has_job() || self.reading_log)
+    }
+
+    /// Discards the log and everything that is derived from it. The caller must empty the state
+    /// machine before it calls [`Raft::finish_freeing`](crate::raft::Raft::finish_freeing).
+    pub(crate) fn free(&mut self, incarnation: u64) {
+        self.raft.free(incarnation, &mut self.ready);
+        (self.applied, self.unhinted, self.lag) = (LogIndex(0), 0, Lag::default());
+        (self.restoring, self.refuses) = (false, false);
+        (self.snapshot_seen, self.freshness) = (None, None);
+        self.fetched.free();
+        if let Some(worker) = self.durable.take().map(|durable| durable.worker) {
+            worker.feed.publish(None, None);
+            worker.feed.interrupt();
+            self.make_durable(worker, LogIndex(0));
+        }
+    }
+}
