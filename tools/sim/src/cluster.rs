@@ -370,6 +370,9 @@ impl Cluster {
                 match opened {
                     Ok(mut opened) => {
                         opened.observe(checks.observer());
+                        if checks.replaces_machines(id) {
+                            opened.free_replicas_with(move |shard| Ok(machines(id, shard)));
+                        }
                         report.handles.borrow_mut()[core] = Some(opened.handle());
                         if let Some(start_server) = start_server {
                             opened.limit_memory(memory_limit);

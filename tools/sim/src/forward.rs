@@ -33,6 +33,11 @@ macro_rules! forward {
             self.$field.hook()
         }
     };
+    (@is_self_contained $field:tt) => {
+        fn is_self_contained(&self) -> bool {
+            self.$field.is_self_contained()
+        }
+    };
     (@memory_bytes $field:tt) => {
         fn memory_bytes(&self) -> u64 {
             self.$field.memory_bytes()

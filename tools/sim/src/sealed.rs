@@ -22,7 +22,7 @@ impl StateMachine for Sealed {
         self.0.apply_run(run, scratch);
     }
 
-    forward!(0: query, read, frees_space, memory_bytes, memory_growth, hook);
+    forward!(0: query, read, frees_space, memory_bytes, memory_growth, hook, is_self_contained);
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         Ok(Box::new(Sealing(self.0.snapshot()?)))

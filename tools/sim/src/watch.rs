@@ -35,6 +35,8 @@ struct Inner {
 struct Progress {
     /// The applied index of each replica.
     applied: BTreeMap<(NodeId, ShardId), LogIndex>,
+    /// The replicas that have entries or a snapshot.
+    holders: BTreeSet<(NodeId, ShardId)>,
     /// Whether each node has had a core's log fail since the last query.
     failed: BTreeMap<NodeId, bool>,
     /// The size in bytes of each core's directory, and the budget that it must eventually fit.
@@ -222,6 +224,12 @@ impl Checks {
         self.0.watch.machine(node, shard, machine)
     }
 
+    /// Returns true if the cores of `node` may replace the state machines of removed replicas. The
+    /// other nodes free such replicas when they stop.
+    pub fn replaces_machines(&self, node: NodeId) -> bool {
+        !self.0.world.seed().wrapping_add(node.0).is_multiple_of(5)
+    }
+
     /// Returns true if a replica has backed off from `node` at any time in the run.
     pub fn was_backed_off(&self, node: NodeId) -> bool {
         self.0.progress.borrow().backed_off.contains(&node)
@@ -234,7 +242,7 @@ impl Checks {
     }
 
     /// Returns true if, in every shard, the members among `nodes` are full members and have applied
-    /// up to `commits`, and no membership change is half done. The target is fixed in advance
+    /// up to `commits`, the others are freed, and no membership change is half done. The target is fixed in advance
     /// because hooks may propose continuously. Equality of the applied entries is checked
     /// separately, for each entry.
     pub fn have_converged(&self, nodes: &[NodeId], commits: &[LogIndex]) -> bool {
@@ -250,8 +258,14 @@ impl Checks {
                     progress.applied.get(&(**node, shard)) >= Some(commit)
                         && checker.is_settled(**node, shard)
                 };
-                let mut own = nodes.iter().filter(|node| members.is_member(**node));
-                !members.auto_leave() && own.all(|node| has_all(&node))
+                let is_done = |node: &NodeId| match members.is_member(*node) {
+                    true => has_all(&node),
+                    false => {
+                        !progress.holders.contains(&(*node, shard))
+                            || !self.replaces_machines(*node)
+                    }
+                };
+                !members.auto_leave() && nodes.iter().all(is_done)
             })
     }
 
@@ -304,6 +318,10 @@ impl Observer for Turns {
         for shard in core.touched() {
             progress.backed_off.extend(shard.raft().backed_off_peers());
             let place = (core.node, shard.id());
+            match shard.raft().last_index() {
+                LogIndex(0) => progress.holders.remove(&place),
+                _ => progress.holders.insert(place),
+            };
             if progress.applied.insert(place, shard.applied()) != Some(shard.applied()) {
                 self.checks
                     .0

@@ -10,6 +10,9 @@
 //! entry above its shard's base, or the newest hard state or base. A base must not be beyond the
 //! newest snapshot. For a damaged replica only the hard state matters, and a recovering replica may
 //! have a base without a snapshot.
+//!
+//! A freed replica's snapshots are obsolete, and must be gone before it stores another status. Its
+//! former log still counts for the messages that it sent before it was freed.
 
 use std::collections::BTreeMap;
 
@@ -64,6 +67,10 @@ pub struct DurableShard {
     places: Vec<Lsn>,
     hard_state_at: Option<Lsn>,
     base_at: Option<Lsn>,
+    /// The log at the time when the replica was last freed.
+    former: Chain,
+    /// The log that the last record has reset to index 0, which the next one must justify.
+    dropped: Option<Chain>,
 }
 
 impl DurableShard {
@@ -77,6 +84,15 @@ impl DurableShard {
         batch: Lsn,
         history: &dyn Fn(LogIndex, Term) -> Checked<Chain>,
     ) -> Checked {
+        if let Some(dropped) = self.dropped.take() {
+            let is_mark = |state: &HardState| state.voting_status() == VotingStatus::FREED;
+            if matches!(record, LogRecord::HardState(state) if is_mark(state)) {
+                self.former = dropped;
+            } else if !self.is_returning() {
+                let expected = "a member to drop its log only when it is freed";
+                return fail(Violation::new(Invariant::DurableRecords, expected, "a base at 0"));
+            }
+        }
         match record {
             LogRecord::Entry { term, index, kind, payload } => {
                 if *index > self.log.last().next() || index.0 == 0 {
@@ -122,7 +138,9 @@ impl DurableShard {
                 let (index, term) = (base.index, base.term);
                 // The log's base may move back only when a damaged replica resets its log, because
                 // that replica may be left with an older snapshot, or none.
-                if index < self.base && !(base.reset && self.is_returning()) {
+                if base.reset && index == LogIndex(0) {
+                    self.dropped = Some(self.log().clone());
+                } else if index < self.base && !(base.reset && self.is_returning()) {
                     let expected = format!("a base of at least {}", self.base);
                     let seen = format!("one at {index} on disk");
                     let violation = Violation::new(Invariant::DurableRecords, expected, seen);
@@ -169,6 +187,14 @@ impl DurableShard {
             let violation = Violation::new(Invariant::DurableRecords, expected, seen);
             return fail(violation.term(state.term).index(state.commit));
         }
+        let returns =
+            ![VotingStatus::FREED, VotingStatus::DAMAGED].contains(&state.voting_status());
+        if let Some((index, _)) = self.snapshot.filter(|_| self.is_freed() && returns) {
+            let expected = "a freed replica to delete its snapshots before it returns";
+            return fail(
+                Violation::new(Invariant::DurableSnapshot, expected, "one on disk").index(index),
+            );
+        }
         if let Some(vote) = state.vote {
             self.votes.insert(state.term, vote);
         }
@@ -192,7 +218,10 @@ impl DurableShard {
             let seen = format!("a log that begins there, and one at {newest}");
             return fail(Violation::new(Invariant::LogNeeded, expected, seen).index(self.base));
         }
-        let Some((index, term)) = self.snapshot else { return Ok(()) };
+        let Some((index, term)) = self.snapshot.filter(|_| !self.is_freed()) else {
+            self.installed = None;
+            return Ok(());
+        };
         if self.log.at(index).is_some_and(|link| link.term == term) {
             self.installed = None;
         } else if self.installed.is_none() {
@@ -259,6 +288,15 @@ impl DurableShard {
         self.hard_state_at.is_some()
     }
 
+    fn is_freed(&self) -> bool {
+        self.hard_state.voting_status() == VotingStatus::FREED
+    }
+
+    /// Returns true if the log had reached `index` when the replica was last freed.
+    pub(super) fn was_freed_with(&self, index: LogIndex) -> bool {
+        LogIndex(0) < index && index <= self.former.last()
+    }
+
     /// Returns true if the hard state marks the replica as recovering from data loss.
     #[must_use]
     pub fn is_returning(&self) -> bool {
@@ -273,11 +311,16 @@ impl DurableShard {
         same(&self.log) || self.installed.as_ref().is_some_and(same)
     }
 
+    /// Like [`DurableShard::has`], for the log at the time when the replica was last freed.
+    pub(super) fn had(&self, index: LogIndex, chain: u64) -> bool {
+        self.former.at(index).is_some_and(|link| link.chain == chain)
+    }
+
     /// Returns true if an entry with this index and term is durable, in the log or in the snapshot.
     #[must_use]
     pub fn has_term(&self, index: LogIndex, term: Term) -> bool {
         let same = |log: &Chain| log.at(index).is_some_and(|link| link.term == term);
-        same(&self.log) || self.installed.as_ref().is_some_and(same)
+        same(&self.log) || same(&self.former) || self.installed.as_ref().is_some_and(same)
     }
 }
 

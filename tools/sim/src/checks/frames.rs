@@ -65,6 +65,7 @@ impl Checker {
             Message::SnapshotOffer(m) => self.check_leader(from, shard, m.term, m.index),
             Message::Quiesce(m) => self.check_leader(from, shard, m.term, m.last),
             Message::Quiesced(m) => self.check_term(from, shard, m.term),
+            Message::ReadIndex(m) if m.id == u64::MAX => Ok(()), // a removal query
             Message::ReadIndex(m) => self.check_term(from, shard, m.term),
             Message::ReadIndexReply(m) => {
                 self.check_leader(from, shard, m.term, m.committed.index)?;
@@ -136,7 +137,9 @@ impl Checker {
             let seen = format!("term {}", disk.hard_state.term);
             return violation(format!("term {} on disk", m.term), seen);
         }
-        if disk.log.at(matched).or(disk.log().at(matched)).is_none() {
+        if disk.log.at(matched).or(disk.log().at(matched)).is_none()
+            && !disk.was_freed_with(matched)
+        {
             let seen = disk.log().describe(matched);
             return violation("the acknowledged entry on disk".to_owned(), seen);
         }
@@ -144,7 +147,7 @@ impl Checker {
             // The leader may be gone, or may have restarted without some of the entries that it
             // sent.
             None | Some(None) => Ok(()),
-            Some(Some(chain)) if disk.has(matched, chain) => Ok(()),
+            Some(Some(chain)) if disk.has(matched, chain) || disk.had(matched, chain) => Ok(()),
             Some(Some(_)) => {
                 let seen = disk.log().describe(matched);
                 violation(format!("the log of the leader, node {to}, on disk"), seen)

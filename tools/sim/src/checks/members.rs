@@ -66,6 +66,17 @@ impl Members {
         self.at(self.committed.unwrap_or(BEGINNING))
     }
 
+    /// Returns the index since which `node` has been a member without interruption, according to the
+    /// `committed` entries. Returns `None` if it is not a member.
+    pub(super) fn member_since(&self, node: NodeId, committed: &Chain) -> Option<LogIndex> {
+        let (mut place, mut since) = (self.place(committed, committed.last()), None);
+        while self.at(place).is_member(node) && since != Some(LogIndex(0)) {
+            since = Some(place.0);
+            place = self.place(committed, LogIndex(place.0.0.saturating_sub(1)));
+        }
+        since
+    }
+
     /// Returns the newest committed configuration, and all configurations above `committed`, which
     /// may still commit.
     pub(super) fn possible(&self, committed: LogIndex) -> Vec<Configuration> {

@@ -340,7 +340,7 @@ impl Checker {
     pub fn snapshot_told(&mut self, node: NodeId, shard: ShardId, index: LogIndex) -> Checked {
         let Some(disk) = self.on_disk(node, shard)? else { return Ok(()) };
         let newest = disk.snapshot.map_or(LogIndex(0), |(newest, _)| newest);
-        if newest >= index {
+        if newest >= index || disk.was_freed_with(index) {
             return Ok(());
         }
         let (expected, seen) =
@@ -516,7 +516,7 @@ impl Checker {
             }
             let Some(wanted) = self.link(node, id, follower.matched) else { continue };
             let Some(disk) = self.on_disk_of_member(follower.id, id)? else { continue };
-            let same = disk.has(follower.matched, wanted);
+            let same = disk.has(follower.matched, wanted) || disk.had(follower.matched, wanted);
             if same || disk.hard_state.term > term {
                 continue;
             }

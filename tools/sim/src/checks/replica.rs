@@ -79,6 +79,10 @@ pub trait Replica {
     fn is_damaged(&self) -> bool {
         false
     }
+    /// Returns true if the replica has discarded its data because it was removed from its shard.
+    fn is_freed(&self) -> bool {
+        self.hard_state().voting_status() == VotingStatus::FREED
+    }
     /// Returns true if the replica votes and counts toward quorums.
     fn is_member(&self) -> bool {
         self.hard_state().voting_status() == VotingStatus::Member
@@ -225,6 +229,8 @@ pub(super) struct Mirror {
     pub(super) changes_new: Vec<Place>,
     /// Term and number of the newest confirmed read round.
     pub(super) confirmed: (Term, u64),
+    /// The shard's commit index when the replica was last found freed.
+    pub(super) freed_at: Option<LogIndex>,
 }
 
 impl Mirror {
@@ -245,6 +251,7 @@ impl Mirror {
             configurations: Vec::new(),
             changes_new: Vec::new(),
             confirmed: (Term(0), 0),
+            freed_at: None,
         }
     }
 
@@ -275,6 +282,7 @@ impl Mirror {
         // Each recovery from damage has a new number, so a changed status means new damage. A
         // replica whose log was empty had nothing to lose.
         let returns_anew = matches!(status, VotingStatus::Returning(_))
+            && !replica.is_freed()
             && status != self.state.voting_status()
             && self.log.last() > LogIndex(0);
         returns_anew || (replica.is_damaged() && status != self.state.voting_status())
@@ -288,6 +296,12 @@ impl Mirror {
         self.state.commit = LogIndex(0);
         self.role = Role::Follower;
         self.uncommitted = 0;
+    }
+
+    /// Discards the log and the applied state, as a freed replica does. Keeps the term and vote.
+    pub(super) fn free(&mut self, replica: &impl Replica) {
+        self.give_up(replica);
+        (self.applied, self.applied_last) = (LogIndex(0), LogIndex(0));
     }
 
     /// Updates the mirror with the new part of the replica's log, and returns the first new index.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_engine::raft::membership::Configuration;
-use coracle_engine::raft::{EntryKind, Readmission, Role};
+use coracle_engine::raft::{EntryKind, Readmission, Role, VotingStatus};
 use coracle_engine::{LogIndex, NodeId, ShardId, Term};
 
 use super::chain::Chain;
@@ -230,7 +230,7 @@ impl ShardTruth {
         let Some(mirror) = self.mirrors.get(&node) else { return Ok(()) };
         let place = self.members.place(&mirror.log, mirror.log.last());
         let (says, own) = (self.members.at(place), replica.configuration());
-        let joins = self.lost.contains_key(&node) && place.0 == LogIndex(0);
+        let joins = (self.lost.contains_key(&node) || replica.is_freed()) && place.0 == LogIndex(0);
         if own == says || joins && *own == Configuration::default() {
             return Ok(());
         }
@@ -242,7 +242,9 @@ impl ShardTruth {
     /// Checks that a replica that lost its data or is joining becomes a member only through
     /// readmission.
     fn check_readmitted(&self, node: NodeId, replica: &impl Replica) -> Checked {
-        let Some(lost_at) = self.lost.get(&node).filter(|_| replica.is_member()) else {
+        let freed_at = self.mirrors.get(&node).and_then(|mirror| mirror.freed_at.as_ref());
+        let Some(lost_at) = freed_at.or(self.lost.get(&node)).filter(|_| replica.is_member())
+        else {
             return Ok(());
         };
         // If nothing had been committed, the node may be bootstrapping a new cluster.
@@ -383,9 +385,29 @@ impl ShardTruth {
         }
     }
 
+    /// Checks that a replica that has just been freed was out of its shard, or did not yet have the
+    /// entry that added it again. From now on it must be readmitted before it votes.
+    fn note_freed(&mut self, node: NodeId, replica: &impl Replica) -> Checked {
+        let mirror = self.mirrors.entry(node).or_insert_with(Mirror::new);
+        if !replica.is_freed() || mirror.state.voting_status() == VotingStatus::FREED {
+            return Ok(());
+        }
+        let since = self.members.member_since(node, &self.committed);
+        if let Some(since) = since.filter(|since| mirror.log.agrees(&self.committed, *since)) {
+            let expected = format!("a replica that is a member since {since} to keep its data");
+            return fail(
+                Violation::new(Invariant::LogNeeded, expected, "it is freed").index(since),
+            );
+        }
+        mirror.free(replica);
+        mirror.freed_at = Some(self.committed.last());
+        Ok(())
+    }
+
     /// Runs the checks after a turn that do not need the disks. If the replica extended the
     /// committed history, returns the term in which it did so.
     pub(super) fn look(&mut self, node: NodeId, replica: &impl Replica) -> Checked<Option<Term>> {
+        self.note_freed(node, replica)?;
         let mirror = self.mirrors.entry(node).or_insert_with(Mirror::new);
         let (was, old_term) = (mirror.role, mirror.state.term);
         if mirror.is_newly_damaged(replica) {

@@ -219,6 +219,10 @@ impl StateMachine for Watched {
 
     forward!(inner: query, read, frees_space, memory_bytes, memory_growth);
 
+    fn is_self_contained(&self) -> bool {
+        true
+    }
+
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         if let Some(index) = self.applied {
             // Record the current state. The snapshot stream must yield exactly this state, even if
