@@ -37,6 +37,7 @@ mod members;
 mod memory_cluster;
 mod memory_limit;
 mod mistakes;
+mod moved_replicas;
 mod producer;
 mod settings;
 #[cfg(feature = "store")]

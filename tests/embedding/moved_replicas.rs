@@ -1,0 +1,303 @@
+//! Tests that a replica that is moved away frees its data, and that it can come back.
+
+use std::fs;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle::logs::{Log, Start};
+use coracle::membership::{Change, Reconfiguration, Transition};
+use coracle::{
+    Client, Config, Consistency, LocalClusterConfig, LogIndex, Node, NodeBuilder, NodeHandle,
+    NodeId, ShardId, typed,
+};
+use futures_executor::block_on;
+use tempfile::TempDir;
+
+use crate::counter;
+use crate::support::ports::Ports;
+use crate::support::wait::{self, SOON};
+
+const SHARD: ShardId = ShardId(0);
+/// The node whose replica is moved.
+const MOVED: NodeId = NodeId(3);
+/// Reads the state of the replica that is asked.
+const LOCAL: Consistency = Consistency::Bounded { staleness: Duration::ZERO };
+
+struct Cluster {
+    nodes: Vec<Node>,
+    build: fn(Config) -> NodeBuilder,
+    config: LocalClusterConfig,
+    _held: (Ports, TempDir),
+}
+
+impl Cluster {
+    fn new(build: fn(Config) -> NodeBuilder) -> Self {
+        let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
+        let (port, data_dir) = (ports.base, dir.path().into());
+        let config = LocalClusterConfig { nodes: 3, cores: 1, shards: 1, port, data_dir };
+        let mut cluster = Self { nodes: Vec::new(), build, config, _held: (ports, dir) };
+        (0..3).for_each(|_| cluster.start_next());
+        cluster
+    }
+
+    fn start_next(&mut self) {
+        let mut config = self.config.nodes().swap_remove(self.nodes.len());
+        (config.segment_mib, config.keep_log_mib, config.keep_log_s) = (16, 0, 0);
+        (config.election_timeout_ms, config.heartbeat_interval_ms) = (300, 30);
+        self.nodes.push((self.build)(config).start().unwrap());
+    }
+
+    fn stop_moved(&mut self) {
+        self.nodes.pop().unwrap().stop();
+    }
+
+    fn restart_moved(&mut self) {
+        self.stop_moved();
+        self.start_next();
+    }
+
+    fn moved(&self) -> NodeHandle {
+        self.nodes[2].handle()
+    }
+
+    fn client(&self) -> Client {
+        self.nodes[0].handle().client().timeout(SOON).connect().wait().unwrap()
+    }
+
+    fn change(&self, change: fn(NodeId) -> Change) {
+        let (changes, transition) = (vec![change(MOVED)], Transition::Auto);
+        let change = Reconfiguration::Change { changes, transition };
+        wait::until("the members to change", SOON, || {
+            let ask = |node: &Node| node.handle().reconfigure(SHARD, change.clone()).wait().err();
+            let errors: Option<Vec<_>> = self.nodes.iter().map(ask).collect();
+            errors.map_or(Ok(()), |errors| Err(format!("{errors:?}")))
+        });
+    }
+
+    /// Returns the size of the moved node's snapshots and state machine files.
+    fn data_bytes(&self) -> u64 {
+        bytes_below(&self.config.nodes()[2].data_dir, false)
+    }
+
+    /// Succeeds if the moved node has no entries and at most `bytes_max` of data, and is healthy.
+    fn check_freed(&self, bytes_max: u64) -> Result<(), String> {
+        let core = block_on(self.moved().status()).swap_remove(0);
+        let (shard, bytes) = (&core.shards[0], self.data_bytes());
+        let unhealthy = core.counters.shards_returning + core.counters.shards_halted;
+        let groups = block_on(self.moved().metrics()).swap_remove(0).replica_groups;
+        match shard.last == LogIndex(0) && bytes <= bytes_max && unhealthy == 0 && groups.is_empty()
+        {
+            true => Ok(()),
+            false => Err(format!("{bytes} bytes, {unhealthy} unhealthy, {groups:?}, {shard:?}")),
+        }
+    }
+}
+
+fn bytes_below(path: &Path, is_data: bool) -> u64 {
+    let name = path.file_name().unwrap().to_string_lossy();
+    let is_data = is_data || name == "state" || name.starts_with("snap-");
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| bytes_below(&entry.path(), is_data)).sum(),
+        Err(_) => fs::metadata(path).map_or(0, |file| if is_data { file.len() } else { 0 }),
+    }
+}
+
+/// Moves a replica away and back twice: while its node runs, and while its node is down.
+///
+/// `write` adds one item, `count` returns the number of items in a node's replica, and `is_freed`
+/// checks that the replica is gone.
+fn move_away_and_back(
+    mut cluster: Cluster,
+    write: impl Fn(&Client, u64),
+    count: impl Fn(&NodeHandle) -> Result<u64, String>,
+    is_freed: impl Fn(&mut Cluster) -> Result<(), String>,
+) {
+    let has = |cluster: &Cluster, items| {
+        for node in &cluster.nodes {
+            wait::until("a replica to have all items", SOON, || match count(&node.handle())? {
+                found if found < items => Err(format!("{found} items")),
+                found => Ok(assert_eq!(found, items)),
+            });
+        }
+    };
+    let client = cluster.client();
+    for (round, is_down) in [(0, false), (1, true)] {
+        write(&client, 2 * round);
+        has(&cluster, 2 * round + 1);
+        cluster.moved().snapshot(SHARD).wait().unwrap();
+        assert!(cluster.data_bytes() > 0);
+        if is_down {
+            cluster.stop_moved();
+        }
+        cluster.change(Change::Remove);
+        write(&client, 2 * round + 1);
+        if is_down {
+            wait::until("the leader to give up on the node", SOON, || {
+                let status = |node: &Node| node.handle().shard_status(SHARD).wait().ok();
+                let status = cluster.nodes.iter().find_map(status).ok_or("there is no leader")?;
+                (status.followers.len() == 1).then_some(()).ok_or(format!("{status:?}"))
+            });
+            cluster.start_next();
+        }
+        wait::until("the replica to be freed", SOON, || is_freed(&mut cluster));
+        assert!(cluster.moved().query(SHARD, "", Consistency::Stale).wait().is_err());
+        if is_down {
+            cluster.restart_moved();
+            wait::until("the replica to stay freed", SOON, || is_freed(&mut cluster));
+        }
+        cluster.change(Change::AddLearner);
+        cluster.change(Change::AddVoter);
+        has(&cluster, 2 * round + 2);
+    }
+    cluster.restart_moved();
+    has(&cluster, 4);
+}
+
+/// The number of values of [`Tracked`] that have a sum.
+static NONEMPTY: AtomicU64 = AtomicU64::new(0);
+
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+#[serde(from = "(u64,)", into = "(u64,)")]
+struct Tracked(u64);
+
+impl From<(u64,)> for Tracked {
+    fn from((sum,): (u64,)) -> Self {
+        NONEMPTY.fetch_add((sum > 0).into(), Ordering::Relaxed);
+        Self(sum)
+    }
+}
+
+impl From<Tracked> for (u64,) {
+    fn from(tracked: Tracked) -> Self {
+        (tracked.0,)
+    }
+}
+
+impl Clone for Tracked {
+    fn clone(&self) -> Self {
+        (self.0,).into()
+    }
+}
+
+impl Drop for Tracked {
+    fn drop(&mut self) {
+        NONEMPTY.fetch_sub((self.0 > 0).into(), Ordering::Relaxed);
+    }
+}
+
+impl typed::Machine for Tracked {
+    type Command = u64;
+    type Query = ();
+    type Reply = u64;
+    type Error = String;
+
+    fn apply(&mut self, amount: u64) -> Result<u64, String> {
+        *self = (self.0 + amount,).into();
+        Ok(self.0)
+    }
+
+    fn query(&self, (): ()) -> Result<u64, String> {
+        Ok(self.0)
+    }
+}
+
+#[test]
+fn a_typed_machine_is_dropped_and_replaced_while_its_node_runs() {
+    let write = |client: &Client, _| {
+        typed::Client::<Tracked>::new(client.clone()).propose(SHARD, &1).wait().unwrap();
+    };
+    let count = |node: &NodeHandle| {
+        let sum = typed::Handle::<Tracked>::new(node.clone()).query(SHARD, &(), LOCAL).wait();
+        sum.map_err(|it| it.to_string())
+    };
+    let is_freed = |cluster: &mut Cluster| match NONEMPTY.load(Ordering::Relaxed) {
+        2 => cluster.check_freed(0),
+        states => Err(format!("{states} states are in memory")),
+    };
+    let cluster = Cluster::new(|config| Node::builder(config, typed::machine::<Tracked>));
+    move_away_and_back(cluster, write, count, is_freed);
+}
+
+#[test]
+fn a_machine_that_may_share_state_is_freed_by_a_restart() {
+    let write = |client: &Client, _| drop(client.propose_once(SHARD, "+1").wait().unwrap());
+    let count = |node: &NodeHandle| {
+        let reply = node.query(SHARD, "", LOCAL).wait().map_err(|it| it.to_string())?;
+        Ok(u64::from_be_bytes(*reply.last_chunk().unwrap()))
+    };
+    // Nothing shows when the notice has arrived, so the node runs for longer after each restart.
+    let (checks, due) = (AtomicU64::new(0), AtomicU64::new(32));
+    let is_freed = |cluster: &mut Cluster| {
+        cluster.check_freed(0).inspect_err(|_| {
+            if checks.fetch_add(1, Ordering::Relaxed) == due.load(Ordering::Relaxed) {
+                checks.store(0, Ordering::Relaxed);
+                due.fetch_add(32, Ordering::Relaxed);
+                cluster.restart_moved();
+            }
+        })
+    };
+    let cluster = Cluster::new(|config| Node::builder(config, counter::machine));
+    move_away_and_back(cluster, write, count, is_freed);
+}
+
+#[test]
+fn a_log_for_readers_is_deleted_and_fetched_again() {
+    let item = |number: u64| Bytes::from(vec![number as u8; 100_000]);
+    let write = |client: &Client, number| {
+        client.log().append(SHARD, item(number)).wait().unwrap();
+    };
+    let count = |node: &NodeHandle| {
+        let entries = node.log().read(SHARD, Start::First, 1 << 20).wait();
+        let entries = entries.map_err(|it| it.to_string())?;
+        assert!(entries.iter().zip(0..).all(|(entry, number)| entry.payload == item(number)));
+        Ok(entries.len() as u64)
+    };
+    let cluster = Cluster::new(|config| Node::durable_builder(config, Log::new()));
+    move_away_and_back(cluster, write, count, |cluster| cluster.check_freed(0));
+}
+
+#[cfg(feature = "store")]
+#[test]
+fn the_store_deletes_the_keys_of_a_shard_and_fetches_them_again() {
+    use coracle::store::{Logic, LogicError, Reader, Store, Transaction};
+
+    /// Stores each payload under its first eight bytes, and counts the keys.
+    struct Items;
+
+    impl Logic for Items {
+        fn apply(
+            &self,
+            entry: coracle::Apply<'_>,
+            keys: &mut Transaction,
+            _: &mut bytes::BytesMut,
+        ) -> Result<(), LogicError> {
+            Ok(keys.put(&entry.payload[..8], entry.payload)?)
+        }
+
+        fn query(
+            &self,
+            _: &Bytes,
+            keys: &Reader,
+            reply: &mut bytes::BytesMut,
+        ) -> Result<(), LogicError> {
+            for number in 0..4_u64 {
+                reply.extend(keys.get(number.to_be_bytes())?.map(|_| 1));
+            }
+            Ok(())
+        }
+    }
+
+    let write = |client: &Client, number: u64| {
+        let random = std::iter::repeat_with(|| fastrand::u8(..)).take(500_000);
+        let item: Vec<u8> = number.to_be_bytes().into_iter().chain(random).collect();
+        client.propose_once(SHARD, item).wait().unwrap();
+    };
+    let count = |node: &NodeHandle| {
+        Ok(node.query(SHARD, "", LOCAL).wait().map_err(|it| it.to_string())?.len() as u64)
+    };
+    let build = |config| Node::durable_builder(config, Store::with_logic(Items).with_sessions());
+    let cluster = Cluster::new(build);
+    move_away_and_back(cluster, write, count, |cluster| cluster.check_freed(100_000));
+}
