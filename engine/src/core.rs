@@ -31,6 +31,7 @@
 // `Core` is defined in `event_loop`, which has no child modules, so no component can name its
 // fields. A component owns its state, and takes the components that it needs as arguments.
 mod admission;
+mod announced_leaders;
 mod catch_up;
 mod config;
 mod decommission;
@@ -39,6 +40,7 @@ mod durable_start;
 mod event_loop;
 mod event_queue;
 mod exports;
+mod leader_announcer;
 mod leader_balancer;
 mod leader_hints;
 mod log;
@@ -70,7 +72,9 @@ pub use crate::client::metrics::{
     CoreMetrics, Histogram, ReplicaGroup, ReplicaState, ShardMetrics,
 };
 pub use crate::client::settings::{Setting, SettingError, Settings};
-pub use crate::client::status::{CoreCounters, CoreStatus, DrainReport, ShardStatus};
+pub use crate::client::status::{
+    CoreCounters, CoreStatus, DrainReport, ShardLocation, ShardStatus,
+};
 pub use crate::client::trace::{Span, Trace};
 pub use crate::log::config::{DISK_SEGMENTS_MIN, TRANSFER_BYTES_PER_S_MIN, TierConfig};
 pub use crate::pending::{CorePending, Pending};

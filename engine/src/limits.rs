@@ -369,6 +369,10 @@ pub const LEADER_HINT_QUERIES: u32 = 3;
 /// Maximum shards in one leader report: as many as a cluster can have, in a frame of 192 KiB.
 pub const REPORTED_LEADERS_MAX: usize = 16_384;
 
+/// Maximum shards in one leader announcement, which a core sends to a peer at most once per tick.
+/// With three replicas per shard the frame has 148 KiB, and 16,384 shards take four ticks.
+pub(crate) const ANNOUNCED_SHARDS_MAX: usize = 4096;
+
 /// Election timeouts that a replica may take to store and apply a committed entry before it counts
 /// as behind. Longer than the stalls of a busy disk, so that readiness does not flap.
 pub const BEHIND_TIMEOUTS: u32 = 4;

@@ -240,6 +240,10 @@ declare_probes! {
     log_preferred_after_snapshot,
     /// A replica without a leader learned of one through a peer.
     leader_learned_through_peer,
+    /// A leader's announcement showed that a replica had missed its own removal.
+    removal_learned_from_announcement,
+    /// A leader contacted a replica that an earlier announcement had excluded.
+    announcement_superseded,
     /// A follower that got only heartbeats asked for its leader's commit index.
     commit_index_requested,
     /// A replica could not read the next entry to apply.

@@ -183,7 +183,8 @@ impl NodeHandle {
     ///
     /// With [`Consistency::Linearizable`], this node must lead the shard. With
     /// [`Consistency::Bounded`], any replica can respond from a state that is proven recent enough.
-    /// With [`Consistency::Stale`], any replica responds from its current state.
+    /// With [`Consistency::Stale`], any replica responds from its current state. A node that is not
+    /// a member of the shard fails all queries with `NotLeader`.
     ///
     /// # Errors
     /// [`QueryError`]. Queries are always safe to retry.
@@ -318,9 +319,11 @@ impl NodeHandle {
         force: bool,
     ) -> Result<MemberRecord, RemoveMemberError> {
         if !force {
-            let status = self.status().await;
-            let shards = status.iter().flat_map(|core| &core.shards);
-            let of = shards.filter(|shard| shard.configuration.is_member(id));
+            let mut shards = Vec::new();
+            for core in &self.0.cores {
+                shards.extend(core.locate(0..self.0.shards).await.into_iter().flatten());
+            }
+            let of = shards.iter().filter(|shard| shard.members.contains(id));
             let of: Vec<ShardId> = of.map(|shard| shard.shard).collect();
             if let Some(&example) = of.first() {
                 return Err(RemoveMemberError::InUse { id, shards: of.len(), example });
@@ -348,10 +351,10 @@ impl NodeHandle {
         Ok(())
     }
 
-    /// Returns the leader of `shard`, as last known to this node.
+    /// Returns the leader of `shard`, as last known to this node. The node need not be a member of
+    /// the shard.
     pub async fn leader(&self, shard: ShardId) -> Option<NodeId> {
-        let status = self.core_of(shard)?.status().await?;
-        status.shards.iter().find(|found| found.shard == shard)?.leader
+        self.core_of(shard)?.locate(shard.0..shard.0 + 1).await?.first()?.leader
     }
 
     /// Subscribes to this node's events: changes of leaders, members, snapshots and health. Returns

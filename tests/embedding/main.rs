@@ -39,6 +39,7 @@ mod memory_limit;
 mod mistakes;
 mod moved_replicas;
 mod producer;
+mod routing;
 mod settings;
 #[cfg(feature = "store")]
 mod store;

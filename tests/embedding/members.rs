@@ -37,13 +37,20 @@ impl World {
     /// Starts three nodes that bootstrap a cluster together. Each is a voter in every shard.
     pub fn of_three() -> (Self, [NodeHandle; 3]) {
         let mut world = Self::new();
-        let ids = [1, 2, 3];
-        let handles = ids.map(|id| {
-            let mut config = world.config(id, None);
-            config.members = ids.map(|id| world.member(id)).into();
-            world.start_with(id, config)
-        });
+        let handles = [1, 2, 3].map(|id| world.start_founder(id));
         (world, handles)
+    }
+
+    /// Starts one of the nodes of [`World::of_three`].
+    pub fn start_founder(&mut self, id: u64) -> NodeHandle {
+        let mut config = self.config(id, None);
+        config.members = [1, 2, 3].map(|id| self.member(id)).into();
+        self.start_with(id, config)
+    }
+
+    /// Returns the handles of the running nodes.
+    pub fn handles(&self) -> Vec<NodeHandle> {
+        self.nodes.iter().map(|(_, node)| node.handle()).collect()
     }
 
     pub fn member(&self, id: u64) -> Member {
@@ -66,7 +73,7 @@ impl World {
         config
     }
 
-    fn start(&mut self, id: u64, join: Option<u64>) -> NodeHandle {
+    pub fn start(&mut self, id: u64, join: Option<u64>) -> NodeHandle {
         self.start_with(id, self.config(id, join))
     }
 
@@ -77,7 +84,7 @@ impl World {
         handle
     }
 
-    fn stop(&mut self, id: u64) {
+    pub fn stop(&mut self, id: u64) {
         let at = self.nodes.iter().position(|(node, _)| *node == id).unwrap();
         self.nodes.remove(at).1.stop();
     }

@@ -1,6 +1,7 @@
 //! [`Command`]: a request to a core from its own tasks, other threads or other cores, together with
 //! its reply channel.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use crate::client::balancer::{BalancerCall, CorePlacement};
 use crate::client::events::Source;
 use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
-use crate::client::status::{CoreStatus, DrainReport, ShardStatus};
+use crate::client::status::{CoreStatus, DrainReport, ShardLocation, ShardStatus};
 use crate::client::trace::Trace;
 use crate::durable::history::Read;
 use crate::limits::{CONFIGURATION_BYTES_MAX, PAYLOAD_BYTES_MAX};
@@ -151,6 +152,8 @@ pub(crate) enum Command {
     Placement(oneshot::Sender<CorePlacement>),
     /// Passes a request to the balancer, which runs on the first core.
     Balancer(Box<BalancerCall>),
+    /// Returns the leaders and members of those of `shards` that the core hosts.
+    Locate { shards: Range<u32>, answer: oneshot::Sender<Vec<ShardLocation>> },
     /// Subscribes to future events.
     Subscribe(Source),
     /// Changes a setting.
@@ -205,6 +208,7 @@ impl Command {
             | Self::SnapshotDamaged(_)
             | Self::Members(_)
             | Self::Placement(_)
+            | Self::Locate { .. }
             | Self::Subscribe(_)
             | Self::Set { .. }
             | Self::Drain(_)

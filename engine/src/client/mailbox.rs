@@ -6,6 +6,7 @@
 //! stops, it closes the mailbox and rejects all queued and future messages, so no caller waits
 //! forever.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::Context;
@@ -21,7 +22,7 @@ use crate::client::command::{Command, Committed, Consistency, Position, Refused,
 use crate::client::events::ClusterEvents;
 use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
-use crate::client::status::{CoreStatus, DrainReport, ShardStatus};
+use crate::client::status::{CoreStatus, DrainReport, ShardLocation, ShardStatus};
 use crate::client::trace::Trace;
 use crate::durable::history::Read;
 use crate::limits::{MAILBOX_COMMANDS_MAX, REQUEST_BYTES_PER_CORE_MAX};
@@ -323,6 +324,12 @@ impl RemoteCore {
     /// core has stopped or its mailbox is full.
     pub async fn members(&self) -> Option<Vec<MemberStatus>> {
         self.ask(Command::Members).await
+    }
+
+    /// Returns the leaders and members of those of `shards` that the core hosts, whether or not its
+    /// node is a member of them. Returns `None` if the core has stopped or its mailbox is full.
+    pub async fn locate(&self, shards: Range<u32>) -> Option<Vec<ShardLocation>> {
+        self.ask(|answer| Command::Locate { shards, answer }).await
     }
 
     /// Posts the command that `make` builds from a reply channel. The future fails with `gone` if

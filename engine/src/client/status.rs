@@ -2,7 +2,7 @@
 
 use crate::client::settings::Settings;
 use crate::identity::ClusterIdentity;
-use crate::raft::membership::Configuration;
+use crate::raft::membership::{Configuration, NodeSet};
 use crate::raft::{FollowerStatus, Role};
 use crate::{CoreId, LogIndex, NodeId, ShardId, Term};
 
@@ -15,7 +15,7 @@ pub struct ShardStatus {
     pub term: Term,
     /// The replica's role in the current term.
     pub role: Role,
-    /// The leader, if known.
+    /// The leader, if this replica knows it. A replica that is not a member does not.
     pub leader: Option<NodeId>,
     /// Last entry known to be committed.
     pub commit: LogIndex,
@@ -35,6 +35,18 @@ pub struct ShardStatus {
     /// replica has stopped participating in the shard, or its state machine rejects the leader's
     /// snapshot, which is retried periodically.
     pub halted: Option<String>,
+}
+
+/// The leader and members of a shard, as last known to a node that need not be a member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ShardLocation {
+    /// The shard.
+    pub shard: ShardId,
+    /// The leader, if known.
+    pub leader: Option<NodeId>,
+    /// The voters and learners. Empty if they are not known yet.
+    pub members: NodeSet,
 }
 
 /// A core's counters since it started. All are monotonic, except for gauges that describe the

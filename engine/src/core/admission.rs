@@ -97,7 +97,7 @@ impl<E: Env> Admission<'_, E> {
         match self.replicas.slot_of(shard) {
             Some(_) if bytes > max => Err(ProposeError::TooLarge { bytes, max }),
             Some(_) if self.log.failed => Err(ProposeError::StorageFailed(self.log.failure_text())),
-            Some(slot) if self.replicas[slot].halted().is_none() => {
+            Some(slot) if self.takes_requests(slot) => {
                 let shard = &self.replicas[slot];
                 // A proposal that is held for batching needs no visit now: the replica is visited
                 // when its earlier proposals commit.
@@ -135,6 +135,9 @@ impl<E: Env> Admission<'_, E> {
             Consistency::Stale => self.replicas[slot].query_stale(&payload, answer),
             Consistency::Linearizable | Consistency::Bounded { .. } if self.log.failed => {
                 let _ = answer.send(Err(QueryError::NotLeader { shard, leader: None }));
+            }
+            Consistency::Linearizable if !self.takes_requests(slot) => {
+                let _ = answer.send(Err(self.no_replica(shard)));
             }
             Consistency::Linearizable => {
                 self.replicas.touch(slot);
@@ -190,10 +193,9 @@ impl<E: Env> Admission<'_, E> {
         let slot = self.replicas.running(shard).ok_or_else(|| self.no_replica(shard))?;
         if self.log.failed {
             return Err(QueryError::Stopped { shard, reason: self.log.failure_text() });
-        } else if self.membership.has_left(&self.replicas[slot]).is_some() {
-            // The error is retryable, because the replica may be about to join. It names no leader,
-            // because replicas that have left may name each other.
-            return Err(QueryError::NotLeader { shard, leader: None });
+        } else if let Some(error) = self.membership.has_left(&self.replicas[slot]) {
+            // The error is retryable, because the replica may be about to join.
+            return Err(error);
         }
         // If an earlier read has found damage, the visit halts the replica.
         let source = self.replicas[slot].history().inspect_err(|_| self.replicas.touch(slot))?;
@@ -211,7 +213,7 @@ impl<E: Env> Admission<'_, E> {
             Some(_) if !self.log.storage.is_accepting() => ProposeError::Overloaded(
                 "the log of this core is not accepting writes at the moment",
             ),
-            Some(slot) if self.replicas[slot].halted().is_none() => {
+            Some(slot) if self.takes_requests(slot) => {
                 if let Err(refusal) = self.membership.check_change(&self.replicas[slot], &change) {
                     return drop(answer.send(Err(ReconfigureError::Refused { shard, refusal })));
                 }
@@ -229,7 +231,7 @@ impl<E: Env> Admission<'_, E> {
         to: Option<NodeId>,
         answer: oneshot::Sender<Result<NodeId, TransferError>>,
     ) {
-        let Some(slot) = self.replicas.running(shard).filter(|_| !self.log.failed) else {
+        let Some(slot) = self.serving(shard) else {
             let leader = self.membership.leader_elsewhere(shard);
             let error = match self.replicas.hosts(shard) {
                 true => TransferError::NotLeader { shard, leader },
@@ -242,20 +244,36 @@ impl<E: Env> Admission<'_, E> {
     }
 
     pub(super) fn confirm_status(&mut self, shard: ShardId, answer: StatusAnswer) {
-        let Some(slot) = self.replicas.running(shard).filter(|_| !self.log.failed) else {
+        let Some(slot) = self.serving(shard) else {
             return drop(answer.send(Err(self.no_replica(shard))));
         };
         self.replicas.touch(slot);
         self.replicas[slot].confirm_status(answer);
     }
 
-    /// Returns the error for a proposal to a shard whose local replica is missing, halted or failed
-    /// to start.
+    /// Returns true if a replica runs and is a member of its shard. Other replicas do not know the
+    /// leader.
+    #[inline]
+    fn takes_requests(&self, slot: usize) -> bool {
+        let replica = &self.replicas[slot];
+        replica.halted().is_none() && !self.membership.is_outside(replica)
+    }
+
+    /// Returns the slot of a shard's replica if it takes requests and the log has not failed.
+    fn serving(&self, shard: ShardId) -> Option<usize> {
+        self.replicas.slot_of(shard).filter(|slot| self.takes_requests(*slot) && !self.log.failed)
+    }
+
+    /// Returns the error for a proposal to a shard whose local replica is missing, halted, not a
+    /// member or failed to start.
     fn no_leader(&self, shard: ShardId, slot: Option<usize>) -> ProposeError {
         let reason = slot.and_then(|slot| self.replicas[slot].halted());
         let reason =
             reason.or_else(|| self.replicas.failed.reasons.get(&shard).map(String::as_str));
         match (reason, self.membership.leader_elsewhere(shard)) {
+            (None, leader) if slot.is_some() && !self.log.failed => {
+                ProposeError::NotLeader { shard, leader }
+            }
             (None, _) => ProposeError::UnknownShard(shard),
             (_, leader @ Some(_)) => ProposeError::NotLeader { shard, leader },
             (Some(reason), None) => {

@@ -580,6 +580,7 @@ impl<E: Env> Core<E> {
                 Some(balancer) => balancer.call(*call),
                 None => call.refuse(BalancerError::ShuttingDown),
             },
+            Command::Locate { shards, answer } => drop(answer.send(self.membership.locate(shards))),
             Command::Subscribe(source) => self.publisher.subscribers.add(source),
             Command::Set { setting, answer } => {
                 let Self { config, commands, replicas, snapshots, .. } = self;
@@ -594,7 +595,7 @@ impl<E: Env> Core<E> {
             }
             Command::Stop => self.commands.stop.cancel(),
             Command::NoteLeader { shard, term, leader } => {
-                self.cluster.view.borrow_mut().note_leader(shard, term, leader);
+                self.cluster.view.borrow_mut().replace_leader(shard, term, leader);
             }
             Command::NoteReplicas { shard, nodes } => {
                 self.cluster.view.borrow_mut().replicas.note(shard, nodes);
@@ -637,6 +638,7 @@ impl<E: Env> Core<E> {
                 }
                 Some(Event::Peer(PeerEvent::Connected(connection))) => {
                     self.membership.send_member_table(&connection);
+                    self.leader_hints.on_connected(&connection, &self.cluster, replicas, publisher);
                     peers.on_connected(connection, config, replicas, publisher);
                 }
                 Some(Event::Peer(PeerEvent::Disconnected(connection))) => {
@@ -899,11 +901,12 @@ impl<E: Env> Core<E> {
         shard.unpublished = wait;
         let fault = shard.ready.fault.take();
         if shard.ready.configuration.take().is_some() {
+            self.leader_hints.on_members(shard, &self.cluster, &mut self.publisher);
             self.publisher.publish_members(shard);
         }
         if leadership_changed {
             shard.interrupt_readers();
-            self.leader_hints.publish(shard, &mut self.publisher);
+            self.leader_hints.on_leadership(shard, &self.cluster, &mut self.publisher);
         }
         if let Some(offered) = offered {
             self.snapshots.on_offer(shard, offered);
@@ -974,6 +977,7 @@ impl<E: Env> Core<E> {
         self.snapshots.exports.end(self.replicas[slot].id);
         self.update_schedules(slot, self.env.now());
         self.publisher.publish_halt(&self.replicas[slot], reason);
+        self.leader_hints.on_halt(&self.replicas[slot], &self.cluster, &mut self.publisher);
     }
 
     /// Halts a replica if a component has asked for it.

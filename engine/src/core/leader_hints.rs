@@ -1,18 +1,23 @@
-//! Learns through other nodes which shards an unreachable node leads, so that clients can still be
-//! redirected to it.
+//! Learns the leaders that this core's replicas do not hear from, so that clients can still be
+//! redirected to them. Hints change only the [`ClusterView`](super::ClusterView), and Raft never
+//! sees them.
 //!
+//! # Shards that this node is not a member of
+//! Their leaders announce themselves (`leader_announcer.rs`, `announced_leaders.rs`).
+//!
+//! # Unreachable leaders
 //! While a core cannot reach a member, it asks its other peers about that member twice per election
 //! timeout. A peer that reaches the member reports its core count and the shards that it leads.
-//! Peers report only what their own replicas see, so hints cannot circulate, and a hint expires
-//! unless it is renewed.
-//!
-//! Hints change only the [`ClusterView`](super::ClusterView), and only while the local replica
-//! knows no leader. Raft never sees them. Nothing is sent while all members are reachable.
+//! Peers report only what they have from the leader itself, so hints cannot circulate, and a hint
+//! expires unless it is renewed. It applies only while no leader is known otherwise. No queries are
+//! sent while all members are reachable.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::core::announced_leaders::AnnouncedLeaders;
 use crate::core::config::CoreConfig;
+use crate::core::leader_announcer::LeaderAnnouncer;
 use crate::core::peers::Peers;
 use crate::core::publisher::Publisher;
 use crate::core::replicas::ReplicaSet;
@@ -20,13 +25,15 @@ use crate::env::Env;
 use crate::limits::LEADER_HINT_QUERIES;
 use crate::replica::Replica;
 use crate::transport::cluster::Cluster;
-use crate::transport::connection::PeerCore;
-use crate::transport::wire::LeaderReport;
+use crate::transport::connection::{PeerConnection, PeerCore};
+use crate::transport::wire::{LeaderReport, Leadership};
 use crate::{NodeId, ShardId, Term};
 
-/// The reports of peers about unreachable nodes.
+/// The announcements of leaders, and the reports of peers about unreachable nodes.
 #[derive(Debug, Default)]
 pub(super) struct LeaderHints {
+    announcer: LeaderAnnouncer,
+    announced: AnnouncedLeaders,
     hints: BTreeMap<ShardId, Hint>,
     /// The nodes that peers reach and this core does not.
     links: BTreeMap<NodeId, FailedLink>,
@@ -75,14 +82,127 @@ impl LeaderHints {
         }
     }
 
-    /// Publishes a replica's leader, or the hinted one if the replica knows none.
-    pub(super) fn publish(&self, replica: &Replica, publisher: &mut Publisher) {
-        let (term, leader) = self.complete(replica.id, replica.leadership());
-        publisher.publish_leader(replica.id, term, leader);
+    /// Returns true if the leader of `shard` has announced that this node is not a member.
+    pub(super) fn is_excluded_from(&self, shard: ShardId) -> bool {
+        self.announced.members(shard).is_some()
     }
 
-    /// Handles the queries and reports that have arrived, and sends queries when they are due.
-    /// Called every tick.
+    /// Returns the term and leader of a replica's shard, without the reports of third nodes.
+    fn first_hand(&self, replica: &Replica) -> (Term, Option<NodeId>) {
+        self.announced.leadership(replica.id).unwrap_or_else(|| replica.leadership())
+    }
+
+    /// Publishes and announces a change of a replica's term, role or leader.
+    pub(super) fn on_leadership(
+        &mut self,
+        replica: &Replica,
+        cluster: &Cluster,
+        publisher: &mut Publisher,
+    ) {
+        self.announcer.note_change(replica, &cluster.view.borrow());
+        self.publish(replica, publisher);
+    }
+
+    /// Publishes and announces a change of a replica's configuration.
+    pub(super) fn on_members(
+        &mut self,
+        replica: &Replica,
+        cluster: &Cluster,
+        publisher: &mut Publisher,
+    ) {
+        self.announcer.note_change(replica, &cluster.view.borrow());
+        if !self.is_excluded_from(replica.id) {
+            publisher.publish_holders(replica.id, &replica.raft.configuration().members());
+        }
+    }
+
+    /// Withdraws the announcements of a replica that has halted, and keeps the announced leader of
+    /// its shard published.
+    pub(super) fn on_halt(
+        &mut self,
+        replica: &Replica,
+        cluster: &Cluster,
+        publisher: &mut Publisher,
+    ) {
+        self.announcer.note_change(replica, &cluster.view.borrow());
+        if let Some((term, leader)) = self.announced.leadership(replica.id) {
+            publisher.replace_leader(replica.id, term, leader);
+        }
+    }
+
+    /// Restarts the announcements in both directions for a new connection.
+    pub(super) fn on_connected<E: Env>(
+        &mut self,
+        connection: &PeerConnection,
+        cluster: &Cluster,
+        replicas: &ReplicaSet<E>,
+        publisher: &mut Publisher,
+    ) {
+        self.announcer.on_connected(connection, &cluster.view.borrow(), replicas);
+        for shard in self.announced.withdraw_all(connection.peer) {
+            self.publish_announced(shard, replicas, publisher);
+        }
+    }
+
+    /// Publishes the best known leader of a running replica's shard.
+    fn publish(&mut self, replica: &Replica, publisher: &mut Publisher) {
+        let shard = replica.id;
+        if self.announced.forget_if_superseded(shard, replica.leadership()) {
+            sometimes!(announcement_superseded);
+            publisher.publish_holders(shard, &replica.raft.configuration().members());
+        }
+        let (term, leader) = self.complete(shard, self.first_hand(replica));
+        if self.is_excluded_from(shard) {
+            publisher.replace_leader(shard, term, leader);
+        } else {
+            publisher.publish_leader(shard, term, leader);
+        }
+    }
+
+    /// Publishes the leader of a shard whose announcement has changed.
+    fn publish_announced<E: Env>(
+        &mut self,
+        shard: ShardId,
+        replicas: &ReplicaSet<E>,
+        publisher: &mut Publisher,
+    ) {
+        if let Some(slot) = replicas.running(shard) {
+            self.publish(&replicas[slot], publisher);
+        } else if let Some((term, leader)) = self.announced.leadership(shard) {
+            publisher.publish_leader(shard, term, leader);
+        }
+    }
+
+    /// Stores and publishes an announcement, or a withdrawal if `leadership` is `None`.
+    fn note_announcement<E: Env>(
+        &mut self,
+        from: PeerCore,
+        (shard, leadership): (ShardId, Option<Leadership>),
+        replicas: &ReplicaSet<E>,
+        publisher: &mut Publisher,
+    ) {
+        let before = self.announced.members(shard).cloned();
+        if !self.announced.receive(from, shard, leadership) {
+            return;
+        }
+        self.publish_announced(shard, replicas, publisher);
+        if let Some(members) =
+            self.announced.members(shard).filter(|it| before.as_ref() != Some(it))
+        {
+            let believes_itself_member = |slot: usize| {
+                let raft = &replicas[slot].raft;
+                raft.leader().is_none() && raft.configuration().is_member(raft.config().id)
+            };
+            sometimes!(
+                removal_learned_from_announcement,
+                replicas.running(shard).is_some_and(believes_itself_member)
+            );
+            publisher.publish_holders(shard, members);
+        }
+    }
+
+    /// Handles the frames about leaders that have arrived, and sends those that are due. Called
+    /// every tick.
     pub(super) fn exchange<E: Env>(
         &mut self,
         now: Duration,
@@ -92,11 +212,18 @@ impl LeaderHints {
         publisher: &mut Publisher,
     ) {
         let cluster = &peers.cluster;
+        self.announcer.send(peers, replicas);
+        for shard in self.announced.set_responsive(peers.responsive()) {
+            self.publish_announced(shard, replicas, publisher);
+        }
         let inboxes = peers.connections().map(|link| (link.peer, link.leader_inbox.take()));
         let inboxes: Vec<_> = inboxes.filter(|(_, inbox)| !inbox.is_empty()).collect();
         for (peer, inbox) in inboxes {
+            for announcement in inbox.announced {
+                self.note_announcement(peer, announcement, replicas, publisher);
+            }
             for node in inbox.queries {
-                peers.answer_leader_query(peer, node, replicas);
+                peers.answer_leader_query(peer, node, replicas, |it| self.first_hand(it));
             }
             for report in inbox.reports.into_values() {
                 if report.node != config.node
@@ -123,6 +250,10 @@ impl LeaderHints {
         for (shard, hint) in std::mem::take(&mut self.hints) {
             if now < hint.expires {
                 self.insert(shard, hint);
+                continue;
+            }
+            if self.is_excluded_from(shard) {
+                self.publish_announced(shard, replicas, publisher);
                 continue;
             }
             let Some(slot) = replicas.slot_of(shard) else { continue };
@@ -184,7 +315,7 @@ impl LeaderHints {
         for &(shard, term) in &report.shards {
             let Some(slot) = replicas.running(shard) else { continue };
             self.insert(shard, Hint { term, leader: report.node, expires });
-            let (own_term, own_leader) = replicas[slot].leadership();
+            let (own_term, own_leader) = self.first_hand(&replicas[slot]);
             if own_leader.is_none() && term >= own_term {
                 sometimes!(leader_learned_through_peer);
                 self.publish(&replicas[slot], publisher);

@@ -11,10 +11,12 @@
 //! core closes its connections to that node. `decommission.rs` removes the node's replicas from the
 //! shards, and keeps non-members out of them.
 
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use crate::client::events::changes_of_members;
+use crate::client::status::ShardLocation;
 use crate::core::config::CoreConfig;
 use crate::core::decommission::{Decommission, non_member};
 use crate::core::peers::Peers;
@@ -210,13 +212,24 @@ impl<E: Env> Membership<E> {
         Ok(())
     }
 
-    /// Returns the error for a stale or bounded read if the replica has left its shard or its node
-    /// has left the cluster, because its state no longer advances. Returns `None` if the replica
-    /// may serve the read.
+    /// Returns true if a replica is not a member of its shard, according to its own log or to the
+    /// shard's leader. A leader that is removing itself still counts as a member.
+    #[inline]
+    pub(super) fn is_outside(&self, shard: &Replica) -> bool {
+        shard.raft.role() != Role::Leader
+            && !shard.raft.holds_clients()
+            && !(shard.raft.configuration().is_member(self.node)
+                && self.cluster.view.borrow().may_hold(self.node, shard.id))
+    }
+
+    /// Returns the error for a stale or bounded read if the replica is not in its shard or its node
+    /// has left the cluster, because its state does not advance. Returns `None` if the replica may
+    /// serve the read.
     pub(super) fn has_left(&self, shard: &Replica) -> Option<QueryError> {
         let own = self.node;
-        let configuration = shard.raft.configuration();
-        let without = !configuration.is_member(own) && shard.raft.is_configuration_committed();
+        // Once the cluster exists, the initial voters say nothing about a blank replica.
+        let is_formed = self.cluster.identity.get().is_some_and(|it| it.phase == Phase::Formed);
+        let without = self.is_outside(shard) || is_formed && shard.raft.voting_status().is_none();
         // A removed node still serves reads as leader: it has the newest state, and may be the last
         // voter.
         let removed = self.decommission.is_removed(own) && shard.raft.role() != Role::Leader;
@@ -224,16 +237,28 @@ impl<E: Env> Membership<E> {
             return None;
         }
         sometimes!(old_read_refused);
-        // If the leader is unknown, redirect to any other member, which can name the leader.
+        // A removed node learns of no leaders, so it redirects to any member. Other nodes must not
+        // guess, because replicas that have left the shard could name each other.
         let table = self.cluster.member_table.borrow();
         let is_member =
             |node: &NodeId| *node != own && table.get(*node).is_some_and(|record| !record.removed);
-        let leader = shard.raft.leader().filter(|leader| *leader != own);
-        let leader = leader.or_else(|| configuration.incoming().iter().find(is_member));
+        let guess = || shard.raft.configuration().incoming().iter().find(is_member);
+        let leader = self.leader_elsewhere(shard.id).or_else(|| guess().filter(|_| removed));
         Some(QueryError::NotLeader { shard: shard.id, leader })
     }
 
-    /// Returns the remote leader of a shard whose local replica is not running.
+    /// Returns the leaders and members of those of `shards` that this core hosts.
+    pub(super) fn locate(&self, shards: Range<u32>) -> Vec<ShardLocation> {
+        let view = self.cluster.view.borrow();
+        let locate = |shard| {
+            let members = view.replicas.get(shard).cloned().unwrap_or_default();
+            ShardLocation { shard, leader: view.leader(shard), members }
+        };
+        let existing = (shards.start..shards.end.min(view.shards)).map(ShardId);
+        existing.filter(|shard| view.is_local(*shard)).map(locate).collect()
+    }
+
+    /// Returns the remote leader of a shard whose local replica is not running or not a member.
     pub(super) fn leader_elsewhere(&self, shard: ShardId) -> Option<NodeId> {
         let view = self.cluster.view.borrow();
         let (_, leader) = view.leaders.get(shard.0 as usize)?;

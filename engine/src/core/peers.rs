@@ -28,7 +28,7 @@ use crate::transport::detector::DetectorFactory;
 use crate::transport::liveness::{Connections, Found, Liveness, Sleepers};
 use crate::transport::view::ClusterView;
 use crate::transport::wire::LeaderReport;
-use crate::{CoreId, NodeId, ShardId};
+use crate::{CoreId, NodeId, ShardId, Term};
 
 /// The established connections of a core.
 pub(super) struct Peers<E> {
@@ -61,17 +61,33 @@ impl<E: Env> Peers<E> {
         self.connections.values().map(Rc::as_ref)
     }
 
+    pub(super) fn connection(&self, peer: PeerCore) -> Option<&PeerConnection> {
+        self.connections.get(&peer).map(Rc::as_ref)
+    }
+
+    /// Returns the peer cores that are connected and not suspected, in ascending order.
+    pub(super) fn responsive(&self) -> impl Iterator<Item = PeerCore> + Clone {
+        self.connections.keys().copied().filter(|peer| !self.liveness.suspects(*peer))
+    }
+
     /// Answers the query of `to` about the shards that `node` leads, if this core reaches `node`.
-    pub(super) fn answer_leader_query(&self, to: PeerCore, node: NodeId, replicas: &[Replica]) {
+    /// `leadership` returns the term and leader of a replica's shard.
+    pub(super) fn answer_leader_query(
+        &self,
+        to: PeerCore,
+        node: NodeId,
+        replicas: &[Replica],
+        leadership: impl Fn(&Replica) -> (Term, Option<NodeId>),
+    ) {
         let view = self.cluster.view.borrow();
         let cores = view.member(node).and_then(|member| member.cores);
         let Some(cores) = cores.filter(|_| self.reaches(node)) else { return };
         let led = replicas.iter().filter(|shard| {
             shard.halted().is_none()
-                && shard.raft.leader() == Some(node)
+                && leadership(shard).1 == Some(node)
                 && view.core_of(to.node, shard.id) == Some(to.core)
         });
-        let shards = led.map(|shard| (shard.id, shard.raft.term())).take(REPORTED_LEADERS_MAX);
+        let shards = led.map(|shard| (shard.id, leadership(shard).0)).take(REPORTED_LEADERS_MAX);
         if let Some(connection) = self.connections.get(&to) {
             connection.send_leader_report(&LeaderReport { node, cores, shards: shards.collect() });
         }

@@ -85,7 +85,15 @@ impl Publisher {
     /// Records the leader of one of this core's shards, and notifies other cores and subscribers if
     /// it changed.
     pub(super) fn publish_leader(&mut self, shard: ShardId, term: Term, leader: Option<NodeId>) {
-        if self.cluster.view.borrow_mut().note_leader(shard, term, leader) {
+        if term >= self.cluster.view.borrow().leaders[shard.0 as usize].0 {
+            self.replace_leader(shard, term, leader);
+        }
+    }
+
+    /// Like [`Self::publish_leader`], but also accepts an older term. A replica that has left its
+    /// shard may be in a later term than the shard's leader.
+    pub(super) fn replace_leader(&mut self, shard: ShardId, term: Term, leader: Option<NodeId>) {
+        if self.cluster.view.borrow_mut().replace_leader(shard, term, leader) {
             tracing::debug!(%shard, %term, ?leader, "leadership changed");
             self.send_update(|| Command::NoteLeader { shard, term, leader });
             self.notify(|| ClusterEvent::Leader { shard, term, leader });
@@ -103,13 +111,16 @@ impl Publisher {
         }
     }
 
-    /// Publishes a shard's new configuration.
+    /// Sends a replica's new configuration to the subscribers.
     pub(super) fn publish_members(&mut self, replica: &Replica) {
         let (shard, configuration) = (replica.id, replica.raft.configuration().clone());
-        let nodes = configuration.members();
-        self.send_update(|| Command::NoteReplicas { shard, nodes: nodes.clone() });
-        self.cluster.view.borrow_mut().replicas.note(shard, nodes);
         self.notify(|| ClusterEvent::Members { shard, configuration });
+    }
+
+    /// Records the nodes that hold a shard, and notifies the other cores.
+    pub(super) fn publish_holders(&mut self, shard: ShardId, nodes: &NodeSet) {
+        self.send_update(|| Command::NoteReplicas { shard, nodes: nodes.clone() });
+        self.cluster.view.borrow_mut().replicas.note(shard, nodes.clone());
     }
 
     /// Publishes that a replica has halted, and so knows no leader.
@@ -130,7 +141,7 @@ impl Publisher {
                     Command::NoteLeader { shard, term, leader }
                 }
                 _ => {
-                    let nodes = replicas[slot].raft.configuration().members();
+                    let nodes = view.replicas.get(shard).cloned().unwrap_or_default();
                     Command::NoteReplicas { shard, nodes }
                 }
             })

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::NodeId;
 use crate::client::metrics::{ReplicaGroup, ReplicaState};
+use crate::core::leader_hints::LeaderHints;
 use crate::core::replicas::ReplicaSet;
 use crate::core::snapshots::Snapshots;
 use crate::env::Env;
@@ -13,12 +14,13 @@ use crate::limits::STOP_REASONS_MAX;
 use crate::raft::VotingStatus;
 use crate::replica::Replica;
 
-/// Groups the replicas by state, leader and members. Omits those that know that `node` is no
-/// longer a member of their shard.
+/// Groups the replicas by state, leader and members. Omits those whose shard is known not to
+/// include `node`.
 pub(super) fn groups<E: Env>(
     node: NodeId,
     replicas: &ReplicaSet<E>,
     snapshots: &Snapshots<E>,
+    hints: &LeaderHints,
     now: Duration,
 ) -> Vec<ReplicaGroup> {
     let running = replicas.iter().filter_map(|replica| {
@@ -26,7 +28,7 @@ pub(super) fn groups<E: Env>(
         let reason = replica.halted().or_else(|| snapshots.installer.refusal(replica.id));
         let state = match reason {
             Some(_) => ReplicaState::Stopped,
-            None if raft.is_freed() => return None,
+            None if raft.is_freed() || hints.is_excluded_from(replica.id) => return None,
             None if raft.voting_status() != Some(VotingStatus::Member) => ReplicaState::Recovering,
             None if !configuration.is_member(node) => return None,
             None if replica.is_caught_up(now) => ReplicaState::CaughtUp,

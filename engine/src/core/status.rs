@@ -117,7 +117,9 @@ impl<'a, E: Env> Inspector<'a, E> {
         let queues = self.queues();
         let (index, store) = (log.storage.index(), &self.snapshots.store);
         let runs_here = |replica: &&Replica| {
-            replica.halted().is_none() && replica.raft.configuration().is_member(config.node)
+            replica.halted().is_none()
+                && replica.raft.configuration().is_member(config.node)
+                && !hints.is_excluded_from(replica.id)
         };
         let of_shard = |replica: &Replica| {
             let (shard, (term, leader)) = (replica.id, replica.leadership());
@@ -153,7 +155,13 @@ impl<'a, E: Env> Inspector<'a, E> {
             log_has_failed: log.failed,
             failed_links: hints.failed_links(),
             shards: replicas.iter().filter(runs_here).map(of_shard).collect(),
-            replica_groups: replica_groups::groups(config.node, replicas, self.snapshots, now),
+            replica_groups: replica_groups::groups(
+                config.node,
+                replicas,
+                self.snapshots,
+                hints,
+                now,
+            ),
             follower_lag: replica_groups::follower_lag(replicas),
             flapping: self.peers.flapping(now),
             is_drained,

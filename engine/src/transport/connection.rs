@@ -32,7 +32,7 @@ use crate::transport::cluster::Cluster;
 use crate::transport::members::MemberTable;
 use crate::transport::wire::{
     AnyFrame, CANDIDACY_SINCE, EncodeError, Frame, FrameDecoder, HEADER_BYTES, LEADERS_SINCE,
-    LeaderReport, NodeHeartbeat, NodeHeartbeatFrame, OutBuf,
+    LeaderAnnouncement, LeaderReport, Leadership, NodeHeartbeat, NodeHeartbeatFrame, OutBuf,
 };
 use crate::{CoreId, NodeId, ShardId};
 
@@ -77,17 +77,18 @@ pub(crate) struct Endpoint {
     pub(crate) limits: Rc<Limits>,
 }
 
-/// Leader queries and reports that the event loop has not processed yet, at most one of each per
-/// member.
+/// Frames about leaders that the event loop has not processed yet: at most one query and one report
+/// per member, and one announcement per shard of this core.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderInbox {
     pub(crate) queries: BTreeSet<NodeId>,
     pub(crate) reports: BTreeMap<NodeId, LeaderReport>,
+    pub(crate) announced: BTreeMap<ShardId, Option<Leadership>>,
 }
 
 impl LeaderInbox {
     pub(crate) fn is_empty(&self) -> bool {
-        self.queries.is_empty() && self.reports.is_empty()
+        self.queries.is_empty() && self.reports.is_empty() && self.announced.is_empty()
     }
 }
 
@@ -201,16 +202,19 @@ impl PeerConnection {
         self.send_leader_frame(|out| out.push_leader_report(report));
     }
 
-    /// Queues a frame if the peer supports it and the buffer is not full. Queries are repeated, so
-    /// a lost frame is harmless.
-    fn send_leader_frame(&self, push: impl FnOnce(&mut OutBuf) -> Result<(), EncodeError>) {
-        if self.protocol >= LEADERS_SINCE
-            && !self.is_closed()
-            && !self.is_full()
-            && let Err(error) = push(&mut self.out.borrow_mut())
-        {
-            tracing::error!(peer = %self.peer, "leader query or report not sent: {error}");
+    /// Announces shards that this core leads. Returns `false` if the caller has to try again.
+    pub(crate) fn send_leader_announcement(&self, announcement: &LeaderAnnouncement) -> bool {
+        self.send_leader_frame(|out| out.push_leader_announcement(announcement))
+    }
+
+    /// Queues a frame, or returns `false` if the peer does not support it or the buffer is full.
+    /// Queries are repeated, so a dropped query or report is harmless.
+    fn send_leader_frame(&self, push: impl FnOnce(&mut OutBuf) -> Result<(), EncodeError>) -> bool {
+        let has_room = self.protocol >= LEADERS_SINCE && !self.is_closed() && !self.is_full();
+        if has_room && let Err(error) = push(&mut self.out.borrow_mut()) {
+            tracing::error!(peer = %self.peer, "frame about leaders not sent: {error}");
         }
+        has_room
     }
 
     /// Frees the excess capacity of the send buffer if it grew large and is now empty.
@@ -389,6 +393,12 @@ async fn accept(
             if is_member(report.node) {
                 connection.leader_inbox.borrow_mut().reports.insert(report.node, report);
             }
+            return None;
+        }
+        AnyFrame::LeaderAnnouncement(announcement) => {
+            let view = own.cluster.view.borrow();
+            let local = announcement.0.into_iter().filter(|(shard, _)| view.is_local(*shard));
+            connection.leader_inbox.borrow_mut().announced.extend(local);
             return None;
         }
     };

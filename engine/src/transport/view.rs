@@ -47,7 +47,8 @@ pub struct ClusterView {
     pub members: Vec<MemberView>,
     /// The newest known term of each shard and its leader, if known.
     pub leaders: Vec<(Term, Option<NodeId>)>,
-    /// The members of each shard, according to this node's replicas.
+    /// The members of each shard, according to this node's replica or, if this node is not a
+    /// member, to the shard's leader.
     pub replicas: Replicas,
 }
 
@@ -179,6 +180,17 @@ impl ClusterView {
         }
         *known = (term, leader);
         true
+    }
+
+    /// Like [`ClusterView::note_leader`], but also accepts an older term.
+    pub(crate) fn replace_leader(
+        &mut self,
+        shard: ShardId,
+        term: Term,
+        leader: Option<NodeId>,
+    ) -> bool {
+        let known = self.leaders.get_mut(shard.0 as usize);
+        known.is_some_and(|known| std::mem::replace(known, (term, leader)) != (term, leader))
     }
 }
 

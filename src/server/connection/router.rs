@@ -395,7 +395,10 @@ pub(super) fn place<E: Env>(cx: &Context<E>, slot: u16, writes: bool) -> Result<
     match &route {
         Route::Here(shard) => Ok(Place { shard: *shard, slot, stale: false }),
         Route::Moved { shard, .. } | Route::Down(shard)
-            if !writes && cx.client.readonly.get() && view.is_local(*shard) =>
+            if !writes
+                && cx.client.readonly.get()
+                && view.is_local(*shard)
+                && view.may_hold(view.node, *shard) =>
         {
             Ok(Place { shard: *shard, slot, stale: true })
         }

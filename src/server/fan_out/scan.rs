@@ -163,8 +163,8 @@ fn remaining<E: Env>(shards: &Shards<'_, E>, cursor: Cursor) -> Vec<(Place, Shar
     leaderships.note(&view, now);
     let is_here = |shard: &ShardId| view.is_local(*shard) && view.may_hold(view.node, *shard);
     let covered = |shard: &ShardId| match view.leader(*shard) {
-        _ if shards.stale => true,
         Some(leader) if leader == view.node => true,
+        _ if shards.stale => is_here(shard),
         // This node may have been the last leader. The client gets an error if the shard cannot
         // be read.
         None => is_here(shard),

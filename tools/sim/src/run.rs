@@ -8,7 +8,8 @@
 //!    every shard must answer reads of its whole state and clients must finish their work. A stall
 //!    is a bug.
 //! 3. **All**: all nodes that are not lost return. Within a time limit, all members of each shard
-//!    must have applied the same entries. If leader balancing is enabled, leaders must become
+//!    must have applied the same entries, and all nodes must know its leader (see
+//!    `run/routing.rs`). If leader balancing is enabled, leaders must become
 //!    balanced and then stay in place (see `run/spread.rs`). In some runs all disks then fill up,
 //!    and space-freeing commands must be accepted (see `run/full.rs`).
 //! 4. **Scan**: all nodes lose power at once and restart from their durable state, and the whole
@@ -29,6 +30,7 @@ mod churn;
 mod faults;
 mod full;
 mod machines;
+mod routing;
 mod spread;
 
 use std::cell::RefCell;
@@ -455,6 +457,7 @@ impl<W: Workload> Driver<W> {
             );
             return Err(self.failure("convergence", message));
         }
+        self.leaders_must_be_known()?;
         self.leaders_must_spread()
     }
 

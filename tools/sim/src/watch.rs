@@ -143,6 +143,11 @@ impl Checks {
         self.0.watch.checker().has_stored_all(node)
     }
 
+    /// Returns the leader of the latest term in which a shard has had one.
+    pub fn last_leader(&self, shard: ShardId) -> Option<NodeId> {
+        self.0.watch.checker().leaders(shard).last().map(|(_, leader)| leader)
+    }
+
     /// Returns the newest committed configuration of a shard.
     pub fn configuration(&self, shard: ShardId) -> Configuration {
         self.0.watch.checker().configuration(shard)

@@ -240,6 +240,7 @@ pub(crate) fn decode(version: u8, kind: Kind, mut body: Bytes) -> Result<Option<
         | Kind::Members
         | Kind::LeaderQuery
         | Kind::LeaderReport
+        | Kind::LeaderAnnouncement
         | Kind::Bundle
         | Kind::NodeHeartbeat => return Ok(None),
         Kind::PreVote => {

@@ -4,6 +4,7 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use crate::raft::Message;
 use crate::transport::members::{MemberList, UpgradeStage};
+use crate::transport::wire::announcement::LeaderAnnouncement;
 use crate::transport::wire::body::{self, Problem};
 use crate::transport::wire::bundle::Bundle;
 use crate::transport::wire::error::WireError;
@@ -26,6 +27,8 @@ pub enum AnyFrame {
     LeaderReport(LeaderReport),
     /// Raft messages of any number of shards.
     Bundle(Bundle),
+    /// The shards that the sender leads and that the receiver is not a member of.
+    LeaderAnnouncement(LeaderAnnouncement),
 }
 
 /// A valid frame of a type that all supported versions have.
@@ -97,6 +100,7 @@ impl FrameDecoder {
             Some(AnyFrame::Basic(frame)) => Ok(Some(frame)),
             Some(AnyFrame::LeaderQuery(_)) => unknown(Kind::LeaderQuery),
             Some(AnyFrame::LeaderReport(_)) => unknown(Kind::LeaderReport),
+            Some(AnyFrame::LeaderAnnouncement(_)) => unknown(Kind::LeaderAnnouncement),
             Some(AnyFrame::Bundle(_)) => unknown(Kind::Bundle),
         }
     }
@@ -195,6 +199,7 @@ fn decode_body(
         | Kind::Members
         | Kind::LeaderQuery
         | Kind::LeaderReport
+        | Kind::LeaderAnnouncement
         | Kind::Bundle
         | Kind::NodeHeartbeat
             if shard != ShardId(0) =>
@@ -215,6 +220,9 @@ fn decode_body(
         }),
         Kind::LeaderQuery => return leaders::decode_query(body).map(AnyFrame::LeaderQuery),
         Kind::LeaderReport => return LeaderReport::decode(body).map(AnyFrame::LeaderReport),
+        Kind::LeaderAnnouncement => {
+            return LeaderAnnouncement::decode(body).map(AnyFrame::LeaderAnnouncement);
+        }
         Kind::Bundle => return Bundle::decode(&body).map(AnyFrame::Bundle),
         _ => match body::decode(version, kind, body)? {
             Some(message) => Ok(Frame::Raft { shard, message }),

@@ -3,6 +3,7 @@
 use crate::ShardId;
 use crate::limits::{FRAME_BYTES_MAX, HELLO_BYTES_MAX, MEMBERS_BYTES_MAX};
 use crate::transport::members::UpgradeStage;
+use crate::transport::wire::announcement::ANNOUNCEMENT_BYTES_MAX;
 use crate::transport::wire::bundle::BUNDLES_SINCE;
 use crate::transport::wire::error::WireError;
 use crate::transport::wire::hello::{stage_flags, stage_of};
@@ -39,6 +40,7 @@ pub(crate) enum Kind {
     LeaderQuery = 7,
     LeaderReport = 8,
     Bundle = 9,
+    LeaderAnnouncement = 10,
     PreVote = 16,
     PreVoteReply = 17,
     Vote = 18,
@@ -71,6 +73,7 @@ impl Kind {
             7 if version >= LEADERS_SINCE => Self::LeaderQuery,
             8 if version >= LEADERS_SINCE => Self::LeaderReport,
             9 if version >= BUNDLES_SINCE => Self::Bundle,
+            10 if version >= LEADERS_SINCE => Self::LeaderAnnouncement,
             16 => Self::PreVote,
             17 => Self::PreVoteReply,
             18 => Self::Vote,
@@ -104,6 +107,7 @@ impl Kind {
             Self::Members => MEMBERS_BYTES_MAX,
             Self::LeaderQuery => QUERY_BYTES,
             Self::LeaderReport => REPORT_BYTES_MAX,
+            Self::LeaderAnnouncement => ANNOUNCEMENT_BYTES_MAX,
             Self::NodeHeartbeat => NODE_HEARTBEAT_BYTES,
             Self::Append | Self::Bundle => FRAME_BYTES_MAX - HEADER_BYTES,
             _ => 64,

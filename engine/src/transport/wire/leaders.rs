@@ -6,7 +6,7 @@ use crate::limits::{REPORTED_LEADERS_MAX, TERM_MAX};
 use crate::transport::wire::body::{self, Problem};
 use crate::{NodeId, ShardId, Term};
 
-/// The first protocol version with leader queries and reports.
+/// The first protocol version with leader queries, reports and announcements.
 pub(crate) const LEADERS_SINCE: u8 = 7;
 
 /// Size of the body of a query.
@@ -66,7 +66,16 @@ mod tests {
     use std::fmt::Write as _;
 
     use super::*;
-    use crate::transport::wire::{AnyFrame, FrameDecoder, OutBuf, WireError};
+    use crate::transport::wire::{
+        AnyFrame, FrameDecoder, LeaderAnnouncement, Leadership, OutBuf, WireError,
+    };
+
+    fn announcement() -> AnyFrame {
+        let members = [1, 2, 0x0304].map(NodeId).into_iter().collect();
+        let leadership = Leadership { term: Term(5), members };
+        let shards = vec![(ShardId(0x0A0B), Some(leadership)), (ShardId(0x0A0C), None)];
+        AnyFrame::LeaderAnnouncement(LeaderAnnouncement(shards))
+    }
 
     fn report() -> LeaderReport {
         let shards = vec![(ShardId(0x0A0B), Term(5)), (ShardId(0x0A0C), Term(0x0102))];
@@ -78,6 +87,7 @@ mod tests {
         match frame {
             AnyFrame::LeaderQuery(node) => out.push_leader_query(*node).unwrap(),
             AnyFrame::LeaderReport(report) => out.push_leader_report(report).unwrap(),
+            AnyFrame::LeaderAnnouncement(shards) => out.push_leader_announcement(shards).unwrap(),
             AnyFrame::Basic(_) | AnyFrame::Bundle(_) => unreachable!(),
         }
         out.take(&mut pieces);
@@ -90,6 +100,7 @@ mod tests {
         for (name, frame) in [
             ("LeaderQuery", AnyFrame::LeaderQuery(NodeId(3))),
             ("LeaderReport", AnyFrame::LeaderReport(report())),
+            ("LeaderAnnouncement", announcement()),
         ] {
             let mut bytes = encode(LEADERS_SINCE, &frame);
             writeln!(text, "{name}").unwrap();
@@ -106,6 +117,8 @@ mod tests {
     fn older_versions_do_not_have_the_frames() {
         let mut bytes = encode(LEADERS_SINCE - 1, &AnyFrame::LeaderQuery(NodeId(3)));
         assert_eq!(FrameDecoder::new().decode_any(&mut bytes), Err(WireError::UnknownType(7)));
+        let mut bytes = encode(LEADERS_SINCE - 1, &announcement());
+        assert_eq!(FrameDecoder::new().decode_any(&mut bytes), Err(WireError::UnknownType(10)));
     }
 
     #[test]

@@ -24,6 +24,7 @@
 //!
 //! See `docs/wire-format.md` for the layout of each body.
 
+mod announcement;
 mod body;
 mod bundle;
 pub mod client;
@@ -37,6 +38,8 @@ mod members;
 mod out;
 
 pub use crate::transport::members::MemberList;
+pub use announcement::LeaderAnnouncement;
+pub(crate) use announcement::Leadership;
 pub(crate) use body::CANDIDACY_SINCE;
 pub use bundle::Bundle;
 pub use decoder::{AnyFrame, Frame, FrameDecoder, NodeHeartbeatFrame};

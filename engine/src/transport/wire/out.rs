@@ -7,6 +7,7 @@ use crate::identity::ClusterIdentity;
 use crate::limits::{BUNDLE_BYTES_MAX, GATHER_BYTES_MIN, OUT_BYTES_KEPT};
 use crate::raft::{Append, EntryRun, Message};
 use crate::transport::members::{MemberRecord, UpgradeStage};
+use crate::transport::wire::announcement::LeaderAnnouncement;
 use crate::transport::wire::body::{append_bytes, encode_fixed, kind_of};
 use crate::transport::wire::bundle::{self, BUNDLES_SINCE};
 use crate::transport::wire::error::EncodeError;
@@ -211,6 +212,16 @@ impl OutBuf {
         let start = self.begin();
         report.encode(&mut self.tail);
         self.finish(start, Kind::LeaderReport, ShardId(0))
+    }
+
+    /// Adds an announcement of the shards that the sender leads.
+    pub(crate) fn push_leader_announcement(
+        &mut self,
+        announcement: &LeaderAnnouncement,
+    ) -> Result<(), EncodeError> {
+        let start = self.begin();
+        announcement.encode(&mut self.tail);
+        self.finish(start, Kind::LeaderAnnouncement, ShardId(0))
     }
 
     /// Adds a Raft message of `shard`.

@@ -107,9 +107,12 @@ impl SentFrame {
         match decode_any(&self.bytes).map_err(|error| error.to_string())? {
             Some(AnyFrame::Basic(Frame::Raft { shard, message })) => Ok(vec![(shard, message)]),
             Some(AnyFrame::Bundle(bundle)) => Ok(bundle.into_messages().collect()),
-            Some(AnyFrame::Basic(_) | AnyFrame::LeaderQuery(_) | AnyFrame::LeaderReport(_)) => {
-                Ok(Vec::new())
-            }
+            Some(
+                AnyFrame::Basic(_)
+                | AnyFrame::LeaderQuery(_)
+                | AnyFrame::LeaderReport(_)
+                | AnyFrame::LeaderAnnouncement(_),
+            ) => Ok(Vec::new()),
             Some(other) => Err(format!("the simulator does not know this frame: {other:?}")),
             None => Err(format!("an incomplete frame of {} bytes", self.bytes.len())),
         }
