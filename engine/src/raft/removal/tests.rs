@@ -1,3 +1,4 @@
+//! Tests of the rules for freeing a replica.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;

@@ -194,7 +194,8 @@ impl Host for SimHost {
 
     async fn store(&self, directives: Directives) -> Result<(), String> {
         let Balancing { world, rng, files, .. } = &*self.shared;
-        let (ms, fails) = (rng.borrow_mut().u64(..20), rng.borrow().clone().u8(..8) == 0);
+        let ms = rng.borrow_mut().u64(..20);
+        let fails = rng.borrow_mut().u8(..8) == 0;
         world.sleep(Duration::from_millis(ms)).await;
         if fails && self.shared.is_chaos() {
             return Err("the disk is full".to_owned());
