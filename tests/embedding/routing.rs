@@ -110,7 +110,7 @@ fn every_node_routes_to_every_shard_after_moves_failovers_and_restarts() {
         wait::until(command, SOON, || {
             let mut connection = Connection::open(world.address(id), SOON).unwrap();
             let reply = connection.command(command).map_err(|error| error.to_string())?;
-            expect(&reply.to_string(), reply.text(), Some("OK"))
+            expect(&reply.to_string(), reply.text().as_deref(), Some("OK"))
         });
     }
 
