@@ -5,7 +5,7 @@ use crate::core::status::Inspector;
 use crate::env::Env;
 use crate::limits::PROMOTION_ENTRIES_BEHIND_MAX;
 use crate::placement::Shard;
-use crate::raft::FollowerStatus;
+use crate::raft::{FollowerStatus, Role};
 use crate::replica::Replica;
 use crate::{MemoryLimit, Term};
 
@@ -16,7 +16,8 @@ impl<E: Env> Inspector<'_, E> {
         let is_nearly_full =
             |limit: &MemoryLimit| limit.bytes() > 0 && limit.used_bytes() >= limit.bytes() / 10 * 9;
         let lacks_memory = self.commands.memory_limit.borrow().as_ref().is_some_and(is_nearly_full);
-        let led = self.replicas.iter().filter(|it| it.is_led_here() && !self.log.failed);
+        let leads = |it: &&Replica| it.raft.role() == Role::Leader && it.halted().is_none();
+        let led = self.replicas.iter().filter(leads).filter(|_| !self.log.failed);
         CorePlacement {
             shards: led.map(|replica| self.describe(replica)).collect(),
             has_room: !(declines || lacks_memory || self.log.failed || self.log.lacks_space()),
