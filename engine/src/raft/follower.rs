@@ -188,6 +188,9 @@ impl Raft {
             Self::fault(ready, Fault::BrokenOffer { from, index, term });
             return;
         }
+        if self.may_restart_as_freed() {
+            return; // the offer is repeated
+        }
         if index > self.log.committed() && self.log.term_at(index) != Some(term) {
             // The term must be durable first, so that a crash cannot keep the snapshot but lose the
             // term.

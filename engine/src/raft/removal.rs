@@ -111,12 +111,19 @@ impl Raft {
         self.recovery.record_files_deleted();
     }
 
+    /// Returns true if the disk may still mark this replica as freed, so that a restart would delete
+    /// a new snapshot.
+    pub(super) fn may_restart_as_freed(&self) -> bool {
+        self.log.is_being_replaced() && self.log.base_index() == LogIndex(0)
+    }
+
     /// Prepares a freed replica for the log that a leader is about to send, which begins with the
     /// initial voters.
     pub(super) fn begin_return(&mut self, ready: &mut Ready) {
         sometimes!(freed_replica_returned);
         let initial = Configuration::of_voters(self.config.voters.iter().copied());
         self.log.begin_with(initial.unwrap_or_default());
+        self.log.begin_anew(LogIndex(0), Term(0));
         // The first record of the reset may have been in a part of the log that is damaged.
         ready.base = Some(Base { index: LogIndex(0), term: Term(0), reset: true });
     }
