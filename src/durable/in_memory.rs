@@ -195,11 +195,14 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
     }
 
     fn clear(&mut self) -> Result<(), MachineError> {
-        match fs::remove_file(&self.path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            removed => removed
-                .and_then(|()| sync_name(&self.path))
-                .map_err(cannot("remove", &self.path))?,
+        // A crash during a flush may have left a second copy of the state.
+        for path in [&self.path.with_extension("new"), &self.path] {
+            match fs::remove_file(path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                removed => {
+                    removed.and_then(|()| sync_name(path)).map_err(cannot("remove", path))?
+                }
+            }
         }
         self.machine = (self.make)();
         (self.records, self.applied, self.flushed, self.file_bytes, self.is_restoring) =

@@ -141,7 +141,7 @@ impl<E: Env> Removals<'_, E> {
             let Some(machine) = self.new_machine(&self.replicas[slot]) else {
                 if self.state.deferred.insert(slot, committed).is_none() {
                     tracing::info!(shard = %self.replicas[slot].id, "this replica was removed, \
-                        and will be freed by the next restart");
+                        and will be freed after the next clean stop and restart");
                 }
                 return;
             };
