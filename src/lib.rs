@@ -71,6 +71,7 @@
 )]
 
 mod call;
+mod catalog;
 mod client;
 pub mod durable;
 #[doc(hidden)]
@@ -84,6 +85,7 @@ pub mod logs;
 pub mod node;
 #[cfg(feature = "server")]
 pub mod server;
+pub mod shards;
 #[cfg(feature = "store")]
 pub mod store;
 pub mod testing;
@@ -317,14 +319,17 @@ pub mod manual;
 #[doc(hidden)]
 pub use io::credentials::decode_text;
 
+#[cfg(feature = "internals")]
+#[doc(hidden)]
+pub use self::{
+    catalog::machine as catalog_machine,
+    client::{ClientEnv, LocalClient},
+};
 #[doc(hidden)]
 pub use self::{
     io::{runtime, uring},
     node::{data_dir, stored_node},
 };
-#[cfg(feature = "internals")]
-#[doc(hidden)]
-pub use client::{ClientEnv, LocalClient};
 
 // Compatibility: names that existing programs import from the crate root. They keep working without
 // warnings, and are documented in their modules. Do not add to this list.

@@ -236,3 +236,37 @@ pub(crate) const WORKER_NICENESS: i32 = 5;
 
 /// Number of shards in one directory whose records are checked at the same time during a start.
 pub(crate) const RECORD_CHECKS_AT_ONCE: usize = 16;
+
+/// Maximum calls of a client that create, delete or look up shards at once. Others wait.
+pub(crate) const CLIENT_CATALOG_CALLS_MAX: usize = 256;
+
+/// The replication factor of a created shard if neither it nor the cluster has one.
+pub(crate) const DEFAULT_REPLICAS: usize = 3;
+
+/// How many election timeouts a client waits for a new shard to elect a leader. It then gives the
+/// shard up, and tries again with a new id.
+pub(crate) const FOUNDING_TIMEOUTS: u32 = 4;
+
+/// After how many election timeouts the catalog gives up a shard whose client has disappeared, or
+/// replaces a missing voter of its own.
+pub(crate) const CATALOG_REPAIR_TIMEOUTS: u32 = 20;
+
+/// Maximum shards in one reply of the catalog.
+pub(crate) const CATALOG_PAGE_SHARDS: usize = 1024;
+
+/// Shards in one part of a snapshot of the catalog. A part must fit a chunk.
+pub(crate) const CATALOG_PART_SHARDS: usize = 128;
+
+/// The number of recent deletions that the catalog remembers. A node that has missed more gets a
+/// list of all shards instead.
+pub(crate) const CATALOG_DELETIONS_KEPT: usize = 4096;
+
+/// The number of recent definitions among which a shard looks for an equal one to share.
+pub(crate) const CATALOG_DEFINITIONS_SHARED: usize = 64;
+
+/// Maximum questions about created shards that a node works on at once.
+pub(crate) const CATALOG_QUESTIONS_MAX: usize = 4096;
+
+/// The first and the longest pause between two checks of whether a new shard has a leader.
+pub(crate) const FOUNDING_PAUSES: (Duration, Duration) =
+    (Duration::from_micros(200), Duration::from_millis(20));

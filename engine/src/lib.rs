@@ -12,6 +12,7 @@ mod batch;
 mod cancel;
 mod client;
 pub mod core;
+pub mod directory;
 pub mod durable;
 pub mod env;
 mod error;

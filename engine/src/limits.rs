@@ -542,6 +542,22 @@ pub(crate) const REMOVAL_QUERIES_MAX: usize = 1024;
 /// Maximum freed replicas of a core whose files are deleted at once. Each may occupy a thread.
 pub(crate) const DELETIONS_MAX: usize = 64;
 
+/// Maximum shards that a cluster can have besides its fixed ones.
+pub const CREATED_SHARDS_MAX: usize = 128 << 10;
+
+/// Maximum size of the name of a shard that is created at run time, or of its kind.
+pub const SHARD_NAME_BYTES_MAX: usize = 255;
+
+/// Maximum size of the parameters of a shard that is created at run time. Every node keeps them in
+/// memory.
+pub const SHARD_PARAMETER_BYTES_MAX: usize = 1024;
+
+/// Maximum durable state machines of created shards that a starting core opens at once.
+pub(crate) const CREATED_OPENS_MAX: usize = 64;
+
+/// The number of recent replicas among which a new one looks for settings to share.
+pub(crate) const SHARING_LOOKBACK: usize = 32;
+
 /// Overhead counted per entry, in addition to its payload, in windows and limits. Approximates the
 /// overhead in memory and on the wire.
 pub const ENTRY_COST_BYTES: usize = 64;

@@ -45,6 +45,12 @@ macro_rules! declare_probes {
 }
 
 declare_probes! {
+    /// A leader contacted a node without a replica of its created shard, which then started one.
+    created_replica_joined,
+    /// A message reached a founder of a shard before the founder had learned of the shard.
+    created_message_waited,
+    /// The replica of a created shard was dropped.
+    created_replica_dropped,
     /// A replica that was removed from its shard discarded its data.
     replica_freed,
     /// A replica was freed although its own log did not have its removal.

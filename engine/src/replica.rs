@@ -22,7 +22,7 @@ use futures_channel::oneshot;
 use crate::answer;
 use crate::client::command::{Committed, Position};
 use crate::client::status::{CoreCounters, ShardStatus};
-use crate::limits::{COMMIT_HINT_BYTES, Limits, PREFETCHED};
+use crate::limits::{COMMIT_HINT_BYTES, Limits, PREFETCHED, SHARING_LOOKBACK};
 use crate::on_demand::OnDemand;
 use crate::raft::membership::Reconfiguration;
 use crate::raft::{
@@ -189,6 +189,15 @@ impl Replica {
             freshness: None,
             scratch,
             limits,
+        }
+    }
+
+    /// Shares Raft's settings with one of the last `others` that has the same initial voters.
+    pub(crate) fn share_with_recent(&mut self, others: &[Self]) {
+        let mut recent = others.iter().rev().take(SHARING_LOOKBACK);
+        if let Some(other) = recent.find(|it| it.raft.config().voters == self.raft.config().voters)
+        {
+            self.raft.share_with(&other.raft);
         }
     }
 

@@ -52,12 +52,28 @@ impl LogIndex {
     }
 }
 
+impl ShardId {
+    /// The shard that holds the catalog of the shards that are created at run time. Their ids
+    /// follow this one.
+    pub const CATALOG: Self = Self(1_000_000);
+
+    /// Returns true for the ids of the shards that a cluster has from its first start, and false
+    /// for the catalog and the shards that are created at run time.
+    #[inline]
+    #[must_use]
+    pub const fn is_fixed(self) -> bool {
+        self.0 < Self::CATALOG.0
+    }
+}
+
 impl CoreId {
     /// Returns the core that hosts `shard` on a node with `cores` cores, in a cluster of `shards`
-    /// shards.
+    /// fixed shards.
     ///
     /// Shards are assigned in ranges rather than by modulo. If two nodes have different core
-    /// counts, each core then shares shards with only a few cores of the other node.
+    /// counts, each core then shares shards with only a few cores of the other node. A shard
+    /// that is not [fixed](ShardId::is_fixed) goes wherever one of the fixed shards goes, so it
+    /// needs no other connections. The catalog is on core 0.
     ///
     /// ```
     /// use coracle_engine::{CoreId, ShardId};
@@ -66,6 +82,14 @@ impl CoreId {
     /// ```
     #[must_use]
     pub fn hosting(shard: ShardId, shards: u32, cores: u16) -> Self {
+        let shard = match shard.0.checked_sub(ShardId::CATALOG.0) {
+            // Multiples of the golden ratio spread any run of consecutive ids evenly.
+            Some(nth) if shard.0 >= shards => {
+                let fraction = u64::from(nth.wrapping_mul(0x9e37_79b9));
+                ShardId(((fraction * u64::from(shards)) >> 32) as u32)
+            }
+            _ => shard,
+        };
         assert!(shard.0 < shards, "shard {shard} of {shards}");
         assert!(cores > 0, "a node has at least one core");
         let core = u64::from(shard.0) * u64::from(cores) / u64::from(shards);

@@ -11,12 +11,13 @@ use coracle_engine::ShardId;
 use futures_channel::mpsc;
 use futures_util::StreamExt;
 
+use super::catalog::CatalogClient;
 use super::env::ClientEnv;
 use super::once::{self, Proposal};
 use super::query_group::{Class, Query, QueryGroups};
 use super::router::{Route, Router};
-use super::{Job, Kind, Permit, Request, log, producer};
-use crate::limits::CLIENT_REQUESTS_PER_SHARD_MAX;
+use super::{CatalogCall, Job, Kind, Permit, Request, log, producer};
+use crate::limits::{CLIENT_CATALOG_CALLS_MAX, CLIENT_REQUESTS_PER_SHARD_MAX};
 
 struct Shard<E: ClientEnv> {
     route: Route<E>,
@@ -25,6 +26,15 @@ struct Shard<E: ClientEnv> {
     workers: Cell<usize>,
     groups: QueryGroups,
     has_log: Cell<bool>,
+}
+
+/// The calls that concern the names of shards.
+struct Names<E: ClientEnv> {
+    catalog: CatalogClient<E>,
+    queue: RefCell<VecDeque<(CatalogCall, Instant, Permit)>>,
+    workers: Cell<usize>,
+    /// The shards that these calls have deleted, and whose routes are not dropped yet.
+    deleted: RefCell<Vec<ShardId>>,
 }
 
 /// Runs until all handles of the client and its producers are dropped, and their jobs are finished.
@@ -36,7 +46,14 @@ pub(super) async fn run<E: ClientEnv>(
     let mut ordered: BTreeMap<ShardId, mpsc::UnboundedSender<Proposal>> = BTreeMap::new();
     // Each task holds a sender but never sends, so the channel closes when the last task ends.
     let (working, mut finished) = mpsc::channel::<()>(0);
+    let (queue, workers, deleted) = Default::default();
+    let names =
+        Rc::new(Names { catalog: CatalogClient::new(router.clone()), queue, workers, deleted });
     while let Some(Job { shard: id, payload, deadline, kind, permit }) = jobs.next().await {
+        while let Some(deleted) = names.deleted.borrow_mut().pop() {
+            shards.remove(&deleted);
+            ordered.remove(&deleted);
+        }
         let shard = shards.entry(id).or_insert_with(|| {
             let route = Route::new(router.clone(), id);
             let (queue, workers, groups, has_log) = Default::default();
@@ -83,6 +100,13 @@ pub(super) async fn run<E: ClientEnv>(
                     drop((working, permit));
                 });
             }
+            Kind::Catalog(call) => {
+                names.queue.borrow_mut().push_back((*call, deadline, permit));
+                if names.workers.get() < CLIENT_CATALOG_CALLS_MAX {
+                    names.workers.set(names.workers.get() + 1);
+                    router.env().spawn(work_on_names(names.clone(), working.clone()));
+                }
+            }
             Kind::Produce(outlet, timeout) => {
                 let (shard, working) = (shard.clone(), working.clone());
                 router.env().spawn(async move {
@@ -111,6 +135,28 @@ async fn work<E: ClientEnv>(shard: Rc<Shard<E>>, _working: mpsc::Sender<()>) {
             Request::Layers(answer) => drop(answer.send(route.layers(deadline).await)),
             Request::Query(consistency, answer) => {
                 drop(answer.send(route.query(payload, consistency, deadline).await));
+            }
+        }
+    }
+    workers.set(workers.get() - 1);
+}
+
+async fn work_on_names<E: ClientEnv>(names: Rc<Names<E>>, _working: mpsc::Sender<()>) {
+    let Names { catalog, queue, workers, deleted } = &*names;
+    let next = || queue.borrow_mut().pop_front();
+    while let Some((call, deadline, _permit)) = next() {
+        match call {
+            CatalogCall::Create(name, spec, answer) => {
+                drop(answer.send(catalog.create(&name, &spec, deadline).await));
+            }
+            CatalogCall::Find(name, answer) => {
+                drop(answer.send(catalog.find(&name, deadline).await));
+            }
+            CatalogCall::List(answer) => drop(answer.send(catalog.list(deadline).await)),
+            CatalogCall::Delete(name, answer) => {
+                let result = catalog.delete(&name, deadline).await;
+                deleted.borrow_mut().extend(result.iter().flatten());
+                drop(answer.send(result.map(|shard| shard.is_some())));
             }
         }
     }

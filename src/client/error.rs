@@ -3,8 +3,10 @@
 use std::borrow::Cow;
 
 use coracle_engine::ShardId;
-use coracle_engine::limits::REMOTE_REPLY_BYTES_MAX;
+use coracle_engine::limits::{CREATED_SHARDS_MAX, REMOTE_REPLY_BYTES_MAX};
 use thiserror::Error;
+
+use crate::shards::ShardSpec;
 
 /// An error from a [`Client`](crate::Client) call. Unless the variant says otherwise, the proposal
 /// was not applied.
@@ -86,6 +88,54 @@ pub enum ClientError {
         "shard {0} keeps no log for readers: its nodes must run `coracle::logs::Log` from their first start"
     )]
     NoLog(ShardId),
+    /// The shard was deleted. A shard that is created with the same name has another id.
+    #[error("shard {0} was deleted")]
+    Deleted(ShardId),
+    /// The name or the settings of a shard exceed a limit.
+    #[error("{0}")]
+    InvalidShard(String),
+    /// No node has registered a [kind](crate::shards::Kind) of shard.
+    #[error(
+        "this cluster has only fixed shards: to create others, start every node with \
+         `NodeBuilder::kind` (in Python, with `kinds`)"
+    )]
+    NoKinds,
+    /// No responding node has registered the kind of a new shard.
+    #[error("no node has the kind {kind:?}; the registered kinds are {known:?}")]
+    #[non_exhaustive]
+    UnknownKind {
+        /// The requested kind.
+        kind: String,
+        /// The kinds of the nodes that responded.
+        known: Vec<String>,
+    },
+    /// A shard of this name exists with other settings.
+    #[error("shard {name:?} already exists, with {existing}: delete it or choose another name")]
+    #[non_exhaustive]
+    NameInUse {
+        /// The name.
+        name: String,
+        /// The settings of the existing shard.
+        existing: Box<ShardSpec>,
+    },
+    /// A new shard needs more nodes than can hold it.
+    #[error(
+        "the shard needs {replicas} nodes, but only {nodes} are active and have its kind: add \
+         nodes or lower its replication factor"
+    )]
+    #[non_exhaustive]
+    TooFewNodes {
+        /// The replication factor.
+        replicas: usize,
+        /// The number of nodes that can hold a replica.
+        nodes: usize,
+    },
+    /// The cluster has reached its [limit](crate::shards::CREATED_SHARDS_MAX) of shards.
+    #[error("the cluster has reached its limit of {CREATED_SHARDS_MAX} created shards")]
+    TooManyShards,
+    /// A replica of a new shard could not start, so the shard was not created.
+    #[error("the shard was not created, because a replica could not start: {0}")]
+    ReplicaFailed(String),
 }
 
 impl ClientError {

@@ -8,7 +8,8 @@ use coracle_engine::session::Answer;
 use coracle_engine::{Batch, BatchError, CommittedBatch, ShardId};
 
 use super::env::ClientEnv;
-use super::{Client, ClientError, Kind, Producer, THREAD_ENDED, run};
+use super::{CatalogCall, Client, ClientError, Kind, Producer, THREAD_ENDED, run};
+use crate::shards::{ShardInfo, ShardSpec};
 
 /// A [`Client`] that uses `E` for its tasks, clock and network.
 pub struct LocalClient<E> {
@@ -51,6 +52,21 @@ impl<E: ClientEnv> LocalClient<E> {
     /// See [`Client::producer`].
     pub fn producer(&self, shard: ShardId) -> Producer {
         self.client.producer(shard)
+    }
+
+    /// See [`Client::create_shard`].
+    pub fn create_shard(&self, name: String, spec: ShardSpec) -> Pending<ShardId, ClientError> {
+        self.client.create_shard_at(self.env.instant(), name, spec)
+    }
+
+    /// See [`Client::list_shards`].
+    pub fn list_shards(&self) -> Pending<Vec<ShardInfo>, ClientError> {
+        self.client.call_catalog(self.env.instant(), Ok(()), CatalogCall::List)
+    }
+
+    /// See [`Client::delete_shard`].
+    pub fn delete_shard(&self, name: String) -> Pending<bool, ClientError> {
+        self.client.delete_shard_at(self.env.instant(), name)
     }
 
     /// See [`Client::query`].

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::pin::pin;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_engine::core::Consistency;
@@ -11,7 +11,7 @@ use coracle_engine::layers::Layer;
 use futures_util::future::{Either, select};
 
 use super::env::ClientEnv;
-use super::router::{Backoff, Route};
+use super::router::Route;
 use super::{ClientError, Reply};
 
 /// A request to a shard's log.
@@ -41,7 +41,7 @@ pub(super) async fn serve(
         }
         match request {
             _ if !has_log.get() => Err(ClientError::NoLog(route.shard())),
-            LogRequest::Change(change) => propose(route, change, deadline).await,
+            LogRequest::Change(change) => route.propose_repeatedly(change, deadline).await,
             LogRequest::Ask(question, consistency) => {
                 route.query(question, consistency, deadline).await
             }
@@ -54,21 +54,4 @@ pub(super) async fn serve(
         Either::Right((_, call)) => call.await,
     };
     drop(answer.send(result));
-}
-
-/// Proposes `change` until its outcome is known, or until the deadline.
-async fn propose(
-    route: &Route<impl ClientEnv>,
-    change: Bytes,
-    deadline: Instant,
-) -> Result<Bytes, ClientError> {
-    let (mut doubt, mut backoff) = (None, Backoff::default());
-    loop {
-        match route.propose(None, change.clone(), deadline).await {
-            Ok(committed) => return Ok(committed.reply),
-            Err(error) if error.outcome_is_unknown() => doubt = Some(error),
-            Err(error) => return Err(doubt.unwrap_or(error)),
-        }
-        backoff.pause(route.env(), deadline).await;
-    }
 }

@@ -3,8 +3,9 @@
 //! A client has one background thread. Callers submit requests through a bounded queue and receive
 //! a [`Pending`]. On that thread, `dispatch` runs the requests of each shard, `router` chooses
 //! nodes and retries, and each `connection` talks to one core. `once` and `producer` send ordered
-//! proposals through a `pipeline`, each within a `session`.
+//! proposals through a `pipeline`, each within a `session`. `catalog` creates and deletes shards.
 
+mod catalog;
 mod connection;
 mod dispatch;
 mod env;
@@ -19,6 +20,7 @@ mod producer;
 mod query_group;
 mod router;
 mod session;
+mod shards;
 pub(crate) mod slots;
 
 use std::sync::Arc;
@@ -33,6 +35,7 @@ use coracle_engine::session::Answer;
 use coracle_engine::{Batch, BatchError, CommittedBatch, SealedBatch, ShardId};
 use futures_channel::{mpsc, oneshot};
 
+pub(crate) use self::catalog::CatalogClient;
 pub use self::env::ClientEnv;
 pub use self::error::ClientError;
 pub(crate) use self::group::Grouping;
@@ -48,6 +51,7 @@ use crate::io::tls::Connector;
 use crate::limits::{
     CLIENT_QUEUE_BYTES_MAX, CLIENT_REQUEST_BYTES, CLIENT_TIMEOUT, CLIENT_TIMEOUT_MAX,
 };
+use crate::shards::{ShardInfo, ShardSpec};
 
 /// A cluster client that works from any process, thread or async runtime. Clones share their
 /// connections.
@@ -174,7 +178,7 @@ impl Client {
         Self { timeout: timeout.min(CLIENT_TIMEOUT_MAX), ..self.clone() }
     }
 
-    /// Returns the number of shards in the cluster.
+    /// Returns the number of fixed shards in the cluster.
     #[must_use]
     pub fn shards(&self) -> u32 {
         self.shards
@@ -389,7 +393,7 @@ impl Client {
         if self.origin.is_inherited() {
             return Err(ClientError::Inherited);
         }
-        if shard.0 >= self.shards {
+        if shard.0 >= self.shards && shard <= ShardId::CATALOG {
             return Err(ClientError::UnknownShard { shard, shards: self.shards });
         }
         let bytes = bytes + CLIENT_REQUEST_BYTES;
@@ -421,6 +425,16 @@ enum Kind {
     Produce(Outlet, Duration),
     /// A request with its timeout, which does not count the time that a read waits for commands.
     Log(Box<(LogRequest, Duration)>, Reply<Bytes>),
+    Catalog(Box<CatalogCall>),
+}
+
+/// A call that concerns a shard's name.
+#[derive(Debug)]
+enum CatalogCall {
+    Create(String, ShardSpec, Reply<ShardId>),
+    Find(String, Reply<Option<ShardInfo>>),
+    List(Reply<Vec<ShardInfo>>),
+    Delete(String, Reply<bool>),
 }
 
 impl Kind {

@@ -13,9 +13,10 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle_engine::core::{Committed, Consistency};
+use coracle_engine::core::{Committed, Consistency, DELETED};
 use coracle_engine::durable::history::Read;
 use coracle_engine::identity::{self, ClusterIdentity, ClusterUuid, Comparison};
+use coracle_engine::layers::LayerMap;
 use coracle_engine::members::MemberTable;
 use coracle_engine::wire::client::{
     AnyRequest, AnyResponse, Cause, Description, Request, Response,
@@ -27,6 +28,7 @@ use futures_util::future::{LocalBoxFuture, Shared, select_ok};
 use super::ClientError;
 use super::connection::{Connection, failed};
 use super::env::{ClientEnv, before};
+use crate::catalog::messages::{Question, ReplicaReport, decode, encode};
 use crate::limits::{CLIENT_PAUSE_MAX, CLIENT_PAUSE_MIN, SHARDS_MAX};
 
 /// Host and port.
@@ -45,6 +47,8 @@ pub(super) struct Router<E: ClientEnv> {
     dials: RefCell<BTreeMap<Address, Dial<E>>>,
     /// UUID of the cluster, once it is known to support batches.
     has_batches: Cell<Option<ClusterUuid>>,
+    /// The election timeout of the node that responded last.
+    election_timeout: Cell<Duration>,
 }
 
 impl<E: ClientEnv> Router<E> {
@@ -58,6 +62,7 @@ impl<E: ClientEnv> Router<E> {
             nearest: Cell::new(NodeId(0)),
             dials,
             has_batches,
+            election_timeout: Cell::default(),
         })
     }
 
@@ -134,6 +139,7 @@ impl<E: ClientEnv> Router<E> {
             return Err(format!("this node has more than {SHARDS_MAX} shards"));
         }
         self.identity.set(Some(ClusterIdentity::adopt(self.identity.get(), theirs)));
+        self.election_timeout.set(peer.election_timeout);
         self.members.borrow_mut().merge(peer.members.records.iter().cloned());
         Ok(())
     }
@@ -156,10 +162,35 @@ impl<E: ClientEnv> Router<E> {
             // resolve to a new address.
             self.seeds.iter().for_each(|seed| drop(self.dial(seed.clone())));
         })?;
-        if shard.0 >= first.peer.shards {
+        if shard.0 >= first.peer.shards && shard.is_fixed() {
             return Err(format!("node {node} has no shard {shard}"));
         }
         dial(CoreId::hosting(shard, first.peer.shards, first.peer.cores)).await
+    }
+
+    pub(super) fn election_timeout(&self) -> Duration {
+        self.election_timeout.get()
+    }
+
+    /// Returns the members of the cluster, ordered by id.
+    pub(super) fn members(&self) -> Vec<NodeId> {
+        self.members.borrow().members().map(|member| member.id).collect()
+    }
+
+    /// Asks `node` about the shards that are created at run time. Returns `None` if it does not
+    /// answer by the deadline, and an empty answer if it runs no such shards.
+    pub(super) async fn ask(
+        self: &Rc<Self>,
+        node: NodeId,
+        question: Question,
+        deadline: Instant,
+    ) -> Option<Bytes> {
+        let connection = before(&self.env, deadline, self.reach(node, ShardId::CATALOG)).await?;
+        let connection = connection.ok().filter(|connection| connection.peer.node == node)?;
+        match connection.call(&AnyRequest::Catalog(encode(&question)), deadline).await {
+            AnyResponse::Basic(Response::Answer(answer)) => Some(answer),
+            _ => None,
+        }
     }
 
     fn member_after(&self, node: NodeId) -> NodeId {
@@ -215,8 +246,39 @@ impl<E: ClientEnv> Route<E> {
         &self,
         deadline: Instant,
     ) -> Result<Option<Vec<crate::Layer>>, ClientError> {
-        let response = self.call(None, &self.leader, Request::Describe, deadline).await?;
-        Ok(response.layers().and_then(|map| map.get(self.shard).map(<[_]>::to_vec)))
+        let layers = match self.shard.is_fixed() {
+            true => self.call(None, &self.leader, Request::Describe, deadline).await?.layers(),
+            false => self.layers_of_created(deadline).await?,
+        };
+        Ok(layers.and_then(|map| map.get(self.shard).map(<[_]>::to_vec)))
+    }
+
+    /// Asks the members in turn, because only those with a replica know the layers.
+    async fn layers_of_created(&self, deadline: Instant) -> Result<Option<LayerMap>, ClientError> {
+        let (mut node, mut backoff) = (self.leader.node.get(), self.backoff());
+        while self.env().instant() < deadline {
+            let turn = deadline.min(self.env().instant() + self.router.election_timeout());
+            let answer = self.router.ask(node, Question::Inspect(self.shard.0), turn).await;
+            match answer.and_then(|answer| decode(&answer)) {
+                Some(ReplicaReport::Running { layers, .. }) => {
+                    return Ok(LayerMap::decode(&layers));
+                }
+                Some(ReplicaReport::Deleted) => return Err(ClientError::Deleted(self.shard)),
+                _ => node = self.router.member_after(node),
+            }
+            backoff.pause(self.env(), deadline).await;
+        }
+        Err(ClientError::Unavailable(format!("no node runs a replica of shard {}", self.shard)))
+    }
+
+    /// Returns the backoff for one request. A node without a replica of a created shard cannot name
+    /// its leader, so each member is tried once without a pause.
+    fn backoff(&self) -> Backoff {
+        let members = || self.router.members.borrow().members().count();
+        Backoff {
+            immediate: if self.shard.is_fixed() { 0 } else { members() },
+            ..Backoff::default()
+        }
     }
 
     pub(super) fn unavailable(&self) -> ClientError {
@@ -237,6 +299,24 @@ impl<E: ClientEnv> Route<E> {
         match self.call(cluster, &self.leader, request, deadline).await? {
             Response::Committed(term, index, reply) => Ok(Committed { term, index, reply }),
             _ => Err(ClientError::OutcomeUnknown(MISMATCH.into())),
+        }
+    }
+
+    /// Proposes a payload that may be applied more than once, until its outcome is known or until
+    /// the deadline. Returns its reply.
+    pub(super) async fn propose_repeatedly(
+        &self,
+        payload: Bytes,
+        deadline: Instant,
+    ) -> Result<Bytes, ClientError> {
+        let (mut doubt, mut backoff) = (None, Backoff::default());
+        loop {
+            match self.propose(None, payload.clone(), deadline).await {
+                Ok(committed) => return Ok(committed.reply),
+                Err(error) if error.outcome_is_unknown() => doubt = Some(error),
+                Err(error) => return Err(doubt.unwrap_or(error)),
+            }
+            backoff.pause(self.env(), deadline).await;
         }
     }
 
@@ -269,7 +349,7 @@ impl<E: ClientEnv> Route<E> {
         let latest = deadline + read.wait;
         let target = if read.prefers_leader { &self.leader } else { &self.replica };
         let (request, mut backoff) =
-            (AnyRequest::ReadLog(self.shard, read.encode()), Backoff::default());
+            (AnyRequest::ReadLog(self.shard, read.encode()), self.backoff());
         loop {
             let node = target.node.get();
             let connection = before(self.env(), deadline, self.connection(target, node)).await;
@@ -388,7 +468,7 @@ impl<E: ClientEnv> Route<E> {
         request: &AnyRequest,
         deadline: Instant,
     ) -> Result<AnyResponse, ClientError> {
-        let mut backoff = Backoff::default();
+        let mut backoff = self.backoff();
         loop {
             let node = target.node.get();
             let response = match before(self.env(), deadline, self.connection(target, node)).await {
@@ -424,6 +504,9 @@ impl<E: ClientEnv> Route<E> {
             self.failure.take();
             return Ok(Some(response));
         };
+        if text == DELETED {
+            return Err(ClientError::Deleted(self.shard));
+        }
         let is_out_of_memory = text == coracle_engine::wire::client::OUT_OF_MEMORY_TEXT;
         let is_log_full = text == coracle_engine::wire::client::LOG_FULL_TEXT;
         let text = format!("node {node}: {text}");
@@ -463,11 +546,18 @@ pub(super) const MISMATCH: &str = "the node's response does not match the reques
 /// Exponential backoff between attempts of one request. The first retry, usually a redirect, is
 /// immediate.
 #[derive(Default)]
-pub(super) struct Backoff(Duration);
+pub(super) struct Backoff {
+    next: Duration,
+    /// The number of further retries that are immediate.
+    immediate: usize,
+}
 
 impl Backoff {
     pub(super) async fn pause(&mut self, env: &impl ClientEnv, deadline: Instant) {
-        before(env, deadline, env.sleep(self.0)).await;
-        self.0 = (self.0 * 2).clamp(CLIENT_PAUSE_MIN, CLIENT_PAUSE_MAX);
+        before(env, deadline, env.sleep(self.next)).await;
+        match self.immediate.checked_sub(1) {
+            Some(left) => self.immediate = left,
+            None => self.next = (self.next * 2).clamp(CLIENT_PAUSE_MIN, CLIENT_PAUSE_MAX),
+        }
     }
 }

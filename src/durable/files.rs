@@ -151,6 +151,43 @@ impl MachineFiles for Files {
     }
 }
 
+/// Removes all files of `shards` from `data_dir`, durably.
+pub(crate) fn remove_shards(data_dir: &Path, shards: Vec<ShardId>) -> io::Result<()> {
+    let root = data_dir.join(STATE_DIR);
+    if !root.try_exists()? {
+        return Ok(());
+    }
+    for shard in shards {
+        let dir = root.join(format!("shard-{}", shard.0));
+        for dir in
+            [&dir.with_added_extension(DAMAGED), &root.join(format!("log-{}", shard.0)), &dir]
+        {
+            unless_missing(fs::remove_dir_all(dir))?;
+        }
+        unless_missing(fs::remove_file(marker(&dir)))?;
+    }
+    File::open(root)?.sync_all()
+}
+
+/// Removes the files in `data_dir` of the shards that `is_deleted` accepts.
+pub(crate) fn remove_deleted(
+    data_dir: &Path,
+    is_deleted: impl Fn(ShardId) -> bool,
+) -> io::Result<()> {
+    let shard_of = |entry: fs::DirEntry| {
+        let path = entry.path();
+        let (_, id) = path.file_stem()?.to_str()?.split_once('-')?;
+        id.parse().ok().map(ShardId)
+    };
+    let entries = fs::read_dir(data_dir.join(STATE_DIR)).into_iter().flatten().flatten();
+    remove_shards(data_dir, entries.filter_map(shard_of).filter(|it| is_deleted(*it)).collect())
+}
+
+fn unless_missing(removed: io::Result<()>) -> io::Result<()> {
+    removed
+        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
 /// Copies the machines' files from the data directory of a stopped node to a new one, durably.
 /// Leaves out those that were set aside.
 pub(crate) fn copy_state(from: &Path, to: &Path) -> io::Result<()> {
@@ -193,10 +230,7 @@ fn set_aside(dir: &Path, cause: &dyn fmt::Display) -> Result<(), MachineError> {
         return Ok(());
     }
     let aside = dir.with_added_extension(DAMAGED);
-    match fs::remove_dir_all(&aside) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        removed => removed.map_err(cannot("remove", &aside))?,
-    }
+    unless_missing(fs::remove_dir_all(&aside)).map_err(cannot("remove", &aside))?;
     fs::rename(dir, &aside).and_then(|()| sync_name(dir)).map_err(cannot("rename", dir))?;
     tracing::error!(
         "the files in {} are damaged ({cause}), and will be rebuilt from the other replicas; they \

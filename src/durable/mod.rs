@@ -11,7 +11,7 @@ mod log_files;
 mod pool;
 
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use coracle_engine::layers::Layer;
 use coracle_engine::{ShardId, StateMachine};
 
 use self::files::{Files, Open};
-pub(crate) use self::files::{STATE_DIR, copy_state};
+pub(crate) use self::files::{STATE_DIR, copy_state, remove_deleted, remove_shards};
 use self::in_memory::InMemory;
 use self::log_files::LogFiles;
 pub(crate) use self::pool::Pool;
@@ -123,22 +123,47 @@ impl Durable {
         self.shared_directory = Some(name);
         self
     }
+}
 
-    /// Places the machines in `data_dir`, to be run by `pool`. Damaged files are set aside only if
-    /// the node `has_peers` to rebuild them from.
-    pub(crate) fn host(&self, data_dir: &Path, shards: u32, has_peers: bool, pool: &Pool) -> Host {
-        let files =
-            Files::new(self.open.clone(), data_dir, self.shared_directory, shards, has_peers);
-        let root = data_dir.join(STATE_DIR);
+/// The directory and the threads of a node's durable state machines.
+#[derive(Clone)]
+pub(crate) struct Site {
+    data_dir: PathBuf,
+    queue: Queue,
+}
+
+impl Site {
+    pub(crate) fn new(data_dir: &Path, pool: &Pool) -> Self {
+        Self { data_dir: data_dir.to_owned(), queue: pool.queue() }
+    }
+
+    /// Places the machines of `shards` fixed shards. Damaged files are set aside only if the node
+    /// `has_peers` to rebuild them from.
+    pub(crate) fn host(&self, durable: &Durable, shards: u32, has_peers: bool) -> Host {
+        let Durable { open, layers, frees_space, shared_directory, retention } = durable.clone();
+        let files = Files::new(open, &self.data_dir, shared_directory, shards, has_peers);
+        let root = self.data_dir.join(STATE_DIR);
         let open_log = move |shard: ShardId| {
             Ok(Arc::new(LogFiles::open(root.join(format!("log-{}", shard.0)))?) as _)
         };
         Host {
-            log: self.retention.map(|retention| KeptLog::new(open_log, retention)),
+            log: retention.map(|retention| KeptLog::new(open_log, retention)),
             files: Arc::new(files),
-            queue: pool.queue(),
-            layers: self.layers.clone(),
-            frees_space: self.frees_space,
+            queue: self.queue.clone(),
+            layers,
+            frees_space,
+        }
+    }
+
+    /// Like [`Site::host`], for one shard that was created at run time.
+    pub(crate) fn host_created(
+        &self,
+        durable: &Durable,
+        has_peers: bool,
+    ) -> Result<DurableShards, String> {
+        match durable.shared_directory {
+            Some(_) => Err("a store works only with fixed shards, which share its files".into()),
+            None => Ok(self.host(durable, 0, has_peers).shards()),
         }
     }
 }

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_engine::ShardId;
+
 use super::group::{Finding, Group, ShardState, Shortfall};
 use super::network::Network;
 use super::{Kind, Problem, State, text};
@@ -37,28 +39,43 @@ impl<'a> Shards<'a> {
             reports.flat_map(|it| it.replicas.iter().map(|group| (it.node, group))).collect();
         // For each shard, the positions in `all` of its replicas.
         let mut positions = vec![Vec::new(); network.observation.shards as usize];
+        // A created shard is known only through its replicas.
+        let mut created = BTreeMap::<u32, Vec<_>>::new();
         for (at, (_, replicas)) in all.iter().enumerate() {
-            for shard in &replicas.shards {
-                positions.get_mut(*shard as usize).into_iter().for_each(|it| it.push(at));
+            for &shard in &replicas.shards {
+                match positions.get_mut(shard as usize) {
+                    Some(positions) => positions.push(at),
+                    None if ShardId(shard).is_fixed() => {}
+                    None => created.entry(shard).or_default().push(at),
+                }
             }
         }
         let mut alike = BTreeMap::<_, Vec<_>>::new();
-        (0..).zip(positions).for_each(|(shard, at)| alike.entry(at).or_default().push(shard));
+        for (shard, at) in (0..).zip(positions).chain(created) {
+            alike.entry(at).or_default().push(shard);
+        }
         let groups = alike.into_iter().map(|(positions, shards)| {
             Group::new(network, shards, positions.into_iter().map(|at| all[at]).collect())
         });
         Self { network, groups: groups.collect() }
     }
 
-    /// Returns the health of each shard, in order.
+    /// Returns the health of each fixed shard, in order.
     pub(super) fn each(&self) -> Vec<ShardHealth> {
         let unknown = ShardHealth { leader: None, state: ShardState::Unknown };
         let mut all = vec![unknown; self.network.observation.shards as usize];
         for group in &self.groups {
             let health = ShardHealth { leader: group.leader, state: group.state() };
-            group.shards.iter().for_each(|shard| all[*shard as usize] = health);
+            for shard in &group.shards {
+                all.get_mut(*shard as usize).into_iter().for_each(|it| *it = health);
+            }
         }
         all
+    }
+
+    /// Returns the number of shards, including the created ones that some node has reported.
+    pub(super) fn count(&self) -> usize {
+        self.groups.iter().map(|group| group.shards.len()).sum()
     }
 
     pub(super) fn under_replicated(&self) -> Vec<u32> {

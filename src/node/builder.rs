@@ -1,5 +1,6 @@
 //! [`NodeBuilder`] collects the options of a node and starts its parts in order.
 
+use std::collections::BTreeMap;
 use std::error::Error as StdError;
 use std::net::TcpListener as AdminListener;
 use std::sync::Arc;
@@ -10,9 +11,11 @@ use coracle_engine::placement::Zone;
 use coracle_engine::{MemoryLimit, NodeId, ShardId, StateMachine};
 
 use super::admin::{self, AdminOptions};
+use super::catalog::NodeKinds;
 use super::config::{Config, ConfigError};
 use super::cores::{CoreStart, Machines, choose_cpus, core_config, start_cores};
 use super::data_dir::{balancer_record, layer_record};
+use super::error::with_sources;
 use super::members::MembershipHandle;
 use super::monitor::{Monitor, Sources};
 use super::ports::{CorePorts, listen_beside_cores};
@@ -20,10 +23,11 @@ use super::security::Security;
 use super::service::{LocalFuture, Service, ServiceContext, ServiceFactory, ServiceMetrics};
 use super::{Node, StartError, core_count, dry_run};
 use crate::client::{Client, ClientBuilder};
-use crate::durable::Durable;
+use crate::durable::{Durable, Site};
 use crate::io::credentials::Rejection;
 use crate::io::runtime;
 use crate::limits::FOUND_AFTER;
+use crate::shards::{Kind, Make};
 
 /// Creates the state machine of a shard. Called once per shard, on its core's thread, and again to
 /// replace a [self-contained](StateMachine::is_self_contained) machine whose replica was moved away.
@@ -69,6 +73,7 @@ impl Node {
 pub struct NodeBuilder {
     config: Config,
     machines: Machines<Durable>,
+    kinds: BTreeMap<String, Kind>,
     service: Option<ServiceFactory>,
     service_metrics: Option<Arc<dyn Fn() -> ServiceMetrics + Send + Sync>>,
     admin: Option<String>,
@@ -85,6 +90,7 @@ impl NodeBuilder {
         Self {
             config,
             machines,
+            kinds: BTreeMap::new(),
             service: None,
             service_metrics: None,
             admin: None,
@@ -117,6 +123,13 @@ impl NodeBuilder {
     /// no limit.
     pub fn memory_limit(mut self, limit: MemoryLimit) -> Self {
         self.memory_limit = Some(limit);
+        self
+    }
+
+    /// Registers a kind of [shard that clients can create](crate::shards), in place of any with the
+    /// same name. Register the same kinds on all nodes, and keep each for as long as it has shards.
+    pub fn kind(mut self, name: impl Into<String>, kind: Kind) -> Self {
+        self.kinds.insert(name.into(), kind);
         self
     }
 
@@ -235,6 +248,7 @@ impl NodeBuilder {
         let Self {
             config,
             machines,
+            kinds,
             service,
             admin,
             admin_options,
@@ -263,7 +277,11 @@ impl NodeBuilder {
         let others = admin.iter().chain(&monitor).filter_map(|port| port.local_addr().ok());
         data_dir.record_addresses(ports.addresses().chain(others));
         let (cpus, held_cpus) = choose_cpus(&config, &membership);
-        let (machines, workers) = machines.start(&data_dir, config.shards, &membership)?;
+        let shards = (config.shards, kinds.values().any(|it| matches!(it.0, Make::Durable(_))));
+        let (machines, workers) = machines.start(&data_dir, shards, &membership)?;
+        let site = workers.as_ref().map(|pool| Site::new(data_dir.path(), pool));
+        let open = |kinds| NodeKinds::open(kinds, (&config, zone.clone()), data_dir.clone(), site);
+        let kinds = (!kinds.is_empty()).then(|| open(kinds)).transpose()?;
         let shared = Arc::new(CoreStart {
             ports,
             core_config: core_config(&config, &membership, membership_queue.clone(), mailboxes)?,
@@ -274,6 +292,7 @@ impl NodeBuilder {
             config,
             data_dir,
             machines,
+            kinds,
             service,
             detectors,
             folds_snapshots,
@@ -331,14 +350,6 @@ fn prepare(
     let service =
         service.map(|make| make(client.clone(), security.service_rejection.clone())).transpose()?;
     Ok((security, client, service))
-}
-
-/// Formats an error, followed by any of its sources that the message does not already include.
-fn with_sources(error: &(dyn StdError + 'static)) -> String {
-    let sources = std::iter::successors(error.source(), |&error| error.source());
-    sources.map(ToString::to_string).fold(error.to_string(), |text, source| {
-        if text.contains(&source) { text } else { format!("{text}: {source}") }
-    })
 }
 
 /// Returns the address of a port to advertise. Uses the peer host if the port listens on all

@@ -11,6 +11,7 @@ use std::pin::pin;
 use std::time::Instant;
 
 use coracle_engine::CoreId;
+use coracle_engine::directory::Directory;
 use coracle_engine::env::Env;
 use coracle_engine::stored::Redistribution;
 use coracle_wal::{Driver, Wal};
@@ -18,7 +19,7 @@ use futures_util::future::{Either, select};
 
 use super::config::Config;
 use super::cores::{open_disk, wal_options};
-use super::data_dir::{DataDir, DataDirError, core_dir, io_error, new_cores};
+use super::data_dir::{DataDir, DataDirError, catalog_copy, core_dir, io_error, new_cores};
 use crate::io::runtime::{self, CoreSpec, GlommioEnv};
 use crate::io::uring::UringDisk;
 use crate::limits::{CORE_COPY_SPACE_PAUSE, CORE_COPY_SPACE_RETRIES};
@@ -54,11 +55,17 @@ fn replace_cores(dir: &DataDir, config: &Config) -> Result<(), Failure> {
     let draft = new_cores::begin(dir.path(), dir.identity().cores, config.cores)?;
     let (old, new) = (logs(dir.path(), dir.identity().cores), logs(&draft, config.cores));
     let (spec, own) = (CoreSpec::new(format!("coracle-{}-copy", config.id)), config.clone());
-    runtime::spawn_core(spec, move |env| copy(env, own, old, new))?.join()??;
+    let directory = catalog_copy::read(dir.path())?;
+    runtime::spawn_core(spec, move |env| copy(env, own, directory, (old, new)))?.join()??;
     Ok(new_cores::commit(dir.path(), config.cores)?)
 }
 
-async fn copy(env: GlommioEnv, config: Config, old: Logs, new: Logs) -> Result<(), Failure> {
+async fn copy(
+    env: GlommioEnv,
+    config: Config,
+    directory: Directory,
+    (old, new): (Logs, Logs),
+) -> Result<(), Failure> {
     let mut cores = Vec::new();
     for (dir, log_id) in new {
         let mut options = wal_options(&config);
@@ -68,6 +75,7 @@ async fn copy(env: GlommioEnv, config: Config, old: Logs, new: Logs) -> Result<(
     // A log records the failure of its driver, and reports it when it is closed.
     let spawn = |driver: Driver<_>| env.spawn(async move { drop(driver.run().await) });
     let mut copy = Redistribution::begin(config.shards, cores, spawn).await?;
+    copy.skip_deleted(directory);
     let is_full = pin!(until_disk_is_full(&env, copy.logs()));
     let copied = pin!(async {
         for (core, (dir, log_id)) in (0..).map(CoreId).zip(&old) {

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, mpsc};
 
 use coracle_engine::core::{
-    CheckedOpenError, Core, CoreConfig, CoreLayers, DetectorFactory, Mailbox, MembershipQueue,
-    RemoteCore,
+    CheckedOpenError, Core, CoreConfig, CoreLayers, CreatedShards, DetectorFactory, FixedMachines,
+    Mailbox, MembershipQueue, RemoteCore,
 };
 use coracle_engine::env::Env;
 use coracle_engine::layers::LayerMap;
@@ -18,6 +18,7 @@ use futures_channel::oneshot;
 use futures_util::future::select;
 
 use super::balancer::NodeHost;
+use super::catalog::{CatalogHost, NodeKinds, run_catalog};
 use super::config::{Config, Pin};
 use super::data_dir::{DataDir, layer_record, random_u128};
 use super::handle::HandleInner;
@@ -28,7 +29,7 @@ use super::security::Security;
 use super::service::{LocalFuture, Service, ServiceContext};
 use super::{Node, NodeHandle, StartError};
 use crate::client::ClientBuilder;
-use crate::durable::{Durable, Host, Pool};
+use crate::durable::{Durable, Host, Pool, Site};
 use crate::io::executor::spawn_blocking_or_drop;
 use crate::io::fork::ProcessLocal;
 use crate::io::runtime::{self, CoreSpec, GlommioEnv};
@@ -46,22 +47,27 @@ pub(super) enum Machines<D> {
 }
 
 impl Machines<Durable> {
-    /// Starts the threads that durable machines need.
+    /// Starts the threads for durable machines, if these are durable or the node has
+    /// `durable_kinds`.
     pub(super) fn start(
         self,
         data_dir: &DataDir,
-        shards: u32,
+        (shards, durable_kinds): (u32, bool),
         membership: &MembershipHandle,
     ) -> Result<(Machines<Host>, Option<Pool>), StartError> {
+        let start_pool = || {
+            Pool::start().map_err(|error| StartError::Core {
+                core: CoreId(0),
+                reason: format!("cannot start a thread for the state machines: {error}"),
+            })
+        };
         match self {
-            Self::InMemory(factory) => Ok((Machines::InMemory(factory), None)),
+            Self::InMemory(factory) => {
+                Ok((Machines::InMemory(factory), durable_kinds.then(start_pool).transpose()?))
+            }
             Self::Durable(durable) => {
-                let pool = Pool::start().map_err(|error| StartError::Core {
-                    core: CoreId(0),
-                    reason: format!("cannot start a thread for the state machines: {error}"),
-                })?;
-                let has_peers = membership.update().members.len() > 1;
-                let host = durable.host(data_dir.path(), shards, has_peers, &pool);
+                let (pool, has_peers) = (start_pool()?, membership.update().members.len() > 1);
+                let host = Site::new(data_dir.path(), &pool).host(&durable, shards, has_peers);
                 Ok((Machines::Durable(host), Some(pool)))
             }
         }
@@ -81,6 +87,8 @@ pub(super) struct CoreStart {
     pub(super) memory_limit: Option<MemoryLimit>,
     /// Dropped before the directory is unlocked, because a factory may keep files open.
     pub(super) machines: Machines<Host>,
+    /// `None` if the node has only fixed shards.
+    pub(super) kinds: Option<NodeKinds>,
     pub(super) data_dir: Arc<DataDir>,
     /// The layers recorded in `layers.toml`, and whether both copies of that file are intact.
     pub(super) recorded: (LayerMap, bool),
@@ -335,15 +343,19 @@ async fn open_core(
         )),
     };
     let peers = env.with_tls(tls.peers, tls.connector);
-    let recorded = &shared.recorded.0;
-    let opened = match &shared.machines {
-        Machines::InMemory(factory) => {
-            Core::open_checked(peers, disk, core_config, &**factory, recorded).await
-        }
+    let created =
+        |kinds: &NodeKinds| CreatedShards::new(&core_config, kinds.clone(), &kinds.stored());
+    let created = shared.kinds.as_ref().map(created).unwrap_or_default();
+    let durable;
+    let fixed = match &shared.machines {
+        Machines::InMemory(factory) => FixedMachines::InMemory(&**factory),
         Machines::Durable(host) => {
-            Core::open_durable(peers, disk, core_config, &host.shards(), Some(recorded)).await
+            durable = host.shards();
+            FixedMachines::Durable(&durable)
         }
     };
+    let recorded = Some(&shared.recorded.0);
+    let opened = Core::open_with(peers.clone(), disk, core_config, fixed, recorded, created).await;
     let (mut opened, layers) = opened.map_err(|error| match error {
         CheckedOpenError::Open(error) => StartError::Open(error),
         error => StartError::Core { core, reason: error.to_string() },
@@ -368,6 +380,9 @@ async fn open_core(
     if core == CoreId(0) {
         let host = NodeHost { zone: shared.zone.clone(), data_dir: shared.data_dir.clone() };
         opened.run_balancer(host, shared.directives.clone());
+        if let Some(kinds) = &shared.kinds {
+            run_catalog(&mut opened, &shared.core_config, peers, kinds.clone());
+        }
     }
     let service = listener.map(|(service, listener)| {
         service(ServiceContext { env: env.clone(), core: opened.handle(), listener })

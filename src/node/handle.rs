@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_engine::core::{
     ClusterEvent, ClusterEvents, Committed, Consistency, CoreMetrics, CoreStatus, DrainReport,
-    MemberStatus, MembershipQueue, Pending, Position, RemoteCore, Setting, SettingError,
+    MemberStatus, MembershipQueue, Pending, Position, Presence, RemoteCore, Setting, SettingError,
     ShardStatus,
 };
 use coracle_engine::durable::history::Read;
@@ -74,14 +74,14 @@ impl NodeHandle {
         self.0.membership_queue.waits_for().await
     }
 
-    /// Returns the number of shards in the cluster.
+    /// Returns the number of fixed shards in the cluster.
     #[must_use]
     pub fn shards(&self) -> u32 {
         self.0.shards
     }
 
-    /// Returns the layers of the state machine of `shard`, outermost first, or `None` if there is
-    /// no such shard.
+    /// Returns the layers of the state machine of `shard`, outermost first, or `None` unless it
+    /// is one of the fixed shards.
     #[must_use]
     pub fn layers(&self, shard: ShardId) -> Option<&[Layer]> {
         self.0.layers.get()?.get(shard)
@@ -324,7 +324,10 @@ impl NodeHandle {
                 shards.extend(core.locate(0..self.0.shards).await.into_iter().flatten());
             }
             let of = shards.iter().filter(|shard| shard.members.contains(id));
-            let of: Vec<ShardId> = of.map(|shard| shard.shard).collect();
+            let mut of: Vec<ShardId> = of.map(|shard| shard.shard).collect();
+            let held = self.status().await.into_iter().flat_map(|core| core.shards);
+            let created = held.filter(|it| !it.shard.is_fixed() && it.configuration.is_member(id));
+            of.extend(created.map(|status| status.shard));
             if let Some(&example) = of.first() {
                 return Err(RemoveMemberError::InUse { id, shards: of.len(), example });
             }
@@ -352,9 +355,14 @@ impl NodeHandle {
     }
 
     /// Returns the leader of `shard`, as last known to this node. The node need not be a member of
-    /// the shard.
+    /// a fixed shard, but knows the leader of a created one only if it has a replica.
     pub async fn leader(&self, shard: ShardId) -> Option<NodeId> {
-        self.core_of(shard)?.locate(shard.0..shard.0 + 1).await?.first()?.leader
+        let core = self.core_of(shard)?;
+        if shard.is_fixed() {
+            return core.locate(shard.0..shard.0 + 1).await?.first()?.leader;
+        }
+        let Presence::Running { leader, .. } = core.presence(shard).await? else { return None };
+        leader
     }
 
     /// Subscribes to this node's events: changes of leaders, members, snapshots and health. Returns
@@ -419,7 +427,7 @@ impl NodeHandle {
 
     fn core_of(&self, shard: ShardId) -> Option<&RemoteCore> {
         let cores = u16::try_from(self.0.cores.len()).ok()?;
-        if shard.0 >= self.0.shards {
+        if shard.0 >= self.0.shards && shard.is_fixed() {
             return None;
         }
         self.0.cores.get(usize::from(CoreId::hosting(shard, self.0.shards, cores).0))

@@ -10,6 +10,7 @@
 pub mod admin;
 mod balancer;
 mod builder;
+mod catalog;
 pub mod config;
 mod core_count;
 mod cores;
@@ -32,6 +33,8 @@ pub mod stored_node;
 
 pub use balancer::Balancer;
 pub use builder::{MachineFactory, NodeBuilder};
+#[cfg(feature = "internals")]
+pub use catalog::{CatalogHost, run_catalog};
 pub use error::StartError;
 pub use handle::{NodeHandle, Subscription};
 pub use running::Node;

@@ -17,7 +17,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
                 drop(answer.send(self.status(&change, BALANCER_FORECAST_STEPS_MAX).await));
             }
             BalancerCall::Poll(answer) => {
-                self.env.sleep(2 * self.pace.pause(true)).await;
+                self.env.sleep(2 * self.pace().pause(true)).await;
                 drop(answer.send(self.status(&Change::new(), 0).await));
             }
         }
@@ -54,7 +54,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
     async fn status(&self, change: &Change, steps_max: usize) -> Result<Status, BalancerError> {
         let survey = self.survey().await?;
         let (directives, outages) = (self.after(change)?, self.outages_of(&survey));
-        let shards = self.first.view().shards;
+        let shards = self.shard_counts().await?;
         self.compute(move || {
             let rules = survey.rules(&directives);
             let is_manual_newcomer = |node: &NodeId| {
@@ -70,7 +70,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
                 settings: directives.settings.1,
                 nodes: NodeLoad::of_all(&cluster),
                 manual_newcomers,
-                unreported_shards: shards as usize - cluster.shards.len(),
+                unreported_shards: cluster.unreported(),
                 changing_shards: cluster.shards.iter().filter(|it| it.is_changing).count(),
                 plan: rules.map(|rules| placement::plan(&cluster, &rules)).unwrap_or_default(),
                 forecast: forecast.steps,

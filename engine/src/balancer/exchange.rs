@@ -58,7 +58,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
             format!("{}:{}", member.peer_host, member.peer_port)
         };
         let request = Request { cluster: self.cluster_uuid().ok()?, from: self.node, to, body };
-        let timeout = self.pace.timeout();
+        let timeout = self.pace().timeout();
         within(&self.env, timeout, call(&self.env, &address, request.encode(), timeout)).await?
     }
 }

@@ -50,7 +50,7 @@ use crate::client::mailbox::RemoteCore;
 use crate::env::Env;
 use crate::fifo_lock::FifoLock;
 use crate::limits::BALANCER_REQUESTS_MAX;
-use crate::placement::{Activity, BalancerError, Directives, Settings, Zone};
+use crate::placement::{Activity, BalancerError, Directives, NodeRole, Settings, Zone};
 use crate::raft::membership::Reconfiguration;
 use crate::{NodeId, ReconfigureError, ShardId};
 
@@ -91,7 +91,7 @@ pub(crate) struct Balancer<E, H> {
     /// The core that the balancer runs on.
     first: CoreHandle,
     cores: Vec<RemoteCore>,
-    pace: Pace,
+    election_timeout: Duration,
     directives: RefCell<Directives>,
     /// The directives on disk, and the lock for changing them.
     stored: (RefCell<Directives>, FifoLock),
@@ -117,14 +117,14 @@ impl<E: Env, H: Host> Balancer<E, H> {
         election_timeout: Duration,
         stored: Directives,
     ) {
-        let (node, shards) = (first.view().node, first.view().shards);
+        let node = first.view().node;
         let balancer = Rc::new(Self {
             env: env.clone(),
             host,
             node,
             first,
             cores,
-            pace: Pace::new(election_timeout, shards),
+            election_timeout,
             directives: RefCell::new(stored.clone()),
             stored: (RefCell::new(stored), FifoLock::default()),
             outages: RefCell::default(),
@@ -136,7 +136,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
             answers: Cell::default(),
         });
         // Hear from a running coordinator first, which knows how long nodes have been down.
-        balancer.due.set(env.now() + balancer.pace.takeover(balancer.rank()));
+        balancer.due.set(env.now() + balancer.pace().takeover(balancer.rank()));
         let port = Rc::downgrade(&balancer) as Weak<dyn BalancerPort>;
         balancer.first.commands().balancer.replace(Some(port));
         env.spawn(async move {
@@ -146,13 +146,19 @@ impl<E: Env, H: Host> Balancer<E, H> {
 
     async fn run(&self) {
         loop {
-            self.env.sleep(self.pace.tick()).await;
+            self.env.sleep(self.pace().tick()).await;
             if self.settings().is_enabled && self.env.now() >= self.due.get() {
                 let began = self.directives.borrow().clone();
                 let is_busy = self.round().await || began != *self.directives.borrow();
-                self.due.set(self.due.get().max(self.env.now() + self.pace.pause(is_busy)));
+                self.due.set(self.due.get().max(self.env.now() + self.pace().pause(is_busy)));
             }
         }
+    }
+
+    fn pace(&self) -> Pace {
+        // The other cores have about as many created shards as the first.
+        let created = self.first.commands().created_shards.get() * self.cores.len() as u32;
+        Pace::new(self.election_timeout, self.first.view().shards + created)
     }
 
     fn settings(&self) -> Settings {
@@ -179,7 +185,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
         self.directives.borrow_mut().merge(theirs);
         if before != *self.directives.borrow() {
             tracing::info!(directives = ?self.directives.borrow(), "the balancer was reconfigured");
-            self.due.set(self.env.now() + self.pace.stagger(self.rank()));
+            self.due.set(self.env.now() + self.pace().stagger(self.rank()));
         }
         let (stored, lock) = &self.stored;
         let _turn = lock.enter().await;
@@ -230,13 +236,17 @@ impl<E: Env, H: Host> BalancerPort for Balancer<E, H> {
         reply.map(|reply| reply.ok().flatten()).boxed_local()
     }
 
+    fn settings_and_role(&self) -> (Settings, NodeRole) {
+        (self.settings(), self.directives.borrow().role(self.node))
+    }
+
     fn activity(&self) -> Activity {
         let is_enabled = self.settings().is_enabled;
         let idle =
             Activity { is_enabled, steps_done: self.steps_done.get(), ..Activity::default() };
         match self.latest.get() {
             Some((coordinator, Summary { is_balanced, is_obstructed, moves }, at))
-                if is_enabled && self.env.now() < at + self.pace.takeover(0) =>
+                if is_enabled && self.env.now() < at + self.pace().takeover(0) =>
             {
                 let coordinator = Some(coordinator);
                 Activity { coordinator, is_balanced, is_obstructed, moves, ..idle }

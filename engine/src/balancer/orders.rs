@@ -47,7 +47,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
     /// Returns this node's report, unless one of its cores does not respond.
     async fn report(&self) -> Option<Report> {
         let cores = join_all(self.cores.iter().map(RemoteCore::placement));
-        let cores = within(&self.env, self.pace.timeout() / 2, cores).await?;
+        let cores = within(&self.env, self.pace().timeout() / 2, cores).await?;
         let cores: Vec<_> = cores.into_iter().collect::<Option<_>>()?;
         let view = self.first.view();
         Some(Report {
@@ -67,7 +67,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
         self.latest.set(Some((coordinator, summary, now)));
         self.outages.replace(Outages { down, at: now });
         if coordinator < self.node {
-            self.due.set(now + self.pace.takeover(self.rank()));
+            self.due.set(now + self.pace().takeover(self.rank()));
         }
         // Otherwise the orders of two coordinators could both pass their check of a shard.
         if orders.is_empty() || self.is_executing.replace(true) {
@@ -75,14 +75,14 @@ impl<E: Env, H: Host> Balancer<E, H> {
         }
         let before = self.steps_done.get();
         let all = join_all(orders.iter().map(|order| self.carry_out(order)));
-        within(&self.env, self.pace.timeout(), all).await;
+        within(&self.env, self.pace().timeout(), all).await;
         self.is_executing.set(false);
         self.steps_done.get() > before
     }
 
     async fn carry_out(&self, order: &Order) {
         let (shard, shards) = (order.shard, self.first.view().shards);
-        if shard.0 >= shards {
+        if shard.0 >= shards && shard.is_fixed() {
             return;
         }
         let core =
@@ -113,7 +113,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
                 }
                 Err(_) => return,
             }
-            self.env.sleep(self.pace.tick()).await;
+            self.env.sleep(self.pace().tick()).await;
         }
     }
 }

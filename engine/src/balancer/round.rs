@@ -8,6 +8,7 @@ use super::survey::{Outages, Survey};
 use super::wire::{Body, Order, Orders, Summary};
 use super::{Balancer, Host};
 use crate::NodeId;
+use crate::client::mailbox::RemoteCore;
 use crate::env::Env;
 use crate::limits::BALANCER_ORDERS_MAX;
 use crate::placement::{self, Action, BalancerError, Cluster, Obstacle, Plan};
@@ -27,7 +28,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
         };
         let mut outages = self.outages_of(&survey);
         let reporters: Vec<NodeId> = survey.reports.keys().copied().collect();
-        let shards = self.first.view().shards;
+        let Ok(shards) = self.shard_counts().await else { return false };
         let down = outages.down.clone();
         let planned = self.compute(move || {
             let cluster = survey.into_cluster(shards, &directives, &down);
@@ -59,8 +60,16 @@ impl<E: Env, H: Host> Balancer<E, H> {
         Ok(Survey { members, reports: reports.collect() })
     }
 
+    /// Returns the numbers of fixed and other shards.
+    pub(super) async fn shard_counts(&self) -> Result<(u32, u32), BalancerError> {
+        let cores = join_all(self.cores.iter().map(RemoteCore::capacity)).await;
+        let created = cores.into_iter().map(|core| Some(core?.created_shards)).sum::<Option<u32>>();
+        let created = created.ok_or(BalancerError::Overloaded("a core does not respond"))?;
+        Ok((self.first.view().shards, created))
+    }
+
     pub(super) fn outages_of(&self, survey: &Survey) -> Outages {
-        self.outages.borrow().at(self.env.now(), survey.unreachable(), self.pace.gap_max())
+        self.outages.borrow().at(self.env.now(), survey.unreachable(), self.pace().gap_max())
     }
 
     fn log_round(&self, plan: &Plan, summary: Summary) {

@@ -54,11 +54,11 @@ impl Survey {
         Some(rules)
     }
 
-    /// Builds the cluster of `shard_count` shards. `down` says how long nodes have been
-    /// unreachable.
+    /// Builds the cluster with these numbers of fixed and other shards. `down` says how long nodes
+    /// have been unreachable.
     pub(super) fn into_cluster(
         self,
-        shard_count: u32,
+        (shard_count, created_count): (u32, u32),
         directives: &Directives,
         down: &BTreeMap<NodeId, Duration>,
     ) -> Cluster {
@@ -83,10 +83,11 @@ impl Survey {
         let nodes = self.members.iter().map(node).collect();
         let mut led: Vec<_> = self.reports.into_values().flat_map(|report| report.shards).collect();
         // A deposed leader may still report its shard, so keep the latest term.
-        led.retain(|(_, shard)| shard.id < ShardId(shard_count));
+        led.retain(|(_, shard)| shard.id < ShardId(shard_count) || !shard.id.is_fixed());
         led.sort_by_key(|(term, shard)| (shard.id, std::cmp::Reverse(*term)));
         led.dedup_by_key(|(_, shard)| shard.id);
-        Cluster { nodes, shards: led.into_iter().map(|(_, shard)| shard).collect(), shard_count }
+        let shards = led.into_iter().map(|(_, shard)| shard).collect();
+        Cluster { nodes, shards, shard_count, created_count }
     }
 }
 
@@ -135,7 +136,7 @@ mod tests {
         let outages = (0..=15).fold(Outages::default(), later);
         let interrupted = later(outages.clone(), 17);
         assert_eq!(interrupted.down, [(NodeId(4), Duration::ZERO)].into());
-        let cluster = survey.into_cluster(0, &Directives::default(), &outages.down);
+        let cluster = survey.into_cluster((0, 0), &Directives::default(), &outages.down);
         let all: Vec<_> = cluster.nodes.iter().map(|node| node.liveness).collect();
         assert_eq!(all, [Liveness::Up, Liveness::Up, Liveness::Down, Liveness::Dead]);
     }
@@ -147,7 +148,7 @@ mod tests {
             (leader, Report { shards: vec![(Term(term), shard)], ..Report::default() })
         };
         let survey = survey([report(1, 4, 0), report(2, 6, 0), report(3, 5, 0), report(4, 9, 1)]);
-        let cluster = survey.into_cluster(1, &Directives::default(), &BTreeMap::new());
+        let cluster = survey.into_cluster((1, 0), &Directives::default(), &BTreeMap::new());
         assert_eq!(
             cluster.shards.iter().map(|shard| shard.leader).collect::<Vec<_>>(),
             [NodeId(2)]

@@ -141,7 +141,8 @@ impl Shared {
                 out.nodes(&shard.voters);
                 out.nodes(&shard.learners);
                 out.nodes(&shard.caught_up);
-                out.flag(shard.is_changing);
+                out.0
+                    .put_u8((shard.replicas.unwrap_or(0) as u8) << 1 | u8::from(shard.is_changing));
                 out.0.put_u64_le(shard.bytes);
             });
         }
@@ -292,8 +293,12 @@ impl Reader {
                 let (id, term) = (ShardId(bytes.u32()?), Term(bytes.u64()?));
                 let (voters, learners, caught_up) =
                     (bytes.nodes()?, bytes.nodes()?, bytes.nodes()?);
-                let (is_changing, bytes) = (bytes.flag()?, bytes.u64()?);
-                Some((term, Shard { id, leader, voters, learners, caught_up, is_changing, bytes }))
+                let (flags, bytes) = (bytes.u8()?, bytes.u64()?);
+                let is_changing = flags & 1 == 1;
+                let replicas = Some(usize::from(flags >> 1)).filter(|replicas| *replicas > 0);
+                let shard =
+                    Shard { id, leader, voters, learners, caught_up, is_changing, replicas, bytes };
+                Some((term, shard))
             })?,
         })
     }

@@ -8,7 +8,7 @@ use futures_channel::oneshot;
 use futures_util::future::LocalBoxFuture;
 
 use crate::Term;
-use crate::placement::{Activity, BalancerError, Change, Settings, Shard, Status};
+use crate::placement::{Activity, BalancerError, Change, NodeRole, Settings, Shard, Status};
 
 /// A node's balancer, as its first core sees it.
 pub(crate) trait BalancerPort {
@@ -19,6 +19,9 @@ pub(crate) trait BalancerPort {
     fn answer(self: Rc<Self>, request: Bytes) -> LocalBoxFuture<'static, Option<Bytes>>;
 
     fn activity(&self) -> Activity;
+
+    /// Returns the settings, and the role of this node.
+    fn settings_and_role(&self) -> (Settings, NodeRole);
 }
 
 /// An operator's request.

@@ -9,11 +9,13 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 
 use crate::client::balancer::{BalancerCall, CorePlacement};
+use crate::client::created::{Capacity, Presence};
 use crate::client::events::Source;
 use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
 use crate::client::status::{CoreStatus, DrainReport, ShardLocation, ShardStatus};
 use crate::client::trace::Trace;
+use crate::directory::Update;
 use crate::durable::history::Read;
 use crate::limits::{CONFIGURATION_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use crate::placement::BalancerError;
@@ -163,6 +165,8 @@ pub(crate) enum Command {
     Drain(Option<oneshot::Sender<DrainReport>>),
     /// Finishes in-flight work, makes the log durable and stops.
     Stop,
+    /// A command about the shards that are created at run time.
+    Created(CreatedCommand),
     // Notifications from the rest of the node.
     /// Another core has learned the leader of one of its shards.
     NoteLeader { shard: ShardId, term: Term, leader: Option<NodeId> },
@@ -170,6 +174,17 @@ pub(crate) enum Command {
     NoteReplicas { shard: ShardId, nodes: NodeSet },
     /// The member table has changed.
     UpdateMembers(Arc<MemberUpdate>),
+}
+
+/// A command about the shards that are created at run time.
+#[derive(Debug)]
+pub(crate) enum CreatedCommand {
+    /// Starts and drops replicas as the node's directory has changed.
+    Update(Arc<Update>, oneshot::Sender<()>),
+    /// Begins the catalog, with this node as its only voter.
+    FoundCatalog(oneshot::Sender<()>),
+    Presence(ShardId, oneshot::Sender<Presence>),
+    Capacity(oneshot::Sender<Capacity>),
 }
 
 impl Command {
@@ -213,6 +228,7 @@ impl Command {
             | Self::Set { .. }
             | Self::Drain(_)
             | Self::Stop
+            | Self::Created(_)
             | Self::NoteLeader { .. }
             | Self::NoteReplicas { .. }
             | Self::UpdateMembers(_) => {}

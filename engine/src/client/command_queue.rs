@@ -14,6 +14,7 @@ use crate::answer::{Answer, ReplyPool, Sender};
 use crate::cancel::Cancel;
 use crate::client::balancer::BalancerPort;
 use crate::client::command::{Command, Committed, Consistency, Refused};
+use crate::client::created::CatalogPort;
 use crate::client::local_reads::LocalReads;
 use crate::client::metrics::Histogram;
 use crate::client::status::CoreCounters;
@@ -115,6 +116,10 @@ pub(crate) struct CommandQueue {
     pub(crate) health_reporter: RefCell<Option<HealthReporter>>,
     /// The node's balancer, if it runs on this core.
     pub(crate) balancer: RefCell<Option<Weak<dyn BalancerPort>>>,
+    /// The node's side of the catalog, if it runs on this core.
+    pub(crate) catalog: RefCell<Option<CatalogPort>>,
+    /// See [`Capacity::created_shards`](super::created::Capacity::created_shards).
+    pub(crate) created_shards: Cell<u32>,
     /// Set when the core begins to shut down. Later requests are rejected.
     pub(crate) stop: Cancel,
 }
@@ -143,6 +148,8 @@ impl CommandQueue {
             memory_limit: RefCell::default(),
             health_reporter: RefCell::default(),
             balancer: RefCell::default(),
+            catalog: RefCell::default(),
+            created_shards: Cell::default(),
             stop: Cancel::default(),
         }
     }

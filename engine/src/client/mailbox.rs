@@ -18,12 +18,16 @@ use futures_channel::oneshot;
 use futures_util::task::AtomicWaker;
 
 use crate::client::balancer::{BalancerCall, CorePlacement};
-use crate::client::command::{Command, Committed, Consistency, Position, Refused, check_size};
+use crate::client::command::{
+    Command, Committed, Consistency, CreatedCommand, Position, Refused, check_size,
+};
+use crate::client::created::{Capacity, Presence};
 use crate::client::events::ClusterEvents;
 use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
 use crate::client::status::{CoreStatus, DrainReport, ShardLocation, ShardStatus};
 use crate::client::trace::Trace;
+use crate::directory::Update;
 use crate::durable::history::Read;
 use crate::limits::{MAILBOX_COMMANDS_MAX, REQUEST_BYTES_PER_CORE_MAX};
 use crate::origin::Origin;
@@ -330,6 +334,29 @@ impl RemoteCore {
     /// node is a member of them. Returns `None` if the core has stopped or its mailbox is full.
     pub async fn locate(&self, shards: Range<u32>) -> Option<Vec<ShardLocation>> {
         self.ask(|answer| Command::Locate { shards, answer }).await
+    }
+
+    /// Starts and drops replicas as the node's [directory](crate::directory) has changed. The new
+    /// shards in `update` must be on the node's disk, and updates must arrive in order. Returns
+    /// `None` if the core is overloaded or has stopped.
+    pub async fn update_directory(&self, update: Arc<Update>) -> Option<()> {
+        self.ask(|answer| Command::Created(CreatedCommand::Update(update, answer))).await
+    }
+
+    /// Begins the catalog on this core, with this node as its only voter. The caller must make sure
+    /// that the cluster has none, and that no other node begins one.
+    pub async fn found_catalog(&self) -> Option<()> {
+        self.ask(|answer| Command::Created(CreatedCommand::FoundCatalog(answer))).await
+    }
+
+    /// Returns the state of this core's replica of a shard that is not fixed.
+    pub async fn presence(&self, shard: ShardId) -> Option<Presence> {
+        self.ask(|answer| Command::Created(CreatedCommand::Presence(shard, answer))).await
+    }
+
+    /// Returns whether this core can take new shards.
+    pub async fn capacity(&self) -> Option<Capacity> {
+        self.ask(|answer| Command::Created(CreatedCommand::Capacity(answer))).await
     }
 
     /// Posts the command that `make` builds from a reply channel. The future fails with `gone` if

@@ -4,6 +4,7 @@
 pub(crate) mod balancer;
 pub(crate) mod command;
 pub(crate) mod command_queue;
+pub(crate) mod created;
 pub(crate) mod events;
 pub(crate) mod handle;
 pub(crate) mod local_reads;

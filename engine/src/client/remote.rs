@@ -19,6 +19,7 @@ use futures_util::stream::{self, FuturesUnordered, Stream};
 use futures_util::{FutureExt, StreamExt};
 
 use crate::client::command::{Committed, Consistency};
+use crate::client::created::DELETED;
 use crate::client::handle::CoreHandle;
 use crate::durable::history::Read;
 use crate::durable::history::limits::READS_PER_CONNECTION_MAX;
@@ -147,6 +148,17 @@ impl ClientService {
                 };
                 return window.node_request = Some((id, balancer.answer(message)));
             }
+            AnyRequest::Catalog(message) => {
+                let Some(catalog) = &*self.core.commands().catalog.borrow() else {
+                    return Response::Answer(Bytes::new()).encode(id, out);
+                };
+                let busy = QueryError::Overloaded("too many requests about created shards");
+                if window.reads.len() >= READS_PER_CONNECTION_MAX {
+                    return of_query(Err(busy), window.node).encode(id, out);
+                }
+                let reply = catalog.0(message).map(move |reply| (id, reply.ok_or(busy)));
+                return window.reads.push(reply.boxed_local());
+            }
             AnyRequest::ReadLog(shard, read) => {
                 let refusal = match Read::decode(&read) {
                     None => failed(Cause::Overloaded, Some(window.node), &"the read is malformed"),
@@ -266,6 +278,7 @@ struct Window {
     node: NodeId,
     proposals: FuturesUnordered<Call<Committed, ProposeError>>,
     queries: FuturesUnordered<Call<Bytes, QueryError>>,
+    /// Requests that may wait for a long time: reads of logs, and questions about created shards.
     reads: FuturesUnordered<LocalBoxFuture<'static, (u64, Result<Bytes, QueryError>)>>,
     lanes: Rc<Lanes>,
     batches: FuturesUnordered<BatchCall>,
@@ -416,6 +429,9 @@ fn of_proposal(outcome: Result<Committed, ProposeError>, node: NodeId) -> Respon
         Err(error @ ProposeError::NotLeader { leader, .. }) => {
             failed(Cause::Elsewhere, leader, &error)
         }
+        Err(ProposeError::Stopped { reason, .. }) if reason == DELETED => {
+            failed(Cause::Elsewhere, None, &DELETED)
+        }
         Err(ProposeError::OUT_OF_MEMORY) => {
             failed(Cause::NoSpace, None, &crate::transport::wire::client::OUT_OF_MEMORY_TEXT)
         }
@@ -437,6 +453,9 @@ fn of_query(outcome: Result<Bytes, QueryError>, node: NodeId) -> Response {
         Err(
             error @ (QueryError::NotLeader { leader, .. } | QueryError::TooStale { leader, .. }),
         ) => failed(Cause::Elsewhere, leader, &error),
+        Err(QueryError::Stopped { reason, .. }) if reason == DELETED => {
+            failed(Cause::Elsewhere, None, &DELETED)
+        }
         Err(error @ QueryError::Overloaded(_)) => failed(Cause::Overloaded, None, &error),
         Err(error) => failed(Cause::Elsewhere, None, &error),
     }

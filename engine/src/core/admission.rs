@@ -9,6 +9,9 @@ use futures_channel::oneshot;
 use futures_util::future::select;
 
 use crate::client::command::Consistency;
+use crate::client::created::DELETED;
+use crate::core::config::CoreConfig;
+use crate::core::kinds::CreatedShards;
 use crate::core::log::CoreLog;
 use crate::core::membership::Membership;
 use crate::core::metrics::Meter;
@@ -17,7 +20,7 @@ use crate::durable::history::Read;
 use crate::durable::history::limits::READ_RETRY_PAUSE;
 use crate::durable::{HistorySource, Lanes};
 use crate::env::Env;
-use crate::limits::{Limits, PAYLOAD_BYTES_MAX};
+use crate::limits::PAYLOAD_BYTES_MAX;
 use crate::raft::membership::Reconfiguration;
 use crate::replica::waiting::BatchAnswer;
 use crate::replica::{AcceptedAnswer, ChangeAnswer, ProposeAnswer, QueryAnswer, StatusAnswer};
@@ -31,8 +34,9 @@ pub(super) struct Admission<'a, E: Env> {
     pub(super) replicas: &'a mut ReplicaSet<E>,
     pub(super) log: &'a CoreLog<E>,
     pub(super) membership: &'a Membership<E>,
+    pub(super) created: &'a CreatedShards,
+    pub(super) config: &'a CoreConfig,
     pub(super) meter: &'a Meter,
-    pub(super) limits: &'a Limits,
     pub(super) env: &'a E,
 }
 
@@ -64,7 +68,7 @@ impl<E: Env> Admission<'_, E> {
     ) {
         // Sealing checked the batch against `PAYLOAD_BYTES_MAX`, so only a lower limit needs a
         // check.
-        let max = self.limits.payload_bytes_max;
+        let max = self.config.limits.payload_bytes_max;
         if max < PAYLOAD_BYTES_MAX
             && let Some((position, command)) =
                 batch.commands.iter().enumerate().find(|(_, command)| command.len() > max)
@@ -92,7 +96,7 @@ impl<E: Env> Admission<'_, E> {
     /// for this turn.
     #[inline]
     fn admit(&mut self, shard: ShardId, bytes: usize) -> Result<usize, ProposeError> {
-        let max = self.limits.payload_bytes_max;
+        let max = self.config.limits.payload_bytes_max;
         sometimes!(proposal_too_large, bytes > max);
         match self.replicas.slot_of(shard) {
             Some(_) if bytes > max => Err(ProposeError::TooLarge { bytes, max }),
@@ -233,7 +237,7 @@ impl<E: Env> Admission<'_, E> {
     ) {
         let Some(slot) = self.serving(shard) else {
             let leader = self.membership.leader_elsewhere(shard);
-            let error = match self.replicas.hosts(shard) {
+            let error = match self.replicas.hosts(shard) || self.is_created_here(shard) {
                 true => TransferError::NotLeader { shard, leader },
                 false => TransferError::UnknownShard(shard),
             };
@@ -264,14 +268,25 @@ impl<E: Env> Admission<'_, E> {
         self.replicas.slot_of(shard).filter(|slot| self.takes_requests(*slot) && !self.log.failed)
     }
 
+    /// Returns true if `shard` is not fixed, and this core would hold the node's replica of it.
+    fn is_created_here(&self, shard: ShardId) -> bool {
+        !shard.is_fixed() && self.created.kinds.is_some() && self.config.hosts(shard)
+    }
+
     /// Returns the error for a proposal to a shard whose local replica is missing, halted, not a
     /// member or failed to start.
     fn no_leader(&self, shard: ShardId, slot: Option<usize>) -> ProposeError {
+        if self.is_created_here(shard) && self.created.directory.is_deleted(shard) {
+            return ProposeError::Stopped { shard, reason: DELETED.to_owned(), in_log: false };
+        }
         let reason = slot.and_then(|slot| self.replicas[slot].halted());
         let reason =
             reason.or_else(|| self.replicas.failed.reasons.get(&shard).map(String::as_str));
         match (reason, self.membership.leader_elsewhere(shard)) {
             (None, leader) if slot.is_some() && !self.log.failed => {
+                ProposeError::NotLeader { shard, leader }
+            }
+            (None, leader) if self.is_created_here(shard) => {
                 ProposeError::NotLeader { shard, leader }
             }
             (None, _) => ProposeError::UnknownShard(shard),

@@ -17,6 +17,10 @@ type Position = (Vec<LogIndex>, Option<(SnapshotId, u32)>);
 pub(crate) struct CatchUps(BTreeMap<ShardId, (Position, Duration)>);
 
 impl CatchUps {
+    pub(crate) fn forget(&mut self, shard: ShardId) {
+        self.0.remove(&shard);
+    }
+
     /// Records the position of a shard's followers. Returns whether it has changed recently.
     pub(crate) fn is_advancing(
         &mut self,

@@ -85,7 +85,12 @@ pub struct CoreConfig {
 }
 
 impl CoreConfig {
-    /// Returns the shards of this core, in order.
+    /// Returns true if `shard`, which is not fixed, belongs to this core.
+    pub(super) fn hosts(&self, shard: ShardId) -> bool {
+        CoreId::hosting(shard, self.shards, self.cores) == self.core
+    }
+
+    /// Returns the fixed shards of this core, in order.
     pub(super) fn hosted_shards(&self) -> impl Iterator<Item = ShardId> {
         let all = (0..self.shards).map(ShardId);
         all.filter(|id| CoreId::hosting(*id, self.shards, self.cores) == self.core)

@@ -12,8 +12,9 @@ use futures_util::future::join_all;
 
 use crate::answer::Answer;
 use crate::balancer::{self, Balancer};
-use crate::client::command::Command;
+use crate::client::command::{Command, CreatedCommand};
 use crate::client::command_queue::{CommandQueue, HealthReporter, Request};
+use crate::client::created::CatalogPort;
 use crate::client::events::ClusterEvent;
 use crate::client::handle::CoreHandle;
 use crate::client::mailbox::{MailboxReceiver, RemoteCore};
@@ -24,10 +25,14 @@ use crate::core::config::{CoreConfig, OpenError};
 use crate::core::drain::Drain;
 use crate::core::durable_start::DurableWorkers;
 use crate::core::event_queue::{Event, EventQueue};
+use crate::core::kinds::CreatedShards;
 use crate::core::leader_balancer::LeaderBalancer;
 use crate::core::leader_hints::LeaderHints;
+use crate::core::lifecycle::{Lifecycle, LifecycleState};
 use crate::core::log::CoreLog;
-use crate::core::machines::{self, CheckedOpenError, CoreLayers, Machines, TryMachine};
+use crate::core::machines::{
+    self, CheckedOpenError, CoreLayers, FixedMachines, Machines, TryMachine,
+};
 use crate::core::membership::Membership;
 use crate::core::memory_guard::MemoryGuard;
 use crate::core::metrics::Meter;
@@ -79,6 +84,7 @@ pub struct Core<E: Env> {
     membership: Membership<E>,
     leader_hints: LeaderHints,
     removals: RemovalState,
+    lifecycle: LifecycleState,
     drain: Drain,
     stall: StallDetector,
     balancer: LeaderBalancer,
@@ -104,7 +110,7 @@ impl<E: Env> Core<E> {
     ) -> Result<Self, OpenError> {
         let machines = |shard| Ok::<_, OpenError>(Machine::new(machines(shard)));
         let mut core =
-            Self::recover(env, disk, config, &machines, None, &DurableWorkers::new()).await?;
+            Self::recover(env, disk, config, &machines, None, Default::default()).await?;
         core.finish_open().await;
         Ok(core)
     }
@@ -122,9 +128,8 @@ impl<E: Env> Core<E> {
         factory: &TryMachine<'_>,
         recorded: &LayerMap,
     ) -> Result<(Self, CoreLayers), CheckedOpenError> {
-        let make = |shard| machines::make(factory, shard);
-        let machines = Machines::new(&config, &make, recorded)?;
-        Self::open_with(env, disk, config, machines, Some(recorded), &DurableWorkers::new()).await
+        let (fixed, created) = (FixedMachines::InMemory(factory), CreatedShards::default());
+        Self::open_with(env, disk, config, fixed, Some(recorded), created).await
     }
 
     /// Opens a core like [`Core::open_checked`], with state machines that keep their state on disk.
@@ -139,28 +144,37 @@ impl<E: Env> Core<E> {
         shards: &DurableShards,
         recorded: Option<&LayerMap>,
     ) -> Result<(Self, CoreLayers), CheckedOpenError> {
-        let host = Rc::new(shards.clone());
-        let worker = |shard| (shard, Worker::new(&host, shard, config.wal.log_id));
-        let workers: DurableWorkers = config.hosted_shards().map(worker).collect();
-        let make = |shard| Ok(workers[&shard].machine().clone());
+        let (fixed, created) = (FixedMachines::Durable(shards), CreatedShards::default());
+        Self::open_with(env, disk, config, fixed, recorded, created).await
+    }
+
+    /// Opens a core like [`Core::open_checked`] or [`Core::open_durable`], which also runs the
+    /// shards that are `created` at run time.
+    ///
+    /// # Errors
+    /// [`CheckedOpenError`]. A created shard whose state machine cannot be made causes no error:
+    /// its replica does not run.
+    pub async fn open_with(
+        env: E,
+        disk: E::Disk,
+        config: CoreConfig,
+        fixed: FixedMachines<'_>,
+        recorded: Option<&LayerMap>,
+        created: CreatedShards,
+    ) -> Result<(Self, CoreLayers), CheckedOpenError> {
+        let workers = fixed.workers(&config);
+        let make = |shard| match fixed {
+            FixedMachines::InMemory(factory) => machines::make(factory, shard),
+            FixedMachines::Durable(_) => Ok(workers[&shard].machine().clone()),
+        };
         let machines = Machines::new(&config, &make, recorded.unwrap_or(&LayerMap::default()))?;
         let opened = join_all(workers.values().map(Worker::open)).await;
         for (&shard, result) in workers.keys().zip(opened) {
             result.map_err(|reason| CheckedOpenError::Factory { shard, reason })?;
         }
-        Self::open_with(env, disk, config, machines, recorded, &workers).await
-    }
-
-    async fn open_with(
-        env: E,
-        disk: E::Disk,
-        config: CoreConfig,
-        machines: Machines<'_>,
-        recorded: Option<&LayerMap>,
-        workers: &DurableWorkers,
-    ) -> Result<(Self, CoreLayers), CheckedOpenError> {
         let (take, layers) = (|shard| machines.take(shard), Some(&machines.current));
-        let mut core = Self::recover(env, disk, config, &take, layers, workers).await?;
+        let shards = (workers.clone(), created);
+        let mut core = Self::recover(env, disk, config, &take, layers, shards).await?;
         let checks = async {
             if recorded.is_none() {
                 return Ok(());
@@ -189,7 +203,7 @@ impl<E: Env> Core<E> {
         config: CoreConfig,
         machines: &dyn Fn(ShardId) -> Result<Machine, F>,
         layers: Option<&LayerMap>,
-        workers: &DurableWorkers,
+        (mut workers, mut created): (DurableWorkers, CreatedShards),
     ) -> Result<Self, F> {
         // Take the mailbox first, so that senders get an answer even if the core fails to start.
         let mailbox = MailboxReceiver(config.mailboxes[usize::from(config.core.0)].clone());
@@ -199,16 +213,23 @@ impl<E: Env> Core<E> {
         let mut replay = log::Recovery::new(memory_bytes);
         let (wal, driver, recovery) = open::wal(&env, disk, &config, &store, &mut replay).await?;
         let disk_share = open::share_disk(&env, &config, &wal, &store).await;
+        let shards = (&config, &mut created);
         let (restored, mut found) =
-            open::restore_machines(&env, &config, &store, replay, machines, workers).await?;
+            open::restore_machines(&env, shards, &store, replay, machines, &mut workers).await?;
         let (core, address) = (config.core, config.peer_listen.clone());
         let listener = env.listen(&address).await;
         let listener = listener.map_err(|source| OpenError::Listen { core, address, source })?;
         // The driver's result can be dropped: the log records a failure, and every turn checks for
         // one.
         env.spawn_first(async move { drop(driver.run().await) });
+        let shards = (&config, &created);
+        let machines = |shard: ShardId| match workers.get(&shard) {
+            _ if shard.is_fixed() => machines(shard),
+            Some(worker) => Ok(worker.machine().clone()),
+            None => Ok(created.make_again(&config, shard)?),
+        };
         let mut started =
-            start_replicas(&env, &config, &store, &recovery, restored, &mut found, machines)
+            start_replicas(&env, shards, &store, &recovery, restored, &mut found, &machines)
                 .await?;
 
         let (events, commands, manager) = open::queues(&config);
@@ -236,9 +257,11 @@ impl<E: Env> Core<E> {
         for shard in replicas.iter().filter(|shard| snapshots.store.newest(shard.id).is_some()) {
             log.note_snapshot(shard.id);
         }
+        commands.created_shards.set(created.count(core));
         Ok(Self {
-            publisher: Publisher::new(&config, cluster.clone(), &replicas),
-            removals: RemovalState::new(&replicas),
+            publisher: Publisher::new(&config, cluster.clone(), replicas.fixed()),
+            removals: RemovalState::new(replicas.fixed()),
+            lifecycle: LifecycleState::new(created, config.limits),
             replicas,
             peers: Peers::new(env.clone(), &config, cluster.clone()),
             membership: Membership::new(env.clone(), &config, cluster.clone(), manager.clone()),
@@ -314,7 +337,7 @@ impl<E: Env> Core<E> {
         &mut self,
         factory: impl Fn(ShardId) -> Result<Box<dyn StateMachine>, String> + 'static,
     ) {
-        if self.replicas.iter().any(|shard| shard.machine().is_self_contained()) {
+        if self.replicas.fixed().iter().any(|shard| shard.machine().is_self_contained()) {
             self.removals.factory = Some(Box::new(factory));
         }
     }
@@ -344,6 +367,17 @@ impl<E: Env> Core<E> {
         let cores = self.config.mailboxes.iter().cloned().map(RemoteCore::new).collect();
         let (env, timeout) = (self.env.clone(), self.config.election_timeout);
         Balancer::start(env, host, (self.handle(), cores), timeout, stored);
+    }
+
+    /// Sets the function that answers the questions of clients and other nodes about the shards
+    /// that are created at run time. They are opaque to the engine, and a result of `None` means
+    /// that the node is too busy.
+    pub fn serve_catalog_with<F>(&mut self, answer: impl Fn(bytes::Bytes) -> F + 'static)
+    where
+        F: Future<Output = Option<bytes::Bytes>> + 'static,
+    {
+        let port = CatalogPort(Box::new(move |question| Box::pin(answer(question))));
+        self.commands.catalog.replace(Some(port));
     }
 
     /// Returns the result of log recovery.
@@ -381,6 +415,7 @@ impl<E: Env> Core<E> {
         }
         self.commands.refuse_all();
         self.commands.local_reads.close_all();
+        self.commands.catalog.take();
         self.snapshots.cancel.cancel();
         self.manager.close();
         self.log.storage.wal().close().await;
@@ -507,8 +542,32 @@ impl<E: Env> Core<E> {
 
     #[inline]
     fn admission(&mut self) -> Admission<'_, E> {
-        let Self { env, replicas, log, membership, meter, config, .. } = self;
-        Admission { env, replicas, log, membership, meter, limits: &config.limits }
+        let Self { env, replicas, log, membership, meter, config, lifecycle, .. } = self;
+        Admission { env, replicas, log, membership, meter, config, created: &lifecycle.shards }
+    }
+
+    fn lifecycle(&mut self) -> Lifecycle<'_, E> {
+        let declines = self.declines();
+        let Self { env, config, events, replicas, log, snapshots, peers, memory, meter, .. } = self;
+        let state = &mut self.lifecycle;
+        Lifecycle {
+            state,
+            env,
+            config,
+            events,
+            replicas,
+            log,
+            snapshots,
+            peers,
+            memory,
+            meter,
+            declines,
+        }
+    }
+
+    /// Returns true if the core is drained or stalled, and so declines to lead.
+    fn declines(&self) -> bool {
+        self.drain.is_requested() || self.stall.is_stalled()
     }
 
     fn old_entries(&mut self) -> OldEntries<'_, E> {
@@ -573,9 +632,10 @@ impl<E: Env> Core<E> {
             }
             Command::Members(answer) => drop(answer.send(self.membership.member_statuses())),
             Command::Placement(answer) => {
-                let declines = self.drain.is_requested() || self.stall.is_stalled();
-                drop(answer.send(self.inspect().placement(declines)));
+                let placement = self.inspect().placement(&self.lifecycle.shards, self.declines());
+                drop(answer.send(placement));
             }
+            Command::Created(command) => self.on_created_command(command),
             Command::Balancer(call) => match self.commands.balancer() {
                 Some(balancer) => balancer.call(*call),
                 None => call.refuse(BalancerError::ShuttingDown),
@@ -601,6 +661,26 @@ impl<E: Env> Core<E> {
                 self.cluster.view.borrow_mut().replicas.note(shard, nodes);
             }
             Command::UpdateMembers(update) => self.on_members(update),
+        }
+    }
+
+    fn on_created_command(&mut self, command: CreatedCommand) {
+        match command {
+            CreatedCommand::Update(update, answer) => {
+                self.lifecycle().on_update(&update);
+                self.commands.created_shards.set(self.lifecycle.shards.count(self.config.core));
+                let _ = answer.send(());
+            }
+            CreatedCommand::FoundCatalog(answer) => {
+                self.lifecycle().found_catalog();
+                let _ = answer.send(());
+            }
+            CreatedCommand::Presence(shard, answer) => {
+                drop(answer.send(self.lifecycle().presence(shard)));
+            }
+            CreatedCommand::Capacity(answer) => {
+                let _ = answer.send(self.inspect().capacity(self.declines()));
+            }
         }
     }
 
@@ -677,6 +757,8 @@ impl<E: Env> Core<E> {
                 Some(Event::ExportPrepared(shard)) => {
                     replicas.running(*shard).into_iter().for_each(|slot| replicas.touch(slot));
                 }
+                Some(Event::MachineOpened(opened)) => self.lifecycle().on_opened(*opened),
+                Some(Event::FilesDeleted(is_done)) => self.lifecycle().on_files_deleted(*is_done),
                 None => break,
             }
         }
@@ -690,8 +772,10 @@ impl<E: Env> Core<E> {
         if let Some(view) = shard.end_job(done, &mut self.counters) {
             self.snapshots.exports.on_view(shard, view, self.snapshots.store.cluster());
         }
-        let disk = shard.durable.as_ref().map(|durable| durable.worker.status().disk);
-        self.snapshots.shared_machine_bytes = disk.map(|disk| disk.shared_bytes);
+        if shard.id.is_fixed() {
+            let disk = shard.durable.as_ref().map(|durable| durable.worker.status().disk);
+            self.snapshots.shared_machine_bytes = disk.map(|disk| disk.shared_bytes);
+        }
         // Under load the next job starts before any tick, so this is the hook's only chance.
         if shard.take_missed_hook() && shard.call_hook(self.env.now(), self.env.unix_ms()) {
             self.counters.hook_calls += 1;
@@ -707,7 +791,9 @@ impl<E: Env> Core<E> {
     fn on_message(&mut self, connection: &PeerConnection, shard: ShardId, envelope: Envelope) {
         let (from, message) = (connection.peer.node, &envelope.message);
         let Some(slot) = self.replicas.running(shard) else {
-            if !self.replicas.hosts(shard) {
+            if !shard.is_fixed() {
+                self.lifecycle().on_stray_message(shard, from, envelope.message);
+            } else if !self.replicas.hosts(shard) {
                 tracing::debug!(peer = %connection.peer, %shard, "message for a shard that is not \
                     on this core");
             } else if let Message::Append(_) | Message::Heartbeat(_) = message {
@@ -717,7 +803,8 @@ impl<E: Env> Core<E> {
             return;
         };
         if is_about_removal(message) {
-            return self.removals().on_message(slot, from, message);
+            self.removals().on_message(slot, from, message);
+            return self.lifecycle.ending.extend(self.removals.freed_created.drain(..));
         }
         // Track lag even for dropped messages, because a replica with a full disk falls behind.
         if let Some(request) = self.replicas[slot].observe_leader(message) {
@@ -737,6 +824,7 @@ impl<E: Env> Core<E> {
         if self.log.failed {
             return;
         }
+        self.lifecycle().advance();
         self.log.storage.wal().retry_space();
         self.log.check_free_space(now, self.config.cores, &self.snapshots);
         self.maintain_log(now);
@@ -770,7 +858,7 @@ impl<E: Env> Core<E> {
         self.replicas.shrink();
         AlignedBuf::give_back();
         batch::release_unused();
-        self.publisher.resend_updates(&self.replicas);
+        self.publisher.resend_updates(self.replicas.fixed());
     }
 
     fn maintain_log(&mut self, now: Duration) {

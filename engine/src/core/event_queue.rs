@@ -45,6 +45,10 @@ pub(crate) enum Event {
     JobDone(Box<JobDone>),
     /// The state of a durable machine is ready to be offered, or could not be read.
     ExportPrepared(Box<ShardId>),
+    /// The durable state machine of a new replica is open, or could not be opened.
+    MachineOpened(Box<(ShardId, Result<(), String>)>),
+    /// The files of dropped replicas are all deleted, or some remain.
+    FilesDeleted(Box<bool>),
 }
 
 type NextShards<'a> = MapWhile<vec_deque::Iter<'a, Event>, fn(&Event) -> Option<ShardId>>;

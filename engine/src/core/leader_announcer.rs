@@ -1,5 +1,5 @@
-//! [`LeaderAnnouncer`]: announces the shards that a core leads to the nodes that are not members of
-//! them, and so get no Raft messages.
+//! [`LeaderAnnouncer`]: announces the fixed shards that a core leads to the nodes that are not members
+//! of them, and so get no Raft messages.
 //!
 //! A new connection gets all such shards. After that, a shard is sent again only if its leader or
 //! members change, and is withdrawn when this core stops leading it or the peer joins it. A shard
@@ -70,6 +70,7 @@ impl LeaderAnnouncer {
 /// Returns true if `replica` leads a shard that `peer` hosts but is not a member of.
 fn leads_without(replica: &Replica, peer: PeerCore, view: &ClusterView) -> bool {
     replica.raft.role() == Role::Leader
+        && replica.id.is_fixed()
         && replica.halted().is_none()
         && !replica.raft.configuration().is_member(peer.node)
         && view.core_of(peer.node, replica.id) == Some(peer.core)

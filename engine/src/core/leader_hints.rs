@@ -223,7 +223,7 @@ impl LeaderHints {
                 self.note_announcement(peer, announcement, replicas, publisher);
             }
             for node in inbox.queries {
-                peers.answer_leader_query(peer, node, replicas, |it| self.first_hand(it));
+                peers.answer_leader_query(peer, node, replicas.fixed(), |it| self.first_hand(it));
             }
             for report in inbox.reports.into_values() {
                 if report.node != config.node
@@ -312,7 +312,7 @@ impl LeaderHints {
         replicas: &ReplicaSet<E>,
         publisher: &mut Publisher,
     ) {
-        for &(shard, term) in &report.shards {
+        for &(shard, term) in report.shards.iter().filter(|(shard, _)| shard.is_fixed()) {
             let Some(slot) = replicas.running(shard) else { continue };
             self.insert(shard, Hint { term, leader: report.node, expires });
             let (own_term, own_leader) = self.first_hand(&replicas[slot]);

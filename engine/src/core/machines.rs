@@ -7,6 +7,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use coracle_wal::Disk;
 use coracle_wal::limits::READS_IN_FLIGHT_MAX;
@@ -15,6 +16,8 @@ use thiserror::Error;
 
 use crate::client::remote::ask_for_layers;
 use crate::core::config::{CoreConfig, OpenError};
+use crate::core::durable_start::DurableWorkers;
+use crate::durable::{DurableShards, Worker};
 use crate::env::Env;
 use crate::layers::detect::{self, Mismatch};
 use crate::layers::{Layer, LayerMap, stack};
@@ -28,6 +31,32 @@ use crate::{CoreId, ShardId, StateMachine};
 
 /// A fallible factory for the state machine of a shard.
 pub type TryMachine<'a> = dyn Fn(ShardId) -> Result<Box<dyn StateMachine>, String> + 'a;
+
+/// The state machines of a core's fixed shards.
+#[derive(Clone, Copy)]
+#[non_exhaustive]
+pub enum FixedMachines<'a> {
+    /// They are in memory, and this factory makes them.
+    InMemory(&'a TryMachine<'a>),
+    /// They keep their state on disk.
+    Durable(&'a DurableShards),
+}
+
+impl FixedMachines<'_> {
+    /// Creates the workers of a core's durable state machines, which are not open yet.
+    pub(super) fn workers(self, config: &CoreConfig) -> DurableWorkers {
+        let Self::Durable(shards) = self else { return DurableWorkers::new() };
+        let host = Rc::new(shards.clone());
+        let worker = |shard| (shard, Worker::new(&host, shard, config.wal.log_id));
+        config.hosted_shards().map(worker).collect()
+    }
+}
+
+impl std::fmt::Debug for FixedMachines<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("FixedMachines").finish_non_exhaustive()
+    }
+}
 
 /// Returns the state machine of a shard, with its layers.
 pub(super) type MakeMachine<'a> = dyn Fn(ShardId) -> Result<Machine, CheckedOpenError> + 'a;

@@ -219,7 +219,8 @@ impl<E: Env> Membership<E> {
         shard.raft.role() != Role::Leader
             && !shard.raft.holds_clients()
             && !(shard.raft.configuration().is_member(self.node)
-                && self.cluster.view.borrow().may_hold(self.node, shard.id))
+                && (!shard.id.is_fixed()
+                    || self.cluster.view.borrow().may_hold(self.node, shard.id)))
     }
 
     /// Returns the error for a stale or bounded read if the replica is not in its shard or its node

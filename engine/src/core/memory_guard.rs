@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::client::status::CoreCounters;
 use crate::core::config::CoreConfig;
 use crate::core::peers::Peers;
-use crate::core::replicas::ReplicaSet;
+use crate::core::replicas::{Renumbering, ReplicaSet};
 use crate::env::Env;
 use crate::limits::{MEMORY_FULL_TIMEOUTS, MEMORY_RETRY_PAUSE, MEMORY_WARNING_PAUSE};
 use crate::log::Index;
@@ -177,6 +177,33 @@ impl MemoryGuard {
         self.sizes.resize(replicas.len(), 0);
         replicas.iter().enumerate().for_each(|(slot, shard)| self.measure(slot, shard));
         self.publish();
+    }
+
+    /// Records that a replica was added after the last slot.
+    pub(super) fn add_slot(&mut self) {
+        self.sizes.extend(self.limit.as_ref().map(|_| 0));
+    }
+
+    /// Releases the memory of the replicas that were removed, after which there are `count`.
+    pub(super) fn renumber(&mut self, slots: &Renumbering, count: usize) {
+        // A replica moves to a lower slot, whose old size has been released by then.
+        for (&old, &new) in slots.changes.range(..self.sizes.len()) {
+            match new {
+                Some(new) => self.sizes[new] = self.sizes[old],
+                None => self.used = self.used.wrapping_sub(self.sizes[old]),
+            }
+        }
+        self.sizes.truncate(count);
+        self.waiting.retain_mut(|slot| slots.update(slot));
+        self.end_replays(|replay| slots.changes.get(&replay.slot) == Some(&None));
+        self.replays.retain_mut(|replay| slots.update(&mut replay.slot));
+        self.reservations.retain_mut(|reservation| {
+            let remains = slots.update(&mut reservation.slot);
+            if !remains {
+                self.reserved = self.reserved.saturating_sub(reservation.growth);
+            }
+            remains
+        });
     }
 
     /// Updates the size of a replica that may have changed.

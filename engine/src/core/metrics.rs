@@ -39,6 +39,11 @@ impl Meter {
         }
     }
 
+    /// Forgets a replica that is dropped.
+    pub(super) fn forget(&mut self, shard: ShardId) {
+        self.timed -= self.proposed.remove(shard).map_or(0, |batches| batches.len());
+    }
+
     /// Returns true if so many batches are waiting to commit that small proposals should be held
     /// back and appended together.
     pub(super) fn is_collecting(&self) -> bool {

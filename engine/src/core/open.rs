@@ -7,8 +7,10 @@ use coracle_wal::{Disk, Driver, Recovery, Wal};
 
 use crate::client::command_queue::CommandQueue;
 use crate::core::config::{CoreConfig, OpenError};
+use crate::core::created_start;
 use crate::core::durable_start::{self, DurableWorkers};
 use crate::core::event_queue::EventQueue;
+use crate::core::kinds::CreatedShards;
 use crate::core::start::{self, Restored};
 use crate::env::Env;
 use crate::log::disk_share::{self, DiskShare};
@@ -106,16 +108,17 @@ pub(super) async fn share_disk<E: Env>(
 /// Restores the state machines from their snapshots, and reconciles the log with the snapshots.
 pub(super) async fn restore_machines<E: Env, F: From<OpenError>>(
     env: &E,
-    config: &CoreConfig,
+    (config, created): (&CoreConfig, &mut CreatedShards),
     store: &SnapshotStore<E::Disk>,
     mut replay: log::Recovery,
     machines: &dyn Fn(ShardId) -> Result<Machine, F>,
-    workers: &DurableWorkers,
+    workers: &mut DurableWorkers,
 ) -> Result<(BTreeMap<ShardId, Restored>, Recovered), F> {
     let core = config.core;
     // Restore before reconciling the log with the snapshots, so that a rejected snapshot leaves
     // the log unchanged.
-    let mut restored = BTreeMap::new();
+    let restored = created_start::restore(env, (config, created), store, &mut replay, workers);
+    let mut restored = restored.await.map_err(|source| OpenError::Snapshots { core, source })?;
     for id in config.hosted_shards() {
         let found = match workers.get(&id) {
             Some(worker) if replay.is_freed(id) => {
@@ -127,10 +130,12 @@ pub(super) async fn restore_machines<E: Env, F: From<OpenError>>(
             None => start::restore(env, store, id, machines(id)?).await,
         };
         let found = found.map_err(|source| OpenError::Snapshots { core, source })?;
-        if let Restored::Refused { .. } = found {
-            replay.leave(id);
-        }
         restored.insert(id, found);
+    }
+    for (id, found) in &restored {
+        if let Restored::Refused { .. } | Restored::Unstartable(_) = found {
+            replay.leave(*id);
+        }
     }
     let newest = |id: ShardId| {
         // The files of a durable machine stand in for a snapshot at its last entry.
@@ -142,9 +147,10 @@ pub(super) async fn restore_machines<E: Env, F: From<OpenError>>(
         Some((id, (manifest.id.index, manifest.id.term)))
     };
     let recovered = replay
-        .finish(&config.hosted_shards().filter_map(newest).collect())
+        .finish(&restored.keys().copied().filter_map(newest).collect())
         .map_err(|source| OpenError::Replay { core, source })?;
-    for (worker, found) in workers.values().zip(restored.values_mut()) {
+    for (id, found) in &mut restored {
+        let Some(worker) = workers.get(id) else { continue };
         let covered = durable_start::cover(store, worker, found, &recovered).await;
         covered.map_err(|source| OpenError::Snapshots { core, source })?;
     }

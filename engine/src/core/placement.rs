@@ -1,6 +1,8 @@
 //! Describes a core and the shards that it leads to the [balancer](crate::balancer).
 
 use crate::client::balancer::CorePlacement;
+use crate::client::created::Capacity;
+use crate::core::kinds::CreatedShards;
 use crate::core::status::Inspector;
 use crate::env::Env;
 use crate::limits::PROMOTION_ENTRIES_BEHIND_MAX;
@@ -10,23 +12,39 @@ use crate::replica::Replica;
 use crate::{MemoryLimit, Term};
 
 impl<E: Env> Inspector<'_, E> {
-    /// Returns the core's report. `declines` says whether the core is drained or stalled.
-    pub(super) fn placement(&self, declines: bool) -> CorePlacement {
+    /// Returns true if the core can take more replicas. `declines` says whether it is drained or
+    /// stalled.
+    fn has_room(&self, declines: bool) -> bool {
         // Leave a tenth of the memory for the writes to the replicas that the node already has.
         let is_nearly_full =
             |limit: &MemoryLimit| limit.bytes() > 0 && limit.used_bytes() >= limit.bytes() / 10 * 9;
         let lacks_memory = self.commands.memory_limit.borrow().as_ref().is_some_and(is_nearly_full);
+        !(declines || lacks_memory || self.log.failed || self.log.lacks_space())
+    }
+
+    pub(super) fn capacity(&self, declines: bool) -> Capacity {
+        Capacity {
+            instance: self.config.instance,
+            has_room: self.has_room(declines),
+            has_created: self.replicas.has_created(),
+            created_shards: self.commands.created_shards.get(),
+            balancer: self.commands.balancer().map(|balancer| balancer.settings_and_role()),
+        }
+    }
+
+    /// Returns the core's report.
+    pub(super) fn placement(&self, created: &CreatedShards, declines: bool) -> CorePlacement {
         let leads = |it: &&Replica| it.raft.role() == Role::Leader && it.halted().is_none();
         let led = self.replicas.iter().filter(leads).filter(|_| !self.log.failed);
         CorePlacement {
-            shards: led.map(|replica| self.describe(replica)).collect(),
-            has_room: !(declines || lacks_memory || self.log.failed || self.log.lacks_space()),
+            shards: led.map(|replica| self.describe(replica, created)).collect(),
+            has_room: self.has_room(declines),
             priority: self.config.priority,
             spreads_leaders: self.config.spread_leaders,
         }
     }
 
-    fn describe(&self, replica: &Replica) -> (Term, Shard) {
+    fn describe(&self, replica: &Replica, created: &CreatedShards) -> (Term, Shard) {
         let (raft, leader) = (&replica.raft, self.config.node);
         let configuration = raft.configuration();
         let is_caught_up = |follower: &FollowerStatus| {
@@ -45,6 +63,7 @@ impl<E: Env> Inspector<'_, E> {
             learners: configuration.learners().clone(),
             caught_up: caught_up.chain([leader]).collect(),
             is_changing: configuration.is_joint() || !raft.is_configuration_committed(),
+            replicas: created.directory.get(replica.id).and_then(|definition| definition.replicas),
             bytes: self.state_bytes(replica),
         };
         (raft.term(), shard)

@@ -49,7 +49,7 @@ pub(super) struct Publisher {
     cluster: Rc<Cluster>,
     /// The mailboxes of the node's other cores.
     other_cores: Vec<Mailbox>,
-    /// The number of replicas on this core.
+    /// The number of this core's replicas of fixed shards.
     replica_count: usize,
     /// Updates that did not fit into the mailboxes of other cores.
     missed: MissedUpdates,
@@ -85,7 +85,10 @@ impl Publisher {
     /// Records the leader of one of this core's shards, and notifies other cores and subscribers if
     /// it changed.
     pub(super) fn publish_leader(&mut self, shard: ShardId, term: Term, leader: Option<NodeId>) {
-        if term >= self.cluster.view.borrow().leaders[shard.0 as usize].0 {
+        if !shard.is_fixed() {
+            // The view has no room for these shards, so that a node pays only for its replicas.
+            self.notify(|| ClusterEvent::Leader { shard, term, leader });
+        } else if term >= self.cluster.view.borrow().leaders[shard.0 as usize].0 {
             self.replace_leader(shard, term, leader);
         }
     }
@@ -106,8 +109,8 @@ impl Publisher {
         for replica in replicas {
             let (shard, (term, _)) = (replica.id, replica.leadership());
             // A leader hint from a peer may have published a later term than the replica knows.
-            let (published, _) = self.cluster.view.borrow().leaders[shard.0 as usize];
-            self.publish_leader(shard, term.max(published), None);
+            let published = self.cluster.view.borrow().leaders.get(shard.0 as usize).copied();
+            self.publish_leader(shard, term.max(published.unwrap_or_default().0), None);
         }
     }
 
@@ -119,6 +122,9 @@ impl Publisher {
 
     /// Records the nodes that hold a shard, and notifies the other cores.
     pub(super) fn publish_holders(&mut self, shard: ShardId, nodes: &NodeSet) {
+        if !shard.is_fixed() {
+            return;
+        }
         self.send_update(|| Command::NoteReplicas { shard, nodes: nodes.clone() });
         self.cluster.view.borrow_mut().replicas.note(shard, nodes.clone());
     }

@@ -28,7 +28,7 @@ use crate::limits::{DELETIONS_MAX, REMOVAL_QUERIES_MAX, SPREAD_SHARD_PAUSE};
 use crate::raft::{CommitMark, Message, REMOVAL_ID};
 use crate::replica::Replica;
 use crate::state_machine::machine::contain_panic;
-use crate::{NodeId, StateMachine};
+use crate::{NodeId, ShardId, StateMachine};
 
 /// The first version of the peer protocol whose nodes know removal queries and freed replicas.
 const FREEING_SINCE: u8 = 7;
@@ -45,6 +45,8 @@ pub(super) struct RemovalState {
     /// The slots of the freed replicas that may have files, each with the time of the next attempt
     /// to delete them.
     undeleted: VecDeque<(usize, Duration)>,
+    /// The shards that are not fixed and whose replicas were freed, for `lifecycle.rs` to drop.
+    pub(super) freed_created: Vec<ShardId>,
     /// The deletions in progress, by slot. Each reports whether all files are gone.
     deleting: Vec<(usize, Rc<OnceCell<bool>>)>,
 }
@@ -137,6 +139,10 @@ impl<E: Env> Removals<'_, E> {
             sometimes!(removal_notice_ignored);
             return;
         }
+        if !self.replicas[slot].id.is_fixed() {
+            self.free(slot);
+            return self.state.freed_created.push(self.replicas[slot].id);
+        }
         if self.replicas[slot].durable.is_none() {
             let Some(machine) = self.new_machine(&self.replicas[slot]) else {
                 if self.state.deferred.insert(slot, committed).is_none() {
@@ -207,7 +213,7 @@ impl<E: Env> Removals<'_, E> {
             if replica.halted().is_some() {
                 continue;
             }
-            if now < due || replica.raft.log().is_being_replaced() {
+            if now < due || replica.raft.log().is_being_replaced() || replica.has_job() {
                 self.state.undeleted.push_back((slot, due));
                 continue;
             }
@@ -222,7 +228,7 @@ impl<E: Env> Removals<'_, E> {
                     Some(cleared) => cleared.await.is_ok(),
                     None => true,
                 };
-                let is_removed = store.remove_shard(shard).await;
+                let is_removed = store.remove_shards(&[shard]).await;
                 outcome.get_or_init(|| is_cleared && is_removed);
             });
         }

@@ -19,7 +19,8 @@ use crate::limits::{
 };
 use crate::log::Storage;
 use crate::prefetch::Depth;
-use crate::raft::{self, AppendOutcome, Envelope, Message, VotingStatus};
+use crate::raft::membership::Configuration;
+use crate::raft::{self, AppendOutcome, Envelope, HardState, Message, Role, VotingStatus};
 use crate::replica::hook::Hooks;
 use crate::replica::{Replica, Scratch};
 use crate::{LogIndex, NodeId, ShardId};
@@ -39,12 +40,61 @@ pub(super) struct FailedReplicas {
     pub(super) statuses: Vec<ShardStatus>,
 }
 
-/// The replicas of a core. Dereferences to those that started, ordered by shard id. The index of a
-/// replica in that slice is its *slot*, which never changes.
+impl FailedReplicas {
+    /// Records a replica that cannot start, with its hard state, last index and configuration.
+    pub(super) fn insert(
+        &mut self,
+        shard: ShardId,
+        (hard_state, last, configuration): (HardState, LogIndex, Configuration),
+        reason: &str,
+    ) {
+        tracing::error!(%shard, "this replica does not run: {reason}");
+        self.reasons.insert(shard, reason.to_owned());
+        self.statuses.push(ShardStatus {
+            shard,
+            term: hard_state.term,
+            role: Role::Follower,
+            leader: None,
+            commit: hard_state.commit,
+            applied: LogIndex(0),
+            last,
+            configuration,
+            configuration_committed: true,
+            followers: Vec::new(),
+            halted: Some(reason.to_owned()),
+        });
+    }
+
+    fn remove(&mut self, shards: &BTreeSet<ShardId>) {
+        self.reasons.retain(|shard, _| !shards.contains(shard));
+        self.refused.retain(|shard| !shards.contains(shard));
+        self.statuses.retain(|status| !shards.contains(&status.shard));
+    }
+}
+
+/// How the slots have changed in [`ReplicaSet::remove`].
+pub(super) struct Renumbering {
+    /// The new slot of each replica that has moved, and `None` for each that was removed.
+    pub(super) changes: BTreeMap<usize, Option<usize>>,
+}
+
+impl Renumbering {
+    /// Updates `slot`. Returns false if its replica was removed.
+    pub(super) fn update(&self, slot: &mut usize) -> bool {
+        let new = self.changes.get(slot).copied().unwrap_or(Some(*slot));
+        new.inspect(|new| *slot = *new).is_some()
+    }
+}
+
+/// The replicas of a core. Dereferences to those that started: first those of fixed shards, ordered
+/// by id, and then the others. The index of a replica in that slice is its *slot*. That of a fixed
+/// shard never changes.
 pub(super) struct ReplicaSet<E> {
     env: E,
     commands: Rc<CommandQueue>,
     shards: Vec<Replica>,
+    /// The slots of the shards that are not fixed.
+    created: BTreeMap<ShardId, usize>,
     pub(super) failed: FailedReplicas,
     /// The slots of the replicas to visit in this turn.
     touched: Vec<usize>,
@@ -77,7 +127,9 @@ impl<E> DerefMut for ReplicaSet<E> {
 impl<E: Env> ReplicaSet<E> {
     pub(super) fn new(env: E, commands: Rc<CommandQueue>, started: Started) -> Self {
         let Started { replicas: shards, failed, scratch, .. } = started;
+        let slots = shards.iter().enumerate().map(|(slot, replica)| (replica.id, slot));
         Self {
+            created: slots.filter(|(shard, _)| !shard.is_fixed()).collect(),
             env,
             commands,
             active: (0..shards.len()).collect(),
@@ -93,12 +145,66 @@ impl<E: Env> ReplicaSet<E> {
 
     /// Returns the slot of a shard's replica, unless it is on another core or failed to start.
     pub(super) fn slot_of(&self, shard: ShardId) -> Option<usize> {
+        if !shard.is_fixed() {
+            return self.created.get(&shard).copied();
+        }
         // A core's shard ids are contiguous, except for replicas that failed to start.
         let slot = shard.0.checked_sub(self.shards.first()?.id.0)? as usize;
         match self.shards.get(slot) {
             Some(found) if found.id == shard => Some(slot),
-            _ => self.shards.binary_search_by_key(&shard, |replica| replica.id).ok(),
+            _ => self.fixed().binary_search_by_key(&shard, |replica| replica.id).ok(),
         }
+    }
+
+    /// Returns the replicas of the fixed shards.
+    pub(super) fn fixed(&self) -> &[Replica] {
+        &self.shards[..self.shards.len() - self.created.len()]
+    }
+
+    /// Returns true if any shard that is not fixed has a replica here, even one that failed.
+    pub(super) fn has_created(&self) -> bool {
+        !self.created.is_empty() || self.failed.reasons.range(ShardId::CATALOG..).next().is_some()
+    }
+
+    pub(super) fn scratch(&self) -> Scratch {
+        self.scratch.clone()
+    }
+
+    /// Adds the replica of a shard that is not fixed, schedules it, and returns its slot.
+    pub(super) fn insert(&mut self, mut replica: Replica) -> usize {
+        let slot = self.shards.len();
+        replica.share_with_recent(&self.shards);
+        self.created.insert(replica.id, slot);
+        self.shards.push(replica);
+        self.active.push(slot);
+        self.touch(slot);
+        slot
+    }
+
+    /// Removes the halted or failed replicas of `shards`, which are not fixed. The last replicas
+    /// take their slots. Must not be called during the visits of a turn.
+    pub(super) fn remove(&mut self, shards: &BTreeSet<ShardId>) -> (Vec<Replica>, Renumbering) {
+        self.failed.remove(shards);
+        let slots = shards.iter().filter_map(|shard| self.created.remove(shard));
+        let slots: BTreeSet<usize> = slots.collect();
+        let mut changes: BTreeMap<_, _> = slots.iter().map(|slot| (*slot, None)).collect();
+        let count = self.shards.len() - slots.len();
+        let last = (count..self.shards.len()).filter(|slot| !slots.contains(slot));
+        for (old, &new) in last.zip(&slots) {
+            self.shards.swap(old, new);
+            self.created.insert(self.shards[new].id, new);
+            self.hooks.renumber(&self.shards[new], old, new);
+            changes.insert(old, Some(new));
+        }
+        let (removed, renumbering) = (self.shards.split_off(count), Renumbering { changes });
+        for slots in [&mut self.touched, &mut self.active].into_iter().chain(&mut self.unvisited) {
+            slots.retain_mut(|slot| renumbering.update(slot));
+        }
+        if self.shards.capacity() / 4 > count {
+            self.shards.shrink_to(2 * count);
+            self.touched.shrink_to(2 * count);
+        }
+        (removed, renumbering)
     }
 
     /// Like [`Self::slot_of`], but also returns `None` for a halted replica.
@@ -257,11 +363,11 @@ impl<E: Env> ReplicaSet<E> {
         // cache.
         let first = self.shards[0].id.0;
         let slots = self.touched[range].iter();
-        self.prefetch(slots.map(|&slot| (slot, ShardId(first + slot as u32))), also);
+        self.prefetch(slots.map(|&slot| (slot, ShardId(first.wrapping_add(slot as u32)))), also);
     }
 
     /// Prefetches the first few replicas of `next`. A slot and its shard id do not match if an
-    /// earlier replica failed to start, which only wastes the prefetch.
+    /// earlier replica failed to start or the shard is not fixed, which only wastes the prefetch.
     fn prefetch(
         &self,
         next: impl Iterator<Item = (usize, ShardId)> + Clone,
@@ -281,6 +387,7 @@ impl<E: Env> ReplicaSet<E> {
     pub(super) fn open_for_reads(&self, slot: usize) {
         let shard = &self.shards[slot];
         if !shard.touched
+            && shard.id.is_fixed()
             && let Some(until) = shard.answers_until()
         {
             self.commands.local_reads.open(shard.id, shard.machine(), until);

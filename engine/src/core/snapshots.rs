@@ -151,6 +151,17 @@ impl<E: Env> Snapshots<E> {
         self.damaged.retain(|id, _| id.shard != shard);
     }
 
+    /// Like [`Self::forget`], for replicas that are dropped.
+    pub(super) fn forget_dropped(&mut self, shards: &BTreeSet<ShardId>) {
+        self.offered.retain(|(shard, _), _| !shards.contains(shard));
+        for &shard in shards {
+            self.forget(shard);
+            self.scheduler.forget(shard);
+            self.service.forget(shard);
+            self.catch_ups.forget(shard);
+        }
+    }
+
     /// Handles a client's request for a snapshot of a shard.
     pub(super) fn on_request(
         &mut self,
@@ -267,7 +278,10 @@ impl<E: Env> Snapshots<E> {
         id: SnapshotId,
         configuration: &Configuration,
     ) -> bool {
-        let Some(host) = &self.folds.host else { return false };
+        // The host knows only the factory of the fixed shards.
+        let Some(host) = self.folds.host.as_ref().filter(|_| id.shard.is_fixed()) else {
+            return false;
+        };
         let previous = self.store.newest(id.shard).map(|newest| newest.id);
         let first = previous.map_or(LogIndex(0), |previous| previous.index);
         let has_entries = (replica.raft.log().base_index()..id.index).contains(&first);
@@ -674,10 +688,12 @@ impl<E: Env> Snapshots<E> {
     ) {
         let mut bytes = 0;
         for slot in 0..replicas.len() {
-            let Some(durable) = &mut replicas[slot].durable else { continue };
+            let Replica { id, durable: Some(durable), .. } = &mut replicas[slot] else { continue };
             let disk = durable.worker.status().disk;
             bytes += disk.bytes;
-            self.shared_machine_bytes.get_or_insert(disk.shared_bytes);
+            if id.is_fixed() {
+                self.shared_machine_bytes.get_or_insert(disk.shared_bytes);
+            }
             if is_full {
                 durable.wants_status = true;
                 replicas.touch(slot);

@@ -6,20 +6,20 @@ use std::rc::Rc;
 
 use coracle_wal::{Lsn, Recovery};
 
-use crate::client::status::ShardStatus;
 use crate::core::config::{CoreConfig, OpenError};
+use crate::core::kinds::CreatedShards;
 use crate::core::replicas::FailedReplicas;
 use crate::core::snapshots::refused;
 use crate::env::Env;
 use crate::identity::Phase;
 use crate::log::{self, Recovered, RecoveredShard, ShardIndex};
 use crate::raft::membership::Configuration;
-use crate::raft::{self, HardState, Raft, RaftLog, Ready, Role, VotingStatus};
+use crate::raft::{self, HardState, Raft, RaftLog, Ready, VotingStatus};
 use crate::replica::{Replica, Scratch};
 use crate::snapshot::installer::{self, RestoreError};
 use crate::snapshot::{self, Manifest, ReadError, SnapshotId, SnapshotStore};
 use crate::state_machine::machine::Machine;
-use crate::{LogIndex, ShardId, Term};
+use crate::{LogIndex, NodeId, ShardId, Term};
 
 /// The outcome of starting a core's replicas.
 #[derive(Default)]
@@ -38,7 +38,7 @@ pub(super) struct Started {
 /// Starts a replica for each `restored` state machine, from the shard's part of `recovered`.
 pub(super) async fn start_replicas<E: Env, F: From<OpenError>>(
     env: &E,
-    config: &CoreConfig,
+    (config, created): (&CoreConfig, &CreatedShards),
     store: &SnapshotStore<E::Disk>,
     recovery: &Recovery,
     restored: BTreeMap<ShardId, Restored>,
@@ -69,7 +69,18 @@ pub(super) async fn start_replicas<E: Env, F: From<OpenError>>(
                 let last = recovered.index.shard(id).map_or(LogIndex(0), ShardIndex::last);
                 let found =
                     (hard_state, last.max(snapshot.id.index), snapshot.configuration.clone());
-                started.fail(config, id, found, &reason);
+                started.failed.insert(id, found, &reason);
+                started.failed.refused.insert(id);
+                continue;
+            }
+            (Restored::Unstartable(reason), _) => {
+                let stored = |log: Result<RecoveredShard, log::Unusable>| {
+                    log.map_or_else(|unusable| unusable.hard_state, |found| found.recorded)
+                };
+                let hard_state = log.map(stored).unwrap_or_default();
+                started.hard_states.insert(id, hard_state);
+                let last = recovered.index.shard(id).map_or(LogIndex(0), ShardIndex::last);
+                started.failed.insert(id, (hard_state, last, Configuration::default()), &reason);
                 started.failed.refused.insert(id);
                 continue;
             }
@@ -94,7 +105,7 @@ pub(super) async fn start_replicas<E: Env, F: From<OpenError>>(
             if config.members.len() == 1 {
                 // There are no peers to recover from.
                 let empty = (mark_damaged(*hard_state), LogIndex(0), Configuration::default());
-                started.fail(config, id, empty, reason);
+                started.failed.insert(id, empty, reason);
                 continue;
             }
             tracing::error!(
@@ -104,44 +115,28 @@ pub(super) async fn start_replicas<E: Env, F: From<OpenError>>(
             );
         }
 
-        let (raft, ready, applied) = new_raft(config, id, found, snapshot, env)
+        let voters = match (id, &found) {
+            // Only the founder of the catalog can vote without having stored a configuration.
+            (ShardId::CATALOG, ShardData::Intact(log))
+                if log.recorded.voting_status() == VotingStatus::Member
+                    && log.configurations.is_empty()
+                    && snapshot.is_none() =>
+            {
+                vec![config.node]
+            }
+            _ if id.is_fixed() => config.voters.clone(),
+            _ => created.definition(id).map(|it| it.voters()).unwrap_or_default(),
+        };
+        let settings = raft_config(config, id, voters, env);
+        let (raft, ready, applied) = new_raft(config, settings, found, snapshot, env)
             .map_err(|source| OpenError::Replica { core, shard: id, source })?;
         let scratch = started.scratch.clone();
         let mut shard = Replica::new(id, raft, machine, applied, scratch, limits.clone());
-        if let Some(first) = started.replicas.first() {
-            shard.raft.share_with(&first.raft);
-        }
+        shard.share_with_recent(&started.replicas);
         *shard.ready = ready;
         started.replicas.push(shard);
     }
     Ok(started)
-}
-
-impl Started {
-    /// Records a replica that cannot start, with its hard state, last index and configuration.
-    fn fail(
-        &mut self,
-        config: &CoreConfig,
-        shard: ShardId,
-        (hard_state, last, configuration): (HardState, LogIndex, Configuration),
-        reason: &str,
-    ) {
-        tracing::error!(core = %config.core, %shard, "this replica does not run: {reason}");
-        self.failed.reasons.insert(shard, reason.to_owned());
-        self.failed.statuses.push(ShardStatus {
-            shard,
-            term: hard_state.term,
-            role: Role::Follower,
-            leader: None,
-            commit: hard_state.commit,
-            applied: LogIndex(0),
-            last,
-            configuration,
-            configuration_committed: true,
-            followers: Vec::new(),
-            halted: Some(reason.to_owned()),
-        });
-    }
 }
 
 /// Returns the position after the last damaged part of the log, if there is one.
@@ -157,6 +152,8 @@ pub(super) enum Restored {
     Refused { snapshot: Rc<Manifest>, reason: String },
     /// The snapshot is damaged.
     Unreadable { snapshot: Rc<Manifest>, reason: String },
+    /// The state machine of a shard that is not fixed could not be made, for this reason.
+    Unstartable(String),
 }
 
 /// The state of a shard after log recovery.
@@ -280,19 +277,17 @@ fn classify(
     }
 }
 
-/// Builds a replica's Raft core from its recovered data. `snapshot` is the one that its state
-/// machine was restored from.
-fn new_raft<E: Env>(
+/// Returns the Raft settings of a replica that has lost no data.
+pub(super) fn raft_config<E: Env>(
     config: &CoreConfig,
     shard: ShardId,
-    found: ShardData,
-    snapshot: Option<Rc<Manifest>>,
+    voters: Vec<NodeId>,
     env: &E,
-) -> Result<(Raft, Ready, LogIndex), raft::StartError> {
+) -> raft::Config {
     // Vary the seed so that the shards of a node have different election timeouts.
     let seed = env.random() ^ u64::from(shard.0);
     let limits = &config.limits;
-    let raft_config = raft::Config {
+    raft::Config {
         election_timeout: config.election_timeout,
         heartbeat_interval: config.heartbeat_interval,
         payload_bytes_max: limits.payload_bytes_max,
@@ -305,10 +300,24 @@ fn new_raft<E: Env>(
         lease: config.lease,
         priority: config.priority,
         quiesce: config.quiesce,
+        ..raft::Config::new(config.node, voters, seed)
+    }
+}
+
+/// Builds a replica's Raft core from its recovered data. `snapshot` is the one that its state
+/// machine was restored from.
+fn new_raft<E: Env>(
+    config: &CoreConfig,
+    settings: raft::Config,
+    found: ShardData,
+    snapshot: Option<Rc<Manifest>>,
+    env: &E,
+) -> Result<(Raft, Ready, LogIndex), raft::StartError> {
+    let raft_config = raft::Config {
         blank: matches!(found, ShardData::Blank).then(|| incarnation(env)),
         founding: config.identity.is_some_and(|own| own.phase == Phase::Founding),
         damaged: found.awaits_leader().then(|| incarnation(env)),
-        ..raft::Config::new(config.node, config.voters.clone(), seed)
+        ..settings
     };
     let mark = found.hard_state().filter(|_| matches!(found, ShardData::Damaged { .. }));
     let found = match found {

@@ -47,7 +47,7 @@ pub struct DurableShards {
     pub frees_space: fn(&[u8]) -> bool,
     /// Where the shards keep their commands for readers, if they do.
     pub log: Option<KeptLog>,
-    pub(super) reads: Arc<ReadQueue>,
+    pub(crate) reads: Arc<ReadQueue>,
 }
 
 /// The files and the configured retention of the shards' [histories](super::history).

@@ -44,6 +44,7 @@ mod worker;
 pub use contract::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 pub(crate) use export::{Export, Frozen};
 pub use host::{DurableShards, KeptLog, MachineFiles, Workers};
+pub(crate) use readers::ReadQueue;
 pub(crate) use readers::{HistorySource, Lanes};
 pub(crate) use records::Progress;
 pub(crate) use stack::{Job, Outcome};

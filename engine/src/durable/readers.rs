@@ -78,7 +78,7 @@ impl Lanes {
 
 /// The reads of a core that wait for a thread.
 #[derive(Default)]
-pub(super) struct ReadQueue {
+pub(crate) struct ReadQueue {
     jobs: SegQueue<Box<dyn FnOnce() + Send>>,
     /// The number of reads that are queued or running.
     unfinished: AtomicUsize,

@@ -131,6 +131,15 @@ impl Worker {
         async move { outcome.await.map_err(|error| worker.stop(&error)) }
     }
 
+    /// Closes the machine's files. No job may be running.
+    pub(crate) async fn close(&self) {
+        self.feed.publish(None, None);
+        self.feed.interrupt();
+        let stack = self.stack.take();
+        // A machine that fails to close is deleted all the same.
+        let _ = self.run(move || Ok(stack.map(drop))).await;
+    }
+
     /// Replaces the state with a snapshot from another replica. The replica must start no jobs
     /// meanwhile.
     pub(crate) async fn restore<D: Disk>(

@@ -242,6 +242,11 @@ impl Index {
         }
     }
 
+    /// Forgets a shard, so that its records are no longer kept.
+    pub(crate) fn forget(&mut self, shard: ShardId) {
+        self.shards.remove(shard);
+    }
+
     pub(crate) fn shard_mut(&mut self, shard: ShardId) -> &mut ShardIndex {
         self.shards.slot(shard).get_or_insert_default()
     }

@@ -298,7 +298,7 @@ impl Memory {
 
     fn forget_if_empty(&mut self, shard: ShardId) {
         if self.shards.get(shard).is_some_and(|held| held.runs.is_empty()) {
-            *self.shards.slot(shard) = None;
+            self.shards.remove(shard);
         }
     }
 }

@@ -264,6 +264,24 @@ impl Recovery {
         status == Some(VotingStatus::FREED) && stored_at >= self.damaged_before
     }
 
+    /// Iterates over the shards that have records in the log.
+    pub(crate) fn shard_ids(&self) -> impl Iterator<Item = ShardId> {
+        self.index.shards().map(|(shard, _)| shard)
+    }
+
+    /// Returns true if the log has a hard state or an entry of `shard`.
+    pub(crate) fn has_data(&self, shard: ShardId) -> bool {
+        let index = self.index.shard(shard);
+        index.is_some_and(|index| index.hard_state_at().is_some() || index.runs.last().is_some())
+    }
+
+    /// Drops everything that was found of a shard whose replica no longer exists.
+    pub(crate) fn forget(&mut self, shard: ShardId) {
+        self.index.forget(shard);
+        self.memory.reset(shard);
+        self.shards.remove(&shard);
+    }
+
     /// Empties the log of a freed shard, and returns its state.
     fn take_freed(&mut self, shard: ShardId) -> RecoveredShard {
         let index = self.index.shard_mut(shard);

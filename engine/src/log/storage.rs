@@ -266,6 +266,18 @@ impl<D: Disk> Storage<D> {
         outcome.is_ok()
     }
 
+    /// Forgets the replicas of `shards`, and drops their writes that have not reached the log. Their
+    /// records remain until their segments are freed.
+    pub(crate) fn forget(&mut self, shards: &BTreeSet<ShardId>) {
+        self.refused.retain(|group| !shards.contains(&group.promise.shard));
+        self.pending_syncs.retain(|(_, promise)| !shards.contains(&promise.shard));
+        for &shard in shards {
+            self.bookkeeping.index.forget(shard);
+            self.bookkeeping.memory.reset(shard);
+            self.bookkeeping.hard_states.remove(&shard);
+        }
+    }
+
     /// Shrinks queues that grew during a burst and are now empty.
     pub fn give_back(&mut self) {
         give_back(&mut self.pending_syncs);

@@ -145,7 +145,7 @@ impl Part {
         let shard = item.shard();
         match &item {
             Item::HardState { .. } => return self.hard_states.insert(shard, item).is_none(),
-            Item::Base { .. } => *self.open.slot(shard) = None,
+            Item::Base { .. } => drop(self.open.remove(shard)),
             Item::Run { run, kept, .. } => {
                 if let Some(at) = self.open.get(shard)
                     && let Some(Item::Run { run: open, kept: open_kept, .. }) =

@@ -129,6 +129,8 @@ pub struct Shard {
     pub caught_up: NodeSet,
     /// Whether the configuration is joint or not committed yet.
     pub is_changing: bool,
+    /// The shard's own replication factor, if it has one.
+    pub replicas: Option<usize>,
     /// The approximate size of one replica, or 0 if it is unknown.
     pub bytes: u64,
 }
@@ -141,6 +143,18 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     /// The shards whose leader has reported, ordered by id.
     pub shards: Vec<Shard>,
-    /// The number of shards in the cluster, including those without a report.
+    /// The number of fixed shards in the cluster, including those without a report.
     pub shard_count: u32,
+    /// The same for the shards that are not fixed.
+    pub created_count: u32,
+}
+
+impl Cluster {
+    /// Returns the number of shards whose leader has not reported.
+    pub(crate) fn unreported(&self) -> usize {
+        let fixed = self.shards.partition_point(|shard| shard.id.is_fixed());
+        // A leader may know of a new shard before the coordinator does.
+        (self.shard_count as usize).saturating_sub(fixed)
+            + (self.created_count as usize).saturating_sub(self.shards.len() - fixed)
+    }
 }

@@ -32,7 +32,7 @@ const CANDIDATES: usize = 32;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Rules {
-    /// The number of voters of each shard.
+    /// The number of voters of each shard that has no factor of its own.
     pub replicas: usize,
     /// The maximum number of shards with a move in progress.
     pub moves_max: usize,
@@ -115,8 +115,7 @@ impl Planner<'_> {
 
     /// Records the outages that hold back moves. Returns false if nothing may move.
     fn check_outages(&mut self) -> bool {
-        let unreported =
-            (self.cluster.shard_count as usize).saturating_sub(self.cluster.shards.len());
+        let unreported = self.cluster.unreported();
         let matters = |node: &&Node| {
             let may_vote = unreported > 0 || self.loads.replicas(node.id) > 0;
             node.role != NodeRole::Leaving && (node.liveness == Liveness::Up || may_vote)
@@ -138,6 +137,11 @@ impl Planner<'_> {
         self.loads.node(id).is_some_and(test)
     }
 
+    /// Returns the number of voters that a shard should have.
+    fn factor(&self, shard: &Shard) -> usize {
+        shard.replicas.unwrap_or(self.rules.replicas)
+    }
+
     /// Returns why a voter on this node must be replaced, if it must.
     fn must_go(&self, id: NodeId) -> Option<Reason> {
         match self.loads.node(id).map(|node| (node.role, node.liveness)) {
@@ -150,7 +154,7 @@ impl Planner<'_> {
 
     /// Returns the most urgent reason to repair a shard.
     fn defect(&self, shard: &Shard) -> Option<Reason> {
-        let is_short = shard.voters.len() < self.rules.replicas;
+        let is_short = shard.voters.len() < self.factor(shard);
         let reasons = shard.voters.iter().filter_map(|voter| self.must_go(voter));
         reasons.chain(is_short.then_some(Reason::TooFewReplicas)).min()
     }
@@ -194,7 +198,7 @@ impl Planner<'_> {
 
     /// Returns the voter that `new` would replace and why, unless `new` makes the shard worse.
     fn promotion(&self, shard: &Shard, new: NodeId) -> Option<(Option<NodeId>, Reason)> {
-        if shard.voters.len() < self.rules.replicas {
+        if shard.voters.len() < self.factor(shard) {
             return Some((None, Reason::TooFewReplicas));
         }
         let old = self.victim(shard, Some(new))?;
@@ -285,7 +289,7 @@ impl Planner<'_> {
         let mut stuck = 0;
         for (reason, at) in defects {
             let shard = &self.cluster.shards[at];
-            if shard.voters.len() > self.rules.replicas {
+            if shard.voters.len() > self.factor(shard) {
                 self.trim(at, reason);
             } else if let Some(new) = self.target(shard) {
                 let is_short = reason == Reason::TooFewReplicas;
@@ -324,7 +328,7 @@ impl Planner<'_> {
         if self.is_busy[at] {
             return;
         }
-        if shard.voters.len() > self.rules.replicas {
+        if shard.voters.len() > self.factor(shard) {
             return self.trim(at, Reason::TooManyReplicas);
         }
         if shard.voters.iter().any(|voter| self.neighbours(shard, voter) > 0)

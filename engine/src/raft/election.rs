@@ -98,6 +98,15 @@ impl Raft {
         self.election_due = self.now + self.election_timeout;
     }
 
+    /// Prepares a replica that has never run before, so that it may vote at once. If `campaigns`,
+    /// its next tick starts an election.
+    pub(crate) fn found(&mut self, campaigns: bool) {
+        self.lease.rule_out_earlier_promises(self.now);
+        if campaigns {
+            self.election_due = self.now;
+        }
+    }
+
     /// SplitMix64 (Steele, Lea, Flood 2014).
     fn next_random(&mut self) -> u64 {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);

@@ -127,6 +127,11 @@ impl Lease {
         Self { promised: false, quiet_until, sent: VecDeque::new(), forfeited: false }
     }
 
+    /// Ends the wait for the promises of an earlier process.
+    pub(super) fn rule_out_earlier_promises(&mut self, now: Duration) {
+        self.quiet_until = now;
+    }
+
     /// Frees unused memory.
     pub(super) fn rest(&mut self) {
         self.sent.shrink_to_fit();

@@ -9,7 +9,12 @@ impl Replica {
     pub(crate) fn is_idle(&self) -> bool {
         let has_output = !self.ready.is_empty() || self.raft.has_unstored();
         let is_running = self.halted.is_none() && self.machine.stopped().is_none();
-        is_running && !(has_output || self.is_busy() || self.has_job() || self.reading_log)
+        is_running && !(has_output || self.is_busy() || self.awaits_task())
+    }
+
+    /// Returns true if the result of a job or a log read is still to come.
+    pub(crate) fn awaits_task(&self) -> bool {
+        self.has_job() || self.reading_log
     }
 
     /// Discards the log and everything that is derived from it. The caller must empty the state

@@ -31,6 +31,12 @@ impl Replica {
         self.discard_ready();
     }
 
+    /// Halts a replica that is no longer needed, which is no error.
+    pub(crate) fn retire(&mut self, reason: &str) {
+        self.halted = Some(reason.to_owned().into());
+        self.halt(reason);
+    }
+
     /// Handles a log that is unreadable after the applied index. See
     /// [`Raft::become_damaged`](crate::raft::Raft::become_damaged).
     pub(crate) fn become_damaged(&mut self, incarnation: u64, reason: &str) {

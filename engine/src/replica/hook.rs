@@ -51,6 +51,13 @@ impl Hooks {
         due
     }
 
+    /// Records that `replica` has moved from index `old` to index `new`.
+    pub(crate) fn renumber(&mut self, replica: &Replica, old: usize, new: usize) {
+        let due = replica.hook.as_ref().map_or(Due::default(), |state| state.noted);
+        self.replace(old, due, Due::default());
+        self.replace(new, Due::default(), due);
+    }
+
     /// Reschedules the hook of the shard at index `at` from `before` to `now`.
     pub(crate) fn replace(&mut self, at: usize, before: Due, now: Due) {
         if before == now {

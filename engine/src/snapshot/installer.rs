@@ -167,6 +167,7 @@ impl SnapshotInstaller {
     pub(crate) fn forget(&mut self, shard: ShardId) {
         self.waiting.remove(&shard);
         self.refusals.remove(&shard);
+        self.paused.remove(&shard);
     }
 
     /// Returns the shards that are due for another restore attempt.

@@ -167,6 +167,12 @@ impl SnapshotScheduler {
         self.paused.insert(shard, until);
     }
 
+    /// Forgets the failures of a shard that has no replica here any more.
+    pub(crate) fn forget(&mut self, shard: ShardId) {
+        self.paused.remove(&shard);
+        self.told.remove(&shard);
+    }
+
     /// Completes the requests for a shard whose newest snapshot is already up to date.
     pub(crate) fn already(&mut self, shard: ShardId, index: LogIndex) {
         for answer in self.asking.remove(&shard).unwrap_or_default() {

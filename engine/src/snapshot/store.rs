@@ -368,17 +368,25 @@ impl<D: Disk> SnapshotStore<D> {
         self.0.sweep(&turn).await
     }
 
-    /// Discards all snapshots of a shard, and removes their files. Returns true if the removal is
+    /// Returns the shards that have any files.
+    pub(crate) fn shards(&self) -> BTreeSet<ShardId> {
+        self.0.state.borrow().files.keys().map(|name| name.id.shard).collect()
+    }
+
+    /// Discards all snapshots of `shards`, and removes their files. Returns true if the removal is
     /// complete and durable. Otherwise a transfer still uses a file, or the disk has failed.
-    pub(crate) async fn remove_shard(&self, shard: ShardId) -> bool {
+    pub(crate) async fn remove_shards(&self, shards: &[ShardId]) -> bool {
         let turn = self.0.gate.enter().await;
-        self.0.state.borrow_mut().discard_all(shard);
+        shards.iter().for_each(|shard| self.0.state.borrow_mut().discard_all(*shard));
         let _ = self.0.sweep(&turn).await; // it logs its errors
         let state = self.0.state.borrow();
-        state.latched.is_none()
-            && state.held.range(ids_of(shard)).next().is_none()
-            && !state.offers.contains_key(&shard)
-            && !state.garbage.iter().any(|name| name.id.shard == shard)
+        let unremoved: BTreeSet<ShardId> = state.garbage.iter().map(|it| it.id.shard).collect();
+        let is_gone = |shard: &ShardId| {
+            state.held.range(ids_of(*shard)).next().is_none()
+                && !state.offers.contains_key(shard)
+                && !unremoved.contains(shard)
+        };
+        state.latched.is_none() && shards.iter().all(is_gone)
     }
 
     /// Discards a snapshot with damaged chunks, so that an older one becomes the newest again and a

@@ -329,7 +329,7 @@ impl Reading {
     /// Checks a record's shard, and counts the records that need extra memory: discontinuous
     /// entries and configurations. Returns false if the log is rejected.
     fn is_sound(&mut self, record: &RecordView<'_>) -> bool {
-        if record.stream >= self.shards {
+        if record.stream >= self.shards && ShardId(record.stream).is_fixed() {
             let (shard, shards) = (ShardId(record.stream), self.shards);
             self.flaw = Some(StoredError::UnknownShard { shard, shards });
             return false;

@@ -13,11 +13,12 @@ use std::rc::Rc;
 use coracle_wal::{Disk, Driver, Lsn, Options, RecordView, Wal};
 use thiserror::Error;
 
+use crate::directory::Directory;
 use crate::log::{RecoveredShard, copy_run, run_head, run_record};
 use crate::raft::{Base, EntryRun};
 use crate::snapshot::Manifest;
 use crate::stored::{Depth, Rebuild, RebuildError, StoredCore, StoredError, StoredShard};
-use crate::{CoreId, ShardId};
+use crate::{CoreId, ShardId, Term};
 
 /// An error from copying replicas to other cores. The old cores are unchanged.
 #[derive(Debug, Error)]
@@ -75,6 +76,7 @@ pub struct Redistribution<D: Disk> {
     /// The directory and the log id of each core.
     places: Vec<(D, [u8; 16])>,
     copied: BTreeMap<ShardId, Outline>,
+    directory: Directory,
 }
 
 impl<D: Disk> Redistribution<D> {
@@ -89,13 +91,19 @@ impl<D: Disk> Redistribution<D> {
         spawn: impl Fn(Driver<D>),
     ) -> Result<Self, RedistributeError> {
         let places = cores.iter().map(|(disk, options)| (disk.clone(), options.log_id)).collect();
-        let mut this = Self { shards, cores: Vec::new(), places, copied: BTreeMap::new() };
+        let (copied, directory) = Default::default();
+        let mut this = Self { shards, cores: Vec::new(), places, copied, directory };
         for (disk, options) in cores {
             let (core, driver) = Rebuild::create(disk, options, None).await?;
             this.cores.push(core);
             spawn(driver);
         }
         Ok(this)
+    }
+
+    /// Leaves out the shards that the node's `directory` knows to be deleted.
+    pub fn skip_deleted(&mut self, directory: Directory) {
+        self.directory = directory;
     }
 
     /// Returns the new logs. On a full disk, the other methods may wait until they are told to
@@ -121,7 +129,11 @@ impl<D: Disk> Redistribution<D> {
             return Err(RedistributeError::Damaged(text));
         }
         for (&shard, stored) in &from.shards {
-            if shard.0 >= self.shards || CoreId::hosting(shard, self.shards, cores) != core {
+            if !shard.is_fixed() && is_obsolete(shard, stored, &self.directory) {
+                continue;
+            }
+            let is_unknown = shard.is_fixed() && shard.0 >= self.shards;
+            if is_unknown || CoreId::hosting(shard, self.shards, cores) != core {
                 return Err(RedistributeError::Misplaced { core, shard });
             }
             let (outline, to) = (Outline::of(stored)?, self.core_of(shard));
@@ -149,6 +161,7 @@ impl<D: Disk> Redistribution<D> {
             let mut runs = Vec::new();
             let mut visit = |record: RecordView<'_>| runs.extend(live_runs(from, &record));
             let end = batches.next(&mut visit).await.map_err(StoredError::from)?;
+            runs.retain(|(shard, ..)| self.copied.contains_key(shard));
             for (shard, run, kept) in runs {
                 self.core_of(shard)
                     .append(&[run_record(shard, &run_head(&run), &run, kept)])
@@ -179,6 +192,12 @@ impl<D: Disk> Redistribution<D> {
         }
         self.copied.keys().next().map_or(Ok(()), |shard| Err(RedistributeError::Differs(*shard)))
     }
+}
+
+/// Returns true if `stored` is only what a dropped replica of a created shard has left behind.
+fn is_obsolete(shard: ShardId, stored: &StoredShard, directory: &Directory) -> bool {
+    let is_empty = |log: &RecoveredShard| log.recorded.term == Term(0);
+    directory.is_deleted(shard) || stored.replica.as_ref().is_ok_and(is_empty)
 }
 
 /// Returns the entries of `record` that were not replaced, compacted or rewritten later, in order.

@@ -107,7 +107,8 @@ impl ClusterView {
     /// is unknown.
     pub fn core_of(&self, id: NodeId, shard: ShardId) -> Option<CoreId> {
         let cores = self.member(id)?.cores?;
-        (shard.0 < self.shards).then(|| CoreId::hosting(shard, self.shards, cores))
+        (shard.0 < self.shards || !shard.is_fixed())
+            .then(|| CoreId::hosting(shard, self.shards, cores))
     }
 
     /// Replaces the member list, preserving the state of remaining members and always keeping this

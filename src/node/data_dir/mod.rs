@@ -5,6 +5,7 @@
 //! DIR/cluster.toml    which cluster the node belongs to
 //! DIR/members.toml    where the members of the cluster are reached, as last known
 //! DIR/balancer.toml   the settings of the balancer, once it has been configured
+//! DIR/catalog         the shards that were created at run time, if there can be any
 //! DIR/layers.toml     which layers the state machines of the shards have
 //! DIR/last-start.toml the --member and --join flags of the last start
 //! DIR/MOVING          present until all members have accepted a new address of this node
@@ -25,6 +26,7 @@
 
 pub(super) mod access;
 pub(super) mod balancer_record;
+pub(super) mod catalog_copy;
 pub(super) mod layer_record;
 pub(super) mod lock_file;
 pub(super) mod new_cores;

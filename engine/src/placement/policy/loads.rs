@@ -76,7 +76,8 @@ impl<'a> Loads<'a> {
     /// Returns the core that hosts `shard` on the node with this load.
     fn core(&self, load: &Load, shard: &Shard) -> usize {
         let (shards, cores) = (self.cluster.shard_count, load.core_replicas.len() as u16);
-        if shard.id.0 < shards { CoreId::hosting(shard.id, shards, cores).0.into() } else { 0 }
+        let exists = shard.id.0 < shards || !shard.id.is_fixed();
+        if exists { CoreId::hosting(shard.id, shards, cores).0.into() } else { 0 }
     }
 
     fn change(&mut self, id: NodeId, shard: &Shard, change: impl FnOnce(&mut Load, usize)) {

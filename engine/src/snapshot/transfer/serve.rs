@@ -464,6 +464,13 @@ impl<D: Disk> SnapshotService<D> {
         self.lingering.borrow_mut().remove(&shard);
     }
 
+    /// Forgets a shard that has no replica here any more.
+    pub(crate) fn forget(&self, shard: ShardId) {
+        self.release_shard(shard);
+        self.forget_progress(shard);
+        self.exports.borrow_mut().remove(&shard);
+    }
+
     /// Removes a shard's outdated snapshots.
     async fn remove_older(&self, shard: ShardId) {
         if let Err(error) = self.store.remove_older(shard).await {

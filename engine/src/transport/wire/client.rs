@@ -43,6 +43,7 @@ mod kind {
     pub(super) const BATCH: u8 = 5;
     pub(super) const READ_LOG: u8 = 6;
     pub(super) const BALANCER: u8 = 7;
+    pub(super) const CATALOG: u8 = 8;
     pub(super) const DESCRIPTION: u8 = 129;
     pub(super) const COMMITTED: u8 = 130;
     pub(super) const ANSWER: u8 = 131;

@@ -48,6 +48,10 @@ pub enum AnyRequest {
     /// A message from the [balancer](crate::balancer) of another node. It is sent only once the
     /// cluster's upgrade is complete.
     Balancer(Bytes),
+    /// A question to the first core of a node about the shards that are created at run time. It is
+    /// sent only once the cluster's upgrade is complete. A node that runs no such shards gives an
+    /// empty answer.
+    Catalog(Bytes),
 }
 
 /// A response from a node of any version.
@@ -74,7 +78,11 @@ impl AnyRequest {
             Self::IsUpgraded => number | IS_UPGRADED_BIT,
             Self::HealthReports { relay: false } => number | HEALTH_BIT,
             Self::HealthReports { relay: true } => number | HEALTH_BIT | RELAY_BIT,
-            Self::Basic(_) | Self::Batch(..) | Self::ReadLog(..) | Self::Balancer(_) => number,
+            Self::Basic(_)
+            | Self::Batch(..)
+            | Self::ReadLog(..)
+            | Self::Balancer(_)
+            | Self::Catalog(_) => number,
         }
     }
 
@@ -105,6 +113,10 @@ impl AnyRequest {
                 out.put_slice(message);
                 kind::BALANCER
             }),
+            Self::Catalog(message) => put_message(id, out, |out| {
+                out.put_slice(message);
+                kind::CATALOG
+            }),
         }
     }
 
@@ -127,6 +139,8 @@ impl AnyRequest {
             Self::ReadLog(ShardId(get_u32(&mut body)?), body)
         } else if kind == kind::BALANCER {
             Self::Balancer(body)
+        } else if kind == kind::CATALOG {
+            Self::Catalog(body)
         } else {
             match Request::from_body(kind, body)? {
                 Request::Describe if id & IS_UPGRADED_BIT != 0 => Self::IsUpgraded,

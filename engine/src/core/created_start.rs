@@ -1,0 +1,72 @@
+//! Restores, at startup, the state machines of the shards that were created at run time.
+//!
+//! | the log or the snapshots have a shard that | outcome |
+//! |---|---|
+//! | is deleted, or whose replica was freed | its records are forgotten, and its files are deleted later |
+//! | the directory lacks, or whose state machine cannot be made | the replica does not run, and its data is kept |
+//! | exists | it starts like a fixed shard |
+
+use std::collections::BTreeMap;
+
+use futures_util::future::join_all;
+
+use crate::ShardId;
+use crate::core::config::CoreConfig;
+use crate::core::durable_start::{self, DurableWorkers};
+use crate::core::kinds::{CreatedShards, Made, not_made};
+use crate::core::start::{self, Restored};
+use crate::env::Env;
+use crate::limits::CREATED_OPENS_MAX;
+use crate::log::Recovery;
+use crate::snapshot::{OpenError, SnapshotStore};
+
+/// Returns the state machines of the replicas that this core holds, and adds to `workers` those
+/// that are durable.
+pub(super) async fn restore<E: Env>(
+    env: &E,
+    (config, created): (&CoreConfig, &mut CreatedShards),
+    store: &SnapshotStore<E::Disk>,
+    replay: &mut Recovery,
+    workers: &mut DurableWorkers,
+) -> Result<BTreeMap<ShardId, Restored>, OpenError> {
+    let mut found = store.shards();
+    found.extend(replay.shard_ids());
+    let is_gone = |shard: &ShardId| {
+        created.directory.is_deleted(*shard)
+            || replay.is_freed(*shard)
+            || !replay.has_data(*shard) && store.newest(*shard).is_none()
+    };
+    let own = found.range(ShardId::CATALOG..).filter(|shard| config.hosts(**shard));
+    let (gone, held): (Vec<ShardId>, Vec<ShardId>) = own.copied().partition(is_gone);
+    gone.iter().for_each(|shard| replay.forget(*shard));
+    created.leftovers.extend(gone);
+
+    let mut restored = BTreeMap::new();
+    for shards in held.chunks(CREATED_OPENS_MAX) {
+        let opened = join_all(shards.iter().map(|shard| open(config, created, *shard))).await;
+        for (&shard, made) in shards.iter().zip(opened) {
+            let found = match made {
+                Ok(Made { worker: Some(worker), .. }) => {
+                    workers.insert(shard, worker.clone());
+                    durable_start::restore(store, &worker).await?
+                }
+                Ok(Made { machine, .. }) => start::restore(env, store, shard, machine).await?,
+                Err(reason) => Restored::Unstartable(reason),
+            };
+            restored.insert(shard, found);
+        }
+    }
+    Ok(restored)
+}
+
+async fn open(
+    config: &CoreConfig,
+    created: &CreatedShards,
+    shard: ShardId,
+) -> Result<Made, String> {
+    let made = created.make(config, shard)?;
+    if let Some(worker) = &made.worker {
+        worker.open().await.map_err(|cause| not_made(&cause))?;
+    }
+    Ok(made)
+}

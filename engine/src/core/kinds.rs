@@ -1,0 +1,136 @@
+//! How a core gets the state machines of the shards that are created at run time.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_util::future::LocalBoxFuture;
+
+use crate::core::config::{CoreConfig, OpenError};
+use crate::directory::{Definition, Directory, Update};
+use crate::durable::{DurableShards, ReadQueue, Worker};
+use crate::layers::stack;
+use crate::raft::StartError;
+use crate::state_machine::machine::{Machine, contain_panic};
+use crate::{CoreId, ShardId, StateMachine};
+
+/// The state machine of a replica.
+#[non_exhaustive]
+pub enum Blueprint {
+    /// An empty state machine in memory.
+    InMemory(Box<dyn StateMachine>),
+    /// The description of a state machine on disk, whose files no other shard shares.
+    Durable(DurableShards),
+}
+
+impl std::fmt::Debug for Blueprint {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Blueprint").finish_non_exhaustive()
+    }
+}
+
+/// The kinds of state machines that a core can run, including that of the catalog.
+pub trait Kinds: 'static {
+    /// Makes the state machine of a replica, without blocking.
+    ///
+    /// # Errors
+    /// Returns the reason why the replica cannot run.
+    fn make(&self, shard: ShardId, definition: &Definition) -> Result<Blueprint, String>;
+
+    /// Durably removes any files of the durable state machines of `shards`, which are closed.
+    /// Resolves to false if some remain.
+    fn remove_files(&self, shards: Vec<ShardId>) -> LocalBoxFuture<'static, bool>;
+}
+
+/// What a core needs to run the shards that are created at run time. The default runs none.
+#[derive(Default)]
+pub struct CreatedShards {
+    pub(super) kinds: Option<Rc<dyn Kinds>>,
+    /// The shards that belong to this core, whether or not this node has a replica of them.
+    pub(super) directory: Directory,
+    /// The shards that have no replica here, but may have files.
+    pub(super) leftovers: BTreeSet<ShardId>,
+    catalog: Arc<Definition>,
+    /// Limits the reads of all durable state machines together.
+    reads: Arc<ReadQueue>,
+}
+
+impl std::fmt::Debug for CreatedShards {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("CreatedShards").finish_non_exhaustive()
+    }
+}
+
+/// A [`Blueprint`] in the form that a replica uses.
+pub(super) struct Made {
+    pub(super) machine: Machine,
+    /// The worker of a durable state machine, which is not open yet.
+    pub(super) worker: Option<Rc<Worker>>,
+}
+
+impl CreatedShards {
+    /// Describes the shards of the core with this `config`. `stored` is the node's directory.
+    #[must_use]
+    pub fn new(config: &CoreConfig, kinds: impl Kinds, stored: &Directory) -> Self {
+        let mut created = Self { kinds: Some(Rc::new(kinds)), ..Self::default() };
+        created.apply(config, &stored.to_update());
+        created
+    }
+
+    /// Applies the part of `update` that concerns this core, and returns its new shards.
+    pub(super) fn apply(&mut self, config: &CoreConfig, update: &Update) -> Vec<ShardId> {
+        self.directory.apply_to(update, |shard| config.hosts(shard))
+    }
+
+    /// Returns the definition of one of this core's shards, if it is known to exist.
+    pub(super) fn definition(&self, shard: ShardId) -> Option<&Arc<Definition>> {
+        if shard == ShardId::CATALOG { Some(&self.catalog) } else { self.directory.get(shard) }
+    }
+
+    /// Returns the number of this core's shards, with or without a replica on this node.
+    pub(super) fn count(&self, core: CoreId) -> u32 {
+        let has_catalog = core == CoreId(0) && self.directory.is_open();
+        self.directory.iter().len() as u32 + u32::from(has_catalog)
+    }
+
+    /// Makes the state machine of a replica. The error is the reason why the replica cannot run.
+    pub(super) fn make(&self, config: &CoreConfig, shard: ShardId) -> Result<Made, String> {
+        let kinds = self.kinds.as_ref().ok_or(
+            "its shard was created at run time, but this program registers no kinds of shards",
+        )?;
+        let definition = self.definition(shard).ok_or(
+            "this node's copy of the catalog does not have its shard, so that copy was damaged or \
+             lost; restart the node after it has reached the catalog",
+        )?;
+        let (made, layers) = stack::observe(|| contain_panic(|| kinds.make(shard, definition)));
+        match made.unwrap_or_else(|text| Err(format!("the factory panicked: {text}"))) {
+            Ok(Blueprint::InMemory(machine)) => {
+                Ok(Made { machine: Machine::with_layers(machine, layers), worker: None })
+            }
+            Ok(Blueprint::Durable(mut host)) => {
+                host.reads = self.reads.clone();
+                let worker = Worker::new(&Rc::new(host), shard, config.wal.log_id);
+                Ok(Made { machine: worker.machine().clone(), worker: Some(worker) })
+            }
+            Err(reason) => Err(not_made(&reason)),
+        }
+    }
+
+    /// Replaces a state machine in memory whose snapshot could not be restored at startup.
+    pub(super) fn make_again(
+        &self,
+        config: &CoreConfig,
+        shard: ShardId,
+    ) -> Result<Machine, OpenError> {
+        self.make(config, shard).map(|made| made.machine).map_err(|reason| OpenError::Replica {
+            core: config.core,
+            shard,
+            source: StartError::Config(reason),
+        })
+    }
+}
+
+/// Returns the reason for a replica whose state machine could not be made or opened.
+pub(super) fn not_made(cause: &str) -> String {
+    format!("its state machine could not be made: {cause}")
+}

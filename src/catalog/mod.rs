@@ -1,0 +1,25 @@
+//! The catalog: the replicated list of the shards that are created at run time. Nothing here does
+//! I/O. Clients change it (`client/catalog.rs`), and nodes copy it (`node/catalog`).
+//!
+//! ```text
+//! Create -> unfinished -> Activate -> ready -> Delete -> gone
+//!                      -> Abandon  -> gone
+//! ```
+//!
+//! A client activates a shard once a majority of its replicas has committed an entry. Nobody gets
+//! its id before that, so an unfinished shard has no data. If its founders fail, it is abandoned,
+//! and the name gets a new id.
+
+pub(crate) mod founders;
+pub(crate) mod messages;
+pub(crate) mod page;
+mod snapshot;
+mod state;
+
+use coracle_engine::StateMachine;
+
+/// Returns the state machine of an empty catalog.
+#[must_use]
+pub fn machine() -> Box<dyn StateMachine> {
+    Box::new(snapshot::Machine::default())
+}

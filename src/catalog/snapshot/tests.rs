@@ -1,0 +1,138 @@
+//! Tests of the catalog's state machine.
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeSet;
+
+use coracle_engine::directory::{Directory, FIRST_CREATED};
+use coracle_engine::limits::{SHARD_NAME_BYTES_MAX, SHARD_PARAMETER_BYTES_MAX};
+use coracle_engine::{ShardId, restore_chunks, snapshot_chunks};
+use proptest::prelude::*;
+
+use super::*;
+use crate::catalog::messages::Query;
+use crate::catalog::page::Recent;
+use crate::limits::{CATALOG_DELETIONS_KEPT, CATALOG_PAGE_SHARDS};
+use crate::shards::ShardSpec;
+
+fn open() -> Machine {
+    let mut machine = Machine::default();
+    machine.0.apply(Command::Open);
+    machine
+}
+
+fn creation(name: impl ToString, spec: &ShardSpec) -> Command {
+    Command::Create { name: name.to_string(), plan: Plan::new(spec, vec![(1, Some(u128::MAX))]) }
+}
+
+fn create(machine: &mut Machine, name: impl ToString) -> u32 {
+    match machine.0.apply(creation(name, &ShardSpec::new("ledger"))) {
+        Reply::Shard(Some(record)) => record.id,
+        reply => panic!("{reply:?}"),
+    }
+}
+
+fn restored(machine: &mut Machine) -> Machine {
+    let mut copy = open();
+    create(&mut copy, "from before the restore");
+    restore_chunks(&mut copy, &snapshot_chunks(machine).unwrap()).unwrap();
+    copy
+}
+
+/// Applies one reply of the catalog to `directory`. Returns true if there is more.
+fn pull(machine: &Machine, directory: &mut Directory) -> bool {
+    let query = Query::Changes { next: directory.next().0, count: directory.iter().len() };
+    let reply: Reply = decode(&encode(&machine.0.query(query))).unwrap();
+    let (update, has_more) = reply.into_update(directory, &mut Recent::default()).unwrap();
+    directory.apply(&update);
+    has_more
+}
+
+fn has_the_shards_of(directory: &Directory, machine: &Machine) -> bool {
+    let ids = machine.0.shards.range(..directory.next().0).map(|(id, _)| ShardId(*id));
+    directory.iter().map(|(id, _)| id).eq(ids)
+}
+
+#[test]
+fn a_name_keeps_its_id_until_it_is_deleted_and_then_gets_a_new_one() {
+    let mut machine = Machine::default();
+    assert_eq!(machine.0.apply(creation("a", &ShardSpec::new("ledger"))), Reply::Closed);
+    machine.0.apply(Command::Open);
+    let first = create(&mut machine, "a");
+    machine.0.apply(Command::Open);
+    assert_eq!((first, create(&mut machine, "a")), (FIRST_CREATED.0, first));
+    machine.0.apply(Command::Delete(first));
+    let mut machine = restored(&mut machine);
+    assert_eq!(create(&mut machine, "a"), first + 1);
+    machine.0.apply(Command::Delete(first));
+    assert_eq!(create(&mut machine, "a"), first + 1, "a repeated deletion spares the new shard");
+}
+
+#[test]
+fn only_an_unfinished_shard_can_be_abandoned_and_only_a_ready_one_is_listed() {
+    let mut machine = open();
+    let [ready, unfinished] = ["a", "b"].map(|name| create(&mut machine, name));
+    machine.0.apply(Command::Activate(ready));
+    let mut machine = restored(&mut machine);
+    let ids = |query| match machine.0.query(query) {
+        Reply::Shards(records) => records.iter().map(|record| record.id).collect::<Vec<_>>(),
+        reply => panic!("{reply:?}"),
+    };
+    assert_eq!(ids(Query::ListAfter(String::new())), [ready]);
+    assert_eq!(ids(Query::Unfinished), [unfinished]);
+    assert!(matches!(machine.0.apply(Command::Abandon(ready)), Reply::Shard(Some(_))));
+    assert_eq!(machine.0.apply(Command::Abandon(unfinished)), Reply::Shard(None));
+    assert_eq!(machine.0.apply(Command::Activate(unfinished)), Reply::Shard(None));
+}
+
+#[test]
+fn a_directory_that_is_ahead_of_the_catalog_is_told_of_no_deletions() {
+    let query = Query::Changes { next: FIRST_CREATED.0 + 1, count: 1 };
+    assert_eq!(open().0.query(query), Reply::Closed);
+}
+
+#[test]
+fn a_directory_catches_up_in_pages_and_after_any_number_of_deletions() {
+    let (mut machine, mut directory) = (open(), Directory::default());
+    let count = CATALOG_DELETIONS_KEPT + CATALOG_PAGE_SHARDS + 1;
+    let ids: Vec<u32> = (0..count).map(|name| create(&mut machine, name)).collect();
+    let pages = 1 + std::iter::repeat(()).take_while(|()| pull(&machine, &mut directory)).count();
+    assert_eq!((pages, directory.iter().len()), (count.div_ceil(CATALOG_PAGE_SHARDS), count));
+    ids[1..].iter().for_each(|id| drop(machine.0.apply(Command::Delete(*id))));
+    assert!(!pull(&machine, &mut directory));
+    assert_eq!(directory.iter().map(|(id, _)| id.0).collect::<Vec<_>>(), ids[..1]);
+}
+
+#[test]
+fn the_largest_shards_fit_the_chunks_of_a_snapshot() {
+    let mut machine = open();
+    for nth in 0..2000_u32 {
+        let name = format!("{nth:0SHARD_NAME_BYTES_MAX$}");
+        let spec = ShardSpec::new(&name).parameters(vec![255; SHARD_PARAMETER_BYTES_MAX]);
+        machine.0.apply(creation(name, &spec));
+    }
+    assert_eq!(machine.0.shards.len(), 2000);
+    assert!(restored(&mut machine).0.shards == machine.0.shards);
+}
+
+proptest! {
+    #[test]
+    fn a_directory_equals_the_catalog_after_each_pull(steps in prop::collection::vec((0..5, 0..8_u32), 0..60)) {
+        let (mut machine, mut directory, mut deleted) = (open(), Directory::default(), BTreeSet::new());
+        for (step, name) in steps {
+            match step {
+                0 | 1 => prop_assert!(!deleted.contains(&create(&mut machine, name))),
+                2 => {
+                    let id = create(&mut machine, name);
+                    machine.0.apply(Command::Delete(id));
+                    deleted.insert(id);
+                }
+                3 => machine = restored(&mut machine),
+                _ => {
+                    pull(&machine, &mut directory);
+                    prop_assert_eq!(directory.next().0, machine.0.next);
+                    prop_assert!(has_the_shards_of(&directory, &machine));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! [`Catalog`]: the state of the catalog, and the effect of each command and query.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use coracle_engine::directory::FIRST_CREATED;
+use coracle_engine::limits::{CREATED_SHARDS_MAX, VOTERS_MAX};
+
+use super::messages::{Command, Page, Plan, Query, Record, Reply};
+use super::page::{Recent, position_in};
+use crate::limits::{CATALOG_DELETIONS_KEPT, CATALOG_PAGE_SHARDS};
+use crate::shards::check_name;
+
+#[derive(Debug, Default)]
+pub(super) struct Catalog {
+    /// The id of the next shard, or 0 until the catalog is open.
+    pub(super) next: u32,
+    pub(super) shards: BTreeMap<u32, (Arc<str>, Arc<Plan>)>,
+    pub(super) unfinished: BTreeSet<u32>,
+    names: BTreeMap<Arc<str>, u32>,
+    /// The shards that were removed last, newest first. They are not part of a snapshot.
+    deletions: VecDeque<u32>,
+    plans: Recent<Plan>,
+}
+
+impl Catalog {
+    pub(super) fn apply(&mut self, command: Command) -> Reply {
+        let id = match command {
+            Command::Open => {
+                self.next = self.next.max(FIRST_CREATED.0);
+                None
+            }
+            Command::Create { name, plan } => return self.create(name, plan),
+            Command::Activate(id) => {
+                self.unfinished.remove(&id);
+                Some(id)
+            }
+            Command::Abandon(id) if !self.unfinished.contains(&id) => Some(id),
+            Command::Abandon(id) | Command::Delete(id) => {
+                self.remove(id);
+                None
+            }
+        };
+        Reply::Shard(id.and_then(|id| self.record(id)))
+    }
+
+    fn create(&mut self, name: String, plan: Plan) -> Reply {
+        let is_valid = check_name("shard", &name).and(plan.spec().check()).is_ok()
+            && (1..=VOTERS_MAX).contains(&plan.founders.len());
+        let id = match self.names.get(name.as_str()) {
+            Some(id) => *id,
+            None if !is_valid => return Reply::Invalid,
+            None if self.next == 0 => return Reply::Closed,
+            None if self.shards.len() >= CREATED_SHARDS_MAX || self.next == u32::MAX => {
+                return Reply::Full;
+            }
+            None => {
+                let id = self.next;
+                self.next += 1;
+                self.insert(Record { id, name, is_ready: false, plan });
+                id
+            }
+        };
+        Reply::Shard(self.record(id))
+    }
+
+    pub(super) fn insert(&mut self, Record { id, name, is_ready, plan }: Record) {
+        let name = Arc::<str>::from(name);
+        self.names.insert(name.clone(), id);
+        self.shards.insert(id, (name, self.plans.share(plan)));
+        self.unfinished.extend((!is_ready).then_some(id));
+    }
+
+    fn remove(&mut self, id: u32) {
+        let Some((name, _)) = self.shards.remove(&id) else { return };
+        self.names.remove(&name);
+        self.unfinished.remove(&id);
+        self.deletions.truncate(CATALOG_DELETIONS_KEPT - 1);
+        self.deletions.push_front(id);
+    }
+
+    fn record(&self, id: u32) -> Option<Record> {
+        let (name, plan) = self.shards.get(&id)?;
+        let is_ready = !self.unfinished.contains(&id);
+        Some(Record { id, name: name.to_string(), is_ready, plan: Plan::clone(plan) })
+    }
+
+    fn records<'a>(&self, ids: impl Iterator<Item = &'a u32>) -> Reply {
+        Reply::Shards(ids.filter_map(|id| self.record(*id)).take(CATALOG_PAGE_SHARDS).collect())
+    }
+
+    pub(super) fn query(&self, query: Query) -> Reply {
+        match query {
+            Query::Find(name) => {
+                Reply::Shard(self.names.get(name.as_str()).and_then(|id| self.record(*id)))
+            }
+            Query::ListAfter(name) => {
+                let later = self.names.range::<str, _>((Bound::Excluded(&*name), Bound::Unbounded));
+                self.records(later.map(|(_, id)| id).filter(|id| !self.unfinished.contains(id)))
+            }
+            Query::Unfinished => self.records(self.unfinished.iter()),
+            Query::Changes { next, .. } if self.next == 0 || next > self.next => Reply::Closed,
+            Query::Changes { next, count } => self.changes(next, count),
+        }
+    }
+
+    /// Returns the changes for a directory that has `count` shards below `next`.
+    fn changes(&self, next: u32, count: usize) -> Reply {
+        let mut page = Page::default();
+        let mut new = self.shards.range(next..);
+        // The directory reflects an earlier state, so its surplus are the latest deletions.
+        let surplus = count.saturating_sub(self.shards.len() - new.clone().count());
+        page.deleted.extend(self.deletions.iter().filter(|id| **id < next).take(surplus));
+        let remaining = (page.deleted.len() < surplus).then(|| {
+            page.deleted.clear();
+            self.shards.range(..next).map(|(id, _)| *id).collect()
+        });
+        for (id, (_, plan)) in new.by_ref().take(CATALOG_PAGE_SHARDS) {
+            page.created.push((*id, position_in(&mut page.plans, plan)));
+        }
+        page.next = new.next().map_or(self.next, |(id, _)| *id);
+        Reply::Changes { has_more: page.next < self.next, page, remaining }
+    }
+}

@@ -1,0 +1,308 @@
+//! Creates, looks up and deletes shards by name. The [catalog](crate::catalog) records each step, so
+//! any client can finish what another has begun.
+//!
+//! | step of a creation | if it fails |
+//! |---|---|
+//! | ask all members for their kinds, zones and processes | those that respond must make a majority of the replicas |
+//! | add an unfinished shard to the catalog | it is repeated, and finds the name if it was applied |
+//! | ask the founders to wait for a leader | the shard is abandoned, and the next attempt has a new id |
+//! | activate the shard | it is repeated; if the client disappears, the catalog abandons the shard |
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Instant;
+
+use coracle_engine::core::Consistency;
+use coracle_engine::{NodeId, ShardId};
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::lock::Mutex;
+use futures_util::stream::FuturesUnordered;
+
+use super::ClientError;
+use super::env::ClientEnv;
+use super::router::{Backoff, MISMATCH, Route, Router};
+use crate::catalog::founders::{self, Shortage, Survey};
+use crate::catalog::messages::{
+    Command, NodeReport, Plan, Query, Question, Record, ReplicaReport, Reply, decode, encode,
+};
+use crate::limits::{CATALOG_PAGE_SHARDS, FOUNDING_TIMEOUTS};
+use crate::shards::{ShardInfo, ShardSpec};
+
+/// A client's access to the catalog.
+pub(crate) struct CatalogClient<E: ClientEnv> {
+    router: Rc<Router<E>>,
+    route: Route<E>,
+    /// The last survey, and the time until which it is reused. Only tasks of one thread wait here.
+    survey: Mutex<Option<(Rc<Survey>, Instant)>>,
+    /// Whether the catalog is known to accept shards.
+    is_open: Cell<bool>,
+    /// Counts the shards that were placed, from a random start.
+    placed: Cell<Option<usize>>,
+}
+
+/// How the first election of a shard has ended.
+enum Founding {
+    Established,
+    Failed(String),
+    Unfinished,
+}
+
+impl<E: ClientEnv> CatalogClient<E> {
+    pub(super) fn new(router: Rc<Router<E>>) -> Self {
+        let route = Route::new(router.clone(), ShardId::CATALOG);
+        let (survey, is_open, placed) = Default::default();
+        Self { router, route, survey, is_open, placed }
+    }
+
+    /// Creates a client of the cluster of the node at `seed`. Call [`Self::connect`] next.
+    pub(crate) fn with_seed(env: E, seed: (String, u16)) -> Self {
+        Self::new(Router::new(env, vec![seed]))
+    }
+
+    pub(crate) async fn connect(&self, deadline: Instant) -> Result<(), ClientError> {
+        self.router.bootstrap(deadline).await.map(drop)
+    }
+
+    fn now(&self) -> Instant {
+        self.router.env().instant()
+    }
+
+    /// Returns the deadline that is some election timeouts away, but no later than `deadline`.
+    fn soon(&self, timeouts: u32, deadline: Instant) -> Instant {
+        deadline.min(self.now() + timeouts * self.router.election_timeout())
+    }
+
+    /// Asks `members` for their reports. A node without kinds counts as an inactive one.
+    pub(crate) async fn ask_all(&self, members: Vec<NodeId>, deadline: Instant) -> Survey {
+        let deadline = self.soon(1, deadline);
+        let ask = async |node| {
+            let answer = self.router.ask(node, Question::Describe, deadline).await;
+            let report = answer.and_then(|answer| match answer.is_empty() {
+                true => Some(NodeReport::default()),
+                false => decode(&answer),
+            });
+            (node, report)
+        };
+        join_all(members.into_iter().map(ask)).await.into_iter().collect()
+    }
+
+    /// Returns a recent survey of all members, other than the `rejected` one.
+    async fn survey(&self, rejected: Option<Rc<Survey>>, deadline: Instant) -> Rc<Survey> {
+        let mut last = self.survey.lock().await;
+        if let Some((survey, until)) = &*last
+            && self.now() < *until
+            && rejected.is_none_or(|rejected| !Rc::ptr_eq(&rejected, survey))
+        {
+            return survey.clone();
+        }
+        let survey = Rc::new(self.ask_all(self.router.members(), deadline).await);
+        *last = Some((survey.clone(), self.now() + self.router.election_timeout()));
+        survey
+    }
+
+    /// Waits until the cluster has a catalog that accepts shards.
+    async fn wait_until_open(&self, deadline: Instant) -> Result<(), ClientError> {
+        if self.is_open.get() {
+            return Ok(());
+        }
+        Route::new(self.router.clone(), ShardId(0)).wait_for_batches(deadline).await?;
+        let (mut rejected, mut backoff) = (None, Backoff::default());
+        while self.now() < deadline {
+            let survey = self.survey(rejected, deadline).await;
+            let reports = || survey.values().flatten();
+            if reports().any(|report| report.is_open) {
+                self.is_open.set(true);
+                return Ok(());
+            } else if reports().next().is_some() && reports().all(|it| it.kinds.is_empty()) {
+                return Err(ClientError::NoKinds);
+            }
+            rejected = Some(survey);
+            backoff.pause(self.router.env(), deadline).await;
+        }
+        Err(ClientError::Unavailable(
+            "the catalog of shards has not started: it needs all members to be up at once, each \
+             with its kinds registered"
+                .to_owned(),
+        ))
+    }
+
+    pub(crate) async fn query(
+        &self,
+        query: &Query,
+        deadline: Instant,
+    ) -> Result<Reply, ClientError> {
+        let reply = self.route.query(encode(query), Consistency::Linearizable, deadline).await?;
+        decode(&reply).ok_or_else(mismatch)
+    }
+
+    /// Applies a command, and returns the shard that it names.
+    pub(crate) async fn change(
+        &self,
+        command: &Command,
+        deadline: Instant,
+    ) -> Result<Option<Record>, ClientError> {
+        let reply = self.route.propose_repeatedly(encode(command), deadline).await?;
+        match decode(&reply) {
+            Some(Reply::Shard(record)) => Ok(record),
+            Some(Reply::Full) => Err(ClientError::TooManyShards),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn record(&self, name: &str, deadline: Instant) -> Result<Option<Record>, ClientError> {
+        self.wait_until_open(deadline).await?;
+        match self.query(&Query::Find(name.to_owned()), deadline).await? {
+            Reply::Shard(record) => Ok(record),
+            _ => Err(mismatch()),
+        }
+    }
+
+    pub(super) async fn find(
+        &self,
+        name: &str,
+        deadline: Instant,
+    ) -> Result<Option<ShardInfo>, ClientError> {
+        let record = self.record(name, deadline).await?;
+        Ok(record.filter(|record| record.is_ready).map(ShardInfo::from))
+    }
+
+    pub(super) async fn list(&self, deadline: Instant) -> Result<Vec<ShardInfo>, ClientError> {
+        self.wait_until_open(deadline).await?;
+        let mut all: Vec<ShardInfo> = Vec::new();
+        loop {
+            let last = all.last().map(|shard| shard.name.clone()).unwrap_or_default();
+            let Reply::Shards(page) = self.query(&Query::ListAfter(last), deadline).await? else {
+                return Err(mismatch());
+            };
+            let is_last = page.len() < CATALOG_PAGE_SHARDS;
+            all.extend(page.into_iter().map(ShardInfo::from));
+            if is_last {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// Deletes a shard, and returns its id if it existed.
+    pub(super) async fn delete(
+        &self,
+        name: &str,
+        deadline: Instant,
+    ) -> Result<Option<ShardId>, ClientError> {
+        // Delete by id, so that a repetition cannot hit a later shard of the same name.
+        let Some(record) = self.record(name, deadline).await? else { return Ok(None) };
+        self.change(&Command::Delete(record.id), deadline).await?;
+        let (question, deadline) = (Question::AwaitDeletion(record.id), self.soon(2, deadline));
+        let members = self.router.members().into_iter();
+        join_all(members.map(|node| self.router.ask(node, question, deadline))).await;
+        Ok(record.is_ready.then_some(ShardId(record.id)))
+    }
+
+    pub(super) async fn create(
+        &self,
+        name: &str,
+        spec: &ShardSpec,
+        deadline: Instant,
+    ) -> Result<ShardId, ClientError> {
+        self.wait_until_open(deadline).await?;
+        let (mut rejected, mut backoff) = (None, Backoff::default());
+        loop {
+            let survey = self.survey(rejected, deadline).await;
+            let setback = match self.begin(name, spec, &survey, deadline).await? {
+                Some(record) => match self.finish(record, spec, deadline).await? {
+                    Some(shard) => return Ok(shard),
+                    None => "the new shard elected no leader",
+                },
+                None => "too few of the nodes that could hold the shard respond",
+            };
+            rejected = Some(survey);
+            backoff.pause(self.router.env(), deadline).await;
+            if self.now() >= deadline {
+                return Err(ClientError::Unavailable(setback.to_owned()));
+            }
+        }
+    }
+
+    /// Returns the shard of this name, which is added if necessary. Returns `None` if that has to
+    /// wait for more nodes to respond.
+    async fn begin(
+        &self,
+        name: &str,
+        spec: &ShardSpec,
+        survey: &Survey,
+        deadline: Instant,
+    ) -> Result<Option<Record>, ClientError> {
+        let nth = self.placed.get().unwrap_or_else(|| self.router.env().random() as usize);
+        self.placed.set(Some(nth.wrapping_add(1)));
+        let shortage = match founders::choose(survey, spec, nth) {
+            Ok(founders) => {
+                let (name, plan) = (name.to_owned(), Plan::new(spec, founders));
+                return self.change(&Command::Create { name, plan }, deadline).await;
+            }
+            Err(shortage) => shortage,
+        };
+        match (self.record(name, deadline).await?, shortage) {
+            (None, Shortage::Kind(known)) if !known.is_empty() => {
+                Err(ClientError::UnknownKind { kind: spec.kind.clone(), known })
+            }
+            (None, Shortage::Nodes { replicas, nodes }) => {
+                Err(ClientError::TooFewNodes { replicas, nodes })
+            }
+            (existing, _) => Ok(existing),
+        }
+    }
+
+    /// Activates a shard once it has a leader. Returns `None` if it was abandoned instead.
+    async fn finish(
+        &self,
+        record: Record,
+        spec: &ShardSpec,
+        deadline: Instant,
+    ) -> Result<Option<ShardId>, ClientError> {
+        let existing = record.plan.spec();
+        if existing != *spec {
+            return Err(ClientError::NameInUse { name: record.name, existing: Box::new(existing) });
+        } else if record.is_ready {
+            return Ok(Some(ShardId(record.id)));
+        }
+        let founding = self.await_leader(&record, self.soon(FOUNDING_TIMEOUTS, deadline)).await;
+        let command = match founding {
+            Founding::Established => Command::Activate(record.id),
+            _ if self.now() >= deadline => return Ok(None),
+            _ => Command::Abandon(record.id),
+        };
+        match (self.change(&command, deadline).await?, founding) {
+            (None, Founding::Failed(reason)) => Err(ClientError::ReplicaFailed(reason)),
+            (ready, _) => Ok(ready.map(|record| ShardId(record.id))),
+        }
+    }
+
+    async fn await_leader(&self, record: &Record, deadline: Instant) -> Founding {
+        let ask = async |&(node, _): &(u64, _)| {
+            let answer = self.router.ask(NodeId(node), Question::AwaitLeader(record.id), deadline);
+            (node, answer.await.and_then(|answer| decode(&answer)))
+        };
+        let mut backoff = Backoff::default();
+        while self.now() < deadline {
+            let mut reports: FuturesUnordered<_> = record.plan.founders.iter().map(ask).collect();
+            while let Some((node, report)) = reports.next().await {
+                match report {
+                    Some(ReplicaReport::Running { is_established: true, .. }) => {
+                        return Founding::Established;
+                    }
+                    Some(ReplicaReport::Failed(reason)) => {
+                        return Founding::Failed(format!("node {node}: {reason}"));
+                    }
+                    Some(ReplicaReport::Deleted) => return Founding::Unfinished,
+                    _ => {}
+                }
+            }
+            backoff.pause(self.router.env(), deadline).await;
+        }
+        Founding::Unfinished
+    }
+}
+
+fn mismatch() -> ClientError {
+    ClientError::Unavailable(MISMATCH.into())
+}

@@ -1,0 +1,86 @@
+//! The methods of [`Client`] for the shards that are [created at run time](crate::shards).
+
+use std::time::Instant;
+
+use coracle_engine::ShardId;
+use coracle_engine::core::Pending;
+
+use super::{CatalogCall, Client, ClientError, Kind, Reply};
+use crate::shards::{ShardInfo, ShardSpec, check_name};
+
+impl Client {
+    /// Creates a [shard](crate::shards), and resolves to its id once it accepts writes. If it exists
+    /// with the same settings, resolves to its id.
+    ///
+    /// A name has 1 to 255 bytes without control characters.
+    ///
+    /// # Errors
+    /// [`ClientError`], such as `UnknownKind`, `NameInUse`, `TooFewNodes` or `ReplicaFailed`. After
+    /// a timeout the shard may exist. The call is always safe to repeat.
+    pub fn create_shard(
+        &self,
+        name: impl Into<String>,
+        spec: ShardSpec,
+    ) -> Pending<ShardId, ClientError> {
+        self.create_shard_at(Instant::now(), name.into(), spec)
+    }
+
+    pub(super) fn create_shard_at(
+        &self,
+        now: Instant,
+        name: String,
+        spec: ShardSpec,
+    ) -> Pending<ShardId, ClientError> {
+        let check = check_name("shard", &name).and_then(|()| spec.check());
+        self.call_catalog(now, check, |answer| CatalogCall::Create(name, spec, answer))
+    }
+
+    /// Looks up a created shard by name.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn find_shard(&self, name: impl Into<String>) -> Pending<Option<ShardInfo>, ClientError> {
+        let name = name.into();
+        let check = check_name("shard", &name);
+        self.call_catalog(Instant::now(), check, |answer| CatalogCall::Find(name, answer))
+    }
+
+    /// Returns all created shards, ordered by name. A shard that is created or deleted during the
+    /// call may or may not be included.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn list_shards(&self) -> Pending<Vec<ShardInfo>, ClientError> {
+        self.call_catalog(Instant::now(), Ok(()), CatalogCall::List)
+    }
+
+    /// Deletes a created shard and **all its data**. Resolves to `false` if there is no such shard.
+    ///
+    /// Afterwards, requests to the shard fail with [`ClientError::Deleted`], and the nodes free its
+    /// memory and files in the background. A node that does not respond follows once it reaches
+    /// the catalog, and may serve the shard until then.
+    ///
+    /// # Errors
+    /// [`ClientError`]. After a timeout the shard may be deleted. The call is safe to repeat.
+    pub fn delete_shard(&self, name: impl Into<String>) -> Pending<bool, ClientError> {
+        self.delete_shard_at(Instant::now(), name.into())
+    }
+
+    pub(super) fn delete_shard_at(&self, now: Instant, name: String) -> Pending<bool, ClientError> {
+        let check = check_name("shard", &name);
+        self.call_catalog(now, check, |answer| CatalogCall::Delete(name, answer))
+    }
+
+    pub(super) fn call_catalog<T>(
+        &self,
+        now: Instant,
+        check: Result<(), String>,
+        call: impl FnOnce(Reply<T>) -> CatalogCall,
+    ) -> Pending<T, ClientError> {
+        if let Err(flaw) = check {
+            return Pending::ready(Err(ClientError::InvalidShard(flaw)));
+        }
+        let kind = |answer| Kind::Catalog(Box::new(call(answer)));
+        self.submit_at(now, ShardId(0), bytes::Bytes::new(), kind)
+    }
+}

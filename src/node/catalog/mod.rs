@@ -1,0 +1,272 @@
+//! A node's part in the [catalog](crate::catalog). It runs as a task on the first core of each node
+//! that has kinds of shards.
+//!
+//! The node copies the catalog's changes to its [directory](coracle_engine::directory), stores them,
+//! and passes them to its cores. It does so once per election timeout, and whenever a client waits
+//! for it. `upkeep` begins the catalog and maintains it.
+//!
+//! | failure | result |
+//! |---|---|
+//! | the catalog has no quorum | no shard is created or deleted; the others keep serving |
+//! | the directory cannot be stored | deletions take effect, and new shards wait for the next attempt |
+//! | the node was away | it deletes the replicas of the shards that were deleted meanwhile |
+//! | the node has lost its disk | it copies the catalog, and then the leaders rebuild its replicas |
+
+mod host;
+mod upkeep;
+
+use std::cell::{Cell, RefCell};
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use coracle_engine::core::{Core, CoreConfig, CoreHandle, Presence, RemoteCore};
+use coracle_engine::directory::{Definition, Directory, Update};
+use coracle_engine::env::Env;
+use coracle_engine::layers::LayerMap;
+use coracle_engine::placement::{NodeRole, Zone};
+use coracle_engine::{CoreId, NodeId, ShardId};
+use futures_channel::oneshot;
+use futures_util::future::{join_all, select};
+use futures_util::lock::Mutex;
+
+pub(super) use self::host::NodeKinds;
+use self::upkeep::Upkeep;
+use crate::catalog::messages::{NodeReport, Query, Question, ReplicaReport, decode, encode};
+use crate::catalog::page::Recent;
+use crate::client::{CatalogClient, ClientEnv};
+use crate::limits::{CATALOG_QUESTIONS_MAX, CLIENT_PAUSE_MIN, FOUNDING_PAUSES, FOUNDING_TIMEOUTS};
+
+/// The first version of the peer protocol whose nodes know created shards.
+const CATALOG_SINCE: u8 = 7;
+
+/// What the catalog's task needs from its node.
+#[allow(async_fn_in_trait)] // it stays on one core
+pub trait CatalogHost: 'static {
+    /// Returns the node's zone.
+    fn zone(&self) -> Option<Zone>;
+
+    /// Returns the names of the node's kinds.
+    fn kinds(&self) -> Vec<String>;
+
+    /// Returns the host and port of the node's first peer port.
+    fn address(&self) -> (String, u16);
+
+    /// Returns the directory that was stored when the node started.
+    fn stored(&self) -> Directory;
+
+    /// Applies `update` to the stored directory, durably. Calls do not overlap.
+    ///
+    /// # Errors
+    /// Returns a message for the log.
+    async fn store(&self, update: Arc<Update>) -> Result<(), String>;
+}
+
+struct Service<E: ClientEnv, H> {
+    env: E,
+    host: H,
+    client: CatalogClient<E>,
+    first: CoreHandle,
+    cores: Vec<RemoteCore>,
+    election_timeout: Duration,
+    /// The directory that is stored, and that all cores have.
+    directory: RefCell<Directory>,
+    /// Held while changes are copied. Only tasks of this core wait for it.
+    copying: Mutex<Recent<Definition>>,
+    /// Whether this node is finding out if it may begin the catalog.
+    is_founding: Cell<bool>,
+    questions: Cell<usize>,
+}
+
+/// Runs a node's part in the catalog on its first `core`, which has this `config`.
+pub fn run_catalog<E: ClientEnv>(
+    core: &mut Core<impl Env>,
+    config: &CoreConfig,
+    env: E,
+    host: impl CatalogHost,
+) {
+    let service = Rc::new(Service {
+        client: CatalogClient::with_seed(env.clone(), host.address()),
+        directory: RefCell::new(host.stored()),
+        env: env.clone(),
+        host,
+        first: core.handle(),
+        cores: config.mailboxes.iter().cloned().map(RemoteCore::new).collect(),
+        election_timeout: config.election_timeout,
+        copying: Mutex::default(),
+        is_founding: Cell::default(),
+        questions: Cell::default(),
+    });
+    let answering = service.clone();
+    core.serve_catalog_with(move |question| answering.clone().accept(&question));
+    env.spawn(async move {
+        select(pin!(service.first.stopping()), pin!(service.run())).await;
+    });
+}
+
+impl<E: ClientEnv, H: CatalogHost> Service<E, H> {
+    async fn run(&self) {
+        let is_upgraded = || self.first.view().all_support(CATALOG_SINCE);
+        while !is_upgraded() || self.client.connect(self.deadline(1)).await.is_err() {
+            self.env.sleep(self.election_timeout / 10).await;
+        }
+        let mut upkeep = Upkeep::default();
+        loop {
+            upkeep.run(self).await;
+            let is_open = self.directory.borrow().is_open();
+            self.copy_unless(|_| false, self.deadline(1)).await;
+            self.env.sleep(self.election_timeout / if is_open { 1 } else { 10 }).await;
+        }
+    }
+
+    /// Returns the time that is some election timeouts away.
+    fn deadline(&self, timeouts: u32) -> Instant {
+        self.env.instant() + timeouts * self.election_timeout
+    }
+
+    fn node(&self) -> NodeId {
+        self.first.view().node
+    }
+
+    /// Returns the members of the cluster, ordered by id.
+    async fn members(&self) -> Option<Vec<NodeId>> {
+        let all = self.cores[0].members().await?.into_iter().map(|member| member.record);
+        Some(all.filter(|record| !record.removed).map(|record| record.id).collect())
+    }
+
+    /// Brings the directory up to date, unless `is_current` accepts it or `start_by` passes first.
+    async fn copy_unless(&self, is_current: impl Fn(&Directory) -> bool, start_by: Instant) {
+        if is_current(&self.directory.borrow()) {
+            return;
+        }
+        let mut recent = self.copying.lock().await;
+        if !is_current(&self.directory.borrow()) && self.env.instant() < start_by {
+            while self.copy_page(&mut recent).await == Some(true) {}
+        }
+    }
+
+    /// Copies the next changes. Returns whether there are more, or `None` after a failure.
+    async fn copy_page(&self, recent: &mut Recent<Definition>) -> Option<bool> {
+        let (next, count) = {
+            let directory = self.directory.borrow();
+            (directory.next(), directory.iter().len())
+        };
+        let query = Query::Changes { next: next.0, count };
+        let reply = self.client.query(&query, self.deadline(2)).await.ok()?;
+        let (update, has_more) = reply.into_update(&self.directory.borrow(), recent)?;
+        if update.next == next && update.deleted.is_empty() {
+            return Some(false);
+        }
+        let update = Arc::new(update);
+        if let Err(error) = self.host.store(update.clone()).await {
+            tracing::warn!("cannot store this node's copy of the catalog: {error}");
+            // The disk may be full, and a deletion that is forgotten is learned again.
+            let mut deletions = Update::default();
+            deletions.deleted.clone_from(&update.deleted);
+            self.update_cores(Arc::new(deletions)).await;
+            return None;
+        }
+        self.update_cores(update.clone()).await;
+        self.directory.borrow_mut().apply(&update);
+        Some(has_more)
+    }
+
+    async fn update_cores(&self, update: Arc<Update>) {
+        // A core must miss no update, because it would take the shards in it for deleted.
+        let deliver = async |core: &RemoteCore| {
+            while core.update_directory(update.clone()).await.is_none() {
+                self.env.sleep(CLIENT_PAUSE_MIN).await;
+            }
+        };
+        join_all(self.cores.iter().map(deliver)).await;
+    }
+
+    fn accept(self: Rc<Self>, question: &[u8]) -> impl Future<Output = Option<Bytes>> + use<E, H> {
+        let (sender, answer) = oneshot::channel();
+        if let Some(question) = decode(question)
+            && self.questions.get() < CATALOG_QUESTIONS_MAX
+        {
+            self.questions.update(|questions| questions + 1);
+            // Use a task, so that a closed connection does not interrupt an update.
+            self.env.clone().spawn(async move {
+                let answer = async { drop(sender.send(self.answer(question).await)) };
+                select(pin!(self.first.stopping()), pin!(answer)).await;
+                self.questions.update(|questions| questions - 1);
+            });
+        }
+        async { answer.await.ok().flatten() }
+    }
+
+    async fn answer(&self, question: Question) -> Option<Bytes> {
+        let deadline = self.deadline(FOUNDING_TIMEOUTS / 2);
+        let shard = match question {
+            Question::Describe => return Some(encode(&self.describe().await?)),
+            Question::Inspect(id) => ShardId(id),
+            Question::AwaitLeader(id) => {
+                self.copy_unless(|directory| ShardId(id) < directory.next(), deadline).await;
+                self.await_election(ShardId(id), deadline).await?;
+                ShardId(id)
+            }
+            Question::AwaitDeletion(id) => {
+                self.copy_unless(|directory| directory.is_deleted(ShardId(id)), deadline).await;
+                ShardId(id)
+            }
+        };
+        Some(encode(&match self.presence(shard).await? {
+            Presence::Deleted => ReplicaReport::Deleted,
+            Presence::Failed(reason) => ReplicaReport::Failed(reason),
+            Presence::Running { layers, is_established, .. } => {
+                let layers = LayerMap::new([(shard.0..=shard.0, layers)])?.encode().into();
+                ReplicaReport::Running { layers, is_established }
+            }
+            _ => ReplicaReport::Absent,
+        }))
+    }
+
+    async fn presence(&self, shard: ShardId) -> Option<Presence> {
+        let (shards, cores) = (self.first.view().shards, self.cores.len() as u16);
+        let core = (!shard.is_fixed()).then(|| CoreId::hosting(shard, shards, cores))?;
+        self.cores[usize::from(core.0)].presence(shard).await
+    }
+
+    /// Waits until the replica of `shard` is established or follows a leader, or cannot do either.
+    async fn await_election(&self, shard: ShardId, deadline: Instant) -> Option<()> {
+        let (mut pause, longest) = FOUNDING_PAUSES;
+        loop {
+            let is_over = match self.presence(shard).await? {
+                Presence::Absent => false,
+                Presence::Running { leader, is_established, .. } => {
+                    is_established || leader.is_some_and(|leader| leader != self.node())
+                }
+                _ => true,
+            };
+            if is_over || self.env.instant() >= deadline {
+                return Some(());
+            }
+            self.env.sleep(pause).await;
+            pause = longest.min(pause * 3 / 2);
+        }
+    }
+
+    async fn describe(&self) -> Option<NodeReport> {
+        // A founding that ends during this call must be noticed in one of the two ways.
+        let was_founding = self.is_founding.get();
+        let first_member = self.members().await?.first().map(|member| member.0);
+        let cores = join_all(self.cores.iter().map(RemoteCore::capacity)).await;
+        let cores: Vec<_> = cores.into_iter().collect::<Option<_>>()?;
+        let (balancer, is_open) = (cores[0].balancer, self.directory.borrow().is_open());
+        let may_exist = is_open || was_founding || cores.iter().any(|core| core.has_created);
+        Some(NodeReport {
+            instance: cores[0].instance,
+            zone: self.host.zone().map(|zone| zone.to_string()),
+            kinds: self.host.kinds(),
+            is_active: balancer.is_none_or(|(_, role)| role == NodeRole::Active),
+            has_room: cores.iter().all(|core| core.has_room),
+            replicas: balancer.and_then(|(settings, _)| settings.replicas),
+            is_open,
+            founder: first_member.filter(|_| !may_exist),
+        })
+    }
+}

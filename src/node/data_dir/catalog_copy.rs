@@ -1,0 +1,186 @@
+//! `catalog` in a data directory: this node's copy of the list of created shards.
+//!
+//! ```text
+//! file   = "CRCLCTLG", format (u32), record...
+//! record = length (u32), CRC-32 of the body (u32), body: a `Page` in CBOR
+//! ```
+//!
+//! Numbers are little-endian. Each record is an update, so every prefix of the file is an earlier
+//! state of the catalog. Reading stops at a torn or damaged record, and the node copies the rest
+//! from the catalog again. The file is replaced when most of it is obsolete, and after a failed
+//! write. It exists only once the cluster has a catalog. All functions here block.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use bytes::{Buf, BufMut};
+use coracle_engine::directory::{Directory, Update};
+
+use super::{DataDirError, io_error};
+use crate::catalog::messages::{Page, decode, encode};
+use crate::catalog::page::Recent;
+
+const FILE: &str = "catalog";
+const MAGIC: &[u8] = b"CRCLCTLG";
+const FORMAT: u32 = 1;
+
+/// The size of a record without shards, in units of the size of a shard.
+const RECORD_WEIGHT: usize = 16;
+/// The weight up to which the file is not worth replacing.
+const WEIGHT_MIN: usize = 4096;
+
+/// Reads the directory in `dir`. It is empty if there is no file.
+pub(crate) fn read(dir: &Path) -> Result<Directory, DataDirError> {
+    let path = dir.join(FILE);
+    let bytes = match fs::read(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Directory::default()),
+        read => read.map_err(io_error(dir, "read its copy of the catalog"))?,
+    };
+    let (mut directory, mut recent) = (Directory::default(), Recent::default());
+    let mut rest = bytes.strip_prefix(MAGIC).unwrap_or_default();
+    match rest.try_get_u32_le() {
+        Ok(FORMAT) => {}
+        Ok(found @ 2..) => return Err(DataDirError::Newer { path: dir.to_owned(), found }),
+        _ => rest = &[0],
+    }
+    while !rest.is_empty() {
+        let Some(update) = next_page(&mut rest).and_then(|it| it.into_update(&mut recent)) else {
+            tracing::warn!(
+                "the end of {} is torn or damaged, and will be copied from the catalog again",
+                path.display()
+            );
+            break;
+        };
+        directory.apply(&update);
+    }
+    Ok(directory)
+}
+
+fn next_page(rest: &mut &[u8]) -> Option<Page> {
+    let (length, checksum) = (rest.try_get_u32_le().ok()?, rest.try_get_u32_le().ok()?);
+    let body = rest.split_off(..length as usize)?;
+    decode(Some(body).filter(|body| crc32fast::hash(body) == checksum)?)
+}
+
+fn put_record(update: &Update, out: &mut Vec<u8>) {
+    let body = encode(&Page::from(update));
+    out.put_u32_le(body.len() as u32);
+    out.put_u32_le(crc32fast::hash(&body));
+    out.put_slice(&body);
+}
+
+/// The file, and the directory that it should contain.
+pub(crate) struct CatalogCopy {
+    path: PathBuf,
+    directory: Directory,
+    /// The open file with its approximate size, if this process has written all of it.
+    file: Option<(File, usize)>,
+}
+
+impl CatalogCopy {
+    /// Continues from the `stored` directory that was read from `dir`.
+    pub(crate) fn new(dir: &Path, stored: Directory) -> Self {
+        Self { path: dir.join(FILE), directory: stored, file: None }
+    }
+
+    pub(crate) fn directory(&self) -> &Directory {
+        &self.directory
+    }
+
+    /// Applies `update`, durably.
+    pub(crate) fn store(&mut self, update: &Update) -> io::Result<()> {
+        self.directory.apply(update);
+        let shards = self.directory.iter().len();
+        let added = RECORD_WEIGHT + update.created.len() + update.deleted.len();
+        self.file = Some(match self.file.take() {
+            Some((mut file, weight)) if weight + added <= WEIGHT_MIN + 2 * shards => {
+                let mut record = Vec::new();
+                put_record(update, &mut record);
+                file.write_all(&record)?;
+                file.sync_data()?;
+                (file, weight + added)
+            }
+            _ => (self.replace()?, shards),
+        });
+        Ok(())
+    }
+
+    fn replace(&self) -> io::Result<File> {
+        let mut bytes = MAGIC.to_vec();
+        bytes.put_u32_le(FORMAT);
+        put_record(&self.directory.to_update(), &mut bytes);
+        let draft = self.path.with_extension("new");
+        let mut file = File::create(&draft)?;
+        file.write_all(&bytes)?;
+        file.sync_all()?;
+        fs::rename(&draft, &self.path)?;
+        self.path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())?;
+        Ok(file)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::sync::Arc;
+
+    use coracle_engine::ShardId;
+    use coracle_engine::directory::FIRST_CREATED;
+
+    use super::*;
+
+    /// Returns the update that creates the `nth` shard, and deletes the third before it.
+    fn update(nth: u32) -> Update {
+        let (mut update, id) = (Update::default(), FIRST_CREATED.0 + nth);
+        update.next = ShardId(id + 1);
+        update.created.push((ShardId(id), Arc::default()));
+        update.deleted.push(ShardId(id - 3));
+        update
+    }
+
+    #[test]
+    fn a_cut_or_damaged_file_reads_as_an_earlier_state_and_is_repaired() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut copy = CatalogCopy::new(dir.path(), read(dir.path()).unwrap());
+        let mut states = vec![Directory::default()];
+        for nth in 0..5 {
+            copy.store(&update(nth)).unwrap();
+            states.push(copy.directory().clone());
+        }
+        assert_eq!(read(dir.path()).unwrap(), states[5]);
+        let whole = fs::read(&copy.path).unwrap();
+        for at in (0..MAGIC.len()).chain(MAGIC.len() + 4..whole.len()) {
+            let mut damaged = whole.clone();
+            damaged[at] ^= 1;
+            for bytes in [&whole[..at], &damaged] {
+                fs::write(&copy.path, bytes).unwrap();
+                assert!(states[..5].contains(&read(dir.path()).unwrap()), "byte {at}");
+            }
+        }
+        let mut copy = CatalogCopy::new(dir.path(), read(dir.path()).unwrap());
+        copy.store(&update(4)).unwrap();
+        assert_eq!(read(dir.path()).unwrap(), states[5]);
+    }
+
+    #[test]
+    fn the_file_does_not_grow_with_deleted_shards() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut copy = CatalogCopy::new(dir.path(), Directory::default());
+        let mut size_after = |nth| {
+            copy.store(&update(nth)).unwrap();
+            fs::metadata(&copy.path).unwrap().len()
+        };
+        let sizes: Vec<u64> = (0..300).map(&mut size_after).collect();
+        assert!(!sizes.is_sorted());
+        assert_eq!(&read(dir.path()).unwrap(), copy.directory());
+    }
+
+    #[test]
+    fn a_later_format_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(FILE), [MAGIC, &[2, 0, 0, 0]].concat()).unwrap();
+        assert!(matches!(read(dir.path()), Err(DataDirError::Newer { found: 2, .. })));
+    }
+}
