@@ -68,7 +68,7 @@ mod status;
 pub mod testing;
 
 pub use crate::client::command::{Committed, Consistency, Position};
-pub use crate::client::created::{Capacity, DELETED, Presence};
+pub use crate::client::created::{Capacity, DELETED, Presence, REMOVED};
 pub use crate::client::events::{ClusterEvent, ClusterEvents};
 pub use crate::client::handle::CoreHandle;
 pub use crate::client::mailbox::{Mailbox, RemoteCore};

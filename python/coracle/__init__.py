@@ -2,13 +2,14 @@
 
 from .client import AsyncClient, Client
 from .entries import Committed, CommittedBatch, Entry, current_entry
-from .errors import CoracleError, Gone, LogFull, NoLog, OutcomeUnknown, OutOfMemory, Rejected, Unavailable
+from .errors import CoracleError, Gone, LogFull, NoLog, OutcomeUnknown, OutOfMemory, Rejected, ShardDeleted, Unavailable
 from .follower import AsyncFollower, Follower
 from .log import AsyncLogClient, LogClient
 from .log_types import Log, LogEntries, LogEntry, LogInfo, Retention, Start, Stored
 from .members import Member, Replicas
 from .node import Node, StateMachine
 from .producer import AsyncProducer, Producer
+from .shards import ShardInfo
 from .store import AsyncStoreClient, Store, StoreClient
 
 __all__ = [
@@ -39,6 +40,8 @@ __all__ = [
     "Rejected",
     "Replicas",
     "Retention",
+    "ShardDeleted",
+    "ShardInfo",
     "Start",
     "StateMachine",
     "Store",

@@ -13,6 +13,7 @@ from ._buffer import Buffer
 from .entries import Committed, CommittedBatch
 from .errors import CoracleError
 from .producer import AsyncProducer, Producer
+from .shards import ShardInfo
 
 Tls = Mapping[str, "str | os.PathLike[str]"]
 
@@ -57,7 +58,7 @@ class _BaseClient:
 
     @property
     def shards(self) -> int:
-        """The number of shards of the cluster."""
+        """The number of fixed shards of the cluster."""
         return self._client.shards()
 
     def shard_of(self, key: Buffer | str) -> int:
@@ -104,6 +105,25 @@ class Client(_BaseClient):
     def query(self, shard: int, request: Buffer, *, staleness: float | None = None) -> bytes:
         """Return the reply of `query`: linearizable, or from any replica at most `staleness` seconds old."""
         return self._client.query(shard, request, staleness).wait()
+
+    def create_shard(self, name: str, kind: str, *, parameters: Buffer = b"", replicas: int | None = None) -> int:
+        """Create a shard of one of the `kinds` of the nodes, and return its number once it accepts writes.
+
+        If it exists with the same settings, return its number. The call is safe to repeat after any error.
+        """
+        return self._client.catalog().create(name, kind, parameters, replicas).wait()
+
+    def find_shard(self, name: str) -> ShardInfo | None:
+        """Return the created shard of this name, if there is one."""
+        return next((ShardInfo(*shard) for shard in self._client.catalog().find(name).wait()), None)
+
+    def list_shards(self) -> list[ShardInfo]:
+        """Return all created shards, ordered by name."""
+        return [ShardInfo(*shard) for shard in self._client.catalog().all().wait()]
+
+    def delete_shard(self, name: str) -> bool:
+        """Delete a created shard and all its data, and return whether it existed. The call is safe to repeat."""
+        return self._client.catalog().delete(name).wait()
 
     def close(self) -> None:
         """Refuse new requests, and disconnect once the requests in flight and the open producers have finished.
@@ -154,6 +174,22 @@ class AsyncClient(_BaseClient):
     async def query(self, shard: int, request: Buffer, *, staleness: float | None = None) -> bytes:
         """As `Client.query`."""
         return await result(self._client.query(shard, request, staleness))
+
+    async def create_shard(self, name: str, kind: str, *, parameters: Buffer = b"", replicas: int | None = None) -> int:
+        """As `Client.create_shard`."""
+        return await result(self._client.catalog().create(name, kind, parameters, replicas))
+
+    async def find_shard(self, name: str) -> ShardInfo | None:
+        """As `Client.find_shard`."""
+        return next((ShardInfo(*shard) for shard in await result(self._client.catalog().find(name))), None)
+
+    async def list_shards(self) -> list[ShardInfo]:
+        """As `Client.list_shards`."""
+        return [ShardInfo(*shard) for shard in await result(self._client.catalog().all())]
+
+    async def delete_shard(self, name: str) -> bool:
+        """As `Client.delete_shard`."""
+        return await result(self._client.catalog().delete(name))
 
     async def close(self) -> None:
         """As `Client.close`."""

@@ -37,3 +37,7 @@ class Gone(CoracleError):
 
 class NoLog(CoracleError):
     """The shard keeps no log for readers, because its nodes do not run a `Log`."""
+
+
+class ShardDeleted(CoracleError):
+    """The shard was deleted. One that is created with the same name has another number."""

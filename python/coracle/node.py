@@ -8,7 +8,7 @@ import os
 import signal
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Literal
 
 from . import _native
@@ -58,6 +58,20 @@ class StateMachine(ABC):
         raise NotImplementedError
 
 
+_Kind = Callable[[int, bytes], StateMachine] | Log
+
+
+def _checked(made: object, needs_size: bool) -> StateMachine:
+    if not isinstance(made, StateMachine):
+        raise TypeError(f"{type(made).__name__} is not a subclass of coracle.StateMachine")
+    # Such a machine would give up its log for snapshots that it cannot read.
+    if type(made).snapshot is not StateMachine.snapshot and type(made).restore is StateMachine.restore:
+        raise TypeError(f"{type(made).__name__} has snapshot() but no restore()")
+    if needs_size and type(made).memory_bytes is StateMachine.memory_bytes:
+        raise TypeError(f"maxmemory needs {type(made).__name__}.memory_bytes()")
+    return made
+
+
 def _without_none(settings: dict[str, object]) -> dict[str, object]:
     return {key: value for key, value in settings.items() if value is not None}
 
@@ -81,6 +95,8 @@ class Node:
         members: Iterable[str],
         sessions: bool | Literal["over_old_log"] | None = True,
         maxmemory: int | str | None = None,
+        kinds: Mapping[str, _Kind] | None = None,
+        zone: str | None = None,
         **settings: object,
     ) -> None:
         """Start a node; `machine` makes the state machine for the number of a shard, or is a `Store` or a `Log`.
@@ -91,6 +107,8 @@ class Node:
         that was written without them. An exception in `machine` reaches the caller.
         With `maxmemory`, in bytes or as `"4gb"`, proposals that add data raise `OutOfMemory` once the state machines
         report that size.
+        `kinds` names the kinds of shards that clients can create. Each is a `Log`, or a function that makes a state
+        machine from the number of a shard and its parameters. `zone` is the node's rack or availability zone.
         """
         if sessions is None:
             sessions = True
@@ -106,23 +124,23 @@ class Node:
                 raise ValueError("a Log takes neither sessions nor maxmemory; use Log(Retention(max_bytes=...))")
             built_in = _limits(machine.retention)
 
-        def checked(shard: int) -> StateMachine:
+        def make_fixed(shard: int) -> StateMachine:
             assert not isinstance(machine, Store | Log)
-            made = machine(shard)
-            if not isinstance(made, StateMachine):
-                raise TypeError(f"{type(made).__name__} is not a subclass of coracle.StateMachine")
-            # Such a machine would give up its log for snapshots that it cannot read.
-            if type(made).snapshot is not StateMachine.snapshot and type(made).restore is StateMachine.restore:
-                raise TypeError(f"{type(made).__name__} has snapshot() but no restore()")
-            if maxmemory and type(made).memory_bytes is StateMachine.memory_bytes:
-                raise TypeError(f"maxmemory needs {type(made).__name__}.memory_bytes()")
-            return made
+            return _checked(machine(shard), bool(maxmemory))
+
+        def describe(kind: _Kind) -> Callable[[int, bytes], object] | _native._Limits:
+            if isinstance(kind, Log):
+                return _limits(kind.retention)
+            if not callable(kind):
+                raise TypeError(f"a kind is a function or a Log, not {type(kind).__name__}")
+            return lambda shard, parameters: _checked(kind(shard, parameters), bool(maxmemory))
 
         settings = _without_none(settings)
         config = {"id": id, "data_dir": os.fspath(data_dir), "members": list(members), "admin": "off", **settings}
         toml = "\n".join(f"{key} = {_toml(value)}" for key, value in config.items())
-        over_old_log = sessions == "over_old_log"
-        self._node = _native.Node(toml, checked, bool(sessions), over_old_log, str(maxmemory or 0), built_in)
+        layers = (bool(sessions), sessions == "over_old_log")
+        placement = ({name: describe(kind) for name, kind in (kinds or {}).items()}, zone)
+        self._node = _native.Node(toml, make_fixed, layers, str(maxmemory or 0), built_in, placement)
         self._sessions = bool(sessions)
         self._is_stopping = False
         atexit.register(self.stop)

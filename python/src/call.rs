@@ -20,6 +20,9 @@ const SIGNALS_INTERVAL: Duration = Duration::from_millis(50);
 /// A log's size limit, its age limit in seconds, and whether it refuses proposals when full.
 pub(crate) type Limits = (Option<u64>, Option<f64>, bool);
 
+/// The id, name, kind, parameters and replication factor of a shard.
+type ShardFields = (u32, String, String, Vec<u8>, Option<usize>);
+
 /// The result of a call.
 #[derive(IntoPyObject)]
 pub(crate) enum Value {
@@ -30,6 +33,7 @@ pub(crate) enum Value {
     Members(Vec<(u64, String, String, bool, bool)>),
     /// The voters and the learners.
     Replicas(Vec<u64>, Vec<u64>),
+    Shards(Vec<ShardFields>),
     List(Vec<Vec<u8>>),
     Pairs(Vec<(Vec<u8>, Vec<u8>)>),
     /// The index and the payload of each entry, and the index from which to continue.

@@ -8,18 +8,19 @@ mod log;
 mod log_error;
 mod machine;
 mod members;
+mod shards;
 mod store;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use coracle::logs::Log;
+use coracle::placement::BalancerError;
 use coracle::store::Store;
 use coracle::tls::Connector;
-use coracle::{
-    ClientBuilder, ClientError, Config, Consistency, NodeHandle, ProposeError, Sessions, ShardId,
-};
+use coracle::{ClientBuilder, ClientError, Config, Consistency, NodeHandle, ProposeError, ShardId};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use tracing_subscriber::EnvFilter;
@@ -27,7 +28,7 @@ use tracing_subscriber::EnvFilter;
 use batch::Commands;
 use buffer::bytes_of;
 use call::{Call, Notifier, Value};
-use machine::PythonMachine;
+use machine::Layering;
 use members::Membership;
 
 pyo3::import_exception!(coracle.errors, CoracleError);
@@ -37,6 +38,7 @@ pyo3::import_exception!(coracle.errors, NoLog);
 pyo3::import_exception!(coracle.errors, OutcomeUnknown);
 pyo3::import_exception!(coracle.errors, OutOfMemory);
 pyo3::import_exception!(coracle.errors, Rejected);
+pyo3::import_exception!(coracle.errors, ShardDeleted);
 pyo3::import_exception!(coracle.errors, Unavailable);
 
 /// A payload that starts with one of these bytes is interpreted by the client session layer, if the
@@ -48,7 +50,10 @@ fn raise(error: ClientError) -> PyErr {
     match error {
         ClientError::Address(_)
         | ClientError::TooLarge { .. }
+        | ClientError::InvalidShard(_)
+        | ClientError::UnknownKind { .. }
         | ClientError::UnknownShard { .. } => PyValueError::new_err(text),
+        ClientError::Deleted(_) => ShardDeleted::new_err(text),
         ClientError::Rejected(_) => Rejected::new_err(text),
         ClientError::NoSessions(shard) => Rejected::new_err(format!(
             "shard {shard} has no sessions: connect with `sessions=False`"
@@ -132,6 +137,10 @@ impl Client {
         self.0.shards()
     }
 
+    fn catalog(&self) -> shards::Catalog {
+        shards::Catalog(self.0.clone())
+    }
+
     fn shard_of(&self, key: &Bound<'_, PyAny>) -> PyResult<u32> {
         Ok(self.0.shard_of(&bytes_of(key, "a key")?).0)
     }
@@ -198,20 +207,13 @@ impl Client {
 fn with_machines(
     config: Config,
     factory: &Bound<'_, PyAny>,
-    sessions: bool,
-    over_old_log: bool,
+    layering: Layering,
 ) -> PyResult<coracle::NodeBuilder> {
     // Create the state machines here so that an exception from the factory reaches the caller.
     let machines = (0..config.shards).map(|shard| Ok(factory.call1((shard,))?.unbind()));
     let machines = machines.collect::<PyResult<Vec<_>>>()?;
     Ok(coracle::Node::builder(config, move |shard| {
-        let machine =
-            PythonMachine::new(Python::attach(|py| machines[shard.0 as usize].clone_ref(py)));
-        match (sessions, over_old_log) {
-            (false, _) => Box::new(machine),
-            (true, false) => Box::new(Sessions::new(machine)),
-            (true, true) => Box::new(Sessions::over_old_log(machine)),
-        }
+        layering.around(Python::attach(|py| machines[shard.0 as usize].clone_ref(py)))
     }))
 }
 
@@ -241,11 +243,13 @@ impl Node {
         py: Python<'_>,
         config: &str,
         factory: &Bound<'_, PyAny>,
-        sessions: bool,
-        over_old_log: bool,
+        layers: (bool, bool),
         maxmemory: &str,
         built_in: Option<BuiltIn>,
+        placement: (BTreeMap<String, shards::Maker>, Option<String>),
     ) -> PyResult<Self> {
+        let ((sessions, over_old_log), (kinds, zone)) = (layers, placement);
+        let layering = Layering { sessions, over_old_log };
         let maxmemory = coracle::memory::parse_size(maxmemory)
             .map_err(|error| PyValueError::new_err(format!("maxmemory: {error}")))?;
         let config =
@@ -261,8 +265,15 @@ impl Node {
                 config,
                 Log::new().retention(log::retention(limits)?),
             ),
-            None => with_machines(config, factory, sessions, over_old_log)?,
+            None => with_machines(config, factory, layering)?,
         };
+        for (name, maker) in kinds {
+            builder = builder.kind(name, maker.into_kind(layering)?);
+        }
+        if let Some(zone) = zone {
+            let invalid = |error: BalancerError| PyValueError::new_err(error.to_string());
+            builder = builder.zone(zone.parse().map_err(invalid)?);
+        }
         if maxmemory > 0 {
             builder = builder.memory_limit(coracle::MemoryLimit::new(maxmemory));
         }
@@ -358,6 +369,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<batch::Producer>()?;
     module.add_class::<follower::Follower>()?;
     module.add_class::<log::Log>()?;
+    module.add_class::<shards::Catalog>()?;
     module.add_class::<store::Store>()?;
     module.add_class::<Notifier>()
 }

@@ -4,7 +4,9 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use coracle::bytes::{Bytes, BytesMut};
-use coracle::{Apply, Restore, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine};
+use coracle::{
+    Apply, Restore, Sessions, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
+};
 use pyo3::exceptions::PyNotImplementedError;
 use pyo3::prelude::*;
 
@@ -33,13 +35,31 @@ fn report(py: Python<'_>, method: &str, error: &PyErr) {
     }
 }
 
-pub(crate) struct PythonMachine {
+/// The layers around the state machines of a node.
+#[derive(Clone, Copy)]
+pub(crate) struct Layering {
+    pub(crate) sessions: bool,
+    pub(crate) over_old_log: bool,
+}
+
+impl Layering {
+    pub(crate) fn around(self, object: Py<PyAny>) -> Box<dyn StateMachine> {
+        let machine = PythonMachine::new(object);
+        match (self.sessions, self.over_old_log) {
+            (false, _) => Box::new(machine),
+            (true, false) => Box::new(Sessions::new(machine)),
+            (true, true) => Box::new(Sessions::over_old_log(machine)),
+        }
+    }
+}
+
+struct PythonMachine {
     object: Py<PyAny>,
     buffer: SnapshotBuffer,
 }
 
 impl PythonMachine {
-    pub(crate) fn new(object: Py<PyAny>) -> Self {
+    fn new(object: Py<PyAny>) -> Self {
         Self { object, buffer: SnapshotBuffer::default() }
     }
 

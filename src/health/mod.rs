@@ -60,7 +60,7 @@ pub struct Health {
     pub under_replicated_shards: Vec<u32>,
     /// The members.
     pub nodes: Vec<NodeHealth>,
-    /// The shards, in order.
+    /// The fixed shards, in order.
     #[serde(skip)]
     pub shards: Vec<ShardHealth>,
 }
@@ -132,12 +132,8 @@ pub fn assess(observation: &Observation) -> Health {
     }
     problems.sort_by_key(|problem| problem.kind);
 
-    let each = shards.each();
-    let with = |states: &[ShardState]| -> Vec<u32> {
-        (0..).zip(&each).filter(|(_, it)| states.contains(&it.state)).map(|(id, _)| id).collect()
-    };
-    let unavailable_shards = with(&[ShardState::Unavailable]);
-    let node = |id: &u64| node_health(*id, &network, &shards, &each, &problems);
+    let unavailable_shards = shards.unavailable();
+    let node = |id: &u64| node_health(*id, &network, &shards, &problems);
     let nodes = observation.members.keys().map(node).collect();
     let worst = problems.iter().map(|problem| problem.kind.impact()).max();
     let is_serving = unavailable_shards.is_empty() && network.witnesses().next().is_some();
@@ -149,9 +145,9 @@ pub fn assess(observation: &Observation) -> Health {
         unavailable_shards,
         under_replicated_shards: shards.under_replicated(),
         nodes,
-        shards: each,
+        shards: shards.each(),
     };
-    health.summary = health.summarize();
+    health.summary = health.summarize(shards.count());
     health
 }
 
@@ -168,7 +164,6 @@ fn node_health(
     id: u64,
     network: &Network<'_>,
     shards: &Shards<'_>,
-    each: &[ShardHealth],
     problems: &[Problem],
 ) -> NodeHealth {
     use Kind::{NoContact, ReplicasBehind, ReplicasRecovering, ReplicasStopped};
@@ -188,7 +183,7 @@ fn node_health(
         None if network.is_known() => NodeState::Down,
         None => NodeState::Unknown,
     };
-    let leads = each.iter().filter(|shard| shard.leader == Some(id)).count();
+    let leads = shards.led_by(id);
     let is_drained = report.is_some_and(|report| report.is_drained);
     NodeHealth { id, state, is_drained, leads, caught_up, replicas, lag_entries: network.lag(id) }
 }
@@ -199,9 +194,9 @@ impl Health {
         self.problems.iter().filter(move |problem| problem.severity_for(node) >= least)
     }
 
-    fn summarize(&self) -> String {
+    fn summarize(&self, all: usize) -> String {
         let of_all = |shards: &[u32]| {
-            format!("{} of {}", text::thousands(shards.len() as u64), self.shard_count())
+            format!("{} of {}", text::thousands(shards.len() as u64), text::count_of(all, "shard"))
         };
         if !self.unavailable_shards.is_empty() {
             return format!("Writes fail in {}.", of_all(&self.unavailable_shards));
@@ -217,10 +212,6 @@ impl Health {
             Some(1) => format!("{replication} Any one node may fail."),
             Some(count) => format!("{replication} Any {count} nodes may fail."),
         }
-    }
-
-    fn shard_count(&self) -> String {
-        text::count_of(self.shards.len(), "shard")
     }
 }
 

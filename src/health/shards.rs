@@ -78,6 +78,16 @@ impl<'a> Shards<'a> {
         self.groups.iter().map(|group| group.shards.len()).sum()
     }
 
+    pub(super) fn led_by(&self, node: u64) -> usize {
+        self.shards_where(|group| group.leader == Some(node)).len()
+    }
+
+    pub(super) fn unavailable(&self) -> Vec<u32> {
+        let mut shards = self.shards_where(|group| group.state() == ShardState::Unavailable);
+        shards.sort_unstable();
+        shards
+    }
+
     pub(super) fn under_replicated(&self) -> Vec<u32> {
         let mut shards = self.shards_where(Group::is_under_replicated);
         shards.sort_unstable();

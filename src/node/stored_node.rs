@@ -7,6 +7,7 @@ use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use coracle_engine::directory::Directory;
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase};
 use coracle_engine::layers::Layer;
 use coracle_engine::members::{Knowledge, MemberRecord, MemberTable, UpgradeStage};
@@ -16,8 +17,8 @@ use thiserror::Error;
 use crate::durable::{STATE_DIR, copy_state};
 use crate::node::data_dir::sealed::Identity;
 use crate::node::data_dir::{
-    CORE_PREFIX, DataDirError, FORMAT, IDENTITY_FILE, LOCK_FILE, core_dir, io_error, layer_record,
-    lock, new_cores, random_u128, read_identity, write_identity,
+    CORE_PREFIX, DataDirError, FORMAT, IDENTITY_FILE, LOCK_FILE, catalog_copy, core_dir, io_error,
+    layer_record, lock, new_cores, random_u128, read_identity, write_identity,
 };
 use crate::node::members::stored as members;
 
@@ -71,6 +72,7 @@ pub struct StoredNode {
     incarnation: u128,
     knowledge: Knowledge,
     is_durable: bool,
+    directory: Directory,
 }
 
 impl StoredNode {
@@ -112,7 +114,8 @@ impl StoredNode {
             }
             _ => path.join(STATE_DIR).is_dir(),
         };
-        Ok(Self { path: path.to_owned(), identity, incarnation, knowledge, is_durable })
+        let (path, directory) = (path.to_owned(), catalog_copy::read(path)?);
+        Ok(Self { path, identity, incarnation, knowledge, is_durable, directory })
     }
 
     /// Returns the directory's path.
@@ -156,6 +159,12 @@ impl StoredNode {
     #[must_use]
     pub fn shards(&self) -> u32 {
         self.identity.shards
+    }
+
+    /// Returns the node's copy of the list of shards that were created at run time.
+    #[must_use]
+    pub fn directory(&self) -> &Directory {
+        &self.directory
     }
 
     /// Returns true if the node's state machines keep their state [on disk](crate::durable).
@@ -263,7 +272,8 @@ impl StoredNode {
         let own = ClusterIdentity { uuid: cluster, phase: Phase::Formed, settled: true };
         let voters = self.knowledge.voters.clone();
         let knowledge = Knowledge::new(Some(own), voters, None, table);
-        let node = Self { path: path.to_owned(), identity, incarnation, knowledge, ..*self };
+        let (path, directory) = (path.to_owned(), Directory::default());
+        let node = Self { path, identity, incarnation, knowledge, directory, ..*self };
         for core in (0..self.cores()).map(CoreId) {
             fs::create_dir(node.core_dir(core))
                 .map_err(fail("create the directory of a core in it"))?;

@@ -12,6 +12,9 @@ use crate::placement::{NodeRole, Settings};
 /// The reason with which requests to a deleted shard fail. It is part of the wire format.
 pub const DELETED: &str = "the shard was deleted";
 
+/// The reason with which requests fail while a replica that has left its shard is dropped.
+pub const REMOVED: &str = "it was removed from its shard";
+
 /// The state of a node's replica of a shard that is not fixed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]

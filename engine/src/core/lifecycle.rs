@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use crate::client::created::{DELETED, Presence};
+use crate::client::created::{DELETED, Presence, REMOVED};
 use crate::core::config::CoreConfig;
 use crate::core::event_queue::{Event, EventQueue};
 use crate::core::kinds::{CreatedShards, Made, not_made};
@@ -272,7 +272,7 @@ impl<E: Env> Lifecycle<'_, E> {
                 if !raft.is_freed() {
                     continue; // a leader has contacted it after all
                 } else if !raft.log().is_being_replaced() {
-                    self.halt(shard, "it was removed from its shard");
+                    self.halt(shard, REMOVED);
                 }
             }
             let is_used = |slot: usize| {

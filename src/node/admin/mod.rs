@@ -12,6 +12,7 @@
 
 mod answer;
 pub mod balancer;
+pub mod catalog;
 mod copy;
 pub mod limits;
 mod members;

@@ -14,12 +14,14 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
+use serde::Deserialize;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::AdminOptions;
 use super::answer::Administered;
 use super::balancer::BalancerRequest;
+use super::catalog::CatalogRequest;
 use super::limits::{CONNECTIONS_MAX, IDLE_MAX, LOGIN_MAX, REQUEST_BYTES_MAX, WAIT_MAX, WRITE_MAX};
 use super::protocol::{Envelope, Failure, FailureKind, Reply, Request};
 use crate::io::acceptor::{Acceptor, Timed, receive};
@@ -88,7 +90,7 @@ fn serve(
                 )));
             }
         };
-        let (envelope, for_balancer) = match parse(&line) {
+        let (envelope, extension) = match parse(&line) {
             Ok(request) => request,
             Err(error) => {
                 return connection
@@ -108,13 +110,17 @@ fn serve(
             _ => is_admitted = true,
         }
         let mut follows = None;
-        let reply = match for_balancer {
+        let reply = match extension {
             None => node.answer(envelope, &mut follows),
             Some(request) => {
-                match node.admit(&envelope).and_then(|end| node.balance(&request, end)) {
+                let answer = node.admit(&envelope).and_then(|end| match request {
+                    Extension::Balancer(it) => Ok(json!({"balancer": node.balance(&it, end)?})),
+                    Extension::Catalog(it) => Ok(json!({"catalog": node.use_catalog(it, end)?})),
+                });
+                match answer {
                     Err(failure) => Reply::Error(failure),
-                    Ok(info) => {
-                        connection.reply(&json!({"ok": {"balancer": info}}))?;
+                    Ok(answer) => {
+                        connection.reply(&json!({"ok": answer}))?;
                         continue;
                     }
                 }
@@ -133,19 +139,24 @@ fn serve(
     }
 }
 
-/// Parses a request. One for the balancer is returned beside an envelope whose own request is a
-/// placeholder.
-fn parse(line: &[u8]) -> serde_json::Result<(Envelope, Option<BalancerRequest>)> {
+/// A request that is not a variant of [`Request`].
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Extension {
+    Balancer(BalancerRequest),
+    Catalog(CatalogRequest),
+}
+
+/// Parses a request. An extension is returned beside an envelope whose own request is a placeholder.
+fn parse(line: &[u8]) -> serde_json::Result<(Envelope, Option<Extension>)> {
     let error = match serde_json::from_slice(line) {
         Ok(envelope) => return Ok((envelope, None)),
         Err(error) => error,
     };
     let Ok(mut document) = serde_json::from_slice::<Value>(line) else { return Err(error) };
-    let request = match document.get_mut("request").and_then(Value::as_object_mut) {
-        Some(request) if request.len() == 1 => request.remove("balancer").ok_or(error)?,
-        _ => return Err(error),
-    };
-    document["request"] = json!(Request::Status);
+    let is_extension = |it: &&mut Value| it.get("balancer").or(it.get("catalog")).is_some();
+    let request = document.get_mut("request").filter(is_extension).ok_or(error)?;
+    let request = std::mem::replace(request, json!(Request::Status));
     Ok((serde_json::from_value(document)?, Some(serde_json::from_value(request)?)))
 }
 

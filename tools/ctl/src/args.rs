@@ -11,6 +11,7 @@ use coracle::{Member, ShardId};
 
 pub use super::backup::{ImportArgs, RestoreArgs, TargetArgs};
 use super::balancer::{BalancerArgs, GrowArgs, ShrinkArgs};
+use super::catalog::CatalogArgs;
 use super::health::HealthArgs;
 use super::inspect::InspectArgs;
 use super::recover::RecoverArgs;
@@ -85,6 +86,8 @@ pub(super) enum AnyCommand {
     Grow(GrowArgs),
     /// Let the balancer empty members, and then remove them from the cluster.
     Shrink(ShrinkArgs),
+    /// Create, list and delete shards by name, in a cluster whose program registers kinds of shards.
+    Catalog(CatalogArgs),
     #[command(flatten)]
     Basic(Command),
 }

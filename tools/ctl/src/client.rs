@@ -6,7 +6,6 @@ use std::net::{TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle::admin::balancer::{BalancerInfo, BalancerRequest};
 use coracle::admin::limits::{LOGIN_MAX, REPLY_BYTES_MAX, WAIT_MAX};
 use coracle::admin::protocol::{Answer, Envelope, Failure, FailureKind, Request};
 use coracle::tls::{Connector, Stream};
@@ -139,14 +138,16 @@ impl AdminClient {
         self.send(&request, wait)
     }
 
-    /// Like [`AdminClient::call`], for a request to the balancer.
-    pub(super) fn call_balancer(
+    /// Like [`AdminClient::call`], for a request that is not a [`Request`]. Its answer has the same
+    /// `name`.
+    pub(super) fn call_extension<T: DeserializeOwned>(
         &mut self,
-        request: &BalancerRequest,
+        name: &str,
+        request: &impl serde::Serialize,
         wait: Duration,
-    ) -> Result<BalancerInfo, CallError> {
-        let mut answer: BTreeMap<String, _> = self.send(&json!({"balancer": request}), wait)?;
-        answer.remove("balancer").ok_or_else(|| unexpected(&self.address))
+    ) -> Result<T, CallError> {
+        let mut answer: BTreeMap<String, _> = self.send(&json!({name: request}), wait)?;
+        answer.remove(name).ok_or_else(|| unexpected(&self.address))
     }
 
     fn send<T: DeserializeOwned>(

@@ -116,7 +116,7 @@ impl Shard {
 pub struct Cluster {
     /// Cluster name.
     pub name: String,
-    /// Total number of shards, including any that no node reported.
+    /// Number of fixed shards, including any that no node reported.
     pub shard_count: u32,
     /// Minimum time without a leader before an election starts.
     pub election_timeout: Duration,
@@ -172,9 +172,10 @@ impl Cluster {
         }
     }
 
-    /// Returns the ids of all shards.
+    /// Returns the ids of all fixed shards, and of the others that some node has reported.
     pub fn shard_ids(&self) -> impl Iterator<Item = ShardId> + use<> {
-        (0..self.shard_count).map(ShardId)
+        let created: Vec<_> = self.shards.range(ShardId::CATALOG..).map(|(id, _)| *id).collect();
+        (0..self.shard_count).map(ShardId).chain(created)
     }
 
     /// Returns the cluster UUID, if any node reports one. All responding nodes have the same UUID.

@@ -18,7 +18,7 @@ use super::plan::{self, Goal, Step, Want};
 use super::session::Session;
 use super::show::{self, count_of, shard_list};
 use super::{
-    CtlError, Done, backup, balancer, health, inspect, observe, recover, tail, top, trace,
+    CtlError, Done, backup, balancer, catalog, health, inspect, observe, recover, tail, top, trace,
 };
 
 /// Pause before a retry.
@@ -66,6 +66,7 @@ fn run_any(args: CommandLine<AnyCommand>) -> ExitCode {
         AnyCommand::Balancer(what) => Ok((balancer::run(&mut session, what)?, 0)),
         AnyCommand::Grow(what) => Ok((balancer::grow(&mut session, &what)?, 0)),
         AnyCommand::Shrink(what) => Ok((balancer::shrink(&mut session, what)?, 0)),
+        AnyCommand::Catalog(what) => Ok((catalog::run(&mut session, what)?, 0)),
         AnyCommand::Tail(_) => unreachable!("this command prints its own output"),
         AnyCommand::Basic(command) => Ok((carry_out_command(&mut session, command)?, 0)),
     });
@@ -188,7 +189,9 @@ fn chosen(cluster: &Cluster, shards: Option<&Shards>) -> Vec<ShardId> {
 }
 
 fn check_shards(cluster: &Cluster, shards: Option<&Shards>) -> Result<(), CtlError> {
-    match shards.and_then(|shards| shards.0.iter().find(|shard| shard.0 >= cluster.shard_count)) {
+    let is_unknown =
+        |it: &&ShardId| it.0 >= cluster.shard_count && !cluster.shards.contains_key(it);
+    match shards.and_then(|shards| shards.0.iter().find(is_unknown)) {
         Some(shard) => Err(CtlError::Unfit(format!(
             "there is no shard {shard}: the cluster has {}, numbered from 0",
             count_of(cluster.shard_count as usize, "shard")

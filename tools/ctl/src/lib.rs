@@ -28,6 +28,7 @@
 pub mod args;
 mod backup;
 mod balancer;
+mod catalog;
 pub mod client;
 pub mod cluster;
 mod commands;

@@ -100,7 +100,7 @@ pub(super) fn status_with(cluster: &Cluster, health: &Health) -> String {
         "cluster {}: {}, {}\n{}\n",
         cluster.name,
         count_of(cluster.nodes.len(), "node"),
-        count_of(cluster.shard_count as usize, "shard"),
+        count_of(cluster.shard_ids().count(), "shard"),
         uuid_line(cluster)
     );
     text += &table(&heads, &[0, 2, 3, 4, 5, 6, 7], &rows);

@@ -60,7 +60,7 @@ impl Stored {
     /// Returns the core that hosts `shard`, or `None` if the cluster has no such shard.
     #[must_use]
     pub fn core_of(&self, shard: ShardId) -> Option<&StoredLogs> {
-        if shard.0 >= self.node.shards() {
+        if shard.0 >= self.node.shards() && shard.is_fixed() {
             return None;
         }
         let core = CoreId::hosting(shard, self.node.shards(), self.node.cores());
@@ -80,7 +80,9 @@ fn read_core(node: &StoredNode, core: CoreId, depth: Depth) -> StoredLogs {
         let depth = if look <= WHOLE_LOOKS_MAX { depth } else { Depth::Quick };
         let before = names();
         let disk = FileDisk::reading(&dir);
-        let found = run_to_end(StoredCore::read(disk, node.log_id(core), node.shards(), depth));
+        let mut found = run_to_end(StoredCore::read(disk, node.log_id(core), node.shards(), depth));
+        // The log keeps some records of a deleted shard until their segments are freed.
+        found.iter_mut().for_each(|it| it.shards.retain(|id, _| !node.directory().is_deleted(*id)));
         // A running node reuses files only under a new name, so comparing the names detects both
         // removal and reuse.
         let changed = !is_sound(&found) && names() != before;

@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use coracle_engine::core::{
-    CheckedOpenError, Core, CoreConfig, CoreHandle, Mailbox, MembershipEvents, MembershipQueue,
-    OpenError, RemoteCore,
+    CheckedOpenError, Core, CoreConfig, CoreHandle, CreatedShards, FixedMachines, Mailbox,
+    MembershipEvents, MembershipQueue, Observer, OpenError, RemoteCore,
 };
 use coracle_engine::env::Env;
 use coracle_engine::members::MembershipService;
@@ -98,6 +98,36 @@ pub struct Node {
 /// A function of a node, the number of its disk, and its first core.
 type OnFirstCore = dyn Fn(NodeId, u128, &Core<SimEnv>);
 
+/// The shards of a run that are created at run time. The default methods describe a run without any.
+pub(crate) trait CreatedShardsHost {
+    /// Records that a node starts a process.
+    fn start(&self, _node: NodeId, _process: ProcessId) {}
+    /// Returns the description of the shards for a core, unless there are none.
+    fn describe(&self, _config: &CoreConfig) -> Option<CreatedShards> {
+        None
+    }
+    /// Called before a core runs. Returns its observer, given that of the fixed shards.
+    fn on_open(
+        &self,
+        _core: (&mut Core<SimEnv>, &CoreConfig, &SimEnv),
+        observer: Box<dyn Observer>,
+    ) -> Box<dyn Observer> {
+        observer
+    }
+    /// Records that the process of a node is about to end.
+    fn end(&self, _node: NodeId, _power_cut: bool) {}
+    /// Records that the disk of a node cannot be trusted until it is wiped.
+    fn damage(&self, _node: NodeId) {}
+    /// Records that a node gets an empty disk.
+    fn wipe(&self, _node: NodeId) {}
+    /// Returns true if all shards keep a quorum without the node at this index.
+    fn can_spare(&self, _at: usize) -> bool {
+        true
+    }
+}
+
+impl CreatedShardsHost for () {}
+
 /// All machines of the cluster.
 pub struct Cluster {
     world: World,
@@ -113,6 +143,7 @@ pub struct Cluster {
     pub on_first_core: Option<Rc<OnFirstCore>>,
     /// If set, the shards have its durable state machines instead of `machines`.
     pub host: Option<Rc<Host>>,
+    pub(crate) created_shards: Rc<dyn CreatedShardsHost>,
     /// The time before which no core learns that the upgrade is complete.
     upgrade_at: Duration,
 }
@@ -162,6 +193,7 @@ impl Cluster {
             start_server: None,
             on_first_core: None,
             host: None,
+            created_shards: Rc::new(()),
             upgrade_at: Duration::ZERO,
         }
     }
@@ -320,6 +352,7 @@ impl Cluster {
         self.world.name(process, format!("n{}", node.id));
         self.world.story(|| format!("node {} starts (process {})", node.id, node.incarnation));
         self.checks.started(node.id, node.disks.len() as u16);
+        self.created_shards.start(node.id, process);
         let durable = self.host.as_ref().map(|host| {
             for shard in (0..self.settings.shards).map(ShardId) {
                 self.checks.machine_found(node.id, shard, host.applied(node.id, shard));
@@ -357,19 +390,28 @@ impl Cluster {
             let (memory_limit, durable) = (memory_limit.clone(), durable.clone());
             let (on_open, disk_number) =
                 (self.on_first_core.clone().filter(|_| core == 0), node.disk_number);
+            let created_shards = self.created_shards.clone();
             self.world.spawn(process, async move {
-                let opened = match &durable {
-                    Some(shards) => Core::open_durable(env.clone(), disk, config, shards, None)
-                        .await
-                        .map(|(core, _)| core)
-                        .map_err(|error| durable_refusal(&error)),
-                    None => Core::open(env.clone(), disk, config, &|shard| machines(id, shard))
+                let (own_env, own_config) = (env.clone(), config.clone());
+                let make = |shard| Ok(machines(id, shard));
+                let opened = match (&durable, created_shards.describe(&config)) {
+                    (None, None) => Core::open(own_env, disk, own_config, &|it| machines(id, it))
                         .await
                         .map_err(|error| refusal(&error)),
+                    (_, created) => {
+                        let fixed = durable.as_ref().map(FixedMachines::Durable);
+                        let fixed = fixed.unwrap_or(FixedMachines::InMemory(&make));
+                        let created = created.unwrap_or_default();
+                        let opened =
+                            Core::open_with(own_env, disk, own_config, fixed, None, created);
+                        opened.await.map(|(core, _)| core).map_err(|error| durable_refusal(&error))
+                    }
                 };
                 match opened {
                     Ok(mut opened) => {
-                        opened.observe(checks.observer());
+                        let observer =
+                            created_shards.on_open((&mut opened, &config, &env), checks.observer());
+                        opened.observe(observer);
                         if checks.replaces_machines(id) {
                             opened.free_replicas_with(move |shard| Ok(machines(id, shard)));
                         }
@@ -484,6 +526,7 @@ impl Cluster {
             format!("node {} {}", node.id, if power_cut { "loses power" } else { "crashes" })
         });
         self.host.iter().for_each(|host| host.crash(node.id, power_cut));
+        self.created_shards.end(node.id, power_cut);
         self.net.kill_process(node.process, power_cut);
         self.world.kill(node.process);
         node.device.crash(power_cut);
@@ -534,6 +577,7 @@ impl Cluster {
         self.world.story(|| format!("node {} is lost: {why}", self.nodes[at].id));
         self.nodes[at].health = Health::Lost(why.to_owned());
         self.checks.damaged(self.nodes[at].id);
+        self.created_shards.damage(self.nodes[at].id);
     }
 
     /// Returns true if a node may restart with an empty disk. Initial voters that are all empty
@@ -558,6 +602,7 @@ impl Cluster {
             disk.wipe();
         }
         self.host.iter().for_each(|host| host.wipe(node.id));
+        self.created_shards.wipe(node.id);
         node.device.set_lying(false);
         node.device.heal();
         let _ = node.device.drain_damage();
@@ -586,6 +631,7 @@ impl Cluster {
     /// cannot detect this.
     pub fn note_damage(&mut self, at: usize, hidden: bool) {
         self.nodes[at].damaged = true;
+        self.created_shards.damage(self.nodes[at].id);
         if hidden {
             self.nodes[at].vouched.push((0, u64::MAX));
         }
@@ -630,6 +676,7 @@ impl Cluster {
                 }
             } else if node.report.ended.get() == node.disks.len() {
                 self.host.iter().for_each(|host| host.crash(node.id, false));
+                self.created_shards.end(node.id, false);
                 self.net.kill_process(node.process, false);
                 self.world.kill(node.process);
                 node.device.crash_process();

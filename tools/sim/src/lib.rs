@@ -9,9 +9,10 @@
 //! code. [Disks](disk), the [network](net), clocks and the scheduler ([`world`]) are simulated.
 //!
 //! The feature `server` adds the workloads of Coracle's key-value server (the modules `kv`,
-//! `connections` and `scope`), and the readers of [`durable`] runs. Without it, this crate depends
-//! only on the engine and the log.
+//! `connections` and `scope`), the readers of [`durable`] runs, and the runs of the balancer and the
+//! catalog (`balancer`). Without it, this crate depends only on the engine and the log.
 
+#[cfg(any(test, feature = "server"))]
 pub mod balancer;
 pub mod batches;
 pub mod campaign;
@@ -44,6 +45,8 @@ pub mod sessions;
 pub mod settings;
 pub mod shrink;
 mod story;
+#[cfg(any(test, feature = "server"))]
+mod tenants;
 pub mod timers;
 #[cfg(test)]
 mod transfer_tests;

@@ -25,6 +25,7 @@
 
 #[cfg(test)]
 mod back_off_tests;
+#[cfg(any(test, feature = "server"))]
 mod balancing;
 mod churn;
 mod faults;
@@ -32,6 +33,8 @@ mod full;
 mod machines;
 mod routing;
 mod spread;
+#[cfg(any(test, feature = "server"))]
+mod tenancy;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -56,9 +59,9 @@ use super::wal_only::{self, Finding};
 use super::watch::{Checks, host_of};
 use super::workload::Workload;
 use super::world::{Step, World};
-use balancing::Balancing;
 use churn::Operators;
 
+#[cfg(any(test, feature = "server"))]
 pub(super) use balancing::run_balanced;
 pub(super) use machines::run_on_host;
 
@@ -165,7 +168,8 @@ struct Driver<W: Workload> {
     programs: Programs,
     operators: Rc<Operators>,
     /// Set if the nodes run a balancer.
-    balancing: Option<Rc<Balancing>>,
+    #[cfg(any(test, feature = "server"))]
+    balancing: Option<Rc<balancing::Balancing>>,
     clients: Rc<Clients<W>>,
     /// Special-purpose clients, which work beside `clients` or in their place.
     users: Option<Box<dyn ScopeClients>>,
@@ -279,6 +283,7 @@ impl<W: Workload> Driver<W> {
             checks,
             programs,
             operators,
+            #[cfg(any(test, feature = "server"))]
             balancing: None,
             clients,
             users: None,
@@ -310,9 +315,12 @@ impl<W: Workload> Driver<W> {
         self.chaos(plan)?;
         self.serve_with_a_quorum()?;
         self.bring_all_back()?;
+        #[cfg(any(test, feature = "server"))]
         self.replicas_must_be_placed()?;
         self.fill_up()?;
         self.scan()?;
+        #[cfg(any(test, feature = "server"))]
+        self.tenants_must_settle(usize::MAX)?;
         let verdict = self.workload.borrow_mut().verdict();
         verdict.map_err(|message| self.failure("history", message))
     }
@@ -549,7 +557,8 @@ impl<W: Workload> Driver<W> {
                 let message = "tasks wake each other in an endless loop".to_owned();
                 return Err(self.failure("livelock", message));
             }
-            self.look_at_balancer()?;
+            #[cfg(any(test, feature = "server"))]
+            self.look_at_balancer().and_then(|()| self.look_at_tenants())?;
             self.look()?;
             if done(self) {
                 return Ok(true);

@@ -12,7 +12,7 @@ use coracle_engine::wire::Frame;
 use coracle_engine::{CoreId, LogIndex, NodeId, ShardId, StateMachine};
 use coracle_wal::follow::DurableFiles;
 
-use super::checks::{Change, Checker, Contact, DurableView, Violation, Watch};
+use super::checks::{Change, Checker, Contact, DurableView, Violation, Watch, is_failure};
 use super::disk::{DurableChange, SimDevice, SimDisk};
 use super::net::{HostId, Net};
 use super::settings::{Settings, one_of};
@@ -312,8 +312,8 @@ struct Turns {
 impl Observer for Turns {
     fn after_turn(&mut self, core: &CoreView<'_>) {
         let mut progress = self.checks.0.progress.borrow_mut();
-        let down = core.failed || !core.lost.is_empty();
-        let down = down || core.shards().any(|shard| shard.halted().is_some());
+        let down = core.failed || core.lost.values().any(|why| is_failure(why));
+        let down = down || core.shards().any(|shard| shard.halted().is_some_and(is_failure));
         if down && !std::mem::replace(&mut self.failed, true) {
             progress.failed.insert(core.node, true);
         }
@@ -336,7 +336,7 @@ impl Observer for Turns {
         }
         drop(progress);
         let now = self.checks.0.world.now();
-        for shard in core.touched() {
+        for shard in core.touched().filter(|shard| shard.id().is_fixed()) {
             let (raft, place) = (shard.raft(), (core.node, shard.id()));
             let mut contact = self.checks.0.contact.borrow_mut();
             // Check halted replicas too, because one may halt in the turn in which it becomes a

@@ -46,7 +46,7 @@ struct Args {
     /// Use a short run with state machines on disk for every seed, or for the plan.
     #[arg(long, conflicts_with_all = ["connections", "batches"])]
     durable: bool,
-    /// Let the balancer place the replicas in every seed, or in the plan.
+    /// Run the balancer and the catalog of created shards in every seed, or in the plan.
     #[arg(long, conflicts_with_all = ["connections", "batches", "durable"])]
     balancer: bool,
     /// Stop starting new seeds after a failure.

@@ -158,7 +158,10 @@ fn call(session: &mut Session, request: &BalancerRequest) -> Result<BalancerInfo
         let rank = |node: &&NodeId| (request.shrink.contains(&node.0), **node != cluster.contact);
         let node = answering.min_by_key(rank).copied().unwrap_or(cluster.contact);
         let wait = if is_long { session.left() } else { LOOK_WAIT };
-        let error = match session.connect(node).and_then(|mut it| it.call_balancer(request, wait)) {
+        let error = match session
+            .connect(node)
+            .and_then(|mut it| it.call_extension("balancer", request, wait))
+        {
             Ok(info) => return Ok(info),
             Err(error) => error,
         };
@@ -183,8 +186,8 @@ fn call(session: &mut Session, request: &BalancerRequest) -> Result<BalancerInfo
 fn look(session: &Session, node: NodeId) -> Option<BalancerInfo> {
     let mut request = BalancerRequest::default();
     request.only_if_enabled = true;
-    let info = session.connect(node).ok()?.call_balancer(&request, GLANCE_WAIT);
-    info.ok().filter(|info| info.enabled)
+    let info = session.connect(node).ok()?.call_extension("balancer", &request, GLANCE_WAIT);
+    info.ok().filter(|info: &BalancerInfo| info.enabled)
 }
 
 /// Refuses to place replicas on `nodes` by hand, or to remove them, if the balancer would undo it.

@@ -171,6 +171,14 @@ fn look(args: &RecoverArgs) -> Result<Recovery, CtlError> {
                 "{one} and {other} both belong to node {id}; specify only one of them"
             )));
         }
+        if let created @ 1.. = node.directory().iter().len() {
+            return Err(unfit(format!(
+                "the cluster of {} has shards that were created at run time ({created}), which \
+                 cannot be recovered this way; nothing was changed: bring back a majority of the \
+                 nodes instead",
+                dir.display()
+            )));
+        }
         let lock = node.lock().map_err(unfit)?;
         let stored = Stored::read(&dir, Depth::Whole).map_err(unfit)?;
         survivors.push(Survivor { stored, _lock: lock });

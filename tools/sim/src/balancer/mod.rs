@@ -1,4 +1,4 @@
-//! Runs in which the real balancer places the replicas.
+//! Runs in which the real balancer places the replicas, and clients create and delete shards.
 //!
 //! This module draws the cluster and its faults. `run/balancing.rs` switches the balancer on,
 //! changes its settings during the faults, and checks the result.

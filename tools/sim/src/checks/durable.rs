@@ -384,10 +384,10 @@ impl DurableLog {
         let (node, shards) = (self.node, &mut self.shards);
         let mut outcome = Ok(());
         let mut visit = |record: coracle_wal::RecordView<'_>| {
-            if outcome.is_err() {
+            let id = ShardId(record.stream);
+            if outcome.is_err() || !id.is_fixed() {
                 return;
             }
-            let id = ShardId(record.stream);
             let of_shard = |index, term| history(id, index, term);
             outcome = match decode_records(&record) {
                 Ok(mut decoded) => {

@@ -33,6 +33,9 @@ impl Checker {
     /// Returns the first violation found.
     pub fn sent(&mut self, from: NodeId, to: NodeId, frame: &Frame) -> Checked {
         let Frame::Raft { shard, message } = frame else { return Ok(()) };
+        if !shard.is_fixed() {
+            return Ok(());
+        }
         self.looks += 1;
         self.check_message(from, to, *shard, message)
             .map_err(|violation| Box::new(violation.on(from, *shard).term(message.term())))

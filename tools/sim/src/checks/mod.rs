@@ -44,7 +44,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_engine::core::{CoreView, Queues};
+use coracle_engine::core::{CoreView, DELETED, Queues, REMOVED};
 use coracle_engine::hook::HookCall;
 use coracle_engine::limits::{FRAME_BYTES_MAX, LINK_RESERVE_BYTES, Limits, MEMORY_GROUP_BYTES_MAX};
 use coracle_engine::raft::membership::Configuration;
@@ -60,6 +60,14 @@ pub use members::decides;
 pub use replica::{Replica, Windows};
 pub use violation::{Checked, Invariant, Violation};
 pub use watch::Watch;
+
+/// The error of the state machine of a created shard that is meant to fail.
+pub(crate) const BAD_PARAMETERS: &str = "these parameters are meant to fail";
+
+/// Returns false if `reason` says that a replica of a created shard does not run by design.
+pub(crate) fn is_failure(reason: &str) -> bool {
+    !(reason == DELETED || reason == REMOVED || reason.ends_with(BAD_PARAMETERS))
+}
 
 /// The invariant checker of a cluster. See the [module](self) documentation.
 #[derive(Debug)]
@@ -206,7 +214,7 @@ impl Checker {
         self.catch_up(core.node, core.core)?;
         let lost = core.lost.iter().map(|(shard, reason)| (*shard, reason.as_str()));
         let halted = core.shards().filter_map(|shard| Some((shard.id(), shard.halted()?)));
-        if let Some((shard, reason)) = lost.chain(halted).next()
+        if let Some((shard, reason)) = lost.chain(halted).find(|(_, why)| is_failure(why))
             && !self.excused.contains(&core.node)
             && !self.unsteady.contains(&core.node)
             && !self.flawed.contains(&core.node)

@@ -26,6 +26,7 @@ use crate::cluster::{CLIENTS, Cluster};
 use crate::env::SimEnv;
 use crate::plan::{Fault, Plan};
 use crate::settings::{Settings, one_of};
+use crate::tenants::{Nodes, Tenants};
 use crate::watch::Checks;
 use crate::workload::Workload;
 use crate::world::World;
@@ -39,6 +40,7 @@ pub(super) struct Balancing {
     checks: Checks,
     operators: Weak<Operators>,
     zones: Vec<Option<u8>>,
+    pub(super) tenants: Rc<Tenants>,
     /// The stored directives, by node and disk.
     files: RefCell<BTreeMap<(NodeId, u128), Directives>>,
     /// The lowest replication factor that was ever requested. 0 disables the check.
@@ -60,13 +62,19 @@ pub(crate) fn run_balanced<W: Workload>(
     let mut driver = Driver::new(&world, plan, make);
     let mut rng = world.rng_for("balancing");
     let zones = rng.u8(1..=4);
+    let zones: Vec<_> =
+        (0..plan.settings.nodes).map(|_| (zones > 1).then(|| rng.u8(..zones))).collect();
+    let tenants = Tenants::new(&world, &driver.net, &plan.settings, zones.clone());
+    driver.cluster.borrow_mut().created_shards = Nodes::new(&tenants);
+    tenants.start_clients(Duration::from_millis(plan.settings.chaos_ms));
     let is_manual =
         |fault| matches!(fault, Fault::ChangeMembers { .. } | Fault::ReplaceVoters { .. });
     let balancing = Rc::new(Balancing {
         world: world.clone(),
         checks: driver.checks.clone(),
         operators: Rc::downgrade(&driver.operators),
-        zones: (0..plan.settings.nodes).map(|_| (zones > 1).then(|| rng.u8(..zones))).collect(),
+        zones,
+        tenants,
         files: RefCell::default(),
         floor: Cell::new(if plan.faults.iter().any(|it| is_manual(it.fault)) {
             0
@@ -92,6 +100,12 @@ pub(crate) fn run_balanced<W: Workload>(
 impl Balancing {
     fn is_chaos(&self) -> bool {
         self.operators.upgrade().is_some_and(|operators| !operators.has_ended())
+    }
+
+    /// Returns true if a created shard has lost its quorum, which holds back the balancer.
+    fn has_excused_shard(&self) -> bool {
+        let replicas = self.tenants.replicas.borrow();
+        replicas.held().any(|(shard, ..)| replicas.is_excused(shard))
     }
 
     fn with_replicas(&self, replicas: usize) -> Change {
@@ -137,8 +151,9 @@ impl Balancing {
 
     /// Checks and counts a change that a leader's balancer proposes.
     fn check(&self, shard: ShardId, change: &Reconfiguration) {
-        let before = self.checks.configuration(shard);
-        if let Ok(after) = before.after(change)
+        let before = shard.is_fixed().then(|| self.checks.configuration(shard));
+        if let Some(before) = before
+            && let Ok(after) = before.after(change)
             && after.incoming().len() < before.incoming().len().min(self.floor.get())
         {
             let message = format!("shard {shard} has {before:?}, and is asked for {change:?}");
@@ -159,8 +174,11 @@ impl Balancing {
         let zone = |node: NodeId| self.zones[node.0 as usize - 1].ok_or(node);
         let zones = |nodes: &[NodeId]| BTreeSet::from_iter(nodes.iter().copied().map(zone)).len();
         let mut loads = BTreeMap::from_iter(active.iter().map(|node| (*node, 0_u32)));
-        for shard in (0..shards).map(ShardId) {
-            let now = self.checks.configuration(shard);
+        let fixed = (0..shards).map(ShardId).map(|shard| (shard, self.checks.configuration(shard)));
+        let created = self.tenants.replicas.borrow();
+        for (shard, now) in fixed.chain(created.held().map(|(shard, now, _)| (shard, now.clone())))
+        {
+            let replicas = self.tenants.factor(shard).unwrap_or(replicas);
             let voters = Vec::from_iter(now.incoming().iter());
             if now.members().len() != replicas
                 || voters.len() != replicas
@@ -220,6 +238,11 @@ impl Host for SimHost {
         let shared = &self.shared;
         let operators = shared.operators.upgrade();
         let operators = operators.filter(|_| shared.is_chaos() || shared.is_settling.get());
+        if operators.is_some() && !shard.is_fixed() {
+            shared.check(shard, &change);
+            shared.world.count("tenants.moved");
+            return core.reconfigure(shard, change).await;
+        }
         let asked = operators.and_then(|operators| operators.ask_core(core, shard, &change));
         let asked =
             asked.ok_or(ReconfigureError::Overloaded("the simulator forbids the change"))?;
@@ -244,6 +267,9 @@ impl<W: Workload> Driver<W> {
         };
         let (change, active, replicas) = self.draw_last_change(&balancing, &sound);
         self.operators.tidy_up(self.settings.shards);
+        if !self.tenants_must_settle(active.len())? {
+            return Ok(());
+        }
         // Let earlier changes end, because they would be concurrent with the last one.
         self.advance(self.world.now() + 16 * self.settings.election_timeout(), |_| false)?;
         let is_made = Rc::new(Cell::new(false));
@@ -270,6 +296,7 @@ impl<W: Workload> Driver<W> {
             self.advance(self.world.now() + watched, |_| false)?;
             match misplacement() {
                 None if balancing.changes.get() == before => break,
+                _ if balancing.has_excused_shard() => return Ok(()),
                 _ if self.world.now() < deadline => {}
                 wrong => {
                     let message = format!(

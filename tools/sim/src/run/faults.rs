@@ -301,7 +301,8 @@ impl<W: Workload> Driver<W> {
     /// lost its data, or belongs to a new cluster, counts as intact once it is a member.
     pub(super) fn may_damage(&self, at: usize) -> bool {
         let damaged = self.cluster.borrow().is_damaged(at);
-        damaged || self.operators.can_spare(at, self.settings.shards)
+        let can_spare = || self.operators.can_spare(at, self.settings.shards);
+        damaged || can_spare() && self.cluster.borrow().created_shards.can_spare(at)
     }
 
     fn damage(&mut self, who: Who, what: Damage) -> bool {

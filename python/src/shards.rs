@@ -1,0 +1,82 @@
+//! The shards that are created at run time: their kinds on a node, and the calls of a client.
+
+use coracle::logs::Log;
+use coracle::shards::{Kind, ShardInfo, ShardSpec};
+use coracle::{Client, ClientError};
+use pyo3::prelude::*;
+
+use crate::call::{Call, Limits, Value};
+use crate::machine::Layering;
+
+/// The description of a kind.
+#[derive(FromPyObject)]
+pub(crate) enum Maker {
+    Log(Limits),
+    /// A function from a shard and its parameters to a state machine.
+    Machine(Py<PyAny>),
+}
+
+impl Maker {
+    pub(crate) fn into_kind(self, layering: Layering) -> PyResult<Kind> {
+        Ok(match self {
+            Self::Log(limits) => {
+                let log = Log::new().retention(crate::log::retention(limits)?);
+                Kind::durable(move |_| Ok(log.clone()))
+            }
+            Self::Machine(factory) => Kind::in_memory(move |shard, parameters| {
+                let make = |py: Python<'_>| factory.call1(py, (shard.0, parameters));
+                let made = Python::attach(|py| make(py).map_err(|error| error.to_string()))?;
+                Ok(layering.around(made))
+            }),
+        })
+    }
+}
+
+/// The calls of a client that concern the names of shards.
+#[pyclass(frozen)]
+pub(crate) struct Catalog(pub(crate) Client);
+
+fn list(
+    shards: impl Future<Output = Result<impl IntoIterator<Item = ShardInfo>, ClientError>>
+    + Send
+    + 'static,
+) -> Call {
+    let fields = |ShardInfo { id, name, spec, .. }| {
+        (id.0, name, spec.kind, spec.parameters.to_vec(), spec.replicas)
+    };
+    Call::new(async move {
+        Ok(Value::Shards(shards.await.map_err(crate::raise)?.into_iter().map(fields).collect()))
+    })
+}
+
+#[pymethods]
+impl Catalog {
+    fn create(
+        &self,
+        name: String,
+        kind: String,
+        parameters: &Bound<'_, PyAny>,
+        replicas: Option<usize>,
+    ) -> PyResult<Call> {
+        let parameters = crate::buffer::bytes_of(parameters, "the parameters")?.to_vec();
+        let mut spec = ShardSpec::new(kind).parameters(parameters);
+        spec.replicas = replicas;
+        let pending = self.0.create_shard(name, spec);
+        Ok(Call::new(async {
+            Ok(Value::Number(Some(pending.await.map_err(crate::raise)?.0.into())))
+        }))
+    }
+
+    fn find(&self, name: String) -> Call {
+        list(self.0.find_shard(name))
+    }
+
+    fn all(&self) -> Call {
+        list(self.0.list_shards())
+    }
+
+    fn delete(&self, name: String) -> Call {
+        let pending = self.0.delete_shard(name);
+        Call::new(async { Ok(Value::Flag(pending.await.map_err(crate::raise)?)) })
+    }
+}

@@ -1,0 +1,113 @@
+//! `coraclectl catalog`: creates, lists and deletes shards by name.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use coracle::admin::catalog::{CatalogRequest, NamedShard};
+use coracle::admin::protocol::FailureKind;
+use serde_json::json;
+
+use super::drive::Progress;
+use super::session::Session;
+use super::{CtlError, Done, show};
+
+/// How long one attempt may take.
+const ATTEMPT_WAIT: Duration = Duration::from_secs(15);
+
+/// Pause before a retry.
+const PAUSE: Duration = Duration::from_millis(500);
+
+#[derive(Debug, clap::Args)]
+pub(super) struct CatalogArgs {
+    #[command(subcommand)]
+    command: Option<CatalogCommand>,
+}
+
+#[derive(Debug, Subcommand)]
+enum CatalogCommand {
+    /// List the created shards. This is the default.
+    List,
+    /// Show one shard.
+    Show {
+        /// The name of the shard.
+        name: String,
+    },
+    /// Create a shard, unless it exists with the same settings.
+    Create {
+        /// The name of the shard.
+        name: String,
+        /// The kind of its state machine, which the program of the nodes registers.
+        #[arg(long)]
+        kind: String,
+        /// The parameters that the kind receives.
+        #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+        parameters: String,
+        /// The replication factor [default: that of the balancer, or else up to 3].
+        #[arg(long, value_name = "N")]
+        replicas: Option<usize>,
+    },
+    /// Delete a shard and all its data.
+    Delete {
+        /// The name of the shard.
+        name: String,
+        /// Confirm that the data may be lost.
+        #[arg(long, required = true)]
+        yes: bool,
+    },
+}
+
+pub(super) fn run(session: &mut Session, args: CatalogArgs) -> Result<Done, CtlError> {
+    let request = match args.command.unwrap_or(CatalogCommand::List) {
+        CatalogCommand::List => CatalogRequest::List,
+        CatalogCommand::Show { name } => CatalogRequest::Find(name),
+        CatalogCommand::Create { name, kind, parameters, replicas } => {
+            let mut shard = NamedShard::default();
+            (shard.name, shard.kind) = (name, kind);
+            (shard.parameters, shard.replicas) = (parameters.into(), replicas);
+            CatalogRequest::Create(shard)
+        }
+        CatalogCommand::Delete { name, .. } => CatalogRequest::Delete(name),
+    };
+    let shards = call(session, &request)?;
+    let text = match (&request, shards.first()) {
+        (CatalogRequest::Find(name), None) => {
+            return Err(CtlError::Unfit(format!("there is no shard named {name:?}")));
+        }
+        (CatalogRequest::Delete(name), None) => format!("there is no shard named {name:?}\n"),
+        (CatalogRequest::Delete(name), Some(it)) => format!("deleted shard {} ({name:?})\n", it.id),
+        (_, None) => "there are no created shards\n".to_owned(),
+        _ => table(&shards),
+    };
+    Ok(Done { text, json: json!({"shards": shards}) })
+}
+
+fn table(shards: &[NamedShard]) -> String {
+    let row = |shard: &NamedShard| {
+        let replicas = shard.replicas.map_or_else(|| "default".to_owned(), |it| it.to_string());
+        let parameters = shard.parameters.escape_ascii().to_string();
+        vec![shard.id.to_string(), shard.name.clone(), shard.kind.clone(), replicas, parameters]
+    };
+    let rows: Vec<_> = shards.iter().map(row).collect();
+    show::table(&["shard", "name", "kind", "replicas", "parameters"], &[0], &rows)
+}
+
+/// Sends a request, and repeats it until it succeeds, is refused or runs out of time.
+fn call(session: &mut Session, request: &CatalogRequest) -> Result<Vec<NamedShard>, CtlError> {
+    let mut progress = Progress::default();
+    loop {
+        let (node, wait) = (session.look()?.contact, session.left().min(ATTEMPT_WAIT));
+        let admin = session.connect(node);
+        let error = match admin.and_then(|mut it| it.call_extension("catalog", request, wait)) {
+            Ok(shards) => return Ok(shards),
+            Err(error) => error,
+        };
+        if matches!(error.kind(), FailureKind::Refused | FailureKind::Invalid) {
+            return Err(CtlError::Refused(error.to_string()));
+        }
+        progress.say(error.to_string());
+        session.pause(PAUSE);
+        if session.left().is_zero() {
+            return Err(session.timed_out(error.to_string()));
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! [`TenantHost`]: the kinds of one simulated process, and its copy of the catalog.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle::node::CatalogHost;
+use coracle_engine::core::{Blueprint, CoreConfig, CreatedShards, Kinds};
+use coracle_engine::directory::{Definition, Directory, Update};
+use coracle_engine::durable::{DurableShards, Workers};
+use coracle_engine::placement::Zone;
+use coracle_engine::{NodeId, ShardId};
+use futures_util::FutureExt;
+use futures_util::future::LocalBoxFuture;
+
+use super::Tenants;
+use super::machines::Ledger;
+use crate::checks::BAD_PARAMETERS;
+use crate::members::PEER_PORT;
+use crate::settings::log_uniform;
+use crate::world::ProcessId;
+
+pub(super) const KINDS: [&str; 2] = ["memory", "disk"];
+
+#[derive(Clone)]
+pub(super) struct TenantHost {
+    tenants: Rc<Tenants>,
+    node: NodeId,
+    process: ProcessId,
+    /// Cleared when the process ends.
+    is_alive: Rc<Cell<bool>>,
+}
+
+impl TenantHost {
+    /// Starts a process. Like a real one, it first removes the files of deleted shards.
+    pub(super) fn start(tenants: &Rc<Tenants>, node: NodeId, process: ProcessId) -> Self {
+        let host = Self { tenants: tenants.clone(), node, process, is_alive: Rc::new(true.into()) };
+        let stored = host.stored();
+        let is_kept = |(owner, shard): &(NodeId, _)| *owner != node || !stored.is_deleted(*shard);
+        tenants.ledgers.lock().files.retain(|place, _| is_kept(place));
+        host
+    }
+
+    /// Records that the process is about to be killed.
+    pub(super) fn end(&self) {
+        self.is_alive.set(false);
+    }
+
+    pub(super) fn shards(&self, config: &CoreConfig) -> CreatedShards {
+        CreatedShards::new(config, self.clone(), &self.stored())
+    }
+
+    /// Draws the duration of a blocking call, and whether it fails.
+    fn draw_call(&self) -> (Duration, bool) {
+        let (rng, is_calm) = (&mut *self.tenants.rng.borrow_mut(), self.tenants.is_calm.get());
+        let most_us = if !is_calm && rng.u8(..16) == 0 { 1_000_000 } else { 5000 };
+        (Duration::from_micros(log_uniform(rng, 1, most_us)), !is_calm && rng.u8(..16) == 0)
+    }
+}
+
+impl Kinds for TenantHost {
+    fn make(&self, shard: ShardId, definition: &Definition) -> Result<Blueprint, String> {
+        let ledger = Ledger::new(&self.tenants.ledgers, (self.node, shard));
+        match &*definition.kind {
+            _ if shard == ShardId::CATALOG => Ok(Blueprint::InMemory(coracle::catalog_machine())),
+            _ if !definition.parameters.is_empty() => Err(BAD_PARAMETERS.to_owned()),
+            "memory" => Ok(Blueprint::InMemory(ledger.in_memory())),
+            _ => {
+                Ok(Blueprint::Durable(DurableShards::new(Arc::new(ledger), Rc::new(self.clone()))))
+            }
+        }
+    }
+
+    fn remove_files(&self, shards: Vec<ShardId>) -> LocalBoxFuture<'static, bool> {
+        let (Self { tenants, node, .. }, (duration, _)) = (self.clone(), self.draw_call());
+        Box::pin(tenants.world.sleep(duration).map(move |()| {
+            let files = &mut tenants.ledgers.lock().files;
+            shards.into_iter().for_each(|shard| drop(files.remove(&(node, shard))));
+            true
+        }))
+    }
+}
+
+impl Workers for TenantHost {
+    fn run(&self, job: Box<dyn FnOnce() + Send>) {
+        // Destructors may start jobs while the process is being killed.
+        if self.is_alive.get() {
+            let world = &self.tenants.world;
+            world.spawn(self.process, world.sleep(self.draw_call().0).map(|()| job()));
+        }
+    }
+}
+
+impl CatalogHost for TenantHost {
+    fn zone(&self) -> Option<Zone> {
+        self.tenants.zones[self.node.0 as usize - 1]?.to_string().parse().ok()
+    }
+
+    fn kinds(&self) -> Vec<String> {
+        KINDS.map(str::to_owned).into()
+    }
+
+    fn address(&self) -> (String, u16) {
+        (format!("n{}", self.node), PEER_PORT)
+    }
+
+    fn stored(&self) -> Directory {
+        self.tenants.directories.borrow().get(&self.node).cloned().unwrap_or_default()
+    }
+
+    async fn store(&self, update: Arc<Update>) -> Result<(), String> {
+        let (Tenants { world, directories, .. }, (duration, fails)) =
+            (&*self.tenants, self.draw_call());
+        world.sleep(duration / 2).await;
+        if fails {
+            world.count("tenants.store_failed");
+            return Err("the disk is full".to_owned());
+        }
+        directories.borrow_mut().entry(self.node).or_default().apply(&update);
+        world.sleep(duration / 2).await;
+        Ok(())
+    }
+}

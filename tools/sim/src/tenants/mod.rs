@@ -1,0 +1,90 @@
+//! Shards that are created and deleted during a run, by the real catalog and the real client.
+//!
+//! `clients` checks what users see, `replicas` follows what the cores hold, `machines` checks what
+//! they apply, and `host` gives each node its kinds and its copy of the catalog.
+
+mod clients;
+mod host;
+mod machines;
+mod nodes;
+mod replicas;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use coracle_engine::directory::Directory;
+use coracle_engine::{NodeId, ShardId};
+use fastrand::Rng;
+
+use self::clients::History;
+use self::machines::Ledgers;
+pub(crate) use self::nodes::Nodes;
+use self::replicas::Replicas;
+use crate::net::Net;
+use crate::settings::Settings;
+use crate::world::World;
+
+/// The created shards of a run.
+pub(crate) struct Tenants {
+    world: World,
+    net: Net,
+    settings: Settings,
+    zones: Vec<Option<u8>>,
+    ledgers: Ledgers,
+    pub(crate) replicas: RefCell<Replicas>,
+    /// The stored copy of the catalog on each node.
+    directories: RefCell<BTreeMap<NodeId, Directory>>,
+    history: RefCell<History>,
+    /// The number of clients that are working.
+    pub(crate) running: Cell<usize>,
+    /// Whether the files of the nodes have stopped failing.
+    pub(crate) is_calm: Cell<bool>,
+    rng: RefCell<Rng>,
+}
+
+impl Tenants {
+    pub(crate) fn new(
+        world: &World,
+        net: &Net,
+        settings: &Settings,
+        zones: Vec<Option<u8>>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            world: world.clone(),
+            net: net.clone(),
+            settings: settings.clone(),
+            zones,
+            ledgers: Ledgers::default(),
+            replicas: RefCell::default(),
+            directories: RefCell::default(),
+            history: RefCell::default(),
+            running: Cell::default(),
+            is_calm: Cell::default(),
+            rng: RefCell::new(world.rng_for("tenants")),
+        })
+    }
+
+    /// Takes the first violation.
+    pub(crate) fn take_wrong(&self) -> Option<String> {
+        self.ledgers.lock().wrong.take()
+    }
+
+    /// Records a violation, unless damage has cost `shard` or the catalog its quorum.
+    fn report(&self, shard: ShardId, message: String) {
+        if !self.replicas.borrow().is_excused(shard) {
+            self.ledgers.lock().wrong.get_or_insert(message);
+        }
+    }
+
+    /// Returns the replication factor that `shard` was created with, if any.
+    pub(crate) fn factor(&self, shard: ShardId) -> Option<usize> {
+        self.directories.borrow().values().find_map(|directory| directory.get(shard))?.replicas
+    }
+
+    /// Returns the shards that have durable machines with files on `node`.
+    pub(crate) fn with_files(&self, node: NodeId) -> Vec<ShardId> {
+        let ledgers = self.ledgers.lock();
+        ledgers.files.keys().filter(|(owner, _)| *owner == node).map(|(_, shard)| *shard).collect()
+    }
+}
