@@ -8,8 +8,8 @@ use coracle::manual::Generate;
 
 use crate::page::{self, PageArgs};
 use crate::{
-    compare, embedded, follow, handover, heartbeat, idle, load, pauses, reads, recovery, store,
-    suite, tiers, transfer, wal,
+    compare, embedded, follow, handover, heartbeat, idle, load, pauses, reads, recovery, shards,
+    store, suite, tiers, transfer, wal,
 };
 
 /// Benchmarks Coracle and the baselines that it is compared with.
@@ -50,6 +50,10 @@ enum Command {
     Recovery(recovery::RecoveryArgs),
     /// Measure the cost of idle shards, and their failover time when a node dies
     Idle(idle::IdleArgs),
+    /// Create, use and delete many shards, and measure their cost and their recovery
+    Shards(shards::ShardsArgs),
+    #[command(name = shards::node::SUBCOMMAND, hide = true)]
+    ShardsNode(crate::nodes::ChildArgs),
     /// Compare heartbeats between two cores over their existing connection and over datagrams
     #[command(alias = "pulse")]
     Heartbeat(heartbeat::HeartbeatArgs),
@@ -80,6 +84,8 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
         Command::Wal(args) => wal::run(&args).map_err(Into::into),
         Command::Transfer(args) => transfer::run(&args).map_err(Into::into),
         Command::Recovery(args) => recovery::run(&args).map_err(Into::into),
+        Command::Shards(args) => shards::run(&args),
+        Command::ShardsNode(args) => shards::node::run(&args),
         Command::Idle(args) => idle::run(&args).map_err(Into::into),
         Command::Heartbeat(args) => heartbeat::run(&args).map_err(Into::into),
         Command::Pauses(args) => pauses::run(&args).map_err(Into::into),

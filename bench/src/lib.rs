@@ -77,6 +77,7 @@ mod recovery;
 mod report;
 mod ring;
 mod scratch;
+mod shards;
 mod store;
 mod suite;
 mod sweep;

@@ -1,4 +1,4 @@
-//! `coracle-bench store` and `follow` start child processes, so they are tested as processes.
+//! `coracle-bench store`, `follow` and `shards` start child processes, so they are tested as such.
 
 #![allow(clippy::unwrap_used)]
 
@@ -75,4 +75,13 @@ fn every_phase_of_follow_verifies_its_messages() {
     assert_eq!(phases[2]["figures"]["verified"], 10.0, "each idle follower gets one message");
     let retention = &phases[4]["figures"];
     assert!(retention["verified"].as_f64() < retention["appended"].as_f64(), "{retention}");
+}
+
+#[test]
+fn created_shards_survive_each_fault_and_are_deleted() {
+    let (output, found) = run_line("shards --count 40 --seconds 1");
+    assert!(output.status.success(), "{output:?}");
+    for figure in ["create_one_ms", "rebuild_s", "snapshot_all_on_one_node_s", "after_memory_mib"] {
+        assert!(found[figure].as_f64() > Some(0.0), "{found}");
+    }
 }

@@ -169,18 +169,15 @@ pub(crate) fn remove_shards(data_dir: &Path, shards: Vec<ShardId>) -> io::Result
     File::open(root)?.sync_all()
 }
 
-/// Removes the files in `data_dir` of the shards that `is_deleted` accepts.
-pub(crate) fn remove_deleted(
-    data_dir: &Path,
-    is_deleted: impl Fn(ShardId) -> bool,
-) -> io::Result<()> {
+/// Returns the shards that have files of their own in `data_dir`, possibly more than once.
+pub(crate) fn shards_with_files(data_dir: &Path) -> Vec<ShardId> {
     let shard_of = |entry: fs::DirEntry| {
         let path = entry.path();
         let (_, id) = path.file_stem()?.to_str()?.split_once('-')?;
         id.parse().ok().map(ShardId)
     };
     let entries = fs::read_dir(data_dir.join(STATE_DIR)).into_iter().flatten().flatten();
-    remove_shards(data_dir, entries.filter_map(shard_of).filter(|it| is_deleted(*it)).collect())
+    entries.filter_map(shard_of).collect()
 }
 
 fn unless_missing(removed: io::Result<()>) -> io::Result<()> {

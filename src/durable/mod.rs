@@ -22,7 +22,7 @@ use coracle_engine::layers::Layer;
 use coracle_engine::{ShardId, StateMachine};
 
 use self::files::{Files, Open};
-pub(crate) use self::files::{STATE_DIR, copy_state, remove_deleted, remove_shards};
+pub(crate) use self::files::{STATE_DIR, copy_state, remove_shards, shards_with_files};
 use self::in_memory::InMemory;
 use self::log_files::LogFiles;
 pub(crate) use self::pool::Pool;

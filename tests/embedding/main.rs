@@ -24,6 +24,7 @@ mod backpressure;
 mod batches;
 mod client;
 mod compatibility;
+mod created_shards;
 mod durable;
 mod examples;
 mod fold;

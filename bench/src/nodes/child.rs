@@ -46,6 +46,20 @@ impl ChildArgs {
         &self,
         machines: impl FnOnce(&mut Config) -> M,
     ) -> Result<(), Box<dyn Error>> {
+        self.run_with(|mut config| {
+            let machines: Durable = machines(&mut config).into();
+            Ok(Node::durable_builder(config, machines).start()?)
+        })
+    }
+
+    /// Like [`ChildArgs::run`], for the node that `start` returns.
+    ///
+    /// # Errors
+    /// The node cannot start.
+    pub fn run_with(
+        &self,
+        start: impl FnOnce(Config) -> Result<Node, Box<dyn Error>>,
+    ) -> Result<(), Box<dyn Error>> {
         if let Some(cgroup) = &self.cgroup {
             fs::write(cgroup.join("cgroup.procs"), std::process::id().to_string())?;
         }
@@ -55,8 +69,7 @@ impl ChildArgs {
         let mut own = cluster.nodes().into_iter().zip(cluster.members());
         let (mut config, member) = own.find(|(it, _)| it.id.0 == id).ok_or("no such node")?;
         config.log_memory_mib = log_memory_mib;
-        let machines: Durable = machines(&mut config).into();
-        let node = Node::durable_builder(config, machines).start()?;
+        let node = start(config)?;
         for stream in TcpListener::bind((Ipv4Addr::LOCALHOST, member.client_port))?.incoming() {
             let cores = Deadline::after(STATUS_WITHIN).wait(node.handle().metrics());
             let status = Status::of(&cores.ok_or("the node's cores do not answer")?)?;

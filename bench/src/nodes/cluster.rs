@@ -190,6 +190,19 @@ impl Cluster {
         Ok(())
     }
 
+    /// Returns the status of the node at this position, or `None` while it is starting.
+    ///
+    /// # Errors
+    /// The node or one of its replicas has stopped.
+    pub fn status(&mut self, at: usize) -> Result<Option<Status>, ClusterError> {
+        self.nodes[at].status()
+    }
+
+    /// Returns the client port of the first node.
+    pub fn port_of_first(&self) -> u16 {
+        self.nodes[0].port
+    }
+
     /// Returns the activity of each node since the last call, or since it started.
     ///
     /// # Errors

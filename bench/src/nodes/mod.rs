@@ -1,4 +1,4 @@
-//! Nodes with durable state machines, each in its own process, for `store` and `follow`.
+//! Embedded nodes, each in its own process, for `store`, `follow` and `shards`.
 //!
 //! | file | contents |
 //! |---|---|
@@ -17,3 +17,4 @@ pub use self::calls::{TIMEOUT, finish};
 pub use self::child::ChildArgs;
 pub use self::cluster::{Activity, Cluster, Spec};
 pub use self::error::ClusterError;
+pub use self::status::Status;

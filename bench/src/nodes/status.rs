@@ -1,5 +1,6 @@
 //! [`Status`]: the state that a node's process reports to its parent.
 
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 use std::{fs, io};
@@ -17,6 +18,8 @@ pub struct Status {
     pub is_caught_up: bool,
     /// The reason that one of its replicas has stopped.
     pub failure: Option<String>,
+    /// The number of its replicas that follow each leader, or 0 for none.
+    pub leaders: BTreeMap<u64, usize>,
     pub elections_won: u64,
     /// The buckets of [`CoreMetrics::turn`].
     pub turns: [u64; Histogram::BUCKETS],
@@ -43,7 +46,12 @@ impl Status {
         let process = fs::read_to_string("/proc/self/status")?;
         let peak = process.lines().find_map(|line| line.strip_prefix("VmHWM:"));
         let peak_kib = peak.and_then(|peak| peak.split_whitespace().next()?.parse::<u64>().ok());
+        let mut leaders = BTreeMap::new();
+        for group in groups() {
+            *leaders.entry(group.leader.map_or(0, |id| id.0)).or_default() += group.shards.len();
+        }
         Ok(Self {
+            leaders,
             is_caught_up: groups().all(|group| group.state == ReplicaState::CaughtUp),
             failure: groups().find_map(|group| group.reason.clone()),
             elections_won: cores.iter().map(|core| core.elections_won).sum(),

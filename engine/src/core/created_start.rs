@@ -1,8 +1,8 @@
 //! Restores, at startup, the state machines of the shards that were created at run time.
 //!
-//! | the log or the snapshots have a shard that | outcome |
+//! | the node has data of a shard that | outcome |
 //! |---|---|
-//! | is deleted, or whose replica was freed | its records are forgotten, and its files are deleted later |
+//! | is deleted, or whose replica was freed or never stored | its records are forgotten, and its files are deleted later |
 //! | the directory lacks, or whose state machine cannot be made | the replica does not run, and its data is kept |
 //! | exists | it starts like a fixed shard |
 
@@ -31,6 +31,9 @@ pub(super) async fn restore<E: Env>(
 ) -> Result<BTreeMap<ShardId, Restored>, OpenError> {
     let mut found = store.shards();
     found.extend(replay.shard_ids());
+    // If the log has lost records, such files may be the last copy of a shard.
+    let is_useless = |shard: &ShardId| !replay.is_damaged() || created.directory.is_deleted(*shard);
+    found.extend(created.kinds.iter().flat_map(|kinds| kinds.with_files()).filter(is_useless));
     let is_gone = |shard: &ShardId| {
         created.directory.is_deleted(*shard)
             || replay.is_freed(*shard)

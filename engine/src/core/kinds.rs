@@ -37,6 +37,9 @@ pub trait Kinds: 'static {
     /// Returns the reason why the replica cannot run.
     fn make(&self, shard: ShardId, definition: &Definition) -> Result<Blueprint, String>;
 
+    /// Returns the shards whose durable state machines had files when the node started.
+    fn with_files(&self) -> Vec<ShardId>;
+
     /// Durably removes any files of the durable state machines of `shards`, which are closed.
     /// Resolves to false if some remain.
     fn remove_files(&self, shards: Vec<ShardId>) -> LocalBoxFuture<'static, bool>;

@@ -39,24 +39,27 @@ impl<E: Env> OldEntries<'_, E> {
     pub(super) async fn apply_at_start(&mut self, counters: &mut CoreCounters) {
         let begun = self.env.now();
         let index = self.log.storage.index();
+        // A durable state machine gets its entries through jobs.
+        let wanted = |shard: &Replica| shard.wants_log_read().filter(|_| shard.durable.is_none());
         let begins = |shard: &Replica| {
-            let first = shard.wants_log_read().filter(|_| shard.durable.is_none())?;
+            let first = wanted(shard)?;
             index.shard(shard.id)?.runs.locate(first).map(|run| run.batch)
         };
         let Some(from) = self.replicas.iter().filter_map(begins).min() else { return };
         let end = self.log.storage.wal().durable();
         let mut reader = self.log.storage.wal().reader(from).ahead(READS_IN_FLIGHT_MAX);
+        // The replicas before this slot need no more entries.
+        let mut done = 0;
         while let Ok(Some(batch)) = reader.next().await {
             for record in batch.records() {
                 let Some(slot) = self.replicas.slot_of(ShardId(record.stream)) else { continue };
                 let shard = &mut self.replicas[slot];
-                if let Some(run) = shard.wants_log_read().and_then(|_| run_of(&record)) {
+                if let Some(run) = wanted(shard).and_then(|_| run_of(&record)) {
                     shard.apply_old(run, counters);
                 }
             }
-            if batch.next >= end
-                || self.replicas.iter().all(|shard| shard.wants_log_read().is_none())
-            {
+            done += self.replicas[done..].iter().take_while(|it| wanted(it).is_none()).count();
+            if batch.next >= end || done == self.replicas.len() {
                 break;
             }
             self.env.yield_now().await; // lets disk reads complete

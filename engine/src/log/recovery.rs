@@ -264,6 +264,11 @@ impl Recovery {
         status == Some(VotingStatus::FREED) && stored_at >= self.damaged_before
     }
 
+    /// Returns true if any part of the log is damaged.
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.damaged_before.is_some()
+    }
+
     /// Iterates over the shards that have records in the log.
     pub(crate) fn shard_ids(&self) -> impl Iterator<Item = ShardId> {
         self.index.shards().map(|(shard, _)| shard)

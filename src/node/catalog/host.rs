@@ -12,7 +12,7 @@ use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 
 use super::CatalogHost;
-use crate::durable::{Site, remove_deleted, remove_shards};
+use crate::durable::{Site, remove_shards, shards_with_files};
 use crate::io::executor::unblock;
 use crate::node::config::Config;
 use crate::node::data_dir::catalog_copy::{self, CatalogCopy};
@@ -30,6 +30,7 @@ struct Shared {
     address: (String, u16),
     /// Present if a kind is durable.
     site: Option<Site>,
+    with_files: Vec<ShardId>,
     /// Locked during the start, and afterwards only by blocking threads.
     copy: Mutex<CatalogCopy>,
     /// Dropped last, because a kind may keep files open.
@@ -37,7 +38,7 @@ struct Shared {
 }
 
 impl NodeKinds {
-    /// Reads the node's copy of the catalog, and finishes interrupted deletions. Blocking.
+    /// Reads the node's copy of the catalog. Blocking.
     pub(in crate::node) fn open(
         kinds: BTreeMap<String, Kind>,
         (config, zone): (&Config, Option<Zone>),
@@ -45,13 +46,11 @@ impl NodeKinds {
         site: Option<Site>,
     ) -> Result<Self, DataDirError> {
         let stored = catalog_copy::read(data_dir.path())?;
-        if let Err(error) = remove_deleted(data_dir.path(), |shard| stored.is_deleted(shard)) {
-            tracing::warn!("the files of a deleted shard remain: {error}");
-        }
+        let with_files = shards_with_files(data_dir.path());
         let address = config.own_member().map(|own| (own.peer_host.clone(), own.peer_port));
         let copy = Mutex::new(CatalogCopy::new(data_dir.path(), stored));
         let address = address.unwrap_or_default();
-        Ok(Self(Arc::new(Shared { kinds, zone, address, site, copy, data_dir })))
+        Ok(Self(Arc::new(Shared { kinds, zone, address, site, with_files, copy, data_dir })))
     }
 }
 
@@ -72,6 +71,10 @@ impl Kinds for NodeKinds {
             }
             _ => Err(format!("this program does not register the kind {kind:?}")),
         }
+    }
+
+    fn with_files(&self) -> Vec<ShardId> {
+        self.0.with_files.clone()
     }
 
     fn remove_files(&self, shards: Vec<ShardId>) -> LocalBoxFuture<'static, bool> {

@@ -7,6 +7,7 @@
 
 mod authority;
 mod backup;
+mod catalog;
 mod exchanges;
 mod health;
 mod redis;

@@ -4,7 +4,18 @@ use super::{draw, run};
 use crate::Campaign;
 
 /// The counters under `balancer.` that the seeds must reach.
-const STEPS: &[&str] = &["configured", "added", "replaced", "removed", "placed"];
+const STEPS: &[&str] = &[
+    "configured",
+    "added",
+    "replaced",
+    "removed",
+    "placed",
+    "tenants.created",
+    "tenants.deleted",
+    "tenants.refused",
+    "tenants.moved",
+    "tenants.settled",
+];
 
 #[test]
 fn seeds_pass_and_reach_every_step() {

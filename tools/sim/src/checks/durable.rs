@@ -452,7 +452,7 @@ impl DurableLog {
             for (_, shard) in self.shards.iter_mut() {
                 shard.take_snapshot(None);
             }
-            for (shard, index, term) in self.snapshots.values() {
+            for (shard, index, term) in self.snapshots.values().filter(|it| it.0.is_fixed()) {
                 let shard = self.shards.entry(*shard).or_default();
                 if shard.snapshot.is_none_or(|(newest, _)| newest < *index) {
                     shard.take_snapshot(Some((*index, *term)));

@@ -240,7 +240,7 @@ impl Host for SimHost {
         let operators = operators.filter(|_| shared.is_chaos() || shared.is_settling.get());
         if operators.is_some() && !shard.is_fixed() {
             shared.check(shard, &change);
-            shared.world.count("tenants.moved");
+            shared.world.count("balancer.tenants.moved");
             return core.reconfigure(shard, change).await;
         }
         let asked = operators.and_then(|operators| operators.ask_core(core, shard, &change));

@@ -40,13 +40,13 @@ impl<W: Workload> Driver<W> {
             let soon = self.world.now() + 16 * self.settings.election_timeout();
             self.advance(soon, |driver| driver.leftover(&tenants).is_none())?;
             let Some(leftover) = self.leftover(&tenants) else {
-                self.world.count("tenants.settled");
+                self.world.count("balancer.tenants.settled");
                 return Ok(true);
             };
             flaw = leftover;
         }
         if is_excused() {
-            self.world.count("tenants.excused");
+            self.world.count("balancer.tenants.excused");
             return Ok(false);
         }
         let held = format!("{:?}", Vec::from_iter(tenants.replicas.borrow().held()));

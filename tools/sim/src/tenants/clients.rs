@@ -104,7 +104,9 @@ impl Tenants {
                 let spec = ShardSpec::new(one_of(rng, &KINDS)).parameters("bad");
                 match client.create_shard("bad".to_owned(), spec).await {
                     Ok(shard) => self.report(shard, format!("shard {shard} has no state machine")),
-                    Err(ClientError::ReplicaFailed(_)) => self.world.count("tenants.refused"),
+                    Err(ClientError::ReplicaFailed(_)) => {
+                        self.world.count("balancer.tenants.refused")
+                    }
                     Err(_) => {}
                 }
             }
@@ -135,7 +137,7 @@ impl Tenants {
         let shards = &mut self.history.borrow_mut().shards;
         let is_second = name == KEPT && shards.iter().any(|(id, it)| it.0 == KEPT && *id != shard);
         let (known, _) = shards.entry(shard).or_insert_with(|| {
-            self.world.count("tenants.created");
+            self.world.count("balancer.tenants.created");
             (name, Vec::new())
         });
         if *known != name || is_second || deleted.contains(&shard) {
@@ -155,7 +157,7 @@ impl Tenants {
         let deleted = client.delete_shard(name.to_owned()).await;
         self.world.story(|| format!("deleting shard {name}: {deleted:?}"));
         if deleted.ok()? {
-            self.world.count("tenants.deleted");
+            self.world.count("balancer.tenants.deleted");
         }
         self.history.borrow_mut().deleted.extend(known);
         Some(())
@@ -181,7 +183,7 @@ impl Tenants {
         if let Some(lost) = acknowledged.iter().find(|write| !found.contains(write)) {
             self.report(shard, format!("shard {shard} has {found:?}, without write {lost}"));
         }
-        self.world.count("tenants.read");
+        self.world.count("balancer.tenants.read");
         Some(())
     }
 

@@ -33,13 +33,8 @@ pub(super) struct TenantHost {
 }
 
 impl TenantHost {
-    /// Starts a process. Like a real one, it first removes the files of deleted shards.
     pub(super) fn start(tenants: &Rc<Tenants>, node: NodeId, process: ProcessId) -> Self {
-        let host = Self { tenants: tenants.clone(), node, process, is_alive: Rc::new(true.into()) };
-        let stored = host.stored();
-        let is_kept = |(owner, shard): &(NodeId, _)| *owner != node || !stored.is_deleted(*shard);
-        tenants.ledgers.lock().files.retain(|place, _| is_kept(place));
-        host
+        Self { tenants: tenants.clone(), node, process, is_alive: Rc::new(true.into()) }
     }
 
     /// Records that the process is about to be killed.
@@ -70,6 +65,10 @@ impl Kinds for TenantHost {
                 Ok(Blueprint::Durable(DurableShards::new(Arc::new(ledger), Rc::new(self.clone()))))
             }
         }
+    }
+
+    fn with_files(&self) -> Vec<ShardId> {
+        self.tenants.with_files(self.node)
     }
 
     fn remove_files(&self, shards: Vec<ShardId>) -> LocalBoxFuture<'static, bool> {
@@ -114,7 +113,7 @@ impl CatalogHost for TenantHost {
             (&*self.tenants, self.draw_call());
         world.sleep(duration / 2).await;
         if fails {
-            world.count("tenants.store_failed");
+            world.count("balancer.tenants.store_failed");
             return Err("the disk is full".to_owned());
         }
         directories.borrow_mut().entry(self.node).or_default().apply(&update);

@@ -1,0 +1,241 @@
+//! Tests of the shards that clients create and delete while the cluster runs.
+
+use std::fs;
+
+use bytes::Buf;
+use coracle::error::ClientError;
+use coracle::logs::{Log, Start};
+use coracle::placement::Change;
+use coracle::shards::{Kind, ShardSpec};
+use coracle::{
+    Client, Config, Consistency, LocalClusterConfig, Node, NodeBuilder, NodeId, ShardId,
+};
+use futures_executor::block_on;
+use tempfile::TempDir;
+
+use crate::counter;
+use crate::support::ports::Ports;
+use crate::support::wait::{self, SOON};
+
+struct Cluster {
+    nodes: Vec<Option<Node>>,
+    configs: Vec<Config>,
+    _held: (Ports, TempDir),
+}
+
+fn without_kinds(config: Config) -> NodeBuilder {
+    Node::builder(config, counter::machine)
+}
+
+fn with_kinds(config: Config) -> NodeBuilder {
+    let counter = Kind::in_memory(|shard, parameters| match parameters {
+        b"" => Ok(counter::machine(shard)),
+        _ => Err("a counter takes no parameters".into()),
+    });
+    without_kinds(config).kind("counter", counter).kind("topic", Kind::durable(|_| Ok(Log::new())))
+}
+
+impl Cluster {
+    fn new(nodes: u16) -> Self {
+        let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
+        let (port, data_dir) = (ports.base, dir.path().into());
+        let mut configs = LocalClusterConfig { nodes, cores: 1, shards: 2, port, data_dir }.nodes();
+        for config in &mut configs {
+            (config.election_timeout_ms, config.heartbeat_interval_ms) = (300, 30);
+            config.segment_mib = 16;
+        }
+        let nodes =
+            configs.iter().map(|it| Some(with_kinds(it.clone()).start().unwrap())).collect();
+        Self { nodes, configs, _held: (ports, dir) }
+    }
+
+    fn stop(&mut self, at: usize) {
+        self.nodes[at].take().into_iter().for_each(Node::stop);
+    }
+
+    fn restart(&mut self, at: usize, build: fn(Config) -> NodeBuilder) {
+        self.stop(at);
+        self.nodes[at] = Some(build(self.configs[at].clone()).start().unwrap());
+    }
+
+    fn node(&self, at: usize) -> coracle::NodeHandle {
+        self.nodes[at].as_ref().unwrap().handle()
+    }
+
+    fn client(&self) -> Client {
+        self.node(0).client().timeout(SOON).connect().wait().unwrap()
+    }
+
+    /// Returns the created shards of which a node has a replica.
+    fn held(&self, at: usize) -> Vec<ShardId> {
+        let replicas = block_on(self.node(at).status()).into_iter().flat_map(|core| core.shards);
+        let mut held: Vec<_> =
+            replicas.map(|it| it.shard).filter(|it| *it > ShardId::CATALOG).collect();
+        held.sort_unstable();
+        held
+    }
+
+    /// Waits until a node has replicas of exactly these created shards, which may vote.
+    fn wait_until_held(&self, at: usize, shards: &[ShardId]) {
+        wait::until("the node to hold its replicas", SOON, || {
+            let groups =
+                block_on(self.node(at).metrics()).into_iter().flat_map(|it| it.replica_groups);
+            let states: Vec<_> = groups.map(|group| group.state).collect();
+            let is_caught_up =
+                states.iter().all(|it| *it == coracle::status::ReplicaState::CaughtUp);
+            let held = self.held(at);
+            (is_caught_up && held == shards).then_some(()).ok_or(format!("{held:?} {states:?}"))
+        });
+    }
+
+    /// Waits until a node has no files of `shard`.
+    fn wait_until_removed(&self, at: usize, shard: ShardId) {
+        let parts = [format!("-{shard}"), format!("snap-{:08x}", shard.0)];
+        wait::until("the files to be removed", SOON, || {
+            let list = |dir| fs::read_dir(dir).into_iter().flatten().flatten().map(|it| it.path());
+            let mut files = list(self.configs[at].data_dir.clone()).flat_map(list);
+            let is_left = |path: &std::path::PathBuf| {
+                parts.iter().any(|part| path.file_name().unwrap().to_string_lossy().contains(part))
+            };
+            files.find(is_left).map_or(Ok(()), |path| Err(path.display().to_string()))
+        });
+    }
+}
+
+fn create(client: &Client, name: &str, kind: &str) -> ShardId {
+    client.create_shard(name, ShardSpec::new(kind)).wait().unwrap()
+}
+
+fn count(client: &Client, shard: ShardId) -> Result<u64, ClientError> {
+    Ok(client.query(shard, "", Consistency::Linearizable).wait()?.get_u64())
+}
+
+fn first_entry(client: &Client, shard: ShardId) -> bytes::Bytes {
+    let entries = client.log().read(shard, Start::First, 1024).wait().unwrap();
+    entries.into_iter().next().unwrap().payload
+}
+
+#[test]
+fn shards_keep_their_data_through_restarts_a_lost_disk_and_a_change_of_cores() {
+    let mut cluster = Cluster::new(3);
+    let client = cluster.client();
+    let (visits, orders) =
+        (create(&client, "visits", "counter"), create(&client, "orders", "topic"));
+    let gone = create(&client, "gone", "counter");
+    for shard in [visits, gone] {
+        client.propose_once(shard, "+1").wait().unwrap();
+    }
+    client.log().append(orders, "paid").wait().unwrap();
+    assert!(client.delete_shard("gone").wait().unwrap());
+    cluster.wait_until_held(1, &[visits, orders]);
+    cluster.wait_until_held(2, &[visits, orders]);
+    cluster.node(1).snapshot(visits).wait().unwrap();
+
+    (0..3).for_each(|at| cluster.stop(at));
+    fs::remove_dir_all(&cluster.configs[0].data_dir).unwrap();
+    cluster.configs[1].cores = 2;
+    (0..3).for_each(|at| cluster.restart(at, with_kinds));
+    (0..3).for_each(|at| cluster.wait_until_held(at, &[visits, orders]));
+    cluster.stop(2);
+    assert_eq!((count(&client, visits), first_entry(&client, orders)), (Ok(1), "paid".into()));
+    assert_eq!(create(&client, "visits", "counter"), visits);
+    let names = client.list_shards().wait().unwrap().into_iter().map(|shard| shard.name);
+    assert_eq!(names.collect::<Vec<_>>(), ["orders", "visits"]);
+
+    // A shard that is created while a node is down reaches that node later.
+    let late = create(&client, "late", "counter");
+    cluster.restart(2, with_kinds);
+    cluster.wait_until_held(2, &[visits, orders, late]);
+}
+
+#[test]
+fn a_deleted_shard_stays_deleted_when_a_node_returns_with_its_data() {
+    let mut cluster = Cluster::new(3);
+    let client = cluster.client();
+    let (visits, orders) =
+        (create(&client, "visits", "counter"), create(&client, "orders", "topic"));
+    client.propose_once(visits, "+1").wait().unwrap();
+    client.log().append(orders, "paid").wait().unwrap();
+    for at in 0..3 {
+        cluster.wait_until_held(at, &[visits, orders]);
+        cluster.node(at).snapshot(visits).wait().unwrap();
+    }
+    cluster.stop(2);
+    for (name, existed) in [("visits", true), ("orders", true), ("visits", false)] {
+        assert_eq!(client.delete_shard(name).wait(), Ok(existed));
+    }
+    let again = create(&client, "visits", "counter");
+    cluster.restart(2, with_kinds);
+    for at in 0..3 {
+        cluster.wait_until_held(at, &[again]);
+        [visits, orders].into_iter().for_each(|shard| cluster.wait_until_removed(at, shard));
+    }
+    assert_eq!(count(&client, again), Ok(0));
+    assert_eq!(count(&client, visits), Err(ClientError::Deleted(visits)));
+    assert_eq!(client.propose_once(visits, "+1").wait(), Err(ClientError::Deleted(visits)));
+    assert_eq!(client.find_shard("orders").wait(), Ok(None));
+}
+
+#[test]
+fn each_mistake_is_named_and_a_missing_kind_or_catalog_copy_costs_no_data() {
+    let mut cluster = Cluster::new(1);
+    let client = cluster.client();
+    let visits = create(&client, "visits", "counter");
+    client.propose_once(visits, "+1").wait().unwrap();
+    let counter = || ShardSpec::new("counter");
+    for (name, spec, message) in [
+        ("a", ShardSpec::new("queue"), r#"the registered kinds are ["counter", "topic"]"#),
+        ("visits", ShardSpec::new("topic"), r#"already exists, with kind "counter""#),
+        ("a", counter().replicas(3), "needs 3 nodes, but only 1"),
+        ("a", counter().replicas(0), "1 to 9 replicas"),
+        ("a", counter().parameters("7"), "a counter takes no parameters"),
+        ("a", counter().parameters(vec![0; 1025]), "limited to 1024 bytes"),
+        ("", counter(), "1 to 255 bytes"),
+        ("a\n", counter(), "cannot contain"),
+    ] {
+        let error = client.create_shard(name, spec).wait().unwrap_err().to_string();
+        assert!(error.contains(message), "{error}");
+    }
+    assert_eq!(client.list_shards().wait().unwrap().len(), 1);
+
+    let is_stopped = |cluster: &Cluster, reason: &str| {
+        let replicas = block_on(cluster.node(0).status()).swap_remove(0).shards;
+        replicas.iter().any(|it| it.shard == visits && it.halted.as_ref().unwrap().contains(reason))
+    };
+    cluster.restart(0, without_kinds);
+    assert!(is_stopped(&cluster, "registers no kinds"));
+    assert_eq!(cluster.client().list_shards().wait(), Err(ClientError::NoKinds));
+    cluster.stop(0);
+    fs::remove_file(cluster.configs[0].data_dir.join("catalog")).unwrap();
+    cluster.restart(0, with_kinds);
+    assert!(is_stopped(&cluster, "copy of the catalog"));
+    cluster.client().list_shards().wait().unwrap();
+    cluster.restart(0, with_kinds);
+    assert_eq!(count(&client, visits), Ok(1));
+}
+
+#[test]
+fn the_balancer_moves_created_shards_and_the_catalog_off_leaving_nodes() {
+    let mut cluster = Cluster::new(4);
+    let client = cluster.client();
+    let create = |nth| {
+        let spec = ShardSpec::new("topic").replicas(1 + nth % 2);
+        let shard = client.create_shard(format!("topic-{nth}"), spec).wait().unwrap();
+        client.log().append(shard, "paid").wait().unwrap();
+        shard
+    };
+    let shards: Vec<ShardId> = (0..4).map(create).collect();
+    let balancer = cluster.node(3).balancer();
+    balancer.change(Change::new().replicas(2).enabled(true)).wait().unwrap();
+    block_on(balancer.shrink([1, 2].map(NodeId))).unwrap();
+    (0..2).for_each(|at| cluster.stop(at));
+
+    block_on(balancer.balanced()).unwrap();
+    wait::until("the surplus replicas to be freed", SOON, || {
+        let held = [2, 3].map(|at| cluster.held(at).len());
+        (held == [3, 3]).then_some(()).ok_or(format!("{held:?}"))
+    });
+    let client = cluster.node(3).client().timeout(SOON).connect().wait().unwrap();
+    shards.iter().for_each(|shard| assert_eq!(first_entry(&client, *shard), "paid"));
+    assert_eq!(client.list_shards().wait().unwrap().len(), 4);
+}
