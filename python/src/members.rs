@@ -67,13 +67,20 @@ impl Membership {
     }
 
     fn replicas(&self, shard: u32) -> PyResult<Call> {
-        if shard >= self.0.shards() {
+        let is_fixed = coracle::ShardId(shard).is_fixed();
+        if is_fixed && shard >= self.0.shards() {
             return Err(PyValueError::new_err(format!("there is no shard {shard}")));
         }
         let handle = self.0.clone();
         Ok(Call::new(async move {
+            let missing = || match is_fixed {
+                true => stopped(),
+                false => {
+                    PyValueError::new_err(format!("this node has no replica of shard {shard}"))
+                }
+            };
             let mut shards = handle.status().await.into_iter().flat_map(|core| core.shards);
-            let found = shards.find(|it| it.shard.0 == shard).ok_or_else(stopped)?.configuration;
+            let found = shards.find(|it| it.shard.0 == shard).ok_or_else(missing)?.configuration;
             let ids = |nodes: &NodeSet| nodes.iter().map(|id| id.0).collect();
             Ok(Value::Replicas(ids(&found.voters()), ids(found.learners())))
         }))

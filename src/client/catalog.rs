@@ -191,11 +191,16 @@ impl<E: ClientEnv> CatalogClient<E> {
     ) -> Result<Option<ShardId>, ClientError> {
         // Delete by id, so that a repetition cannot hit a later shard of the same name.
         let Some(record) = self.record(name, deadline).await? else { return Ok(None) };
-        self.change(&Command::Delete(record.id), deadline).await?;
+        // An unfinished shard survives `Abandon` only if its creator has just finished it.
+        let existed =
+            record.is_ready || self.change(&Command::Abandon(record.id), deadline).await?.is_some();
+        if existed {
+            self.change(&Command::Delete(record.id), deadline).await?;
+        }
         let (question, deadline) = (Question::AwaitDeletion(record.id), self.soon(2, deadline));
         let members = self.router.members().into_iter();
         join_all(members.map(|node| self.router.ask(node, question, deadline))).await;
-        Ok(record.is_ready.then_some(ShardId(record.id)))
+        Ok(existed.then_some(ShardId(record.id)))
     }
 
     pub(super) async fn create(

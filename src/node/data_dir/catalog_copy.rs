@@ -88,9 +88,8 @@ impl CatalogCopy {
         &self.directory
     }
 
-    /// Applies `update`, durably.
+    /// Applies `update`, durably. After an error, the next update replaces it.
     pub(crate) fn store(&mut self, update: &Update) -> io::Result<()> {
-        self.directory.apply(update);
         let shards = self.directory.iter().len();
         let added = RECORD_WEIGHT + update.created.len() + update.deleted.len();
         self.file = Some(match self.file.take() {
@@ -101,22 +100,26 @@ impl CatalogCopy {
                 file.sync_data()?;
                 (file, weight + added)
             }
-            _ => (self.replace()?, shards),
+            _ => self.replace(update)?,
         });
+        self.directory.apply(update);
         Ok(())
     }
 
-    fn replace(&self) -> io::Result<File> {
+    /// Writes a new file that includes `update`, and returns it with its weight.
+    fn replace(&self, update: &Update) -> io::Result<(File, usize)> {
+        let mut directory = self.directory.clone();
+        directory.apply(update);
         let mut bytes = MAGIC.to_vec();
         bytes.put_u32_le(FORMAT);
-        put_record(&self.directory.to_update(), &mut bytes);
+        put_record(&directory.to_update(), &mut bytes);
         let draft = self.path.with_extension("new");
         let mut file = File::create(&draft)?;
         file.write_all(&bytes)?;
         file.sync_all()?;
         fs::rename(&draft, &self.path)?;
         self.path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())?;
-        Ok(file)
+        Ok((file, directory.iter().len()))
     }
 }
 
@@ -138,6 +141,18 @@ mod tests {
         update.created.push((ShardId(id), Arc::default()));
         update.deleted.push(ShardId(id - 3));
         update
+    }
+
+    #[test]
+    fn an_update_that_was_not_stored_leaves_no_trace() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut copy = CatalogCopy::new(dir.path(), Directory::default());
+        let obstacle = dir.path().join(FILE).with_extension("new");
+        fs::create_dir(&obstacle).unwrap();
+        copy.store(&update(0)).unwrap_err();
+        fs::remove_dir(&obstacle).unwrap();
+        copy.store(&update(1)).unwrap();
+        assert_eq!(read(dir.path()).unwrap().iter().len(), 1);
     }
 
     #[test]

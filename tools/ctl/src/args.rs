@@ -284,8 +284,11 @@ impl FromStr for Shards {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
             let number = |text: &str| text.trim().parse::<u32>().map_err(|_| malformed());
             let (first, last) = (number(first)?, number(last)?);
-            // No cluster has more than `SHARDS_MAX` shards.
-            if first > last || last >= coracle::limits::SHARDS_MAX {
+            let is_possible = match ShardId(first).is_fixed() {
+                true => last < coracle::limits::SHARDS_MAX,
+                false => last.saturating_sub(first) as usize <= coracle::shards::CREATED_SHARDS_MAX,
+            };
+            if first > last || !is_possible {
                 return Err(malformed());
             }
             shards.extend((first..=last).map(ShardId));

@@ -304,18 +304,30 @@ fn change_members(
     }
 }
 
-/// Returns a function that yields `goals` as long as `nodes` are members. Another command may
+/// Returns the goals of the chosen shards. They are computed from each new look at the cluster,
+/// because shards may be created and deleted during a command.
+fn goals_now(
+    cluster: &Cluster,
+    shards: Option<&Shards>,
+    nodes: &[NodeId],
+    want: Want,
+) -> BTreeMap<ShardId, Goal> {
+    same_goal(&chosen(cluster, shards), &goal_of(nodes.iter().copied(), want))
+}
+
+/// Returns a function that yields the goals as long as `nodes` are members. Another command may
 /// remove them concurrently.
 fn while_members(
     nodes: &[NodeId],
-    goals: &BTreeMap<ShardId, Goal>,
+    shards: Option<&Shards>,
+    want: Want,
 ) -> impl Fn(&Cluster) -> Result<BTreeMap<ShardId, Goal>, CtlError> {
     move |cluster| match nodes.iter().find(|node| !cluster.nodes.contains_key(node)) {
         Some(node) => Err(CtlError::Unfit(format!(
             "node {node} was removed from the cluster by a concurrent command; add it again if \
              you still need it"
         ))),
-        None => Ok(goals.clone()),
+        None => Ok(goals_now(cluster, shards, nodes, want)),
     }
 }
 
@@ -341,11 +353,10 @@ fn add(
 ) -> Result<Done, CtlError> {
     let cluster = introduce(session, progress, newcomers)?;
     check_shards(&cluster, shards)?;
-    let shards = chosen(&cluster, shards);
     let nodes: Vec<NodeId> = newcomers.iter().map(|newcomer| NodeId(newcomer.id())).collect();
     let want = if promote { Want::Voter } else { Want::Member };
-    let goals = same_goal(&shards, &goal_of(nodes.iter().copied(), want));
-    reach(session, progress, &while_members(&nodes, &goals))?;
+    let cluster = reach(session, progress, &while_members(&nodes, shards, want))?;
+    let shards = chosen(&cluster, shards);
     let of = count_of(shards.len(), "shard");
     let text = match promote {
         true => format!("{}: voting in {of}", nodes_text(&nodes)),
@@ -369,9 +380,8 @@ fn turn(
     check_shards(&cluster, on.shards.as_ref())?;
     let nodes: Vec<NodeId> = on.nodes.iter().copied().map(NodeId).collect();
     nodes.iter().try_for_each(|node| check_member(&cluster, *node))?;
+    let cluster = reach(session, progress, &while_members(&nodes, on.shards.as_ref(), want))?;
     let shards = chosen(&cluster, on.shards.as_ref());
-    let goals = same_goal(&shards, &goal_of(nodes.iter().copied(), want));
-    reach(session, progress, &while_members(&nodes, &goals))?;
     let text = format!("{}: {what} {}", nodes_text(&nodes), count_of(shards.len(), "shard"));
     Ok(Done::new(text, facts(&nodes, &shards)))
 }
@@ -386,8 +396,7 @@ fn remove(session: &mut Session, progress: &mut Progress, on: &OnNodes) -> Resul
         let text = format!("{}: removed already", nodes_text(&nodes));
         return Ok(Done::new(text, facts(&nodes, &shards)));
     }
-    let goals = same_goal(&shards, &goal_of(nodes.iter().copied(), Want::Gone));
-    let goals = |_: &Cluster| Ok(goals.clone());
+    let goals = |now: &Cluster| Ok(goals_now(now, on.shards.as_ref(), &nodes, Want::Gone));
     reach(session, progress, &goals)?;
     let text = match &on.shards {
         Some(_) => format!("{}: out of {}", nodes_text(&nodes), count_of(shards.len(), "shard")),

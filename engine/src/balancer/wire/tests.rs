@@ -33,6 +33,7 @@ fn requests() -> [Request; 2] {
 
 fn reply() -> Shared {
     let shard = Shard {
+        replicas: None,
         id: ShardId(7),
         leader: NodeId(2),
         voters: nodes(&[2]),

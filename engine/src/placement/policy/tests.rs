@@ -29,6 +29,7 @@ impl Model {
             ..Shard::default()
         };
         let cluster = Cluster {
+            created_count: 0,
             nodes: Vec::new(),
             shards: (0..shard_count).map(shard).collect(),
             shard_count,
