@@ -331,8 +331,32 @@ impl NodeHandle {
             if let Some(&example) = of.first() {
                 return Err(RemoveMemberError::InUse { id, shards: of.len(), example });
             }
+            self.check_created_elsewhere(id).await.map_err(RemoveMemberError::Overloaded)?;
         }
         self.0.membership_queue.remove(id).await
+    }
+
+    /// Asks the leaders whether member `id` has a replica of a created shard. This node knows the
+    /// members only of those that it holds itself.
+    async fn check_created_elsewhere(&self, id: NodeId) -> Result<(), &'static str> {
+        let mut has_created = false;
+        for core in &self.0.cores {
+            has_created |= core.capacity().await.is_some_and(|it| it.created_shards > 0);
+        }
+        if !has_created {
+            return Ok(());
+        }
+        let status = self.balancer().status().await;
+        let status = status.map_err(|_| "the members of the created shards are not known")?;
+        match status.nodes.iter().find(|load| load.node.id == id) {
+            Some(load) if load.voters + load.learners > 0 => {
+                Err("the node still belongs to created shards, and must leave them first")
+            }
+            Some(_) if status.unreported_shards + status.changing_shards > 0 => {
+                Err("some shards have no leader or are changing, and may still need the node")
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns a handle to the cluster's balancer, which places replicas automatically, and grows or

@@ -3,7 +3,7 @@
 use std::fs;
 
 use bytes::Buf;
-use coracle::error::ClientError;
+use coracle::error::{ClientError, StartError};
 use coracle::logs::{Log, Start};
 use coracle::placement::Change;
 use coracle::shards::{Kind, ShardSpec};
@@ -13,7 +13,7 @@ use coracle::{
 use futures_executor::block_on;
 use tempfile::TempDir;
 
-use crate::counter;
+use crate::counter::{self, machine};
 use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
@@ -113,6 +113,52 @@ fn count(client: &Client, shard: ShardId) -> Result<u64, ClientError> {
 fn first_entry(client: &Client, shard: ShardId) -> bytes::Bytes {
     let entries = client.log().read(shard, Start::First, 1024).wait().unwrap();
     entries.into_iter().next().unwrap().payload
+}
+
+fn start(config: Config) -> Result<Node, StartError> {
+    let counter = Kind::in_memory(|shard, _parameters| Ok(machine(shard)));
+    let topic = Kind::durable(|_parameters| Ok(Log::new()));
+    Node::builder(config, machine).kind("counter", counter).kind("topic", topic).start()
+}
+
+async fn visit_tenant(client: &Client, tenant: &str) -> Result<(), ClientError> {
+    let shard = client.create_shard(tenant, ShardSpec::new("counter").replicas(3)).await?;
+    client.propose_once(shard, "+1").await?;
+    Ok(())
+}
+
+#[test]
+fn the_listings_of_the_manual_count_visits() {
+    let mut cluster = Cluster::new(3);
+    cluster.stop(0);
+    cluster.nodes[0] = Some(start(cluster.configs[0].clone()).unwrap());
+    let client = cluster.client();
+    (0..2).for_each(|_| block_on(visit_tenant(&client, "acme")).unwrap());
+    let shard = client.find_shard("acme").wait().unwrap().unwrap().id;
+    assert_eq!(count(&client, shard), Ok(2));
+}
+
+#[test]
+fn a_node_with_the_only_replica_of_a_shard_is_not_removed() {
+    let cluster = Cluster::new(3);
+    let (client, spec) = (cluster.client(), ShardSpec::new("counter").replicas(1));
+    let shard = client.create_shard("visits", spec).wait().unwrap();
+    let holder = (0..3).find(|at| cluster.held(*at) == [shard]).unwrap();
+    let (id, other) = (cluster.node(holder).id(), cluster.node((holder + 1) % 3));
+    for shard in [ShardId(0), ShardId(1), ShardId::CATALOG] {
+        wait::until("the node to leave the shard", SOON, || {
+            let remove = || coracle::membership::Reconfiguration::Change {
+                changes: vec![coracle::membership::Change::Remove(id)],
+                transition: coracle::membership::Transition::Auto,
+            };
+            let ask = |at| cluster.node(at).reconfigure(shard, remove()).wait().is_ok();
+            (0..3).any(ask).then_some(()).ok_or(String::new())
+        });
+    }
+    wait::until("the refusal", SOON, || {
+        let error = block_on(other.remove_member(id, false)).unwrap_err().to_string();
+        error.contains("still belongs to created shards").then_some(()).ok_or(error)
+    });
 }
 
 #[test]

@@ -28,6 +28,7 @@ fn every_listing_is_code_that_tests_run() {
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
     let sources = [
         include_str!("guide.rs"),
+        include_str!("created_shards.rs"),
         include_str!("../../examples/counter.rs"),
         include_str!("../../examples/large_state.rs"),
         include_str!("../../examples/redb.rs"),
@@ -36,7 +37,11 @@ fn every_listing_is_code_that_tests_run() {
         &include_str!("../../examples/typed_counter.rs").replace("pub(crate) ", ""),
     ]
     .map(words);
-    let pages = [include_str!("../../docs/embedding.md"), include_str!("../../README.md")];
+    let pages = [
+        include_str!("../../docs/embedding.md"),
+        include_str!("../../docs/shards.md"),
+        include_str!("../../README.md"),
+    ];
     let listings: Vec<_> = pages.iter().flat_map(|page| page.split("```rust").skip(1)).collect();
     assert!(!listings.is_empty());
     for listing in listings {

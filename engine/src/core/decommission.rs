@@ -92,18 +92,19 @@ impl Decommission {
 
     /// Handles a new member table, whose current members are `members`. Returns the nodes to stay
     /// connected to: `members` and the removed nodes that a shard still includes.
-    pub(super) fn on_member_table(
+    pub(super) fn on_member_table<E: Env>(
         &mut self,
         table: &MemberTable,
         mut members: Vec<MemberView>,
         now: Duration,
         view: &ClusterView,
+        replicas: &ReplicaSet<E>,
     ) -> Vec<MemberView> {
         self.learn(table, now);
         self.due = Duration::ZERO;
         let is_leaving = |known: &&MemberView| {
             let removed = self.removed.contains_key(&known.id);
-            removed && known.id != view.node && shares_shard(view, known.id)
+            removed && known.id != view.node && shares_shard(view, replicas, known.id)
         };
         members.extend(view.members.iter().filter(is_leaving).cloned());
         members
@@ -120,11 +121,15 @@ impl Decommission {
     }
 
     /// Drops the removed nodes that no shard includes from `view`. Returns true if there were any.
-    pub(super) fn prune_view(&self, view: &mut ClusterView) -> bool {
+    pub(super) fn prune_view<E: Env>(
+        &self,
+        view: &mut ClusterView,
+        replicas: &ReplicaSet<E>,
+    ) -> bool {
         let removed = &self.removed;
         let stays = |member: &&MemberView| {
             let id = member.id;
-            id == view.node || !removed.contains_key(&id) || shares_shard(view, id)
+            id == view.node || !removed.contains_key(&id) || shares_shard(view, replicas, id)
         };
         let members: Vec<MemberView> = view.members.iter().filter(stays).cloned().collect();
         let is_changed = members.len() < view.members.len();
@@ -196,9 +201,12 @@ pub(super) fn non_member(
 }
 
 /// Returns true if a shard that includes `view.node` also includes `node`, according to the cores'
-/// latest reports.
-fn shares_shard(view: &ClusterView, node: NodeId) -> bool {
+/// latest reports. Created shards are not reported, so only those of this core count.
+fn shares_shard<E: Env>(view: &ClusterView, replicas: &ReplicaSet<E>, node: NodeId) -> bool {
+    let created = replicas.iter().filter(|replica| !replica.id.is_fixed());
+    let mut created = created.map(|replica| replica.raft.configuration());
     view.replicas.distinct().any(|nodes| nodes.contains(node) && nodes.contains(view.node))
+        || created.any(|members| members.is_member(node) && members.is_member(view.node))
 }
 
 /// Proposes removing `node` from a shard. Returns true if the change was appended to the log.

@@ -96,8 +96,13 @@ impl<E: Env> Membership<E> {
         let table = update.member_table().clone();
         let MemberUpdate { identity, members, .. } = Arc::unwrap_or_clone(update);
         let now = self.env.now();
-        let members =
-            self.decommission.on_member_table(&table, members, now, &self.cluster.view.borrow());
+        let members = self.decommission.on_member_table(
+            &table,
+            members,
+            now,
+            &self.cluster.view.borrow(),
+            replicas,
+        );
         let known = self.cluster.member_table.replace(table.clone());
         if self.core == CoreId(0) {
             let events = changes_of_members(&known, &table);
@@ -161,7 +166,7 @@ impl<E: Env> Membership<E> {
         let now = self.env.now();
         self.manager.close_removed(now);
         if self.decommission.begin_check(now, config) {
-            if self.decommission.prune_view(&mut self.cluster.view.borrow_mut()) {
+            if self.decommission.prune_view(&mut self.cluster.view.borrow_mut(), replicas) {
                 self.manager.take_members(&self.env, &[]);
             }
             if storage.is_accepting() {
