@@ -264,7 +264,7 @@ fn each_mistake_is_named_and_a_missing_kind_or_catalog_copy_costs_no_data() {
 fn the_balancer_moves_created_shards_and_the_catalog_off_leaving_nodes() {
     let mut cluster = Cluster::new(4);
     let client = cluster.client();
-    let create = |nth| {
+    let create = |nth: usize| {
         let spec = ShardSpec::new("topic").replicas(1 + nth % 2);
         let shard = client.create_shard(format!("topic-{nth}"), spec).wait().unwrap();
         client.log().append(shard, "paid").wait().unwrap();

@@ -118,7 +118,10 @@ fn move_away_and_back(
         for node in &cluster.nodes {
             wait::until("a replica to have all items", SOON, || match count(&node.handle())? {
                 found if found < items => Err(format!("{found} items")),
-                found => Ok(assert_eq!(found, items)),
+                found => {
+                    assert_eq!(found, items);
+                    Ok(())
+                }
             });
         }
     };

@@ -34,7 +34,7 @@ fn create(machine: &mut Machine, name: impl ToString) -> u32 {
 fn restored(machine: &mut Machine) -> Machine {
     let mut copy = open();
     create(&mut copy, "from before the restore");
-    restore_chunks(&mut copy, &snapshot_chunks(machine).unwrap()).unwrap();
+    restore_chunks(&mut copy, snapshot_chunks(machine.snapshot().unwrap()).unwrap()).unwrap();
     copy
 }
 

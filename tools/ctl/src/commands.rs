@@ -750,7 +750,8 @@ mod tests {
     fn a_command_for_a_node_ends_when_others_remove_it() {
         let goals = same_goal(&[ShardId(0)], &goal_of([NodeId(2)], Want::Voter));
         let nodes = [NodeId(2)];
-        let goals_of = while_members(&nodes, &goals);
+        let shards = "0".parse().unwrap();
+        let goals_of = while_members(&nodes, Some(&shards), Want::Voter);
         assert_eq!(goals_of(&cluster(&[1, 2])), Ok(goals.clone()));
         let ended = goals_of(&cluster(&[1])).unwrap_err().to_string();
         assert!(

@@ -275,7 +275,6 @@ fn a_hundred_thousand_shards_on_32_nodes_need_few_more_moves_than_necessary() {
         let mut after = model.replicas();
         // A node that ends with more replicas must have received the difference.
         let necessary: usize = after.iter().zip(before).map(|(a, b)| a.saturating_sub(b)).sum();
-        println!("{nodes} nodes: {copies} copies, {necessary} necessary");
         assert!(10 * copies <= 12 * necessary, "{copies} copies, {necessary} necessary");
         after.retain(|replicas| *replicas > 0);
         assert_eq!((after.len(), model.zones()), (nodes, 3));
