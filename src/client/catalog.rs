@@ -197,6 +197,7 @@ impl<E: ClientEnv> CatalogClient<E> {
         if existed {
             self.change(&Command::Delete(record.id), deadline).await?;
         }
+        self.router.deleted.borrow_mut().push(ShardId(record.id));
         let (question, deadline) = (Question::AwaitDeletion(record.id), self.soon(2, deadline));
         let members = self.router.members().into_iter();
         join_all(members.map(|node| self.router.ask(node, question, deadline))).await;

@@ -33,8 +33,6 @@ struct Names<E: ClientEnv> {
     catalog: CatalogClient<E>,
     queue: RefCell<VecDeque<(CatalogCall, Instant, Permit)>>,
     workers: Cell<usize>,
-    /// The shards that these calls have deleted, and whose routes are not dropped yet.
-    deleted: RefCell<Vec<ShardId>>,
 }
 
 /// Runs until all handles of the client and its producers are dropped, and their jobs are finished.
@@ -46,11 +44,10 @@ pub(super) async fn run<E: ClientEnv>(
     let mut ordered: BTreeMap<ShardId, mpsc::UnboundedSender<Proposal>> = BTreeMap::new();
     // Each task holds a sender but never sends, so the channel closes when the last task ends.
     let (working, mut finished) = mpsc::channel::<()>(0);
-    let (queue, workers, deleted) = Default::default();
-    let names =
-        Rc::new(Names { catalog: CatalogClient::new(router.clone()), queue, workers, deleted });
+    let (queue, workers) = Default::default();
+    let names = Rc::new(Names { catalog: CatalogClient::new(router.clone()), queue, workers });
     while let Some(Job { shard: id, payload, deadline, kind, permit }) = jobs.next().await {
-        while let Some(deleted) = names.deleted.borrow_mut().pop() {
+        while let Some(deleted) = router.deleted.borrow_mut().pop() {
             shards.remove(&deleted);
             ordered.remove(&deleted);
         }
@@ -142,7 +139,7 @@ async fn work<E: ClientEnv>(shard: Rc<Shard<E>>, _working: mpsc::Sender<()>) {
 }
 
 async fn work_on_names<E: ClientEnv>(names: Rc<Names<E>>, _working: mpsc::Sender<()>) {
-    let Names { catalog, queue, workers, deleted } = &*names;
+    let Names { catalog, queue, workers } = &*names;
     let next = || queue.borrow_mut().pop_front();
     while let Some((call, deadline, _permit)) = next() {
         match call {
@@ -155,7 +152,6 @@ async fn work_on_names<E: ClientEnv>(names: Rc<Names<E>>, _working: mpsc::Sender
             CatalogCall::List(answer) => drop(answer.send(catalog.list(deadline).await)),
             CatalogCall::Delete(name, answer) => {
                 let result = catalog.delete(&name, deadline).await;
-                deleted.borrow_mut().extend(result.iter().flatten());
                 drop(answer.send(result.map(|shard| shard.is_some())));
             }
         }

@@ -49,6 +49,8 @@ pub(super) struct Router<E: ClientEnv> {
     has_batches: Cell<Option<ClusterUuid>>,
     /// The election timeout of the node that responded last.
     election_timeout: Cell<Duration>,
+    /// The shards that are known to be deleted, and whose routes are not dropped yet.
+    pub(super) deleted: RefCell<Vec<ShardId>>,
 }
 
 impl<E: ClientEnv> Router<E> {
@@ -57,6 +59,7 @@ impl<E: ClientEnv> Router<E> {
         Rc::new(Self {
             env,
             seeds,
+            deleted: RefCell::default(),
             identity,
             members,
             nearest: Cell::new(NodeId(0)),
@@ -222,6 +225,12 @@ impl<E: ClientEnv> Route<E> {
         Self { leader: target(), replica: target(), router, shard, failure: RefCell::default() }
     }
 
+    /// Records that the shard was deleted, and returns the error for the caller.
+    fn deleted(&self) -> ClientError {
+        self.router.deleted.borrow_mut().push(self.shard);
+        ClientError::Deleted(self.shard)
+    }
+
     pub(super) fn env(&self) -> &E {
         &self.router.env
     }
@@ -263,7 +272,7 @@ impl<E: ClientEnv> Route<E> {
                 Some(ReplicaReport::Running { layers, .. }) => {
                     return Ok(LayerMap::decode(&layers));
                 }
-                Some(ReplicaReport::Deleted) => return Err(ClientError::Deleted(self.shard)),
+                Some(ReplicaReport::Deleted) => return Err(self.deleted()),
                 _ => node = self.router.member_after(node),
             }
             backoff.pause(self.env(), deadline).await;
@@ -505,7 +514,7 @@ impl<E: ClientEnv> Route<E> {
             return Ok(Some(response));
         };
         if text == DELETED {
-            return Err(ClientError::Deleted(self.shard));
+            return Err(self.deleted());
         }
         let is_out_of_memory = text == coracle_engine::wire::client::OUT_OF_MEMORY_TEXT;
         let is_log_full = text == coracle_engine::wire::client::LOG_FULL_TEXT;
