@@ -1,4 +1,4 @@
-//! What a node knows about the shards that are created at run time.
+//! A node's record of the shards that are created at run time.
 //!
 //! A replicated catalog, the shard [`ShardId::CATALOG`], decides which of them exist. Each node
 //! copies its decisions to a [`Directory`] on its own disk, so that it can start its replicas while

@@ -148,7 +148,7 @@ pub(crate) enum Question {
     AwaitDeletion(u32),
 }
 
-/// What a node reports about itself.
+/// A node's report of its own state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeReport {
     pub(crate) instance: u128,
@@ -165,7 +165,7 @@ pub(crate) struct NodeReport {
     pub(crate) founder: Option<u64>,
 }
 
-/// What a node reports about its replica of a shard.
+/// A node's report on its replica of a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ReplicaReport {
     Absent,

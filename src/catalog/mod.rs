@@ -6,9 +6,9 @@
 //!                      -> Abandon  -> gone
 //! ```
 //!
-//! A client activates a shard once a majority of its replicas has committed an entry. Nobody gets
-//! its id before that, so an unfinished shard has no data. If its founders fail, it is abandoned,
-//! and the name gets a new id.
+//! A client activates a shard once a majority of its replicas has committed an entry. The shard's
+//! id is not returned to callers until then, so an unfinished shard has no data. If its founders
+//! fail, the shard is abandoned, and the name gets a new id.
 
 pub(crate) mod founders;
 pub(crate) mod messages;

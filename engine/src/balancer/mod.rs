@@ -54,7 +54,7 @@ use crate::placement::{Activity, BalancerError, Directives, NodeRole, Settings, 
 use crate::raft::membership::Reconfiguration;
 use crate::{NodeId, ReconfigureError, ShardId};
 
-/// What a balancer needs from its node, besides an [`Env`].
+/// The node services that a balancer requires in addition to an [`Env`].
 #[allow(async_fn_in_trait)] // it stays on one core
 pub trait Host: 'static {
     /// Returns the node's zone.

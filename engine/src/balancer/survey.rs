@@ -7,7 +7,7 @@ use crate::placement::{Cluster, Directives, Liveness, Node, Rules, Shard};
 use crate::raft::membership::NodeSet;
 use crate::{NodeId, ShardId, Term};
 
-/// What a node reports about itself.
+/// A node's report of its own state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Report {
     pub(super) zone: Option<String>,

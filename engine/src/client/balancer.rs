@@ -44,7 +44,7 @@ impl BalancerCall {
     }
 }
 
-/// What a core reports to the balancer.
+/// A core's report to the balancer.
 #[derive(Debug)]
 pub(crate) struct CorePlacement {
     /// The shards that the core leads, each with the leader's term.

@@ -1,4 +1,4 @@
-//! What a core reports about the shards that are created at run time.
+//! A core's reports on the shards that are created at run time.
 
 use std::fmt;
 

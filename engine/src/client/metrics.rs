@@ -132,7 +132,7 @@ pub struct CoreMetrics {
     pub log_failure: Option<String>,
     /// Time for which the event loop ran without letting the core's other tasks run.
     pub turn: Histogram,
-    /// What the balancer is doing. Only a node's first core reports it.
+    /// The balancer's current activity. Reported only by a node's first core.
     pub balancer: Option<Activity>,
 }
 

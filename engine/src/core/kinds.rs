@@ -45,7 +45,7 @@ pub trait Kinds: 'static {
     fn remove_files(&self, shards: Vec<ShardId>) -> LocalBoxFuture<'static, bool>;
 }
 
-/// What a core needs to run the shards that are created at run time. The default runs none.
+/// The state that a core needs to run shards created at run time. The default runs no such shards.
 #[derive(Default)]
 pub struct CreatedShards {
     pub(super) kinds: Option<Rc<dyn Kinds>>,

@@ -8,7 +8,7 @@ use crate::limits::ZONE_BYTES_MAX;
 use crate::raft::membership::NodeSet;
 use crate::{NodeId, ShardId};
 
-/// What the balancer may do with a node.
+/// A node's role, which determines how the balancer may place replicas on the node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum NodeRole {
@@ -104,7 +104,7 @@ pub struct Node {
     pub zone: Option<String>,
     /// The number of cores, at least 1.
     pub cores: u16,
-    /// What the balancer may do with the node.
+    /// The node's role in replica placement.
     pub role: NodeRole,
     /// Whether the node responds.
     pub liveness: Liveness,

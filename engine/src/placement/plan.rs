@@ -55,7 +55,7 @@ pub struct Step {
     pub shard: ShardId,
     /// The shard's leader, which carries out the step.
     pub leader: NodeId,
-    /// What to do.
+    /// The action to perform.
     pub action: Action,
     /// Why.
     pub reason: Reason,
@@ -88,7 +88,7 @@ pub struct Plan {
     pub steps: Vec<Step>,
     /// The learners that are still catching up.
     pub copying: Vec<(ShardId, NodeId)>,
-    /// What holds back further steps.
+    /// The obstacles that block further steps.
     pub obstacles: Vec<Obstacle>,
     /// Whether the cluster is placed as well as the rules ask, with no change in progress.
     pub is_balanced: bool,

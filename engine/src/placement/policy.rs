@@ -28,7 +28,7 @@ const CHEAP_STEPS_PER_MOVE: usize = 8;
 /// The number of a node's shards that are compared to choose one to move.
 const CANDIDATES: usize = 32;
 
-/// What the policy aims for.
+/// The targets and limits of the placement policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Rules {

@@ -1,4 +1,4 @@
-//! What the balancer reports to operators.
+//! Balancer status reports for operators.
 
 use std::collections::BTreeMap;
 

@@ -61,7 +61,7 @@ pub struct BalancerInfo {
     pub nodes: Vec<LoadInfo>,
     /// The nodes with the role `manual` that are not members.
     pub manual_newcomers: Vec<u64>,
-    /// What holds back further steps.
+    /// The obstacles that block further steps.
     pub obstacles: Vec<String>,
     /// The nodes that are receiving a copy, by shard.
     pub copying: BTreeMap<u32, Vec<u64>>,
@@ -103,7 +103,7 @@ pub struct LoadInfo {
 pub struct StepInfo {
     /// The shard.
     pub shard: u32,
-    /// What is done, in words.
+    /// A human-readable description of the action.
     pub action: String,
     /// Why, in words.
     pub reason: String,

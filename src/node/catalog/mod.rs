@@ -42,7 +42,7 @@ use crate::limits::{CATALOG_QUESTIONS_MAX, CLIENT_PAUSE_MIN, FOUNDING_PAUSES, FO
 /// The first version of the peer protocol whose nodes know created shards.
 const CATALOG_SINCE: u8 = 7;
 
-/// What the catalog's task needs from its node.
+/// The node services that the catalog's task requires.
 #[allow(async_fn_in_trait)] // it stays on one core
 pub trait CatalogHost: 'static {
     /// Returns the node's zone.

@@ -2,8 +2,8 @@
 //!
 //! # Beginning
 //! The member with the lowest id begins the catalog alone, once *every* member has confirmed that it
-//! knows of no catalog and of no lower member. While a node waits for these answers, it confirms
-//! nothing to others, so two nodes cannot both succeed.
+//! is not aware of an existing catalog or of a member with a lower id. While a node waits for these
+//! confirmations, it gives none to other nodes, so two nodes cannot both succeed.
 //!
 //! The catalog's leader then adds voters. Only after that does the catalog accept shards, so none is
 //! lost with the first node. From then on the balancer treats it like any other shard.
@@ -21,7 +21,7 @@ use crate::catalog::messages::{Command, Query, Reply};
 use crate::client::ClientEnv;
 use crate::limits::{CATALOG_REPAIR_TIMEOUTS, DEFAULT_REPLICAS};
 
-/// What the catalog's leader remembers from one round to the next.
+/// The state that the catalog's leader keeps between rounds.
 #[derive(Default)]
 pub(super) struct Upkeep {
     rounds: u32,

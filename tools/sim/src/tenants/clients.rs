@@ -175,7 +175,7 @@ impl Tenants {
         let (name, acknowledged) = self.history.borrow().shards.get(&shard)?.clone();
         let state = client.query(shard, Bytes::new(), Consistency::Linearizable).await;
         if name == KEPT && matches!(state, Err(ClientError::Deleted(_))) {
-            self.report(shard, format!("shard {shard} is deleted, but nobody has asked for that"));
+            self.report(shard, format!("shard {shard} was deleted without a delete request"));
         }
         let state = state.ok()?;
         let found: Vec<u32> =

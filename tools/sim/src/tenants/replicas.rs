@@ -1,8 +1,8 @@
 //! Follows the replicas of the shards that are not fixed, and tells which of them damage may hit.
 //!
 //! Faults spare a quorum of every such shard. But a shard can be founded on a damaged node, or be
-//! moved there, because no node knows of the damage. If it then loses its quorum, it is *excused*
-//! from all checks. If that happens to the catalog, all shards are.
+//! moved there, because the nodes are unaware of the damage. If the shard then loses its quorum, it
+//! is *excused* from all checks. If the catalog is excused, all shards are excused.
 
 use std::collections::{BTreeMap, BTreeSet};
 
