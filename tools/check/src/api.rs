@@ -16,6 +16,9 @@ const RELEASE: &str = "cb73e9d";
 /// The version of `cargo-semver-checks`. It must know the JSON format of the toolchain.
 const TOOL_VERSION: &str = "0.49.0";
 
+/// The path of the tool in the directory that it is installed in.
+const TOOL: &str = "bin/cargo-semver-checks";
+
 /// The libraries that users embed.
 const LIBRARIES: [&str; 3] = ["coracle-wal", "coracle-engine", "coracle"];
 
@@ -26,8 +29,20 @@ const JSON_RUSTDOC: &str = "#!/bin/sh\nRUSTC_BOOTSTRAP=1 exec rustdoc \"$@\"\n";
 const JSON_FLAGS: &str =
     "-Zunstable-options --output-format=json --document-private-items --cap-lints=allow";
 
+/// Builds the tool ahead of [`check`], which reports why it is missing.
+pub fn install(task: &mut Task) -> io::Result<()> {
+    if has_release(task) {
+        install_tool(task, &target_dir()?.join("api"))?;
+    }
+    Ok(())
+}
+
+fn has_release(task: &Task) -> bool {
+    succeeds(task.command("git", &["cat-file", "-e", RELEASE]))
+}
+
 pub fn check(task: &mut Task) -> io::Result<()> {
-    if !succeeds(task.command("git", &["cat-file", "-e", RELEASE])) {
+    if !has_release(task) {
         task.skip("api", &format!("this clone lacks the released commit {RELEASE}"));
         return Ok(());
     }
@@ -51,6 +66,10 @@ pub fn check(task: &mut Task) -> io::Result<()> {
 /// Builds the tool into `dir` unless it is there. Returns false if that takes until the Unix time in
 /// `CORACLE_INSTALL_DEADLINE`, which keeps CI within its time limit on a slow machine.
 fn install_tool(task: &mut Task, dir: &Path) -> io::Result<bool> {
+    let tool = task.command(dir.join(TOOL), &["--version"]).output()?;
+    if String::from_utf8_lossy(&tool.stdout).contains(TOOL_VERSION) {
+        return Ok(true);
+    }
     let deadline = env::var("CORACLE_INSTALL_DEADLINE").ok().and_then(|text| text.parse().ok());
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     // For `timeout`, 0 means no limit.
@@ -94,8 +113,7 @@ fn compare(task: &mut Task, dir: &Path, library: &str) -> io::Result<()> {
     // The tool treats hidden items as private, but we keep those that were released working.
     let current = dir.join(format!("{library}.current.json"));
     fs::write(&current, fs::read_to_string(&current)?.replace("#[doc(hidden)]", "#[doc(inline)]"))?;
-    let tool = dir.join("bin/cargo-semver-checks");
-    let mut command = task.command(tool, &["semver-checks", "--release-type", "minor"]);
+    let mut command = task.command(dir.join(TOOL), &["semver-checks", "--release-type", "minor"]);
     command.arg("--baseline-rustdoc").arg(dir.join(format!("{library}.released.json")));
     command.arg("--current-rustdoc").arg(current);
     task.run(command)

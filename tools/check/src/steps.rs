@@ -6,6 +6,12 @@ use std::{env, io, thread};
 
 use crate::task::{Task, succeeds, target_dir};
 
+/// A shell pattern for the test programs that compute instead of waiting.
+const SIMULATIONS: &str = "coracle_engine-*|coracle_sim-*|own_state_machine-*|raft-*|sim-*";
+
+const RUN: &str = r#"exec "$0" "$@""#;
+const SKIP: &str = "echo runs in another step";
+
 pub fn layout(task: &mut Task) -> io::Result<()> {
     let findings = coracle_check::layout::check(Path::new(".")).map_err(io::Error::other)?;
     findings.iter().try_for_each(|finding| task.fail(finding))
@@ -61,8 +67,20 @@ pub fn build_tests(task: &mut Task) -> io::Result<()> {
     task.run(task.cargo(&["test", "--workspace", "--locked", "--no-run"]))
 }
 
+/// Runs all test programs except the [`SIMULATIONS`], and the documentation tests.
 pub fn tests(task: &mut Task) -> io::Result<()> {
-    test(task, &["--workspace"])
+    test(task, &["--workspace", "--config", &runner(SKIP, RUN)])
+}
+
+pub fn simulations(task: &mut Task) -> io::Result<()> {
+    test(task, &["--workspace", "--tests", "--config", &runner(RUN, SKIP)])
+}
+
+/// Returns the setting that makes cargo pass each test program to one of two shell commands.
+/// Selecting packages instead would change their features, and so compile them again.
+fn runner(simulations: &str, others: &str) -> String {
+    let script = format!("case ${{0##*/}} in {SIMULATIONS}) {simulations};; *) {others};; esac");
+    format!("target.'cfg(all())'.runner = ['sh', '-c', '{script}']")
 }
 
 /// Runs tests on at least four threads, because they mostly wait for processes and disks.
