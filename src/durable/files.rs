@@ -159,9 +159,11 @@ pub(crate) fn remove_shards(data_dir: &Path, shards: Vec<ShardId>) -> io::Result
     }
     for shard in shards {
         let dir = root.join(format!("shard-{}", shard.0));
-        for dir in
-            [&dir.with_added_extension(DAMAGED), &root.join(format!("log-{}", shard.0)), &dir]
-        {
+        // Rename the directory first, so that a crash leaves no partial state under its name.
+        let aside = dir.with_added_extension(DAMAGED);
+        unless_missing(fs::remove_dir_all(&aside))?;
+        unless_missing(fs::rename(&dir, &aside))?;
+        for dir in [aside, root.join(format!("log-{}", shard.0))] {
             unless_missing(fs::remove_dir_all(dir))?;
         }
         unless_missing(fs::remove_file(marker(&dir)))?;

@@ -223,6 +223,36 @@ fn a_deleted_shard_stays_deleted_when_a_node_returns_with_its_data() {
 }
 
 #[test]
+fn the_files_of_a_shard_are_kept_and_reported_when_the_log_has_lost_its_records() {
+    let mut cluster = Cluster::new(1);
+    let client = cluster.client();
+    let orders = create(&client, "orders", "topic");
+    client.log().append(orders, "paid").wait().unwrap();
+    for payload in ["the end of the damage", "an", "intact", "end"] {
+        client.propose(ShardId(0), payload.repeat(1000)).wait().unwrap();
+    }
+    cluster.stop(0);
+
+    let dir = cluster.configs[0].data_dir.clone();
+    for file in fs::read_dir(dir.join("core-000")).unwrap().flatten() {
+        if file.file_name().to_string_lossy().starts_with(&format!("snap-{:08x}", orders.0)) {
+            fs::remove_file(file.path()).unwrap();
+        }
+    }
+    let segment = dir.join("core-000/seg-0000000000000001");
+    let mut bytes = fs::read(&segment).unwrap();
+    let end = bytes.windows(10).position(|it| it == b"the damage").unwrap();
+    bytes[4096..end].iter_mut().for_each(|byte| *byte ^= 0x5a);
+    fs::write(segment, bytes).unwrap();
+
+    for _ in 0..2 {
+        cluster.restart(0, with_kinds);
+        assert_eq!(cluster.held(0), [orders]);
+        assert!(dir.join(format!("state/shard-{orders}")).exists());
+    }
+}
+
+#[test]
 fn each_mistake_is_named_and_a_missing_kind_or_catalog_copy_costs_no_data() {
     let mut cluster = Cluster::new(1);
     let client = cluster.client();

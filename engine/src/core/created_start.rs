@@ -4,9 +4,10 @@
 //! |---|---|
 //! | is deleted, or whose replica was freed or never stored | its records are forgotten, and its files are deleted later |
 //! | the directory lacks, or whose state machine cannot be made | the replica does not run, and its data is kept |
+//! | has only files, while the log is damaged | it starts as a damaged replica |
 //! | exists | it starts like a fixed shard |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 
@@ -31,13 +32,16 @@ pub(super) async fn restore<E: Env>(
 ) -> Result<BTreeMap<ShardId, Restored>, OpenError> {
     let mut found = store.shards();
     found.extend(replay.shard_ids());
-    // If the log has lost records, such files may be the last copy of a shard.
-    let is_useless = |shard: &ShardId| !replay.is_damaged() || created.directory.is_deleted(*shard);
-    found.extend(created.kinds.iter().flat_map(|kinds| kinds.with_files()).filter(is_useless));
+    let with_files: BTreeSet<_> = created.kinds.iter().flat_map(|it| it.with_files()).collect();
+    found.extend(&with_files);
+    let is_stored = |shard: &ShardId| {
+        replay.has_data(*shard)
+            || store.newest(*shard).is_some()
+            // The log may have lost the shard's records, and the files may be its last copy.
+            || replay.is_damaged() && with_files.contains(shard)
+    };
     let is_gone = |shard: &ShardId| {
-        created.directory.is_deleted(*shard)
-            || replay.is_freed(*shard)
-            || !replay.has_data(*shard) && store.newest(*shard).is_none()
+        created.directory.is_deleted(*shard) || replay.is_freed(*shard) || !is_stored(shard)
     };
     let own = found.range(ShardId::CATALOG..).filter(|shard| config.hosts(**shard));
     let (gone, held): (Vec<ShardId>, Vec<ShardId>) = own.copied().partition(is_gone);
