@@ -225,7 +225,7 @@ pub mod placement {
 /// `main`.
 pub mod process {
     #[doc(inline)]
-    pub use crate::io::tuning::tune_process;
+    pub use crate::io::tuning::{release_freed_memory, tune_process};
     #[doc(inline)]
     pub use crate::node::panics::{abort_on_panic, silence_request_panics};
 }

@@ -4,8 +4,6 @@
 //! locks each heap while it works. It therefore runs on its own thread, and only after startup or
 //! when the data has shrunk considerably.
 
-#![allow(unsafe_code, reason = "calls malloc_trim")]
-
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -35,7 +33,7 @@ pub fn start(limits: Vec<MemoryLimit>) -> io::Result<()> {
             // The data may have grown and shrunk again between two polls.
             schedule.note_peak(limits.iter().map(MemoryLimit::take_peak_bytes).sum());
             if schedule.is_due(limits.iter().map(MemoryLimit::used_bytes).sum()) {
-                trim();
+                coracle::process::release_freed_memory();
             }
             // Pause in proportion to the trim time, so that the heaps stay unlocked most of the
             // time.
@@ -43,14 +41,6 @@ pub fn start(limits: Vec<MemoryLimit>) -> io::Result<()> {
         }
     };
     std::thread::Builder::new().name("trim-memory".to_owned()).spawn(run).map(drop)
-}
-
-fn trim() {
-    #[cfg(target_env = "gnu")]
-    // SAFETY: the function has no preconditions and is thread-safe.
-    unsafe {
-        libc::malloc_trim(0);
-    }
 }
 
 #[derive(Default)]

@@ -1,6 +1,6 @@
 //! Recommended process-wide settings for a node. The library applies them only on request.
 
-#![allow(unsafe_code, reason = "`mallopt` has no safe wrapper")]
+#![allow(unsafe_code, reason = "`mallopt` and `malloc_trim` have no safe wrappers")]
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -27,6 +27,17 @@ pub fn tune_process() {
     }
     raise(Resource::Nofile, 0);
     raise(Resource::Memlock, preflight::wanted(allowed_cpus().len(), IO_MEMORY_BYTES));
+}
+
+/// Returns the freed memory in glibc's heaps to the system. Does nothing with other allocators.
+///
+/// This blocks, and locks each heap while it works on it, so call it rarely and not on a core.
+pub fn release_freed_memory() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: the function has no preconditions and is thread-safe.
+    unsafe {
+        libc::malloc_trim(0);
+    }
 }
 
 /// Raises the soft limit to the hard limit, or both to `wanted` if that is higher and permitted.

@@ -14,6 +14,7 @@ use futures_util::future::LocalBoxFuture;
 use super::CatalogHost;
 use crate::durable::{Site, remove_shards, shards_with_files};
 use crate::io::executor::unblock;
+use crate::io::tuning::release_freed_memory;
 use crate::node::config::Config;
 use crate::node::data_dir::catalog_copy::{self, CatalogCopy};
 use crate::node::data_dir::{DataDir, DataDirError};
@@ -106,5 +107,9 @@ impl CatalogHost for NodeKinds {
         unblock(move || shared.copy.lock().unwrap_or_else(PoisonError::into_inner).store(&update))
             .await
             .map_err(|error| format!("{}: {error}", self.0.data_dir.path().display()))
+    }
+
+    async fn release_memory(&self) {
+        unblock(release_freed_memory).await;
     }
 }

@@ -13,6 +13,7 @@
 //! | the node has lost its disk | it copies the catalog, and then the leaders rebuild its replicas |
 
 mod host;
+mod release;
 mod upkeep;
 
 use std::cell::{Cell, RefCell};
@@ -33,6 +34,7 @@ use futures_util::future::{join_all, select};
 use futures_util::lock::Mutex;
 
 pub(super) use self::host::NodeKinds;
+use self::release::Release;
 use self::upkeep::Upkeep;
 use crate::catalog::messages::{NodeReport, Query, Question, ReplicaReport, decode, encode};
 use crate::catalog::page::Recent;
@@ -62,6 +64,9 @@ pub trait CatalogHost: 'static {
     /// # Errors
     /// Returns a message for the log.
     async fn store(&self, update: Arc<Update>) -> Result<(), String>;
+
+    /// Called some time after many shards were created or deleted, which leaves freed memory behind.
+    async fn release_memory(&self) {}
 }
 
 struct Service<E: ClientEnv, H> {
@@ -78,6 +83,8 @@ struct Service<E: ClientEnv, H> {
     /// Whether this node is finding out if it may begin the catalog.
     is_founding: Cell<bool>,
     questions: Cell<usize>,
+    /// The number of shards that were created or deleted since the last round of upkeep.
+    changes: Cell<usize>,
 }
 
 /// Runs a node's part in the catalog on its first `core`, which has this `config`.
@@ -98,6 +105,7 @@ pub fn run_catalog<E: ClientEnv>(
         copying: Mutex::default(),
         is_founding: Cell::default(),
         questions: Cell::default(),
+        changes: Cell::default(),
     });
     let answering = service.clone();
     core.serve_catalog_with(move |question| answering.clone().accept(&question));
@@ -112,8 +120,12 @@ impl<E: ClientEnv, H: CatalogHost> Service<E, H> {
         while !is_upgraded() || self.client.connect(self.deadline(1)).await.is_err() {
             self.env.sleep(self.election_timeout / 10).await;
         }
-        let mut upkeep = Upkeep::default();
+        let (mut upkeep, mut release) = (Upkeep::default(), Release::default());
         loop {
+            let shards = self.directory.borrow().iter().len();
+            if release.is_due(self.changes.take(), shards) {
+                self.host.release_memory().await;
+            }
             upkeep.run(self).await;
             let is_open = self.directory.borrow().is_open();
             self.copy_unless(|_| false, self.deadline(1)).await;
@@ -169,7 +181,10 @@ impl<E: ClientEnv, H: CatalogHost> Service<E, H> {
             return None;
         }
         self.update_cores(update.clone()).await;
-        self.directory.borrow_mut().apply(&update);
+        let mut directory = self.directory.borrow_mut();
+        let before = directory.iter().len();
+        directory.apply(&update);
+        self.changes.update(|changes| changes + before.abs_diff(directory.iter().len()));
         Some(has_more)
     }
 
