@@ -66,6 +66,7 @@ mod stall_detector;
 mod start;
 mod status;
 pub mod testing;
+mod wakeups;
 
 pub use crate::client::command::{Committed, Consistency, Position};
 pub use crate::client::created::{Capacity, DELETED, Presence, REMOVED};

@@ -352,6 +352,20 @@ pub const DETECTOR_PULSES_MISSED_MIN: u32 = DETECTOR_HEARTBEATS_MISSED_MIN;
 /// the two cores count as out of sync. Messages in flight cause shorter disagreements.
 pub const DIGEST_MISMATCHES_MAX: u32 = 3;
 
+/// While shards keep waking and quiescing, the digests rarely agree. Two cores then get one more
+/// heartbeat to agree for every so many quiescent shards, because doubt would wake them all.
+pub(crate) const DIGEST_SHARDS_PER_MISMATCH: u32 = 16;
+
+/// The number of active replicas at which a core delays the waking of others. Their heartbeats take
+/// about a tenth of the core.
+pub(crate) const AWAKE_REPLICAS_MAX: usize = 2048;
+
+/// After about how many ticks the replicas that stay active no longer delay the waking of others.
+pub(crate) const WAKEUP_FLOOR_TICKS: usize = 64;
+
+/// How many replicas a core inspects at a time to find those that must wake.
+pub(crate) const WAKEUP_INSPECTIONS_MAX: usize = 8192;
+
 /// Former name of [`DIGEST_MISMATCHES_MAX`].
 #[deprecated = "renamed to DIGEST_MISMATCHES_MAX"]
 #[doc(hidden)]
@@ -683,9 +697,13 @@ pub const SNAPSHOT_WRITES_IN_FLIGHT_MAX: usize = 4;
 /// chunks. Writing it takes much less time than a flush.
 pub(crate) const SMALL_SNAPSHOT_BYTES_MAX: usize = 64 << 10;
 
-/// Maximum small snapshots that a core stores together. Each has two open files. As many again may
-/// wait for the next group, so they take at most 4 MiB of memory.
-pub(crate) const SNAPSHOT_GROUP_MAX: usize = 32;
+/// Maximum small snapshots that a core stores together. As many again may wait for the next
+/// group, so they take at most 16 MiB of memory.
+pub(crate) const SNAPSHOT_GROUP_MAX: usize = 128;
+
+/// Maximum snapshots of a group that are written at once. Each has two open files, with an operation
+/// in flight on each, which leaves room for the operations of the log.
+pub(crate) const SNAPSHOT_GROUP_WRITES_MAX: usize = 48;
 
 /// Maximum reads in flight while one snapshot is read sequentially.
 pub const SNAPSHOT_READS_IN_FLIGHT_MAX: usize = 8;

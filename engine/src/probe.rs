@@ -51,6 +51,10 @@ declare_probes! {
     created_message_waited,
     /// The replica of a created shard was dropped.
     created_replica_dropped,
+    /// A crowded core delayed the news about a peer for some of its replicas.
+    wakeups_delayed,
+    /// A crowded core stopped ticking a replica that has no leader.
+    replica_parked,
     /// A replica that was removed from its shard discarded its data.
     replica_freed,
     /// A replica was freed although its own log did not have its removal.

@@ -253,7 +253,7 @@ impl<E: Env> Core<E> {
         let hard_states = std::mem::take(&mut started.hard_states);
         let storage = Storage::new(wal, found.index, found.memory, hard_states, config.limits);
         let mut log = CoreLog::new(env.clone(), &config, storage, fetcher, disk_share);
-        let replicas = ReplicaSet::new(env.clone(), commands.clone(), started);
+        let replicas = ReplicaSet::new(env.clone(), commands.clone(), started, &config.limits);
         for shard in replicas.iter().filter(|shard| snapshots.store.newest(shard.id).is_some()) {
             log.note_snapshot(shard.id);
         }
@@ -835,7 +835,7 @@ impl<E: Env> Core<E> {
         let Self { env, config, log, replicas, peers, publisher, counters, .. } = self;
         peers.check_liveness(now, config, replicas);
         self.leader_hints.exchange(now, config, peers, replicas, publisher);
-        replicas.tick(now, config.election_timeout);
+        replicas.tick(now, config.election_timeout, &peers.disconnected());
         replicas.call_hooks(now, counters);
         let is_drained = self.drain.is_requested();
         self.stall.check(now, config, &log.storage, is_drained, replicas, publisher);

@@ -103,6 +103,13 @@ impl<E: Env> Peers<E> {
         self.connections.keys().any(|peer| peer.node == node && !self.liveness.suspects(*peer))
     }
 
+    /// Returns the other members to which this core has no connection.
+    pub(super) fn disconnected(&self) -> Vec<NodeId> {
+        let view = self.cluster.view.borrow();
+        let down = view.members.iter().filter(|member| member.id != self.node && !member.up);
+        down.map(|member| member.id).collect()
+    }
+
     /// Returns the nodes that have failed at least three times recently and have not been stable
     /// since, each with its number of failures.
     pub(super) fn flapping(&self, now: Duration) -> Vec<(NodeId, u32)> {
@@ -128,7 +135,7 @@ impl<E: Env> Peers<E> {
         };
         self.liveness.begin_watch(peer, detector);
         self.publish_member_state(peer.node, publisher);
-        self.step_shards_of(peer, replicas, |node| raft::Event::PeerReachable { node });
+        replicas.publish(peer, raft::Event::PeerReachable { node: peer.node });
     }
 
     pub(super) fn on_disconnected(
@@ -147,8 +154,8 @@ impl<E: Env> Peers<E> {
         self.publish_member_state(peer.node, publisher);
         self.forget_lag_behind(peer, replicas);
         let heard = connection.heard_at.get();
-        self.step_shards_of(peer, replicas, |node| raft::Event::PeerSuspected { node, heard });
-        self.step_shards_of(peer, replicas, |node| raft::Event::PeerUnreachable { node });
+        replicas.publish(peer, raft::Event::PeerSuspected { node: peer.node, heard });
+        replicas.publish(peer, raft::Event::PeerUnreachable { node: peer.node });
     }
 
     /// Resets the lag of the replicas that follow a leader on `peer`, after messages from it may
@@ -226,13 +233,16 @@ impl<E: Env> Peers<E> {
             self.liveness.look(&self.connections, now, config.election_timeout);
         for (peer, heard) in suspected {
             tracing::info!(%peer, "the peer is not responding");
-            self.step_shards_of(peer, replicas, |node| raft::Event::PeerSuspected { node, heard });
+            replicas.publish(peer, raft::Event::PeerSuspected { node: peer.node, heard });
         }
         for peer in doubted {
+            if replicas.is_informing(peer) {
+                continue; // the digests are bound to differ
+            }
             sometimes!(peer_doubted);
             tracing::debug!(%peer, "this core and the peer disagree about which shards are \
                 quiescent");
-            self.step_shards_of(peer, replicas, |node| raft::Event::PeerDoubted { node });
+            replicas.publish(peer, raft::Event::PeerDoubted { node: peer.node });
         }
         self.send_heartbeats(now);
         for (node, change) in self.record_outages(now) {
@@ -325,25 +335,6 @@ impl<E: Env> Peers<E> {
         });
         sometimes!(majority_full, is_full);
         is_full
-    }
-
-    /// Delivers an event to every shard with a replica on `peer`, except quiescent shards that do
-    /// not depend on that peer.
-    fn step_shards_of(
-        &self,
-        peer: PeerCore,
-        replicas: &mut ReplicaSet<E>,
-        event: impl Fn(NodeId) -> raft::Event,
-    ) {
-        for slot in 0..replicas.len() {
-            let shard = &replicas[slot];
-            let concerned = !shard.raft.is_asleep() || shard.raft.depends_on(peer.node);
-            let live = shard.halted().is_none();
-            let core = self.cluster.view.borrow().core_of(peer.node, shard.id);
-            if live && concerned && core == Some(peer.core) {
-                replicas.step(slot, event(peer.node));
-            }
-        }
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Only *active* shards receive ticks. A quiescent shard (`raft/quiescence.rs`) costs nothing until
 //! it gets an event, which first gives it a tick and reactivates it ([`ReplicaSet::touch`]). An
-//! idle core's work therefore scales with its peers, not its shards.
+//! idle core's work therefore scales with its peers, not its shards. `wakeups.rs` limits how many
+//! wake at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut, Range};
@@ -12,10 +13,11 @@ use std::time::Duration;
 use crate::client::command_queue::CommandQueue;
 use crate::client::status::{CoreCounters, ShardStatus};
 use crate::core::start::Started;
+use crate::core::wakeups::Wakeups;
 use crate::env::Env;
 use crate::limits::{
-    HOOKS_PER_TICK_MAX, PREFETCHED_SHARDS, QUEUE_KEPT, RESTING_ENTRIES_PER_TICK,
-    UNNEEDED_BYTES_PER_TURN,
+    HOOKS_PER_TICK_MAX, Limits, PREFETCHED_SHARDS, QUEUE_KEPT, RESTING_ENTRIES_PER_TICK,
+    UNNEEDED_BYTES_PER_TURN, WAKEUP_INSPECTIONS_MAX,
 };
 use crate::log::Storage;
 use crate::prefetch::Depth;
@@ -23,6 +25,7 @@ use crate::raft::membership::Configuration;
 use crate::raft::{self, AppendOutcome, Envelope, HardState, Message, Role, VotingStatus};
 use crate::replica::hook::Hooks;
 use crate::replica::{Replica, Scratch};
+use crate::transport::connection::PeerCore;
 use crate::{LogIndex, NodeId, ShardId};
 
 /// A component's request that the event loop halt a replica.
@@ -103,6 +106,7 @@ pub(super) struct ReplicaSet<E> {
     unvisited: Option<Vec<usize>>,
     /// The slots of the replicas that are not quiescent, and so receive ticks.
     active: Vec<usize>,
+    wakeups: Wakeups,
     /// Entries evicted since the last tick because their shards are quiescent.
     resting_entries: u64,
     hooks: Hooks,
@@ -125,7 +129,12 @@ impl<E> DerefMut for ReplicaSet<E> {
 }
 
 impl<E: Env> ReplicaSet<E> {
-    pub(super) fn new(env: E, commands: Rc<CommandQueue>, started: Started) -> Self {
+    pub(super) fn new(
+        env: E,
+        commands: Rc<CommandQueue>,
+        started: Started,
+        limits: &Limits,
+    ) -> Self {
         let Started { replicas: shards, failed, scratch, .. } = started;
         let slots = shards.iter().enumerate().map(|(slot, replica)| (replica.id, slot));
         Self {
@@ -137,6 +146,7 @@ impl<E: Env> ReplicaSet<E> {
             failed,
             touched: Vec::new(),
             unvisited: None,
+            wakeups: Wakeups::new(limits),
             resting_entries: 0,
             hooks: Hooks::default(),
             scratch,
@@ -174,6 +184,8 @@ impl<E: Env> ReplicaSet<E> {
     pub(super) fn insert(&mut self, mut replica: Replica) -> usize {
         let slot = self.shards.len();
         replica.share_with_recent(&self.shards);
+        replica.news_seen = self.wakeups.latest();
+        self.wakeups.note_inserted();
         self.created.insert(replica.id, slot);
         self.shards.push(replica);
         self.active.push(slot);
@@ -200,6 +212,8 @@ impl<E: Env> ReplicaSet<E> {
         for slots in [&mut self.touched, &mut self.active].into_iter().chain(&mut self.unvisited) {
             slots.retain_mut(|slot| renumbering.update(slot));
         }
+        // The sweep may have passed the slots that these have moved to.
+        renumbering.changes.values().flatten().for_each(|slot| self.inspect(*slot, self.env.now()));
         if self.shards.capacity() / 4 > count {
             self.shards.shrink_to(2 * count);
             self.touched.shrink_to(2 * count);
@@ -229,13 +243,24 @@ impl<E: Env> ReplicaSet<E> {
     /// Schedules a shard for this turn. Call this before any other operation on the shard, because
     /// an inactive shard first needs a tick to update its clock.
     pub(super) fn touch(&mut self, slot: usize) {
+        self.activate(slot, false);
+    }
+
+    /// Like [`Self::touch`]. A parked replica whose election is due starts it only if `campaigns`.
+    /// Otherwise each request for votes would cause more of them.
+    #[inline]
+    fn activate(&mut self, slot: usize, campaigns: bool) {
         let shard = &mut self.shards[slot];
         shard.borrow_outputs();
         if !std::mem::replace(&mut shard.ticking, true) {
             self.active.push(slot);
             if shard.halted().is_none() {
                 let now = self.env.now();
+                if !campaigns && shard.raft.needs_ticks() {
+                    shard.raft.delay_election(now);
+                }
                 shard.step(raft::Event::Tick { now });
+                inform(shard, &self.wakeups);
             }
         }
         if !std::mem::replace(&mut shard.touched, true) {
@@ -248,6 +273,56 @@ impl<E: Env> ReplicaSet<E> {
     pub(super) fn step(&mut self, slot: usize, event: raft::Event) {
         self.touch(slot);
         self.shards[slot].step(event);
+    }
+
+    /// Delivers an event about `peer` to the shards that have a replica there, except quiescent
+    /// shards that do not depend on it. Inactive shards may get it later.
+    pub(super) fn publish(&mut self, peer: PeerCore, event: raft::Event) {
+        let view = self.commands.cluster.view.borrow();
+        self.wakeups.publish(&view, peer, event, self.shards.len());
+        drop(view);
+        for at in 0..self.active.len() {
+            self.wake_for_news(self.active[at]);
+        }
+        self.sweep(self.env.now());
+    }
+
+    /// Returns true if some replicas may still lack an event about `peer`.
+    pub(super) fn is_informing(&self, peer: PeerCore) -> bool {
+        self.wakeups.is_informing(peer)
+    }
+
+    /// Schedules a replica if it has missed news that concerns it.
+    fn wake_for_news(&mut self, slot: usize) {
+        let shard = &self.shards[slot];
+        if shard.halted().is_none()
+            && self.wakeups.next_for(shard.news_seen, shard.id, &shard.raft).is_some()
+        {
+            self.touch(slot);
+            inform(&mut self.shards[slot], &self.wakeups);
+        }
+        self.shards[slot].news_seen = self.wakeups.latest();
+    }
+
+    /// Activates some of the replicas that are parked or have missed news.
+    fn sweep(&mut self, now: Duration) {
+        let count = self.shards.len();
+        for _ in 0..count.min(WAKEUP_INSPECTIONS_MAX) {
+            let Some(slot) = self.wakeups.next_slot(count, self.active.len()) else { return };
+            self.inspect(slot, now);
+        }
+    }
+
+    /// Activates a replica that has missed news, or is parked and due for an election.
+    fn inspect(&mut self, slot: usize, now: Duration) {
+        let shard = &self.shards[slot];
+        if shard.ticking || shard.halted().is_some() || !shard.raft.needs_ticks() {
+            self.wake_for_news(slot);
+        } else if shard.raft.is_election_due(now) {
+            self.activate(slot, true);
+        } else {
+            self.wakeups.sweep_all(self.shards.len());
+        }
     }
 
     /// Delivers an acknowledgement from the disk or a follower, or a heartbeat, to a replica. Most
@@ -403,9 +478,12 @@ impl<E: Env> ReplicaSet<E> {
         }
     }
 
-    /// Ticks the active shards, and deactivates shards that need no more ticks.
-    pub(super) fn tick(&mut self, now: Duration, election_timeout: Duration) {
+    /// Ticks the active shards, and deactivates shards that need no more ticks. This core has no
+    /// connection to the `absent` nodes.
+    pub(super) fn tick(&mut self, now: Duration, election_timeout: Duration, absent: &[NodeId]) {
         self.resting_entries = 0;
+        let (count, awake_max, mut kept) = (self.shards.len(), self.wakeups.awake_max(), 0);
+        let absent = if self.active.len() > awake_max / 2 { absent } else { &[] };
         let mut active = std::mem::take(&mut self.active);
         active.retain(|&slot| {
             let shard = &mut self.shards[slot];
@@ -414,6 +492,14 @@ impl<E: Env> ReplicaSet<E> {
                 return false;
             }
             let may_skip_visit = shard.is_passive();
+            if kept >= awake_max && shard.only_awaits_election() {
+                // One that is scheduled for this turn skips the tick, and is parked at the next.
+                shard.ticking = !may_skip_visit;
+                sometimes!(replica_parked, may_skip_visit);
+                self.wakeups.sweep_all(count);
+                return shard.ticking;
+            }
+            absent.iter().for_each(|node| shard.raft.stop_waiting_for(*node));
             shard.borrow_outputs();
             shard.step(raft::Event::Tick { now });
             shard.give_up_on_lost(now, 2 * election_timeout);
@@ -423,14 +509,17 @@ impl<E: Env> ReplicaSet<E> {
             // them at every tick would leave no time for the elections.
             if may_skip_visit && shard.is_passive() && !shard.needs_visit() {
                 self.skip_visit(slot);
-                return true;
+            } else {
+                self.touch(slot);
+                let shard = &mut self.shards[slot];
+                shard.ticking = shard.raft.needs_ticks() || shard.is_busy();
             }
-            self.touch(slot);
-            let shard = &mut self.shards[slot];
-            shard.ticking = shard.raft.needs_ticks() || shard.is_busy();
-            shard.ticking
+            kept += usize::from(self.shards[slot].ticking);
+            self.shards[slot].ticking
         });
         self.active = active;
+        self.wakeups.on_tick(self.active.len());
+        self.sweep(now);
     }
 
     /// Calls the hooks that are due; see `replica/hook.rs` for the schedule. Called on each tick.
@@ -545,4 +634,13 @@ impl<E: Env> ReplicaSet<E> {
         self.active.shrink_to(self.active.len().saturating_mul(2).max(QUEUE_KEPT));
         self.scratch.keep_spare_outputs(self.active.len());
     }
+}
+
+/// Delivers the news that a running replica has missed.
+fn inform(shard: &mut Replica, wakeups: &Wakeups) {
+    while let Some((id, event)) = wakeups.next_for(shard.news_seen, shard.id, &shard.raft) {
+        shard.news_seen = id;
+        shard.step(event.clone());
+    }
+    shard.news_seen = wakeups.latest();
 }

@@ -116,6 +116,18 @@ impl Raft {
         z ^ (z >> 31)
     }
 
+    /// Returns true if the election timer of a replica that does not lead has expired at `now`.
+    pub(crate) fn is_election_due(&self, now: Duration) -> bool {
+        now >= self.election_due
+    }
+
+    /// Restarts the election timer if it has expired at `now`.
+    pub(crate) fn delay_election(&mut self, now: Duration) {
+        if self.is_election_due(now) {
+            self.election_due = now + self.election_timeout;
+        }
+    }
+
     /// Campaigns if the election timeout has passed.
     pub(super) fn tick_election(&mut self, ready: &mut Ready) {
         if self.now < self.election_due || self.is_quiet() {

@@ -291,6 +291,7 @@ impl Raft {
     pub(super) fn on_reachable(&mut self, node: NodeId, ready: &mut Ready) {
         let Some(slot) = self.follower(node) else { return };
         let progress = &mut self.peers[slot].progress;
+        progress.is_given_up = false;
         progress.unreachable(); // messages on the old connection are lost
         progress.resume();
         self.replicate_to(slot, ready);
@@ -794,14 +795,22 @@ impl Raft {
                 peer.leaving.is_none()
                     && progress.recovering.is_none()
                     && progress.readmitting.is_none()
-                    && ((has_all && !self.is_preferred(peer)) || self.is_absent(progress.contact))
+                    && ((has_all && !self.is_preferred(peer)) || self.is_absent(peer))
             })
     }
 
-    /// Returns true if a member whose last contact was at `contact` has been silent for so long
-    /// that the shard may quiesce without it.
-    fn is_absent(&self, contact: Duration) -> bool {
-        self.now >= contact + self.config.election_timeout * QUIESCE_ABSENT_TIMEOUTS
+    /// Returns true if a member has been silent for so long that the shard may quiesce without it.
+    fn is_absent(&self, Peer { progress, .. }: &Peer) -> bool {
+        let patience = self.config.election_timeout * QUIESCE_ABSENT_TIMEOUTS;
+        progress.is_given_up || self.now >= progress.contact + patience
+    }
+
+    /// Lets the shard quiesce without `node`, as if that member had long been silent. This lasts
+    /// until it replies or reconnects.
+    pub(crate) fn stop_waiting_for(&mut self, node: NodeId) {
+        if let Some(slot) = self.follower(node) {
+            self.peers[slot].progress.is_given_up = true;
+        }
     }
 
     /// Counts idle heartbeat intervals. Called before each periodic heartbeat. While the shard is
@@ -848,10 +857,7 @@ impl Raft {
         let is_quiescent = |node| {
             node == own || self.peer(node).is_some_and(|at| self.peers[at].progress.quiescent)
         };
-        let all = self
-            .peers
-            .iter()
-            .all(|peer| peer.progress.quiescent || self.is_absent(peer.progress.contact));
+        let all = self.peers.iter().all(|peer| peer.progress.quiescent || self.is_absent(peer));
         if all && self.quorum_config().has_quorum(is_quiescent) && self.is_idle() {
             sometimes!(asleep_without_absent, !self.peers.iter().all(|p| p.progress.quiescent));
             self.quiescence.quiescent = true;

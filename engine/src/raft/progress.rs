@@ -106,6 +106,8 @@ pub(super) struct Progress {
     pub(super) quiet_round: u64,
     /// Whether the follower reported that it is quiescent, and has not been woken since.
     pub(super) quiescent: bool,
+    /// Whether the shard may quiesce without the follower, however recent its last reply.
+    pub(super) is_given_up: bool,
     /// The leader priority that the follower last reported.
     pub(super) priority: i8,
     /// Whether an append was answered since the last periodic heartbeat.
@@ -135,6 +137,7 @@ const UNUSED: Progress = Progress {
     round: 0,
     quiet_round: 0,
     quiescent: false,
+    is_given_up: false,
     priority: 0,
     answered: false,
     stalled: false,

@@ -42,6 +42,8 @@
 //! waking nor a suspicion shortens it.
 //!
 //! # Liveness
+//! A core with many shards spreads these wakeups over time (`core/wakeups.rs`).
+//!
 //! - **The leader's node dies, or its connection breaks**: the node is suspected, and its followers
 //!   wake.
 //! - **A follower's node dies**: the leader wakes, and keeps sending heartbeats in case the node

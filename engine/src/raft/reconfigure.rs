@@ -328,7 +328,7 @@ impl Raft {
     ) -> bool {
         let last = self.log.last_index();
         let progress = &mut self.peers[slot].progress;
-        progress.contact = self.now;
+        (progress.contact, progress.is_given_up) = (self.now, false);
         match voting_status {
             VotingStatus::Member => {
                 progress.member_contact = self.now;

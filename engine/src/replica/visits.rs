@@ -44,6 +44,16 @@ impl Replica {
             && self.machine.stopped().is_none()
     }
 
+    /// Returns true if the replica has no leader and no other work, and needs other replicas for an
+    /// election.
+    pub(crate) fn only_awaits_election(&self) -> bool {
+        self.raft.leader().is_none()
+            && self.raft.needs_ticks()
+            && !self.raft.is_only_voter()
+            && !self.is_busy()
+            && !self.unpublished
+    }
+
     /// Returns true if the steps since the last visit left something to send, store, apply or
     /// answer.
     #[inline]

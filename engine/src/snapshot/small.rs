@@ -2,8 +2,8 @@
 //!
 //! A snapshot waits for four flushes, which is most of the time that a small one takes. Small
 //! snapshots therefore queue up in memory. The first task that may change the directory takes a
-//! group from the queue and stores it concurrently. Each snapshot goes through the usual steps, and
-//! succeeds or fails on its own.
+//! group from the queue and stores it concurrently. Each snapshot writes its two files at the same time,
+//! and succeeds or fails on its own.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -11,10 +11,11 @@ use std::rc::Rc;
 
 use coracle_wal::{AlignedBuf, Disk};
 use futures_channel::oneshot;
-use futures_util::future::{Either, join_all, select};
+use futures_util::future::{Either, select};
+use futures_util::{StreamExt, stream};
 
 use crate::fifo_lock::Turn;
-use crate::limits::SNAPSHOT_GROUP_MAX;
+use crate::limits::{SNAPSHOT_GROUP_MAX, SNAPSHOT_GROUP_WRITES_MAX};
 use crate::raft::membership::Configuration;
 use crate::snapshot::{Manifest, SnapshotId, SnapshotStore, WriteError};
 
@@ -64,7 +65,8 @@ impl<D: Disk> SnapshotStore<D> {
             };
             (answer, result)
         });
-        let results = join_all(writes).await;
+        let results = stream::iter(writes).buffer_unordered(SNAPSHOT_GROUP_WRITES_MAX);
+        let results: Vec<_> = results.collect().await;
         if results.iter().any(|(_, result)| result.is_err()) {
             // Ignore a failed removal: `sweep` logs it, and a later sweep retries.
             let _ = self.0.sweep(turn).await;

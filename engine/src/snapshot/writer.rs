@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use coracle_wal::limits::BLOCK_BYTES;
 use coracle_wal::{AlignedBuf, Disk};
+use futures_util::future::join;
 
 use crate::fifo_lock::Turn;
 use crate::limits::{SNAPSHOT_ALLOCATION_BYTES_MAX, SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_CHUNKS_MAX};
@@ -61,7 +62,9 @@ impl<D: Disk> SnapshotStore<D> {
         let turn = self.0.gate.enter().await;
         let claim = self.claim(id, &turn)?;
         self.0.clear(id, &turn).await?;
-        claim.create(&turn).await
+        let name = FileName::new(id, Kind::Chunks);
+        let pipe = Pipe::new(self.0.create(name, &turn).await?, name, SNAPSHOT_CHUNK_BYTES_MAX);
+        Ok(Writer { pipe, chunks: Vec::new(), position: 0, allocated: 0, claim })
     }
 
     /// Reserves `id` for a writer, and marks any leftover files of that snapshot as garbage.
@@ -86,41 +89,73 @@ impl<D: Disk> SnapshotStore<D> {
 }
 
 impl<D: Disk> Claim<D> {
-    /// Creates the chunk file. The leftover files of the snapshot must have been removed.
-    async fn create(self, turn: &Turn<'_>) -> Result<Writer<D>, WriteError> {
-        let name = FileName::new(self.id, Kind::Chunks);
-        let file = self.shared.create(name, turn).await?;
-        let pipe = Pipe::new(file, name, SNAPSHOT_CHUNK_BYTES_MAX);
-        Ok(Writer { pipe, chunks: Vec::new(), position: 0, allocated: 0, claim: self })
-    }
-
     /// Stores a whole snapshot within one `turn`. After an error, its files are garbage.
     pub(super) async fn write(
-        self,
+        mut self,
         chunks: Vec<(AlignedBuf, usize)>,
         configuration: Configuration,
         is_first: bool,
         turn: &Turn<'_>,
     ) -> Result<Rc<Manifest>, WriteError> {
-        let mut writer = self.create(turn).await?;
-        let write = async {
-            let bytes: usize = chunks.iter().map(|(_, len)| padded(*len)).sum();
-            writer.allocate((bytes + BLOCK_BYTES) as u64).await?;
-            // The disk budget has a margin for a few manifests, but not for those of a whole group.
-            if !is_first {
-                let manifest = FileName::new(writer.id(), Kind::Part);
-                writer.claim.shared.reserve(manifest, BLOCK_BYTES as u64)?;
-            }
-            for (buf, len) in chunks {
-                writer.try_put(buf, len).await?;
-            }
-            let manifest = writer.seal(configuration).await?;
-            writer.publish(manifest, turn).await
-        };
-        let result = write.await;
-        // The file must not be removed while writes are in flight.
-        let _ = writer.pipe.drain().await;
-        result
+        let (id, shared) = (self.id, self.shared.clone());
+        let (mut table, mut bytes) = (Vec::new(), Vec::new());
+        for (buf, len) in chunks {
+            table.push(Chunk { bytes: len as u32, checksum: crc32fast::hash(&buf[..len]) });
+            bytes.extend_from_slice(&buf[..len]);
+            bytes.resize(padded(bytes.len()), 0);
+        }
+        bytes.extend_from_slice(&label::encode(
+            id,
+            &shared.log_id,
+            AlignedBuf::zeroed(BLOCK_BYTES),
+        ));
+        let manifest = self.manifest(configuration, table)?;
+        let name = FileName::new(id, Kind::Chunks);
+        shared.reserve(name, bytes.len() as u64)?;
+        // The disk budget has a margin for a few manifests, but not for those of a whole group.
+        if !is_first {
+            shared.reserve(FileName::new(id, Kind::Part), BLOCK_BYTES as u64)?;
+        }
+        // Wait for both, because a file must not be removed while writes are in flight.
+        let written =
+            join(shared.write_file(name, &bytes, turn), self.write_manifest(&manifest, turn)).await;
+        written.0.and(written.1)?;
+        self.publish(manifest, turn).await
+    }
+
+    fn manifest(
+        &self,
+        configuration: Configuration,
+        chunks: Vec<Chunk>,
+    ) -> Result<Manifest, WriteError> {
+        let manifest = Manifest::new(self.id, configuration, chunks);
+        let manifest = manifest.map_err(|flaw| WriteError::Impossible { id: self.id, flaw })?;
+        Ok(Manifest { cluster: self.shared.cluster.get(), ..manifest })
+    }
+
+    /// Stores the manifest under its temporary name.
+    async fn write_manifest(&self, manifest: &Manifest, turn: &Turn<'_>) -> Result<(), WriteError> {
+        let Self { shared, id, .. } = self;
+        shared.state.borrow().check_new(*id)?;
+        let bytes = manifest.encode(&shared.log_id);
+        shared.write_file(FileName::new(*id, Kind::Part), &bytes, turn).await
+    }
+
+    /// Renames the manifest, which completes the snapshot. Both files must be durable.
+    async fn publish(
+        &mut self,
+        manifest: Manifest,
+        turn: &Turn<'_>,
+    ) -> Result<Rc<Manifest>, WriteError> {
+        let [part, name] = [Kind::Part, Kind::Manifest].map(|kind| FileName::new(self.id, kind));
+        // The names of the chunk file and the temporary manifest must be durable before the rename
+        // marks the snapshot as complete.
+        self.shared.sync_dir(turn).await?;
+        self.leave = true;
+        self.shared.put_in_place(part, name, turn).await?;
+        let manifest = Rc::new(manifest);
+        self.shared.state.borrow_mut().hold(manifest.clone());
+        Ok(manifest)
     }
 }
 
@@ -232,7 +267,8 @@ impl<D: Disk> Writer<D> {
         let manifest = self.seal(configuration).await?;
         let shared = self.claim.shared.clone();
         let turn = shared.gate.enter().await;
-        self.publish(manifest, &turn).await
+        self.claim.write_manifest(&manifest, &turn).await?;
+        self.claim.publish(manifest, &turn).await
     }
 
     /// Writes the label, makes the chunk file durable, and returns its manifest.
@@ -243,30 +279,7 @@ impl<D: Disk> Writer<D> {
         let label = label::encode(id, &self.claim.shared.log_id, block);
         self.pipe.submit(self.position, label, BLOCK_BYTES).await;
         self.pipe.sync().await?;
-        let chunks = std::mem::take(&mut self.chunks);
-        let manifest = Manifest::new(id, configuration, chunks);
-        let manifest = manifest.map_err(|flaw| WriteError::Impossible { id, flaw })?;
-        Ok(Manifest { cluster: self.claim.shared.cluster.get(), ..manifest })
-    }
-
-    /// Stores the manifest, which completes the snapshot.
-    async fn publish(
-        &mut self,
-        manifest: Manifest,
-        turn: &Turn<'_>,
-    ) -> Result<Rc<Manifest>, WriteError> {
-        let (id, shared) = (self.id(), self.claim.shared.clone());
-        shared.state.borrow().check_new(id)?;
-        let (part, name) = (FileName::new(id, Kind::Part), FileName::new(id, Kind::Manifest));
-        shared.write_file(part, &manifest.encode(&shared.log_id), turn).await?;
-        // The names of the chunk file and the temporary manifest must be durable before the rename
-        // marks the snapshot as complete.
-        shared.sync_dir(turn).await?;
-        self.claim.leave = true;
-        shared.put_in_place(part, name, turn).await?;
-        let manifest = Rc::new(manifest);
-        shared.state.borrow_mut().hold(manifest.clone());
-        Ok(manifest)
+        self.claim.manifest(configuration, std::mem::take(&mut self.chunks))
     }
 
     /// Aborts the snapshot and removes its files.

@@ -7,9 +7,10 @@
 //!
 //! The heartbeat carries a digest of the peer's replicas that this core's leaders consider
 //! quiescent. The peer compares it with its actual quiescent replicas. The two can differ while
-//! messages are in flight. If they differ in [`DIGEST_MISMATCHES_MAX`] consecutive heartbeats, a
-//! message was lost or the two sides disagree about a replica's state, and the peer is marked as
-//! *doubted*.
+//! messages are in flight. If they differ in the same way in [`DIGEST_MISMATCHES_MAX`] consecutive
+//! heartbeats, a message was lost or the two sides disagree about a replica's state, and the peer
+//! is marked as *doubted*. Shards that keep waking can hide such a difference, so any difference
+//! counts after a time that grows with the number of quiescent shards.
 //!
 //! After this process is paused, its peers appear to have been silent. The detectors therefore
 //! restart their timers if a tick is late by more than half an election timeout.
@@ -18,7 +19,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::limits::DIGEST_MISMATCHES_MAX;
+use crate::limits::{DIGEST_MISMATCHES_MAX, DIGEST_SHARDS_PER_MISMATCH};
 use crate::transport::connection::{PeerConnection, PeerCore};
 use crate::transport::detector::FailureDetector;
 use crate::transport::wire::NodeHeartbeat;
@@ -48,9 +49,34 @@ pub(crate) struct Liveness {
 struct Watch {
     detector: Box<dyn FailureDetector>,
     suspected: bool,
-    /// Number of consecutive heartbeats in which the peer's digest of quiescent replicas differed
-    /// from this core's.
-    unlike: u32,
+    mismatches: Mismatches,
+}
+
+/// The consecutive heartbeats in which a peer's digest of quiescent replicas differed from this
+/// core's.
+#[derive(Debug, Default)]
+struct Mismatches {
+    count: u32,
+    /// The hash of the replicas that only one side had in the last of them.
+    difference: u64,
+    /// How many of the last ones had that difference.
+    repeats: u32,
+}
+
+impl Mismatches {
+    /// Compares two digests. Returns true if the peer is to be doubted.
+    fn compare(&mut self, ours: NodeHeartbeat, theirs: NodeHeartbeat) -> bool {
+        let difference = ours.hash ^ theirs.hash;
+        let repeats = if difference == self.difference { self.repeats + 1 } else { 1 };
+        *self = Self { count: self.count + 1, difference, repeats };
+        let is_equal = difference == 0 && ours.count == theirs.count;
+        let count_max = DIGEST_MISMATCHES_MAX + ours.count / DIGEST_SHARDS_PER_MISMATCH;
+        let is_doubted = !is_equal && (repeats >= DIGEST_MISMATCHES_MAX || self.count >= count_max);
+        if is_equal || is_doubted {
+            *self = Self::default();
+        }
+        is_doubted
+    }
 }
 
 /// Digests of the quiescent replicas shared between this core and a peer core.
@@ -124,7 +150,8 @@ impl Liveness {
 
     /// Starts watching a newly connected peer core.
     pub(crate) fn begin_watch(&mut self, peer: PeerCore, detector: Box<dyn FailureDetector>) {
-        self.watches.insert(peer, Watch { detector, suspected: false, unlike: 0 });
+        let mismatches = Mismatches::default();
+        self.watches.insert(peer, Watch { detector, suspected: false, mismatches });
     }
 
     /// Stops watching a disconnected peer core.
@@ -153,10 +180,7 @@ impl Liveness {
             if let Some((heartbeat, at)) = connection.heartbeat.take() {
                 watch.detector.pulsed(at);
                 let ours = self.digests.get(peer).map_or(NodeHeartbeat::default(), |d| d.here);
-                let is_like = (heartbeat.count, heartbeat.hash) == (ours.count, ours.hash);
-                watch.unlike = if is_like { 0 } else { watch.unlike + 1 };
-                if watch.unlike >= DIGEST_MISMATCHES_MAX {
-                    watch.unlike = 0;
+                if watch.mismatches.compare(ours, heartbeat) {
                     found.doubted.push(*peer);
                 }
             }
@@ -220,5 +244,30 @@ impl Liveness {
         for peer in &now.with {
             self.digests.entry(*peer).or_default().side(now.leads).add(shard, now.term);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the number of heartbeats until a peer is doubted whose digest of `shards` lacks the
+    /// shard that `missing` returns for each heartbeat.
+    fn heartbeats_until_doubt(shards: u32, missing: impl Fn(u32) -> Option<u32>) -> Option<u32> {
+        let (mut ours, mut mismatches) = (NodeHeartbeat::default(), Mismatches::default());
+        (0..shards).for_each(|shard| ours.add(ShardId(shard), Term(1)));
+        (1..1000).find(|beat| {
+            let mut theirs = ours;
+            missing(*beat).into_iter().for_each(|shard| theirs.remove(ShardId(shard), Term(1)));
+            mismatches.compare(ours, theirs)
+        })
+    }
+
+    #[test]
+    fn a_lasting_difference_is_doubted_soon_and_a_changing_one_rarely() {
+        assert_eq!(heartbeats_until_doubt(1600, |_| Some(7)), Some(3));
+        assert_eq!(heartbeats_until_doubt(1600, Some), Some(103));
+        assert_eq!(heartbeats_until_doubt(8, |beat| Some(beat % 8)), Some(3));
+        assert_eq!(heartbeats_until_doubt(1600, |beat| (beat % 50 > 0).then_some(beat)), None);
     }
 }

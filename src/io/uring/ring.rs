@@ -125,6 +125,9 @@ impl Ring {
         let signal = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         let fd = signal.as_raw_fd();
         uring.submitter().register_eventfd(fd)?;
+        // Each flush occupies a kernel worker, and by default there are only four per CPU. Kernels
+        // before 5.15 refuse this, which only makes concurrent flushes slower.
+        let _ = uring.submitter().register_iowq_max_workers(&mut [OPS_IN_FLIGHT_MAX as u32, 0]);
         let skips_success = uring.params().is_feature_skip_cqe_on_success();
         let slots = (0..OPS_IN_FLIGHT_MAX).map(|_| Slot::Vacant).collect();
         let ring = Self(Rc::new(RefCell::new(Inner {

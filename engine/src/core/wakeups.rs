@@ -1,0 +1,178 @@
+//! [`Wakeups`]: paces the waking of replicas, so that an event that concerns them all cannot
+//! overload a core.
+//!
+//! An active shard costs heartbeats whether or not the core has time for them. If a node failure
+//! woke 100,000 shards at once, their messages would arrive late, and cause more elections.
+//!
+//! A core is *crowded* when it has [`AWAKE_REPLICAS_MAX`](crate::limits::AWAKE_REPLICAS_MAX) active
+//! replicas. A *sweep* goes round the inactive replicas, and activates those that need it until the
+//! core is crowded. If shards stay active for other reasons, it activates a few more than those.
+//!
+//! | replica | what happens |
+//! |---|---|
+//! | active | it gets news about peers at once |
+//! | inactive | it gets the news that it has missed when the sweep, a request or a message activates it |
+//! | without a leader, on a crowded core | it is *parked*: it gets no ticks until it is activated in the same way, and only the sweep makes it campaign at once |
+//! | a leader, on a core that is half crowded | it quiesces without waiting for a disconnected member |
+//!
+//! Raft's safety does not depend on when a replica gets ticks or news.
+
+use crate::limits::{AWAKE_REPLICAS_MAX, EVENTS_PER_TURN_MAX, Limits, WAKEUP_FLOOR_TICKS};
+use crate::raft::{self, Raft};
+use crate::transport::connection::PeerCore;
+use crate::transport::view::ClusterView;
+use crate::{CoreId, ShardId};
+
+/// The number of a news item. Later items have higher numbers.
+type NewsId = u64;
+
+/// An event about a peer core, for the shards that have a replica there.
+#[derive(Debug)]
+struct News {
+    id: NewsId,
+    peer: PeerCore,
+    /// The number of fixed shards, and of the peer's cores.
+    layout: (u32, u16),
+    event: raft::Event,
+    /// The value of `Wakeups::inspected` at which the sweep has passed all replicas.
+    spread_at: usize,
+}
+
+/// The news about peers, and the progress of the sweep.
+#[derive(Debug)]
+pub(super) struct Wakeups {
+    /// The last item of each kind about each peer core, oldest first.
+    news: Vec<News>,
+    latest: NewsId,
+    awake_max: usize,
+    /// An estimate of the replicas that stay active: it follows their number down at once, and up
+    /// slowly.
+    floor: usize,
+    /// The slot that the sweep has inspected last.
+    cursor: usize,
+    /// The number of inspections so far.
+    inspected: usize,
+    /// The value of `inspected` at which the sweep ends.
+    end: usize,
+}
+
+impl Wakeups {
+    pub(super) fn new(limits: &Limits) -> Self {
+        // Scale with a limit that the simulator lowers.
+        let awake_max = AWAKE_REPLICAS_MAX * limits.events_per_turn_max / EVENTS_PER_TURN_MAX;
+        let awake_max = awake_max.max(1);
+        let (news, latest, floor, cursor, inspected, end) = Default::default();
+        Self { news, latest, awake_max, floor, cursor, inspected, end }
+    }
+
+    pub(super) fn latest(&self) -> NewsId {
+        self.latest
+    }
+
+    pub(super) fn awake_max(&self) -> usize {
+        self.awake_max
+    }
+
+    /// Returns true if some replicas may still lack news about `peer`.
+    pub(super) fn is_informing(&self, peer: PeerCore) -> bool {
+        self.news.iter().any(|news| news.peer == peer && news.spread_at > self.inspected)
+    }
+
+    /// Records an event about `peer`, for a core with this many `replicas`.
+    pub(super) fn publish(
+        &mut self,
+        view: &ClusterView,
+        peer: PeerCore,
+        event: raft::Event,
+        replicas: usize,
+    ) {
+        let Some(cores) = view.member(peer.node).and_then(|member| member.cores) else { return };
+        let kind = std::mem::discriminant(&event);
+        self.news.retain(|old| (old.peer, std::mem::discriminant(&old.event)) != (peer, kind));
+        self.latest += 1;
+        self.sweep_all(replicas);
+        let (id, layout, spread_at) = (self.latest, (view.shards, cores), self.end);
+        self.news.push(News { id, peer, layout, event, spread_at });
+    }
+
+    /// Returns the oldest item after `seen` that concerns a replica of `shard`.
+    pub(super) fn next_for(
+        &self,
+        seen: NewsId,
+        shard: ShardId,
+        raft: &Raft,
+    ) -> Option<(NewsId, &raft::Event)> {
+        let concerns = |News { peer, layout: (shards, cores), .. }: &&News| {
+            (!raft.is_asleep() || raft.depends_on(peer.node))
+                && CoreId::hosting(shard, *shards, *cores) == peer.core
+        };
+        let missed = &self.news[self.news.partition_point(|news| news.id <= seen)..];
+        missed.iter().find(concerns).map(|news| (news.id, &news.event))
+    }
+
+    /// Makes the sweep pass all `replicas` from now on.
+    pub(super) fn sweep_all(&mut self, replicas: usize) {
+        self.end = self.end.max(self.inspected + replicas);
+    }
+
+    /// Extends the sweep by the slot of a new replica.
+    pub(super) fn note_inserted(&mut self) {
+        let ends = self.news.iter_mut().map(|news| &mut news.spread_at).chain([&mut self.end]);
+        ends.filter(|end| **end > self.inspected).for_each(|end| *end += 1);
+    }
+
+    /// Records the number of active replicas at a tick.
+    pub(super) fn on_tick(&mut self, active: usize) {
+        let rise = active.saturating_sub(self.floor).div_ceil(WAKEUP_FLOOR_TICKS);
+        self.floor = if self.inspected < self.end { active.min(self.floor + rise) } else { active };
+    }
+
+    /// Returns the next slot to inspect, unless the sweep has ended or has to wait.
+    pub(super) fn next_slot(&mut self, replicas: usize, active: usize) -> Option<usize> {
+        if self.inspected >= self.end {
+            return None;
+        } else if active >= self.awake_max.max(self.floor + self.awake_max.div_ceil(4)) {
+            sometimes!(wakeups_delayed);
+            return None;
+        }
+        self.inspected += 1;
+        self.cursor = if self.cursor + 1 < replicas { self.cursor + 1 } else { 0 };
+        Some(self.cursor)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn a_sweep_passes_every_slot_although_replicas_are_added() {
+        let mut wakeups = Wakeups::new(&Limits::default());
+        wakeups.sweep_all(10);
+        let mut slots = BTreeSet::from_iter(wakeups.next_slot(10, 0));
+        (0..3).for_each(|_| wakeups.note_inserted());
+        slots.extend(std::iter::from_fn(|| wakeups.next_slot(13, 0)));
+        assert!(slots.into_iter().eq(0..13));
+    }
+
+    #[test]
+    fn a_crowded_core_wakes_few_replicas_but_never_stops() {
+        let mut wakeups = Wakeups::new(&Limits::default());
+        wakeups.sweep_all(100_000);
+        let mut active = 0;
+        // No replica ever quiesces.
+        let mut run = |ticks| {
+            for _ in 0..ticks {
+                wakeups.on_tick(active);
+                while wakeups.next_slot(100_000, active).is_some() {
+                    active += 1;
+                }
+            }
+            active
+        };
+        assert_eq!(run(1), AWAKE_REPLICAS_MAX);
+        assert!((AWAKE_REPLICAS_MAX + 1000..AWAKE_REPLICAS_MAX + 4000).contains(&run(400)));
+    }
+}
