@@ -136,7 +136,9 @@ impl<E: Env> OldEntries<'_, E> {
             return false; // its state is usually far larger than the log that is kept
         }
         let Some(newest) = self.snapshots.store.newest(shard.id) else { return false };
-        if newest.id.index < first || shard.raft.snapshot().is_none() {
+        // Raft learns of a snapshot later than the store. If it knew no useful one, it would keep
+        // waiting for the entries.
+        if newest.id.index < first || shard.raft.snapshot().is_none_or(|(index, _)| index < first) {
             return false;
         }
         if shard.raft.catching_up().any(|(node, _)| node == to) {
