@@ -360,8 +360,9 @@ pub(crate) const DIGEST_SHARDS_PER_MISMATCH: u32 = 16;
 /// about a tenth of the core.
 pub(crate) const AWAKE_REPLICAS_MAX: usize = 2048;
 
-/// After about how many ticks the replicas that stay active no longer delay the waking of others.
-pub(crate) const WAKEUP_FLOOR_TICKS: usize = 64;
+/// How many replicas a core wakes per tick, however many are active. Even an overloaded core must be
+/// able to settle so many, or the number of active replicas would keep growing.
+pub(crate) const WAKEUPS_PER_TICK_MIN: usize = 8;
 
 /// How many replicas a core inspects at a time to find those that must wake.
 pub(crate) const WAKEUP_INSPECTIONS_MAX: usize = 8192;

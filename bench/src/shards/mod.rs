@@ -77,7 +77,7 @@ pub fn run(args: &ShardsArgs) -> Outcome {
         nodes: NODES as u16,
         cores: 1,
         shards: 1,
-        log_memory_mib: 32,
+        log_memory_mib: 256, // the default
         cgroup_mib: None,
         cgroup_parent: None,
     };

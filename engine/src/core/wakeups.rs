@@ -6,7 +6,7 @@
 //!
 //! A core is *crowded* when it has [`AWAKE_REPLICAS_MAX`](crate::limits::AWAKE_REPLICAS_MAX) active
 //! replicas. A *sweep* goes round the inactive replicas, and activates those that need it until the
-//! core is crowded. If shards stay active for other reasons, it activates a few more than those.
+//! core is crowded. It activates a few on each tick even then.
 //!
 //! | replica | what happens |
 //! |---|---|
@@ -17,7 +17,7 @@
 //!
 //! Raft's safety does not depend on when a replica gets ticks or news.
 
-use crate::limits::{AWAKE_REPLICAS_MAX, EVENTS_PER_TURN_MAX, Limits, WAKEUP_FLOOR_TICKS};
+use crate::limits::{AWAKE_REPLICAS_MAX, EVENTS_PER_TURN_MAX, Limits, WAKEUPS_PER_TICK_MIN};
 use crate::raft::{self, Raft};
 use crate::transport::connection::PeerCore;
 use crate::transport::view::ClusterView;
@@ -45,9 +45,8 @@ pub(super) struct Wakeups {
     news: Vec<News>,
     latest: NewsId,
     awake_max: usize,
-    /// An estimate of the replicas that stay active: it follows their number down at once, and up
-    /// slowly.
-    floor: usize,
+    /// The number of active replicas at which the sweep waits for the next tick.
+    active_max: usize,
     /// The slot that the sweep has inspected last.
     cursor: usize,
     /// The number of inspections so far.
@@ -61,8 +60,8 @@ impl Wakeups {
         // Scale with a limit that the simulator lowers.
         let awake_max = AWAKE_REPLICAS_MAX * limits.events_per_turn_max / EVENTS_PER_TURN_MAX;
         let awake_max = awake_max.max(1);
-        let (news, latest, floor, cursor, inspected, end) = Default::default();
-        Self { news, latest, awake_max, floor, cursor, inspected, end }
+        let (news, latest, cursor, inspected, end) = Default::default();
+        Self { news, latest, awake_max, active_max: awake_max, cursor, inspected, end }
     }
 
     pub(super) fn latest(&self) -> NewsId {
@@ -123,15 +122,14 @@ impl Wakeups {
 
     /// Records the number of active replicas at a tick.
     pub(super) fn on_tick(&mut self, active: usize) {
-        let rise = active.saturating_sub(self.floor).div_ceil(WAKEUP_FLOOR_TICKS);
-        self.floor = if self.inspected < self.end { active.min(self.floor + rise) } else { active };
+        self.active_max = self.awake_max.max(active + WAKEUPS_PER_TICK_MIN.min(self.awake_max));
     }
 
     /// Returns the next slot to inspect, unless the sweep has ended or has to wait.
     pub(super) fn next_slot(&mut self, replicas: usize, active: usize) -> Option<usize> {
         if self.inspected >= self.end {
             return None;
-        } else if active >= self.awake_max.max(self.floor + self.awake_max.div_ceil(4)) {
+        } else if active >= self.active_max {
             sometimes!(wakeups_delayed);
             return None;
         }
@@ -173,6 +171,6 @@ mod tests {
             active
         };
         assert_eq!(run(1), AWAKE_REPLICAS_MAX);
-        assert!((AWAKE_REPLICAS_MAX + 1000..AWAKE_REPLICAS_MAX + 4000).contains(&run(400)));
+        assert_eq!(run(400), AWAKE_REPLICAS_MAX + 400 * WAKEUPS_PER_TICK_MIN);
     }
 }
