@@ -51,7 +51,7 @@ declare_probes! {
     created_message_waited,
     /// The replica of a created shard was dropped.
     created_replica_dropped,
-    /// A crowded core delayed the news about a peer for some of its replicas.
+    /// A crowded core delayed an event about a peer for some of its replicas.
     wakeups_delayed,
     /// A crowded core stopped ticking a replica that has no leader.
     replica_parked,

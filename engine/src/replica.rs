@@ -102,8 +102,8 @@ pub(crate) struct Replica {
     pub(crate) touched: bool,
     /// Whether this shard receives ticks.
     pub(crate) ticking: bool,
-    /// The number of the last news about peers that this shard has seen. See `core/wakeups.rs`.
-    pub(crate) news_seen: u64,
+    /// The number of the last event about a peer that this shard has seen. See `core/wakeups.rs`.
+    pub(crate) event_seen: u64,
     /// This shard's contribution to the digests of quiescent shards that cores exchange.
     pub(crate) sleepers: Sleepers,
     /// The index of the newest snapshot (0 without one), and when it was taken or first seen.
@@ -165,7 +165,7 @@ impl Replica {
             ready: OnDemand::new(),
             touched: false,
             ticking: true,
-            news_seen: 0,
+            event_seen: 0,
             sleepers: Sleepers::default(),
             snapshot_seen: None,
             hook,

@@ -184,7 +184,7 @@ impl<E: Env> ReplicaSet<E> {
     pub(super) fn insert(&mut self, mut replica: Replica) -> usize {
         let slot = self.shards.len();
         replica.share_with_recent(&self.shards);
-        replica.news_seen = self.wakeups.latest();
+        replica.event_seen = self.wakeups.latest();
         self.wakeups.note_inserted();
         self.created.insert(replica.id, slot);
         self.shards.push(replica);
@@ -282,7 +282,7 @@ impl<E: Env> ReplicaSet<E> {
         self.wakeups.publish(&view, peer, event, self.shards.len());
         drop(view);
         for at in 0..self.active.len() {
-            self.wake_for_news(self.active[at]);
+            self.wake_for_events(self.active[at]);
         }
         self.sweep(self.env.now());
     }
@@ -292,19 +292,19 @@ impl<E: Env> ReplicaSet<E> {
         self.wakeups.is_informing(peer)
     }
 
-    /// Schedules a replica if it has missed news that concerns it.
-    fn wake_for_news(&mut self, slot: usize) {
+    /// Schedules a replica if it has missed an event that concerns it.
+    fn wake_for_events(&mut self, slot: usize) {
         let shard = &self.shards[slot];
         if shard.halted().is_none()
-            && self.wakeups.next_for(shard.news_seen, shard.id, &shard.raft).is_some()
+            && self.wakeups.next_for(shard.event_seen, shard.id, &shard.raft).is_some()
         {
             self.touch(slot);
             inform(&mut self.shards[slot], &self.wakeups);
         }
-        self.shards[slot].news_seen = self.wakeups.latest();
+        self.shards[slot].event_seen = self.wakeups.latest();
     }
 
-    /// Activates some of the replicas that are parked or have missed news.
+    /// Activates some of the replicas that are parked or have missed events.
     fn sweep(&mut self, now: Duration) {
         let count = self.shards.len();
         for _ in 0..count.min(WAKEUP_INSPECTIONS_MAX) {
@@ -313,11 +313,11 @@ impl<E: Env> ReplicaSet<E> {
         }
     }
 
-    /// Activates a replica that has missed news, or is parked and due for an election.
+    /// Activates a replica that has missed events, or is parked and due for an election.
     fn inspect(&mut self, slot: usize, now: Duration) {
         let shard = &self.shards[slot];
         if shard.ticking || shard.halted().is_some() || !shard.raft.needs_ticks() {
-            self.wake_for_news(slot);
+            self.wake_for_events(slot);
         } else if shard.raft.is_election_due(now) {
             self.activate(slot, true);
         } else {
@@ -636,11 +636,11 @@ impl<E: Env> ReplicaSet<E> {
     }
 }
 
-/// Delivers the news that a running replica has missed.
+/// Delivers the events that a running replica has missed.
 fn inform(shard: &mut Replica, wakeups: &Wakeups) {
-    while let Some((id, event)) = wakeups.next_for(shard.news_seen, shard.id, &shard.raft) {
-        shard.news_seen = id;
+    while let Some((id, event)) = wakeups.next_for(shard.event_seen, shard.id, &shard.raft) {
+        shard.event_seen = id;
         shard.step(event.clone());
     }
-    shard.news_seen = wakeups.latest();
+    shard.event_seen = wakeups.latest();
 }

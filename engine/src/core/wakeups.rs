@@ -10,12 +10,12 @@
 //!
 //! | replica | what happens |
 //! |---|---|
-//! | active | it gets news about peers at once |
-//! | inactive | it gets the news that it has missed when the sweep, a request or a message activates it |
+//! | active | it gets events about peers at once |
+//! | inactive | it gets the events that it has missed when the sweep, a request or a message activates it |
 //! | without a leader, on a crowded core | it is *parked*: it gets no ticks until it is activated in the same way, and only the sweep makes it campaign at once |
 //! | a leader, on a core that is half crowded | it quiesces without waiting for a disconnected member |
 //!
-//! Raft's safety does not depend on when a replica gets ticks or news.
+//! Raft's safety does not depend on when a replica gets ticks or these events.
 
 use crate::limits::{AWAKE_REPLICAS_MAX, EVENTS_PER_TURN_MAX, Limits, WAKEUPS_PER_TICK_MIN};
 use crate::raft::{self, Raft};
@@ -23,13 +23,13 @@ use crate::transport::connection::PeerCore;
 use crate::transport::view::ClusterView;
 use crate::{CoreId, ShardId};
 
-/// The number of a news item. Later items have higher numbers.
-type NewsId = u64;
+/// The number of an event. Later events have higher numbers.
+type EventId = u64;
 
 /// An event about a peer core, for the shards that have a replica there.
 #[derive(Debug)]
-struct News {
-    id: NewsId,
+struct Published {
+    id: EventId,
     peer: PeerCore,
     /// The number of fixed shards, and of the peer's cores.
     layout: (u32, u16),
@@ -38,12 +38,12 @@ struct News {
     spread_at: usize,
 }
 
-/// The news about peers, and the progress of the sweep.
+/// The events about peers, and the progress of the sweep.
 #[derive(Debug)]
 pub(super) struct Wakeups {
-    /// The last item of each kind about each peer core, oldest first.
-    news: Vec<News>,
-    latest: NewsId,
+    /// The last event of each kind about each peer core, oldest first.
+    events: Vec<Published>,
+    latest: EventId,
     awake_max: usize,
     /// The number of active replicas at which the sweep waits for the next tick.
     active_max: usize,
@@ -60,11 +60,11 @@ impl Wakeups {
         // Scale with a limit that the simulator lowers.
         let awake_max = AWAKE_REPLICAS_MAX * limits.events_per_turn_max / EVENTS_PER_TURN_MAX;
         let awake_max = awake_max.max(1);
-        let (news, latest, cursor, inspected, end) = Default::default();
-        Self { news, latest, awake_max, active_max: awake_max, cursor, inspected, end }
+        let (events, latest, cursor, inspected, end) = Default::default();
+        Self { events, latest, awake_max, active_max: awake_max, cursor, inspected, end }
     }
 
-    pub(super) fn latest(&self) -> NewsId {
+    pub(super) fn latest(&self) -> EventId {
         self.latest
     }
 
@@ -72,9 +72,9 @@ impl Wakeups {
         self.awake_max
     }
 
-    /// Returns true if some replicas may still lack news about `peer`.
+    /// Returns true if some replicas may still lack an event about `peer`.
     pub(super) fn is_informing(&self, peer: PeerCore) -> bool {
-        self.news.iter().any(|news| news.peer == peer && news.spread_at > self.inspected)
+        self.events.iter().any(|it| it.peer == peer && it.spread_at > self.inspected)
     }
 
     /// Records an event about `peer`, for a core with this many `replicas`.
@@ -87,26 +87,26 @@ impl Wakeups {
     ) {
         let Some(cores) = view.member(peer.node).and_then(|member| member.cores) else { return };
         let kind = std::mem::discriminant(&event);
-        self.news.retain(|old| (old.peer, std::mem::discriminant(&old.event)) != (peer, kind));
+        self.events.retain(|old| (old.peer, std::mem::discriminant(&old.event)) != (peer, kind));
         self.latest += 1;
         self.sweep_all(replicas);
         let (id, layout, spread_at) = (self.latest, (view.shards, cores), self.end);
-        self.news.push(News { id, peer, layout, event, spread_at });
+        self.events.push(Published { id, peer, layout, event, spread_at });
     }
 
-    /// Returns the oldest item after `seen` that concerns a replica of `shard`.
+    /// Returns the oldest event after `seen` that concerns a replica of `shard`.
     pub(super) fn next_for(
         &self,
-        seen: NewsId,
+        seen: EventId,
         shard: ShardId,
         raft: &Raft,
-    ) -> Option<(NewsId, &raft::Event)> {
-        let concerns = |News { peer, layout: (shards, cores), .. }: &&News| {
+    ) -> Option<(EventId, &raft::Event)> {
+        let concerns = |Published { peer, layout: (shards, cores), .. }: &&Published| {
             (!raft.is_asleep() || raft.depends_on(peer.node))
                 && CoreId::hosting(shard, *shards, *cores) == peer.core
         };
-        let missed = &self.news[self.news.partition_point(|news| news.id <= seen)..];
-        missed.iter().find(concerns).map(|news| (news.id, &news.event))
+        let missed = &self.events[self.events.partition_point(|it| it.id <= seen)..];
+        missed.iter().find(concerns).map(|it| (it.id, &it.event))
     }
 
     /// Makes the sweep pass all `replicas` from now on.
@@ -116,7 +116,7 @@ impl Wakeups {
 
     /// Extends the sweep by the slot of a new replica.
     pub(super) fn note_inserted(&mut self) {
-        let ends = self.news.iter_mut().map(|news| &mut news.spread_at).chain([&mut self.end]);
+        let ends = self.events.iter_mut().map(|it| &mut it.spread_at).chain([&mut self.end]);
         ends.filter(|end| **end > self.inspected).for_each(|end| *end += 1);
     }
 

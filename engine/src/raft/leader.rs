@@ -801,8 +801,8 @@ impl Raft {
 
     /// Returns true if a member has been silent for so long that the shard may quiesce without it.
     fn is_absent(&self, Peer { progress, .. }: &Peer) -> bool {
-        let patience = self.config.election_timeout * QUIESCE_ABSENT_TIMEOUTS;
-        progress.is_given_up || self.now >= progress.contact + patience
+        let silence = self.config.election_timeout * QUIESCE_ABSENT_TIMEOUTS;
+        progress.is_given_up || self.now >= progress.contact + silence
     }
 
     /// Lets the shard quiesce without `node`, as if that member had long been silent. This lasts
