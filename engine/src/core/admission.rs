@@ -109,7 +109,7 @@ impl<E: Env> Admission<'_, E> {
                     && shard.is_between_visits()
                     && shard.has_room_to_collect(bytes))
                 {
-                    self.replicas.touch(slot);
+                    self.replicas.activate(slot, true);
                 }
                 Ok(slot)
             }
@@ -144,7 +144,7 @@ impl<E: Env> Admission<'_, E> {
                 let _ = answer.send(Err(self.no_replica(shard)));
             }
             Consistency::Linearizable => {
-                self.replicas.touch(slot);
+                self.replicas.activate(slot, true);
                 self.replicas[slot].query(payload, answer);
             }
             Consistency::Bounded { staleness } => {

@@ -249,7 +249,7 @@ impl<E: Env> ReplicaSet<E> {
     /// Like [`Self::touch`]. A parked replica whose election is due starts it only if `campaigns`.
     /// Otherwise each request for votes would cause more of them.
     #[inline]
-    fn activate(&mut self, slot: usize, campaigns: bool) {
+    pub(super) fn activate(&mut self, slot: usize, campaigns: bool) {
         let shard = &mut self.shards[slot];
         shard.borrow_outputs();
         if !std::mem::replace(&mut shard.ticking, true) {

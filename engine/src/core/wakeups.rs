@@ -12,7 +12,7 @@
 //! |---|---|
 //! | active | it gets events about peers at once |
 //! | inactive | it gets the events that it has missed when the sweep, a request or a message activates it |
-//! | without a leader, on a crowded core | it is *parked*: it gets no ticks until it is activated in the same way, and only the sweep makes it campaign at once |
+//! | without a leader, on a crowded core | it is *parked*: it gets no ticks until it is activated in the same way, and a message does not make it campaign |
 //! | a leader, on a core that is half crowded | it quiesces without waiting for a disconnected member |
 //!
 //! Raft's safety does not depend on when a replica gets ticks or these events.

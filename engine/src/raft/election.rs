@@ -121,10 +121,10 @@ impl Raft {
         now >= self.election_due
     }
 
-    /// Restarts the election timer if it has expired at `now`.
+    /// Delays an election that is due at `now` by a heartbeat interval.
     pub(crate) fn delay_election(&mut self, now: Duration) {
         if self.is_election_due(now) {
-            self.election_due = now + self.election_timeout;
+            self.election_due = now + self.config.heartbeat_interval;
         }
     }
 
