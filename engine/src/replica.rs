@@ -103,7 +103,7 @@ pub(crate) struct Replica {
     /// Whether this shard receives ticks.
     pub(crate) ticking: bool,
     /// The number of the last event about a peer that this shard has seen. See `core/wakeups.rs`.
-    pub(crate) event_seen: u64,
+    pub(crate) event_seen: u32,
     /// This shard's contribution to the digests of quiescent shards that cores exchange.
     pub(crate) sleepers: Sleepers,
     /// The index of the newest snapshot (0 without one), and when it was taken or first seen.

@@ -229,7 +229,7 @@ fn the_files_of_a_shard_are_kept_and_reported_when_the_log_has_lost_its_records(
     let orders = create(&client, "orders", "topic");
     client.log().append(orders, "paid").wait().unwrap();
     for payload in ["the end of the damage", "an", "intact", "end"] {
-        client.propose(ShardId(0), payload.repeat(1000)).wait().unwrap();
+        client.propose_once(ShardId(0), payload.repeat(1000)).wait().unwrap();
     }
     cluster.stop(0);
 

@@ -23,8 +23,9 @@ use crate::transport::connection::PeerCore;
 use crate::transport::view::ClusterView;
 use crate::{CoreId, ShardId};
 
-/// The number of an event. Later events have higher numbers.
-type EventId = u64;
+/// The number of an event. Later events have higher numbers. Even at ten events per second, they
+/// last for over ten years of uptime.
+type EventId = u32;
 
 /// An event about a peer core, for the shards that have a replica there.
 #[derive(Debug)]
