@@ -74,7 +74,9 @@ fn install_tool(task: &mut Task, dir: &Path) -> io::Result<bool> {
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     // For `timeout`, 0 means no limit.
     let seconds = deadline.map_or(0, |deadline: u64| deadline.saturating_sub(now()).max(1));
-    let mut install = task.command("timeout", &[&seconds.to_string(), "cargo", "install"]);
+    let mut install = task.command("timeout", &[&seconds.to_string()]);
+    // Use only idle processors, because this step can be skipped and the others cannot.
+    install.args(["chrt", "--idle", "0", "cargo", "install"]);
     install.args(["--quiet", "--locked", "--debug", "--root"]).arg(dir);
     install.arg(format!("cargo-semver-checks@{TOOL_VERSION}"));
     // The tool optimises its dependencies even in debug builds, which takes longer than it saves.

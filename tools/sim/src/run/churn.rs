@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use coracle_engine::core::{Pending, Position, RemoteCore};
+use coracle_engine::core::{Pending, Position};
 use coracle_engine::raft::membership::{Change, Configuration, Reconfiguration, Transition};
 use coracle_engine::{NodeId, ReconfigureError, ShardId};
 
@@ -64,6 +64,7 @@ impl Operators {
         self.ended.set(true);
     }
 
+    #[cfg(any(test, feature = "server"))]
     pub(super) fn has_ended(&self) -> bool {
         self.ended.get()
     }
@@ -182,9 +183,10 @@ impl Operators {
 
     /// Sends a request to `core`, unless the change is unsafe. The request is tracked even if the
     /// caller's process dies.
+    #[cfg(any(test, feature = "server"))]
     pub(super) fn ask_core(
         self: Rc<Self>,
-        core: &RemoteCore,
+        core: &coracle_engine::core::RemoteCore,
         shard: ShardId,
         change: &Reconfiguration,
     ) -> Option<Pending<Position, ReconfigureError>> {
