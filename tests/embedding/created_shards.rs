@@ -224,16 +224,22 @@ fn a_deleted_shard_stays_deleted_when_a_node_returns_with_its_data() {
 
 #[test]
 fn the_files_of_a_shard_are_kept_and_reported_when_the_log_has_lost_its_records() {
-    let mut cluster = Cluster::new(1);
-    let client = cluster.client();
-    let orders = create(&client, "orders", "topic");
+    let mut cluster = Cluster::new(3);
+    let (client, spec) = (cluster.client(), ShardSpec::new("topic").replicas(1));
+    let orders = client.create_shard("orders", spec).wait().unwrap();
+    let holder = (0..3).find(|at| cluster.held(*at) == [orders]).unwrap();
     client.log().append(orders, "paid").wait().unwrap();
     for payload in ["the end of the damage", "an", "intact", "end"] {
         client.propose_once(ShardId(0), payload.repeat(1000)).wait().unwrap();
+        let bounded = Consistency::Bounded { staleness: std::time::Duration::ZERO };
+        wait::until("the holder to apply it", SOON, || {
+            let read = cluster.node(holder).query(ShardId(0), "", bounded).wait();
+            read.map(drop).map_err(|error| error.to_string())
+        });
     }
-    cluster.stop(0);
+    cluster.stop(holder);
 
-    let dir = cluster.configs[0].data_dir.clone();
+    let dir = cluster.configs[holder].data_dir.clone();
     for file in fs::read_dir(dir.join("core-000")).unwrap().flatten() {
         if file.file_name().to_string_lossy().starts_with(&format!("snap-{:08x}", orders.0)) {
             fs::remove_file(file.path()).unwrap();
@@ -246,8 +252,8 @@ fn the_files_of_a_shard_are_kept_and_reported_when_the_log_has_lost_its_records(
     fs::write(segment, bytes).unwrap();
 
     for _ in 0..2 {
-        cluster.restart(0, with_kinds);
-        assert_eq!(cluster.held(0), [orders]);
+        cluster.restart(holder, with_kinds);
+        assert_eq!(cluster.held(holder), [orders]);
         assert!(dir.join(format!("state/shard-{orders}")).exists());
     }
 }
