@@ -1,6 +1,6 @@
-//! Checks that simulated clusters maintain all invariants, on regression plans and on 80 seeds.
+//! Checks that simulated clusters maintain all invariants, on regression plans and on 150 seeds.
 //!
-//! `CORACLE_SEEDS=5000` runs more seeds (default 80), and `CORACLE_SEED=7` sets the first seed
+//! `CORACLE_SEEDS=5000` runs more seeds (default 150), and `CORACLE_SEED=7` sets the first seed
 //! (default 0). For many seeds, prefer `cargo sim`, which is built with more optimisation and shows
 //! progress.
 #![allow(clippy::unwrap_used)]
@@ -108,7 +108,7 @@ fn what_a_stalled_leader_led_is_led_elsewhere_within_two_election_timeouts() {
 
 #[test]
 fn the_first_seeds_violate_nothing() {
-    let mut campaign = Campaign::of(number_from_env("CORACLE_SEEDS").unwrap_or(80));
+    let mut campaign = Campaign::of(number_from_env("CORACLE_SEEDS").unwrap_or(150));
     campaign.first_seed = number_from_env("CORACLE_SEED").unwrap_or(0);
     let runner = |plan: &Plan, story| Scope::of(plan.seed).run(plan, story);
     let total = campaign.run_plans(&|seed| Scope::of(seed).draw(seed), &runner, &|_| {});
