@@ -1,4 +1,5 @@
-//! Recommended process-wide settings for a node. The library applies them only on request.
+//! Process-wide settings for a node, which the library applies only on request, and the release of
+//! freed memory.
 
 #![allow(unsafe_code, reason = "`mallopt` and `malloc_trim` have no safe wrappers")]
 

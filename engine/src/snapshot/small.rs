@@ -2,8 +2,8 @@
 //!
 //! A snapshot waits for four flushes, which is most of the time that a small one takes. Small
 //! snapshots therefore queue up in memory. The first task that may change the directory takes a
-//! group from the queue and stores it concurrently. Each snapshot writes its two files at the same time,
-//! and succeeds or fails on its own.
+//! group from the queue and stores it concurrently. Each snapshot writes its two files at the same
+//! time, and succeeds or fails on its own.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
