@@ -86,6 +86,11 @@ fn a_node_that_is_removed_first_leaves_its_shards_and_comes_back_when_it_is_adde
     block_on(second.remove_member(THIRD, true)).unwrap();
     no_shard_has_the_third(&others);
     world.set("key", "without");
+    // The leaders announce themselves to the node until they close their connections to it.
+    wait::until("node 3 to forget the leaders", SOON, || {
+        let known = (0..SHARDS).find_map(|shard| block_on(third.leader(ShardId(shard))));
+        known.map_or(Ok(()), |leader| Err(format!("it names node {leader}")))
+    });
     let moved = wait::until("node 3 to redirect its readers", SOON, || {
         match read_replica(world.address(3), "key")? {
             Reply::Error(text) if text.starts_with("MOVED ") => Ok(text),

@@ -248,7 +248,9 @@ impl<E: Env> Membership<E> {
         let table = self.cluster.member_table.borrow();
         let is_member =
             |node: &NodeId| *node != own && table.get(*node).is_some_and(|record| !record.removed);
-        let guess = || shard.raft.configuration().incoming().iter().find(is_member);
+        // A freed replica has no voters.
+        let voters = shard.raft.configuration().incoming().iter();
+        let guess = || voters.chain(table.records().map(|record| record.id)).find(is_member);
         let leader = self.leader_elsewhere(shard.id).or_else(|| guess().filter(|_| removed));
         Some(QueryError::NotLeader { shard: shard.id, leader })
     }

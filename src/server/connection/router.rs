@@ -392,17 +392,15 @@ pub(super) fn awaits_leader<E: Env>(cx: &Context<E>, slot: u16) -> bool {
 pub(super) fn place<E: Env>(cx: &Context<E>, slot: u16, writes: bool) -> Result<Place, Bytes> {
     let view = cx.server.core.view();
     let route = route(&view, slot);
-    match &route {
-        Route::Here(shard) => Ok(Place { shard: *shard, slot, stale: false }),
-        Route::Moved { shard, .. } | Route::Down(shard)
-            if !writes
-                && cx.client.readonly.get()
-                && view.is_local(*shard)
-                && view.may_hold(view.node, *shard) =>
-        {
-            Ok(Place { shard: *shard, slot, stale: true })
+    let may_be_stale = |shard| !writes && cx.client.readonly.get() && view.is_local(shard);
+    match route {
+        Route::Here(shard) => Ok(Place { shard, slot, stale: false }),
+        Route::Moved { shard, .. } if may_be_stale(shard) && view.may_hold(view.node, shard) => {
+            Ok(Place { shard, slot, stale: true })
         }
-        elsewhere => Err(refusal::redirection(elsewhere, slot).unwrap_or_default()),
+        // A replica that has left its shard refuses the read, and may name another node to ask.
+        Route::Down(shard) if may_be_stale(shard) => Ok(Place { shard, slot, stale: true }),
+        elsewhere => Err(refusal::redirection(&elsewhere, slot).unwrap_or_default()),
     }
 }
 
