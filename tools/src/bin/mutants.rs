@@ -57,9 +57,9 @@ enum With {
     Tests,
     /// The simulator's WAL-only scenario, run as a test (`CORACLE_SEEDS` seeds).
     WalOnly,
-    /// The simulator's durable state machines, run as a test (`CORACLE_SEEDS` seeds).
+    /// The simulator, with durable state machines.
     Durable,
-    /// The simulator's balancer, run as a test (`CORACLE_SEEDS` seeds).
+    /// The simulator, with the balancer and the catalog.
     Balancer,
     /// Only the compiler.
     Check,
@@ -169,7 +169,7 @@ impl Trials<'_> {
             return Ok(());
         }
         let start = Instant::now();
-        match trial::simulate(simulator, 0, self.seeds(self.options.clean_seeds)) {
+        match self.simulate(simulator, 0, self.options.clean_seeds) {
             Outcome::Survived { seeds } => {
                 let took = start.elapsed().as_secs_f64();
                 println!("without any mutant: {seeds} seeds pass ({took:.1} s)");
@@ -182,10 +182,8 @@ impl Trials<'_> {
     fn build(&self, part: Part) -> Result<Built, BuildError> {
         let (simulator, took) = match self.options.with {
             With::Check => (None, self.builder.check()?),
-            With::Tests | With::WalOnly | With::Durable | With::Balancer => {
-                (None, self.builder.tests(self.selection(part))?)
-            }
-            With::Sim => {
+            With::Tests | With::WalOnly => (None, self.builder.tests(self.selection(part))?),
+            With::Sim | With::Durable | With::Balancer => {
                 let (simulator, took) = self.builder.simulator()?;
                 (Some(simulator), took)
             }
@@ -205,7 +203,7 @@ impl Trials<'_> {
             Err(error) => Outcome::Error { message: error.to_string() },
             Ok(_) if self.options.with == With::Check => Outcome::Compiles,
             Ok(Built { simulator: Some(simulator), .. }) => {
-                trial::simulate(simulator, number, self.seeds(self.options.seeds))
+                self.simulate(simulator, number, self.options.seeds)
             }
             Ok(_) => {
                 let time_max = Duration::from_secs(self.options.seconds_max);
@@ -228,17 +226,22 @@ impl Trials<'_> {
         self.tried.insert(nth, result);
     }
 
-    fn seeds(&self, count: u64) -> Seeds {
+    /// Runs up to `count` seeds with mutant `number` enabled.
+    fn simulate(&self, simulator: &Path, number: usize, count: u64) -> Outcome {
+        let flags: &[&str] = match self.options.with {
+            With::Durable => &["--durable"],
+            With::Balancer => &["--balancer"],
+            _ => &[],
+        };
         let time_max = Duration::from_secs(self.options.seconds_max);
-        Seeds { first: self.options.first_seed, count, time_max }
+        let seeds = Seeds { first: self.options.first_seed, count, time_max };
+        trial::simulate_with(simulator, flags, number, seeds)
     }
 
     /// Returns the cargo arguments that select the tests for a mutant in `part`.
     fn selection(&self, part: Part) -> &'static [&'static str] {
         match self.options.with {
             With::WalOnly => &["-p", "coracle-sim", "--lib", "wal_only::tests::the_log"],
-            With::Durable => &["-p", "coracle-sim", "--lib", "durable::tests::seeds"],
-            With::Balancer => &["-p", "coracle-sim", "--lib", "balancer::tests::seeds"],
             _ => test_selection(part),
         }
     }

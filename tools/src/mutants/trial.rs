@@ -82,8 +82,15 @@ struct Ended {
 /// enables none.
 #[must_use]
 pub fn simulate(simulator: &Path, number: usize, seeds: Seeds) -> Outcome {
+    simulate_with(simulator, &[], number, seeds)
+}
+
+/// Like [`simulate`], but also passes `flags` to the simulator.
+#[must_use]
+pub fn simulate_with(simulator: &Path, flags: &[&str], number: usize, seeds: Seeds) -> Outcome {
     let mut command = Command::new(simulator);
     command
+        .args(flags)
         .env(VARIABLE, number.to_string())
         .args(["--seeds", &seeds.count.to_string(), "--first-seed", &seeds.first.to_string()])
         .args(["--until-failure", "--json", "--shrink-runs", "0"]);
