@@ -229,8 +229,17 @@ pub const SUMMARY_ITEMS_MAX: usize = 64 << 10;
 
 const _: () = assert!(RUN_BYTES_MAX <= RUN_SPAN_BYTES_MAX);
 
-/// Maximum actions in one compaction decision: about a millisecond of work in one turn.
+/// Maximum actions in one compaction decision, on a core with up to 1,024 replicas: about a
+/// millisecond of work in one turn.
 pub const COMPACTION_ACTIONS_MAX: usize = 64;
+
+/// A core with more replicas takes one action for every so many. Each decision inspects all
+/// replicas, so with a fixed limit the cost of freeing a segment would be quadratic.
+pub(crate) const COMPACTION_REPLICAS_PER_ACTION: usize = 16;
+
+/// One compaction decision requests no further snapshots once their estimated size reaches this.
+/// A follower that needs a snapshot may have to wait for them.
+pub(crate) const COMPACTION_SNAPSHOT_BYTES_MAX: u64 = 256 << 20;
 
 /// Number of oldest segments that one compaction round tries to free. The record that advances the
 /// start of a shard's log costs the same for several segments as for one.
@@ -1136,6 +1145,9 @@ pub const UPKEEP_PAUSE: Duration = Duration::from_millis(500);
 /// Pause between log maintenance rounds, per shard. A round takes about a microsecond per shard, so
 /// maintenance uses a thousandth of a core for any shard count.
 pub const UPKEEP_SHARD_PAUSE: Duration = Duration::from_millis(1);
+
+/// The same while compaction has unfinished work, for which it may use a sixteenth of a core.
+pub(crate) const UPKEEP_BUSY_SHARD_PAUSE: Duration = Duration::from_micros(16);
 
 /// Divisor of the segment size. Once that fraction of a segment has been appended, log maintenance
 /// runs without waiting for the next tick. This keeps a burst of writes from exhausting the reserve

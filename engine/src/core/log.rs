@@ -11,7 +11,7 @@ use crate::core::config::CoreConfig;
 use crate::core::replicas::ReplicaSet;
 use crate::core::snapshots::Snapshots;
 use crate::env::Env;
-use crate::limits::{REWRITE_READ_BYTES, SPACE_FREEING_BYTES};
+use crate::limits::{COMPACTION_SNAPSHOT_BYTES_MAX, REWRITE_READ_BYTES, SPACE_FREEING_BYTES};
 use crate::log::disk_share::DiskShare;
 use crate::log::fetcher::{LogFetcher, ReadRequest, Reader};
 use crate::log::maintenance::LogMaintenance;
@@ -210,13 +210,14 @@ impl<E: Env> CoreLog<E> {
         let spares = config.wal.spares;
         self.maintenance.bound(share.disk_bytes_max(), share.is_short(), spares);
         let budget = self.maintenance.budget();
+        let queue_room = shards.queued_snapshots_max().saturating_sub(snapshots.scheduler.count());
         let situation = Situation {
             now,
             budget: &budget,
             segments: &segments,
             snapshot_bytes,
             next_snapshot_bytes,
-            snapshots_max: usize::from(running.is_none()),
+            snapshots_max: if running.is_none() { queue_room.max(1) } else { 0 },
             appended,
             durable,
             index: self.storage.index(),
@@ -232,6 +233,7 @@ impl<E: Env> CoreLog<E> {
             tracing::info!(core = %config.core, "disk pressure changed from {before:?} to \
                 {after:?}");
         }
+        let mut requested_bytes = 0_u64;
         for action in actions {
             match action {
                 Action::Trim { before } => self.storage.wal().trim(before),
@@ -240,7 +242,12 @@ impl<E: Env> CoreLog<E> {
                         replicas.compact(slot, to);
                     }
                 }
-                Action::Snapshot { shard } => snapshots.scheduler.want(shard, now),
+                Action::Snapshot { .. } if requested_bytes >= COMPACTION_SNAPSHOT_BYTES_MAX => {}
+                Action::Snapshot { shard } => {
+                    let bytes = shards.get(shard).map_or(0, |state| state.next_snapshot_bytes);
+                    requested_bytes = requested_bytes.saturating_add(bytes);
+                    snapshots.scheduler.want(shard, now);
+                }
                 Action::Rewrite { shard, entries, hard_state, base } => {
                     self.rewrite(shard, entries, hard_state, base);
                 }

@@ -51,8 +51,8 @@ use coracle_wal::Lsn;
 use coracle_wal::limits::BLOCK_BYTES;
 
 use crate::limits::{
-    COMPACTION_ACTIONS_MAX, COMPACTION_RESERVE_SEGMENTS, COMPACTION_SEGMENTS_AHEAD,
-    LOG_SEGMENTS_TARGET_MIN, REWRITE_BYTES_MAX, REWRITE_RECORD_BYTES,
+    COMPACTION_ACTIONS_MAX, COMPACTION_REPLICAS_PER_ACTION, COMPACTION_RESERVE_SEGMENTS,
+    COMPACTION_SEGMENTS_AHEAD, LOG_SEGMENTS_TARGET_MIN, REWRITE_BYTES_MAX, REWRITE_RECORD_BYTES,
 };
 use crate::log::index::{Index, ShardIndex};
 use crate::log::runs::Run;
@@ -127,6 +127,16 @@ impl ShardStates {
     pub fn get(&self, shard: ShardId) -> Option<&ShardState> {
         let at = self.0.binary_search_by_key(&shard, |(id, _)| *id).ok()?;
         Some(&self.0[at].1)
+    }
+
+    /// Returns the maximum number of actions in one decision.
+    fn actions_max(&self) -> usize {
+        COMPACTION_ACTIONS_MAX.max(self.0.len() / COMPACTION_REPLICAS_PER_ACTION)
+    }
+
+    /// Returns how many snapshots may be queued. Each leads to a second action, its compaction.
+    pub(crate) fn queued_snapshots_max(&self) -> usize {
+        self.0.len() / COMPACTION_REPLICAS_PER_ACTION / 2
     }
 
     /// Returns whether any shard has a follower that catches up from a snapshot.
@@ -324,8 +334,8 @@ struct Piece<'a> {
 }
 
 impl Compactor {
-    /// Returns up to [`COMPACTION_ACTIONS_MAX`] actions, in the order in which to perform them.
-    /// Call it again after some have completed, and periodically.
+    /// Returns a [limited](COMPACTION_ACTIONS_MAX) number of actions, in the order in which to
+    /// perform them. Call it again after some have completed, and periodically.
     pub fn decide(&mut self, situation: &Situation<'_>) -> Decision {
         self.decide_under(situation, Pressure::Normal)
     }
@@ -355,8 +365,13 @@ impl Compactor {
             }
         }
         situation.due_snapshots(&mut snapshots, &mut actions);
-        assert!(actions.len() <= COMPACTION_ACTIONS_MAX, "{} actions", actions.len());
+        assert!(actions.len() <= situation.shards.actions_max(), "{} actions", actions.len());
         Decision { pressure, actions }
+    }
+
+    /// Returns true if a trim waits for the log to become durable.
+    pub(crate) fn has_pending_trim(&self) -> bool {
+        self.trim.is_some()
     }
 
     /// Trims segments without live records, but only once everything that had been appended when
@@ -417,7 +432,8 @@ impl Compactor {
             possible.sort_by_key(|piece| (Reverse(piece.snapshot_bytes), piece.shard));
             for piece in possible.iter().take(*snapshots) {
                 sometimes!(compaction_asks_snapshot);
-                *snapshots -= usize::from(push(actions, Action::Snapshot { shard: piece.shard }));
+                let action = Action::Snapshot { shard: piece.shard };
+                *snapshots -= usize::from(situation.push(actions, action));
             }
             return;
         }
@@ -439,21 +455,12 @@ impl Compactor {
             }
             let (entries, bytes) = piece.rewrite(oldest.end, bytes_left);
             let Piece { shard, hard_state, base, .. } = *piece;
-            if push(actions, Action::Rewrite { shard, entries, hard_state, base }) {
+            if situation.push(actions, Action::Rewrite { shard, entries, hard_state, base }) {
                 sometimes!(compaction_rewrites);
                 bytes_left = bytes_left.saturating_sub(bytes);
             }
         }
     }
-}
-
-/// Adds an action unless there are too many.
-fn push(actions: &mut Vec<Action>, action: Action) -> bool {
-    let fits = actions.len() < COMPACTION_ACTIONS_MAX;
-    if fits {
-        actions.push(action);
-    }
-    fits
 }
 
 impl Piece<'_> {
@@ -488,6 +495,15 @@ impl Piece<'_> {
 }
 
 impl<'a> Situation<'a> {
+    /// Adds an action unless there are too many.
+    fn push(&self, actions: &mut Vec<Action>, action: Action) -> bool {
+        let fits = actions.len() < self.shards.actions_max();
+        if fits {
+            actions.push(action);
+        }
+        fits
+    }
+
     fn log_bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.bytes).sum()
     }
@@ -568,7 +584,7 @@ impl<'a> Situation<'a> {
             let limit = self.limit(index, state, pressure);
             let dead = index.runs.between(Lsn(0), horizon).filter(|run| run.last <= limit);
             if let Some(to) = dead.map(|run| run.last).max() {
-                push(actions, Action::Compact { shard, to });
+                self.push(actions, Action::Compact { shard, to });
             }
         }
     }
@@ -639,7 +655,7 @@ impl<'a> Situation<'a> {
     /// Requests the snapshots that are due regardless of disk pressure.
     fn due_snapshots(&self, snapshots: &mut usize, actions: &mut Vec<Action>) {
         for (shard, _) in self.index.shards() {
-            if *snapshots == 0 {
+            if *snapshots == 0 || actions.len() >= self.shards.actions_max() {
                 return;
             }
             let Some(state) = self.shards.get(shard) else { continue };
@@ -649,7 +665,7 @@ impl<'a> Situation<'a> {
                 && possible
                 && state.applied > state.snapshot
                 && !actions.contains(&action)
-                && push(actions, action)
+                && self.push(actions, action)
             {
                 *snapshots -= 1;
             }

@@ -4,12 +4,15 @@
 //!
 //! Entries to be rewritten are first read from disk if they are not in memory, one shard at a time.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use coracle_wal::Lsn;
 
-use crate::limits::{SPARE_REMOVAL_PAUSE, UPKEEP_PAUSE, UPKEEP_SEGMENT_PARTS, UPKEEP_SHARD_PAUSE};
+use crate::limits::{
+    SPARE_REMOVAL_PAUSE, UPKEEP_BUSY_SHARD_PAUSE, UPKEEP_PAUSE, UPKEEP_SEGMENT_PARTS,
+    UPKEEP_SHARD_PAUSE,
+};
 use crate::log::{Action, Budget, Compactor, Pressure, Situation};
 use crate::{LogIndex, ShardId};
 
@@ -25,6 +28,10 @@ pub(crate) struct LogMaintenance {
     /// Queued rewrites: the shard, the next entry to rewrite and the last one. The range at the
     /// front is being read.
     rewriting: VecDeque<(ShardId, LogIndex, LogIndex)>,
+    /// The shards in `rewriting`.
+    rewriting_shards: BTreeSet<ShardId>,
+    /// Whether the next decision is likely to have work, so that it should follow soon.
+    is_busy: bool,
     /// Whether records were rewritten since the last compaction decision, which may make the next
     /// decision due.
     again: bool,
@@ -47,6 +54,8 @@ impl LogMaintenance {
             decided: (Lsn(0), Lsn(0), None),
             pressure: Pressure::Normal,
             rewriting: VecDeque::new(),
+            rewriting_shards: BTreeSet::new(),
+            is_busy: false,
             again: false,
             saved_ms: BTreeMap::new(),
             spare_goes_at: Duration::ZERO,
@@ -58,11 +67,13 @@ impl LogMaintenance {
     /// Records the time at which a shard's newest snapshot became durable or was loaded.
     pub(crate) fn note_snapshot(&mut self, shard: ShardId, unix_ms: u64) {
         self.saved_ms.insert(shard, unix_ms);
+        self.is_busy = true;
     }
 
     /// Records that a shard no longer has a snapshot.
     pub(crate) fn forget_snapshot(&mut self, shard: ShardId) {
         self.saved_ms.remove(&shard);
+        self.is_busy = true;
     }
 
     /// Returns whether writes that grow the log must be rejected, except those that eventually free
@@ -128,7 +139,8 @@ impl LogMaintenance {
     ) -> Option<bool> {
         let (appended_then, durable_then, then) = self.decided;
         let idle = (appended, durable) == (appended_then, durable_then);
-        let pause = UPKEEP_SHARD_PAUSE * u32::try_from(shards).unwrap_or(u32::MAX);
+        let per_shard = if self.is_busy { UPKEEP_BUSY_SHARD_PAUSE } else { UPKEEP_SHARD_PAUSE };
+        let pause = per_shard * u32::try_from(shards).unwrap_or(u32::MAX);
         let pause = if idle { pause.saturating_add(UPKEEP_PAUSE) } else { pause };
         if then.is_some_and(|then| now < then.saturating_add(pause)) {
             return None;
@@ -163,6 +175,8 @@ impl LogMaintenance {
         self.log_bytes = situation.segments.iter().map(|segment| segment.bytes).sum();
         let refused_at = self.refused_at.unwrap_or(self.log_bytes).min(self.log_bytes);
         self.refused_at = self.refuses().then_some(refused_at);
+        self.is_busy =
+            !decision.actions.is_empty() || self.compactor.has_pending_trim() || self.refuses();
         decision.actions
     }
 
@@ -174,13 +188,14 @@ impl LogMaintenance {
 
     /// Returns whether entries of a shard are being rewritten.
     pub(crate) fn is_rewriting(&self, shard: ShardId) -> bool {
-        self.rewriting.iter().any(|(rewriting, ..)| *rewriting == shard)
+        self.rewriting_shards.contains(&shard)
     }
 
     /// Queues entries of a shard for rewriting. Returns whether they are at the front of the queue
     /// and may be read now.
     pub(crate) fn rewrite(&mut self, shard: ShardId, first: LogIndex, last: LogIndex) -> bool {
         self.rewriting.push_back((shard, first, last));
+        self.rewriting_shards.insert(shard);
         self.rewriting.len() == 1
     }
 
@@ -200,7 +215,9 @@ impl LogMaintenance {
 
     /// Removes the finished rewrite from the front of the queue.
     pub(crate) fn end_rewrite(&mut self) {
-        self.rewriting.pop_front();
+        if let Some((shard, ..)) = self.rewriting.pop_front() {
+            self.rewriting_shards.remove(&shard);
+        }
     }
 
     /// Notes that records were rewritten, which may make the next compaction decision due.
