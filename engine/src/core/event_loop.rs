@@ -251,7 +251,11 @@ impl<E: Env> Core<E> {
         let on_read = events.report(Event::LogRead);
         let fetcher = LogFetcher::new(wal.clone(), memory_bytes, on_read, events.arrived.clone());
         let hard_states = std::mem::take(&mut started.hard_states);
-        let storage = Storage::new(wal, found.index, found.memory, hard_states, config.limits);
+        let mut storage = Storage::new(wal, found.index, found.memory, hard_states, config.limits);
+        for &shard in &started.unmarked {
+            let hard_state = storage.hard_state(shard);
+            storage.take(shard, &mut raft::Ready { hard_state, ..raft::Ready::default() });
+        }
         let mut log = CoreLog::new(env.clone(), &config, storage, fetcher, disk_share);
         let replicas = ReplicaSet::new(env.clone(), commands.clone(), started, &config.limits);
         for shard in replicas.iter().filter(|shard| snapshots.store.newest(shard.id).is_some()) {

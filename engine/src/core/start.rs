@@ -31,6 +31,8 @@ pub(super) struct Started {
     pub(super) scratch: Scratch,
     /// Each shard's hard state, as stored in the log or as it will be stored by the first write.
     pub(super) hard_states: BTreeMap<ShardId, HardState>,
+    /// The damaged replicas that do not run, and so cannot store their mark themselves.
+    pub(super) unmarked: Vec<ShardId>,
     /// The snapshots that could not be restored.
     pub(super) unreadable: BTreeMap<ShardId, SnapshotId>,
 }
@@ -74,10 +76,13 @@ pub(super) async fn start_replicas<E: Env, F: From<OpenError>>(
                 continue;
             }
             (Restored::Unstartable(reason), _) => {
-                let stored = |log: Result<RecoveredShard, log::Unusable>| {
-                    log.map_or_else(|unusable| unusable.hard_state, |found| found.recorded)
+                let hard_state = match log {
+                    Some(Err(unusable)) => {
+                        started.unmarked.push(id);
+                        mark_damaged(unusable.hard_state)
+                    }
+                    _ => hard_state.unwrap_or_default(),
                 };
-                let hard_state = log.map(stored).unwrap_or_default();
                 started.hard_states.insert(id, hard_state);
                 let last = recovered.index.shard(id).map_or(LogIndex(0), ShardIndex::last);
                 started.failed.insert(id, (hard_state, last, Configuration::default()), &reason);
