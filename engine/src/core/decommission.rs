@@ -111,11 +111,16 @@ impl Decommission {
     }
 
     /// Returns true if the shards are due for a check now, and schedules the next one.
-    pub(super) fn begin_check(&mut self, now: Duration, config: &CoreConfig) -> bool {
+    pub(super) fn begin_check(
+        &mut self,
+        now: Duration,
+        config: &CoreConfig,
+        replicas: usize,
+    ) -> bool {
         if self.removed.is_empty() || now < self.due {
             return false;
         }
-        let pause = SPREAD_SHARD_PAUSE * config.shards;
+        let pause = SPREAD_SHARD_PAUSE * config.shards.max(replicas as u32);
         self.due = now + pause.max(config.heartbeat_interval);
         true
     }
@@ -141,7 +146,7 @@ impl Decommission {
 
     /// Removes decommissioned nodes from the shards led here.
     pub(super) fn remove_from_shards<E: Env>(
-        &self,
+        &mut self,
         now: Duration,
         config: &CoreConfig,
         replicas: &mut ReplicaSet<E>,
@@ -158,6 +163,7 @@ impl Decommission {
             changes +=
                 usize::from(out.into_iter().any(|node| propose_removal(slot, node, replicas)));
             if changes >= DECOMMISSIONS_MAX {
+                self.due = now + config.heartbeat_interval;
                 return;
             }
         }

@@ -4,6 +4,9 @@
 //! replica that can take over soonest. Failed transfers are retried on each tick for up to
 //! [`DRAIN_ELECTION_TIMEOUTS`]. Shards with no other voter keep their leader. The core then reports
 //! the result or stops, as requested.
+//!
+//! Thousands of idle shards wake in turn (`wakeups.rs`). The deadline moves for as long as some are
+//! still waiting and transfers succeed.
 
 use std::time::Duration;
 
@@ -30,6 +33,8 @@ struct Progress {
     until: Duration,
     /// The number of shards led here when the drain began.
     led: usize,
+    /// The number of shards led here when the deadline was set.
+    remaining: usize,
     /// The reply channels of the callers that wait for the report, at most [`DRAIN_ANSWERS_MAX`].
     answers: Vec<oneshot::Sender<DrainReport>>,
     stops: bool,
@@ -58,11 +63,20 @@ impl Drain {
         let led = replicas.iter().filter(|shard| shard.is_led_here()).count();
         replicas.iter_mut().for_each(|shard| shard.raft.decline());
         self.is_requested = true;
-        let drain =
-            self.current.get_or_insert(Progress { until, led, answers: Vec::new(), stops: false });
+        let new = Progress { until, led, remaining: led, answers: Vec::new(), stops: false };
+        let drain = self.current.get_or_insert(new);
         drain.stops |= answer.is_none();
         if drain.answers.len() < DRAIN_ANSWERS_MAX {
             drain.answers.extend(answer);
+        }
+    }
+
+    /// Restarts the time limit if any transfer has succeeded since it was set.
+    pub(super) fn extend(&mut self, now: Duration, config: &CoreConfig, replicas: &[Replica]) {
+        let remaining = replicas.iter().filter(|shard| shard.is_led_here()).count();
+        if let Some(drain) = self.current.as_mut().filter(|drain| remaining < drain.remaining) {
+            drain.until = now + config.election_timeout * DRAIN_ELECTION_TIMEOUTS;
+            drain.remaining = remaining;
         }
     }
 

@@ -654,7 +654,7 @@ impl<E: Env> Core<E> {
             Command::Drain(answer) => {
                 self.drain.begin(answer, self.env.now(), &self.config, &mut self.replicas);
                 if !self.log.failed {
-                    self.replicas.transfer_all_leaders();
+                    self.replicas.transfer_leaders();
                 }
             }
             Command::Stop => self.commands.stop.cancel(),
@@ -843,8 +843,8 @@ impl<E: Env> Core<E> {
         replicas.call_hooks(now, counters);
         let is_drained = self.drain.is_requested();
         self.stall.check(now, config, &log.storage, is_drained, replicas, publisher);
-        if self.drain.is_in_progress() {
-            replicas.transfer_all_leaders();
+        if self.drain.is_in_progress() && !replicas.transfer_leaders() {
+            self.drain.extend(now, config, replicas);
         }
         let may_balance = config.spread_leaders && !is_drained && !self.stall.is_stalled();
         if may_balance && self.balancer.begin_round(env, now, config, replicas) {

@@ -130,7 +130,7 @@ impl LeaderBalancer {
         replicas: &[Replica],
     ) -> bool {
         let pause = config.election_timeout * SPREAD_PAUSE_TIMEOUTS;
-        let pause = pause.max(SPREAD_SHARD_PAUSE * config.shards);
+        let pause = pause.max(SPREAD_SHARD_PAUSE * config.shards.max(replicas.len() as u32));
         let Some(due) = self.due else {
             let part = env.random() % 1024;
             self.due = Some(now + pause + pause * part as u32 / 1024);

@@ -165,7 +165,7 @@ impl<E: Env> Membership<E> {
     ) {
         let now = self.env.now();
         self.manager.close_removed(now);
-        if self.decommission.begin_check(now, config) {
+        if self.decommission.begin_check(now, config, replicas.len()) {
             if self.decommission.prune_view(&mut self.cluster.view.borrow_mut(), replicas) {
                 self.manager.take_members(&self.env, &[]);
             }

@@ -281,6 +281,17 @@ impl<E: Env> ReplicaSet<E> {
         let view = self.commands.cluster.view.borrow();
         self.wakeups.publish(&view, peer, event, self.shards.len());
         drop(view);
+        self.deliver_events();
+    }
+
+    /// Wakes all replicas, so that their peers learn of a new priority. Inactive ones may wake later.
+    pub(super) fn wake_all(&mut self) {
+        self.wakeups.publish_general(self.shards.len());
+        self.deliver_events();
+    }
+
+    /// Delivers new events to the active replicas, and to some of the others.
+    fn deliver_events(&mut self) {
         for at in 0..self.active.len() {
             self.wake_for_events(self.active[at]);
         }
@@ -296,7 +307,8 @@ impl<E: Env> ReplicaSet<E> {
     fn wake_for_events(&mut self, slot: usize) {
         let shard = &self.shards[slot];
         if shard.halted().is_none()
-            && self.wakeups.next_for(shard.event_seen, shard.id, &shard.raft).is_some()
+            && (self.wakeups.has_general_after(shard.event_seen)
+                || self.wakeups.next_for(shard.event_seen, shard.id, &shard.raft).is_some())
         {
             self.touch(slot);
             inform(&mut self.shards[slot], &self.wakeups);
@@ -618,15 +630,24 @@ impl<E: Env> ReplicaSet<E> {
         self.touch(slot);
     }
 
-    /// Starts a leadership transfer for every shard led here that has none in progress.
-    pub(super) fn transfer_all_leaders(&mut self) {
+    /// Starts a leadership transfer for every shard led here that has none in progress. Returns
+    /// false if some inactive shards have to wait for a later call, because the core is crowded.
+    pub(super) fn transfer_leaders(&mut self) -> bool {
+        let active_max = self.active.len() + self.wakeups.room(self.active.len());
+        let mut is_complete = true;
         for slot in 0..self.shards.len() {
             let shard = &self.shards[slot];
-            if shard.is_led_here() && shard.raft.transferring_to().is_none() {
+            if !shard.is_led_here() || shard.raft.transferring_to().is_some() {
+                continue;
+            }
+            if shard.ticking || self.active.len() < active_max {
                 self.touch(slot);
                 self.shards[slot].transfer(None, None);
+            } else {
+                is_complete = false;
             }
         }
+        is_complete
     }
 
     /// Shrinks the list of active shards and the spare buffers after shards have quiesced.
@@ -638,9 +659,13 @@ impl<E: Env> ReplicaSet<E> {
 
 /// Delivers the events that a running replica has missed.
 fn inform(shard: &mut Replica, wakeups: &Wakeups) {
+    let must_wake = wakeups.has_general_after(shard.event_seen);
     while let Some((id, event)) = wakeups.next_for(shard.event_seen, shard.id, &shard.raft) {
         shard.event_seen = id;
         shard.step(event.clone());
+    }
+    if must_wake && !shard.raft.declines() {
+        shard.raft.wake_for_heartbeats(&mut shard.ready);
     }
     shard.event_seen = wakeups.latest();
 }

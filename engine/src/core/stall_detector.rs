@@ -93,17 +93,14 @@ impl StallDetector {
                     publisher.notify(|| ClusterEvent::LogStalled { core, stalled: true });
                     replicas.iter_mut().for_each(|shard| shard.raft.decline());
                 }
-                replicas.transfer_all_leaders();
+                replicas.transfer_leaders();
             }
             Change::Recovered => {
                 tracing::info!(%core, "the log's disk responds again");
                 publisher.notify(|| ClusterEvent::LogStalled { core, stalled: false });
                 if !is_drained {
-                    for slot in 0..replicas.len() {
-                        replicas.touch(slot);
-                        let shard = &mut replicas[slot];
-                        shard.raft.stand_again(&mut shard.ready);
-                    }
+                    replicas.iter_mut().for_each(|shard| shard.raft.stop_declining());
+                    replicas.wake_all();
                 }
             }
         }

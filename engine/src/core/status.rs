@@ -204,11 +204,8 @@ pub(super) fn apply_setting<E: Env>(
                 return Err(SettingError::Flaw(format!("priority {priority}: {range}")));
             }
             config.priority = priority;
-            for slot in 0..replicas.len() {
-                let shard = &mut replicas[slot];
-                shard.raft.set_priority(priority, &mut shard.ready);
-                replicas.touch(slot);
-            }
+            replicas.iter_mut().for_each(|shard| shard.raft.set_priority_silently(priority));
+            replicas.wake_all();
         }
         Setting::SpreadLeaders(spread) => config.spread_leaders = spread,
         Setting::SnapshotInterval(interval) => tiers.snapshot_interval = interval,

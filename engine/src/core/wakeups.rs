@@ -45,6 +45,8 @@ pub(super) struct Wakeups {
     /// The last event of each kind about each peer core, oldest first.
     events: Vec<Published>,
     latest: EventId,
+    /// The last event that wakes every replica.
+    general: EventId,
     awake_max: usize,
     /// The number of active replicas at which the sweep waits for the next tick.
     active_max: usize,
@@ -61,8 +63,8 @@ impl Wakeups {
         // Scale with a limit that the simulator lowers.
         let awake_max = AWAKE_REPLICAS_MAX * limits.events_per_turn_max / EVENTS_PER_TURN_MAX;
         let awake_max = awake_max.max(1);
-        let (events, latest, cursor, inspected, end) = Default::default();
-        Self { events, latest, awake_max, active_max: awake_max, cursor, inspected, end }
+        let (events, latest, general, cursor, inspected, end) = Default::default();
+        Self { events, latest, general, awake_max, active_max: awake_max, cursor, inspected, end }
     }
 
     pub(super) fn latest(&self) -> EventId {
@@ -93,6 +95,23 @@ impl Wakeups {
         self.sweep_all(replicas);
         let (id, layout, spread_at) = (self.latest, (view.shards, cores), self.end);
         self.events.push(Published { id, peer, layout, event, spread_at });
+    }
+
+    /// Records an event that wakes each of this many `replicas`.
+    pub(super) fn publish_general(&mut self, replicas: usize) {
+        self.latest += 1;
+        self.general = self.latest;
+        self.sweep_all(replicas);
+    }
+
+    /// Returns true if an event after `seen` wakes every replica.
+    pub(super) fn has_general_after(&self, seen: EventId) -> bool {
+        self.general > seen
+    }
+
+    /// Returns how many more replicas may wake now, if this many are `active`.
+    pub(super) fn room(&self, active: usize) -> usize {
+        self.awake_max.saturating_sub(active).max(WAKEUPS_PER_TICK_MIN)
     }
 
     /// Returns the oldest event after `seen` that concerns a replica of `shard`.

@@ -438,10 +438,15 @@ impl Raft {
     ///
     /// [`PRIORITY_MAX`]: crate::limits::PRIORITY_MAX
     pub fn set_priority(&mut self, priority: i8, ready: &mut Ready) {
-        self.priority.set(priority);
+        self.set_priority_silently(priority);
         if !self.declines() {
             self.wake_for_heartbeats(ready);
         }
+    }
+
+    /// Like [`Raft::set_priority`], but leaves it to the caller to wake the replica.
+    pub(crate) fn set_priority_silently(&mut self, priority: i8) {
+        self.priority.set(priority);
     }
 
     /// Returns true if this replica declines leadership.
@@ -458,8 +463,13 @@ impl Raft {
     /// Stops declining leadership. Wakes a quiescent replica, so that the leader learns of the
     /// change.
     pub fn stand_again(&mut self, ready: &mut Ready) {
-        self.priority.declines = false;
+        self.stop_declining();
         self.wake_for_heartbeats(ready);
+    }
+
+    /// Like [`Raft::stand_again`], but leaves it to the caller to wake the replica.
+    pub(crate) fn stop_declining(&mut self) {
+        self.priority.declines = false;
     }
 
     /// Returns the peers to which this replica does not move leadership automatically, because
