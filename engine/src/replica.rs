@@ -125,6 +125,8 @@ pub(crate) struct Replica {
     reading_log: bool,
     /// Whether the state is being restored from a snapshot.
     restoring: bool,
+    /// Whether the replica was freed, and may not have regained the state that it served before.
+    refilling: bool,
     /// Whether the state machine rejected the snapshot being restored. The restore is retried
     /// later.
     refuses: bool,
@@ -161,6 +163,7 @@ impl Replica {
         let hook = machine.has_hook().then(Box::default);
         Self {
             id,
+            refilling: raft.is_freed(),
             raft,
             ready: OnDemand::new(),
             touched: false,
@@ -233,7 +236,7 @@ impl Replica {
 
     /// Answers a query from the currently applied state.
     pub(crate) fn query_stale(&mut self, payload: &Bytes, answer: QueryAnswer) {
-        if self.restoring || self.raft.is_damaged() {
+        if self.restoring || self.raft.is_damaged() || self.is_refilling() {
             return drop(answer.send(Err(self.redirect())));
         }
         self.answer_now(payload, answer);

@@ -34,6 +34,7 @@ use crate::transport::connection::PeerConnection;
 use crate::transport::manager::ConnectionManager;
 use crate::transport::members::MemberRecord;
 use crate::transport::view::{MemberStatus, MemberUpdate};
+use crate::transport::wire::LEADERS_SINCE;
 use crate::{CoreId, NodeId, QueryError, ShardId};
 
 fn is_founding(identity: Option<ClusterIdentity>) -> bool {
@@ -243,15 +244,16 @@ impl<E: Env> Membership<E> {
             return None;
         }
         sometimes!(old_read_refused);
-        // A removed node learns of no leaders, so it redirects to any member. Other nodes must not
-        // guess, because replicas that have left the shard could name each other.
+        // Leaders do not announce themselves to a removed node, or before the upgrade, so any member
+        // has to do. Otherwise do not guess: replicas that have left could name each other.
+        let may_guess = removed || !self.cluster.view.borrow().all_support(LEADERS_SINCE);
         let table = self.cluster.member_table.borrow();
         let is_member =
             |node: &NodeId| *node != own && table.get(*node).is_some_and(|record| !record.removed);
         // A freed replica has no voters.
         let voters = shard.raft.configuration().incoming().iter();
         let guess = || voters.chain(table.records().map(|record| record.id)).find(is_member);
-        let leader = self.leader_elsewhere(shard.id).or_else(|| guess().filter(|_| removed));
+        let leader = self.leader_elsewhere(shard.id).or_else(|| guess().filter(|_| may_guess));
         Some(QueryError::NotLeader { shard: shard.id, leader })
     }
 
