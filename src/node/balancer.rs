@@ -164,13 +164,17 @@ fn membership(error: impl ToString) -> BalancerError {
 }
 
 /// Checks that the nodes that stay without `leaving` can hold all replicas.
-fn check_remaining(status: &Status, leaving: &[NodeId]) -> Result<(), BalancerError> {
-    let stays =
-        |it: &&NodeLoad| it.node.role != NodeRole::Leaving && !leaving.contains(&it.node.id);
-    let (left, replicas) = (status.nodes.iter().filter(stays).count(), status.settings.replicas);
+pub(super) fn check_remaining(status: &Status, leaving: &[NodeId]) -> Result<(), BalancerError> {
+    let stays = |it: &&NodeLoad| match it.node.role {
+        _ if leaving.contains(&it.node.id) => false,
+        NodeRole::Active => it.node.liveness != Liveness::Dead,
+        NodeRole::Manual => it.voters > 0,
+        _ => false,
+    };
+    let (left, replicas) = (status.nodes.iter().filter(stays).count(), status.replicas_max);
     match replicas.filter(|replicas| left < *replicas) {
         Some(replicas) => Err(BalancerError::Invalid(format!(
-            "each shard needs {replicas} nodes, and only {left} would remain; add a node or lower \
+            "some shards need {replicas} nodes, and only {left} would remain; add a node or lower \
              the replication factor first"
         ))),
         None => Ok(()),

@@ -331,6 +331,11 @@ impl NodeHandle {
             if let Some(&example) = of.first() {
                 return Err(RemoveMemberError::InUse { id, shards: of.len(), example });
             }
+            // A freed replica knows no members until its shard's leader announces them.
+            if shards.iter().any(|shard| shard.members.is_empty()) {
+                let reason = "this node does not know the members of all shards yet";
+                return Err(RemoveMemberError::Overloaded(reason));
+            }
             self.check_created_elsewhere(id).await.map_err(RemoveMemberError::Overloaded)?;
         }
         self.0.membership_queue.remove(id).await

@@ -54,7 +54,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
     async fn status(&self, change: &Change, steps_max: usize) -> Result<Status, BalancerError> {
         let survey = self.survey().await?;
         let (directives, outages) = (self.after(change)?, self.outages_of(&survey));
-        let shards = self.shard_counts().await?;
+        let shards = self.known_shards().await?;
         self.compute(move || {
             let rules = survey.rules(&directives);
             let is_manual_newcomer = |node: &NodeId| {
@@ -66,10 +66,12 @@ impl<E: Env, H: Host> Balancer<E, H> {
             let forecast = rules.filter(|_| steps_max > 0);
             let forecast = forecast.map(|rules| placement::forecast(&cluster, &rules, steps_max));
             let forecast = forecast.unwrap_or_default();
+            let own_factors = cluster.shards.iter().filter_map(|shard| shard.replicas);
             Status {
                 settings: directives.settings.1,
                 nodes: NodeLoad::of_all(&cluster),
                 manual_newcomers,
+                replicas_max: own_factors.chain(directives.settings.1.replicas).max(),
                 unreported_shards: cluster.unreported(),
                 changing_shards: cluster.shards.iter().filter(|it| it.is_changing).count(),
                 plan: rules.map(|rules| placement::plan(&cluster, &rules)).unwrap_or_default(),

@@ -7,11 +7,11 @@ use futures_util::future::join_all;
 use super::survey::{Outages, Survey};
 use super::wire::{Body, Order, Orders, Summary};
 use super::{Balancer, Host};
-use crate::NodeId;
 use crate::client::mailbox::RemoteCore;
 use crate::env::Env;
 use crate::limits::BALANCER_ORDERS_MAX;
 use crate::placement::{self, Action, BalancerError, Cluster, Obstacle, Plan};
+use crate::{NodeId, ShardId};
 
 impl<E: Env, H: Host> Balancer<E, H> {
     /// Runs a round. Returns true if the next one should follow soon.
@@ -28,7 +28,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
         };
         let mut outages = self.outages_of(&survey);
         let reporters: Vec<NodeId> = survey.reports.keys().copied().collect();
-        let Ok(shards) = self.shard_counts().await else { return false };
+        let Ok(shards) = self.known_shards().await else { return false };
         let down = outages.down.clone();
         let planned = self.compute(move || {
             let cluster = survey.into_cluster(shards, &directives, &down);
@@ -60,12 +60,12 @@ impl<E: Env, H: Host> Balancer<E, H> {
         Ok(Survey { members, reports: reports.collect() })
     }
 
-    /// Returns the numbers of fixed and other shards.
-    pub(super) async fn shard_counts(&self) -> Result<(u32, u32), BalancerError> {
-        let cores = join_all(self.cores.iter().map(RemoteCore::capacity)).await;
-        let created = cores.into_iter().map(|core| Some(core?.created_shards)).sum::<Option<u32>>();
+    /// Returns the number of fixed shards, and the other shards that this node knows.
+    pub(super) async fn known_shards(&self) -> Result<(u32, Vec<ShardId>), BalancerError> {
+        let cores = join_all(self.cores.iter().map(RemoteCore::created_ids)).await;
+        let created = cores.into_iter().collect::<Option<Vec<_>>>();
         let created = created.ok_or(BalancerError::Overloaded("a core does not respond"))?;
-        Ok((self.first.view().shards, created))
+        Ok((self.first.view().shards, created.concat()))
     }
 
     pub(super) fn outages_of(&self, survey: &Survey) -> Outages {

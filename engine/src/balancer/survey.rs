@@ -54,11 +54,11 @@ impl Survey {
         Some(rules)
     }
 
-    /// Builds the cluster with these numbers of fixed and other shards. `down` says how long nodes
-    /// have been unreachable.
+    /// Builds the cluster with this number of fixed shards, and at least the `created` ones. `down`
+    /// says how long nodes have been unreachable.
     pub(super) fn into_cluster(
         self,
-        (shard_count, created_count): (u32, u32),
+        (shard_count, created): (u32, Vec<ShardId>),
         directives: &Directives,
         down: &BTreeMap<NodeId, Duration>,
     ) -> Cluster {
@@ -86,7 +86,11 @@ impl Survey {
         led.retain(|(_, shard)| shard.id < ShardId(shard_count) || !shard.id.is_fixed());
         led.sort_by_key(|(term, shard)| (shard.id, std::cmp::Reverse(*term)));
         led.dedup_by_key(|(_, shard)| shard.id);
-        let shards = led.into_iter().map(|(_, shard)| shard).collect();
+        let shards: Vec<Shard> = led.into_iter().map(|(_, shard)| shard).collect();
+        // A leader may know of a new shard before this node does, so compare ids and not counts.
+        let is_unreported = |id: &&ShardId| shards.binary_search_by_key(*id, |it| it.id).is_err();
+        let reported = shards.iter().filter(|shard| !shard.id.is_fixed()).count();
+        let created_count = (reported + created.iter().filter(is_unreported).count()) as u32;
         Cluster { nodes, shards, shard_count, created_count }
     }
 }
@@ -136,7 +140,7 @@ mod tests {
         let outages = (0..=15).fold(Outages::default(), later);
         let interrupted = later(outages.clone(), 17);
         assert_eq!(interrupted.down, [(NodeId(4), Duration::ZERO)].into());
-        let cluster = survey.into_cluster((0, 0), &Directives::default(), &outages.down);
+        let cluster = survey.into_cluster((0, vec![]), &Directives::default(), &outages.down);
         let all: Vec<_> = cluster.nodes.iter().map(|node| node.liveness).collect();
         assert_eq!(all, [Liveness::Up, Liveness::Up, Liveness::Down, Liveness::Dead]);
     }
@@ -148,11 +152,21 @@ mod tests {
             (leader, Report { shards: vec![(Term(term), shard)], ..Report::default() })
         };
         let survey = survey([report(1, 4, 0), report(2, 6, 0), report(3, 5, 0), report(4, 9, 1)]);
-        let cluster = survey.into_cluster((1, 0), &Directives::default(), &BTreeMap::new());
+        let cluster = survey.into_cluster((1, vec![]), &Directives::default(), &BTreeMap::new());
         assert_eq!(
             cluster.shards.iter().map(|shard| shard.leader).collect::<Vec<_>>(),
             [NodeId(2)]
         );
+    }
+
+    #[test]
+    fn a_new_shard_does_not_hide_one_without_a_leader() {
+        let [leaderless, new] = [1, 2].map(|nth| ShardId(ShardId::CATALOG.0 + nth));
+        let shards = vec![(Term(1), Shard { id: new, ..Shard::default() })];
+        let survey = survey([(1, Report { shards, ..Report::default() })]);
+        let known = (0, vec![leaderless]);
+        let cluster = survey.into_cluster(known, &Directives::default(), &BTreeMap::new());
+        assert_eq!(cluster.unreported(), 1);
     }
 
     #[test]

@@ -354,6 +354,11 @@ impl RemoteCore {
         self.ask(|answer| Command::Created(CreatedCommand::Presence(shard, answer))).await
     }
 
+    /// Returns this core's shards that are not fixed, with or without a replica on this node.
+    pub(crate) async fn created_ids(&self) -> Option<Vec<ShardId>> {
+        self.ask(|answer| Command::Created(CreatedCommand::Ids(answer))).await
+    }
+
     /// Returns whether this core can take new shards.
     pub async fn capacity(&self) -> Option<Capacity> {
         self.ask(|answer| Command::Created(CreatedCommand::Capacity(answer))).await

@@ -682,6 +682,9 @@ impl<E: Env> Core<E> {
             CreatedCommand::Presence(shard, answer) => {
                 drop(answer.send(self.lifecycle().presence(shard)));
             }
+            CreatedCommand::Ids(answer) => {
+                drop(answer.send(self.lifecycle.shards.ids(self.config.core)));
+            }
             CreatedCommand::Capacity(answer) => {
                 let _ = answer.send(self.inspect().capacity(self.declines()));
             }

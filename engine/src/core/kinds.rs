@@ -14,6 +14,10 @@ use crate::raft::StartError;
 use crate::state_machine::machine::{Machine, contain_panic};
 use crate::{CoreId, ShardId, StateMachine};
 
+/// The reason why a program without kinds runs no replica of a created shard.
+pub(super) const NO_KINDS: &str =
+    "its shard was created at run time, but this program registers no kinds of shards";
+
 /// The state machine of a replica.
 #[non_exhaustive]
 pub enum Blueprint {
@@ -96,11 +100,15 @@ impl CreatedShards {
         self.directory.iter().len() as u32 + u32::from(has_catalog)
     }
 
+    /// Returns the shards that [`Self::count`] counts.
+    pub(super) fn ids(&self, core: CoreId) -> Vec<ShardId> {
+        let catalog = (core == CoreId(0) && self.directory.is_open()).then_some(ShardId::CATALOG);
+        self.directory.iter().map(|(shard, _)| shard).chain(catalog).collect()
+    }
+
     /// Makes the state machine of a replica. The error is the reason why the replica cannot run.
     pub(super) fn make(&self, config: &CoreConfig, shard: ShardId) -> Result<Made, String> {
-        let kinds = self.kinds.as_ref().ok_or(
-            "its shard was created at run time, but this program registers no kinds of shards",
-        )?;
+        let kinds = self.kinds.as_ref().ok_or(NO_KINDS)?;
         let definition = self.definition(shard).ok_or(
             "this node's copy of the catalog does not have its shard, so that copy was damaged or \
              lost; restart the node after it has reached the catalog",

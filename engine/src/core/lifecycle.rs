@@ -25,7 +25,7 @@ use futures_util::future::join_all;
 use crate::client::created::{DELETED, Presence, REMOVED};
 use crate::core::config::CoreConfig;
 use crate::core::event_queue::{Event, EventQueue};
-use crate::core::kinds::{CreatedShards, Made, not_made};
+use crate::core::kinds::{CreatedShards, Made, NO_KINDS, not_made};
 use crate::core::log::CoreLog;
 use crate::core::memory_guard::MemoryGuard;
 use crate::core::metrics::Meter;
@@ -127,8 +127,15 @@ impl<E: Env> Lifecycle<'_, E> {
 
     /// Handles a message for a shard that is not fixed, and has no running replica here.
     pub(super) fn on_stray_message(&mut self, shard: ShardId, from: NodeId, mut message: Message) {
-        let is_wanted = self.state.shards.kinds.is_some()
-            && self.config.hosts(shard)
+        if self.state.shards.kinds.is_none() {
+            // One failed replica is enough to warn operators and the balancer.
+            if is_from_leader(&message) && self.config.hosts(shard) && !self.replicas.has_created()
+            {
+                self.fail(shard, NO_KINDS);
+            }
+            return;
+        }
+        let is_wanted = self.config.hosts(shard)
             && (!self.replicas.hosts(shard) || self.state.ending.contains(&shard))
             && self.state.waiting.len() < CREATED_SHARDS_MAX;
         match &mut message {

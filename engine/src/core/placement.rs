@@ -9,7 +9,7 @@ use crate::limits::PROMOTION_ENTRIES_BEHIND_MAX;
 use crate::placement::Shard;
 use crate::raft::{FollowerStatus, Role};
 use crate::replica::Replica;
-use crate::{MemoryLimit, Term};
+use crate::{MemoryLimit, ShardId, Term};
 
 impl<E: Env> Inspector<'_, E> {
     /// Returns true if the core can take more replicas. `declines` says whether it is drained or
@@ -36,9 +36,11 @@ impl<E: Env> Inspector<'_, E> {
     pub(super) fn placement(&self, created: &CreatedShards, declines: bool) -> CorePlacement {
         let leads = |it: &&Replica| it.raft.role() == Role::Leader && it.halted().is_none();
         let led = self.replicas.iter().filter(leads).filter(|_| !self.log.failed);
+        // The cause of a failed start, such as a missing kind, would also affect further replicas.
+        let has_failed = self.replicas.failed.reasons.range(ShardId::CATALOG..).next().is_some();
         CorePlacement {
             shards: led.map(|replica| self.describe(replica, created)).collect(),
-            has_room: self.has_room(declines),
+            has_room: self.has_room(declines) && !has_failed,
             priority: self.config.priority,
             spreads_leaders: self.config.spread_leaders,
         }
@@ -49,6 +51,7 @@ impl<E: Env> Inspector<'_, E> {
         let configuration = raft.configuration();
         let is_caught_up = |follower: &FollowerStatus| {
             follower.returning.is_none()
+                && raft.is_following(follower.id)
                 && !follower.snapshot
                 && follower.matched.0 > 0
                 && raft.commit().0.saturating_sub(follower.matched.0)

@@ -108,8 +108,8 @@ pub struct Node {
     pub role: NodeRole,
     /// Whether the node responds.
     pub liveness: Liveness,
-    /// Whether the node can take more replicas and leaders. It cannot if it is drained, or if its
-    /// disk or memory is full.
+    /// Whether the node can take more replicas and leaders. It cannot if it is drained, if its
+    /// disk or memory is full, or if its replica of a created shard has failed to start.
     pub has_room: bool,
 }
 
@@ -152,9 +152,6 @@ pub struct Cluster {
 impl Cluster {
     /// Returns the number of shards whose leader has not reported.
     pub(crate) fn unreported(&self) -> usize {
-        let fixed = self.shards.partition_point(|shard| shard.id.is_fixed());
-        // A leader may know of a new shard before the coordinator does.
-        (self.shard_count as usize).saturating_sub(fixed)
-            + (self.created_count as usize).saturating_sub(self.shards.len() - fixed)
+        (self.shard_count as usize + self.created_count as usize).saturating_sub(self.shards.len())
     }
 }

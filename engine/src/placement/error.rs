@@ -29,7 +29,7 @@ pub enum BalancerError {
     /// No majority of the members responded. Nothing was changed.
     #[error(
         "only {reached} of {members} members respond, and a change needs a majority; start the \
-         others, or remove those that are gone for good"
+         others, or remove those that are lost permanently"
     )]
     NoMajority {
         /// The number of members that responded.

@@ -78,6 +78,8 @@ pub enum Obstacle {
     Leaderless(usize),
     /// This many shards need another replica, and no node can take it.
     NoTarget(usize),
+    /// This node is receiving a copy, but has no [room](super::Node::has_room).
+    NoRoom(NodeId),
 }
 
 /// The next steps for a cluster.
@@ -129,13 +131,18 @@ impl fmt::Display for Obstacle {
         match self {
             Self::Unreachable { down, nodes } => write!(
                 f,
-                "{down} of {nodes} nodes are unreachable, so nothing moves; if they are gone for \
-                 good, mark them as leaving"
+                "{down} of {nodes} nodes are unreachable, so nothing moves; if they are lost \
+                 permanently, mark them as leaving"
             ),
             Self::Down(node) => write!(f, "node {node} is down, so only urgent moves start"),
             Self::Leaderless(shards) => {
                 write!(f, "shards without a leader: {shards}, so only urgent moves start")
             }
+            Self::NoRoom(node) => write!(
+                f,
+                "the copies to node {node} may not finish: it is full or drained, or a replica has \
+                 failed to start; see its log, or mark it as leaving"
+            ),
             Self::NoTarget(shards) => write!(
                 f,
                 "shards with a replica that no node can take: {shards}; add a node, free space or \

@@ -180,6 +180,8 @@ impl Planner<'_> {
             let beside_new = new.is_some_and(|new| self.loads.share_zone(id, new));
             (
                 self.must_go(id).map(Reverse),
+                // A brief lag must not change the outcome of a move in progress.
+                new.is_none() && !shard.caught_up.contains(id),
                 self.neighbours(shard, id) + usize::from(beside_new),
                 self.loads.load(id),
                 id != shard.leader,
@@ -276,7 +278,13 @@ impl Planner<'_> {
             Some((replaces, reason)) if is_ready => {
                 self.push_removal(at, replaces, Action::Promote { learner, replaces }, reason);
             }
-            Some(_) => self.plan.copying.push((shard.id, learner)),
+            Some(_) => {
+                self.plan.copying.push((shard.id, learner));
+                let obstacle = Obstacle::NoRoom(learner);
+                if !self.is(learner, is_target) && !self.plan.obstacles.contains(&obstacle) {
+                    self.plan.obstacles.push(obstacle);
+                }
+            }
         }
     }
 

@@ -71,6 +71,12 @@ impl Raft {
         peers.map(|peer| peer.progress.status(peer.id, self.membership_of(peer.id)))
     }
 
+    /// Returns true if the follower on `node` has responded recently, or has agreed to quiesce.
+    pub(crate) fn is_following(&self, node: NodeId) -> bool {
+        let peer = self.follower(node).map(|slot| &self.peers[slot]);
+        peer.is_some_and(|peer| peer.progress.quiescent || self.is_responsive(peer))
+    }
+
     /// Returns all peers if this replica is the leader, and an empty slice otherwise.
     pub(super) fn led_peers(&self) -> &[Peer] {
         if self.role == Role::Leader { &self.peers } else { &[] }

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::answer::{Administered, not_yet, refused, within};
 use super::protocol::Failure;
+use crate::node::balancer::check_remaining;
 use crate::node::config::Member;
 
 /// Changes what it names, and returns a [`BalancerInfo`]. The default changes nothing.
@@ -147,7 +148,11 @@ impl Administered {
         let status = within(deadline, async {
             if request.dry_run {
                 let leave = |change: Change, node| change.role(node, NodeRole::Leaving);
-                return balancer.preview(leaving().fold(change, leave)).await;
+                let status = balancer.preview(leaving().fold(change, leave)).await?;
+                if !request.shrink.is_empty() {
+                    check_remaining(&status, &[])?;
+                }
+                return Ok(status);
             }
             if change != Change::new() {
                 balancer.change(change).await?;

@@ -129,6 +129,7 @@ fn operators_can_preview_pause_and_exempt_nodes() {
     nodes.ctl(&format!("add {}", nodes.member(4)));
     assert_eq!(balancer(&nodes, "wait")["nodes"][3]["learners"], 3);
     assert_eq!(nodes.voters(), everywhere);
+    nodes.fails("shrink 3 --dry-run", "only 2 would remain");
 
     // The settings survive a restart of all nodes.
     nodes.ctl("balancer pause");
@@ -142,5 +143,8 @@ fn operators_can_preview_pause_and_exempt_nodes() {
     let status = balancer(&nodes, "wait");
     let voters = status["nodes"].as_array().unwrap().iter().map(|node| node["voters"].clone());
     assert_eq!(voters.collect::<Value>(), json!([1, 1, 1, 0]));
-    assert!(nodes.ctl("status").contains("balancer: "));
+    wait::until("the status to include the balancer", SOON, || {
+        let status = nodes.ctl("status");
+        status.contains("balancer: ").then_some(()).ok_or(status)
+    });
 }

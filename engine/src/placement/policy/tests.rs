@@ -159,6 +159,26 @@ fn assert_within_a_tenth(counts: &[usize]) {
 }
 
 #[test]
+fn a_voter_that_lags_is_the_first_surplus_one_to_go() {
+    for lagging in (2..=4).map(NodeId) {
+        let mut model = Model::new(4, 0, 1, 4);
+        model.cluster.shards[0].caught_up =
+            (1..=4).map(NodeId).filter(|id| *id != lagging).collect();
+        assert_eq!(model.plan().steps[0].action, Action::Remove(lagging));
+    }
+}
+
+#[test]
+fn a_copy_to_a_node_without_room_is_reported_and_gives_way_to_repairs() {
+    let mut model = Model::new(4, 0, 4, 3);
+    model.cluster.shards[0].learners = [NodeId(4)].into_iter().collect();
+    model.node(4).has_room = false;
+    assert_eq!(model.plan().obstacles, [Obstacle::NoRoom(NodeId(4))]);
+    model.node(3).role = NodeRole::Leaving;
+    assert_eq!(model.plan().steps[0].action, Action::Remove(NodeId(4)));
+}
+
+#[test]
 fn a_cluster_grows_loses_a_zone_and_a_node_and_shrinks() {
     let mut model = Model::new(6, 3, 240, 3);
     assert_eq!((model.settle(), model.replicas(), model.zones()), (360, vec![120; 6], 3));

@@ -170,7 +170,7 @@ fn call(session: &mut Session, request: &BalancerRequest) -> Result<BalancerInfo
                 return Err(CtlError::Refused(error.to_string()));
             }
             (CallError::Failed(_), FailureKind::Unknown) if session.left().is_zero() => {
-                let info = look(session, node);
+                let info = look(session, node, GLANCE_WAIT);
                 return Err(
                     session.timed_out(info.map_or(error.to_string(), |it| show::remaining(&it)))
                 );
@@ -183,10 +183,10 @@ fn call(session: &mut Session, request: &BalancerRequest) -> Result<BalancerInfo
 }
 
 /// Returns the balancer's status if it is on. A node that is too old to tell has no balancer.
-fn look(session: &Session, node: NodeId) -> Option<BalancerInfo> {
+fn look(session: &Session, node: NodeId, wait: Duration) -> Option<BalancerInfo> {
     let mut request = BalancerRequest::default();
     request.only_if_enabled = true;
-    let info = session.connect(node).ok()?.call_extension("balancer", &request, GLANCE_WAIT);
+    let info = session.connect(node).ok()?.call_extension("balancer", &request, wait);
     info.ok().filter(|info: &BalancerInfo| info.enabled)
 }
 
@@ -197,7 +197,7 @@ pub(super) fn check_manual(
     is_removal: bool,
 ) -> Result<(), CtlError> {
     let contact = session.look()?.contact;
-    let Some(info) = look(session, contact) else { return Ok(()) };
+    let Some(info) = look(session, contact, LOOK_WAIT) else { return Ok(()) };
     let is_allowed = |id: &&u64| match info.nodes.iter().find(|node| node.id == **id) {
         // Removing a node that is down is how a cluster regains its majority.
         Some(node) => {
@@ -216,6 +216,6 @@ pub(super) fn check_manual(
 
 /// Returns the line of `coraclectl status` about the balancer, if it is on.
 pub(super) fn summary(session: &Session, node: NodeId) -> Option<(String, BalancerInfo)> {
-    let info = look(session, node)?;
+    let info = look(session, node, GLANCE_WAIT)?;
     Some((format!("\nbalancer: {}\n", show::remaining(&info)), info))
 }
