@@ -247,6 +247,9 @@ pub(crate) const DEFAULT_REPLICAS: usize = 3;
 /// shard up, and tries again with a new id.
 pub(crate) const FOUNDING_TIMEOUTS: u32 = 4;
 
+/// Election timeouts for which the deletion of shards does not wait for a member that has timed out.
+pub(crate) const SILENT_MEMBER_TIMEOUTS: u32 = 8;
+
 /// After how many election timeouts the catalog gives up a shard whose client has disappeared, or
 /// replaces a missing voter of its own.
 pub(crate) const CATALOG_REPAIR_TIMEOUTS: u32 = 20;

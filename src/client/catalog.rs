@@ -8,7 +8,8 @@
 //! | ask the founders to wait for a leader | the shard is abandoned, and the next attempt has a new id |
 //! | activate the shard | it is repeated; if the client disappears, the catalog abandons the shard |
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Instant;
 
@@ -26,7 +27,7 @@ use crate::catalog::founders::{self, Shortage, Survey};
 use crate::catalog::messages::{
     Command, NodeReport, Plan, Query, Question, Record, ReplicaReport, Reply, decode, encode,
 };
-use crate::limits::{CATALOG_PAGE_SHARDS, FOUNDING_TIMEOUTS};
+use crate::limits::{CATALOG_PAGE_SHARDS, FOUNDING_TIMEOUTS, SILENT_MEMBER_TIMEOUTS};
 use crate::shards::{ShardInfo, ShardSpec};
 
 /// A client's access to the catalog.
@@ -39,6 +40,8 @@ pub(crate) struct CatalogClient<E: ClientEnv> {
     is_open: Cell<bool>,
     /// Counts the shards that were placed, from a random start.
     placed: Cell<Option<usize>>,
+    /// The members that deletions do not wait for, and until when.
+    silent: RefCell<BTreeMap<NodeId, Instant>>,
 }
 
 /// How the first election of a shard has ended.
@@ -51,8 +54,8 @@ enum Founding {
 impl<E: ClientEnv> CatalogClient<E> {
     pub(super) fn new(router: Rc<Router<E>>) -> Self {
         let route = Route::new(router.clone(), ShardId::CATALOG);
-        let (survey, is_open, placed) = Default::default();
-        Self { router, route, survey, is_open, placed }
+        let (survey, is_open, placed, silent) = Default::default();
+        Self { router, route, survey, is_open, placed, silent }
     }
 
     /// Creates a client of the cluster of the node at `seed`. Call [`Self::connect`] next.
@@ -198,10 +201,22 @@ impl<E: ClientEnv> CatalogClient<E> {
             self.change(&Command::Delete(record.id), deadline).await?;
         }
         self.router.deleted.borrow_mut().push(ShardId(record.id));
-        let (question, deadline) = (Question::AwaitDeletion(record.id), self.soon(2, deadline));
         let members = self.router.members().into_iter();
-        join_all(members.map(|node| self.router.ask(node, question, deadline))).await;
+        join_all(members.map(|node| self.await_deletion(node, record.id, deadline))).await;
         Ok(existed.then_some(ShardId(record.id)))
+    }
+
+    /// Waits briefly until `node` has learned of a deletion, unless it has just failed to respond.
+    async fn await_deletion(&self, node: NodeId, shard: u32, deadline: Instant) {
+        self.silent.borrow_mut().retain(|_, until| self.now() < *until);
+        if self.silent.borrow().contains_key(&node) {
+            return;
+        }
+        let (began, timeout) = (self.now(), self.router.election_timeout());
+        let answer = self.router.ask(node, Question::AwaitDeletion(shard), self.soon(2, deadline));
+        if answer.await.is_none() && self.now() >= began + timeout {
+            self.silent.borrow_mut().insert(node, self.now() + SILENT_MEMBER_TIMEOUTS * timeout);
+        }
     }
 
     pub(super) async fn create(

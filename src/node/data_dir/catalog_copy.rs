@@ -1,7 +1,7 @@
 //! `catalog` in a data directory: this node's copy of the list of created shards.
 //!
 //! ```text
-//! file   = "CRCLCTLG", format (u32), record...
+//! file   = "CRCLCTLG", format (u32), its bitwise complement (u32), record...
 //! record = length (u32), CRC-32 of the body (u32), body: a `Page` in CBOR
 //! ```
 //!
@@ -39,9 +39,10 @@ pub(crate) fn read(dir: &Path) -> Result<Directory, DataDirError> {
     };
     let (mut directory, mut recent) = (Directory::default(), Recent::default());
     let mut rest = bytes.strip_prefix(MAGIC).unwrap_or_default();
-    match rest.try_get_u32_le() {
-        Ok(FORMAT) => {}
-        Ok(found @ 2..) => return Err(DataDirError::Newer { path: dir.to_owned(), found }),
+    let format = rest.try_get_u32_le().ok();
+    match format.filter(|format| rest.try_get_u32_le() == Ok(!format)) {
+        Some(FORMAT) => {}
+        Some(found @ 2..) => return Err(DataDirError::Newer { path: dir.to_owned(), found }),
         _ => rest = &[0],
     }
     while !rest.is_empty() {
@@ -112,6 +113,7 @@ impl CatalogCopy {
         directory.apply(update);
         let mut bytes = MAGIC.to_vec();
         bytes.put_u32_le(FORMAT);
+        bytes.put_u32_le(!FORMAT);
         put_record(&directory.to_update(), &mut bytes);
         let draft = self.path.with_extension("new");
         let mut file = File::create(&draft)?;
@@ -166,7 +168,7 @@ mod tests {
         }
         assert_eq!(read(dir.path()).unwrap(), states[5]);
         let whole = fs::read(&copy.path).unwrap();
-        for at in (0..MAGIC.len()).chain(MAGIC.len() + 4..whole.len()) {
+        for at in 0..whole.len() {
             let mut damaged = whole.clone();
             damaged[at] ^= 1;
             for bytes in [&whole[..at], &damaged] {
@@ -195,7 +197,8 @@ mod tests {
     #[test]
     fn a_later_format_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join(FILE), [MAGIC, &[2, 0, 0, 0]].concat()).unwrap();
+        let header = [MAGIC, &2_u32.to_le_bytes(), &(!2_u32).to_le_bytes()].concat();
+        fs::write(dir.path().join(FILE), header).unwrap();
         assert!(matches!(read(dir.path()), Err(DataDirError::Newer { found: 2, .. })));
     }
 }
