@@ -129,7 +129,9 @@ impl<E: ClientEnv, H: CatalogHost> Service<E, H> {
             upkeep.run(self).await;
             let is_open = self.directory.borrow().is_open();
             self.copy_unless(|_| false, self.deadline(1)).await;
-            self.env.sleep(self.election_timeout / if is_open { 1 } else { 10 }).await;
+            // Vary the pause, so that the requests of two nodes cannot collide in every round.
+            let pause = self.election_timeout / if is_open { 1 } else { 10 };
+            self.env.sleep(pause - pause * (self.env.random() % 256) as u32 / 1024).await;
         }
     }
 
