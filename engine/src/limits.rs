@@ -227,6 +227,10 @@ pub(crate) const UNNEEDED_BYTES_PER_TURN: u64 = 2 << 20;
 /// unsealed segments. At about 20 bytes each, more would not fit in a summary.
 pub const SUMMARY_ITEMS_MAX: usize = 64 << 10;
 
+/// A segment gets no summary if so many replicas are dropped while it is written. Their items would
+/// keep about a megabyte from returning to the system.
+pub(crate) const SUMMARY_DROPPED_MAX: usize = 1024;
+
 const _: () = assert!(RUN_BYTES_MAX <= RUN_SPAN_BYTES_MAX);
 
 /// Maximum actions in one compaction decision, on a core with up to 1,024 replicas: about a

@@ -244,6 +244,7 @@ impl Index {
 
     /// Forgets a shard, so that its records are no longer kept.
     pub(crate) fn forget(&mut self, shard: ShardId) {
+        self.summaries.note_dropped();
         self.shards.remove(shard);
     }
 

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use coracle_wal::Lsn;
 
-use crate::limits::{SUMMARY_ITEMS_MAX, TERM_MAX};
+use crate::limits::{SUMMARY_DROPPED_MAX, SUMMARY_ITEMS_MAX, TERM_MAX};
 use crate::log::place::{Place, Stretch};
 use crate::log::records::{decode_hard_state, hard_state_head};
 use crate::log::runs::Run;
@@ -68,6 +68,8 @@ pub(crate) struct Summaries {
     count: usize,
     /// The items of parts of the log that start before this position were discarded.
     lost_before: Lsn,
+    /// The number of dropped replicas that `parts` may still describe.
+    dropped: usize,
 }
 
 impl Summaries {
@@ -104,6 +106,16 @@ impl Summaries {
         open.into_iter().for_each(prefetch);
     }
 
+    /// Records that a replica was dropped. Its items cannot be left out of a summary, so after many
+    /// such calls, all items are discarded to free their memory.
+    pub(crate) fn note_dropped(&mut self) {
+        self.dropped += 1;
+        if self.dropped >= SUMMARY_DROPPED_MAX {
+            self.dropped = 0;
+            (0..self.parts.len()).for_each(|_| self.give_up_oldest());
+        }
+    }
+
     fn give_up_oldest(&mut self) {
         if let Some(part) = self.parts.pop_front() {
             self.count -= part.count();
@@ -114,6 +126,7 @@ impl Summaries {
     /// Returns the summary of the segment whose records lie between `start` and `end`; see
     /// [`Index::take_summary`](super::Index::take_summary).
     pub(crate) fn take(&mut self, start: Lsn, end: Lsn, bytes_max: usize) -> Option<Vec<u8>> {
+        self.dropped = 0;
         let (mut items, mut spoiled) = (Vec::new(), false);
         while self.parts.front().is_some_and(|part| part.stretch.0 < end) {
             let Some(part) = self.parts.pop_front() else { break };
