@@ -712,8 +712,8 @@ pub const SNAPSHOT_WRITES_IN_FLIGHT_MAX: usize = 4;
 pub(crate) const SMALL_SNAPSHOT_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum small snapshots that a core stores together. As many again may wait for the next
-/// group, so they take at most 16 MiB of memory.
-pub(crate) const SNAPSHOT_GROUP_MAX: usize = 128;
+/// group, so they take at most 12 MiB of memory. Their renames are in flight together.
+pub(crate) const SNAPSHOT_GROUP_MAX: usize = 2 * SNAPSHOT_GROUP_WRITES_MAX;
 
 /// Maximum snapshots of a group that are written at once. Each has two open files, with an operation
 /// in flight on each, which leaves room for the operations of the log.

@@ -2,8 +2,10 @@
 //!
 //! A snapshot waits for four flushes, which is most of the time that a small one takes. Small
 //! snapshots therefore queue up in memory. The first task that may change the directory takes a
-//! group from the queue and stores it concurrently. Each snapshot writes its two files at the same
-//! time, and succeeds or fails on its own.
+//! group from the queue and stores it. Each snapshot succeeds or fails on its own.
+//!
+//! Many files are written before the first is synced, and all are synced before the first rename.
+//! The file system then flushes the blocks of metadata that they share only once.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -11,12 +13,12 @@ use std::rc::Rc;
 
 use coracle_wal::{AlignedBuf, Disk};
 use futures_channel::oneshot;
-use futures_util::future::{Either, select};
-use futures_util::{StreamExt, stream};
+use futures_util::future::{Either, join, join_all, select};
 
 use crate::fifo_lock::Turn;
 use crate::limits::{SNAPSHOT_GROUP_MAX, SNAPSHOT_GROUP_WRITES_MAX};
 use crate::raft::membership::Configuration;
+use crate::snapshot::writer::Claim;
 use crate::snapshot::{Manifest, SnapshotId, SnapshotStore, WriteError};
 
 /// The snapshots that wait for the next group, oldest first.
@@ -54,24 +56,39 @@ impl<D: Disk> SnapshotStore<D> {
     async fn store_group(&self, turn: &Turn<'_>) {
         let count = self.0.small.borrow().len().min(SNAPSHOT_GROUP_MAX);
         sometimes!(snapshots_grouped, count > 1);
-        let claim = |waiting: Waiting| (self.claim(waiting.id, turn), waiting);
-        let group: Vec<_> = self.0.small.borrow_mut().drain(..count).map(claim).collect();
+        let claim = |Waiting { id, configuration, chunks, answer }| {
+            (answer, (id, self.claim(id, turn), configuration, chunks))
+        };
+        let (answers, group): (Vec<_>, Vec<_>) =
+            self.0.small.borrow_mut().drain(..count).map(claim).unzip();
         let swept = &self.0.sweep(turn).await;
-        let writes = group.into_iter().enumerate().map(|(at, (claim, waiting))| async move {
-            let Waiting { id, configuration, chunks, answer } = waiting;
-            let result = match claim.and_then(|it| self.0.check_cleared(id, swept).map(|()| it)) {
-                Ok(claim) => claim.write(chunks, configuration, at == 0, turn).await,
-                Err(error) => Err(error),
-            };
-            (answer, result)
+        let mut writes = group.into_iter().enumerate().map(|(at, snapshot)| async move {
+            let (id, claim, configuration, chunks) = snapshot;
+            let claim = claim?;
+            self.0.check_cleared(id, swept)?;
+            let (manifest, files) = claim.write(chunks, configuration, at == 0, turn).await?;
+            Ok::<_, WriteError>((claim, manifest, files))
         });
-        let results = stream::iter(writes).buffer_unordered(SNAPSHOT_GROUP_WRITES_MAX);
-        let results: Vec<_> = results.collect().await;
-        if results.iter().any(|(_, result)| result.is_err()) {
+        let mut synced: Vec<Result<(Claim<D>, Manifest), WriteError>> = Vec::new();
+        while synced.len() < count {
+            let written = join_all(writes.by_ref().take(SNAPSHOT_GROUP_WRITES_MAX)).await;
+            let syncs = written.into_iter().map(|written| async move {
+                let (claim, manifest, [first, second]) = written?;
+                let (first, second) = join(first.sync(), second.sync()).await;
+                first.and(second).map(|()| (claim, manifest))
+            });
+            synced.extend(join_all(syncs).await);
+        }
+        let renames = synced.into_iter().map(|synced| async move {
+            let (mut claim, manifest) = synced?;
+            claim.publish(manifest, turn).await
+        });
+        let results = join_all(renames).await;
+        if results.iter().any(Result::is_err) {
             // Ignore a failed removal: `sweep` logs it, and a later sweep retries.
             let _ = self.0.sweep(turn).await;
         }
-        for (answer, result) in results {
+        for (answer, result) in answers.into_iter().zip(results) {
             let _ = answer.send(result);
         }
     }

@@ -442,6 +442,20 @@ impl Drop for Pin {
     }
 }
 
+/// A file that is written, and not yet durable.
+#[must_use]
+pub(super) struct Unsynced<F> {
+    name: FileName,
+    file: F,
+}
+
+impl<F: DiskFile> Unsynced<F> {
+    /// Makes the content durable, and closes the file.
+    pub(super) async fn sync(self) -> Result<(), WriteError> {
+        self.file.sync().await.map_err(|error| WriteError::io("syncing", self.name, &error))
+    }
+}
+
 /// A guard that makes the store read-only if a rename is cancelled before it completes.
 struct Unsettled<'a, D: Disk> {
     shared: &'a Shared<D>,
@@ -577,6 +591,16 @@ impl<D: Disk> Shared<D> {
         bytes: &[u8],
         turn: &Turn<'_>,
     ) -> Result<(), WriteError> {
+        self.write_unsynced(name, bytes, turn).await?.sync().await
+    }
+
+    /// Like [`Self::write_file`], but leaves it to the caller to sync the file.
+    pub(super) async fn write_unsynced(
+        &self,
+        name: FileName,
+        bytes: &[u8],
+        turn: &Turn<'_>,
+    ) -> Result<Unsynced<D::File>, WriteError> {
         let file = self.create(name, turn).await?;
         let mut buf = AlignedBuf::zeroed(bytes.len());
         buf[..bytes.len()].copy_from_slice(bytes);
@@ -584,7 +608,7 @@ impl<D: Disk> Shared<D> {
         self.state.borrow_mut().files.insert(name, len as u64);
         let (result, _) = transfer::write_all(&file, 0, buf, len).await;
         result.map_err(|error| WriteError::io("writing", name, &error))?;
-        file.sync().await.map_err(|error| WriteError::io("syncing", name, &error))
+        Ok(Unsynced { name, file })
     }
 
     /// Removes garbage files and returns the number of bytes freed. Chunk files go last, so a crash

@@ -13,7 +13,7 @@ use crate::snapshot::error::WriteError;
 use crate::snapshot::manifest::padded;
 use crate::snapshot::name::{FileName, Kind};
 use crate::snapshot::pipe::Pipe;
-use crate::snapshot::store::{Shared, SnapshotStore};
+use crate::snapshot::store::{Shared, SnapshotStore, Unsynced};
 use crate::snapshot::{Chunk, Manifest, ManifestError, SnapshotId, label};
 
 /// A sink that stores a snapshot chunk by chunk. The snapshot exists once [`Writer::finish`]
@@ -89,15 +89,16 @@ impl<D: Disk> SnapshotStore<D> {
 }
 
 impl<D: Disk> Claim<D> {
-    /// Stores a whole snapshot within one `turn`. After an error, its files are garbage.
+    /// Writes both files of a snapshot. The caller must sync them and [publish](Self::publish) the
+    /// manifest within the same `turn`.
     pub(super) async fn write(
-        mut self,
+        &self,
         chunks: Vec<(AlignedBuf, usize)>,
         configuration: Configuration,
         is_first: bool,
         turn: &Turn<'_>,
-    ) -> Result<Rc<Manifest>, WriteError> {
-        let (id, shared) = (self.id, self.shared.clone());
+    ) -> Result<(Manifest, [Unsynced<D::File>; 2]), WriteError> {
+        let (id, shared) = (self.id, &self.shared);
         let (mut table, mut bytes) = (Vec::new(), Vec::new());
         for (buf, len) in chunks {
             table.push(Chunk { bytes: len as u32, checksum: crc32fast::hash(&buf[..len]) });
@@ -118,9 +119,9 @@ impl<D: Disk> Claim<D> {
         }
         // Wait for both, because a file must not be removed while writes are in flight.
         let written =
-            join(shared.write_file(name, &bytes, turn), self.write_manifest(&manifest, turn)).await;
-        written.0.and(written.1)?;
-        self.publish(manifest, turn).await
+            join(shared.write_unsynced(name, &bytes, turn), self.write_manifest(&manifest, turn))
+                .await;
+        Ok((manifest, [written.0?, written.1?]))
     }
 
     fn manifest(
@@ -133,16 +134,20 @@ impl<D: Disk> Claim<D> {
         Ok(Manifest { cluster: self.shared.cluster.get(), ..manifest })
     }
 
-    /// Stores the manifest under its temporary name.
-    async fn write_manifest(&self, manifest: &Manifest, turn: &Turn<'_>) -> Result<(), WriteError> {
+    /// Writes the manifest under its temporary name.
+    async fn write_manifest(
+        &self,
+        manifest: &Manifest,
+        turn: &Turn<'_>,
+    ) -> Result<Unsynced<D::File>, WriteError> {
         let Self { shared, id, .. } = self;
         shared.state.borrow().check_new(*id)?;
         let bytes = manifest.encode(&shared.log_id);
-        shared.write_file(FileName::new(*id, Kind::Part), &bytes, turn).await
+        shared.write_unsynced(FileName::new(*id, Kind::Part), &bytes, turn).await
     }
 
     /// Renames the manifest, which completes the snapshot. Both files must be durable.
-    async fn publish(
+    pub(super) async fn publish(
         &mut self,
         manifest: Manifest,
         turn: &Turn<'_>,
@@ -267,7 +272,7 @@ impl<D: Disk> Writer<D> {
         let manifest = self.seal(configuration).await?;
         let shared = self.claim.shared.clone();
         let turn = shared.gate.enter().await;
-        self.claim.write_manifest(&manifest, &turn).await?;
+        self.claim.write_manifest(&manifest, &turn).await?.sync().await?;
         self.claim.publish(manifest, &turn).await
     }
 
