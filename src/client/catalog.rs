@@ -170,17 +170,22 @@ impl<E: ClientEnv> CatalogClient<E> {
         Ok(record.filter(|record| record.is_ready).map(ShardInfo::from))
     }
 
-    pub(super) async fn list(&self, deadline: Instant) -> Result<Vec<ShardInfo>, ClientError> {
+    pub(super) async fn list(
+        &self,
+        after: &str,
+        enough: usize,
+        deadline: Instant,
+    ) -> Result<Vec<ShardInfo>, ClientError> {
         self.wait_until_open(deadline).await?;
         let mut all: Vec<ShardInfo> = Vec::new();
         loop {
-            let last = all.last().map(|shard| shard.name.clone()).unwrap_or_default();
+            let last = all.last().map_or(after, |shard| &shard.name).to_owned();
             let Reply::Shards(page) = self.query(&Query::ListAfter(last), deadline).await? else {
                 return Err(mismatch());
             };
             let is_last = page.len() < CATALOG_PAGE_SHARDS;
             all.extend(page.into_iter().map(ShardInfo::from));
-            if is_last {
+            if is_last || all.len() >= enough {
                 return Ok(all);
             }
         }

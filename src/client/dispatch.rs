@@ -149,7 +149,9 @@ async fn work_on_names<E: ClientEnv>(names: Rc<Names<E>>, _working: mpsc::Sender
             CatalogCall::Find(name, answer) => {
                 drop(answer.send(catalog.find(&name, deadline).await));
             }
-            CatalogCall::List(answer) => drop(answer.send(catalog.list(deadline).await)),
+            CatalogCall::List(after, enough, answer) => {
+                drop(answer.send(catalog.list(&after, enough, deadline).await));
+            }
             CatalogCall::Delete(name, answer) => {
                 let result = catalog.delete(&name, deadline).await;
                 drop(answer.send(result.map(|shard| shard.is_some())));

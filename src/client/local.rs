@@ -8,7 +8,7 @@ use coracle_engine::session::Answer;
 use coracle_engine::{Batch, BatchError, CommittedBatch, ShardId};
 
 use super::env::ClientEnv;
-use super::{CatalogCall, Client, ClientError, Kind, Producer, THREAD_ENDED, run};
+use super::{Client, ClientError, Kind, Producer, THREAD_ENDED, run};
 use crate::shards::{ShardInfo, ShardSpec};
 
 /// A [`Client`] that uses `E` for its tasks, clock and network.
@@ -61,7 +61,7 @@ impl<E: ClientEnv> LocalClient<E> {
 
     /// See [`Client::list_shards`].
     pub fn list_shards(&self) -> Pending<Vec<ShardInfo>, ClientError> {
-        self.client.call_catalog(self.env.instant(), Ok(()), CatalogCall::List)
+        self.client.list_shards_at(self.env.instant(), String::new(), usize::MAX)
     }
 
     /// See [`Client::delete_shard`].

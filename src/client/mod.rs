@@ -433,7 +433,8 @@ enum Kind {
 enum CatalogCall {
     Create(String, ShardSpec, Reply<ShardId>),
     Find(String, Reply<Option<ShardInfo>>),
-    List(Reply<Vec<ShardInfo>>),
+    /// Lists the shards after a name, until it has at least a number of them.
+    List(String, usize, Reply<Vec<ShardInfo>>),
     Delete(String, Reply<bool>),
 }
 

@@ -51,7 +51,17 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn list_shards(&self) -> Pending<Vec<ShardInfo>, ClientError> {
-        self.call_catalog(Instant::now(), Ok(()), CatalogCall::List)
+        self.list_shards_at(Instant::now(), String::new(), usize::MAX)
+    }
+
+    /// Lists the shards whose names come `after` this one, and stops once it has `enough`.
+    pub(crate) fn list_shards_at(
+        &self,
+        now: Instant,
+        after: String,
+        enough: usize,
+    ) -> Pending<Vec<ShardInfo>, ClientError> {
+        self.call_catalog(now, Ok(()), |answer| CatalogCall::List(after, enough, answer))
     }
 
     /// Deletes a created shard and **all its data**. Resolves to `false` if there is no such shard.
@@ -71,7 +81,7 @@ impl Client {
         self.call_catalog(now, check, |answer| CatalogCall::Delete(name, answer))
     }
 
-    pub(super) fn call_catalog<T>(
+    fn call_catalog<T>(
         &self,
         now: Instant,
         check: Result<(), String>,

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::answer::{Administered, not_yet, refused, within};
 use super::protocol::Failure;
 use crate::client::ClientError;
+use crate::limits::CATALOG_PAGE_SHARDS;
 use crate::shards::{ShardInfo, ShardSpec};
 
 /// A request, whose answer is a list of the shards that it has found, created or deleted. Each can
@@ -21,8 +22,8 @@ use crate::shards::{ShardInfo, ShardSpec};
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum CatalogRequest {
-    /// Lists all created shards.
-    List,
+    /// Lists the next shards whose names come after this one. The answer is empty at the end.
+    ListAfter(String),
     /// Looks up the shard of this name.
     Find(String),
     /// Creates a shard. Its id is ignored.
@@ -66,7 +67,9 @@ impl Administered {
         let shards = within(deadline, async {
             let client = self.handle.client().timeout(timeout).connect().await?;
             Ok(match request {
-                CatalogRequest::List => client.list_shards().await?,
+                CatalogRequest::ListAfter(name) => {
+                    client.list_shards_at(Instant::now(), name, CATALOG_PAGE_SHARDS).await?
+                }
                 CatalogRequest::Find(name) => Vec::from_iter(client.find_shard(name).await?),
                 CatalogRequest::Create(NamedShard { name, kind, parameters, replicas, .. }) => {
                     let spec = ShardSpec { kind, parameters: parameters.into(), replicas };

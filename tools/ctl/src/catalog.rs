@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use coracle::NodeId;
 use coracle::admin::catalog::{CatalogRequest, NamedShard};
 use coracle::admin::protocol::FailureKind;
 use serde_json::json;
@@ -58,7 +59,7 @@ enum CatalogCommand {
 
 pub(super) fn run(session: &mut Session, args: CatalogArgs) -> Result<Done, CtlError> {
     let request = match args.command.unwrap_or(CatalogCommand::List) {
-        CatalogCommand::List => CatalogRequest::List,
+        CatalogCommand::List => CatalogRequest::ListAfter(String::new()),
         CatalogCommand::Show { name } => CatalogRequest::Find(name),
         CatalogCommand::Create { name, kind, parameters, replicas } => {
             let mut shard = NamedShard::default();
@@ -68,7 +69,15 @@ pub(super) fn run(session: &mut Session, args: CatalogArgs) -> Result<Done, CtlE
         }
         CatalogCommand::Delete { name, .. } => CatalogRequest::Delete(name),
     };
-    let shards = call(session, &request)?;
+    let node = session.look()?.contact;
+    let mut shards = call(session, node, &request)?;
+    while let (CatalogRequest::ListAfter(_), Some(last)) = (&request, shards.last()) {
+        let page = call(session, node, &CatalogRequest::ListAfter(last.name.clone()))?;
+        if page.is_empty() {
+            break;
+        }
+        shards.extend(page);
+    }
     let text = match (&request, shards.first()) {
         (CatalogRequest::Find(name), None) => {
             return Err(CtlError::Unfit(format!("there is no shard named {name:?}")));
@@ -92,10 +101,14 @@ fn table(shards: &[NamedShard]) -> String {
 }
 
 /// Sends a request, and repeats it until it succeeds, is refused or runs out of time.
-fn call(session: &mut Session, request: &CatalogRequest) -> Result<Vec<NamedShard>, CtlError> {
+fn call(
+    session: &mut Session,
+    mut node: NodeId,
+    request: &CatalogRequest,
+) -> Result<Vec<NamedShard>, CtlError> {
     let mut progress = Progress::default();
     loop {
-        let (node, wait) = (session.look()?.contact, session.left().min(ATTEMPT_WAIT));
+        let wait = session.left().min(ATTEMPT_WAIT);
         let admin = session.connect(node);
         let error = match admin.and_then(|mut it| it.call_extension("catalog", request, wait)) {
             Ok(shards) => return Ok(shards),
@@ -109,5 +122,6 @@ fn call(session: &mut Session, request: &CatalogRequest) -> Result<Vec<NamedShar
         if session.left().is_zero() {
             return Err(session.timed_out(error.to_string()));
         }
+        node = session.look()?.contact;
     }
 }
