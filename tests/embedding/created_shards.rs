@@ -5,12 +5,13 @@ use std::fs;
 use bytes::Buf;
 use coracle::error::{ClientError, StartError};
 use coracle::logs::{Log, Start};
-use coracle::placement::Change;
+use coracle::placement::{Change, NodeRole, Obstacle};
 use coracle::shards::{Kind, ShardSpec};
 use coracle::{
     Client, Config, Consistency, LocalClusterConfig, Node, NodeBuilder, NodeId, ShardId,
 };
 use futures_executor::block_on;
+use futures_util::FutureExt;
 use tempfile::TempDir;
 
 use crate::counter::{self, machine};
@@ -27,12 +28,16 @@ fn without_kinds(config: Config) -> NodeBuilder {
     Node::builder(config, counter::machine)
 }
 
-fn with_kinds(config: Config) -> NodeBuilder {
+fn with_counters_only(config: Config) -> NodeBuilder {
     let counter = Kind::in_memory(|shard, parameters| match parameters {
         b"" => Ok(counter::machine(shard)),
         _ => Err("a counter takes no parameters".into()),
     });
-    without_kinds(config).kind("counter", counter).kind("topic", Kind::durable(|_| Ok(Log::new())))
+    without_kinds(config).kind("counter", counter)
+}
+
+fn with_kinds(config: Config) -> NodeBuilder {
+    with_counters_only(config).kind("topic", Kind::durable(|_| Ok(Log::new())))
 }
 
 impl Cluster {
@@ -110,6 +115,12 @@ fn count(client: &Client, shard: ShardId) -> Result<u64, ClientError> {
     Ok(client.query(shard, "", Consistency::Linearizable).wait()?.get_u64())
 }
 
+/// Waits for a call that has no timeout of its own.
+fn finish<T>(what: &str, call: impl Future<Output = T>) -> T {
+    let mut call = std::pin::pin!(call);
+    wait::until(what, 4 * SOON, || call.as_mut().now_or_never().ok_or_else(String::new))
+}
+
 fn first_entry(client: &Client, shard: ShardId) -> bytes::Bytes {
     let entries = client.log().read(shard, Start::First, 1024).wait().unwrap();
     entries.into_iter().next().unwrap().payload
@@ -145,6 +156,11 @@ fn a_node_with_the_only_replica_of_a_shard_is_not_removed() {
     let shard = client.create_shard("visits", spec).wait().unwrap();
     let holder = (0..3).find(|at| cluster.held(*at) == [shard]).unwrap();
     let (id, other) = (cluster.node(holder).id(), cluster.node((holder + 1) % 3));
+    // Otherwise the catalog would add the node again.
+    wait::until("the node to be marked as leaving", SOON, || {
+        let change = other.balancer().change(Change::new().role(id, NodeRole::Leaving));
+        change.wait().map_err(|error| error.to_string())
+    });
     for shard in [ShardId(0), ShardId(1), ShardId::CATALOG] {
         wait::until("the node to leave the shard", SOON, || {
             let remove = || coracle::membership::Reconfiguration::Change {
@@ -222,8 +238,9 @@ fn a_deleted_shard_stays_deleted_when_a_node_returns_with_its_data() {
     assert_eq!(client.find_shard("orders").wait(), Ok(None));
 }
 
-#[test]
-fn the_files_of_a_shard_are_kept_and_reported_when_the_log_has_lost_its_records() {
+/// Stops the only node that has a topic, and damages all records of the topic in its log. Also
+/// returns the node, the topic, and a function that undoes the damage.
+fn with_damaged_log() -> (Cluster, usize, ShardId, impl Fn()) {
     let mut cluster = Cluster::new(3);
     let (client, spec) = (cluster.client(), ShardSpec::new("topic").replicas(1));
     let orders = client.create_shard("orders", spec).wait().unwrap();
@@ -247,15 +264,83 @@ fn the_files_of_a_shard_are_kept_and_reported_when_the_log_has_lost_its_records(
     }
     let segment = dir.join("core-000/seg-0000000000000001");
     let mut bytes = fs::read(&segment).unwrap();
+    let intact = bytes.clone();
     let end = bytes.windows(10).position(|it| it == b"the damage").unwrap();
     bytes[4096..end].iter_mut().for_each(|byte| *byte ^= 0x5a);
-    fs::write(segment, bytes).unwrap();
+    fs::write(&segment, bytes).unwrap();
+    let undo = move || {
+        let mut bytes = fs::read(&segment).unwrap();
+        bytes[..end].copy_from_slice(&intact[..end]);
+        fs::write(&segment, bytes).unwrap();
+    };
+    (cluster, holder, orders, undo)
+}
 
+#[test]
+fn the_files_of_a_shard_are_kept_and_reported_when_the_log_has_lost_its_records() {
+    let (mut cluster, holder, orders, _) = with_damaged_log();
     for _ in 0..2 {
         cluster.restart(holder, with_kinds);
         assert_eq!(cluster.held(holder), [orders]);
-        assert!(dir.join(format!("state/shard-{orders}")).exists());
+        assert!(cluster.configs[holder].data_dir.join(format!("state/shard-{orders}")).exists());
     }
+}
+
+#[test]
+fn a_replica_that_could_not_start_remembers_that_its_log_was_damaged() {
+    let (mut cluster, holder, orders, hide_damage) = with_damaged_log();
+    cluster.restart(holder, with_counters_only);
+    cluster.stop(holder);
+    hide_damage();
+    cluster.restart(holder, with_kinds);
+    let groups = block_on(cluster.node(holder).metrics()).swap_remove(0).replica_groups;
+    let group = groups.iter().find(|group| group.shards.contains(&orders)).unwrap();
+    assert_eq!(group.state, coracle::status::ReplicaState::Recovering);
+}
+
+#[test]
+fn the_balancer_reports_a_node_that_lacks_a_kind() {
+    let mut cluster = Cluster::new(3);
+    let client = cluster.client();
+    let balancer = cluster.node(0).balancer();
+    client.list_shards().wait().unwrap();
+    balancer.change(Change::new().replicas(2)).wait().unwrap();
+    cluster.restart(2, with_counters_only);
+    let orders = create(&cluster.client(), "orders", "topic");
+    balancer.change(Change::new().replicas(3).enabled(true)).wait().unwrap();
+    wait::until("the obstacle", SOON, || {
+        let plan = balancer.status().wait().map_err(|error| error.to_string())?.plan;
+        plan.obstacles.contains(&Obstacle::NoTarget(1)).then_some(()).ok_or(format!("{plan:?}"))
+    });
+    cluster.restart(2, with_kinds);
+    cluster.wait_until_held(2, &[orders]);
+}
+
+#[test]
+fn writes_that_are_spread_over_many_shards_do_not_use_up_the_disk_budget() {
+    let mut cluster = Cluster::new(1);
+    cluster.configs[0].log_disk_mib = 256;
+    cluster.restart(0, with_kinds);
+    let client = cluster.client();
+    let mut shards = Vec::new();
+    for group in 0..15 {
+        let create = |nth| client.create_shard(format!("{group}-{nth}"), ShardSpec::new("counter"));
+        let calls: Vec<_> = (0..100).map(create).collect();
+        shards.extend(calls.into_iter().map(|call| call.wait().unwrap()));
+    }
+    // This writes more than the budget, and every segment has entries of 500 shards.
+    let (node, payload) = (cluster.node(0), bytes::Bytes::from(vec![0; 32 << 10]));
+    for mut unwritten in (0..7).flat_map(|_| shards.chunks(100)).map(<[_]>::to_vec) {
+        wait::until("the log to have room", 2 * SOON, || {
+            let write = |shard| (shard, node.propose(shard, payload.clone()));
+            let calls: Vec<_> = unwritten.drain(..).map(write).collect();
+            unwritten.extend(
+                calls.into_iter().filter_map(|(shard, call)| call.wait().is_err().then_some(shard)),
+            );
+            unwritten.is_empty().then_some(()).ok_or(format!("{unwritten:?} refuse writes"))
+        });
+    }
+    assert_eq!(count(&client, shards[0]), Ok(7));
 }
 
 #[test]
@@ -309,10 +394,10 @@ fn the_balancer_moves_created_shards_and_the_catalog_off_leaving_nodes() {
     let shards: Vec<ShardId> = (0..4).map(create).collect();
     let balancer = cluster.node(3).balancer();
     balancer.change(Change::new().replicas(2).enabled(true)).wait().unwrap();
-    block_on(balancer.shrink([1, 2].map(NodeId))).unwrap();
+    finish("the nodes to leave", balancer.shrink([1, 2].map(NodeId))).unwrap();
     (0..2).for_each(|at| cluster.stop(at));
 
-    block_on(balancer.balanced()).unwrap();
+    finish("the cluster to be balanced", balancer.balanced()).unwrap();
     wait::until("the surplus replicas to be freed", SOON, || {
         let held = [2, 3].map(|at| cluster.held(at).len());
         (held == [3, 3]).then_some(()).ok_or(format!("{held:?}"))

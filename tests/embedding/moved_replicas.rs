@@ -10,7 +10,7 @@ use coracle::logs::{Log, Start};
 use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::{
     Client, Config, Consistency, LocalClusterConfig, LogIndex, Node, NodeBuilder, NodeHandle,
-    NodeId, ShardId, typed,
+    NodeId, QueryError, ShardId, typed,
 };
 use futures_executor::block_on;
 use tempfile::TempDir;
@@ -153,6 +153,12 @@ fn move_away_and_back(
         cluster.change(Change::AddLearner);
         cluster.change(Change::AddVoter);
         has(&cluster, 2 * round + 2);
+        wait::until("the replica to accept stale reads", SOON, || {
+            match cluster.moved().query(SHARD, "", Consistency::Stale).wait() {
+                Err(error @ QueryError::NotLeader { .. }) => Err(error.to_string()),
+                _ => Ok(()),
+            }
+        });
     }
     cluster.restart_moved();
     has(&cluster, 4);

@@ -561,3 +561,20 @@ fn a_slow_state_machine_leaves_the_rest_to_the_next_turn() {
     assert!(!apply(&mut shard, &mut counters));
     assert_eq!(counters.applied, 100);
 }
+
+#[test]
+fn a_freed_replica_that_returns_serves_no_stale_reads_from_its_empty_state() {
+    let serves = |shard: &mut Replica| {
+        let (answer, reply) = oneshot::channel();
+        shard.query_stale(&Bytes::new(), answer.into());
+        reply.now_or_never().unwrap().unwrap().is_ok()
+    };
+    let mut shard = shard(&[OWN, FRIEND, RIVAL], vec![entry(1)]);
+    assert!(serves(&mut shard));
+    shard.free(7);
+    store(&mut shard);
+    shard.raft.finish_freeing();
+    shard.message(FRIEND, first_append(Term(1)));
+    assert_eq!(shard.raft.voting_status(), Some(VotingStatus::Returning(7)));
+    assert!(!serves(&mut shard));
+}

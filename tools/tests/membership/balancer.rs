@@ -76,22 +76,27 @@ fn a_cluster_grows_loses_a_zone_and_a_node_and_shrinks_under_load() {
     let mut traffic =
         Traffic::start_with(addresses, CLIENTS, wait::from_env("CORACLE_FAULT_SEED", 1));
     nodes.ctl("balancer on --replicas 3 --dead-after-s 3");
+    let settle = |nodes: &Nodes, zones, expected| {
+        traffic.wait_for_more(50);
+        wait_for_placement(nodes, zones, expected);
+        traffic.wait_for_more(50);
+    };
 
     join(&mut nodes, &[4, 5, 6], 1);
     nodes.ctl(&format!("grow {}", members(&nodes, 4..=6)));
-    wait_for_placement(&nodes, 3, [12; 6]);
+    settle(&nodes, 3, [12; 6]);
 
     // The zone includes the coordinator. Its replicas move to the other two, and then back.
     [1, 4].into_iter().for_each(|id| nodes.kill(id));
-    wait_for_placement(&nodes, 2, [0, 18, 18, 0, 18, 18]);
+    settle(&nodes, 2, [0, 18, 18, 0, 18, 18]);
     join(&mut nodes, &[1, 4], 2);
-    wait_for_placement(&nodes, 3, [12; 6]);
+    settle(&nodes, 3, [12; 6]);
 
     nodes.kill(2);
-    wait_for_placement(&nodes, 3, [12, 0, 12, 12, 24, 12]);
+    settle(&nodes, 3, [12, 0, 12, 12, 24, 12]);
     nodes.ctl("shrink 1 2 3");
     [1, 3].into_iter().for_each(|id| nodes.stop(id));
-    wait_for_placement(&nodes, 3, [0, 0, 0, 24, 24, 24]);
+    settle(&nodes, 3, [0, 0, 0, 24, 24, 24]);
     let status = balancer(&nodes, "wait");
     let leaders = status["nodes"].as_array().unwrap().iter().map(|node| node["leaders"].clone());
     assert_eq!(leaders.collect::<Value>(), json!([8, 8, 8]));
