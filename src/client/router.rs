@@ -361,7 +361,7 @@ impl<E: ClientEnv> Route<E> {
             (AnyRequest::ReadLog(self.shard, read.encode()), self.backoff());
         loop {
             let node = target.node.get();
-            let connection = before(self.env(), deadline, self.connection(target, node)).await;
+            let connection = self.connection(target, node, deadline).await;
             let sent = self.env().instant();
             let response = match connection.ok_or_else(|| self.unavailable())? {
                 Ok(connection) => connection.call(&request, deadline + read.wait).await,
@@ -434,7 +434,7 @@ impl<E: ClientEnv> Route<E> {
         let mut backoff = Backoff::default();
         loop {
             let node = self.leader.node.get();
-            match before(self.env(), deadline, self.connection(&self.leader, node)).await {
+            match self.connection(&self.leader, node, deadline).await {
                 None => return Err(self.unavailable()),
                 Some(Ok(connection)) if connection.is_open() => return Ok(connection),
                 Some(Ok(_)) => {
@@ -480,7 +480,7 @@ impl<E: ClientEnv> Route<E> {
         let mut backoff = self.backoff();
         loop {
             let node = target.node.get();
-            let response = match before(self.env(), deadline, self.connection(target, node)).await {
+            let response = match self.connection(target, node, deadline).await {
                 None => return Err(self.unavailable()),
                 Some(Ok(_)) if cluster.is_some() && cluster != self.cluster() => {
                     return Err(ClientError::Unavailable("the cluster has a new identity".into()));
@@ -535,18 +535,28 @@ impl<E: ClientEnv> Route<E> {
         }
     }
 
+    /// Returns a connection to `node`, or `None` once the deadline has passed.
     async fn connection(
         &self,
         target: &Target<E>,
         node: NodeId,
-    ) -> Result<Rc<Connection<E>>, String> {
+        deadline: Instant,
+    ) -> Option<Result<Rc<Connection<E>>, String>> {
+        if self.env().instant() >= deadline {
+            return None;
+        }
         let cached = target.connection.borrow().clone();
         if let Some(cached) = cached.filter(|cached| cached.peer.node == node && cached.is_open()) {
-            return Ok(cached);
+            return Some(Ok(cached));
         }
-        let connection = self.router.reach(node, self.shard).await?;
-        target.connection.replace(Some(connection.clone()));
-        Ok(connection)
+        let reached = before(self.env(), deadline, self.router.reach(node, self.shard)).await;
+        match &reached {
+            Some(Ok(connection)) => drop(target.connection.replace(Some(connection.clone()))),
+            // The dial may fail while no request waits for it, and the next one would dial again.
+            None if target.node.get() == node => target.node.set(self.router.member_after(node)),
+            _ => {}
+        }
+        reached
     }
 }
 
