@@ -156,6 +156,14 @@ impl Recent {
         (at <= batch.batch().position).then(|| batch.clone())
     }
 
+    /// Returns the position of the batch in which the run of `want` ends, if that batch is cached and
+    /// has the last requested entry.
+    fn find_last(&self, want: &ReadRequest) -> Option<Lsn> {
+        let (at, batch) = self.batches.range(..want.end).next_back()?;
+        let mut runs = batch.records_of(want.shard.0).filter_map(|record| run_of(&record));
+        runs.any(|run| want.is_for(want.last, &run)).then_some(*at)
+    }
+
     fn put(&mut self, at: Lsn, batch: Rc<IndexedBatch>) {
         self.bytes += batch.memory_bytes();
         self.order.push_back(at);
@@ -367,13 +375,12 @@ impl<D: Disk> LogFetcher<D> {
         Ok(entries)
     }
 
-    /// Saves a cursor for reuse, evicting the least recently used one if there are too many.
+    /// Saves a cursor for reuse, evicting the less recently used half if there are too many.
     fn keep(&self, key: (ShardId, Reader), cursor: Cursor) {
         let mut cursors = self.cursors.borrow_mut();
         cursors.insert(key, cursor);
         if cursors.len() > LOG_READ_CURSORS_MAX {
-            let oldest = cursors.iter().min_by_key(|(_, cursor)| cursor.used).map(|(key, _)| *key);
-            oldest.and_then(|oldest| cursors.remove(&oldest));
+            cursors.retain(|_, other| cursor.used - other.used < LOG_READ_CURSORS_MAX as u64 / 2);
             sometimes!(log_cursor_dropped);
         }
     }
@@ -433,6 +440,12 @@ impl<D: Disk> LogFetcher<D> {
                 }
             }
             position = batch.batch().next;
+            // A shard that is rarely written has thousands of batches between two of its entries.
+            if next == want.last
+                && let Some(at) = self.recent.borrow().find_last(want)
+            {
+                position = position.max(at);
+            }
         }
         if entries.is_empty() {
             let ReadRequest { first, at, end, .. } = want;
