@@ -495,7 +495,9 @@ impl<E: Env> ReplicaSet<E> {
     pub(super) fn tick(&mut self, now: Duration, election_timeout: Duration, absent: &[NodeId]) {
         self.resting_entries = 0;
         let (count, awake_max, mut kept) = (self.shards.len(), self.wakeups.awake_max(), 0);
-        let absent = if self.active.len() > awake_max / 2 { absent } else { &[] };
+        let is_half_crowded = self.active.len() > awake_max / 2;
+        let absent = if is_half_crowded { absent } else { &[] };
+        let makes_room = is_half_crowded && self.wakeups.is_sweeping();
         let mut active = std::mem::take(&mut self.active);
         active.retain(|&slot| {
             let shard = &mut self.shards[slot];
@@ -512,6 +514,9 @@ impl<E: Env> ReplicaSet<E> {
                 return shard.ticking;
             }
             absent.iter().for_each(|node| shard.raft.stop_waiting_for(*node));
+            if makes_room {
+                shard.raft.quiesce_early();
+            }
             shard.borrow_outputs();
             shard.step(raft::Event::Tick { now });
             shard.give_up_on_lost(now, 2 * election_timeout);

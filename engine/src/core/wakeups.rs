@@ -13,7 +13,7 @@
 //! | active | it gets events about peers at once |
 //! | inactive | it gets the events that it has missed when the sweep, a request or a message activates it |
 //! | without a leader, on a crowded core | it is *parked*: it gets no ticks until it is activated in the same way, and a message does not make it campaign |
-//! | a leader, on a core that is half crowded | it quiesces without waiting for a disconnected member |
+//! | a leader, on a core that is half crowded | it quiesces without waiting for a disconnected member, and during a sweep, at its first idle heartbeat |
 //!
 //! Raft's safety does not depend on when a replica gets ticks or these events.
 
@@ -145,9 +145,13 @@ impl Wakeups {
         self.active_max = self.awake_max.max(active + WAKEUPS_PER_TICK_MIN.min(self.awake_max));
     }
 
+    pub(super) fn is_sweeping(&self) -> bool {
+        self.inspected < self.end
+    }
+
     /// Returns the next slot to inspect, unless the sweep has ended or has to wait.
     pub(super) fn next_slot(&mut self, replicas: usize, active: usize) -> Option<usize> {
-        if self.inspected >= self.end {
+        if !self.is_sweeping() {
             return None;
         } else if active >= self.active_max {
             sometimes!(wakeups_delayed);

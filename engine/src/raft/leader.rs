@@ -819,6 +819,13 @@ impl Raft {
         }
     }
 
+    /// Lets a leader start to quiesce at its next heartbeat, if the shard is idle then.
+    pub(crate) fn quiesce_early(&mut self) {
+        if self.role == Role::Leader {
+            self.quiescence.hurry();
+        }
+    }
+
     /// Counts idle heartbeat intervals. Called before each periodic heartbeat. While the shard is
     /// idle, quiescent followers get no heartbeats.
     fn count_idle_interval(&mut self) {

@@ -87,6 +87,11 @@ impl Quiescence {
         self.idle_intervals = self.idle_intervals.saturating_add(1);
     }
 
+    /// Makes one more idle interval enough.
+    pub(super) fn hurry(&mut self) {
+        self.idle_intervals = self.idle_intervals.max(QUIESCE_BEATS - 1);
+    }
+
     pub(super) fn reset_idle_intervals(&mut self) {
         self.idle_intervals = 0;
     }
