@@ -43,7 +43,10 @@ pub(crate) fn choose(
     let fit = survey.iter().filter(|(_, report)| report.as_ref().is_none_or(is_fit));
     let mut ring: Vec<_> = fit.map(|(node, report)| (*node, report.as_ref())).collect();
     let (nodes, factor) = (ring.len(), reports().find_map(|report| report.replicas));
-    let replicas = spec.replicas.or(factor).unwrap_or(nodes.clamp(1, DEFAULT_REPLICAS));
+    // A node that lacks the kind must not silently lower the replication factor.
+    let members =
+        survey.len() - reports().filter(|it| !it.is_active && !it.kinds.is_empty()).count();
+    let replicas = spec.replicas.or(factor).unwrap_or(members.clamp(1, DEFAULT_REPLICAS));
     if nodes < replicas {
         return Err(Shortage::Nodes { replicas, nodes });
     }
@@ -111,6 +114,14 @@ mod tests {
         survey.get_mut(&NodeId(2)).unwrap().as_mut().unwrap().has_room = false;
         assert_eq!(nodes(&survey, 2, 0), Ok(vec![3, 4]));
         assert_eq!(nodes(&survey, 4, 0), Ok(vec![3, 4, 2, 1]));
+    }
+
+    #[test]
+    fn a_node_without_the_kind_does_not_lower_the_default_factor() {
+        let mut survey = survey("abc");
+        survey.get_mut(&NodeId(3)).unwrap().as_mut().unwrap().kinds = vec!["queue".to_owned()];
+        let chosen = choose(&survey, &ShardSpec::new("ledger"), 0);
+        assert_eq!(chosen, Err(Shortage::Nodes { replicas: 3, nodes: 2 }));
     }
 
     #[test]

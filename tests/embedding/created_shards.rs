@@ -304,8 +304,8 @@ fn the_balancer_reports_a_node_that_lacks_a_kind() {
     let client = cluster.client();
     let balancer = cluster.node(0).balancer();
     client.list_shards().wait().unwrap();
-    balancer.change(Change::new().replicas(2)).wait().unwrap();
     cluster.restart(2, with_counters_only);
+    balancer.change(Change::new().replicas(2)).wait().unwrap();
     let orders = create(&cluster.client(), "orders", "topic");
     balancer.change(Change::new().replicas(3).enabled(true)).wait().unwrap();
     wait::until("the obstacle", SOON, || {
