@@ -54,7 +54,9 @@ pub enum ClientError {
     #[error("the request was executed, but its reply exceeds {REMOTE_REPLY_BYTES_MAX} bytes")]
     ReplyTooLarge,
     /// There is no such shard.
-    #[error("there is no shard {shard}: the cluster has {shards}, numbered from 0")]
+    #[error(
+        "there is no shard {shard}: the cluster has {shards}, numbered from 0, besides any created shards"
+    )]
     UnknownShard {
         /// The requested shard.
         shard: ShardId,

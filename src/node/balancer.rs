@@ -174,8 +174,8 @@ pub(super) fn check_remaining(status: &Status, leaving: &[NodeId]) -> Result<(),
     let (left, replicas) = (status.nodes.iter().filter(stays).count(), status.replicas_max);
     match replicas.filter(|replicas| left < *replicas) {
         Some(replicas) => Err(BalancerError::Invalid(format!(
-            "some shards need {replicas} nodes, and only {left} would remain; add a node or lower \
-             the replication factor first"
+            "some shards need {replicas} nodes, and only {left} would remain; first add a node, \
+             lower the replication factor, or delete the shards that have this factor of their own"
         ))),
         None => Ok(()),
     }

@@ -1,13 +1,16 @@
 //! Handles the requests of operators. Any member can do so, not only the coordinator.
 
 use super::{Balancer, Host};
-use crate::NodeId;
 use crate::client::balancer::BalancerCall;
 use crate::env::Env;
 use crate::limits::BALANCER_FORECAST_STEPS_MAX;
 use crate::placement::{
     self, BalancerError, Change, Directives, NodeLoad, NodeRole, Settings, Status,
 };
+use crate::{NodeId, ShardId};
+
+/// The number of shards without a leader that a status names.
+const EXAMPLES_MAX: usize = 8;
 
 impl<E: Env, H: Host> Balancer<E, H> {
     pub(super) async fn handle_call(&self, call: BalancerCall) {
@@ -62,7 +65,10 @@ impl<E: Env, H: Host> Balancer<E, H> {
             };
             let manual_newcomers =
                 directives.roles.keys().copied().filter(is_manual_newcomer).collect();
+            let known = (0..shards.0).map(ShardId).chain(shards.1.clone());
             let cluster = survey.into_cluster(shards, &directives, &outages.down);
+            let is_unreported =
+                |id: &ShardId| cluster.shards.binary_search_by_key(id, |it| it.id).is_err();
             let forecast = rules.filter(|_| steps_max > 0);
             let forecast = forecast.map(|rules| placement::forecast(&cluster, &rules, steps_max));
             let forecast = forecast.unwrap_or_default();
@@ -73,6 +79,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
                 manual_newcomers,
                 replicas_max: own_factors.chain(directives.settings.1.replicas).max(),
                 unreported_shards: cluster.unreported(),
+                unreported_examples: known.filter(is_unreported).take(EXAMPLES_MAX).collect(),
                 changing_shards: cluster.shards.iter().filter(|it| it.is_changing).count(),
                 plan: rules.map(|rules| placement::plan(&cluster, &rules)).unwrap_or_default(),
                 forecast: forecast.steps,

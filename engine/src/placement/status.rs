@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Cluster, Node, Plan, Settings, Step};
-use crate::NodeId;
+use crate::{NodeId, ShardId};
 
 /// The placement of a cluster, and what the balancer does about it or would do if it were on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,6 +19,8 @@ pub struct Status {
     pub replicas_max: Option<usize>,
     /// The number of shards whose leader has not reported. The loads do not include them.
     pub unreported_shards: usize,
+    /// A few of those shards.
+    pub unreported_examples: Vec<ShardId>,
     /// The number of shards whose members are being changed. The loads may omit a node that such a
     /// shard still needs.
     pub changing_shards: usize,

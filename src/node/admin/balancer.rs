@@ -64,6 +64,8 @@ pub struct BalancerInfo {
     pub manual_newcomers: Vec<u64>,
     /// The obstacles that block further steps.
     pub obstacles: Vec<String>,
+    /// A few of the shards without a leader. The loads of the nodes do not include such shards.
+    pub leaderless: Vec<u32>,
     /// The nodes that are receiving a copy, by shard.
     pub copying: BTreeMap<u32, Vec<u64>>,
     /// The first steps that follow if all of them succeed.
@@ -202,6 +204,7 @@ fn info(status: Status) -> BalancerInfo {
         nodes: status.nodes.into_iter().map(load).collect(),
         manual_newcomers: status.manual_newcomers.iter().map(|node| node.0).collect(),
         obstacles: status.plan.obstacles.iter().map(ToString::to_string).collect(),
+        leaderless: status.unreported_examples.iter().map(|shard| shard.0).collect(),
         copying,
         steps: status.forecast.into_iter().map(step).collect(),
         steps_end_balanced: status.forecast_ends_balanced,

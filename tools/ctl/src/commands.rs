@@ -434,7 +434,7 @@ fn take_out(
     goals: &Goals<'_>,
 ) -> Result<(), CtlError> {
     for node in nodes {
-        progress.say(format!("node {node} is no longer a member"));
+        progress.say(format!("removing node {node} from the cluster"));
         while let Some(error) =
             change_members(session, nodes, &Request::RemoveMember { id: node.0 })?
         {

@@ -143,7 +143,11 @@ fn wait(session: &mut Session) -> Result<Done, CtlError> {
 }
 
 fn done(info: &BalancerInfo, is_dry_run: bool) -> Done {
-    let preface = if is_dry_run { "dry run: nothing was changed\n" } else { "" };
+    let preface = if is_dry_run {
+        "dry run: nothing was changed, and this would be the result\n"
+    } else {
+        ""
+    };
     Done { text: format!("{preface}{}", show::status(info)), json: json!(info) }
 }
 

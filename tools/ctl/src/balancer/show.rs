@@ -37,7 +37,7 @@ fn node_row(node: &LoadInfo) -> Vec<String> {
         node.id.to_string(),
         or_dash(printable(node.zone.as_deref().unwrap_or(""))),
         printable(&node.role),
-        if lacks_room { "full or drained".to_owned() } else { printable(&node.state) },
+        if lacks_room { "takes no replicas".to_owned() } else { printable(&node.state) },
         node.voters.to_string(),
         node.learners.to_string(),
         node.leaders.to_string(),
@@ -69,6 +69,27 @@ pub(super) fn remaining(info: &BalancerInfo) -> String {
         );
     }
     let down = info.nodes.iter().filter(|node| node.state != "up" && node.voters == 0);
-    parts.extend(down.map(|node| format!("node {} is empty and does not respond", node.id)));
+    if info.leaderless.is_empty() {
+        parts.extend(down.map(|node| format!("node {} is empty and does not respond", node.id)));
+    } else {
+        parts.push(format!("the shards without a leader include {:?}", info.leaderless));
+        parts.extend(down.map(|node| format!("node {} is down and may hold their data", node.id)));
+    }
     parts.join("; ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_is_not_called_empty_while_it_may_hold_a_shard_without_a_leader() {
+        let (mut info, mut node) = (BalancerInfo::default(), LoadInfo::default());
+        (node.id, node.state) = (5, "down".to_owned());
+        (info.replicas, info.nodes) = (Some(3), vec![node]);
+        assert!(remaining(&info).contains("node 5 is empty"));
+        info.leaderless.push(1_000_007);
+        let text = remaining(&info);
+        assert!(text.contains("1000007") && !text.contains("empty"), "{text}");
+    }
 }
