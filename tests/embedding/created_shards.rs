@@ -1,6 +1,8 @@
 //! Tests of the shards that clients create and delete while the cluster runs.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 
 use bytes::Buf;
 use coracle::error::{ClientError, StartError};
@@ -99,7 +101,7 @@ impl Cluster {
         wait::until("the files to be removed", SOON, || {
             let list = |dir| fs::read_dir(dir).into_iter().flatten().flatten().map(|it| it.path());
             let mut files = list(self.configs[at].data_dir.clone()).flat_map(list);
-            let is_left = |path: &std::path::PathBuf| {
+            let is_left = |path: &PathBuf| {
                 parts.iter().any(|part| path.file_name().unwrap().to_string_lossy().contains(part))
             };
             files.find(is_left).map_or(Ok(()), |path| Err(path.display().to_string()))
@@ -239,7 +241,7 @@ fn a_deleted_shard_stays_deleted_when_a_node_returns_with_its_data() {
 }
 
 /// Stops the only node that has a topic, and damages all records of the topic in its log. Also
-/// returns the node, the topic, and a function that undoes the damage.
+/// returns the node, the topic, and a function that hides the damage from the next start.
 fn with_damaged_log() -> (Cluster, usize, ShardId, impl Fn()) {
     let mut cluster = Cluster::new(3);
     let (client, spec) = (cluster.client(), ShardSpec::new("topic").replicas(1));
@@ -264,16 +266,17 @@ fn with_damaged_log() -> (Cluster, usize, ShardId, impl Fn()) {
     }
     let segment = dir.join("core-000/seg-0000000000000001");
     let mut bytes = fs::read(&segment).unwrap();
-    let intact = bytes.clone();
     let end = bytes.windows(10).position(|it| it == b"the damage").unwrap();
+    let intact = bytes[..end].to_vec();
     bytes[4096..end].iter_mut().for_each(|byte| *byte ^= 0x5a);
     fs::write(&segment, bytes).unwrap();
-    let undo = move || {
-        let mut bytes = fs::read(&segment).unwrap();
-        bytes[..end].copy_from_slice(&intact[..end]);
-        fs::write(&segment, bytes).unwrap();
+    let hide_damage = move || {
+        // The node may have freed the segment by then.
+        if let Ok(file) = fs::File::options().write(true).open(&segment) {
+            file.write_all_at(&intact, 0).unwrap();
+        }
     };
-    (cluster, holder, orders, undo)
+    (cluster, holder, orders, hide_damage)
 }
 
 #[test]
@@ -320,7 +323,10 @@ fn the_balancer_reports_a_node_that_lacks_a_kind() {
 fn writes_that_are_spread_over_many_shards_do_not_use_up_the_disk_budget() {
     let mut cluster = Cluster::new(1);
     cluster.configs[0].log_disk_mib = 256;
-    cluster.restart(0, with_kinds);
+    cluster.restart(0, |config| {
+        let without_sessions = Kind::in_memory(|_, _| Ok(Box::new(counter::Counter::default())));
+        without_kinds(config).kind("counter", without_sessions)
+    });
     let client = cluster.client();
     let mut shards = Vec::new();
     for group in 0..15 {
