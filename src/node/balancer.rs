@@ -12,7 +12,7 @@ use coracle_engine::{NodeId, RemoveMemberError};
 
 use super::NodeHandle;
 use super::data_dir::{DataDir, balancer_record};
-use crate::io::executor::{spawn_blocking_or_drop, unblock};
+use crate::io::executor::spawn_blocking_or_drop;
 
 /// A handle to the cluster's balancer, from [`NodeHandle::balancer`]. It works on any member.
 ///
@@ -195,7 +195,7 @@ impl Host for NodeHost {
     async fn store(&self, directives: Directives) -> Result<(), String> {
         let dir = self.data_dir.clone();
         let written =
-            unblock(move || balancer_record::write(dir.path(), dir.identity(), &directives));
+            dir.run_job(move |dir| balancer_record::write(dir.path(), dir.identity(), &directives));
         written.await.map_err(|error| format!("{}: {error}", self.data_dir.path().display()))
     }
 

@@ -207,7 +207,7 @@ pub(super) fn start_cores(
         monitor: None,
         admin: None,
         _workers: workers.map(ProcessLocal::new),
-        _data_dir: shared.data_dir.clone(),
+        data_dir: shared.data_dir.clone(),
         _cpus: Vec::new(),
     };
     let (ready, started) = mpsc::channel();

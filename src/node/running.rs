@@ -29,7 +29,7 @@ pub struct Node {
     /// must end after the cores and before the directory lock is released.
     pub(super) _workers: Option<ProcessLocal<Pool>>,
     /// Keeps the directory locked until all cores have exited.
-    pub(super) _data_dir: Arc<DataDir>,
+    pub(super) data_dir: Arc<DataDir>,
     /// The CPU reservations of the cores.
     pub(super) _cpus: Vec<runtime::cpus::Reservation>,
 }
@@ -44,9 +44,10 @@ impl Node {
 
     /// Stops the node gracefully and blocks until it has stopped.
     ///
-    /// The node first transfers leadership, which takes at most two election timeouts. It then
-    /// stops accepting requests, finishes in-flight requests within a bounded time, and makes the
-    /// logs durable. It also waits for any call of a [durable](crate::durable) state machine.
+    /// The node first transfers leadership, which takes at most two election timeouts unless a core
+    /// leads thousands of shards. It then stops accepting requests, finishes in-flight requests
+    /// within a bounded time, and makes the logs durable. It also waits for any call of a
+    /// [durable](crate::durable) state machine.
     pub fn stop(mut self) {
         self.stop_cores(Mailbox::drain_and_stop);
     }
@@ -69,6 +70,7 @@ impl Node {
                 tracing::error!("{error}");
             }
         }
+        self.data_dir.wait_for_jobs();
     }
 }
 

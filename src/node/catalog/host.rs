@@ -81,7 +81,8 @@ impl Kinds for NodeKinds {
     fn remove_files(&self, shards: Vec<ShardId>) -> LocalBoxFuture<'static, bool> {
         let dir = self.0.data_dir.clone();
         let warn = |error: &_| tracing::warn!("the files of a shard cannot be removed: {error}");
-        unblock(move || remove_shards(dir.path(), shards).inspect_err(warn).is_ok()).boxed_local()
+        dir.run_job(move |dir| remove_shards(dir.path(), shards).inspect_err(warn).is_ok())
+            .boxed_local()
     }
 }
 
@@ -103,10 +104,11 @@ impl CatalogHost for NodeKinds {
     }
 
     async fn store(&self, update: Arc<Update>) -> Result<(), String> {
-        let shared = self.0.clone();
-        unblock(move || shared.copy.lock().unwrap_or_else(PoisonError::into_inner).store(&update))
-            .await
-            .map_err(|error| format!("{}: {error}", self.0.data_dir.path().display()))
+        let (shared, dir) = (self.0.clone(), self.0.data_dir.clone());
+        let stored = dir.run_job(move |_| {
+            shared.copy.lock().unwrap_or_else(PoisonError::into_inner).store(&update)
+        });
+        stored.await.map_err(|error| format!("{}: {error}", self.0.data_dir.path().display()))
     }
 
     async fn release_memory(&self) {

@@ -27,6 +27,7 @@
 pub(super) mod access;
 pub(super) mod balancer_record;
 pub(super) mod catalog_copy;
+mod jobs;
 pub(super) mod layer_record;
 pub(super) mod lock_file;
 pub(super) mod new_cores;
@@ -36,6 +37,7 @@ use std::fs::{self, File};
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use coracle_engine::CoreId;
 use coracle_wal::limits::BLOCK_BYTES;
@@ -165,6 +167,8 @@ pub struct DataDir {
     identity: Identity,
     incarnation: u128,
     lock: crate::io::fork::CloseOnFork<File>,
+    /// Each unfinished [job](Self::run_job) holds a clone.
+    jobs: Arc<()>,
 }
 
 impl DataDir {
@@ -209,7 +213,7 @@ impl DataDir {
             }
         };
         let incarnation = verify(&path, &identity, config)?;
-        let mut dir = Self { path, identity, incarnation, lock };
+        let mut dir = Self { path, identity, incarnation, lock, jobs: Arc::default() };
         dir.settle_cores()?;
         require_core_dirs(&dir.path, &dir.identity)?;
         Ok(dir)
