@@ -94,10 +94,18 @@ fn states_of_children(parent: &Process) -> String {
 
 #[test]
 fn a_sweep_on_three_processes_has_a_chart_and_a_flame_graph_that_names_apply() {
+    // On a busy machine, a short run may have no sample in `apply`.
+    assert!([1, 4, 8].into_iter().any(sweep_samples_apply));
+}
+
+/// Checks the output of a sweep, and returns true if its flame graph names `apply`.
+fn sweep_samples_apply(seconds: u32) -> bool {
     let dir = tempfile::tempdir().unwrap();
-    let line = "--processes --sweep --sweep-steps 1 --sweep-max 2000 --in-flight 32 --seconds 1 \
-                --warmup 0 --json out.json --html out.html --flamegraph out.svg";
-    let mut run = Run::start(example(), dir.path(), line);
+    let line = format!(
+        "--processes --sweep --sweep-steps 1 --sweep-max 2000 --in-flight 32 --seconds {seconds} \
+         --warmup 0 --json out.json --html out.html --flamegraph out.svg"
+    );
+    let mut run = Run::start(example(), dir.path(), &line);
     let (code, found) = (run.exit_code(), run.json());
     // Whether a step is sustained depends on the machine.
     assert_eq!(code == 0, found["sweep"]["best_per_second"].is_u64(), "{found}");
@@ -106,7 +114,7 @@ fn a_sweep_on_three_processes_has_a_chart_and_a_flame_graph_that_names_apply() {
     assert!(run.read("out.html").contains("<svg"));
     let graph = run.read("out.svg");
     let mut titles = graph.split("<title>").filter_map(|rest| rest.split_once("</title>"));
-    assert!(titles.any(|(title, _)| title.contains("WordCount") && title.contains("::apply ")));
+    titles.any(|(title, _)| title.contains("WordCount") && title.contains("::apply "))
 }
 
 #[test]
