@@ -27,6 +27,10 @@ const CLUSTER_BYTES: usize = 16;
 /// Length of the prefix that [`Manifest::encoded_bytes`] needs to determine a manifest's length.
 pub(super) const HEAD_BYTES: usize = 20;
 
+/// The position of the chunks in the manifest's file, if the snapshot has no chunk file. Only small
+/// snapshots of shards that are not fixed are stored in this way.
+pub const INLINE_CHUNKS_OFFSET: u64 = BLOCK_BYTES as u64;
+
 /// One chunk of a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Chunk {

@@ -16,6 +16,8 @@
 //! removal      manifest (or offer) --> sync dir --> chunks --> sync dir
 //! ```
 //!
+//! A small snapshot of a created shard has its chunks *inline*, after the manifest in the same file.
+//!
 //! After a crash at any point, each snapshot is therefore either complete or absent. An old
 //! snapshot stays until [`SnapshotStore::remove_older`] removes it, which happens only if a newer
 //! one supersedes it. `.part` files, and `.chunks` files without a manifest or an offer, are
@@ -81,7 +83,7 @@ mod writer;
 pub use crate::state_machine::{ChunkFull, ChunkSink};
 pub use error::{ChunkError, Damage, OpenError, ReadError, WriteError};
 pub use fold::FoldTask;
-pub use manifest::{Chunk, Manifest, ManifestError};
+pub use manifest::{Chunk, INLINE_CHUNKS_OFFSET, Manifest, ManifestError};
 pub use name::SnapshotId;
 pub use open::{Inventory, Problem, ProblemKind};
 pub use reader::{Piece, Reader, Sequential};

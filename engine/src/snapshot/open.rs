@@ -6,7 +6,7 @@
 //!
 //! | manifest | offer | chunks | verdict |
 //! |---|---|---|---|
-//! | valid | | of the expected length | a snapshot; an offer next to it is a leftover |
+//! | valid | | of the expected length, in their file or inline | a snapshot; an offer next to it is a leftover |
 //! | valid | | missing, too short, unreadable or from another snapshot | a problem |
 //! | damaged, newer, unreadable, or from another snapshot or log | | | a problem; no file is removed |
 //! | | valid | | a partial download, kept if it is the shard's newest and newer than its snapshots |
@@ -32,7 +32,7 @@ use futures_util::stream::{self, StreamExt};
 use crate::fifo_lock::FifoLock;
 use crate::limits::{SNAPSHOT_MANIFEST_BYTES_MAX, SNAPSHOTS_OPENED_AT_ONCE_MAX};
 use crate::snapshot::error::OpenError;
-use crate::snapshot::manifest::HEAD_BYTES;
+use crate::snapshot::manifest::{HEAD_BYTES, INLINE_CHUNKS_OFFSET};
 use crate::snapshot::name::{FileName, Kind};
 use crate::snapshot::store::{FileSizes, Shared, SnapshotStore, State};
 use crate::snapshot::{Manifest, ManifestError, SnapshotId, label};
@@ -150,7 +150,7 @@ enum Sheet {
 struct Found {
     manifest: Option<Sheet>,
     offer: Option<Sheet>,
-    /// Size of the chunk file in bytes.
+    /// Size of the chunk file in bytes, or else of complete inline chunks.
     chunks: Option<u64>,
     /// The problem, if any, with the label that identifies the chunk file's snapshot. Checked only
     /// if the manifest is valid.
@@ -336,7 +336,14 @@ async fn look_at<D: Disk>(
         sizes.push((*name, bytes));
         match name.kind {
             Kind::Manifest => {
-                found.manifest = Some(sheet(disk, &file, bytes, log_id, *name).await?)
+                let sheet = sheet(disk, &file, bytes, log_id, *name).await?;
+                if let Sheet::Good(manifest) = &sheet
+                    && !name.id.shard.is_fixed()
+                {
+                    let inline = bytes.checked_sub(INLINE_CHUNKS_OFFSET);
+                    found.chunks = inline.filter(|bytes| *bytes >= manifest.file_bytes());
+                }
+                found.manifest = Some(sheet);
             }
             Kind::Offer => found.offer = Some(sheet(disk, &file, bytes, log_id, *name).await?),
             Kind::Part => {}

@@ -13,7 +13,7 @@ use futures_util::stream::FuturesOrdered;
 
 use crate::limits::SNAPSHOT_READS_IN_FLIGHT_MAX;
 use crate::snapshot::error::{Damage, ReadError};
-use crate::snapshot::manifest::{padded, position};
+use crate::snapshot::manifest::{INLINE_CHUNKS_OFFSET, padded, position};
 use crate::snapshot::name::{FileName, Kind};
 use crate::snapshot::store::{Pin, SnapshotStore};
 use crate::snapshot::{Manifest, SnapshotId};
@@ -32,21 +32,24 @@ impl<D: Disk> Clone for Reader<D> {
     }
 }
 
-/// An open chunk file and its manifest.
+/// An open file with chunks, and their manifest.
 pub(super) struct Source<D: Disk> {
     disk: D,
     file: D::File,
     name: Arc<str>,
     manifest: Rc<Manifest>,
+    /// The position of the first chunk.
+    start: u64,
     places: Vec<u32>,
     buffer_bytes: usize,
 }
 
 impl<D: Disk> Source<D> {
-    pub(super) fn new(disk: D, file: D::File, manifest: Rc<Manifest>) -> Self {
-        let name = FileName::new(manifest.id, Kind::Chunks).text().into();
+    pub(super) fn new(disk: D, file: D::File, kind: Kind, manifest: Rc<Manifest>) -> Self {
+        let name = FileName::new(manifest.id, kind).text().into();
+        let start = if kind == Kind::Chunks { 0 } else { INLINE_CHUNKS_OFFSET };
         let (places, buffer_bytes) = (manifest.places(), manifest.buffer_bytes());
-        Self { disk, file, name, manifest, places, buffer_bytes }
+        Self { disk, file, name, manifest, start, places, buffer_bytes }
     }
 
     /// Reads a chunk into the start of `buf` and verifies it. `buf` must be large enough for the
@@ -61,7 +64,7 @@ impl<D: Disk> Source<D> {
             return (Err(ReadError::Unknown { id, number, chunks }), buf);
         };
         let len = chunk.bytes as usize;
-        let offset = position(self.places[number as usize]);
+        let offset = self.start + position(self.places[number as usize]);
         let expected = padded(len);
         assert!(expected <= buf.len(), "a chunk of {len} bytes in a buffer of {}", buf.len());
         let (result, buf) = self.read_patiently(offset, buf, expected).await;
@@ -124,7 +127,9 @@ impl<D: Disk> SnapshotStore<D> {
         let missing = || ReadError::Missing { id };
         let pin = self.pin(id).ok_or_else(missing)?;
         let manifest = self.manifest(id).ok_or_else(missing)?;
-        let name = FileName::new(id, Kind::Chunks).text();
+        let has_file = self.0.state.borrow().files.contains_key(&FileName::new(id, Kind::Chunks));
+        let kind = if has_file { Kind::Chunks } else { Kind::Manifest };
+        let name = FileName::new(id, kind).text();
         let disk = self.0.disk.clone();
         let open = async || disk.open(&name, OpenMode::Existing).await;
         let file = patiently(&disk, open).await.map_err(|error| {
@@ -135,7 +140,7 @@ impl<D: Disk> SnapshotStore<D> {
             let (kind, message) = (error.kind(), error.to_string().into());
             ReadError::Io { file, chunk, offset, kind, message }
         })?;
-        Ok(Reader { source: Rc::new(Source::new(disk, file, manifest)), _pin: Rc::new(pin) })
+        Ok(Reader { source: Rc::new(Source::new(disk, file, kind, manifest)), _pin: Rc::new(pin) })
     }
 }
 

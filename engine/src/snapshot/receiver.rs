@@ -264,7 +264,8 @@ impl<D: Disk> Receiver<D> {
             state.unobserved.contains(&self.manifest.id.shard)
         };
         let disk = self.claim.shared.disk.clone();
-        let source = Rc::new(Source::new(disk, self.pipe.file.clone(), self.manifest.clone()));
+        let source =
+            Rc::new(Source::new(disk, self.pipe.file.clone(), Kind::Chunks, self.manifest.clone()));
         let mut ahead = Ahead::new(source, 0);
         while let Some((number, result, mut buf)) = ahead.next().await {
             match result {

@@ -13,11 +13,12 @@ use std::rc::Rc;
 
 use coracle_wal::{AlignedBuf, Disk};
 use futures_channel::oneshot;
-use futures_util::future::{Either, join, join_all, select};
+use futures_util::future::{Either, join_all, select};
 
 use crate::fifo_lock::Turn;
 use crate::limits::{SNAPSHOT_GROUP_MAX, SNAPSHOT_GROUP_WRITES_MAX};
 use crate::raft::membership::Configuration;
+use crate::snapshot::store::Unsynced;
 use crate::snapshot::writer::Claim;
 use crate::snapshot::{Manifest, SnapshotId, SnapshotStore, WriteError};
 
@@ -73,9 +74,9 @@ impl<D: Disk> SnapshotStore<D> {
         while synced.len() < count {
             let written = join_all(writes.by_ref().take(SNAPSHOT_GROUP_WRITES_MAX)).await;
             let syncs = written.into_iter().map(|written| async move {
-                let (claim, manifest, [first, second]) = written?;
-                let (first, second) = join(first.sync(), second.sync()).await;
-                first.and(second).map(|()| (claim, manifest))
+                let (claim, manifest, files) = written?;
+                let results = join_all(files.into_iter().map(Unsynced::sync)).await;
+                results.into_iter().collect::<Result<(), _>>().map(|()| (claim, manifest))
             });
             synced.extend(join_all(syncs).await);
         }

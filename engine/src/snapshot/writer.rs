@@ -10,7 +10,7 @@ use crate::fifo_lock::Turn;
 use crate::limits::{SNAPSHOT_ALLOCATION_BYTES_MAX, SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_CHUNKS_MAX};
 use crate::raft::membership::Configuration;
 use crate::snapshot::error::WriteError;
-use crate::snapshot::manifest::padded;
+use crate::snapshot::manifest::{INLINE_CHUNKS_OFFSET, padded};
 use crate::snapshot::name::{FileName, Kind};
 use crate::snapshot::pipe::Pipe;
 use crate::snapshot::store::{Shared, SnapshotStore, Unsynced};
@@ -89,15 +89,15 @@ impl<D: Disk> SnapshotStore<D> {
 }
 
 impl<D: Disk> Claim<D> {
-    /// Writes both files of a snapshot. The caller must sync them and [publish](Self::publish) the
-    /// manifest within the same `turn`.
+    /// Writes the files of a small snapshot. The caller must sync them and
+    /// [publish](Self::publish) the manifest within the same `turn`.
     pub(super) async fn write(
         &self,
         chunks: Vec<(AlignedBuf, usize)>,
         configuration: Configuration,
         is_first: bool,
         turn: &Turn<'_>,
-    ) -> Result<(Manifest, [Unsynced<D::File>; 2]), WriteError> {
+    ) -> Result<(Manifest, Vec<Unsynced<D::File>>), WriteError> {
         let (id, shared) = (self.id, &self.shared);
         let (mut table, mut bytes) = (Vec::new(), Vec::new());
         for (buf, len) in chunks {
@@ -105,12 +105,17 @@ impl<D: Disk> Claim<D> {
             bytes.extend_from_slice(&buf[..len]);
             bytes.resize(padded(bytes.len()), 0);
         }
+        let manifest = self.manifest(configuration, table)?;
+        // Released versions read the snapshots of fixed shards, and need two files.
+        if !id.shard.is_fixed() {
+            let file = self.write_inline(&manifest, &bytes, turn).await?;
+            return Ok((manifest, vec![file]));
+        }
         bytes.extend_from_slice(&label::encode(
             id,
             &shared.log_id,
             AlignedBuf::zeroed(BLOCK_BYTES),
         ));
-        let manifest = self.manifest(configuration, table)?;
         let name = FileName::new(id, Kind::Chunks);
         shared.reserve(name, bytes.len() as u64)?;
         // The disk budget has a margin for a few manifests, but not for those of a whole group.
@@ -121,7 +126,25 @@ impl<D: Disk> Claim<D> {
         let written =
             join(shared.write_unsynced(name, &bytes, turn), self.write_manifest(&manifest, turn))
                 .await;
-        Ok((manifest, [written.0?, written.1?]))
+        Ok((manifest, vec![written.0?, written.1?]))
+    }
+
+    /// Writes the manifest under its temporary name, followed by the padded `chunks`.
+    async fn write_inline(
+        &self,
+        manifest: &Manifest,
+        chunks: &[u8],
+        turn: &Turn<'_>,
+    ) -> Result<Unsynced<D::File>, WriteError> {
+        let Self { shared, id, .. } = self;
+        shared.state.borrow().check_new(*id)?;
+        let mut bytes = manifest.encode(&shared.log_id);
+        assert!(bytes.len() as u64 <= INLINE_CHUNKS_OFFSET, "{id} is not small");
+        bytes.resize(INLINE_CHUNKS_OFFSET as usize, 0);
+        bytes.extend_from_slice(chunks);
+        let name = FileName::new(*id, Kind::Part);
+        shared.reserve(name, bytes.len() as u64)?;
+        shared.write_unsynced(name, &bytes, turn).await
     }
 
     fn manifest(
@@ -146,7 +169,7 @@ impl<D: Disk> Claim<D> {
         shared.write_unsynced(FileName::new(*id, Kind::Part), &bytes, turn).await
     }
 
-    /// Renames the manifest, which completes the snapshot. Both files must be durable.
+    /// Renames the manifest, which completes the snapshot. Its files must be durable.
     pub(super) async fn publish(
         &mut self,
         manifest: Manifest,

@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom, Write};
 use std::time::Instant;
 
 use coracle_engine::core::RemoteCore;
-use coracle_engine::snapshot::{Manifest, SnapshotId};
+use coracle_engine::snapshot::{INLINE_CHUNKS_OFFSET, Manifest, SnapshotId};
 use coracle_engine::{CoreId, QueryError, ShardId};
 
 use super::answer::{Administered, not_yet, refused, snapshot_failure, within};
@@ -15,6 +15,8 @@ use super::protocol::{Answer, Failure};
 pub(super) struct SnapshotCopy {
     manifest: Manifest,
     chunks: File,
+    /// The position of the first chunk in its file.
+    start: u64,
     core: RemoteCore,
 }
 
@@ -46,11 +48,16 @@ impl Administered {
         let invalid = |error| io::Error::new(ErrorKind::InvalidData, error);
         let dir = self.handle.dir_of(shard);
         let open = || -> io::Result<SnapshotCopy> {
-            let chunks = File::open(dir.join(chunks))?;
+            let (chunks, start) = match File::open(dir.join(chunks)) {
+                Err(error) if error.kind() == ErrorKind::NotFound && !shard.is_fixed() => {
+                    (File::open(dir.join(&manifest))?, INLINE_CHUNKS_OFFSET)
+                }
+                opened => (opened?, 0),
+            };
             let mut bytes = std::fs::read(dir.join(manifest))?;
             bytes.truncate(Manifest::encoded_bytes(&bytes).map_err(invalid)?);
             let (manifest, _) = Manifest::decode(&bytes).map_err(invalid)?;
-            Ok(SnapshotCopy { manifest, chunks, core: core.clone() })
+            Ok(SnapshotCopy { manifest, chunks, start, core: core.clone() })
         };
         open()
             .inspect_err(|error| report_if_damaged(core, id, error))
@@ -85,7 +92,7 @@ impl SnapshotCopy {
         let mut bytes = Vec::new();
         for (offset, chunk) in self.manifest.offsets().zip(&self.manifest.chunks) {
             bytes.resize(chunk.bytes as usize, 0);
-            self.chunks.seek(SeekFrom::Start(offset))?;
+            self.chunks.seek(SeekFrom::Start(self.start + offset))?;
             let report = |error: &io::Error| report_if_damaged(&self.core, self.manifest.id, error);
             self.chunks.read_exact(&mut bytes).inspect_err(report)?;
             if crc32fast::hash(&bytes) != chunk.checksum {

@@ -8,13 +8,16 @@ use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
 
 use super::*;
+use crate::snapshot::{ProblemKind, ReadError};
 use crate::{LogIndex, NodeId, ShardId, Term};
 
 const LOG_ID: [u8; 16] = [7; 16];
 const SHARDS: u32 = 6;
 
+/// Odd numbers stand for created shards, whose chunks are inline.
 fn id(shard: u32, index: u64) -> SnapshotId {
-    SnapshotId { shard: ShardId(shard), index: LogIndex(index), term: Term(1) }
+    let shard = ShardId(shard + shard % 2 * ShardId::CATALOG.0);
+    SnapshotId { shard, index: LogIndex(index), term: Term(1) }
 }
 
 fn content(id: SnapshotId) -> Vec<u8> {
@@ -47,7 +50,7 @@ fn open(disk: &MemDisk) -> SnapshotStore<MemDisk> {
 
 /// Checks the content of a shard's newest snapshot, and returns its index.
 fn newest(store: &SnapshotStore<MemDisk>, shard: u32) -> u64 {
-    let id = store.newest(ShardId(shard)).unwrap().id;
+    let id = store.newest(id(shard, 1).shard).unwrap().id;
     let piece = run_to_end(async { store.reader(id).await.unwrap().sequential(0).next().await });
     let piece = piece.unwrap().unwrap();
     assert_eq!(piece.buf[..piece.len], content(id));
@@ -60,6 +63,28 @@ fn a_snapshot_that_is_refused_does_not_affect_its_group() {
     assert_eq!(put_all(&store, [id(1, 9)].into_iter()), [true]);
     assert_eq!(put_all(&store, (0..3).map(|shard| id(shard, 5))), [true, false, true]);
     assert_eq!([0, 1, 2].map(|shard| newest(&store, shard)), [5, 9, 5]);
+}
+
+#[test]
+fn only_created_shards_have_inline_chunks_and_their_damage_is_noticed() {
+    let (disk, [fixed, created]) = (MemDisk::new(), [id(0, 1), id(1, 1)]);
+    put_all(&open(&disk), [fixed, created].into_iter());
+    let sizes = |id: SnapshotId| id.file_names().map(|name| Some(disk.contents(&name)?.len()));
+    assert_eq!([fixed, created].map(sizes), [[Some(4096), Some(8192)], [Some(8192), None]]);
+    let [name, _] = created.file_names();
+    let bytes = disk.contents(&name).unwrap();
+    assert!(bytes[4096..].starts_with(&content(created)));
+
+    disk.corrupt(&name, 4096, 1);
+    let store = open(&disk);
+    let read =
+        run_to_end(async { store.reader(created).await.unwrap().sequential(0).next().await });
+    assert!(matches!(read, Some(Err(ReadError::Damaged { offset: 4096, .. }))));
+
+    disk.put(&name, &bytes[..4096]);
+    let (store, found) = run_to_end(SnapshotStore::open(disk, LOG_ID)).unwrap();
+    assert!(store.newest(created.shard).is_none());
+    assert_eq!(found.problems[0].kind, ProblemKind::ChunksMissing);
 }
 
 #[test]

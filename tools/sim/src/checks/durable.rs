@@ -489,8 +489,11 @@ fn whole_snapshot(
     if found.chunks.is_empty() {
         return Ok(found);
     }
-    let Some(chunks) = chunks else { return Err("its chunks have no name".to_owned()) };
-    let mut position = 0;
+    let (chunks, mut position) = match chunks {
+        Some(chunks) => (chunks, 0),
+        None if found.id.shard.is_fixed() => return Err("its chunks have no name".to_owned()),
+        None => (manifest, BLOCK_BYTES as u64),
+    };
     for (number, chunk) in found.chunks.iter().enumerate() {
         bytes.resize(chunk.bytes as usize, 0);
         let got = view.read(chunks, position, &mut bytes);
