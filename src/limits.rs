@@ -240,6 +240,9 @@ pub(crate) const RECORD_CHECKS_AT_ONCE: usize = 16;
 /// Maximum calls of a client that create, delete or look up shards at once. Others wait.
 pub(crate) const CLIENT_CATALOG_CALLS_MAX: usize = 256;
 
+/// Maximum created shards about which a client asks one node at once, before their first use.
+pub(crate) const CLIENT_INSPECTIONS_MAX: usize = 64;
+
 /// The replication factor of a created shard if neither it nor the cluster has one.
 pub(crate) const DEFAULT_REPLICAS: usize = 3;
 

@@ -20,10 +20,11 @@ use coracle_engine::wire::is_tls;
 use futures_channel::oneshot;
 use futures_util::FutureExt;
 use futures_util::future::try_join3;
+use futures_util::lock::Mutex;
 use futures_util::task::AtomicWaker;
 
 use super::env::{ClientEnv, before};
-use crate::limits::CLIENT_UNSENT_BYTES_MAX;
+use crate::limits::{CLIENT_INSPECTIONS_MAX, CLIENT_UNSENT_BYTES_MAX};
 
 /// The request ID used for the handshake and for heartbeats.
 const DESCRIBE: u64 = 0;
@@ -43,6 +44,8 @@ pub(super) struct Connection<E: ClientEnv> {
     unanswered: Cell<u32>,
     /// The reason that the connection closed, if it has.
     ended: RefCell<Option<String>>,
+    /// A question about a created shard holds one of these. Only tasks of one thread wait here.
+    pub(super) inspections: Vec<Mutex<()>>,
 }
 
 impl<E: ClientEnv> Connection<E> {
@@ -83,6 +86,7 @@ impl<E: ClientEnv> Connection<E> {
             waiting: RefCell::default(),
             unanswered: Cell::new(0),
             ended: RefCell::default(),
+            inspections: (0..CLIENT_INSPECTIONS_MAX).map(|_| Mutex::default()).collect(),
         })
     }
 

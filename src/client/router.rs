@@ -188,18 +188,49 @@ impl<E: ClientEnv> Router<E> {
         question: Question,
         deadline: Instant,
     ) -> Option<Bytes> {
+        ask(&*self.reach_node(node, deadline).await?, &question, deadline).await
+    }
+
+    /// Asks `node` about its replica of a created shard. The node has an election timeout to
+    /// answer. Questions wait for their turn, because thousands at once would all time out.
+    async fn inspect(
+        self: &Rc<Self>,
+        node: NodeId,
+        shard: ShardId,
+        deadline: Instant,
+    ) -> Option<ReplicaReport> {
+        let soon = || deadline.min(self.env.instant() + self.election_timeout());
+        let connection = self.reach_node(node, soon()).await?;
+        let place = &connection.inspections[shard.0 as usize % connection.inspections.len()];
+        let _turn = before(&self.env, deadline, place.lock()).await?;
+        decode(&ask(&connection, &Question::Inspect(shard.0), soon()).await?)
+    }
+
+    /// Returns the connection on which `node` answers questions about created shards.
+    async fn reach_node(
+        self: &Rc<Self>,
+        node: NodeId,
+        deadline: Instant,
+    ) -> Option<Rc<Connection<E>>> {
         let connection = before(&self.env, deadline, self.reach(node, ShardId::CATALOG)).await?;
-        let connection = connection.ok().filter(|connection| connection.peer.node == node)?;
-        match connection.call(&AnyRequest::Catalog(encode(&question)), deadline).await {
-            AnyResponse::Basic(Response::Answer(answer)) => Some(answer),
-            _ => None,
-        }
+        connection.ok().filter(|connection| connection.peer.node == node)
     }
 
     fn member_after(&self, node: NodeId) -> NodeId {
         let members = self.members.borrow();
         let ids = || members.members().map(|member| member.id);
         ids().find(|id| *id > node).or_else(|| ids().next()).unwrap_or(node)
+    }
+}
+
+async fn ask<E: ClientEnv>(
+    connection: &Connection<E>,
+    question: &Question,
+    deadline: Instant,
+) -> Option<Bytes> {
+    match connection.call(&AnyRequest::Catalog(encode(question)), deadline).await {
+        AnyResponse::Basic(Response::Answer(answer)) => Some(answer),
+        _ => None,
     }
 }
 
@@ -266,9 +297,7 @@ impl<E: ClientEnv> Route<E> {
     async fn layers_of_created(&self, deadline: Instant) -> Result<Option<LayerMap>, ClientError> {
         let (mut node, mut backoff) = (self.leader.node.get(), self.backoff());
         while self.env().instant() < deadline {
-            let turn = deadline.min(self.env().instant() + self.router.election_timeout());
-            let answer = self.router.ask(node, Question::Inspect(self.shard.0), turn).await;
-            match answer.and_then(|answer| decode(&answer)) {
+            match self.router.inspect(node, self.shard, deadline).await {
                 Some(ReplicaReport::Running { layers, .. }) => {
                     return Ok(LayerMap::decode(&layers));
                 }
@@ -277,7 +306,10 @@ impl<E: ClientEnv> Route<E> {
             }
             backoff.pause(self.env(), deadline).await;
         }
-        Err(ClientError::Unavailable(format!("no node runs a replica of shard {}", self.shard)))
+        let shard = self.shard;
+        Err(ClientError::Unavailable(format!(
+            "no node reported a replica of shard {shard} in time"
+        )))
     }
 
     /// Returns the backoff for one request. A node without a replica of a created shard cannot name
