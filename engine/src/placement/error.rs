@@ -12,7 +12,9 @@ pub enum BalancerError {
     #[error("{0}")]
     Invalid(String),
     /// The replication factor has never been set. Nothing was changed.
-    #[error("the cluster has no replication factor yet: set the number of replicas per shard")]
+    #[error(
+        "the cluster has no replication factor yet: set it with --replicas or Change::replicas"
+    )]
     NoReplicationFactor,
     /// The node is not in the member table. Nothing was changed.
     #[error("node {0} is not a member of the cluster")]
