@@ -347,6 +347,12 @@ fn writes_that_are_spread_over_many_shards_do_not_use_up_the_disk_budget() {
         });
     }
     assert_eq!(count(&client, shards[0]), Ok(7));
+
+    // So many shards take more than one page of the catalog.
+    let mut listed = Vec::from_iter(client.list_shards().wait().unwrap().iter().map(|it| it.id));
+    listed.sort_unstable();
+    shards.sort_unstable();
+    assert_eq!(listed, shards);
 }
 
 #[test]
