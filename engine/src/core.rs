@@ -66,6 +66,7 @@ mod stall_detector;
 mod start;
 mod status;
 pub mod testing;
+mod wake_gate;
 mod wakeups;
 
 pub use crate::client::command::{Committed, Consistency, Position};

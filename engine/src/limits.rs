@@ -373,6 +373,10 @@ pub(crate) const DIGEST_SHARDS_PER_MISMATCH: u32 = 16;
 /// about a tenth of the core.
 pub(crate) const AWAKE_REPLICAS_MAX: usize = 2048;
 
+/// How many created shards of a core the requests of clients wake at once. Enough to share flushes,
+/// and few enough that even a slow core serves them well within an election timeout.
+pub(crate) const WAKING_SHARDS_MAX: usize = 256;
+
 /// How many replicas a core wakes per tick, however many are active. Even an overloaded core must be
 /// able to settle so many, or the number of active replicas would keep growing.
 pub(crate) const WAKEUPS_PER_TICK_MIN: usize = 8;
@@ -485,7 +489,8 @@ pub const FAILURES_KEPT_TIMEOUTS: u32 = 1200;
 /// that repairs its cause.
 pub const FLAPPING_FAILURES_MIN: u32 = 3;
 
-/// Maximum duration of a drain, in election timeouts: enough for two transfer attempts.
+/// Maximum duration of a drain, in election timeouts: enough for two transfer attempts. While idle
+/// shards wait for their turn, it counts from the last transfer that succeeded.
 pub const DRAIN_ELECTION_TIMEOUTS: u32 = 2;
 
 /// Maximum events queued for one subscriber. Further events are dropped, and the subscriber is
@@ -715,8 +720,8 @@ pub(crate) const SMALL_SNAPSHOT_BYTES_MAX: usize = 64 << 10;
 /// group, so they take at most 12 MiB of memory. Their renames are in flight together.
 pub(crate) const SNAPSHOT_GROUP_MAX: usize = 2 * SNAPSHOT_GROUP_WRITES_MAX;
 
-/// Maximum snapshots of a group that are written at once. Each has two open files, with an operation
-/// in flight on each, which leaves room for the operations of the log.
+/// Maximum snapshots of a group that are written at once. Each has up to two open files, with an
+/// operation in flight on each, which leaves room for the operations of the log.
 pub(crate) const SNAPSHOT_GROUP_WRITES_MAX: usize = 48;
 
 /// Maximum reads in flight while one snapshot is read sequentially.

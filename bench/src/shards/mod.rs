@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Buf;
 use clap::{Args, value_parser};
+use coracle::limits::CLIENT_TIMEOUT;
 use coracle::shards::{CREATED_SHARDS_MAX, ShardSpec};
 use coracle::{Client, ClientError, Consistency, Pending, ShardId};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -22,7 +23,7 @@ use crate::report::{self, Progress, Table, median};
 use crate::scratch::{FileArgs, scratch};
 use crate::usage::{cpu_seconds, rss_bytes};
 
-/// Calls in flight at the same time.
+/// The default number of calls in flight.
 const IN_FLIGHT: usize = 1024;
 
 /// The calls whose median is a latency.
@@ -45,6 +46,9 @@ pub struct ShardsArgs {
     /// Seconds to wait before memory is measured, and then to measure idle CPU time
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u32).range(1..=3600))]
     seconds: u32,
+    /// Calls in flight at the same time
+    #[arg(long, default_value_t = IN_FLIGHT as u32, value_parser = value_parser!(u32).range(1..=CREATED_SHARDS_MAX as i64))]
+    in_flight: u32,
     /// Leave out the failover, the restart and the rebuild of a node
     #[arg(long)]
     no_faults: bool,
@@ -82,7 +86,10 @@ pub fn run(args: &ShardsArgs) -> Outcome {
         cgroup_parent: None,
     };
     let ending = Cluster::start(&spec, dir.path()).map_err(Into::into).and_then(|cluster| {
-        let (client, progress) = (finish(cluster.client().connect())??, Progress::new("shards", 1));
+        // A call may have to wait for all others that are in flight.
+        let timeout = CLIENT_TIMEOUT + Duration::from_millis(args.in_flight.into());
+        let client = finish(cluster.client().timeout(timeout).connect())??;
+        let progress = Progress::new("shards", 1);
         Run { args, cluster, client, progress, figures: &mut figures }.all_phases()
     });
     let mut table = Table::new(format!("nodes={NODES} shards={}", args.count), &["", "measured"]);
@@ -155,7 +162,8 @@ impl Run<'_> {
         call: impl Fn(usize) -> Pending<T, ClientError>,
     ) -> Outcome<Vec<T>> {
         let began = Instant::now();
-        let calls = stream::iter(0..self.args.count as usize).map(call).buffered(IN_FLIGHT);
+        let calls = stream::iter(0..self.args.count as usize).map(call);
+        let calls = calls.buffered(self.args.in_flight as usize);
         let results = Deadline::after(PHASE_WITHIN).wait(calls.try_collect());
         let results = results.ok_or("the calls did not finish")??;
         self.note(name, began.elapsed().as_secs_f64());

@@ -52,7 +52,24 @@ pub(crate) enum Request {
 }
 
 impl Request {
-    fn payload_bytes(&self) -> usize {
+    /// Returns the shard of a proposal, or of a query that may need the shard's other replicas.
+    #[inline]
+    pub(crate) fn shard_to_wake(&self) -> Option<ShardId> {
+        match self {
+            Self::Propose { shard, .. }
+            | Self::ReadInOrder { shard, .. }
+            | Self::Command(Command::Propose { shard, .. } | Command::ProposeBatch { shard, .. }) => {
+                Some(*shard)
+            }
+            Self::Query { shard, consistency, .. }
+            | Self::Command(Command::Query { shard, consistency, .. }) => {
+                (*consistency != Consistency::Stale).then_some(*shard)
+            }
+            Self::Command(_) | Self::History { .. } => None,
+        }
+    }
+
+    pub(crate) fn payload_bytes(&self) -> usize {
         match self {
             Self::Command(command) => command.payload_bytes(),
             Self::Propose { payload, .. }
@@ -62,16 +79,16 @@ impl Request {
         }
     }
 
-    fn refuse_stopping(self) {
+    pub(crate) fn refuse(self, refused: Refused) {
         match self {
-            Self::Command(command) => command.refuse(Refused::Stopping),
+            Self::Command(command) => command.refuse(refused),
             Self::Propose { answer, .. } | Self::ReadInOrder { answer, .. } => {
-                let _ = Answer::Pooled(answer).send(Err(ProposeError::ShuttingDown));
+                let _ = Answer::Pooled(answer).send(Err(refused.into()));
             }
             Self::Query { answer, .. } => {
-                let _ = Answer::Pooled(answer).send(Err(QueryError::ShuttingDown));
+                let _ = Answer::Pooled(answer).send(Err(refused.into()));
             }
-            Self::History { answer, .. } => drop(answer.send(Err(QueryError::ShuttingDown))),
+            Self::History { answer, .. } => drop(answer.send(Err(refused.into()))),
         }
     }
 }
@@ -183,7 +200,7 @@ impl CommandQueue {
     /// Rejects all unprocessed requests after the core has stopped.
     pub(crate) fn refuse_all(&self) {
         while let Some(request) = self.pop() {
-            request.refuse_stopping();
+            request.refuse(Refused::Stopping);
         }
     }
 

@@ -47,6 +47,7 @@ use crate::core::snapshots::Snapshots;
 use crate::core::stall_detector::StallDetector;
 use crate::core::start::start_replicas;
 use crate::core::status::{self, Inspector};
+use crate::core::wake_gate::{WakeGate, Waking};
 use crate::durable::{DurableShards, Worker};
 use crate::env::Env;
 use crate::layers::LayerMap;
@@ -76,6 +77,7 @@ pub struct Core<E: Env> {
     cluster: Rc<Cluster>,
     manager: Rc<ConnectionManager>,
     mailbox: MailboxReceiver,
+    gate: WakeGate,
     log: CoreLog<E>,
     snapshots: Snapshots<E>,
     memory: MemoryGuard,
@@ -269,6 +271,7 @@ impl<E: Env> Core<E> {
             replicas,
             peers: Peers::new(env.clone(), &config, cluster.clone()),
             membership: Membership::new(env.clone(), &config, cluster.clone(), manager.clone()),
+            gate: WakeGate::new(config.limits),
             memory: MemoryGuard::default(),
             leader_hints: LeaderHints::default(),
             drain: Drain::default(),
@@ -417,6 +420,7 @@ impl<E: Env> Core<E> {
                 self.env.yield_now().await;
             }
         }
+        self.gate.refuse_all();
         self.commands.refuse_all();
         self.commands.local_reads.close_all();
         self.commands.catalog.take();
@@ -428,7 +432,9 @@ impl<E: Env> Core<E> {
     /// Returns true if commands, events or committed entries are pending.
     fn has_pending_work(&self) -> bool {
         let asked = !(self.commands.is_empty() && self.mailbox.0.is_empty());
-        asked || !(self.events.is_empty() && self.replicas.touched().is_empty())
+        asked
+            || self.gate.next().is_some()
+            || !(self.events.is_empty() && self.replicas.touched().is_empty())
     }
 
     /// Returns `Ready` when there is work for a turn.
@@ -452,7 +458,12 @@ impl<E: Env> Core<E> {
             let few_shards = self.env.now().saturating_sub(began) < APPLY_TURN_MAX;
             intake = Intake { commands: false, few_shards };
         }
-        self.meter.turn.record(self.env.now().saturating_sub(began), 1);
+        let (now, replicas) = (self.env.now(), &self.replicas);
+        self.gate.settle(now, |shard| {
+            let replica = &replicas[replicas.running(shard)?];
+            replica.is_busy().then(|| replica.raft.commit())
+        });
+        self.meter.turn.record(now.saturating_sub(began), 1);
     }
 
     /// Runs one turn; see the module documentation. Returns true if the turn ended early with
@@ -518,28 +529,57 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Handles commands from other threads, then commands from this core's tasks.
+    /// Handles the requests that were held, then those from other threads and from this core's tasks.
     fn take_commands(&mut self) {
         for _ in 0..self.config.limits.events_per_turn_max {
-            let Some(command) = self.mailbox.0.take() else { break };
-            self.on_command(command);
+            let Some(shard) = self.gate.next() else { break };
+            let requests = self.gate.release(self.waking(shard));
+            requests.into_iter().for_each(|request| self.serve(request));
         }
         for _ in 0..self.config.limits.events_per_turn_max {
-            match self.commands.pop() {
-                Some(Request::Command(command)) => self.on_command(command),
-                Some(Request::Propose { shard, payload, answer }) => {
-                    self.admission().propose(shard, payload, None, Answer::Pooled(answer));
-                }
-                Some(Request::ReadInOrder { shard, payload, answer }) => {
-                    self.admission().read_in_order(shard, payload, Answer::Pooled(answer));
-                }
-                Some(Request::Query { shard, payload, consistency, answer }) => {
-                    self.admission().query(shard, payload, consistency, Answer::Pooled(answer));
-                }
-                Some(Request::History { shard, read, answer }) => {
-                    drop(answer.send(self.admission().remote_reader(shard, &read)));
-                }
-                None => break,
+            let Some(command) = self.mailbox.0.take() else { break };
+            self.on_request(Request::Command(command));
+        }
+        for _ in 0..self.config.limits.events_per_turn_max {
+            let Some(request) = self.commands.pop() else { break };
+            self.on_request(request);
+        }
+    }
+
+    #[inline]
+    fn on_request(&mut self, request: Request) {
+        let Some(shard) = request.shard_to_wake().filter(|shard| *shard > ShardId::CATALOG) else {
+            return self.serve(request);
+        };
+        if let Some(request) = self.gate.pass(shard, self.waking(shard), request) {
+            self.serve(request);
+        }
+    }
+
+    /// Returns `Some` if a request would wake `shard`, because its leader is here and quiescent.
+    fn waking(&self, shard: ShardId) -> Option<Waking> {
+        let replica = &self.replicas[self.replicas.slot_of(shard)?];
+        (replica.raft.is_asleep() && replica.is_led_here()).then(|| Waking {
+            commit: replica.raft.commit(),
+            until: self.env.now() + self.config.election_timeout,
+        })
+    }
+
+    #[inline]
+    fn serve(&mut self, request: Request) {
+        match request {
+            Request::Command(command) => self.on_command(command),
+            Request::Propose { shard, payload, answer } => {
+                self.admission().propose(shard, payload, None, Answer::Pooled(answer));
+            }
+            Request::ReadInOrder { shard, payload, answer } => {
+                self.admission().read_in_order(shard, payload, Answer::Pooled(answer));
+            }
+            Request::Query { shard, payload, consistency, answer } => {
+                self.admission().query(shard, payload, consistency, Answer::Pooled(answer));
+            }
+            Request::History { shard, read, answer } => {
+                drop(answer.send(self.admission().remote_reader(shard, &read)));
             }
         }
     }

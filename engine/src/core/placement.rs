@@ -9,7 +9,7 @@ use crate::limits::PROMOTION_ENTRIES_BEHIND_MAX;
 use crate::placement::Shard;
 use crate::raft::{FollowerStatus, Role};
 use crate::replica::Replica;
-use crate::{MemoryLimit, ShardId, Term};
+use crate::{MemoryLimit, Term};
 
 impl<E: Env> Inspector<'_, E> {
     /// Returns true if the core can take more replicas. `declines` says whether it is drained or
@@ -37,7 +37,7 @@ impl<E: Env> Inspector<'_, E> {
         let leads = |it: &&Replica| it.raft.role() == Role::Leader && it.halted().is_none();
         let led = self.replicas.iter().filter(leads).filter(|_| !self.log.failed);
         // The cause of a failed start, such as a missing kind, would also affect further replicas.
-        let has_failed = self.replicas.failed.reasons.range(ShardId::CATALOG..).next().is_some();
+        let has_failed = self.replicas.failed.has_created();
         CorePlacement {
             shards: led.map(|replica| self.describe(replica, created)).collect(),
             has_room: self.has_room(declines) && !has_failed,

@@ -68,6 +68,11 @@ impl FailedReplicas {
         });
     }
 
+    /// Returns true if any of these replicas belongs to a shard that is not fixed.
+    pub(super) fn has_created(&self) -> bool {
+        self.reasons.range(ShardId::CATALOG..).next().is_some()
+    }
+
     fn remove(&mut self, shards: &BTreeSet<ShardId>) {
         self.reasons.retain(|shard, _| !shards.contains(shard));
         self.refused.retain(|shard| !shards.contains(shard));
@@ -173,7 +178,7 @@ impl<E: Env> ReplicaSet<E> {
 
     /// Returns true if any shard that is not fixed has a replica here, even one that failed.
     pub(super) fn has_created(&self) -> bool {
-        !self.created.is_empty() || self.failed.reasons.range(ShardId::CATALOG..).next().is_some()
+        !self.created.is_empty() || self.failed.has_created()
     }
 
     pub(super) fn scratch(&self) -> Scratch {
