@@ -7,7 +7,7 @@ use crate::core::status::Inspector;
 use crate::env::Env;
 use crate::limits::PROMOTION_ENTRIES_BEHIND_MAX;
 use crate::placement::Shard;
-use crate::raft::{FollowerStatus, Role};
+use crate::raft::{FollowerStatus, Role, VotingStatus};
 use crate::replica::Replica;
 use crate::{MemoryLimit, Term};
 
@@ -32,12 +32,25 @@ impl<E: Env> Inspector<'_, E> {
         }
     }
 
+    /// Returns true if a replica has halted or rejects its snapshot before it became a voter, so
+    /// that its move would never end.
+    fn cannot_join(&self, replica: &Replica) -> bool {
+        let is_voter = || {
+            replica.raft.voting_status() == Some(VotingStatus::Member)
+                && replica.raft.configuration().is_voter(self.config.node)
+        };
+        (replica.halted().is_some() || self.snapshots.installer.refusal(replica.id).is_some())
+            && !replica.raft.is_freed()
+            && !is_voter()
+    }
+
     /// Returns the core's report.
     pub(super) fn placement(&self, created: &CreatedShards, declines: bool) -> CorePlacement {
         let leads = |it: &&Replica| it.raft.role() == Role::Leader && it.halted().is_none();
         let led = self.replicas.iter().filter(leads).filter(|_| !self.log.failed);
         // The cause of a failed start, such as a missing kind, would also affect further replicas.
-        let has_failed = self.replicas.failed.has_created();
+        let has_failed = self.replicas.failed.has_created()
+            || self.replicas.iter().any(|it| self.cannot_join(it));
         CorePlacement {
             shards: led.map(|replica| self.describe(replica, created)).collect(),
             has_room: self.has_room(declines) && !has_failed,

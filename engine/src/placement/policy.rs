@@ -117,7 +117,9 @@ impl Planner<'_> {
     fn check_outages(&mut self) -> bool {
         let unreported = self.cluster.unreported();
         let matters = |node: &&Node| {
-            let may_vote = unreported > 0 || self.loads.replicas(node.id) > 0;
+            // A dead node that was emptied must not count again whenever a shard holds an election.
+            let may_vote = self.loads.replicas(node.id) > 0
+                || (unreported > 0 && node.liveness != Liveness::Dead);
             node.role != NodeRole::Leaving && (node.liveness == Liveness::Up || may_vote)
         };
         let nodes: Vec<&Node> = self.cluster.nodes.iter().filter(matters).collect();

@@ -224,6 +224,16 @@ fn nothing_moves_in_a_large_outage_until_the_nodes_are_given_up() {
 }
 
 #[test]
+fn a_leaderless_shard_does_not_make_an_emptied_dead_node_count() {
+    let mut model = Model::new(5, 0, 10, 5);
+    model.set(&[5], Liveness::Dead);
+    model.settle();
+    model.set(&[4], Liveness::Down);
+    model.cluster.created_count += 1;
+    assert_eq!(model.plan().obstacles, [Obstacle::Down(NodeId(4)), Obstacle::Leaderless(1)]);
+}
+
+#[test]
 fn a_replica_stays_while_no_node_can_take_it() {
     let mut model = Model::new(4, 0, 4, 3);
     (model.node(3).role, model.node(4).has_room) = (NodeRole::Leaving, false);
