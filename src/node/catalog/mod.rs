@@ -224,6 +224,11 @@ impl<E: ClientEnv, H: CatalogHost> Service<E, H> {
             Question::AwaitLeader(id) => {
                 self.copy_unless(|directory| ShardId(id) < directory.next(), deadline).await;
                 self.await_election(ShardId(id), deadline).await?;
+                // A `shrink` may have found this node empty since the client chose it. This answer
+                // makes the client abandon the shard, and choose again.
+                if let Some((_, NodeRole::Leaving)) = self.cores[0].capacity().await?.balancer {
+                    return Some(encode(&ReplicaReport::Deleted));
+                }
                 ShardId(id)
             }
             Question::AwaitDeletion(id) => {
