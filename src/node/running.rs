@@ -60,6 +60,9 @@ impl Node {
             return self.threads.clear();
         }
         self.membership = None;
+        if self.threads.is_empty() {
+            return; // already stopped, perhaps in a forked child, where jobs never finish
+        }
         for (mailbox, thread) in self.mailboxes.iter().zip(&self.threads) {
             while !thread.is_finished() && !stop(mailbox) {
                 std::thread::yield_now(); // the mailbox is full and being drained
