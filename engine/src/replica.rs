@@ -27,7 +27,7 @@ use crate::on_demand::OnDemand;
 use crate::raft::membership::Reconfiguration;
 use crate::raft::{
     AppendOutcome, EntryRun, Envelope, Event, Message, Raft, Ready, ReconfigureRefusal,
-    Reconfigured, Role, Runs, cost_of,
+    Reconfigured, Role, Runs, VotingStatus, cost_of,
 };
 use crate::replica::bounded_reads::BoundedReads;
 use crate::replica::hook::HookState;
@@ -163,7 +163,9 @@ impl Replica {
         let hook = machine.has_hook().then(Box::default);
         Self {
             id,
-            refilling: raft.is_freed(),
+            refilling: raft.is_freed()
+                || (!id.is_fixed()
+                    && matches!(raft.voting_status(), Some(VotingStatus::Returning(_)))),
             raft,
             ready: OnDemand::new(),
             touched: false,
