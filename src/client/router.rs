@@ -202,7 +202,9 @@ impl<E: ClientEnv> Router<E> {
         let soon = || deadline.min(self.env.instant() + self.election_timeout());
         let connection = self.reach_node(node, soon()).await?;
         let place = &connection.inspections[shard.0 as usize % connection.inspections.len()];
-        let _turn = before(&self.env, deadline, place.lock()).await?;
+        // Leave half of the time for the other members.
+        let halfway = deadline - deadline.saturating_duration_since(self.env.instant()) / 2;
+        let _turn = before(&self.env, soon().max(halfway), place.lock()).await?;
         decode(&ask(&connection, &Question::Inspect(shard.0), soon()).await?)
     }
 
