@@ -7,7 +7,7 @@
 //! A shard is *waking* from the request that wakes its leader until it has made progress. While
 //! [`WAKING_SHARDS_MAX`] are waking, requests to other idle shards wait here. The rate of wakeups
 //! therefore falls when this core or its followers slow down. Requests to active shards pass, and
-//! those to one shard keep their order.
+//! the proposals and queries that may wake a shard keep their order.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::{LogIndex, ShardId};
 pub(super) struct Waking {
     /// Its commit index before the request.
     pub(super) commit: LogIndex,
-    /// When it stops counting, so that shards without a quorum cannot block the others.
+    /// When it stops counting, so that shards without a quorum do not keep their places.
     pub(super) until: Duration,
 }
 
