@@ -116,11 +116,14 @@ impl Balancer {
             nodes.iter().filter_map(|id| find(status, *id).cloned()).collect()
         };
         let is_kept = |load: &NodeLoad| load.node.role != NodeRole::Leaving;
+        let mut were_empty = false;
         let status = self.wait_for(|status| {
             let loads = leaving(status);
             let is_settled = status.unreported_shards == 0 && status.changing_shards == 0;
-            let are_empty = is_settled && loads.iter().all(|it| it.voters + it.learners == 0);
-            are_empty || loads.iter().any(is_kept)
+            let are_empty = loads.iter().all(|it| it.voters + it.learners == 0);
+            // Look twice, because a status may omit the shards that were created during it.
+            let stay_empty = std::mem::replace(&mut were_empty, are_empty) && are_empty;
+            (is_settled && stay_empty) || loads.iter().any(is_kept)
         });
         if let Some(NodeLoad { node, .. }) = leaving(&status.await?).into_iter().find(is_kept) {
             let (id, role) = (node.id, node.role);
@@ -142,7 +145,10 @@ impl Balancer {
         self.change(nodes.iter().fold(Change::new(), |change, node| change.role(*node, role))).await
     }
 
-    async fn wait_for(&self, is_done: impl Fn(&Status) -> bool) -> Result<Status, BalancerError> {
+    async fn wait_for(
+        &self,
+        mut is_done: impl FnMut(&Status) -> bool,
+    ) -> Result<Status, BalancerError> {
         loop {
             let status = self.core().poll_balancer().await?;
             if !status.settings.is_enabled {

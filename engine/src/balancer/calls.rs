@@ -17,13 +17,16 @@ impl<E: Env, H: Host> Balancer<E, H> {
         match call {
             BalancerCall::Change(change, answer) => drop(answer.send(self.change(&change).await)),
             BalancerCall::Preview(change, answer) => {
-                drop(answer.send(self.status(&change, BALANCER_FORECAST_STEPS_MAX).await));
+                drop(answer.send(self.status(&change, BALANCER_FORECAST_STEPS_MAX, None).await));
             }
-            BalancerCall::Poll(answer) => {
-                self.env.sleep(2 * self.pace().pause(true)).await;
-                drop(answer.send(self.status(&Change::new(), 0).await));
-            }
+            BalancerCall::Poll(answer) => drop(answer.send(self.poll().await)),
         }
+    }
+
+    async fn poll(&self) -> Result<Status, BalancerError> {
+        let newest = self.known_shards().await?.newest();
+        self.env.sleep(2 * self.pace().pause(true)).await;
+        self.status(&Change::new(), 0, Some(newest)).await
     }
 
     async fn change(&self, change: &Change) -> Result<Settings, BalancerError> {
@@ -54,10 +57,19 @@ impl<E: Env, H: Host> Balancer<E, H> {
     }
 
     /// Returns the status as it would be after `change`, with a forecast of up to `steps_max` steps.
-    async fn status(&self, change: &Change, steps_max: usize) -> Result<Status, BalancerError> {
+    /// The shards after `newest` need no leader yet.
+    async fn status(
+        &self,
+        change: &Change,
+        steps_max: usize,
+        newest: Option<ShardId>,
+    ) -> Result<Status, BalancerError> {
         let survey = self.survey().await?;
         let (directives, outages) = (self.after(change)?, self.outages_of(&survey));
-        let shards = self.known_shards().await?;
+        let mut known = self.known_shards().await?;
+        if let Some(newest) = newest {
+            known.forget_after(newest);
+        }
         self.compute(move || {
             let rules = survey.rules(&directives);
             let is_manual_newcomer = |node: &NodeId| {
@@ -65,8 +77,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
             };
             let manual_newcomers =
                 directives.roles.keys().copied().filter(is_manual_newcomer).collect();
-            let known = (0..shards.0).map(ShardId).chain(shards.1.clone());
-            let cluster = survey.into_cluster(shards, &directives, &outages.down);
+            let cluster = survey.into_cluster(&known, &directives, &outages.down);
             let is_unreported =
                 |id: &ShardId| cluster.shards.binary_search_by_key(id, |it| it.id).is_err();
             let forecast = rules.filter(|_| steps_max > 0);
@@ -79,7 +90,11 @@ impl<E: Env, H: Host> Balancer<E, H> {
                 manual_newcomers,
                 replicas_max: own_factors.chain(directives.settings.1.replicas).max(),
                 unreported_shards: cluster.unreported(),
-                unreported_examples: known.filter(is_unreported).take(EXAMPLES_MAX).collect(),
+                unreported_examples: known
+                    .iter()
+                    .filter(is_unreported)
+                    .take(EXAMPLES_MAX)
+                    .collect(),
                 changing_shards: cluster.shards.iter().filter(|it| it.is_changing).count(),
                 plan: rules.map(|rules| placement::plan(&cluster, &rules)).unwrap_or_default(),
                 forecast: forecast.steps,

@@ -7,8 +7,9 @@
 //! unless a member with a lower id has recently sent it orders, which a coordinator does only if a
 //! majority has reported. The reachable member with the lowest id therefore coordinates.
 //!
-//! A round depends on no earlier round, except for how long nodes have been unreachable. An
-//! unfinished move is a learner in its shard's log, where the next coordinator finds it.
+//! A round depends on no earlier round, except for how long nodes have been unreachable and which
+//! shards are new. An unfinished move is a learner in its shard's log, where the next coordinator
+//! finds it.
 //!
 //! # Failures
 //! | failure | result |
@@ -96,6 +97,8 @@ pub(crate) struct Balancer<E, H> {
     /// The directives on disk, and the lock for changing them.
     stored: (RefCell<Directives>, FifoLock),
     outages: RefCell<Outages>,
+    /// The newest shard at this node's previous round, and the time of that round.
+    newest_shard: Cell<Option<(ShardId, Duration)>>,
     /// When this node runs its next round.
     due: Cell<Duration>,
     /// The latest round that this node has heard of, with its coordinator and time.
@@ -128,6 +131,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
             directives: RefCell::new(stored.clone()),
             stored: (RefCell::new(stored), FifoLock::default()),
             outages: RefCell::default(),
+            newest_shard: Cell::default(),
             due: Cell::default(),
             latest: Cell::default(),
             is_executing: Cell::default(),

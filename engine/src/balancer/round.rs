@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
 
-use super::survey::{Outages, Survey};
+use super::survey::{KnownShards, Outages, Survey};
 use super::wire::{Body, Order, Orders, Summary};
 use super::{Balancer, Host};
+use crate::NodeId;
 use crate::client::mailbox::RemoteCore;
 use crate::env::Env;
 use crate::limits::BALANCER_ORDERS_MAX;
 use crate::placement::{self, Action, BalancerError, Cluster, Obstacle, Plan};
-use crate::{NodeId, ShardId};
 
 impl<E: Env, H: Host> Balancer<E, H> {
     /// Runs a round. Returns true if the next one should follow soon.
@@ -28,10 +28,16 @@ impl<E: Env, H: Host> Balancer<E, H> {
         };
         let mut outages = self.outages_of(&survey);
         let reporters: Vec<NodeId> = survey.reports.keys().copied().collect();
-        let Ok(shards) = self.known_shards().await else { return false };
+        let Ok(mut shards) = self.known_shards().await else { return false };
+        let now = self.env.now();
+        if let Some((newest, at)) = self.newest_shard.replace(Some((shards.newest(), now)))
+            && now < at + self.pace().takeover(0)
+        {
+            shards.forget_after(newest);
+        }
         let down = outages.down.clone();
         let planned = self.compute(move || {
-            let cluster = survey.into_cluster(shards, &directives, &down);
+            let cluster = survey.into_cluster(&shards, &directives, &down);
             let plan = placement::plan(&cluster, &rules);
             (orders_by_leader(&cluster, &plan), plan)
         });
@@ -60,12 +66,11 @@ impl<E: Env, H: Host> Balancer<E, H> {
         Ok(Survey { members, reports: reports.collect() })
     }
 
-    /// Returns the number of fixed shards, and the other shards that this node knows.
-    pub(super) async fn known_shards(&self) -> Result<(u32, Vec<ShardId>), BalancerError> {
+    pub(super) async fn known_shards(&self) -> Result<KnownShards, BalancerError> {
         let cores = join_all(self.cores.iter().map(RemoteCore::created_ids)).await;
         let created = cores.into_iter().collect::<Option<Vec<_>>>();
         let created = created.ok_or(BalancerError::Overloaded("a core does not respond"))?;
-        Ok((self.first.view().shards, created.concat()))
+        Ok(KnownShards { fixed: self.first.view().shards, created: created.concat() })
     }
 
     pub(super) fn outages_of(&self, survey: &Survey) -> Outages {

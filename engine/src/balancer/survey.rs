@@ -21,6 +21,30 @@ pub(super) struct Report {
     pub(super) shards: Vec<(Term, Shard)>,
 }
 
+/// The shards that this node knows, and that a leader should therefore report.
+#[derive(Debug, Default)]
+pub(super) struct KnownShards {
+    /// The number of fixed shards.
+    pub(super) fixed: u32,
+    pub(super) created: Vec<ShardId>,
+}
+
+impl KnownShards {
+    pub(super) fn iter(&self) -> impl Iterator<Item = ShardId> {
+        (0..self.fixed).map(ShardId).chain(self.created.iter().copied())
+    }
+
+    pub(super) fn newest(&self) -> ShardId {
+        self.created.iter().copied().max().unwrap_or(ShardId::CATALOG)
+    }
+
+    /// Expects no report of the shards that were created after `newest`. They may still be holding
+    /// their first election, so steady creations would otherwise look like a lasting outage.
+    pub(super) fn forget_after(&mut self, newest: ShardId) {
+        self.created.retain(|shard| *shard <= newest);
+    }
+}
+
 /// The members of the cluster, and the reports of those that responded.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
@@ -54,11 +78,11 @@ impl Survey {
         Some(rules)
     }
 
-    /// Builds the cluster with this number of fixed shards, and at least the `created` ones. `down`
-    /// says how long nodes have been unreachable.
+    /// Builds the cluster with at least the `known` shards. `down` says how long nodes have been
+    /// unreachable.
     pub(super) fn into_cluster(
         self,
-        (shard_count, created): (u32, Vec<ShardId>),
+        known: &KnownShards,
         directives: &Directives,
         down: &BTreeMap<NodeId, Duration>,
     ) -> Cluster {
@@ -83,15 +107,15 @@ impl Survey {
         let nodes = self.members.iter().map(node).collect();
         let mut led: Vec<_> = self.reports.into_values().flat_map(|report| report.shards).collect();
         // A deposed leader may still report its shard, so keep the latest term.
-        led.retain(|(_, shard)| shard.id < ShardId(shard_count) || !shard.id.is_fixed());
+        led.retain(|(_, shard)| shard.id < ShardId(known.fixed) || !shard.id.is_fixed());
         led.sort_by_key(|(term, shard)| (shard.id, std::cmp::Reverse(*term)));
         led.dedup_by_key(|(_, shard)| shard.id);
         let shards: Vec<Shard> = led.into_iter().map(|(_, shard)| shard).collect();
         // A leader may know of a new shard before this node does, so compare ids and not counts.
         let is_unreported = |id: &&ShardId| shards.binary_search_by_key(*id, |it| it.id).is_err();
         let reported = shards.iter().filter(|shard| !shard.id.is_fixed()).count();
-        let created_count = (reported + created.iter().filter(is_unreported).count()) as u32;
-        Cluster { nodes, shards, shard_count, created_count }
+        let created_count = (reported + known.created.iter().filter(is_unreported).count()) as u32;
+        Cluster { nodes, shards, shard_count: known.fixed, created_count }
     }
 }
 
@@ -140,7 +164,8 @@ mod tests {
         let outages = (0..=15).fold(Outages::default(), later);
         let interrupted = later(outages.clone(), 17);
         assert_eq!(interrupted.down, [(NodeId(4), Duration::ZERO)].into());
-        let cluster = survey.into_cluster((0, vec![]), &Directives::default(), &outages.down);
+        let cluster =
+            survey.into_cluster(&KnownShards::default(), &Directives::default(), &outages.down);
         let all: Vec<_> = cluster.nodes.iter().map(|node| node.liveness).collect();
         assert_eq!(all, [Liveness::Up, Liveness::Up, Liveness::Down, Liveness::Dead]);
     }
@@ -152,7 +177,8 @@ mod tests {
             (leader, Report { shards: vec![(Term(term), shard)], ..Report::default() })
         };
         let survey = survey([report(1, 4, 0), report(2, 6, 0), report(3, 5, 0), report(4, 9, 1)]);
-        let cluster = survey.into_cluster((1, vec![]), &Directives::default(), &BTreeMap::new());
+        let known = KnownShards { fixed: 1, created: vec![] };
+        let cluster = survey.into_cluster(&known, &Directives::default(), &BTreeMap::new());
         assert_eq!(
             cluster.shards.iter().map(|shard| shard.leader).collect::<Vec<_>>(),
             [NodeId(2)]
@@ -161,11 +187,12 @@ mod tests {
 
     #[test]
     fn a_new_shard_does_not_hide_one_without_a_leader() {
-        let [leaderless, new] = [1, 2].map(|nth| ShardId(ShardId::CATALOG.0 + nth));
+        let [leaderless, new, electing] = [1, 2, 3].map(|nth| ShardId(ShardId::CATALOG.0 + nth));
         let shards = vec![(Term(1), Shard { id: new, ..Shard::default() })];
         let survey = survey([(1, Report { shards, ..Report::default() })]);
-        let known = (0, vec![leaderless]);
-        let cluster = survey.into_cluster(known, &Directives::default(), &BTreeMap::new());
+        let mut known = KnownShards { fixed: 0, created: vec![electing, leaderless] };
+        known.forget_after(leaderless);
+        let cluster = survey.into_cluster(&known, &Directives::default(), &BTreeMap::new());
         assert_eq!(cluster.unreported(), 1);
     }
 

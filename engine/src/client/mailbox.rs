@@ -393,7 +393,8 @@ impl RemoteCore {
         self.call_balancer(|answer| BalancerCall::Preview(change, answer))
     }
 
-    /// Returns the status of the balancer after about a round, and without a forecast.
+    /// Returns the status of the balancer after about a round, and without a forecast. Shards that
+    /// are created during the call never count as unreported.
     pub fn poll_balancer(&self) -> Pending<Status, BalancerError> {
         self.call_balancer(BalancerCall::Poll)
     }
