@@ -1,16 +1,20 @@
 //! Tests of the shards that clients create and delete while the cluster runs.
 
+use std::collections::VecDeque;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
-use bytes::Buf;
+use bytes::{Buf, Bytes, BytesMut};
 use coracle::error::{ClientError, StartError};
 use coracle::logs::{Log, Start};
 use coracle::placement::{Change, NodeRole, Obstacle};
 use coracle::shards::{Kind, ShardSpec};
 use coracle::{
-    Client, Config, Consistency, LocalClusterConfig, Node, NodeBuilder, NodeId, ShardId,
+    Apply, Client, Config, Consistency, LocalClusterConfig, Node, NodeBuilder, NodeId, ShardId,
+    StateMachine,
 };
 use futures_executor::block_on;
 use futures_util::FutureExt;
@@ -123,7 +127,7 @@ fn finish<T>(what: &str, call: impl Future<Output = T>) -> T {
     wait::until(what, 4 * SOON, || call.as_mut().now_or_never().ok_or_else(String::new))
 }
 
-fn first_entry(client: &Client, shard: ShardId) -> bytes::Bytes {
+fn first_entry(client: &Client, shard: ShardId) -> Bytes {
     let entries = client.log().read(shard, Start::First, 1024).wait().unwrap();
     entries.into_iter().next().unwrap().payload
 }
@@ -250,7 +254,7 @@ fn with_damaged_log() -> (Cluster, usize, ShardId, impl Fn()) {
     client.log().append(orders, "paid").wait().unwrap();
     for payload in ["the end of the damage", "an", "intact", "end"] {
         client.propose_once(ShardId(0), payload.repeat(1000)).wait().unwrap();
-        let bounded = Consistency::Bounded { staleness: std::time::Duration::ZERO };
+        let bounded = Consistency::Bounded { staleness: Duration::ZERO };
         wait::until("the holder to apply it", SOON, || {
             let read = cluster.node(holder).query(ShardId(0), "", bounded).wait();
             read.map(drop).map_err(|error| error.to_string())
@@ -301,22 +305,54 @@ fn a_replica_that_could_not_start_remembers_that_its_log_was_damaged() {
     assert_eq!(group.state, coracle::status::ReplicaState::Recovering);
 }
 
-#[test]
-fn the_balancer_reports_a_node_that_lacks_a_kind() {
+/// Checks that the balancer gives up adding a replica of `kind` to a node that `build` starts, and
+/// adds it once the node is repaired.
+fn assert_reported_until_repaired(kind: &str, build: fn(Config) -> NodeBuilder) {
     let mut cluster = Cluster::new(3);
-    let client = cluster.client();
-    let balancer = cluster.node(0).balancer();
+    let (client, balancer) = (cluster.client(), cluster.node(0).balancer());
     client.list_shards().wait().unwrap();
-    cluster.restart(2, with_counters_only);
+    cluster.restart(2, without_kinds);
     balancer.change(Change::new().replicas(2)).wait().unwrap();
-    let orders = create(&cluster.client(), "orders", "topic");
+    let shard = create(&cluster.client(), "orders", kind);
+    client.propose_once(shard, "paid").wait().unwrap();
+    cluster.restart(2, build);
     balancer.change(Change::new().replicas(3).enabled(true)).wait().unwrap();
     wait::until("the obstacle", SOON, || {
         let plan = balancer.status().wait().map_err(|error| error.to_string())?.plan;
         plan.obstacles.contains(&Obstacle::NoTarget(1)).then_some(()).ok_or(format!("{plan:?}"))
     });
     cluster.restart(2, with_kinds);
-    cluster.wait_until_held(2, &[orders]);
+    cluster.wait_until_held(2, &[shard]);
+}
+
+#[test]
+fn the_balancer_reports_a_node_that_lacks_a_kind() {
+    assert_reported_until_repaired("topic", with_counters_only);
+}
+
+#[test]
+fn the_balancer_reports_a_node_whose_new_replica_halts() {
+    struct Broken;
+    impl StateMachine for Broken {
+        fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {
+            panic!("a bug in the state machine");
+        }
+        fn query(&self, _: &Bytes, _: &mut BytesMut) {}
+    }
+    assert_reported_until_repaired("counter", |config| {
+        without_kinds(config).kind("counter", Kind::in_memory(|_, _| Ok(Box::new(Broken))))
+    });
+}
+
+#[test]
+fn a_client_that_has_not_heard_of_a_leaving_node_puts_no_shard_there() {
+    let cluster = Cluster::new(2);
+    let (client, balancer) = (cluster.client(), cluster.node(1).balancer());
+    let everywhere = create(&client, "first", "counter");
+    balancer.change(Change::new().role(NodeId(2), NodeRole::Leaving)).wait().unwrap();
+    let spec = ShardSpec::new("counter").replicas(1);
+    let [a, b] = ["a", "b"].map(|name| client.create_shard(name, spec.clone()).wait().unwrap());
+    assert_eq!(cluster.held(0), [everywhere, a, b]);
 }
 
 #[test]
@@ -335,7 +371,7 @@ fn writes_that_are_spread_over_many_shards_do_not_use_up_the_disk_budget() {
         shards.extend(calls.into_iter().map(|call| call.wait().unwrap()));
     }
     // This writes more than the budget, and every segment has entries of 500 shards.
-    let (node, payload) = (cluster.node(0), bytes::Bytes::from(vec![0; 32 << 10]));
+    let (node, payload) = (cluster.node(0), Bytes::from(vec![0; 32 << 10]));
     for mut unwritten in (0..7).flat_map(|_| shards.chunks(100)).map(<[_]>::to_vec) {
         wait::until("the log to have room", 2 * SOON, || {
             let write = |shard| (shard, node.propose(shard, payload.clone()));
@@ -417,4 +453,45 @@ fn the_balancer_moves_created_shards_and_the_catalog_off_leaving_nodes() {
     let client = cluster.node(3).client().timeout(SOON).connect().wait().unwrap();
     shards.iter().for_each(|shard| assert_eq!(first_entry(&client, *shard), "paid"));
     assert_eq!(client.list_shards().wait().unwrap().len(), 4);
+}
+
+#[test]
+fn steady_creations_hold_up_neither_the_balancer_nor_a_shrink() {
+    let mut cluster = Cluster::new(4);
+    let (client, balancer) = (cluster.client(), cluster.node(0).balancer());
+    client.list_shards().wait().unwrap();
+    balancer.change(Change::new().replicas(2)).wait().unwrap();
+    let running = Arc::new(());
+    let (creator, is_running) = (client.clone(), Arc::downgrade(&running));
+    let tenants = std::thread::spawn(move || {
+        let (mut creations, mut deletions) = (VecDeque::new(), VecDeque::new());
+        for nth in (0..).take_while(|_| is_running.strong_count() > 0) {
+            // Stagger the calls, so that some shard is always waiting for its first election.
+            std::thread::sleep(Duration::from_millis(2));
+            let name = format!("tenant-{nth}");
+            creations.push_back((creator.create_shard(&name, ShardSpec::new("counter")), name));
+            if creations.len() > 32 {
+                let (creation, name) = creations.pop_front().unwrap();
+                creation.wait().unwrap();
+                deletions.push_back(creator.delete_shard(name));
+            }
+            if deletions.len() > 32 {
+                deletions.pop_front().unwrap().wait().unwrap();
+            }
+        }
+        creations
+    });
+
+    balancer.change(Change::new().enabled(true)).wait().unwrap();
+    finish("the node to leave", balancer.shrink([NodeId(4)])).unwrap();
+    cluster.stop(3);
+    wait::until("the surplus replicas to be removed", 2 * SOON, || {
+        let cores = (0..3).flat_map(|at| block_on(cluster.node(at).status()));
+        let mut fixed = cores.flat_map(|core| core.shards).filter(|it| it.shard.is_fixed());
+        fixed.any(|it| it.configuration.incoming().len() == 2).then_some(()).ok_or(String::new())
+    });
+    drop(running);
+    for (creation, _) in tenants.join().unwrap() {
+        assert_eq!(count(&client, creation.wait().unwrap()), Ok(0));
+    }
 }
