@@ -373,6 +373,9 @@ pub(crate) const DIGEST_SHARDS_PER_MISMATCH: u32 = 16;
 /// about a tenth of the core.
 pub(crate) const AWAKE_REPLICAS_MAX: usize = 2048;
 
+/// How far an overloaded core lowers [`AWAKE_REPLICAS_MAX`], not counting its fixed shards.
+pub(crate) const AWAKE_REPLICAS_MIN: usize = 64;
+
 /// How many created shards of a core the requests of clients wake at once. Enough to share flushes,
 /// and few enough that even a slow core serves them well within an election timeout.
 pub(crate) const WAKING_SHARDS_MAX: usize = 256;

@@ -53,6 +53,8 @@ declare_probes! {
     created_replica_dropped,
     /// A crowded core delayed an event about a peer for some of its replicas.
     wakeups_delayed,
+    /// A core lowered its limit on active replicas, because a tick was late.
+    wakeups_slowed,
     /// A request to an idle shard waited because too many others were waking.
     wakeup_request_held,
     /// A crowded core stopped ticking a replica that has no leader.

@@ -89,6 +89,7 @@ pub struct Core<E: Env> {
     lifecycle: LifecycleState,
     drain: Drain,
     stall: StallDetector,
+    last_tick: Option<Duration>,
     balancer: LeaderBalancer,
     publisher: Publisher,
     counters: CoreCounters,
@@ -276,6 +277,7 @@ impl<E: Env> Core<E> {
             leader_hints: LeaderHints::default(),
             drain: Drain::default(),
             stall: StallDetector::default(),
+            last_tick: None,
             balancer: LeaderBalancer::default(),
             counters: CoreCounters::default(),
             meter: Meter::default(),
@@ -871,6 +873,11 @@ impl<E: Env> Core<E> {
         if self.log.failed {
             return;
         }
+        // Ticks are due twice per heartbeat interval.
+        let gap = now.saturating_sub(self.last_tick.replace(now).unwrap_or(now));
+        let lateness = gap.saturating_sub(self.config.heartbeat_interval);
+        self.replicas.adapt_pace(!lateness.is_zero());
+        self.stall.excuse(lateness);
         self.lifecycle().advance();
         self.log.storage.wal().retry_space();
         self.log.check_free_space(now, self.config.cores, &self.snapshots);

@@ -147,11 +147,11 @@ impl<E: Env> ReplicaSet<E> {
             env,
             commands,
             active: (0..shards.len()).collect(),
+            wakeups: Wakeups::new(limits, shards.partition_point(|it| it.id.is_fixed())),
             shards,
             failed,
             touched: Vec::new(),
             unvisited: None,
-            wakeups: Wakeups::new(limits),
             resting_entries: 0,
             hooks: Hooks::default(),
             scratch,
@@ -495,6 +495,11 @@ impl<E: Env> ReplicaSet<E> {
         }
     }
 
+    /// Lets fewer replicas be active after a tick that `is_late`, and more after any other.
+    pub(super) fn adapt_pace(&mut self, is_late: bool) {
+        self.wakeups.adapt(is_late, self.active.len());
+    }
+
     /// Ticks the active shards, and deactivates shards that need no more ticks. This core has no
     /// connection to the `absent` nodes.
     pub(super) fn tick(&mut self, now: Duration, election_timeout: Duration, absent: &[NodeId]) {
@@ -511,7 +516,7 @@ impl<E: Env> ReplicaSet<E> {
                 return false;
             }
             let may_skip_visit = shard.is_passive();
-            if kept >= awake_max && shard.only_awaits_election() {
+            if kept >= awake_max && shard.only_awaits_election(now) {
                 // One that is scheduled for this turn skips the tick, and is parked at the next.
                 shard.ticking = !may_skip_visit;
                 sometimes!(replica_parked, may_skip_visit);

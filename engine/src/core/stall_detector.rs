@@ -55,6 +55,11 @@ impl StallDetector {
         self.retry_at.is_some()
     }
 
+    /// Does not blame the disk for a `time` in which the core was too busy to use it, or paused.
+    pub(super) fn excuse(&mut self, time: Duration) {
+        self.moved_at += time;
+    }
+
     fn record(&mut self, busy: bool, durable: Lsn, now: Duration, timeout: Duration) -> Change {
         if !busy || durable > self.durable {
             (self.durable, self.moved_at) = (durable, now);
@@ -129,6 +134,14 @@ mod tests {
         assert_eq!(record(&mut stall, true, 6, 2000), Change::None, "the timeout restarts");
         assert_eq!(record(&mut stall, true, 6, 2001), Change::Stalled);
         assert_eq!(record(&mut stall, false, 6, 2002), Change::Recovered);
+    }
+
+    #[test]
+    fn the_time_that_the_core_has_lost_does_not_count() {
+        let mut stall = StallDetector::default();
+        stall.excuse(Duration::from_millis(900));
+        assert_eq!(record(&mut stall, true, 0, 1199), Change::None);
+        assert_eq!(record(&mut stall, true, 0, 1200), Change::Stalled);
     }
 
     #[test]

@@ -8,16 +8,24 @@
 //! replicas. A *sweep* goes round the inactive replicas, and activates those that need it until the
 //! core is crowded. It activates a few on each tick even then.
 //!
+//! A core with created shards lowers that number while its ticks are late, because a slow or shared
+//! CPU cannot serve so many, and their elections would keep it overloaded.
+//!
 //! | replica | what happens |
 //! |---|---|
 //! | active | it gets events about peers at once |
 //! | inactive | it gets the events that it has missed when the sweep, a request or a message activates it |
 //! | without a leader, on a crowded core | it is *parked*: it gets no ticks until it is activated in the same way, and a message does not make it campaign |
+//! | a follower of a created shard whose leader is overdue, on a crowded core | it is parked too, because the leader is often just slow |
 //! | a leader, on a core that is half crowded | it quiesces without waiting for a disconnected member, and during a sweep, at its first idle heartbeat |
 //!
 //! Raft's safety does not depend on when a replica gets ticks or these events.
 
-use crate::limits::{AWAKE_REPLICAS_MAX, EVENTS_PER_TURN_MAX, Limits, WAKEUPS_PER_TICK_MIN};
+use std::ops::RangeInclusive;
+
+use crate::limits::{
+    AWAKE_REPLICAS_MAX, AWAKE_REPLICAS_MIN, EVENTS_PER_TURN_MAX, Limits, WAKEUPS_PER_TICK_MIN,
+};
 use crate::raft::{self, Raft};
 use crate::transport::connection::PeerCore;
 use crate::transport::view::ClusterView;
@@ -47,7 +55,9 @@ pub(super) struct Wakeups {
     latest: EventId,
     /// The last event that wakes every replica.
     general: EventId,
+    /// The number of active replicas at which the core is crowded, and its bounds.
     awake_max: usize,
+    awake_bounds: RangeInclusive<usize>,
     /// The number of active replicas at which the sweep waits for the next tick.
     active_max: usize,
     /// The slot that the sweep has inspected last.
@@ -59,12 +69,26 @@ pub(super) struct Wakeups {
 }
 
 impl Wakeups {
-    pub(super) fn new(limits: &Limits) -> Self {
+    /// Creates the state of a core with this many replicas of `fixed` shards.
+    pub(super) fn new(limits: &Limits, fixed: usize) -> Self {
         // Scale with a limit that the simulator lowers.
-        let awake_max = AWAKE_REPLICAS_MAX * limits.events_per_turn_max / EVENTS_PER_TURN_MAX;
-        let awake_max = awake_max.max(1);
+        let scale =
+            |count: usize| (count * limits.events_per_turn_max / EVENTS_PER_TURN_MAX).max(1);
+        let awake_max = scale(AWAKE_REPLICAS_MAX);
+        // Fixed shards that are busy with requests must not make the core half crowded.
+        let awake_bounds = awake_max.min(scale(AWAKE_REPLICAS_MIN) + 2 * fixed)..=awake_max;
         let (events, latest, general, cursor, inspected, end) = Default::default();
-        Self { events, latest, general, awake_max, active_max: awake_max, cursor, inspected, end }
+        Self {
+            events,
+            latest,
+            general,
+            awake_max,
+            awake_bounds,
+            active_max: awake_max,
+            cursor,
+            inspected,
+            end,
+        }
     }
 
     pub(super) fn latest(&self) -> EventId {
@@ -140,6 +164,21 @@ impl Wakeups {
         ends.filter(|end| **end > self.inspected).for_each(|end| *end += 1);
     }
 
+    /// Adapts the limit to whether a tick with this many `active` replicas `is_late`. It takes about
+    /// five timely ticks to make up for a late one.
+    pub(super) fn adapt(&mut self, is_late: bool, active: usize) {
+        let old = self.awake_max;
+        // The timely ticks of an idle core do not show that it can serve many replicas.
+        let may_grow = active > old / 2 || old < self.awake_bounds.end() / 4;
+        let new = match is_late {
+            true => old * 3 / 4,
+            false if may_grow => old + old.div_ceil(16),
+            false => old,
+        };
+        self.awake_max = new.clamp(*self.awake_bounds.start(), *self.awake_bounds.end());
+        sometimes!(wakeups_slowed, self.awake_max < old);
+    }
+
     /// Records the number of active replicas at a tick.
     pub(super) fn on_tick(&mut self, active: usize) {
         self.active_max = self.awake_max.max(active + WAKEUPS_PER_TICK_MIN.min(self.awake_max));
@@ -171,7 +210,7 @@ mod tests {
 
     #[test]
     fn a_sweep_passes_every_slot_although_replicas_are_added() {
-        let mut wakeups = Wakeups::new(&Limits::default());
+        let mut wakeups = Wakeups::new(&Limits::default(), 0);
         wakeups.sweep_all(10);
         let mut slots = BTreeSet::from_iter(wakeups.next_slot(10, 0));
         (0..3).for_each(|_| wakeups.note_inserted());
@@ -181,7 +220,7 @@ mod tests {
 
     #[test]
     fn a_crowded_core_wakes_few_replicas_but_never_stops() {
-        let mut wakeups = Wakeups::new(&Limits::default());
+        let mut wakeups = Wakeups::new(&Limits::default(), 0);
         wakeups.sweep_all(100_000);
         let mut active = 0;
         // No replica ever quiesces.
@@ -196,5 +235,21 @@ mod tests {
         };
         assert_eq!(run(1), AWAKE_REPLICAS_MAX);
         assert_eq!(run(400), AWAKE_REPLICAS_MAX + 400 * WAKEUPS_PER_TICK_MIN);
+    }
+
+    #[test]
+    fn the_limit_follows_what_the_core_can_serve_but_leaves_room_for_fixed_shards() {
+        let mut wakeups = Wakeups::new(&Limits::default(), 10);
+        let mut settle = |capacity, demand: usize| {
+            for _ in 0..100 {
+                let active = demand.min(wakeups.awake_max());
+                wakeups.adapt(active > capacity, active);
+            }
+            wakeups.awake_max()
+        };
+        assert!((300..=425).contains(&settle(400, 10_000)));
+        assert_eq!(settle(0, 10_000), AWAKE_REPLICAS_MIN + 20);
+        assert!((512..550).contains(&settle(10_000, 0)));
+        assert_eq!(settle(10_000, 10_000), AWAKE_REPLICAS_MAX);
     }
 }

@@ -4,7 +4,10 @@
 //! nothing for the loop gets no visit, the loop prefetches the replicas that come next, and all
 //! replicas take turns with the same few buffers for Raft's outputs.
 
+use std::time::Duration;
+
 use super::{Buffers, Replica};
+use crate::ShardId;
 use crate::on_demand::OnDemand;
 use crate::prefetch::{Depth, prefetch, prefetch_ends};
 use crate::raft::{Ready, Role, Runs};
@@ -45,9 +48,12 @@ impl Replica {
     }
 
     /// Returns true if the replica has no leader and no other work, and needs other replicas for an
-    /// election.
-    pub(crate) fn only_awaits_election(&self) -> bool {
-        self.raft.leader().is_none()
+    /// election. In a created shard, a leader that is overdue at `now` does not count.
+    pub(crate) fn only_awaits_election(&self, now: Duration) -> bool {
+        let is_overdue = self.id > ShardId::CATALOG
+            && self.raft.role() == Role::Follower
+            && self.raft.is_election_due(now);
+        (self.raft.leader().is_none() || is_overdue)
             && self.raft.needs_ticks()
             && !self.raft.is_only_voter()
             && !self.is_busy()
