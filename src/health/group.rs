@@ -86,6 +86,10 @@ impl<'a> Group<'a> {
             };
             own.leader.is_some() || own.state == State::Stopped || !best.is_some_and(is_excluded)
         });
+        // Nothing says which nodes have held a created shard that has no replica left.
+        if best.is_none() {
+            replicas.retain(|_, own| !own.shards.is_empty());
+        }
         let sets = best.into_iter().flat_map(|it| [&it.voters[..], &it.outgoing[..]]);
         let voter_sets = sets.filter(|set| (1..=VOTERS_MAX).contains(&set.len())).collect();
         Self { network, shards, replicas, leader, voter_sets }

@@ -99,7 +99,10 @@ impl<'a> Network<'a> {
         let error = error.map(|error| format!(" ({error})")).unwrap_or_default();
         let text = format!("Node {node} is down or unreachable at {}{error}.", self.address(node));
         let advice = match has_quorum {
-            true => "Start it or check the network. If it is lost, use coraclectl replace.",
+            true => {
+                "Start it or check the network. If it is lost, use coraclectl replace. With the \
+                 balancer on, use coraclectl shrink instead."
+            }
             false => "Start it or check the network.",
         };
         Some(Problem::new(Kind::NodeDown, [node], text, advice))

@@ -1,12 +1,17 @@
 //! Sorts the shards into groups that are in the same state, and describes their problems.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 use coracle_engine::ShardId;
 
 use super::group::{Finding, Group, ShardState, Shortfall};
 use super::network::Network;
-use super::{Kind, Problem, State, text};
+use super::{Kind, Problem, Replicas, State, text};
+
+/// Stands for the replica of a created shard on a node that has none. It cannot vote.
+static ABSENT: LazyLock<Replicas> =
+    LazyLock::new(|| Replicas { state: State::Recovering, ..Replicas::default() });
 
 /// The health of one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,11 +40,10 @@ pub(super) struct Shards<'a> {
 impl<'a> Shards<'a> {
     pub(super) fn new(network: &'a Network<'a>) -> Self {
         let reports = network.witnesses();
-        let all: Vec<_> =
+        let mut all: Vec<_> =
             reports.flat_map(|it| it.replicas.iter().map(|group| (it.node, group))).collect();
         // For each shard, the positions in `all` of its replicas.
         let mut positions = vec![Vec::new(); network.observation.shards as usize];
-        // A created shard is known only through its replicas.
         let mut created = BTreeMap::<u32, Vec<_>>::new();
         for (at, (_, replicas)) in all.iter().enumerate() {
             for &shard in &replicas.shards {
@@ -50,6 +54,14 @@ impl<'a> Shards<'a> {
                 }
             }
         }
+        let (held, witnesses) = (all.len(), network.witnesses().count());
+        for report in network.witnesses() {
+            let absent = report.absent_shards.iter().filter(|shard| !ShardId(**shard).is_fixed());
+            absent.for_each(|shard| created.entry(*shard).or_default().push(all.len()));
+            all.push((report.node, &ABSENT));
+        }
+        // A shard without replicas that only some nodes know is being created or deleted.
+        created.retain(|_, at| at[0] < held || at.len() == witnesses);
         let mut alike = BTreeMap::<_, Vec<_>>::new();
         for (shard, at) in (0..).zip(positions).chain(created) {
             alike.entry(at).or_default().push(shard);
@@ -207,7 +219,11 @@ impl<'a> Shards<'a> {
     }
 
     fn advice(&self, shortfall: Shortfall, groups: &[&Group<'_>]) -> String {
-        let recover = "stop the remaining nodes and use coraclectl recover";
+        let mut shards = groups.iter().flat_map(|group| &group.shards);
+        let recover = match shards.all(|shard| ShardId(*shard) > ShardId::CATALOG) {
+            true => "delete these shards with coraclectl catalog",
+            false => "stop the remaining nodes and use coraclectl recover",
+        };
         match shortfall {
             Shortfall::NodesDown => {
                 let members = self.network.observation.members.keys().copied();

@@ -9,6 +9,7 @@ use super::*;
 
 const NOW: u64 = 1_800_000_000;
 const DAY: u64 = 86_400;
+const CREATED: u32 = 1_000_001;
 
 /// A cluster in which node 1 leads shard 0, node 2 leads shard 1, and so on.
 #[derive(Clone, Debug)]
@@ -158,6 +159,8 @@ fn situations() -> Vec<Row> {
     let fourth = |state, voters: &[u64]| World::of(4).led_by_first().everywhere(|it| it.voters = vec![1, 2, 3]).replicas(4, |it| (it.state, it.leader, it.voters) = (state, None, voters.to_vec()));
     let joint = || World::of(4).led_by_first().everywhere(|it| (it.voters, it.outgoing) = (vec![1, 2, 4], vec![1, 2, 3]));
     let not_a_member = |mut world: World| { world.0.members.remove(&3); world };
+    let lacking = |world: World, ids: &[u64]| ids.iter().fold(world, |world, id| world.node(*id, |it| it.absent_shards = vec![CREATED]));
+    let held = |voters: &[u64], leader| lacking(three(), &[2, 3]).node(1, |it| it.replicas.push(Replicas { shards: vec![CREATED], state: State::CaughtUp, leader, voters: voters.to_vec(), ..Replicas::default() }));
     vec![
         (three(), Healthy, &[], Some(1), &[], &[1, 2, 3], "All voters are caught up. Any one node may fail."),
         (World::of(1), Healthy, &[], Some(0), &[], &[], "One more failure can stop writes."),
@@ -176,6 +179,12 @@ fn situations() -> Vec<Row> {
         (fourth(State::Recovering, &[]), Healthy, &[], Some(1), &[], &[1, 2, 3, 4], "All voters"),
         (fourth(State::Behind, &[1, 2, 4]), Healthy, &[], Some(1), &[], &[1, 2, 3, 4], "All voters"),
         (fourth(State::Recovering, &[]).replicas(1, |it| it.learners = vec![4]), Degraded, &[ReplicasRecovering], Some(1), &[4], &[1, 2, 3, 4], "Node 4 is new"),
+        // A created shard is on one node, is being deleted, or has lost replicas.
+        (held(&[1], Some(1)), Healthy, &[], Some(0), &[], &[2, 3], "All voters"),
+        (lacking(three(), &[2, 3]), Healthy, &[], Some(1), &[], &[1, 2, 3], "All voters"),
+        (lacking(three(), &[1, 2, 3]), Unavailable, &[NoQuorum], Some(0), &[], &[], "bring back a lost disk, or delete these shards"),
+        (lacking(three().down(3), &[1, 2]), Unavailable, &[NoQuorum, NodeDown], Some(0), &[], &[], "writes fail in shard 1000001. Start node 3"),
+        (held(&[1, 2], None), Unavailable, &[NoQuorum, ReplicasRecovering], Some(0), &[1, 2], &[3], "Node 2 is new or has lost data in shard 1000001"),
         // Nodes and links.
         (three().down(3), Degraded, &[NodeDown], Some(0), &[], &[3], "Node 3 is down or unreachable at db3:8001. Start it or check the network. If it is lost, use coraclectl replace."),
         (joint().down(4), Degraded, &[NodeDown], Some(0), &[], &[3, 4], "One more failure"),

@@ -122,6 +122,8 @@ pub struct CoreMetrics {
     pub shards: Vec<ShardMetrics>,
     /// The replicas, including stopped ones, grouped by state, leader and members.
     pub replica_groups: Vec<ReplicaGroup>,
+    /// The created shards of this core, and the catalog, that have no replica on this node.
+    pub absent_shards: Vec<ShardId>,
     /// The committed entries that each follower lacks, in all shards that this core leads.
     pub follower_lag: BTreeMap<NodeId, u64>,
     /// The nodes that keep failing, each with its number of recent failures.

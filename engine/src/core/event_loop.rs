@@ -663,11 +663,10 @@ impl<E: Env> Core<E> {
                 let _ = answer.send(self.inspect().status(self.drain.is_requested()));
             }
             Command::Metrics { with_sizes, answer } => {
-                let Self { env, meter, stall, leader_hints: hints, .. } = &*self;
+                let Self { env, meter, stall, leader_hints, lifecycle, .. } = &*self;
                 let _ = answer.send(self.inspect().metrics(
                     meter,
-                    stall,
-                    hints,
+                    (stall, leader_hints, lifecycle),
                     env.now(),
                     self.drain.is_requested(),
                     with_sizes,

@@ -39,7 +39,7 @@ use crate::env::Env;
 use crate::limits::{CREATED_SHARDS_MAX, DELETIONS_MAX, Limits};
 use crate::raft::{self, HardState, Message, Raft, RaftLog, StartError, VotingStatus};
 use crate::replica::Replica;
-use crate::{LogIndex, NodeId, ShardId};
+use crate::{CoreId, LogIndex, NodeId, ShardId};
 
 /// Why a replica starts.
 #[derive(Clone, Copy)]
@@ -72,6 +72,13 @@ impl LifecycleState {
         let (waiting, opening, ending, unclosed, deleting, delete_at) = Default::default();
         let limits = Rc::new(limits);
         Self { shards, limits, waiting, opening, ending, unclosed, deleting, delete_at }
+    }
+
+    /// Returns the shards of `core` that exist, and have no replica here.
+    pub(super) fn absent(&self, core: CoreId, replicas: &ReplicaSet<impl Env>) -> Vec<ShardId> {
+        let mut shards = self.shards.ids(core);
+        shards.retain(|shard| !replicas.hosts(*shard) && !self.opening.contains_key(shard));
+        shards
     }
 }
 

@@ -10,6 +10,7 @@ use crate::client::status::{CoreCounters, CoreStatus};
 use crate::core::config::CoreConfig;
 use crate::core::event_queue::EventQueue;
 use crate::core::leader_hints::LeaderHints;
+use crate::core::lifecycle::LifecycleState;
 use crate::core::log::CoreLog;
 use crate::core::metrics::Meter;
 use crate::core::observe::{CoreView, Queues};
@@ -107,8 +108,7 @@ impl<'a, E: Env> Inspector<'a, E> {
     pub(super) fn metrics(
         &self,
         meter: &Meter,
-        stall: &StallDetector,
-        hints: &LeaderHints,
+        (stall, hints, lifecycle): (&StallDetector, &LeaderHints, &LifecycleState),
         now: Duration,
         is_drained: bool,
         with_sizes: bool,
@@ -162,6 +162,7 @@ impl<'a, E: Env> Inspector<'a, E> {
                 hints,
                 now,
             ),
+            absent_shards: lifecycle.absent(config.core, replicas),
             follower_lag: replica_groups::follower_lag(replicas),
             flapping: self.peers.flapping(now),
             is_drained,
