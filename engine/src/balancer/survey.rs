@@ -110,7 +110,12 @@ impl Survey {
         led.retain(|(_, shard)| shard.id < ShardId(known.fixed) || !shard.id.is_fixed());
         led.sort_by_key(|(term, shard)| (shard.id, std::cmp::Reverse(*term)));
         led.dedup_by_key(|(_, shard)| shard.id);
-        let shards: Vec<Shard> = led.into_iter().map(|(_, shard)| shard).collect();
+        let mut shards: Vec<Shard> = led.into_iter().map(|(_, shard)| shard).collect();
+        // A replica cannot be rebuilt without the catalog, so no shard may be safer than it.
+        let highest = shards.iter().filter_map(|shard| shard.replicas).max();
+        if let Some(catalog) = shards.iter_mut().find(|shard| shard.id == ShardId::CATALOG) {
+            catalog.replicas = highest.max(directives.settings.1.replicas);
+        }
         // A leader may know of a new shard before this node does, so compare ids and not counts.
         let is_unreported = |id: &&ShardId| shards.binary_search_by_key(*id, |it| it.id).is_err();
         let reported = shards.iter().filter(|shard| !shard.id.is_fixed()).count();

@@ -27,6 +27,8 @@ pub(super) struct Upkeep {
     rounds: u32,
     /// The number of consecutive rounds in which the catalog had too few voters.
     short_rounds: u32,
+    /// The highest replication factor that any shard had of its own at the last check.
+    highest_factor: usize,
     /// The shards that were unfinished at the last check.
     unfinished: BTreeSet<u32>,
 }
@@ -49,11 +51,15 @@ impl Upkeep {
         self.rounds += 1;
         if is_open && self.rounds.is_multiple_of(CATALOG_REPAIR_TIMEOUTS) {
             self.abandon_unfinished(service).await;
+            let directory = service.directory.borrow();
+            self.highest_factor =
+                directory.iter().filter_map(|it| it.1.replicas).max().unwrap_or(0);
         }
         let core = &service.cores[0];
         let configuration = core.shard_status(ShardId::CATALOG).await.ok()?.configuration;
         let settings = core.capacity().await?.balancer.map(|(settings, _)| settings);
         let factor = settings.and_then(|it| it.replicas).unwrap_or(DEFAULT_REPLICAS);
+        let factor = factor.max(self.highest_factor);
         let members = service.members().await?;
         let is_short = configuration.incoming().len() < factor.min(members.len());
         self.short_rounds = if is_short { self.short_rounds.saturating_add(1) } else { 0 };

@@ -178,7 +178,11 @@ impl Balancing {
         let created = self.tenants.replicas.borrow();
         for (shard, now) in fixed.chain(created.held().map(|(shard, now, _)| (shard, now.clone())))
         {
-            let replicas = self.tenants.factor(shard).unwrap_or(replicas);
+            let own_factors = created.held().filter_map(|(shard, ..)| self.tenants.factor(shard));
+            let replicas = match shard {
+                ShardId::CATALOG => own_factors.fold(replicas, usize::max),
+                _ => self.tenants.factor(shard).unwrap_or(replicas),
+            };
             let voters = Vec::from_iter(now.incoming().iter());
             if now.members().len() != replicas
                 || voters.len() != replicas
