@@ -3,7 +3,7 @@
 //! | the node has data of a shard that | outcome |
 //! |---|---|
 //! | is deleted, or whose replica was freed or never stored | its records are forgotten, and its files are deleted later |
-//! | the directory lacks, or whose state machine cannot be made | the replica does not run, and its data is kept |
+//! | the directory lacks, or whose state machine cannot be made or is no longer durable | the replica does not run, and its data is kept |
 //! | has only files, while the log is damaged | it starts as a damaged replica |
 //! | exists | it starts like a fixed shard |
 
@@ -20,6 +20,8 @@ use crate::env::Env;
 use crate::limits::CREATED_OPENS_MAX;
 use crate::log::Recovery;
 use crate::snapshot::{OpenError, SnapshotStore};
+
+const WAS_DURABLE: &str = "its state is on disk, but this program registers its kind as in memory";
 
 /// Returns the state machines of the replicas that this core holds, and adds to `workers` those
 /// that are durable.
@@ -57,6 +59,7 @@ pub(super) async fn restore<E: Env>(
                     workers.insert(shard, worker.clone());
                     durable_start::restore(store, &worker).await?
                 }
+                Ok(_) if with_files.contains(&shard) => Restored::Unstartable(WAS_DURABLE.into()),
                 Ok(Made { machine, .. }) => start::restore(env, store, shard, machine).await?,
                 Err(reason) => Restored::Unstartable(reason),
             };
