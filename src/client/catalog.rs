@@ -145,7 +145,13 @@ impl<E: ClientEnv> CatalogClient<E> {
         command: &Command,
         deadline: Instant,
     ) -> Result<Option<Record>, ClientError> {
-        let reply = self.route.propose_repeatedly(encode(command), deadline).await?;
+        let reply = self.route.propose_repeatedly(encode(command), deadline).await;
+        let reply = reply.map_err(|error| match error {
+            ClientError::OutcomeUnknown(cause) => {
+                ClientError::OutcomeUnknown(format!("{cause} (this call is safe to repeat)").into())
+            }
+            other => other,
+        })?;
         match decode(&reply) {
             Some(Reply::Shard(record)) => Ok(record),
             Some(Reply::Full) => Err(ClientError::TooManyShards),
