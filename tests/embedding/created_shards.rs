@@ -345,6 +345,31 @@ fn the_balancer_reports_a_node_whose_new_replica_halts() {
 }
 
 #[test]
+fn a_log_is_not_served_by_a_kind_in_memory() {
+    let mut cluster = Cluster::new(1);
+    let orders = create(&cluster.client(), "orders", "topic");
+    cluster.client().log().append(orders, "paid").wait().unwrap();
+    cluster.restart(0, |config| {
+        without_kinds(config).kind("topic", Kind::in_memory(|shard, _| Ok(machine(shard))))
+    });
+    let replicas = block_on(cluster.node(0).status()).swap_remove(0).shards;
+    let reason = replicas.into_iter().find(|it| it.shard == orders).unwrap().halted.unwrap();
+    assert!(reason.contains("registers its kind as in memory"), "{reason}");
+    cluster.restart(0, with_kinds);
+    assert_eq!(first_entry(&cluster.client(), orders), "paid");
+}
+
+#[test]
+fn the_catalog_keeps_as_many_replicas_as_any_shard() {
+    let cluster = Cluster::new(3);
+    let (client, balancer) = (cluster.client(), cluster.node(0).balancer());
+    client.create_shard("visits", ShardSpec::new("counter").replicas(3)).wait().unwrap();
+    balancer.change(Change::new().replicas(1).enabled(true)).wait().unwrap();
+    let nodes = finish("the cluster to be balanced", balancer.balanced()).unwrap().nodes;
+    assert_eq!(nodes.iter().map(|node| node.voters).sum::<usize>(), 1 + 1 + 3 + 3);
+}
+
+#[test]
 fn a_client_that_has_not_heard_of_a_leaving_node_puts_no_shard_there() {
     let cluster = Cluster::new(2);
     let (client, balancer) = (cluster.client(), cluster.node(1).balancer());
