@@ -266,6 +266,11 @@ impl<E: Env> ReplicaSet<E> {
                 }
                 shard.step(raft::Event::Tick { now });
                 inform(shard, &self.wakeups);
+                // The next tick would park a replica that has just learned of a failed leader.
+                let is_crowded = self.active.len() > self.wakeups.awake_max();
+                if campaigns && is_crowded && shard.is_leader_overdue(now) {
+                    shard.step(raft::Event::Tick { now });
+                }
             }
         }
         if !std::mem::replace(&mut shard.touched, true) {
@@ -315,7 +320,7 @@ impl<E: Env> ReplicaSet<E> {
             && (self.wakeups.has_general_after(shard.event_seen)
                 || self.wakeups.next_for(shard.event_seen, shard.id, &shard.raft).is_some())
         {
-            self.touch(slot);
+            self.activate(slot, shard.raft.is_asleep());
             inform(&mut self.shards[slot], &self.wakeups);
         }
         self.shards[slot].event_seen = self.wakeups.latest();

@@ -9,7 +9,8 @@
 //! timeout. When the disk responds again, the core may lead again.
 //!
 //! A slow disk that makes progress is not stalled, however long its queue, because a transfer would
-//! not speed it up. Nor is an idle disk: the next write shows whether it works.
+//! not speed it up. Nor is an idle disk: the next write shows whether it works. Time by which
+//! the core's own ticks are late does not count.
 //!
 //! | stalled disk | result |
 //! |---|---|

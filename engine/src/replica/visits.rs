@@ -47,13 +47,18 @@ impl Replica {
             && self.machine.stopped().is_none()
     }
 
+    /// Returns true for an active follower of a created shard whose election is due at `now`.
+    pub(crate) fn is_leader_overdue(&self, now: Duration) -> bool {
+        self.id > ShardId::CATALOG
+            && self.raft.role() == Role::Follower
+            && !self.raft.is_asleep()
+            && self.raft.is_election_due(now)
+    }
+
     /// Returns true if the replica has no leader and no other work, and needs other replicas for an
     /// election. In a created shard, a leader that is overdue at `now` does not count.
     pub(crate) fn only_awaits_election(&self, now: Duration) -> bool {
-        let is_overdue = self.id > ShardId::CATALOG
-            && self.raft.role() == Role::Follower
-            && self.raft.is_election_due(now);
-        (self.raft.leader().is_none() || is_overdue)
+        (self.raft.leader().is_none() || self.is_leader_overdue(now))
             && self.raft.needs_ticks()
             && !self.raft.is_only_voter()
             && !self.is_busy()
