@@ -123,7 +123,13 @@ impl<'a> Shards<'a> {
     }
 
     pub(super) fn check_stop(&self, nodes: &BTreeSet<u64>) -> Result<(), Unsafe> {
-        let unknown = self.shards_where(|group| group.voter_sets.is_empty());
+        // No stop can harm a created shard that has no replica on any node that is up.
+        let is_gone = |group: &Group<'_>| {
+            group.replicas.is_empty()
+                && group.shortfall().is_some()
+                && !ShardId(group.shards[0]).is_fixed()
+        };
+        let unknown = self.shards_where(|group| group.voter_sets.is_empty() && !is_gone(group));
         if !unknown.is_empty() {
             let reason = format!("no node reports the voters of {}", text::shards(unknown));
             return Err(Unsafe { reason, is_lasting: false });
@@ -220,8 +226,10 @@ impl<'a> Shards<'a> {
 
     fn advice(&self, shortfall: Shortfall, groups: &[&Group<'_>]) -> String {
         let mut shards = groups.iter().flat_map(|group| &group.shards);
+        let has_created = self.groups.iter().any(|it| it.shards.last() > Some(&ShardId::CATALOG.0));
         let recover = match shards.all(|shard| ShardId(*shard) > ShardId::CATALOG) {
             true => "delete these shards with coraclectl catalog",
+            false if has_created => "restore all data directories from a backup",
             false => "stop the remaining nodes and use coraclectl recover",
         };
         match shortfall {

@@ -182,8 +182,8 @@ fn situations() -> Vec<Row> {
         // A created shard is on one node, is being deleted, or has lost replicas.
         (held(&[1], Some(1)), Healthy, &[], Some(0), &[], &[2, 3], "All voters"),
         (lacking(three(), &[2, 3]), Healthy, &[], Some(1), &[], &[1, 2, 3], "All voters"),
-        (lacking(three(), &[1, 2, 3]), Unavailable, &[NoQuorum], Some(0), &[], &[], "bring back a lost disk, or delete these shards"),
-        (lacking(three().down(3), &[1, 2]), Unavailable, &[NoQuorum, NodeDown], Some(0), &[], &[], "writes fail in shard 1000001. Start node 3"),
+        (lacking(three(), &[1, 2, 3]), Unavailable, &[NoQuorum], Some(0), &[], &[1, 2, 3], "bring back a lost disk, or delete these shards"),
+        (lacking(three().down(3), &[1, 2]), Unavailable, &[NoQuorum, NodeDown], Some(0), &[], &[3], "writes fail in shard 1000001. Start node 3"),
         (held(&[1, 2], None), Unavailable, &[NoQuorum, ReplicasRecovering], Some(0), &[1, 2], &[3], "Node 2 is new or has lost data in shard 1000001"),
         // Nodes and links.
         (three().down(3), Degraded, &[NodeDown], Some(0), &[], &[3], "Node 3 is down or unreachable at db3:8001. Start it or check the network. If it is lost, use coraclectl replace."),
@@ -265,7 +265,8 @@ fn a_node_that_is_not_ready_can_tell_from_its_own_report() {
             for id in world.failing(least) {
                 // A node cannot know that it has yet to receive a replica.
                 let own = world.0.reports[&id].as_ref().unwrap();
-                let is_missing = own.replicas.is_empty() && !own.cores[0].is_hung;
+                let is_missing = (own.replicas.is_empty() || !own.absent_shards.is_empty())
+                    && !own.cores[0].is_hung;
                 let alone = world.clone().seen_from(id).failing(least);
                 assert!(is_missing || alone == [id], "row {row}: {}", world.text());
             }
