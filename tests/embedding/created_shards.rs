@@ -360,13 +360,18 @@ fn a_log_is_not_served_by_a_kind_in_memory() {
 }
 
 #[test]
-fn the_catalog_keeps_as_many_replicas_as_any_shard() {
+fn the_catalog_gets_as_many_replicas_as_any_shard() {
     let cluster = Cluster::new(3);
     let (client, balancer) = (cluster.client(), cluster.node(0).balancer());
-    client.create_shard("visits", ShardSpec::new("counter").replicas(3)).wait().unwrap();
+    client.list_shards().wait().unwrap();
     balancer.change(Change::new().replicas(1).enabled(true)).wait().unwrap();
-    let nodes = finish("the cluster to be balanced", balancer.balanced()).unwrap().nodes;
-    assert_eq!(nodes.iter().map(|node| node.voters).sum::<usize>(), 1 + 1 + 3 + 3);
+    let voters = || {
+        let nodes = finish("the cluster to be balanced", balancer.balanced()).unwrap().nodes;
+        nodes.iter().map(|node| node.voters).sum::<usize>()
+    };
+    assert_eq!(voters(), 2 + 1, "the fixed shards and the catalog");
+    client.create_shard("visits", ShardSpec::new("counter").replicas(3)).wait().unwrap();
+    assert_eq!(voters(), 2 + 3 + 3);
 }
 
 #[test]

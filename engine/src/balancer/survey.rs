@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::placement::{Cluster, Directives, Liveness, Node, Rules, Shard};
+use crate::placement::{Cluster, Directives, Liveness, Node, NodeRole, Rules, Shard};
 use crate::raft::membership::NodeSet;
 use crate::{NodeId, ShardId, Term};
 
@@ -104,7 +104,7 @@ impl Survey {
                 has_room: report.is_some_and(|report| report.has_room),
             }
         };
-        let nodes = self.members.iter().map(node).collect();
+        let nodes: Vec<Node> = self.members.iter().map(node).collect();
         let mut led: Vec<_> = self.reports.into_values().flat_map(|report| report.shards).collect();
         // A deposed leader may still report its shard, so keep the latest term.
         led.retain(|(_, shard)| shard.id < ShardId(known.fixed) || !shard.id.is_fixed());
@@ -112,7 +112,8 @@ impl Survey {
         led.dedup_by_key(|(_, shard)| shard.id);
         let mut shards: Vec<Shard> = led.into_iter().map(|(_, shard)| shard).collect();
         // A replica cannot be rebuilt without the catalog, so no shard may be safer than it.
-        let highest = shards.iter().filter_map(|shard| shard.replicas).max();
+        let active = nodes.iter().filter(|node| node.role == NodeRole::Active).count();
+        let highest = shards.iter().filter_map(|shard| shard.replicas).max().min(Some(active));
         if let Some(catalog) = shards.iter_mut().find(|shard| shard.id == ShardId::CATALOG) {
             catalog.replicas = highest.max(directives.settings.1.replicas);
         }
