@@ -27,9 +27,6 @@ struct Shard {
     /// The newest configuration that is known to be committed.
     committed: Configuration,
     leaders: BTreeMap<Term, NodeId>,
-    /// The members that have lost their disk, and are not rebuilt yet. A leader cannot know that at
-    /// once, and may still promote such a learner.
-    wiped: BTreeSet<NodeId>,
     /// Whether a fault has cost a replica its data.
     is_harmed: bool,
     is_excused: bool,
@@ -55,13 +52,8 @@ impl Shard {
     }
 
     fn review(&mut self, damaged: &BTreeSet<NodeId>) {
-        let is_unrepaired = |node: &NodeId| {
-            self.held.get(node).is_none_or(|it| !it.is_member)
-                && self.possible().any(|it| it.is_member(*node))
-        };
-        self.wiped = self.wiped.iter().copied().filter(is_unrepaired).collect();
         let is_voter = |node: &NodeId| self.possible().any(|it| it.is_voter(*node));
-        self.is_harmed |= damaged.union(&self.wiped).any(is_voter);
+        self.is_harmed |= damaged.iter().any(is_voter);
         self.is_excused |= self.is_harmed && !self.has_quorum(|node| damaged.contains(&node));
     }
 }
@@ -121,9 +113,7 @@ impl Replicas {
     pub(super) fn wipe(&mut self, node: NodeId) {
         self.damage(node);
         self.damaged.remove(&node);
-        for shard in self.shards.values_mut() {
-            shard.wiped.extend(shard.held.remove(&node).map(|_| node));
-        }
+        self.shards.values_mut().for_each(|shard| drop(shard.held.remove(&node)));
     }
 
     /// Returns true if damage has cost `shard` or the catalog its quorum. A catalog that has not
