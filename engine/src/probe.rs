@@ -134,6 +134,10 @@ declare_probes! {
     reconfigured_while_under_way,
     /// A reconfiguration was requested during a leadership transfer.
     reconfigured_during_transfer,
+    /// A reconfiguration waited for heartbeat replies from its new quorum.
+    quorum_probed,
+    /// A reconfiguration was refused while it waited for those replies.
+    quorum_probe_failed,
     /// A configuration entry was truncated.
     configuration_undone,
     /// A snapshot's configuration differed from the log's.

@@ -24,17 +24,17 @@ use crate::client::command::{Committed, Position};
 use crate::client::status::{CoreCounters, ShardStatus};
 use crate::limits::{COMMIT_HINT_BYTES, Limits, PREFETCHED, SHARING_LOOKBACK};
 use crate::on_demand::OnDemand;
-use crate::raft::membership::Reconfiguration;
 use crate::raft::{
-    AppendOutcome, EntryRun, Envelope, Event, Message, Raft, Ready, ReconfigureRefusal,
-    Reconfigured, Role, Runs, VotingStatus, cost_of,
+    AppendOutcome, EntryRun, Envelope, Event, Message, Raft, Ready, Role, Runs, VotingStatus,
+    cost_of,
 };
 use crate::replica::bounded_reads::BoundedReads;
+use crate::replica::changes::HeldChange;
 use crate::replica::hook::HookState;
 use crate::replica::lag::Lag;
 use crate::replica::proposals::Incoming;
 use crate::replica::transfers::Transfers;
-use crate::replica::waiting::{Answer, Waiting};
+use crate::replica::waiting::Waiting;
 use crate::state_machine::machine::{Machine, Unanswered, take_reply};
 use crate::transport::liveness::Sleepers;
 use crate::{LogIndex, NodeId, ProposeError, QueryError, ReconfigureError, ShardId, Term};
@@ -133,7 +133,9 @@ pub(crate) struct Replica {
     /// The size of the proposals in `incoming`, including per-entry overhead.
     incoming_bytes: usize,
     incoming: Vec<Incoming>,
-    pub(crate) transfers: Transfers,
+    held_change: Option<Box<HeldChange>>,
+    /// `None` until the first transfer.
+    transfers: Option<Box<Transfers>>,
     /// Whether a change to "no leader" is unpublished because a new leader is expected soon.
     pub(crate) unpublished: bool,
     waiting: VecDeque<Waiting>,
@@ -186,7 +188,8 @@ impl Replica {
             refuses: false,
             incoming_bytes: 0,
             incoming: Vec::new(),
-            transfers: Transfers::default(),
+            held_change: None,
+            transfers: None,
             unpublished: false,
             waiting: VecDeque::new(),
             give_up_at: None,
@@ -286,6 +289,9 @@ impl Replica {
 
     /// Like [`Replica::submit`], but keeps the proposals for a later turn.
     pub(crate) fn submit_reads(&mut self, now: Duration) {
+        if let Some(held) = self.held_change.take() {
+            self.resume_change(held);
+        }
         let holds = self.raft.holds_clients();
         if !self.reads_new.is_empty() && (self.raft.role() == Role::Leader || !holds) {
             self.read_id_last += 1;
@@ -298,27 +304,6 @@ impl Replica {
             });
         }
         self.ask_for_proof(now);
-    }
-
-    /// Changes the shard's membership, if that is safe. The entry is appended immediately, before
-    /// this turn's proposals.
-    pub(crate) fn reconfigure(&mut self, change: Reconfiguration, answer: ChangeAnswer) {
-        self.step(Event::Reconfigure { change, only_if_ready: true });
-        let shard = self.id;
-        match self.ready.reconfigured.take() {
-            Some(Ok(Reconfigured { term, index })) => {
-                self.drop_replaced(index);
-                let position = Position { term, index };
-                self.waiting.push_back(Waiting { position, answer: Answer::Change(answer) });
-            }
-            Some(Err(ReconfigureRefusal::NotLeader { leader })) => {
-                let _ = answer.send(Err(ReconfigureError::NotLeader { shard, leader }));
-            }
-            Some(Err(refusal)) => {
-                let _ = answer.send(Err(ReconfigureError::Refused { shard, refusal }));
-            }
-            None => unreachable!("Raft answers every Reconfigure in the same step"),
-        }
     }
 
     /// Starts a restore and returns the state machine, or `None` if a restore is already in
@@ -465,7 +450,7 @@ impl Replica {
     /// Returns true if any request is waiting for an answer.
     pub(crate) fn is_busy(&self) -> bool {
         let unanswered = self.reads_count > 0 || !self.incoming.is_empty();
-        unanswered || !self.waiting.is_empty()
+        unanswered || !self.waiting.is_empty() || self.held_change.is_some()
     }
 
     /// Hands out the entries to store. The commit index is periodically stored with them, so that a
@@ -570,6 +555,7 @@ mod admission;
 mod apply;
 mod bounded;
 mod bounded_reads;
+mod changes;
 pub(crate) mod durable;
 mod free;
 mod halt;

@@ -221,9 +221,13 @@ impl CoreHandle {
     ///
     /// Only safe changes are accepted: a new voter must be a learner that is caught up, and the
     /// responsive voters must form a majority afterwards. Otherwise the change is rejected with the
-    /// reason and has no effect. An accepted change that cannot be committed because the majority
-    /// is lost fails with [`ReconfigureError::OutcomeUnknown`] after a few election timeouts. The
-    /// nodes must be cluster members, because their addresses come from [the member
+    /// reason and has no effect. If that majority has no voter to spare, the leader may first wait
+    /// up to an election timeout for its replies to a heartbeat.
+    ///
+    /// An accepted change that cannot be committed because the majority is lost fails with
+    /// [`ReconfigureError::OutcomeUnknown`] after a few election timeouts.
+    ///
+    /// The nodes must be cluster members, because their addresses come from [the member
     /// table](crate::transport::members).
     ///
     /// [`ShardStatus::configuration`]: crate::core::ShardStatus::configuration

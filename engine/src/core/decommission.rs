@@ -215,7 +215,7 @@ fn shares_shard<E: Env>(view: &ClusterView, replicas: &ReplicaSet<E>, node: Node
         || created.any(|members| members.is_member(node) && members.is_member(view.node))
 }
 
-/// Proposes removing `node` from a shard. Returns true if the change was appended to the log.
+/// Proposes removing `node` from a shard. Returns true unless the change was refused immediately.
 fn propose_removal<E: Env>(slot: usize, node: NodeId, replicas: &mut ReplicaSet<E>) -> bool {
     let changes = vec![Change::Remove(node)];
     let change = Reconfiguration::Change { changes, transition: Transition::Auto };

@@ -133,6 +133,7 @@ mod priority;
 mod progress;
 mod quiescence;
 pub mod quorum;
+mod quorum_probe;
 mod reads;
 mod ready;
 mod reconfigure;
@@ -152,6 +153,7 @@ pub use message::{
     SnapshotOffer, TimeoutNow, Vote, VoteReply, VotingStatus,
 };
 pub use progress::{FollowerStatus, Membership, Readiness};
+pub(crate) use quorum_probe::QuorumProbe;
 #[allow(deprecated)]
 pub use ready::Effects;
 pub use ready::{

@@ -177,7 +177,7 @@ impl Raft {
     }
 
     /// Returns the configuration that results from a change, or the reason for refusing it.
-    fn check_change(
+    pub(super) fn check_change(
         &self,
         change: &Reconfiguration,
         only_if_ready: bool,
@@ -204,26 +204,25 @@ impl Raft {
         if changes >= CONFIGURATIONS_MAX {
             return Err(ReconfigureRefusal::TooMany { changes });
         }
-        let since = self.now.saturating_sub(self.config.election_timeout);
-        let answers = |node| match self.peer(node) {
-            // A peer counts as responsive if it has acknowledged entries in this term and has
-            // replied within the last election timeout.
-            Some(slot) => {
-                let progress = &self.peers[slot].progress;
-                progress.counted > LogIndex(0) && progress.member_contact >= since
-            }
-            None => node == self.config.id,
-        };
         for node in after.incoming().iter().filter(|_| only_if_ready) {
             let readiness = self.readiness(node);
             if readiness != Readiness::Ready {
                 return Err(ReconfigureRefusal::NotReady { node, readiness });
             }
         }
-        if only_if_ready && !after.has_quorum(answers) {
+        if only_if_ready && !after.has_quorum(|node| self.can_count_on(node)) {
             return Err(ReconfigureRefusal::NoQuorum);
         }
         Ok(after)
+    }
+
+    /// Returns true if `node` is this leader, or has acknowledged entries in this term and has
+    /// replied within the last election timeout.
+    pub(super) fn can_count_on(&self, node: NodeId) -> bool {
+        let Some(slot) = self.peer(node) else { return node == self.config.id };
+        let progress = &self.peers[slot].progress;
+        let since = self.now.saturating_sub(self.config.election_timeout);
+        progress.counted > LogIndex(0) && progress.member_contact >= since
     }
 
     /// Appends a configuration, which takes effect immediately.

@@ -77,7 +77,10 @@ impl Replica {
             incoming.refuse(refused.clone());
         }
         self.incoming_bytes = 0;
-        for (_, answer) in self.transfers.waiting.drain(..) {
+        if let Some(held) = self.held_change.take() {
+            let _ = held.answer.send(Err(refused.clone().into()));
+        }
+        for (_, answer) in self.transfers.iter_mut().flat_map(|it| it.waiting.drain(..)) {
             let _ = answer.send(Err(TransferError::Stopped(reason.to_owned())));
         }
         self.waiting.drain(..).for_each(|waiting| waiting.fail(lost.clone()));

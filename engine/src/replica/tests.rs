@@ -8,13 +8,15 @@ use super::*;
 use crate::layers::testing::Nothing;
 use crate::limits::ENTRY_COST_BYTES;
 use crate::raft::EntryKind;
-use crate::raft::membership::{Change, Transition};
+use crate::raft::membership::{Change, Reconfiguration, Transition};
 use crate::raft::{
     Append, AppendOutcome, AppendReply, CommitMark, Config, Entry, HardState, Heartbeat,
-    HeartbeatReply, Membership, PreVoteReply, RaftLog, ReadIndex, ReadIndexReply, Vote, VoteReply,
-    VotingStatus,
+    HeartbeatReply, Membership, PreVoteReply, RaftLog, ReadIndex, ReadIndexReply,
+    ReconfigureRefusal, Vote, VoteReply, VotingStatus,
 };
 use crate::{Apply, StateMachine};
+
+mod changes;
 
 /// A state machine whose memory use grows with every entry.
 struct Growing;

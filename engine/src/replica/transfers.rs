@@ -26,9 +26,10 @@ pub(crate) struct Transfers {
 impl Replica {
     /// Starts a leadership transfer. `answer` is `None` if no caller waits for the outcome.
     pub(crate) fn transfer(&mut self, to: Option<NodeId>, answer: Option<TransferAnswer>) {
-        self.transfers.last_id += 1;
-        let id = self.transfers.last_id;
-        self.transfers.waiting.extend(answer.map(|answer| (id, answer)));
+        let transfers = self.transfers.get_or_insert_default();
+        transfers.last_id += 1;
+        let id = transfers.last_id;
+        transfers.waiting.extend(answer.map(|answer| (id, answer)));
         self.step(Event::TransferLeadership { id, to });
     }
 
@@ -36,7 +37,7 @@ impl Replica {
     pub(crate) fn end_transfers(&mut self) {
         for (id, outcome) in std::mem::take(&mut self.ready.transfers) {
             tracing::debug!(shard = %self.id, ?outcome, "leadership transfer ended");
-            let waiting = &mut self.transfers.waiting;
+            let Some(Transfers { waiting, .. }) = self.transfers.as_deref_mut() else { continue };
             let Some(at) = waiting.iter().position(|(waits, _)| *waits == id) else { continue };
             let (_, answer) = waiting.swap_remove(at);
             let shard = self.id;

@@ -1,0 +1,124 @@
+//! Tests of membership changes that wait for a quorum probe.
+
+use super::*;
+use crate::raft::Readiness;
+
+const ELECTED_AT: Duration = Duration::from_secs(2);
+
+/// Stores the leader's log on the leader and on `peers`.
+fn replicate(shard: &mut Replica, peers: &[NodeId]) {
+    store(shard);
+    let outcome = AppendOutcome::Accepted { matched: shard.raft.last_index() };
+    for peer in peers {
+        let reply = AppendReply::new(Term(1), outcome, VotingStatus::Member);
+        shard.message(*peer, Message::AppendReply(reply));
+    }
+    turn(shard, ELECTED_AT);
+}
+
+fn answer_heartbeat(shard: &mut Replica, from: NodeId, round: u64, status: VotingStatus) {
+    shard.message(from, Message::HeartbeatReply(HeartbeatReply::new(Term(1), round, status)));
+    turn(shard, ELECTED_AT);
+}
+
+/// Returns a sole voter whose learner is ready for promotion.
+fn with_learner() -> Replica {
+    let mut shard = sole_leader(Nothing);
+    drop(reconfigure(&mut shard, Change::AddLearner(FRIEND)));
+    replicate(&mut shard, &[FRIEND]);
+    assert_eq!(shard.raft.readiness(FRIEND), Readiness::Ready);
+    shard
+}
+
+fn leader_of(voters: &[NodeId]) -> Replica {
+    let mut shard = shard(voters, Vec::new());
+    elect(&mut shard, ELECTED_AT);
+    replicate(&mut shard, &voters[1..]);
+    shard
+}
+
+#[track_caller]
+fn refusal(pending: oneshot::Receiver<Result<Position, ReconfigureError>>) -> ReconfigureRefusal {
+    match pending.now_or_never() {
+        Some(Ok(Err(ReconfigureError::Refused { refusal, .. }))) => refusal,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_sole_voter_promotes_a_learner_once_it_answers_a_fresh_heartbeat() {
+    let mut shard = with_learner();
+    let promotion = reconfigure(&mut shard, Change::AddVoter(FRIEND));
+    let sent = shard.ready.messages.last();
+    let Some(&(FRIEND, Message::Heartbeat(Heartbeat { round, .. }))) = sent else {
+        panic!("{sent:?}")
+    };
+    answer_heartbeat(&mut shard, FRIEND, round - 1, VotingStatus::Member);
+    assert!(shard.raft.is_only_voter() && shard.is_busy());
+    let other = refusal(reconfigure(&mut shard, Change::Remove(FRIEND)));
+    assert!(matches!(other, ReconfigureRefusal::UnderWay { .. }), "{other}");
+    let write = propose(&mut shard);
+    replicate(&mut shard, &[]);
+    assert!(matches!(write.now_or_never(), Some(Ok(Ok(_)))));
+
+    answer_heartbeat(&mut shard, FRIEND, round, VotingStatus::Member);
+    replicate(&mut shard, &[FRIEND]);
+    assert!(matches!(promotion.now_or_never(), Some(Ok(Ok(_)))));
+    assert_eq!(shard.raft.configuration().to_string(), "voters=(1 2)");
+}
+
+#[test]
+fn a_learner_that_has_just_lost_its_disk_is_not_promoted() {
+    let mut shard = with_learner();
+    let promotion = reconfigure(&mut shard, Change::AddVoter(FRIEND));
+    answer_heartbeat(&mut shard, FRIEND, 1, VotingStatus::Returning(9));
+    assert!(shard.raft.is_only_voter());
+    let readiness = Readiness::Returning;
+    assert_eq!(refusal(promotion), ReconfigureRefusal::NotReady { node: FRIEND, readiness });
+}
+
+#[test]
+fn a_probe_ends_after_an_election_timeout_although_old_replies_keep_arriving() {
+    let mut shard = with_learner();
+    let promotion = reconfigure(&mut shard, Change::AddVoter(FRIEND));
+    shard.step(Event::Tick { now: ELECTED_AT + shard.raft.config().election_timeout });
+    answer_heartbeat(&mut shard, FRIEND, 0, VotingStatus::Member);
+    assert_eq!(refusal(promotion), ReconfigureRefusal::NoQuorum);
+    assert!(shard.raft.is_only_voter() && !shard.is_busy());
+}
+
+#[test]
+fn one_of_three_voters_is_removed_only_when_the_remaining_peer_replies() {
+    let mut shard = leader_of(&[OWN, FRIEND, RIVAL]);
+    let _removal = reconfigure(&mut shard, Change::Remove(RIVAL));
+    for (from, voters) in [(RIVAL, "voters=(1 2 3)"), (FRIEND, "voters=(1 2)")] {
+        answer_heartbeat(&mut shard, from, 1, VotingStatus::Member);
+        assert_eq!(shard.raft.configuration().to_string(), voters);
+    }
+}
+
+#[test]
+fn a_promotion_with_a_voter_to_spare_does_not_wait() {
+    let (mut shard, new) = (leader_of(&[OWN, FRIEND, RIVAL]), NodeId(4));
+    drop(reconfigure(&mut shard, Change::AddLearner(new)));
+    replicate(&mut shard, &[FRIEND, RIVAL, new]);
+    drop(reconfigure(&mut shard, Change::AddVoter(new)));
+    assert!(shard.raft.configuration().is_voter(new));
+}
+
+#[test]
+fn a_held_change_is_refused_when_leadership_or_the_log_is_lost() {
+    let mut shard = leader_of(&[OWN, FRIEND, RIVAL]);
+    let removal = reconfigure(&mut shard, Change::Remove(RIVAL));
+    let heartbeat = Heartbeat { term: Term(2), commit: LogIndex(0), round: 0 };
+    shard.message(RIVAL, Message::Heartbeat(heartbeat));
+    turn(&mut shard, ELECTED_AT);
+    let redirect = ReconfigureError::NotLeader { shard: shard.id, leader: Some(RIVAL) };
+    assert_eq!(removal.now_or_never(), Some(Ok(Err(redirect))));
+
+    let mut shard = with_learner();
+    let promotion = reconfigure(&mut shard, Change::AddVoter(FRIEND));
+    shard.fail("a test");
+    let failed = ReconfigureError::StorageFailed("a test".to_owned());
+    assert_eq!(promotion.now_or_never(), Some(Ok(Err(failed))));
+}
