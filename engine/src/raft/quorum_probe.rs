@@ -6,8 +6,9 @@
 //! learner stops the shard, permanently if the learner has lost its disk.
 //!
 //! Before such a change, the leader therefore sends a round of heartbeats and waits for replies from
-//! the new quorum. This detects every failure that precedes the request. A peer that fails after its
-//! reply still stops the shard, as it would after the change.
+//! the new quorum. This detects a single peer that has crashed, lost its data or become unreachable
+//! before the request. The shard still stops if the peer fails after its reply or cannot write, or if
+//! several peers have just failed together.
 
 use std::time::Duration;
 

@@ -362,7 +362,8 @@ pub enum ReconfigureRefusal {
     /// An earlier change is not committed yet.
     #[error("the change at entry {index} is not committed yet; wait for it")]
     UnderWay {
-        /// The log index of the uncommitted change.
+        /// The log index of the uncommitted change, or the next index if the leader is still waiting
+        /// for heartbeat replies before it appends that change.
         index: LogIndex,
     },
     /// The change is invalid.

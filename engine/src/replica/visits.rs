@@ -66,10 +66,13 @@ impl Replica {
     }
 
     /// Returns true if the steps since the last visit left something to send, store, apply or
-    /// answer.
+    /// answer, or may have ended a quorum probe.
     #[inline]
     pub(crate) fn needs_visit(&self) -> bool {
-        self.applied < self.raft.commit() || self.raft.has_unstored() || !self.ready.is_empty()
+        self.applied < self.raft.commit()
+            || self.raft.has_unstored()
+            || !self.ready.is_empty()
+            || self.held_change.is_some()
     }
 
     /// Takes spare buffers for the next steps, unless the replica has some.

@@ -17,7 +17,9 @@ fn replicate(shard: &mut Replica, peers: &[NodeId]) {
 }
 
 fn answer_heartbeat(shard: &mut Replica, from: NodeId, round: u64, status: VotingStatus) {
+    shard.discard_ready();
     shard.message(from, Message::HeartbeatReply(HeartbeatReply::new(Term(1), round, status)));
+    assert!(shard.needs_visit(), "the change would wait for the next tick");
     turn(shard, ELECTED_AT);
 }
 
