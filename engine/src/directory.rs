@@ -104,6 +104,12 @@ impl Directory {
         self.shards.get(&shard)
     }
 
+    /// Returns the highest replication factor that any shard has of its own.
+    #[must_use]
+    pub fn highest_factor(&self) -> Option<usize> {
+        self.shards.values().filter_map(|definition| definition.replicas).max()
+    }
+
     /// Returns true if `shard` is known to be deleted.
     #[must_use]
     pub fn is_deleted(&self, shard: ShardId) -> bool {

@@ -84,6 +84,7 @@ impl<E: Env, H: Host> Balancer<E, H> {
             let forecast = forecast.map(|rules| placement::forecast(&cluster, &rules, steps_max));
             let forecast = forecast.unwrap_or_default();
             let own_factors = cluster.shards.iter().filter_map(|shard| shard.replicas);
+            let own_factors = own_factors.chain(known.highest_factor);
             Status {
                 settings: directives.settings.1,
                 nodes: NodeLoad::of_all(&cluster),

@@ -67,10 +67,13 @@ impl<E: Env, H: Host> Balancer<E, H> {
     }
 
     pub(super) async fn known_shards(&self) -> Result<KnownShards, BalancerError> {
-        let cores = join_all(self.cores.iter().map(RemoteCore::created_ids)).await;
-        let created = cores.into_iter().collect::<Option<Vec<_>>>();
-        let created = created.ok_or(BalancerError::Overloaded("a core does not respond"))?;
-        Ok(KnownShards { fixed: self.first.view().shards, created: created.concat() })
+        let mut known = KnownShards { fixed: self.first.view().shards, ..KnownShards::default() };
+        for core in join_all(self.cores.iter().map(RemoteCore::known_created)).await {
+            let (ids, factor) = core.ok_or(BalancerError::Overloaded("a core does not respond"))?;
+            known.created.extend(ids);
+            known.highest_factor = known.highest_factor.max(factor);
+        }
+        Ok(known)
     }
 
     pub(super) fn outages_of(&self, survey: &Survey) -> Outages {

@@ -27,6 +27,8 @@ pub(super) struct KnownShards {
     /// The number of fixed shards.
     pub(super) fixed: u32,
     pub(super) created: Vec<ShardId>,
+    /// The highest replication factor that any shard has of its own.
+    pub(super) highest_factor: Option<usize>,
 }
 
 impl KnownShards {
@@ -112,8 +114,9 @@ impl Survey {
         led.dedup_by_key(|(_, shard)| shard.id);
         let mut shards: Vec<Shard> = led.into_iter().map(|(_, shard)| shard).collect();
         // A replica cannot be rebuilt without the catalog, so no shard may be safer than it.
+        let factors = shards.iter().filter_map(|shard| shard.replicas).chain(known.highest_factor);
         let active = nodes.iter().filter(|node| node.role == NodeRole::Active).count();
-        let highest = shards.iter().filter_map(|shard| shard.replicas).max().min(Some(active));
+        let highest = factors.max().min(Some(active));
         if let Some(catalog) = shards.iter_mut().find(|shard| shard.id == ShardId::CATALOG) {
             catalog.replicas = highest.max(directives.settings.1.replicas);
         }
@@ -183,7 +186,7 @@ mod tests {
             (leader, Report { shards: vec![(Term(term), shard)], ..Report::default() })
         };
         let survey = survey([report(1, 4, 0), report(2, 6, 0), report(3, 5, 0), report(4, 9, 1)]);
-        let known = KnownShards { fixed: 1, created: vec![] };
+        let known = KnownShards { fixed: 1, ..KnownShards::default() };
         let cluster = survey.into_cluster(&known, &Directives::default(), &BTreeMap::new());
         assert_eq!(
             cluster.shards.iter().map(|shard| shard.leader).collect::<Vec<_>>(),
@@ -196,10 +199,20 @@ mod tests {
         let [leaderless, new, electing] = [1, 2, 3].map(|nth| ShardId(ShardId::CATALOG.0 + nth));
         let shards = vec![(Term(1), Shard { id: new, ..Shard::default() })];
         let survey = survey([(1, Report { shards, ..Report::default() })]);
-        let mut known = KnownShards { fixed: 0, created: vec![electing, leaderless] };
+        let mut known =
+            KnownShards { created: vec![electing, leaderless], ..KnownShards::default() };
         known.forget_after(leaderless);
         let cluster = survey.into_cluster(&known, &Directives::default(), &BTreeMap::new());
         assert_eq!(cluster.unreported(), 1);
+    }
+
+    #[test]
+    fn the_catalog_keeps_the_factor_of_a_shard_without_a_leader() {
+        let shards = vec![(Term(1), Shard { id: ShardId::CATALOG, ..Shard::default() })];
+        let survey = survey([(1, Report { shards, ..Report::default() })]);
+        let known = KnownShards { highest_factor: Some(4), ..KnownShards::default() };
+        let cluster = survey.into_cluster(&known, &Directives::default(), &BTreeMap::new());
+        assert_eq!(cluster.shards[0].replicas, Some(4));
     }
 
     #[test]

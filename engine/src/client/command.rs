@@ -179,7 +179,7 @@ pub(crate) enum Command {
 /// A command about the shards that are created at run time.
 #[derive(Debug)]
 pub(crate) enum CreatedCommand {
-    Ids(oneshot::Sender<Vec<ShardId>>),
+    Known(oneshot::Sender<(Vec<ShardId>, Option<usize>)>),
     /// Starts and drops replicas as the node's directory has changed.
     Update(Arc<Update>, oneshot::Sender<()>),
     /// Begins the catalog, with this node as its only voter.

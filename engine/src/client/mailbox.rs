@@ -354,9 +354,10 @@ impl RemoteCore {
         self.ask(|answer| Command::Created(CreatedCommand::Presence(shard, answer))).await
     }
 
-    /// Returns this core's shards that are not fixed, with or without a replica on this node.
-    pub(crate) async fn created_ids(&self) -> Option<Vec<ShardId>> {
-        self.ask(|answer| Command::Created(CreatedCommand::Ids(answer))).await
+    /// Returns this core's shards that are not fixed, with or without a replica on this node, and the
+    /// highest replication factor that any of them has of its own.
+    pub(crate) async fn known_created(&self) -> Option<(Vec<ShardId>, Option<usize>)> {
+        self.ask(|answer| Command::Created(CreatedCommand::Known(answer))).await
     }
 
     /// Returns whether this core can take new shards.

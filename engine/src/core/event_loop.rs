@@ -723,8 +723,11 @@ impl<E: Env> Core<E> {
             CreatedCommand::Presence(shard, answer) => {
                 drop(answer.send(self.lifecycle().presence(shard)));
             }
-            CreatedCommand::Ids(answer) => {
-                drop(answer.send(self.lifecycle.shards.ids(self.config.core)));
+            CreatedCommand::Known(answer) => {
+                let shards = &self.lifecycle.shards;
+                drop(
+                    answer.send((shards.ids(self.config.core), shards.directory.highest_factor())),
+                );
             }
             CreatedCommand::Capacity(answer) => {
                 let _ = answer.send(self.inspect().capacity(self.declines()));

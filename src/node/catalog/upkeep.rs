@@ -51,9 +51,7 @@ impl Upkeep {
         self.rounds += 1;
         if is_open && self.rounds.is_multiple_of(CATALOG_REPAIR_TIMEOUTS) {
             self.abandon_unfinished(service).await;
-            let directory = service.directory.borrow();
-            self.highest_factor =
-                directory.iter().filter_map(|it| it.1.replicas).max().unwrap_or(0);
+            self.highest_factor = service.directory.borrow().highest_factor().unwrap_or(0);
         }
         let core = &service.cores[0];
         let configuration = core.shard_status(ShardId::CATALOG).await.ok()?.configuration;
