@@ -54,14 +54,16 @@ impl<'a> Shards<'a> {
                 }
             }
         }
-        let (held, witnesses) = (all.len(), network.witnesses().count());
+        let held = all.len();
         for report in network.witnesses() {
-            let absent = report.absent_shards.iter().filter(|shard| !ShardId(**shard).is_fixed());
+            let Some(absent) = &report.absent_shards else { continue };
+            let absent = absent.iter().filter(|shard| !ShardId(**shard).is_fixed());
             absent.for_each(|shard| created.entry(*shard).or_default().push(all.len()));
             all.push((report.node, &ABSENT));
         }
         // A shard without replicas that only some nodes know is being created or deleted.
-        created.retain(|_, at| at[0] < held || at.len() == witnesses);
+        let lists = all.len() - held;
+        created.retain(|_, at| at[0] < held || at.len() == lists);
         let mut alike = BTreeMap::<_, Vec<_>>::new();
         for (shard, at) in (0..).zip(positions).chain(created) {
             alike.entry(at).or_default().push(shard);

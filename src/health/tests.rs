@@ -30,6 +30,7 @@ impl World {
             cores: vec![CoreReport::default()],
             links: ids().filter(|id| *id != node).map(|id| (id, Link::Up)).collect(),
             replicas: ids().map(replica).collect(),
+            absent_shards: Some(Vec::new()),
             ..Report::default()
         };
         Self(Observation {
@@ -159,7 +160,7 @@ fn situations() -> Vec<Row> {
     let fourth = |state, voters: &[u64]| World::of(4).led_by_first().everywhere(|it| it.voters = vec![1, 2, 3]).replicas(4, |it| (it.state, it.leader, it.voters) = (state, None, voters.to_vec()));
     let joint = || World::of(4).led_by_first().everywhere(|it| (it.voters, it.outgoing) = (vec![1, 2, 4], vec![1, 2, 3]));
     let not_a_member = |mut world: World| { world.0.members.remove(&3); world };
-    let lacking = |world: World, ids: &[u64]| ids.iter().fold(world, |world, id| world.node(*id, |it| it.absent_shards = vec![CREATED]));
+    let lacking = |world: World, ids: &[u64]| ids.iter().fold(world, |world, id| world.node(*id, |it| it.absent_shards = Some(vec![CREATED])));
     let held = |voters: &[u64], leader| lacking(three(), &[2, 3]).node(1, |it| it.replicas.push(Replicas { shards: vec![CREATED], state: State::CaughtUp, leader, voters: voters.to_vec(), ..Replicas::default() }));
     vec![
         (three(), Healthy, &[], Some(1), &[], &[1, 2, 3], "All voters are caught up. Any one node may fail."),
@@ -183,6 +184,7 @@ fn situations() -> Vec<Row> {
         (held(&[1], Some(1)), Healthy, &[], Some(0), &[], &[2, 3], "All voters"),
         (lacking(three(), &[2, 3]), Healthy, &[], Some(1), &[], &[1, 2, 3], "All voters"),
         (lacking(three(), &[1, 2, 3]), Unavailable, &[NoQuorum], Some(0), &[], &[1, 2, 3], "bring back a lost disk, or delete these shards"),
+        (lacking(three(), &[1, 2]).node(3, |it| it.absent_shards = None), Unavailable, &[NoQuorum], Some(0), &[], &[1, 2, 3], "writes fail in shard 1000001"),
         (lacking(three().down(3), &[1, 2]), Unavailable, &[NoQuorum, NodeDown], Some(0), &[], &[3], "writes fail in shard 1000001. Start node 3"),
         (held(&[1, 2], None), Unavailable, &[NoQuorum, ReplicasRecovering], Some(0), &[1, 2], &[3], "Node 2 is new or has lost data in shard 1000001"),
         // Nodes and links.
@@ -265,7 +267,8 @@ fn a_node_that_is_not_ready_can_tell_from_its_own_report() {
             for id in world.failing(least) {
                 // A node cannot know that it has yet to receive a replica.
                 let own = world.0.reports[&id].as_ref().unwrap();
-                let is_missing = (own.replicas.is_empty() || !own.absent_shards.is_empty())
+                let is_missing = (own.replicas.is_empty()
+                    || own.absent_shards == Some(vec![CREATED]))
                     && !own.cores[0].is_hung;
                 let alone = world.clone().seen_from(id).failing(least);
                 assert!(is_missing || alone == [id], "row {row}: {}", world.text());

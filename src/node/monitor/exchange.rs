@@ -48,7 +48,7 @@ fn answer(node: &NodeHandle, relay: bool) -> Option<Bytes> {
     if relay {
         ask_directly(node, &sample, &mut observation, HEALTH_REPORT_TIMEOUT / 2);
         // The lists of all nodes together may not fit in a frame.
-        observation.reports.values_mut().flatten().for_each(|report| report.absent_shards.clear());
+        observation.reports.values_mut().flatten().for_each(|report| report.absent_shards = None);
     }
     let reports: Vec<&Report> = observation.reports.values().flatten().collect();
     serde_json::to_vec(&reports).ok().map(Bytes::from)

@@ -74,7 +74,9 @@ fn report(node: &NodeHandle, sample: &Sample) -> Report {
         links: sample.members.iter().filter(|it| it.record.id != sample.node).map(link).collect(),
         flapping,
         replicas: replicas.collect(),
-        absent_shards: sample.cores().flat_map(|core| &core.absent_shards).map(|it| it.0).collect(),
+        absent_shards: Some(
+            sample.cores().flat_map(|core| &core.absent_shards).map(|it| it.0).collect(),
+        ),
         lag,
         memory: memory.as_ref().map(usage).unwrap_or_default(),
         certificates: certificates.collect(),
