@@ -176,7 +176,7 @@ fn call(session: &mut Session, request: &BalancerRequest) -> Result<BalancerInfo
             (CallError::Failed(_), FailureKind::Unknown) if session.left().is_zero() => {
                 let info = look(session, node, GLANCE_WAIT);
                 return Err(
-                    session.timed_out(info.map_or(error.to_string(), |it| show::remaining(&it)))
+                    session.timed_out(info.map_or(error.to_string(), |it| show::unfinished(&it)))
                 );
             }
             _ if session.left().is_zero() => return Err(session.timed_out(error.to_string())),

@@ -78,9 +78,30 @@ pub(super) fn remaining(info: &BalancerInfo) -> String {
     parts.join("; ")
 }
 
+/// Describes why a request has not finished in time.
+pub(super) fn unfinished(info: &BalancerInfo) -> String {
+    if !info.balanced {
+        return remaining(info);
+    }
+    let down = info.nodes.iter().filter(|node| node.state != "up");
+    let down = Vec::from_iter(down.map(|node| format!("node {} does not respond", node.id)));
+    if down.is_empty() {
+        return "no moves are left, but the node has not confirmed the request".to_owned();
+    }
+    down.join("; ")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_timeout_names_a_new_node_that_has_not_started() {
+        let (mut info, mut node) = (BalancerInfo::default(), LoadInfo::default());
+        (node.id, node.state) = (4, "down".to_owned());
+        (info.replicas, info.balanced, info.nodes) = (Some(3), true, vec![node]);
+        assert!(unfinished(&info).starts_with("node 4 does not respond"));
+    }
 
     #[test]
     fn a_node_is_not_called_empty_while_it_may_hold_a_shard_without_a_leader() {
