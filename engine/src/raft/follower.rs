@@ -78,6 +78,9 @@ impl Raft {
         }
         sometimes!(append_kept_suffix, proven < self.log.last_index());
         self.commit_to(m.commit.min(proven), ready);
+        // Rejoin first, so that the reply counts. The leader would otherwise ask for another one two
+        // heartbeats later, and keep the shard awake until then.
+        self.rejoin_if_readmitted(ready);
         self.acknowledge(from, proven, ready);
     }
 
@@ -121,6 +124,9 @@ impl Raft {
     /// Acknowledges the log up to `matched` to the leader, once it is durable.
     fn acknowledge(&self, leader: NodeId, matched: LogIndex, ready: &mut Ready) {
         let reply = self.append_reply(AppendOutcome::Accepted { matched });
+        if self.recovery.may_be_undone(self.log.durable()) {
+            return self.send_after_durable(leader, reply, ready);
+        }
         if self.is_durable(matched) && !self.stores_entries(ready) {
             ready.send(leader, reply);
         } else {
@@ -543,9 +549,8 @@ impl Raft {
     }
 
     /// Lets a replica that lost its data vote again, once the entry that readmits it is committed.
-    /// Called at the end of each step.
     pub(super) fn rejoin_if_readmitted(&mut self, ready: &mut Ready) {
-        if self.recovery.finish(self.log.committed()) {
+        if self.recovery.finish(self.log.committed(), self.log.last_index()) {
             sometimes!(readmitted);
             let (base, snapshot) = (self.log.base_index(), self.snapshot);
             assert!(

@@ -45,7 +45,9 @@
 //! repeats it if the follower does not notice.
 //!
 //! **Readmitted.** A recovering replica becomes a member when it commits a Readmission for its
-//! current incarnation. A Readmission for another incarnation has no effect.
+//! current incarnation. A Readmission for another incarnation has no effect. It acknowledges
+//! entries as a member only once that status is durable, because the leader may then promote it. If
+//! a crash made it recovering again, a shard that needs its vote could not elect a leader.
 //!
 //! # Safety argument
 //! Let V lose its data and restart as V'. Let there be n voters and majorities of m, so 2m > n.
@@ -119,8 +121,16 @@ pub(super) struct Recovery {
     /// Present while a replica that started with an empty or damaged disk has not determined its
     /// voting status.
     undetermined: Option<Box<Undetermined>>,
-    /// The index of the log entry that restores this replica's vote once it is committed.
-    readmission: Option<LogIndex>,
+    readmission: Option<Stage>,
+}
+
+/// The progress of a readmission.
+#[derive(Clone, Copy, Debug)]
+enum Stage {
+    /// The entry at this index restores the replica's vote once it is committed.
+    Appended(LogIndex),
+    /// The replica became a member when its log ended at this index.
+    Finished(LogIndex),
 }
 
 #[derive(Clone, Debug)]
@@ -283,22 +293,29 @@ impl Recovery {
             && entry.kind == EntryKind::Readmission
             && Readmission::decode(&entry.payload) == Some(Readmission { node, incarnation })
         {
-            self.readmission = Some(entry.index);
+            self.readmission = Some(Stage::Appended(entry.index));
         }
     }
 
     /// Forgets this replica's readmission entry if truncating the log at `index` removed it.
     pub(super) fn truncate_from(&mut self, index: LogIndex) {
-        self.readmission = self.readmission.filter(|at| *at < index);
+        self.readmission.take_if(|stage| matches!(stage, Stage::Appended(at) if *at >= index));
     }
 
     /// Lets the replica vote again if its readmission entry is committed. Returns true in that
-    /// case.
-    pub(super) fn finish(&mut self, committed: LogIndex) -> bool {
-        let readmitted = self.readmission.take_if(|at| *at <= committed).is_some();
+    /// case. The log ends at `last`.
+    pub(super) fn finish(&mut self, committed: LogIndex, last: LogIndex) -> bool {
+        let readmitted = matches!(self.readmission, Some(Stage::Appended(at)) if at <= committed);
         if readmitted {
             self.status = VotingStatus::Member;
+            self.readmission = Some(Stage::Finished(last));
         }
         readmitted
+    }
+
+    /// Returns true if a crash might undo the readmission, given that the log is durable up to
+    /// `durable`. Writes become durable in order, so a later entry proves that the status is stored.
+    pub(super) fn may_be_undone(&self, durable: LogIndex) -> bool {
+        matches!(self.readmission, Some(Stage::Finished(last)) if durable <= last)
     }
 }

@@ -525,6 +525,26 @@ fn a_node_that_comes_again_with_a_blank_disk_counts_when_it_is_readmitted() {
     assert_eq!(world.raft(1).readiness(NodeId(4)), Readiness::Ready);
 }
 
+/// If the learner were promoted and then lost power, it would restart without the vote that the
+/// shard needs.
+#[test]
+fn a_learner_is_ready_as_soon_as_its_readmission_is_stored() {
+    let (mut world, two) = (World::new(2, 1), NodeId(2));
+    world.change(1, auto(&[learner(2)]));
+    // The learner's disk stalls before it hears of the commit.
+    for _ in 0..8 {
+        world.tick(1, 100);
+        while !world.cluster.network.is_empty() {
+            let Envelope { from, to, message } = world.cluster.network.remove(0);
+            world.cluster.step(to, Event::Message { from, message });
+        }
+    }
+    assert_eq!(world.raft(2).voting_status(), Some(VotingStatus::Member));
+    assert_eq!(world.raft(1).readiness(two), Readiness::Catching);
+    world.settle();
+    assert_eq!(world.raft(1).readiness(two), Readiness::Ready);
+}
+
 /// Node 3 lost its disk, and acknowledges the last entry before it learns that it counts towards
 /// quorums again. Node 2 is gone and there are no further writes. The leader must ask node 3 for a
 /// new acknowledgement, or that entry is never committed.
