@@ -24,7 +24,8 @@ use crate::log::{
 use crate::on_demand::give_back;
 use crate::prefetch::Depth;
 use crate::raft::{
-    Entry, EntryKind, EntryRun, HardState, Message, Ready, Runs, WriteMark, cost_of, fitting,
+    Entry, EntryKind, EntryRun, HardState, Message, Ready, Runs, VotingStatus, WriteMark, cost_of,
+    fitting,
 };
 use crate::{LogIndex, NodeId, ShardId};
 
@@ -473,13 +474,15 @@ fn append<D: Disk>(
         if !group.kept && !runs.is_empty() && !wal.keeps_reserve(cost_of(runs)) {
             return Err(AppendError::NoSpace);
         }
-        let state = group.hard_state.map(|state| match group.kept {
+        let stored = || bookkeeping.hard_states.get(&shard).copied();
+        let interim = piece.as_ref().and_then(|_| before_readmission(group.hard_state?, stored()?));
+        let state = interim.or(group.hard_state).map(|state| match group.kept {
             true => state,
             false => hint(state, runs),
         });
         append_records(wal, shard, (group.base, state), (runs, group.kept), bookkeeping)?;
         let written = runs.last().map_or(LogIndex(0), EntryRun::last);
-        (group.base, group.hard_state) = (None, None);
+        (group.base, group.hard_state) = (None, interim.and(group.hard_state));
         group.runs = match piece {
             Some(_) => {
                 group.runs.iter().filter_map(|run| run.slice(written.next(), run.last())).collect()
@@ -540,6 +543,13 @@ fn append_records<D: Disk>(
         hard_states.insert(shard, state);
     }
     Ok(())
+}
+
+/// Returns `state` with the voting status that is `stored`, if it makes the replica a member again.
+/// That change goes with the last piece of a group, because a member must have its readmission entry.
+fn before_readmission(state: HardState, stored: HardState) -> Option<HardState> {
+    let (new, old) = (state.voting_status(), stored.voting_status());
+    (new == VotingStatus::Member && new != old).then(|| state.with_voting_status(old))
 }
 
 /// Returns the hard state to store before `runs`. Its commit index must not refer to entries that

@@ -104,6 +104,24 @@ fn a_group_that_is_taken_in_part_counts_as_appended_so_far() {
     assert_eq!(Some(storage.appended()), shard.runs.iter().map(|run| run.end).max());
 }
 
+#[test]
+fn a_replica_is_stored_as_a_member_only_with_the_last_piece_of_its_group() {
+    let recovering = vote(4).with_voting_status(VotingStatus::Returning(9));
+    // The log has no room for the longer group.
+    for (last, expected) in [(3, VotingStatus::Member), (100, VotingStatus::Returning(9))] {
+        let (mut storage, mut work) = storage();
+        work();
+        storage.limits.append_group_bytes_max = ENTRY_BYTES;
+        take(&mut storage, 0, |ready| ready.hard_state = Some(recovering));
+        take(&mut storage, 0, |ready| {
+            ready.hard_state = Some(vote(5));
+            ready.entries.extend((1..=last).map(|index| entry(index, ENTRY_BYTES)));
+        });
+        let stored = storage.bookkeeping.hard_states[&ShardId(0)];
+        assert_eq!(stored, vote(5).with_voting_status(expected));
+    }
+}
+
 /// After entries are rewritten, readers can only read the new copy, so they must be notified when
 /// it is durable.
 #[test]
