@@ -15,7 +15,7 @@ pub struct Status {
     pub nodes: Vec<NodeLoad>,
     /// The nodes that are not members, and will be [manual](super::NodeRole::Manual) when added.
     pub manual_newcomers: Vec<NodeId>,
-    /// The highest replication factor of the cluster or any reported shard.
+    /// The highest replication factor of the cluster or any shard.
     pub replicas_max: Option<usize>,
     /// The number of shards whose leader has not reported. The loads do not include them.
     pub unreported_shards: usize,

@@ -315,6 +315,7 @@ impl Recovery {
 
     /// Returns true if a crash might undo the readmission, given that the log is durable up to
     /// `durable`. Writes become durable in order, so a later entry proves that the status is stored.
+    /// That does not hold while a snapshot replaces the log, but then all acknowledgements wait.
     pub(super) fn may_be_undone(&self, durable: LogIndex) -> bool {
         matches!(self.readmission, Some(Stage::Finished(last)) if durable <= last)
     }

@@ -528,7 +528,7 @@ fn a_node_that_comes_again_with_a_blank_disk_counts_when_it_is_readmitted() {
 /// If the learner were promoted and then lost power, it would restart without the vote that the
 /// shard needs.
 #[test]
-fn a_learner_is_ready_as_soon_as_its_readmission_is_stored() {
+fn a_learner_is_ready_only_once_its_readmission_is_stored() {
     let (mut world, two) = (World::new(2, 1), NodeId(2));
     world.change(1, auto(&[learner(2)]));
     // The learner's disk stalls before it hears of the commit.
