@@ -174,10 +174,11 @@ fn call(session: &mut Session, request: &BalancerRequest) -> Result<BalancerInfo
                 return Err(CtlError::Refused(error.to_string()));
             }
             (CallError::Failed(_), FailureKind::Unknown) if session.left().is_zero() => {
-                let info = look(session, node, GLANCE_WAIT);
-                return Err(
-                    session.timed_out(info.map_or(error.to_string(), |it| show::unfinished(&it)))
-                );
+                let added = request.grow.iter().filter_map(|text| text.parse::<Member>().ok());
+                let added = Vec::from_iter(added.map(|member| member.id.0));
+                let cause =
+                    look(session, node, GLANCE_WAIT).map(|it| show::unfinished(&it, &added));
+                return Err(session.timed_out(cause.unwrap_or_else(|| error.to_string())));
             }
             _ if session.left().is_zero() => return Err(session.timed_out(error.to_string())),
             _ => progress.say(error.to_string()),

@@ -78,12 +78,12 @@ pub(super) fn remaining(info: &BalancerInfo) -> String {
     parts.join("; ")
 }
 
-/// Describes why a request has not finished in time.
-pub(super) fn unfinished(info: &BalancerInfo) -> String {
+/// Describes why a request has not finished in time. It waits for the `added` nodes.
+pub(super) fn unfinished(info: &BalancerInfo, added: &[u64]) -> String {
     if !info.balanced {
         return remaining(info);
     }
-    let down = info.nodes.iter().filter(|node| node.state != "up");
+    let down = info.nodes.iter().filter(|node| node.state != "up" && added.contains(&node.id));
     let down = Vec::from_iter(down.map(|node| format!("node {} does not respond", node.id)));
     if down.is_empty() {
         return "no moves are left, but the node has not confirmed the request".to_owned();
@@ -100,7 +100,8 @@ mod tests {
         let (mut info, mut node) = (BalancerInfo::default(), LoadInfo::default());
         (node.id, node.state) = (4, "down".to_owned());
         (info.replicas, info.balanced, info.nodes) = (Some(3), true, vec![node]);
-        assert!(unfinished(&info).starts_with("node 4 does not respond"));
+        assert_eq!(unfinished(&info, &[4]), "node 4 does not respond");
+        assert!(unfinished(&info, &[]).starts_with("no moves are left"));
     }
 
     #[test]
