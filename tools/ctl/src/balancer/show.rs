@@ -80,13 +80,20 @@ pub(super) fn remaining(info: &BalancerInfo) -> String {
 
 /// Describes why a request has not finished in time. It waits for the `added` nodes.
 pub(super) fn unfinished(info: &BalancerInfo, added: &[u64]) -> String {
-    if !info.balanced {
+    let up = info.nodes.iter().filter(|node| node.state == "up").count();
+    if 2 * up <= info.nodes.len() {
+        return format!(
+            "only {up} of {} members respond, which is no majority; start the others, or use \
+             coraclectl remove for those that are lost",
+            info.nodes.len()
+        );
+    } else if !info.balanced {
         return remaining(info);
     }
     let down = info.nodes.iter().filter(|node| node.state != "up" && added.contains(&node.id));
     let down = Vec::from_iter(down.map(|node| format!("node {} does not respond", node.id)));
     if down.is_empty() {
-        return "no moves are left, but the node has not confirmed the request".to_owned();
+        return "no moves are left, but the cluster has not confirmed the request".to_owned();
     }
     down.join("; ")
 }
@@ -96,10 +103,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timeout_names_a_new_node_that_has_not_started() {
+    fn a_timeout_names_a_lost_majority_or_a_new_node_that_has_not_started() {
         let (mut info, mut node) = (BalancerInfo::default(), LoadInfo::default());
         (node.id, node.state) = (4, "down".to_owned());
-        (info.replicas, info.balanced, info.nodes) = (Some(3), true, vec![node]);
+        (info.replicas, info.balanced, info.nodes) = (Some(3), true, vec![node.clone()]);
+        node.state = "up".to_owned();
+        for id in [1, 2] {
+            assert!(unfinished(&info, &[]).contains("coraclectl remove"));
+            node.id = id;
+            info.nodes.push(node.clone());
+        }
         assert_eq!(unfinished(&info, &[4]), "node 4 does not respond");
         assert!(unfinished(&info, &[]).starts_with("no moves are left"));
     }
