@@ -36,6 +36,25 @@ impl Run {
         self.kill(&[id]);
     }
 
+    /// Keeps node `id` down while the others fill a segment of their logs.
+    fn fall_behind(&mut self, id: u64) {
+        self.kill(&[id]);
+        self.load.fill_segment();
+        self.cluster.start(id);
+    }
+
+    /// Lets node `id` fall behind until a transfer has completed. An interrupted one is not repeated
+    /// if its data had arrived, or if the next leader still has the entries.
+    fn complete_a_transfer(&mut self, id: u64) {
+        for _ in 0..20 {
+            if self.cluster.ever_logged(TRANSFER_DONE) > 0 {
+                return;
+            }
+            self.fall_behind(id);
+            self.cluster.start_all();
+        }
+    }
+
     /// Lets node `id` fall behind the log, and kills `victims` while it receives a shard.
     fn kill_during_transfer(&mut self, id: u64, victims: &[u64]) {
         let is_receiving = |cluster: &Cluster| {
@@ -43,9 +62,7 @@ impl Run {
             output.matches(TRANSFER_BEGUN).count() > output.matches(TRANSFER_DONE).count()
         };
         for _ in 0..20 {
-            self.kill(&[id]);
-            self.load.fill_segment();
-            self.cluster.start(id);
+            self.fall_behind(id);
             self.cluster.wait("a transfer, or the node to catch up", |cluster| {
                 if is_receiving(cluster) { Ok(()) } else { cluster.is_caught_up(id) }
             });
@@ -86,6 +103,7 @@ fn kills_lose_nothing_and_apply_nothing_twice() {
         run.load.wait_for_progress(&mut run.cluster);
         round += 1;
     }
+    run.complete_a_transfer(NODES[0]);
 
     let Run { mut cluster, load, kills, .. } = run;
     cluster.wait_for_compactions();
