@@ -227,11 +227,12 @@ pub enum ReconfigureError {
         /// The reason.
         refusal: ReconfigureRefusal,
     },
-    /// Leadership was lost while the change was in flight, so it may or may not take effect. Check
-    /// the shard's status on the current leader. The same change may be requested again.
+    /// Leadership was lost while the change was in flight, or the leader has begun to roll it back
+    /// because the new majority does not respond. It may or may not take effect, so check the
+    /// shard's status on the current leader. The same change may be requested again.
     #[error(
         "shard {shard}: outcome of the configuration change unknown: leadership was lost while it \
-         was in flight"
+         was in flight, or the new majority did not respond"
     )]
     OutcomeUnknown {
         /// The requested shard.

@@ -138,6 +138,8 @@ declare_probes! {
     quorum_probed,
     /// A reconfiguration was refused while it waited for those replies.
     quorum_probe_failed,
+    /// A leader rolled back a reconfiguration whose new quorum had stopped responding.
+    change_rolled_back,
     /// A configuration entry was truncated.
     configuration_undone,
     /// A snapshot's configuration differed from the log's.

@@ -252,6 +252,15 @@ impl Replica {
         self.raft.handle(event, &mut self.ready);
     }
 
+    /// Advances Raft's clock.
+    #[inline]
+    pub(crate) fn tick(&mut self, now: Duration) {
+        if let Some(index) = self.raft.stalled_change(now) {
+            self.roll_back_change(index);
+        }
+        self.step(Event::Tick { now });
+    }
+
     /// Passes a peer's message to Raft.
     pub(crate) fn message(&mut self, from: NodeId, message: Message) {
         self.receive(from, message.into());
@@ -284,11 +293,11 @@ impl Replica {
                 self.submit_proposals(counters);
             }
         }
-        self.submit_reads(now);
+        self.submit_except_proposals(now);
     }
 
     /// Like [`Replica::submit`], but keeps the proposals for a later turn.
-    pub(crate) fn submit_reads(&mut self, now: Duration) {
+    pub(crate) fn submit_except_proposals(&mut self, now: Duration) {
         if let Some(held) = self.held_change.take() {
             self.resume_change(held);
         }

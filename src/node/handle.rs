@@ -243,7 +243,7 @@ impl NodeHandle {
     ///
     /// # Errors
     /// [`ReconfigureError`]: `Refused` explains why nothing was changed and what to do, and
-    /// `OutcomeUnknown` means that leadership was lost during the change.
+    /// `OutcomeUnknown` means that leadership or the new majority was lost during the change.
     pub fn reconfigure(
         &self,
         shard: ShardId,

@@ -225,7 +225,8 @@ impl CoreHandle {
     /// up to an election timeout for its replies to a heartbeat.
     ///
     /// An accepted change that cannot be committed because the majority is lost fails with
-    /// [`ReconfigureError::OutcomeUnknown`] after a few election timeouts.
+    /// [`ReconfigureError::OutcomeUnknown`] after a few election timeouts. If the previous majority
+    /// still responds, the leader rolls the change back, and the shard continues.
     ///
     /// The nodes must be cluster members, because their addresses come from [the member
     /// table](crate::transport::members).

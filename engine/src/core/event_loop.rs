@@ -962,7 +962,7 @@ impl<E: Env> Core<E> {
             let before = counters.proposals;
             if is_busy && shard.may_collect() {
                 sometimes!(proposals_collected);
-                shard.submit_reads(now);
+                shard.submit_except_proposals(now);
             } else {
                 self.memory.submit(slot, shard, now, counters);
             }

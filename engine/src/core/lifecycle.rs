@@ -37,7 +37,7 @@ use crate::directory::Update;
 use crate::durable::Worker;
 use crate::env::Env;
 use crate::limits::{CREATED_SHARDS_MAX, DELETIONS_MAX, Limits};
-use crate::raft::{self, HardState, Message, Raft, RaftLog, StartError, VotingStatus};
+use crate::raft::{HardState, Message, Raft, RaftLog, StartError, VotingStatus};
 use crate::replica::Replica;
 use crate::{CoreId, LogIndex, NodeId, ShardId};
 
@@ -239,7 +239,7 @@ impl<E: Env> Lifecycle<'_, E> {
         let slot = self.replicas.insert(replica);
         self.memory.add_slot();
         let replica = &mut self.replicas[slot];
-        replica.step(raft::Event::Tick { now: self.env.now() });
+        replica.tick(self.env.now());
         if let Some((from, message)) = self.state.waiting.remove(&shard) {
             sometimes!(created_message_waited, matches!(start, Start::Found { .. }));
             replica.message(from, message);

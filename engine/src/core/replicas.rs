@@ -264,12 +264,12 @@ impl<E: Env> ReplicaSet<E> {
                 if !campaigns && shard.raft.needs_ticks() {
                     shard.raft.delay_election(now);
                 }
-                shard.step(raft::Event::Tick { now });
+                shard.tick(now);
                 inform(shard, &self.wakeups);
                 // The next tick would park a replica that has just learned of a failed leader.
                 let is_crowded = self.active.len() > self.wakeups.awake_max();
                 if campaigns && is_crowded && shard.is_leader_overdue(now) {
-                    shard.step(raft::Event::Tick { now });
+                    shard.tick(now);
                 }
             }
         }
@@ -533,7 +533,7 @@ impl<E: Env> ReplicaSet<E> {
                 shard.raft.quiesce_early();
             }
             shard.borrow_outputs();
-            shard.step(raft::Event::Tick { now });
+            shard.tick(now);
             shard.give_up_on_lost(now, 2 * election_timeout);
             shard.refuse_late_reads(now);
             shard.track_lag(now);

@@ -39,6 +39,7 @@ use crate::limits::{
 };
 use crate::payloads::Payloads;
 use crate::raft::lease::Lease;
+use crate::raft::membership::Configuration;
 use crate::raft::message::{
     Append, AppendOutcome, AppendReply, Entry, EntryKind, Heartbeat, HeartbeatReply, Message,
     Quiesce, Quiesced, ReadIndex, ReadIndexReply, SnapshotOffer, VotingStatus,
@@ -319,7 +320,7 @@ impl Raft {
             return;
         }
         self.heartbeat_due = self.now + self.config.heartbeat_interval;
-        if self.has_quorum_contact() {
+        if self.has_quorum_contact(self.quorum_config(), self.now) {
             self.count_idle_interval();
             self.send_periodic_heartbeats(ready);
             self.request_quiescence(ready);
@@ -330,16 +331,17 @@ impl Raft {
         }
     }
 
-    /// Returns true if a majority has responded within the last election timeout (check-quorum).
-    fn has_quorum_contact(&self) -> bool {
-        let since = self.now.saturating_sub(self.config.election_timeout);
+    /// Returns true if a quorum of `configuration` has responded within the election timeout before
+    /// `now` (check-quorum).
+    pub(super) fn has_quorum_contact(&self, configuration: &Configuration, now: Duration) -> bool {
+        let since = now.saturating_sub(self.config.election_timeout);
         // A quiescent follower sends no replies. It counts as in contact, because node-level
         // heartbeats would reveal its failure.
         let heard = |peer: &Peer| peer.progress.quiescent || peer.progress.member_contact >= since;
         let own = self.config.id;
         let in_contact =
             |node| node == own || self.peer(node).is_some_and(|at| heard(&self.peers[at]));
-        self.quorum_config().has_quorum(in_contact)
+        configuration.has_quorum(in_contact)
     }
 
     /// Sends the periodic heartbeats, and marks a follower as stalled if it has answered no append

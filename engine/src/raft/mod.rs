@@ -140,6 +140,7 @@ mod reconfigure;
 mod recovery;
 mod removal;
 mod replica;
+mod rollback;
 mod run;
 mod transfer;
 

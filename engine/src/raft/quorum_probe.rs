@@ -1,14 +1,13 @@
 //! Checks that a quorum is alive before a membership change makes the shard depend on it.
 //!
-//! A change takes effect when it is appended, and only the new quorum can undo it. A peer counts as
-//! responsive for an election timeout after its last reply, so it may have failed already. That is
-//! harmless if the new quorum can do without the peer. But a sole voter that promotes a failed
-//! learner stops the shard, permanently if the learner has lost its disk.
+//! A change takes effect when it is appended. A peer counts as responsive for an election timeout
+//! after its last reply, so it may have failed already. That is harmless if the new quorum can do
+//! without the peer. But a sole voter that promotes a failed learner stops the shard until it rolls
+//! the change back (`rollback.rs`), which it can no longer do after a restart.
 //!
 //! Before such a change, the leader therefore sends a round of heartbeats and waits for replies from
 //! the new quorum. This detects a single peer that has crashed, lost its data or become unreachable
-//! before the request. The shard still stops if the peer fails after its reply or cannot write, or if
-//! several peers have just failed together.
+//! before the request.
 
 use std::time::Duration;
 

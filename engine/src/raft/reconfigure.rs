@@ -25,6 +25,7 @@
 //!   committed and the leader has committed an entry in its term. The configuration stops being
 //!   joint when Leave is appended, so there is never a second Leave: a later leader either has the
 //!   entry or has truncated it.
+//! - **A change that stalls** because its new quorum has failed may be rolled back (`rollback.rs`).
 //!
 //! # Messages from non-members
 //! A replica answers vote requests, pre-vote requests and leader messages **from any sender**,
@@ -226,7 +227,7 @@ impl Raft {
     }
 
     /// Appends a configuration, which takes effect immediately.
-    fn append_configuration(
+    pub(super) fn append_configuration(
         &mut self,
         configuration: &Configuration,
         ready: &mut Ready,

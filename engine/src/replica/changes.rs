@@ -1,4 +1,4 @@
-//! Requests for membership changes, until they are in the log.
+//! Requests for membership changes: appending them, and rolling them back.
 //!
 //! Most changes are appended immediately, before the turn's proposals. One that needs a quorum probe
 //! (`raft/quorum_probe.rs`) is held for at most an election timeout, while proposals continue. Other
@@ -6,10 +6,10 @@
 
 use super::waiting::{Answer, Waiting};
 use super::{ChangeAnswer, Replica};
-use crate::ReconfigureError;
 use crate::client::command::Position;
 use crate::raft::membership::Reconfiguration;
 use crate::raft::{Event, QuorumProbe, ReconfigureRefusal, Reconfigured};
+use crate::{LogIndex, ProposeError, ReconfigureError};
 
 /// A change that waits for its probe.
 pub(super) struct HeldChange {
@@ -42,6 +42,25 @@ impl Replica {
                 self.refuse_change(refusal, held.answer);
             }
         }
+    }
+
+    /// Rolls back the stalled change at `index` if a request waits for it. No request waits for a
+    /// rollback, so a leader never alternates between two configurations.
+    #[cold]
+    pub(super) fn roll_back_change(&mut self, index: LogIndex) {
+        let is_request =
+            |it: &Waiting| it.position.index == index && matches!(it.answer, Answer::Change(_));
+        let at = self.waiting.iter().position(is_request);
+        let Some(request) = at.and_then(|at| self.waiting.remove(at)) else { return };
+        let shard = self.id;
+        tracing::warn!(
+            %shard,
+            "rolling back the change to {}: a majority of those voters does not respond",
+            self.raft.configuration()
+        );
+        self.raft.roll_back_change(&mut self.ready);
+        // The change stays in effect if another leader replaces the rollback.
+        request.fail(ProposeError::OutcomeUnknown { shard });
     }
 
     fn append_change(&mut self, change: Reconfiguration, answer: ChangeAnswer) {

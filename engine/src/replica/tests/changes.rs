@@ -1,7 +1,8 @@
-//! Tests of membership changes that wait for a quorum probe.
+//! Tests of membership changes that wait for a quorum probe or are rolled back.
 
 use super::*;
 use crate::raft::Readiness;
+use crate::raft::membership::{Reconfiguration, Transition};
 
 const ELECTED_AT: Duration = Duration::from_secs(2);
 
@@ -123,4 +124,78 @@ fn a_held_change_is_refused_when_leadership_or_the_log_is_lost() {
     shard.fail("a test");
     let failed = ReconfigureError::StorageFailed("a test".to_owned());
     assert_eq!(promotion.now_or_never(), Some(Ok(Err(failed))));
+}
+
+/// Lets two election timeouts pass after `start`, in which only `peers` answer heartbeats. Returns
+/// the time at the end.
+fn hear_only(shard: &mut Replica, peers: &[NodeId], start: Duration) -> Duration {
+    let (mut now, config) = (start, shard.raft.config().clone());
+    while now < start + 2 * config.election_timeout {
+        now += config.heartbeat_interval;
+        shard.tick(now);
+        for peer in peers {
+            let reply = HeartbeatReply::new(shard.raft.term(), 0, VotingStatus::Member);
+            shard.message(*peer, Message::HeartbeatReply(reply));
+        }
+    }
+    now
+}
+
+/// Returns a leader of three that has appended the removal of `RIVAL`.
+fn removing_rival() -> Replica {
+    let mut shard = leader_of(&[OWN, FRIEND, RIVAL]);
+    drop(reconfigure(&mut shard, Change::Remove(RIVAL)));
+    answer_heartbeat(&mut shard, FRIEND, 1, VotingStatus::Member);
+    assert_eq!(shard.raft.configuration().to_string(), "voters=(1 2)");
+    shard
+}
+
+#[test]
+fn a_sole_voter_continues_if_the_learner_fails_during_its_promotion() {
+    let promote = Change::AddVoter(FRIEND);
+    for changes in [vec![promote], vec![promote, Change::Remove(OWN)]] {
+        let (mut shard, (answer, promotion)) = (with_learner(), oneshot::channel());
+        let (before, transition) = (shard.raft.configuration().clone(), Transition::Auto);
+        shard.reconfigure(Reconfiguration::Change { changes, transition }, answer);
+        answer_heartbeat(&mut shard, FRIEND, 1, VotingStatus::Member);
+        assert!(shard.raft.configuration().is_voter(FRIEND));
+        let write = propose(&mut shard);
+        replicate(&mut shard, &[]);
+
+        let now = hear_only(&mut shard, &[], ELECTED_AT);
+        turn(&mut shard, now);
+        assert_eq!((shard.raft.role(), shard.raft.configuration()), (Role::Leader, &before));
+        assert!(matches!(write.now_or_never(), Some(Ok(Ok(_)))));
+        let unknown = ReconfigureError::OutcomeUnknown { shard: shard.id };
+        assert_eq!(promotion.now_or_never(), Some(Ok(Err(unknown))));
+        assert!(!shard.raft.is_configuration_committed());
+        store(&mut shard);
+        assert!(shard.raft.is_configuration_committed());
+    }
+}
+
+#[test]
+fn a_change_is_rolled_back_only_if_the_previous_quorum_has_it_and_alone_responds() {
+    for (stored_by, responding, leads, voters) in [
+        (&[RIVAL][..], &[RIVAL][..], true, "voters=(1 2 3)"),
+        (&[RIVAL], &[FRIEND, RIVAL], true, "voters=(1 2)"),
+        (&[RIVAL], &[], false, "voters=(1 2)"),
+        (&[], &[RIVAL], false, "voters=(1 2)"),
+        (&[FRIEND, RIVAL], &[RIVAL], false, "voters=(1 2)"),
+    ] {
+        let mut shard = removing_rival();
+        replicate(&mut shard, stored_by);
+        hear_only(&mut shard, responding, ELECTED_AT);
+        let seen = (shard.raft.role() == Role::Leader, shard.raft.configuration().to_string());
+        assert_eq!(seen, (leads, voters.to_owned()), "{stored_by:?}, {responding:?}");
+    }
+}
+
+#[test]
+fn a_change_that_the_leader_has_not_stored_is_not_rolled_back() {
+    let mut shard = with_learner();
+    drop(reconfigure(&mut shard, Change::AddVoter(FRIEND)));
+    answer_heartbeat(&mut shard, FRIEND, 1, VotingStatus::Member);
+    hear_only(&mut shard, &[], ELECTED_AT);
+    assert_eq!(shard.raft.configuration().to_string(), "voters=(1 2)");
 }
