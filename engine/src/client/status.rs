@@ -25,7 +25,8 @@ pub struct ShardStatus {
     pub last: LogIndex,
     /// The shard's membership, according to the newest entry in this replica's log.
     pub configuration: Configuration,
-    /// Whether this replica knows the configuration to be committed.
+    /// Whether this replica knows the configuration to be committed. A follower may not have received
+    /// a later change or rollback yet.
     pub configuration_committed: bool,
     /// The status of each other member, including learners. Empty unless this replica is the
     /// leader. A learner whose [`matched`](FollowerStatus::matched) is close to `commit` can be

@@ -63,7 +63,7 @@
 //! - Let C be L's current configuration, and B the previous one. If C precedes e, K has it too.
 //!   Otherwise L appended C, which it did only after B was committed, so K has B and possibly C. K
 //!   has nothing newer, because K was elected by time n, and all of L's entries that it has were
-//!   appended before then.
+//!   appended before then. A rollback commits B in the step that appends C (`rollback.rs`).
 //! - Majorities of B and C intersect: they differ by one voter, or one is joint and has the other
 //!   as a half.
 //!

@@ -53,11 +53,12 @@
 //!
 //! *A leader is elected* as long as the running, connected replicas form a majority of the newest
 //! committed configuration C, and of the newest configuration in each of their logs. First, one of
-//! them is a voter according to its own log. C is on a majority of C, so a running voter of C has
-//! it, followed by at most one more configuration. That configuration differs from C by one voter,
-//! or is joint and contains all of C's voters, or is the half that remains of a joint C. In each
-//! case the majorities share one of its voters. Second, a replica that campaigns either wins, or
-//! asks a replica with a better log, which campaigns next. The best log wins.
+//! them is a voter according to its own log. C is on a majority of C or, if it was rolled back, of
+//! the configuration before it. Either way, a running voter of C has it, followed by at most one
+//! more configuration. That configuration differs from C by one voter, or is joint and contains all
+//! of C's voters, or is one half of a joint C. In each case the majorities share one of its voters.
+//! Second, a replica that campaigns either wins, or asks a replica with a better log, which
+//! campaigns next. The best log wins.
 //!
 //! A replica that is unaware of its removal keeps sending pre-votes, which replicas with leader
 //! contact ignore. A leader keeps replicating to a removed node until the node has the removal, or

@@ -22,6 +22,9 @@
 //! that added it as a learner. [`Raft::readiness`] promotes a learner only after it has acknowledged
 //! that entry as a full member. Its log is then more up to date than c, and it ignores the notice.
 //! If it was freed first, it is not a full member until it has caught up again.
+//!
+//! A rollback restores a voter directly (`rollback.rs`), but c never lies between a change and its
+//! rollback, because a leader sends no notice while its configuration is uncommitted.
 
 use crate::raft::membership::Configuration;
 use crate::raft::message::{CommitMark, Message, ReadIndex, ReadIndexReply};

@@ -12,22 +12,25 @@
 //! ```
 //!
 //! # Safety
-//! A change normally waits until a quorum of the previous one has committed it, so that
-//! configurations that are two steps apart never both decide. A rollback adds no third
+//! Normally, a configuration must be committed by its own quorum before the next one is appended, so
+//! that configurations that are two steps apart never both decide. A rollback adds no third
 //! configuration, and every quorum of A intersects every quorum of B.
 //!
 //! - The leader committed an entry of its term under A before it appended B, so no configuration
 //!   before A can elect a leader.
-//! - A later leader that is elected under A or B has a vote from every quorum of A. So it has all
-//!   that this leader commits under A, and stops this leader from confirming reads.
+//! - A later leader that is elected under A or B has a vote from at least one node of every quorum
+//!   of A. So it has all that this leader commits under A, and this leader confirms no more reads.
 //! - Such a leader moves on from B only after it has committed an entry of its own term under B. No
 //!   log with the rollback can win an election after that.
 //! - This leader moves on from A only after it has committed the rollback. No log that ends in B can
 //!   win an election after that.
 //!
 //! # Limits
-//! Only the leader that appended the change rolls it back, in the same term. After a restart, it
-//! cannot know whether the change was committed and the new voters have continued without it.
+//! - Only the leader that appended the change rolls it back, in the same term. After a restart, it
+//!   cannot know whether the change was committed and the new voters have continued without it.
+//! - A voter whose disk hangs still answers heartbeats. The shard waits until the disk recovers or
+//!   that node stops.
+//! - A voter that was removed from the cluster may be disconnected before it can help.
 
 use std::time::Duration;
 

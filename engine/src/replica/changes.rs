@@ -44,8 +44,7 @@ impl Replica {
         }
     }
 
-    /// Rolls back the stalled change at `index` if a request waits for it. No request waits for a
-    /// rollback, so a leader never alternates between two configurations.
+    /// Rolls back the stalled change at `index`, and fails its request.
     #[cold]
     pub(super) fn roll_back_change(&mut self, index: LogIndex) {
         let is_request =

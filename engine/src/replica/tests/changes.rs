@@ -199,3 +199,13 @@ fn a_change_that_the_leader_has_not_stored_is_not_rolled_back() {
     hear_only(&mut shard, &[], ELECTED_AT);
     assert_eq!(shard.raft.configuration().to_string(), "voters=(1 2)");
 }
+
+#[test]
+fn a_voter_whose_removal_is_rolled_back_is_never_told_to_free_its_replica() {
+    let mut shard = removing_rival();
+    let removal = shard.raft.last_index();
+    replicate(&mut shard, &[RIVAL]);
+    assert_eq!(shard.raft.removal_notice(RIVAL), None);
+    hear_only(&mut shard, &[RIVAL], ELECTED_AT);
+    assert_eq!((shard.raft.commit(), shard.raft.removal_notice(RIVAL)), (removal, None));
+}
