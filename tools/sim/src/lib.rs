@@ -12,7 +12,7 @@
 //! `connections` and `scope`), the readers of [`durable`] runs, and the runs of the balancer and the
 //! catalog (`balancer`). Without it, this crate depends only on the engine and the log.
 
-#[cfg(any(test, feature = "server"))]
+#[cfg(feature = "server")]
 pub mod balancer;
 pub mod batches;
 pub mod campaign;
@@ -45,7 +45,7 @@ pub mod sessions;
 pub mod settings;
 pub mod shrink;
 mod story;
-#[cfg(any(test, feature = "server"))]
+#[cfg(feature = "server")]
 mod tenants;
 pub mod timers;
 #[cfg(test)]

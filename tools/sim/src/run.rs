@@ -25,15 +25,17 @@
 
 #[cfg(test)]
 mod back_off_tests;
-#[cfg(any(test, feature = "server"))]
+#[cfg(feature = "server")]
 mod balancing;
 mod churn;
 mod faults;
 mod full;
 mod machines;
+#[cfg(test)]
+mod rollback_tests;
 mod routing;
 mod spread;
-#[cfg(any(test, feature = "server"))]
+#[cfg(feature = "server")]
 mod tenancy;
 
 use std::cell::RefCell;
@@ -61,7 +63,7 @@ use super::workload::Workload;
 use super::world::{Step, World};
 use churn::Operators;
 
-#[cfg(any(test, feature = "server"))]
+#[cfg(feature = "server")]
 pub(super) use balancing::run_balanced;
 pub(super) use machines::run_on_host;
 
@@ -168,7 +170,7 @@ struct Driver<W: Workload> {
     programs: Programs,
     operators: Rc<Operators>,
     /// Set if the nodes run a balancer.
-    #[cfg(any(test, feature = "server"))]
+    #[cfg(feature = "server")]
     balancing: Option<Rc<balancing::Balancing>>,
     clients: Rc<Clients<W>>,
     /// Special-purpose clients, which work beside `clients` or in their place.
@@ -283,7 +285,7 @@ impl<W: Workload> Driver<W> {
             checks,
             programs,
             operators,
-            #[cfg(any(test, feature = "server"))]
+            #[cfg(feature = "server")]
             balancing: None,
             clients,
             users: None,
@@ -315,11 +317,11 @@ impl<W: Workload> Driver<W> {
         self.chaos(plan)?;
         self.serve_with_a_quorum()?;
         self.bring_all_back()?;
-        #[cfg(any(test, feature = "server"))]
+        #[cfg(feature = "server")]
         self.replicas_must_be_placed()?;
         self.fill_up()?;
         self.scan()?;
-        #[cfg(any(test, feature = "server"))]
+        #[cfg(feature = "server")]
         self.tenants_must_settle(usize::MAX)?;
         let verdict = self.workload.borrow_mut().verdict();
         verdict.map_err(|message| self.failure("history", message))
@@ -557,7 +559,7 @@ impl<W: Workload> Driver<W> {
                 let message = "tasks wake each other in an endless loop".to_owned();
                 return Err(self.failure("livelock", message));
             }
-            #[cfg(any(test, feature = "server"))]
+            #[cfg(feature = "server")]
             self.look_at_balancer().and_then(|()| self.look_at_tenants())?;
             self.look()?;
             if done(self) {

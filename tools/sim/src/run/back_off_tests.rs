@@ -12,7 +12,7 @@ use crate::plan::{Fault, Plan, Who};
 use crate::world::World;
 
 /// Three nodes with six idle shards, and no random faults. The election timeout is one second.
-const SETTINGS: &str = "
+pub(super) const SETTINGS: &str = "
     nodes = 3
     cores = [1, 1, 1]
     shards = 6

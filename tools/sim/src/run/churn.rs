@@ -64,7 +64,7 @@ impl Operators {
         self.ended.set(true);
     }
 
-    #[cfg(any(test, feature = "server"))]
+    #[cfg(feature = "server")]
     pub(super) fn has_ended(&self) -> bool {
         self.ended.get()
     }
@@ -183,7 +183,7 @@ impl Operators {
 
     /// Sends a request to `core`, unless the change is unsafe. The request is tracked even if the
     /// caller's process dies.
-    #[cfg(any(test, feature = "server"))]
+    #[cfg(feature = "server")]
     pub(super) fn ask_core(
         self: Rc<Self>,
         core: &coracle_engine::core::RemoteCore,

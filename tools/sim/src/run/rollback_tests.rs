@@ -1,0 +1,70 @@
+//! Scenarios in which a voter fails just as a membership change makes the shard depend on it.
+
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeSet;
+
+use coracle_engine::ShardId;
+
+use super::Driver;
+use super::back_off_tests::SETTINGS;
+use crate::batches::Batches;
+use crate::plan::{Bits, Fault, How, Plan, Timed, Who};
+use crate::settings::Settings;
+use crate::world::World;
+
+const LEADER: Who = Who::Node(0);
+const ESSENTIAL: Who = Who::Node(1);
+const REMOVED: Who = Who::Node(2);
+
+/// When the change is requested. The rollback is due an election timeout later.
+const CHANGE_MS: u64 = 6000;
+
+/// Removes node 3 while clients work. Node 2 answers the quorum probe, and loses power before it has
+/// stored the change. The times of `more` count from the request. Returns the final configuration.
+fn remove_a_voter(seed: u64, how: How, more: &[(u64, Fault)]) -> String {
+    let settings = Settings {
+        shards: 1,
+        priorities: vec![1, 0, 0],
+        clients: 2,
+        operations: 200,
+        think_ms_max: 200,
+        chaos_ms: 2 * CHANGE_MS,
+        ..toml::from_str(SETTINGS).unwrap()
+    };
+    let (none, removed) = (Bits(0), Bits(0b100));
+    let faults = [
+        (0, Fault::DiskStall { who: ESSENTIAL, ms: 100 }),
+        (1, Fault::ChangeMembers { shard: 0, voters: none, learners: none, removed, how }),
+        (50, Fault::PowerCut { who: ESSENTIAL, down_ms: 3000, mid_write: false }),
+    ];
+    let timed = |&(ms, fault): &(u64, Fault)| Timed { at_ms: CHANGE_MS + ms, fault };
+    let plan = Plan { seed, settings, faults: faults.iter().chain(more).map(timed).collect() };
+    let mut driver = Driver::new(&World::new(seed), &plan, &Batches::make);
+    let report = driver.report(&plan, false);
+    assert!(report.failure.is_none(), "seed {seed}, {how:?}, {more:?}: {:?}", report.failure);
+    assert_eq!(report.faults.get("members.unknown"), Some(&1), "seed {seed}, {how:?}, {more:?}");
+    driver.checks.configuration(ShardId(0)).to_string()
+}
+
+#[test]
+fn a_stalled_change_is_rolled_back() {
+    for how in [How::Auto, How::Joint, How::UntilLeft] {
+        assert_eq!(remove_a_voter(1, how, &[]), "voters=(1 2 3)", "{how:?}");
+    }
+}
+
+#[test]
+fn a_power_cut_is_safe_whichever_disks_have_the_rollback() {
+    for how in [How::Auto, How::Joint] {
+        let mut outcomes = BTreeSet::new();
+        for stalled in [&[][..], &[LEADER], &[REMOVED], &[LEADER, REMOVED]] {
+            let stalls = stalled.iter().map(|&who| (500, Fault::DiskStall { who, ms: 1000 }));
+            let power_cut = (1400, Fault::PowerCutAll { down_ms: 2000 });
+            let faults: Vec<_> = stalls.chain([power_cut]).collect();
+            // A stalled write survives the power cut in some runs.
+            outcomes.extend((0..8).map(|seed| remove_a_voter(seed, how, &faults)));
+        }
+        assert_eq!(Vec::from_iter(outcomes), ["voters=(1 2 3)", "voters=(1 2)"], "{how:?}");
+    }
+}
