@@ -88,7 +88,7 @@ pub(super) fn status_with(cluster: &Cluster, health: &Health) -> String {
                 state(node).to_owned(),
                 cores.len().to_string(),
                 cores.iter().map(|core| core.led).sum::<u32>().to_string(),
-                cores.iter().map(|core| core.shards).sum::<u32>().to_string(),
+                cluster.shards.values().filter(|shard| shard.has(*id)).count().to_string(),
                 setting("priority").unwrap_or_default(),
                 mib(cores.iter().map(|core| core.log_memory_bytes).sum()),
                 mib(cores.iter().map(|core| core.disk_bytes).sum()),

@@ -179,3 +179,13 @@ fn lists_of_shards_are_short() {
     assert_eq!(shard_list((0..20).map(|n| ShardId(2 * n))), "0,2,4,6,8,10,12,14,...");
     assert_eq!(shard_list([]), "");
 }
+
+#[test]
+fn a_node_holds_only_the_shards_that_it_is_a_member_of() {
+    let mut cluster = cluster();
+    cluster.shards.get_mut(&ShardId(0)).unwrap().voters.remove(&NodeId(2));
+    let text = status(&cluster);
+    let table = text.lines().skip_while(|line| !line.starts_with("node")).take(3);
+    let column: Vec<_> = table.filter_map(|line| line.split_whitespace().nth(4)).collect();
+    assert_eq!(column, ["holds", "4", "3"]);
+}
