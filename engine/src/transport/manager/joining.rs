@@ -57,11 +57,10 @@ fn explained(manager: &ConnectionManager, error: DialError) -> DialError {
     let id = manager.own.node;
     let own = manager.endpoint.cluster.member_table.borrow().get(id).map(ToString::to_string);
     let add = own.unwrap_or_else(|| format!("{id}=CLIENT_HOST:PORT,PEER_HOST:PORT"));
+    let remedy = format!("run coraclectl add {add} (grow instead of add if the balancer is on)");
     let text = match reason {
-        RefuseReason::UnknownNode => {
-            format!("node {id} is not a member yet: run coraclectl add {add} ({text})")
-        }
-        RefuseReason::Removed => format!("{text}: run coraclectl add {add}"),
+        RefuseReason::UnknownNode => format!("node {id} is not a member yet: {remedy}; {text}"),
+        RefuseReason::Removed => format!("{text}: {remedy}"),
         RefuseReason::Shards => {
             format!("{text}; start this node with that number and an empty data directory")
         }
