@@ -39,9 +39,10 @@
 //! describes when changes are allowed, and [`membership`] describes their results.
 //!
 //! # Source files
-//! The methods of [`Raft`] are in five files: `replica.rs` (state and event dispatch),
-//! `election.rs`, `follower.rs`, `leader.rs` and `reconfigure.rs`. The other files define types
-//! that do not depend on `Raft`, and document the rules that those types implement.
+//! The methods of [`Raft`] are in `replica.rs` (state and event dispatch), `election.rs`,
+//! `follower.rs` and `leader.rs`, and for membership in `reconfigure.rs`, `quorum_probe.rs`,
+//! `rollback.rs` and `removal.rs`. The other files define types that do not depend on `Raft`, and
+//! document the rules that those types implement.
 //!
 //! # Runs
 //! Internally, entries are held as [`EntryRun`]s. [`Raft::step`] takes and returns single entries.
