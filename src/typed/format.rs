@@ -1,66 +1,135 @@
 //! Encoding of requests, replies and snapshots. The [parent module](super) describes the format.
 
-use std::io::Write;
-use std::panic::catch_unwind;
+mod decode;
+mod encode;
+mod hash;
+mod legacy;
+mod limits;
+mod loss;
+#[cfg(test)]
+mod tests;
+
+use std::fmt::{self, Display};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use ciborium::de::{self, from_reader_with_recursion_limit};
-use ciborium::ser;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
+use self::decode::{Decoder, Dialect};
+use self::encode::encode;
+use self::hash::Hasher;
+use self::limits::{
+    REASON_CHARS_MAX, REQUEST_DEPTH_MAX, SHALLOW_DEPTH, STATE_DEPTH_MAX, with_stack,
+};
 use super::error::Error;
 
-const VERSION: u8 = 1;
+/// The format version that every release reads.
+const PLAIN: u8 = 1;
+/// The format version of values that Coracle 0.2 would refuse or misread.
+const EXTENDED: u8 = 2;
 
 const OK: u8 = 0;
 const ERR: u8 = 1;
 const UNDECODABLE: u8 = 2;
 const UNENCODABLE: u8 = 3;
 
-/// Maximum nesting of a command or query. This limit decides which commands are applied, so
-/// changing it would change the result of replaying a log.
-const REQUEST_DEPTH_MAX: usize = 64;
+/// The CBOR tag of a `Some` that would otherwise look like `None`.
+const SOME_TAG: u64 = u32::from_be_bytes(*b"Some") as u64;
 
-/// Maximum nesting of a state or reply, which leaves room to store any command inside one.
-const STATE_DEPTH_MAX: usize = 128;
+// The enum and the variants through which ciborium's types pass CBOR tags to a format.
+const TAG_ENUM: &str = "@@TAG@@";
+const TAGGED: &str = "@@TAGGED@@";
+const UNTAGGED: &str = "@@UNTAGGED@@";
 
-/// Maximum length of a decoder's message, which may quote its input.
-const REASON_CHARS_MAX: usize = 256;
-
-/// Encodes a command, query or state.
-pub(super) fn encode(value: &impl Serialize) -> Result<Vec<u8>, String> {
-    let mut bytes = vec![VERSION];
-    write_value(value, &mut bytes)?;
+/// Encodes a command or query.
+pub(super) fn encode_request(value: &impl Serialize) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::with_capacity(64);
+    bytes.push(PLAIN);
+    let found = encode(value, &mut bytes, REQUEST_DEPTH_MAX)?;
+    if found.some_tag || found.long_key {
+        bytes[0] = EXTENDED;
+    }
     Ok(bytes)
 }
 
-/// Decodes a command or query.
-pub(super) fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    read_value(strip_version(bytes)?, REQUEST_DEPTH_MAX)
+/// Decodes a command or query. Fails if `T` would lose a part of it.
+pub(super) fn decode_request<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    read_exact(bytes, REQUEST_DEPTH_MAX)
 }
 
-/// Decodes a snapshot.
-pub(super) fn decode_state<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    read_value(strip_version(bytes)?, STATE_DEPTH_MAX)
+/// Decodes a command as Coracle 0.2 does, ignoring unknown fields.
+pub(super) fn decode_unchecked<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    match bytes {
+        [PLAIN, value @ ..] => legacy::read(value, REQUEST_DEPTH_MAX),
+        [version, ..] => Err(format!("its format version is {version}, not {PLAIN}")),
+        [] => Err("it is empty".into()),
+    }
+}
+
+/// Encodes a snapshot, and checks that it decodes to the same state.
+pub(super) fn encode_state<M: Serialize + DeserializeOwned>(state: &M) -> Result<Vec<u8>, String> {
+    // Dropping the decoded copies is recursive too.
+    with_stack(STATE_DEPTH_MAX, || {
+        let mut bytes = vec![PLAIN];
+        let found = encode(state, &mut bytes, STATE_DEPTH_MAX)?;
+        let expected = digest(state);
+        let is_plain = !found.some_tag
+            && (!found.maybe_extended
+                || legacy::read::<M>(&bytes[1..], legacy::STATE_DEPTH_MAX)
+                    .is_ok_and(|copy| digest(&copy) == expected));
+        if !is_plain {
+            bytes[0] = EXTENDED;
+        }
+        let copy: M = decode_state(&bytes)
+            .map_err(|reason| format!("it cannot be decoded from its own encoding: {reason}"))?;
+        if digest(&copy) != expected {
+            return Err("its encoding decodes to a different state; make `Deserialize` restore \
+                        everything that `Serialize` writes"
+                .into());
+        }
+        Ok(bytes)
+    })
+}
+
+/// Decodes a snapshot. Fails if `M` would lose a part of it.
+pub(super) fn decode_state<M: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<M, String> {
+    read_exact(bytes, STATE_DEPTH_MAX)
+}
+
+/// Returns whether an encoded request or state has a version that Coracle 0.2 does not read.
+pub(super) fn needs_upgrade(bytes: &[u8]) -> bool {
+    bytes.first() == Some(&EXTENDED)
+}
+
+/// Hashes a value, ignoring the order within maps, structs and sequences, but not within tuples.
+/// Returns `None` if the value cannot be encoded.
+pub(super) fn digest(value: &impl Serialize) -> Option<u64> {
+    let mut hasher = Hasher::default();
+    catch_unwind(AssertUnwindSafe(|| encode(value, &mut hasher, STATE_DEPTH_MAX))).ok()?.ok()?;
+    Some(hasher.finish())
 }
 
 /// Writes the machine's result into the empty `reply`.
 pub(super) fn put_result(result: &Result<impl Serialize, impl Serialize>, reply: &mut BytesMut) {
-    reply.put_slice(&[VERSION, if result.is_ok() { OK } else { ERR }]);
+    reply.put_slice(&[PLAIN, if result.is_ok() { OK } else { ERR }]);
     let written = match result {
-        Ok(value) => write_value(value, reply.writer()),
-        Err(error) => write_value(error, reply.writer()),
+        Ok(value) => encode(value, reply, STATE_DEPTH_MAX),
+        Err(error) => encode(error, reply, STATE_DEPTH_MAX),
     };
-    if written.is_err() {
-        reply.clear();
-        reply.put_slice(&[VERSION, UNENCODABLE]);
+    match written {
+        Ok(found) if found.some_tag => reply[0] = EXTENDED,
+        Ok(_) => {}
+        Err(_) => {
+            reply.clear();
+            reply.put_slice(&[PLAIN, UNENCODABLE]);
+        }
     }
 }
 
 /// Writes the reply to a request that could not be decoded.
 pub(super) fn put_undecodable(reason: &str, reply: &mut BytesMut) {
-    reply.put_slice(&[VERSION, UNDECODABLE]);
+    reply.put_slice(&[PLAIN, UNDECODABLE]);
     reply.put_slice(reason.as_bytes());
 }
 
@@ -70,10 +139,11 @@ where
     T: DeserializeOwned,
     E: DeserializeOwned,
 {
-    match strip_version(reply).map_err(Error::ReplyLost)? {
-        [OK, value @ ..] => read_value(value, STATE_DEPTH_MAX).map_err(Error::ReplyLost),
+    let (dialect, body) = split_version(reply).map_err(Error::ReplyLost)?;
+    match body {
+        [OK, value @ ..] => read_lenient(value, dialect).map_err(Error::ReplyLost),
         [ERR, value @ ..] => {
-            Err(read_value(value, STATE_DEPTH_MAX).map_or_else(Error::ReplyLost, Error::Machine))
+            Err(read_lenient(value, dialect).map_or_else(Error::ReplyLost, Error::Machine))
         }
         [UNDECODABLE] => Err(Error::Undecodable("the nodes log the reason".into())),
         [UNDECODABLE, reason @ ..] => {
@@ -84,43 +154,94 @@ where
     }
 }
 
-fn strip_version(bytes: &[u8]) -> Result<&[u8], String> {
+fn split_version(bytes: &[u8]) -> Result<(Dialect, &[u8]), String> {
     match bytes {
-        [VERSION, rest @ ..] => Ok(rest),
-        [version, ..] => Err(format!("its format version is {version}, not {VERSION}")),
+        [PLAIN | EXTENDED, rest @ ..] => {
+            Ok((Dialect { has_some_tags: needs_upgrade(bytes), null_is_unit: false }, rest))
+        }
+        [version, ..] => Err(format!("its format version is {version}, not {PLAIN} or {EXTENDED}")),
         [] => Err("it is empty".into()),
     }
 }
 
-fn write_value(value: &impl Serialize, out: impl Write) -> Result<(), String> {
-    ciborium::into_writer(value, out).map_err(|error| match error {
-        ser::Error::Io(error) => error.to_string(),
-        ser::Error::Value(reason) => reason,
-    })
+fn read_exact<T: Serialize + DeserializeOwned>(
+    bytes: &[u8],
+    depth_max: usize,
+) -> Result<T, String> {
+    let (dialect, bytes) = split_version(bytes)?;
+    read(bytes, dialect, depth_max, loss::check)
 }
 
-fn read_value<T: DeserializeOwned>(bytes: &[u8], depth_max: usize) -> Result<T, String> {
-    // Collections reserve memory for the length that the input claims. To prevent a huge
-    // allocation, a first pass that builds nothing checks that the claimed elements are present.
-    read_once::<IgnoredAny>(bytes, depth_max)?;
-    read_once(bytes, depth_max)
+fn read_lenient<T: DeserializeOwned>(bytes: &[u8], dialect: Dialect) -> Result<T, String> {
+    read(bytes, dialect, STATE_DEPTH_MAX, |_, _| Ok(()))
 }
 
-fn read_once<T: DeserializeOwned>(bytes: &[u8], depth_max: usize) -> Result<T, String> {
-    // A panic in an application's `Deserialize` would otherwise stop every replica of the shard.
-    let read = catch_unwind(|| {
-        let mut rest = bytes;
-        from_reader_with_recursion_limit(&mut rest, depth_max).map(|value| (value, rest.len()))
-    });
-    Err(match read {
-        Ok(Ok((value, 0))) => return Ok(value),
-        Ok(Ok(_)) => "it has more data than the type takes".into(),
-        Ok(Err(de::Error::Io(_))) => "it is truncated".into(),
-        Ok(Err(de::Error::Syntax(offset))) => format!("its CBOR is invalid at byte {offset}"),
-        Ok(Err(de::Error::Semantic(_, reason))) => reason.chars().take(REASON_CHARS_MAX).collect(),
-        Ok(Err(de::Error::RecursionLimitExceeded)) => {
-            format!("it is nested more than {depth_max} levels deep")
+/// Decodes a value that passes `check`. Most values take one attempt, on the caller's stack.
+fn read<T: DeserializeOwned>(
+    bytes: &[u8],
+    mut dialect: Dialect,
+    depth_max: usize,
+    check: impl Fn(&T, &Decoder<'_>) -> Result<(), Reason>,
+) -> Result<T, String> {
+    let mut depth = SHALLOW_DEPTH;
+    loop {
+        let mut decoder = Decoder::new(bytes, dialect, depth);
+        let attempt = || decoder.read().and_then(|value| check(&value, &decoder).map(|()| value));
+        let reason = match with_stack(depth, || catch_panic(attempt)) {
+            Ok(value) => return Ok(value),
+            Err(reason) => reason,
+        };
+        if decoder.depth.was_exceeded && depth < depth_max {
+            depth = depth_max;
+        } else if decoder.seen.untyped_null && !dialect.null_is_unit {
+            dialect.null_is_unit = true;
+        } else {
+            // Malformed input explains more than the type mismatch that it causes.
+            let malformed = Decoder::new(bytes, dialect, depth_max).read::<IgnoredAny>().err();
+            return Err(malformed.unwrap_or(reason).into());
         }
-        Err(_) => "its `Deserialize` implementation panicked".into(),
-    })
+    }
+}
+
+/// Keeps a panic in an application's `Deserialize` from stopping every replica of the shard.
+fn catch_panic<T>(run: impl FnOnce() -> Result<T, Reason>) -> Result<T, Reason> {
+    catch_unwind(AssertUnwindSafe(run))
+        .unwrap_or_else(|_| Err(Reason::new("its `Deserialize` implementation panicked")))
+}
+
+/// Why a value cannot be encoded or decoded.
+#[derive(Debug)]
+struct Reason(Box<str>);
+
+impl Reason {
+    #[cold]
+    fn new(text: impl Display) -> Self {
+        Self(text.to_string().chars().take(REASON_CHARS_MAX).collect())
+    }
+}
+
+impl From<Reason> for String {
+    fn from(reason: Reason) -> Self {
+        reason.0.into()
+    }
+}
+
+impl Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Reason {}
+
+impl serde::ser::Error for Reason {
+    fn custom<T: Display>(text: T) -> Self {
+        Self::new(text)
+    }
+}
+
+impl serde::de::Error for Reason {
+    fn custom<T: Display>(text: T) -> Self {
+        Self::new(text)
+    }
 }

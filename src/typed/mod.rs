@@ -55,7 +55,9 @@
 //! [`SnapshotStream`](crate::SnapshotStream). Hooks, timers, the memory limit and deleting data on
 //! a full disk also need that interface.
 //!
-//! Commands and queries may be nested 64 levels deep, and replies and states 128 levels.
+//! Commands and queries may be nested 64 levels deep, and replies and states 2,048 levels. Each
+//! struct, collection and enum is a level. `Some` and newtype structs are counted separately, with
+//! four times these limits. A deeper state gives no snapshot, so its shard keeps the log.
 //!
 //! # Format
 //! Values are [CBOR](https://www.rfc-editor.org/rfc/rfc8949). A struct is a map from field names to
@@ -63,12 +65,19 @@
 //! The first byte is the version of this format, and nothing may follow the value.
 //!
 //! ```text
-//! command, query, snapshot = 0x01 | value
-//! reply = 0x01 | 0x00 | value    the machine returned `Ok`
-//!       | 0x01 | 0x01 | value    the machine returned `Err`
-//!       | 0x01 | 0x02 | reason   the request could not be decoded; UTF-8, empty for a command
-//!       | 0x01 | 0x03            the machine's result could not be encoded
+//! command, query, snapshot = version | value
+//! reply = version | 0x00 | value    the machine returned `Ok`
+//!       | version | 0x01 | value    the machine returned `Err`
+//!       | version | 0x02 | reason   the request could not be decoded; UTF-8, empty for a command
+//!       | version | 0x03            the machine's result could not be encoded
 //! ```
+//!
+//! The version is 1, except for these values, which have version 2:
+//!
+//! - A value with a `Some` whose content is encoded as null, such as `Some(None)` or `Some(())`.
+//!   Each such `Some` is written as the tag `0x536f6d65`.
+//! - A command or query with a map key of more than 4,096 bytes.
+//! - A state that Coracle 0.2 cannot read, such as one that is more than 128 levels deep.
 //!
 //! The [session layer](crate::sessions) adds its own framing to commands, their replies and
 //! snapshots.

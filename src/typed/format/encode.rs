@@ -1,0 +1,357 @@
+//! A serializer that turns a value into CBOR items, for a buffer or a hash.
+//!
+//! It writes the same bytes as ciborium, except for [`SOME_TAG`].
+
+use std::mem::take;
+
+use bytes::BufMut;
+use ciborium_ll::{Header, simple, tag};
+use serde::ser::{self, Serialize, Serializer};
+
+use super::limits::{Depth, Level, descend};
+use super::{Reason, SOME_TAG, TAG_ENUM, TAGGED, UNTAGGED, legacy};
+
+type Done = Result<(), Reason>;
+type Name = &'static str;
+
+/// A receiver of CBOR items. Only a hash implements the provided methods.
+pub(super) trait Sink {
+    fn header(&mut self, header: Header);
+
+    fn bytes(&mut self, bytes: &[u8]);
+
+    /// Returns the hash of the items so far, and starts a new one.
+    fn take_hash(&mut self) -> u64 {
+        0
+    }
+
+    /// Adds a word to the hash.
+    fn mix(&mut self, _word: u64) {}
+}
+
+impl<B: BufMut> Sink for B {
+    fn header(&mut self, header: Header) {
+        let written = ciborium_ll::Encoder::from(self.writer()).push(header);
+        debug_assert!(written.is_ok(), "the buffer grows as needed");
+    }
+
+    fn bytes(&mut self, bytes: &[u8]) {
+        self.put_slice(bytes);
+    }
+}
+
+/// The parts of a value that decide its format version.
+#[derive(Default)]
+pub(super) struct Found {
+    pub some_tag: bool,
+    pub long_key: bool,
+    /// A long string, a unit or deep nesting, which [`legacy`] reads only in some types.
+    pub maybe_extended: bool,
+}
+
+/// Writes `value` to `sink`.
+pub(super) fn encode(
+    value: &impl Serialize,
+    sink: &mut impl Sink,
+    depth_max: usize,
+) -> Result<Found, Reason> {
+    let (depth, found) = (Depth::new(depth_max), Found::default());
+    let mut encoder = Encoder { sink, depth, found, next: Next::default() };
+    value.serialize(&mut encoder)?;
+    Ok(encoder.found)
+}
+
+struct Encoder<'s, S> {
+    sink: &'s mut S,
+    depth: Depth,
+    found: Found,
+    next: Next,
+}
+
+/// The context of the next item.
+#[derive(Default)]
+struct Next {
+    /// How many `Some`s are directly around it.
+    somes: u32,
+    is_key: bool,
+    is_tag: bool,
+}
+
+impl<'s, S: Sink> Encoder<'s, S> {
+    #[inline]
+    fn put(&mut self, header: Header) -> Done {
+        self.next = Next::default();
+        self.sink.header(header);
+        Ok(())
+    }
+
+    fn string(&mut self, header: Header, bytes: &[u8]) -> Done {
+        if bytes.len() > legacy::STRING_BYTES_MAX {
+            self.found.maybe_extended = true;
+            self.found.long_key |= self.next.is_key;
+        }
+        self.put(header)?;
+        self.sink.bytes(bytes);
+        Ok(())
+    }
+
+    fn integer(&mut self, magnitude: u128, small: fn(u64) -> Header, big_tag: u64) -> Done {
+        if let Ok(magnitude) = magnitude.try_into() {
+            return self.put(small(magnitude));
+        }
+        self.put(Header::Tag(big_tag))?;
+        self.serialize_bytes(&magnitude.to_be_bytes()[magnitude.leading_zeros() as usize / 8..])
+    }
+
+    fn enter(&mut self, level: Level) -> Done {
+        self.depth.enter(level)?;
+        self.found.maybe_extended |= self.depth.containers >= legacy::STATE_DEPTH_MAX;
+        Ok(())
+    }
+
+    fn nest(&mut self, level: Level, value: &(impl Serialize + ?Sized)) -> Done {
+        self.enter(level)?;
+        descend(|| value.serialize(&mut *self))?;
+        self.depth.leave(level);
+        Ok(())
+    }
+
+    fn variant(&mut self, name: Name) -> Done {
+        self.put(Header::Map(Some(1)))?;
+        self.serialize_str(name)
+    }
+
+    fn open(
+        &mut self,
+        variant: Option<Name>,
+        header: Option<Header>,
+    ) -> Result<Items<'_, 's, S>, Reason> {
+        let outer_depth = self.depth.containers;
+        if let Some(name) = variant {
+            self.enter(Level::Container)?;
+            self.variant(name)?;
+        }
+        self.enter(Level::Container)?;
+        if let Some(header) = header {
+            self.put(header)?;
+        }
+        let needs_break = matches!(header, Some(Header::Array(None) | Header::Map(None)));
+        let outer_hash = self.sink.take_hash();
+        Ok(Items { encoder: self, outer_depth, outer_hash, sum: 0, needs_break })
+    }
+}
+
+macro_rules! widen {
+    ($wide:ident: $($method:ident($narrow:ty)),*) => {$(
+        fn $method(self, number: $narrow) -> Done {
+            self.$wide(number.into())
+        }
+    )*};
+}
+
+impl<'a, 's, S: Sink> Serializer for &'a mut Encoder<'s, S> {
+    type Ok = ();
+    type Error = Reason;
+    type SerializeSeq = Items<'a, 's, S>;
+    type SerializeTuple = Items<'a, 's, S>;
+    type SerializeTupleStruct = Items<'a, 's, S>;
+    type SerializeTupleVariant = Items<'a, 's, S>;
+    type SerializeMap = Items<'a, 's, S>;
+    type SerializeStruct = Items<'a, 's, S>;
+    type SerializeStructVariant = Items<'a, 's, S>;
+
+    widen!(serialize_i128: serialize_i8(i8), serialize_i16(i16));
+    widen!(serialize_i128: serialize_i32(i32), serialize_i64(i64));
+    widen!(serialize_u64: serialize_u8(u8), serialize_u16(u16), serialize_u32(u32));
+    widen!(serialize_f64: serialize_f32(f32));
+
+    fn serialize_bool(self, value: bool) -> Done {
+        self.put(Header::Simple(if value { simple::TRUE } else { simple::FALSE }))
+    }
+
+    fn serialize_u64(self, number: u64) -> Done {
+        self.put(if self.next.is_tag { Header::Tag(number) } else { Header::Positive(number) })
+    }
+
+    fn serialize_u128(self, number: u128) -> Done {
+        self.integer(number, Header::Positive, tag::BIGPOS)
+    }
+
+    fn serialize_i128(self, number: i128) -> Done {
+        match number.try_into() {
+            Ok(number) => self.serialize_u128(number),
+            Err(_) => self.integer(!number as u128, Header::Negative, tag::BIGNEG),
+        }
+    }
+
+    fn serialize_f64(self, number: f64) -> Done {
+        self.put(Header::Float(number))
+    }
+
+    fn serialize_char(self, value: char) -> Done {
+        self.serialize_str(value.encode_utf8(&mut [0; 4]))
+    }
+
+    fn serialize_str(self, text: &str) -> Done {
+        self.string(Header::Text(Some(text.len())), text.as_bytes())
+    }
+
+    fn serialize_bytes(self, bytes: &[u8]) -> Done {
+        self.string(Header::Bytes(Some(bytes.len())), bytes)
+    }
+
+    fn serialize_none(self) -> Done {
+        for _ in 0..take(&mut self.next.somes) {
+            self.found.some_tag = true;
+            self.put(Header::Tag(SOME_TAG))?;
+        }
+        self.put(Header::Simple(simple::NULL))
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Done {
+        self.next.somes += 1;
+        self.nest(Level::Wrapper, value)
+    }
+
+    fn serialize_unit(self) -> Done {
+        self.found.maybe_extended = true;
+        self.serialize_none()
+    }
+
+    fn serialize_unit_struct(self, _: Name) -> Done {
+        self.serialize_unit()
+    }
+
+    fn serialize_unit_variant(self, _: Name, _: u32, variant: Name) -> Done {
+        self.serialize_str(variant)
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: Name, value: &T) -> Done {
+        self.nest(Level::Wrapper, value)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        name: Name,
+        _: u32,
+        variant: Name,
+        value: &T,
+    ) -> Done {
+        if (name, variant) != (TAG_ENUM, UNTAGGED) {
+            self.variant(variant)?;
+        }
+        self.nest(Level::Container, value)
+    }
+
+    fn serialize_seq(self, len: Option<usize>) -> Result<Items<'a, 's, S>, Reason> {
+        self.open(None, Some(Header::Array(len)))
+    }
+
+    fn serialize_tuple(self, len: usize) -> Result<Items<'a, 's, S>, Reason> {
+        self.serialize_seq(Some(len))
+    }
+
+    fn serialize_tuple_struct(self, _: Name, len: usize) -> Result<Items<'a, 's, S>, Reason> {
+        self.serialize_seq(Some(len))
+    }
+
+    fn serialize_tuple_variant(
+        self,
+        name: Name,
+        _: u32,
+        variant: Name,
+        len: usize,
+    ) -> Result<Items<'a, 's, S>, Reason> {
+        if (name, variant) == (TAG_ENUM, TAGGED) {
+            self.next.is_tag = true;
+            return self.open(None, None);
+        }
+        self.open(Some(variant), Some(Header::Array(Some(len))))
+    }
+
+    fn serialize_map(self, len: Option<usize>) -> Result<Items<'a, 's, S>, Reason> {
+        self.open(None, Some(Header::Map(len)))
+    }
+
+    fn serialize_struct(self, _: Name, len: usize) -> Result<Items<'a, 's, S>, Reason> {
+        self.serialize_map(Some(len))
+    }
+
+    fn serialize_struct_variant(
+        self,
+        _: Name,
+        _: u32,
+        variant: Name,
+        len: usize,
+    ) -> Result<Items<'a, 's, S>, Reason> {
+        self.open(Some(variant), Some(Header::Map(Some(len))))
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+}
+
+/// An array or map that is being written.
+struct Items<'a, 's, S> {
+    encoder: &'a mut Encoder<'s, S>,
+    outer_depth: usize,
+    outer_hash: u64,
+    /// The sum of the hashes of unordered elements.
+    sum: u64,
+    needs_break: bool,
+}
+
+impl<S: Sink> Items<'_, '_, S> {
+    fn ordered(&mut self, value: &(impl Serialize + ?Sized)) -> Done {
+        descend(|| value.serialize(&mut *self.encoder))
+    }
+
+    fn unordered(&mut self, value: &(impl Serialize + ?Sized)) -> Done {
+        self.ordered(value)?;
+        self.sum = self.sum.wrapping_add(self.encoder.sink.take_hash());
+        Ok(())
+    }
+
+    fn key(&mut self, key: &(impl Serialize + ?Sized)) -> Done {
+        self.encoder.next.is_key = true;
+        self.ordered(key)
+    }
+
+    fn field(&mut self, name: Name, value: &(impl Serialize + ?Sized)) -> Done {
+        self.encoder.serialize_str(name)?;
+        self.unordered(value)
+    }
+
+    fn close(self) -> Done {
+        self.encoder.depth.containers = self.outer_depth;
+        self.encoder.sink.mix(self.outer_hash);
+        self.encoder.sink.mix(self.sum);
+        if self.needs_break { self.encoder.put(Header::Break) } else { Ok(()) }
+    }
+}
+
+macro_rules! items {
+    ($trait:ident: $($method:ident($($name:ident)?) => $target:ident),*) => {
+        impl<S: Sink> ser::$trait for Items<'_, '_, S> {
+            type Ok = ();
+            type Error = Reason;
+
+            $(fn $method<T: Serialize + ?Sized>(&mut self, $($name: Name,)? value: &T) -> Done {
+                self.$target($($name,)? value)
+            })*
+
+            fn end(self) -> Done {
+                self.close()
+            }
+        }
+    };
+}
+
+items!(SerializeSeq: serialize_element() => unordered);
+items!(SerializeTuple: serialize_element() => ordered);
+items!(SerializeTupleStruct: serialize_field() => ordered);
+items!(SerializeTupleVariant: serialize_field() => ordered);
+items!(SerializeMap: serialize_key() => key, serialize_value() => unordered);
+items!(SerializeStruct: serialize_field(name) => field);
+items!(SerializeStructVariant: serialize_field(name) => field);

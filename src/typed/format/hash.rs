@@ -1,0 +1,59 @@
+//! The hash function of digests. Replicas of different releases compare it, so it must not change.
+
+use ciborium_ll::Header;
+
+use super::encode::Sink;
+
+/// A hash that detects accidental differences. It is not collision resistant.
+#[derive(Default)]
+pub(super) struct Hasher(u64);
+
+impl Hasher {
+    #[inline]
+    pub fn finish(mut self) -> u64 {
+        self.mix(0);
+        self.0
+    }
+}
+
+impl Sink for Hasher {
+    #[inline]
+    fn header(&mut self, header: Header) {
+        let (kind, word) = match header {
+            Header::Positive(number) => (1, number),
+            Header::Negative(number) => (2, number),
+            // The bits of a computed NaN depend on the processor.
+            Header::Float(number) => (3, if number.is_nan() { u64::MAX } else { number.to_bits() }),
+            Header::Simple(value) => (4, value.into()),
+            Header::Tag(tag) => (5, tag),
+            Header::Bytes(len) => (6, len.unwrap_or(0) as u64),
+            Header::Text(len) => (7, len.unwrap_or(0) as u64),
+            // It does not matter whether a collection knows its length in advance.
+            Header::Array(_) => (8, 0),
+            Header::Map(_) => (9, 0),
+            Header::Break => return,
+        };
+        self.mix(kind);
+        self.mix(word);
+    }
+
+    #[inline]
+    fn bytes(&mut self, bytes: &[u8]) {
+        let (words, rest) = bytes.as_chunks();
+        for word in words {
+            self.mix(u64::from_le_bytes(*word));
+        }
+        self.mix(rest.iter().fold(0, |word, byte| (word << 8) | u64::from(*byte)));
+    }
+
+    #[inline]
+    fn take_hash(&mut self) -> u64 {
+        std::mem::take(self).finish()
+    }
+
+    #[inline]
+    fn mix(&mut self, word: u64) {
+        let product = u128::from(self.0 ^ word ^ 0x243f_6a88_85a3_08d3) * 0x9e37_79b9_7f4a_7c15;
+        self.0 = product as u64 ^ (product >> 64) as u64;
+    }
+}

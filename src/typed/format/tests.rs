@@ -1,0 +1,350 @@
+//! Tests of round trips, compatibility with ciborium, exact decoding, depth limits and digests.
+#![allow(clippy::unwrap_used)]
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::fmt::Debug;
+
+use proptest::collection::{btree_map, vec};
+use proptest::prelude::{Just, ProptestConfig, Strategy, any, prop_oneof, proptest};
+use proptest::sample::Index;
+use proptest::test_runner::RngSeed;
+use serde::Deserialize;
+use serde_json::{Value as Json, json};
+
+use super::*;
+
+/// Any value that serde can buffer, which excludes 128-bit integers.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+enum Value {
+    Empty,
+    Unit(()),
+    Scalars(bool, i8, i64, u64, char),
+    Floats { single: f32, double: f64 },
+    Text(String),
+    Bytes(std::ffi::CString),
+    Options(Option<Option<Option<u8>>>, Option<()>),
+    Json(Option<Json>),
+    List(Vec<Value>),
+    Map(BTreeMap<(i16, Option<bool>), Value>),
+    Flat(Box<Flat<Value>>),
+    Internal(Box<Internal<Value>>),
+    Adjacent(Box<Adjacent<Value>>),
+    Untagged(Box<Untagged<Value>>),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Plain<T> {
+    value: T,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Flat<T> {
+    #[serde(flatten)]
+    inner: Plain<T>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(tag = "t")]
+enum Internal<T> {
+    A { value: T },
+    B,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(tag = "t", content = "c")]
+enum Adjacent<T> {
+    A { value: T },
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Untagged<T> {
+    A { value: T },
+}
+
+type Sample = (Value, i128, u128);
+
+fn samples() -> impl Strategy<Value = Sample> {
+    let text =
+        || prop_oneof![4 => ".{0,30}", 1 => (4096..4098usize).prop_map(|len| "x".repeat(len))];
+    let leaf = prop_oneof![
+        Just(Value::Empty),
+        Just(Value::Unit(())),
+        any::<(bool, i8, i64, u64, char)>()
+            .prop_map(|(a, b, c, d, e)| Value::Scalars(a, b, c, d, e)),
+        (proptest::num::f32::ANY, proptest::num::f64::ANY)
+            .prop_map(|(single, double)| Value::Floats { single, double }),
+        text().prop_map(Value::Text),
+        any::<std::ffi::CString>().prop_map(Value::Bytes),
+        any::<(Option<Option<Option<u8>>>, Option<()>)>().prop_map(|(a, b)| Value::Options(a, b)),
+        Just(Value::Json(Some(Json::Null))),
+        text().prop_map(|key| Value::Json(Some(json!({ key: [null, -1, 0.5] })))),
+    ];
+    let value = leaf.prop_recursive(5, 32, 3, |inner| {
+        let wrap = |(value, kind)| match kind {
+            0 => Value::Flat(Flat { inner: Plain { value } }.into()),
+            1 => Value::Internal(Internal::A { value }.into()),
+            2 => Value::Adjacent(Adjacent::A { value }.into()),
+            _ => Value::Untagged(Untagged::A { value }.into()),
+        };
+        prop_oneof![
+            vec(inner.clone(), 0..4).prop_map(Value::List),
+            btree_map(any::<(i16, Option<bool>)>(), inner.clone(), 0..4).prop_map(Value::Map),
+            (inner, 0..4).prop_map(wrap),
+        ]
+    });
+    (value, any::<(i128, u128)>(), 0..128).prop_map(|(it, (a, b), bits)| (it, a >> bits, b >> bits))
+}
+
+fn by_ciborium(value: &impl Serialize) -> Vec<u8> {
+    let mut bytes = vec![PLAIN];
+    ciborium::into_writer(value, &mut bytes).unwrap();
+    bytes
+}
+
+/// Makes values comparable, such that NaN equals NaN and 0.0 differs from -0.0.
+fn shown(value: &impl Debug) -> String {
+    format!("{value:?}")
+}
+
+fn through_reply<T: DeserializeOwned>(value: &impl Serialize) -> Option<T> {
+    let mut reply = BytesMut::new();
+    put_result(&Ok::<_, ()>(value), &mut reply);
+    decode_reply::<T, ()>(&reply.freeze()).ok()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        rng_seed: RngSeed::Fixed(1),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn values_round_trip(value in samples()) {
+        let (request, state) = (encode_request(&value).unwrap(), encode_state(&value).unwrap());
+        assert_eq!(shown(&decode_request::<Sample>(&request).unwrap()), shown(&value));
+        assert_eq!(shown(&decode_state::<Sample>(&state).unwrap()), shown(&value));
+        assert_eq!(shown(&through_reply::<Sample>(&value).unwrap()), shown(&value));
+    }
+
+    #[test]
+    fn values_that_ciborium_round_trips_keep_their_bytes(value in samples()) {
+        let old = by_ciborium(&value);
+        let works = decode_unchecked::<Sample>(&old).is_ok_and(|it| shown(&it) == shown(&value));
+        let (request, state) = (encode_request(&value).unwrap(), encode_state(&value).unwrap());
+        assert_eq!((state == old, needs_upgrade(&state)), (works, !works));
+        assert_eq!(request[1..], state[1..]);
+        assert_ne!(request == old, needs_upgrade(&request));
+    }
+
+    #[test]
+    fn mutated_input_is_refused_or_means_the_same_as_to_ciborium(
+        value in samples(),
+        changes in vec(any::<(Index, u8)>(), 16),
+    ) {
+        for (index, byte) in changes {
+            let mut bytes = encode_request(&value).unwrap();
+            assert!(decode_request::<Sample>(&bytes[..index.index(bytes.len())]).is_err());
+            *index.get_mut(&mut bytes) = byte;
+            match (decode_request::<Sample>(&bytes), decode_unchecked::<Sample>(&bytes)) {
+                (Ok(new), Ok(old)) => assert_eq!(shown(&new), shown(&old)),
+                (Ok(_), Err(_)) => {}
+                (Err(reason), _) => assert!(!reason.contains("panicked")),
+            }
+        }
+    }
+}
+
+fn refusal<T: Serialize + DeserializeOwned>(input: &impl Serialize) -> Option<String> {
+    decode_request::<T>(&by_ciborium(input)).err()
+}
+
+/// Checks the outcome of decoding `value` as `T`, directly and within each type that serde buffers.
+#[track_caller]
+fn assert_outcome<T: Serialize + DeserializeOwned>(value: Json, expected: Result<(), &str>) {
+    let refusals = [
+        refusal::<T>(&value),
+        refusal::<Flat<T>>(&json!({ "value": value })),
+        refusal::<Internal<T>>(&json!({ "t": "A", "value": value })),
+        refusal::<Adjacent<T>>(&json!({ "c": { "value": value }, "t": "A" })),
+        refusal::<Untagged<T>>(&json!({ "value": value })),
+    ];
+    for refusal in &refusals {
+        match (refusal, expected) {
+            (None, Ok(())) => {}
+            (Some(reason), Err(text)) if reason.contains(text) => {}
+            _ => panic!("{value}: {refusals:?}"),
+        }
+    }
+}
+
+#[derive(Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default)]
+struct Account {
+    #[serde(alias = "amount")]
+    balance: u64,
+    #[serde(alias = "owner", skip_serializing_if = "Option::is_none")]
+    parent: Option<Box<Account>>,
+    #[serde(skip_deserializing)]
+    label: String,
+    #[serde(skip_deserializing)]
+    cache: BTreeMap<String, u8>,
+    plan: Plan,
+}
+
+#[derive(Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+enum Plan {
+    #[default]
+    #[serde(alias = "Trial")]
+    Free,
+    #[serde(other)]
+    Other,
+}
+
+#[test]
+fn input_that_would_be_lost_is_refused() {
+    let unknown = "unknown field `fee`";
+    assert_outcome::<Account>(json!({ "fee": 0 }), Err(unknown));
+    assert_outcome::<Account>(json!({ "owner": { "amount": 1, "fee": null } }), Err(unknown));
+    assert_outcome::<Vec<Account>>(json!([{ "amount": 1 }, { "fee": 1 }]), Err(unknown));
+    assert_outcome::<Flat<u8>>(json!({ "value": 1, "fee": 1 }), Err(unknown));
+    assert_outcome::<Internal<u8>>(json!({ "t": "B", "fee": 1 }), Err(unknown));
+    assert_outcome::<Plain<Account>>(json!({ "value": {}, "balance": 0 }), Err("`balance`"));
+    assert_outcome::<Account>(json!({ "plan": "Gold" }), Err("unknown variant `Gold`"));
+    assert_outcome::<f32>(json!(0.1), Err("round the number 0.1"));
+    assert_outcome::<f64>(json!(u64::MAX), Err(""));
+    assert_outcome::<u8>(json!(256), Err(""));
+    assert_outcome::<((u8,), u8)>(json!([[1, 2], 3]), Err(""));
+
+    let newer = json!({ "balance": 1, "fee": 1 });
+    assert_eq!(decode_state::<Account>(&by_ciborium(&newer)).err().unwrap(), unknown);
+    assert_eq!(decode_unchecked::<Account>(&by_ciborium(&newer)).unwrap().balance, 1);
+    assert_eq!(through_reply::<Account>(&newer).unwrap().balance, 1);
+}
+
+#[test]
+fn changes_that_lose_nothing_are_accepted() {
+    assert_outcome::<Account>(json!({}), Ok(()));
+    assert_outcome::<Account>(json!({ "amount": 0, "parent": null, "plan": "Trial" }), Ok(()));
+    assert_outcome::<Account>(json!({ "owner": { "amount": 1 } }), Ok(()));
+    assert_outcome::<HashSet<Account>>(
+        (0..200).map(|it| json!({ "amount": it })).collect(),
+        Ok(()),
+    );
+    assert_outcome::<(Option<i64>, f32)>(json!([1, 0.5]), Ok(()));
+}
+
+#[test]
+fn a_type_may_write_fields_that_it_does_not_read() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    struct Named {}
+    assert_outcome::<Named>(json!(Named {}), Ok(()));
+    let cache = [("key".into(), 1)].into();
+    let account = Account { label: "new".into(), cache, ..Account::default() };
+    assert_outcome::<Account>(json!(account), Ok(()));
+    assert!(encode_state(&account).unwrap_err().contains("different state"));
+}
+
+#[test]
+fn the_output_of_other_encoders_is_accepted() {
+    let bytes = b"\x01\x83\x7f\x61a\x61b\xff\xd9\x01\x02\x9f\x18\x01\xff\x42\x01\x02";
+    assert_eq!(decode_request(bytes), Ok(("ab".to_owned(), vec![1u64], vec![1u8, 2])));
+
+    use ciborium::tag::Captured;
+    let tags =
+        (ciborium::Value::Tag(7, Box::new(1.into())), Captured(Some(8), 2), Captured(None, 3));
+    assert_eq!(encode_state(&tags), Ok(by_ciborium(&tags)));
+    assert_eq!(decode_state(&by_ciborium(&tags)), Ok(tags));
+}
+
+#[test]
+fn malformed_input_is_explained() {
+    let cases: [(&[u8], _); 6] = [
+        (b"\x03\x80", "format version is 3"),
+        (b"\x01\x80\x00", "more data"),
+        (b"\x01\x1c", "invalid at byte 0"),
+        (b"\x01\x9a\xff\xff\xff\xff\x00", "truncated"),
+        (&[&[1][..], &[0x81; 1000], &[0x80]].concat(), "more than 64 levels"),
+        (&[&[1][..], &[0xc6; 1000], &[0x80]].concat(), "more than 64 levels"),
+    ];
+    for (bytes, expected) in cases {
+        let reason = decode_request::<Vec<u8>>(bytes).unwrap_err();
+        assert!(reason.contains(expected), "{reason}");
+    }
+}
+
+#[test]
+fn only_some_requests_need_the_new_version() {
+    let long = "x".repeat(5000);
+    assert_eq!(encode_request(&Some(Some(()))).unwrap(), b"\x02\xdaSome\xdaSome\xf6");
+    assert_eq!(encode_request(&Some([None, Some(1)])).unwrap(), b"\x01\x82\xf6\x01");
+    assert!(!needs_upgrade(&encode_request(&json!({ "key": long })).unwrap()));
+    assert!(needs_upgrade(&encode_request(&json!({ long: 1 })).unwrap()));
+}
+
+#[test]
+fn states_round_trip_up_to_the_depth_limit() {
+    #[derive(Serialize, Deserialize)]
+    struct Buffered(Box<Internal<Option<Buffered>>>);
+
+    fn check<T: Serialize + DeserializeOwned + Default>(wrap: impl Fn(T) -> T) {
+        let nested = |depth| (0..depth).fold(T::default(), |inner, _| wrap(inner));
+        assert!(!needs_upgrade(&encode_state(&nested(128)).unwrap()));
+        assert!(needs_upgrade(&encode_state(&nested(129)).unwrap()));
+        let bytes = encode_state(&nested(STATE_DEPTH_MAX)).unwrap();
+        let deeper = wrap(decode_state(&bytes).unwrap());
+        assert_eq!(encode_state(&deeper).unwrap_err(), "it is nested more than 2048 levels deep");
+    }
+    check(|inner| Json::from_iter([("key", inner)]));
+    check(|value| Some(Buffered(Internal::A { value }.into())));
+}
+
+#[test]
+fn endless_nesting_does_not_overflow_a_small_stack() {
+    #[derive(Serialize, Deserialize)]
+    struct Chain(Option<Box<Chain>>);
+
+    let run = || {
+        let mut chain = (0..200_000).fold(Chain(None), |inner, _| Chain(Some(inner.into())));
+        assert!(encode_state(&chain).is_err() && encode_request(&chain).is_err());
+        assert!(digest(&chain).is_none() && through_reply::<Chain>(&chain).is_none());
+        assert!(decode_state::<Chain>(b"\x01\x00").is_err());
+        while let Some(inner) = chain.0 {
+            chain = *inner;
+        }
+    };
+    std::thread::Builder::new().stack_size(128 << 10).spawn(run).unwrap().join().unwrap();
+}
+
+#[test]
+fn digests_ignore_only_the_order_of_collections() {
+    let pairs = || (0..100).map(|it| (it, it * it));
+    assert_eq!(digest(&pairs().collect::<HashMap<_, _>>()), digest(&BTreeMap::from_iter(pairs())));
+    assert_eq!(digest(&pairs().collect::<HashSet<_>>()), digest(&Vec::from_iter(pairs())));
+    assert_eq!(digest(&f64::NAN), digest(&-f64::NAN));
+    let distinct = [
+        digest(&(1, 2)),
+        digest(&(2, 1)),
+        digest(&json!([1, 1])),
+        digest(&json!([2, 2])),
+        digest(&json!([1, 3])),
+        digest(&json!([[1], [2, 3]])),
+        digest(&json!([[1, 2], [3]])),
+        digest(&json!({ "a": 1, "b": 2 })),
+        digest(&json!({ "a": 2, "b": 1 })),
+        digest(&Some(())),
+        digest(&None::<()>),
+        digest(&""),
+        digest(&"\0"),
+    ];
+    assert_eq!(HashSet::from(distinct).len(), distinct.len());
+}
+
+/// Replicas of different releases compare digests, so this value must not change.
+#[test]
+fn the_digest_matches_the_golden_value() {
+    let value = (json!({ "a longer key": [1, -2, 0.5, true] }), u128::MAX, Ok::<_, ()>(Some(())));
+    assert_eq!(digest(&value), Some(12_495_590_918_755_827_157));
+}
