@@ -33,6 +33,7 @@
 mod admission;
 mod announced_leaders;
 mod catch_up;
+mod comparisons;
 mod config;
 mod created_start;
 mod decommission;
@@ -65,6 +66,7 @@ mod snapshots;
 mod stall_detector;
 mod start;
 mod status;
+mod surveys;
 pub mod testing;
 mod wake_gate;
 mod wakeups;
@@ -75,7 +77,7 @@ pub use crate::client::events::{ClusterEvent, ClusterEvents};
 pub use crate::client::handle::CoreHandle;
 pub use crate::client::mailbox::{Mailbox, RemoteCore};
 pub use crate::client::metrics::{
-    CoreMetrics, Histogram, ReplicaGroup, ReplicaState, ShardMetrics,
+    CoreMetrics, Histogram, MachineIssue, ReplicaGroup, ReplicaState, ShardMetrics,
 };
 pub use crate::client::settings::{Setting, SettingError, Settings};
 pub use crate::client::status::{

@@ -12,6 +12,7 @@ mod batch;
 mod cancel;
 mod client;
 pub mod core;
+pub mod digests;
 pub mod directory;
 pub mod durable;
 pub mod env;
@@ -41,6 +42,7 @@ mod state_machine;
 pub mod stored;
 pub mod transport;
 mod types;
+pub mod versions;
 
 pub use batch::{Batch, BatchError, CommittedBatch, Replies, SealedBatch};
 pub use error::{

@@ -82,6 +82,34 @@ pub const LAYER_SAMPLE_CHUNKS: usize = 16;
 /// the whole request.
 pub const PANIC_TEXT_BYTES_MAX: usize = 400;
 
+/// Replicas compare the result of one in this many entries. All nodes must sample the same ones.
+pub(crate) const SAMPLE_ONE_IN: u64 = 32;
+
+/// Maximum number of samples that a replica keeps between two visits. A replay produces more, which
+/// no peer would compare.
+pub(crate) const SAMPLES_PER_VISIT_MAX: usize = 512;
+
+/// Maximum number of samples for which a core awaits further digests, in about 4 MiB.
+pub(crate) const SAMPLES_KEPT_MAX: usize = 32_768;
+
+/// How long a sample waits for the digests of slower replicas.
+pub(crate) const SAMPLE_KEEP_TIME: Duration = Duration::from_secs(10);
+
+/// Maximum number of shards of a core whose whole states are compared at once.
+pub(crate) const VERIFICATIONS_MAX: usize = 64;
+
+/// Maximum number of shards whose members are asked for their machine version in one tick.
+pub(crate) const SURVEYS_PER_TICK_MAX: usize = 256;
+
+/// Maximum number of notes about state machines in one frame.
+pub(crate) const MACHINE_NOTES_PER_FRAME_MAX: usize = 1024;
+
+/// Maximum number of notes from one connection that wait for the event loop. More are dropped.
+pub(crate) const MACHINE_NOTES_QUEUED_MAX: usize = 16 * MACHINE_NOTES_PER_FRAME_MAX;
+
+/// Maximum number of [issues](crate::core::MachineIssue) of each kind in a core's metrics.
+pub(crate) const MACHINE_ISSUES_MAX: usize = 64;
+
 /// Time after which a remote client that reads no responses is disconnected.
 pub const REMOTE_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 

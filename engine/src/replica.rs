@@ -10,7 +10,7 @@
 //!
 //! While the state is being restored from the leader's snapshot, nothing is applied or answered.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
 use std::rc::Rc;
@@ -71,7 +71,7 @@ impl Query {
     }
 }
 
-/// Scratch buffers that all shards of a core share.
+/// Scratch buffers and flags that all shards of a core share.
 #[derive(Default)]
 pub(crate) struct Buffers {
     /// State machines write their replies here.
@@ -80,6 +80,8 @@ pub(crate) struct Buffers {
     proposals: RefCell<BytesMut>,
     /// Spare buffers for Raft's outputs. The most recently used one is last.
     outputs: RefCell<Vec<visits::Outputs>>,
+    /// Whether all nodes support [markers](crate::versions::Marker).
+    pub(crate) allows_markers: Cell<bool>,
 }
 
 pub(crate) type Scratch = Rc<Buffers>;
@@ -112,6 +114,9 @@ pub(crate) struct Replica {
     pub(crate) hook: Option<Box<HookState>>,
     /// The reason why this replica halted, if it did.
     halted: Option<Rc<String>>,
+    /// The reason why this replica is [suspended](crate::versions), if it is.
+    suspended: Option<Rc<String>>,
+    markers: versions::Markers,
     /// Size of the entries stored since the commit index was last stored, including overhead.
     unhinted: usize,
     machine: Machine,
@@ -127,8 +132,7 @@ pub(crate) struct Replica {
     restoring: bool,
     /// Whether the replica was freed, and may not have regained the state that it served before.
     refilling: bool,
-    /// Whether the state machine rejected the snapshot being restored. The restore is retried
-    /// later.
+    /// Whether the snapshot being restored could not be read. The restore is retried later.
     refuses: bool,
     /// The size of the proposals in `incoming`, including per-entry overhead.
     incoming_bytes: usize,
@@ -168,6 +172,8 @@ impl Replica {
             refilling: raft.is_freed()
                 || (!id.is_fixed()
                     && matches!(raft.voting_status(), Some(VotingStatus::Returning(_)))),
+            markers: versions::Markers::new(raft.last_index()),
+            suspended: None,
             raft,
             ready: OnDemand::new(),
             touched: false,
@@ -287,11 +293,12 @@ impl Replica {
     /// Submits this turn's client requests to Raft, unless a leadership transfer is holding them
     /// back. `now` must be read after all of the requests arrived.
     pub(crate) fn submit(&mut self, now: Duration, counters: &mut CoreCounters) {
-        if !self.raft.holds_clients() {
+        if self.incoming.is_empty() {
             self.incoming_bytes = 0;
-            if !self.incoming.is_empty() {
-                self.submit_proposals(counters);
-            }
+        } else if !self.holds_proposals() {
+            self.incoming_bytes = 0;
+            self.check_incoming(counters);
+            self.submit_proposals(counters);
         }
         self.submit_except_proposals(now);
     }
@@ -419,7 +426,7 @@ impl Replica {
 
     /// Returns true unless a halt, a restore or a leadership transfer prevents calling the hook.
     pub(crate) fn may_call_hook(&self) -> bool {
-        self.halted.is_none() && !self.restoring && !self.raft.holds_clients()
+        self.out_of_service().is_none() && !self.restoring && !self.raft.holds_clients()
     }
 
     /// Returns the time until which the current state may serve linearizable reads, or `None` if it
@@ -469,7 +476,7 @@ impl Replica {
         if runs.is_empty() {
             return runs;
         }
-        if let Some(durable) = &mut self.durable {
+        if let Some(durable) = self.durable.as_mut().filter(|_| self.suspended.is_none()) {
             durable.note_appended(&runs);
         }
         self.unhinted += cost_of(&runs);
@@ -529,7 +536,10 @@ impl Replica {
             configuration: self.raft.configuration().clone(),
             configuration_committed: self.raft.is_configuration_committed(),
             followers: self.raft.followers().collect(),
-            halted: halted.map(str::to_owned),
+            halted: halted
+                .or(self.suspended())
+                .map(str::to_owned)
+                .or_else(|| Some(self.machine.suspended()?.to_string())),
         }
     }
 
@@ -575,5 +585,6 @@ mod proposals;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transfers;
+mod versions;
 mod visits;
 pub(crate) mod waiting;

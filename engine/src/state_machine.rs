@@ -16,6 +16,7 @@
 //! from the beginning at each start.
 
 mod buffered;
+mod findings;
 pub(crate) mod machine;
 pub(crate) mod run;
 mod sink;
@@ -23,7 +24,9 @@ mod sink;
 use bytes::{Bytes, BytesMut};
 use thiserror::Error;
 
+use crate::digests::Digest;
 use crate::hook::LeaderHook;
+use crate::versions::Schema;
 use crate::{LogIndex, ShardId, Term};
 
 pub use buffered::{BufferedSnapshot, SnapshotBuffer, restore_chunks, snapshot_chunks};
@@ -143,9 +146,14 @@ pub trait Fold: SnapshotStream {
 /// an entry, because replicas could then diverge. Only unwinding panics are caught: a program built
 /// with `panic = "abort"` exits instead.
 ///
-/// A **snapshot that is rejected** at startup also stops the replica. A rejected snapshot that came
-/// from the leader at runtime is retried every 30 seconds. In the meantime the replica stores
-/// entries and votes, but answers no requests.
+/// A **snapshot that is rejected** [suspends](crate::versions) the replica: it stores entries and
+/// votes, but answers no requests. If the snapshot came from the leader at runtime, it is tried
+/// again every 30 seconds.
+///
+/// # Wrappers
+/// A state machine that wraps another must forward [`schema`](Self::schema),
+/// [`migrate`](Self::migrate) and [`digest`](Self::digest). Otherwise the inner machine stays at
+/// version 1, and its commands are not checked.
 ///
 /// # Example
 /// ```
@@ -357,6 +365,24 @@ pub trait StateMachine: 'static {
         false
     }
 
+    /// Returns the machine's [version](crate::versions), and the check of its commands. Called once.
+    /// The default has version 1 and accepts all commands.
+    fn schema(&self) -> Schema {
+        Schema::default()
+    }
+
+    /// Converts the state from the previous version to `version`. It must be deterministic. Every
+    /// replica calls it at the same log index, once for each version from 2 on, even in a new shard.
+    fn migrate(&mut self, version: u32) {
+        let _ = version;
+    }
+
+    /// Returns a [digest](crate::digests) of the whole state, when the replicas are compared on
+    /// request. It blocks all shards of the core. With the default, `None`, they cannot be compared.
+    fn digest(&self) -> Option<Digest> {
+        None
+    }
+
     /// Returns the hook that is called on the leader only. See [`hook`](crate::hook).
     ///
     /// Whether a state machine has a hook must not change during its lifetime. The default is
@@ -409,6 +435,18 @@ impl<M: StateMachine + ?Sized> StateMachine for Box<M> {
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         (**self).restore(part)
+    }
+
+    fn schema(&self) -> Schema {
+        (**self).schema()
+    }
+
+    fn migrate(&mut self, version: u32) {
+        (**self).migrate(version);
+    }
+
+    fn digest(&self) -> Option<Digest> {
+        (**self).digest()
     }
 
     fn is_self_contained(&self) -> bool {

@@ -15,6 +15,7 @@ use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
 use crate::client::status::{CoreStatus, DrainReport, ShardLocation, ShardStatus};
 use crate::client::trace::Trace;
+use crate::digests::{Verification, VerifyError};
 use crate::directory::Update;
 use crate::durable::history::Read;
 use crate::limits::{CONFIGURATION_BYTES_MAX, PAYLOAD_BYTES_MAX};
@@ -72,6 +73,7 @@ pub struct Position {
     pub index: LogIndex,
 }
 
+pub(crate) type VerifyAnswer = oneshot::Sender<Result<Verification, VerifyError>>;
 pub(crate) type TransferAnswer = oneshot::Sender<Result<NodeId, TransferError>>;
 
 /// The reason why a core did not accept a request.
@@ -107,6 +109,8 @@ impl From<Refused> for BatchError {
 /// sent to `answer`.
 #[derive(Debug)]
 pub(crate) enum Command {
+    /// Compares the whole states of the replicas.
+    Verify { shard: ShardId, timeout: Duration, answer: VerifyAnswer },
     // Commands for one shard.
     Propose {
         shard: ShardId,
@@ -214,6 +218,7 @@ impl Command {
             }
             Self::Status { answer, .. } => drop(answer.send(Err(refused.into()))),
             Self::Reconfigure { answer, .. } => drop(answer.send(Err(refused.into()))),
+            Self::Verify { answer, .. } => drop(answer.send(Err(refused.into()))),
             Self::Snapshot { answer, .. } => drop(answer.send(Err(refused.into()))),
             Self::Transfer { answer, .. } => drop(answer.send(Err(refused.into()))),
             Self::Balancer(call) => call.refuse(refused.into()),
@@ -242,4 +247,10 @@ impl Command {
 pub(crate) fn check_size(payload: &Bytes) -> Result<(), ProposeError> {
     let (bytes, max) = (payload.len(), PAYLOAD_BYTES_MAX);
     if bytes > max { Err(ProposeError::TooLarge { bytes, max }) } else { Ok(()) }
+}
+
+impl From<Refused> for VerifyError {
+    fn from(refused: Refused) -> Self {
+        Self::Refused(refused.into())
+    }
 }

@@ -11,6 +11,7 @@ use crate::answer::Sender;
 use crate::client::command::{Command, Committed, Consistency, Position, Refused, check_size};
 use crate::client::command_queue::{CommandQueue, Request};
 use crate::client::status::{CoreCounters, ShardStatus};
+use crate::digests::{Verification, VerifyError};
 use crate::durable::HistorySource;
 use crate::durable::history::Read;
 use crate::limits::Limits;
@@ -211,6 +212,16 @@ impl CoreHandle {
     /// one is taken after it.
     pub fn snapshot(&self, shard: ShardId) -> Pending<LogIndex, SnapshotRequestError> {
         self.call(SnapshotRequestError::ShuttingDown, |answer| Command::Snapshot { shard, answer })
+    }
+
+    /// Compares the whole states of the replicas of `shard`, which this core must lead, at one log
+    /// index. Members that have not replied after `timeout` are reported as missing.
+    pub fn verify(&self, shard: ShardId, timeout: Duration) -> Pending<Verification, VerifyError> {
+        self.call(ProposeError::ShuttingDown.into(), |answer| Command::Verify {
+            shard,
+            timeout,
+            answer,
+        })
     }
 
     /// Changes the membership of `shard`, which this node must lead. Resolves with the position of

@@ -27,6 +27,7 @@ use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
 use crate::client::status::{CoreStatus, DrainReport, ShardLocation, ShardStatus};
 use crate::client::trace::Trace;
+use crate::digests::{Verification, VerifyError};
 use crate::directory::Update;
 use crate::durable::history::Read;
 use crate::limits::{MAILBOX_COMMANDS_MAX, REQUEST_BYTES_PER_CORE_MAX};
@@ -259,6 +260,15 @@ impl RemoteCore {
     /// Like [`CoreHandle::snapshot`](crate::core::CoreHandle::snapshot).
     pub fn snapshot(&self, shard: ShardId) -> Pending<LogIndex, SnapshotRequestError> {
         self.call(SnapshotRequestError::ShuttingDown, |answer| Command::Snapshot { shard, answer })
+    }
+
+    /// Like [`CoreHandle::verify`](crate::core::CoreHandle::verify).
+    pub fn verify(&self, shard: ShardId, timeout: Duration) -> Pending<Verification, VerifyError> {
+        self.call(ProposeError::ShuttingDown.into(), |answer| Command::Verify {
+            shard,
+            timeout,
+            answer,
+        })
     }
 
     /// Reports that the files of a snapshot are damaged, so that the core replaces it with a new

@@ -7,7 +7,7 @@ use crate::client::status::CoreCounters;
 use crate::identity::ClusterUuid;
 use crate::placement::Activity;
 use crate::raft::membership::NodeSet;
-use crate::{CoreId, NodeId, ShardId, Term};
+use crate::{CoreId, LogIndex, NodeId, ShardId, Term};
 
 /// A histogram of durations with bucket bounds that double from 8 us to 8.4 s. The last bucket is
 /// unbounded.
@@ -136,6 +136,46 @@ pub struct CoreMetrics {
     pub turn: Histogram,
     /// The balancer's current activity. Reported only by a node's first core.
     pub balancer: Option<Activity>,
+    /// Problems with state machines, for at most 64 shards of each kind.
+    pub machine_issues: Vec<MachineIssue>,
+}
+
+/// A problem with the state machine of a replica that keeps serving.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MachineIssue {
+    /// The shard's replicas computed different results or have different states.
+    #[non_exhaustive]
+    Diverged {
+        /// The shard.
+        shard: ShardId,
+        /// The log index at which the difference was found.
+        index: LogIndex,
+        /// The nodes that differ from the majority, or all compared nodes if there is none.
+        odd: Vec<NodeId>,
+    },
+    /// The replica's last snapshot failed, so its log grows.
+    #[non_exhaustive]
+    SnapshotFails {
+        /// The shard.
+        shard: ShardId,
+        /// The cause.
+        reason: String,
+    },
+    /// Since its start, the replica has skipped unreadable commands that entered the log unchecked.
+    #[non_exhaustive]
+    Skipped {
+        /// The shard.
+        shard: ShardId,
+        /// The number of commands.
+        count: u64,
+        /// The index of the first command.
+        first: LogIndex,
+        /// The index of the last command.
+        last: LogIndex,
+        /// Why the first command could not be read.
+        reason: String,
+    },
 }
 
 /// Replicas of one core that have the same state, leader and members.
@@ -170,6 +210,8 @@ pub enum ReplicaState {
     Recovering,
     /// It has stopped.
     Stopped,
+    /// It stores entries and votes, but its program cannot read what it has to apply next.
+    Suspended,
 }
 
 /// The metrics of one replica.
@@ -191,6 +233,10 @@ pub struct ShardMetrics {
     pub log_bytes: Option<u64>,
     /// Size of the replica's newest snapshot, if sizes were requested.
     pub snapshot_bytes: Option<u64>,
+    /// The newest [machine version](crate::versions) that this node's program supports.
+    pub machine_version: u32,
+    /// The machine version in effect, as far as this replica has applied the log.
+    pub version_in_effect: u32,
 }
 
 #[cfg(test)]

@@ -124,7 +124,7 @@ impl<E: Env> Admission<'_, E> {
         consistency: Consistency,
         answer: QueryAnswer,
     ) {
-        let Some(slot) = self.replicas.running(shard) else {
+        let Some(slot) = self.replicas.in_service(shard) else {
             return drop(answer.send(Err(self.no_replica(shard))));
         };
         let may_be_old = consistency != Consistency::Linearizable;
@@ -194,7 +194,7 @@ impl<E: Env> Admission<'_, E> {
     }
 
     fn history(&mut self, shard: ShardId) -> Result<(usize, HistorySource), QueryError> {
-        let slot = self.replicas.running(shard).ok_or_else(|| self.no_replica(shard))?;
+        let slot = self.replicas.in_service(shard).ok_or_else(|| self.no_replica(shard))?;
         if self.log.failed {
             return Err(QueryError::Stopped { shard, reason: self.log.failure_text() });
         } else if let Some(error) = self.membership.has_left(&self.replicas[slot]) {
@@ -212,21 +212,27 @@ impl<E: Env> Admission<'_, E> {
         change: Reconfiguration,
         answer: ChangeAnswer,
     ) {
-        let error = match self.replicas.slot_of(shard) {
-            Some(_) if self.log.failed => ProposeError::StorageFailed(self.log.failure_text()),
-            Some(_) if !self.log.storage.is_accepting() => ProposeError::Overloaded(
-                "the log of this core is not accepting writes at the moment",
-            ),
-            Some(slot) if self.takes_requests(slot) => {
-                if let Err(refusal) = self.membership.check_change(&self.replicas[slot], &change) {
-                    return drop(answer.send(Err(ReconfigureError::Refused { shard, refusal })));
-                }
-                self.replicas.touch(slot);
-                return self.replicas[slot].reconfigure(change, answer);
-            }
-            slot => self.no_leader(shard, slot),
+        let slot = match self.admit_own_entry(shard) {
+            Ok(slot) => slot,
+            Err(error) => return drop(answer.send(Err(error.into()))),
         };
-        let _ = answer.send(Err(error.into()));
+        if let Err(refusal) = self.membership.check_change(&self.replicas[slot], &change) {
+            return drop(answer.send(Err(ReconfigureError::Refused { shard, refusal })));
+        }
+        self.replicas.touch(slot);
+        self.replicas[slot].reconfigure(change, answer);
+    }
+
+    /// Returns the slot of a shard's replica, if it may append an entry that is not a proposal.
+    pub(super) fn admit_own_entry(&self, shard: ShardId) -> Result<usize, ProposeError> {
+        match self.replicas.slot_of(shard) {
+            Some(_) if self.log.failed => Err(ProposeError::StorageFailed(self.log.failure_text())),
+            Some(_) if !self.log.storage.is_accepting() => Err(ProposeError::Overloaded(
+                "the log of this core is not accepting writes at the moment",
+            )),
+            Some(slot) if self.takes_requests(slot) => Ok(slot),
+            slot => Err(self.no_leader(shard, slot)),
+        }
     }
 
     pub(super) fn transfer(
@@ -260,7 +266,7 @@ impl<E: Env> Admission<'_, E> {
     #[inline]
     fn takes_requests(&self, slot: usize) -> bool {
         let replica = &self.replicas[slot];
-        replica.halted().is_none() && !self.membership.is_outside(replica)
+        replica.out_of_service().is_none() && !self.membership.is_outside(replica)
     }
 
     /// Returns the slot of a shard's replica if it takes requests and the log has not failed.
@@ -279,7 +285,7 @@ impl<E: Env> Admission<'_, E> {
         if self.is_created_here(shard) && self.created.directory.is_deleted(shard) {
             return ProposeError::Stopped { shard, reason: DELETED.to_owned(), in_log: false };
         }
-        let reason = slot.and_then(|slot| self.replicas[slot].halted());
+        let reason = slot.and_then(|slot| self.replicas[slot].out_of_service());
         let reason =
             reason.or_else(|| self.replicas.failed.reasons.get(&shard).map(String::as_str));
         match (reason, self.membership.leader_elsewhere(shard)) {

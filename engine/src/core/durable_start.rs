@@ -53,7 +53,7 @@ pub(super) async fn cover<D: Disk>(
     recovered: &Recovered,
 ) -> Result<(), snapshot::OpenError> {
     let Restored::Intact(_, newest) = restored else { return Ok(()) };
-    let Progress { index, term, configuration, log_id } = worker.progress();
+    let Progress { index, term, configuration, log_id, .. } = worker.progress();
     let (shard, covered) = (worker.shard(), newest.as_ref().map(|it| it.id.index));
     let log = recovered.shards.get(&shard).and_then(|log| log.as_ref().ok());
     let has_entry = log.filter(|log| log.unstored.is_none_or(|base| !base.reset));

@@ -21,6 +21,7 @@ use crate::client::mailbox::{MailboxReceiver, RemoteCore};
 use crate::client::remote::ClientService;
 use crate::client::status::CoreCounters;
 use crate::core::admission::Admission;
+use crate::core::comparisons::Comparisons;
 use crate::core::config::{CoreConfig, OpenError};
 use crate::core::drain::Drain;
 use crate::core::durable_start::DurableWorkers;
@@ -47,11 +48,14 @@ use crate::core::snapshots::Snapshots;
 use crate::core::stall_detector::StallDetector;
 use crate::core::start::start_replicas;
 use crate::core::status::{self, Inspector};
+use crate::core::surveys::{SurveyState, Surveys};
 use crate::core::wake_gate::{WakeGate, Waking};
 use crate::durable::{DurableShards, Worker};
 use crate::env::Env;
 use crate::layers::LayerMap;
-use crate::limits::{APPLY_TURN_MAX, EVENTS_PER_SHARD_OF_TURN, PREFETCHED_SHARDS};
+use crate::limits::{
+    APPLY_TURN_MAX, EVENTS_PER_SHARD_OF_TURN, MACHINE_ISSUES_MAX, PREFETCHED_SHARDS,
+};
 use crate::log::fetcher::LogFetcher;
 use crate::log::{self, RUN_RECORDS_SINCE, Storage};
 use crate::placement::{BalancerError, Directives};
@@ -66,6 +70,8 @@ use crate::transport::connection::{PeerConnection, PeerEvent};
 use crate::transport::detector::DetectorFactory;
 use crate::transport::manager::ConnectionManager;
 use crate::transport::view::MemberUpdate;
+use crate::transport::wire::Topic;
+use crate::versions::Marker;
 use crate::{CoreId, MemoryLimit, ProposeError, ShardId, StateMachine, batch};
 
 /// A core, ready to run.
@@ -87,6 +93,8 @@ pub struct Core<E: Env> {
     leader_hints: LeaderHints,
     removals: RemovalState,
     lifecycle: LifecycleState,
+    surveys: SurveyState,
+    comparisons: Comparisons,
     drain: Drain,
     stall: StallDetector,
     last_tick: Option<Duration>,
@@ -275,6 +283,8 @@ impl<E: Env> Core<E> {
             gate: WakeGate::new(config.limits),
             memory: MemoryGuard::default(),
             leader_hints: LeaderHints::default(),
+            surveys: SurveyState::default(),
+            comparisons: Comparisons::default(),
             drain: Drain::default(),
             stall: StallDetector::default(),
             last_tick: None,
@@ -627,6 +637,12 @@ impl<E: Env> Core<E> {
         Removals { state, env, config, replicas, log, snapshots, peers, counters }
     }
 
+    fn surveys(&mut self) -> Surveys<'_, E> {
+        let Self { surveys: state, env, replicas, log, peers, .. } = self;
+        let log_has_room = !log.failed && log.storage.is_accepting();
+        Surveys { state, replicas, peers, now: env.now(), log_has_room }
+    }
+
     fn inspect(&self) -> Inspector<'_, E> {
         let Self { config, commands, events, log, snapshots, replicas, peers, counters, .. } = self;
         let mailbox = &self.mailbox.0;
@@ -657,6 +673,16 @@ impl<E: Env> Core<E> {
                 let log_failure = self.log.failed.then(|| self.log.failure_text());
                 self.snapshots.on_request(shard, answer, log_failure, &self.replicas);
             }
+            Command::Verify { shard, timeout, answer } => {
+                match self.admission().admit_own_entry(shard) {
+                    Ok(slot) => {
+                        self.replicas.touch(slot);
+                        let deadline = self.env.now().saturating_add(timeout);
+                        self.comparisons.verify(&mut self.replicas[slot], deadline, answer);
+                    }
+                    Err(error) => drop(answer.send(Err(error.into()))),
+                }
+            }
             Command::SnapshotDamaged(_) if self.log.failed => {}
             Command::SnapshotDamaged(id) => self.snapshots.on_damaged(id, &mut self.replicas),
             Command::CoreStatus(answer) => {
@@ -664,13 +690,17 @@ impl<E: Env> Core<E> {
             }
             Command::Metrics { with_sizes, answer } => {
                 let Self { env, meter, stall, leader_hints, lifecycle, .. } = &*self;
-                let _ = answer.send(self.inspect().metrics(
+                let mut metrics = self.inspect().metrics(
                     meter,
                     (stall, leader_hints, lifecycle),
                     env.now(),
                     self.drain.is_requested(),
                     with_sizes,
-                ));
+                );
+                metrics
+                    .machine_issues
+                    .extend(self.comparisons.issues(&self.replicas).take(MACHINE_ISSUES_MAX));
+                let _ = answer.send(metrics);
             }
             Command::Trace { shortest, answer } => {
                 drop(answer.send(self.commands.tracer.restart(shortest, self.env.now())));
@@ -775,6 +805,7 @@ impl<E: Env> Core<E> {
                 Some(Event::Peer(PeerEvent::Disconnected(connection))) => {
                     peers.on_disconnected(&connection, replicas, publisher);
                 }
+                Some(Event::Peer(PeerEvent::Notes(connection))) => self.on_notes(&connection),
                 Some(Event::Tick) => {
                     self.on_tick();
                     // A tick schedules all active leaders, so the remaining events add few visits
@@ -805,7 +836,7 @@ impl<E: Env> Core<E> {
                 }
                 Some(Event::EntriesWanted(wanted)) => self.old_entries().read_for_fold(*wanted),
                 Some(Event::JobDone(done)) => self.on_job_done(*done),
-                Some(Event::ExportPrepared(shard)) => {
+                Some(Event::StateRead(shard)) => {
                     replicas.running(*shard).into_iter().for_each(|slot| replicas.touch(slot));
                 }
                 Some(Event::MachineOpened(opened)) => self.lifecycle().on_opened(*opened),
@@ -816,10 +847,40 @@ impl<E: Env> Core<E> {
         false
     }
 
-    fn on_job_done(&mut self, done: JobDone) {
+    /// Handles what a peer has sent about its state machines.
+    fn on_notes(&mut self, connection: &PeerConnection) {
+        let (from, now) = (connection.peer.node, self.env.now());
+        let mut has_replies = false;
+        for note in connection.notes_in.take() {
+            let Some(slot) = self.replicas.slot_of(note.shard) else { continue };
+            let replica = &self.replicas[slot];
+            match note.topic {
+                // A program that cannot run the shard must remain free to go back.
+                Topic::VersionQuery { .. } if replica.out_of_service().is_some() => {}
+                Topic::VersionQuery { round } => {
+                    self.peers.send_note(from, replica, Topic::VersionReply { round });
+                    has_replies = true;
+                }
+                Topic::VersionReply { round } => self.surveys().on_reply(slot, from, note, round),
+                topic => self.comparisons.receive(replica, (from, note.version), topic, now),
+            }
+        }
+        if has_replies {
+            connection.flush_notes();
+        }
+    }
+
+    fn on_job_done(&mut self, mut done: JobDone) {
         let Some(slot) = self.replicas.slot_of(done.shard) else { return };
         self.replicas.touch(slot);
         let shard = &mut self.replicas[slot];
+        if let Some(digest) = shard.start_digest(&mut done) {
+            let (id, read) = (shard.id, self.events.report(Event::StateRead));
+            self.env.spawn(async move {
+                digest.await;
+                read.send(id);
+            });
+        }
         if let Some(view) = shard.end_job(done, &mut self.counters) {
             self.snapshots.exports.on_view(shard, view, self.snapshots.store.cluster());
         }
@@ -905,6 +966,9 @@ impl<E: Env> Core<E> {
         self.membership.maintain(config, &log.storage, peers, replicas);
         self.membership.check_formed(&log.storage, replicas);
         self.removals().on_tick(now);
+        self.surveys().on_tick();
+        self.comparisons.on_tick(self.config.node, &self.replicas, &self.peers, now);
+        self.peers.flush_notes();
         // Shrink the queues that grew in a burst. Doing this every turn would cost too much under
         // load.
         self.events.shrink();
@@ -936,6 +1000,7 @@ impl<E: Env> Core<E> {
         self.memory.collect_rooms(now, &self.config, &self.cluster, &self.peers);
         let allows_runs = self.cluster.view.borrow().all_support(RUN_RECORDS_SINCE);
         self.log.storage.allow_run_records(allows_runs);
+        self.replicas.allow_markers(self.cluster.view.borrow().all_support(Marker::SINCE));
         // Shards that are touched from here on wait for the next turn.
         let done = self.replicas.touched().len();
         // Split the time budget so that slow state machines delay neither heartbeats nor other
@@ -979,7 +1044,7 @@ impl<E: Env> Core<E> {
             self.store(slot);
             self.apply(slot, share, &mut clock);
             self.memory.measure(slot, &self.replicas[slot]);
-            self.halt_if_panicked(slot);
+            self.check_machine(slot, now);
             self.meter.applied(&self.replicas[slot], clock.now, &self.commands.tracer);
             self.read_evicted(slot);
             self.replicas[slot].return_outputs();
@@ -1054,6 +1119,9 @@ impl<E: Env> Core<E> {
         }
         if let Some(offered) = offered {
             self.snapshots.on_offer(shard, offered);
+        }
+        if leadership_changed {
+            self.survey_versions(slot);
         }
         if let Some(fault) = fault {
             self.counters.faults += 1;
@@ -1131,17 +1199,46 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Halts a replica whose state machine has panicked. The machine is not called after the panic,
-    /// so no result of the failed entry or request reaches a client.
+    /// Asks for the members' machine versions, if this replica leads and has a newer one.
+    fn survey_versions(&mut self, slot: usize) {
+        if self.replicas[slot].wants_switch() {
+            self.surveys().begin(slot);
+            self.peers.flush_notes();
+        }
+    }
+
+    /// Publishes the digests of a replica's state machine. Halts or suspends the replica if the
+    /// machine has panicked or met unreadable data. The machine is not called after either, so no
+    /// result of the failed entry or request reaches a client.
     ///
     /// Call this after passing the turn's writes to the log. After a start, the log index already
     /// assumes that they are stored.
-    fn halt_if_panicked(&mut self, slot: usize) {
-        let shard = &self.replicas[slot];
-        if shard.halted().is_none()
-            && let Some(reason) = shard.machine().stopped().map(str::to_owned)
-        {
-            self.halt(slot, &reason);
+    fn check_machine(&mut self, slot: usize, now: Duration) {
+        let replica = &self.replicas[slot];
+        let (shard, machine) = (replica.id, replica.machine());
+        if replica.halted().is_some() {
+            return;
+        }
+        if machine.has_findings() {
+            self.comparisons.publish(replica, &self.peers, now);
+        }
+        if let Some(reason) = machine.stopped().map(str::to_owned) {
+            return self.halt(slot, &reason);
+        }
+        match (machine.suspended(), replica.suspended()) {
+            (Some(reason), None) => {
+                let reason = reason.to_string();
+                self.replicas.touch(slot);
+                self.replicas[slot].suspend(&reason);
+                self.snapshots.exports.end(shard);
+                self.publisher.notify(|| ClusterEvent::ReplicaHalted { shard, reason });
+            }
+            (None, Some(_)) if replica.has_state() => {
+                self.replicas.touch(slot);
+                self.replicas[slot].end_suspension();
+                self.survey_versions(slot);
+            }
+            _ => {}
         }
     }
 }

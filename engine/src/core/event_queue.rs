@@ -43,8 +43,8 @@ pub(crate) enum Event {
     EntriesWanted(Box<EntriesWanted>),
     /// A job of a durable state machine has ended.
     JobDone(Box<JobDone>),
-    /// The state of a durable machine is ready to be offered, or could not be read.
-    ExportPrepared(Box<ShardId>),
+    /// The state of a durable machine was read for an export or a digest, or could not be read.
+    StateRead(Box<ShardId>),
     /// The durable state machine of a new replica is open, or could not be opened.
     MachineOpened(Box<(ShardId, Result<(), String>)>),
     /// The files of dropped replicas are all deleted, or some remain.

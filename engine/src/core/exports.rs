@@ -104,7 +104,7 @@ impl<E: Env> Exports<E> {
         };
         entry.index = view.index();
         let cell = Rc::downgrade(entry.export.insert(Rc::default()));
-        let (shard, done) = (replica.id, self.events.report(Event::ExportPrepared));
+        let (shard, done) = (replica.id, self.events.report(Event::StateRead));
         self.env.spawn(async move {
             let export = Export::prepare(worker, view, cluster, || cell.strong_count() > 0).await;
             if let Some((export, cell)) = export.zip(cell.upgrade()) {

@@ -280,7 +280,7 @@ impl<E: Env> CoreLog<E> {
         let hosted = held().count() + failed;
         let recovers = |shard: &&Replica| shard.raft.voting_status() != Some(VotingStatus::Member);
         let refuses = |shard: &Replica| snapshots.installer.refusal(shard.id).is_some();
-        let halts = |shard: &&Replica| shard.halted().is_some() || refuses(shard);
+        let halts = |shard: &&Replica| shard.out_of_service().is_some() || refuses(shard);
         let halted = replicas.iter().filter(halts).count();
         counters.snapshot_oldest_ms = self.maintenance.oldest_snapshot_ms(hosted).unwrap_or(0);
         counters.disk_bytes = self.storage.wal().disk_bytes() + snapshots.store.disk_bytes();

@@ -75,7 +75,7 @@ impl Reservation {
         let shard = &shards[self.slot];
         shard.applied() >= self.last
             || shard.raft.role() != Role::Leader
-            || shard.halted().is_some()
+            || shard.out_of_service().is_some()
     }
 }
 

@@ -127,6 +127,18 @@ impl<'a> ShardView<'a> {
         self.0.halted()
     }
 
+    /// Returns the reason why the replica is [suspended](crate::versions), if it is.
+    #[must_use]
+    pub fn suspended(&self) -> Option<&'a str> {
+        self.0.suspended()
+    }
+
+    /// Returns the machine version in effect, as far as the replica has applied the log.
+    #[must_use]
+    pub fn version_in_effect(&self) -> u32 {
+        self.0.machine().version_in_effect()
+    }
+
     /// Returns the index of the last entry applied to the state machine.
     #[must_use]
     pub fn applied(&self) -> LogIndex {

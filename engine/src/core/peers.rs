@@ -27,7 +27,7 @@ use crate::transport::connection::{PeerConnection, PeerCore};
 use crate::transport::detector::DetectorFactory;
 use crate::transport::liveness::{Connections, Found, Liveness, Sleepers};
 use crate::transport::view::ClusterView;
-use crate::transport::wire::LeaderReport;
+use crate::transport::wire::{LeaderReport, Note, Topic};
 use crate::{CoreId, NodeId, ShardId, Term};
 
 /// The established connections of a core.
@@ -195,6 +195,28 @@ impl<E: Env> Peers<E> {
             let connection = connection_to(&self.connections, &view, to, shard.id);
             count(connection.is_some_and(|it| it.send(shard.id, &message, runs)), counters);
         }
+    }
+
+    /// Sends a note about a replica's state machine with the next [`Self::flush_notes`].
+    pub(super) fn send_note(&self, to: NodeId, replica: &Replica, topic: Topic) {
+        let (shard, version) = (replica.id, replica.machine().supported_version());
+        if let Some(connection) =
+            connection_to(&self.connections, &self.cluster.view.borrow(), to, shard)
+        {
+            connection.send_note(Note { shard, version, topic });
+        }
+    }
+
+    /// Like [`Self::send_note`], to all other members of the shard.
+    pub(super) fn broadcast_note(&self, replica: &Replica, topic: Topic) {
+        let members = replica.raft.configuration().members();
+        for to in members.iter().filter(|node| *node != self.node) {
+            self.send_note(to, replica, topic);
+        }
+    }
+
+    pub(super) fn flush_notes(&self) {
+        self.connections().for_each(PeerConnection::flush_notes);
     }
 
     /// Sends a message without entries.

@@ -39,7 +39,8 @@ impl<E: Env> Inspector<'_, E> {
             replica.raft.voting_status() == Some(VotingStatus::Member)
                 && replica.raft.configuration().is_voter(self.config.node)
         };
-        (replica.halted().is_some() || self.snapshots.installer.refusal(replica.id).is_some())
+        (replica.out_of_service().is_some()
+            || self.snapshots.installer.refusal(replica.id).is_some())
             && !replica.raft.is_freed()
             && !is_voter()
     }

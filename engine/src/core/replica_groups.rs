@@ -25,8 +25,11 @@ pub(super) fn groups<E: Env>(
 ) -> Vec<ReplicaGroup> {
     let running = replicas.iter().filter_map(|replica| {
         let (raft, configuration) = (&replica.raft, replica.raft.configuration());
-        let reason = replica.halted().or_else(|| snapshots.installer.refusal(replica.id));
+        let reason = replica.out_of_service().or_else(|| snapshots.installer.refusal(replica.id));
+        let votes =
+            || replica.halted().is_none() && raft.voting_status() == Some(VotingStatus::Member);
         let state = match reason {
+            Some(_) if replica.suspended().is_some() && votes() => ReplicaState::Suspended,
             Some(_) => ReplicaState::Stopped,
             None if raft.is_freed() || hints.is_excluded_from(replica.id) => return None,
             None if raft.voting_status() != Some(VotingStatus::Member) => ReplicaState::Recovering,

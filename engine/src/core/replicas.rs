@@ -38,7 +38,8 @@ pub(super) struct Halt {
 #[derive(Default)]
 pub(super) struct FailedReplicas {
     pub(super) reasons: BTreeMap<ShardId, String>,
-    /// The shards that failed only because the state machine rejected the snapshot.
+    /// The shards whose state machine could not take their intact data at the start. Their replicas
+    /// have failed or are suspended.
     pub(super) refused: BTreeSet<ShardId>,
     pub(super) statuses: Vec<ShardStatus>,
 }
@@ -181,6 +182,11 @@ impl<E: Env> ReplicaSet<E> {
         !self.created.is_empty() || self.failed.has_created()
     }
 
+    /// Sets whether all nodes support [markers](crate::versions::Marker).
+    pub(super) fn allow_markers(&self, are_allowed: bool) {
+        self.scratch.allows_markers.set(are_allowed);
+    }
+
     pub(super) fn scratch(&self) -> Scratch {
         self.scratch.clone()
     }
@@ -229,6 +235,11 @@ impl<E: Env> ReplicaSet<E> {
     /// Like [`Self::slot_of`], but also returns `None` for a halted replica.
     pub(super) fn running(&self, shard: ShardId) -> Option<usize> {
         self.slot_of(shard).filter(|slot| self.shards[*slot].halted().is_none())
+    }
+
+    /// Like [`Self::running`], but also returns `None` for a suspended replica.
+    pub(super) fn in_service(&self, shard: ShardId) -> Option<usize> {
+        self.slot_of(shard).filter(|slot| self.shards[*slot].out_of_service().is_none())
     }
 
     /// Returns true if a shard belongs to this core, even if its replica failed to start.
@@ -537,6 +548,12 @@ impl<E: Env> ReplicaSet<E> {
             shard.give_up_on_lost(now, 2 * election_timeout);
             shard.refuse_late_reads(now);
             shard.track_lag(now);
+            if shard.suspended().is_some()
+                && shard.is_led_here()
+                && shard.raft.transferring_to().is_none()
+            {
+                shard.transfer(None, None);
+            }
             // Thousands of replicas wait for an election after a start or a node failure. Visiting
             // them at every tick would leave no time for the elections.
             if may_skip_visit && shard.is_passive() && !shard.needs_visit() {

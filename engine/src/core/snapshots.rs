@@ -145,6 +145,7 @@ impl<E: Env> Snapshots<E> {
     /// Forgets the offers, exports and damaged snapshots of a freed replica. Deletes no files.
     pub(super) fn forget(&mut self, shard: ShardId) {
         self.installer.forget(shard);
+        self.scheduler.forget_failure(shard);
         self.exports.end(shard);
         self.folds.failed.remove(&shard);
         self.unreadable.remove(&shard);
@@ -174,7 +175,7 @@ impl<E: Env> Snapshots<E> {
         let refusal = match replicas.slot_of(shard) {
             _ if log_failure.is_some() => log_failure.map(SnapshotRequestError::StorageFailed),
             Some(slot) => replicas[slot]
-                .halted()
+                .out_of_service()
                 .map(|reason| SnapshotRequestError::Abandoned { shard, reason: reason.to_owned() }),
             None => Some(SnapshotRequestError::UnknownShard(shard)),
         };
@@ -235,7 +236,7 @@ impl<E: Env> Snapshots<E> {
             return Ok(());
         }
         let abandoned = |stopped: Stopped| Err(SnapshotError::Abandoned(stopped.to_string()));
-        let begun = replica.machine().snapshot().unwrap_or_else(abandoned);
+        let begun = replica.machine().snapshot(replica.allows_markers()).unwrap_or_else(abandoned);
         match begun {
             Ok(stream) => {
                 let id = SnapshotId { shard, index, term };
@@ -614,12 +615,14 @@ impl<E: Env> Snapshots<E> {
         replicas: &mut ReplicaSet<E>,
     ) -> Result<(), Halt> {
         let Some(slot) = replicas.running(shard) else { return Ok(()) };
-        if replicas[slot].raft.role() == Role::Leader {
+        let is_suspended = replicas[slot].suspended().is_some();
+        if replicas[slot].raft.role() == Role::Leader && !is_suspended {
             let reason = self.installer.refusal(shard).unwrap_or_default().to_owned();
             return Err(Halt { slot, reason });
         }
         if let Some(newest) = self.store.newest(shard)
-            && newest.id.index > replicas[slot].applied()
+            && (newest.id.index > replicas[slot].applied()
+                || is_suspended && newest.id.index == replicas[slot].applied())
         {
             sometimes!(snapshot_offered_again);
             self.begin_restore(&mut replicas[slot], newest);
@@ -627,7 +630,7 @@ impl<E: Env> Snapshots<E> {
         Ok(())
     }
 
-    /// Handles the end of a restore. Returns true if the snapshot is installed.
+    /// Handles the end of a restore. Returns true if the log continues after the snapshot.
     pub(super) fn on_restored(
         &mut self,
         restored: Restored,
@@ -643,23 +646,18 @@ impl<E: Env> Snapshots<E> {
         match result {
             Ok(()) => {
                 self.installer.accept(shard);
+                self.scheduler.forget_failure(shard);
                 counters.snapshots_received += 1;
                 tracing::info!(%shard, %index, "snapshot installed");
                 publisher.notify(|| ClusterEvent::SnapshotInstalled { shard, index });
-                fetcher.forget(shard);
-                replicas[slot].end_restore(index);
-                replicas.step(slot, installed(&manifest));
-                self.remove_older(shard);
-                return true;
             }
-            Err(RestoreError::Stopped(_)) => replicas.touch(slot), // it halts in this turn
+            Err(RestoreError::Stopped(_)) => {
+                replicas.touch(slot); // it halts in this turn
+                return false;
+            }
             Err(RestoreError::Machine(refusal)) => {
-                let reason = refused(id, &refusal);
-                replicas[slot].refuse_snapshot();
-                if self.installer.refuse(shard, reason.clone(), self.env.now()) {
-                    tracing::error!(%shard, "this replica has no state: {reason}");
-                    publisher.notify(|| ClusterEvent::ReplicaHalted { shard, reason });
-                }
+                let reason = replicas[slot].machine().suspend(&refused(id, &refusal));
+                self.installer.refuse(shard, reason.to_string(), self.env.now());
             }
             // The state is now undefined. The replica keeps storing entries and voting until a
             // restore succeeds.
@@ -671,9 +669,14 @@ impl<E: Env> Snapshots<E> {
                 if let ReadError::Damaged { .. } = error {
                     self.discard(id);
                 }
+                return false;
             }
         }
-        false
+        fetcher.forget(shard);
+        replicas[slot].end_restore(index);
+        replicas.step(slot, installed(&manifest));
+        self.remove_older(shard);
+        true
     }
 
     /// Counts the files of durable state machines towards the disk budget of one of `cores`.
@@ -724,7 +727,7 @@ impl<E: Env> Snapshots<E> {
         let grown: u64 =
             newer.take_while(|run| run.last > snapshot).map(|run| run.live_bytes()).sum();
         let busy = self.installer.is_busy(id) || !shard.has_state();
-        let never = self.scheduler.is_unsupported(id) || shard.halted().is_some();
+        let never = self.scheduler.is_unsupported(id) || shard.out_of_service().is_some();
         let possible = !busy && self.scheduler.is_possible(id, now);
         let pins = self.log_pins(shard, snapshot, tiers.keep_log_time, now);
         let least = 2 * BLOCK_BYTES as u64; // a chunk and the manifest

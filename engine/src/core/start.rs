@@ -56,6 +56,11 @@ pub(super) async fn start_replicas<E: Env, F: From<OpenError>>(
         let hard_state = log.as_ref().and_then(|log| log.as_ref().ok()).map(|found| found.recorded);
         let mut cause = None;
         let (machine, snapshot) = match (restored, hard_state) {
+            (Restored::Intact(machine, snapshot), _) if machine.suspended().is_some() => {
+                sometimes!(snapshot_refused_at_start);
+                started.failed.refused.insert(id);
+                (machine, snapshot)
+            }
             (Restored::Intact(machine, snapshot), _) => {
                 // An earlier process may have kept older snapshots for peers, or failed to
                 // remove them.
@@ -66,7 +71,6 @@ pub(super) async fn start_replicas<E: Env, F: From<OpenError>>(
                 (machine, snapshot)
             }
             (Restored::Refused { snapshot, reason }, Some(hard_state)) => {
-                sometimes!(snapshot_refused_at_start);
                 started.hard_states.insert(id, hard_state);
                 let last = recovered.index.shard(id).map_or(LogIndex(0), ShardIndex::last);
                 let found =
@@ -151,9 +155,9 @@ pub(super) fn end_of_damage(recovery: &Recovery) -> Option<Lsn> {
 
 /// The result of restoring a state machine from its newest snapshot.
 pub(super) enum Restored {
-    /// The snapshot was restored, or there is none.
+    /// The snapshot was restored, or there is none. A machine that rejected it is suspended.
     Intact(Machine, Option<Rc<Manifest>>),
-    /// The state machine rejected the snapshot or panicked. The snapshot itself may be intact.
+    /// The state machine panicked or failed. The snapshot itself may be intact.
     Refused { snapshot: Rc<Manifest>, reason: String },
     /// The snapshot is damaged.
     Unreadable { snapshot: Rc<Manifest>, reason: String },
@@ -216,7 +220,8 @@ impl Restored {
         Ok(match result {
             Ok(()) => Restored::Intact(machine, Some(snapshot)),
             Err(RestoreError::Machine(refusal)) => {
-                Restored::Refused { reason: refused(snapshot.id, &refusal), snapshot }
+                machine.suspend(&refused(snapshot.id, &refusal));
+                Restored::Intact(machine, Some(snapshot))
             }
             Err(RestoreError::Stopped(stopped)) => {
                 Restored::Refused { reason: stopped.to_string(), snapshot }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::client::command_queue::CommandQueue;
 use crate::client::mailbox::Mailbox;
-use crate::client::metrics::{CoreMetrics, ShardMetrics};
+use crate::client::metrics::{CoreMetrics, MachineIssue, ShardMetrics};
 use crate::client::settings::{Setting, SettingError, Settings};
 use crate::client::status::{CoreCounters, CoreStatus};
 use crate::core::config::CoreConfig;
@@ -20,7 +20,7 @@ use crate::core::replicas::ReplicaSet;
 use crate::core::snapshots::Snapshots;
 use crate::core::stall_detector::StallDetector;
 use crate::env::Env;
-use crate::limits::PRIORITY_MAX;
+use crate::limits::{MACHINE_ISSUES_MAX, PRIORITY_MAX};
 use crate::replica::Replica;
 
 /// Borrows the components of a core to report on them.
@@ -97,11 +97,25 @@ impl<'a, E: Env> Inspector<'a, E> {
             transfer_bytes_per_s: tiers.transfer_bytes_per_s,
             replica_read_staleness: commands.replica_read_staleness.get(),
             drained,
-            stalled: !drained && replicas.iter().any(|shard| shard.raft.declines()),
+            stalled: !drained
+                && replicas.iter().any(|it| it.raft.declines() && it.suspended().is_none()),
         };
         let storage_failure = log.storage.wal().failure().map(|failure| failure.to_string());
         let (core, identity) = (config.core, commands.cluster.identity.get());
         CoreStatus { core, identity, shards, counters: *self.counters, settings, storage_failure }
+    }
+
+    /// Returns the failing snapshots and the skipped commands.
+    fn machine_issues(&self) -> Vec<MachineIssue> {
+        let failures = self.snapshots.scheduler.failures();
+        let failures = failures
+            .map(|(shard, it)| MachineIssue::SnapshotFails { shard, reason: it.to_owned() });
+        let skips = self.replicas.iter().filter_map(|replica| {
+            let (shard, skips) = (replica.id, replica.machine().skips()?);
+            let (count, first, last, reason) = (skips.count, skips.first, skips.last, skips.reason);
+            Some(MachineIssue::Skipped { shard, count, first, last, reason })
+        });
+        failures.take(MACHINE_ISSUES_MAX).chain(skips.take(MACHINE_ISSUES_MAX)).collect()
     }
 
     /// Returns the metrics of the core, and of the running replicas whose shards include this node.
@@ -130,9 +144,11 @@ impl<'a, E: Env> Inspector<'a, E> {
                 term,
                 leader,
                 unapplied: replica.raft.last_index().0.saturating_sub(replica.applied().0),
-                is_caught_up: replica.is_caught_up(now),
+                is_caught_up: replica.is_caught_up(now) && replica.suspended().is_none(),
                 log_bytes: with_sizes.then(|| runs().map(|run| run.live_bytes()).sum()),
                 snapshot_bytes: with_sizes.then(snapshot),
+                machine_version: replica.machine().supported_version(),
+                version_in_effect: replica.machine().version_in_effect(),
             }
         };
         CoreMetrics {
@@ -165,6 +181,7 @@ impl<'a, E: Env> Inspector<'a, E> {
             absent_shards: lifecycle.absent(config.core, replicas),
             follower_lag: replica_groups::follower_lag(replicas),
             flapping: self.peers.flapping(now),
+            machine_issues: self.machine_issues(),
             is_drained,
             balancer: self.commands.balancer().map(|balancer| balancer.activity()),
             log_failure: log.storage.wal().failure().map(|failure| failure.to_string()),

@@ -5,7 +5,9 @@ use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
 
+use crate::digests::Digest;
 use crate::state_machine::ChunkSink;
+use crate::versions::Schema;
 use crate::{Apply, LogIndex};
 
 /// The state of one shard, kept in the application's own files.
@@ -57,7 +59,7 @@ pub trait DurableMachine: Send + 'static {
     fn flush(&mut self) -> Result<(), MachineError>;
 
     /// Returns a view of the state as of the last commit, without the records. It is called only
-    /// when another replica needs the whole state, and should not copy the data.
+    /// to send or compare the whole state, and should not copy the data.
     ///
     /// # Errors
     /// The files cannot be read.
@@ -84,6 +86,23 @@ pub trait DurableMachine: Send + 'static {
     /// Returns the disk space of the files, which counts towards the node's disk budget. Called
     /// after each batch, so it must be cheap.
     fn disk_use(&self) -> DiskUse;
+
+    /// Returns the machine's [version](crate::versions), and the check of its commands, which also
+    /// runs on the cores. Called once. The default has version 1 and accepts all commands.
+    fn schema(&self) -> Schema {
+        Schema::default()
+    }
+
+    /// Converts the state from the previous version to `version`, like
+    /// [`StateMachine::migrate`](crate::StateMachine::migrate). The changes belong to the next
+    /// [`commit`](Self::commit), like those of an entry.
+    ///
+    /// # Errors
+    /// The files cannot be read or written.
+    fn migrate(&mut self, version: u32) -> Result<(), MachineError> {
+        let _ = version;
+        Ok(())
+    }
 
     /// Returns true if the changes since the last commit take so much memory that the batch should
     /// end. Called after each entry. The default is `false`.
@@ -117,6 +136,15 @@ pub trait StateView: Send + Sync + 'static {
     /// The files cannot be read. This stops the replica.
     fn read(&self, from: &[u8], chunk: &mut ChunkSink<'_>)
     -> Result<Option<Vec<u8>>, MachineError>;
+
+    /// Returns a [digest](crate::digests) of the whole state, when the replicas are compared on
+    /// request. The shard keeps serving meanwhile. With the default, `None`, they cannot be compared.
+    ///
+    /// # Errors
+    /// The files cannot be read. This stops the replica.
+    fn digest(&self) -> Result<Option<Digest>, MachineError> {
+        Ok(None)
+    }
 }
 
 /// The end of a batch. See [`DurableMachine::commit`].

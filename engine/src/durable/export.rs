@@ -19,13 +19,20 @@ use crate::limits::{SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_CHUNKS_MAX};
 use crate::snapshot::transfer::serve::ChunkSource;
 use crate::snapshot::{Chunk, Manifest, ReadError, SnapshotId};
 use crate::state_machine::ChunkSink;
+use crate::versions::{InEffect, with_version};
 
 /// The start of the header. The number of the layers' chunks follows, as a little-endian `u32`.
 const MAGIC: &[u8; 4] = b"CDU1";
+/// The start of a header that has an [`InEffect`] before that number.
+const MAGIC_MARKED: &[u8; 4] = b"CDU2";
 
-/// Decodes the header, and returns the number of the layers' chunks.
-pub(super) fn layer_chunks(header: &[u8]) -> Option<u32> {
-    header.strip_prefix(MAGIC)?.try_into().ok().map(u32::from_le_bytes)
+/// Decodes the header. The number is that of the layers' chunks.
+pub(super) fn decode_header(header: &[u8]) -> Option<(InEffect, u32)> {
+    let (in_effect, count) = match header.strip_prefix(MAGIC_MARKED) {
+        Some(rest) => InEffect::decode(rest)?,
+        None => (InEffect::INITIAL, header.strip_prefix(MAGIC)?),
+    };
+    Some((in_effect, u32::from_le_bytes(count.try_into().ok()?)))
 }
 
 /// The state of a shard after one entry.
@@ -38,7 +45,11 @@ pub(crate) struct Frozen {
 
 impl Frozen {
     pub(super) fn new(progress: Progress, layers: Vec<Vec<u8>>, view: Box<dyn StateView>) -> Self {
-        let header = [*MAGIC, (layers.len() as u32).to_le_bytes()].concat();
+        let count = (layers.len() as u32).to_le_bytes();
+        let header = match progress.in_effect.encode() {
+            None => [*MAGIC, count].concat(),
+            Some(in_effect) => [MAGIC_MARKED, &in_effect[..], &count].concat(),
+        };
         Self { progress, leading: std::iter::once(header).chain(layers).collect(), view }
     }
 
@@ -50,7 +61,8 @@ impl Frozen {
     fn read(&self, from: &[u8]) -> Result<(AlignedBuf, Chunk, Option<Vec<u8>>), MachineError> {
         let mut buf = AlignedBuf::arbitrary(SNAPSHOT_CHUNK_BYTES_MAX);
         let mut sink = ChunkSink::new(&mut buf);
-        let next = self.view.read(from, &mut sink)?;
+        let version = self.progress.in_effect.version;
+        let next = with_version(version, || self.view.read(from, &mut sink))?;
         if next.as_deref() == Some(from) {
             return Err(MachineError::failed("its view returned the position that it was given"));
         }

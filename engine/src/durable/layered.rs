@@ -7,6 +7,7 @@ use super::parts::Parts;
 use crate::layers::Layer;
 use crate::layers::session::Sessions;
 use crate::layers::timers::Timers;
+use crate::versions::Schema;
 use crate::{Apply, BufferedSnapshot, Restore, SnapshotError, SnapshotStream, StateMachine};
 
 /// The layers of a shard. Unlike a `Box<dyn StateMachine>`, they can move between threads and give
@@ -110,6 +111,10 @@ impl StateMachine for Inner {
 
     fn frees_space(&self, payload: &Bytes) -> bool {
         (self.frees_space)(payload)
+    }
+
+    fn schema(&self) -> Schema {
+        self.machine.as_ref().map(Parts::schema).unwrap_or_default()
     }
 
     fn memory_growth(&self, _: &Bytes) -> u64 {

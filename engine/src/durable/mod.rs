@@ -47,5 +47,7 @@ pub use host::{DurableShards, KeptLog, MachineFiles, Workers};
 pub(crate) use readers::ReadQueue;
 pub(crate) use readers::{HistorySource, Lanes};
 pub(crate) use records::Progress;
+#[doc(hidden)]
+pub use records::version_in;
 pub(crate) use stack::{Job, Outcome};
 pub(crate) use worker::Worker;

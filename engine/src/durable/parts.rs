@@ -7,6 +7,7 @@ use bytes::{Bytes, BytesMut};
 use super::contract::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 use super::history::{self, History, is_reserved};
 use super::records::{seal, unseal};
+use crate::versions::Schema;
 use crate::{Apply, LogIndex};
 
 /// Behaves like one machine. The history's records are stored among those of the engine.
@@ -20,6 +21,11 @@ pub(super) struct Parts {
 impl Parts {
     pub(super) fn new(machine: Box<dyn DurableMachine>, history: Option<History>) -> Self {
         Self { machine, history, is_loading_history: false }
+    }
+
+    /// Returns a view of the application's state, without the history.
+    pub(super) fn own_view(&mut self) -> Result<Box<dyn StateView>, MachineError> {
+        self.machine.view()
     }
 
     /// Returns true if a flush would let the history remove files.
@@ -96,6 +102,14 @@ impl DurableMachine for Parts {
     fn disk_use(&self) -> DiskUse {
         let own = self.machine.disk_use();
         DiskUse { bytes: own.bytes + self.history.as_ref().map_or(0, History::disk_bytes), ..own }
+    }
+
+    fn schema(&self) -> Schema {
+        self.machine.schema()
+    }
+
+    fn migrate(&mut self, version: u32) -> Result<(), MachineError> {
+        self.machine.migrate(version)
     }
 
     fn is_batch_full(&self) -> bool {

@@ -15,9 +15,12 @@ use super::contract::{Commit, MachineError};
 use crate::layers::varint::{self, Taken};
 use crate::limits::{JOURNAL_COST_MIN, JOURNAL_TAIL_BYTES_MAX, SNAPSHOT_CHUNK_TARGET_BYTES};
 use crate::raft::membership::Configuration;
+use crate::versions::InEffect;
 use crate::{LogIndex, Term};
 
 const VERSION: u8 = 1;
+/// The version of a head that starts with an [`InEffect`].
+const VERSION_MARKED: u8 = 2;
 /// The number of the record that names all others.
 const HEAD: u64 = 0;
 /// The cost of replaying one entry of the journal, expressed in bytes.
@@ -32,6 +35,7 @@ pub(crate) struct Progress {
     pub(crate) configuration: Configuration,
     /// The id of the log that the entry came from.
     pub(crate) log_id: [u8; 16],
+    pub(crate) in_effect: InEffect,
 }
 
 /// Consecutive entries that look the same to the layers.
@@ -88,13 +92,16 @@ impl Records {
         let damaged = || MachineError::damaged("its record of the applied index is damaged");
         let mut records: BTreeMap<_, _> = records.into_iter().collect();
         let head = take_record(&mut records, HEAD).ok_or_else(damaged)?;
-        match head.split_first() {
-            Some((&VERSION, head)) => Self::decode_parts(head, &mut records).ok_or_else(damaged),
-            _ => Err(MachineError::failed("its files were written by a newer version of Coracle")),
-        }
+        let newer = || MachineError::failed("its files were written by a newer version of Coracle");
+        let (in_effect, head) = split_head(&head).ok_or_else(newer)?;
+        Self::decode_parts(in_effect, head, &mut records).ok_or_else(damaged)
     }
 
-    fn decode_parts(head: &[u8], all: &mut BTreeMap<u64, Vec<u8>>) -> Option<(Self, Stored)> {
+    fn decode_parts(
+        in_effect: InEffect,
+        head: &[u8],
+        all: &mut BTreeMap<u64, Vec<u8>>,
+    ) -> Option<(Self, Stored)> {
         let (log_id, mut rest) = head.split_first_chunk()?;
         let rest = &mut rest;
         let (index, term) = (LogIndex(take_number(rest)?), Term(take_number(rest)?));
@@ -110,7 +117,7 @@ impl Records {
             stored.journal.push(Item::decode(&mut items)?);
         }
         let records = Self {
-            progress: Progress { index, term, configuration, log_id: *log_id },
+            progress: Progress { index, term, configuration, log_id: *log_id, in_effect },
             base,
             next,
             base_bytes: stored.base.iter().map(Vec::len).sum(),
@@ -159,8 +166,11 @@ impl Records {
                 self.next += 1;
             }
         }
-        let Progress { index, term, configuration, log_id } = &self.progress;
-        let mut head = [&[VERSION], &log_id[..]].concat();
+        let Progress { index, term, configuration, log_id, in_effect } = &self.progress;
+        let mut head = match in_effect.encode() {
+            None => [&[VERSION], &log_id[..]].concat(),
+            Some(in_effect) => [&[VERSION_MARKED], &in_effect[..], log_id].concat(),
+        };
         varint::put_all(&mut head, [index.0, term.0, self.base.start, self.base.end, self.next]);
         put_bytes(&mut head, &configuration.encode());
         head.extend_from_slice(&self.tail);
@@ -195,6 +205,20 @@ impl Item {
         let indexes = start..start.checked_add(take_number(rest)?)?;
         Some(Self { indexes, header: take_bytes(rest)?.into(), reply: take_bytes(rest)?.into() })
     }
+}
+
+fn split_head(head: &[u8]) -> Option<(InEffect, &[u8])> {
+    match head.split_first()? {
+        (&VERSION, rest) => Some((InEffect::INITIAL, rest)),
+        (&VERSION_MARKED, rest) => InEffect::decode(rest),
+        _ => None,
+    }
+}
+
+/// Returns the machine version that is in effect according to a machine's `records`.
+#[must_use]
+pub fn version_in(records: &BTreeMap<u64, Vec<u8>>) -> u32 {
+    records.get(&HEAD).and_then(|head| split_head(head)).map_or(1, |(found, _)| found.version)
 }
 
 /// Appends the checksum that ends every record.

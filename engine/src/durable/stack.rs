@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::contract::{DiskUse, DurableMachine, MachineError};
+use super::contract::{DiskUse, DurableMachine, MachineError, StateView};
 use super::export::Frozen;
 use super::history::{Appended, History, Retained, is_reserved};
 use super::layered::Layered;
@@ -13,7 +13,11 @@ use crate::layers::{Layer, session};
 use crate::limits::JOB_REPLY_BYTES;
 use crate::raft::membership::Configuration;
 use crate::raft::{EntryKind, EntryRun};
-use crate::state_machine::machine::{Unanswered, contain_request, take_reply};
+use crate::state_machine::machine::{
+    Unanswered, apply_marker, contain_request, recheck, take_reply,
+};
+use crate::versions::scope::{self, Scope};
+use crate::versions::{InEffect, Schema};
 use crate::{Apply, LogIndex, ShardId, StateMachine, restore_chunks, snapshot_chunks};
 
 /// The work of one job, in the order in which it is done.
@@ -26,6 +30,8 @@ pub(crate) struct Job {
     pub(crate) queries: Vec<Bytes>,
     pub(crate) flushes: bool,
     pub(crate) freezes: bool,
+    /// The last entry of `runs`, if the replicas compare their states there.
+    pub(crate) digests_at: Option<LogIndex>,
 }
 
 /// The results of a job. A job whose replies or writes grow too large leaves some entries and queries undone.
@@ -36,6 +42,8 @@ pub(crate) struct Outcome {
     pub(crate) replies: Vec<Bytes>,
     pub(crate) answers: Vec<Result<Bytes, Unanswered>>,
     pub(crate) frozen: Option<Frozen>,
+    /// The state at [`Job::digests_at`].
+    pub(crate) compared: Option<Box<dyn StateView>>,
 }
 
 /// The state of a machine after a job.
@@ -54,6 +62,7 @@ pub(crate) struct Stack {
     log_id: [u8; 16],
     layers: Vec<Layer>,
     layered: Layered,
+    pub(super) schema: Schema,
     records: Records,
     /// Whether the files may hold data that the records do not describe.
     needs_clear: bool,
@@ -69,6 +78,7 @@ impl Stack {
             log_id,
             layers,
             layered,
+            schema: Schema::default(),
             records,
             needs_clear: true,
             status: Status::default(),
@@ -97,6 +107,16 @@ impl Stack {
         self.layered.inner().machine = Some(machine);
         self.needs_clear = records.progress.index == LogIndex(0);
         self.records = records;
+        self.schema = self.layered.outer().schema();
+        if self.history().is_some() {
+            let unwrap = |entry: &Bytes| Ok((!is_reserved(entry)).then(|| entry.clone()));
+            self.schema = self.schema.clone().inside(unwrap);
+        }
+        let Progress { index, in_effect, .. } = *self.progress();
+        Scope::update(in_effect);
+        if let Some(reason) = self.schema.lacks(in_effect.version) {
+            scope::unreadable_state(&format!("at entry {index}, {reason}"));
+        }
         // After a crash of the process alone, the files may be only in the page cache.
         self.flush()?;
         self.update_status()
@@ -160,6 +180,7 @@ impl Stack {
     pub(super) fn run(&mut self, job: Job) -> Result<Outcome, MachineError> {
         if self.needs_clear {
             self.clear()?;
+            Scope::update(InEffect::INITIAL);
         }
         if let Some(configuration) = job.configuration {
             self.records.progress.configuration = configuration;
@@ -177,8 +198,11 @@ impl Stack {
         let flushed = self.status.flushed;
         self.history().map_or(Ok(()), |history| history.tidy(flushed))?;
         let frozen = job.freezes.then(|| self.freeze()).transpose()?;
+        let applied = self.progress().index;
+        let compared =
+            (job.digests_at == Some(applied)).then(|| self.machine()?.own_view()).transpose()?;
         self.update_status()?;
-        Ok(Outcome { runs: job.runs, applied: self.progress().index, replies, answers, frozen })
+        Ok(Outcome { runs: job.runs, applied, replies, answers, frozen, compared })
     }
 
     fn apply_all(
@@ -192,9 +216,15 @@ impl Stack {
             assert_eq!(index, self.progress().index.next(), "entries are applied in order");
             if entry.kind == EntryKind::Normal {
                 self.apply(Apply { shard, index, term, payload: &entry.payload }, &mut reply)?;
+            } else if entry.kind == EntryKind::Noop {
+                let (schema, marker) =
+                    (self.schema.clone(), Apply { shard, index, term, payload: &entry.payload });
+                self.records.progress.in_effect =
+                    apply_marker(&schema, marker, |version| self.machine()?.migrate(version))?;
             } else if let Some(configuration) = entry.configuration() {
                 self.records.progress.configuration = configuration;
             }
+            ensure_readable()?;
             (self.records.progress.index, self.records.progress.term) = (index, term);
             reply_bytes += reply.len();
             match &mut replies {
@@ -212,6 +242,10 @@ impl Stack {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) -> Result<(), MachineError> {
         if let Some(history) = self.history().filter(|_| is_reserved(entry.payload)) {
             return history.change(entry.payload, reply);
+        }
+        if self.schema.is_rechecked_before_apply() && scope::is_checked(entry.term) {
+            recheck(&self.schema, entry.index, entry.payload);
+            ensure_readable()?;
         }
         let inner = self.layered.inner();
         inner.keeps_reply = self.layers[0].is_sessions() && session::may_keep_reply(entry.payload);
@@ -308,10 +342,18 @@ impl Stack {
         self.update_status()
     }
 
-    /// Adds a chunk of another replica's state, after [`Stack::clear`].
+    /// Removes the whole state, in order to load one of another replica.
+    pub(super) fn begin_load(&mut self, in_effect: InEffect) -> Result<(), MachineError> {
+        self.clear()?;
+        self.records.progress.in_effect = in_effect;
+        Ok(())
+    }
+
+    /// Adds a chunk of another replica's state, after [`Stack::begin_load`].
     pub(super) fn load(&mut self, chunk: &[u8]) -> Result<(), MachineError> {
         self.needs_clear = true;
-        self.machine()?.load(chunk)
+        self.machine()?.load(chunk)?;
+        ensure_readable()
     }
 
     /// Completes the loaded state, and makes it durable.
@@ -326,4 +368,10 @@ impl Stack {
         self.flush()?;
         self.update_status()
     }
+}
+
+/// Ends a job that has met unreadable data, before it commits anything.
+#[inline]
+fn ensure_readable() -> Result<(), MachineError> {
+    if scope::has_unreadable() { Err(MachineError::failed("it is suspended")) } else { Ok(()) }
 }

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use coracle_wal::Disk;
 use futures_channel::oneshot;
 
-use super::contract::MachineError;
+use super::contract::{MachineError, StateView};
 use super::export;
 use super::history::{Feed, History};
 use super::host::DurableShards;
@@ -22,7 +22,9 @@ use crate::signal::Signal;
 use crate::snapshot::installer::RestoreError;
 use crate::snapshot::{Manifest, SnapshotId, SnapshotStore};
 use crate::state_machine::machine::{Machine, Stopped, contain_panic};
-use crate::{ShardId, SnapshotError};
+use crate::versions::scope::{self, Scope};
+use crate::versions::with_version;
+use crate::{LogIndex, ShardId, SnapshotError};
 
 /// Runs the jobs of one shard, one at a time.
 pub(crate) struct Worker {
@@ -36,6 +38,7 @@ pub(crate) struct Worker {
     returned: Signal,
     status: Cell<Status>,
     hook_times: Cell<HookTimes>,
+    is_digesting: Cell<bool>,
     /// The history after the last job, and its readers.
     pub(crate) feed: Feed,
 }
@@ -53,6 +56,7 @@ impl Worker {
             returned: Signal::default(),
             status: Cell::default(),
             hook_times: Cell::default(),
+            is_digesting: Cell::default(),
             feed: Feed::default(),
         })
     }
@@ -125,6 +129,19 @@ impl Worker {
         async move { outcome.await.map_err(|error| worker.stop(&error)) }
     }
 
+    /// Computes the digest of `view`, the state at `index`, unless an earlier one is still running.
+    pub(crate) async fn digest(self: Rc<Self>, index: LogIndex, view: Box<dyn StateView>) {
+        if self.is_digesting.replace(true) {
+            return self.drop_elsewhere(view);
+        }
+        let version = self.machine.version_in_effect();
+        match self.run(move || with_version(version, || view.digest())).await {
+            Ok(digest) => self.machine.note_state(index, digest),
+            Err(error) => drop(self.stop(&error)),
+        }
+        self.is_digesting.set(false);
+    }
+
     /// Starts to remove the whole state of a freed replica. No job may be running.
     pub(crate) fn free(self: &Rc<Self>) -> impl Future<Output = Result<(), Stopped>> + use<> {
         let (worker, outcome) = (self.clone(), self.lend(Stack::free));
@@ -147,28 +164,45 @@ impl Worker {
         store: &SnapshotStore<D>,
         manifest: &Manifest,
     ) -> Result<(), RestoreError> {
+        match (self.load(store, manifest).await, self.machine.suspended()) {
+            (_, Some(reason)) => Err(SnapshotError::Damaged(reason.to_string()).into()),
+            (result, None) => result,
+        }
+    }
+
+    async fn load<D: Disk>(
+        self: &Rc<Self>,
+        store: &SnapshotStore<D>,
+        manifest: &Manifest,
+    ) -> Result<(), RestoreError> {
+        // Even a refusal waits for the running job, whose entries precede the snapshot.
+        while self.stack.borrow().is_none() && self.machine.check_running().is_ok() {
+            self.returned.wait().await;
+        }
         let refused = |why: &str| SnapshotError::Damaged(why.to_owned());
         let mut chunks = store.reader(manifest.id).await?.sequential(0);
         let header = chunks.next().await.transpose()?;
-        let count = header.and_then(|header| export::layer_chunks(header.bytes()));
-        let count = count.ok_or_else(|| refused("it is not that of a durable state machine"))?;
+        let header = header.and_then(|header| export::decode_header(header.bytes()));
+        let (in_effect, count) =
+            header.ok_or_else(|| refused("it is not that of a durable state machine"))?;
         let mut layers = Vec::new();
         for _ in 0..count {
             let piece = chunks.next().await.ok_or_else(|| refused("it ends too early"))?;
             layers.push(piece?.bytes().to_vec());
         }
-        while self.stack.borrow().is_none() && self.machine.stopped().is_none() {
-            self.returned.wait().await;
+        self.machine.check_running()?;
+        if let Some(reason) = self.machine.schema().lacks(in_effect.version) {
+            return Err(refused(&reason).into());
         }
         let stop = |error| self.stop(&error);
         self.feed.publish(None, None);
-        self.lend(Stack::clear).await.map_err(stop)?;
+        self.lend(move |stack| stack.begin_load(in_effect)).await.map_err(stop)?;
         while let Some(piece) = chunks.next().await.transpose()? {
             self.lend(move |stack| stack.load(piece.bytes())).await.map_err(stop)?;
         }
         let (SnapshotId { index, term, .. }, configuration) =
             (manifest.id, manifest.configuration.clone());
-        let progress = Progress { index, term, configuration, ..Progress::default() };
+        let progress = Progress { index, term, configuration, in_effect, ..Progress::default() };
         Ok(self.lend(move |stack| stack.install(progress, &layers)).await.map_err(stop)?)
     }
 
@@ -183,11 +217,20 @@ impl Worker {
         let (worker, stack) = (self.clone(), self.stack.take());
         let result = self.run(move || {
             let mut stack = stack.ok_or_else(|| MachineError::failed("it has stopped"))?;
-            job(&mut stack).map(|result| (stack, result))
+            let run = || Scope::new(stack.progress().in_effect).run(|| job(&mut stack));
+            let result = contain_panic(run).unwrap_or_else(panicked);
+            let is_unreadable = scope::has_unreadable();
+            match (scope::take_findings(), result) {
+                // Unreadable data is not damage, whatever the machine returned afterwards.
+                (findings, Err(error)) if is_unreadable => Ok((findings, Err(error))),
+                (findings, result) => Ok((findings, Ok((stack, result?)))),
+            }
         });
         async move {
             let result = result.await;
             worker.returned.set();
+            let (findings, result) = result?;
+            let _ = worker.machine.note(findings); // the next visit handles a suspension
             let (stack, result) = result?;
             worker.take_back(stack);
             Ok(result)
@@ -195,6 +238,7 @@ impl Worker {
     }
 
     fn take_back(&self, mut stack: Box<Stack>) {
+        self.machine.mirror(&stack.schema, stack.progress().in_effect);
         self.status.set(stack.status());
         self.hook_times.set(stack.hook_times());
         let (retained, appended) = stack.take_history();
@@ -225,7 +269,6 @@ impl Worker {
         let (files, shard) = (self.host.files.clone(), self.shard);
         let (sender, receiver) = oneshot::channel();
         start(Box::new(move || {
-            let panicked = |text| Err(MachineError::failed(format!("it panicked: {text}")));
             let result = contain_panic(code).unwrap_or_else(panicked);
             // If the core has ended, the result is dropped here, which runs more of that code.
             let _ = contain_panic(move || {
@@ -245,8 +288,11 @@ impl Worker {
         self.host.workers.run(Box::new(move || drop(contain_panic(move || drop(value)))));
     }
 
-    /// Stops the replica because of `error`.
+    /// Stops the replica because of `error`, unless that only follows from a suspension.
     pub(super) fn stop(&self, error: &MachineError) -> Stopped {
+        if let Some(suspended) = self.machine.suspended() {
+            return suspended;
+        }
         self.machine.stop_because(&match error.is_damage() {
             true => format!(
                 "the files of its state machine are damaged: {error}; restart this node to rebuild \
@@ -258,6 +304,10 @@ impl Worker {
             ),
         })
     }
+}
+
+fn panicked<T>(text: String) -> Result<T, MachineError> {
+    Err(MachineError::failed(format!("it panicked: {text}")))
 }
 
 impl Drop for Worker {

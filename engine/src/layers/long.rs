@@ -25,12 +25,14 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+use crate::digests::Digest;
 use crate::hook::LeaderHook;
 use crate::layers::forward::forward_run;
 use crate::layers::section::{DecodeError, Records, Section, take_bytes, take_numbers};
 use crate::layers::snapshots::Snapshots;
 use crate::layers::varint;
 use crate::limits::{LONG_ENTRY_BYTES_MAX, LONG_PART_BYTES_MAX};
+use crate::versions::Schema;
 use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine, Term};
 
 /// The first byte of every part.
@@ -236,6 +238,20 @@ impl<M: StateMachine> StateMachine for LongEntries<M> {
             return self.machine.memory_growth(payload);
         }
         Part::decode(payload).map_or(0, |part| part.length as u64)
+    }
+
+    /// A leader sees a long payload only in parts, and cannot check it.
+    fn schema(&self) -> Schema {
+        let inner = self.machine.schema().without_recheck();
+        inner.inside(|entry| Ok((!Part::has_prefix(entry)).then(|| entry.clone())))
+    }
+
+    fn migrate(&mut self, version: u32) {
+        self.machine.migrate(version);
+    }
+
+    fn digest(&self) -> Option<Digest> {
+        self.machine.digest()
     }
 
     fn is_self_contained(&self) -> bool {

@@ -13,12 +13,14 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+use crate::digests::Digest;
 use crate::hook::LeaderHook;
 use crate::layers::forward::forward_run;
 use crate::layers::section::{DecodeError, Records, Section, take_bytes, take_numbers};
 use crate::layers::snapshots::Snapshots;
 use crate::layers::varint;
 use crate::limits::PAYLOAD_BYTES_MAX;
+use crate::versions::Schema;
 use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
 
 const MARK: u8 = 0xc1;
@@ -144,6 +146,20 @@ impl<M: StateMachine> StateMachine for Register<M> {
     /// be changed.
     fn memory_growth(&self, payload: &Bytes) -> u64 {
         if payload.first() == Some(&MARK) { 0 } else { self.machine.memory_growth(payload) }
+    }
+
+    fn schema(&self) -> Schema {
+        self.machine
+            .schema()
+            .inside(|entry| Ok(Content::of_entry(entry).is_none().then(|| entry.clone())))
+    }
+
+    fn migrate(&mut self, version: u32) {
+        self.machine.migrate(version);
+    }
+
+    fn digest(&self) -> Option<Digest> {
+        self.machine.digest()
     }
 
     fn is_self_contained(&self) -> bool {

@@ -452,7 +452,14 @@ impl Raft {
     /// Returns true if this replica declines leadership.
     #[must_use]
     pub fn declines(&self) -> bool {
-        self.priority.declines
+        self.priority.declines || self.priority.is_suspended
+    }
+
+    /// Sets whether this replica declines leadership because it applies no entries, and wakes it so
+    /// that its peers learn of the change.
+    pub(crate) fn set_suspended(&mut self, is_suspended: bool, ready: &mut Ready) {
+        self.priority.is_suspended = is_suspended;
+        self.wake_for_heartbeats(ready);
     }
 
     /// Declines leadership until [`Raft::stand_again`] is called. This is not persisted.

@@ -152,6 +152,16 @@ impl Raft {
         self.end_step(before, ready);
     }
 
+    /// Appends and replicates a no-op with `payload`. This replica must lead.
+    pub(crate) fn append_noop(&mut self, payload: Bytes, ready: &mut Ready) {
+        assert_eq!(self.role, Role::Leader, "only a leader appends entries");
+        let before = self.begin_step();
+        self.wake_leader(ready);
+        self.append_own(EntryKind::Noop, payload);
+        self.replicate_to_all(ready);
+        self.end_step(before, ready);
+    }
+
     /// Appends one entry to the leader's log. As on followers, it counts towards the commit index
     /// only once it is durable.
     pub(super) fn append_own(&mut self, kind: EntryKind, payload: Bytes) {

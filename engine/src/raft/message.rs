@@ -11,8 +11,8 @@ use crate::{LogIndex, NodeId, Term};
 pub enum EntryKind {
     /// Proposed by the application; given to its state machine.
     Normal,
-    /// Appended by a leader that needs an entry to commit, such as the first of its term. Empty;
-    /// never given to a state machine.
+    /// Appended by a leader that needs an entry to commit, such as the first of its term. Empty,
+    /// unless it holds an instruction for the engine. Never given to a state machine.
     Noop,
     /// Restores the voting status of a replica that had lost its data. See [`Readmission`]. Never
     /// given to a state machine.

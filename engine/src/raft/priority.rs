@@ -36,11 +36,13 @@ pub(super) struct Priority {
     configured: i8,
     /// Whether the replica declines leadership.
     pub(super) declines: bool,
+    /// Whether the replica applies no entries, which also makes it decline.
+    pub(super) is_suspended: bool,
 }
 
 impl Priority {
     pub(super) fn new(configured: i8) -> Self {
-        Self { configured, declines: false }
+        Self { configured, declines: false, is_suspended: false }
     }
 
     /// Sets the priority that applies unless the replica declines leadership.
@@ -50,7 +52,7 @@ impl Priority {
 
     /// Returns the priority to report to peers.
     pub(super) fn reported(self) -> i8 {
-        if self.declines { DECLINED } else { self.configured }
+        if self.declines || self.is_suspended { DECLINED } else { self.configured }
     }
 
     /// Returns the extra delay before the replica campaigns.

@@ -27,7 +27,7 @@ impl Replica {
 
     /// Returns whether [`Replica::submit`] would append proposals now.
     pub(crate) fn is_about_to_append(&self) -> bool {
-        self.has_incoming() && self.raft.role() == Role::Leader && !self.raft.holds_clients()
+        self.has_incoming() && self.raft.role() == Role::Leader && !self.holds_proposals()
     }
 
     /// Returns whether this leader has yet to apply entries of earlier terms. No memory is reserved
@@ -53,13 +53,8 @@ impl Replica {
         let mut incoming = std::mem::take(&mut self.incoming).into_iter();
         let mut admission = Admission { growth: 0, refused_any: false, deferred: None };
         while let Some(one) = incoming.next() {
-            if let Incoming::Read { payload, answer } = one {
-                // If the proposal that was to carry this read was refused, the read needs its own
-                // entry.
-                self.incoming.push(match self.incoming.is_empty() {
-                    true => Incoming::Proposal { payload, accepted: None, answer },
-                    false => Incoming::Read { payload, answer },
-                });
+            if one.is_read() {
+                self.incoming.push(if self.incoming.is_empty() { one.alone() } else { one });
                 continue;
             }
             // A state machine must not be called while it is being restored.

@@ -42,10 +42,14 @@ impl Replica {
         if self.restoring || self.halted.is_some() {
             return false;
         }
+        if self.suspended.is_some() {
+            self.confirm_reads();
+            return false;
+        }
         assert!(self.applied <= commit, "applied {} > commit {commit}", self.applied);
         let last = commit.min(LogIndex(self.applied.0 + self.limits.entries_per_turn_max));
         let is_in_memory = self.durable.is_none(); // a durable machine gets its entries in jobs
-        if self.applied < last && is_in_memory {
+        if self.applied < last && is_in_memory && self.machine.suspended().is_none() {
             // Each turn applies at least one entry, so a single entry needs no time limit.
             let is_single = self.applied.next() == last;
             let mut pace = if is_single { Pace::unlimited() } else { Pace::new(&now, share) };
@@ -154,6 +158,13 @@ impl Replica {
             };
             if outcome.is_err() {
                 return false;
+            }
+        } else if run.kind() == EntryKind::Noop && !payload.is_empty() {
+            if self.machine.apply_noop(Apply { shard: self.id, index, term, payload }).is_err() {
+                return false;
+            }
+            if self.markers.wants_digest(run) {
+                self.machine.note_state(index, self.machine.digest());
             }
         }
         self.applied = index;

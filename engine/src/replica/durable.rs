@@ -119,7 +119,9 @@ impl Backlog {
 impl Replica {
     /// Lets `worker` run this new replica's machine, which has applied the entries up to `applied`.
     pub(crate) fn make_durable(&mut self, worker: Rc<Worker>, applied: LogIndex) {
-        self.applied = applied;
+        // A machine that is suspended may be behind the snapshot that it refuses.
+        self.applied =
+            if self.machine.suspended().is_some() { applied.max(self.applied) } else { applied };
         self.raft.offer_only_exports();
         if worker.has_history() {
             self.hook.get_or_insert_default();
@@ -190,6 +192,10 @@ impl Replica {
         let queries = durable.queries.iter().take(JOB_QUERIES_MAX);
         let job = Job {
             configuration: is_new.then(|| log.configuration_at(self.applied).clone()),
+            digests_at: runs
+                .last()
+                .filter(|run| self.markers.wants_digest(run))
+                .map(EntryRun::last),
             runs,
             wants_replies: !self.waiting.is_empty(),
             queries: queries.map(|(payload, _)| payload.clone()).collect(),
@@ -215,6 +221,7 @@ impl Replica {
         let (mut runs, mut next, mut bytes) = (Vec::new(), self.applied.next(), 0);
         while next <= last
             && bytes < JOB_ENTRY_BYTES
+            && !runs.last().is_some_and(|run| self.markers.wants_digest(run))
             && let Some(run) = self.run_at(next, last)
         {
             (next, bytes) = (run.last().next(), bytes + run.cost());
@@ -223,12 +230,23 @@ impl Replica {
         runs
     }
 
+    /// Starts to compute the digest of the state, if the job that has ended took a view for that.
+    pub(crate) fn start_digest(
+        &self,
+        done: &mut JobDone,
+    ) -> Option<impl Future<Output = ()> + use<>> {
+        let outcome = done.result.as_mut().ok()?;
+        Some(
+            self.durable.as_ref()?.worker.clone().digest(outcome.applied, outcome.compared.take()?),
+        )
+    }
+
     /// Answers the requests of a job that has ended. Returns the view that it took, if any.
     pub(crate) fn end_job(&mut self, done: JobDone, counters: &mut CoreCounters) -> Option<Frozen> {
         let durable = self.durable.as_mut()?;
         let asked = durable.running.take()?.queries;
         // After an error, the visit halts the replica.
-        let Outcome { runs, applied, replies, answers, frozen } = done.result.ok()?;
+        let Outcome { runs, applied, replies, answers, frozen, .. } = done.result.ok()?;
         durable.backlog.remove_to(applied);
         let count = asked.min(answers.len());
         for ((_, answer), result) in durable.queries.drain(..count).zip(answers) {

@@ -10,7 +10,9 @@ impl Replica {
     pub(crate) fn is_idle(&self) -> bool {
         let has_output = !self.ready.is_empty() || self.raft.has_unstored();
         let is_running = self.halted.is_none() && self.machine.stopped().is_none();
-        is_running && !(has_output || self.is_busy() || self.awaits_task())
+        // A suspended durable machine is closed, and so cannot clear its files.
+        let is_closed = self.suspended.is_some() && self.durable.is_some() && self.id.is_fixed();
+        is_running && !(is_closed || has_output || self.is_busy() || self.awaits_task())
     }
 
     /// Returns true if the result of a job or a log read is still to come.

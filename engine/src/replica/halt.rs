@@ -1,11 +1,11 @@
-//! Replicas that cannot serve because they are halted or damaged, or lack a state or a log. Their
-//! pending requests fail.
+//! Replicas that cannot serve because they are halted, suspended or damaged, or lack a state or a
+//! log. Their pending requests fail.
 
 use crate::replica::{Query, Replica};
-use crate::{ProposeError, QueryError, TransferError};
+use crate::{LogIndex, ProposeError, QueryError, TransferError};
 
 impl Replica {
-    /// Records that the state machine rejected a snapshot, which leaves its state undefined. Until
+    /// Records that a snapshot could not be read to its end, which leaves the state undefined. Until
     /// a restore succeeds, the replica stores entries and votes, but cannot answer requests.
     pub(crate) fn refuse_snapshot(&mut self) {
         self.refuses = true;
@@ -14,7 +14,10 @@ impl Replica {
     /// Returns true if the state machine holds the state up to [`Replica::applied`] and may be
     /// called.
     pub(crate) fn has_state(&self) -> bool {
-        self.halted.is_none() && !self.restoring && self.machine.stopped().is_none()
+        self.halted.is_none()
+            && !self.restoring
+            && self.machine.stopped().is_none()
+            && self.machine.suspended().is_none()
     }
 
     /// Halts this replica because its data is damaged or a message violated the protocol. Fails all
@@ -24,11 +27,47 @@ impl Replica {
             tracing::error!(shard = %self.id, "this replica stops: {reason}");
             self.halted = Some(reason.to_owned().into());
         }
+        self.refuse_as_stopped(reason);
+        self.discard_ready();
+    }
+
+    /// Fails all pending requests of a replica whose state machine is suspended, and makes it
+    /// decline leadership. It keeps storing entries and voting.
+    pub(crate) fn suspend(&mut self, reason: &str) {
+        tracing::error!(shard = %self.id, "this replica is suspended: {reason}");
+        self.suspended = Some(reason.to_owned().into());
+        self.refuse_as_stopped(reason);
+        self.fetched.free();
+        self.skip_backlog(LogIndex(u64::MAX));
+        self.raft.set_suspended(true, &mut self.ready);
+    }
+
+    /// Serves again, after the state machine has got another state.
+    pub(crate) fn end_suspension(&mut self) {
+        self.suspended = None;
+        self.raft.set_suspended(false, &mut self.ready);
+        if self.machine.has_hook() {
+            self.hook.get_or_insert_default();
+        }
+    }
+
+    /// Returns the reason why this replica is suspended, if it is.
+    #[inline]
+    pub(crate) fn suspended(&self) -> Option<&str> {
+        self.suspended.as_deref().map(String::as_str)
+    }
+
+    /// Returns the reason why this replica takes no requests, if it is halted or suspended.
+    #[inline]
+    pub(crate) fn out_of_service(&self) -> Option<&str> {
+        self.halted().or(self.suspended())
+    }
+
+    fn refuse_as_stopped(&mut self, reason: &str) {
         let shard = self.id;
         let stopped = |in_log| ProposeError::Stopped { shard, reason: reason.to_owned(), in_log };
         let unanswered = QueryError::Stopped { shard, reason: reason.to_owned() };
         self.refuse_all(reason, &stopped(false), &stopped(true), &unanswered);
-        self.discard_ready();
     }
 
     /// Halts a replica that is no longer needed, which is no error.

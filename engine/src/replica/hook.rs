@@ -176,7 +176,7 @@ impl Replica {
     pub(crate) fn note_hook_due(&mut self, now: Duration) -> Option<(Due, Due)> {
         let mut state = self.hook.take()?;
         state.settle(now);
-        let due = match self.hook_term().filter(|_| self.halted().is_none()) {
+        let due = match self.hook_term().filter(|_| self.out_of_service().is_none()) {
             Some(term) if state.under_way.is_empty() => {
                 state.lead(term);
                 state.due(self.hook_times(), now)

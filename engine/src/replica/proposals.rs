@@ -42,6 +42,14 @@ impl Incoming {
         matches!(self, Self::Read { .. })
     }
 
+    /// Gives a read an entry of its own, because the proposal that was to carry it was refused.
+    pub(super) fn alone(self) -> Self {
+        match self {
+            Self::Read { payload, answer } => Self::Proposal { payload, accepted: None, answer },
+            other => other,
+        }
+    }
+
     /// Returns the size of the request's entries, including per-entry overhead.
     pub(super) fn cost(&self) -> usize {
         match self {
@@ -108,7 +116,7 @@ impl Replica {
     #[inline]
     fn enqueue(&mut self, incoming: Incoming) {
         let bytes = self.incoming_bytes + incoming.cost();
-        if self.raft.holds_clients() {
+        if self.holds_proposals() {
             if bytes > self.limits.uncommitted_bytes_max && self.incoming_bytes > 0 {
                 sometimes!(held_full);
                 let what = "too many proposals are waiting for a new leader of this shard";

@@ -75,18 +75,21 @@ impl FoldTask {
             Step::End => machine.restore(Restore::End)??,
             Step::Apply(runs) => {
                 let (shard, mut scratch) = (self.shard, BytesMut::new());
-                let commands = runs.iter().filter(|run| run.kind() == EntryKind::Normal);
-                for entry in commands.flat_map(EntryRun::entries) {
+                for entry in runs.iter().flat_map(EntryRun::entries) {
                     let (index, term, payload) = (entry.index, entry.term, &entry.payload);
-                    machine
-                        .apply_unanswered(Apply { shard, index, term, payload }, &mut scratch)?;
+                    let next = Apply { shard, index, term, payload };
+                    match entry.kind {
+                        EntryKind::Normal => machine.apply_unanswered(next, &mut scratch)?,
+                        EntryKind::Noop => machine.apply_noop(next)?,
+                        EntryKind::Readmission | EntryKind::Reconfiguration => {}
+                    }
                     scratch.clear();
                 }
             }
             Step::Fill(mut buf) => {
                 let stream = match stream {
                     Some(stream) => stream,
-                    None => stream.insert(machine.snapshot()??),
+                    None => stream.insert(machine.snapshot(false)??),
                 };
                 let mut sink = ChunkSink::new(&mut buf);
                 let (more, len) = (stream.fill(&mut sink)??, sink.len());

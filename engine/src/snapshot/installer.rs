@@ -16,11 +16,9 @@
 //! # When the state machine rejects the snapshot
 //!
 //! A rejection does not imply corruption, since another version of the program may accept the same
-//! snapshot. The snapshot is therefore neither marked nor removed. The replica is left without
-//! state, but continues to store entries and to vote. It cannot be elected, because the other
-//! replicas have committed entries that it lacks. Restoring the newest local snapshot is retried
-//! every [`REFUSED_RETRY_PAUSE`]. If the replica's log catches up and it is elected anyway, it
-//! halts.
+//! snapshot. The snapshot is therefore neither marked nor removed. The replica is
+//! [suspended](crate::versions), and its log continues after the snapshot, so that it counts towards
+//! quorums. Restoring the newest local snapshot is retried every [`REFUSED_RETRY_PAUSE`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -146,11 +144,9 @@ impl SnapshotInstaller {
         self.paused.contains_key(&shard)
     }
 
-    /// Records that a state machine rejected a snapshot. Returns `true` if the reason has changed.
-    pub(crate) fn refuse(&mut self, shard: ShardId, reason: String, now: Duration) -> bool {
-        let is_new = self.refusal(shard) != Some(&reason);
+    /// Records that a state machine rejected a snapshot.
+    pub(crate) fn refuse(&mut self, shard: ShardId, reason: String, now: Duration) {
         self.refusals.insert(shard, Refusal { reason, again_at: now + REFUSED_RETRY_PAUSE });
-        is_new
     }
 
     /// Returns the reason if a shard's state machine rejected its last snapshot.

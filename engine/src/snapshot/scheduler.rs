@@ -185,6 +185,16 @@ impl SnapshotScheduler {
         self.told.insert(shard, reason.clone()).is_none_or(|before| before != reason)
     }
 
+    /// Returns the shards whose last snapshot failed, each with the reason.
+    pub(crate) fn failures(&self) -> impl Iterator<Item = (ShardId, &str)> {
+        self.told.iter().map(|(shard, reason)| (*shard, reason.as_str()))
+    }
+
+    /// Forgets why a shard's last snapshot failed, because its state was replaced.
+    pub(crate) fn forget_failure(&mut self, shard: ShardId) {
+        self.told.remove(&shard);
+    }
+
     /// Records that a snapshot has completed or failed, and replies to its callers.
     pub(crate) fn end(&mut self, taken: &Taken, now: Duration) {
         self.release(taken.id.shard);

@@ -3,10 +3,13 @@
 //! The state machine is application code that runs on the core's thread. A panic in it means that
 //! its state can no longer be trusted, but does not affect the log, the other shards or the core.
 //! Every call therefore catches panics. After a panic the machine is *stopped*: none of its code
-//! runs again, and the core halts the replica at the end of the turn (`Core::halt_if_panicked`).
+//! runs again, and the core halts the replica at the end of the turn (`Core::check_machine`).
 //!
 //! The exception is a call that serves one request through `&self`. It cannot have changed the
 //! state, so its panic fails that request only.
+//!
+//! A machine that meets data that it cannot read is *suspended*. It is then treated like a stopped
+//! one, except that a restore may replace its state, and that its replica keeps running.
 //!
 //! A panic outside these calls is a bug in Coracle with unknown effects, and is not caught. To exit
 //! immediately in that case, as the server does, install a panic hook that checks
@@ -15,7 +18,7 @@
 //! With `panic = "abort"` in the profile, any panic ends the process.
 
 use std::any::Any;
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -23,12 +26,18 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use thiserror::Error;
 
+use crate::digests::Digest;
 use crate::hook::{HookCall, HookTimes, LeaderHook};
 use crate::layer::Layer;
-use crate::limits::{PANIC_TEXT_BYTES_MAX, REPLY_SCRATCH_BYTES};
+use crate::limits::{PANIC_TEXT_BYTES_MAX, REPLY_SCRATCH_BYTES, SESSION_RUN_ENTRIES_MAX};
 use crate::prefetch::{Depth, prefetch, prefetch_start};
 use crate::state_machine::ChunkSink;
-use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
+use crate::state_machine::findings::{Digests, Findings, Skips};
+use crate::versions::scope::{self, Finding, Scope};
+use crate::versions::{self, InEffect, Marker, Refusal, Schema};
+use crate::{
+    Apply, ApplyRun, LogIndex, Restore, SnapshotError, SnapshotStream, StateMachine, Term,
+};
 
 thread_local! {
     static CONTAINED: Cell<bool> = const { Cell::new(false) };
@@ -93,7 +102,7 @@ fn text_of(panic: &(dyn Any + Send)) -> String {
         .unwrap_or_else(|| "a panic without a message".to_owned())
 }
 
-/// The error from a state machine that has panicked, in this call or earlier.
+/// The error from a state machine that is stopped or suspended, by this call or earlier.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{0}")]
 pub(crate) struct Stopped(Arc<str>);
@@ -117,6 +126,12 @@ struct Inner {
     /// The snapshot in progress.
     stream: RefCell<Weak<RefCell<Box<dyn SnapshotStream>>>>,
     layers: Box<[Layer]>,
+    schema: RefCell<Schema>,
+    in_effect: Cell<InEffect>,
+    /// Whether the next chunk to restore is the first one.
+    is_first_chunk: Cell<bool>,
+    suspended: RefCell<Option<Stopped>>,
+    findings: RefCell<Option<Box<Findings>>>,
 }
 
 impl Machine {
@@ -125,8 +140,21 @@ impl Machine {
     }
 
     pub(crate) fn with_layers(machine: Box<dyn StateMachine>, layers: Vec<Layer>) -> Self {
-        let (code, stream) = (RefCell::new(machine), RefCell::default());
-        Self(Rc::new(Inner { stopped: OnceCell::new(), code, stream, layers: layers.into() }))
+        let machine = Self(Rc::new(Inner {
+            stopped: OnceCell::new(),
+            code: RefCell::new(machine),
+            stream: RefCell::default(),
+            layers: layers.into(),
+            schema: RefCell::default(),
+            in_effect: Cell::default(),
+            is_first_chunk: Cell::default(),
+            suspended: RefCell::default(),
+            findings: RefCell::default(),
+        }));
+        let schema =
+            machine.call(|| "described its schema".to_owned(), || machine.0.code.borrow().schema());
+        *machine.0.schema.borrow_mut() = schema.unwrap_or_default();
+        machine
     }
 
     /// Returns the state machine's layers, outermost first.
@@ -160,12 +188,23 @@ impl Machine {
         code: impl FnOnce() -> T,
     ) -> Result<T, Stopped> {
         self.check_running()?;
-        contain_panic(code).map_err(|text| self.stop(&doing(), &text))
+        self.enter(code)?.map_err(|text| self.stop(&doing(), &text))
     }
 
+    /// Runs state machine `code`, and takes its findings. The inner error is a panic's message.
     #[inline]
-    fn check_running(&self) -> Result<(), Stopped> {
-        self.0.stopped.get().map_or(Ok(()), |stopped| Err(stopped.clone()))
+    fn enter<T>(&self, code: impl FnOnce() -> T) -> Result<Result<T, String>, Stopped> {
+        let result = Scope::new(self.0.in_effect.get()).run(|| contain_panic(code));
+        if scope::has_findings() {
+            self.note(scope::take_findings())?;
+        }
+        Ok(result)
+    }
+
+    /// Fails if the machine is stopped or suspended.
+    #[inline]
+    pub(crate) fn check_running(&self) -> Result<(), Stopped> {
+        self.0.stopped.get().cloned().or_else(|| self.suspended()).map_or(Ok(()), Err)
     }
 
     #[cold]
@@ -184,6 +223,7 @@ impl Machine {
 
     pub(crate) fn apply(&self, entry: Apply<'_>, reply: &mut BytesMut) -> Result<(), Stopped> {
         let doing = || format!("applied entry {} of term {}", entry.index, entry.term);
+        self.recheck(entry.term, || [(entry.index, entry.payload.clone())])?;
         self.call(doing, || self.0.code.borrow_mut().apply(entry, reply))
     }
 
@@ -193,6 +233,7 @@ impl Machine {
         scratch: &mut BytesMut,
     ) -> Result<(), Stopped> {
         let doing = || format!("applied entry {} of term {}", entry.index, entry.term);
+        self.recheck(entry.term, || [(entry.index, entry.payload.clone())])?;
         self.call(doing, || self.0.code.borrow_mut().apply_unanswered(entry, scratch))
     }
 
@@ -204,11 +245,15 @@ impl Machine {
         scratch: &mut BytesMut,
     ) -> Result<(), Stopped> {
         self.check_running()?;
-        let (first, count) = (run.next_index(), usize::try_from(count).unwrap_or(usize::MAX));
+        let (first, mut count) = (run.next_index(), usize::try_from(count).unwrap_or(usize::MAX));
+        self.recheck(run.term(), || {
+            count = count.min(SESSION_RUN_ENTRIES_MAX);
+            (first.0..).map(LogIndex).zip(run.peek().take(count).map(|it| run.share(it)))
+        })?;
         let apply = |run: &mut ApplyRun<'_>| self.0.code.borrow_mut().apply_run(run, scratch);
-        let outcome = contain_panic(|| run.narrow(count, 0, apply));
+        let outcome = self.enter(|| run.narrow(count, 0, apply));
         scratch.clear();
-        outcome.map(drop).map_err(|text| {
+        outcome?.map(drop).map_err(|text| {
             let index = run.next_index().prev().max(first);
             self.stop(&format!("applied entry {index} of term {}", run.term()), &text)
         })
@@ -221,7 +266,8 @@ impl Machine {
         code: impl FnOnce(&dyn StateMachine) -> T,
     ) -> Result<T, Unanswered> {
         self.check_running().map_err(Unanswered::Stopped)?;
-        contain_request(method, || code(&**self.0.code.borrow()))
+        let scope = Scope { takes_findings: false, ..Scope::new(self.0.in_effect.get()) };
+        scope.run(|| contain_request(method, || code(&**self.0.code.borrow())))
     }
 
     pub(crate) fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Result<(), Unanswered> {
@@ -253,28 +299,56 @@ impl Machine {
         let _ = self.serve("prefetch", |machine| machine.prefetch(payloads));
     }
 
+    /// Runs one step of a restore. Its successful end also ends a suspension.
     pub(crate) fn restore(&self, part: Restore<'_>) -> Result<Result<(), SnapshotError>, Stopped> {
-        let doing = || "restored a snapshot".to_owned();
-        self.call(doing, || self.0.code.borrow_mut().restore(part))
+        self.0.stopped.get().cloned().map_or(Ok(()), Err)?;
+        let is_first = self.0.is_first_chunk.replace(matches!(part, Restore::Begin));
+        if let Restore::Begin = part {
+            self.0.in_effect.set(InEffect::INITIAL);
+        } else if let (true, Restore::Chunk(chunk)) = (is_first, part)
+            && let Some(found) = InEffect::from_chunk(chunk)
+        {
+            self.0.in_effect.set(found);
+            let refusal = self.schema().lacks(found.version).map(SnapshotError::Damaged);
+            return Ok(refusal.map_or(Ok(()), Err));
+        }
+        let result = match self.enter(|| self.0.code.borrow_mut().restore(part)) {
+            Ok(result) => result.map_err(|text| self.stop("restored a snapshot", &text))?,
+            Err(suspended) => Err(SnapshotError::Damaged(suspended.to_string())),
+        };
+        if matches!(part, Restore::End) && result.is_ok() {
+            self.0.suspended.take();
+        }
+        Ok(result)
     }
 
-    pub(crate) fn snapshot(&self) -> Result<Result<MachineStream, SnapshotError>, Stopped> {
-        let doing = || "began a snapshot".to_owned();
-        let stream = self.call(doing, || self.0.code.borrow_mut().snapshot())?;
+    /// Starts a snapshot. If the cluster `is_upgraded`, it may use the newest formats.
+    pub(crate) fn snapshot(
+        &self,
+        is_upgraded: bool,
+    ) -> Result<Result<MachineStream, SnapshotError>, Stopped> {
+        let (doing, in_effect) = (|| "began a snapshot".to_owned(), self.0.in_effect.get());
+        let scope = Scope { is_upgraded, ..Scope::new(in_effect) };
+        let stream = self.call(doing, || scope.run(|| self.0.code.borrow_mut().snapshot()))?;
         Ok(stream.map(|stream| {
             let stream = Rc::new(RefCell::new(stream));
             self.0.stream.replace(Rc::downgrade(&stream));
-            MachineStream { machine: self.clone(), stream }
+            MachineStream { machine: self.clone(), stream, scope, header: in_effect.to_chunk() }
         }))
     }
 
     pub(crate) fn is_self_contained(&self) -> bool {
-        self.serve("is_self_contained", |machine| machine.is_self_contained()).unwrap_or(false)
+        let ask =
+            || contain_request("is_self_contained", || self.0.code.borrow().is_self_contained());
+        self.stopped().is_none() && ask().unwrap_or(false)
     }
 
     /// Drops the state machine, and continues with `new`, which must have the same layers.
     pub(crate) fn replace(&self, new: Box<dyn StateMachine>) {
         let old = self.0.code.replace(new);
+        self.0.in_effect.set(InEffect::INITIAL);
+        self.0.suspended.take();
+        self.0.findings.take();
         let _ = self.call(|| "was dropped".to_owned(), || drop(old));
     }
 
@@ -306,6 +380,166 @@ impl Machine {
         let doing = || "ran its leader hook".to_owned();
         self.call(doing, || self.0.code.borrow().hook().map(ask)).ok().flatten()
     }
+}
+
+/// Versions, checks and digests.
+impl Machine {
+    #[inline]
+    pub(crate) fn schema(&self) -> Ref<'_, Schema> {
+        self.0.schema.borrow()
+    }
+
+    #[inline]
+    pub(crate) fn supported_version(&self) -> u32 {
+        self.schema().version()
+    }
+
+    #[inline]
+    pub(crate) fn version_in_effect(&self) -> u32 {
+        self.0.in_effect.get().version
+    }
+
+    /// Copies the state of the durable machine that this one stands in for.
+    pub(crate) fn mirror(&self, schema: &Schema, in_effect: InEffect) {
+        self.0.schema.borrow_mut().clone_from(schema);
+        self.0.in_effect.set(in_effect);
+    }
+
+    /// Decides whether `command` may enter the log. If the cluster `is_upgraded`, the command may use
+    /// the newest formats.
+    pub(crate) fn check(&self, command: &Bytes, is_upgraded: bool) -> Result<(), Refusal> {
+        let scope = Scope { in_effect: self.0.in_effect.get(), is_upgraded, takes_findings: false };
+        let in_effect = self.version_in_effect();
+        match scope.run(|| version_of(&self.schema(), command)).map_err(Refusal::Unreadable)? {
+            needed if needed > in_effect => Err(Refusal::NeedsVersion { needed, in_effect }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Suspends the machine if one of the committed `commands` of `term` fails its check.
+    #[inline]
+    fn recheck<I>(&self, term: Term, commands: impl FnOnce() -> I) -> Result<(), Stopped>
+    where
+        I: IntoIterator<Item = (LogIndex, Bytes)>,
+    {
+        if self.0.in_effect.get().checked_term != term || !self.schema().is_rechecked_before_apply()
+        {
+            return Ok(());
+        }
+        let check = |(index, command)| recheck(&self.schema(), index, &command);
+        self.call(|| "checked a command".to_owned(), || commands().into_iter().for_each(check))
+    }
+
+    /// Applies a no-op, which may have a [`Marker`].
+    pub(crate) fn apply_noop(&self, entry: Apply<'_>) -> Result<(), Stopped> {
+        let doing = || format!("migrated its state at entry {}", entry.index);
+        self.call(doing, || {
+            let migrate = |version| {
+                self.0.code.borrow_mut().migrate(version);
+                Ok::<_, std::convert::Infallible>(())
+            };
+            let Ok(in_effect) = apply_marker(&self.schema(), entry, migrate);
+            self.0.in_effect.set(in_effect);
+        })
+    }
+
+    /// Returns the reason why the machine is suspended, if it is.
+    #[inline]
+    pub(crate) fn suspended(&self) -> Option<Stopped> {
+        self.0.suspended.borrow().clone()
+    }
+
+    /// Suspends the machine. If it is already suspended, the first reason stays.
+    pub(crate) fn suspend(&self, reason: &str) -> Stopped {
+        self.0.suspended.borrow_mut().get_or_insert_with(|| Stopped(reason.into())).clone()
+    }
+
+    /// Records what the machine has reported. Fails if that suspends it.
+    pub(crate) fn note(&self, findings: Vec<Finding>) -> Result<(), Stopped> {
+        let mut kept = self.0.findings.borrow_mut();
+        for finding in findings {
+            match finding {
+                Finding::Sample(index, hash) => {
+                    kept.get_or_insert_default().add_sample(index, hash.into())
+                }
+                Finding::Skipped(index, reason) => {
+                    kept.get_or_insert_default().add_skip(index, reason)
+                }
+                Finding::Unreadable(cause) => {
+                    return Err(self.suspend(&format!(
+                        "{cause}; no data is lost: start this node with a program that can read it"
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn digest(&self) -> Option<Digest> {
+        self.serve("digest", |machine| machine.digest()).ok().flatten()
+    }
+
+    /// Records the digest of the whole state at `index`.
+    pub(crate) fn note_state(&self, index: LogIndex, digest: Option<Digest>) {
+        self.0.findings.borrow_mut().get_or_insert_default().digests.1 = Some((index, digest));
+    }
+
+    #[inline]
+    pub(crate) fn has_findings(&self) -> bool {
+        self.0.findings.borrow().is_some()
+    }
+
+    pub(crate) fn take_digests(&self) -> Digests {
+        let mut kept = self.0.findings.borrow_mut();
+        let digests = kept.as_mut().map(|it| std::mem::take(&mut it.digests));
+        kept.take_if(|it| it.skips.is_none());
+        digests.unwrap_or_default()
+    }
+
+    pub(crate) fn skips(&self) -> Option<Skips> {
+        self.0.findings.borrow().as_ref()?.skips.clone()
+    }
+}
+
+/// Runs the check of `schema`. A panic counts as a refusal.
+fn version_of(schema: &Schema, command: &Bytes) -> Result<u32, String> {
+    contain_request("check", || schema.version_of(command)).unwrap_or_else(|error| match error {
+        Unanswered::Panicked(why) => Err(why),
+        Unanswered::Stopped(stopped) => Err(stopped.to_string()),
+    })
+}
+
+/// Reports a committed command as unreadable if it fails the check of `schema`.
+pub(crate) fn recheck(schema: &Schema, index: LogIndex, command: &Bytes) {
+    if let Err(reason) = version_of(schema, command) {
+        versions::unreadable(index, &reason);
+    }
+}
+
+/// Applies the marker of a no-op to the current [`Scope`], and returns the new state.
+pub(crate) fn apply_marker<E>(
+    schema: &Schema,
+    entry: Apply<'_>,
+    mut migrate: impl FnMut(u32) -> Result<(), E>,
+) -> Result<InEffect, E> {
+    let mut in_effect = Scope::current().in_effect;
+    match Marker::decode(entry.payload) {
+        Some(Marker::Checked) => in_effect.checked_term = entry.term,
+        Some(Marker::Switch(version)) => {
+            if let Some(reason) = schema.lacks(version) {
+                versions::unreadable(entry.index, &reason);
+                in_effect.version = version;
+            }
+            while in_effect.version < version {
+                in_effect.version += 1;
+                Scope::update(in_effect);
+                migrate(in_effect.version)?;
+            }
+        }
+        Some(Marker::Verify) | None => {}
+    }
+    Scope::update(in_effect);
+    Ok(in_effect)
 }
 
 /// Describes a panic for the client. Logs only the 1st, 2nd, 4th, 8th ... such panic on this core.
@@ -342,6 +576,10 @@ pub(crate) fn take_reply(scratch: &mut BytesMut) -> Bytes {
 pub(crate) struct MachineStream {
     machine: Machine,
     stream: Rc<RefCell<Box<dyn SnapshotStream>>>,
+    /// The scope at the snapshot's index. The version may switch while the stream is filled.
+    scope: Scope,
+    /// The engine's own chunk, until it is written.
+    header: Option<Vec<u8>>,
 }
 
 impl MachineStream {
@@ -356,8 +594,11 @@ impl MachineStream {
         &mut self,
         chunk: &mut ChunkSink<'_>,
     ) -> Result<Result<bool, SnapshotError>, Stopped> {
+        if let Some(header) = self.header.take() {
+            return Ok(chunk.put(&header).map(|()| true).map_err(SnapshotError::from));
+        }
         let doing = || "wrote a snapshot".to_owned();
-        self.machine.call(doing, || self.stream.borrow_mut().fill(chunk))
+        self.machine.call(doing, || self.scope.run(|| self.stream.borrow_mut().fill(chunk)))
     }
 }
 
@@ -366,7 +607,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use crate::{LogIndex, ShardId, Term};
+    use crate::ShardId;
 
     /// A state machine that panics on request, and counts its calls.
     #[derive(Default)]
@@ -426,7 +667,7 @@ mod tests {
         assert_eq!(machine.query(&nothing, &mut reply), Err(Unanswered::Stopped(stopped.clone())));
         assert_eq!(machine.apply(entry(&nothing), &mut reply), Err(stopped.clone()));
         assert_eq!(machine.restore(Restore::Begin).unwrap_err(), stopped);
-        assert!(machine.snapshot().is_err() && !machine.has_hook());
+        assert!(machine.snapshot(true).is_err() && !machine.has_hook());
         assert_eq!(calls.get(), 2, "none of its code runs any more");
         assert!(reply.is_empty());
     }

@@ -25,6 +25,7 @@ use crate::env::{Env, StreamReader, StreamWriter};
 use crate::identity::ClusterIdentity;
 use crate::limits::{
     DIRECT_RECEIVE_BYTES_MIN, DIRECT_RECEIVE_STEP_BYTES, LINK_RESERVE_BYTES, Limits,
+    MACHINE_NOTES_PER_FRAME_MAX, MACHINE_NOTES_QUEUED_MAX,
 };
 use crate::raft::{EntryRun, Envelope, Message};
 use crate::signal::Signal;
@@ -32,8 +33,9 @@ use crate::transport::cluster::Cluster;
 use crate::transport::members::MemberTable;
 use crate::transport::wire::{
     AnyFrame, CANDIDACY_SINCE, EncodeError, Frame, FrameDecoder, HEADER_BYTES, LEADERS_SINCE,
-    LeaderAnnouncement, LeaderReport, Leadership, NodeHeartbeat, NodeHeartbeatFrame, OutBuf,
+    LeaderAnnouncement, LeaderReport, Leadership, NodeHeartbeat, NodeHeartbeatFrame, Note, OutBuf,
 };
+use crate::versions::Marker;
 use crate::{CoreId, NodeId, ShardId};
 
 /// One core of one peer.
@@ -56,6 +58,8 @@ pub(crate) enum PeerEvent {
     Connected(Rc<PeerConnection>),
     /// The connection was lost.
     Disconnected(Rc<PeerConnection>),
+    /// [`PeerConnection::notes_in`] is no longer empty.
+    Notes(Rc<PeerConnection>),
     /// A Raft message arrived on the connection.
     Message { connection: Rc<PeerConnection>, shard: ShardId, envelope: Envelope },
 }
@@ -118,6 +122,10 @@ pub(crate) struct PeerConnection {
     pub(crate) memory_room: Cell<Option<Option<u64>>>,
     pub(crate) frames_in: Cell<u64>,
     pub(crate) leader_inbox: RefCell<LeaderInbox>,
+    /// The notes that the event loop has not processed yet.
+    pub(crate) notes_in: RefCell<Vec<Note>>,
+    /// The notes that wait for their frame.
+    notes_out: RefCell<Vec<Note>>,
 }
 
 impl fmt::Debug for PeerConnection {
@@ -148,6 +156,8 @@ impl PeerConnection {
             lacks_space: Cell::new(false),
             told_of_space: Cell::new(false),
             memory_room: Cell::new(None),
+            notes_in: RefCell::default(),
+            notes_out: RefCell::default(),
             frames_in: Cell::new(0),
             leader_inbox: RefCell::default(),
         }
@@ -215,6 +225,27 @@ impl PeerConnection {
             tracing::error!(peer = %self.peer, "frame about leaders not sent: {error}");
         }
         has_room
+    }
+
+    /// Adds a note to the frame that [`Self::flush_notes`] sends.
+    pub(crate) fn send_note(&self, note: Note) {
+        self.notes_out.borrow_mut().push(note);
+        if self.notes_out.borrow().len() >= MACHINE_NOTES_PER_FRAME_MAX {
+            self.flush_notes();
+        }
+    }
+
+    /// Queues the waiting notes. Drops them if the peer does not support them or the buffer is full.
+    pub(crate) fn flush_notes(&self) {
+        let notes = self.notes_out.take();
+        if !notes.is_empty()
+            && self.protocol >= Marker::SINCE
+            && !self.is_closed()
+            && !self.is_full()
+            && let Err(error) = self.out.borrow_mut().push_machine_notes(&notes)
+        {
+            tracing::error!(peer = %self.peer, "notes about state machines not sent: {error}");
+        }
     }
 
     /// Frees the excess capacity of the send buffer if it grew large and is now empty.
@@ -381,6 +412,15 @@ async fn accept(
             for (shard, envelope) in bundle.0 {
                 queue(own, connection, shard, envelope).await;
             }
+            return None;
+        }
+        AnyFrame::MachineNotes(notes) => {
+            let mut queued = connection.notes_in.borrow_mut();
+            if queued.is_empty() && !notes.0.is_empty() {
+                own.inbound.put(PeerEvent::Notes(connection.clone()));
+            }
+            let room = MACHINE_NOTES_QUEUED_MAX - queued.len();
+            queued.extend(notes.0.into_iter().take(room));
             return None;
         }
         AnyFrame::LeaderQuery(node) => {

@@ -4,14 +4,18 @@ use std::cell::Cell;
 
 use bytes::{Bytes, BytesMut};
 
+use crate::digests::Digest;
 use crate::hook::{HookCall, HookTimes, LeaderHook};
+use crate::layers::Layer;
 use crate::layers::forward::{Framing, apply_inner};
 use crate::layers::session::codec::{APPLIED_BYTE, Entry, SessionReply, VERSION};
 use crate::layers::session::ordered::{CommandHeader, OrderedEntry};
 use crate::layers::session::table::{Admission, Table};
 use crate::layers::session::{Owner, RequestId, SessionId, SessionLimits};
 use crate::layers::snapshots::Snapshots;
+use crate::layers::stack::why_dropped;
 use crate::limits::SESSION_RUN_ENTRIES_MAX;
+use crate::versions::Schema;
 use crate::{
     Apply, ApplyRun, LogIndex, Restore, SnapshotError, SnapshotStream, StateMachine, Term,
 };
@@ -317,6 +321,39 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
             ) if !self.table.has_applied(session, request) => self.machine.memory_growth(&payload),
             _ => 0,
         }
+    }
+
+    fn schema(&self) -> Schema {
+        let framing = self.framing;
+        self.machine.schema().inside(move |entry| {
+            if let Some(bytes) = framing.header_bytes(entry) {
+                return Ok(Some(entry.slice(bytes..)));
+            }
+            if let Ok(
+                OrderedEntry::Command { payload, .. } | OrderedEntry::Request { payload, .. },
+            ) = OrderedEntry::decode(entry)
+            {
+                return Ok(Some(payload));
+            }
+            match Entry::decode_owned(entry).map(|(entry, _)| entry) {
+                Ok(
+                    Entry::Plain(payload)
+                    | Entry::Request { payload, .. }
+                    | Entry::RequestInTurn { payload, .. },
+                ) => Ok(Some(payload)),
+                Ok(_) => Ok(None),
+                Err(_) if framing.passes_through => Err(why_dropped(Layer::SessionsOverOldLog)),
+                Err(_) => Err(why_dropped(Layer::Sessions)),
+            }
+        })
+    }
+
+    fn migrate(&mut self, version: u32) {
+        self.machine.migrate(version);
+    }
+
+    fn digest(&self) -> Option<Digest> {
+        self.machine.digest()
     }
 
     fn is_self_contained(&self) -> bool {

@@ -2,13 +2,17 @@
 
 use bytes::{Bytes, BytesMut};
 
+use crate::digests::Digest;
 use crate::hook::{HookCall, HookTimes, LeaderHook};
+use crate::layers::Layer;
 use crate::layers::forward::{Framing, apply_inner, forward_run};
 use crate::layers::snapshots::Snapshots;
+use crate::layers::stack::why_dropped;
 use crate::layers::timers::codec::{APPLIED_BYTE, Entry, FIRED_BYTE, TimerReply, VERSION};
 use crate::layers::timers::table::{Refused, Table, Unfired};
 use crate::layers::timers::{TimerId, TimerLimits};
 use crate::limits::TIMERS_FIRED_PER_CALL;
+use crate::versions::Schema;
 use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
 
 /// Adds timers to a state machine. See the [module](super) documentation.
@@ -167,6 +171,33 @@ impl<M: StateMachine> StateMachine for Timers<M> {
             Ok(Entry::Set { .. }) => payload.len() as u64 + crate::limits::TIMER_COST_BYTES,
             _ => 0,
         }
+    }
+
+    fn schema(&self) -> Schema {
+        let (framing, mut inner) = (self.framing, self.machine.schema());
+        if !inner.has_check() {
+            // A producer gets only the last reply of a batch, and would miss a dropped entry.
+            inner = inner.check(|_| Ok(1)).without_recheck();
+        }
+        inner.inside(move |entry| {
+            if framing.bypasses(entry) {
+                return Ok(Some(entry.clone()));
+            }
+            match Entry::decode(entry) {
+                Ok(Entry::Plain(payload) | Entry::Set { payload, .. }) => Ok(Some(payload)),
+                Ok(_) => Ok(None),
+                Err(_) if framing.passes_through => Err(why_dropped(Layer::TimersOverOldLog)),
+                Err(_) => Err(why_dropped(Layer::Timers)),
+            }
+        })
+    }
+
+    fn migrate(&mut self, version: u32) {
+        self.machine.migrate(version);
+    }
+
+    fn digest(&self) -> Option<Digest> {
+        self.machine.digest()
     }
 
     fn is_self_contained(&self) -> bool {

@@ -16,6 +16,7 @@ use crate::raft::{
     SnapshotOffer, TimeoutNow, Vote, VoteReply, VotingStatus,
 };
 use crate::transport::wire::header::Kind;
+use crate::versions::Marker;
 use crate::{LogIndex, Term};
 
 /// Length of the fixed part of an append's body.
@@ -241,6 +242,7 @@ pub(crate) fn decode(version: u8, kind: Kind, mut body: Bytes) -> Result<Option<
         | Kind::LeaderQuery
         | Kind::LeaderReport
         | Kind::LeaderAnnouncement
+        | Kind::MachineNotes
         | Kind::Bundle
         | Kind::NodeHeartbeat => return Ok(None),
         Kind::PreVote => {
@@ -394,8 +396,8 @@ pub(super) fn checked_entry(
     if length > PAYLOAD_BYTES_MAX {
         return Err(PAYLOAD_TOO_LONG);
     }
-    if kind == EntryKind::Noop && length > 0 {
-        return Err(Problem("a no-op with a payload"));
+    if kind == EntryKind::Noop && length > 0 && Marker::decode(&payload).is_none() {
+        return Err(Problem("a no-op with a payload that is not a marker"));
     }
     if kind == EntryKind::Readmission && length != Readmission::BYTES {
         return Err(Problem("a readmission has the wrong length"));

@@ -12,6 +12,7 @@ use crate::transport::wire::header::{HEADER_BYTES, Header, Kind};
 use crate::transport::wire::heartbeat::NodeHeartbeat;
 use crate::transport::wire::hello::{self, Hello, HelloReply};
 use crate::transport::wire::leaders::{self, LeaderReport};
+use crate::transport::wire::machines::{self, MachineNotes};
 use crate::transport::wire::members;
 use crate::{NodeId, ShardId};
 
@@ -29,6 +30,9 @@ pub enum AnyFrame {
     Bundle(Bundle),
     /// The shards that the sender leads and that the receiver is not a member of.
     LeaderAnnouncement(LeaderAnnouncement),
+    /// The versions and digests of state machines.
+    #[doc(hidden)]
+    MachineNotes(MachineNotes),
 }
 
 /// A valid frame of a type that all supported versions have.
@@ -101,6 +105,7 @@ impl FrameDecoder {
             Some(AnyFrame::LeaderQuery(_)) => unknown(Kind::LeaderQuery),
             Some(AnyFrame::LeaderReport(_)) => unknown(Kind::LeaderReport),
             Some(AnyFrame::LeaderAnnouncement(_)) => unknown(Kind::LeaderAnnouncement),
+            Some(AnyFrame::MachineNotes(_)) => unknown(Kind::MachineNotes),
             Some(AnyFrame::Bundle(_)) => unknown(Kind::Bundle),
         }
     }
@@ -200,6 +205,7 @@ fn decode_body(
         | Kind::LeaderQuery
         | Kind::LeaderReport
         | Kind::LeaderAnnouncement
+        | Kind::MachineNotes
         | Kind::Bundle
         | Kind::NodeHeartbeat
             if shard != ShardId(0) =>
@@ -223,6 +229,7 @@ fn decode_body(
         Kind::LeaderAnnouncement => {
             return LeaderAnnouncement::decode(body).map(AnyFrame::LeaderAnnouncement);
         }
+        Kind::MachineNotes => return machines::decode(body).map(AnyFrame::MachineNotes),
         Kind::Bundle => return Bundle::decode(&body).map(AnyFrame::Bundle),
         _ => match body::decode(version, kind, body)? {
             Some(message) => Ok(Frame::Raft { shard, message }),

@@ -8,6 +8,8 @@ use crate::transport::wire::bundle::BUNDLES_SINCE;
 use crate::transport::wire::error::WireError;
 use crate::transport::wire::hello::{stage_flags, stage_of};
 use crate::transport::wire::leaders::{LEADERS_SINCE, QUERY_BYTES, REPORT_BYTES_MAX};
+use crate::transport::wire::machines::NOTES_BYTES_MAX;
+use crate::versions::Marker;
 
 /// Maximum body length of a node heartbeat.
 const NODE_HEARTBEAT_BYTES: usize = 21;
@@ -41,6 +43,7 @@ pub(crate) enum Kind {
     LeaderReport = 8,
     Bundle = 9,
     LeaderAnnouncement = 10,
+    MachineNotes = 11,
     PreVote = 16,
     PreVoteReply = 17,
     Vote = 18,
@@ -74,6 +77,7 @@ impl Kind {
             8 if version >= LEADERS_SINCE => Self::LeaderReport,
             9 if version >= BUNDLES_SINCE => Self::Bundle,
             10 if version >= LEADERS_SINCE => Self::LeaderAnnouncement,
+            11 if version >= Marker::SINCE => Self::MachineNotes,
             16 => Self::PreVote,
             17 => Self::PreVoteReply,
             18 => Self::Vote,
@@ -108,6 +112,7 @@ impl Kind {
             Self::LeaderQuery => QUERY_BYTES,
             Self::LeaderReport => REPORT_BYTES_MAX,
             Self::LeaderAnnouncement => ANNOUNCEMENT_BYTES_MAX,
+            Self::MachineNotes => NOTES_BYTES_MAX,
             Self::NodeHeartbeat => NODE_HEARTBEAT_BYTES,
             Self::Append | Self::Bundle => FRAME_BYTES_MAX - HEADER_BYTES,
             _ => 64,

@@ -88,7 +88,7 @@ mod tests {
             AnyFrame::LeaderQuery(node) => out.push_leader_query(*node).unwrap(),
             AnyFrame::LeaderReport(report) => out.push_leader_report(report).unwrap(),
             AnyFrame::LeaderAnnouncement(shards) => out.push_leader_announcement(shards).unwrap(),
-            AnyFrame::Basic(_) | AnyFrame::Bundle(_) => unreachable!(),
+            _ => unreachable!(),
         }
         out.take(&mut pieces);
         BytesMut::from(&pieces.concat()[..])

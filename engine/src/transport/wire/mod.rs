@@ -34,6 +34,7 @@ mod header;
 mod heartbeat;
 mod hello;
 mod leaders;
+mod machines;
 mod members;
 mod out;
 
@@ -49,6 +50,9 @@ pub use heartbeat::NodeHeartbeat;
 pub use hello::{Hello, HelloReply, RefuseReason};
 pub(crate) use leaders::LEADERS_SINCE;
 pub use leaders::LeaderReport;
+#[doc(hidden)]
+pub use machines::MachineNotes;
+pub(crate) use machines::{Note, Topic};
 pub use out::OutBuf;
 
 /// Returns `true` if `received` starts with a TLS alert or handshake record instead of a frame.

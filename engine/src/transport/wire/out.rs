@@ -15,6 +15,7 @@ use crate::transport::wire::header::{HEADER_BYTES, Header, Kind, VERSION, VERSIO
 use crate::transport::wire::heartbeat::NodeHeartbeat;
 use crate::transport::wire::hello::{self, Hello, HelloReply};
 use crate::transport::wire::leaders::LeaderReport;
+use crate::transport::wire::machines::{self, Note};
 use crate::transport::wire::members;
 use crate::{NodeId, ShardId};
 
@@ -222,6 +223,13 @@ impl OutBuf {
         let start = self.begin();
         announcement.encode(&mut self.tail);
         self.finish(start, Kind::LeaderAnnouncement, ShardId(0))
+    }
+
+    /// Adds notes about state machines.
+    pub(crate) fn push_machine_notes(&mut self, notes: &[Note]) -> Result<(), EncodeError> {
+        let start = self.begin();
+        machines::encode(notes, &mut self.tail);
+        self.finish(start, Kind::MachineNotes, ShardId(0))
     }
 
     /// Adds a Raft message of `shard`.

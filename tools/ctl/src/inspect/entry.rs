@@ -11,6 +11,7 @@ use coracle_engine::layers::{long, register};
 use coracle_engine::raft::membership::Configuration;
 use coracle_engine::raft::{EntryKind, Readmission};
 use coracle_engine::stored::StoredEntry;
+use coracle_engine::versions::Marker;
 
 /// Maximum bytes shown of a key or value.
 const SHOWN_BYTES_MAX: usize = 64;
@@ -23,7 +24,8 @@ const SHOWN_PARTS_MAX: usize = 8;
 pub fn kind(entry: &StoredEntry<'_>) -> &'static str {
     match entry.kind {
         EntryKind::Normal => "command",
-        EntryKind::Noop => "term",
+        EntryKind::Noop if entry.payload.is_empty() => "term",
+        EntryKind::Noop => "marker",
         EntryKind::Readmission => "readmission",
         EntryKind::Reconfiguration => "members",
     }
@@ -33,7 +35,12 @@ pub fn kind(entry: &StoredEntry<'_>) -> &'static str {
 #[must_use]
 pub fn text(shard: ShardId, entry: &StoredEntry<'_>) -> String {
     match entry.kind {
-        EntryKind::Noop => "a leader began its term".to_owned(),
+        EntryKind::Noop => match Marker::decode(entry.payload) {
+            Some(Marker::Checked) => "the leader checks the commands that follow".to_owned(),
+            Some(Marker::Switch(version)) => format!("machine version {version} takes effect"),
+            Some(Marker::Verify) => "the replicas compare their states".to_owned(),
+            _ => "a leader began its term".to_owned(),
+        },
         EntryKind::Readmission => match Readmission::decode(entry.payload) {
             Some(readmission) => format!("node {} counts again", readmission.node),
             None => opaque(entry.payload),

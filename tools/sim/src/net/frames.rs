@@ -111,7 +111,8 @@ impl SentFrame {
                 AnyFrame::Basic(_)
                 | AnyFrame::LeaderQuery(_)
                 | AnyFrame::LeaderReport(_)
-                | AnyFrame::LeaderAnnouncement(_),
+                | AnyFrame::LeaderAnnouncement(_)
+                | AnyFrame::MachineNotes(_),
             ) => Ok(Vec::new()),
             Some(other) => Err(format!("the simulator does not know this frame: {other:?}")),
             None => Err(format!("an incomplete frame of {} bytes", self.bytes.len())),

@@ -1,0 +1,126 @@
+//! A leader's part in [machine versions](crate::versions): it checks proposals, and appends markers.
+
+use super::Replica;
+use super::proposals::Incoming;
+use crate::client::command::Position;
+use crate::client::status::CoreCounters;
+use crate::raft::{EntryKind, EntryRun, Role};
+use crate::versions::Marker;
+use crate::{LogIndex, ProposeError, Term};
+
+/// The markers that this replica has appended or waits for.
+pub(super) struct Markers {
+    /// The last term in which it appended [`Marker::Checked`].
+    checked_term: Term,
+    /// The last term in which it surveyed the members' versions, and the switch that followed.
+    surveyed: Position,
+    /// The end of the log at the start. No caller waits for an earlier [`Marker::Verify`].
+    replayed: LogIndex,
+}
+
+impl Markers {
+    pub(super) fn new(replayed: LogIndex) -> Self {
+        let surveyed = Position { term: Term(0), index: LogIndex(0) };
+        Self { checked_term: Term(0), surveyed, replayed }
+    }
+
+    /// Returns true if `run` asks for a digest of the state.
+    pub(super) fn wants_digest(&self, run: &EntryRun) -> bool {
+        run.kind() == EntryKind::Noop
+            && run.first() > self.replayed
+            && run.as_entry().and_then(|it| Marker::decode(&it.payload)) == Some(Marker::Verify)
+    }
+}
+
+impl Replica {
+    /// Returns true if this replica leads, and its program has a version that is not in effect.
+    #[inline]
+    pub(crate) fn wants_switch(&self) -> bool {
+        self.machine.supported_version() > self.machine.version_in_effect()
+            && self.raft.role() == Role::Leader
+            && self.out_of_service().is_none()
+    }
+
+    /// Returns true if proposals must wait, for a new leader or for a switch that may be due. Each
+    /// command is thus checked against the version that applies it, and a new shard runs its first
+    /// command at the newest version.
+    #[inline]
+    pub(super) fn holds_proposals(&self) -> bool {
+        let is_settled = || {
+            let Position { term, index } = self.markers.surveyed;
+            self.hook_term() == Some(term) && index <= self.applied
+        };
+        self.raft.holds_clients() || self.wants_switch() && self.allows_markers() && !is_settled()
+    }
+
+    /// Returns true once all nodes support markers.
+    pub(crate) fn allows_markers(&self) -> bool {
+        self.scratch.allows_markers.get()
+    }
+
+    /// Returns true if this leader has finished a survey of the members' versions in its term.
+    pub(crate) fn has_surveyed(&self) -> bool {
+        self.markers.surveyed.term == self.raft.term()
+    }
+
+    /// Ends a survey, and switches to `version` if that is higher than the one in effect.
+    pub(crate) fn end_survey(&mut self, version: u32) {
+        if self.has_surveyed() && self.markers.surveyed.index > self.applied {
+            return;
+        }
+        let is_due = version > self.machine.version_in_effect();
+        let index = is_due.then(|| self.append_marker(Marker::Switch(version)).ok()).flatten();
+        self.markers.surveyed =
+            Position { term: self.raft.term(), index: index.unwrap_or_default() };
+    }
+
+    /// Appends a marker, and returns its index. All nodes must support markers.
+    pub(crate) fn append_marker(&mut self, marker: Marker) -> Result<LogIndex, ProposeError> {
+        if self.raft.role() != Role::Leader || self.raft.holds_clients() {
+            return Err(self.not_leader());
+        }
+        let index = self.raft.last_index().next();
+        self.drop_replaced(index);
+        self.raft.append_noop(marker.encode(), &mut self.ready);
+        Ok(index)
+    }
+
+    /// Refuses the queued proposals that the machine cannot read or may not apply yet.
+    pub(super) fn check_incoming(&mut self, counters: &mut CoreCounters) {
+        if !self.machine.schema().has_check() || self.raft.role() != Role::Leader {
+            return;
+        }
+        if let Some(first) = self.incoming.iter().position(|it| self.refusal_of(it).is_some()) {
+            for incoming in self.incoming.split_off(first) {
+                let incoming = if self.incoming.is_empty() { incoming.alone() } else { incoming };
+                if let Some(reason) = self.refusal_of(&incoming) {
+                    counters.refused += 1;
+                    incoming.refuse(ProposeError::rejected(self.id, &reason));
+                } else {
+                    self.incoming.push(incoming);
+                }
+            }
+        }
+        if self.markers.checked_term != self.raft.term()
+            && self.machine.schema().is_rechecked()
+            && self.allows_markers()
+            && self.append_marker(Marker::Checked).is_ok()
+        {
+            self.markers.checked_term = self.raft.term();
+        }
+    }
+
+    fn refusal_of(&self, incoming: &Incoming) -> Option<String> {
+        let check = |command: &_| self.machine.check(command, self.allows_markers()).err();
+        match incoming {
+            Incoming::Proposal { payload, .. } => check(payload).map(|it| it.to_string()),
+            Incoming::Batch { batch, .. } => {
+                let mut commands = batch.commands.iter_shared().enumerate();
+                commands.find_map(|(at, it)| {
+                    Some(format!("{} (command {at} of its batch)", check(&it)?))
+                })
+            }
+            Incoming::Read { .. } => None,
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! [`Marker`], the engine's own log entries about a state machine, and the state that they change.
+//!
+//! `docs/log-records.md` and `docs/snapshot-format.md` specify the encodings.
+
+use bytes::Bytes;
+
+use crate::Term;
+
+/// The payload of a no-op entry. Leaders append markers only once all nodes support them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Marker {
+    /// The leader has checked all later commands of this term.
+    Checked,
+    /// This version takes effect, unless it or a higher one already has.
+    Switch(u32),
+    /// Each replica reports a digest of its state.
+    Verify,
+}
+
+impl Marker {
+    /// The first peer protocol version with markers.
+    pub(crate) const SINCE: u8 = 8;
+
+    pub(crate) fn encode(self) -> Bytes {
+        match self {
+            Self::Checked => Bytes::from_static(&[1]),
+            Self::Switch(version) => [&[2], &version.to_le_bytes()[..]].concat().into(),
+            Self::Verify => Bytes::from_static(&[3]),
+        }
+    }
+
+    /// Decodes the payload of a no-op. An ordinary no-op is empty, and has no marker.
+    #[must_use]
+    pub fn decode(payload: &[u8]) -> Option<Self> {
+        match *payload {
+            [1] => Some(Self::Checked),
+            [2, a, b, c, d] => Some(Self::Switch(u32::from_le_bytes([a, b, c, d]))),
+            [3] => Some(Self::Verify),
+            _ => None,
+        }
+    }
+}
+
+/// The replicated state that markers change. It is stored only if it differs from the default.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct InEffect {
+    pub(crate) version: u32,
+    /// The term of the last [`Marker::Checked`]. Other terms may hold commands that no program
+    /// can read.
+    pub(crate) checked_term: Term,
+}
+
+impl Default for InEffect {
+    fn default() -> Self {
+        Self::INITIAL
+    }
+}
+
+/// Starts the first chunk of a snapshot, if that chunk holds an [`InEffect`].
+const MAGIC: &[u8] = b"CORACLEV\x01";
+
+impl InEffect {
+    pub(crate) const INITIAL: Self = Self { version: 1, checked_term: Term(0) };
+
+    /// Returns the encoding, or `None` if there is nothing to store.
+    pub(crate) fn encode(self) -> Option<Vec<u8>> {
+        let encode =
+            || [&self.version.to_le_bytes()[..], &self.checked_term.0.to_le_bytes()].concat();
+        (self != Self::INITIAL).then(encode)
+    }
+
+    /// Decodes the start of `bytes`, and returns the rest.
+    pub(crate) fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
+        let (version, rest) = bytes.split_first_chunk()?;
+        let (term, rest) = rest.split_first_chunk()?;
+        let (version, term) = (u32::from_le_bytes(*version), u64::from_le_bytes(*term));
+        Some((Self { version, checked_term: Term(term) }, rest))
+    }
+
+    /// Returns the chunk that precedes those of the machine in a snapshot, if one is needed.
+    pub(crate) fn to_chunk(self) -> Option<Vec<u8>> {
+        Some([MAGIC, &self.encode()?].concat())
+    }
+
+    pub(crate) fn from_chunk(chunk: &[u8]) -> Option<Self> {
+        let (found, rest) = Self::decode(chunk.strip_prefix(MAGIC)?)?;
+        rest.is_empty().then_some(found)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_formats_are_stable() {
+        let markers: [(_, &[u8]); 3] = [
+            (Marker::Checked, b"\x01"),
+            (Marker::Switch(0x0102), b"\x02\x02\x01\0\0"),
+            (Marker::Verify, b"\x03"),
+        ];
+        for (marker, bytes) in markers {
+            assert_eq!((&marker.encode()[..], Marker::decode(bytes)), (bytes, Some(marker)));
+        }
+        let (state, chunk) = (
+            InEffect { version: 2, checked_term: Term(7) },
+            b"CORACLEV\x01\x02\0\0\0\x07\0\0\0\0\0\0\0",
+        );
+        assert_eq!(state.to_chunk().as_deref(), Some(&chunk[..]));
+        assert_eq!(InEffect::from_chunk(chunk), Some(state));
+        assert_eq!(InEffect::INITIAL.to_chunk(), None);
+    }
+}

@@ -1,0 +1,175 @@
+//! [`Schema`]: the version of a state machine, and the commands that it can read.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use thiserror::Error;
+
+use crate::limits::PANIC_TEXT_BYTES_MAX;
+
+type Check = dyn Fn(&Bytes) -> Result<u32, String> + Send + Sync;
+
+/// The version of a state machine, and the commands that it can read. The default has version 1 and
+/// accepts all commands.
+///
+/// ```
+/// # use coracle_engine::versions::Schema;
+/// let schema = Schema::new(2).check(|command| match command {
+///     b"deposit" => Ok(1),
+///     b"close" => Ok(2),
+///     _ => Err("expected `deposit` or `close`".to_owned()),
+/// });
+/// ```
+#[derive(Clone)]
+#[must_use]
+pub struct Schema {
+    version: u32,
+    check: Option<Arc<Check>>,
+    recheck: Recheck,
+}
+
+/// How a replica finds a committed command that its program cannot read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Recheck {
+    Never,
+    BeforeApply,
+    InApply,
+}
+
+impl Schema {
+    /// Describes a machine that supports the versions from 1 up to `version`. 0 counts as 1.
+    pub fn new(version: u32) -> Self {
+        Self { version: version.max(1), check: None, recheck: Recheck::Never }
+    }
+
+    /// Sets the function that returns the version that a command needs, or the reason why this
+    /// program cannot read it. It must depend only on the command, and must not block.
+    ///
+    /// The leader refuses a command that fails the check or needs a version that is not in effect.
+    /// Every replica repeats the check before it applies the command, and is
+    /// [suspended](super) if that fails. Later releases must therefore keep accepting the command.
+    /// Commands that were proposed while the leader had no check go to `apply` unchecked.
+    pub fn check(
+        self,
+        check: impl Fn(&[u8]) -> Result<u32, String> + Send + Sync + 'static,
+    ) -> Self {
+        let check = Arc::new(move |command: &Bytes| check(command));
+        Self { check: Some(check), recheck: Recheck::BeforeApply, ..self }
+    }
+
+    /// Returns the newest version that the machine supports.
+    #[must_use]
+    pub fn version(&self) -> u32 {
+        self.version
+    }
+
+    /// Saves the second check, because `apply` calls [`unreadable`](super::unreadable) itself.
+    #[doc(hidden)]
+    pub fn rechecked_by_apply(self) -> Self {
+        Self { recheck: Recheck::InApply, ..self }
+    }
+
+    /// States that some commands reach the log without the check.
+    pub(crate) fn without_recheck(self) -> Self {
+        Self { recheck: Recheck::Never, ..self }
+    }
+
+    /// Returns the schema of a layer around this machine. `unwrap` returns the command that an entry
+    /// holds for the machine, if any, or the reason why the layer would drop the entry.
+    pub(crate) fn inside(
+        self,
+        unwrap: impl Fn(&Bytes) -> Result<Option<Bytes>, &'static str> + Send + Sync + 'static,
+    ) -> Self {
+        let Some(inner) = self.check else { return self };
+        let check = move |entry: &Bytes| unwrap(entry)?.map_or(Ok(1), |command| inner(&command));
+        Self { check: Some(Arc::new(check)), ..self }
+    }
+
+    pub(crate) fn has_check(&self) -> bool {
+        self.check.is_some()
+    }
+
+    /// Returns true if replicas need to know which commands a leader has checked.
+    pub(crate) fn is_rechecked(&self) -> bool {
+        self.recheck != Recheck::Never
+    }
+
+    pub(crate) fn is_rechecked_before_apply(&self) -> bool {
+        self.recheck == Recheck::BeforeApply
+    }
+
+    /// Returns the version that `command` needs, or the reason why it cannot be read.
+    pub(crate) fn version_of(&self, command: &Bytes) -> Result<u32, String> {
+        let needed = self.check.as_ref().map_or(Ok(1), |check| check(command));
+        needed.map_err(|reason| shorten(&reason).to_owned())
+    }
+
+    /// Returns the reason why this program cannot run a shard that is at `version`, if it cannot.
+    pub(crate) fn lacks(&self, version: u32) -> Option<String> {
+        let own = self.version;
+        (version > own).then(|| {
+            format!("it needs machine version {version}, but this program has version {own}")
+        })
+    }
+}
+
+impl Default for Schema {
+    fn default() -> Self {
+        Self::new(1)
+    }
+}
+
+impl fmt::Debug for Schema {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Schema").field("version", &self.version).finish_non_exhaustive()
+    }
+}
+
+/// Cuts a reason from the application, which may quote its input.
+pub(super) fn shorten(reason: &str) -> &str {
+    &reason[..reason.floor_char_boundary(PANIC_TEXT_BYTES_MAX)]
+}
+
+const UNREADABLE: &str = "the command cannot be read: ";
+const NEEDS: &str = "the command needs machine version ";
+const IN_EFFECT: &str = ", but the version in effect is ";
+
+/// Why a leader kept a command out of the log. The command was not applied.
+///
+/// Callers receive its text as the reason of a rejection. The client protocol defines that text.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Refusal {
+    /// The leader's program cannot read the command.
+    #[error("{UNREADABLE}{0}")]
+    Unreadable(String),
+    /// The command needs a version that is not in effect yet.
+    #[error(
+        "{NEEDS}{needed}{IN_EFFECT}{in_effect}; it switches once all members of the shard are up \
+         and upgraded"
+    )]
+    #[non_exhaustive]
+    NeedsVersion {
+        /// The version that the command needs.
+        needed: u32,
+        /// The shard's version.
+        in_effect: u32,
+    },
+}
+
+impl Refusal {
+    /// Parses the reason of a rejected proposal. Returns `None` if it has another cause.
+    #[must_use]
+    pub fn parse(reason: &str) -> Option<Self> {
+        if let Some((_, cause)) = reason.split_once(UNREADABLE) {
+            return Some(Self::Unreadable(cause.to_owned()));
+        }
+        let (versions, _) = reason.split_once(NEEDS)?.1.split_once(';')?;
+        let (needed, in_effect) = versions.split_once(IN_EFFECT)?;
+        Some(Self::NeedsVersion {
+            needed: needed.parse().ok()?,
+            in_effect: in_effect.parse().ok()?,
+        })
+    }
+}

@@ -1,0 +1,120 @@
+//! What the engine and a state machine exchange during a call, besides its arguments and result.
+//!
+//! The signatures of `apply` and its arguments cannot grow, and layers and the application's own
+//! wrappers stand between the engine and the machine. The data therefore belongs to the thread.
+
+use std::cell::{Cell, RefCell};
+
+use super::marker::InEffect;
+use crate::{LogIndex, Term};
+
+thread_local! {
+    static CURRENT: Cell<Scope> = const {
+        Cell::new(Scope { in_effect: InEffect::INITIAL, is_upgraded: true, takes_findings: false })
+    };
+    static FINDINGS: RefCell<Vec<Finding>> = const { RefCell::new(Vec::new()) };
+    /// Whether `FINDINGS` has any. This is cheaper to read, because it has no destructor.
+    static HAS_FINDINGS: Cell<bool> = const { Cell::new(false) };
+}
+
+/// What a state machine can ask for.
+#[derive(Clone, Copy)]
+pub(crate) struct Scope {
+    pub(crate) in_effect: InEffect,
+    /// Whether all nodes support [markers](super::Marker), and the formats of the same release.
+    pub(crate) is_upgraded: bool,
+    /// Whether the caller will call [`take_findings`].
+    pub(crate) takes_findings: bool,
+}
+
+/// What a state machine can report.
+#[derive(Debug)]
+pub(crate) enum Finding {
+    /// The replica must be suspended, for this reason.
+    Unreadable(String),
+    /// A command that no leader had checked was skipped.
+    Skipped(LogIndex, String),
+    /// The digest of a command's result.
+    Sample(LogIndex, u64),
+}
+
+impl Scope {
+    /// Returns the scope of a call whose caller takes the findings.
+    #[inline]
+    pub(crate) fn new(in_effect: InEffect) -> Self {
+        Self { in_effect, is_upgraded: false, takes_findings: true }
+    }
+
+    #[inline]
+    pub(crate) fn current() -> Self {
+        CURRENT.get()
+    }
+
+    #[inline]
+    pub(crate) fn run<T>(self, code: impl FnOnce() -> T) -> T {
+        struct Reset(Scope);
+        impl Drop for Reset {
+            #[inline]
+            fn drop(&mut self) {
+                CURRENT.set(self.0);
+            }
+        }
+        let _reset = Reset(CURRENT.replace(self));
+        code()
+    }
+
+    /// Changes the state for the rest of the current [`Scope::run`].
+    pub(crate) fn update(in_effect: InEffect) {
+        CURRENT.set(Self { in_effect, ..Self::current() });
+    }
+}
+
+pub(crate) fn report(finding: Finding) {
+    if Scope::current().takes_findings && !has_unreadable() {
+        FINDINGS.with_borrow_mut(|all| all.push(finding));
+        HAS_FINDINGS.set(true);
+    }
+}
+
+#[inline]
+pub(crate) fn has_findings() -> bool {
+    HAS_FINDINGS.get()
+}
+
+pub(crate) fn take_findings() -> Vec<Finding> {
+    HAS_FINDINGS.set(false);
+    FINDINGS.take()
+}
+
+/// Returns true if the current call has found data that it cannot read.
+#[inline]
+#[must_use]
+pub fn has_unreadable() -> bool {
+    has_findings() && FINDINGS.with_borrow(|all| matches!(all.last(), Some(Finding::Unreadable(_))))
+}
+
+/// Returns true if a leader has checked the command that is being applied, which is from `term`.
+#[inline]
+#[must_use]
+pub fn is_checked(term: Term) -> bool {
+    Scope::current().in_effect.checked_term == term
+}
+
+/// Returns true if all nodes can read the formats of this release.
+#[must_use]
+pub fn is_upgraded() -> bool {
+    let scope = Scope::current();
+    scope.is_upgraded || scope.in_effect != InEffect::INITIAL
+}
+
+/// Reports that the command at `index`, which no leader had checked, was skipped.
+#[cold]
+pub fn skipped(index: LogIndex, reason: String) {
+    report(Finding::Skipped(index, reason));
+}
+
+/// Suspends the replica, because its machine refuses a stored or received state.
+#[cold]
+pub fn unreadable_state(reason: &str) {
+    report(Finding::Unreadable(format!("its program cannot read its state: {reason}")));
+}
