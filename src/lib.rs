@@ -56,6 +56,8 @@
 //! | keep more state than fits in memory | [`durable`] |
 //! | read or follow the committed commands | [`logs`] |
 //! | act later or periodically | [`timers`], [`hook`] |
+//! | release a new version of your program | [`versions`] |
+//! | find replicas that differ | [`digests`], [`NodeHandle::verify`] |
 //! | observe or change the cluster | [`status`], [`membership`], [`admin`] |
 //! | serve your own protocol on the cores | [`service`] |
 //! | grow or shrink a cluster, and place replicas automatically | [`placement`] |
@@ -97,7 +99,7 @@ pub use client::{Client, ClientBuilder, Producer};
 pub use coracle_engine::core::{Committed, Consistency, Pending, Position};
 pub use coracle_engine::{
     Apply, ApplyRun, Batch, CommittedBatch, CoreId, LogIndex, NodeId, ShardId, StateMachine, Term,
-    hook, timers,
+    digests, hook, timers, versions,
 };
 /// The version of glommio that the cores run; see [`service::GlommioEnv::enable_glommio`].
 #[cfg(feature = "glommio")]
@@ -291,8 +293,8 @@ pub mod snapshot {
 /// | [`NodeHandle::subscribe`] | a stream of [`ClusterEvent`]s |
 pub mod status {
     pub use coracle_engine::core::{
-        ClusterEvent, CoreCounters, CoreMetrics, CoreStatus, DrainReport, Histogram, MemberStatus,
-        ReplicaGroup, ReplicaState, ShardMetrics, ShardStatus,
+        ClusterEvent, CoreCounters, CoreMetrics, CoreStatus, DrainReport, Histogram, MachineIssue,
+        MemberStatus, ReplicaGroup, ReplicaState, ShardMetrics, ShardStatus,
     };
     pub use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase as ClusterPhase};
     pub use coracle_engine::layers::Layer;

@@ -299,6 +299,8 @@ impl<E: ClientEnv> Once<'_, E> {
             {
                 return self.pipeline.halt();
             }
+            // The earlier attempt may have gone to a leader with another program.
+            Err(error) if proposal.is_in_doubt => Err(in_doubt(error)),
             Err(error) => Err(error),
         };
         if let (Ok(answer), Some(session)) = (&result, &self.session) {

@@ -11,9 +11,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
-use coracle_engine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
+use coracle_engine::digests::Digest;
+use coracle_engine::durable::{
+    Commit, DiskUse, DurableMachine, MachineError, StateView, version_in,
+};
 use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use coracle_engine::snapshot::ChunkSink;
+use coracle_engine::versions::{Schema, scope, with_version};
 use coracle_engine::{Apply, LogIndex, Restore, SnapshotError, StateMachine, snapshot_chunks};
 use coracle_wal::AlignedBuf;
 
@@ -97,11 +101,21 @@ impl<M: StateMachine + Send> InMemory<M> {
             let (number, record) = item.split_first_chunk().ok_or_else(corrupt)?;
             self.records.insert(u64::from_le_bytes(*number), record.to_vec());
         }
-        self.machine.restore(Restore::Begin).map_err(MachineError::failed)?;
-        while let Some(chunk) = Some(next()?).filter(|chunk| !chunk.is_empty()) {
-            self.machine.restore(Restore::Chunk(&chunk)).map_err(MachineError::failed)?;
+        // The engine suspends a machine that lacks the version or refuses the state, and needs only
+        // its records then.
+        let (version, machine) = (version_in(&self.records), &mut self.machine);
+        let is_supported = version <= machine.schema().version();
+        let mut accepts =
+            |part: Restore<'_>| with_version(version, || restore(machine, part)).is_ok();
+        if is_supported && accepts(Restore::Begin) {
+            while let Some(chunk) = Some(next()?).filter(|chunk| !chunk.is_empty()) {
+                if !accepts(Restore::Chunk(&chunk)) {
+                    return Ok(());
+                }
+            }
+            accepts(Restore::End);
         }
-        self.machine.restore(Restore::End).map_err(MachineError::failed)
+        Ok(())
     }
 
     /// Writes a checkpoint to `path`, durably, and returns its size.
@@ -126,6 +140,14 @@ impl<M: StateMachine + Send> InMemory<M> {
         file.sync_all()?;
         Ok(file.metadata()?.len())
     }
+}
+
+/// Runs one step of a restore. A refusal suspends the replica.
+fn restore(machine: &mut impl StateMachine, part: Restore<'_>) -> Result<(), MachineError> {
+    let restored = machine.restore(part);
+    restored
+        .inspect_err(|it| scope::unreadable_state(&it.to_string()))
+        .map_err(MachineError::failed)
 }
 
 fn write_item(file: &mut impl Write, item: &[u8]) -> io::Result<()> {
@@ -160,7 +182,7 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
 
     fn commit(&mut self, commit: &Commit) -> Result<(), MachineError> {
         if std::mem::take(&mut self.is_restoring) {
-            self.machine.restore(Restore::End).map_err(MachineError::failed)?;
+            restore(&mut self.machine, Restore::End)?;
         }
         for (number, record) in &commit.records {
             match record {
@@ -191,7 +213,8 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
     fn view(&mut self) -> Result<Box<dyn StateView>, MachineError> {
         let chunks =
             self.machine.snapshot().and_then(snapshot_chunks).map_err(MachineError::failed)?;
-        Ok(Box::new(Chunks(std::iter::once(MAGIC.to_vec()).chain(chunks).collect())))
+        let chunks = std::iter::once(MAGIC.to_vec()).chain(chunks).collect();
+        Ok(Box::new(Chunks { chunks, digest: self.machine.digest() }))
     }
 
     fn clear(&mut self) -> Result<(), MachineError> {
@@ -218,11 +241,20 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
                 return Err(MachineError::failed("the sender runs another kind of state machine"));
             }
         };
-        self.machine.restore(part).map_err(MachineError::failed)
+        restore(&mut self.machine, part)
     }
 
     fn disk_use(&self) -> DiskUse {
         DiskUse::new(self.file_bytes, self.file_bytes)
+    }
+
+    fn schema(&self) -> Schema {
+        self.machine.schema()
+    }
+
+    fn migrate(&mut self, version: u32) -> Result<(), MachineError> {
+        self.machine.migrate(version);
+        Ok(())
     }
 
     fn stores_unflushed_commits(&self) -> bool {
@@ -235,16 +267,23 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
 }
 
 /// A copy of the state. A position is the number of a chunk.
-struct Chunks(Vec<Vec<u8>>);
+struct Chunks {
+    chunks: Vec<Vec<u8>>,
+    digest: Option<Digest>,
+}
 
 impl StateView for Chunks {
+    fn digest(&self) -> Result<Option<Digest>, MachineError> {
+        Ok(self.digest)
+    }
+
     fn read(
         &self,
         from: &[u8],
         chunk: &mut ChunkSink<'_>,
     ) -> Result<Option<Vec<u8>>, MachineError> {
         let number = from.try_into().map_or(0, usize::from_le_bytes);
-        chunk.put(&self.0[number]).map_err(MachineError::failed)?;
-        Ok((number + 1 < self.0.len()).then(|| (number + 1).to_le_bytes().to_vec()))
+        chunk.put(&self.chunks[number]).map_err(MachineError::failed)?;
+        Ok((number + 1 < self.chunks.len()).then(|| (number + 1).to_le_bytes().to_vec()))
     }
 }

@@ -27,6 +27,7 @@ use futures_util::Stream;
 use super::Balancer;
 use super::monitor::Vitals;
 use crate::client::{ClientBuilder, slots};
+use crate::digests::{Verification, VerifyError};
 
 /// A handle for using a node from any thread and any runtime. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -233,6 +234,18 @@ impl NodeHandle {
         match self.core_of(shard) {
             Some(core) => core.snapshot(shard),
             None => Pending::ready(Err(SnapshotRequestError::UnknownShard(shard))),
+        }
+    }
+
+    /// Compares the whole states of the replicas of `shard`, which this node must lead, at one log
+    /// index. Members that have not replied after `timeout` are reported as missing.
+    ///
+    /// # Errors
+    /// [`VerifyError`]. Replicas that differ are a result, and not an error.
+    pub fn verify(&self, shard: ShardId, timeout: Duration) -> Pending<Verification, VerifyError> {
+        match self.core_of(shard) {
+            Some(core) => core.verify(shard, timeout),
+            None => Pending::ready(Err(ProposeError::UnknownShard(shard).into())),
         }
     }
 

@@ -13,6 +13,8 @@ use super::keys::{KeyRange, Space};
 use super::limits::TRANSACTION_BYTES_MAX;
 use super::shard::Shard;
 use crate::Apply;
+use crate::digests::Digest;
+use crate::versions::Schema;
 
 /// The application's commands and queries over the keys of a shard. See
 /// [`Store::with_logic`](super::Store::with_logic).
@@ -38,6 +40,23 @@ pub trait Logic: Send + Sync + 'static {
     /// As for [`apply`](Self::apply).
     fn query(&self, request: &Bytes, keys: &Reader, reply: &mut BytesMut)
     -> Result<(), LogicError>;
+
+    /// Returns the logic's [version](crate::versions), and the check of its commands. The default
+    /// has version 1 and accepts all commands.
+    fn schema(&self) -> Schema {
+        Schema::default()
+    }
+
+    /// Converts a shard's keys from the previous version to `version`, like
+    /// [`StateMachine::migrate`](crate::StateMachine::migrate). It may write as much as one entry.
+    /// Convert more data with commands of the new version, or when it is read.
+    ///
+    /// # Errors
+    /// Any error stops the replica, and leaves its keys unchanged.
+    fn migrate(&self, version: u32, keys: &mut Transaction) -> Result<(), LogicError> {
+        let _ = (version, keys);
+        Ok(())
+    }
 
     /// Writes the reply to a request that was refused into the empty `reply`. The default is `ERR `
     /// followed by the reason as text.
@@ -165,6 +184,15 @@ impl Transaction {
     /// Returns true if the writes since the last commit are as large as those of one entry may be.
     pub(super) fn is_full(&self) -> bool {
         self.earlier_bytes + self.bytes >= TRANSACTION_BYTES_MAX
+    }
+
+    /// Returns a digest of the current entry's writes, regardless of their order.
+    pub(super) fn digest(&self) -> Digest {
+        let of_write = |(key, _): &(Slice, _)| match self.reader.pending.get(key) {
+            Some(Some(value)) => Digest::of(key).and(value),
+            _ => Digest::of(key),
+        };
+        self.undo.iter().map(of_write).sum()
     }
 
     /// Undoes the writes of the current entry.

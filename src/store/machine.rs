@@ -15,7 +15,9 @@ use super::keys::{KeyRange, Space, from_tree, range_in_tree};
 use super::limits::CLEAR_KEYS_AT_ONCE;
 use super::logic::{Logic, Reader, Transaction};
 use super::shard::Shard;
+use crate::digests::{self, Digest};
 use crate::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
+use crate::versions::Schema;
 use crate::{Apply, ChunkSink, LogIndex, ShardId};
 
 pub(super) struct Machine {
@@ -74,7 +76,22 @@ impl DurableMachine for Machine {
             reply.clear();
             self.logic.refuse(refusal, reply);
         }
+        digests::sample(entry.index, || self.transaction.digest().and(reply));
         Ok(())
+    }
+
+    fn schema(&self) -> Schema {
+        self.logic.schema()
+    }
+
+    fn migrate(&mut self, version: u32) -> Result<(), MachineError> {
+        self.transaction.begin();
+        let outcome = self.logic.migrate(version, &mut self.transaction);
+        self.transaction.settle(outcome)?.map_or(Ok(()), |refusal| {
+            Err(MachineError::failed(format!(
+                "the migration to version {version} failed: {refusal}"
+            )))
+        })
     }
 
     fn commit(&mut self, commit: &Commit) -> Result<(), MachineError> {
@@ -174,6 +191,16 @@ impl Drop for View {
 }
 
 impl StateView for View {
+    fn digest(&self) -> Result<Option<Digest>, MachineError> {
+        let range = range_in_tree(self.shard.id, &Space::Data.range(&KeyRange::all()));
+        let mut digest = Digest::default();
+        for pair in self.tables.range(&range) {
+            let (key, value) = pair.map_err(|error| self.shard.database.error(error))?;
+            digest = digest.and(Space::strip(from_tree(&key))).and(value);
+        }
+        Ok(Some(digest))
+    }
+
     fn read(
         &self,
         from: &[u8],

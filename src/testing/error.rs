@@ -39,7 +39,7 @@ pub enum Error {
     /// The shard did not elect a leader.
     #[error("shard {0} has no leader: restart nodes or heal partitions to connect a majority")]
     NoLeader(ShardId),
-    /// A replica has halted, because its state machine panicked or rejected a snapshot.
+    /// A replica has halted, because its state machine panicked, or is [suspended](crate::versions).
     #[error("the replica of shard {shard} on node {node} has halted: {reason}")]
     Halted {
         /// The node.
@@ -57,6 +57,9 @@ pub enum Error {
         /// The underlying error.
         source: SnapshotRequestError,
     },
+    /// The replicas could not be compared.
+    #[error(transparent)]
+    Verify(#[from] crate::digests::VerifyError),
     /// A client could not connect.
     #[error(transparent)]
     Client(#[from] ClientError),

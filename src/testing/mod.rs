@@ -54,7 +54,7 @@
 //! | a call needs a node that is stopped | [`Error::Stopped`] |
 //! | no majority is running and connected | [`Error::NoLeader`]; client requests time out |
 //! | the state machine factory panics | [`Error::Start`] |
-//! | `apply` panics, or `restore` fails | the replica halts, as in production: [`Error::Halted`] |
+//! | `apply` panics, or data is unreadable | the replica halts or is suspended, as in production: [`Error::Halted`] |
 //! | a state machine blocks | [`Error::Unresponsive`] after a minute |
 //! | the cluster is dropped | all nodes stop, and client requests fail at once |
 
@@ -64,6 +64,7 @@ mod executor;
 mod network;
 mod world;
 
+use std::rc::Rc;
 use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 
@@ -71,7 +72,9 @@ use coracle_engine::limits::VOTERS_MAX;
 
 pub use self::error::Error;
 use self::world::{Job, World};
+use crate::digests::Verification;
 use crate::limits::{MEMORY_CALL_TIMEOUT, SHARDS_MAX};
+use crate::status::MachineIssue;
 use crate::{Client, NodeId, ShardId, ShardStatus, StateMachine};
 
 /// A builder for a [`MemoryCluster`], created by [`MemoryCluster::builder`].
@@ -208,11 +211,49 @@ impl MemoryCluster {
     /// disk. Crashes the node first if it is running.
     ///
     /// # Errors
-    /// [`Error::Halted`] if a state machine rejects its snapshot or panics; the node's other
+    /// [`Error::Halted`] if a state machine cannot read its data or panics; the node's other
     /// replicas run. [`Error::Start`] if the factory panics; the node stays stopped.
     /// [`Error::UnknownNode`].
     pub fn restart(&self, node: NodeId) -> Result<(), Error> {
         self.thread.call(move |world| world.restart(node))
+    }
+
+    /// Restarts `node` with another program, to test an upgrade or a downgrade. The node keeps using
+    /// `machines` at later restarts.
+    ///
+    /// # Errors
+    /// Same as [`restart`](Self::restart). [`Error::Start`] also reports changed layers.
+    pub fn restart_with(
+        &self,
+        node: NodeId,
+        machines: impl Fn(ShardId) -> Box<dyn StateMachine> + Send + 'static,
+    ) -> Result<(), Error> {
+        self.thread.call(move |world| world.restart_with(node, Rc::new(machines)))
+    }
+
+    /// Returns the [machine version](crate::versions) of `shard`, after any switch that is due.
+    ///
+    /// # Errors
+    /// Same as [`leader`](Self::leader).
+    pub fn version_in_effect(&self, shard: ShardId) -> Result<u32, Error> {
+        self.thread.call(move |world| world.version_in_effect(shard))
+    }
+
+    /// [Compares](crate::digests) the whole states of the replicas of `shard`.
+    ///
+    /// # Errors
+    /// Same as [`leader`](Self::leader), or [`Error::Verify`].
+    pub fn verify(&self, shard: ShardId) -> Result<Verification, Error> {
+        self.thread.call(move |world| world.verify(shard))
+    }
+
+    /// Returns the problems that `node` has found with its state machines, such as replicas whose
+    /// results differ.
+    ///
+    /// # Errors
+    /// [`Error::UnknownNode`] or [`Error::Stopped`].
+    pub fn issues(&self, node: NodeId) -> Result<Vec<MachineIssue>, Error> {
+        self.thread.call(move |world| world.issues(node))
     }
 
     /// Disconnects `nodes` from all other nodes until [`heal`](Self::heal) is called. Earlier

@@ -11,7 +11,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use coracle_engine::core::{
-    Core, CoreConfig, Detection, Mailbox, MemberView, RemoteCore, TierConfig,
+    Core, CoreConfig, CoreMetrics, Detection, MachineIssue, Mailbox, MemberView, RemoteCore,
+    TierConfig,
 };
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid};
 use coracle_engine::layers::LayerMap;
@@ -25,6 +26,7 @@ use super::Error;
 use super::env::MemoryEnv;
 use super::executor::{Executor, Idle, Tasks};
 use super::network::{Host, Network};
+use crate::digests::Verification;
 use crate::limits::CLIENT_TIMEOUT;
 use crate::node::members::view_of;
 use crate::{Client, CoreId, NodeId, ShardId, ShardStatus, StateMachine, client};
@@ -56,11 +58,12 @@ pub(super) struct World {
     clients: Tasks,
     shards: u32,
     identity: ClusterIdentity,
-    machines: Rc<dyn Fn(ShardId) -> Box<dyn StateMachine>>,
 }
 
-#[derive(Default)]
+type Program = Rc<dyn Fn(ShardId) -> Box<dyn StateMachine>>;
+
 struct Node {
+    machines: Program,
     disk: MemDisk,
     /// The layers that the node has run with. A real node records them in its data directory.
     layers: LayerMap,
@@ -80,14 +83,20 @@ impl World {
         shards: u32,
         machines: impl Fn(ShardId) -> Box<dyn StateMachine> + 'static,
     ) -> Self {
+        let machines: Program = Rc::new(machines);
+        let node = || Node {
+            machines: machines.clone(),
+            disk: MemDisk::default(),
+            layers: LayerMap::default(),
+            process: None,
+        };
         Self {
             executor: Executor::new(),
             network: Rc::default(),
-            nodes: nodes.into_iter().map(|id| (id, Node::default())).collect(),
+            nodes: nodes.into_iter().map(|id| (id, node())).collect(),
             clients: Tasks::default(),
             shards,
             identity: ClusterIdentity::founded(ClusterUuid::from_random(fastrand::u128(..))),
-            machines: Rc::new(machines),
         }
     }
 
@@ -150,6 +159,34 @@ impl World {
         self.boot(node).or_else(|error| self.stop(node).and(Err(error)))?;
         self.skip(SETTLE_TIME);
         self.statuses(node)?.into_iter().try_for_each(|status| check_not_halted(node, status))
+    }
+
+    pub(super) fn restart_with(&mut self, node: NodeId, machines: Program) -> Result<(), Error> {
+        self.node(node)?.machines = machines;
+        self.restart(node)
+    }
+
+    pub(super) fn version_in_effect(&mut self, shard: ShardId) -> Result<u32, Error> {
+        self.leader(shard)?;
+        self.skip(SETTLE_TIME);
+        let leader = self.leader(shard)?;
+        let found = self.metrics(leader)?.shards.into_iter().find(|it| it.shard == shard);
+        found.map(|it| it.version_in_effect).ok_or(Error::UnknownShard(shard))
+    }
+
+    pub(super) fn verify(&mut self, shard: ShardId) -> Result<Verification, Error> {
+        let leader = self.leader(shard)?;
+        Ok(self.wait(self.core(leader)?.verify(shard, WAIT_MAX / 2))??)
+    }
+
+    pub(super) fn issues(&mut self, node: NodeId) -> Result<Vec<MachineIssue>, Error> {
+        self.skip(SETTLE_TIME);
+        Ok(self.metrics(node)?.machine_issues)
+    }
+
+    fn metrics(&mut self, node: NodeId) -> Result<CoreMetrics, Error> {
+        let core = self.core(node)?;
+        self.wait(core.metrics(false))?.ok_or(Error::Unresponsive)
     }
 
     pub(super) fn partition(&mut self, side: &[NodeId]) -> Result<(), Error> {
@@ -219,8 +256,9 @@ impl World {
     fn boot(&mut self, id: NodeId) -> Result<(), Error> {
         let (tasks, mailbox) = (Tasks::default(), Mailbox::with_capacity(MAILBOX_COMMANDS));
         let (env, config) = (self.env(Host::Node(id), &tasks), self.config(id, mailbox.clone()));
-        let (machines, node) = (self.machines.clone(), self.node(id)?);
-        let (disk, layers) = (node.disk.clone(), node.layers.clone());
+        let node = self.node(id)?;
+        let (machines, disk, layers) =
+            (node.machines.clone(), node.disk.clone(), node.layers.clone());
         let (report, opened) = oneshot::channel();
         tasks.spawner().spawn(async move {
             let factory = |shard| Ok(machines(shard));

@@ -1,5 +1,6 @@
 //! [`Error`], the error type of typed calls.
 
+use crate::versions::Refusal;
 use crate::{ClientError, ProposeError, QueryError};
 
 /// An error from a typed [`Client`](super::Client) or [`Handle`](super::Handle). `E` is the
@@ -30,9 +31,39 @@ pub enum Error<E> {
     /// [`Handle::query`](super::Handle::query) got no reply from the machine.
     #[error(transparent)]
     Query(#[from] QueryError),
+    /// The command needs a [version](super::Machine::version_of) that is not in effect yet, and was
+    /// not applied.
+    #[error(
+        "the command needs machine version {needed}, but the version in effect is {in_effect}; it \
+         switches once all members of the shard are up and upgraded"
+    )]
+    #[non_exhaustive]
+    NeedsVersion {
+        /// The version that the command needs.
+        needed: u32,
+        /// The shard's version.
+        in_effect: u32,
+    },
 }
 
 impl<E> Error<E> {
+    /// Converts the error of a proposal, which the leader's check may have refused.
+    pub(super) fn of_proposal(error: impl Into<Self>) -> Self {
+        let error = error.into();
+        let reason = match &error {
+            Self::Client(ClientError::Rejected(reason)) => Some(reason.as_str()),
+            Self::Propose(error) => error.rejection(),
+            _ => None,
+        };
+        match reason.and_then(Refusal::parse) {
+            Some(Refusal::Unreadable(reason)) => Self::Undecodable(reason),
+            Some(Refusal::NeedsVersion { needed, in_effect, .. }) => {
+                Self::NeedsVersion { needed, in_effect }
+            }
+            _ => error,
+        }
+    }
+
     /// Returns true if a retry, possibly on another node, may succeed and cannot apply a command
     /// twice. Returns false for the machine's own errors.
     #[must_use]

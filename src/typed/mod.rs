@@ -42,11 +42,10 @@
 //! ```
 //!
 //! # Changing the types
-//! A replica skips a command that it cannot decode, and ignores fields that it does not know.
-//! Replicas with newer types would use that command or field, and the states would diverge.
-//! Therefore, **upgrade all nodes before any client uses a new variant or field, and do not
-//! downgrade a node afterwards**. Existing commands must keep their effect and their reply. The
-//! chapter "Typed state machines" of the [guide](crate::guide) lists the changes that are safe.
+//! The leader refuses a command that it cannot decode exactly, and a replica that cannot decode a
+//! committed command or a snapshot is [suspended](crate::versions). A field that the type does not
+//! know counts as such a failure. The [guide](crate::guide#releasing-a-new-version) shows how to
+//! change the types with [`Machine::VERSION`].
 //!
 //! # Limits
 //! A snapshot encodes the whole state in one step, and decodes the result to check that it can be

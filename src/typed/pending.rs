@@ -35,7 +35,8 @@ pub(super) enum Call {
 impl<T: DeserializeOwned, E: DeserializeOwned> Pending<T, E> {
     /// Encodes `request` and passes it to `send`.
     pub(super) fn start(request: &impl serde::Serialize, send: impl FnOnce(Bytes) -> Call) -> Self {
-        let call = format::encode(request).map(Bytes::from).map_or_else(Call::Unencodable, send);
+        let call =
+            format::encode_request(request).map(Bytes::from).map_or_else(Call::Unencodable, send);
         Self { call, result: PhantomData }
     }
 
@@ -59,11 +60,11 @@ impl<T: DeserializeOwned, E: DeserializeOwned> Future for Pending<T, E> {
         let lost = |reason: &str| Error::ReplyLost(reason.to_owned());
         let reply = match &mut self.call {
             Call::Unencodable(reason) => Err(Error::Unencodable(reason.clone())),
-            Call::ClientPropose(call) => ready!(call.poll_unpin(cx))?.reply.ok_or_else(|| {
+            Call::ClientPropose(call) => ready!(call.poll_unpin(cx)).map_err(Error::of_proposal)?.reply.ok_or_else(|| {
                 lost("the command was retried, and its reply was too large for the session to keep")
             }),
             Call::NodePropose(call) => {
-                match SessionReply::decode(&ready!(call.poll_unpin(cx))?.reply) {
+                match SessionReply::decode(&ready!(call.poll_unpin(cx)).map_err(Error::of_proposal)?.reply) {
                     Ok(SessionReply::Applied(reply)) => Ok(reply),
                     _ => Err(lost("it is not from a typed state machine")),
                 }

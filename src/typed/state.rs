@@ -7,6 +7,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::format;
+use crate::digests::{self, Digest};
+use crate::versions::{self, Schema, scope};
 use crate::{
     Apply, Restore, Sessions, ShardId, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
 };
@@ -16,10 +18,11 @@ use crate::{
 /// A shard starts with the [`Default`] value, and a snapshot is the serialized value. The whole
 /// state must survive serialization, so do not skip fields that affect results. Use `BTreeMap`
 /// rather than `HashMap`, whose order differs between replicas.
-///
-/// In the state and in all four associated types, avoid `Option<Option<T>>` and `Option<()>`:
-/// `Some(None)` and `Some(())` are decoded as `None`. Use an enum instead.
 pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
+    /// The newest [version](crate::versions) that this program supports. Raise it when a release
+    /// adds a command, or changes what a command does or returns.
+    const VERSION: u32 = 1;
+
     /// A request that changes the state.
     type Command: Serialize + DeserializeOwned;
     /// A request that reads the state.
@@ -46,6 +49,20 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// # Errors
     /// An error goes to the caller.
     fn query(&self, query: Self::Query) -> Result<Self::Reply, Self::Error>;
+
+    /// Returns the version that introduced `command`. Until that version is
+    /// [in effect](crate::versions::in_effect), the command fails with
+    /// [`Error::NeedsVersion`](super::Error::NeedsVersion). The default is 1.
+    fn version_of(command: &Self::Command) -> u32 {
+        let _ = command;
+        1
+    }
+
+    /// Converts the state from the previous version to `version`. It must be deterministic. Every
+    /// replica calls it at the same log index, once for each version from 2 on, even in a new shard.
+    fn migrate(&mut self, version: u32) {
+        let _ = version;
+    }
 }
 
 /// Creates the state machine of a shard from `M`, with snapshots and [`Sessions`].
@@ -58,6 +75,8 @@ pub fn machine<M: Machine>(_shard: ShardId) -> Box<dyn StateMachine> {
     Box::new(Sessions::new(Adapter { state: M::default(), buffer, skipped: 0 }))
 }
 
+const NEEDS_UPGRADE: &str = "its encoding needs Coracle 0.3 on all nodes";
+
 struct Adapter<M> {
     state: M,
     buffer: SnapshotBuffer,
@@ -68,24 +87,45 @@ struct Adapter<M> {
 impl<M: Machine> Adapter<M> {
     /// Applies the entry's command. Returns `None` if it cannot be decoded.
     fn run(&mut self, entry: Apply<'_>) -> Option<Result<M::Reply, M::Error>> {
-        match format::decode_request(entry.payload) {
-            Ok(command) => Some(self.state.apply(command)),
-            Err(reason) => {
-                self.skipped += 1;
-                if self.skipped.is_power_of_two() {
-                    tracing::warn!(
-                        shard = %entry.shard,
-                        index = %entry.index,
-                        skipped = self.skipped,
-                        command = type_name::<M::Command>(),
-                        ?reason,
-                        "skipped a command that cannot be decoded; if other nodes run a version \
-                         that can decode it, this replica now differs from theirs"
-                    );
-                }
-                None
-            }
+        if scope::has_unreadable() {
+            return None;
         }
+        let command = if scope::is_checked(entry.term) {
+            let decoded = format::decode_request(entry.payload);
+            decoded.map_err(|reason| versions::unreadable(entry.index, &Self::explain(&reason)))
+        } else {
+            // Coracle 0.2 logs any command, and skips those that it cannot decode.
+            format::decode_unchecked(entry.payload).map_err(|reason| self.skip(entry, &reason))
+        };
+        let result = self.state.apply(command.ok()?);
+        digests::sample(entry.index, || format::digest(&result).unwrap_or(0).into());
+        Some(result)
+    }
+
+    #[cold]
+    fn skip(&mut self, entry: Apply<'_>, reason: &str) {
+        let (Apply { shard, index, .. }, reason) = (entry, Self::explain(reason));
+        self.skipped += 1;
+        if self.skipped.is_power_of_two() {
+            tracing::warn!(
+                %shard, %index, skipped = self.skipped, ?reason,
+                "skipped an unreadable command that entered the log without a check"
+            );
+        }
+        scope::skipped(index, reason);
+    }
+
+    fn explain(reason: &str) -> String {
+        format!("it is not a valid `{}`: {reason}", type_name::<M::Command>())
+    }
+
+    /// Returns the version that a proposed command needs.
+    fn check(bytes: &[u8]) -> Result<u32, String> {
+        let command = format::decode_request(bytes)?;
+        if !scope::is_upgraded() && format::decode_unchecked::<M::Command>(bytes).is_err() {
+            return Err(NEEDS_UPGRADE.to_owned());
+        }
+        Ok(M::version_of(&command))
     }
 }
 
@@ -110,18 +150,30 @@ impl<M: Machine> StateMachine for Adapter<M> {
         }
     }
 
+    fn schema(&self) -> Schema {
+        Schema::new(M::VERSION).check(Self::check).rechecked_by_apply()
+    }
+
+    fn migrate(&mut self, version: u32) {
+        self.state.migrate(version);
+    }
+
+    fn digest(&self) -> Option<Digest> {
+        format::digest(&self.state).map(Digest::from)
+    }
+
     fn is_self_contained(&self) -> bool {
         true
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        let abandon = |problem, reason| {
-            SnapshotError::Abandoned(format!("`{}` {problem}: {reason}", type_name::<M>()))
+        let abandon = |reason: &str| {
+            SnapshotError::Abandoned(format!("`{}` cannot be saved: {reason}", type_name::<M>()))
         };
-        let bytes = format::encode(&self.state).map_err(|it| abandon("cannot be encoded", it))?;
-        // The snapshot replaces the log, so one that cannot be restored would lose the state.
-        format::decode_state::<M>(&bytes)
-            .map_err(|it| abandon("cannot be decoded from its own encoding", it))?;
+        let bytes = format::encode_state(&self.state).map_err(|reason| abandon(&reason))?;
+        if format::needs_upgrade(&bytes) && !scope::is_upgraded() {
+            return Err(abandon(NEEDS_UPGRADE));
+        }
         self.buffer.stream(bytes)
     }
 
