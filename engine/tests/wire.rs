@@ -15,7 +15,7 @@ use coracle_engine::limits::{
     CLUSTER_ID_BYTES_MAX, FRAME_BYTES_MAX, GATHER_BYTES_MIN, HOST_BYTES_MAX, MEMBER_RECORDS_MAX,
     MEMBER_VERSION_MAX, PAYLOAD_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX, TERM_MAX,
 };
-use coracle_engine::members::MemberRecord;
+use coracle_engine::members::{Floor, MemberRecord};
 use coracle_engine::raft::membership::{Change, Configuration};
 use coracle_engine::raft::{
     Append, AppendOutcome, AppendReply, BootstrapProbe, BootstrapProbeMessage, BootstrapProbeReply,
@@ -422,6 +422,40 @@ fn greetings_carry_the_upgrade_stage_from_version_7_on() {
         assert!(matches!(decoder.decode(&mut bytes), Ok(Some(Frame::Introduction(_)))));
         assert_eq!(decoder.stage(), heard);
         assert_eq!(bytes[4..8], [0; 4], "other frames have no flags");
+    }
+}
+
+#[test]
+fn greetings_carry_as_much_of_the_floor_as_their_version_knows() {
+    for (version, sent, flags, heard) in [
+        (8, (6, 6), [0, 0], (6, 6)),
+        (8, (7, 7), [1, 1], (7, 7)),
+        (8, (8, 6), [2, 0], (8, 6)),
+        (8, (8, 7), [2, 1], (8, 7)),
+        (8, (8, 8), [2, 2], (8, 8)),
+        (7, (8, 6), [1, 0], (7, 6)),
+        (7, (8, 8), [2, 0], (7, 7)),
+    ] {
+        let (mut out, mut pieces) = (OutBuf::speaking(version), Vec::new());
+        out.set_floor(Floor::new(sent.0, sent.1));
+        out.push_hello(&golden_hello()).unwrap();
+        out.take(&mut pieces);
+        let (mut bytes, mut decoder) = (BytesMut::from(&pieces.concat()[..]), FrameDecoder::new());
+        assert_eq!(bytes[4..6], flags);
+        decoder.decode(&mut bytes).unwrap();
+        assert_eq!(decoder.floor(), Floor::new(heard.0, heard.1));
+    }
+}
+
+#[test]
+fn an_impossible_floor_is_refused() {
+    for (version, flags) in [(8, [1, 2]), (8, [3, 0]), (8, [255, 255]), (7, [1, 1]), (6, [1, 0])] {
+        let mut bytes = encode_in(version, &[Frame::Hello(golden_hello())]).concat();
+        bytes[4..6].copy_from_slice(&flags);
+        let checksum = crc32fast::hash(&bytes[..20]);
+        bytes[20..24].copy_from_slice(&checksum.to_le_bytes());
+        let found = decode(&bytes, &[1000]);
+        assert!(matches!(found, Err(WireError::Flags(_))), "{version} {flags:?}: {found:?}");
     }
 }
 

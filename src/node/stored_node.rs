@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use coracle_engine::directory::Directory;
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase};
 use coracle_engine::layers::Layer;
-use coracle_engine::members::{Knowledge, MemberRecord, MemberTable, UpgradeStage};
+use coracle_engine::members::{Floor, Knowledge, MemberRecord, MemberTable};
 use coracle_engine::{CoreId, NodeId};
 use thiserror::Error;
 
@@ -261,7 +261,7 @@ impl StoredNode {
             ..self.identity.clone()
         };
         let mut table = self.member_table().clone();
-        table.set_stage(UpgradeStage::Complete);
+        table.set_floor(Floor::NEWEST);
         let others: Vec<MemberRecord> =
             table.members().filter(|record| record.id != self.node()).cloned().collect();
         for record in others {

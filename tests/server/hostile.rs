@@ -213,7 +213,7 @@ fn a_peer_of_another_version_is_told_both_versions() {
         let checksum = crc32fast::hash(&header[..20]);
         header[20..].copy_from_slice(&checksum.to_le_bytes());
         let answer = answer_to(dev.peer_address(3), &header);
-        assert!(answer.contains("version 9") && answer.contains("speaks 7"), "{answer}");
+        assert!(answer.contains("version 9") && answer.contains("speaks 8"), "{answer}");
     });
 }
 

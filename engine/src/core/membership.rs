@@ -124,9 +124,9 @@ impl<E: Env> Membership<E> {
         if identity.is_some_and(|own| own.settled) {
             self.cluster.view.borrow_mut().note_upgraded();
         }
-        self.cluster.publish_stage();
-        if known.stage() != table.stage() {
-            self.manager.stage_changed();
+        self.cluster.publish_floor();
+        if known.floor() != table.floor() {
+            self.manager.floor_changed();
         }
         let fence = table.fence().filter(|_| known.fence().is_none()).map(|it| it.to_string());
         if fence.is_some() {

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 use crate::identity::{ClusterIdentity, Phase};
-use crate::transport::members::{MemberTable, Observed, PeerReport, UpgradeStage};
+use crate::transport::members::{Floor, MemberTable, Observed, PeerReport};
 use crate::transport::membership_queue::{MembershipEvent, MembershipQueue};
 use crate::transport::view::ClusterView;
 use crate::transport::wire::{Hello, MemberList};
@@ -41,20 +41,20 @@ impl Cluster {
     ) -> Self {
         self.member_table.replace(member_table);
         self.membership_queue = membership_queue;
-        self.publish_stage();
+        self.publish_floor();
         self
     }
 
-    /// Returns this node's persisted stage in the rolling upgrade of the cluster.
-    pub(crate) fn stage(&self) -> UpgradeStage {
-        self.member_table.borrow().stage()
+    /// Returns this node's persisted version floor.
+    pub(crate) fn floor(&self) -> Floor {
+        self.member_table.borrow().floor()
     }
 
-    /// Copies this node's upgrade stage into the cluster view. Without a membership service there
-    /// is no stage, and the view learns which versions the members support from handshakes alone.
-    pub(crate) fn publish_stage(&self) {
+    /// Copies this node's version floor into the cluster view. Without a membership service there
+    /// is no floor, and the view learns which versions the members support from handshakes alone.
+    pub(crate) fn publish_floor(&self) {
         if self.has_membership_service() {
-            self.view.borrow_mut().note_stage(self.stage());
+            self.view.borrow_mut().note_floor(self.floor());
         }
     }
 
@@ -79,15 +79,15 @@ impl Cluster {
             || membership_queue.post(MembershipEvent::Heard { from, protocol, list })
     }
 
-    /// Returns whether this node's cluster identity and upgrade stage are final, so that no report
+    /// Returns whether this node's cluster identity and version floor are final, so that no report
     /// from another node can change them.
     fn is_content(&self) -> bool {
         self.identity.get().is_some_and(|own| own.settled && own.phase == Phase::Formed)
-            && self.stage() == UpgradeStage::Complete
+            && self.floor() == Floor::NEWEST
     }
 
     /// Forwards another node's cluster identity to the membership service, unless this node's
-    /// identity and upgrade stage are already final.
+    /// identity and version floor are already final.
     pub(crate) fn hear_identity(&self, hello: &Hello) {
         if !self.is_content() {
             let list = MemberList { identity: hello.identity, records: Vec::new() };

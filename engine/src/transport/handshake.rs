@@ -11,7 +11,7 @@ use thiserror::Error;
 
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::limits::{HANDSHAKE_BYTES_MAX, HANDSHAKE_TIMEOUT};
-use crate::transport::members::UpgradeStage;
+use crate::transport::members::Floor;
 use crate::transport::wire::{
     EncodeError, Frame, FrameDecoder, OutBuf, RefuseReason, WireError, client, is_tls,
 };
@@ -62,7 +62,7 @@ pub(crate) async fn write<E: Env>(
 pub(crate) async fn read_frame<E: Env>(
     env: &E,
     reader: &mut E::Reader,
-) -> Result<(Frame, BytesMut, UpgradeStage), DialError> {
+) -> Result<(Frame, BytesMut, Floor), DialError> {
     let buf = BytesMut::with_capacity(HANDSHAKE_BYTES_MAX);
     read_frame_within(env, reader, buf, HANDSHAKE_BYTES_MAX).await
 }
@@ -74,7 +74,7 @@ pub(crate) async fn read_frame_within<E: Env>(
     reader: &mut E::Reader,
     mut buf: BytesMut,
     bytes_max: usize,
-) -> Result<(Frame, BytesMut, UpgradeStage), DialError> {
+) -> Result<(Frame, BytesMut, Floor), DialError> {
     read_into(env, reader, &mut buf, bytes_max).await
 }
 
@@ -83,7 +83,7 @@ pub(crate) async fn read_frame_within<E: Env>(
 pub(crate) async fn read_greeting<E: Env>(
     env: &E,
     reader: &mut E::Reader,
-) -> Option<Result<(Frame, BytesMut, UpgradeStage), DialError>> {
+) -> Option<Result<(Frame, BytesMut, Floor), DialError>> {
     let mut buf = BytesMut::with_capacity(HANDSHAKE_BYTES_MAX);
     match read_into(env, reader, &mut buf, HANDSHAKE_BYTES_MAX).await {
         Err(DialError::Io(_) | DialError::Timeout | DialError::Closed) if buf.is_empty() => None,
@@ -97,7 +97,7 @@ async fn read_into<E: Env>(
     reader: &mut E::Reader,
     buf: &mut BytesMut,
     bytes_max: usize,
-) -> Result<(Frame, BytesMut, UpgradeStage), DialError> {
+) -> Result<(Frame, BytesMut, Floor), DialError> {
     let reading = pin!(async {
         let mut decoder = FrameDecoder::new();
         loop {
@@ -105,7 +105,7 @@ async fn read_into<E: Env>(
                 return Err(DialError::Tls);
             }
             match decoder.decode(buf) {
-                Ok(Some(frame)) => return Ok((frame, take(buf), decoder.stage())),
+                Ok(Some(frame)) => return Ok((frame, take(buf), decoder.floor())),
                 Ok(None) if buf.len() >= bytes_max => {
                     return Err(DialError::BadFrame("too long".to_owned()));
                 }

@@ -64,7 +64,6 @@ use crate::transport::connection::{self, Endpoint, PeerConnection, PeerCore};
 use crate::transport::handshake::{DialError, read_frame, read_frame_within, read_greeting, write};
 use crate::transport::manager::fencing::Acceptance;
 use crate::transport::manager::warnings::{Cause, Warnings};
-use crate::transport::members::UpgradeStage;
 use crate::transport::snapshot_dial::{self, ConnectError};
 use crate::transport::wire::{
     EncodeError, Frame, HEADER_BYTES, Hello, HelloReply, MemberList, OutBuf, RefuseReason, VERSION,
@@ -395,13 +394,15 @@ impl ConnectionManager {
             (member.cores, member.protocol) = (Some(hello.cores), Some(hello.protocol));
         }
         drop(view);
+        self.endpoint.cluster.publish_floor(); // it may have been raised during the handshake
         let ours = self.endpoint.cluster.identity.get();
         let same = identity::compare(ours, hello.identity) == Comparison::Same;
         let agrees = same || hello.protocol < IDENTITY_SINCE && ours.is_some();
         if let Some(peer) = self.peers.borrow().get(&hello.node) {
-            // While this node is in the `Committed` upgrade stage, keep repeating the handshake to
-            // learn when all members have reached that stage too.
-            peer.agrees.set(agrees && self.endpoint.cluster.stage() != UpgradeStage::Committed);
+            // Keep repeating the handshake until all members have committed the same version as
+            // this node.
+            let floor = self.endpoint.cluster.floor();
+            peer.agrees.set(agrees && floor.complete() == floor.committed());
         }
         self.endpoint.cluster.hear_identity(hello);
     }
@@ -557,7 +558,7 @@ async fn exchange_in<E: Env>(
     let table = manager.endpoint.cluster.member_table.borrow().clone();
     let ours = manager.hello();
     let greeting = |out: &mut OutBuf| {
-        out.set_stage(table.stage());
+        out.set_floor(table.floor());
         match purpose {
             // Include the member table: the peer may have an outdated address for this node and be
             // unable to dial it.
@@ -574,7 +575,7 @@ async fn exchange_in<E: Env>(
     // write would deadlock.
     let writing = write(env, &mut writer, version, greeting);
     let (written, read) = join(writing, read_frame(env, &mut reader)).await;
-    let (frame, received, stage) = match (read, written) {
+    let (frame, received, floor) = match (read, written) {
         (Err(_), Err(error)) => return Err(error.into()),
         (read, _) => read?,
     };
@@ -587,7 +588,7 @@ async fn exchange_in<E: Env>(
             }
             None => {
                 manager.note_acceptance(theirs.node);
-                match manager.note_stage(&theirs, stage, purpose) {
+                match manager.note_floor(&theirs, floor, purpose) {
                     Some(text) => Err(DialError::Busy(text)),
                     None => Ok((theirs, reader, writer, received)),
                 }
@@ -695,7 +696,7 @@ async fn greet<E: Env>(
     let Some(first) = first else {
         return tracing::debug!(from, "a connection to the peer port sent nothing");
     };
-    let stage = first.as_ref().map(|(_, _, stage)| *stage).unwrap_or_default();
+    let floor = first.as_ref().map(|(_, _, floor)| *floor).unwrap_or_default();
     let (hello, purpose, received) = match first {
         Ok((Frame::Hello(hello), received, _)) => (hello, Purpose::PeerConnection, received),
         Ok((Frame::Introduction(hello), received, _)) => (hello, Purpose::Introduction, received),
@@ -735,7 +736,7 @@ async fn greet<E: Env>(
         }
         return;
     }
-    if let Some(text) = manager.note_stage(&hello, stage, purpose) {
+    if let Some(text) = manager.note_floor(&hello, floor, purpose) {
         return refuse(&env, &manager, &mut writer, &from, spoken, (RefuseReason::Busy, text))
             .await;
     }
@@ -750,7 +751,7 @@ async fn greet<E: Env>(
     let accepted = HelloReply::Accepted(ours);
     let table = manager.endpoint.cluster.member_table.borrow().clone();
     let reply = |out: &mut OutBuf| {
-        out.set_stage(table.stage());
+        out.set_floor(table.floor());
         purpose.push_reply(out, &accepted)?;
         match purpose {
             // Include the member table: this node may be the peer's only contact.

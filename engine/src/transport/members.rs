@@ -160,13 +160,13 @@ pub struct MemberList {
 #[deprecated = "renamed to MemberTable"]
 pub type Book = MemberTable;
 
-/// The records of all current and removed members. The table also holds this node's upgrade stage
+/// The records of all current and removed members. The table also holds this node's version floor
 /// and any reason why the node must not serve, which both control whether it talks to the members.
 /// Merging changes only the records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberTable {
     records: BTreeMap<NodeId, MemberRecord>,
-    stage: UpgradeStage,
+    floor: Floor,
     fence: Option<Fence>,
 }
 
@@ -174,12 +174,25 @@ impl MemberTable {
     /// Returns this node's upgrade stage.
     #[must_use]
     pub fn stage(&self) -> UpgradeStage {
-        self.stage
+        self.floor.stage()
     }
 
     /// Sets this node's upgrade stage. Cores must only be given a stage that has been persisted.
     pub fn set_stage(&mut self, stage: UpgradeStage) {
-        self.stage = stage;
+        self.floor = stage.into();
+    }
+
+    /// Returns this node's version floor.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn floor(&self) -> Floor {
+        self.floor
+    }
+
+    /// Sets this node's version floor. Cores must only be given a floor that has been persisted.
+    #[doc(hidden)]
+    pub fn set_floor(&mut self, floor: Floor) {
+        self.floor = floor;
     }
 
     /// Returns the reason why this node must not serve, if any.
@@ -312,4 +325,4 @@ pub use fence::Fence;
 pub(crate) use service::Observed;
 pub use service::{Alone, Knowledge, MembershipService, PeerReport, Start, Waiting};
 pub(crate) use upgrade::Greeting;
-pub use upgrade::{FLOOR_VERSION, UpgradeStage};
+pub use upgrade::{FLOOR_VERSION, Floor, UpgradeStage};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::identity::ClusterIdentity;
 use crate::raft::membership::NodeSet;
-use crate::transport::members::{FLOOR_VERSION, MemberRecord, MemberTable, UpgradeStage};
+use crate::transport::members::{FLOOR_VERSION, Floor, MemberRecord, MemberTable};
 use crate::{CoreId, NodeId, ShardId, Term};
 
 /// A member of the cluster, as one core sees it.
@@ -138,14 +138,14 @@ impl ClusterView {
         }
     }
 
-    /// Records this node's upgrade stage. Until the stage is `Complete`, this node counts as
-    /// supporting only the previous protocol version in [`ClusterView::all_support`].
-    pub(crate) fn note_stage(&mut self, stage: UpgradeStage) {
+    /// Records this node's version floor. In [`ClusterView::all_support`], this node counts as
+    /// supporting exactly the complete version, and the other members at least that version.
+    pub(crate) fn note_floor(&mut self, floor: Floor) {
         for member in &mut self.members {
-            if stage == UpgradeStage::Complete {
-                member.protocol = member.protocol.max(Some(FLOOR_VERSION));
-            } else if member.id == self.node {
-                member.protocol = Some(FLOOR_VERSION - 1);
+            if member.id == self.node {
+                member.protocol = Some(floor.complete());
+            } else if floor.complete() >= FLOOR_VERSION {
+                member.protocol = member.protocol.max(Some(floor.complete()));
             }
         }
     }
@@ -154,8 +154,8 @@ impl ClusterView {
     /// of log entry or snapshot may be written only once this holds for the version that introduced
     /// it.
     ///
-    /// For version 7 it becomes true once no member can go back to an older release. It then stays
-    /// true across restarts, while members are down, and when members are added.
+    /// From version 7 on, it becomes true once no member can go back to an older release. It then
+    /// stays true across restarts, while members are down, and when members are added.
     pub fn all_support(&self, version: u8) -> bool {
         self.members.iter().all(|member| match member.protocol {
             Some(protocol) => protocol >= version,
@@ -266,16 +266,16 @@ mod tests {
     }
 
     #[test]
-    fn new_entries_depend_on_the_stage_and_not_on_greetings() {
-        let mut greeted = view_of_three();
-        greeted.members.iter_mut().for_each(|member| member.protocol = Some(7));
-        for stage in [UpgradeStage::Reversible, UpgradeStage::Committed] {
-            greeted.note_stage(stage);
-            assert!(greeted.all_support(6) && !greeted.all_support(7), "{stage:?}");
+    fn new_entries_depend_on_the_floor_and_not_on_greetings() {
+        for (committed, complete) in [(6, 6), (7, 6), (8, 6), (7, 7), (8, 7), (8, 8)] {
+            let (mut greeted, mut restarted) = (view_of_three(), view_of_three());
+            greeted.members.iter_mut().for_each(|member| member.protocol = Some(8));
+            greeted.note_floor(Floor::new(committed, complete));
+            assert!(greeted.all_support(complete) && !greeted.all_support(complete + 1));
+            restarted.note_floor(Floor::new(committed, complete));
+            assert_eq!(restarted.all_support(complete), complete >= FLOOR_VERSION);
+            assert!(!restarted.all_support(complete + 1));
         }
-        let mut restarted = view_of_three();
-        restarted.note_stage(UpgradeStage::Complete);
-        assert!(restarted.all_support(7) && !restarted.all_support(8));
     }
 
     #[test]

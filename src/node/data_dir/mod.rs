@@ -40,6 +40,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coracle_engine::CoreId;
+use coracle_engine::members::Floor;
+use coracle_engine::wire::VERSION;
 use coracle_wal::limits::BLOCK_BYTES;
 use thiserror::Error;
 
@@ -48,13 +50,18 @@ pub(crate) use self::lock_file::lock;
 use self::sealed::{Found, Identity, Seal, Text};
 use crate::node::config::Config;
 
-/// The newest supported data directory format. Later formats are rejected. Format 2 has the same
-/// layout as format 1, but its logs and snapshots may contain data that only releases with peer
-/// protocol version 7 apply correctly.
-pub const FORMAT: u32 = 2;
+/// The newest supported data directory format. Later formats are rejected. All formats have the same
+/// layout, but logs and snapshots may contain data that older releases would misapply: format 2
+/// needs peer protocol version 7, format 3 needs version 8, and so on.
+pub const FORMAT: u32 = format_for(VERSION);
 
-/// The format used until all members of the cluster have been upgraded. Older releases can open it.
-pub(crate) const REVERSIBLE_FORMAT: u32 = 1;
+/// The format of a node that has no version floor yet. All releases can open it.
+const REVERSIBLE_FORMAT: u32 = 1;
+
+/// Returns the format of a node that has committed this version of the peer protocol.
+pub(crate) const fn format_for(committed: u8) -> u32 {
+    REVERSIBLE_FORMAT + (committed - Floor::BASE) as u32
+}
 
 pub(crate) const IDENTITY_FILE: &str = "coracle.toml";
 pub(crate) const CLUSTER_FILE: &str = "cluster.toml";
@@ -533,8 +540,8 @@ mod tests {
 
         let (identity, copy) = files(temp.path());
         let text = by_hand(&fs::read_to_string(&identity).unwrap());
-        fs::write(&identity, text.replace("format = 1", "format = 3\nnew = 1")).unwrap();
-        assert!(matches!(refused(&ours), DataDirError::Newer { found: 3, .. }));
+        fs::write(&identity, text.replace("format = 1", "format = 99\nnew = 1")).unwrap();
+        assert!(matches!(refused(&ours), DataDirError::Newer { found: 99, .. }));
         fs::write(&identity, "format = ").unwrap();
         fs::remove_file(&copy).unwrap();
         assert!(matches!(refused(&ours), DataDirError::Damaged { .. }));

@@ -25,7 +25,7 @@
 //! founding = true             until no replica of the node is blank
 //! provisional = true          until all members are known to have the same
 //! join = "10.0.0.1:8001"      where the node asks for the members, until it knows some
-//! protocol = 7                once no member can go back to an older protocol
+//! protocol = 8                once no member can go back to an older protocol
 //! ```
 //!
 //! Both files carry the directory's format (`data_dir.rs`), which is raised when the node commits
@@ -47,7 +47,8 @@ use std::path::Path;
 use coracle_engine::NodeId;
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase};
 use coracle_engine::limits::{HOST_BYTES_MAX, MEMBER_RECORDS_MAX};
-use coracle_engine::members::{FLOOR_VERSION, Knowledge, MemberRecord, MemberTable, UpgradeStage};
+use coracle_engine::members::{Floor, Knowledge, MemberRecord, MemberTable};
+use coracle_engine::wire::VERSION;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -55,7 +56,7 @@ use crate::node::config::host_port;
 use crate::node::data_dir::sealed::{self, Found, Identity, Seal, Text};
 use crate::node::data_dir::{
     CLUSTER_FILE, DataDirError, FENCE_FILE, FORMAT, IDENTITY_FILE, MEMBERS_FILE as FILE,
-    REVERSIBLE_FORMAT, io_error, random_u128, write_identity,
+    format_for, io_error, random_u128, write_identity,
 };
 
 /// Maximum file size, far more than a full member table needs.
@@ -90,14 +91,14 @@ struct Cluster {
 impl Cluster {
     fn of(format: u32, knowledge: &Knowledge) -> Self {
         let identity = knowledge.identity;
+        let complete = knowledge.member_table().floor().complete();
         Self {
             format,
             uuid: identity.map(|own| own.uuid.to_string()),
             founding: identity.is_some_and(|own| own.phase == Phase::Founding),
             provisional: identity.is_some_and(|own| !own.settled),
             join: knowledge.join.clone(),
-            protocol: (knowledge.member_table().stage() == UpgradeStage::Complete)
-                .then_some(FLOOR_VERSION),
+            protocol: (complete > Floor::BASE).then_some(complete),
         }
     }
 
@@ -218,7 +219,7 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
             let phase = Phase::Founding;
             let identity = uuid.map(|uuid| ClusterIdentity { uuid, phase, settled: false });
             is_drawn = found.seal.is_none();
-            let value = (identity, found.value.join.clone(), false);
+            let value = (identity, found.value.join.clone(), Floor::BASE);
             (found, Found { value, seal: None, whole: false })
         }
         (found, Ok(Some(cluster))) => {
@@ -237,18 +238,15 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
         }
         (Err(error), _) | (_, Err(error)) => return Err(error),
     };
-    let (identity, join, is_complete) = cluster.value;
+    let (identity, join, complete) = cluster.value;
     let mut knowledge = Knowledge { identity, join, ..found.value };
-    let is_raised = owner.format > REVERSIBLE_FORMAT;
-    knowledge.member_table_mut().set_stage(match (is_complete, is_raised) {
-        (true, _) => UpgradeStage::Complete,
-        (false, true) => UpgradeStage::Committed,
-        (false, false) => UpgradeStage::Reversible,
-    });
+    let committed = (Floor::BASE..=VERSION).rfind(|version| format_for(*version) <= owner.format);
+    let floor = Floor::new(committed.unwrap_or(Floor::BASE), complete);
+    knowledge.member_table_mut().set_floor(floor);
     // A seal can stand in for a lost identity file, so it must have the current number of cores.
     let is_current = |seal: &Seal| seal.owner.cores == owner.cores;
     let are_current = found.seal.iter().chain(&cluster.seal).all(is_current);
-    let whole = found.whole && cluster.whole && are_current && (is_raised || !is_complete);
+    let whole = found.whole && cluster.whole && are_current && committed == Some(floor.committed());
     Ok(Some(Stored { knowledge, is_drawn, whole }))
 }
 
@@ -289,10 +287,10 @@ fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     })
 }
 
-/// Returns the identity, the join address, and whether the upgrade is complete.
-fn parse_cluster(text: &str) -> Result<(Option<ClusterIdentity>, Option<String>, bool), String> {
+/// Returns the identity, the join address, and the complete version of the floor.
+fn parse_cluster(text: &str) -> Result<(Option<ClusterIdentity>, Option<String>, u8), String> {
     let cluster: Cluster = parse_toml(text)?;
-    Ok((cluster.identity()?, cluster.join, cluster.protocol >= Some(FLOOR_VERSION)))
+    Ok((cluster.identity()?, cluster.join, cluster.protocol.unwrap_or(Floor::BASE)))
 }
 
 fn parse(text: &str) -> Result<Knowledge, String> {
@@ -329,12 +327,12 @@ pub(crate) fn write(
     if let Some(fence) = now.member_table().fence() {
         write_fence(dir, &fence.to_string()).map_err(fail(FENCE_FILE))?;
     }
-    let stage = now.member_table().stage();
-    let is_new_stage = before.is_none_or(|before| before.member_table().stage() != stage);
+    let floor = now.member_table().floor();
+    let old_floor = before.map(|before| before.member_table().floor());
     let mut owner = owner.clone();
-    if stage >= UpgradeStage::Committed && owner.format < FORMAT {
-        owner.format = FORMAT;
-        if before.is_none_or(|before| before.member_table().stage() < UpgradeStage::Committed) {
+    if owner.format < format_for(floor.committed()) {
+        owner.format = format_for(floor.committed());
+        if old_floor.is_none_or(|old| old.committed() < floor.committed()) {
             write_identity(dir, &owner).map_err(fail(IDENTITY_FILE))?;
         }
     }
@@ -354,7 +352,7 @@ pub(crate) fn write(
     {
         write_member_table(dir, &seal, now)?;
     }
-    if (before.identity, &before.join) != (now.identity, &now.join) || is_new_stage {
+    if (before.identity, &before.join) != (now.identity, &now.join) || old_floor != Some(floor) {
         write_cluster(dir, &seal, now)?;
     }
     Ok(())
@@ -456,21 +454,23 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         write_identity(dir.path(), &owner(1, OWN)).unwrap();
         let mut before = None;
-        for (stage, format) in [
-            (UpgradeStage::Reversible, 1),
-            (UpgradeStage::Committed, 2),
-            (UpgradeStage::Complete, 2),
+        for (floor, format) in [
+            (Floor::new(6, 6), 1),
+            (Floor::new(7, 6), 2),
+            (Floor::new(7, 7), 2),
+            (Floor::new(8, 7), 3),
+            (Floor::new(8, 8), 3),
         ] {
             let mut now = stored();
-            now.member_table_mut().set_stage(stage);
+            now.member_table_mut().set_floor(floor);
             put(dir.path(), before.as_ref(), &now);
             for file in fs::read_dir(dir.path()).unwrap() {
                 let text = fs::read_to_string(file.unwrap().path()).unwrap();
-                assert!(text.contains(&format!("\nformat = {format}\n")), "{stage:?}: {text}");
+                assert!(text.contains(&format!("\nformat = {format}\n")), "{floor:?}: {text}");
             }
             let (owner, _) = crate::node::data_dir::read_identity(dir.path()).unwrap().unwrap();
             let found = read(dir.path(), &owner).unwrap().unwrap();
-            assert!(found.whole && found.knowledge == now, "{stage:?}: {found:?}");
+            assert!(found.whole && found.knowledge == now, "{floor:?}: {found:?}");
             before = Some(now);
         }
     }
@@ -478,10 +478,14 @@ mod tests {
     #[test]
     fn a_crash_after_raising_the_format_leaves_the_node_committed() {
         let dir = tempfile::tempdir().unwrap();
-        put(dir.path(), None, &stored());
-        let found = read(dir.path(), &Identity { format: 2, ..owner(1, OWN) }).unwrap().unwrap();
-        assert_eq!(found.knowledge.identity, stored().identity);
-        assert_eq!(found.knowledge.member_table().stage(), UpgradeStage::Committed);
+        for (format, committed, complete) in [(2, 7, 6), (3, 8, 6), (3, 8, 7)] {
+            let mut before = stored();
+            before.member_table_mut().set_floor(Floor::new(complete, complete));
+            put(dir.path(), None, &before);
+            let found = read(dir.path(), &Identity { format, ..owner(1, OWN) }).unwrap().unwrap();
+            assert_eq!(found.knowledge.identity, stored().identity);
+            assert_eq!(found.knowledge.member_table().floor(), Floor::new(committed, complete));
+        }
     }
 
     #[test]
@@ -581,7 +585,8 @@ mod tests {
             message
         };
         assert!(
-            refused(text.replace("format = 1", "format = 3\nmore = 1").into()).contains("format 3")
+            refused(text.replace("format = 1", "format = 99\nmore = 1").into())
+                .contains("format 99")
         );
         refused(text.replace("id = 2", "id = 1").into());
         refused(text.replace("id = 2", "id = 0").into());
@@ -594,7 +599,7 @@ mod tests {
         refused(Vec::new());
         fs::write(&path, format!("\u{feff}{}", text.replace('\n', "\r\n"))).unwrap();
         assert_eq!(get(dir.path()).unwrap().unwrap().knowledge, stored(), "as an editor left it");
-        for bad in ["", "format = 1\nuuid = '7'", "format = 1\nmore = 1", "format = 3"] {
+        for bad in ["", "format = 1\nuuid = '7'", "format = 1\nmore = 1", "format = 99"] {
             fs::write(dir.path().join(CLUSTER_FILE), bad).unwrap();
             let message = get(dir.path()).unwrap_err().to_string();
             assert!(message.contains("cluster.toml") && message.contains("restore"), "{message}");

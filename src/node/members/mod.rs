@@ -11,7 +11,7 @@
 //! | this node was removed | announce nothing; the node may be added again |
 //! | the member table cannot be written | reject operator requests; apply reports from other nodes anyway and store them later |
 //! | the identity cannot be written | continue without it, and adopt it when it is next received |
-//! | the upgrade stage cannot be written | cores keep the stored stage; store it later |
+//! | the version floor cannot be written | cores keep the stored floor; store it later |
 //! | a name cannot be resolved | at startup, fail if the name is in the configuration; later, use the last address |
 //! | a core's mailbox is full | retry shortly |
 
@@ -35,8 +35,7 @@ use coracle_engine::core::{
     Mailbox, MemberUpdate, MemberView, MembershipEvent, MembershipEvents, MembershipQueue,
 };
 use coracle_engine::members::{
-    Knowledge, MemberRecord, MemberTable, MemberTableError, MembershipService, UpgradeStage,
-    Waiting,
+    Knowledge, MemberRecord, MemberTable, MemberTableError, MembershipService, Waiting,
 };
 use coracle_engine::{AddMemberError, CoreId, NodeId, RemoveMemberError};
 
@@ -396,10 +395,13 @@ impl MembershipHandle {
         if let (None, Some(fence)) = (before.member_table().fence(), now.member_table().fence()) {
             tracing::error!("this node stops serving: {fence}");
         }
-        let is_reversible =
-            |knowledge: &Knowledge| knowledge.member_table().stage() == UpgradeStage::Reversible;
-        if before.identity.is_some() && is_reversible(before) && !is_reversible(now) {
-            tracing::info!("all members have been upgraded; this node can no longer be downgraded");
+        let committed = |knowledge: &Knowledge| knowledge.member_table().floor().committed();
+        if before.identity.is_some() && committed(before) < committed(now) {
+            tracing::info!(
+                "all members have been upgraded; this node can no longer be downgraded to a \
+                 release before protocol {}",
+                committed(now)
+            );
         }
         for record in now.member_table().records() {
             let known = before.member_table().get(record.id);
@@ -486,10 +488,10 @@ impl MembershipHandle {
         Ok(())
     }
 
-    /// Builds an update for the cores, using the identity and upgrade stage that are on disk.
+    /// Builds an update for the cores, using the identity and version floor that are on disk.
     fn current(&mut self) -> MemberUpdate {
         let mut table: MemberTable = self.service.knowledge().member_table().clone();
-        table.set_stage(self.stored.member_table().stage());
+        table.set_floor(self.stored.member_table().floor());
         MemberUpdate::new(self.stored.identity, Arc::new(table), self.views())
     }
 

@@ -12,9 +12,7 @@ use std::time::Duration;
 
 use coracle_engine::core::{Mailbox, MemberUpdate, MemberView, MembershipEvent, MembershipEvents};
 use coracle_engine::env::Env;
-use coracle_engine::members::{
-    Alone, Knowledge, MemberRecord, MembershipService, Start, UpgradeStage,
-};
+use coracle_engine::members::{Alone, Floor, Knowledge, MemberRecord, MembershipService, Start};
 use coracle_engine::{AddMemberError, NodeId, RemoveMemberError};
 use futures_util::future::{Either, select};
 
@@ -92,7 +90,7 @@ pub fn update(service: &MembershipService, is_upgrading: bool) -> MemberUpdate {
     let members = others.chain([own]).map(view).collect();
     let mut table = table.clone();
     if is_upgrading {
-        table.set_stage(table.stage().min(UpgradeStage::Committed));
+        table.set_floor(Floor::new(table.floor().committed(), Floor::BASE));
     }
     MemberUpdate::new(*identity, Arc::new(table), members)
 }

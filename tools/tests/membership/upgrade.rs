@@ -149,7 +149,7 @@ impl Upgrade {
     fn assert_no_way_back(mut self) {
         (1..=NODES).for_each(|id| self.nodes.kill(id));
         self.nodes.run_program(Some(self.old.clone()));
-        self.nodes.refuses_to_start(2, &self.nodes.naming(NODES), "has format 2");
+        self.nodes.refuses_to_start(2, &self.nodes.naming(NODES), "has format 3");
 
         // The upgraded nodes were restarted, so they can reject the old node 2 only by the minimum
         // version that they have persisted.
@@ -220,7 +220,7 @@ fn a_single_node_cannot_go_back() {
         nodes.kill(1);
     }
     nodes.run_program(Some(old));
-    nodes.refuses_to_start(1, &nodes.alone(1), "has format 2");
+    nodes.refuses_to_start(1, &nodes.alone(1), "has format 3");
 }
 
 /// An upgraded node loses its disk while the others run the old version, first with them up and

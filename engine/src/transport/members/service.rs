@@ -40,7 +40,7 @@ use std::time::Duration;
 
 use crate::NodeId;
 use crate::identity::{ClusterIdentity, ClusterUuid, Comparison, IDENTITY_SINCE, Phase, compare};
-use crate::transport::members::upgrade::{FLOOR_VERSION, Greeting, Greetings, UpgradeStage};
+use crate::transport::members::upgrade::{Greeting, Greetings};
 use crate::transport::members::{Fence, MemberList, MemberRecord, MemberTable, MemberTableError};
 
 /// The membership state that a node persists across restarts.
@@ -125,7 +125,7 @@ pub struct MembershipService {
     greetings: Greetings,
     /// Whether this process founded the cluster.
     founded: bool,
-    /// Whether the upgrade stage of the new cluster is still undecided.
+    /// Whether the version floor of the new cluster is still undecided.
     just_founded: bool,
     /// Whether the data directory was previously used at another peer address, which requires all
     /// members to accept the new one.
@@ -271,10 +271,7 @@ impl MembershipService {
         list: MemberList,
         random: impl FnOnce() -> u128,
     ) {
-        if protocol < FLOOR_VERSION {
-            let greeting = Greeting { cluster: None, protocol, stage: UpgradeStage::Reversible };
-            self.greetings.insert(from, greeting, self.knowledge.member_table());
-        }
+        self.greetings.note_protocol(from, protocol, self.knowledge.member_table());
         match self.knowledge.identity {
             None => self.find_cluster(now, (from, protocol), list, random),
             Some(own) => {
@@ -374,7 +371,7 @@ impl MembershipService {
             && claim.incarnation.is_some_and(|theirs| Some(theirs) != own.incarnation)
     }
 
-    /// Raises the [`UpgradeStage`] as far as the handshakes so far allow. Call it at startup and
+    /// Raises the version floor as far as the handshakes so far allow. Call it at startup and
     /// after every other change, before the state is persisted.
     pub fn advance_upgrade(&mut self) {
         let Some(identity) = self.knowledge.identity else { return };
@@ -384,8 +381,8 @@ impl MembershipService {
             return; // there may be unknown members
         }
         let is_new = std::mem::take(&mut self.just_founded);
-        let stage = self.greetings.stage((self.start.own.id, identity.uuid), table, is_new);
-        table.stage = table.stage.max(stage);
+        let floor = self.greetings.floor((self.start.own.id, identity.uuid), table, is_new);
+        table.floor = table.floor.raised_to(floor);
     }
 
     /// Processes another node's report while this node has no identity.

@@ -1,20 +1,22 @@
 //! The version floor, which determines when a cluster may write log entries and snapshots that
 //! older releases would misapply.
 //!
-//! Each node advances through the stages of [`UpgradeStage`]. It persists each stage before acting
-//! on it, and reports its stage in every handshake. Two steps are needed because a follower must
-//! lock out older programs before a leader sends it a new kind of entry.
+//! A node raises its [`Floor`] in two steps, because a follower must lock out older programs before
+//! a leader sends it a new kind of entry. It persists each step before acting on it, and reports
+//! its floor in every handshake.
 //!
-//! | a node becomes | when every other member's last handshake | or when any member |
+//! | version *v* becomes | when every other member's last handshake | or when any member |
 //! |---|---|---|
-//! | `Committed` | used version [`FLOOR_VERSION`] | is `Committed` |
-//! | `Complete` | reported `Committed` or `Complete` | is `Complete` |
+//! | committed | used at least *v* | has committed *v* |
+//! | complete | reported *v* as committed | has completed *v* |
 //!
 //! A handshake counts for the middle column only together with that member's table, which may list
 //! members that this node has missed.
 //!
-//! A node that joins later or has lost its disk starts as `Reversible`. It opens no connection to a
-//! `Complete` node until it has persisted that stage too.
+//! A node that joins later or has lost its disk starts without a floor. It opens no connection to
+//! a node that has completed a version until it has committed that version too.
+//!
+//! The floor rises up to [`VERSION`], so a release raises it by changing that constant.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,9 +24,10 @@ use crate::NodeId;
 use crate::identity::ClusterUuid;
 use crate::limits::MEMBER_RECORDS_MAX;
 use crate::transport::members::MemberTable;
+use crate::transport::wire::VERSION;
 
 /// The peer protocol version that a node requires of its peers once its [`UpgradeStage`] is
-/// `Committed`.
+/// `Committed`. Later upgrades raise the requirement further.
 pub const FLOOR_VERSION: u8 = 7;
 
 /// A node's progress in dropping compatibility with releases older than [`FLOOR_VERSION`]. It never
@@ -41,12 +44,82 @@ pub enum UpgradeStage {
     Complete,
 }
 
+/// A node's progress in dropping compatibility with older releases, as two peer protocol versions.
+/// Neither ever decreases.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Floor {
+    committed: u8,
+    complete: u8,
+}
+
+impl Floor {
+    /// The version that stands for a step that was never taken. It locks out no release.
+    pub const BASE: u8 = FLOOR_VERSION - 1;
+
+    /// The floor of a cluster that has finished its upgrade to this release.
+    pub const NEWEST: Self = Self { committed: VERSION, complete: VERSION };
+
+    /// Creates a floor, limited to the versions that this release knows. A complete version also
+    /// counts as committed.
+    #[must_use]
+    pub fn new(committed: u8, complete: u8) -> Self {
+        let complete = complete.clamp(Self::BASE, VERSION);
+        Self { committed: committed.clamp(complete, VERSION), complete }
+    }
+
+    /// Returns the version that this node requires of its peers, and of programs that open its data
+    /// directory.
+    #[must_use]
+    pub fn committed(self) -> u8 {
+        self.committed
+    }
+
+    /// Returns the version that all members have committed, whose entries and snapshots may be
+    /// written.
+    #[must_use]
+    pub fn complete(self) -> u8 {
+        self.complete
+    }
+
+    /// Returns the stage of the upgrade to [`FLOOR_VERSION`].
+    pub(crate) fn stage(self) -> UpgradeStage {
+        if self.complete >= FLOOR_VERSION {
+            UpgradeStage::Complete
+        } else if self.committed >= FLOOR_VERSION {
+            UpgradeStage::Committed
+        } else {
+            UpgradeStage::Reversible
+        }
+    }
+
+    pub(super) fn raised_to(self, other: Self) -> Self {
+        Self::new(self.committed.max(other.committed), self.complete.max(other.complete))
+    }
+}
+
+impl Default for Floor {
+    fn default() -> Self {
+        Self { committed: Self::BASE, complete: Self::BASE }
+    }
+}
+
+impl From<UpgradeStage> for Floor {
+    fn from(stage: UpgradeStage) -> Self {
+        match stage {
+            UpgradeStage::Reversible => Self::default(),
+            UpgradeStage::Committed => Self::new(FLOOR_VERSION, Self::BASE),
+            UpgradeStage::Complete => Self::new(FLOOR_VERSION, FLOOR_VERSION),
+        }
+    }
+}
+
 /// The parts of a handshake that matter for the upgrade.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Greeting {
     pub(crate) cluster: Option<ClusterUuid>,
     pub(crate) protocol: u8,
-    pub(crate) stage: UpgradeStage,
+    pub(crate) floor: Floor,
 }
 
 /// The handshakes received from other nodes since this process started.
@@ -66,35 +139,37 @@ impl Greetings {
         self.last.insert(from, greeting);
     }
 
+    /// Records that a node uses `protocol`. An older release holds the floor down even if its
+    /// handshake has not been reported.
+    pub(super) fn note_protocol(&mut self, from: NodeId, protocol: u8, table: &MemberTable) {
+        if protocol < self.last.get(&from).map_or(VERSION, |last| last.protocol) {
+            self.insert(from, Greeting { cluster: None, protocol, floor: Floor::default() }, table);
+        }
+    }
+
     pub(super) fn note_table(&mut self, from: NodeId) {
         self.tables.insert(from);
     }
 
-    /// Returns the stage that these handshakes justify for node `own` of `cluster`. `is_new` means
+    /// Returns the floor that these handshakes justify for node `own` of `cluster`. `is_new` means
     /// that the cluster is being founded now, so no member has data or connections yet.
-    pub(super) fn stage(
+    pub(super) fn floor(
         &self,
         (own, cluster): (NodeId, ClusterUuid),
         table: &MemberTable,
         is_new: bool,
-    ) -> UpgradeStage {
+    ) -> Floor {
         let others = || table.members().map(|member| member.id).filter(|id| *id != own);
-        let greetings: Vec<_> = others().map(|id| self.last.get(&id)).collect();
-        if is_new && greetings.iter().flatten().all(|it| it.protocol >= FLOOR_VERSION) {
-            return UpgradeStage::Complete;
+        let greetings = || others().filter_map(|id| self.last.get(&id));
+        let spoken = greetings().map(|it| it.protocol).fold(VERSION, Ord::min);
+        if is_new {
+            return Floor::new(spoken, spoken);
         }
-        // Each member's upgrade stage, or `None` if the member is not known to run at least
-        // `FLOOR_VERSION` in this cluster.
-        let stages = greetings.iter().map(|greeting| {
-            let current = |it: &&Greeting| it.protocol >= FLOOR_VERSION;
-            greeting.filter(current).filter(|it| it.cluster == Some(cluster)).map(|it| it.stage)
-        });
-        let by_all = match stages.clone().min() {
-            _ if others().any(|id| !self.tables.contains(&id)) => UpgradeStage::Reversible,
-            Some(None) => UpgradeStage::Reversible,
-            Some(Some(UpgradeStage::Reversible)) => UpgradeStage::Committed,
-            Some(Some(_)) | None => UpgradeStage::Complete,
-        };
-        stages.flatten().fold(by_all, Ord::max)
+        let floors = || greetings().filter(|it| it.cluster == Some(cluster)).map(|it| it.floor);
+        let knows_all =
+            floors().count() == others().count() && others().all(|id| self.tables.contains(&id));
+        let committed = floors().map(Floor::committed).fold(spoken, Ord::min);
+        let by_all = if knows_all { Floor::new(spoken, committed) } else { Floor::default() };
+        floors().fold(by_all, Floor::raised_to)
     }
 }

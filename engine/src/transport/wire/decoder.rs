@@ -3,7 +3,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 
 use crate::raft::Message;
-use crate::transport::members::{MemberList, UpgradeStage};
+use crate::transport::members::{Floor, MemberList, UpgradeStage};
 use crate::transport::wire::announcement::LeaderAnnouncement;
 use crate::transport::wire::body::{self, Problem};
 use crate::transport::wire::bundle::Bundle;
@@ -78,7 +78,7 @@ pub struct FrameDecoder {
     header: Option<Header>,
     /// The memory headroom in the latest node heartbeat.
     memory_room: Option<u64>,
-    stage: UpgradeStage,
+    floor: Floor,
 }
 
 impl FrameDecoder {
@@ -145,7 +145,7 @@ impl FrameDecoder {
 
     fn finish(&mut self, header: Header, body: Bytes) -> Result<AnyFrame, WireError> {
         self.header = None;
-        self.stage = header.stage;
+        self.floor = header.floor;
         let computed = crc32fast::hash(&body);
         let Header { version, kind, shard, .. } = header;
         if computed != header.body_checksum {
@@ -172,7 +172,14 @@ impl FrameDecoder {
     /// Returns the sender's upgrade stage, if the last frame was a handshake.
     #[must_use]
     pub fn stage(&self) -> UpgradeStage {
-        self.stage
+        self.floor.stage()
+    }
+
+    /// Returns the sender's version floor, if the last frame was a handshake.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn floor(&self) -> Floor {
+        self.floor
     }
 
     /// Returns the minimum number of bytes that `received` still needs to complete the next frame.

@@ -2,11 +2,11 @@
 
 use crate::ShardId;
 use crate::limits::{FRAME_BYTES_MAX, HELLO_BYTES_MAX, MEMBERS_BYTES_MAX};
-use crate::transport::members::UpgradeStage;
+use crate::transport::members::Floor;
 use crate::transport::wire::announcement::ANNOUNCEMENT_BYTES_MAX;
 use crate::transport::wire::bundle::BUNDLES_SINCE;
 use crate::transport::wire::error::WireError;
-use crate::transport::wire::hello::{stage_flags, stage_of};
+use crate::transport::wire::hello::{floor_flags, floor_of};
 use crate::transport::wire::leaders::{LEADERS_SINCE, QUERY_BYTES, REPORT_BYTES_MAX};
 
 /// Maximum body length of a node heartbeat.
@@ -16,7 +16,7 @@ const NODE_HEARTBEAT_BYTES: usize = 21;
 pub const HEADER_BYTES: usize = 24;
 
 /// Version of the peer protocol.
-pub const VERSION: u8 = 7;
+pub const VERSION: u8 = 8;
 
 /// The oldest supported protocol version. Nodes of earlier releases run alongside this one during a
 /// rolling upgrade.
@@ -120,8 +120,8 @@ pub(crate) struct Header {
     /// The protocol version of the frame.
     pub(crate) version: u8,
     pub(crate) kind: Kind,
-    /// The sender's upgrade stage. Only handshake frames carry it.
-    pub(crate) stage: UpgradeStage,
+    /// The sender's version floor. Only handshake frames carry it.
+    pub(crate) floor: Floor,
     pub(crate) shard: ShardId,
     pub(crate) length: usize,
     pub(crate) body_checksum: u32,
@@ -134,7 +134,7 @@ impl Header {
         bytes[0..2].copy_from_slice(&MAGIC);
         bytes[2] = self.version;
         bytes[3] = self.kind as u8;
-        bytes[4] = stage_flags(self.version, self.kind, self.stage);
+        bytes[4..6].copy_from_slice(&floor_flags(self.version, self.kind, self.floor));
         bytes[8..12].copy_from_slice(&self.shard.0.to_le_bytes());
         bytes[12..16].copy_from_slice(&length.to_le_bytes());
         bytes[16..20].copy_from_slice(&self.body_checksum.to_le_bytes());
@@ -162,14 +162,14 @@ impl Header {
         }
         let kind = Kind::from_number(bytes[3], bytes[2]).ok_or(WireError::UnknownType(bytes[3]))?;
         let flags = number_at(bytes, 4);
-        let stage = stage_of(bytes[2], kind, flags).ok_or(WireError::Flags(flags))?;
+        let floor = floor_of(bytes[2], kind, flags).ok_or(WireError::Flags(flags))?;
         let (length, max) = (number_at(bytes, 12) as usize, kind.body_bytes_max());
         if length > max {
             return Err(WireError::TooLong { kind: kind as u8, bytes: length, max });
         }
         let shard = ShardId(number_at(bytes, 8));
         let body_checksum = number_at(bytes, 16);
-        Ok(Self { version: bytes[2], kind, stage, shard, length, body_checksum })
+        Ok(Self { version: bytes[2], kind, floor, shard, length, body_checksum })
     }
 }
 
@@ -187,7 +187,7 @@ mod tests {
         Header {
             version: VERSION,
             kind: Kind::Append,
-            stage: UpgradeStage::Reversible,
+            floor: Floor::default(),
             shard: ShardId(7),
             length: 1000,
             body_checksum: 0xDEAD_BEEF,

@@ -4,7 +4,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::identity::{ClusterIdentity, ClusterUuid, IDENTITY_SINCE, Phase};
 use crate::limits::{CLUSTER_ID_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX};
-use crate::transport::members::{FLOOR_VERSION, UpgradeStage};
+use crate::transport::members::{FLOOR_VERSION, Floor, UpgradeStage};
 use crate::transport::wire::body::{Problem, finish, get_u16, get_u32, get_u64};
 use crate::transport::wire::header::Kind;
 use crate::{CoreId, NodeId};
@@ -145,26 +145,34 @@ pub(crate) fn decode_reply(version: u8, mut body: Bytes) -> Result<HelloReply, P
     }
 }
 
-fn carries_stage(version: u8, kind: Kind) -> bool {
+fn carries_floor(version: u8, kind: Kind) -> bool {
     version >= FLOOR_VERSION && matches!(kind, Kind::Hello | Kind::HelloReply | Kind::Introduction)
 }
 
-/// Returns the header flags of a frame whose sender is at `stage`.
-pub(super) fn stage_flags(version: u8, kind: Kind, stage: UpgradeStage) -> u8 {
-    match stage {
-        UpgradeStage::Committed if carries_stage(version, kind) => 1,
-        UpgradeStage::Complete if carries_stage(version, kind) => 2,
-        _ => 0,
+/// Returns the header flags of a frame whose sender has `floor`.
+pub(super) fn floor_flags(version: u8, kind: Kind, floor: Floor) -> [u8; 2] {
+    if !carries_floor(version, kind) {
+        return [0, 0];
+    }
+    match (version, floor.stage()) {
+        (FLOOR_VERSION, UpgradeStage::Committed) => [1, 0],
+        (FLOOR_VERSION, UpgradeStage::Complete) => [2, 0],
+        _ => [floor.committed(), floor.complete()].map(|step| step.min(version) - Floor::BASE),
     }
 }
 
-/// Returns the stage that the header flags encode, or `None` if the flags are invalid for this
+/// Returns the floor that the header flags encode, or `None` if the flags are invalid for this
 /// frame.
-pub(super) fn stage_of(version: u8, kind: Kind, flags: u32) -> Option<UpgradeStage> {
-    match flags {
-        0 => Some(UpgradeStage::Reversible),
-        1 if carries_stage(version, kind) => Some(UpgradeStage::Committed),
-        2 if carries_stage(version, kind) => Some(UpgradeStage::Complete),
+pub(super) fn floor_of(version: u8, kind: Kind, flags: u32) -> Option<Floor> {
+    match (version, flags.to_le_bytes()) {
+        _ if flags == 0 => Some(Floor::default()),
+        _ if !carries_floor(version, kind) => None,
+        (FLOOR_VERSION, [1, 0, 0, 0]) => Some(UpgradeStage::Committed.into()),
+        (FLOOR_VERSION, [2, 0, 0, 0]) => Some(UpgradeStage::Complete.into()),
+        (_, [committed, complete, 0, 0]) if version > FLOOR_VERSION => {
+            let is_valid = complete <= committed && committed <= version - Floor::BASE;
+            is_valid.then(|| Floor::new(Floor::BASE + committed, Floor::BASE + complete))
+        }
         _ => None,
     }
 }

@@ -14,7 +14,7 @@
 //! CRC-32 (IEEE). The header checksum covers the first 20 bytes, so the length and the body
 //! checksum can be trusted before the body is read or allocated. A frame is valid if and only if
 //! its magic, version and type are known, its flags and reserved bytes are zero (except for the
-//! upgrade stage in a handshake), its length is within the type's limit, both checksums match, and
+//! version floor in a handshake), its length is within the type's limit, both checksums match, and
 //! its body matches its type with no trailing bytes. There is no resynchronization: after an
 //! invalid frame, the connection must be closed.
 //!

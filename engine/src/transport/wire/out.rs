@@ -6,7 +6,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::identity::ClusterIdentity;
 use crate::limits::{BUNDLE_BYTES_MAX, GATHER_BYTES_MIN, OUT_BYTES_KEPT};
 use crate::raft::{Append, EntryRun, Message};
-use crate::transport::members::{MemberRecord, UpgradeStage};
+use crate::transport::members::{Floor, MemberRecord, UpgradeStage};
 use crate::transport::wire::announcement::LeaderAnnouncement;
 use crate::transport::wire::body::{append_bytes, encode_fixed, kind_of};
 use crate::transport::wire::bundle::{self, BUNDLES_SINCE};
@@ -25,8 +25,8 @@ use crate::{NodeId, ShardId};
 pub struct OutBuf {
     /// The receiver's protocol version.
     version: u8,
-    /// The upgrade stage to report in handshakes.
-    stage: UpgradeStage,
+    /// The version floor to report in handshakes.
+    floor: Floor,
     pieces: Vec<Bytes>,
     /// The newest bytes, which are sent after all of `pieces`.
     tail: BytesMut,
@@ -53,10 +53,10 @@ impl OutBuf {
     #[must_use]
     pub fn speaking(version: u8) -> Self {
         assert!((VERSION_MIN..=VERSION).contains(&version), "version {version}");
-        let stage = UpgradeStage::Reversible;
+        let floor = Floor::default();
         Self {
             version,
-            stage,
+            floor,
             pieces: Vec::new(),
             tail: BytesMut::new(),
             open_bundle: None,
@@ -66,7 +66,13 @@ impl OutBuf {
 
     /// Sets the upgrade stage to report in later handshakes.
     pub fn set_stage(&mut self, stage: UpgradeStage) {
-        self.stage = stage;
+        self.floor = stage.into();
+    }
+
+    /// Sets the version floor to report in later handshakes.
+    #[doc(hidden)]
+    pub fn set_floor(&mut self, floor: Floor) {
+        self.floor = floor;
     }
 
     /// Returns the number of bytes waiting to be sent.
@@ -358,8 +364,8 @@ impl OutBuf {
         length: usize,
         body_checksum: u32,
     ) {
-        let (version, stage) = (self.version, self.stage);
-        let header = Header { version, kind, stage, shard, length, body_checksum };
+        let (version, floor) = (self.version, self.floor);
+        let header = Header { version, kind, floor, shard, length, body_checksum };
         self.tail[start..start + HEADER_BYTES].copy_from_slice(&header.encode());
     }
 

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
+use crate::transport::members::{FLOOR_VERSION, Floor};
 use crate::transport::wire::VERSION;
 
 const SOON: Duration = Duration::from_secs(2);
@@ -248,39 +249,62 @@ fn what_only_a_node_itself_knows_is_taken_from_its_word() {
     assert!(one.knowledge().member_table().covers(NodeId(2), &list.records));
 }
 
-fn stage(service: &MembershipService) -> UpgradeStage {
-    service.knowledge().member_table().stage()
+fn floor(service: &MembershipService) -> Floor {
+    service.knowledge().member_table().floor()
 }
 
-/// Delivers a handshake from `from` to `to`, and returns the stage of `to`.
-fn greet(from: &MembershipService, to: &mut MembershipService) -> UpgradeStage {
+/// Delivers a handshake from `from` to `to`, and returns the floor of `to`.
+fn greet(from: &MembershipService, to: &mut MembershipService) -> Floor {
+    greet_in(VERSION, from, to)
+}
+
+fn greet_in(protocol: u8, from: &MembershipService, to: &mut MembershipService) -> Floor {
     let cluster = from.knowledge().identity.map(|identity| identity.uuid);
-    let greeting = Greeting { cluster, protocol: VERSION, stage: stage(from) };
+    let greeting = Greeting { cluster, protocol, floor: floor(from) };
     to.report(PeerReport { from: from.own().id, observed: Observed::Greeting(greeting) });
-    to.hear(SOON, (from.own().id, VERSION), said(from), || 100);
+    to.hear(SOON, (from.own().id, protocol), said(from), || 100);
     to.advance_upgrade();
-    stage(to)
+    floor(to)
 }
 
 #[test]
 fn an_upgrade_completes_only_after_every_member_has_committed() {
     let [mut one, mut two, mut three] = [1, 2, 3].map(|id| upgraded(id, &[1, 2, 3], 5));
-    assert_eq!(greet(&two, &mut one), UpgradeStage::Reversible, "node 3 may be old");
-    assert_eq!(greet(&three, &mut one), UpgradeStage::Committed);
-    assert_eq!(greet(&one, &mut two), UpgradeStage::Committed);
-    assert_eq!(greet(&two, &mut one), UpgradeStage::Committed, "node 3 can still go back");
-    assert_eq!(greet(&one, &mut three), UpgradeStage::Committed);
-    assert_eq!(greet(&three, &mut one), UpgradeStage::Complete);
-    assert_eq!(greet(&one, &mut two), UpgradeStage::Complete);
+    assert_eq!(greet(&two, &mut one), Floor::default(), "node 3 may be old");
+    assert_eq!(greet(&three, &mut one), Floor::new(VERSION, Floor::BASE));
+    assert_eq!(greet(&one, &mut two), Floor::new(VERSION, Floor::BASE));
+    assert_eq!(greet(&two, &mut one), Floor::new(VERSION, Floor::BASE), "node 3 can still go back");
+    assert_eq!(greet(&one, &mut three), Floor::new(VERSION, Floor::BASE));
+    assert_eq!(greet(&three, &mut one), Floor::NEWEST);
+    assert_eq!(greet(&one, &mut two), Floor::NEWEST);
 
     let mut wiped = blank(3, &[1, 2, 3], &[1, 2, 3], Alone::Waits);
-    assert_eq!(greet(&one, &mut wiped), UpgradeStage::Complete);
+    assert_eq!(greet(&one, &mut wiped), Floor::NEWEST);
 
     let start = Start { named: vec![record(2)], ..one.start.clone() };
     let mut restarted = MembershipService::new(Some(one.knowledge().clone()), Vec::new(), start);
     restarted.add(record(4)).unwrap();
     restarted.advance_upgrade();
-    assert_eq!(stage(&restarted), UpgradeStage::Complete);
+    assert_eq!(floor(&restarted), Floor::NEWEST);
+}
+
+#[test]
+fn the_floor_stops_at_the_oldest_member_and_later_rises_in_two_steps_again() {
+    let [mut one, mut two, mut three] = [1, 2, 3].map(|id| upgraded(id, &[1, 2, 3], 5));
+    greet(&two, &mut one);
+    assert_eq!(greet_in(7, &three, &mut one), Floor::new(7, Floor::BASE));
+    greet(&one, &mut two);
+    greet_in(7, &one, &mut three);
+    greet(&two, &mut one);
+    assert_eq!(greet_in(7, &three, &mut one), Floor::new(7, 7));
+
+    greet_in(7, &two, &mut one);
+    assert_eq!(greet(&three, &mut one), Floor::new(7, 7), "node 2 went back");
+    assert_eq!(greet(&two, &mut one), Floor::new(VERSION, 7));
+    assert_eq!(greet(&one, &mut two), Floor::new(VERSION, 7));
+    assert_eq!(greet(&two, &mut one), Floor::new(VERSION, 7), "node 3 can still go back");
+    greet(&one, &mut three);
+    assert_eq!(greet(&three, &mut one), Floor::NEWEST);
 }
 
 #[test]
@@ -288,28 +312,28 @@ fn a_member_that_went_back_holds_the_upgrade_until_it_is_removed() {
     let [mut one, two, three] = [1, 2, 3].map(|id| upgraded(id, &[1, 2, 3], 5));
     greet(&two, &mut one);
     one.hear(SOON, (NodeId(2), FLOOR_VERSION - 1), said(&two), || 0);
-    assert_eq!(greet(&three, &mut one), UpgradeStage::Reversible);
+    assert_eq!(greet(&three, &mut one), Floor::default());
     one.remove(NodeId(2)).unwrap();
     one.advance_upgrade();
-    assert_eq!(stage(&one), UpgradeStage::Committed);
+    assert_eq!(floor(&one), Floor::new(VERSION, Floor::BASE));
 }
 
 #[test]
 fn a_single_node_and_a_new_cluster_of_new_nodes_are_complete_at_once() {
     let mut single = upgraded(1, &[1], 5);
     single.advance_upgrade();
-    assert_eq!(stage(&single), UpgradeStage::Complete);
+    assert_eq!(floor(&single), Floor::NEWEST);
     let mut without_table = upgraded(1, &[], 5);
     without_table.advance_upgrade();
-    assert_eq!(stage(&without_table), UpgradeStage::Reversible, "it only seems to be alone");
+    assert_eq!(floor(&without_table), Floor::default(), "it only seems to be alone");
     for (protocol, expected) in
-        [(VERSION, UpgradeStage::Complete), (FLOOR_VERSION - 1, UpgradeStage::Reversible)]
+        [(VERSION, Floor::NEWEST), (7, Floor::new(7, 7)), (FLOOR_VERSION - 1, Floor::default())]
     {
         let [mut one, two] = [1, 2].map(|id| blank(id, &[1, 2], &[1, 2], Alone::Waits));
         one.hear(SOON, (NodeId(2), protocol), said(&two), || 0);
         one.look(SOON, || 7);
         one.advance_upgrade();
-        assert_eq!(stage(&one), expected);
+        assert_eq!(floor(&one), expected);
         assert_eq!(greet(&two, &mut one), expected, "later it takes the usual two steps");
     }
 }
@@ -365,7 +389,7 @@ fn a_node_that_joins_an_old_cluster_does_not_complete_the_upgrade() {
         let list = MemberList { identity: None, records };
         joins.hear(SOON, (NodeId(1), IDENTITY_SINCE - 1), list, || 7);
         joins.advance_upgrade();
-        assert_eq!(stage(&joins), UpgradeStage::Reversible);
+        assert_eq!(floor(&joins), Floor::default());
     }
     assert!(!identity(&joins).settled);
 }
