@@ -305,9 +305,6 @@ impl NodeBuilder {
         shared.security.warn_of_peer_port(&shared.ports.peer_host());
         let mut node = start_cores(&shared, membership_queue.clone(), workers)?;
         node._cpus = held_cpus;
-        let founding = membership.founds_alone();
-        let started = membership.start(membership_queue).map_err(StartError::thread)?;
-        node.membership = Some(started);
         if let Some(listener) = monitor {
             let log = admin_options.log.clone();
             let dropped_lines = Box::new(move || Some(log.as_ref()?.dropped_lines()));
@@ -324,6 +321,9 @@ impl NodeBuilder {
             })?;
             node.admin = Some(server);
         }
+        let founding = membership.founds_alone();
+        let started = membership.start(membership_queue).map_err(StartError::thread)?;
+        node.membership = Some(started);
         if let Some(founding) = founding {
             // Wait until the cluster is created, so that a new single-node store accepts requests
             // immediately.

@@ -135,6 +135,57 @@ fn a_start_reports_why_the_factory_failed() {
     start(&configs[0], plain); // the failed starts have recorded nothing
 }
 
+/// Runs the nodes until each has stored that the upgrade to this release is complete.
+fn finish_upgrade(configs: &[Config]) {
+    let run = |config: &Config| Node::builder(config.clone(), plain).start().unwrap();
+    let nodes: Vec<Node> = configs.iter().map(run).collect();
+    let client = nodes[0].handle().client().timeout(SOON).connect().wait().unwrap();
+    client.propose(SHARD, "+1").wait().unwrap();
+    for config in configs {
+        wait::until("the upgrade to complete", SOON, || {
+            let text = std::fs::read_to_string(config.data_dir.join("cluster.toml")).unwrap();
+            if text.contains("protocol = 8") { Ok(()) } else { Err(text) }
+        });
+    }
+}
+
+/// Gives a data directory the format and the version floor of the previous release.
+fn undo_upgrade(dir: &Path) {
+    for name in ["coracle.toml", "cluster.toml", "members.toml"] {
+        let text = std::fs::read_to_string(dir.join(name)).unwrap();
+        let (_seal, text) = text.split_once('\n').unwrap();
+        let text = text.replace("format = 3", "format = 2").replace("protocol = 8", "protocol = 7");
+        std::fs::write(dir.join(name), text).unwrap();
+    }
+}
+
+/// Core 0 announced the new release to its peers while another core could still refuse the start.
+#[test]
+fn a_refused_start_raises_the_format_of_no_node() {
+    for nodes in [1, 2] {
+        let (configs, _place) = configs(nodes);
+        let format = |config: &Config| StoredNode::read(&config.data_dir).unwrap().format();
+        finish_upgrade(&configs);
+        configs.iter().for_each(|config| undo_upgrade(&config.data_dir));
+
+        let peer = configs.get(1).map(|it| Node::builder(it.clone(), plain).start().unwrap());
+        assert_refused(&configs[0], with_sessions, "written with no layers");
+        let failing = Node::try_builder(configs[0].clone(), |shard| match shard {
+            SHARD => Ok(plain(shard)),
+            _ => {
+                std::thread::sleep(Duration::from_secs(1)); // core 0 opens meanwhile
+                Err("the database does not answer".into())
+            }
+        });
+        assert!(failing.start().is_err());
+        drop(peer);
+        configs.iter().for_each(|config| assert_eq!(format(config), 2, "node {}", config.id));
+
+        finish_upgrade(&configs);
+        configs.iter().for_each(|config| assert_eq!(format(config), 3, "node {}", config.id));
+    }
+}
+
 #[test]
 fn other_layers_are_refused_and_over_old_log_migrates() {
     let (configs, _place) = configs(1);

@@ -58,6 +58,11 @@ impl Cluster {
         }
     }
 
+    /// Returns `true` while peers must not learn which release this node runs.
+    pub(crate) fn defers_handshakes(&self) -> bool {
+        self.membership_queue.as_ref().is_some_and(MembershipQueue::defers_handshakes)
+    }
+
     /// Passes an observation about node `from` to the membership service.
     pub(crate) fn report(&self, from: NodeId, observed: Observed) {
         if let Some(membership_queue) = &self.membership_queue {

@@ -17,6 +17,7 @@
 //! | a regular connection while either node has no cluster yet, or the two have not agreed on its identity | temporary |
 //! | an older protocol version, once all members are known to support a newer one | it would misapply new entries |
 //! | a connection from a node that may write new kinds of entries, while this node can still be downgraded | temporary |
+//! | any connection during an upgrade, until this node's start has succeeded | temporary |
 //! | a node id that is not a member, or is this node's own | it has not been added yet, or the configurations differ |
 //! | a removed member | it is no longer a member |
 //! | any connection while the core is stopping or after its log has failed | the core no longer participates |
@@ -268,6 +269,9 @@ impl ConnectionManager {
             sometimes!(peer_refused_stopping);
             let text = "this core is no longer serving: it is stopping, or its log has failed";
             return Some((RefuseReason::Busy, text.to_owned()));
+        }
+        if let Some(text) = self.still_starting() {
+            return Some((RefuseReason::Busy, text));
         }
         if hello.cluster_id != ours.cluster_id {
             let text = format!(
@@ -533,6 +537,9 @@ async fn exchange_hellos<E: Env>(
     address: &str,
     purpose: Purpose,
 ) -> Result<Greeted<E>, DialError> {
+    if let Some(text) = manager.still_starting() {
+        return Err(DialError::Busy(text));
+    }
     let mut version = VERSION;
     loop {
         match exchange_in(env, manager, address, purpose, version).await {

@@ -68,6 +68,7 @@ struct Inner {
     reports: ArrayQueue<PeerReport>,
     waker: AtomicWaker,
     closed: AtomicBool,
+    defers_handshakes: AtomicBool,
     origin: Origin,
 }
 
@@ -80,9 +81,20 @@ impl MembershipQueue {
             reports: ArrayQueue::new(MEMBERSHIP_EVENTS_MAX),
             waker: AtomicWaker::new(),
             closed: AtomicBool::new(false),
+            defers_handshakes: AtomicBool::new(false),
             origin: Origin::current(),
         }));
         (queue.clone(), MembershipEvents(queue))
+    }
+
+    /// Sets whether the cores put off all handshakes with peers.
+    #[doc(hidden)]
+    pub fn defer_handshakes(&self, defer: bool) {
+        self.0.defers_handshakes.store(defer, Ordering::SeqCst);
+    }
+
+    pub(crate) fn defers_handshakes(&self) -> bool {
+        self.0.defers_handshakes.load(Ordering::SeqCst)
     }
 
     /// Queues an event. Returns `false` and drops the event if the queue is full.

@@ -37,6 +37,7 @@ use coracle_engine::core::{
 use coracle_engine::members::{
     Knowledge, MemberRecord, MemberTable, MemberTableError, MembershipService, Waiting,
 };
+use coracle_engine::wire::VERSION;
 use coracle_engine::{AddMemberError, CoreId, NodeId, RemoveMemberError};
 
 use crate::io::wait::thread_waker;
@@ -125,6 +126,11 @@ impl MembershipHandle {
             moves::mark(&dir)?;
         }
         let (queue, events) = MembershipQueue::new();
+        // One handshake can make the peers lock out this node's previous release, which the node
+        // needs if another core then refuses the start.
+        let known = service.knowledge();
+        let can_go_back = known.member_table().floor().committed() < VERSION;
+        queue.defer_handshakes(known.identity.is_some() && can_go_back);
         let mut handle = Self {
             dir,
             owner,
@@ -203,8 +209,8 @@ impl MembershipHandle {
         waits.then_some(told)
     }
 
-    /// Starts the thread. Call it only after the cores are open, because a failed start must not
-    /// complete an upgrade.
+    /// Starts the thread. Call it as the last step of a start, because a failed start must not
+    /// advance an upgrade.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
@@ -212,6 +218,7 @@ impl MembershipHandle {
         self.decide(|_, _| {});
         let name = format!("coracle-{}-table", self.service.own().id);
         let thread = thread::Builder::new().name(name).spawn(move || self.run())?;
+        queue.defer_handshakes(false);
         Ok(MembershipThread { queue, thread: Some(thread) })
     }
 

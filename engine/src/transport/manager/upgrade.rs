@@ -27,6 +27,12 @@ impl ConnectionManager {
         self.identity_changed();
     }
 
+    /// Returns the reason to put off a handshake, if this node's start may still be refused.
+    pub(super) fn still_starting(&self) -> Option<String> {
+        let defers = self.endpoint.cluster.defers_handshakes();
+        defers.then(|| format!("node {} is still starting", self.own.node))
+    }
+
     /// Returns a rejection if the peer's protocol version is older than this node accepts.
     pub(super) fn outdated(&self, hello: &Hello) -> Option<(RefuseReason, String)> {
         let version_min = self.version_min();
