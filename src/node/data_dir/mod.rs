@@ -422,12 +422,19 @@ pub(super) fn log_id_in(mut segment: File) -> Option<[u8; 16]> {
     coracle_wal::log_id_of(&block)
 }
 
-/// Returns the cluster name and node ID of `path`, if it is a readable data directory.
+/// Returns the cluster name and node ID of another node's data directory, if it is readable.
 pub(crate) fn owner(path: &Path) -> Option<(String, crate::NodeId)> {
     if !path.join(IDENTITY_FILE).is_file() {
         return None;
     }
-    let (identity, _) = read_identity(path).ok()??;
+    let log = log_number(path);
+    let parse = |text: &Text| match &text.seal {
+        Some(seal) => Some(seal.owner.clone()),
+        None => parse_identity(&text.body).ok()?.ok(),
+    };
+    let agreeing = |text: &Text| parse(text).filter(|it| log.is_none() || it.number().ok() == log);
+    let peek = |name| sealed::peek(path, name, IDENTITY_BYTES_MAX, agreeing);
+    let identity = [IDENTITY_FILE, CLUSTER_FILE, MEMBERS_FILE].into_iter().find_map(peek)?;
     Some((identity.cluster_id, crate::NodeId(identity.node)))
 }
 

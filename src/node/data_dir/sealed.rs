@@ -127,6 +127,18 @@ pub(crate) fn read<T>(
     }
 }
 
+/// Like [`read`], for the directory of another node, and without reporting any problem. That node
+/// may be between writing the two copies, so a missing file is no sign of damage.
+pub(crate) fn peek<T>(
+    dir: &Path,
+    name: &str,
+    bytes_max: u64,
+    parse: impl Fn(&Text) -> Option<T>,
+) -> Option<T> {
+    let load = |name: &str| parse(&read_text(&dir.join(name), bytes_max).ok()??.ok()?);
+    load(name).or_else(|| load(&copy_of(name)))
+}
+
 /// Parses TOML that has a `format` key. The inner error is the format number if that exceeds
 /// `format_max`.
 pub(crate) fn parse_toml<T: DeserializeOwned>(

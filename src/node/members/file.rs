@@ -259,8 +259,8 @@ fn is_same_directory(one: &Identity, other: &Identity) -> bool {
 /// Reads the member table from another node's data directory. Returns `None` if it is missing or
 /// unreadable.
 pub(super) fn read_member_table(dir: &Path) -> Option<MemberTable> {
-    let found = sealed::read(dir, FILE, BYTES_MAX, |text| parse(&text.body));
-    found.ok()?.map(|found| found.value.member_table().clone())
+    let found = sealed::peek(dir, FILE, BYTES_MAX, |text| parse(&text.body).ok())?;
+    Some(found.member_table().clone())
 }
 
 fn read_as<T>(

@@ -13,6 +13,7 @@ mod churn;
 mod clones;
 mod founder;
 mod lost_disks;
+mod neighbours;
 mod nodes;
 mod released;
 mod rivals;
