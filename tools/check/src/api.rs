@@ -1,4 +1,4 @@
-//! Checks with `cargo semver-checks` that programs written for the last release still compile.
+//! Checks with `cargo semver-checks` that programs written for earlier releases still compile.
 //!
 //! The tool compares descriptions of two APIs in rustdoc's JSON format. It can generate them
 //! itself, but then it compiles all dependencies again for each crate and version.
@@ -10,8 +10,9 @@ use std::{env, fs, io};
 
 use crate::task::{Task, succeeds, target_dir};
 
-/// The commit of the last release.
-const RELEASE: &str = "cb73e9d";
+/// The commits of the releases to compare with. The last one is not enough, because it hides items
+/// that the one before it documented.
+const RELEASES: [&str; 2] = ["cb73e9d", "893dc4a0"];
 
 /// The version of `cargo-semver-checks`. It must know the JSON format of the toolchain.
 const TOOL_VERSION: &str = "0.49.0";
@@ -31,36 +32,41 @@ const JSON_FLAGS: &str =
 
 /// Builds the tool ahead of [`check`], which reports why it is missing.
 pub fn install(task: &mut Task) -> io::Result<()> {
-    if has_release(task) {
+    if has_releases(task) {
         install_tool(task, &target_dir()?.join("api"))?;
     }
     Ok(())
 }
 
-fn has_release(task: &Task) -> bool {
-    succeeds(task.command("git", &["cat-file", "-e", RELEASE]))
+fn has_releases(task: &Task) -> bool {
+    RELEASES.into_iter().all(|release| succeeds(task.command("git", &["cat-file", "-e", release])))
 }
 
 pub fn check(task: &mut Task) -> io::Result<()> {
-    if !has_release(task) {
-        task.skip("api", &format!("this clone lacks the released commit {RELEASE}"));
+    if !has_releases(task) {
+        task.skip("api", &format!("this clone lacks one of the commits {}", RELEASES.join(", ")));
         return Ok(());
     }
     let dir = target_dir()?.join("api");
-    let released = dir.join(RELEASE);
-    fs::create_dir_all(&released)?;
+    fs::create_dir_all(&dir)?;
     if !install_tool(task, &dir)? {
         task.skip("api", "cargo-semver-checks could not be built before CORACLE_INSTALL_DEADLINE");
         return Ok(());
     }
 
-    let mut extract = task.command("sh", &["-c", "git archive \"$0\" | tar -xC \"$1\"", RELEASE]);
-    extract.arg(&released);
-    task.run(extract)?;
     // The released API is what the release documented. It may be hidden now, but must still work.
-    describe(task, &released, &dir, "released", "")?;
     describe(task, Path::new("."), &dir, "current", "--document-hidden-items")?;
-    LIBRARIES.into_iter().try_for_each(|library| compare(task, &dir, library))
+    for release in RELEASES {
+        let source = dir.join(release);
+        fs::create_dir_all(&source)?;
+        let mut extract =
+            task.command("sh", &["-c", "git archive \"$0\" | tar -xC \"$1\"", release]);
+        extract.arg(&source);
+        task.run(extract)?;
+        describe(task, &source, &dir, "released", "")?;
+        LIBRARIES.into_iter().try_for_each(|library| compare(task, &dir, library))?;
+    }
+    Ok(())
 }
 
 /// Builds the tool into `dir` unless it is there. Returns false if that takes until the Unix time in
@@ -115,6 +121,7 @@ fn compare(task: &mut Task, dir: &Path, library: &str) -> io::Result<()> {
     // The tool treats hidden items as private, but we keep those that were released working.
     let current = dir.join(format!("{library}.current.json"));
     fs::write(&current, fs::read_to_string(&current)?.replace("#[doc(hidden)]", "#[doc(inline)]"))?;
+    // Without a release type, the tool would allow any break between versions such as 0.2 and 0.3.
     let mut command = task.command(dir.join(TOOL), &["semver-checks", "--release-type", "minor"]);
     command.arg("--baseline-rustdoc").arg(dir.join(format!("{library}.released.json")));
     command.arg("--current-rustdoc").arg(current);

@@ -145,6 +145,17 @@ impl Upgrade {
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     }
 
+    /// Asserts that every node has stored `floor` as the version that all members support.
+    #[track_caller]
+    fn assert_floor(&self, floor: Option<u8>) {
+        for id in 1..=NODES {
+            let file = self.nodes.data_dir(id).join("cluster.toml");
+            let text = std::fs::read_to_string(file).unwrap_or_default();
+            let found = text.lines().find_map(|it| it.strip_prefix("protocol = ")?.parse().ok());
+            assert_eq!(found, floor, "node {id}: {text}");
+        }
+    }
+
     /// Checks that the old binary can neither open a data directory nor rejoin as a member.
     fn assert_no_way_back(mut self) {
         (1..=NODES).for_each(|id| self.nodes.kill(id));
@@ -176,8 +187,9 @@ impl Upgrade {
     }
 }
 
-/// Upgrades two nodes, rolls one of them back, and then upgrades all.
-fn upgrade_with_a_rollback(release: &str) {
+/// Upgrades two nodes, rolls one of them back, and then upgrades all. `floor` is the version that
+/// the nodes of `release` complete among themselves, if any.
+fn upgrade_with_a_rollback(release: &str, floor: Option<u8>) {
     let Some(old) = old_program(release) else { return };
     let _alone = wait::alone();
     let mut upgrade = Upgrade::begin(old);
@@ -185,8 +197,10 @@ fn upgrade_with_a_rollback(release: &str) {
         upgrade.replace(id);
         upgrade.transfer_between_all();
     }
+    upgrade.assert_floor(floor);
     upgrade.roll_back(2);
     upgrade.replace(2);
+    upgrade.assert_floor(floor);
     upgrade.replace(3);
     upgrade.transfer_between_all();
     upgrade.end();
@@ -194,13 +208,36 @@ fn upgrade_with_a_rollback(release: &str) {
 }
 
 #[test]
+fn from_893dc4a0_node_by_node() {
+    upgrade_with_a_rollback("893dc4a0", Some(7));
+}
+
+/// A node that starts without data takes on the floor of the old nodes, and they take on its floor.
+#[test]
+fn disks_lost_beside_893dc4a0_heal() {
+    let Some(old) = old_program("893dc4a0") else { return };
+    let _alone = wait::alone();
+    let mut upgrade = Upgrade::begin(old);
+    upgrade.lose_disk(1);
+    upgrade.wait_until_whole();
+    upgrade.replace(2);
+    upgrade.nodes.kill(3);
+    upgrade.nodes.wipe(3);
+    upgrade.start(3, true);
+    upgrade.wait_until_whole();
+    upgrade.assert_floor(Some(7));
+    upgrade.replace(3);
+    upgrade.end();
+}
+
+#[test]
 fn from_cb73e9d_node_by_node() {
-    upgrade_with_a_rollback("cb73e9d");
+    upgrade_with_a_rollback("cb73e9d", None);
 }
 
 #[test]
 fn from_f53d008_node_by_node() {
-    upgrade_with_a_rollback("f53d008");
+    upgrade_with_a_rollback("f53d008", None);
 }
 
 #[test]
