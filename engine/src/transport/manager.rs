@@ -17,6 +17,7 @@
 //! | a regular connection while either node has no cluster yet, or the two have not agreed on its identity | temporary |
 //! | an older protocol version, once all members are known to support a newer one | it would misapply new entries |
 //! | a connection from a node that may write new kinds of entries, while this node can still be downgraded | temporary |
+//! | any connection during an upgrade, until this node's start has succeeded | temporary |
 //! | a node id that is not a member, or is this node's own | it has not been added yet, or the configurations differ |
 //! | a removed member | it is no longer a member |
 //! | any connection while the core is stopping or after its log has failed | the core no longer participates |
@@ -64,7 +65,6 @@ use crate::transport::connection::{self, Endpoint, PeerConnection, PeerCore};
 use crate::transport::handshake::{DialError, read_frame, read_frame_within, read_greeting, write};
 use crate::transport::manager::fencing::Acceptance;
 use crate::transport::manager::warnings::{Cause, Warnings};
-use crate::transport::members::UpgradeStage;
 use crate::transport::snapshot_dial::{self, ConnectError};
 use crate::transport::wire::{
     EncodeError, Frame, HEADER_BYTES, Hello, HelloReply, MemberList, OutBuf, RefuseReason, VERSION,
@@ -270,6 +270,9 @@ impl ConnectionManager {
             let text = "this core is no longer serving: it is stopping, or its log has failed";
             return Some((RefuseReason::Busy, text.to_owned()));
         }
+        if let Some(text) = self.still_starting() {
+            return Some((RefuseReason::Busy, text));
+        }
         if hello.cluster_id != ours.cluster_id {
             let text = format!(
                 "this is cluster '{}', not '{}'; check --cluster-id on both nodes",
@@ -395,13 +398,15 @@ impl ConnectionManager {
             (member.cores, member.protocol) = (Some(hello.cores), Some(hello.protocol));
         }
         drop(view);
+        self.endpoint.cluster.publish_floor(); // it may have been raised during the handshake
         let ours = self.endpoint.cluster.identity.get();
         let same = identity::compare(ours, hello.identity) == Comparison::Same;
         let agrees = same || hello.protocol < IDENTITY_SINCE && ours.is_some();
         if let Some(peer) = self.peers.borrow().get(&hello.node) {
-            // While this node is in the `Committed` upgrade stage, keep repeating the handshake to
-            // learn when all members have reached that stage too.
-            peer.agrees.set(agrees && self.endpoint.cluster.stage() != UpgradeStage::Committed);
+            // Keep repeating the handshake until all members have committed the same version as
+            // this node.
+            let floor = self.endpoint.cluster.floor();
+            peer.agrees.set(agrees && floor.complete() == floor.committed());
         }
         self.endpoint.cluster.hear_identity(hello);
     }
@@ -532,6 +537,9 @@ async fn exchange_hellos<E: Env>(
     address: &str,
     purpose: Purpose,
 ) -> Result<Greeted<E>, DialError> {
+    if let Some(text) = manager.still_starting() {
+        return Err(DialError::Busy(text));
+    }
     let mut version = VERSION;
     loop {
         match exchange_in(env, manager, address, purpose, version).await {
@@ -557,7 +565,7 @@ async fn exchange_in<E: Env>(
     let table = manager.endpoint.cluster.member_table.borrow().clone();
     let ours = manager.hello();
     let greeting = |out: &mut OutBuf| {
-        out.set_stage(table.stage());
+        out.set_floor(table.floor());
         match purpose {
             // Include the member table: the peer may have an outdated address for this node and be
             // unable to dial it.
@@ -574,7 +582,7 @@ async fn exchange_in<E: Env>(
     // write would deadlock.
     let writing = write(env, &mut writer, version, greeting);
     let (written, read) = join(writing, read_frame(env, &mut reader)).await;
-    let (frame, received, stage) = match (read, written) {
+    let (frame, received, floor) = match (read, written) {
         (Err(_), Err(error)) => return Err(error.into()),
         (read, _) => read?,
     };
@@ -587,7 +595,7 @@ async fn exchange_in<E: Env>(
             }
             None => {
                 manager.note_acceptance(theirs.node);
-                match manager.note_stage(&theirs, stage, purpose) {
+                match manager.note_floor(&theirs, floor, purpose) {
                     Some(text) => Err(DialError::Busy(text)),
                     None => Ok((theirs, reader, writer, received)),
                 }
@@ -695,7 +703,7 @@ async fn greet<E: Env>(
     let Some(first) = first else {
         return tracing::debug!(from, "a connection to the peer port sent nothing");
     };
-    let stage = first.as_ref().map(|(_, _, stage)| *stage).unwrap_or_default();
+    let floor = first.as_ref().map(|(_, _, floor)| *floor).unwrap_or_default();
     let (hello, purpose, received) = match first {
         Ok((Frame::Hello(hello), received, _)) => (hello, Purpose::PeerConnection, received),
         Ok((Frame::Introduction(hello), received, _)) => (hello, Purpose::Introduction, received),
@@ -735,7 +743,7 @@ async fn greet<E: Env>(
         }
         return;
     }
-    if let Some(text) = manager.note_stage(&hello, stage, purpose) {
+    if let Some(text) = manager.note_floor(&hello, floor, purpose) {
         return refuse(&env, &manager, &mut writer, &from, spoken, (RefuseReason::Busy, text))
             .await;
     }
@@ -750,7 +758,7 @@ async fn greet<E: Env>(
     let accepted = HelloReply::Accepted(ours);
     let table = manager.endpoint.cluster.member_table.borrow().clone();
     let reply = |out: &mut OutBuf| {
-        out.set_stage(table.stage());
+        out.set_floor(table.floor());
         purpose.push_reply(out, &accepted)?;
         match purpose {
             // Include the member table: this node may be the peer's only contact.
