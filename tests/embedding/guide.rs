@@ -27,6 +27,7 @@ use crate::typed::{Change, SoldOut, Stock};
 fn every_listing_is_code_that_tests_run() {
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
     let sources = [
+        include_str!("versions/releases.rs"),
         include_str!("guide.rs"),
         include_str!("created_shards.rs"),
         include_str!("../../examples/counter.rs"),

@@ -7,6 +7,8 @@ use std::sync::Mutex;
 
 use bytes::{Bytes, BytesMut};
 use coracle::sessions::{Entry, SessionReply};
+use coracle::status::MachineIssue;
+use coracle::testing::MemoryCluster;
 use coracle::typed::{self, Error, Machine};
 use coracle::{
     Apply, ClientError, Consistency, LocalClusterConfig, LogIndex, Node, ProposeError, QueryError,
@@ -336,7 +338,7 @@ fn the_format_matches_the_golden_bytes() {
 fn a_snapshot_that_does_not_decode_is_refused() {
     let cases: [(&[u8], _); 3] = [
         (b"\x01\xa0", "missing field `items`"),
-        (b"\x02\xa0", "format version is 2"),
+        (b"\x03\xa0", "format version is 3"),
         (&STATE[..9], "truncated"),
     ];
     for (state, reason) in cases {
@@ -359,6 +361,48 @@ fn a_state_that_could_not_be_restored_gives_no_snapshot() {
 }
 
 #[test]
+fn a_state_that_is_too_deep_keeps_its_log_and_is_reported_until_a_snapshot_succeeds() {
+    #[derive(Default, Serialize, Deserialize)]
+    struct Chain {
+        next: Option<Box<Chain>>,
+    }
+
+    impl Machine for Chain {
+        /// The new length.
+        type Command = usize;
+        type Query = ();
+        type Reply = usize;
+        type Error = ();
+
+        fn apply(&mut self, length: usize) -> Result<usize, ()> {
+            let before = self.query(());
+            *self = (0..length).fold(Self::default(), |rest, _| Self { next: Some(rest.into()) });
+            before
+        }
+
+        fn query(&self, (): ()) -> Result<usize, ()> {
+            Ok(std::iter::successors(self.next.as_ref(), |it| it.next.as_ref()).count())
+        }
+    }
+
+    let cluster = MemoryCluster::builder().nodes(1).start(typed::machine::<Chain>).unwrap();
+    let (client, node) = (typed::Client::<Chain>::new(cluster.client()), cluster.nodes()[0]);
+    client.propose(SHARD, &2100).wait().unwrap();
+    assert!(cluster.snapshot(SHARD).is_err());
+    cluster.restart(node).unwrap();
+    assert!(cluster.snapshot(SHARD).is_err());
+    let issues = cluster.issues(node).unwrap();
+    assert!(
+        matches!(&issues[..], [MachineIssue::SnapshotFails { reason, .. }] if reason.contains("levels"))
+    );
+    assert_eq!(client.propose(SHARD, &2000).wait(), Ok(2100));
+    cluster.snapshot(SHARD).unwrap();
+    assert_eq!(cluster.issues(node), Ok(Vec::new()));
+    cluster.restart(node).unwrap();
+    assert_eq!(client.query(SHARD, &(), NOW).wait(), Ok(2000));
+}
+
+#[test]
 fn a_value_that_cannot_be_encoded_is_an_error() {
     #[derive(Debug, Default, Serialize, Deserialize)]
     enum Secret {
@@ -378,7 +422,7 @@ fn a_value_that_cannot_be_encoded_is_an_error() {
 #[test]
 fn malformed_requests_are_refused() {
     assert_undecodable::<Stock>(b"", "empty");
-    assert_undecodable::<Stock>(b"\x02\x63tea", "format version is 2");
+    assert_undecodable::<Stock>(b"\x03\x63tea", "format version is 3");
     assert_undecodable::<Stock>(b"\x01\x63tea\x00", "more data");
     assert_undecodable::<Stock>(b"\x01\x1c", "invalid at byte 0");
     assert_undecodable::<Stock>(b"\x01\x7b\x7f\xff\xff\xff\xff\xff\xff\xff", "truncated");

@@ -1,0 +1,130 @@
+//! Tests that replicas which differ are found, and that equal ones raise no alarm.
+
+use std::collections::HashSet;
+
+use coracle::NodeId;
+use coracle::status::MachineIssue;
+use coracle::testing::MemoryCluster;
+use coracle::typed::{self, machine};
+
+use crate::client::SHARD;
+
+/// A set that stores each number off by `ERROR`. A command chooses whether the reply shows the set.
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct Numbers<const ERROR: u32>(HashSet<u32>);
+
+impl<const ERROR: u32> typed::Machine for Numbers<ERROR> {
+    type Command = (u32, bool);
+    type Query = ();
+    type Reply = Vec<u32>;
+    type Error = ();
+
+    fn apply(&mut self, (number, shows): (u32, bool)) -> Result<Vec<u32>, ()> {
+        self.0.insert(number + ERROR);
+        if shows { self.query(()) } else { Ok(Vec::new()) }
+    }
+
+    fn query(&self, (): ()) -> Result<Vec<u32>, ()> {
+        Ok(self.0.iter().copied().collect())
+    }
+}
+
+const ODD: NodeId = NodeId(2);
+
+fn write(cluster: &MemoryCluster, shows: bool) {
+    let client = typed::Client::<Numbers<0>>::new(cluster.client());
+    let calls: Vec<_> = (0..100).map(|number| client.propose(SHARD, &(number, shows))).collect();
+    calls.into_iter().for_each(|call| drop(call.wait().unwrap()));
+}
+
+/// Returns the nodes that are blamed, once for each node that blames them.
+fn blamed(cluster: &MemoryCluster) -> Vec<NodeId> {
+    let issues = cluster.nodes().into_iter().flat_map(|node| cluster.issues(node).unwrap());
+    let odd = |issue| match issue {
+        MachineIssue::Diverged { odd, .. } => odd,
+        other => panic!("{other:?}"),
+    };
+    issues.flat_map(odd).collect()
+}
+
+#[test]
+fn differing_results_are_reported_until_the_states_are_verified_as_equal() {
+    let cluster = MemoryCluster::start(machine::<Numbers<0>>).unwrap();
+    write(&cluster, true);
+    assert_eq!(blamed(&cluster), [], "only the order differs");
+    cluster.restart_with(ODD, machine::<Numbers<1>>).unwrap();
+    write(&cluster, true);
+    assert_eq!(blamed(&cluster), [ODD; 3]);
+
+    cluster.stop(ODD).unwrap();
+    assert_eq!(cluster.verify(SHARD).unwrap().missing, [ODD]);
+    cluster.restart_with(ODD, machine::<Numbers<0>>).unwrap();
+    assert_eq!(blamed(&cluster), [ODD; 2]);
+    assert!(cluster.verify(SHARD).unwrap().is_consistent());
+    assert_eq!(blamed(&cluster), []);
+}
+
+#[test]
+fn a_difference_that_no_result_shows_is_found_on_request() {
+    let cluster = MemoryCluster::start(machine::<Numbers<0>>).unwrap();
+    cluster.restart_with(ODD, machine::<Numbers<1>>).unwrap();
+    write(&cluster, false);
+    assert_eq!(blamed(&cluster), []);
+    let found = cluster.verify(SHARD).unwrap();
+    assert_eq!((found.equal, found.odd), (vec![NodeId(1), NodeId(3)], vec![ODD]));
+    assert_eq!(blamed(&cluster), [ODD]);
+}
+
+#[cfg(feature = "store")]
+#[test]
+fn the_store_compares_its_writes_and_its_keys() {
+    use coracle::bytes::{Bytes, BytesMut};
+    use coracle::store::{Logic, LogicError, Reader, Store, Transaction};
+    use coracle::{Apply, LocalCluster, LocalClusterConfig, Node};
+
+    use crate::support::ports::Ports;
+    use crate::support::wait::{self, SOON};
+
+    struct Writes(bool);
+
+    impl Logic for Writes {
+        fn apply(
+            &self,
+            _: Apply<'_>,
+            keys: &mut Transaction,
+            _: &mut BytesMut,
+        ) -> Result<(), LogicError> {
+            Ok(keys.put("key", [u8::from(self.0)])?)
+        }
+
+        fn query(&self, _: &Bytes, _: &Reader, _: &mut BytesMut) -> Result<(), LogicError> {
+            Ok(())
+        }
+    }
+
+    let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
+    let (port, data_dir) = (ports.base, dir.path().into());
+    let site = LocalClusterConfig { nodes: 3, cores: 1, shards: 1, port, data_dir };
+    let cluster = LocalCluster::start_with(&site, |mut config| {
+        config.segment_mib = 16;
+        let store = Store::with_logic(Writes(config.id == ODD)).with_sessions();
+        Node::durable_builder(config, store)
+    });
+    let nodes = cluster.as_ref().unwrap().handles();
+    let client = nodes[0].client().timeout(SOON).connect().wait().unwrap();
+    wait::until("a report", SOON, || {
+        [(); 16]
+            .map(|()| client.propose_once(SHARD, ""))
+            .into_iter()
+            .for_each(|it| drop(it.wait()));
+        match &futures_executor::block_on(nodes[0].metrics())[0].machine_issues[..] {
+            [MachineIssue::Diverged { odd, .. }] if *odd == [ODD] => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+    let found = wait::until("a comparison of all members", SOON, || {
+        let found = nodes.iter().find_map(|node| node.verify(SHARD, SOON / 4).wait().ok());
+        found.filter(|it| it.missing.is_empty()).ok_or(String::new())
+    });
+    assert_eq!(found.odd, [ODD]);
+}
