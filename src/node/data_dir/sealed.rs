@@ -128,7 +128,7 @@ pub(crate) fn read<T>(
 }
 
 /// Like [`read`], for the directory of another node, and without reporting any problem. That node
-/// may be between writing the two copies, so a missing file is no sign of damage.
+/// may be between writing the two copies, so a missing file does not imply damage.
 pub(crate) fn peek<T>(
     dir: &Path,
     name: &str,
