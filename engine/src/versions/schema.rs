@@ -77,7 +77,8 @@ impl Schema {
 
     /// Returns the schema of a layer around this machine. `unwrap` returns the command that an entry
     /// holds for the machine, if any, or the reason why the layer would drop the entry.
-    pub(crate) fn inside(
+    #[doc(hidden)]
+    pub fn inside(
         self,
         unwrap: impl Fn(&Bytes) -> Result<Option<Bytes>, &'static str> + Send + Sync + 'static,
     ) -> Self {
