@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_engine::core::{Committed, Consistency, CoreHandle, Pending, RemoteCore, ShardStatus};
 use coracle_engine::raft::Role;
+use coracle_engine::versions::Refusal;
 use coracle_engine::{LogIndex, NodeId, ProposeError, QueryError, ShardId};
 use fastrand::Rng;
 use futures_util::future::{Either, select};
@@ -400,6 +401,9 @@ impl<W: Workload> Clients<W> {
             }
             match answer {
                 Some(Ok(committed)) => Attempt::Ended(Outcome::Replied(committed.reply)),
+                Some(Err(error)) if count_refusal(&self.world, &error) => {
+                    Attempt::Ended(Outcome::Refused)
+                }
                 Some(Err(ProposeError::NotLeader { leader, .. })) => Attempt::Again(leader),
                 Some(Err(
                     ProposeError::Overloaded(_)
@@ -445,6 +449,16 @@ impl<W: Workload> Clients<W> {
             Either::Right(_) => None,
         }
     }
+}
+
+/// Returns true, and counts the refusal, if the leader's check has kept a command out of the log.
+pub(crate) fn count_refusal(world: &World, error: &ProposeError) -> bool {
+    world.count(match error.rejection().and_then(Refusal::parse) {
+        Some(Refusal::NeedsVersion { .. }) => "release.refused_early",
+        Some(_) => "release.refused_unreadable",
+        None => return false,
+    });
+    true
 }
 
 fn show(outcome: &Outcome) -> String {

@@ -134,7 +134,7 @@ pub struct Cluster {
     net: Net,
     settings: Settings,
     nodes: Vec<Node>,
-    checks: Checks,
+    pub(crate) checks: Checks,
     machines: Rc<dyn Fn(NodeId, ShardId) -> Box<dyn StateMachine>>,
     random: Rng,
     /// Spawns a server for clients on a core. If set, it is called for every core that starts.

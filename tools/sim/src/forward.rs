@@ -28,6 +28,21 @@ macro_rules! forward {
             self.$field.snapshot()
         }
     };
+    (@schema $field:tt) => {
+        fn schema(&self) -> coracle_engine::versions::Schema {
+            self.$field.schema()
+        }
+    };
+    (@migrate $field:tt) => {
+        fn migrate(&mut self, version: u32) {
+            self.$field.migrate(version);
+        }
+    };
+    (@digest $field:tt) => {
+        fn digest(&self) -> Option<coracle_engine::digests::Digest> {
+            self.$field.digest()
+        }
+    };
     (@hook $field:tt) => {
         fn hook(&self) -> Option<&dyn coracle_engine::hook::LeaderHook> {
             self.$field.hook()

@@ -36,6 +36,7 @@ mod members;
 pub mod net;
 pub mod plan;
 pub mod program;
+mod releases;
 pub mod run;
 mod runner;
 #[cfg(feature = "server")]

@@ -2,8 +2,8 @@
 //!
 //! A flawed machine panics at certain entries, or rejects every snapshot that it should restore.
 //! All nodes with the flaw panic at the same entries, whenever they apply them, while other nodes
-//! apply those entries normally. Operators keep restarting the halted replicas. After the fix,
-//! those replicas must participate again with all their data.
+//! apply those entries normally. Operators keep restarting the replicas that have halted, or were
+//! suspended at their start. After the fix, all replicas must participate again with their data.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,6 +15,9 @@ use coracle_engine::{Apply, ApplyRun, NodeId, Restore, SnapshotError, StateMachi
 use serde::{Deserialize, Serialize};
 
 use super::forward::forward;
+
+/// The reason that a flawed machine gives for rejecting a snapshot.
+pub(super) const REFUSAL: &str = "the program has a flaw";
 
 /// A bug in a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,14 +92,13 @@ impl StateMachine for Programmed {
     }
 
     forward!(inner: query, read, frees_space, memory_bytes, memory_growth, snapshot, hook);
+    forward!(inner: schema, migrate, digest);
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         let ends = matches!(part, Restore::End);
         self.inner.restore(part)?;
         match self.programs.flaw(self.node) {
-            Some(Flaw::Refuses) if ends => {
-                Err(SnapshotError::Damaged("the program has a flaw".to_owned()))
-            }
+            Some(Flaw::Refuses) if ends => Err(SnapshotError::Damaged(REFUSAL.to_owned())),
             _ => Ok(()),
         }
     }

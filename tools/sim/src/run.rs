@@ -11,7 +11,8 @@
 //!    must have applied the same entries, and all nodes must know its leader (see
 //!    `run/routing.rs`). If leader balancing is enabled, leaders must become
 //!    balanced and then stay in place (see `run/spread.rs`). In some runs all disks then fill up,
-//!    and space-freeing commands must be accepted (see `run/full.rs`).
+//!    and space-freeing commands must be accepted (see `run/full.rs`). A run with several releases
+//!    finishes its upgrade (see `run/upgrades.rs`).
 //! 4. **Scan**: all nodes lose power at once and restart from their durable state, and the whole
 //!    state is read again. No acknowledged write may be missing.
 //!
@@ -37,6 +38,7 @@ mod routing;
 mod spread;
 #[cfg(feature = "server")]
 mod tenancy;
+mod upgrades;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -54,6 +56,7 @@ use super::full_log;
 use super::net::{FrameRates, HostId, Net, NetWeather};
 use super::plan::{Fault, Plan, Who};
 use super::program::Programs;
+use super::releases::Program;
 use super::sealed::Sealed;
 use super::settings::Settings;
 use super::story::with_logs;
@@ -266,7 +269,7 @@ impl<W: Workload> Driver<W> {
             let programs = programs.clone();
             let seals = settings.seals_snapshots;
             Rc::new(move |node, shard| {
-                let machine = programs.machine(node, workload.borrow().machine(shard));
+                let machine = programs.machine(node, workload.borrow().machine_on(node, shard));
                 let machine = checks.machine(node, shard, machine);
                 if seals { Box::new(Sealed(machine)) } else { machine }
             })
@@ -317,6 +320,7 @@ impl<W: Workload> Driver<W> {
         self.chaos(plan)?;
         self.serve_with_a_quorum()?;
         self.bring_all_back()?;
+        self.finish_upgrade()?;
         #[cfg(feature = "server")]
         self.replicas_must_be_placed()?;
         self.fill_up()?;
@@ -341,6 +345,7 @@ impl<W: Workload> Driver<W> {
         let checks = self.checks.clone();
         let pause_max = self.settings.election_timeout();
         self.clients.start_statuses(pause_max, end, move |shard| checks.committed(shard));
+        self.start_inspections();
         self.advance(end, |_| false)?;
         self.operators.end();
         Ok(())
@@ -366,6 +371,7 @@ impl<W: Workload> Driver<W> {
         self.cuts.clear();
         self.blocks.clear();
         self.calm_machines();
+        self.checks.rollout().inspect(|rollout| rollout.install(Program::NEWEST));
         self.net.heal();
         let mut sound = self.sound();
         self.rng.shuffle(&mut sound);
@@ -454,6 +460,13 @@ impl<W: Workload> Driver<W> {
         if self.rng.bool() {
             self.operators.tidy_up(self.settings.shards);
         }
+        self.replicas_must_converge()?;
+        self.leaders_must_be_known()?;
+        self.leaders_must_spread()
+    }
+
+    /// Checks that the replicas of all sound nodes apply the entries that are committed now.
+    fn replicas_must_converge(&mut self) -> Result<(), Failure> {
         let sound = self.sound();
         let deadline = self.world.now() + self.time_limit();
         let ids: Vec<NodeId> = sound.iter().map(|at| NodeId(*at as u64 + 1)).collect();
@@ -467,8 +480,7 @@ impl<W: Workload> Driver<W> {
             );
             return Err(self.failure("convergence", message));
         }
-        self.leaders_must_be_known()?;
-        self.leaders_must_spread()
+        Ok(())
     }
 
     /// Checks that acknowledged writes survive a power cut on all nodes.
@@ -561,6 +573,7 @@ impl<W: Workload> Driver<W> {
             }
             #[cfg(feature = "server")]
             self.look_at_balancer().and_then(|()| self.look_at_tenants())?;
+            self.poll_rollout()?;
             self.look()?;
             if done(self) {
                 return Ok(true);

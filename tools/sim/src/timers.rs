@@ -24,6 +24,7 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_engine::hook::{HookCall, HookTimes, LeaderHook};
 use coracle_engine::timers::{Entry, TimerId, TimerLimits, TimerReply, Timers};
+use coracle_engine::versions::Schema;
 use coracle_engine::{
     Apply, ApplyRun, LogIndex, Restore, ShardId, SnapshotError, StateMachine, Term,
 };
@@ -384,7 +385,12 @@ impl StateMachine for Receiver {
         }
     }
 
-    forward!(inner: query, read, frees_space, snapshot);
+    forward!(inner: query, read, frees_space, snapshot, migrate, digest);
+
+    fn schema(&self) -> Schema {
+        let is_own = |entry: &Bytes| entry.starts_with(MARK) || &entry[..] == BEAT;
+        self.inner.schema().inside(move |entry| Ok((!is_own(entry)).then(|| entry.clone())))
+    }
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         self.inner.restore(part)
@@ -423,7 +429,7 @@ impl StateMachine for Caller {
         self.timers.apply_run(run, scratch);
     }
 
-    forward!(timers: query, read, frees_space, snapshot);
+    forward!(timers: query, read, frees_space, snapshot, schema, migrate, digest);
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         self.timers.restore(part)

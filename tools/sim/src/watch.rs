@@ -1,7 +1,7 @@
 //! Feeds the checks with every turn of every core, every frame sent, every entry applied and every
 //! disk.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -15,6 +15,8 @@ use coracle_wal::follow::DurableFiles;
 use super::checks::{Change, Checker, Contact, DurableView, Violation, Watch, is_failure};
 use super::disk::{DurableChange, SimDevice, SimDisk};
 use super::net::{HostId, Net};
+use super::program::REFUSAL;
+use super::releases::{Program, Rollout};
 use super::settings::{Settings, one_of};
 use super::world::World;
 
@@ -28,6 +30,7 @@ struct Inner {
     shards: u32,
     progress: RefCell<Progress>,
     contact: RefCell<Contact>,
+    rollout: OnceCell<Rc<Rollout>>,
 }
 
 /// The progress of the replicas, for the checks at the end of a run.
@@ -35,6 +38,8 @@ struct Inner {
 struct Progress {
     /// The applied index of each replica.
     applied: BTreeMap<(NodeId, ShardId), LogIndex>,
+    /// The replicas that were suspended after their last turn.
+    suspended: BTreeSet<(NodeId, ShardId)>,
     /// The replicas that have entries or a snapshot.
     holders: BTreeSet<(NodeId, ShardId)>,
     /// Whether each node has had a core's log fail since the last query.
@@ -83,8 +88,19 @@ impl Checks {
             watch,
             shards: settings.shards,
             progress: RefCell::default(),
+            rollout: OnceCell::new(),
             contact: RefCell::new(Contact::new(settings.election_timeout())),
         }))
+    }
+
+    /// Lets `rollout` choose and check the programs of all processes. Call it before any starts.
+    pub(crate) fn follow(&self, rollout: &Rc<Rollout>) {
+        self.0.rollout.get_or_init(|| rollout.clone());
+    }
+
+    /// Returns the releases of the run, if it has several.
+    pub(crate) fn rollout(&self) -> Option<Rc<Rollout>> {
+        self.0.rollout.get().cloned()
     }
 
     /// Returns the first violation, if any.
@@ -95,6 +111,9 @@ impl Checks {
     /// Records that a node's process started.
     pub fn started(&self, node: NodeId, cores: u16) {
         self.0.watch.checker_mut().started(node, cores);
+        if self.rollout().is_some_and(|rollout| rollout.start(node) < Program::NEWEST) {
+            self.0.watch.checker_mut().outdated(node);
+        }
         self.resumed(node);
         let mut progress = self.0.progress.borrow_mut();
         progress.failed.insert(node, false);
@@ -115,6 +134,7 @@ impl Checks {
     /// Records that a node's process ended.
     pub fn ended(&self, node: NodeId) {
         self.0.watch.checker_mut().stopped(node);
+        self.rollout().inspect(|rollout| rollout.end(node));
     }
 
     /// Records that a node's disks were replaced by empty ones.
@@ -185,7 +205,12 @@ impl Checks {
 
     /// Returns an observer for the turns of a core.
     pub fn observer(&self) -> Box<dyn Observer> {
-        Box::new(Turns { checks: self.clone(), watch: self.0.watch.observer(), failed: false })
+        Box::new(Turns {
+            checks: self.clone(),
+            watch: self.0.watch.observer(),
+            failed: false,
+            started_at: BTreeMap::new(),
+        })
     }
 
     /// Checks all frames sent on a network.
@@ -261,6 +286,7 @@ impl Checks {
                 let members = checker.configuration(shard);
                 let has_all = |node: &&NodeId| {
                     progress.applied.get(&(**node, shard)) >= Some(commit)
+                        && !progress.suspended.contains(&(**node, shard))
                         && checker.is_settled(**node, shard)
                 };
                 let is_done = |node: &NodeId| match members.is_member(*node) {
@@ -307,6 +333,8 @@ struct Turns {
     checks: Checks,
     watch: Box<dyn Observer>,
     failed: bool,
+    /// The applied index of each replica when the core started.
+    started_at: BTreeMap<ShardId, LogIndex>,
 }
 
 impl Observer for Turns {
@@ -314,7 +342,14 @@ impl Observer for Turns {
         let mut progress = self.checks.0.progress.borrow_mut();
         let down = core.failed || core.lost.values().any(|why| is_failure(why));
         let down = down || core.shards().any(|shard| shard.halted().is_some_and(is_failure));
-        if down && !std::mem::replace(&mut self.failed, true) {
+        // A replica that rejects the leader's snapshot must recover without a restart.
+        let mut rejects_own_snapshot = false;
+        for shard in core.touched() {
+            let start = *self.started_at.entry(shard.id()).or_insert(shard.applied());
+            rejects_own_snapshot |= start == shard.applied()
+                && shard.suspended().is_some_and(|why| why.contains(REFUSAL));
+        }
+        if (down || rejects_own_snapshot) && !std::mem::replace(&mut self.failed, true) {
             progress.failed.insert(core.node, true);
         }
         if let (bytes, most @ 1..) = core.disk {
@@ -323,6 +358,11 @@ impl Observer for Turns {
         for shard in core.touched() {
             progress.backed_off.extend(shard.raft().backed_off_peers());
             let place = (core.node, shard.id());
+            match shard.suspended() {
+                Some(_) => progress.suspended.insert(place),
+                None => progress.suspended.remove(&place),
+            };
+            self.checks.0.rollout.get().inspect(|rollout| rollout.after_turn(core.node, shard));
             match shard.raft().last_index() {
                 LogIndex(0) => progress.holders.remove(&place),
                 _ => progress.holders.insert(place),

@@ -98,7 +98,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_engine::{ShardId, StateMachine};
+use coracle_engine::{NodeId, ShardId, StateMachine};
 use fastrand::Rng;
 
 /// The context in which a client starts an operation.
@@ -160,6 +160,12 @@ pub enum Then {
 pub trait Workload: 'static {
     /// Creates an empty state machine for a shard.
     fn machine(&self, shard: ShardId) -> Box<dyn StateMachine>;
+
+    /// Like [`Workload::machine`], for the built-in workloads whose nodes run different programs.
+    #[doc(hidden)]
+    fn machine_on(&self, _node: NodeId, shard: ShardId) -> Box<dyn StateMachine> {
+        self.machine(shard)
+    }
 
     /// Returns a description of a client's next operation for the event log, and the operation's
     /// first request.

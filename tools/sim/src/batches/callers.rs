@@ -16,7 +16,7 @@ use futures_util::future::{Either, LocalBoxFuture, join_all, select};
 
 use super::ledger::{Ledger, Wrong, show};
 use crate::checks::hash_bytes;
-use crate::client::Tally;
+use crate::client::{Tally, count_refusal};
 use crate::cluster::{CLIENTS, Cluster};
 use crate::run::ScopeClients;
 use crate::settings::{Settings, log_uniform, one_of};
@@ -131,6 +131,10 @@ impl Callers {
             Bytes::from(bytes)
         };
         let mut commands: Vec<Bytes> = (0..count).map(command).collect();
+        let rollout = self.cluster.borrow().checks.rollout().filter(|_| count > 0);
+        if let Some(feature) = rollout.and_then(|rollout| rollout.draw_feature(rng)) {
+            commands[rng.usize(..count as usize)] = feature.encode().into();
+        }
         if count > 1 && self.payload_bytes_max < 64 << 10 && rng.u8(..100) == 0 {
             commands[rng.usize(..count as usize)] = vec![0; self.payload_bytes_max + 1].into();
         }
@@ -208,7 +212,7 @@ impl Callers {
             }
             Err(error) => {
                 self.commands.set(self.commands.get() - count);
-                let is_valid = error.cause().is_some();
+                let is_valid = error.cause().is_some_and(|it| !count_refusal(&self.world, it));
                 (if is_valid { "batch.refused" } else { "batch.invalid" }, &mut tally.refused)
             }
         };

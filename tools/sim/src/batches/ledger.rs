@@ -8,9 +8,11 @@
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use coracle_engine::versions::{self, Refusal};
 use coracle_engine::{BatchError, CommittedBatch, LogIndex, ProposeError, Replies, ShardId, Term};
 
 use crate::checks::hash_bytes;
+use crate::releases::Feature;
 
 /// The name of an invariant, and how it was violated.
 pub(super) type Wrong = (&'static str, String);
@@ -23,8 +25,10 @@ pub(super) struct State {
 }
 
 impl State {
+    /// Returns the next state, which depends on the version in effect.
     pub(super) fn after(self, command: &[u8]) -> Self {
-        let both = [self.hash.to_le_bytes(), hash_bytes(command).to_le_bytes()];
+        let meaning = hash_bytes(command).rotate_left(versions::in_effect() - 1);
+        let both = [self.hash.to_le_bytes(), meaning.to_le_bytes()];
         Self { count: self.count + 1, hash: hash_bytes(both.as_flattened()) }
     }
 
@@ -218,6 +222,12 @@ impl Ledger {
                 self.check_committed(batch, applied, 1..=count.saturating_sub(1))
             }
             Err(BatchError::Rejected { .. }) => Err("all its commands are well formed".to_owned()),
+            Err(BatchError::Failed(cause))
+                if cause.rejection().and_then(Refusal::parse).is_some() =>
+            {
+                let feature = self.proposals[batch].commands.iter().find_map(|it| Feature::of(it));
+                feature.map(drop).ok_or_else(|| "every release reads its commands".to_owned())
+            }
             Err(_) => Ok(()),
         };
         let checked = checked.and_then(|()| match outcome {

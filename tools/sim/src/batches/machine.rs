@@ -4,13 +4,15 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
+use coracle_engine::versions::Schema;
 use coracle_engine::{
     Apply, ApplyRun, LogIndex, Restore, ShardId, SnapshotBuffer, SnapshotError, SnapshotStream,
-    StateMachine, Term,
+    StateMachine, Term, digests,
 };
 use fastrand::Rng;
 
 use super::ledger::{Ledger, State};
+use crate::releases::Program;
 use crate::settings::one_of;
 use crate::world::World;
 
@@ -24,6 +26,10 @@ enum Share {
 
 pub(super) struct Digest {
     state: State,
+    /// The state at each migration.
+    migrations: Vec<State>,
+    /// Set if the run has several releases.
+    program: Option<Program>,
     image: SnapshotBuffer,
     world: World,
     ledger: Rc<RefCell<Ledger>>,
@@ -32,9 +38,16 @@ pub(super) struct Digest {
 }
 
 impl Digest {
-    pub(super) fn new(world: &World, ledger: &Rc<RefCell<Ledger>>, mut rng: Rng) -> Self {
+    pub(super) fn new(
+        world: &World,
+        ledger: &Rc<RefCell<Ledger>>,
+        program: Option<Program>,
+        mut rng: Rng,
+    ) -> Self {
         Self {
             state: State::default(),
+            migrations: Vec::new(),
+            program,
             image: SnapshotBuffer::default(),
             world: world.clone(),
             ledger: ledger.clone(),
@@ -43,7 +56,21 @@ impl Digest {
         }
     }
 
+    fn encode(&self) -> Vec<u8> {
+        self.migrations.iter().chain([&self.state]).flat_map(|state| state.encode()).collect()
+    }
+
+    fn check_version(&self) {
+        if let Some(program) = self.program {
+            self.ledger.borrow_mut().keep(program.check_state(self.migrations.len()));
+        }
+    }
+
     fn take(&mut self, shard: ShardId, place: (Term, LogIndex), command: &[u8]) {
+        if let Some(program) = self.program {
+            self.ledger.borrow_mut().keep(program.check_apply(self.migrations.len(), command));
+            digests::sample(place.1, || digests::Digest::of(self.state.after(command).encode()));
+        }
         self.ledger.borrow_mut().apply(shard, place, self.state, command);
         self.state = self.state.after(command);
     }
@@ -67,17 +94,34 @@ impl StateMachine for Digest {
     }
 
     fn query(&self, _: &Bytes, reply: &mut BytesMut) {
+        self.check_version();
         reply.extend_from_slice(&self.state.encode());
     }
 
+    fn schema(&self) -> Schema {
+        self.program.map(Program::schema).unwrap_or_default()
+    }
+
+    fn migrate(&mut self, _: u32) {
+        self.migrations.push(self.state);
+        self.check_version();
+    }
+
+    fn digest(&self) -> Option<digests::Digest> {
+        Some(digests::Digest::of(self.encode()))
+    }
+
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        self.image.stream(self.state.encode())
+        self.image.stream(self.encode())
     }
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         if let Some(image) = self.image.take(part)? {
             let damaged = || SnapshotError::Damaged(format!("a state of {} bytes", image.len()));
-            self.state = State::decode(&image).ok_or_else(damaged)?;
+            let states: Option<_> = image.chunks(size_of::<State>()).map(State::decode).collect();
+            self.migrations = states.ok_or_else(damaged)?;
+            self.state = self.migrations.pop().ok_or_else(damaged)?;
+            self.check_version();
         }
         Ok(())
     }

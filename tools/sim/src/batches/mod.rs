@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_engine::session::Sessions;
-use coracle_engine::{ShardId, StateMachine};
+use coracle_engine::{NodeId, ShardId, StateMachine};
 use fastrand::Rng;
 
 use self::callers::Callers;
@@ -25,6 +25,7 @@ use self::ledger::Ledger;
 use self::machine::Digest;
 use super::cluster::Cluster;
 use super::plan::Plan;
+use super::releases::{Program, Rollout};
 use super::run::{Report, ScopeClients, run_with_clients};
 use super::settings::Settings;
 use super::workload::{Ask, Outcome, Request, Then, Workload};
@@ -39,10 +40,12 @@ pub(super) const RUNS: &str = "batch.runs";
 #[must_use]
 pub fn run(plan: &Plan, story: bool) -> Report {
     let clients = |workload: &Batches, _: &_, cluster: &Rc<RefCell<Cluster>>| {
-        let Batches { world, ledger, has_sessions, .. } = workload;
+        let Batches { world, ledger, has_sessions, rollout, .. } = workload;
         world.count(RUNS);
         let mut rng = world.rng_for("upgrade");
-        if rng.u8(..4) == 0 {
+        rollout.iter().for_each(|rollout| cluster.borrow().checks.follow(rollout));
+        // Replicas repeat the leader's check only once all nodes run this release of Coracle.
+        if rng.u8(..4) == 0 && rollout.as_ref().is_none_or(|it| !it.has_mistakes) {
             world.count("batch.late_upgrade");
             let timeouts = rng.u32(3..12);
             cluster.borrow_mut().upgrade_at(plan.settings.election_timeout() * timeouts);
@@ -50,7 +53,11 @@ pub fn run(plan: &Plan, story: bool) -> Report {
         let callers = Callers::new(world, cluster, &plan.settings, ledger, *has_sessions);
         Some(Box::new(callers) as Box<dyn ScopeClients>)
     };
-    run_with_clients(plan, &Batches::make, &clients, story)
+    let make = |settings: &_, world: &_| Batches {
+        rollout: Rollout::of(world, settings),
+        ..Batches::make(settings, world)
+    };
+    run_with_clients(plan, &make, &clients, story)
 }
 
 /// Makes the state machines, and reads their state at the end of each phase.
@@ -60,6 +67,7 @@ pub(super) struct Batches {
     /// Whether the state machines are wrapped in [`Sessions`], which strips the session headers
     /// from entries before forwarding them.
     has_sessions: bool,
+    rollout: Option<Rc<Rollout>>,
     rng: RefCell<Rng>,
     /// For each client, the shard being read and the number of commands that the shard had applied
     /// when the read began.
@@ -73,9 +81,15 @@ impl Batches {
             world: world.clone(),
             ledger: Rc::new(RefCell::new(Ledger::new(settings.shards))),
             has_sessions: rng.u8(..4) == 0,
+            rollout: None,
             rng: RefCell::new(rng),
             reads: BTreeMap::new(),
         }
+    }
+
+    fn machine_of(&self, program: Option<Program>) -> Box<dyn StateMachine> {
+        let machine = Digest::new(&self.world, &self.ledger, program, self.rng.borrow_mut().fork());
+        if self.has_sessions { Box::new(Sessions::new(machine)) } else { Box::new(machine) }
     }
 
     fn read(&mut self, client: u32, shard: ShardId) -> (String, Request) {
@@ -87,8 +101,11 @@ impl Batches {
 
 impl Workload for Batches {
     fn machine(&self, _: ShardId) -> Box<dyn StateMachine> {
-        let machine = Digest::new(&self.world, &self.ledger, self.rng.borrow_mut().fork());
-        if self.has_sessions { Box::new(Sessions::new(machine)) } else { Box::new(machine) }
+        self.machine_of(None)
+    }
+
+    fn machine_on(&self, node: NodeId, _: ShardId) -> Box<dyn StateMachine> {
+        self.machine_of(self.rollout.as_ref().and_then(|rollout| rollout.program(node)))
     }
 
     fn next(&mut self, ask: Ask<'_>) -> (String, Request) {

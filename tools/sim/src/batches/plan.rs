@@ -4,6 +4,7 @@ use fastrand::Rng;
 
 use crate::plan::{Bits, Fault, Plan, Timed, Who, draw_faults};
 use crate::program::Flaw;
+use crate::releases::with_restarts;
 use crate::settings::{Settings, TierSettings, log_uniform, one_of};
 use crate::world::derive;
 
@@ -29,7 +30,7 @@ pub fn draw(seed: u64) -> Plan {
         at_ms += rng.u64(timeout / 2..4 * timeout);
     }
     faults.sort_by_key(|timed| timed.at_ms);
-    Plan { seed, settings, faults }
+    with_restarts(Plan { seed, settings, faults })
 }
 
 fn draw_settings(rng: &mut Rng) -> Settings {

@@ -82,6 +82,8 @@ pub struct Checker {
     unsteady: BTreeSet<NodeId>,
     /// Nodes that have run a program whose state machines panic or reject snapshots.
     flawed: BTreeSet<NodeId>,
+    /// Nodes that run an old release of the application.
+    outdated: BTreeSet<NodeId>,
     /// Nodes whose disks were replaced by empty ones.
     wiped: BTreeSet<NodeId>,
     /// Cores that have not yet been within their disk budget since startup. They are exempt from
@@ -108,6 +110,7 @@ impl Checker {
             ever_excused: false,
             unsteady: BTreeSet::new(),
             flawed: BTreeSet::new(),
+            outdated: BTreeSet::new(),
             wiped: BTreeSet::new(),
             started: BTreeSet::new(),
             machines: BTreeMap::new(),
@@ -158,6 +161,7 @@ impl Checker {
 
     /// Records that a node's process ended, for any reason.
     pub fn stopped(&mut self, node: NodeId) {
+        self.outdated.remove(&node);
         for truth in &mut self.shards {
             truth.mirrors.remove(&node);
         }
@@ -183,10 +187,15 @@ impl Checker {
         self.unsteady.insert(node);
     }
 
-    /// Records that a node's state machines may panic or reject snapshots. This halts replicas but
-    /// does not damage them.
+    /// Records that a node's state machines may panic or reject snapshots. This halts or suspends
+    /// replicas, but does not damage them.
     pub fn flawed(&mut self, node: NodeId) {
         self.flawed.insert(node);
+    }
+
+    /// Records that a node's process runs an old release, so its replicas may be suspended.
+    pub(crate) fn outdated(&mut self, node: NodeId) {
+        self.outdated.insert(node);
     }
 
     /// Records that a node's disks corrupted or lost durable data.
@@ -214,7 +223,10 @@ impl Checker {
         self.catch_up(core.node, core.core)?;
         let lost = core.lost.iter().map(|(shard, reason)| (*shard, reason.as_str()));
         let halted = core.shards().filter_map(|shard| Some((shard.id(), shard.halted()?)));
-        if let Some((shard, reason)) = lost.chain(halted).find(|(_, why)| is_failure(why))
+        let suspended = core.touched().filter_map(|shard| Some((shard.id(), shard.suspended()?)));
+        let suspended = suspended.filter(|_| !self.outdated.contains(&core.node));
+        if let Some((shard, reason)) =
+            lost.chain(halted).chain(suspended).find(|(_, why)| is_failure(why))
             && !self.excused.contains(&core.node)
             && !self.unsteady.contains(&core.node)
             && !self.flawed.contains(&core.node)
@@ -363,6 +375,13 @@ impl Checker {
     pub fn restored(&mut self, node: NodeId, shard: ShardId, digest: u64) -> Checked {
         let Some(truth) = self.truth(shard) else { return Ok(()) };
         truth.check_restored(digest).map_err(|violation| Box::new(violation.on(node, shard)))
+    }
+
+    /// Records the state of a machine that was restored and then migrated.
+    fn migrated(&mut self, shard: ShardId, digest: u64) {
+        if let Some(truth) = self.shards.get_mut(shard.0 as usize) {
+            truth.migrated.push(digest);
+        }
     }
 
     /// Checks the state of a replica that has restored a snapshot and is about to apply `next`.

@@ -50,7 +50,9 @@ pub(super) struct ShardTruth {
     /// The last observed state of each node's replica.
     pub(super) mirrors: BTreeMap<NodeId, Mirror>,
     applied: BTreeMap<LogIndex, Applied>,
-    digests: BTreeMap<LogIndex, (NodeId, u64)>,
+    digests: BTreeMap<(LogIndex, u32), (NodeId, u64)>,
+    /// The states that migrations made of restored states, whose index is unknown.
+    pub(super) migrated: Vec<u64>,
 }
 
 impl ShardTruth {
@@ -350,7 +352,9 @@ impl ShardTruth {
 
     /// Checks a replica's state at `applied` against the state of other replicas at that index.
     pub(super) fn note_digest(&mut self, node: NodeId, applied: LogIndex, digest: u64) -> Checked {
-        let (other, known) = *self.digests.entry(applied).or_insert((node, digest));
+        // A migration changes the state between two commands.
+        let key = (applied, coracle_engine::versions::in_effect());
+        let (other, known) = *self.digests.entry(key).or_insert((node, digest));
         if known == digest {
             return Ok(());
         }
@@ -361,7 +365,9 @@ impl ShardTruth {
 
     /// Checks that a state restored from a snapshot was previously observed on some replica.
     pub(super) fn check_restored(&self, digest: u64) -> Checked {
-        if self.digests.values().any(|(_, known)| *known == digest) {
+        if self.digests.values().any(|(_, known)| *known == digest)
+            || self.migrated.contains(&digest)
+        {
             return Ok(());
         }
         let seen = format!("a state that no replica had ({digest:016x})");

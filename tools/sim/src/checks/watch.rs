@@ -114,6 +114,7 @@ impl Watch {
             inner,
             applied: Some(LogIndex(0)),
             restored: false,
+            migrated: false,
             stream: Weak::new(),
             buf: None,
         })
@@ -140,6 +141,8 @@ struct Watched {
     applied: Option<LogIndex>,
     /// Whether the state was restored from a snapshot and no entry has been applied since.
     restored: bool,
+    /// Whether the state was migrated since startup or since the last restore.
+    migrated: bool,
     /// Tracks whether the core still holds a snapshot stream.
     stream: Weak<()>,
     /// Scratch buffer for chunks that are only hashed.
@@ -149,7 +152,7 @@ struct Watched {
 impl Watched {
     /// Returns a digest of the state. Returns `None` if the state machine does not support
     /// snapshots or already has a stream open, since it allows only one at a time.
-    fn digest(&mut self) -> Option<u64> {
+    fn hash_state(&mut self) -> Option<u64> {
         if self.stream.strong_count() > 0 {
             return None;
         }
@@ -170,7 +173,7 @@ impl Watched {
     /// Records a digest of the state after `index`.
     fn note_digest(&mut self, index: LogIndex) {
         let (node, shard) = (self.node, self.shard);
-        if let Some(digest) = self.digest() {
+        if let Some(digest) = self.hash_state() {
             self.watch.feed(|checker| checker.digest(node, shard, index, digest));
         }
     }
@@ -178,7 +181,7 @@ impl Watched {
     fn before_apply(&mut self, next: LogIndex) {
         let (node, shard) = (self.node, self.shard);
         if std::mem::take(&mut self.restored)
-            && let Some(digest) = self.digest()
+            && let Some(digest) = self.hash_state()
         {
             self.watch.feed(|checker| checker.digest_before(node, shard, next, digest));
         }
@@ -217,7 +220,12 @@ impl StateMachine for Watched {
         }
     }
 
-    forward!(inner: query, read, frees_space, memory_bytes, memory_growth);
+    forward!(inner: query, read, frees_space, memory_bytes, memory_growth, schema, digest);
+
+    fn migrate(&mut self, version: u32) {
+        self.inner.migrate(version);
+        self.migrated = true;
+    }
 
     fn is_self_contained(&self) -> bool {
         true
@@ -228,6 +236,10 @@ impl StateMachine for Watched {
             // Record the current state. The snapshot stream must yield exactly this state, even if
             // more entries are applied while it is read.
             self.note_digest(index);
+        } else if self.migrated
+            && let Some(digest) = self.hash_state()
+        {
+            self.watch.checker_mut().migrated(self.shard, digest);
         }
         let inner = self.inner.snapshot()?;
         let alive = Rc::new(());
@@ -241,12 +253,12 @@ impl StateMachine for Watched {
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         let ends = matches!(part, Restore::End);
-        self.applied = None;
+        (self.applied, self.migrated) = (None, false);
         self.inner.restore(part)?;
         if ends {
             self.restored = true;
             let (node, shard) = (self.node, self.shard);
-            if let Some(digest) = self.digest() {
+            if let Some(digest) = self.hash_state() {
                 self.watch.feed(|checker| checker.restored(node, shard, digest));
             }
         }

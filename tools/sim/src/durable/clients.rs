@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -9,7 +10,8 @@ use coracle_engine::timers::{Entry, TimerReply};
 use coracle_engine::{ShardId, StateMachine};
 
 use crate::clock::UNIX_START_MS;
-use crate::durable_model::{Shared, WriteId};
+use crate::durable_model::{Host, Shared, WriteId};
+use crate::releases::Rollout;
 use crate::settings::{Settings, log_uniform};
 use crate::workload::{Ask, Outcome, Request, Then, Workload};
 
@@ -25,6 +27,7 @@ enum Doing {
 /// The workload of durable state machines.
 pub(super) struct Requests {
     model: Shared,
+    rollout: Option<Rc<Rollout>>,
     has_timers: bool,
     value_bytes: RangeInclusive<u64>,
     /// How far ahead timers are set.
@@ -38,10 +41,12 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    pub(super) fn new(model: Shared, settings: &Settings, has_timers: bool) -> Self {
+    pub(super) fn new(host: &Host, settings: &Settings, has_timers: bool) -> Self {
+        let model = host.model();
         let large = model.lock().logs.as_ref().and_then(|logs| logs.large_values.clone());
         Self {
             model,
+            rollout: host.rollout.clone(),
             has_timers,
             value_bytes: large.unwrap_or(1..=settings.value_bytes_max as u64),
             horizon_ms: settings.chaos_ms / 2,
@@ -99,10 +104,15 @@ impl Workload for Requests {
         let bytes = log_uniform(ask.rng, *self.value_bytes.start(), *self.value_bytes.end());
         payload.resize(payload.len() + bytes as usize, 7);
         self.model.lock().ledgers[shard.0 as usize].sent.insert(id, ask.now);
+        let is_timer = self.has_timers && ask.rng.u8(..4) == 0;
+        if let Some(mut feature) = self.rollout.as_ref().and_then(|it| it.draw_feature(ask.rng)) {
+            feature.is_stored = is_timer;
+            payload.extend(feature.encode());
+        }
         let payload = payload.freeze();
         let (words, doing, payload) = if !self.has_timers {
             ("write", Doing::Write(id), payload)
-        } else if ask.rng.u8(..4) == 0 {
+        } else if is_timer {
             let at_ms =
                 UNIX_START_MS + ask.now.as_millis() as u64 + ask.rng.u64(..=self.horizon_ms);
             ("set a timer for write", Doing::Timer(id), Entry::Set { at_ms, payload }.encode())

@@ -29,7 +29,7 @@ pub fn run(plan: &Plan, story: bool) -> Report {
         world.count("durable.runs");
         let mut host = Host::new(world, &plan.settings, programs);
         let has_timers = world.rng_for("timers").bool();
-        let requests = Requests::new(host.model(), &plan.settings, has_timers);
+        let requests = Requests::new(&host, &plan.settings, has_timers);
         let workload = WithSessions::over(requests, &plan.settings, world);
         host.layers.extend(workload.has_sessions().then_some(Layer::Sessions));
         host.layers.extend(has_timers.then_some(Layer::Timers));

@@ -6,6 +6,7 @@ use crate::plan::{
     Bits, Damage, DiskOp, Fault, Plan, Tampering, Timed, Who, change_members, draw_faults,
 };
 use crate::program::Flaw;
+use crate::releases::with_restarts;
 use crate::settings::{Settings, TierSettings, log_uniform, one_of};
 use crate::world::derive;
 
@@ -44,7 +45,7 @@ pub fn draw(seed: u64) -> Plan {
         at_ms += rng.u64(timeout / 2..4 * timeout);
     }
     faults.sort_by_key(|timed| timed.at_ms);
-    Plan { seed, settings, faults }
+    with_restarts(Plan { seed, settings, faults })
 }
 
 fn draw_settings(rng: &mut Rng) -> Settings {

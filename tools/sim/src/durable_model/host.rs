@@ -15,6 +15,7 @@ use super::log::Logs;
 use super::log_files::LogFiles;
 use super::machine::{Call, Model, NodeFiles, Shared, Trap};
 use crate::program::Programs;
+use crate::releases::Rollout;
 use crate::settings::{Settings, log_uniform, one_of};
 use crate::world::{ProcessId, World};
 
@@ -44,6 +45,8 @@ const LOG_READS: [Call; 3] = [Call::LogRead, Call::LogRead, Call::LogList];
 pub(crate) struct Host {
     /// The layers around each machine.
     pub(crate) layers: Vec<Layer>,
+    /// Set if the run has several releases.
+    pub(crate) rollout: Option<Rc<Rollout>>,
     world: World,
     model: Shared,
     programs: Programs,
@@ -64,6 +67,7 @@ impl Host {
         let mut rng = world.rng_for("durable machines");
         Self {
             layers: Vec::new(),
+            rollout: Rollout::of(world, settings),
             world: world.clone(),
             programs: programs.clone(),
             shards: settings.shards,
@@ -83,7 +87,8 @@ impl Host {
     /// Returns the machines for a process that is starting.
     pub(crate) fn start(self: &Rc<Self>, node: NodeId, process: ProcessId) -> DurableShards {
         self.processes.borrow_mut().insert(node, process);
-        let files = Arc::new(NodeFiles { model: self.model(), node });
+        let program = self.rollout.as_ref().and_then(|rollout| rollout.program(node));
+        let files = Arc::new(NodeFiles { model: self.model(), node, program });
         let workers = Rc::new(Jobs { host: self.clone(), node, process });
         let mut shards = DurableShards::new(files, workers);
         shards.layers.clone_from(&self.layers);

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
-use coracle_engine::LogIndex;
+use coracle_engine::digests::Digest;
+use coracle_engine::{LogIndex, versions};
 
 use crate::checks::hash_bytes;
 
@@ -18,22 +19,40 @@ pub(crate) type WriteId = u64;
 pub(crate) type Wrong = (&'static str, String);
 
 /// A count of entries, a hash chain of them, and earlier values of that chain. It has no words
-/// before the first entry.
+/// before the first entry. Each migration adds the value that the chain had then.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct State(pub(super) Vec<u64>);
 
 impl State {
     pub(crate) fn apply(&mut self, index: LogIndex, payload: &[u8]) {
-        self.0.resize(WORDS, 0);
-        let link = [self.0[1], index.0, hash_bytes(payload)].map(u64::to_be_bytes);
+        self.0.resize(self.0.len().max(WORDS), 0);
+        let meaning = hash_bytes(payload).rotate_left(versions::in_effect() - 1);
+        let meaning = self.0[WORDS..].iter().copied().fold(meaning, u64::wrapping_add);
+        let link = [self.0[1], index.0, meaning].map(u64::to_be_bytes);
         let chain = hash_bytes(link.as_flattened());
         self.0[0] += 1;
         self.0[1] = chain;
         self.0[2 + chain as usize % (WORDS - 2)] = chain;
     }
 
+    pub(super) fn migrate(&mut self) {
+        self.0.resize(self.0.len().max(WORDS), 0);
+        self.0.push(self.0[1]);
+    }
+
+    pub(super) fn migrations(&self) -> usize {
+        self.0.len().saturating_sub(WORDS)
+    }
+
+    pub(super) fn digest(&self) -> Digest {
+        self.0.iter().fold(Digest::default(), |digest, word| digest.and(word.to_be_bytes()))
+    }
+
+    /// Returns the summary, in which a migration shows only after the next entry.
     pub(crate) fn summary(&self) -> Summary {
-        let bytes: Vec<u8> = self.0.iter().flat_map(|word| word.to_be_bytes()).collect();
+        let words = if self.0.first() == Some(&0) { 0 } else { WORDS };
+        let bytes: Vec<u8> =
+            self.0.iter().take(words).flat_map(|word| word.to_be_bytes()).collect();
         Summary { count: self.0.first().copied().unwrap_or(0), digest: hash_bytes(&bytes) }
     }
 }

@@ -5,10 +5,12 @@ use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
+use coracle_engine::digests::{self, Digest};
 use coracle_engine::durable::{
     Commit, DiskUse, DurableMachine, MachineError, MachineFiles, StateView,
 };
 use coracle_engine::snapshot::ChunkSink;
+use coracle_engine::versions::{self, Schema};
 use coracle_engine::{Apply, LogIndex, NodeId, ShardId};
 use fastrand::Rng;
 
@@ -16,6 +18,7 @@ use super::files::Files;
 use super::ledger::{Ledger, State, WriteId, Wrong};
 use super::log::Logs;
 use crate::program::Flaw;
+use crate::releases::{Feature, Program};
 use crate::settings::{Settings, one_of};
 
 /// The text of every error and panic that the simulator injects.
@@ -152,6 +155,8 @@ impl Model {
 pub(crate) struct NodeFiles {
     pub(crate) model: Shared,
     pub(crate) node: NodeId,
+    /// Set if the run has several releases.
+    pub(crate) program: Option<Program>,
 }
 
 impl MachineFiles for NodeFiles {
@@ -169,8 +174,8 @@ impl MachineFiles for NodeFiles {
         } else if !state.0.is_empty() {
             model.note(place, "durable.found_incomplete");
         }
-        let model = self.model.clone();
-        Ok(Box::new(Machine { model, place, state, applied, phase: Phase::Applying }))
+        let (model, program) = (self.model.clone(), self.program);
+        Ok(Box::new(Machine { model, place, program, state, applied, phase: Phase::Applying }))
     }
 
     fn mark_damaged(&self, shard: ShardId) {
@@ -195,6 +200,7 @@ enum Phase {
 struct Machine {
     model: Shared,
     place: (NodeId, ShardId),
+    program: Option<Program>,
     /// The state, including the changes since the last commit.
     state: State,
     /// The index of the last entry in `state`.
@@ -238,12 +244,25 @@ impl DurableMachine for Machine {
             drop(model);
             resume_unwind(Box::new(INJECTED)); // skips the panic hook
         }
+        if let Some(program) = self.program {
+            if Feature::of(entry.payload).is_some_and(|feature| feature.is_stored)
+                && let Err(reason) = program.version_of(entry.payload)
+            {
+                model.note(self.place, "release.unreadable_timer");
+                versions::unreadable(entry.index, &reason);
+                return Ok(());
+            }
+            model.keep(self.place, program.check_apply(self.state.migrations(), entry.payload));
+        }
         let in_order = self.check_order(&mut model, entry.index);
         let before = self.state.summary();
         self.state.apply(entry.index, entry.payload);
         self.applied = entry.index;
         let after = self.state.summary();
         after.put(reply);
+        if self.program.is_some() {
+            digests::sample(entry.index, || self.state.digest());
+        }
         let id = entry.payload.first_chunk().copied().map_or(0, WriteId::from_be_bytes);
         let ledger = &mut model.ledgers[self.place.1.0 as usize];
         ledger.commands.entry(entry.index).or_insert_with(|| Bytes::copy_from_slice(entry.payload));
@@ -261,6 +280,9 @@ impl DurableMachine for Machine {
             model.ledgers[self.place.1.0 as usize].reached(commit.applied, self.state.summary())
         };
         model.keep(self.place, checked);
+        if let Some(program) = self.program {
+            model.keep(self.place, program.check_state(self.state.migrations()));
+        }
         self.applied = commit.applied;
         let was_intact = model.files(self.place).is_intact();
         model.files(self.place).write(|image| {
@@ -343,6 +365,16 @@ impl DurableMachine for Machine {
         Ok(())
     }
 
+    fn schema(&self) -> Schema {
+        self.program.map(Program::schema).unwrap_or_default()
+    }
+
+    fn migrate(&mut self, _: u32) -> Result<(), MachineError> {
+        self.model.lock().call(self.place, Call::Apply)?;
+        self.state.migrate();
+        Ok(())
+    }
+
     fn disk_use(&self) -> DiskUse {
         DiskUse::new(DISK_BYTES, DISK_BYTES)
     }
@@ -378,5 +410,9 @@ impl StateView for View {
         }
         let next = first + model.chunk_words;
         Ok((next < self.state.0.len()).then(|| vec![next as u8]))
+    }
+
+    fn digest(&self) -> Result<Option<Digest>, MachineError> {
+        Ok(Some(self.state.digest()))
     }
 }

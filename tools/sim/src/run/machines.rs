@@ -27,6 +27,7 @@ pub(crate) fn run_on_host<W: Workload>(
     let (world, programs) = (new_world(plan, story), Programs::default());
     let (host, workload) = make(&world, &programs);
     let mut driver = Driver::with(&world, plan, workload, programs);
+    host.rollout.iter().for_each(|rollout| driver.checks.follow(rollout));
     driver.users = clients(&host, &driver.net);
     driver.cluster.borrow_mut().host = Some(Rc::new(host));
     driver.report(plan, story)

@@ -1,0 +1,61 @@
+//! Runs in which nodes restart with older and newer releases of the application.
+//!
+//! One in five seeds of [batches](crate::batches) and of [durable](crate::durable) runs does so.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `program.rs` | one release: the commands that it reads, and the calls that it may get |
+//! | `plan.rs` | the rolling restarts and membership changes that are added to a plan |
+//! | `rollout.rs` | the release that each node runs, and the checks of switches and suspensions |
+//! | `../run/upgrades.rs` | the operator, who inspects nodes and finishes the upgrade |
+
+mod plan;
+mod program;
+mod rollout;
+
+pub(crate) use plan::with_restarts;
+pub(crate) use program::{Feature, Program};
+pub(crate) use rollout::Rollout;
+
+/// The name of a violated invariant, and a message.
+type Wrong = (&'static str, String);
+
+/// One in this many seeds has several releases.
+const ONE_IN: u64 = 5;
+
+#[cfg(test)]
+mod tests {
+    use super::ONE_IN;
+    use crate::{Campaign, batches, durable};
+
+    const SEEDS: u64 = 12;
+
+    /// The counters under `release.` that the seeds must reach.
+    const STEPS: &[&str] = &[
+        "newer",
+        "older",
+        "switch_under_faults",
+        "refused_unreadable",
+        "refused_early",
+        "suspended_at_command",
+        "suspended_at_switch",
+        "suspended_at_snapshot",
+        "suspended_leader",
+        "suspended_read_refused",
+        "suspended_in_quorum",
+        "verified",
+    ];
+
+    #[test]
+    fn machines_in_memory_pass_and_reach_every_step() {
+        let draw = |nth| batches::draw(nth * ONE_IN);
+        Campaign::assert_reaches(SEEDS, (&draw, &batches::run), "release", STEPS);
+    }
+
+    #[test]
+    fn durable_machines_pass_and_reach_every_step() {
+        let draw = |nth| durable::draw(nth * ONE_IN);
+        let steps = [STEPS, &["suspended_at_files"]].concat();
+        Campaign::assert_reaches(SEEDS, (&draw, &durable::run), "release", &steps);
+    }
+}
