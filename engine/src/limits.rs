@@ -104,6 +104,11 @@ pub(crate) const SURVEYS_PER_TICK_MAX: usize = 256;
 /// Maximum number of notes about state machines in one frame.
 pub(crate) const MACHINE_NOTES_PER_FRAME_MAX: usize = 1024;
 
+/// The part of [`LINK_RESERVE_BYTES`] that notes may use, so that a connection that is full at every
+/// tick does not prevent a version switch. It exceeds one frame, and leaves room for heartbeats.
+pub(crate) const MACHINE_NOTES_RESERVE_BYTES: usize = FRAME_BYTES_MAX + FRAME_BYTES_MAX / 4;
+const _: () = assert!(MACHINE_NOTES_RESERVE_BYTES < LINK_RESERVE_BYTES);
+
 /// Maximum number of notes from one connection that wait for the event loop. More are dropped.
 pub(crate) const MACHINE_NOTES_QUEUED_MAX: usize = 16 * MACHINE_NOTES_PER_FRAME_MAX;
 

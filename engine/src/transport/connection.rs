@@ -25,7 +25,7 @@ use crate::env::{Env, StreamReader, StreamWriter};
 use crate::identity::ClusterIdentity;
 use crate::limits::{
     DIRECT_RECEIVE_BYTES_MIN, DIRECT_RECEIVE_STEP_BYTES, LINK_RESERVE_BYTES, Limits,
-    MACHINE_NOTES_PER_FRAME_MAX, MACHINE_NOTES_QUEUED_MAX,
+    MACHINE_NOTES_PER_FRAME_MAX, MACHINE_NOTES_QUEUED_MAX, MACHINE_NOTES_RESERVE_BYTES,
 };
 use crate::raft::{EntryRun, Envelope, Message};
 use crate::signal::Signal;
@@ -235,13 +235,14 @@ impl PeerConnection {
         }
     }
 
-    /// Queues the waiting notes. Drops them if the peer does not support them or the buffer is full.
+    /// Queues the waiting notes. Drops them if the peer does not support them, or if their share of
+    /// the reserve is used up.
     pub(crate) fn flush_notes(&self) {
         let notes = self.notes_out.take();
         if !notes.is_empty()
             && self.protocol >= Marker::SINCE
             && !self.is_closed()
-            && !self.is_full()
+            && self.buffered() <= self.out_bytes_max.saturating_add(MACHINE_NOTES_RESERVE_BYTES)
             && let Err(error) = self.out.borrow_mut().push_machine_notes(&notes)
         {
             tracing::error!(peer = %self.peer, "notes about state machines not sent: {error}");
@@ -527,6 +528,7 @@ mod tests {
     use super::*;
     use crate::limits::LINK_BUFFER_BYTES_MAX;
     use crate::raft::{Append, Entry, EntryKind, HeartbeatReply, VotingStatus};
+    use crate::transport::wire::Topic;
     use crate::{LogIndex, Term};
 
     /// A writer to a dead host: writes neither complete nor fail.
@@ -556,6 +558,19 @@ mod tests {
         assert_eq!(sending.as_mut().now_or_never(), None);
         connection.watch(Duration::from_secs(10), Duration::from_secs(1));
         assert_eq!(sending.now_or_never().as_deref(), Some("closed locally"));
+    }
+
+    /// A buffer that was full at every tick dropped all surveys, so the version never switched.
+    #[test]
+    fn a_full_link_still_carries_notes() {
+        let mut connection = connection();
+        connection.out_bytes_max = 1;
+        connection.send_leader_query(NodeId(3));
+        assert!(connection.is_full());
+        let (before, topic) = (connection.buffered(), Topic::VersionQuery { round: 1 });
+        connection.send_note(Note { shard: ShardId(0), version: 2, topic });
+        connection.flush_notes();
+        assert!(connection.buffered() > before);
     }
 
     /// A send buffer that is full of entries must still accept heartbeats. Otherwise the shards
