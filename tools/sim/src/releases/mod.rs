@@ -28,7 +28,7 @@ mod tests {
     use super::ONE_IN;
     use crate::{Campaign, batches, durable};
 
-    const SEEDS: u64 = 12;
+    const SEEDS: u64 = 16;
 
     /// The counters under `release.` that the seeds must reach.
     const STEPS: &[&str] = &[
