@@ -57,7 +57,7 @@
 //! | read or follow the committed commands | [`logs`] |
 //! | act later or periodically | [`timers`], [`hook`] |
 //! | release a new version of your program | [`versions`] |
-//! | find replicas that differ | [`digests`], [`NodeHandle::verify`] |
+//! | find replicas that differ | [`digests`], [`Client::verify`] |
 //! | observe or change the cluster | [`status`], [`membership`], [`admin`] |
 //! | serve your own protocol on the cores | [`service`] |
 //! | grow or shrink a cluster, and place replicas automatically | [`placement`] |

@@ -129,6 +129,7 @@ async fn work<E: ClientEnv>(shard: Rc<Shard<E>>, _working: mpsc::Sender<()>) {
             Request::Batch(batch, answer) => {
                 drop(answer.send(route.propose_batch(batch, deadline).await));
             }
+            Request::Verify(answer) => drop(answer.send(Box::pin(route.verify(deadline)).await)),
             Request::Layers(answer) => drop(answer.send(route.layers(deadline).await)),
             Request::Query(consistency, answer) => {
                 drop(answer.send(route.query(payload, consistency, deadline).await));

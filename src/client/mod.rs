@@ -29,6 +29,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_engine::core::{Committed, Consistency, Pending};
+use coracle_engine::digests::Verification;
 use coracle_engine::limits::PAYLOAD_BYTES_MAX;
 use coracle_engine::origin::Origin;
 use coracle_engine::session::Answer;
@@ -334,6 +335,18 @@ impl Client {
         })
     }
 
+    /// Compares [digests](crate::digests) of the whole states of the replicas of `shard`, at one log
+    /// index. Replicas that do not reply within the [timeout](ClientBuilder::timeout) are reported
+    /// as missing.
+    ///
+    /// # Errors
+    /// [`ClientError::Rejected`] if the state machine provides no digest, and
+    /// [`ClientError::Unavailable`] without a leader or while a node runs an older release of
+    /// Coracle. Replicas that differ are a result, and not an error.
+    pub fn verify(&self, shard: ShardId) -> Pending<Verification, ClientError> {
+        self.submit(shard, Bytes::new(), |answer| Kind::Unordered(Request::Verify(answer)))
+    }
+
     /// Returns the layers of the state machine of `shard`, outermost first, or `None` if the
     /// responding node's version is too old to report them.
     ///
@@ -459,6 +472,7 @@ enum Request {
     Batch(SealedBatch, oneshot::Sender<Result<CommittedBatch, BatchError<ClientError>>>),
     Query(Consistency, Reply<Bytes>),
     Layers(Reply<Option<Vec<crate::Layer>>>),
+    Verify(Reply<Verification>),
 }
 
 /// Reserved queue capacity, held until the request finishes.

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_engine::core::{Committed, Consistency, DELETED};
+use coracle_engine::digests::{Verification, VerifyError};
 use coracle_engine::durable::history::Read;
 use coracle_engine::identity::{self, ClusterIdentity, ClusterUuid, Comparison};
 use coracle_engine::layers::LayerMap;
@@ -405,6 +406,28 @@ impl<E: ClientEnv> Route<E> {
             match self.review(target, node, response, false)? {
                 Some(AnyResponse::Basic(Response::Answer(reply))) => return Ok(reply),
                 Some(_) => return Err(ClientError::Unavailable(MISMATCH.into())),
+                None => backoff.pause(self.env(), deadline).await,
+            }
+        }
+    }
+
+    /// Asks the leader to compare the replicas.
+    pub(super) async fn verify(&self, deadline: Instant) -> Result<Verification, ClientError> {
+        let mut backoff = self.backoff();
+        loop {
+            let connection = self.connect_to_leader(deadline).await?;
+            // An older node would close the connection, which other requests share.
+            let mut response = connection.call(&AnyRequest::CanVerify, deadline).await;
+            if response == AnyResponse::CAN_VERIFY {
+                // Leave time for a result that names the slow replicas.
+                let wait = deadline.saturating_duration_since(self.env().instant()) * 9 / 10;
+                response = connection.call(&AnyRequest::Verify(self.shard, wait), deadline).await;
+            }
+            match self.review(&self.leader, connection.peer.node, response, false)? {
+                Some(AnyResponse::Verified(result)) => return Ok(*result),
+                Some(_) => {
+                    return Err(ClientError::Unavailable(VerifyError::NotUpgraded.to_string()));
+                }
                 None => backoff.pause(self.env(), deadline).await,
             }
         }

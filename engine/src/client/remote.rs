@@ -21,6 +21,7 @@ use futures_util::{FutureExt, StreamExt};
 use crate::client::command::{Committed, Consistency};
 use crate::client::created::DELETED;
 use crate::client::handle::CoreHandle;
+use crate::digests::{Verification, VerifyError};
 use crate::durable::history::Read;
 use crate::durable::history::limits::READS_PER_CONNECTION_MAX;
 use crate::durable::{HistorySource, Lanes};
@@ -156,8 +157,18 @@ impl ClientService {
                 if window.reads.len() >= READS_PER_CONNECTION_MAX {
                     return of_query(Err(busy), window.node).encode(id, out);
                 }
-                let reply = catalog.0(message).map(move |reply| (id, reply.ok_or(busy)));
-                return window.reads.push(reply.boxed_local());
+                let reply = catalog.0(message).map(move |reply| reply.ok_or(busy));
+                return window.push_read(id, reply);
+            }
+            AnyRequest::CanVerify => return AnyResponse::CAN_VERIFY.encode(id, out),
+            AnyRequest::Verify(shard, wait) => {
+                if window.reads.len() >= READS_PER_CONNECTION_MAX {
+                    let text = "this connection has too many slow requests";
+                    return failed(Cause::Overloaded, None, &text).encode(id, out);
+                }
+                let (outcome, node) = (self.core.verify(shard, wait), window.node);
+                let response = outcome.map(move |outcome| (id, of_verification(outcome, node)));
+                return window.reads.push(response.boxed_local());
             }
             AnyRequest::ReadLog(shard, read) => {
                 let refusal = match Read::decode(&read) {
@@ -278,8 +289,9 @@ struct Window {
     node: NodeId,
     proposals: FuturesUnordered<Call<Committed, ProposeError>>,
     queries: FuturesUnordered<Call<Bytes, QueryError>>,
-    /// Requests that may wait for a long time: reads of logs, and questions about created shards.
-    reads: FuturesUnordered<LocalBoxFuture<'static, (u64, Result<Bytes, QueryError>)>>,
+    /// Requests that may wait for a long time: reads of logs, questions about created shards, and
+    /// comparisons of replicas.
+    reads: FuturesUnordered<LocalBoxFuture<'static, (u64, AnyResponse)>>,
     lanes: Rc<Lanes>,
     batches: FuturesUnordered<BatchCall>,
     batch_bytes: usize,
@@ -317,7 +329,13 @@ impl Window {
         let reply = async move {
             source.await?.read(&read, async { env.sleep(read.wait).await }, &lanes).await
         };
-        self.reads.push(reply.map(move |reply| (id, reply)).boxed_local());
+        self.push_read(id, reply);
+    }
+
+    fn push_read(&self, id: u64, reply: impl Future<Output = Result<Bytes, QueryError>> + 'static) {
+        let node = self.node;
+        let response = reply.map(move |reply| (id, AnyResponse::Basic(of_query(reply, node))));
+        self.reads.push(response.boxed_local());
     }
 
     fn is_full(&self) -> bool {
@@ -351,16 +369,13 @@ impl Window {
                 return Poll::Ready((id, AnyResponse::Basic(response)));
             }
             let answered = match self.queries.poll_next_unpin(cx) {
-                Poll::Ready(Some(answered)) => Some(answered),
+                Poll::Ready(Some((id, outcome))) => {
+                    Some((id, AnyResponse::Basic(of_query(outcome, self.node))))
+                }
                 _ if self.reads.is_empty() => None,
                 _ => ready!(self.reads.poll_next_unpin(cx)),
             };
-            match answered {
-                Some((id, outcome)) => {
-                    Poll::Ready((id, AnyResponse::Basic(of_query(outcome, self.node))))
-                }
-                None => Poll::Pending,
-            }
+            answered.map_or(Poll::Pending, Poll::Ready)
         });
         let (id, response) = next.await;
         match &response {
@@ -416,6 +431,17 @@ fn of_batch(outcome: Result<CommittedBatch, BatchError>, node: NodeId) -> AnyRes
         // The batch exceeds a limit. `OutcomeUnknown` with a node id encodes a rejection.
         Err(error) => AnyResponse::Basic(failed(Cause::OutcomeUnknown, Some(node), &error)),
     }
+}
+
+fn of_verification(outcome: Result<Verification, VerifyError>, node: NodeId) -> AnyResponse {
+    AnyResponse::Basic(match outcome {
+        Ok(result) => return AnyResponse::Verified(Box::new(result)),
+        Err(VerifyError::Refused(error)) => of_proposal(Err(error), node),
+        // The nodes need a moment to agree after the last one has started.
+        Err(error @ VerifyError::NotUpgraded) => failed(Cause::Overloaded, None, &error),
+        // A node id encodes a rejection.
+        Err(error @ VerifyError::Unsupported(_)) => failed(Cause::Overloaded, Some(node), &error),
+    })
 }
 
 fn of_proposal(outcome: Result<Committed, ProposeError>, node: NodeId) -> Response {

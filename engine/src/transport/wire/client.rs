@@ -44,6 +44,7 @@ mod kind {
     pub(super) const READ_LOG: u8 = 6;
     pub(super) const BALANCER: u8 = 7;
     pub(super) const CATALOG: u8 = 8;
+    pub(super) const VERIFY: u8 = 9;
     pub(super) const DESCRIPTION: u8 = 129;
     pub(super) const COMMITTED: u8 = 130;
     pub(super) const ANSWER: u8 = 131;
@@ -51,6 +52,7 @@ mod kind {
     pub(super) const BATCH_COMMITTED: u8 = 133;
     pub(super) const BATCH_INTERRUPTED: u8 = 134;
     pub(super) const BATCH_DROPPED: u8 = 135;
+    pub(super) const VERIFIED: u8 = 136;
 }
 
 /// A client request.

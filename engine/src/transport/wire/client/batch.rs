@@ -1,16 +1,19 @@
 //! Client protocol messages for batches. They are used only once a cluster's upgrade is complete,
 //! because an older node closes the connection on an unknown kind of request.
 
+use std::time::Duration;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::{Cause, InvalidMessage, Request, Response, kind, put_message, take_message};
+use super::{Cause, InvalidMessage, Request, Response, kind, micros, put_message, take_message};
+use crate::digests::Verification;
 use crate::limits::{
     BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, BATCH_REPLY_BYTES_MAX, PAYLOAD_BYTES_MAX,
     REFUSAL_TEXT_BYTES_MAX, REMOTE_REPLY_BYTES_MAX,
 };
 use crate::transport::wire::body::{finish, get_u16, get_u32, get_u64};
 use crate::transport::wire::hello::{decode_text, encode_text};
-use crate::{CommittedBatch, LogIndex, Payloads, Replies, SealedBatch, ShardId, Term};
+use crate::{CommittedBatch, LogIndex, NodeId, Payloads, Replies, SealedBatch, ShardId, Term};
 
 /// Set in the id of a Describe message that is an [`AnyRequest::IsUpgraded`].
 const IS_UPGRADED_BIT: u64 = 1 << 63;
@@ -20,6 +23,9 @@ const HEALTH_BIT: u64 = 1 << 62;
 
 /// Set with [`HEALTH_BIT`] if the reports of the other nodes are wanted too.
 const RELAY_BIT: u64 = 1 << 61;
+
+/// Set with [`IS_UPGRADED_BIT`] in the id of an [`AnyRequest::CanVerify`].
+const CAN_VERIFY_BIT: u64 = 1 << 60;
 
 /// The reply modes of a batch, indexed by their wire values.
 const REPLIES: [Replies; 3] = [Replies::None, Replies::Last, Replies::All];
@@ -52,6 +58,11 @@ pub enum AnyRequest {
     /// sent only once the cluster's upgrade is complete. A node that runs no such shards gives an
     /// empty answer.
     Catalog(Bytes),
+    /// Asks whether this node knows [`AnyRequest::Verify`]. It is safe to send to any node: an older
+    /// one responds with something other than [`AnyResponse::CAN_VERIFY`].
+    CanVerify,
+    /// Asks the leader of a shard to compare the replicas, and to wait at most this long for them.
+    Verify(ShardId, Duration),
 }
 
 /// A response from a node of any version.
@@ -68,6 +79,8 @@ pub enum AnyResponse {
     /// The whole batch is committed, but a state machine layer dropped one command as malformed.
     /// Contains the command's position and the reason.
     Dropped(u32, String),
+    /// The response to [`AnyRequest::Verify`].
+    Verified(Box<Verification>),
 }
 
 impl AnyRequest {
@@ -76,13 +89,15 @@ impl AnyRequest {
     pub fn id(&self, number: u64) -> u64 {
         match self {
             Self::IsUpgraded => number | IS_UPGRADED_BIT,
+            Self::CanVerify => number | IS_UPGRADED_BIT | CAN_VERIFY_BIT,
             Self::HealthReports { relay: false } => number | HEALTH_BIT,
             Self::HealthReports { relay: true } => number | HEALTH_BIT | RELAY_BIT,
             Self::Basic(_)
             | Self::Batch(..)
             | Self::ReadLog(..)
             | Self::Balancer(_)
-            | Self::Catalog(_) => number,
+            | Self::Catalog(_)
+            | Self::Verify(..) => number,
         }
     }
 
@@ -96,7 +111,9 @@ impl AnyRequest {
     pub fn encode(&self, id: u64, out: &mut BytesMut) {
         match self {
             Self::Basic(request) => request.encode(id, out),
-            Self::IsUpgraded | Self::HealthReports { .. } => Request::Describe.encode(id, out),
+            Self::IsUpgraded | Self::CanVerify | Self::HealthReports { .. } => {
+                Request::Describe.encode(id, out)
+            }
             Self::Batch(shard, batch) => put_message(id, out, |out| {
                 let replies = REPLIES.iter().position(|replies| *replies == batch.replies());
                 out.put_u32_le(shard.0);
@@ -116,6 +133,11 @@ impl AnyRequest {
             Self::Catalog(message) => put_message(id, out, |out| {
                 out.put_slice(message);
                 kind::CATALOG
+            }),
+            Self::Verify(shard, wait) => put_message(id, out, |out| {
+                out.put_u32_le(shard.0);
+                out.put_u64_le(micros(*wait));
+                kind::VERIFY
             }),
         }
     }
@@ -141,9 +163,16 @@ impl AnyRequest {
             Self::Balancer(body)
         } else if kind == kind::CATALOG {
             Self::Catalog(body)
+        } else if kind == kind::VERIFY {
+            let (shard, wait) = (get_u32(&mut body)?, get_u64(&mut body)?);
+            finish(&body)?;
+            Self::Verify(ShardId(shard), Duration::from_micros(wait))
         } else {
             match Request::from_body(kind, body)? {
-                Request::Describe if id & IS_UPGRADED_BIT != 0 => Self::IsUpgraded,
+                Request::Describe if id & IS_UPGRADED_BIT != 0 => match id & CAN_VERIFY_BIT {
+                    0 => Self::IsUpgraded,
+                    _ => Self::CanVerify,
+                },
                 Request::Describe if id & HEALTH_BIT != 0 => {
                     Self::HealthReports { relay: id & RELAY_BIT != 0 }
                 }
@@ -155,6 +184,9 @@ impl AnyRequest {
 }
 
 impl AnyResponse {
+    /// The response to [`AnyRequest::CanVerify`].
+    pub const CAN_VERIFY: Self = Self::Basic(Response::Answer(Bytes::from_static(&[2])));
+
     /// Creates the response to [`AnyRequest::IsUpgraded`].
     #[must_use]
     pub fn upgraded(is_upgraded: bool) -> Self {
@@ -188,6 +220,10 @@ impl AnyResponse {
                 encode_text(text, REFUSAL_TEXT_BYTES_MAX, out);
                 kind::BATCH_DROPPED
             }),
+            Self::Verified(result) => put_message(id, out, |out| {
+                put_verification(result, out);
+                kind::VERIFIED
+            }),
         }
     }
 
@@ -218,6 +254,7 @@ impl AnyResponse {
                 finish(&body)?;
                 Self::Dropped(position, text)
             }
+            kind::VERIFIED => Self::Verified(Box::new(take_verification(body)?)),
             _ => Self::Basic(Response::from_body(kind, body)?),
         };
         Ok(Some((id, response)))
@@ -248,6 +285,27 @@ fn take_applied(mut body: Bytes) -> Result<CommittedBatch, InvalidMessage> {
     Ok(CommittedBatch::new(term, first_index, count as usize, replies))
 }
 
+fn put_verification(result: &Verification, out: &mut BytesMut) {
+    out.put_u32_le(result.shard.0);
+    out.put_u64_le(result.index.0);
+    for nodes in [&result.equal, &result.odd, &result.missing] {
+        out.put_u16_le(nodes.len() as u16);
+        nodes.iter().for_each(|node| out.put_u64_le(node.0));
+    }
+}
+
+fn take_verification(mut body: Bytes) -> Result<Verification, InvalidMessage> {
+    let (shard, index) = (ShardId(get_u32(&mut body)?), LogIndex(get_u64(&mut body)?));
+    let mut lists = [const { Vec::new() }; 3];
+    for nodes in &mut lists {
+        for _ in 0..get_u16(&mut body)? {
+            nodes.push(NodeId(get_u64(&mut body)?));
+        }
+    }
+    finish(&body)?;
+    Ok(Verification::new(shard, index, lists))
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -270,7 +328,9 @@ mod tests {
 
     #[test]
     fn messages_match_the_golden_file_and_decode_again() {
-        let mut golden = include_str!("../../../../testdata/wire/client-v1-batches.txt").lines();
+        let batches = include_str!("../../../../testdata/wire/client-v1-batches.txt");
+        let verify = include_str!("../../../../testdata/wire/client-v1-verify.txt");
+        let mut golden = batches.lines().chain(verify.lines());
         let mut compare = |bytes: &[u8]| {
             let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
             assert_eq!(golden.next().unwrap().split_once(' ').unwrap().1, hex);
@@ -285,10 +345,23 @@ mod tests {
             AnyResponse::Committed(applied.clone()),
             AnyResponse::Interrupted(applied, Cause::OutcomeUnknown, "hi".into()),
             AnyResponse::Dropped(1, "hi".into()),
+            AnyResponse::CAN_VERIFY,
+            AnyResponse::Verified(Box::new(Verification::new(
+                ShardId(3),
+                LogIndex(9),
+                [vec![NodeId(1), NodeId(2)], vec![NodeId(3)], vec![]],
+            ))),
         ] {
             let mut bytes = encoded(|out| response.encode(7, out));
             compare(&bytes);
             assert_eq!(AnyResponse::decode(&mut bytes), Ok(Some((7, response))));
+        }
+        for request in
+            [AnyRequest::CanVerify, AnyRequest::Verify(ShardId(3), Duration::from_millis(5))]
+        {
+            let mut bytes = encoded(|out| request.encode(request.id(7), out));
+            compare(&bytes);
+            assert_eq!(AnyRequest::decode(&mut bytes), Ok(Some((request.id(7), request))));
         }
     }
 
