@@ -83,6 +83,38 @@ groups:
           summary: "Replicas on {{ $labels.instance }} have stopped"
           description: coraclectl status gives the reason.
 
+      - alert: CoracleReplicasSuspended
+        expr: coracle_problems{kind="replicas_suspended"} > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The program on {{ $labels.instance }} cannot read the data of some shards"
+          description: Stop the rollout. coraclectl health names the shard, the index and the cause.
+
+      - alert: CoracleReplicasDiverged
+        expr: coracle_problems{kind="replicas_diverged"} > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Replicas on {{ $labels.instance }} differ from those on other nodes"
+          description: Run coraclectl verify, fix the state machine, and rebuild the odd replicas.
+
+      - alert: CoracleCommandsSkipped
+        expr: coracle_problems{kind="commands_skipped"} > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has skipped commands that it cannot read"
+          description: coraclectl health names them. If the previous program could read them, go back to it.
+
+      - alert: CoracleShardsWithoutSnapshots
+        expr: coracle_problems{kind="snapshots_failing"} > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Some shards on {{ $labels.instance }} cannot take a snapshot"
+          description: Their log grows until one succeeds. coraclectl health names the shards and the cause.
+
       - alert: CoracleDiskFull
         expr: coracle_problems{kind="disk_full"} > 0
         for: 1m

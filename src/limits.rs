@@ -171,6 +171,13 @@ pub const HEALTH_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of health reports that a core prepares at once for other nodes: one for each.
 pub const HEALTH_REQUESTS_MAX: usize = MEMBERS_MAX;
 
+/// Maximum length of each list about state machines in a health report, and of the list of diverged
+/// shards in the metrics. Neither may grow with the number of shards.
+pub(crate) const HEALTH_MACHINE_ITEMS_MAX: usize = 64;
+
+/// Maximum length of a state machine's error in a health report. The error may quote its input.
+pub(crate) const HEALTH_REASON_BYTES_MAX: usize = 600;
+
 /// Disk usage of a core, as a percentage of its limit, at which a warning is raised.
 pub const DISK_WARNING_PERCENT: u8 = 85;
 

@@ -47,7 +47,9 @@ pub(super) enum Shortfall {
 pub(super) enum Finding<'a> {
     NoQuorum(Shortfall),
     NoLeader { is_drained: bool },
+    AllSuspended,
     Stopped(u64, Option<&'a str>),
+    Suspended(u64, Option<&'a str>),
     NoContact(u64),
     Recovering(u64),
     Behind(u64),
@@ -115,6 +117,25 @@ impl<'a> Group<'a> {
         self.state_of(node) == Some(State::CaughtUp) && !self.is_blocked(node)
     }
 
+    fn is_suspended(&self, node: u64) -> bool {
+        self.state_of(node) == Some(State::Suspended)
+    }
+
+    /// Returns whether `node` acknowledges new entries, as a suspended replica does too.
+    pub(super) fn acknowledges(&self, node: u64) -> bool {
+        self.is_caught_up(node) || self.is_suspended(node) && !self.is_blocked(node)
+    }
+
+    /// Returns whether only suspended replicas are able to vote, so that none can serve.
+    pub(super) fn is_all_suspended(&self) -> bool {
+        let mut able = self.voters().filter(|node| self.can_vote(*node)).peekable();
+        able.peek().is_some() && able.all(|node| self.is_suspended(node))
+    }
+
+    fn declines_to_lead(&self, node: u64) -> bool {
+        self.is_drained(node) || self.is_suspended(node)
+    }
+
     fn is_unknown(&self, node: u64) -> bool {
         self.state_of(node) == Some(State::Unknown)
     }
@@ -141,7 +162,8 @@ impl<'a> Group<'a> {
     /// Returns whether the voters that `counts` accepts include a possible leader that is connected
     /// to a quorum of them.
     pub(super) fn can_write_with(&self, counts: impl Fn(u64) -> bool) -> bool {
-        let mut leaders = self.voters().filter(|node| counts(*node) && !self.is_drained(*node));
+        let mut leaders =
+            self.voters().filter(|node| counts(*node) && !self.declines_to_lead(*node));
         leaders.any(|leader| self.is_quorum(|it| counts(it) && self.network.is_linked(leader, it)))
     }
 
@@ -204,11 +226,11 @@ impl<'a> Group<'a> {
         if !self.network.is_known() || self.voter_sets.is_empty() {
             return None;
         }
-        let may_be_caught_up = |node| self.is_caught_up(node) || self.is_unknown(node);
+        let may_acknowledge = |node| self.acknowledges(node) || self.is_unknown(node);
         let at_least =
-            self.spare_voters(&Vec::from_iter(self.voters().filter(|it| self.is_caught_up(*it))));
+            self.spare_voters(&Vec::from_iter(self.voters().filter(|it| self.acknowledges(*it))));
         let at_most =
-            self.spare_voters(&Vec::from_iter(self.voters().filter(|it| may_be_caught_up(*it))));
+            self.spare_voters(&Vec::from_iter(self.voters().filter(|it| may_acknowledge(*it))));
         (at_least == at_most).then_some(at_least)
     }
 
@@ -233,6 +255,7 @@ impl<'a> Group<'a> {
             Some(State::CaughtUp) => return None,
             Some(State::Behind) | None => "is behind",
             Some(State::Recovering) => "does not vote yet",
+            Some(State::Suspended) => "is suspended and cannot lead",
             Some(State::Stopped) => "has stopped its replica",
             Some(State::Unknown) => "does not report whether it is caught up",
         };
@@ -242,12 +265,17 @@ impl<'a> Group<'a> {
     pub(super) fn findings(&self) -> Vec<Finding<'a>> {
         let network = self.network;
         let outage = self.shortfall().map(Finding::NoQuorum).or_else(|| {
-            let is_drained = self.voters().all(|it| self.is_drained(it) || !self.can_vote(it));
+            if self.is_all_suspended() {
+                return Some(Finding::AllSuspended);
+            }
+            let is_drained =
+                self.voters().all(|it| self.declines_to_lead(it) || !self.can_vote(it));
             self.is_leaderless().then_some(Finding::NoLeader { is_drained })
         });
         let of_replicas =
             self.replicas.iter().filter_map(|(&node, replicas)| match replicas.state {
                 State::Stopped => Some(Finding::Stopped(node, replicas.reason.as_deref())),
+                State::Suspended => Some(Finding::Suspended(node, replicas.reason.as_deref())),
                 State::Recovering => Some(Finding::Recovering(node)),
                 _ if outage.is_some() => None,
                 _ if replicas.leader.is_none() => Some(Finding::NoContact(node)),

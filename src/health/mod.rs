@@ -7,10 +7,11 @@
 //!
 //! A node reports only what it knows first-hand. Any report may be missing, and the reports are
 //! taken at slightly different moments. `network` decides which nodes and links are up, `shards`
-//! and `group` decide which shards have a quorum, and `resources` checks disks, memory and
-//! certificates.
+//! and `group` decide which shards have a quorum, `resources` checks disks, memory and
+//! certificates, and `machines` checks the state machines.
 
 mod group;
+mod machines;
 mod network;
 mod problem;
 mod report;
@@ -25,7 +26,10 @@ use serde::Serialize;
 pub use self::group::ShardState;
 use self::network::Network;
 pub use self::problem::{Kind, Problem, Severity, Status};
-pub use self::report::{Certificate, CoreReport, Link, Replicas, Report, State, Usage};
+pub use self::report::{
+    Certificate, CoreReport, Divergence, Link, MachineVersion, Replicas, Report, Skips, State,
+    Usage,
+};
 use self::shards::Shards;
 pub use self::shards::{ShardHealth, Unsafe};
 
@@ -58,6 +62,8 @@ pub struct Health {
     pub unavailable_shards: Vec<u32>,
     /// The shards in which a voter is not caught up.
     pub under_replicated_shards: Vec<u32>,
+    /// The shards whose replicas differ.
+    pub diverged_shards: Vec<Divergence>,
     /// The members.
     pub nodes: Vec<NodeHealth>,
     /// The fixed shards, in order.
@@ -82,6 +88,8 @@ pub struct NodeHealth {
     pub replicas: Option<usize>,
     /// The committed entries that it lacks in all shards, according to their leaders.
     pub lag_entries: u64,
+    /// The machine versions of its replicas, if it reports them.
+    pub machines: Vec<MachineVersion>,
 }
 
 /// The state of a member.
@@ -92,6 +100,8 @@ pub enum NodeState {
     Up,
     /// It is running, but some of its replicas are not caught up.
     Behind,
+    /// It is running, but some of its replicas are suspended.
+    Suspended,
     /// It is running, but a core hangs, a log has failed, or all its replicas have stopped.
     Failed,
     /// It is running, but has not found the cluster yet.
@@ -111,6 +121,7 @@ impl NodeState {
         match self {
             Self::Up => "up",
             Self::Behind => "behind",
+            Self::Suspended => "suspended",
             Self::Failed => "failed",
             Self::Waiting => "waiting",
             Self::Connected => "connected",
@@ -130,6 +141,9 @@ pub fn assess(observation: &Observation) -> Health {
     for report in observation.reports.values().flatten() {
         problems.extend(resources::problems(report, observation.unix_s));
     }
+    let diverged_shards = machines::diverged(network.witnesses());
+    problems.extend(machines::divergence_problems(&diverged_shards));
+    problems.extend(network.witnesses().flat_map(machines::problems));
     problems.sort_by_key(|problem| problem.kind);
 
     let unavailable_shards = shards.unavailable();
@@ -144,6 +158,7 @@ pub fn assess(observation: &Observation) -> Health {
         failures_tolerated: shards.failures_tolerated(),
         unavailable_shards,
         under_replicated_shards: shards.under_replicated(),
+        diverged_shards,
         nodes,
         shards: shards.each(),
     };
@@ -170,12 +185,15 @@ fn node_health(
     let is_behind = problems.iter().filter(|it| it.nodes == [id]).any(|problem| {
         matches!(problem.kind, NoContact | ReplicasBehind | ReplicasRecovering | ReplicasStopped)
     });
+    let is_suspended =
+        problems.iter().any(|it| it.kind == Kind::ReplicasSuspended && it.nodes == [id]);
     let report = network.witness(id);
     let (caught_up, replicas) = report.map(|_| shards.replicas_on(id)).unzip();
     let state = match report {
         Some(report) if report.has_withdrawn() || report.cores.iter().any(|core| core.is_hung) => {
             NodeState::Failed
         }
+        Some(_) if is_suspended => NodeState::Suspended,
         Some(_) if is_behind => NodeState::Behind,
         Some(_) => NodeState::Up,
         None if network.is_waiting(id) => NodeState::Waiting,
@@ -185,7 +203,9 @@ fn node_health(
     };
     let leads = shards.led_by(id);
     let is_drained = report.is_some_and(|report| report.is_drained);
-    NodeHealth { id, state, is_drained, leads, caught_up, replicas, lag_entries: network.lag(id) }
+    let machines = report.map(|report| report.machines.clone()).unwrap_or_default();
+    let lag_entries = network.lag(id);
+    NodeHealth { id, state, is_drained, leads, caught_up, replicas, lag_entries, machines }
 }
 
 impl Health {
@@ -194,12 +214,22 @@ impl Health {
         self.problems.iter().filter(move |problem| problem.severity_for(node) >= least)
     }
 
+    /// Returns whether any node has a machine version above 1. Otherwise versions are not shown.
+    #[must_use]
+    pub fn has_machine_versions(&self) -> bool {
+        let mut all = self.nodes.iter().flat_map(|node| &node.machines);
+        all.any(|it| it.supported.max(it.in_effect) > 1)
+    }
+
     fn summarize(&self, all: usize) -> String {
         let of_all = |shards: &[u32]| {
             format!("{} of {}", text::thousands(shards.len() as u64), text::count_of(all, "shard"))
         };
         if !self.unavailable_shards.is_empty() {
             return format!("Writes fail in {}.", of_all(&self.unavailable_shards));
+        }
+        if !self.diverged_shards.is_empty() {
+            return "Some replicas differ, so replies may depend on the node.".to_owned();
         }
         let replication = match (&self.under_replicated_shards[..], self.failures_tolerated) {
             ([], None) => return "The state of some replicas is not known.".to_owned(),

@@ -10,7 +10,7 @@ pub enum Status {
     Healthy,
     /// All nodes take part, but something needs attention.
     Warning,
-    /// Writes work, but a node or a replica does not take part.
+    /// Writes work, but a node or a replica does not take part, or replicas differ.
     Degraded,
     /// Writes fail in some shards.
     Unavailable,
@@ -117,6 +117,10 @@ kinds! {
     NoReport = "no_report", Degraded, Warning;
     /// Replicas have stopped.
     ReplicasStopped = "replicas_stopped", Degraded, NotReady;
+    /// Replicas vote, but their program cannot read what they have to apply.
+    ReplicasSuspended = "replicas_suspended", Degraded, NotReady;
+    /// Replicas differ. Their nodes stay ready, because all of them may be odd.
+    ReplicasDiverged = "replicas_diverged", Degraded, Warning;
     /// Shards have enough voters, but no leader.
     NoLeader = "no_leader", Unavailable, NotReady;
     /// Replicas have no contact with their leader.
@@ -127,6 +131,10 @@ kinds! {
     ReplicasBehind = "replicas_behind", Degraded, NotReady;
     /// A voter of some shards is not a member of the cluster.
     FormerMember = "former_member", Degraded, Warning;
+    /// Replicas have skipped commands that they could not read.
+    CommandsSkipped = "commands_skipped", Warning, Warning;
+    /// The last snapshot of some replicas failed.
+    SnapshotsFailing = "snapshots_failing", Warning, Warning;
     /// A member keeps failing.
     Flapping = "flapping", Warning, Warning;
     /// A core is running out of disk space.

@@ -44,6 +44,14 @@ pub struct Report {
     pub certificate_flaw: Option<String>,
     /// The errors in its certificate, password or user files, for which it has not reloaded them.
     pub rejected_files: Vec<String>,
+    /// The machine versions of its replicas.
+    pub machines: Vec<MachineVersion>,
+    /// The first shards in which it has seen replicas differ.
+    pub diverged: Vec<Divergence>,
+    /// The first shards whose last snapshot failed, each with the cause.
+    pub failing_snapshots: BTreeMap<u32, String>,
+    /// The first shards in which it has skipped commands since its start.
+    pub skipped: BTreeMap<u32, Skips>,
 }
 
 impl Report {
@@ -122,7 +130,7 @@ pub struct Replicas {
     pub state: State,
     /// Whether their core cannot store entries.
     pub is_blocked: bool,
-    /// Why they have stopped, if that is known.
+    /// Why they have stopped or are suspended, if that is known.
     pub reason: Option<String>,
     /// Their leader, if they know one.
     pub leader: Option<u64>,
@@ -152,10 +160,52 @@ pub enum State {
     Recovering,
     /// It has stopped.
     Stopped,
+    /// It stores entries and votes, but its program cannot read what it has to apply next.
+    Suspended,
     /// The state cannot be determined, or this version does not know it.
     #[default]
     #[serde(other)]
     Unknown,
+}
+
+/// Replicas of one node that have the same machine versions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MachineVersion {
+    /// The newest version that the node's program supports.
+    pub supported: u32,
+    /// The version in effect.
+    pub in_effect: u32,
+    /// The number of replicas.
+    pub replicas: usize,
+    /// Their first shards, as [ranges](super::text::ranges).
+    pub shards: String,
+}
+
+/// A shard whose replicas differ.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Divergence {
+    /// The shard.
+    pub shard: u32,
+    /// The log index at which the difference was found.
+    pub index: u64,
+    /// The nodes that differ from the majority, or all compared nodes if there is none.
+    pub odd: Vec<u64>,
+}
+
+/// The unreadable commands that a replica has skipped.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Skips {
+    /// The number of commands.
+    pub count: u64,
+    /// The index of the first command.
+    pub first: u64,
+    /// The index of the last command.
+    pub last: u64,
+    /// Why the first command could not be read.
+    pub reason: String,
 }
 
 /// A certificate that a node uses.

@@ -138,10 +138,13 @@ impl<'a> Shards<'a> {
         }
         let fails = |group: &Group<'_>| {
             // A shard loses nothing with a replica that has stopped, and a restart may repair it.
+            // The same holds if all its replicas are suspended.
             let is_lost =
                 |node| nodes.contains(&node) && group.state_of(node) != Some(State::Stopped);
-            let is_caught_up = |node| !nodes.contains(&node) && group.is_caught_up(node);
-            group.voters().any(is_lost) && !group.can_write_with(is_caught_up)
+            let remains = |node| !nodes.contains(&node) && group.acknowledges(node);
+            group.voters().any(is_lost)
+                && !group.is_all_suspended()
+                && !group.can_write_with(remains)
         };
         let Some(first) = self.groups.iter().find(|group| fails(group)) else { return Ok(()) };
         let left: BTreeSet<u64> = first.voters().filter(|it| !nodes.contains(it)).collect();
@@ -178,6 +181,9 @@ impl<'a> Shards<'a> {
         let holders: BTreeSet<u64> =
             groups.iter().flat_map(|it| it.replicas.keys()).copied().collect();
         let wait = "Do not stop another node until coraclectl health --wait succeeds.";
+        let cause = |reason: Option<&str>| {
+            reason.map(|it| format!(": {}", it.trim_end_matches('.'))).unwrap_or_default()
+        };
         match *finding {
             Finding::NoQuorum(shortfall) => {
                 let text = format!("No quorum: writes fail in {shards}.");
@@ -185,7 +191,7 @@ impl<'a> Shards<'a> {
             }
             Finding::NoLeader { is_drained } => {
                 let advice = match is_drained {
-                    true => "All voters that are up were drained. Restart one of them.",
+                    true => "All voters that could lead were drained. Restart one of them.",
                     false => {
                         "An election takes about a second. If this persists, check the network."
                     }
@@ -193,11 +199,20 @@ impl<'a> Shards<'a> {
                 Problem::new(Kind::NoLeader, holders, format!("No leader in {shards}."), advice)
             }
             Finding::Stopped(node, reason) => {
-                let reason = reason.map(|it| format!(": {}", it.trim_end_matches('.')));
-                let text =
-                    format!("Node {node} has stopped in {shards}{}.", reason.unwrap_or_default());
+                let text = format!("Node {node} has stopped in {shards}{}.", cause(reason));
                 let advice = "Its log has the details. Correct the cause and restart the node.";
                 Problem::new(Kind::ReplicasStopped, [node], text, advice)
+            }
+            Finding::AllSuspended => {
+                let text = format!("No leader in {shards}: all reachable voters are suspended.");
+                let advice = "Start one of them with a program that can read the data.";
+                Problem::new(Kind::NoLeader, holders, text, advice)
+            }
+            Finding::Suspended(node, reason) => {
+                let text = format!("Node {node} is suspended in {shards}{}.", cause(reason));
+                let advice = "It stores entries and votes there, but serves nothing, and its log \
+                    grows. Do not start its program on other nodes.";
+                Problem::new(Kind::ReplicasSuspended, [node], text, advice)
             }
             Finding::NoContact(node) => {
                 let text = format!("Node {node} has no contact with the leader of {shards}.");

@@ -162,6 +162,9 @@ fn situations() -> Vec<Row> {
     let not_a_member = |mut world: World| { world.0.members.remove(&3); world };
     let lacking = |world: World, ids: &[u64]| ids.iter().fold(world, |world, id| world.node(*id, |it| it.absent_shards = Some(vec![CREATED])));
     let held = |voters: &[u64], leader| lacking(three(), &[2, 3]).node(1, |it| it.replicas.push(Replicas { shards: vec![CREATED], state: State::CaughtUp, leader, voters: voters.to_vec(), ..Replicas::default() }));
+    let suspended = |world: World, ids: &[u64]| ids.iter().fold(world.led_by_first(), |world, id| world.replicas(*id, |it| (it.state, it.reason, it.leader) = (State::Suspended, Some("it cannot read entry 7".to_owned()), None)));
+    let diverged = |world: World, id, shard, index, odd: &[u64]| world.node(id, |it| it.diverged.push(Divergence { shard, index, odd: odd.to_vec() }));
+    let skips = Skips { count: 3, first: 5, last: 9, reason: "missing field".to_owned() };
     vec![
         (three(), Healthy, &[], Some(1), &[], &[1, 2, 3], "All voters are caught up. Any one node may fail."),
         (World::of(1), Healthy, &[], Some(0), &[], &[], "One more failure can stop writes."),
@@ -187,6 +190,16 @@ fn situations() -> Vec<Row> {
         (lacking(three(), &[1, 2]).node(3, |it| it.absent_shards = None), Unavailable, &[NoQuorum], Some(0), &[], &[1, 2, 3], "writes fail in shard 1000001"),
         (lacking(three().down(3), &[1, 2]), Unavailable, &[NoQuorum, NodeDown], Some(0), &[], &[3], "writes fail in shard 1000001. Start node 3"),
         (held(&[1, 2], None), Unavailable, &[NoQuorum, ReplicasRecovering], Some(0), &[1, 2], &[3], "Node 2 is new or has lost data in shard 1000001"),
+        // State machines.
+        (suspended(three(), &[3]), Degraded, &[ReplicasSuspended], Some(1), &[3], &[1, 2, 3], "Node 3 is suspended in shards 0-2: it cannot read entry 7."),
+        (suspended(three(), &[2, 3]), Degraded, &[ReplicasSuspended, ReplicasSuspended], Some(0), &[2, 3], &[2, 3], "One more failure"),
+        (suspended(three().down(3), &[2]), Degraded, &[NodeDown, ReplicasSuspended], Some(0), &[2], &[3], "Under-replicated"),
+        (suspended(three().down(3), &[1, 2]), Unavailable, &[NodeDown, ReplicasSuspended, ReplicasSuspended, NoLeader], Some(0), &[1, 2], &[1, 2, 3], "all reachable voters are suspended"),
+        (diverged(diverged(diverged(three(), 1, 2, 30, &[1, 3]), 2, 2, 64, &[3]), 3, 2, 98, &[3]), Degraded, &[ReplicasDiverged], Some(1), &[], &[1, 2, 3], "Replicas differ in shard 2: at index 64, node 3 differs from the majority."),
+        (diverged(diverged(three(), 1, 1, 30, &[1, 2, 3]), 2, 0, 64, &[1, 2, 3]), Degraded, &[ReplicasDiverged], Some(1), &[], &[1, 2, 3], "shards 0-1. Shard 0: at index 64, nodes 1, 2 and 3 agree with no majority."),
+        (three().node(2, |it| it.failing_snapshots = [(1, "too deep".to_owned())].into()), Warning, &[SnapshotsFailing], Some(1), &[], &[1, 2, 3], "Snapshots fail on node 2 in shard 1: too deep."),
+        (three().node(2, |it| it.skipped = [(1, skips)].into()), Warning, &[CommandsSkipped], Some(1), &[], &[1, 2, 3], "Node 2 has skipped commands in shard 1: 3 from index 5 to 9 (missing field)."),
+        (three().node(2, |it| it.machines = vec![MachineVersion { supported: 2, in_effect: 1, ..MachineVersion::default() }]), Healthy, &[], Some(1), &[], &[1, 2, 3], ""),
         // Nodes and links.
         (three().down(3), Degraded, &[NodeDown], Some(0), &[], &[3], "Node 3 is down or unreachable at db3:8001. Start it or check the network. If it is lost, use coraclectl replace."),
         (joint().down(4), Degraded, &[NodeDown], Some(0), &[], &[3, 4], "One more failure"),
@@ -336,7 +349,7 @@ fn a_report_of_a_later_version_is_understood() {
 
 /// Returns clusters of up to five nodes in which arbitrary things are wrong.
 fn worlds() -> impl Strategy<Value = World> {
-    let faults = prop::collection::vec((0..9, 1..=5u64, 1..=5u64), 0..5);
+    let faults = prop::collection::vec((0..10, 1..=5u64, 1..=5u64), 0..5);
     (1..=5u64, faults).prop_map(|(size, faults)| {
         faults.into_iter().fold(World::of(size), |world, (fault, a, b)| {
             let is_running = |id| world.0.reports.contains_key(&id);
@@ -350,6 +363,7 @@ fn worlds() -> impl Strategy<Value = World> {
                 5 => world.node(a, |report| report.is_drained = true),
                 6 => world.node(a, |report| report.replicas.truncate(b as usize)),
                 7 => world.replicas(a, |replicas| replicas.shards.push(u32::MAX)),
+                8 => world.replicas(a, |it| (it.state, it.leader) = (State::Suspended, None)),
                 _ => world.leaderless(),
             }
         })

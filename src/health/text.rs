@@ -37,7 +37,8 @@ pub fn ranges(shards: impl IntoIterator<Item = u32>) -> String {
 }
 
 /// Formats shard ids in any order: `shard 3` or `shards 0-3,7`.
-pub(super) fn shards(mut shards: Vec<u32>) -> String {
+#[must_use]
+pub fn shards(mut shards: Vec<u32>) -> String {
     shards.sort_unstable();
     let (count, list) = (shards.len(), ranges(shards));
     match count {
@@ -55,6 +56,15 @@ pub fn nodes<'a>(nodes: impl IntoIterator<Item = &'a u64>) -> String {
         None => "no node".to_owned(),
         Some((only, [])) => format!("node {only}"),
         Some((last, others)) => format!("nodes {} and {last}", others.join(", ")),
+    }
+}
+
+/// Describes the nodes whose replicas differ from the majority, if there is one.
+#[must_use]
+pub fn odd(odd: &[u64]) -> String {
+    match odd {
+        [node] => format!("node {node} differs from the majority"),
+        _ => format!("{} agree with no majority", nodes(odd)),
     }
 }
 

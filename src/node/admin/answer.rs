@@ -298,7 +298,8 @@ fn change_of(change: MemberChange) -> Change {
 }
 
 fn core_info(core: &CoreStatus) -> CoreInfo {
-    let led = core.shards.iter().filter(|shard| shard.role == raft::Role::Leader).count();
+    let serving = core.shards.iter().filter(|shard| shard.halted.is_none());
+    let led = serving.filter(|shard| shard.role == raft::Role::Leader).count();
     CoreInfo {
         core: core.core.0,
         shards: u32::try_from(core.shards.len()).unwrap_or(u32::MAX),

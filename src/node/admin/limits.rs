@@ -29,3 +29,6 @@ pub const LOGIN_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum number of spans in one trace across all cores, so that the trace fits in a reply.
 pub const TRACE_SPANS_MAX: usize = 400_000;
+
+/// Maximum number of shards that one request compares. A core compares no more at once.
+pub const VERIFY_SHARDS_MAX: u16 = 64;

@@ -20,6 +20,7 @@ pub mod protocol;
 mod server;
 mod settings;
 mod trace;
+pub mod verify;
 
 use std::fmt;
 use std::sync::Arc;

@@ -313,7 +313,7 @@ pub struct CoreInfo {
     /// Number of recovering replicas. They have lost their data or just joined, and do not yet vote
     /// or count toward a quorum.
     pub returning: u64,
-    /// Number of halted replicas.
+    /// Number of halted or suspended replicas.
     pub halted: u64,
     /// Number of proposals that this core has appended as leader since startup.
     pub proposals: u64,
@@ -402,7 +402,7 @@ pub struct ReplicaInfo {
     /// On a leader, the progress of the other members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub followers: Vec<FollowerInfo>,
-    /// The reason that the replica halted, if it has.
+    /// The reason that the replica has halted or is suspended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub halted: Option<String>,
 }

@@ -116,6 +116,7 @@ fn serve(
                 let answer = node.admit(&envelope).and_then(|end| match request {
                     Extension::Balancer(it) => Ok(json!({"balancer": node.balance(&it, end)?})),
                     Extension::Catalog(it) => Ok(json!({"catalog": node.use_catalog(it, end)?})),
+                    Extension::Verify(it) => Ok(json!({"verify": node.verify(&it, end)?})),
                 });
                 match answer {
                     Err(failure) => Reply::Error(failure),
@@ -145,6 +146,7 @@ fn serve(
 enum Extension {
     Balancer(BalancerRequest),
     Catalog(CatalogRequest),
+    Verify(Vec<u32>),
 }
 
 /// Parses a request. An extension is returned beside an envelope whose own request is a placeholder.
@@ -154,7 +156,9 @@ fn parse(line: &[u8]) -> serde_json::Result<(Envelope, Option<Extension>)> {
         Err(error) => error,
     };
     let Ok(mut document) = serde_json::from_slice::<Value>(line) else { return Err(error) };
-    let is_extension = |it: &&mut Value| it.get("balancer").or(it.get("catalog")).is_some();
+    let is_extension = |it: &&mut Value| {
+        ["balancer", "catalog", "verify"].iter().any(|name| it.get(name).is_some())
+    };
     let request = document.get_mut("request").filter(is_extension).ok_or(error)?;
     let request = std::mem::replace(request, json!(Request::Status));
     Ok((serde_json::from_value(document)?, Some(serde_json::from_value(request)?)))

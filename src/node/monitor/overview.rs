@@ -159,6 +159,7 @@ fn cluster(health: &Health, observation: &Observation) -> Value {
     json!({
         "status": health.status,
         "summary": health.summary,
+        "has_machine_versions": health.has_machine_versions(),
         "failures_tolerated": health.failures_tolerated,
         "nodes": Value::from_iter(health.nodes.iter().map(node)),
         "shards": Value::from_iter(shards),

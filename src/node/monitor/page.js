@@ -114,6 +114,9 @@ function show({ cluster, node, version, problems, health, balancer, members, cor
 
   const addresses = new Map(members.map(({ id, address }) => [id, address]));
   fill("members", nodes.map((it) => ({ ...it, address: addresses.get(it.id), is_this: it.id === node })), nodeRow);
+  document.getElementById("versions").hidden = !health.has_machine_versions;
+  fill("machines", nodes.flatMap(({ id, machines }) => machines.map((it) => ({ id, ...it }))), (it) =>
+    row(chip(it.id, `node ${it.id}`), it.supported, it.in_effect, it.replicas, it.shards));
   fill("balancer", balancer ? [balancer] : [], (text) => element("p", "", text));
   document.getElementById("shards").classList.toggle("many", shards.length > LABELLED_SHARDS_MAX);
   fill("shards", shards, ([leader, state], shard) =>

@@ -8,8 +8,9 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::Sources;
 use super::exchange::observe_cluster;
-use super::sample::{LATENCIES, Reading, Sample, behind, led_by};
-use crate::health::{self, Kind, Observation, Problem};
+use super::sample::{LATENCIES, Reading, Sample, behind, led_by, suspended};
+use crate::health::{self, Divergence, Health, Kind, MachineVersion, Observation, Problem, Report};
+use crate::limits::HEALTH_MACHINE_ITEMS_MAX;
 use crate::node::NodeHandle;
 use crate::node::service::ServiceMetrics;
 
@@ -47,7 +48,8 @@ const BY_CORE: &[Reading<u64>] = &[
     ("replicas_leaderless", "Replicas with no known leader.", |core| led_by(core, None)),
     ("replicas_behind", "Replicas that have not caught up with their leader.", behind),
     ("replicas_recovering", "Replicas that do not vote yet.", |core| core.counters.shards_returning),
-    ("replicas_stopped", "Replicas that have stopped.", |core| core.counters.shards_halted),
+    ("replicas_stopped", "Replicas that have stopped or are suspended.", |core| core.counters.shards_halted),
+    ("replicas_suspended", "Replicas that vote, but cannot read what they have to apply.", suspended),
 ];
 
 /// A service metric's name, help text and accessor.
@@ -133,11 +135,15 @@ fn write_health(out: &mut Exposition, own: u64, observation: &Observation) {
         ("coracle_health_status", "0 healthy, 1 warning, 2 degraded, 3 unavailable.", Some(health.status as u64)),
         ("coracle_shards_unavailable", "Shards that accept no writes.", Some(health.unavailable_shards.len() as u64)),
         ("coracle_shards_under_replicated", "Shards in which a voter is not caught up.", Some(health.under_replicated_shards.len() as u64)),
+        ("coracle_shards_diverged", "Shards whose replicas differ.", Some(health.diverged_shards.len() as u64)),
+        ("coracle_replicas_snapshot_failing", "Replicas of this node whose last snapshot failed.", report.map(|it| it.failing_snapshots.len() as u64)),
+        ("coracle_skipped_commands", "Unreadable commands that this node's replicas have skipped.", report.map(|it| it.skipped.values().map(|skips| skips.count).sum())),
         ("coracle_failures_tolerated", "Nodes that may fail without stopping writes.", health.failures_tolerated.map(|it| it as u64)),
         ("coracle_memory_used_bytes", "Bytes of data in this node's state machines.", memory.map(|it| it.used_bytes)),
         ("coracle_memory_limit_bytes", "The limit for that data; 0 if there is none.", memory.map(|it| it.limit_bytes)),
     ];
     gauges.into_iter().for_each(|(name, help, value)| out.single(name, help, value));
+    write_machines(out, &health, report);
     // Each node counts its own problems, so that an alert names the right instance.
     let problems = Kind::ALL.iter().map(|kind| {
         let is_ours = |it: &&Problem| {
@@ -170,6 +176,27 @@ fn write_health(out: &mut Exposition, own: u64, observation: &Observation) {
     );
 }
 
+/// Renders where replicas differ, and the machine versions in this node's `report`.
+fn write_machines(out: &mut Exposition, health: &Health, report: Option<&Report>) {
+    let name = "coracle_diverged_index";
+    out.head(name, "The log index at which the member's replica was found to differ.");
+    for Divergence { shard, index, odd } in
+        health.diverged_shards.iter().take(HEALTH_MACHINE_ITEMS_MAX)
+    {
+        for node in odd {
+            out.line(format_args!(r#"{name}{{shard="{shard}",member="{node}"}} {index}"#));
+        }
+    }
+    let name = "coracle_replicas_by_machine_version";
+    out.head(name, "Replicas, by the program's machine version and the one in effect.");
+    let machines = report.into_iter().flat_map(|report| &report.machines);
+    for MachineVersion { supported, in_effect, replicas, .. } in machines {
+        out.line(format_args!(
+            r#"{name}{{supported="{supported}",in_effect="{in_effect}"}} {replicas}"#
+        ));
+    }
+}
+
 /// Renders the series of each replica.
 pub(super) fn shards(sample: &Sample) -> String {
     let mut out = Exposition::default();
@@ -188,6 +215,9 @@ pub(super) fn shards(sample: &Sample) -> String {
     });
     family("shard_log_bytes", "Bytes of entries on disk.", |shard| shard.log_bytes);
     family("shard_snapshot_bytes", "Bytes of the newest snapshot.", |shard| shard.snapshot_bytes);
+    family("shard_version_in_effect", "The machine version in effect.", |shard| {
+        Some(shard.version_in_effect.into())
+    });
     out.0
 }
 

@@ -3,12 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use coracle_engine::MemoryLimit;
-use coracle_engine::core::{CoreMetrics, MemberStatus, ReplicaGroup, ReplicaState};
+use coracle_engine::core::{CoreMetrics, MachineIssue, MemberStatus, ReplicaGroup, ReplicaState};
 use coracle_engine::raft::membership::NodeSet;
+use coracle_engine::{MemoryLimit, ShardId};
 
 use super::sample::Sample;
-use crate::health::{Certificate, CoreReport, Link, Observation, Replicas, Report, State, Usage};
+use crate::health::{
+    Certificate, CoreReport, Divergence, Link, MachineVersion, Observation, Replicas, Report,
+    Skips, State, Usage, text,
+};
+use crate::limits::{HEALTH_MACHINE_ITEMS_MAX, HEALTH_REASON_BYTES_MAX};
 use crate::node::NodeHandle;
 use crate::node::security::Security;
 
@@ -82,7 +86,51 @@ fn report(node: &NodeHandle, sample: &Sample) -> Report {
         certificates: certificates.collect(),
         certificate_flaw: security.tls.objection_of_peers().map(|error| error.to_string()),
         rejected_files: security.rejected_files().iter().map(ToString::to_string).collect(),
+        machines: machine_versions(sample),
+        diverged: issues(sample, |issue| {
+            let MachineIssue::Diverged { shard, index, odd, .. } = issue else { return None };
+            let odd = odd.iter().map(|node| node.0).collect();
+            Some(Divergence { shard: shard.0, index: index.0, odd })
+        }),
+        failing_snapshots: issues(sample, |issue| {
+            let MachineIssue::SnapshotFails { shard, reason, .. } = issue else { return None };
+            Some((shard.0, shorten(reason)))
+        }),
+        skipped: issues(sample, |issue| {
+            let MachineIssue::Skipped { shard, count, first, last, reason, .. } = issue else {
+                return None;
+            };
+            let reason = shorten(reason);
+            Some((shard.0, Skips { count: *count, first: first.0, last: last.0, reason }))
+        }),
     }
+}
+
+fn issues<T, C: FromIterator<T>>(sample: &Sample, pick: fn(&MachineIssue) -> Option<T>) -> C {
+    let all = sample.cores().flat_map(|core| &core.machine_issues);
+    all.filter_map(pick).take(HEALTH_MACHINE_ITEMS_MAX).collect()
+}
+
+fn shorten(reason: &str) -> String {
+    reason[..reason.floor_char_boundary(HEALTH_REASON_BYTES_MAX)].to_owned()
+}
+
+/// Groups the replicas of the program's own machines by their versions, newest first.
+fn machine_versions(sample: &Sample) -> Vec<MachineVersion> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for it in sample.shards().filter(|it| it.shard != ShardId::CATALOG) {
+        groups.entry((it.machine_version, it.version_in_effect)).or_default().push(it.shard.0);
+    }
+    let groups = groups.into_iter().rev().map(|((supported, in_effect), mut shards)| {
+        shards.sort_unstable();
+        MachineVersion {
+            supported,
+            in_effect,
+            replicas: shards.len(),
+            shards: text::ranges(shards),
+        }
+    });
+    groups.take(HEALTH_MACHINE_ITEMS_MAX).collect()
 }
 
 fn core_report(core: Option<&CoreMetrics>) -> CoreReport {
@@ -103,6 +151,7 @@ fn replicas(core: &CoreMetrics, group: &ReplicaGroup) -> Replicas {
         shards: group.shards.iter().map(|shard| shard.0).collect(),
         state: match group.state {
             ReplicaState::Stopped => State::Stopped,
+            ReplicaState::Suspended => State::Suspended,
             ReplicaState::Recovering => State::Recovering,
             ReplicaState::Behind => State::Behind,
             ReplicaState::CaughtUp => State::CaughtUp,

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use coracle_engine::NodeId;
-use coracle_engine::core::{CoreMetrics, Histogram, MemberStatus, ShardMetrics};
+use coracle_engine::core::{CoreMetrics, Histogram, MemberStatus, ReplicaState, ShardMetrics};
 use coracle_engine::members::Waiting;
 use coracle_engine::placement::Activity;
 use futures_util::FutureExt as _;
@@ -77,6 +77,12 @@ pub(super) fn led_by(core: &CoreMetrics, leader: Option<NodeId>) -> u64 {
 /// Returns the number of replicas on `core` that have a leader but have not caught up with it.
 pub(super) fn behind(core: &CoreMetrics) -> u64 {
     core.shards.iter().filter(|shard| shard.leader.is_some() && !shard.is_caught_up).count() as u64
+}
+
+/// Returns the number of replicas on `core` that are suspended.
+pub(super) fn suspended(core: &CoreMetrics) -> u64 {
+    let groups = core.replica_groups.iter().filter(|it| it.state == ReplicaState::Suspended);
+    groups.map(|group| group.shards.len() as u64).sum()
 }
 
 /// A metric's name, help text and accessor.

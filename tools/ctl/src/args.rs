@@ -19,6 +19,7 @@ use super::stdio;
 use super::tail::TailArgs;
 pub use super::top::TopArgs;
 pub use super::trace::TraceArgs;
+use super::verify::VerifyArgs;
 
 /// A command line with one of the commands in [`Command`].
 pub type Args = CommandLine<Command>;
@@ -75,6 +76,11 @@ pub(super) enum AnyCommand {
     /// degraded, or the node is not safe to stop; with 4 if writes fail; and with 1 if no node
     /// answers.
     Health(HealthArgs),
+    /// Check that the replicas of each shard have the same state.
+    ///
+    /// Exits with 0 if all replicas are equal; with 4 if some differ; with 3 if none differ, but not
+    /// all were compared; and with 1 if no node answers. --timeout-s applies to each shard.
+    Verify(VerifyArgs),
     /// Print the commands in the log of a shard, and optionally follow new ones.
     ///
     /// The shard must keep a log for readers, and the peer ports of the nodes must be reachable.
@@ -346,6 +352,7 @@ mod tests {
             "coraclectl set priority 1 --all --node 2",
             "coraclectl --timeout-s 0 status",
             "coraclectl health --strict --safe-to-stop 1",
+            "coraclectl verify --parallel 0",
             "coraclectl tail",
             "coraclectl tail 0 --from middle",
             "coraclectl tail 0 --from first --stored billing",

@@ -72,7 +72,7 @@ pub struct Shard {
     pub settled: bool,
     /// The other members, as seen by the leader.
     pub followers: BTreeMap<NodeId, Follower>,
-    /// Halted replicas, each with the reason.
+    /// Halted or suspended replicas, each with the reason.
     pub halted: BTreeMap<NodeId, String>,
 }
 
@@ -228,6 +228,7 @@ impl Cluster {
             .voters
             .iter()
             .filter(|id| shard.leader == Some(**id) || keeps_pace(id))
+            .filter(|id| !shard.halted.contains_key(id))
             .filter_map(|id| self.nodes.get(id).map(|node| (*id, node)))
             .filter(|(id, node)| node.heard.is_ok() && self.unwillingness(*id).is_none())
             .map(|(id, node)| (id, node.priority().unwrap_or(0)))

@@ -19,6 +19,7 @@ use super::session::Session;
 use super::show::{self, count_of, shard_list};
 use super::{
     CtlError, Done, backup, balancer, catalog, health, inspect, observe, recover, tail, top, trace,
+    verify,
 };
 
 /// Pause before a retry.
@@ -63,6 +64,7 @@ fn run_any(args: CommandLine<AnyCommand>) -> ExitCode {
     let say = if has_data { |text: &str| eprint!("{text}") } else { say };
     let outcome = open(&args).and_then(|mut session| match args.command {
         AnyCommand::Health(what) => health::run(&mut session, &what, args.admin.len()),
+        AnyCommand::Verify(what) => verify::run(&mut session, &what),
         AnyCommand::Balancer(what) => Ok((balancer::run(&mut session, what)?, 0)),
         AnyCommand::Grow(what) => Ok((balancer::grow(&mut session, &what)?, 0)),
         AnyCommand::Shrink(what) => Ok((balancer::shrink(&mut session, what)?, 0)),
@@ -554,7 +556,11 @@ fn transfer(
             session.pause(RETRY_PAUSE);
             continue;
         };
-        if let Some((to, why)) = to.and_then(|to| Some((to, cluster.unwillingness(to)?))) {
+        let halted = |to| cluster.shards.get(&shard)?.halted.get(&to).map(String::as_str);
+        if let Some((to, why)) =
+            to.and_then(|to| Some((to, cluster.unwillingness(to).or(halted(to))?)))
+        {
+            let why = show::printable(why);
             return Err(CtlError::Unfit(format!("node {to} cannot lead shard {shard}: {why}")));
         }
         let request = Request::Transfer { shard: shard.0, to: to.map(|to| to.0) };

@@ -141,6 +141,7 @@ impl Verdict {
         let problems: Vec<_> = health.problems.iter().map(|it| show::problem(it, "\n  ")).collect();
         text += &(show::headline(health) + "\n");
         text += &table(&["node", "state", "leads", "caught up", "lag"], &[0, 2, 3, 4], &rows);
+        text += &show::machine_versions(health);
         Done { text: text + &show::paragraph(&problems), json }
     }
 }

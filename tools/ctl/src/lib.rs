@@ -23,7 +23,8 @@
 //! | 0 | the command succeeded, or there was nothing to do |
 //! | 1 | the command failed or is incomplete: the message says what is missing and what to do |
 //! | 2 | the command line is invalid |
-//! | 3, 4 | `health` only: the cluster is degraded or a node is not safe to stop; writes fail |
+//! | 3, 4 | `health`: the cluster is degraded or a node is not safe to stop; writes fail |
+//! | 3, 4 | `verify`: not all replicas were compared; replicas differ |
 
 pub mod args;
 mod backup;
@@ -50,6 +51,7 @@ mod stored;
 mod tail;
 mod top;
 mod trace;
+mod verify;
 
 pub use commands::{main, run};
 

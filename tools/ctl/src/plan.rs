@@ -11,8 +11,9 @@
 //! | is in a joint configuration that the leader does not leave automatically | leave it |
 //! | is joint, or has an uncommitted change | wait |
 //! | lacks a node that should be a voter or learner | add it as a learner |
-//! | has a learner that should vote but is lagging | wait |
+//! | has a learner that should vote but is lagging or suspended | wait |
 //! | would be left without voters | fail |
+//! | would be left with only stopped or suspended voters | wait |
 //! | is led by a node that should stop voting, and another voter remains | transfer leadership |
 //! | otherwise | apply all voter changes at once, as one joint change if there are several |
 //!
@@ -27,7 +28,7 @@ use coracle::admin::protocol::{FollowerState, MemberChange};
 use coracle::{NodeId, ShardId};
 
 use super::cluster::{Cluster, Shard};
-use super::show::thousands;
+use super::show::{printable, thousands};
 
 /// Maximum number of committed entries that a learner may lack when it is promoted. The leader
 /// enforces the same limit.
@@ -129,8 +130,11 @@ fn change_voters(shard: &Shard, goal: &Goal, leader: NodeId) -> Next {
     if after.is_empty() {
         return Next::Never("no voter would be left; promote another node first".to_owned());
     }
+    if after.iter().all(|node| shard.halted.contains_key(node)) {
+        return Next::Wait("only stopped or suspended voters would be left".to_owned());
+    }
     if !after.contains(&leader) {
-        let stays = shard.voters.intersection(&after);
+        let stays = shard.voters.intersection(&after).filter(|it| !shard.halted.contains_key(it));
         let ready = |node: &&NodeId| {
             let follower = shard.followers.get(node);
             follower.is_some_and(|follower| follower.state == FollowerState::Replicating)
@@ -146,6 +150,9 @@ fn change_voters(shard: &Shard, goal: &Goal, leader: NodeId) -> Next {
 /// Describes why a shard has no leader to send changes to.
 fn leaderless(shard: &Shard) -> String {
     match shard.hearsay {
+        Some(node) if shard.halted.contains_key(&node) => {
+            format!("its leader, node {node}, is stopped or suspended; see coraclectl health")
+        }
         Some(node) => format!("node {node} is reported as its leader, but does not respond"),
         None => "it has no leader".to_owned(),
     }
@@ -153,6 +160,9 @@ fn leaderless(shard: &Shard) -> String {
 
 /// Returns the reason why a learner cannot be promoted yet, if any.
 fn lack(shard: &Shard, node: NodeId) -> Option<String> {
+    if let Some(reason) = shard.halted.get(&node) {
+        return Some(format!("node {node} applies no entries: {}", printable(reason)));
+    }
     let Some(follower) = shard.followers.get(&node) else {
         return Some(format!("its leader has not heard of node {node} yet"));
     };

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 pub use coracle::health::text::{count_of, thousands};
-use coracle::health::{Health, Problem, Status, assess, text};
+use coracle::health::{Health, MachineVersion, Problem, Status, assess, text};
 use coracle::{NodeId, ShardId};
 use serde_json::{Value, json};
 
@@ -104,8 +104,28 @@ pub(super) fn status_with(cluster: &Cluster, health: &Health) -> String {
         uuid_line(cluster)
     );
     text += &table(&heads, &[0, 2, 3, 4, 5, 6, 7], &rows);
+    text += &machine_versions(health);
     let lines = [all_problems(cluster, health, "\n  "), warnings(health, "\n  ")].concat();
     text + "\n" + &headline(health) + &paragraph(&lines)
+}
+
+/// Formats the machine versions of each node after an empty line, unless all are 1.
+pub(super) fn machine_versions(health: &Health) -> String {
+    if !health.has_machine_versions() {
+        return String::new();
+    }
+    let mut all = health.nodes.iter().flat_map(|node| node.machines.iter().map(|it| (node.id, it)));
+    let row = |(node, it): (u64, &MachineVersion)| {
+        let numbers = [node, it.supported.into(), it.in_effect.into(), it.replicas as u64];
+        numbers.iter().map(u64::to_string).chain([printable(&it.shards)]).collect()
+    };
+    let heads = ["node", "machine version", "in effect", "replicas", "shards"];
+    let mut text =
+        "\n".to_owned() + &table(&heads, &[0, 1, 2, 3], &Vec::from_iter(all.clone().map(row)));
+    if all.any(|(_, it)| it.supported > it.in_effect) {
+        text += "A shard switches to a newer version once all its members are up and support it.\n";
+    }
+    text
 }
 
 /// Formats `lines` after an empty line. Returns an empty string if there are none.
@@ -190,14 +210,17 @@ pub fn status_json(cluster: &Cluster) -> Value {
 }
 
 pub(super) fn status_json_with(cluster: &Cluster, health: &Health) -> Value {
-    let nodes: Vec<Value> = cluster
-        .nodes
-        .iter()
-        .map(|(id, node)| match &node.heard {
+    let node = |(id, node): (&NodeId, &Node)| {
+        let mut fields = match &node.heard {
             Ok(heard) => json!({"id": id.0, "state": state(node), "status": heard.status}),
             Err(error) => json!({"id": id.0, "state": state(node), "error": error}),
-        })
-        .collect();
+        };
+        if let Some(it) = health.nodes.iter().find(|it| it.id == id.0 && !it.machines.is_empty()) {
+            fields["machines"] = json!(it.machines);
+        }
+        fields
+    };
+    let nodes: Vec<Value> = cluster.nodes.iter().map(node).collect();
     json!({
         "cluster": cluster.name,
         "cluster_uuid": cluster.uuid(),

@@ -10,6 +10,7 @@ mod backup;
 mod catalog;
 mod exchanges;
 mod health;
+mod machines;
 mod redis;
 mod site;
 #[path = "../../../tests/support/mod.rs"]

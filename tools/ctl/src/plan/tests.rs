@@ -270,3 +270,18 @@ fn leaders_go_only_to_those_who_want_them() {
     cluster.shards.get_mut(&ShardId(0)).unwrap().leader = None;
     assert_eq!(spread(&cluster).len(), 2, "a shard without a leader stays as it is");
 }
+
+#[test]
+fn a_suspended_replica_is_not_relied_on() {
+    let mut now = shard(1, &[1, 2, 3], &[4]);
+    now.halted = [3, 4].map(|node| (NodeId(node), "unreadable".to_owned())).into();
+    assert_eq!(
+        next(&now, &goal(&[(1, Want::Gone)])),
+        Next::Do(NodeId(1), Step::Transfer(NodeId(2)))
+    );
+    waits_for(&next(&now, &goal(&[(4, Want::Voter)])), "unreadable");
+    waits_for(&next(&now, &goal(&[(1, Want::Gone), (2, Want::Gone)])), "suspended voters");
+    assert_eq!(changes(&next(&now, &goal(&[(3, Want::Gone)]))), [Remove(3)]);
+    (now.leader, now.hearsay) = (None, Some(NodeId(3)));
+    waits_for(&next(&now, &goal(&[(1, Want::Gone)])), "node 3, is stopped or suspended");
+}

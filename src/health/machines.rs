@@ -1,0 +1,62 @@
+//! Problems with state machines that keep serving: replicas that differ, failing snapshots and
+//! skipped commands. A problem covers many shards, and gives the details of the first.
+
+use std::collections::BTreeMap;
+
+use super::{Divergence, Kind, Problem, Report, Skips, text};
+
+/// Merges the nodes' verdicts into one for each shard. A node that has missed a digest may blame
+/// too many, so the narrowest verdict wins, and then the earliest.
+pub(super) fn diverged<'a>(reports: impl Iterator<Item = &'a Report>) -> Vec<Divergence> {
+    let mut all: Vec<_> = reports.flat_map(|report| &report.diverged).cloned().collect();
+    all.sort_by_key(|it| (it.shard, it.odd.len(), it.index));
+    all.dedup_by_key(|it| it.shard);
+    all
+}
+
+pub(super) fn divergence_problems(diverged: &[Divergence]) -> impl Iterator<Item = Problem> {
+    let mut by_nodes = BTreeMap::<_, Vec<_>>::new();
+    diverged.iter().for_each(|it| by_nodes.entry(&it.odd).or_default().push(it));
+    by_nodes.into_iter().map(|(odd, all)| {
+        let (place, index) = (place(all.iter().map(|it| it.shard)), all[0].index);
+        let text = format!("Replicas differ in {place}: at index {index}, {}.", text::odd(odd));
+        let advice = "The state machine is not deterministic, or was changed without a new \
+            version. Run coraclectl verify, fix the machine, and rebuild the odd replicas. This \
+            report ends when coraclectl verify finds all replicas equal.";
+        Problem::new(Kind::ReplicasDiverged, odd.iter().copied(), text, advice)
+    })
+}
+
+pub(super) fn problems(report: &Report) -> impl Iterator<Item = Problem> {
+    let Report { node, failing_snapshots, skipped, .. } = report;
+    let snapshots = failing_snapshots.values().next().map(|reason| {
+        let (place, reason) =
+            (place(failing_snapshots.keys().copied()), reason.trim_end_matches('.'));
+        let text = format!("Snapshots fail on node {node} in {place}: {reason}.");
+        let advice = "The log is kept, and grows until a snapshot succeeds. Correct the cause \
+            before the disk is full.";
+        Problem::new(Kind::SnapshotsFailing, [*node], text, advice)
+    });
+    let skips = skipped.values().next().map(|Skips { count, first, last, reason }| {
+        let (place, reason) = (place(skipped.keys().copied()), reason.trim_end_matches('.'));
+        let which = match count {
+            1 => format!("one at index {first}"),
+            _ => format!("{} from index {first} to {last}", text::thousands(*count)),
+        };
+        let text = format!("Node {node} has skipped commands in {place}: {which} ({reason}).");
+        let advice = "They entered the log unchecked, as in Coracle 0.2. If the previous program \
+            could read them, go back to it before a snapshot replaces the log. Otherwise a \
+            snapshot and a restart end this report.";
+        Problem::new(Kind::CommandsSkipped, [*node], text, advice)
+    });
+    snapshots.into_iter().chain(skips)
+}
+
+/// Names ascending shards, and leads up to the details of the first.
+fn place(shards: impl Iterator<Item = u32>) -> String {
+    let shards: Vec<_> = shards.collect();
+    match shards[..] {
+        [first, _, ..] => format!("{}. Shard {first}", text::shards(shards)),
+        _ => text::shards(shards),
+    }
+}

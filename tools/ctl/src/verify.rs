@@ -1,0 +1,147 @@
+//! `verify`: compares the whole states of the replicas, with an exit code for scripts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use coracle::admin::limits::{VERIFY_SHARDS_MAX, WAIT_MAX};
+use coracle::admin::protocol::FailureKind;
+use coracle::admin::verify::{Comparison, Verdict};
+use coracle::health::{Observation, assess, text};
+use coracle::{NodeId, ShardId};
+use indicatif::ProgressBar;
+use serde_json::json;
+
+use super::args::Shards;
+use super::session::Session;
+use super::show::{count_of, paragraph, printable};
+use super::{CtlError, Done, observe};
+
+/// The exit code if no replicas differ, but not all were compared.
+const INCOMPLETE: u8 = 3;
+/// The exit code if replicas differ.
+const DIFFERENT: u8 = 4;
+
+/// Maximum number of findings in the text. The JSON has all.
+const LINES_MAX: usize = 64;
+
+/// The arguments of `verify`.
+#[derive(Debug, clap::Args)]
+pub(super) struct VerifyArgs {
+    /// Only these shards, such as 0-3,7.
+    #[arg(value_name = "SHARDS")]
+    shards: Option<Shards>,
+    /// Number of shards to compare at once. A state in memory blocks its core while it is read.
+    #[arg(long, value_name = "N", default_value_t = 4)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=i64::from(VERIFY_SHARDS_MAX)))]
+    parallel: u16,
+}
+
+/// Returns the output and the exit code.
+pub(super) fn run(session: &mut Session, args: &VerifyArgs) -> Result<(Done, u8), CtlError> {
+    let (cluster, observation) = observe::now(session)?;
+    let mut shards = choose(&observation, args.shards.as_ref())?;
+    // Shards without a leader come last, because they may end the run.
+    let unavailable = assess(&observation).unavailable_shards;
+    shards.sort_by_key(|shard| unavailable.binary_search(shard).is_ok());
+    let mut results = compare(session, cluster.contact, &shards, args.parallel.into())?;
+    results.sort_by_key(|result| result.shard);
+    Ok(output(&results))
+}
+
+/// Returns the `wanted` shards, or all that any node knows, except the catalog.
+fn choose(observation: &Observation, wanted: Option<&Shards>) -> Result<Vec<u32>, CtlError> {
+    let mut known: BTreeSet<u32> = (0..observation.shards).collect();
+    for report in observation.reports.values().flatten() {
+        known.extend(report.replicas.iter().flat_map(|replicas| &replicas.shards));
+        known.extend(report.absent_shards.iter().flatten());
+    }
+    known.remove(&ShardId::CATALOG.0);
+    let Some(Shards(wanted)) = wanted else { return Ok(Vec::from_iter(known)) };
+    let find = |shard: &ShardId| {
+        let message = || format!("there is no shard {shard} to compare; see coraclectl shards");
+        known.get(&shard.0).copied().ok_or_else(|| CtlError::Unfit(message()))
+    };
+    wanted.iter().map(find).collect()
+}
+
+/// Compares `parallel` shards at a time, through `node`. Stops early if a whole group times out,
+/// because thousands more may follow.
+fn compare(
+    session: &Session,
+    node: NodeId,
+    shards: &[u32],
+    parallel: usize,
+) -> Result<Vec<Comparison>, CtlError> {
+    let silent = |reason| CtlError::NoAnswer { node, reason };
+    let mut admin = session.connect(node).map_err(|error| silent(error.to_string()))?;
+    let (mut results, wait) = (Vec::new(), session.timeout().min(WAIT_MAX));
+    let mut obstacle = "the shards before them timed out".to_owned();
+    let progress = ProgressBar::new(shards.len() as u64);
+    for group in shards.chunks(parallel) {
+        let began = Instant::now();
+        let answers: Vec<Comparison> = match admin.call_extension("verify", &group, wait) {
+            Ok(answers) => answers,
+            Err(error) if error.kind() == FailureKind::Invalid => {
+                return Err(CtlError::Refused(error.to_string()));
+            }
+            Err(error) => {
+                obstacle = error.to_string();
+                break;
+            }
+        };
+        let has_failed = answers.iter().all(|it| it.verdict == Verdict::Failed);
+        results.extend(answers);
+        progress.set_position(results.len() as u64);
+        if has_failed && began.elapsed() > wait / 2 {
+            break;
+        }
+    }
+    progress.finish_and_clear();
+    let rest = shards.iter().skip(results.len());
+    results.extend(rest.map(|shard| Comparison::failed(*shard, obstacle.clone())));
+    Ok(results)
+}
+
+fn output(results: &[Comparison]) -> (Done, u8) {
+    let count = |verdict| results.iter().filter(|it| it.verdict == verdict).count();
+    let (equal, different) = (count(Verdict::Equal), count(Verdict::Different));
+    let (verdict, code, summary) = match (different, results.len() - equal) {
+        (0, 0) => ("equal", 0, format!("All replicas are equal in {equal}")),
+        (0, rest) => {
+            ("incomplete", INCOMPLETE, format!("Not all replicas were compared in {rest}"))
+        }
+        _ => ("different", DIFFERENT, format!("Replicas differ in {different}")),
+    };
+    let mut findings = BTreeMap::<_, Vec<_>>::new();
+    for result in results.iter().filter(|it| it.verdict != Verdict::Equal) {
+        let key = (result.verdict != Verdict::Different, describe(result));
+        findings.entry(key).or_default().push(result.shard);
+    }
+    let mut findings = Vec::from_iter(findings);
+    findings.sort_by_key(|((is_minor, _), shards)| (*is_minor, shards[0]));
+    let more = findings.len().saturating_sub(LINES_MAX);
+    let line = |((_, finding), shards)| format!("{}: {finding}", text::shards(shards));
+    let mut lines: Vec<_> = findings.into_iter().take(LINES_MAX).map(line).collect();
+    lines.extend((more > 0).then(|| format!("and {more} more; see --json")));
+    let advice = "\nFix the state machine, rebuild the odd replicas, and run this command again.";
+    lines.extend((different > 0).then(|| advice.to_owned()));
+    let all = count_of(results.len(), "shard");
+    let text = format!("{verdict}: {summary} of {all}.\n{}", paragraph(&lines));
+    (Done { text, json: json!({"verdict": verdict, "shards": results}) }, code)
+}
+
+fn describe(result: &Comparison) -> String {
+    let Comparison { verdict, index, odd, missing, error, .. } = result;
+    if *verdict == Verdict::NoDigest {
+        let text = "not compared: the state machine provides no digest. The Redis server and \
+            logs have none; a machine of your own can implement `digest`";
+        return text.to_owned();
+    }
+    let odd =
+        index.filter(|_| !odd.is_empty()).map(|at| format!("at index {at}, {}", text::odd(odd)));
+    let causes = "down, suspended, too slow, or another machine version than the leader";
+    let missing =
+        (!missing.is_empty()).then(|| format!("{} not compared ({causes})", text::nodes(missing)));
+    let error = error.as_ref().map(|error| format!("not compared: {}", printable(error)));
+    Vec::from_iter([odd, missing, error].into_iter().flatten()).join("; ")
+}

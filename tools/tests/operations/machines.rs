@@ -1,0 +1,118 @@
+//! What an operator sees of an embedded typed machine: its versions, and replicas that are suspended
+//! or differ.
+
+use coracle::logs::Log;
+use coracle::shards::Kind;
+use coracle::{Config, Node, ShardId, typed};
+use serde_json::{Value, json};
+
+use crate::assert_has;
+use crate::site::{Site, until_has};
+use crate::support::http;
+use crate::support::wait::SOON;
+
+/// Stores its last command, multiplied by `FACTOR`.
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct Cell<const VERSION: u32, const FACTOR: u64>(u64);
+
+impl<const VERSION: u32, const FACTOR: u64> typed::Machine for Cell<VERSION, FACTOR> {
+    const VERSION: u32 = VERSION;
+    type Command = u64;
+    type Query = ();
+    type Reply = u64;
+    type Error = ();
+
+    fn apply(&mut self, value: u64) -> Result<u64, ()> {
+        self.0 = value * FACTOR;
+        Ok(self.0)
+    }
+
+    fn query(&self, (): ()) -> Result<u64, ()> {
+        Ok(self.0)
+    }
+}
+
+fn start<M: typed::Machine>(site: &Site, id: u64) -> Node {
+    let (members, dir) = ([1, 2, 3].map(|id| site.member(id)), site.path(&format!("node-{id}")));
+    let config = format!(
+        "id = {id}\nshards = 2\nsegment_mib = 16\nmembers = {members:?}\ndata_dir = {dir:?}"
+    );
+    let mut config = Config::from_toml(&config).unwrap();
+    config.metrics = Some(format!("127.0.0.1:{}", site.ports.admin(id) + 1));
+    Node::builder(config, typed::machine::<M>)
+        .kind("cell", Kind::in_memory(|shard, _| Ok(typed::machine::<M>(shard))))
+        .kind("topic", Kind::durable(|_| Ok(Log::new())))
+        .admin(site.admin_address(id).to_string())
+        .start()
+        .unwrap()
+}
+
+#[test]
+fn versions_suspensions_and_differences_are_shown() {
+    let site = Site::new(3);
+    let ctl = |line: &str| {
+        let output = site.ctl_command(line).output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        let words = Vec::from_iter(text.split_whitespace()).join(" ");
+        format!("exit {}: {words}", output.status.code().unwrap())
+    };
+    let json = |line: &str| -> Value {
+        serde_json::from_slice(&site.ctl_command(line).output().unwrap().stdout).unwrap()
+    };
+    let get = |path: &str| {
+        let response = http::request(site.ports.admin(3) + 1, &format!("GET {path}"), "");
+        response.map_or_else(|error| error, |(status, body)| format!("{status} {body}"))
+    };
+
+    // A pending switch is not a fault.
+    let nodes = [1, 2].map(|id| start::<Cell<2, 1>>(&site, id));
+    let third = start::<Cell<1, 1>>(&site, 3);
+    until_has("exit 0: healthy", || ctl("health"));
+    until_has("2 2 1 2 0-1 3 1 1 2 0-1 A shard switches", || ctl("status"));
+    third.stop();
+
+    // The third node gets a wrong program of version 2.
+    let third = start::<Cell<2, 7>>(&site, 3);
+    let switched = json!([{"supported": 2, "in_effect": 2, "replicas": 2, "shards": "0-1"}]);
+    until_has(&switched.to_string(), || json("status --json")["nodes"][2]["machines"].to_string());
+    until_has(r#"machine_version{supported="2",in_effect="2"} 2"#, || get("/metrics"));
+    site.ctl("catalog create one --kind cell").unwrap();
+    until_has("exit 0: equal: All replicas are equal in 3 of 3 shards.", || ctl("verify"));
+    assert_has(ctl("verify 2"), "exit 1: coraclectl: there is no shard 2");
+
+    let client = nodes[0].handle().client().timeout(SOON).connect().wait().unwrap();
+    let cells = typed::Client::<Cell<2, 1>>::new(client);
+    until_has("node 3 differs from the majority", || {
+        let writes = Vec::from_iter((0..100).map(|_| cells.propose(ShardId(1), &1)));
+        writes.into_iter().for_each(|write| _ = write.wait().unwrap());
+        ctl("health")
+    });
+    until_has("coracle_health_status 2", || get("/metrics"));
+    until_has(r#"coracle_diverged_index{shard="1",member="3"}"#, || get("/metrics"));
+    until_has("exit 4: different: Replicas differ in 1 of 3 shards. shard 1: at", || ctl("verify"));
+    until_has("[3]", || json("verify 1 --json")["shards"][0]["odd"].to_string());
+
+    // The report ends once the states are found equal.
+    cells.propose(ShardId(1), &0).wait().unwrap();
+    assert_has(ctl("health"), "Replicas differ in shard 1");
+    until_has("exit 0: equal", || ctl("verify --parallel 1"));
+    until_has("exit 0: healthy", || ctl("health"));
+
+    site.ctl("catalog create orders --kind topic").unwrap();
+    until_has("shard 1000002: not compared: the state machine provides no digest", || {
+        ctl("verify")
+    });
+    third.stop();
+
+    // The third node goes back to version 1.
+    let _third = start::<Cell<1, 1>>(&site, 3);
+    until_has("Node 3 is suspended in shard", || ctl("health"));
+    until_has("it needs machine version 2", || get("/readyz"));
+    until_has("200 ok", || get("/healthz"));
+    until_has(r#"coracle_replicas_suspended{core="0"} 3"#, || get("/metrics"));
+    assert_has(ctl("transfer 0 --to 3"), "node 3 cannot lead shard 0");
+    until_has(
+        "exit 3: incomplete: Not all replicas were compared in 1 of 1 shard. shard 0: node 3 not",
+        || ctl("verify 0 --timeout-s 1"),
+    );
+}
