@@ -2,7 +2,18 @@
 
 from .client import AsyncClient, Client
 from .entries import Committed, CommittedBatch, Entry, current_entry
-from .errors import CoracleError, Gone, LogFull, NoLog, OutcomeUnknown, OutOfMemory, Rejected, ShardDeleted, Unavailable
+from .errors import (
+    CoracleError,
+    Gone,
+    LogFull,
+    NeedsVersion,
+    NoLog,
+    OutcomeUnknown,
+    OutOfMemory,
+    Rejected,
+    ShardDeleted,
+    Unavailable,
+)
 from .follower import AsyncFollower, Follower
 from .log import AsyncLogClient, LogClient
 from .log_types import Log, LogEntries, LogEntry, LogInfo, Retention, Start, Stored
@@ -11,6 +22,7 @@ from .node import Node, StateMachine
 from .producer import AsyncProducer, Producer
 from .shards import ShardInfo
 from .store import AsyncStoreClient, Store, StoreClient
+from .versions import Schema, Verification, version_in_effect
 
 __all__ = [
     "AsyncClient",
@@ -32,6 +44,7 @@ __all__ = [
     "LogFull",
     "LogInfo",
     "Member",
+    "NeedsVersion",
     "NoLog",
     "Node",
     "OutOfMemory",
@@ -40,6 +53,7 @@ __all__ = [
     "Rejected",
     "Replicas",
     "Retention",
+    "Schema",
     "ShardDeleted",
     "ShardInfo",
     "Start",
@@ -48,5 +62,7 @@ __all__ = [
     "StoreClient",
     "Stored",
     "Unavailable",
+    "Verification",
     "current_entry",
+    "version_in_effect",
 ]

@@ -14,6 +14,7 @@ from .entries import Committed, CommittedBatch
 from .errors import CoracleError
 from .producer import AsyncProducer, Producer
 from .shards import ShardInfo
+from .versions import Verification
 
 Tls = Mapping[str, "str | os.PathLike[str]"]
 
@@ -106,6 +107,10 @@ class Client(_BaseClient):
         """Return the reply of `query`: linearizable, or from any replica at most `staleness` seconds old."""
         return self._client.query(shard, request, staleness).wait()
 
+    def verify(self, shard: int) -> Verification:
+        """Compare the whole states of a shard's replicas. This raises `Rejected` if the machine gives no digest."""
+        return Verification(shard, *self._client.verify(shard).wait())
+
     def create_shard(self, name: str, kind: str, *, parameters: Buffer = b"", replicas: int | None = None) -> int:
         """Create a shard of one of the `kinds` of the nodes, and return its number once it accepts writes.
 
@@ -174,6 +179,10 @@ class AsyncClient(_BaseClient):
     async def query(self, shard: int, request: Buffer, *, staleness: float | None = None) -> bytes:
         """As `Client.query`."""
         return await result(self._client.query(shard, request, staleness))
+
+    async def verify(self, shard: int) -> Verification:
+        """As `Client.verify`."""
+        return Verification(shard, *await result(self._client.verify(shard)))
 
     async def create_shard(self, name: str, kind: str, *, parameters: Buffer = b"", replicas: int | None = None) -> int:
         """As `Client.create_shard`."""

@@ -25,7 +25,14 @@ class OutcomeUnknown(CoracleError):
 
 
 class Rejected(CoracleError):
-    """`query` raised an exception, or `sessions` does not match the nodes. Repeating the call does not help."""
+    """`query` or `Schema.check` raised an exception, or `sessions` does not match the nodes. Do not repeat the call."""
+
+
+class NeedsVersion(CoracleError):
+    """The command was not applied. It needs a version that takes effect once all members of the shard support it."""
+
+    needed: int = 0
+    in_effect: int = 0
 
 
 class Gone(CoracleError):

@@ -28,6 +28,7 @@ class StateMachine(ABC):
 
     An exception in `apply` stops the replica, so report bad input in the reply. One in `query` fails that query only.
     A reply is any bytes-like object, or `None` for an empty one.
+    For versions, a check of commands and digests, set the attribute `schema` to a `coracle.Schema`.
     """
 
     @abstractmethod

@@ -40,6 +40,8 @@ pub(crate) enum Value {
     Entries(Vec<(u64, Vec<u8>)>, u64),
     /// The first index, the end, the size, the retention, and the stored positions of a log.
     LogInfo(u64, u64, u64, Limits, Vec<(String, u64)>),
+    /// The index of a comparison, and the equal, odd and missing nodes.
+    Verification(u64, Vec<u64>, Vec<u64>, Vec<u64>),
     Flag(bool),
     Number(Option<u64>),
     Client(crate::Client),

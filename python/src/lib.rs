@@ -20,6 +20,7 @@ use coracle::logs::Log;
 use coracle::placement::BalancerError;
 use coracle::store::Store;
 use coracle::tls::Connector;
+use coracle::versions::Refusal;
 use coracle::{ClientBuilder, ClientError, Config, Consistency, NodeHandle, ProposeError, ShardId};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -28,12 +29,13 @@ use tracing_subscriber::EnvFilter;
 use batch::Commands;
 use buffer::bytes_of;
 use call::{Call, Notifier, Value};
-use machine::Layering;
+use machine::{Instance, Layering};
 use members::Membership;
 
 pyo3::import_exception!(coracle.errors, CoracleError);
 pyo3::import_exception!(coracle.errors, Gone);
 pyo3::import_exception!(coracle.errors, LogFull);
+pyo3::import_exception!(coracle.errors, NeedsVersion);
 pyo3::import_exception!(coracle.errors, NoLog);
 pyo3::import_exception!(coracle.errors, OutcomeUnknown);
 pyo3::import_exception!(coracle.errors, OutOfMemory);
@@ -54,7 +56,7 @@ fn raise(error: ClientError) -> PyErr {
         | ClientError::UnknownKind { .. }
         | ClientError::UnknownShard { .. } => PyValueError::new_err(text),
         ClientError::Deleted(_) => ShardDeleted::new_err(text),
-        ClientError::Rejected(_) => Rejected::new_err(text),
+        ClientError::Rejected(_) => raise_rejection(text),
         ClientError::NoSessions(shard) => Rejected::new_err(format!(
             "shard {shard} has no sessions: connect with `sessions=False`"
         )),
@@ -69,8 +71,20 @@ fn raise_local(error: ProposeError) -> PyErr {
     match error {
         ProposeError::OUT_OF_MEMORY => OutOfMemory::new_err(text),
         ProposeError::LOG_FULL => LogFull::new_err(text),
+        _ if error.rejection().is_some() => raise_rejection(text),
         _ => raise_by_outcome(text, error.outcome_is_unknown(), error.is_retryable()),
     }
+}
+
+fn raise_rejection(text: String) -> PyErr {
+    let Some(Refusal::NeedsVersion { needed, in_effect, .. }) = Refusal::parse(&text) else {
+        return Rejected::new_err(text);
+    };
+    Python::attach(|py| {
+        let exception = NeedsVersion::new_err(text);
+        let set = |name, version: u32| exception.value(py).setattr(name, version);
+        set("needed", needed).and(set("in_effect", in_effect)).err().unwrap_or(exception)
+    })
 }
 
 fn raise_by_outcome(text: String, is_unknown: bool, is_retryable: bool) -> PyErr {
@@ -185,6 +199,16 @@ impl Client {
         })
     }
 
+    fn verify(&self, shard: u32) -> Call {
+        let pending = self.0.verify(ShardId(shard));
+        Call::new(async {
+            let result = pending.await.map_err(raise)?;
+            let [equal, odd, missing] = [result.equal, result.odd, result.missing]
+                .map(|nodes| nodes.iter().map(|node| node.0).collect());
+            Ok(Value::Verification(result.index.0, equal, odd, missing))
+        })
+    }
+
     fn producer(&self, shard: u32, max_in_flight: usize) -> batch::Producer {
         batch::Producer(
             Mutex::new(self.0.producer(ShardId(shard)).max_in_flight(max_in_flight)).into(),
@@ -210,10 +234,10 @@ fn with_machines(
     layering: Layering,
 ) -> PyResult<coracle::NodeBuilder> {
     // Create the state machines here so that an exception from the factory reaches the caller.
-    let machines = (0..config.shards).map(|shard| Ok(factory.call1((shard,))?.unbind()));
+    let machines = (0..config.shards).map(|shard| Instance::new(factory.call1((shard,))?));
     let machines = machines.collect::<PyResult<Vec<_>>>()?;
     Ok(coracle::Node::builder(config, move |shard| {
-        layering.around(Python::attach(|py| machines[shard.0 as usize].clone_ref(py)))
+        layering.around(machines[shard.0 as usize].clone())
     }))
 }
 
@@ -361,6 +385,7 @@ impl Drop for Node {
 #[pymodule]
 fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(machine::current_entry, module)?)?;
+    module.add_function(wrap_pyfunction!(machine::version_in_effect, module)?)?;
     module.add_class::<Call>()?;
     module.add_class::<Client>()?;
     module.add_class::<Commands>()?;

@@ -1,9 +1,12 @@
 //! Adapts a Python object to a shard's state machine.
 
 use std::cell::Cell;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use coracle::bytes::{Bytes, BytesMut};
+use coracle::digests::{self, Digest};
+use coracle::versions::{self, Schema};
 use coracle::{
     Apply, Restore, Sessions, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
 };
@@ -22,6 +25,11 @@ pub(crate) fn current_entry() -> Option<(u32, u64, u64)> {
     ENTRY.get()
 }
 
+#[pyfunction]
+pub(crate) fn version_in_effect() -> u32 {
+    versions::in_effect()
+}
+
 /// Counts a non-fatal exception. Returns true for the 1st, 2nd, 4th, and so on in this process.
 fn is_worth_printing() -> bool {
     static EXCEPTIONS: AtomicU64 = AtomicU64::new(0);
@@ -35,6 +43,28 @@ fn report(py: Python<'_>, method: &str, error: &PyErr) {
     }
 }
 
+/// The fields of a `coracle.Schema`.
+#[derive(FromPyObject)]
+struct PythonSchema {
+    version: u32,
+    check: Option<Py<PyAny>>,
+    migrate: Option<Py<PyAny>>,
+    digest: Option<Py<PyAny>>,
+    compare_replies: bool,
+}
+
+/// A `coracle.StateMachine` and its schema.
+#[derive(Clone)]
+pub(crate) struct Instance(Arc<Py<PyAny>>, Arc<PythonSchema>);
+
+impl Instance {
+    pub(crate) fn new(object: Bound<'_, PyAny>) -> PyResult<Self> {
+        let module = object.py().import("coracle.versions")?;
+        let schema = module.call_method1("_schema_of", (&object,))?.extract()?;
+        Ok(Self(Arc::new(object.unbind()), Arc::new(schema)))
+    }
+}
+
 /// The layers around the state machines of a node.
 #[derive(Clone, Copy)]
 pub(crate) struct Layering {
@@ -43,8 +73,8 @@ pub(crate) struct Layering {
 }
 
 impl Layering {
-    pub(crate) fn around(self, object: Py<PyAny>) -> Box<dyn StateMachine> {
-        let machine = PythonMachine::new(object);
+    pub(crate) fn around(self, instance: Instance) -> Box<dyn StateMachine> {
+        let machine = PythonMachine::new(instance);
         match (self.sessions, self.over_old_log) {
             (false, _) => Box::new(machine),
             (true, false) => Box::new(Sessions::new(machine)),
@@ -54,13 +84,14 @@ impl Layering {
 }
 
 struct PythonMachine {
-    object: Py<PyAny>,
+    object: Arc<Py<PyAny>>,
+    schema: Arc<PythonSchema>,
     buffer: SnapshotBuffer,
 }
 
 impl PythonMachine {
-    fn new(object: Py<PyAny>) -> Self {
-        Self { object, buffer: SnapshotBuffer::default() }
+    fn new(Instance(object, schema): Instance) -> Self {
+        Self { object, schema, buffer: SnapshotBuffer::default() }
     }
 
     /// Calls `method` and appends its result, unless that is `None`, to `reply`.
@@ -91,11 +122,44 @@ fn fail(method: &str, error: PyErr, prints_traceback: bool) -> ! {
 impl StateMachine for PythonMachine {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         ENTRY.set(Some((entry.shard.0, entry.index.0, entry.term.0)));
+        let start = reply.len();
         let result = self.answer("apply", entry.payload, reply);
         ENTRY.set(None);
         if let Err(error) = result {
             fail("apply", error, true);
         }
+        if self.schema.compare_replies {
+            digests::sample(entry.index, || Digest::of(&reply[start..]));
+        }
+    }
+
+    fn schema(&self) -> Schema {
+        let schema = Schema::new(self.schema.version);
+        let Some(check) = &self.schema.check else { return schema };
+        let check = Python::attach(|py| check.clone_ref(py));
+        schema.check(move |command| {
+            Python::attach(|py| {
+                let needed = check.bind(py).call1((command,)).map_err(|error| error.to_string())?;
+                needed.extract().map_err(|_| format!("check() returned {needed:?}, not a version"))
+            })
+        })
+    }
+
+    fn migrate(&mut self, version: u32) {
+        let Some(migrate) = &self.schema.migrate else { return };
+        let result = Python::attach(|py| migrate.call1(py, (&*self.object, version)).map(drop));
+        if let Err(error) = result {
+            fail("migrate", error, true);
+        }
+    }
+
+    fn digest(&self) -> Option<Digest> {
+        let digest = self.schema.digest.as_ref()?;
+        Python::attach(|py| {
+            let state = digest.bind(py).call1((&*self.object,));
+            let bytes = state.and_then(|state| bytes_of(&state, "a digest"));
+            bytes.inspect_err(|error| report(py, "digest", error)).ok().map(Digest::of)
+        })
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {

@@ -6,7 +6,7 @@ use coracle::{Client, ClientError};
 use pyo3::prelude::*;
 
 use crate::call::{Call, Limits, Value};
-use crate::machine::Layering;
+use crate::machine::{Instance, Layering};
 
 /// The description of a kind.
 #[derive(FromPyObject)]
@@ -24,7 +24,8 @@ impl Maker {
                 Kind::durable(move |_| Ok(log.clone()))
             }
             Self::Machine(factory) => Kind::in_memory(move |shard, parameters| {
-                let make = |py: Python<'_>| factory.call1(py, (shard.0, parameters));
+                let make =
+                    |py: Python<'_>| Instance::new(factory.bind(py).call1((shard.0, parameters))?);
                 let made = Python::attach(|py| make(py).map_err(|error| error.to_string()))?;
                 Ok(layering.around(made))
             }),
