@@ -1,5 +1,4 @@
-//! What an operator sees of an embedded typed machine: its versions, and replicas that are suspended
-//! or differ.
+//! Machine versions, and replicas that are suspended or differ, in an embedded typed cluster.
 
 use coracle::logs::Log;
 use coracle::shards::Kind;
