@@ -217,9 +217,10 @@ pub(super) fn start_cores(
             ..CoreSpec::new(format!("coracle-{}-{}", shared.config.id, core))
         };
         let (shared, handle, ready) = (shared.clone(), node.handle(), ready.clone());
-        let thread =
-            runtime::spawn_core(spec, move |env| run_core(shared, handle, core, env, ready))
-                .map_err(|error| StartError::Core { core, reason: error.to_string() })?;
+        // The future is large, and an unoptimised build copies it many times on the stack.
+        let run = move |env| Box::pin(run_core(shared, handle, core, env, ready));
+        let thread = runtime::spawn_core(spec, run)
+            .map_err(|error| StartError::Core { core, reason: error.to_string() })?;
         node.threads.push(thread);
     }
     drop(ready);
