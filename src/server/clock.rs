@@ -35,6 +35,8 @@ pub(super) struct Clocks {
     any: Cell<bool>,
     /// Wall clock and monotonic clock at the last check for a clock jump.
     compared: Cell<Option<(u64, Duration)>>,
+    /// The time in the last entry that this core has proposed, by shard number.
+    proposed_ms: RefCell<Vec<u64>>,
 }
 
 impl Clocks {
@@ -55,6 +57,16 @@ impl Clocks {
         let passed_ms = now.saturating_sub(then).as_millis() as i64;
         let jump_ms = unix_ms as i64 - then_ms as i64 - passed_ms;
         (jump_ms.unsigned_abs() > CLOCK_JUMP_MIN_MS).then_some(jump_ms)
+    }
+
+    /// Records an entry that advances the log time of `shard` to `now_ms`. Returns `false` if the
+    /// previous one has done so already.
+    pub(super) fn note_proposal(&self, shard: ShardId, now_ms: u64) -> bool {
+        let (mut proposed_ms, at) = (self.proposed_ms.borrow_mut(), shard.0 as usize);
+        if proposed_ms.len() <= at {
+            proposed_ms.resize(at + 1, 0);
+        }
+        std::mem::replace(&mut proposed_ms[at], now_ms) < now_ms
     }
 
     /// Records the log time of a shard that this core leads.

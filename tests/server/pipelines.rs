@@ -6,6 +6,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use crate::support::Reply;
 use crate::support::single::Single;
 use crate::support::wait;
 
@@ -60,4 +61,25 @@ fn each_connection_gets_its_own_replies_in_its_own_order() {
             scope.spawn(move || converse(stream, client));
         }
     });
+}
+
+/// A read that followed a session entry saw the time of the last write, and so an expired key.
+#[test]
+fn a_read_between_session_entries_sees_keys_expire() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Single::new(&dir.path().join("data"), "");
+    let mut client = node.start(0);
+    let session =
+        wait::until("a session", BOUND, || match client.command("SESSION OPEN k").unwrap() {
+            Reply::Array(fields) => Ok(fields[1].text().unwrap()),
+            other => Err(other.to_string()),
+        });
+    let keep_alive = format!("SESSION KEEPALIVE k {session}\r\n");
+    for _ in 0..10 {
+        client.command("SET k v PX 5").unwrap().into_result().unwrap();
+        std::thread::sleep(Duration::from_millis(6));
+        client.send_raw(format!("{keep_alive}PTTL k\r\n{keep_alive}").as_bytes()).unwrap();
+        let replies = [(); 3].map(|()| client.reply().unwrap());
+        assert_eq!(replies[1], Reply::Integer(-2));
+    }
 }

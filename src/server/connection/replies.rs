@@ -6,9 +6,9 @@ use std::pin::{Pin, pin};
 use std::task::Poll;
 
 use bytes::Bytes;
-use coracle_engine::QueryError;
 use coracle_engine::env::{Env, StreamWriter};
 use coracle_engine::layers::long;
+use coracle_engine::{ProposeError, QueryError};
 use futures_util::future::{Either, select};
 
 use super::once;
@@ -109,7 +109,12 @@ impl<E: Env> WritingHalf<'_, E> {
                 Some(written.map_or_else(|refusal| refusal, |reply| once::reply(shard, &reply)))
             }
             Reply::LoggedRead(mut request) => {
-                let result = self.outcome(&mut request.pending).await?;
+                let result = match self.outcome(&mut request.pending).await? {
+                    Ok(committed) if is_postponed(&committed.reply) => Err(
+                        ProposeError::Overloaded("the log refused the entry that expires its key"),
+                    ),
+                    result => result,
+                };
                 if result.is_err() {
                     self.server.read_refused.set(Some(self.server.env.now()));
                 }

@@ -156,8 +156,7 @@ impl Router {
     /// Sets the payload header for `place` and returns the time in that header.
     pub(super) fn set_head<E: Env>(&mut self, cx: &Context<E>, place: Place) -> u64 {
         let protocol = cx.client.protocol.get();
-        let now = cx.client.last_active.get();
-        let now_ms = cx.server.clocks.now_ms(place.shard, cx.now_ms, now);
+        let now_ms = shard_time_ms(cx, place.shard);
         self.encoder.set_head(Head { protocol, stale: place.stale, now_ms });
         now_ms
     }
@@ -280,6 +279,9 @@ impl Router {
         let reply_bytes_max =
             if kind == Kind::Read { REPLY_SHORT_BYTES_MAX } else { reply_bytes_max };
         cx.server.payload_bytes.set(cx.server.payload_bytes.get() + bytes);
+        // A session entry does not count: it has no time, or may be a duplicate that is not applied.
+        let advances_time = matches!(kind, Kind::Write { .. } | Kind::LoggedRead)
+            && cx.server.clocks.note_proposal(shard, shard_time_ms(cx, shard));
         macro_rules! in_flight {
             ($pending:expr, $payload:expr) => {
                 InFlight {
@@ -301,6 +303,10 @@ impl Router {
             }
             Kind::InSession { .. } => {
                 Reply::InSession(in_flight!(propose(cx, shard, payload), Bytes::new()))
+            }
+            // A piggybacked read cannot advance the log time, so it could not see a key expire.
+            Kind::LoggedRead if advances_time => {
+                Reply::LoggedRead(in_flight!(core.propose_here(shard, payload.clone()), payload))
             }
             Kind::LoggedRead => Reply::LoggedRead(in_flight!(
                 core.read_in_order_here(shard, payload.clone()),
@@ -327,6 +333,11 @@ impl Router {
         prefetch(keys.map(|key| (shard_of_slot(slot_of(key), shards), key)));
         requests.len() - rest.len()
     }
+}
+
+/// Returns the time for the current request to `shard`.
+fn shard_time_ms<E: Env>(cx: &Context<E>, shard: ShardId) -> u64 {
+    cx.server.clocks.now_ms(shard, cx.now_ms, cx.client.last_active.get())
 }
 
 /// Returns the slot that a command is routed by. With a single shard, its keys may have

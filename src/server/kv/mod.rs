@@ -197,7 +197,7 @@ impl StateMachine for Kv {
         match Payload::decode(payload) {
             Some(Payload { head, short: false, op: Op::Read(read) }) => {
                 let state = self.state.borrow();
-                let moment = read::Moment::at_log_time(state.log_time_ms);
+                let moment = read::Moment::new(state.log_time_ms, &head, false);
                 read::execute(&state.keys, moment, read, &mut Writer::new(reply, head.protocol));
             }
             _ => Writer::new(reply, Default::default()).error("ERR malformed read"),

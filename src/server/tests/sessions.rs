@@ -3,7 +3,7 @@
 use coracle_engine::core::testing::change_view;
 use coracle_engine::{NodeId, ProposeError, ShardId, Term};
 
-use super::world::{TestClient, World, command, request, view};
+use super::world::{TestClient, World, command, pipeline, request, view};
 
 /// Opens a session for the shard of `key` and returns its ID.
 fn open(world: &mut World, client: &TestClient, key: &str) -> String {
@@ -200,4 +200,18 @@ fn ids_do_not_follow_the_log_once_all_nodes_support_owners() {
     };
     assert_eq!(first_id(Some(6), 1), "0-1");
     assert_ne!(first_id(Some(7), 1), first_id(Some(7), 2));
+}
+
+/// A read that was piggybacked on a session entry saw the time of the last write.
+#[test]
+fn a_piggybacked_read_uses_its_own_clock() {
+    let (mut world, client) = World::with_client(view(1, 1));
+    let keep_alive = format!("SESSION KEEPALIVE k {}", open(&mut world, &client, "k"));
+    ask(&mut world, &client, "SET k v PX 10000");
+    world.piggybacks = true;
+    for left in [6000, 2000, -2] {
+        world.clock.unix_ms.update(|now_ms| now_ms + 4000);
+        let replies = world.ask(&client, &pipeline(&[&keep_alive, "PTTL k"]));
+        assert_eq!(replies, format!("+OK\r\n:{left}\r\n"));
+    }
 }

@@ -21,6 +21,7 @@ use coracle_wal::{AlignedBuf, Disk, DiskFile, OpenMode};
 use futures_executor::{LocalPool, LocalSpawner};
 use futures_util::task::LocalSpawnExt;
 
+use crate::server::kv::op::{Op, Payload};
 use crate::server::state::NodeHandles;
 use crate::server::{KvSessions, Server, ServerOptions};
 
@@ -281,6 +282,8 @@ pub(super) struct World {
     pub(super) term: Term,
     /// If set, the core does not process requests automatically.
     pub(super) holds: bool,
+    /// If set, reads in the log are piggybacked instead of applied.
+    pub(super) piggybacks: bool,
     /// If set, every proposal fails with this error.
     pub(super) refuses_proposals: Option<ProposeError>,
     /// If set, every query fails with this error.
@@ -377,6 +380,7 @@ impl World {
             index: 0,
             term: Term(1),
             holds: false,
+            piggybacks: false,
             refuses_proposals: None,
             refuses_queries: None,
             log: Vec::new(),
@@ -451,7 +455,11 @@ impl World {
         let (term, index) = (self.term, LogIndex(self.index));
         let mut reply = BytesMut::new();
         let entry = Apply { shard, index, term, payload: &payload };
-        self.machines.get_mut(&shard).unwrap().apply(entry, &mut reply);
+        let machine = self.machines.get_mut(&shard).unwrap();
+        match Payload::decode(&payload).map(|payload| payload.op) {
+            Some(Op::Read(_)) if self.piggybacks => machine.read(&payload, &mut reply),
+            _ => machine.apply(entry, &mut reply),
+        }
         self.log.push((shard, payload));
         self.reply_bytes += reply.len();
         Committed { term, index, reply: reply.freeze() }
