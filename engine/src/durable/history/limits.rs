@@ -48,6 +48,13 @@ pub const TIME_STEP: Duration = Duration::from_secs(1);
 /// Interval at which a leader checks that the recorded time is not ahead of its own clock.
 pub(super) const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Most that one tick advances a recorded time that is ahead. Such ticks come once per
+/// [`CLOCK_CHECK_INTERVAL`] while commands are kept, so a longer step may be a jump of the clock.
+pub(super) const COUNTED_STEP_MAX: Duration = CLOCK_CHECK_INTERVAL.saturating_mul(2);
+
+/// A recorded time that is ahead runs slow by one part in this many, so that the clocks catch up.
+pub(super) const CATCH_UP_PARTS: u64 = 16;
+
 /// Number of times that an idle shard is woken during its maximum age, to drop old commands.
 pub(super) const AGE_STEPS: u64 = 16;
 

@@ -9,6 +9,7 @@
 //! | `segments.rs` | appending to the newest segment, and removing old ones |
 //! | `retained.rs` | finding and reading records, on any thread |
 //! | `state.rs` | retention, time and stored positions |
+//! | `clock.rs` | the replica's own clock, and how it relates to the recorded time |
 //! | `transfer.rs` | the history as part of a state that is sent to a follower |
 //! | `feed.rs` | the readers that wait on a core |
 //! | `ahead.rs` | the reads that a follower has in flight |
@@ -29,6 +30,7 @@
 //! A segment is removed only after a flush has made durable that it is no longer needed.
 
 mod ahead;
+mod clock;
 mod feed;
 mod files;
 mod format;

@@ -36,7 +36,8 @@ pub enum Start {
     /// At the first command with this or a higher index.
     Index(LogIndex),
     /// At the first command that was proposed at or after this time, by the leader's clock. The
-    /// commands of about one second before it may be included. A time in the future counts as now.
+    /// commands of about one second before it may be included. A time after the newest command
+    /// acts like [`Start::End`].
     Time(SystemTime),
     /// At the position that is stored under this name, or at the oldest command if there is none.
     Stored(String),

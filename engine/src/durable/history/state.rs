@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
+use super::clock::Clock;
 use super::files::{Changes, HistoryFiles};
 use super::format::{Place, Record};
 use super::limits::{
@@ -34,6 +35,7 @@ pub(crate) struct History {
     /// The retention in this node's configuration. It takes effect when this replica leads.
     configured: Retention,
     settings: Settings,
+    clock: Clock,
     pub(super) positions: BTreeMap<String, LogIndex>,
     has_new_positions: bool,
     /// The records of the last commit, until the core takes them.
@@ -63,6 +65,7 @@ impl History {
             segments: Segments::new(files, needs_copies),
             configured: retention.rounded(),
             settings: Settings::default(),
+            clock: Clock::default(),
             positions: BTreeMap::new(),
             has_new_positions: false,
             appended: None,
@@ -81,6 +84,7 @@ impl History {
     /// Removes all commands and all settings.
     pub(crate) fn clear(&mut self) -> Result<(), MachineError> {
         (self.settings, self.positions, self.has_new_positions, self.appended) = Default::default();
+        self.clock = Clock::default();
         Ok(self.segments.clear()?)
     }
 
@@ -132,6 +136,11 @@ impl History {
         self.settings.own.unwrap_or(self.configured)
     }
 
+    /// Records the wall clock at the start of a job. It has no effect on the replicated state.
+    pub(crate) fn note_clock(&mut self, now_ms: u64) {
+        self.clock.note_job(now_ms, self.settings.ticked_ms);
+    }
+
     /// Appends a command that the state machine has seen.
     pub(crate) fn append(&mut self, index: LogIndex, command: &[u8]) -> Result<(), MachineError> {
         let size = self.retention().segment_bytes();
@@ -141,6 +150,7 @@ impl History {
             self.segments.drop_before(self.retained().first);
         }
         self.segments.append(&Record::Command(index, command));
+        self.clock.note_command(self.settings.ticked_ms);
         self.keep_size()
     }
 
@@ -180,6 +190,7 @@ impl History {
         let end = self.retained().end;
         if end.is_unmarked {
             self.segments.append(&Record::Mark(now_ms.max(end.time_ms.saturating_add(1))));
+            self.clock.note_mark(now_ms);
         }
         if let Some(age_ms) = self.retention().max_age_ms()
             && let Some(place) =
@@ -312,6 +323,7 @@ impl History {
             Start::Stored(name) => {
                 self.positions.get(&name).map_or(Read::FIRST, |index| LogIndex(index.0.max(1)))
             }
+            Start::Time(time) if self.clock.is_after_commands(unix_ms(time)) => end.last.next(),
             Start::Time(time) => match retained.place_at(unix_ms(time))? {
                 Some(place) => place.last.next(),
                 None if first.last == LogIndex(0) => LogIndex(1),
@@ -339,12 +351,29 @@ impl History {
             let age_ms = self.retention().max_age_ms().filter(|_| first.last < end.last)?;
             step_ms.max(age_ms / AGE_STEPS)
         };
-        Some(self.settings.ticked_ms.saturating_add(pause_ms))
+        let ticked_ms = self.settings.ticked_ms;
+        if self.clock.is_behind(ticked_ms) {
+            return Some(0);
+        }
+        // A change of leader loses the time since the last counted tick.
+        let pause_ms = match self.clock.is_counting(ticked_ms) {
+            true => pause_ms.min(CLOCK_CHECK_INTERVAL.as_millis() as u64),
+            false => pause_ms,
+        };
+        Some(self.clock.wall_ms(ticked_ms).saturating_add(pause_ms))
     }
 
     /// Returns the tick to propose, if one is due or the last one came from a clock that was ahead.
-    pub(crate) fn tick(&self, now_ms: u64) -> Option<Bytes> {
-        let is_due = now_ms >= self.tick_due_ms()? || now_ms < self.settings.ticked_ms;
-        is_due.then(|| Change::Tick(now_ms, self.configured).encode())
+    pub(crate) fn tick(&mut self, now_ms: u64) -> Option<Bytes> {
+        let (ticked_ms, marked_ms) = (self.settings.ticked_ms, self.retained().end.time_ms);
+        if (self.clock.wall_ms(ticked_ms)..self.tick_due_ms()?).contains(&now_ms) {
+            return None;
+        }
+        let is_ahead = marked_ms.saturating_sub(now_ms) > TIME_STEP.as_millis() as u64;
+        let time_ms = match is_ahead && self.intended_retention().max_age.is_some() {
+            true => self.clock.count_on(now_ms, ticked_ms, marked_ms),
+            false => now_ms,
+        };
+        Some(Change::Tick(time_ms, self.configured).encode())
     }
 }

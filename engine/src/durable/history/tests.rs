@@ -112,6 +112,23 @@ impl Shard {
         assert!(self.change(&Change::Tick(now_ms, Retention::new())));
     }
 
+    /// Proposes and applies ticks on the schedule of a leader whose clock passes through `span_ms`.
+    /// Returns their number.
+    fn lead(&mut self, span_ms: std::ops::Range<u64>) -> usize {
+        self.history.note_clock(span_ms.start);
+        let mut ticks = 0;
+        for now_ms in span_ms.step_by(100) {
+            if self.history.tick_times().at_unix_ms.is_some_and(|due_ms| due_ms <= now_ms) {
+                let tick = self.history.tick(now_ms).unwrap();
+                self.history.note_clock(now_ms);
+                self.history.change(&tick, &mut BytesMut::new()).unwrap();
+                self.commit();
+                ticks += 1;
+            }
+        }
+        ticks
+    }
+
     fn commit(&mut self) {
         for (number, record) in self.history.commit(LogIndex(1)).unwrap() {
             match record {
@@ -316,6 +333,70 @@ fn times_find_commands_and_expire_them() {
     shard.tick(5001);
     shard.commit();
     assert_eq!((shard.info().bytes, shard.file_bytes()), (0, 0));
+}
+
+/// Returns a shard that keeps commands for 10 s, and has one with a mark at `wrong_ms`.
+fn marked_at(wrong_ms: u64) -> Shard {
+    let mut shard = Shard::new();
+    shard.change(&Change::SetRetention(Some(Retention::new().max_age(Duration::from_secs(10)))));
+    shard.append(10);
+    shard.tick(wrong_ms);
+    shard
+}
+
+/// One mark from a clock that was years ahead kept all later commands for those years.
+#[test]
+fn commands_expire_on_time_after_a_clock_that_was_ahead() {
+    // An earlier release follows the wrong tick with one at its own time.
+    for last_tick_ms in [1 << 40, 99_000] {
+        let mut shard = marked_at(1 << 40);
+        shard.tick(last_tick_ms);
+        assert_eq!(shard.lead(100_000..105_000), 5);
+        let index = shard.append(10);
+        shard.lead(105_000..108_000);
+        shard.cut_power().unwrap();
+        shard.lead(108_000..115_000);
+        assert_eq!(shard.info().first, index.prev(), "only the older command has expired");
+        shard.lead(115_000..118_000);
+        assert_eq!(shard.info().bytes, 0);
+        assert_eq!(shard.lead(118_000..200_000), 0);
+    }
+}
+
+#[test]
+fn a_recorded_time_that_is_ahead_returns_to_the_clock() {
+    let mut shard = marked_at(105_000);
+    for second in 100..=200 {
+        shard.append(10);
+        shard.lead(second * 1000..(second + 1) * 1000);
+    }
+    assert_eq!(shard.history.retained().end.time_ms, 200_000);
+}
+
+#[test]
+fn a_time_after_the_newest_command_starts_at_the_end() {
+    let mut shard = Shard::new();
+    shard.history.note_clock(5000);
+    let end = shard.append(10).next();
+    let locate = |shard: &mut Shard| {
+        shard.commit();
+        [5000, 5001, 1 << 40].map(|ms| shard.locate_ms(ms))
+    };
+    assert_eq!(locate(&mut shard), [LogIndex(1), end, end], "without a mark");
+    shard.change(&Change::Trim(end));
+    assert_eq!(locate(&mut shard), [end.prev(), end, end], "after the command is dropped");
+    shard.lead(6000..6001);
+    assert_eq!(locate(&mut shard), [end.prev(), end, end], "with a later mark");
+}
+
+#[test]
+fn a_replica_whose_clock_is_behind_dates_commands_by_their_marks() {
+    let mut shard = Shard::new();
+    shard.history.note_clock(1000);
+    let end = shard.append(10).next();
+    shard.tick(9000);
+    shard.commit();
+    assert_eq!([8000, 9001].map(|ms| shard.locate_ms(ms)), [LogIndex(1), end]);
 }
 
 #[test]
