@@ -141,10 +141,7 @@ fn readers_see_the_commands_and_nothing_else_from_any_start() {
     }
     assert_eq!(log.read(SHARD, first, 0).wait().unwrap().len(), 1);
     let later = SystemTime::now() + Duration::from_secs(3600);
-    wait::until("the leader to record the time", SOON, || {
-        let found = read(&log, Start::Time(later)).unwrap();
-        found.is_empty().then_some(()).ok_or(format!("{found:?}"))
-    });
+    assert_eq!(read(&log, Start::Time(later)), Ok(vec![]));
 
     log.trim(SHARD, second).wait().unwrap();
     let gone = read(&log, first).unwrap_err();

@@ -1074,7 +1074,7 @@ impl<E: Env> Core<E> {
             clock.now = self.env.now();
             clock.spent += clock.now.saturating_sub(began);
         }
-        if let Some(job) = shard.start_job() {
+        if let Some(job) = shard.start_job(&|| self.env.unix_ms()) {
             let done = self.events.report(Event::JobDone);
             self.env.spawn(async move { done.send(job.await) });
         }

@@ -26,6 +26,8 @@ pub(crate) struct Job {
     pub(crate) queries: Vec<Bytes>,
     pub(crate) flushes: bool,
     pub(crate) freezes: bool,
+    /// The wall clock, if the shard has a history.
+    pub(crate) unix_ms: Option<u64>,
 }
 
 /// The results of a job. A job whose replies or writes grow too large leaves some entries and queries undone.
@@ -160,6 +162,9 @@ impl Stack {
     pub(super) fn run(&mut self, job: Job) -> Result<Outcome, MachineError> {
         if self.needs_clear {
             self.clear()?;
+        }
+        if let Some((history, unix_ms)) = self.history().zip(job.unix_ms) {
+            history.note_clock(unix_ms);
         }
         if let Some(configuration) = job.configuration {
             self.records.progress.configuration = configuration;

@@ -180,7 +180,10 @@ impl Replica {
     }
 
     /// Starts a job if there is work for one, and none is running.
-    pub(crate) fn start_job(&mut self) -> Option<impl Future<Output = JobDone> + use<>> {
+    pub(crate) fn start_job(
+        &mut self,
+        unix_ms: &dyn Fn() -> u64,
+    ) -> Option<impl Future<Output = JobDone> + use<>> {
         if self.durable.as_ref()?.is_running() || !self.has_state() {
             return None;
         }
@@ -195,6 +198,7 @@ impl Replica {
             queries: queries.map(|(payload, _)| payload.clone()).collect(),
             flushes: durable.flush_goal.get() > durable.worker.status().flushed,
             freezes: std::mem::take(&mut durable.wants_view),
+            unix_ms: durable.worker.has_history().then(unix_ms),
         };
         let running = Running { has_entries: !job.runs.is_empty(), queries: job.queries.len() };
         let has_work = running.has_entries || running.queries > 0 || job.flushes || job.freezes;
