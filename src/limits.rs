@@ -61,6 +61,13 @@ pub const CLIENT_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Time allowed for a dropped client to close its sessions.
 pub const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Time without a call after which a client acknowledges its last replies with an entry of its own.
+/// A busy client acknowledges them with its next proposal.
+pub(crate) const CLIENT_ACKNOWLEDGE_DELAY: Duration = Duration::from_millis(100);
+
+/// Maximum attempts to send that entry. The delay doubles each time, so they span seven minutes.
+pub(crate) const CLIENT_ACKNOWLEDGE_TRIES: u32 = 12;
+
 /// Memory limit for a client's unfinished requests.
 pub const CLIENT_QUEUE_BYTES_MAX: usize = 256 << 20;
 

@@ -9,6 +9,7 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::pin::pin;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
@@ -18,6 +19,7 @@ use coracle_engine::session::{Answer, Entry, OrderedEntry, RequestId, SessionRep
 use coracle_engine::wire::client::{AnyRequest, AnyResponse, Request, Response};
 use futures_channel::mpsc;
 use futures_util::StreamExt;
+use futures_util::future::{Either, select};
 
 use super::env::ClientEnv;
 use super::group::{Group, Grouping, are_close};
@@ -37,6 +39,8 @@ pub(super) struct Proposal {
     answer: Option<Reply<Answer>>,
     /// Whether an earlier attempt may have been applied, or may still be.
     is_in_doubt: bool,
+    /// The value of [`Once::replied_bytes`] at the last attempt, which acknowledges those replies.
+    replied_bytes: u64,
     permit: Permit,
     grouping: Option<Grouping>,
     /// Present once the proposal is queued, if it has a grouping.
@@ -56,7 +60,16 @@ impl Proposal {
             return None;
         }
         let answer = Some(answer);
-        Some(Self { payload, deadline, answer, is_in_doubt: false, permit, grouping, group: None })
+        Some(Self {
+            payload,
+            deadline,
+            answer,
+            is_in_doubt: false,
+            replied_bytes: 0,
+            permit,
+            grouping,
+            group: None,
+        })
     }
 
     /// Adds `next` to this proposal's group, or else returns it.
@@ -106,13 +119,18 @@ pub(super) async fn run(
         next: 1,
         unordered_until: None,
         reply_cost: SESSION_REPLY_COST_BYTES,
+        replied_bytes: 0,
+        acknowledged_bytes: 0,
     };
-    while let Some(proposal) = calls.next().await {
+    while let Some(proposal) = once.idle(&mut calls).await {
         once.push(proposal);
         while let Some(deadline) = once.queue.front().map(|oldest| oldest.deadline) {
             if once.pipeline.in_flight() > 0 || once.can_send(deadline) {
                 poll_fn(|cx| once.poll_exchange(cx, &mut calls)).await;
             } else if let Err(error) = once.resume(deadline).await {
+                if once.queue[0].is_in_doubt {
+                    once.replied_bytes += once.reply_cost;
+                }
                 once.queue[0].fail(error);
                 once.pipeline.halt();
             }
@@ -144,9 +162,28 @@ struct Once<'a, E: ClientEnv> {
     unordered_until: Option<Instant>,
     /// Moving average of the bytes that one stored reply counts toward the session's size limit.
     reply_cost: u64,
+    /// The total size of the replies that the shard has stored for finished proposals.
+    replied_bytes: u64,
+    /// The part of `replied_bytes` that the shard has dropped again.
+    acknowledged_bytes: u64,
 }
 
 impl<E: ClientEnv> Once<'_, E> {
+    /// Waits for the next call. Meanwhile, acknowledges the last replies if they take room on the
+    /// shard that other clients may need.
+    async fn idle(&mut self, calls: &mut mpsc::UnboundedReceiver<Proposal>) -> Option<Proposal> {
+        let kept_bytes = self.replied_bytes - self.acknowledged_bytes;
+        if let Some(session) = self.session.filter(|it| kept_bytes > it.idle_bytes_max()) {
+            let acknowledged = pin!(session.acknowledge(self.route, RequestId(self.first)));
+            match select(calls.next(), acknowledged).await {
+                Either::Left((call, _)) => return call,
+                Either::Right((true, _)) => self.acknowledged_bytes = self.replied_bytes,
+                Either::Right((false, _)) => {}
+            }
+        }
+        calls.next().await
+    }
+
     fn push(&mut self, proposal: Proposal) {
         let rest = match self.queue.back_mut() {
             Some(last) => last.absorb(proposal),
@@ -255,6 +292,7 @@ impl<E: ClientEnv> Once<'_, E> {
             if proposal.answer.is_none() {
                 continue;
             }
+            proposal.replied_bytes = self.replied_bytes;
             let (payload, bytes) = (proposal.payload.clone(), proposal.payload.len());
             let entry = if self.unordered_until.is_none() {
                 OrderedEntry::Request { session, request, first, payload }.encode()
@@ -305,6 +343,8 @@ impl<E: ClientEnv> Once<'_, E> {
             let bytes = answer.reply.as_ref().map_or(0, |reply| reply.len() as u64);
             let kept = if bytes <= session.limits.reply_bytes { bytes } else { 0 };
             self.reply_cost = (7 * self.reply_cost + SESSION_REPLY_COST_BYTES + kept) / 8;
+            self.replied_bytes += SESSION_REPLY_COST_BYTES + kept;
+            self.acknowledged_bytes = proposal.replied_bytes;
         }
         proposal.finish(result);
         self.pipeline.note_progress();

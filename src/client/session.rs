@@ -4,12 +4,14 @@ use std::time::Instant;
 
 use coracle_engine::identity::ClusterUuid;
 use coracle_engine::limits::PAYLOAD_BYTES_MAX;
-use coracle_engine::session::{Entry, SessionId, SessionLimits, SessionReply};
+use coracle_engine::session::{Entry, RequestId, SessionId, SessionLimits, SessionReply};
 
 use super::ClientError;
 use super::env::ClientEnv;
 use super::router::Route;
-use crate::limits::CLIENT_CLOSE_TIMEOUT;
+use crate::limits::{
+    CLIENT_ACKNOWLEDGE_DELAY, CLIENT_ACKNOWLEDGE_TRIES, CLIENT_CLOSE_TIMEOUT, CLIENT_TIMEOUT,
+};
 
 /// The largest payload in a session. It leaves room for the entry's header: a tag and three
 /// numbers.
@@ -76,6 +78,27 @@ impl Session {
     /// Returns true if the session belongs to the cluster that `route` currently reaches.
     pub(super) fn is_valid(&self, route: &Route<impl ClientEnv>) -> bool {
         self.cluster == route.cluster()
+    }
+
+    /// Returns the size of the replies that an idle session may leave on the shard. All idle
+    /// sessions together then take at most half of the shard's room.
+    pub(super) fn idle_bytes_max(&self) -> u64 {
+        self.limits.shard_bytes / 2 / self.limits.sessions.max(1)
+    }
+
+    /// Waits briefly, and then lets the shard drop the replies before `first`. Returns true once it
+    /// has done so.
+    pub(super) async fn acknowledge(self, route: &Route<impl ClientEnv>, first: RequestId) -> bool {
+        let entry = Entry::KeepAlive { session: self.id, first }.encode();
+        for attempt in 0..CLIENT_ACKNOWLEDGE_TRIES {
+            route.env().sleep(CLIENT_ACKNOWLEDGE_DELAY * (1 << attempt)).await;
+            let deadline = route.env().instant() + CLIENT_TIMEOUT;
+            match route.propose(self.cluster, entry.clone(), deadline).await {
+                Err(error) if error.is_retryable() || error.outcome_is_unknown() => {}
+                result => return result.is_ok(),
+            }
+        }
+        false
     }
 
     /// Closes the session on the shard. If that fails, the session is left to expire.
