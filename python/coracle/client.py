@@ -122,7 +122,10 @@ class Client(_BaseClient):
         return [ShardInfo(*shard) for shard in self._client.catalog().all().wait()]
 
     def delete_shard(self, name: str) -> bool:
-        """Delete a created shard and all its data, and return whether it existed. The call is safe to repeat."""
+        """Delete a created shard and all its data, and return whether it existed.
+
+        Calling again after an error deletes the shard that has the name by then, which may be a new one.
+        """
         return self._client.catalog().delete(name).wait()
 
     def close(self) -> None:

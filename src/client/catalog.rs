@@ -145,14 +145,12 @@ impl<E: ClientEnv> CatalogClient<E> {
         command: &Command,
         deadline: Instant,
     ) -> Result<Option<Record>, ClientError> {
-        let reply = self.route.propose_repeatedly(encode(command), deadline).await;
-        let reply = reply.map_err(|error| match error {
-            ClientError::OutcomeUnknown(cause) => {
-                ClientError::OutcomeUnknown(format!("{cause} (this call is safe to repeat)").into())
-            }
-            other => other,
-        })?;
+        let (reply, doubt) = self.route.propose_repeatedly(encode(command), deadline).await?;
         match decode(&reply) {
+            // The shard may have been activated and then deleted. Another attempt would bring it back.
+            Some(Reply::Shard(None)) if matches!(command, Command::Activate(_)) => {
+                doubt.map_or(Ok(None), Err)
+            }
             Some(Reply::Shard(record)) => Ok(record),
             Some(Reply::Full) => Err(ClientError::TooManyShards),
             _ => Err(mismatch()),

@@ -345,17 +345,18 @@ impl<E: ClientEnv> Route<E> {
         }
     }
 
-    /// Proposes a payload that may be applied more than once, until its outcome is known or until
-    /// the deadline. Returns its reply.
+    /// Proposes a payload until its outcome is known or until the deadline. A second copy must be
+    /// harmless, even after any other entries. Returns the reply, and the error of an earlier copy
+    /// that may have been applied too.
     pub(super) async fn propose_repeatedly(
         &self,
         payload: Bytes,
         deadline: Instant,
-    ) -> Result<Bytes, ClientError> {
+    ) -> Result<(Bytes, Option<ClientError>), ClientError> {
         let (mut doubt, mut backoff) = (None, Backoff::default());
         loop {
             match self.propose(None, payload.clone(), deadline).await {
-                Ok(committed) => return Ok(committed.reply),
+                Ok(committed) => return Ok((committed.reply, doubt)),
                 Err(error) if error.outcome_is_unknown() => doubt = Some(error),
                 Err(error) => return Err(doubt.unwrap_or(error)),
             }

@@ -71,7 +71,8 @@ impl Client {
     /// the catalog, and may serve the shard until then.
     ///
     /// # Errors
-    /// [`ClientError`]. After a timeout the shard may be deleted. The call is safe to repeat.
+    /// [`ClientError`]. After a timeout the shard may be deleted. Calling again deletes the shard
+    /// that has the name by then, which may be a new one.
     pub fn delete_shard(&self, name: impl Into<String>) -> Pending<bool, ClientError> {
         self.delete_shard_at(Instant::now(), name.into())
     }

@@ -133,8 +133,8 @@ impl LogClient {
             Source::Cluster(client) => {
                 let answer = client.propose_once(shard, command);
                 Call::new(async move {
-                    let index = answer.await?.reply.as_deref().and_then(Pure::decode_reply);
-                    index.ok_or(Error::HasMachine(shard))
+                    let reply = answer.await?.reply.ok_or(Error::IndexLost(shard))?;
+                    Pure::decode_reply(&reply).ok_or(Error::HasMachine(shard))
                 })
             }
             Source::Node(node) => {
@@ -149,19 +149,20 @@ impl LogClient {
         }
     }
 
-    /// Drops the commands of `shard` before the index `before`, on all replicas.
+    /// Drops the commands of `shard` before the index `before`, on all replicas. An index beyond
+    /// the end drops all present commands, and no later ones.
     pub fn trim(&self, shard: ShardId, before: LogIndex) -> Pending<()> {
-        self.change(shard, &Change::Trim(before), Error::UnknownReply)
+        self.change(shard, Change::Trim(before), Error::UnknownReply)
     }
 
     /// Gives `shard` a retention of its own. With `None`, it returns to the
-    /// [configured one](super::Log::retention).
+    /// [configured one](super::Log::retention). The call is not retried if its outcome is unknown.
     pub fn set_retention(
         &self,
         shard: ShardId,
         retention: impl Into<Option<Retention>>,
     ) -> Pending<()> {
-        self.change(shard, &Change::SetRetention(retention.into()), Error::UnknownReply)
+        self.change(shard, Change::SetRetention(retention.into()), Error::UnknownReply)
     }
 
     /// Stores a consumer's position in `shard`, for [`Start::Stored`]. Pass the
@@ -171,7 +172,7 @@ impl LogClient {
         self.set_position(shard, name, Some(next))
     }
 
-    /// Removes a stored position, if it exists.
+    /// Removes a stored position, if it exists. The call is not retried if its outcome is unknown.
     pub fn remove_position(&self, shard: ShardId, name: &str) -> Pending<()> {
         self.set_position(shard, name, None)
     }
@@ -180,7 +181,7 @@ impl LogClient {
         if name.len() > NAME_BYTES_MAX {
             return failed(Error::NameTooLong(name.len()));
         }
-        self.change(shard, &Change::SetPosition(name.to_owned(), next), Error::TooManyPositions)
+        self.change(shard, Change::SetPosition(name.to_owned(), next), Error::TooManyPositions)
     }
 
     fn locate(&self, shard: ShardId, start: Start) -> Pending<Located> {
@@ -229,13 +230,8 @@ impl LogClient {
         })
     }
 
-    fn change(
-        &self,
-        shard: ShardId,
-        change: &Change,
-        refusal: fn(ShardId) -> Error,
-    ) -> Pending<()> {
-        let reply = self.send(shard, LogRequest::Change(change.encode()));
+    fn change(&self, shard: ShardId, change: Change, refusal: fn(ShardId) -> Error) -> Pending<()> {
+        let reply = self.send(shard, LogRequest::Change(change));
         Call::new(async move {
             (reply.await? == Change::DONE).then_some(()).ok_or_else(|| refusal(shard))
         })
@@ -254,7 +250,7 @@ impl LogClient {
             (_, LogRequest::Read(read)) => node.read_history(shard, read),
             (_, LogRequest::Ask(question, consistency)) => node.query(shard, question, consistency),
             (_, LogRequest::Change(change)) => {
-                let committed = node.propose(shard, change);
+                let committed = node.propose(shard, change.encode());
                 return Call::new(async move { Ok(committed.await?.reply) });
             }
         };

@@ -43,6 +43,12 @@ pub enum Error {
          not report the index, so use `propose_once` for further commands"
     )]
     HasMachine(ShardId),
+    /// The command **was** appended, but its reply was lost, and the session had no room for a copy.
+    #[error(
+        "the command was appended, so do not send it again; its index was lost, because the \
+         sessions of shard {0} had no room for the reply"
+    )]
+    IndexLost(ShardId),
     /// The node's reply is not in a format that this version knows.
     #[error("the reply of shard {0} is not understood; does the node run a newer version?")]
     UnknownReply(ShardId),

@@ -40,6 +40,7 @@ mod memory_limit;
 mod mistakes;
 mod moved_replicas;
 mod producer;
+mod retries;
 mod routing;
 mod settings;
 #[cfg(feature = "store")]

@@ -11,13 +11,12 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::answer::{Administered, not_yet, refused, within};
-use super::protocol::Failure;
+use super::protocol::{Failure, FailureKind};
 use crate::client::ClientError;
 use crate::limits::CATALOG_PAGE_SHARDS;
 use crate::shards::{ShardInfo, ShardSpec};
 
-/// A request, whose answer is a list of the shards that it has found, created or deleted. Each can
-/// be repeated.
+/// A request, whose answer is a list of the shards that it has found, created or deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -85,7 +84,9 @@ impl Administered {
         })?;
         match shards {
             Ok(shards) => Ok(shards.into_iter().map(NamedShard::from).collect()),
-            Err(error @ ClientError::OutcomeUnknown(_)) => Err(not_yet(error)),
+            Err(error @ ClientError::OutcomeUnknown(_)) => {
+                Err(Failure::new(FailureKind::Unknown, error.to_string()))
+            }
             Err(error) if error.is_retryable() => Err(not_yet(error)),
             Err(error) => Err(refused(error)),
         }

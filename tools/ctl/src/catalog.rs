@@ -100,7 +100,8 @@ fn table(shards: &[NamedShard]) -> String {
     show::table(&["shard", "name", "kind", "replicas", "parameters"], &[0], &rows)
 }
 
-/// Sends a request, and repeats it until it succeeds, is refused or runs out of time.
+/// Sends a request, and repeats it until it succeeds, is refused or runs out of time. A change that
+/// may have taken effect is not repeated, because it could undo what another client has done since.
 fn call(
     session: &mut Session,
     mut node: NodeId,
@@ -116,6 +117,15 @@ fn call(
         };
         if matches!(error.kind(), FailureKind::Refused | FailureKind::Invalid) {
             return Err(CtlError::Refused(error.to_string()));
+        }
+        if let CatalogRequest::Delete(name) | CatalogRequest::Create(NamedShard { name, .. }) =
+            request
+            && error.kind() == FailureKind::Unknown
+        {
+            let reason = format!(
+                "{error}; the change may have taken effect, check with: coraclectl catalog show {name:?}"
+            );
+            return Err(CtlError::NoAnswer { node, reason });
         }
         progress.say(error.to_string());
         session.pause(PAUSE);

@@ -1,0 +1,243 @@
+//! Tests of calls whose connection breaks, while other clients go on before the retry.
+
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, mpsc};
+use std::thread;
+
+use coracle::logs::{Error, Log, LogClient, Retention, Start};
+use coracle::sessions::{Entry, SessionLimits};
+use coracle::shards::{Kind, ShardSpec};
+use coracle::{Client, Config, LogIndex, Node, NodeId, ShardId};
+use coracle_engine::durable::history::Change;
+use tempfile::TempDir;
+
+use crate::support::ports::Ports;
+use crate::support::wait::{self, SOON};
+
+const SHARD: ShardId = ShardId(0);
+
+/// Breaks the connection of the next request that contains `pattern`.
+struct Trap {
+    pattern: Vec<u8>,
+    /// Whether the request reaches the node.
+    delivers: bool,
+    /// Receives the silenced connection to the client.
+    caught: mpsc::Sender<TcpStream>,
+}
+
+type SharedTrap = Arc<Mutex<Option<Trap>>>;
+
+/// One node, whose published address is that of a relay.
+struct Relayed {
+    node: Node,
+    trap: SharedTrap,
+    address: String,
+    _held: (Ports, TempDir),
+}
+
+impl Relayed {
+    fn start() -> Self {
+        let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
+        let (port, trap) = (ports.peer(1), SharedTrap::default());
+        let address = format!("127.0.0.2:{port}");
+        let (listener, shared) = (TcpListener::bind(&address).unwrap(), Arc::downgrade(&trap));
+        thread::spawn(move || {
+            while let (Ok((client, _)), Some(trap)) = (listener.accept(), shared.upgrade()) {
+                let trap = Arc::downgrade(&trap);
+                thread::spawn(move || relay(client, port, || trap.upgrade()));
+            }
+        });
+        let member = format!("1=127.0.0.1:{},{address}", ports.client(1)).parse().unwrap();
+        let mut config = Config::new(NodeId(1), dir.path().join("node"), vec![member]);
+        (config.cores, config.shards, config.segment_mib) = (1, 1, 16);
+        // A client must not give up a silenced connection before the test breaks it.
+        (config.listen, config.election_timeout_ms) = (Some("127.0.0.1".into()), 10_000);
+        let topics = Kind::durable(|_| Ok(Log::new()));
+        let node = Node::durable_builder(config, Log::new()).kind("topic", topics).start().unwrap();
+        let relayed = Self { node, trap, address, _held: (ports, dir) };
+        relayed.client().log().append(SHARD, "old").wait().unwrap();
+        relayed
+    }
+
+    fn client(&self) -> Client {
+        Client::builder([&self.address]).timeout(SOON).connect().wait().unwrap()
+    }
+
+    fn local(&self) -> LogClient {
+        self.node.handle().log()
+    }
+
+    /// Starts `call`, and breaks the connection of its request after `meanwhile` has run.
+    fn interrupt<T>(
+        &self,
+        (pattern, delivers): (&[u8], bool),
+        call: impl FnOnce(Client) -> T,
+        meanwhile: impl FnOnce(),
+    ) -> T {
+        let (caught, connection) = mpsc::channel();
+        *self.trap.lock().unwrap() = Some(Trap { pattern: pattern.to_vec(), delivers, caught });
+        let pending = call(self.client());
+        let connection = connection.recv_timeout(SOON).unwrap();
+        meanwhile();
+        connection.shutdown(Shutdown::Both).unwrap();
+        pending
+    }
+
+    /// Appends a command, loses its reply, and returns the result of the retry.
+    fn append_with_lost_reply(&self) -> Result<LogIndex, Error> {
+        let end = || self.local().info(SHARD).wait().unwrap().end;
+        let (before, append) = (end(), |client: Client| client.log().append(SHARD, "order"));
+        self.interrupt((b"order", true), append, || until(|| end() > before)).wait()
+    }
+
+    fn position(&self) -> Option<u64> {
+        self.local().info(SHARD).wait().unwrap().positions.get("mailer").map(|index| index.0)
+    }
+
+    fn limit_replies(&self, shard_bytes: u64) {
+        let limits = Entry::Configure(SessionLimits { shard_bytes, ..SessionLimits::default() });
+        self.client().propose(SHARD, limits.encode()).wait().unwrap();
+    }
+}
+
+impl Drop for Relayed {
+    /// Ends the relay's listener.
+    fn drop(&mut self) {
+        self.trap = SharedTrap::default();
+        drop(TcpStream::connect(&self.address));
+    }
+}
+
+fn relay(
+    mut client: TcpStream,
+    port: u16,
+    trap: impl Fn() -> Option<SharedTrap>,
+) -> io::Result<()> {
+    let mut node = TcpStream::connect(("127.0.0.1", port))?;
+    client.set_nodelay(true).and(node.set_nodelay(true))?;
+    let is_silent = Arc::new(AtomicBool::new(false));
+    let (mut from, mut to, drops) = (node.try_clone()?, client.try_clone()?, is_silent.clone());
+    thread::spawn(move || {
+        let mut buffer = [0; 4096];
+        while let Ok(length @ 1..) = from.read(&mut buffer) {
+            if !drops.load(Ordering::SeqCst) {
+                to.write_all(&buffer[..length])?;
+            }
+        }
+        to.shutdown(Shutdown::Both)
+    });
+    let mut buffer = [0; 4096];
+    while let Ok(length @ 1..) = client.read(&mut buffer) {
+        let bytes = &buffer[..length];
+        let is_meant = |it: &mut Trap| bytes.windows(it.pattern.len()).any(|at| at == it.pattern);
+        if let Some(trap) = trap().and_then(|trap| trap.lock().unwrap().take_if(is_meant)) {
+            is_silent.store(true, Ordering::SeqCst);
+            trap.caught.send(client.try_clone()?).unwrap();
+            if !trap.delivers {
+                continue;
+            }
+        }
+        node.write_all(bytes)?;
+    }
+    node.shutdown(Shutdown::Both)
+}
+
+#[track_caller]
+fn until(is_applied: impl Fn() -> bool) {
+    wait::until("the request", SOON, || is_applied().then_some(()).ok_or("not applied".to_owned()));
+}
+
+#[track_caller]
+fn assert_unknown(result: &Result<(), Error>) {
+    assert!(matches!(result, Err(Error::Client(it)) if it.outcome_is_unknown()), "{result:?}");
+}
+
+#[test]
+fn a_retried_trim_keeps_later_commands() {
+    let node = Relayed::start();
+    let count = || node.local().read(SHARD, Start::First, 1 << 20).wait().unwrap().len();
+    // The pattern leaves out the index.
+    let trim = Change::Trim(LogIndex(0)).encode();
+    let call = |client: Client| client.log().trim(SHARD, LogIndex(u64::MAX));
+    let trim = node.interrupt((&trim[..trim.len() - size_of::<u64>()], true), call, || {
+        until(|| count() == 0);
+        node.local().append(SHARD, "new").wait().unwrap();
+    });
+    assert_eq!((trim.wait(), count()), (Ok(()), 1));
+}
+
+#[test]
+fn a_position_is_retried_unless_another_client_has_changed_it() {
+    let node = Relayed::start();
+    let set = |next: Option<u64>, delivers, meanwhile: &dyn Fn()| {
+        let change = Change::SetPosition("mailer".into(), next.map(LogIndex)).encode();
+        let call = |client: Client| match next {
+            Some(next) => client.log().store_position(SHARD, "mailer", LogIndex(next)),
+            None => client.log().remove_position(SHARD, "mailer"),
+        };
+        let pending = node.interrupt((&change, delivers), call, || {
+            until(|| !delivers || node.position() == next);
+            meanwhile();
+        });
+        pending.wait()
+    };
+    assert_eq!((set(Some(5), false, &|| ()), node.position()), (Ok(()), Some(5)));
+    assert_eq!((set(Some(6), true, &|| ()), node.position()), (Ok(()), Some(6)));
+    let rewind = || node.local().store_position(SHARD, "mailer", LogIndex(2)).wait().unwrap();
+    for next in [Some(7), None] {
+        assert_unknown(&set(next, true, &rewind));
+        assert_eq!(node.position(), Some(2));
+    }
+}
+
+#[test]
+fn a_retention_does_not_come_back_after_it_was_replaced() {
+    let (node, small) = (Relayed::start(), Retention::new().max_bytes(1));
+    let retention = || node.local().info(SHARD).wait().unwrap().retention;
+    let call = |client: Client| client.log().set_retention(SHARD, small);
+    let pending = node.interrupt((&Change::SetRetention(Some(small)).encode(), true), call, || {
+        until(|| retention() == small);
+        node.local().set_retention(SHARD, None).wait().unwrap();
+    });
+    assert_unknown(&pending.wait());
+    assert_eq!(retention(), Retention::new());
+}
+
+#[test]
+fn retries_neither_bring_back_a_deleted_shard_nor_delete_a_new_one() {
+    let node = Relayed::start();
+    let other = node.client();
+    let find = || other.find_shard("orders").wait().unwrap().map(|shard| shard.id);
+    let create = |client: Client| client.create_shard("orders", ShardSpec::new("topic"));
+    let created = node.interrupt((b"Activate", true), create, || {
+        until(|| find().is_some());
+        other.delete_shard("orders").wait().unwrap();
+    });
+    assert!(created.wait().unwrap_err().outcome_is_unknown());
+    assert_eq!(find(), None);
+
+    let mut shard = create(other.clone()).wait().unwrap();
+    let delete = |client: Client| client.delete_shard("orders");
+    let deleted = node.interrupt((b"Delete", true), delete, || {
+        until(|| find().is_none());
+        shard = create(other.clone()).wait().unwrap();
+    });
+    assert_eq!((deleted.wait(), find()), (Ok(true), Some(shard)));
+}
+
+#[test]
+fn idle_clients_leave_room_for_the_reply_to_a_retry() {
+    let node = Relayed::start();
+    node.limit_replies(0);
+    assert_eq!(node.append_with_lost_reply(), Err(Error::IndexLost(SHARD)));
+
+    node.limit_replies(100); // room for one reply
+    let idle = node.client().log();
+    idle.append(SHARD, "event").wait().unwrap();
+    let append = || node.append_with_lost_reply().map_err(|error| error.to_string());
+    let index = wait::until("the idle client to free its reply", SOON, append);
+    assert_eq!(node.local().info(SHARD).wait().unwrap().end, index.next());
+    assert!(idle.append(SHARD, "event").wait().unwrap() > index);
+}
