@@ -32,6 +32,8 @@ pub(crate) struct Job {
     pub(crate) freezes: bool,
     /// The last entry of `runs`, if the replicas compare their states there.
     pub(crate) digests_at: Option<LogIndex>,
+    /// The wall clock, if the shard has a history.
+    pub(crate) unix_ms: Option<u64>,
 }
 
 /// The results of a job. A job whose replies or writes grow too large leaves some entries and queries undone.
@@ -181,6 +183,9 @@ impl Stack {
         if self.needs_clear {
             self.clear()?;
             Scope::update(InEffect::INITIAL);
+        }
+        if let Some((history, unix_ms)) = self.history().zip(job.unix_ms) {
+            history.note_clock(unix_ms);
         }
         if let Some(configuration) = job.configuration {
             self.records.progress.configuration = configuration;
