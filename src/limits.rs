@@ -273,6 +273,17 @@ pub(crate) const CATALOG_DEFINITIONS_SHARED: usize = 64;
 /// Maximum questions about created shards that a node works on at once.
 pub(crate) const CATALOG_QUESTIONS_MAX: usize = 4096;
 
+/// Further questions that a node accepts if it can answer them at once. The elections that the other
+/// questions wait for depend on these answers.
+pub(crate) const CATALOG_INSPECTIONS_RESERVED: usize = 1024;
+
+/// Bytes that `created-layers` gains before it is worth rewriting without the deleted shards.
+pub(crate) const CREATED_LAYERS_GROWTH_BYTES_MIN: usize = 64 << 10;
+
+/// Election timeouts that a new replica's question about layers may take. A node that has lost its
+/// disk asks about all its shards, so most of this time is spent waiting for a turn.
+pub(crate) const ADMISSION_QUESTION_TIMEOUTS: u32 = 8;
+
 /// The first and the longest pause between two checks of whether a new shard has a leader.
 pub(crate) const FOUNDING_PAUSES: (Duration, Duration) =
     (Duration::from_micros(200), Duration::from_millis(20));

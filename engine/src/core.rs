@@ -34,6 +34,7 @@ mod admission;
 mod announced_leaders;
 mod catch_up;
 mod config;
+mod created_layers;
 mod created_start;
 mod decommission;
 mod drain;
@@ -92,6 +93,8 @@ pub use crate::transport::membership_queue::{MembershipEvent, MembershipEvents, 
 pub use crate::transport::view::{ClusterView, MemberView, Replicas};
 pub use crate::transport::view::{MemberStatus, MemberUpdate};
 pub use config::{CoreConfig, OpenError};
+#[doc(hidden)]
+pub use created_layers::{LayerHost, NewReplica};
 pub use event_loop::Core;
 pub use kinds::{Blueprint, CreatedShards, Kinds};
 pub use machines::{CheckedOpenError, CoreLayers, FixedMachines, TryMachine};

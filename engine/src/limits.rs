@@ -72,7 +72,7 @@ pub const LAYER_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// recorded.
 pub const LAYER_SAMPLE_ENTRIES: usize = 256;
 
-/// Bytes of a core's log that are read to find sample entries for inferring state machine layers.
+/// Bytes of sample entries that a core collects before it infers state machine layers from them.
 pub const LAYER_SAMPLE_BYTES: usize = 64 << 20;
 
 /// Number of snapshot chunks examined to infer a shard's state machine layers.

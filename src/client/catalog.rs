@@ -90,6 +90,21 @@ impl<E: ClientEnv> CatalogClient<E> {
         join_all(members.into_iter().map(ask)).await.into_iter().collect()
     }
 
+    /// Returns the members of the cluster, ordered by id.
+    pub(crate) fn members(&self) -> Vec<NodeId> {
+        self.router.members()
+    }
+
+    /// Asks `node` about its replica of `shard`.
+    pub(crate) async fn inspect(
+        &self,
+        node: NodeId,
+        shard: ShardId,
+        deadline: Instant,
+    ) -> Option<ReplicaReport> {
+        self.router.inspect(node, shard, deadline).await
+    }
+
     /// Returns a recent survey of all members, other than the `rejected` one.
     async fn survey(&self, rejected: Option<Rc<Survey>>, deadline: Instant) -> Rc<Survey> {
         let mut last = self.survey.lock().await;

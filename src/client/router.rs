@@ -193,7 +193,7 @@ impl<E: ClientEnv> Router<E> {
 
     /// Asks `node` about its replica of a created shard. The node has an election timeout to
     /// answer. Questions wait for their turn, because thousands at once would all time out.
-    async fn inspect(
+    pub(super) async fn inspect(
         self: &Rc<Self>,
         node: NodeId,
         shard: ShardId,

@@ -7,6 +7,7 @@
 //! | `NAME.rebuild` | damage was found, and the next start sets the directory aside |
 //! | `NAME.damaged/` | the files that were last set aside; they are never read |
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -171,15 +172,17 @@ pub(crate) fn remove_shards(data_dir: &Path, shards: Vec<ShardId>) -> io::Result
     File::open(root)?.sync_all()
 }
 
-/// Returns the shards that have files of their own in `data_dir`, possibly more than once.
-pub(crate) fn shards_with_files(data_dir: &Path) -> Vec<ShardId> {
+/// Returns the shards that have files of their own in `data_dir`, and whether each has a log.
+pub(crate) fn shards_with_files(data_dir: &Path) -> BTreeMap<ShardId, bool> {
     let shard_of = |entry: fs::DirEntry| {
         let path = entry.path();
-        let (_, id) = path.file_stem()?.to_str()?.split_once('-')?;
-        id.parse().ok().map(ShardId)
+        let (name, id) = path.file_stem()?.to_str()?.split_once('-')?;
+        Some((ShardId(id.parse().ok()?), name == "log"))
     };
     let entries = fs::read_dir(data_dir.join(STATE_DIR)).into_iter().flatten().flatten();
-    entries.filter_map(shard_of).collect()
+    let mut shards = BTreeMap::new();
+    entries.filter_map(shard_of).for_each(|(id, is_log)| *shards.entry(id).or_default() |= is_log);
+    shards
 }
 
 fn unless_missing(removed: io::Result<()>) -> io::Result<()> {

@@ -14,7 +14,7 @@ use super::admin::{self, AdminOptions};
 use super::catalog::NodeKinds;
 use super::config::{Config, ConfigError};
 use super::cores::{CoreStart, Machines, choose_cpus, core_config, start_cores};
-use super::data_dir::{balancer_record, layer_record};
+use super::data_dir::{balancer_record, created_layers, layer_record};
 use super::error::with_sources;
 use super::members::MembershipHandle;
 use super::monitor::{Monitor, Sources};
@@ -286,6 +286,7 @@ impl NodeBuilder {
             ports,
             core_config: core_config(&config, &membership, membership_queue.clone(), mailboxes)?,
             recorded: layer_record::read(data_dir.path())?,
+            created_layers: Arc::new(created_layers::read(data_dir.path())?),
             directives: balancer_record::read(data_dir.path())?,
             cpus,
             memory_limit,

@@ -6,20 +6,21 @@ use std::sync::{Arc, OnceLock, mpsc};
 
 use coracle_engine::core::{
     CheckedOpenError, Core, CoreConfig, CoreLayers, CreatedShards, DetectorFactory, FixedMachines,
-    Mailbox, MembershipQueue, RemoteCore,
+    Mailbox, MembershipQueue, OpenError, RemoteCore,
 };
 use coracle_engine::env::Env;
 use coracle_engine::layers::LayerMap;
 use coracle_engine::limits::Limits;
 use coracle_engine::placement::{Directives, Zone};
-use coracle_engine::raft::LeaseConfig;
+use coracle_engine::raft::{self, LeaseConfig};
 use coracle_engine::{CoreId, MemoryLimit, ShardId, StateMachine};
 use futures_channel::oneshot;
 use futures_util::future::select;
 
 use super::balancer::NodeHost;
-use super::catalog::{CatalogHost, NodeKinds, run_catalog};
+use super::catalog::{Admission, CatalogHost, NodeKinds, run_catalog};
 use super::config::{Config, Pin};
+use super::data_dir::created_layers::Stacks;
 use super::data_dir::{DataDir, layer_record, random_u128};
 use super::handle::HandleInner;
 use super::members::MembershipHandle;
@@ -92,6 +93,8 @@ pub(super) struct CoreStart {
     pub(super) data_dir: Arc<DataDir>,
     /// The layers recorded in `layers.toml`, and whether both copies of that file are intact.
     pub(super) recorded: (LayerMap, bool),
+    /// The layers recorded in `created-layers`.
+    pub(super) created_layers: Arc<LayerMap>,
     /// The balancer's stored directives.
     pub(super) directives: Directives,
     pub(super) zone: Option<Zone>,
@@ -240,8 +243,8 @@ pub(super) fn start_cores(
 /// A core that has read its log.
 struct OpenedCore {
     layers: CoreLayers,
-    /// Tells the core that its layers are recorded on disk. A core whose layers have changed does
-    /// not run before then.
+    /// Tells the core that all cores have accepted their data, and that the layers are recorded. No
+    /// core runs before then, so a refused program stores nothing that the previous one must read.
     recorded: oneshot::Sender<()>,
 }
 
@@ -253,6 +256,13 @@ fn record_layers(shared: &CoreStart, cores: Vec<OpenedCore>) -> Result<LayerMap,
         LayerMap::new(runs).expect("each shard is on one core")
     };
     let (record, current) = (merge(|layers| &layers.record), merge(|layers| &layers.current));
+    let created = cores.iter().flat_map(|core| core.layers.created.iter());
+    let changed =
+        created.filter(|(shard, layers)| shared.created_layers.get(*shard) != Some(layers));
+    let changed: Stacks = changed.map(|(shard, layers)| (shard, layers.to_vec())).collect();
+    if let Some(kinds) = shared.kinds.as_ref().filter(|_| !changed.is_empty()) {
+        kinds.record_layers(changed)?;
+    }
     let (old, is_whole) = &shared.recorded;
     if record != *old || !is_whole {
         layer_record::write(shared.data_dir.path(), shared.data_dir.identity(), &record)?;
@@ -278,10 +288,10 @@ async fn run_core(
     shared.before_serving.iter().for_each(|notify| notify());
     drop(shared);
     opened.report_health_with(monitor::reporter(node));
-    let (is_changed, (recorded, may_run)) = (layers.is_changed, oneshot::channel());
+    let (recorded, may_run) = oneshot::channel();
     let _ = ready.send(Ok(OpenedCore { layers, recorded }));
     drop(ready);
-    if is_changed && may_run.await.is_err() {
+    if may_run.await.is_err() {
         return opened.close().await;
     }
     // Run the service in its own task, because the core's loop wakes far more often than the
@@ -343,8 +353,13 @@ async fn open_core(
         )),
     };
     let peers = env.with_tls(tls.peers, tls.connector);
-    let created =
-        |kinds: &NodeKinds| CreatedShards::new(&core_config, kinds.clone(), &kinds.stored());
+    let created = |kinds: &NodeKinds| {
+        // An operator can override the record of a created shard in `layers.toml`.
+        let records = vec![Arc::new(shared.recorded.0.clone()), shared.created_layers.clone()];
+        let admission = Admission::new(peers.clone(), &core_config, kinds.clone());
+        CreatedShards::new(&core_config, kinds.clone(), &kinds.stored())
+            .check_layers_with(admission, records)
+    };
     let created = shared.kinds.as_ref().map(created).unwrap_or_default();
     let durable;
     let fixed = match &shared.machines {
@@ -357,6 +372,14 @@ async fn open_core(
     let recorded = Some(&shared.recorded.0);
     let opened = Core::open_with(peers.clone(), disk, core_config, fixed, recorded, created).await;
     let (mut opened, layers) = opened.map_err(|error| match error {
+        // This is about the kind of a created shard, and not about Raft.
+        CheckedOpenError::Open(OpenError::Replica {
+            shard,
+            source: raft::StartError::Config(reason),
+            ..
+        }) if !shard.is_fixed() => {
+            StartError::Core { core, reason: format!("shard {shard}: {reason}") }
+        }
         CheckedOpenError::Open(error) => StartError::Open(error),
         error => StartError::Core { core, reason: error.to_string() },
     })?;

@@ -17,7 +17,7 @@ use coracle_wal::OpenError as WalError;
 
 use super::config::Config;
 use super::data_dir::lock_file::Holder;
-use super::data_dir::{self, Inspected, access, layer_record};
+use super::data_dir::{self, Inspected, access, created_layers, layer_record};
 use super::ports::{self, CorePorts};
 use super::{StartError, members};
 use crate::io::runtime::{self, PORT_RELEASE_MAX, PORT_RETRY};
@@ -39,6 +39,7 @@ pub(super) fn run(
     members::check(config, &dir)?;
     let ports = CorePorts::resolve(config, has_service)?;
     layer_record::read(&dir.path)?;
+    created_layers::read(&dir.path)?;
     for core in (0..config.cores).map(CoreId) {
         let log = data_dir::core_dir(&dir.path, core);
         if log.is_dir() {

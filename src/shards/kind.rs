@@ -26,7 +26,8 @@ pub(crate) enum Make {
 /// panics for a new shard, [`create_shard`](crate::Client::create_shard) returns its message. If it
 /// fails later, that replica does not run until the node restarts.
 ///
-/// The same parameters must always give the same [layers](crate::status::Layer).
+/// The same parameters must always give the same [layers](crate::status::Layer). A node does not
+/// start if they differ from those of its replicas, unless they only add `over_old_log` forms.
 #[derive(Clone)]
 pub struct Kind(pub(crate) Make);
 

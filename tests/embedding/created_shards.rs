@@ -1,5 +1,7 @@
 //! Tests of the shards that clients create and delete while the cluster runs.
 
+mod changed_kinds;
+
 use std::collections::VecDeque;
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -11,6 +13,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use coracle::error::{ClientError, StartError};
 use coracle::logs::{Log, Start};
 use coracle::placement::{Change, NodeRole, Obstacle};
+use coracle::sessions::Sessions;
 use coracle::shards::{Kind, ShardSpec};
 use coracle::{
     Apply, Client, Config, Consistency, LocalClusterConfig, Node, NodeBuilder, NodeId, ShardId,
@@ -48,6 +51,10 @@ fn with_kinds(config: Config) -> NodeBuilder {
 
 impl Cluster {
     fn new(nodes: u16) -> Self {
+        Self::with(nodes, with_kinds)
+    }
+
+    fn with(nodes: u16, build: impl Fn(Config) -> NodeBuilder) -> Self {
         let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
         let (port, data_dir) = (ports.base, dir.path().into());
         let mut configs = LocalClusterConfig { nodes, cores: 1, shards: 2, port, data_dir }.nodes();
@@ -55,8 +62,7 @@ impl Cluster {
             (config.election_timeout_ms, config.heartbeat_interval_ms) = (300, 30);
             config.segment_mib = 16;
         }
-        let nodes =
-            configs.iter().map(|it| Some(with_kinds(it.clone()).start().unwrap())).collect();
+        let nodes = configs.iter().map(|it| Some(build(it.clone()).start().unwrap())).collect();
         Self { nodes, configs, _held: (ports, dir) }
     }
 
@@ -64,7 +70,7 @@ impl Cluster {
         self.nodes[at].take().into_iter().for_each(Node::stop);
     }
 
-    fn restart(&mut self, at: usize, build: fn(Config) -> NodeBuilder) {
+    fn restart(&mut self, at: usize, build: impl Fn(Config) -> NodeBuilder) {
         self.stop(at);
         self.nodes[at] = Some(build(self.configs[at].clone()).start().unwrap());
     }
@@ -340,23 +346,9 @@ fn the_balancer_reports_a_node_whose_new_replica_halts() {
         fn query(&self, _: &Bytes, _: &mut BytesMut) {}
     }
     assert_reported_until_repaired("counter", |config| {
-        without_kinds(config).kind("counter", Kind::in_memory(|_, _| Ok(Box::new(Broken))))
+        without_kinds(config)
+            .kind("counter", Kind::in_memory(|_, _| Ok(Box::new(Sessions::new(Broken)))))
     });
-}
-
-#[test]
-fn a_log_is_not_served_by_a_kind_in_memory() {
-    let mut cluster = Cluster::new(1);
-    let orders = create(&cluster.client(), "orders", "topic");
-    cluster.client().log().append(orders, "paid").wait().unwrap();
-    cluster.restart(0, |config| {
-        without_kinds(config).kind("topic", Kind::in_memory(|shard, _| Ok(machine(shard))))
-    });
-    let replicas = block_on(cluster.node(0).status()).swap_remove(0).shards;
-    let reason = replicas.into_iter().find(|it| it.shard == orders).unwrap().halted.unwrap();
-    assert!(reason.contains("registers its kind as in memory"), "{reason}");
-    cluster.restart(0, with_kinds);
-    assert_eq!(first_entry(&cluster.client(), orders), "paid");
 }
 
 #[test]

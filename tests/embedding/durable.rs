@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use coracle::durable::{Durable, MachineError};
 use coracle::error::StartError;
+use coracle::logs::Log;
 use coracle::sessions::{Entry, RequestId, SessionReply};
 use coracle::{
     Apply, Client, Config, Consistency, LocalCluster, LocalClusterConfig, LogIndex, Node,
@@ -223,6 +224,22 @@ fn a_shard_cannot_move_between_memory_and_disk() {
     add(&client, SHARD);
     cluster.stop();
     refused(on_disk.start_in_memory());
+}
+
+#[test]
+fn a_log_that_is_added_without_a_record_of_the_layers_erases_nothing() {
+    let place = Place::new(1);
+    let (cluster, client) = place.start(plain);
+    add(&client, SHARD);
+    checkpoint(&cluster.handles()[0]);
+    cluster.stop();
+    for name in ["layers.toml", "layers.copy"] {
+        fs::remove_file(place.state(1).with_file_name(name)).unwrap();
+    }
+    let error = place.try_start(|node| Log::around(plain(node)).into()).err().unwrap().to_string();
+    assert!(error.contains("written without a log"), "{error}");
+    let (_cluster, client) = place.start(plain);
+    assert_eq!(add(&client, SHARD), 2);
 }
 
 #[test]

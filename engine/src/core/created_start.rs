@@ -3,7 +3,8 @@
 //! | the node has data of a shard that | outcome |
 //! |---|---|
 //! | is deleted, or whose replica was freed or never stored | its records are forgotten, and its files are deleted later |
-//! | the directory lacks, or whose state machine cannot be made or is no longer durable | the replica does not run, and its data is kept |
+//! | the directory lacks, or whose state machine cannot be made | the replica does not run, and its data is kept |
+//! | was written with other layers | the core does not start (`created_layers.rs`) |
 //! | has only files, while the log is damaged | it starts as a damaged replica |
 //! | exists | it starts like a fixed shard |
 
@@ -12,15 +13,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::join_all;
 
 use crate::ShardId;
-use crate::core::config::CoreConfig;
+use crate::core::config::{CoreConfig, OpenError};
 use crate::core::durable_start::{self, DurableWorkers};
 use crate::core::kinds::{CreatedShards, Made, not_made};
 use crate::core::start::{self, Restored};
 use crate::env::Env;
 use crate::limits::CREATED_OPENS_MAX;
 use crate::log::Recovery;
-use crate::snapshot::{OpenError, SnapshotStore};
+use crate::snapshot::SnapshotStore;
 
+/// Protects the files of a shard even if layers are not checked.
 const WAS_DURABLE: &str = "its state is on disk, but this program registers its kind as in memory";
 
 /// Returns the state machines of the replicas that this core holds, and adds to `workers` those
@@ -50,17 +52,26 @@ pub(super) async fn restore<E: Env>(
     gone.iter().for_each(|shard| replay.forget(*shard));
     created.leftovers.extend(gone);
 
+    let unreadable = |source| OpenError::Snapshots { core: config.core, source };
     let mut restored = BTreeMap::new();
     for shards in held.chunks(CREATED_OPENS_MAX) {
-        let opened = join_all(shards.iter().map(|shard| open(config, created, *shard))).await;
+        let made: Vec<_> = shards.iter().map(|shard| created.make(config, *shard)).collect();
+        for (shard, made) in shards.iter().zip(&made) {
+            if let Ok(made) = made {
+                created.check_machine(config, (*shard, made), with_files.contains(shard)).await?;
+            }
+        }
+        let opened = join_all(made.into_iter().map(open)).await;
         for (&shard, made) in shards.iter().zip(opened) {
             let found = match made {
                 Ok(Made { worker: Some(worker), .. }) => {
                     workers.insert(shard, worker.clone());
-                    durable_start::restore(store, &worker).await?
+                    durable_start::restore(store, &worker).await.map_err(unreadable)?
                 }
                 Ok(_) if with_files.contains(&shard) => Restored::Unstartable(WAS_DURABLE.into()),
-                Ok(Made { machine, .. }) => start::restore(env, store, shard, machine).await?,
+                Ok(Made { machine, .. }) => {
+                    start::restore(env, store, shard, machine).await.map_err(unreadable)?
+                }
                 Err(reason) => Restored::Unstartable(reason),
             };
             restored.insert(shard, found);
@@ -69,12 +80,8 @@ pub(super) async fn restore<E: Env>(
     Ok(restored)
 }
 
-async fn open(
-    config: &CoreConfig,
-    created: &CreatedShards,
-    shard: ShardId,
-) -> Result<Made, String> {
-    let made = created.make(config, shard)?;
+async fn open(made: Result<Made, String>) -> Result<Made, String> {
+    let made = made?;
     if let Some(worker) = &made.worker {
         worker.open().await.map_err(|cause| not_made(&cause))?;
     }

@@ -180,23 +180,28 @@ impl<E: Env> Core<E> {
         let mut core = Self::recover(env, disk, config, &take, layers, shards).await?;
         let checks = async {
             if recorded.is_none() {
-                return Ok(());
+                return Ok(LayerMap::default());
             }
             let (store, refused) = (&core.snapshots.store, &core.replicas.failed.refused);
             machines.check_data(&core.env, &core.log.storage, store, refused).await?;
             // The peer port is open by now, so of two nodes that start together at least one sees
             // the other.
-            machines.check_members(&core.env, &core.config, &core.manager).await
+            machines.check_members(&core.env, &core.config, &core.manager).await?;
+            let (created, data) = (&mut core.lifecycle.shards, (&core.log.storage, store));
+            Ok(created.check_data((&core.env, &core.config), data, refused).await?)
         };
-        if let Err(error) = checks.await {
-            core.close().await;
-            return Err(error);
-        }
+        let created = match checks.await {
+            Ok(created) => created,
+            Err(error) => {
+                core.close().await;
+                return Err(error);
+            }
+        };
         core.finish_open().await;
         let nothing = LayerMap::default();
         let recorded = recorded.unwrap_or(&nothing);
         let layers = machines.into_layers(&core.config, recorded, &core.replicas.failed.refused);
-        Ok((core, layers))
+        Ok((core, CoreLayers { created, ..layers }))
     }
 
     /// Restores the snapshots and starts the replicas, without applying any entries.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use futures_util::future::LocalBoxFuture;
 
 use crate::core::config::{CoreConfig, OpenError};
+use crate::core::created_layers::{LayerHost, StartCheck};
 use crate::directory::{Definition, Directory, Update};
 use crate::durable::{DurableShards, ReadQueue, Worker};
 use crate::layers::stack;
@@ -57,6 +58,9 @@ pub struct CreatedShards {
     pub(super) directory: Directory,
     /// The shards that have no replica here, but may have files.
     pub(super) leftovers: BTreeSet<ShardId>,
+    /// `None` if layers are not checked.
+    pub(super) layer_host: Option<Rc<dyn LayerHost>>,
+    pub(super) check: StartCheck,
     catalog: Arc<Definition>,
     /// Limits the reads of all durable state machines together.
     reads: Arc<ReadQueue>,

@@ -1,7 +1,7 @@
 //! [`Lifecycle`]: starts and drops the replicas of the shards that are created at run time.
 //!
 //! ```text
-//! absent -> opening, if durable -> running -> halted -> dropped, with files -> absent
+//! absent -> opening -> running -> halted -> dropped, with files -> absent
 //! ```
 //!
 //! | event | result |
@@ -11,19 +11,21 @@
 //! | a message arrives before its replica can start | the shard's last message waits, because a quiescent leader may send no other |
 //! | the shard is deleted | its replica halts at once |
 //! | the replica is freed (`removals.rs`) | it halts once that is durable |
-//! | the state machine cannot be made | the replica counts as failed until the next start |
+//! | the state machine cannot be made, or has other layers than the shard | the replica counts as failed until the next start |
 //!
 //! A halted replica is dropped once no task refers to it. The log then forgets its records. A
 //! restart may still find some of them, and discards them again (`created_start.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{Either, join_all, select};
 
 use crate::client::created::{DELETED, Presence, REMOVED};
 use crate::core::config::CoreConfig;
+use crate::core::created_layers::NewReplica;
 use crate::core::event_queue::{Event, EventQueue};
 use crate::core::kinds::{CreatedShards, Made, NO_KINDS, not_made};
 use crate::core::log::CoreLog;
@@ -192,17 +194,45 @@ impl<E: Env> Lifecycle<'_, E> {
             Ok(made) => made,
             Err(reason) => return self.fail(shard, &reason),
         };
-        let Some(worker) = made.worker.clone() else { return self.add(shard, made, start) };
+        let (admission, worker) = (self.admission(shard, &made, start), made.worker.clone());
+        if admission.is_none() && worker.is_none() {
+            return self.add(shard, made, start);
+        }
         self.state.opening.insert(shard, (made, start));
-        let done = self.events.report(Event::MachineOpened);
-        self.env.spawn(async move {
+        let open = async move {
+            if let Some(admission) = admission {
+                admission.await?;
+            }
+            let Some(worker) = worker else { return Ok(()) };
             // A crash may have left the files of a replica that had no record in the log.
-            let result = match kinds.remove_files(vec![shard]).await {
+            match kinds.remove_files(vec![shard]).await {
                 true => worker.open().await,
                 false => Err("the files of an earlier replica cannot be removed".to_owned()),
-            };
-            done.send((shard, result));
-        });
+            }
+        };
+        let done = self.events.report(Event::MachineOpened);
+        self.env.spawn(async move { done.send((shard, open.await)) });
+    }
+
+    /// Returns the check that the layers of a new replica must pass, if there is one.
+    fn admission(
+        &self,
+        shard: ShardId,
+        made: &Made,
+        start: Start,
+    ) -> Option<impl Future<Output = Result<(), String>> + use<E>> {
+        let host = self.state.shards.layer_host.clone()?;
+        let definition = self.state.shards.directory.get(shard)?.clone();
+        let contact = self.state.waiting.get(&shard).filter(|_| matches!(start, Start::Join));
+        let (layers, leader) = (made.machine.layers().to_vec(), contact.map(|(from, _)| *from));
+        let admitted = host.admit(NewReplica { shard, definition, layers, leader });
+        let stop = self.snapshots.cancel.clone();
+        Some(async move {
+            match select(admitted, pin!(stop.cancelled())).await {
+                Either::Left((result, _)) => result,
+                Either::Right(_) => Err("the node is stopping".to_owned()),
+            }
+        })
     }
 
     pub(super) fn on_opened(&mut self, (shard, result): (ShardId, Result<(), String>)) {

@@ -17,13 +17,14 @@ use thiserror::Error;
 use crate::client::remote::ask_for_layers;
 use crate::core::config::{CoreConfig, OpenError};
 use crate::core::durable_start::DurableWorkers;
+use crate::durable::history::is_reserved;
 use crate::durable::{DurableShards, Worker};
 use crate::env::Env;
-use crate::layers::detect::{self, Mismatch};
+use crate::layers::detect::{self, Mismatch, Sample};
 use crate::layers::{Layer, LayerMap, stack};
 use crate::limits::{LAYER_SAMPLE_BYTES, LAYER_SAMPLE_CHUNKS, LAYER_SAMPLE_ENTRIES};
 use crate::log::{Storage, run_of};
-use crate::raft::{Entry, EntryKind};
+use crate::raft::EntryKind;
 use crate::snapshot::SnapshotStore;
 use crate::state_machine::machine::{Machine, contain_panic};
 use crate::transport::manager::ConnectionManager;
@@ -108,6 +109,9 @@ pub struct CoreLayers {
     pub record: LayerMap,
     /// Whether the record has changed. If so, it must be made durable before the core runs.
     pub is_changed: bool,
+    /// The layers to store for the core's created shards, if they are checked.
+    #[doc(hidden)]
+    pub created: LayerMap,
 }
 
 /// The state machines of a core that is starting, and their layers.
@@ -168,7 +172,7 @@ impl<'a> Machines<'a> {
                 is_changed |= recorded.get(shard) != Some(layers);
             }
         }
-        CoreLayers { current, record, is_changed }
+        CoreLayers { current, record, is_changed, created: LayerMap::default() }
     }
 
     /// Looks for evidence that shards without a record were written with other layers.
@@ -179,35 +183,10 @@ impl<'a> Machines<'a> {
         store: &SnapshotStore<E::Disk>,
         refused: &BTreeSet<ShardId>,
     ) -> Result<(), CheckedOpenError> {
-        let mut without_snapshot = Vec::new();
-        for (&shard, layers) in &self.unrecorded {
-            let Some(found) = layers_in_snapshot(store, shard).await else {
-                without_snapshot.push(shard);
-                continue;
-            };
-            if let Some(layer) = detect::in_snapshot(layers, &found) {
-                return Err(mismatch(shard, layers, uses("snapshot", layer)));
+        for (shard, verdict) in judge(env, storage, store, &self.unrecorded, refused).await {
+            if let Verdict::Doubtful(evidence) | Verdict::Differs(evidence) = verdict {
+                return Err(mismatch(shard, &self.unrecorded[&shard], evidence));
             }
-            // A custom wrapper may write its own chunks first, so a layer counts as missing only if
-            // the state machine has also rejected the snapshot.
-            let missing = layers.iter().find(|layer| layer.is_strict() && !found.contains(layer));
-            if let Some(layer) = missing.filter(|_| refused.contains(&shard)) {
-                let evidence = format!("its snapshot was written without {layer}");
-                return Err(mismatch(shard, layers, evidence));
-            }
-        }
-        for (shard, entries) in first_entries(env, storage, without_snapshot).await {
-            let layers = &self.unrecorded[&shard];
-            let payloads = entries.iter().map(|entry| (entry.index, entry.payload.clone()));
-            let evidence = match detect::in_log(layers, payloads.collect()) {
-                Some(Mismatch::Uses(layer)) => uses("log", layer),
-                Some(Mismatch::Lacks(layer, index)) => format!(
-                    "its log was written without {layer} (entry {index}; if a wrapper of yours \
-                     translates the payloads, write `layers.toml` as the guide describes)"
-                ),
-                None => continue,
-            };
-            return Err(mismatch(shard, layers, evidence));
         }
         Ok(())
     }
@@ -245,6 +224,67 @@ impl<'a> Machines<'a> {
     }
 }
 
+/// How a shard's data compares with the layers of its state machine.
+#[derive(PartialEq, Eq)]
+pub(super) enum Verdict {
+    Fits,
+    /// The layers would drop most of its entries, as this text describes.
+    Doubtful(String),
+    /// It was written with other layers, as this text describes.
+    Differs(String),
+}
+
+/// Compares the layers of `shards` with their data. A shard with too little data gets no verdict.
+pub(super) async fn judge<E: Env>(
+    env: &E,
+    storage: &Storage<E::Disk>,
+    store: &SnapshotStore<E::Disk>,
+    shards: &BTreeMap<ShardId, Vec<Layer>>,
+    refused: &BTreeSet<ShardId>,
+) -> Vec<(ShardId, Verdict)> {
+    let (mut verdicts, mut without_snapshot) = (Vec::new(), Vec::new());
+    for (&shard, layers) in shards {
+        // The snapshots of a durable state machine do not start with its layers.
+        let is_telling = |found: &Vec<_>| !found.is_empty() || !layers.contains(&Layer::Durable);
+        match layers_in_snapshot(store, shard).await.filter(is_telling) {
+            Some(found) => {
+                verdicts.push((shard, judge_snapshot(layers, &found, refused.contains(&shard))));
+            }
+            None => without_snapshot.push(shard),
+        }
+    }
+    let judge = |shard, sample| {
+        verdicts.extend(judge_log(&shards[&shard], sample).map(|verdict| (shard, verdict)));
+    };
+    sample_entries(env, storage, without_snapshot, judge).await;
+    verdicts
+}
+
+fn judge_snapshot(layers: &[Layer], found: &[Layer], is_refused: bool) -> Verdict {
+    if let Some(layer) = detect::in_snapshot(layers, found) {
+        return Verdict::Differs(uses("snapshot", layer));
+    }
+    // A custom wrapper may write its own chunks first, so a layer counts as missing only if the
+    // state machine has also rejected the snapshot.
+    match layers.iter().find(|layer| is_refused && layer.is_strict() && !found.contains(layer)) {
+        Some(layer) => Verdict::Differs(format!("its snapshot was written without {layer}")),
+        None => Verdict::Fits,
+    }
+}
+
+fn judge_log(layers: &[Layer], mut sample: Sample) -> Option<Verdict> {
+    // The entries that maintain a log for readers bypass the layers.
+    sample.retain(|(_, payload)| !(layers.contains(&Layer::Log) && is_reserved(payload)));
+    match detect::in_log(layers, sample.clone()) {
+        Some(Mismatch::Uses(layer)) => Some(Verdict::Differs(uses("log", layer))),
+        Some(Mismatch::Lacks(layer, index)) => Some(Verdict::Doubtful(format!(
+            "its log was written without {layer} (entry {index}; if a wrapper of yours translates \
+             the payloads, write `layers.toml` as the guide describes)"
+        ))),
+        None => (!detect::innermost(layers, sample).is_empty()).then_some(Verdict::Fits),
+    }
+}
+
 /// Returns the layers that the newest snapshot of a shard starts with, or `None` without a
 /// readable snapshot.
 async fn layers_in_snapshot<D: Disk>(
@@ -263,43 +303,57 @@ async fn layers_in_snapshot<D: Disk>(
     Some(found)
 }
 
-/// Reads the first entries of these shards in one bounded pass over the log.
-async fn first_entries<E: Env>(
+/// Passes the first entries of each of these shards to `examine`, in one pass over the log.
+async fn sample_entries<E: Env>(
     env: &E,
     storage: &Storage<E::Disk>,
     shards: Vec<ShardId>,
-) -> BTreeMap<ShardId, Vec<Entry>> {
+    mut examine: impl FnMut(ShardId, Sample),
+) {
     let index = storage.index();
-    let mut samples: BTreeMap<_, _> = shards.into_iter().map(|id| (id, Vec::new())).collect();
-    let starts = samples.keys().filter_map(|shard| index.shard(*shard)?.runs.oldest());
-    let Some(from) = starts.min() else { return samples };
+    let start = |shard: &ShardId| index.shard(*shard)?.runs.oldest();
+    let Some(from) = shards.iter().filter_map(start).min() else { return };
+    let with_entries = shards.into_iter().filter(|shard| start(shard).is_some());
+    let mut samples: BTreeMap<_, _> = with_entries.map(|shard| (shard, Sample::new())).collect();
     let end = storage.wal().durable();
     let mut reader = storage.wal().reader(from).ahead(READS_IN_FLIGHT_MAX);
     let mut bytes = 0;
     while let Ok(Some(batch)) = reader.next().await {
         for record in batch.records() {
-            bytes += record.payload.len();
             let shard = ShardId(record.stream);
-            if let Some(sample) = samples.get_mut(&shard)
-                && sample.len() < LAYER_SAMPLE_ENTRIES
-                && let Some(run) = run_of(&record).filter(|run| run.kind() == EntryKind::Normal)
-                && let Some(log) = index.shard(shard)
-            {
-                for entry in run.entries().filter(|it| log.is_live(it.index, it.term)) {
-                    let is_new = sample.last().is_none_or(|last: &Entry| last.index < entry.index);
-                    if is_new && sample.len() < LAYER_SAMPLE_ENTRIES {
-                        // A slice would keep the whole read buffer alive.
-                        sample.push(Entry { payload: entry.payload.to_vec().into(), ..entry });
-                    }
+            let Some((sample, log)) = samples.get_mut(&shard).zip(index.shard(shard)) else {
+                continue;
+            };
+            let Some(run) = run_of(&record) else { continue };
+            for entry in run.entries().filter(|it| log.is_live(it.index, it.term)) {
+                let is_new = sample.last().is_none_or(|(last, _)| *last < entry.index);
+                if is_new && entry.kind == EntryKind::Normal {
+                    bytes += entry.cost();
+                    // A slice would keep the whole read buffer alive.
+                    sample.push((entry.index, entry.payload.to_vec().into()));
+                }
+                if sample.len() == LAYER_SAMPLE_ENTRIES {
+                    examine(shard, std::mem::take(sample));
+                    samples.remove(&shard);
+                    break;
                 }
             }
         }
-        if batch.next >= end || bytes >= LAYER_SAMPLE_BYTES {
+        if bytes >= LAYER_SAMPLE_BYTES {
+            // Entries of one byte, which open sessions, say nothing about the inner layers.
+            let is_enough = |sample: &Sample| {
+                sample.iter().map(|(_, payload)| payload.len()).sum::<usize>() > sample.len()
+            };
+            let enough = samples.extract_if(.., |_, sample| is_enough(sample));
+            enough.for_each(|(shard, sample)| examine(shard, sample));
+            bytes = 0;
+        }
+        if batch.next >= end || samples.is_empty() {
             break;
         }
         env.yield_now().await;
     }
-    samples
+    samples.into_iter().for_each(|(shard, sample)| examine(shard, sample));
 }
 
 pub(super) fn make(factory: &TryMachine<'_>, shard: ShardId) -> Result<Machine, CheckedOpenError> {

@@ -118,7 +118,7 @@ pub(super) async fn restore_machines<E: Env, F: From<OpenError>>(
     // Restore before reconciling the log with the snapshots, so that a rejected snapshot leaves
     // the log unchanged.
     let restored = created_start::restore(env, (config, created), store, &mut replay, workers);
-    let mut restored = restored.await.map_err(|source| OpenError::Snapshots { core, source })?;
+    let mut restored = restored.await?;
     for id in config.hosted_shards() {
         let found = match workers.get(&id) {
             Some(worker) if replay.is_freed(id) => {

@@ -6,6 +6,7 @@
 //! | `host.rs` | what the node or the simulator provides: threads and files |
 //! | `layered.rs`, `stack.rs` | a machine inside its layers; the work of each job |
 //! | `records.rs` | the applied index, sessions and timers, stored with each batch |
+//! | `stored_layers.rs` | infers from those records which layers wrote them |
 //! | `worker.rs` | the core's handle, which lends the stack to one job at a time |
 //! | `history/`, `parts.rs`, `readers.rs` | the commands that are kept for readers; storing and serving them |
 //! | `export.rs` | the whole state, served to a follower like a snapshot |
@@ -37,6 +38,7 @@ mod parts;
 mod readers;
 mod records;
 mod stack;
+mod stored_layers;
 #[cfg(test)]
 mod tests;
 mod worker;

@@ -31,6 +31,15 @@ impl Parts {
 impl DurableMachine for Parts {
     fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, MachineError> {
         let mut records = self.machine.records()?;
+        let has_history = records.iter().any(|(number, _)| *number >= history::RECORDS_FROM);
+        if !records.is_empty() && has_history != self.history.is_some() {
+            // This must not count as damage, or every replica would erase its files.
+            let with = if has_history { "with" } else { "without" };
+            return Err(MachineError::failed(format!(
+                "its files were written {with} a log for readers, which cannot be changed: start \
+                 this node with the previous program"
+            )));
+        }
         if let Some(history) = self.history.as_mut().filter(|_| !records.is_empty()) {
             let own = records.extract_if(.., |(number, _)| *number >= history::RECORDS_FROM);
             let own: Option<BTreeMap<_, _>> =

@@ -10,6 +10,9 @@ use bytes::Bytes;
 use crate::LogIndex;
 use crate::layers::{Layer, session, timers};
 
+/// The indexes and payloads of some entries of a shard.
+pub(crate) type Sample = Vec<(LogIndex, Bytes)>;
+
 /// Evidence that stored data does not match a layer stack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mismatch {
@@ -28,7 +31,7 @@ pub(crate) fn in_snapshot(stack: &[Layer], found: &[Layer]) -> Option<Layer> {
 }
 
 /// Compares `stack` with the first entries of a log.
-pub(crate) fn in_log(stack: &[Layer], mut entries: Vec<(LogIndex, Bytes)>) -> Option<Mismatch> {
+pub(crate) fn in_log(stack: &[Layer], mut entries: Sample) -> Option<Mismatch> {
     for &layer in stack {
         let Peeled { inner, foreign, is_used } = peel(layer, &entries);
         // Logs from earlier versions may contain payloads that the layer drops as malformed, so a
@@ -43,6 +46,24 @@ pub(crate) fn in_log(stack: &[Layer], mut entries: Vec<(LogIndex, Bytes)>) -> Op
     }
     let mut kinds = [Layer::Sessions, Layer::Timers].into_iter();
     kinds.find(|layer| peel(*layer, &entries).is_used).map(Mismatch::Uses)
+}
+
+/// Compares `stack` with the journal of a durable state machine, which has each entry without the
+/// machine's own payload.
+pub(crate) fn in_journal(stack: &[Layer], headers: Sample) -> Option<Mismatch> {
+    // A header that remains is one that no layer has removed.
+    let rest = innermost(stack, headers.clone());
+    let remains = |layer: &Layer| {
+        let is_header = |it| matches!(meaning(*layer, it), Meaning::Payload(it) if it.is_empty());
+        rest.iter().filter(|(_, payload)| is_header(payload)).count() * 2 > rest.len()
+    };
+    let unread = [Layer::Sessions, Layer::Timers].into_iter().find(remains);
+    unread.map(Mismatch::Uses).or_else(|| in_log(stack, headers))
+}
+
+/// Returns the payloads that pass through `stack` to the state machine.
+pub(crate) fn innermost(stack: &[Layer], entries: Sample) -> Sample {
+    stack.iter().fold(entries, |entries, layer| peel(*layer, &entries).inner)
 }
 
 /// The result of passing entries through a layer.

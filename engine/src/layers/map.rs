@@ -48,6 +48,12 @@ impl LayerMap {
         shards.contains(&shard.0).then_some(layers)
     }
 
+    /// Iterates over the shards in ascending order.
+    #[doc(hidden)]
+    pub fn iter(&self) -> impl Iterator<Item = (ShardId, &[Layer])> {
+        self.0.iter().flat_map(|(ids, layers)| ids.clone().map(|id| (ShardId(id), &layers[..])))
+    }
+
     /// Returns the runs in ascending order.
     #[must_use]
     pub fn runs(&self) -> &[LayerRun] {

@@ -17,6 +17,7 @@ use crate::io::executor::unblock;
 use crate::io::tuning::release_freed_memory;
 use crate::node::config::Config;
 use crate::node::data_dir::catalog_copy::{self, CatalogCopy};
+use crate::node::data_dir::created_layers::{Recorder, Stacks};
 use crate::node::data_dir::{DataDir, DataDirError};
 use crate::node::error::with_sources;
 use crate::shards::{Kind, Make};
@@ -31,9 +32,12 @@ struct Shared {
     address: (String, u16),
     /// Present if a kind is durable.
     site: Option<Site>,
-    with_files: Vec<ShardId>,
+    /// The shards that had files at the start, and whether each had a log.
+    with_files: BTreeMap<ShardId, bool>,
     /// Locked during the start, and afterwards only by blocking threads.
     copy: Mutex<CatalogCopy>,
+    /// Locked like `copy`, and before it.
+    layers: Mutex<Recorder>,
     /// Dropped last, because a kind may keep files open.
     data_dir: Arc<DataDir>,
 }
@@ -51,7 +55,26 @@ impl NodeKinds {
         let address = config.own_member().map(|own| (own.peer_host.clone(), own.peer_port));
         let copy = Mutex::new(CatalogCopy::new(data_dir.path(), stored));
         let address = address.unwrap_or_default();
-        Ok(Self(Arc::new(Shared { kinds, zone, address, site, with_files, copy, data_dir })))
+        let layers = Mutex::default();
+        let shared = Shared { kinds, zone, address, site, with_files, copy, layers, data_dir };
+        Ok(Self(Arc::new(shared)))
+    }
+
+    pub(super) fn has_log(&self, shard: ShardId) -> bool {
+        self.0.with_files.get(&shard) == Some(&true)
+    }
+
+    /// Records the layers of some replicas, durably. Blocking.
+    pub(in crate::node) fn record_layers(&self, stacks: Stacks) -> Result<(), DataDirError> {
+        let copy = || self.0.copy.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recorder = self.0.layers.lock().unwrap_or_else(PoisonError::into_inner);
+        recorder.store(self.0.data_dir.path(), stacks, |id| copy().directory().is_deleted(id))
+    }
+
+    /// Runs [`Self::record_layers`] on a thread that may block.
+    pub(super) async fn record_layers_elsewhere(self, stacks: Stacks) -> Result<(), String> {
+        let recorded = self.0.data_dir.clone().run_job(move |_| self.record_layers(stacks));
+        recorded.await.map_err(|error| error.to_string())
     }
 }
 
@@ -75,7 +98,7 @@ impl Kinds for NodeKinds {
     }
 
     fn with_files(&self) -> Vec<ShardId> {
-        self.0.with_files.clone()
+        self.0.with_files.keys().copied().collect()
     }
 
     fn remove_files(&self, shards: Vec<ShardId>) -> LocalBoxFuture<'static, bool> {

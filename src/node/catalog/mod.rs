@@ -12,6 +12,7 @@
 //! | the node was away | it deletes the replicas of the shards that were deleted meanwhile |
 //! | the node has lost its disk | it copies the catalog, and then the leaders rebuild its replicas |
 
+mod admission;
 mod host;
 mod release;
 mod upkeep;
@@ -33,13 +34,17 @@ use futures_channel::oneshot;
 use futures_util::future::{join_all, select};
 use futures_util::lock::Mutex;
 
+pub(super) use self::admission::Admission;
 pub(super) use self::host::NodeKinds;
 use self::release::Release;
 use self::upkeep::Upkeep;
 use crate::catalog::messages::{NodeReport, Query, Question, ReplicaReport, decode, encode};
 use crate::catalog::page::Recent;
 use crate::client::{CatalogClient, ClientEnv};
-use crate::limits::{CATALOG_QUESTIONS_MAX, CLIENT_PAUSE_MIN, FOUNDING_PAUSES, FOUNDING_TIMEOUTS};
+use crate::limits::{
+    CATALOG_INSPECTIONS_RESERVED, CATALOG_QUESTIONS_MAX, CLIENT_PAUSE_MIN, FOUNDING_PAUSES,
+    FOUNDING_TIMEOUTS,
+};
 
 /// The first version of the peer protocol whose nodes know created shards.
 const CATALOG_SINCE: u8 = 7;
@@ -202,8 +207,12 @@ impl<E: ClientEnv, H: CatalogHost> Service<E, H> {
 
     fn accept(self: Rc<Self>, question: &[u8]) -> impl Future<Output = Option<Bytes>> + use<E, H> {
         let (sender, answer) = oneshot::channel();
+        let limit = |question| match question {
+            Question::Inspect(_) => CATALOG_QUESTIONS_MAX + CATALOG_INSPECTIONS_RESERVED,
+            _ => CATALOG_QUESTIONS_MAX,
+        };
         if let Some(question) = decode(question)
-            && self.questions.get() < CATALOG_QUESTIONS_MAX
+            && self.questions.get() < limit(question)
         {
             self.questions.update(|questions| questions + 1);
             // Use a task, so that a closed connection does not interrupt an update.

@@ -1,29 +1,23 @@
 //! `catalog` in a data directory: this node's copy of the list of created shards.
 //!
-//! ```text
-//! file   = "CRCLCTLG", format (u32), its bitwise complement (u32), record...
-//! record = length (u32), CRC-32 of the body (u32), body: a `Page` in CBOR
-//! ```
-//!
-//! Numbers are little-endian. Each record is an update, so every prefix of the file is an earlier
+//! Each record (`record_file.rs`) is a `Page` in CBOR, so every prefix of the file is an earlier
 //! state of the catalog. Reading stops at a torn or damaged record, and the node copies the rest
 //! from the catalog again. The file is replaced when most of it is obsolete, and after a failed
 //! write. It exists only once the cluster has a catalog. All functions here block.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 
-use bytes::{Buf, BufMut};
 use coracle_engine::directory::{Directory, Update};
 
+use super::record_file::{self, End};
 use super::{DataDirError, io_error};
 use crate::catalog::messages::{Page, decode, encode};
 use crate::catalog::page::Recent;
 
 const FILE: &str = "catalog";
 const MAGIC: &[u8] = b"CRCLCTLG";
-const FORMAT: u32 = 1;
 
 /// The size of a record without shards, in units of the size of a shard.
 const RECORD_WEIGHT: usize = 16;
@@ -33,42 +27,20 @@ const WEIGHT_MIN: usize = 4096;
 /// Reads the directory in `dir`. It is empty if there is no file.
 pub(crate) fn read(dir: &Path) -> Result<Directory, DataDirError> {
     let path = dir.join(FILE);
-    let bytes = match fs::read(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Directory::default()),
-        read => read.map_err(io_error(dir, "read its copy of the catalog"))?,
-    };
     let (mut directory, mut recent) = (Directory::default(), Recent::default());
-    let mut rest = bytes.strip_prefix(MAGIC).unwrap_or_default();
-    let format = rest.try_get_u32_le().ok();
-    match format.filter(|format| rest.try_get_u32_le() == Ok(!format)) {
-        Some(FORMAT) => {}
-        Some(found @ 2..) => return Err(DataDirError::Newer { path: dir.to_owned(), found }),
-        _ => rest = &[0],
-    }
-    while !rest.is_empty() {
-        let Some(update) = next_page(&mut rest).and_then(|it| it.into_update(&mut recent)) else {
-            tracing::warn!(
-                "the end of {} is torn or damaged, and will be copied from the catalog again",
-                path.display()
-            );
-            break;
-        };
-        directory.apply(&update);
+    let end = record_file::read(&path, MAGIC, |body| {
+        directory.apply(&decode::<Page>(body)?.into_update(&mut recent)?);
+        Some(())
+    });
+    match end.map_err(io_error(dir, "read its copy of the catalog"))? {
+        End::Whole => {}
+        End::Damaged => tracing::warn!(
+            "the end of {} is torn or damaged, and will be copied from the catalog again",
+            path.display()
+        ),
+        End::Newer(found) => return Err(DataDirError::Newer { path: dir.to_owned(), found }),
     }
     Ok(directory)
-}
-
-fn next_page(rest: &mut &[u8]) -> Option<Page> {
-    let (length, checksum) = (rest.try_get_u32_le().ok()?, rest.try_get_u32_le().ok()?);
-    let body = rest.split_off(..length as usize)?;
-    decode(Some(body).filter(|body| crc32fast::hash(body) == checksum)?)
-}
-
-fn put_record(update: &Update, out: &mut Vec<u8>) {
-    let body = encode(&Page::from(update));
-    out.put_u32_le(body.len() as u32);
-    out.put_u32_le(crc32fast::hash(&body));
-    out.put_slice(&body);
 }
 
 /// The file, and the directory that it should contain.
@@ -95,10 +67,7 @@ impl CatalogCopy {
         let added = RECORD_WEIGHT + update.created.len() + update.deleted.len();
         self.file = Some(match self.file.take() {
             Some((mut file, weight)) if weight + added <= WEIGHT_MIN + 2 * shards => {
-                let mut record = Vec::new();
-                put_record(update, &mut record);
-                file.write_all(&record)?;
-                file.sync_data()?;
+                record_file::append(&mut file, &encode(&Page::from(update)))?;
                 (file, weight + added)
             }
             _ => self.replace(update)?,
@@ -111,16 +80,8 @@ impl CatalogCopy {
     fn replace(&self, update: &Update) -> io::Result<(File, usize)> {
         let mut directory = self.directory.clone();
         directory.apply(update);
-        let mut bytes = MAGIC.to_vec();
-        bytes.put_u32_le(FORMAT);
-        bytes.put_u32_le(!FORMAT);
-        put_record(&directory.to_update(), &mut bytes);
-        let draft = self.path.with_extension("new");
-        let mut file = File::create(&draft)?;
-        file.write_all(&bytes)?;
-        file.sync_all()?;
-        fs::rename(&draft, &self.path)?;
-        self.path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())?;
+        let body = encode(&Page::from(&directory.to_update()));
+        let file = record_file::replace(&self.path, MAGIC, &body)?;
         Ok((file, directory.iter().len()))
     }
 }
@@ -129,6 +90,7 @@ impl CatalogCopy {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use std::fs;
     use std::sync::Arc;
 
     use coracle_engine::ShardId;

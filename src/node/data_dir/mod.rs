@@ -6,7 +6,8 @@
 //! DIR/members.toml    where the members of the cluster are reached, as last known
 //! DIR/balancer.toml   the settings of the balancer, once it has been configured
 //! DIR/catalog         the shards that were created at run time, if there can be any
-//! DIR/layers.toml     which layers the state machines of the shards have
+//! DIR/layers.toml     which layers the state machines of the fixed shards have
+//! DIR/created-layers  the same for the replicas of created shards
 //! DIR/last-start.toml the --member and --join flags of the last start
 //! DIR/MOVING          present until all members have accepted a new address of this node
 //! DIR/FENCED          if present, why the directory must not be used
@@ -27,10 +28,12 @@
 pub(super) mod access;
 pub(super) mod balancer_record;
 pub(super) mod catalog_copy;
+pub(super) mod created_layers;
 mod jobs;
 pub(super) mod layer_record;
 pub(super) mod lock_file;
 pub(super) mod new_cores;
+mod record_file;
 pub(super) mod sealed;
 
 use std::fs::{self, File};
