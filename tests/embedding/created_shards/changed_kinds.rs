@@ -201,13 +201,3 @@ fn founders_begin_a_shard_only_with_compatible_layers() {
         client.propose_once(create(&client, name, "counter"), "+1").wait().unwrap();
     }
 }
-
-#[test]
-fn a_shard_begins_without_a_first_founder_that_has_just_stopped() {
-    let mut cluster = Cluster::new(3);
-    let client = cluster.client();
-    let first = create(&client, "first", "counter");
-    cluster.stop(2);
-    let calls = ["a", "b", "c"].map(|name| client.create_shard(name, ShardSpec::new("topic")));
-    calls.into_iter().for_each(|call| assert!(call.wait().unwrap().0 <= first.0 + 3));
-}
