@@ -242,6 +242,35 @@ fn a_log_that_is_added_without_a_record_of_the_layers_erases_nothing() {
     assert_eq!(add(&client, SHARD), 2);
 }
 
+/// A checkpoint that a crash had left behind outlived the newer one, and blocked the rebuild.
+#[test]
+fn a_replica_that_lost_its_files_keeps_none_of_its_checkpoints() {
+    let place = Place::new(1);
+    let checkpoints = || {
+        let files = fs::read_dir(place.state(1).with_file_name("core-000")).unwrap().flatten();
+        let own = files.filter(|it| it.file_name().to_string_lossy().starts_with("snap-00000001"));
+        own.map(|file| file.path()).collect::<Vec<_>>()
+    };
+    let mut saved = Vec::new();
+    for _ in 0..2 {
+        let (cluster, client) = place.start(plain);
+        add(&client, SHARD);
+        checkpoint(&cluster.handles()[0]);
+        cluster.stop();
+        saved.extend(checkpoints().into_iter().map(|path| (fs::read(&path).unwrap(), path)));
+    }
+    saved.iter().for_each(|(bytes, path)| fs::write(path, bytes).unwrap());
+    assert!(checkpoints().len() >= 2);
+    fs::remove_dir_all(place.state(1)).unwrap();
+
+    let (_cluster, client) = place.start(plain);
+    wait::until("the checkpoints to be removed", SOON, || {
+        let left = checkpoints();
+        left.is_empty().then_some(()).ok_or(format!("{left:?}"))
+    });
+    assert_eq!(add(&client, SHARD), 3);
+}
+
 #[test]
 fn deleted_files_are_rebuilt_from_the_state_of_another_replica() {
     let place = Place::new(3);

@@ -401,7 +401,12 @@ impl<E: Env> Snapshots<E> {
                 continue;
             }
             tracing::warn!(%shard, "removing unreadable snapshot: {id}");
-            self.discard(id);
+            let store = self.store.clone();
+            self.env.spawn(async move {
+                if let Err(error) = store.discard_with_older(id).await {
+                    tracing::warn!(%shard, "{id} could not be removed: {error}");
+                }
+            });
         }
         self.replace_damaged(replicas);
         replicas.iter().for_each(|shard| self.request_if_damaged(shard));

@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -133,7 +134,7 @@ impl std::ops::Deref for FileSizes {
 }
 
 /// Returns the range of all possible snapshot ids of a shard.
-fn ids_of(shard: ShardId) -> std::ops::RangeInclusive<SnapshotId> {
+fn ids_of(shard: ShardId) -> RangeInclusive<SnapshotId> {
     let id = |index, term| SnapshotId { shard, index: LogIndex(index), term: Term(term) };
     id(0, 0)..=id(u64::MAX, u64::MAX)
 }
@@ -195,10 +196,10 @@ impl State {
         }
     }
 
-    /// Discards all snapshots of a shard. Pinned ones become garbage when they are unpinned.
-    fn discard_all(&mut self, shard: ShardId) {
-        let mut unused: Vec<SnapshotId> = self.damaged.range(ids_of(shard)).copied().collect();
-        for (id, held) in self.held.range_mut(ids_of(shard)) {
+    /// Discards complete snapshots. Pinned ones become garbage when they are unpinned.
+    fn discard_held(&mut self, ids: RangeInclusive<SnapshotId>) {
+        let mut unused = Vec::new();
+        for (id, held) in self.held.range_mut(ids) {
             held.discarded = true;
             unused.extend((held.pins == 0).then_some(*id));
         }
@@ -206,6 +207,13 @@ impl State {
             self.held.remove(&id);
             self.give_up(id);
         }
+    }
+
+    /// Discards all snapshots of a shard.
+    fn discard_all(&mut self, shard: ShardId) {
+        let damaged: Vec<SnapshotId> = self.damaged.range(ids_of(shard)).copied().collect();
+        damaged.into_iter().for_each(|id| self.give_up(id));
+        self.discard_held(ids_of(shard));
         self.rotten.retain(|id| id.shard != shard);
         self.give_up_offer(shard);
     }
@@ -397,17 +405,27 @@ impl<D: Disk> SnapshotStore<D> {
     ///
     /// Fails like [`SnapshotStore::remove_older`]. The snapshot is discarded regardless.
     pub async fn discard(&self, id: SnapshotId) -> Result<(), WriteError> {
+        self.discard_range(id..=id).await
+    }
+
+    /// Like [`SnapshotStore::discard`], for a replica that continues without any snapshot. An older
+    /// one that a crash has left would become the newest, and block those at or below its index.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`SnapshotStore::discard`].
+    #[doc(hidden)]
+    pub async fn discard_with_older(&self, id: SnapshotId) -> Result<(), WriteError> {
+        self.discard_range(*ids_of(id.shard).start()..=id).await
+    }
+
+    async fn discard_range(&self, ids: RangeInclusive<SnapshotId>) -> Result<(), WriteError> {
         let turn = self.0.gate.enter().await;
-        {
-            let state = &mut *self.0.state.borrow_mut();
-            let Some(held) = state.held.get_mut(&id) else { return Ok(()) };
-            sometimes!(snapshot_discarded);
-            held.discarded = true;
-            if held.pins == 0 {
-                state.held.remove(&id);
-                state.give_up(id);
-            }
+        if self.0.state.borrow().held.range(ids.clone()).next().is_none() {
+            return Ok(());
         }
+        sometimes!(snapshot_discarded);
+        self.0.state.borrow_mut().discard_held(ids);
         self.0.sweep(&turn).await.map(drop)
     }
 }

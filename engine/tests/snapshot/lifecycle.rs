@@ -234,6 +234,21 @@ fn a_discarded_snapshot_goes_when_nobody_reads_it() {
     });
 }
 
+/// A replica that gave up its snapshot at 30 still had the one at 29, and so refused the leader's at
+/// 26 forever.
+#[test]
+fn a_replica_that_starts_over_accepts_a_snapshot_below_those_that_it_had() {
+    let (_disk, store) = empty_store();
+    run_to_end(async {
+        for id in [id(0, 7), id(1, 29), id(1, 30)] {
+            write(&store, id, 5).await.unwrap();
+        }
+        store.discard_with_older(id(1, 30)).await.unwrap();
+        write(&store, id(1, 26), 5).await.unwrap();
+        assert!(store.manifest(id(0, 7)).is_some());
+    });
+}
+
 #[test]
 fn a_reception_goes_on_in_the_same_process() {
     let (disk, store) = empty_store();
