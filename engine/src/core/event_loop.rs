@@ -196,7 +196,14 @@ impl<E: Env> Core<E> {
             // the other.
             machines.check_members(&core.env, &core.config, &core.manager).await?;
             let (created, data) = (&mut core.lifecycle.shards, (&core.log.storage, store));
-            Ok(created.check_data((&core.env, &core.config), data, refused).await?)
+            let created = created.check_data((&core.env, &core.config), data, refused).await?;
+            // A start could complete an upgrade, and lock out the program that can read the data.
+            match core.replicas.iter().find_map(|it| Some((it.id, it.machine().suspended()?))) {
+                Some((shard, reason)) if core.cluster.defers_handshakes() => {
+                    Err(CheckedOpenError::Unreadable { shard, reason: reason.to_string() })
+                }
+                _ => Ok(created),
+            }
         };
         let created = match checks.await {
             Ok(created) => created,
@@ -862,6 +869,9 @@ impl<E: Env> Core<E> {
             match note.topic {
                 // A program that cannot run the shard must remain free to go back.
                 Topic::VersionQuery { .. } if replica.out_of_service().is_some() => {}
+                Topic::State(index, Some(_)) if replica.out_of_service().is_some() => {
+                    self.peers.send_note(from, replica, Topic::State(index, None));
+                }
                 Topic::VersionQuery { round } => {
                     self.peers.send_note(from, replica, Topic::VersionReply { round });
                     has_replies = true;

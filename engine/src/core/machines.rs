@@ -28,6 +28,7 @@ use crate::raft::EntryKind;
 use crate::snapshot::SnapshotStore;
 use crate::state_machine::machine::{Machine, contain_panic};
 use crate::transport::manager::ConnectionManager;
+use crate::versions::InEffect;
 use crate::{CoreId, ShardId, StateMachine};
 
 /// A fallible factory for the state machine of a shard.
@@ -76,6 +77,15 @@ pub enum CheckedOpenError {
         /// The shard.
         shard: ShardId,
         /// The text of the error or panic.
+        reason: String,
+    },
+    /// A state machine cannot read its data, which an earlier release of Coracle can still open.
+    #[error("shard {shard}: {reason}")]
+    #[non_exhaustive]
+    Unreadable {
+        /// The shard.
+        shard: ShardId,
+        /// The cause and the remedy.
         reason: String,
     },
     /// The layers of a state machine do not match those that wrote the shard's data.
@@ -295,8 +305,9 @@ async fn layers_in_snapshot<D: Disk>(
     let mut found = Vec::new();
     for _ in 0..LAYER_SAMPLE_CHUNKS {
         let Some(piece) = chunks.next().await else { break };
-        found.extend(Layer::of_magic(piece.ok()?.bytes()));
-        if found.is_empty() {
+        let piece = piece.ok()?;
+        found.extend(Layer::of_magic(piece.bytes()));
+        if found.is_empty() && InEffect::from_chunk(piece.bytes()).is_none() {
             break;
         }
     }

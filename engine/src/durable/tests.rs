@@ -198,8 +198,13 @@ fn a_machine_with_a_damaged_or_missing_record_counts_as_empty() {
 fn the_head_record_keeps_its_format() {
     let mut records = Records::default();
     let configuration = Configuration::of_voters([NodeId(3)]).unwrap();
-    records.progress =
-        Progress { index: LogIndex(300), term: Term(2), configuration, log_id: [9; 16] };
+    records.progress = Progress {
+        index: LogIndex(300),
+        term: Term(2),
+        configuration,
+        log_id: [9; 16],
+        ..Progress::default()
+    };
     records.note(LogIndex(299), b"h", b"r");
     records.note(LogIndex(300), b"h", b"r");
     let parts: [&[u8]; 5] = [
@@ -210,6 +215,12 @@ fn the_head_record_keeps_its_format() {
         &[0xab, 2, 2, 1, b'h', 1, b'r'],
     ];
     let mut head = parts.concat();
+    head.extend(crc32fast::hash(&head).to_le_bytes());
+    assert_eq!(records.commit(None).records, [(0, Some(head.clone()))]);
+    assert_eq!(Records::decode(vec![(0, head)]).unwrap().0.progress, records.progress);
+
+    records.progress.in_effect = crate::versions::InEffect { version: 3, checked_term: Term(2) };
+    let mut head = [&[2, 3, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0], &parts[1..].concat()[..]].concat();
     head.extend(crc32fast::hash(&head).to_le_bytes());
     assert_eq!(records.commit(None).records, [(0, Some(head.clone()))]);
     assert_eq!(Records::decode(vec![(0, head)]).unwrap().0.progress, records.progress);
