@@ -187,6 +187,20 @@ fn a_refused_start_raises_the_format_of_no_node() {
 }
 
 #[test]
+fn a_program_that_cannot_read_a_snapshot_does_not_complete_an_upgrade() {
+    use coracle::typed::machine;
+
+    let (configs, _place) = configs(1);
+    let node = Node::builder(configs[0].clone(), machine::<crate::typed::Stock>).start().unwrap();
+    wait::until("a leader", SOON, || node.handle().shard_status(SHARD).wait().map_err(|it| it.to_string()));
+    node.handle().snapshot(SHARD).wait().unwrap();
+    node.stop();
+    undo_upgrade(&configs[0].data_dir);
+    assert_refused(&configs[0], machine::<crate::versions::releases::v1::Account>, "cannot be decoded");
+    assert_eq!(StoredNode::read(&configs[0].data_dir).unwrap().format(), 2);
+}
+
+#[test]
 fn other_layers_are_refused_and_over_old_log_migrates() {
     let (configs, _place) = configs(1);
     let config = &configs[0];

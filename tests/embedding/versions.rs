@@ -3,7 +3,7 @@
 mod bytes;
 #[cfg(feature = "server")]
 mod processes;
-mod releases;
+pub mod releases;
 
 use std::time::Duration;
 
@@ -112,6 +112,7 @@ fn an_unknown_field_suspends_an_old_replica_which_keeps_the_quorum() {
     let replica = cluster.client_of(old).unwrap().with_timeout(Duration::from_millis(100));
     assert!(replica.query(SHARD, &b"\x01\xf6"[..], Consistency::Stale).wait().is_err());
 
+    assert_eq!(cluster.verify(SHARD).unwrap().missing, [old]);
     cluster.stop(b).unwrap();
     assert_eq!(deposit(cluster.client(), 1), 51);
     // Only the suspended replica has that deposit now, so it must lead, and then hand over.
