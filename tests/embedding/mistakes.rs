@@ -192,11 +192,17 @@ fn a_program_that_cannot_read_a_snapshot_does_not_complete_an_upgrade() {
 
     let (configs, _place) = configs(1);
     let node = Node::builder(configs[0].clone(), machine::<crate::typed::Stock>).start().unwrap();
-    wait::until("a leader", SOON, || node.handle().shard_status(SHARD).wait().map_err(|it| it.to_string()));
+    wait::until("a leader", SOON, || {
+        node.handle().shard_status(SHARD).wait().map_err(|it| it.to_string())
+    });
     node.handle().snapshot(SHARD).wait().unwrap();
     node.stop();
     undo_upgrade(&configs[0].data_dir);
-    assert_refused(&configs[0], machine::<crate::versions::releases::v1::Account>, "cannot be decoded");
+    assert_refused(
+        &configs[0],
+        machine::<crate::versions::releases::v1::Account>,
+        "cannot be decoded",
+    );
     assert_eq!(StoredNode::read(&configs[0].data_dir).unwrap().format(), 2);
 }
 

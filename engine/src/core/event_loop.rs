@@ -868,7 +868,7 @@ impl<E: Env> Core<E> {
             let replica = &self.replicas[slot];
             match note.topic {
                 // A program that cannot run the shard must remain free to go back.
-                Topic::VersionQuery { .. } if replica.out_of_service().is_some() => {}
+                Topic::VersionQuery { .. } if !replica.has_replayed() => {}
                 Topic::State(index, Some(_)) if replica.out_of_service().is_some() => {
                     self.peers.send_note(from, replica, Topic::State(index, None));
                 }

@@ -4,6 +4,9 @@
 //! Only the replies of one round count together, so a member that has gone back to an older program
 //! or is down prevents the switch. One that goes back just after its reply is suspended at the
 //! switch, which loses nothing. Surveys do not wake quiescent shards.
+//!
+//! A replica takes part only after it has applied its old log. Otherwise a program that cannot read
+//! that log would switch, and so lock out the previous program too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -101,7 +104,8 @@ impl<E: Env> Surveys<'_, E> {
         let (members, is_over) = (replica.raft.configuration().members(), self.now >= round.ends);
         let is_awaited =
             |node| !is_over && round.reply_of(node).is_none() && self.peers.reaches(node);
-        if !replica.wants_switch() || !replica.allows_markers() || members.iter().any(is_awaited) {
+        let is_ready = replica.allows_markers() && replica.hook_term().is_some();
+        if !replica.wants_switch() || !is_ready || members.iter().any(is_awaited) {
             return;
         }
         let lowest = members.iter().map(|node| round.reply_of(node)).min().flatten();

@@ -53,6 +53,11 @@ impl Replica {
         self.raft.holds_clients() || self.wants_switch() && self.allows_markers() && !is_settled()
     }
 
+    /// Returns true if the program has read all the data that this replica started with.
+    pub(crate) fn has_replayed(&self) -> bool {
+        self.has_state() && self.applied >= self.markers.replayed.min(self.raft.last_index())
+    }
+
     /// Returns true once all nodes support markers.
     pub(crate) fn allows_markers(&self) -> bool {
         self.scratch.allows_markers.get()

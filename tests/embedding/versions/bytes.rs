@@ -25,7 +25,7 @@ struct Release {
 
 const OLD: Release = Release { version: 1, commands: b"13" };
 const NEW: Release = Release { version: 3, commands: b"13" };
-const FORGETFUL: Release = Release { version: 1, commands: b"3" };
+const FORGETFUL: Release = Release { version: 3, commands: b"3" };
 
 fn schema(release: Release) -> Schema {
     Schema::new(release.version).check(move |command| match command {
@@ -108,6 +108,8 @@ fn change_releases(replays: bool, builder: fn(Config, Release) -> NodeBuilder) {
     node.stop();
     if replays {
         assert_suspended(start(FORGETFUL), "unknown command");
+        let early = propose(&start(OLD), "3");
+        assert!(matches!(early, Err(Refusal::NeedsVersion { .. })), "it has not switched");
     }
     assert_eq!(propose(&start(NEW), "3"), Ok(103));
     for expected in [106, 109] {
