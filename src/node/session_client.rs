@@ -1,7 +1,7 @@
 //! [`SessionClient`] retries requests until they are answered, and applies each only once.
 
 use std::future::Future;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -145,7 +145,7 @@ where
     /// definitely not applied. For the other variants, see their documentation.
     pub async fn request(&self, payload: &[u8]) -> Result<Answer, SessionError> {
         let (request, payload) = self.lock().begin(payload)?;
-        self.finish(request, payload).await
+        self.finish(request, payload, false).await
     }
 
     /// Retries a request that was left unanswered.
@@ -154,7 +154,7 @@ where
     /// Same as [`SessionClient::request`].
     pub async fn resume(&self, request: RequestId) -> Result<Answer, SessionError> {
         let payload = self.lock().again(request).ok_or(RequestError::NotWaiting(request))?;
-        self.finish(request, payload).await
+        self.finish(request, payload, true).await
     }
 
     /// Abandons a request that was left unanswered. It may already have been applied, and may still
@@ -197,13 +197,31 @@ where
         }
     }
 
-    async fn finish(&self, request: RequestId, mut payload: Bytes) -> Result<Answer, SessionError> {
+    async fn finish(
+        &self,
+        request: RequestId,
+        mut payload: Bytes,
+        was_sent: bool,
+    ) -> Result<Answer, SessionError> {
         // After any unknown outcome, a copy of the request may be in the log.
-        let unknown = || drop(self.lock().again(request));
+        let doubts = AtomicU32::new(was_sent.into());
+        let unknown = || {
+            doubts.fetch_add(1, Ordering::Relaxed);
+            self.lock().again(request);
+        };
         let mut full = 0;
         loop {
             let answer = match self.way.propose(Some(request), &payload, unknown).await {
                 Ok(reply) => self.lock().answered(request, &reply),
+                // The earlier attempt may have gone to a leader with another program.
+                Err(SessionError::Refused(last)) if doubts.load(Ordering::Relaxed) > 0 => {
+                    let attempts = doubts.into_inner() + 1;
+                    return Err(SessionError::Unanswered {
+                        request: Some(request),
+                        attempts,
+                        last,
+                    });
+                }
                 Err(SessionError::Refused(error)) => {
                     self.lock().give_up(request);
                     return Err(SessionError::Refused(error));
