@@ -365,8 +365,8 @@ pub trait StateMachine: 'static {
         false
     }
 
-    /// Returns the machine's [version](crate::versions), and the check of its commands. Called once.
-    /// The default has version 1 and accepts all commands.
+    /// Returns the machine's [version](crate::versions), and the check of its commands. It must not
+    /// change. The default has version 1 and accepts all commands.
     fn schema(&self) -> Schema {
         Schema::default()
     }

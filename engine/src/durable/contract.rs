@@ -88,7 +88,7 @@ pub trait DurableMachine: Send + 'static {
     fn disk_use(&self) -> DiskUse;
 
     /// Returns the machine's [version](crate::versions), and the check of its commands, which also
-    /// runs on the cores. Called once. The default has version 1 and accepts all commands.
+    /// runs on the cores. It must not change. The default has version 1 and accepts all commands.
     fn schema(&self) -> Schema {
         Schema::default()
     }

@@ -42,9 +42,9 @@ pub fn with_version<T>(version: u32, code: impl FnOnce() -> T) -> T {
 /// Suspends the replica whose state machine is being called, because it cannot read the data of the
 /// entry at `index`. The reply and the effects of that call are discarded.
 ///
-/// [`Schema::check`] does this for ordinary commands. Call it for data that an earlier release has
-/// stored in the state, such as the payload of a timer. Never call it for input that a client can
-/// get into the log, because every replica would be suspended.
+/// [`Schema::check`] does this for commands and timers. Call it for data that an earlier release has
+/// stored in the state. Never call it for input that a client can get into the log, because every
+/// replica would be suspended.
 #[cold]
 pub fn unreadable(index: LogIndex, reason: &str) {
     scope::report(Finding::Unreadable(format!(

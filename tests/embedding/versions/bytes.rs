@@ -136,6 +136,28 @@ fn on_disk_with_a_log() {
     });
 }
 
+#[test]
+fn a_timer_that_the_program_cannot_read_waits_for_one_that_can() {
+    use coracle::timers::{Entry, TimerReply, Timers};
+
+    let program = |release| move |_| Box::new(Timers::new(total(release))) as Box<dyn StateMachine>;
+    let cluster = coracle::testing::MemoryCluster::builder().nodes(1).start(program(NEW)).unwrap();
+    let propose = |entry: Entry| {
+        let committed =
+            cluster.client_of(super::NODES[0]).unwrap().propose(SHARD, entry.encode()).wait();
+        committed.map(|it| TimerReply::decode(&it.reply).unwrap())
+    };
+    let at_ms = 1 << 50;
+    let Ok(TimerReply::Set(timer)) = propose(Entry::Set { at_ms, payload: "1".into() }) else {
+        panic!()
+    };
+    cluster.snapshot(SHARD).unwrap();
+    cluster.restart_with(super::NODES[0], program(FORGETFUL)).unwrap();
+    assert!(propose(Entry::Fire { timer, now_ms: at_ms }).unwrap_err().outcome_is_unknown());
+    cluster.restart_with(super::NODES[0], program(NEW)).unwrap();
+    assert_eq!(propose(Entry::Plain("1".into())), Ok(TimerReply::Applied(vec![0, 0, 0, 6].into())));
+}
+
 #[cfg(feature = "store")]
 #[test]
 fn in_the_store() {

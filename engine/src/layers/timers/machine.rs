@@ -12,7 +12,8 @@ use crate::layers::timers::codec::{APPLIED_BYTE, Entry, FIRED_BYTE, TimerReply, 
 use crate::layers::timers::table::{Refused, Table, Unfired};
 use crate::layers::timers::{TimerId, TimerLimits};
 use crate::limits::TIMERS_FIRED_PER_CALL;
-use crate::versions::Schema;
+use crate::state_machine::machine::recheck;
+use crate::versions::{Schema, scope};
 use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
 
 /// Adds timers to a state machine. See the [module](super) documentation.
@@ -91,6 +92,13 @@ impl<M: StateMachine> Timers<M> {
             },
             Entry::Fire { timer, now_ms } => match self.table.fire(timer, now_ms) {
                 Ok(payload) => {
+                    // The program may have changed since the timer was set.
+                    if scope::is_checked(entry.term) {
+                        recheck(&self.machine.schema(), entry.index, &payload);
+                        if scope::has_unreadable() {
+                            return;
+                        }
+                    }
                     apply_inner(&mut self.machine, entry, &payload, FIRED_BYTE, reply);
                     return;
                 }
