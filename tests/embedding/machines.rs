@@ -183,7 +183,11 @@ fn a_refused_snapshot_stops_its_shard_until_the_program_is_mended() {
                 let told =
                     ["refuses the snapshot of shard 1", "more than 1000 bytes", "is damaged or"];
                 assert!(told.iter().all(|part| reason.contains(part)), "{reason}");
-                let refused = block_on(node.handle().propose(SHARD, "lost"));
+                let refused = match block_on(node.handle().propose(SHARD, "lost")) {
+                    // Suspended replicas still elect a leader.
+                    Err(ProposeError::NotLeader { leader: Some(_), .. }) if nodes > 1 => continue,
+                    other => other,
+                };
                 let stopped = ProposeError::Stopped { shard: SHARD, reason, in_log: false };
                 assert_eq!(refused.unwrap_err(), stopped);
             }

@@ -431,7 +431,7 @@ impl<E: Env> Snapshots<E> {
         }
         for (id, is_discarded) in damaged {
             let Some(slot) = replicas.slot_of(id.shard) else { continue };
-            if replicas[slot].halted().is_some() || replicas[slot].raft.is_damaged() {
+            if replicas[slot].out_of_service().is_some() || replicas[slot].raft.is_damaged() {
                 continue;
             }
             self.service.release(id);
@@ -671,7 +671,14 @@ impl<E: Env> Snapshots<E> {
                 tracing::error!(%shard, "{id} could not be installed, trying again: {error}");
                 replicas[slot].refuse_snapshot();
                 self.installer.refuse(shard, error.to_string(), self.env.now());
-                if let ReadError::Damaged { .. } = error {
+                let is_damaged = matches!(error, ReadError::Damaged { .. });
+                if is_damaged && index <= replicas[slot].applied() {
+                    // The log already continues after this snapshot, so no other one is offered.
+                    replicas[slot].machine().stop_because(&format!(
+                        "{error}; restart this node to rebuild the replica"
+                    ));
+                    replicas.touch(slot);
+                } else if is_damaged {
                     self.discard(id);
                 }
                 return false;
