@@ -1,6 +1,7 @@
 //! The [`Machine`] trait, and the adapter that runs a machine as a [`StateMachine`].
 
 use std::any::type_name;
+use std::cell::Cell;
 
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
@@ -72,7 +73,12 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
 #[must_use]
 pub fn machine<M: Machine>(_shard: ShardId) -> Box<dyn StateMachine> {
     let buffer = SnapshotBuffer::default();
-    Box::new(Sessions::new(Adapter { state: M::default(), buffer, skipped: 0 }))
+    Box::new(Sessions::new(Adapter {
+        state: M::default(),
+        buffer,
+        skipped: 0,
+        is_hidden: Cell::new(true),
+    }))
 }
 
 const NEEDS_UPGRADE: &str = "its encoding needs Coracle 0.3 on all nodes";
@@ -82,6 +88,8 @@ struct Adapter<M> {
     buffer: SnapshotBuffer,
     /// Number of undecodable commands since the node started. It is not replicated.
     skipped: u64,
+    /// True until the engine has asked for the schema, or a warning was logged.
+    is_hidden: Cell<bool>,
 }
 
 impl<M: Machine> Adapter<M> {
@@ -94,6 +102,10 @@ impl<M: Machine> Adapter<M> {
             let decoded = format::decode_request(entry.payload);
             decoded.map_err(|reason| versions::unreadable(entry.index, &Self::explain(&reason)))
         } else {
+            if self.is_hidden.take() {
+                tracing::warn!(shard = %entry.shard, "commands are not checked: forward `schema`, \
+                    `migrate` and `digest` in the wrapper of `{}`", type_name::<M>());
+            }
             // Coracle 0.2 logs any command, and skips those that it cannot decode.
             format::decode_unchecked(entry.payload).map_err(|reason| self.skip(entry, &reason))
         };
@@ -151,6 +163,7 @@ impl<M: Machine> StateMachine for Adapter<M> {
     }
 
     fn schema(&self) -> Schema {
+        self.is_hidden.set(false);
         Schema::new(M::VERSION).check(Self::check).rechecked_by_apply()
     }
 

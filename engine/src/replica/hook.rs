@@ -92,6 +92,8 @@ pub(crate) struct HookState {
     called: Option<Duration>,
     /// The end of the pause after a failed proposal.
     paused: Option<Duration>,
+    /// The last term in which a rejected proposal was logged.
+    warned: Term,
     under_way: Vec<oneshot::Receiver<Result<Committed, ProposeError>>>,
 }
 
@@ -121,7 +123,13 @@ impl HookState {
         self.under_way.retain_mut(|answer| match answer.try_recv() {
             Ok(None) => true,
             Ok(Some(Ok(_))) => false,
-            Ok(Some(Err(_))) | Err(_) => {
+            failure => {
+                if let Ok(Some(Err(error))) = failure
+                    && error.rejection().is_some()
+                    && std::mem::replace(&mut self.warned, self.term) != self.term
+                {
+                    tracing::warn!("a proposal of the leader hook is refused: {error}");
+                }
                 failed = true;
                 false
             }
