@@ -127,6 +127,23 @@ pub(super) fn put_result(result: &Result<impl Serialize, impl Serialize>, reply:
     }
 }
 
+/// Like [`put_result`], with the bytes that Coracle 0.2 stores in its sessions for the same result.
+pub(super) fn put_plain_result(
+    result: &Result<impl Serialize, impl Serialize>,
+    reply: &mut BytesMut,
+) {
+    put_result(result, reply);
+    if needs_upgrade(reply) {
+        reply.truncate(2);
+        reply[0] = PLAIN;
+        // The value has just been encoded, and a truncated reply would only be reported as lost.
+        let _ = with_stack(STATE_DEPTH_MAX, || match result {
+            Ok(value) => ciborium::into_writer(value, reply.writer()),
+            Err(error) => ciborium::into_writer(error, reply.writer()),
+        });
+    }
+}
+
 /// Writes the reply to a request that could not be decoded.
 pub(super) fn put_undecodable(reason: &str, reply: &mut BytesMut) {
     reply.put_slice(&[PLAIN, UNDECODABLE]);

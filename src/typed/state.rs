@@ -144,6 +144,7 @@ impl<M: Machine> Adapter<M> {
 impl<M: Machine> StateMachine for Adapter<M> {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         match self.run(entry) {
+            Some(result) if !scope::is_upgraded() => format::put_plain_result(&result, reply),
             Some(result) => format::put_result(&result, reply),
             // Sessions keep replies as replicated state, so the reply must not contain the reason,
             // whose text depends on the version of the program.
