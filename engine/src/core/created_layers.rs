@@ -168,7 +168,10 @@ async fn evidence_in_files(made: &Made, has_files: bool, has_log: bool) -> Optio
         (false, true) => "it has a log for readers".to_owned(),
         _ => match worker.find_other_layers().await? {
             Mismatch::Uses(layer) => format!("its files were written with {layer}"),
-            Mismatch::Lacks(layer, _) => format!("its files were written without {layer}"),
+            Mismatch::Lacks(layer, _) => format!(
+                "its files were written without {layer} (if the shard only received malformed \
+                 payloads, write `layers.toml` as the guide describes)"
+            ),
         },
     })
 }

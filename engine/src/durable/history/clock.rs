@@ -10,10 +10,13 @@ use super::limits::{CATCH_UP_PARTS, COUNTED_STEP_MAX};
 #[derive(Debug, Default)]
 pub(super) struct Clock {
     /// The wall clock when the latest job started.
-    job_ms: Option<u64>,
+    pub(super) job_ms: Option<u64>,
     /// A time by which the newest command had been proposed. It is more exact than a mark.
     newest_ms: Option<u64>,
     counted: Option<Counted>,
+    /// Whether all retained commands have times ahead of this clock. Until then, counting on would
+    /// drop the others early.
+    pub(super) may_count: bool,
 }
 
 /// The last tick that this replica has proposed by counting on from the recorded time.

@@ -199,6 +199,17 @@ impl History {
             // End the segment at once, so that expired commands also leave the disk.
             self.trim(place, 1)?;
         }
+        let (first, end) = (self.retained().first, self.retained().end);
+        self.clock.may_count = match self
+            .clock
+            .job_ms
+            .filter(|wall_ms| end.time_ms.saturating_sub(*wall_ms) > TIME_STEP.as_millis() as u64)
+        {
+            Some(wall_ms) => {
+                self.segments.readable()?.place_at(wall_ms)?.is_none_or(|it| it.last <= first.last)
+            }
+            None => false,
+        };
         Ok(())
     }
 
@@ -315,6 +326,8 @@ impl History {
 
     fn locate(&self, start: Start) -> Result<LogIndex, MachineError> {
         let retained @ Retained { first, end, .. } = self.retained();
+        // A clock that is behind the leader's dates a command too early, until a tick marks it.
+        let is_dated = !(end.is_unmarked && self.clock.is_behind(self.settings.ticked_ms));
         Ok(match start {
             Start::First => Read::FIRST,
             Start::Last if first.last < end.last => end.last,
@@ -323,7 +336,9 @@ impl History {
             Start::Stored(name) => {
                 self.positions.get(&name).map_or(Read::FIRST, |index| LogIndex(index.0.max(1)))
             }
-            Start::Time(time) if self.clock.is_after_commands(unix_ms(time)) => end.last.next(),
+            Start::Time(time) if is_dated && self.clock.is_after_commands(unix_ms(time)) => {
+                end.last.next()
+            }
             Start::Time(time) => match retained.place_at(unix_ms(time))? {
                 Some(place) => place.last.next(),
                 None if first.last == LogIndex(0) => LogIndex(1),
@@ -370,10 +385,11 @@ impl History {
             return None;
         }
         let is_ahead = marked_ms.saturating_sub(now_ms) > TIME_STEP.as_millis() as u64;
-        let time_ms = match is_ahead && self.intended_retention().max_age.is_some() {
-            true => self.clock.count_on(now_ms, ticked_ms, marked_ms),
-            false => now_ms,
-        };
+        let time_ms =
+            match is_ahead && self.clock.may_count && self.intended_retention().max_age.is_some() {
+                true => self.clock.count_on(now_ms, ticked_ms, marked_ms),
+                false => now_ms,
+            };
         Some(Change::Tick(time_ms, self.configured).encode())
     }
 }

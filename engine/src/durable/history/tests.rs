@@ -364,6 +364,22 @@ fn commands_expire_on_time_after_a_clock_that_was_ahead() {
 }
 
 #[test]
+fn an_age_limit_that_is_set_after_a_wrong_clock_keeps_young_commands() {
+    let mut shard = Shard::new();
+    for time_ms in [99_000, 1 << 40] {
+        shard.append(10);
+        shard.tick(time_ms);
+    }
+    shard.change(&Change::SetRetention(Some(Retention::new().max_age(Duration::from_secs(10)))));
+    shard.commit();
+    let bytes = shard.info().bytes;
+    shard.lead(100_000..108_000);
+    assert_eq!(shard.info().bytes, bytes);
+    shard.lead(108_000..125_000);
+    assert_eq!(shard.info().bytes, 0);
+}
+
+#[test]
 fn a_recorded_time_that_is_ahead_returns_to_the_clock() {
     let mut shard = marked_at(105_000);
     for second in 100..=200 {
