@@ -1,4 +1,4 @@
-//! What the engine and a state machine exchange during a call, besides its arguments and result.
+//! The data that the engine and a state machine exchange during a call, besides its arguments.
 //!
 //! The signatures of `apply` and its arguments cannot grow, and layers and the application's own
 //! wrappers stand between the engine and the machine. The data therefore belongs to the thread.
@@ -17,7 +17,7 @@ thread_local! {
     static HAS_FINDINGS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// What a state machine can ask for.
+/// The values that a state machine can ask for.
 #[derive(Clone, Copy)]
 pub(crate) struct Scope {
     pub(crate) in_effect: InEffect,
@@ -27,7 +27,7 @@ pub(crate) struct Scope {
     pub(crate) takes_findings: bool,
 }
 
-/// What a state machine can report.
+/// A report from a state machine.
 #[derive(Debug)]
 pub(crate) enum Finding {
     /// The replica must be suspended, for this reason.
