@@ -59,7 +59,7 @@ fn differing_results_are_reported_until_the_states_are_verified_as_equal() {
     cluster.stop(ODD).unwrap();
     assert_eq!(cluster.verify(SHARD).unwrap().missing, [ODD]);
     cluster.restart_with(ODD, machine::<Numbers<0>>).unwrap();
-    assert_eq!(blamed(&cluster), [ODD; 2]);
+    assert_eq!(blamed(&cluster), [ODD; 3], "the report survives a restart");
     assert!(cluster.verify(SHARD).unwrap().is_consistent());
     assert_eq!(blamed(&cluster), []);
 }

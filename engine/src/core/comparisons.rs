@@ -2,7 +2,8 @@
 //! peers.
 //!
 //! Each replica sends its digests to all members, so each node reaches its own verdict. A difference
-//! is reported until a comparison of the whole states finds all members equal.
+//! is reported until a comparison of the whole states finds all members equal. It is kept in
+//! memory, and passed on to members that restart.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -80,8 +81,25 @@ impl Comparisons {
                     request.digests.insert(from, digest.filter(|_| is_comparable));
                 }
             }
+            Topic::Odd(index, node) if replica.raft.configuration().is_member(node) => {
+                let (first, odd) = self.differences.entry(shard).or_insert((index, Vec::new()));
+                if let (true, Err(at)) = (*first == index, odd.binary_search(&node)) {
+                    odd.insert(at, node);
+                }
+            }
             Topic::Verified(index) => self.clear((shard, index)),
             _ => {}
+        }
+    }
+
+    /// Sends the known differences to a node that has connected, and may have restarted.
+    pub(super) fn remind<E: Env>(&self, to: NodeId, replicas: &ReplicaSet<E>, peers: &Peers<E>) {
+        for (shard, (index, odd)) in &self.differences {
+            if let Some(slot) = replicas.slot_of(*shard) {
+                odd.iter().for_each(|node| {
+                    peers.send_note(to, &replicas[slot], Topic::Odd(*index, *node))
+                });
+            }
         }
     }
 

@@ -812,7 +812,9 @@ impl<E: Env> Core<E> {
                 Some(Event::Peer(PeerEvent::Connected(connection))) => {
                     self.membership.send_member_table(&connection);
                     self.leader_hints.on_connected(&connection, &self.cluster, replicas, publisher);
+                    let node = connection.peer.node;
                     peers.on_connected(connection, config, replicas, publisher);
+                    self.comparisons.remind(node, replicas, peers);
                 }
                 Some(Event::Peer(PeerEvent::Disconnected(connection))) => {
                     peers.on_disconnected(&connection, replicas, publisher);

@@ -5,7 +5,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::digests::Digest;
 use crate::limits::MACHINE_NOTES_PER_FRAME_MAX;
 use crate::transport::wire::body::{Problem, get_u16, get_u32, get_u64};
-use crate::{LogIndex, ShardId};
+use crate::{LogIndex, NodeId, ShardId};
 
 /// Maximum size of the frame's body.
 pub(super) const NOTES_BYTES_MAX: usize = MACHINE_NOTES_PER_FRAME_MAX * (2 + 4 + 4 + 8 + 8);
@@ -38,6 +38,8 @@ pub(crate) enum Topic {
     State(LogIndex, Option<Digest>),
     /// All members had the same state at an entry.
     Verified(LogIndex),
+    /// This node was found to differ at an entry.
+    Odd(LogIndex, NodeId),
 }
 
 pub(super) fn encode(notes: &[Note], out: &mut BytesMut) {
@@ -49,6 +51,7 @@ pub(super) fn encode(notes: &[Note], out: &mut BytesMut) {
             Topic::State(index, Some(digest)) => (4, index.0, digest.0),
             Topic::State(index, None) => (5, index.0, 0),
             Topic::Verified(index) => (6, index.0, 0),
+            Topic::Odd(index, node) => (7, index.0, node.0),
         };
         out.put_u16_le(kind);
         out.put_u32_le(note.shard.0);
@@ -69,6 +72,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<MachineNotes, Problem> {
             (4, index, digest) => Topic::State(LogIndex(index), Some(Digest(digest))),
             (5, index, 0) => Topic::State(LogIndex(index), None),
             (6, index, 0) => Topic::Verified(LogIndex(index)),
+            (7, index, node) => Topic::Odd(LogIndex(index), NodeId(node)),
             _ => return Err(Problem("an invalid note about a state machine")),
         };
         notes.push(Note { shard, version, topic });
@@ -90,6 +94,7 @@ mod tests {
             Topic::State(index, Some(digest)),
             Topic::State(index, None),
             Topic::Verified(index),
+            Topic::Odd(index, NodeId(3)),
         ];
         let notes = topics.map(|topic| Note { shard: ShardId(0x0A0B), version: 2, topic });
         let mut bytes = BytesMut::new();
