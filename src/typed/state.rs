@@ -196,7 +196,7 @@ impl<M: Machine> StateMachine for Adapter<M> {
             self.state = format::decode_state(&bytes).map_err(|reason| {
                 SnapshotError::Damaged(format!(
                     "it cannot be decoded as `{}`: {reason}; run the program that wrote it, or \
-                     make the type accept it, for example with `#[serde(default)]` on new fields",
+                     make the type accept it: keep its old fields, and give new ones a default",
                     type_name::<M>()
                 ))
             })?;

@@ -178,8 +178,8 @@ async fn evidence_in_files(made: &Made, has_files: bool, has_log: bool) -> Optio
 
 fn changed_kind(kind: &str, layers: &[Layer], evidence: &str) -> String {
     format!(
-        "the kind {kind:?} gives this shard {}, but {evidence}: no data was changed, so start this \
-         node with the previous kind, and register the new one under another name. A kind that has \
+        "the kind {kind:?} gives this shard {}, but {evidence}: no data was changed, so give every \
+         node the previous kind, and register the new one under another name. A kind that has \
          shards can gain only `Sessions::over_old_log` or `Timers::over_old_log`",
         stack::describe(layers)
     )
