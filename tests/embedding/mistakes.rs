@@ -198,11 +198,10 @@ fn a_program_that_cannot_read_a_snapshot_does_not_complete_an_upgrade() {
     node.handle().snapshot(SHARD).wait().unwrap();
     node.stop();
     undo_upgrade(&configs[0].data_dir);
-    assert_refused(
-        &configs[0],
-        machine::<crate::versions::releases::v1::Account>,
-        "cannot be decoded",
-    );
+    let other =
+        Node::builder(configs[0].clone(), machine::<crate::versions::releases::v1::Account>);
+    let error = other.start().err().unwrap().to_string();
+    assert!(error.contains("missing field `balance`"), "{error}");
     assert_eq!(StoredNode::read(&configs[0].data_dir).unwrap().format(), 2);
 }
 
