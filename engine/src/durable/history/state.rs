@@ -138,7 +138,12 @@ impl History {
 
     /// Records the wall clock at the start of a job. It has no effect on the replicated state.
     pub(crate) fn note_clock(&mut self, now_ms: u64) {
+        let is_first = self.clock.job_ms.is_none();
         self.clock.note_job(now_ms, self.settings.ticked_ms);
+        if is_first {
+            // The next tick repeats a read that fails here, and reports the error.
+            self.clock.may_count = self.is_all_ahead().unwrap_or(false);
+        }
     }
 
     /// Appends a command that the state machine has seen.
@@ -199,18 +204,16 @@ impl History {
             // End the segment at once, so that expired commands also leave the disk.
             self.trim(place, 1)?;
         }
-        let (first, end) = (self.retained().first, self.retained().end);
-        self.clock.may_count = match self
-            .clock
-            .job_ms
-            .filter(|wall_ms| end.time_ms.saturating_sub(*wall_ms) > TIME_STEP.as_millis() as u64)
-        {
-            Some(wall_ms) => {
-                self.segments.readable()?.place_at(wall_ms)?.is_none_or(|it| it.last <= first.last)
-            }
-            None => false,
-        };
+        self.clock.may_count = self.is_all_ahead()?;
         Ok(())
+    }
+
+    /// Returns true if all retained commands have times that are ahead of this replica's clock.
+    fn is_all_ahead(&mut self) -> Result<bool, MachineError> {
+        let Retained { first, end, .. } = *self.retained();
+        let is_ahead = |ms: &u64| end.time_ms.saturating_sub(*ms) > TIME_STEP.as_millis() as u64;
+        let Some(wall_ms) = self.clock.job_ms.filter(is_ahead) else { return Ok(false) };
+        Ok(self.segments.readable()?.place_at(wall_ms)?.is_none_or(|it| it.last <= first.last))
     }
 
     /// Drops the oldest commands while the history is above its size limit.
