@@ -112,10 +112,8 @@ pub(crate) struct Replica {
     pub(crate) snapshot_seen: Option<(LogIndex, Duration)>,
     /// The hook's state, or `None` if the state machine has no hook.
     pub(crate) hook: Option<Box<HookState>>,
-    /// The reason why this replica halted, if it did.
-    halted: Option<Rc<String>>,
-    /// The reason why this replica is [suspended](crate::versions), if it is.
-    suspended: Option<Rc<String>>,
+    /// `None` while the replica takes requests.
+    outage: Option<Box<halt::Outage>>,
     markers: versions::Markers,
     /// Size of the entries stored since the commit index was last stored, including overhead.
     unhinted: usize,
@@ -173,7 +171,6 @@ impl Replica {
                 || (!id.is_fixed()
                     && matches!(raft.voting_status(), Some(VotingStatus::Returning(_)))),
             markers: versions::Markers::new(raft.last_index()),
-            suspended: None,
             raft,
             ready: OnDemand::new(),
             touched: false,
@@ -182,7 +179,7 @@ impl Replica {
             sleepers: Sleepers::default(),
             snapshot_seen: None,
             hook,
-            halted: None,
+            outage: None,
             unhinted: 0,
             machine,
             durable: None,
@@ -476,7 +473,9 @@ impl Replica {
         if runs.is_empty() {
             return runs;
         }
-        if let Some(durable) = self.durable.as_mut().filter(|_| self.suspended.is_none()) {
+        if self.suspended().is_none()
+            && let Some(durable) = &mut self.durable
+        {
             durable.note_appended(&runs);
         }
         self.unhinted += cost_of(&runs);

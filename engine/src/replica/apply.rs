@@ -39,10 +39,10 @@ impl Replica {
         share: Duration,
     ) -> bool {
         let commit = self.raft.commit();
-        if self.restoring || self.halted.is_some() {
+        if self.restoring || self.halted().is_some() {
             return false;
         }
-        if self.suspended.is_some() {
+        if self.suspended().is_some() {
             self.confirm_reads();
             return false;
         }

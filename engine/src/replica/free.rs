@@ -9,9 +9,9 @@ impl Replica {
     /// Returns true if no request, job, log read or output of Raft is pending.
     pub(crate) fn is_idle(&self) -> bool {
         let has_output = !self.ready.is_empty() || self.raft.has_unstored();
-        let is_running = self.halted.is_none() && self.machine.stopped().is_none();
+        let is_running = self.halted().is_none() && self.machine.stopped().is_none();
         // A suspended durable machine is closed, and so cannot clear its files.
-        let is_closed = self.suspended.is_some() && self.durable.is_some() && self.id.is_fixed();
+        let is_closed = self.suspended().is_some() && self.durable.is_some() && self.id.is_fixed();
         is_running && !(is_closed || has_output || self.is_busy() || self.awaits_task())
     }
 

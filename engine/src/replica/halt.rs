@@ -4,6 +4,13 @@
 use crate::replica::{Query, Replica};
 use crate::{LogIndex, ProposeError, QueryError, TransferError};
 
+/// The reason why a replica takes no requests.
+pub(super) enum Outage {
+    Halted(String),
+    /// See [`crate::versions`].
+    Suspended(String),
+}
+
 impl Replica {
     /// Records that a snapshot could not be read to its end, which leaves the state undefined. Until
     /// a restore succeeds, the replica stores entries and votes, but cannot answer requests.
@@ -14,7 +21,7 @@ impl Replica {
     /// Returns true if the state machine holds the state up to [`Replica::applied`] and may be
     /// called.
     pub(crate) fn has_state(&self) -> bool {
-        self.halted.is_none()
+        self.halted().is_none()
             && !self.restoring
             && self.machine.stopped().is_none()
             && self.machine.suspended().is_none()
@@ -23,9 +30,9 @@ impl Replica {
     /// Halts this replica because its data is damaged or a message violated the protocol. Fails all
     /// pending requests, and sends no more messages. Other shards continue.
     pub(crate) fn halt(&mut self, reason: &str) {
-        if self.halted.is_none() {
+        if self.halted().is_none() {
             tracing::error!(shard = %self.id, "this replica stops: {reason}");
-            self.halted = Some(reason.to_owned().into());
+            self.outage = Some(Outage::Halted(reason.to_owned()).into());
         }
         self.refuse_as_stopped(reason);
         self.discard_ready();
@@ -35,7 +42,7 @@ impl Replica {
     /// decline leadership. It keeps storing entries and voting.
     pub(crate) fn suspend(&mut self, reason: &str) {
         tracing::error!(shard = %self.id, "this replica is suspended: {reason}");
-        self.suspended = Some(reason.to_owned().into());
+        self.outage = Some(Outage::Suspended(reason.to_owned()).into());
         self.refuse_as_stopped(reason);
         self.fetched.free();
         self.skip_backlog(LogIndex(u64::MAX));
@@ -44,7 +51,7 @@ impl Replica {
 
     /// Serves again, after the state machine has got another state.
     pub(crate) fn end_suspension(&mut self) {
-        self.suspended = None;
+        self.outage = None;
         self.raft.set_suspended(false, &mut self.ready);
         if self.machine.has_hook() {
             self.hook.get_or_insert_default();
@@ -54,7 +61,7 @@ impl Replica {
     /// Returns the reason why this replica is suspended, if it is.
     #[inline]
     pub(crate) fn suspended(&self) -> Option<&str> {
-        self.suspended.as_deref().map(String::as_str)
+        if let Outage::Suspended(reason) = self.outage.as_deref()? { Some(reason) } else { None }
     }
 
     /// Returns the reason why this replica takes no requests, if it is halted or suspended.
@@ -72,7 +79,7 @@ impl Replica {
 
     /// Halts a replica that is no longer needed, which is no error.
     pub(crate) fn retire(&mut self, reason: &str) {
-        self.halted = Some(reason.to_owned().into());
+        self.outage = Some(Outage::Halted(reason.to_owned()).into());
         self.halt(reason);
     }
 
@@ -92,7 +99,7 @@ impl Replica {
 
     /// Returns the reason why this replica halted, if it did.
     pub(crate) fn halted(&self) -> Option<&str> {
-        self.halted.as_deref().map(String::as_str)
+        if let Outage::Halted(reason) = self.outage.as_deref()? { Some(reason) } else { None }
     }
 
     /// Fails all pending requests after a log failure.

@@ -2,7 +2,6 @@
 
 use super::Replica;
 use super::proposals::Incoming;
-use crate::client::command::Position;
 use crate::client::status::CoreCounters;
 use crate::raft::{EntryKind, EntryRun, Role};
 use crate::versions::Marker;
@@ -10,18 +9,29 @@ use crate::{LogIndex, ProposeError, Term};
 
 /// The markers that this replica has appended or waits for.
 pub(super) struct Markers {
-    /// The last term in which it appended [`Marker::Checked`].
-    checked_term: Term,
-    /// The last term in which it surveyed the members' versions, and the switch that followed.
-    surveyed: Position,
+    /// `None` until it leads with a machine that needs markers.
+    led: Option<Box<Led>>,
     /// The end of the log at the start. No caller waits for an earlier [`Marker::Verify`].
     replayed: LogIndex,
 }
 
+#[derive(Clone, Copy, Default)]
+struct Led {
+    /// The last term in which it appended [`Marker::Checked`].
+    checked_term: Term,
+    /// The last term in which it surveyed the members' versions.
+    surveyed_term: Term,
+    /// The switch that followed that survey, or 0.
+    switch: LogIndex,
+}
+
 impl Markers {
     pub(super) fn new(replayed: LogIndex) -> Self {
-        let surveyed = Position { term: Term(0), index: LogIndex(0) };
-        Self { checked_term: Term(0), surveyed, replayed }
+        Self { led: None, replayed }
+    }
+
+    fn led(&self) -> Led {
+        self.led.as_deref().copied().unwrap_or_default()
     }
 
     /// Returns true if `run` asks for a digest of the state.
@@ -47,8 +57,8 @@ impl Replica {
     #[inline]
     pub(super) fn holds_proposals(&self) -> bool {
         let is_settled = || {
-            let Position { term, index } = self.markers.surveyed;
-            self.hook_term() == Some(term) && index <= self.applied
+            let Led { surveyed_term, switch, .. } = self.markers.led();
+            self.hook_term() == Some(surveyed_term) && switch <= self.applied
         };
         self.raft.holds_clients() || self.wants_switch() && self.allows_markers() && !is_settled()
     }
@@ -65,18 +75,18 @@ impl Replica {
 
     /// Returns true if this leader has finished a survey of the members' versions in its term.
     pub(crate) fn has_surveyed(&self) -> bool {
-        self.markers.surveyed.term == self.raft.term()
+        self.markers.led().surveyed_term == self.raft.term()
     }
 
     /// Ends a survey, and switches to `version` if that is higher than the one in effect.
     pub(crate) fn end_survey(&mut self, version: u32) {
-        if self.has_surveyed() && self.markers.surveyed.index > self.applied {
+        if self.has_surveyed() && self.markers.led().switch > self.applied {
             return;
         }
         let is_due = version > self.machine.version_in_effect();
         let index = is_due.then(|| self.append_marker(Marker::Switch(version)).ok()).flatten();
-        self.markers.surveyed =
-            Position { term: self.raft.term(), index: index.unwrap_or_default() };
+        let led = self.markers.led.get_or_insert_default();
+        (led.surveyed_term, led.switch) = (self.raft.term(), index.unwrap_or_default());
     }
 
     /// Appends a marker, and returns its index. All nodes must support markers.
@@ -106,12 +116,12 @@ impl Replica {
                 }
             }
         }
-        if self.markers.checked_term != self.raft.term()
+        if self.markers.led().checked_term != self.raft.term()
             && self.machine.schema().is_rechecked()
             && self.allows_markers()
             && self.append_marker(Marker::Checked).is_ok()
         {
-            self.markers.checked_term = self.raft.term();
+            self.markers.led.get_or_insert_default().checked_term = self.raft.term();
         }
     }
 
