@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use clap::{Parser, Subcommand};
+use coracle::admin::limits::VERIFY_SHARDS_MAX;
 use coracle::manual::Generate;
 use coracle::tls::ConnectorArgs;
 use coracle::{Member, ShardId};
@@ -19,7 +20,6 @@ use super::stdio;
 use super::tail::TailArgs;
 pub use super::top::TopArgs;
 pub use super::trace::TraceArgs;
-use super::verify::VerifyArgs;
 
 /// A command line with one of the commands in [`Command`].
 pub type Args = CommandLine<Command>;
@@ -301,6 +301,18 @@ impl FromStr for Shards {
         }
         Ok(Self(shards))
     }
+}
+
+/// The arguments of `verify`.
+#[derive(Debug, clap::Args)]
+pub(super) struct VerifyArgs {
+    /// Only these shards, such as 0-3,7.
+    #[arg(value_name = "SHARDS")]
+    pub(super) shards: Option<Shards>,
+    /// Number of shards to compare at once. A state in memory blocks its core while it is read.
+    #[arg(long, value_name = "N", default_value_t = 4)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=i64::from(VERIFY_SHARDS_MAX)))]
+    pub(super) parallel: u16,
 }
 
 #[cfg(test)]

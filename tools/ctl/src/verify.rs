@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use coracle::admin::limits::{VERIFY_SHARDS_MAX, WAIT_MAX};
+use coracle::admin::limits::WAIT_MAX;
 use coracle::admin::protocol::FailureKind;
 use coracle::admin::verify::{Comparison, Verdict};
 use coracle::health::{Observation, assess, text};
@@ -11,7 +11,7 @@ use coracle::{NodeId, ShardId};
 use indicatif::ProgressBar;
 use serde_json::json;
 
-use super::args::Shards;
+use super::args::{Shards, VerifyArgs};
 use super::session::Session;
 use super::show::{count_of, paragraph, printable};
 use super::{CtlError, Done, observe};
@@ -23,18 +23,6 @@ const DIFFERENT: u8 = 4;
 
 /// Maximum number of findings in the text. The JSON has all.
 const LINES_MAX: usize = 64;
-
-/// The arguments of `verify`.
-#[derive(Debug, clap::Args)]
-pub(super) struct VerifyArgs {
-    /// Only these shards, such as 0-3,7.
-    #[arg(value_name = "SHARDS")]
-    shards: Option<Shards>,
-    /// Number of shards to compare at once. A state in memory blocks its core while it is read.
-    #[arg(long, value_name = "N", default_value_t = 4)]
-    #[arg(value_parser = clap::value_parser!(u16).range(1..=i64::from(VERIFY_SHARDS_MAX)))]
-    parallel: u16,
-}
 
 /// Returns the output and the exit code.
 pub(super) fn run(session: &mut Session, args: &VerifyArgs) -> Result<(Done, u8), CtlError> {
