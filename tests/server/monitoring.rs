@@ -13,7 +13,7 @@ use crate::support::http;
 use crate::support::single::Single;
 use crate::support::wait::{self, SOON};
 
-const ALERTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/monitoring/alerts.yml");
+const ALERTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tools/monitoring/alerts.yml");
 
 pub fn port(cluster: &Cluster, id: u64) -> u16 {
     cluster.admin_address(id).port() + 1
@@ -181,7 +181,7 @@ fn prometheus_fills_the_dashboard_and_notices_a_dead_node() {
         Process::start("Prometheus", command, &cluster.path("prometheus.log")).unwrap();
 
     let dashboard: Value =
-        serde_json::from_str(include_str!("../../monitoring/dashboard.json")).unwrap();
+        serde_json::from_str(include_str!("../../tools/monitoring/dashboard.json")).unwrap();
     let mut client = cluster.client();
     for target in dashboard["panels"]
         .as_array()

@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use super::confine::install_filter;
 
-const PROFILE: &str = include_str!("../../packaging/container/seccomp.json");
+const PROFILE: &str = include_str!("../../tools/packaging/container/seccomp.json");
 
 static FILTER: LazyLock<Option<Vec<sock_filter>>> = LazyLock::new(|| {
     let filter = compile(&serde_json::from_str(PROFILE).unwrap());

@@ -95,7 +95,7 @@ pub fn test(task: &mut Task, selection: &[&str]) -> io::Result<()> {
 /// Tests packaging with the debug binaries built for the tests, which avoids a release build.
 pub fn package(task: &mut Task) -> io::Result<()> {
     task.run(task.cargo(&["build", "--workspace", "--locked", "--bins", "--tests"]))?;
-    let mut command = task.command("bash", &["packaging/debian/test.sh"]);
+    let mut command = task.command("bash", &["tools/packaging/debian/test.sh"]);
     command.env("BIN", target_dir()?.join("debug"));
     task.run(command)
 }

@@ -18,10 +18,10 @@ pub const CRATES: &[Crate] = &[
     Crate { dir: "wal", package: "coracle-wal", may_use: &[] },
     // The next three crates are independent of Coracle. No installed program may depend on the test
     // kit.
-    Crate { dir: "resp", package: "coracle-resp", may_use: &[] },
+    Crate { dir: "tools/resp", package: "coracle-resp", may_use: &[] },
     Crate { dir: "tools/process", package: "coracle-process", may_use: &[] },
     Crate {
-        dir: "testkit",
+        dir: "tests/testkit",
         package: "coracle-testkit",
         may_use: &["coracle-resp", "coracle-process"],
     },

@@ -7,7 +7,7 @@
 set -euo pipefail
 here=$(dirname "$(realpath "${BASH_SOURCE[0]}")")
 [ -z "${BIN:-}" ] || BIN=$(realpath "$BIN")
-cd "$here/../.."
+cd "$here/../../.."
 command -v dpkg-shlibdeps >/dev/null || { echo "dpkg-shlibdeps is missing: apt-get install dpkg-dev" >&2; exit 1; }
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
@@ -37,7 +37,7 @@ for program in coracle coraclectl coracle-bench; do
 done
 install -Dm644 -t "$root/lib/systemd/system" "$here/coracle.service"
 install -Dm644 -t "$root/etc/coracle" "$here/coracle.toml"
-install -Dm644 -t "$share/coracle" monitoring/*
+install -Dm644 -t "$share/coracle" tools/monitoring/*
 install -Dm644 -t "$doc" docs/*.md CHANGELOG.md "$here/copyright"
 install -D -t "$root/DEBIAN" "$here"/{postinst,prerm,postrm}
 echo /etc/coracle/coracle.toml >"$root/DEBIAN/conffiles"

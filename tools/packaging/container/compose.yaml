@@ -9,7 +9,7 @@
 name: coracle
 
 x-node: &node
-  build: { context: ../.., dockerfile: packaging/container/Containerfile }
+  build: { context: ../../.., dockerfile: tools/packaging/container/Containerfile }
   entrypoint:
     - coracle
     - serve

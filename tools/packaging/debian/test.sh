@@ -5,7 +5,7 @@ set -euo pipefail
 here=$(dirname "$(realpath "${BASH_SOURCE[0]}")")
 skip() {
   echo "SKIPPED: $1"
-  printf 'packaging/debian/test.sh\t%s\n' "$1" >>"${CORACLE_SKIPPED_FILE:-/dev/null}"
+  printf 'tools/packaging/debian/test.sh\t%s\n' "$1" >>"${CORACLE_SKIPPED_FILE:-/dev/null}"
   exit 0
 }
 
