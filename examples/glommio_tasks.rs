@@ -114,15 +114,9 @@ fn main() -> Result<(), Failure> {
 }
 
 #[test]
+#[ignore = "needs io_uring"]
 fn timers_and_datagrams_are_served_promptly() {
-    match run() {
-        Err(error) if error.to_string().contains("does not use io_uring") => {
-            coracle_testkit::skip(error);
-        }
-        result => {
-            let (sleep, proposal) = result.expect("the example runs");
-            assert!(sleep < Duration::from_millis(30), "{sleep:?}");
-            assert!(proposal < Duration::from_millis(100), "{proposal:?}");
-        }
-    }
+    let (sleep, proposal) = run().expect("the example runs");
+    assert!(sleep < Duration::from_millis(30), "{sleep:?}");
+    assert!(proposal < Duration::from_millis(100), "{proposal:?}");
 }

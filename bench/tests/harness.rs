@@ -1,8 +1,6 @@
 //! Runs the example `word_count` and `coracle-bench embedded` as a user does: on child processes,
 //! on a remote cluster, with faults, and with Ctrl-C.
 
-#![allow(clippy::unwrap_used)]
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;

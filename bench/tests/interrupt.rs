@@ -1,8 +1,6 @@
 //! Tests how the commands that measure the machine end: after Ctrl-C, and when a run cannot have a
 //! result. Signals and exit codes belong to a process, so the program runs as one.
 
-#![allow(clippy::unwrap_used)]
-
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::process::{Command, ExitStatus};

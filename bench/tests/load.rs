@@ -1,8 +1,6 @@
 //! Tests that `coracle-bench load` keeps its results after Ctrl-C. Signals belong to a process, so
 //! the program runs as one.
 
-#![allow(clippy::unwrap_used)]
-
 use std::process::Command;
 use std::time::{Duration, Instant};
 

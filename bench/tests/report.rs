@@ -1,7 +1,5 @@
 //! Runs `compare` and `suite` as processes, and checks their exit codes and files.
 
-#![allow(clippy::unwrap_used)]
-
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;

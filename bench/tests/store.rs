@@ -1,7 +1,5 @@
 //! `coracle-bench store`, `follow` and `shards` start child processes, so they are tested as such.
 
-#![allow(clippy::unwrap_used)]
-
 use std::process::{Command, Output};
 
 use serde_json::Value;

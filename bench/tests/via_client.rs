@@ -1,8 +1,6 @@
 //! `coracle-bench embedded --via client` starts the program as a child, so it is tested as a
 //! process.
 
-#![allow(clippy::unwrap_used)]
-
 use std::process::Command;
 
 fn run(options: &str) {

@@ -1,7 +1,6 @@
 //! Golden-byte tests of the snapshot transfer headers.
 
 #![allow(clippy::disallowed_methods)]
-#![allow(clippy::unwrap_used, missing_docs)]
 
 use std::fmt::Write as _;
 use std::path::Path;

@@ -2,7 +2,6 @@
 //! garbage input and golden bytes.
 
 #![allow(clippy::disallowed_methods)]
-#![allow(clippy::unwrap_used, missing_docs)]
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -263,8 +263,10 @@ fn each_situation_is_assessed_as_the_table_says() {
 fn the_table_and_the_alerts_cover_every_kind_of_problem() {
     let tested: BTreeSet<_> = situations().iter().flat_map(|row| row.2).copied().collect();
     assert_eq!(Vec::from_iter(tested), Kind::ALL);
-    let alerts =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/tools/monitoring/alerts.yml"));
+    let alerts = std::fs::read_to_string(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/tools/monitoring/alerts.yml"
+    ));
     let alerts = alerts.unwrap();
     let selectors = alerts.split("coracle_problems{kind").skip(1);
     let alerted = selectors.flat_map(|rest| rest.split('"').nth(1).unwrap().split('|'));

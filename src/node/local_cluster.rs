@@ -3,6 +3,8 @@
 use std::io;
 use std::net::TcpListener;
 use std::path::PathBuf;
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use coracle_engine::{NodeId, ShardId, StateMachine};
 
@@ -128,10 +130,18 @@ impl LocalCluster {
 
 /// Finds a base port at which all client and peer ports of a small cluster are currently free. The
 /// ports lie below the kernel's ephemeral range, so that outgoing connections do not take them.
+///
+/// The ranges are taken in turn, so that parallel tests get different ones even while their nodes
+/// are not running.
 fn free_port_range() -> io::Result<u16> {
+    const PER_BLOCK: u16 = PEER_PORT_OFFSET / PORTS_WANTED;
+    const RANGES: u16 = 5 * PER_BLOCK;
+    static NEXT: LazyLock<AtomicU32> = LazyLock::new(|| u32::from(fastrand::u16(..RANGES)).into());
     let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
-    for _ in 0..100 {
-        let first = fastrand::u16(10_000..30_000);
+    for _ in 0..RANGES {
+        let nth = (NEXT.fetch_add(1, Ordering::Relaxed) % u32::from(RANGES)) as u16;
+        let first =
+            22_000 + nth / PER_BLOCK * 2 * PEER_PORT_OFFSET + nth % PER_BLOCK * PORTS_WANTED;
         let peers = first + PEER_PORT_OFFSET;
         if (first..first + PORTS_WANTED).chain(peers..peers + PORTS_WANTED).all(|p| is_free(&p)) {
             return Ok(first);

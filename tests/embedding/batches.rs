@@ -9,7 +9,8 @@ use coracle::{
     MemoryLimit, Node, ProposeError, Replies, Sessions, ShardId, StateMachine,
 };
 
-use crate::client::{Fixture, plain};
+use crate::embedding::client::plain;
+use crate::embedding::cluster::Fixture;
 use crate::support::wait;
 
 const SHARD: ShardId = ShardId(0);
@@ -140,7 +141,7 @@ fn overload_refuses_whole_batches() {
 
 #[test]
 fn a_follower_refuses_a_batch_and_names_the_leader() {
-    let Fixture { client, cluster, .. } = &Fixture::start(3, plain);
+    let Fixture { client, cluster } = &Fixture::start(3, plain);
     let nodes = cluster.handles();
     wait::until("a follower that knows the leader", BOUND, || {
         let leads = |at: &usize| nodes[*at].shard_status(SHARD).wait().is_ok();

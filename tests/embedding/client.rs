@@ -19,42 +19,12 @@ use coracle_engine::wire::client::{
 };
 use tempfile::TempDir;
 
-use crate::counter::{self, Counter};
+use crate::embedding::cluster::Fixture;
+use crate::embedding::counter::{self, Counter};
 use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
 pub const SHARD: ShardId = ShardId(0);
-
-/// A cluster in this process, and a client of it.
-pub struct Fixture {
-    pub client: Client,
-    pub cluster: LocalCluster,
-    config: LocalClusterConfig,
-    _place: (Ports, TempDir),
-}
-
-impl Fixture {
-    /// Starts a cluster in which node *n* has *n* cores, so that a shard's port differs between
-    /// nodes.
-    pub fn start(nodes: u16, machine: fn(ShardId) -> Box<dyn StateMachine>) -> Self {
-        let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
-        let config = LocalClusterConfig {
-            nodes,
-            cores: 1,
-            shards: 6,
-            port: ports.base,
-            data_dir: dir.path().into(),
-        };
-        let cluster = LocalCluster::start_with(&config, |mut config| {
-            (config.cores, config.segment_mib) = (config.id.0 as u16, 16);
-            Node::builder(config, machine)
-        });
-        let cluster = cluster.unwrap();
-        let client = cluster.handles()[0].client().timeout(SOON).connect().wait().unwrap();
-        client.query(SHARD, "", Consistency::Linearizable).wait().unwrap();
-        Self { client, cluster, config, _place: (ports, dir) }
-    }
-}
 
 pub fn plain(_: ShardId) -> Box<dyn StateMachine> {
     Box::new(Counter::default())
@@ -75,7 +45,7 @@ impl StateMachine for Sized {
 
 #[test]
 fn requests_follow_each_shard_to_any_node_and_core() {
-    let Fixture { client, cluster, .. } = &Fixture::start(3, counter::machine);
+    let Fixture { client, cluster } = &Fixture::start(3, counter::machine);
     let nodes = cluster.handles();
     assert_eq!(client.shard_of(b"key"), nodes[0].shard_of(b"key"));
     for shard in (0..client.shards()).map(ShardId) {
@@ -165,12 +135,10 @@ fn impatient(address: &str) -> Client {
 
 #[test]
 fn another_cluster_at_the_same_address_is_refused() {
-    let first = Fixture::start(1, plain);
-    let client = impatient(&format!("localhost:{}", first.config.members()[0].peer_port));
-    first.cluster.stop();
-    let dir = tempfile::tempdir().unwrap();
-    let config = LocalClusterConfig { data_dir: dir.path().into(), ..first.config };
-    let _second = LocalCluster::start(&config, plain).unwrap();
+    let mut first = Fixture::start(1, plain);
+    let client = impatient(&format!("localhost:{}", first.cluster.configs[0].members[0].peer_port));
+    first.cluster.configs[0].data_dir.set_file_name("second");
+    first.cluster.start(0, |config| Node::builder(config, plain));
     wait::until("the reason", SOON, || {
         let error = client.propose(SHARD, "").wait().unwrap_err().to_string();
         error.contains("another cluster").then_some(()).ok_or(error)
@@ -179,8 +147,8 @@ fn another_cluster_at_the_same_address_is_refused() {
 
 #[test]
 fn the_queue_of_a_client_is_bounded() {
-    let fixture = Fixture::start(1, plain);
-    fixture.cluster.stop();
+    let mut fixture = Fixture::start(1, plain);
+    fixture.cluster.stop(0);
     let mut pending = fixture.client.propose_many(SHARD, vec![Bytes::from(vec![0; 1 << 20]); 400]);
     assert_eq!(pending.pop().unwrap().wait(), Err(ClientError::Overloaded));
 }

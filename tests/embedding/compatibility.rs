@@ -7,8 +7,9 @@ use coracle::config::DetectorKind;
 use coracle::{Consistency, NodeHandle, SessionClient, SessionError, ShardId};
 use futures_executor::block_on;
 
-use crate::client::{Fixture, SHARD};
-use crate::counter::machine;
+use crate::embedding::client::SHARD;
+use crate::embedding::cluster::Fixture;
+use crate::embedding::counter::machine;
 
 async fn increment<F: Future<Output = ()>>(
     nodes: Vec<NodeHandle>,
@@ -23,7 +24,7 @@ async fn increment<F: Future<Output = ()>>(
 
 #[test]
 fn a_session_through_handles() {
-    let Fixture { client, cluster, .. } = &Fixture::start(1, machine);
+    let Fixture { client, cluster } = &Fixture::start(1, machine);
     block_on(increment(cluster.handles(), |pause| async move { std::thread::sleep(pause) }))
         .unwrap();
     let mut total = client.query(SHARD, "", Consistency::Linearizable).wait().unwrap();

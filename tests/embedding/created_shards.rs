@@ -23,15 +23,10 @@ use futures_executor::block_on;
 use futures_util::FutureExt;
 use tempfile::TempDir;
 
-use crate::counter::{self, machine};
+use crate::embedding::cluster::{Cluster, quick_elections};
+use crate::embedding::counter::{self, machine};
 use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
-
-struct Cluster {
-    nodes: Vec<Option<Node>>,
-    configs: Vec<Config>,
-    _held: (Ports, TempDir),
-}
 
 fn without_kinds(config: Config) -> NodeBuilder {
     Node::builder(config, counter::machine)
@@ -49,40 +44,13 @@ fn with_kinds(config: Config) -> NodeBuilder {
     with_counters_only(config).kind("topic", Kind::durable(|_| Ok(Log::new())))
 }
 
+fn started(nodes: u16, build: impl Fn(Config) -> NodeBuilder) -> Cluster {
+    let mut cluster = Cluster::new(nodes, 2).with(quick_elections);
+    cluster.start_all(build);
+    cluster
+}
+
 impl Cluster {
-    fn new(nodes: u16) -> Self {
-        Self::with(nodes, with_kinds)
-    }
-
-    fn with(nodes: u16, build: impl Fn(Config) -> NodeBuilder) -> Self {
-        let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
-        let (port, data_dir) = (ports.base, dir.path().into());
-        let mut configs = LocalClusterConfig { nodes, cores: 1, shards: 2, port, data_dir }.nodes();
-        for config in &mut configs {
-            (config.election_timeout_ms, config.heartbeat_interval_ms) = (300, 30);
-            config.segment_mib = 16;
-        }
-        let nodes = configs.iter().map(|it| Some(build(it.clone()).start().unwrap())).collect();
-        Self { nodes, configs, _held: (ports, dir) }
-    }
-
-    fn stop(&mut self, at: usize) {
-        self.nodes[at].take().into_iter().for_each(Node::stop);
-    }
-
-    fn restart(&mut self, at: usize, build: impl Fn(Config) -> NodeBuilder) {
-        self.stop(at);
-        self.nodes[at] = Some(build(self.configs[at].clone()).start().unwrap());
-    }
-
-    fn node(&self, at: usize) -> coracle::NodeHandle {
-        self.nodes[at].as_ref().unwrap().handle()
-    }
-
-    fn client(&self) -> Client {
-        self.node(0).client().timeout(SOON).connect().wait().unwrap()
-    }
-
     /// Returns the created shards of which a node has a replica.
     fn held(&self, at: usize) -> Vec<ShardId> {
         let replicas = block_on(self.node(at).status()).into_iter().flat_map(|core| core.shards);
@@ -152,9 +120,9 @@ async fn visit_tenant(client: &Client, tenant: &str) -> Result<(), ClientError> 
 
 #[test]
 fn the_listings_of_the_manual_count_visits() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = started(3, with_kinds);
     cluster.stop(0);
-    cluster.nodes[0] = Some(start(cluster.configs[0].clone()).unwrap());
+    let _node = start(cluster.configs[0].clone()).unwrap();
     let client = cluster.client();
     (0..2).for_each(|_| block_on(visit_tenant(&client, "acme")).unwrap());
     let shard = client.find_shard("acme").wait().unwrap().unwrap().id;
@@ -163,7 +131,7 @@ fn the_listings_of_the_manual_count_visits() {
 
 #[test]
 fn a_node_with_the_only_replica_of_a_shard_is_not_removed() {
-    let cluster = Cluster::new(3);
+    let cluster = started(3, with_kinds);
     let (client, spec) = (cluster.client(), ShardSpec::new("counter").replicas(1));
     let shard = client.create_shard("visits", spec).wait().unwrap();
     let holder = (0..3).find(|at| cluster.held(*at) == [shard]).unwrap();
@@ -191,7 +159,7 @@ fn a_node_with_the_only_replica_of_a_shard_is_not_removed() {
 
 #[test]
 fn shards_keep_their_data_through_restarts_a_lost_disk_and_a_change_of_cores() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = started(3, with_kinds);
     let client = cluster.client();
     let (visits, orders) =
         (create(&client, "visits", "counter"), create(&client, "orders", "topic"));
@@ -205,10 +173,10 @@ fn shards_keep_their_data_through_restarts_a_lost_disk_and_a_change_of_cores() {
     cluster.wait_until_held(2, &[visits, orders]);
     cluster.node(1).snapshot(visits).wait().unwrap();
 
-    (0..3).for_each(|at| cluster.stop(at));
+    cluster.stop_all();
     fs::remove_dir_all(&cluster.configs[0].data_dir).unwrap();
     cluster.configs[1].cores = 2;
-    (0..3).for_each(|at| cluster.restart(at, with_kinds));
+    (0..3).for_each(|at| cluster.start(at, with_kinds));
     (0..3).for_each(|at| cluster.wait_until_held(at, &[visits, orders]));
     cluster.stop(2);
     assert_eq!((count(&client, visits), first_entry(&client, orders)), (Ok(1), "paid".into()));
@@ -218,13 +186,13 @@ fn shards_keep_their_data_through_restarts_a_lost_disk_and_a_change_of_cores() {
 
     // A shard that is created while a node is down reaches that node later.
     let late = create(&client, "late", "counter");
-    cluster.restart(2, with_kinds);
+    cluster.start(2, with_kinds);
     cluster.wait_until_held(2, &[visits, orders, late]);
 }
 
 #[test]
 fn a_deleted_shard_stays_deleted_when_a_node_returns_with_its_data() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = started(3, with_kinds);
     let client = cluster.client();
     let (visits, orders) =
         (create(&client, "visits", "counter"), create(&client, "orders", "topic"));
@@ -239,7 +207,7 @@ fn a_deleted_shard_stays_deleted_when_a_node_returns_with_its_data() {
         assert_eq!(client.delete_shard(name).wait(), Ok(existed));
     }
     let again = create(&client, "visits", "counter");
-    cluster.restart(2, with_kinds);
+    cluster.start(2, with_kinds);
     for at in 0..3 {
         cluster.wait_until_held(at, &[again]);
         [visits, orders].into_iter().for_each(|shard| cluster.wait_until_removed(at, shard));
@@ -253,7 +221,7 @@ fn a_deleted_shard_stays_deleted_when_a_node_returns_with_its_data() {
 /// Stops the only node that has a topic, and damages all records of the topic in its log. Also
 /// returns the node, the topic, and a function that hides the damage from the next start.
 fn with_damaged_log() -> (Cluster, usize, ShardId, impl Fn()) {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = started(3, with_kinds);
     let (client, spec) = (cluster.client(), ShardSpec::new("topic").replicas(1));
     let orders = client.create_shard("orders", spec).wait().unwrap();
     let holder = (0..3).find(|at| cluster.held(*at) == [orders]).unwrap();
@@ -293,7 +261,7 @@ fn with_damaged_log() -> (Cluster, usize, ShardId, impl Fn()) {
 fn the_files_of_a_shard_are_kept_and_reported_when_the_log_has_lost_its_records() {
     let (mut cluster, holder, orders, _) = with_damaged_log();
     for _ in 0..2 {
-        cluster.restart(holder, with_kinds);
+        cluster.start(holder, with_kinds);
         assert_eq!(cluster.held(holder), [orders]);
         assert!(cluster.configs[holder].data_dir.join(format!("state/shard-{orders}")).exists());
     }
@@ -302,10 +270,10 @@ fn the_files_of_a_shard_are_kept_and_reported_when_the_log_has_lost_its_records(
 #[test]
 fn a_replica_that_could_not_start_remembers_that_its_log_was_damaged() {
     let (mut cluster, holder, orders, hide_damage) = with_damaged_log();
-    cluster.restart(holder, with_counters_only);
+    cluster.start(holder, with_counters_only);
     cluster.stop(holder);
     hide_damage();
-    cluster.restart(holder, with_kinds);
+    cluster.start(holder, with_kinds);
     let groups = block_on(cluster.node(holder).metrics()).swap_remove(0).replica_groups;
     let group = groups.iter().find(|group| group.shards.contains(&orders)).unwrap();
     assert_eq!(group.state, coracle::status::ReplicaState::Recovering);
@@ -314,20 +282,20 @@ fn a_replica_that_could_not_start_remembers_that_its_log_was_damaged() {
 /// Checks that the balancer gives up adding a replica of `kind` to a node that `build` starts, and
 /// adds it once the node is repaired.
 fn assert_reported_until_repaired(kind: &str, build: fn(Config) -> NodeBuilder) {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = started(3, with_kinds);
     let (client, balancer) = (cluster.client(), cluster.node(0).balancer());
     client.list_shards().wait().unwrap();
-    cluster.restart(2, without_kinds);
+    cluster.start(2, without_kinds);
     balancer.change(Change::new().replicas(2)).wait().unwrap();
     let shard = create(&cluster.client(), "orders", kind);
     client.propose_once(shard, "paid").wait().unwrap();
-    cluster.restart(2, build);
+    cluster.start(2, build);
     balancer.change(Change::new().replicas(3).enabled(true)).wait().unwrap();
     wait::until("the obstacle", SOON, || {
         let plan = balancer.status().wait().map_err(|error| error.to_string())?.plan;
         plan.obstacles.contains(&Obstacle::NoTarget(1)).then_some(()).ok_or(format!("{plan:?}"))
     });
-    cluster.restart(2, with_kinds);
+    cluster.start(2, with_kinds);
     cluster.wait_until_held(2, &[shard]);
 }
 
@@ -353,7 +321,7 @@ fn the_balancer_reports_a_node_whose_new_replica_halts() {
 
 #[test]
 fn the_catalog_gets_as_many_replicas_as_any_shard() {
-    let cluster = Cluster::new(3);
+    let cluster = started(3, with_kinds);
     let (client, balancer) = (cluster.client(), cluster.node(0).balancer());
     client.list_shards().wait().unwrap();
     balancer.change(Change::new().replicas(1).enabled(true)).wait().unwrap();
@@ -368,7 +336,7 @@ fn the_catalog_gets_as_many_replicas_as_any_shard() {
 
 #[test]
 fn a_client_that_has_not_heard_of_a_leaving_node_puts_no_shard_there() {
-    let cluster = Cluster::new(2);
+    let cluster = started(2, with_kinds);
     let (client, balancer) = (cluster.client(), cluster.node(1).balancer());
     let everywhere = create(&client, "first", "counter");
     balancer.change(Change::new().role(NodeId(2), NodeRole::Leaving)).wait().unwrap();
@@ -379,9 +347,9 @@ fn a_client_that_has_not_heard_of_a_leaving_node_puts_no_shard_there() {
 
 #[test]
 fn writes_that_are_spread_over_many_shards_do_not_use_up_the_disk_budget() {
-    let mut cluster = Cluster::new(1);
+    let mut cluster = started(1, with_kinds);
     cluster.configs[0].log_disk_mib = 256;
-    cluster.restart(0, |config| {
+    cluster.start(0, |config| {
         let without_sessions = Kind::in_memory(|_, _| Ok(Box::new(counter::Counter::default())));
         without_kinds(config).kind("counter", without_sessions)
     });
@@ -415,7 +383,7 @@ fn writes_that_are_spread_over_many_shards_do_not_use_up_the_disk_budget() {
 
 #[test]
 fn each_mistake_is_named_and_a_missing_kind_or_catalog_copy_costs_no_data() {
-    let mut cluster = Cluster::new(1);
+    let mut cluster = started(1, with_kinds);
     let client = cluster.client();
     let visits = create(&client, "visits", "counter");
     client.propose_once(visits, "+1").wait().unwrap();
@@ -439,21 +407,21 @@ fn each_mistake_is_named_and_a_missing_kind_or_catalog_copy_costs_no_data() {
         let replicas = block_on(cluster.node(0).status()).swap_remove(0).shards;
         replicas.iter().any(|it| it.shard == visits && it.halted.as_ref().unwrap().contains(reason))
     };
-    cluster.restart(0, without_kinds);
+    cluster.start(0, without_kinds);
     assert!(is_stopped(&cluster, "registers no kinds"));
     assert_eq!(cluster.client().list_shards().wait(), Err(ClientError::NoKinds));
     cluster.stop(0);
     fs::remove_file(cluster.configs[0].data_dir.join("catalog")).unwrap();
-    cluster.restart(0, with_kinds);
+    cluster.start(0, with_kinds);
     assert!(is_stopped(&cluster, "copy of the catalog"));
     cluster.client().list_shards().wait().unwrap();
-    cluster.restart(0, with_kinds);
+    cluster.start(0, with_kinds);
     assert_eq!(count(&client, visits), Ok(1));
 }
 
 #[test]
 fn the_balancer_moves_created_shards_and_the_catalog_off_leaving_nodes() {
-    let mut cluster = Cluster::new(4);
+    let mut cluster = started(4, with_kinds);
     let client = cluster.client();
     let create = |nth: usize| {
         let spec = ShardSpec::new("topic").replicas(1 + nth % 2);
@@ -479,7 +447,7 @@ fn the_balancer_moves_created_shards_and_the_catalog_off_leaving_nodes() {
 
 #[test]
 fn steady_creations_hold_up_neither_the_balancer_nor_a_shrink() {
-    let mut cluster = Cluster::new(4);
+    let mut cluster = started(4, with_kinds);
     let (client, balancer) = (cluster.client(), cluster.node(0).balancer());
     client.list_shards().wait().unwrap();
     balancer.change(Change::new().replicas(2)).wait().unwrap();

@@ -7,7 +7,7 @@ use coracle::status::MachineIssue;
 use coracle::testing::MemoryCluster;
 use coracle::typed::{self, machine};
 
-use crate::client::SHARD;
+use crate::embedding::client::SHARD;
 
 /// A set that stores each number off by `ERROR`. A command chooses whether the reply shows the set.
 #[derive(Default, serde::Serialize, serde::Deserialize)]
@@ -102,16 +102,12 @@ fn the_store_compares_its_writes_and_its_keys() {
         }
     }
 
-    let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
-    let (port, data_dir) = (ports.base, dir.path().into());
-    let site = LocalClusterConfig { nodes: 3, cores: 1, shards: 1, port, data_dir };
-    let cluster = LocalCluster::start_with(&site, |mut config| {
-        config.segment_mib = 16;
+    let mut cluster = super::cluster::Cluster::new(3, 1);
+    let client = cluster.start_all(|config| {
         let store = Store::with_logic(Writes(config.id == ODD)).with_sessions();
         Node::durable_builder(config, store)
     });
-    let nodes = cluster.as_ref().unwrap().handles();
-    let client = nodes[0].client().timeout(SOON).connect().wait().unwrap();
+    let nodes = cluster.handles();
     wait::until("a report", SOON, || {
         [(); 16]
             .map(|()| client.propose_once(SHARD, ""))

@@ -6,19 +6,15 @@ use bytes::{Buf, BytesMut};
 use coracle::{Apply, Client, Consistency, LogIndex, ShardId, StateMachine, Term};
 use serde_json::Value;
 
+use crate::embedding::{counter, failover, job_queue, large_state, stream};
+use crate::support::child;
 use crate::support::harness::Harness;
 use crate::support::http;
 use crate::support::wait::{self, SOON};
-use crate::{counter, job_queue, large_state, stream};
-
-const ARGUMENTS: &str = "CORACLE_EXAMPLE_ARGUMENTS";
 
 /// Cargo does not rebuild examples for a single test program, so this program runs their code
 /// itself.
-#[test]
-#[ignore = "the entry point of the processes that the other tests start"]
-fn child() {
-    let Ok(arguments) = std::env::var(ARGUMENTS) else { return };
+fn example(arguments: String) {
     match &arguments.lines().collect::<Vec<_>>()[..] {
         ["counter", rest @ ..] => counter::run(rest).unwrap(),
         ["job_queue", rest @ ..] => job_queue::run(rest).unwrap(),
@@ -31,12 +27,13 @@ fn child() {
 fn start(nodes: &mut Harness, command: &str, id: u64) {
     let members = [1, 2, 3].map(|id| nodes.member(id)).join("\n");
     let arguments = format!("{command}\n{id}\n{}\n{members}", nodes.data_dir(id).display());
-    nodes.start_test(id, "examples::child", (ARGUMENTS, arguments));
+    nodes.start_child(id, &arguments);
 }
 
 /// Each node fails in turn, so the leader is killed and paused at least once each.
 #[test]
 fn the_counter_is_exact_although_leaders_are_killed_and_paused() {
+    child::main(example);
     let (mut nodes, command) = (Harness::new(), "counter\nnode");
     (1..=3).for_each(|id| start(&mut nodes, command, id));
     let client =
@@ -65,6 +62,11 @@ fn the_counter_is_exact_although_leaders_are_killed_and_paused() {
 }
 
 #[test]
+fn the_failover_example_finds_every_command() {
+    failover::run(10_000).unwrap();
+}
+
+#[test]
 fn the_counter_runs_in_one_process() {
     let dir = tempfile::tempdir().unwrap();
     counter::run(&["demo", dir.path().to_str().unwrap()]).unwrap();
@@ -73,6 +75,7 @@ fn the_counter_runs_in_one_process() {
 
 #[test]
 fn every_process_serves_the_job_queue_and_one_may_crash() {
+    child::main(example);
     let mut nodes = Harness::new();
     (1..=3).for_each(|id| start(&mut nodes, "job_queue", id));
     let ports = [1, 2, 3].map(|id| nodes.ports.client(id));
@@ -97,6 +100,7 @@ fn every_process_serves_the_job_queue_and_one_may_crash() {
 
 #[test]
 fn a_consumer_of_the_stream_sees_each_event_once_and_resumes_at_its_position() {
+    child::main(example);
     const COUNT: usize = 1000;
     let (consumer, producers) = (4, [(5, "ann"), (6, "bob")]);
     let mut processes = Harness::new();
@@ -105,7 +109,7 @@ fn a_consumer_of_the_stream_sees_each_event_once_and_resumes_at_its_position() {
     let log = Client::builder(&peers).timeout(4 * SOON).connect().wait().unwrap().log();
     let start_client = |processes: &mut Harness, id, command: &str| {
         let arguments = format!("stream {command} {}", peers.join(" ")).replace(' ', "\n");
-        processes.start_test(id, "examples::child", (ARGUMENTS, arguments));
+        processes.start_child(id, &arguments);
     };
 
     // The second round has a new consumer process, and one node fewer.

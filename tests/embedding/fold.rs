@@ -10,6 +10,7 @@ use coracle::{
     Apply, Client, Consistency, LocalCluster, LocalClusterConfig, Node, ShardId, StateMachine,
 };
 
+use crate::embedding::cluster::Cluster;
 use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
@@ -71,25 +72,15 @@ fn write(client: &Client) -> Bytes {
 
 #[test]
 fn the_shard_serves_during_a_fold_and_restarts_from_its_result() {
-    let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
-    let (port, data_dir) = (ports.base, dir.path().into());
-    let config = LocalClusterConfig { nodes: 1, cores: 1, shards: 1, port, data_dir };
+    // Most entries have to be read back from disk.
+    let mut cluster = Cluster::new(1, 1).with(|config| config.log_memory_mib = 1);
     let probe = Arc::new(Probe::default());
-    let start = || {
-        let cluster = LocalCluster::start_with(&config, |mut config| {
-            // Most entries have to be read back from disk.
-            (config.segment_mib, config.log_memory_mib) = (16, 1);
-            let probe = probe.clone();
-            Node::builder(config, move |_| {
-                Box::new(Digest(0, SnapshotBuffer::new(8), probe.clone()))
-            })
-            .fold_snapshots()
-        });
-        let cluster = cluster.unwrap();
-        let client = cluster.client().timeout(SOON).connect().wait().unwrap();
-        (cluster.handles().remove(0), cluster, client)
+    let build = |config| {
+        let probe = probe.clone();
+        let machine = move |_| Box::new(Digest(0, SnapshotBuffer::new(8), probe.clone())) as _;
+        Node::builder(config, machine).fold_snapshots()
     };
-    let (node, cluster, client) = start();
+    let (client, node) = (cluster.start_all(build), cluster.node(0));
     write(&client);
     let ((begun, has_begun), (go_on, waits)) = (mpsc::channel(), mpsc::channel());
     *probe.gate.lock().unwrap() = Some((begun, waits));
@@ -105,8 +96,7 @@ fn the_shard_serves_during_a_fold_and_restarts_from_its_result() {
     let digest = write(&client);
     node.snapshot(SHARD).wait().unwrap();
     assert_eq!(*probe.on_core.lock().unwrap(), [false, true, false]);
-    cluster.stop();
 
-    let (_, _cluster, client) = start();
+    let client = cluster.start_all(build);
     assert_eq!(client.query(SHARD, "", Consistency::Linearizable).wait().unwrap(), digest);
 }

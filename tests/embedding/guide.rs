@@ -18,10 +18,11 @@ use coracle::{
 };
 use futures_executor::block_on;
 
-use crate::client::{Fixture, SHARD, plain};
-use crate::counter::{Counter, machine};
+use crate::embedding::client::{SHARD, plain};
+use crate::embedding::cluster::Fixture;
+use crate::embedding::counter::{Counter, machine};
+use crate::embedding::typed::{Change, SoldOut, Stock};
 use crate::support::wait::{self, SOON};
-use crate::typed::{Change, SoldOut, Stock};
 
 #[test]
 fn every_listing_is_code_that_tests_run() {
@@ -136,7 +137,7 @@ fn write_all(node: &NodeHandle, shard: ShardId, lines: Vec<String>) -> Result<()
 
 #[test]
 fn proposals_through_a_handle() {
-    let Fixture { client, cluster, .. } = &Fixture::start(1, plain);
+    let Fixture { client, cluster } = &Fixture::start(1, plain);
     let node = &cluster.handles()[0];
     block_on(write_and_read(node)).unwrap();
     write_all(node, SHARD, vec![String::new(); 3]).unwrap();
@@ -169,7 +170,7 @@ async fn ingest(node: &NodeHandle, shard: ShardId, events: &[Vec<u8>]) -> Result
 
 #[test]
 fn batches_through_a_handle() {
-    let Fixture { client, cluster, .. } = &Fixture::start(1, plain);
+    let Fixture { client, cluster } = &Fixture::start(1, plain);
     block_on(ingest(&cluster.handles()[0], SHARD, &vec![Vec::new(); 5000])).unwrap();
     reaches(client, 5000);
 }
@@ -240,7 +241,7 @@ async fn remind(
 
 #[test]
 fn a_timer() {
-    let Fixture { client, cluster, .. } =
+    let Fixture { client, cluster } =
         &Fixture::start(1, |_| Box::new(Timers::new(Counter::default())));
     assert!(block_on(remind(&cluster.handles()[0], 1, Bytes::new())).unwrap().is_some());
     reaches(client, 1);
@@ -300,7 +301,7 @@ fn failure_detectors_are_asked_and_a_wrong_one_does_no_harm() {
 }
 
 mod unit_test {
-    use crate::typed_counter::Counter;
+    use crate::embedding::typed_counter::Counter;
 
     #[test]
     fn the_counter_survives_failures() -> Result<(), Box<dyn std::error::Error>> {

@@ -1,6 +1,7 @@
 //! Tests a producer while leaders are killed. Each node runs in its own process.
 
 use std::ops::Range;
+use std::path::PathBuf;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::{
@@ -8,13 +9,12 @@ use coracle::{
     SnapshotError, SnapshotStream, StateMachine,
 };
 
-use crate::client::SHARD;
-use crate::producer::Sequence;
+use crate::embedding::client::SHARD;
+use crate::embedding::producer::Sequence;
+use crate::support::child;
 use crate::support::harness::Harness;
 use crate::support::wait::{self, SOON};
 
-/// The id of a node, the first port of its cluster and the cluster's directory, one per line.
-const NODE: &str = "CORACLE_KILLED_NODE";
 const KILLS: u64 = 5;
 const IN_FLIGHT: u64 = 4096;
 
@@ -40,13 +40,8 @@ impl StateMachine for Signed {
     }
 }
 
-#[test]
-#[ignore = "the entry point of the nodes that the other test starts"]
-fn node() {
-    let Ok(arguments) = std::env::var(NODE) else { return };
-    let [id, port, dir] = arguments.lines().collect::<Vec<_>>()[..] else { panic!("{arguments}") };
-    let (id, port): (u64, u16) = (id.parse().unwrap(), port.parse().unwrap());
-    let cluster = LocalClusterConfig { nodes: 3, cores: 1, shards: 1, port, data_dir: dir.into() };
+fn node((id, port, data_dir): (u64, u16, PathBuf)) {
+    let cluster = LocalClusterConfig { nodes: 3, cores: 1, shards: 1, port, data_dir };
     let mut config = cluster.nodes().remove(id as usize - 1);
     config.segment_mib = 16;
     let machine = move |_| Box::new(Sessions::new(Signed(id, Sequence::default()))) as _;
@@ -57,8 +52,7 @@ fn node() {
 }
 
 fn start(nodes: &mut Harness, id: u64) {
-    let arguments = format!("{id}\n{}\n{}", nodes.ports.base, nodes.path("").display());
-    nodes.start_test(id, "leader_kills::node", (NODE, arguments));
+    nodes.start_child(id, &(id, nodes.ports.base, nodes.path("")));
 }
 
 /// Connects a client whose stale reads go to node `id` first.
@@ -92,6 +86,7 @@ fn send(producer: &mut Producer, numbers: Range<u64>) {
 /// `CORACLE_COMMANDS` sets the number of commands.
 #[test]
 fn commands_are_applied_once_and_in_order_although_five_leaders_are_killed() {
+    child::main(node);
     let total = wait::from_env("CORACLE_COMMANDS", 120_000);
     let round = total / (KILLS + 1);
     assert!(round >= 4 * IN_FLIGHT, "too few commands to fill the window between the kills");

@@ -8,65 +8,38 @@ use coracle::durable::Durable;
 use coracle::error::ClientError;
 use coracle::logs::{Entry, Error, Follower, Log, LogClient, Retention, Start, WhenFull};
 use coracle::membership::{self, Reconfiguration, Transition};
-use coracle::{Client, Consistency, LocalClusterConfig, LogIndex, Node, ShardId};
+use coracle::{Client, Config, Consistency, LogIndex, Node, NodeBuilder, ShardId};
 use coracle_engine::durable::history::Change;
 use futures_util::FutureExt;
 use tempfile::TempDir;
 
-use crate::counter::Counter;
+use crate::embedding::cluster::{Cluster, short_log};
+use crate::embedding::counter::Counter;
 use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
 const SHARD: ShardId = ShardId(0);
 
-struct Cluster {
-    nodes: Vec<Option<Node>>,
-    machines: Durable,
-    config: LocalClusterConfig,
-    _held: (Ports, TempDir),
+fn serving(machines: impl Into<Durable>) -> impl Fn(Config) -> NodeBuilder {
+    let machines = machines.into();
+    move |config| Node::durable_builder(config, machines.clone())
 }
 
-impl Cluster {
-    fn new(nodes: u16, machines: impl Into<Durable>) -> Self {
-        let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
-        let (port, data_dir) = (ports.base, dir.path().into());
-        let config = LocalClusterConfig { nodes, cores: 1, shards: 2, port, data_dir };
-        let (machines, nodes) = (machines.into(), (0..nodes).map(|_| None).collect());
-        let mut cluster = Self { nodes, machines, config, _held: (ports, dir) };
-        (0..cluster.nodes.len()).for_each(|at| cluster.start(at));
-        // A new shard tolerates the loss of a node only once all its replicas have a leader.
-        let fresh = Consistency::Bounded { staleness: Duration::ZERO };
-        for node in (0..cluster.nodes.len()).map(|at| cluster.node(at)) {
-            let query = || node.query(SHARD, "", fresh).wait().map_err(|it| it.to_string());
-            wait::until("the shard to start", SOON, query);
-        }
-        cluster
+fn started(nodes: u16, program: impl Fn(Config) -> NodeBuilder) -> Cluster {
+    let mut cluster = Cluster::new(nodes, 2).with(short_log);
+    cluster.start_all(program);
+    // A new shard tolerates the loss of a node only once all its replicas have a leader.
+    let fresh = Consistency::Bounded { staleness: Duration::ZERO };
+    for node in cluster.handles() {
+        let query = || node.query(SHARD, "", fresh).wait().map_err(|it| it.to_string());
+        wait::until("the shard to start", SOON, query);
     }
+    cluster
+}
 
-    fn start(&mut self, at: usize) {
-        let mut config = self.config.nodes().swap_remove(at);
-        (config.segment_mib, config.keep_log_mib, config.keep_log_s) = (16, 0, 0);
-        (config.election_timeout_ms, config.heartbeat_interval_ms) = (1000, 50);
-        self.nodes[at] =
-            Some(Node::durable_builder(config, self.machines.clone()).start().unwrap());
-    }
-
-    fn stop(&mut self, at: usize) {
-        self.nodes[at].take().unwrap().stop();
-    }
-
-    fn node(&self, at: usize) -> coracle::NodeHandle {
-        self.nodes[at].as_ref().unwrap().handle()
-    }
-
-    fn client(&self) -> Client {
-        self.node(0).client().timeout(SOON).connect().wait().unwrap()
-    }
-
-    fn log_files(&self, at: usize) -> Vec<std::path::PathBuf> {
-        let dir = self.config.nodes()[at].data_dir.join("state/log-0");
-        fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect()
-    }
+fn log_files(cluster: &Cluster, at: usize) -> Vec<std::path::PathBuf> {
+    let dir = cluster.configs[at].data_dir.join("state/log-0");
+    fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
 fn command(number: usize, bytes: usize) -> Bytes {
@@ -105,7 +78,7 @@ fn read(log: &LogClient, start: impl Into<Start>) -> Result<Vec<Bytes>, Error> {
 
 #[test]
 fn readers_see_the_commands_and_nothing_else_from_any_start() {
-    let cluster = Cluster::new(3, Log::new());
+    let cluster = started(3, serving(Log::new()));
     let (client, began) = (cluster.client(), SystemTime::now());
     let log = client.log();
     assert_eq!(read(&log, Start::Last), Ok(vec![]));
@@ -156,7 +129,8 @@ fn readers_see_the_commands_and_nothing_else_from_any_start() {
 
 #[test]
 fn followers_continue_while_nodes_stop_and_a_lost_disk_gets_the_log_back() {
-    let mut cluster = Cluster::new(3, Log::new());
+    let program = serving(Log::new());
+    let mut cluster = started(3, &program);
     let client = cluster.client();
     let logs = [client.log(), client.log().with_consistency(Consistency::Stale)];
     let mut followers = logs.map(|log| log.follow(SHARD, Start::First).wait().unwrap());
@@ -167,17 +141,17 @@ fn followers_continue_while_nodes_stop_and_a_lost_disk_gets_the_log_back() {
             cluster.stop(at);
         });
         followers.iter_mut().for_each(|it| assert_follows(it, numbers.clone(), 300));
-        cluster.start(at);
+        cluster.start(at, &program);
     }
     client.log().store_position(SHARD, "mailer", LogIndex(5)).wait().unwrap();
     cluster.stop(2);
-    fs::remove_dir_all(&cluster.config.nodes()[2].data_dir).unwrap();
+    fs::remove_dir_all(&cluster.configs[2].data_dir).unwrap();
     produce(&client, 6000..6001, 300);
     for node in [0, 1].map(|at| cluster.node(at)) {
         assert_follows(&mut node.log().follow(SHARD, Start::First).wait().unwrap(), 0..6001, 300);
         node.snapshot(SHARD).wait().unwrap();
     }
-    cluster.start(2);
+    cluster.start(2, &program);
     let rebuilt = cluster.node(2).log().with_consistency(Consistency::Stale);
     assert_follows(&mut rebuilt.follow(SHARD, Start::First).wait().unwrap(), 0..6001, 300);
     assert_eq!(rebuilt.info(SHARD).wait().unwrap().positions["mailer"], LogIndex(5));
@@ -185,12 +159,13 @@ fn followers_continue_while_nodes_stop_and_a_lost_disk_gets_the_log_back() {
 
 #[test]
 fn a_node_that_joins_can_follow_its_replica_from_its_start() {
-    let cluster = Cluster::new(1, Log::new());
+    let cluster = started(1, serving(Log::new()));
     produce(&cluster.client(), 0..10, 300);
-    let mut config = LocalClusterConfig { nodes: 2, ..cluster.config.clone() }.nodes().remove(1);
-    let (first, joining) = (config.members.remove(0), config.members[0].record());
+    let spare = Cluster::new(2, 2);
+    let mut config = spare.configs[1].clone();
+    config.members.remove(0);
+    let (first, joining) = (&cluster.configs[0].members[0], config.members[0].record());
     config.join = Some(format!("{}:{}", first.peer_host, first.peer_port));
-    config.segment_mib = 16;
     cluster.node(0).add_member(joining.clone()).wait().unwrap();
     let node = Node::durable_builder(config, Log::new()).start().unwrap();
     let mut follower = node.handle().log().follow(SHARD, Start::First).wait().unwrap();
@@ -210,13 +185,13 @@ fn a_node_that_joins_can_follow_its_replica_from_its_start() {
 fn retention_drops_old_commands_or_refuses_new_ones() {
     let limit = 2 << 20;
     let retention = Retention::new().max_bytes(limit);
-    let cluster = Cluster::new(1, Log::new().retention(retention));
+    let cluster = started(1, serving(Log::new().retention(retention)));
     let client = cluster.client();
     let log = client.log();
     let wait_for_files = |most: u64| {
         wait::until("old files to be removed", SOON, || {
             let sizes =
-                cluster.log_files(0).into_iter().filter_map(|it| Some(it.metadata().ok()?.len()));
+                log_files(&cluster, 0).into_iter().filter_map(|it| Some(it.metadata().ok()?.len()));
             let bytes: u64 = sizes.sum();
             (bytes <= most).then_some(()).ok_or(format!("{bytes} bytes"))
         });
@@ -254,7 +229,7 @@ fn retention_drops_old_commands_or_refuses_new_ones() {
 
 #[test]
 fn one_connection_follows_more_than_it_may_query_and_writers_go_on() {
-    let cluster = Cluster::new(1, Log::new());
+    let cluster = started(1, serving(Log::new()));
     let log = cluster.client().log();
     let follow = |_| log.follow(SHARD, Start::First).wait().unwrap();
     let mut followers: Vec<_> = (0..200).map(follow).collect();
@@ -267,7 +242,8 @@ fn one_connection_follows_more_than_it_may_query_and_writers_go_on() {
 #[test]
 fn a_state_machine_keeps_its_state_beside_the_log_and_damage_is_repaired() {
     let machines = Durable::in_memory(|_| Counter::default()).with_sessions();
-    let mut cluster = Cluster::new(3, Log::around(machines));
+    let program = serving(Log::around(machines));
+    let mut cluster = started(3, &program);
     let client = cluster.client();
     let commands = [3_u64, 4, 5].map(|it| Bytes::copy_from_slice(&it.to_le_bytes()));
     commands.iter().for_each(|it| drop(client.propose_once(SHARD, it.clone()).wait().unwrap()));
@@ -283,23 +259,23 @@ fn a_state_machine_keeps_its_state_beside_the_log_and_damage_is_repaired() {
     };
     check(&cluster);
     cluster.stop(2);
-    cluster.start(2);
+    cluster.start(2, &program);
     check(&cluster);
 
-    let file = cluster.log_files(2).remove(0);
+    let file = log_files(&cluster, 2).remove(0);
     fs::write(&file, vec![7; file.metadata().unwrap().len() as usize]).unwrap();
     let mut follower = cluster.node(2).log().follow(SHARD, Start::First).wait().unwrap();
     let error = follower.blocking_next().unwrap().unwrap_err().to_string();
     assert!(error.contains("damaged"), "{error}");
     assert_eq!(read(&client.log(), Start::First).unwrap(), commands);
     cluster.stop(2);
-    cluster.start(2);
+    cluster.start(2, &program);
     check(&cluster);
 }
 
 #[test]
 fn a_shard_without_a_log_says_so_and_gets_no_request() {
-    let cluster = Cluster::new(1, Durable::in_memory(|_| Counter::default()));
+    let cluster = started(1, serving(Durable::in_memory(|_| Counter::default())));
     for log in [cluster.client().log(), cluster.node(0).log()] {
         assert_eq!(log.trim(SHARD, LogIndex(1)).wait(), Err(Error::NoLog(SHARD)));
         assert_eq!(log.follow(SHARD, Start::First).wait().err(), Some(Error::NoLog(SHARD)));
@@ -310,7 +286,8 @@ fn a_shard_without_a_log_says_so_and_gets_no_request() {
 #[test]
 fn the_commands_of_a_store_can_be_followed_across_a_restart() {
     use coracle::store::{Store, StoreClient};
-    let mut cluster = Cluster::new(1, Log::around(Store::new().memory_mib(4)));
+    let program = serving(Log::around(Store::new().memory_mib(4)));
+    let mut cluster = started(1, &program);
     let client = cluster.client();
     let store = StoreClient::new(client.clone());
     let shard = store.shard_of("key");
@@ -318,7 +295,7 @@ fn the_commands_of_a_store_can_be_followed_across_a_restart() {
     cluster.node(0).snapshot(shard).wait().unwrap();
     store.put("key", "new").wait().unwrap();
     cluster.stop(0);
-    cluster.start(0);
+    cluster.start(0, &program);
     let entries = take(&mut client.log().follow(shard, Start::First).wait().unwrap(), 2);
     assert!(entries[0].payload.ends_with(b"old") && entries[1].payload.ends_with(b"new"));
     assert_eq!(store.get("key").wait().unwrap().unwrap(), "new");

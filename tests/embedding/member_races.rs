@@ -14,7 +14,7 @@ use coracle_engine::raft::ReconfigureRefusal;
 use futures_executor::block_on;
 use futures_util::FutureExt as _;
 
-use crate::members::{SHARDS, World};
+use crate::embedding::members::{SHARDS, World};
 use crate::support::Reply;
 use crate::support::cluster::read_replica;
 use crate::support::wait::{self, SOON};

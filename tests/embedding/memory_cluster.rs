@@ -12,10 +12,10 @@ use coracle::{
     timers, typed,
 };
 
-use crate::client::{SHARD, plain};
-use crate::counter::{Counter, machine};
+use crate::embedding::client::{SHARD, plain};
+use crate::embedding::counter::{Counter, machine};
+use crate::embedding::typed_counter::Counter as TypedCounter;
 use crate::support::wait::{self, SOON};
-use crate::typed_counter::Counter as TypedCounter;
 
 const CAUGHT_UP: Consistency = Consistency::Bounded { staleness: Duration::ZERO };
 /// The timeout of requests that must fail.

@@ -15,8 +15,9 @@ use coracle::{
 use futures_executor::block_on;
 use tempfile::TempDir;
 
-use crate::client::{Fixture, SHARD, plain};
-use crate::counter::{Counter, machine as with_sessions};
+use crate::embedding::client::{SHARD, plain};
+use crate::embedding::cluster::{Cluster, Fixture};
+use crate::embedding::counter::{Counter, machine as with_sessions};
 use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
@@ -53,13 +54,9 @@ fn wrapped(shard: ShardId) -> Box<dyn StateMachine> {
 }
 
 /// Returns the configurations of a cluster whose nodes have two cores, with one shard per core.
-fn configs(nodes: u16) -> (Vec<Config>, (Ports, TempDir)) {
-    let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
-    let data_dir = dir.path().into();
-    let mut all =
-        LocalClusterConfig { nodes, cores: 2, shards: 2, port: ports.base, data_dir }.nodes();
-    all.iter_mut().for_each(|config| config.segment_mib = 16);
-    (all, (ports, dir))
+fn configs(nodes: u16) -> (Vec<Config>, Cluster) {
+    let cluster = Cluster::new(nodes, 2).with(|config| config.cores = 2);
+    (cluster.configs.clone(), cluster)
 }
 
 fn start(config: &Config, factory: Factory) -> (Node, Client) {
@@ -101,7 +98,7 @@ fn a_query_that_panics_fails_once_and_alone() {
             }
         }
     }
-    let Fixture { client, cluster, .. } = &Fixture::start(1, |_| Box::new(Fragile));
+    let Fixture { client, cluster } = &Fixture::start(1, |_| Box::new(Fragile));
     let bounded = |staleness| Consistency::Bounded { staleness };
     let all =
         [Consistency::Linearizable, bounded(Duration::ZERO), bounded(SOON), Consistency::Stale];
@@ -122,7 +119,7 @@ fn a_query_that_panics_fails_once_and_alone() {
 
 #[test]
 fn a_start_reports_why_the_factory_failed() {
-    let (configs, _place) = configs(1);
+    let (configs, _cluster) = configs(1);
     let failing = Node::try_builder(configs[0].clone(), |shard| match shard {
         SHARD => Ok(with_sessions(shard)),
         _ => Err("the database is locked".into()),
@@ -163,7 +160,7 @@ fn undo_upgrade(dir: &Path) {
 #[test]
 fn a_refused_start_raises_the_format_of_no_node() {
     for nodes in [1, 2] {
-        let (configs, _place) = configs(nodes);
+        let (configs, _cluster) = configs(nodes);
         let format = |config: &Config| StoredNode::read(&config.data_dir).unwrap().format();
         finish_upgrade(&configs);
         configs.iter().for_each(|config| undo_upgrade(&config.data_dir));
@@ -190,16 +187,20 @@ fn a_refused_start_raises_the_format_of_no_node() {
 fn a_program_that_cannot_read_a_snapshot_does_not_complete_an_upgrade() {
     use coracle::typed::machine;
 
-    let (configs, _place) = configs(1);
-    let node = Node::builder(configs[0].clone(), machine::<crate::typed::Stock>).start().unwrap();
+    let (configs, _cluster) = configs(1);
+    let node = Node::builder(configs[0].clone(), machine::<crate::embedding::typed::Stock>)
+        .start()
+        .unwrap();
     wait::until("a leader", SOON, || {
         node.handle().shard_status(SHARD).wait().map_err(|it| it.to_string())
     });
     node.handle().snapshot(SHARD).wait().unwrap();
     node.stop();
     undo_upgrade(&configs[0].data_dir);
-    let other =
-        Node::builder(configs[0].clone(), machine::<crate::versions::releases::v1::Account>);
+    let other = Node::builder(
+        configs[0].clone(),
+        machine::<crate::embedding::versions::releases::v1::Account>,
+    );
     let error = other.start().err().unwrap().to_string();
     assert!(error.contains("missing field `balance`"), "{error}");
     assert_eq!(StoredNode::read(&configs[0].data_dir).unwrap().format(), 2);
@@ -207,7 +208,7 @@ fn a_program_that_cannot_read_a_snapshot_does_not_complete_an_upgrade() {
 
 #[test]
 fn other_layers_are_refused_and_over_old_log_migrates() {
-    let (configs, _place) = configs(1);
+    let (configs, _cluster) = configs(1);
     let config = &configs[0];
     let (node, client) = start(config, plain);
     client.propose(SHARD, "+1").wait().unwrap();
@@ -234,7 +235,7 @@ fn without_a_record_the_log_or_the_snapshot_decides() {
     for (has_sessions, source) in
         [(false, "log"), (false, "snapshot"), (true, "log"), (true, "snapshot")]
     {
-        let (configs, _place) = configs(1);
+        let (configs, _cluster) = configs(1);
         let config = &configs[0];
         let (right, wrong, with): (Factory, Factory, _) = match has_sessions {
             true => (wrapped, plain, "with"),
@@ -259,7 +260,7 @@ fn without_a_record_the_log_or_the_snapshot_decides() {
 
 #[test]
 fn a_wrapper_that_translates_payloads_starts_with_a_record() {
-    let (configs, _place) = configs(1);
+    let (configs, _cluster) = configs(1);
     let translating: Factory = |shard| Box::new(Wrapper::<1>(with_sessions(shard)));
     let (node, client) = start(&configs[0], translating);
     let payload = [&b"!"[..], &Entry::Plain("+1".into()).encode()].concat();
@@ -277,7 +278,7 @@ fn a_wrapper_that_translates_payloads_starts_with_a_record() {
 
 #[test]
 fn a_new_node_with_other_layers_than_a_member_is_refused() {
-    let (configs, _place) = configs(2);
+    let (configs, _cluster) = configs(2);
     let _first = Node::builder(configs[0].clone(), with_sessions).start().unwrap();
     // Retry, because a starting node does not wait for a member that is slow to answer.
     wait::until("a refusal", SOON, || match Node::builder(configs[1].clone(), plain).start() {
@@ -294,7 +295,7 @@ fn a_new_node_with_other_layers_than_a_member_is_refused() {
 
 #[test]
 fn a_payload_that_a_layer_drops_is_not_acknowledged() {
-    let Fixture { client, cluster, .. } = &Fixture::start(1, |shard| match shard {
+    let Fixture { client, cluster } = &Fixture::start(1, |shard| match shard {
         SHARD => wrapped(shard),
         _ => Box::new(Sessions::new(Timers::new(Counter::default()))),
     });
@@ -316,7 +317,7 @@ fn a_payload_that_a_layer_drops_is_not_acknowledged() {
 
 #[test]
 fn a_session_request_does_not_reach_a_machine_without_sessions() {
-    let Fixture { client, cluster, .. } = &Fixture::start(1, plain);
+    let Fixture { client, cluster } = &Fixture::start(1, plain);
     assert_eq!(client.propose_once(SHARD, "+1").wait(), Err(ClientError::NoSessions(SHARD)));
     let opened = block_on(SessionClient::open(cluster.handles(), SHARD, 1, |_| async {}));
     assert!(opened.err().unwrap().to_string().contains("has no sessions"));

@@ -15,7 +15,8 @@ use coracle::{
 use futures_executor::block_on;
 use tempfile::TempDir;
 
-use crate::counter;
+use crate::embedding::cluster::{Cluster, quick_elections, short_log};
+use crate::embedding::counter;
 use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
@@ -25,60 +26,24 @@ const MOVED: NodeId = NodeId(3);
 /// Reads the state of the replica that is asked.
 const LOCAL: Consistency = Consistency::Bounded { staleness: Duration::ZERO };
 
-struct Cluster {
-    nodes: Vec<Node>,
-    build: fn(Config) -> NodeBuilder,
-    config: LocalClusterConfig,
-    _held: (Ports, TempDir),
-}
-
 impl Cluster {
-    fn new(build: fn(Config) -> NodeBuilder) -> Self {
-        let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
-        let (port, data_dir) = (ports.base, dir.path().into());
-        let config = LocalClusterConfig { nodes: 3, cores: 1, shards: 1, port, data_dir };
-        let mut cluster = Self { nodes: Vec::new(), build, config, _held: (ports, dir) };
-        (0..3).for_each(|_| cluster.start_next());
-        cluster
-    }
-
-    fn start_next(&mut self) {
-        let mut config = self.config.nodes().swap_remove(self.nodes.len());
-        (config.segment_mib, config.keep_log_mib, config.keep_log_s) = (16, 0, 0);
-        (config.election_timeout_ms, config.heartbeat_interval_ms) = (300, 30);
-        self.nodes.push((self.build)(config).start().unwrap());
-    }
-
-    fn stop_moved(&mut self) {
-        self.nodes.pop().unwrap().stop();
-    }
-
-    fn restart_moved(&mut self) {
-        self.stop_moved();
-        self.start_next();
-    }
-
     fn moved(&self) -> NodeHandle {
-        self.nodes[2].handle()
-    }
-
-    fn client(&self) -> Client {
-        self.nodes[0].handle().client().timeout(SOON).connect().wait().unwrap()
+        self.node(2)
     }
 
     fn change(&self, change: fn(NodeId) -> Change) {
         let (changes, transition) = (vec![change(MOVED)], Transition::Auto);
         let change = Reconfiguration::Change { changes, transition };
         wait::until("the members to change", SOON, || {
-            let ask = |node: &Node| node.handle().reconfigure(SHARD, change.clone()).wait().err();
-            let errors: Option<Vec<_>> = self.nodes.iter().map(ask).collect();
+            let ask = |node: &NodeHandle| node.reconfigure(SHARD, change.clone()).wait().err();
+            let errors: Option<Vec<_>> = self.handles().iter().map(ask).collect();
             errors.map_or(Ok(()), |errors| Err(format!("{errors:?}")))
         });
     }
 
     /// Returns the size of the moved node's snapshots and state machine files.
     fn data_bytes(&self) -> u64 {
-        bytes_below(&self.config.nodes()[2].data_dir, false)
+        bytes_below(&self.configs[2].data_dir, false)
     }
 
     /// Succeeds if the moved node has no entries and at most `bytes_max` of data, and is healthy.
@@ -109,14 +74,14 @@ fn bytes_below(path: &Path, is_data: bool) -> u64 {
 /// `write` adds one item, `count` returns the number of items in a node's replica, and `is_freed`
 /// checks that the replica is gone.
 fn move_away_and_back(
-    mut cluster: Cluster,
+    build: fn(Config) -> NodeBuilder,
     write: impl Fn(&Client, u64),
     count: impl Fn(&NodeHandle) -> Result<u64, String>,
     is_freed: impl Fn(&mut Cluster) -> Result<(), String>,
 ) {
     let has = |cluster: &Cluster, items| {
-        for node in &cluster.nodes {
-            wait::until("a replica to have all items", SOON, || match count(&node.handle())? {
+        for node in cluster.handles() {
+            wait::until("a replica to have all items", SOON, || match count(&node)? {
                 found if found < items => Err(format!("{found} items")),
                 found => {
                     assert_eq!(found, items);
@@ -125,29 +90,31 @@ fn move_away_and_back(
             });
         }
     };
-    let client = cluster.client();
+    let mut cluster = Cluster::new(3, 1).with(short_log).with(quick_elections);
+    let client = cluster.start_all(build);
     for (round, is_down) in [(0, false), (1, true)] {
         write(&client, 2 * round);
         has(&cluster, 2 * round + 1);
         cluster.moved().snapshot(SHARD).wait().unwrap();
         assert!(cluster.data_bytes() > 0);
         if is_down {
-            cluster.stop_moved();
+            cluster.stop(2);
         }
         cluster.change(Change::Remove);
         write(&client, 2 * round + 1);
         if is_down {
             wait::until("the leader to give up on the node", SOON, || {
-                let status = |node: &Node| node.handle().shard_status(SHARD).wait().ok();
-                let status = cluster.nodes.iter().find_map(status).ok_or("there is no leader")?;
+                let status = |node: &NodeHandle| node.shard_status(SHARD).wait().ok();
+                let status =
+                    cluster.handles().iter().find_map(status).ok_or("there is no leader")?;
                 (status.followers.len() == 1).then_some(()).ok_or(format!("{status:?}"))
             });
-            cluster.start_next();
+            cluster.start(2, build);
         }
         wait::until("the replica to be freed", SOON, || is_freed(&mut cluster));
         assert!(cluster.moved().query(SHARD, "", Consistency::Stale).wait().is_err());
         if is_down {
-            cluster.restart_moved();
+            cluster.start(2, build);
             wait::until("the replica to stay freed", SOON, || is_freed(&mut cluster));
         }
         cluster.change(Change::AddLearner);
@@ -160,7 +127,7 @@ fn move_away_and_back(
             }
         });
     }
-    cluster.restart_moved();
+    cluster.start(2, build);
     has(&cluster, 4);
 }
 
@@ -225,8 +192,8 @@ fn a_typed_machine_is_dropped_and_replaced_while_its_node_runs() {
         2 => cluster.check_freed(0),
         states => Err(format!("{states} states are in memory")),
     };
-    let cluster = Cluster::new(|config| Node::builder(config, typed::machine::<Tracked>));
-    move_away_and_back(cluster, write, count, is_freed);
+    let build = |config| Node::builder(config, typed::machine::<Tracked>);
+    move_away_and_back(build, write, count, is_freed);
 }
 
 #[test]
@@ -238,17 +205,17 @@ fn a_machine_that_may_share_state_is_freed_by_a_restart() {
     };
     // Nothing shows when the notice has arrived, so the node runs for longer after each restart.
     let (checks, due) = (AtomicU64::new(0), AtomicU64::new(32));
+    let build = |config| Node::builder(config, counter::machine);
     let is_freed = |cluster: &mut Cluster| {
         cluster.check_freed(0).inspect_err(|_| {
             if checks.fetch_add(1, Ordering::Relaxed) == due.load(Ordering::Relaxed) {
                 checks.store(0, Ordering::Relaxed);
                 due.fetch_add(32, Ordering::Relaxed);
-                cluster.restart_moved();
+                cluster.start(2, build);
             }
         })
     };
-    let cluster = Cluster::new(|config| Node::builder(config, counter::machine));
-    move_away_and_back(cluster, write, count, is_freed);
+    move_away_and_back(build, write, count, is_freed);
 }
 
 #[test]
@@ -263,8 +230,8 @@ fn a_log_for_readers_is_deleted_and_fetched_again() {
         assert!(entries.iter().zip(0..).all(|(entry, number)| entry.payload == item(number)));
         Ok(entries.len() as u64)
     };
-    let cluster = Cluster::new(|config| Node::durable_builder(config, Log::new()));
-    move_away_and_back(cluster, write, count, |cluster| cluster.check_freed(0));
+    let build = |config| Node::durable_builder(config, Log::new());
+    move_away_and_back(build, write, count, |cluster| cluster.check_freed(0));
 }
 
 #[cfg(feature = "store")]
@@ -307,6 +274,5 @@ fn the_store_deletes_the_keys_of_a_shard_and_fetches_them_again() {
         Ok(node.query(SHARD, "", LOCAL).wait().map_err(|it| it.to_string())?.len() as u64)
     };
     let build = |config| Node::durable_builder(config, Store::with_logic(Items).with_sessions());
-    let cluster = Cluster::new(build);
-    move_away_and_back(cluster, write, count, |cluster| cluster.check_freed(100_000));
+    move_away_and_back(build, write, count, |cluster| cluster.check_freed(100_000));
 }

@@ -8,7 +8,8 @@ use coracle::{
     SnapshotStream, StateMachine,
 };
 
-use crate::client::{Fixture, SHARD, plain};
+use crate::embedding::client::{SHARD, plain};
+use crate::embedding::cluster::{Cluster, Fixture};
 use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
@@ -109,16 +110,8 @@ fn a_producer_needs_no_flush_and_renews_its_session() {
 #[test]
 fn order_holds_while_leaders_stop_and_restart() {
     let total: u64 = 30_000;
-    let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
-    let (port, data_dir) = (ports.base, dir.path().into());
-    let configs = LocalClusterConfig { nodes: 3, cores: 1, shards: 2, port, data_dir }.nodes();
-    let start = |at: usize| {
-        let mut config = configs[at].clone();
-        config.segment_mib = 16;
-        Node::builder(config, sequence).start().unwrap()
-    };
-    let mut nodes: Vec<_> = (0..3).map(start).collect();
-    let client = nodes[0].handle().client().timeout(SOON).connect().wait().unwrap();
+    let (mut cluster, build) = (Cluster::new(3, 2), |config| Node::builder(config, sequence));
+    let client = cluster.start_all(build);
     let (mut producer, mut calls) = (client.producer(SHARD).max_in_flight(4096), Vec::new());
     for round in 0..6 {
         for number in total * round / 6..total * (round + 1) / 6 {
@@ -127,12 +120,7 @@ fn order_holds_while_leaders_stop_and_restart() {
         let once = |number: u64| client.propose_once(ShardId(1), number.to_le_bytes().to_vec());
         calls.extend((round * 1500..(round + 1) * 1500).map(once));
         if round < 5 {
-            let leader = wait::until("a leader", SOON, || {
-                let leads = |node: &Node| node.handle().shard_status(SHARD).wait().is_ok();
-                nodes.iter().position(leads).ok_or(String::new())
-            });
-            nodes.remove(leader).stop();
-            nodes.insert(leader, start(leader));
+            cluster.start(cluster.leader(SHARD), build);
         }
     }
     producer.blocking_flush().unwrap();

@@ -7,7 +7,7 @@ use coracle::{
 use coracle_testkit::slots::parse_cluster_slots;
 use futures_executor::block_on;
 
-use crate::members::{SHARDS, World};
+use crate::embedding::members::{SHARDS, World};
 use crate::support::cluster::{REPLY_TIMEOUT, read_replica};
 use crate::support::wait::{self, SOON};
 use crate::support::{Connection, Reply};

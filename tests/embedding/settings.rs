@@ -10,7 +10,7 @@ use coracle::{Config, Node, NodeBuilder, NodeId};
 use tempfile::NamedTempFile;
 use tracing::Level;
 
-use crate::counter::machine;
+use crate::embedding::counter::machine;
 
 const PASSWORD: &str = "s3cret";
 

@@ -10,38 +10,23 @@ use coracle::store::{
     WriteBatch,
 };
 use coracle::{
-    Apply, Client, Consistency, LocalCluster, LocalClusterConfig, Node, NodeHandle, ShardId,
+    Apply, Client, Config, Consistency, LocalCluster, LocalClusterConfig, Node, NodeBuilder,
+    NodeHandle, ShardId,
 };
 use tempfile::TempDir;
 
+use crate::embedding::cluster::{Cluster, quick_elections, short_log};
 use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
 const SHARDS: [ShardId; 2] = [ShardId(0), ShardId(1)];
 
-struct Place {
-    config: LocalClusterConfig,
-    _held: (Ports, TempDir),
+fn prepare(nodes: u16) -> Cluster {
+    Cluster::new(nodes, 2).with(short_log).with(quick_elections)
 }
 
-impl Place {
-    fn new(nodes: u16) -> Self {
-        let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
-        let (port, data_dir) = (ports.base, dir.path().into());
-        let config = LocalClusterConfig { nodes, cores: 1, shards: 2, port, data_dir };
-        Self { config, _held: (ports, dir) }
-    }
-
-    fn start(&self, store: &Store) -> (LocalCluster, Client) {
-        let cluster = LocalCluster::start_with(&self.config, |mut config| {
-            (config.segment_mib, config.keep_log_mib, config.keep_log_s) = (16, 0, 0);
-            (config.election_timeout_ms, config.heartbeat_interval_ms) = (200, 20);
-            Node::durable_builder(config, store.clone().memory_mib(4))
-        });
-        let cluster = cluster.unwrap();
-        let client = cluster.client().timeout(SOON).connect().wait().unwrap();
-        (cluster, client)
-    }
+fn serving(store: Store) -> impl Fn(Config) -> NodeBuilder {
+    move |config| Node::durable_builder(config, store.clone().memory_mib(4))
 }
 
 /// Writes enough that a scan needs several replies from each shard.
@@ -55,8 +40,8 @@ fn fill(store: &StoreClient) -> Vec<(Bytes, Bytes)> {
 
 #[test]
 fn commands_work_within_their_limits_and_survive_a_restart() {
-    let place = Place::new(3);
-    let (cluster, client) = place.start(&Store::new());
+    let mut cluster = prepare(3);
+    let client = cluster.start_all(serving(Store::new()));
     let store = StoreClient::new(client);
     let get = |key: &str| store.get(key).wait().unwrap();
     let swap = |old: Option<&str>, new: Option<&str>| {
@@ -98,20 +83,19 @@ fn commands_work_within_their_limits_and_survive_a_restart() {
         let found = store.scan(KeyRange::all().after("key/009"), limit).wait().unwrap();
         assert!(found == pairs[10..10 + limit], "{limit}");
     }
-    cluster.stop();
+    cluster.stop_all();
 
-    let (cluster, client) = place.start(&Store::new());
+    let client = cluster.start_all(serving(Store::new()));
     let store = StoreClient::new(client);
     assert!(store.scan(KeyRange::prefix("key/"), usize::MAX).wait().unwrap() == pairs);
     assert!(store.get(&key).wait().unwrap().unwrap() == value);
-    cluster.stop();
 }
 
 #[test]
 fn writes_that_share_entries_keep_their_order_and_their_replies_across_a_failover() {
     const STEPS: u32 = 3000;
-    let place = Place::new(3);
-    let (cluster, client) = place.start(&Store::new());
+    let mut cluster = prepare(3);
+    let client = cluster.start_all(serving(Store::new()));
     let (store, nodes) = (StoreClient::new(client), cluster.handles());
     let shard = store.shard_of("step");
     store.put("step", 0_u32.to_be_bytes()).wait().unwrap();
@@ -134,7 +118,6 @@ fn writes_that_share_entries_keep_their_order_and_their_replies_across_a_failove
     let cores = nodes.iter().flat_map(|node| futures_executor::block_on(node.status()));
     let entries = cores.flat_map(|core| core.shards).map(|shard| shard.last.0).max().unwrap();
     assert!(entries < STEPS.into(), "{entries} entries");
-    cluster.stop();
 }
 
 /// Appends each payload to one value, and replies with the value's length.
@@ -161,8 +144,8 @@ impl Logic for Append {
 
 #[test]
 fn a_limit_undoes_the_entry_of_a_custom_logic() {
-    let place = Place::new(1);
-    let (cluster, client) = place.start(&Store::with_logic(Append).with_sessions());
+    let mut cluster = prepare(1);
+    let client = cluster.start_all(serving(Store::with_logic(Append).with_sessions()));
     let append = |bytes| client.propose_once(SHARDS[0], vec![0; bytes]).wait().unwrap().reply;
     assert_eq!(append(3).unwrap(), "3");
     assert!(append(VALUE_BYTES_MAX).unwrap().starts_with(b"ERR a value has 1048579 bytes"));
@@ -170,7 +153,6 @@ fn a_limit_undoes_the_entry_of_a_custom_logic() {
     assert_eq!(append(1).unwrap(), "4");
     // This logic does not know the built-in commands, so their calls must not succeed.
     assert_eq!(StoreClient::new(client.clone()).put("a", "").wait(), Err(Error::UnknownReply));
-    cluster.stop();
 }
 
 /// Returns the number of the filled keys that `node` has in its own files.
@@ -206,9 +188,9 @@ fn damage(store: &Path) {
 
 #[test]
 fn lost_and_damaged_files_are_rebuilt_from_the_peers() {
-    let place = Place::new(3);
-    let state = place.config.data_dir.join("node-3/state");
-    let checkpoint = |cluster: &LocalCluster| {
+    let mut cluster = prepare(3);
+    let state = cluster.dir.path().join("node-3/state");
+    let checkpoint = |cluster: &Cluster| {
         for node in cluster.handles() {
             wait_for_all_keys(&node);
             for shard in SHARDS {
@@ -217,13 +199,13 @@ fn lost_and_damaged_files_are_rebuilt_from_the_peers() {
             }
         }
     };
-    let (cluster, client) = place.start(&Store::new());
+    let client = cluster.start_all(serving(Store::new()));
     fill(&StoreClient::new(client));
-    cluster.stop();
+    cluster.stop_all();
 
     // Until the log is compacted, a rebuild replays it instead.
     wait::until("a rebuild that transfers each shard", SOON, || {
-        let (cluster, client) = place.start(&Store::new());
+        let client = cluster.start_all(serving(Store::new()));
         checkpoint(&cluster);
         // The log is compacted only once its segment is full, so fill it.
         let store = StoreClient::new(client);
@@ -231,40 +213,39 @@ fn lost_and_damaged_files_are_rebuilt_from_the_peers() {
         let writes: Vec<_> = (0..18).map(|_| store.write(filler.clone())).collect();
         writes.into_iter().for_each(|write| assert_eq!(write.wait(), Ok(false)));
         checkpoint(&cluster);
-        cluster.stop();
+        cluster.stop_all();
 
         fs::remove_dir_all(state.join("store")).unwrap();
-        let (cluster, _) = place.start(&Store::new());
+        cluster.start_all(serving(Store::new()));
         checkpoint(&cluster);
-        let metrics = futures_executor::block_on(cluster.handles()[2].metrics());
-        cluster.stop();
+        let metrics = futures_executor::block_on(cluster.node(2).metrics());
+        cluster.stop_all();
         let received = metrics[0].counters.snapshots_received;
         (received >= 2).then_some(()).ok_or(format!("{received} transfers"))
     });
 
     damage(&state.join("store"));
-    let (cluster, _) = place.start(&Store::new());
+    cluster.start_all(serving(Store::new()));
     wait::until("the damage to be found", SOON, || {
-        let keys = local_keys(&cluster.handles()[2]);
+        let keys = local_keys(&cluster.node(2));
         state.join("store.rebuild").exists().then_some(()).ok_or(format!("{keys:?}"))
     });
-    cluster.stop();
-    let (cluster, _) = place.start(&Store::new());
-    wait_for_all_keys(&cluster.handles()[2]);
+    cluster.stop_all();
+    cluster.start_all(serving(Store::new()));
+    wait_for_all_keys(&cluster.node(2));
     assert!(state.join("store.damaged").exists());
-    cluster.stop();
 }
 
 #[test]
 fn a_single_node_keeps_its_data_when_its_number_of_cores_changes() {
-    let (mut place, mut pairs) = (Place::new(1), Vec::new());
+    let (mut cluster, mut pairs) = (prepare(1), Vec::new());
     for cores in [1, 2, 1] {
-        place.config.cores = cores;
-        let (cluster, client) = place.start(&Store::new());
+        cluster.configs[0].cores = cores;
+        let client = cluster.start_all(serving(Store::new()));
         let store = StoreClient::new(client);
         if pairs.is_empty() {
             pairs = fill(&store);
-            cluster.handles()[0].snapshot(SHARDS[0]).wait().unwrap();
+            cluster.node(0).snapshot(SHARDS[0]).wait().unwrap();
         }
         for (key, value) in &mut pairs {
             assert_eq!(store.get(&key).wait().unwrap().as_ref(), Some(&*value));
@@ -272,11 +253,11 @@ fn a_single_node_keeps_its_data_when_its_number_of_cores_changes() {
         }
         let puts: Vec<_> = pairs.iter().map(|(key, value)| store.put(key, value)).collect();
         puts.into_iter().for_each(|put| put.wait().unwrap());
-        let identity = place.config.data_dir.join("node-1/coracle.toml");
+        let identity = cluster.dir.path().join("node-1/coracle.toml");
         wait::until("the current format", SOON, || {
             let text = fs::read_to_string(&identity).unwrap();
             if text.contains("format = 3") { Ok(()) } else { Err(text) }
         });
-        cluster.stop();
+        cluster.stop_all();
     }
 }

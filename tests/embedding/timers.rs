@@ -12,7 +12,7 @@ use coracle::{
 };
 use coracle_engine::core::CoreCounters;
 
-use crate::machines::until;
+use crate::embedding::machines::until;
 
 const SHARD: ShardId = ShardId(1);
 

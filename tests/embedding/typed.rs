@@ -18,7 +18,9 @@ use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use tempfile::TempDir;
 
-use crate::client::{Fixture, SHARD};
+use crate::embedding::client::SHARD;
+use crate::embedding::cluster::{Cluster, Fixture};
+use crate::support::child;
 use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
@@ -141,25 +143,9 @@ fn tea() -> String {
     "tea".into()
 }
 
-/// The ports and directories of a cluster with one shard, whose nodes start and stop separately.
-struct Place(LocalClusterConfig, #[allow(dead_code, reason = "guards")] (Ports, TempDir));
-
-impl Place {
-    fn new(nodes: u16) -> Self {
-        let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
-        let (port, data_dir) = (ports.base, dir.path().into());
-        Self(LocalClusterConfig { nodes, cores: 1, shards: 1, port, data_dir }, (ports, dir))
-    }
-
-    fn start<M: Machine>(&self) -> (Vec<Node>, typed::Client<M>) {
-        let start = |mut config: coracle::Config| {
-            config.segment_mib = 16;
-            Node::builder(config, typed::machine::<M>).start().unwrap()
-        };
-        let nodes: Vec<_> = self.0.nodes().into_iter().map(start).collect();
-        let client = nodes[0].handle().client().timeout(SOON).connect().wait().unwrap();
-        (nodes, typed::Client::new(client))
-    }
+/// Restarts all nodes with the machine `M`.
+fn start<M: Machine>(cluster: &mut Cluster) -> typed::Client<M> {
+    typed::Client::new(cluster.start_all(|config| Node::builder(config, typed::machine::<M>)))
 }
 
 /// Applies an encoded command outside a session, and returns the encoded reply.
@@ -197,7 +183,7 @@ fn assert_undecodable<M: Machine>(request: &[u8], reason: &str) {
 
 #[test]
 fn a_client_and_a_handle_commit_query_and_separate_their_errors() {
-    let Fixture { client, cluster, .. } = &Fixture::start(1, typed::machine::<Stock>);
+    let Fixture { client, cluster } = &Fixture::start(1, typed::machine::<Stock>);
     let client = typed::Client::<Stock>::new(client.clone());
     let handle = typed::Handle::<Stock>::new(cluster.handles().remove(0));
     assert_eq!(client.shard_of(b"tea"), handle.shard_of(b"tea"));
@@ -232,18 +218,15 @@ fn a_client_and_a_handle_commit_query_and_separate_their_errors() {
 
 #[test]
 fn commands_are_applied_once_and_in_order_although_the_leader_stops() {
-    let place = Place::new(3);
-    let (mut nodes, client) = place.start::<Stock>();
+    let mut cluster = Cluster::new(3, 1);
+    let client = start::<Stock>(&mut cluster);
     client.propose(SHARD, &add(0)).wait().unwrap();
-    let leader = wait::until("a leader", SOON, || {
-        let leads = |node: &Node| node.handle().shard_status(SHARD).wait().is_ok();
-        nodes.iter().position(leads).ok_or(String::new())
-    });
+    let leader = cluster.leader(SHARD);
     let calls: Vec<_> = (0..3000).map(|_| client.propose(SHARD, &add(1))).collect();
     for (pending, count) in calls.into_iter().zip(1..) {
         assert_eq!(pending.wait(), Ok(count));
         if count == 100 {
-            drop(nodes.remove(leader));
+            cluster.stop(leader);
         }
     }
     assert_eq!(client.query(SHARD, &tea(), NOW).wait(), Ok(3000));
@@ -265,18 +248,18 @@ fn a_client_with_other_types_gets_errors_and_the_shard_continues() {
 
 #[test]
 fn a_node_restarts_from_its_snapshot_and_log_with_the_same_or_newer_types() {
-    let place = Place::new(1);
-    let (nodes, client) = place.start::<Stock>();
+    let mut cluster = Cluster::new(1, 1);
+    let client = start::<Stock>(&mut cluster);
     client.propose(SHARD, &add(5)).wait().unwrap();
-    nodes[0].handle().snapshot(SHARD).wait().unwrap();
+    cluster.node(0).snapshot(SHARD).wait().unwrap();
     client.propose(SHARD, &add(2)).wait().unwrap();
-    drop((client, nodes));
+    drop(client);
 
-    let (nodes, client) = place.start::<Stock>();
+    let client = start::<Stock>(&mut cluster);
     assert_eq!(client.propose(SHARD, &take()).wait(), Ok(6));
-    drop((client, nodes));
+    drop(client);
 
-    let (_nodes, client) = place.start::<NewStock>();
+    let client = start::<NewStock>(&mut cluster);
     assert_eq!(client.query(SHARD, &tea(), NOW).wait(), Ok(6));
     let dozen = NewChange::Add { item: tea(), count: 0, dozens: 1 };
     assert_eq!(client.propose(SHARD, &dozen).wait(), Ok(18));
@@ -498,29 +481,14 @@ fn a_panic_while_decoding_fails_only_the_request() {
     assert_undecodable::<Last<Small>>(b"\x01\x19\x01\x00", "panicked");
 }
 
-const RUN_EXAMPLE: &str = "CORACLE_RUN_TYPED_COUNTER";
-
 /// The example stores its data in the working directory, so it needs a process of its own.
 #[test]
-#[ignore = "the entry point of the process that the next test starts"]
-fn child() {
-    if std::env::var_os(RUN_EXAMPLE).is_some() {
-        crate::typed_counter::main().unwrap();
-    }
-}
-
-#[test]
 fn the_example_fits_30_lines_and_continues_where_it_stopped() {
+    child::main(|()| super::typed_counter::main().unwrap());
     assert!(include_str!("../../examples/typed_counter.rs").lines().count() <= 30);
     let dir = tempfile::tempdir().unwrap();
     for expected in ["the counter is 5\n", "the counter is 10\n"] {
-        let output = std::process::Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "typed::child", "--ignored", "--nocapture"])
-            .env(RUN_EXAMPLE, "1")
-            .current_dir(&dir)
-            .output()
-            .unwrap();
-        let printed = String::from_utf8_lossy(&output.stdout);
-        assert!(output.status.success() && printed.contains(expected), "{output:?}");
+        let printed = child::output(child::command(&()).current_dir(&dir));
+        assert!(printed.contains(expected), "{printed}");
     }
 }

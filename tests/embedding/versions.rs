@@ -14,7 +14,7 @@ use coracle::typed::{self, Error, machine};
 use coracle::{Apply, Client, Consistency, NodeId, StateMachine};
 
 use self::releases::{careless, v1, v2};
-use crate::client::SHARD;
+use crate::embedding::client::SHARD;
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 const CAUGHT_UP: Consistency = Consistency::Bounded { staleness: Duration::ZERO };

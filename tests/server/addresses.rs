@@ -3,8 +3,6 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use coracle_testkit::skip;
-
 use crate::support::cluster::Cluster;
 use crate::support::confine::Confinement;
 use crate::support::network::rule::Rule;
@@ -115,10 +113,8 @@ fn a_member_whose_name_has_no_address_keeps_nobody_from_starting() {
 }
 
 #[test]
+#[ignore = "needs IPv6"]
 fn clients_get_ipv6_addresses_without_brackets() {
-    if std::net::TcpListener::bind("[::1]:0").is_err() {
-        return skip("there is no IPv6");
-    }
     let ports = Ports::reserve();
     let client = format!("[::1]:{}", ports.client(1));
     let (_directory, node) =

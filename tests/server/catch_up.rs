@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::monitoring::{page, port};
+use crate::server::monitoring::{page, port};
 use crate::support::cluster::{Cluster, NODES, SHARDS, key_in_shard};
 use crate::support::confine::Confinement;
 use crate::support::http;

@@ -8,8 +8,6 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use coracle_testkit::skip;
-
 use crate::support::cluster::Dev;
 use crate::support::random::Random;
 use crate::support::single::Single;
@@ -21,21 +19,13 @@ fn one_node() -> Dev {
     Dev::start(&["--nodes", "1", "--shards", "1"])
 }
 
-/// Runs a script with a node's port as its argument. Skips the test if the code in `needs` fails.
+/// Runs a script with a node's port as its argument.
 #[track_caller]
-fn script((program, flag): (&str, &str), needs: &str, text: &str) {
-    let quiet = |code: &str| {
-        let mut command = Command::new(program);
-        command.args([flag, code]).stdin(Stdio::null());
-        command
-    };
-    let found = quiet(needs).stdout(Stdio::null()).stderr(Stdio::null()).status();
-    if !found.is_ok_and(|status| status.success()) {
-        return skip(format!("{program} can't run `{needs}`"));
-    }
+fn script((program, flag): (&str, &str), text: &str) {
     let dev = one_node();
     dev.client(1).set("ready", "yes", SOON).unwrap();
-    let output = quiet(text).arg(dev.port().to_string()).output().unwrap();
+    let output =
+        Command::new(program).args([flag, text, &dev.port().to_string()]).output().unwrap();
     let shown = [&output.stdout[..], &output.stderr[..]].concat();
     let shown = String::from_utf8_lossy(&shown);
     assert!(output.status.success() && shown.contains("all right"), "{shown}");
@@ -72,8 +62,9 @@ print('all right')
 ";
 
 #[test]
+#[ignore = "needs redis-py"]
 fn pipelines_and_transactions_of_redis_py_work() {
-    script(("python3", "-c"), "import redis", REDIS_PY);
+    script(("python3", "-c"), REDIS_PY);
 }
 
 const DJANGO: &str = r"
@@ -101,8 +92,9 @@ print('all right')
 ";
 
 #[test]
+#[ignore = "needs redis-py and Django"]
 fn the_cache_of_django_works() {
-    script(("python3", "-c"), "import redis, django.core.cache.backends.redis", DJANGO);
+    script(("python3", "-c"), DJANGO);
 }
 
 const FLASK: &str = r"
@@ -122,8 +114,9 @@ print('all right')
 ";
 
 #[test]
+#[ignore = "needs redis-py and Flask-Caching"]
 fn the_cache_of_flask_works() {
-    script(("python3", "-c"), "import redis, flask_caching", FLASK);
+    script(("python3", "-c"), FLASK);
 }
 
 const IOREDIS: &str = r"
@@ -143,8 +136,9 @@ const assert = require('assert');
 ";
 
 #[test]
+#[ignore = "needs Node.js and ioredis"]
 fn transactions_of_ioredis_work() {
-    script(("node", "-e"), "require('ioredis')", IOREDIS);
+    script(("node", "-e"), IOREDIS);
 }
 
 /// A Redis process that is killed on drop.
@@ -288,6 +282,7 @@ fn comparable(reply: Reply) -> Reply {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn the_same_commands_get_the_same_replies_as_from_redis() {
     let dev = one_node();
     dev.client(1).set("ready", "yes", SOON).unwrap();
@@ -308,8 +303,7 @@ fn the_same_commands_get_the_same_replies_as_from_redis() {
         .current_dir(directory.path())
         .stdout(Stdio::null())
         .spawn();
-    let Ok(child) = started else { return skip("redis-server is not installed") };
-    let _redis = Redis(child);
+    let _redis = Redis(started.expect("redis-server is installed"));
     let bound = Duration::from_secs(10);
     let address: SocketAddr = (Ipv4Addr::LOCALHOST, port).into();
     let mut redis = wait::until("Redis serves all slots", bound, || {

@@ -3,7 +3,6 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
-use crate::redis_tools::has_redis_py;
 use crate::support::Connection;
 use crate::support::cluster::{Cluster, NODES};
 use crate::support::wait::{self, SOON};
@@ -168,10 +167,8 @@ fn start_again(cluster: &mut Cluster, id: u64) {
 }
 
 #[test]
+#[ignore = "needs redis-py"]
 fn redis_py_goes_on_while_nodes_restart() {
-    if !has_redis_py() {
-        return;
-    }
     let mut cluster = Cluster::start();
     let mut script = Script::start(&cluster);
     script.goes_on("before anything happens");

@@ -33,7 +33,6 @@ fn seed() -> u64 {
 
 #[test]
 fn a_killed_node_is_missed_by_nobody_and_catches_up() {
-    let _alone = wait::alone();
     let pause_max = Duration::from_millis(wait::from_env("CORACLE_PAUSE_MS_MAX", 30_000));
     let mut random = Random::new(seed());
     let mut cluster = Cluster::start();
@@ -61,7 +60,6 @@ fn a_killed_node_is_missed_by_nobody_and_catches_up() {
 
 #[test]
 fn all_nodes_killed_at_once_lose_nothing() {
-    let _alone = wait::alone();
     let mut random = Random::new(seed());
     let mut cluster = Cluster::start();
     let load = Load::start(&cluster, CLIENTS, seed());
@@ -75,7 +73,6 @@ fn all_nodes_killed_at_once_lose_nothing() {
 
 #[test]
 fn a_rolling_restart_loses_nothing() {
-    let _alone = wait::alone();
     let mut cluster = Cluster::start();
     let load = Load::start(&cluster, CLIENTS, seed());
     for id in 1..=NODES {
@@ -94,7 +91,6 @@ fn a_rolling_restart_loses_nothing() {
 
 #[test]
 fn a_leader_that_slept_serves_nothing_stale() {
-    let _alone = wait::alone();
     let sleep = Duration::from_secs(wait::from_env("CORACLE_STOP_SECONDS", 5));
     let mut cluster = Cluster::start();
     let mut client = cluster.client();

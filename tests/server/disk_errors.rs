@@ -16,9 +16,7 @@ use libc::{
 };
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
-use coracle_testkit::skip;
-
-use crate::faulty_disk::{Call, FaultyDisk};
+use crate::server::faulty_disk::{Call, FaultyDisk};
 use crate::support::single::Single;
 use crate::support::wait::{self, SOON, from_env};
 use crate::support::{Connection, Reply};
@@ -145,11 +143,9 @@ impl Numbers {
 }
 
 #[test]
+#[ignore = "needs root and FUSE"]
 fn a_disk_that_fails_for_a_while_costs_nothing() {
-    let disk = match FaultyDisk::mount() {
-        Ok(disk) => disk,
-        Err(reason) => return skip(reason),
-    };
+    let disk = FaultyDisk::mount().unwrap();
     let errors_max = if from_env("CORACLE_DISK_ERRORS", 0) == 0 { 1 } else { usize::MAX };
     let mut node = Single::new(&disk.path().join("data"), "");
     let mut numbers = Numbers::default();
@@ -188,6 +184,7 @@ fn limit_files(node: &Single, files: Option<u64>) {
 }
 
 #[test]
+#[ignore = "needs root and FUSE"]
 fn a_node_without_file_descriptors_goes_on() {
     let directory = tempfile::tempdir().unwrap();
     let mut node = Single::new(&directory.path().join("data"), "");

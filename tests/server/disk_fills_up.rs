@@ -10,8 +10,6 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use coracle_testkit::skip;
-
 use crate::support::single::Single;
 use crate::support::small_disk::{FileSystem, SmallDisk};
 use crate::support::wait::{self, SOON};
@@ -116,10 +114,7 @@ fn fills_up(kind: FileSystem, settings: &str) {
 }
 
 fn fills_up_after(kind: FileSystem, settings: &str, prepare: impl FnOnce(&Path)) {
-    let disk = match SmallDisk::mount_as(kind, DISK_BYTES) {
-        Ok(disk) => disk,
-        Err(reason) => return skip(reason),
-    };
+    let disk = SmallDisk::mount_as(kind, DISK_BYTES).unwrap();
     let began = Instant::now();
     let data = disk.path().join("data");
     let mut node = Single::new(&data, settings);
@@ -175,39 +170,46 @@ fn fills_up_after(kind: FileSystem, settings: &str, prepare: impl FnOnce(&Path))
 }
 
 #[test]
+#[ignore = "needs root, xfsprogs and btrfs-progs"]
 fn an_ext4_fills_up() {
     fills_up(FileSystem::Ext4, "");
 }
 
 #[test]
+#[ignore = "needs root, xfsprogs and btrfs-progs"]
 fn an_xfs_fills_up() {
     fills_up(FileSystem::Xfs, "");
 }
 
 #[test]
+#[ignore = "needs root, xfsprogs and btrfs-progs"]
 fn a_btrfs_fills_up() {
     fills_up(FileSystem::Btrfs, "");
 }
 
 #[test]
+#[ignore = "needs root, xfsprogs and btrfs-progs"]
 fn a_budget_on_ext4_is_used_up() {
     let settings = format!(" --log-disk-mib {BUDGET_MIB}");
     fills_up(FileSystem::Ext4, &settings);
 }
 
 #[test]
+#[ignore = "needs root, xfsprogs and btrfs-progs"]
 fn a_budget_on_xfs_is_used_up() {
     let settings = format!(" --log-disk-mib {BUDGET_MIB}");
     fills_up(FileSystem::Xfs, &settings);
 }
 
 #[test]
+#[ignore = "needs root, xfsprogs and btrfs-progs"]
 fn a_budget_on_btrfs_is_used_up() {
     let settings = format!(" --log-disk-mib {BUDGET_MIB}");
     fills_up(FileSystem::Btrfs, &settings);
 }
 
 #[test]
+#[ignore = "needs root, xfsprogs and btrfs-progs"]
 fn a_copy_that_shares_its_blocks_fills_up() {
     fills_up_after(FileSystem::Xfs, "", share_blocks);
 }

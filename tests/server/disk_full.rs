@@ -4,8 +4,6 @@
 use std::fs;
 use std::time::Duration;
 
-use coracle_testkit::skip;
-
 use crate::support::Reply;
 use crate::support::client::Outcome;
 use crate::support::cluster::Dev;
@@ -18,11 +16,9 @@ const DISK_BYTES: u64 = 768 << 20;
 const VALUE_BYTES: usize = 256 << 10;
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_refuses_writes_until_space_returns() {
-    let disk = match SmallDisk::mount(DISK_BYTES) {
-        Ok(disk) => disk,
-        Err(reason) => return skip(reason),
-    };
+    let disk = SmallDisk::mount(DISK_BYTES).unwrap();
     let directory = disk.path().join("data");
     let arguments = ["--nodes", "1", "--shards", "4", "--data-dir", directory.to_str().unwrap()];
     let dev = Dev::start(&arguments);

@@ -5,7 +5,6 @@ use std::fs::{self, File};
 use std::process::Command;
 
 use coracle_testkit::process::Process;
-use coracle_testkit::skip;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, NODES, SHARDS};
@@ -42,14 +41,6 @@ pub fn page(port: u16, path: &str, status: u16, text: &str) -> String {
             Err(format!("{found} {body}"))
         }
     })
-}
-
-fn is_installed(program: &str) -> bool {
-    let found = Command::new(program).arg("--version").output().is_ok();
-    if !found {
-        skip(format!("{program} is not installed"));
-    }
-    found
 }
 
 #[test]
@@ -119,10 +110,8 @@ fn metrics_count_what_was_done() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_browser_shows_the_page() {
-    if !is_installed("chromium") {
-        return;
-    }
     let (data, profile) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (_node, port) = single(&data);
     let output = Command::new("chromium")
@@ -141,10 +130,8 @@ fn a_browser_shows_the_page() {
 }
 
 #[test]
+#[ignore = "needs Prometheus"]
 fn prometheus_fills_the_dashboard_and_notices_a_dead_node() {
-    if !is_installed("prometheus") || !is_installed("promtool") {
-        return;
-    }
     let mut cluster = start();
     let scraped =
         ["/metrics", "/metrics/shards"].map(|path| page(port(&cluster, 1), path, 200, "")).concat();

@@ -1,44 +1,29 @@
-//! Tests with third-party clients, if installed: `redis-cli`, `redis-benchmark` and redis-py.
+//! Tests with third-party clients: `redis-cli`, `redis-benchmark` and redis-py.
 //!
 //! `CORACLE_BENCHMARK_REQUESTS` (default 20,000) sets the number of requests of each kind that
 //! `redis-benchmark` sends.
 
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use coracle::server::slot_of;
-use coracle_testkit::skip;
 
 use crate::support::cluster::{Cluster, Dev};
 use crate::support::wait::{self, SOON};
 
-/// Runs a program to completion and returns its output, or `None` if it is not installed.
+/// Runs a program to completion and returns its output.
 #[track_caller]
-fn run(program: &str, arguments: &[&str]) -> Option<String> {
-    let output = match Command::new(program).args(arguments).stdin(Stdio::null()).output() {
-        Ok(output) => output,
-        Err(error) => {
-            skip(format!("{program}: {error}"));
-            return None;
-        }
-    };
+fn run(program: &str, arguments: &[&str]) -> String {
+    let output = Command::new(program).args(arguments).output();
+    let output = output.unwrap_or_else(|error| panic!("{program}: {error}"));
     let text =
         [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     let text = text.concat();
     assert!(output.status.success(), "{program} {arguments:?}: {}\n{text}", output.status);
-    Some(text)
-}
-
-/// Returns whether redis-py is installed, and reports the test as skipped if it is not.
-pub fn has_redis_py() -> bool {
-    let import = Command::new("python3").args(["-c", "import redis.cluster"]).output();
-    let found = import.is_ok_and(|output| output.status.success());
-    if !found {
-        skip("python3 with the package `redis` is not installed");
-    }
-    found
+    text
 }
 
 #[test]
+#[ignore = "needs redis-tools"]
 fn redis_cli_follows_the_cluster() {
     let dev = Dev::start(&[]);
     let port = |id| dev.address(id).port().to_string();
@@ -46,13 +31,13 @@ fn redis_cli_follows_the_cluster() {
     // redis-cli does not retry on `CLUSTERDOWN`. Wait for a leader here, and below until the other
     // nodes have learned it.
     dev.client(1).set("greeting", "early", SOON).unwrap();
-    let Some(reply) = cli(1, &["set", "greeting", "hello"]) else { return };
+    let reply = cli(1, &["set", "greeting", "hello"]);
     assert_eq!(reply.trim(), "OK");
     for id in [2, 3] {
         dev.client(id).get("greeting", SOON).unwrap();
-        assert_eq!(cli(id, &["get", "greeting"]).unwrap().trim(), "hello", "through node {id}");
+        assert_eq!(cli(id, &["get", "greeting"]).trim(), "hello", "through node {id}");
     }
-    let hello = cli(1, &["-3", "hello", "3"]).unwrap();
+    let hello = cli(1, &["-3", "hello", "3"]);
     assert!(hello.contains("proto") && hello.contains('3'), "{hello}");
 
     // `--cluster-search-multiple-owners` makes 32,768 round trips, so this test makes only those
@@ -66,7 +51,7 @@ fn redis_cli_follows_the_cluster() {
             let address = dev.address(*id).to_string();
             text.lines().any(|line| line.contains("M: ") && line.ends_with(&address))
         });
-        let count = |id| cli(id, &["cluster", "countkeysinslot", &slot]).unwrap();
+        let count = |id| cli(id, &["cluster", "countkeysinslot", &slot]);
         let counts: Vec<_> = masters.map(count).collect();
         let has_one_owner = counts.iter().filter(|count| count.trim() != "0").count() == 1;
         let passes = check.status.success() && text.contains("[OK] 2 keys in") && has_one_owner;
@@ -75,8 +60,8 @@ fn redis_cli_follows_the_cluster() {
 }
 
 #[test]
+#[ignore = "needs redis-tools"]
 fn redis_benchmark_ends_without_an_error() {
-    let _alone = wait::alone();
     // redis-benchmark exits if a node becomes a leader during the run, so a busy machine must not
     // cause an election.
     let cluster = Cluster::start_with("--election-timeout-ms 5000 --failure-detector fixed");
@@ -84,7 +69,7 @@ fn redis_benchmark_ends_without_an_error() {
     let requests = wait::from_env("CORACLE_BENCHMARK_REQUESTS", 20_000).to_string();
     let arguments = "--cluster -t set,get,incr -r 10000 -d 128 -c 50 -q".split(' ');
     let arguments: Vec<&str> = arguments.chain(["-p", &port, "-n", &requests]).collect();
-    let Some(output) = run("redis-benchmark", &arguments) else { return };
+    let output = run("redis-benchmark", &arguments);
     for kind in ["SET:", "GET:", "INCR:"] {
         assert!(output.contains(kind), "{output}");
     }
@@ -122,14 +107,11 @@ print('checked', len(model), 'keys')
 ";
 
 #[test]
+#[ignore = "needs redis-py"]
 fn redis_py_agrees_with_a_model() {
-    if !has_redis_py() {
-        return;
-    }
-    let _alone = wait::alone();
     let cluster = Cluster::start();
     let port = cluster.address(1).port().to_string();
     let operations = wait::from_env("CORACLE_BENCHMARK_REQUESTS", 20_000).to_string();
-    let output = run("python3", &["-c", MIXED_OPERATIONS, &port, &operations]).unwrap();
+    let output = run("python3", &["-c", MIXED_OPERATIONS, &port, &operations]);
     assert!(output.contains("checked"), "{output}");
 }

@@ -4,8 +4,6 @@
 use std::fs;
 use std::net::TcpListener;
 
-use coracle_testkit::skip;
-
 use crate::support::Reply;
 use crate::support::cluster::Cluster;
 use crate::support::confine::Confinement;
@@ -281,9 +279,6 @@ fn a_data_directory_that_may_not_be_written() {
 /// why it is slower.
 #[track_caller]
 fn does_without_io_uring(confinement: Confinement, why: &[&str]) {
-    if std::env::var_os("CORACLE_IO").is_some() {
-        return skip("CORACLE_IO decides how I/O is done");
-    }
     let mut cluster = Cluster::prepare();
     (1..=3).for_each(|id| cluster.start_node_in(id, confinement));
     cluster.wait_ready();

@@ -39,7 +39,6 @@ fn increment(client: &mut Client, key: &str, id: &str, number: u64) -> (i64, boo
 
 #[test]
 fn increments_that_are_sent_again_across_deaths_of_leaders_count_once() {
-    let _alone = wait::alone();
     let mut cluster = Cluster::start();
     let key = key_in_shard("counter", 0);
     let (done, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));

@@ -52,7 +52,6 @@ fn owner(text: &str) -> &str {
 
 #[test]
 fn a_node_with_peers_mends_its_small_files() {
-    let _alone = wait::alone();
     let foreign = tempfile::tempdir().unwrap();
     let foreign = foreign.path().join("data");
     let mut stranger = Single::new(&foreign, "");

@@ -6,8 +6,8 @@ use std::thread;
 use coracle::wal::{Lsn, SharedLog, SharedLogError};
 use futures_util::future::join_all;
 
-use crate::wait::{self, SOON};
-use crate::{disk_bytes, on_tokio, open, read_all, small};
+use crate::wal::wait::{self, SOON};
+use crate::wal::{disk_bytes, on_tokio, open, read_all, small};
 
 #[test]
 fn every_append_of_tasks_and_threads_is_at_the_position_that_it_returned() {

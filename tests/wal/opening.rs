@@ -1,16 +1,14 @@
 //! Opening, closing and crashing.
 
-use std::process::Command;
 use std::time::Duration;
 
 use coracle::wal::{Lsn, SharedLog, SharedLogError};
 use coracle_testkit::process::Process;
 use futures_util::FutureExt;
 
-use crate::wait::{self, SOON};
-use crate::{open, read_all, small};
-
-const DIRECTORY: &str = "CORACLE_TEST_LOG";
+use crate::support::child;
+use crate::wal::wait::{self, SOON};
+use crate::wal::{open, read_all, small};
 
 #[track_caller]
 fn assert_in_use(dir: &std::path::Path) {
@@ -54,7 +52,7 @@ fn dropping_the_last_handle_finishes_the_queued_appends_even_inside_an_executor(
 fn a_cancelled_open_releases_the_directory() {
     let dir = tempfile::tempdir().unwrap();
     drop(SharedLog::open(&dir).now_or_never());
-    wait::until("the log's files", SOON, || match crate::disk_bytes(dir.path()) {
+    wait::until("the log's files", SOON, || match crate::wal::disk_bytes(dir.path()) {
         0 => Err("none".to_owned()),
         _ => Ok(()),
     });
@@ -81,10 +79,7 @@ fn record(number: usize) -> String {
 }
 
 /// Appends numbered records in threes, and prints the number of durable records.
-#[test]
-#[ignore = "the entry point of the process that another test kills"]
-fn child() {
-    let Some(dir) = std::env::var_os(DIRECTORY) else { return };
+fn write(dir: std::path::PathBuf) {
     let log = open(dir);
     for next in (read_all(&log, Lsn(0)).len()..).step_by(3).take(5000) {
         log.append_all(&[next, next + 1, next + 2].map(record)).wait().unwrap();
@@ -97,14 +92,12 @@ fn child() {
 
 #[test]
 fn a_killed_process_loses_no_durable_record_and_tears_no_append() {
+    child::main(write);
     let dir = tempfile::tempdir().unwrap();
     let (path, output) = (dir.path().join("log"), dir.path().join("output"));
     let mut found = 0;
     for _ in 0..3 {
-        let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", "opening::child", "--ignored", "--nocapture"]);
-        command.env(DIRECTORY, &path);
-        let child = Process::start("writer", command, &output).unwrap();
+        let child = Process::start("writer", child::command(&path), &output).unwrap();
         wait::until("appends", SOON, || {
             let is_done = child.output().contains(&format!("durable {}.", found + 60));
             is_done.then_some(()).ok_or_else(|| child.last_lines())

@@ -6,8 +6,8 @@ use coracle::wal::{Lsn, SharedLog, SharedLogError, StoredRecord};
 use futures_util::future::join_all;
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
 
-use crate::wait::{self, SOON};
-use crate::{disk_bytes, on_tokio, open, read_all, small};
+use crate::wal::wait::{self, SOON};
+use crate::wal::{disk_bytes, on_tokio, open, read_all, small};
 
 /// Fills several segments with batches of three records, some of which end on a block boundary.
 fn fill(log: &SharedLog) -> Vec<StoredRecord> {

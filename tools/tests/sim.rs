@@ -3,7 +3,6 @@
 //! `CORACLE_SEEDS=5000` runs more seeds (default 150), and `CORACLE_SEED=7` sets the first seed
 //! (default 0). For many seeds, prefer `cargo sim`, which is built with more optimisation and shows
 //! progress.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 use std::fs;

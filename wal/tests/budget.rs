@@ -1,12 +1,9 @@
 //! Tests of a log at the limit of its budget, one scenario per test.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::cell::Cell;
 use std::rc::Rc;
 
-use common::{Rig, SEGMENT_BYTES, options, segments};
+use crate::common::{Rig, SEGMENT_BYTES, options, segments};
 use coracle_wal::limits::SPARES_KEPT_PER_READY;
 use coracle_wal::mem::{Fate, MemDisk, Operation, run_to_end};
 use coracle_wal::{AppendError, Disk, Lsn, OpenError, Options};

@@ -5,11 +5,10 @@
 //! and nothing else. The range starts no later than the oldest untrimmed record, ends no earlier
 //! than the last acknowledged one, and ends on a group boundary. A crash keeps, loses or tears (at
 //! 512-byte boundaries) any subset of the unsynced writes and any subset of the unsynced names.
-#![allow(clippy::unwrap_used)]
 
-mod common;
-
-use common::{Rig, SEGMENT_BYTES, Task, batches, numbered, open, options, segments, summary};
+use crate::common::{
+    Rig, SEGMENT_BYTES, Task, batches, numbered, open, options, segments, summary,
+};
 use coracle_wal::mem::MemDisk;
 use coracle_wal::{Lsn, OpenError, Options, Record};
 use proptest::prelude::*;

@@ -1,10 +1,7 @@
 //! Checks that, at every moment, a follower sees exactly what recovery would find after a power
 //! failure.
-#![allow(clippy::unwrap_used)]
 
-mod common;
-
-use common::{Rig, options};
+use crate::common::{Rig, options};
 use coracle_wal::follow::{DurableFiles, FollowError, Follower};
 use coracle_wal::limits::BLOCK_BYTES;
 use coracle_wal::mem::{MemDisk, run_to_end};

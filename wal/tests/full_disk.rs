@@ -1,13 +1,10 @@
 //! Tests of a log on a full disk, one scenario per test.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::cell::Cell;
 use std::io::ErrorKind;
 use std::rc::Rc;
 
-use common::{Rig, SEGMENT_BYTES, payload};
+use crate::common::{Rig, SEGMENT_BYTES, payload};
 use coracle_wal::mem::{Fate, MemDisk, Operation};
 use coracle_wal::{AppendError, Lsn, OpenError, WalFailure};
 
@@ -175,7 +172,7 @@ fn a_log_that_waits_for_room_to_write_can_be_closed() {
 #[test]
 fn a_restart_on_a_full_disk_makes_do_with_a_small_segment() {
     let disk = MemDisk::new();
-    let mut options = common::options();
+    let mut options = crate::common::options();
     options.segment_bytes = 64 * SEGMENT_BYTES;
     let mut rig = Rig::open_with(&disk, options.clone()).unwrap();
     rig.driver.pump();

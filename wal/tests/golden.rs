@@ -3,11 +3,8 @@
 //! bytes that one of the tests compares.
 
 #![allow(clippy::disallowed_methods)]
-#![allow(clippy::unwrap_used)]
 
-mod common;
-
-use common::{Rig, SEGMENT_BYTES, options};
+use crate::common::{Rig, SEGMENT_BYTES, options};
 use coracle_wal::mem::{MemDisk, run_to_end};
 use coracle_wal::recovery::Label;
 use coracle_wal::{Record, RecordView, Replay, SegmentInfo, Wal};

@@ -1,14 +1,11 @@
 //! Checks how many files a log keeps open at once, because a log can have more segments than a
 //! process may have open files.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::cell::Cell;
 use std::io;
 use std::rc::Rc;
 
-use common::options;
+use crate::common::options;
 use coracle_wal::mem::{MemDisk, MemFile, run_to_end};
 use coracle_wal::{AlignedBuf, Disk, DiskFile, OpenMode, Record, RecordView, Wal};
 use futures_util::future::{Either, select};

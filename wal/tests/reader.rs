@@ -1,12 +1,9 @@
 //! Tests of reading old records back while the log is in use.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::cell::Cell;
 use std::rc::Rc;
 
-use common::{Rig, SEGMENT_BYTES, batches, options, segments};
+use crate::common::{Rig, SEGMENT_BYTES, batches, options, segments};
 use coracle_wal::limits::OPENING_TRIES_MAX;
 use coracle_wal::mem::{Fate, MemDisk, MemFile, Operation, run_to_end};
 use coracle_wal::{Appended, DurableBatch, LogReader, Lsn, ReadError, Record};

@@ -1,9 +1,6 @@
 //! Tests of an idle log.
-#![allow(clippy::unwrap_used)]
 
-mod common;
-
-use common::{Rig, batches, segments};
+use crate::common::{Rig, batches, segments};
 use coracle_wal::OpenError;
 use coracle_wal::mem::MemDisk;
 

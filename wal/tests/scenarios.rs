@@ -1,13 +1,10 @@
 //! Tests of the log's behavior, one scenario per test.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::cell::Cell;
 use std::io;
 use std::rc::Rc;
 
-use common::{Rig, SEGMENT_BYTES, Task, batches, open, options, payload, segments};
+use crate::common::{Rig, SEGMENT_BYTES, Task, batches, open, options, payload, segments};
 use coracle_wal::mem::{Fate, MemDisk, Operation};
 use coracle_wal::recovery::Label;
 use coracle_wal::{AppendError, Lsn, OpenError, Record, WalFailure};

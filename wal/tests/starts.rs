@@ -1,15 +1,12 @@
 //! Tests of killed starts and of many consecutive starts. The log must open with all acknowledged
 //! records and must not grow.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::rc::Rc;
 
-use common::{Rig, SEGMENT_BYTES, options};
+use crate::common::{Rig, SEGMENT_BYTES, options};
 use coracle_wal::limits::BLOCK_BYTES;
 use coracle_wal::mem::{Fate, MemDisk, Operation, run_to_end};
 use coracle_wal::recovery::Label;
@@ -259,7 +256,7 @@ fn a_log_without_any_segment_is_no_new_log() {
     let mut rig = Rig::open(&disk).unwrap();
     let lsn = rig.commit(b"gone");
     drop(rig);
-    for name in common::segments(&disk) {
+    for name in crate::common::segments(&disk) {
         run_to_end(disk.remove(&name)).unwrap();
     }
     let error = Rig::open(&disk).err().unwrap();

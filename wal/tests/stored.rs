@@ -1,8 +1,5 @@
 //! Tests of reading a log without opening it. The same rules apply, nothing is modified, and the
 //! log may be written concurrently.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -14,7 +11,7 @@ use coracle_wal::recovery::Label;
 use coracle_wal::{AlignedBuf, Disk, DiskFile, Lsn, OpenMode, Record, RecordView, StoredLog, Wal};
 use futures_util::future::{join, join3};
 
-use common::{SEGMENT_BYTES, numbered, options};
+use crate::common::{SEGMENT_BYTES, numbered, options};
 
 /// Size of each record. A few records fill a segment.
 const RECORD_BYTES: usize = 6000;

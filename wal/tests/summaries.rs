@@ -1,10 +1,9 @@
 //! Tests of segment summaries: the work that they save at a restart, and the damage that they must
 //! not hide.
-#![allow(clippy::unwrap_used)]
 
-mod common;
-
-use common::{BatchPlace, Rig, SEGMENT_BYTES, batches, numbered, options, segments, summary};
+use crate::common::{
+    BatchPlace, Rig, SEGMENT_BYTES, batches, numbered, options, segments, summary,
+};
 use coracle_wal::mem::{Fate, MemDisk, Operation, run_to_end};
 use coracle_wal::recovery::Label;
 use coracle_wal::{

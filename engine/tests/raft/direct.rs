@@ -12,7 +12,7 @@ use coracle_engine::raft::{
 };
 use coracle_engine::{LogIndex, NodeId, Term};
 
-use crate::support::{
+use crate::raft::support::{
     accepted, append, config, entry, heartbeat, heartbeat_reply, pre_vote_reply, snapshot,
     start_empty, step, tell, vote_reply, vote_request,
 };

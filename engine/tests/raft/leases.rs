@@ -11,7 +11,7 @@ use coracle_engine::raft::{
 };
 use coracle_engine::{LogIndex, NodeId, Term};
 
-use crate::support::{
+use crate::raft::support::{
     accepted, heartbeat, heartbeat_reply, pre_vote_reply, start_empty, step, vote_reply,
     vote_request,
 };

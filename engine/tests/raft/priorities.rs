@@ -8,7 +8,7 @@ use coracle_engine::raft::{
 };
 use coracle_engine::{LogIndex, NodeId};
 
-use crate::cluster::Cluster;
+use crate::raft::cluster::Cluster;
 
 pub fn step(cluster: &mut Cluster, id: u64, event: Event) -> Vec<(u64, TransferOutcome)> {
     cluster.step(NodeId(id), event).transfers.clone()
@@ -26,7 +26,7 @@ pub fn settle(cluster: &mut Cluster, deaf: &[u64]) {
         for id in cluster.ids() {
             while let Some(write) = cluster.write_one(id) {
                 for (to, message) in write.after_durable {
-                    cluster.network.push(crate::cluster::Envelope { from: id, to, message });
+                    cluster.network.push(crate::raft::cluster::Envelope { from: id, to, message });
                 }
                 cluster.step(id, Event::Durable(write.mark.unwrap()));
             }
@@ -63,7 +63,7 @@ fn beat(cluster: &mut Cluster, id: u64, count: usize) {
 }
 
 pub fn leader(cluster: &Cluster) -> Option<u64> {
-    let leads = |node: &&crate::cluster::Node| {
+    let leads = |node: &&crate::raft::cluster::Node| {
         node.raft.as_ref().is_some_and(|raft| raft.role() == Role::Leader)
     };
     cluster.nodes.values().find(leads).map(|node| node.id.0)
@@ -109,7 +109,8 @@ fn a_voter_that_fails_to_take_over_is_left_alone_for_a_while() {
     let mut orders = 0;
     for _ in 0..100 {
         tick(&mut cluster, 1, 100);
-        let orders_now = |e: &crate::cluster::Envelope| matches!(e.message, Message::TimeoutNow(_));
+        let orders_now =
+            |e: &crate::raft::cluster::Envelope| matches!(e.message, Message::TimeoutNow(_));
         orders += usize::from(cluster.network.iter().any(orders_now));
         cluster.network.retain(|envelope| !orders_now(envelope));
         settle(&mut cluster, &[]);

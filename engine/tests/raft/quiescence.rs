@@ -8,8 +8,8 @@ use coracle_engine::raft::{
 };
 use coracle_engine::{LogIndex, NodeId, Term};
 
-use crate::cluster::{Cluster, Node};
-use crate::priorities::{elect, leader, settle, step, tick};
+use crate::raft::cluster::{Cluster, Node};
+use crate::raft::priorities::{elect, leader, settle, step, tick};
 
 const ALL: [u64; 3] = [1, 2, 3];
 

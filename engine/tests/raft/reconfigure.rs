@@ -11,8 +11,10 @@ use coracle_engine::raft::{
 };
 use coracle_engine::{LogIndex, NodeId, Term};
 
-use crate::cluster::{Cluster, Envelope};
-use crate::support::{accepted, config, heartbeat_reply, pre_vote_reply, start_empty, vote_reply};
+use crate::raft::cluster::{Cluster, Envelope};
+use crate::raft::support::{
+    accepted, config, heartbeat_reply, pre_vote_reply, start_empty, vote_reply,
+};
 
 const OWN: NodeId = NodeId(1);
 

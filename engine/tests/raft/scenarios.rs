@@ -43,8 +43,8 @@ use bytes::Bytes;
 use coracle_engine::raft::{Event, Role};
 use coracle_engine::{LogIndex, NodeId};
 
-use crate::cluster::{Cluster, Envelope, Write};
-use crate::render;
+use crate::raft::cluster::{Cluster, Envelope, Write};
+use crate::raft::render;
 
 struct Script {
     cluster: Cluster,

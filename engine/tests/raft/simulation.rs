@@ -28,8 +28,8 @@ use coracle_engine::raft::membership::Configuration;
 use coracle_engine::raft::{Entry, Event, LeaseConfig, Message, Ready, Role, TransferOutcome};
 use coracle_engine::{LogIndex, NodeId, Term};
 
-use crate::cluster::{Cluster, Envelope, Write};
-use crate::render;
+use crate::raft::cluster::{Cluster, Envelope, Write};
+use crate::raft::render;
 
 mod churn;
 mod healing;

@@ -8,7 +8,7 @@ use coracle_engine::raft::{
 };
 use coracle_engine::{LogIndex, NodeId, Term};
 
-use crate::support::{
+use crate::raft::support::{
     self, accepted, config, configuration, entry, heartbeat, pre_vote_reply, snapshot, step, tell,
     vote_reply,
 };

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use coracle_engine::snapshot::SnapshotId;
 use coracle_wal::mem::{MemDisk, run_to_end};
 
-use crate::support::*;
+use crate::snapshot::support::*;
 
 const COUNT: usize = 9;
 const SEEDS: u64 = 40;

@@ -11,7 +11,7 @@ use coracle_wal::AlignedBuf;
 use coracle_wal::limits::OPENING_TRIES_MAX;
 use coracle_wal::mem::{Fate, MemDisk, Operation, run_to_end};
 
-use crate::support::*;
+use crate::snapshot::support::*;
 
 const COUNT: usize = 9;
 

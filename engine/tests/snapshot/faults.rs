@@ -8,7 +8,7 @@ use std::rc::Rc;
 use coracle_engine::snapshot::{Manifest, SnapshotId, WriteError};
 use coracle_wal::mem::{Fate, MemDisk, Operation, run_to_end};
 
-use crate::support::*;
+use crate::snapshot::support::*;
 
 const COUNT: usize = 9;
 

@@ -8,7 +8,7 @@ use coracle_engine::snapshot::{ReadError, SnapshotId, SnapshotStore, WriteError}
 use coracle_wal::AlignedBuf;
 use coracle_wal::mem::{MemDisk, run_to_end};
 
-use crate::support::*;
+use crate::snapshot::support::*;
 
 #[test]
 fn what_was_written_is_read_also_after_a_restart() {

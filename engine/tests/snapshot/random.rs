@@ -13,7 +13,7 @@ use coracle_wal::AlignedBuf;
 use coracle_wal::mem::{Fate, MemDisk, Operation, run_to_end};
 use proptest::prelude::*;
 
-use crate::support::*;
+use crate::snapshot::support::*;
 
 #[derive(Clone, Debug)]
 enum Step {

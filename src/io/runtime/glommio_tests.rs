@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::env::{Env, StreamReader, StreamWriter};
-use coracle_testkit::skip;
 use coracle_wal::Disk;
 use futures_channel::oneshot;
 use futures_util::StreamExt;
@@ -21,9 +20,7 @@ use crate::io::uring::{SyncMethod, UringDisk};
 const MILLISECOND: Duration = Duration::from_millis(1);
 
 fn on_core<Fut: Future<Output = ()> + 'static>(test: fn(GlommioEnv) -> Fut) {
-    if preflight::io() == preflight::Io::Threads {
-        return skip("no io_uring here");
-    }
+    assert_ne!(preflight::io(), preflight::Io::Threads);
     spawn_core(CoreSpec::new("test"), test).unwrap().join().unwrap();
 }
 
@@ -97,6 +94,7 @@ async fn core_events_are_prompt(env: GlommioEnv) {
 }
 
 #[test]
+#[ignore = "needs io_uring"]
 fn a_core_without_glommio_tasks_keeps_its_own_poller() {
     on_core(|env| async move {
         for _ in 0..5 {
@@ -108,6 +106,7 @@ fn a_core_without_glommio_tasks_keeps_its_own_poller() {
 }
 
 #[test]
+#[ignore = "needs io_uring"]
 fn glommio_tasks_are_detected() {
     on_core(|_| async {
         let (done, finished) = mpsc::channel();
@@ -124,11 +123,13 @@ fn glommio_tasks_are_detected() {
 }
 
 #[test]
+#[ignore = "needs io_uring"]
 fn glommio_futures_in_a_task_of_the_core_are_detected() {
     on_core(|_| glommio_events_are_prompt());
 }
 
 #[test]
+#[ignore = "needs io_uring"]
 fn glommio_tasks_run_on_a_busy_core() {
     on_core(|env| async move {
         env.enable_glommio().unwrap();
@@ -142,6 +143,7 @@ fn glommio_tasks_run_on_a_busy_core() {
 }
 
 #[test]
+#[ignore = "needs io_uring"]
 fn a_core_that_sleeps_in_glommio_misses_none_of_its_own_events() {
     on_core(|env| async move {
         env.enable_glommio().unwrap();
@@ -151,6 +153,7 @@ fn a_core_that_sleeps_in_glommio_misses_none_of_its_own_events() {
 }
 
 #[test]
+#[ignore = "needs io_uring"]
 fn a_busy_glommio_task_does_not_starve_the_core() {
     on_core(|env| async move {
         env.enable_glommio().unwrap();

@@ -5,7 +5,6 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
-use coracle_testkit::skip;
 use coracle_wal::{AlignedBuf, Disk, DiskFile, OpenMode, transfer};
 use futures_util::FutureExt;
 
@@ -118,12 +117,11 @@ fn a_read_past_the_end_is_short_and_a_transfer_past_the_buffer_is_refused() {
 }
 
 #[test]
+#[ignore = "needs O_DIRECT"]
 fn a_failed_write_of_a_linked_pair_is_that_error_and_not_its_cancelled_sync() {
     on_core(|dir| async move {
         let disk = UringDisk::open(&dir, SyncMethod::Linked).await.unwrap();
-        if !disk.is_direct() {
-            return skip("only O_DIRECT rejects an unaligned position, and this disk lacks it");
-        }
+        assert!(disk.is_direct(), "only O_DIRECT rejects an unaligned position");
         let file = disk.open("f", OpenMode::CreateNew).await.unwrap();
         let (result, _) = file.write_durable(1, filled(1, BLOCK), BLOCK).await;
         let error = result.unwrap_err();
@@ -232,9 +230,6 @@ fn spinning_for_completions_works_too() {
 #[test]
 fn a_directory_without_o_direct_still_works() {
     let shm = Path::new("/dev/shm");
-    if !shm.is_dir() {
-        return skip("no /dev/shm on this host");
-    }
     let dir = tempfile::tempdir_in(shm).unwrap();
     let path = dir.path().to_owned();
     let core = spawn_core(CoreSpec::new("test"), move |_| async move {
@@ -252,10 +247,9 @@ fn a_directory_without_o_direct_still_works() {
 /// If the kernel has no memory for the flush, it runs the write unlinked, and the flush runs later
 /// or concurrently.
 #[test]
+#[ignore = "needs io_uring"]
 fn a_write_whose_flush_the_kernel_did_not_take_is_not_durable_yet() {
-    if preflight::io() == Io::Threads {
-        return skip("no io_uring here");
-    }
+    assert_ne!(preflight::io(), Io::Threads);
     on_core(|dir| async move {
         let disk = UringDisk::open(&dir, SyncMethod::Linked).await.unwrap();
         let file = disk.open("f", OpenMode::CreateNew).await.unwrap();
@@ -301,10 +295,9 @@ impl Drop for SmallDisk {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_is_storage_full_and_works_again_when_space_returns() {
-    let Some(small) = SmallDisk::mount("size=64k") else {
-        return skip("mounting a tmpfs needs privileges");
-    };
+    let small = SmallDisk::mount("size=64k").expect("a tmpfs can be mounted");
     let path = small.0.path().to_owned();
     let core = spawn_core(CoreSpec::new("test"), move |_| async move {
         let disk = UringDisk::open(&path, SyncMethod::Linked).await.unwrap();
@@ -398,6 +391,7 @@ fn append(log: &wal::Log, body: &[u8]) -> wal::Lsn {
 }
 
 #[test]
+#[ignore = "needs root, xfsprogs and btrfs-progs"]
 fn a_log_works_on_the_usual_file_systems_and_with_larger_blocks() {
     let kinds: [(usize, bool, &[&str]); 4] = [
         (512, true, &["mkfs.ext4", "-q"]),
@@ -407,8 +401,7 @@ fn a_log_works_on_the_usual_file_systems_and_with_larger_blocks() {
     ];
     for (block, direct, make) in kinds {
         let Some(disk) = LoopDisk::mount(block, make) else {
-            skip(format!("no {make:?} with blocks of {block} bytes here"));
-            continue;
+            panic!("cannot mount {make:?} with blocks of {block} bytes");
         };
         for start in 0..3_u8 {
             let path = disk.path().join("log");
@@ -431,10 +424,9 @@ fn a_log_works_on_the_usual_file_systems_and_with_larger_blocks() {
 /// After a reflink copy, overwriting a log's preallocated blocks needs new space, so a write can
 /// fail on a full disk.
 #[test]
+#[ignore = "needs root and xfsprogs"]
 fn a_log_whose_blocks_are_shared_waits_for_room_on_a_full_disk() {
-    let Some(disk) = LoopDisk::mount(512, &["mkfs.xfs", "-q"]) else {
-        return skip("no XFS on a loop device here");
-    };
+    let disk = LoopDisk::mount(512, &["mkfs.xfs", "-q"]).expect("an XFS can be mounted");
     let root = disk.path();
     let core = spawn_core(CoreSpec::new("test"), move |env| async move {
         let dir = root.join("log");
@@ -490,14 +482,15 @@ fn flushes_of(disk: &str) -> Option<u64> {
 /// Sequential writes cannot share a flush, because each starts after the previous one completes.
 /// The disk must therefore count at least one flush per write, whatever other processes do.
 #[test]
+#[ignore = "needs root"]
 fn the_device_carries_out_a_flush_for_each_durable_write() {
     const WRITES: u64 = 50;
-    on_core(|dir| async move {
+    let disk = LoopDisk::mount(512, &["mkfs.ext4", "-q"]).expect("an ext4 can be mounted");
+    let dir = disk.path();
+    on_core(move |_| async move {
         let facts = super::DeviceFacts::of(&dir).unwrap();
         let flushes = || facts.disk.as_deref().and_then(flushes_of);
-        if facts.write_cache != Some(super::WriteCache::WriteBack) || flushes().is_none() {
-            return skip(format!("the disk of {} counts no flushes ({facts})", dir.display()));
-        }
+        assert_eq!(facts.write_cache, Some(super::WriteCache::WriteBack), "{facts}");
         for method in [SyncMethod::Linked, SyncMethod::Dsync] {
             let disk = UringDisk::open(&dir, method).await.unwrap();
             let file = disk.open(method.name(), OpenMode::CreateNew).await.unwrap();

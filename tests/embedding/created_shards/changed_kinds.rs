@@ -12,8 +12,8 @@ use coracle::timers::{self, Timers};
 use coracle::{Config, NodeBuilder, ShardId, StateMachine};
 use futures_executor::block_on;
 
-use super::{Cluster, count, create, without_kinds};
-use crate::counter::Counter;
+use super::{Cluster, count, create, started, without_kinds};
+use crate::embedding::counter::Counter;
 use crate::support::wait::{self, SOON};
 
 fn in_memory<M: StateMachine>(wrap: fn(Counter) -> M) -> Kind {
@@ -76,7 +76,7 @@ fn assert_refused(cluster: &mut Cluster, kind: &Kind) {
 
 /// Tries each of the `changes` with a record, without one, and without one after a snapshot.
 fn assert_changes_refused(old: &Kind, changes: &[Kind]) {
-    let mut cluster = Cluster::with(1, program(old));
+    let mut cluster = started(1, program(old));
     let shard = create_and_add(&cluster, "visits", ShardSpec::new("counter"));
     for (has_record, has_snapshot) in [(true, false), (false, false), (false, true)] {
         if has_snapshot {
@@ -86,7 +86,7 @@ fn assert_changes_refused(old: &Kind, changes: &[Kind]) {
             remove_record(&mut cluster);
         }
         changes.iter().for_each(|kind| assert_refused(&mut cluster, kind));
-        cluster.restart(0, program(old));
+        cluster.start(0, program(old));
         assert_eq!(count(&cluster.client(), shard), Ok(1));
     }
 }
@@ -112,31 +112,31 @@ fn a_kind_keeps_its_log() {
 #[test]
 fn the_files_of_a_durable_shard_show_that_it_had_timers() {
     let old = on_disk(|it| it.with_sessions().with_timers());
-    let mut cluster = Cluster::with(1, program(&old));
+    let mut cluster = started(1, program(&old));
     let shard = create(&cluster.client(), "visits", "counter");
     let payload = timers::Entry::Plain("+1".into()).encode();
     cluster.client().propose_once(shard, payload).wait().unwrap();
     cluster.node(0).snapshot(shard).wait().unwrap();
     remove_record(&mut cluster);
     assert_refused(&mut cluster, &on_disk(Durable::with_sessions));
-    cluster.restart(0, program(&old));
+    cluster.start(0, program(&old));
     assert_eq!(count(&cluster.client(), shard), Ok(1));
 }
 
 #[test]
 fn a_compatible_change_is_recorded_only_if_all_cores_accept_their_shards() {
-    let mut cluster = Cluster::with(1, program(&sessions()));
+    let mut cluster = started(1, program(&sessions()));
     let spec = |name| ShardSpec::new("counter").parameters(name);
     let shards = ["a", "b", "c", "d"].map(|name| create_and_add(&cluster, name, spec(name)));
     cluster.configs[0].cores = 2;
-    cluster.restart(0, program(&sessions()));
+    cluster.start(0, program(&sessions()));
     let mixed = Kind::in_memory(|_, parameters| {
         let timers = if parameters == b"d" { Timers::new } else { Timers::over_old_log };
         Ok(Box::new(Sessions::new(timers(Counter::default()))))
     });
     assert_refused(&mut cluster, &mixed);
     for kind in [sessions(), added_timers()] {
-        cluster.restart(0, program(&kind));
+        cluster.start(0, program(&kind));
         shards.iter().for_each(|shard| assert_eq!(count(&cluster.client(), *shard), Ok(1)));
     }
     assert_refused(&mut cluster, &sessions());
@@ -144,7 +144,7 @@ fn a_compatible_change_is_recorded_only_if_all_cores_accept_their_shards() {
 
 #[test]
 fn a_shard_of_malformed_payloads_is_vouched_for_by_the_operator_or_by_similar_shards() {
-    let mut cluster = Cluster::with(1, program(&sessions()));
+    let mut cluster = started(1, program(&sessions()));
     let odd = create(&cluster.client(), "odd", "counter");
     cluster.node(0).propose(odd, "not a session entry").wait().unwrap_err();
     remove_record(&mut cluster);
@@ -155,24 +155,24 @@ fn a_shard_of_malformed_payloads_is_vouched_for_by_the_operator_or_by_similar_sh
         format!("format = 1\nshards = [{{first = {odd}, last = {odd}, layers = ['sessions']}}]");
     fs::remove_file(dir.join("layers.copy")).unwrap();
     fs::write(dir.join("layers.toml"), record).unwrap();
-    (0..2).for_each(|_| cluster.restart(0, program(&sessions())));
+    (0..2).for_each(|_| cluster.start(0, program(&sessions())));
 
     for name in ["a", "b"] {
         create_and_add(&cluster, name, ShardSpec::new("counter"));
     }
     remove_record(&mut cluster);
-    cluster.restart(0, program(&sessions()));
+    cluster.start(0, program(&sessions()));
 }
 
 #[test]
 fn a_node_that_lost_its_disk_runs_no_replica_with_other_layers() {
-    let mut cluster = Cluster::with(3, program(&sessions()));
+    let mut cluster = started(3, program(&sessions()));
     let shard = create_and_add(&cluster, "visits", ShardSpec::new("counter"));
     (0..3).for_each(|at| cluster.wait_until_held(at, &[shard]));
     cluster.stop(2);
     fs::remove_dir_all(&cluster.configs[2].data_dir).unwrap();
     for kind in [strict_timers(), with_log()] {
-        cluster.restart(2, program(&kind));
+        cluster.start(2, program(&kind));
         let reason = wait::until("the refusal", SOON, || {
             let replicas = block_on(cluster.node(2).status()).swap_remove(0).shards;
             let replica = replicas.into_iter().find(|it| it.shard == shard);
@@ -181,19 +181,19 @@ fn a_node_that_lost_its_disk_runs_no_replica_with_other_layers() {
         assert!(reason.contains("has the layers [sessions]"), "{reason}");
     }
     assert!(!cluster.configs[2].data_dir.join("state").exists());
-    cluster.restart(2, program(&added_timers()));
+    cluster.start(2, program(&added_timers()));
     cluster.wait_until_held(2, &[shard]);
 }
 
 #[test]
 fn founders_begin_a_shard_only_with_compatible_layers() {
-    let mut cluster = Cluster::with(2, program(&sessions()));
-    cluster.restart(1, program(&strict_timers()));
+    let mut cluster = started(2, program(&sessions()));
+    cluster.start(1, program(&strict_timers()));
     let error = cluster.client().create_shard("a", ShardSpec::new("counter")).wait().unwrap_err();
     assert!(error.to_string().contains("but the replica on node"), "{error}");
 
     // Each node is the first founder of one shard.
-    let cluster = Cluster::with(2, |config| {
+    let cluster = started(2, |config| {
         program(&if config.id.0 == 1 { sessions() } else { added_timers() })(config)
     });
     let client = cluster.client();

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use coracle::{Client, ShardId};
 
-use super::node::{ARGUMENTS, Arguments, Commands, ENTRY_POINT, Request};
+use super::node::{Arguments, Commands, Request};
 use crate::support::harness::{Harness, extends_harness};
 use crate::support::wait::{self, SOON};
 
@@ -34,7 +34,7 @@ impl Cluster {
         let (port, data_dir, control) =
             (self.ports.base, self.data_dir(id), self.admin_address(id));
         let arguments = Arguments { id, port, data_dir, commands: self.commands, control };
-        self.start_test(id, ENTRY_POINT, (ARGUMENTS, serde_json::to_string(&arguments).unwrap()));
+        self.start_child(id, &arguments);
     }
 
     /// Starts the nodes that are not running, and waits until all are caught up.

@@ -9,6 +9,7 @@ use std::process::Command;
 use super::cluster::{CHECKPOINT, Cluster};
 use super::load::Load;
 use super::node::{Commands, SHARDS};
+use crate::support::child;
 use crate::support::snapshots::{damage, try_to_damage};
 
 fn start() -> (Cluster, Load) {
@@ -42,6 +43,7 @@ fn restart(cluster: &mut Cluster, load: &Load, id: u64) -> Result<(), String> {
 
 #[test]
 fn damage_to_a_running_node_stops_its_replica_until_a_restart_rebuilds_it() {
+    child::main(super::node::run);
     let (mut cluster, load) = start();
     for (id, harm) in [(1, flip as fn(&Path, u64) -> _), (2, truncate)] {
         // The cache or a compaction may hide the damage, so repeat it until it is found.
@@ -70,6 +72,7 @@ fn harm_while_down(cluster: &mut Cluster, load: &Load, id: u64, harm: impl Fn(&C
 
 #[test]
 fn a_node_that_starts_with_damaged_or_old_files_is_rebuilt() {
+    child::main(super::node::run);
     let (mut cluster, load) = start();
     cluster.kill(1);
     let (store, old) = (cluster.state(1, "store"), cluster.path("old"));
@@ -105,6 +108,7 @@ fn a_node_that_starts_with_damaged_or_old_files_is_rebuilt() {
 
 #[test]
 fn one_start_rebuilds_a_node_whose_records_are_damaged() {
+    child::main(super::node::run);
     let (mut cluster, load) = start();
     // A shard's records come before its keys, so they are in the first block of a table.
     harm_while_down(&mut cluster, &load, 1, |cluster| {

@@ -6,10 +6,10 @@ use std::os::unix::fs::symlink;
 
 use coracle::error::ClientError;
 use coracle::store::{Error, StoreClient};
-use coracle_testkit::skip;
 
 use super::cluster::{Cluster, NODES};
 use super::node::Commands;
+use crate::support::child;
 use crate::support::small_disk::SmallDisk;
 
 const DISK_BYTES: u64 = 256 << 20;
@@ -67,11 +67,10 @@ fn check_node(cluster: &mut Cluster, store: &StoreClient, id: u64, present: Rang
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_refuses_puts_but_serves_reads_and_deletes_until_it_has_room() {
-    let disks: Vec<_> = match NODES.iter().map(|_| SmallDisk::mount(DISK_BYTES)).collect() {
-        Ok(disks) => disks,
-        Err(reason) => return skip(reason),
-    };
+    child::main(super::node::run);
+    let disks = NODES.map(|_| SmallDisk::mount(DISK_BYTES).unwrap());
     // Enough for the log's segments and the reserves, and for a few MiB of data.
     let fillers: Vec<_> = disks.iter().map(|disk| disk.fill_except(72 << 20)).collect();
     let (mut cluster, store) = start(&disks);
@@ -100,12 +99,10 @@ fn a_full_disk_refuses_puts_but_serves_reads_and_deletes_until_it_has_room() {
 }
 
 #[test]
-#[ignore = "waits 30 seconds for the replica to stop"]
+#[ignore = "needs root"]
 fn a_replica_without_room_to_flush_stops_and_recovers_after_a_restart() {
-    let disks = match SmallDisk::mount(DISK_BYTES) {
-        Ok(disk) => [disk],
-        Err(reason) => return skip(reason),
-    };
+    child::main(super::node::run);
+    let disks = [SmallDisk::mount(DISK_BYTES).unwrap()];
     let (mut cluster, store) = start(&disks);
     put(&store, 0).unwrap();
     // Enough for a flush that is running, but not for the store to begin another.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::cluster::{CHECKPOINT, Cluster, NODES, TRANSFER_BEGUN, TRANSFER_DONE};
 use super::load::{self, Load};
 use super::node::Commands;
+use crate::support::child;
 use crate::support::random::Random;
 use crate::support::wait;
 
@@ -77,6 +78,7 @@ impl Run {
 
 #[test]
 fn kills_lose_nothing_and_apply_nothing_twice() {
+    child::main(super::node::run);
     let kills = wait::from_env("CORACLE_STORE_KILLS", 6);
     let mut cluster = Cluster::new(Commands::Numbered);
     cluster.start_all();

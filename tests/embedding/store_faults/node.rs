@@ -14,9 +14,6 @@ use serde::{Deserialize, Serialize};
 use super::logic::Numbered;
 use crate::support::wait::SOON;
 
-pub const ENTRY_POINT: &str = "store_faults::node::node";
-/// The variable that holds the [`Arguments`], as JSON.
-pub const ARGUMENTS: &str = "CORACLE_STORE_NODE";
 pub const SHARDS: [ShardId; 2] = [ShardId(0), ShardId(1)];
 pub const SEGMENT_MIB: u32 = 16;
 
@@ -81,12 +78,7 @@ impl Request {
     }
 }
 
-#[test]
-#[ignore = "the entry point of the nodes that the other tests start"]
-fn node() {
-    let Ok(arguments) = std::env::var(ARGUMENTS) else { return };
-    let Arguments { id, port, data_dir, commands, control } =
-        serde_json::from_str(&arguments).unwrap();
+pub fn run(Arguments { id, port, data_dir, commands, control }: Arguments) {
     tracing_subscriber::fmt().with_ansi(false).init();
 
     let shards = SHARDS.len() as u32;

@@ -1,5 +1,6 @@
 //! A node loses its files or falls behind, and receives the whole state.
 
+use crate::support::child;
 use std::fs;
 
 use coracle::store::StoreClient;
@@ -27,6 +28,7 @@ fn rebuild(cluster: &mut Cluster, load: &mut Load, id: u64, lose: impl Fn(&Clust
 
 #[test]
 fn a_node_that_lost_its_disk_or_its_state_is_rebuilt_under_load() {
+    child::main(super::node::run);
     let mut cluster = Cluster::new(Commands::Numbered);
     cluster.start_all();
     let mut load = Load::start(&cluster);
@@ -47,6 +49,7 @@ fn a_node_that_lost_its_disk_or_its_state_is_rebuilt_under_load() {
 
 #[test]
 fn a_follower_deletes_its_download_although_no_write_follows() {
+    child::main(super::node::run);
     let mut cluster = Cluster::new(Commands::BuiltIn);
     cluster.start_all();
     let (store, value) = (StoreClient::new(cluster.connect()), vec![7; 1 << 20]);

@@ -11,7 +11,8 @@ use coracle::{
 };
 use futures_executor::block_on;
 
-use crate::client::SHARD;
+use crate::embedding::client::SHARD;
+use crate::embedding::cluster::Cluster;
 use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
@@ -90,12 +91,10 @@ fn assert_suspended(node: Node, cause: &str) {
 
 /// Upgrades and downgrades a node. If it `replays` its log at a start, also drops a command.
 fn change_releases(replays: bool, builder: fn(Config, Release) -> NodeBuilder) {
-    let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::new(1, 1);
     let start_in = |name: &str, release| {
-        let (port, data_dir) = (ports.base, dir.path().join(name));
-        let site = LocalClusterConfig { nodes: 1, cores: 1, shards: 1, port, data_dir };
-        let mut config = site.nodes().remove(0);
-        config.segment_mib = 16;
+        let config =
+            Config { data_dir: cluster.dir.path().join(name), ..cluster.configs[0].clone() };
         builder(config, release).start().unwrap()
     };
     assert_eq!(propose(&start_in("new", NEW), "3"), Ok(3));

@@ -10,19 +10,13 @@ use coracle::{Client, Consistency, LocalClusterConfig, Node, typed};
 use futures_executor::block_on;
 
 use super::releases::{v1, v2};
-use crate::client::SHARD;
+use crate::embedding::client::SHARD;
+use crate::support::child;
 use crate::support::harness::Harness;
 use crate::support::wait::{self, SOON};
 
-const ARGUMENTS: &str = "CORACLE_VERSIONED_NODE";
-
 /// Runs a node, and prints the balance of its own replica whenever that is caught up.
-#[test]
-#[ignore = "the entry point of the nodes that the next test starts"]
-fn node() {
-    let Ok(arguments) = std::env::var(ARGUMENTS) else { return };
-    let (id, port, data_dir, version, compacts): (usize, u16, PathBuf, u32, bool) =
-        serde_json::from_str(&arguments).unwrap();
+fn node((id, port, data_dir, version, compacts): (usize, u16, PathBuf, u32, bool)) {
     tracing_subscriber::fmt().with_ansi(false).init();
     let site = LocalClusterConfig { nodes: 3, cores: 1, shards: 1, port, data_dir: PathBuf::new() };
     let mut config = site.nodes().remove(id - 1);
@@ -53,8 +47,7 @@ fn restart(nodes: &mut Harness, id: u64, version: u32, compacts: bool) {
         nodes.kill(id);
     }
     let arguments = (id, nodes.ports.base, nodes.data_dir(id), version, compacts);
-    let arguments = serde_json::to_string(&arguments).unwrap();
-    nodes.start_test(id, "versions::processes::node", (ARGUMENTS, arguments));
+    nodes.start_child(id, &arguments);
 }
 
 /// Deposits single euros, and checks every reply against the previous one.
@@ -92,6 +85,7 @@ impl Load {
 
 #[test]
 fn all_replicas_end_equal_after_kills_a_downgrade_a_replay_and_a_rebuild() {
+    child::main(node);
     let (nodes, all) = (&mut Harness::new(), [1, 2, 3]);
     all.into_iter().for_each(|id| restart(nodes, id, 1, false));
     all.into_iter().for_each(|id| nodes.wait_for_output(id, "the balance is"));

@@ -1,5 +1,3 @@
-//! Repository layout checks.
-//!
-//! This is a separate package so that the test command can run before the engine is compiled.
+//! Checks the layout of the repository. The tests of this crate run the check.
 
 pub mod layout;

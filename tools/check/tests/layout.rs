@@ -254,6 +254,22 @@ fn every_step_of_the_tour_names_a_function_and_its_file() {
     assert!(fault_of_place("`no_such_function` in `src/lib.rs`").is_some());
 }
 
+/// Cargo would silently leave out a file that `tests/main.rs` does not name.
+#[test]
+fn every_test_file_is_part_of_the_test_program_of_its_crate() {
+    for krate in layout::policy::CRATES {
+        let dir = layout::repository_root().join(krate.dir).join("tests");
+        let Ok(main) = fs::read_to_string(dir.join("main.rs")) else { continue };
+        for path in fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()) {
+            let name = path.file_stem().unwrap().to_str().unwrap();
+            let is_module = path.extension().is_some_and(|it| it == "rs")
+                || ["mod.rs", "main.rs"].iter().any(|file| path.join(file).exists());
+            let is_named = name == "main" || main.contains(&format!("mod {name};"));
+            assert!(is_named || !is_module, "add `mod {name};` to {}/main.rs", dir.display());
+        }
+    }
+}
+
 #[test]
 fn every_source_path_in_the_architecture_exists() {
     let root = layout::repository_root();

@@ -1,29 +1,29 @@
 #!/usr/bin/env bash
 # Installs, runs, upgrades and removes the package on a bare Debian that boots in a container without a network.
-# Needs root, debootstrap and systemd-container on Debian, and says SKIPPED without. BIN is as for build.sh.
+# Needs root, debootstrap and systemd-container on Debian. BIN is as for build.sh.
+# With --install, it only downloads that Debian, into target/tools/debian.
 set -euo pipefail
 here=$(dirname "$(realpath "${BASH_SOURCE[0]}")")
-skip() {
-  echo "SKIPPED: $1"
-  printf 'tools/packaging/debian/test.sh\t%s\n' "$1" >>"${CORACLE_SKIPPED_FILE:-/dev/null}"
-  exit 0
-}
+[ "$(id -u)" -eq 0 ] || { echo "this test needs root" >&2; exit 1; }
 
 # shellcheck disable=SC1091
 . /etc/os-release
-[ "$ID" = debian ] && [ "$(id -u)" -eq 0 ] || skip "it needs root on Debian"
-for tool in debootstrap systemd-nspawn dpkg-shlibdeps; do
-  command -v $tool >/dev/null || skip "$tool is not installed"
-done
+debian=$(realpath -m "$here/../../../target/tools/debian")
+if [ ! -d "$debian" ]; then
+  rm -rf --one-file-system "$debian.new"
+  mkdir -p "$debian.new"
+  debootstrap --variant=minbase --include=systemd,systemd-sysv,redis-tools,openssl "$VERSION_CODENAME" "$debian.new" |
+    tail -3
+  mv "$debian.new" "$debian"
+fi
+[ "${1:-}" != --install ] || exit 0
 
 work=$(mktemp -d)
 trap 'rm -rf --one-file-system "$work"' EXIT
 root=$work/root
-debootstrap --variant=minbase --include=systemd,systemd-sysv,redis-tools,openssl "$VERSION_CODENAME" "$root" >"$work/log" 2>&1 ||
-  skip "debootstrap has failed: $(tail -1 "$work/log")"
+cp -a "$debian" "$root"
 container=(systemd-nspawn --quiet --directory "$root" --private-network --register=no --console=pipe --link-journal=no)
 [ -d /run/systemd/system ] || container+=(--keep-unit)
-"${container[@]}" true >"$work/log" 2>&1 </dev/null || skip "no container can run here: $(tail -1 "$work/log")"
 
 for revision in 1 2; do
   mv "$(REVISION=0test$revision "$here/build.sh")" "$root/root/$revision.deb"

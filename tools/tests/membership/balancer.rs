@@ -6,9 +6,9 @@ use std::ops::RangeInclusive;
 
 use serde_json::{Value, json};
 
-use super::nodes::{NODES, Nodes};
-use super::support::traffic::Traffic;
-use super::support::wait::{self, SOON};
+use crate::nodes::{NODES, Nodes};
+use crate::support::traffic::Traffic;
+use crate::support::wait::{self, SOON};
 
 /// With three copies, this divides evenly among six nodes, and among the two of a zone.
 const SHARDS: usize = 24;
@@ -70,7 +70,6 @@ fn members(nodes: &Nodes, ids: RangeInclusive<u64>) -> String {
 
 #[test]
 fn a_cluster_grows_loses_a_zone_and_a_node_and_shrinks_under_load() {
-    let _alone = wait::alone();
     let mut nodes = three_nodes(SHARDS);
     let addresses = (1..=NODES).map(|id| nodes.address(id)).collect();
     let mut traffic =
@@ -109,7 +108,6 @@ fn a_cluster_grows_loses_a_zone_and_a_node_and_shrinks_under_load() {
 
 #[test]
 fn operators_can_preview_pause_and_exempt_nodes() {
-    let _alone = wait::alone();
     let mut nodes = three_nodes(3);
     let everywhere = vec![json!([1, 2, 3]); 3];
     nodes.fails("balancer on", "no replication factor");

@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use super::nodes::{NODES, Nodes};
-use super::support::random::Random;
-use super::support::traffic::{Finding, Traffic};
-use super::support::wait;
+use crate::nodes::{NODES, Nodes};
+use crate::support::random::Random;
+use crate::support::traffic::{Finding, Traffic};
+use crate::support::wait;
 
 /// Number of shards, enough for each node to lead some.
 const SHARDS: usize = 6;
@@ -230,7 +230,6 @@ impl Churn {
 
 #[test]
 fn members_churn_while_nodes_are_in_trouble() {
-    let _alone = wait::alone();
     let seed = wait::from_env("CORACLE_FAULT_SEED", 1);
     let minutes = wait::from_env("CORACLE_FAULT_MINUTES", 0);
     let mut nodes = Nodes::with_first(SHARDS);

@@ -2,9 +2,9 @@
 
 use std::process::Command;
 
-use super::nodes::Nodes;
-use super::support::Reply;
-use super::support::wait::{self, SOON};
+use crate::nodes::Nodes;
+use crate::support::Reply;
+use crate::support::wait::{self, SOON};
 
 const SHARDS: usize = 2;
 
@@ -39,7 +39,6 @@ fn assert_separate(real: &Nodes, copies: &Nodes) {
 
 #[test]
 fn copies_obey_the_addresses_they_are_given() {
-    let _alone = wait::alone();
     let (mut real, mut copies) = cluster_and_copies();
     // With the original node stopped, only the addresses keep its copy out of the cluster.
     real.stop(1);
@@ -52,7 +51,6 @@ fn copies_obey_the_addresses_they_are_given() {
 
 #[test]
 fn a_copy_that_calls_the_original_cluster_stops_and_recover_makes_a_clone_of_it() {
-    let _alone = wait::alone();
     let (mut real, mut copies) = cluster_and_copies();
     copies.refuses_to_start(2, &copies.joining(2, 1), "coraclectl recover");
 
@@ -81,7 +79,6 @@ fn a_copy_that_calls_the_original_cluster_stops_and_recover_makes_a_clone_of_it(
 
 #[test]
 fn copies_stop_although_they_were_restarted_and_reach_each_other() {
-    let _alone = wait::alone();
     let (real, mut copies) = cluster_and_copies();
     // The first start stores the new address and then fails.
     let taken = std::net::TcpListener::bind(copies.address(1)).unwrap();
@@ -99,7 +96,6 @@ fn copies_stop_although_they_were_restarted_and_reach_each_other() {
 
 #[test]
 fn a_leftover_member_flag_is_reported_and_does_not_undo_a_move() {
-    let _alone = wait::alone();
     let mut nodes = Nodes::prepare(SHARDS);
     let first = nodes.naming(2);
     for id in [1, 2] {

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use super::nodes::Nodes;
-use super::support::client::Outcome;
-use super::support::wait::{self, SOON};
-use super::support::{Connection, Reply};
+use crate::nodes::Nodes;
+use crate::support::client::Outcome;
+use crate::support::wait::{self, SOON};
+use crate::support::{Connection, Reply};
 
 const SHARDS: usize = 2;
 
@@ -14,7 +14,6 @@ const REASON: &str = "it must have lost its disk";
 
 /// `flags` returns the arguments of a node, without `--new-cluster`.
 fn stops_serving_and_heals(flags: fn(&Nodes, u64) -> Vec<String>) {
-    let _alone = wait::alone();
     let mut nodes = Nodes::prepare(SHARDS);
     nodes.keep_apart();
     let founding = [flags(&nodes, 1), vec!["--new-cluster".to_owned()]].concat();

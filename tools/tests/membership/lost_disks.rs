@@ -19,10 +19,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::nodes::Nodes;
-use super::support::client::Outcome;
-use super::support::traffic::Traffic;
-use super::support::wait::{self, SOON};
+use crate::nodes::Nodes;
+use crate::support::client::Outcome;
+use crate::support::traffic::Traffic;
+use crate::support::wait::{self, SOON};
 
 use Directories::{Apart, Beside};
 use Form::{AllVoters, Alone, Join, OneVoter};
@@ -419,7 +419,6 @@ fn outcome(case: Case) -> Result<Duration, String> {
 
 #[test]
 fn a_lost_disk_heals_and_a_lost_majority_serves_nothing() {
-    let _alone = wait::alone();
     let cases = match std::env::var("CORACLE_LOST_DISKS") {
         Err(_) => CASES.to_vec(),
         Ok(all) if all == "all" => all_cases(),

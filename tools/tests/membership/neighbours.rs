@@ -2,13 +2,12 @@
 
 use std::fs;
 
-use super::nodes::Nodes;
-use super::support::wait;
+use crate::nodes::Nodes;
+use crate::support::wait;
 
 /// A node warned of damage when its neighbour had written only one of the two copies of a file.
 #[test]
 fn only_the_owner_of_a_directory_warns_about_its_files() {
-    let _alone = wait::alone();
     let mut nodes = Nodes::prepare(1);
     (1..=2).for_each(|id| nodes.start_with(id, &nodes.naming(2)));
     nodes.wait_for_a_write(1);

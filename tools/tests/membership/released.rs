@@ -2,11 +2,11 @@
 
 use std::net::SocketAddr;
 
-use super::archive::{SHARDS, unpack, unpack_nodes};
-use super::nodes::Nodes;
-use super::support::client::{Client, Effect};
-use super::support::wait::{self, SOON};
-use super::support::{Connection, Reply};
+use crate::archive::{SHARDS, unpack, unpack_nodes};
+use crate::nodes::Nodes;
+use crate::support::client::{Client, Effect};
+use crate::support::wait::{self, SOON};
+use crate::support::{Connection, Reply};
 
 const F53D008: &str = "f53d008";
 const CB73E9D: &str = "cb73e9d";
@@ -100,7 +100,6 @@ fn arguments(nodes: &Nodes, count: u64, cores: u16) -> Vec<String> {
 /// Starts `count` nodes on the data of `release`, on different ports, and verifies the data before
 /// and after a restart.
 fn opens_whole(release: &str, archive: &str, count: u64, cores: u16) {
-    let _alone = wait::alone();
     let mut nodes = Nodes::prepare(SHARDS);
     unpack_nodes(release, archive, &nodes, count);
     let ports = |id| {
@@ -115,7 +114,7 @@ fn opens_whole(release: &str, archive: &str, count: u64, cores: u16) {
         let mut client = nodes.client_of(1..=count);
         check_session(&mut client, release);
         check_keys(&mut client, release);
-        if release == CB73E9D {
+        if release != F53D008 {
             check_users(&addresses);
         }
         (1..=count).for_each(|id| nodes.wait_for_floor(id));
@@ -144,8 +143,12 @@ fn three_nodes_of_cb73e9d() {
 }
 
 #[test]
+fn one_node_of_893dc4a0() {
+    opens_whole("893dc4a0", "server", 1, 2);
+}
+
+#[test]
 fn a_backup_of_cb73e9d() {
-    let _alone = wait::alone();
     let mut nodes = Nodes::prepare(SHARDS);
     let backup = unpack(CB73E9D, "backup", &nodes).join("backup");
     nodes.start_with(1, &arguments(&nodes, 1, 1));

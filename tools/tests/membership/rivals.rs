@@ -3,9 +3,9 @@
 
 use serde_json::Value;
 
-use super::nodes::Nodes;
-use super::support::traffic::Traffic;
-use super::support::wait::{self, SOON};
+use crate::nodes::Nodes;
+use crate::support::traffic::Traffic;
+use crate::support::wait::{self, SOON};
 
 /// Number of shards, enough for the commands to overlap.
 const SHARDS: usize = 6;
@@ -41,7 +41,6 @@ fn place_of(nodes: &Nodes, id: u64) -> (usize, bool) {
 /// contain it.
 #[test]
 fn operators_who_contradict_each_other_leave_no_half_member() {
-    let _alone = wait::alone();
     let mut nodes = Nodes::with_first(SHARDS);
     for id in 2..=CONTESTED {
         nodes.start(id, 1);

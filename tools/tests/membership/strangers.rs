@@ -3,10 +3,10 @@
 
 use serde_json::Value;
 
-use super::nodes::Nodes;
-use super::support::Reply;
-use super::support::client::Outcome;
-use super::support::wait::{self, SOON};
+use crate::nodes::Nodes;
+use crate::support::Reply;
+use crate::support::client::Outcome;
+use crate::support::wait::{self, SOON};
 
 /// Number of shards in each cluster. More would not add coverage.
 const SHARDS: usize = 4;
@@ -92,7 +92,6 @@ fn see_both_serve(
 
 #[test]
 fn a_node_of_another_cluster_does_not_join() {
-    let _alone = wait::alone();
     let (ours, mut theirs) = clusters(4);
     let (we, they) = (identity(&ours, 1), identity(&theirs, 4));
     theirs.stop(4);
@@ -107,7 +106,6 @@ fn a_node_of_another_cluster_does_not_join() {
 
 #[test]
 fn a_node_of_another_cluster_is_not_added() {
-    let _alone = wait::alone();
     let (ours, theirs) = clusters(4);
     let (we, they) = (identity(&ours, 1), identity(&theirs, 4));
     ours.fails(&format!("add {} --promote --timeout-s 5", theirs.member(4)), "node 4");
@@ -128,7 +126,6 @@ fn a_node_of_another_cluster_is_not_added() {
 /// Node 3 of another cluster is started at the address of our node 3.
 #[test]
 fn a_node_of_another_cluster_in_the_place_of_a_member_is_refused() {
-    let _alone = wait::alone();
     let (mut ours, mut theirs) = clusters(3);
     let (we, they) = (identity(&ours, 1), identity(&theirs, 3));
     ours.stop(3);

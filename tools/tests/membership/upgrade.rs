@@ -1,23 +1,14 @@
 //! Rolling upgrades from released versions, while clients write and read.
-//!
-//! `CORACLE_RELEASES_DIR` names a directory with the released binaries, such as `coracle-cb73e9d`.
-//! To build them:
-//!
-//! ```sh
-//! .ci/build-releases
-//! CORACLE_RELEASES_DIR=$PWD/target/released cargo test -p coracle-tools --test membership -- upgrade
-//! ```
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use serde_json::Value;
 
-use coracle_testkit::skip;
-
-use super::nodes::Nodes;
-use super::support::traffic::Traffic;
-use super::support::wait::{self, SOON};
+use crate::nodes::Nodes;
+use crate::support::released;
+use crate::support::traffic::Traffic;
+use crate::support::wait::{self, SOON};
 
 /// Number of shards, enough for each node to lead some.
 const SHARDS: usize = 6;
@@ -34,17 +25,6 @@ const OPERATIONS_BETWEEN: u64 = 60;
 /// Errors that clients may see during leader changes. Each means that the command can be retried or
 /// that its outcome is unknown.
 const EXPECTED_ERRORS: [&str; 3] = ["CLUSTERDOWN ", "TRYAGAIN ", "UNKNOWN "];
-
-/// Returns the binary of `release`, or reports that the test is skipped.
-fn old_program(release: &str) -> Option<PathBuf> {
-    let directory = std::env::var_os("CORACLE_RELEASES_DIR").map(PathBuf::from);
-    let program =
-        directory.map(|it| it.join(format!("coracle-{release}"))).filter(|it| it.exists());
-    if program.is_none() {
-        skip(format!("CORACLE_RELEASES_DIR has no coracle-{release}"));
-    }
-    program
-}
 
 /// A cluster that is being upgraded.
 struct Upgrade {
@@ -190,8 +170,7 @@ impl Upgrade {
 /// Upgrades two nodes, rolls one of them back, and then upgrades all. `floor` is the version that
 /// the nodes of `release` complete among themselves, if any.
 fn upgrade_with_a_rollback(release: &str, floor: Option<u8>) {
-    let Some(old) = old_program(release) else { return };
-    let _alone = wait::alone();
+    let old = released::program(release);
     let mut upgrade = Upgrade::begin(old);
     for id in [2, 1] {
         upgrade.replace(id);
@@ -208,15 +187,16 @@ fn upgrade_with_a_rollback(release: &str, floor: Option<u8>) {
 }
 
 #[test]
+#[ignore = "needs .ci/build-releases"]
 fn from_893dc4a0_node_by_node() {
     upgrade_with_a_rollback("893dc4a0", Some(7));
 }
 
 /// A node that starts without data takes on the floor of the old nodes, and they take on its floor.
 #[test]
+#[ignore = "needs .ci/build-releases"]
 fn disks_lost_beside_893dc4a0_heal() {
-    let Some(old) = old_program("893dc4a0") else { return };
-    let _alone = wait::alone();
+    let old = released::program("893dc4a0");
     let mut upgrade = Upgrade::begin(old);
     upgrade.lose_disk(1);
     upgrade.wait_until_whole();
@@ -231,19 +211,21 @@ fn disks_lost_beside_893dc4a0_heal() {
 }
 
 #[test]
+#[ignore = "needs .ci/build-releases"]
 fn from_cb73e9d_node_by_node() {
     upgrade_with_a_rollback("cb73e9d", None);
 }
 
 #[test]
+#[ignore = "needs .ci/build-releases"]
 fn from_f53d008_node_by_node() {
     upgrade_with_a_rollback("f53d008", None);
 }
 
 #[test]
+#[ignore = "needs .ci/build-releases"]
 fn a_single_node_cannot_go_back() {
-    let Some(old) = old_program("cb73e9d") else { return };
-    let _alone = wait::alone();
+    let old = released::program("cb73e9d");
     let mut nodes = Nodes::prepare(SHARDS);
     for program in [Some(old.clone()), None] {
         let is_upgrade = program.is_none();
@@ -263,11 +245,9 @@ fn a_single_node_cannot_go_back() {
 /// An upgraded node loses its disk while the others run the old version, first with them up and
 /// then with them down. Then an old node loses its disk as it is upgraded.
 #[test]
+#[ignore = "needs .ci/build-releases"]
 fn disks_lost_in_the_middle_of_an_upgrade_heal() {
-    let Some(old) = old_program("f53d008") else {
-        return;
-    };
-    let _alone = wait::alone();
+    let old = released::program("f53d008");
     let mut upgrade = Upgrade::begin(old);
     upgrade.replace(1);
     upgrade.lose_disk(1);

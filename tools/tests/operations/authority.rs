@@ -6,7 +6,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd,
 };
 
-use crate::site::Site;
+use crate::operations::site::Site;
 
 pub struct Authority(CertifiedIssuer<'static, KeyPair>);
 

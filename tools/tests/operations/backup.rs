@@ -8,8 +8,8 @@ use std::thread;
 
 use serde_json::{Value, json};
 
-use crate::assert_has;
-use crate::site::{Site, run, say, until_has, words};
+use crate::operations::assert_has;
+use crate::operations::site::{Site, run, say, until_has, words};
 use crate::support::client::{Client, Effect};
 use crate::support::snapshots::damage;
 use crate::support::wait::{self, SOON};

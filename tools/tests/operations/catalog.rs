@@ -5,8 +5,8 @@ use coracle::shards::Kind;
 use coracle::{Config, Node};
 use serde_json::{Value, json};
 
-use crate::assert_has;
-use crate::site::Site;
+use crate::operations::assert_has;
+use crate::operations::site::Site;
 
 #[test]
 fn shards_are_created_listed_inspected_and_deleted() {

@@ -9,13 +9,12 @@ use std::os::fd::AsRawFd as _;
 use std::process::Stdio;
 
 use coracle::tls::Stream;
-use coracle_testkit::skip;
 
-use crate::assert_has;
-use crate::authority::Authority;
-use crate::site::{Site, run, say, until_has};
+use crate::operations::assert_has;
+use crate::operations::authority::Authority;
+use crate::operations::site::{Site, run, say, until_has};
+use crate::operations::tls::flags;
 use crate::support::wait::SOON;
-use crate::tls::flags;
 
 /// Creates a site for one node, and returns its client, peer, admin and metrics addresses.
 fn site() -> (Site, [SocketAddr; 4]) {
@@ -41,11 +40,9 @@ fn openssl(site: &Site, port: SocketAddr, version: &str, input: &str, answer: &s
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn tls_messages_are_answered_on_an_idle_connection() {
     let (mut site, [client, peer, admin, _]) = site();
-    if run(&mut site.command("openssl", "version")).is_err() {
-        return skip("openssl is not installed");
-    }
     site.start(1, &flags("node"));
     // In the output, `<<<` marks a received message.
     let key_update = "<<< TLS 1.3, Handshake [length 0005], KeyUpdate";

@@ -4,15 +4,14 @@ use std::io::Write as _;
 use std::process::Stdio;
 use std::time::SystemTime;
 
-use coracle_testkit::skip;
 use serde_json::{Value, json};
 
-use crate::assert_has;
-use crate::authority::Authority;
-use crate::site::{Site, run, until_has};
+use crate::operations::assert_has;
+use crate::operations::authority::Authority;
+use crate::operations::site::{Site, run, until_has};
+use crate::operations::tls;
 use crate::support::http;
 use crate::support::wait::{self, SOON};
-use crate::tls;
 
 /// Returns the exit code and the output of `coraclectl health`.
 fn health(site: &Site, flags: &str) -> String {
@@ -175,6 +174,7 @@ fn one_admin_port_is_enough_to_notice_a_node_that_keeps_failing() {
 }
 
 #[test]
+#[ignore = "needs script"]
 fn q_ends_top_and_restores_the_terminal() {
     let site = Site::with(1, "--shards 1");
     // `script` runs the command on a terminal, where `top` does not end by itself.
@@ -183,9 +183,7 @@ fn q_ends_top_and_restores_the_terminal() {
     let line = format!("'{program}' --admin 127.0.0.1:{port} top --interval-s 1 && stty -a");
     let mut script = site.command("script", "-qe /dev/null -c");
     let output = std::fs::File::create(site.path("screen")).unwrap();
-    let Ok(mut script) = script.arg(line).stdin(Stdio::piped()).stdout(output).spawn() else {
-        return skip("script is not installed");
-    };
+    let mut script = script.arg(line).stdin(Stdio::piped()).stdout(output).spawn().unwrap();
     let screen = || String::from_utf8_lossy(&site.read("screen")).into_owned();
     until_has("q quits", screen);
     script.stdin.as_mut().unwrap().write_all(b"q").unwrap();

@@ -5,8 +5,8 @@ use coracle::shards::Kind;
 use coracle::{Config, Node, ShardId, typed};
 use serde_json::{Value, json};
 
-use crate::assert_has;
-use crate::site::{Site, until_has};
+use crate::operations::assert_has;
+use crate::operations::site::{Site, until_has};
 use crate::support::http;
 use crate::support::wait::SOON;
 

@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 
 use coracle::server::commands;
-use coracle_testkit::skip;
 
-use crate::authority::Authority;
-use crate::backup::{ask, run_with_input};
-use crate::site::{Site, run, say, until_has};
+use crate::operations::authority::Authority;
+use crate::operations::backup::{ask, run_with_input};
+use crate::operations::site::{Site, run, say, until_has};
+use crate::operations::{assert_has, tls};
 use crate::support::Connection;
-use crate::{assert_has, tls};
 
 /// The node id whose port Redis uses.
 const REDIS: u64 = 4;
@@ -30,15 +29,12 @@ impl Server {
         Self { program: std::env::var(variable).unwrap_or(program.to_owned()), version }
     }
 
-    /// Starts the server in the site's directory, or skips the test.
-    fn start(&self, site: &mut Site) -> Option<Connection> {
+    /// Starts the server in the site's directory.
+    fn start(&self, site: &mut Site) -> Connection {
         let Self { program, version: [major, minor] } = self;
         let found = run(&mut site.command(program, "--version")).unwrap_or_default();
         let found = found.split(['=', '.']).skip(1).map_while(|number| number.parse::<u32>().ok());
-        if found.lt(self.version) {
-            skip(format!("{program} {major}.{minor} or newer is not installed"));
-            return None;
-        }
+        assert!(found.ge(self.version), "{program} {major}.{minor} or newer is not installed");
         let port = site.ports.client(REDIS);
         let flags = format!(
             "--bind 127.0.0.1 --port {port} --repl-diskless-sync-delay 0 \
@@ -46,14 +42,15 @@ impl Server {
         );
         site.spawn(REDIS, site.command(program, &flags));
         site.wait_for_output(REDIS, "Ready to accept");
-        Some(site.connect(REDIS))
+        site.connect(REDIS)
     }
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn rules_allow_what_they_allow_in_redis() {
     let mut site = Site::with(1, "");
-    let Some(mut theirs) = Server::redis().start(&mut site) else { return };
+    let mut theirs = Server::redis().start(&mut site);
     let mut ours = site.connect(1);
     let mut both = |line: &str| [&mut ours, &mut theirs].map(|connection| say(connection, line));
     let names = |text: String| BTreeSet::from_iter(text.split_whitespace().map(str::to_owned));
@@ -105,6 +102,7 @@ fn rules_allow_what_they_allow_in_redis() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn keys_move_from_redis_and_back() {
     keys_move_and_come_back(
         &Server::redis(),
@@ -122,6 +120,7 @@ const EXPIRING_FIELDS: [&str; 4] = [
 ];
 
 #[test]
+#[ignore = "needs Redis 8.8"]
 fn keys_move_from_redis_8_and_back() {
     let types = [
         "ARSET sparse 1000 short 1 3.5 longer-than-a-pointer",
@@ -142,6 +141,7 @@ fn keys_move_from_redis_8_and_back() {
 }
 
 #[test]
+#[ignore = "needs Valkey 9"]
 fn keys_move_from_valkey_9_and_back() {
     keys_move_and_come_back(
         &Server::named_by("CORACLE_TEST_VALKEY", "valkey-server", [9, 0]),
@@ -154,7 +154,7 @@ fn keys_move_from_valkey_9_and_back() {
 /// imports it in each way, and loads an export into it.
 fn keys_move_and_come_back(server: &Server, extra: &[&str], unsupported: &str) {
     let mut site = Site::with(1, "--cores 2");
-    let Some(mut source) = server.start(&mut site) else { return };
+    let mut source = server.start(&mut site);
     let long = "compressible".repeat(2000);
     let values = ["", "7", "-300", "100000", "9000000000", "007", "ü\r\n\0", &long];
     let mut lines =
@@ -224,15 +224,16 @@ fn keys_move_and_come_back(server: &Server, extra: &[&str], unsupported: &str) {
 
     std::fs::remove_file(site.path("dump.rdb")).unwrap();
     site.ctl("export dump.rdb").unwrap();
-    let mut back = server.start(&mut site).unwrap();
+    let mut back = server.start(&mut site);
     assert_eq!(say(&mut back, "DBSIZE"), "8");
     check(&mut |line| say(&mut back, line));
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn a_large_source_is_checked_and_imported_without_a_temporary_directory() {
     let mut site = Site::with(1, "--shards 1");
-    let Some(mut source) = Server::redis().start(&mut site) else { return };
+    let mut source = Server::redis().start(&mut site);
     // More than coraclectl keeps in memory, and more than one page of a scan.
     let large = (0..10).map(|key| format!("SETRANGE large{key} 999999 x"));
     let small = String::from_iter((0..1500).map(|key| format!(" {key} v")));
@@ -276,16 +277,11 @@ except redis.exceptions.NoPermissionError:
 "#;
 
 #[test]
+#[ignore = "needs redis-tools and redis-py"]
 fn clients_of_redis_work_with_tls_and_users() {
     let mut site = Site::new(3);
     Authority::new(&site, "ca").issue(&site, "node", site.host);
     Authority::new(&site, "apps").issue(&site, "app", "app.test");
-    if run(&mut site.command("redis-cli", "--version"))
-        .and(run(site.command("python3", "-c").arg("import redis")))
-        .is_err()
-    {
-        return skip("redis-cli or redis-py is not installed");
-    }
     site.write("password", "s3cret");
     site.start_all(
         &(tls::flags("node") + " --tls-client-ca apps.crt --requirepass-file password"),

@@ -7,11 +7,11 @@ use coracle::logs::Log;
 use coracle::{Config, Node, ShardId};
 use serde_json::{Value, json};
 
-use crate::assert_has;
-use crate::authority::Authority;
-use crate::site::Site;
+use crate::operations::assert_has;
+use crate::operations::authority::Authority;
+use crate::operations::site::Site;
+use crate::operations::tls::flags;
 use crate::support::wait::{self, SOON};
-use crate::tls::flags;
 
 #[test]
 fn tail_prints_and_follows_a_log() {

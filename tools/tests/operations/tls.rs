@@ -5,9 +5,9 @@ use std::time::Duration;
 use coracle::Client;
 use coracle::limits::TLS_HANDSHAKES_MAX;
 
-use crate::assert_has;
-use crate::authority::Authority;
-use crate::site::{Site, run, say, until_has, words};
+use crate::operations::assert_has;
+use crate::operations::authority::Authority;
+use crate::operations::site::{Site, run, say, until_has, words};
 use crate::support::load::Load;
 use crate::support::wait::{self, SOON};
 

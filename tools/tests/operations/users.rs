@@ -4,8 +4,8 @@ use std::thread;
 
 use coracle_testkit::resp::encode;
 
-use crate::assert_has;
-use crate::site::{Site, run, say, until_has, words};
+use crate::operations::assert_has;
+use crate::operations::site::{Site, run, say, until_has, words};
 use crate::support::Connection;
 use crate::support::wait::SOON;
 

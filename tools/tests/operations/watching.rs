@@ -5,8 +5,8 @@ use std::os::unix::net::UnixDatagram;
 
 use serde_json::Value;
 
-use crate::assert_has;
-use crate::site::{Site, run, until_has};
+use crate::operations::assert_has;
+use crate::operations::site::{Site, run, until_has};
 use crate::support::load::Load;
 use crate::support::wait::{self, SOON};
 

@@ -9,12 +9,12 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::journal::Journal;
-use super::nodes::Nodes;
-use super::support::client::Outcome;
-use super::support::snapshots::{HARMS, Harm};
-use super::support::wait::{self, SOON};
 use super::tool::{self, text};
 use super::{CLIENTS, SHARDS, WRITES_BETWEEN, by_shard, missing, shard_of};
+use crate::nodes::Nodes;
+use crate::support::client::Outcome;
+use crate::support::snapshots::{HARMS, Harm};
+use crate::support::wait::{self, SOON};
 
 /// Flips one bit in the middle of the written part of the file.
 fn flip(path: &Path, _: &Path) {
@@ -50,7 +50,6 @@ fn two_of(dir: &Path, kind: &str) -> [PathBuf; 2] {
 
 #[test]
 fn a_node_without_peers_says_what_it_lost() {
-    let _alone = wait::alone();
     let mut nodes = Nodes::with_first(SHARDS);
     let journal = Journal::start(CLIENTS, &|| nodes.client_of(1..=1));
     journal.wait_for_more(WRITES_BETWEEN);

@@ -8,9 +8,9 @@ use std::fs;
 use bytes::Buf;
 use coracle::{Config, LocalClusterConfig, Node, ShardId};
 
-use super::support::ports::Ports;
-use super::support::wait::SOON;
 use super::tool::{self, digest, fails, text};
+use crate::support::ports::Ports;
+use crate::support::wait::SOON;
 
 /// Starts a node, adds an entry, and takes a checkpoint. Returns the count.
 fn add_one(config: &Config) -> u64 {

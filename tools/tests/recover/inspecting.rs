@@ -5,12 +5,12 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::archive::{self, unpack_nodes};
 use super::journal::Journal;
-use super::nodes::Nodes;
-use super::support::wait;
 use super::tool::{self, digest, entries, text};
 use super::{CLIENTS, SHARDS, WRITES_BETWEEN, cluster};
+use crate::archive::{self, unpack_nodes};
+use crate::nodes::Nodes;
+use crate::support::wait;
 
 /// Returns prefixes of the writes in the archives, as `inspect` prints them.
 fn expected() -> Vec<String> {
@@ -49,7 +49,6 @@ fn reads_archive(dir: &Path, node: u64, voters: &serde_json::Value) {
 
 #[test]
 fn reads_what_the_last_release_wrote() {
-    let _alone = wait::alone();
     let nodes = Nodes::prepare(archive::SHARDS);
     unpack_nodes("f53d008", "one-node", &nodes, 1);
     reads_archive(&nodes.data_dir(1), 1, &json!([1]));
@@ -63,7 +62,6 @@ fn reads_what_the_last_release_wrote() {
 /// Writes that happen during the inspection must not be reported as damage.
 #[test]
 fn reads_beside_a_running_node() {
-    let _alone = wait::alone();
     let nodes = cluster(2);
     let journal = Journal::start(CLIENTS, &|| nodes.client_of(1..=2));
     let dir = nodes.data_dir(1);

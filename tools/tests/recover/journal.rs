@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use super::support::client::{Client, Outcome};
-use super::support::wait::{self, SOON};
+use crate::support::client::{Client, Outcome};
+use crate::support::wait::{self, SOON};
 
 /// Timeout for one write.
 const WRITE_BOUND: Duration = Duration::from_secs(2);

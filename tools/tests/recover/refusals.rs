@@ -8,9 +8,9 @@ use std::path::Path;
 use serde_json::json;
 
 use super::cluster;
-use super::nodes::Nodes;
-use super::support::wait;
 use super::tool::{self, beside, digest, fails, text};
+use crate::nodes::Nodes;
+use crate::support::wait;
 
 #[test]
 fn other_paths_are_told_by_what_they_are() {
@@ -54,7 +54,6 @@ fn other_paths_are_told_by_what_they_are() {
 
 #[test]
 fn nodes_that_run_or_need_no_help_are_left_alone() {
-    let _alone = wait::alone();
     let mut nodes = cluster(3);
     let (one, two) = (nodes.data_dir(1), nodes.data_dir(2));
     fails(&["recover", "--yes", text(&one)], "in use by another process");
@@ -79,7 +78,6 @@ fn harm(file: &Path, at: u64) {
 
 #[test]
 fn damage_is_named_with_file_and_place_and_snapshots_outlive_it() {
-    let _alone = wait::alone();
     let mut nodes = cluster(3);
     let mut client = nodes.client_of(1..=3);
     for number in 0..40 {

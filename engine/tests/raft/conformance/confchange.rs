@@ -63,7 +63,8 @@ fn reason(line: &str) -> &str {
 }
 
 #[test]
-fn membership_changes_agree_with_etcd_or_the_test_says_that_it_ran_nothing() {
+#[ignore = "needs etcd's test data"]
+fn membership_changes_agree_with_etcd() {
     let files = super::files("confchange");
     let (mut changes, mut refusals) = (0, 0);
     for file in &files {
@@ -94,11 +95,9 @@ fn membership_changes_agree_with_etcd_or_the_test_says_that_it_ran_nothing() {
             }
         }
     }
-    if !files.is_empty() {
-        let count = files.len();
-        super::say(&format!(
-            "confchange: {changes} configurations and {refusals} refusals in {count} files, all equal"
-        ));
-        assert!(changes + refusals > 0, "there are files, but no cases in them");
-    }
+    let count = files.len();
+    super::say(&format!(
+        "confchange: {changes} configurations and {refusals} refusals in {count} files, all equal"
+    ));
+    assert!(changes + refusals > 0, "there are files, but no cases in them");
 }

@@ -3,7 +3,6 @@
 //! The data is not part of this repository. `CORACLE_CONFORMANCE_DIR` names the directory that
 //! contains it, either directly or in `etcd-raft/`. The default is `../shared/conformance`,
 //! relative to the workspace. Each kind of test has a folder, in which every `*.txt` file is run.
-//! If data is missing, the test is skipped.
 
 mod confchange;
 mod datadriven;
@@ -19,8 +18,6 @@ mod waivers;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use coracle_testkit::skip;
-
 /// A file of cases.
 struct File {
     /// File name without `.txt`.
@@ -28,8 +25,7 @@ struct File {
     text: String,
 }
 
-/// Returns all files of a kind, sorted by name. If the folder is missing, reports the test as
-/// skipped and returns none.
+/// Returns all files of a kind, sorted by name.
 fn files(kind: &str) -> Vec<File> {
     let root = std::env::var_os("CORACLE_CONFORMANCE_DIR").map_or_else(
         || PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../shared/conformance"),
@@ -37,14 +33,10 @@ fn files(kind: &str) -> Vec<File> {
     );
     let places = [root.join("etcd-raft").join(kind), root.join(kind)];
     let Some(folder) = places.iter().find(|place| place.is_dir()) else {
-        let root = root.display();
-        skip(format!("no {kind} in {root} (set CORACLE_CONFORMANCE_DIR)"));
-        return Vec::new();
+        panic!("no {kind} in {} (set CORACLE_CONFORMANCE_DIR)", root.display());
     };
     let files = read(folder);
-    if files.is_empty() {
-        skip(format!("no *.txt in {}", folder.display()));
-    }
+    assert!(!files.is_empty(), "no *.txt in {}", folder.display());
     files
 }
 

@@ -76,7 +76,8 @@ impl Question {
 }
 
 #[test]
-fn quorums_agree_with_etcd_or_the_test_says_that_it_ran_nothing() {
+#[ignore = "needs etcd's test data"]
+fn quorums_agree_with_etcd() {
     let files = super::files("quorum");
     let mut count = 0;
     for file in &files {
@@ -93,8 +94,6 @@ fn quorums_agree_with_etcd_or_the_test_says_that_it_ran_nothing() {
             count += 1;
         }
     }
-    if !files.is_empty() {
-        super::say(&format!("quorum: {count} cases in {} files, all equal", files.len()));
-        assert!(count > 0, "there are files, but no cases in them");
-    }
+    super::say(&format!("quorum: {count} cases in {} files, all equal", files.len()));
+    assert!(count > 0, "there are files, but no cases in them");
 }

@@ -68,7 +68,8 @@ fn settle(file: &File, case: &Case, found: Vec<String>, waivers: &[Waiver], tall
 }
 
 #[test]
-fn scenarios_agree_with_etcd_or_the_test_says_that_it_ran_nothing() {
+#[ignore = "needs etcd's test data"]
+fn scenarios_agree_with_etcd() {
     let files = super::files("scenarios");
     let mut open = Vec::new();
     let (mut equal, mut waived) = (0, 0);
@@ -88,9 +89,6 @@ fn scenarios_agree_with_etcd_or_the_test_says_that_it_ran_nothing() {
         waived += tally.waived;
         open.extend(tally.open);
         used.iter_mut().zip(tally.used).for_each(|(used, now)| *used += now);
-    }
-    if files.is_empty() {
-        return;
     }
     let total = equal + waived + open.len();
     super::say(&format!(

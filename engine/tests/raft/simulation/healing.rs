@@ -5,8 +5,8 @@ use coracle_engine::raft::{Event, Message, Role, VotingStatus};
 use coracle_engine::{LogIndex, NodeId};
 
 use super::Run;
-use crate::cluster::Envelope;
-use crate::render;
+use crate::raft::cluster::Envelope;
+use crate::raft::render;
 
 const ROUNDS_TO_HEAL: usize = 400;
 

@@ -12,7 +12,7 @@ use coracle_engine::raft::membership::Configuration;
 use coracle_engine::raft::{Append, Entry, Message};
 
 use super::Run;
-use crate::cluster::Envelope;
+use crate::raft::cluster::Envelope;
 
 /// Maximum number of delayed messages.
 const BEHIND_MAX: usize = 100;

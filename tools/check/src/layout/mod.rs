@@ -2,7 +2,7 @@
 //!
 //! This covers rules that lints cannot express; names that a crate must not use are in its
 //! `clippy.toml`. The checker parses manifests as TOML and Rust files as token trees. It needs no
-//! compiler and takes milliseconds, so it runs first.
+//! compiler and takes milliseconds.
 //!
 //! * [`policy`] defines the rules as data: which crate may use which.
 //! * [`manifest`] checks the manifests.

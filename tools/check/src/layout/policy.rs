@@ -16,7 +16,7 @@ pub struct Crate {
 /// top.
 pub const CRATES: &[Crate] = &[
     Crate { dir: "wal", package: "coracle-wal", may_use: &[] },
-    // The next three crates are independent of Coracle. No installed program may depend on the test
+    // The next four crates are independent of Coracle. No installed program may depend on the test
     // kit.
     Crate { dir: "tools/resp", package: "coracle-resp", may_use: &[] },
     Crate { dir: "tools/process", package: "coracle-process", may_use: &[] },
@@ -25,15 +25,16 @@ pub const CRATES: &[Crate] = &[
         package: "coracle-testkit",
         may_use: &["coracle-resp", "coracle-process"],
     },
+    Crate { dir: "tests/support", package: "coracle-test-support", may_use: &["coracle-testkit"] },
     Crate {
         dir: "engine",
         package: "coracle-engine",
-        may_use: &["coracle-wal", "coracle-testkit"],
+        may_use: &["coracle-wal"],
     },
     Crate {
         dir: ".",
         package: "coracle",
-        may_use: &["coracle-wal", "coracle-engine", "coracle-testkit"],
+        may_use: &["coracle-wal", "coracle-engine", "coracle-test-support", "coracle-testkit"],
     },
     Crate { dir: "python", package: "coracle-python", may_use: &["coracle"] },
     Crate { dir: "tools/check", package: "coracle-check", may_use: &[] },
@@ -58,7 +59,7 @@ pub const CRATES: &[Crate] = &[
             "coracle",
             "coracle-ctl",
             "coracle-sim",
-            "coracle-testkit",
+"coracle-test-support", "coracle-testkit",
         ],
     },
     Crate {

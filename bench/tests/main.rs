@@ -1,0 +1,10 @@
+//! Tests that run `coracle-bench` as a process.
+
+#![allow(clippy::unwrap_used)]
+
+mod harness;
+mod interrupt;
+mod load;
+mod report;
+mod store;
+mod via_client;

@@ -1,0 +1,81 @@
+//! Starts three nodes, commits a million commands, and stops the leader halfway. Then checks that
+//! each command was applied exactly once.
+//!
+//! Run it with `cargo run --release --example failover`.
+
+use std::collections::VecDeque;
+use std::error::Error;
+use std::time::{Duration, Instant};
+
+use coracle::{Consistency, LocalClusterConfig, Node, ShardId, typed};
+
+const SHARD: ShardId = ShardId(0);
+
+/// Commands that are in flight together share their disk flushes and network packets.
+const IN_FLIGHT: usize = 4096;
+
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct Sum(u64);
+
+impl typed::Machine for Sum {
+    type Command = u64;
+    type Query = ();
+    type Reply = u64;
+    type Error = String;
+
+    fn apply(&mut self, number: u64) -> Result<u64, String> {
+        self.0 = self.0.checked_add(number).ok_or("overflow")?;
+        Ok(self.0)
+    }
+
+    fn query(&self, (): ()) -> Result<u64, String> {
+        Ok(self.0)
+    }
+}
+
+/// Adds the numbers from 1 to `commands`.
+pub fn run(commands: u64) -> Result<(), Box<dyn Error>> {
+    // Not in /tmp, which may be in memory.
+    let dir = tempfile::tempdir_in(".")?;
+    let cluster =
+        LocalClusterConfig { shards: 1, ..LocalClusterConfig::on_free_ports(dir.path())? };
+    let start = |config| Node::builder(config, typed::machine::<Sum>).start();
+    let mut nodes = cluster.nodes().into_iter().map(start).collect::<Result<Vec<_>, _>>()?;
+    let client = nodes[0].handle().client().timeout(Duration::from_secs(60)).connect().wait()?;
+    let client = typed::Client::<Sum>::new(client);
+    let sum = || client.query(SHARD, &(), Consistency::Linearizable).wait();
+    println!("three nodes are running; the sum is {}", sum()?);
+
+    let (started, mut in_flight) = (Instant::now(), VecDeque::new());
+    for number in 1..=commands {
+        in_flight.push_back(client.propose(SHARD, &number));
+        if in_flight.len() == IN_FLIGHT
+            && let Some(oldest) = in_flight.pop_front()
+        {
+            oldest.wait()?;
+        }
+        while number == commands / 2 && nodes.len() == 3 {
+            // Only the leader has the status of the whole shard.
+            let leads = |node: &Node| node.handle().shard_status(SHARD).wait().is_ok();
+            if let Some(leader) = nodes.iter().position(leads) {
+                println!("stopping the leader, node {}", nodes[leader].handle().id());
+                nodes.remove(leader).stop();
+            }
+        }
+    }
+    for call in in_flight {
+        call.wait()?;
+    }
+    let seconds = started.elapsed().as_secs_f64();
+
+    let expected = commands * (commands + 1) / 2;
+    assert_eq!(sum()?, expected, "a command was lost or repeated");
+    println!("the sum is {expected}, as expected");
+    let rate = commands as f64 / seconds;
+    println!("{commands} durable commands in {seconds:.1} s: {rate:.0} per second");
+    Ok(())
+}
+
+fn main() -> Result<(), Box<dyn Error>> {
+    run(1_000_000)
+}

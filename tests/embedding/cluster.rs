@@ -1,0 +1,134 @@
+//! The harness for clusters whose nodes run in the test's process.
+
+use coracle::error::StartError;
+use coracle::{
+    Client, Config, Consistency, LocalClusterConfig, Node, NodeBuilder, NodeHandle, ShardId,
+    StateMachine,
+};
+use tempfile::TempDir;
+
+use crate::support::ports::Ports;
+use crate::support::wait::{self, SOON};
+
+/// Nodes with their ports and directories, which outlive restarts. A node's position is one less
+/// than its id.
+pub struct Cluster {
+    nodes: Vec<Option<Node>>,
+    /// What each node gets at its next start.
+    pub configs: Vec<Config>,
+    pub dir: TempDir,
+    _ports: Ports,
+}
+
+impl Cluster {
+    /// Prepares nodes with one core each, without starting them.
+    pub fn new(nodes: u16, shards: u32) -> Self {
+        let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
+        let (port, data_dir) = (ports.base, dir.path().into());
+        let configs = LocalClusterConfig { nodes, cores: 1, shards, port, data_dir }.nodes();
+        let nodes = configs.iter().map(|_| None).collect();
+        Self { nodes, configs, dir, _ports: ports }.with(|config| config.segment_mib = 16)
+    }
+
+    /// Changes the configuration of every node.
+    pub fn with(mut self, change: fn(&mut Config)) -> Self {
+        self.configs.iter_mut().for_each(change);
+        self
+    }
+
+    /// Starts a node. Stops it first if it runs.
+    pub fn try_start(
+        &mut self,
+        at: usize,
+        build: impl Fn(Config) -> NodeBuilder,
+    ) -> Result<(), StartError> {
+        self.stop(at);
+        self.nodes[at] = Some(build(self.configs[at].clone()).start()?);
+        Ok(())
+    }
+
+    #[track_caller]
+    pub fn start(&mut self, at: usize, build: impl Fn(Config) -> NodeBuilder) {
+        self.try_start(at, build).unwrap();
+    }
+
+    /// Stops the nodes that run, starts all nodes, and returns a new client.
+    #[track_caller]
+    pub fn start_all(&mut self, build: impl Fn(Config) -> NodeBuilder) -> Client {
+        self.stop_all();
+        for at in 0..self.nodes.len() {
+            self.start(at, &build);
+        }
+        self.client()
+    }
+
+    pub fn stop(&mut self, at: usize) {
+        self.nodes[at].take().into_iter().for_each(Node::stop);
+    }
+
+    /// Stops the nodes in parallel, so that none waits for a quorum that is gone.
+    pub fn stop_all(&mut self) {
+        std::thread::scope(|scope| {
+            for node in self.nodes.iter_mut().filter_map(Option::take) {
+                scope.spawn(|| node.stop());
+            }
+        });
+    }
+
+    #[track_caller]
+    pub fn node(&self, at: usize) -> NodeHandle {
+        self.nodes[at].as_ref().expect("the node runs").handle()
+    }
+
+    /// Returns the nodes that run.
+    pub fn handles(&self) -> Vec<NodeHandle> {
+        self.nodes.iter().flatten().map(Node::handle).collect()
+    }
+
+    #[track_caller]
+    pub fn client(&self) -> Client {
+        self.handles()[0].client().timeout(SOON).connect().wait().unwrap()
+    }
+
+    /// Waits until `shard` has a leader, and returns its position.
+    #[track_caller]
+    pub fn leader(&self, shard: ShardId) -> usize {
+        let leads = |node: &Node| node.handle().shard_status(shard).wait().is_ok();
+        wait::until("a leader", SOON, || {
+            self.nodes.iter().position(|it| it.as_ref().is_some_and(leads)).ok_or_else(String::new)
+        })
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        self.stop_all();
+    }
+}
+
+/// For [`Cluster::with`]: replaces a lost leader sooner.
+pub fn quick_elections(config: &mut Config) {
+    (config.election_timeout_ms, config.heartbeat_interval_ms) = (300, 30);
+}
+
+/// For [`Cluster::with`]: keeps no entries that a snapshot covers.
+pub fn short_log(config: &mut Config) {
+    (config.keep_log_mib, config.keep_log_s) = (0, 0);
+}
+
+/// A running cluster with six shards, and a client of it.
+pub struct Fixture {
+    pub client: Client,
+    pub cluster: Cluster,
+}
+
+impl Fixture {
+    /// Starts a cluster in which node *n* has *n* cores, so that a shard's port differs between
+    /// nodes.
+    pub fn start(nodes: u16, machine: fn(ShardId) -> Box<dyn StateMachine>) -> Self {
+        let mut cluster = Cluster::new(nodes, 6).with(|config| config.cores = config.id.0 as u16);
+        let client = cluster.start_all(|config| Node::builder(config, machine));
+        client.query(ShardId(0), "", Consistency::Linearizable).wait().unwrap();
+        Self { client, cluster }
+    }
+}

@@ -1,0 +1,55 @@
+//! Tests that run whole nodes in the test process, as an application that embeds the engine does.
+
+#[path = "../../examples/counter.rs"]
+#[allow(dead_code, reason = "its `main`")]
+mod counter;
+#[path = "../../examples/failover.rs"]
+#[allow(dead_code, reason = "its `main`")]
+mod failover;
+#[path = "../../examples/job_queue.rs"]
+#[allow(dead_code, reason = "its `main`")]
+mod job_queue;
+#[path = "../../examples/large_state.rs"]
+#[allow(dead_code, reason = "its `main`")]
+mod large_state;
+#[path = "../../examples/stream.rs"]
+#[allow(dead_code, reason = "its `main`")]
+mod stream;
+#[path = "../../examples/typed_counter.rs"]
+mod typed_counter;
+
+mod backpressure;
+mod batches;
+mod client;
+mod cluster;
+mod compatibility;
+mod created_shards;
+mod digests;
+mod durable;
+mod examples;
+mod fold;
+mod guide;
+mod handle;
+mod leader_kills;
+mod log;
+mod machines;
+mod member_races;
+mod members;
+mod memory;
+mod memory_cluster;
+mod memory_limit;
+mod mistakes;
+mod moved_replicas;
+mod process;
+mod producer;
+mod released;
+mod retries;
+mod routing;
+mod settings;
+#[cfg(feature = "store")]
+mod store;
+#[cfg(feature = "store")]
+mod store_faults;
+mod timers;
+mod typed;
+mod versions;

@@ -1,0 +1,93 @@
+//! Opens the data that three embedded nodes of release 893dc4a0 left behind in a crash.
+//!
+//! Each archive was written in two rounds. Round 0 is only in snapshots, and round 1 only in the
+//! log. Each module describes what its archive holds.
+
+mod bytes;
+mod logs;
+mod shards;
+#[cfg(feature = "store")]
+mod store;
+mod typed;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use coracle::sessions::{Entry, RequestId, SessionId, SessionReply};
+use coracle::{Client, Config, Consistency, NodeBuilder, ShardId};
+use futures_executor::block_on;
+
+use super::cluster::Cluster;
+use crate::support::released;
+use crate::support::wait::{self, SOON};
+
+const SHARDS: [ShardId; 3] = [ShardId(0), ShardId(1), ShardId(2)];
+
+/// Reads the current state from the replica that is asked.
+const LOCAL: Consistency = Consistency::Bounded { staleness: Duration::ZERO };
+
+/// The ids and indexes that the released program chose, by name.
+type Notes = BTreeMap<String, u64>;
+
+/// Round 0 wrote the values below 300, and round 1 those below 400.
+fn value(number: u64) -> String {
+    format!("value-{number}-") + &"x".repeat((7 * number % 300) as usize)
+}
+
+/// The command that pushed round 0 out of the log.
+fn padding() -> String {
+    ".".repeat(1_000_000)
+}
+
+/// Starts the nodes of `archive`, and calls `check` with a client of each. Does so again after new
+/// snapshots and a restart.
+fn open(
+    archive: &str,
+    build: fn(Config) -> NodeBuilder,
+    check: fn(&Client, &Notes),
+) -> (Cluster, Notes) {
+    let mut cluster =
+        Cluster::new(3, 3).with(|config| config.data_dir.set_file_name(config.id.to_string()));
+    released::unpack("893dc4a0", archive, cluster.dir.path());
+    let notes = fs::read(cluster.dir.path().join("notes.json")).unwrap();
+    let notes = serde_json::from_slice(&notes).unwrap();
+    for _ in 0..2 {
+        cluster.start_all(build);
+        for node in cluster.handles() {
+            check(&node.client().timeout(SOON).connect().wait().unwrap(), &notes);
+            for replica in block_on(node.status()).remove(0).shards {
+                assert_eq!(replica.halted, None);
+                if replica.configuration.is_voter(node.id()) {
+                    let take = || node.snapshot(replica.shard).wait().map_err(|it| it.to_string());
+                    wait::until("a snapshot", SOON, take);
+                }
+            }
+        }
+        assert_nothing_is_set_aside(cluster.dir.path());
+    }
+    (cluster, notes)
+}
+
+fn assert_nothing_is_set_aside(path: &Path) {
+    assert!(path.extension().is_none_or(|it| it != "damaged"), "{path:?}");
+    for entry in fs::read_dir(path).into_iter().flatten().flatten() {
+        assert_nothing_is_set_aside(&entry.path());
+    }
+}
+
+/// Repeats the only request of the session that `round` opened, and returns the stored reply.
+fn repeat(cluster: &Cluster, notes: &Notes, shard: ShardId, round: u8, command: &[u8]) -> Vec<u8> {
+    let session = SessionId(notes[&format!("session {shard} {round}")]);
+    let (first, payload) = (RequestId(1), command.to_vec().into());
+    let entry = Entry::Request { session, request: first, first, payload }.encode();
+    let committed = wait::until("a commit", SOON, || {
+        let leader = cluster.node(cluster.leader(shard));
+        leader.propose(shard, entry.clone()).wait().map_err(|it| it.to_string())
+    });
+    match SessionReply::decode(&committed.reply).unwrap() {
+        SessionReply::Duplicate(reply) => reply.into(),
+        other => panic!("the session of round {round} is lost: {other:?}"),
+    }
+}

@@ -1,0 +1,80 @@
+//! A typed machine. In each round, every shard got orders, and drew a ticket in a new session.
+
+use std::collections::BTreeMap;
+
+use coracle::typed::{self, Machine};
+use coracle::{Client, Node, ShardId};
+use serde::{Deserialize, Serialize};
+
+use super::{LOCAL, SHARDS, open, repeat, value};
+
+/// The stored state: the amount and first price of each item.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+pub struct Stock {
+    items: BTreeMap<String, (i64, Option<f64>)>,
+    tickets: u64,
+}
+
+/// The stored commands.
+#[derive(Deserialize, Serialize)]
+pub enum Order {
+    Add { item: String, amount: i64, price: Option<f64> },
+    Remove(String),
+    Ticket,
+}
+
+impl Machine for Stock {
+    type Command = Order;
+    type Query = ();
+    type Reply = (u64, Option<Self>);
+    type Error = String;
+
+    fn apply(&mut self, order: Order) -> Result<Self::Reply, String> {
+        match order {
+            Order::Ticket => self.tickets += 1,
+            Order::Remove(item) => _ = self.items.remove(&item),
+            Order::Add { item, amount, price } => {
+                self.items.entry(item).and_modify(|it| it.0 += amount).or_insert((amount, price));
+            }
+        }
+        Ok((self.tickets, None))
+    }
+
+    fn query(&self, (): ()) -> Result<Self::Reply, String> {
+        Ok((self.tickets, Some(self.clone())))
+    }
+}
+
+/// Asserts that `shard` has applied the orders from number `first` on.
+pub fn assert_stock(client: &Client, shard: ShardId, first: u32, tickets: u64) {
+    let mut expected = Stock { items: BTreeMap::new(), tickets };
+    for number in first..400 {
+        let order = if number % 9 == 8 {
+            Order::Remove(value((number / 2).into()))
+        } else {
+            Order::Add {
+                item: value((number % 350).into()),
+                amount: i64::from(number) - i64::from(shard.0),
+                price: Some(f64::from(number) / 3.0).filter(|_| number % 2 == 0),
+            }
+        };
+        expected.apply(order).unwrap();
+    }
+    let client = typed::Client::<Stock>::new(client.clone());
+    assert_eq!(client.query(shard, &(), LOCAL).wait().unwrap().1, Some(expected));
+}
+
+#[test]
+fn typed_state_and_the_replies_of_sessions_are_kept() {
+    let build = |config| Node::builder(config, typed::machine::<Stock>);
+    let (cluster, notes) = open("typed", build, |client, _| {
+        SHARDS.into_iter().for_each(|shard| assert_stock(client, shard, 0, 2));
+    });
+    let client = typed::Client::<Stock>::new(cluster.client());
+    for shard in SHARDS {
+        let replies = [0, 1].map(|round| repeat(&cluster, &notes, shard, round, b"\x01fTicket"));
+        // `Ok((1, None))` and `Ok((2, None))`.
+        assert_eq!(replies, [b"\x01\0\x82\x01\xf6", b"\x01\0\x82\x02\xf6"]);
+        assert_eq!(client.propose(shard, &Order::Ticket).wait(), Ok((3, None)));
+    }
+}

@@ -1,0 +1,33 @@
+//! Tests that run real server processes, and their harness.
+
+mod addresses;
+mod blocked_log;
+mod catch_up;
+mod check;
+mod clients;
+mod clients_restart;
+mod core_count;
+mod crash;
+mod dev;
+mod disk_errors;
+mod disk_fills_up;
+mod disk_full;
+mod faults;
+mod faulty_disk;
+mod flush;
+mod hostile;
+mod idle;
+mod many_starts;
+mod maxmemory;
+mod monitoring;
+mod pipelines;
+mod proxy;
+mod redis_tools;
+mod refusals;
+mod repair;
+mod sessions;
+mod small_files;
+mod spread;
+mod stall;
+mod test_support;
+mod tiers;

@@ -1,0 +1,33 @@
+//! Waiting for a condition with a timeout.
+
+use std::time::{Duration, Instant};
+
+/// A timeout for things that should take a second or two. Generous, because the machine may be slow
+/// and busy.
+pub const SOON: Duration = Duration::from_secs(30);
+
+/// Polling interval.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// Polls `look` until it succeeds. Panics with `what` and the last error once `bound` has elapsed.
+#[track_caller]
+pub fn until<T>(what: &str, bound: Duration, mut look: impl FnMut() -> Result<T, String>) -> T {
+    let start = Instant::now();
+    loop {
+        match look() {
+            Ok(found) => return found,
+            Err(reason) if start.elapsed() > bound => {
+                panic!("waited {bound:?} for: {what}; last: {reason}")
+            }
+            Err(_) => std::thread::sleep(PAUSE),
+        }
+    }
+}
+
+/// Reads a number from the environment variable `name`, for adjusting the length of runs.
+pub fn from_env(name: &str, default: u64) -> u64 {
+    match std::env::var(name) {
+        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")),
+        Err(_) => default,
+    }
+}

@@ -1,0 +1,15 @@
+//! Tests of the simulator, and of `coraclectl` with clusters of real processes.
+
+#![allow(clippy::unwrap_used)]
+
+mod archive;
+mod membership;
+#[cfg(feature = "sim")]
+mod mutants;
+mod nodes;
+mod operations;
+mod recover;
+#[cfg(feature = "sim")]
+mod sim;
+
+use coracle_test_support as support;

@@ -1,0 +1,230 @@
+//! Tests `coraclectl inspect` and `coraclectl recover` on the data directories of real nodes.
+//!
+//! The tests use the server binary that `cargo test` builds with the workspace.
+
+mod alone;
+mod durable;
+mod inspecting;
+mod journal;
+mod refusals;
+mod tool;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::{MetadataExt as _, chown};
+use std::path::Path;
+
+use crate::nodes::Nodes;
+use crate::support::Reply;
+use crate::support::wait::{self, SOON};
+use coracle::server::{shard_of_slot, slot_of};
+use journal::Journal;
+use serde_json::{Value, json};
+use tool::{beside, digest, entries, fails, text};
+
+/// Number of shards in each cluster.
+const SHARDS: usize = 4;
+
+/// Number of concurrent writers.
+const CLIENTS: usize = 3;
+
+/// Number of acknowledged writes between two steps of a test.
+const WRITES_BETWEEN: usize = 200;
+
+/// The message that a node logs when it meets a node of another cluster.
+const FOREIGN: &str = "they were founded apart, and their data never mix";
+
+/// Starts a cluster of `count` nodes that vote in all shards.
+fn cluster(count: u64) -> Nodes {
+    let mut nodes = Nodes::with_first(SHARDS);
+    (2..=count).for_each(|id| nodes.start(id, 1));
+    let others: Vec<String> = (2..=count).map(|id| nodes.member(id)).collect();
+    nodes.ctl(&format!("add {} --promote", others.join(" ")));
+    nodes
+}
+
+fn shard_of(key: &str) -> u64 {
+    shard_of_slot(slot_of(key.as_bytes()), SHARDS as u32).0.into()
+}
+
+/// Returns the keys set by the log entries in `dir`.
+fn keys_in(dir: &Path) -> BTreeSet<String> {
+    let texts = (0..SHARDS as u64).flat_map(|shard| entries(dir, shard).into_values());
+    let key = |text: String| text.strip_prefix("SET ")?.split(' ').next().map(str::to_owned);
+    texts.filter_map(key).collect()
+}
+
+/// Returns the subset of `keys` that the cluster does not have.
+#[track_caller]
+fn missing(nodes: &Nodes, id: u64, keys: &[String]) -> BTreeSet<String> {
+    let mut client = nodes.client_of(id..=id);
+    let is_missing = |key: &&String| match client.get(key, SOON).unwrap() {
+        Reply::Nil => true,
+        Reply::Bulk(value) => {
+            assert_eq!(value, key.as_bytes());
+            false
+        }
+        other => panic!("GET {key}: {other}"),
+    };
+    keys.iter().filter(is_missing).cloned().collect()
+}
+
+fn by_shard(plan: &Value) -> BTreeMap<u64, Value> {
+    let shards = plan["shards"].as_array().unwrap().iter();
+    shards.map(|shard| (shard["shard"].as_u64().unwrap(), shard.clone())).collect()
+}
+
+#[test]
+fn the_last_of_three_nodes_goes_on_and_lacks_only_what_it_said() {
+    let mut nodes = cluster(3);
+    let journal = Journal::start(CLIENTS, &|| nodes.client_of(1..=3));
+    journal.wait_for_more(WRITES_BETWEEN);
+    // The other two nodes continue without node 1 and are then killed.
+    nodes.kill(1);
+    journal.wait_for_more(WRITES_BETWEEN);
+    nodes.kill(2);
+    nodes.kill(3);
+    let acknowledged = journal.end();
+    nodes.wipe(3);
+    let (dir, lost) = (nodes.data_dir(1), nodes.data_dir(2));
+    // Leave no other node's data next to the survivor's directory.
+    let away = nodes.log(2).with_extension("away");
+    std::fs::rename(&lost, &away).unwrap();
+
+    let (before, names) = (digest(&dir), beside(&dir));
+    let said = fails(&["recover", text(&dir)], "nothing was changed");
+    assert!(said.contains("may be lost"), "{said}");
+    assert_eq!((digest(&dir), beside(&dir)), (before.clone(), names), "it was not confirmed");
+
+    let in_log = keys_in(&dir);
+    let plan = tool::json(&["recover", text(&dir), "--yes"]);
+    println!("{plan:#}");
+    assert_eq!((&plan["done"], &plan["given_up"]), (&json!(true), &json!([2, 3])));
+    let old = Path::new(plan["old_directory"].as_str().unwrap()).to_owned();
+    assert_eq!(digest(&old), before, "the old data");
+
+    nodes.start_with(1, &nodes.naming(3));
+    nodes.wait_for_a_write(1);
+    let lacking = missing(&nodes, 1, &acknowledged);
+    let unlogged: BTreeSet<String> =
+        acknowledged.iter().filter(|key| !in_log.contains(*key)).cloned().collect();
+    assert_eq!(lacking, unlogged, "what the survivor had is there, and nothing else");
+    assert!(lacking.len() >= WRITES_BETWEEN, "the others went on: {}", lacking.len());
+    let shards = by_shard(&plan);
+    for key in &lacking {
+        assert_eq!(shards[&shard_of(key)]["more_may_be_lost"], true, "{key}");
+    }
+
+    // A node that was considered lost comes back with its data.
+    std::fs::rename(&away, &lost).unwrap();
+    nodes.start_with(2, &nodes.alone(2));
+    wait::until("node 2 to be refused", SOON, || {
+        let output = nodes.node(2).output();
+        if output.contains(FOREIGN) { Ok(()) } else { Err(output) }
+    });
+    assert_eq!(missing(&nodes, 1, &acknowledged), lacking, "its data did not mix");
+    nodes.kill(2);
+    nodes.wipe(2);
+
+    nodes.start(2, 1);
+    nodes.start(3, 1);
+    nodes.ctl(&format!("add {} {} --promote", nodes.member(2), nodes.member(3)));
+    assert_eq!(nodes.voters(), vec![json!([1, 2, 3]); SHARDS]);
+    nodes.kill(1);
+    nodes.wait_for_a_write(2);
+    assert_eq!(missing(&nodes, 2, &acknowledged), lacking, "the new nodes have it all");
+    assert_eq!(digest(&old), before, "the old data");
+}
+
+/// Two of four nodes survive. One was lagging, and the other has every acknowledged write.
+#[test]
+fn one_node_takes_the_newest_replicas_of_all_that_are_left() {
+    let mut nodes = cluster(4);
+    let journal = Journal::start(CLIENTS, &|| nodes.client_of(1..=4));
+    journal.wait_for_more(WRITES_BETWEEN);
+    nodes.kill(1);
+    journal.wait_for_more(WRITES_BETWEEN);
+    (2..=4).for_each(|id| nodes.kill(id));
+    let acknowledged = journal.end();
+    [3, 4].into_iter().for_each(|id| nodes.wipe(id));
+    let (dir, copy) = (nodes.data_dir(1), nodes.data_dir(2));
+    let before = (digest(&dir), digest(&copy));
+    if crate::support::confine::is_root() {
+        // The new files must then be given to the node's user.
+        chown(&dir, Some(10_001), None).unwrap();
+    }
+    let owner = |path: &Path| path.metadata().unwrap().uid();
+
+    let plan = tool::json(&["recover", text(&dir), text(&copy), "--yes"]);
+    println!("{plan:#}");
+    for shard in by_shard(&plan).values() {
+        assert_eq!((&shard["from_node"], &shard["more_may_be_lost"]), (&json!(2), &json!(false)));
+    }
+    let old = Path::new(plan["old_directory"].as_str().unwrap());
+    assert_eq!((digest(old), digest(&copy)), before, "the old data");
+    assert_eq!(owner(&dir.join("coracle.toml")), owner(old));
+    nodes.start_with(1, &nodes.alone(1));
+    nodes.wait_for_a_write(1);
+    assert_eq!(missing(&nodes, 1, &acknowledged), BTreeSet::new());
+}
+
+/// Wherever a recovery is interrupted, the data directory holds either the old or the new data, and
+/// the old data is intact.
+#[test]
+fn a_recovery_that_is_killed_leaves_the_old_data() {
+    let mut nodes = cluster(3);
+    (1..=3).for_each(|id| nodes.kill(id));
+    let (dir, aside) = (nodes.data_dir(1), nodes.data_dir(1).with_extension("before-recovery"));
+    let before = digest(&dir);
+    // Kill the recovery at three points: after it has created the directory, started the log, and
+    // completed a segment.
+    for step in ["", "core-000", "core-000/seg-0000000000000001"] {
+        let mut running = crate::support::seccomp::command(env!("CARGO_BIN_EXE_coraclectl"))
+            .args(["recover", text(&dir), "--yes"])
+            .stdout(std::process::Stdio::null())
+            .spawn()
+            .unwrap();
+        let begun = || {
+            // Skip hidden directories, which the tool creates only to test whether it can swap
+            // directories atomically.
+            let is_new = |name: &String| name.contains(".recovering-") && !name.starts_with('.');
+            let name = beside(&dir).into_iter().find(is_new)?;
+            Some(dir.with_file_name(name)).filter(|begun| begun.join(step).exists())
+        };
+        let begun = wait::until("its next step, or its end", SOON, || {
+            let ended = running.try_wait().unwrap().is_some();
+            begun().map(Some).or_else(|| ended.then_some(None)).ok_or_else(String::new)
+        });
+        running.kill().unwrap();
+        running.wait().unwrap();
+        if aside.exists() && digest(&dir) != before {
+            // The recovery finished before the kill, which is the other valid state.
+            assert_eq!(digest(&aside), before);
+            break;
+        }
+        assert_eq!(digest(&dir), before, "killed at {step:?}");
+        let begun = begun.unwrap();
+        if begun.exists() {
+            // The identity file is written last, preceded by its copy. If either exists, the new
+            // data is complete and only the rename is missing.
+            let is_whole =
+                || ["coracle.copy", "coracle.toml"].iter().any(|name| begun.join(name).exists());
+            if is_whole() {
+                tool::json(&["inspect", text(&begun)]);
+            } else {
+                let inspected = tool::ctl(&["inspect", text(&begun)]);
+                let said = String::from_utf8_lossy(&inspected.stderr);
+                // The other files may be enough to inspect the directory without the identity file.
+                let is_known = inspected.status.success() || said.contains("coracle.toml");
+                let is_empty = step.is_empty() && said.contains("is empty");
+                assert!(is_known || is_empty || is_whole(), "{said}");
+            }
+            std::fs::remove_dir_all(begun).unwrap();
+        }
+    }
+    if !aside.exists() {
+        tool::json(&["recover", text(&dir), "--yes"]);
+        assert_eq!(digest(&aside), before);
+    }
+    nodes.start_with(1, &nodes.alone(1));
+    nodes.wait_for_a_write(1);
+}
