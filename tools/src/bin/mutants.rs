@@ -1,23 +1,28 @@
-//! Injects known bugs (mutants) into a copy of the product, enables one at a time, and reports how
-//! many seeds the simulator needs to detect each.
+//! Injects known bugs (mutants) into a copy of the product, enables one at a time, and runs the
+//! check that should detect it.
 //!
 //! Run `cargo mutants` in the repository root. Exits with 1 if a mutant survives or cannot be
 //! tested, or if the unmodified product fails.
 
-use std::collections::BTreeMap;
-use std::io::IsTerminal;
+use std::collections::BTreeSet;
+use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
-use coracle_tools::mutants::build::{BuildError, Builder};
+use coracle_tools::mutants::killer::Killer;
 use coracle_tools::mutants::patch::{self, Mutant, Part};
+use coracle_tools::mutants::programs::Programs;
 use coracle_tools::mutants::report::{self, Tried};
-use coracle_tools::mutants::trial::{self, Outcome, Seeds};
+use coracle_tools::mutants::search::Search;
+use coracle_tools::mutants::trial::{Outcome, Seeds};
 use coracle_tools::repository_root;
 
-/// Enables known bugs one at a time and checks that the simulator detects each.
+/// Enables known bugs one at a time and checks that the simulator or a test detects each.
 #[derive(Debug, Parser)]
 struct Options {
     /// Test only these mutants; may be repeated.
@@ -29,16 +34,26 @@ struct Options {
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     first_seed: u64,
-    /// Number of seeds that the unmodified product must pass; 0 skips this check.
-    #[arg(long, default_value_t = 50)]
+    /// Number of seeds that the unmodified product must pass first, in each mode. A seed that kills
+    /// a mutant is always checked.
+    #[arg(long, default_value_t = 0)]
     clean_seeds: u64,
     /// Time limit per mutant, in seconds.
     #[arg(long, default_value_t = 900)]
     seconds_max: u64,
-    /// How to test the mutants.
-    #[arg(long, value_enum, default_value_t = With::Sim)]
-    with: With,
-    /// List the mutants and exit.
+    /// How to test the mutants [default: the `Killed-by:` line of each patch].
+    #[arg(long, value_enum)]
+    with: Option<With>,
+    /// The cargo profile for the build.
+    #[arg(long, default_value = "dev")]
+    profile: String,
+    /// Number of mutants to test at once [default: all cores].
+    #[arg(long)]
+    jobs: Option<NonZero<usize>>,
+    /// Rewrite the `Killed-by:` line of a mutant that another seed or test killed.
+    #[arg(long)]
+    update: bool,
+    /// List the mutants with their killers and exit.
     #[arg(long)]
     list: bool,
     /// Also write the results to this file, as JSON.
@@ -65,26 +80,51 @@ enum With {
     Check,
 }
 
+impl With {
+    /// Returns the killer for a mutant in `part`, or `None` if nothing is run.
+    fn killer(self, part: Part) -> Option<&'static str> {
+        Some(match (self, part) {
+            (Self::Sim, _) => "sim",
+            (Self::Durable, _) => "sim --durable",
+            (Self::Balancer, _) => "sim --balancer",
+            (Self::WalOnly, _) => "test coracle-sim --lib wal_only::tests::the_log",
+            (Self::Tests, Part::Wal) => "test coracle-wal",
+            (Self::Tests, Part::Engine) => "test coracle-engine",
+            (Self::Tests, Part::Server) => "test coracle --lib",
+            (Self::Check, _) => return None,
+        })
+    }
+}
+
+/// A mutant to test.
+struct Chosen {
+    /// The number that enables it.
+    number: usize,
+    mutant: Mutant,
+    killer: Option<Killer>,
+}
+
 fn main() -> ExitCode {
     let options = Options::parse();
-    let chosen = match patch::all(&repository_root()) {
-        Ok(mutants) => choose(mutants, &options.only),
-        Err(error) => Err(error.to_string()),
-    };
-    let chosen = match chosen {
-        Ok(chosen) => chosen,
+    let loaded = patch::all(&repository_root())
+        .map_err(|error| error.to_string())
+        .and_then(|all| Ok((choose(&options, &all)?, all)));
+    let (chosen, all) = match loaded {
+        Ok(loaded) => loaded,
         Err(message) => {
             eprintln!("{message}");
             return ExitCode::from(2);
         }
     };
     if options.list {
-        for mutant in chosen {
-            println!("{:<28} {:<8} {}", mutant.name, format!("{:?}", mutant.part), mutant.what);
+        for Chosen { mutant, killer, .. } in chosen {
+            let killer = killer.map_or_else(String::new, |killer| format!(" [{killer}]"));
+            let part = format!("{:?}", mutant.part);
+            println!("{:<28} {part:<8} {}{killer}", mutant.name, mutant.what);
         }
         return ExitCode::SUCCESS;
     }
-    match run(&options, &chosen) {
+    match run(&options, &all, &chosen) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(message) => {
@@ -94,22 +134,40 @@ fn main() -> ExitCode {
     }
 }
 
-fn choose(mut mutants: Vec<Mutant>, only: &[String]) -> Result<Vec<Mutant>, String> {
-    if let Some(name) = only.iter().find(|name| mutants.iter().all(|m| m.name != **name)) {
+fn choose(Options { only, with, .. }: &Options, all: &[Mutant]) -> Result<Vec<Chosen>, String> {
+    if let Some(name) = only.iter().find(|name| all.iter().all(|m| m.name != **name)) {
         return Err(format!("there is no mutant {name}; --list shows them"));
     }
-    mutants.retain(|mutant| only.is_empty() || only.contains(&mutant.name));
-    Ok(mutants)
+    let root = repository_root();
+    let mut chosen = Vec::new();
+    for (number, mutant) in (1..).zip(all) {
+        if only.is_empty() || only.contains(&mutant.name) {
+            let killer = match with {
+                Some(with) => with.killer(mutant.part).map(str::parse).transpose()?,
+                None => Some(Killer::of(&root, mutant).map_err(|error| error.to_string())?),
+            };
+            chosen.push(Chosen { number, mutant: mutant.clone(), killer });
+        }
+    }
+    Ok(chosen)
 }
 
-fn run(options: &Options, chosen: &[Mutant]) -> Result<bool, String> {
-    let builder = Builder::new(&repository_root());
-    let mut trials = Trials { builder, options, tried: BTreeMap::new() };
-    let together = trials.together(chosen)?;
-    for (nth, mutant) in chosen.iter().enumerate().filter(|(nth, _)| !together[*nth]) {
-        trials.alone(nth, mutant);
+fn run(options: &Options, all: &[Mutant], chosen: &[Chosen]) -> Result<bool, String> {
+    let killers: Vec<Killer> = chosen.iter().filter_map(|chosen| chosen.killer.clone()).collect();
+    // The build contains all mutants, so that it can be reused with another `--only`.
+    println!("building {} mutants", all.len());
+    let start = Instant::now();
+    let programs = Programs::build(&repository_root(), &options.profile, all, &killers)
+        .map_err(|error| error.to_string())?;
+    println!("built in {:.1} s", start.elapsed().as_secs_f64());
+
+    let time_max = Duration::from_secs(options.seconds_max);
+    let seeds = Seeds { first: options.first_seed, count: options.seeds, time_max };
+    let search = Search::new(programs, seeds);
+    if options.clean_seeds > 0 {
+        check_unmodified(&search, &killers, options.clean_seeds)?;
     }
-    let tried: Vec<Tried> = trials.tried.into_values().collect();
+    let tried = attempt_all(options, &search, chosen);
     println!("\n{}\n{}", report::text(&tried), report::summary(&tried));
     if let Some(file) = &options.json {
         let text = serde_json::to_string_pretty(&tried).map_err(|error| error.to_string())?;
@@ -122,150 +180,68 @@ fn run(options: &Options, chosen: &[Mutant]) -> Result<bool, String> {
     Ok(tried.iter().all(Tried::is_good))
 }
 
-/// The results so far, keyed by each mutant's position in the list.
-struct Trials<'a> {
-    builder: Builder,
-    options: &'a Options,
-    tried: BTreeMap<usize, Tried>,
+/// Checks that the unmodified product passes `count` seeds in each mode that `killers` use.
+fn check_unmodified(search: &Search, killers: &[Killer], count: u64) -> Result<(), String> {
+    let mut checked = BTreeSet::new();
+    for killer in killers {
+        if let Killer::Sim { mode, .. } = killer
+            && checked.insert(mode)
+        {
+            let outcome = search.run_clean(*mode, count);
+            if !matches!(outcome, Outcome::Survived { .. }) {
+                return Err(format!(
+                    "the unmodified code fails, so no mutants are run: {outcome:?}"
+                ));
+            }
+        }
+    }
+    Ok(())
 }
 
-impl Trials<'_> {
-    /// Tests the unmodified product and all mutants that can share one build. Returns which mutants
-    /// were included.
-    fn together(&mut self, chosen: &[Mutant]) -> Result<Vec<bool>, String> {
-        let are_there = self.builder.put_in_many(chosen).map_err(|error| error.to_string())?;
-        let count = are_there.iter().filter(|is_there| **is_there).count();
-        announce(&format!("{count} of {} mutants in one build", chosen.len()));
-        let mut parts: Vec<Part> = chosen.iter().map(|mutant| mutant.part).collect();
-        parts.dedup();
-        let start = Instant::now();
-        let mut built = Built { simulator: None, took: Duration::ZERO };
-        for part in parts {
-            built = self.build(part).map_err(|error| error.to_string())?;
+fn attempt_all(options: &Options, search: &Search, chosen: &[Chosen]) -> Vec<Tried> {
+    let jobs = options.jobs.or_else(|| thread::available_parallelism().ok());
+    let next = AtomicUsize::new(0);
+    let (sender, results) = mpsc::channel();
+    thread::scope(|scope| {
+        for _ in 0..jobs.map_or(1, NonZero::get) {
+            scope.spawn(|| {
+                while let Some(chosen) = chosen.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    sender.send(attempt(options, search, chosen)).expect("the receiver is alive");
+                }
+            });
         }
-        println!("{count} mutants in one build: {:.1} s", start.elapsed().as_secs_f64());
-        if let Some(simulator) = &built.simulator {
-            self.without_any(simulator)?;
-        }
-        built.took = Duration::ZERO; // the shared build is not counted per mutant
-        for (nth, mutant) in chosen.iter().enumerate().filter(|(nth, _)| are_there[*nth]) {
-            announce(&mutant.name);
-            self.attempt(nth, mutant, nth + 1, Ok(&built));
-        }
-        Ok(are_there)
-    }
-
-    /// Tests a mutant in a separate build.
-    fn alone(&mut self, nth: usize, mutant: &Mutant) {
-        announce(&format!("{}, alone", mutant.name));
-        let built = self.builder.put_in(mutant).and_then(|()| self.build(mutant.part));
-        self.attempt(nth, mutant, 0, built.as_ref());
-    }
-
-    /// Checks that the unmodified product passes. Otherwise every mutant would appear to be
-    /// detected.
-    fn without_any(&self, simulator: &Path) -> Result<(), String> {
-        if self.options.clean_seeds == 0 {
-            return Ok(());
-        }
-        let start = Instant::now();
-        match self.simulate(simulator, 0, self.options.clean_seeds) {
-            Outcome::Survived { seeds } => {
-                let took = start.elapsed().as_secs_f64();
-                println!("without any mutant: {seeds} seeds pass ({took:.1} s)");
-                Ok(())
-            }
-            other => Err(format!("the unmodified code fails, so no mutants are run: {other:?}")),
-        }
-    }
-
-    fn build(&self, part: Part) -> Result<Built, BuildError> {
-        let (simulator, took) = match self.options.with {
-            With::Check => (None, self.builder.check()?),
-            With::Tests | With::WalOnly => (None, self.builder.tests(self.selection(part))?),
-            With::Sim | With::Durable | With::Balancer => {
-                let (simulator, took) = self.builder.simulator()?;
-                (Some(simulator), took)
-            }
-        };
-        Ok(Built { simulator, took })
-    }
-
-    fn attempt(
-        &mut self,
-        nth: usize,
-        mutant: &Mutant,
-        number: usize,
-        built: Result<&Built, &BuildError>,
-    ) {
-        let start = Instant::now();
-        let outcome = match built {
-            Err(error) => Outcome::Error { message: error.to_string() },
-            Ok(_) if self.options.with == With::Check => Outcome::Compiles,
-            Ok(Built { simulator: Some(simulator), .. }) => {
-                self.simulate(simulator, number, self.options.seeds)
-            }
-            Ok(_) => {
-                let time_max = Duration::from_secs(self.options.seconds_max);
-                trial::test(&self.builder, self.selection(mutant.part), number, time_max)
-            }
-        };
-        let result = Tried {
-            name: mutant.name.clone(),
-            part: mutant.part,
-            what: mutant.what.clone(),
-            outcome,
-            build_seconds: built.map_or(0.0, |built| built.took.as_secs_f64()),
-            run_seconds: start.elapsed().as_secs_f64(),
-        };
-        let (seeds, by) = result.cells();
-        println!(
-            "{:<28} {seeds:>7}  {by} (build {:.1} s, run {:.1} s)",
-            mutant.name, result.build_seconds, result.run_seconds
-        );
-        self.tried.insert(nth, result);
-    }
-
-    /// Runs up to `count` seeds with mutant `number` enabled.
-    fn simulate(&self, simulator: &Path, number: usize, count: u64) -> Outcome {
-        let flags: &[&str] = match self.options.with {
-            With::Durable => &["--durable"],
-            With::Balancer => &["--balancer"],
-            _ => &[],
-        };
-        let time_max = Duration::from_secs(self.options.seconds_max);
-        let seeds = Seeds { first: self.options.first_seed, count, time_max };
-        trial::simulate_with(simulator, flags, number, seeds)
-    }
-
-    /// Returns the cargo arguments that select the tests for a mutant in `part`.
-    fn selection(&self, part: Part) -> &'static [&'static str] {
-        match self.options.with {
-            With::WalOnly => &["-p", "coracle-sim", "--lib", "wal_only::tests::the_log"],
-            _ => test_selection(part),
-        }
-    }
+    });
+    let mut tried: Vec<Tried> = results.try_iter().collect();
+    tried.sort_by(|a, b| (a.part, &a.name).cmp(&(b.part, &b.name)));
+    tried
 }
 
-/// The output and duration of a build.
-struct Built {
-    simulator: Option<PathBuf>,
-    took: Duration,
-}
-
-/// Returns the cargo arguments for the tests that best cover `part`.
-fn test_selection(part: Part) -> &'static [&'static str] {
-    match part {
-        Part::Wal => &["-p", "coracle-wal", "--lib", "--tests"],
-        Part::Engine => &["-p", "coracle-engine", "--lib", "--tests"],
-        Part::Server => &["-p", "coracle", "--lib"],
+fn attempt(options: &Options, search: &Search, chosen: &Chosen) -> Tried {
+    let Chosen { number, mutant, killer } = chosen;
+    let start = Instant::now();
+    let (mut outcome, better) = match (killer, options.with) {
+        (None, _) => (Outcome::Compiles, None),
+        (Some(killer), Some(With::WalOnly)) => (search.run_filtered(*number, killer), None),
+        (Some(killer), _) => search.run(*number, killer),
+    };
+    if options.update
+        && let Some(better) = &better
+        && let Err(error) = better.store(&repository_root(), mutant)
+    {
+        outcome = Outcome::Error { message: format!("cannot update the patch: {error}") };
     }
-}
-
-fn announce(what: &str) {
-    if std::io::stderr().is_terminal() {
-        eprintln!("... {what}");
-    }
+    let tried = Tried {
+        name: mutant.name.clone(),
+        part: mutant.part,
+        what: mutant.what.clone(),
+        outcome,
+        build_seconds: 0.0, // the shared build is not counted per mutant
+        run_seconds: start.elapsed().as_secs_f64(),
+    };
+    let (seeds, by) = tried.cells();
+    let better = better.map_or_else(String::new, |killer| format!("\n    Killed-by: {killer}"));
+    println!("{:<28} {seeds:>7}  {by} ({:.1} s){better}", mutant.name, tried.run_seconds);
+    tried
 }
 
 fn write(file: &Path, text: &str) -> Result<(), String> {

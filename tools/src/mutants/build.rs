@@ -16,7 +16,7 @@ use thiserror::Error;
 use super::patch::{Changed, Mutant, MutantError};
 use super::switch::Switched;
 
-/// The cargo profile for all mutant builds.
+/// The cargo profile of [`Builder::cargo`].
 const PROFILE: &str = "sim";
 
 /// Directories that no build needs.
@@ -86,7 +86,7 @@ impl Builder {
     }
 
     /// Syncs the copy with the repository, substituting the contents in `changed`.
-    fn copy(&self, changed: Vec<(String, String)>) -> Result<(), BuildError> {
+    pub(super) fn copy(&self, changed: Vec<(String, String)>) -> Result<(), BuildError> {
         let mut changed: BTreeMap<PathBuf, String> =
             changed.into_iter().map(|(path, text)| (path.into(), text)).collect();
         let wanted = files(&self.root)?;
@@ -148,12 +148,16 @@ impl Builder {
     /// Returns a cargo command that runs in the copy.
     #[must_use]
     pub fn cargo(&self, args: &[&str]) -> Command {
+        self.cargo_with_profile(PROFILE, args)
+    }
+
+    pub(super) fn cargo_with_profile(&self, profile: &str, args: &[&str]) -> Command {
         let (subcommand, args) = args.split_first().expect("cargo has a subcommand");
         let cargo = std::env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo"));
         let mut command = Command::new(cargo);
         command
             .arg(subcommand)
-            .args(["--quiet", "--locked", "--profile", PROFILE, "--target-dir"])
+            .args(["--quiet", "--locked", "--profile", profile, "--target-dir"])
             .arg(&self.target)
             .args(args)
             .current_dir(&self.copy)

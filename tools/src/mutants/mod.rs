@@ -1,12 +1,15 @@
-//! Injects known bugs (mutants) into a copy of the product to check that the simulator finds each
-//! of them.
+//! Injects known bugs (mutants) into a copy of the product to check that the simulator or a test
+//! finds each of them.
 //!
-//! A mutant is a patch in `tools/mutants`, which [`patch`] reads and applies. [`build`] maintains
-//! and compiles the copy, using [`switch`] to combine as many mutants as possible in one build.
-//! [`trial`] runs the simulator or tests against the build, and [`report`] formats the results.
+//! A mutant is a [`patch`] in `tools/mutants` that names its [`killer`]. [`build`] maintains the
+//! copy, [`switch`] combines all mutants in its sources, and [`programs`] compiles it. [`search`]
+//! picks the seeds or tests, [`trial`] runs them, and [`report`] formats the results.
 
 pub mod build;
+pub mod killer;
 pub mod patch;
+pub mod programs;
 pub mod report;
+pub mod search;
 pub mod switch;
 pub mod trial;

@@ -1,7 +1,8 @@
 //! The file format of a mutant: `tools/mutants/NAME.patch`.
 //!
-//! Three header lines give the bug (`What:`), its origin (`History:`) and the conditions that
-//! expose it (`Shows:`). They are followed by an empty line and the output of `git diff`.
+//! Four header lines give the bug (`What:`), its origin (`History:`), the conditions that expose it
+//! (`Shows:`) and the [check that detects it](super::killer) (`Killed-by:`). They are followed by
+//! an empty line and the output of `git diff`.
 
 use std::fs;
 use std::io;
@@ -11,7 +12,7 @@ use diffy::Patch;
 use thiserror::Error;
 
 /// The patch directory, relative to the repository root.
-const DIR: &str = "tools/mutants";
+pub(super) const DIR: &str = "tools/mutants";
 
 /// A known bug and the source change that introduces it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,7 +127,7 @@ pub fn all(root: &Path) -> Result<Vec<Mutant>, MutantError> {
     Ok(mutants)
 }
 
-fn read(path: &Path) -> Result<String, MutantError> {
+pub(super) fn read(path: &Path) -> Result<String, MutantError> {
     let failed = |source| MutantError::Read { path: path.display().to_string(), source };
     fs::read_to_string(path).map_err(failed)
 }

@@ -91,7 +91,7 @@ pub fn text(tried: &[Tried]) -> String {
     out
 }
 
-/// Header of the table in `docs/mutants.md`.
+/// Header of the Markdown table.
 const HEAD: &str =
     "| mutant | in | the bug | seeds to kill | noticed by |\n|---|---|---|---|---|\n";
 

@@ -1,7 +1,7 @@
 //! Combines many mutants in one build. A mutated function contains every variant of its body, and
 //! an environment variable selects one (mutant schemata, Untch et al. 1993).
 //!
-//! This works for mutants that change only function bodies. The others are compiled separately.
+//! This works for mutants that change only function bodies.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -1,8 +1,9 @@
 //! Runs the simulator or tests against a build and parses their output.
 
 use std::io::{self, Read};
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -70,12 +71,12 @@ struct Failure {
 }
 
 /// The exit status and output of a program.
-struct Ended {
+pub(super) struct Ended {
     /// Exit code, or `None` if the program timed out or was killed by a signal.
-    code: Option<i32>,
-    stdout: String,
-    stderr: String,
-    in_time: bool,
+    pub(super) code: Option<i32>,
+    pub(super) stdout: String,
+    pub(super) stderr: String,
+    pub(super) in_time: bool,
 }
 
 /// Runs the simulator until a seed fails. `number` enables one of the compiled-in mutants; 0
@@ -152,9 +153,32 @@ fn failed_tests(stdout: &str) -> Vec<String> {
     names
 }
 
-/// Runs a program to completion, or kills it after `time_max`.
-fn run(command: &mut Command, time_max: Duration) -> io::Result<Ended> {
+/// A process group that is killed when it is dropped, or when this program is interrupted.
+struct Group {
+    /// A shell that kills its own group once its standard input is closed.
+    leader: Child,
+}
+
+impl Group {
+    fn new() -> io::Result<Self> {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", "read line; kill -s KILL -- -$$"]).stdin(Stdio::piped()).process_group(0);
+        Ok(Self { leader: shell.spawn()? })
+    }
+}
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        // `wait` closes the standard input first.
+        let _ = self.leader.wait();
+    }
+}
+
+/// Runs a program to completion, or kills it after `time_max`. Kills its children in either case.
+pub(super) fn run(command: &mut Command, time_max: Duration) -> io::Result<Ended> {
     let start = Instant::now();
+    let group = Group::new()?;
+    command.process_group(group.leader.id().cast_signed());
     let mut child =
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let stdout = drain(child.stdout.take());
@@ -168,8 +192,9 @@ fn run(command: &mut Command, time_max: Duration) -> io::Result<Ended> {
             child.wait()?;
             break None;
         }
-        std::thread::sleep(Duration::from_millis(20));
+        std::thread::sleep(Duration::from_millis(5));
     };
+    drop(group);
     Ok(Ended {
         code: status.and_then(|status| status.code()),
         stdout: stdout.join().unwrap_or_default(),
@@ -221,6 +246,15 @@ mod tests {
         assert!(matches!(judge(&ended(1, none), 1), Outcome::Error { .. }));
         let late = Ended { in_time: false, ..ended(0, none) };
         assert!(matches!(judge(&late, 1), Outcome::Error { .. }));
+    }
+
+    #[test]
+    fn a_hanging_program_is_killed_with_its_children() {
+        let start = Instant::now();
+        let mut shell = Command::new("sh");
+        shell.args(["-c", "sleep 120 & wait"]);
+        assert!(!run(&mut shell, Duration::from_millis(200)).expect("it starts").in_time);
+        assert!(start.elapsed() < Duration::from_secs(120), "the child kept the output open");
     }
 
     #[test]
