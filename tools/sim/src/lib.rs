@@ -11,6 +11,19 @@
 //! The feature `server` adds the workloads of Coracle's key-value server (the modules `kv`,
 //! `connections` and `scope`), the readers of [`durable`] runs, and the runs of the balancer and the
 //! catalog (`balancer`). Without it, this crate depends only on the engine and the log.
+//!
+//! # Probes that runs do not reach
+//! - `own_vote_awaited`: votes are requested only once the candidate's own vote is durable.
+//! - `completed_after_failure`: a write would have to complete at the instant that another fails.
+//! - `recovery_unlinked_batch`: only a mix of two copies of a log breaks the link.
+//! - `ack_waited_for_term`: a leader's first append carries its no-op, which covers the term.
+//! - `session_entry_malformed`, `timer_entry_malformed`, `timer_not_due`, `hook_went_too_far`:
+//!   simulated clients, leaders and hooks follow the rules. Unit tests cover the violations.
+//! - `back_off_woke_leader`, `proposal_during_transfer`: only scripted tests reach them.
+//! - `hard_state_lost`: damage to exactly that record is rare.
+//! - `transfer_requests_full`, `cold_cursor_dropped`: receivers and readers stay within the limits.
+//!
+//! Any other probe that a long campaign never hits may be a blind spot.
 
 #[cfg(feature = "server")]
 pub mod balancer;

@@ -2,6 +2,8 @@
 //!
 //! This module draws the cluster and its faults. `run/balancing.rs` switches the balancer on,
 //! changes its settings during the faults, and checks the result.
+//!
+//! Not covered: balancing by size and by the number of leaders. The policy's model tests do that.
 
 #[cfg(test)]
 mod tests;

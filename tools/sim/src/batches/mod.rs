@@ -4,6 +4,14 @@
 //! (`machine`) report every entry that they apply. `ledger` compares both with the contract of
 //! [`Batch`](coracle_engine::Batch) and [`BatchError`](coracle_engine::BatchError). `plan` draws
 //! the cluster and its faults.
+//!
+//! - `prefix`: a prefix of each batch is applied, once and at consecutive indexes.
+//! - `outcome`: indexes and replies match the log. The applied count is exact, or a lower bound if
+//!   the outcome is unknown.
+//! - `order`: batches that one caller sends to one core are applied in the order sent.
+//! - `replicas`: all replicas apply the same commands, however they split them into runs.
+//!
+//! Not covered: the frames of older protocol versions, because all nodes use the newest one.
 
 mod callers;
 mod ledger;

@@ -13,6 +13,8 @@
 //!
 //! Quorums are counted here rather than by the product, so that counting bugs in the product are
 //! detected.
+//!
+//! If the configuration changed during a turn, a quorum of the previous one is also accepted.
 
 use std::collections::BTreeMap;
 

@@ -4,6 +4,15 @@
 //! network, and `library` calls [`coracle::Client`]. They share a few keys per shard (`model`). The
 //! state machines report every committed entry (`witness`), and `history` checks each entry and
 //! each reply against the order of the log.
+//!
+//! - `reply`: each shard is linearizable, and errors are among the documented ones.
+//! - `order`: the commands of one connection to one shard take effect in the order sent.
+//! - `effect`: a write or transaction is applied completely or not at all, as its reply says.
+//! - `once`: no write is applied twice, however often it is retried.
+//! - `watch`: `EXEC` fails if a watched key has changed or expired, or if `WATCH` failed.
+//!
+//! Not covered: membership changes, RESP3, `READONLY` connections, stale and bounded queries,
+//! users, TLS, values above 17 kB, and which shards a `FLUSHALL` empties.
 
 mod history;
 mod library;

@@ -2,6 +2,17 @@
 //!
 //! `plan.rs` draws the cluster and its faults, and `clients.rs` makes the requests. If the shards
 //! keep logs, the clients in `readers/` follow them. The machines are in `durable_model/`.
+//!
+//! The state is a hash chain of the applied entries. After a crash, the files hold any commit since
+//! the last flush. A machine that has lost data counts as damaged until it is rebuilt.
+//!
+//! - `replicas`: all replicas have the same state at the same index.
+//! - `order`: a machine receives only entries after its last one, and is cleared for a replay only
+//!   if it lost data or joined later.
+//! - `once`: no write is applied at two indexes, and no timer fires twice.
+//! - `damage`: files are reported as damaged only after a fault has damaged them.
+//!
+//! Not covered: real storage engines, batches, bounded reads, and files that fill the disk.
 
 mod clients;
 mod plan;

@@ -1,4 +1,14 @@
 //! Injects faults into a cluster, and limits damage to what it can tolerate.
+//!
+//! These also count as damaged:
+//!
+//! - a wiped replica, until its own disk records that it is a member again;
+//! - a replica of a new cluster, until it knows that the cluster is new;
+//! - a node that stops before its log has advanced past the damage.
+//!
+//! Learners and removed nodes may be lost at any time. The operator follows the rules for initial
+//! voters in `docs/raft.md`: a node that created its shards alone restarts without voters after
+//! losing its disk, and one of several founders keeps its disk until other nodes have data.
 
 use std::time::Duration;
 

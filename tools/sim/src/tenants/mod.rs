@@ -2,6 +2,12 @@
 //!
 //! `clients` checks what users see, `replicas` follows what the cores hold, `machines` checks what
 //! they apply, and `host` gives each node its kinds and its copy of the catalog.
+//!
+//! An id must belong to one name, a deleted shard must never return, and no acknowledged write may
+//! be lost. The checks of frames and disks apply only to fixed shards.
+//!
+//! Faults spare a quorum of each created shard, but a shard can be founded on a damaged node or
+//! moved there. If it loses its quorum that way, it is excused from the checks.
 
 mod clients;
 mod host;

@@ -6,6 +6,14 @@
 //! | `reader.rs` | a program that follows a log, and stores its position |
 //! | `manager.rs` | a program that trims logs, and sets their retention |
 //! | `oracle.rs` | the checks of what those programs receive |
+//!
+//! A reader must get exactly the applied commands, in order, and reach the end once the faults
+//! stop. A command may be gone only if a trim or the retention allows it, and a reader that misses
+//! one must get an error. With clock faults, an age limit allows any command to be gone.
+//!
+//! Not covered: starts at a time or at the last command, logs that refuse proposals when full,
+//! readers on a `NodeHandle`, flipped bits in a log's files, and whether retention drops commands
+//! soon enough.
 
 mod context;
 mod manager;
