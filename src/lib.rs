@@ -75,6 +75,7 @@
 mod call;
 mod catalog;
 mod client;
+mod compat;
 pub mod durable;
 #[doc(hidden)]
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
@@ -339,6 +340,7 @@ pub use self::{
 #[doc(hidden)]
 pub use self::{
     batch::{PayloadIter, Payloads, Replies},
+    compat::session_client::{SessionClient, SessionError},
     config::{FailureDetector, Pin, Secret, Setting, Settings, SyncMethod, TierConfig},
     error::{
         AddMemberError, BatchError, ClientError, ConfigError, CredentialsError, DataDirError,
@@ -351,7 +353,6 @@ pub use self::{
     limits::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, BATCH_REPLY_BYTES_MAX, PAYLOAD_BYTES_MAX},
     membership::{MemberRecord, Membership, Readiness, VoteResult},
     memory::MemoryLimit,
-    node::session_client::{SessionClient, SessionError},
     process::{abort_on_panic, silence_request_panics, tune_process},
     sessions::{ClientSession, Sessions},
     snapshot::{

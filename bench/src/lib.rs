@@ -55,6 +55,7 @@
 mod busy;
 mod cli;
 mod compare;
+mod compat;
 mod embedded;
 mod ending;
 mod environment;

@@ -85,12 +85,12 @@ pub use crate::client::status::{
     CoreCounters, CoreStatus, DrainReport, ShardLocation, ShardStatus,
 };
 pub use crate::client::trace::{Span, Trace};
+#[allow(deprecated)]
+pub use crate::compat::{MemberNews, NewsQueue, NewsReceiver};
 pub use crate::log::config::{DISK_SEGMENTS_MIN, TRANSFER_BYTES_PER_S_MIN, TierConfig};
 pub use crate::pending::{CorePending, Pending};
 pub use crate::state_machine::machine::{contain_panic, is_panic_contained, is_request_panic};
 pub use crate::transport::detector::{Detection, DetectorFactory, FailureDetector, Fixed, Phi};
-#[allow(deprecated)]
-pub use crate::transport::membership_queue::{MemberNews, NewsQueue, NewsReceiver};
 pub use crate::transport::membership_queue::{MembershipEvent, MembershipEvents, MembershipQueue};
 pub use crate::transport::view::{ClusterView, MemberView, Replicas};
 pub use crate::transport::view::{MemberStatus, MemberUpdate};

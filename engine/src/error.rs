@@ -323,22 +323,25 @@ pub enum TransferError {
     UnknownShard(ShardId),
 }
 
-/// The prefix of `reason` that marks a `Stopped` error as the rejection of a single request. A
-/// separate variant would break programs that match the error enums exhaustively.
-const REJECTED: &str = "rejected: ";
+/// The meaning of a `Stopped` error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stop<'a> {
+    /// A single request was rejected for this reason, and the replica keeps running.
+    Rejected(&'a str),
+    /// The shard was deleted.
+    Deleted,
+    /// The replica has stopped for another reason.
+    Halted,
+}
 
 impl ProposeError {
-    pub(crate) fn rejected(shard: ShardId, why: &str) -> Self {
-        Self::Stopped { shard, reason: format!("{REJECTED}{why}"), in_log: false }
-    }
-
     /// Returns the reason if the state machine rejected this request: a layer dropped the payload
     /// as malformed, or [`read`](crate::StateMachine::read) panicked. The request had no effect,
     /// and repeating it does not help.
     #[must_use]
     pub fn rejection(&self) -> Option<&str> {
-        let Self::Stopped { reason, .. } = self else { return None };
-        reason.strip_prefix(REJECTED)
+        let Stop::Rejected(why) = self.stop()? else { return None };
+        Some(why)
     }
 
     /// The proposal adds data, and a replica of the shard has reached its [memory
@@ -382,16 +385,12 @@ impl ProposeError {
 }
 
 impl QueryError {
-    pub(crate) fn rejected(shard: ShardId, why: &str) -> Self {
-        Self::Stopped { shard, reason: format!("{REJECTED}{why}") }
-    }
-
     /// Returns the reason if the state machine panicked on this query. The replica keeps serving
     /// other requests.
     #[must_use]
     pub fn rejection(&self) -> Option<&str> {
-        let Self::Stopped { reason, .. } = self else { return None };
-        reason.strip_prefix(REJECTED)
+        let Stop::Rejected(why) = self.stop()? else { return None };
+        Some(why)
     }
 
     /// Returns true if the same query may succeed later or on another node. Repeating a query is
@@ -424,9 +423,11 @@ impl ReconfigureError {
 }
 
 fn stopped(shard: &ShardId, reason: &str) -> String {
-    match reason.strip_prefix(REJECTED) {
-        Some(why) => format!("shard {shard} rejected the request: {why}"),
-        None => format!("the replica of shard {shard} on this node has stopped: {reason}"),
+    match Stop::decode(reason) {
+        Stop::Rejected(why) => format!("shard {shard} rejected the request: {why}"),
+        Stop::Deleted | Stop::Halted => {
+            format!("the replica of shard {shard} on this node has stopped: {reason}")
+        }
     }
 }
 

@@ -11,6 +11,7 @@ pub mod balancer;
 mod batch;
 mod cancel;
 mod client;
+mod compat;
 pub mod core;
 pub mod digests;
 pub mod directory;
@@ -45,6 +46,8 @@ mod types;
 pub mod versions;
 
 pub use batch::{Batch, BatchError, CommittedBatch, Replies, SealedBatch};
+#[allow(deprecated)]
+pub use compat::{Fold, ImageBuffer, WholeImage};
 pub use error::{
     AddMemberError, ProposeError, QueryError, ReconfigureError, RemoveMemberError,
     SnapshotRequestError, TransferError,
@@ -52,21 +55,11 @@ pub use error::{
 pub use memory::MemoryLimit;
 pub use payloads::{PayloadIter, Payloads};
 pub use probe::probes;
-#[allow(deprecated)]
-pub use state_machine::Fold;
 pub use state_machine::{
     Apply, ApplyRun, BufferedSnapshot, Restore, SnapshotBuffer, SnapshotError, SnapshotStream,
     StateMachine, restore_chunks, snapshot_chunks,
 };
 pub use types::{CoreId, LogIndex, NodeId, ShardId, Term};
-
-/// Former name of [`BufferedSnapshot`].
-#[deprecated = "renamed to BufferedSnapshot"]
-pub type WholeImage = BufferedSnapshot;
-
-/// Former name of [`SnapshotBuffer`].
-#[deprecated = "renamed to SnapshotBuffer"]
-pub type ImageBuffer = SnapshotBuffer;
 
 /// Module paths kept for compatibility with earlier versions.
 #[doc(hidden)]

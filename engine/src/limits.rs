@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+pub use crate::compat::limits::*;
+
 /// Largest payload of one proposal: a value of 1 MiB with room for its key and framing. Larger
 /// values belong outside the log.
 pub const PAYLOAD_BYTES_MAX: usize = (1 << 20) + (64 << 10);
@@ -126,10 +128,6 @@ pub const REQUEST_BYTES_PER_CORE_MAX: usize = 256 << 20;
 
 /// Maximum number of commands from other threads in a core's mailbox.
 pub const MAILBOX_COMMANDS_MAX: usize = 64 << 10;
-
-/// Former name of [`MAILBOX_COMMANDS_MAX`].
-#[deprecated = "renamed to MAILBOX_COMMANDS_MAX"]
-pub const MAILBOX_LETTERS_MAX: usize = MAILBOX_COMMANDS_MAX;
 
 /// Number of queued peer messages at which a core stops reading from its peers.
 pub const FRAMES_QUEUED_MAX: usize = 4 << 10;
@@ -380,19 +378,9 @@ pub const STALL_PARTS: (u32, u32) = (3, 4);
 /// worth.
 pub const DETECTOR_HEARTBEATS_MAX: usize = 32;
 
-/// Former name of [`DETECTOR_HEARTBEATS_MAX`].
-#[deprecated = "renamed to DETECTOR_HEARTBEATS_MAX"]
-#[doc(hidden)]
-pub const DETECTOR_PULSES_MAX: usize = DETECTOR_HEARTBEATS_MAX;
-
 /// Minimum heartbeat intervals of silence before a peer is suspected. This tolerates one late
 /// heartbeat.
 pub const DETECTOR_HEARTBEATS_MISSED_MIN: u32 = 2;
-
-/// Former name of [`DETECTOR_HEARTBEATS_MISSED_MIN`].
-#[deprecated = "renamed to DETECTOR_HEARTBEATS_MISSED_MIN"]
-#[doc(hidden)]
-pub const DETECTOR_PULSES_MISSED_MIN: u32 = DETECTOR_HEARTBEATS_MISSED_MIN;
 
 /// Number of consecutive node heartbeats that must disagree on which replicas are quiescent before
 /// the two cores count as out of sync. Messages in flight cause shorter disagreements.
@@ -419,11 +407,6 @@ pub(crate) const WAKEUPS_PER_TICK_MIN: usize = 8;
 
 /// How many replicas a core inspects at a time to find those that must wake.
 pub(crate) const WAKEUP_INSPECTIONS_MAX: usize = 8192;
-
-/// Former name of [`DIGEST_MISMATCHES_MAX`].
-#[deprecated = "renamed to DIGEST_MISMATCHES_MAX"]
-#[doc(hidden)]
-pub const PULSES_UNLIKE_MAX: u32 = DIGEST_MISMATCHES_MAX;
 
 /// Time without progress after which the leader stops retaining extra log for a follower that is
 /// catching up from a snapshot. It is long because the leader sees no progress while the follower
@@ -559,11 +542,6 @@ pub const MEMBERS_MAX: usize = 32;
 /// small, because it is sent in full on every change.
 pub const MEMBER_RECORDS_MAX: usize = 2 * MEMBERS_MAX;
 
-/// Former name of [`MEMBER_RECORDS_MAX`].
-#[deprecated = "renamed to MEMBER_RECORDS_MAX"]
-#[doc(hidden)]
-pub const BOOK_RECORDS_MAX: usize = MEMBER_RECORDS_MAX;
-
 /// Longest host of a member, including an optional port: the DNS limit plus a port.
 pub const HOST_BYTES_MAX: usize = 253 + 6;
 
@@ -586,11 +564,6 @@ pub const DECOMMISSIONS_MAX: usize = 16;
 
 /// Maximum events queued for the membership service. Each is a peer's member table or a command.
 pub const MEMBERSHIP_EVENTS_MAX: usize = 64;
-
-/// Former name of [`MEMBERSHIP_EVENTS_MAX`].
-#[deprecated = "renamed to MEMBERSHIP_EVENTS_MAX"]
-#[doc(hidden)]
-pub const MEMBER_NEWS_MAX: usize = MEMBERSHIP_EVENTS_MAX;
 
 /// Maximum configuration entries in a leader's log before it refuses further changes. Each stays in
 /// memory until a snapshot covers it. Operators make far fewer changes than this.
@@ -1019,77 +992,32 @@ impl Limits {
 /// Maximum concurrent log reads per core. Enough to keep the disk busy without blocking log writes.
 pub const LOG_READS_MAX: usize = 4;
 
-/// Former name of [`LOG_READS_MAX`].
-#[deprecated = "renamed to LOG_READS_MAX"]
-#[doc(hidden)]
-pub const COLD_READS_MAX: usize = LOG_READS_MAX;
-
 /// Maximum bytes of batches cached after a log read, for other shards with entries in them. Larger
 /// than the span of one index run.
 pub const LOG_READ_CACHE_BYTES: usize = 2 * RUN_SPAN_BYTES_MAX as usize;
-
-/// Former name of [`LOG_READ_CACHE_BYTES`].
-#[deprecated = "renamed to LOG_READ_CACHE_BYTES"]
-#[doc(hidden)]
-pub const COLD_RECENT_BYTES: usize = LOG_READ_CACHE_BYTES;
 
 /// Divisor of the log's memory budget. The cache of recently read batches may use at most the
 /// resulting share.
 pub const LOG_READ_CACHE_DIVISOR: u64 = 6;
 
-/// Former name of [`LOG_READ_CACHE_DIVISOR`].
-#[deprecated = "renamed to LOG_READ_CACHE_DIVISOR"]
-#[doc(hidden)]
-pub const COLD_RECENT_PARTS: u64 = LOG_READ_CACHE_DIVISOR;
-
 /// Delay before a failed log read is reported, which prevents a tight retry loop.
 pub const LOG_READ_RETRY_PAUSE: Duration = Duration::from_secs(1);
-
-/// Former name of [`LOG_READ_RETRY_PAUSE`].
-#[deprecated = "renamed to LOG_READ_RETRY_PAUSE"]
-#[doc(hidden)]
-pub const COLD_RETRY_PAUSE: Duration = LOG_READ_RETRY_PAUSE;
 
 /// Time for which a shared sequential scan of the log waits for the last shard's next request
 /// before it moves on to requests further ahead.
 pub const LOG_SWEEP_IDLE_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Former name of [`LOG_SWEEP_IDLE_TIMEOUT`].
-#[deprecated = "renamed to LOG_SWEEP_IDLE_TIMEOUT"]
-#[doc(hidden)]
-pub const COLD_SWEEP_PATIENCE: Duration = LOG_SWEEP_IDLE_TIMEOUT;
-
 /// Time for which recently read batches stay cached after the last read.
 pub const LOG_READ_CACHE_TTL: Duration = Duration::from_secs(1);
-
-/// Former name of [`LOG_READ_CACHE_TTL`].
-#[deprecated = "renamed to LOG_READ_CACHE_TTL"]
-#[doc(hidden)]
-pub const COLD_RECENT_KEPT: Duration = LOG_READ_CACHE_TTL;
 
 /// Maximum log readers whose position is remembered, so that their next read can resume there.
 pub const LOG_READ_CURSORS_MAX: usize = 1024;
 
-/// Former name of [`LOG_READ_CURSORS_MAX`].
-#[deprecated = "renamed to LOG_READ_CURSORS_MAX"]
-#[doc(hidden)]
-pub const COLD_CURSORS_MAX: usize = LOG_READ_CURSORS_MAX;
-
 /// Maximum distance that a log reader reads through instead of seeking.
 pub const LOG_READ_SKIP_BYTES_MAX: u64 = RUN_SPAN_BYTES_MAX;
 
-/// Former name of [`LOG_READ_SKIP_BYTES_MAX`].
-#[deprecated = "renamed to LOG_READ_SKIP_BYTES_MAX"]
-#[doc(hidden)]
-pub const COLD_SKIP_BYTES_MAX: u64 = LOG_READ_SKIP_BYTES_MAX;
-
 /// Maximum bytes of entries, including overhead, that one log read delivers to a state machine.
 pub const LOG_READ_APPLY_BYTES: usize = 1 << 20;
-
-/// Former name of [`LOG_READ_APPLY_BYTES`].
-#[deprecated = "renamed to LOG_READ_APPLY_BYTES"]
-#[doc(hidden)]
-pub const COLD_APPLY_BYTES: usize = LOG_READ_APPLY_BYTES;
 
 /// Maximum snapshots that one core pulls from leaders concurrently. Each pull holds a window of
 /// chunks.
@@ -1142,11 +1070,6 @@ pub const SPARE_REMOVAL_PAUSE: Duration = Duration::from_secs(3);
 /// for a free segment.
 pub const SPACE_FREEING_BYTES: usize = 64 << 10;
 
-/// Former name of [`SPACE_FREEING_BYTES`].
-#[deprecated = "renamed to SPACE_FREEING_BYTES"]
-#[doc(hidden)]
-pub const RELIEF_BYTES: usize = SPACE_FREEING_BYTES;
-
 /// Divisor of the memory limit that gives the slack by which a node below the limit may overshoot
 /// it.
 pub(crate) const MEMORY_SLACK_PARTS: u64 = 16;
@@ -1173,11 +1096,6 @@ pub(crate) const MEMORY_WARNING_PAUSE: Duration = Duration::from_secs(60);
 /// Minimum interval between snapshots of an active shard while the disk is full. Each snapshot
 /// writes the whole state, and other shards need their turn.
 pub const DISK_FULL_SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
-
-/// Former name of [`DISK_FULL_SNAPSHOT_PAUSE`].
-#[deprecated = "renamed to DISK_FULL_SNAPSHOT_PAUSE"]
-#[doc(hidden)]
-pub const RELIEF_SNAPSHOT_PAUSE: Duration = DISK_FULL_SNAPSHOT_PAUSE;
 
 /// Interval between checks of the file system's free space. The core tracks its own usage, and the
 /// reserve segments absorb changes by other users in between.

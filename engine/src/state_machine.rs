@@ -104,22 +104,6 @@ pub trait SnapshotStream {
     }
 }
 
-/// Unused. See [`StateMachine::fold`].
-#[deprecated = "never called: take snapshots with StateMachine::snapshot"]
-pub trait Fold: SnapshotStream {
-    /// Never called.
-    ///
-    /// # Errors
-    /// Defined by the implementation.
-    fn old(&mut self, chunk: &[u8]) -> Result<(), SnapshotError>;
-
-    /// Never called.
-    ///
-    /// # Errors
-    /// Defined by the implementation.
-    fn entry(&mut self, entry: Apply<'_>) -> Result<(), SnapshotError>;
-}
-
 /// The application's state for one shard.
 ///
 /// It lives on one core's thread, so it needs no locks and need not be `Send`. `apply` must be
@@ -351,7 +335,7 @@ pub trait StateMachine: 'static {
     /// filled chunk by chunk while `apply` goes on.
     #[deprecated = "never called: take snapshots with StateMachine::snapshot"]
     #[allow(deprecated)]
-    fn fold(&self) -> Option<Box<dyn Fold>> {
+    fn fold(&self) -> Option<Box<dyn crate::Fold>> {
         None
     }
 

@@ -56,7 +56,7 @@ fn raise(error: ClientError) -> PyErr {
         | ClientError::UnknownKind { .. }
         | ClientError::UnknownShard { .. } => PyValueError::new_err(text),
         ClientError::Deleted(_) => ShardDeleted::new_err(text),
-        ClientError::Rejected(_) => raise_rejection(text),
+        ClientError::Rejected(_) => raise_rejection(text, error.refusal()),
         ClientError::NoSessions(shard) => Rejected::new_err(format!(
             "shard {shard} has no sessions: connect with `sessions=False`"
         )),
@@ -71,13 +71,13 @@ fn raise_local(error: ProposeError) -> PyErr {
     match error {
         ProposeError::OUT_OF_MEMORY => OutOfMemory::new_err(text),
         ProposeError::LOG_FULL => LogFull::new_err(text),
-        _ if error.rejection().is_some() => raise_rejection(text),
+        _ if error.rejection().is_some() => raise_rejection(text, error.refusal()),
         _ => raise_by_outcome(text, error.outcome_is_unknown(), error.is_retryable()),
     }
 }
 
-fn raise_rejection(text: String) -> PyErr {
-    let Some(Refusal::NeedsVersion { needed, in_effect, .. }) = Refusal::parse(&text) else {
+fn raise_rejection(text: String, refusal: Option<Refusal>) -> PyErr {
+    let Some(Refusal::NeedsVersion { needed, in_effect, .. }) = refusal else {
         return Rejected::new_err(text);
     };
     Python::attach(|py| {

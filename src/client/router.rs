@@ -13,14 +13,14 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle_engine::core::{Committed, Consistency, DELETED};
+use coracle_engine::core::{Committed, Consistency};
 use coracle_engine::digests::{Verification, VerifyError};
 use coracle_engine::durable::history::Read;
 use coracle_engine::identity::{self, ClusterIdentity, ClusterUuid, Comparison};
 use coracle_engine::layers::LayerMap;
 use coracle_engine::members::MemberTable;
 use coracle_engine::wire::client::{
-    AnyRequest, AnyResponse, Cause, Description, Request, Response,
+    AnyRequest, AnyResponse, Cause, Description, Detail, Request, Response,
 };
 use coracle_engine::{BatchError, CommittedBatch, CoreId, NodeId, SealedBatch, ShardId};
 use futures_util::FutureExt;
@@ -571,11 +571,12 @@ impl<E: ClientEnv> Route<E> {
             self.failure.take();
             return Ok(Some(response));
         };
-        if text == DELETED {
+        let detail = Detail::decode(&text);
+        if detail == Some(Detail::Deleted) {
             return Err(self.deleted());
         }
-        let is_out_of_memory = text == coracle_engine::wire::client::OUT_OF_MEMORY_TEXT;
-        let is_log_full = text == coracle_engine::wire::client::LOG_FULL_TEXT;
+        let is_out_of_memory = detail == Some(Detail::OutOfMemory);
+        let is_log_full = detail == Some(Detail::LogFull);
         let text = format!("node {node}: {text}");
         self.failure.replace(Some(text.clone()));
         // Many requests can fail at the same node together, and only the first of them should move

@@ -27,7 +27,6 @@ mod ports;
 mod running;
 mod security;
 mod service;
-pub(crate) mod session_client;
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub mod stored_node;
 

@@ -179,14 +179,6 @@ impl StoredNode {
         self.knowledge.member_table()
     }
 
-    /// Former name of [`Self::member_table`].
-    #[deprecated = "renamed to member_table"]
-    #[doc(hidden)]
-    #[must_use]
-    pub fn book(&self) -> &MemberTable {
-        self.member_table()
-    }
-
     /// Returns the voters of every shard before its first entry.
     #[must_use]
     pub fn first_voters(&self) -> &[NodeId] {

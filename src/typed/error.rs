@@ -50,12 +50,12 @@ impl<E> Error<E> {
     /// Converts the error of a proposal, which the leader's check may have refused.
     pub(super) fn of_proposal(error: impl Into<Self>) -> Self {
         let error = error.into();
-        let reason = match &error {
-            Self::Client(ClientError::Rejected(reason)) => Some(reason.as_str()),
-            Self::Propose(error) => error.rejection(),
+        let refusal = match &error {
+            Self::Client(error) => error.refusal(),
+            Self::Propose(error) => error.refusal(),
             _ => None,
         };
-        match reason.and_then(Refusal::parse) {
+        match refusal {
             Some(Refusal::Unreadable(reason)) => Self::Undecodable(reason),
             Some(Refusal::NeedsVersion { needed, in_effect, .. }) => {
                 Self::NeedsVersion { needed, in_effect }

@@ -83,10 +83,6 @@ pub trait Disk: Clone + 'static {
 #[derive(Clone, Debug, Default)]
 pub struct SyncLatch(Rc<Syncs>);
 
-/// The former name of [`SyncLatch`].
-#[deprecated(note = "use `SyncLatch`")]
-pub type NamesLatch = SyncLatch;
-
 #[derive(Debug, Default)]
 struct Syncs {
     failed: Cell<bool>,

@@ -58,6 +58,7 @@ mod probe;
 mod batch;
 mod buf;
 mod commit;
+mod compat;
 mod disk;
 mod driver;
 mod error;
@@ -86,7 +87,7 @@ mod writer;
 
 pub use buf::AlignedBuf;
 #[allow(deprecated)]
-pub use disk::NamesLatch;
+pub use compat::{ColdBatch, ColdRecord, NamesLatch, Patience};
 pub use disk::{Disk, DiskFile, OpenMode, SyncLatch};
 pub use driver::Driver;
 pub use error::{AppendError, OpenError, WalFailure};
@@ -101,18 +102,3 @@ pub use retry::{RetryState, is_unreadable, patiently, system_code};
 pub use stored::StoredLog;
 pub use types::{Appended, Lsn, Options, Record, RecordView, Replay, SegmentInfo, Stats};
 pub use writer::{DurableBeyond, Wal};
-
-/// Former name of [`DurableBatch`].
-#[deprecated = "renamed to DurableBatch"]
-#[doc(hidden)]
-pub type ColdBatch = DurableBatch;
-
-/// Former name of [`DurableRecord`].
-#[deprecated = "renamed to DurableRecord"]
-#[doc(hidden)]
-pub type ColdRecord = DurableRecord;
-
-/// Former name of [`RetryState`].
-#[deprecated = "renamed to RetryState"]
-#[doc(hidden)]
-pub type Patience = RetryState;

@@ -80,14 +80,14 @@ fn ask(
     access
         .open(address, timeout)
         .and_then(|mut connection| connection.command(command))
-        .and_then(|reply| match reply.error() {
-            Some(text) if text.starts_with("NOAUTH") => {
+        .and_then(|reply| match reply.error_code().zip(reply.error()) {
+            Some(("NOAUTH", _)) => {
                 Err(io::Error::other("the server requires a login; use --password-file"))
             }
-            Some(text) if text.contains("requires TLS") => {
+            Some((_, text)) if crate::compat::requires_tls(text) => {
                 Err(io::Error::other("the server requires TLS; use --tls-ca"))
             }
-            Some(text) if text.starts_with("NOPERM") => Err(io::Error::other(text)),
+            Some(("NOPERM", text)) => Err(io::Error::other(text)),
             _ => Ok(reply),
         })
         .map_err(|source| ReachError::Connection { address, source })

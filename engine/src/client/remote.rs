@@ -19,13 +19,13 @@ use futures_util::stream::{self, FuturesUnordered, Stream};
 use futures_util::{FutureExt, StreamExt};
 
 use crate::client::command::{Committed, Consistency};
-use crate::client::created::DELETED;
 use crate::client::handle::CoreHandle;
 use crate::digests::{Verification, VerifyError};
 use crate::durable::history::Read;
 use crate::durable::history::limits::READS_PER_CONNECTION_MAX;
 use crate::durable::{HistorySource, Lanes};
 use crate::env::{Env, StreamReader, StreamWriter};
+use crate::error::Stop;
 use crate::layers::LayerMap;
 use crate::limits::{
     LAYER_QUERY_TIMEOUT, RECEIVE_CHUNK_BYTES, REMOTE_ANSWERED_BATCHES_MAX, REMOTE_BATCH_BYTES_MAX,
@@ -36,7 +36,7 @@ use crate::pending::{CorePending, Pending};
 use crate::transport::manager::ServeClients;
 use crate::transport::members::MemberList;
 use crate::transport::wire::client::{
-    AnyRequest, AnyResponse, Cause, Description, Request, Response, reserve_for_read,
+    AnyRequest, AnyResponse, Cause, Description, Detail, Request, Response, reserve_for_read,
 };
 use crate::{BatchError, CommittedBatch, NodeId, ProposeError, QueryError, Replies};
 
@@ -455,15 +455,11 @@ fn of_proposal(outcome: Result<Committed, ProposeError>, node: NodeId) -> Respon
         Err(error @ ProposeError::NotLeader { leader, .. }) => {
             failed(Cause::Elsewhere, leader, &error)
         }
-        Err(ProposeError::Stopped { reason, .. }) if reason == DELETED => {
-            failed(Cause::Elsewhere, None, &DELETED)
+        Err(error) if error.stop() == Some(Stop::Deleted) => {
+            failed(Cause::Elsewhere, None, &Detail::Deleted)
         }
-        Err(ProposeError::OUT_OF_MEMORY) => {
-            failed(Cause::NoSpace, None, &crate::transport::wire::client::OUT_OF_MEMORY_TEXT)
-        }
-        Err(ProposeError::LOG_FULL) => {
-            failed(Cause::NoSpace, None, &crate::transport::wire::client::LOG_FULL_TEXT)
-        }
+        Err(ProposeError::OUT_OF_MEMORY) => failed(Cause::NoSpace, None, &Detail::OutOfMemory),
+        Err(ProposeError::LOG_FULL) => failed(Cause::NoSpace, None, &Detail::LogFull),
         Err(error @ ProposeError::Overloaded(_)) => failed(Cause::Overloaded, None, &error),
         Err(error @ ProposeError::NoSpace) => failed(Cause::NoSpace, None, &error),
         Err(error) => failed(Cause::Elsewhere, None, &error),
@@ -479,8 +475,8 @@ fn of_query(outcome: Result<Bytes, QueryError>, node: NodeId) -> Response {
         Err(
             error @ (QueryError::NotLeader { leader, .. } | QueryError::TooStale { leader, .. }),
         ) => failed(Cause::Elsewhere, leader, &error),
-        Err(QueryError::Stopped { reason, .. }) if reason == DELETED => {
-            failed(Cause::Elsewhere, None, &DELETED)
+        Err(error) if error.stop() == Some(Stop::Deleted) => {
+            failed(Cause::Elsewhere, None, &Detail::Deleted)
         }
         Err(error @ QueryError::Overloaded(_)) => failed(Cause::Overloaded, None, &error),
         Err(error) => failed(Cause::Elsewhere, None, &error),

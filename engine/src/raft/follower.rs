@@ -376,14 +376,6 @@ impl Raft {
         self.recovery.is_determined().then_some(self.recovery.status())
     }
 
-    /// Former name of [`Raft::voting_status`].
-    #[deprecated = "renamed to voting_status"]
-    #[doc(hidden)]
-    #[must_use]
-    pub fn standing(&self) -> Option<VotingStatus> {
-        self.voting_status()
-    }
-
     /// Returns true if this replica is damaged and has not yet discarded its log on disk.
     #[must_use]
     pub fn is_damaged(&self) -> bool {

@@ -156,8 +156,6 @@ pub use message::{
 };
 pub use progress::{FollowerStatus, Membership, Readiness};
 pub(crate) use quorum_probe::QuorumProbe;
-#[allow(deprecated)]
-pub use ready::Effects;
 pub use ready::{
     Base, Event, Fault, Fetch, Proposed, Ready, ReconfigureRefusal, Reconfigured, Refusal, Role,
     SoftState, TransferOutcome, TransferRefusal, WriteMark,
@@ -167,14 +165,5 @@ pub use replica::{Raft, Status};
 pub use run::EntryRun;
 pub(crate) use run::{Envelope, Runs, cost_of, fitting};
 
-/// Former name of [`VotingStatus`].
-#[deprecated = "renamed to VotingStatus"]
-pub type Standing = VotingStatus;
-
-/// Former name of [`BootstrapProbe`].
-#[deprecated = "renamed to BootstrapProbe"]
-pub type Census = BootstrapProbe;
-
-/// Former name of [`BootstrapProbeReply`].
-#[deprecated = "renamed to BootstrapProbeReply"]
-pub type CensusReply = BootstrapProbeReply;
+#[allow(deprecated)]
+pub use crate::compat::{Census, CensusReply, Effects, Standing};

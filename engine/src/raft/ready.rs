@@ -619,7 +619,3 @@ impl Ready {
         self.entries.push(entry);
     }
 }
-
-/// Former name of [`Ready`].
-#[deprecated = "renamed to Ready"]
-pub type Effects = Ready;

@@ -31,6 +31,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::NodeId;
+#[allow(deprecated)]
+pub use crate::compat::Book;
+#[doc(hidden)]
+pub use crate::compat::BookError;
 use crate::identity::ClusterIdentity;
 use crate::limits::{HOST_BYTES_MAX, MEMBER_RECORDS_MAX, MEMBER_VERSION_MAX, MEMBERS_MAX};
 
@@ -140,12 +144,6 @@ pub enum MemberTableError {
     Flaw(&'static str),
 }
 
-/// Former name of [`MemberTableError`].
-// This is a re-export because, although a type alias could be marked as deprecated, enum variants
-// cannot be imported through an alias.
-#[doc(hidden)]
-pub use MemberTableError as BookError;
-
 /// A member table as sent from one node to another.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberList {
@@ -155,10 +153,6 @@ pub struct MemberList {
     /// One record per node, ordered by id.
     pub records: Vec<MemberRecord>,
 }
-
-/// Former name of [`MemberTable`].
-#[deprecated = "renamed to MemberTable"]
-pub type Book = MemberTable;
 
 /// The records of all current and removed members. The table also holds this node's version floor
 /// and any reason why the node must not serve, which both control whether it talks to the members.

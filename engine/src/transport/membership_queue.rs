@@ -186,18 +186,6 @@ impl Drop for MembershipEvents {
     }
 }
 
-/// Former name of [`MembershipEvent`].
-#[deprecated = "renamed to MembershipEvent"]
-pub type MemberNews = MembershipEvent;
-
-/// Former name of [`MembershipQueue`].
-#[deprecated = "renamed to MembershipQueue"]
-pub type NewsQueue = MembershipQueue;
-
-/// Former name of [`MembershipEvents`].
-#[deprecated = "renamed to MembershipEvents"]
-pub type NewsReceiver = MembershipEvents;
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]

@@ -132,24 +132,15 @@ pub(super) fn shorten(reason: &str) -> &str {
     &reason[..reason.floor_char_boundary(PANIC_TEXT_BYTES_MAX)]
 }
 
-const UNREADABLE: &str = "the command cannot be read: ";
-const NEEDS: &str = "the command needs machine version ";
-const IN_EFFECT: &str = ", but the version in effect is ";
-
 /// Why a leader kept a command out of the log. The command was not applied.
 ///
-/// Callers receive its text as the reason of a rejection. The client protocol defines that text.
+/// The `refusal` method of a proposal's error returns it.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Refusal {
     /// The leader's program cannot read the command.
-    #[error("{UNREADABLE}{0}")]
     Unreadable(String),
     /// The command needs a version that is not in effect yet.
-    #[error(
-        "{NEEDS}{needed}{IN_EFFECT}{in_effect}; it switches once all members of the shard are up \
-         and upgraded"
-    )]
     #[non_exhaustive]
     NeedsVersion {
         /// The version that the command needs.
@@ -157,20 +148,4 @@ pub enum Refusal {
         /// The shard's version.
         in_effect: u32,
     },
-}
-
-impl Refusal {
-    /// Parses the reason of a rejected proposal. Returns `None` if it has another cause.
-    #[must_use]
-    pub fn parse(reason: &str) -> Option<Self> {
-        if let Some((_, cause)) = reason.split_once(UNREADABLE) {
-            return Some(Self::Unreadable(cause.to_owned()));
-        }
-        let (versions, _) = reason.split_once(NEEDS)?.1.split_once(';')?;
-        let (needed, in_effect) = versions.split_once(IN_EFFECT)?;
-        Some(Self::NeedsVersion {
-            needed: needed.parse().ok()?,
-            in_effect: in_effect.parse().ok()?,
-        })
-    }
 }

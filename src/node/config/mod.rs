@@ -18,6 +18,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use thiserror::Error;
 
 use self::admin_address::{ADMIN_PORT_OFFSET, AdminAddress};
+#[doc(hidden)]
+pub use crate::compat::FailureDetector;
 pub use crate::io::credentials::Secret;
 #[doc(inline)]
 pub use crate::io::runtime::host_port;
@@ -114,11 +116,6 @@ pub enum DetectorKind {
     /// Suspects a node after the election timeout.
     Fixed,
 }
-
-// The former name of `DetectorKind`, kept for compatibility. A type alias would not allow importing
-// the variants.
-#[doc(hidden)]
-pub use DetectorKind as FailureDetector;
 
 impl From<DetectorKind> for Detection {
     fn from(detector: DetectorKind) -> Self {

@@ -167,8 +167,7 @@ impl AdminClient {
         match self.exchange(&envelope, wait + ANSWER_MARGIN) {
             Ok(Reply::Ok(answer)) => Ok(answer),
             Ok(Reply::Error(mut failure)) => {
-                if failure.message.starts_with("this is no request of the admin protocol: unknown")
-                {
+                if crate::compat::is_unknown_request(&failure) {
                     failure.message = format!(
                         "the node at {} is too old for this command; upgrade it first",
                         self.address

@@ -33,6 +33,7 @@ mod catalog;
 pub mod client;
 pub mod cluster;
 mod commands;
+mod compat;
 mod date;
 mod disk;
 mod drive;

@@ -44,6 +44,12 @@ pub enum Reply<'a> {
 }
 
 impl Reply<'_> {
+    /// Returns the code of an error reply, such as `NOAUTH`.
+    #[must_use]
+    pub fn error_code(&self) -> Option<&str> {
+        self.error()?.split(' ').next()
+    }
+
     /// Converts an error reply into an I/O error.
     ///
     /// # Errors

@@ -453,7 +453,7 @@ impl<W: Workload> Clients<W> {
 
 /// Returns true, and counts the refusal, if the leader's check has kept a command out of the log.
 pub(crate) fn count_refusal(world: &World, error: &ProposeError) -> bool {
-    world.count(match error.rejection().and_then(Refusal::parse) {
+    world.count(match error.refusal() {
         Some(Refusal::NeedsVersion { .. }) => "release.refused_early",
         Some(_) => "release.refused_unreadable",
         None => return false,

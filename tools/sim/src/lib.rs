@@ -35,6 +35,7 @@ mod client;
 mod client_env;
 mod clock;
 mod cluster;
+mod compat;
 #[cfg(feature = "server")]
 pub mod connections;
 pub mod disk;

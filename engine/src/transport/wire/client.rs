@@ -116,6 +116,20 @@ pub const OUT_OF_MEMORY_TEXT: &str = "out of memory";
 /// Like [`OUT_OF_MEMORY_TEXT`], for a log that has reached its retention limit.
 pub const LOG_FULL_TEXT: &str = "log full";
 
+/// A refinement of a [`Cause`]. It is sent as the text of the failure, because older clients close
+/// the connection on an unknown cause.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Detail {
+    /// The shard was deleted.
+    Deleted,
+    /// A replica has reached its memory limit.
+    OutOfMemory,
+    /// The log has reached its retention limit.
+    LogFull,
+}
+
 /// The cause of a [`Response::Failed`]. The numeric values are part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]

@@ -55,12 +55,11 @@ pub use machines::MachineNotes;
 pub(crate) use machines::{Note, Topic};
 pub use out::OutBuf;
 
+#[allow(deprecated)]
+pub use crate::compat::Pulse;
+
 /// Returns `true` if `received` starts with a TLS alert or handshake record instead of a frame.
 #[must_use]
 pub fn is_tls(received: &[u8]) -> bool {
     matches!(received, [0x15 | 0x16, 3, ..])
 }
-
-/// Former name of [`NodeHeartbeat`].
-#[deprecated = "renamed to NodeHeartbeat"]
-pub type Pulse = NodeHeartbeat;

@@ -157,13 +157,6 @@ impl OutBuf {
         self.push_heartbeat(heartbeat, None)
     }
 
-    /// Former name of [`OutBuf::push_node_heartbeat`].
-    #[deprecated = "renamed to push_node_heartbeat"]
-    #[doc(hidden)]
-    pub fn push_pulse(&mut self, heartbeat: &NodeHeartbeat) -> Result<(), EncodeError> {
-        self.push_node_heartbeat(heartbeat)
-    }
-
     /// Adds a node heartbeat with the headroom under the sender's memory limit in bytes, if it has
     /// a limit.
     ///

@@ -1,7 +1,8 @@
 //! Finds import cycles among the top-level modules of a crate. A module in a cycle cannot be
 //! understood on its own.
 //!
-//! Nested modules may import each other, and unit tests may import anything.
+//! Nested modules may import each other, and unit tests may import anything. Re-exporting a
+//! superseded name from `compat` does not count as an import.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,6 +11,9 @@ use super::{Finding, Rule};
 
 /// The text that marks the start of a file's unit tests.
 const TESTS: &str = "\n#[cfg(test)]\nmod tests {";
+
+/// The start of a re-export that keeps a superseded name at its released path.
+const COMPAT_EXPORT: &str = "pub use crate::compat::";
 
 /// Path and line of an import.
 type Place = (String, usize);
@@ -29,9 +33,9 @@ impl Modules {
             return;
         }
         let depth = parts.iter().filter(|part| **part != "mod").count();
-        let code = text.split(TESTS).next().unwrap_or(text);
+        let code = text.split(TESTS).next().unwrap_or(text).replace(COMPAT_EXPORT, "pub use ");
         let known = self.0.entry(parts[0].to_owned()).or_default();
-        for named in tokens::paths(code).unwrap_or_default() {
+        for named in tokens::paths(&code).unwrap_or_default() {
             if let Some(other) = top_module(&named, depth).filter(|other| *other != parts[0]) {
                 known.entry(other.to_owned()).or_insert_with(|| (path.to_owned(), named.line));
             }

@@ -131,8 +131,7 @@ pub(super) fn restore(session: &mut Session, args: &RestoreArgs) -> Result<Done,
     let (mut manifest, path) = (Manifest::read(&args.dir)?, args.dir.join(KEYS));
     let source = Source::open(&path).map_err(|error| {
         // Drop the advice after the cause, which is meant for files from Redis.
-        let error = error.to_string();
-        let cause = error.split_once("; ").map_or(&*error, |(cause, _)| cause);
+        let cause = crate::compat::without_advice(&error);
         CtlError::Unfit(format!("{cause}; the backup cannot be used"))
     })?;
     if format!("{:016x}", source.checksum) != manifest.checksum {

@@ -8,7 +8,6 @@ use coracle::Secret;
 use coracle::config::host_port;
 use coracle::tls::Connector;
 use coracle_resp::connection::Connection;
-use coracle_resp::resp::Reply;
 
 use crate::CtlError;
 use crate::client::open_stream;
@@ -95,8 +94,8 @@ impl Server {
     /// Connects to the server from which keys are imported.
     pub(super) fn connect_to_source(&self) -> io::Result<Connection> {
         let mut connection = self.connect(&self.url.address, self.timeout)?;
-        match connection.command("PING")? {
-            Reply::Error(text) if text.starts_with("NOAUTH") => {
+        match connection.command("PING")?.error_code() {
+            Some("NOAUTH") => {
                 Err(io::Error::other("the server requires a password; use --source-password-file"))
             }
             _ => Ok(connection),

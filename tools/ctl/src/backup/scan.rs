@@ -39,7 +39,7 @@ impl Scan {
         Ok(Self {
             connection,
             cursor: Some(b"0".to_vec()),
-            has_expiry_times: !matches!(probe, Reply::Error(text) if text.starts_with("ERR")),
+            has_expiry_times: probe.error_code() != Some("ERR"),
             elsewhere: keys_elsewhere(&keyspace.text().ok_or_else(|| unexpected("INFO"))?),
             listed: Vec::new(),
             ready: VecDeque::new(),

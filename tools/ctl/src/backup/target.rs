@@ -165,8 +165,8 @@ impl Target {
             result = result.and(self.exchange(leader, |connection| {
                 let mut result = Ok(());
                 for place in places {
-                    result = result
-                        .and(connection.reply()?.into_result().map(|_| is_done[place] = true));
+                    result =
+                        result.and(accepted(connection.reply()?).map(|_| is_done[place] = true));
                 }
                 result
             }));
@@ -182,7 +182,7 @@ impl Target {
             leaders
                 .iter()
                 .map(|leader| {
-                    this.exchange(leader, |connection| connection.command(command)?.into_result())
+                    this.exchange(leader, |connection| accepted(connection.command(command)?))
                 })
                 .collect()
         })
@@ -200,9 +200,7 @@ impl Target {
             if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidData)
                 || began.elapsed() > self.server.timeout
             {
-                let hint =
-                    if error.to_string().contains("NOAUTH") { " Give --password-file" } else { "" };
-                return Err(CtlError::Refused(format!("{error}{hint}")));
+                return Err(CtlError::Refused(error.to_string()));
             }
             self.leaders.clear();
             self.connections.clear();
@@ -221,8 +219,8 @@ impl Target {
     }
 
     fn learn_from(&mut self, address: &str) -> io::Result<()> {
-        let reply = self
-            .exchange(address, |connection| connection.command("CLUSTER SLOTS")?.into_result())?;
+        let reply =
+            self.exchange(address, |connection| accepted(connection.command("CLUSTER SLOTS")?))?;
         let ranges = named_ranges(&reply).map_err(io::Error::other)?;
         let served: usize = ranges.iter().map(|range| range.slots.len()).sum();
         if served != SLOTS || !ranges.iter().any(|range| range.slots.contains(&0)) {
@@ -255,4 +253,10 @@ impl Target {
             io::Error::new(error.kind(), format!("{address}: {error}"))
         })
     }
+}
+
+/// Like [`Reply::into_result`], with advice if the server requires a login.
+fn accepted(reply: Reply<'_>) -> io::Result<Reply<'_>> {
+    let hint = if reply.error_code() == Some("NOAUTH") { " Give --password-file" } else { "" };
+    reply.into_result().map_err(|error| io::Error::new(error.kind(), format!("{error}{hint}")))
 }

@@ -8,7 +8,7 @@
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use coracle_engine::versions::{self, Refusal};
+use coracle_engine::versions;
 use coracle_engine::{BatchError, CommittedBatch, LogIndex, ProposeError, Replies, ShardId, Term};
 
 use crate::checks::hash_bytes;
@@ -222,9 +222,7 @@ impl Ledger {
                 self.check_committed(batch, applied, 1..=count.saturating_sub(1))
             }
             Err(BatchError::Rejected { .. }) => Err("all its commands are well formed".to_owned()),
-            Err(BatchError::Failed(cause))
-                if cause.rejection().and_then(Refusal::parse).is_some() =>
-            {
+            Err(BatchError::Failed(cause)) if cause.refusal().is_some() => {
                 let feature = self.proposals[batch].commands.iter().find_map(|it| Feature::of(it));
                 feature.map(drop).ok_or_else(|| "every release reads its commands".to_owned())
             }

@@ -48,13 +48,6 @@ impl Contact {
         self.heartbeats.insert((to, from), now);
     }
 
-    /// Former name of [`Self::note_heartbeat`].
-    #[deprecated = "renamed to note_heartbeat"]
-    #[doc(hidden)]
-    pub fn pulsed(&mut self, from: NodeId, to: NodeId, now: Duration) {
-        self.note_heartbeat(from, to, now);
-    }
-
     /// Records that a node started or resumed after a pause. Its leaders get a new grace period to
     /// notice that they have no quorum.
     pub fn resumed(&mut self, node: NodeId) {

@@ -70,14 +70,6 @@ impl SentFrame {
         self.kind() == NODE_HEARTBEAT
     }
 
-    /// Former name of [`Self::is_node_heartbeat`].
-    #[deprecated = "renamed to is_node_heartbeat"]
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_pulse(&self) -> bool {
-        self.is_node_heartbeat()
-    }
-
     /// Returns true if the frame is a bundle or has a Raft type.
     #[must_use]
     pub fn is_raft(&self) -> bool {

@@ -1,0 +1,97 @@
+//! Superseded names, and the encoding of new error causes in released types.
+//!
+//! Other modules name this one only to re-export an item at its released path.
+
+mod errors;
+pub(crate) mod limits;
+
+use crate::raft::{BootstrapProbe, BootstrapProbeReply, Raft, Ready, VotingStatus};
+use crate::transport::members::MemberTable;
+use crate::transport::membership_queue::{MembershipEvent, MembershipEvents, MembershipQueue};
+use crate::transport::wire::{EncodeError, NodeHeartbeat, OutBuf};
+use crate::{Apply, BufferedSnapshot, SnapshotBuffer, SnapshotError, SnapshotStream};
+
+/// Former name of [`BufferedSnapshot`].
+#[deprecated = "renamed to BufferedSnapshot"]
+pub type WholeImage = BufferedSnapshot;
+
+/// Former name of [`SnapshotBuffer`].
+#[deprecated = "renamed to SnapshotBuffer"]
+pub type ImageBuffer = SnapshotBuffer;
+
+/// Former name of [`VotingStatus`].
+#[deprecated = "renamed to VotingStatus"]
+pub type Standing = VotingStatus;
+
+/// Former name of [`BootstrapProbe`].
+#[deprecated = "renamed to BootstrapProbe"]
+pub type Census = BootstrapProbe;
+
+/// Former name of [`BootstrapProbeReply`].
+#[deprecated = "renamed to BootstrapProbeReply"]
+pub type CensusReply = BootstrapProbeReply;
+
+/// Former name of [`Ready`].
+#[deprecated = "renamed to Ready"]
+pub type Effects = Ready;
+
+/// Former name of [`MemberTable`].
+#[deprecated = "renamed to MemberTable"]
+pub type Book = MemberTable;
+
+/// Former name of [`MembershipEvent`].
+#[deprecated = "renamed to MembershipEvent"]
+pub type MemberNews = MembershipEvent;
+
+/// Former name of [`MembershipQueue`].
+#[deprecated = "renamed to MembershipQueue"]
+pub type NewsQueue = MembershipQueue;
+
+/// Former name of [`MembershipEvents`].
+#[deprecated = "renamed to MembershipEvents"]
+pub type NewsReceiver = MembershipEvents;
+
+/// Former name of [`NodeHeartbeat`].
+#[deprecated = "renamed to NodeHeartbeat"]
+pub type Pulse = NodeHeartbeat;
+
+/// Former name of `MemberTableError`.
+// This is a re-export because, although a type alias could be marked as deprecated, enum variants
+// cannot be imported through an alias.
+#[doc(hidden)]
+pub use crate::transport::members::MemberTableError as BookError;
+
+/// Unused. See [`StateMachine::fold`](crate::StateMachine::fold).
+#[deprecated = "never called: take snapshots with StateMachine::snapshot"]
+pub trait Fold: SnapshotStream {
+    /// Never called.
+    ///
+    /// # Errors
+    /// Defined by the implementation.
+    fn old(&mut self, chunk: &[u8]) -> Result<(), SnapshotError>;
+
+    /// Never called.
+    ///
+    /// # Errors
+    /// Defined by the implementation.
+    fn entry(&mut self, entry: Apply<'_>) -> Result<(), SnapshotError>;
+}
+
+impl Raft {
+    /// Former name of [`Raft::voting_status`].
+    #[deprecated = "renamed to voting_status"]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn standing(&self) -> Option<VotingStatus> {
+        self.voting_status()
+    }
+}
+
+impl OutBuf {
+    /// Former name of [`OutBuf::push_node_heartbeat`].
+    #[deprecated = "renamed to push_node_heartbeat"]
+    #[doc(hidden)]
+    pub fn push_pulse(&mut self, heartbeat: &NodeHeartbeat) -> Result<(), EncodeError> {
+        self.push_node_heartbeat(heartbeat)
+    }
+}
