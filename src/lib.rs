@@ -46,7 +46,7 @@
 //!
 //! | task | use |
 //! |---|---|
-//! | run a node | [`Node::builder`] with a [`Config`] |
+//! | run a node | [`Node::builder`] with a [`Config`], or a [`ConfigFile`] |
 //! | propose and query from any process | [`Client`] |
 //! | propose and query on the local node | [`NodeHandle`] |
 //! | apply a request exactly once | [`Client::propose_once`], with [`sessions`] |
@@ -108,7 +108,7 @@ pub use glommio;
 #[doc(inline)]
 pub use io::{tls, wal};
 #[doc(inline)]
-pub use node::config::{Config, Member};
+pub use node::config::{Config, ConfigFile, Member};
 #[doc(inline)]
 pub use node::local_cluster::{LocalCluster, LocalClusterConfig};
 #[doc(inline)]
@@ -160,7 +160,7 @@ pub mod error {
         io::runtime::{ResolveError, RuntimeError},
         io::uring::UnknownSyncMethod,
         node::StartError,
-        node::config::ConfigError,
+        node::config::{ConfigError, ConfigFileError},
         node::data_dir::DataDirError,
     };
 }

@@ -201,6 +201,9 @@ pub const MONITOR_REQUEST_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of headers in an HTTP request.
 pub const MONITOR_HEADERS_MAX: usize = 100;
 
+/// Maximum size of a configuration file, far more than the longest list of members needs.
+pub(crate) const CONFIG_FILE_BYTES_MAX: u64 = 1 << 20;
+
 /// Maximum size of a certificate or user file. The bundle of all public CAs is a quarter of this
 /// size.
 pub const CREDENTIALS_FILE_BYTES_MAX: u64 = 1 << 20;

@@ -85,9 +85,8 @@ class Node:
         config: str,
         factory: Callable[[int], object],
         layers: tuple[bool, bool],
-        maxmemory: str,
         built_in: int | _Limits | None,
-        placement: tuple[dict[str, Callable[[int, bytes], object] | _Limits], str | None],
+        kinds: dict[str, Callable[[int, bytes], object] | _Limits],
     ) -> None: ...
     def client(self, timeout: float | None) -> Call[Client]: ...
     def propose_batch(self, shard: int, commands: Commands) -> Call[tuple[int, int, list[bytes]]]: ...

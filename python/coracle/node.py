@@ -136,12 +136,12 @@ class Node:
                 raise TypeError(f"a kind is a function or a Log, not {type(kind).__name__}")
             return lambda shard, parameters: _checked(kind(shard, parameters), bool(maxmemory))
 
-        settings = _without_none(settings)
+        settings = _without_none({**settings, "maxmemory": str(maxmemory) if maxmemory else None, "zone": zone})
         config = {"id": id, "data_dir": os.fspath(data_dir), "members": list(members), "admin": "off", **settings}
         toml = "\n".join(f"{key} = {_toml(value)}" for key, value in config.items())
         layers = (bool(sessions), sessions == "over_old_log")
-        placement = ({name: describe(kind) for name, kind in (kinds or {}).items()}, zone)
-        self._node = _native.Node(toml, make_fixed, layers, str(maxmemory or 0), built_in, placement)
+        makers = {name: describe(kind) for name, kind in (kinds or {}).items()}
+        self._node = _native.Node(toml, make_fixed, layers, built_in, makers)
         self._sessions = bool(sessions)
         self._is_stopping = False
         atexit.register(self.stop)

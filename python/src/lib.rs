@@ -17,11 +17,12 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use coracle::logs::Log;
-use coracle::placement::BalancerError;
 use coracle::store::Store;
 use coracle::tls::Connector;
 use coracle::versions::Refusal;
-use coracle::{ClientBuilder, ClientError, Config, Consistency, NodeHandle, ProposeError, ShardId};
+use coracle::{
+    ClientBuilder, ClientError, Config, ConfigFile, Consistency, NodeHandle, ProposeError, ShardId,
+};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use tracing_subscriber::EnvFilter;
@@ -87,6 +88,10 @@ fn raise_rejection(text: String, refusal: Option<Refusal>) -> PyErr {
     })
 }
 
+fn raise_invalid(error: impl ToString) -> PyErr {
+    PyValueError::new_err(error.to_string())
+}
+
 fn raise_by_outcome(text: String, is_unknown: bool, is_retryable: bool) -> PyErr {
     match (is_unknown, is_retryable) {
         (true, _) => OutcomeUnknown::new_err(text),
@@ -143,7 +148,7 @@ impl Client {
         tls: Option<[PathBuf; 3]>,
     ) -> PyResult<Call> {
         let tls = tls.map(|[cert, key, ca]| Connector::new(&ca, Some((&cert, &key))));
-        let tls = tls.transpose().map_err(|error| PyValueError::new_err(error.to_string()))?;
+        let tls = tls.transpose().map_err(raise_invalid)?;
         connect(coracle::Client::builder(addresses).tls(tls), timeout)
     }
 
@@ -268,19 +273,15 @@ impl Node {
         config: &str,
         factory: &Bound<'_, PyAny>,
         layers: (bool, bool),
-        maxmemory: &str,
         built_in: Option<BuiltIn>,
-        placement: (BTreeMap<String, shards::Maker>, Option<String>),
+        kinds: BTreeMap<String, shards::Maker>,
     ) -> PyResult<Self> {
-        let ((sessions, over_old_log), (kinds, zone)) = (layers, placement);
+        let (sessions, over_old_log) = layers;
         let layering = Layering { sessions, over_old_log };
-        let maxmemory = coracle::memory::parse_size(maxmemory)
-            .map_err(|error| PyValueError::new_err(format!("maxmemory: {error}")))?;
-        let config =
-            Config::from_toml(config).and_then(|config| config.validate().map(|()| config));
-        let config = config.map_err(|error| PyValueError::new_err(error.to_string()))?;
+        let file = ConfigFile::parse(config).map_err(raise_invalid)?;
+        let config = file.config.clone();
+        config.validate().map_err(raise_invalid)?;
         let address = config.own_member().map(|own| format!("{}:{}", own.peer_host, own.peer_port));
-        let admin = config.admin_address();
         let mut builder = match built_in {
             Some(BuiltIn::Store(mib)) => {
                 coracle::Node::durable_builder(config, Store::new().memory_mib(mib))
@@ -294,16 +295,7 @@ impl Node {
         for (name, maker) in kinds {
             builder = builder.kind(name, maker.into_kind(layering)?);
         }
-        if let Some(zone) = zone {
-            let invalid = |error: BalancerError| PyValueError::new_err(error.to_string());
-            builder = builder.zone(zone.parse().map_err(invalid)?);
-        }
-        if maxmemory > 0 {
-            builder = builder.memory_limit(coracle::MemoryLimit::new(maxmemory));
-        }
-        if let Some(admin) = admin {
-            builder = builder.admin(admin);
-        }
+        let builder = file.apply_to(builder).map_err(raise_invalid)?;
         let filter = EnvFilter::try_from_env("CORACLE_LOG").unwrap_or_else(|_| "warn".into());
         // Ignore the error, which means that an earlier node has already set up logging.
         let _ = tracing_subscriber::fmt()

@@ -6,7 +6,9 @@
 use std::io;
 use std::sync::OnceLock;
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use coracle::admin::LogFilter;
+use coracle::config::{ConfigFile, ConfigFileError, LogFormat};
 use tracing_subscriber::fmt::time::UtcTime;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::reload::Handle;
@@ -20,40 +22,50 @@ static LINES: OnceLock<Lines> = OnceLock::new();
 /// The filter to use if none is configured.
 const DEFAULT_FILTER: &str = "info";
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Format {
-    #[default]
-    Text,
-    Json,
-}
-
-/// The log settings from one source: the flags and the environment, or the configuration file.
-#[derive(Debug, Default, PartialEq, Eq, clap::Args)]
+/// The log settings from the flags and the environment.
+#[derive(Debug, Default, clap::Args)]
 pub struct Options {
     /// Log filter, e.g. `info`, `debug`, `coracle_engine=trace` [default: info].
     #[arg(long, global = true, env = "CORACLE_LOG", value_name = "FILTER")]
     pub log: Option<String>,
     /// Format of the log on stderr [default: text].
     #[arg(long, global = true, env = "CORACLE_LOG_FORMAT", value_name = "FORMAT")]
-    pub log_format: Option<Format>,
+    #[arg(value_parser = format_parser())]
+    pub log_format: Option<LogFormat>,
 }
 
-/// The log settings in effect. They serialize as keys of the configuration file.
-#[derive(serde::Serialize)]
+/// The log settings in effect.
 pub struct Settings {
     pub log: String,
-    pub log_format: Format,
+    pub log_format: LogFormat,
 }
 
 impl Options {
-    /// Takes each missing setting from `file`, or else uses its default.
-    pub fn or(self, file: &Self) -> Settings {
-        Settings {
-            log: self.log.or(file.log.clone()).unwrap_or_else(|| DEFAULT_FILTER.to_owned()),
-            log_format: self.log_format.or(file.log_format).unwrap_or_default(),
+    /// Takes the log settings out of `file`, and uses them or the defaults where an option is unset.
+    pub fn or_take_from(self, file: &mut ConfigFile) -> Result<Settings, ConfigFileError> {
+        if let Some(filter) = &file.log {
+            check_filter(filter).map_err(|reason| file.error_at("log", reason))?;
         }
+        Ok(Settings {
+            log: self.log.or(file.log.take()).unwrap_or_else(|| DEFAULT_FILTER.to_owned()),
+            log_format: self.log_format.or(file.log_format.take()).unwrap_or_default(),
+        })
     }
+}
+
+fn format_parser() -> impl TypedValueParser<Value = LogFormat> {
+    PossibleValuesParser::new(["text", "json"])
+        .map(|name| if name == "json" { LogFormat::Json } else { LogFormat::Text })
+}
+
+fn check_filter(filter: &str) -> Result<(), String> {
+    // Any other word would be taken for the name of a module, and would silence the log.
+    let is_level = filter.parse::<tracing::level_filters::LevelFilter>().is_ok();
+    let is_word = filter.bytes().all(|byte| byte.is_ascii_alphabetic());
+    if is_word && !is_level && filter != "coracle" {
+        return Err(format!("'{filter}' is not a level; use error, warn, info, debug or trace"));
+    }
+    parse_filter(filter).map(drop)
 }
 
 /// Parses a log filter. The error quotes the filter.
@@ -75,15 +87,15 @@ pub fn flush() {
 ///
 /// # Errors
 /// Fails if the writer thread cannot be spawned.
-pub fn start(filter: EnvFilter, format: Format) -> io::Result<Filter> {
+pub fn start(filter: EnvFilter, format: LogFormat) -> io::Result<Filter> {
     let out = Lines::start()?;
     let _ = LINES.set(out.clone());
     let (filter, handle) = reload::Layer::new(filter);
     // Log to stderr with microsecond timestamps. Stdout is reserved for command output.
     let lines = tracing_subscriber::fmt::layer().with_timer(UtcTime::rfc_3339()).with_writer(out);
     let lines = match format {
-        Format::Text => lines.with_ansi(io::IsTerminal::is_terminal(&io::stderr())).boxed(),
-        Format::Json => lines.json().flatten_event(true).boxed(),
+        LogFormat::Json => lines.json().flatten_event(true).boxed(),
+        _ => lines.with_ansi(io::IsTerminal::is_terminal(&io::stderr())).boxed(),
     };
     tracing_subscriber::registry().with(filter).with(lines).init();
     Ok(Filter(handle))
@@ -100,5 +112,24 @@ impl LogFilter for Filter {
 
     fn set(&self, filter: &str) -> Result<(), String> {
         self.0.reload(parse_filter(filter)?).map_err(|error| error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn a_bad_filter_in_the_file_is_refused_with_its_line() {
+        for (text, start) in [
+            ("\nlog = 'a=loud'", "log: 'a=loud': "),
+            ("\nlog = 'warning'", "log: 'warning' is not a level"),
+        ] {
+            let mut file = ConfigFile::parse(text).unwrap();
+            let error = Options::default().or_take_from(&mut file).err().unwrap().to_string();
+            assert!(error.starts_with(start) && error.ends_with("(line 2)"), "{error}");
+        }
     }
 }

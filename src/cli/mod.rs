@@ -1,6 +1,5 @@
 //! The command line: argument parsing, logging and signal handling.
 
-mod config_file;
 mod dev;
 mod lines;
 mod log;
@@ -16,11 +15,10 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::{Parser, Subcommand};
+use coracle::ConfigFile;
 use coracle::admin::AdminOptions;
 use coracle::manual::Generate;
 use coracle_engine::core::is_panic_contained;
-
-use self::config_file::ConfigFile;
 
 #[derive(Parser)]
 #[command(name = "coracle", version, about = "A replicated, sharded, durable key-value server")]
@@ -51,11 +49,14 @@ pub fn run() -> ExitCode {
         Command::Serve(args) => args.config.as_deref(),
         Command::Dev(_) | Command::Generate(_) => None,
     };
-    let file = match path.map(ConfigFile::read).transpose() {
+    let mut file = match path.map(ConfigFile::read).transpose() {
         Ok(file) => file.unwrap_or_default(),
-        Err(error) => return fail(&error),
+        Err(error) => return fail(&error.to_string()),
     };
-    let logging = cli.log.or(&file.log);
+    let logging = match cli.log.or_take_from(&mut file) {
+        Ok(logging) => logging,
+        Err(error) => return fail(&error.to_string()),
+    };
     let filter = match log::parse_filter(&logging.log) {
         Ok(filter) => filter,
         Err(error) => return fail(&format!("--log (or CORACLE_LOG) {error}")),

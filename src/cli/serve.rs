@@ -6,14 +6,13 @@ use std::net::Ipv6Addr;
 use std::path::PathBuf;
 use std::time::Instant;
 
+use coracle::NodeId;
 use coracle::admin::{AdminAddress, AdminOptions};
-use coracle::config::{Config, DetectorKind, Member, Pin, SyncMethod, host_port};
+use coracle::config::{Config, ConfigFile, DetectorKind, Member, Pin, SyncMethod, host_port};
 use coracle::memory::{MemoryLimit, default_limit, parse_size};
 use coracle::placement::Zone;
 use coracle::server;
-use coracle::{Node, NodeBuilder, NodeId};
 
-use super::config_file::{self, ConfigFile};
 use super::notify::notify;
 use super::security::SecurityArgs;
 use super::signals::{Request, StopSignals};
@@ -216,9 +215,11 @@ fn parse_detector(text: &str) -> Result<DetectorKind, String> {
 }
 
 impl Args {
-    /// Applies the flags on top of the configuration file. Also returns `maxmemory`, if it is set.
-    fn into_config(self, file: ConfigFile) -> Result<(Config, Option<u64>), Box<dyn Error>> {
-        let ConfigFile { mut config, maxmemory, missing_password, .. } = file;
+    /// Applies the flags on top of the configuration file.
+    fn apply(self, file: &mut ConfigFile) -> Result<(), Box<dyn Error>> {
+        set(&mut file.maxmemory, self.maxmemory.map(Some));
+        set(&mut file.zone, self.zone.map(Some));
+        let config = &mut file.config;
         set(&mut config.id, self.id.map(NodeId));
         set(&mut config.data_dir, self.data_dir);
         set(&mut config.cores, self.cores);
@@ -240,7 +241,7 @@ impl Args {
             config.members.push(own);
         }
         set(&mut config.voters, (!self.voters.is_empty()).then_some(Some(self.voters)));
-        config.join = self.join.or(config.join);
+        config.join = self.join.or(config.join.take());
         config.new_cluster |= self.new_cluster;
         set(&mut config.cluster_id, self.cluster_id);
         set(&mut config.election_timeout_ms, self.election_timeout_ms);
@@ -252,21 +253,17 @@ impl Args {
         set(&mut config.failure_detector, self.failure_detector);
         set(&mut config.sync_method, self.sync_method);
         set(&mut config.segment_mib, self.segment_mib);
-        self.security.apply(&mut config);
-        let has_password = config.requirepass.is_some() || config.requirepass_file.is_some();
-        if let Some((error, path)) = missing_password.filter(|_| !has_password).zip(self.config) {
-            return Err(format!("{}: {error}", path.display()).into());
-        }
-        self.tiers.apply(&mut config);
+        self.security.apply(config);
+        self.tiers.apply(config);
         set(&mut config.pin, self.pin);
         set(&mut config.admin, self.no_admin.then_some(AdminAddress::Off).or(self.admin));
-        config.metrics = self.metrics.or(config.metrics);
+        config.metrics = self.metrics.or(config.metrics.take());
         set(&mut config.clients_max, self.clients_max);
         set(&mut config.tcp_keepalive_s, self.tcp_keepalive_s);
         set(&mut config.client_timeout_s, self.client_timeout_s);
         set(&mut config.value_mib, self.value_mib);
         config.start_on_damage |= self.start_on_damage;
-        Ok((config, self.maxmemory.or(maxmemory)))
+        Ok(())
     }
 }
 
@@ -274,23 +271,22 @@ impl Args {
 /// fails.
 pub fn run(
     args: Args,
-    file: ConfigFile,
+    mut file: ConfigFile,
     logging: &log::Settings,
     admin: AdminOptions,
 ) -> Result<(), Box<dyn Error>> {
     let signals = StopSignals::watch()?;
     let only_check = args.check;
-    let zone = args.zone.clone().or_else(|| file.zone.clone());
-    let (config, maxmemory) = args.into_config(file)?;
+    args.apply(&mut file)?;
+    let builder = file.apply_to(server::builder(file.config.clone()))?;
     if only_check {
-        return check(&config, maxmemory, zone.as_ref(), logging);
+        builder.dry_run()?;
+        return print(file, logging);
     }
-    let limit = MemoryLimit::new(maxmemory.unwrap_or_else(|| default_limit(&config)));
+    let limit = MemoryLimit::new(file.maxmemory.unwrap_or_else(|| default_limit(&file.config)));
     let began = Instant::now();
-    let (id, cores) = (config.id, config.cores);
-    let node: Node = zone
-        .into_iter()
-        .fold(server::builder(config), NodeBuilder::zone)
+    let Config { id, cores, .. } = file.config;
+    let node = builder
         .admin_options(admin)
         .memory_limit(limit.clone())
         .before_serving(signals.on_serving())
@@ -317,16 +313,17 @@ pub fn run(
     Ok(())
 }
 
-/// Checks that the node would start, and prints its configuration file.
-fn check(
-    config: &Config,
-    maxmemory: Option<u64>,
-    zone: Option<&Zone>,
-    logging: &log::Settings,
-) -> Result<(), Box<dyn Error>> {
-    server::builder(config.clone()).dry_run()?;
-    match config_file::format(config, maxmemory, zone, logging) {
-        Ok(text) => match io::stdout().write_all(text.as_bytes()) {
+/// Prints the settings in effect as a configuration file.
+fn print(mut file: ConfigFile, logging: &log::Settings) -> Result<(), Box<dyn Error>> {
+    (file.log, file.log_format) = (Some(logging.log.clone()), Some(logging.log_format));
+    let comment = match file.maxmemory {
+        Some(_) => String::new(),
+        None => {
+            format!("# maxmemory = {} (the default on this machine)\n", default_limit(&file.config))
+        }
+    };
+    match file.to_toml() {
+        Ok(text) => match io::stdout().write_all((comment + &text).as_bytes()) {
             // The reader may stop early, as `head` does.
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
                 return Err(format!("cannot print the configuration: {error}").into());

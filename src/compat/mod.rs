@@ -10,7 +10,27 @@ use coracle_engine::versions::Refusal;
 use crate::client::ClientError;
 // A type alias would not allow importing the variants.
 pub use crate::node::config::DetectorKind as FailureDetector;
+use crate::node::config::{Config, ConfigError, ConfigFile};
 use crate::node::stored_node::StoredNode;
+
+impl Config {
+    /// Parses a TOML document that sets only fields of `Config`. Prefer [`ConfigFile`], which
+    /// accepts every setting.
+    ///
+    /// # Errors
+    /// [`ConfigError::Toml`] with the line and the reason, also for a setting such as `zone` that
+    /// `Config` cannot hold. The values are checked separately by [`Config::validate`].
+    pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
+        const NO_FIELD: &str =
+            "`Config` cannot hold this setting; read the file with `coracle::ConfigFile`";
+        ConfigFile::parse(text)
+            .and_then(|file| match file.extra_key() {
+                Some(key) => Err(file.error_at(key, NO_FIELD)),
+                None => file.check_password().map(|()| file.config),
+            })
+            .map_err(|error| ConfigError::Toml(error.to_string()))
+    }
+}
 
 impl ClientError {
     /// Returns the reason if the leader's [check](crate::versions::Schema::check) kept the command

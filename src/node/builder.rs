@@ -12,7 +12,7 @@ use coracle_engine::{MemoryLimit, NodeId, ShardId, StateMachine};
 
 use super::admin::{self, AdminOptions};
 use super::catalog::NodeKinds;
-use super::config::{Config, ConfigError};
+use super::config::{Config, ConfigError, ConfigFile, ConfigFileError};
 use super::cores::{CoreStart, Machines, choose_cpus, core_config, start_cores};
 use super::data_dir::{balancer_record, created_layers, layer_record};
 use super::error::with_sources;
@@ -65,6 +65,55 @@ impl Node {
     /// to state machines that are not durable.
     pub fn durable_builder(config: Config, machines: impl Into<Durable>) -> NodeBuilder {
         NodeBuilder::new(config, Machines::Durable(machines.into()))
+    }
+}
+
+impl ConfigFile {
+    /// Returns a builder for a node on which every setting of the file takes effect.
+    ///
+    /// `make` creates the builder, for example with [`Node::builder`], and adds any service, kinds
+    /// and default admin port. The file's `zone`, `maxmemory` and `admin` are applied afterwards.
+    ///
+    /// # Errors
+    /// Names a setting that cannot take effect: a [server setting](Config#server-settings) other
+    /// than `admin` on another kind of node, a setting for a port that the node lacks, `maxmemory`
+    /// if all machines are durable, the placeholder for a password, or [`log`](Self::log) or
+    /// [`log_format`](Self::log_format) if you have not taken them.
+    pub fn into_builder(
+        self,
+        make: impl FnOnce(Config) -> NodeBuilder,
+    ) -> Result<NodeBuilder, ConfigFileError> {
+        let node = self.apply_to(make(self.config.clone()))?;
+        let ignored =
+            node.config.ignored_settings(node.admin.as_deref(), node.service.is_some()).next();
+        ignored.map_or(Ok(node), |(key, reason)| Err(self.no_effect(key, reason)))
+    }
+
+    /// Applies the settings to `node`, which was created from [`config`](Self::config). Unused
+    /// fields of `Config` only cause a warning, as the users of Coracle's own programs expect.
+    #[doc(hidden)]
+    pub fn apply_to(&self, mut node: NodeBuilder) -> Result<NodeBuilder, ConfigFileError> {
+        self.check_password()?;
+        if let Some(key) =
+            self.log.as_ref().map(|_| "log").or(self.log_format.map(|_| "log_format"))
+        {
+            return Err(self.no_effect(key, "the program sets up its own logging; remove it"));
+        }
+        let is_durable = matches!(node.machines, Machines::Durable(_))
+            && node.kinds.values().all(|kind| matches!(kind.0, Make::Durable(_)));
+        if is_durable && self.maxmemory.is_some_and(|bytes| bytes > 0) {
+            return Err(self.no_effect("maxmemory", "all state machines are durable; remove it"));
+        }
+        node.memory_limit = self.maxmemory.map(MemoryLimit::new).or(node.memory_limit);
+        node.zone = self.zone.clone().or(node.zone);
+        if !node.config.admin.is_default() {
+            node.admin = node.config.admin_address();
+        }
+        Ok(node)
+    }
+
+    fn no_effect(&self, key: &str, reason: &str) -> ConfigFileError {
+        self.error_at(key, format_args!("has no effect on this node: {reason}"))
     }
 }
 

@@ -1,22 +1,27 @@
-//! Tests that the settings of the library and of the server are separate.
+//! Tests that each setting takes effect or is reported, in the library and in the server.
 
 use std::fs;
-use std::sync::Arc;
+use std::net::TcpStream;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 use coracle::admin::AdminAddress;
 use coracle::error::{ConfigError, StartError};
+use coracle::logs::Log;
 use coracle::server::{self, ServerConfig};
-use coracle::{Config, Node, NodeBuilder, NodeId};
+use coracle::{Config, ConfigFile, LocalClusterConfig, Node, NodeBuilder, NodeId};
 use tempfile::NamedTempFile;
 use tracing::Level;
 
 use crate::embedding::counter::machine;
+use crate::support::wait::until;
 
 const PASSWORD: &str = "s3cret";
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a configuration with `settings` in TOML. It is only checked, so no port is opened.
 fn config(settings: &str) -> Config {
-    let mut config = Config::from_toml(settings).unwrap();
+    let mut config = ConfigFile::parse(settings).unwrap().config;
     (config.id, config.data_dir) = (NodeId(1), "unused".into());
     config.members = vec!["1=127.0.0.1:7001,127.0.0.1:8001".parse().unwrap()];
     config
@@ -95,4 +100,68 @@ fn a_password_in_the_configuration_applies_if_the_server_settings_have_none() {
     let mut server = ServerConfig::default();
     server.requirepass = protected().requirepass;
     assert_eq!(warnings(server::builder_with(protected(), server)), ["requirepass"]);
+}
+
+#[test]
+fn a_node_started_from_a_file_has_its_zone_memory_limit_and_admin_port() {
+    let dir = tempfile::tempdir().unwrap();
+    let ports = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
+    let path = dir.path().join("node.toml");
+    let admin = format!("127.0.0.1:{}", ports.members()[1].client_port);
+    let text = format!(
+        "\u{feff}id = 1\r\nshards = 1\r\nsegment_mib = 16\r\nzone = 'eu-1a'\r\n\
+         maxmemory = '2mb'\r\nadmin = '{admin}'\r\nlog = 'warn'\r\n"
+    );
+    fs::write(&path, text).unwrap();
+    let mut file = ConfigFile::read(&path).unwrap();
+    file.config.data_dir = dir.path().join("data");
+    file.config.members = vec![ports.members().remove(0)];
+    assert_eq!(file.log.take().unwrap(), "warn");
+
+    let (sender, limits) = mpsc::channel();
+    let builder = file.into_builder(|config| Node::builder(config, machine)).unwrap();
+    let builder = builder.service(move |context| {
+        sender.send(context.core.memory_limit().map(|limit| limit.bytes())).unwrap();
+        async move { context.core.stopping().await }
+    });
+    let node = builder.start().unwrap();
+    assert_eq!(limits.recv_timeout(TIMEOUT), Ok(Some(2 << 20)));
+    TcpStream::connect(admin).unwrap();
+    let status = until("the cluster has formed", TIMEOUT, || {
+        node.handle().balancer().status().wait().map_err(|error| error.to_string())
+    });
+    assert_eq!(status.nodes[0].node.zone.as_deref(), Some("eu-1a"));
+    node.stop();
+}
+
+#[test]
+fn a_setting_of_a_file_that_cannot_take_effect_is_refused() {
+    for (key, value, suits_server) in [
+        ("maxmemory", "'1gb'", true),
+        ("clients_max", "5", true),
+        ("requirepass", &format!("'{PASSWORD}'"), true),
+        ("replica_read_staleness_ms", "100", true),
+        ("requirepass", "'<hidden>'", false),
+        ("log", "'info'", false),
+        ("log_format", "'json'", false),
+    ] {
+        let file = ConfigFile::parse(&format!("id = 1\n{key} = {value}")).unwrap();
+        assert_eq!(file.clone().into_builder(server::builder).is_ok(), suits_server, "{key}");
+        let refused = file.into_builder(|config| Node::durable_builder(config, Log::new()));
+        let error = refused.err().unwrap().to_string();
+        assert!(error.starts_with(&format!("{key}: ")) && error.ends_with("(line 2)"), "{error}");
+        assert!(!error.contains(PASSWORD), "{error}");
+    }
+}
+
+#[test]
+fn from_toml_refuses_what_a_config_cannot_hold() {
+    for (key, value) in
+        [("zone", "a"), ("maxmemory", "1gb"), ("log", "info"), ("log_format", "json")]
+    {
+        let error =
+            Config::from_toml(&format!("id = 1\n{key} = '{value}'")).unwrap_err().to_string();
+        assert!(error.starts_with(key) && error.ends_with("ConfigFile` (line 2)"), "{error}");
+    }
+    assert!(Config::from_toml("requirepass = '<hidden>'").is_err());
 }

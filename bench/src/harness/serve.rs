@@ -1,10 +1,12 @@
 //! `serve`: runs one node of a cluster that another machine loads with `--addr`.
 
+use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use coracle::{Config, Node};
+use coracle::{ConfigFile, Node};
+use tracing_subscriber::filter::LevelFilter;
 
 use super::cluster::{Machines, StartError};
 use super::error::HarnessError;
@@ -30,9 +32,20 @@ pub struct ServeArgs {
 pub fn run(args: &ServeArgs, machines: impl Machines) -> Result<(), HarnessError> {
     check_output(args.flamegraph.as_deref())?;
     begin_run(None)?;
+    // The node warns about settings that it cannot use. The caller may have set up logging already.
+    let _ = tracing_subscriber::fmt()
+        .with_max_level(LevelFilter::WARN)
+        .with_writer(io::stderr)
+        .try_init();
     let start = || -> Result<Node, StartError> {
-        let config = Config::from_toml(&std::fs::read_to_string(&args.config)?)?;
-        Ok(Node::builder(config, machines).start()?)
+        let builder = ConfigFile::read(&args.config)
+            .and_then(|file| file.apply_to(Node::builder(file.config.clone(), machines)))
+            .map_err(|mut error| {
+                // `HarnessError` names the file.
+                error.path = None;
+                error
+            });
+        Ok(builder?.start()?)
     };
     let node =
         start().map_err(|reason| HarnessError::Serve { path: args.config.clone(), reason })?;

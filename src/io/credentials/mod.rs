@@ -10,7 +10,6 @@ pub use error::CredentialsError;
 pub use secret::Secret;
 #[cfg(feature = "server")]
 pub(crate) use secret::sha256_hex;
-#[cfg(feature = "server")]
 pub use text::decode_text;
 pub(crate) use text::read_text;
 pub(crate) use watch::{Rejection, Reloaded, Watcher, watch};

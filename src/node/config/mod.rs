@@ -1,6 +1,7 @@
-//! Node configuration. The command line, the TOML file and embedders all use the same struct.
+//! Node configuration: [`Config`] for settings made in code, and [`ConfigFile`] for a TOML file.
 
 pub(super) mod admin_address;
+mod file;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,6 +19,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use thiserror::Error;
 
 use self::admin_address::{ADMIN_PORT_OFFSET, AdminAddress};
+pub use self::file::{ConfigFile, ConfigFileError, LogFormat};
 #[doc(hidden)]
 pub use crate::compat::FailureDetector;
 pub use crate::io::credentials::Secret;
@@ -130,7 +132,7 @@ impl From<DetectorKind> for Detection {
 ///
 /// [`Config::new`] fills in the defaults. In a TOML file, any key with a default may be omitted,
 /// and unknown keys are an error. Nodes can share a file that omits `id` and `data_dir`, which are
-/// then set per node.
+/// then set per node. [`ConfigFile`] reads such a file.
 ///
 /// # Server settings
 ///
@@ -480,27 +482,6 @@ impl Config {
     /// Returns the configuration of an empty file, which supplies the values of omitted keys.
     fn unset() -> Self {
         Self::new(NodeId(0), "", Vec::new())
-    }
-
-    /// Parses a TOML document.
-    ///
-    /// # Errors
-    /// [`ConfigError::Toml`] with the line and the reason. The values are checked separately by
-    /// [`Config::validate`].
-    pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
-        // Some editors begin a file with a byte-order mark.
-        let text = text.trim_start_matches('\u{feff}');
-        toml::from_str(text).map_err(|error| {
-            // The full error message quotes the offending line, which may contain a password, even
-            // under a misspelled key.
-            let before = text.bytes().take(error.span().map_or(0, |span| span.start));
-            let line = before.filter(|byte| *byte == b'\n').count();
-            let source = text.lines().nth(line).unwrap_or_default();
-            ConfigError::Toml(match source.to_lowercase().contains("pass") {
-                true => format!("line {}: {}", line + 1, error.message()),
-                false => error.to_string(),
-            })
-        })
     }
 
     /// Checks that the values are valid and consistent.
