@@ -336,6 +336,13 @@ pub(crate) fn spawn_first(task: impl Future<Output = ()> + 'static) {
 }
 
 fn spawn_as(task: impl Future<Output = ()> + 'static, is_first: bool) {
+    // Debug builds pay one allocation to compile the code of a task once instead of for each type.
+    #[cfg(debug_assertions)]
+    let task = task.boxed_local();
+    spawn_tracked(task, is_first);
+}
+
+fn spawn_tracked(task: impl Future<Output = ()> + 'static, is_first: bool) {
     with_core(|core| {
         let (id, finished) = {
             let mut tasks = core.tasks.borrow_mut();

@@ -7,6 +7,7 @@ use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use thiserror::Error;
 
 use super::GlommioEnv;
@@ -126,6 +127,14 @@ where
     Fut: Future<Output = T> + 'static,
     T: Send + 'static,
 {
+    spawn_boxed(spec, Box::new(|env| Box::pin(task(env))))
+}
+
+/// Takes a boxed task, so that the event loop is not compiled again for each caller.
+fn spawn_boxed<T: Send + 'static>(
+    spec: CoreSpec,
+    task: Box<dyn FnOnce(GlommioEnv) -> LocalBoxFuture<'static, T> + Send>,
+) -> Result<CoreHandle<T>, RuntimeError> {
     preflight::prepare(1, spec.io_memory_bytes)?;
     let name = spec.name.clone();
     let (started, outcome) = mpsc::sync_channel(1);

@@ -346,7 +346,7 @@ impl<W: Workload> Driver<W> {
         let pause_max = self.settings.election_timeout();
         self.clients.start_statuses(pause_max, end, move |shard| checks.committed(shard));
         self.start_inspections();
-        self.advance(end, |_| false)?;
+        self.advance(end, &|_| false)?;
         self.operators.end();
         Ok(())
     }
@@ -429,7 +429,7 @@ impl<W: Workload> Driver<W> {
         let are_done = |driver: &Self| {
             driver.clients.are_done() && driver.users.as_ref().is_none_or(|users| users.are_done())
         };
-        if !self.advance(deadline, are_done)? {
+        if !self.advance(deadline, &are_done)? {
             let message = format!(
                 "clients got no answer within {:?} although a majority was healthy and connected: {}",
                 self.time_limit(),
@@ -471,7 +471,7 @@ impl<W: Workload> Driver<W> {
         let deadline = self.world.now() + self.time_limit();
         let ids: Vec<NodeId> = sound.iter().map(|at| NodeId(*at as u64 + 1)).collect();
         let commits = self.checks.commits();
-        if !self.advance(deadline, |driver| driver.checks.have_converged(&ids, &commits))? {
+        if !self.advance(deadline, &|driver| driver.checks.have_converged(&ids, &commits))? {
             let message = format!(
                 "replicas of nodes {} did not converge within {:?}: {}",
                 list(&sound),
@@ -489,7 +489,7 @@ impl<W: Workload> Driver<W> {
         self.power_cycle(&self.sound());
         self.work_must_get_done(2000)?;
         let deadline = self.world.now() + self.time_limit();
-        if self.advance(deadline, |driver| driver.workload.borrow().is_done())? {
+        if self.advance(deadline, &|driver| driver.workload.borrow().is_done())? {
             return Ok(());
         }
         let message =
@@ -535,7 +535,7 @@ impl<W: Workload> Driver<W> {
     }
 
     /// Runs until the time `until`, or until `done` holds. Returns true if `done` held.
-    fn advance(&mut self, until: Duration, done: impl Fn(&Self) -> bool) -> Result<bool, Failure> {
+    fn advance(&mut self, until: Duration, done: &dyn Fn(&Self) -> bool) -> Result<bool, Failure> {
         const STEPS_PER_LOOK: u32 = 32;
         let (mut polls_now, mut steps) = (0, 0);
         loop {

@@ -208,10 +208,13 @@ impl World {
 
     /// Adds a line to the event log. Calls `line` only if the event log is enabled.
     pub fn story(&self, line: impl FnOnce() -> String) {
-        if self.0.story.borrow().is_none() {
-            return;
+        if self.0.story.borrow().is_some() {
+            self.log(&line());
         }
-        let line = format!("{:>12.6} {}", self.now().as_secs_f64(), line());
+    }
+
+    fn log(&self, line: &str) {
+        let line = format!("{:>12.6} {line}", self.now().as_secs_f64());
         if let Some(story) = self.0.story.borrow_mut().as_mut() {
             story.push(line);
         }
@@ -263,12 +266,16 @@ impl World {
 
     /// Starts a task of `process` at the next step, never inside this call.
     pub fn spawn(&self, process: ProcessId, task: impl Future<Output = ()> + 'static) {
+        self.spawn_boxed(process, Box::pin(task));
+    }
+
+    fn spawn_boxed(&self, process: ProcessId, task: Pin<Box<dyn Future<Output = ()>>>) {
         let id = self.0.tasks_spawned.get();
         self.0.tasks_spawned.set(id + 1);
         let ready = self.0.ready.clone();
         let handle = Arc::new(TaskHandle { id, queued: AtomicBool::new(false), ready });
         let waker = Waker::from(handle.clone());
-        let slot = Slot { process, task: Some(Box::pin(task)), handle, waker };
+        let slot = Slot { process, task: Some(task), handle, waker };
         slot.waker.wake_by_ref();
         self.0.tasks.borrow_mut().insert(id, slot);
     }

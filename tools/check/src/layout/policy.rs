@@ -26,11 +26,7 @@ pub const CRATES: &[Crate] = &[
         may_use: &["coracle-resp", "coracle-process"],
     },
     Crate { dir: "tests/support", package: "coracle-test-support", may_use: &["coracle-testkit"] },
-    Crate {
-        dir: "engine",
-        package: "coracle-engine",
-        may_use: &["coracle-wal"],
-    },
+    Crate { dir: "engine", package: "coracle-engine", may_use: &["coracle-wal"] },
     Crate {
         dir: ".",
         package: "coracle",
@@ -59,7 +55,8 @@ pub const CRATES: &[Crate] = &[
             "coracle",
             "coracle-ctl",
             "coracle-sim",
-"coracle-test-support", "coracle-testkit",
+            "coracle-test-support",
+            "coracle-testkit",
         ],
     },
     Crate {

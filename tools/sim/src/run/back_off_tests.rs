@@ -63,7 +63,7 @@ impl Scenario {
 
     fn wait(&mut self, timeouts: u32) {
         let end = self.0.world.now() + self.0.settings.election_timeout() * timeouts;
-        self.0.advance(end, |_| false).unwrap();
+        self.0.advance(end, &|_| false).unwrap();
     }
 
     /// Injects a fault, and gives the node time to return and regain its leaders.

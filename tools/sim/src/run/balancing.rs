@@ -275,7 +275,7 @@ impl<W: Workload> Driver<W> {
             return Ok(());
         }
         // Let earlier changes end, because they would be concurrent with the last one.
-        self.advance(self.world.now() + 16 * self.settings.election_timeout(), |_| false)?;
+        self.advance(self.world.now() + 16 * self.settings.election_timeout(), &|_| false)?;
         let is_made = Rc::new(Cell::new(false));
         let (at, pause) = (one_of(&mut self.rng, &sound), self.settings.election_timeout());
         let (shared, cluster, made) = (balancing.clone(), self.cluster.clone(), is_made.clone());
@@ -286,7 +286,7 @@ impl<W: Workload> Driver<W> {
             made.set(true);
         });
         let deadline = self.world.now() + self.time_limit();
-        if !self.advance(deadline, |_| is_made.get())? {
+        if !self.advance(deadline, &|_| is_made.get())? {
             let message = format!("node {} never accepted a change", at + 1);
             return Err(self.failure("placement", message));
         }
@@ -297,7 +297,7 @@ impl<W: Workload> Driver<W> {
         let watched = self.settings.election_timeout() * WATCHED_TIMEOUTS;
         loop {
             let before = balancing.changes.get();
-            self.advance(self.world.now() + watched, |_| false)?;
+            self.advance(self.world.now() + watched, &|_| false)?;
             match misplacement() {
                 None if balancing.changes.get() == before => break,
                 _ if balancing.has_excused_shard() => return Ok(()),

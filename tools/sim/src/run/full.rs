@@ -40,7 +40,7 @@ impl<W: Workload> Driver<W> {
         }
         // Give the nodes time to poll their free space, as they would before a real disk fills up.
         let noticed = self.world.now() + 2 * DISK_LOOK_INTERVAL;
-        self.advance(noticed, |_| false)?;
+        self.advance(noticed, &|_| false)?;
         // Only a single node must always accept deletes. Followers may use up their reserved space
         // on entries that were already in flight, and deletes then wait for a snapshot.
         self.clients.expect_reserves(self.settings.nodes == 1);
@@ -51,15 +51,15 @@ impl<W: Workload> Driver<W> {
         // Also delete while writes are being refused. Start immediately, because a snapshot will
         // soon free space.
         let soon = self.world.now() + self.settings.election_timeout() * self.rng.u32(1..10);
-        self.advance(soon, |driver| driver.clients.met_full_disk())?;
+        self.advance(soon, &|driver| driver.clients.met_full_disk())?;
         self.clients.start_freeing_space(3900);
-        self.advance(end + self.time_limit(), |driver| driver.clients.are_done())?;
+        self.advance(end + self.time_limit(), &|driver| driver.clients.are_done())?;
         if self.rng.bool() {
             self.power_cycle(&sound);
         }
         self.clients.start_freeing_space(4000);
         let deadline = self.world.now() + self.time_limit();
-        if !self.advance(deadline, |driver| driver.clients.are_done())? {
+        if !self.advance(deadline, &|driver| driver.clients.are_done())? {
             let message = format!(
                 "nothing could be deleted within {:?} while the disks were full: {}",
                 self.time_limit(),

@@ -10,7 +10,7 @@ impl<W: Workload> Driver<W> {
     pub(super) fn leaders_must_be_known(&mut self) -> Result<(), Failure> {
         let deadline = self.world.now() + self.time_limit();
         let is_known = |driver: &Self| driver.outdated_view().is_none();
-        if is_known(self) || self.advance(deadline, is_known)? {
+        if is_known(self) || self.advance(deadline, &is_known)? {
             return Ok(());
         }
         let view = self.outdated_view().unwrap_or_default();

@@ -41,7 +41,7 @@ impl<W: Workload> Driver<W> {
             [(Targets::Stable, self.time_limit()), (Targets::All, self.time_limit() + back_off)]
         {
             let is_balanced = |driver: &Self| driver.crowded_core(targets).is_none();
-            if !is_balanced(self) && !self.advance(began + limit, is_balanced)? {
+            if !is_balanced(self) && !self.advance(began + limit, &is_balanced)? {
                 let message = format!(
                     "leaders were not balanced within {limit:?}: {}; {}",
                     self.crowded_core(targets).unwrap_or_default(),
@@ -52,7 +52,7 @@ impl<W: Workload> Driver<W> {
         }
         let before = self.cluster.borrow().leaders_spread();
         let end = self.world.now() + self.settings.election_timeout() * WATCHED_TIMEOUTS;
-        self.advance(end, |_| false)?;
+        self.advance(end, &|_| false)?;
         let moved = self.cluster.borrow().leaders_spread().saturating_sub(before);
         let most = u64::from(self.settings.shards).max(4);
         if moved > most {

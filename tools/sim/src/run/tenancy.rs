@@ -30,15 +30,15 @@ impl<W: Workload> Driver<W> {
         let is_unwanted = move |shard| {
             shared.replicas.borrow().is_excused(shard) || shared.factor(shard) > Some(nodes)
         };
-        self.advance(deadline, are_done)?;
+        self.advance(deadline, &are_done)?;
         let mut flaw = "the created shards do not answer".to_owned();
         while !is_excused() && self.world.now() < deadline {
             tenants.start_final_check(is_unwanted.clone());
-            if !self.advance(deadline, are_done)? || is_excused() {
+            if !self.advance(deadline, &are_done)? || is_excused() {
                 break;
             }
             let soon = self.world.now() + 16 * self.settings.election_timeout();
-            self.advance(soon, |driver| driver.leftover(&tenants).is_none())?;
+            self.advance(soon, &|driver| driver.leftover(&tenants).is_none())?;
             let Some(leftover) = self.leftover(&tenants) else {
                 self.world.count("balancer.tenants.settled");
                 return Ok(true);

@@ -92,7 +92,7 @@ impl<W: Workload> Driver<W> {
                     || members.iter().all(|node| rollout.has_switched((node, shard)))
             })
         };
-        if !self.advance(self.world.now() + self.time_limit(), has_switched)? {
+        if !self.advance(self.world.now() + self.time_limit(), &has_switched)? {
             let state = self.checks.describe();
             let message = format!("all members are upgraded, but do not switch: {state}");
             return Err(self.failure("switch", message));
