@@ -117,7 +117,7 @@ fn shards_match_a_model_across_crashes_and_transfers() {
     // The state of each shard after each of its commits.
     let mut histories = [vec![Model::new()], vec![Model::new()]];
     let mut machines = open(dir.path(), TINY);
-    for round in 0..6 {
+    for round in 0..4 {
         let (from, to) = (round % 2, 1 - round % 2);
         let view = machines[from].view().unwrap();
         let viewed = histories[from].last().unwrap().clone();

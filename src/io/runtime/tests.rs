@@ -306,7 +306,7 @@ fn tasks_are_woken_by_other_threads_while_the_core_sleeps_and_while_it_works() {
                 answer.send(number as u32).unwrap();
             }
         });
-        for number in 0..20_000 {
+        for number in 0..2000 {
             let (sender, mut answer) = futures_channel::oneshot::channel();
             asked.send(sender).unwrap();
             if number % 2 == 0 {

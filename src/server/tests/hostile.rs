@@ -260,7 +260,8 @@ fn long_replies_behind_writes_are_not_built_until_they_can_be_sent() {
         let most = REPLIES_WAITING_BYTES_MAX + 3 * BULK_BYTES_MAX;
         assert!(world.reply_bytes <= most, "{} bytes", world.reply_bytes);
         let received = world.received_by(&client);
-        assert_eq!(received.windows(6).filter(|part| part == b"\n+OK\r\n").count(), pairs - 1);
+        let replies = str::from_utf8(&received).unwrap().split('+').skip(1);
+        assert_eq!(replies.filter(|reply| reply.starts_with("OK\r\n")).count(), pairs);
     }
 }
 

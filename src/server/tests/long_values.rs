@@ -96,8 +96,6 @@ fn nothing_long_is_written_while_a_member_could_not_apply_it() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(200))]
-
     /// The parts of a payload are contiguous, and [`long::place_of`] returns the offset of each.
     #[test]
     fn parts_are_in_order(bytes in 1..(5_usize << 20), id: u64) {

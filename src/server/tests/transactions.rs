@@ -219,11 +219,12 @@ fn queued_commands_are_limited_per_core_and_freed_when_one_is_refused() {
     let mut world = World::new(view(1, 1));
     let large = format!("SET k {}", "v".repeat(1 << 20));
     let clients: Vec<_> = (0..QUEUED_BYTES_PER_CORE_MAX >> 20).map(|_| world.connect()).collect();
-    let mut queue = |client: &TestClient, lines: &[&str]| ask(&mut world, client, lines);
     let (last, others) = clients.split_last().unwrap();
+    let begin = pipeline(&["MULTI", &large]);
     for client in others {
-        assert_eq!(queue(client, &["MULTI", &large]), "+OK\r\n+QUEUED\r\n");
+        assert_eq!(world.ask(client, &begin), "+OK\r\n+QUEUED\r\n");
     }
+    let mut queue = |client: &TestClient, lines: &[&str]| ask(&mut world, client, lines);
     assert!(queue(last, &["MULTI", &large, "DISCARD"]).contains("-TRYAGAIN"));
     assert!(queue(&others[0], &[&large]).starts_with("-ERR the commands of the transaction"));
     assert_eq!(queue(&others[0], &[&large, &large]), "+QUEUED\r\n+QUEUED\r\n");

@@ -160,15 +160,38 @@ fn refusal<T: Serialize + DeserializeOwned>(input: &impl Serialize) -> Option<St
     decode_request::<T>(&by_ciborium(input)).err()
 }
 
-/// Checks the outcome of decoding `value` as `T`, directly and within each type that serde buffers.
+/// One type for all cases, because each wrapper of each type compiles to a whole decoder.
+#[derive(Serialize, Deserialize)]
+enum Case {
+    Account(Account),
+    List(Vec<Account>),
+    Set(HashSet<Account>),
+    Plain(Plain<Account>),
+    Flat(Flat<u8>),
+    Internal(Internal<u8>),
+    Named(Named),
+    Single(f32),
+    Double(f64),
+    Byte(u8),
+    Tuples(((u8,), u8)),
+    Numbers((Option<i64>, f32)),
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(tag = "type")]
+struct Named {}
+
+/// Checks the outcome of decoding `value` as the content of a variant of [`Case`], directly and
+/// within each type that serde buffers.
 #[track_caller]
-fn assert_outcome<T: Serialize + DeserializeOwned>(value: Json, expected: Result<(), &str>) {
+fn assert_outcome(variant: &str, value: Json, expected: Result<(), &str>) {
+    let value = json!({ variant: value });
     let refusals = [
-        refusal::<T>(&value),
-        refusal::<Flat<T>>(&json!({ "value": value })),
-        refusal::<Internal<T>>(&json!({ "t": "A", "value": value })),
-        refusal::<Adjacent<T>>(&json!({ "c": { "value": value }, "t": "A" })),
-        refusal::<Untagged<T>>(&json!({ "value": value })),
+        refusal::<Case>(&value),
+        refusal::<Flat<Case>>(&json!({ "value": value })),
+        refusal::<Internal<Case>>(&json!({ "t": "A", "value": value })),
+        refusal::<Adjacent<Case>>(&json!({ "c": { "value": value }, "t": "A" })),
+        refusal::<Untagged<Case>>(&json!({ "value": value })),
     ];
     for refusal in &refusals {
         match (refusal, expected) {
@@ -205,17 +228,17 @@ enum Plan {
 #[test]
 fn input_that_would_be_lost_is_refused() {
     let unknown = "unknown field `fee`";
-    assert_outcome::<Account>(json!({ "fee": 0 }), Err(unknown));
-    assert_outcome::<Account>(json!({ "owner": { "amount": 1, "fee": null } }), Err(unknown));
-    assert_outcome::<Vec<Account>>(json!([{ "amount": 1 }, { "fee": 1 }]), Err(unknown));
-    assert_outcome::<Flat<u8>>(json!({ "value": 1, "fee": 1 }), Err(unknown));
-    assert_outcome::<Internal<u8>>(json!({ "t": "B", "fee": 1 }), Err(unknown));
-    assert_outcome::<Plain<Account>>(json!({ "value": {}, "balance": 0 }), Err("`balance`"));
-    assert_outcome::<Account>(json!({ "plan": "Gold" }), Err("unknown variant `Gold`"));
-    assert_outcome::<f32>(json!(0.1), Err("round the number 0.1"));
-    assert_outcome::<f64>(json!(u64::MAX), Err(""));
-    assert_outcome::<u8>(json!(256), Err(""));
-    assert_outcome::<((u8,), u8)>(json!([[1, 2], 3]), Err(""));
+    assert_outcome("Account", json!({ "fee": 0 }), Err(unknown));
+    assert_outcome("Account", json!({ "owner": { "amount": 1, "fee": null } }), Err(unknown));
+    assert_outcome("List", json!([{ "amount": 1 }, { "fee": 1 }]), Err(unknown));
+    assert_outcome("Flat", json!({ "value": 1, "fee": 1 }), Err(unknown));
+    assert_outcome("Internal", json!({ "t": "B", "fee": 1 }), Err(unknown));
+    assert_outcome("Plain", json!({ "value": {}, "balance": 0 }), Err("`balance`"));
+    assert_outcome("Account", json!({ "plan": "Gold" }), Err("unknown variant `Gold`"));
+    assert_outcome("Single", json!(0.1), Err("round the number 0.1"));
+    assert_outcome("Double", json!(u64::MAX), Err(""));
+    assert_outcome("Byte", json!(256), Err(""));
+    assert_outcome("Tuples", json!([[1, 2], 3]), Err(""));
 
     let newer = json!({ "balance": 1, "fee": 1 });
     assert_eq!(decode_state::<Account>(&by_ciborium(&newer)).err().unwrap(), unknown);
@@ -225,25 +248,19 @@ fn input_that_would_be_lost_is_refused() {
 
 #[test]
 fn changes_that_lose_nothing_are_accepted() {
-    assert_outcome::<Account>(json!({}), Ok(()));
-    assert_outcome::<Account>(json!({ "amount": 0, "parent": null, "plan": "Trial" }), Ok(()));
-    assert_outcome::<Account>(json!({ "owner": { "amount": 1 } }), Ok(()));
-    assert_outcome::<HashSet<Account>>(
-        (0..200).map(|it| json!({ "amount": it })).collect(),
-        Ok(()),
-    );
-    assert_outcome::<(Option<i64>, f32)>(json!([1, 0.5]), Ok(()));
+    assert_outcome("Account", json!({}), Ok(()));
+    assert_outcome("Account", json!({ "amount": 0, "parent": null, "plan": "Trial" }), Ok(()));
+    assert_outcome("Account", json!({ "owner": { "amount": 1 } }), Ok(()));
+    assert_outcome("Set", (0..200).map(|it| json!({ "amount": it })).collect(), Ok(()));
+    assert_outcome("Numbers", json!([1, 0.5]), Ok(()));
 }
 
 #[test]
 fn a_type_may_write_fields_that_it_does_not_read() {
-    #[derive(Serialize, Deserialize)]
-    #[serde(tag = "type")]
-    struct Named {}
-    assert_outcome::<Named>(json!(Named {}), Ok(()));
+    assert_outcome("Named", json!(Named {}), Ok(()));
     let cache = [("key".into(), 1)].into();
     let account = Account { label: "new".into(), cache, ..Account::default() };
-    assert_outcome::<Account>(json!(account), Ok(()));
+    assert_outcome("Account", json!(account), Ok(()));
     assert!(encode_state(&account).unwrap_err().contains("different state"));
 }
 
