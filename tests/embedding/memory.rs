@@ -1,28 +1,74 @@
 //! Measures the memory of an idle replica by comparing the live heap bytes of two fully quiescent
-//! in-process clusters, one with many shards and one with few. The result does not depend on the
-//! machine or on timing.
+//! in-process clusters, one with many shards and one with few. I/O buffers are counted apart,
+//! because their number and sizes depend on how messages and writes happened to be batched.
 //!
 //! `cargo test an_idle_replica -- --nocapture` prints the value. Resident memory is higher, and
 //! `coracle-bench idle` measures that.
 
+#![allow(unsafe_code, reason = "an allocator that counts")]
+
+use std::alloc::{GlobalAlloc, Layout, System};
+use std::sync::atomic::{AtomicIsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use coracle::server::KvSessions;
-use coracle::{LocalCluster, LocalClusterConfig, NodeHandle};
+use coracle::{Node, NodeHandle, ShardId};
 use futures_executor::block_on;
-use peak_alloc::PeakAlloc;
 
+use crate::embedding::cluster::Cluster;
 use crate::support::{child, wait};
 
 #[global_allocator]
-static MEMORY: PeakAlloc = PeakAlloc;
+static ALLOCATOR: Counting = Counting;
+
+/// The number of live I/O buffers: long byte arrays and aligned blocks.
+static BUFFERS: AtomicIsize = AtomicIsize::new(0);
+/// The size of all other live allocations.
+static BYTES: AtomicIsize = AtomicIsize::new(0);
+
+fn count(size: usize, align: usize, sign: isize) {
+    match (size, align) {
+        (2048.., 1 | 4096..) => BUFFERS.fetch_add(sign, Relaxed),
+        _ => BYTES.fetch_add(sign * size as isize, Relaxed),
+    };
+}
+
+struct Counting;
+
+// SAFETY: every call is passed on to `System` unchanged.
+unsafe impl GlobalAlloc for Counting {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        count(layout.size(), layout.align(), 1);
+        // SAFETY: the caller upholds the same contract.
+        unsafe { System.alloc(layout) }
+    }
+
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        count(layout.size(), layout.align(), 1);
+        // SAFETY: the caller upholds the same contract.
+        unsafe { System.alloc_zeroed(layout) }
+    }
+
+    unsafe fn realloc(&self, old: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        count(size, layout.align(), 1);
+        count(layout.size(), layout.align(), -1);
+        // SAFETY: the caller upholds the same contract.
+        unsafe { System.realloc(old, layout, size) }
+    }
+
+    unsafe fn dealloc(&self, old: *mut u8, layout: Layout) {
+        count(layout.size(), layout.align(), -1);
+        // SAFETY: the caller upholds the same contract.
+        unsafe { System.dealloc(old, layout) }
+    }
+}
 
 /// Maximum bytes per idle replica, which has an empty key-value store with no open sessions and a
 /// log of one or two entries.
-const REPLICA_BYTES_MAX: usize = 3000;
+const REPLICA_BYTES_MAX: isize = 3000;
 
 /// Shard counts of the smaller and the larger cluster.
-const SHARDS: [u32; 2] = [100, 600];
+const SHARDS: [u32; 2] = [64, 256];
 const NODES: usize = 3;
 
 /// Samples in a row without a new minimum after which the heap counts as settled.
@@ -34,9 +80,11 @@ fn an_idle_replica_takes_little_memory() {
 }
 
 fn compare_clusters() {
-    let [few, many] = SHARDS.map(bytes_asleep);
-    let replicas = NODES * (SHARDS[1] - SHARDS[0]) as usize;
-    let each = many.saturating_sub(few) / replicas;
+    let [(few, few_buffers), (many, many_buffers)] = SHARDS.map(usage_asleep);
+    let shards = (SHARDS[1] - SHARDS[0]) as isize;
+    let buffers = many_buffers - few_buffers;
+    assert!(buffers < shards / 2, "{shards} idle shards hold {buffers} buffers");
+    let each = (many - few) / (NODES as isize * shards);
     println!("{each} bytes per idle replica");
     assert!(
         each <= REPLICA_BYTES_MAX,
@@ -44,27 +92,33 @@ fn compare_clusters() {
     );
 }
 
-/// Returns the bytes allocated by a cluster with `shards` shards once all of them are quiescent.
-fn bytes_asleep(shards: u32) -> usize {
-    let dir = tempfile::tempdir().unwrap();
-    let free = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
-    let config = LocalClusterConfig { shards, ..free };
-    let before = MEMORY.current_usage();
-    let cluster = LocalCluster::start(&config, |_| Box::<KvSessions>::default()).unwrap();
+/// Returns the bytes and buffers of a cluster with `shards` shards once all of them are quiescent.
+fn usage_asleep(shards: u32) -> (isize, isize) {
+    // Every repeated election adds to the logs, so give a busy machine more time.
+    let mut cluster = Cluster::new(NODES as u16, shards).with(|config| {
+        config.election_timeout_ms *= 3;
+        config.heartbeat_interval_ms *= 3;
+    });
+    let (bytes, buffers) = (BYTES.load(Relaxed), BUFFERS.load(Relaxed));
+    for at in 0..NODES {
+        cluster.start(at, |config| Node::builder(config, |_| Box::<KvSessions>::default()));
+    }
     let nodes = cluster.handles();
     wait::until("all shards to quiesce", Duration::from_secs(120), || awake(&nodes));
-    let bytes = settled_usage().saturating_sub(before);
-    cluster.stop();
-    bytes
+    (settled_usage(&nodes) - bytes, BUFFERS.load(Relaxed) - buffers)
 }
 
 /// Returns the heap usage once it has stopped falling. The cores shrink their queues on the ticks
 /// after the last shard has quiesced, and the last status reports may not be freed yet.
-fn settled_usage() -> usize {
-    let (mut lowest, mut steady) = (MEMORY.current_usage(), 0);
+fn settled_usage(nodes: &[NodeHandle]) -> isize {
+    let (mut lowest, mut steady) = (BYTES.load(Relaxed), 0);
     while steady < STEADY_SAMPLES {
+        // A sample means nothing unless every core has run since the previous one.
+        for node in nodes {
+            block_on(node.leader(ShardId(0)));
+        }
         std::thread::sleep(Duration::from_millis(25));
-        let usage = MEMORY.current_usage();
+        let usage = BYTES.load(Relaxed);
         steady = if usage < lowest { 0 } else { steady + 1 };
         lowest = lowest.min(usage);
     }
