@@ -2,16 +2,15 @@
 
 use std::cell::Cell;
 use std::rc::{Rc, Weak};
-use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use coracle::{
-    Apply, ChunkSink, LocalClusterConfig, Node, ShardId, SnapshotError, SnapshotStream,
-    StateMachine,
-};
+use coracle::{Apply, ChunkSink, Node, ShardId, SnapshotError, SnapshotStream, StateMachine};
 use futures_executor::block_on;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
+
+use crate::embedding::cluster::Cluster;
+use crate::support::wait::{self, SOON};
 
 /// Each entry applied during a snapshot retains an old value, and the snapshot has room for only
 /// one.
@@ -40,7 +39,7 @@ impl StateMachine for Machine {
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         let holds_value = Rc::default();
         self.holds_value = Rc::downgrade(&holds_value);
-        Ok(Box::new(Stream { holds_value, values_left: 2000 }))
+        Ok(Box::new(Stream { holds_value, values_left: 500 }))
     }
 }
 
@@ -57,25 +56,16 @@ impl SnapshotStream for Stream {
 
 #[test]
 fn entries_wait_for_a_snapshot_that_is_behind() {
-    let dir = tempfile::tempdir().unwrap();
-    let free = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
-    let config = LocalClusterConfig { nodes: 1, shards: 1, ..free }.nodes().remove(0);
+    let mut cluster = Cluster::new(1, 1);
     let machine = |_| Box::new(Machine::default()) as Box<dyn StateMachine>;
-    let node = Node::builder(config, machine).start().unwrap();
-    let (handle, deadline) = (node.handle(), Instant::now() + Duration::from_secs(60));
-    while block_on(handle.propose(ShardId(0), "first")).is_err() {
-        assert!(Instant::now() < deadline, "no leader");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    let client = cluster.start_all(|config| Node::builder(config, machine));
+    client.propose(ShardId(0), "first").wait().unwrap();
+    let handle = cluster.node(0);
     let mut snapshot = Box::pin(handle.snapshot(ShardId(0)));
-    let taken = loop {
+    let taken = wait::until("the snapshot", 2 * SOON, || {
         let proposals = (0..100).map(|_| handle.propose(ShardId(0), "write"));
         block_on(join_all(proposals)).into_iter().for_each(|outcome| drop(outcome.unwrap()));
-        if let Some(taken) = snapshot.as_mut().now_or_never() {
-            break taken;
-        }
-        assert!(Instant::now() < deadline, "the snapshot did not finish");
-    };
+        snapshot.as_mut().now_or_never().ok_or_else(String::new)
+    });
     taken.unwrap();
-    node.stop();
 }

@@ -1,20 +1,18 @@
 //! Tests of proposing batches through a node's handle.
 
 use std::sync::{Arc, Barrier};
-use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use coracle::{
-    Apply, ApplyRun, Batch, BatchError, CommittedBatch, Config, Consistency, LocalClusterConfig,
-    MemoryLimit, Node, ProposeError, Replies, Sessions, ShardId, StateMachine,
+    Apply, ApplyRun, Batch, BatchError, CommittedBatch, Config, Consistency, MemoryLimit, Node,
+    NodeBuilder, NodeHandle, ProposeError, Replies, Sessions, ShardId, StateMachine,
 };
 
 use crate::embedding::client::plain;
-use crate::embedding::cluster::Fixture;
-use crate::support::wait;
+use crate::embedding::cluster::{Cluster, Fixture};
+use crate::support::wait::{self, SOON};
 
 const SHARD: ShardId = ShardId(0);
-const BOUND: Duration = Duration::from_secs(60);
 
 /// Appends each command to a text, and replies with the text.
 #[derive(Default)]
@@ -35,30 +33,38 @@ impl StateMachine for Text {
     }
 }
 
-fn single(dir: &tempfile::TempDir) -> Config {
-    let free = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
-    LocalClusterConfig { nodes: 1, shards: 1, ..free }.nodes().remove(0)
+fn text(config: Config) -> NodeBuilder {
+    Node::builder(config, |_| Box::new(Text::default()))
+}
+
+/// Starts a single node, and waits until it leads.
+fn single(build: impl Fn(Config) -> NodeBuilder) -> (Cluster, NodeHandle) {
+    let mut cluster = Cluster::new(1, 1);
+    cluster.start(0, build);
+    let node = cluster.node(0);
+    read(&node);
+    (cluster, node)
 }
 
 /// Reads the text, retrying until the node is the leader.
-fn read(node: &Node) -> Bytes {
-    wait::until("a read", BOUND, || {
-        node.handle().query(SHARD, "", Consistency::Linearizable).wait().map_err(|e| e.to_string())
+fn read(node: &NodeHandle) -> Bytes {
+    wait::until("a read", SOON, || {
+        node.query(SHARD, "", Consistency::Linearizable).wait().map_err(|e| e.to_string())
     })
 }
 
-fn propose(node: &Node, commands: &[&str], replies: Replies) -> Result<CommittedBatch, BatchError> {
+fn propose(
+    node: &NodeHandle,
+    commands: &[&str],
+    replies: Replies,
+) -> Result<CommittedBatch, BatchError> {
     let batch = commands.iter().collect::<Batch>().with_replies(replies);
-    node.handle().propose_batch(SHARD, batch).wait()
+    node.propose_batch(SHARD, batch).wait()
 }
 
 #[test]
 fn batches_get_consecutive_indexes_and_their_replies_and_survive_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
-    let config = single(&dir);
-    let start = || Node::builder(config.clone(), |_| Box::new(Text::default())).start().unwrap();
-    let node = start();
-    read(&node);
+    let (mut cluster, node) = single(text);
     let all = propose(&node, &["a", "", "b"], Replies::All).unwrap();
     assert_eq!(all.replies.iter_shared().collect::<Vec<_>>(), ["a", "a", "ab"]);
     let last = propose(&node, &["c", "d"], Replies::Last).unwrap();
@@ -72,24 +78,18 @@ fn batches_get_consecutive_indexes_and_their_replies_and_survive_a_restart() {
     assert!(matches!(many, Err(BatchError::TooLarge { commands: 100_000, .. })), "{many:?}");
     let large = propose(&node, &["x", &"x".repeat(2 << 20)], Replies::None);
     assert!(matches!(large, Err(BatchError::CommandTooLarge { position: 1, .. })), "{large:?}");
-    node.stop();
 
-    let node = start();
-    assert_eq!(read(&node), "abcdef");
-    node.stop();
+    cluster.start(0, text);
+    assert_eq!(read(&cluster.node(0)), "abcdef");
 }
 
 #[test]
 fn the_memory_limit_refuses_a_whole_batch() {
-    let dir = tempfile::tempdir().unwrap();
-    let node = Node::builder(single(&dir), |_| Box::new(Text::default()));
-    let node = node.memory_limit(MemoryLimit::new(1000)).start().unwrap();
-    read(&node);
-    node.handle().propose(SHARD, vec![0; 1000]).wait().unwrap();
+    let (_cluster, node) = single(|config| text(config).memory_limit(MemoryLimit::new(1000)));
+    node.propose(SHARD, vec![0; 1000]).wait().unwrap();
     let refused = propose(&node, &["a", "b"], Replies::None);
     assert_eq!(refused, Err(BatchError::Failed(ProposeError::OUT_OF_MEMORY)));
     assert_eq!(read(&node).len(), 1000);
-    node.stop();
 }
 
 #[test]
@@ -112,17 +112,17 @@ fn overload_refuses_whole_batches() {
         }
     }
 
-    let (dir, barrier) = (tempfile::tempdir().unwrap(), Arc::new(Barrier::new(2)));
-    let gate = barrier.clone();
-    let node = Node::builder(single(&dir), move |_| Box::new(Gate(gate.clone(), Vec::new())));
-    let node = node.start().unwrap();
-    read(&node);
-    let blocking = node.handle().propose(SHARD, "");
+    let barrier = Arc::new(Barrier::new(2));
+    let (_cluster, node) = single(|config| {
+        let gate = barrier.clone();
+        Node::builder(config, move |_| Box::new(Gate(gate.clone(), Vec::new())))
+    });
+    let blocking = node.propose(SHARD, "");
     barrier.wait();
     // The core is blocked, so all batches reach the shard together. The 17th batch crosses the
     // shard's limit of 64 MiB of uncommitted entries.
     let batch = |number| std::iter::repeat_n(vec![number; 1_000_000], 4).collect();
-    let pending: Vec<_> = (0..18).map(|it| node.handle().propose_batch(SHARD, batch(it))).collect();
+    let pending: Vec<_> = (0..18).map(|it| node.propose_batch(SHARD, batch(it))).collect();
     barrier.wait();
     blocking.wait().unwrap();
     let mut accepted = Vec::new();
@@ -136,14 +136,13 @@ fn overload_refuses_whole_batches() {
     assert!((1..18).contains(&(accepted.len() / 4)), "{accepted:?}");
     assert_eq!(read(&node), accepted);
     propose(&node, &["a", "b"], Replies::None).unwrap();
-    node.stop();
 }
 
 #[test]
 fn a_follower_refuses_a_batch_and_names_the_leader() {
     let Fixture { client, cluster } = &Fixture::start(3, plain);
     let nodes = cluster.handles();
-    wait::until("a follower that knows the leader", BOUND, || {
+    wait::until("a follower that knows the leader", SOON, || {
         let leads = |at: &usize| nodes[*at].shard_status(SHARD).wait().is_ok();
         let at = (0..3).find(leads).ok_or("no leader")?;
         let batch = ["a", "b"].into_iter().collect();
@@ -156,14 +155,11 @@ fn a_follower_refuses_a_batch_and_names_the_leader() {
 
 #[test]
 fn raw_commands_for_a_shard_with_sessions_are_reported_as_rejected() {
-    let dir = tempfile::tempdir().unwrap();
-    let node = Node::builder(single(&dir), |_| Box::new(Sessions::new(Text::default())));
-    let node = node.start().unwrap();
-    read(&node);
+    let (_cluster, node) =
+        single(|config| Node::builder(config, |_| Box::new(Sessions::new(Text::default()))));
     let outcome = propose(&node, &["a", "b"], Replies::None);
     assert!(matches!(outcome, Err(BatchError::Rejected { position: 0, .. })), "{outcome:?}");
     assert_eq!(read(&node), "");
-    node.stop();
 }
 
 #[test]
@@ -180,14 +176,11 @@ fn a_panic_in_a_run_names_its_entry() {
         fn query(&self, _: &Bytes, _: &mut BytesMut) {}
     }
 
-    let dir = tempfile::tempdir().unwrap();
-    let node = Node::builder(single(&dir), |_| Box::new(Fragile)).start().unwrap();
-    read(&node);
+    let (_cluster, node) = single(|config| Node::builder(config, |_| Box::new(Fragile)));
     let before = propose(&node, &["a"], Replies::None).unwrap().last_index();
     // The shard may pause after any entry, so add a command after "stone" to keep it from being
     // applied alone.
     let error = propose(&node, &["b", "c", "stone", "d"], Replies::None).unwrap_err();
     assert!(error.cause().is_some_and(ProposeError::outcome_is_unknown), "{error:?}");
     assert!(error.to_string().contains(&format!("entry {} of term", before.0 + 3)), "{error}");
-    node.stop();
 }

@@ -9,19 +9,16 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::sessions::{Entry, SessionLimits, SessionReply};
 use coracle::{
     Apply, Client, ClientError, ClusterIdentity, ClusterPhase, ClusterUuid, Consistency, CoreId,
-    LocalCluster, LocalClusterConfig, LogIndex, MemberRecord, Node, NodeId, PAYLOAD_BYTES_MAX,
-    Sessions, ShardId, StateMachine, Term,
+    LogIndex, MemberRecord, Node, NodeId, PAYLOAD_BYTES_MAX, Sessions, ShardId, StateMachine, Term,
 };
 use coracle_engine::session::OrderedEntry;
 use coracle_engine::wire::MemberList;
 use coracle_engine::wire::client::{
     AnyRequest, AnyResponse, Cause, Description, Request, Response,
 };
-use tempfile::TempDir;
 
 use crate::embedding::cluster::Fixture;
 use crate::embedding::counter::{self, Counter};
-use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
 pub const SHARD: ShardId = ShardId(0);

@@ -94,9 +94,7 @@ impl Cluster {
     #[track_caller]
     pub fn leader(&self, shard: ShardId) -> usize {
         let leads = |node: &Node| node.handle().shard_status(shard).wait().is_ok();
-        wait::until("a leader", SOON, || {
-            self.nodes.iter().position(|it| it.as_ref().is_some_and(leads)).ok_or_else(String::new)
-        })
+        until("a leader", || self.nodes.iter().position(|it| it.as_ref().is_some_and(leads)))
     }
 }
 
@@ -104,6 +102,12 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         self.stop_all();
     }
+}
+
+/// Like [`wait::until`], for a condition that has no reason to report.
+#[track_caller]
+pub fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+    wait::until(what, 2 * SOON, || look().ok_or_else(String::new))
 }
 
 /// For [`Cluster::with`]: replaces a lost leader sooner.

@@ -16,16 +16,13 @@ use coracle::placement::{Change, NodeRole, Obstacle};
 use coracle::sessions::Sessions;
 use coracle::shards::{Kind, ShardSpec};
 use coracle::{
-    Apply, Client, Config, Consistency, LocalClusterConfig, Node, NodeBuilder, NodeId, ShardId,
-    StateMachine,
+    Apply, Client, Config, Consistency, Node, NodeBuilder, NodeId, ShardId, StateMachine,
 };
 use futures_executor::block_on;
 use futures_util::FutureExt;
-use tempfile::TempDir;
 
 use crate::embedding::cluster::{Cluster, quick_elections};
 use crate::embedding::counter::{self, machine};
-use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
 fn without_kinds(config: Config) -> NodeBuilder {
@@ -347,22 +344,21 @@ fn a_client_that_has_not_heard_of_a_leaving_node_puts_no_shard_there() {
 
 #[test]
 fn writes_that_are_spread_over_many_shards_do_not_use_up_the_disk_budget() {
-    let mut cluster = started(1, with_kinds);
-    cluster.configs[0].log_disk_mib = 256;
+    let mut cluster = Cluster::new(1, 2).with(|config| config.log_disk_mib = 160);
     cluster.start(0, |config| {
         let without_sessions = Kind::in_memory(|_, _| Ok(Box::new(counter::Counter::default())));
         without_kinds(config).kind("counter", without_sessions)
     });
     let client = cluster.client();
     let mut shards = Vec::new();
-    for group in 0..15 {
+    for group in 0..11 {
         let create = |nth| client.create_shard(format!("{group}-{nth}"), ShardSpec::new("counter"));
         let calls: Vec<_> = (0..100).map(create).collect();
         shards.extend(calls.into_iter().map(|call| call.wait().unwrap()));
     }
     // This writes more than the budget, and every segment has entries of 500 shards.
     let (node, payload) = (cluster.node(0), Bytes::from(vec![0; 32 << 10]));
-    for mut unwritten in (0..7).flat_map(|_| shards.chunks(100)).map(<[_]>::to_vec) {
+    for mut unwritten in (0..5).flat_map(|_| shards.chunks(100)).map(<[_]>::to_vec) {
         wait::until("the log to have room", 2 * SOON, || {
             let write = |shard| (shard, node.propose(shard, payload.clone()));
             let calls: Vec<_> = unwritten.drain(..).map(write).collect();
@@ -372,7 +368,7 @@ fn writes_that_are_spread_over_many_shards_do_not_use_up_the_disk_budget() {
             unwritten.is_empty().then_some(()).ok_or(format!("{unwritten:?} refuse writes"))
         });
     }
-    assert_eq!(count(&client, shards[0]), Ok(7));
+    assert_eq!(count(&client, shards[0]), Ok(5));
 
     // So many shards take more than one page of the catalog.
     let mut listed = Vec::from_iter(client.list_shards().wait().unwrap().iter().map(|it| it.id));

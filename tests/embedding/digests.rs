@@ -80,9 +80,8 @@ fn a_difference_that_no_result_shows_is_found_on_request() {
 fn the_store_compares_its_writes_and_its_keys() {
     use coracle::bytes::{Bytes, BytesMut};
     use coracle::store::{Logic, LogicError, Reader, Store, Transaction};
-    use coracle::{Apply, LocalCluster, LocalClusterConfig, Node};
+    use coracle::{Apply, Node};
 
-    use crate::support::ports::Ports;
     use crate::support::wait::{self, SOON};
 
     struct Writes(bool);

@@ -10,20 +10,16 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use coracle::durable::{Durable, MachineError};
-use coracle::error::StartError;
 use coracle::logs::Log;
 use coracle::sessions::{Entry, RequestId, SessionReply};
 use coracle::{
-    Apply, Client, Config, Consistency, LocalCluster, LocalClusterConfig, LogIndex, Node,
-    NodeBuilder, NodeHandle, NodeId, ShardId,
+    Apply, Client, Config, Consistency, LogIndex, Node, NodeBuilder, NodeHandle, NodeId, ShardId,
 };
 use futures_executor::block_on;
-use tempfile::TempDir;
 
 use self::tally::tallies;
 use crate::embedding::cluster::Cluster;
 use crate::embedding::counter;
-use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
 const SHARD: ShardId = ShardId(1);

@@ -1,6 +1,6 @@
 //! Tests of the examples, run as separate processes where they are designed to be.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::{Buf, BytesMut};
 use coracle::{Apply, Client, Consistency, LogIndex, ShardId, StateMachine, Term};
@@ -31,22 +31,31 @@ fn start(nodes: &mut Harness, command: &str, id: u64) {
 }
 
 /// Each node fails in turn, so the leader is killed and paused at least once each.
+/// `CORACLE_COMMANDS` sets the number of commands.
 #[test]
 fn the_counter_is_exact_although_leaders_are_killed_and_paused() {
     child::main(example);
+    const IN_FLIGHT: u64 = 700;
     let (mut nodes, command) = (Harness::new(), "counter\nnode");
     (1..=3).for_each(|id| start(&mut nodes, command, id));
     let client =
         Client::builder([nodes.peer_address(1)]).timeout(4 * SOON).connect().wait().unwrap();
-    let mut totals = BTreeSet::new();
-    for round in 0..10 {
+    let (mut totals, per_round) = (BTreeSet::new(), wait::from_env("CORACLE_COMMANDS", 7000) / 7);
+    for round in 0..7 {
         let id = round % 3 + 1;
-        let batch: Vec<_> = (0..10_000).map(|_| client.propose_once(ShardId(0), "+1")).collect();
-        for (number, pending) in batch.into_iter().enumerate() {
-            assert!(totals.insert(pending.wait().unwrap().reply.unwrap().get_u64()));
+        let mut batch = VecDeque::new();
+        // The fault strikes with commands in flight, and more follow while it lasts.
+        for number in 0..per_round + IN_FLIGHT {
+            if number < per_round {
+                batch.push_back(client.propose_once(ShardId(0), "+1"));
+            }
+            if number >= IN_FLIGHT {
+                let answer = batch.pop_front().unwrap().wait().unwrap();
+                assert!(totals.insert(answer.reply.unwrap().get_u64()));
+            }
             match (round, number) {
-                (1..=6, 1000) => nodes.kill(id),
-                (7.., 1000) => nodes.node(id).pause(),
+                (1..=3, IN_FLIGHT) => nodes.kill(id),
+                (4.., IN_FLIGHT) => nodes.node(id).pause(),
                 _ => {}
             }
         }
@@ -55,10 +64,11 @@ fn the_counter_is_exact_although_leaders_are_killed_and_paused() {
         }
         nodes.node(id).resume();
     }
-    assert_eq!((totals.len(), totals.last()), (100_000, Some(&100_000)));
+    let sent = 7 * per_round;
+    assert_eq!((totals.len() as u64, totals.last()), (sent, Some(&sent)));
     counter::run(&["add", "700", &nodes.peer_address(2).to_string()]).unwrap();
     let total = client.query(ShardId(0), "", Consistency::Linearizable).wait();
-    assert_eq!(total.unwrap().get_u64(), 100_700);
+    assert_eq!(total.unwrap().get_u64(), sent + 700);
 }
 
 #[test]

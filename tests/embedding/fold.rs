@@ -6,12 +6,9 @@ use std::thread::{self, ThreadId};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
-use coracle::{
-    Apply, Client, Consistency, LocalCluster, LocalClusterConfig, Node, ShardId, StateMachine,
-};
+use coracle::{Apply, Client, Consistency, Node, ShardId, StateMachine};
 
 use crate::embedding::cluster::Cluster;
-use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
 const SHARD: ShardId = ShardId(0);

@@ -1,18 +1,16 @@
 //! Tests of using a node's handle without an async runtime, and of its event stream.
 
 use std::ops::Range;
-use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use coracle::{
-    Apply, ClusterEvent, Consistency, LocalClusterConfig, Node, NodeHandle, Restore, ShardId,
+    Apply, ClusterEvent, Config, Consistency, Node, NodeBuilder, NodeHandle, Restore, ShardId,
     SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
 };
 use futures_util::StreamExt;
 
-use crate::support::wait;
-
-const BOUND: Duration = Duration::from_secs(30);
+use crate::embedding::cluster::Cluster;
+use crate::support::wait::{self, SOON};
 
 /// Replies with the number of entries applied before.
 #[derive(Default)]
@@ -43,19 +41,23 @@ impl StateMachine for Count {
     }
 }
 
+fn counting(config: Config) -> NodeBuilder {
+    Node::builder(config, |_| Box::new(Count::default()))
+}
+
 #[test]
 fn many_payloads_are_applied_in_their_order_and_events_come_as_a_stream() {
-    let dir = tempfile::tempdir().unwrap();
-    let free = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
-    let config = LocalClusterConfig { nodes: 1, shards: 4, ..free }.nodes().remove(0);
-    let node = Node::builder(config, |_| Box::new(Count::default())).start().unwrap();
-    let handle = node.handle();
+    let mut cluster = Cluster::new(1, 4);
+    cluster.start(0, counting);
+    let handle = cluster.node(0);
     let shard = handle.shard_of(b"{user7}.name");
     assert_eq!(shard, handle.shard_of(b"{user7}.mail"));
-    let since = Instant::now();
-    while let Err(error) = handle.propose(shard, "first").wait() {
-        assert!(error.is_retryable() && since.elapsed() < BOUND, "{error}");
-    }
+    wait::until("a leader", SOON, || {
+        let outcome = handle.propose(shard, "first").wait();
+        outcome
+            .inspect_err(|error| assert!(error.is_retryable(), "{error}"))
+            .map_err(|error| error.to_string())
+    });
     let answers =
         handle.propose_many(shard, ["a", "b", "c"]).into_iter().map(|it| it.wait().unwrap());
     let replies: Vec<Bytes> = answers.map(|answer| answer.reply).collect();
@@ -68,37 +70,30 @@ fn many_payloads_are_applied_in_their_order_and_events_come_as_a_stream() {
     let wanted = ClusterEvent::SnapshotTaken { shard, index };
     let mut taken = events.filter(|event| std::future::ready(*event == wanted)).boxed();
     assert_eq!(futures_executor::block_on(taken.next()), Some(wanted.clone()));
-    node.stop();
 }
 
 #[test]
 fn entries_stay_in_memory_only_while_a_follower_lacks_them() {
-    let dir = tempfile::tempdir().unwrap();
-    let free = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
-    let configs = LocalClusterConfig { shards: 1, ..free }.nodes();
-    let start = |at: usize| {
-        Node::builder(configs[at].clone(), |_| Box::new(Count::default())).start().unwrap()
-    };
+    let mut cluster = Cluster::new(3, 1);
     // Write on every poll, because a quiescent shard frees its entries anyway.
-    let write_until = |nodes: &[Node], bytes: usize, wanted: Range<u64>| {
-        wait::until("the memory of the leader", BOUND, || {
+    let write_until = |cluster: &Cluster, bytes: usize, wanted: Range<u64>| {
+        wait::until("the memory of the leader", SOON, || {
             let takes = |node: &NodeHandle| node.propose(ShardId(0), vec![0; bytes]).wait().is_ok();
-            let leader = nodes.iter().map(Node::handle).find(takes).ok_or("no leader")?;
+            let leader = cluster.handles().into_iter().find(takes).ok_or("no leader")?;
             let held = futures_executor::block_on(leader.status())[0].counters.log_memory_bytes;
             wanted.contains(&held).then_some(()).ok_or(format!("{held} bytes"))
         });
     };
-    let mut nodes = vec![start(0), start(1), start(2)];
-    write_until(&nodes, 1, 0..u64::MAX);
-    for node in &nodes {
-        wait::until("the first entry", BOUND, || {
-            let count = node.handle().query(ShardId(0), "", Consistency::Stale).wait();
+    cluster.start_all(counting);
+    write_until(&cluster, 1, 0..u64::MAX);
+    for node in cluster.handles() {
+        wait::until("the first entry", SOON, || {
+            let count = node.query(ShardId(0), "", Consistency::Stale).wait();
             count.ok().filter(|count| count[..] != [0; 8]).ok_or("not applied".to_owned())
         });
     }
-    nodes.remove(2).stop();
-    write_until(&nodes, 512 << 10, 4 << 20..u64::MAX);
-    nodes.push(start(2));
-    write_until(&nodes, 1, 0..2 << 20);
-    nodes.into_iter().for_each(Node::stop);
+    cluster.stop(2);
+    write_until(&cluster, 512 << 10, 4 << 20..u64::MAX);
+    cluster.start(2, counting);
+    write_until(&cluster, 1, 0..2 << 20);
 }

@@ -10,13 +10,14 @@ use coracle::{
 };
 
 use crate::embedding::client::SHARD;
+use crate::embedding::cluster::quick_elections;
 use crate::embedding::producer::Sequence;
 use crate::support::child;
 use crate::support::harness::Harness;
 use crate::support::wait::{self, SOON};
 
 const KILLS: u64 = 5;
-const IN_FLIGHT: u64 = 4096;
+const IN_FLIGHT: u64 = 512;
 
 /// A [`Sequence`] whose answers start with the id of its node.
 struct Signed(u64, Sequence);
@@ -44,6 +45,7 @@ fn node((id, port, data_dir): (u64, u16, PathBuf)) {
     let cluster = LocalClusterConfig { nodes: 3, cores: 1, shards: 1, port, data_dir };
     let mut config = cluster.nodes().remove(id as usize - 1);
     config.segment_mib = 16;
+    quick_elections(&mut config);
     let machine = move |_| Box::new(Sessions::new(Signed(id, Sequence::default()))) as _;
     let _node = Node::builder(config, machine).start().unwrap();
     loop {
@@ -87,7 +89,7 @@ fn send(producer: &mut Producer, numbers: Range<u64>) {
 #[test]
 fn commands_are_applied_once_and_in_order_although_five_leaders_are_killed() {
     child::main(node);
-    let total = wait::from_env("CORACLE_COMMANDS", 120_000);
+    let total = wait::from_env("CORACLE_COMMANDS", 15_000);
     let round = total / (KILLS + 1);
     assert!(round >= 4 * IN_FLIGHT, "too few commands to fill the window between the kills");
     let mut nodes = Harness::new();

@@ -11,11 +11,9 @@ use coracle::membership::{self, Reconfiguration, Transition};
 use coracle::{Client, Config, Consistency, LogIndex, Node, NodeBuilder, ShardId};
 use coracle_engine::durable::history::Change;
 use futures_util::FutureExt;
-use tempfile::TempDir;
 
 use crate::embedding::cluster::{Cluster, short_log};
 use crate::embedding::counter::Counter;
-use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
 const SHARD: ShardId = ShardId(0);

@@ -2,9 +2,10 @@
 
 use bytes::{Bytes, BytesMut};
 use coracle::{
-    Apply, ClientError, LocalClusterConfig, MemoryLimit, Node, ProposeError, Sessions, ShardId,
-    StateMachine,
+    Apply, ClientError, MemoryLimit, Node, ProposeError, Sessions, ShardId, StateMachine,
 };
+
+use crate::embedding::cluster::Cluster;
 
 /// Appends each payload to a buffer. An empty payload clears the buffer.
 #[derive(Default)]
@@ -31,23 +32,25 @@ impl StateMachine for Buffer {
 
 #[test]
 fn proposals_that_add_data_are_refused_at_the_limit() {
-    let dir = tempfile::tempdir().unwrap();
-    let free = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
-    let config = LocalClusterConfig { nodes: 1, shards: 2, ..free }.nodes().remove(0);
+    let mut cluster = Cluster::new(1, 2);
     let limit = MemoryLimit::new(1000);
-    let node = Node::builder(config, |_| Box::new(Sessions::new(Buffer::default())));
-    let node = node.memory_limit(limit.clone()).start().unwrap();
-    let client = node.handle().client().connect().wait().unwrap();
+    let client = cluster.start_all(|config| {
+        Node::builder(config, |_| Box::new(Sessions::new(Buffer::default())))
+            .memory_limit(limit.clone())
+    });
     let (full, other) = (ShardId(0), ShardId(1));
 
     client.propose_once(full, vec![0; 1000]).wait().unwrap();
     assert_eq!(client.propose_once(other, "x").wait().unwrap_err(), ClientError::OutOfMemory);
     assert!(limit.used_bytes() >= 1000);
     let plain = coracle::sessions::Entry::Plain("x".into()).encode();
-    assert!(matches!(node.handle().propose(other, plain).wait(), Err(ProposeError::OUT_OF_MEMORY)));
+    assert!(matches!(
+        cluster.node(0).propose(other, plain).wait(),
+        Err(ProposeError::OUT_OF_MEMORY)
+    ));
 
     client.propose_once(full, "").wait().unwrap();
     client.propose_once(other, "x").wait().unwrap();
-    node.stop();
+    cluster.stop(0);
     assert_eq!(limit.used_bytes(), 0);
 }

@@ -9,16 +9,14 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::sessions::Entry;
 use coracle::stored_node::{StoredNode, random_cluster_uuid};
 use coracle::{
-    Apply, Client, ClientError, Config, Consistency, Layer, LocalClusterConfig, Node, Restore,
-    SessionClient, Sessions, ShardId, SnapshotError, SnapshotStream, StateMachine, Timers,
+    Apply, Client, ClientError, Config, Consistency, Layer, Node, Restore, SessionClient, Sessions,
+    ShardId, SnapshotError, SnapshotStream, StateMachine, Timers,
 };
 use futures_executor::block_on;
-use tempfile::TempDir;
 
 use crate::embedding::client::{SHARD, plain};
 use crate::embedding::cluster::{Cluster, Fixture};
 use crate::embedding::counter::{Counter, machine as with_sessions};
-use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
 type Factory = fn(ShardId) -> Box<dyn StateMachine>;

@@ -9,15 +9,13 @@ use bytes::Bytes;
 use coracle::logs::{Log, Start};
 use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::{
-    Client, Config, Consistency, LocalClusterConfig, LogIndex, Node, NodeBuilder, NodeHandle,
-    NodeId, QueryError, ShardId, typed,
+    Client, Config, Consistency, LogIndex, Node, NodeBuilder, NodeHandle, NodeId, QueryError,
+    ShardId, typed,
 };
 use futures_executor::block_on;
-use tempfile::TempDir;
 
 use crate::embedding::cluster::{Cluster, quick_elections, short_log};
 use crate::embedding::counter;
-use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
 const SHARD: ShardId = ShardId(0);
@@ -266,8 +264,9 @@ fn the_store_deletes_the_keys_of_a_shard_and_fetches_them_again() {
     }
 
     let write = |client: &Client, number: u64| {
-        let random = std::iter::repeat_with(|| fastrand::u8(..)).take(500_000);
-        let item: Vec<u8> = number.to_be_bytes().into_iter().chain(random).collect();
+        let mut item = vec![0; 500_000];
+        fastrand::Rng::new().fill(&mut item);
+        item[..8].copy_from_slice(&number.to_be_bytes());
         client.propose_once(SHARD, item).wait().unwrap();
     };
     let count = |node: &NodeHandle| {

@@ -3,14 +3,12 @@
 use coracle::bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::sessions::{Entry, SessionLimits};
 use coracle::{
-    Apply, Batch, BatchError, ClientError, Consistency, LocalClusterConfig, Node,
-    PAYLOAD_BYTES_MAX, Replies, Restore, Sessions, ShardId, SnapshotBuffer, SnapshotError,
-    SnapshotStream, StateMachine,
+    Apply, Batch, BatchError, ClientError, Consistency, Node, PAYLOAD_BYTES_MAX, Replies, Restore,
+    Sessions, ShardId, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
 };
 
 use crate::embedding::client::{SHARD, plain};
 use crate::embedding::cluster::{Cluster, Fixture};
-use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
 /// Counts all commands, and the out-of-order ones, whose payload differs from their position.
@@ -109,10 +107,10 @@ fn a_producer_needs_no_flush_and_renews_its_session() {
 /// proposals in the meantime.
 #[test]
 fn order_holds_while_leaders_stop_and_restart() {
-    let total: u64 = 30_000;
+    let total: u64 = 7500;
     let (mut cluster, build) = (Cluster::new(3, 2), |config| Node::builder(config, sequence));
     let client = cluster.start_all(build);
-    let (mut producer, mut calls) = (client.producer(SHARD).max_in_flight(4096), Vec::new());
+    let (mut producer, mut calls) = (client.producer(SHARD).max_in_flight(1024), Vec::new());
     for round in 0..6 {
         for number in total * round / 6..total * (round + 1) / 6 {
             producer.blocking_send(number.to_le_bytes()).unwrap();

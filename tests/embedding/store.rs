@@ -9,14 +9,9 @@ use coracle::store::{
     Error, KeyRange, Logic, LogicError, Reader, Refusal, Store, StoreClient, Transaction,
     WriteBatch,
 };
-use coracle::{
-    Apply, Client, Config, Consistency, LocalCluster, LocalClusterConfig, Node, NodeBuilder,
-    NodeHandle, ShardId,
-};
-use tempfile::TempDir;
+use coracle::{Apply, Config, Consistency, Node, NodeBuilder, NodeHandle, ShardId};
 
 use crate::embedding::cluster::{Cluster, quick_elections, short_log};
-use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
 const SHARDS: [ShardId; 2] = [ShardId(0), ShardId(1)];

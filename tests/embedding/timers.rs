@@ -7,12 +7,13 @@ use bytes::{BufMut, Bytes, BytesMut};
 use coracle::sessions::{Entry as SessionEntry, SessionId, SessionReply};
 use coracle::timers::{Entry, TimerReply};
 use coracle::{
-    Apply, Consistency, HookCall, HookTimes, LeaderHook, LocalCluster, LocalClusterConfig,
-    NodeHandle, Sessions, ShardId, StateMachine, Timers,
+    Apply, Consistency, HookCall, HookTimes, LeaderHook, Node, NodeHandle, Sessions, ShardId,
+    StateMachine, Timers,
 };
 use coracle_engine::core::CoreCounters;
+use futures_executor::block_on;
 
-use crate::embedding::machines::until;
+use crate::embedding::cluster::{Cluster, until};
 
 const SHARD: ShardId = ShardId(1);
 
@@ -52,18 +53,13 @@ fn unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
 }
 
-fn start(dir: &std::path::Path, beat: Option<Duration>) -> LocalCluster {
-    let free = LocalClusterConfig::on_free_ports(dir).unwrap();
-    let config = LocalClusterConfig { shards: 2, ..free };
+fn start(beat: Option<Duration>) -> Cluster {
+    let mut cluster = Cluster::new(3, 2);
     let machine = move |_| {
         Box::new(Timers::new(Journal { lines: Vec::new(), beat })) as Box<dyn StateMachine>
     };
-    LocalCluster::start(&config, machine).unwrap()
-}
-
-/// Blocks this thread until `answer` completes.
-fn wait<T: Send + 'static>(answer: impl Future<Output = T> + Send + 'static) -> T {
-    coracle::wal::run(|_| answer).unwrap()
+    cluster.start_all(|config| Node::builder(config, machine));
+    cluster
 }
 
 /// Proposes to the current leader.
@@ -71,7 +67,7 @@ fn propose(nodes: &[NodeHandle], payload: &Bytes) -> Bytes {
     until("a proposal", || {
         nodes.iter().find_map(|node| {
             let pending = node.propose(SHARD, payload.clone());
-            wait(pending).ok().map(|committed| committed.reply)
+            block_on(pending).ok().map(|committed| committed.reply)
         })
     })
 }
@@ -85,30 +81,28 @@ fn set(nodes: &[NodeHandle], in_ms: u64, payload: String) {
 /// Returns how often `line` was applied, according to the leader.
 fn count(nodes: &[NodeHandle], line: &str) -> usize {
     let all = until("a read", || {
-        nodes.iter().find_map(|node| wait(node.query(SHARD, "", Consistency::Linearizable)).ok())
+        nodes
+            .iter()
+            .find_map(|node| block_on(node.query(SHARD, "", Consistency::Linearizable)).ok())
     });
     all.split(|byte| *byte == b'\n').filter(|found| *found == line.as_bytes()).count()
 }
 
 /// Returns the sum of a counter over all cores.
 fn sum(nodes: &[NodeHandle], counter: impl Fn(CoreCounters) -> u64) -> u64 {
-    let status = |node: &NodeHandle| {
-        let node = node.clone();
-        wait(async move { node.status().await })
-    };
+    let status = |node: &NodeHandle| block_on(node.status());
     nodes.iter().flat_map(status).map(|core| counter(core.counters)).sum()
 }
 
 fn hand_over(nodes: &[NodeHandle]) {
     until("a transfer", || {
-        nodes.iter().find_map(|node| wait(node.transfer_leadership(SHARD, None)).ok())
+        nodes.iter().find_map(|node| block_on(node.transfer_leadership(SHARD, None)).ok())
     });
 }
 
 #[test]
 fn timers_fire_once_and_hooks_go_on_while_leaders_change() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = start(dir.path(), Some(Duration::from_millis(20)));
+    let cluster = start(Some(Duration::from_millis(20)));
     let nodes = cluster.handles();
     for number in 0..30 {
         set(&nodes, number * 20, format!("timer {number}"));
@@ -126,13 +120,11 @@ fn timers_fire_once_and_hooks_go_on_while_leaders_change() {
     for number in 0..30 {
         assert_eq!(count(&nodes, &format!("timer {number}")), 1);
     }
-    cluster.stop();
 }
 
 #[test]
 fn a_shard_sleeps_until_its_next_timer_is_due() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = start(dir.path(), None);
+    let cluster = start(None);
     let nodes = cluster.handles();
     let awake = |nodes: &[NodeHandle]| sum(nodes, |counters| counters.shards_awake);
     set(&nodes, 3_600_000, "in an hour".to_owned());
@@ -143,20 +135,17 @@ fn a_shard_sleeps_until_its_next_timer_is_due() {
     until("a timer of a quiescent shard", || (count(&nodes, "soon") > 0).then_some(()));
     until("sleep", || (awake(&nodes) == 0).then_some(()));
     assert_eq!((count(&nodes, "soon"), count(&nodes, "in an hour")), (1, 0));
-    cluster.stop();
 }
 
 /// Sessions get the time only from the leader's hook.
 #[test]
 fn sessions_expire_without_anybody_telling_the_time() {
-    let dir = tempfile::tempdir().unwrap();
-    let free = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
-    let config = LocalClusterConfig { shards: 2, ..free };
+    let mut cluster = Cluster::new(3, 2);
     let machine = |_| {
         let journal = Journal { lines: Vec::new(), beat: None };
         Box::new(Sessions::new(journal)) as Box<dyn StateMachine>
     };
-    let cluster = LocalCluster::start(&config, machine).unwrap();
+    cluster.start_all(|config| Node::builder(config, machine));
     let nodes = cluster.handles();
     let ask =
         |entry: SessionEntry| SessionReply::decode(&propose(&nodes, &entry.encode())).unwrap();
@@ -174,5 +163,4 @@ fn sessions_expire_without_anybody_telling_the_time() {
     until("ticks", || (sum(&nodes, |counters| counters.hook_calls) >= 2).then_some(()));
     until("sleep", || (sum(&nodes, |counters| counters.shards_awake) == 0).then_some(()));
     assert_eq!(ask(SessionEntry::Close { session }), SessionReply::UnknownSession);
-    cluster.stop();
 }

@@ -11,18 +11,15 @@ use coracle::status::MachineIssue;
 use coracle::testing::MemoryCluster;
 use coracle::typed::{self, Error, Machine};
 use coracle::{
-    Apply, ClientError, Consistency, LocalClusterConfig, LogIndex, Node, ProposeError, QueryError,
-    Sessions, ShardId, SnapshotError, StateMachine, Term, restore_chunks, snapshot_chunks,
+    Apply, ClientError, Consistency, LogIndex, Node, ProposeError, QueryError, Sessions, ShardId,
+    SnapshotError, StateMachine, Term, restore_chunks, snapshot_chunks,
 };
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
-use tempfile::TempDir;
 
 use crate::embedding::client::SHARD;
 use crate::embedding::cluster::{Cluster, Fixture};
 use crate::support::child;
-use crate::support::ports::Ports;
-use crate::support::wait::{self, SOON};
 
 const NOW: Consistency = Consistency::Linearizable;
 

@@ -56,18 +56,23 @@ impl Cluster {
         Client::builder(addresses).timeout(4 * SOON).connect().wait().unwrap()
     }
 
-    /// Like [`wait::until`], but fails at once if a node has ended or panicked.
+    /// Like [`wait::until`], but fails early if a node has ended or panicked.
     #[track_caller]
     pub fn wait<T>(
         &mut self,
         what: &str,
         mut look: impl FnMut(&mut Self) -> Result<T, String>,
     ) -> T {
+        let mut polls = 0_u32;
         wait::until(what, 2 * SOON, || {
             self.assert_running();
-            for (id, process) in &self.running {
-                assert!(!process.output().contains("panicked"), "node {id} has panicked");
+            // Searching the logs costs more than most conditions do.
+            if polls.is_multiple_of(50) {
+                for (id, process) in &self.running {
+                    assert!(!process.output().contains("panicked"), "node {id} has panicked");
+                }
             }
+            polls += 1;
             look(self)
         })
     }

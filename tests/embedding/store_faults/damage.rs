@@ -91,6 +91,11 @@ fn a_node_that_starts_with_damaged_or_old_files_is_rebuilt() {
         let version = u64::from_le_bytes(*current.first_chunk().unwrap());
         damage(&cluster.state(2, &format!("store/v{version}")), 20);
     });
+    // A shard's records come before its keys, so they are in the first block of a table.
+    harm_while_down(&mut cluster, &load, 3, |cluster| {
+        let tables = cluster.tables(3).into_iter().filter(|(_, bytes)| *bytes > 100);
+        tables.for_each(|(table, _)| damage(&table, 50));
+    });
 
     let checkpoints = cluster.logged(1, CHECKPOINT);
     cluster.wait("checkpoints that the copy lacks", |cluster| {
@@ -103,17 +108,5 @@ fn a_node_that_starts_with_damaged_or_old_files_is_rebuilt() {
     cluster.start_all();
     load.check_node(&mut cluster, 1);
     cluster.wait_for_output(1, "missing, damaged or an old copy");
-    load.finish(&mut cluster);
-}
-
-#[test]
-fn one_start_rebuilds_a_node_whose_records_are_damaged() {
-    child::main(super::node::run);
-    let (mut cluster, load) = start();
-    // A shard's records come before its keys, so they are in the first block of a table.
-    harm_while_down(&mut cluster, &load, 1, |cluster| {
-        let tables = cluster.tables(1).into_iter().filter(|(_, bytes)| *bytes > 100);
-        tables.for_each(|(table, _)| damage(&table, 50));
-    });
     load.finish(&mut cluster);
 }

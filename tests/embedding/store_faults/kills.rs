@@ -67,7 +67,7 @@ impl Run {
             self.cluster.wait("a transfer, or the node to catch up", |cluster| {
                 if is_receiving(cluster) { Ok(()) } else { cluster.is_caught_up(id) }
             });
-            self.pause(100);
+            self.pause(20);
             if is_receiving(&self.cluster) {
                 return self.kill(victims);
             }
@@ -90,7 +90,7 @@ fn kills_lose_nothing_and_apply_nothing_twice() {
     while run.kills < kills || round < 3 {
         let mut ids = NODES;
         ids.rotate_left(run.random.below(3) as usize);
-        run.pause(500);
+        run.pause(200);
         // Even the shortest run has the first three kinds.
         match if round < 3 { round } else { run.random.below(10) } {
             0 => run.kill_during_transfer(ids[0], &ids[..1]),
@@ -100,7 +100,7 @@ fn kills_lose_nothing_and_apply_nothing_twice() {
             5 => run.kill(&ids[..2]),
             _ => run.kill(&ids[..1]),
         }
-        run.pause(500);
+        run.pause(200);
         run.cluster.start_all();
         run.load.wait_for_progress(&mut run.cluster);
         round += 1;

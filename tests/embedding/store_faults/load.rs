@@ -26,8 +26,8 @@ const REGISTERS: u64 = 3;
 /// Registers are replaced after this many operations, which keeps their histories decidable.
 const OPERATIONS_PER_GENERATION: u64 = 1000;
 const BULK: &str = "bulk";
-const BULK_WINDOW: u64 = 16;
-const BULK_VALUE_BYTES: usize = 1000;
+const BULK_WINDOW: u64 = 4;
+const BULK_VALUE_BYTES: usize = 4000;
 
 /// Sends numbered commands, each exactly once.
 struct Writer {
@@ -90,7 +90,7 @@ impl Shared {
             let answer = writer.send(shard, [&key, expected, &value]).wait().unwrap();
             let reply = if answer.reply.unwrap() == DONE { Reply::Ok } else { Reply::Nil };
             self.history.lock().replied(&operation, reply);
-            thread::sleep(Duration::from_millis(random.below(40)));
+            thread::sleep(Duration::from_millis(random.below(200)));
         }
     }
 
@@ -106,7 +106,7 @@ impl Shared {
             let (shard, key, value) = bulk(random.below(first + BULK_WINDOW));
             assert_eq!(get(&writer.client, shard, &key), value);
             // Slow down, so that the state of a long run stays small enough to transfer quickly.
-            thread::sleep(Duration::from_millis(first / 40));
+            thread::sleep(Duration::from_millis(first / 4));
         }
     }
 }

@@ -6,14 +6,11 @@ use coracle::durable::Durable;
 use coracle::logs::Log;
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
 use coracle::versions::{self, Refusal, Schema};
-use coracle::{
-    Apply, ClientError, Config, LocalClusterConfig, Node, NodeBuilder, Sessions, StateMachine,
-};
+use coracle::{Apply, ClientError, Config, Node, NodeBuilder, Sessions, StateMachine};
 use futures_executor::block_on;
 
 use crate::embedding::client::SHARD;
 use crate::embedding::cluster::Cluster;
-use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
 /// A command is a digit, the version that it needs. It adds the version in effect to a total, which

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
+use std::time::Duration;
 
 use coracle::status::ReplicaState;
 use coracle::{Client, Consistency, LocalClusterConfig, Node, typed};
@@ -36,7 +37,7 @@ fn node((id, port, data_dir, version, compacts): (usize, u16, PathBuf, u32, bool
         {
             println!("the balance is {balance}.");
         }
-        thread::sleep(std::time::Duration::from_millis(50));
+        thread::sleep(Duration::from_millis(50));
     }
 }
 
@@ -61,7 +62,7 @@ struct Load {
 impl Load {
     fn run(&self, client: &typed::Client<v1::Account>) {
         while !self.ends.load(Relaxed) {
-            for call in [(); 32].map(|()| client.propose(SHARD, &v1::Command::Deposit { euros: 1 }))
+            for call in [(); 16].map(|()| client.propose(SHARD, &v1::Command::Deposit { euros: 1 }))
             {
                 let (before, now) = (self.balance.load(Relaxed), call.wait().unwrap());
                 if self.has_switched.load(Relaxed) {
@@ -72,11 +73,14 @@ impl Load {
                 }
                 self.balance.store(now, Relaxed);
             }
+            // Every restart replays the whole log, so keep it short.
+            thread::sleep(Duration::from_millis(50));
         }
     }
 
     fn wait_for_deposits(&self) {
-        let goal = self.balance.load(Relaxed) + 200;
+        let goal =
+            self.balance.load(Relaxed) + 32 * if self.has_switched.load(Relaxed) { 99 } else { 1 };
         wait::until("deposits", SOON, || {
             (self.balance.load(Relaxed) > goal).then_some(()).ok_or(String::new())
         });
