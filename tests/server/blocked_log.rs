@@ -30,11 +30,12 @@ fn a_log_that_nobody_reads_holds_nobody_up() {
     command.args(text.split(' ')).stdout(Stdio::null()).stderr(Stdio::piped());
     let node = Ended(command.spawn().unwrap());
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, ports.client(1)));
-    // These writes log far more than the pipe can buffer.
-    for number in 0..2000 {
-        wait::until("a write", SOON, || {
+    // Each connection logs a line of over 100 bytes, and the pipe holds 64 KiB.
+    for number in 1..=1000 {
+        let request = if number % 50 == 0 { "SET key value" } else { "PING" };
+        wait::until(request, SOON, || {
             let mut client = Connection::open(address, SOON).map_err(|error| error.to_string())?;
-            match client.command(&format!("SET key {number}")).map_err(|error| error.to_string())? {
+            match client.command(request).map_err(|error| error.to_string())? {
                 Reply::Simple(_) => Ok(()),
                 other => Err(other.to_string()),
             }

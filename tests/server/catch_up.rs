@@ -12,7 +12,7 @@ use crate::support::snapshots::{damage, manifests, save};
 use crate::support::wait::{self, SOON};
 
 /// Slow transfers, a small in-memory log, and snapshots only on request.
-const SETTINGS: &str = "--segment-mib 16 --log-memory-mib 1 --snapshot-log-mib 1000000 --keep-log-mib 0 \
+const SETTINGS: &str = "--log-memory-mib 1 --snapshot-log-mib 1000000 --keep-log-mib 0 \
                         --keep-log-s 0 --transfer-mib-per-s 1";
 
 /// Number of 100 kB values at which a snapshot of shard 0 takes three seconds to send.
@@ -38,7 +38,7 @@ fn start(mut cluster: Cluster) -> Cluster {
 fn write(cluster: &Cluster, keys: u32) {
     let (mut client, value) = (cluster.client(), "v".repeat(100_000));
     for key in (0..keys).map(|nth| key_in_shard(&format!("large-{nth}"), 0)) {
-        wait::until("a write", SOON, || client.set(&key, &value, SOON).done());
+        client.store(&key, &value);
     }
 }
 
@@ -49,10 +49,15 @@ fn save_both(cluster: &Cluster, mark: &str) -> String {
     format!("{mark}-2")
 }
 
-/// Counts the lines in a node's log that contain `text` and concern shard 0.
-fn logged(cluster: &Cluster, id: u64, text: &str) -> usize {
-    let output = cluster.node(id).output();
-    output.lines().filter(|line| line.contains(text) && line.contains("shard=0")).count()
+/// Waits for lines in a node's log that contain `text` and concern shard 0, and counts them.
+#[track_caller]
+fn wait_logged(cluster: &Cluster, id: u64, text: &str) -> usize {
+    wait::until(&format!("node {id} to log {text:?}"), SOON, || {
+        let output = cluster.node(id).output();
+        let lines = output.lines().filter(|line| line.contains(text) && line.contains("shard=0"));
+        let count = lines.count();
+        if count > 0 { Ok(count) } else { Err(output) }
+    })
 }
 
 #[test]
@@ -62,7 +67,7 @@ fn a_replacement_with_fewer_or_more_cores_gets_all_its_replicas() {
         let mut arguments = cluster.arguments(id);
         let at = arguments.iter().position(|word| word == "--cores").unwrap();
         arguments[at + 1] = cores.to_string();
-        let more = format!("--segment-mib 16 --metrics 127.0.0.1:{}", port(&cluster, id));
+        let more = format!("--metrics 127.0.0.1:{}", port(&cluster, id));
         arguments.extend(more.split(' ').map(str::to_owned));
         cluster.spawn(&format!("node {id}"), &arguments, Confinement::default())
     };
@@ -85,14 +90,12 @@ fn a_new_replica_continues_from_the_log_after_one_snapshot() {
     write(&cluster, KEYS);
     save_both(&cluster, "first");
     start_node(&mut cluster, 3);
-    wait::until("the transfer to begin", SOON, || {
-        (logged(&cluster, 3, "installing a snapshot") > 0).then_some(()).ok_or_else(String::new)
-    });
+    wait_logged(&cluster, 3, "installing a snapshot");
     // Keep writing, so that the snapshot is outdated when it arrives.
     write(&cluster, KEYS / 2);
     let last = save_both(&cluster, "second");
     catches_up(&cluster, 3, &last);
-    assert_eq!(logged(&cluster, 3, "snapshot installed"), 1);
+    assert_eq!(wait_logged(&cluster, 3, "snapshot installed"), 1);
 }
 
 #[test]
@@ -108,7 +111,7 @@ fn a_node_is_ready_only_when_it_has_caught_up() {
     });
     start_node(&mut cluster, 3);
     wait_until_ready(&cluster, 3);
-    assert_eq!(logged(&cluster, 3, "snapshot installed"), 1);
+    assert_eq!(wait_logged(&cluster, 3, "snapshot installed"), 1);
     assert_eq!(cluster.replica_value(3, &key_in_shard("probe", 0)), Ok(Some(last)));
 }
 
@@ -157,17 +160,14 @@ fn a_damaged_snapshot_of_an_idle_shard_is_replaced_for_a_follower() {
     }
     start_node(&mut cluster, 3);
     catches_up(&cluster, 3, &last);
-    assert!(logged(&cluster, 3, "a snapshot was not installed") > 0, "the damage went unnoticed");
+    wait_logged(&cluster, 3, "a snapshot was not installed");
 }
 
 #[test]
 fn a_node_learns_leaders_behind_a_failed_link_through_the_third_node() {
     let mut cluster = start(Cluster::prepare_proxied(1));
     let key = key_in_shard("probe", 0);
-    let leader_at = |cluster: &Cluster, asked| {
-        wait::until("a leader", SOON, || cluster.leader_of(&key, asked).ok_or_else(String::new))
-    };
-    let leader = leader_at(&cluster, 1);
+    let leader = cluster.wait_for_leader(&key, 1);
     let (cut_off, third) = (leader % NODES + 1, (leader + 1) % NODES + 1);
     cluster.network.impair(1, leader, cut_off, Rule::deaf());
     cluster.network.impair(1, cut_off, leader, Rule::deaf());

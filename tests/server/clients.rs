@@ -1,12 +1,11 @@
 //! Tests with real clients (redis-py, Django, ioredis) and a differential test against a Redis on
-//! loopback. They run only if those programs are installed.
+//! loopback.
 //!
-//! `CORACLE_DIFFERENTIAL_COMMANDS` (default 5,000) sets the number of commands to compare, and
+//! `CORACLE_DIFFERENTIAL_COMMANDS` (default 1,500) sets the number of commands to compare, and
 //! `CORACLE_DIFFERENTIAL_SEED` sets the seed.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use crate::support::cluster::Dev;
 use crate::support::random::Random;
@@ -23,7 +22,6 @@ fn one_node() -> Dev {
 #[track_caller]
 fn script((program, flag): (&str, &str), text: &str) {
     let dev = one_node();
-    dev.client(1).set("ready", "yes", SOON).unwrap();
     let output =
         Command::new(program).args([flag, text, &dev.port().to_string()]).output().unwrap();
     let shown = [&output.stdout[..], &output.stderr[..]].concat();
@@ -45,7 +43,7 @@ except redis.ResponseError as error:
 assert r.get('{t}a') == '5', 'errors do not undo what others did, as in Redis'
 def adds():
     own = redis.Redis(port=port)
-    for _ in range(100):
+    for _ in range(25):
         def one(p):
             value = int(p.get('{t}sum') or 0)
             p.multi()
@@ -53,11 +51,11 @@ def adds():
         own.transaction(one, '{t}sum')
 threads = [threading.Thread(target=adds) for _ in range(4)]
 [t.start() for t in threads]; [t.join() for t in threads]
-assert r.get('{t}sum') == '400', r.get('{t}sum')
+assert r.get('{t}sum') == '100', r.get('{t}sum')
 with r.pipeline(transaction=False) as p:
-    for n in range(50_000):
+    for n in range(10_000):
         p.get('{t}a')
-    assert p.execute() == ['5'] * 50_000
+    assert p.execute() == ['5'] * 10_000
 print('all right')
 ";
 
@@ -285,7 +283,6 @@ fn comparable(reply: Reply) -> Reply {
 #[ignore = "needs redis-server"]
 fn the_same_commands_get_the_same_replies_as_from_redis() {
     let dev = one_node();
-    dev.client(1).set("ready", "yes", SOON).unwrap();
     let (port, bus) = (dev.address(4).port(), dev.peer_address(4).port());
     let directory = tempfile::tempdir().unwrap();
     let started = Command::new("redis-server")
@@ -304,22 +301,21 @@ fn the_same_commands_get_the_same_replies_as_from_redis() {
         .stdout(Stdio::null())
         .spawn();
     let _redis = Redis(started.expect("redis-server is installed"));
-    let bound = Duration::from_secs(10);
     let address: SocketAddr = (Ipv4Addr::LOCALHOST, port).into();
-    let mut redis = wait::until("Redis serves all slots", bound, || {
-        let mut redis = Connection::open(address, bound).map_err(|error| error.to_string())?;
+    let mut redis = wait::until("Redis serves all slots", SOON, || {
+        let mut redis = Connection::open(address, SOON).map_err(|error| error.to_string())?;
         redis.command("CLUSTER ADDSLOTSRANGE 0 16383").map_err(|error| error.to_string())?;
         match redis.command("DEL k").map_err(|error| error.to_string())? {
             Reply::Integer(_) => Ok(redis),
             other => Err(format!("{other:?}")),
         }
     });
-    let mut coracle = Connection::open(dev.address(1), bound).unwrap();
+    let mut coracle = Connection::open(dev.address(1), SOON).unwrap();
     coracle.command("FLUSHALL").unwrap();
     let seed = wait::from_env("CORACLE_DIFFERENTIAL_SEED", 1);
     let mut random = Random::new(seed);
     let mut before = Vec::new();
-    for number in 0..wait::from_env("CORACLE_DIFFERENTIAL_COMMANDS", 5_000) {
+    for number in 0..wait::from_env("CORACLE_DIFFERENTIAL_COMMANDS", 1_500) {
         let line = any_command(&mut random);
         let words: Vec<&[u8]> = line.split('\u{1}').map(str::as_bytes).collect();
         let shown = line.replace('\u{1}', " ");

@@ -1,4 +1,4 @@
-//! Tests redis-py, if it is installed, while nodes are killed and restarted.
+//! Tests redis-py while nodes are killed and restarted.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
@@ -21,7 +21,7 @@ from redis.exceptions import BusyLoadingError, ClusterDownError, ConnectionError
 ports = [int(port) for port in sys.argv[1:]]
 r = RedisCluster(startup_nodes=[ClusterNode('127.0.0.1', port) for port in ports])
 as_redis = (BusyLoadingError, ClusterDownError, ConnectionError, TimeoutError)
-always = {f'always{n}'.encode() for n in range(2_000)}
+always = {f'always{n}'.encode() for n in range(300)}
 acknowledged, failures, rounds = {}, [], {}
 ending = threading.Event()
 
@@ -42,7 +42,7 @@ def transact(turn):
 
 def scan(turn):
     # Every node is asked more than once, and is well under way when another one is lost.
-    missed = always - set(r.scan_iter(match='always*', count=200))
+    missed = always - set(r.scan_iter(match='always*', count=30))
     assert not missed, f'SCAN left out {len(missed)} keys, such as {min(missed)}'
 
 def work(kind):
@@ -57,7 +57,7 @@ def work(kind):
             pass
         except Exception:
             failures.append(f'{kind.__name__}: {traceback.format_exc(limit=-1)}')
-        ending.wait(0.005)  # The machine has other tests to run.
+        ending.wait(0.05)  # The machine has other tests to run.
 
 def until(what, condition):
     end = time.monotonic() + 60

@@ -32,7 +32,7 @@ fn wait_for_identity(dir: &Path, line: &str) {
 /// `CORACLE_TEST_CORE_CHANGES` sets the number of changes.
 #[test]
 fn a_node_goes_from_one_core_to_two_and_back_although_it_is_killed() {
-    let mut cluster = Cluster::start_with("--segment-mib 16");
+    let mut cluster = Cluster::start();
     let dir = cluster.data_dir(NODE);
     wait_for_identity(&dir, "format = 3");
     let (load, mut random) = (Load::start(&cluster, 1, 1), Random::new(1));

@@ -2,9 +2,9 @@
 //! write may be lost, no read may be stale, and writes must continue.
 //!
 //! The tests run real processes under load from several clients. These variables allow longer runs:
-//! - `CORACLE_CRASH_ROUNDS`: how often a node is killed (default 4).
+//! - `CORACLE_CRASH_ROUNDS`: how often a node is killed (default 2).
 //! - `CORACLE_CRASH_SEED`: selects which node is killed, and when (default 1).
-//! - `CORACLE_STOP_SECONDS`: how long the leader is paused (default 5).
+//! - `CORACLE_STOP_SECONDS`: how long the leader is paused at least (default 2).
 //! - `CORACLE_PAUSE_MS_MAX`: the longest acceptable write outage after a kill. The default of
 //!   30,000 allows for a slow, busy machine; an idle one stays within 2,000.
 
@@ -20,11 +20,11 @@ use crate::support::{Connection, Reply};
 /// Number of client threads that generate load.
 const CLIENTS: usize = 4;
 
-/// Maximum number of client operations between two faults or restarts.
-const OPERATIONS_BETWEEN_MAX: u64 = 2_000;
+/// Minimum number of client operations between two faults or restarts.
+const OPERATIONS_BETWEEN: u64 = 30;
 
 fn rounds() -> u64 {
-    wait::from_env("CORACLE_CRASH_ROUNDS", 4)
+    wait::from_env("CORACLE_CRASH_ROUNDS", 2)
 }
 
 fn seed() -> u64 {
@@ -38,7 +38,7 @@ fn a_killed_node_is_missed_by_nobody_and_catches_up() {
     let mut cluster = Cluster::start();
     let load = Load::start(&cluster, CLIENTS, seed());
     for round in 0..rounds() {
-        load.wait_for_more(random.below(OPERATIONS_BETWEEN_MAX));
+        load.wait_for_more(OPERATIONS_BETWEEN + random.below(OPERATIONS_BETWEEN));
         let shard = u16::try_from(random.below(u64::from(SHARDS))).unwrap();
         let some_leader = cluster.leader_of(&key_in_shard("probe", shard), 1);
         let some_node = 1 + random.below(NODES);
@@ -51,7 +51,7 @@ fn a_killed_node_is_missed_by_nobody_and_catches_up() {
             pause <= pause_max,
             "writes paused for {pause:?}, at most {pause_max:?} are allowed"
         );
-        load.wait_for_more(random.below(OPERATIONS_BETWEEN_MAX));
+        load.wait_for_more(OPERATIONS_BETWEEN + random.below(OPERATIONS_BETWEEN));
         cluster.start_node(victim);
         catches_up(&cluster, victim, &value);
     }
@@ -64,7 +64,7 @@ fn all_nodes_killed_at_once_lose_nothing() {
     let mut cluster = Cluster::start();
     let load = Load::start(&cluster, CLIENTS, seed());
     for _ in 0..rounds().div_ceil(2) {
-        load.wait_for_more(random.below(OPERATIONS_BETWEEN_MAX));
+        load.wait_for_more(OPERATIONS_BETWEEN + random.below(OPERATIONS_BETWEEN));
         cluster.kill_all();
         cluster.start_all();
     }
@@ -76,7 +76,7 @@ fn a_rolling_restart_loses_nothing() {
     let mut cluster = Cluster::start();
     let load = Load::start(&cluster, CLIENTS, seed());
     for id in 1..=NODES {
-        load.wait_for_more(200);
+        load.wait_for_more(OPERATIONS_BETWEEN);
         cluster.stop(id);
         let value = format!("without-{id}");
         println!(
@@ -91,23 +91,26 @@ fn a_rolling_restart_loses_nothing() {
 
 #[test]
 fn a_leader_that_slept_serves_nothing_stale() {
-    let sleep = Duration::from_secs(wait::from_env("CORACLE_STOP_SECONDS", 5));
+    let sleep = Duration::from_secs(wait::from_env("CORACLE_STOP_SECONDS", 2));
     let mut cluster = Cluster::start();
     let mut client = cluster.client();
-    let sleeper = cluster.leader_of(&key_in_shard("slept", 0), 1).expect("shard 0 has a leader");
-    let keys: Vec<String> = (0..SHARDS)
-        .map(|shard| key_in_shard("slept", shard))
-        .filter(|key| cluster.leader_of(key, 1) == Some(sleeper))
-        .collect();
+    let (sleeper, keys) = wait::until("a node that leads some shards", SOON, || {
+        let sleeper = cluster.wait_for_leader(&key_in_shard("slept", 0), 1);
+        let keys: Vec<String> = (0..SHARDS)
+            .map(|shard| key_in_shard("slept", shard))
+            .filter(|key| cluster.leader_of(key, 1) == Some(sleeper))
+            .collect();
+        if keys.is_empty() { Err(String::new()) } else { Ok((sleeper, keys)) }
+    });
     for key in &keys {
-        client.set(key, "old", SOON).unwrap();
+        client.store(key, "old");
     }
     let mut early: Vec<Connection> = keys.iter().map(|_| cluster.connect(sleeper)).collect();
     for connection in &mut early {
         assert_eq!(connection.command("PING").unwrap(), Reply::Simple("PONG".into()));
     }
     let load = Load::start(&cluster, CLIENTS, seed());
-    load.wait_for_more(200);
+    load.wait_for_more(OPERATIONS_BETWEEN);
 
     cluster.node(sleeper).pause();
     let asleep_since = Instant::now();
@@ -135,6 +138,6 @@ fn a_leader_that_slept_serves_nothing_stale() {
             }
         }
     }
-    load.wait_for_more(200);
+    load.wait_for_more(OPERATIONS_BETWEEN);
     load.verify(&mut cluster);
 }

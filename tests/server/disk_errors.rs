@@ -4,7 +4,7 @@
 //!
 //! The same is tested for everything that needs a file descriptor, including new connections.
 //!
-//! Each call fails with one error by default, and with all of its errors if
+//! Each call fails with one error by default, and for longer and with all of its errors if
 //! `CORACLE_DISK_ERRORS=1`.
 
 use std::time::{Duration, Instant};
@@ -71,16 +71,24 @@ const CALLS: [(Call, &[i32]); 10] = [
     (Call::Remove, &[EIO, ENOMEM, EBUSY, EROFS, EACCES, EPERM, ELOOP, ENOTDIR]),
 ];
 
-/// How long a call keeps failing.
-const SPAN: Duration = Duration::from_millis(1_500);
-
 /// How long a client waits for a reply while calls fail.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-const KEYS: usize = 32;
+const KEYS: usize = 4;
 
-/// Large enough that the log starts new segments and compacts within one failure span.
-const VALUE_BYTES: usize = 256 << 10;
+const VALUE_BYTES: usize = 512 << 10;
+
+/// Number of writes after which the log has started a new segment.
+const WRITES_PER_SEGMENT: usize = (16 << 20) / VALUE_BYTES + 1;
+
+fn is_long_run() -> bool {
+    from_env("CORACLE_DISK_ERRORS", 0) != 0
+}
+
+/// Returns how long a call keeps failing after its first failure.
+fn span() -> Duration {
+    Duration::from_millis(if is_long_run() { 1_500 } else { 100 })
+}
 
 /// The range of values that each key may hold: from the last acknowledged number to the last
 /// attempted one.
@@ -106,6 +114,25 @@ impl Numbers {
         Ok(())
     }
 
+    /// Writes until a call has failed, and for [`span`] after that. Stops waiting for the failure
+    /// after a request for snapshots and `writes` writes, because the node may not need the call.
+    fn provoke(&mut self, node: &Single, disk: &FaultyDisk, writes: usize) {
+        let mut written = 0;
+        wait::until("a failed call or successful writes", SOON, || {
+            while !disk.has_failed() && written < writes {
+                let mut connection = Connection::open(node.address(), CONNECT_TIMEOUT)
+                    .map_err(|error| error.to_string())?;
+                if written == 0 {
+                    connection.command("BGSAVE").map_err(|error| error.to_string())?;
+                }
+                self.write(&mut connection)?;
+                written += 1;
+            }
+            Ok(())
+        });
+        self.write_for(node, span());
+    }
+
     /// Writes for the duration `span`, ignoring failures.
     fn write_for(&mut self, node: &Single, span: Duration) {
         let start = Instant::now();
@@ -115,17 +142,17 @@ impl Numbers {
                 connection.or_else(|| Connection::open(node.address(), CONNECT_TIMEOUT).ok());
             if connection.as_mut().is_none_or(|connection| self.write(connection).is_err()) {
                 connection = None;
-                std::thread::sleep(Duration::from_millis(10));
+                std::thread::sleep(Duration::from_millis(50));
             }
         }
     }
 
     /// Checks that no acknowledged write was lost and that every key can be written again.
     fn check(&mut self, node: &mut Single, what: &str) {
-        let mut connection = node.recovers(KEYS);
+        // The node may not have reacted to the failure yet, so each attempt connects anew.
         for (at, (acknowledged, tried)) in self.keys.iter().enumerate() {
             let number = wait::until(&format!("key {at} after {what}"), SOON, || {
-                let reply = connection.command(&format!("GET key-{at}"));
+                let reply = node.recovers(KEYS).command(&format!("GET key-{at}"));
                 match reply.map_err(|error| error.to_string())? {
                     Reply::Bulk(value) => {
                         Ok(String::from_utf8_lossy(&value[..20]).parse().unwrap())
@@ -137,7 +164,9 @@ impl Numbers {
             assert!(may_be.contains(&number), "key {at} is {number} after {what}, not {may_be:?}");
         }
         for _ in 0..KEYS {
-            wait::until(&format!("a write after {what}"), SOON, || self.write(&mut connection));
+            wait::until(&format!("a write after {what}"), SOON, || {
+                self.write(&mut node.recovers(KEYS))
+            });
         }
     }
 }
@@ -146,7 +175,7 @@ impl Numbers {
 #[ignore = "needs root and FUSE"]
 fn a_disk_that_fails_for_a_while_costs_nothing() {
     let disk = FaultyDisk::mount().unwrap();
-    let errors_max = if from_env("CORACLE_DISK_ERRORS", 0) == 0 { 1 } else { usize::MAX };
+    let errors_max = if is_long_run() { usize::MAX } else { 1 };
     let mut node = Single::new(&disk.path().join("data"), "");
     let mut numbers = Numbers::default();
     let mut connection = node.start(0);
@@ -157,7 +186,7 @@ fn a_disk_that_fails_for_a_while_costs_nothing() {
         for error in errors.iter().take(errors_max) {
             let name = std::io::Error::from_raw_os_error(*error);
             disk.fail(call, *error);
-            numbers.write_for(&node, SPAN);
+            numbers.provoke(&node, &disk, WRITES_PER_SEGMENT);
             let what = format!("{:?} failed {} times while it worked: {name}", call, disk.repair());
             println!("{what}");
             numbers.check(&mut node, &what);
@@ -165,7 +194,7 @@ fn a_disk_that_fails_for_a_while_costs_nothing() {
             node.end(true);
             disk.fail(call, *error);
             node.launch();
-            numbers.write_for(&node, SPAN);
+            numbers.provoke(&node, &disk, 1);
             let what =
                 format!("{:?} failed {} times while it started: {name}", call, disk.repair());
             println!("{what}");
@@ -184,7 +213,6 @@ fn limit_files(node: &Single, files: Option<u64>) {
 }
 
 #[test]
-#[ignore = "needs root and FUSE"]
 fn a_node_without_file_descriptors_goes_on() {
     let directory = tempfile::tempdir().unwrap();
     let mut node = Single::new(&directory.path().join("data"), "");
@@ -200,7 +228,7 @@ fn a_node_without_file_descriptors_goes_on() {
         }
         limit_files(&node, Some(0));
         // This uses a new connection, which the node cannot accept yet.
-        numbers.write_for(&node, SPAN);
+        numbers.write_for(&node, span().max(CONNECT_TIMEOUT));
         limit_files(&node, None);
         numbers.check(&mut node, "a lack of file descriptors");
     }

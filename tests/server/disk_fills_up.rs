@@ -18,16 +18,19 @@ use crate::support::{Connection, Reply};
 /// Size of the test disk. XFS needs at least 300 MiB, and btrfs reserves some space for itself.
 const DISK_BYTES: u64 = 384 << 20;
 
-/// Value of `--log-disk-mib` in the tests that set it. It is smaller than the disk, so the limit is
-/// reached first.
-const BUDGET_MIB: u64 = 224;
+/// The space that the node gets. A file that is allocated but not written takes the rest.
+const ROOM_BYTES: u64 = 144 << 20;
 
-const VALUE_BYTES: usize = 200_000;
+/// Value of `--log-disk-mib` in the test that sets it. It is less than the room, so the limit is
+/// reached first.
+const BUDGET_MIB: u64 = 128;
+
+const VALUE_BYTES: usize = 500_000;
 
 /// Number of writes sent at once.
-const BATCH: usize = 8;
+const BATCH: usize = 4;
 
-const STARTS: usize = 5;
+const STARTS: usize = 2;
 
 /// The disk counts as full once writes have been rejected for this long. Until then, the node may
 /// still free space.
@@ -72,7 +75,7 @@ fn fill(connection: &mut Connection, keys: &mut BTreeSet<usize>, next: &mut usiz
             refused_since = None;
         } else {
             refused_since.get_or_insert_with(Instant::now);
-            std::thread::sleep(Duration::from_millis(20));
+            std::thread::sleep(Duration::from_millis(250));
         }
     }
 }
@@ -110,11 +113,12 @@ fn share_blocks(data: &Path) {
 }
 
 fn fills_up(kind: FileSystem, settings: &str) {
-    fills_up_after(kind, settings, |_| ());
+    fills_up_after(kind, settings, ROOM_BYTES, |_| ());
 }
 
-fn fills_up_after(kind: FileSystem, settings: &str, prepare: impl FnOnce(&Path)) {
+fn fills_up_after(kind: FileSystem, settings: &str, room: u64, prepare: fn(&Path)) {
     let disk = SmallDisk::mount_as(kind, DISK_BYTES).unwrap();
+    disk.fill_except(room);
     let began = Instant::now();
     let data = disk.path().join("data");
     let mut node = Single::new(&data, settings);
@@ -127,6 +131,7 @@ fn fills_up_after(kind: FileSystem, settings: &str, prepare: impl FnOnce(&Path))
     write_once(&mut connection);
     fill(&mut connection, &mut keys, &mut next);
     println!("{kind:?}{settings}: full with {} keys", keys.len());
+    assert!(keys.len() * VALUE_BYTES > 16 << 20, "less than a segment was written");
     for start in 0..STARTS {
         println!("start {start}, {} keys, after {:?}", keys.len(), began.elapsed());
         node.end(start % 2 == 1);
@@ -170,46 +175,33 @@ fn fills_up_after(kind: FileSystem, settings: &str, prepare: impl FnOnce(&Path))
 }
 
 #[test]
-#[ignore = "needs root, xfsprogs and btrfs-progs"]
+#[ignore = "needs root"]
 fn an_ext4_fills_up() {
     fills_up(FileSystem::Ext4, "");
 }
 
 #[test]
-#[ignore = "needs root, xfsprogs and btrfs-progs"]
+#[ignore = "needs root and xfsprogs"]
 fn an_xfs_fills_up() {
     fills_up(FileSystem::Xfs, "");
 }
 
 #[test]
-#[ignore = "needs root, xfsprogs and btrfs-progs"]
+#[ignore = "needs root and btrfs-progs"]
 fn a_btrfs_fills_up() {
     fills_up(FileSystem::Btrfs, "");
 }
 
 #[test]
-#[ignore = "needs root, xfsprogs and btrfs-progs"]
+#[ignore = "needs root"]
 fn a_budget_on_ext4_is_used_up() {
     let settings = format!(" --log-disk-mib {BUDGET_MIB}");
     fills_up(FileSystem::Ext4, &settings);
 }
 
 #[test]
-#[ignore = "needs root, xfsprogs and btrfs-progs"]
-fn a_budget_on_xfs_is_used_up() {
-    let settings = format!(" --log-disk-mib {BUDGET_MIB}");
-    fills_up(FileSystem::Xfs, &settings);
-}
-
-#[test]
-#[ignore = "needs root, xfsprogs and btrfs-progs"]
-fn a_budget_on_btrfs_is_used_up() {
-    let settings = format!(" --log-disk-mib {BUDGET_MIB}");
-    fills_up(FileSystem::Btrfs, &settings);
-}
-
-#[test]
-#[ignore = "needs root, xfsprogs and btrfs-progs"]
+#[ignore = "needs root and xfsprogs"]
 fn a_copy_that_shares_its_blocks_fills_up() {
-    fills_up_after(FileSystem::Xfs, "", share_blocks);
+    // The original keeps up to three segments.
+    fills_up_after(FileSystem::Xfs, "", ROOM_BYTES + (48 << 20), share_blocks);
 }

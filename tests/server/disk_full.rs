@@ -5,8 +5,8 @@ use std::fs;
 use std::time::Duration;
 
 use crate::support::Reply;
-use crate::support::client::Outcome;
-use crate::support::cluster::Dev;
+use crate::support::client::{Client, Outcome};
+use crate::support::single::Single;
 use crate::support::small_disk::SmallDisk;
 use crate::support::wait::{self, SOON};
 
@@ -19,15 +19,15 @@ const VALUE_BYTES: usize = 256 << 10;
 #[ignore = "needs root"]
 fn a_full_disk_refuses_writes_until_space_returns() {
     let disk = SmallDisk::mount(DISK_BYTES).unwrap();
-    let directory = disk.path().join("data");
-    let arguments = ["--nodes", "1", "--shards", "4", "--data-dir", directory.to_str().unwrap()];
-    let dev = Dev::start(&arguments);
-    let mut client = dev.client(1);
-    client.set("kept", "yes", SOON).unwrap();
+    let mut node = Single::new(&disk.path().join("data"), "");
+    node.start(0);
+    let mut client = Client::new(vec![node.address()], SOON);
+    client.store("kept", "yes");
 
-    let filler = disk.fill();
     let value = "x".repeat(VALUE_BYTES);
-    let mut acknowledged = 0;
+    client.store("large-0", &value);
+    let mut acknowledged = 1;
+    let filler = disk.fill();
     let most = DISK_BYTES / VALUE_BYTES as u64;
     let error = loop {
         match client.set(&format!("large-{acknowledged}"), &value, Duration::from_secs(1)) {
@@ -46,11 +46,9 @@ fn a_full_disk_refuses_writes_until_space_returns() {
     wait::until("writes to resume", SOON, || {
         client.set("after", "yes", Duration::from_millis(500)).done()
     });
-    let (ended, place) = dev.end(libc::SIGTERM);
-    assert!(ended.status.success(), "{}\n{}", ended.status, ended.output);
+    node.end(false);
 
-    let dev = Dev::start_at(place, &arguments);
-    let mut client = dev.client(1);
+    node.launch();
     for key in ["kept", "after"] {
         assert_eq!(client.get(key, SOON).unwrap(), Reply::Bulk(b"yes".into()), "{key}");
     }

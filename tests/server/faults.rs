@@ -24,7 +24,7 @@ const CLIENTS: usize = 6;
 const PROGRESS: Duration = Duration::from_secs(5);
 
 /// Timing of the short run, which is enough for most kinds of faults.
-const SHORT: Pace = Pace { pause: (50, 250), length: (200, 1000), chaos: (5000, 5000), calm: 200 };
+const SHORT: Pace = Pace { pause: (50, 250), length: (200, 1000), chaos: (3500, 3500), calm: 200 };
 
 /// Timing of the long run, with durations of up to several election timeouts and occasional bursts
 /// of faults.
@@ -39,6 +39,10 @@ const WRONG_LINES_SHOWN: usize = 120;
 
 fn seed() -> u64 {
     wait::from_env("CORACLE_FAULT_SEED", 1)
+}
+
+fn minutes() -> u64 {
+    wait::from_env("CORACLE_FAULT_MINUTES", 0)
 }
 
 fn kinds() -> Vec<String> {
@@ -136,11 +140,15 @@ fn summary(cluster: &mut Cluster, nemesis: &Nemesis, traffic: &Traffic, wrong: u
 
 /// Runs clients and faults on `cluster` until `is_over` returns true for the number of cycles.
 /// Panics with all findings, if there are any.
-fn run(mut cluster: Cluster, pace: Pace, is_over: impl Fn(u64) -> bool) {
+fn run(mut cluster: Cluster, pace: Pace, is_over: &dyn Fn(u64) -> bool) {
     let seed = seed();
     cluster.start_all();
     let mut nemesis = Nemesis::new(&mut cluster, pace, seed, &kinds());
     let mut traffic = Traffic::start(&cluster, CLIENTS, seed);
+    if minutes() > 0 {
+        traffic.hurry();
+    }
+    traffic.wait_for_more(50);
     let started = Instant::now();
     let mut said = Instant::now();
     let mut wrong: Vec<Finding> = Vec::new();
@@ -181,11 +189,11 @@ fn run(mut cluster: Cluster, pace: Pace, is_over: impl Fn(u64) -> bool) {
 
 /// Does the long run if the environment asks for it, and a short run otherwise.
 fn run_as_asked(cluster: Cluster, short_cycles: u64) {
-    match wait::from_env("CORACLE_FAULT_MINUTES", 0) {
-        0 => run(cluster, SHORT, |cycles| cycles == short_cycles),
+    match minutes() {
+        0 => run(cluster, SHORT, &|cycles| cycles == short_cycles),
         minutes => {
             let end = Instant::now() + Duration::from_secs(60 * minutes);
-            run(cluster, LONG, |_| Instant::now() >= end);
+            run(cluster, LONG, &|_| Instant::now() >= end);
         }
     }
 }

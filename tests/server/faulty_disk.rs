@@ -95,6 +95,11 @@ impl FaultyDisk {
         *self.faults.failing.lock().unwrap() = Some((call, error));
     }
 
+    /// Returns whether a call has failed since [`FaultyDisk::fail`].
+    pub fn has_failed(&self) -> bool {
+        self.faults.failed.load(Ordering::Relaxed) > 0
+    }
+
     /// Stops injecting faults and returns the number of calls that failed.
     pub fn repair(&self) -> u64 {
         *self.faults.failing.lock().unwrap() = None;

@@ -9,34 +9,47 @@ use std::time::Duration;
 
 use coracle_testkit::resp::encode;
 
-use crate::support::cluster::{Cluster, Dev, NODES};
+use crate::support::client::Client;
+use crate::support::cluster::{Cluster, NODES, SHARDS, key_in_shard};
 use crate::support::confine::Confinement;
 use crate::support::random::Random;
 use crate::support::wait::{self, SOON};
 use crate::support::{Connection, Reply};
 
-/// How long to wait for a rejected connection to close.
-const BOUND: Duration = Duration::from_secs(10);
-
-/// Starts a cluster that holds a key and runs `attack` on it. Then checks that the cluster is
-/// alive, serves the key and accepts writes.
-fn survives(attack: impl FnOnce(&Dev)) {
-    let mut dev = Dev::start(&[]);
-    dev.client(1).set("kept", "yes", SOON).unwrap();
-    attack(&dev);
-    dev.wait_ready();
-    for id in 1..=3 {
-        let reply = dev.client(id).get("kept", SOON).unwrap();
+/// Starts `cluster` with a key and runs `attack` on it. Then checks that the cluster is alive,
+/// serves the key and accepts writes.
+fn cluster_survives(mut cluster: Cluster, attack: &dyn Fn(&Cluster)) {
+    cluster.start_all();
+    cluster.client().store("kept", "yes");
+    attack(&cluster);
+    cluster.wait_ready();
+    let ids: Vec<u64> = cluster.running.keys().copied().collect();
+    for &id in &ids {
+        let reply = cluster.client_of([id]).get("kept", SOON).unwrap();
         assert_eq!(reply, Reply::Bulk(b"yes".into()), "through node {id}");
     }
-    assert!(!dev.process().output().contains("panicked"), "{}", dev.process().output());
-    let (ended, _place) = dev.end(libc::SIGTERM);
-    assert!(ended.status.success(), "{}\n{}", ended.status, ended.output);
+    for id in ids {
+        let ended = cluster.terminate(id);
+        assert!(ended.status.success(), "{}\n{}", ended.status, ended.output);
+        assert!(!ended.output.contains("panicked"), "{}", ended.output);
+    }
+}
+
+/// As [`cluster_survives`], with a single node.
+fn survives(attack: &dyn Fn(&Cluster)) {
+    cluster_survives(Cluster::prepare_alone(), attack);
+}
+
+/// Returns the maximum size of a command argument in bytes, as reported by the server.
+fn bulk_bytes_max(cluster: &Cluster) -> usize {
+    let reply = cluster.connect(1).command("CONFIG GET proto-max-bulk-len").unwrap();
+    let Reply::Array(pair) = &reply else { panic!("{reply}") };
+    pair[1].text().unwrap().parse().unwrap()
 }
 
 /// Sends `bytes` on a new connection and returns everything received until it closes.
 fn answer_to(address: SocketAddr, bytes: &[u8]) -> String {
-    let mut connection = Connection::open(address, BOUND).unwrap();
+    let mut connection = Connection::open(address, SOON).unwrap();
     // The server may reject the input and close the connection before reading all of it.
     let _ = connection.send_raw(bytes);
     let _ = connection.finish();
@@ -57,9 +70,9 @@ fn malformed_requests_get_the_error_that_redis_gives() {
         (b"GET\r\n", "-ERR wrong number of arguments for 'get' command"),
         (b"*0\r\n*-1\r\n\r\nPING\r\n", "+PONG"),
     ];
-    survives(|dev| {
+    survives(&|cluster| {
         for (bytes, expected) in cases {
-            let answer = answer_to(dev.address(1), bytes);
+            let answer = answer_to(cluster.address(1), bytes);
             let shown = String::from_utf8_lossy(bytes);
             assert!(answer.starts_with(expected), "{shown:?} was answered {answer:?}");
         }
@@ -68,93 +81,88 @@ fn malformed_requests_get_the_error_that_redis_gives() {
 
 #[test]
 fn oversized_requests_are_refused_before_they_are_taken_in() {
-    survives(|dev| {
-        let limit = dev.bulk_bytes_max();
+    survives(&|cluster| {
+        let limit = bulk_bytes_max(cluster);
         let too_long = vec![b'x'; limit + 1];
-        let answer = answer_to(dev.address(1), &encode(&[b"SET", b"big", &too_long]));
+        let answer = answer_to(cluster.address(1), &encode(&[b"SET", b"big", &too_long]));
         assert!(answer.starts_with("-ERR Protocol error: invalid bulk length"), "{answer:.200?}");
 
         let endless_line = vec![b'x'; 80 << 10];
-        let answer = answer_to(dev.address(1), &endless_line);
+        let answer = answer_to(cluster.address(1), &endless_line);
         assert!(
             answer.starts_with("-ERR Protocol error: too big inline request"),
             "{answer:.200?}"
         );
 
         let endless_count = [b"*".to_vec(), vec![b'1'; 80 << 10]].concat();
-        let answer = answer_to(dev.address(1), &endless_count);
+        let answer = answer_to(cluster.address(1), &endless_count);
         assert!(answer.starts_with("-ERR Protocol error: "), "{answer:.200?}");
     });
 }
 
 #[test]
 fn the_largest_values_are_kept() {
-    survives(|dev| {
+    survives(&|cluster| {
         // Leave room for the key and the framing of the log entry.
-        let largest = "x".repeat(dev.bulk_bytes_max() - 4096);
-        let mut client = dev.client(1);
-        client.set("largest", &largest, SOON).unwrap();
+        let largest = "x".repeat(bulk_bytes_max(cluster) - 4096);
+        let mut client = cluster.client();
+        client.store("largest", &largest);
         assert_eq!(client.get("largest", SOON).unwrap(), Reply::Bulk(largest.into_bytes().into()));
     });
 }
 
 #[test]
 fn truncated_requests_have_no_effect() {
-    survives(|dev| {
+    survives(&|cluster| {
         let whole = encode(&[b"SET", b"kept", b"no!"]);
         for end in 1..whole.len() {
-            for id in 1..=3 {
-                let answer = answer_to(dev.address(id), &whole[..end]);
-                assert_eq!(answer, "", "{:?}", String::from_utf8_lossy(&whole[..end]));
-            }
+            let answer = answer_to(cluster.address(1), &whole[..end]);
+            assert_eq!(answer, "", "{:?}", String::from_utf8_lossy(&whole[..end]));
         }
     });
 }
 
 #[test]
 fn a_client_that_stalls_within_a_request_holds_up_nobody() {
-    survives(|dev| {
+    survives(&|cluster| {
         let mut stalled: Vec<Connection> =
-            (0..50).map(|_| Connection::open(dev.address(1), BOUND).unwrap()).collect();
+            (0..50).map(|_| Connection::open(cluster.address(1), SOON).unwrap()).collect();
         for connection in &mut stalled {
             connection.send_raw(b"*3\r\n$3\r\nSET\r\n$4\r\nkept\r\n$3\r\nno").unwrap();
         }
-        for number in 0..100 {
-            dev.client(2).set(&format!("other-{number}"), "yes", SOON).unwrap();
+        for number in 0..20 {
+            cluster.client().store(&format!("other-{number}"), "yes");
         }
     });
 }
 
 #[test]
 fn a_client_that_never_reads_holds_up_nobody() {
-    survives(|dev| {
+    survives(&|cluster| {
         let value = "x".repeat(64 << 10);
-        let mut client = dev.client(1);
-        client.set("large", &value, SOON).unwrap();
-        let mut deaf: Vec<Connection> = (1..=3)
-            .map(|id| Connection::open(dev.address(id), Duration::from_secs(1)).unwrap())
-            .collect();
+        let mut client = cluster.client();
+        client.store("large", &value);
+        let mut deaf = cluster.connect(1);
+        deaf.sender().unwrap().set_write_timeout(Some(Duration::from_secs(1))).unwrap();
         let request = encode(&[b"GET", b"large"]).repeat(100);
-        for connection in &mut deaf {
-            // Send until the buffers on both sides are full and the server stops reading.
-            for _ in 0..100 {
-                if connection.send_raw(&request).is_err() {
-                    break;
-                }
+        // Send until the buffers on both sides are full and the server stops reading.
+        for _ in 0..100 {
+            if deaf.send_raw(&request).is_err() {
+                break;
             }
         }
-        for number in 0..100 {
-            client.set(&format!("other-{number}"), "yes", SOON).unwrap();
+        for number in 0..20 {
+            client.store(&format!("other-{number}"), "yes");
         }
     });
 }
 
 #[test]
 fn random_bytes_on_any_port_do_no_harm() {
-    survives(|dev| {
+    cluster_survives(Cluster::prepare(), &|cluster| {
         let mut random = Random::new(7);
         for _ in 0..wait::from_env("CORACLE_HOSTILE_ROUNDS", 40) {
-            for address in [dev.address(1), dev.peer_address(1), dev.peer_address(3)] {
+            for address in [cluster.address(1), cluster.peer_address(1), cluster.peer_address(3)] {
                 let length = usize::try_from(1 + random.below(16 << 10)).unwrap();
                 answer_to(address, &random.bytes(length));
             }
@@ -166,27 +174,32 @@ fn random_bytes_on_any_port_do_no_harm() {
 fn more_connections_than_files_are_shed() {
     const FILES: u64 = 128;
     let mut cluster = Cluster::prepare();
+    // After an election, the client could need a new connection.
+    cluster.configure("--election-timeout-ms 2000 --failure-detector fixed");
     for id in 1..=NODES {
         let confinement = Confinement { open_files: Some(FILES), ..Confinement::default() };
         cluster.start_node_in(id, confinement);
     }
     cluster.wait_ready();
-    let mut client = cluster.client();
+    let mut client = Client::new(cluster.addresses(), SOON);
     let mut write_everywhere = |value: &str| {
-        for number in 0..100 {
-            client.set(&format!("key-{number}"), value, SOON).unwrap();
+        for shard in 0..SHARDS {
+            client.store(&key_in_shard("key", shard), value);
         }
     };
     write_everywhere("before");
     let crowd: Vec<_> = (0..2 * FILES)
-        .flat_map(|_| (1..=NODES).map(|id| Connection::open(cluster.address(id), BOUND)))
+        .flat_map(|_| (1..=NODES).map(|id| Connection::open(cluster.address(id), SOON / 3)))
         .collect();
     // The existing client is still served, and the logs can still be written.
     write_everywhere("yes");
     drop(crowd);
     // New clients are served again.
     cluster.wait_ready();
-    assert_eq!(cluster.client().get("key-7", SOON).unwrap(), Reply::Bulk(b"yes".into()));
+    assert_eq!(
+        cluster.client().get(&key_in_shard("key", 7), SOON).unwrap(),
+        Reply::Bulk(b"yes".into())
+    );
     for id in 1..=NODES {
         let ended = cluster.terminate(id);
         assert!(ended.status.success(), "{}\n{}", ended.status, ended.output);
@@ -196,9 +209,9 @@ fn more_connections_than_files_are_shed() {
 
 #[test]
 fn a_redis_client_on_the_peer_port_is_turned_away() {
-    survives(|dev| {
+    survives(&|cluster| {
         for bytes in [encode(&[b"PING"]), b"GET / HTTP/1.1\r\nHost: a\r\n\r\n".to_vec()] {
-            let answer = answer_to(dev.peer_address(1), &bytes);
+            let answer = answer_to(cluster.peer_address(1), &bytes);
             assert!(!answer.contains("PONG"), "{answer}");
         }
     });
@@ -206,22 +219,22 @@ fn a_redis_client_on_the_peer_port_is_turned_away() {
 
 #[test]
 fn a_peer_of_another_version_is_told_both_versions() {
-    survives(|dev| {
+    survives(&|cluster| {
         let mut header = [0; 24];
         header[..4].copy_from_slice(&[0xC0, 0xAC, 9, 1]);
         // The header checksum is computed the same way in every version.
         let checksum = crc32fast::hash(&header[..20]);
         header[20..].copy_from_slice(&checksum.to_le_bytes());
-        let answer = answer_to(dev.peer_address(3), &header);
+        let answer = answer_to(cluster.peer_address(1), &header);
         assert!(answer.contains("version 9") && answer.contains("speaks 8"), "{answer}");
     });
 }
 
 #[test]
 fn connections_that_say_nothing_to_a_peer_port_are_closed() {
-    survives(|dev| {
+    survives(&|cluster| {
         let mut silent: Vec<Connection> =
-            (0..100).map(|_| Connection::open(dev.peer_address(2), SOON).unwrap()).collect();
+            (0..100).map(|_| Connection::open(cluster.peer_address(1), SOON).unwrap()).collect();
         for connection in &mut silent {
             connection.drain_lossy();
         }

@@ -1,4 +1,5 @@
 //! Tests that repeated restarts of a mostly idle node do not fill its disk.
+//! `CORACLE_STARTS` sets their number (default 8).
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -8,8 +9,6 @@ use crate::support::Reply;
 use crate::support::single::Single;
 use crate::support::wait::{self, SOON};
 
-const STARTS: usize = 60;
-
 /// Returns the disk usage of all files in a directory, in bytes.
 fn disk_bytes(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap());
@@ -18,7 +17,7 @@ fn disk_bytes(directory: &Path) -> u64 {
 }
 
 #[test]
-fn sixty_starts_leave_the_log_as_large_as_the_first() {
+fn many_starts_leave_the_log_as_large_as_the_first() {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("data");
     let mut node = Single::new(&data, "");
@@ -29,7 +28,7 @@ fn sixty_starts_leave_the_log_as_large_as_the_first() {
     });
     node.end(false);
     let first = disk_bytes(&data.join("core-000"));
-    for start in 0..STARTS {
+    for start in 0..wait::from_env("CORACLE_STARTS", 8) {
         let mut connection = node.start(1);
         let value = connection.command("GET key").unwrap();
         assert_eq!(value, Reply::Bulk(b"value".into()), "start {start}");

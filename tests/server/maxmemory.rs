@@ -81,7 +81,7 @@ fn above_the_limit_only_writes_that_add_data_are_refused() {
         assert!(is_oom(&client.command(command).unwrap()), "{command}");
     }
     // This command is long enough to be proposed in parts.
-    let keys: Vec<_> = (0..30_000).map(|n| format!("{{k}}{n:050}")).collect();
+    let keys: Vec<_> = (0..3_000).map(|n| format!("{{k}}{n:0550}")).collect();
     let words: Vec<&[u8]> =
         std::iter::once("DEL").chain(keys.iter().map(|key| &**key)).map(str::as_bytes).collect();
     assert_eq!(client.call(&words).unwrap(), Reply::Integer(0));
@@ -134,7 +134,7 @@ fn a_short_append_adds_little_memory() {
 #[test]
 fn all_cores_share_one_limit() {
     let data = tempfile::tempdir().unwrap();
-    let mut node = Single::new(data.path(), " --cores 2 --pin never");
+    let mut node = Single::new(data.path(), " --cores 2");
     let first = &mut node.start(0);
     assert!(info(first, "maxmemory") > 0, "there is a default");
     let address = SocketAddr::new(node.address().ip(), node.address().port() + 1);
@@ -155,24 +155,39 @@ fn all_cores_share_one_limit() {
 
 #[test]
 fn a_leader_respects_the_smallest_replica_unless_it_is_down() {
-    let mut cluster = Cluster::start_with("--maxmemory 0");
+    let (leader, small) = (1, 2);
+    let mut cluster = Cluster::prepare();
+    // Leadership returns to this node after any election.
+    cluster.configure("--maxmemory 0 --priority 1");
+    cluster.start_node(leader);
+    cluster.configure("--maxmemory 0");
+    cluster.start_all();
     let key = key_in_shard("k", 0);
-    let leader =
-        wait::until("a leader", SOON, || cluster.leader_of(&key, 1).ok_or_else(String::new));
-    let small = leader % 3 + 1;
     let set = format!("SET {key} 1");
     let (client, follower) = (&mut cluster.connect(leader), &mut cluster.connect(small));
-    done(client, &set);
+    wait_for(client, &set, |reply| reply.error().is_none());
     done(follower, "CONFIG SET maxmemory 1");
     wait_for(client, &set, is_oom);
     done(follower, "CONFIG SET maxmemory 12mb");
     wait_for(client, &set, |reply| reply.error().is_none());
 
-    let replies = pipeline(client, &large_values(&key, 300));
-    let stored = replies.iter().filter(|reply| !is_oom(reply)).count();
+    let keys: Vec<_> = (0..120).map(|n| format!("{{{key}}}{n}")).collect();
+    wait::until("a refused write", SOON, || {
+        let replies = pipeline(client, &large_values(&key, keys.len()));
+        replies.iter().any(is_oom).then_some(()).ok_or_else(|| replies[0].to_string())
+    });
+    let stored = wait::until("the number of values", SOON, || {
+        match client.command(&format!("EXISTS {}", keys.join(" "))).unwrap() {
+            Reply::Integer(stored) => Ok(stored),
+            other => Err(other.to_string()),
+        }
+    });
     assert!((12..100).contains(&stored), "{stored}");
     wait_for(client, &set, is_oom);
-    done(client, &format!("DEL {key}"));
+    wait_for(client, &format!("DEL {key}"), |reply| {
+        assert!(!is_oom(reply), "{reply}");
+        reply.error().is_none()
+    });
 
     cluster.kill(small);
     wait_for(client, &set, |reply| reply.error().is_none());

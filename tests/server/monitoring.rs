@@ -1,5 +1,5 @@
 //! Tests of the monitoring port, and of the bundled alert rules and dashboard against a real
-//! Prometheus, if installed.
+//! Prometheus.
 
 use std::fs::{self, File};
 use std::process::Command;

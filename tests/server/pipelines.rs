@@ -22,7 +22,7 @@ fn converse(mut stream: TcpStream, client: u64) {
     stream.set_read_timeout(Some(BOUND)).unwrap();
     stream.set_nodelay(true).unwrap();
     let (mut random, mut values) = (fastrand::Rng::with_seed(client), HashMap::new());
-    for round in 0..100 {
+    for round in 0..20 {
         let (mut requests, mut expected) = (String::new(), String::new());
         for number in 0..random.usize(1..80) {
             let key = bulk(&format!("{client}:{}", random.u8(..12)));

@@ -13,7 +13,7 @@ use crate::support::network::frame;
 use crate::support::network::proxy::Proxy;
 use crate::support::network::rule::Rule;
 use crate::support::replicas::check_sequence;
-use crate::support::wait::SOON;
+use crate::support::wait::{self, SOON};
 
 /// How long to wait before concluding that nothing arrives. A slower proxy would pass these checks
 /// vacuously.
@@ -70,6 +70,14 @@ impl Pair {
         (0..count).map(|_| number(&mut self.second)).collect()
     }
 
+    /// Waits until the proxy has dropped `count` frames.
+    fn loses(&self, count: u64) {
+        wait::until("frames to be lost", SOON, || {
+            let lost = self.proxy.counters().lost();
+            if lost == count { Ok(()) } else { Err(format!("{lost} of {count}")) }
+        });
+    }
+
     fn nothing_arrives(&mut self) {
         self.second.set_read_timeout(Some(QUIET)).unwrap();
         assert!(self.second.read(&mut [0]).is_err());
@@ -114,6 +122,7 @@ fn without_faults_all_passes_both_ways() {
 fn a_deaf_direction_loses_frames_and_the_other_does_not() {
     let mut pair = Pair::impair(Rule::deaf());
     pair.send(0..10);
+    pair.loses(10);
     pair.nothing_arrives();
     pair.second.write_all(&numbered(7)).unwrap();
     assert_eq!(number(&mut pair.first), 7);
@@ -258,6 +267,7 @@ fn of_two_faults_the_worse_holds_until_both_are_healed() {
     let mut pair = Pair::impair(Rule::deaf());
     pair.proxy.impair(2, 1, 2, Rule { duplicated: 1000, ..Rule::default() });
     pair.send(0..1);
+    pair.loses(1);
     pair.nothing_arrives();
     pair.proxy.heal(1);
     pair.send(1..2);

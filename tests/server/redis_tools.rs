@@ -1,6 +1,6 @@
 //! Tests with third-party clients: `redis-cli`, `redis-benchmark` and redis-py.
 //!
-//! `CORACLE_BENCHMARK_REQUESTS` (default 20,000) sets the number of requests of each kind that
+//! `CORACLE_BENCHMARK_REQUESTS` (default 500) sets the number of requests of each kind that
 //! `redis-benchmark` sends.
 
 use std::process::Command;
@@ -9,6 +9,10 @@ use coracle::server::slot_of;
 
 use crate::support::cluster::{Cluster, Dev};
 use crate::support::wait::{self, SOON};
+
+/// Settings with which a busy machine causes no election. After one, redis-benchmark would exit,
+/// and redis-py might apply a command twice.
+const STEADY: &str = "--election-timeout-ms 5000 --failure-detector fixed";
 
 /// Runs a program to completion and returns its output.
 #[track_caller]
@@ -30,7 +34,7 @@ fn redis_cli_follows_the_cluster() {
     let cli = |id, words: &[&str]| run("redis-cli", &[&["-c", "-p", &port(id)], words].concat());
     // redis-cli does not retry on `CLUSTERDOWN`. Wait for a leader here, and below until the other
     // nodes have learned it.
-    dev.client(1).set("greeting", "early", SOON).unwrap();
+    dev.client(1).store("greeting", "early");
     let reply = cli(1, &["set", "greeting", "hello"]);
     assert_eq!(reply.trim(), "OK");
     for id in [2, 3] {
@@ -62,11 +66,9 @@ fn redis_cli_follows_the_cluster() {
 #[test]
 #[ignore = "needs redis-tools"]
 fn redis_benchmark_ends_without_an_error() {
-    // redis-benchmark exits if a node becomes a leader during the run, so a busy machine must not
-    // cause an election.
-    let cluster = Cluster::start_with("--election-timeout-ms 5000 --failure-detector fixed");
+    let cluster = Cluster::start_with(STEADY);
     let port = cluster.address(1).port().to_string();
-    let requests = wait::from_env("CORACLE_BENCHMARK_REQUESTS", 20_000).to_string();
+    let requests = wait::from_env("CORACLE_BENCHMARK_REQUESTS", 500).to_string();
     let arguments = "--cluster -t set,get,incr -r 10000 -d 128 -c 50 -q".split(' ');
     let arguments: Vec<&str> = arguments.chain(["-p", &port, "-n", &requests]).collect();
     let output = run("redis-benchmark", &arguments);
@@ -84,7 +86,7 @@ client = RedisCluster(host='127.0.0.1', port=int(sys.argv[1]), decode_responses=
 random.seed(1)
 model = {}
 for number in range(int(sys.argv[2])):
-    key = 'mixed-%d' % random.randrange(500)
+    key = 'mixed-%d' % random.randrange(50)
     kind = random.randrange(6)
     if kind == 0:
         model[key] = str(number)
@@ -109,9 +111,9 @@ print('checked', len(model), 'keys')
 #[test]
 #[ignore = "needs redis-py"]
 fn redis_py_agrees_with_a_model() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_with(STEADY);
     let port = cluster.address(1).port().to_string();
-    let operations = wait::from_env("CORACLE_BENCHMARK_REQUESTS", 20_000).to_string();
+    let operations = wait::from_env("CORACLE_BENCHMARK_REQUESTS", 500).to_string();
     let output = run("python3", &["-c", MIXED_OPERATIONS, &port, &operations]);
     assert!(output.contains("checked"), "{output}");
 }

@@ -21,7 +21,15 @@ const FREE: Confinement = Confinement {
 /// Starts a cluster that holds a key.
 fn running() -> Cluster {
     let cluster = Cluster::start();
-    cluster.client().set("kept", "yes", SOON).unwrap();
+    cluster.client().store("kept", "yes");
+    cluster
+}
+
+/// Starts a single node that holds a key.
+fn running_alone() -> Cluster {
+    let mut cluster = Cluster::prepare_alone();
+    cluster.start_all();
+    cluster.client().store("kept", "yes");
     cluster
 }
 
@@ -82,29 +90,29 @@ fn nonsense_in_the_configuration() {
 
 #[test]
 fn a_port_in_use() {
-    let mut cluster = running();
-    cluster.kill(3);
-    for address in [cluster.address(3), cluster.peer_address(3), cluster.admin_address(3)] {
+    let mut cluster = running_alone();
+    cluster.kill(1);
+    for address in [cluster.address(1), cluster.peer_address(1), cluster.admin_address(1)] {
         let bind = || TcpListener::bind(address).map_err(|error| error.to_string());
         let squatter = wait::until("the port of the killed node", SOON, bind);
         let port = address.port().to_string();
-        let flags: &[&str] = if address == cluster.admin_address(3) {
+        let flags: &[&str] = if address == cluster.admin_address(1) {
             &[&port, "in use", "--admin", "--no-admin"]
         } else {
             &[&port, "in use"]
         };
-        cluster.refuses(&cluster.arguments(3), FREE, flags);
+        cluster.refuses(&cluster.arguments(1), FREE, flags);
         drop(squatter);
     }
-    let mut ours = cluster.arguments(3);
-    ours.extend(["--admin".to_owned(), cluster.peer_address(3).to_string()]);
+    let mut ours = cluster.arguments(1);
+    ours.extend(["--admin".to_owned(), cluster.peer_address(1).to_string()]);
     cluster.refuses(&ours, FREE, &["administration", "its peers"]);
     still_serves(cluster);
 }
 
 #[test]
 fn a_data_directory_in_use() {
-    let cluster = running();
+    let cluster = running_alone();
     let directory = cluster.data_dir(1);
     cluster.refuses(&cluster.arguments(1), FREE, &[directory.to_str().unwrap(), "in use"]);
     still_serves(cluster);
@@ -112,7 +120,7 @@ fn a_data_directory_in_use() {
 
 #[test]
 fn a_second_node_with_the_same_id() {
-    let cluster = running();
+    let cluster = running_alone();
     let impostor = cluster.path("impostor");
     let arguments = with(&cluster.arguments(1), "--data-dir", impostor.to_str().unwrap());
     cluster.refuses(&arguments, FREE, &["in use"]);
@@ -133,19 +141,19 @@ fn a_second_node_with_the_same_id_elsewhere() {
 
 #[test]
 fn a_data_directory_of_another_node() {
-    let mut cluster = running();
+    let mut cluster = running_alone();
     cluster.kill(1);
-    cluster.kill(2);
-    let directory = cluster.data_dir(2);
+    let directory = cluster.data_dir(1);
     let directory = directory.to_str().unwrap();
-    let arguments = with(&cluster.arguments(1), "--data-dir", directory);
-    cluster.refuses(&arguments, FREE, &[directory, "belongs to node 2, not 1"]);
+    let arguments = with(&cluster.arguments(2), "--data-dir", directory);
+    let arguments = with(&arguments, "--member", &cluster.member(2));
+    cluster.refuses(&arguments, FREE, &[directory, "belongs to node 1, not 2"]);
     still_serves(cluster);
 }
 
 #[test]
 fn a_data_directory_made_with_other_settings() {
-    let mut cluster = running();
+    let mut cluster = running_alone();
     cluster.kill(1);
     let directory = cluster.data_dir(1);
     let directory = directory.to_str().unwrap();
@@ -168,7 +176,11 @@ fn edit_identity(cluster: &Cluster, id: u64, edit: impl FnOnce(&str) -> String) 
 
 #[test]
 fn a_data_directory_of_a_newer_format() {
-    let mut cluster = running();
+    let mut cluster = running_alone();
+    wait::until("the current format", SOON, || {
+        let text = fs::read_to_string(cluster.data_dir(1).join("coracle.toml")).unwrap();
+        if text.contains("format = 3\n") { Ok(()) } else { Err(text) }
+    });
     cluster.kill(1);
     // Remove the checksum line, as the instructions for manual edits require.
     let plain = |text: &str| text.split_once('\n').unwrap().1.to_owned();
@@ -238,7 +250,8 @@ fn a_node_that_nobody_has_added() {
     let (client, peer) = (ports.client(1), ports.peer(1));
     let own = format!("9=127.0.0.1:{client},127.0.0.1:{peer}");
     let arguments = words(&format!(
-        "serve --id 9 --data-dir {} --shards 8 --client 127.0.0.1:{client} --peer 127.0.0.1:{peer} --join {}",
+        "serve --id 9 --data-dir {} --shards 8 --segment-mib 16 --client 127.0.0.1:{client} \
+         --peer 127.0.0.1:{peer} --join {}",
         directory.display(),
         cluster.peer_address(2),
     ));
@@ -275,19 +288,10 @@ fn a_data_directory_that_may_not_be_written() {
     cluster.refuses(&cluster.arguments(1), Confinement::unprivileged(), &fragments);
 }
 
-/// Checks that a cluster without io_uring serves requests, survives a node failure, and logs once
-/// why it is slower.
+/// Checks that node 1 logs once why it does without io_uring.
 #[track_caller]
-fn does_without_io_uring(confinement: Confinement, why: &[&str]) {
-    let mut cluster = Cluster::prepare();
-    (1..=3).for_each(|id| cluster.start_node_in(id, confinement));
-    cluster.wait_ready();
-    cluster.client().set("kept", "yes", SOON).unwrap();
-    cluster.kill(2);
-    cluster.client().set("other", "too", SOON).unwrap();
-    cluster.start_node_in(2, confinement);
-    cluster.wait_ready();
-    assert_eq!(cluster.client().get("kept", SOON).unwrap(), Reply::Bulk(b"yes".into()));
+fn explains_its_threads(cluster: &Cluster, why: &[&str]) {
+    cluster.wait_for_output(1, "threads do the disk's I/O");
     let log = cluster.node(1).output();
     assert_eq!(log.matches("threads do the disk's I/O").count(), 1, "{log}");
     assert!(why.iter().all(|words| log.contains(words)), "{log}");
@@ -297,7 +301,10 @@ fn does_without_io_uring(confinement: Confinement, why: &[&str]) {
 fn too_little_locked_memory_for_io_uring() {
     let little = Some(64 << 10);
     let confinement = Confinement { locked_memory_bytes: little, ..Confinement::unprivileged() };
-    does_without_io_uring(confinement, &["locked memory", "ulimit -l"]);
+    let mut cluster = Cluster::prepare_alone();
+    cluster.start_node_in(1, confinement);
+    cluster.wait_ready();
+    explains_its_threads(&cluster, &["locked memory", "ulimit -l"]);
 }
 
 #[test]
@@ -314,7 +321,16 @@ fn eight_mebibytes_of_locked_memory_are_enough() {
 #[test]
 fn io_uring_denied_by_a_filter() {
     let confinement = Confinement { deny_io_uring: true, ..FREE };
-    does_without_io_uring(confinement, &["io_uring is denied", "seccomp"]);
+    let mut cluster = Cluster::prepare();
+    (1..=3).for_each(|id| cluster.start_node_in(id, confinement));
+    cluster.wait_ready();
+    cluster.client().store("kept", "yes");
+    cluster.kill(2);
+    cluster.client().store("other", "too");
+    cluster.start_node_in(2, confinement);
+    cluster.wait_ready();
+    assert_eq!(cluster.client().get("kept", SOON).unwrap(), Reply::Bulk(b"yes".into()));
+    explains_its_threads(&cluster, &["io_uring is denied", "seccomp"]);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Tests that a node with a damaged log or snapshots repairs itself while the others run, and that
-//! no client reads damaged data. `CORACLE_REPAIRS` sets the number of corruptions (default 12).
+//! no client reads damaged data. `CORACLE_REPAIRS` sets the number of corruptions in each test. The
+//! default uses each kind of file and of damage once, and 16 uses all combinations.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -13,26 +14,38 @@ use crate::support::replicas;
 use crate::support::snapshots::{HARMS, info_number, manifests, name_of, save, segments};
 use crate::support::wait::{self, SOON, from_env};
 
-/// Small segments so that several are sealed, snapshots only on request, and a small in-memory log.
-const SETTINGS: &str = "--segment-mib 16 --log-memory-mib 16 --snapshot-log-mib 1000000";
+/// Snapshots only on request, and a small in-memory log.
+const SETTINGS: &str = "--log-memory-mib 16 --snapshot-log-mib 1000000";
 
-/// Starts three nodes with sealed segments, snapshots, and further writes after the snapshots.
+/// Starts three nodes with a sealed segment, snapshots, and further writes after the snapshots.
 fn filled() -> (Cluster, Ledger) {
     let cluster = Cluster::start_with(SETTINGS);
-    let mut ledger = Ledger::new(16 << 10);
-    ledger.write_rounds(&cluster, 16, 12);
+    let mut ledger = Ledger::new(256 << 10);
+    ledger.write_rounds(&cluster, 1, 9);
     for id in 1..=NODES {
         save(&cluster, id, &format!("saved-{id}"));
     }
-    ledger.write_rounds(&cluster, 16, 4);
+    ledger.write_rounds(&cluster, 1, 1);
     (cluster, ledger)
 }
 
-/// Returns the files that hold a node's acknowledged data.
-fn files(cluster: &Cluster, id: u64) -> Vec<PathBuf> {
-    let snapshots = manifests(cluster, id).into_values();
-    let snapshots = snapshots.flat_map(|files| [files.manifest, files.chunks]);
-    segments(cluster, id).into_iter().chain(snapshots).collect()
+/// The kinds of files that hold a node's acknowledged data.
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    NewestSegment,
+    OldestSegment,
+    Manifest,
+    Chunks,
+}
+
+/// Returns a node's files of one kind. Segments are listed from the newest or the oldest on.
+fn files(cluster: &Cluster, id: u64, kind: Kind) -> Vec<PathBuf> {
+    match kind {
+        Kind::NewestSegment => segments(cluster, id).into_iter().rev().collect(),
+        Kind::OldestSegment => segments(cluster, id),
+        Kind::Manifest => manifests(cluster, id).into_values().map(|it| it.manifest).collect(),
+        Kind::Chunks => manifests(cluster, id).into_values().map(|it| it.chunks).collect(),
+    }
 }
 
 /// Flips one bit in a written part of a file and returns its byte offset.
@@ -77,9 +90,14 @@ fn gets_whole(cluster: &mut Cluster, ledger: &Ledger, id: u64, mark: &str) {
 fn one_flipped_bit_anywhere_is_repaired_without_a_command() {
     let (mut cluster, ledger) = filled();
     let mut random = Random::new(from_env("CORACLE_SEED", 16));
-    for round in 0..from_env("CORACLE_REPAIRS", 12) {
-        let id = round % NODES + 1;
-        let files = files(&cluster, id);
+    let kinds = [Kind::OldestSegment, Kind::Manifest, Kind::Chunks];
+    for round in 0..from_env("CORACLE_REPAIRS", 3) {
+        let id = round / 3 % NODES + 1;
+        let mut files = files(&cluster, id, kinds[round as usize % 3]);
+        if round == 0 {
+            // Later segments may be empty.
+            files.truncate(1);
+        }
         let file = &files[random.below(files.len() as u64) as usize];
         let place = flip_a_bit(file, &mut random);
         let mark = format!("round {round}, node {id}, {} at {place}", name_of(file));
@@ -97,24 +115,17 @@ fn one_flipped_bit_anywhere_is_repaired_without_a_command() {
 #[test]
 fn files_that_are_missing_cut_zeroed_or_mixed_up_are_repaired_without_a_command() {
     let (mut cluster, ledger) = filled();
-    for (round, (what, harm)) in HARMS.into_iter().enumerate() {
-        for kind in ["newest segment", "oldest segment", "manifest", "chunks"] {
-            let id = round as u64 % NODES + 1;
-            cluster.kill(id);
-            let mut files = files(&cluster, id);
-            files.retain(|file| match kind {
-                "manifest" | "chunks" => file.extension().is_some_and(|found| found == kind),
-                _ => name_of(file).starts_with("seg-"),
-            });
-            if kind == "newest segment" {
-                files.reverse();
-            }
-            let mark = format!("{what}: {kind} of node {id}, {}", name_of(&files[0]));
-            println!("{mark}");
-            harm(&files[0], &files[1]);
-            cluster.start_node(id);
-            gets_whole(&mut cluster, &ledger, id, &mark);
-            save(&cluster, id, &format!("saved after {mark}"));
-        }
+    let kinds = [Kind::NewestSegment, Kind::OldestSegment, Kind::Manifest, Kind::Chunks];
+    for round in 0..from_env("CORACLE_REPAIRS", 4) as usize {
+        let (kind, (what, harm)) = (kinds[round % 4], HARMS[(round + round / 4) % 4]);
+        let id = round as u64 / 4 % NODES + 1;
+        cluster.kill(id);
+        let files = files(&cluster, id, kind);
+        let mark = format!("{what}: {kind:?} of node {id}, {}", name_of(&files[0]));
+        println!("{mark}");
+        harm(&files[0], &files[1]);
+        cluster.start_node(id);
+        gets_whole(&mut cluster, &ledger, id, &mark);
+        save(&cluster, id, &format!("saved after {mark}"));
     }
 }

@@ -70,12 +70,11 @@ fn increments_that_are_sent_again_across_deaths_of_leaders_count_once() {
             if now >= goal { Ok(()) } else { Err(format!("{now} of {goal}")) }
         });
     };
-    for round in 0..3 {
-        more(50);
-        let leader = cluster.leader_of(&key, 1).or_else(|| cluster.leader_of(&key, 2));
-        let victim = leader.unwrap_or(3);
+    for round in 0..wait::from_env("CORACLE_CRASH_ROUNDS", 2) {
+        more(8);
+        let victim = cluster.wait_for_leader(&key, 1);
         cluster.kill(victim);
-        more(50);
+        more(8);
         let value = format!("round-{round}");
         writes_go_on(&cluster, &value);
         cluster.start_node(victim);

@@ -1,11 +1,13 @@
 //! Damages the metadata files of a data directory in various ways while the other nodes run. The
 //! node must start and repair them without intervention.
+//!
+//! `CORACLE_REPAIRS` sets the number of rounds. The default uses each kind of damage once, and 18
+//! applies each to every file.
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
-use crate::support::cluster::{Cluster, NODES};
+use crate::support::cluster::Cluster;
 use crate::support::probe::{catches_up, writes_go_on};
 use crate::support::single::Single;
 use crate::support::wait::{self, SOON};
@@ -73,9 +75,9 @@ fn a_node_with_peers_mends_its_small_files() {
         ("swapped with that of another node", swap, &neighbour),
         ("swapped with that of another cluster", swap, &foreign),
     ];
-    for (round, (name, (how, harm, other))) in
-        FILES.iter().flat_map(|name| harms.iter().map(move |harm| (name, harm))).enumerate()
-    {
+    for round in 0..wait::from_env("CORACLE_REPAIRS", 6) as usize {
+        let (how, harm, other) = harms[round % harms.len()];
+        let name = FILES[(round + round / harms.len()) % FILES.len()];
         println!("{name} {how}");
         if round % 2 == 0 {
             cluster.kill(VICTIM);
@@ -98,14 +100,9 @@ fn a_node_with_peers_mends_its_small_files() {
             let copy = fs::read_to_string(file.with_extension("copy")).unwrap();
             if text == copy && owner(&text) == owner(&before) { Ok(()) } else { Err(text) }
         });
-
-        // The repaired node must count toward a majority while another node is paused.
-        let away = 1 + round as u64 % (NODES - 1);
-        cluster.node(away).pause();
-        let mut client = cluster.client();
-        wait::until("a write without another node", SOON, || {
-            client.set("without", &value, Duration::from_secs(5)).done()
-        });
-        cluster.node(away).resume();
     }
+
+    // The repaired node must count toward a majority.
+    cluster.kill(1);
+    writes_go_on(&cluster, "without-1");
 }

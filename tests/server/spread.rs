@@ -35,7 +35,7 @@ fn wait_spread(cluster: &Cluster, nodes: usize, asked: u64) -> BTreeMap<u64, usi
 
 #[test]
 fn a_node_that_comes_back_leads_its_share_again_without_an_operator() {
-    let mut cluster = Cluster::start_with("--segment-mib 16 --spread-leaders");
+    let mut cluster = Cluster::start_with("--spread-leaders");
     println!("at first {:?}", wait_spread(&cluster, 3, 1));
     cluster.kill(2);
     println!("without node 2 {:?}", wait_spread(&cluster, 2, 1));

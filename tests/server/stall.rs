@@ -4,7 +4,6 @@
 use std::os::unix::fs::symlink;
 use std::time::{Duration, Instant};
 
-use crate::support::client::Outcome;
 use crate::support::cluster::{Cluster, key_in_shard};
 use crate::support::small_disk::SmallDisk;
 use crate::support::wait::{self, SOON};
@@ -16,7 +15,6 @@ const DISK_BYTES: u64 = 512 << 20;
 #[ignore = "needs root"]
 fn a_leader_whose_disk_is_frozen_is_replaced_while_it_is() {
     let mut cluster = Cluster::prepare();
-    cluster.configure("--segment-mib 16");
     let disks = [(); 3].map(|()| SmallDisk::mount(DISK_BYTES).unwrap());
     for (id, disk) in (1..).zip(&disks) {
         let directory = disk.path().join("data");
@@ -26,8 +24,8 @@ fn a_leader_whose_disk_is_frozen_is_replaced_while_it_is() {
     cluster.start_all();
     let key = key_in_shard("frozen", 0);
     let mut client = cluster.client();
-    client.set(&key, "before", SOON).unwrap();
-    let leader = wait::until("a leader", SOON, || cluster.leader_of(&key, 1).ok_or(String::new()));
+    client.store(&key, "before");
+    let leader = cluster.wait_for_leader(&key, 1);
     let asked = leader % 3 + 1;
 
     let frozen = disks[leader as usize - 1].freeze().unwrap();
@@ -39,8 +37,7 @@ fn a_leader_whose_disk_is_frozen_is_replaced_while_it_is() {
         other => Err(format!("{other:?}, {leader} is frozen")),
     });
     println!("node {leader} is frozen, node {next} leads after {:?}", begun.elapsed());
-    let done = client.set(&key, "meanwhile", SOON);
-    assert!(matches!(done, Outcome::Done(_)), "{done:?}");
+    client.store(&key, "meanwhile");
     drop(frozen);
     wait::until("the node to follow", SOON, || match cluster.replica_value(leader, &key) {
         Ok(Some(value)) if value == "meanwhile" => Ok(()),

@@ -13,8 +13,6 @@ use crate::support::ports::Ports;
 use crate::support::wait::SOON;
 use crate::support::{Connection, Reply};
 
-const BOUND: Duration = Duration::from_secs(5);
-
 /// Starts a server that accepts one connection per script, sends one scripted reply per request,
 /// and then closes the connection.
 fn scripted(listener: TcpListener, scripts: Vec<Vec<String>>) -> JoinHandle<Vec<String>> {
@@ -49,7 +47,7 @@ fn a_client_follows_moved() {
     let ((first, a), (second, b)) = (listener(), listener());
     let first = scripted(first, vec![vec![slots(a), format!("-MOVED 1 {b}\r\n")]]);
     let second = scripted(second, vec![vec!["+OK\r\n".to_owned()]]);
-    let outcome = Client::new(vec![a], BOUND).set("k", "v", BOUND);
+    let outcome = Client::new(vec![a], SOON).set("k", "v", SOON);
     assert_eq!(outcome, Outcome::Done(Reply::Simple("OK".into())));
     assert_eq!(first.join().unwrap(), ["CLUSTER SLOTS", "SET k v"]);
     assert_eq!(second.join().unwrap(), ["SET k v"]);
@@ -61,7 +59,7 @@ fn a_client_waits_for_a_leader() {
     let down = "-CLUSTERDOWN no leader\r\n".to_owned();
     let script = vec![slots(address), down, slots(address), "$1\r\nv\r\n".to_owned()];
     let server = scripted(server, vec![script]);
-    let outcome = Client::new(vec![address], BOUND).get("k", BOUND);
+    let outcome = Client::new(vec![address], SOON).get("k", SOON);
     assert_eq!(outcome, Outcome::Done(Reply::Bulk(b"v".into())));
     assert_eq!(server.join().unwrap(), ["CLUSTER SLOTS", "GET k", "CLUSTER SLOTS", "GET k"]);
 }
@@ -70,7 +68,7 @@ fn a_client_waits_for_a_leader() {
 fn a_broken_write_is_never_tried_again() {
     let (server, address) = listener();
     let server = scripted(server, vec![vec![slots(address), String::new()]]);
-    let outcome = Client::new(vec![address], BOUND).set("k", "v", BOUND);
+    let outcome = Client::new(vec![address], SOON).set("k", "v", SOON);
     assert!(matches!(outcome, Outcome::Unknown(_)), "{outcome:?}");
     assert_eq!(server.join().unwrap(), ["CLUSTER SLOTS", "SET k v"]);
 }
@@ -80,7 +78,7 @@ fn a_broken_read_is_tried_again() {
     let (server, address) = listener();
     let again = vec![slots(address), "$-1\r\n".to_owned()];
     let server = scripted(server, vec![vec![slots(address), String::new()], again]);
-    let outcome = Client::new(vec![address], BOUND).get("k", BOUND);
+    let outcome = Client::new(vec![address], SOON).get("k", SOON);
     assert_eq!(outcome, Outcome::Done(Reply::Nil));
     assert_eq!(server.join().unwrap().len(), 4);
 }
@@ -89,17 +87,16 @@ fn a_broken_read_is_tried_again() {
 fn an_error_that_promises_nothing_leaves_a_write_unknown() {
     let (server, address) = listener();
     let server = scripted(server, vec![vec![slots(address), "-ERR what\r\n".to_owned()]]);
-    let outcome =
-        Client::new(vec![address], BOUND).run("k", &[b"INCR", b"k"], Effect::Write, BOUND);
+    let outcome = Client::new(vec![address], SOON).run("k", &[b"INCR", b"k"], Effect::Write, SOON);
     assert_eq!(outcome, Outcome::Unknown("ERR what".to_owned()));
     server.join().unwrap();
 }
 
 #[test]
 fn a_cluster_that_is_gone_refuses() {
-    let (server, address) = listener();
-    drop(server);
-    let outcome = Client::new(vec![address], BOUND).set("k", "v", Duration::from_millis(50));
+    let ports = Ports::reserve();
+    let address = SocketAddr::from(([127, 0, 0, 1], ports.client(1)));
+    let outcome = Client::new(vec![address], SOON).set("k", "v", Duration::from_millis(50));
     assert!(matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
 }
 

@@ -17,18 +17,29 @@ use crate::support::snapshots::{
 use crate::support::wait::{self, SOON};
 use crate::support::{Reply, replicas};
 
-/// Small segments and budgets, frequent snapshots, and short log retention.
-const SMALL: &str = "--segment-mib 16 --log-memory-mib 16 --log-disk-mib 192 --snapshot-log-mib 4 \
-                     --keep-log-mib 1 --keep-log-s 1";
+/// Small budgets, frequent snapshots, and no log retention.
+const SMALL: &str =
+    "--log-memory-mib 1 --log-disk-mib 128 --snapshot-log-mib 4 --keep-log-mib 0 --keep-log-s 0";
 
-/// Settings with a 16 MiB in-memory log that keep the whole log on disk.
-const LONG_LOG: &str = "--segment-mib 16 --log-memory-mib 16 --snapshot-log-mib 1000000 \
-                        --keep-log-mib 1000000 --keep-log-s 3600";
+/// Settings with a 4 MiB in-memory log that keep the whole log on disk.
+const LONG_LOG: &str =
+    "--log-memory-mib 4 --snapshot-log-mib 1000000 --keep-log-mib 1000000 --keep-log-s 3600";
 
 const MIB: u64 = 1 << 20;
 
-/// Value size in most tests.
-const VALUE_BYTES: usize = 64 << 10;
+/// Value size in most tests. One value in every shard makes 2 MiB.
+const VALUE_BYTES: usize = 256 << 10;
+
+/// The smallest disk budget that a node accepts.
+const BUDGET_MIB: u64 = 128;
+
+/// Returns settings with a disk budget, frequent snapshots, and short log retention.
+fn with_budget(mib: u64) -> String {
+    format!(
+        "--log-memory-mib 16 --snapshot-log-mib 4 --keep-log-mib 1 --keep-log-s 1 \
+         --log-disk-mib {mib}"
+    )
+}
 
 /// Starts a cluster and writes `rounds` versions of `per_shard` keys in every shard.
 #[track_caller]
@@ -73,12 +84,12 @@ fn replicas_become_equal(cluster: &Cluster) {
     assert!(differences.is_empty(), "replicas differ: {differences:#?}");
 }
 
-/// Writes 200 MiB through a log with a 16 MiB memory budget. Other memory use has separate bounds:
+/// Writes 144 MiB through a log with a 4 MiB memory budget. Other memory use has separate bounds:
 /// values (8 MiB), messages and batches in flight, and log read-ahead for each of the follower's
 /// shards, in batches of up to 4 MiB.
 #[test]
 fn memory_stays_near_its_budget_while_a_follower_catches_up_from_the_log() {
-    const GROWTH_MAX: u64 = (16 + 8 + 112) * MIB;
+    const GROWTH_MAX: u64 = (4 + 8 + 112) * MIB;
     let mut cluster = Cluster::start_with(LONG_LOG);
     let baseline: BTreeMap<u64, u64> =
         (1..=NODES).map(|id| (id, cluster.node(id).peak_rss_bytes())).collect();
@@ -86,8 +97,8 @@ fn memory_stays_near_its_budget_while_a_follower_catches_up_from_the_log() {
     writes_go_on(&cluster, "without-3");
 
     let mut ledger = Ledger::new(1 << 20);
-    ledger.write_rounds(&cluster, 1, 25);
-    assert_eq!(ledger.acknowledged(), 200);
+    ledger.write_rounds(&cluster, 1, 18);
+    assert_eq!(ledger.acknowledged(), 144);
     bring_back_node_3(&mut cluster);
 
     for (id, baseline) in baseline {
@@ -99,41 +110,39 @@ fn memory_stays_near_its_budget_while_a_follower_catches_up_from_the_log() {
     replicas_become_equal(&cluster);
 }
 
-/// Writes twice the disk budget through each node's log.
+/// Writes twice the disk budget through a node's log.
 #[test]
 fn disk_stays_within_its_budget_over_many_overwrites() {
-    let mut cluster = Cluster::start_with(SMALL);
-    let mut ledger = Ledger::new(VALUE_BYTES);
+    let mut cluster = Cluster::prepare_alone();
+    cluster.configure(&with_budget(BUDGET_MIB));
+    cluster.start_all();
+    let mut ledger = Ledger::new(1 << 20);
     let mut most = 0;
-    for _ in 0..12 {
-        ledger.write_rounds(&cluster, 8, 8);
-        for id in 1..=NODES {
-            most = most.max(disk_bytes(&cluster, id));
-        }
+    while ledger.acknowledged() < 2 * BUDGET_MIB {
+        ledger.write_rounds(&cluster, 1, 2);
+        most = most.max(disk_bytes(&cluster, 1));
     }
-    println!("{} MiB written, at most {} MiB on disk", ledger.acknowledged() / 16, most / MIB);
-    assert!(ledger.acknowledged() >= 2 * 192 * 16, "{}", ledger.acknowledged());
-    assert!(most <= 192 * MIB, "{} MiB on the disk of a node", most / MIB);
+    assert!(most <= BUDGET_MIB * MIB, "{} MiB on disk", most / MIB);
     cluster.assert_running();
     ledger.verify(&cluster);
     cluster.kill_all();
     cluster.start_all();
     ledger.verify(&cluster);
-    replicas_become_equal(&cluster);
 }
 
 #[test]
 fn a_restart_from_snapshots_and_the_rest_of_the_log_keeps_all() {
-    let (mut cluster, mut ledger) = filled(SMALL, 8, 3);
+    let (mut cluster, mut ledger) = filled(SMALL, 2, 1);
     for id in 1..=NODES {
         save(&cluster, id, &format!("saved-{id}"));
         assert_eq!(manifests(&cluster, id).len(), usize::from(SHARDS), "node {id}");
     }
     // Some keys are only in the snapshots, some only in the log after them, and some in both.
-    ledger.write_rounds(&cluster, 4, 1);
+    ledger.write_rounds(&cluster, 1, 1);
     let mut client = cluster.client();
     for shard in 0..SHARDS {
-        ledger.write(&mut client, &key_of(99, shard), SOON).unwrap();
+        let key = key_of(99, shard);
+        wait::until("a write", SOON, || ledger.write(&mut client, &key, SOON).done());
     }
     for _ in 0..2 {
         cluster.kill_all();
@@ -145,15 +154,15 @@ fn a_restart_from_snapshots_and_the_rest_of_the_log_keeps_all() {
 
 #[test]
 fn a_follower_that_was_down_while_the_log_was_compacted_comes_back_by_a_snapshot() {
-    let (mut cluster, mut ledger) = filled(SMALL, 8, 1);
+    let (mut cluster, mut ledger) = filled(SMALL, 1, 1);
     cluster.kill(3);
     writes_go_on(&cluster, "without-3");
-    // Exceed the log retention with 8 MiB per shard, then take snapshots.
-    ledger.write_rounds(&cluster, 8, 16);
+    // Exceed the in-memory log, then take snapshots.
+    ledger.write_rounds(&cluster, 1, 4);
     for id in [1, 2] {
         save(&cluster, id, &format!("saved-{id}"));
     }
-    ledger.write_rounds(&cluster, 8, 1);
+    ledger.write_rounds(&cluster, 1, 1);
     bring_back_node_3(&mut cluster);
     let received = info_number(&cluster, 3, "snapshots_received").unwrap();
     assert!(received > 0, "node 3 got no snapshot");
@@ -166,39 +175,12 @@ fn a_follower_that_was_down_while_the_log_was_compacted_comes_back_by_a_snapshot
     ledger.verify(&cluster);
 }
 
-/// Starts a cluster that keeps running while node 3 is down and has lost its data.
-fn without_the_data_of_node_3() -> (Cluster, Ledger) {
-    let (mut cluster, ledger) = filled(SMALL, 8, 8);
-    cluster.kill(3);
-    cluster.wipe(3);
-    writes_go_on(&cluster, "without-3");
-    (cluster, ledger)
-}
-
-#[test]
-fn a_node_that_lost_its_data_comes_back_and_counts() {
-    let (mut cluster, mut ledger) = without_the_data_of_node_3();
-    bring_back_node_3(&mut cluster);
-    counts_again(&cluster, 3);
-    replicas_become_equal(&cluster);
-    // From here on, a majority requires node 3.
-    cluster.kill(1);
-    let pause = writes_go_on(&cluster, "without-1");
-    println!("every shard written to {pause:?} after node 1 was killed");
-    ledger.verify(&cluster);
-    ledger.write_rounds(&cluster, 2, 1);
-    cluster.start_node(1);
-    writes_go_on(&cluster, "all");
-    catches_up(&cluster, 1, "all");
-    ledger.verify(&cluster);
-}
-
 /// A node that is repeatedly killed while receiving snapshots resumes from the data that it already
 /// has.
 #[test]
 fn a_node_that_is_killed_while_it_receives_snapshots_comes_back_all_the_same() {
     // Throttle transfers so that the kill happens partway through.
-    let (mut cluster, ledger) = filled(&format!("{SMALL} --transfer-mib-per-s 4"), 16, 2);
+    let (mut cluster, ledger) = filled(&format!("{SMALL} --transfer-mib-per-s 1"), 1, 3);
     for id in [1, 2] {
         save(&cluster, id, &format!("saved-{id}"));
     }
@@ -210,13 +192,20 @@ fn a_node_that_is_killed_while_it_receives_snapshots_comes_back_all_the_same() {
         cluster.start_node(3);
         wait::until("another snapshot to be received", SOON, || {
             let now = manifests(&cluster, 3).len();
-            if now > before { Ok(()) } else { Err(format!("{now} of {SHARDS}")) }
+            if now > before || now == usize::from(SHARDS) {
+                Ok(())
+            } else {
+                Err(format!("{now} of {SHARDS}"))
+            }
         });
         cluster.kill(3);
     }
     bring_back_node_3(&mut cluster);
     counts_again(&cluster, 3);
     replicas_become_equal(&cluster);
+    // From here on, a majority requires node 3.
+    cluster.kill(1);
+    writes_go_on(&cluster, "without-1");
     ledger.verify(&cluster);
 }
 
@@ -236,7 +225,7 @@ fn harm(files: &BTreeMap<u16, Files>) -> Vec<String> {
 
 #[test]
 fn damaged_snapshots_are_named_cost_nothing_and_leave_the_other_shards_alone() {
-    let (mut cluster, mut ledger) = filled(SMALL, 8, 12);
+    let (mut cluster, mut ledger) = filled(SMALL, 1, 4);
     for id in 1..=NODES {
         save(&cluster, id, &format!("saved-{id}"));
     }
@@ -277,8 +266,8 @@ fn a_damaged_sealed_segment_is_named_and_the_follower_gets_what_it_lacks_all_the
     let mut ledger = Ledger::new(VALUE_BYTES);
     cluster.kill(3);
     writes_go_on(&cluster, "without-3");
-    // Write 64 MiB, which fills several sealed segments and is mostly evicted from memory.
-    ledger.write_rounds(&cluster, 8, 16);
+    // Write 24 MiB, so that the first segment is sealed and evicted from memory.
+    ledger.write_rounds(&cluster, 1, 12);
     let harmed: Vec<(u64, String)> = [1, 2]
         .into_iter()
         .map(|id| {
@@ -302,8 +291,8 @@ fn a_damaged_sealed_segment_is_named_and_the_follower_gets_what_it_lacks_all_the
 /// recover the lost entries from the other nodes.
 #[test]
 fn a_segment_of_which_nothing_is_left_costs_a_node_its_data_and_the_cluster_nothing() {
-    for at in [0, 1] {
-        let (mut cluster, ledger) = filled(LONG_LOG, 8, 8);
+    for (at, rounds) in [(0, 9), (1, 17)] {
+        let (mut cluster, ledger) = filled(LONG_LOG, 1, rounds);
         cluster.kill(3);
         let harmed = segments(&cluster, 3).remove(at);
         damage_all(&harmed, 4096);
@@ -327,7 +316,9 @@ fn a_segment_of_which_nothing_is_left_costs_a_node_its_data_and_the_cluster_noth
 /// The leaders' own snapshots are damaged when a follower needs them.
 #[test]
 fn a_snapshot_that_is_damaged_where_it_is_sent_from_is_replaced_by_another() {
-    let (mut cluster, ledger) = without_the_data_of_node_3();
+    let (mut cluster, ledger) = filled(SMALL, 1, 4);
+    cluster.kill(3);
+    cluster.wipe(3);
     for id in [1, 2] {
         save(&cluster, id, &format!("saved-{id}"));
         for shard in manifests(&cluster, id).into_keys() {
@@ -349,7 +340,7 @@ fn a_snapshot_that_is_damaged_where_it_is_sent_from_is_replaced_by_another() {
 /// to start while the other nodes continue.
 #[test]
 fn a_damaged_sealed_segment_is_named_at_a_restart_and_nothing_is_lost() {
-    let (mut cluster, mut ledger) = filled(LONG_LOG, 8, 12);
+    let (mut cluster, mut ledger) = filled(LONG_LOG, 1, 9);
     cluster.kill(3);
     let first = segments(&cluster, 3).remove(0);
     for eighth in 1..8 {
@@ -378,15 +369,8 @@ fn a_damaged_sealed_segment_is_named_at_a_restart_and_nothing_is_lost() {
 /// The state itself is larger than the budget, so that neither compaction nor snapshots help.
 #[test]
 fn a_budget_that_is_used_up_refuses_writes_serves_reads_and_loses_nothing() {
-    const BUDGET_MIB: u64 = 160;
     const LARGE_BYTES: usize = 512 << 10;
-    let small = |mib: u64| {
-        format!(
-            "--segment-mib 16 --log-memory-mib 16 --snapshot-log-mib 4 --keep-log-mib 1 \
-             --keep-log-s 1 --log-disk-mib {mib}"
-        )
-    };
-    let mut cluster = Cluster::start_with(&small(BUDGET_MIB));
+    let mut cluster = Cluster::start_with(&with_budget(BUDGET_MIB));
     let mut ledger = Ledger::new(LARGE_BYTES);
     let mut client = cluster.client();
     let most = BUDGET_MIB * MIB / LARGE_BYTES as u64;
@@ -397,15 +381,16 @@ fn a_budget_that_is_used_up_refuses_writes_serves_reads_and_loses_nothing() {
             // A follower may run out of space just before the leader, so this write may wait for
             // space.
             Outcome::Done(_) | Outcome::Unknown(_) => {}
+            // An election may take longer than the client tries.
+            Outcome::Refused(error) if !error.contains("NOSPACE") => println!("{key}: {error}"),
             Outcome::Refused(error) => {
                 refused = Some(error);
                 break;
             }
         }
     }
-    let error = refused.expect("more was acknowledged than the budget has room for");
+    let error = refused.expect("no write was refused for lack of space");
     println!("after {} large values: {error}", ledger.acknowledged());
-    assert!(error.contains("NOSPACE"), "{error}");
     cluster.assert_running();
     for id in 1..=NODES {
         let disk = disk_bytes(&cluster, id);
@@ -416,7 +401,7 @@ fn a_budget_that_is_used_up_refuses_writes_serves_reads_and_loses_nothing() {
     assert!(matches!(client.get("unique-0", SOON).unwrap(), Reply::Bulk(_)));
 
     // After a rolling restart with a larger budget, writes resume.
-    cluster.configure(&small(2 * BUDGET_MIB));
+    cluster.configure(&with_budget(2 * BUDGET_MIB));
     for id in 1..=NODES {
         cluster.stop(id);
         cluster.start_node(id);

@@ -8,13 +8,11 @@ use std::time::{Duration, Instant};
 
 use coracle_testkit::slots::{SlotRange, parse_cluster_slots, parse_moved};
 
+use super::wait::{self, SOON};
 use super::{Connection, Reply};
 
 /// Error replies that guarantee that the command had no effect.
 const HAD_NO_EFFECT: [&str; 4] = ["MOVED ", "TRYAGAIN ", "CLUSTERDOWN ", "NOSPACE "];
-
-/// Delay before a retry, so that a cluster without a leader is not flooded.
-const PAUSE: Duration = Duration::from_millis(10);
 
 /// The outcome of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,6 +81,12 @@ impl Client {
         self.run(key, &[b"SET", key.as_bytes(), value.as_bytes()], Effect::Write, bound)
     }
 
+    /// Sets `key`, and sends the same value again if the outcome is unknown, as after an election.
+    #[track_caller]
+    pub fn store(&mut self, key: &str, value: &str) {
+        wait::until(&format!("a write of {key}"), SOON, || self.set(key, value, SOON).done());
+    }
+
     /// Gets `key`.
     pub fn get(&mut self, key: &str, bound: Duration) -> Outcome {
         self.run(key, &[b"GET", key.as_bytes()], Effect::Read, bound)
@@ -91,9 +95,10 @@ impl Client {
     /// Runs a command on `key`, retrying when that is safe, until `bound` has elapsed.
     pub fn run(&mut self, key: &str, words: &[&[u8]], effect: Effect, bound: Duration) -> Outcome {
         let slot = slot_of(key.as_bytes());
-        let deadline = Instant::now() + bound;
+        let start = Instant::now();
         let mut moved_to = None;
         loop {
+            let was_redirected = moved_to.is_some();
             let target = moved_to.take().or_else(|| self.address_of(slot));
             let attempt = match target {
                 Some(address) => self.attempt(address, words),
@@ -127,11 +132,12 @@ impl Client {
                 }
                 Attempt::Broken(reason) => reason,
             };
-            if Instant::now() >= deadline {
+            if start.elapsed() >= bound {
                 return Outcome::Refused(reason);
             }
-            if moved_to.is_none() {
-                std::thread::sleep(PAUSE);
+            // During an election, two nodes may redirect to each other.
+            if moved_to.is_none() || was_redirected {
+                wait::back_off(start);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Three `serve` processes with their directories, or one `dev` process.
+//! One or three `serve` processes with their directories, or one `dev` process.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ use super::process::{Ended, Process, temporary_directory};
 use super::wait::{self, SOON};
 use super::{Connection, Reply};
 
-/// Number of nodes in every test cluster.
+/// Number of nodes in a test cluster, unless it has only one.
 pub const NODES: u64 = 3;
 
 /// Number of shards in every test cluster, enough for each node to lead some.
@@ -26,6 +26,7 @@ pub const SHARDS: u16 = 8;
 #[derive(Debug)]
 pub struct Cluster {
     harness: Harness,
+    nodes: u64,
     settings: Vec<String>,
 }
 
@@ -34,7 +35,12 @@ extends_harness!(Cluster);
 impl Cluster {
     /// Reserves ports and a directory without starting any node.
     pub fn prepare() -> Self {
-        Self { harness: Harness::new(), settings: Vec::new() }
+        Self { harness: Harness::new(), nodes: NODES, settings: Vec::new() }
+    }
+
+    /// As [`Cluster::prepare`], with node 1 as the only member.
+    pub fn prepare_alone() -> Self {
+        Self { nodes: 1, ..Self::prepare() }
     }
 
     /// As [`Cluster::prepare`], with a proxy between the nodes.
@@ -74,7 +80,7 @@ impl Cluster {
 
     /// Starts the stopped nodes and waits until every slot is served.
     pub fn start_all(&mut self) {
-        for id in 1..=NODES {
+        for id in 1..=self.nodes {
             if !self.running.contains_key(&id) {
                 self.start_node(id);
             }
@@ -108,13 +114,16 @@ impl Cluster {
         option("--data-dir", self.data_dir(id).to_str().unwrap().to_owned());
         option("--cores", "1".to_owned());
         option("--shards", SHARDS.to_string());
-        for member in 1..=NODES {
+        for member in 1..=self.nodes {
             option("--member", self.member_seen_by(id, member));
         }
+        for (name, value) in [("--segment-mib", "16"), ("--pin", "never")] {
+            if !self.settings.iter().any(|word| word == name) {
+                option(name, value.to_owned());
+            }
+        }
         if matches!(self.network, Network::Namespaces(_)) {
-            // In separate namespaces, the nodes assume that they run on separate machines, so
-            // disable CPU pinning and the admin port.
-            option("--pin", "never".to_owned());
+            // In separate namespaces, the nodes assume that they run on separate machines.
             arguments.push("--no-admin".to_owned());
         }
         arguments.extend(self.settings.iter().cloned());
@@ -123,7 +132,7 @@ impl Cluster {
 
     /// Returns the client addresses of all nodes.
     pub fn addresses(&self) -> Vec<SocketAddr> {
-        (1..=NODES).map(|id| self.address(id)).collect()
+        (1..=self.nodes).map(|id| self.address(id)).collect()
     }
 
     /// Asserts that `coracle` rejects `arguments` with a nonzero exit code, without panicking, and
@@ -147,7 +156,7 @@ impl Cluster {
 
     /// Returns a new client.
     pub fn client(&self) -> Client {
-        self.client_of(1..=NODES)
+        self.client_of(1..=self.nodes)
     }
 
     /// Opens a connection to node `id`.
@@ -166,7 +175,7 @@ impl Cluster {
             let key = key_in_shard("ready", shard);
             wait::until(&format!("a write to shard {shard}"), SOON, || {
                 self.assert_running();
-                client.set(&key, "yes", Duration::from_millis(500)).done()
+                client.set(&key, "yes", Duration::from_secs(1)).done()
             });
         }
     }
@@ -178,7 +187,13 @@ impl Cluster {
         let slots = parse_cluster_slots(&slots, self.address(asked)).ok()?;
         let slot = slot_of(key.as_bytes());
         let range = slots.iter().find(|range| (range.first..=range.last).contains(&slot))?;
-        (1..=NODES).find(|id| self.address(*id) == range.owner)
+        (1..=self.nodes).find(|id| self.address(*id) == range.owner)
+    }
+
+    /// Waits until node `asked` knows a leader of the shard of `key`, and returns that leader.
+    #[track_caller]
+    pub fn wait_for_leader(&self, key: &str, asked: u64) -> u64 {
+        wait::until("a leader", SOON, || self.leader_of(key, asked).ok_or_else(String::new))
     }
 
     /// Returns the value of `key` on the local replica of node `id`, which may be stale.
@@ -244,15 +259,6 @@ impl Dev {
         self.ports.base
     }
 
-    /// Returns the maximum size of a command argument in bytes, as reported by the server.
-    #[track_caller]
-    pub fn bulk_bytes_max(&self) -> usize {
-        let mut connection = Connection::open(self.address(1), SOON).unwrap();
-        let reply = connection.command("CONFIG GET proto-max-bulk-len").unwrap();
-        let Reply::Array(pair) = &reply else { panic!("{reply}") };
-        pair[1].text().unwrap().parse().unwrap()
-    }
-
     /// Returns a client whose only seed is node `id`.
     pub fn client(&self, id: u64) -> Client {
         self.client_of([id])
@@ -269,7 +275,7 @@ impl Dev {
         let mut client = self.client(1);
         wait::until("the first write", SOON, || {
             self.assert_running();
-            client.set("ready", "yes", Duration::from_millis(500)).done()
+            client.set("ready", "yes", Duration::from_secs(1)).done()
         });
     }
 

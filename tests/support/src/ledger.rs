@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::Reply;
 use super::client::{Client, Outcome};
 use super::cluster::{Cluster, SHARDS, key_in_shard};
-use super::wait::SOON;
+use super::wait::{self, SOON};
 
 /// How long a client retries one write.
 const WRITE_BOUND: Duration = Duration::from_secs(20);
@@ -56,13 +56,13 @@ impl Ledger {
     }
 
     /// Writes `rounds` more versions of `per_shard` keys in every shard, using several clients.
-    /// Panics if a write is refused.
+    /// Repeats a write whose outcome is unknown, and panics if one is refused.
     #[track_caller]
     pub fn write_rounds(&mut self, cluster: &Cluster, per_shard: u64, rounds: u64) {
         let parts: Vec<Ledger> = std::thread::scope(|scope| {
             let threads: Vec<_> = (0..WRITERS)
                 .map(|number| {
-                    let (mut part, mut client) = (self.clone(), cluster.client());
+                    let (mut part, mut client) = (self.clone(), patient_client(cluster));
                     part.acknowledged = 0;
                     let keys: Vec<String> = keys(per_shard)
                         .enumerate()
@@ -73,9 +73,12 @@ impl Ledger {
                     scope.spawn(move || {
                         for _ in 0..rounds {
                             for key in &keys {
-                                let outcome = part.write(&mut client, key, WRITE_BOUND);
-                                let refused = matches!(outcome, Outcome::Refused(_));
-                                assert!(!refused, "the write of {key}: {outcome:?}");
+                                wait::until("an acknowledged write", SOON, || {
+                                    let outcome = part.write(&mut client, key, WRITE_BOUND);
+                                    let refused = matches!(outcome, Outcome::Refused(_));
+                                    assert!(!refused, "the write of {key}: {outcome:?}");
+                                    outcome.done()
+                                });
                             }
                         }
                         part
@@ -93,7 +96,7 @@ impl Ledger {
     /// Reads every key through its leader, and panics if an acknowledged write is lost.
     #[track_caller]
     pub fn verify(&self, cluster: &Cluster) {
-        let mut client = cluster.client();
+        let mut client = patient_client(cluster);
         for (key, versions) in &self.keys {
             let found = match client.get(key, SOON).unwrap() {
                 Reply::Nil => None,
@@ -123,12 +126,15 @@ pub fn key_of(nth: u64, shard: u16) -> String {
     key_in_shard(&format!("large-{nth}"), shard)
 }
 
+/// Returns a client that allows for the time that large values take on a busy disk.
+fn patient_client(cluster: &Cluster) -> Client {
+    Client::new(cluster.addresses(), WRITE_BOUND)
+}
+
 fn value(key: &str, version: u64, bytes: usize) -> String {
     let mut value = format!("{key}:{version}:");
     let filler = format!("{version:016x}");
-    while value.len() < bytes {
-        value.push_str(&filler);
-    }
+    value.push_str(&filler.repeat(bytes.div_ceil(filler.len())));
     value.truncate(bytes);
     value
 }

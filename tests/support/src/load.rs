@@ -25,12 +25,16 @@ const REGISTERS: u64 = 32;
 /// How long a client retries one operation.
 const OPERATION_BOUND: Duration = Duration::from_secs(5);
 
+/// Pause between two operations of one client, unless the test is waiting for operations.
+const PAUSE: Duration = Duration::from_millis(80);
+
 /// State shared by all clients of one test.
 #[derive(Debug, Default)]
 struct Seen {
     history: History,
     inserts: Mutex<Vec<String>>,
     longest_gap: Mutex<Duration>,
+    hurries: AtomicBool,
     stop: AtomicBool,
 }
 
@@ -61,15 +65,17 @@ impl Load {
         Self { seen, threads }
     }
 
-    /// Waits until `count` more operations are acknowledged.
+    /// Runs the clients at full speed until `count` more operations are acknowledged.
     #[track_caller]
     pub fn wait_for_more(&self, count: u64) {
         let history = &self.seen.history;
         let target = history.replies() + count;
+        self.seen.hurries.store(true, Ordering::Relaxed);
         wait::until(&format!("{count} more acknowledgements"), SOON, || {
             let now = history.replies();
             if now >= target { Ok(()) } else { Err(format!("{now} of {target}")) }
         });
+        self.seen.hurries.store(false, Ordering::Relaxed);
     }
 
     /// Stops the clients, then checks against the healed cluster that every acknowledged write
@@ -142,6 +148,9 @@ impl Worker {
                 let mut longest = self.seen.longest_gap.lock().unwrap();
                 *longest = longest.max(last_acknowledged.elapsed());
                 last_acknowledged = Instant::now();
+            }
+            if !self.seen.hurries.load(Ordering::Relaxed) {
+                std::thread::sleep(PAUSE);
             }
         }
     }

@@ -21,7 +21,7 @@ use super::network::rule::Rule;
 use super::process::Process;
 use super::random::Random;
 use super::snapshots::info_number;
-use super::wait::SOON;
+use super::wait::{self, SOON};
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -536,6 +536,7 @@ impl Nemesis {
                     self.returning
                 ));
             }
+            wait::back_off(healed);
         }
         self.recoveries.push(healed.elapsed());
         self.note(format_args!("all shards are served {:?} later", healed.elapsed()));

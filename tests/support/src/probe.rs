@@ -14,7 +14,7 @@ pub fn writes_go_on(cluster: &Cluster, value: &str) -> Duration {
     for shard in 0..SHARDS {
         let key = key_in_shard("probe", shard);
         wait::until(&format!("a write to shard {shard}"), SOON, || {
-            client.set(&key, value, Duration::from_millis(100)).done()
+            client.set(&key, value, Duration::from_secs(1)).done()
         });
     }
     start.elapsed()

@@ -129,8 +129,10 @@ fn program(log: &Path, confinement: Confinement) -> PathBuf {
         fs::set_permissions(open, Permissions::from_mode(0o777)).unwrap();
     }
     let copy = directory.join("coracle");
-    if !copy.exists() {
-        fs::copy(built, &copy).unwrap();
+    if !copy.exists() && fs::hard_link(&built, &copy).is_err() {
+        // If this process wrote the copy, the child of another thread could inherit the open file,
+        // which cannot be executed while it is open for writing.
+        assert!(Command::new("cp").arg(&built).arg(&copy).status().unwrap().success());
     }
     copy
 }

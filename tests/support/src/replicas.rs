@@ -133,7 +133,7 @@ pub(super) fn watch(
         let mut sequences: BTreeMap<String, Sequence> = BTreeMap::new();
         if let Ok(mut connection) = open(address) {
             while !seen.stop.load(Ordering::Relaxed) {
-                std::thread::sleep(PAUSE);
+                seen.pause(PAUSE);
                 let key = key_of(random.below(keys));
                 let value = match connection.call(&[b"GET", key.as_bytes()]) {
                     Ok(Reply::Nil) => None,
@@ -246,6 +246,7 @@ fn differences(contents: &[Contents]) -> Vec<String> {
             let (a, b) = (reference.get(key), contents.get(key));
             if a != b {
                 let key = String::from_utf8_lossy(key);
+                let [a, b] = [a, b].map(|value| value.map(|it| format!("{:.200}", it.to_string())));
                 differences.push(format!(
                     "{key} is {a:?} at node {first} and {b:?} at node {node}, and stays so"
                 ));

@@ -20,9 +20,10 @@ impl Single {
     /// a space.
     pub fn new(data: &Path, settings: &str) -> Self {
         let harness = Harness::new();
+        let pin = if settings.contains("--pin") { "" } else { " --pin never" };
         let text = format!(
             "serve --id 1 --data-dir {} --shards 4 --segment-mib 16 --snapshot-log-mib 16 \
-             --client {} --peer {} --no-admin{settings}",
+             --client {} --peer {} --no-admin{pin}{settings}",
             data.display(),
             harness.address(1),
             harness.peer_address(1)

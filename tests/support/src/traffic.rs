@@ -49,6 +49,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// pauses would fill disk and memory in a long run.
 const PAUSE_MS_MAX: u64 = 8;
 
+/// Factor by which all pauses are longer unless the clients [hurry](Traffic::hurry).
+const SLOWDOWN: u32 = 10;
+
 /// State shared by all clients of one test.
 #[derive(Debug)]
 pub(super) struct Seen {
@@ -64,10 +67,17 @@ pub(super) struct Seen {
     /// acknowledgements, in ms.
     last_ms: AtomicU64,
     longest_gap_ms: AtomicU64,
+    hurries: AtomicBool,
     pub(super) stop: AtomicBool,
 }
 
 impl Seen {
+    /// Sleeps between two operations: for `hurried` if the clients hurry, and longer otherwise.
+    pub(super) fn pause(&self, hurried: Duration) {
+        let factor = if self.hurries.load(Ordering::Relaxed) { 1 } else { SLOWDOWN };
+        std::thread::sleep(hurried * factor);
+    }
+
     fn count(&self, outcome: &Outcome) {
         match outcome {
             Outcome::Done(_) => {
@@ -134,6 +144,7 @@ impl Traffic {
             started: Instant::now(),
             last_ms: AtomicU64::new(0),
             longest_gap_ms: AtomicU64::new(0),
+            hurries: AtomicBool::new(false),
             stop: AtomicBool::new(false),
         });
         let mut threads = Vec::new();
@@ -178,14 +189,21 @@ impl Traffic {
         self.seen.errors.lock().unwrap().clone()
     }
 
-    /// Waits until `count` more operations are acknowledged.
+    /// Runs the clients at full speed from now on.
+    pub fn hurry(&self) {
+        self.seen.hurries.store(true, Ordering::Relaxed);
+    }
+
+    /// Runs the clients at full speed until `count` more operations are acknowledged.
     #[track_caller]
     pub fn wait_for_more(&self, count: u64) {
         let target = self.tally().acknowledged + count;
+        let hurried = self.seen.hurries.swap(true, Ordering::Relaxed);
         wait::until(&format!("{count} more acknowledgements"), SOON, || {
             let now = self.tally().acknowledged;
             if now >= target { Ok(()) } else { Err(format!("{now} of {target}")) }
         });
+        self.seen.hurries.store(hurried, Ordering::Relaxed);
     }
 
     /// Stops the clients, checks the healed cluster, and returns all violations.
@@ -281,7 +299,7 @@ impl Worker {
                 8 => self.text(),
                 _ => self.mixed(),
             }
-            std::thread::sleep(Duration::from_millis(self.random.below(PAUSE_MS_MAX + 1)));
+            self.seen.pause(Duration::from_millis(self.random.below(PAUSE_MS_MAX + 1)));
         }
         self.seen.errors.lock().unwrap().extend(self.client.errors().iter().cloned());
     }
