@@ -1,6 +1,10 @@
 //! Fault injection on real processes. Nodes are killed, paused and restarted. The links between
 //! them are cut, clogged and throttled, and they drop, delay, reorder, duplicate and corrupt
-//! frames. Meanwhile, clients run all kinds of commands. See `docs/testing.md` for details.
+//! frames. Meanwhile, clients run all kinds of commands.
+//!
+//! The history of each key must be linearizable, all replicas must end equal, and no node may exit
+//! or log an unexpected error. Disk faults, clock skew and nodes with several cores are left to the
+//! simulator.
 //!
 //! `CORACLE_FAULT_MINUTES` asks for a long run.
 //! `CORACLE_FAULT_SEED` seeds the choice of faults (default 1). `CORACLE_FAULT_KINDS` restricts

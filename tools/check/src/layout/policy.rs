@@ -16,7 +16,7 @@ pub struct Crate {
 /// top.
 pub const CRATES: &[Crate] = &[
     Crate { dir: "wal", package: "coracle-wal", may_use: &[] },
-    // The next four crates are independent of Coracle. No installed program may depend on the test
+    // The next five crates are independent of Coracle. No installed program may depend on the test
     // kit.
     Crate { dir: "tools/resp", package: "coracle-resp", may_use: &[] },
     Crate { dir: "tools/process", package: "coracle-process", may_use: &[] },
@@ -25,8 +25,9 @@ pub const CRATES: &[Crate] = &[
         package: "coracle-testkit",
         may_use: &["coracle-resp", "coracle-process"],
     },
+    Crate { dir: "tests/features", package: "coracle-test-features", may_use: &[] },
     Crate { dir: "tests/support", package: "coracle-test-support", may_use: &["coracle-testkit"] },
-    Crate { dir: "engine", package: "coracle-engine", may_use: &["coracle-wal"] },
+    Crate { dir: "engine", package: "coracle-engine", may_use: &["coracle-wal", "coracle-test-features"] },
     Crate {
         dir: ".",
         package: "coracle",
