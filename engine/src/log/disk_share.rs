@@ -380,8 +380,6 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
-
         /// Runs appends, background work, trims, and snapshot growth and deletion in any order.
         #[test]
         fn log_and_snapshots_are_never_beyond_the_budget(

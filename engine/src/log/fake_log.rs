@@ -178,8 +178,9 @@ impl Stored {
 
 /// Creates an entry whose payload identifies it.
 pub(crate) fn entry(index: u64, term: u64, bytes: usize) -> Entry {
-    let mut payload = format!("{index}/{term}").into_bytes();
-    payload.resize(bytes.max(payload.len()), b'.');
+    let name = format!("{index}/{term}");
+    let mut payload = vec![b'.'; bytes.max(name.len())];
+    payload[..name.len()].copy_from_slice(name.as_bytes());
     let (index, term, kind) = (LogIndex(index), Term(term), EntryKind::Normal);
     Entry { index, term, kind, payload: Bytes::from(payload) }
 }

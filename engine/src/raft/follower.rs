@@ -575,6 +575,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use proptest::prelude::*;
+    use proptest::test_runner::TestRunner;
 
     use super::*;
     use crate::raft::{Config, Entry, Envelope, HardState, RaftLog};
@@ -599,34 +600,46 @@ mod tests {
         runs.iter().flat_map(EntryRun::entries).collect()
     }
 
-    proptest! {
-        /// The generated appends overlap, repeat, leave gaps and conflict, at any position inside a
-        /// run of entries.
-        #[test]
-        fn a_follower_treats_runs_like_their_entries(
-            fork in 0..8_u64,
-            shapes in prop::collection::vec((0..8_u64, 0..10_u64, 1..8_usize), 2..16),
-        ) {
+    /// The generated appends overlap, repeat, leave gaps and conflict, at any position inside a
+    /// run of entries.
+    #[test]
+    fn a_follower_treats_runs_like_their_entries() {
+        let inputs = (0..8_u64, prop::collection::vec((0..8_u64, 0..10_u64, 1..8_usize), 2..16));
+        // Only some cases have a conflict inside a run.
+        let cases = ProptestConfig::default().cases.max(256);
+        let config =
+            ProptestConfig { cases, source_file: Some(file!()), ..ProptestConfig::default() };
+        let outcome = TestRunner::new(config).run(&inputs, |(fork, shapes)| {
             let config = Config::new(NodeId(3), vec![NodeId(1), NodeId(2), NodeId(3)], 1);
-            let mut packed = Raft::new(config, HardState::default(), RaftLog::empty(), Duration::ZERO).unwrap();
+            let mut packed =
+                Raft::new(config, HardState::default(), RaftLog::empty(), Duration::ZERO).unwrap();
             let mut single = packed.clone();
             for (at, shape) in shapes.iter().enumerate() {
                 let term = if at < shapes.len() / 2 { 1 } else { 2 };
                 let (from, envelope) = (NodeId(term), append(term, fork, *shape));
-                let (mut message, mut expected, mut ready) = (envelope.message.clone(), Ready::default(), Ready::default());
+                let (mut message, mut expected, mut ready) =
+                    (envelope.message.clone(), Ready::default(), Ready::default());
                 message.attach(&envelope.runs);
                 single.step(Event::Message { from, message }, &mut expected);
                 packed.receive(from, envelope, &mut ready);
 
                 prop_assert_eq!(unpack(&packed.take_unstored()), expected.entries);
-                prop_assert_eq!((ready.messages, ready.after_durable), (expected.messages, expected.after_durable));
+                prop_assert_eq!(
+                    (ready.messages, ready.after_durable),
+                    (expected.messages, expected.after_durable)
+                );
                 let last = single.last_index();
                 let held: Runs = packed.log().runs(LogIndex(1), last).collect();
                 prop_assert!(unpack(&held).iter().eq(single.entries(LogIndex(1), last)));
                 let part: Runs = packed.log().runs(LogIndex(2), LogIndex(fork)).collect();
                 prop_assert!(unpack(&part).iter().eq(single.entries(LogIndex(2), LogIndex(fork))));
-                prop_assert_eq!((packed.last_index(), packed.log().memory_bytes()), (last, single.log().memory_bytes()));
+                prop_assert_eq!(
+                    (packed.last_index(), packed.log().memory_bytes()),
+                    (last, single.log().memory_bytes())
+                );
             }
-        }
+            Ok(())
+        });
+        outcome.unwrap();
     }
 }

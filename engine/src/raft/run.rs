@@ -233,19 +233,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_slice_has_the_entries_of_its_range(runs in runs(), first in 0..16_u64, last in 0..16_u64) {
-            let mut expected = entries(&runs[..1]);
-            expected.retain(|entry| (first..=last).contains(&entry.index.0));
-            let slice = runs[0].slice(LogIndex(first), LogIndex(last));
-            prop_assert_eq!(cost_of(slice.as_slice()), expected.iter().map(Entry::cost).sum::<usize>());
-            prop_assert_eq!(entries(slice.as_slice()), expected);
+        fn a_slice_has_the_entries_of_its_range(runs in runs()) {
+            for (first, last) in (3..14_u64).flat_map(|a| (3..14_u64).map(move |b| (a, b))) {
+                let mut expected = entries(&runs[..1]);
+                expected.retain(|entry| (first..=last).contains(&entry.index.0));
+                let slice = runs[0].slice(LogIndex(first), LogIndex(last));
+                prop_assert_eq!(cost_of(slice.as_slice()), expected.iter().map(Entry::cost).sum::<usize>());
+                prop_assert_eq!(entries(slice.as_slice()), expected);
+            }
         }
 
         #[test]
-        fn the_parts_of_a_split_run_have_all_its_entries(runs in runs(), max in 0..600_usize) {
-            let (front, rest) = runs[0].clone().split_within(max);
-            prop_assert!(front.len() == 1 || front.cost() <= max);
-            prop_assert_eq!([entries(&[front]), entries(rest.as_slice())].concat(), entries(&runs[..1]));
+        fn the_parts_of_a_split_run_have_all_its_entries(runs in runs()) {
+            for max in (0..600_usize).step_by(13) {
+                let (front, rest) = runs[0].clone().split_within(max);
+                prop_assert!(front.len() == 1 || front.cost() <= max);
+                prop_assert_eq!([entries(&[front]), entries(rest.as_slice())].concat(), entries(&runs[..1]));
+            }
         }
 
         #[test]

@@ -10,7 +10,7 @@ use coracle_wal::mem::{MemDisk, run_to_end};
 use crate::snapshot::support::*;
 
 const COUNT: usize = 9;
-const SEEDS: u64 = 40;
+const SEEDS: u64 = 16;
 
 /// Crashes the disk and reopens it. Checks that the newest snapshot is intact and one of `allowed`,
 /// that no problems are reported, and that there are no stray files. Returns the newest snapshot

@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::rc::Rc;
+use std::sync::LazyLock;
 use std::task::{Context, Poll, Waker};
 
 use coracle_engine::raft::membership::Configuration;
@@ -28,14 +29,17 @@ pub fn voters() -> Configuration {
 
 /// Generates chunks of various lengths, whose content depends on `id`.
 pub fn chunks(id: SnapshotId, count: usize) -> Vec<Vec<u8>> {
-    let byte = |chunk: usize, at: usize| {
-        let mixed = (id.index.0 * 31 + u64::from(id.shard.0) * 7 + chunk as u64 * 131 + at as u64)
-            .wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        (mixed >> 56) as u8
+    const STARTS: usize = 1 << 15;
+    const LEN_MAX: usize = 9000;
+    static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| {
+        let byte = |at: usize| ((at as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8;
+        (0..STARTS + LEN_MAX).map(byte).collect()
+    });
+    let chunk = |number: usize| {
+        let start = id.index.0 as usize * 31 + id.shard.0 as usize * 7 + number * 131;
+        NOISE[start % STARTS..][..1 + number * 3001 % LEN_MAX].to_vec()
     };
-    (0..count)
-        .map(|chunk| (0..1 + chunk * 3001 % 9000).map(|at| byte(chunk, at)).collect())
-        .collect()
+    (0..count).map(chunk).collect()
 }
 
 pub fn open(disk: &MemDisk) -> (Store, Inventory) {

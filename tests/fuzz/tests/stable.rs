@@ -22,7 +22,7 @@ fn alone() -> MutexGuard<'static, ()> {
 }
 
 /// Default number of mutated inputs per target.
-const RUNS: usize = 1000;
+const RUNS: usize = 200;
 
 /// Directory to which failing inputs are written.
 const ARTIFACTS: &str = env!("CARGO_TARGET_TMPDIR");

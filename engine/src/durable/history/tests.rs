@@ -223,8 +223,6 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(48))]
-
     /// One replica commits every step and never fails. The other must end up the same.
     #[test]
     fn replicas_keep_the_same_commands_through_batches_crashes_and_transfers(

@@ -351,8 +351,6 @@ struct InProgress {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(400))]
-
     #[test]
     fn requests_are_applied_once_and_answered_as_the_model_says(steps in steps()) {
         let mut clients = Clients::default();

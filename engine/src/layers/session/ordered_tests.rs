@@ -219,8 +219,6 @@ fn many_sessions() -> impl Iterator<Item = Bytes> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(128))]
-
     #[test]
     fn the_state_does_not_depend_on_how_the_log_is_split(
         stretches in prop::collection::vec(stretch(), 1..20),

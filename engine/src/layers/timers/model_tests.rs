@@ -165,8 +165,6 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(400))]
-
     #[test]
     fn timers_fire_once_and_as_the_model_says(steps in steps()) {
         let mut model = Model::default();

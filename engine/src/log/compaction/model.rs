@@ -256,7 +256,7 @@ impl World {
             Action::Snapshot { shard } => {
                 self.decided[2] += 1;
                 // A snapshot of a larger state takes longer.
-                let longest = 1 + self.replicas[&shard].state_bytes / 1024;
+                let longest = 1 + self.replicas[&shard].state_bytes.min(SEGMENT) / 1024;
                 let (delay, step) = (1 + self.random(longest), self.step);
                 let used = self.used();
                 let most = self.budget.bytes.saturating_add(self.budget.reserve_bytes);
@@ -325,9 +325,12 @@ impl World {
     /// Checks that a power failure now would lose no live, durable record.
     fn check_crash(&self) {
         let mut recovery = Recovery::new(0);
+        let mut lost = Vec::new();
         for stored in self.log.segments.iter().flat_map(|segment| &segment.records) {
             if stored.place.end <= self.durable {
                 recovery.record(&stored.view(), stored.place.batch);
+            } else {
+                lost.push(stored.shard);
             }
         }
         let taken = self.replicas.iter().filter(|(_, replica)| replica.state.snapshot.0 > 0);
@@ -338,8 +341,7 @@ impl World {
             let shard = found.shards.get(id).map(|shard| shard.as_ref().unwrap());
             let last = shard.map_or(0, |shard| shard.last.0);
             // All durable entries of the shard are in the log or in the snapshot.
-            let newest = self.log.segments.iter().flat_map(|segment| &segment.records);
-            let volatile = newest.filter(|r| r.shard == *id && r.place.end > self.durable).count();
+            let volatile = lost.iter().filter(|shard| *shard == id).count();
             assert!(last + volatile as u64 >= replica.last, "{id}: {last} of {}", replica.last);
             if volatile == 0 {
                 assert_eq!(shard.map_or(0, |shard| shard.hard_state.term.0), replica.hard_state);

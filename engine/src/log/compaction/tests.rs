@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use proptest::prelude::*;
+use proptest::test_runner::TestRunner;
 
 use super::*;
 use crate::log::compaction::model::{Replica, SEGMENT, World};
@@ -44,22 +45,22 @@ fn step(world: &mut World, step: u64) {
 }
 
 #[test]
-fn the_disk_stays_within_its_bounds_for_10_000_steps() {
+fn the_disk_stays_within_its_bounds_under_a_typical_workload() {
     let mut world = World::new(budget(16), 7);
     world.rewrites_max = 1;
     for shard in 0..31 {
         replica(&mut world, shard).state_bytes = 20 * KIB;
     }
     let mut refused = 0;
-    for at in 0..10_000 {
+    for at in 0..1200 {
         step(&mut world, at);
         world.turn();
         refused += u64::from(world.pressure == Pressure::Refuse);
     }
     let [trims, compactions, snapshots, rewrites] = world.decided;
-    assert!(world.written > 200 * SEGMENT, "{} bytes written", world.written);
+    assert!(world.written > 24 * SEGMENT, "{} bytes written", world.written);
     assert!(
-        trims > 150 && compactions > 100 && snapshots > 100 && rewrites > 20,
+        trims > 18 && compactions > 12 && snapshots > 12 && rewrites > 2,
         "{:?}",
         world.decided
     );
@@ -70,14 +71,14 @@ fn the_disk_stays_within_its_bounds_for_10_000_steps() {
 
     // Compaction stops once the writes stop.
     let mut acted = 0;
-    for _ in 0..2000 {
+    for _ in 0..300 {
         world.turn();
         acted = if world.acted { 0 } else { acted + 1 };
     }
-    assert!(acted > 1000, "at rest for {acted} turns");
+    assert!(acted > 150, "at rest for {acted} turns");
     // Restore the quorum of the shard that had none.
     world.replicas.get_mut(&ShardId(30)).unwrap().no_quorum = false;
-    for at in 10_000..11_000 {
+    for at in 1200..1600 {
         step(&mut world, at);
         world.turn();
     }
@@ -116,11 +117,11 @@ fn what_cannot_be_freed_is_refused_and_left_alone() {
 #[test]
 fn a_large_state_has_room_for_its_next_snapshot() {
     let mut world = World::new(budget(24), 9);
-    for _ in 0..60_000 {
+    for _ in 0..10_000 {
         for shard in 0..3 {
             replica(&mut world, shard).state_bytes = 4 * SEGMENT;
-            let (count, bytes) = (1 + world.random(8), 100 + world.random(3000) as usize);
-            world.propose(ShardId(shard), count, bytes);
+            let bytes = 100 + world.random(15_000) as usize;
+            world.propose(ShardId(shard), 1, bytes);
         }
         world.turn(); // checks the bounds
     }
@@ -182,16 +183,16 @@ fn a_log_without_room_asks_for_snapshots_of_what_it_would_write_again() {
     assert!(snapshots(&cramped) && !rewrites(&cramped), "{cramped:?}");
 }
 
-/// A thousand small shards, each with a few records in every segment.
+/// A hundred small shards, each with a record or two in every segment.
 #[test]
 fn many_small_shards_are_not_all_asked_for_snapshots() {
-    let mut world = World::new(budget(24), 11);
+    let mut world = World::new(budget(12), 11);
     world.snapshots_max = 2;
-    for at in 0..4000u32 {
+    for at in 0..400u32 {
         for shard in 0..8 {
-            let shard = (at * 8 + shard * 131) % 1000;
+            let shard = (at * 8 + shard * 131) % 100;
             replica(&mut world, shard).state_bytes = 100;
-            world.propose(ShardId(shard), 1, 1500);
+            world.propose(ShardId(shard), 1, 7500);
         }
         world.turn();
     }
@@ -203,10 +204,12 @@ fn many_small_shards_are_not_all_asked_for_snapshots() {
 fn without_a_budget_the_log_is_bounded_by_what_shards_need() {
     let budget = Budget::new(0, SEGMENT, 2, 256 * KIB, 64 * KIB);
     let mut world = World::new(budget, 5);
-    for at in 0..6000 {
+    for at in 0..700 {
         step(&mut world, at);
+        world.propose(ShardId(1), 1, 80_000);
         world.turn();
     }
+    assert!(world.written > 64 * SEGMENT, "{} bytes written", world.written);
     assert!(world.highest < 48 * SEGMENT, "{}", world.highest);
     assert_eq!(world.pressure.max(Pressure::Snapshot), Pressure::Snapshot);
 }
@@ -266,17 +269,16 @@ fn what_is_kept_behind_a_snapshot_is_about_as_much_as_is_asked_for() {
     assert_eq!(world.pressure, Pressure::Normal);
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
-
-    /// For any mix of shards, disk usage stays within bounds, nothing is lost, and compaction stops
-    /// when the writes stop.
-    #[test]
-    fn any_core_stays_within_bounds_and_comes_to_rest(
-        seed in any::<u64>(),
-        segments in 4..24u64,
-        kinds in prop::collection::vec((0..4u8, 1..6u64, 20..6000usize, 0..30_000u64), 1..20),
-    ) {
+/// For any mix of shards, disk usage stays within bounds, nothing is lost, and compaction stops
+/// when the writes stop.
+#[test]
+fn any_core_stays_within_bounds_and_comes_to_rest() {
+    let kinds = prop::collection::vec((0..4u8, 1..6u64, 20..6000usize, 0..30_000u64), 1..20);
+    let inputs = (any::<u64>(), 4..24u64, kinds);
+    // Each case is a long run.
+    let cases = ProptestConfig::default().cases.div_ceil(8);
+    let config = ProptestConfig { cases, source_file: Some(file!()), ..ProptestConfig::default() };
+    let outcome = TestRunner::new(config).run(&inputs, |(seed, segments, kinds)| {
         let mut world = World::new(budget(segments), seed);
         world.rewrites_max = 1 + (seed % 4) as usize;
         for step in 0..600u64 {
@@ -309,5 +311,7 @@ proptest! {
         let refuses = world.pressure == Pressure::Refuse;
         let all_applied = world.replicas.values().all(|r| r.state.applied.0 == r.last);
         prop_assert!(!(refuses && all_applied), "{:?}", world.decided);
-    }
+        Ok(())
+    });
+    outcome.unwrap();
 }

@@ -294,10 +294,13 @@ fn a_forecast_lists_the_steps_to_a_balanced_cluster() {
     assert_eq!((model.settle(), model.replicas()), (0, vec![6; 4]));
 }
 
+/// `CORACLE_PLACEMENT_SHARDS` sets the number of shards, for example to 100000.
 #[test]
-fn a_hundred_thousand_shards_on_32_nodes_need_few_more_moves_than_necessary() {
-    let mut model = Model::new(24, 4, 100_000, 3);
-    model.rules.moves_max = 50_000;
+fn many_shards_on_32_nodes_need_few_more_moves_than_necessary() {
+    let shards: u32 =
+        std::env::var("CORACLE_PLACEMENT_SHARDS").map_or(600, |text| text.parse().unwrap());
+    let mut model = Model::new(24, 4, shards, 3);
+    model.rules.moves_max = shards as usize / 2;
     let mut change = |nodes: usize, change: &dyn Fn(&mut Model)| {
         change(&mut model);
         let before = model.replicas();

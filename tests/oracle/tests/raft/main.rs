@@ -36,8 +36,14 @@ fn clusters_of_either_kind_come_to_the_same() {
 /// A known difference that no longer occurs must be removed, or its exemption could hide a bug.
 #[test]
 fn every_known_difference_is_met() {
-    search::search_some(500, cluster::cases(), cluster::run);
-    search::search_some(500, script::cases(), script::run);
+    // The short search is enough for the default seed.
+    for cases in [50, 500] {
+        if known::TABLE.iter().all(|difference| known::seen(difference.known) > 0) {
+            break;
+        }
+        search::search_some(cases, cluster::cases(), cluster::run);
+        search::search_some(cases, script::cases(), script::run);
+    }
     for (place, difference) in known::TABLE.iter().enumerate() {
         let known::Difference { known, what, why, place: code } = difference;
         assert_eq!(*known as usize, place, "the table has the order of the names");

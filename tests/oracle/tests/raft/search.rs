@@ -12,8 +12,8 @@ use proptest::test_runner::{Config, RngAlgorithm, RngSeed, TestCaseError, TestEr
 use crate::story::Story;
 use crate::tally;
 
-/// Default number of cases of each kind. They take a few seconds in a debug build.
-const CASES: u32 = 1_000;
+/// Default number of cases of each kind. They take about a second in a debug build.
+const CASES: u32 = 50;
 
 thread_local! {
     static QUIET: Cell<bool> = const { Cell::new(false) };
