@@ -50,7 +50,9 @@ fn encoded(message: &Message) -> BytesMut {
     out.push_message(ShardId(7), message).expect("fits a frame");
     let mut pieces = Vec::new();
     out.take(&mut pieces);
-    pieces.iter().flat_map(|piece| piece.iter().copied()).collect()
+    let mut frame = BytesMut::new();
+    pieces.iter().for_each(|piece| frame.extend_from_slice(piece));
+    frame
 }
 
 fn wire_encode(criterion: &mut Criterion) {

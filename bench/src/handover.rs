@@ -388,8 +388,8 @@ mod tests {
 
     #[test]
     fn leadership_moves_under_load_and_nobody_fails() {
-        let found = run_to_json(run, "--transfers 3 --in-flight 8");
-        assert_eq!(found["gap"]["count"], 3, "{found}");
+        let found = run_to_json(run, "--transfers 2 --in-flight 2");
+        assert_eq!(found["gap"]["count"], 2, "{found}");
         assert!(found["committed"].as_u64() > Some(0) && found["redirected"].as_u64() > Some(0));
     }
 

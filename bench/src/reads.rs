@@ -255,14 +255,28 @@ fn print(args: &ReadsArgs, figures: &[Figure]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{parse, run_to_json};
+    use crate::testing::parse;
 
     #[test]
     fn every_way_answers() {
-        let found = run_to_json(run, "--seconds 1 --rounds 1 --in-flight 8");
-        let found = found.as_array().expect("a list of figures");
-        assert_eq!(found.len(), 2 * WAYS.len());
-        assert!(found.iter().all(|figure| figure["latency"]["count"].as_u64() > Some(0)));
+        // Each measurement ends after one turn, and then waits for the reads that are in flight.
+        let args = ReadsArgs { seconds: 0, ..parse(["test", "--in-flight", "2"]) };
+        let sums = plan(&args);
+        assert_eq!(sums.len(), 2 * WAYS.len());
+        for leases in [false, true] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let adjust = |config: &mut coracle::Config| {
+                config.segment_mib = 16;
+                config.lease_drift_ppm = leases.then_some(args.drift_ppm);
+            };
+            let cluster = Cluster::start(dir.path(), 2, 1, 1, adjust).expect("a cluster");
+            for sum in sums.iter().filter(|sum| sum.in_flight == 2 && sum.way.leases == leases) {
+                let driven = sum.read(&cluster, &args).expect("a leader");
+                assert!(driven.errors.is_empty(), "{}: {:?}", sum.way.name, driven.errors);
+                assert!(!driven.latency.is_empty(), "{}", sum.way.name);
+            }
+            cluster.stop();
+        }
     }
 
     #[test]

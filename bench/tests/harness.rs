@@ -40,7 +40,7 @@ impl<'a> Run<'a> {
                 return found;
             }
             assert!(!has_ended && Instant::now() < deadline, "the condition was not met");
-            std::thread::sleep(Duration::from_millis(20));
+            std::thread::sleep(Duration::from_millis(100));
         }
     }
 
@@ -92,18 +92,11 @@ fn states_of_children(parent: &Process) -> String {
 
 #[test]
 fn a_sweep_on_three_processes_has_a_chart_and_a_flame_graph_that_names_apply() {
-    // On a busy machine, a short run may have no sample in `apply`.
-    assert!([1, 4, 8].into_iter().any(sweep_samples_apply));
-}
-
-/// Checks the output of a sweep, and returns true if its flame graph names `apply`.
-fn sweep_samples_apply(seconds: u32) -> bool {
     let dir = tempfile::tempdir().unwrap();
-    let line = format!(
-        "--processes --sweep --sweep-steps 1 --sweep-max 2000 --in-flight 32 --seconds {seconds} \
-         --warmup 0 --json out.json --html out.html --flamegraph out.svg"
-    );
-    let mut run = Run::start(example(), dir.path(), &line);
+    // All 1,000 commands are sent even if they are late, so a slow machine samples `apply` too.
+    let line = "--processes --sweep --sweep-steps 1 --sweep-max 1000 --seconds 1 --warmup 0 \
+                --json out.json --html out.html --flamegraph out.svg";
+    let mut run = Run::start(example(), dir.path(), line);
     let (code, found) = (run.exit_code(), run.json());
     // Whether a step is sustained depends on the machine.
     assert_eq!(code == 0, found["sweep"]["best_per_second"].is_u64(), "{found}");
@@ -112,7 +105,7 @@ fn sweep_samples_apply(seconds: u32) -> bool {
     assert!(run.read("out.html").contains("<svg"));
     let graph = run.read("out.svg");
     let mut titles = graph.split("<title>").filter_map(|rest| rest.split_once("</title>"));
-    titles.any(|(title, _)| title.contains("WordCount") && title.contains("::apply "))
+    assert!(titles.any(|(title, _)| title.contains("WordCount") && title.contains("::apply ")));
 }
 
 #[test]
@@ -127,30 +120,37 @@ fn batches_of_a_typed_machine_are_refused_with_the_cause_and_the_alternatives() 
 }
 
 #[test]
-fn a_killed_or_paused_leader_is_marked_with_its_outage() {
-    for (option, action, state) in [("kill", "killed", 'Z'), ("pause", "paused", 'T')] {
-        let dir = tempfile::tempdir().unwrap();
-        let line = format!(
-            "--processes --{option}-leader 1 --rate 50 --seconds 600 --warmup 0 --json out.json \
-             --html out.html --hdr-log out.hlog {}",
-            if state == 'T' { "--pause-seconds 600" } else { "" }
-        );
-        let mut run = Run::start(example(), dir.path(), &line);
-        run.wait_until(|process| states_of_children(process).contains(state).then_some(()));
-        run.wait_for_commits(3);
-        let found = run.interrupt();
-        let (fault, seconds) = (&found["fault"], found["progress"].as_array().unwrap());
-        assert_eq!((&fault["leader"], &fault["recovered"]), (&action.into(), &true.into()));
-        let outage = fault["outage_seconds"].as_f64().unwrap();
-        assert!(outage > 0.0, "{found}");
-        let longest = found["latency"]["max_us"].as_f64().unwrap() / 1e6;
-        assert!(longest > outage / 2.0, "commands that were due have waited: {found}");
-        let label = format!("{action} node {}", fault["node"]);
-        assert!(seconds.iter().any(|second| second["fault"] == label), "{found}");
-        assert!(run.read("out.html").contains(&format!("{label}: outage of")));
-        let log = run.read("out.hlog");
-        assert_eq!(log.matches(",HIST").count(), seconds.len() + 1, "{log}");
-    }
+fn a_killed_leader_is_marked_with_its_outage() {
+    outage_is_marked("--kill-leader 1", "killed", 'Z');
+}
+
+#[test]
+fn a_paused_leader_is_marked_with_its_outage() {
+    outage_is_marked("--pause-leader 1 --pause-seconds 600", "paused", 'T');
+}
+
+/// Runs a load whose `options` put the leader's process into `state`, until commits resume.
+fn outage_is_marked(options: &str, action: &str, state: char) {
+    let dir = tempfile::tempdir().unwrap();
+    let line = format!(
+        "--processes {options} --rate 10 --seconds 600 --warmup 0 --json out.json \
+         --html out.html --hdr-log out.hlog"
+    );
+    let mut run = Run::start(example(), dir.path(), &line);
+    run.wait_until(|process| states_of_children(process).contains(state).then_some(()));
+    run.wait_for_commits(3);
+    let found = run.interrupt();
+    let (fault, seconds) = (&found["fault"], found["progress"].as_array().unwrap());
+    assert_eq!((&fault["leader"], &fault["recovered"]), (&action.into(), &true.into()));
+    let outage = fault["outage_seconds"].as_f64().unwrap();
+    assert!(outage > 0.0, "{found}");
+    let longest = found["latency"]["max_us"].as_f64().unwrap() / 1e6;
+    assert!(longest > outage / 2.0, "commands that were due have waited: {found}");
+    let label = format!("{action} node {}", fault["node"]);
+    assert!(seconds.iter().any(|second| second["fault"] == label), "{found}");
+    assert!(run.read("out.html").contains(&format!("{label}: outage of")));
+    let log = run.read("out.hlog");
+    assert_eq!(log.matches(",HIST").count(), seconds.len() + 1, "{log}");
 }
 
 #[test]
@@ -184,7 +184,7 @@ fn a_served_node_is_loaded_with_tls_and_its_death_fails_the_run() {
         let line = format!("embedded --addr 127.0.0.1:{} --warmup 0 {options}", member.peer_port);
         Run::start(TOOL, dir.path(), &line)
     };
-    let tls = "--tls-ca tls.pem --tls-cert tls.pem --json out.json --rate 200";
+    let tls = "--tls-ca tls.pem --tls-cert tls.pem --json out.json --rate 40";
 
     let mut run = load("--timeout-ms 200");
     assert_eq!(run.exit_code(), 1);
@@ -197,7 +197,7 @@ fn a_served_node_is_loaded_with_tls_and_its_death_fails_the_run() {
         assert_eq!((&found["shards"], &found["applied"]), (&2.into(), &found["committed_ever"]));
     }
 
-    let mut run = load(&format!("{tls} --seconds 600 --timeout-ms 8000"));
+    let mut run = load(&format!("{tls} --seconds 600 --timeout-ms 4000"));
     run.wait_for_commits(1);
     server.process.kill();
     assert_eq!(run.exit_code(), 1);

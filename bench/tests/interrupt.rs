@@ -101,7 +101,7 @@ fn reads_keeps_its_measurements() {
 
 #[test]
 fn handover_keeps_its_transfers() {
-    let line = "handover --dir data --in-flight 1 --transfers 10000";
+    let line = "handover --dir data --nodes 2 --in-flight 1 --transfers 10000";
     keeps_results(line, FIRST_STEP, "gap with a transfer", "/gap/count");
 }
 
@@ -125,7 +125,11 @@ fn pauses_removes_its_keys() {
     let dir = tempfile::tempdir().unwrap();
     let free = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
     let config = LocalClusterConfig { nodes: 1, cores: 1, shards: 1, ..free };
-    let server = LocalCluster::start_with(&config, coracle::server::builder).unwrap();
+    let server = LocalCluster::start_with(&config, |mut node| {
+        node.segment_mib = 16;
+        coracle::server::builder(node)
+    })
+    .unwrap();
     let address = SocketAddr::from(([127, 0, 0, 1], config.port));
     let call = |line| Connection::open(address, TIMEOUT).ok()?.command(line).ok();
     until("the server", || call("DEL key").filter(|reply| *reply == Reply::Integer(0)));

@@ -20,8 +20,12 @@ fn an_interrupted_run_prints_and_writes_its_results() {
     };
     let dir = tempfile::tempdir().unwrap();
     let config = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
-    let config = LocalClusterConfig { nodes: 1, ..config };
-    let _cluster = LocalCluster::start_with(&config, coracle::server::builder).unwrap();
+    let config = LocalClusterConfig { nodes: 1, shards: 1, ..config };
+    let _cluster = LocalCluster::start_with(&config, |mut node| {
+        node.segment_mib = 16;
+        coracle::server::builder(node)
+    })
+    .unwrap();
     let address = ([127, 0, 0, 1], config.port).into();
     let mut connection = Connection::open(address, TIMEOUT).unwrap();
 

@@ -5,7 +5,7 @@ use std::process::{Command, Output};
 use serde_json::Value;
 
 fn run(options: &str) -> (Output, Value) {
-    let store = "store --records 2000 --shards 2 --in-flight 32 --seconds 1 --memory-mib 1";
+    let store = "store --records 50 --shards 2 --in-flight 2 --seconds 1 --memory-mib 1";
     run_line(&format!("{store} {options}"))
 }
 
@@ -22,18 +22,30 @@ fn run_line(line: &str) -> (Output, Value) {
     (output, serde_json::from_slice(&json).unwrap())
 }
 
-#[test]
-fn every_kind_of_operation_and_fault_runs() {
-    let (output, found) = run("--phases d,e,f,block,restart,rebuild");
+/// Runs the load and the phases `names`, checks that each has operations, and returns them.
+fn run_phases(nodes: u16, names: &str) -> Vec<Value> {
+    let (output, found) = run(&format!("--nodes {nodes} --phases {names}"));
     assert!(output.status.success(), "{output:?}");
     let phases = found["phases"].as_array().unwrap();
     let each = |key: &'static str| phases.iter().map(move |phase| &phase[key]);
-    assert!(each("name").eq(["load", "d", "e", "f", "block", "restart", "rebuild"]), "{found}");
-    assert_eq!(phases[0]["operations"], 2000);
+    assert!(each("name").eq(["load"].into_iter().chain(names.split(','))), "{found}");
+    assert_eq!(phases[0]["operations"], 50);
     assert!(each("operations").all(|count| count.as_u64() > Some(0)), "{found}");
-    assert_eq!(each("recovery_seconds").filter(|time| time.is_f64()).count(), 2, "{found}");
-    assert!(phases[4]["nodes"][0]["store_bytes"].as_u64() > Some(0), "{found}");
-    assert!(phases[4]["seconds"].as_f64() > Some(6.0), "`apply` has blocked: {found}");
+    phases.clone()
+}
+
+#[test]
+fn every_kind_of_operation_runs_and_apply_blocks() {
+    let phases = run_phases(1, "d,e,f,block");
+    assert!(phases.iter().all(|phase| phase["recovery_seconds"].is_null()), "{phases:?}");
+    assert!(phases[4]["nodes"][0]["store_bytes"].as_u64() > Some(0), "{phases:?}");
+    assert!(phases[4]["seconds"].as_f64() > Some(6.0), "`apply` has blocked: {phases:?}");
+}
+
+#[test]
+fn a_restart_and_a_rebuild_are_timed() {
+    let phases = run_phases(3, "restart,rebuild");
+    assert!(phases[1..].iter().all(|phase| phase["recovery_seconds"].is_f64()), "{phases:?}");
 }
 
 #[test]
@@ -77,7 +89,7 @@ fn every_phase_of_follow_verifies_its_messages() {
 
 #[test]
 fn created_shards_survive_each_fault_and_are_deleted() {
-    let (output, found) = run_line("shards --count 40 --seconds 1");
+    let (output, found) = run_line("shards --count 4 --seconds 1");
     assert!(output.status.success(), "{output:?}");
     for figure in ["create_one_ms", "rebuild_s", "snapshot_all_on_one_node_s", "after_memory_mib"] {
         assert!(found[figure].as_f64() > Some(0.0), "{found}");

@@ -10,8 +10,8 @@ use coracle::{Apply, ApplyRun, LogIndex, ShardId, StateMachine, Term};
 pub const VALUE: &[u8] = &[1; 128];
 /// Number of commands in a run.
 pub const RUN: u64 = 512;
-/// Number of different keys in [`sets`].
-pub const KEYS: u64 = 128 * RUN;
+/// Number of different keys in [`sets`]. A debug build only tests the benchmarks, and needs few.
+pub const KEYS: u64 = if cfg!(debug_assertions) { 4 * RUN } else { 128 * RUN };
 
 /// A state machine that does almost nothing, so that a benchmark measures the code around it. It
 /// counts the commands that are not empty, and answers every query with the count.

@@ -12,8 +12,9 @@ use futures_util::future::select;
 
 use crate::records::{options, write};
 
-/// Size of all records in the log, without their headers.
-const PAYLOAD_BYTES: usize = 16 << 20;
+/// Size of all records in the log, without their headers. A debug build only tests the benchmarks,
+/// so one batch of the largest records is enough.
+const PAYLOAD_BYTES: usize = if cfg!(debug_assertions) { 2 << 20 } else { 16 << 20 };
 const RECORDS_PER_BATCH: usize = 512;
 
 /// Measures two passes over all records, each of which verifies the checksums. `read` uses a

@@ -284,28 +284,24 @@ mod tests {
 
     #[test]
     fn a_real_cluster_commits_and_applies_all_that_it_acknowledges() {
-        let _alone = crate::flame::ALONE.lock();
         let dir = tempfile::tempdir().unwrap();
-        let (json, svg) = (dir.path().join("out.json"), dir.path().join("out.svg"));
-        let options = "--shards 3 --in-flight 20 --batch 5 --seconds 1 --warmup 0 --no-floor";
+        let json = dir.path().join("out.json");
+        let options =
+            "--nodes 1 --shards 3 --rate 100 --in-flight 20 --batch 5 --seconds 1 --warmup 0";
         let mut args = arguments(dir.path(), options);
         args.run.json = Some(json.clone());
-        args.run.flamegraph = Some(svg.clone());
-        // On an overloaded machine, an election may fail the commands that are in flight.
         let result = run(&args);
-        let has_failures = matches!(result, Err(RunError::Harness(HarnessError::Failed { .. })));
-        assert!(result.is_ok() || has_failures, "{result:?}");
+        assert!(json.exists(), "{result:?}");
         let found: serde_json::Value = serde_json::from_reader(File::open(&json).unwrap()).unwrap();
-        assert!(found["committed"].as_u64().unwrap() > 0, "{found}");
-        assert_eq!(found["failed"] != 0, has_failures, "{found}");
+        // Every command commits, but a slow disk may delay all of them beyond the measured second.
+        assert!(found["committed_ever"].as_u64() > Some(100) && found["failed"] == 0, "{found}");
+        assert_eq!(result.is_ok(), found["committed"] != 0, "{result:?}: {found}");
         assert_eq!(found["progress"][0]["ok"], found["committed"], "{found}");
-        let applied = found["applied"].as_u64();
-        assert!(applied >= found["committed_ever"].as_u64(), "{found}");
-        assert!(found["cpu_us_per_commit"].as_f64().unwrap() > 0.0, "{found}");
+        assert_eq!(found["applied"], found["committed_ever"], "{found}");
+        assert_eq!(found["cpu_us_per_commit"].as_f64() > Some(0.0), result.is_ok(), "{found}");
         assert_eq!(found["committed"].as_u64().unwrap() % 5, 0, "{found}");
         assert!(found["raw"]["commit_bound_us"].as_f64().unwrap() > 0.0, "{found}");
-        assert!(std::fs::read_to_string(&svg).unwrap().contains("<title>coracle_engine::"));
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "only the results are left");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "only the results are left");
     }
 
     #[test]

@@ -182,14 +182,14 @@ mod tests {
     }
 
     /// Starts one node whose state machine records its commands.
-    fn start(args: &RunArgs, dir: &Path, has_sessions: bool) -> (Site, Applied) {
+    fn start(dir: &Path, has_sessions: bool) -> (Site, Applied) {
         let applied = Applied::default();
         let shared = applied.clone();
         let machines = move |_| -> Box<dyn StateMachine> {
             let recorder = Recorder(shared.clone());
             if has_sessions { Box::new(Sessions::new(recorder)) } else { Box::new(recorder) }
         };
-        (Site::in_process(args, dir, machines).unwrap(), applied)
+        (Site::small(dir, machines), applied)
     }
 
     fn arguments(options: &str) -> RunArgs {
@@ -200,7 +200,7 @@ mod tests {
     fn generated_commands_arrive_unchanged_on_every_path() {
         for has_sessions in [false, true] {
             let dir = tempfile::tempdir().unwrap();
-            let (local, applied) = start(&arguments("--shards 1"), dir.path(), has_sessions);
+            let (local, applied) = start(dir.path(), has_sessions);
             let remote = Site::Remote(local.client().unwrap());
             for (site, options) in [
                 (&local, "--in-flight 8"),
@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn failed_commands_fail_the_run_and_unusable_ones_prevent_it() {
         let (dir, args) = (tempfile::tempdir().unwrap(), arguments("--seconds 1 --rate 20"));
-        let (site, _) = start(&args, dir.path(), false);
+        let (site, _) = start(dir.path(), false);
         let too_large = |out: &mut Vec<u8>| out.resize(PAYLOAD_BYTES_MAX + 1, 0);
         let sometimes = |next: Next, out: &mut Vec<u8>| {
             if next.number == 15 {
@@ -253,7 +253,7 @@ mod tests {
     fn a_sweep_keeps_its_steps_and_fails_if_the_cluster_is_gone() {
         let dir = tempfile::tempdir().unwrap();
         let args = arguments("--sweep --sweep-steps 2 --sweep-max 2");
-        let (site, _) = start(&args, dir.path(), false);
+        let (site, _) = start(dir.path(), false);
         let load = |committed_ever, failed| {
             let mut driven = Driven { committed_ever, ..Driven::default() };
             driven.errors.insert("timed out".to_owned(), failed);
@@ -279,7 +279,7 @@ mod tests {
     fn a_log_or_flame_graph_that_cannot_be_written_keeps_the_results() {
         let _alone = crate::flame::ALONE.lock();
         let dir = tempfile::tempdir().unwrap();
-        let (site, _) = start(&arguments("--shards 1"), dir.path(), false);
+        let (site, _) = start(dir.path(), false);
         for option in ["--hdr-log", "--flamegraph"] {
             let mut args = arguments(&format!("--in-flight 1 {option} /dev/full"));
             args.seconds = 0;

@@ -292,8 +292,9 @@ mod tests {
 
     #[test]
     fn the_result_has_the_processor_time_of_all_processes() {
-        let (dir, args) = (tempfile::tempdir().unwrap(), parse(["test", "--nodes", "1"]));
-        let site = Site::in_process(&args, dir.path(), |_| Box::new(Idle)).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let args: RunArgs = parse(["test", "--nodes", "1"]);
+        let site = Site::small(dir.path(), |_| Box::new(Idle));
         let [elapsed, processor_time, children] = [1, 3, 4].map(Duration::from_secs);
         let driven = Driven { committed: 1000, elapsed, processor_time, ..Driven::default() };
         let results = Results::new(&args, &site, args.plan(1), (driven, children), vec![], None);
@@ -302,8 +303,9 @@ mod tests {
 
     #[test]
     fn a_step_in_an_open_loop_leaves_out_the_wait_for_replies() {
-        let (dir, args) = (tempfile::tempdir().unwrap(), parse(["test", "--nodes", "1"]));
-        let site = Site::in_process(&args, dir.path(), |_| Box::new(Idle)).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let args: RunArgs = parse(["test", "--nodes", "1"]);
+        let site = Site::small(dir.path(), |_| Box::new(Idle));
         let mut driven =
             Driven { committed: 800, elapsed: Duration::from_secs(1), ..Driven::default() };
         (200..1000).for_each(|ms| driven.trend.record(1, Duration::from_millis(ms)));

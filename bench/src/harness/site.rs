@@ -41,6 +41,13 @@ impl Site {
         cluster.map(Self::InProcess).map_err(HarnessError::Start)
     }
 
+    /// Starts one node with one shard and a small log in this process.
+    #[cfg(test)]
+    pub fn small(dir: &Path, machines: impl Machines) -> Self {
+        let cluster = Cluster::start_with(dir, (1, 1, 1), |node| node.segment_mib = 16, machines);
+        Self::InProcess(cluster.expect("the node starts"))
+    }
+
     /// Starts the nodes by running this program with `subcommand`: each in its own process with
     /// `--processes`, and otherwise all in one.
     ///

@@ -249,7 +249,7 @@ mod tests {
         let load = Background::start(&settings(&server)).unwrap();
         let start = load.start;
         while load.lock().len() < 10 || load.acknowledged() == 0 {
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(5));
         }
         let middle = start + 4 * load.interval;
         let end = start + (load.lock().len() as u32) * load.interval + load.interval / 2;
@@ -271,7 +271,7 @@ mod tests {
             Settings { keys: 1000, requests: Some(1000), in_turn: true, ..settings(&server) };
         let load = Background::start(&settings).unwrap();
         while !load.is_over() {
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(5));
         }
         assert_eq!(load.finish().unwrap().ok, 1000);
         assert_eq!(server.keys(), 1000);
@@ -280,9 +280,8 @@ mod tests {
     #[test]
     fn a_cluster_that_is_not_there_is_said() {
         let server = Fake::store();
-        let address = server.address;
+        let settings = settings(&server);
         drop(server);
-        let settings = Settings { addresses: vec![address], ..settings(&Fake::store()) };
         let error = Background::start(&settings).unwrap_err();
         assert!(matches!(error, LoadError::Unreachable(_)), "{error}");
     }

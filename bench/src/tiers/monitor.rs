@@ -250,7 +250,7 @@ mod tests {
         while monitor.rss_mib(1, start, Instant::now()).is_nan()
             || monitor.chunks_written(1, start, Instant::now()).is_empty()
         {
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(5));
         }
         let now = Instant::now();
         assert!(monitor.rss_mib(1, start, now) > 1.0);

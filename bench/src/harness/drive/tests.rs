@@ -93,11 +93,17 @@ fn demand(shards: u32, in_flight: usize) -> Demand {
     Demand { shards, value_bytes: 100, in_flight, warmup, duration }
 }
 
+/// Returns a short demand. However late the answers are, the first `in_flight` commands are sent
+/// and awaited.
+fn brief(shards: u32, in_flight: usize) -> Demand {
+    Demand { duration: Duration::from_millis(20), ..demand(shards, in_flight) }
+}
+
 #[test]
 fn leaders_are_found_once_and_every_shard_gets_its_part() {
     let (cluster, worker) = FakeCluster::new();
-    let driven = drive(&cluster, demand(7, 32), |_, _| {}).unwrap();
-    assert!(driven.committed > 0 && driven.errors.is_empty(), "{driven:?}");
+    let driven = drive(&cluster, brief(7, 32), |_, _| {}).unwrap();
+    assert!(driven.committed_ever >= 7 + 32 && driven.errors.is_empty(), "{driven:?}");
     assert_eq!(driven.latency.len(), driven.committed_ever - 7, "all but the probes");
     assert_eq!(cluster.redirected.get(), 4, "shards 1, 2, 4 and 5 are not led by node 0");
     let accepted = cluster.accepted.borrow().clone();
@@ -112,9 +118,9 @@ fn leaders_are_found_once_and_every_shard_gets_its_part() {
 fn refused_proposals_are_tried_again_and_none_is_lost() {
     let (cluster, worker) = FakeCluster::new();
     cluster.refuse.set(10);
-    let driven = drive(&cluster, demand(1, 4), |_, _| {}).unwrap();
+    let driven = drive(&cluster, brief(1, 4), |_, _| {}).unwrap();
     assert_eq!((cluster.refuse.get(), driven.retries["overloaded"]), (0, 10));
-    assert!(driven.committed > 0 && driven.errors.is_empty(), "{driven:?}");
+    assert!(driven.committed_ever > 4 && driven.errors.is_empty(), "{driven:?}");
     drop(cluster);
     worker.join().unwrap();
 }

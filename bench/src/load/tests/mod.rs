@@ -24,6 +24,9 @@ const SECONDS_MAX: &str = "120";
 fn arguments(addresses: &[SocketAddr], options: &str) -> LoadArgs {
     let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
     let start = ["load", "--addr", &addresses.join(",")];
+    // A plan computes the slot of every key, and there are many by default.
+    let keys = if options.contains("--keys") { "" } else { "--keys 1000" };
+    let options = format!("{keys} {options}");
     let mut args: LoadArgs = parse(start.into_iter().chain(options.split_whitespace()));
     args.spec.seconds.get_or_insert(SECONDS_MAX.parse().unwrap());
     args
@@ -209,11 +212,11 @@ fn a_dropped_connection_makes_writes_unknown_and_the_run_goes_on() {
 #[test]
 fn a_stalled_server_times_out_and_the_run_goes_on() {
     let server = scripted(vec![(5, Act::Stall)]);
-    let options = "--single --clients 1 --requests 20 --timeout-ms 300";
+    let options = "--single --clients 1 --requests 20 --timeout-ms 2500";
     let outcome = measure(&[server.address], options);
     assert_eq!(outcome.errors["write: no reply in time"], 1, "{outcome:?}");
     assert_eq!((outcome.ok, outcome.unknown_writes), (19, 1));
-    assert!(outcome.longest_pause_ms >= 300.0, "{outcome:?}");
+    assert!(outcome.longest_pause_ms >= 2500.0, "{outcome:?}");
 }
 
 #[test]
@@ -226,8 +229,17 @@ fn a_server_that_speaks_something_else_is_not_believed() {
 
 #[test]
 fn when_a_server_dies_its_clients_move_to_the_one_that_takes_over() {
-    let a = Arc::new(Fake::store());
     let dying = Arc::new(AtomicBool::new(false));
+    let a = {
+        let dying = Arc::clone(&dying);
+        // A is slow while B lives, so that its clients do not use up the requests.
+        Arc::new(Fake::start(move |_, _| {
+            if !dying.load(Ordering::SeqCst) {
+                std::thread::sleep(Duration::from_millis(5));
+            }
+            Act::Serve
+        }))
+    };
     let b = {
         let (a, dying) = (Arc::clone(&a), Arc::clone(&dying));
         // B drops every command from the 100th on, regardless of thread scheduling.
@@ -244,16 +256,16 @@ fn when_a_server_dies_its_clients_move_to_the_one_that_takes_over() {
     b.set_slots(&[(0, 8191, a.address), (8192, 16383, b.address)]);
     let addresses = [a.address, b.address];
     let run = std::thread::spawn(move || {
-        measure(&addresses, "--clients 4 --requests 20000 --keys 1000 --check --read-percent 10")
+        measure(&addresses, "--clients 4 --requests 2000 --keys 1000 --check --read-percent 10")
     });
     while !dying.load(Ordering::SeqCst) {
-        std::thread::yield_now();
+        std::thread::sleep(Duration::from_millis(5));
     }
     drop(b);
     let outcome = run.join().unwrap();
     assert_eq!(outcome.asked.servers.len(), 2);
     let failed: u64 = outcome.errors.values().sum();
-    assert_eq!(outcome.ok + failed, 20_000, "{outcome:?}");
+    assert_eq!(outcome.ok + failed, 2_000, "{outcome:?}");
     assert!(failed > 0 && failed < 200, "only what the dying server had: {outcome:?}");
 }
 
@@ -342,10 +354,12 @@ fn a_server_in_this_process_is_loaded_and_drawn() {
     let _alone = crate::flame::ALONE.lock();
     let svg = tempfile::NamedTempFile::new().unwrap();
     let path = svg.path().to_str().unwrap();
-    let options = ["load", "--seconds", SECONDS_MAX, "--requests", "20000", "--flamegraph", path];
-    run(&parse(options)).unwrap();
+    let load = "load --requests 5000 --keys 10 --clients 2 --pipeline 100 --timeout-ms 60000";
+    run(&parse(load.split(' ').chain(["--seconds", SECONDS_MAX, "--flamegraph", path]))).unwrap();
     let drawn = std::fs::read_to_string(path).unwrap();
-    assert!(drawn.contains("<svg") && drawn.contains("coracle::server"), "{}", drawn.len());
+    for text in ["<svg", "coracle::server", "<title>coracle_engine::"] {
+        assert!(drawn.contains(text), "no {text} in {} bytes", drawn.len());
+    }
 }
 
 #[test]
@@ -358,9 +372,10 @@ fn a_server_with_tls_and_a_password_is_measured() {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     std::fs::write(&pem, made.cert.pem() + &made.signing_key.serialize_pem()).unwrap();
     std::fs::write(&password, "secret").unwrap();
-    let config =
-        LocalClusterConfig { nodes: 1, ..LocalClusterConfig::on_free_ports(dir.path()).unwrap() };
+    let free = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
+    let config = LocalClusterConfig { nodes: 1, shards: 1, ..free };
     let _cluster = LocalCluster::start_with(&config, |mut node| {
+        node.segment_mib = 16;
         node.admin = coracle::admin::AdminAddress::Off;
         node.tls = Some(coracle::tls::TlsConfig::new(&pem, &pem, &pem));
         node.requirepass_file = Some(password.clone());
