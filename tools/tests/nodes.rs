@@ -128,6 +128,7 @@ impl Nodes {
         option("--data-dir", dir.to_str().unwrap().to_owned());
         option("--shards", self.shards.to_string());
         option("--segment-mib", SEGMENT_MIB.to_string());
+        option("--pin", "never".to_owned());
         arguments.extend_from_slice(addresses);
         let (log, free) = (self.log(id), Confinement::default());
         let command = match &self.program {
@@ -173,6 +174,17 @@ impl Nodes {
             .map_err(|_| String::from_utf8_lossy(&output.stderr).into_owned())
     }
 
+    /// Waits until node `id` reports a cluster UUID, and returns it.
+    #[track_caller]
+    pub fn cluster_uuid(&self, id: u64) -> String {
+        wait::until(&format!("the cluster UUID of node {id}"), SOON, || {
+            let status = self.status()?;
+            let own = status["nodes"].as_array().into_iter().flatten().find(|it| it["id"] == id);
+            let uuid = own.and_then(|node| node["status"]["cluster_uuid"].as_str());
+            uuid.map(str::to_owned).ok_or_else(|| status.to_string())
+        })
+    }
+
     /// Runs a command and asserts that it fails with an error that contains `why`.
     #[track_caller]
     pub fn fails(&self, line: &str, why: &str) {
@@ -182,10 +194,17 @@ impl Nodes {
         assert!(err.contains(why), "coraclectl {line}: {err}");
     }
 
-    /// Returns the voters of each shard, according to its leader.
+    /// Waits until each shard has a leader, and returns the voters according to the leaders.
+    #[track_caller]
     pub fn voters(&self) -> Vec<Value> {
-        let status: Value = serde_json::from_str(&self.ctl("shards --json")).unwrap();
-        status["shards"].as_array().unwrap().iter().map(|shard| shard["voters"].clone()).collect()
+        wait::until("a leader of each shard", SOON, || {
+            let status: Value = serde_json::from_str(&self.ctl("shards --json")).unwrap();
+            let shards = status["shards"].as_array().unwrap();
+            if shards.iter().any(|shard| shard["leader"].is_null()) {
+                return Err(status.to_string());
+            }
+            Ok(shards.iter().map(|shard| shard["voters"].clone()).collect())
+        })
     }
 }
 

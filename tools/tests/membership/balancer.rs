@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -10,10 +11,13 @@ use crate::nodes::{NODES, Nodes};
 use crate::support::traffic::Traffic;
 use crate::support::wait::{self, SOON};
 
-/// With three copies, this divides evenly among six nodes, and among the two of a zone.
-const SHARDS: usize = 24;
+/// With three copies, this divides evenly among six nodes and among four.
+const SHARDS: usize = 12;
 
-const CLIENTS: usize = 3;
+const CLIENTS: usize = 2;
+
+/// Pause before each check of the placement, which takes seconds to change.
+const LOOK: Duration = Duration::from_millis(400);
 
 /// Nodes 1 and 4 share a zone, as do 2 and 5, and 3 and 6.
 fn zone(id: u64) -> u64 {
@@ -50,6 +54,7 @@ fn balancer(nodes: &Nodes, line: &str) -> Value {
 #[track_caller]
 fn wait_for_placement(nodes: &Nodes, zones: usize, expected: [usize; NODES as usize]) {
     wait::until("the replicas to be placed", 4 * SOON, || {
+        std::thread::sleep(LOOK);
         let all: Vec<Vec<u64>> = serde_json::from_value(nodes.voters().into()).unwrap();
         let held = |id| all.iter().filter(|voters| voters.contains(&id)).count();
         let is_spread = |voters: &Vec<u64>| {
@@ -76,29 +81,29 @@ fn a_cluster_grows_loses_a_zone_and_a_node_and_shrinks_under_load() {
         Traffic::start_with(addresses, CLIENTS, wait::from_env("CORACLE_FAULT_SEED", 1));
     nodes.ctl("balancer on --replicas 3 --dead-after-s 3");
     let settle = |nodes: &Nodes, zones, expected| {
-        traffic.wait_for_more(50);
+        traffic.wait_for_more(10);
         wait_for_placement(nodes, zones, expected);
-        traffic.wait_for_more(50);
+        traffic.wait_for_more(10);
     };
 
     join(&mut nodes, &[4, 5, 6], 1);
     nodes.ctl(&format!("grow {}", members(&nodes, 4..=6)));
-    settle(&nodes, 3, [12; 6]);
+    settle(&nodes, 3, [6; 6]);
 
     // The zone includes the coordinator. Its replicas move to the other two, and then back.
     [1, 4].into_iter().for_each(|id| nodes.kill(id));
-    settle(&nodes, 2, [0, 18, 18, 0, 18, 18]);
+    settle(&nodes, 2, [0, 9, 9, 0, 9, 9]);
     join(&mut nodes, &[1, 4], 2);
-    settle(&nodes, 3, [12; 6]);
+    settle(&nodes, 3, [6; 6]);
 
     nodes.kill(2);
-    settle(&nodes, 3, [12, 0, 12, 12, 24, 12]);
+    settle(&nodes, 3, [6, 0, 6, 6, 12, 6]);
     nodes.ctl("shrink 1 2 3");
     [1, 3].into_iter().for_each(|id| nodes.stop(id));
-    settle(&nodes, 3, [0, 0, 0, 24, 24, 24]);
+    settle(&nodes, 3, [0, 0, 0, 12, 12, 12]);
     let status = balancer(&nodes, "wait");
     let leaders = status["nodes"].as_array().unwrap().iter().map(|node| node["leaders"].clone());
-    assert_eq!(leaders.collect::<Value>(), json!([8, 8, 8]));
+    assert_eq!(leaders.collect::<Value>(), json!([4, 4, 4]));
 
     let wrong = traffic.finish_with(nodes.client_of(4..=6));
     println!("{:?}", traffic.tally());

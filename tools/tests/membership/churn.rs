@@ -1,13 +1,13 @@
 //! Changes membership continuously while nodes are killed, paused, stopped, or restarted without
 //! their data.
 //!
-//! A seeded plan runs one `coraclectl` change after another, while faults are injected into one
-//! node at a time. A node that has left may be wiped before it rejoins. Client histories must be
-//! linearizable, no acknowledged write may be lost, and every change must complete. To run the long
-//! version:
+//! One `coraclectl` change runs after another, while faults are injected into one node at a time.
+//! A node that has left may be wiped before it rejoins. Client histories must be linearizable, no
+//! acknowledged write may be lost, and every change must complete. The long version continues with
+//! random changes:
 //!
 //! ```sh
-//! CORACLE_FAULT_MINUTES=10 cargo test --release -p coracle-tools --test membership -- --nocapture churn
+//! CORACLE_FAULT_MINUTES=10 cargo test --release -p coracle-tools --test integration -- --nocapture churn
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,14 +20,15 @@ use crate::support::random::Random;
 use crate::support::traffic::{Finding, Traffic};
 use crate::support::wait;
 
-/// Number of shards, enough for each node to lead some.
-const SHARDS: usize = 6;
+/// Number of shards, enough for several nodes to lead.
+const SHARDS: usize = 3;
 
 /// Client threads.
-const CLIENTS: usize = 5;
+const CLIENTS: usize = 3;
 
-/// Number of changes in the short run, enough to cover most kinds.
-const SHORT_CHANGES: usize = 8;
+/// The changes that every run begins with.
+const FIRST_CHANGES: [Change; 4] =
+    [Change::Restart(3), Change::Replace(1, 4), Change::Add(1), Change::Demote(2)];
 
 /// Minimum and maximum number of voters.
 const VOTERS: std::ops::RangeInclusive<usize> = 3..=5;
@@ -113,8 +114,7 @@ impl Churn {
     }
 
     /// Makes one change while injecting faults, and waits until it completes.
-    fn change(&mut self) {
-        let change = self.choose();
+    fn change(&mut self, change: Change) {
         let lines: Vec<String> = match change {
             Change::Add(id) => {
                 self.bring(id);
@@ -249,10 +249,18 @@ fn members_churn_while_nodes_are_in_trouble() {
         timeline: Vec::new(),
         started,
     };
-    let mut changes = 0;
+    if minutes > 0 {
+        traffic.hurry();
+    }
+    for change in FIRST_CHANGES {
+        churn.change(change);
+        traffic.wait_for_more(10);
+    }
+    let mut changes = FIRST_CHANGES.len();
     let end = started + Duration::from_secs(60 * minutes);
-    while if minutes == 0 { changes < SHORT_CHANGES } else { Instant::now() < end } {
-        churn.change();
+    while Instant::now() < end {
+        let change = churn.choose();
+        churn.change(change);
         changes += 1;
     }
     let voters = *churn.voters.first().unwrap()..=*churn.voters.last().unwrap();

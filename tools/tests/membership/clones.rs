@@ -4,19 +4,20 @@ use std::process::Command;
 
 use crate::nodes::Nodes;
 use crate::support::Reply;
-use crate::support::wait::{self, SOON};
+use crate::support::wait::SOON;
 
-const SHARDS: usize = 2;
+const SHARDS: usize = 1;
 
-/// Returns a running cluster that grew to three nodes, and stopped copies of its nodes on different
-/// ports.
-fn cluster_and_copies() -> (Nodes, Nodes) {
+/// Returns a running cluster that grew to three nodes, and stopped copies of its first `count`
+/// nodes on different ports.
+fn cluster_and_copies(count: u64) -> (Nodes, Nodes) {
     let (mut real, copies) = (Nodes::with_first(SHARDS), Nodes::prepare(SHARDS));
     real.start(2, 1);
     real.start(3, 1);
     real.ctl(&format!("add {} {} --promote", real.member(2), real.member(3)));
-    real.client_of(1..=3).set("owner", "real", SOON).unwrap();
-    for id in 1..=3 {
+    real.client_of(1..=3).store("owner", "real");
+    real.wait_until_whole(3);
+    for id in 1..=count {
         real.stop(id);
         let (from, to) = (real.data_dir(id), copies.data_dir(id));
         assert!(Command::new("cp").arg("-r").args([from, to]).status().unwrap().success());
@@ -31,7 +32,7 @@ fn cluster_and_copies() -> (Nodes, Nodes) {
 fn assert_separate(real: &Nodes, copies: &Nodes) {
     let mut client = copies.client_of(1..=3);
     assert_eq!(client.get("owner", SOON).unwrap(), Reply::Bulk(b"real".into()));
-    wait::until("a write to the copy", SOON, || client.set("owner", "copy", SOON).done());
+    client.store("owner", "copy");
     assert_eq!(real.client_of(1..=3).get("owner", SOON).unwrap(), Reply::Bulk(b"real".into()));
     let members = real.ctl("members --json");
     assert!((1..=3).all(|id| members.contains(&real.peer_address(id).to_string())), "{members}");
@@ -39,7 +40,7 @@ fn assert_separate(real: &Nodes, copies: &Nodes) {
 
 #[test]
 fn copies_obey_the_addresses_they_are_given() {
-    let (mut real, mut copies) = cluster_and_copies();
+    let (mut real, mut copies) = cluster_and_copies(3);
     // With the original node stopped, only the addresses keep its copy out of the cluster.
     real.stop(1);
     for id in 1..=3 {
@@ -51,7 +52,7 @@ fn copies_obey_the_addresses_they_are_given() {
 
 #[test]
 fn a_copy_that_calls_the_original_cluster_stops_and_recover_makes_a_clone_of_it() {
-    let (mut real, mut copies) = cluster_and_copies();
+    let (mut real, mut copies) = cluster_and_copies(2);
     copies.refuses_to_start(2, &copies.joining(2, 1), "coraclectl recover");
 
     copies.start_with(1, &copies.alone(1));
@@ -66,20 +67,12 @@ fn a_copy_that_calls_the_original_cluster_stops_and_recover_makes_a_clone_of_it(
     real.ctl(&format!("recover {} {} --to {} --yes", one.display(), two.display(), to.display()));
     clone.start_with(1, &clone.alone(1));
     assert_separate(&real, &clone);
-    let uuid = |nodes: &Nodes| {
-        nodes.status().unwrap()["nodes"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .find_map(|node| node["status"]["cluster_uuid"].as_str().map(str::to_owned))
-            .unwrap()
-    };
-    assert_ne!(uuid(&real), uuid(&clone));
+    assert_ne!(real.cluster_uuid(2), clone.cluster_uuid(1));
 }
 
 #[test]
 fn copies_stop_although_they_were_restarted_and_reach_each_other() {
-    let (real, mut copies) = cluster_and_copies();
+    let (real, mut copies) = cluster_and_copies(2);
     // The first start stores the new address and then fails.
     let taken = std::net::TcpListener::bind(copies.address(1)).unwrap();
     let members = [copies.member(1), copies.member(2), real.member(3)];

@@ -23,7 +23,7 @@ fn stops_serving_and_heals(flags: fn(&Nodes, u64) -> Vec<String>) {
     nodes.wait_for_a_write(1);
     start_others(&mut nodes);
     nodes.ctl(&format!("add {} {} --promote", nodes.member(2), nodes.member(3)));
-    nodes.client_of(1..=3).set("key", "old", SOON).unwrap();
+    nodes.client_of(1..=3).store("key", "old");
     (1..=3).for_each(|id| nodes.kill(id));
 
     nodes.wipe(1);

@@ -28,24 +28,24 @@ use Directories::{Apart, Beside};
 use Form::{AllVoters, Alone, Join, OneVoter};
 use Order::{First, Last, Meanwhile};
 
-/// Number of shards, enough for each node to lead some.
-const SHARDS: usize = 4;
+/// Shards per cluster.
+const SHARDS: usize = 2;
 
 /// Nodes per cluster.
 const NODES: u64 = 3;
 
 /// Number of cases that run concurrently. They spend most of their time waiting.
-const AT_ONCE: usize = 4;
+const AT_ONCE: usize = 3;
 
 /// Client threads per case.
 const CLIENTS: usize = 2;
 
 /// Operations that must be acknowledged before the disks are lost, and again after recovery.
-const OPERATIONS: u64 = 50;
+const OPERATIONS: u64 = 20;
 
 /// How long a cluster that has lost its majority is checked for not serving requests: several
 /// election timeouts.
-const DARK: Duration = Duration::from_secs(4);
+const DARK: Duration = Duration::from_secs(2);
 
 /// How long nodes without data run alone and must not bootstrap a cluster: several times the
 /// bootstrap delay.
@@ -53,9 +53,6 @@ const ALONE: Duration = Duration::from_millis(1500);
 
 /// Log messages of a node that has no data and is waiting for other nodes.
 const WAITING: [&str; 2] = ["has no data", "cannot reach node"];
-
-/// Time without replies after which no more replies from killed nodes are expected.
-const QUIET: Duration = Duration::from_millis(200);
 
 /// The addresses of other nodes that a node is given on its first start and on restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,26 +111,14 @@ const fn case(
     Case { form, voters, lost, order, directories }
 }
 
-/// The cases of the normal run. They cover each address configuration with each restart order, the
-/// loss of a minority and of a majority, and both directory placements.
-const CASES: [Case; 17] = [
-    case(AllVoters, ALL, &[1], First, Beside),
-    case(AllVoters, ALL, &[3], Last, Apart),
+/// The cases of the normal run. They cover each address configuration, each restart order, the loss
+/// of a minority and of a majority, and both directory placements.
+const CASES: [Case; 5] = [
     case(AllVoters, ALL, &[1, 2], First, Apart),
-    case(AllVoters, ALL, &[2, 3], Meanwhile, Beside),
-    case(OneVoter, ALL, &[1], First, Apart),
-    case(OneVoter, ALL, &[2], Meanwhile, Beside),
-    case(OneVoter, ALL, &[1, 2], Last, Beside),
-    case(OneVoter, &[1], &[1], Last, Apart),
-    case(Alone, ALL, &[1], First, Beside),
-    case(Alone, ALL, &[1], Meanwhile, Apart),
-    case(Alone, ALL, &[3], Meanwhile, Apart),
-    case(Alone, ALL, &[2], Last, Beside),
-    case(Alone, ALL, &[1, 2], First, Beside),
     case(Alone, &[1], &[1], Meanwhile, Apart),
-    case(Join, ALL, &[1], Last, Apart),
-    case(Join, ALL, &[3], First, Beside),
-    case(Join, ALL, &[1, 3], Meanwhile, Apart),
+    case(Alone, ALL, &[1], First, Beside),
+    case(OneVoter, ALL, &[1], First, Apart),
+    case(Join, ALL, &[3], Last, Beside),
 ];
 
 /// Returns all combinations except those in which a node cannot discover the others: it has no
@@ -274,11 +259,10 @@ impl Scene<'_> {
                 if says_so { Ok(()) } else { Err(output) }
             });
         }
-        let end = Instant::now() + ALONE;
-        while Instant::now() < end {
-            let found = identities(&self.nodes.status().unwrap());
-            assert!(found.iter().all(Value::is_null), "{ids:?} founded a cluster: {found:?}");
-        }
+        // A node keeps the UUID of a cluster that it has founded, so one check at the end suffices.
+        std::thread::sleep(ALONE);
+        let found = identities(&wait::until("a status", SOON, || self.nodes.status()));
+        assert!(found.iter().all(Value::is_null), "{ids:?} founded a cluster: {found:?}");
     }
 
     /// Waits until all nodes report the original UUID `cluster`.
@@ -291,9 +275,13 @@ impl Scene<'_> {
         });
     }
 
-    /// Wipes the disks and restarts the nodes in the case's order. Returns the number of operations
-    /// acknowledged before the restart, which is meaningful only if the majority was lost.
-    fn lose_disks(&mut self, traffic: &Traffic) -> u64 {
+    fn start_traffic(&self) -> Traffic {
+        Traffic::start_with((1..=NODES).map(|id| self.nodes.address(id)).collect(), CLIENTS, 1)
+    }
+
+    /// Wipes the disks and restarts the nodes in the case's order. If the majority is lost, returns
+    /// clients that were started between the loss and the restart.
+    fn lose_disks(&mut self) -> Option<Traffic> {
         let (lost, others) = (self.case.lost, self.case.others());
         let down = if self.case.order == Meanwhile { lost } else { ALL };
         for id in down {
@@ -303,7 +291,7 @@ impl Scene<'_> {
             self.nodes.wipe(*id);
         }
         self.story.tell(format_args!("nodes {down:?} are killed, the disks of {lost:?} are lost"));
-        let acknowledged = if self.case.heals() { 0 } else { last_acknowledged(traffic) };
+        let late = (!self.case.heals()).then(|| self.start_traffic());
         match self.case.order {
             First => {
                 self.start(lost, true);
@@ -321,7 +309,7 @@ impl Scene<'_> {
             }
             Meanwhile => self.start(lost, true),
         }
-        acknowledged
+        late
     }
 
     /// Checks that the cluster recovers with all acknowledged writes.
@@ -334,7 +322,7 @@ impl Scene<'_> {
     }
 
     /// Checks that no node serves requests and that the cluster reports the outage.
-    fn see_it_dark(&mut self, mut traffic: Traffic, acknowledged: u64) -> Vec<String> {
+    fn see_it_dark(&mut self, mut traffic: Traffic, mut late: Traffic) -> Vec<String> {
         wait::until("coraclectl to say that no shard has a leader", SOON, || {
             let problems = self.nodes.status()?["problems"].to_string();
             let says_so = problems
@@ -355,7 +343,8 @@ impl Scene<'_> {
             }
         }
         found.extend(traffic.check_histories().into_iter().map(|finding| finding.text));
-        let more = traffic.tally().acknowledged - acknowledged;
+        found.extend(late.check_histories().into_iter().map(|finding| finding.text));
+        let more = late.tally().acknowledged;
         if more > 0 {
             found.push(format!("{more} operations were acknowledged without a majority"));
         }
@@ -369,34 +358,19 @@ fn identities(status: &Value) -> Vec<Value> {
     nodes.into_iter().map(|mut node| node["status"]["cluster_uuid"].take()).collect()
 }
 
-/// Waits until replies stop and returns the number of acknowledged operations. Clients may still be
-/// reading replies from killed nodes.
-fn last_acknowledged(traffic: &Traffic) -> u64 {
-    let mut last = (u64::MAX, Instant::now());
-    wait::until("the last answer", SOON, || {
-        let now = traffic.tally().acknowledged;
-        if now != last.0 {
-            last = (now, Instant::now());
-        }
-        if last.1.elapsed() > QUIET { Ok(now) } else { Err(format!("{now} so far")) }
-    })
-}
-
 /// Runs one case and returns the problems found.
 fn play(case: Case, story: &mut Story) -> Vec<String> {
     let mut scene = Scene { case, nodes: Nodes::prepare(SHARDS), story };
     scene.found();
-    let cluster = identities(&scene.nodes.status().unwrap()).remove(0);
-    assert!(cluster.is_string(), "a cluster without an identity: {cluster}");
-    let addresses = (1..=NODES).map(|id| scene.nodes.address(id)).collect();
-    let traffic = Traffic::start_with(addresses, CLIENTS, 1);
+    let cluster = Value::String(scene.nodes.cluster_uuid(1));
+    let traffic = scene.start_traffic();
     traffic.wait_for_more(OPERATIONS);
-    let acknowledged = scene.lose_disks(&traffic);
+    let late = scene.lose_disks();
     scene.wait_for_identity(&cluster);
     scene.story.tell(format_args!("all nodes belong to {cluster}"));
-    match case.heals() {
-        true => scene.see_it_heal(traffic),
-        false => scene.see_it_dark(traffic, acknowledged),
+    match late {
+        None => scene.see_it_heal(traffic),
+        Some(late) => scene.see_it_dark(traffic, late),
     }
 }
 

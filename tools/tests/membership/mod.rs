@@ -19,25 +19,25 @@ mod upgrade;
 
 use std::time::Duration;
 
-use crate::nodes::Nodes;
+use crate::nodes::{NODES, Nodes};
 use crate::support::load::Load;
 use crate::support::wait;
 
-/// Number of shards, enough for each node to lead some.
-const SHARDS: usize = 8;
+/// Number of shards, enough for several nodes to lead.
+const SHARDS: usize = 3;
 
 /// Client threads of the load.
-const CLIENTS: usize = 3;
+const CLIENTS: usize = 2;
 
 /// Number of client operations between two membership changes or faults.
-const OPERATIONS_BETWEEN: u64 = 200;
+const OPERATIONS_BETWEEN: u64 = 20;
 
 #[test]
 fn from_one_node_to_three_to_five_and_back_to_three_other_ones() {
     let pause_max = Duration::from_millis(wait::from_env("CORACLE_PAUSE_MS_MAX", 30_000));
     let mut nodes = Nodes::with_first(SHARDS);
     let seed = wait::from_env("CORACLE_CRASH_SEED", 1);
-    let load = Load::start_with(&|| nodes.client_of(1..=nodes::NODES), CLIENTS, seed);
+    let load = Load::start_with(&|| nodes.client_of(1..=NODES), CLIENTS, seed);
     let some_load = || load.wait_for_more(OPERATIONS_BETWEEN);
 
     // Grow to three nodes.

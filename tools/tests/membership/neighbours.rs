@@ -3,7 +3,6 @@
 use std::fs;
 
 use crate::nodes::Nodes;
-use crate::support::wait;
 
 /// A node warned of damage when its neighbour had written only one of the two copies of a file.
 #[test]

@@ -14,6 +14,9 @@ const CB73E9D: &str = "cb73e9d";
 /// Expiry time of the key `far`, in seconds since the Unix epoch.
 const FAR: i64 = 4_102_444_800;
 
+/// Number of clients that share the reads, so that their round trips overlap.
+const READERS: usize = 12;
+
 fn value(i: usize) -> String {
     format!("value-{i}-{}{}", "x".repeat(i * 7 % 300), if i == 1 { "more" } else { "" })
 }
@@ -35,25 +38,28 @@ fn expected(release: &str) -> Vec<(String, Vec<u8>)> {
     keys.chain(counters).chain(others).collect()
 }
 
-#[track_caller]
-fn check_keys(client: &mut Client, release: &str) {
-    let mut wrong = Vec::new();
-    let mut read = |command: &str, key: &str, expected: Reply| {
-        let words = [command.as_bytes(), key.as_bytes()];
-        let found = client.run(key, &words, Effect::Read, SOON).unwrap();
-        if found != expected {
-            let (found, expected) = (found.to_string(), expected.to_string());
-            wrong.push(format!("{command} {key} gives {found:.80}, not {expected:.80}"));
+/// Checks that the cluster of `count` nodes has the keys of `release`.
+fn check_keys(nodes: &Nodes, count: u64, release: &str) {
+    let values = expected(release).into_iter();
+    let mut reads: Vec<(&str, String, Reply)> =
+        values.map(|(key, value)| ("GET", key, Reply::Bulk(value.into()))).collect();
+    reads.extend(["key:2", "gone"].map(|key| ("GET", key.to_owned(), Reply::Nil)));
+    reads.push(("EXPIRETIME", "far".to_owned(), Reply::Integer(FAR)));
+    std::thread::scope(|scope| {
+        for share in reads.chunks(reads.len().div_ceil(READERS)) {
+            let mut client = nodes.client_of(1..=count);
+            scope.spawn(move || {
+                for (command, key, expected) in share {
+                    let words = [command.as_bytes(), key.as_bytes()];
+                    let found = client.run(key, &words, Effect::Read, SOON).unwrap();
+                    if found != *expected {
+                        let (found, expected) = (found.to_string(), expected.to_string());
+                        panic!("{command} {key} gives {found:.80}, not {expected:.80}");
+                    }
+                }
+            });
         }
-    };
-    for (key, value) in expected(release) {
-        read("GET", &key, Reply::Bulk(value.into()));
-    }
-    for key in ["key:2", "gone"] {
-        read("GET", key, Reply::Nil);
-    }
-    read("EXPIRETIME", "far", Reply::Integer(FAR));
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    });
 }
 
 /// Repeats the first request of the stored session, which must return its cached reply.
@@ -113,7 +119,7 @@ fn opens_whole(release: &str, archive: &str, count: u64, cores: u16) {
         }
         let mut client = nodes.client_of(1..=count);
         check_session(&mut client, release);
-        check_keys(&mut client, release);
+        check_keys(&nodes, count, release);
         if release != F53D008 {
             check_users(&addresses);
         }
@@ -154,6 +160,6 @@ fn a_backup_of_cb73e9d() {
     nodes.start_with(1, &arguments(&nodes, 1, 1));
     nodes.wait_until_whole(1);
     nodes.ctl(&format!("restore {}", backup.display()));
-    check_keys(&mut nodes.client_of(1..=1), CB73E9D);
+    check_keys(&nodes, 1, CB73E9D);
     check_users(&[nodes.address(1)]);
 }

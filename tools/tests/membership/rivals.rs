@@ -3,12 +3,12 @@
 
 use serde_json::Value;
 
-use crate::nodes::Nodes;
+use crate::nodes::{Nodes, Running};
 use crate::support::traffic::Traffic;
 use crate::support::wait::{self, SOON};
 
 /// Number of shards, enough for the commands to overlap.
-const SHARDS: usize = 6;
+const SHARDS: usize = 3;
 
 /// Client threads.
 const CLIENTS: usize = 2;
@@ -17,7 +17,7 @@ const CLIENTS: usize = 2;
 const ROUNDS: u64 = 1;
 
 /// Number of consecutive identical polls after which the state is considered stable.
-const LOOKS: u32 = 20;
+const LOOKS: u32 = 5;
 
 /// The node that the operators add and remove.
 const CONTESTED: u64 = 4;
@@ -51,10 +51,10 @@ fn operators_who_contradict_each_other_leave_no_half_member() {
     let mut traffic = Traffic::start_with(addresses, CLIENTS, 1);
     for round in 0..wait::from_env("CORACLE_RIVAL_ROUNDS", ROUNDS) {
         nodes.ctl(&format!("add {fourth}"));
-        let add = format!("add {fourth} --timeout-s 20");
-        let remove = format!("remove {CONTESTED} --timeout-s 20");
+        let add = format!("add {fourth} --timeout-s 5");
+        let remove = format!("remove {CONTESTED} --timeout-s 5");
         let rivals: Vec<_> = [&remove, &add, &add].map(|line| nodes.begin(line)).into();
-        rivals.into_iter().for_each(super::nodes::Running::end_somehow);
+        rivals.into_iter().for_each(Running::end_somehow);
         let (mut last, mut looks) = ((0, false), 0);
         let end = wait::until(&format!("an end of round {round}"), SOON, || {
             let now = place_of(&nodes, CONTESTED);
@@ -70,7 +70,7 @@ fn operators_who_contradict_each_other_leave_no_half_member() {
             }
         });
         println!("round {round}: {end:?}");
-        traffic.wait_for_more(50);
+        traffic.wait_for_more(20);
     }
     let wrong = traffic.finish_with(nodes.client_of(1..=3));
     let wrong: Vec<String> = wrong.into_iter().map(|finding| finding.text).collect();

@@ -1,15 +1,12 @@
 //! Two separately bootstrapped clusters with the same name are joined by mistake. Both refuse, log
 //! the reason, and keep serving.
 
-use serde_json::Value;
-
 use crate::nodes::Nodes;
 use crate::support::Reply;
-use crate::support::client::Outcome;
-use crate::support::wait::{self, SOON};
+use crate::support::wait::SOON;
 
 /// Number of shards in each cluster. More would not add coverage.
-const SHARDS: usize = 4;
+const SHARDS: usize = 1;
 
 /// The message that both clusters log.
 const REASON: &str = "they were founded apart, and their data never mix";
@@ -29,49 +26,31 @@ impl Side<'_> {
     fn serves(&self, event: &str, other: &Side) {
         for id in self.ids {
             let mut client = self.nodes.client_of(*id..=*id);
-            client.set(&format!("after {event}"), self.name, SOON).unwrap();
+            client.store(&format!("after {event}"), self.name);
             let own = client.get(self.name, SOON).unwrap();
             assert_eq!(own, Reply::Bulk(b"mine".into()), "{} after {event}", self.name);
             let foreign = client.get(other.name, SOON).unwrap();
             assert_eq!(foreign, Reply::Nil, "{} has data of {}", self.name, other.name);
-            assert_eq!(identity(self.nodes, *id), self.identity, "{} after {event}", self.name);
+            assert_eq!(self.nodes.cluster_uuid(*id), self.identity, "{} after {event}", self.name);
         }
-    }
-}
-
-/// Returns the cluster UUID that node `id` reports.
-fn identity(nodes: &Nodes, id: u64) -> String {
-    let status = nodes.status().unwrap();
-    let all = status["nodes"].as_array().unwrap();
-    let own = all.iter().find(|node| node["id"] == id).unwrap();
-    match &own["status"]["cluster_uuid"] {
-        Value::String(uuid) => uuid.clone(),
-        other => panic!("node {id} has the identity {other}"),
     }
 }
 
 /// Waits until node `id` has refused the other cluster since it was started.
 #[track_caller]
 fn refuses(nodes: &Nodes, id: u64) {
-    wait::until(&format!("node {id} to refuse the other cluster"), SOON, || {
-        let output = nodes.node(id).output();
-        if output.contains(REASON) { Ok(()) } else { Err(output) }
-    });
+    nodes.wait_for_output(id, REASON);
 }
 
-/// Returns a three-node cluster and a separate cluster that consists of node `id`.
+/// Returns a two-node cluster and a separate cluster that consists of node `id`.
 fn clusters(id: u64) -> (Nodes, Nodes) {
     let (mut ours, mut theirs) = (Nodes::prepare(SHARDS), Nodes::prepare(SHARDS));
-    for id in 1..=3 {
-        ours.start_with(id, &ours.naming(3));
+    for id in 1..=2 {
+        ours.start_with(id, &ours.naming(2));
     }
     theirs.start_with(id, &theirs.alone(id));
     for (nodes, seed, name) in [(&ours, 1, "ours"), (&theirs, id, "theirs")] {
-        nodes.wait_for_a_write(seed);
-        match nodes.client_of(seed..=seed).set(name, "mine", SOON) {
-            Outcome::Done(_) => {}
-            other => panic!("{name}: {other:?}"),
-        }
+        nodes.client_of([seed]).store(name, "mine");
     }
     (ours, theirs)
 }
@@ -84,7 +63,7 @@ fn see_both_serve(
     (theirs, they): (&Nodes, &str),
     id: u64,
 ) {
-    let us = Side { name: "ours", nodes: ours, ids: &[1, 2, 3], identity: we };
+    let us = Side { name: "ours", nodes: ours, ids: &[1, 2], identity: we };
     let them = Side { name: "theirs", nodes: theirs, ids: &[id], identity: they };
     us.serves(event, &them);
     them.serves(event, &us);
@@ -93,7 +72,7 @@ fn see_both_serve(
 #[test]
 fn a_node_of_another_cluster_does_not_join() {
     let (ours, mut theirs) = clusters(4);
-    let (we, they) = (identity(&ours, 1), identity(&theirs, 4));
+    let (we, they) = (ours.cluster_uuid(1), theirs.cluster_uuid(4));
     theirs.stop(4);
     theirs.start_with(
         4,
@@ -107,9 +86,9 @@ fn a_node_of_another_cluster_does_not_join() {
 #[test]
 fn a_node_of_another_cluster_is_not_added() {
     let (ours, theirs) = clusters(4);
-    let (we, they) = (identity(&ours, 1), identity(&theirs, 4));
+    let (we, they) = (ours.cluster_uuid(1), theirs.cluster_uuid(4));
     ours.fails(&format!("add {} --promote --timeout-s 5", theirs.member(4)), "node 4");
-    for id in 1..=3 {
+    for id in 1..=2 {
         refuses(&ours, id);
     }
     refuses(&theirs, 4);
@@ -123,31 +102,26 @@ fn a_node_of_another_cluster_is_not_added() {
     );
 }
 
-/// Node 3 of another cluster is started at the address of our node 3.
+/// Node 2 of another cluster is started at the address of our node 2.
 #[test]
 fn a_node_of_another_cluster_in_the_place_of_a_member_is_refused() {
-    let (mut ours, mut theirs) = clusters(3);
-    let (we, they) = (identity(&ours, 1), identity(&theirs, 3));
-    ours.stop(3);
-    theirs.stop(3);
-    theirs.start_with(3, &ours.alone(3));
-    for id in [1, 2] {
-        refuses(&ours, id);
-    }
-    refuses(&theirs, 3);
+    let (mut ours, mut theirs) = clusters(2);
+    let (we, they) = (ours.cluster_uuid(1), theirs.cluster_uuid(2));
+    ours.stop(2);
+    theirs.stop(2);
+    theirs.start_with(2, &ours.alone(2));
+    refuses(&ours, 1);
+    refuses(&theirs, 2);
     // The foreign node runs at our node's address but keeps its own data. None of our data has
     // reached it.
-    let mut client = ours.client_of(3..=3);
+    let mut client = ours.client_of([2]);
     assert_eq!(client.get("theirs", SOON).unwrap(), Reply::Bulk(b"mine".into()));
     assert_eq!(client.get("ours", SOON).unwrap(), Reply::Nil);
-    theirs.stop(3);
+    theirs.stop(2);
 
-    ours.start_with(3, &ours.naming(3));
-    theirs.start_with(3, &theirs.alone(3));
-    wait::until("our node 3 to be back", SOON, || {
-        let problems = ours.status()?["problems"].to_string();
-        if problems == "[]" { Ok(()) } else { Err(problems) }
-    });
-    theirs.wait_for_a_write(3);
-    see_both_serve("all are back", (&ours, &we), (&theirs, &they), 3);
+    ours.start_with(2, &ours.naming(2));
+    theirs.start_with(2, &theirs.alone(2));
+    ours.wait_until_whole(2);
+    theirs.wait_for_a_write(2);
+    see_both_serve("all are back", (&ours, &we), (&theirs, &they), 2);
 }

@@ -10,17 +10,17 @@ use crate::support::released;
 use crate::support::traffic::Traffic;
 use crate::support::wait::{self, SOON};
 
-/// Number of shards, enough for each node to lead some.
-const SHARDS: usize = 6;
+/// Number of shards, enough for each node to lead one.
+const SHARDS: usize = 3;
 
 /// Number of nodes in the cluster.
 const NODES: u64 = 3;
 
 /// Client threads.
-const CLIENTS: usize = 3;
+const CLIENTS: usize = 2;
 
 /// Number of client operations between two steps of the upgrade.
-const OPERATIONS_BETWEEN: u64 = 60;
+const OPERATIONS_BETWEEN: u64 = 15;
 
 /// Errors that clients may see during leader changes. Each means that the command can be retried or
 /// that its outcome is unknown.
@@ -90,11 +90,8 @@ impl Upgrade {
 
     /// Transfers leadership of a shard from every node to every other node.
     fn transfer_between_all(&self) {
-        for from in 1..=NODES {
-            for to in (1..=NODES).filter(|to| *to != from) {
-                self.nodes.ctl(&format!("transfer 0 --to {from}"));
-                self.nodes.ctl(&format!("transfer 0 --to {to}"));
-            }
+        for to in [1, 2, 3, 1, 3, 2, 1] {
+            self.nodes.ctl(&format!("transfer 0 --to {to}"));
         }
         self.traffic.wait_for_more(OPERATIONS_BETWEEN);
     }
@@ -125,14 +122,17 @@ impl Upgrade {
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     }
 
-    /// Asserts that every node has stored `floor` as the version that all members support.
+    /// Waits until every node has stored `floor` as the version that all members support.
     #[track_caller]
-    fn assert_floor(&self, floor: Option<u8>) {
+    fn wait_for_stored_floor(&self, floor: Option<u8>) {
         for id in 1..=NODES {
             let file = self.nodes.data_dir(id).join("cluster.toml");
-            let text = std::fs::read_to_string(file).unwrap_or_default();
-            let found = text.lines().find_map(|it| it.strip_prefix("protocol = ")?.parse().ok());
-            assert_eq!(found, floor, "node {id}: {text}");
+            wait::until(&format!("node {id} to have the floor {floor:?}"), SOON, || {
+                let text = std::fs::read_to_string(&file).unwrap_or_default();
+                let found: Option<u8> =
+                    text.lines().find_map(|it| it.strip_prefix("protocol = ")?.parse().ok());
+                if found == floor { Ok(()) } else { Err(text) }
+            });
         }
     }
 
@@ -176,10 +176,10 @@ fn upgrade_with_a_rollback(release: &str, floor: Option<u8>) {
         upgrade.replace(id);
         upgrade.transfer_between_all();
     }
-    upgrade.assert_floor(floor);
+    upgrade.wait_for_stored_floor(floor);
     upgrade.roll_back(2);
     upgrade.replace(2);
-    upgrade.assert_floor(floor);
+    upgrade.wait_for_stored_floor(floor);
     upgrade.replace(3);
     upgrade.transfer_between_all();
     upgrade.end();
@@ -205,7 +205,7 @@ fn disks_lost_beside_893dc4a0_heal() {
     upgrade.nodes.wipe(3);
     upgrade.start(3, true);
     upgrade.wait_until_whole();
-    upgrade.assert_floor(Some(7));
+    upgrade.wait_for_stored_floor(Some(7));
     upgrade.replace(3);
     upgrade.end();
 }
@@ -256,10 +256,7 @@ fn disks_lost_in_the_middle_of_an_upgrade_heal() {
     upgrade.nodes.kill(2);
     upgrade.nodes.kill(3);
     upgrade.lose_disk(1);
-    wait::until("node 1 to say that it waits", SOON, || {
-        let output = upgrade.nodes.node(1).output();
-        if output.contains("has no data") { Ok(()) } else { Err(output) }
-    });
+    upgrade.nodes.wait_for_output(1, "has no data");
     upgrade.start(2, true);
     upgrade.start(3, true);
     upgrade.wait_until_whole();

@@ -5,6 +5,7 @@ use std::io::{self, Write as _};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::thread;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -16,9 +17,11 @@ use crate::support::wait::{self, SOON};
 
 /// Number of keys per tag. Write `n` goes to key `n % RING`, so the keys always hold the last
 /// `RING` numbers.
-const RING: u64 = 300;
+const RING: u64 = 40;
 /// Value size in bytes, large enough that a shard needs several chunks.
-const WIDTH: usize = 8000;
+const WIDTH: usize = 32_000;
+/// Pause between two writes of one tag.
+const PAUSE: Duration = Duration::from_millis(20);
 /// Hash tags that map to different shards in a three-shard cluster.
 const TAGS: [&str; 3] = ["a", "b", "c"];
 
@@ -42,7 +45,7 @@ pub fn run_with_input(mut command: Command, input: &[u8]) -> Result<String, Stri
 
 #[test]
 fn a_backup_under_load_restores_to_one_moment_per_shard() {
-    let (_alone, mut source) = (wait::alone(), Site::with(3, "--shards 3"));
+    let mut source = Site::with(3, "--shards 3");
     until_has("OK", || say(&mut source.connect(1), "ACL SETUSER ann on >pw ~a* +get"));
     ask(&mut source.client(), "SET expiring 1 PXAT 4000000000000");
     ask(&mut source.client(), "SESSION OPEN a");
@@ -61,6 +64,7 @@ fn a_backup_under_load_restores_to_one_moment_per_shard() {
                         "OK"
                     );
                     acknowledged.store(number, SeqCst);
+                    thread::sleep(PAUSE);
                 }
             })
         }));
@@ -75,9 +79,9 @@ fn a_backup_under_load_restores_to_one_moment_per_shard() {
         stop.store(true, SeqCst);
         taken
     });
-    assert_has(result.unwrap(), "901 keys and 1 user");
+    assert_has(result.unwrap(), "121 keys and 1 user");
 
-    let target = Site::with(2, "--cores 2 --shards 7");
+    let target = Site::with(2, "--cores 2 --shards 4");
     target.ctl(&format!("restore {}", source.path("nightly/1").display())).unwrap();
     let mut client = target.client();
     for (tag, before) in TAGS.iter().zip(before) {
@@ -236,6 +240,6 @@ fn a_backup_replaces_a_damaged_snapshot() {
 fn a_backup_without_a_quorum_fails_and_leaves_nothing() {
     let mut site = Site::with(2, "--shards 1");
     site.kill(2);
-    assert_has(site.ctl("backup copy --timeout-s 1").unwrap_err(), "shard 0 could not be copied");
+    assert_has(site.ctl("backup copy --timeout-s 3").unwrap_err(), "shard 0 could not be copied");
     assert_eq!(std::fs::read_dir(site.path("copy")).unwrap().count(), 0);
 }

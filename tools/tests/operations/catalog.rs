@@ -12,8 +12,10 @@ use crate::operations::site::Site;
 fn shards_are_created_listed_inspected_and_deleted() {
     let site = Site::new(1);
     let (member, dir) = (site.member(1), site.path("data"));
-    let config =
-        format!("id = 1\nshards = 2\nsegment_mib = 16\nmembers = [{member:?}]\ndata_dir = {dir:?}");
+    let config = format!(
+        "id = 1\nshards = 2\nsegment_mib = 16\npin = 'never'\n\
+         members = [{member:?}]\ndata_dir = {dir:?}"
+    );
     let builder = Node::durable_builder(Config::from_toml(&config).unwrap(), Log::new());
     let builder = builder.kind("topic", Kind::durable(|_| Ok(Log::new())));
     let node = builder.admin(site.admin_address(1).to_string()).start().unwrap();

@@ -12,7 +12,7 @@ use coracle::tls::Stream;
 
 use crate::operations::assert_has;
 use crate::operations::authority::Authority;
-use crate::operations::site::{Site, run, say, until_has};
+use crate::operations::site::{Site, say, until_has};
 use crate::operations::tls::flags;
 use crate::support::wait::SOON;
 

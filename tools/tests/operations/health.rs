@@ -47,8 +47,7 @@ fn the_exit_code_follows_the_cluster() {
     });
 
     // A warning fails only the strict check.
-    let mut client = site.client();
-    wait::until("a write", SOON, || client.set("key", &"v".repeat(500_000), SOON).done());
+    site.client().store("key", &"v".repeat(500_000));
     wait::until("a warning about memory", SOON, || {
         let metrics = get(&site, 2, "/metrics");
         let used = metrics.lines().find_map(|it| it.strip_prefix("coracle_memory_used_bytes "));
@@ -67,7 +66,7 @@ fn the_exit_code_follows_the_cluster() {
     until_has("writes would stop in shards 0-1: node 3 is down", || {
         health(&site, "--safe-to-stop 2")
     });
-    assert_has(health(&site, "--wait --timeout-s 1 --safe-to-stop 2"), "exit 3: ");
+    until_has("exit 3: ", || health(&site, "--wait --timeout-s 1 --safe-to-stop 2"));
     assert_has(health(&site, "--safe-to-stop 3 --wait"), "exit 0: ");
     until_has("\ncoracle_failures_tolerated 0\n", || get(&site, 1, "/metrics"));
 
@@ -98,7 +97,10 @@ fn the_exit_code_follows_the_cluster() {
 
     // A new node with only one of the shards.
     let (client, peer, join) = (site.address(4), site.peer_address(4), site.peer_address(1));
-    let flags = format!("--shards 2 --segment-mib 16 --metrics 127.0.0.1:{}", page_port(&site, 4));
+    let flags = format!(
+        "--shards 2 --segment-mib 16 --pin never --metrics 127.0.0.1:{}",
+        page_port(&site, 4)
+    );
     let line =
         format!("serve --id 4 --data-dir node-4 --client {client} --peer {peer} --join {join}");
     site.spawn(4, site.own("coracle", &format!("{line} {flags}")));

@@ -34,7 +34,8 @@ impl<const VERSION: u32, const FACTOR: u64> typed::Machine for Cell<VERSION, FAC
 fn start<M: typed::Machine>(site: &Site, id: u64) -> Node {
     let (members, dir) = ([1, 2, 3].map(|id| site.member(id)), site.path(&format!("node-{id}")));
     let config = format!(
-        "id = {id}\nshards = 2\nsegment_mib = 16\nmembers = {members:?}\ndata_dir = {dir:?}"
+        "id = {id}\nshards = 2\nsegment_mib = 16\npin = 'never'\n\
+         members = {members:?}\ndata_dir = {dir:?}"
     );
     let mut config = Config::from_toml(&config).unwrap();
     config.metrics = Some(format!("127.0.0.1:{}", site.ports.admin(id) + 1));

@@ -35,8 +35,11 @@ impl Site {
         site
     }
 
+    /// Replaces a file atomically, because a node may reload it at any time.
     pub fn write(&self, name: &str, content: impl AsRef<[u8]>) {
-        std::fs::write(self.path(name), content).unwrap();
+        let new = self.path(&format!("{name}.new"));
+        std::fs::write(&new, content).unwrap();
+        std::fs::rename(new, self.path(name)).unwrap();
     }
 
     pub fn read(&self, name: &str) -> Vec<u8> {
@@ -67,7 +70,12 @@ impl Site {
             |id| format!(" --member {id}={host}:{},{host}:{}", ports.client(id), ports.peer(id));
         let members: String = (1..=self.nodes).map(member).collect();
         let admin = ports.admin(id);
-        self.own("coracle", &format!("serve --id {id} --data-dir node-{id} --segment-mib 16 --admin {host}:{admin}{members} {flags}"))
+        let shards = if flags.contains("--shards") { "" } else { "--shards 2" };
+        let line = format!(
+            "serve --id {id} --data-dir node-{id} --segment-mib 16 --pin never {shards} \
+             --admin {host}:{admin}{members} {flags}"
+        );
+        self.own("coracle", &line)
     }
 
     /// Starts node `id`, first killing any running instance.
@@ -163,6 +171,11 @@ pub fn words(reply: &Reply) -> String {
 
 #[track_caller]
 pub fn until_has(part: &str, mut look: impl FnMut() -> String) {
+    poll_for(part, &mut look);
+}
+
+#[track_caller]
+fn poll_for(part: &str, look: &mut dyn FnMut() -> String) {
     wait::until(part, SOON, || match look() {
         text if text.contains(part) => Ok(()),
         text => Err(text),

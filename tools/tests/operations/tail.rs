@@ -19,7 +19,7 @@ fn tail_prints_and_follows_a_log() {
     Authority::new(&site, "ca").issue(&site, "node", site.host);
     let [dir, cert, key, ca] = ["data", "node.crt", "node.key", "ca.crt"].map(|it| site.path(it));
     let config = Config::from_toml(&format!(
-        "id = 1\nshards = 2\nsegment_mib = 16\nmembers = [{:?}]\ndata_dir = {dir:?}\n\
+        "id = 1\nshards = 2\nsegment_mib = 16\npin = 'never'\nmembers = [{:?}]\ndata_dir = {dir:?}\n\
          tls = {{ cert = {cert:?}, key = {key:?}, ca = {ca:?} }}",
         site.member(1)
     ));

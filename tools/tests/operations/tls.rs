@@ -9,7 +9,7 @@ use crate::operations::assert_has;
 use crate::operations::authority::Authority;
 use crate::operations::site::{Site, run, say, until_has, words};
 use crate::support::load::Load;
-use crate::support::wait::{self, SOON};
+use crate::support::wait::SOON;
 
 pub fn flags(own: &str) -> String {
     format!("--tls-ca ca.crt --tls-cert {own}.crt --tls-key {own}.key")
@@ -109,17 +109,21 @@ fn long_values_snapshots_and_backups_pass_through() {
     let (mut site, tls) = (site(3), flags("node"));
     let serve = format!("{tls} --shards 1 --value-mib 4 --keep-log-mib 0 --keep-log-s 0");
     site.start_all(&serve, &tls);
-    let value: String = std::iter::repeat_with(fastrand::alphanumeric).take(3_000_001).collect();
-    let at_leader = |site: &Site, id, line: &str| {
+    let part: String = std::iter::repeat_with(fastrand::alphanumeric).take(100_003).collect();
+    let value = part.repeat(30);
+    let at_leader = |site: &Site, id, request: &[&[u8]]| {
         site.ctl(&format!("transfer 0 --to {id} {tls}")).unwrap();
-        say(&mut site.connect_tls(id, &site.connector("ca", None)), line)
+        let mut connection = site.connect_tls(id, &site.connector("ca", None));
+        connection.call(request).map_or_else(|error| error.to_string(), |reply| words(&reply))
     };
-    // Fill several segments, so that the start of the log is deleted.
-    for _ in 0..12 {
-        until_has("OK", || at_leader(&site, 1, &format!("SET long {value}")));
+    // Fill more than one segment, so that the start of the log is deleted.
+    for _ in 0..7 {
+        until_has("OK", || at_leader(&site, 1, &[b"SET", b"long", value.as_bytes()]));
     }
     site.ctl(&format!("backup copy {tls}")).unwrap();
-    site.ctl(&format!("snapshot --node 2 {tls}")).unwrap();
+    for id in [1, 2] {
+        site.ctl(&format!("snapshot --node {id} {tls}")).unwrap();
+    }
 
     site.kill(3);
     std::fs::remove_dir_all(site.path("node-3")).unwrap();
@@ -129,10 +133,10 @@ fn long_values_snapshots_and_backups_pass_through() {
     site.start(3, &serve);
     site.wait_until_whole(&tls);
     site.wait_for_output(3, "snapshot");
-    until_has("true", || (at_leader(&site, 3, "GET long") == value).to_string());
-    until_has("OK", || at_leader(&site, 3, "FLUSHALL"));
+    until_has("true", || (at_leader(&site, 3, &[b"GET", b"long"]) == value).to_string());
+    until_has("OK", || at_leader(&site, 3, &[b"FLUSHALL"]));
     site.ctl(&format!("restore copy {tls}")).unwrap();
-    until_has("true", || (at_leader(&site, 3, "GET long") == value).to_string());
+    until_has("true", || (at_leader(&site, 3, &[b"GET", b"long"]) == value).to_string());
 }
 
 #[test]
@@ -164,7 +168,7 @@ fn certificates_change_without_a_restart() {
 
 #[test]
 fn a_cluster_changes_over_to_tls_under_load() {
-    let (_alone, mut site) = (wait::alone(), Site::with(3, ""));
+    let mut site = Site::with(3, "");
     Authority::new(&site, "ca").issue(&site, "node", "127.0.0.1");
     let load = Load::start_with(&|| site.client(), 2, 1);
     for mode in ["accept", "prefer", "require"] {
@@ -176,8 +180,8 @@ fn a_cluster_changes_over_to_tls_under_load() {
                     flags("node")
                 ),
             );
-            site.wait_until_whole("");
-            load.wait_for_more(20);
+            site.ctl("health --wait").unwrap();
+            load.wait_for_more(10);
         }
     }
     assert_eq!(say(&mut site.connect_tls(1, &site.connector("ca", None)), "PING"), "PONG");

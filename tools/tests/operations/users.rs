@@ -1,6 +1,7 @@
 //! Authentication and permissions.
 
-use std::thread;
+use std::path::{Path, PathBuf};
+use std::{fs, thread};
 
 use coracle_testkit::resp::encode;
 
@@ -109,7 +110,7 @@ fn rights_hold_in_transactions_and_sessions() {
 
 #[test]
 fn users_are_the_same_on_all_nodes_and_outlive_them() {
-    let flags = "--cores 2 --shards 4";
+    let flags = "--cores 2 --shards 2";
     let mut site = protected(3, flags);
     site.ctl("remove 3 --shards 0").unwrap();
     thread::scope(|scope| {
@@ -173,6 +174,18 @@ fn the_acl_file_is_followed_while_the_node_runs() {
     talk(&mut ann, &[("PING", "NOPERM"), ("ECHO a", "a")]);
 }
 
+/// Returns the files at or below `path` that contain `text`.
+fn files_with(path: &Path, text: &[u8]) -> Vec<PathBuf> {
+    if let Ok(entries) = fs::read_dir(path) {
+        return entries.flat_map(|entry| files_with(&entry.unwrap().path(), text)).collect();
+    }
+    // The node may have removed the file by now.
+    let bytes = fs::read(path).unwrap_or_default();
+    let used = Vec::from_iter(bytes.chunks(512).filter(|block| **block != [0_u8; 512])).concat();
+    let is_found = used.windows(text.len()).any(|window| window == text);
+    Vec::from_iter(is_found.then(|| path.to_owned()))
+}
+
 #[test]
 fn passwords_show_nowhere() {
     let site = protected(1, "");
@@ -209,10 +222,8 @@ fn passwords_show_nowhere() {
     assert!(!seen.contains("s3cret"), "{seen}");
     site.ctl("backup copy").unwrap();
     site.wait_for_output(1, "refused a login");
-    assert_eq!(
-        run(&mut site.command("grep", "-rl s3cret --exclude node.toml .")).unwrap(),
-        "./password\n"
-    );
+    fs::remove_file(site.path("node.toml")).unwrap();
+    assert_eq!(files_with(&site.path(""), b"s3cret"), [site.path("password")]);
 }
 
 #[test]

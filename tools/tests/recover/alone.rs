@@ -19,7 +19,9 @@ use crate::support::wait::{self, SOON};
 /// Flips one bit in the middle of the written part of the file.
 fn flip(path: &Path, _: &Path) {
     let bytes = fs::read(path).unwrap();
-    let written = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
+    let blocks = bytes.chunks(4096).rposition(|block| *block != [0_u8; 4096]).unwrap() + 1;
+    let used = &bytes[..bytes.len().min(blocks * 4096)];
+    let written = used.iter().rposition(|byte| *byte != 0).unwrap() + 1;
     let place = (written / 2..written).find(|place| bytes[*place] != 0).unwrap();
     let file = File::options().write(true).open(path).unwrap();
     file.write_all_at(&[bytes[place] ^ 4], place as u64).unwrap();

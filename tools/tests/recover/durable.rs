@@ -6,7 +6,7 @@ mod tally;
 use std::fs;
 
 use bytes::Buf;
-use coracle::{Config, LocalClusterConfig, Node, ShardId};
+use coracle::{Config, LocalClusterConfig, Node, Pin, ShardId};
 
 use super::tool::{self, digest, fails, text};
 use crate::support::ports::Ports;
@@ -29,6 +29,7 @@ fn a_recovery_keeps_the_files_of_durable_shards() {
     let one = LocalClusterConfig { nodes: 1, cores: 1, shards: 1, port, data_dir };
     let mut config = one.nodes().remove(0);
     config.segment_mib = 16;
+    config.pin = Pin::Never;
     assert_eq!(add_one(&config), 1);
     let (dir, clone) = (config.data_dir.clone(), place.path().join("clone"));
     let files = digest(&dir.join("state"));

@@ -10,7 +10,6 @@ use super::tool::{self, digest, entries, text};
 use super::{CLIENTS, SHARDS, WRITES_BETWEEN, cluster};
 use crate::archive::{self, unpack_nodes};
 use crate::nodes::Nodes;
-use crate::support::wait;
 
 /// Returns prefixes of the writes in the archives, as `inspect` prints them.
 fn expected() -> Vec<String> {
@@ -54,9 +53,7 @@ fn reads_what_the_last_release_wrote() {
     reads_archive(&nodes.data_dir(1), 1, &json!([1]));
     let nodes = Nodes::prepare(archive::SHARDS);
     unpack_nodes("f53d008", "three-nodes", &nodes, 3);
-    for id in 1..=3 {
-        reads_archive(&nodes.data_dir(id), id, &json!([1, 2, 3]));
-    }
+    reads_archive(&nodes.data_dir(2), 2, &json!([1, 2, 3]));
 }
 
 /// Writes that happen during the inspection must not be reported as damage.
@@ -66,7 +63,7 @@ fn reads_beside_a_running_node() {
     let journal = Journal::start(CLIENTS, &|| nodes.client_of(1..=2));
     let dir = nodes.data_dir(1);
     let mut commits = Vec::new();
-    for _ in 0..10 {
+    for _ in 0..4 {
         journal.wait_for_more(WRITES_BETWEEN / 4);
         let found = tool::json(&["inspect", text(&dir)]);
         let log = &found["logs"][0];

@@ -11,6 +11,9 @@ use crate::support::wait::{self, SOON};
 /// Timeout for one write.
 const WRITE_BOUND: Duration = Duration::from_secs(2);
 
+/// Pause between two writes of one client.
+const PAUSE: Duration = Duration::from_millis(20);
+
 /// Running clients.
 pub struct Journal {
     acknowledged: Arc<Mutex<Vec<String>>>,
@@ -34,6 +37,7 @@ impl Journal {
                     if let Outcome::Done(_) = client.set(&key, &key, WRITE_BOUND) {
                         acknowledged.lock().unwrap().push(key);
                     }
+                    std::thread::sleep(PAUSE);
                 }
             })
         });

@@ -13,13 +13,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::Path;
 
+use coracle::server::{shard_of_slot, slot_of};
+use serde_json::{Value, json};
+
+use self::journal::Journal;
+use self::tool::{beside, digest, entries, fails, text};
 use crate::nodes::Nodes;
 use crate::support::Reply;
 use crate::support::wait::{self, SOON};
-use coracle::server::{shard_of_slot, slot_of};
-use journal::Journal;
-use serde_json::{Value, json};
-use tool::{beside, digest, entries, fails, text};
 
 /// Number of shards in each cluster.
 const SHARDS: usize = 4;
@@ -28,7 +29,7 @@ const SHARDS: usize = 4;
 const CLIENTS: usize = 3;
 
 /// Number of acknowledged writes between two steps of a test.
-const WRITES_BETWEEN: usize = 200;
+const WRITES_BETWEEN: usize = 40;
 
 /// The message that a node logs when it meets a node of another cluster.
 const FOREIGN: &str = "they were founded apart, and their data never mix";
@@ -80,7 +81,8 @@ fn the_last_of_three_nodes_goes_on_and_lacks_only_what_it_said() {
     journal.wait_for_more(WRITES_BETWEEN);
     // The other two nodes continue without node 1 and are then killed.
     nodes.kill(1);
-    journal.wait_for_more(WRITES_BETWEEN);
+    // Each client may have a write in flight that node 1 has logged.
+    journal.wait_for_more(WRITES_BETWEEN + CLIENTS);
     nodes.kill(2);
     nodes.kill(3);
     let acknowledged = journal.end();
@@ -117,10 +119,7 @@ fn the_last_of_three_nodes_goes_on_and_lacks_only_what_it_said() {
     // A node that was considered lost comes back with its data.
     std::fs::rename(&away, &lost).unwrap();
     nodes.start_with(2, &nodes.alone(2));
-    wait::until("node 2 to be refused", SOON, || {
-        let output = nodes.node(2).output();
-        if output.contains(FOREIGN) { Ok(()) } else { Err(output) }
-    });
+    nodes.wait_for_output(2, FOREIGN);
     assert_eq!(missing(&nodes, 1, &acknowledged), lacking, "its data did not mix");
     nodes.kill(2);
     nodes.wipe(2);
@@ -148,11 +147,6 @@ fn one_node_takes_the_newest_replicas_of_all_that_are_left() {
     [3, 4].into_iter().for_each(|id| nodes.wipe(id));
     let (dir, copy) = (nodes.data_dir(1), nodes.data_dir(2));
     let before = (digest(&dir), digest(&copy));
-    if crate::support::confine::is_root() {
-        // The new files must then be given to the node's user.
-        chown(&dir, Some(10_001), None).unwrap();
-    }
-    let owner = |path: &Path| path.metadata().unwrap().uid();
 
     let plan = tool::json(&["recover", text(&dir), text(&copy), "--yes"]);
     println!("{plan:#}");
@@ -161,18 +155,28 @@ fn one_node_takes_the_newest_replicas_of_all_that_are_left() {
     }
     let old = Path::new(plan["old_directory"].as_str().unwrap());
     assert_eq!((digest(old), digest(&copy)), before, "the old data");
-    assert_eq!(owner(&dir.join("coracle.toml")), owner(old));
     nodes.start_with(1, &nodes.alone(1));
     nodes.wait_for_a_write(1);
     assert_eq!(missing(&nodes, 1, &acknowledged), BTreeSet::new());
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_new_files_belong_to_the_owner_of_the_old_directory() {
+    let mut nodes = cluster(2);
+    (1..=2).for_each(|id| nodes.kill(id));
+    let (dir, owner) = (nodes.data_dir(1), 10_001);
+    chown(&dir, Some(owner), None).unwrap();
+    tool::json(&["recover", text(&dir), "--yes"]);
+    assert_eq!(dir.join("coracle.toml").metadata().unwrap().uid(), owner);
 }
 
 /// Wherever a recovery is interrupted, the data directory holds either the old or the new data, and
 /// the old data is intact.
 #[test]
 fn a_recovery_that_is_killed_leaves_the_old_data() {
-    let mut nodes = cluster(3);
-    (1..=3).for_each(|id| nodes.kill(id));
+    let mut nodes = cluster(2);
+    (1..=2).for_each(|id| nodes.kill(id));
     let (dir, aside) = (nodes.data_dir(1), nodes.data_dir(1).with_extension("before-recovery"));
     let before = digest(&dir);
     // Kill the recovery at three points: after it has created the directory, started the log, and

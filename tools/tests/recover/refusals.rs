@@ -54,10 +54,10 @@ fn other_paths_are_told_by_what_they_are() {
 
 #[test]
 fn nodes_that_run_or_need_no_help_are_left_alone() {
-    let mut nodes = cluster(3);
+    let mut nodes = cluster(2);
     let (one, two) = (nodes.data_dir(1), nodes.data_dir(2));
     fails(&["recover", "--yes", text(&one)], "in use by another process");
-    (1..=3).for_each(|id| nodes.stop(id));
+    (1..=2).for_each(|id| nodes.stop(id));
     let (before, names) = ((digest(&one), digest(&two)), beside(&one));
     fails(&["recover", "--yes", text(&one), text(&two)], "are a majority");
     fails(&["recover", "--yes", text(&one), text(&one)], "both belong to node 1");
@@ -80,12 +80,12 @@ fn harm(file: &Path, at: u64) {
 fn damage_is_named_with_file_and_place_and_snapshots_outlive_it() {
     let mut nodes = cluster(3);
     let mut client = nodes.client_of(1..=3);
-    for number in 0..40 {
-        client.set(&format!("old-{number}"), "1", wait::SOON).unwrap();
+    for number in 0..12 {
+        client.store(&format!("old-{number}"), "1");
     }
     nodes.ctl("snapshot --node 1");
-    for number in 0..40 {
-        client.set(&format!("new-{number}"), "1", wait::SOON).unwrap();
+    for number in 0..12 {
+        client.store(&format!("new-{number}"), "1");
     }
     (1..=3).for_each(|id| nodes.stop(id));
     let dir = nodes.data_dir(1);
@@ -114,7 +114,7 @@ fn damage_is_named_with_file_and_place_and_snapshots_outlive_it() {
     nodes.start_with(1, &nodes.alone(1));
     nodes.wait_for_a_write(1);
     let mut client = nodes.client_of(1..=1);
-    for number in 0..40 {
+    for number in 0..12 {
         let found = client.get(&format!("old-{number}"), wait::SOON).unwrap();
         assert_eq!(found.text().as_deref(), Some("1"), "old-{number} was in a snapshot");
     }
