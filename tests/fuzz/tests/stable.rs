@@ -4,22 +4,10 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use coracle_fuzz::mutate::mutate;
 use coracle_fuzz::{Memory, Seed, TARGETS, Target, seeds, target};
 use fastrand::Rng;
-use peak_alloc::PeakAlloc;
-
-#[global_allocator]
-static MEMORY: PeakAlloc = PeakAlloc;
-
-/// Serializes the tests in this file, because they measure the memory of the whole process.
-static ALONE: Mutex<()> = Mutex::new(());
-
-fn alone() -> MutexGuard<'static, ()> {
-    ALONE.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Default number of mutated inputs per target.
 const RUNS: usize = 200;
@@ -37,10 +25,10 @@ fn runs() -> usize {
 /// Runs a target on one input. If it panics or uses too much memory, saves the input to a file and
 /// fails.
 fn run(target: &Target, name: &str, bytes: &[u8]) {
-    let before = MEMORY.current_usage();
-    MEMORY.reset_peak_usage();
-    let outcome = catch_unwind(AssertUnwindSafe(|| (target.run)(bytes)));
-    let used = MEMORY.peak_usage().saturating_sub(before);
+    let mut outcome = Ok(());
+    let run = || outcome = catch_unwind(AssertUnwindSafe(|| (target.run)(bytes)));
+    // This counts only the current thread.
+    let used = allocation_counter::measure(run).bytes_max as usize;
     let most = target.memory.constant + target.memory.factor * bytes.len();
     if outcome.is_ok() && used <= most {
         return;
@@ -61,7 +49,6 @@ fn run(target: &Target, name: &str, bytes: &[u8]) {
 
 /// Runs a target on all its seeds and on a deterministic sequence of mutations.
 fn fuzz(name: &str) {
-    let _alone = alone();
     let target = target(name).unwrap();
     let seeds = seeds::read(target).unwrap();
     for seed in &seeds {
@@ -109,7 +96,6 @@ each!(
 
 #[test]
 fn every_target_has_a_test_an_entry_and_seeds() {
-    let _alone = alone();
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz");
     let manifest: toml::Table =
         std::fs::read_to_string(dir.join("Cargo.toml")).unwrap().parse().unwrap();
@@ -132,7 +118,6 @@ fn every_target_has_a_test_an_entry_and_seeds() {
 /// Fails when a format changes. In that case, regenerate the seeds and review the changed files.
 #[test]
 fn committed_seeds_are_those_that_are_generated() {
-    let _alone = alone();
     for target in TARGETS {
         let committed = seeds::read(target).unwrap();
         let mut generated = (target.seeds)();
@@ -153,7 +138,6 @@ fn committed_seeds_are_those_that_are_generated() {
 /// Seeds must have valid checksums, so that their mutations get past the first check.
 #[test]
 fn mended_seeds_stay_what_they_are() {
-    let _alone = alone();
     for target in TARGETS {
         let Some(mend) = target.mend else { continue };
         for seed in (target.seeds)() {
@@ -171,7 +155,6 @@ fn mended_seeds_stay_what_they_are() {
 #[test]
 #[should_panic(expected = "bytes, at most 65556: no reason")]
 fn a_length_that_is_believed_is_caught() {
-    let _alone = alone();
     let memory = Memory { constant: 64 << 10, factor: 1, reason: "no reason" };
     let greedy = Target {
         name: "greedy",
