@@ -26,7 +26,7 @@ use crate::usage::{cpu_seconds, rss_bytes};
 /// The default number of calls in flight.
 const IN_FLIGHT: usize = 1024;
 
-/// The calls whose median is a latency.
+/// The calls whose median is a latency, unless there are fewer shards.
 const SAMPLES: usize = 51;
 
 /// How long one phase may take.
@@ -150,7 +150,7 @@ impl Run<'_> {
             finish(call(nth))??;
             Ok(began.elapsed().as_secs_f64() * 1e3)
         };
-        let times = (0..SAMPLES).map(time).collect::<Outcome<Vec<_>>>()?;
+        let times = (0..SAMPLES.min(self.args.count as usize)).map(time).collect::<Outcome<Vec<_>>>()?;
         self.note(name, median(times).unwrap_or_default());
         Ok(())
     }
