@@ -214,25 +214,45 @@ fn main() -> ExitCode {
 }
 
 #[cfg(test)]
+#[path = "../sim/src/seeds.rs"]
+mod seeds;
+
+#[cfg(test)]
 mod tests {
+    use coracle_sim::Report;
+    use coracle_sim::shrink::shrink;
+
     use super::*;
 
-    fn invariant_violated(bug: Option<Bug>, seeds: u64) -> Option<String> {
-        let campaign = Campaign { until_failure: true, ..Campaign::of(seeds) };
-        let found = campaign.check(|_, _| Customers { bug, ..Customers::default() }).err()?;
-        println!("{found}"); // shown if the test fails
-        Some(found.failed.failure.invariant)
+    fn simulate(plan: &Plan, bug: Option<Bug>) -> Report {
+        run(plan, &|_: &_, _: &_| Customers { bug, ..Customers::default() }, false)
+    }
+
+    /// Returns plans of small clusters with many faults.
+    fn small_plans() -> impl Iterator<Item = Plan> {
+        (0..10_000).map(Plan::draw).filter(|Plan { settings, faults, .. }| {
+            (settings.nodes, settings.joiners, settings.shards) == (3, 0, 1)
+                && settings.clients * settings.operations <= 400
+                && settings.frame_faults
+                && faults.len() >= 15
+        })
     }
 
     #[test]
     fn the_bank_is_sound() {
-        assert_eq!(invariant_violated(None, 50), None);
+        for seed in seeds::seeds(small_plans().take(2).map(|plan| plan.seed)) {
+            assert_eq!(simulate(&Plan::draw(seed), None).failure, None, "seed {seed}");
+        }
     }
 
     #[test]
     fn both_bugs_are_found() {
-        let found = |bug| invariant_violated(Some(bug), 1000).unwrap_or_default();
-        assert_eq!(found(Bug::AppliesTwice), "answer");
-        assert_eq!(found(Bug::HashOrder), "ApplyResult");
+        for (bug, invariant) in [(Bug::AppliesTwice, "answer"), (Bug::HashOrder, "ApplyResult")] {
+            let (plan, failure) = small_plans()
+                .find_map(|plan| simulate(&plan, Some(bug)).failure.map(|failure| (plan, failure)))
+                .expect("some plan finds the bug");
+            let shrunk = shrink(&plan, &failure, &|plan, _| simulate(plan, Some(bug)), 2);
+            assert_eq!(shrunk.failure.invariant, invariant, "{}", shrunk.to_toml());
+        }
     }
 }

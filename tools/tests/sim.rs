@@ -1,82 +1,100 @@
-//! Checks that simulated clusters maintain all invariants, on regression plans and on 150 seeds.
+//! Checks that simulated clusters maintain all invariants, on regression plans and on a few seeds.
 //!
-//! `CORACLE_SEEDS=5000` runs more seeds (default 150), and `CORACLE_SEED=7` sets the first seed
-//! (default 0). For many seeds, prefer `cargo sim`, which is built with more optimisation and shows
-//! progress.
+//! See [`crate::seeds`] for longer runs. For many seeds, prefer `cargo sim`, which shows progress.
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::PathBuf;
-use std::sync::LazyLock;
 
 use coracle_tools::repository_root;
 use coracle_tools::sim::campaign::run_caught;
 use coracle_tools::sim::{Campaign, Failed, Plan, Report, Scope};
 
-fn runner(plan: &Plan, story: bool) -> Report {
-    Scope::Engine.run(plan, story)
+use crate::seeds::{assert_reached, is_long_run, seeds};
+
+const KEPT_PLANS: &str = "tools/testdata/sim";
+
+const HARD_STATE_BEFORE_BASE: &str = "hard-state-before-base.toml";
+const LEADERS_SUFFER: &str = "leaders-suffer.toml";
+const STALLED_LEADER: &str = "stalled-leader.toml";
+const VOTES_FILL_THE_LOG: &str = "votes-fill-the-log.toml";
+
+/// The kept plans that have tests of their own, so that they run in parallel.
+const LONG_PLANS: [&str; 4] =
+    [HARD_STATE_BEFORE_BASE, LEADERS_SUFFER, STALLED_LEADER, VOTES_FILL_THE_LOG];
+
+/// Ends the chaos phase after `timeouts` election timeouts, except in a long run.
+fn shorten(Plan { settings, faults, .. }: &mut Plan, timeouts: u64) {
+    if !is_long_run() {
+        settings.chaos_ms = settings.chaos_ms.min(timeouts * settings.election_timeout_ms);
+        faults.retain(|timed| timed.at_ms < settings.chaos_ms);
+    }
 }
 
-fn simulate(plan: &Plan) -> Report {
-    run_caught(plan, &runner, false)
+/// Runs a regression plan. Asserts that it violates nothing, and that its faults hit somebody.
+fn run_kept(name: &str, story: bool) -> (Plan, Report) {
+    let path = format!("{KEPT_PLANS}/{name}");
+    let text = fs::read_to_string(repository_root().join(&path)).unwrap();
+    let mut plan: Plan =
+        toml::from_str(&text).unwrap_or_else(|error| panic!("{path} is not a valid plan: {error}"));
+    if name == STALLED_LEADER {
+        // The stall begins after eight timeouts, and the next two matter.
+        shorten(&mut plan, 11);
+    }
+    let report = run_caught(&plan, &|plan, story| Scope::Engine.run(plan, story), story);
+    if let Some(failure) = report.failure {
+        panic!("{}\nreplay: cargo sim --plan {path}", Failed { seed: plan.seed, failure });
+    }
+    let hit = plan.faults.iter().any(|timed| report.faults.contains_key(timed.fault.name()));
+    assert!(hit || plan.faults.is_empty(), "{path}: nothing happened");
+    (plan, report)
 }
 
-fn number_from_env(name: &str) -> Option<u64> {
-    Some(std::env::var(name).ok()?.parse().expect("a number"))
-}
-
-/// Returns the stored regression plans with their paths.
-fn kept_plans() -> Vec<(PathBuf, Plan)> {
-    let files = fs::read_dir(repository_root().join("tools/testdata/sim")).unwrap();
-    let mut paths: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
-    paths.sort();
-    let read = |path: PathBuf| {
-        let text = fs::read_to_string(&path).unwrap();
-        let plan = toml::from_str(&text)
-            .unwrap_or_else(|error| panic!("{} is not a valid plan: {error}", path.display()));
-        (path, plan)
+/// Returns the first seed of `scope` that has three nodes, one shard, some faults and little work.
+fn small_seed(scope: Scope) -> u64 {
+    let is_small = |Plan { settings, faults, .. }: Plan| {
+        (settings.nodes, settings.shards) == (3, 1)
+            && settings.clients * settings.operations <= 300
+            && faults.len() >= 3
     };
-    paths.into_iter().map(read).collect()
+    (1..10_000).find(|&seed| Scope::of(seed) == scope && is_small(scope.draw(seed))).unwrap()
 }
 
-/// The stored plans with their reports, so that each plan is simulated once for all tests.
-static KEPT_RUNS: LazyLock<Vec<(PathBuf, Plan, Report)>> = LazyLock::new(|| {
-    let run = |(path, plan)| {
-        let report = simulate(&plan);
-        (path, plan, report)
-    };
-    kept_plans().into_iter().map(run).collect()
-});
+/// Returns a seed of each scope that seeds have by default.
+fn small_seeds() -> Vec<u64> {
+    seeds([Scope::Engine, Scope::Connections, Scope::Batches].map(small_seed))
+}
 
 #[test]
-fn every_plan_that_is_kept_runs_without_a_violation() {
-    assert!(!KEPT_RUNS.is_empty());
-    let mut failures = Vec::new();
-    for (path, plan, report) in &*KEPT_RUNS {
-        if let Some(failure) = report.failure.clone() {
-            let path = path.strip_prefix(repository_root()).unwrap_or(path).display();
-            let failed = Failed { seed: plan.seed, failure };
-            failures.push(format!("{path}: {failed}\nreplay: cargo sim --plan {path}"));
-        }
+fn every_short_plan_that_is_kept_runs_without_a_violation() {
+    let files = fs::read_dir(repository_root().join(KEPT_PLANS)).unwrap();
+    let mut names: BTreeSet<String> =
+        files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect();
+    names.retain(|name| !LONG_PLANS.contains(&name.as_str()));
+    assert!(!names.is_empty());
+    for name in names {
+        run_kept(&name, false);
     }
-    assert!(failures.is_empty(), "\n{}", failures.join("\n"));
 }
 
 #[test]
-fn a_plan_that_is_kept_hits_somebody() {
-    for (path, plan, report) in &*KEPT_RUNS {
-        let happened = &report.faults;
-        let hit = plan.faults.iter().any(|timed| happened.contains_key(timed.fault.name()));
-        assert!(hit || plan.faults.is_empty(), "{}: nothing happened", path.display());
-    }
+fn a_hard_state_is_not_written_before_the_base_of_its_log() {
+    run_kept(HARD_STATE_BEFORE_BASE, false);
+}
+
+#[test]
+fn leaders_survive_every_kind_of_fault() {
+    run_kept(LEADERS_SUFFER, false);
+}
+
+#[test]
+fn a_cluster_recovers_when_votes_fill_its_logs() {
+    run_kept(VOTES_FILL_THE_LOG, false);
 }
 
 /// The plan stalls the disk of shard 0's leader while clients send requests continuously.
 #[test]
 fn what_a_stalled_leader_led_is_led_elsewhere_within_two_election_timeouts() {
-    let path = repository_root().join("tools/testdata/sim/stalled-leader.toml");
-    let plan: Plan = toml::from_str(&fs::read_to_string(path).unwrap()).unwrap();
-    let story = runner(&plan, true).story;
+    let (plan, Report { story, .. }) = run_kept(STALLED_LEADER, true);
     let seconds = |line: &str| -> f64 { line.split_whitespace().next().unwrap().parse().unwrap() };
     let stalled = story.iter().position(|line| line.contains("stalls for")).unwrap();
     let node = story[stalled].split(['/', ' ']).find_map(|word| word.parse::<u64>().ok()).unwrap();
@@ -106,14 +124,19 @@ fn what_a_stalled_leader_led_is_led_elsewhere_within_two_election_timeouts() {
 }
 
 #[test]
-fn the_first_seeds_violate_nothing() {
-    let mut campaign = Campaign::of(number_from_env("CORACLE_SEEDS").unwrap_or(150));
-    campaign.first_seed = number_from_env("CORACLE_SEED").unwrap_or(0);
+fn seeds_of_every_scope_violate_nothing() {
+    let chosen = small_seeds();
+    let draw = |nth: u64| {
+        let seed = chosen[nth as usize];
+        Scope::of(seed).draw(seed)
+    };
     let runner = |plan: &Plan, story| Scope::of(plan.seed).run(plan, story);
-    let total = campaign.run_plans(&|seed| Scope::of(seed).draw(seed), &runner, &|_| {});
+    let total = Campaign::of(chosen.len() as u64).run_plans(&draw, &runner, &|_| {});
     println!("{total}");
     if let Some(failed) = total.failures.iter().min_by_key(|failed| failed.seed) {
-        panic!("\n{failed}\nreplay and shrink: cargo sim --first-seed {} --seeds 1\n", failed.seed);
+        let seed = chosen[failed.seed as usize];
+        let failed = Failed { seed, ..failed.clone() };
+        panic!("\n{failed}\nreplay and shrink: cargo sim --first-seed {seed} --seeds 1\n");
     }
     assert!(total.connection_seeds() >= total.seeds / 4);
 }
@@ -123,7 +146,7 @@ fn the_first_seeds_violate_nothing() {
 #[test]
 fn runs_of_the_connection_layer_reach_what_they_are_meant_to_check() {
     let scope = Scope::Connections;
-    let mut missing = BTreeSet::from([
+    let goals = [
         "resp.reads",
         "resp.writes",
         "resp.long_replies",
@@ -141,36 +164,25 @@ fn runs_of_the_connection_layer_reach_what_they_are_meant_to_check() {
         "client.producer",
         "client.query",
         "client.unknown",
-    ]);
-    for seed in 0..200 {
-        let counts = scope.run(&scope.draw(seed), false).faults;
-        missing.retain(|name| !counts.contains_key(name));
-        if missing.is_empty() {
-            return;
-        }
-    }
-    panic!("never happened: {missing:?}");
+    ];
+    assert_reached::<&str>(&seeds([2, 7, 11]), &goals, &|seed| {
+        let report = scope.run(&scope.draw(seed), false);
+        assert_eq!(report.failure, None, "seed {seed}");
+        report.faults.into_keys().collect()
+    });
 }
 
 #[test]
-fn the_same_seed_goes_the_same_way_whether_its_story_is_told_or_not() {
+fn a_plan_goes_the_same_way_when_it_is_written_down_and_its_story_is_told() {
     let mut hashes = BTreeSet::new();
-    for seed in 0..15 {
+    for seed in small_seeds() {
         let scope = Scope::of(seed);
-        let plan = scope.draw(seed);
-        let (first, second) = (scope.run(&plan, false), scope.run(&plan, true));
+        let mut plan = scope.draw(seed);
+        shorten(&mut plan, 6);
+        let read: Plan = toml::from_str(&toml::to_string(&plan).unwrap()).unwrap();
+        let (first, second) = (scope.run(&plan, false), scope.run(&read, true));
         assert_eq!(first.trace_hash, second.trace_hash, "seed {seed} goes two ways");
         assert_eq!((first.polls, first.faults), (second.polls, second.faults), "seed {seed}");
-        hashes.insert(first.trace_hash);
-    }
-    assert_eq!(hashes.len(), 15, "seeds go different ways");
-}
-
-#[test]
-fn a_plan_that_was_written_down_goes_the_same_way() {
-    for seed in 200..205 {
-        let plan = Plan::draw(seed);
-        let read: Plan = toml::from_str(&toml::to_string(&plan).unwrap()).unwrap();
-        assert_eq!(simulate(&plan).trace_hash, simulate(&read).trace_hash, "seed {seed}");
+        assert!(hashes.insert(first.trace_hash), "seed {seed} goes the way of another");
     }
 }

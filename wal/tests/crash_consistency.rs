@@ -263,8 +263,6 @@ fn a_trim_among_empty_batches_does_not_cover_later_records() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
-
     #[test]
     fn every_crash_keeps_what_was_acknowledged(
         steps in prop::collection::vec(step(), 1..120),

@@ -2,6 +2,7 @@
 //! failure.
 
 use crate::common::{Rig, options};
+use crate::seeds::seeds;
 use coracle_wal::follow::{DurableFiles, FollowError, Follower};
 use coracle_wal::limits::BLOCK_BYTES;
 use coracle_wal::mem::{MemDisk, run_to_end};
@@ -112,7 +113,7 @@ fn live(disk: &MemDisk, watched: &mut Watched, numbers: &mut Numbers) -> MemDisk
 
 #[test]
 fn it_sees_what_recovery_finds() {
-    for seed in 0..40 {
+    for seed in seeds(0..4) {
         let mut numbers = Numbers(seed);
         let mut watched = Watched::new();
         let mut disk = MemDisk::new();

@@ -12,6 +12,8 @@ mod open_files;
 mod reader;
 mod rest;
 mod scenarios;
+#[path = "../../tools/sim/src/seeds.rs"]
+mod seeds;
 mod starts;
 mod stored;
 mod summaries;

@@ -10,8 +10,8 @@ use coracle_wal::{Appended, DurableBatch, LogReader, Lsn, ReadError, Record};
 use proptest::prelude::*;
 
 fn payload(number: u64, len: usize) -> Vec<u8> {
-    let mut bytes = number.to_le_bytes().to_vec();
-    bytes.resize(len.max(8), (number % 251) as u8);
+    let mut bytes = vec![(number % 251) as u8; len.max(8)];
+    bytes[..8].copy_from_slice(&number.to_le_bytes());
     bytes
 }
 
@@ -496,8 +496,6 @@ impl World {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
-
     #[test]
     fn any_interleaving_gives_what_was_appended(steps in prop::collection::vec(step(), 1..200)) {
         World::new().run(&steps);

@@ -4,6 +4,7 @@
 use crate::common::{
     BatchPlace, Rig, SEGMENT_BYTES, batches, numbered, options, segments, summary,
 };
+use crate::seeds::is_long_run;
 use coracle_wal::mem::{Fate, MemDisk, Operation, run_to_end};
 use coracle_wal::recovery::Label;
 use coracle_wal::{
@@ -237,14 +238,17 @@ fn damage_anywhere_in_a_sealed_segment_is_found_or_does_not_matter() {
     let names = segments(&rig.disk);
     let places = batches(&rig.disk, &names[2]);
     let used = summary(3, std::iter::empty()).len() as u64 + 88;
-    let mut bytes: Vec<u64> = (0..80).chain([2000, 4095]).collect();
+    // Every fourth byte suffices to hit each checksum, length and position in the headers.
+    let step = if is_long_run() { 1 } else { 4 };
+    let mut bytes: Vec<u64> = (0..80).step_by(step).chain([2000, 4095]).collect();
     for BatchPlace { offset, bytes: len } in &places {
-        bytes.extend(*offset..offset + 90);
+        bytes.extend((*offset..offset + 90).step_by(step));
         bytes.extend([offset + len / 2, offset + len - 1, offset + len]);
     }
     let area = SEGMENT_BYTES - BLOCK;
     bytes.extend([area - 1, area - BLOCK]);
-    bytes.extend(area..area + used + 2);
+    bytes.extend((area..area + used - 1).step_by(step));
+    bytes.extend(area + used - 1..area + used + 2);
     for at in bytes {
         let disk = copy(&rig.disk);
         disk.corrupt(&names[2], at, 1);

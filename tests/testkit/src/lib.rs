@@ -3,6 +3,9 @@
 
 mod compat;
 pub mod history;
+#[cfg(test)]
+#[path = "../../../tools/sim/src/seeds.rs"]
+mod seeds;
 
 #[allow(deprecated)]
 pub use compat::skip;

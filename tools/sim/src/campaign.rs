@@ -270,29 +270,22 @@ fn run_seed(plan: &Plan, runner: &Runner<'_>) -> (Report, bool) {
 
 #[cfg(test)]
 impl Campaign {
-    /// Runs `seeds` seeds, or those that `CORACLE_SEEDS` and `CORACLE_SEED` ask for. Asserts that
-    /// they pass, and that they count each of `steps` under `prefix`.
+    /// Runs seeds, the `promising` ones first, until they have counted each of `steps` under `prefix`.
+    /// Asserts that they pass.
     pub(crate) fn assert_reaches(
-        seeds: u64,
+        promising: &[u64],
         (draw, run): (&(dyn Fn(u64) -> Plan + Sync), &Runner<'_>),
         prefix: &str,
         steps: &[&str],
     ) {
-        let variable =
-            |name| std::env::var(name).ok().map(|it| it.parse().expect("it is a number"));
-        let campaign = Self {
-            first_seed: variable("CORACLE_SEED").unwrap_or(0),
-            ..Self::of(variable("CORACLE_SEEDS").unwrap_or(seeds))
-        };
-        let total = campaign.run_plans(draw, run, &|_| {});
-        println!("{total}");
-        let failures: Vec<String> = total.failures.iter().map(ToString::to_string).collect();
-        assert!(failures.is_empty(), "{}", failures.join("\n"));
-        for step in steps {
-            assert!(
-                total.faults.contains_key(&*format!("{prefix}.{step}")),
-                "no seed reached {step}"
-            );
-        }
+        crate::seeds::assert_reached_soon(promising, steps, &|seed| {
+            let plan = draw(seed);
+            let (report, _) = run_seed(&plan, run);
+            if let Some(failure) = report.failure {
+                panic!("{}", Failed { seed: plan.seed, failure });
+            }
+            let names = report.faults.into_keys();
+            names.filter_map(|name| name.strip_prefix(prefix)?.strip_prefix('.')).collect()
+        });
     }
 }

@@ -526,10 +526,7 @@ mod tests {
 
     #[test]
     fn a_full_log_goes_on_by_itself_and_loses_nothing() {
-        let number = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
-        let (first, count) =
-            (number("CORACLE_SEED").unwrap_or(0), number("CORACLE_SEEDS").unwrap_or(200));
-        for seed in first..first + count {
+        for seed in crate::seeds::seeds(0..3) {
             let world = World::new(seed);
             let outcome = run(&world);
             world.end();

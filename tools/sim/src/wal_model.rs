@@ -2,7 +2,6 @@
 //! against them.
 
 use std::cell::RefCell;
-use std::hash::{DefaultHasher, Hasher};
 use std::rc::Rc;
 
 use coracle_wal::{Disk, Lsn, OpenError, Record, Wal, WalFailure};
@@ -25,8 +24,8 @@ pub struct Model {
     pub lsns: Vec<Lsn>,
     /// The record count at the end of each group.
     pub group_ends: Vec<usize>,
-    /// Digest of every record ever appended, by number, including truncated records.
-    ever: Vec<u64>,
+    /// Checksum of every record ever appended, by number, including truncated records.
+    ever: Vec<u32>,
     /// The trim position. Records that end before it may be gone.
     pub trimmed: Lsn,
     /// Number of records reported as durable.
@@ -55,12 +54,13 @@ impl Model {
         let bodies: Vec<Vec<u8>> = (self.ever.len() as u64..)
             .take(records)
             .map(|number| {
-                let mut bytes = number.to_le_bytes().to_vec();
-                bytes.resize(8 + (len + number as usize % records * 37) % 9000, number as u8);
+                let mut bytes =
+                    vec![number as u8; 8 + (len + number as usize % records * 37) % 9000];
+                bytes[..8].copy_from_slice(&number.to_le_bytes());
                 bytes
             })
             .collect();
-        self.ever.extend(bodies.iter().map(|body| digest(body)));
+        self.ever.extend(bodies.iter().map(|body| crc32fast::hash(body)));
         let group: Vec<Record<'_>> = bodies
             .iter()
             .map(|body| Record { stream: 3, kind: 1, head: &body[..4], body: &body[4..] })
@@ -133,7 +133,7 @@ impl Model {
             let number = payload.get(..8).and_then(|bytes| bytes.try_into().ok());
             let number = number.map_or(usize::MAX, |bytes| u64::from_le_bytes(bytes) as usize);
             let in_order = number >= std::mem::replace(&mut next, number.saturating_add(1));
-            in_order && self.ever.get(number) == Some(&digest(payload))
+            in_order && self.ever.get(number) == Some(&crc32fast::hash(payload))
         });
         if !appended {
             let message =
@@ -150,10 +150,4 @@ pub async fn follow_durable<D: Disk>(wal: Wal<D>, model: Rc<RefCell<Model>>) {
         durable = next;
         model.borrow_mut().acknowledge(durable);
     }
-}
-
-fn digest(bytes: &[u8]) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    hasher.write(bytes);
-    hasher.finish()
 }

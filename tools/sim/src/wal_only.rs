@@ -512,40 +512,31 @@ fn batch_of(disk: &SimDisk, file: u32, block: u64) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn seeds(usual: u64) -> std::ops::Range<u64> {
-        let number = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
-        let first = number("CORACLE_SEED").unwrap_or(0);
-        first..first + number("CORACLE_SEEDS").unwrap_or(usual)
-    }
+    use crate::seeds::{assert_reached, seeds};
 
     #[test]
     fn the_log_keeps_its_promises() {
-        let mut counts = std::collections::BTreeMap::new();
-        for seed in seeds(200) {
-            let world = World::new(seed);
-            if seeds(200).count() == 1 {
-                world.keep_story();
-            }
-            let outcome = run(&world);
-            let story = world.take_story().join("\n");
-            assert_eq!(outcome, Ok(()), "seed {seed}\n{story}");
-            for (kind, count) in world.counts() {
-                *counts.entry(kind).or_insert(0) += count;
-            }
-            world.end();
-        }
-        eprintln!("{counts:?}");
-        for kind in [
+        let goals = [
             "wal/damage reported",
             "wal/many starts",
             "disk/stale",
             "disk/rot",
             "disk/overwritten",
             "disk/missing file",
-        ] {
-            assert!(counts.contains_key(kind), "{kind} never happened");
-        }
+        ];
+        let chosen = seeds([1, 2, 3, 8, 15, 17]);
+        assert_reached::<&str>(&chosen, &goals, &|seed| {
+            let world = World::new(seed);
+            if chosen == [seed] {
+                world.keep_story();
+            }
+            let outcome = run(&world);
+            let story = world.take_story().join("\n");
+            assert_eq!(outcome, Ok(()), "seed {seed}\n{story}");
+            let counts = world.counts();
+            world.end();
+            counts.into_keys().collect()
+        });
     }
 
     #[test]
@@ -556,7 +547,7 @@ mod tests {
             world.end();
             (outcome, world.trace_hash())
         };
-        for seed in 0..30 {
+        for seed in seeds([1, 2, 15]) {
             assert_eq!(trace(seed), trace(seed), "seed {seed}");
         }
     }

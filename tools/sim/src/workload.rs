@@ -77,7 +77,11 @@
 //!     }
 //! }
 //!
-//! match Campaign::of(20).check(|_settings, _world| Increments::default()) {
+//! let campaign = Campaign::of(20);
+//! # let is_small = |it: coracle_sim::Settings| (it.nodes, it.shards, it.clients) == (3, 1, 1);
+//! # let first_seed = (1..).find(|seed| is_small(coracle_sim::Plan::draw(*seed).settings)).unwrap();
+//! # let campaign = Campaign { first_seed, seeds: Some(1), ..campaign };
+//! match campaign.check(|_settings, _world| Increments::default()) {
 //!     Ok(total) => println!("{total}"),
 //!     Err(found) => panic!("{found}"),
 //! }

@@ -110,8 +110,8 @@ impl Replay for Collect {
 
 /// Returns a payload that is determined by `number` and `len`.
 pub fn numbered(number: u64, len: usize) -> Vec<u8> {
-    let mut bytes = number.to_le_bytes().to_vec();
-    bytes.resize(len.max(8), number as u8);
+    let mut bytes = vec![number as u8; len.max(8)];
+    bytes[..8].copy_from_slice(&number.to_le_bytes());
     bytes
 }
 

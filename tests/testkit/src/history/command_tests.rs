@@ -4,6 +4,7 @@
 
 use End::{Refused, Unknown};
 use proptest::prelude::*;
+use proptest::test_runner::TestRunner;
 
 use super::search::Search;
 use super::*;
@@ -302,11 +303,14 @@ fn histories() -> impl Strategy<Value = Vec<Operation>> {
     })
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(20_000))]
-
-    #[test]
-    fn all_ways_agree_with_brute_force(history in histories()) {
+#[test]
+fn all_ways_agree_with_brute_force() {
+    // The histories are tiny, and few of them are difficult.
+    let usual = ProptestConfig::default();
+    let config = ProptestConfig { cases: 100 * usual.cases, source_file: Some(file!()), ..usual };
+    let outcome = TestRunner::new(config).run(&histories(), |history| {
         prop_assert_eq!(is_linearizable(&history), brute_force(&history, 0, None));
-    }
+        Ok(())
+    });
+    outcome.unwrap_or_else(|error| panic!("{error}"));
 }

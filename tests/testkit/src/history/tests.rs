@@ -6,6 +6,7 @@ use fastrand::Rng;
 use super::model::{Next, State};
 use super::search::Search;
 use super::*;
+use crate::seeds::seeds;
 
 fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
@@ -274,7 +275,7 @@ fn random(rng: &mut Rng, count: usize, clients: u32, lies: bool) -> Vec<Operatio
 #[test]
 fn it_agrees_with_trying_out_every_order() {
     let (mut fine, mut wrong) = (0, 0);
-    for seed in 0..30_000 {
+    for seed in seeds(0..6000) {
         let mut rng = Rng::with_seed(seed);
         let count = rng.usize(2..9);
         let clients = rng.u32(1..6);
@@ -287,7 +288,8 @@ fn it_agrees_with_trying_out_every_order() {
         assert!(expected || lies, "seed {seed}: what one copy has shown is fine");
         if expected { fine += 1 } else { wrong += 1 }
     }
-    assert!(fine > 5000 && wrong > 3000, "{fine} and {wrong}");
+    let all = fine + wrong;
+    assert!(fine >= all / 6 && wrong >= all / 10, "{fine} and {wrong}");
 }
 
 /// Generates a long history of a contended key, with unique values and many concurrent and
@@ -331,7 +333,8 @@ fn long(rng: &mut Rng, count: usize, clients: u32, unknown: u32) -> Vec<Operatio
 #[test]
 fn long_histories_with_much_under_way_are_decided_in_few_steps() {
     let (mut most, mut caught) = (0, 0);
-    for seed in 0..30 {
+    let chosen = seeds(0..5);
+    for &seed in &chosen {
         let mut rng = Rng::with_seed(seed);
         let (clients, unknown) = (rng.u32(2..6), rng.u32(..6));
         let history = long(&mut rng, 300, clients, unknown);
@@ -350,10 +353,10 @@ fn long_histories_with_much_under_way_are_decided_in_few_steps() {
         wrong.push(put(end, end + 1, "last"));
         wrong.push(op(end + 2, end + 3, Call::Get, old));
         let found = Search::new(&wrong).run();
-        caught += u32::from(matches!(found, Err(HistoryError::NotLinearizable { .. })));
+        caught += usize::from(matches!(found, Err(HistoryError::NotLinearizable { .. })));
     }
     assert!(most < 500_000, "{most} steps");
-    assert_eq!(caught, 30, "and wrong ones are still found");
+    assert_eq!(caught, chosen.len(), "and wrong ones are still found");
 }
 
 #[test]

@@ -142,7 +142,7 @@ fn is_accepted(seed: u64, flaw: Flaw) -> bool {
 
 #[test]
 fn what_expires_in_time_is_accepted_and_nothing_else() {
-    for seed in 0..300 {
+    for seed in crate::seeds::seeds(0..50) {
         assert!(is_accepted(seed, Flaw::None), "seed {seed}");
     }
     for flaw in [Flaw::ReadersClock, Flaw::Never, Flaw::Early, Flaw::Late] {

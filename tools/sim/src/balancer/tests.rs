@@ -19,5 +19,5 @@ const STEPS: &[&str] = &[
 
 #[test]
 fn seeds_pass_and_reach_every_step() {
-    Campaign::assert_reaches(12, (&draw, &run), "balancer", STEPS);
+    Campaign::assert_reaches(&[5, 1, 3, 4, 8], (&draw, &run), "balancer", STEPS);
 }

@@ -483,7 +483,7 @@ fn whole_snapshot(
     let mut bytes = vec![0; BLOCK_BYTES];
     let got = view.read(manifest, 0, &mut bytes);
     let len = Manifest::encoded_bytes(&bytes[..got]).map_err(|error| error.to_string())?;
-    bytes.resize(len, 0);
+    bytes = vec![0; len];
     let got = view.read(manifest, 0, &mut bytes);
     let (found, _) = Manifest::decode(&bytes[..got]).map_err(|error| error.to_string())?;
     if found.chunks.is_empty() {
@@ -495,7 +495,7 @@ fn whole_snapshot(
         None => (manifest, BLOCK_BYTES as u64),
     };
     for (number, chunk) in found.chunks.iter().enumerate() {
-        bytes.resize(chunk.bytes as usize, 0);
+        bytes = vec![0; chunk.bytes as usize];
         let got = view.read(chunks, position, &mut bytes);
         if got < bytes.len() || crc32fast::hash(&bytes) != chunk.checksum {
             return Err(format!("chunk {number} of {} has changed", found.chunks.len()));

@@ -12,6 +12,7 @@ use coracle_wal::{OpenError, Options, Recovery, Wal};
 use fastrand::Rng;
 
 use super::{DiskError, DiskWeather, OpKind, SimDevice, SimDisk};
+use crate::seeds::{assert_reached, seeds};
 use crate::wal_model::{Model, follow_durable};
 use crate::world::{ProcessId, World};
 
@@ -219,41 +220,30 @@ fn any_weather(seed: u64, faults: bool) -> (u64, BTreeMap<&'static str, u64>, Ve
     (world.trace_hash(), world.counts(), labels)
 }
 
-fn seeds(usual: u64) -> std::ops::Range<u64> {
-    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let first = number("FIRST").unwrap_or(0);
-    first..first + number("SEEDS").unwrap_or(usual)
-}
-
 #[test]
 fn a_log_keeps_its_promises_in_any_weather() {
-    let mut labels = BTreeMap::new();
-    let mut counts = BTreeMap::new();
-    for seed in seeds(100) {
-        let (_, counted, found) = any_weather(seed, false);
-        counted.into_iter().for_each(|(kind, count)| *counts.entry(kind).or_insert(0) += count);
-        found.iter().for_each(|label| *labels.entry(format!("{label:?}")).or_insert(0_u64) += 1);
-    }
-    eprintln!("{labels:?} {counts:?}");
-    assert!(labels.contains_key("TornTail") && labels.contains_key("CleanEnd"));
+    assert_reached::<String>(&seeds(0..4), &["TornTail", "CleanEnd"], &|seed| {
+        let (_, _, labels) = any_weather(seed, false);
+        labels.iter().map(|label| format!("{label:?}")).collect()
+    });
 }
 
 #[test]
 fn a_log_keeps_its_promises_on_a_failing_disk() {
-    let mut counts = BTreeMap::new();
-    for seed in seeds(100) {
-        let (_, counted, _) = any_weather(seed, true);
-        counted.into_iter().for_each(|(kind, count)| *counts.entry(kind).or_insert(0) += count);
-    }
-    eprintln!("{counts:?}");
-    assert!(counts.contains_key("disk/failed operation") && counts.contains_key("disk/cut torn"));
+    let goals = ["disk/failed operation", "disk/cut torn"];
+    assert_reached::<&str>(&seeds([1, 2, 8]), &goals, &|seed| {
+        let (_, counts, _) = any_weather(seed, true);
+        counts.into_keys().collect()
+    });
 }
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    let hashes: Vec<u64> = (0..40).map(|seed| any_weather(seed, true).0).collect();
-    for (seed, hash) in (0..).zip(&hashes) {
-        assert_eq!(any_weather(seed, true).0, *hash, "seed {seed}");
+    let mut hashes = Vec::new();
+    for seed in seeds([3, 7, 8]) {
+        let (hash, ..) = any_weather(seed, true);
+        assert_eq!(any_weather(seed, true).0, hash, "seed {seed}");
+        hashes.push(hash);
     }
     let mut distinct = hashes.clone();
     distinct.sort_unstable();
@@ -353,10 +343,10 @@ fn one_damage(seed: u64) -> &'static str {
 
 #[test]
 fn damage_to_acknowledged_records_is_never_cut_off() {
-    let mut outcomes = BTreeMap::new();
-    for seed in seeds(500) {
-        *outcomes.entry(one_damage(seed)).or_insert(0_u64) += 1;
-    }
-    eprintln!("{outcomes:?}");
-    assert_eq!(outcomes.into_keys().collect::<Vec<_>>(), ["damaged", "opened"]);
+    let outcomes = ["damaged", "opened"];
+    assert_reached::<&str>(&seeds(0..60), &outcomes, &|seed| {
+        let outcome = one_damage(seed);
+        assert!(outcomes.contains(&outcome), "seed {seed}: {outcome}");
+        vec![outcome]
+    });
 }

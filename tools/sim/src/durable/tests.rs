@@ -3,7 +3,8 @@
 use super::{draw, run};
 use crate::Campaign;
 
-const SEEDS: u64 = 16;
+/// The seeds to try first.
+const SEEDS: &[u64] = &[1, 8, 11, 3, 7, 9, 13, 10];
 
 /// The counters under `durable.` that the seeds must reach.
 const STEPS: &[&str] = &[

@@ -38,7 +38,7 @@ impl File {
 
 fn put(content: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     let end = offset + bytes.len();
-    content.resize(content.len().max(end), 0);
+    content.append(&mut vec![0; end.saturating_sub(content.len())]);
     content[offset..end].copy_from_slice(bytes);
 }
 

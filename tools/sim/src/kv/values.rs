@@ -23,8 +23,8 @@ impl Values {
     pub fn issue(&mut self, key: u32, bytes: usize) -> (Bytes, Bytes) {
         let name = name(self.issued.len());
         let bytes = bytes.max(name.len());
-        let mut value = name.clone().into_bytes();
-        value.resize(bytes, letter(self.issued.len()));
+        let mut value = vec![letter(self.issued.len()); bytes];
+        value[..name.len()].copy_from_slice(name.as_bytes());
         self.issued.push(Issued { key, bytes });
         (Bytes::from(name), Bytes::from(value))
     }
@@ -75,7 +75,7 @@ impl Values {
         let (own, rest) = value.split_at_checked(bytes).ok_or_else(wrong)?;
         let name = name(number);
         let padding = own.strip_prefix(name.as_bytes()).ok_or_else(wrong)?;
-        match padding.iter().all(|byte| *byte == letter(number)) {
+        match padding == vec![letter(number); padding.len()] {
             true => Ok((Bytes::from(name), rest)),
             false => Err(wrong()),
         }

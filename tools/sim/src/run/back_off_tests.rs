@@ -9,6 +9,7 @@ use coracle_engine::limits::{BACK_OFF_TIMEOUTS_MAX, BACK_OFF_TIMEOUTS_MIN};
 use super::{Driver, Due};
 use crate::batches::Batches;
 use crate::plan::{Fault, Plan, Who};
+use crate::settings::Settings;
 use crate::world::World;
 
 /// Three nodes with six idle shards, and no random faults. The election timeout is one second.
@@ -53,7 +54,11 @@ struct Scenario(Driver<Batches>);
 impl Scenario {
     /// Starts a cluster with additional `settings`, and lets its leaders settle.
     fn start(settings: &str) -> Self {
-        let settings = toml::from_str(&format!("{SETTINGS}{settings}")).unwrap();
+        let settings = Settings {
+            // The longest valid interval, because heartbeats are most of an idle cluster's work.
+            heartbeat_interval_ms: 333,
+            ..toml::from_str(&format!("{SETTINGS}{settings}")).unwrap()
+        };
         let plan = Plan { seed: 1, settings, faults: Vec::new() };
         let mut scenario = Self(Driver::new(&World::new(plan.seed), &plan, &Batches::make));
         (0..3).for_each(|at| scenario.0.perform(Due::Restart(at)));

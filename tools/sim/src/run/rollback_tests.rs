@@ -2,14 +2,13 @@
 
 #![allow(clippy::unwrap_used)]
 
-use std::collections::BTreeSet;
-
 use coracle_engine::ShardId;
 
 use super::Driver;
 use super::back_off_tests::SETTINGS;
 use crate::batches::Batches;
 use crate::plan::{Bits, Fault, How, Plan, Timed, Who};
+use crate::seeds::{assert_reached, seeds};
 use crate::settings::Settings;
 use crate::world::World;
 
@@ -56,15 +55,27 @@ fn a_stalled_change_is_rolled_back() {
 
 #[test]
 fn a_power_cut_is_safe_whichever_disks_have_the_rollback() {
+    const OUTCOMES: [&str; 2] = ["voters=(1 2 3)", "voters=(1 2)"];
     for how in [How::Auto, How::Joint] {
-        let mut outcomes = BTreeSet::new();
-        for stalled in [&[][..], &[LEADER], &[REMOVED], &[LEADER, REMOVED]] {
+        let cut_power = |seed: u64, stalled: &[Who]| {
             let stalls = stalled.iter().map(|&who| (500, Fault::DiskStall { who, ms: 1000 }));
             let power_cut = (1400, Fault::PowerCutAll { down_ms: 2000 });
             let faults: Vec<_> = stalls.chain([power_cut]).collect();
-            // A stalled write survives the power cut in some runs.
-            outcomes.extend((0..8).map(|seed| remove_a_voter(seed, how, &faults)));
+            let outcome = remove_a_voter(seed, how, &faults);
+            assert!(OUTCOMES.contains(&outcome.as_str()), "seed {seed}, {how:?}: {outcome}");
+            outcome
+        };
+        let chosen = seeds([0]);
+        let mut missing = OUTCOMES.to_vec();
+        for stalled in [&[][..], &[LEADER], &[REMOVED]] {
+            for &seed in &chosen {
+                let outcome = cut_power(seed, stalled);
+                missing.retain(|other| *other != outcome);
+            }
         }
-        assert_eq!(Vec::from_iter(outcomes), ["voters=(1 2 3)", "voters=(1 2)"], "{how:?}");
+        // A stalled write survives the power cut in some runs.
+        assert_reached::<String>(&chosen, &missing, &|seed| {
+            vec![cut_power(seed, &[LEADER, REMOVED])]
+        });
     }
 }

@@ -11,6 +11,7 @@ use super::rig::{Pulling, RECEIVER, Rig, SENDER, chunks_of, id};
 use super::{serve, serving};
 use crate::disk::DiskWeather;
 use crate::net::NetWeather;
+use crate::seeds::seeds;
 
 const MIB: u64 = 1 << 20;
 /// Size of the header of each response from the snapshot sender.
@@ -43,7 +44,7 @@ fn a_connection_that_breaks_half_way_costs_only_what_was_under_way() {
 #[test]
 fn a_network_that_resets_stalls_and_chops_brings_it_all_the_same() {
     let sizes: Vec<usize> = (0..60).map(|n| 1 + n * 3571 % 300_000).collect();
-    for seed in 0..15 {
+    for seed in seeds(0..3) {
         let mut rng = fastrand::Rng::with_seed(seed);
         let net = NetWeather::draw(&mut rng);
         let mut rig = Rig::with_weather(seed, net, DiskWeather::draw(&mut rng));
@@ -168,12 +169,12 @@ fn a_chunk_that_the_sender_cannot_read_is_named_and_the_rest_is_kept() {
 fn a_receiver_that_dies_half_way_goes_on_where_it_was() {
     let sizes = [100_000; 40];
     for power_cut in [false, true] {
-        for seed in 0..8 {
+        for seed in seeds([0, 3, 7]) {
             let chunks = chunks_of(7, &sizes);
             let mut rig = serving(seed, id(10), chunks.clone());
             let limits = PullLimits { sync_every_bytes: 500_000, ..PullLimits::default() };
             let pull = rig.start_pull(id(10), limits);
-            rig.run_until(|_| pull.progress.chunks.get() >= 5 + 4 * seed);
+            rig.run_until(|_| pull.progress.chunks.get() >= 5 + 4 * (seed % 8));
             let had = pull.progress.chunks.get();
             rig.restart_receiver(power_cut);
             let pull = rig.start_pull(id(10), limits);

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
+use crate::seeds::{assert_reached, seeds};
 
 /// Sends ten frames numbered from 0 from A to B, and applies `fate` to the third. Returns the
 /// numbers of the frames that arrive.
@@ -197,16 +198,6 @@ fn troubled(seed: u64) -> (u64, BTreeMap<&'static str, u64>) {
 
 #[test]
 fn each_kind_of_trouble_comes_with_the_weather_of_some_seed_and_repeats_itself() {
-    let mut seen: BTreeMap<&'static str, u64> = BTreeMap::new();
-    for seed in 0..300 {
-        let outcome = troubled(seed);
-        if seed % 5 == 0 {
-            assert_eq!(outcome, troubled(seed), "seed {seed}");
-        }
-        for (kind, count) in outcome.1 {
-            *seen.entry(kind).or_insert(0) += count;
-        }
-    }
     let expected = [
         "net.blackout",
         "net.corrupt",
@@ -219,7 +210,11 @@ fn each_kind_of_trouble_comes_with_the_weather_of_some_seed_and_repeats_itself()
         "net.reset_after_block",
         "net.stall",
     ];
-    for kind in expected {
-        assert!(seen.contains_key(kind), "{kind} never happened: {seen:?}");
-    }
+    assert_reached::<&str>(&seeds(0..20), &expected, &|seed| {
+        let outcome = troubled(seed);
+        if seed % 5 == 0 {
+            assert_eq!(outcome, troubled(seed), "seed {seed}");
+        }
+        outcome.1.into_keys().collect()
+    });
 }

@@ -1,0 +1,72 @@
+//! Chooses the seeds of randomised tests. The tests of other crates include this file too.
+//!
+//! Each test runs a few seeds by default. `CORACLE_SEEDS=N cargo test --profile sim` runs `N`
+//! consecutive seeds instead, and `CORACLE_SEED` sets the first of them.
+
+#![allow(dead_code, reason = "not every crate uses every function")]
+
+/// Maximum number of seeds that [`assert_reached`] adds to the chosen ones.
+const FURTHER_SEEDS_MAX: usize = 300;
+
+fn variable(name: &str) -> Option<u64> {
+    Some(std::env::var(name).ok()?.parse().unwrap_or_else(|_| panic!("{name} is not a number")))
+}
+
+/// Returns true if the environment sets the number of seeds.
+pub(crate) fn is_long_run() -> bool {
+    variable("CORACLE_SEEDS").is_some()
+}
+
+/// Returns the seeds that the environment asks for, or else the `usual` ones.
+pub(crate) fn seeds(usual: impl IntoIterator<Item = u64>) -> Vec<u64> {
+    let usual = Vec::from_iter(usual);
+    match (variable("CORACLE_SEED"), variable("CORACLE_SEEDS")) {
+        (None, None) => usual,
+        (first, count) => {
+            let first = first.unwrap_or(0);
+            (first..first + count.unwrap_or(usual.len() as u64)).collect()
+        }
+    }
+}
+
+/// Runs the `chosen` seeds, and then further ones until each of `goals` has happened. `run` returns
+/// the names of what happened. A change that sends the chosen seeds another way therefore only makes
+/// the test slower.
+pub(crate) fn assert_reached<Name: AsRef<str>>(
+    chosen: &[u64],
+    goals: &[&str],
+    run: &dyn Fn(u64) -> Vec<Name>,
+) {
+    search(chosen, chosen.len(), goals, run);
+}
+
+/// Like [`assert_reached`], for expensive seeds: tries the `promising` ones in order, and stops as
+/// soon as all goals are reached. A long run does not stop early.
+pub(crate) fn assert_reached_soon(
+    promising: &[u64],
+    goals: &[&str],
+    run: &dyn Fn(u64) -> Vec<&'static str>,
+) {
+    let chosen = seeds(promising.iter().copied());
+    search(&chosen, if is_long_run() { chosen.len() } else { 1 }, goals, run);
+}
+
+fn search<Name: AsRef<str>>(
+    chosen: &[u64],
+    runs_min: usize,
+    goals: &[&str],
+    run: &dyn Fn(u64) -> Vec<Name>,
+) {
+    let mut missing = goals.to_vec();
+    let further = (0..).filter(|seed| !chosen.contains(seed)).take(FURTHER_SEEDS_MAX);
+    for (done, seed) in (1_usize..).zip(chosen.iter().copied().chain(further)) {
+        let happened = run(seed);
+        missing.retain(|goal| happened.iter().all(|name| name.as_ref() != *goal));
+        if !missing.is_empty() {
+            println!("missing after seed {seed}: {missing:?}");
+        } else if done >= runs_min {
+            return;
+        }
+    }
+    panic!("never happened: {missing:?}");
+}
