@@ -27,7 +27,8 @@ impl Cluster {
         let (port, data_dir) = (ports.base, dir.path().into());
         let configs = LocalClusterConfig { nodes, cores: 1, shards, port, data_dir }.nodes();
         let nodes = configs.iter().map(|_| None).collect();
-        Self { nodes, configs, dir, _ports: ports }.with(|config| (config.segment_mib, config.pin) = (16, Pin::Never))
+        Self { nodes, configs, dir, _ports: ports }
+            .with(|config| (config.segment_mib, config.pin) = (16, Pin::Never))
     }
 
     /// Changes the configuration of every node.

@@ -214,10 +214,6 @@ fn main() -> ExitCode {
 }
 
 #[cfg(test)]
-#[path = "../sim/src/seeds.rs"]
-mod seeds;
-
-#[cfg(test)]
 mod tests {
     use coracle_sim::Report;
     use coracle_sim::shrink::shrink;
@@ -240,7 +236,7 @@ mod tests {
 
     #[test]
     fn the_bank_is_sound() {
-        for seed in seeds::seeds(small_plans().take(2).map(|plan| plan.seed)) {
+        for seed in coracle_testkit::seeds::seeds(small_plans().take(2).map(|plan| plan.seed)) {
             assert_eq!(simulate(&Plan::draw(seed), None).failure, None, "seed {seed}");
         }
     }

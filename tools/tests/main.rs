@@ -10,9 +10,6 @@ mod nodes;
 mod operations;
 mod recover;
 #[cfg(feature = "sim")]
-#[path = "../sim/src/seeds.rs"]
-mod seeds;
-#[cfg(feature = "sim")]
 mod sim;
 
 use coracle_test_support as support;

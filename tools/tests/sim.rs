@@ -1,6 +1,6 @@
 //! Checks that simulated clusters maintain all invariants, on regression plans and on a few seeds.
 //!
-//! See [`crate::seeds`] for longer runs. For many seeds, prefer `cargo sim`, which shows progress.
+//! See [`coracle_testkit::seeds`] for longer runs. For many seeds, prefer `cargo sim`, which shows progress.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,18 +9,18 @@ use coracle_tools::repository_root;
 use coracle_tools::sim::campaign::run_caught;
 use coracle_tools::sim::{Campaign, Failed, Plan, Report, Scope};
 
-use crate::seeds::{assert_reached, is_long_run, seeds};
+use coracle_testkit::seeds::{assert_reached, is_long_run, seeds};
 
 const KEPT_PLANS: &str = "tools/testdata/sim";
 
 const HARD_STATE_BEFORE_BASE: &str = "hard-state-before-base.toml";
 const LEADERS_SUFFER: &str = "leaders-suffer.toml";
 const STALLED_LEADER: &str = "stalled-leader.toml";
+/// Takes minutes without optimisation, so only long runs include it.
 const VOTES_FILL_THE_LOG: &str = "votes-fill-the-log.toml";
 
 /// The kept plans that have tests of their own, so that they run in parallel.
-const LONG_PLANS: [&str; 4] =
-    [HARD_STATE_BEFORE_BASE, LEADERS_SUFFER, STALLED_LEADER, VOTES_FILL_THE_LOG];
+const LONG_PLANS: [&str; 3] = [HARD_STATE_BEFORE_BASE, LEADERS_SUFFER, STALLED_LEADER];
 
 /// Ends the chaos phase after `timeouts` election timeouts, except in a long run.
 fn shorten(Plan { settings, faults, .. }: &mut Plan, timeouts: u64) {
@@ -65,11 +65,12 @@ fn small_seeds() -> Vec<u64> {
 }
 
 #[test]
-fn every_short_plan_that_is_kept_runs_without_a_violation() {
+fn every_other_plan_that_is_kept_runs_without_a_violation() {
     let files = fs::read_dir(repository_root().join(KEPT_PLANS)).unwrap();
     let mut names: BTreeSet<String> =
         files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect();
     names.retain(|name| !LONG_PLANS.contains(&name.as_str()));
+    names.retain(|name| name != VOTES_FILL_THE_LOG || is_long_run());
     assert!(!names.is_empty());
     for name in names {
         run_kept(&name, false);
@@ -84,11 +85,6 @@ fn a_hard_state_is_not_written_before_the_base_of_its_log() {
 #[test]
 fn leaders_survive_every_kind_of_fault() {
     run_kept(LEADERS_SUFFER, false);
-}
-
-#[test]
-fn a_cluster_recovers_when_votes_fill_its_logs() {
-    run_kept(VOTES_FILL_THE_LOG, false);
 }
 
 /// The plan stalls the disk of shard 0's leader while clients send requests continuously.

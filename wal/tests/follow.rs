@@ -2,7 +2,7 @@
 //! failure.
 
 use crate::common::{Rig, options};
-use crate::seeds::seeds;
+use coracle_testkit::seeds::seeds;
 use coracle_wal::follow::{DurableFiles, FollowError, Follower};
 use coracle_wal::limits::BLOCK_BYTES;
 use coracle_wal::mem::{MemDisk, run_to_end};

@@ -12,8 +12,6 @@ mod open_files;
 mod reader;
 mod rest;
 mod scenarios;
-#[path = "../../tools/sim/src/seeds.rs"]
-mod seeds;
 mod starts;
 mod stored;
 mod summaries;

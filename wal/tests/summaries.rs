@@ -4,7 +4,7 @@
 use crate::common::{
     BatchPlace, Rig, SEGMENT_BYTES, batches, numbered, options, segments, summary,
 };
-use crate::seeds::is_long_run;
+use coracle_testkit::seeds::is_long_run;
 use coracle_wal::mem::{Fate, MemDisk, Operation, run_to_end};
 use coracle_wal::recovery::Label;
 use coracle_wal::{

@@ -150,7 +150,8 @@ impl Run<'_> {
             finish(call(nth))??;
             Ok(began.elapsed().as_secs_f64() * 1e3)
         };
-        let times = (0..SAMPLES.min(self.args.count as usize)).map(time).collect::<Outcome<Vec<_>>>()?;
+        let times =
+            (0..SAMPLES.min(self.args.count as usize)).map(time).collect::<Outcome<Vec<_>>>()?;
         self.note(name, median(times).unwrap_or_default());
         Ok(())
     }

@@ -3,9 +3,7 @@
 
 mod compat;
 pub mod history;
-#[cfg(test)]
-#[path = "../../../tools/sim/src/seeds.rs"]
-mod seeds;
+pub mod seeds;
 
 #[allow(deprecated)]
 pub use compat::skip;

@@ -278,7 +278,7 @@ impl Campaign {
         prefix: &str,
         steps: &[&str],
     ) {
-        crate::seeds::assert_reached_soon(promising, steps, &|seed| {
+        coracle_testkit::seeds::assert_reached_soon(promising, steps, &|seed| {
             let plan = draw(seed);
             let (report, _) = run_seed(&plan, run);
             if let Some(failure) = report.failure {

@@ -526,7 +526,7 @@ mod tests {
 
     #[test]
     fn a_full_log_goes_on_by_itself_and_loses_nothing() {
-        for seed in crate::seeds::seeds(0..3) {
+        for seed in coracle_testkit::seeds::seeds(0..3) {
             let world = World::new(seed);
             let outcome = run(&world);
             world.end();

@@ -56,8 +56,6 @@ mod runner;
 #[cfg(feature = "server")]
 pub mod scope;
 pub mod sealed;
-#[cfg(test)]
-mod seeds;
 pub mod sessions;
 pub mod settings;
 pub mod shrink;

@@ -512,7 +512,7 @@ fn batch_of(disk: &SimDisk, file: u32, block: u64) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::seeds::{assert_reached, seeds};
+    use coracle_testkit::seeds::{assert_reached, seeds};
 
     #[test]
     fn the_log_keeps_its_promises() {

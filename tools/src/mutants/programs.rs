@@ -1,4 +1,4 @@
-//! Builds the simulator and the test programs, with all mutants, in one run of cargo.
+//! Builds the simulator and the test programs, with all mutants.
 //!
 //! Cargo applies `--tests` to every selected package, and resolves features for each selection.
 //! The selection is therefore fixed, and the manifests of the copy disable the tests that are not
@@ -72,24 +72,31 @@ impl Programs {
         let builder = Builder::new(root);
         builder.copy(files)?;
 
-        let mut args = vec!["check", "-p", "coracle"];
-        if !killers.is_empty() {
-            args = vec!["build", "--tests"];
-            args.extend(PACKAGES.iter().flat_map(|(package, _)| ["-p", package]));
+        let cargo = |args: &[&str], settings: &[String]| {
+            let mut command = builder.cargo_with_profile(profile, args);
+            command.args(PACKAGES.iter().flat_map(|(package, _)| ["-p", package]));
+            command.args(settings.iter().map(|it| format!("--config=profile.{profile}.{it}")));
+            command.arg("--message-format=json-render-diagnostics");
+            let output = command.output().map_err(BuildError::Start)?;
+            if !output.status.success() {
+                return Err(BuildError::Compile(String::from_utf8_lossy(&output.stderr).into()));
+            }
+            Self::from_messages(&String::from_utf8_lossy(&output.stdout))
+        };
+        if killers.is_empty() {
+            return cargo(&["check"], &[]);
+        }
+        let mut programs = Self::default();
+        if killers.iter().any(|killer| matches!(killer, Killer::Test { .. })) {
+            programs.tests = cargo(&["build", "--tests"], &[])?.tests;
         }
         if killers.iter().any(|killer| matches!(killer, Killer::Sim { .. })) {
-            args.extend(["--bin", "sim"]);
+            // Unlike the tests, the simulator runs long enough for optimisation to pay.
+            let hot = ["coracle-wal", "coracle-engine", "coracle-sim"];
+            let settings = hot.map(|package| format!("package.{package}.opt-level=1"));
+            programs.simulator = cargo(&["build", "--bin", "sim"], &settings)?.simulator;
         }
-        let output = builder
-            .cargo_with_profile(profile, &args)
-            .args(["--config", &format!("profile.{profile}.debug=false")])
-            .arg("--message-format=json-render-diagnostics")
-            .output()
-            .map_err(BuildError::Start)?;
-        if !output.status.success() {
-            return Err(BuildError::Compile(String::from_utf8_lossy(&output.stderr).into_owned()));
-        }
-        Self::from_messages(&String::from_utf8_lossy(&output.stdout))
+        Ok(programs)
     }
 
     fn from_messages(messages: &str) -> Result<Self, BuildError> {

@@ -15,7 +15,7 @@ pub struct Crate {
 /// All crates, lowest layer first: `wal <- engine <- root`, with tools, bench and fuzz targets on
 /// top.
 pub const CRATES: &[Crate] = &[
-    Crate { dir: "wal", package: "coracle-wal", may_use: &[] },
+    Crate { dir: "wal", package: "coracle-wal", may_use: &["coracle-testkit"] },
     // The next five crates are independent of Coracle. No installed program may depend on the test
     // kit.
     Crate { dir: "tools/resp", package: "coracle-resp", may_use: &[] },
@@ -27,7 +27,11 @@ pub const CRATES: &[Crate] = &[
     },
     Crate { dir: "tests/features", package: "coracle-test-features", may_use: &[] },
     Crate { dir: "tests/support", package: "coracle-test-support", may_use: &["coracle-testkit"] },
-    Crate { dir: "engine", package: "coracle-engine", may_use: &["coracle-wal", "coracle-test-features"] },
+    Crate {
+        dir: "engine",
+        package: "coracle-engine",
+        may_use: &["coracle-wal", "coracle-test-features"],
+    },
     Crate {
         dir: ".",
         package: "coracle",

@@ -12,9 +12,9 @@ use coracle_wal::{OpenError, Options, Recovery, Wal};
 use fastrand::Rng;
 
 use super::{DiskError, DiskWeather, OpKind, SimDevice, SimDisk};
-use crate::seeds::{assert_reached, seeds};
 use crate::wal_model::{Model, follow_durable};
 use crate::world::{ProcessId, World};
+use coracle_testkit::seeds::{assert_reached, seeds};
 
 const P: ProcessId = ProcessId(1);
 

@@ -8,9 +8,9 @@ use super::Driver;
 use super::back_off_tests::SETTINGS;
 use crate::batches::Batches;
 use crate::plan::{Bits, Fault, How, Plan, Timed, Who};
-use crate::seeds::{assert_reached, seeds};
 use crate::settings::Settings;
 use crate::world::World;
+use coracle_testkit::seeds::{assert_reached, seeds};
 
 const LEADER: Who = Who::Node(0);
 const ESSENTIAL: Who = Who::Node(1);

@@ -11,7 +11,7 @@ use super::rig::{Pulling, RECEIVER, Rig, SENDER, chunks_of, id};
 use super::{serve, serving};
 use crate::disk::DiskWeather;
 use crate::net::NetWeather;
-use crate::seeds::seeds;
+use coracle_testkit::seeds::seeds;
 
 const MIB: u64 = 1 << 20;
 /// Size of the header of each response from the snapshot sender.

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::seeds::{assert_reached, seeds};
+use coracle_testkit::seeds::{assert_reached, seeds};
 
 /// Sends ten frames numbered from 0 from A to B, and applies `fate` to the third. Returns the
 /// numbers of the frames that arrive.

@@ -258,7 +258,7 @@ fn exchange(seed: u64) -> u64 {
 
 #[test]
 fn without_faults_all_bytes_arrive_in_order() {
-    for seed in crate::seeds::seeds(0..200) {
+    for seed in coracle_testkit::seeds::seeds(0..200) {
         exchange(seed);
     }
 }

@@ -1,9 +1,7 @@
-//! Chooses the seeds of randomised tests. The tests of other crates include this file too.
+//! Chooses the seeds of randomised tests.
 //!
 //! Each test runs a few seeds by default. `CORACLE_SEEDS=N cargo test --profile sim` runs `N`
 //! consecutive seeds instead, and `CORACLE_SEED` sets the first of them.
-
-#![allow(dead_code, reason = "not every crate uses every function")]
 
 /// Maximum number of seeds that [`assert_reached`] adds to the chosen ones.
 const FURTHER_SEEDS_MAX: usize = 300;
@@ -13,12 +11,12 @@ fn variable(name: &str) -> Option<u64> {
 }
 
 /// Returns true if the environment sets the number of seeds.
-pub(crate) fn is_long_run() -> bool {
+pub fn is_long_run() -> bool {
     variable("CORACLE_SEEDS").is_some()
 }
 
 /// Returns the seeds that the environment asks for, or else the `usual` ones.
-pub(crate) fn seeds(usual: impl IntoIterator<Item = u64>) -> Vec<u64> {
+pub fn seeds(usual: impl IntoIterator<Item = u64>) -> Vec<u64> {
     let usual = Vec::from_iter(usual);
     match (variable("CORACLE_SEED"), variable("CORACLE_SEEDS")) {
         (None, None) => usual,
@@ -32,7 +30,7 @@ pub(crate) fn seeds(usual: impl IntoIterator<Item = u64>) -> Vec<u64> {
 /// Runs the `chosen` seeds, and then further ones until each of `goals` has happened. `run` returns
 /// the names of what happened. A change that sends the chosen seeds another way therefore only makes
 /// the test slower.
-pub(crate) fn assert_reached<Name: AsRef<str>>(
+pub fn assert_reached<Name: AsRef<str>>(
     chosen: &[u64],
     goals: &[&str],
     run: &dyn Fn(u64) -> Vec<Name>,
@@ -42,7 +40,7 @@ pub(crate) fn assert_reached<Name: AsRef<str>>(
 
 /// Like [`assert_reached`], for expensive seeds: tries the `promising` ones in order, and stops as
 /// soon as all goals are reached. A long run does not stop early.
-pub(crate) fn assert_reached_soon(
+pub fn assert_reached_soon(
     promising: &[u64],
     goals: &[&str],
     run: &dyn Fn(u64) -> Vec<&'static str>,
