@@ -736,13 +736,13 @@ fn setting(name: &str) -> Option<u64> {
 
 #[test]
 fn clusters_stay_safe_under_faults_and_live_after_them() {
-    if let Some(seed) = setting("CORACLE_SEED") {
+    if let Some(seed) = setting("CORACLE_SEED") && setting("CORACLE_SEEDS") <= Some(1) {
         run(seed);
         return;
     }
     // The default seeds are a short range that meets all the minimums below.
     let seeds = setting("CORACLE_SEEDS").unwrap_or(12);
-    let first = setting("CORACLE_FIRST_SEED").unwrap_or(8);
+    let first = setting("CORACLE_SEED").or(setting("CORACLE_FIRST_SEED")).unwrap_or(8);
     let mut total = Outcome::default();
     for seed in first..first + seeds {
         let outcome = run(seed);

@@ -7,7 +7,7 @@
 //!   address for the receiver.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs::File;
 use std::net::Ipv4Addr;
 use std::os::fd::AsRawFd as _;
 use std::os::linux::net::SocketAddrExt as _;
