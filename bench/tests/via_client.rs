@@ -5,7 +5,7 @@ use std::process::Command;
 
 fn run(options: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let line = "embedded --via client --nodes 1 --shards 2 --in-flight 64 --seconds 1 --warmup 0 \
+    let line = "embedded --via client --shards 2 --in-flight 64 --seconds 3 --warmup 0 \
                 --no-floor --json out";
     let output = Command::new(env!("CARGO_BIN_EXE_coracle-bench"))
         .args(line.split(' ').chain(options.split(' ')))
@@ -15,8 +15,7 @@ fn run(options: &str) {
     assert!(dir.path().join("out").exists(), "{output:?}");
     let found: serde_json::Value =
         serde_json::from_slice(&std::fs::read(dir.path().join("out")).unwrap()).unwrap();
-    // Every command commits, but a slow disk may delay all of them beyond the measured second.
-    assert_eq!(output.status.success(), found["committed"] != 0, "{output:?}");
+    assert!(output.status.success() && found["committed"] != 0, "{output:?}");
     assert_eq!((&found["failed"], &found["applied"]), (&0.into(), &found["committed_ever"]));
     assert_eq!(found["via"], "client");
     assert!(found["applied"].as_u64().unwrap() > 2, "more than the probes: {found}");
@@ -24,10 +23,10 @@ fn run(options: &str) {
 
 #[test]
 fn producers_in_another_process_load_the_cluster() {
-    run("--value-bytes 8");
+    run("--nodes 2 --value-bytes 8");
 }
 
 #[test]
 fn batches_from_another_process_load_the_cluster() {
-    run("--batch 16 --rate 320");
+    run("--nodes 1 --batch 16 --rate 320");
 }

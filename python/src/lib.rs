@@ -278,7 +278,7 @@ impl Node {
     ) -> PyResult<Self> {
         let (sessions, over_old_log) = layers;
         let layering = Layering { sessions, over_old_log };
-        let file = ConfigFile::parse(config).map_err(raise_invalid)?;
+        let file = ConfigFile::parse(config).map_err(raise_for_setting)?;
         let config = file.config.clone();
         config.validate().map_err(raise_invalid)?;
         let address = config.own_member().map(|own| format!("{}:{}", own.peer_host, own.peer_port));
@@ -295,7 +295,7 @@ impl Node {
         for (name, maker) in kinds {
             builder = builder.kind(name, maker.into_kind(layering)?);
         }
-        let builder = file.apply_to(builder).map_err(raise_invalid)?;
+        let builder = file.apply_to(builder).map_err(raise_for_setting)?;
         let filter = EnvFilter::try_from_env("CORACLE_LOG").unwrap_or_else(|_| "warn".into());
         // Ignore the error, which means that an earlier node has already set up logging.
         let _ = tracing_subscriber::fmt()
@@ -389,4 +389,10 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<shards::Catalog>()?;
     module.add_class::<store::Store>()?;
     module.add_class::<Notifier>()
+}
+
+/// The package generates the text of the settings, so its line numbers mean nothing to users.
+fn raise_for_setting(mut error: coracle::error::ConfigFileError) -> PyErr {
+    error.line = None;
+    raise_invalid(error)
 }

@@ -1,6 +1,5 @@
-"""Fixtures, and the report of skipped tests."""
+"""Fixtures."""
 
-import os
 import socket
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -8,16 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-
-
-def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    """Append `TEST_NAME<TAB>reason` to `CORACLE_SKIPPED_FILE` for a skipped test, as the Rust tests do."""
-    if report.skipped and isinstance(report.longrepr, tuple):
-        reason = " ".join(report.longrepr[2].removeprefix("Skipped: ").split())
-        print(f"SKIPPED: {reason}")
-        if path := os.environ.get("CORACLE_SKIPPED_FILE"):
-            with open(path, "a") as file:
-                file.write(f"{report.nodeid}\t{reason}\n")
 
 
 @pytest.fixture

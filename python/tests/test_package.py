@@ -4,7 +4,6 @@ import asyncio
 import math
 import os
 import runpy
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable
@@ -119,7 +118,6 @@ def test_only_deletes_are_accepted_at_the_memory_limit(alone: dict[str, Any]) ->
         client.propose(1, b"x")
 
 
-@pytest.mark.skipif(not shutil.which("openssl"), reason="openssl makes the certificate")
 def test_nodes_and_clients_use_tls(alone: dict[str, Any], tmp_path: Path) -> None:
     request = "openssl req -x509 -newkey ed25519 -nodes -keyout key -out cert -subj /CN=node"
     extensions = " -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1"

@@ -106,8 +106,8 @@ impl ConfigFile {
         }
         node.memory_limit = self.maxmemory.map(MemoryLimit::new).or(node.memory_limit);
         node.zone = self.zone.clone().or(node.zone);
-        if !node.config.admin.is_default() {
-            node.admin = node.config.admin_address();
+        if !self.config.admin.is_default() {
+            node.admin = self.config.admin_address();
         }
         Ok(node)
     }

@@ -17,8 +17,8 @@ const PEER_PORT_OFFSET: u16 = 1000;
 /// Offset between the first client ports of consecutive nodes.
 const NODE_PORT_STEP: u16 = 10;
 
-/// Length of the free port range to find, enough for three nodes.
-const PORTS_WANTED: u16 = 40;
+/// Length of the free port range to find, enough for nine nodes.
+const PORTS_WANTED: u16 = 100;
 
 /// Configuration of a [`LocalCluster`].
 #[derive(Clone, Debug)]
@@ -128,22 +128,22 @@ impl LocalCluster {
     }
 }
 
-/// Finds a base port at which all client and peer ports of a small cluster are currently free. The
+/// Finds a base port at which all client, peer and admin ports of a cluster are free. The
 /// ports lie below the kernel's ephemeral range, so that outgoing connections do not take them.
 ///
-/// The ranges are taken in turn, so that parallel tests get different ones even while their nodes
-/// are not running.
+/// The ranges are taken in turn, so that the tests in one process get different ones even while
+/// their nodes are not running.
 fn free_port_range() -> io::Result<u16> {
     const PER_BLOCK: u16 = PEER_PORT_OFFSET / PORTS_WANTED;
     const RANGES: u16 = 5 * PER_BLOCK;
     static NEXT: LazyLock<AtomicU32> = LazyLock::new(|| u32::from(fastrand::u16(..RANGES)).into());
-    let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
+    let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
     for _ in 0..RANGES {
         let nth = (NEXT.fetch_add(1, Ordering::Relaxed) % u32::from(RANGES)) as u16;
         let first =
-            22_000 + nth / PER_BLOCK * 2 * PEER_PORT_OFFSET + nth % PER_BLOCK * PORTS_WANTED;
-        let peers = first + PEER_PORT_OFFSET;
-        if (first..first + PORTS_WANTED).chain(peers..peers + PORTS_WANTED).all(|p| is_free(&p)) {
+            16_000 + nth / PER_BLOCK * 3 * PEER_PORT_OFFSET + nth % PER_BLOCK * PORTS_WANTED;
+        let starts = [0, 1, 2].map(|kind| first + kind * PEER_PORT_OFFSET);
+        if starts.into_iter().flat_map(|start| start..start + PORTS_WANTED).all(is_free) {
             return Ok(first);
         }
     }

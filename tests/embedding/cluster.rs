@@ -113,7 +113,7 @@ pub fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
 
 /// For [`Cluster::with`]: replaces a lost leader sooner.
 pub fn quick_elections(config: &mut Config) {
-    (config.election_timeout_ms, config.heartbeat_interval_ms) = (300, 30);
+    (config.election_timeout_ms, config.heartbeat_interval_ms) = (400, 80);
 }
 
 /// For [`Cluster::with`]: keeps no entries that a snapshot covers.

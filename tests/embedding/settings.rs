@@ -135,6 +135,17 @@ fn a_node_started_from_a_file_has_its_zone_memory_limit_and_admin_port() {
 }
 
 #[test]
+fn a_file_turns_off_the_admin_port_that_the_program_gives_a_server() {
+    let cluster = super::cluster::Cluster::new(1, 1);
+    let mut file = ConfigFile::parse("admin = 'off'").unwrap();
+    file.config = Config { admin: file.config.admin, ..cluster.configs[0].clone() };
+    let admin = cluster.configs[0].admin_address().unwrap();
+    let builder = file.into_builder(|config| coracle::server::builder(config).admin(&admin));
+    let _node = builder.unwrap().start().unwrap();
+    assert!(TcpStream::connect(admin).is_err());
+}
+
+#[test]
 fn a_setting_of_a_file_that_cannot_take_effect_is_refused() {
     for (key, value, suits_server) in [
         ("maxmemory", "'1gb'", true),

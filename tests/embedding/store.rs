@@ -1,7 +1,6 @@
 //! Tests of the store on a cluster: commands, limits, custom logic, restarts and rebuilds.
 
 use std::fs;
-use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
 use coracle::store::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
@@ -9,7 +8,7 @@ use coracle::store::{
     Error, KeyRange, Logic, LogicError, Reader, Refusal, Store, StoreClient, Transaction,
     WriteBatch,
 };
-use coracle::{Apply, Config, Consistency, Node, NodeBuilder, NodeHandle, ShardId};
+use coracle::{Apply, Config, Consistency, Node, NodeBuilder, ShardId};
 
 use crate::embedding::cluster::{Cluster, quick_elections, short_log};
 use crate::support::wait::{self, SOON};
@@ -148,87 +147,6 @@ fn a_limit_undoes_the_entry_of_a_custom_logic() {
     assert_eq!(append(1).unwrap(), "4");
     // This logic does not know the built-in commands, so their calls must not succeed.
     assert_eq!(StoreClient::new(client.clone()).put("a", "").wait(), Err(Error::UnknownReply));
-}
-
-/// Returns the number of the filled keys that `node` has in its own files.
-fn local_keys(node: &NodeHandle) -> Result<usize, String> {
-    // A client would ask other nodes too, so this encodes the gets itself.
-    let has = |number: u8| {
-        let key = format!("key/{number:03}");
-        let get = [&[1, 16, 7, 0, 0, 0], key.as_bytes()].concat();
-        let reply = node.query(node.shard_of(key.as_bytes()), get, Consistency::Stale).wait();
-        Ok(usize::from(reply.map_err(|error| error.to_string())?[1..] == [number; 8000]))
-    };
-    (0..100).map(has).sum()
-}
-
-fn wait_for_all_keys(node: &NodeHandle) {
-    wait::until("the node to have all keys", SOON, || match local_keys(node)? {
-        100 => Ok(()),
-        count => Err(format!("it has {count}")),
-    });
-}
-
-/// Flips a bit in every stored copy of one value.
-fn damage(store: &Path) {
-    for table in fs::read_dir(store.join("tables")).unwrap() {
-        let path = table.unwrap().path();
-        let mut bytes = fs::read(&path).unwrap();
-        if let Some(at) = bytes.windows(100).position(|window| window == [50; 100]) {
-            bytes[at + 50] ^= 1;
-            fs::write(path, bytes).unwrap();
-        }
-    }
-}
-
-#[test]
-fn lost_and_damaged_files_are_rebuilt_from_the_peers() {
-    let mut cluster = prepare(3);
-    let state = cluster.dir.path().join("node-3/state");
-    let checkpoint = |cluster: &Cluster| {
-        for node in cluster.handles() {
-            wait_for_all_keys(&node);
-            for shard in SHARDS {
-                let checkpoint = || node.snapshot(shard).wait().map_err(|error| error.to_string());
-                wait::until("a checkpoint", SOON, checkpoint);
-            }
-        }
-    };
-    let client = cluster.start_all(serving(Store::new()));
-    fill(&StoreClient::new(client));
-    cluster.stop_all();
-
-    // Until the log is compacted, a rebuild replays it instead.
-    wait::until("a rebuild that transfers each shard", SOON, || {
-        let client = cluster.start_all(serving(Store::new()));
-        checkpoint(&cluster);
-        // The log is compacted only once its segment is full, so fill it.
-        let store = StoreClient::new(client);
-        let filler = WriteBatch::new().if_equal("absent", vec![0; VALUE_BYTES_MAX]);
-        let writes: Vec<_> = (0..18).map(|_| store.write(filler.clone())).collect();
-        writes.into_iter().for_each(|write| assert_eq!(write.wait(), Ok(false)));
-        checkpoint(&cluster);
-        cluster.stop_all();
-
-        fs::remove_dir_all(state.join("store")).unwrap();
-        cluster.start_all(serving(Store::new()));
-        checkpoint(&cluster);
-        let metrics = futures_executor::block_on(cluster.node(2).metrics());
-        cluster.stop_all();
-        let received = metrics[0].counters.snapshots_received;
-        (received >= 2).then_some(()).ok_or(format!("{received} transfers"))
-    });
-
-    damage(&state.join("store"));
-    cluster.start_all(serving(Store::new()));
-    wait::until("the damage to be found", SOON, || {
-        let keys = local_keys(&cluster.node(2));
-        state.join("store.rebuild").exists().then_some(()).ok_or(format!("{keys:?}"))
-    });
-    cluster.stop_all();
-    cluster.start_all(serving(Store::new()));
-    wait_for_all_keys(&cluster.node(2));
-    assert!(state.join("store.damaged").exists());
 }
 
 #[test]

@@ -3,8 +3,8 @@
 //! frames. Meanwhile, clients run all kinds of commands.
 //!
 //! The history of each key must be linearizable, all replicas must end equal, and no node may exit
-//! or log an unexpected error. Disk faults, clock skew and nodes with several cores are left to the
-//! simulator.
+//! or log an unexpected error. Disk faults, clock skew, expiry, several cores and more than three
+//! nodes are left to the simulator. With the proxy, clients can always reach every node.
 //!
 //! `CORACLE_FAULT_MINUTES` asks for a long run.
 //! `CORACLE_FAULT_SEED` seeds the choice of faults (default 1). `CORACLE_FAULT_KINDS` restricts

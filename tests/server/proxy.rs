@@ -12,7 +12,7 @@ use coracle_testkit::history::{Call, End, Operation, Reply, Times};
 use crate::support::network::frame;
 use crate::support::network::proxy::Proxy;
 use crate::support::network::rule::Rule;
-use crate::support::replicas::check_sequence;
+use crate::support::traffic::replicas::check_sequence;
 use crate::support::wait::{self, SOON};
 
 /// How long to wait before concluding that nothing arrives. A slower proxy would pass these checks

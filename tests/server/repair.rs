@@ -10,8 +10,8 @@ use crate::support::cluster::{Cluster, NODES};
 use crate::support::ledger::Ledger;
 use crate::support::probe::{catches_up, writes_go_on};
 use crate::support::random::Random;
-use crate::support::replicas;
 use crate::support::snapshots::{HARMS, info_number, manifests, name_of, save, segments};
+use crate::support::traffic::replicas;
 use crate::support::wait::{self, SOON, from_env};
 
 /// Snapshots only on request, and a small in-memory log.

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::support::Reply;
 use crate::support::client::Outcome;
 use crate::support::cluster::{Cluster, NODES, SHARDS};
 use crate::support::ledger::{Ledger, key_of};
@@ -14,8 +15,8 @@ use crate::support::snapshots::{
     Files, damage, damage_all, disk_bytes, info_number, listing, manifests, name_of, save,
     segments, swap, try_to_damage,
 };
+use crate::support::traffic::replicas;
 use crate::support::wait::{self, SOON};
-use crate::support::{Reply, replicas};
 
 /// Small budgets, frequent snapshots, and no log retention.
 const SMALL: &str =
@@ -189,14 +190,11 @@ fn a_node_that_is_killed_while_it_receives_snapshots_comes_back_all_the_same() {
     writes_go_on(&cluster, "without-3");
     for _ in 0..2 {
         let before = manifests(&cluster, 3).len();
+        assert!(before < usize::from(SHARDS), "the kill came after the last transfer");
         cluster.start_node(3);
         wait::until("another snapshot to be received", SOON, || {
             let now = manifests(&cluster, 3).len();
-            if now > before || now == usize::from(SHARDS) {
-                Ok(())
-            } else {
-                Err(format!("{now} of {SHARDS}"))
-            }
+            if now > before { Ok(()) } else { Err(format!("{now} of {SHARDS}")) }
         });
         cluster.kill(3);
     }

@@ -287,18 +287,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let json = dir.path().join("out.json");
         let options =
-            "--nodes 1 --shards 3 --rate 100 --in-flight 20 --batch 5 --seconds 1 --warmup 0";
+            "--nodes 1 --shards 3 --rate 100 --in-flight 20 --batch 5 --seconds 3 --warmup 0";
         let mut args = arguments(dir.path(), options);
         args.run.json = Some(json.clone());
-        let result = run(&args);
-        assert!(json.exists(), "{result:?}");
+        run(&args).unwrap();
         let found: serde_json::Value = serde_json::from_reader(File::open(&json).unwrap()).unwrap();
-        // Every command commits, but a slow disk may delay all of them beyond the measured second.
-        assert!(found["committed_ever"].as_u64() > Some(100) && found["failed"] == 0, "{found}");
-        assert_eq!(result.is_ok(), found["committed"] != 0, "{result:?}: {found}");
-        assert_eq!(found["progress"][0]["ok"], found["committed"], "{found}");
+        assert!(found["committed"] != 0 && found["failed"] == 0, "{found}");
+        let seconds = found["progress"].as_array().unwrap().iter();
+        let progress: u64 = seconds.map(|second| second["ok"].as_u64().unwrap()).sum();
+        assert_eq!(progress, found["committed"], "{found}");
         assert_eq!(found["applied"], found["committed_ever"], "{found}");
-        assert_eq!(found["cpu_us_per_commit"].as_f64() > Some(0.0), result.is_ok(), "{found}");
+        assert!(found["cpu_us_per_commit"].as_f64() > Some(0.0), "{found}");
         assert_eq!(found["committed"].as_u64().unwrap() % 5, 0, "{found}");
         assert!(found["raw"]["commit_bound_us"].as_f64().unwrap() > 0.0, "{found}");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "only the results are left");

@@ -736,7 +736,9 @@ fn setting(name: &str) -> Option<u64> {
 
 #[test]
 fn clusters_stay_safe_under_faults_and_live_after_them() {
-    if let Some(seed) = setting("CORACLE_SEED") && setting("CORACLE_SEEDS") <= Some(1) {
+    if let Some(seed) = setting("CORACLE_SEED")
+        && setting("CORACLE_SEEDS") <= Some(1)
+    {
         run(seed);
         return;
     }

@@ -26,7 +26,7 @@ where
 {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().to_owned();
-    // `skip` identifies the test by the name of its thread.
+    // A panic identifies the test by the name of its thread.
     let spec = CoreSpec::new(std::thread::current().name().unwrap_or("test"));
     spawn_core(spec, move |_| test(path)).unwrap().join().unwrap();
 }

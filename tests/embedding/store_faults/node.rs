@@ -85,7 +85,7 @@ pub fn run(Arguments { id, port, data_dir, commands, control }: Arguments) {
     let cluster = LocalClusterConfig { nodes: 3, cores: 1, shards, port, data_dir: PathBuf::new() };
     let mut config = cluster.nodes().remove(id as usize - 1);
     config.data_dir = data_dir;
-    (config.election_timeout_ms, config.heartbeat_interval_ms) = (300, 30);
+    (config.election_timeout_ms, config.heartbeat_interval_ms) = (400, 80);
     (config.segment_mib, config.keep_log_mib, config.keep_log_s) = (SEGMENT_MIB, 0, 0);
     (config.snapshot_log_mib, config.snapshot_interval_s) = (1, 1);
     let store = match commands {

@@ -22,7 +22,7 @@ fn node((id, port, data_dir, version, compacts): (usize, u16, PathBuf, u32, bool
     let site = LocalClusterConfig { nodes: 3, cores: 1, shards: 1, port, data_dir: PathBuf::new() };
     let mut config = site.nodes().remove(id - 1);
     (config.data_dir, config.segment_mib) = (data_dir, 16);
-    (config.election_timeout_ms, config.heartbeat_interval_ms) = (300, 30);
+    (config.election_timeout_ms, config.heartbeat_interval_ms) = (400, 80);
     if compacts {
         (config.snapshot_interval_s, config.keep_log_mib, config.keep_log_s) = (1, 0, 0);
     }

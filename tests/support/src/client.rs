@@ -84,7 +84,12 @@ impl Client {
     /// Sets `key`, and sends the same value again if the outcome is unknown, as after an election.
     #[track_caller]
     pub fn store(&mut self, key: &str, value: &str) {
-        wait::until(&format!("a write of {key}"), SOON, || self.set(key, value, SOON).done());
+        wait::until(&format!("a write of {key}"), SOON, || match self.set(key, value, SOON) {
+            Outcome::Unknown(why) if self.errors.contains(&why) && !why.starts_with("UNKNOWN") => {
+                panic!("the write of {key} was refused: {why}")
+            }
+            outcome => outcome.done(),
+        });
     }
 
     /// Gets `key`.

@@ -17,7 +17,7 @@
 //! * [`snapshots`] inspects and damages snapshot and segment files.
 //! * [`load`] runs client threads that record histories while nodes fail and restart.
 //! * [`nemesis`] injects faults from a seeded plan, [`traffic`] runs clients during those faults,
-//!   and [`replicas`] reads from individual nodes.
+//!   and [`traffic::replicas`] reads from individual nodes.
 //!
 //! Nothing here relies on fixed sleeps. Every wait has a condition and a timeout, and reports the
 //! condition if it times out.
@@ -41,7 +41,6 @@ pub mod probe;
 pub mod process;
 pub mod random;
 pub mod released;
-pub mod replicas;
 pub mod seccomp;
 pub mod single;
 pub mod small_disk;

@@ -19,7 +19,7 @@ const ADMIN_STEP: u16 = 2000;
 const BLOCK: u16 = ADMIN_STEP + PEER_STEP;
 /// The first port. The ranges end below those of `LocalClusterConfig::on_free_ports`.
 const FIRST: u16 = 10_000;
-const RANGES: u16 = 64;
+const RANGES: u16 = 32;
 
 /// A port range that is reserved until dropped. The client ports of node *n* (from 1) start at
 /// `base + 10 (n - 1)`. Its peer ports are 1000 higher, and its admin port is 2000 higher.

@@ -15,6 +15,8 @@
 //! mixed, counter and text keys are retired after a number of operations, and sooner if many were
 //! unknown.
 
+pub mod replicas;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,12 +27,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coracle_testkit::history::{Call, KeyError};
 
+use self::replicas::Sightings;
 use super::Reply;
 use super::client::{Client, Effect, Outcome};
 use super::cluster::Cluster;
 use super::history::{History, LAST};
 use super::random::Random;
-use super::replicas::{self, Sightings};
 use super::wait::{self, SOON};
 
 /// Number of keys of each kind, small enough for clients to contend.

@@ -10,9 +10,9 @@ fn variable(name: &str) -> Option<u64> {
     Some(std::env::var(name).ok()?.parse().unwrap_or_else(|_| panic!("{name} is not a number")))
 }
 
-/// Returns true if the environment sets the number of seeds.
+/// Returns true if the environment asks for several seeds. A single one repeats a failure.
 pub fn is_long_run() -> bool {
-    variable("CORACLE_SEEDS").is_some()
+    variable("CORACLE_SEEDS") > Some(1)
 }
 
 /// Returns the seeds that the environment asks for, or else the `usual` ones.

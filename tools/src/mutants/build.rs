@@ -104,6 +104,8 @@ impl Builder {
                 fs::create_dir_all(dir).map_err(&failed)?;
             }
             fs::write(&to, source).map_err(&failed)?;
+            let permissions = fs::metadata(self.root.join(path)).map_err(&failed)?.permissions();
+            fs::set_permissions(&to, permissions).map_err(&failed)?;
         }
         for gone in files(&self.copy)?.difference(&wanted) {
             fs::remove_file(self.copy.join(gone)).map_err(copying(gone))?;

@@ -7,7 +7,7 @@
 //! random changes:
 //!
 //! ```sh
-//! CORACLE_FAULT_MINUTES=10 cargo test --release -p coracle-tools --test integration -- --nocapture churn
+//! .ci/soak 10 churn
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};

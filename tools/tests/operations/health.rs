@@ -66,7 +66,11 @@ fn the_exit_code_follows_the_cluster() {
     until_has("writes would stop in shards 0-1: node 3 is down", || {
         health(&site, "--safe-to-stop 2")
     });
-    until_has("exit 3: ", || health(&site, "--wait --timeout-s 1 --safe-to-stop 2"));
+    until_has("exit 3: ", || {
+        let answer = health(&site, "--wait --timeout-s 1 --safe-to-stop 2");
+        assert!(!answer.starts_with("exit 0"), "{answer}");
+        answer
+    });
     assert_has(health(&site, "--safe-to-stop 3 --wait"), "exit 0: ");
     until_has("\ncoracle_failures_tolerated 0\n", || get(&site, 1, "/metrics"));
 

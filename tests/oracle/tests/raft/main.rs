@@ -3,6 +3,9 @@
 //! A difference is either a bug or a row of the table in [`known`]. Runs are random but
 //! reproducible: `CORACLE_ORACLE_CASES` sets the number of cases of each kind, and
 //! `CORACLE_ORACLE_SEED` sets the seed. A failing case is shrunk and printed step by step.
+//!
+//! Reads, lost connections, limits on data in flight and snapshots are not compared. The `raft` crate
+//! needs `protoc`, which its build includes for Linux on x86-64 and AArch64.
 #![allow(missing_docs, clippy::unwrap_used)]
 
 mod case;

@@ -20,12 +20,12 @@ use bytes::Bytes;
 use coracle_testkit::history::{Call, End, Operation, OperationId, Recorder};
 use coracle_testkit::resp::encode;
 
-use super::cluster::{Cluster, NODES};
-use super::history::PROBE;
-use super::random::Random;
-use super::traffic::Seen;
-use super::wait::SOON;
-use super::{Connection, Reply};
+use super::Seen;
+use crate::cluster::{Cluster, NODES};
+use crate::history::PROBE;
+use crate::random::Random;
+use crate::wait::SOON;
+use crate::{Connection, Reply};
 
 /// Timeout for a replica's reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
