@@ -1,10 +1,9 @@
 //! A whole cluster in one process, for experiments, tests and profiling.
 
+mod ports;
+
 use std::io;
-use std::net::TcpListener;
 use std::path::PathBuf;
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use coracle_engine::{NodeId, ShardId, StateMachine};
 
@@ -16,9 +15,6 @@ use crate::node::{Node, NodeBuilder, NodeHandle, StartError};
 const PEER_PORT_OFFSET: u16 = 1000;
 /// Offset between the first client ports of consecutive nodes.
 const NODE_PORT_STEP: u16 = 10;
-
-/// Length of the free port range to find, enough for nine nodes.
-const PORTS_WANTED: u16 = 100;
 
 /// Configuration of a [`LocalCluster`].
 #[derive(Clone, Debug)]
@@ -38,12 +34,12 @@ pub struct LocalClusterConfig {
 
 impl LocalClusterConfig {
     /// Creates a configuration for three single-core nodes and 16 shards, on ports that are
-    /// currently free.
+    /// currently free. Parallel calls get different ports, also in different processes.
     ///
     /// # Errors
     /// Fails if no free port range is found.
     pub fn on_free_ports(data_dir: impl Into<PathBuf>) -> io::Result<Self> {
-        let port = free_port_range()?;
+        let port = ports::free_range()?;
         Ok(Self { nodes: 3, cores: 1, shards: 16, port, data_dir: data_dir.into() })
     }
 
@@ -126,28 +122,6 @@ impl LocalCluster {
             }
         });
     }
-}
-
-/// Finds a base port at which all client, peer and admin ports of a cluster are free. The
-/// ports lie below the kernel's ephemeral range, so that outgoing connections do not take them.
-///
-/// The ranges are taken in turn, so that the tests in one process get different ones even while
-/// their nodes are not running.
-fn free_port_range() -> io::Result<u16> {
-    const PER_BLOCK: u16 = PEER_PORT_OFFSET / PORTS_WANTED;
-    const RANGES: u16 = 5 * PER_BLOCK;
-    static NEXT: LazyLock<AtomicU32> = LazyLock::new(|| u32::from(fastrand::u16(..RANGES)).into());
-    let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    for _ in 0..RANGES {
-        let nth = (NEXT.fetch_add(1, Ordering::Relaxed) % u32::from(RANGES)) as u16;
-        let first =
-            16_000 + nth / PER_BLOCK * 3 * PEER_PORT_OFFSET + nth % PER_BLOCK * PORTS_WANTED;
-        let starts = [0, 1, 2].map(|kind| first + kind * PEER_PORT_OFFSET);
-        if starts.into_iter().flat_map(|start| start..start + PORTS_WANTED).all(is_free) {
-            return Ok(first);
-        }
-    }
-    Err(io::Error::new(io::ErrorKind::AddrInUse, "no free port range found"))
 }
 
 #[cfg(test)]

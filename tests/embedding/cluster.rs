@@ -23,7 +23,7 @@ pub struct Cluster {
 impl Cluster {
     /// Prepares nodes with one core each, without starting them.
     pub fn new(nodes: u16, shards: u32) -> Self {
-        let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
+        let (ports, dir) = (Ports::reserve(), crate::support::scratch::directory());
         let (port, data_dir) = (ports.base, dir.path().into());
         let configs = LocalClusterConfig { nodes, cores: 1, shards, port, data_dir }.nodes();
         let nodes = configs.iter().map(|_| None).collect();

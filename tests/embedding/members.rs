@@ -30,7 +30,7 @@ pub struct World {
 
 impl World {
     fn new() -> Self {
-        let directory = tempfile::Builder::new().prefix("coracle-test-").tempdir().unwrap();
+        let directory = crate::support::scratch::directory();
         Self { nodes: Vec::new(), moved: 0, ports: Ports::reserve(), directory }
     }
 

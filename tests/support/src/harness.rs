@@ -38,7 +38,7 @@ pub struct Harness {
 impl Harness {
     /// Reserves ports and a directory without starting any node.
     pub fn new() -> Self {
-        let directory = tempfile::Builder::new().prefix("coracle-test-").tempdir().unwrap();
+        let directory = super::scratch::directory();
         let (running, ports) = (BTreeMap::new(), Ports::reserve());
         Self { running, network: Network::Plain, ports, apart: false, directory }
     }

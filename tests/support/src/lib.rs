@@ -6,6 +6,7 @@
 //! * [`released`] finds the programs and the data of earlier releases.
 //! * [`confine`] restricts a process's memory, user, io_uring access and open files.
 //! * [`ports`] finds port ranges that no other test uses.
+//! * [`scratch`] creates temporary directories.
 //! * [`harness`] starts, stops and observes the nodes of one test. On top of it, [`cluster`] runs
 //!   three `serve` processes or one `dev` process, and [`single`] runs a single node.
 //! * [`probe`] checks that every shard accepts writes, and that a replica has caught up.
@@ -41,6 +42,7 @@ pub mod probe;
 pub mod process;
 pub mod random;
 pub mod released;
+pub mod scratch;
 pub mod seccomp;
 pub mod single;
 pub mod small_disk;
