@@ -49,13 +49,14 @@ pub struct NodesArgs {
 pub fn run(args: &NodesArgs, machines: impl Machines) -> Result<(), HarnessError> {
     let NodesArgs { dir, port, nodes, cores, shards, only, profile } = args.clone();
     let (leader_file, flame_file) = (dir.join(LEADER_FILE), dir.join(FLAME_FILE));
+    // This can take seconds, and the load begins as soon as the nodes run.
+    let profile = profile.then(|| Profile::start(&flame_file)).transpose()?;
     let configs = LocalClusterConfig { nodes, cores, shards, port, data_dir: dir }.nodes();
     let own = configs.into_iter().filter(|config| only.is_none_or(|id| config.id.0 == id));
     let nodes = own.map(|config| Node::builder(config, machines.clone()).start());
     let nodes: Vec<Node> =
         nodes.collect::<Result<_, _>>().map_err(|error| HarnessError::Start(error.into()))?;
     let node = nodes.first().ok_or(HarnessError::Options("there is no such node".to_owned()))?;
-    let profile = profile.then(|| Profile::start(&flame_file)).transpose()?;
     watch_leader(&node.handle(), |leader| {
         // The parent may read the file at any time, and the other children write it too.
         let new_file = leader_file.with_extension(std::process::id().to_string());
