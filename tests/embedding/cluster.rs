@@ -14,7 +14,7 @@ use crate::support::wait::{self, SOON};
 /// than its id.
 pub struct Cluster {
     nodes: Vec<Option<Node>>,
-    /// What each node gets at its next start.
+    /// The configuration for the next start of each node.
     pub configs: Vec<Config>,
     pub dir: TempDir,
     _ports: Ports,

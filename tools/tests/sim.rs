@@ -30,7 +30,7 @@ fn shorten(Plan { settings, faults, .. }: &mut Plan, timeouts: u64) {
     }
 }
 
-/// Runs a regression plan. Asserts that it violates nothing, and that its faults hit somebody.
+/// Runs a regression plan. Asserts that it violates nothing, and that its faults take effect.
 fn run_kept(name: &str, story: bool) -> (Plan, Report) {
     let path = format!("{KEPT_PLANS}/{name}");
     let text = fs::read_to_string(repository_root().join(&path)).unwrap();

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 /// The variable that marks a child, and holds its arguments as JSON.
 const ARGUMENTS: &str = "CORACLE_TEST_CHILD";
 
-/// What a child prints when its function has returned.
+/// The line that a child prints when its function has returned.
 const DONE: &str = "the child process is done";
 
 /// In a process that [`command`] started, runs `child` and exits. Does nothing otherwise.
