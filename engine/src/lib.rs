@@ -61,13 +61,5 @@ pub use state_machine::{
 };
 pub use types::{CoreId, LogIndex, NodeId, ShardId, Term};
 
-/// Module paths kept for compatibility with earlier versions.
 #[doc(hidden)]
-mod former {
-    pub use crate::layers::{session, timers};
-    pub use crate::log as tier;
-    pub use crate::snapshot::transfer;
-    pub use crate::transport::{members, wire};
-}
-#[doc(hidden)]
-pub use former::*;
+pub use crate::compat::root::*;

@@ -2,6 +2,7 @@
 //!
 //! Other modules name this one only to re-export an item at its released path.
 
+pub(crate) mod root;
 pub(crate) mod session_client;
 
 use coracle_engine::transport::members::MemberTable;

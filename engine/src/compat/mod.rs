@@ -11,6 +11,15 @@ use crate::transport::membership_queue::{MembershipEvent, MembershipEvents, Memb
 use crate::transport::wire::{EncodeError, NodeHeartbeat, OutBuf};
 use crate::{Apply, BufferedSnapshot, SnapshotBuffer, SnapshotError, SnapshotStream};
 
+/// Modules that existing programs import from the crate root.
+#[doc(hidden)]
+pub(crate) mod root {
+    pub use crate::layers::{session, timers};
+    pub use crate::log as tier;
+    pub use crate::snapshot::transfer;
+    pub use crate::transport::{members, wire};
+}
+
 /// Former name of [`BufferedSnapshot`].
 #[deprecated = "renamed to BufferedSnapshot"]
 pub type WholeImage = BufferedSnapshot;
