@@ -9,29 +9,26 @@ use coracle::{
     RemoveMemberError, ShardId, StartError, server,
 };
 use futures_executor::block_on;
-use tempfile::TempDir;
 
+use crate::embedding::cluster::Cluster;
 use crate::support::Reply;
 use crate::support::client::Client;
 use crate::support::cluster::{REPLY_TIMEOUT, read_replica};
-use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
 pub const SHARDS: u32 = 4;
 
-/// In-process nodes with their directories and ports.
+/// A cluster of servers, which are addressed by id. Nodes 1 to 3 can be its founders.
 pub struct World {
-    nodes: Vec<(u64, Node)>,
-    /// Offset of node 1's ports from their original values.
-    moved: u16,
-    ports: Ports,
-    directory: TempDir,
+    cluster: Cluster,
+    /// The current addresses of each node.
+    members: Vec<Member>,
 }
 
 impl World {
     fn new() -> Self {
-        let directory = crate::support::scratch::directory();
-        Self { nodes: Vec::new(), moved: 0, ports: Ports::reserve(), directory }
+        let cluster = Cluster::new(6, SHARDS);
+        Self { members: cluster.configs[0].members.clone(), cluster }
     }
 
     /// Starts three nodes that bootstrap a cluster together. Each is a voter in every shard.
@@ -44,28 +41,24 @@ impl World {
     /// Starts one of the nodes of [`World::of_three`].
     pub fn start_founder(&mut self, id: u64) -> NodeHandle {
         let mut config = self.config(id, None);
-        config.members = [1, 2, 3].map(|id| self.member(id)).into();
+        config.members = self.members[..3].into();
         self.start_with(id, config)
     }
 
     /// Returns the handles of the running nodes.
     pub fn handles(&self) -> Vec<NodeHandle> {
-        self.nodes.iter().map(|(_, node)| node.handle()).collect()
+        self.cluster.handles()
     }
 
     pub fn member(&self, id: u64) -> Member {
-        let moved = if id == 1 { self.moved } else { 0 };
-        let (client, peer) = (self.ports.client(id) + moved, self.ports.peer(id) + moved);
-        format!("{id}=127.0.0.1:{client},127.0.0.1:{peer}").parse().unwrap()
+        self.members[id as usize - 1].clone()
     }
 
     /// Returns a configuration that lists only the node itself. `join` is the id of the node
     /// through which it joins.
     fn config(&self, id: u64, join: Option<u64>) -> Config {
-        let dir = self.directory.path().join(format!("node-{id}"));
-        let mut config = Config::new(NodeId(id), dir, vec![self.member(id)]);
-        config.shards = SHARDS;
-        config.segment_mib = 16;
+        let mut config = self.cluster.configs[id as usize - 1].clone();
+        config.members = vec![self.member(id)];
         config.join = join.map(|at| {
             let Member { peer_host, peer_port, .. } = self.member(at);
             format!("{peer_host}:{peer_port}")
@@ -78,15 +71,11 @@ impl World {
     }
 
     fn start_with(&mut self, id: u64, config: Config) -> NodeHandle {
-        let node = server::start(config).unwrap();
-        let handle = node.handle();
-        self.nodes.push((id, node));
-        handle
+        self.cluster.adopt(id as usize - 1, server::start(config).unwrap())
     }
 
     pub fn stop(&mut self, id: u64) {
-        let at = self.nodes.iter().position(|(node, _)| *node == id).unwrap();
-        self.nodes.remove(at).1.stop();
+        self.cluster.stop(id as usize - 1);
     }
 
     pub fn address(&self, id: u64) -> SocketAddr {
@@ -94,7 +83,7 @@ impl World {
     }
 
     fn client(&self) -> Client {
-        let addresses = self.nodes.iter().map(|(id, _)| self.address(*id));
+        let addresses = self.handles().into_iter().map(|node| self.address(node.id().0));
         Client::new(addresses.collect(), REPLY_TIMEOUT)
     }
 
@@ -122,11 +111,10 @@ impl World {
     fn reconfigure(&self, change: Change) {
         for shard in (0..SHARDS).map(ShardId) {
             wait::until(&format!("{change:?} of shard {shard}"), SOON, || {
-                let status: Vec<_> = self.nodes.iter().map(|(_, node)| node.handle()).collect();
                 let leads = |handle: &NodeHandle| {
                     block_on(handle.leader(shard)).is_some_and(|leader| leader == handle.id())
                 };
-                let leader = status.into_iter().find(leads).ok_or("no leader")?;
+                let leader = self.handles().into_iter().find(leads).ok_or("no leader")?;
                 let change =
                     Reconfiguration::Change { changes: vec![change], transition: Transition::Auto };
                 block_on(leader.reconfigure(shard, change)).map_err(|error| error.to_string())
@@ -198,7 +186,8 @@ fn nodes_join_by_one_address_move_leave_and_come_back() {
 
     // The first node restarts on different addresses. Both the other nodes and clients find it.
     world.stop(1);
-    world.moved = 5;
+    world.members[0].client_port += 5;
+    world.members[0].peer_port += 5;
     let first = world.start(1, None);
     for handle in [&first, &second, &third] {
         sees(handle, &[1, 2, 3]);
@@ -295,7 +284,7 @@ fn what_a_node_remembers_of_its_members_survives_and_binds_it() {
 
     world.stop(1);
     for name in ["members.toml", "members.copy", "cluster.toml", "cluster.copy"] {
-        let file = world.directory.path().join("node-1").join(name);
+        let file = world.cluster.dir.path().join("node-1").join(name);
         std::fs::write(&file, "format = 1").unwrap();
     }
     let refused = server::start(world.config(1, None)).err().unwrap().to_string();
