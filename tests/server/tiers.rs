@@ -165,7 +165,7 @@ fn a_follower_that_was_down_while_the_log_was_compacted_comes_back_by_a_snapshot
     }
     ledger.write_rounds(&cluster, 1, 1);
     bring_back_node_3(&mut cluster);
-    let received = info_number(&cluster, 3, "snapshots_received").unwrap();
+    let received = wait::until("INFO", SOON, || info_number(&cluster, 3, "snapshots_received"));
     assert!(received > 0, "node 3 got no snapshot");
     replicas_become_equal(&cluster);
     // The received data survives a restart of node 3, and the node counts toward quorums.
@@ -180,15 +180,20 @@ fn a_follower_that_was_down_while_the_log_was_compacted_comes_back_by_a_snapshot
 /// has.
 #[test]
 fn a_node_that_is_killed_while_it_receives_snapshots_comes_back_all_the_same() {
-    // Throttle transfers so that the kill happens partway through.
-    let (mut cluster, ledger) = filled(&format!("{SMALL} --transfer-mib-per-s 1"), 1, 3);
+    let mut cluster = Cluster::prepare_proxied(1);
+    cluster.configure(SMALL);
+    cluster.start_all();
+    let mut ledger = Ledger::new(VALUE_BYTES);
+    ledger.write_rounds(&cluster, 1, 3);
     for id in [1, 2] {
         save(&cluster, id, &format!("saved-{id}"));
     }
     cluster.kill(3);
     cluster.wipe(3);
     writes_go_on(&cluster, "without-3");
-    for _ in 0..2 {
+    for shards in [2, 4] {
+        // Hold back the other transfers, so that even a late kill interrupts them.
+        cluster.network.proxy().unwrap().limit_transfers(Some(shards));
         let before = manifests(&cluster, 3).len();
         assert!(before < usize::from(SHARDS), "the kill came after the last transfer");
         cluster.start_node(3);
@@ -198,6 +203,7 @@ fn a_node_that_is_killed_while_it_receives_snapshots_comes_back_all_the_same() {
         });
         cluster.kill(3);
     }
+    cluster.network.proxy().unwrap().limit_transfers(None);
     bring_back_node_3(&mut cluster);
     counts_again(&cluster, 3);
     replicas_become_equal(&cluster);

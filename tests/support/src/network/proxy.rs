@@ -9,7 +9,7 @@
 //! a direction is `deaf`, closing a connection is not forwarded either: as with a cut cable, there
 //! is no reset and no FIN. Only [`super::namespace`] exercises TCP retransmission.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -137,10 +137,28 @@ impl Connection {
     }
 }
 
+/// The shards whose snapshots may be transferred.
+#[derive(Debug, Default)]
+struct Transfers {
+    shards: BTreeSet<u32>,
+    shards_max: Option<usize>,
+}
+
+impl Transfers {
+    fn admit(&mut self, shard: u32) -> bool {
+        let Some(shards_max) = self.shards_max else { return true };
+        if self.shards.len() < shards_max {
+            self.shards.insert(shard);
+        }
+        self.shards.contains(&shard)
+    }
+}
+
 #[derive(Debug)]
 struct Shared {
     directions: BTreeMap<(u64, u64), Direction>,
     connections: Mutex<Vec<Weak<Connection>>>,
+    transfers: Mutex<Transfers>,
     counters: Counters,
     defects: Mutex<Vec<String>>,
     stop: AtomicBool,
@@ -174,6 +192,7 @@ impl Proxy {
         let shared = Arc::new(Shared {
             directions: pairs.iter().map(|pair| (*pair, Direction::default())).collect(),
             connections: Mutex::default(),
+            transfers: Mutex::default(),
             counters: Counters::default(),
             defects: Mutex::default(),
             stop: AtomicBool::new(false),
@@ -209,6 +228,12 @@ impl Proxy {
                 faults.remove(&fault);
             });
         }
+    }
+
+    /// Lets only the first `shards_max` shards transfer snapshots, including those that passed an
+    /// earlier limit, and drops the chunk requests of the others. `None` lifts the limit.
+    pub fn limit_transfers(&self, shards_max: Option<usize>) {
+        self.shared.transfers.lock().unwrap().shards_max = shards_max;
     }
 
     /// Closes the connections between two nodes.
@@ -400,8 +425,10 @@ impl<'a> Pump<'a> {
     fn take_frames(&mut self, rule: &Rule) -> Result<(), String> {
         let counters = &self.shared.counters;
         let add = |counter: &AtomicU64| counter.fetch_add(1, Ordering::Relaxed);
-        while let Some(mut frame) = frame::take(&mut self.read)? {
-            if rule.deaf || happens(rule.dropped, &mut self.random) {
+        while let Some(mut frame) = frame::take_any(&mut self.read)? {
+            let is_over_limit = frame::requested_shard(&frame)
+                .is_some_and(|shard| !self.shared.transfers.lock().unwrap().admit(shard));
+            if is_over_limit || rule.deaf || happens(rule.dropped, &mut self.random) {
                 add(&counters.lost);
                 continue;
             }
