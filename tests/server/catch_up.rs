@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::server::monitoring::{page, port};
+use crate::support::Reply;
 use crate::support::cluster::{Cluster, NODES, SHARDS, key_in_shard};
 use crate::support::confine::Confinement;
 use crate::support::http;
@@ -15,11 +16,18 @@ use crate::support::wait::{self, SOON};
 const SETTINGS: &str = "--log-memory-mib 1 --snapshot-log-mib 1000000 --keep-log-mib 0 \
                         --keep-log-s 0 --transfer-mib-per-s 1";
 
+/// Settings with which a stall of a few seconds causes no election.
+const PATIENT: &str = "--election-timeout-ms 5000 --failure-detector fixed";
+
 /// Number of 100 kB values at which a snapshot of shard 0 takes three seconds to send.
 const KEYS: u32 = 30;
 
 fn start_node(cluster: &mut Cluster, id: u64) {
-    cluster.configure(&format!("{SETTINGS} --metrics 127.0.0.1:{}", port(cluster, id)));
+    start_node_with(cluster, id, "");
+}
+
+fn start_node_with(cluster: &mut Cluster, id: u64, more: &str) {
+    cluster.configure(&format!("{SETTINGS} {more} --metrics 127.0.0.1:{}", port(cluster, id)));
     cluster.start_node(id);
 }
 
@@ -31,6 +39,20 @@ fn start(mut cluster: Cluster) -> Cluster {
     (1..=NODES).for_each(|id| start_node(&mut cluster, id));
     cluster.wait_ready();
     (1..=NODES).for_each(|id| wait_until_ready(&cluster, id));
+    cluster
+}
+
+/// Returns a cluster in which node 3 is down and the leaders stay, because a new leader may send a
+/// second snapshot. To avoid waiting for the long timeout, node 3 wins the first elections with its
+/// normal one, and hands over its shards when it stops.
+fn steady_without_node_3() -> Cluster {
+    let mut cluster = Cluster::prepare();
+    for (id, more) in [(1, PATIENT), (2, PATIENT), (3, "")] {
+        start_node_with(&mut cluster, id, more);
+    }
+    cluster.wait_ready();
+    (1..=NODES).for_each(|id| wait_until_ready(&cluster, id));
+    cluster.stop(3);
     cluster
 }
 
@@ -84,8 +106,7 @@ fn a_replacement_with_fewer_or_more_cores_gets_all_its_replicas() {
 
 #[test]
 fn a_new_replica_continues_from_the_log_after_one_snapshot() {
-    let mut cluster = start(Cluster::prepare());
-    cluster.kill(3);
+    let mut cluster = steady_without_node_3();
     cluster.wipe(3);
     write(&cluster, KEYS);
     save_both(&cluster, "first");
@@ -100,8 +121,7 @@ fn a_new_replica_continues_from_the_log_after_one_snapshot() {
 
 #[test]
 fn a_node_is_ready_only_when_it_has_caught_up() {
-    let mut cluster = start(Cluster::prepare());
-    cluster.kill(3);
+    let mut cluster = steady_without_node_3();
     (0..3).for_each(|_| write(&cluster, KEYS));
     let last = save_both(&cluster, "missed");
     wait::until("the lag of the node that is down", SOON, || {
@@ -112,7 +132,10 @@ fn a_node_is_ready_only_when_it_has_caught_up() {
     start_node(&mut cluster, 3);
     wait_until_ready(&cluster, 3);
     assert_eq!(wait_logged(&cluster, 3, "snapshot installed"), 1);
-    assert_eq!(cluster.replica_value(3, &key_in_shard("probe", 0)), Ok(Some(last)));
+    let mut replica = cluster.connect(3);
+    replica.command("READONLY").unwrap();
+    let value = replica.command(&format!("GET {}", key_in_shard("probe", 0))).unwrap();
+    assert_eq!(value, Reply::Bulk(last.into_bytes().into()));
 }
 
 /// The leader has no new entries for this node, and reads keep the shard from quiescing.
