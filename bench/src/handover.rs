@@ -28,6 +28,7 @@ use crate::embedded::error::{RunError, check_no_failures};
 use crate::ending::conclude;
 use crate::harness::cluster::Cluster;
 use crate::harness::drive::{Demand, Target, drive};
+use crate::harness::error::HarnessError;
 use crate::harness::wait::block_on;
 use crate::latency::{LatencySummary, latency_histogram};
 use crate::report::{self, Progress, Table, grouped, micros};
@@ -195,6 +196,15 @@ struct Outcome {
 /// # Errors
 /// [`RunError`].
 pub fn run(args: &HandoverArgs) -> Result<(), RunError> {
+    run_with(args, |dir| Cluster::start(dir, args.nodes, 1, 1, |_| {}), Cluster::stop)
+}
+
+/// Like [`run`], with the functions that start and stop the cluster.
+fn run_with(
+    args: &HandoverArgs,
+    start: impl FnOnce(&Path) -> Result<Cluster, HarnessError>,
+    stop: impl FnOnce(Cluster),
+) -> Result<(), RunError> {
     let json = args.files.json.as_deref();
     report::begin_run(json)?;
     let dir = scratch(&args.files.dir)?;
@@ -207,7 +217,10 @@ pub fn run(args: &HandoverArgs) -> Result<(), RunError> {
     let ending = Baseline::measure(dir.path()).map_err(RunError::from).and_then(|before| {
         let Some(before) = before else { return Ok(()) };
         let raw = raw.insert(before);
-        measure(args, dir.path(), &mut moves, &mut totals)?;
+        let cluster = start(dir.path())?;
+        let measured = measure(args, &cluster, &mut moves, &mut totals);
+        stop(cluster);
+        measured?;
         if let Some(after) = Baseline::measure(dir.path())? {
             raw.add(&after);
         }
@@ -224,27 +237,25 @@ pub fn run(args: &HandoverArgs) -> Result<(), RunError> {
     conclude(json, &outcome, ending)
 }
 
-/// Starts the cluster, and loads it until all transfers are measured. A load has a fixed length, so
-/// slow transfers need more than one.
+/// Loads the cluster until all transfers are measured. A load has a fixed length, so slow transfers
+/// need more than one.
 fn measure(
     args: &HandoverArgs,
-    dir: &Path,
+    cluster: &Cluster,
     moves: &mut Moves,
     totals: &mut Totals,
 ) -> Result<(), RunError> {
-    let cluster = Cluster::start(dir, args.nodes, 1, 1, |_| {})?;
     let progress = Progress::new("handover", args.transfers.into());
     let (mut ending, mut fruitless) = (Ok(()), 0);
     while ending.is_ok() && moves.count() < args.transfers && !interrupt::is_requested() {
         let before = moves.count();
-        ending = load(args, &cluster, &progress, moves, totals);
+        ending = load(args, cluster, &progress, moves, totals);
         fruitless = if moves.count() > before { 0 } else { fruitless + 1 };
         if fruitless == FRUITLESS_LOADS_MAX {
             let reason = "commits did not resume before the load ended".to_owned();
             ending = ending.and(Err(RunError::Transfer { number: before + 1, reason }));
         }
     }
-    cluster.stop();
     ending
 }
 
@@ -383,11 +394,41 @@ impl Outcome {
 
 #[cfg(test)]
 mod tests {
+    use coracle::membership::{Change, Reconfiguration, Transition};
+
     use super::*;
     use crate::testing::run_to_json;
 
+    /// Starts three nodes with a long election timeout, so that a stalled thread neither deposes a
+    /// leader nor aborts a transfer. Node 1 begins as the only voter, and therefore leads at once.
+    fn start_steady(dir: &Path) -> Result<Cluster, HarnessError> {
+        let cluster = Cluster::start(dir, 3, 1, 1, |config| {
+            (config.election_timeout_ms, config.segment_mib) = (10_000, 16);
+            config.voters = Some(vec![1]);
+        })?;
+        let deadline = Instant::now() + Duration::from_secs(90);
+        for change in [Change::AddLearner, Change::AddVoter] {
+            for id in [NodeId(2), NodeId(3)] {
+                let request = || Reconfiguration::Change {
+                    changes: vec![change(id)],
+                    transition: Transition::Auto,
+                };
+                while let Err(error) =
+                    cluster.handles()[0].reconfigure(ShardId(0), request()).wait()
+                {
+                    assert!(Instant::now() < deadline, "{error}");
+                    thread::sleep(Duration::from_millis(10));
+                }
+            }
+        }
+        Ok(cluster)
+    }
+
     #[test]
     fn leadership_moves_under_load_and_nobody_fails() {
+        // A graceful stop could spend two election timeouts on finding a successor.
+        let run: fn(&HandoverArgs) -> Result<(), RunError> =
+            |args| run_with(args, start_steady, drop);
         let found = run_to_json(run, "--transfers 2 --in-flight 2");
         assert_eq!(found["gap"]["count"], 2, "{found}");
         assert!(found["committed"].as_u64() > Some(0) && found["redirected"].as_u64() > Some(0));
