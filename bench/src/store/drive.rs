@@ -66,13 +66,15 @@ impl Driver {
 
     async fn client(&self, workload: Workload, stop: &AtomicBool) -> Result<(), StoreError> {
         let mut began = Instant::now();
-        while !stop.load(Ordering::Relaxed)
-            && let Some(operation) = self.next(workload)
-        {
+        while let Some(operation) = self.next(workload) {
             self.perform(operation, workload).await?;
             let ended = Instant::now();
             self.state.borrow_mut().latency.saturating_record((ended - began).as_nanos() as u64);
             began = ended;
+            // Check this last, so that a phase has operations even if its thread starts late.
+            if stop.load(Ordering::Relaxed) {
+                break;
+            }
         }
         Ok(())
     }
