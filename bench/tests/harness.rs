@@ -138,7 +138,9 @@ fn outage_is_marked(options: &str, action: &str, state: char) {
     );
     let mut run = Run::start(example(), dir.path(), &line);
     run.wait_until(|process| states_of_children(process).contains(state).then_some(()));
-    run.wait_for_commits(3);
+    // The fault may come late, and the second after it may still count answers of the old leader.
+    let passed = run.process.output().matches("commits/s").count().max(1);
+    run.wait_for_commits(passed as u64 + 2);
     let found = run.interrupt();
     let (fault, seconds) = (&found["fault"], found["progress"].as_array().unwrap());
     assert_eq!((&fault["leader"], &fault["recovered"]), (&action.into(), &true.into()));
@@ -173,9 +175,10 @@ fn a_served_node_is_loaded_with_tls_and_its_death_fails_the_run() {
     let pem = made.cert.pem() + &made.signing_key.serialize_pem();
     fs::write(dir.path().join("tls.pem"), pem).unwrap();
     let member = LocalClusterConfig::on_free_ports("").unwrap().members().remove(0);
+    // Clients give up a connection after a few election timeouts of silence.
     let config = format!(
         "id = 1\ndata_dir = 'data'\nshards = 2\nsegment_mib = 16\nmembers = ['{member}']\n\
-         [tls]\ncert = 'tls.pem'\nkey = 'tls.pem'\nca = 'tls.pem'\n"
+         election_timeout_ms = 10000\n[tls]\ncert = 'tls.pem'\nkey = 'tls.pem'\nca = 'tls.pem'\n"
     );
     fs::write(dir.path().join("node.toml"), config).unwrap();
     let mut server = Run::start(TOOL, dir.path(), "embedded serve node.toml");

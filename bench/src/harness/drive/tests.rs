@@ -146,7 +146,16 @@ impl Target for Instantly {
 fn failures_are_counted_apart_from_commits() {
     let cluster = Instantly(Cell::new(0));
     let mut seconds = 0;
-    let driven = drive(&cluster, demand(1, 3), |_, _| seconds += 1).unwrap();
+    drive(&Instantly(Cell::new(0)), brief(1, 3), |_, _| seconds += 1).unwrap();
+    // A timed run may end before its first answer, so this one has a fixed number of turns.
+    let (mut driver, start) = (Driver::new(&cluster, demand(1, 3).into()), Instant::now());
+    driver.leaders.discover(&mut driver.meter.driven).unwrap();
+    driver.meter.advance(start, (start, Duration::MAX), |_| {});
+    (0..100).for_each(|_| driver.turn().unwrap());
+    let end = Instant::now();
+    driver.meter.end(end, |_| {});
+    driver.drain(end).unwrap();
+    let driven = driver.meter.finish(|_| {});
     let unknown = driven.errors["outcome unknown"];
     let all = cluster.0.get();
     assert!(unknown.abs_diff(all / 4) <= 1, "{unknown} of {all}");
