@@ -64,18 +64,31 @@ fn start(beat: Option<Duration>) -> Cluster {
 
 /// Proposes to the current leader.
 fn propose(nodes: &[NodeHandle], payload: &Bytes) -> Bytes {
+    propose_with(nodes, || payload.clone())
+}
+
+/// As [`propose`], with a new payload for each attempt.
+fn propose_with(nodes: &[NodeHandle], mut payload: impl FnMut() -> Bytes) -> Bytes {
     until("a proposal", || {
         nodes.iter().find_map(|node| {
-            let pending = node.propose(SHARD, payload.clone());
+            let pending = node.propose(SHARD, payload());
             block_on(pending).ok().map(|committed| committed.reply)
         })
     })
 }
 
-fn set(nodes: &[NodeHandle], in_ms: u64, payload: String) {
-    let entry = Entry::Set { at_ms: unix_ms() + in_ms, payload: payload.into() };
-    let reply = TimerReply::decode(&propose(nodes, &entry.encode()));
+/// Sets a timer and returns its line. Each attempt has its own line, because an attempt that fails
+/// during an election may still set a timer.
+fn set(nodes: &[NodeHandle], in_ms: u64, name: &str) -> String {
+    let (at_ms, mut attempt, mut line) = (unix_ms() + in_ms, 0, String::new());
+    let reply = propose_with(nodes, || {
+        attempt += 1;
+        line = format!("{name}, attempt {attempt}");
+        Entry::Set { at_ms, payload: line.clone().into() }.encode()
+    });
+    let reply = TimerReply::decode(&reply);
     assert!(matches!(reply, Ok(TimerReply::Set(_))), "{reply:?}");
+    line
 }
 
 /// Returns how often `line` was applied, according to the leader.
@@ -104,21 +117,21 @@ fn hand_over(nodes: &[NodeHandle]) {
 fn timers_fire_once_and_hooks_go_on_while_leaders_change() {
     let cluster = start(Some(Duration::from_millis(20)));
     let nodes = cluster.handles();
+    let mut lines = Vec::new();
     for number in 0..30 {
-        set(&nodes, number * 20, format!("timer {number}"));
+        lines.push(set(&nodes, number * 20, &format!("timer {number}")));
         if number % 10 == 5 {
             hand_over(&nodes);
         }
     }
-    for number in 0..30 {
-        let line = format!("timer {number}");
-        until(&line, || (count(&nodes, &line) > 0).then_some(()));
+    for line in &lines {
+        until(line, || (count(&nodes, line) > 0).then_some(()));
     }
     hand_over(&nodes);
     let before = count(&nodes, "beat");
     until("beats", || (count(&nodes, "beat") > before + 3).then_some(()));
-    for number in 0..30 {
-        assert_eq!(count(&nodes, &format!("timer {number}")), 1);
+    for line in &lines {
+        assert_eq!(count(&nodes, line), 1);
     }
 }
 
@@ -127,14 +140,14 @@ fn a_shard_sleeps_until_its_next_timer_is_due() {
     let cluster = start(None);
     let nodes = cluster.handles();
     let awake = |nodes: &[NodeHandle]| sum(nodes, |counters| counters.shards_awake);
-    set(&nodes, 3_600_000, "in an hour".to_owned());
+    let late = set(&nodes, 3_600_000, "in an hour");
     until("sleep", || (awake(&nodes) == 0).then_some(()));
     // The delay lets all replicas quiesce before the timer is due. On a slow machine they may not,
     // which is not a failure.
-    set(&nodes, 3_000, "soon".to_owned());
-    until("a timer of a quiescent shard", || (count(&nodes, "soon") > 0).then_some(()));
+    let soon = set(&nodes, 3_000, "soon");
+    until("a timer of a quiescent shard", || (count(&nodes, &soon) > 0).then_some(()));
     until("sleep", || (awake(&nodes) == 0).then_some(()));
-    assert_eq!((count(&nodes, "soon"), count(&nodes, "in an hour")), (1, 0));
+    assert_eq!((count(&nodes, &soon), count(&nodes, &late)), (1, 0));
 }
 
 /// Sessions get the time only from the leader's hook.
