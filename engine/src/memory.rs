@@ -10,10 +10,17 @@
 //! concurrently. Each core may therefore have only its share of the headroom outstanding. Further
 //! proposals wait until the effect of the earlier ones is known.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::limits::{MEMORY_GROWTH_BYTES_MIN, MEMORY_SLACK_BYTES_MIN, MEMORY_SLACK_PARTS};
+
+thread_local! {
+    /// Set by a state machine that does not report its size. A special return value would not get
+    /// through the machines that wrap it.
+    pub(crate) static SIZE_IS_UNKNOWN: Cell<bool> = const { Cell::new(false) };
+}
 
 /// A limit on the memory of a node's state machines. Clones share the limit and the usage.
 ///
@@ -62,6 +69,14 @@ impl MemoryLimit {
     #[must_use]
     pub fn take_peak_bytes(&self) -> u64 {
         self.0.peak.swap(0, Ordering::Relaxed).max(self.used_bytes())
+    }
+
+    /// Returns the size that is counted for a state machine that does not report one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unknown_size() -> u64 {
+        SIZE_IS_UNKNOWN.set(true);
+        0
     }
 
     /// Records that one contribution to the memory usage has changed from `before` to `after`

@@ -274,9 +274,9 @@ pub trait StateMachine: 'static {
 
     /// Returns the approximate memory of the state in bytes, which counts towards the node's
     /// [memory limit](crate::MemoryLimit). Called after each batch of entries, so keep a running
-    /// total. The default is 0.
+    /// total. The default is 0, and causes a warning on a node that has a limit.
     fn memory_bytes(&self) -> u64 {
-        0
+        crate::MemoryLimit::unknown_size()
     }
 
     /// Returns an upper bound on the bytes that applying `payload` adds to

@@ -73,6 +73,7 @@ impl ConfigFile {
     ///
     /// `make` creates the builder, for example with [`Node::builder`], and adds any service, kinds
     /// and default admin port. The file's `zone`, `maxmemory` and `admin` are applied afterwards.
+    /// The node warns if it has `maxmemory` and a machine lacks [`StateMachine::memory_bytes`].
     ///
     /// # Errors
     /// Names a setting that cannot take effect: a [server setting](Config#server-settings) other
@@ -104,7 +105,10 @@ impl ConfigFile {
         if is_durable && self.maxmemory.is_some_and(|bytes| bytes > 0) {
             return Err(self.no_effect("maxmemory", "all state machines are durable; remove it"));
         }
-        node.memory_limit = self.maxmemory.map(MemoryLimit::new).or(node.memory_limit);
+        if let Some(bytes) = self.maxmemory {
+            // The program may hold a clone of its limit.
+            node.memory_limit.get_or_insert_default().set_bytes(bytes);
+        }
         node.zone = self.zone.clone().or(node.zone);
         if !self.config.admin.is_default() {
             node.admin = self.config.admin_address();

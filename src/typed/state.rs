@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 
 use super::format;
 use crate::digests::{self, Digest};
+use crate::memory::MemoryLimit;
 use crate::versions::{self, Schema, scope};
 use crate::{
     Apply, Restore, Sessions, ShardId, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
@@ -63,6 +64,20 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// replica calls it at the same log index, once for each version from 2 on, even in a new shard.
     fn migrate(&mut self, version: u32) {
         let _ = version;
+    }
+
+    /// Returns the approximate memory of the state in bytes, which counts towards the node's
+    /// [memory limit](crate::NodeBuilder::memory_limit). It is called often, so keep a running
+    /// total. The default is 0, and causes a warning on a node that has a limit.
+    fn memory_bytes(&self) -> u64 {
+        MemoryLimit::unknown_size()
+    }
+
+    /// Returns true if `command` only removes data, so that it is accepted while memory or the disk
+    /// is full. The default is false.
+    fn frees_space(&self, command: &Self::Command) -> bool {
+        let _ = command;
+        false
     }
 }
 
@@ -174,6 +189,14 @@ impl<M: Machine> StateMachine for Adapter<M> {
 
     fn digest(&self) -> Option<Digest> {
         format::digest(&self.state).map(Digest::from)
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        self.state.memory_bytes()
+    }
+
+    fn frees_space(&self, payload: &Bytes) -> bool {
+        format::decode_request(payload).is_ok_and(|command| self.state.frees_space(&command))
     }
 
     fn is_self_contained(&self) -> bool {

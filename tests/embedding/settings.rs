@@ -8,11 +8,13 @@ use std::time::Duration;
 use coracle::admin::AdminAddress;
 use coracle::error::{ConfigError, StartError};
 use coracle::logs::Log;
+use coracle::memory::MemoryLimit;
 use coracle::server::{self, ServerConfig};
-use coracle::{Config, ConfigFile, LocalClusterConfig, Node, NodeBuilder, NodeId};
+use coracle::{Config, ConfigFile, LocalClusterConfig, Node, NodeBuilder, NodeId, ShardId, typed};
 use tempfile::NamedTempFile;
 use tracing::Level;
 
+use crate::embedding::cluster::Cluster;
 use crate::embedding::counter::machine;
 use crate::support::wait::until;
 
@@ -134,9 +136,72 @@ fn a_node_started_from_a_file_has_its_zone_memory_limit_and_admin_port() {
     node.stop();
 }
 
+/// Pretends to hold the number of bytes in its last command.
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct Ballast(u64);
+
+impl typed::Machine for Ballast {
+    type Command = u64;
+    type Query = ();
+    type Reply = ();
+    type Error = ();
+
+    fn apply(&mut self, bytes: u64) -> Result<(), ()> {
+        self.0 = bytes;
+        Ok(())
+    }
+
+    fn query(&self, (): ()) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        self.0
+    }
+
+    fn frees_space(&self, bytes: &u64) -> bool {
+        *bytes < self.0
+    }
+}
+
+#[test]
+fn maxmemory_limits_a_typed_machine_and_warns_of_a_machine_without_a_size() {
+    crate::support::child::alone(|| {
+        let (log, path) = NamedTempFile::new().unwrap().into_parts();
+        tracing_subscriber::fmt().with_max_level(Level::WARN).with_writer(Arc::new(log)).init();
+        let warnings = || fs::read_to_string(&path).unwrap().matches("`memory_bytes`").count();
+        let start = |machine: fn(_) -> _| {
+            let (mut cluster, limit) = (Cluster::new(1, 2), MemoryLimit::default());
+            let client = cluster.start_all(|config| {
+                let mut file = ConfigFile::parse("maxmemory = '2mb'").unwrap();
+                file.config = config;
+                let make = |config| Node::builder(config, machine).memory_limit(limit.clone());
+                file.into_builder(make).unwrap()
+            });
+            (cluster, client, limit)
+        };
+
+        let (_cluster, client, limit) = start(typed::machine::<Ballast>);
+        let client = typed::Client::<Ballast>::new(client);
+        let resize = |bytes: u64| client.propose(ShardId(0), &bytes).wait();
+        resize(3 << 20).unwrap();
+        let refused = super::cluster::until("a refusal", || resize(3 << 20).err());
+        assert!(format!("{refused:?}").contains("OutOfMemory"), "{refused:?}");
+        assert!(limit.used_bytes() >= 3 << 20);
+        resize(0).unwrap();
+        assert_eq!(warnings(), 0);
+
+        let (_cluster, client, _) = start(machine);
+        for shard in [0, 1, 0] {
+            client.propose_once(ShardId(shard), "+1").wait().unwrap();
+        }
+        assert_eq!(warnings(), 1);
+    });
+}
+
 #[test]
 fn a_file_turns_off_the_admin_port_that_the_program_gives_a_server() {
-    let cluster = super::cluster::Cluster::new(1, 1);
+    let cluster = Cluster::new(1, 1);
     let mut file = ConfigFile::parse("admin = 'off'").unwrap();
     file.config = Config { admin: file.config.admin, ..cluster.configs[0].clone() };
     let admin = cluster.configs[0].admin_address().unwrap();

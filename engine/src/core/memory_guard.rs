@@ -11,11 +11,11 @@ use crate::core::replicas::{Renumbering, ReplicaSet};
 use crate::env::Env;
 use crate::limits::{MEMORY_FULL_TIMEOUTS, MEMORY_RETRY_PAUSE, MEMORY_WARNING_PAUSE};
 use crate::log::Index;
-use crate::memory::{Budget, MemoryLimit};
+use crate::memory::{Budget, MemoryLimit, SIZE_IS_UNKNOWN};
 use crate::raft::Role;
 use crate::replica::Replica;
 use crate::transport::cluster::Cluster;
-use crate::{CoreId, LogIndex, NodeId};
+use crate::{CoreId, LogIndex, NodeId, ShardId};
 
 /// The state of the memory limit on one core.
 #[derive(Debug, Default)]
@@ -52,6 +52,7 @@ pub(super) struct MemoryGuard {
     /// The time and the count of applied entries when deferred proposals were last retried.
     retried: (Duration, u64),
     warned_at: Option<Duration>,
+    warned_of_unknown_size: bool,
 }
 
 /// The latest known memory headroom of a node.
@@ -208,11 +209,22 @@ impl MemoryGuard {
 
     /// Updates the size of a replica that may have changed.
     pub(super) fn measure(&mut self, slot: usize, shard: &Replica) {
-        if let Some(size) = self.sizes.get_mut(slot)
-            && let Some(after) = shard.memory_bytes()
-        {
-            let before = std::mem::replace(size, after);
-            self.used = self.used.wrapping_sub(before).wrapping_add(after);
+        let Some(size) = self.sizes.get_mut(slot) else { return };
+        SIZE_IS_UNKNOWN.set(false);
+        let Some(after) = shard.memory_bytes() else { return };
+        let before = std::mem::replace(size, after);
+        self.used = self.used.wrapping_sub(before).wrapping_add(after);
+        if SIZE_IS_UNKNOWN.get() && !self.warned_of_unknown_size {
+            self.warn_of_unknown_size(shard);
+        }
+    }
+
+    fn warn_of_unknown_size(&mut self, shard: &Replica) {
+        let is_limited = self.limit.as_ref().is_some_and(|limit| limit.bytes() > 0);
+        if is_limited && shard.durable.is_none() && shard.id != ShardId::CATALOG {
+            self.warned_of_unknown_size = true;
+            tracing::warn!(shard = %shard.id, "the memory limit (`maxmemory`) does not cover this \
+                state machine: implement `memory_bytes`");
         }
     }
 
