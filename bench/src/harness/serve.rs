@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use coracle::config::{ConfigFileError, LogFormat};
 use coracle::{ConfigFile, Node};
-use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::EnvFilter;
 
 use super::cluster::{Machines, StartError};
 use super::error::HarnessError;
@@ -32,14 +33,12 @@ pub struct ServeArgs {
 pub fn run(args: &ServeArgs, machines: impl Machines) -> Result<(), HarnessError> {
     check_output(args.flamegraph.as_deref())?;
     begin_run(None)?;
-    // The node warns about settings that it cannot use. The caller may have set up logging already.
-    let _ = tracing_subscriber::fmt()
-        .with_max_level(LevelFilter::WARN)
-        .with_writer(io::stderr)
-        .try_init();
     let start = || -> Result<Node, StartError> {
         let builder = ConfigFile::read(&args.config)
-            .and_then(|file| file.apply_to(Node::builder(file.config.clone(), machines)))
+            .and_then(|mut file| {
+                start_logging(&mut file)?;
+                file.apply_to(Node::builder(file.config.clone(), machines))
+            })
             .map_err(|mut error| {
                 // `HarnessError` names the file.
                 error.path = None;
@@ -55,4 +54,19 @@ pub fn run(args: &ServeArgs, machines: impl Machines) -> Result<(), HarnessError
     let written = profile.map_or(Ok(()), Profile::write);
     node.stop();
     Ok(written?)
+}
+
+/// Takes the log settings out of `file`, unless the caller has set up logging already.
+fn start_logging(file: &mut ConfigFile) -> Result<(), ConfigFileError> {
+    let filter = EnvFilter::try_new(file.log.as_deref().unwrap_or("warn"))
+        .map_err(|error| file.error_at("log", error))?;
+    let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr);
+    let started = match file.log_format {
+        Some(LogFormat::Json) => lines.json().flatten_event(true).try_init(),
+        _ => lines.try_init(),
+    };
+    if started.is_ok() {
+        (file.log, file.log_format) = (None, None);
+    }
+    Ok(())
 }
