@@ -34,7 +34,8 @@ pub struct LocalClusterConfig {
 
 impl LocalClusterConfig {
     /// Creates a configuration for three single-core nodes and 16 shards, on ports that are
-    /// currently free. Parallel calls get different ports, also in different processes.
+    /// currently free. Parallel calls get different ports, also in different processes, as long as
+    /// one of the 160 ranges is unreserved. A process reserves the last 24 that it got.
     ///
     /// # Errors
     /// Fails if no free port range is found.

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
+use std::ops::Range;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::{Mutex, PoisonError};
@@ -18,9 +19,11 @@ const LENGTH: u16 = 100;
 /// Offsets of the client, peer and admin ports.
 const OFFSETS: [u16; 3] = [0, PEER_PORT_OFFSET, 2 * PEER_PORT_OFFSET];
 
-/// The first ports of blocks that hold several ranges with all their offsets. They lie below the
-/// kernel's ephemeral ports, so that outgoing connections do not take them.
-const BLOCKS: [u16; 5] = [16_000, 19_000, 22_000, 25_000, 28_000];
+/// The ports to choose from. They form blocks, each of which holds ten ranges with all offsets.
+const PORTS: Range<u16> = 16_000..64_000;
+
+/// Ranges below this port come first, because outgoing connections do not take their ports.
+const PREFERRED_END: u16 = 31_000;
 
 /// Number of ranges that a process keeps reserved.
 const RESERVED_MAX: usize = 24;
@@ -28,8 +31,10 @@ const RESERVED_MAX: usize = 24;
 /// Returns the first port of a free range. It is a reserved one only if no other is free.
 pub(super) fn free_range() -> io::Result<u16> {
     let ranges = |block| (block..block + PEER_PORT_OFFSET).step_by(LENGTH.into());
-    let mut firsts: Vec<u16> = BLOCKS.into_iter().flat_map(ranges).collect();
+    let mut firsts: Vec<u16> =
+        PORTS.step_by(OFFSETS.len() * usize::from(PEER_PORT_OFFSET)).flat_map(ranges).collect();
     fastrand::shuffle(&mut firsts);
+    firsts.sort_by_key(|first| *first >= PREFERRED_END);
     let found = firsts.iter().find(|first| reserve(**first));
     let found = found.or_else(|| firsts.iter().find(|first| is_free(**first))).copied();
     found.ok_or_else(|| io::Error::new(io::ErrorKind::AddrInUse, "no free port range found"))
