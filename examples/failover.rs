@@ -36,7 +36,7 @@ impl typed::Machine for Sum {
 /// Adds the numbers from 1 to `commands`.
 pub fn run(commands: u64) -> Result<(), Box<dyn Error>> {
     // Not in /tmp, which may be in memory.
-    let dir = tempfile::tempdir_in(".")?;
+    let dir = tempfile::TempDir::with_prefix_in("data-", ".")?;
     let cluster =
         LocalClusterConfig { shards: 1, ..LocalClusterConfig::on_free_ports(dir.path())? };
     let start = |config| Node::builder(config, typed::machine::<Sum>).start();
@@ -60,6 +60,9 @@ pub fn run(commands: u64) -> Result<(), Box<dyn Error>> {
             if let Some(leader) = nodes.iter().position(leads) {
                 println!("stopping the leader, node {}", nodes[leader].handle().id());
                 nodes.remove(leader).stop();
+            } else {
+                // A query waits for the election.
+                sum()?;
             }
         }
     }

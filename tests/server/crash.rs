@@ -35,7 +35,9 @@ fn seed() -> u64 {
 fn a_killed_node_is_missed_by_nobody_and_catches_up() {
     let pause_max = Duration::from_millis(wait::from_env("CORACLE_PAUSE_MS_MAX", 30_000));
     let mut random = Random::new(seed());
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::prepare();
+    cluster.use_disk();
+    cluster.start_all();
     let load = Load::start(&cluster, CLIENTS, seed());
     for round in 0..rounds() {
         load.wait_for_more(OPERATIONS_BETWEEN + random.below(OPERATIONS_BETWEEN));
@@ -61,7 +63,9 @@ fn a_killed_node_is_missed_by_nobody_and_catches_up() {
 #[test]
 fn all_nodes_killed_at_once_lose_nothing() {
     let mut random = Random::new(seed());
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::prepare();
+    cluster.use_disk();
+    cluster.start_all();
     let load = Load::start(&cluster, CLIENTS, seed());
     for _ in 0..rounds().div_ceil(2) {
         load.wait_for_more(OPERATIONS_BETWEEN + random.below(OPERATIONS_BETWEEN));

@@ -43,6 +43,11 @@ impl Harness {
         Self { running, network: Network::Plain, ports, apart: false, directory }
     }
 
+    /// Keeps the data on a real file system. Call it before any node starts.
+    pub fn use_disk(&mut self) {
+        self.directory = super::scratch::on_disk();
+    }
+
     /// Puts each data directory in its own parent directory.
     pub fn keep_apart(&mut self) {
         self.apart = true;

@@ -6,12 +6,13 @@
 //! acknowledged one must exist at the end. Inserts also catch losses that a later write to a
 //! register would hide.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use coracle_testkit::history::Call;
+use coracle_testkit::seeds::is_long_run;
 
 use super::client::{Client, Outcome};
 use super::cluster::Cluster;
@@ -25,8 +26,12 @@ const REGISTERS: u64 = 32;
 /// How long a client retries one operation.
 const OPERATION_BOUND: Duration = Duration::from_secs(5);
 
-/// Pause between two operations of one client, unless the test is waiting for operations.
+/// Pause between two operations of one client, unless the test is waiting for operations or this
+/// is a long run.
 const PAUSE: Duration = Duration::from_millis(80);
+
+/// Operations that still run at full speed after a wait, so that the next fault hits some of them.
+const FURTHER_OPERATIONS: u64 = 100;
 
 /// State shared by all clients of one test.
 #[derive(Debug, Default)]
@@ -34,7 +39,8 @@ struct Seen {
     history: History,
     inserts: Mutex<Vec<String>>,
     longest_gap: Mutex<Duration>,
-    hurries: AtomicBool,
+    /// The number of replies up to which clients do not pause.
+    full_speed_until: AtomicU64,
     stop: AtomicBool,
 }
 
@@ -70,12 +76,15 @@ impl Load {
     pub fn wait_for_more(&self, count: u64) {
         let history = &self.seen.history;
         let target = history.replies() + count;
-        self.seen.hurries.store(true, Ordering::Relaxed);
+        self.seen.full_speed_until.store(u64::MAX, Ordering::Relaxed);
         wait::until(&format!("{count} more acknowledgements"), SOON, || {
             let now = history.replies();
             if now >= target { Ok(()) } else { Err(format!("{now} of {target}")) }
         });
-        self.seen.hurries.store(false, Ordering::Relaxed);
+        if !is_long_run() {
+            let last = history.replies() + FURTHER_OPERATIONS;
+            self.seen.full_speed_until.store(last, Ordering::Relaxed);
+        }
     }
 
     /// Stops the clients, then checks against the healed cluster that every acknowledged write
@@ -149,7 +158,9 @@ impl Worker {
                 *longest = longest.max(last_acknowledged.elapsed());
                 last_acknowledged = Instant::now();
             }
-            if !self.seen.hurries.load(Ordering::Relaxed) {
+            if !acknowledged
+                || self.seen.history.replies() >= self.seen.full_speed_until.load(Ordering::Relaxed)
+            {
                 std::thread::sleep(PAUSE);
             }
         }

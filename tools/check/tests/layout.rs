@@ -68,6 +68,15 @@ impl Fixture {
     }
 }
 
+#[test]
+fn a_test_file_that_is_never_compiled_is_caught() {
+    let fixture = Fixture::new();
+    fixture.write("wal/tests/main.rs", &format!("{HEAD}mod named;\n"));
+    fixture.write("wal/tests/named/mod.rs", HEAD);
+    fixture.write("wal/tests/forgotten.rs", HEAD);
+    fixture.caught(Rule::Unfinished, "wal/tests/forgotten.rs", 1);
+}
+
 /// Asserts that a file at `path` with `code` after its header violates `rule` at `line`.
 #[track_caller]
 fn code_is_caught(path: &str, code: &str, rule: Rule, line: usize) {

@@ -41,7 +41,7 @@ pub enum Rule {
     FileHead,
     /// The top-level modules of a crate have no import cycles.
     ImportCircle,
-    /// The code has no markers of unfinished work.
+    /// The code has no markers of unfinished work, and no test files that are never compiled.
     Unfinished,
     /// The file parses as Rust or TOML.
     Syntax,
@@ -110,6 +110,7 @@ pub fn check(root: &Path) -> Result<Vec<Finding>, LayoutError> {
         for path in rust_files(root, krate.dir)? {
             let text = read(root, &path)?;
             source::check(&path, &text, &mut findings);
+            findings.extend(unused_tests(root, &path));
             if let Some(inner) = path.strip_prefix(&src) {
                 modules.add(&path, inner, &text);
             }
@@ -118,6 +119,20 @@ pub fn check(root: &Path) -> Result<Vec<Finding>, LayoutError> {
     }
     findings.sort();
     Ok(findings)
+}
+
+/// Finds a test file that Cargo would silently leave out.
+fn unused_tests(root: &Path, path: &str) -> Option<Finding> {
+    let (dir, name) =
+        path.strip_suffix("/mod.rs").or(path.strip_suffix(".rs"))?.rsplit_once('/')?;
+    let is_candidate = Path::new(dir).ends_with("tests") && name != "main";
+    let main = is_candidate.then(|| read(root, &join(dir, "main.rs")).ok())??;
+    (!main.contains(&format!("mod {name};"))).then(|| Finding {
+        path: path.to_owned(),
+        line: 1,
+        rule: Rule::Unfinished,
+        message: format!("these tests never run; add `mod {name};` to {dir}/main.rs"),
+    })
 }
 
 /// Returns the Rust files of the crate in `dir`, relative to `root` and sorted.
