@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::{
-    AddMemberError, Config, Member, MemberRecord, MemberStatus, Node, NodeHandle, NodeId,
+    AddMemberError, Config, Member, MemberRecord, MemberStatus, NodeHandle, NodeId,
     RemoveMemberError, ShardId, StartError, server,
 };
 use futures_executor::block_on;
