@@ -74,7 +74,7 @@ pub fn run(args: &Args, admin: &AdminOptions) -> Result<(), Box<dyn Error>> {
     // Keep running if stdout is closed, as with `| head`.
     let _ = write_welcome(&mut io::stdout().lock(), &config, temporary.is_some(), args.no_admin);
     if let Request::End(signal) = signals.wait()? {
-        tracing::info!("{signal}: draining and stopping");
+        tracing::info!("{signal}: stopping");
     }
     cluster.stop();
     Ok(())

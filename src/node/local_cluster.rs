@@ -116,10 +116,10 @@ impl LocalCluster {
     /// Stops all nodes.
     pub fn stop(self) {
         // Stop them in parallel. Otherwise the later nodes would wait for a quorum that no longer
-        // exists.
+        // exists. Unlike `Node::stop`, a drop does not wait to hand over to nodes that stop too.
         std::thread::scope(|scope| {
             for node in self.nodes {
-                scope.spawn(|| node.stop());
+                scope.spawn(|| drop(node));
             }
         });
     }

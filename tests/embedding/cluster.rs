@@ -72,11 +72,11 @@ impl Cluster {
         self.nodes[at].take().into_iter().for_each(Node::stop);
     }
 
-    /// Stops the nodes in parallel, so that none waits for a quorum that is gone.
+    /// Stops the nodes in parallel and without handovers, so that none waits for one that is gone.
     pub fn stop_all(&mut self) {
         std::thread::scope(|scope| {
             for node in self.nodes.iter_mut().filter_map(Option::take) {
-                scope.spawn(|| node.stop());
+                scope.spawn(|| drop(node));
             }
         });
     }

@@ -15,8 +15,9 @@ pub fn check(path: &str, text: &str, findings: &mut Vec<Finding>) {
         let message = "start the file with `//!` and a sentence that describes its contents";
         report(1, Rule::FileHead, message.to_owned());
     }
+    let markers = Vec::from_iter(LEFT_FOR_LATER.into_iter().filter(|word| text.contains(word)));
     for (at, line) in text.lines().enumerate() {
-        if let Some(word) = LEFT_FOR_LATER.iter().find(|word| has_word(line, word)) {
+        if let Some(word) = markers.iter().find(|word| has_word(line, word)) {
             report(at + 1, Rule::Unfinished, format!("`{word}`: do it now, or file an issue"));
         }
     }
