@@ -196,14 +196,13 @@ struct Outcome {
 /// # Errors
 /// [`RunError`].
 pub fn run(args: &HandoverArgs) -> Result<(), RunError> {
-    run_with(args, |dir| Cluster::start(dir, args.nodes, 1, 1, |_| {}), Cluster::stop)
+    run_with(args, |dir| Cluster::start(dir, args.nodes, 1, 1, |_| {}))
 }
 
-/// Like [`run`], with the functions that start and stop the cluster.
+/// Like [`run`], with the function that starts the cluster.
 fn run_with(
     args: &HandoverArgs,
     start: impl FnOnce(&Path) -> Result<Cluster, HarnessError>,
-    stop: impl FnOnce(Cluster),
 ) -> Result<(), RunError> {
     let json = args.files.json.as_deref();
     report::begin_run(json)?;
@@ -219,7 +218,7 @@ fn run_with(
         let raw = raw.insert(before);
         let cluster = start(dir.path())?;
         let measured = measure(args, &cluster, &mut moves, &mut totals);
-        stop(cluster);
+        cluster.stop();
         measured?;
         if let Some(after) = Baseline::measure(dir.path())? {
             raw.add(&after);
@@ -426,9 +425,7 @@ mod tests {
 
     #[test]
     fn leadership_moves_under_load_and_nobody_fails() {
-        // A graceful stop could spend two election timeouts on finding a successor.
-        let run: fn(&HandoverArgs) -> Result<(), RunError> =
-            |args| run_with(args, start_steady, drop);
+        let run: fn(&HandoverArgs) -> Result<(), RunError> = |args| run_with(args, start_steady);
         let found = run_to_json(run, "--transfers 2 --in-flight 2");
         assert_eq!(found["gap"]["count"], 2, "{found}");
         assert!(found["committed"].as_u64() > Some(0) && found["redirected"].as_u64() > Some(0));
