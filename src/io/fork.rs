@@ -7,6 +7,7 @@
 
 #![allow(unsafe_code, reason = "`pthread_atfork`, and the system calls of its handler")]
 
+use std::fs::File;
 use std::ops::{Deref, DerefMut};
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -100,6 +101,29 @@ impl<T: AsRawFd> Deref for CloseOnFork<T> {
 impl<T: AsRawFd> DerefMut for CloseOnFork<T> {
     fn deref_mut(&mut self) -> &mut T {
         &mut self.0
+    }
+}
+
+/// A locked file that is unlocked when dropped. Closing it would not be enough, because a child that
+/// another thread is starting shares the lock until it gets to run.
+#[derive(Debug)]
+pub(crate) struct LockedFile {
+    pub(crate) file: CloseOnFork<File>,
+    origin: Origin,
+}
+
+impl LockedFile {
+    pub(crate) fn new(file: File) -> Self {
+        Self { file: CloseOnFork::new(file), origin: Origin::current() }
+    }
+}
+
+impl Drop for LockedFile {
+    fn drop(&mut self) {
+        if !self.origin.is_inherited() {
+            // After an error, the lock ends when the last copy is closed.
+            let _ = self.file.unlock();
+        }
     }
 }
 

@@ -6,10 +6,9 @@
 //! because [`Config::validate`] is stricter.
 
 use std::fs::{self, File};
+use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
-use std::time::Instant;
-use std::{io, thread};
 
 use coracle_engine::CoreId;
 use coracle_engine::core::OpenError;
@@ -20,7 +19,7 @@ use super::data_dir::lock_file::Holder;
 use super::data_dir::{self, Inspected, access, created_layers, layer_record};
 use super::ports::{self, CorePorts};
 use super::{StartError, members};
-use crate::io::runtime::{self, PORT_RELEASE_MAX, PORT_RETRY};
+use crate::io::runtime;
 use crate::io::uring::disk_error;
 
 /// Checks the machine, the data directory and the ports for a validated configuration. Blocking.
@@ -86,15 +85,8 @@ fn try_bind(addresses: &[SocketAddr], holder: Option<&Holder>) -> io::Result<()>
 
 /// Like [`try_bind`], but waits for the port of a killed process as long as a core does.
 fn try_core_port(address: SocketAddr, holder: Option<&Holder>) -> io::Result<()> {
-    let deadline = Instant::now() + PORT_RELEASE_MAX;
-    loop {
-        match try_bind(&[address], holder) {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
-                thread::sleep(PORT_RETRY);
-            }
-            bound => return bound.map_err(|error| runtime::listen_error(address, &error)),
-        }
-    }
+    ports::when_released(|| try_bind(&[address], holder))
+        .map_err(|error| runtime::listen_error(address, &error))
 }
 
 /// Checks that this user may read and write the directory of a core's log.

@@ -1,12 +1,14 @@
 //! Resolves the addresses that a node listens on, and checks that they do not collide.
 
-use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
+use std::time::Instant;
+use std::{io, thread};
 
 use coracle_engine::CoreId;
 
 use super::config::{Config, ConfigError};
 use super::{StartError, members};
+use crate::io::runtime::{PORT_RELEASE_MAX, PORT_RETRY};
 
 /// The client and peer addresses of a node's cores.
 pub(super) struct CorePorts {
@@ -73,7 +75,7 @@ pub(super) fn listen_beside_cores<T>(
     let admin = admin.map(|address| {
         let listener = resolve_beside_cores(config, address).and_then(|found| {
             admin_address = found.first().copied();
-            bind(&found)
+            when_released(|| bind(&found))
         });
         listener.map_err(|source| StartError::Admin { address: address.to_owned(), source })
     });
@@ -83,11 +85,25 @@ pub(super) fn listen_beside_cores<T>(
             if admin_address.is_some_and(|admin| found.iter().any(|it| collide(admin, *it))) {
                 return Err(io::Error::other("this node uses the port for administration"));
             }
-            bind(&found)
+            when_released(|| bind(&found))
         });
         listener.map_err(|source| StartError::Metrics { address: address.clone(), source })
     });
     Ok([admin, metrics.transpose()?])
+}
+
+/// Repeats `bind` while its port is in use, for as long as a core would. A killed process, or a
+/// child that is starting, keeps a port for a moment.
+pub(super) fn when_released<T>(bind: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    let deadline = Instant::now() + PORT_RELEASE_MAX;
+    loop {
+        match bind() {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
+                thread::sleep(PORT_RETRY);
+            }
+            bound => return bound,
+        }
+    }
 }
 
 /// Resolves `address`, unless its port belongs to one of the node's cores.

@@ -15,6 +15,7 @@ use coracle_engine::{CoreId, NodeId};
 use thiserror::Error;
 
 use crate::durable::{STATE_DIR, copy_state};
+use crate::io::fork::LockedFile;
 use crate::node::data_dir::sealed::Identity;
 use crate::node::data_dir::{
     CORE_PREFIX, DataDirError, FORMAT, IDENTITY_FILE, LOCK_FILE, catalog_copy, core_dir, io_error,
@@ -206,7 +207,7 @@ impl StoredNode {
         let fail = |source| DataDirError::Io { path: self.path.clone(), what: "lock it", source };
         let lock_by = |file: File, deadline: Instant| loop {
             match file.try_lock() {
-                Ok(()) => return Ok(file),
+                Ok(()) => return Ok(LockedFile::new(file)),
                 Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
                     std::thread::sleep(WRITES_PAUSE)
                 }
@@ -312,7 +313,7 @@ fn no_identity(path: &Path) -> StoredNodeError {
 /// A lock that keeps nodes from using a data directory until it is dropped.
 #[derive(Debug)]
 pub struct StoredNodeLock {
-    _files: Vec<File>,
+    _files: Vec<LockedFile>,
 }
 
 /// A data directory under construction; see [`StoredNode::begin_successor`]. No node can start on

@@ -1,6 +1,5 @@
 //! An open tree, with the threads that flush and compact it.
 
-use std::fs::File;
 use std::ops::Deref;
 use std::panic::{self, AssertUnwindSafe};
 use std::path::Path;
@@ -18,13 +17,14 @@ use super::limits::{
     LEVEL_RATIO_MAX, ROOM_MARGIN_BYTES, TOMBSTONES_ONE_IN,
 };
 use super::tree::{Options, State, Tree};
+use crate::io::fork::LockedFile;
 
 /// Dropping it waits for the threads, and does not flush: the Raft log has the recent writes.
 pub(super) struct Database {
     tree: Arc<Tree>,
     threads: Vec<JoinHandle<()>>,
     /// Declared last, so that it is released after the tree is closed.
-    _lock: File,
+    _lock: LockedFile,
 }
 
 impl Database {

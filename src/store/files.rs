@@ -16,15 +16,16 @@ use rustix::fs::Advice;
 
 use super::error::StorageError;
 use super::limits::{POLL_INTERVAL, PREFETCH_BYTES_MAX, PREFETCH_ONE_IN, WAIT_MAX};
+use crate::io::fork::LockedFile;
 
 /// Locks the directory until the result is dropped. After a restart within one process, the
 /// previous tree may still be finishing a compaction.
-pub(super) fn lock(path: &Path) -> Result<File, StorageError> {
+pub(super) fn lock(path: &Path) -> Result<LockedFile, StorageError> {
     let directory = File::open(path).map_err(|error| StorageError::failed(path, error))?;
     let start = Instant::now();
     loop {
         match directory.try_lock() {
-            Ok(()) => return Ok(directory),
+            Ok(()) => return Ok(LockedFile::new(directory)),
             Err(TryLockError::WouldBlock) if start.elapsed() < WAIT_MAX => {
                 thread::sleep(POLL_INTERVAL);
             }

@@ -11,6 +11,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use super::{DataDirError, LOCK_FILE, access, io_error};
+use crate::io::fork::LockedFile;
 use crate::io::uring::LOCKS_NEEDED;
 
 /// Maximum number of bytes to read, more than the addresses of the largest node take.
@@ -22,15 +23,15 @@ pub(crate) struct Holder {
     pub(crate) addresses: Vec<SocketAddr>,
 }
 
-/// Locks the data directory `dir` until the returned file is closed.
-pub(crate) fn lock(dir: &Path) -> Result<File, DataDirError> {
+/// Locks the data directory `dir` until the returned file is dropped.
+pub(crate) fn lock(dir: &Path) -> Result<LockedFile, DataDirError> {
     // Keep the contents, since they may belong to a running node.
     let file = File::options().write(true).create(true).truncate(false).open(dir.join(LOCK_FILE));
     let file = file.map_err(cannot_create(dir))?;
     if !is_taken(dir, file.try_lock())? {
         return Err(DataDirError::InUse(dir.to_owned()));
     }
-    Ok(file)
+    Ok(LockedFile::new(file))
 }
 
 /// Writes the node's addresses into the file that [`lock`] returned.
@@ -54,6 +55,7 @@ pub(super) fn holder(dir: &Path) -> Result<Option<Holder>, DataDirError> {
     };
     // Use a shared lock, so that two dry runs do not mistake each other for the node.
     if is_taken(dir, file.try_lock_shared())? {
+        drop(LockedFile::new(file));
         return Ok(None);
     }
     let mut text = String::new();

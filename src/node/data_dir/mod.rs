@@ -51,6 +51,7 @@ use thiserror::Error;
 use self::lock_file::Holder;
 pub(crate) use self::lock_file::lock;
 use self::sealed::{Found, Identity, Seal, Text};
+use crate::io::fork::LockedFile;
 use crate::node::config::Config;
 
 /// The newest supported data directory format. Later formats are rejected. All formats have the same
@@ -176,7 +177,7 @@ pub struct DataDir {
     path: PathBuf,
     identity: Identity,
     incarnation: u128,
-    lock: crate::io::fork::CloseOnFork<File>,
+    lock: LockedFile,
     /// Each unfinished [job](Self::run_job) holds a clone.
     jobs: Arc<()>,
 }
@@ -199,7 +200,7 @@ impl DataDir {
         let path = absolute_path(config);
         let fail = |what| io_error(path.clone(), what);
         fs::create_dir_all(&path).map_err(fail("create it"))?;
-        let lock = crate::io::fork::CloseOnFork::new(lock(&path)?);
+        let lock = lock(&path)?;
         let identity = match read_identity(&path)? {
             Some((identity, is_whole)) => {
                 // Repair the files only if the directory belongs to this node.
@@ -237,7 +238,7 @@ impl DataDir {
 
     /// Records the addresses that the node listens on, for [`inspect`].
     pub(crate) fn record_addresses(&self, addresses: impl Iterator<Item = SocketAddr>) {
-        lock_file::record_addresses(&self.lock, addresses);
+        lock_file::record_addresses(&self.lock.file, addresses);
     }
 
     /// Returns the directory of a core's log.
@@ -527,6 +528,15 @@ mod tests {
         let second = DataDir::open(&config(&dir)).unwrap();
         assert_eq!(first, second.log_id(CoreId(0)));
         assert!(second.core_dir(CoreId(0)).is_dir());
+    }
+
+    #[test]
+    fn a_child_that_is_starting_does_not_keep_the_lock() {
+        let temp = tempfile::tempdir().unwrap();
+        let held = DataDir::open(&config(temp.path())).unwrap();
+        let _copy_in_child = held.lock.file.try_clone().unwrap();
+        drop(held);
+        DataDir::open(&config(temp.path())).unwrap();
     }
 
     #[test]
