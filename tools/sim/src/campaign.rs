@@ -249,7 +249,8 @@ impl Campaign {
     }
 }
 
-fn run_seed(plan: &Plan, runner: &Runner<'_>) -> (Report, bool) {
+#[doc(hidden)]
+pub fn run_seed(plan: &Plan, runner: &Runner<'_>) -> (Report, bool) {
     let mut report = run_caught(plan, runner, false);
     let repeated = plan.seed.is_multiple_of(REPEATED_ONE_IN) && report.failure.is_none();
     if repeated {
@@ -266,26 +267,4 @@ fn run_seed(plan: &Plan, runner: &Runner<'_>) -> (Report, bool) {
         }
     }
     (report, repeated)
-}
-
-#[cfg(test)]
-impl Campaign {
-    /// Runs seeds, the `promising` ones first, until they have counted each of `steps` under `prefix`.
-    /// Asserts that they pass.
-    pub(crate) fn assert_reaches(
-        promising: &[u64],
-        (draw, run): (&(dyn Fn(u64) -> Plan + Sync), &Runner<'_>),
-        prefix: &str,
-        steps: &[&str],
-    ) {
-        coracle_testkit::seeds::assert_reached_soon(promising, steps, &|seed| {
-            let plan = draw(seed);
-            let (report, _) = run_seed(&plan, run);
-            if let Some(failure) = report.failure {
-                panic!("{}", Failed { seed: plan.seed, failure });
-            }
-            let names = report.faults.into_keys();
-            names.filter_map(|name| name.strip_prefix(prefix)?.strip_prefix('.')).collect()
-        });
-    }
 }

@@ -519,18 +519,3 @@ impl Model {
         self.shards.iter().filter_map(newest).collect()
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_full_log_goes_on_by_itself_and_loses_nothing() {
-        for seed in coracle_testkit::seeds::seeds(0..3) {
-            let world = World::new(seed);
-            let outcome = run(&world);
-            world.end();
-            assert_eq!(outcome, Ok(()), "seed {seed}");
-        }
-    }
-}

@@ -31,7 +31,7 @@ pub mod batches;
 pub mod campaign;
 pub mod checks;
 mod client;
-#[cfg(any(test, feature = "server"))]
+#[cfg(feature = "server")]
 mod client_env;
 mod clock;
 mod cluster;
@@ -74,6 +74,8 @@ pub mod world;
 pub use campaign::{Campaign, Counterexample, Failed, Total};
 pub use client::Tally;
 pub use plan::Plan;
+#[doc(hidden)]
+pub use releases::ONE_IN as SEEDS_PER_UPGRADE;
 pub use run::{Failure, Report, run};
 #[cfg(feature = "server")]
 pub use scope::Scope;

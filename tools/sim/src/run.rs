@@ -24,17 +24,15 @@
 //! batches that were never written, so a node that goes down before its log has advanced past the
 //! damage is taken out. All other faults are unlimited.
 
-#[cfg(test)]
-mod back_off_tests;
 #[cfg(feature = "server")]
 mod balancing;
 mod churn;
 mod faults;
 mod full;
 mod machines;
-#[cfg(test)]
-mod rollback_tests;
 mod routing;
+#[doc(hidden)]
+pub mod script;
 mod spread;
 #[cfg(feature = "server")]
 mod tenancy;

@@ -5,9 +5,6 @@
 //!
 //! Not covered: balancing by size and by the number of leaders. The policy's model tests do that.
 
-#[cfg(test)]
-mod tests;
-
 use fastrand::Rng;
 
 use super::plan::{Fault, Plan, Timed, Who, change_members, draw_faults};

@@ -16,10 +16,8 @@
 
 mod clients;
 mod plan;
-#[cfg(any(test, feature = "server"))]
+#[cfg(feature = "server")]
 mod readers;
-#[cfg(test)]
-mod tests;
 
 use coracle_engine::layers::Layer;
 
@@ -46,9 +44,9 @@ pub fn run(plan: &Plan, story: bool) -> Report {
         host.layers.extend(has_timers.then_some(Layer::Timers));
         (host, workload)
     };
-    #[cfg(any(test, feature = "server"))]
+    #[cfg(feature = "server")]
     let readers = |host: &Host, net: &_| readers::Users::of(plan, host.model(), net);
-    #[cfg(not(any(test, feature = "server")))]
+    #[cfg(not(feature = "server"))]
     let readers = |_: &Host, _: &_| None;
     run_on_host(plan, story, make, readers)
 }

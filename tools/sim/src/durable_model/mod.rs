@@ -20,6 +20,6 @@ mod machine;
 
 pub(crate) use host::Host;
 pub(crate) use ledger::WriteId;
-#[cfg(any(test, feature = "server"))]
+#[cfg(feature = "server")]
 pub(crate) use log::draw_retention;
 pub(crate) use machine::{INJECTED, Shared};

@@ -29,39 +29,4 @@ pub(crate) use rollout::Rollout;
 type Wrong = (&'static str, String);
 
 /// One in this many seeds has several releases.
-const ONE_IN: u64 = 5;
-
-#[cfg(test)]
-mod tests {
-    use super::ONE_IN;
-    use crate::{Campaign, batches, durable};
-
-    /// The counters under `release.` that the seeds must reach.
-    const STEPS: &[&str] = &[
-        "newer",
-        "older",
-        "switch_under_faults",
-        "refused_unreadable",
-        "refused_early",
-        "suspended_at_command",
-        "suspended_at_switch",
-        "suspended_at_snapshot",
-        "suspended_leader",
-        "suspended_read_refused",
-        "suspended_in_quorum",
-        "verified",
-    ];
-
-    #[test]
-    fn machines_in_memory_pass_and_reach_every_step() {
-        let draw = |nth| batches::draw(nth * ONE_IN);
-        Campaign::assert_reaches(&[5, 17, 2, 7, 8], (&draw, &batches::run), "release", STEPS);
-    }
-
-    #[test]
-    fn durable_machines_pass_and_reach_every_step() {
-        let draw = |nth| durable::draw(nth * ONE_IN);
-        let steps = [STEPS, &["suspended_at_files"]].concat();
-        Campaign::assert_reaches(&[5, 2, 6, 7, 8, 9], (&draw, &durable::run), "release", &steps);
-    }
-}
+pub const ONE_IN: u64 = 5;

@@ -1,16 +1,11 @@
 //! Scenarios in which a voter fails just as a membership change makes the shard depend on it.
 
-#![allow(clippy::unwrap_used)]
-
-use coracle_engine::ShardId;
-
-use super::Driver;
-use super::back_off_tests::SETTINGS;
-use crate::batches::Batches;
-use crate::plan::{Bits, Fault, How, Plan, Timed, Who};
-use crate::settings::Settings;
-use crate::world::World;
 use coracle_testkit::seeds::{assert_reached, seeds};
+use coracle_tools::sim::Settings;
+use coracle_tools::sim::plan::{Bits, Fault, How, Plan, Timed, Who};
+use coracle_tools::sim::run::script::run_for_members;
+
+use super::back_off::SETTINGS;
 
 const LEADER: Who = Who::Node(0);
 const ESSENTIAL: Who = Who::Node(1);
@@ -39,11 +34,10 @@ fn remove_a_voter(seed: u64, how: How, more: &[(u64, Fault)]) -> String {
     ];
     let timed = |&(ms, fault): &(u64, Fault)| Timed { at_ms: CHANGE_MS + ms, fault };
     let plan = Plan { seed, settings, faults: faults.iter().chain(more).map(timed).collect() };
-    let mut driver = Driver::new(&World::new(seed), &plan, &Batches::make);
-    let report = driver.report(&plan, false);
+    let (report, members) = run_for_members(&plan);
     assert!(report.failure.is_none(), "seed {seed}, {how:?}, {more:?}: {:?}", report.failure);
     assert_eq!(report.faults.get("members.unknown"), Some(&1), "seed {seed}, {how:?}, {more:?}");
-    driver.checks.configuration(ShardId(0)).to_string()
+    members
 }
 
 #[test]

@@ -2,6 +2,10 @@
 //!
 //! See [`coracle_testkit::seeds`] for longer runs. For many seeds, prefer `cargo sim`, which shows progress.
 
+mod back_off;
+mod modes;
+mod rollback;
+
 use std::collections::BTreeSet;
 use std::fs;
 

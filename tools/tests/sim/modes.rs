@@ -1,0 +1,116 @@
+//! Runs a few seeds in each special mode of the simulator, and checks that they reach its rare steps.
+
+use coracle_testkit::seeds::{assert_reached_soon, seeds};
+use coracle_tools::sim::campaign::{Runner, run_seed};
+use coracle_tools::sim::{
+    Failed, Plan, SEEDS_PER_UPGRADE, World, balancer, batches, durable, full_log,
+};
+
+const DURABLE_STEPS: &[&str] = &[
+    "flushed",
+    "commits_lost",
+    "resumed",
+    "exported",
+    "installed",
+    "rebuilt_from_peer",
+    "returned_to_flush",
+    "log.writes_lost",
+    "log.name_lost",
+    "log.file_returned",
+    "log.segment_removed",
+    "log.long_segment_read",
+    "log.from_first",
+    "log.from_index",
+    "log.from_end",
+    "log.from_stored",
+    "log.read_from_leader",
+    "log.read_from_any",
+    "log.trimmed",
+    "log.retention_set",
+    "log.dropped_by_trim",
+    "log.dropped_by_size",
+    "log.dropped_by_age",
+    "log.gone",
+    "log.end_reached",
+];
+
+const BALANCER_STEPS: &[&str] = &[
+    "configured",
+    "added",
+    "replaced",
+    "removed",
+    "placed",
+    "tenants.created",
+    "tenants.deleted",
+    "tenants.refused",
+    "tenants.moved",
+    "tenants.settled",
+];
+
+const RELEASE_STEPS: &[&str] = &[
+    "newer",
+    "older",
+    "switch_under_faults",
+    "refused_unreadable",
+    "refused_early",
+    "suspended_at_command",
+    "suspended_at_switch",
+    "suspended_at_snapshot",
+    "suspended_leader",
+    "suspended_read_refused",
+    "suspended_in_quorum",
+    "verified",
+];
+
+/// Runs seeds, the `promising` ones first, until they have counted each of `steps` under `prefix`.
+/// Asserts that they pass.
+fn assert_reaches(
+    promising: &[u64],
+    (draw, run): (&(dyn Fn(u64) -> Plan + Sync), &Runner<'_>),
+    prefix: &str,
+    steps: &[&str],
+) {
+    assert_reached_soon(promising, steps, &|seed| {
+        let plan = draw(seed);
+        let (report, _) = run_seed(&plan, run);
+        if let Some(failure) = report.failure {
+            panic!("{}", Failed { seed: plan.seed, failure });
+        }
+        let names = report.faults.into_keys();
+        names.filter_map(|name| name.strip_prefix(prefix)?.strip_prefix('.')).collect()
+    });
+}
+
+#[test]
+fn durable_machines() {
+    let promising = [1, 8, 11, 3, 7, 9, 13, 10];
+    assert_reaches(&promising, (&durable::draw, &durable::run), "durable", DURABLE_STEPS);
+}
+
+#[test]
+fn the_balancer() {
+    assert_reaches(&[5, 1, 3, 4, 8], (&balancer::draw, &balancer::run), "balancer", BALANCER_STEPS);
+}
+
+#[test]
+fn upgrades_of_machines_in_memory() {
+    let draw = |nth| batches::draw(nth * SEEDS_PER_UPGRADE);
+    assert_reaches(&[5, 17, 2, 7, 8], (&draw, &batches::run), "release", RELEASE_STEPS);
+}
+
+#[test]
+fn upgrades_of_durable_machines() {
+    let draw = |nth| durable::draw(nth * SEEDS_PER_UPGRADE);
+    let steps = [RELEASE_STEPS, &["suspended_at_files"]].concat();
+    assert_reaches(&[5, 2, 6, 7, 8, 9], (&draw, &durable::run), "release", &steps);
+}
+
+#[test]
+fn a_full_log_goes_on_by_itself_and_loses_nothing() {
+    for seed in seeds(0..3) {
+        let world = World::new(seed);
+        let outcome = full_log::run(&world);
+        world.end();
+        assert_eq!(outcome, Ok(()), "seed {seed}");
+    }
+}
