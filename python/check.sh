@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
 # Lints all Python code, builds the wheel, installs it in a virtual environment, and tests it there
-# unless the argument is --no-tests. With --install, it only installs its tools.
+# unless the argument is --no-tests. --only-tests tests the installed wheel, and --install only installs the tools.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 work=$PWD/target/python
 [ -x "$work/bin/pip" ] || python3 -m venv "$work"
 export PATH="$work/bin:$PATH" PIP_DISABLE_PIP_VERSION_CHECK=1 PYTHONDONTWRITEBYTECODE=1
+run_tests() { exec pytest --quiet -p no:cacheprovider python/tests; }
+[ "${1:-}" != --only-tests ] || run_tests
 pip install --quiet maturin mypy pytest ruff
 [ "${1:-}" != --install ] || exit 0
 
@@ -14,6 +16,6 @@ ruff format --no-cache --check .
 mypy --strict --cache-dir "$work/mypy" python/coracle python/examples src/server/testdata bench/rolling_restart.py
 
 rm -rf "$work/wheels"
-maturin build --quiet --locked --manifest-path python/Cargo.toml --out "$work/wheels"
+maturin build --quiet --locked --features coracle-test-features --manifest-path python/Cargo.toml --out "$work/wheels"
 pip install --quiet --force-reinstall "$work"/wheels/*.whl
-[ "${1:-}" = --no-tests ] || pytest --quiet -p no:cacheprovider python/tests
+[ "${1:-}" = --no-tests ] || run_tests

@@ -3,6 +3,7 @@
 #
 #   BIN       directory with the three programs, if they are built already
 #   REVISION  Debian revision of the package [default: 1]
+#   COMPRESS  compression options of dpkg-deb [default: -Zxz -z1]
 #   DEBFULLNAME, DEBEMAIL  its maintainer
 set -euo pipefail
 here=$(dirname "$(realpath "${BASH_SOURCE[0]}")")
@@ -75,5 +76,5 @@ Description: replicated, durable key-value server for Redis Cluster clients
 END
 mkdir -p "$target/debian"
 package=$target/debian/coracle_${version}_$architecture.deb
-dpkg-deb --root-owner-group -Zxz -z1 --build "$root" "$package" >&2
+dpkg-deb --root-owner-group ${COMPRESS:--Zxz -z1} --build "$root" "$package" >&2
 echo "$package"

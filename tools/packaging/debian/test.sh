@@ -26,7 +26,7 @@ container=(systemd-nspawn --quiet --directory "$root" --private-network --regist
 [ -d /run/systemd/system ] || container+=(--keep-unit)
 
 for revision in 1 2; do
-  mv "$(REVISION=0test$revision "$here/build.sh")" "$root/root/$revision.deb"
+  mv "$(COMPRESS=-Znone REVISION=0test$revision "$here/build.sh")" "$root/root/$revision.deb"
 done
 cp "$here/test-inside.sh" "$root/root/"
 cat >"$root/etc/systemd/system/test.service" <<END

@@ -31,7 +31,7 @@ pub enum Rule {
     DependencyDirection,
     /// Only the root package depends on the runtime and on io_uring.
     RuntimeOwner,
-    /// Every crate is a default member of the workspace.
+    /// Every crate except the oracle is a default member of the workspace.
     DefaultMembers,
     /// Every crate inherits the workspace lints.
     WorkspaceLints,

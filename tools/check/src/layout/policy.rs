@@ -37,7 +37,11 @@ pub const CRATES: &[Crate] = &[
         package: "coracle",
         may_use: &["coracle-wal", "coracle-engine", "coracle-test-support", "coracle-testkit"],
     },
-    Crate { dir: "python", package: "coracle-python", may_use: &["coracle"] },
+    Crate {
+        dir: "python",
+        package: "coracle-python",
+        may_use: &["coracle", "coracle-test-features"],
+    },
     Crate { dir: "tools/check", package: "coracle-check", may_use: &[] },
     Crate {
         dir: "tools/ctl",
@@ -69,15 +73,16 @@ pub const CRATES: &[Crate] = &[
         package: "coracle-bench",
         may_use: &["coracle-wal", "coracle-engine", "coracle", "coracle-resp", "coracle-process"],
     },
-    // The comparison with the reference implementation is a separate crate, so that only this
-    // comparison builds that implementation and its dependencies.
-    Crate { dir: "tests/oracle", package: "coracle-oracle", may_use: &["coracle-engine"] },
+    Crate { dir: ORACLE, package: "coracle-oracle", may_use: &["coracle-engine"] },
     Crate {
         dir: "tests/fuzz",
         package: "coracle-fuzz",
         may_use: &["coracle-wal", "coracle-engine", "coracle"],
     },
 ];
+
+/// The comparison with another Raft implementation. Only `--workspace` builds that implementation.
+pub const ORACLE: &str = "tests/oracle";
 
 /// Packages that only the root package may depend on. The runtime and io_uring are details of one
 /// implementation of the I/O abstraction.
