@@ -5,6 +5,7 @@
 //! nodes and retries, and each `connection` talks to one core. `once` and `producer` send ordered
 //! proposals through a `pipeline`, each within a `session`. `catalog` creates and deletes shards.
 
+mod builder;
 mod catalog;
 mod connection;
 mod dispatch;
@@ -36,6 +37,7 @@ use coracle_engine::session::Answer;
 use coracle_engine::{Batch, BatchError, CommittedBatch, SealedBatch, ShardId};
 use futures_channel::{mpsc, oneshot};
 
+pub use self::builder::ClientBuilder;
 pub(crate) use self::catalog::CatalogClient;
 pub use self::env::ClientEnv;
 pub use self::error::ClientError;
@@ -47,10 +49,8 @@ use self::producer::Outlet;
 pub use self::producer::{Producer, ProducerError};
 pub(crate) use self::query_group::QueryGrouping;
 use self::router::Router;
-use crate::io::runtime::{self, host_port};
-use crate::io::tls::Connector;
 use crate::limits::{
-    CLIENT_QUEUE_BYTES_MAX, CLIENT_REQUEST_BYTES, CLIENT_TIMEOUT, CLIENT_TIMEOUT_MAX,
+    CLIENT_QUEUE_BYTES_MAX, CLIENT_REQUEST_BYTES, CLIENT_TIMEOUT_MAX,
 };
 use crate::shards::{ShardInfo, ShardSpec};
 
@@ -83,54 +83,6 @@ pub struct Client {
     queued_bytes: Arc<AtomicUsize>,
     shards: u32,
     timeout: Duration,
-}
-
-/// A builder for a [`Client`], created by [`Client::builder`].
-#[derive(Clone, Debug)]
-#[must_use = "a builder does nothing until it connects"]
-pub struct ClientBuilder {
-    addresses: Vec<String>,
-    tls: Option<Connector>,
-    timeout: Duration,
-}
-
-impl ClientBuilder {
-    /// Sets the timeout for connecting and for each request, including retries. The default is 10 s
-    /// and the maximum is one day.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout.min(CLIENT_TIMEOUT_MAX);
-        self
-    }
-
-    /// Enables TLS. The nodes require a client certificate issued by the cluster's CA.
-    pub fn tls(mut self, connector: impl Into<Option<Connector>>) -> Self {
-        self.tls = connector.into();
-        self
-    }
-
-    /// Connects to the cluster. Resolves once any node has responded.
-    ///
-    /// # Errors
-    /// [`ClientError::Address`], [`ClientError::Start`], or [`ClientError::Unavailable`] after the
-    /// timeout.
-    pub fn connect(self) -> Pending<Client, ClientError> {
-        self.start().unwrap_or_else(|error| Pending::ready(Err(error)))
-    }
-
-    fn start(self) -> Result<Pending<Client, ClientError>, ClientError> {
-        let Self { addresses, tls, timeout } = self;
-        if addresses.is_empty() {
-            return Err(ClientError::Address(String::new()));
-        }
-        let seeds =
-            addresses.into_iter().map(|text| host_port(&text).ok_or(ClientError::Address(text)));
-        let seeds = seeds.collect::<Result<_, _>>()?;
-        let (answer, pending) = Pending::channel(ClientError::Start(THREAD_ENDED.to_owned()));
-        let started = runtime::spawn_network_thread("coracle-client", move |env| {
-            run(env.with_tls(None, tls), seeds, timeout, answer)
-        });
-        started.map(|()| pending).map_err(|error| ClientError::Start(error.to_string()))
-    }
 }
 
 /// Connects, sends the new `Client` to `answer`, and serves its requests until all its clones are
@@ -170,7 +122,7 @@ impl Client {
     /// One reachable address is enough.
     pub fn builder(addresses: impl IntoIterator<Item = impl ToString>) -> ClientBuilder {
         let addresses = addresses.into_iter().map(|address| address.to_string()).collect();
-        ClientBuilder { addresses, tls: None, timeout: CLIENT_TIMEOUT }
+        ClientBuilder::new(addresses)
     }
 
     /// Returns a clone whose requests have another [timeout](ClientBuilder::timeout).

@@ -238,8 +238,8 @@ async fn ask<E: ClientEnv>(
 }
 
 /// The node to try next for one kind of request.
-struct Target<E: ClientEnv> {
-    node: Cell<NodeId>,
+pub(super) struct Target<E: ClientEnv> {
+    pub(super) node: Cell<NodeId>,
     connection: RefCell<Option<Rc<Connection<E>>>>,
 }
 
@@ -247,8 +247,8 @@ struct Target<E: ClientEnv> {
 pub(super) struct Route<E: ClientEnv> {
     router: Rc<Router<E>>,
     shard: ShardId,
-    leader: Target<E>,
-    replica: Target<E>,
+    pub(super) leader: Target<E>,
+    pub(super) replica: Target<E>,
     /// The latest failure since the last success, reported by requests that time out.
     failure: RefCell<Option<String>>,
 }
@@ -317,7 +317,7 @@ impl<E: ClientEnv> Route<E> {
 
     /// Returns the backoff for one request. A node without a replica of a created shard cannot name
     /// its leader, so each member is tried once without a pause.
-    fn backoff(&self) -> Backoff {
+    pub(super) fn backoff(&self) -> Backoff {
         let members = || self.router.members.borrow().members().count();
         Backoff {
             immediate: if self.shard.is_fixed() { 0 } else { members() },
@@ -555,7 +555,7 @@ impl<E: ClientEnv> Route<E> {
 
     /// Converts a failure at `node` into an error, or into `None` if the request should be retried.
     /// Updates the target if another node has to be tried.
-    fn review(
+    pub(super) fn review(
         &self,
         target: &Target<E>,
         node: NodeId,
@@ -595,7 +595,7 @@ impl<E: ClientEnv> Route<E> {
     }
 
     /// Returns a connection to `node`, or `None` once the deadline has passed.
-    async fn connection(
+    pub(super) async fn connection(
         &self,
         target: &Target<E>,
         node: NodeId,
