@@ -18,14 +18,32 @@ pub(crate) enum Answer<T> {
     Channel(oneshot::Sender<T>),
     /// The receiver is a task on this core.
     Pooled(Sender<T>),
+    /// The outcome goes to a function. The second box keeps the enum small.
+    Callback(Box<Callback<T>>),
+}
+
+pub(crate) struct Callback<T>(Box<dyn FnOnce(T)>);
+
+impl<T> std::fmt::Debug for Callback<T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Callback")
+    }
 }
 
 impl<T> Answer<T> {
+    pub(crate) fn with(receive: impl FnOnce(T) + 'static) -> Self {
+        Self::Callback(Box::new(Callback(Box::new(receive))))
+    }
+
     /// Sends the outcome, or returns it if the receiver was dropped.
     pub(crate) fn send(self, outcome: T) -> Result<(), T> {
         match self {
             Self::Channel(channel) => channel.send(outcome),
             Self::Pooled(sender) => sender.send(outcome),
+            Self::Callback(receive) => {
+                receive.0(outcome);
+                Ok(())
+            }
         }
     }
 }

@@ -4,8 +4,7 @@ mod buffer;
 
 use thiserror::Error;
 
-use self::buffer::Buffer;
-pub(crate) use self::buffer::release_unused;
+pub(crate) use self::buffer::{Buffer, release_unused};
 use crate::limits::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, PAYLOAD_BYTES_MAX};
 use crate::payloads::{LENGTH_BYTES, Payloads};
 use crate::{LogIndex, ProposeError, Term};

@@ -36,6 +36,8 @@ mod prefetch;
 pub mod raft;
 mod replica;
 mod report;
+#[doc(hidden)]
+pub mod round;
 mod shard_map;
 mod signal;
 pub mod snapshot;

@@ -52,6 +52,12 @@ pub const REMOTE_REQUESTS_MAX: usize = 1024;
 /// small queries often have large replies.
 pub const REMOTE_QUERIES_MAX: usize = 64;
 
+/// Maximum number of proposals in the rounds that a remote client has in flight on a connection.
+pub(crate) const REMOTE_CALLS_MAX: usize = 16 << 10;
+
+/// Time for which a shard may answer nothing before a full connection refuses its further requests.
+pub(crate) const REMOTE_STUCK_AFTER: Duration = Duration::from_millis(250);
+
 /// Maximum number of stopped replicas whose reasons a core includes in its metrics. If more have
 /// stopped, they usually share a cause.
 pub const STOP_REASONS_MAX: usize = 8;
@@ -764,6 +770,9 @@ pub const SESSION_WINDOW: u64 = 64;
 
 /// Largest configurable session window. A session that is used during a snapshot is copied once.
 pub const SESSION_WINDOW_MAX: u64 = 1024;
+
+/// Like [`SESSION_WINDOW_MAX`], for [calls](crate::layers::session::OrderedEntry::Call).
+pub const SESSION_CALLS_MAX: u64 = 4096;
 
 /// Highest configurable product of the session limit and the window size. It bounds the number of
 /// applied requests that a shard remembers, including those whose replies are not cached.

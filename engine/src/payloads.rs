@@ -68,6 +68,21 @@ impl Payloads {
         self.iter().map(|payload| self.bytes.slice_ref(payload))
     }
 
+    /// Removes the first `count` payloads, or all if there are fewer, and returns them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn split_to(&mut self, count: usize) -> Self {
+        if count >= self.len() {
+            return std::mem::take(self);
+        } else if count == 0 {
+            return Self::default();
+        }
+        let bytes = self.iter().take(count).map(|payload| LENGTH_BYTES + payload.len()).sum();
+        let front = Self::from_valid(count as u32, self.bytes.split_to(bytes));
+        *self = Self::from_valid(self.count - front.count, std::mem::take(&mut self.bytes));
+        front
+    }
+
     /// Returns the length of the packed form.
     #[doc(hidden)]
     #[must_use]

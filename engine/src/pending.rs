@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_channel::oneshot;
@@ -9,6 +10,7 @@ use futures_channel::oneshot;
 use crate::ShardId;
 use crate::answer::Receiver;
 use crate::origin::Origin;
+use crate::round::{Completion, Ticket};
 
 /// A future for the result of a request. Dropping it discards the result, but does not cancel a
 /// proposal.
@@ -20,6 +22,7 @@ pub struct Pending<T, E>(State<T, E>);
 enum State<T, E> {
     Ready(Option<Result<T, E>>),
     Waiting { answer: oneshot::Receiver<Result<T, E>>, gone: Option<E>, origin: Origin },
+    InRound(Ticket<T, E>),
 }
 
 impl<T, E> Pending<T, E> {
@@ -33,6 +36,13 @@ impl<T, E> Pending<T, E> {
     pub fn channel(gone: E) -> (oneshot::Sender<Result<T, E>>, Self) {
         let (sender, answer) = oneshot::channel();
         (sender, Self::waiting(answer, gone))
+    }
+
+    /// Creates the future of the call at position `at` of a round.
+    #[doc(hidden)]
+    #[inline]
+    pub fn in_round(completion: Arc<Completion<T, E>>, at: usize) -> Self {
+        Self(State::InRound(Ticket::new(completion, at)))
     }
 
     /// Creates a future that waits for `answer`, and fails with `gone` if the sender is dropped.
@@ -52,6 +62,11 @@ impl<T, E> Pending<T, E> {
     /// Panics on a thread that runs an executor of the `futures` crate. On a core's thread it would
     /// block forever.
     pub fn wait(self) -> Result<T, E> {
+        if let State::InRound(ticket) = &self.0
+            && let Some(result) = ticket.result()
+        {
+            return result;
+        }
         futures_executor::block_on(self)
     }
 }
@@ -66,6 +81,7 @@ impl<T, E> Future for Pending<T, E> {
             State::Ready(result) => {
                 Poll::Ready(result.take().expect("a finished future is not polled again"))
             }
+            State::InRound(ticket) => ticket.poll(cx),
             State::Waiting { answer, gone, origin } => match Pin::new(answer).poll(cx) {
                 Poll::Ready(Ok(result)) => Poll::Ready(result),
                 Poll::Pending if !origin.is_inherited() => Poll::Pending,

@@ -581,6 +581,7 @@ mod history;
 pub(crate) mod hook;
 mod lag;
 mod proposals;
+pub(crate) mod round;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transfers;

@@ -49,9 +49,7 @@ use self::producer::Outlet;
 pub use self::producer::{Producer, ProducerError};
 pub(crate) use self::query_group::QueryGrouping;
 use self::router::Router;
-use crate::limits::{
-    CLIENT_QUEUE_BYTES_MAX, CLIENT_REQUEST_BYTES, CLIENT_TIMEOUT_MAX,
-};
+use crate::limits::{CLIENT_QUEUE_BYTES_MAX, CLIENT_REQUEST_BYTES, CLIENT_TIMEOUT_MAX};
 use crate::shards::{ShardInfo, ShardSpec};
 
 /// A cluster client that works from any process, thread or async runtime. Clones share their

@@ -31,10 +31,10 @@ pub(crate) fn release_unused() {
 
 /// A batch's commands, each prefixed with its length.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Buffer(Vec<u8>);
+pub(crate) struct Buffer(Vec<u8>);
 
 impl Buffer {
-    pub(super) fn with_capacity(bytes: usize) -> Self {
+    pub(crate) fn with_capacity(bytes: usize) -> Self {
         Self(SPARES.take(bytes))
     }
 
@@ -49,6 +49,12 @@ impl Buffer {
         self.0.extend_from_slice(command);
     }
 
+    /// Appends a part of a command, for which the buffer should have room.
+    #[inline]
+    pub(crate) fn extend(&mut self, bytes: &[u8]) {
+        self.0.extend_from_slice(bytes);
+    }
+
     #[cold]
     fn grow(&mut self, bytes: usize) {
         let capacity = (self.0.len() + bytes).next_power_of_two().min(BATCH_BYTES_MAX);
@@ -59,7 +65,7 @@ impl Buffer {
 
     /// Returns the contents as `Bytes`. The log retains them and accounts for their length, not
     /// their capacity, so a buffer that is more than half empty is copied into a smaller one.
-    pub(super) fn freeze(mut self) -> Bytes {
+    pub(crate) fn freeze(mut self) -> Bytes {
         if self.0.capacity() > 2 * self.0.len() + 64 {
             Bytes::copy_from_slice(&self.0)
         } else if self.0.capacity() < LARGE_BUFFER_BYTES {

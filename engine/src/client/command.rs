@@ -21,6 +21,8 @@ use crate::durable::history::Read;
 use crate::limits::{CONFIGURATION_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use crate::placement::BalancerError;
 use crate::raft::membership::{NodeSet, Reconfiguration};
+use crate::round::Responder;
+use crate::round::gather::Gathered;
 use crate::snapshot::SnapshotId;
 use crate::transport::view::{MemberStatus, MemberUpdate};
 use crate::{
@@ -123,6 +125,8 @@ pub(crate) enum Command {
         batch: SealedBatch,
         answer: oneshot::Sender<Result<CommittedBatch, BatchError>>,
     },
+    /// A round that callers can join until the core closes it.
+    ProposeRound { shard: ShardId, calls: Arc<Gathered>, responder: Box<Responder<ProposeError>> },
     Query {
         shard: ShardId,
         payload: Bytes,
@@ -198,6 +202,7 @@ impl Command {
         match self {
             Self::Propose { payload, .. } | Self::Query { payload, .. } => payload.len(),
             Self::ProposeBatch { batch, .. } => batch.commands.cost(),
+            Self::ProposeRound { calls, .. } => calls.cost(),
             Self::Reconfigure { .. } => CONFIGURATION_BYTES_MAX,
             _ => 0,
         }
@@ -213,6 +218,9 @@ impl Command {
                 let _ = answer.send(Err(refused.into()));
             }
             Self::ProposeBatch { answer, .. } => drop(answer.send(Err(refused.into()))),
+            Self::ProposeRound { calls, mut responder, .. } => {
+                responder.fail(0, calls.close().len(), refused.into());
+            }
             Self::Query { answer, .. } | Self::ReadHistory { answer, .. } => {
                 drop(answer.send(Err(refused.into())))
             }

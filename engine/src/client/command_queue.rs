@@ -23,9 +23,10 @@ use crate::durable::history::Read;
 use crate::durable::{HistorySource, Lanes};
 use crate::limits::{Limits, QUEUE_KEPT};
 use crate::on_demand::give_back;
+use crate::round::Responder;
 use crate::signal::Signal;
 use crate::transport::cluster::Cluster;
-use crate::{ProposeError, QueryError, ShardId};
+use crate::{Payloads, ProposeError, QueryError, ShardId};
 
 /// A request from a task on the same core.
 #[derive(Debug)]
@@ -34,6 +35,8 @@ pub(crate) enum Request {
     Command(Command),
     /// A proposal whose result is consumed on this core.
     Propose { shard: ShardId, payload: Bytes, answer: Sender<Result<Committed, ProposeError>> },
+    /// The round of a remote client.
+    Round { shard: ShardId, commands: Payloads, responder: Box<Responder<ProposeError>> },
     /// A read-only command that is evaluated in log order and need not be appended.
     ReadInOrder { shard: ShardId, payload: Bytes, answer: Sender<Result<Committed, ProposeError>> },
     /// A query whose result is consumed on this core.
@@ -58,6 +61,8 @@ impl Request {
         match self {
             Self::Propose { shard, .. }
             | Self::ReadInOrder { shard, .. }
+            | Self::Round { shard, .. }
+            | Self::Command(Command::ProposeRound { shard, .. })
             | Self::Command(Command::Propose { shard, .. } | Command::ProposeBatch { shard, .. }) => {
                 Some(*shard)
             }
@@ -75,6 +80,7 @@ impl Request {
             Self::Propose { payload, .. }
             | Self::ReadInOrder { payload, .. }
             | Self::Query { payload, .. } => payload.len(),
+            Self::Round { commands, .. } => commands.cost(),
             Self::History { .. } => 0,
         }
     }
@@ -87,6 +93,9 @@ impl Request {
             }
             Self::Query { answer, .. } => {
                 let _ = Answer::Pooled(answer).send(Err(refused.into()));
+            }
+            Self::Round { commands, mut responder, .. } => {
+                responder.fail(0, commands.len(), refused.into());
             }
             Self::History { answer, .. } => drop(answer.send(Err(refused.into()))),
         }

@@ -15,8 +15,10 @@ use crate::digests::{Verification, VerifyError};
 use crate::durable::HistorySource;
 use crate::durable::history::Read;
 use crate::limits::Limits;
+use crate::payloads::Payloads;
 use crate::pending::{CorePending, Pending};
 use crate::raft::membership::Reconfiguration;
+use crate::round::{Part, Responder};
 use crate::transport::cluster::Cluster;
 use crate::transport::view::ClusterView;
 use crate::{
@@ -92,6 +94,20 @@ impl CoreHandle {
     ) -> Pending<CommittedBatch, BatchError> {
         let gone = BatchError::Failed(ProposeError::OutcomeUnknown { shard });
         self.call(gone, |answer| Command::ProposeBatch { shard, batch, answer })
+    }
+
+    /// Proposes a [round](crate::round).
+    pub(crate) fn propose_round(
+        &self,
+        shard: ShardId,
+        commands: Payloads,
+    ) -> Pending<Vec<Part<ProposeError>>, ProposeError> {
+        let (answer, results) = Pending::channel(ProposeError::OutcomeUnknown { shard });
+        let responder = Box::new(Responder::new(|parts| drop(answer.send(Ok(parts)))));
+        match self.0.submit(Request::Round { shard, commands, responder }) {
+            Ok(()) => results,
+            Err(refused) => Pending::ready(Err(refused.into())),
+        }
     }
 
     /// Queries the state machine of `shard`.

@@ -35,6 +35,7 @@ use crate::origin::Origin;
 use crate::pending::Pending;
 use crate::placement::{BalancerError, Change, Settings, Status};
 use crate::raft::membership::Reconfiguration;
+use crate::round::gather::Lanes;
 use crate::snapshot::SnapshotId;
 use crate::transport::view::{MemberStatus, MemberUpdate};
 use crate::{
@@ -52,6 +53,7 @@ struct Inner {
     /// Total payload bytes of the queued commands.
     bytes: AtomicUsize,
     waker: AtomicWaker,
+    rounds: Lanes,
     /// Set when the core has stopped and no longer receives commands.
     closed: AtomicBool,
     origin: Origin,
@@ -78,6 +80,7 @@ impl Mailbox {
             commands: ArrayQueue::new(commands.max(1)),
             bytes: AtomicUsize::new(0),
             waker: AtomicWaker::new(),
+            rounds: Lanes::new(),
             closed: AtomicBool::new(false),
             origin: Origin::current(),
         }))
@@ -96,10 +99,20 @@ impl Mailbox {
             sometimes!(mailbox_full);
             return Err(command);
         }
+        let passes = match command {
+            Command::Propose { shard, .. }
+            | Command::ProposeBatch { shard, .. }
+            | Command::Reconfigure { shard, .. }
+            | Command::Transfer { shard, .. } => Some(shard),
+            _ => None,
+        };
         self.0.commands.push(command).inspect_err(|_| {
             sometimes!(mailbox_full);
             self.0.bytes.fetch_sub(bytes, Ordering::Relaxed);
         })?;
+        if let Some(shard) = passes {
+            self.0.rounds.note_posted(shard);
+        }
         if self.0.closed.load(Ordering::SeqCst) {
             // Either this thread sees the closed flag, or the closing thread sees the command.
             self.refuse_all();
@@ -146,7 +159,10 @@ impl Mailbox {
     }
 
     pub(crate) fn take(&self) -> Option<Command> {
-        let command = self.0.commands.pop()?;
+        let Some(command) = self.0.commands.pop() else {
+            self.0.rounds.note_drained();
+            return None;
+        };
         self.0.bytes.fetch_sub(command.payload_bytes(), Ordering::Relaxed);
         Some(command)
     }
@@ -187,6 +203,28 @@ impl RemoteCore {
 
     /// Like [`CoreHandle::propose`](crate::core::CoreHandle::propose).
     pub fn propose(&self, shard: ShardId, payload: Bytes) -> Pending<Committed, ProposeError> {
+        self.gather(shard, &payload).unwrap_or_else(|| self.propose_alone(shard, payload))
+    }
+
+    /// Like [`RemoteCore::propose`], for a payload that has to be copied.
+    #[doc(hidden)]
+    pub fn propose_copy(&self, shard: ShardId, payload: &[u8]) -> Pending<Committed, ProposeError> {
+        self.gather(shard, payload)
+            .unwrap_or_else(|| self.propose_alone(shard, Bytes::copy_from_slice(payload)))
+    }
+
+    #[inline]
+    fn gather(&self, shard: ShardId, payload: &[u8]) -> Option<Pending<Committed, ProposeError>> {
+        if self.0.0.origin.is_inherited() {
+            return None;
+        }
+        self.0.0.rounds.gather(shard, payload, &|calls, responder| {
+            let round = Command::ProposeRound { shard, calls, responder: Box::new(responder) };
+            self.0.post(round).unwrap_or_else(|round| round.refuse(FULL));
+        })
+    }
+
+    fn propose_alone(&self, shard: ShardId, payload: Bytes) -> Pending<Committed, ProposeError> {
         if let Err(error) = check_size(&payload) {
             return Pending::ready(Err(error));
         }
@@ -388,7 +426,6 @@ impl RemoteCore {
         Pending::ready(Err(FULL.into()))
     }
 
-    /// Like `call`, for a command whose reply has no error type.
     /// Returns what the balancer needs to know about the core.
     pub(crate) async fn placement(&self) -> Option<CorePlacement> {
         self.ask(Command::Placement).await
@@ -417,6 +454,7 @@ impl RemoteCore {
         self.call(BalancerError::ShuttingDown, |answer| Command::Balancer(Box::new(call(answer))))
     }
 
+    /// Like `call`, for a command whose reply has no error type.
     async fn ask<T>(&self, make: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
         let (answer, reply) = oneshot::channel();
         self.0.post(make(answer)).ok()?;
@@ -457,6 +495,53 @@ mod tests {
         for _ in 0..2 * MAILBOX_COMMANDS_MAX {
             assert!(mailbox.stop(), "a closed mailbox never fills up");
         }
+    }
+
+    /// Takes all commands, and returns the payloads of each.
+    fn take_all(mailbox: &Mailbox) -> Vec<Vec<Bytes>> {
+        let payloads = |command| match command {
+            Command::Propose { payload, .. } => vec![payload],
+            Command::ProposeRound { calls, .. } => calls.close().iter_shared().collect(),
+            other => panic!("{other:?}"),
+        };
+        std::iter::from_fn(|| mailbox.take()).map(payloads).collect()
+    }
+
+    #[test]
+    fn waiting_proposals_share_rounds_and_do_not_overtake_a_large_one() {
+        let mailbox = Mailbox::new();
+        let core = RemoteCore::new(mailbox.clone());
+        let sizes = (0..20).chain([5000]).chain(0..20);
+        let payloads =
+            Vec::from_iter(sizes.map(|size| Bytes::from_iter((1..=255).cycle().take(size))));
+        payloads.iter().for_each(|payload| drop(core.propose(ShardId(0), payload.clone())));
+        let commands = take_all(&mailbox);
+        assert_eq!(commands.concat(), payloads);
+        assert_eq!(Vec::from_iter(commands.iter().map(Vec::len)), [1, 1, 1, 1, 16, 1, 20]);
+    }
+
+    #[test]
+    fn threads_keep_their_order_while_the_core_closes_rounds() {
+        const CALLS: u16 = 10_000;
+        let (mailbox, mut next) = (Mailbox::new(), [0_u16; 3]);
+        std::thread::scope(|scope| {
+            let threads = [0, 1, 2].map(|thread| {
+                let core = RemoteCore::new(mailbox.clone());
+                scope.spawn(move || {
+                    for [low, high] in (0..CALLS).map(u16::to_le_bytes) {
+                        drop(core.propose_copy(ShardId(0), &[thread, low, high]));
+                    }
+                })
+            });
+            while threads.iter().any(|thread| !thread.is_finished()) || !mailbox.is_empty() {
+                for payload in take_all(&mailbox).concat() {
+                    let next = &mut next[usize::from(payload[0])];
+                    assert_eq!(payload[1..], next.to_le_bytes());
+                    *next += 1;
+                }
+            }
+        });
+        assert_eq!(next, [CALLS; 3]);
     }
 
     #[test]

@@ -22,6 +22,7 @@ use crate::durable::{HistorySource, Lanes};
 use crate::env::Env;
 use crate::limits::PAYLOAD_BYTES_MAX;
 use crate::raft::membership::Reconfiguration;
+use crate::replica::round::Round;
 use crate::replica::waiting::BatchAnswer;
 use crate::replica::{AcceptedAnswer, ChangeAnswer, ProposeAnswer, QueryAnswer, StatusAnswer};
 use crate::{
@@ -57,6 +58,17 @@ impl<E: Env> Admission<'_, E> {
                 }
                 let _ = answer.send(Err(error));
             }
+        }
+    }
+
+    pub(super) fn propose_round(&mut self, shard: ShardId, round: Round) {
+        let (bytes, max) = (round.commands.cost(), self.config.limits.payload_bytes_max);
+        if bytes > max && round.commands.iter().any(|command| command.len() > max) {
+            return round.split(&mut |payload, answer| self.propose(shard, payload, None, answer));
+        }
+        match self.admit(shard, bytes.min(max)) {
+            Ok(slot) => self.replicas[slot].propose_round(round),
+            Err(error) => round.refuse(error),
         }
     }
 

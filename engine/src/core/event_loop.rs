@@ -63,6 +63,7 @@ use crate::prefetch::Depth;
 use crate::raft::{self, Envelope, Message};
 use crate::replica::Replica;
 use crate::replica::durable::JobDone;
+use crate::replica::round::Round;
 use crate::snapshot::FoldTask;
 use crate::state_machine::machine::Machine;
 use crate::transport::cluster::Cluster;
@@ -596,6 +597,9 @@ impl<E: Env> Core<E> {
             Request::Propose { shard, payload, answer } => {
                 self.admission().propose(shard, payload, None, Answer::Pooled(answer));
             }
+            Request::Round { shard, commands, responder } => {
+                self.admission().propose_round(shard, Round { commands, responder });
+            }
             Request::ReadInOrder { shard, payload, answer } => {
                 self.admission().read_in_order(shard, payload, Answer::Pooled(answer));
             }
@@ -665,6 +669,9 @@ impl<E: Env> Core<E> {
         match command {
             Command::Propose { shard, payload, accepted, answer } => {
                 self.admission().propose(shard, payload, accepted, answer.into());
+            }
+            Command::ProposeRound { shard, calls, responder } => {
+                self.admission().propose_round(shard, Round { commands: calls.close(), responder });
             }
             Command::ProposeBatch { shard, batch, answer } => {
                 self.admission().propose_batch(shard, batch, answer);

@@ -106,7 +106,9 @@ pub enum TestRequest {
 /// Takes the oldest request that the handle or one of its clones has submitted.
 pub fn take_request(handle: &CoreHandle) -> Option<TestRequest> {
     let command = match handle.commands().pop()? {
-        Request::History { .. } => unreachable!("only the peer port makes this request"),
+        Request::History { .. } | Request::Round { .. } => {
+            unreachable!("only the peer port makes this request")
+        }
         Request::Command(command) => command,
         Request::Propose { shard, payload, answer }
         | Request::ReadInOrder { shard, payload, answer } => {

@@ -12,6 +12,7 @@ use crate::layers::varint::{self, Taken, VARINT_BYTES_MAX};
 pub struct Malformed(pub &'static str);
 
 /// Returns `true` if the high nibble of the first byte matches `version`.
+#[inline]
 pub(crate) fn has_version(version: u8, bytes: &[u8]) -> bool {
     bytes.first().is_some_and(|byte| byte & 0xf0 == version)
 }
@@ -45,6 +46,7 @@ pub(crate) fn head(
 }
 
 /// Consumes a varint.
+#[inline]
 pub(crate) fn number(rest: &mut &[u8]) -> Result<u64, Malformed> {
     match varint::take(rest) {
         Taken::Number(number) => Ok(number),
@@ -54,6 +56,7 @@ pub(crate) fn number(rest: &mut &[u8]) -> Result<u64, Malformed> {
 }
 
 /// Consumes a nonzero id.
+#[inline]
 pub(crate) fn positive(rest: &mut &[u8]) -> Result<u64, Malformed> {
     match number(rest)? {
         0 => Err(Malformed("an id is 0")),

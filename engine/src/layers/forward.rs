@@ -78,14 +78,18 @@ pub(super) fn apply_inner<'r>(
     status: u8,
     reply: &'r mut BytesMut,
 ) -> &'r [u8] {
-    reply.put_u8(status);
-    let start = reply.len();
-    // The inner machine expects an empty buffer. Give it the spare capacity of `reply` to avoid a
-    // copy.
-    let mut own = reply.split_off(start);
-    inner.apply(Apply { payload, ..entry }, &mut own);
-    reply.unsplit(own);
-    &reply[start..]
+    // The inner machine expects an empty buffer. Moving its reply is cheaper than splitting one off.
+    let before = (!reply.is_empty()).then(|| std::mem::take(reply));
+    inner.apply(Apply { payload, ..entry }, reply);
+    let length = reply.len();
+    reply.extend_from_slice(&[status]);
+    reply.copy_within(..length, 1);
+    reply[0] = status;
+    if let Some(before) = before {
+        let own = std::mem::replace(reply, before);
+        reply.unsplit(own);
+    }
+    &reply[reply.len() - length..]
 }
 
 /// Implements [`StateMachine::apply_run`] for a layer.

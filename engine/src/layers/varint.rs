@@ -32,6 +32,7 @@ pub(crate) enum Taken {
 }
 
 /// Consumes a number from the front of `bytes`.
+#[inline]
 pub(crate) fn take(bytes: &mut &[u8]) -> Taken {
     let mut number = 0_u64;
     for (place, byte) in bytes.iter().enumerate().take(VARINT_BYTES_MAX) {

@@ -50,6 +50,7 @@ impl Replica {
     /// Admits, refuses or defers each proposal of this turn, in order. The first deferred proposal
     /// defers all later ones, so that none overtakes it.
     pub(crate) fn admit(&mut self, mut budget: Budget, counters: &mut CoreCounters) -> Admission {
+        self.split_rounds();
         let mut incoming = std::mem::take(&mut self.incoming).into_iter();
         let mut admission = Admission { growth: 0, refused_any: false, deferred: None };
         while let Some(one) = incoming.next() {

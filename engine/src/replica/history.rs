@@ -40,6 +40,14 @@ impl Replica {
             && self.durable.as_ref().is_some_and(|durable| durable.worker.has_history())
     }
 
+    /// Returns true if the history may have no room for some of the next `bytes` bytes.
+    pub(super) fn history_may_refuse(&self, bytes: usize) -> bool {
+        let Some(durable) = &self.durable else { return false };
+        let coming = (durable.backlog_bytes() + self.incoming_bytes + bytes) as u64;
+        let room = durable.worker.status().history_room;
+        room.is_some_and(|room| coming >= room || self.has_uncounted_entries())
+    }
+
     /// Returns the error for a proposal that the history has no room for. While that depends on
     /// entries that are not applied yet, the proposer is asked to try again.
     #[inline]

@@ -6,6 +6,7 @@
 use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 
+use super::round::{PendingRound, Round};
 use super::waiting::{Answer, BatchAnswer, PendingBatch, Waiting};
 use super::{AcceptedAnswer, ProposeAnswer, Replica};
 use crate::client::command::Position;
@@ -30,6 +31,7 @@ pub(super) enum Incoming {
         batch: SealedBatch,
         answer: BatchAnswer,
     },
+    Round(Round),
     /// A read that is answered right after the request before it, and needs no entry of its own.
     Read {
         payload: Bytes,
@@ -55,6 +57,7 @@ impl Incoming {
         match self {
             Self::Proposal { payload, .. } => payload.len() + ENTRY_COST_BYTES,
             Self::Batch { batch, .. } => batch.commands.cost(),
+            Self::Round(round) => round.commands.cost(),
             Self::Read { .. } => 0,
         }
     }
@@ -63,8 +66,9 @@ impl Incoming {
     pub(super) fn growth(&self, machine: &Machine) -> u64 {
         match self {
             Self::Proposal { payload, .. } => machine.memory_growth(payload),
-            Self::Batch { batch, .. } => {
-                let each = batch.commands.iter_shared().map(|it| machine.memory_growth(&it));
+            Self::Batch { batch: SealedBatch { commands, .. }, .. }
+            | Self::Round(Round { commands, .. }) => {
+                let each = commands.iter_shared().map(|it| machine.memory_growth(&it));
                 each.fold(0, u64::saturating_add)
             }
             Self::Read { .. } => 0,
@@ -74,8 +78,9 @@ impl Incoming {
     fn frees_space(&self, machine: &Machine) -> bool {
         match self {
             Self::Proposal { payload, .. } => machine.frees_space(payload),
-            Self::Batch { batch, .. } => {
-                batch.commands.iter_shared().all(|it| machine.frees_space(&it))
+            Self::Batch { batch: SealedBatch { commands, .. }, .. }
+            | Self::Round(Round { commands, .. }) => {
+                commands.iter_shared().all(|it| machine.frees_space(&it))
             }
             Self::Read { .. } => false,
         }
@@ -90,6 +95,7 @@ impl Incoming {
                 let _ = answer.send(Err(error));
             }
             Self::Batch { answer, .. } => drop(answer.send(Err(BatchError::Failed(error)))),
+            Self::Round(round) => round.refuse(error),
             Self::Read { answer, .. } => drop(answer.send(Err(error))),
         }
     }
@@ -114,7 +120,7 @@ impl Replica {
     }
 
     #[inline]
-    fn enqueue(&mut self, incoming: Incoming) {
+    pub(super) fn enqueue(&mut self, incoming: Incoming) {
         let bytes = self.incoming_bytes + incoming.cost();
         if self.holds_proposals() {
             if bytes > self.limits.uncommitted_bytes_max && self.incoming_bytes > 0 {
@@ -181,6 +187,7 @@ impl Replica {
         counters: &mut CoreCounters,
     ) {
         self.incoming_bytes = 0;
+        self.split_rounds();
         for incoming in std::mem::take(&mut self.incoming) {
             if keep_freeing
                 && (self.changes_history(&incoming) || incoming.frees_space(&self.machine))
@@ -209,7 +216,10 @@ impl Replica {
                 Refusal::NotLeader { .. } => self.not_leader(),
             };
             for refused in self.incoming.drain(admitted.accepted..) {
-                counters.refused += 1;
+                counters.refused += match &refused {
+                    Incoming::Round(round) => round.commands.len() as u64,
+                    _ => 1,
+                };
                 refused.refuse(error.clone());
             }
         }
@@ -240,6 +250,17 @@ impl Replica {
                     merger.push(commands);
                     let has_layers = !self.machine.layers().is_empty();
                     Answer::Batch(PendingBatch::new(first, replies, has_layers, answer))
+                }
+                Incoming::Round(Round { commands, responder }) => {
+                    let first = Position { index: position.index.next(), ..position };
+                    let round = PendingRound::new(first, commands.len(), *responder);
+                    position.index = LogIndex(position.index.0 + commands.len() as u64);
+                    if admitted.accepted > 1 && commands.packed_bytes() < GATHER_BYTES_MIN {
+                        commands.iter().for_each(|payload| merger.copy(payload));
+                    } else {
+                        merger.push(commands);
+                    }
+                    Answer::Round(Box::new(round))
                 }
                 Incoming::Read { payload, answer } => {
                     sometimes!(read_rode);

@@ -106,6 +106,7 @@ impl Replica {
             return;
         }
         if let Some(first) = self.incoming.iter().position(|it| self.refusal_of(it).is_some()) {
+            self.split_rounds();
             for incoming in self.incoming.split_off(first) {
                 let incoming = if self.incoming.is_empty() { incoming.alone() } else { incoming };
                 if let Some(reason) = self.refusal_of(&incoming) {
@@ -134,6 +135,9 @@ impl Replica {
                 commands.find_map(|(at, it)| {
                     Some(format!("{} (command {at} of its batch)", check(&it)?))
                 })
+            }
+            Incoming::Round(round) => {
+                round.commands.iter_shared().find_map(|it| check(&it)).map(|it| it.to_string())
             }
             Incoming::Read { .. } => None,
         }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures_channel::oneshot;
 
+use super::round::PendingRound;
 use super::{ChangeAnswer, ProposeAnswer, Replica};
 use crate::client::command::{Committed, Position};
 use crate::layers::stack;
@@ -31,6 +32,7 @@ pub(super) struct Waiting {
 pub(super) enum Answer {
     Proposal(ProposeAnswer),
     Batch(Box<PendingBatch>),
+    Round(Box<PendingRound>),
     Change(ChangeAnswer),
     /// A read that is answered after the entry at its position is applied, and before the next
     /// entry.
@@ -116,6 +118,7 @@ impl Waiting {
     fn first(&self) -> LogIndex {
         match &self.answer {
             Answer::Batch(batch) => batch.first,
+            Answer::Round(round) => round.first.index,
             _ => self.position.index,
         }
     }
@@ -131,6 +134,7 @@ impl Waiting {
         match self.answer {
             Answer::Proposal(answer) | Answer::Read(_, answer) => drop(answer.send(Err(error))),
             Answer::Batch(batch) => batch.finish(self.position.term, Some(error)),
+            Answer::Round(round) => round.finish(Some(error)),
             Answer::Change(answer) => drop(answer.send(Err(error.into()))),
         }
     }
@@ -146,6 +150,7 @@ impl Replica {
         };
         match answer {
             Answer::Batch(batch) => batch.first_reply(position.index).prev(),
+            Answer::Round(round) => round.first.index.prev(),
             _ => position.index.prev(),
         }
     }
@@ -171,6 +176,18 @@ impl Replica {
                     break;
                 }
             }
+            if let (true, Answer::Round(round)) = (is_ours, &mut next.answer) {
+                match stack::dropped_by(self.machine.layers(), payload, reply) {
+                    None => round.keep(reply),
+                    Some(layer) => {
+                        round.reject(ProposeError::rejected(self.id, stack::why_dropped(layer)));
+                        reply.clear();
+                    }
+                }
+                if index < last {
+                    break;
+                }
+            }
             let Some(next) = self.waiting.pop_front() else { break };
             if !is_ours {
                 sometimes!(proposal_replaced);
@@ -186,6 +203,7 @@ impl Replica {
                     drop(answer.send(self.read(&read, reply).map(committed)))
                 }
                 Answer::Batch(batch) => batch.finish(term, None),
+                Answer::Round(round) => round.finish(None),
                 Answer::Change(answer) => drop(answer.send(Ok(applied))),
             }
         }

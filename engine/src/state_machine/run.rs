@@ -73,6 +73,7 @@ impl<'a> ApplyRun<'a> {
     }
 
     /// Iterates over the remaining payloads without taking them.
+    #[inline]
     pub fn peek(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         let (header_bytes, left) = (self.header_bytes, (self.end.0 - self.next.0) as usize);
         self.payloads.clone().take(left).map(move |payload| &payload[header_bytes..])
@@ -83,6 +84,7 @@ impl<'a> ApplyRun<'a> {
     ///
     /// # Panics
     /// If `payload` is not a slice of this run.
+    #[inline]
     #[must_use]
     pub fn share(&self, payload: &[u8]) -> Bytes {
         self.buffer.slice_ref(payload)

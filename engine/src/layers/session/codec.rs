@@ -11,7 +11,7 @@
 //!   6 configure                   | the six limits in their order
 //!   7 request in turn             | as request
 //!   8 owned                       | owner u64 LE | entry of kind 2, 3, 4 or 7, or of kind 1 followed by its session
-//!   9 command, 10 ordered request   see `ordered.rs`
+//!   9 command, 10 ordered request, 11 call: see `ordered.rs`
 //! reply    = 0xE0 | status
 //!   0 applied                     | reply of the machine
 //!   1 applied before              | reply of the machine
@@ -28,7 +28,7 @@
 //! All numbers are LEB128 in their shortest form. An entry is valid if and only if all its fields
 //! are present, no bytes follow them, ids are at least 1 and limits are valid.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::layers::fields::{self, ended, head, number, positive};
 use crate::layers::session::bounds::SessionLimits;
@@ -52,12 +52,14 @@ mod kind {
     pub const OWNED: u8 = 8;
     pub const COMMAND: u8 = 9;
     pub const ORDERED: u8 = 10;
+    pub const CALL: u8 = 11;
 }
 
 pub(super) const OPEN_BYTE: u8 = VERSION | kind::OPEN;
 pub(super) const OWNED_BYTE: u8 = VERSION | kind::OWNED;
 pub(super) const COMMAND_BYTE: u8 = VERSION | kind::COMMAND;
 pub(super) const ORDERED_BYTE: u8 = VERSION | kind::ORDERED;
+pub(super) const CALL_BYTE: u8 = VERSION | kind::CALL;
 
 mod status {
     pub const APPLIED: u8 = 0;
@@ -278,6 +280,26 @@ pub enum SessionReply {
 }
 
 impl SessionReply {
+    /// Returns true if an encoded reply says that its request is applied, by this or an earlier entry.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn is_applied(reply: &[u8]) -> bool {
+        reply
+            .first()
+            .is_some_and(|byte| (APPLIED_BYTE..=VERSION | status::REPLY_GONE).contains(byte))
+    }
+
+    /// Decodes a reply that [is applied](Self::is_applied).
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn into_answer(mut reply: Bytes) -> super::Answer {
+        let status = reply.try_get_u8().map_or(status::REPLY_GONE, |byte| byte & !VERSION);
+        let is_duplicate = status != status::APPLIED;
+        super::Answer { reply: (status != status::REPLY_GONE).then_some(reply), is_duplicate }
+    }
+
     /// Appends the encoded reply to `out`.
     pub fn encode(&self, out: &mut BytesMut) {
         let status = match self {

@@ -9,7 +9,7 @@ use crate::hook::{HookCall, HookTimes, LeaderHook};
 use crate::layers::Layer;
 use crate::layers::forward::{Framing, apply_inner};
 use crate::layers::session::codec::{APPLIED_BYTE, Entry, SessionReply, VERSION};
-use crate::layers::session::ordered::{CommandHeader, OrderedEntry};
+use crate::layers::session::ordered::{CommandHeader, OrderedEntry, RequestHeader};
 use crate::layers::session::table::{Admission, Table};
 use crate::layers::session::{Owner, RequestId, SessionId, SessionLimits};
 use crate::layers::snapshots::Snapshots;
@@ -171,34 +171,70 @@ impl<M: StateMachine> Sessions<M> {
         answer.encode(reply);
     }
 
-    fn apply_ordered(&mut self, entry: Apply<'_>, ordered: &OrderedEntry, reply: &mut BytesMut) {
-        let (index, session) = (entry.index, ordered.session());
+    fn apply_command(&mut self, entry: Apply<'_>, header: CommandHeader, reply: &mut BytesMut) {
+        let CommandHeader { session, sequence, bytes } = header;
         if self.table.is_foreign(session, None) {
             return SessionReply::UnknownSession.encode(reply);
         }
-        let admission = match *ordered {
-            OrderedEntry::Command { sequence, .. } => {
-                let admission = self.table.check_command(session, sequence);
-                let next = if admission == Admission::Apply { sequence + 1 } else { 1 };
-                self.table.keep_alive(index, session, RequestId(next));
-                admission
-            }
-            OrderedEntry::Request { request, first, .. } => {
-                self.table.admit_ordered(index, session, request, first)
-            }
-        };
+        let admission = self.table.check_command(session, sequence);
+        let next = if admission == Admission::Apply { sequence + 1 } else { 1 };
+        self.table.keep_alive(entry.index, session, RequestId(next));
         if admission != Admission::Apply {
             return refusal(admission).encode(reply);
         }
-        let inner = apply_inner(&mut self.machine, entry, ordered.payload(), APPLIED_BYTE, reply);
-        if let OrderedEntry::Request { request, .. } = *ordered {
-            self.table.applied_in_order(session, request, inner);
+        apply_inner(&mut self.machine, entry, &entry.payload.slice(bytes..), APPLIED_BYTE, reply);
+    }
+
+    fn apply_request(&mut self, entry: Apply<'_>, header: RequestHeader, reply: &mut BytesMut) {
+        let Some(mut session) = self.table.use_ordered(entry.index, header.session) else {
+            return SessionReply::UnknownSession.encode(reply);
+        };
+        match session.admit(entry.index, header) {
+            Admission::Apply => {
+                let payload = entry.payload.slice(header.bytes..);
+                let inner = apply_inner(&mut self.machine, entry, &payload, APPLIED_BYTE, reply);
+                session.applied(header, inner);
+            }
+            refused => refusal(refused).encode(reply),
+        }
+    }
+
+    /// Applies the leading ordered requests of `run` that belong to one session, with a single
+    /// lookup. `header` is that of the first. Returns `None` if the time is up.
+    fn apply_requests(
+        &mut self,
+        mut header: RequestHeader,
+        run: &mut ApplyRun<'_>,
+        reply: &mut BytesMut,
+    ) -> Option<()> {
+        let (shard, term, (mut index, mut entry)) = (run.shard(), run.term(), run.next()?);
+        let Some(mut session) = self.table.use_ordered(index, header.session) else {
+            return Some(());
+        };
+        loop {
+            if matches!(session.admit(index, header), Admission::Apply) {
+                let payload = &run.share(&entry[header.bytes..]);
+                self.machine.apply(Apply { shard, index, term, payload }, reply);
+                session.applied(header, reply);
+                reply.clear();
+            }
+            match run.peek().next().and_then(RequestHeader::decode) {
+                Some(next) if next.session == header.session => header = next,
+                _ => return Some(()),
+            }
+            (index, entry) = run.next()?;
         }
     }
 
     /// Applies the leading entries of `run` that can be handled as a group. `head` is the first of
     /// them. Returns `true` if the whole group was consumed.
     fn apply_group(&mut self, head: &[u8], run: &mut ApplyRun<'_>, scratch: &mut BytesMut) -> bool {
+        // A sweep makes room for replies, so every replica must sweep between the same entries.
+        if let Some(header) = RequestHeader::decode(head)
+            && self.table.next_expired().is_none()
+        {
+            return self.apply_requests(header, run, scratch).is_some();
+        }
         let entries = run.peek().take(SESSION_RUN_ENTRIES_MAX);
         let command = CommandHeader::decode(head)
             .filter(|it| self.table.check_command(it.session, it.sequence) == Admission::Apply);
@@ -237,10 +273,10 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         if self.framing.bypasses(entry.payload) {
             self.machine.apply(entry, reply);
-        } else if OrderedEntry::has_prefix(entry.payload)
-            && let Ok(ordered) = OrderedEntry::decode(entry.payload)
-        {
-            self.apply_ordered(entry, &ordered, reply);
+        } else if let Some(header) = RequestHeader::decode(entry.payload) {
+            self.apply_request(entry, header, reply);
+        } else if let Some(header) = CommandHeader::decode(entry.payload) {
+            self.apply_command(entry, header, reply);
         } else {
             match Entry::decode_owned(entry.payload) {
                 Ok(decoded) => self.apply_entry(entry, decoded, reply),
@@ -308,7 +344,9 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         if let Ok(ordered) = OrderedEntry::decode(payload) {
             let number = match ordered {
                 OrderedEntry::Command { sequence, .. } => RequestId(sequence),
-                OrderedEntry::Request { request, .. } => request,
+                OrderedEntry::Request { request, .. } | OrderedEntry::Call { request, .. } => {
+                    request
+                }
             };
             let is_past = self.table.is_past(ordered.session(), number);
             return if is_past { 0 } else { self.machine.memory_growth(ordered.payload()) };
@@ -326,14 +364,12 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
     fn schema(&self) -> Schema {
         let framing = self.framing;
         self.machine.schema().inside(move |entry| {
-            if let Some(bytes) = framing.header_bytes(entry) {
+            let header_bytes = framing
+                .header_bytes(entry)
+                .or_else(|| Some(RequestHeader::decode(entry)?.bytes))
+                .or_else(|| Some(CommandHeader::decode(entry)?.bytes));
+            if let Some(bytes) = header_bytes {
                 return Ok(Some(entry.slice(bytes..)));
-            }
-            if let Ok(
-                OrderedEntry::Command { payload, .. } | OrderedEntry::Request { payload, .. },
-            ) = OrderedEntry::decode(entry)
-            {
-                return Ok(Some(payload));
             }
             match Entry::decode_owned(entry).map(|(entry, _)| entry) {
                 Ok(

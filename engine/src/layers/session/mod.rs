@@ -138,6 +138,7 @@ mod ordered;
 #[cfg(test)]
 mod ordered_tests;
 mod owner;
+mod replies;
 mod snapshot;
 mod table;
 

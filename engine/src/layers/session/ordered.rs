@@ -3,17 +3,21 @@
 //! ```text
 //! command          = 0xE9 | session | sequence u64 LE | payload
 //! ordered request  = 0xEA | session | request | request - first | payload
+//! call             = 0xEB | session | request u64 LE | request - first u16 LE | payload
 //! ```
 //!
-//! The sequence has a fixed width, so all commands of a session have headers of the same length.
+//! Commands and calls have numbers of fixed width, so their headers have one length per session.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use crate::batch::Buffer;
 use crate::layers::fields::{Malformed, positive};
-use crate::layers::session::codec::{COMMAND_BYTE, ORDERED_BYTE, put_request, take_request};
+use crate::layers::session::codec::{
+    CALL_BYTE, COMMAND_BYTE, ORDERED_BYTE, put_request, take_request,
+};
 use crate::layers::session::{RequestId, SessionId};
 use crate::layers::varint;
-use crate::payloads::LENGTH_BYTES;
+use crate::limits::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, PAYLOAD_BYTES_MAX};
 use crate::{Payloads, Replies, SealedBatch};
 
 /// A session entry that is applied only after its predecessor. [`Sessions`](super::Sessions)
@@ -47,25 +51,37 @@ pub enum OrderedEntry {
         /// The payload for the state machine.
         payload: Bytes,
     },
+    /// Like `Request`, with a window of [`SESSION_CALLS_MAX`](crate::limits::SESSION_CALLS_MAX). All
+    /// nodes must have peer protocol 8.
+    #[non_exhaustive]
+    Call {
+        /// The session.
+        session: SessionId,
+        /// The request id, at least `first`.
+        request: RequestId,
+        /// The lowest request whose reply the client is still waiting for. At least 1.
+        first: RequestId,
+        /// The payload for the state machine.
+        payload: Bytes,
+    },
 }
 
 impl OrderedEntry {
-    /// Returns true if `bytes` start like an ordered entry.
-    pub(super) fn has_prefix(bytes: &[u8]) -> bool {
-        matches!(bytes.first(), Some(&(COMMAND_BYTE | ORDERED_BYTE)))
-    }
-
     /// Returns the session of the entry.
     #[must_use]
     pub fn session(&self) -> SessionId {
-        let (Self::Command { session, .. } | Self::Request { session, .. }) = self;
+        let (Self::Command { session, .. }
+        | Self::Request { session, .. }
+        | Self::Call { session, .. }) = self;
         *session
     }
 
     /// Returns the payload for the state machine.
     #[must_use]
     pub fn payload(&self) -> &Bytes {
-        let (Self::Command { payload, .. } | Self::Request { payload, .. }) = self;
+        let (Self::Command { payload, .. }
+        | Self::Request { payload, .. }
+        | Self::Call { payload, .. }) = self;
         payload
     }
 
@@ -79,12 +95,17 @@ impl OrderedEntry {
         let mut out = BytesMut::new();
         match self {
             Self::Command { session, sequence, payload } => {
-                out.put_slice(&command_prefix(*session));
+                out.put_slice(&prefix(COMMAND_BYTE, *session));
                 out.put_u64_le(*sequence);
                 out.put_slice(payload);
             }
             Self::Request { session, request, first, payload } => {
                 put_request(&mut out, ORDERED_BYTE, *session, *request, *first, payload);
+            }
+            Self::Call { session, request, first, payload } => {
+                out.put_slice(&prefix(CALL_BYTE, *session));
+                out.put_slice(&call_numbers(request.0, *first));
+                out.put_slice(payload);
             }
         }
         out.freeze()
@@ -96,9 +117,13 @@ impl OrderedEntry {
     ///
     /// Returns [`Malformed`] if `bytes` is not a valid ordered entry.
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
-        if let Some(mut rest) = bytes.strip_prefix(&[ORDERED_BYTE]) {
-            let (session, request, first) = take_request(&mut rest)?;
-            return Ok(Self::Request { session, request, first, payload: bytes.slice_ref(rest) });
+        if let Some(header) = RequestHeader::decode(bytes) {
+            let RequestHeader { session, request, first, .. } = header;
+            let payload = bytes.slice(header.bytes..);
+            return Ok(match header.is_call {
+                true => Self::Call { session, request, first, payload },
+                false => Self::Request { session, request, first, payload },
+            });
         }
         let header = CommandHeader::decode(bytes).ok_or(Malformed("not an ordered entry"))?;
         let CommandHeader { session, sequence, bytes: header_bytes } = header;
@@ -114,25 +139,96 @@ impl OrderedEntry {
         sequence: u64,
         payloads: &Payloads,
     ) -> Option<SealedBatch> {
-        let mut header = [&[0; LENGTH_BYTES][..], &command_prefix(session), &[0; 8]].concat();
-        let (header_bytes, sequence_at) = (header.len() - LENGTH_BYTES, header.len() - 8);
-        let mut packed =
-            Vec::with_capacity(payloads.packed_bytes() + payloads.len() * header_bytes);
-        for (payload, sequence) in payloads.iter().zip(sequence..) {
-            let length = u32::try_from(header_bytes + payload.len()).ok()?;
-            header[..LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
-            header[sequence_at..].copy_from_slice(&sequence.to_le_bytes());
-            packed.extend_from_slice(&header);
-            packed.extend_from_slice(payload);
-        }
-        SealedBatch::from_packed(payloads.len() as u32, packed.into(), Replies::Last)
+        let prefix = prefix(COMMAND_BYTE, session);
+        let commands = with_headers(&prefix, |at| (sequence + at).to_le_bytes(), payloads)?;
+        Some(SealedBatch { commands, replies: Replies::Last })
+    }
+
+    /// Encodes `payloads` as calls of `session`, numbered from `request`. They must be within the
+    /// window that starts at `first`. Returns `None` if they exceed the batch limits.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn encode_calls(
+        session: SessionId,
+        request: RequestId,
+        first: RequestId,
+        payloads: &Payloads,
+    ) -> Option<Payloads> {
+        with_headers(
+            &prefix(CALL_BYTE, session),
+            |at| call_numbers(request.0 + at, first),
+            payloads,
+        )
     }
 }
 
-fn command_prefix(session: SessionId) -> Vec<u8> {
-    let mut prefix = vec![COMMAND_BYTE];
+fn prefix(kind: u8, session: SessionId) -> Vec<u8> {
+    let mut prefix = vec![kind];
     varint::put(&mut prefix, session.0);
     prefix
+}
+
+#[inline]
+fn call_numbers(request: u64, first: RequestId) -> [u8; 10] {
+    let distance = u16::try_from(request - first.0).expect("a call is within its window");
+    let mut numbers = [0; 10];
+    numbers[..8].copy_from_slice(&request.to_le_bytes());
+    numbers[8..].copy_from_slice(&distance.to_le_bytes());
+    numbers
+}
+
+/// Puts `prefix`, and the `numbers` for its position, in front of each payload.
+fn with_headers<const N: usize>(
+    prefix: &[u8],
+    numbers: impl Fn(u64) -> [u8; N],
+    payloads: &Payloads,
+) -> Option<Payloads> {
+    let bytes = payloads.packed_bytes() + payloads.len() * (prefix.len() + N);
+    if bytes > BATCH_BYTES_MAX || !(1..=BATCH_COMMANDS_MAX).contains(&payloads.len()) {
+        return None;
+    }
+    let mut packed = Buffer::with_capacity(bytes.next_power_of_two());
+    for (payload, at) in payloads.iter().zip(0..) {
+        let length =
+            Some(prefix.len() + N + payload.len()).filter(|it| *it <= PAYLOAD_BYTES_MAX)?;
+        packed.extend(&(length as u32).to_le_bytes());
+        packed.extend(prefix);
+        packed.extend(&numbers(at));
+        packed.extend(payload);
+    }
+    Some(Payloads::from_valid(payloads.len() as u32, packed.freeze()))
+}
+
+/// The fields that precede the payload of an ordered request or a call.
+#[derive(Clone, Copy)]
+pub(super) struct RequestHeader {
+    pub(super) session: SessionId,
+    pub(super) request: RequestId,
+    pub(super) first: RequestId,
+    pub(super) is_call: bool,
+    /// The encoded length.
+    pub(super) bytes: usize,
+}
+
+impl RequestHeader {
+    #[inline]
+    pub(super) fn decode(entry: &[u8]) -> Option<Self> {
+        let (&kind, mut rest) = entry.split_first()?;
+        let (session, request, first) = match kind {
+            ORDERED_BYTE => take_request(&mut rest).ok()?,
+            CALL_BYTE => {
+                let session = SessionId(positive(&mut rest).ok()?);
+                let (&[request @ .., low, high], payload) = rest.split_first_chunk::<10>()?;
+                let request = u64::from_le_bytes(request);
+                let first = request.checked_sub(u16::from_le_bytes([low, high]).into());
+                rest = payload;
+                (session, RequestId(request), RequestId(first.filter(|first| *first > 0)?))
+            }
+            _ => return None,
+        };
+        let (is_call, bytes) = (kind == CALL_BYTE, entry.len() - rest.len());
+        Some(Self { session, request, first, is_call, bytes })
+    }
 }
 
 /// The fields that precede a command's payload.

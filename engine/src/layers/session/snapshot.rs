@@ -9,7 +9,6 @@
 //!
 //! Sessions and replies are ordered by id, so equal tables have equal encodings.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::BufMut;
@@ -18,10 +17,11 @@ use crate::LogIndex;
 use crate::layers::section::{
     DecodeError, Records, Section, check_limits, take_bytes, take_numbers,
 };
-use crate::layers::session::table::{Session, Table, cost};
+use crate::layers::session::replies::Replies;
+use crate::layers::session::table::{Session, Table};
 use crate::layers::session::{Owner, RequestId, SessionId, SessionLimits};
 use crate::layers::varint;
-use crate::limits::{SESSION_REPLY_BYTES_MAX, SESSION_WINDOW_MAX, SESSIONS_MAX};
+use crate::limits::{SESSION_CALLS_MAX, SESSION_REPLY_BYTES_MAX, SESSIONS_MAX};
 
 /// The decoder's state between two records.
 #[derive(Debug, Default)]
@@ -44,20 +44,17 @@ impl Section for Table {
         self.limits().encode(header);
         varint::put_all(header, [wall_ms, clock_ms, sessions.len() as u64]);
         let mut sessions = sessions.into_iter();
-        // The session whose replies are being written, and the id at which to continue.
-        let mut open: Option<(Arc<Session>, RequestId)> = None;
+        // The session whose replies are being written, and the position at which to continue.
+        let mut open: Option<(Arc<Session>, usize)> = None;
         Box::new(move |out| {
             if let Some((session, from)) = &mut open
-                && let Some((request, reply)) = session.replies.range(*from..).next()
+                && let Some((request, reply)) = session.replies.nth(*from)
             {
                 sometimes!(session_replies_in_snapshot);
-                let length = reply.as_ref().map_or(0, |reply| reply.len() as u64 + 1);
+                let length = reply.map_or(0, |reply| reply.len() as u64 + 1);
                 varint::put_all(out, [request.0 - session.first.0, length]);
-                out.put_slice(reply.as_deref().unwrap_or_default());
-                match request.0.checked_add(1) {
-                    Some(next) => *from = RequestId(next),
-                    None => open = None,
-                }
+                out.put_slice(reply.unwrap_or_default());
+                *from += 1;
                 return true;
             }
             let Some((id, session)) = sessions.next() else { return false };
@@ -67,7 +64,7 @@ impl Section for Table {
             if let Some(owner) = session.owner {
                 varint::put(out, owner.0);
             }
-            open = Some((session, first));
+            open = Some((session, 0));
             true
         })
     }
@@ -115,13 +112,13 @@ fn decode_session(
     let used = base_index(SessionId(id)).checked_add(used);
     let used = LogIndex(used.ok_or("a session's last-use index overflows")?);
     let used_ms = clock_ms.checked_sub(idle_ms).ok_or("a session's idle time exceeds the clock")?;
-    if id <= cursor.id || first == 0 || replies > SESSION_WINDOW_MAX {
+    if id <= cursor.id || first == 0 || replies > SESSION_CALLS_MAX {
         return Err(
             "a session is out of order, starts at request 0, or has too many replies".into()
         );
     }
     let first = RequestId(first);
-    let session = Session { owner, used, used_ms, first, replies: BTreeMap::new(), kept_bytes: 0 };
+    let session = Session { owner, used, used_ms, first, replies: Replies::default() };
     *cursor = Cursor { id, open: Some((session, replies)) };
     Ok(replies)
 }
@@ -130,7 +127,7 @@ fn decode_session(
 fn decode_reply(session: &mut Session, rest: &mut &[u8]) -> Result<(), DecodeError> {
     let [offset, length] = take_numbers(rest)?;
     let request = RequestId(session.first.0.checked_add(offset).ok_or("a request id overflows")?);
-    if session.replies.last_key_value().is_some_and(|(last, _)| *last >= request) {
+    if session.replies.last() >= Some(request) {
         return Err("replies are out of order".into());
     }
     let reply = match length.checked_sub(1) {
@@ -138,8 +135,7 @@ fn decode_reply(session: &mut Session, rest: &mut &[u8]) -> Result<(), DecodeErr
         Some(length) if length <= SESSION_REPLY_BYTES_MAX => Some(take_bytes(rest, length)?),
         Some(_) => return Err("a reply is too large".into()),
     };
-    session.kept_bytes += cost(reply.as_ref());
-    session.replies.insert(request, reply);
+    session.replies.insert(request, reply.as_deref());
     Ok(())
 }
 

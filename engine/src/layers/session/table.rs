@@ -1,8 +1,8 @@
 //! [`Table`]: all sessions of a shard, updated one entry at a time. Its invariants are:
 //!
 //! ```text
-//! first <= id of each reply              every session is in `by_use` at its `used`, and nothing else is
-//! used_ms <= clock_ms                    `kept_bytes` is the sum over all sessions
+//! first <= id of each reply              every session is in `by_use` once, and nothing else is
+//! used_ms <= clock_ms                    `kept` is the sum over all sessions
 //! ```
 
 use std::cmp::Ordering;
@@ -14,9 +14,12 @@ use bytes::Bytes;
 
 use crate::LogIndex;
 use crate::layers::session::bounds::SessionLimits;
+use crate::layers::session::ordered::RequestHeader;
+use crate::layers::session::replies::{OVERHEAD_BYTES, Replies};
 use crate::layers::session::{Owner, RequestId, SessionId};
 use crate::limits::{
-    SESSION_REPLY_COST_BYTES, SESSION_TICKS_PER_TIMEOUT, SESSION_WINDOW_MAX, SESSIONS_SWEPT_MAX,
+    SESSION_CALLS_MAX, SESSION_REPLY_COST_BYTES, SESSION_TICKS_PER_TIMEOUT, SESSION_WINDOW_MAX,
+    SESSIONS_SWEPT_MAX,
 };
 
 /// One session.
@@ -31,34 +34,103 @@ pub(crate) struct Session {
     pub(crate) used_ms: u64,
     /// The lowest unacknowledged request.
     pub(crate) first: RequestId,
-    /// Replies of the applied requests from `first` on. `None` if the reply was not cached.
-    pub(crate) replies: BTreeMap<RequestId, Option<Bytes>>,
-    /// The size of `replies` in bytes, as counted towards the limits.
-    pub(crate) kept_bytes: u64,
-}
-
-/// Returns the bytes that a cached reply counts towards the limits, including overhead.
-pub(crate) fn cost(reply: Option<&Bytes>) -> u64 {
-    SESSION_REPLY_COST_BYTES + reply.map_or(0, |reply| reply.len() as u64)
+    /// Replies of the applied requests from `first` on.
+    pub(crate) replies: Replies,
 }
 
 impl Session {
     /// Returns the highest sequence number that is already applied or acknowledged.
+    #[inline]
     fn last_in_order(&self) -> RequestId {
-        self.replies.last_key_value().map_or(RequestId(self.first.0 - 1), |(last, _)| *last)
+        self.replies.last().unwrap_or(RequestId(self.first.0 - 1))
+    }
+}
+
+/// The replies of all sessions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Kept {
+    count: u64,
+    /// The bytes that count towards the limits.
+    cost: u64,
+}
+
+impl Kept {
+    fn add(&mut self, replies: &Replies) {
+        self.count += replies.len() as u64;
+        self.cost += replies.cost();
     }
 
-    /// Raises the lowest unacknowledged id to `first`, drops the replies below it and returns the
-    /// bytes that they counted towards the limits.
-    fn acknowledge(&mut self, first: RequestId) -> u64 {
-        self.first = self.first.max(first);
-        let before = self.kept_bytes;
-        while let Some(oldest) = self.replies.first_entry()
-            && *oldest.key() < self.first
-        {
-            self.kept_bytes -= cost(oldest.remove().as_ref());
+    fn subtract(&mut self, replies: &Replies) {
+        self.count -= replies.len() as u64;
+        self.cost -= replies.cost();
+    }
+}
+
+/// A session that one or more consecutive entries use.
+pub(super) struct InUse<'a> {
+    session: &'a mut Session,
+    kept: &'a mut Kept,
+    limits: &'a SessionLimits,
+}
+
+impl InUse<'_> {
+    /// Records a use by the entry at `index`, and drops the replies below `first`.
+    #[inline]
+    fn acknowledge(&mut self, index: LogIndex, first: RequestId) {
+        self.session.used = index;
+        if first > self.session.first {
+            self.session.first = first;
+            self.kept.subtract(&self.session.replies);
+            self.session.replies.remove_before(first);
+            self.kept.add(&self.session.replies);
         }
-        before - self.kept_bytes
+    }
+
+    /// Decides whether to apply the ordered request in the entry at `index`.
+    ///
+    /// Ordered requests are applied without gaps, so the session need not record each one whose
+    /// reply is not cached, only the latest. Their window is therefore larger than the configured one.
+    #[inline]
+    pub(super) fn admit(&mut self, index: LogIndex, header: RequestHeader) -> Admission {
+        self.acknowledge(index, header.first);
+        let (session, request) = (&*self.session, header.request);
+        let window = if header.is_call { SESSION_CALLS_MAX } else { SESSION_WINDOW_MAX };
+        let last = session.last_in_order();
+        if session.first > request {
+            Admission::Acknowledged
+        } else if request <= last {
+            Admission::Duplicate(session.replies.get(request).flatten().map(Bytes::copy_from_slice))
+        } else if request.0 - last.0 > 1 || request.0 - session.first.0 >= window {
+            Admission::WindowFull
+        } else if session.replies.cost() >= self.limits.session_bytes && request != session.first {
+            Admission::RepliesFull
+        } else {
+            Admission::Apply
+        }
+    }
+
+    /// Records the reply to an ordered request that was admitted.
+    #[inline]
+    pub(super) fn applied(&mut self, header: RequestHeader, reply: &[u8]) {
+        if self.session.replies.pop_uncached() {
+            self.kept.count -= 1;
+            self.kept.cost -= SESSION_REPLY_COST_BYTES;
+        }
+        // Older entries must keep the same replies as they did in earlier releases.
+        let overhead = if header.is_call { OVERHEAD_BYTES } else { SESSION_REPLY_COST_BYTES };
+        self.keep(header.request, reply, overhead);
+    }
+
+    /// Caches a reply if the shard has room for it, counting `overhead` bytes for each reply.
+    #[inline]
+    fn keep(&mut self, request: RequestId, reply: &[u8], overhead: u64) {
+        let (Kept { count, cost }, bytes) = (*self.kept, reply.len() as u64);
+        let used = cost - count * (SESSION_REPLY_COST_BYTES - overhead);
+        let fits =
+            bytes <= self.limits.reply_bytes && used + bytes + overhead <= self.limits.shard_bytes;
+        self.session.replies.insert(request, fits.then_some(reply));
+        self.kept.count += 1;
+        self.kept.cost += SESSION_REPLY_COST_BYTES + if fits { bytes } else { 0 };
     }
 }
 
@@ -76,7 +148,7 @@ pub(crate) enum Admission {
 }
 
 /// All sessions of a shard.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Table {
     limits: SessionLimits,
     /// The highest wall clock value of any tick.
@@ -85,9 +157,17 @@ pub(crate) struct Table {
     clock_ms: u64,
     /// The sessions, shared copy-on-write with a snapshot in progress.
     sessions: BTreeMap<SessionId, Arc<Session>>,
-    /// The sessions, indexed by their last use. An entry uses at most one session.
+    /// The sessions, indexed by their last use. An entry uses at most one session. The key of the
+    /// last one may be an earlier use, which keeps its consecutive entries cheap.
     by_use: BTreeMap<LogIndex, SessionId>,
-    kept_bytes: u64,
+    kept: Kept,
+}
+
+impl PartialEq for Table {
+    fn eq(&self, other: &Self) -> bool {
+        (self.limits, self.clocks(), &self.sessions)
+            == (other.limits, other.clocks(), &other.sessions)
+    }
 }
 
 impl Table {
@@ -107,12 +187,12 @@ impl Table {
 
     /// Returns the size of all cached replies in bytes, including overhead.
     pub(crate) fn kept_bytes(&self) -> u64 {
-        self.kept_bytes
+        self.kept.cost
     }
 
     /// Returns whether a request was applied and is not acknowledged yet.
     pub(crate) fn has_applied(&self, id: SessionId, request: RequestId) -> bool {
-        self.sessions.get(&id).is_some_and(|session| session.replies.contains_key(&request))
+        self.sessions.get(&id).is_some_and(|session| session.replies.get(request).is_some())
     }
 
     /// Returns the latest wall clock and the session clock.
@@ -127,7 +207,8 @@ impl Table {
 
     /// Adds a session from a snapshot. Returns `false` if it conflicts with an existing session.
     pub(crate) fn insert(&mut self, id: SessionId, session: Session) -> bool {
-        self.kept_bytes += session.kept_bytes;
+        self.kept.add(&session.replies);
+        self.update_last_key();
         self.by_use.insert(session.used, id).is_none()
             && self.sessions.insert(id, Arc::new(session)).is_none()
     }
@@ -160,8 +241,7 @@ impl Table {
             used: index,
             used_ms: self.clock_ms,
             first: RequestId(1),
-            replies: BTreeMap::new(),
-            kept_bytes: 0,
+            replies: Replies::default(),
         };
         let is_new = self.insert(id, session);
         assert!(is_new, "the entry at {index} was already applied");
@@ -186,15 +266,16 @@ impl Table {
             sometimes!(session_request_acknowledged);
             return Admission::Acknowledged;
         }
-        if let Some(reply) = session.replies.get(&request) {
+        if let Some(reply) = session.replies.get(request) {
             sometimes!(session_reply_gone, reply.is_none());
-            return Admission::Duplicate(reply.clone());
+            return Admission::Duplicate(reply.map(Bytes::copy_from_slice));
         }
         if request.0.saturating_sub(session.first.0) >= limits.window {
             sometimes!(session_window_full);
             return Admission::WindowFull;
         }
-        if session.kept_bytes >= limits.session_bytes && !(in_turn && request == session.first) {
+        if session.replies.cost() >= limits.session_bytes && !(in_turn && request == session.first)
+        {
             sometimes!(session_replies_full);
             return Admission::RepliesFull;
         }
@@ -203,66 +284,14 @@ impl Table {
 
     /// Records the reply to an admitted request that has been applied.
     pub(crate) fn applied(&mut self, id: SessionId, request: RequestId, reply: &[u8]) {
-        let Some(session) = self.sessions.get_mut(&id) else { return };
-        let bytes = reply.len() as u64;
-        let fits = bytes <= self.limits.reply_bytes
-            && self.kept_bytes.saturating_add(bytes + SESSION_REPLY_COST_BYTES)
-                <= self.limits.shard_bytes;
-        // Copy the reply, because it may be a slice of a much larger buffer.
-        let kept = fits.then(|| Bytes::copy_from_slice(reply));
-        let added = cost(kept.as_ref());
-        let session = Arc::make_mut(session);
-        session.kept_bytes += added;
-        self.kept_bytes += added;
-        session.replies.insert(request, kept);
+        let Some(session) = self.sessions.get_mut(&id).map(Arc::make_mut) else { return };
+        let mut session = InUse { session, kept: &mut self.kept, limits: &self.limits };
+        session.keep(request, reply, SESSION_REPLY_COST_BYTES);
     }
 
     /// Returns true if an ordered entry with this number is applied or acknowledged.
     pub(crate) fn is_past(&self, id: SessionId, number: RequestId) -> bool {
         self.sessions.get(&id).is_some_and(|session| number <= session.last_in_order())
-    }
-
-    /// Decides whether to apply the ordered request in the entry at `index`.
-    ///
-    /// Ordered requests are applied without gaps, so the session need not record each one whose
-    /// reply is not cached, only the latest. The request window is therefore `SESSION_WINDOW_MAX`
-    /// rather than the configured size.
-    pub(crate) fn admit_ordered(
-        &mut self,
-        index: LogIndex,
-        id: SessionId,
-        request: RequestId,
-        first: RequestId,
-    ) -> Admission {
-        let session_bytes = self.limits.session_bytes;
-        let Some(session) = self.find_used(index, id, first) else {
-            return Admission::UnknownSession;
-        };
-        let last = session.last_in_order();
-        if session.first > request {
-            Admission::Acknowledged
-        } else if request <= last {
-            Admission::Duplicate(session.replies.get(&request).cloned().flatten())
-        } else if request.0 - last.0 > 1 || request.0 - session.first.0 >= SESSION_WINDOW_MAX {
-            Admission::WindowFull
-        } else if session.kept_bytes >= session_bytes && request != session.first {
-            Admission::RepliesFull
-        } else {
-            Admission::Apply
-        }
-    }
-
-    /// Records the reply to an ordered request that was admitted.
-    pub(crate) fn applied_in_order(&mut self, id: SessionId, request: RequestId, reply: &[u8]) {
-        if let Some(session) = self.sessions.get_mut(&id).map(Arc::make_mut)
-            && let Some(last) = session.replies.last_entry()
-            && last.get().is_none()
-        {
-            last.remove();
-            session.kept_bytes -= cost(None);
-            self.kept_bytes -= cost(None);
-        }
-        self.applied(id, request, reply);
     }
 
     /// Decides whether to apply a command, without modifying the table.
@@ -329,13 +358,15 @@ impl Table {
     /// Frees as many sessions as a [sweep](Self::sweep) after each of `entries` entries would.
     pub(crate) fn sweep_after(&mut self, entries: usize) {
         for _ in 0..entries * SESSIONS_SWEPT_MAX {
-            let Some((_, id)) = self.by_use.first_key_value() else { return };
-            let id = *id;
-            if !self.sessions.get(&id).is_some_and(|session| self.is_due(session)) {
-                return;
-            }
+            let Some(id) = self.next_expired() else { return };
             self.remove(id);
         }
+    }
+
+    /// Returns the session that a sweep would free next.
+    pub(super) fn next_expired(&self) -> Option<SessionId> {
+        let (_, id) = self.by_use.first_key_value()?;
+        self.is_due(self.sessions.get(id)?).then_some(*id)
     }
 
     /// Returns `true` if a session has been idle for the timeout.
@@ -346,16 +377,39 @@ impl Table {
     /// Looks up a session, marks it as used by the entry at `index` and acknowledges the replies
     /// below `first`.
     fn find_used(&mut self, index: LogIndex, id: SessionId, first: RequestId) -> Option<&Session> {
-        if self.sessions.get(&id).is_some_and(|session| self.is_due(session)) {
+        let mut found = self.use_at(index, id)?;
+        found.acknowledge(index, first);
+        Some(found.session)
+    }
+
+    /// Looks up a session for the entry at `index`, and makes it the most recently used one.
+    fn use_at(&mut self, index: LogIndex, id: SessionId) -> Option<InUse<'_>> {
+        let session = self.sessions.get(&id)?;
+        if self.is_due(session) {
             self.remove(id);
+        } else if self.by_use.last_key_value().is_none_or(|(_, last)| *last != id) {
+            self.by_use.remove(&session.used);
+            self.update_last_key();
+            self.by_use.insert(index, id);
         }
         let session = Arc::make_mut(self.sessions.get_mut(&id)?);
-        self.by_use.remove(&session.used);
-        self.by_use.insert(index, id);
-        session.used = index;
-        session.used_ms = self.clock_ms;
-        self.kept_bytes -= session.acknowledge(first);
-        Some(session)
+        (session.used, session.used_ms) = (index, self.clock_ms);
+        Some(InUse { session, kept: &mut self.kept, limits: &self.limits })
+    }
+
+    /// Like [`Table::use_at`], for an ordered request. Owned sessions accept none.
+    pub(super) fn use_ordered(&mut self, index: LogIndex, id: SessionId) -> Option<InUse<'_>> {
+        if self.is_foreign(id, None) { None } else { self.use_at(index, id) }
+    }
+
+    fn update_last_key(&mut self) {
+        if let Some(last) = self.by_use.last_entry()
+            && let Some(session) = self.sessions.get(last.get())
+            && session.used != *last.key()
+        {
+            let id = last.remove();
+            self.by_use.insert(session.used, id);
+        }
     }
 
     /// Evicts the least recently used sessions until at most `sessions_max` remain.
@@ -369,9 +423,10 @@ impl Table {
     }
 
     fn remove(&mut self, id: SessionId) {
+        self.update_last_key();
         if let Some(session) = self.sessions.remove(&id) {
             self.by_use.remove(&session.used);
-            self.kept_bytes -= session.kept_bytes;
+            self.kept.subtract(&session.replies);
         }
     }
 
@@ -380,18 +435,16 @@ impl Table {
     pub(crate) fn assert_whole(&self) {
         assert_eq!(self.by_use.len(), self.sessions.len());
         assert!(self.sessions.len() as u64 <= self.limits.sessions);
-        for (used, id) in &self.by_use {
+        for (used, id) in self.by_use.iter().rev().skip(1) {
             assert_eq!(self.sessions[id].used, *used);
         }
-        let mut sum = 0;
+        let mut sum = Kept::default();
         for session in self.sessions.values() {
             assert!(session.used_ms <= self.clock_ms);
-            assert!(session.replies.keys().all(|request| *request >= session.first));
-            let kept: u64 = session.replies.values().map(|reply| cost(reply.as_ref())).sum();
-            assert_eq!(kept, session.kept_bytes);
-            sum += kept;
+            assert!(session.replies.nth(0).is_none_or(|(request, _)| request >= session.first));
+            sum.add(&session.replies);
         }
-        assert_eq!(sum, self.kept_bytes);
+        assert_eq!(sum, self.kept);
     }
 }
 

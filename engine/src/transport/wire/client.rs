@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
-pub use self::batch::{AnyRequest, AnyResponse};
+pub use self::batch::{AnyRequest, AnyResponse, RECEIVING_ID};
 use crate::layers::LayerMap;
 use crate::limits::{
     PAYLOAD_BYTES_MAX, RECEIVE_CHUNK_BYTES, REFUSAL_TEXT_BYTES_MAX, REMOTE_REPLY_BYTES_MAX,
@@ -45,6 +45,8 @@ mod kind {
     pub(super) const BALANCER: u8 = 7;
     pub(super) const CATALOG: u8 = 8;
     pub(super) const VERIFY: u8 = 9;
+    pub(super) const ROUND: u8 = 10;
+    pub(super) const CANCEL: u8 = 11;
     pub(super) const DESCRIPTION: u8 = 129;
     pub(super) const COMMITTED: u8 = 130;
     pub(super) const ANSWER: u8 = 131;
@@ -176,20 +178,32 @@ impl From<Problem> for InvalidMessage {
 impl Request {
     /// Appends this request to `out`. Its payload must not exceed [`PAYLOAD_BYTES_MAX`].
     pub fn encode(&self, id: u64, out: &mut BytesMut) {
-        put_message(id, out, |out| {
-            let (kind, shard, payload) = match self {
-                Self::Describe => return kind::DESCRIBE,
-                Self::Propose(shard, payload) => (kind::PROPOSE, shard, payload),
-                Self::Query(shard, payload) => (kind::QUERY, shard, payload),
-                Self::QueryReplica(shard, payload, staleness) => {
-                    out.put_u64_le(staleness.map_or(u64::MAX, micros));
-                    (kind::QUERY_REPLICA, shard, payload)
-                }
-            };
-            out.put_u32_le(shard.0);
-            out.put_slice(payload);
-            kind
-        });
+        put_message(id, out, |out| self.put_body(out));
+    }
+
+    /// Returns the payload of a proposal or a query.
+    #[doc(hidden)]
+    pub fn payload_mut(&mut self) -> Option<&mut Bytes> {
+        match self {
+            Self::Describe => None,
+            Self::Propose(_, it) | Self::Query(_, it) | Self::QueryReplica(_, it, _) => Some(it),
+        }
+    }
+
+    /// Appends the body, and returns its kind.
+    fn put_body(&self, out: &mut BytesMut) -> u8 {
+        let (kind, shard, payload) = match self {
+            Self::Describe => return kind::DESCRIBE,
+            Self::Propose(shard, payload) => (kind::PROPOSE, shard, payload),
+            Self::Query(shard, payload) => (kind::QUERY, shard, payload),
+            Self::QueryReplica(shard, payload, staleness) => {
+                out.put_u64_le(staleness.map_or(u64::MAX, micros));
+                (kind::QUERY_REPLICA, shard, payload)
+            }
+        };
+        out.put_u32_le(shard.0);
+        out.put_slice(payload);
+        kind
     }
 
     /// Consumes the next request and its id from `received`. Returns `None` if the request is
@@ -330,6 +344,11 @@ fn micros(duration: Duration) -> u64 {
 
 /// Appends a message. `put_body` appends its body and returns its kind.
 fn put_message(id: u64, out: &mut BytesMut, put_body: impl FnOnce(&mut BytesMut) -> u8) {
+    put_start(id, out, put_body, &[]);
+}
+
+/// Like [`put_message`], for a body that ends with `rest`, which the caller sends itself.
+fn put_start(id: u64, out: &mut BytesMut, put_body: impl FnOnce(&mut BytesMut) -> u8, rest: &[u8]) {
     let start = out.len();
     out.put_bytes(0, HEADER_BYTES);
     let kind = put_body(out);
@@ -338,9 +357,14 @@ fn put_message(id: u64, out: &mut BytesMut, put_body: impl FnOnce(&mut BytesMut)
     let mut fields = &mut checked[..];
     fields.put_slice(&MAGIC);
     fields.put_slice(&[VERSION, kind]);
-    fields.put_u32_le(u32::try_from(body.len()).expect("bodies are limited to megabytes"));
+    fields.put_u32_le(
+        u32::try_from(body.len() + rest.len()).expect("bodies are limited to megabytes"),
+    );
     fields.put_u64_le(id);
-    fields.put_u32_le(crc32fast::hash(body));
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(body);
+    hasher.update(rest);
+    fields.put_u32_le(hasher.finalize());
     checksum.copy_from_slice(&crc32fast::hash(checked).to_le_bytes());
 }
 

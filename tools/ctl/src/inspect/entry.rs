@@ -101,7 +101,10 @@ fn command(shard: ShardId, payload: &[u8]) -> String {
             Some(OrderedEntry::Command { session, sequence, payload }) => {
                 format!("command {sequence} of producer {shard}-{session}: {}", plain(&payload))
             }
-            Some(OrderedEntry::Request { session, request, first, payload }) => {
+            Some(
+                OrderedEntry::Request { session, request, first, payload }
+                | OrderedEntry::Call { session, request, first, payload, .. },
+            ) => {
                 format!("ONCE {shard}-{session} {request} {first} {}", plain(&payload))
             }
             _ => plain(payload),

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::{Cause, InvalidMessage, Request, Response, kind, micros, put_message, take_message};
+use super::{
+    Cause, InvalidMessage, Request, Response, kind, micros, put_message, put_start, take_message,
+};
 use crate::digests::Verification;
 use crate::limits::{
     BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, BATCH_REPLY_BYTES_MAX, PAYLOAD_BYTES_MAX,
@@ -26,6 +28,14 @@ const RELAY_BIT: u64 = 1 << 61;
 
 /// Set with [`IS_UPGRADED_BIT`] in the id of an [`AnyRequest::CanVerify`].
 const CAN_VERIFY_BIT: u64 = 1 << 60;
+
+/// Set with [`IS_UPGRADED_BIT`] in the id of an [`AnyRequest::HasRounds`].
+const HAS_ROUNDS_BIT: u64 = 1 << 59;
+
+/// The id of the responses with which a node reports that requests are arriving slowly. It sends them
+/// only after an [`AnyRequest::HasRounds`].
+#[doc(hidden)]
+pub const RECEIVING_ID: u64 = u64::MAX;
 
 /// The reply modes of a batch, indexed by their wire values.
 const REPLIES: [Replies; 3] = [Replies::None, Replies::Last, Replies::All];
@@ -63,6 +73,16 @@ pub enum AnyRequest {
     CanVerify,
     /// Asks the leader of a shard to compare the replicas, and to wait at most this long for them.
     Verify(ShardId, Duration),
+    /// Asks whether all nodes support rounds. It is safe to send to any node.
+    #[doc(hidden)]
+    HasRounds,
+    /// Stands for one request per payload, with consecutive ids. The first field is such a request
+    /// without a payload. [`AnyResponse::Committed`] answers several of them, even queries.
+    #[doc(hidden)]
+    Round(Request, Payloads),
+    /// Ends the wait of the [`AnyRequest::ReadLog`] with the same id. It needs rounds.
+    #[doc(hidden)]
+    Cancel,
 }
 
 /// A response from a node of any version.
@@ -90,6 +110,7 @@ impl AnyRequest {
         match self {
             Self::IsUpgraded => number | IS_UPGRADED_BIT,
             Self::CanVerify => number | IS_UPGRADED_BIT | CAN_VERIFY_BIT,
+            Self::HasRounds => number | IS_UPGRADED_BIT | HAS_ROUNDS_BIT,
             Self::HealthReports { relay: false } => number | HEALTH_BIT,
             Self::HealthReports { relay: true } => number | HEALTH_BIT | RELAY_BIT,
             Self::Basic(_)
@@ -97,6 +118,8 @@ impl AnyRequest {
             | Self::ReadLog(..)
             | Self::Balancer(_)
             | Self::Catalog(_)
+            | Self::Round(..)
+            | Self::Cancel
             | Self::Verify(..) => number,
         }
     }
@@ -104,23 +127,46 @@ impl AnyRequest {
     /// Returns true if the request may change the state of a shard.
     #[must_use]
     pub fn is_proposal(&self) -> bool {
-        matches!(self, Self::Basic(Request::Propose(..)) | Self::Batch(..))
+        matches!(
+            self,
+            Self::Basic(Request::Propose(..))
+                | Self::Round(Request::Propose(..), _)
+                | Self::Batch(..)
+        )
     }
 
     /// Appends this request to `out`, with an id from [`AnyRequest::id`].
     pub fn encode(&self, id: u64, out: &mut BytesMut) {
+        let rest = self.encode_start(id, out);
+        out.put_slice(&rest);
+    }
+
+    /// Like [`encode`](Self::encode), but returns the end of the message instead of copying it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn encode_start(&self, id: u64, out: &mut BytesMut) -> Bytes {
         match self {
             Self::Basic(request) => request.encode(id, out),
-            Self::IsUpgraded | Self::CanVerify | Self::HealthReports { .. } => {
+            Self::IsUpgraded | Self::CanVerify | Self::HasRounds | Self::HealthReports { .. } => {
                 Request::Describe.encode(id, out)
             }
-            Self::Batch(shard, batch) => put_message(id, out, |out| {
-                let replies = REPLIES.iter().position(|replies| *replies == batch.replies());
-                out.put_u32_le(shard.0);
-                out.put_u16_le(replies.expect("all are listed") as u16);
-                put_payloads(batch.commands(), out);
-                kind::BATCH
-            }),
+            Self::Batch(shard, batch) => {
+                return put_up_to(batch.commands(), id, out, &|out| {
+                    let replies = REPLIES.iter().position(|replies| *replies == batch.replies());
+                    out.put_u32_le(shard.0);
+                    out.put_u16_le(replies.expect("all are listed") as u16);
+                    kind::BATCH
+                });
+            }
+            Self::Round(each, payloads) => {
+                return put_up_to(payloads, id, out, &|out| {
+                    let at = out.len();
+                    out.put_u16_le(0);
+                    out[at] = each.put_body(out);
+                    kind::ROUND
+                });
+            }
+            Self::Cancel => put_message(id, out, |_| kind::CANCEL),
             Self::ReadLog(shard, read) => put_message(id, out, |out| {
                 out.put_u32_le(shard.0);
                 out.put_slice(read);
@@ -140,6 +186,7 @@ impl AnyRequest {
                 kind::VERIFY
             }),
         }
+        Bytes::new()
     }
 
     /// Consumes the next request and its id from `received`. Returns `None` if the request is
@@ -149,7 +196,13 @@ impl AnyRequest {
     ///
     /// Returns [`InvalidMessage`] if the bytes violate the protocol.
     pub fn decode(received: &mut BytesMut) -> Result<Option<(u64, Self)>, InvalidMessage> {
-        let limit = |kind| if kind == kind::BATCH { BATCH_BYTES_MAX } else { PAYLOAD_BYTES_MAX };
+        let limit = |kind| {
+            if matches!(kind, kind::BATCH | kind::ROUND) {
+                BATCH_BYTES_MAX
+            } else {
+                PAYLOAD_BYTES_MAX
+            }
+        };
         let Some((id, kind, mut body)) = take_message(received, limit)? else { return Ok(None) };
         let request = if kind == kind::BATCH {
             let shard = ShardId(get_u32(&mut body)?);
@@ -157,6 +210,10 @@ impl AnyRequest {
             let replies = *replies.ok_or(InvalidMessage("unknown reply mode"))?;
             let batch = SealedBatch::from_packed(get_u32(&mut body)?, body, replies);
             Self::Batch(shard, batch.ok_or(InvalidMessage("a malformed or oversized batch"))?)
+        } else if kind == kind::ROUND {
+            take_round(body)?
+        } else if kind == kind::CANCEL {
+            finish(&body).map(|()| Self::Cancel)?
         } else if kind == kind::READ_LOG {
             Self::ReadLog(ShardId(get_u32(&mut body)?), body)
         } else if kind == kind::BALANCER {
@@ -170,6 +227,7 @@ impl AnyRequest {
         } else {
             match Request::from_body(kind, body)? {
                 Request::Describe if id & IS_UPGRADED_BIT != 0 => match id & CAN_VERIFY_BIT {
+                    0 if id & HAS_ROUNDS_BIT != 0 => Self::HasRounds,
                     0 => Self::IsUpgraded,
                     _ => Self::CanVerify,
                 },
@@ -186,6 +244,10 @@ impl AnyRequest {
 impl AnyResponse {
     /// The response to [`AnyRequest::CanVerify`].
     pub const CAN_VERIFY: Self = Self::Basic(Response::Answer(Bytes::from_static(&[2])));
+
+    /// The positive response to [`AnyRequest::HasRounds`].
+    #[doc(hidden)]
+    pub const HAS_ROUNDS: Self = Self::Basic(Response::Answer(Bytes::from_static(&[3])));
 
     /// Creates the response to [`AnyRequest::IsUpgraded`].
     #[must_use]
@@ -259,6 +321,39 @@ impl AnyResponse {
         };
         Ok(Some((id, response)))
     }
+}
+
+/// Appends a message that ends with `payloads`, except for their buffer, which it returns.
+fn put_up_to(
+    payloads: &Payloads,
+    id: u64,
+    out: &mut BytesMut,
+    put_fields: &dyn Fn(&mut BytesMut) -> u8,
+) -> Bytes {
+    let rest = payloads.buffer();
+    let put_body = |out: &mut BytesMut| {
+        let kind = put_fields(out);
+        out.put_u32_le(payloads.len() as u32);
+        if payloads.len() == 1 {
+            out.put_u32_le(rest.len() as u32);
+        }
+        kind
+    };
+    put_start(id, out, put_body, rest);
+    rest.clone()
+}
+
+fn take_round(mut body: Bytes) -> Result<AnyRequest, InvalidMessage> {
+    const MALFORMED: InvalidMessage = InvalidMessage("a malformed or oversized round");
+    let kind = u8::try_from(get_u16(&mut body)?).map_err(|_| MALFORMED)?;
+    let mut each = Request::from_body(kind, body)?;
+    let mut body = std::mem::take(each.payload_mut().ok_or(MALFORMED)?);
+    let count = get_u32(&mut body)?;
+    if !(1..=crate::round::CALLS_MAX).contains(&(count as usize)) {
+        return Err(MALFORMED);
+    }
+    let payloads = Payloads::from_packed(count, body, PAYLOAD_BYTES_MAX);
+    Ok(AnyRequest::Round(each, payloads.ok_or(MALFORMED)?))
 }
 
 fn put_payloads(payloads: &Payloads, out: &mut BytesMut) {

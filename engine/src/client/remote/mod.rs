@@ -1,0 +1,350 @@
+//! Serves clients in other processes, which connect to the peer port
+//! ([`wire::client`](crate::transport::wire::client)).
+//!
+//! Each connection has one task, which submits requests in arrival order and sends responses as
+//! they become ready. The task stops reading while its window is full or the client is not reading
+//! responses, so TCP applies backpressure.
+
+mod responses;
+mod rounds;
+mod window;
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::io;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::future::{Either, select};
+use futures_util::stream::{self, Stream};
+use futures_util::{FutureExt, StreamExt};
+
+use self::responses::{failed, of_batch, of_query, of_verification};
+use self::window::{Load, Verdict, Window};
+use crate::client::command::Consistency;
+use crate::client::handle::CoreHandle;
+use crate::durable::history::Read;
+use crate::durable::history::limits::READS_PER_CONNECTION_MAX;
+use crate::env::{Env, StreamReader, StreamWriter};
+use crate::layers::LayerMap;
+use crate::limits::{
+    LAYER_QUERY_TIMEOUT, RECEIVE_CHUNK_BYTES, REMOTE_CLIENTS_MAX, REMOTE_KEEP_ALIVE,
+    REMOTE_STUCK_AFTER, REMOTE_WRITE_TIMEOUT,
+};
+use crate::transport::manager::ServeClients;
+use crate::transport::members::MemberList;
+use crate::transport::wire::client::{
+    AnyRequest, AnyResponse, Cause, Description, RECEIVING_ID, Request, Response, reserve_for_read,
+};
+use crate::{Payloads, QueryError, Replies, ShardId};
+
+/// The first peer protocol version in which nodes accept rounds and sessions accept calls.
+const ROUNDS_SINCE: u8 = 8;
+
+/// Interval at which a client is told that its requests are still arriving.
+const RECEIVING_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The bytes that a client must accept within [`REMOTE_WRITE_TIMEOUT`].
+const WRITE_BYTES_MAX: usize = 256 << 10;
+
+/// The first peer protocol version in which nodes accept client batches and sessions accept ordered
+/// entries.
+const BATCHES_SINCE: u8 = 7;
+
+/// The service for the remote clients of one core.
+pub(crate) struct ClientService {
+    core: CoreHandle,
+    cores: u16,
+    election_timeout: Duration,
+    /// The encoded state machine layers (such as sessions and timers) of the core's shards, if
+    /// known.
+    layers: Option<Bytes>,
+    connections: Cell<usize>,
+}
+
+impl<E: Env> ServeClients<E> for ClientService {
+    async fn serve(
+        &self,
+        env: E,
+        (reader, mut writer): (E::Reader, E::Writer),
+        received: BytesMut,
+    ) {
+        writer.keep_alive(REMOTE_KEEP_ALIVE);
+        let is_admitted = self.connections.replace(self.connections.get() + 1) < REMOTE_CLIENTS_MAX;
+        let result = if is_admitted {
+            self.exchange(&env, reader, &mut writer, received).await
+        } else {
+            let text = format!("this core already serves {REMOTE_CLIENTS_MAX} clients");
+            let mut out = BytesMut::new();
+            failed(Cause::Overloaded, None, &text).encode(0, &mut out);
+            send(&env, &mut writer, &mut out).await
+        };
+        self.connections.set(self.connections.get() - 1);
+        if let Err(error) = result {
+            tracing::debug!("remote client connection closed: {error}");
+        }
+    }
+}
+
+impl ClientService {
+    pub(crate) fn new(
+        core: CoreHandle,
+        cores: u16,
+        election_timeout: Duration,
+        layers: Option<&LayerMap>,
+    ) -> Rc<Self> {
+        let layers = layers.map(LayerMap::encode);
+        Rc::new(Self { core, cores, election_timeout, layers, connections: Cell::new(0) })
+    }
+
+    async fn exchange<E: Env>(
+        &self,
+        env: &E,
+        reader: E::Reader,
+        writer: &mut E::Writer,
+        received: BytesMut,
+    ) -> io::Result<()> {
+        let (mut arrivals, mut requests) = (pin!(receive(reader, received)), VecDeque::new());
+        let (mut window, mut out) = (Window::new(self.core.view().node), BytesMut::new());
+        let has_room = |out: &BytesMut| out.len() < RECEIVE_CHUNK_BYTES;
+        let mut receiving_since = None;
+        loop {
+            window.now = env.now();
+            while has_room(&out) && window.respond(&mut out).now_or_never().is_some() {}
+            while has_room(&out)
+                && let Some((id, request)) = requests.pop_front()
+            {
+                match window.decide(&request) {
+                    Verdict::Admit => self.submit(env, id, request, &mut window, &mut out),
+                    Verdict::Refuse => refuse(id, &request, &mut out),
+                    Verdict::Wait => {
+                        requests.push_front((id, request));
+                        receiving_since = None;
+                        break;
+                    }
+                }
+            }
+            if !out.is_empty() {
+                send(env, writer, &mut out).await?;
+                env.yield_now().await;
+                continue;
+            }
+            if !requests.is_empty() {
+                select(pin!(window.respond(&mut out)), pin!(env.sleep(REMOTE_STUCK_AFTER))).await;
+                continue;
+            }
+            let is_partial;
+            (requests, is_partial) =
+                match select(pin!(window.respond(&mut out)), arrivals.next()).await {
+                    Either::Left(_) => continue,
+                    Either::Right((None, _)) => return Ok(()),
+                    Either::Right((Some(arrived), _)) => arrived?,
+                };
+            if !(is_partial && window.wants_progress) {
+                receiving_since = None;
+            } else if env.now() >= *receiving_since.get_or_insert(env.now()) + RECEIVING_INTERVAL {
+                receiving_since = Some(env.now());
+                Response::Answer(Bytes::new()).encode(RECEIVING_ID, &mut out);
+            }
+        }
+    }
+
+    fn submit(
+        &self,
+        env: &impl Env,
+        id: u64,
+        request: AnyRequest,
+        window: &mut Window,
+        out: &mut BytesMut,
+    ) {
+        let (request, round) = match request {
+            AnyRequest::Basic(request) => (request, None),
+            AnyRequest::Round(each, payloads) => (each, Some(payloads)),
+            AnyRequest::Cancel => return window.cancel_read(id),
+            AnyRequest::HasRounds => {
+                window.wants_progress = true;
+                let response = match self.core.view().all_support(ROUNDS_SINCE) {
+                    true => AnyResponse::HAS_ROUNDS,
+                    false => AnyResponse::upgraded(false),
+                };
+                return response.encode(id, out);
+            }
+            AnyRequest::IsUpgraded => {
+                let is_upgraded = self.core.view().all_support(BATCHES_SINCE);
+                return AnyResponse::upgraded(is_upgraded).encode(id, out);
+            }
+            AnyRequest::HealthReports { relay } => {
+                let Some(reporter) = &*self.core.commands().health_reporter.borrow() else {
+                    return failed(Cause::Elsewhere, None, &"it has no health report")
+                        .encode(id, out);
+                };
+                return window.node_request = Some((id, reporter.0(relay)));
+            }
+            AnyRequest::Balancer(message) => {
+                let Some(balancer) = self.core.commands().balancer() else {
+                    return failed(Cause::Elsewhere, None, &"it has no balancer").encode(id, out);
+                };
+                return window.node_request = Some((id, balancer.answer(message)));
+            }
+            AnyRequest::Catalog(message) => {
+                let Some(catalog) = &*self.core.commands().catalog.borrow() else {
+                    return Response::Answer(Bytes::new()).encode(id, out);
+                };
+                let busy = QueryError::Overloaded("too many requests about created shards");
+                if window.reads.len() >= READS_PER_CONNECTION_MAX {
+                    return of_query(Err(busy), window.node).encode(id, out);
+                }
+                let reply = catalog.0(message).map(move |reply| reply.ok_or(busy));
+                return window.push_read(id, reply);
+            }
+            AnyRequest::CanVerify => return AnyResponse::CAN_VERIFY.encode(id, out),
+            AnyRequest::Verify(shard, wait) => {
+                if window.reads.len() >= READS_PER_CONNECTION_MAX {
+                    let text = "this connection has too many slow requests";
+                    return failed(Cause::Overloaded, None, &text).encode(id, out);
+                }
+                let (outcome, node) = (self.core.verify(shard, wait), window.node);
+                let response = outcome.map(move |outcome| (id, of_verification(outcome, node)));
+                return window.reads.push(response.boxed_local());
+            }
+            AnyRequest::ReadLog(shard, read) => {
+                let refusal = match Read::decode(&read) {
+                    None => failed(Cause::Overloaded, Some(window.node), &"the read is malformed"),
+                    // Waiting for room would hold up the other requests for as long as reads wait.
+                    Some(_) if window.reads.len() >= READS_PER_CONNECTION_MAX => {
+                        failed(Cause::Overloaded, None, &"this connection has too many readers")
+                    }
+                    Some(read) => {
+                        return window.read(env, id, self.core.history(shard, read), read);
+                    }
+                };
+                return refusal.encode(id, out);
+            }
+            AnyRequest::Batch(shard, batch) => {
+                let (bytes, node) = (batch.commands().packed_bytes(), window.node);
+                let answered_batches = usize::from(batch.replies() == Replies::All);
+                let outcome = self.core.propose_sealed(shard, batch);
+                let response = outcome.map(move |outcome| (id, of_batch(outcome, node)));
+                let load = Load { bytes, answered_batches, ..Load::PROPOSAL };
+                return window.push(shard, load, response.into_stream().boxed_local());
+            }
+        };
+        let (shard, payload, consistency) = match request {
+            Request::Describe => {
+                let response = match &self.layers {
+                    Some(layers) if id != 0 => Response::Answer(layers.clone()),
+                    _ => Response::Description(Box::new(self.describe())),
+                };
+                return response.encode(id, out);
+            }
+            Request::Propose(shard, payload) => {
+                return match round {
+                    None => window.push_proposal(id, shard, self.core.propose_here(shard, payload)),
+                    Some(commands) => self.propose_round(id, shard, commands, window),
+                };
+            }
+            Request::Query(shard, payload) => (shard, payload, Consistency::Linearizable),
+            Request::QueryReplica(shard, payload, None) => (shard, payload, Consistency::Stale),
+            Request::QueryReplica(shard, payload, Some(staleness)) => {
+                (shard, payload, Consistency::Bounded { staleness })
+            }
+        };
+        let Some(queries) = round else {
+            return window.push_query(id, shard, self.core.query_here(shard, payload, consistency));
+        };
+        let (env, load) = (env.clone(), Load { bytes: queries.packed_bytes(), ..Load::QUERY });
+        let clock = Box::new(move || env.now());
+        let responses = rounds::query(self.core.clone(), clock, id, shard, queries, consistency);
+        window.push(shard, load, responses);
+    }
+
+    fn propose_round(&self, id: u64, shard: ShardId, commands: Payloads, window: &mut Window) {
+        let load = Load { calls: commands.len(), bytes: commands.packed_bytes(), ..Load::PROPOSAL };
+        window.push(shard, load, rounds::propose(&self.core, id, shard, commands));
+    }
+
+    fn describe(&self) -> Description {
+        let (view, cluster) = (self.core.view(), &self.core.commands().cluster);
+        let records = cluster.member_table.borrow().records().cloned().collect();
+        Description {
+            node: view.node,
+            core: view.core,
+            cores: self.cores,
+            shards: view.shards,
+            election_timeout: self.election_timeout,
+            members: MemberList { identity: cluster.identity.get(), records },
+        }
+    }
+}
+
+/// Requests the shard layers from the core at `address`. Returns `None` if that core is down, slow
+/// or runs an older version.
+pub(crate) async fn ask_for_layers<E: Env>(env: &E, address: &str) -> Option<LayerMap> {
+    let ask = async {
+        let (mut reader, mut writer) = env.connect(address, LAYER_QUERY_TIMEOUT).await.ok()?;
+        let mut buffer = BytesMut::new();
+        Request::Describe.encode(1, &mut buffer);
+        send(env, &mut writer, &mut buffer).await.ok()?;
+        loop {
+            buffer.reserve(RECEIVE_CHUNK_BYTES);
+            reader.read(&mut buffer).await.ok().filter(|bytes| *bytes > 0)?;
+            if let Some((_, response)) = Response::decode(&mut buffer).ok()? {
+                return response.layers();
+            }
+        }
+    };
+    match select(pin!(ask), pin!(env.sleep(LAYER_QUERY_TIMEOUT))).await {
+        Either::Left((layers, _)) => layers,
+        Either::Right(_) => None,
+    }
+}
+
+/// Answers a request, or each request of a round, that a full connection has no room for.
+fn refuse(id: u64, request: &AnyRequest, out: &mut BytesMut) {
+    let count = if let AnyRequest::Round(_, all) = request { all.len() as u64 } else { 1 };
+    let refusal = failed(Cause::Overloaded, None, &"the shard has not answered earlier requests");
+    (0..count).for_each(|at| refusal.encode(id.wrapping_add(at), out));
+}
+
+/// The requests that one read has completed, and whether the next one has begun to arrive.
+type Arrival = (VecDeque<(u64, AnyRequest)>, bool);
+
+/// Returns a stream of a connection's requests. Unlike a read, waiting for an item is cancel safe.
+fn receive(
+    reader: impl StreamReader,
+    received: BytesMut,
+) -> impl Stream<Item = io::Result<Arrival>> {
+    stream::try_unfold((reader, received, true), async |(mut reader, mut received, is_first)| {
+        if !is_first {
+            reserve_for_read(&mut received);
+            if reader.read(&mut received).await? == 0 {
+                return Ok(None);
+            }
+        }
+        let mut requests = VecDeque::new();
+        while let Some(request) = AnyRequest::decode(&mut received).map_err(io::Error::other)? {
+            requests.push_back(request);
+        }
+        Ok(Some(((requests, !received.is_empty()), (reader, received, false))))
+    })
+}
+
+async fn send<E: Env>(
+    env: &E,
+    writer: &mut impl StreamWriter,
+    out: &mut BytesMut,
+) -> io::Result<()> {
+    let mut rest = std::mem::take(out).freeze();
+    while !rest.is_empty() {
+        let mut buffers = vec![rest.split_to(rest.len().min(WRITE_BYTES_MAX))];
+        match select(pin!(writer.write_all(&mut buffers)), pin!(env.sleep(REMOTE_WRITE_TIMEOUT)))
+            .await
+        {
+            Either::Left((written, _)) => written?,
+            Either::Right(_) => return Err(io::ErrorKind::TimedOut.into()),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,83 @@
+//! Converts the outcomes of requests to responses.
+
+use bytes::Bytes;
+
+use crate::client::command::Committed;
+use crate::digests::{Verification, VerifyError};
+use crate::error::Stop;
+use crate::transport::wire::client::{AnyResponse, Cause, Detail, Response};
+use crate::{BatchError, CommittedBatch, NodeId, ProposeError, QueryError};
+
+pub(super) fn of_batch(outcome: Result<CommittedBatch, BatchError>, node: NodeId) -> AnyResponse {
+    match outcome {
+        Ok(applied) => AnyResponse::Committed(applied),
+        Err(BatchError::Failed(error)) => AnyResponse::Basic(of_proposal(Err(error), node)),
+        Err(BatchError::Interrupted { applied, cause: error }) => {
+            let cause =
+                if error.outcome_is_unknown() { Cause::OutcomeUnknown } else { Cause::Elsewhere };
+            AnyResponse::Interrupted(applied, cause, error.to_string())
+        }
+        Err(BatchError::Rejected { position, reason }) => {
+            AnyResponse::Dropped(position as u32, reason)
+        }
+        // The batch exceeds a limit. `OutcomeUnknown` with a node id encodes a rejection.
+        Err(error) => AnyResponse::Basic(failed(Cause::OutcomeUnknown, Some(node), &error)),
+    }
+}
+
+pub(super) fn of_verification(
+    outcome: Result<Verification, VerifyError>,
+    node: NodeId,
+) -> AnyResponse {
+    AnyResponse::Basic(match outcome {
+        Ok(result) => return AnyResponse::Verified(Box::new(result)),
+        Err(VerifyError::Refused(error)) => of_proposal(Err(error), node),
+        // The nodes need a moment to agree after the last one has started.
+        Err(error @ VerifyError::NotUpgraded) => failed(Cause::Overloaded, None, &error),
+        // A node id encodes a rejection.
+        Err(error @ VerifyError::Unsupported(_)) => failed(Cause::Overloaded, Some(node), &error),
+    })
+}
+
+pub(super) fn of_proposal(outcome: Result<Committed, ProposeError>, node: NodeId) -> Response {
+    match outcome {
+        Ok(Committed { term, index, reply }) => Response::Committed(term, index, reply),
+        // Encode a rejection so that older clients return the error and its text without retrying.
+        Err(error) if error.rejection().is_some() => {
+            failed(Cause::OutcomeUnknown, Some(node), &error)
+        }
+        Err(error) if error.outcome_is_unknown() => failed(Cause::OutcomeUnknown, None, &error),
+        Err(error @ ProposeError::NotLeader { leader, .. }) => {
+            failed(Cause::Elsewhere, leader, &error)
+        }
+        Err(error) if error.stop() == Some(Stop::Deleted) => {
+            failed(Cause::Elsewhere, None, &Detail::Deleted)
+        }
+        Err(ProposeError::OUT_OF_MEMORY) => failed(Cause::NoSpace, None, &Detail::OutOfMemory),
+        Err(ProposeError::LOG_FULL) => failed(Cause::NoSpace, None, &Detail::LogFull),
+        Err(error @ ProposeError::Overloaded(_)) => failed(Cause::Overloaded, None, &error),
+        Err(error @ ProposeError::NoSpace) => failed(Cause::NoSpace, None, &error),
+        Err(error) => failed(Cause::Elsewhere, None, &error),
+    }
+}
+
+pub(super) fn of_query(outcome: Result<Bytes, QueryError>, node: NodeId) -> Response {
+    match outcome {
+        Ok(reply) => Response::Answer(reply),
+        // Encode a rejection so that older clients retry the query on this node with backoff, and
+        // report the error text when they time out.
+        Err(error) if error.rejection().is_some() => failed(Cause::Overloaded, Some(node), &error),
+        Err(
+            error @ (QueryError::NotLeader { leader, .. } | QueryError::TooStale { leader, .. }),
+        ) => failed(Cause::Elsewhere, leader, &error),
+        Err(error) if error.stop() == Some(Stop::Deleted) => {
+            failed(Cause::Elsewhere, None, &Detail::Deleted)
+        }
+        Err(error @ QueryError::Overloaded(_)) => failed(Cause::Overloaded, None, &error),
+        Err(error) => failed(Cause::Elsewhere, None, &error),
+    }
+}
+
+pub(super) fn failed(cause: Cause, leader: Option<NodeId>, text: &impl ToString) -> Response {
+    Response::Failed { cause, leader, text: text.to_string() }
+}

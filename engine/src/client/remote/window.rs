@@ -1,0 +1,283 @@
+//! [`Window`]: the requests that a connection has in flight.
+//!
+//! While the window is full, the next request waits, and so do all behind it. Two rules keep one
+//! shard from holding up the others. A shard with nothing in flight may exceed the limits, up to
+//! twice their size. And a shard that has answered nothing for a while has its requests refused.
+
+use std::collections::HashMap;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures_channel::oneshot;
+use futures_util::future::{LocalBoxFuture, select};
+use futures_util::stream::{FuturesUnordered, StreamFuture};
+use futures_util::{FutureExt, StreamExt};
+
+use super::responses::{failed, of_proposal, of_query};
+use super::rounds::Responses;
+use crate::client::command::Committed;
+use crate::durable::history::Read;
+use crate::durable::{HistorySource, Lanes};
+use crate::env::Env;
+use crate::limits::{
+    REMOTE_ANSWERED_BATCHES_MAX, REMOTE_BATCH_BYTES_MAX, REMOTE_CALLS_MAX, REMOTE_QUERIES_MAX,
+    REMOTE_REPLY_BYTES_MAX, REMOTE_REQUESTS_MAX, REMOTE_STUCK_AFTER,
+};
+use crate::pending::{CorePending, Pending};
+use crate::transport::wire::client::{AnyRequest, AnyResponse, Cause, Request, Response};
+use crate::{NodeId, ProposeError, QueryError, ShardId};
+
+/// The amounts that count towards the limits of a connection.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Load {
+    pub(super) proposals: usize,
+    pub(super) queries: usize,
+    /// The proposals in rounds.
+    pub(super) calls: usize,
+    /// The size of batches and rounds.
+    pub(super) bytes: usize,
+    /// Batches that request all replies.
+    pub(super) answered_batches: usize,
+}
+
+impl Load {
+    pub(super) const PROPOSAL: Self =
+        Self { proposals: 1, queries: 0, calls: 0, bytes: 0, answered_batches: 0 };
+    pub(super) const QUERY: Self = Self { proposals: 0, queries: 1, ..Self::PROPOSAL };
+
+    fn combine(self, other: Self, each: fn(usize, usize) -> usize) -> Self {
+        Self {
+            proposals: each(self.proposals, other.proposals),
+            queries: each(self.queries, other.queries),
+            calls: each(self.calls, other.calls),
+            bytes: each(self.bytes, other.bytes),
+            answered_batches: each(self.answered_batches, other.answered_batches),
+        }
+    }
+
+    /// Returns true if any amount has reached `factor` times its limit.
+    fn reaches(self, factor: usize) -> bool {
+        self.proposals >= factor * REMOTE_REQUESTS_MAX
+            || self.queries >= factor * REMOTE_QUERIES_MAX
+            || self.calls >= factor * REMOTE_CALLS_MAX
+            || self.bytes >= factor * REMOTE_BATCH_BYTES_MAX
+            || self.answered_batches >= factor * REMOTE_ANSWERED_BATCHES_MAX
+    }
+}
+
+pub(super) enum Verdict {
+    Admit,
+    Wait,
+    Refuse,
+}
+
+/// A shard with requests in flight.
+struct Busy {
+    requests: usize,
+    /// When it was first seen to have work and no new answer.
+    silent_since: Option<Duration>,
+}
+
+type Calls<T, E> = FuturesUnordered<Tagged<(u64, ShardId), CorePending<T, E>>>;
+
+pub(super) struct Window {
+    pub(super) node: NodeId,
+    pub(super) now: Duration,
+    /// Whether the client understands reports that its requests are arriving slowly.
+    pub(super) wants_progress: bool,
+    load: Load,
+    shards: HashMap<ShardId, Busy>,
+    proposals: Calls<Committed, ProposeError>,
+    queries: Calls<Bytes, QueryError>,
+    /// Batches and rounds.
+    groups: FuturesUnordered<Tagged<(Load, ShardId), StreamFuture<Responses>>>,
+    /// Requests that may wait for a long time: reads of logs, questions about created shards, and
+    /// comparisons of replicas.
+    pub(super) reads: FuturesUnordered<LocalBoxFuture<'static, (u64, AnyResponse)>>,
+    /// A read of a log waits for new commands only while its sender is here.
+    wanted_reads: HashMap<u64, oneshot::Sender<()>>,
+    lanes: Rc<Lanes>,
+    /// A request for health reports or to the balancer, which the node answers as a whole.
+    pub(super) node_request: Option<(u64, LocalBoxFuture<'static, Option<Bytes>>)>,
+}
+
+impl Window {
+    pub(super) fn new(node: NodeId) -> Self {
+        Self {
+            node,
+            now: Duration::ZERO,
+            wants_progress: false,
+            load: Load::default(),
+            shards: HashMap::new(),
+            proposals: FuturesUnordered::new(),
+            queries: FuturesUnordered::new(),
+            groups: FuturesUnordered::new(),
+            reads: FuturesUnordered::new(),
+            wanted_reads: HashMap::new(),
+            lanes: Rc::default(),
+            node_request: None,
+        }
+    }
+
+    /// Decides what happens to the next request.
+    pub(super) fn decide(&mut self, request: &AnyRequest) -> Verdict {
+        if self.node_request.is_some() {
+            return Verdict::Wait;
+        }
+        let Some(shard) = shard_of(request).filter(|_| self.load.reaches(1)) else {
+            return Verdict::Admit;
+        };
+        match self.shards.get_mut(&shard).map(|it| *it.silent_since.get_or_insert(self.now)) {
+            Some(since) if self.now >= since + REMOTE_STUCK_AFTER => Verdict::Refuse,
+            None if !self.load.reaches(2) => Verdict::Admit,
+            _ => Verdict::Wait,
+        }
+    }
+
+    pub(super) fn push_proposal(
+        &mut self,
+        id: u64,
+        shard: ShardId,
+        outcome: CorePending<Committed, ProposeError>,
+    ) {
+        self.begin(shard, Load::PROPOSAL);
+        self.proposals.push(Tagged((id, shard), outcome));
+    }
+
+    pub(super) fn push_query(
+        &mut self,
+        id: u64,
+        shard: ShardId,
+        outcome: CorePending<Bytes, QueryError>,
+    ) {
+        self.begin(shard, Load::QUERY);
+        self.queries.push(Tagged((id, shard), outcome));
+    }
+
+    /// Adds a batch or a round.
+    pub(super) fn push(&mut self, shard: ShardId, load: Load, responses: Responses) {
+        self.begin(shard, load);
+        self.groups.push(Tagged((load, shard), responses.into_future()));
+    }
+
+    fn begin(&mut self, shard: ShardId, load: Load) {
+        self.load = self.load.combine(load, |total, own| total + own);
+        let busy = Busy { requests: 0, silent_since: Some(self.now) };
+        self.shards.entry(shard).or_insert(busy).requests += 1;
+    }
+
+    fn end(&mut self, shard: ShardId, load: Load) {
+        self.load = self.load.combine(load, |total, own| total - own);
+        if let Some(Busy { requests: requests @ 2.., .. }) = self.shards.remove(&shard) {
+            self.shards.insert(shard, Busy { requests: requests - 1, silent_since: None });
+        }
+    }
+
+    pub(super) fn read(
+        &mut self,
+        env: &impl Env,
+        id: u64,
+        source: Pending<HistorySource, QueryError>,
+        read: Read,
+    ) {
+        let (env, lanes, (wanted, cancelled)) =
+            (env.clone(), self.lanes.clone(), oneshot::channel());
+        self.wanted_reads.insert(id, wanted);
+        let timeout =
+            async move { _ = select(std::pin::pin!(env.sleep(read.wait)), cancelled).await };
+        self.push_read(id, async move { source.await?.read(&read, timeout, &lanes).await });
+    }
+
+    pub(super) fn cancel_read(&mut self, id: u64) {
+        self.wanted_reads.remove(&id);
+    }
+
+    pub(super) fn push_read(
+        &self,
+        id: u64,
+        reply: impl Future<Output = Result<Bytes, QueryError>> + 'static,
+    ) {
+        let node = self.node;
+        let response = reply.map(move |reply| (id, AnyResponse::Basic(of_query(reply, node))));
+        self.reads.push(response.boxed_local());
+    }
+
+    /// Waits until a request has a response, which it appends to `out`, or has ended. Cancel safe.
+    pub(super) async fn respond(&mut self, out: &mut BytesMut) {
+        let Some((id, response)) = std::future::poll_fn(|cx| self.poll_next(cx)).await else {
+            return;
+        };
+        match &response {
+            AnyResponse::Basic(Response::Committed(.., reply) | Response::Answer(reply))
+                if reply.len() > REMOTE_REPLY_BYTES_MAX =>
+            {
+                failed(Cause::ReplyTooLarge, None, &"the reply is too large").encode(id, out);
+            }
+            _ => response.encode(id, out),
+        }
+    }
+
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<(u64, AnyResponse)>> {
+        let basic = |id, response| Poll::Ready(Some((id, AnyResponse::Basic(response))));
+        if let Poll::Ready(((id, shard), outcome)) = poll_any(&mut self.proposals, cx) {
+            self.end(shard, Load::PROPOSAL);
+            return basic(id, of_proposal(outcome, self.node));
+        }
+        if let Poll::Ready(((id, shard), outcome)) = poll_any(&mut self.queries, cx) {
+            self.end(shard, Load::QUERY);
+            return basic(id, of_query(outcome, self.node));
+        }
+        if let Poll::Ready(((load, shard), (response, rest))) = poll_any(&mut self.groups, cx) {
+            self.end(shard, load);
+            if response.is_some() {
+                self.push(shard, load, rest);
+            }
+            return Poll::Ready(response);
+        }
+        if let Some((id, reports)) = &mut self.node_request
+            && let (id, Poll::Ready(reports)) = (*id, reports.poll_unpin(cx))
+        {
+            self.node_request = None;
+            let busy = || failed(Cause::Overloaded, None, &"it cannot answer now");
+            return basic(id, reports.map_or_else(busy, Response::Answer));
+        }
+        let (id, response) = ready!(poll_any(&mut self.reads, cx));
+        self.wanted_reads.remove(&id);
+        Poll::Ready(Some((id, response)))
+    }
+}
+
+/// Returns the shard of a request that counts towards the [`Load`].
+fn shard_of(request: &AnyRequest) -> Option<ShardId> {
+    match request {
+        AnyRequest::Basic(request) | AnyRequest::Round(request, _) => match request {
+            Request::Describe => None,
+            Request::Propose(it, _) | Request::Query(it, _) | Request::QueryReplica(it, ..) => {
+                Some(*it)
+            }
+        },
+        AnyRequest::Batch(shard, _) => Some(*shard),
+        _ => None,
+    }
+}
+
+fn poll_any<F: Future>(all: &mut FuturesUnordered<F>, cx: &mut Context<'_>) -> Poll<F::Output> {
+    if all.is_empty() {
+        return Poll::Pending;
+    }
+    ready!(all.poll_next_unpin(cx)).map_or(Poll::Pending, Poll::Ready)
+}
+
+/// A future that returns a tag with its output.
+struct Tagged<T, F>(T, F);
+
+impl<T: Copy + Unpin, F: Future + Unpin> Future for Tagged<T, F> {
+    type Output = (T, F::Output);
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.1.poll_unpin(cx).map(|output| (self.0, output))
+    }
+}
