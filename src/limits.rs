@@ -304,3 +304,23 @@ pub(crate) const ADMISSION_QUESTION_TIMEOUTS: u32 = 8;
 /// The first and the longest pause between two checks of whether a new shard has a leader.
 pub(crate) const FOUNDING_PAUSES: (Duration, Duration) =
     (Duration::from_micros(200), Duration::from_millis(20));
+
+/// Maximum threads that the clients of a process share, if it has that many CPUs.
+pub(crate) const CLIENT_THREADS_MAX: usize = 16;
+
+/// Time that a client waits for an advertised address before it also searches behind its seeds.
+pub(crate) const CLIENT_SEARCH_DELAY: Duration = Duration::from_millis(50);
+
+/// Dials per search at an address that has always led to one core. They expose a load balancer.
+pub(crate) const CLIENT_SEARCH_DIALS_MIN: usize = 2;
+
+/// Dials per search and member at a load balancer. One that chooses at random then misses a node in
+/// fewer than 2 % of searches.
+pub(crate) const CLIENT_SEARCH_DIALS_PER_MEMBER: usize = 4;
+
+/// Maximum dials per search at one address, however large the cluster is.
+pub(crate) const CLIENT_SEARCH_DIALS_MAX: usize = 64;
+
+/// Maximum pause between searches that find only other cores. Several fit in the default timeout.
+pub(crate) const CLIENT_SEARCH_PAUSE_MAX: Duration = Duration::from_secs(2);
+const _: () = assert!(CLIENT_PAUSE_MAX.as_millis() <= CLIENT_SEARCH_PAUSE_MAX.as_millis());

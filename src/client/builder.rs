@@ -54,9 +54,8 @@ impl ClientBuilder {
             addresses.into_iter().map(|text| host_port(&text).ok_or(ClientError::Address(text)));
         let seeds = seeds.collect::<Result<_, _>>()?;
         let (answer, pending) = Pending::channel(ClientError::Start(THREAD_ENDED.to_owned()));
-        let started = runtime::spawn_network_thread("coracle-client", move |env| {
-            run(env.with_tls(None, tls), seeds, timeout, answer)
-        });
+        let started =
+            runtime::spawn_client(move |env| run(env.with_tls(None, tls), seeds, timeout, answer));
         started.map(|()| pending).map_err(|error| ClientError::Start(error.to_string()))
     }
 }

@@ -16,7 +16,7 @@ use std::time::Instant;
 use coracle_engine::core::Consistency;
 use coracle_engine::{NodeId, ShardId};
 use futures_util::StreamExt;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use futures_util::lock::Mutex;
 use futures_util::stream::FuturesUnordered;
 
@@ -79,15 +79,49 @@ impl<E: ClientEnv> CatalogClient<E> {
     /// Asks `members` for their reports. A node without kinds counts as an inactive one.
     pub(crate) async fn ask_all(&self, members: Vec<NodeId>, deadline: Instant) -> Survey {
         let deadline = self.soon(1, deadline);
-        let ask = async |node| {
-            let answer = self.router.ask(node, Question::Describe, deadline).await;
-            let report = answer.and_then(|answer| match answer.is_empty() {
-                true => Some(NodeReport::default()),
-                false => decode(&answer),
-            });
-            (node, report)
-        };
+        let ask = async |node| (node, self.describe(node, deadline).await);
         join_all(members.into_iter().map(ask)).await.into_iter().collect()
+    }
+
+    async fn describe(&self, node: NodeId, deadline: Instant) -> Option<NodeReport> {
+        let answer = self.router.ask(node, Question::Describe, deadline).await?;
+        if answer.is_empty() { Some(NodeReport::default()) } else { decode(&answer) }
+    }
+
+    /// Returns whether any shard has had this id, or `None` if that cannot be determined now.
+    ///
+    /// The members are asked first, so that a shard with a replica never waits for the catalog.
+    pub(super) async fn was_created(&self, shard: ShardId, deadline: Instant) -> Option<bool> {
+        let soon = self.soon(1, deadline);
+        let ask = |node: NodeId| async move {
+            // An older node would close the connection, which other requests share.
+            self.router.confirms_upgrade(node, soon).await.then_some(())?;
+            let (replica, report) =
+                join(self.inspect(node, shard, soon), self.describe(node, soon)).await;
+            Some((node, replica, report?.is_open))
+        };
+        let mut answers: FuturesUnordered<_> = self.members().into_iter().map(ask).collect();
+        let (mut informed, mut is_complete) = (None, true);
+        while let Some(answer) = answers.next().await {
+            match answer {
+                Some((_, Some(replica), _)) if replica != ReplicaReport::Absent => {
+                    return Some(true);
+                }
+                Some((node, _, true)) => informed = Some(node),
+                Some(_) => {}
+                None => is_complete = false,
+            }
+        }
+        // The founders of a shard know that the catalog is open before any caller gets its id.
+        let Some(node) = informed else { return is_complete.then_some(false) };
+        self.route.leader.node.set(node);
+        // The catalog refuses a directory that claims to know an id that has not been assigned.
+        let query = Query::Changes { next: shard.0.saturating_add(1), count: 0 };
+        match self.query(&query, self.soon(1, deadline)).await.ok()? {
+            Reply::Closed => Some(false),
+            Reply::Changes { .. } => Some(true),
+            _ => None,
+        }
     }
 
     /// Returns the members of the cluster, ordered by id.
@@ -166,16 +200,20 @@ impl<E: ClientEnv> CatalogClient<E> {
             Some(Reply::Shard(None)) if matches!(command, Command::Activate(_)) => {
                 doubt.map_or(Ok(None), Err)
             }
-            Some(Reply::Shard(record)) => Ok(record),
+            Some(Reply::Shard(record)) => Ok(record.inspect(|it| self.note(it))),
             Some(Reply::Full) => Err(ClientError::TooManyShards),
             _ => Err(mismatch()),
         }
     }
 
+    fn note(&self, record: &Record) {
+        self.router.note_shard(ShardId(record.id));
+    }
+
     async fn record(&self, name: &str, deadline: Instant) -> Result<Option<Record>, ClientError> {
         self.wait_until_open(deadline).await?;
         match self.query(&Query::Find(name.to_owned()), deadline).await? {
-            Reply::Shard(record) => Ok(record),
+            Reply::Shard(record) => Ok(record.inspect(|it| self.note(it))),
             _ => Err(mismatch()),
         }
     }
@@ -203,6 +241,7 @@ impl<E: ClientEnv> CatalogClient<E> {
                 return Err(mismatch());
             };
             let is_last = page.len() < CATALOG_PAGE_SHARDS;
+            page.iter().for_each(|record| self.note(record));
             all.extend(page.into_iter().map(ShardInfo::from));
             if is_last || all.len() >= enough {
                 return Ok(all);

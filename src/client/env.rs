@@ -1,6 +1,7 @@
 //! The clock, network and name resolution of a client, as a trait that the simulator can implement.
 
 use std::io;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
@@ -34,7 +35,10 @@ impl ClientEnv for GlommioEnv {
 
     async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<String>> {
         let name = format!("{host}:{port}");
-        let addresses = crate::io::executor::unblock(move || runtime::resolve(&name)).await;
+        let addresses = match name.parse::<SocketAddr>() {
+            Ok(address) => Ok(vec![address]),
+            Err(_) => crate::io::executor::unblock(move || runtime::resolve(&name)).await,
+        };
         let addresses = addresses.map_err(io::Error::other)?;
         Ok(addresses.iter().map(|address| format!("{host}/{address}")).collect())
     }

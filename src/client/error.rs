@@ -53,7 +53,7 @@ pub enum ClientError {
     /// The request **was** executed, but its reply is too large to send.
     #[error("the request was executed, but its reply exceeds {REMOTE_REPLY_BYTES_MAX} bytes")]
     ReplyTooLarge,
-    /// There is no such shard.
+    /// There is no such fixed shard, and no shard was ever created with this id.
     #[error(
         "there is no shard {shard}: the cluster has {shards}, numbered from 0, besides any created shards"
     )]

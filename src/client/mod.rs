@@ -19,7 +19,9 @@ mod once;
 mod pipeline;
 mod producer;
 mod query_group;
+mod route;
 mod router;
+mod scope;
 mod session;
 mod shards;
 pub(crate) mod slots;
@@ -91,16 +93,19 @@ pub(crate) async fn run(
     timeout: Duration,
     answer: Reply<Client>,
 ) {
-    let deadline = env.instant() + timeout;
-    let router = Router::new(env, seeds);
-    let shards = match router.bootstrap(deadline).await {
-        Ok(shards) => shards,
-        Err(error) => return drop(answer.send(Err(error))),
-    };
-    let (jobs, queue) = mpsc::unbounded();
-    let (origin, queued_bytes) = (Origin::current(), Arc::default());
-    drop(answer.send(Ok(Client { origin, jobs, queued_bytes, shards, timeout })));
-    dispatch::run(router, queue).await;
+    scope::run(env, move |env| async move {
+        let deadline = env.instant() + timeout;
+        let router = Router::new(env, seeds);
+        let shards = match router.bootstrap(deadline).await {
+            Ok(shards) => shards,
+            Err(error) => return drop(answer.send(Err(error))),
+        };
+        let (jobs, queue) = mpsc::unbounded();
+        let (origin, queued_bytes) = (Origin::current(), Arc::default());
+        drop(answer.send(Ok(Client { origin, jobs, queued_bytes, shards, timeout })));
+        dispatch::run(router, queue).await;
+    })
+    .await;
 }
 
 const THREAD_ENDED: &str = "the client thread has exited, or belongs to the parent process";

@@ -1,53 +1,86 @@
-//! Finds the core that serves a shard, and retries requests that are known to have had no effect.
+//! [`Router`] knows the members of the cluster, and keeps one connection to each core in use.
 //!
-//! | attempt fails with | proposal | query |
-//! |---|---|---|
-//! | no connection, or a rejection | try the hinted leader, else the next member | same |
-//! | overload | retry the same node later | same |
-//! | lost connection or leadership | outcome unknown | try the next member |
-//! | timeout after sending | outcome unknown | unavailable |
+//! A connection belongs to the core that its handshake names, whichever address was dialed. The
+//! router first dials the address that a node advertises. If that fails, is slow or leads to another
+//! core, it searches in the background behind the *seeds*, the addresses that the client was given.
+//! A request does not wait for the search, so it leaves a dead node at once.
+//!
+//! | a seed has answered as | a search dials it |
+//! |---|---|
+//! | the connected core that advertises it | never |
+//! | one core, as a forwarded port does, or not at all | twice, in case it is a load balancer |
+//! | several cores, as a load balancer does | a few times per member |
+//!
+//! Core *i* is also sought *i* ports above a seed that can lead to core 0 of its node. A second
+//! connection to a core is closed, and searches that end with such duplicates become rarer.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle_engine::core::{Committed, Consistency};
-use coracle_engine::digests::{Verification, VerifyError};
-use coracle_engine::durable::history::Read;
 use coracle_engine::identity::{self, ClusterIdentity, ClusterUuid, Comparison};
-use coracle_engine::layers::LayerMap;
 use coracle_engine::members::MemberTable;
-use coracle_engine::wire::client::{
-    AnyRequest, AnyResponse, Cause, Description, Detail, Request, Response,
-};
-use coracle_engine::{BatchError, CommittedBatch, CoreId, NodeId, SealedBatch, ShardId};
+use coracle_engine::wire::client::{AnyRequest, AnyResponse, Description, Response};
+use coracle_engine::{CoreId, NodeId, ShardId};
+use futures_channel::oneshot;
 use futures_util::FutureExt;
-use futures_util::future::{LocalBoxFuture, Shared, select_ok};
+use futures_util::future::{Either, LocalBoxFuture, Shared, select, select_ok};
 
 use super::ClientError;
-use super::connection::{Connection, failed};
+use super::connection::Connection;
 use super::env::{ClientEnv, before};
+pub(super) use super::route::{Backoff, MISMATCH, Route};
 use crate::catalog::messages::{Question, ReplicaReport, decode, encode};
-use crate::limits::{CLIENT_PAUSE_MAX, CLIENT_PAUSE_MIN, SHARDS_MAX};
+use crate::limits::{
+    CLIENT_PAUSE_MAX, CLIENT_SEARCH_DELAY, CLIENT_SEARCH_DIALS_MAX, CLIENT_SEARCH_DIALS_MIN,
+    CLIENT_SEARCH_DIALS_PER_MEMBER, CLIENT_SEARCH_PAUSE_MAX, SHARDS_MAX,
+};
 
 /// Host and port.
 type Address = (String, u16);
+/// A core of a node.
+type Peer = (NodeId, CoreId);
+/// A connection, or the reason that there is none.
+type Reached<E> = Result<Rc<Connection<E>>, String>;
 /// A connection attempt, shared by all requests that need it.
-type Dial<E> = Shared<LocalBoxFuture<'static, Result<Rc<Connection<E>>, String>>>;
+type Dial<E> = Shared<LocalBoxFuture<'static, Reached<E>>>;
+
+/// What is known about a seed, or about a port above one.
+#[derive(Clone, Copy, Default)]
+struct Entrance {
+    /// The core that answered last.
+    peer: Option<Peer>,
+    /// Whether different cores have answered.
+    is_balanced: bool,
+    is_searching: bool,
+    /// The end of the last search, on the clock of `Env::now`.
+    searched_at: Duration,
+    /// The time that must pass before the next search.
+    pause: Duration,
+}
 
 /// The members of the cluster, and the connections to their cores.
 pub(super) struct Router<E: ClientEnv> {
     env: E,
     seeds: Vec<Address>,
-    identity: Cell<Option<ClusterIdentity>>,
+    entrances: RefCell<BTreeMap<Address, Entrance>>,
+    pub(super) identity: Cell<Option<ClusterIdentity>>,
     members: RefCell<MemberTable>,
     /// The node that responded first. Each shard's first request goes to this node.
-    nearest: Cell<NodeId>,
+    pub(super) nearest: Cell<NodeId>,
+    /// The attempts that are under way or have just ended.
     dials: RefCell<BTreeMap<Address, Dial<E>>>,
+    /// The connections that are open or have just closed.
+    connections: RefCell<BTreeMap<Peer, Rc<Connection<E>>>>,
+    /// The number of fixed shards.
+    pub(super) shards: Cell<u32>,
+    /// The highest id that a shard is known to have had. Ids are assigned in order.
+    newest: Cell<ShardId>,
     /// UUID of the cluster, once it is known to support batches.
-    has_batches: Cell<Option<ClusterUuid>>,
+    pub(super) has_batches: Cell<Option<ClusterUuid>>,
     /// The election timeout of the node that responded last.
     election_timeout: Cell<Duration>,
     /// The shards that are known to be deleted, and whose routes are not dropped yet.
@@ -57,9 +90,14 @@ pub(super) struct Router<E: ClientEnv> {
 impl<E: ClientEnv> Router<E> {
     pub(super) fn new(env: E, seeds: Vec<Address>) -> Rc<Self> {
         let (identity, members, dials, has_batches) = Default::default();
+        let entrances = seeds.iter().map(|seed| (seed.clone(), Entrance::default())).collect();
         Rc::new(Self {
             env,
             seeds,
+            entrances: RefCell::new(entrances),
+            connections: RefCell::default(),
+            shards: Cell::new(0),
+            newest: Cell::new(ShardId::CATALOG),
             deleted: RefCell::default(),
             identity,
             members,
@@ -96,42 +134,68 @@ impl<E: ClientEnv> Router<E> {
     fn dial(self: &Rc<Self>, address: Address) -> Dial<E> {
         let mut dials = self.dials.borrow_mut();
         let dial = dials.entry(address).or_insert_with_key(|address| {
-            let dial = self.connect(address.clone()).boxed_local().shared();
-            self.env.spawn(self.clone().maintain(address.clone(), dial.clone()));
-            dial
+            let (sender, outcome) = oneshot::channel::<Reached<E>>();
+            let (router, address) = (self.clone(), address.clone());
+            self.env.spawn(async move {
+                drop(sender.send(router.connect(&address).await));
+                // Keep the outcome for a while, so that requests do not each redial a node that is
+                // down.
+                router.env.sleep(CLIENT_PAUSE_MAX).await;
+                router.dials.borrow_mut().remove(&address);
+            });
+            let outcome = outcome
+                .map(|sent| sent.unwrap_or_else(|_| Err("the client has stopped".to_owned())));
+            outcome.boxed_local().shared()
         });
         dial.clone()
     }
 
-    fn connect(
-        self: &Rc<Self>,
-        (host, port): Address,
-    ) -> impl Future<Output = Result<Rc<Connection<E>>, String>> + use<E> {
-        // The router owns this future, so a strong reference would form a cycle and leak both,
-        // along with their sockets.
-        let (env, router) = (self.env.clone(), Rc::downgrade(self));
-        async move {
-            let failed = |text| format!("{host}:{port}: {text}");
-            let opened = Connection::open(&env, &host, port).await;
-            let connection = opened.map_err(|error| failed(error.to_string()))?;
-            router
-                .upgrade()
-                .ok_or("the client has stopped")?
-                .learn(&connection.peer)
-                .map_err(failed)?;
-            Ok(Rc::new(connection))
+    /// Returns the connection to whichever core answers at `address`.
+    async fn connect(self: &Rc<Self>, address: &Address) -> Reached<E> {
+        let (host, port) = address;
+        let failed = |text: String| format!("{host}:{port}: {text}");
+        let opened = Connection::open(&self.env, host, *port).await;
+        let connection = opened.map_err(|error| failed(error.to_string()))?;
+        self.learn(&connection.peer).map_err(failed)?;
+        let peer = (connection.peer.node, connection.peer.core);
+        if let Some(entrance) = self.entrances.borrow_mut().get_mut(address) {
+            entrance.is_balanced |= entrance.peer.is_some_and(|last| last != peer);
+            entrance.peer = Some(peer);
         }
+        if let Some(existing) = self.connection(peer).filter(|existing| existing.is_open()) {
+            return Ok(existing);
+        }
+        let connection = Rc::new(connection);
+        self.connections.borrow_mut().insert(peer, connection.clone());
+        self.env.spawn(self.clone().maintain(peer, address.clone(), connection.clone()));
+        Ok(connection)
     }
 
     /// Runs a connection and removes it after it closes.
-    async fn maintain(self: Rc<Self>, address: Address, dial: Dial<E>) {
-        if let Ok(connection) = dial.await {
-            connection.run(|description| self.learn(description)).await;
+    async fn maintain(self: Rc<Self>, peer: Peer, address: Address, connection: Rc<Connection<E>>) {
+        connection.run(|description| self.learn(description)).await;
+        if let Some(entrance) = self.entrances.borrow_mut().get_mut(&address) {
+            entrance.pause = Duration::ZERO;
         }
-        // Keep the failure cached for a while, so that requests do not each redial a node that is
-        // down.
+        // Until it is removed, requests move on to another node without waiting for a dial.
         self.env.sleep(CLIENT_PAUSE_MAX).await;
-        self.dials.borrow_mut().remove(&address);
+        if self.connection(peer).is_some_and(|current| Rc::ptr_eq(&current, &connection)) {
+            self.connections.borrow_mut().remove(&peer);
+        }
+    }
+
+    fn connection(&self, peer: Peer) -> Option<Rc<Connection<E>>> {
+        self.connections.borrow().get(&peer).cloned()
+    }
+
+    fn is_connected(&self, peer: Peer) -> bool {
+        self.connection(peer).is_some_and(|connection| connection.is_open())
+    }
+
+    fn advertised(&self, (node, core): Peer) -> Option<Address> {
+        let members = self.members.borrow();
+        let member = members.get(node)?;
+        Some((member.peer_host.clone(), member.peer_port.saturating_add(core.0)))
     }
 
     fn learn(&self, peer: &Description) -> Result<(), String> {
@@ -143,6 +207,7 @@ impl<E: ClientEnv> Router<E> {
             return Err(format!("this node has more than {SHARDS_MAX} shards"));
         }
         self.identity.set(Some(ClusterIdentity::adopt(self.identity.get(), theirs)));
+        self.shards.set(peer.shards);
         self.election_timeout.set(peer.election_timeout);
         self.members.borrow_mut().merge(peer.members.records.iter().cloned());
         Ok(())
@@ -150,26 +215,141 @@ impl<E: ClientEnv> Router<E> {
 
     /// Returns the connection to the core of `node` that hosts `shard`. Contacts core 0 first to
     /// get the number of cores.
-    async fn reach(
-        self: &Rc<Self>,
-        node: NodeId,
-        shard: ShardId,
-    ) -> Result<Rc<Connection<E>>, String> {
-        let member = self.members.borrow().get(node).cloned();
-        let member =
-            member.ok_or_else(|| format!("the address of node {node} is not known yet"))?;
-        let dial = |core: CoreId| {
-            self.dial((member.peer_host.clone(), member.peer_port.saturating_add(core.0)))
-        };
-        let first = dial(CoreId(0)).await.inspect_err(|_| {
-            // All members may have changed address, so dial the seeds again: a seed's host name may
-            // resolve to a new address.
-            self.seeds.iter().for_each(|seed| drop(self.dial(seed.clone())));
-        })?;
-        if shard.0 >= first.peer.shards && shard.is_fixed() {
-            return Err(format!("node {node} has no shard {shard}"));
+    pub(super) async fn reach(self: &Rc<Self>, node: NodeId, shard: ShardId) -> Reached<E> {
+        let first = self.reach_core((node, CoreId(0))).await?;
+        let core = hosting(&first.peer, shard);
+        let core = core.ok_or_else(|| format!("node {node} has no shard {shard}"))?;
+        self.reach_core((node, core)).await
+    }
+
+    async fn reach_core(self: &Rc<Self>, peer: Peer) -> Reached<E> {
+        if let Some(connection) = self.connection(peer) {
+            return Ok(connection);
         }
-        dial(CoreId::hosting(shard, first.peer.shards, first.peer.cores)).await
+        let unknown = || format!("the address of node {} is not known yet", peer.0);
+        let (host, port) = self.advertised(peer).ok_or_else(unknown)?;
+        let mut dial = self.dial((host.clone(), port));
+        loop {
+            let delay = pin!(self.env.sleep(CLIENT_SEARCH_DELAY));
+            let first = select(&mut dial, delay).await;
+            if let Some(connection) = self.connection(peer) {
+                return Ok(connection);
+            }
+            self.search(peer);
+            if let Either::Left((outcome, _)) = first {
+                let other = outcome?;
+                let (node, core) = (other.peer.node, other.peer.core.0);
+                return Err(format!("{host}:{port} leads to core {core} of node {node}"));
+            }
+        }
+    }
+
+    /// Starts to look for `wanted` behind the seeds. This also finds members that have all changed
+    /// address, if the host name of a seed resolves to a new one.
+    fn search(self: &Rc<Self>, wanted: Peer) {
+        let (node, core) = wanted;
+        for seed in &self.seeds {
+            let Entrance { peer, is_balanced, .. } = self.entrances.borrow()[seed];
+            if (is_balanced || peer == Some((node, CoreId(0))))
+                && let Some(port) = seed.1.checked_add(core.0)
+            {
+                self.search_at((seed.0.clone(), port), wanted);
+            }
+            self.search_at(seed.clone(), wanted);
+        }
+    }
+
+    /// Starts a search at `address`, unless it would be pointless or too early.
+    fn search_at(self: &Rc<Self>, address: Address, wanted: Peer) {
+        let mut entrances = self.entrances.borrow_mut();
+        let entrance = entrances.entry(address.clone()).or_default();
+        if entrance.is_searching || self.env.now() < entrance.searched_at + entrance.pause {
+            return;
+        }
+        let advertises = |peer: Peer| self.advertised(peer).as_ref() == Some(&address);
+        let is_direct = advertises(wanted)
+            || entrance.peer.is_some_and(|peer| advertises(peer) && self.is_connected(peer));
+        if is_direct && !entrance.is_balanced {
+            return;
+        }
+        entrance.is_searching = true;
+        let router = self.clone();
+        self.env.spawn(async move {
+            let has_answered = router.redial(&address, wanted).await;
+            let mut entrances = router.entrances.borrow_mut();
+            let entrance = entrances.entry(address).or_default();
+            entrance.is_searching = false;
+            entrance.searched_at = router.env.now();
+            entrance.pause = match has_answered && !router.is_connected(wanted) {
+                true => (entrance.pause * 2).clamp(CLIENT_PAUSE_MAX, CLIENT_SEARCH_PAUSE_MAX),
+                false => Duration::ZERO,
+            };
+        });
+    }
+
+    /// Dials an entrance a limited number of times, until `wanted` is connected. Returns whether any
+    /// core has answered.
+    async fn redial(self: &Rc<Self>, address: &Address, wanted: Peer) -> bool {
+        let dials = self.member_count() * CLIENT_SEARCH_DIALS_PER_MEMBER;
+        let mut has_answered = false;
+        for done in 0..dials.min(CLIENT_SEARCH_DIALS_MAX) {
+            let is_balanced = self.entrances.borrow()[address].is_balanced;
+            if self.is_connected(wanted) || (done >= CLIENT_SEARCH_DIALS_MIN && !is_balanced) {
+                break;
+            }
+            // Share a recent attempt, unless it has already led to another core.
+            let recent = self.dials.borrow().get(address).cloned();
+            let outcome = match recent {
+                Some(dial) if matches!(dial.peek(), Some(Ok(_))) => self.connect(address).await,
+                _ => self.dial(address.clone()).await,
+            };
+            match outcome {
+                Ok(_) => has_answered = true,
+                Err(_) => self.env.sleep(CLIENT_PAUSE_MAX).await,
+            }
+        }
+        has_answered
+    }
+
+    /// Returns the end of an error message, with the ports of `nodes` that `shard` needs and that
+    /// have no connection. It is empty if there are none.
+    pub(super) fn advice(&self, nodes: impl IntoIterator<Item = NodeId>, shard: ShardId) -> String {
+        let describe = |node: NodeId| {
+            let first = self.connection((node, CoreId(0)));
+            let core = first.map_or(Some(CoreId(0)), |first| hosting(&first.peer, shard))?;
+            let (host, port) = self.advertised((node, core))?;
+            let is_missing = !self.is_connected((node, core));
+            is_missing.then(|| format!("{host}:{port} (core {} of node {node})", core.0))
+        };
+        let ports: Vec<_> = nodes.into_iter().filter_map(describe).collect();
+        if ports.is_empty() {
+            return String::new();
+        }
+        format!(
+            "; there is no connection to {}: if a node is running, open its port, or forward it and \
+             give the client that address too",
+            ports.join(", ")
+        )
+    }
+
+    /// Records that `shard` exists, or has existed.
+    pub(super) fn note_shard(&self, shard: ShardId) {
+        self.newest.set(self.newest.get().max(shard));
+    }
+
+    /// Returns true if `shard` is fixed, or is known to have been created.
+    pub(super) fn knows_shard(&self, shard: ShardId) -> bool {
+        shard <= self.newest.get()
+    }
+
+    /// Returns true if `node` confirms by the deadline that no member runs an older release.
+    pub(super) async fn confirms_upgrade(self: &Rc<Self>, node: NodeId, deadline: Instant) -> bool {
+        let Some(connection) = self.reach_node(node, deadline).await else { return false };
+        connection.call(&AnyRequest::IsUpgraded, deadline).await.is_upgraded() == Some(true)
+    }
+
+    pub(super) fn member_count(&self) -> usize {
+        self.members.borrow().members().count()
     }
 
     pub(super) fn election_timeout(&self) -> Duration {
@@ -215,15 +395,20 @@ impl<E: ClientEnv> Router<E> {
         node: NodeId,
         deadline: Instant,
     ) -> Option<Rc<Connection<E>>> {
-        let connection = before(&self.env, deadline, self.reach(node, ShardId::CATALOG)).await?;
-        connection.ok().filter(|connection| connection.peer.node == node)
+        before(&self.env, deadline, self.reach_core((node, CoreId(0)))).await?.ok()
     }
 
-    fn member_after(&self, node: NodeId) -> NodeId {
+    pub(super) fn member_after(&self, node: NodeId) -> NodeId {
         let members = self.members.borrow();
         let ids = || members.members().map(|member| member.id);
         ids().find(|id| *id > node).or_else(|| ids().next()).unwrap_or(node)
     }
+}
+
+/// Returns the core that hosts `shard` on the described node, unless it has too few fixed shards.
+fn hosting(node: &Description, shard: ShardId) -> Option<CoreId> {
+    (shard.0 < node.shards || !shard.is_fixed())
+        .then(|| CoreId::hosting(shard, node.shards, node.cores))
 }
 
 async fn ask<E: ClientEnv>(
@@ -234,408 +419,5 @@ async fn ask<E: ClientEnv>(
     match connection.call(&AnyRequest::Catalog(encode(question)), deadline).await {
         AnyResponse::Basic(Response::Answer(answer)) => Some(answer),
         _ => None,
-    }
-}
-
-/// The node to try next for one kind of request.
-pub(super) struct Target<E: ClientEnv> {
-    pub(super) node: Cell<NodeId>,
-    connection: RefCell<Option<Rc<Connection<E>>>>,
-}
-
-/// Routing state for one shard.
-pub(super) struct Route<E: ClientEnv> {
-    router: Rc<Router<E>>,
-    shard: ShardId,
-    pub(super) leader: Target<E>,
-    pub(super) replica: Target<E>,
-    /// The latest failure since the last success, reported by requests that time out.
-    failure: RefCell<Option<String>>,
-}
-
-impl<E: ClientEnv> Route<E> {
-    pub(super) fn new(router: Rc<Router<E>>, shard: ShardId) -> Self {
-        let target = || Target { node: router.nearest.clone(), connection: RefCell::default() };
-        Self { leader: target(), replica: target(), router, shard, failure: RefCell::default() }
-    }
-
-    /// Records that the shard was deleted, and returns the error for the caller.
-    fn deleted(&self) -> ClientError {
-        self.router.deleted.borrow_mut().push(self.shard);
-        ClientError::Deleted(self.shard)
-    }
-
-    pub(super) fn env(&self) -> &E {
-        &self.router.env
-    }
-
-    pub(super) fn shard(&self) -> ShardId {
-        self.shard
-    }
-
-    /// Returns true if no member still runs the first release of Coracle, which does not support
-    /// `RequestInTurn` entries.
-    pub(super) fn is_upgraded(&self) -> bool {
-        self.router.identity.get().is_some_and(|identity| identity.settled)
-    }
-
-    /// Returns the UUID of the connected cluster. It can change while the cluster's identity is
-    /// provisional.
-    pub(super) fn cluster(&self) -> Option<ClusterUuid> {
-        self.router.identity.get().map(|identity| identity.uuid)
-    }
-
-    pub(super) async fn layers(
-        &self,
-        deadline: Instant,
-    ) -> Result<Option<Vec<crate::Layer>>, ClientError> {
-        let layers = match self.shard.is_fixed() {
-            true => self.call(None, &self.leader, Request::Describe, deadline).await?.layers(),
-            false => self.layers_of_created(deadline).await?,
-        };
-        Ok(layers.and_then(|map| map.get(self.shard).map(<[_]>::to_vec)))
-    }
-
-    /// Asks the members in turn, because only those with a replica know the layers.
-    async fn layers_of_created(&self, deadline: Instant) -> Result<Option<LayerMap>, ClientError> {
-        let (mut node, mut backoff) = (self.leader.node.get(), self.backoff());
-        while self.env().instant() < deadline {
-            match self.router.inspect(node, self.shard, deadline).await {
-                Some(ReplicaReport::Running { layers, .. }) => {
-                    return Ok(LayerMap::decode(&layers));
-                }
-                Some(ReplicaReport::Deleted) => return Err(self.deleted()),
-                _ => node = self.router.member_after(node),
-            }
-            backoff.pause(self.env(), deadline).await;
-        }
-        let shard = self.shard;
-        Err(ClientError::Unavailable(format!(
-            "no node reported a replica of shard {shard} in time"
-        )))
-    }
-
-    /// Returns the backoff for one request. A node without a replica of a created shard cannot name
-    /// its leader, so each member is tried once without a pause.
-    pub(super) fn backoff(&self) -> Backoff {
-        let members = || self.router.members.borrow().members().count();
-        Backoff {
-            immediate: if self.shard.is_fixed() { 0 } else { members() },
-            ..Backoff::default()
-        }
-    }
-
-    pub(super) fn unavailable(&self) -> ClientError {
-        let failure = self.failure.borrow().clone();
-        ClientError::Unavailable(
-            failure.unwrap_or_else(|| format!("shard {} was busy", self.shard)),
-        )
-    }
-
-    /// Proposes a payload. If `cluster` is given, the payload is never sent to any other cluster.
-    pub(super) async fn propose(
-        &self,
-        cluster: Option<ClusterUuid>,
-        payload: Bytes,
-        deadline: Instant,
-    ) -> Result<Committed, ClientError> {
-        let request = Request::Propose(self.shard, payload);
-        match self.call(cluster, &self.leader, request, deadline).await? {
-            Response::Committed(term, index, reply) => Ok(Committed { term, index, reply }),
-            _ => Err(ClientError::OutcomeUnknown(MISMATCH.into())),
-        }
-    }
-
-    /// Proposes a payload until its outcome is known or until the deadline. A second copy must be
-    /// harmless, even after any other entries. Returns the reply, and the error of an earlier copy
-    /// that may have been applied too.
-    pub(super) async fn propose_repeatedly(
-        &self,
-        payload: Bytes,
-        deadline: Instant,
-    ) -> Result<(Bytes, Option<ClientError>), ClientError> {
-        let (mut doubt, mut backoff) = (None, Backoff::default());
-        loop {
-            match self.propose(None, payload.clone(), deadline).await {
-                Ok(committed) => return Ok((committed.reply, doubt)),
-                Err(error) if error.outcome_is_unknown() => doubt = Some(error),
-                Err(error) => return Err(doubt.unwrap_or(error)),
-            }
-            backoff.pause(self.env(), deadline).await;
-        }
-    }
-
-    pub(super) async fn query(
-        &self,
-        payload: Bytes,
-        consistency: Consistency,
-        deadline: Instant,
-    ) -> Result<Bytes, ClientError> {
-        let (target, request) = match consistency {
-            Consistency::Linearizable => (&self.leader, Request::Query(self.shard, payload)),
-            Consistency::Bounded { staleness } => {
-                (&self.replica, Request::QueryReplica(self.shard, payload, Some(staleness)))
-            }
-            Consistency::Stale => (&self.replica, Request::QueryReplica(self.shard, payload, None)),
-        };
-        match self.call(None, target, request, deadline).await? {
-            Response::Answer(reply) => Ok(reply),
-            _ => Err(ClientError::Unavailable(MISMATCH.into())),
-        }
-    }
-
-    /// Reads the shard's log. The time that a node holds the request does not count towards the
-    /// deadline.
-    pub(super) async fn read_log(
-        &self,
-        read: Read,
-        mut deadline: Instant,
-    ) -> Result<Bytes, ClientError> {
-        let latest = deadline + read.wait;
-        let target = if read.prefers_leader { &self.leader } else { &self.replica };
-        let (request, mut backoff) =
-            (AnyRequest::ReadLog(self.shard, read.encode()), self.backoff());
-        loop {
-            let node = target.node.get();
-            let connection = self.connection(target, node, deadline).await;
-            let sent = self.env().instant();
-            let response = match connection.ok_or_else(|| self.unavailable())? {
-                Ok(connection) => connection.call(&request, deadline + read.wait).await,
-                Err(text) => failed(Cause::Elsewhere, &text),
-            };
-            deadline = latest.min(deadline + (self.env().instant() - sent));
-            match self.review(target, node, response, false)? {
-                Some(AnyResponse::Basic(Response::Answer(reply))) => return Ok(reply),
-                Some(_) => return Err(ClientError::Unavailable(MISMATCH.into())),
-                None => backoff.pause(self.env(), deadline).await,
-            }
-        }
-    }
-
-    /// Asks the leader to compare the replicas.
-    pub(super) async fn verify(&self, deadline: Instant) -> Result<Verification, ClientError> {
-        let mut backoff = self.backoff();
-        loop {
-            let connection = self.connect_to_leader(deadline).await?;
-            // An older node would close the connection, which other requests share.
-            let mut response = connection.call(&AnyRequest::CanVerify, deadline).await;
-            if response == AnyResponse::CAN_VERIFY {
-                // Leave time for a result that names the slow replicas.
-                let wait = deadline.saturating_duration_since(self.env().instant()) * 9 / 10;
-                response = connection.call(&AnyRequest::Verify(self.shard, wait), deadline).await;
-            }
-            match self.review(&self.leader, connection.peer.node, response, false)? {
-                Some(AnyResponse::Verified(result)) => return Ok(*result),
-                Some(_) => {
-                    return Err(ClientError::Unavailable(VerifyError::NotUpgraded.to_string()));
-                }
-                None => backoff.pause(self.env(), deadline).await,
-            }
-        }
-    }
-
-    /// Proposes a batch, retrying only if no part of it can be in the log.
-    pub(super) async fn propose_batch(
-        &self,
-        batch: SealedBatch,
-        deadline: Instant,
-    ) -> Result<CommittedBatch, BatchError<ClientError>> {
-        self.wait_for_batches(deadline).await.map_err(BatchError::Failed)?;
-        let request = AnyRequest::Batch(self.shard, batch);
-        match self.call_any(None, &self.leader, &request, deadline).await {
-            Ok(AnyResponse::Committed(applied)) => Ok(applied),
-            Ok(AnyResponse::Interrupted(applied, cause, text)) => {
-                let cause = match cause {
-                    Cause::OutcomeUnknown => ClientError::OutcomeUnknown(text.into()),
-                    _ => ClientError::Unavailable(text),
-                };
-                Err(BatchError::Interrupted { applied, cause })
-            }
-            Ok(AnyResponse::Dropped(position, reason)) => {
-                Err(BatchError::Rejected { position: position as usize, reason })
-            }
-            Ok(_) => Err(BatchError::Failed(ClientError::OutcomeUnknown(MISMATCH.into()))),
-            Err(error) => Err(BatchError::Failed(error)),
-        }
-    }
-
-    /// Returns whether all nodes support batches and ordered session entries, or `None` if the
-    /// responding node's version is too old to report it. Once true, it stays true for that
-    /// cluster.
-    pub(super) async fn has_batches(&self, deadline: Instant) -> Result<Option<bool>, ClientError> {
-        if self.cluster().is_some() && self.router.has_batches.get() == self.cluster() {
-            return Ok(Some(true));
-        }
-        let response = self.call_any(None, &self.leader, &AnyRequest::IsUpgraded, deadline).await?;
-        if response.is_upgraded() == Some(true) {
-            self.router.has_batches.set(self.cluster());
-        }
-        Ok(response.is_upgraded())
-    }
-
-    /// Waits until [`has_batches`](Self::has_batches) is true. The nodes need a moment to agree
-    /// after the last one is upgraded.
-    pub(super) async fn wait_for_batches(&self, deadline: Instant) -> Result<(), ClientError> {
-        let (mut answer, mut backoff) = (self.has_batches(deadline).await?, Backoff::default());
-        while answer == Some(false) {
-            backoff.pause(self.env(), deadline).await;
-            answer = self.has_batches(deadline).await.unwrap_or(None);
-        }
-        answer.map(drop).ok_or(ClientError::UpgradeUnfinished)
-    }
-
-    /// Connects to the presumed leader, or to the next member that can be reached.
-    pub(super) async fn connect_to_leader(
-        &self,
-        deadline: Instant,
-    ) -> Result<Rc<Connection<E>>, ClientError> {
-        let mut backoff = Backoff::default();
-        loop {
-            let node = self.leader.node.get();
-            match self.connection(&self.leader, node, deadline).await {
-                None => return Err(self.unavailable()),
-                Some(Ok(connection)) if connection.is_open() => return Ok(connection),
-                Some(Ok(_)) => {
-                    self.review_proposal(node, failed(Cause::Elsewhere, "connection lost"))
-                }
-                Some(Err(text)) => self.review_proposal(node, failed(Cause::Elsewhere, &text)),
-            }?;
-            backoff.pause(self.env(), deadline).await;
-        }
-    }
-
-    /// Calls [`review`](Self::review) for a proposal.
-    pub(super) fn review_proposal(
-        &self,
-        node: NodeId,
-        response: AnyResponse,
-    ) -> Result<Option<AnyResponse>, ClientError> {
-        self.review(&self.leader, node, response, true)
-    }
-
-    async fn call(
-        &self,
-        cluster: Option<ClusterUuid>,
-        target: &Target<E>,
-        request: Request,
-        deadline: Instant,
-    ) -> Result<Response, ClientError> {
-        let request = AnyRequest::Basic(request);
-        match self.call_any(cluster, target, &request, deadline).await? {
-            AnyResponse::Basic(response) => Ok(response),
-            _ if request.is_proposal() => Err(ClientError::OutcomeUnknown(MISMATCH.into())),
-            _ => Err(ClientError::Unavailable(MISMATCH.into())),
-        }
-    }
-
-    async fn call_any(
-        &self,
-        cluster: Option<ClusterUuid>,
-        target: &Target<E>,
-        request: &AnyRequest,
-        deadline: Instant,
-    ) -> Result<AnyResponse, ClientError> {
-        let mut backoff = self.backoff();
-        loop {
-            let node = target.node.get();
-            let response = match self.connection(target, node, deadline).await {
-                None => return Err(self.unavailable()),
-                Some(Ok(_)) if cluster.is_some() && cluster != self.cluster() => {
-                    return Err(ClientError::Unavailable("the cluster has a new identity".into()));
-                }
-                Some(Ok(connection)) => connection.call(request, deadline).await,
-                Some(Err(text)) => failed(Cause::Elsewhere, &text),
-            };
-            match self.review(target, node, response, request.is_proposal())? {
-                Some(response) => return Ok(response),
-                None => backoff.pause(self.env(), deadline).await,
-            }
-        }
-    }
-
-    /// Converts a failure at `node` into an error, or into `None` if the request should be retried.
-    /// Updates the target if another node has to be tried.
-    pub(super) fn review(
-        &self,
-        target: &Target<E>,
-        node: NodeId,
-        response: AnyResponse,
-        is_proposal: bool,
-    ) -> Result<Option<AnyResponse>, ClientError> {
-        if let AnyResponse::Basic(response) = &response
-            && let Some(text) = response.rejection()
-        {
-            return Err(ClientError::Rejected(text.to_owned()));
-        }
-        let AnyResponse::Basic(Response::Failed { cause, leader, text }) = response else {
-            self.failure.take();
-            return Ok(Some(response));
-        };
-        let detail = Detail::decode(&text);
-        if detail == Some(Detail::Deleted) {
-            return Err(self.deleted());
-        }
-        let is_out_of_memory = detail == Some(Detail::OutOfMemory);
-        let is_log_full = detail == Some(Detail::LogFull);
-        let text = format!("node {node}: {text}");
-        self.failure.replace(Some(text.clone()));
-        // Many requests can fail at the same node together, and only the first of them should move
-        // the target on to another node.
-        if matches!(cause, Cause::Elsewhere | Cause::OutcomeUnknown) && target.node.get() == node {
-            target.node.set(leader.unwrap_or_else(|| self.router.member_after(node)));
-        }
-        match cause {
-            Cause::NoSpace if is_out_of_memory => Err(ClientError::OutOfMemory),
-            Cause::NoSpace if is_log_full => Err(ClientError::LogFull),
-            Cause::NoSpace => Err(ClientError::NoSpace),
-            Cause::ReplyTooLarge => Err(ClientError::ReplyTooLarge),
-            Cause::OutcomeUnknown if is_proposal => Err(ClientError::OutcomeUnknown(text.into())),
-            Cause::Elsewhere | Cause::Overloaded | Cause::OutcomeUnknown => Ok(None),
-        }
-    }
-
-    /// Returns a connection to `node`, or `None` once the deadline has passed.
-    pub(super) async fn connection(
-        &self,
-        target: &Target<E>,
-        node: NodeId,
-        deadline: Instant,
-    ) -> Option<Result<Rc<Connection<E>>, String>> {
-        if self.env().instant() >= deadline {
-            return None;
-        }
-        let cached = target.connection.borrow().clone();
-        if let Some(cached) = cached.filter(|cached| cached.peer.node == node && cached.is_open()) {
-            return Some(Ok(cached));
-        }
-        let reached = before(self.env(), deadline, self.router.reach(node, self.shard)).await;
-        match &reached {
-            Some(Ok(connection)) => drop(target.connection.replace(Some(connection.clone()))),
-            // The dial may fail while no request waits for it, and the next one would dial again.
-            None if target.node.get() == node => target.node.set(self.router.member_after(node)),
-            _ => {}
-        }
-        reached
-    }
-}
-
-pub(super) const MISMATCH: &str = "the node's response does not match the request";
-
-/// Exponential backoff between attempts of one request. The first retry, usually a redirect, is
-/// immediate.
-#[derive(Default)]
-pub(super) struct Backoff {
-    next: Duration,
-    /// The number of further retries that are immediate.
-    immediate: usize,
-}
-
-impl Backoff {
-    pub(super) async fn pause(&mut self, env: &impl ClientEnv, deadline: Instant) {
-        before(env, deadline, env.sleep(self.next)).await;
-        match self.immediate.checked_sub(1) {
-            Some(left) => self.immediate = left,
-            None => self.next = (self.next * 2).clamp(CLIENT_PAUSE_MIN, CLIENT_PAUSE_MAX),
-        }
     }
 }

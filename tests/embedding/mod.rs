@@ -40,6 +40,7 @@ mod memory_cluster;
 mod memory_limit;
 mod mistakes;
 mod moved_replicas;
+mod networks;
 mod process;
 mod producer;
 mod released;

@@ -167,7 +167,7 @@ fn spawn_boxed<T: Send + 'static>(
 
 /// Runs `task` on a thread that has sockets and timers, but no disk. It needs neither io_uring nor
 /// locked memory.
-pub(crate) fn spawn_network_thread<F, Fut>(name: &str, task: F) -> io::Result<()>
+pub(super) fn spawn_network_thread<F, Fut>(name: &str, task: F) -> io::Result<()>
 where
     F: FnOnce(GlommioEnv) -> Fut + Send + 'static,
     Fut: Future<Output = ()> + 'static,

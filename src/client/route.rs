@@ -1,0 +1,516 @@
+//! Finds the core that serves a shard, and retries requests that are known to have had no effect.
+//!
+//! | attempt fails with | proposal | query |
+//! |---|---|---|
+//! | no connection, or a rejection | try the hinted leader, else the next member | same |
+//! | overload | retry the same node later | same |
+//! | lost connection or leadership | outcome unknown | try the next member |
+//! | timeout after sending | outcome unknown | unavailable |
+//!
+//! A node cannot tell a shard that was never created from one that it has not heard of yet. After as
+//! many refusals as there are members, the route therefore checks whether the shard exists.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use coracle_engine::core::{Committed, Consistency};
+use coracle_engine::digests::{Verification, VerifyError};
+use coracle_engine::durable::history::Read;
+use coracle_engine::identity::ClusterUuid;
+use coracle_engine::layers::LayerMap;
+use coracle_engine::wire::client::{AnyRequest, AnyResponse, Cause, Detail, Request, Response};
+use coracle_engine::{BatchError, CommittedBatch, NodeId, SealedBatch, ShardId};
+use futures_util::FutureExt;
+use futures_util::future::LocalBoxFuture;
+use futures_util::lock::Mutex;
+
+use super::ClientError;
+use super::catalog::CatalogClient;
+use super::connection::{Connection, failed};
+use super::env::{ClientEnv, before};
+use super::router::Router;
+use crate::catalog::messages::ReplicaReport;
+use crate::limits::{CLIENT_PAUSE_MAX, CLIENT_PAUSE_MIN};
+
+/// Like a [`Detail`], for a failure that only [`Route::connection`] reports.
+const NEVER_CREATED: &str = "the shard was never created";
+
+/// The node to try next for one kind of request.
+pub(super) struct Target<E: ClientEnv> {
+    pub(super) node: Cell<NodeId>,
+    connection: RefCell<Option<Rc<Connection<E>>>>,
+}
+
+/// Routing state for one shard.
+pub(super) struct Route<E: ClientEnv> {
+    router: Rc<Router<E>>,
+    shard: ShardId,
+    pub(super) leader: Target<E>,
+    pub(super) replica: Target<E>,
+    /// The latest failure since the last success, reported by requests that time out.
+    failure: RefCell<Option<String>>,
+    /// The nodes that could not be reached. A redirect to one of them would hide that in `failure`.
+    unreached: RefCell<BTreeSet<NodeId>>,
+    /// The attempts that were turned away since the last inconclusive check of the shard's existence.
+    refusals: Cell<usize>,
+    /// The number of such checks that have begun.
+    checks: Cell<u64>,
+    /// The number of the last check that found no shard. Locked during a check.
+    absent_at: Mutex<u64>,
+}
+
+impl<E: ClientEnv> Route<E> {
+    pub(super) fn new(router: Rc<Router<E>>, shard: ShardId) -> Self {
+        let target = || Target { node: router.nearest.clone(), connection: RefCell::default() };
+        Self {
+            leader: target(),
+            replica: target(),
+            router,
+            shard,
+            failure: RefCell::default(),
+            unreached: RefCell::default(),
+            refusals: Cell::new(0),
+            checks: Cell::new(0),
+            absent_at: Mutex::new(0),
+        }
+    }
+
+    /// Records that the shard was deleted, and returns the error for the caller.
+    fn deleted(&self) -> ClientError {
+        self.router.deleted.borrow_mut().push(self.shard);
+        ClientError::Deleted(self.shard)
+    }
+
+    fn unknown(&self) -> ClientError {
+        ClientError::UnknownShard { shard: self.shard, shards: self.router.shards.get() }
+    }
+
+    /// Returns true if it is time to check whether the shard exists.
+    fn is_doubtful(&self) -> bool {
+        !self.router.knows_shard(self.shard) && self.refusals.get() >= self.router.member_count()
+    }
+
+    /// Returns true if the shard had certainly not been created when this call was made. The future
+    /// is boxed because it uses the catalog's route.
+    fn is_absent(&self, deadline: Instant) -> LocalBoxFuture<'_, bool> {
+        // A check that is already under way may have missed the creation.
+        let outdated = self.checks.get();
+        let check = async move {
+            let mut absent_at = self.absent_at.lock().await;
+            if *absent_at <= outdated && self.is_doubtful() {
+                self.checks.update(|checks| checks + 1);
+                let catalog = CatalogClient::new(self.router.clone());
+                match catalog.was_created(self.shard, deadline).await {
+                    Some(true) => self.router.note_shard(self.shard),
+                    Some(false) => *absent_at = self.checks.get(),
+                    None => self.refusals.set(0),
+                }
+            }
+            *absent_at > outdated && !self.router.knows_shard(self.shard)
+        };
+        before(self.env(), deadline, check).map(|found| found == Some(true)).boxed_local()
+    }
+
+    pub(super) fn env(&self) -> &E {
+        self.router.env()
+    }
+
+    pub(super) fn shard(&self) -> ShardId {
+        self.shard
+    }
+
+    /// Returns true if no member still runs the first release of Coracle, which does not support
+    /// `RequestInTurn` entries.
+    pub(super) fn is_upgraded(&self) -> bool {
+        self.router.identity.get().is_some_and(|identity| identity.settled)
+    }
+
+    /// Returns the UUID of the connected cluster. It can change while the cluster's identity is
+    /// provisional.
+    pub(super) fn cluster(&self) -> Option<ClusterUuid> {
+        self.router.identity.get().map(|identity| identity.uuid)
+    }
+
+    pub(super) async fn layers(
+        &self,
+        deadline: Instant,
+    ) -> Result<Option<Vec<crate::Layer>>, ClientError> {
+        let layers = match self.shard.is_fixed() {
+            true => self.call(None, &self.leader, Request::Describe, deadline).await?.layers(),
+            false => self.layers_of_created(deadline).await?,
+        };
+        Ok(layers.and_then(|map| map.get(self.shard).map(<[_]>::to_vec)))
+    }
+
+    /// Asks the members in turn, because only those with a replica know the layers.
+    async fn layers_of_created(&self, deadline: Instant) -> Result<Option<LayerMap>, ClientError> {
+        let (mut node, mut backoff) = (self.leader.node.get(), self.backoff());
+        while self.env().instant() < deadline {
+            match self.router.inspect(node, self.shard, deadline).await {
+                Some(ReplicaReport::Running { layers, .. }) => {
+                    self.router.note_shard(self.shard);
+                    return Ok(LayerMap::decode(&layers));
+                }
+                Some(ReplicaReport::Deleted) => return Err(self.deleted()),
+                _ => node = self.router.member_after(node),
+            }
+            self.refusals.update(|refusals| refusals.saturating_add(1));
+            if self.is_doubtful() && self.is_absent(deadline).await {
+                return Err(self.unknown());
+            }
+            backoff.pause(self.env(), deadline).await;
+        }
+        let shard = self.shard;
+        let advice = self.router.advice(self.router.members(), ShardId::CATALOG);
+        Err(ClientError::Unavailable(format!(
+            "no node reported a replica of shard {shard} in time{advice}"
+        )))
+    }
+
+    /// Returns the backoff for one request. A node without a replica of a created shard cannot name
+    /// its leader, so each member is tried once without a pause.
+    pub(super) fn backoff(&self) -> Backoff {
+        Backoff {
+            immediate: if self.shard.is_fixed() { 0 } else { self.router.member_count() },
+            ..Backoff::default()
+        }
+    }
+
+    pub(super) fn unavailable(&self) -> ClientError {
+        let failure = self.failure.borrow().clone();
+        let failure = failure.unwrap_or_else(|| format!("shard {} was busy", self.shard));
+        let advice = self.router.advice(self.unreached.borrow().iter().copied(), self.shard);
+        ClientError::Unavailable(format!("{failure}{advice}"))
+    }
+
+    /// Proposes a payload. If `cluster` is given, the payload is never sent to any other cluster.
+    pub(super) async fn propose(
+        &self,
+        cluster: Option<ClusterUuid>,
+        payload: Bytes,
+        deadline: Instant,
+    ) -> Result<Committed, ClientError> {
+        let request = Request::Propose(self.shard, payload);
+        match self.call(cluster, &self.leader, request, deadline).await? {
+            Response::Committed(term, index, reply) => Ok(Committed { term, index, reply }),
+            _ => Err(ClientError::OutcomeUnknown(MISMATCH.into())),
+        }
+    }
+
+    /// Proposes a payload until its outcome is known or until the deadline. A second copy must be
+    /// harmless, even after any other entries. Returns the reply, and the error of an earlier copy
+    /// that may have been applied too.
+    pub(super) async fn propose_repeatedly(
+        &self,
+        payload: Bytes,
+        deadline: Instant,
+    ) -> Result<(Bytes, Option<ClientError>), ClientError> {
+        let (mut doubt, mut backoff) = (None, Backoff::default());
+        loop {
+            match self.propose(None, payload.clone(), deadline).await {
+                Ok(committed) => return Ok((committed.reply, doubt)),
+                Err(error) if error.outcome_is_unknown() => doubt = Some(error),
+                Err(error) => return Err(doubt.unwrap_or(error)),
+            }
+            backoff.pause(self.env(), deadline).await;
+        }
+    }
+
+    pub(super) async fn query(
+        &self,
+        payload: Bytes,
+        consistency: Consistency,
+        deadline: Instant,
+    ) -> Result<Bytes, ClientError> {
+        let (target, request) = match consistency {
+            Consistency::Linearizable => (&self.leader, Request::Query(self.shard, payload)),
+            Consistency::Bounded { staleness } => {
+                (&self.replica, Request::QueryReplica(self.shard, payload, Some(staleness)))
+            }
+            Consistency::Stale => (&self.replica, Request::QueryReplica(self.shard, payload, None)),
+        };
+        match self.call(None, target, request, deadline).await? {
+            Response::Answer(reply) => Ok(reply),
+            _ => Err(ClientError::Unavailable(MISMATCH.into())),
+        }
+    }
+
+    /// Reads the shard's log. The time that a node holds the request does not count towards the
+    /// deadline.
+    pub(super) async fn read_log(
+        &self,
+        read: Read,
+        mut deadline: Instant,
+    ) -> Result<Bytes, ClientError> {
+        let latest = deadline + read.wait;
+        let target = if read.prefers_leader { &self.leader } else { &self.replica };
+        let (request, mut backoff) =
+            (AnyRequest::ReadLog(self.shard, read.encode()), self.backoff());
+        loop {
+            let node = target.node.get();
+            let connection = self.connection(target, node, deadline).await;
+            let sent = self.env().instant();
+            let response = match connection.ok_or_else(|| self.unavailable())? {
+                Ok(connection) => connection.call(&request, deadline + read.wait).await,
+                Err(text) => failed(Cause::Elsewhere, &text),
+            };
+            deadline = latest.min(deadline + (self.env().instant() - sent));
+            match self.review(target, node, response, false)? {
+                Some(AnyResponse::Basic(Response::Answer(reply))) => return Ok(reply),
+                Some(_) => return Err(ClientError::Unavailable(MISMATCH.into())),
+                None => backoff.pause(self.env(), deadline).await,
+            }
+        }
+    }
+
+    /// Asks the leader to compare the replicas.
+    pub(super) async fn verify(&self, deadline: Instant) -> Result<Verification, ClientError> {
+        let mut backoff = self.backoff();
+        loop {
+            let connection = self.connect_to_leader(deadline).await?;
+            // An older node would close the connection, which other requests share.
+            let mut response = connection.call(&AnyRequest::CanVerify, deadline).await;
+            if response == AnyResponse::CAN_VERIFY {
+                // Leave time for a result that names the slow replicas.
+                let wait = deadline.saturating_duration_since(self.env().instant()) * 9 / 10;
+                response = connection.call(&AnyRequest::Verify(self.shard, wait), deadline).await;
+            }
+            match self.review(&self.leader, connection.peer.node, response, false)? {
+                Some(AnyResponse::Verified(result)) => return Ok(*result),
+                Some(_) => {
+                    return Err(ClientError::Unavailable(VerifyError::NotUpgraded.to_string()));
+                }
+                None => backoff.pause(self.env(), deadline).await,
+            }
+        }
+    }
+
+    /// Proposes a batch, retrying only if no part of it can be in the log.
+    pub(super) async fn propose_batch(
+        &self,
+        batch: SealedBatch,
+        deadline: Instant,
+    ) -> Result<CommittedBatch, BatchError<ClientError>> {
+        self.wait_for_batches(deadline).await.map_err(BatchError::Failed)?;
+        let request = AnyRequest::Batch(self.shard, batch);
+        match self.call_any(None, &self.leader, &request, deadline).await {
+            Ok(AnyResponse::Committed(applied)) => Ok(applied),
+            Ok(AnyResponse::Interrupted(applied, cause, text)) => {
+                let cause = match cause {
+                    Cause::OutcomeUnknown => ClientError::OutcomeUnknown(text.into()),
+                    _ => ClientError::Unavailable(text),
+                };
+                Err(BatchError::Interrupted { applied, cause })
+            }
+            Ok(AnyResponse::Dropped(position, reason)) => {
+                Err(BatchError::Rejected { position: position as usize, reason })
+            }
+            Ok(_) => Err(BatchError::Failed(ClientError::OutcomeUnknown(MISMATCH.into()))),
+            Err(error) => Err(BatchError::Failed(error)),
+        }
+    }
+
+    /// Returns whether all nodes support batches and ordered session entries, or `None` if the
+    /// responding node's version is too old to report it. Once true, it stays true for that
+    /// cluster.
+    pub(super) async fn has_batches(&self, deadline: Instant) -> Result<Option<bool>, ClientError> {
+        if self.cluster().is_some() && self.router.has_batches.get() == self.cluster() {
+            return Ok(Some(true));
+        }
+        let response = self.call_any(None, &self.leader, &AnyRequest::IsUpgraded, deadline).await?;
+        if response.is_upgraded() == Some(true) {
+            self.router.has_batches.set(self.cluster());
+        }
+        Ok(response.is_upgraded())
+    }
+
+    /// Waits until [`has_batches`](Self::has_batches) is true. The nodes need a moment to agree
+    /// after the last one is upgraded.
+    pub(super) async fn wait_for_batches(&self, deadline: Instant) -> Result<(), ClientError> {
+        let (mut answer, mut backoff) = (self.has_batches(deadline).await?, Backoff::default());
+        while answer == Some(false) {
+            backoff.pause(self.env(), deadline).await;
+            answer = self.has_batches(deadline).await.unwrap_or(None);
+        }
+        answer.map(drop).ok_or(ClientError::UpgradeUnfinished)
+    }
+
+    /// Connects to the presumed leader, or to the next member that can be reached.
+    pub(super) async fn connect_to_leader(
+        &self,
+        deadline: Instant,
+    ) -> Result<Rc<Connection<E>>, ClientError> {
+        let mut backoff = Backoff::default();
+        loop {
+            let node = self.leader.node.get();
+            match self.connection(&self.leader, node, deadline).await {
+                None => return Err(self.unavailable()),
+                Some(Ok(connection)) if connection.is_open() => return Ok(connection),
+                Some(Ok(_)) => {
+                    self.review_proposal(node, failed(Cause::Elsewhere, "connection lost"))
+                }
+                Some(Err(text)) => self.review_proposal(node, failed(Cause::Elsewhere, &text)),
+            }?;
+            backoff.pause(self.env(), deadline).await;
+        }
+    }
+
+    /// Calls [`review`](Self::review) for a proposal.
+    pub(super) fn review_proposal(
+        &self,
+        node: NodeId,
+        response: AnyResponse,
+    ) -> Result<Option<AnyResponse>, ClientError> {
+        self.review(&self.leader, node, response, true)
+    }
+
+    async fn call(
+        &self,
+        cluster: Option<ClusterUuid>,
+        target: &Target<E>,
+        request: Request,
+        deadline: Instant,
+    ) -> Result<Response, ClientError> {
+        let request = AnyRequest::Basic(request);
+        match self.call_any(cluster, target, &request, deadline).await? {
+            AnyResponse::Basic(response) => Ok(response),
+            _ if request.is_proposal() => Err(ClientError::OutcomeUnknown(MISMATCH.into())),
+            _ => Err(ClientError::Unavailable(MISMATCH.into())),
+        }
+    }
+
+    async fn call_any(
+        &self,
+        cluster: Option<ClusterUuid>,
+        target: &Target<E>,
+        request: &AnyRequest,
+        deadline: Instant,
+    ) -> Result<AnyResponse, ClientError> {
+        let mut backoff = self.backoff();
+        loop {
+            let node = target.node.get();
+            let response = match self.connection(target, node, deadline).await {
+                None => return Err(self.unavailable()),
+                Some(Ok(_)) if cluster.is_some() && cluster != self.cluster() => {
+                    return Err(ClientError::Unavailable("the cluster has a new identity".into()));
+                }
+                Some(Ok(connection)) => connection.call(request, deadline).await,
+                Some(Err(text)) => failed(Cause::Elsewhere, &text),
+            };
+            match self.review(target, node, response, request.is_proposal())? {
+                Some(response) => return Ok(response),
+                None => backoff.pause(self.env(), deadline).await,
+            }
+        }
+    }
+
+    /// Converts a failure at `node` into an error, or into `None` if the request should be retried.
+    /// Updates the target if another node has to be tried.
+    pub(super) fn review(
+        &self,
+        target: &Target<E>,
+        node: NodeId,
+        response: AnyResponse,
+        is_proposal: bool,
+    ) -> Result<Option<AnyResponse>, ClientError> {
+        if let AnyResponse::Basic(response) = &response
+            && let Some(text) = response.rejection()
+        {
+            return Err(ClientError::Rejected(text.to_owned()));
+        }
+        let AnyResponse::Basic(Response::Failed { cause, leader, text }) = response else {
+            if self.failure.take().is_some() {
+                self.unreached.borrow_mut().clear();
+            }
+            // Any node answers `IsUpgraded`, so a response of that form proves nothing.
+            let is_from_shard = match &response {
+                AnyResponse::Basic(Response::Answer(answer)) => answer.len() != 1,
+                _ => is_proposal,
+            };
+            if is_from_shard {
+                self.router.note_shard(self.shard);
+            }
+            return Ok(Some(response));
+        };
+        if text == NEVER_CREATED {
+            return Err(self.unknown());
+        }
+        let detail = Detail::decode(&text);
+        if detail == Some(Detail::Deleted) {
+            return Err(self.deleted());
+        }
+        let is_out_of_memory = detail == Some(Detail::OutOfMemory);
+        let is_log_full = detail == Some(Detail::LogFull);
+        let text = format!("node {node}: {text}");
+        self.failure.replace(Some(text.clone()));
+        // Many requests can fail at the same node together, and only the first of them should move
+        // the target on to another node.
+        if matches!(cause, Cause::Elsewhere | Cause::OutcomeUnknown) && target.node.get() == node {
+            self.refusals.update(|refusals| refusals.saturating_add(1));
+            target.node.set(leader.unwrap_or_else(|| self.router.member_after(node)));
+        }
+        match cause {
+            Cause::NoSpace if is_out_of_memory => Err(ClientError::OutOfMemory),
+            Cause::NoSpace if is_log_full => Err(ClientError::LogFull),
+            Cause::NoSpace => Err(ClientError::NoSpace),
+            Cause::ReplyTooLarge => Err(ClientError::ReplyTooLarge),
+            Cause::OutcomeUnknown if is_proposal => Err(ClientError::OutcomeUnknown(text.into())),
+            Cause::Elsewhere | Cause::Overloaded | Cause::OutcomeUnknown => Ok(None),
+        }
+    }
+
+    /// Returns a connection to `node`, or `None` once the deadline has passed. The caller passes
+    /// the text of a failure to [`review`](Self::review), unchanged.
+    pub(super) async fn connection(
+        &self,
+        target: &Target<E>,
+        node: NodeId,
+        deadline: Instant,
+    ) -> Option<Result<Rc<Connection<E>>, String>> {
+        if self.is_doubtful() && self.is_absent(deadline).await {
+            return Some(Err(NEVER_CREATED.to_owned()));
+        }
+        if self.env().instant() >= deadline {
+            return None;
+        }
+        let cached = target.connection.borrow().clone();
+        if let Some(cached) = cached.filter(|cached| cached.peer.node == node && cached.is_open()) {
+            return Some(Ok(cached));
+        }
+        let reached = before(self.env(), deadline, self.router.reach(node, self.shard)).await;
+        if !matches!(reached, Some(Ok(_))) {
+            self.unreached.borrow_mut().insert(node);
+        }
+        match &reached {
+            Some(Ok(connection)) => drop(target.connection.replace(Some(connection.clone()))),
+            // The dial may fail while no request waits for it, and the next one would dial again.
+            None if target.node.get() == node => target.node.set(self.router.member_after(node)),
+            _ => {}
+        }
+        reached
+    }
+}
+
+pub(super) const MISMATCH: &str = "the node's response does not match the request";
+
+/// Exponential backoff between attempts of one request. The first retry, usually a redirect, is
+/// immediate.
+#[derive(Default)]
+pub(super) struct Backoff {
+    next: Duration,
+    /// The number of further retries that are immediate.
+    immediate: usize,
+}
+
+impl Backoff {
+    pub(super) async fn pause(&mut self, env: &impl ClientEnv, deadline: Instant) {
+        before(env, deadline, env.sleep(self.next)).await;
+        match self.immediate.checked_sub(1) {
+            Some(left) => self.immediate = left,
+            None => self.next = (self.next * 2).clamp(CLIENT_PAUSE_MIN, CLIENT_PAUSE_MAX),
+        }
+    }
+}
