@@ -43,6 +43,7 @@ mod durable_start;
 mod event_loop;
 mod event_queue;
 mod exports;
+mod hang_detector;
 mod kinds;
 mod leader_announcer;
 mod leader_balancer;

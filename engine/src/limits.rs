@@ -380,6 +380,19 @@ pub const WAKING_INTERVALS: u32 = 2;
 /// of the stall.
 pub const STALL_PARTS: (u32, u32) = (3, 4);
 
+/// Election timeouts after which a job of a durable machine counts as hung, and its replica declines
+/// leadership. Long enough for a large flush or a compaction.
+pub(crate) const HUNG_JOB_TIMEOUTS: u32 = 5;
+
+/// Like [`HUNG_JOB_TIMEOUTS`], for a leader. If a command is slow on all replicas, the leader has
+/// learned by then that its followers decline too, and keeps the shard.
+pub(crate) const HUNG_LEADER_TIMEOUTS: u32 = HUNG_JOB_TIMEOUTS + 2;
+
+/// Election timeouts after which the queries inside a hung job are redirected. One of them may be
+/// what takes so long, and would then hold up one replica after another without being answered.
+pub(crate) const HUNG_QUERY_TIMEOUTS: u32 = 20;
+const _: () = assert!(HUNG_QUERY_TIMEOUTS > HUNG_LEADER_TIMEOUTS);
+
 /// Number of intervals between node heartbeats that a failure detector remembers: a few seconds'
 /// worth.
 pub const DETECTOR_HEARTBEATS_MAX: usize = 32;

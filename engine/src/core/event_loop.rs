@@ -26,6 +26,7 @@ use crate::core::config::{CoreConfig, OpenError};
 use crate::core::drain::Drain;
 use crate::core::durable_start::DurableWorkers;
 use crate::core::event_queue::{Event, EventQueue};
+use crate::core::hang_detector::HangDetector;
 use crate::core::kinds::CreatedShards;
 use crate::core::leader_balancer::LeaderBalancer;
 use crate::core::leader_hints::LeaderHints;
@@ -98,6 +99,7 @@ pub struct Core<E: Env> {
     comparisons: Comparisons,
     drain: Drain,
     stall: StallDetector,
+    hangs: HangDetector,
     last_tick: Option<Duration>,
     balancer: LeaderBalancer,
     publisher: Publisher,
@@ -300,6 +302,7 @@ impl<E: Env> Core<E> {
             comparisons: Comparisons::default(),
             drain: Drain::default(),
             stall: StallDetector::default(),
+            hangs: HangDetector::default(),
             last_tick: None,
             balancer: LeaderBalancer::default(),
             counters: CoreCounters::default(),
@@ -978,6 +981,7 @@ impl<E: Env> Core<E> {
         self.leader_hints.exchange(now, config, peers, replicas, publisher);
         replicas.tick(now, config.election_timeout, &peers.disconnected());
         replicas.call_hooks(now, counters);
+        self.hangs.check(gap - lateness, replicas);
         let is_drained = self.drain.is_requested();
         self.stall.check(now, config, &log.storage, is_drained, replicas, publisher);
         if self.drain.is_in_progress() && !replicas.transfer_leaders() {
@@ -1167,6 +1171,7 @@ impl<E: Env> Core<E> {
             clock.spent += clock.now.saturating_sub(began);
         }
         if let Some(job) = shard.start_job(&|| self.env.unix_ms()) {
+            self.hangs.watch(shard.id);
             let done = self.events.report(Event::JobDone);
             self.env.spawn(async move { done.send(job.await) });
         }

@@ -97,8 +97,7 @@ impl<'a, E: Env> Inspector<'a, E> {
             transfer_bytes_per_s: tiers.transfer_bytes_per_s,
             replica_read_staleness: commands.replica_read_staleness.get(),
             drained,
-            stalled: !drained
-                && replicas.iter().any(|it| it.raft.declines() && it.suspended().is_none()),
+            stalled: !drained && replicas.iter().any(|it| it.raft.was_told_to_decline()),
         };
         let storage_failure = log.storage.wal().failure().map(|failure| failure.to_string());
         let (core, identity) = (config.core, commands.cluster.identity.get());

@@ -462,6 +462,19 @@ impl Raft {
         self.wake_for_heartbeats(ready);
     }
 
+    /// Like [`Raft::set_suspended`], and also applies the change to a follower's election timer.
+    pub(crate) fn set_hung(&mut self, is_hung: bool, ready: &mut Ready) {
+        self.set_suspended(is_hung, ready);
+        if self.role == Role::Follower {
+            self.restart_election_timer();
+        }
+    }
+
+    /// Returns true if [`Raft::decline`] is in effect.
+    pub(crate) fn was_told_to_decline(&self) -> bool {
+        self.priority.declines
+    }
+
     /// Declines leadership until [`Raft::stand_again`] is called. This is not persisted.
     pub fn decline(&mut self) {
         self.priority.declines = true;

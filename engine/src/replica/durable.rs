@@ -2,21 +2,24 @@
 //!
 //! The replica has at most one job running. Meanwhile, committed entries wait in the log and queries
 //! in a queue. The visit after a job starts the next one with everything that has collected.
+//! `core/hang_detector.rs` describes what happens if a job does not end.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{QueryAnswer, Replica};
+use super::{Query, QueryAnswer, Replica};
 use crate::client::command::Position;
 use crate::client::status::CoreCounters;
 use crate::durable::{Frozen, Job, Outcome, Worker};
 use crate::limits::{
-    FOLLOWER_BACKLOG_FACTOR, JOB_ENTRY_BYTES, JOB_QUERIES_MAX, MACHINE_BACKLOG_BYTES,
+    FOLLOWER_BACKLOG_FACTOR, HUNG_JOB_TIMEOUTS, HUNG_LEADER_TIMEOUTS, HUNG_QUERY_TIMEOUTS,
+    JOB_ENTRY_BYTES, JOB_QUERIES_MAX, MACHINE_BACKLOG_BYTES,
 };
-use crate::raft::EntryRun;
+use crate::raft::{EntryRun, Role};
 use crate::state_machine::machine::Stopped;
 use crate::{LogIndex, ShardId};
 
@@ -49,10 +52,15 @@ pub(crate) struct Durable {
     backlog: Backlog,
 }
 
+#[derive(Default)]
 struct Running {
     has_entries: bool,
     /// The number of queries at the front of the queue that the job has.
     queries: usize,
+    /// How long the job has run, without the time in which the core was paused.
+    age: Duration,
+    /// Whether the replica declines leadership because of this job.
+    is_hung: bool,
 }
 
 impl Durable {
@@ -206,7 +214,11 @@ impl Replica {
             freezes: std::mem::take(&mut durable.wants_view),
             unix_ms: durable.worker.has_history().then(unix_ms),
         };
-        let running = Running { has_entries: !job.runs.is_empty(), queries: job.queries.len() };
+        let running = Running {
+            has_entries: !job.runs.is_empty(),
+            queries: job.queries.len(),
+            ..Running::default()
+        };
         let has_work = running.has_entries || running.queries > 0 || job.flushes || job.freezes;
         // A damaged replica's first job would clear files that may be the last copy.
         if !(std::mem::take(&mut durable.wants_status) && !is_new || has_work) {
@@ -234,6 +246,61 @@ impl Replica {
         runs
     }
 
+    /// Adds `elapsed` to the age of the running job. Returns true if the job hangs, and
+    /// [`Replica::step_aside`] may have something to do.
+    pub(crate) fn age_job(&mut self, elapsed: Duration) -> bool {
+        let Some(job) = self.durable.as_mut().and_then(|it| it.running.as_mut()) else {
+            return false;
+        };
+        job.age += elapsed;
+        let leads = self.raft.role() == Role::Leader;
+        if job.is_hung {
+            return leads || self.reads_count > 0;
+        }
+        let timeouts = if leads { HUNG_LEADER_TIMEOUTS } else { HUNG_JOB_TIMEOUTS };
+        job.age >= self.raft.config().election_timeout * timeouts
+    }
+
+    /// Leaves the shard and its clients to the other replicas, because the running job hangs.
+    /// Proposals end as they do after any loss of leadership.
+    pub(crate) fn step_aside(&mut self) {
+        let Some(job) = self.durable.as_mut().and_then(|it| it.running.as_mut()) else { return };
+        if !std::mem::replace(&mut job.is_hung, true) {
+            tracing::warn!(
+                shard = %self.id,
+                "the state machine has not responded for {:.1?}: until it does, this replica leads \
+                 only if no other can",
+                job.age
+            );
+            self.raft.set_hung(true, &mut self.ready);
+        }
+        if self.raft.transferring_to().is_some() {
+            return;
+        }
+        if self.is_led_here() {
+            self.transfer(None, None);
+        } else if self.raft.role() != Role::Leader {
+            self.redirect_blocked_queries();
+        }
+    }
+
+    /// Redirects the queries that wait for a hung job.
+    fn redirect_blocked_queries(&mut self) {
+        let error = self.redirect();
+        let Some(Durable { running: Some(job), queries, .. }) = self.durable.as_deref_mut() else {
+            return;
+        };
+        if job.age >= self.raft.config().election_timeout * HUNG_QUERY_TIMEOUTS {
+            job.queries = 0;
+        }
+        let queued =
+            queries.drain(job.queries..).map(|(payload, answer)| Query::State(payload, answer));
+        for query in queued.chain(self.reads.drain(..).flat_map(|batch| batch.queries)) {
+            self.reads_count -= 1;
+            query.refuse(error.clone());
+        }
+    }
+
     /// Starts to compute the digest of the state, if the job that has ended took a view for that.
     pub(crate) fn start_digest(
         &self,
@@ -248,7 +315,11 @@ impl Replica {
     /// Answers the requests of a job that has ended. Returns the view that it took, if any.
     pub(crate) fn end_job(&mut self, done: JobDone, counters: &mut CoreCounters) -> Option<Frozen> {
         let durable = self.durable.as_mut()?;
-        let asked = durable.running.take()?.queries;
+        let Running { queries: asked, age, is_hung, .. } = durable.running.take()?;
+        if is_hung && self.outage.is_none() {
+            tracing::info!(shard = %self.id, "the state machine responds again after {age:.1?}");
+            self.raft.set_hung(false, &mut self.ready);
+        }
         // After an error, the visit halts the replica.
         let Outcome { runs, applied, replies, answers, frozen, .. } = done.result.ok()?;
         durable.backlog.remove_to(applied);

@@ -15,6 +15,8 @@
 //!    finishes its upgrade (see `run/upgrades.rs`).
 //! 4. **Scan**: all nodes lose power at once and restart from their durable state, and the whole
 //!    state is read again. No acknowledged write may be missing.
+//! 5. **Hang**: in some runs with durable machines, those of a leader stop responding, and another
+//!    replica must take over (see `run/hangs.rs`).
 //!
 //! # Budget
 //! Damage to durable data (bit rot, misdirected and lost writes, unreadable blocks, loss of the
@@ -29,6 +31,7 @@ mod balancing;
 mod churn;
 mod faults;
 mod full;
+mod hangs;
 mod machines;
 mod routing;
 #[doc(hidden)]
@@ -326,7 +329,8 @@ impl<W: Workload> Driver<W> {
         #[cfg(feature = "server")]
         self.tenants_must_settle(usize::MAX)?;
         let verdict = self.workload.borrow_mut().verdict();
-        verdict.map_err(|message| self.failure("history", message))
+        verdict.map_err(|message| self.failure("history", message))?;
+        self.hung_leader_must_hand_over()
     }
 
     fn chaos(&mut self, plan: &Plan) -> Result<(), Failure> {

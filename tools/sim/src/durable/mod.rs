@@ -11,6 +11,7 @@
 //!   if it lost data or joined later.
 //! - `once`: no write is applied at two indexes, and no timer fires twice.
 //! - `damage`: files are reported as damaged only after a fault has damaged them.
+//! - `hang`: a leader whose machine hangs is replaced.
 //!
 //! Not covered: real storage engines, batches, bounded reads, and files that fill the disk.
 

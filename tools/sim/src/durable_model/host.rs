@@ -54,6 +54,8 @@ pub(crate) struct Host {
     election_timeout: Duration,
     /// The fraction of jobs that take long.
     slow_jobs: Cell<f64>,
+    /// The time until which the new jobs of a node hang.
+    hung_until: RefCell<BTreeMap<NodeId, Duration>>,
     /// The process of each running node.
     processes: RefCell<BTreeMap<NodeId, ProcessId>>,
     /// Power cuts that wait for a call, with their downtimes.
@@ -74,6 +76,7 @@ impl Host {
             election_timeout: settings.election_timeout(),
             slow_jobs: Cell::new(one_of(&mut rng, &[0.0, 0.003, 0.02])),
             model: Shared::new(settings, Logs::draw(world.rng_for("kept log"), settings), rng),
+            hung_until: RefCell::default(),
             processes: RefCell::default(),
             armed_cuts: RefCell::default(),
             due_cuts: RefCell::default(),
@@ -173,6 +176,13 @@ impl Host {
         self.armed_cuts.borrow_mut().push((node, call, down));
     }
 
+    /// Holds up the jobs that a node starts from now on, until `duration` has passed.
+    pub(crate) fn hang(&self, node: NodeId, duration: Duration) {
+        self.world.count("durable.hung");
+        self.world.story(|| format!("node {node}: the machines hang for {duration:?}"));
+        self.hung_until.borrow_mut().insert(node, self.world.now() + duration);
+    }
+
     /// Takes a power cut that is due, with its downtime.
     pub(crate) fn take_cut(&self) -> Option<(NodeId, Duration)> {
         self.due_cuts.borrow_mut().pop()
@@ -246,7 +256,8 @@ impl Workers for Jobs {
         if host.processes.borrow().get(&node) != Some(&self.process) {
             return;
         }
-        let delay = host.draw_delay();
+        let hung_until = host.hung_until.borrow().get(&node).copied().unwrap_or_default();
+        let delay = hung_until.saturating_sub(host.world.now()) + host.draw_delay();
         self.host.world.spawn(self.process, async move {
             host.world.sleep(delay).await;
             host.run_job(node, job);

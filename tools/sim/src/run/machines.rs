@@ -34,7 +34,7 @@ pub(crate) fn run_on_host<W: Workload>(
 }
 
 impl<W: Workload> Driver<W> {
-    fn host(&self) -> Option<Rc<Host>> {
+    pub(super) fn host(&self) -> Option<Rc<Host>> {
         self.cluster.borrow().host.clone()
     }
 
