@@ -102,6 +102,14 @@ pub trait SnapshotStream {
     fn is_behind(&self) -> bool {
         false
     }
+
+    /// Returns whether queries should wait too, while the stream [is behind](Self::is_behind).
+    ///
+    /// This is a hint: the state machine must still answer a query that reaches it. A stream that
+    /// wraps another one should forward the call. The default is `false`.
+    fn holds_queries(&self) -> bool {
+        false
+    }
 }
 
 /// The application's state for one shard.

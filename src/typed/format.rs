@@ -6,6 +6,7 @@ mod hash;
 mod legacy;
 mod limits;
 mod loss;
+mod steps;
 #[cfg(test)]
 mod tests;
 
@@ -17,11 +18,12 @@ use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use self::decode::{Decoder, Dialect};
-use self::encode::encode;
+use self::encode::{Found, encode};
 use self::hash::Hasher;
 use self::limits::{
     REASON_CHARS_MAX, REQUEST_DEPTH_MAX, SHALLOW_DEPTH, STATE_DEPTH_MAX, with_stack,
 };
+pub(super) use self::steps::Encoding;
 use super::error::Error;
 
 /// The format version that every release reads.
@@ -42,15 +44,21 @@ const TAG_ENUM: &str = "@@TAG@@";
 const TAGGED: &str = "@@TAGGED@@";
 const UNTAGGED: &str = "@@UNTAGGED@@";
 
-/// Encodes a command or query.
-pub(super) fn encode_request(value: &impl Serialize) -> Result<Vec<u8>, String> {
-    let mut bytes = Vec::with_capacity(64);
+/// Encodes a command or query into the empty `bytes`. An error leaves a part of it there.
+pub(super) fn put_request(value: &impl Serialize, bytes: &mut Vec<u8>) -> Result<(), String> {
+    debug_assert!(bytes.is_empty(), "the version must be the first byte");
     bytes.push(PLAIN);
-    let found = encode(value, &mut bytes, REQUEST_DEPTH_MAX)?;
+    let found = encode(value, bytes, REQUEST_DEPTH_MAX)?;
     if found.some_tag || found.long_key {
         bytes[0] = EXTENDED;
     }
-    Ok(bytes)
+    Ok(())
+}
+
+#[cfg(test)]
+pub(super) fn encode_request(value: &impl Serialize) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
+    put_request(value, &mut bytes).map(|()| bytes)
 }
 
 /// Decodes a command or query. Fails if `T` would lose a part of it.
@@ -69,27 +77,45 @@ pub(super) fn decode_unchecked<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, S
 
 /// Encodes a snapshot, and checks that it decodes to the same state.
 pub(super) fn encode_state<M: Serialize + DeserializeOwned>(state: &M) -> Result<Vec<u8>, String> {
-    // Dropping the decoded copies is recursive too.
     with_stack(STATE_DEPTH_MAX, || {
         let mut bytes = vec![PLAIN];
         let found = encode(state, &mut bytes, STATE_DEPTH_MAX)?;
-        let expected = digest(state);
-        let is_plain = !found.some_tag
-            && (!found.maybe_extended
-                || legacy::read::<M>(&bytes[1..], legacy::STATE_DEPTH_MAX)
-                    .is_ok_and(|copy| digest(&copy) == expected));
-        if !is_plain {
-            bytes[0] = EXTENDED;
-        }
-        let copy: M = decode_state(&bytes)
-            .map_err(|reason| format!("it cannot be decoded from its own encoding: {reason}"))?;
-        if digest(&copy) != expected {
-            return Err("its encoding decodes to a different state; make `Deserialize` restore \
-                        everything that `Serialize` writes"
-                .into());
-        }
-        Ok(bytes)
+        Unchecked { bytes, found, expected: digest(state) }.check::<M>()
     })
+}
+
+/// An encoded state that has not been read back, and whose format version is not decided yet.
+pub(super) struct Unchecked {
+    bytes: Vec<u8>,
+    found: Found,
+    /// The digest of the state.
+    expected: Option<u64>,
+}
+
+impl Unchecked {
+    /// Returns the snapshot if it decodes to the state that was encoded.
+    pub fn check<M: Serialize + DeserializeOwned>(self) -> Result<Vec<u8>, String> {
+        let Self { mut bytes, found, expected } = self;
+        // Dropping the decoded copies is recursive too.
+        with_stack(STATE_DEPTH_MAX, || {
+            let is_plain = !found.some_tag
+                && (!found.maybe_extended
+                    || legacy::read::<M>(&bytes[1..], legacy::STATE_DEPTH_MAX)
+                        .is_ok_and(|copy| digest(&copy) == expected));
+            if !is_plain {
+                bytes[0] = EXTENDED;
+            }
+            let copy: M = decode_state(&bytes).map_err(|reason| {
+                format!("it cannot be decoded from its own encoding: {reason}")
+            })?;
+            if digest(&copy) != expected {
+                return Err("its encoding decodes to a different state; make `Deserialize` \
+                            restore everything that `Serialize` writes"
+                    .into());
+            }
+            Ok(bytes)
+        })
+    }
 }
 
 /// Decodes a snapshot. Fails if `M` would lose a part of it.

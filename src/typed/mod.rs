@@ -48,9 +48,14 @@
 //! change the types with [`Machine::VERSION`].
 //!
 //! # Limits
-//! A snapshot encodes the whole state in one step, and decodes the result to check that it can be
-//! restored. This blocks all shards of the core, so it suits states of up to a few megabytes per
-//! shard. For larger states, implement [`StateMachine`](crate::StateMachine) with a
+//! A snapshot encodes the whole state, and decodes the result to check that it can be restored, so
+//! it needs memory for the encoding and for a copy of the state. A large state is encoded in short
+//! steps: its shard's commands and queries wait, while the other shards of the core keep serving.
+//! The copy is then checked on another thread. The state's `Serialize` and `Deserialize` must
+//! therefore not rely on thread-local data, or hold a lock that other shards take.
+//!
+//! Restoring a snapshot and computing the state's digest each block the core for one pass over the
+//! state. To avoid these pauses, implement [`StateMachine`](crate::StateMachine) with a
 //! [`SnapshotStream`](crate::SnapshotStream). Hooks, timers, the memory limit and deleting data on
 //! a full disk also need that interface.
 //!
@@ -85,6 +90,7 @@ mod client;
 mod error;
 mod format;
 mod pending;
+mod snapshot;
 mod state;
 
 pub use self::client::{Client, Handle};

@@ -8,7 +8,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::format;
+use super::snapshot::Shared;
 use crate::digests::{self, Digest};
+use crate::io::executor;
 use crate::memory::MemoryLimit;
 use crate::versions::{self, Schema, scope};
 use crate::{
@@ -89,17 +91,17 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
 pub fn machine<M: Machine>(_shard: ShardId) -> Box<dyn StateMachine> {
     let buffer = SnapshotBuffer::default();
     Box::new(Sessions::new(Adapter {
-        state: M::default(),
+        state: Shared::<M>::default(),
         buffer,
         skipped: 0,
         is_hidden: Cell::new(true),
     }))
 }
 
-const NEEDS_UPGRADE: &str = "its encoding needs Coracle 0.3 on all nodes";
+pub(super) const NEEDS_UPGRADE: &str = "its encoding needs Coracle 0.3 on all nodes";
 
 struct Adapter<M> {
-    state: M,
+    state: Shared<M>,
     buffer: SnapshotBuffer,
     /// Number of undecodable commands since the node started. It is not replicated.
     skipped: u64,
@@ -124,7 +126,7 @@ impl<M: Machine> Adapter<M> {
             // Coracle 0.2 logs any command, and skips those that it cannot decode.
             format::decode_unchecked(entry.payload).map_err(|reason| self.skip(entry, &reason))
         };
-        let result = self.state.apply(command.ok()?);
+        let result = self.state.get_mut().apply(command.ok()?);
         digests::sample(entry.index, || format::digest(&result).unwrap_or(0).into());
         Some(result)
     }
@@ -173,7 +175,7 @@ impl<M: Machine> StateMachine for Adapter<M> {
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {
         match format::decode_request(request) {
-            Ok(query) => format::put_result(&self.state.query(query), reply),
+            Ok(query) => format::put_result(&self.state.get().query(query), reply),
             Err(reason) => format::put_undecodable(&reason, reply),
         }
     }
@@ -184,11 +186,11 @@ impl<M: Machine> StateMachine for Adapter<M> {
     }
 
     fn migrate(&mut self, version: u32) {
-        self.state.migrate(version);
+        self.state.get_mut().migrate(version);
     }
 
     fn digest(&self) -> Option<Digest> {
-        format::digest(&self.state).map(Digest::from)
+        format::digest(self.state.get()).map(Digest::from)
     }
 
     fn memory_bytes(&self) -> u64 {
@@ -196,7 +198,7 @@ impl<M: Machine> StateMachine for Adapter<M> {
     }
 
     fn frees_space(&self, payload: &Bytes) -> bool {
-        format::decode_request(payload).is_ok_and(|command| self.state.frees_space(&command))
+        format::decode_request(payload).is_ok_and(|command| self.state.get().frees_space(&command))
     }
 
     fn is_self_contained(&self) -> bool {
@@ -204,19 +206,18 @@ impl<M: Machine> StateMachine for Adapter<M> {
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        let abandon = |reason: &str| {
-            SnapshotError::Abandoned(format!("`{}` cannot be saved: {reason}", type_name::<M>()))
-        };
-        let bytes = format::encode_state(&self.state).map_err(|reason| abandon(&reason))?;
-        if format::needs_upgrade(&bytes) && !scope::is_upgraded() {
-            return Err(abandon(NEEDS_UPGRADE));
+        // Any other thread may block, and a cluster in memory must not depend on a second thread.
+        if executor::is_core() {
+            self.state.snapshot_in_steps(executor::spawn_blocking)
+        } else {
+            self.state.snapshot_at_once()
         }
-        self.buffer.stream(bytes)
     }
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
+        self.state.cancel_encoding();
         if let Some(bytes) = self.buffer.take(part)? {
-            self.state = format::decode_state(&bytes).map_err(|reason| {
+            *self.state.get_mut() = format::decode_state(&bytes).map_err(|reason| {
                 SnapshotError::Damaged(format!(
                     "it cannot be decoded as `{}`: {reason}; run the program that wrote it, or \
                      make the type accept it: keep its old fields, and give new ones a default",

@@ -136,4 +136,8 @@ impl SnapshotStream for Stream {
     fn is_behind(&self) -> bool {
         self.inner.is_behind()
     }
+
+    fn holds_queries(&self) -> bool {
+        self.inner.holds_queries()
+    }
 }

@@ -240,6 +240,9 @@ impl<E: Env> Source<E> {
             self.progress.send(self.id.shard);
         }
         let (len, more) = (sink.len(), filled??);
+        if let Some(pause) = sink.pause() {
+            self.env.sleep(pause).await;
+        }
         // The rate limit keeps snapshots from slowing down client writes. Skip it while those
         // writes are waiting for this snapshot.
         if len > 0 && !is_behind {
@@ -280,11 +283,12 @@ impl<E: Env> Source<E> {
         for (buf, len) in chunks {
             writer.put(buf, len).await?;
         }
+        let mut unused = None;
         while more {
             self.env.yield_now().await;
-            let mut buf = writer.buffer();
+            let mut buf = unused.take().unwrap_or_else(|| writer.buffer());
             match self.fill(&mut buf).await {
-                Ok((0, has_more)) => more = has_more,
+                Ok((0, has_more)) => (more, unused) = (has_more, Some(buf)),
                 Ok((len, has_more)) => {
                     writer.put(buf, len).await?;
                     more = has_more;

@@ -120,11 +120,16 @@ pub(crate) enum Unanswered {
 #[derive(Clone)]
 pub(crate) struct Machine(Rc<Inner>);
 
+/// Runs a query and sends its answer.
+type HeldQuery = Box<dyn FnOnce(&Machine, &mut BytesMut)>;
+
 struct Inner {
     stopped: OnceCell<Stopped>,
     code: RefCell<Box<dyn StateMachine>>,
     /// The snapshot in progress.
     stream: RefCell<Weak<RefCell<Box<dyn SnapshotStream>>>>,
+    /// The queries that wait for the snapshot in progress.
+    held: RefCell<Vec<HeldQuery>>,
     layers: Box<[Layer]>,
     schema: RefCell<Schema>,
     in_effect: Cell<InEffect>,
@@ -144,6 +149,7 @@ impl Machine {
             stopped: OnceCell::new(),
             code: RefCell::new(machine),
             stream: RefCell::default(),
+            held: RefCell::default(),
             layers: layers.into(),
             schema: RefCell::default(),
             in_effect: Cell::default(),
@@ -301,6 +307,7 @@ impl Machine {
 
     /// Runs one step of a restore. Its successful end also ends a suspension.
     pub(crate) fn restore(&self, part: Restore<'_>) -> Result<Result<(), SnapshotError>, Stopped> {
+        self.answer_held();
         self.0.stopped.get().cloned().map_or(Ok(()), Err)?;
         let is_first = self.0.is_first_chunk.replace(matches!(part, Restore::Begin));
         if let Restore::Begin = part {
@@ -345,6 +352,7 @@ impl Machine {
 
     /// Drops the state machine, and continues with `new`, which must have the same layers.
     pub(crate) fn replace(&self, new: Box<dyn StateMachine>) {
+        self.answer_held();
         let old = self.0.code.replace(new);
         self.0.in_effect.set(InEffect::INITIAL);
         self.0.suspended.take();
@@ -361,6 +369,30 @@ impl Machine {
     pub(crate) fn is_snapshot_behind(&self) -> bool {
         let Some(stream) = self.0.stream.borrow().upgrade() else { return false };
         self.call(|| "wrote a snapshot".to_owned(), || stream.borrow().is_behind()).unwrap_or(false)
+    }
+
+    /// Returns whether queries should wait for the snapshot in progress.
+    #[inline]
+    pub(crate) fn holds_queries(&self) -> bool {
+        let Some(stream) = self.0.stream.borrow().upgrade() else { return false };
+        self.serve("holds_queries", |_| stream.borrow().holds_queries()).unwrap_or(false)
+    }
+
+    /// Runs `query` once the snapshot allows it or has ended, and before the state is replaced.
+    pub(crate) fn hold(&self, query: impl FnOnce(&Self, &mut BytesMut) + 'static) {
+        self.0.held.borrow_mut().push(Box::new(query));
+    }
+
+    pub(crate) fn held_count(&self) -> usize {
+        self.0.held.borrow().len()
+    }
+
+    fn answer_held(&self) {
+        let mut scratch = BytesMut::new();
+        for query in self.0.held.take() {
+            query(self, &mut scratch);
+            scratch.clear();
+        }
     }
 
     pub(crate) fn has_hook(&self) -> bool {
@@ -598,7 +630,18 @@ impl MachineStream {
             return Ok(chunk.put(&header).map(|()| true).map_err(SnapshotError::from));
         }
         let doing = || "wrote a snapshot".to_owned();
-        self.machine.call(doing, || self.scope.run(|| self.stream.borrow_mut().fill(chunk)))
+        let filled =
+            self.machine.call(doing, || self.scope.run(|| self.stream.borrow_mut().fill(chunk)));
+        if !self.machine.holds_queries() {
+            self.machine.answer_held();
+        }
+        filled
+    }
+}
+
+impl Drop for MachineStream {
+    fn drop(&mut self) {
+        self.machine.answer_held();
     }
 }
 

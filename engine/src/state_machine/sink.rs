@@ -1,5 +1,7 @@
 //! [`ChunkSink`]: writes one snapshot chunk directly into the aligned buffer that goes to disk.
 
+use std::time::Duration;
+
 use coracle_wal::AlignedBuf;
 use thiserror::Error;
 
@@ -29,6 +31,7 @@ pub struct ChunkSink<'a> {
     buf: &'a mut AlignedBuf,
     len: usize,
     target: usize,
+    pause: Option<Duration>,
 }
 
 impl<'a> ChunkSink<'a> {
@@ -41,7 +44,7 @@ impl<'a> ChunkSink<'a> {
     /// Like [`ChunkSink::new`], with a custom target size in bytes. Tests use small targets to get
     /// many chunks.
     pub fn with_target(buf: &'a mut AlignedBuf, target: usize) -> Self {
-        Self { buf, len: 0, target }
+        Self { buf, len: 0, target, pause: None }
     }
 
     /// Appends all of `bytes` to the chunk, or none.
@@ -97,6 +100,19 @@ impl<'a> ChunkSink<'a> {
     #[must_use]
     pub fn remaining(&self) -> usize {
         self.buf.len().min(SNAPSHOT_CHUNK_BYTES_MAX) - self.len
+    }
+
+    /// Asks the core to wait before the next chunk, because the stream waits for another thread.
+    #[doc(hidden)]
+    pub fn request_pause(&mut self, pause: Duration) {
+        self.pause = Some(pause);
+    }
+
+    /// Returns the pause that the stream has requested.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn pause(&self) -> Option<Duration> {
+        self.pause
     }
 
     /// Returns the bytes written so far.

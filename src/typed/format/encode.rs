@@ -14,8 +14,11 @@ use super::{Reason, SOME_TAG, TAG_ENUM, TAGGED, UNTAGGED, legacy};
 type Done = Result<(), Reason>;
 type Name = &'static str;
 
-/// A receiver of CBOR items. Only a hash implements the provided methods.
+/// A receiver of CBOR items.
 pub(super) trait Sink {
+    /// False if the sink is used on a stack that has room for the deepest value.
+    const GROWS_STACK: bool = true;
+
     fn header(&mut self, header: Header);
 
     fn bytes(&mut self, bytes: &[u8]);
@@ -27,6 +30,12 @@ pub(super) trait Sink {
 
     /// Adds a word to the hash.
     fn mix(&mut self, _word: u64) {}
+
+    /// Fails if the rest of the value is no longer wanted.
+    #[inline]
+    fn proceed(&self) -> Done {
+        Ok(())
+    }
 }
 
 impl<B: BufMut> Sink for B {
@@ -109,9 +118,15 @@ impl<'s, S: Sink> Encoder<'s, S> {
         Ok(())
     }
 
+    #[inline]
+    fn child(&mut self, value: &(impl Serialize + ?Sized)) -> Done {
+        self.sink.proceed()?;
+        if S::GROWS_STACK { descend(|| value.serialize(&mut *self)) } else { value.serialize(self) }
+    }
+
     fn nest(&mut self, level: Level, value: &(impl Serialize + ?Sized)) -> Done {
         self.enter(level)?;
-        descend(|| value.serialize(&mut *self))?;
+        self.child(value)?;
         self.depth.leave(level);
         Ok(())
     }
@@ -304,7 +319,7 @@ struct Items<'a, 's, S> {
 
 impl<S: Sink> Items<'_, '_, S> {
     fn ordered(&mut self, value: &(impl Serialize + ?Sized)) -> Done {
-        descend(|| value.serialize(&mut *self.encoder))
+        self.encoder.child(value)
     }
 
     fn unordered(&mut self, value: &(impl Serialize + ?Sized)) -> Done {

@@ -14,6 +14,14 @@ impl Hasher {
         self.mix(0);
         self.0
     }
+
+    /// Adds a part of a string. Its end must be passed to [`Sink::bytes`].
+    #[inline]
+    pub fn words(&mut self, words: &[[u8; 8]]) {
+        for word in words {
+            self.mix(u64::from_le_bytes(*word));
+        }
+    }
 }
 
 impl Sink for Hasher {
@@ -40,9 +48,7 @@ impl Sink for Hasher {
     #[inline]
     fn bytes(&mut self, bytes: &[u8]) {
         let (words, rest) = bytes.as_chunks();
-        for word in words {
-            self.mix(u64::from_le_bytes(*word));
-        }
+        self.words(words);
         self.mix(rest.iter().fold(0, |word, byte| (word << 8) | u64::from(*byte)));
     }
 

@@ -27,6 +27,20 @@ const WRAPPERS_PER_LEVEL: usize = 4;
 /// Stack space for one level of a large type in an unoptimised build.
 const LEVEL_STACK_BYTES: usize = 32 << 10;
 
+/// Address space for encoding a state in steps: as much as [`with_stack`] reserves to decode it.
+pub(super) const COROUTINE_STACK_BYTES: usize = 4 * STATE_DEPTH_MAX * LEVEL_STACK_BYTES;
+
+/// Stack space for resuming a coroutine, and for passing on its panic.
+pub(super) const RESUME_STACK_BYTES: usize = 256 << 10;
+
+/// The work in one step of a snapshot, where a byte of a string counts as 1. A state below this is
+/// also checked on the core, which should take no more than about a millisecond.
+pub(super) const STEP_WORK: usize = 256 << 10;
+
+/// The work for one CBOR item, without the bytes of a string.
+pub(super) const ITEM_WORK: usize = 32;
+
+const _: () = assert!(STEP_WORK.is_multiple_of(8), "long strings are hashed in whole words");
 const _: () = assert!(SHALLOW_DEPTH < REQUEST_DEPTH_MAX && REQUEST_DEPTH_MAX < STATE_DEPTH_MAX);
 
 /// Calls `run` with stack space for `depth` levels, on a temporary stack if necessary.

@@ -1,0 +1,138 @@
+//! Encodes a state in steps of a fixed amount of work.
+//!
+//! Serde cannot return in the middle of a value, so the encoder runs in a coroutine, which its sink
+//! suspends.
+
+use std::rc::Rc;
+
+use ciborium_ll::Header;
+use coracle_engine::core::contain_panic;
+use corosensei::stack::DefaultStack;
+use corosensei::{Coroutine, Yielder};
+use serde::Serialize;
+
+use super::encode::{Sink, encode};
+use super::hash::Hasher;
+use super::limits::{
+    COROUTINE_STACK_BYTES, ITEM_WORK, RESUME_STACK_BYTES, STATE_DEPTH_MAX, STEP_WORK,
+};
+use super::{PLAIN, Reason, Unchecked};
+use crate::versions;
+
+/// What a suspended encoder does next.
+#[derive(Clone, Copy, PartialEq)]
+enum Order {
+    Continue,
+    Cancel,
+}
+
+/// An encoding in progress. It shares the state until it ends or is dropped.
+pub(in crate::typed) struct Encoding {
+    coroutine: Coroutine<Order, (), Result<Unchecked, String>>,
+    /// The version in effect at the start. A migration may be what completes the encoding.
+    version: u32,
+}
+
+impl Encoding {
+    pub fn new<M: Serialize + 'static>(state: Rc<M>) -> Result<Self, String> {
+        let stack = DefaultStack::new(COROUTINE_STACK_BYTES)
+            .map_err(|error| format!("cannot allocate a stack: {error}"))?;
+        let coroutine = Coroutine::with_stack(stack, move |yielder: &Yielder<Order, ()>, order| {
+            let (output, hasher) = (vec![PLAIN], Hasher::default());
+            let mut sink = Paced { output, hasher, yielder, order, work: 0 };
+            let found = encode(&*state, &mut sink, STATE_DEPTH_MAX).map_err(String::from);
+            let expected = Some(sink.hasher.finish());
+            found.map(|found| Unchecked { bytes: sink.output, found, expected })
+        });
+        Ok(Self { coroutine, version: versions::in_effect() })
+    }
+
+    /// Does one step, and returns the result if it was the last. Panics if `Serialize` does.
+    pub fn step(&mut self) -> Option<Result<Unchecked, String>> {
+        self.resume(Order::Continue)
+    }
+
+    fn resume(&mut self, order: Order) -> Option<Result<Unchecked, String>> {
+        // A `Serialize` that uses stacker changes the thread's stack limit, which would then be
+        // wrong while it is suspended. `grow` restores the limit when it returns.
+        stacker::grow(RESUME_STACK_BYTES, || {
+            versions::with_version(self.version, || self.coroutine.resume(order).as_return())
+        })
+    }
+}
+
+impl Drop for Encoding {
+    fn drop(&mut self) {
+        // Dropping a suspended coroutine unwinds it, which would poison the state's locks, or end a
+        // program that is built with `panic = "abort"`. Let it return an error instead.
+        if self.coroutine.started() && !self.coroutine.done() {
+            let _ = contain_panic(|| self.resume(Order::Cancel));
+        }
+    }
+}
+
+/// Writes and hashes items, and suspends the coroutine after each step.
+struct Paced<'a> {
+    output: Vec<u8>,
+    hasher: Hasher,
+    yielder: &'a Yielder<Order, ()>,
+    order: Order,
+    work: usize,
+}
+
+impl Paced<'_> {
+    #[inline]
+    fn count(&mut self, work: usize) {
+        self.work += work;
+        if self.work >= STEP_WORK && self.order == Order::Continue {
+            self.work = 0;
+            self.order = self.yielder.suspend(());
+        }
+    }
+}
+
+impl Sink for Paced<'_> {
+    #[inline]
+    fn header(&mut self, header: Header) {
+        self.output.header(header);
+        self.hasher.header(header);
+        self.count(ITEM_WORK);
+    }
+
+    #[inline]
+    fn bytes(&mut self, mut bytes: &[u8]) {
+        while let Some((piece, rest)) = bytes.split_at_checked(STEP_WORK) {
+            if self.order == Order::Cancel {
+                return;
+            }
+            self.output.extend_from_slice(piece);
+            self.hasher.words(piece.as_chunks().0);
+            self.count(piece.len());
+            bytes = rest;
+        }
+        self.output.extend_from_slice(bytes);
+        self.hasher.bytes(bytes);
+        self.count(bytes.len());
+    }
+
+    #[inline]
+    fn take_hash(&mut self) -> u64 {
+        self.hasher.take_hash()
+    }
+
+    #[inline]
+    fn mix(&mut self, word: u64) {
+        self.hasher.mix(word);
+    }
+
+    // Stacker does not know the coroutine's stack, so it cannot tell how much of it is left.
+    const GROWS_STACK: bool = false;
+
+    #[inline]
+    fn proceed(&self) -> Result<(), Reason> {
+        match self.order {
+            Order::Continue => Ok(()),
+            Order::Cancel => Err(Reason::new("the snapshot was cancelled")),
+        }
+    }
+}

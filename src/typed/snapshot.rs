@@ -1,0 +1,207 @@
+//! Snapshots of a typed state that leave the core to its other shards.
+//!
+//! ```text
+//! encoding    on the core, in steps; the shard's entries and queries wait
+//! checking    on another thread, which decodes, hashes and drops a copy; the shard serves again
+//! writing     on the core, a chunk at a time
+//! ```
+//!
+//! A state that is encoded in one step is also checked at once.
+//!
+//! No code of the application sees the state between two steps, because its `Serialize` may hold a
+//! lock or a borrow of a part of it. A call that cannot wait completes the encoding first.
+
+#[cfg(test)]
+mod tests;
+
+use std::any::type_name;
+use std::cell::{Cell, RefCell};
+use std::marker::PhantomData;
+use std::mem::replace;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use coracle_engine::core::contain_panic;
+use futures_channel::oneshot;
+
+use super::format::{self, Encoding, Unchecked};
+use super::state::{Machine, NEEDS_UPGRADE};
+use crate::snapshot::{BufferedSnapshot, ChunkSink, SnapshotError, SnapshotStream};
+use crate::versions::{self, scope};
+
+/// How often a core looks for the result of a check. It is short compared to storing a snapshot.
+const CHECK_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+type Job = Box<dyn FnOnce() + Send>;
+
+/// A state that a snapshot may be encoding.
+#[derive(Default)]
+pub(super) struct Shared<M> {
+    /// Only an unfinished encoding has a second reference.
+    state: Rc<M>,
+    snapshot: Weak<RefCell<Stage>>,
+    /// The last size that the state reported.
+    memory_bytes: Cell<u64>,
+}
+
+impl<M: Machine> Shared<M> {
+    #[inline]
+    pub fn get(&self) -> &M {
+        if self.is_encoding() {
+            self.complete_encoding();
+        }
+        &self.state
+    }
+
+    #[inline]
+    pub fn get_mut(&mut self) -> &mut M {
+        if self.is_encoding() {
+            self.complete_encoding();
+        }
+        Rc::get_mut(&mut self.state).expect("a complete encoding has released the state")
+    }
+
+    /// Abandons the snapshot in progress, if it still needs the state.
+    pub fn cancel_encoding(&self) {
+        if let Some(stage) = self.snapshot.upgrade().filter(|_| self.is_encoding()) {
+            *stage.borrow_mut() = Stage::Interrupted;
+        }
+    }
+
+    pub fn memory_bytes(&self) -> u64 {
+        if !self.is_encoding() {
+            self.memory_bytes.set(self.state.memory_bytes());
+        }
+        self.memory_bytes.get()
+    }
+
+    /// Encodes and checks a snapshot before it returns.
+    pub fn snapshot_at_once(&self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
+        Ok(Box::new(accept::<M>(format::encode_state(self.get()), scope::is_upgraded())?))
+    }
+
+    /// Does the first step of a snapshot. `spawn` runs a job on another thread.
+    pub fn snapshot_in_steps(
+        &mut self,
+        spawn: impl Fn(Job) + 'static,
+    ) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
+        self.complete_encoding();
+        let (version, is_upgraded) = (versions::in_effect(), scope::is_upgraded());
+        let mut encoding = Encoding::new(self.state.clone()).map_err(abandon::<M>)?;
+        if let Some(encoded) = encoding.step() {
+            let checked = encoded.and_then(Unchecked::check::<M>);
+            return Ok(Box::new(accept::<M>(checked, is_upgraded)?));
+        }
+        let stage = Rc::new(RefCell::new(Stage::Encoding(encoding)));
+        self.snapshot = Rc::downgrade(&stage);
+        let spawn = Box::new(spawn);
+        Ok(Box::new(Stream::<M> { stage, spawn, version, is_upgraded, machine: PhantomData }))
+    }
+
+    #[inline]
+    fn is_encoding(&self) -> bool {
+        Rc::strong_count(&self.state) > 1
+    }
+
+    #[cold]
+    fn complete_encoding(&self) {
+        let Some(stage) = self.snapshot.upgrade() else { return };
+        let mut stage = stage.borrow_mut();
+        while matches!(*stage, Stage::Encoding(_)) {
+            if let Stage::Encoding(encoding) = replace(&mut *stage, Stage::Interrupted) {
+                *stage = Stage::after_step(encoding);
+            }
+        }
+    }
+}
+
+enum Stage {
+    Encoding(Encoding),
+    Encoded(Result<Unchecked, String>),
+    Checking(oneshot::Receiver<Result<Vec<u8>, String>>),
+    Writing(BufferedSnapshot),
+    /// A restore, an error or a panic has ended the snapshot.
+    Interrupted,
+}
+
+impl Stage {
+    fn after_step(mut encoding: Encoding) -> Self {
+        match encoding.step() {
+            Some(encoded) => Self::Encoded(encoded),
+            None => Self::Encoding(encoding),
+        }
+    }
+}
+
+struct Stream<M> {
+    stage: Rc<RefCell<Stage>>,
+    spawn: Box<dyn Fn(Job)>,
+    /// The version in effect at the snapshot's index.
+    version: u32,
+    is_upgraded: bool,
+    machine: PhantomData<M>,
+}
+
+impl<M: Machine> Stream<M> {
+    /// The copy never leaves the thread that decodes it, so `M` need not be `Send`.
+    fn start_check(&self, encoded: Unchecked) -> Stage {
+        let (version, (sender, result)) = (self.version, oneshot::channel());
+        (self.spawn)(Box::new(move || {
+            let checked =
+                versions::with_version(version, || contain_panic(|| encoded.check::<M>()))
+                    .unwrap_or_else(|text| Err(format!("its decoded copy panicked: {text}")));
+            let _ = sender.send(checked);
+        }));
+        Stage::Checking(result)
+    }
+}
+
+impl<M: Machine> SnapshotStream for Stream<M> {
+    fn fill(&mut self, chunk: &mut ChunkSink<'_>) -> Result<bool, SnapshotError> {
+        let (mut stage, mut has_more) = (self.stage.borrow_mut(), true);
+        *stage = match replace(&mut *stage, Stage::Interrupted) {
+            Stage::Encoding(encoding) => Stage::after_step(encoding),
+            Stage::Encoded(encoded) => self.start_check(encoded.map_err(abandon::<M>)?),
+            Stage::Checking(mut result) => match result.try_recv() {
+                Ok(Some(checked)) => Stage::Writing(accept::<M>(checked, self.is_upgraded)?),
+                Ok(None) => {
+                    chunk.request_pause(CHECK_POLL_INTERVAL);
+                    Stage::Checking(result)
+                }
+                Err(_) => return Err(abandon::<M>("its check did not run".into())),
+            },
+            Stage::Writing(mut bytes) => {
+                has_more = bytes.fill(chunk)?;
+                Stage::Writing(bytes)
+            }
+            Stage::Interrupted => return Err(abandon::<M>("its encoding was interrupted".into())),
+        };
+        Ok(has_more)
+    }
+
+    fn is_behind(&self) -> bool {
+        // A call may complete the encoding between two fills. The core resumes the waiting entries
+        // only after a fill that began behind, so this has to stay true until then.
+        matches!(*self.stage.borrow(), Stage::Encoding(_) | Stage::Encoded(_))
+    }
+
+    fn holds_queries(&self) -> bool {
+        self.is_behind()
+    }
+}
+
+/// Returns the stream of a checked encoding, if all nodes can read it.
+fn accept<M>(
+    checked: Result<Vec<u8>, String>,
+    is_upgraded: bool,
+) -> Result<BufferedSnapshot, SnapshotError> {
+    let bytes = checked.map_err(abandon::<M>)?;
+    if format::needs_upgrade(&bytes) && !is_upgraded {
+        return Err(abandon::<M>(NEEDS_UPGRADE.into()));
+    }
+    Ok(BufferedSnapshot::new(bytes))
+}
+
+fn abandon<M>(reason: String) -> SnapshotError {
+    SnapshotError::Abandoned(format!("`{}` cannot be saved: {reason}", type_name::<M>()))
+}
