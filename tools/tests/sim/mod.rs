@@ -164,6 +164,10 @@ fn runs_of_the_connection_layer_reach_what_they_are_meant_to_check() {
         "client.producer",
         "client.query",
         "client.unknown",
+        "client.burst",
+        "client.burst_partly_failed",
+        "client.dropped",
+        "client.timed_out",
     ];
     assert_reached::<&str>(&seeds([2, 7, 11]), &goals, &|seed| {
         let report = scope.run(&scope.draw(seed), false);

@@ -1,6 +1,7 @@
 //! A program that uses the client library: proposals, proposals in sessions, batches, producers and
-//! queries, several at a time.
+//! queries, several at a time or in bursts.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,7 +9,7 @@ use coracle::server::kv::op::{Read, Write};
 use coracle::{Batch, BatchError, ClientError, Consistency, LocalClient, Replies};
 use coracle_engine::ShardId;
 use fastrand::Rng;
-use futures_util::future::{join, join_all};
+use futures_util::future::{Either, join, join_all, select};
 
 use super::Users;
 use super::history::{Call, Origin};
@@ -19,6 +20,15 @@ use crate::env::SimEnv;
 use crate::members::PEER_PORT;
 use crate::net::HostId;
 use crate::settings::one_of;
+
+/// Maximum calls in a burst. Each write lengthens a value that the history copies at every entry.
+const BURST_CALLS_MAX: u32 = 16;
+
+/// How long after its deadline a call may end.
+const LATENESS_MAX: Duration = Duration::from_millis(20);
+
+/// How many election timeouts later than that a call may end if its link is slowly moving bytes.
+const SLOW_LINK_TIMEOUTS: u32 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Method {
@@ -31,14 +41,16 @@ enum Method {
 pub async fn work(users: &Users, env: SimEnv, mut rng: Rng, rounds: u32, end: Duration) {
     let seeds: Vec<_> =
         (1..=users.settings.nodes).map(|node| (format!("n{node}"), PEER_PORT)).collect();
+    let timeout = 2 * users.timeout();
     let client = loop {
-        match LocalClient::connect(env.clone(), seeds.clone(), 2 * users.timeout()).await {
+        match LocalClient::connect(env.clone(), seeds.clone(), timeout).await {
             Ok(client) => break client,
             Err(error) => users.world.story(|| format!("library: {error}")),
         }
     };
     let shard = |rng: &mut Rng| ShardId(rng.u32(..users.settings.shards));
     let connection = new_connection(users);
+    let mut bursts = users.world.rng_for(&format!("bursts/{connection}"));
     for _ in 0..rounds {
         if !users.next_round(&mut rng, end).await {
             break;
@@ -53,9 +65,13 @@ pub async fn work(users: &Users, env: SimEnv, mut rng: Rng, rounds: u32, end: Du
         let calls = (0..rng.u32(1..=3)).map(|_| {
             let query = Method::Query(one_of(&mut rng, &Key::ALL));
             let method = one_of(&mut rng, &[Method::Propose, Method::ProposeOnce, query]);
-            call(users, &client, connection, shard(&mut rng), method)
+            call(users, &client, connection, shard(&mut rng), method, timeout)
         });
-        let calls = join_all(calls);
+        let calls = join(join_all(calls), async {
+            if bursts.u8(..4) == 0 {
+                burst(users, &client, connection, timeout, &mut bursts).await;
+            }
+        });
         let (shard, count) = (shard(&mut rng), rng.usize(1..=4));
         match rng.u8(..4) {
             0 => drop(join(calls, batch(users, &client, shard, count)).await),
@@ -63,7 +79,7 @@ pub async fn work(users: &Users, env: SimEnv, mut rng: Rng, rounds: u32, end: Du
             _ => drop(calls.await),
         }
     }
-    while !call(users, &client, connection, shard(&mut rng), Method::ProposeOnce).await {
+    while !call(users, &client, connection, shard(&mut rng), Method::ProposeOnce, timeout).await {
         users.next_round(&mut rng, end).await;
     }
 }
@@ -137,8 +153,87 @@ async fn produce(
     }
 }
 
-/// Makes one call and checks its result. Returns true if the call succeeded.
+/// Makes many calls to one shard, most of them at the same instant. Some have a short timeout, and
+/// some are dropped. The history still checks that those are applied at most once and in order.
+async fn burst(
+    users: &Users,
+    client: &LocalClient<SimEnv>,
+    connection: u32,
+    timeout: Duration,
+    rng: &mut Rng,
+) {
+    let shard = ShardId(rng.u32(..users.settings.shards));
+    let methods =
+        [Method::Propose, Method::ProposeOnce, Method::ProposeOnce, Method::Query(Key::Library)];
+    let usual = one_of(rng, &methods);
+    let calls = (0..rng.u32(5..=BURST_CALLS_MAX)).map(|_| {
+        let method = if rng.u8(..3) == 0 { one_of(rng, &methods) } else { usual };
+        let timeout = match rng.u8(..10) {
+            0 => users.mix.pause(rng) / 2,
+            1 => users.settings.election_timeout().mul_f64(rng.f64()),
+            _ => timeout,
+        };
+        // A late query must see the writes that were answered since the earlier queries began.
+        let delay = (rng.u8(..4) == 0).then(|| users.mix.pause(rng));
+        let drop_after = (rng.u8(..6) == 0).then(|| users.mix.pause(rng) * rng.u32(..2));
+        async move {
+            if let Some(delay) = delay {
+                users.world.sleep(delay).await;
+            }
+            let call = call(users, client, connection, shard, method, timeout);
+            match drop_after {
+                Some(time) => within(users, time, call).await,
+                None => Some(call.await),
+            }
+        }
+    });
+    let outcomes = join_all(calls).await;
+    if outcomes.contains(&Some(true)) {
+        users.world.count("client.burst");
+        if outcomes.contains(&Some(false)) {
+            users.world.count("client.burst_partly_failed");
+        }
+        if outcomes.contains(&None) {
+            users.world.count("client.dropped");
+        }
+    }
+}
+
+/// Polls `future` at least once, and drops it if it takes longer than `time`.
+async fn within<T>(users: &Users, time: Duration, future: impl Future<Output = T>) -> Option<T> {
+    match select(pin!(future), users.world.sleep(time)).await {
+        Either::Left((output, _)) => Some(output),
+        Either::Right(_) => None,
+    }
+}
+
+/// Makes one call, and checks its result and its duration. Returns true if the call succeeded.
 async fn call(
+    users: &Users,
+    client: &LocalClient<SimEnv>,
+    connection: u32,
+    shard: ShardId,
+    method: Method,
+    timeout: Duration,
+) -> bool {
+    let (client, start) = (client.with_timeout(timeout), users.world.now());
+    let punctual = timeout + LATENESS_MAX;
+    let slow_timeouts = if users.settings.net_weather { SLOW_LINK_TIMEOUTS } else { 0 };
+    let limit = punctual + slow_timeouts * users.settings.election_timeout();
+    let outcome = within(users, limit, exchange(users, &client, connection, shard, method)).await;
+    let Some(succeeded) = outcome else {
+        let message = format!("{method:?} with a timeout of {timeout:?} took more than {limit:?}");
+        users.history.borrow_mut().fail("deadline", message);
+        return false;
+    };
+    if !succeeded && (timeout..=punctual).contains(&(users.world.now() - start)) {
+        users.world.count("client.timed_out");
+    }
+    succeeded
+}
+
+/// Sends one request and checks its result. Returns true if it succeeded.
+async fn exchange(
     users: &Users,
     client: &LocalClient<SimEnv>,
     connection: u32,

@@ -9,6 +9,7 @@
 //! - `order`: the commands of one connection to one shard take effect in the order sent.
 //! - `effect`: a write or transaction is applied completely or not at all, as its reply says.
 //! - `once`: no write is applied twice, however often it is retried.
+//! - `deadline`: a call of the library ends soon after its own timeout at the latest.
 //! - `watch`: `EXEC` fails if a watched key has changed or expired, or if `WATCH` failed.
 //!
 //! Not covered: membership changes, RESP3, `READONLY` connections, stale and bounded queries,
