@@ -12,7 +12,7 @@ use coracle_engine::session::{Entry, SessionReply};
 use coracle_engine::{Batch, BatchError, CommittedBatch, ProposeError, Replies, ShardId};
 use fastrand::Rng;
 use futures_util::FutureExt;
-use futures_util::future::{Either, LocalBoxFuture, join_all, select};
+use futures_util::future::{Either, LocalBoxFuture, join, join_all, select};
 
 use super::ledger::{Ledger, Wrong, show};
 use crate::checks::hash_bytes;
@@ -81,6 +81,7 @@ impl Callers {
     async fn work(&self, mut rng: Rng, mut rounds: u32, end: Duration) {
         let is_chaos = end <= Duration::from_millis(self.settings.chaos_ms);
         let period_ms = self.settings.burst_ms.max(1);
+        let mut bursts = self.world.rng_for(&format!("bursts/{}", rng.get_seed()));
         while rounds > 0 {
             // All callers start at the same instants, so that their single proposals are merged.
             let periods = self.world.now().as_millis() as u64 / period_ms + 1;
@@ -88,7 +89,7 @@ impl Callers {
             if is_chaos && self.world.now() > end {
                 return;
             }
-            let committed = self.round(&mut rng).await;
+            let (committed, ()) = join(self.round(&mut rng), self.burst(&mut bursts)).await;
             rounds -= u32::from(committed || is_chaos);
         }
     }
@@ -100,7 +101,8 @@ impl Callers {
         let Some(way) = self.way_to(shard, rng) else { return false };
         let (mut previous, mut waits) = (None, Vec::new());
         for _ in 0..one_of(rng, &[1, 1, 2, 4]) {
-            let (number, count, outcome) = self.send(&way, shard, previous, rng);
+            let is_single = rng.u8(..3) == 0;
+            let (number, count, outcome) = self.send(&way, shard, previous, is_single, rng);
             previous = Some(number);
             waits.push(self.await_outcome(number, count, outcome));
         }
@@ -109,6 +111,24 @@ impl Callers {
             self.read(&way, shard).await;
         }
         committed
+    }
+
+    /// Now and then, posts so many single proposals to a mailbox at once that they travel together.
+    async fn burst(&self, rng: &mut Rng) {
+        if rng.u8(..8) > 0 {
+            return;
+        }
+        let shard = ShardId(rng.u32(..self.settings.shards));
+        let Some(way @ Way::Mailbox(_)) = self.way_to(shard, rng) else { return };
+        let mut previous = None;
+        let waits = (0..rng.u32(5..=16)).map(|_| {
+            let (number, count, outcome) = self.send(&way, shard, previous, true, rng);
+            previous = Some(number);
+            self.await_outcome(number, count, outcome)
+        });
+        if join_all(waits).await.contains(&true) {
+            self.world.count("batch.burst");
+        }
     }
 
     /// Chooses the leader most of the time, and otherwise any node, which may be a deposed leader.
@@ -147,9 +167,9 @@ impl Callers {
         way: &Way,
         shard: ShardId,
         previous: Option<usize>,
+        is_single: bool,
         rng: &mut Rng,
     ) -> (usize, u64, LocalBoxFuture<'static, Outcome>) {
-        let is_single = rng.u8(..3) == 0;
         let most = if self.commands.get() < COMMANDS_BUDGET { self.commands_max } else { 3 };
         let (count, replies) = match is_single {
             true => (1, Replies::All),
