@@ -1,13 +1,16 @@
-//! Tests a producer while leaders are killed. Each node runs in its own process.
+//! Tests a producer and typed calls while leaders are killed. Each node runs in its own process.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::{
-    Apply, Client, Consistency, LocalClusterConfig, Node, Producer, Restore, Sessions,
-    SnapshotError, SnapshotStream, StateMachine,
+    Apply, Client, Config, Consistency, LocalClusterConfig, Node, NodeBuilder, Producer, Restore,
+    Sessions, SnapshotError, SnapshotStream, StateMachine, typed,
 };
+use serde::{Deserialize, Serialize};
 
 use crate::embedding::client::SHARD;
 use crate::embedding::cluster::quick_elections;
@@ -41,13 +44,22 @@ impl StateMachine for Signed {
     }
 }
 
-fn node((id, port, data_dir): (u64, u16, PathBuf)) {
+/// The id of a node, and the first port and the directory of its cluster.
+type Place = (u64, u16, PathBuf);
+
+fn node(place: Place) {
+    let id = place.0;
+    let machine =
+        move |_| Box::new(Sessions::new(Signed(id, Sequence::default()))) as Box<dyn StateMachine>;
+    run_node(place, |config| Node::builder(config, machine));
+}
+
+fn run_node((id, port, data_dir): Place, build: impl FnOnce(Config) -> NodeBuilder) {
     let cluster = LocalClusterConfig { nodes: 3, cores: 1, shards: 1, port, data_dir };
     let mut config = cluster.nodes().remove(id as usize - 1);
     config.segment_mib = 16;
     quick_elections(&mut config);
-    let machine = move |_| Box::new(Sessions::new(Signed(id, Sequence::default()))) as _;
-    let _node = Node::builder(config, machine).start().unwrap();
+    let _node = build(config).start().unwrap();
     loop {
         std::thread::park();
     }
@@ -126,4 +138,110 @@ fn commands_are_applied_once_and_in_order_although_five_leaders_are_killed() {
     assert_eq!(producer.acknowledged(), total);
     assert_eq!(read(&client, Consistency::Linearizable).1, [total, 0]);
     check_replicas(&nodes, total);
+}
+
+const THREADS: u64 = 4;
+
+/// The id of the node that this process runs.
+static NODE: AtomicU64 = AtomicU64::new(0);
+
+/// Counts the commands of each thread.
+#[derive(Default, Serialize, Deserialize)]
+struct Turns([u64; THREADS as usize]);
+
+impl typed::Machine for Turns {
+    /// A thread, and the number of its earlier commands.
+    type Command = (u64, u64);
+    type Query = ();
+    /// The command itself. For a query, the id of the node and its count of all commands.
+    type Reply = (u64, u64);
+    /// The number that was due instead.
+    type Error = u64;
+
+    fn apply(&mut self, (thread, number): (u64, u64)) -> Result<(u64, u64), u64> {
+        let due = self.0[thread as usize];
+        self.0[thread as usize] += 1;
+        if number == due { Ok((thread, number)) } else { Err(due) }
+    }
+
+    fn query(&self, (): ()) -> Result<(u64, u64), u64> {
+        Ok((NODE.load(Ordering::Relaxed), self.0.iter().sum()))
+    }
+}
+
+/// The calls of one thread.
+#[derive(Default)]
+struct Caller {
+    thread: u64,
+    sent: u64,
+    pending: VecDeque<typed::Pending<(u64, u64), u64>>,
+}
+
+impl Caller {
+    /// Checks the oldest replies until at most `in_flight` calls remain.
+    fn settle(&mut self, in_flight: u64) {
+        for number in self.sent - self.pending.len() as u64..self.sent.saturating_sub(in_flight) {
+            assert_eq!(self.pending.pop_front().unwrap().wait(), Ok((self.thread, number)));
+        }
+    }
+}
+
+/// Runs the callers in parallel until each has made `count` calls. The last ones stay in flight.
+fn call_until(client: &typed::Client<Turns>, callers: &mut [Caller], count: u64) {
+    std::thread::scope(|scope| {
+        for caller in callers {
+            scope.spawn(move || {
+                while caller.sent < count {
+                    caller.settle(IN_FLIGHT - 1);
+                    caller.pending.push_back(client.propose(SHARD, &(caller.thread, caller.sent)));
+                    caller.sent += 1;
+                }
+            });
+        }
+    });
+}
+
+/// Waits until each replica has applied exactly `total` commands.
+fn check_turns(nodes: &Harness, total: u64) {
+    for id in 1..=3 {
+        wait::until(&format!("{total} commands on node {id}"), SOON, || {
+            let client = typed::Client::<Turns>::new(connect(nodes, id));
+            let found = client.query(SHARD, &(), Consistency::Stale).wait();
+            if found == Ok((id, total)) { Ok(()) } else { Err(format!("{found:?}")) }
+        });
+    }
+}
+
+/// `CORACLE_COMMANDS` sets the number of calls. The default is enough for two kills, and 20,480 are
+/// enough for all five.
+#[test]
+fn typed_calls_of_several_threads_are_applied_once_and_in_order_although_leaders_are_killed() {
+    child::main(|place: Place| {
+        NODE.store(place.0, Ordering::Relaxed);
+        run_node(place, |config| Node::builder(config, typed::machine::<Turns>));
+    });
+    let each = wait::from_env("CORACLE_COMMANDS", 8192) / THREADS;
+    let kills = KILLS.min(each / (2 * IN_FLIGHT));
+    assert!(kills > 0, "too few commands to fill the windows before and after a kill");
+    let mut nodes = Harness::new();
+    (1..=3).for_each(|id| start(&mut nodes, id));
+    let client = typed::Client::<Turns>::new(connect(&nodes, 1));
+    let mut callers: Vec<_> =
+        (0..THREADS).map(|thread| Caller { thread, ..Caller::default() }).collect();
+    // A node that missed the bootstrap votes only after it has caught up.
+    call_until(&client, &mut callers, 1);
+    check_turns(&nodes, THREADS);
+
+    for kill_at in (0..kills).map(|kill| (2 * kill + 1) * each / (2 * kills)) {
+        call_until(&client, &mut callers, kill_at - IN_FLIGHT);
+        let (leader, _) = client.query(SHARD, &(), Consistency::Linearizable).wait().unwrap();
+        call_until(&client, &mut callers, kill_at);
+        nodes.kill(leader);
+        // The surviving nodes must answer all calls that were in flight.
+        call_until(&client, &mut callers, kill_at + IN_FLIGHT);
+        start(&mut nodes, leader);
+    }
+    call_until(&client, &mut callers, each);
+    callers.iter_mut().for_each(|caller| caller.settle(0));
+    check_turns(&nodes, each * THREADS);
 }

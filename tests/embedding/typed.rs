@@ -214,22 +214,6 @@ fn a_client_and_a_handle_commit_query_and_separate_their_errors() {
 }
 
 #[test]
-fn commands_are_applied_once_and_in_order_although_the_leader_stops() {
-    let mut cluster = Cluster::new(3, 1);
-    let client = start::<Stock>(&mut cluster);
-    client.propose(SHARD, &add(0)).wait().unwrap();
-    let leader = cluster.leader(SHARD);
-    let calls: Vec<_> = (0..3000).map(|_| client.propose(SHARD, &add(1))).collect();
-    for (pending, count) in calls.into_iter().zip(1..) {
-        assert_eq!(pending.wait(), Ok(count));
-        if count == 100 {
-            cluster.stop(leader);
-        }
-    }
-    assert_eq!(client.query(SHARD, &tea(), NOW).wait(), Ok(3000));
-}
-
-#[test]
 fn a_client_with_other_types_gets_errors_and_the_shard_continues() {
     let Fixture { client, .. } = &Fixture::start(1, typed::machine::<Stock>);
     let newer = typed::Client::<NewStock>::new(client.clone());
