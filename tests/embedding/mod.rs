@@ -45,6 +45,7 @@ mod process;
 mod producer;
 mod released;
 mod retries;
+mod rounds;
 mod routing;
 mod settings;
 #[cfg(feature = "store")]
