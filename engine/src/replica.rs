@@ -408,10 +408,27 @@ impl Replica {
             self.reads_count += 1;
             return durable.push_query(payload.clone(), answer);
         }
+        if self.machine.holds_queries() {
+            return self.hold_query(payload.clone(), answer);
+        }
         let scratch = &mut *self.scratch.replies.borrow_mut();
         let result = self.machine.query(payload, scratch).map(|()| take_reply(scratch));
         scratch.clear();
         let _ = answer.send(result.map_err(|error| query_error(self.id, error)));
+    }
+
+    /// Lets a query wait for the snapshot in progress.
+    #[cold]
+    fn hold_query(&self, payload: Bytes, answer: QueryAnswer) {
+        if self.machine.held_count() >= self.limits.queries_per_shard_max {
+            let error = QueryError::Overloaded("too many queries are waiting on this shard");
+            return drop(answer.send(Err(error)));
+        }
+        let shard = self.id;
+        self.machine.hold(move |machine, scratch| {
+            let result = machine.query(&payload, scratch).map(|()| take_reply(scratch));
+            let _ = answer.send(result.map_err(|error| query_error(shard, error)));
+        });
     }
 
     /// Returns the term in which the hook may be called: the current term, if this replica is
