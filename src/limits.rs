@@ -68,21 +68,22 @@ pub(crate) const CLIENT_ACKNOWLEDGE_DELAY: Duration = Duration::from_millis(100)
 /// Maximum attempts to send that entry. The delay doubles each time, so they span seven minutes.
 pub(crate) const CLIENT_ACKNOWLEDGE_TRIES: u32 = 12;
 
-/// Memory limit for a client's unfinished requests.
+/// Memory limit for a client's unfinished requests. Shards that have few may exceed it, up to twice
+/// this in total.
 pub const CLIENT_QUEUE_BYTES_MAX: usize = 256 << 20;
 
-/// Overhead charged against `CLIENT_QUEUE_BYTES_MAX` for each request, in addition to its payload.
+/// Overhead charged against `CLIENT_QUEUE_BYTES_MAX` for each request or round, besides its payloads.
 pub const CLIENT_REQUEST_BYTES: usize = 1 << 10;
 
-/// Maximum number of requests that a client has in flight to one shard. Further requests are
-/// queued.
+/// Maximum number of requests or rounds of one kind that a client has in flight to one shard. Further
+/// ones are queued.
 pub const CLIENT_REQUESTS_PER_SHARD_MAX: usize = 512;
 
 /// Maximum unsent bytes on one client connection before further requests back off.
 pub const CLIENT_UNSENT_BYTES_MAX: usize = 16 << 20;
 
-/// Maximum total size of the ordered proposals that a client has in flight to one shard. Further
-/// proposals are queued.
+/// Maximum total size of the rounds of one kind that a client has in flight to one shard. Further
+/// ones are queued.
 pub const CLIENT_ORDERED_BYTES_MAX: usize = 8 << 20;
 
 /// Maximum number of the store's writes, or reads, that a client sends as one *group*. The session
@@ -93,16 +94,25 @@ pub(crate) const CLIENT_GROUP_CALLS_MAX: usize = 256;
 /// below the limit of a transaction.
 pub(crate) const CLIENT_GROUP_BYTES_MAX: usize = 64 << 10;
 
-/// A group of writes waits for more while its shard has this many times as many in flight. At most
-/// about a fifth of a caller's writes are therefore held back, and none of its first few.
-pub(crate) const CLIENT_GROUP_HOLD_FACTOR: usize = 4;
+/// A round waits for more calls while its shard has this many times as many in flight. At most about
+/// a fifth of the calls are therefore held back, and none of the first few.
+pub(crate) const CLIENT_HOLD_FACTOR: usize = 4;
 
-/// Maximum number of groups of reads that a client has in flight to one shard. Later reads wait, and
-/// form the next group. The shard runs one job at a time, so more would only make its jobs smaller.
-pub(crate) const CLIENT_QUERY_GROUPS_MAX: usize = 3;
+/// Size at which a round of calls is full.
+pub(crate) const CLIENT_ROUND_BYTES_MAX: usize = 512 << 10;
 
-/// Largest difference between the deadlines of a group's calls, which all get that of the first.
-pub(crate) const CLIENT_GROUP_DEADLINE_SPREAD: Duration = Duration::from_millis(100);
+/// Largest difference between the deadline of a round's first call and that of another. A call thus
+/// times out at most twice this late, and never early.
+pub(crate) const CLIENT_DEADLINE_SPREAD: Duration = Duration::from_millis(10);
+
+/// Overhead charged against `CLIENT_QUEUE_BYTES_MAX` for each call of a round.
+pub(crate) const CLIENT_CALL_BYTES: usize = 256;
+
+/// Memory that the calls to a shard may take although `CLIENT_QUEUE_BYTES_MAX` is reached.
+pub(crate) const CLIENT_SHARD_RESERVE_BYTES: usize = 4 << 20;
+
+/// A link counts as slow once it has been in the middle of a message for this long.
+pub(crate) const CLIENT_SLOW_LINK: Duration = Duration::from_millis(50);
 
 /// Interval at which a client checks whether an upgrade has finished, so that it can send ordered
 /// entries.

@@ -2,6 +2,7 @@
 
 import array
 import asyncio
+import gc
 import os
 import signal
 import subprocess
@@ -53,11 +54,13 @@ def client_threads() -> set[str]:
 
 def test_closing_a_client_and_its_producer_ends_its_thread(alone: dict[str, Any]) -> None:
     with coracle.Node(Echo, **alone) as node:
-        others = client_threads()
+        # Clients share threads, so those of earlier tests must be gone.
+        gc.collect()
+        until(lambda: not client_threads())
         with node.client(timeout=60) as client, client.producer(0) as producer:
             assert client.propose(0, b"a") == b"a"
             producer.send(b"b")
-            own = client_threads() - others
+            own = client_threads()
             assert own
         assert producer.acknowledged == 1
         until(lambda: not own & client_threads())

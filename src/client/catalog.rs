@@ -22,7 +22,8 @@ use futures_util::stream::FuturesUnordered;
 
 use super::ClientError;
 use super::env::ClientEnv;
-use super::router::{Backoff, MISMATCH, Route, Router};
+use super::route::{Backoff, MISMATCH, Route};
+use super::router::Router;
 use crate::catalog::founders::{self, Shortage, Survey};
 use crate::catalog::messages::{
     Command, NodeReport, Plan, Query, Question, Record, ReplicaReport, Reply, decode, encode,

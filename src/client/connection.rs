@@ -1,33 +1,26 @@
 //! A client's connection to one core. It multiplexes requests and uses heartbeats to detect an
 //! unresponsive node.
 
-use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, HashMap};
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::BytesMut;
 use coracle_engine::env::{StreamReader, StreamWriter};
 use coracle_engine::limits::{CONNECT_TIMEOUT, SILENCE_TIMEOUTS};
 use coracle_engine::wire::client::{
-    AnyRequest, AnyResponse, Cause, Description, Request, Response, reserve_for_read,
+    AnyRequest, AnyResponse, Description, RECEIVING_ID, Request, Response, reserve_for_read,
 };
 use coracle_engine::wire::is_tls;
-use futures_channel::oneshot;
-use futures_util::FutureExt;
 use futures_util::future::try_join3;
 use futures_util::lock::Mutex;
-use futures_util::task::AtomicWaker;
 
 use super::env::{ClientEnv, before};
-use crate::limits::{CLIENT_INSPECTIONS_MAX, CLIENT_UNSENT_BYTES_MAX};
-
-/// The request ID used for the handshake and for heartbeats.
-const DESCRIBE: u64 = 0;
+use super::requests::{Call, DESCRIBE, Requests};
+use crate::limits::{CLIENT_INSPECTIONS_MAX, CLIENT_SLOW_LINK};
 
 pub(super) struct Connection<E: ClientEnv> {
     env: E,
@@ -35,15 +28,10 @@ pub(super) struct Connection<E: ClientEnv> {
     pub(super) peer: Box<Description>,
     /// The socket, until [`Connection::run`] takes it.
     stream: Cell<Option<(E::Reader, E::Writer)>>,
-    unsent: RefCell<BytesMut>,
-    sender: AtomicWaker,
-    last_id: Cell<u64>,
-    waiting: RefCell<HashMap<u64, oneshot::Sender<AnyResponse>>>,
+    pub(super) requests: Rc<Requests>,
     /// Heartbeats sent since the last byte was received. Unlike a clock, this count does not
     /// advance while the process is paused.
     unanswered: Cell<u32>,
-    /// The reason that the connection closed, if it has.
-    ended: RefCell<Option<String>>,
     /// A question about a created shard holds one of these. Only tasks of one thread wait here.
     pub(super) inspections: Vec<Mutex<()>>,
 }
@@ -80,62 +68,31 @@ impl<E: ClientEnv> Connection<E> {
             env: env.clone(),
             peer,
             stream: Cell::new(Some((reader, writer))),
-            unsent: RefCell::default(),
-            sender: AtomicWaker::new(),
-            last_id: Cell::new(DESCRIBE),
-            waiting: RefCell::default(),
+            requests: Requests::new(),
             unanswered: Cell::new(0),
-            ended: RefCell::default(),
             inspections: (0..CLIENT_INSPECTIONS_MAX).map(|_| Mutex::default()).collect(),
         })
     }
 
     pub(super) fn is_open(&self) -> bool {
-        self.ended.borrow().is_none()
+        self.requests.is_open()
     }
 
     /// Sends a request and waits for its response. Connection failures are also returned as
     /// responses.
     pub(super) async fn call(&self, request: &AnyRequest, deadline: Instant) -> AnyResponse {
-        let mut call = self.start(request);
-        if let Call::Refused(response) = call {
-            return response.expect("the call has not been polled yet");
-        }
-        let response = before(&self.env, deadline, &mut call).await;
-        response.flatten().unwrap_or_else(|| self.abandon(&call))
+        let mut call = self.requests.start(request);
+        self.wait(&mut call, deadline).await;
+        call.finish().swap_remove(0).1
     }
 
-    /// Queues a request to be sent after all earlier ones, and returns the future of its response.
-    pub(super) fn start(&self, request: &AnyRequest) -> Call {
-        if let Some(reason) = &*self.ended.borrow() {
-            return Call::Refused(Some(failed(Cause::Elsewhere, reason)));
+    /// Waits for `call` until the deadline, or longer if a slow link is making progress.
+    pub(super) async fn wait(&self, call: &mut Call, mut deadline: Instant) {
+        while before(&self.env, deadline, &mut *call).await.is_none()
+            && let Some(later) = call.extend(self.env.instant())
+        {
+            deadline = later;
         }
-        if self.unsent.borrow().len() > CLIENT_UNSENT_BYTES_MAX {
-            let text = "the node cannot keep up with the requests";
-            return Call::Refused(Some(failed(Cause::Overloaded, text)));
-        }
-        self.last_id.set(self.last_id.get() + 1);
-        let id = request.id(self.last_id.get());
-        let (answer, response) = oneshot::channel();
-        self.waiting.borrow_mut().insert(id, answer);
-        self.push(id, request);
-        Call::Sent(id, response)
-    }
-
-    /// Stops waiting for a response and returns a failure in its place.
-    pub(super) fn abandon(&self, call: &Call) -> AnyResponse {
-        if let Call::Sent(id, _) = call {
-            self.waiting.borrow_mut().remove(id);
-        }
-        failed(
-            Cause::OutcomeUnknown,
-            self.ended.borrow().as_deref().unwrap_or("no response in time"),
-        )
-    }
-
-    fn push(&self, id: u64, request: &AnyRequest) {
-        request.encode(id, &mut self.unsent.borrow_mut());
-        self.sender.wake();
     }
 
     /// Sends and receives until the connection fails. Passes each new description to `learn`, which
@@ -144,20 +101,12 @@ impl<E: ClientEnv> Connection<E> {
         let (reader, writer) = self.stream.take().expect("a connection is run only once");
         let Err(error) =
             try_join3(self.receive(reader, learn), self.send(writer), self.watch()).await;
-        self.ended.replace(Some(format!("connection lost: {error}")));
-        self.unsent.take();
-        // Wake the callers in request order, to keep simulations deterministic.
-        drop(BTreeMap::from_iter(self.waiting.take()));
+        self.requests.end(format!("connection lost: {error}"));
     }
 
     async fn send(&self, mut writer: E::Writer) -> io::Result<Infallible> {
         loop {
-            let unsent = poll_fn(|cx| {
-                self.sender.register(cx.waker());
-                let unsent = self.unsent.take();
-                if unsent.is_empty() { Poll::Pending } else { Poll::Ready(unsent.freeze()) }
-            });
-            writer.write_all(&mut vec![unsent.await]).await?;
+            writer.write_all(&mut poll_fn(|cx| self.requests.poll_unsent(cx)).await).await?;
         }
     }
 
@@ -166,18 +115,27 @@ impl<E: ClientEnv> Connection<E> {
         mut reader: E::Reader,
         learn: impl Fn(&Description) -> Result<(), String>,
     ) -> io::Result<Infallible> {
-        let mut received = BytesMut::new();
-        loop {
-            match next_response(&mut reader, &mut received, || self.unanswered.set(0)).await? {
-                (DESCRIBE, AnyResponse::Basic(Response::Description(peer))) => {
-                    learn(&peer).map_err(io::Error::other)?
-                }
-                (id, response) => {
-                    if let Some(answer) = self.waiting.borrow_mut().remove(&id) {
-                        drop(answer.send(response));
-                    }
-                }
+        let note_progress = |now| self.requests.note_progress(now, self.peer.election_timeout);
+        let (mut received, mut receiving_since) = (BytesMut::new(), None);
+        let mut on_bytes = |continues: bool| {
+            self.unanswered.set(0);
+            let now = self.env.instant();
+            match receiving_since.filter(|_| continues) {
+                Some(since) if now >= since + CLIENT_SLOW_LINK => note_progress(now),
+                Some(_) => {}
+                None => receiving_since = Some(now),
             }
+        };
+        loop {
+            let (id, response) = next_response(&mut reader, &mut received, &mut on_bytes).await?;
+            match (id, &response) {
+                (DESCRIBE, AnyResponse::Basic(Response::Description(peer))) => {
+                    learn(peer).map_err(io::Error::other)?
+                }
+                (RECEIVING_ID, _) => note_progress(self.env.instant()),
+                _ => {}
+            }
+            self.requests.receive(id, response);
         }
     }
 
@@ -187,32 +145,9 @@ impl<E: ClientEnv> Connection<E> {
             if self.unanswered.replace(self.unanswered.get() + 1) >= SILENCE_TIMEOUTS {
                 return Err(io::Error::other("the node is not responding"));
             }
-            self.push(DESCRIBE, &AnyRequest::Basic(Request::Describe));
+            self.requests.send_heartbeat();
         }
     }
-}
-
-/// A request on a connection. It resolves to the response, or to `None` if the connection ends
-/// first.
-pub(super) enum Call {
-    Sent(u64, oneshot::Receiver<AnyResponse>),
-    Refused(Option<AnyResponse>),
-}
-
-impl Future for Call {
-    type Output = Option<AnyResponse>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        match &mut *self {
-            Self::Sent(_, response) => response.poll_unpin(cx).map(Result::ok),
-            Self::Refused(response) => Poll::Ready(response.take()),
-        }
-    }
-}
-
-/// Wraps a failure detected by the client in a response.
-pub(super) fn failed(cause: Cause, text: &str) -> AnyResponse {
-    AnyResponse::Basic(Response::Failed { cause, leader: None, text: text.to_owned() })
 }
 
 async fn greet(
@@ -222,13 +157,14 @@ async fn greet(
     let mut greeting = BytesMut::new();
     Request::Describe.encode(DESCRIBE, &mut greeting);
     writer.write_all(&mut vec![greeting.freeze()]).await?;
-    Ok(next_response(reader, &mut BytesMut::new(), || {}).await?.1)
+    Ok(next_response(reader, &mut BytesMut::new(), &mut |_| {}).await?.1)
 }
 
+/// After each read, tells `on_bytes` whether it continued a message.
 async fn next_response(
     reader: &mut impl StreamReader,
     received: &mut BytesMut,
-    on_bytes: impl Fn(),
+    on_bytes: &mut dyn FnMut(bool),
 ) -> io::Result<(u64, AnyResponse)> {
     loop {
         if is_tls(received) {
@@ -240,10 +176,11 @@ async fn next_response(
         if let Some(response) = AnyResponse::decode(received).map_err(io::Error::other)? {
             return Ok(response);
         }
+        let continues = !received.is_empty();
         reserve_for_read(received);
         if reader.read(received).await? == 0 {
             return Err(io::Error::other("closed by the node"));
         }
-        on_bytes();
+        on_bytes(continues);
     }
 }

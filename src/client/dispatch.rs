@@ -6,25 +6,23 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Instant;
 
-use bytes::Bytes;
 use coracle_engine::ShardId;
 use futures_channel::mpsc;
 use futures_util::StreamExt;
 
 use super::catalog::CatalogClient;
 use super::env::ClientEnv;
-use super::once::{self, Proposal};
-use super::query_group::{Class, Query, QueryGroups};
-use super::router::{Route, Router};
-use super::{CatalogCall, Job, Kind, Permit, Request, log, producer};
+use super::round::{Method, Round};
+use super::route::Route;
+use super::router::Router;
+use super::{CatalogCall, Job, Kind, Permit, Request, log, unordered, writer};
 use crate::limits::{CLIENT_CATALOG_CALLS_MAX, CLIENT_REQUESTS_PER_SHARD_MAX};
 
 struct Shard<E: ClientEnv> {
     route: Route<E>,
-    /// Requests that may run in any order, each with its payload, deadline and permit.
-    queue: RefCell<VecDeque<(Request, Bytes, Instant, Permit)>>,
+    /// Requests that may run in any order, each with its deadline and permit.
+    queue: RefCell<VecDeque<(Request, Instant, Permit)>>,
     workers: Cell<usize>,
-    groups: QueryGroups,
     has_log: Cell<bool>,
 }
 
@@ -38,56 +36,40 @@ struct Names<E: ClientEnv> {
 /// Runs until all handles of the client and its producers are dropped, and their jobs are finished.
 pub(super) async fn run<E: ClientEnv>(
     router: Rc<Router<E>>,
-    mut jobs: mpsc::UnboundedReceiver<Job>,
+    mut jobs: mpsc::UnboundedReceiver<(ShardId, Job)>,
 ) {
     let mut shards: BTreeMap<ShardId, Rc<Shard<E>>> = BTreeMap::new();
-    let mut ordered: BTreeMap<ShardId, mpsc::UnboundedSender<Proposal>> = BTreeMap::new();
+    let mut lanes: BTreeMap<ShardId, [Option<mpsc::UnboundedSender<Round>>; Method::LANES]> =
+        BTreeMap::new();
     // Each task holds a sender but never sends, so the channel closes when the last task ends.
     let (working, mut finished) = mpsc::channel::<()>(0);
     let (queue, workers) = Default::default();
     let names = Rc::new(Names { catalog: CatalogClient::new(router.clone()), queue, workers });
-    while let Some(Job { shard: id, payload, deadline, kind, permit }) = jobs.next().await {
+    while let Some((id, job)) = jobs.next().await {
         while let Some(deleted) = router.deleted.borrow_mut().pop() {
             shards.remove(&deleted);
-            ordered.remove(&deleted);
+            lanes.remove(&deleted);
         }
         let shard = shards.entry(id).or_insert_with(|| {
             let route = Route::new(router.clone(), id);
-            let (queue, workers, groups, has_log) = Default::default();
-            Rc::new(Shard { route, queue, workers, groups, has_log })
+            let (queue, workers, has_log) = Default::default();
+            Rc::new(Shard { route, queue, workers, has_log })
         });
+        let (deadline, kind, permit) = match job {
+            Job::Single { deadline, kind, permit } => (deadline, kind, permit),
+            Job::Round(round) => {
+                let lane = &mut lanes.entry(id).or_default()[round.method.lane()];
+                let start = || start_lane(shard.clone(), round.method, working.clone());
+                drop(lane.get_or_insert_with(start).unbounded_send(round));
+                continue;
+            }
+        };
         match kind {
             Kind::Unordered(request) => {
-                shard.queue.borrow_mut().push_back((request, payload, deadline, permit));
+                shard.queue.borrow_mut().push_back((request, deadline, permit));
                 if shard.workers.get() < CLIENT_REQUESTS_PER_SHARD_MAX {
                     shard.workers.set(shard.workers.get() + 1);
                     router.env().spawn(work(shard.clone(), working.clone()));
-                }
-            }
-            Kind::ProposeOnce(answer, grouping) => {
-                let calls = ordered.entry(id).or_insert_with(|| {
-                    let ((sender, calls), shard, working) =
-                        (mpsc::unbounded(), shard.clone(), working.clone());
-                    router.env().spawn(async move {
-                        once::run(&shard.route, calls).await;
-                        drop(working);
-                    });
-                    sender
-                });
-                if let Some(proposal) = Proposal::new(payload, grouping, deadline, answer, permit) {
-                    drop(calls.unbounded_send(proposal));
-                }
-            }
-            Kind::GroupedQuery(answer, consistency, timeout, grouping) => {
-                let (request, _permit) = (payload, permit);
-                let query = Query { grouping, request, consistency, deadline, answer, _permit };
-                let class = Class::new(consistency, timeout);
-                if shard.groups.push(class, query) {
-                    let (shard, working) = (shard.clone(), working.clone());
-                    router.env().spawn(async move {
-                        shard.groups.work(class, &shard.route).await;
-                        drop(working);
-                    });
                 }
             }
             Kind::Log(request, answer) => {
@@ -104,36 +86,46 @@ pub(super) async fn run<E: ClientEnv>(
                     router.env().spawn(work_on_names(names.clone(), working.clone()));
                 }
             }
-            Kind::Produce(outlet, timeout) => {
+            Kind::Produce(rounds, timeout) => {
                 let (shard, working) = (shard.clone(), working.clone());
                 router.env().spawn(async move {
-                    producer::deliver(&shard.route, outlet, timeout).await;
+                    writer::run(&shard.route, rounds, Some(timeout)).await;
                     drop((working, permit));
                 });
             }
         }
     }
-    drop((working, ordered));
+    drop((working, lanes));
     finished.next().await;
+}
+
+fn start_lane<E: ClientEnv>(
+    shard: Rc<Shard<E>>,
+    method: Method,
+    working: mpsc::Sender<()>,
+) -> mpsc::UnboundedSender<Round> {
+    let (sender, rounds) = mpsc::unbounded();
+    shard.route.env().clone().spawn(async move {
+        match method {
+            Method::ProposeOnce => writer::run(&shard.route, rounds, None).await,
+            Method::Propose | Method::Query(_) => unordered::run(&shard.route, rounds).await,
+        }
+        drop(working);
+    });
+    sender
 }
 
 async fn work<E: ClientEnv>(shard: Rc<Shard<E>>, _working: mpsc::Sender<()>) {
     let Shard { route, queue, workers, .. } = &*shard;
     let next = || queue.borrow_mut().pop_front();
-    while let Some((request, payload, deadline, _permit)) = next() {
+    while let Some((request, deadline, _permit)) = next() {
         // Ignore send errors: the caller may have dropped the receiver.
         match request {
-            Request::Propose(answer) => {
-                drop(answer.send(route.propose(None, payload, deadline).await))
-            }
             Request::Batch(batch, answer) => {
                 drop(answer.send(route.propose_batch(batch, deadline).await));
             }
             Request::Verify(answer) => drop(answer.send(Box::pin(route.verify(deadline)).await)),
             Request::Layers(answer) => drop(answer.send(route.layers(deadline).await)),
-            Request::Query(consistency, answer) => {
-                drop(answer.send(route.query(payload, consistency, deadline).await));
-            }
         }
     }
     workers.set(workers.get() - 1);

@@ -8,7 +8,7 @@ use coracle_engine::session::Answer;
 use coracle_engine::{Batch, BatchError, CommittedBatch, ShardId};
 
 use super::env::ClientEnv;
-use super::{Client, ClientError, Kind, Producer, THREAD_ENDED, run};
+use super::{Call, Client, ClientError, Producer, THREAD_ENDED, run};
 use crate::shards::{ShardInfo, ShardSpec};
 
 /// A [`Client`] that uses `E` for its tasks, clock and network.
@@ -32,12 +32,12 @@ impl<E: ClientEnv> LocalClient<E> {
 
     /// See [`Client::propose`].
     pub fn propose(&self, shard: ShardId, payload: Bytes) -> Pending<Committed, ClientError> {
-        self.client.submit_at(self.env.instant(), shard, payload, Kind::propose)
+        self.client.call_plain(self.call(shard, &payload))
     }
 
     /// See [`Client::propose_once`].
     pub fn propose_once(&self, shard: ShardId, payload: Bytes) -> Pending<Answer, ClientError> {
-        self.client.submit_at(self.env.instant(), shard, payload, Kind::propose_once)
+        self.client.call_once(self.call(shard, &payload))
     }
 
     /// See [`Client::propose_batch`].
@@ -76,7 +76,16 @@ impl<E: ClientEnv> LocalClient<E> {
         request: Bytes,
         consistency: Consistency,
     ) -> Pending<Bytes, ClientError> {
-        let kind = |answer| Kind::query(consistency, answer);
-        self.client.submit_at(self.env.instant(), shard, request, kind)
+        self.client.call_query(self.call(shard, &request), consistency)
+    }
+
+    /// See [`Client::with_timeout`].
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { env: self.env.clone(), client: self.client.with_timeout(timeout) }
+    }
+
+    fn call<'a>(&self, shard: ShardId, payload: &'a [u8]) -> Call<'a> {
+        Call { shard, payload, grouping: None, now: self.env.instant() }
     }
 }

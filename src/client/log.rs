@@ -20,7 +20,7 @@ use coracle_engine::layers::Layer;
 use futures_util::future::{Either, select};
 
 use super::env::ClientEnv;
-use super::router::{Backoff, MISMATCH, Route};
+use super::route::{Backoff, MISMATCH, Route};
 use super::session::in_doubt;
 use super::{ClientError, Reply};
 

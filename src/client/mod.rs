@@ -1,39 +1,47 @@
 //! [`Client`] routes proposals and queries from any process to the core that leads the shard.
 //!
-//! A client has one background thread. Callers submit requests through a bounded queue and receive
-//! a [`Pending`]. On that thread, `dispatch` runs the requests of each shard, `router` chooses
-//! nodes and retries, and each `connection` talks to one core. `once` and `producer` send ordered
-//! proposals through a `pipeline`, each within a `session`. `catalog` creates and deletes shards.
+//! Callers `gather` their calls into a `round` per shard, within the client's `room`. The rest runs on
+//! one thread of a shared pool, in tasks that a `scope` ends together:
+//!
+//! ```text
+//! dispatch -> backlog -> writer, link, session  exactly once, in order  -> route -> connection
+//!                     -> unordered              queries, plain proposals
+//! ```
+//!
+//! `route` chooses nodes, and `router` finds their cores. `catalog` creates and deletes shards.
 
+mod backlog;
 mod builder;
 mod catalog;
 mod connection;
 mod dispatch;
 mod env;
 mod error;
-mod group;
+mod gather;
+mod link;
 #[cfg(feature = "internals")]
 mod local;
 mod log;
-mod once;
-mod pipeline;
+mod piece;
 mod producer;
-mod query_group;
+mod requests;
+mod room;
+mod round;
 mod route;
 mod router;
 mod scope;
 mod session;
 mod shards;
 pub(crate) mod slots;
+mod unordered;
+mod writer;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_engine::core::{Committed, Consistency, Pending};
 use coracle_engine::digests::Verification;
-use coracle_engine::limits::PAYLOAD_BYTES_MAX;
 use coracle_engine::origin::Origin;
 use coracle_engine::session::Answer;
 use coracle_engine::{Batch, BatchError, CommittedBatch, SealedBatch, ShardId};
@@ -43,15 +51,17 @@ pub use self::builder::ClientBuilder;
 pub(crate) use self::catalog::CatalogClient;
 pub use self::env::ClientEnv;
 pub use self::error::ClientError;
-pub(crate) use self::group::Grouping;
+pub(crate) use self::gather::Call;
 #[cfg(feature = "internals")]
 pub use self::local::LocalClient;
 pub(crate) use self::log::LogRequest;
-use self::producer::Outlet;
 pub use self::producer::{Producer, ProducerError};
-pub(crate) use self::query_group::QueryGrouping;
+use self::room::Permit;
+#[cfg(feature = "store")]
+pub(crate) use self::round::Grouping;
+use self::round::Round;
 use self::router::Router;
-use crate::limits::{CLIENT_QUEUE_BYTES_MAX, CLIENT_REQUEST_BYTES, CLIENT_TIMEOUT_MAX};
+use crate::limits::CLIENT_TIMEOUT_MAX;
 use crate::shards::{ShardInfo, ShardSpec};
 
 /// A cluster client that works from any process, thread or async runtime. Clones share their
@@ -63,6 +73,9 @@ use crate::shards::{ShardInfo, ShardSpec};
 /// thread. Calls of [`propose_once`](Self::propose_once) to one shard are applied in order, as are
 /// the commands of a batch or a [`Producer`]. Other concurrent requests may take effect in any
 /// order.
+///
+/// Calls that are in flight together share their buffers, messages and durable writes, so throughput
+/// needs only concurrency. A lone call is sent at once.
 ///
 /// ```no_run
 /// use coracle::{Client, Consistency};
@@ -78,9 +91,9 @@ use crate::shards::{ShardInfo, ShardSpec};
 #[derive(Clone, Debug)]
 pub struct Client {
     origin: Origin,
-    /// The channel is unbounded, but `queued_bytes` limits how much is sent to it.
-    jobs: mpsc::UnboundedSender<Job>,
-    queued_bytes: Arc<AtomicUsize>,
+    /// The channel is unbounded, but each job holds a permit.
+    jobs: mpsc::UnboundedSender<(ShardId, Job)>,
+    gathered: Arc<gather::Shards>,
     shards: u32,
     timeout: Duration,
 }
@@ -101,8 +114,8 @@ pub(crate) async fn run(
             Err(error) => return drop(answer.send(Err(error))),
         };
         let (jobs, queue) = mpsc::unbounded();
-        let (origin, queued_bytes) = (Origin::current(), Arc::default());
-        drop(answer.send(Ok(Client { origin, jobs, queued_bytes, shards, timeout })));
+        let (origin, gathered) = (Origin::current(), Arc::default());
+        drop(answer.send(Ok(Client { origin, jobs, gathered, shards, timeout })));
         dispatch::run(router, queue).await;
     })
     .await;
@@ -158,7 +171,7 @@ impl Client {
         shard: ShardId,
         payload: impl Into<Bytes>,
     ) -> Pending<Committed, ClientError> {
-        self.submit(shard, payload.into(), Kind::propose)
+        self.call_plain(Call::new(shard, &payload.into()))
     }
 
     /// Calls [`Client::propose`] for each payload. The proposals share messages and durable writes.
@@ -210,7 +223,7 @@ impl Client {
         let gone = BatchError::Failed(ClientError::OutcomeUnknown(THREAD_ENDED.into()));
         let (answer, pending) = Pending::channel(gone);
         let kind = Kind::Unordered(Request::Batch(batch, answer));
-        self.enqueue(now, shard, Bytes::new(), kind, permit);
+        self.enqueue(now, shard, kind, permit);
         pending
     }
 
@@ -219,15 +232,11 @@ impl Client {
     /// reports all errors through its own methods. It may outlive the client.
     #[must_use]
     pub fn producer(&self, shard: ShardId) -> Producer {
-        let (producer, outlet) = Producer::new();
-        match self.admit(shard, 0) {
-            Ok(permit) => {
-                let kind = Kind::Produce(outlet, self.timeout);
-                self.enqueue(Instant::now(), shard, Bytes::new(), kind, permit);
-            }
-            Err(error) => outlet.fail(error),
-        }
-        producer
+        let (rounds, receiver) = mpsc::unbounded();
+        let admitted = self.admit(shard, 0).map(|permit| {
+            self.enqueue(Instant::now(), shard, Kind::Produce(receiver, self.timeout), permit);
+        });
+        Producer::new(rounds, admitted.err())
     }
 
     /// Proposes `payload` to a shard whose state machine is wrapped in
@@ -247,18 +256,7 @@ impl Client {
         shard: ShardId,
         payload: impl Into<Bytes>,
     ) -> Pending<Answer, ClientError> {
-        self.submit(shard, payload.into(), Kind::propose_once)
-    }
-
-    /// Like [`propose_once`](Self::propose_once), for a proposal that may share its entry.
-    #[cfg(feature = "store")]
-    pub(crate) fn propose_grouped(
-        &self,
-        shard: ShardId,
-        payload: Bytes,
-        grouping: Grouping,
-    ) -> Pending<Answer, ClientError> {
-        self.submit(shard, payload, |answer| Kind::ProposeOnce(answer, Some(grouping)))
+        self.call_once(Call::new(shard, &payload.into()))
     }
 
     /// Queries the state machine of `shard`. Linearizable queries go to the leader. Other queries
@@ -273,21 +271,7 @@ impl Client {
         request: impl Into<Bytes>,
         consistency: Consistency,
     ) -> Pending<Bytes, ClientError> {
-        self.submit(shard, request.into(), |answer| Kind::query(consistency, answer))
-    }
-
-    /// Like [`query`](Self::query), for a query that may share its request.
-    #[cfg(feature = "store")]
-    pub(crate) fn query_grouped(
-        &self,
-        shard: ShardId,
-        request: Bytes,
-        consistency: Consistency,
-        grouping: QueryGrouping,
-    ) -> Pending<Bytes, ClientError> {
-        self.submit(shard, request, |answer| {
-            Kind::GroupedQuery(answer, consistency, self.timeout, grouping)
-        })
+        self.call_query(Call::new(shard, &request.into()), consistency)
     }
 
     /// Compares [digests](crate::digests) of the whole states of the replicas of `shard`, at one log
@@ -299,7 +283,7 @@ impl Client {
     /// [`ClientError::Unavailable`] without a leader or while a node runs an older release of
     /// Coracle. Replicas that differ are a result, and not an error.
     pub fn verify(&self, shard: ShardId) -> Pending<Verification, ClientError> {
-        self.submit(shard, Bytes::new(), |answer| Kind::Unordered(Request::Verify(answer)))
+        self.submit(shard, |answer| Kind::Unordered(Request::Verify(answer)))
     }
 
     /// Returns the layers of the state machine of `shard`, outermost first, or `None` if the
@@ -308,7 +292,7 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn layers(&self, shard: ShardId) -> Pending<Option<Vec<crate::Layer>>, ClientError> {
-        self.submit(shard, Bytes::new(), |answer| Kind::Unordered(Request::Layers(answer)))
+        self.submit(shard, |answer| Kind::Unordered(Request::Layers(answer)))
     }
 
     /// Sends a request to the log of `shard`, and resolves to the encoded reply.
@@ -317,80 +301,56 @@ impl Client {
         shard: ShardId,
         request: LogRequest,
     ) -> Pending<Bytes, ClientError> {
-        self.submit(shard, Bytes::new(), |answer| {
-            Kind::Log(Box::new((request, self.timeout)), answer)
-        })
+        self.submit(shard, |answer| Kind::Log(Box::new((request, self.timeout)), answer))
     }
 
     fn submit<T>(
         &self,
         shard: ShardId,
-        payload: Bytes,
         kind: impl FnOnce(Reply<T>) -> Kind,
     ) -> Pending<T, ClientError> {
-        self.submit_at(Instant::now(), shard, payload, kind)
+        self.submit_at(Instant::now(), shard, kind)
     }
 
     fn submit_at<T>(
         &self,
         now: Instant,
         shard: ShardId,
-        payload: Bytes,
         kind: impl FnOnce(Reply<T>) -> Kind,
     ) -> Pending<T, ClientError> {
-        let admitted = match payload.len() {
-            bytes @ ..=PAYLOAD_BYTES_MAX => self.admit(shard, bytes),
-            bytes => Err(ClientError::TooLarge { bytes, max: PAYLOAD_BYTES_MAX }),
-        };
-        let permit = match admitted {
+        let permit = match self.admit(shard, 0) {
             Ok(permit) => permit,
             Err(error) => return Pending::ready(Err(error)),
         };
         let (answer, pending) = Pending::channel(ClientError::OutcomeUnknown(THREAD_ENDED.into()));
-        self.enqueue(now, shard, payload, kind(answer), permit);
+        self.enqueue(now, shard, kind(answer), permit);
         pending
     }
 
-    fn enqueue(&self, now: Instant, shard: ShardId, payload: Bytes, kind: Kind, permit: Permit) {
-        let deadline = now + self.timeout;
-        // If the thread has exited, the job is dropped, which reports the failure to the caller.
-        drop(self.jobs.unbounded_send(Job { shard, payload, deadline, kind, permit }));
+    fn enqueue(&self, now: Instant, shard: ShardId, kind: Kind, permit: Permit) {
+        self.send(shard, Job::Single { deadline: now + self.timeout, kind, permit });
     }
 
-    fn admit(&self, shard: ShardId, bytes: usize) -> Result<Permit, ClientError> {
-        if self.origin.is_inherited() {
-            return Err(ClientError::Inherited);
-        }
-        if shard.0 >= self.shards && shard <= ShardId::CATALOG {
-            return Err(ClientError::UnknownShard { shard, shards: self.shards });
-        }
-        let bytes = bytes + CLIENT_REQUEST_BYTES;
-        let before = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let permit = Permit { queued_bytes: self.queued_bytes.clone(), bytes };
-        (before + bytes <= CLIENT_QUEUE_BYTES_MAX).then_some(permit).ok_or(ClientError::Overloaded)
+    fn send(&self, shard: ShardId, job: Job) {
+        // If the thread has exited, the job is dropped, which reports the failure to the caller.
+        drop(self.jobs.unbounded_send((shard, job)));
     }
 }
 
 type Reply<T> = oneshot::Sender<Result<T, ClientError>>;
 
-/// A request queued for the client's thread.
+/// Work for the client's thread.
 #[derive(Debug)]
-struct Job {
-    shard: ShardId,
-    payload: Bytes,
-    deadline: Instant,
-    kind: Kind,
-    permit: Permit,
+enum Job {
+    Round(Round),
+    Single { deadline: Instant, kind: Kind, permit: Permit },
 }
 
 #[derive(Debug)]
 enum Kind {
     Unordered(Request),
-    ProposeOnce(Reply<Answer>, Option<Grouping>),
-    #[cfg_attr(not(feature = "store"), expect(dead_code, reason = "only the store makes groups"))]
-    GroupedQuery(Reply<Bytes>, Consistency, Duration, QueryGrouping),
     /// Starts a producer with this timeout.
-    Produce(Outlet, Duration),
+    Produce(mpsc::UnboundedReceiver<Round>, Duration),
     /// A request with its timeout, which does not count the time that a read waits for commands.
     Log(Box<(LogRequest, Duration)>, Reply<Bytes>),
     Catalog(Box<CatalogCall>),
@@ -406,39 +366,10 @@ enum CatalogCall {
     Delete(String, Reply<bool>),
 }
 
-impl Kind {
-    fn propose_once(answer: Reply<Answer>) -> Self {
-        Self::ProposeOnce(answer, None)
-    }
-
-    fn propose(answer: Reply<Committed>) -> Self {
-        Self::Unordered(Request::Propose(answer))
-    }
-
-    fn query(consistency: Consistency, answer: Reply<Bytes>) -> Self {
-        Self::Unordered(Request::Query(consistency, answer))
-    }
-}
-
 /// A request that needs no ordering relative to other requests.
 #[derive(Debug)]
 enum Request {
-    Propose(Reply<Committed>),
     Batch(SealedBatch, oneshot::Sender<Result<CommittedBatch, BatchError<ClientError>>>),
-    Query(Consistency, Reply<Bytes>),
     Layers(Reply<Option<Vec<crate::Layer>>>),
     Verify(Reply<Verification>),
-}
-
-/// Reserved queue capacity, held until the request finishes.
-#[derive(Debug)]
-struct Permit {
-    queued_bytes: Arc<AtomicUsize>,
-    bytes: usize,
-}
-
-impl Drop for Permit {
-    fn drop(&mut self) {
-        self.queued_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
 }

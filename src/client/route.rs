@@ -29,8 +29,9 @@ use futures_util::lock::Mutex;
 
 use super::ClientError;
 use super::catalog::CatalogClient;
-use super::connection::{Connection, failed};
+use super::connection::Connection;
 use super::env::{ClientEnv, before};
+use super::requests::failed;
 use super::router::Router;
 use crate::catalog::messages::ReplicaReport;
 use crate::limits::{CLIENT_PAUSE_MAX, CLIENT_PAUSE_MIN};
@@ -219,19 +220,28 @@ impl<E: ClientEnv> Route<E> {
         }
     }
 
+    /// Returns the request for a query, and where to send it.
+    pub(super) fn query_request(
+        &self,
+        payload: Bytes,
+        consistency: Consistency,
+    ) -> (&Target<E>, Request) {
+        match consistency {
+            Consistency::Linearizable => (&self.leader, Request::Query(self.shard, payload)),
+            Consistency::Bounded { staleness } => {
+                (&self.replica, Request::QueryReplica(self.shard, payload, Some(staleness)))
+            }
+            Consistency::Stale => (&self.replica, Request::QueryReplica(self.shard, payload, None)),
+        }
+    }
+
     pub(super) async fn query(
         &self,
         payload: Bytes,
         consistency: Consistency,
         deadline: Instant,
     ) -> Result<Bytes, ClientError> {
-        let (target, request) = match consistency {
-            Consistency::Linearizable => (&self.leader, Request::Query(self.shard, payload)),
-            Consistency::Bounded { staleness } => {
-                (&self.replica, Request::QueryReplica(self.shard, payload, Some(staleness)))
-            }
-            Consistency::Stale => (&self.replica, Request::QueryReplica(self.shard, payload, None)),
-        };
+        let (target, request) = self.query_request(payload, consistency);
         match self.call(None, target, request, deadline).await? {
             Response::Answer(reply) => Ok(reply),
             _ => Err(ClientError::Unavailable(MISMATCH.into())),
@@ -428,6 +438,7 @@ impl<E: ClientEnv> Route<E> {
             // Any node answers `IsUpgraded`, so a response of that form proves nothing.
             let is_from_shard = match &response {
                 AnyResponse::Basic(Response::Answer(answer)) => answer.len() != 1,
+                AnyResponse::Committed(_) => true,
                 _ => is_proposal,
             };
             if is_from_shard {

@@ -32,7 +32,7 @@ use futures_util::future::{Either, LocalBoxFuture, Shared, select, select_ok};
 use super::ClientError;
 use super::connection::Connection;
 use super::env::{ClientEnv, before};
-pub(super) use super::route::{Backoff, MISMATCH, Route};
+use super::route::Backoff;
 use crate::catalog::messages::{Question, ReplicaReport, decode, encode};
 use crate::limits::{
     CLIENT_PAUSE_MAX, CLIENT_SEARCH_DELAY, CLIENT_SEARCH_DIALS_MAX, CLIENT_SEARCH_DIALS_MIN,

@@ -8,14 +8,14 @@ use coracle_engine::session::{Entry, RequestId, SessionId, SessionLimits, Sessio
 
 use super::ClientError;
 use super::env::ClientEnv;
-use super::router::Route;
+use super::route::Route;
 use crate::limits::{
     CLIENT_ACKNOWLEDGE_DELAY, CLIENT_ACKNOWLEDGE_TRIES, CLIENT_CLOSE_TIMEOUT, CLIENT_TIMEOUT,
 };
 
 /// The largest payload in a session. It leaves room for the entry's header: a tag and three
 /// numbers.
-const SESSION_PAYLOAD_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 32;
+pub(super) const SESSION_PAYLOAD_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 32;
 
 /// Checks that a payload of this length fits in a session entry.
 #[inline]

@@ -120,6 +120,18 @@ impl NodeHandle {
         }
     }
 
+    /// Like [`propose`](Self::propose), for a payload that has to be copied.
+    pub(crate) fn propose_copy(
+        &self,
+        shard: ShardId,
+        payload: &[u8],
+    ) -> Pending<Committed, ProposeError> {
+        match self.core_of(shard) {
+            Some(core) => core.propose_copy(shard, payload),
+            None => Pending::ready(Err(ProposeError::UnknownShard(shard))),
+        }
+    }
+
     /// Proposes all commands of `batch` to `shard`, which this node must lead. This is the fastest
     /// way to write, because the batch is submitted, logged, replicated and applied as a unit. Its
     /// commands get consecutive indexes. Resolves when the last one is durable on a majority and

@@ -9,7 +9,7 @@ use super::error::{Error, Refusal};
 use super::keys::KeyRange;
 use super::scan::Scan;
 use crate::call::Call;
-use crate::client::Grouping;
+use crate::client::{self, Grouping};
 use crate::{Client, Consistency, ShardId};
 
 /// A client for a cluster that runs [`Store::new`](super::Store::new). It works from any process,
@@ -48,7 +48,8 @@ impl StoreClient {
         let key = key.as_ref();
         let sent = Refusal::check(key, None).map(|()| {
             let (shard, request) = (self.shard_of(key), Query::Get(key).encode());
-            self.client.query_grouped(shard, request, self.consistency, codec::QUERY_GROUPING)
+            let call = client::Call::new(shard, &request).grouped(codec::QUERY_GROUPING);
+            self.client.call_query(call, self.consistency)
         });
         Pending::new(async move {
             let (exists, value) = codec::decode_reply(sent?.await?)?;
@@ -117,10 +118,11 @@ impl StoreClient {
         let sent = batch.encode().map_err(Error::from).and_then(|command| {
             let grouping = Grouping {
                 join: codec::join,
-                has_parts: codec::has_parts,
+                split: codec::split_written,
                 frees_space: Commands::frees_space(&command),
             };
-            Ok(self.client.propose_grouped(self.shard_of_command(&command)?, command, grouping))
+            let call = client::Call::new(self.shard_of_command(&command)?, &command);
+            Ok(self.client.call_once(call.grouped(grouping)))
         });
         Pending::new(async move {
             let reply = sent?.await?.reply.ok_or(Error::UnknownReply)?;

@@ -21,7 +21,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::error::{Error, Refusal};
 use super::keys::KeyRange;
-use crate::client::QueryGrouping;
+use crate::client::Grouping;
 
 /// Outside `0xD0..=0xEF`, which the layers use, so a command can be proposed without a session.
 pub(super) const VERSION: u8 = 1;
@@ -39,7 +39,7 @@ pub(super) const YES: u8 = 1;
 const REFUSED: u8 = 2;
 
 /// How a client sends several queries as one.
-pub(super) const QUERY_GROUPING: QueryGrouping = QueryGrouping { join, split };
+pub(super) const QUERY_GROUPING: Grouping = Grouping { join, split, frees_space: false };
 
 /// A part of a command. A value of `None` stands for an absent key.
 #[derive(Clone, Copy, Debug)]
@@ -104,9 +104,10 @@ pub(super) fn commands(payload: &[u8]) -> impl Iterator<Item = Result<&[u8], Ref
     group.is_none().then_some(Ok(payload)).into_iter().chain(group.into_iter().flatten())
 }
 
-/// Returns true unless the reply to a group of commands is a refusal.
-pub(super) fn has_parts(reply: &[u8]) -> bool {
-    matches!(reply, [NO | YES, ..])
+/// Returns the replies in the reply to a group of commands. A refusal has none.
+pub(super) fn split_written(reply: &Bytes) -> Vec<Bytes> {
+    let each = reply.iter().map_while(|byte| [&[NO], &[YES]].get(usize::from(*byte)).copied());
+    each.map(|reply| Bytes::from_static(reply)).collect()
 }
 
 /// Returns the replies in the reply to a group of queries. A refusal has none.

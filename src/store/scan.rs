@@ -9,6 +9,7 @@ use super::codec::{self, Query};
 use super::error::Error;
 use super::keys::KeyRange;
 use super::limits::SCAN_SHARDS_AT_ONCE;
+use crate::client::Call;
 use crate::{Client, Consistency, ShardId};
 
 pub(super) struct Scan {
@@ -61,10 +62,8 @@ impl Scan {
         // Keys are spread evenly, so twice a shard's share rarely needs a second request.
         let limit = (missing / self.shards.len()).saturating_add(2).saturating_mul(2).min(missing);
         let request = Query::Scan(range, limit.try_into().unwrap_or(u32::MAX)).encode();
-        let reply = self
-            .client
-            .query_grouped(shard, request, self.consistency, codec::QUERY_GROUPING)
-            .await?;
+        let call = Call::new(shard, &request).grouped(codec::QUERY_GROUPING);
+        let reply = self.client.call_query(call, self.consistency).await?;
         let (has_more, body) = codec::decode_reply(reply)?;
         let pairs = codec::decode_pairs(&body).map_err(|_| Error::UnknownReply)?;
         let pairs = pairs.iter().map(|(key, value)| (body.slice_ref(key), body.slice_ref(value)));

@@ -235,8 +235,11 @@ fn a_group_runs_its_commands_in_order_and_is_refused_as_a_whole() {
     assert!(Commands::frees_space(&codec::join(&[delete.clone(), delete])));
     assert!(!Commands::frees_space(&group));
     assert!(
-        codec::has_parts(&[1, 0])
-            && !codec::has_parts(&apply(&mut machine, &Bytes::new()).unwrap())
+        codec::split_written(&Bytes::from_static(&[1, 0])) == [&[1][..], &[0]]
+            && codec::split_written(&Bytes::copy_from_slice(
+                &apply(&mut machine, &Bytes::new()).unwrap()
+            ))
+            .is_empty()
     );
 }
 

@@ -6,7 +6,7 @@ use std::marker::PhantomData;
 use super::pending::{Call, Pending};
 use super::state::Machine;
 use crate::sessions::Entry;
-use crate::{Consistency, NodeHandle, ShardId};
+use crate::{Consistency, NodeHandle, ShardId, client};
 
 /// A client for shards that run the machine `M`. It works from any process, thread or async
 /// runtime, finds the leaders, and retries. Clones share their connections.
@@ -37,7 +37,9 @@ impl<M: Machine> Client<M> {
     /// [`Error`](super::Error). The outcome is unknown only after the client's timeout, or if the
     /// shard has evicted the session between two attempts.
     pub fn propose(&self, shard: ShardId, command: &M::Command) -> Pending<M::Reply, M::Error> {
-        Pending::start(command, |bytes| Call::ClientPropose(self.client.propose_once(shard, bytes)))
+        Pending::start(command, |bytes| {
+            Call::ClientPropose(self.client.call_once(client::Call::new(shard, bytes)))
+        })
     }
 
     /// Queries `shard`, like [`crate::Client::query`].
@@ -50,8 +52,9 @@ impl<M: Machine> Client<M> {
         query: &M::Query,
         consistency: Consistency,
     ) -> Pending<M::Reply, M::Error> {
-        let send = |bytes| Call::ClientQuery(self.client.query(shard, bytes, consistency));
-        Pending::start(query, send)
+        Pending::start(query, |bytes| {
+            Call::ClientQuery(self.client.call_query(client::Call::new(shard, bytes), consistency))
+        })
     }
 }
 
@@ -94,8 +97,10 @@ impl<M: Machine> Handle<M> {
     /// [`Error`](super::Error). The outcome is unknown if the node loses leadership while the
     /// command is in flight.
     pub fn propose(&self, shard: ShardId, command: &M::Command) -> Pending<M::Reply, M::Error> {
-        let send = |bytes| self.node.propose(shard, Entry::Plain(bytes).encode());
-        Pending::start(command, |bytes| Call::NodePropose(send(bytes)))
+        Pending::start(command, |bytes| {
+            bytes.insert(0, Entry::PLAIN_PREFIX);
+            Call::NodePropose(self.node.propose_copy(shard, bytes))
+        })
     }
 
     /// Queries this node's replica of `shard`, like [`NodeHandle::query`].
@@ -108,7 +113,9 @@ impl<M: Machine> Handle<M> {
         query: &M::Query,
         consistency: Consistency,
     ) -> Pending<M::Reply, M::Error> {
-        Pending::start(query, |bytes| Call::NodeQuery(self.node.query(shard, bytes, consistency)))
+        Pending::start(query, |bytes| {
+            Call::NodeQuery(self.node.query(shard, bytes.clone(), consistency))
+        })
     }
 }
 

@@ -1,5 +1,6 @@
 //! [`Pending`], the future of a typed call.
 
+use std::cell::Cell;
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -12,6 +13,14 @@ use super::error::Error;
 use super::format;
 use crate::sessions::{Answer, SessionReply};
 use crate::{ClientError, Committed, ProposeError, QueryError};
+
+/// Maximum size of the buffer that a thread keeps for its next request.
+const SCRATCH_BYTES_MAX: usize = 64 << 10;
+
+thread_local! {
+    /// Requests are encoded here, so that no code of the application runs under the lock of a round.
+    static SCRATCH: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
 
 /// A future for the result of a typed call, with the machine's reply `T` and error `E`.
 ///
@@ -34,9 +43,19 @@ pub(super) enum Call {
 
 impl<T: DeserializeOwned, E: DeserializeOwned> Pending<T, E> {
     /// Encodes `request` and passes it to `send`.
-    pub(super) fn start(request: &impl serde::Serialize, send: impl FnOnce(Bytes) -> Call) -> Self {
-        let call =
-            format::encode_request(request).map(Bytes::from).map_or_else(Call::Unencodable, send);
+    pub(super) fn start(
+        request: &impl serde::Serialize,
+        send: impl FnOnce(&mut Vec<u8>) -> Call,
+    ) -> Self {
+        let mut bytes = SCRATCH.try_with(Cell::take).unwrap_or_default();
+        let call = match format::put_request(request, &mut bytes) {
+            Ok(()) => send(&mut bytes),
+            Err(reason) => Call::Unencodable(reason),
+        };
+        if bytes.capacity() <= SCRATCH_BYTES_MAX {
+            bytes.clear();
+            let _ = SCRATCH.try_with(|scratch| scratch.set(bytes));
+        }
         Self { call, result: PhantomData }
     }
 

@@ -284,7 +284,11 @@ fn indexes_are_consecutive_in_the_order_of_the_calls() {
     assert_consecutive(
         &rig,
         |payload| client.propose(SHARD, payload).map(|it| it.unwrap().index).boxed_local(),
-        |batch| client.propose_batch(SHARD, batch).map(|it| it.unwrap().first_index).boxed_local(),
+        // A client's batches may overtake its single proposals.
+        |batch| {
+            let first = client.propose_many(SHARD, vec!["x"; batch.len()]).swap_remove(0);
+            first.map(|it| it.unwrap().index).boxed_local()
+        },
     );
 }
 

@@ -4,6 +4,8 @@
 //! to an array of atomic words and then publish the new length, so the core never waits for them.
 //! A round costs more than a single proposal, so one is opened only when calls are piling up.
 
+#![allow(clippy::disallowed_types)] // callers only try the lock of a lane, and the core never takes it
+
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 

@@ -4,7 +4,7 @@
 //! shard from holding up the others. A shard with nothing in flight may exceed the limits, up to
 //! twice their size. And a shard that has answered nothing for a while has its requests refused.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
@@ -89,7 +89,7 @@ pub(super) struct Window {
     /// Whether the client understands reports that its requests are arriving slowly.
     pub(super) wants_progress: bool,
     load: Load,
-    shards: HashMap<ShardId, Busy>,
+    shards: BTreeMap<ShardId, Busy>,
     proposals: Calls<Committed, ProposeError>,
     queries: Calls<Bytes, QueryError>,
     /// Batches and rounds.
@@ -98,7 +98,7 @@ pub(super) struct Window {
     /// comparisons of replicas.
     pub(super) reads: FuturesUnordered<LocalBoxFuture<'static, (u64, AnyResponse)>>,
     /// A read of a log waits for new commands only while its sender is here.
-    wanted_reads: HashMap<u64, oneshot::Sender<()>>,
+    wanted_reads: BTreeMap<u64, oneshot::Sender<()>>,
     lanes: Rc<Lanes>,
     /// A request for health reports or to the balancer, which the node answers as a whole.
     pub(super) node_request: Option<(u64, LocalBoxFuture<'static, Option<Bytes>>)>,
@@ -111,12 +111,12 @@ impl Window {
             now: Duration::ZERO,
             wants_progress: false,
             load: Load::default(),
-            shards: HashMap::new(),
+            shards: BTreeMap::new(),
             proposals: FuturesUnordered::new(),
             queries: FuturesUnordered::new(),
             groups: FuturesUnordered::new(),
             reads: FuturesUnordered::new(),
-            wanted_reads: HashMap::new(),
+            wanted_reads: BTreeMap::new(),
             lanes: Rc::default(),
             node_request: None,
         }

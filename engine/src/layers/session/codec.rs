@@ -137,6 +137,10 @@ pub enum Entry {
 }
 
 impl Entry {
+    /// The byte that precedes the payload of an [`Entry::Plain`].
+    #[doc(hidden)]
+    pub const PLAIN_PREFIX: u8 = VERSION | kind::PLAIN;
+
     /// Returns `true` if the first byte marks `bytes` as a session entry. The rest is not
     /// validated.
     #[must_use]

@@ -11,7 +11,9 @@ use super::{
     Entry, OrderedEntry, Owner, RequestId, SessionId, SessionLimits, SessionReply, Sessions,
 };
 use crate::layers::testing;
-use crate::limits::{SESSION_REPLY_COST_BYTES, SESSION_WINDOW_MAX, SESSIONS_SWEPT_MAX};
+use crate::limits::{
+    SESSION_CALLS_MAX, SESSION_REPLY_COST_BYTES, SESSION_WINDOW_MAX, SESSIONS_SWEPT_MAX,
+};
 use crate::{
     Apply, ApplyRun, LogIndex, Payloads, Restore, ShardId, SnapshotBuffer, SnapshotError,
     SnapshotStream, StateMachine, Term, restore_chunks,
@@ -192,6 +194,28 @@ fn the_large_window_takes_no_memory_beyond_the_limit_of_the_shard() {
     assert_eq!(shard.apply(request(SESSION, 4, 1, "x")), ReplyGone);
 }
 
+fn calls(session: SessionId, request: u64, first: u64, count: usize) -> Payloads {
+    let payloads = std::iter::repeat_n("x", count).collect();
+    OrderedEntry::encode_calls(session, RequestId(request), RequestId(first), &payloads).unwrap()
+}
+
+#[test]
+fn a_full_window_of_calls_keeps_its_replies_across_a_restart() {
+    let mut shard = Shard::with_session();
+    let call = |request| calls(SESSION, request, 1, 1).iter_shared().next().unwrap();
+    assert_eq!(call(3), b"\xeb\x01\x03\0\0\0\0\0\0\0\x02\0x"[..]);
+    assert_eq!(OrderedEntry::decode(&call(3)).unwrap().encode(), call(3));
+    shard.apply(
+        Entry::Configure(SessionLimits { session_bytes: 1 << 20, ..Default::default() }).encode(),
+    );
+    shard.apply_run(&calls(SESSION, 1, 1, SESSION_CALLS_MAX as usize));
+    shard.restart();
+    assert_eq!(shard.apply(call(SESSION_CALLS_MAX + 1)), WindowFull);
+    for request in [1, SESSION_CALLS_MAX] {
+        assert_eq!(shard.apply(call(request)), Duplicate("x".into()));
+    }
+}
+
 /// A few consecutive entries of a log that starts with [`many_sessions`].
 fn stretch() -> impl Strategy<Value = Vec<Bytes>> {
     let session = || (2..5_u64).prop_map(SessionId);
@@ -203,6 +227,9 @@ fn stretch() -> impl Strategy<Value = Vec<Bytes>> {
         2 => (session(), 1..4_u64, 0..3_u64).prop_map(|(session, first, ahead)| {
             vec![request(session, first + ahead, first, "r")]
         }),
+        6 => (session(), 1..4_u64, 0..3_u64, 1..8_usize).prop_map(|(session, first, ahead, count)| {
+            calls(session, first + ahead, first, count).iter_shared().collect()
+        }),
         2 => (0..8_u64).prop_map(move |step| (step..step + 3).map(tick).collect()),
         1 => (1..4_usize).prop_map(|count| vec![Entry::Plain("p".into()).encode(); count]),
         1 => (1..4_usize).prop_map(|count| vec![Bytes::from("bare"); count]),
@@ -213,7 +240,7 @@ fn stretch() -> impl Strategy<Value = Vec<Bytes>> {
 
 /// Opens enough sessions that freeing them after expiry takes several entries.
 fn many_sessions() -> impl Iterator<Item = Bytes> {
-    let limits = SessionLimits { idle_timeout_ms: 100, ..Default::default() };
+    let limits = SessionLimits { idle_timeout_ms: 100, shard_bytes: 200, ..Default::default() };
     let opens = std::iter::repeat_n(Entry::Open, 5 * SESSIONS_SWEPT_MAX);
     [Entry::Configure(limits)].into_iter().chain(opens).map(|entry| entry.encode())
 }

@@ -1,11 +1,14 @@
 //! [`Script`]: a simulated cluster that a test steers step by step.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use coracle_engine::ShardId;
+use coracle_engine::core::CoreHandle;
 
 use super::{Driver, Due, Failure, Report};
 use crate::batches::Batches;
+use crate::durable_model::Host;
 use crate::plan::{Fault, Plan};
 use crate::settings::Settings;
 use crate::world::World;
@@ -29,6 +32,30 @@ impl Script {
         let mut driver = Driver::new(&World::new(plan.seed), &plan, &Batches::make);
         (0..plan.settings.cores.len()).for_each(|at| driver.perform(Due::Restart(at)));
         Self(driver)
+    }
+
+    /// Starts all nodes with durable machines.
+    #[must_use]
+    pub fn start_durable(settings: Settings) -> Self {
+        let plan = Plan { seed: 1, settings, faults: Vec::new() };
+        let driver = Driver::new(&World::new(plan.seed), &plan, &Batches::make);
+        let host = Host::new(&driver.world, &plan.settings, &driver.programs);
+        host.calm();
+        host.model().lock().logs = None;
+        driver.cluster.borrow_mut().host = Some(Rc::new(host));
+        (0..driver.nodes()).for_each(|at| driver.restart(at));
+        Self(driver)
+    }
+
+    /// Holds up the jobs of a node's durable machines for a number of election timeouts.
+    pub fn hang(&self, at: usize, timeouts: u32) {
+        self.0.hang_machines(at, self.0.settings.election_timeout() * timeouts);
+    }
+
+    /// Returns the core of a running node that hosts `shard`.
+    #[must_use]
+    pub fn handle(&self, at: usize, shard: ShardId) -> Option<CoreHandle> {
+        self.0.cluster.borrow().handle_of(at, shard)
     }
 
     /// Runs for a number of election timeouts, or until an invariant is violated.

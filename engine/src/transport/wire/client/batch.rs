@@ -425,7 +425,8 @@ mod tests {
     fn messages_match_the_golden_file_and_decode_again() {
         let batches = include_str!("../../../../testdata/wire/client-v1-batches.txt");
         let verify = include_str!("../../../../testdata/wire/client-v1-verify.txt");
-        let mut golden = batches.lines().chain(verify.lines());
+        let rounds = include_str!("../../../../testdata/wire/client-v1-rounds.txt");
+        let mut golden = batches.lines().chain(verify.lines()).chain(rounds.lines());
         let mut compare = |bytes: &[u8]| {
             let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
             assert_eq!(golden.next().unwrap().split_once(' ').unwrap().1, hex);
@@ -451,9 +452,20 @@ mod tests {
             compare(&bytes);
             assert_eq!(AnyResponse::decode(&mut bytes), Ok(Some((7, response))));
         }
-        for request in
-            [AnyRequest::CanVerify, AnyRequest::Verify(ShardId(3), Duration::from_millis(5))]
-        {
+        for request in [
+            AnyRequest::CanVerify,
+            AnyRequest::Verify(ShardId(3), Duration::from_millis(5)),
+            AnyRequest::HasRounds,
+            AnyRequest::Round(
+                Request::Propose(ShardId(3), Bytes::new()),
+                ["hi", ""].into_iter().collect(),
+            ),
+            AnyRequest::Round(
+                Request::QueryReplica(ShardId(3), Bytes::new(), None),
+                Bytes::from("hi").into(),
+            ),
+            AnyRequest::Cancel,
+        ] {
             let mut bytes = encoded(|out| request.encode(request.id(7), out));
             compare(&bytes);
             assert_eq!(AnyRequest::decode(&mut bytes), Ok(Some((request.id(7), request))));
@@ -486,9 +498,12 @@ mod tests {
                 *at.get_mut(&mut body) = byte;
                 encoded(|out| put_message(1, out, |out| { out.put_slice(&body); kind }))
             };
-            let message = change(encoded(|out| request(commands.iter().collect()).encode(1, out)));
-            if let Ok(request) = AnyRequest::decode(&mut message.clone()) {
-                prop_assert_eq!(encoded(|out| request.unwrap().1.encode(1, out)), message);
+            let round = AnyRequest::Round(Request::Query(ShardId(3), Bytes::new()), commands.iter().collect());
+            for request in [request(commands.iter().collect()), round] {
+                let message = change(encoded(|out| request.encode(1, out)));
+                if let Ok(request) = AnyRequest::decode(&mut message.clone()) {
+                    prop_assert_eq!(encoded(|out| request.unwrap().1.encode(1, out)), message);
+                }
             }
             let applied = CommittedBatch::new(Term(1), LogIndex(1), 3, commands.iter().collect());
             let response = AnyResponse::Interrupted(applied, Cause::Elsewhere, String::new());

@@ -1,0 +1,109 @@
+//! [`Link`]: the session and the connection through which ordered proposals reach a shard's leader.
+
+use std::rc::Rc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use coracle_engine::limits::{SESSION_CALLS_MAX, SESSION_WINDOW_MAX};
+use coracle_engine::session::{Entry, OrderedEntry, RequestId};
+use coracle_engine::wire::client::{AnyRequest, Request};
+
+use super::ClientError;
+use super::connection::Connection;
+use super::env::ClientEnv;
+use super::piece::Piece;
+use super::requests::Call;
+use super::route::{Backoff, Route};
+use super::session::Session;
+use crate::limits::CLIENT_UPGRADE_CHECK_INTERVAL;
+
+pub(super) struct Link<'a, E: ClientEnv> {
+    route: &'a Route<E>,
+    is_producer: bool,
+    pub(super) session: Option<Session>,
+    /// Whether the shard has reported the session as unknown.
+    pub(super) is_expired: bool,
+    pub(super) connection: Option<Rc<Connection<E>>>,
+    pub(super) backoff: Backoff,
+    /// `None` while ordered entries are in use. Otherwise, the time at which to check again whether
+    /// the cluster supports them. Plain requests keep their order only if none is retried.
+    pub(super) unordered_until: Option<Instant>,
+}
+
+impl<'a, E: ClientEnv> Link<'a, E> {
+    pub(super) fn new(route: &'a Route<E>, is_producer: bool) -> Self {
+        let (session, is_expired, connection, backoff, unordered_until) = Default::default();
+        Self { route, is_producer, session, is_expired, connection, backoff, unordered_until }
+    }
+
+    /// Backs off, and connects to the presumed leader. Returns false if the session has ended; the
+    /// next call opens another. `is_clean` says that nothing after the oldest unfinished request
+    /// can have been applied.
+    pub(super) async fn resume(
+        &mut self,
+        deadline: Instant,
+        is_clean: bool,
+    ) -> Result<bool, ClientError> {
+        let route = self.route;
+        if self.session.is_none() {
+            if self.is_producer {
+                route.wait_for_batches(deadline).await?;
+            }
+            self.session = Some(Session::open(route, deadline).await?);
+            self.unordered_until = (!self.is_producer).then(|| route.env().instant());
+        }
+        if self.unordered_until.is_some() {
+            // Unordered entries can leave gaps in the request ids, and an ordered entry whose id is
+            // in such a gap would be mistaken for a duplicate.
+            let is_ordered = is_clean && route.has_batches(deadline).await? == Some(true);
+            self.unordered_until =
+                (!is_ordered).then(|| route.env().instant() + CLIENT_UPGRADE_CHECK_INTERVAL);
+        }
+        self.backoff.pause(route.env(), deadline).await;
+        self.connection = Some(route.connect_to_leader(deadline).await?);
+        let is_expired = std::mem::take(&mut self.is_expired);
+        self.session.take_if(|session| is_expired || !session.is_valid(route));
+        Ok(self.session.is_some())
+    }
+
+    fn resumed(&self) -> (&Session, &Connection<E>) {
+        self.session.as_ref().zip(self.connection.as_deref()).expect("the link has resumed")
+    }
+
+    /// Returns how many requests may be unfinished, if the session counts `reply_cost` bytes for each.
+    pub(super) fn window(&self, reply_cost: u64) -> u64 {
+        let (Session { limits, .. }, connection) = self.resumed();
+        let window = match self.unordered_until {
+            _ if self.is_producer => return u64::MAX,
+            Some(_) => limits.window,
+            None if connection.requests.has_rounds() => SESSION_CALLS_MAX,
+            None => SESSION_WINDOW_MAX,
+        };
+        window.min(limits.session_bytes / reply_cost).max(1)
+    }
+
+    /// Sends `piece` in the newest format that all nodes read. `first` is the oldest unfinished
+    /// request.
+    pub(super) fn send(&self, piece: &Piece, first: RequestId) -> Call {
+        const FITS: &str = "a round leaves room for the headers";
+        let (&Session { id: session, .. }, Connection { requests, .. }) = self.resumed();
+        let (shard, Piece { number, payloads, .. }) = (self.route.shard(), piece);
+        if self.is_producer {
+            let commands = OrderedEntry::encode_commands(session, *number, payloads).expect(FITS);
+            return requests.start(&AnyRequest::Batch(shard, commands));
+        }
+        let encode = |(payload, request)| match self.unordered_until {
+            None => OrderedEntry::Request { session, request, first, payload }.encode(),
+            Some(_) if self.route.is_upgraded() => {
+                Entry::RequestInTurn { session, request, first, payload }.encode()
+            }
+            Some(_) => Entry::Request { session, request, first, payload }.encode(),
+        };
+        let entries = if self.unordered_until.is_none() && requests.has_rounds() {
+            OrderedEntry::encode_calls(session, RequestId(*number), first, payloads).expect(FITS)
+        } else {
+            payloads.iter_shared().zip((*number..).map(RequestId)).map(encode).collect()
+        };
+        requests.start_round(&Request::Propose(shard, Bytes::new()), &entries)
+    }
+}

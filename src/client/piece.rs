@@ -1,0 +1,147 @@
+//! [`Piece`]: consecutive calls of a closed round that have shared the same fate so far.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use coracle_engine::round::Responder;
+use coracle_engine::wire::client::{AnyResponse, Response};
+use coracle_engine::{CommittedBatch, LogIndex, Payloads, Term};
+
+use super::ClientError;
+use super::room::Permit;
+use super::round::{Grouping, Method, Round};
+use super::session::in_doubt;
+
+/// A round starts as one piece, and completes when its last piece is dropped.
+pub(super) struct Piece {
+    /// The payloads to send: one for each call, or one for a whole group.
+    pub(super) payloads: Payloads,
+    pub(super) method: Method,
+    pub(super) deadline: Option<Instant>,
+    /// The number of the first payload in its session.
+    pub(super) number: u64,
+    /// Whether an earlier attempt may have been applied, or may still be.
+    pub(super) is_in_doubt: bool,
+    /// The position of the first call in its round.
+    at: usize,
+    /// The payloads that a group was made of.
+    group: Option<(Grouping, Vec<Bytes>)>,
+    /// The permit comes first, so that a caller who sees a result finds the room free.
+    round: Rc<(Option<Permit>, RefCell<Responder<ClientError>>)>,
+}
+
+impl Piece {
+    pub(super) fn close(round: Round) -> Self {
+        let Round { buffer, method, grouping, times, responder } = round;
+        let (calls, permit) = buffer.close();
+        let group = grouping.filter(|_| calls.len() > 1);
+        let group = group.map(|how| (how, Vec::from_iter(calls.iter_shared())));
+        Self {
+            payloads: group.as_ref().map_or(calls, |(how, all)| (how.join)(all).into()),
+            method,
+            deadline: times.map(|times| times.deadline),
+            number: 0,
+            is_in_doubt: false,
+            at: 0,
+            group,
+            round: Rc::new((permit, RefCell::new(responder))),
+        }
+    }
+
+    pub(super) fn calls(&self) -> usize {
+        self.group.as_ref().map_or(self.payloads.len(), |(_, members)| members.len())
+    }
+
+    /// Returns the number that follows the last payload.
+    pub(super) fn end(&self) -> u64 {
+        self.number + self.payloads.len() as u64
+    }
+
+    /// Removes the first `count` payloads, at least one, and returns them.
+    pub(super) fn split_to(&mut self, count: usize) -> Self {
+        let (payloads, group) = (self.payloads.split_to(count), self.group.take());
+        let front = Self { payloads, group, round: self.round.clone(), ..*self };
+        (self.number, self.at) = (front.end(), self.at + front.calls());
+        front
+    }
+
+    /// Fails the calls with `error`, or with an unknown outcome if an attempt may be applied.
+    pub(super) fn fail(self, error: ClientError) {
+        let error = if self.is_in_doubt { in_doubt(error) } else { error };
+        self.round.1.borrow_mut().fail(self.at, self.calls(), error);
+    }
+
+    /// Gives the calls their replies. Returns the queries of a group that are still unanswered.
+    pub(super) fn succeed(mut self, mut applied: CommittedBatch) -> Option<Self> {
+        let at = self.at;
+        if let Some((how, members)) = &mut self.group {
+            let is_write = self.method == Method::ProposeOnce;
+            let mut whole = applied.replies.iter_shared().next().unwrap_or_default();
+            let session_status = whole.split_to(usize::from(is_write));
+            let mut replies = (how.split)(&whole);
+            let fewest = if is_write { members.len() } else { 1 };
+            if !(fewest..=members.len()).contains(&replies.len()) {
+                replies = vec![whole; members.len()];
+            }
+            (applied.count, applied.replies) = (replies.len(), pack(&session_status, &replies));
+            members.drain(..applied.count);
+            self.at += applied.count;
+        }
+        self.round.1.borrow_mut().succeed(at, applied);
+        let (how, rest) = self.group.as_ref().filter(|(_, rest)| !rest.is_empty())?;
+        self.payloads = (how.join)(rest).into();
+        Some(self)
+    }
+}
+
+/// Packs `replies`, each after `prefix`.
+fn pack(prefix: &[u8], replies: &[Bytes]) -> Payloads {
+    let bytes = replies.iter().map(|reply| size_of::<u32>() + prefix.len() + reply.len()).sum();
+    let mut packed = Vec::with_capacity(bytes);
+    for reply in replies {
+        packed.extend_from_slice(&((prefix.len() + reply.len()) as u32).to_le_bytes());
+        packed.extend_from_slice(prefix);
+        packed.extend_from_slice(reply);
+    }
+    Payloads::from_packed(replies.len() as u32, packed.into(), bytes)
+        .expect("the lengths are right")
+}
+
+/// Returns a reply for each payload of `piece`, or `None` if the response does not match it.
+pub(super) fn replies_to(piece: &Piece, response: AnyResponse) -> Option<CommittedBatch> {
+    let applied = match (response, piece.method) {
+        (AnyResponse::Committed(applied), _) => applied,
+        (AnyResponse::Basic(Response::Answer(reply)), Method::Query(_)) => {
+            CommittedBatch::new(Term(0), LogIndex(0), 1, reply.into())
+        }
+        (_, Method::Query(_)) => return None,
+        (AnyResponse::Basic(Response::Committed(term, index, reply)), _) => {
+            CommittedBatch::new(term, index, 1, reply.into())
+        }
+        _ => return None,
+    };
+    ([applied.count, applied.replies.len()] == [piece.payloads.len(); 2]).then_some(applied)
+}
+
+/// The calls of one lane that are in flight.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Load {
+    pub(super) calls: usize,
+    pub(super) bytes: usize,
+}
+
+impl Load {
+    pub(super) fn of(piece: &Piece) -> Self {
+        Self { calls: piece.calls(), bytes: piece.payloads.packed_bytes() }
+    }
+
+    pub(super) fn add(&mut self, other: Self) {
+        *self = Self { calls: self.calls + other.calls, bytes: self.bytes + other.bytes };
+    }
+
+    pub(super) fn subtract(&mut self, other: Self) {
+        *self = Self { calls: self.calls - other.calls, bytes: self.bytes - other.bytes };
+    }
+}

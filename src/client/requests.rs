@@ -1,0 +1,280 @@
+//! [`Requests`]: the state of a connection, apart from its socket. It matches responses to requests.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use coracle_engine::Payloads;
+use coracle_engine::limits::GATHER_BYTES_MIN;
+use coracle_engine::wire::client::{AnyRequest, AnyResponse, Cause, Request, Response};
+
+use crate::limits::{CLIENT_SLOW_LINK, CLIENT_UNSENT_BYTES_MAX};
+
+/// The request id of the handshake and of heartbeats.
+pub(super) const DESCRIBE: u64 = 0;
+
+#[derive(Default)]
+pub(super) struct Requests {
+    unsent: RefCell<Unsent>,
+    last_id: Cell<u64>,
+    /// The calls by their first id. A round has one id for each payload.
+    waiting: RefCell<BTreeMap<u64, Waiting>>,
+    /// The reason that the connection closed, if it has.
+    ended: RefCell<Option<String>>,
+    has_rounds: Cell<bool>,
+    is_asking_for_rounds: Cell<bool>,
+    heartbeats_sent: Cell<u64>,
+    heartbeats_answered: Cell<u64>,
+    /// The time until which the link counts as slow but moving.
+    moving_until: Cell<Option<Instant>>,
+}
+
+#[derive(Default)]
+struct Unsent {
+    buffers: Vec<Bytes>,
+    /// The size of `buffers`.
+    bytes: usize,
+    /// The bytes that follow `buffers`.
+    tail: BytesMut,
+    sender: Option<Waker>,
+}
+
+struct Waiting {
+    count: usize,
+    answered: usize,
+    /// Each response with the position and the number of the requests that it answers.
+    responses: Vec<(usize, usize, AnyResponse)>,
+    caller: Option<Waker>,
+}
+
+impl Requests {
+    pub(super) fn new() -> Rc<Self> {
+        let requests = Rc::new(Self::default());
+        requests.ask_for_rounds();
+        requests
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.ended.borrow().is_none()
+    }
+
+    /// Returns true if all nodes are known to support rounds.
+    pub(super) fn has_rounds(&self) -> bool {
+        self.has_rounds.get()
+    }
+
+    fn ask_for_rounds(&self) {
+        if !self.has_rounds() && !self.is_asking_for_rounds.replace(true) {
+            self.push(AnyRequest::HasRounds.id(0), &AnyRequest::HasRounds);
+        }
+    }
+
+    /// Queues a request to be sent after all earlier ones.
+    pub(super) fn start(self: &Rc<Self>, request: &AnyRequest) -> Call {
+        let mut call = self.register(request.id(self.last_id.get() + 1), 1);
+        call.is_read = matches!(request, AnyRequest::ReadLog(..));
+        if !call.is_refused() {
+            self.push(call.id, request);
+        }
+        call
+    }
+
+    /// Queues a copy of `each` for every payload, in one message if the node supports that.
+    pub(super) fn start_round(self: &Rc<Self>, each: &Request, payloads: &Payloads) -> Call {
+        let call = self.register(self.last_id.get() + 1, payloads.len());
+        if call.is_refused() {
+            return call;
+        }
+        if payloads.len() > 1 && self.has_rounds() {
+            self.push(call.id, &AnyRequest::Round(each.clone(), payloads.clone()));
+            return call;
+        }
+        if payloads.len() > 1 {
+            self.ask_for_rounds();
+        }
+        for (payload, id) in payloads.iter_shared().zip(call.id..) {
+            let mut request = each.clone();
+            *request.payload_mut().expect("a round has proposals or queries") = payload;
+            self.push(id, &AnyRequest::Basic(request));
+        }
+        call
+    }
+
+    fn register(self: &Rc<Self>, id: u64, count: usize) -> Call {
+        let unsent = self.unsent.borrow();
+        let refusal = match &*self.ended.borrow() {
+            Some(reason) => Some(failed(Cause::Elsewhere, reason)),
+            None => (unsent.bytes + unsent.tail.len() > CLIENT_UNSENT_BYTES_MAX)
+                .then(|| failed(Cause::Overloaded, "the node cannot keep up with the requests")),
+        };
+        let is_refused = refusal.is_some();
+        let responses = Vec::from_iter(refusal.map(|refusal| (0, count, refusal)));
+        let answered = if is_refused { count } else { 0 };
+        self.last_id.update(|last| last + count as u64);
+        self.waiting.borrow_mut().insert(id, Waiting { count, answered, responses, caller: None });
+        Call { requests: self.clone(), id, is_refused, is_read: false, last_heartbeat: None }
+    }
+
+    fn push(&self, id: u64, request: &AnyRequest) {
+        let unsent = &mut *self.unsent.borrow_mut();
+        let rest = request.encode_start(id, &mut unsent.tail);
+        if rest.len() < GATHER_BYTES_MIN {
+            unsent.tail.extend_from_slice(&rest);
+        } else {
+            unsent.bytes += unsent.tail.len() + rest.len();
+            unsent.buffers.extend([unsent.tail.split().freeze(), rest]);
+        }
+        unsent.sender.take().into_iter().for_each(Waker::wake);
+    }
+
+    pub(super) fn send_heartbeat(&self) {
+        self.heartbeats_sent.update(|sent| sent + 1);
+        self.push(DESCRIBE, &AnyRequest::Basic(Request::Describe));
+        self.ask_for_rounds();
+    }
+
+    /// Takes the bytes to send.
+    pub(super) fn poll_unsent(&self, cx: &Context<'_>) -> Poll<Vec<Bytes>> {
+        let Unsent { mut buffers, tail, .. } = self.unsent.take();
+        buffers.extend((!tail.is_empty()).then(|| tail.freeze()));
+        if buffers.is_empty() {
+            self.unsent.borrow_mut().sender = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        Poll::Ready(buffers)
+    }
+
+    pub(super) fn receive(&self, id: u64, response: AnyResponse) {
+        if id == DESCRIBE {
+            return self.heartbeats_answered.update(|answered| answered + 1);
+        } else if id == AnyRequest::HasRounds.id(0) {
+            self.is_asking_for_rounds.set(false);
+            return self.has_rounds.set(response == AnyResponse::HAS_ROUNDS);
+        }
+        let mut all = self.waiting.borrow_mut();
+        let Some((first, waiting)) = all.range_mut(..=id).next_back() else { return };
+        let at = usize::try_from(id - first).unwrap_or(usize::MAX);
+        if at >= waiting.count || waiting.answered >= waiting.count {
+            return;
+        }
+        let count = match &response {
+            AnyResponse::Committed(applied) => applied.count.clamp(1, waiting.count - at),
+            _ => 1,
+        };
+        match waiting.responses.last_mut() {
+            // Calls that fail for the same reason are retried together.
+            Some((from, equal, last @ AnyResponse::Basic(Response::Failed { .. })))
+                if *from + *equal == at && *last == response =>
+            {
+                *equal += 1
+            }
+            _ => waiting.responses.push((at, count, response)),
+        }
+        waiting.answered += count;
+        if waiting.answered >= waiting.count {
+            waiting.caller.take().into_iter().for_each(Waker::wake);
+        }
+    }
+
+    /// Records that a message is crossing slowly. Calls may then outlast their deadlines.
+    pub(super) fn note_progress(&self, now: Instant, patience: Duration) {
+        self.moving_until.set(now.checked_add(patience));
+    }
+
+    pub(super) fn end(&self, reason: String) {
+        self.ended.replace(Some(reason));
+        self.unsent.take();
+        self.waiting
+            .borrow_mut()
+            .values_mut()
+            .filter_map(|it| it.caller.take())
+            .for_each(Waker::wake);
+    }
+}
+
+/// A request or a round. It resolves when all responses have arrived, or the connection has ended.
+pub(super) struct Call {
+    requests: Rc<Requests>,
+    id: u64,
+    is_refused: bool,
+    /// Whether the node may hold the request until a log has new commands.
+    is_read: bool,
+    /// The heartbeat whose response ends the extension of the deadline.
+    last_heartbeat: Option<u64>,
+}
+
+impl Call {
+    /// Returns true if nothing was sent.
+    pub(super) fn is_refused(&self) -> bool {
+        self.is_refused
+    }
+
+    /// Returns a new deadline if the call may still be crossing a slow link.
+    ///
+    /// A heartbeat queues behind the request, and its response behind earlier responses. Once two
+    /// new heartbeats are answered, it is not the link that delays this call.
+    pub(super) fn extend(&mut self, now: Instant) -> Option<Instant> {
+        let Requests { heartbeats_sent, heartbeats_answered, moving_until, .. } = &*self.requests;
+        let last = *self.last_heartbeat.get_or_insert(heartbeats_sent.get() + 2);
+        (now < moving_until.get()? && heartbeats_answered.get() < last)
+            .then(|| now + CLIENT_SLOW_LINK)
+    }
+
+    /// Returns the responses in order, each with the number of requests that it answers. A failure
+    /// takes the place of those that are missing.
+    pub(super) fn finish(self) -> Vec<(usize, AnyResponse)> {
+        let Waiting { count, mut responses, .. } = self.leave().expect("a call ends only once");
+        let ended = self.requests.ended.borrow();
+        let missing =
+            || failed(Cause::OutcomeUnknown, ended.as_deref().unwrap_or("no response in time"));
+        responses.sort_by_key(|(at, ..)| *at);
+        let (mut all, mut next) = (Vec::with_capacity(responses.len()), 0);
+        for (at, answered, response) in responses {
+            if at >= next {
+                all.extend((at > next).then(|| (at - next, missing())));
+                all.push((answered, response));
+                next = at + answered;
+            }
+        }
+        all.extend((count > next).then(|| (count - next, missing())));
+        all
+    }
+
+    fn leave(&self) -> Option<Waiting> {
+        let requests = &self.requests;
+        let waiting = requests.waiting.borrow_mut().remove(&self.id)?;
+        if self.is_read && waiting.answered == 0 && requests.has_rounds() && requests.is_open() {
+            requests.push(self.id, &AnyRequest::Cancel);
+        }
+        Some(waiting)
+    }
+}
+
+impl Future for Call {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        match self.requests.waiting.borrow_mut().get_mut(&self.id) {
+            Some(waiting) if waiting.answered < waiting.count && self.requests.is_open() => {
+                waiting.caller = Some(cx.waker().clone());
+                Poll::Pending
+            }
+            _ => Poll::Ready(()),
+        }
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}
+
+/// Wraps a failure detected by the client in a response.
+pub(super) fn failed(cause: Cause, text: &str) -> AnyResponse {
+    AnyResponse::Basic(Response::Failed { cause, leader: None, text: text.to_owned() })
+}

@@ -1,0 +1,164 @@
+//! [`Round`]: calls that cross to the client's thread together.
+//!
+//! A round is handed over with its first call. Later calls join it through its [`Buffer`], until it is
+//! full or the client's thread closes it in order to send it.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Waker};
+use std::time::Instant;
+
+use bytes::Bytes;
+use coracle_engine::core::Consistency;
+use coracle_engine::round::Responder;
+use coracle_engine::{Batch, Payloads};
+
+use super::ClientError;
+use super::room::Permit;
+use crate::limits::{CLIENT_CALL_BYTES, CLIENT_REQUEST_BYTES};
+
+/// The operation of all calls in a round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Method {
+    ProposeOnce,
+    Propose,
+    Query(Consistency),
+}
+
+impl Method {
+    pub(super) const LANES: usize = 5;
+
+    /// Returns the queue that such rounds use. A stale query must not wait behind one for a leader.
+    pub(super) fn lane(self) -> usize {
+        match self {
+            Self::Query(Consistency::Linearizable) => 0,
+            Self::Query(Consistency::Bounded { .. }) => 1,
+            Self::Query(Consistency::Stale) => 2,
+            Self::Propose => 3,
+            Self::ProposeOnce => 4,
+        }
+    }
+}
+
+/// Lets a round travel as one request, for a state machine that understands it, as the store does.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Grouping {
+    /// Makes one payload of several.
+    pub join: fn(&[Bytes]) -> Bytes,
+    /// Returns the replies to the first of these payloads. If there are none, all get the whole.
+    pub split: fn(&Bytes) -> Vec<Bytes>,
+    /// Whether a full disk accepts the payload. A group is accepted or refused as a whole.
+    pub frees_space: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Round {
+    pub(super) buffer: Arc<Buffer>,
+    pub(super) method: Method,
+    pub(super) grouping: Option<Grouping>,
+    /// `None` for a producer, whose timeout restarts with each acknowledgement.
+    pub(super) times: Option<Times>,
+    pub(super) responder: Responder<ClientError>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Times {
+    /// When the round stops waiting for more calls.
+    pub(super) due: Instant,
+    /// No call has a later deadline.
+    pub(super) deadline: Instant,
+}
+
+/// The size at which a round is full.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Capacity {
+    pub(super) calls: usize,
+    pub(super) bytes: usize,
+}
+
+/// The payloads of a round.
+#[derive(Debug)]
+pub(super) struct Buffer(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    calls: Batch,
+    /// `None` once no call can join.
+    capacity: Option<Capacity>,
+    permit: Option<Permit>,
+    /// The client's task, and the number of calls that it waits for.
+    taker: Option<(Waker, usize)>,
+}
+
+/// Returns the memory that a round counts towards the client's limit.
+#[inline]
+pub(super) fn cost(calls: usize, bytes: usize) -> usize {
+    CLIENT_REQUEST_BYTES + calls * CLIENT_CALL_BYTES + bytes
+}
+
+impl Buffer {
+    /// Creates a buffer with the `first` call, which must be within the limit for a payload.
+    pub(super) fn new(
+        mut calls: Batch,
+        first: &[u8],
+        capacity: Capacity,
+        permit: Option<Permit>,
+    ) -> Arc<Self> {
+        calls.push(first);
+        let capacity = Some(capacity).filter(|max| max.calls > 1 && calls.bytes() < max.bytes);
+        Arc::new(Self(Mutex::new(State { calls, capacity, permit, taker: None })))
+    }
+
+    #[inline]
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds a call and returns its position, unless the round is closed or has no room.
+    #[inline]
+    pub(super) fn join(&self, payload: &[u8]) -> Option<usize> {
+        let mut state = self.lock();
+        let (max, at) = (state.capacity?, state.calls.len());
+        let bytes = state.calls.bytes() + size_of::<u32>() + payload.len();
+        if bytes > max.bytes
+            || state.permit.as_mut().is_some_and(|it| !it.cover(cost(at + 1, bytes)))
+        {
+            return None;
+        }
+        state.calls.push(payload);
+        if at + 1 == max.calls {
+            state.capacity = None;
+            wake_taker(state);
+        } else if state.taker.as_ref().is_some_and(|(_, enough)| at + 1 >= *enough) {
+            wake_taker(state);
+        }
+        Some(at)
+    }
+
+    /// States that no further call will join.
+    pub(super) fn seal(&self) {
+        let mut state = self.lock();
+        state.capacity = None;
+        wake_taker(state);
+    }
+
+    /// Returns true if the round is full or has `enough` calls. Otherwise that will wake `cx`.
+    pub(super) fn is_ready(&self, cx: &Context<'_>, enough: usize) -> bool {
+        let mut state = self.lock();
+        let is_ready = state.capacity.is_none() || state.calls.len() >= enough;
+        state.taker = (!is_ready).then(|| (cx.waker().clone(), enough));
+        is_ready
+    }
+
+    /// Closes the round, which must happen only once, and returns its payloads.
+    pub(super) fn close(&self) -> (Payloads, Option<Permit>) {
+        let State { calls, permit, .. } = std::mem::take(&mut *self.lock());
+        (calls.seal().expect("a round is within the limits of a batch").commands().clone(), permit)
+    }
+}
+
+fn wake_taker(mut state: MutexGuard<'_, State>) {
+    if let Some((taker, _)) = state.taker.take() {
+        drop(state);
+        taker.wake();
+    }
+}

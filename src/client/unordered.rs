@@ -1,0 +1,95 @@
+//! Sends queries, and proposals without a session. Their rounds are independent of each other.
+
+use std::future::poll_fn;
+use std::task::Poll;
+
+use bytes::Bytes;
+use coracle_engine::limits::SESSION_CALLS_MAX;
+use coracle_engine::wire::client::{Cause, Request};
+use futures_channel::mpsc;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+
+use super::ClientError;
+use super::backlog::Backlog;
+use super::env::ClientEnv;
+use super::piece::{Load, Piece, replies_to};
+use super::requests::failed;
+use super::round::{Method, Round};
+use super::route::{MISMATCH, Route};
+use crate::limits::{CLIENT_HOLD_FACTOR, CLIENT_ORDERED_BYTES_MAX, CLIENT_REQUESTS_PER_SHARD_MAX};
+
+/// Runs until the sender of `rounds` is dropped and all calls are finished.
+pub(super) async fn run(route: &Route<impl ClientEnv>, rounds: mpsc::UnboundedReceiver<Round>) {
+    let mut backlog = Backlog::new(route, rounds);
+    let (mut running, mut load) = (FuturesUnordered::new(), Load::default());
+    while backlog.wait().await {
+        poll_fn(|cx| {
+            loop {
+                backlog.poll(cx, None);
+                while running.len() < CLIENT_REQUESTS_PER_SHARD_MAX
+                    && load.calls < SESSION_CALLS_MAX as usize
+                    && load.bytes < CLIENT_ORDERED_BYTES_MAX
+                    && backlog.poll_front(cx, load.calls / CLIENT_HOLD_FACTOR).is_some()
+                    && let Some(piece) = backlog.pieces.pop_front()
+                {
+                    load.add(Load::of(&piece));
+                    running.push(deliver(route, piece));
+                }
+                match std::task::ready!(running.poll_next_unpin(cx)) {
+                    Some(finished) => load.subtract(finished),
+                    None => return Poll::Ready(()),
+                }
+            }
+        })
+        .await;
+    }
+}
+
+/// Sends a round, and retries the calls that are known to have had no effect.
+async fn deliver(route: &Route<impl ClientEnv>, round: Piece) -> Load {
+    let (load, deadline) = (Load::of(&round), round.deadline.expect("only producers have none"));
+    let (target, each) = match round.method {
+        Method::Query(consistency) => route.query_request(Bytes::new(), consistency),
+        _ => (&route.leader, Request::Propose(route.shard(), Bytes::new())),
+    };
+    let is_proposal = round.method == Method::Propose;
+    let (mut pieces, mut backoff) = (vec![round], route.backoff());
+    while !pieces.is_empty() {
+        let node = target.node.get();
+        let mut outcomes = Vec::new();
+        match route.connection(target, node, deadline).await {
+            None => pieces.drain(..).for_each(|piece| piece.fail(route.unavailable())),
+            Some(Err(text)) => {
+                outcomes.extend(pieces.drain(..).map(|it| (it, failed(Cause::Elsewhere, &text))));
+            }
+            Some(Ok(connection)) => {
+                let start = |it: Piece| (connection.requests.start_round(&each, &it.payloads), it);
+                for (mut call, mut piece) in Vec::from_iter(pieces.drain(..).map(start)) {
+                    connection.wait(&mut call, deadline).await;
+                    let responses = call.finish().into_iter();
+                    outcomes.extend(responses.map(|(count, it)| (piece.split_to(count), it)));
+                }
+            }
+        }
+        let mut was_refused = false;
+        for (piece, response) in outcomes {
+            match route.review(target, node, response, is_proposal) {
+                Ok(Some(response)) => match replies_to(&piece, response) {
+                    Some(replies) => pieces.extend(piece.succeed(replies)),
+                    None if is_proposal => piece.fail(ClientError::OutcomeUnknown(MISMATCH.into())),
+                    None => piece.fail(ClientError::Unavailable(MISMATCH.into())),
+                },
+                Ok(None) => {
+                    was_refused = true;
+                    pieces.push(piece);
+                }
+                Err(error) => piece.fail(error),
+            }
+        }
+        if was_refused {
+            backoff.pause(route.env(), deadline).await;
+        }
+    }
+    load
+}

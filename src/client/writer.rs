@@ -1,0 +1,385 @@
+//! Sends the exactly-once proposals to one shard, which applies them in call order.
+//!
+//! The proposals are numbered, and share a session and a connection. After a failure the writer
+//! *halts* until nothing is in flight, and then resends from the oldest unfinished proposal. The
+//! session detects duplicates and rejects gaps. A call that fails for good leaves a gap, which the
+//! next one closes by naming itself as the oldest.
+//!
+//! | | calls | a producer |
+//! |---|---|---|
+//! | replies | one each, which the session keeps | only that to the last command of a round |
+//! | timeout | from each call | from the last acknowledgement |
+//! | after a failure | later calls go on | nothing later is applied |
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use coracle_engine::limits::SESSION_REPLY_COST_BYTES;
+use coracle_engine::session::{RequestId, SessionReply};
+use coracle_engine::wire::client::AnyResponse;
+use coracle_engine::{CommittedBatch, LogIndex, NodeId, Payloads, Term};
+use futures_channel::mpsc;
+use futures_util::FutureExt;
+use futures_util::future::{Either, select};
+
+use super::ClientError;
+use super::backlog::Backlog;
+use super::env::{Alarm, ClientEnv};
+use super::link::Link;
+use super::piece::{Load, Piece, replies_to};
+use super::requests::Call;
+use super::round::Round;
+use super::route::{Backoff, MISMATCH, Route};
+use super::session::{EXPIRED, in_doubt};
+use crate::limits::{
+    CLIENT_HOLD_FACTOR, CLIENT_ORDERED_BYTES_MAX, CLIENT_REQUESTS_PER_SHARD_MAX,
+    PRODUCER_BATCHES_MAX, PRODUCER_SMALL_BATCHES_MAX,
+};
+
+/// Runs until the sender of `rounds` is dropped and all proposals are finished. If they are those of
+/// a `producer`, with this timeout, it also ends at the first failure.
+pub(super) async fn run(
+    route: &Route<impl ClientEnv>,
+    rounds: mpsc::UnboundedReceiver<Round>,
+    producer: Option<Duration>,
+) {
+    let now = route.env().instant();
+    let mut writer = Writer {
+        route,
+        link: Link::new(route, producer.is_some()),
+        backlog: Backlog::new(route, rounds),
+        in_flight: VecDeque::new(),
+        load: Load::default(),
+        is_halted: true,
+        expires_at: None,
+        alarm: Alarm::new(route.env().clone()),
+        producer,
+        producer_deadline: now,
+        refusal: None,
+        applied_end: 0,
+        reply_cost: SESSION_REPLY_COST_BYTES,
+        replied_bytes: 0,
+        acknowledged_bytes: 0,
+    };
+    if let Err(error) = writer.run().await {
+        writer.fail_oldest(if writer.is_in_doubt() { in_doubt(error) } else { error });
+    }
+    drop(writer.backlog);
+    if let Some(session) = writer.link.session {
+        Box::pin(session.close(route)).await;
+    }
+}
+
+struct Writer<'a, E: ClientEnv> {
+    route: &'a Route<E>,
+    link: Link<'a, E>,
+    backlog: Backlog<'a, E>,
+    in_flight: VecDeque<Attempt>,
+    load: Load,
+    is_halted: bool,
+    /// No attempt in flight expires earlier.
+    expires_at: Option<Instant>,
+    alarm: Alarm<E>,
+    producer: Option<Duration>,
+    producer_deadline: Instant,
+    /// An error that fails a producer once nothing is in flight.
+    refusal: Option<ClientError>,
+    /// No call of the session at or after this number may be applied.
+    applied_end: u64,
+    /// Estimate of the bytes that one stored reply counts towards the session's limit.
+    reply_cost: u64,
+    /// The total size of the replies that the shard has stored for finished calls.
+    replied_bytes: u64,
+    /// The part of `replied_bytes` that the shard has dropped again.
+    acknowledged_bytes: u64,
+}
+
+struct Attempt {
+    piece: Piece,
+    call: Call,
+    /// The value of [`Writer::replied_bytes`] when it was sent. It acknowledges those replies.
+    replied_bytes: u64,
+}
+
+/// `Ok(None)` means that an attempt had no effect, and should be repeated.
+type Outcome = Result<Option<AnyResponse>, ClientError>;
+
+impl<E: ClientEnv> Writer<'_, E> {
+    /// Returns the error that stops a producer.
+    async fn run(&mut self) -> Result<(), ClientError> {
+        while self.idle().await {
+            self.restart_timeout();
+            while !self.backlog.is_empty() {
+                if self.is_halted {
+                    Box::pin(self.resume()).await?;
+                }
+                poll_fn(|cx| self.poll_exchange(cx)).await;
+                // A lack of space does not settle the outcome of an earlier attempt.
+                match self.refusal.take() {
+                    Some(error) if !(self.is_in_doubt() && error.is_retryable()) => {
+                        return Err(error);
+                    }
+                    _ => {}
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for the next round. Meanwhile, acknowledges the last replies if they take room on the
+    /// shard that other clients may need.
+    async fn idle(&mut self) -> bool {
+        let kept_bytes = self.replied_bytes - self.acknowledged_bytes;
+        if let Some(session) = self.link.session.filter(|it| kept_bytes > it.idle_bytes_max()) {
+            let acknowledged =
+                Box::pin(session.acknowledge(self.route, RequestId(self.backlog.first())));
+            match select(pin!(self.backlog.wait()), acknowledged).await {
+                Either::Left((has_round, _)) => return has_round,
+                Either::Right((true, _)) => self.acknowledged_bytes = self.replied_bytes,
+                Either::Right((false, _)) => {}
+            }
+        }
+        self.backlog.wait().await
+    }
+
+    fn restart_timeout(&mut self) {
+        if let Some(timeout) = self.producer {
+            self.producer_deadline = self.route.env().instant() + timeout;
+        }
+    }
+
+    fn is_in_doubt(&self) -> bool {
+        self.backlog.pieces.iter().any(|piece| piece.is_in_doubt)
+    }
+
+    fn fail_oldest(&mut self, error: ClientError) {
+        if let Some(oldest) = self.backlog.pieces.pop_front() {
+            oldest.fail(error);
+        }
+    }
+
+    /// Tries to end a halt by the deadline of the oldest calls, which fail otherwise.
+    async fn resume(&mut self) -> Result<(), ClientError> {
+        let oldest = self.backlog.front().and_then(|piece| piece.deadline);
+        let deadline = oldest.unwrap_or(self.producer_deadline);
+        let is_clean = self.applied_end <= self.backlog.first();
+        let resumed = {
+            let mut resume = pin!(self.link.resume(deadline, is_clean));
+            poll_fn(|cx| {
+                self.backlog.poll(cx, Some(deadline));
+                resume.poll_unpin(cx)
+            })
+            .await
+        };
+        match resumed {
+            Ok(true) => self.is_halted = false,
+            Ok(false) if self.producer.is_some() && self.is_in_doubt() => return Err(EXPIRED),
+            Ok(false) => {
+                self.backlog.renumber(&EXPIRED);
+                self.applied_end = 0;
+            }
+            Err(error) if self.producer.is_some() => return Err(error),
+            Err(error) => self.fail_oldest(error),
+        }
+        Ok(())
+    }
+
+    /// Sends and receives until nothing is in flight.
+    fn poll_exchange(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        loop {
+            self.backlog.poll(cx, None);
+            while self.send_next(cx).is_some() {}
+            let Some(oldest) = self.in_flight.front_mut() else { return Poll::Ready(()) };
+            if oldest.call.poll_unpin(cx).is_ready() {
+                self.in_flight.pop_front().into_iter().for_each(|attempt| self.finish(attempt));
+            } else if self.expires_at.is_some_and(|at| self.alarm.poll_until(cx, at).is_ready()) {
+                self.expire();
+            } else {
+                return Poll::Pending;
+            }
+        }
+    }
+
+    /// Sends the oldest calls of the backlog, if the window has room and enough have gathered.
+    fn send_next(&mut self, cx: &mut Context<'_>) -> Option<()> {
+        let (attempts_max, enough) = match self.producer {
+            None => (CLIENT_REQUESTS_PER_SHARD_MAX, self.load.calls / CLIENT_HOLD_FACTOR),
+            Some(_) if self.in_flight.len() < PRODUCER_SMALL_BATCHES_MAX => {
+                (PRODUCER_BATCHES_MAX, 1)
+            }
+            Some(_) => (PRODUCER_BATCHES_MAX, usize::MAX),
+        };
+        let unordered_until = self.link.unordered_until;
+        self.is_halted |= unordered_until.is_some_and(|until| self.route.env().instant() > until);
+        if self.is_halted
+            || self.in_flight.len() >= attempts_max
+            || self.load.bytes >= CLIENT_ORDERED_BYTES_MAX
+        {
+            return None;
+        }
+        let (next, window) = (self.backlog.first(), self.link.window(self.reply_cost));
+        let first = self.in_flight.front().map_or(next, |oldest| oldest.piece.number);
+        let follows_gap = self.in_flight.back().is_some_and(|last| last.piece.end() != next);
+        let room = window.saturating_sub(next - first);
+        if room <= window / 8 || (follows_gap && unordered_until.is_none()) {
+            return None;
+        }
+        let piece = match self.backlog.poll_front(cx, enough)? {
+            front if front.payloads.len() as u64 > room => front.split_to(room as usize),
+            _ => self.backlog.pieces.pop_front()?,
+        };
+        let call = self.link.send(&piece, RequestId(first));
+        self.is_halted |= call.is_refused();
+        self.load.add(Load::of(&piece));
+        self.watch(piece.deadline.unwrap_or(self.producer_deadline));
+        self.in_flight.push_back(Attempt { piece, call, replied_bytes: self.replied_bytes });
+        Some(())
+    }
+
+    fn watch(&mut self, deadline: Instant) {
+        self.expires_at = Some(self.expires_at.map_or(deadline, |at| at.min(deadline)));
+    }
+
+    /// Ends the attempts whose time is up.
+    fn expire(&mut self) {
+        let now = self.route.env().instant();
+        self.expires_at = None;
+        for mut attempt in std::mem::take(&mut self.in_flight) {
+            let deadline = attempt.piece.deadline.unwrap_or(self.producer_deadline);
+            if let Some(later) =
+                Some(deadline).filter(|it| *it > now).or_else(|| attempt.call.extend(now))
+            {
+                self.watch(later);
+                self.in_flight.push_back(attempt);
+            } else {
+                self.finish(attempt);
+            }
+        }
+    }
+
+    fn finish(&mut self, Attempt { mut piece, call, replied_bytes }: Attempt) {
+        self.load.subtract(Load::of(&piece));
+        let node = self.link.connection.as_ref().map_or(NodeId(0), |it| it.peer.node);
+        for (count, response) in call.finish() {
+            let outcome = self.route.review_proposal(node, response);
+            match self.producer {
+                Some(_) => self.settle_commands(piece.split_to(usize::MAX), outcome),
+                None => self.settle_calls(piece.split_to(count), outcome, replied_bytes),
+            }
+        }
+    }
+
+    fn retry(&mut self, piece: Piece) {
+        self.is_halted = true;
+        self.backlog.put_back(piece);
+    }
+
+    fn settle_calls(&mut self, mut piece: Piece, outcome: Outcome, acknowledged_bytes: u64) {
+        let mut replies = match outcome.map(|it| it.map(|response| replies_to(&piece, response))) {
+            Ok(Some(Some(applied))) => applied.replies,
+            Ok(Some(None)) => return piece.fail(mismatch()),
+            Ok(None) => return self.retry(piece),
+            Err(ClientError::OutcomeUnknown(_)) => {
+                if !std::mem::replace(&mut piece.is_in_doubt, true) {
+                    self.replied_bytes += self.reply_cost * piece.payloads.len() as u64;
+                }
+                self.applied_end = self.applied_end.max(piece.end());
+                return self.retry(piece);
+            }
+            // This attempt was rejected, but the earlier one may still be applied.
+            Err(error) if error.is_retryable() && piece.is_in_doubt => return self.retry(piece),
+            Err(error) => {
+                // After some errors, such as a reply that is too large, the session has the call.
+                self.applied_end = self.applied_end.max(piece.end());
+                self.link.backoff = Backoff::default();
+                return piece.fail(error);
+            }
+        };
+        while !replies.is_empty() {
+            if let count @ 1.. =
+                replies.iter().take_while(|it| SessionReply::is_applied(it)).count()
+            {
+                self.acknowledged_bytes = self.acknowledged_bytes.max(acknowledged_bytes);
+                self.succeed(piece.split_to(count), replies.split_to(count));
+                continue;
+            }
+            let reply = replies.iter_shared().next().unwrap_or_default();
+            let count = replies.iter().take_while(|it| *it == reply).count();
+            let (refused, _) = (piece.split_to(count), replies.split_to(count));
+            match SessionReply::decode(&reply) {
+                Ok(SessionReply::WindowFull | SessionReply::RepliesFull) => self.retry(refused),
+                Ok(SessionReply::UnknownSession) => {
+                    self.link.is_expired = true;
+                    self.retry(refused);
+                }
+                _ => refused.fail(mismatch()),
+            }
+        }
+    }
+
+    fn succeed(&mut self, piece: Piece, replies: Payloads) {
+        let bytes_max = self.link.session.map_or(0, |session| session.limits.reply_bytes);
+        let kept = replies.iter().map(|reply| reply.len() as u64 - 1).filter(|it| *it <= bytes_max);
+        let count = replies.len() as u64;
+        let bytes = kept.sum::<u64>() + count * SESSION_REPLY_COST_BYTES;
+        // One byte more leaves room for replies that grow.
+        self.reply_cost = (7 * self.reply_cost + bytes + count) / (7 + count);
+        self.replied_bytes += bytes;
+        self.applied_end = self.applied_end.max(piece.end());
+        self.link.backoff = Backoff::default();
+        let applied = CommittedBatch::new(Term(0), LogIndex(0), piece.payloads.len(), replies);
+        piece.succeed(applied);
+    }
+
+    fn settle_commands(&mut self, mut piece: Piece, outcome: Outcome) {
+        match outcome {
+            Ok(Some(AnyResponse::Committed(applied))) => {
+                match applied.replies.iter_shared().next().map(|it| SessionReply::decode(&it)) {
+                    // A reply is missing only if it was too large to send. Only the state machine
+                    // produces such replies, so the command was applied.
+                    None | Some(Ok(SessionReply::Applied(_) | SessionReply::ReplyGone)) => {
+                        return self.acknowledge(piece);
+                    }
+                    Some(Ok(SessionReply::WindowFull)) => {}
+                    Some(Ok(SessionReply::UnknownSession)) => self.link.is_expired = true,
+                    Some(_) => self.refusal = Some(mismatch()),
+                }
+            }
+            Ok(Some(AnyResponse::Interrupted(..))) | Err(ClientError::OutcomeUnknown(_)) => {
+                piece.is_in_doubt = true;
+            }
+            Ok(Some(AnyResponse::Dropped(_, reason))) => {
+                self.refusal = Some(ClientError::Rejected(reason))
+            }
+            Ok(Some(_)) => self.refusal = Some(mismatch()),
+            Ok(None) => {}
+            Err(error) => drop(self.refusal.get_or_insert(error)),
+        }
+        self.retry(piece);
+    }
+
+    /// Reports a producer's commands as applied. The session allows no gaps, so the earlier ones are
+    /// applied too.
+    fn acknowledge(&mut self, piece: Piece) {
+        let end = piece.end();
+        self.backlog.put_back(piece);
+        // A round with a dropped command must not count as applied just because a later one was.
+        if matches!(self.refusal, Some(ClientError::Rejected(_))) {
+            return;
+        }
+        self.refusal = None;
+        while self.backlog.first() < end
+            && let Some(piece) = self.backlog.pieces.pop_front()
+        {
+            self.succeed(piece, Payloads::default());
+        }
+        self.restart_timeout();
+    }
+}
+
+fn mismatch() -> ClientError {
+    ClientError::OutcomeUnknown(MISMATCH.into())
+}
