@@ -19,6 +19,7 @@ batch_4096=${BATCH_4096:-512}
 
 # The load, shards, bytes per command, commands in flight, and commands per batch.
 rows=(
+  "typed 1 16 4096"
   "batches 1 16 4096 $batch_16"
   "batches 1 256 4096 $batch_256"
   "batches 1 4096 1024 $batch_4096"
@@ -46,9 +47,10 @@ for run in $(seq "$runs"); do
     echo "run $run of $runs: ${rows[row]}" >&2
     options=(--shards "$shards" --value-bytes "$bytes" --in-flight "$in_flight" ${batch:+--batch "$batch"})
     [ "$load" != producer ] || options+=(--via client)
+    [ "$load" != typed ] || options+=(--via typed)
     measure "coracle-$row" '.errors == {} and .floor != null' "$bench" embedded "${options[@]}"
     touch "$dir/openraft-$row"
-    if [ -x "$openraft" ] && [ "$load" != producer ]; then
+    if [ -x "$openraft" ] && [ "$load" != producer ] && [ "$load" != typed ]; then
       measure "openraft-$row" true "$openraft" "${options[@]}"
     fi
   done

@@ -388,11 +388,6 @@ pub(crate) const HUNG_JOB_TIMEOUTS: u32 = 5;
 /// learned by then that its followers decline too, and keeps the shard.
 pub(crate) const HUNG_LEADER_TIMEOUTS: u32 = HUNG_JOB_TIMEOUTS + 2;
 
-/// Election timeouts after which the queries inside a hung job are redirected. One of them may be
-/// what takes so long, and would then hold up one replica after another without being answered.
-pub(crate) const HUNG_QUERY_TIMEOUTS: u32 = 20;
-const _: () = assert!(HUNG_QUERY_TIMEOUTS > HUNG_LEADER_TIMEOUTS);
-
 /// Number of intervals between node heartbeats that a failure detector remembers: a few seconds'
 /// worth.
 pub const DETECTOR_HEARTBEATS_MAX: usize = 32;

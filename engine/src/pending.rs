@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use futures_channel::oneshot;
 
@@ -45,6 +45,14 @@ impl<T, E> Pending<T, E> {
         Self(State::InRound(Ticket::new(completion, at)))
     }
 
+    /// Returns the undecoded reply to a call of a round that has succeeded.
+    #[doc(hidden)]
+    #[inline]
+    pub fn peek_reply(&self) -> Option<&[u8]> {
+        let State::InRound(ticket) = &self.0 else { return None };
+        ticket.reply()
+    }
+
     /// Creates a future that waits for `answer`, and fails with `gone` if the sender is dropped.
     pub(crate) fn waiting(answer: oneshot::Receiver<Result<T, E>>, gone: E) -> Self {
         Self(State::Waiting { answer, gone: Some(gone), origin: Origin::current() })
@@ -61,9 +69,10 @@ impl<T, E> Pending<T, E> {
     /// # Panics
     /// Panics on a thread that runs an executor of the `futures` crate. On a core's thread it would
     /// block forever.
-    pub fn wait(self) -> Result<T, E> {
-        if let State::InRound(ticket) = &self.0
-            && let Some(result) = ticket.result()
+    pub fn wait(mut self) -> Result<T, E> {
+        if self.peek_reply().is_some()
+            && let Poll::Ready(result) =
+                Pin::new(&mut self).poll(&mut Context::from_waker(Waker::noop()))
         {
             return result;
         }
@@ -76,6 +85,7 @@ impl<T, E> Unpin for Pending<T, E> {}
 impl<T, E> Future for Pending<T, E> {
     type Output = Result<T, E>;
 
+    #[inline]
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut self.0 {
             State::Ready(result) => {

@@ -18,6 +18,7 @@
 mod buffered;
 mod findings;
 pub(crate) mod machine;
+pub(crate) mod replies;
 pub(crate) mod run;
 mod sink;
 
@@ -26,6 +27,7 @@ use thiserror::Error;
 
 use crate::digests::Digest;
 use crate::hook::LeaderHook;
+use crate::state_machine::replies::RunReplies;
 use crate::versions::Schema;
 use crate::{LogIndex, ShardId, Term};
 
@@ -251,6 +253,26 @@ pub trait StateMachine: 'static {
         run.apply_each(self, scratch);
     }
 
+    /// Calls `apply` for entries of `run`, until `replies` refuses a reply. Only the engine's own
+    /// layers can implement this.
+    #[doc(hidden)]
+    fn apply_answered(
+        &mut self,
+        run: &mut ApplyRun<'_>,
+        replies: &mut RunReplies,
+        scratch: &mut BytesMut,
+    ) {
+        run.answer_each(self, replies, scratch);
+    }
+
+    /// Like `apply`, for the entry that `run` has returned last, without the cost of a [`Bytes`].
+    #[doc(hidden)]
+    #[inline]
+    fn apply_borrowed(&mut self, run: &ApplyRun<'_>, payload: &[u8], reply: &mut BytesMut) {
+        let (shard, term, index) = (run.shard(), run.term(), run.next_index().prev());
+        self.apply(Apply { shard, index, term, payload: &run.share(payload) }, reply);
+    }
+
     /// Answers a read by writing into the empty `reply`. It must not change the state.
     fn query(&self, request: &Bytes, reply: &mut BytesMut);
 
@@ -395,6 +417,19 @@ impl<M: StateMachine + ?Sized> StateMachine for Box<M> {
 
     fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
         (**self).apply_run(run, scratch);
+    }
+
+    fn apply_answered(
+        &mut self,
+        run: &mut ApplyRun<'_>,
+        replies: &mut RunReplies,
+        scratch: &mut BytesMut,
+    ) {
+        (**self).apply_answered(run, replies, scratch);
+    }
+
+    fn apply_borrowed(&mut self, run: &ApplyRun<'_>, payload: &[u8], reply: &mut BytesMut) {
+        (**self).apply_borrowed(run, payload, reply);
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {

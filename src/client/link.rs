@@ -1,7 +1,7 @@
 //! [`Link`]: the session and the connection through which ordered proposals reach a shard's leader.
 
 use std::rc::Rc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_engine::limits::{SESSION_CALLS_MAX, SESSION_WINDOW_MAX};
@@ -17,6 +17,8 @@ use super::route::{Backoff, Route};
 use super::session::Session;
 use crate::limits::CLIENT_UPGRADE_CHECK_INTERVAL;
 
+const CROWDED_PAUSE: Duration = Duration::from_secs(1);
+
 pub(super) struct Link<'a, E: ClientEnv> {
     route: &'a Route<E>,
     is_producer: bool,
@@ -28,12 +30,24 @@ pub(super) struct Link<'a, E: ClientEnv> {
     /// `None` while ordered entries are in use. Otherwise, the time at which to check again whether
     /// the cluster supports them. Plain requests keep their order only if none is retried.
     pub(super) unordered_until: Option<Instant>,
+    /// When the shard last had no room for more replies. The window then stays small for a while.
+    pub(super) crowded_at: Option<Instant>,
 }
 
 impl<'a, E: ClientEnv> Link<'a, E> {
     pub(super) fn new(route: &'a Route<E>, is_producer: bool) -> Self {
-        let (session, is_expired, connection, backoff, unordered_until) = Default::default();
-        Self { route, is_producer, session, is_expired, connection, backoff, unordered_until }
+        let (session, is_expired, connection, backoff, unordered_until, crowded_at) =
+            Default::default();
+        Self {
+            route,
+            is_producer,
+            session,
+            is_expired,
+            connection,
+            backoff,
+            unordered_until,
+            crowded_at,
+        }
     }
 
     /// Backs off, and connects to the presumed leader. Returns false if the session has ended; the
@@ -73,9 +87,11 @@ impl<'a, E: ClientEnv> Link<'a, E> {
     /// Returns how many requests may be unfinished, if the session counts `reply_cost` bytes for each.
     pub(super) fn window(&self, reply_cost: u64) -> u64 {
         let (Session { limits, .. }, connection) = self.resumed();
+        let is_recent = |time| self.route.env().instant() < time + CROWDED_PAUSE;
         let window = match self.unordered_until {
             _ if self.is_producer => return u64::MAX,
             Some(_) => limits.window,
+            None if self.crowded_at.is_some_and(is_recent) => SESSION_WINDOW_MAX,
             None if connection.requests.has_rounds() => SESSION_CALLS_MAX,
             None => SESSION_WINDOW_MAX,
         };

@@ -14,7 +14,7 @@ use super::room::Permit;
 use super::round::{Grouping, Method, Round};
 use super::session::in_doubt;
 
-/// A round starts as one piece, and completes when its last piece is dropped.
+/// A round starts as one piece, and frees its room when its last piece is dropped.
 pub(super) struct Piece {
     /// The payloads to send: one for each call, or one for a whole group.
     pub(super) payloads: Payloads,
@@ -28,7 +28,6 @@ pub(super) struct Piece {
     at: usize,
     /// The payloads that a group was made of.
     group: Option<(Grouping, Vec<Bytes>)>,
-    /// The permit comes first, so that a caller who sees a result finds the room free.
     round: Rc<(Option<Permit>, RefCell<Responder<ClientError>>)>,
 }
 

@@ -87,9 +87,9 @@ struct Progress {
 }
 
 impl Progress {
-    fn note(&self, mut parts: Vec<Part<ClientError>>) {
+    fn note(&self, part: Option<Part<ClientError>>) {
         let gone = Err(ClientError::OutcomeUnknown(THREAD_ENDED.into()));
-        match parts.pop().map_or(gone, |part| part.result) {
+        match part.map_or(gone, |part| part.result) {
             Ok(applied) => _ = self.acknowledged.fetch_add(applied.count as u64, Ordering::Release),
             Err(cause) => drop(self.failure.set(cause)),
         }
@@ -212,8 +212,10 @@ impl Producer {
         let buffer = self.open.insert(Buffer::new(batch, command, capacity, None)).clone();
         self.forget_finished();
         self.starts.push_back(self.sent);
-        let progress = self.progress.clone();
-        let responder = Responder::new(move |parts| progress.note(parts));
+        let mut progress = Some(self.progress.clone());
+        // The round is never split, so its first report is its result.
+        let responder =
+            Responder::new(move |part| drop(progress.take().inspect(|it| it.note(part))));
         let round =
             Round { buffer, method: Method::ProposeOnce, grouping: None, times: None, responder };
         drop(self.rounds.unbounded_send(round));

@@ -310,7 +310,11 @@ impl<E: ClientEnv> Writer<'_, E> {
             let count = replies.iter().take_while(|it| *it == reply).count();
             let (refused, _) = (piece.split_to(count), replies.split_to(count));
             match SessionReply::decode(&reply) {
-                Ok(SessionReply::WindowFull | SessionReply::RepliesFull) => self.retry(refused),
+                Ok(SessionReply::WindowFull) => self.retry(refused),
+                Ok(SessionReply::RepliesFull) => {
+                    self.link.crowded_at = Some(self.route.env().instant());
+                    self.retry(refused);
+                }
                 Ok(SessionReply::UnknownSession) => {
                     self.link.is_expired = true;
                     self.retry(refused);
@@ -326,7 +330,7 @@ impl<E: ClientEnv> Writer<'_, E> {
         let count = replies.len() as u64;
         let bytes = kept.sum::<u64>() + count * SESSION_REPLY_COST_BYTES;
         // One byte more leaves room for replies that grow.
-        self.reply_cost = (7 * self.reply_cost + bytes + count) / (7 + count);
+        self.reply_cost = (7 * self.reply_cost + bytes + count).div_ceil(7 + count);
         self.replied_bytes += bytes;
         self.applied_end = self.applied_end.max(piece.end());
         self.link.backoff = Backoff::default();

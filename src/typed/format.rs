@@ -13,7 +13,7 @@ mod tests;
 use std::fmt::{self, Display};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, BytesMut};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
@@ -124,6 +124,7 @@ pub(super) fn decode_state<M: Serialize + DeserializeOwned>(bytes: &[u8]) -> Res
 }
 
 /// Returns whether an encoded request or state has a version that Coracle 0.2 does not read.
+#[inline]
 pub(super) fn needs_upgrade(bytes: &[u8]) -> bool {
     bytes.first() == Some(&EXTENDED)
 }
@@ -138,7 +139,7 @@ pub(super) fn digest(value: &impl Serialize) -> Option<u64> {
 
 /// Writes the machine's result into the empty `reply`.
 pub(super) fn put_result(result: &Result<impl Serialize, impl Serialize>, reply: &mut BytesMut) {
-    reply.put_slice(&[PLAIN, if result.is_ok() { OK } else { ERR }]);
+    reply.extend_from_slice(&[PLAIN, if result.is_ok() { OK } else { ERR }]);
     let written = match result {
         Ok(value) => encode(value, reply, STATE_DEPTH_MAX),
         Err(error) => encode(error, reply, STATE_DEPTH_MAX),
@@ -177,7 +178,7 @@ pub(super) fn put_undecodable(reason: &str, reply: &mut BytesMut) {
 }
 
 /// Decodes a reply into the result for the caller.
-pub(super) fn decode_reply<T, E>(reply: &Bytes) -> Result<T, Error<E>>
+pub(super) fn decode_reply<T, E>(reply: &[u8]) -> Result<T, Error<E>>
 where
     T: DeserializeOwned,
     E: DeserializeOwned,
@@ -197,6 +198,7 @@ where
     }
 }
 
+#[inline(always)]
 fn split_version(bytes: &[u8]) -> Result<(Dialect, &[u8]), String> {
     match bytes {
         [PLAIN | EXTENDED, rest @ ..] => {
@@ -207,6 +209,7 @@ fn split_version(bytes: &[u8]) -> Result<(Dialect, &[u8]), String> {
     }
 }
 
+#[inline]
 fn read_exact<T: Serialize + DeserializeOwned>(
     bytes: &[u8],
     depth_max: usize,
@@ -220,6 +223,7 @@ fn read_lenient<T: DeserializeOwned>(bytes: &[u8], dialect: Dialect) -> Result<T
 }
 
 /// Decodes a value that passes `check`. Most values take one attempt, on the caller's stack.
+#[inline]
 fn read<T: DeserializeOwned>(
     bytes: &[u8],
     mut dialect: Dialect,
@@ -247,6 +251,7 @@ fn read<T: DeserializeOwned>(
 }
 
 /// Keeps a panic in an application's `Deserialize` from stopping every replica of the shard.
+#[inline]
 fn catch_panic<T>(run: impl FnOnce() -> Result<T, Reason>) -> Result<T, Reason> {
     catch_unwind(AssertUnwindSafe(run))
         .unwrap_or_else(|_| Err(Reason::new("its `Deserialize` implementation panicked")))

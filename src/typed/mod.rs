@@ -51,13 +51,12 @@
 //! A snapshot encodes the whole state, and decodes the result to check that it can be restored, so
 //! it needs memory for the encoding and for a copy of the state. A large state is encoded in short
 //! steps: its shard's commands and queries wait, while the other shards of the core keep serving.
-//! The copy is then checked on another thread. The state's `Serialize` and `Deserialize` must
-//! therefore not rely on thread-local data, or hold a lock that other shards take.
+//! The copy is then checked on another thread. If that fails, later snapshots run on the core, all
+//! at once. See also [`Machine::SNAPSHOT_IN_STEPS`].
 //!
 //! Restoring a snapshot and computing the state's digest each block the core for one pass over the
 //! state. To avoid these pauses, implement [`StateMachine`](crate::StateMachine) with a
-//! [`SnapshotStream`](crate::SnapshotStream). Hooks, timers, the memory limit and deleting data on
-//! a full disk also need that interface.
+//! [`SnapshotStream`](crate::SnapshotStream). Hooks and timers also need that interface.
 //!
 //! Commands and queries may be nested 64 levels deep, and replies and states 2,048 levels. Each
 //! struct, collection and enum is a level. `Some` and newtype structs are counted separately, with

@@ -41,6 +41,19 @@ pub(super) enum Call {
     NodeQuery(crate::Pending<Bytes, QueryError>),
 }
 
+impl Call {
+    /// Borrows the machine's reply from the call's round, in the usual case of success.
+    #[inline]
+    fn peek_reply(&self) -> Option<&[u8]> {
+        match self {
+            Self::ClientPropose(call) => SessionReply::strip_applied(call.peek_reply()?),
+            Self::NodePropose(call) => SessionReply::strip_applied(call.peek_reply()?),
+            Self::ClientQuery(call) => call.peek_reply(),
+            Self::NodeQuery(_) | Self::Unencodable(_) => None,
+        }
+    }
+}
+
 impl<T: DeserializeOwned, E: DeserializeOwned> Pending<T, E> {
     /// Encodes `request` and passes it to `send`.
     pub(super) fn start(
@@ -68,7 +81,10 @@ impl<T: DeserializeOwned, E: DeserializeOwned> Pending<T, E> {
     /// Panics on a thread that runs an executor of the `futures` crate. On a core's thread it would
     /// block forever.
     pub fn wait(self) -> Result<T, Error<E>> {
-        futures_executor::block_on(self)
+        match self.call.peek_reply() {
+            Some(reply) => format::decode_reply(reply),
+            None => futures_executor::block_on(self),
+        }
     }
 }
 
@@ -76,6 +92,9 @@ impl<T: DeserializeOwned, E: DeserializeOwned> Future for Pending<T, E> {
     type Output = Result<T, Error<E>>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        if let Some(reply) = self.call.peek_reply() {
+            return Poll::Ready(format::decode_reply(reply));
+        }
         let lost = |reason: &str| Error::ReplyLost(reason.to_owned());
         let reply = match &mut self.call {
             Call::Unencodable(reason) => Err(Error::Unencodable(reason.clone())),

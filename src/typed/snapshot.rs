@@ -42,6 +42,8 @@ pub(super) struct Shared<M> {
     snapshot: Weak<RefCell<Stage>>,
     /// The last size that the state reported.
     memory_bytes: Cell<u64>,
+    /// Set if a check has failed on another thread, where `Deserialize` may lack thread-local data.
+    needs_core: Rc<Cell<bool>>,
 }
 
 impl<M: Machine> Shared<M> {
@@ -85,6 +87,9 @@ impl<M: Machine> Shared<M> {
         &mut self,
         spawn: impl Fn(Job) + 'static,
     ) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
+        if self.needs_core.get() {
+            return self.snapshot_at_once();
+        }
         self.complete_encoding();
         let (version, is_upgraded) = (versions::in_effect(), scope::is_upgraded());
         let mut encoding = Encoding::new(self.state.clone()).map_err(abandon::<M>)?;
@@ -94,8 +99,15 @@ impl<M: Machine> Shared<M> {
         }
         let stage = Rc::new(RefCell::new(Stage::Encoding(encoding)));
         self.snapshot = Rc::downgrade(&stage);
-        let spawn = Box::new(spawn);
-        Ok(Box::new(Stream::<M> { stage, spawn, version, is_upgraded, machine: PhantomData }))
+        let (spawn, needs_core) = (Box::new(spawn), self.needs_core.clone());
+        Ok(Box::new(Stream::<M> {
+            stage,
+            spawn,
+            needs_core,
+            version,
+            is_upgraded,
+            machine: PhantomData,
+        }))
     }
 
     #[inline]
@@ -136,6 +148,7 @@ impl Stage {
 struct Stream<M> {
     stage: Rc<RefCell<Stage>>,
     spawn: Box<dyn Fn(Job)>,
+    needs_core: Rc<Cell<bool>>,
     /// The version in effect at the snapshot's index.
     version: u32,
     is_upgraded: bool,
@@ -163,7 +176,10 @@ impl<M: Machine> SnapshotStream for Stream<M> {
             Stage::Encoding(encoding) => Stage::after_step(encoding),
             Stage::Encoded(encoded) => self.start_check(encoded.map_err(abandon::<M>)?),
             Stage::Checking(mut result) => match result.try_recv() {
-                Ok(Some(checked)) => Stage::Writing(accept::<M>(checked, self.is_upgraded)?),
+                Ok(Some(checked)) => {
+                    self.needs_core.set(checked.is_err());
+                    Stage::Writing(accept::<M>(checked, self.is_upgraded)?)
+                }
                 Ok(None) => {
                     chunk.request_pause(CHECK_POLL_INTERVAL);
                     Stage::Checking(result)

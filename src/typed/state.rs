@@ -14,7 +14,8 @@ use crate::io::executor;
 use crate::memory::MemoryLimit;
 use crate::versions::{self, Schema, scope};
 use crate::{
-    Apply, Restore, Sessions, ShardId, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
+    Apply, ApplyRun, LogIndex, Restore, Sessions, ShardId, SnapshotBuffer, SnapshotError,
+    SnapshotStream, StateMachine, Term,
 };
 
 /// The state of one shard, and the operations on it.
@@ -26,6 +27,10 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// The newest [version](crate::versions) that this program supports. Raise it when a release
     /// adds a command, or changes what a command does or returns.
     const VERSION: u32 = 1;
+
+    /// Whether a large state is saved in steps, between which the core's other shards run. Set it to
+    /// false if `Serialize` holds a lock that other shards take, which would deadlock the core.
+    const SNAPSHOT_IN_STEPS: bool = true;
 
     /// A request that changes the state.
     type Command: Serialize + DeserializeOwned;
@@ -109,9 +114,37 @@ struct Adapter<M> {
     is_hidden: Cell<bool>,
 }
 
+/// Like [`Apply`], with a borrowed payload.
+#[derive(Clone, Copy)]
+struct Entry<'a> {
+    shard: ShardId,
+    term: Term,
+    index: LogIndex,
+    payload: &'a [u8],
+}
+
+impl<'a> Entry<'a> {
+    #[inline]
+    fn of(Apply { shard, term, index, payload }: Apply<'a>) -> Self {
+        Self { shard, term, index, payload }
+    }
+
+    /// Returns the entry that `run` has returned last.
+    #[inline]
+    fn last_of(run: &ApplyRun<'_>, payload: &'a [u8]) -> Self {
+        Self {
+            shard: run.shard(),
+            term: run.term(),
+            index: LogIndex(run.next_index().0 - 1),
+            payload,
+        }
+    }
+}
+
 impl<M: Machine> Adapter<M> {
     /// Applies the entry's command. Returns `None` if it cannot be decoded.
-    fn run(&mut self, entry: Apply<'_>) -> Option<Result<M::Reply, M::Error>> {
+    #[inline]
+    fn run(&mut self, entry: Entry<'_>) -> Option<Result<M::Reply, M::Error>> {
         if scope::has_unreadable() {
             return None;
         }
@@ -119,12 +152,7 @@ impl<M: Machine> Adapter<M> {
             let decoded = format::decode_request(entry.payload);
             decoded.map_err(|reason| versions::unreadable(entry.index, &Self::explain(&reason)))
         } else {
-            if self.is_hidden.take() {
-                tracing::warn!(shard = %entry.shard, "commands are not checked: forward `schema`, \
-                    `migrate` and `digest` in the wrapper of `{}`", type_name::<M>());
-            }
-            // Coracle 0.2 logs any command, and skips those that it cannot decode.
-            format::decode_unchecked(entry.payload).map_err(|reason| self.skip(entry, &reason))
+            self.decode_unchecked(entry)
         };
         let result = self.state.get_mut().apply(command.ok()?);
         digests::sample(entry.index, || format::digest(&result).unwrap_or(0).into());
@@ -132,8 +160,18 @@ impl<M: Machine> Adapter<M> {
     }
 
     #[cold]
-    fn skip(&mut self, entry: Apply<'_>, reason: &str) {
-        let (Apply { shard, index, .. }, reason) = (entry, Self::explain(reason));
+    fn decode_unchecked(&mut self, entry: Entry<'_>) -> Result<M::Command, ()> {
+        if self.is_hidden.take() {
+            tracing::warn!(shard = %entry.shard, "commands are not checked: forward `schema`, \
+                `migrate` and `digest` in the wrapper of `{}`", type_name::<M>());
+        }
+        // Coracle 0.2 logs any command, and skips those that it cannot decode.
+        format::decode_unchecked(entry.payload).map_err(|reason| self.skip(entry, &reason))
+    }
+
+    #[cold]
+    fn skip(&mut self, entry: Entry<'_>, reason: &str) {
+        let (Entry { shard, index, .. }, reason) = (entry, Self::explain(reason));
         self.skipped += 1;
         if self.skipped.is_power_of_two() {
             tracing::warn!(
@@ -156,10 +194,9 @@ impl<M: Machine> Adapter<M> {
         }
         Ok(M::version_of(&command))
     }
-}
 
-impl<M: Machine> StateMachine for Adapter<M> {
-    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
+    #[inline]
+    fn answer(&mut self, entry: Entry<'_>, reply: &mut BytesMut) {
         match self.run(entry) {
             Some(result) if !scope::is_upgraded() => format::put_plain_result(&result, reply),
             Some(result) => format::put_result(&result, reply),
@@ -168,9 +205,26 @@ impl<M: Machine> StateMachine for Adapter<M> {
             None => format::put_undecodable("", reply),
         }
     }
+}
+
+impl<M: Machine> StateMachine for Adapter<M> {
+    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
+        self.answer(Entry::of(entry), reply);
+    }
+
+    #[inline]
+    fn apply_borrowed(&mut self, run: &ApplyRun<'_>, payload: &[u8], reply: &mut BytesMut) {
+        self.answer(Entry::last_of(run, payload), reply);
+    }
+
+    fn apply_run(&mut self, run: &mut ApplyRun<'_>, _scratch: &mut BytesMut) {
+        while let Some((_, payload)) = run.next() {
+            self.run(Entry::last_of(run, payload));
+        }
+    }
 
     fn apply_unanswered(&mut self, entry: Apply<'_>, _scratch: &mut BytesMut) {
-        self.run(entry);
+        self.run(Entry::of(entry));
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {
@@ -207,7 +261,7 @@ impl<M: Machine> StateMachine for Adapter<M> {
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         // Any other thread may block, and a cluster in memory must not depend on a second thread.
-        if executor::is_core() {
+        if M::SNAPSHOT_IN_STEPS && executor::is_core() {
             self.state.snapshot_in_steps(executor::spawn_blocking)
         } else {
             self.state.snapshot_at_once()

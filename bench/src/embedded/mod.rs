@@ -8,6 +8,7 @@
 
 pub mod baseline;
 pub mod cluster;
+mod counter;
 pub mod error;
 mod floor;
 mod machine;
@@ -20,7 +21,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use coracle::{BATCH_BYTES_MAX, Batch, PAYLOAD_BYTES_MAX};
+use coracle::{BATCH_BYTES_MAX, Batch, PAYLOAD_BYTES_MAX, typed};
 use serde::Serialize;
 
 use crate::harness::drive::{Demand, Plan, drive_with_marks};
@@ -37,6 +38,7 @@ use crate::interrupt;
 use crate::report::write_json;
 use crate::scratch::scratch;
 use baseline::Baseline;
+use counter::Counter;
 use error::RunError;
 use machine::{FILLER, SEQUENCE_BYTES};
 use outcome::{Mismatch, Outcome};
@@ -86,6 +88,8 @@ enum Via {
     Handle,
     /// A client in another process: one producer per shard, or batches with --batch
     Client,
+    /// The typed client of a counter, in this process; --value-bytes applies only to the floor
+    Typed,
 }
 
 impl EmbeddedArgs {
@@ -110,6 +114,9 @@ impl EmbeddedArgs {
                 "a producer's commands carry a session header: use --value-bytes \
                  {PRODUCER_COMMAND_BYTES_MAX} or less"
             ));
+        }
+        if self.via() == Via::Typed && self.run.batch.is_some() {
+            return Err("typed calls are batched automatically: omit --batch".to_owned());
         }
         self.check_shards(self.run.shards)?;
         let most = BATCH_BYTES_MAX / fill_batch(1, &vec![0; value_bytes]).bytes();
@@ -201,6 +208,7 @@ fn start(args: &EmbeddedArgs, dir: Option<&Path>) -> Result<Site, HarnessError> 
     eprintln!("starting the cluster");
     match args.via() {
         Via::Handle => Site::in_process(&args.run, dir, machine::plain),
+        Via::Typed => Site::in_process(&args.run, dir, typed::machine::<Counter>),
         Via::Client => Site::children(&args.run, dir, remote::subcommand(args.uses_producers())),
     }
 }
@@ -216,6 +224,9 @@ fn measure_site(
         Site::InProcess(_) | Site::Children(..) => Vec::new(),
     };
     let results = measure(&args.run, site, |plan, mark| load(args, site, plan, mark))?;
+    if args.via() == Via::Typed {
+        return Ok((results, site.client().ok().and_then(counter::growth)));
+    }
     let after = site.client().and_then(|client| tallies::read(&client));
     Ok((results, after.ok().map(|after| Growth::between(&before, &after))))
 }
@@ -227,6 +238,11 @@ fn load(
     mark: OnMark<'_>,
 ) -> Result<Driven, HarnessError> {
     plan.demand.value_bytes = args.value_bytes;
+    if args.via() == Via::Typed {
+        let client = typed::Client::<Counter>::new(site.client()?);
+        return Load { site, plan, mark, commands: 1 }
+            .drive(|_, shard, _| client.propose(shard, &1));
+    }
     let Some(commands) = args.run.batch else {
         return Ok(match site {
             Site::InProcess(cluster) => drive_with_marks(cluster, plan, mark)?,

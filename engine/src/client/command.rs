@@ -126,7 +126,7 @@ pub(crate) enum Command {
         answer: oneshot::Sender<Result<CommittedBatch, BatchError>>,
     },
     /// A round that callers can join until the core closes it.
-    ProposeRound { shard: ShardId, calls: Arc<Gathered>, responder: Box<Responder<ProposeError>> },
+    ProposeRound { shard: ShardId, calls: Arc<Gathered>, responder: Responder<ProposeError> },
     Query {
         shard: ShardId,
         payload: Bytes,

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_channel::oneshot;
+use futures_channel::{mpsc, oneshot};
 
 use crate::answer::Sender;
 use crate::client::command::{Command, Committed, Consistency, Position, Refused, check_size};
@@ -101,13 +101,14 @@ impl CoreHandle {
         &self,
         shard: ShardId,
         commands: Payloads,
-    ) -> Pending<Vec<Part<ProposeError>>, ProposeError> {
-        let (answer, results) = Pending::channel(ProposeError::OutcomeUnknown { shard });
-        let responder = Box::new(Responder::new(|parts| drop(answer.send(Ok(parts)))));
-        match self.0.submit(Request::Round { shard, commands, responder }) {
-            Ok(()) => results,
-            Err(refused) => Pending::ready(Err(refused.into())),
+    ) -> mpsc::UnboundedReceiver<Part<ProposeError>> {
+        let (count, (sender, parts)) = (commands.len(), mpsc::unbounded());
+        let answer = sender.clone();
+        let responder = Responder::new(move |part| drop(part.map(|it| answer.unbounded_send(it))));
+        if let Err(refused) = self.0.submit(Request::Round { shard, commands, responder }) {
+            drop(sender.unbounded_send(Part { at: 0, count, result: Err(refused.into()) }));
         }
+        parts
     }
 
     /// Queries the state machine of `shard`.

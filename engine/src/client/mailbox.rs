@@ -215,11 +215,13 @@ impl RemoteCore {
 
     #[inline]
     fn gather(&self, shard: ShardId, payload: &[u8]) -> Option<Pending<Committed, ProposeError>> {
-        if self.0.0.origin.is_inherited() {
+        // A round counts as if it were full, so rounds must leave room for single proposals.
+        let is_crowded = self.0.0.bytes.load(Ordering::Relaxed) > REQUEST_BYTES_PER_CORE_MAX / 4;
+        if is_crowded || self.0.0.origin.is_inherited() {
             return None;
         }
         self.0.0.rounds.gather(shard, payload, &|calls, responder| {
-            let round = Command::ProposeRound { shard, calls, responder: Box::new(responder) };
+            let round = Command::ProposeRound { shard, calls, responder };
             self.0.post(round).unwrap_or_else(|round| round.refuse(FULL));
         })
     }

@@ -82,14 +82,20 @@ pub(super) fn apply_inner<'r>(
     let before = (!reply.is_empty()).then(|| std::mem::take(reply));
     inner.apply(Apply { payload, ..entry }, reply);
     let length = reply.len();
-    reply.extend_from_slice(&[status]);
-    reply.copy_within(..length, 1);
-    reply[0] = status;
+    prepend(status, reply);
     if let Some(before) = before {
         let own = std::mem::replace(reply, before);
         reply.unsplit(own);
     }
     &reply[reply.len() - length..]
+}
+
+#[inline]
+pub(super) fn prepend(status: u8, reply: &mut BytesMut) {
+    let length = reply.len();
+    reply.extend_from_slice(&[status]);
+    reply.copy_within(..length, 1);
+    reply[0] = status;
 }
 
 /// Implements [`StateMachine::apply_run`] for a layer.

@@ -42,10 +42,17 @@ pub(crate) fn can_replace(old: &[Layer], new: &[Layer]) -> bool {
 pub(crate) fn dropped_by(stack: &[Layer], payload: &[u8], reply: &[u8]) -> Option<Layer> {
     // The reply to a dropped payload consists of one status byte for each layer that the payload
     // reached.
-    if reply.len() > stack.len() || reply.last().is_none_or(|last| *last < REPLY_BYTE_MIN) {
+    if reply.len() > stack.len() || !may_be_dropped(reply) {
         return None;
     }
     find_dropping_layer(stack, payload, &Bytes::copy_from_slice(reply))
+}
+
+/// Returns false if `reply` is certainly not that to a [dropped](dropped_by) payload.
+#[inline]
+pub(crate) fn may_be_dropped(reply: &[u8]) -> bool {
+    matches!(reply.last(), Some(&(session::MALFORMED_BYTE | timers::MALFORMED_BYTE)))
+        && reply.iter().all(|byte| *byte >= REPLY_BYTE_MIN)
 }
 
 fn find_dropping_layer(stack: &[Layer], payload: &[u8], whole: &Bytes) -> Option<Layer> {

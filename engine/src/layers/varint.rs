@@ -34,6 +34,10 @@ pub(crate) enum Taken {
 /// Consumes a number from the front of `bytes`.
 #[inline]
 pub(crate) fn take(bytes: &mut &[u8]) -> Taken {
+    if let [byte @ ..0x80, rest @ ..] = *bytes {
+        *bytes = rest;
+        return Taken::Number((*byte).into());
+    }
     let mut number = 0_u64;
     for (place, byte) in bytes.iter().enumerate().take(VARINT_BYTES_MAX) {
         let bits = u64::from(byte & 0x7f);

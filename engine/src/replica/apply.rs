@@ -1,8 +1,10 @@
 //! Applies committed entries to a replica's state machine, run by run.
 //!
 //! Entries whose replies are not needed go to
-//! [`StateMachine::apply_run`](crate::StateMachine::apply_run). The others go to `apply`, one by
-//! one. The loop reads evicted entries from disk when [`Replica::wants_log_read`] requests them,
+//! [`StateMachine::apply_run`](crate::StateMachine::apply_run). The others go to `apply`, which
+//! a [round](super::round) calls in a tight loop.
+//!
+//! The loop reads evicted entries from disk when [`Replica::wants_log_read`] requests them,
 //! and they wait in `fetched` until they are applied.
 
 use std::collections::VecDeque;
@@ -124,6 +126,19 @@ impl Replica {
                     continue;
                 }
                 count = 1; // the machine took nothing, so it gets the next entry through `apply`
+            } else if let inside @ 2.. = self.entries_inside_round(term)
+                && !self.machine.is_writing_snapshot()
+            {
+                let start = (term, self.applied.next());
+                let mut rest = ApplyRun::paced(self.id, start, run.buffer(), payloads, *pace);
+                let Some(is_ordinary) = self.apply_round(&mut rest, inside, scratch) else {
+                    return false;
+                };
+                pace.follow(&rest.pace);
+                payloads = rest.into_rest();
+                if is_ordinary {
+                    continue;
+                }
             }
             let window = payloads.by_ref().take(count).map(|it| run.buffer().slice_ref(it));
             let window: SmallVec<[Bytes; PREFETCHED]> = window.collect();

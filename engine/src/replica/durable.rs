@@ -16,8 +16,8 @@ use crate::client::command::Position;
 use crate::client::status::CoreCounters;
 use crate::durable::{Frozen, Job, Outcome, Worker};
 use crate::limits::{
-    FOLLOWER_BACKLOG_FACTOR, HUNG_JOB_TIMEOUTS, HUNG_LEADER_TIMEOUTS, HUNG_QUERY_TIMEOUTS,
-    JOB_ENTRY_BYTES, JOB_QUERIES_MAX, MACHINE_BACKLOG_BYTES,
+    FOLLOWER_BACKLOG_FACTOR, HUNG_JOB_TIMEOUTS, HUNG_LEADER_TIMEOUTS, JOB_ENTRY_BYTES,
+    JOB_QUERIES_MAX, MACHINE_BACKLOG_BYTES,
 };
 use crate::raft::{EntryRun, Role};
 use crate::state_machine::machine::Stopped;
@@ -284,15 +284,13 @@ impl Replica {
         }
     }
 
-    /// Redirects the queries that wait for a hung job.
+    /// Redirects the queries that wait for a hung job. Those inside it stay: one of them may be what
+    /// takes so long, and would hold up one replica after another without being answered.
     fn redirect_blocked_queries(&mut self) {
         let error = self.redirect();
         let Some(Durable { running: Some(job), queries, .. }) = self.durable.as_deref_mut() else {
             return;
         };
-        if job.age >= self.raft.config().election_timeout * HUNG_QUERY_TIMEOUTS {
-            job.queries = 0;
-        }
         let queued =
             queries.drain(job.queries..).map(|(payload, answer)| Query::State(payload, answer));
         for query in queued.chain(self.reads.drain(..).flat_map(|batch| batch.queries)) {

@@ -253,7 +253,7 @@ impl Replica {
                 }
                 Incoming::Round(Round { commands, responder }) => {
                     let first = Position { index: position.index.next(), ..position };
-                    let round = PendingRound::new(first, commands.len(), *responder);
+                    let round = PendingRound::new(first, commands.len(), responder);
                     position.index = LogIndex(position.index.0 + commands.len() as u64);
                     if admitted.accepted > 1 && commands.packed_bytes() < GATHER_BYTES_MIN {
                         commands.iter().for_each(|payload| merger.copy(payload));

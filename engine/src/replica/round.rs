@@ -9,18 +9,23 @@ use std::rc::Rc;
 use bytes::{Bytes, BytesMut};
 
 use super::proposals::Incoming;
+use super::waiting::{Answer, Waiting};
 use super::{ProposeAnswer, Replica};
 use crate::client::command::{Committed, Position};
 use crate::payloads::Payloads;
-use crate::round::{PART_BYTES_MAX, Responder};
+use crate::round::Responder;
 use crate::state_machine::machine::take_reply;
-use crate::{CommittedBatch, LogIndex, ProposeError};
+use crate::state_machine::replies::RunReplies;
+use crate::{ApplyRun, CommittedBatch, LogIndex, ProposeError, Term};
+
+/// Maximum entries in one call of [`Replica::apply_round`], all of which may be checked in advance.
+const RUN_ENTRIES_MAX: u64 = 128;
 
 /// A round that has not entered the log.
 #[derive(Debug)]
 pub(crate) struct Round {
     pub(crate) commands: Payloads,
-    pub(crate) responder: Box<Responder<ProposeError>>,
+    pub(crate) responder: Responder<ProposeError>,
 }
 
 impl Round {
@@ -30,7 +35,7 @@ impl Round {
 
     /// Passes each command to `propose`.
     pub(crate) fn split(self, propose: &mut dyn FnMut(Bytes, ProposeAnswer)) {
-        let responder = Rc::new(RefCell::new(*self.responder));
+        let responder = Rc::new(RefCell::new(self.responder));
         for (at, payload) in self.commands.iter_shared().enumerate() {
             let responder = responder.clone();
             let answer = ProposeAnswer::with(move |result| match result {
@@ -51,34 +56,28 @@ pub(super) struct PendingRound {
     count: usize,
     /// The number of calls whose results the responder has.
     reported: usize,
-    /// The replies to the next `kept` calls, in the packed form.
-    replies: Vec<u8>,
-    kept: usize,
+    /// The replies to the next calls.
+    replies: RunReplies,
     responder: Responder<ProposeError>,
 }
 
 impl PendingRound {
     pub(super) fn new(first: Position, count: usize, responder: Responder<ProposeError>) -> Self {
-        Self { first, count, reported: 0, replies: Vec::new(), kept: 0, responder }
+        let mut replies = RunReplies::default();
+        replies.reserve(count);
+        Self { first, count, reported: 0, replies, responder }
     }
 
     /// Takes the reply to the next call.
     #[inline]
     pub(super) fn keep(&mut self, reply: &mut BytesMut) {
-        let length = (reply.len() as u32).to_le_bytes();
-        let bytes = length.len() + reply.len();
-        if self.replies.len() + bytes > PART_BYTES_MAX {
+        if !self.replies.has_room_for(reply) {
             self.flush();
         }
-        if bytes > PART_BYTES_MAX {
+        if !self.replies.has_room_for(reply) {
             return self.report(take_reply(reply).into());
         }
-        if self.kept == 0 {
-            self.replies.reserve(PART_BYTES_MAX.min(bytes * (self.count - self.reported)));
-        }
-        self.replies.extend_from_slice(&length);
-        self.replies.extend_from_slice(reply);
-        self.kept += 1;
+        self.replies.push(None, reply);
         reply.clear();
     }
 
@@ -98,10 +97,8 @@ impl PendingRound {
     }
 
     fn flush(&mut self) {
-        if self.kept > 0 {
-            let (count, packed) =
-                (std::mem::take(&mut self.kept), std::mem::take(&mut self.replies));
-            self.report(Payloads::from_valid(count as u32, packed.into()));
+        if let Some(replies) = self.replies.take() {
+            self.report(replies);
         }
     }
 
@@ -120,6 +117,43 @@ impl Replica {
             return round.split(&mut |payload, answer| self.propose(payload, None, answer));
         }
         self.enqueue(Incoming::Round(round));
+    }
+
+    /// Returns how many of the next entries, which are from `term`, belong to the oldest round and are
+    /// not its last.
+    #[inline]
+    pub(super) fn entries_inside_round(&self, term: Term) -> u64 {
+        match self.waiting.front() {
+            Some(Waiting { position, answer: Answer::Round(round) })
+                if position.term == term && round.first.index <= self.applied.next() =>
+            {
+                position.index.0.saturating_sub(self.applied.next().0).min(RUN_ENTRIES_MAX)
+            }
+            _ => 0,
+        }
+    }
+
+    /// Applies up to `count` entries that are [inside a round](Self::entries_inside_round). Returns
+    /// whether all their replies were ordinary, or `None` if the machine cannot go on.
+    pub(super) fn apply_round(
+        &mut self,
+        run: &mut ApplyRun<'_>,
+        count: u64,
+        scratch: &mut BytesMut,
+    ) -> Option<bool> {
+        let Answer::Round(round) = &mut self.waiting.front_mut()?.answer else { return None };
+        let (before, mut payloads) = (round.replies.len(), run.peek());
+        let outcome = self.machine.apply_answered(run, count, &mut round.replies, scratch);
+        let answered = round.replies.len() - before;
+        self.applied.0 += answered as u64;
+        outcome.ok()?;
+        if self.applied.next() == run.next_index() {
+            return Some(answered > 0);
+        }
+        self.applied = self.applied.next();
+        let position = Position { term: run.term(), index: self.applied };
+        self.settle(position, payloads.nth(answered)?, scratch);
+        Some(false)
     }
 
     /// Replaces the queued rounds with single proposals.

@@ -2,10 +2,11 @@
 
 use super::Replica;
 use super::proposals::Incoming;
+use super::round::Round;
 use crate::client::status::CoreCounters;
 use crate::raft::{EntryKind, EntryRun, Role};
 use crate::versions::Marker;
-use crate::{LogIndex, ProposeError, Term};
+use crate::{LogIndex, ProposeError, SealedBatch, Term};
 
 /// The markers that this replica has appended or waits for.
 pub(super) struct Markers {
@@ -130,6 +131,12 @@ impl Replica {
         let check = |command: &_| self.machine.check(command, self.allows_markers()).err();
         match incoming {
             Incoming::Proposal { payload, .. } => check(payload).map(|it| it.to_string()),
+            Incoming::Batch { batch: SealedBatch { commands, .. }, .. }
+            | Incoming::Round(Round { commands, .. })
+                if self.machine.accepts_all(commands, self.allows_markers()) =>
+            {
+                None
+            }
             Incoming::Batch { batch, .. } => {
                 let mut commands = batch.commands.iter_shared().enumerate();
                 commands.find_map(|(at, it)| {

@@ -1,4 +1,6 @@
 //! [`Completion`]: passes the results of a round to the futures of its calls.
+//!
+//! The results form a list that only grows, so neither side takes a lock. Most rounds have one part.
 
 use std::ops::Range;
 use std::sync::atomic::{Ordering, fence};
@@ -10,76 +12,86 @@ use crossbeam_queue::SegQueue;
 use super::{Part, Responder};
 use crate::client::command::Committed;
 use crate::origin::Origin;
-use crate::{LogIndex, ShardId};
-
-/// Returns the result at a position. As a closure, it is `Sync` whatever `T` and `E` are.
-type Lookup<T, E> = Box<dyn Fn(usize) -> Option<Result<T, E>> + Send + Sync>;
+use crate::{CommittedBatch, LogIndex, ShardId};
 
 /// The state that the futures of a round share.
 pub struct Completion<T, E> {
-    results: OnceLock<Lookup<T, E>>,
-    wakers: SegQueue<Waker>,
+    first: OnceLock<Arc<Results<E>>>,
+    /// Tasks that have begun to wait, with the positions of their calls.
+    wakers: SegQueue<(usize, Waker)>,
+    convert: fn(Committed) -> T,
     shard: ShardId,
     gone: fn(ShardId) -> E,
     origin: Origin,
 }
 
+/// The results of the calls at `positions` that no earlier element of the list covers.
+struct Results<E> {
+    positions: Range<usize>,
+    outcome: Outcome<E>,
+    next: OnceLock<Arc<Self>>,
+}
+
+enum Outcome<E> {
+    /// The replies, and where each is in their buffer.
+    Replies(CommittedBatch, Box<[Range<usize>]>),
+    /// As a closure, the error is `Sync` whatever `E` is.
+    Failed(Box<dyn Fn() -> E + Send + Sync>),
+    Gone,
+}
+
+impl<E: Clone + Send + Sync + 'static> Results<E> {
+    fn new(part: Option<Part<E>>) -> Self {
+        let positions = part.as_ref().map_or(0..usize::MAX, |it| it.at..it.at + it.count);
+        let outcome = match part.map(|part| part.result) {
+            Some(Ok(applied)) => {
+                let base = applied.replies.buffer().as_ptr().addr();
+                let ranges = applied.replies.iter().map(<[u8]>::as_ptr_range);
+                let spans = ranges.map(|it| it.start.addr() - base..it.end.addr() - base).collect();
+                Outcome::Replies(applied, spans)
+            }
+            Some(Err(error)) => Outcome::Failed(Box::new(move || error.clone())),
+            None => Outcome::Gone,
+        };
+        Self { positions, outcome, next: OnceLock::new() }
+    }
+}
+
+impl<E> Drop for Results<E> {
+    fn drop(&mut self) {
+        // A long list must not be dropped recursively.
+        while let Some(mut next) = self.next.take().and_then(Arc::into_inner) {
+            std::mem::swap(&mut self.next, &mut next.next);
+        }
+    }
+}
+
 impl<T: 'static, E: Clone + Send + Sync + 'static> Completion<T, E> {
-    /// Creates a completion and its responder. `convert` runs on the caller's thread. A call that
-    /// gets no result fails with `gone`.
+    /// Creates a completion and its responder, which must report nothing while calls can join.
+    /// `convert` runs on the caller's thread. A call that gets no result fails with `gone`.
     pub fn new(
         shard: ShardId,
-        convert: impl Fn(Committed) -> T + Send + Sync + 'static,
+        convert: fn(Committed) -> T,
         gone: fn(ShardId) -> E,
     ) -> (Arc<Self>, Responder<E>) {
-        let (results, wakers) = Default::default();
-        let completion = Arc::new(Self { results, wakers, shard, gone, origin: Origin::current() });
-        let shared = completion.clone();
-        let responder = Responder::new(move |parts| {
-            let results = Results::new(parts);
-            let _ = shared.results.set(Box::new(move |at| Some(results.get(at)?.map(&convert))));
+        let ((first, wakers), origin) = (Default::default(), Origin::current());
+        let completion = Arc::new(Self { first, wakers, convert, shard, gone, origin });
+        let (shared, mut waiting) = (completion.clone(), Vec::new());
+        let mut last: Option<Arc<Results<E>>> = None;
+        let responder = Responder::new(move |part| {
+            if part.is_some() && Arc::strong_count(&shared) == 1 {
+                return; // all futures were dropped
+            }
+            let results = Arc::new(Results::new(part));
+            let _ = last.as_ref().map_or(&shared.first, |last| &last.next).set(results.clone());
             // Either this thread sees a new waker, or that waker's task sees the results.
             fence(Ordering::SeqCst);
-            while let Some(waker) = shared.wakers.pop() {
-                waker.wake();
-            }
+            waiting.extend(std::iter::from_fn(|| shared.wakers.pop()));
+            let answered = waiting.extract_if(.., |(at, _)| results.positions.contains(at));
+            answered.for_each(|(_, waker)| waker.wake());
+            last = Some(results);
         });
         (completion, responder)
-    }
-}
-
-/// The parts of a round, indexed by position.
-struct Results<E> {
-    parts: Vec<Part<E>>,
-    /// Where each call's reply is in the buffer of its part.
-    spans: Vec<Range<usize>>,
-}
-
-impl<E: Clone> Results<E> {
-    fn new(parts: Vec<Part<E>>) -> Self {
-        let mut spans = Vec::with_capacity(parts.last().map_or(0, |last| last.at + last.count));
-        for Part { at, result, .. } in &parts {
-            let Ok(applied) = result else { continue };
-            spans.resize(*at, 0..0);
-            let base = applied.replies.buffer().as_ptr().addr();
-            let ranges = applied.replies.iter().map(<[u8]>::as_ptr_range);
-            spans.extend(ranges.map(|it| it.start.addr() - base..it.end.addr() - base));
-        }
-        Self { parts, spans }
-    }
-
-    #[inline]
-    fn get(&self, at: usize) -> Option<Result<Committed, E>> {
-        let part = self.parts.get(self.parts.partition_point(|it| it.at + it.count <= at))?;
-        let offset = at.checked_sub(part.at)?;
-        Some(match &part.result {
-            Ok(applied) => Ok(Committed {
-                term: applied.term,
-                index: LogIndex(applied.first_index.0.wrapping_add(offset as u64)),
-                reply: applied.replies.buffer().slice(self.spans.get(at)?.clone()),
-            }),
-            Err(error) => Err(error.clone()),
-        })
     }
 }
 
@@ -97,28 +109,47 @@ impl<T, E> Ticket<T, E> {
         Self { completion, at, waker: None }
     }
 
+    /// Returns the outcome that covers this call, and the call's offset in it.
     #[inline]
-    pub(crate) fn result(&self) -> Option<Result<T, E>> {
-        let Completion { results, shard, gone, origin, .. } = &*self.completion;
-        match results.get() {
-            Some(lookup) => lookup(self.at).or_else(|| Some(Err(gone(*shard)))),
-            None => origin.is_inherited().then(|| Err(gone(*shard))),
+    fn find(&self) -> Option<(&Outcome<E>, usize)> {
+        let mut results = self.completion.first.get()?;
+        while !results.positions.contains(&self.at) {
+            results = results.next.get()?;
         }
+        Some((&results.outcome, self.at - results.positions.start))
+    }
+
+    /// Returns the reply, if the call has succeeded.
+    #[inline]
+    pub(crate) fn reply(&self) -> Option<&[u8]> {
+        let (Outcome::Replies(applied, spans), offset) = self.find()? else { return None };
+        Some(&applied.replies.buffer()[spans[offset].clone()])
     }
 
     #[inline]
     pub(crate) fn poll(&mut self, cx: &Context<'_>) -> Poll<Result<T, E>> {
-        match self.result() {
-            Some(result) => Poll::Ready(result),
-            None => self.register(cx.waker()),
+        if self.find().is_none() {
+            self.register(cx.waker());
         }
+        let Completion { convert, shard, gone, origin, .. } = &*self.completion;
+        Poll::Ready(match self.find() {
+            Some((Outcome::Replies(applied, spans), offset)) => Ok(convert(Committed {
+                term: applied.term,
+                index: LogIndex(applied.first_index.0.wrapping_add(offset as u64)),
+                reply: applied.replies.buffer().slice(spans[offset].clone()),
+            })),
+            Some((Outcome::Failed(error), _)) => Err(error()),
+            None if !origin.is_inherited() => return Poll::Pending,
+            None | Some((Outcome::Gone, _)) => Err(gone(*shard)),
+        })
     }
 
-    fn register(&mut self, waker: &Waker) -> Poll<Result<T, E>> {
-        if !self.waker.as_ref().is_some_and(|known| known.will_wake(waker)) {
-            self.completion.wakers.push(self.waker.insert(waker.clone()).clone());
+    #[inline(never)]
+    fn register(&mut self, waker: &Waker) {
+        let is_known = self.waker.as_ref().is_some_and(|known| known.will_wake(waker));
+        if !is_known && !self.completion.origin.is_inherited() {
+            self.completion.wakers.push((self.at, self.waker.insert(waker.clone()).clone()));
             fence(Ordering::SeqCst);
         }
-        self.result().map_or(Poll::Pending, Poll::Ready)
     }
 }

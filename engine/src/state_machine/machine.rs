@@ -33,10 +33,11 @@ use crate::limits::{PANIC_TEXT_BYTES_MAX, REPLY_SCRATCH_BYTES, SESSION_RUN_ENTRI
 use crate::prefetch::{Depth, prefetch, prefetch_start};
 use crate::state_machine::ChunkSink;
 use crate::state_machine::findings::{Digests, Findings, Skips};
+use crate::state_machine::replies::RunReplies;
 use crate::versions::scope::{self, Finding, Scope};
 use crate::versions::{self, InEffect, Marker, Refusal, Schema};
 use crate::{
-    Apply, ApplyRun, LogIndex, Restore, SnapshotError, SnapshotStream, StateMachine, Term,
+    Apply, ApplyRun, LogIndex, Payloads, Restore, SnapshotError, SnapshotStream, StateMachine, Term,
 };
 
 thread_local! {
@@ -250,15 +251,40 @@ impl Machine {
         count: u64,
         scratch: &mut BytesMut,
     ) -> Result<(), Stopped> {
+        let outcome =
+            self.offer_run(run, count, &mut |machine, run| machine.apply_run(run, scratch));
+        scratch.clear();
+        outcome
+    }
+
+    /// Like [`Machine::apply_run`], for entries whose replies are needed.
+    pub(crate) fn apply_answered(
+        &self,
+        run: &mut ApplyRun<'_>,
+        count: u64,
+        replies: &mut RunReplies,
+        scratch: &mut BytesMut,
+    ) -> Result<(), Stopped> {
+        self.offer_run(run, count, &mut |machine, run| {
+            machine.apply_answered(run, replies, scratch)
+        })
+    }
+
+    #[inline]
+    fn offer_run(
+        &self,
+        run: &mut ApplyRun<'_>,
+        count: u64,
+        apply: &mut dyn FnMut(&mut dyn StateMachine, &mut ApplyRun<'_>),
+    ) -> Result<(), Stopped> {
         self.check_running()?;
         let (first, mut count) = (run.next_index(), usize::try_from(count).unwrap_or(usize::MAX));
         self.recheck(run.term(), || {
             count = count.min(SESSION_RUN_ENTRIES_MAX);
             (first.0..).map(LogIndex).zip(run.peek().take(count).map(|it| run.share(it)))
         })?;
-        let apply = |run: &mut ApplyRun<'_>| self.0.code.borrow_mut().apply_run(run, scratch);
+        let apply = |run: &mut ApplyRun<'_>| apply(&mut **self.0.code.borrow_mut(), run);
         let outcome = self.enter(|| run.narrow(count, 0, apply));
-        scratch.clear();
         outcome?.map(drop).map_err(|text| {
             let index = run.next_index().prev().max(first);
             self.stop(&format!("applied entry {index} of term {}", run.term()), &text)
@@ -446,6 +472,13 @@ impl Machine {
             needed if needed > in_effect => Err(Refusal::NeedsVersion { needed, in_effect }),
             _ => Ok(()),
         }
+    }
+
+    /// Returns true if all `commands` pass the [check](Self::check).
+    pub(crate) fn accepts_all(&self, commands: &Payloads, is_upgraded: bool) -> bool {
+        let scope = Scope { in_effect: self.0.in_effect.get(), is_upgraded, takes_findings: false };
+        let accepts = || self.schema().accepts_all(commands, self.version_in_effect());
+        scope.run(|| contain_request("check", accepts)).unwrap_or(false)
     }
 
     /// Suspends the machine if one of the committed `commands` of `term` fails its check.

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use smallvec::SmallVec;
 
 use super::machine::contain_hint;
+use super::replies::RunReplies;
 use crate::limits::{ENTRIES_PER_LOOK, PREFETCHED};
 use crate::payloads::{PayloadIter, Payloads};
 use crate::{Apply, LogIndex, ShardId, StateMachine, Term};
@@ -119,17 +119,49 @@ impl<'a> ApplyRun<'a> {
         machine: &mut M,
         scratch: &mut BytesMut,
     ) {
+        self.visit(machine, |machine, entry| {
+            machine.apply_unanswered(entry, scratch);
+            scratch.clear();
+            true
+        });
+    }
+
+    /// Like [`apply_each`](Self::apply_each), for [`StateMachine::apply_answered`].
+    pub(crate) fn answer_each<M: StateMachine + ?Sized>(
+        &mut self,
+        machine: &mut M,
+        replies: &mut RunReplies,
+        scratch: &mut BytesMut,
+    ) {
+        self.visit(machine, |machine, entry| {
+            machine.apply(entry, scratch);
+            replies.offer(None, scratch).then(|| scratch.clear()).is_some()
+        });
+    }
+
+    /// Passes entries to `apply` while it returns true.
+    #[inline]
+    fn visit<M: StateMachine + ?Sized>(
+        &mut self,
+        machine: &mut M,
+        mut apply: impl FnMut(&mut M, Apply<'_>) -> bool,
+    ) {
         let (shard, term) = (self.shard, self.term);
-        let mut window = SmallVec::<[Bytes; PREFETCHED]>::new();
+        let mut window: [Option<Bytes>; PREFETCHED] = Default::default();
         while self.next < self.end && !self.pace.is_over() {
-            window.clear();
-            window.extend(self.peek().take(PREFETCHED).map(|payload| self.share(payload)));
-            if window.len() > 1 && self.pace.allows_prefetch {
-                contain_hint(|| machine.prefetch(&mut window.iter()));
+            let mut count = 0;
+            for (place, payload) in window.iter_mut().zip(self.peek()) {
+                *place = Some(self.share(payload));
+                count += 1;
             }
-            for (payload, (index, _)) in window.iter().zip(&mut *self) {
-                machine.apply_unanswered(Apply { shard, index, term, payload }, scratch);
-                scratch.clear();
+            if count > 1 && self.pace.allows_prefetch {
+                contain_hint(|| machine.prefetch(&mut window[..count].iter().flatten()));
+            }
+            for payload in &window[..count] {
+                let (Some(payload), Some((index, _))) = (payload, self.next()) else { return };
+                if !apply(machine, Apply { shard, index, term, payload }) {
+                    return;
+                }
             }
         }
     }

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use thiserror::Error;
 
+use crate::Payloads;
 use crate::limits::PANIC_TEXT_BYTES_MAX;
 
-type Check = dyn Fn(&Bytes) -> Result<u32, String> + Send + Sync;
+/// Takes a buffer, and the command in it.
+type Check = dyn Fn(&Bytes, &[u8]) -> Result<u32, String> + Send + Sync;
 
 /// The version of a state machine, and the commands that it can read. The default has version 1 and
 /// accepts all commands.
@@ -54,7 +56,7 @@ impl Schema {
         self,
         check: impl Fn(&[u8]) -> Result<u32, String> + Send + Sync + 'static,
     ) -> Self {
-        let check = Arc::new(move |command: &Bytes| check(command));
+        let check = Arc::new(move |_: &Bytes, command: &[u8]| check(command));
         Self { check: Some(check), recheck: Recheck::BeforeApply, ..self }
     }
 
@@ -82,8 +84,21 @@ impl Schema {
         self,
         unwrap: impl Fn(&Bytes) -> Result<Option<Bytes>, &'static str> + Send + Sync + 'static,
     ) -> Self {
+        self.after_header(|_| None, unwrap)
+    }
+
+    /// Like [`inside`](Self::inside), and faster for the entries for which `header_bytes` returns the
+    /// length of what precedes the command.
+    pub(crate) fn after_header(
+        self,
+        header_bytes: impl Fn(&[u8]) -> Option<usize> + Send + Sync + 'static,
+        unwrap: impl Fn(&Bytes) -> Result<Option<Bytes>, &'static str> + Send + Sync + 'static,
+    ) -> Self {
         let Some(inner) = self.check else { return self };
-        let check = move |entry: &Bytes| unwrap(entry)?.map_or(Ok(1), |command| inner(&command));
+        let check = move |buffer: &Bytes, entry: &[u8]| match header_bytes(entry) {
+            Some(bytes) => inner(buffer, &entry[bytes..]),
+            None => unwrap(&buffer.slice_ref(entry))?.map_or(Ok(1), |it| inner(&it, &it)),
+        };
         Self { check: Some(Arc::new(check)), ..self }
     }
 
@@ -102,8 +117,14 @@ impl Schema {
 
     /// Returns the version that `command` needs, or the reason why it cannot be read.
     pub(crate) fn version_of(&self, command: &Bytes) -> Result<u32, String> {
-        let needed = self.check.as_ref().map_or(Ok(1), |check| check(command));
+        let needed = self.check.as_ref().map_or(Ok(1), |check| check(command, command));
         needed.map_err(|reason| shorten(&reason).to_owned())
+    }
+
+    /// Returns true if all `commands` can be read, and none needs more than `version`.
+    pub(crate) fn accepts_all(&self, commands: &Payloads, version: u32) -> bool {
+        let Some(check) = &self.check else { return true };
+        commands.iter().all(|it| check(commands.buffer(), it).is_ok_and(|needed| needed <= version))
     }
 
     /// Returns the reason why this program cannot run a shard that is at `version`, if it cannot.

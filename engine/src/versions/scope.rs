@@ -101,6 +101,7 @@ pub fn is_checked(term: Term) -> bool {
 }
 
 /// Returns true if all nodes can read the formats of this release.
+#[inline]
 #[must_use]
 pub fn is_upgraded() -> bool {
     let scope = Scope::current();

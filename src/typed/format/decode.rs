@@ -70,6 +70,7 @@ impl<'de> Decoder<'de> {
     }
 
     /// Decodes the whole input.
+    #[inline]
     pub fn read<T: Deserialize<'de>>(&mut self) -> Result<T> {
         let value = T::deserialize(&mut *self)?;
         if self.depth.was_exceeded {
@@ -82,7 +83,44 @@ impl<'de> Decoder<'de> {
         self.input.len() - self.rest.len()
     }
 
+    #[inline]
     pub fn header(&mut self) -> Result<Header> {
+        self.common_header().map_or_else(|| self.any_header(), Ok)
+    }
+
+    /// Reads the header of an integer, a boolean, a null, or a string or collection with a length.
+    /// This is several times faster than ciborium.
+    #[inline(always)]
+    fn common_header(&mut self) -> Option<Header> {
+        let (&first, rest) = self.rest.split_first()?;
+        let (number, rest) = match first & 31 {
+            small @ ..24 => (small.into(), rest),
+            24 => rest.split_first().map(|(it, rest)| ((*it).into(), rest))?,
+            25 => {
+                rest.split_first_chunk().map(|(it, rest)| (u16::from_be_bytes(*it).into(), rest))?
+            }
+            26 => {
+                rest.split_first_chunk().map(|(it, rest)| (u32::from_be_bytes(*it).into(), rest))?
+            }
+            27 => rest.split_first_chunk().map(|(it, rest)| (u64::from_be_bytes(*it), rest))?,
+            _ => return None,
+        };
+        let length = Some(usize::try_from(number).ok()?);
+        let header = match first >> 5 {
+            0 => Header::Positive(number),
+            1 => Header::Negative(number),
+            2 => Header::Bytes(length),
+            3 => Header::Text(length),
+            4 => Header::Array(length),
+            5 => Header::Map(length),
+            7 if first & 31 < 24 => Header::Simple(first & 31),
+            _ => return None,
+        };
+        self.rest = rest;
+        Some(header)
+    }
+
+    fn any_header(&mut self) -> Result<Header> {
         let offset = self.offset();
         ciborium_ll::Decoder::from(&mut self.rest).pull().map_err(|error| match error {
             ciborium_ll::Error::Io(_) => Reason::new(TRUNCATED),
@@ -140,7 +178,24 @@ impl<'de> Decoder<'de> {
     }
 
     /// Reads a header, after any tags with which other encoders annotate values.
+    #[inline]
     fn item(&mut self) -> Result<Header> {
+        self.common_header().map_or_else(|| self.tagged_item(), Ok)
+    }
+
+    #[inline(always)]
+    fn next_integer<N: TryFrom<u128> + TryFrom<i128>>(&mut self) -> Result<N> {
+        let header = match self.common_header() {
+            Some(Header::Positive(number)) => {
+                return N::try_from(u128::from(number)).map_err(|_| Reason::new(OUT_OF_RANGE));
+            }
+            Some(header) => header,
+            None => self.tagged_item()?,
+        };
+        self.integer(header)
+    }
+
+    fn tagged_item(&mut self) -> Result<Header> {
         for _ in self.depth.containers..=self.depth.max {
             match self.header()? {
                 Header::Tag(tag) if take(&mut self.wants_tag) => return Ok(Header::Positive(tag)),
@@ -260,9 +315,9 @@ fn mismatch(found: Header, expected: &str) -> Reason {
 
 macro_rules! integers {
     ($visit:ident: $($method:ident)*) => {$(
+        #[inline]
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-            let header = self.item()?;
-            visitor.$visit(self.integer(header)?)
+            visitor.$visit(self.next_integer()?)
         }
     )*};
 }

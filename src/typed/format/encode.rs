@@ -4,7 +4,7 @@
 
 use std::mem::take;
 
-use bytes::BufMut;
+use bytes::BytesMut;
 use ciborium_ll::{Header, simple, tag};
 use serde::ser::{self, Serialize, Serializer};
 
@@ -19,7 +19,28 @@ pub(super) trait Sink {
     /// False if the sink is used on a stack that has room for the deepest value.
     const GROWS_STACK: bool = true;
 
-    fn header(&mut self, header: Header);
+    #[inline]
+    fn header(&mut self, header: Header) {
+        // This is several times faster than ciborium, which gets the rare headers.
+        let (major, number) = match header {
+            Header::Positive(number) => (0, number),
+            Header::Negative(number) => (1 << 5, number),
+            Header::Bytes(Some(length)) => (2 << 5, length as u64),
+            Header::Text(Some(length)) => (3 << 5, length as u64),
+            Header::Array(Some(length)) => (4 << 5, length as u64),
+            Header::Map(Some(length)) => (5 << 5, length as u64),
+            Header::Simple(simple) => (7 << 5, simple.into()),
+            _ => return self.bytes(rare_header(header, &mut [0; 9])),
+        };
+        let [a, b, c, d, e, f, g, h] = number.to_be_bytes();
+        match number {
+            ..24 => self.bytes(&[major | h]),
+            24..=0xff => self.bytes(&[major | 24, h]),
+            0x100..=0xffff => self.bytes(&[major | 25, g, h]),
+            0x1_0000..=0xffff_ffff => self.bytes(&[major | 26, e, f, g, h]),
+            _ => self.bytes(&[major | 27, a, b, c, d, e, f, g, h]),
+        }
+    }
 
     fn bytes(&mut self, bytes: &[u8]);
 
@@ -38,14 +59,24 @@ pub(super) trait Sink {
     }
 }
 
-impl<B: BufMut> Sink for B {
-    fn header(&mut self, header: Header) {
-        let written = ciborium_ll::Encoder::from(self.writer()).push(header);
-        debug_assert!(written.is_ok(), "the buffer grows as needed");
-    }
+fn rare_header(header: Header, buffer: &mut [u8; 9]) -> &[u8] {
+    let mut rest = &mut buffer[..];
+    ciborium_ll::Encoder::from(&mut rest).push(header).expect("a header has at most 9 bytes");
+    let unused = rest.len();
+    &buffer[..buffer.len() - unused]
+}
 
+impl Sink for Vec<u8> {
+    #[inline]
     fn bytes(&mut self, bytes: &[u8]) {
-        self.put_slice(bytes);
+        self.extend_from_slice(bytes);
+    }
+}
+
+impl Sink for BytesMut {
+    #[inline]
+    fn bytes(&mut self, bytes: &[u8]) {
+        self.extend_from_slice(bytes);
     }
 }
 
@@ -59,6 +90,7 @@ pub(super) struct Found {
 }
 
 /// Writes `value` to `sink`.
+#[inline]
 pub(super) fn encode(
     value: &impl Serialize,
     sink: &mut impl Sink,

@@ -30,6 +30,7 @@ const ODD_NAME: &[u8] = b"\x64\x00?x\x7f";
 const ODD_NUMBER: &[u8] = b"\xfa\x12\x34\x56\x78";
 
 /// Checks that `value` holds everything that `decoder` read for it.
+#[inline]
 pub(super) fn check<T: Serialize + DeserializeOwned>(
     value: &T,
     decoder: &Decoder<'_>,
@@ -37,9 +38,14 @@ pub(super) fn check<T: Serialize + DeserializeOwned>(
     if let Some(number) = decoder.seen.rounded {
         return Err(rounded(number));
     }
-    if !decoder.seen.possible_loss {
-        return Ok(());
-    }
+    if decoder.seen.possible_loss { check_by_encoding(value, decoder) } else { Ok(()) }
+}
+
+#[inline(never)]
+fn check_by_encoding<T: Serialize + DeserializeOwned>(
+    value: &T,
+    decoder: &Decoder<'_>,
+) -> Result<(), Reason> {
     let mut output = Vec::with_capacity(decoder.input.len());
     let is_encoded = encode(value, &mut output, STATE_DEPTH_MAX).is_ok();
     if is_encoded && output == decoder.input {

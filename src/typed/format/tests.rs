@@ -365,3 +365,28 @@ fn the_digest_matches_the_golden_value() {
     let value = (json!({ "a longer key": [1, -2, 0.5, true] }), u128::MAX, Ok::<_, ()>(Some(())));
     assert_eq!(digest(&value), Some(12_495_590_918_755_827_157));
 }
+
+#[test]
+fn headers_are_written_and_read_as_ciborium_does() {
+    use ciborium_ll::Header::{Array, Bytes, Float, Map, Negative, Positive, Simple, Tag, Text};
+    for number in [0, 23, 24, 0xff, 0x100, 0xffff, 0x1_0000, 0xffff_ffff, 1 << 32, u64::MAX] {
+        let numbers = [
+            Positive(number),
+            Negative(number),
+            Tag(number),
+            Simple(number as u8),
+            Float(number as f64),
+        ];
+        for header in
+            numbers.into_iter().chain([Bytes, Text, Array, Map].map(|it| it(Some(number as usize))))
+        {
+            let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+            super::encode::Sink::header(&mut ours, header);
+            ciborium_ll::Encoder::from(&mut theirs).push(header).unwrap();
+            assert_eq!(ours, theirs);
+            let dialect = Dialect { has_some_tags: false, null_is_unit: false };
+            assert_eq!(Decoder::new(&ours, dialect, 1).header().unwrap(), header);
+            assert!(Decoder::new(&ours[..ours.len() - 1], dialect, 1).header().is_err());
+        }
+    }
+}

@@ -55,6 +55,8 @@ pub mod run;
 mod runner;
 #[cfg(feature = "server")]
 pub mod scope;
+#[doc(hidden)]
+pub mod script;
 pub mod sealed;
 pub mod sessions;
 pub mod settings;

@@ -34,8 +34,6 @@ mod full;
 mod hangs;
 mod machines;
 mod routing;
-#[doc(hidden)]
-pub mod script;
 mod spread;
 #[cfg(feature = "server")]
 mod tenancy;
@@ -113,7 +111,7 @@ impl Report {
 
 /// A scheduled action.
 #[derive(Clone, Copy, Debug)]
-enum Due {
+pub(crate) enum Due {
     Fault(Fault),
     Restart(usize),
     Resume(usize),
@@ -166,12 +164,12 @@ pub(super) trait ScopeClients {
 type MakeClients<'a, W> =
     dyn Fn(&W, &Net, &Rc<RefCell<Cluster>>) -> Option<Box<dyn ScopeClients>> + 'a;
 
-struct Driver<W: Workload> {
-    world: World,
+pub(crate) struct Driver<W: Workload> {
+    pub(crate) world: World,
     net: Net,
-    cluster: Rc<RefCell<Cluster>>,
-    checks: Checks,
-    programs: Programs,
+    pub(crate) cluster: Rc<RefCell<Cluster>>,
+    pub(crate) checks: Checks,
+    pub(crate) programs: Programs,
     operators: Rc<Operators>,
     /// Set if the nodes run a balancer.
     #[cfg(feature = "server")]
@@ -180,7 +178,7 @@ struct Driver<W: Workload> {
     /// Special-purpose clients, which work beside `clients` or in their place.
     users: Option<Box<dyn ScopeClients>>,
     workload: Rc<RefCell<W>>,
-    settings: Settings,
+    pub(crate) settings: Settings,
     agenda: BTreeMap<(Duration, u64), Due>,
     agenda_count: u64,
     /// Nodes that lose power when their disk is next being modified, and their downtimes.
@@ -241,7 +239,7 @@ fn new_world(plan: &Plan, story: bool) -> World {
 }
 
 impl<W: Workload> Driver<W> {
-    fn new(world: &World, plan: &Plan, make: &dyn Fn(&Settings, &World) -> W) -> Self {
+    pub(crate) fn new(world: &World, plan: &Plan, make: &dyn Fn(&Settings, &World) -> W) -> Self {
         Self::with(world, plan, make(&plan.settings, world), Programs::default())
     }
 
@@ -304,7 +302,7 @@ impl<W: Workload> Driver<W> {
     }
 
     /// Runs all phases, and ends the world.
-    fn report(&mut self, plan: &Plan, story: bool) -> Report {
+    pub(crate) fn report(&mut self, plan: &Plan, story: bool) -> Report {
         let world = self.world.clone();
         let failure = if story {
             self.net.tell_arrivals();
@@ -523,7 +521,7 @@ impl<W: Workload> Driver<W> {
         Duration::from_secs(120) + 200 * self.settings.election_timeout()
     }
 
-    fn nodes(&self) -> usize {
+    pub(crate) fn nodes(&self) -> usize {
         self.settings.nodes as usize
     }
 
@@ -537,7 +535,11 @@ impl<W: Workload> Driver<W> {
     }
 
     /// Runs until the time `until`, or until `done` holds. Returns true if `done` held.
-    fn advance(&mut self, until: Duration, done: &dyn Fn(&Self) -> bool) -> Result<bool, Failure> {
+    pub(crate) fn advance(
+        &mut self,
+        until: Duration,
+        done: &dyn Fn(&Self) -> bool,
+    ) -> Result<bool, Failure> {
         const STEPS_PER_LOOK: u32 = 32;
         let (mut polls_now, mut steps) = (0, 0);
         loop {
@@ -616,7 +618,7 @@ impl<W: Workload> Driver<W> {
         Ok(())
     }
 
-    fn perform(&mut self, due: Due) {
+    pub(crate) fn perform(&mut self, due: Due) {
         match due {
             Due::Fault(fault) => self.inflict(fault),
             Due::Restart(at) => self.restart(at),

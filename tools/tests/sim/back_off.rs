@@ -6,7 +6,7 @@ use std::time::Duration;
 use coracle_engine::limits::{BACK_OFF_TIMEOUTS_MAX, BACK_OFF_TIMEOUTS_MIN};
 use coracle_tools::sim::Settings;
 use coracle_tools::sim::plan::{Fault, Who};
-use coracle_tools::sim::run::script::Script;
+use coracle_tools::sim::script::Script;
 
 /// Three nodes with six idle shards, and no random faults. The election timeout is one second.
 pub(super) const SETTINGS: &str = "

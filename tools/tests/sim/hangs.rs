@@ -4,7 +4,7 @@ use bytes::Bytes;
 use coracle_engine::core::{Committed, Consistency, Pending};
 use coracle_engine::{ProposeError, QueryError, ShardId};
 use coracle_tools::sim::durable;
-use coracle_tools::sim::run::script::Script;
+use coracle_tools::sim::script::Script;
 use coracle_tools::sim::settings::{Settings, TierSettings};
 use futures_util::FutureExt;
 
@@ -87,13 +87,11 @@ fn a_command_that_is_slow_on_all_voters_is_answered_by_the_same_leader() {
 }
 
 #[test]
-fn a_slow_query_is_answered_and_one_that_hangs_is_redirected() {
-    for (timeouts, is_answered) in [(15, true), (100, false)] {
-        let mut shard = Scenario::start(3);
-        shard.0.hang(0, timeouts);
-        let read = shard.read(0, Consistency::Linearizable);
-        assert_ne!(shard.leader_after(12), 0);
-        shard.leader_after(20);
-        assert_eq!(read.now_or_never().unwrap().is_ok(), is_answered);
-    }
+fn a_slow_query_is_answered_although_its_replica_hands_over() {
+    let mut shard = Scenario::start(3);
+    shard.0.hang(0, 30);
+    let read = shard.read(0, Consistency::Linearizable);
+    assert_ne!(shard.leader_after(12), 0);
+    shard.leader_after(20);
+    read.now_or_never().unwrap().unwrap();
 }

@@ -3,7 +3,7 @@
 use coracle_testkit::seeds::{assert_reached, seeds};
 use coracle_tools::sim::Settings;
 use coracle_tools::sim::plan::{Bits, Fault, How, Plan, Timed, Who};
-use coracle_tools::sim::run::script::run_for_members;
+use coracle_tools::sim::script::run_for_members;
 
 use super::back_off::SETTINGS;
 

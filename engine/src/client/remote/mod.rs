@@ -22,6 +22,7 @@ use futures_util::stream::{self, Stream};
 use futures_util::{FutureExt, StreamExt};
 
 use self::responses::{failed, of_batch, of_query, of_verification};
+use self::rounds::{Pace, Queries};
 use self::window::{Load, Verdict, Window};
 use crate::client::command::Consistency;
 use crate::client::handle::CoreHandle;
@@ -107,7 +108,9 @@ impl ClientService {
         received: BytesMut,
     ) -> io::Result<()> {
         let (mut arrivals, mut requests) = (pin!(receive(reader, received)), VecDeque::new());
-        let (mut window, mut out) = (Window::new(self.core.view().node), BytesMut::new());
+        let clock = env.clone();
+        let pace = Pace::new(move || clock.now());
+        let (mut window, mut out) = (Window::new(self.core.view().node, pace), BytesMut::new());
         let has_room = |out: &BytesMut| out.len() < RECEIVE_CHUNK_BYTES;
         let mut receiving_since = None;
         loop {
@@ -254,10 +257,13 @@ impl ClientService {
         let Some(queries) = round else {
             return window.push_query(id, shard, self.core.query_here(shard, payload, consistency));
         };
-        let (env, load) = (env.clone(), Load { bytes: queries.packed_bytes(), ..Load::QUERY });
-        let clock = Box::new(move || env.now());
-        let responses = rounds::query(self.core.clone(), clock, id, shard, queries, consistency);
-        window.push(shard, load, responses);
+        let load = Load { bytes: queries.packed_bytes(), ..Load::QUERY };
+        let (core, pace) = (self.core.clone(), window.pace.clone());
+        window.push(
+            shard,
+            load,
+            Queries { core, pace, id, shard, rest: queries, consistency }.run(),
+        );
     }
 
     fn propose_round(&self, id: u64, shard: ShardId, commands: Payloads, window: &mut Window) {

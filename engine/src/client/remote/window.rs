@@ -17,7 +17,7 @@ use futures_util::stream::{FuturesUnordered, StreamFuture};
 use futures_util::{FutureExt, StreamExt};
 
 use super::responses::{failed, of_proposal, of_query};
-use super::rounds::Responses;
+use super::rounds::{Pace, Responses};
 use crate::client::command::Committed;
 use crate::durable::history::Read;
 use crate::durable::{HistorySource, Lanes};
@@ -88,6 +88,7 @@ pub(super) struct Window {
     pub(super) now: Duration,
     /// Whether the client understands reports that its requests are arriving slowly.
     pub(super) wants_progress: bool,
+    pub(super) pace: Rc<Pace>,
     load: Load,
     shards: BTreeMap<ShardId, Busy>,
     proposals: Calls<Committed, ProposeError>,
@@ -105,9 +106,10 @@ pub(super) struct Window {
 }
 
 impl Window {
-    pub(super) fn new(node: NodeId) -> Self {
+    pub(super) fn new(node: NodeId, pace: Rc<Pace>) -> Self {
         Self {
             node,
+            pace,
             now: Duration::ZERO,
             wants_progress: false,
             load: Load::default(),

@@ -78,6 +78,8 @@ mod status {
 /// reply follows it.
 pub(crate) const APPLIED_BYTE: u8 = VERSION | status::APPLIED;
 
+pub(crate) const MALFORMED_BYTE: u8 = VERSION | status::MALFORMED;
+
 /// Returns `false` if no session keeps the inner machine's reply to this entry.
 pub(crate) fn may_keep_reply(entry: &[u8]) -> bool {
     Entry::has_prefix(entry) && !matches!(entry[0], VERSION | COMMAND_BYTE)
@@ -292,6 +294,14 @@ impl SessionReply {
         reply
             .first()
             .is_some_and(|byte| (APPLIED_BYTE..=VERSION | status::REPLY_GONE).contains(byte))
+    }
+
+    /// Returns the state machine's part of an encoded [`SessionReply::Applied`].
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn strip_applied(reply: &[u8]) -> Option<&[u8]> {
+        reply.strip_prefix(&[APPLIED_BYTE])
     }
 
     /// Decodes a reply that [is applied](Self::is_applied).

@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use crate::digests::Digest;
 use crate::hook::{HookCall, HookTimes, LeaderHook};
 use crate::layers::Layer;
-use crate::layers::forward::{Framing, apply_inner};
+use crate::layers::forward::{Framing, apply_inner, prepend};
 use crate::layers::session::codec::{APPLIED_BYTE, Entry, SessionReply, VERSION};
 use crate::layers::session::ordered::{CommandHeader, OrderedEntry, RequestHeader};
 use crate::layers::session::table::{Admission, Table};
@@ -15,6 +15,7 @@ use crate::layers::session::{Owner, RequestId, SessionId, SessionLimits};
 use crate::layers::snapshots::Snapshots;
 use crate::layers::stack::why_dropped;
 use crate::limits::SESSION_RUN_ENTRIES_MAX;
+use crate::state_machine::replies::RunReplies;
 use crate::versions::Schema;
 use crate::{
     Apply, ApplyRun, LogIndex, Restore, SnapshotError, SnapshotStream, StateMachine, Term,
@@ -193,31 +194,50 @@ impl<M: StateMachine> Sessions<M> {
             Admission::Apply => {
                 let payload = entry.payload.slice(header.bytes..);
                 let inner = apply_inner(&mut self.machine, entry, &payload, APPLIED_BYTE, reply);
-                session.applied(header, inner);
+                session.applied(header.request, inner);
             }
             refused => refusal(refused).encode(reply),
         }
     }
 
+    /// Returns the header of the next entry, if it can start [a run](Self::apply_requests). A sweep
+    /// makes room for replies, so every replica must sweep between the same entries.
+    fn first_request(&self, run: &ApplyRun<'_>) -> Option<RequestHeader> {
+        RequestHeader::decode(run.peek().next()?).filter(|_| self.table.next_expired().is_none())
+    }
+
     /// Applies the leading ordered requests of `run` that belong to one session, with a single
-    /// lookup. `header` is that of the first. Returns `None` if the time is up.
+    /// lookup. `header` is that of the first. `keep` is like [`RunReplies::offer`]. Returns `None` if
+    /// the run must end.
+    #[inline]
     fn apply_requests(
         &mut self,
         mut header: RequestHeader,
         run: &mut ApplyRun<'_>,
         reply: &mut BytesMut,
+        mut keep: impl FnMut(Option<u8>, &[u8]) -> bool,
     ) -> Option<()> {
-        let (shard, term, (mut index, mut entry)) = (run.shard(), run.term(), run.next()?);
+        let (mut index, mut entry) = run.next()?;
         let Some(mut session) = self.table.use_ordered(index, header.session) else {
-            return Some(());
+            SessionReply::UnknownSession.encode(reply);
+            return keep(None, reply).then(|| reply.clear());
         };
         loop {
-            if matches!(session.admit(index, header), Admission::Apply) {
-                let payload = &run.share(&entry[header.bytes..]);
-                self.machine.apply(Apply { shard, index, term, payload }, reply);
-                session.applied(header, reply);
-                reply.clear();
+            match session.admit(index, header) {
+                Admission::Apply => {
+                    self.machine.apply_borrowed(run, &entry[header.bytes..], reply);
+                    session.applied(header.request, reply);
+                    if !keep(Some(APPLIED_BYTE), reply) {
+                        prepend(APPLIED_BYTE, reply);
+                        return None;
+                    }
+                }
+                refused => {
+                    refusal(refused).encode(reply);
+                    keep(None, reply).then_some(())?;
+                }
             }
+            reply.clear();
             match run.peek().next().and_then(RequestHeader::decode) {
                 Some(next) if next.session == header.session => header = next,
                 _ => return Some(()),
@@ -229,11 +249,8 @@ impl<M: StateMachine> Sessions<M> {
     /// Applies the leading entries of `run` that can be handled as a group. `head` is the first of
     /// them. Returns `true` if the whole group was consumed.
     fn apply_group(&mut self, head: &[u8], run: &mut ApplyRun<'_>, scratch: &mut BytesMut) -> bool {
-        // A sweep makes room for replies, so every replica must sweep between the same entries.
-        if let Some(header) = RequestHeader::decode(head)
-            && self.table.next_expired().is_none()
-        {
-            return self.apply_requests(header, run, scratch).is_some();
+        if let Some(header) = self.first_request(run) {
+            return self.apply_requests(header, run, scratch, |_, _| true).is_some();
         }
         let entries = run.peek().take(SESSION_RUN_ENTRIES_MAX);
         let command = CommandHeader::decode(head)
@@ -295,6 +312,20 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         while let Some(head) = run.peek().next()
             && self.apply_group(head, run, scratch)
         {}
+    }
+
+    fn apply_answered(
+        &mut self,
+        run: &mut ApplyRun<'_>,
+        replies: &mut RunReplies,
+        scratch: &mut BytesMut,
+    ) {
+        match self.first_request(run) {
+            Some(first) => {
+                _ = self.apply_requests(first, run, scratch, |status, it| replies.offer(status, it))
+            }
+            None => run.answer_each(self, replies, scratch),
+        }
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {
@@ -363,14 +394,13 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
 
     fn schema(&self) -> Schema {
         let framing = self.framing;
-        self.machine.schema().inside(move |entry| {
-            let header_bytes = framing
+        let header_bytes = move |entry: &[u8]| {
+            framing
                 .header_bytes(entry)
                 .or_else(|| Some(RequestHeader::decode(entry)?.bytes))
-                .or_else(|| Some(CommandHeader::decode(entry)?.bytes));
-            if let Some(bytes) = header_bytes {
-                return Ok(Some(entry.slice(bytes..)));
-            }
+                .or_else(|| Some(CommandHeader::decode(entry)?.bytes))
+        };
+        self.machine.schema().after_header(header_bytes, move |entry| {
             match Entry::decode_owned(entry).map(|(entry, _)| entry) {
                 Ok(
                     Entry::Plain(payload)

@@ -146,8 +146,8 @@ use std::fmt;
 
 pub use bounds::SessionLimits;
 pub use client::{Answer, BeginError, ClientSession, OpenError, RequestError};
-pub(crate) use codec::may_keep_reply;
 pub use codec::{Entry, Malformed, SessionReply};
+pub(crate) use codec::{MALFORMED_BYTE, may_keep_reply};
 pub use machine::Sessions;
 pub use ordered::OrderedEntry;
 pub use owner::Owner;

@@ -211,7 +211,7 @@ pub(super) struct RequestHeader {
 }
 
 impl RequestHeader {
-    #[inline]
+    #[inline(always)]
     pub(super) fn decode(entry: &[u8]) -> Option<Self> {
         let (&kind, mut rest) = entry.split_first()?;
         let (session, request, first) = match kind {

@@ -216,6 +216,15 @@ fn a_full_window_of_calls_keeps_its_replies_across_a_restart() {
     }
 }
 
+#[test]
+fn calls_have_the_small_window_while_the_shard_is_short_of_room() {
+    let mut shard = Shard::with_session();
+    let shard_bytes = 2 * SESSION_WINDOW_MAX * SESSION_REPLY_COST_BYTES;
+    shard.apply(Entry::Configure(SessionLimits { shard_bytes, ..Default::default() }).encode());
+    shard.apply_run(&calls(SESSION, 1, 1, 2 * SESSION_WINDOW_MAX as usize));
+    assert_eq!(shard.machine.machine().applied.len() as u64, SESSION_WINDOW_MAX);
+}
+
 /// A few consecutive entries of a log that starts with [`many_sessions`].
 fn stretch() -> impl Strategy<Value = Vec<Bytes>> {
     let session = || (2..5_u64).prop_map(SessionId);

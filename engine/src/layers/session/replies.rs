@@ -5,9 +5,6 @@ use std::collections::VecDeque;
 use crate::layers::session::RequestId;
 use crate::limits::SESSION_REPLY_COST_BYTES;
 
-/// The memory that a reply takes besides its bytes. Replicas must agree on it.
-pub(super) const OVERHEAD_BYTES: u64 = 24;
-
 /// Unused memory that is not worth freeing.
 const SLACK_BYTES: usize = 256;
 
@@ -60,7 +57,7 @@ impl Replies {
     }
 
     /// Adds the reply to a new request.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn insert(&mut self, request: RequestId, reply: Option<&[u8]>) {
         let length = reply.map(|reply| reply.len() as u32);
         let kept = Kept { request, start: self.bytes.len(), length };
@@ -69,8 +66,13 @@ impl Replies {
         if self.last() < Some(request) {
             self.index.push_back(kept);
         } else {
-            self.index.insert(self.index.partition_point(|it| it.request < request), kept);
+            self.insert_earlier(kept);
         }
+    }
+
+    #[cold]
+    fn insert_earlier(&mut self, kept: Kept) {
+        self.index.insert(self.index.partition_point(|it| it.request < kept.request), kept);
     }
 
     /// Removes the last request if its reply was not cached, and returns whether it did.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! first <= id of each reply              every session is in `by_use` once, and nothing else is
-//! used_ms <= clock_ms                    `kept` is the sum over all sessions
+//! used_ms <= clock_ms                    `kept_bytes` is the sum over all sessions
 //! ```
 
 use std::cmp::Ordering;
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use crate::LogIndex;
 use crate::layers::session::bounds::SessionLimits;
 use crate::layers::session::ordered::RequestHeader;
-use crate::layers::session::replies::{OVERHEAD_BYTES, Replies};
+use crate::layers::session::replies::Replies;
 use crate::layers::session::{Owner, RequestId, SessionId};
 use crate::limits::{
     SESSION_CALLS_MAX, SESSION_REPLY_COST_BYTES, SESSION_TICKS_PER_TIMEOUT, SESSION_WINDOW_MAX,
@@ -46,30 +46,10 @@ impl Session {
     }
 }
 
-/// The replies of all sessions.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Kept {
-    count: u64,
-    /// The bytes that count towards the limits.
-    cost: u64,
-}
-
-impl Kept {
-    fn add(&mut self, replies: &Replies) {
-        self.count += replies.len() as u64;
-        self.cost += replies.cost();
-    }
-
-    fn subtract(&mut self, replies: &Replies) {
-        self.count -= replies.len() as u64;
-        self.cost -= replies.cost();
-    }
-}
-
 /// A session that one or more consecutive entries use.
 pub(super) struct InUse<'a> {
     session: &'a mut Session,
-    kept: &'a mut Kept,
+    kept_bytes: &'a mut u64,
     limits: &'a SessionLimits,
 }
 
@@ -80,9 +60,9 @@ impl InUse<'_> {
         self.session.used = index;
         if first > self.session.first {
             self.session.first = first;
-            self.kept.subtract(&self.session.replies);
+            *self.kept_bytes -= self.session.replies.cost();
             self.session.replies.remove_before(first);
-            self.kept.add(&self.session.replies);
+            *self.kept_bytes += self.session.replies.cost();
         }
     }
 
@@ -90,7 +70,7 @@ impl InUse<'_> {
     ///
     /// Ordered requests are applied without gaps, so the session need not record each one whose
     /// reply is not cached, only the latest. Their window is therefore larger than the configured one.
-    #[inline]
+    #[inline(always)]
     pub(super) fn admit(&mut self, index: LogIndex, header: RequestHeader) -> Admission {
         self.acknowledge(index, header.first);
         let (session, request) = (&*self.session, header.request);
@@ -102,35 +82,39 @@ impl InUse<'_> {
             Admission::Duplicate(session.replies.get(request).flatten().map(Bytes::copy_from_slice))
         } else if request.0 - last.0 > 1 || request.0 - session.first.0 >= window {
             Admission::WindowFull
-        } else if session.replies.cost() >= self.limits.session_bytes && request != session.first {
+        } else if self.lacks_room(request.0 - session.first.0) {
             Admission::RepliesFull
         } else {
             Admission::Apply
         }
     }
 
-    /// Records the reply to an ordered request that was admitted.
+    /// Returns true if a request that is `ahead` of the oldest one must wait for acknowledgements. The
+    /// large window of calls is available only while the shard has plenty of room for others.
     #[inline]
-    pub(super) fn applied(&mut self, header: RequestHeader, reply: &[u8]) {
-        if self.session.replies.pop_uncached() {
-            self.kept.count -= 1;
-            self.kept.cost -= SESSION_REPLY_COST_BYTES;
-        }
-        // Older entries must keep the same replies as they did in earlier releases.
-        let overhead = if header.is_call { OVERHEAD_BYTES } else { SESSION_REPLY_COST_BYTES };
-        self.keep(header.request, reply, overhead);
+    fn lacks_room(&self, ahead: u64) -> bool {
+        (ahead > 0 && self.session.replies.cost() >= self.limits.session_bytes)
+            || (ahead >= SESSION_WINDOW_MAX && *self.kept_bytes > self.limits.shard_bytes / 4)
     }
 
-    /// Caches a reply if the shard has room for it, counting `overhead` bytes for each reply.
-    #[inline]
-    fn keep(&mut self, request: RequestId, reply: &[u8], overhead: u64) {
-        let (Kept { count, cost }, bytes) = (*self.kept, reply.len() as u64);
-        let used = cost - count * (SESSION_REPLY_COST_BYTES - overhead);
+    /// Records the reply to an ordered request that was admitted.
+    #[inline(always)]
+    pub(super) fn applied(&mut self, request: RequestId, reply: &[u8]) {
+        if self.session.replies.pop_uncached() {
+            *self.kept_bytes -= SESSION_REPLY_COST_BYTES;
+        }
+        self.keep(request, reply);
+    }
+
+    /// Caches a reply if the shard has room for it.
+    #[inline(always)]
+    fn keep(&mut self, request: RequestId, reply: &[u8]) {
+        *self.kept_bytes += SESSION_REPLY_COST_BYTES;
+        let bytes = reply.len() as u64;
         let fits =
-            bytes <= self.limits.reply_bytes && used + bytes + overhead <= self.limits.shard_bytes;
+            bytes <= self.limits.reply_bytes && *self.kept_bytes + bytes <= self.limits.shard_bytes;
         self.session.replies.insert(request, fits.then_some(reply));
-        self.kept.count += 1;
-        self.kept.cost += SESSION_REPLY_COST_BYTES + if fits { bytes } else { 0 };
+        *self.kept_bytes += if fits { bytes } else { 0 };
     }
 }
 
@@ -160,7 +144,7 @@ pub(crate) struct Table {
     /// The sessions, indexed by their last use. An entry uses at most one session. The key of the
     /// last one may be an earlier use, which keeps its consecutive entries cheap.
     by_use: BTreeMap<LogIndex, SessionId>,
-    kept: Kept,
+    kept_bytes: u64,
 }
 
 impl PartialEq for Table {
@@ -187,7 +171,7 @@ impl Table {
 
     /// Returns the size of all cached replies in bytes, including overhead.
     pub(crate) fn kept_bytes(&self) -> u64 {
-        self.kept.cost
+        self.kept_bytes
     }
 
     /// Returns whether a request was applied and is not acknowledged yet.
@@ -207,7 +191,7 @@ impl Table {
 
     /// Adds a session from a snapshot. Returns `false` if it conflicts with an existing session.
     pub(crate) fn insert(&mut self, id: SessionId, session: Session) -> bool {
-        self.kept.add(&session.replies);
+        self.kept_bytes += session.replies.cost();
         self.update_last_key();
         self.by_use.insert(session.used, id).is_none()
             && self.sessions.insert(id, Arc::new(session)).is_none()
@@ -285,8 +269,8 @@ impl Table {
     /// Records the reply to an admitted request that has been applied.
     pub(crate) fn applied(&mut self, id: SessionId, request: RequestId, reply: &[u8]) {
         let Some(session) = self.sessions.get_mut(&id).map(Arc::make_mut) else { return };
-        let mut session = InUse { session, kept: &mut self.kept, limits: &self.limits };
-        session.keep(request, reply, SESSION_REPLY_COST_BYTES);
+        let mut session = InUse { session, kept_bytes: &mut self.kept_bytes, limits: &self.limits };
+        session.keep(request, reply);
     }
 
     /// Returns true if an ordered entry with this number is applied or acknowledged.
@@ -394,7 +378,7 @@ impl Table {
         }
         let session = Arc::make_mut(self.sessions.get_mut(&id)?);
         (session.used, session.used_ms) = (index, self.clock_ms);
-        Some(InUse { session, kept: &mut self.kept, limits: &self.limits })
+        Some(InUse { session, kept_bytes: &mut self.kept_bytes, limits: &self.limits })
     }
 
     /// Like [`Table::use_at`], for an ordered request. Owned sessions accept none.
@@ -426,7 +410,7 @@ impl Table {
         self.update_last_key();
         if let Some(session) = self.sessions.remove(&id) {
             self.by_use.remove(&session.used);
-            self.kept.subtract(&session.replies);
+            self.kept_bytes -= session.replies.cost();
         }
     }
 
@@ -438,13 +422,13 @@ impl Table {
         for (used, id) in self.by_use.iter().rev().skip(1) {
             assert_eq!(self.sessions[id].used, *used);
         }
-        let mut sum = Kept::default();
+        let mut sum = 0;
         for session in self.sessions.values() {
             assert!(session.used_ms <= self.clock_ms);
             assert!(session.replies.nth(0).is_none_or(|(request, _)| request >= session.first));
-            sum.add(&session.replies);
+            sum += session.replies.cost();
         }
-        assert_eq!(sum, self.kept);
+        assert_eq!(sum, self.kept_bytes);
     }
 }
 

@@ -34,6 +34,8 @@ pub use crate::layers::fields::Malformed;
 /// The format version, stored in the high nibble of the first byte.
 pub(super) const VERSION: u8 = 0xd0;
 
+pub(crate) const MALFORMED_BYTE: u8 = VERSION | status::MALFORMED;
+
 mod kind {
     pub const PLAIN: u8 = 0;
     pub const SET: u8 = 1;

@@ -123,6 +123,7 @@ mod table;
 use std::fmt;
 
 pub use bounds::TimerLimits;
+pub(crate) use codec::MALFORMED_BYTE;
 pub use codec::{Entry, Malformed, TimerReply};
 pub use machine::Timers;
 

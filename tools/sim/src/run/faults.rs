@@ -73,7 +73,7 @@ impl<W: Workload> Driver<W> {
         true
     }
 
-    pub(super) fn inflict(&mut self, fault: Fault) {
+    pub(crate) fn inflict(&mut self, fault: Fault) {
         let millis = Duration::from_millis;
         if self.inflict_on_machines(fault) || !self.do_inflict(fault, millis) {
             return;
@@ -258,7 +258,7 @@ impl<W: Workload> Driver<W> {
 
     /// Restarts a node. If syncs fail during startup, a replica may find no usable snapshot and
     /// become damaged, so such errors are cleared first unless the cluster can spare the node.
-    pub(super) fn restart(&self, at: usize) {
+    pub(crate) fn restart(&self, at: usize) {
         let fails = self.cluster.borrow().device(at).will_fail(OpKind::Sync);
         if fails && !self.may_damage(at) {
             self.cluster.borrow().device(at).heal();

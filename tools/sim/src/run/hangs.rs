@@ -43,7 +43,7 @@ impl<W: Workload> Driver<W> {
         Err(self.failure("hang", message))
     }
 
-    pub(super) fn hang_machines(&self, at: usize, duration: Duration) {
+    pub(crate) fn hang_machines(&self, at: usize, duration: Duration) {
         self.host().inspect(|host| host.hang(NodeId(at as u64 + 1), duration));
     }
 

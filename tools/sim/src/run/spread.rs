@@ -30,7 +30,7 @@ enum Targets {
 
 impl<W: Workload> Driver<W> {
     /// Checks leader balancing. Called once all nodes are back and have converged.
-    pub(super) fn leaders_must_spread(&mut self) -> Result<(), Failure> {
+    pub(crate) fn leaders_must_spread(&mut self) -> Result<(), Failure> {
         // Priorities override balancing.
         if !self.settings.spread_leaders || self.settings.priorities.iter().any(|own| *own != 0) {
             return Ok(());
@@ -67,7 +67,7 @@ impl<W: Workload> Driver<W> {
     }
 
     /// Returns true if a node failed so often that another node backed off from it.
-    pub(super) fn kept_failing(&self, at: usize) -> bool {
+    pub(crate) fn kept_failing(&self, at: usize) -> bool {
         self.checks.was_backed_off(NodeId(at as u64 + 1))
     }
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 use coracle_engine::ShardId;
 use coracle_engine::core::CoreHandle;
 
-use super::{Driver, Due, Failure, Report};
 use crate::batches::Batches;
 use crate::durable_model::Host;
 use crate::plan::{Fault, Plan};
+use crate::run::{Driver, Due, Failure, Report};
 use crate::settings::Settings;
 use crate::world::World;
 
