@@ -64,7 +64,7 @@ pub struct Producer {
     progress: Arc<Progress>,
     window: usize,
     sent: Total,
-    /// What had been sent before each round, from the oldest one that may be unfinished.
+    /// The totals before each round, from the oldest one that may be unfinished.
     starts: VecDeque<Total>,
 }
 

@@ -48,7 +48,7 @@ type Reached<E> = Result<Rc<Connection<E>>, String>;
 /// A connection attempt, shared by all requests that need it.
 type Dial<E> = Shared<LocalBoxFuture<'static, Reached<E>>>;
 
-/// What is known about a seed, or about a port above one.
+/// The history of a seed, or of a port above one.
 #[derive(Clone, Copy, Default)]
 struct Entrance {
     /// The core that answered last.

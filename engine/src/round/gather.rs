@@ -200,3 +200,27 @@ impl Lanes {
         Some(Pending::in_round(completion, 0))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    #[test]
+    fn calls_join_a_round_until_it_is_taken_or_another_proposal_is_posted() {
+        let (lanes, rounds, shard) = (Lanes::new(), RefCell::new(Vec::new()), ShardId(3));
+        let post = |calls, responder| rounds.borrow_mut().push((calls, responder));
+        let gathers = |payload: &[u8]| lanes.gather(shard, payload, &post).is_some();
+        let take = || rounds.borrow_mut().remove(0).0.close();
+        let payloads: Payloads = (0..20).map(|length| Vec::from_iter(0..length)).collect();
+
+        assert!(!(0..WAITING_MIN).any(|_| gathers(b"alone")));
+        assert!(payloads.iter().all(gathers));
+        lanes.note_posted(shard);
+        assert!(payloads.iter().all(gathers));
+        assert_eq!([take(), take()], [payloads.clone(), payloads.clone()]);
+        assert!(payloads.iter().all(gathers));
+        assert_eq!(take(), payloads);
+    }
+}

@@ -19,7 +19,7 @@ use super::limits::{
 use super::{PLAIN, Reason, Unchecked};
 use crate::versions;
 
-/// What a suspended encoder does next.
+/// The next action of a suspended encoder.
 #[derive(Clone, Copy, PartialEq)]
 enum Order {
     Continue,
