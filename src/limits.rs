@@ -321,6 +321,9 @@ pub(crate) const CLIENT_THREADS_MAX: usize = 16;
 /// Time that a client waits for an advertised address before it also searches behind its seeds.
 pub(crate) const CLIENT_SEARCH_DELAY: Duration = Duration::from_millis(50);
 
+/// Time that a search has to find a core's own port, before the client settles for a relay.
+pub(crate) const CLIENT_RELAY_DELAY: Duration = Duration::from_millis(250);
+
 /// Dials per search at an address that has always led to one core. They expose a load balancer.
 pub(crate) const CLIENT_SEARCH_DIALS_MIN: usize = 2;
 

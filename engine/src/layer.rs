@@ -99,3 +99,10 @@ impl FromStr for Layer {
         Self::ALL.into_iter().find(|layer| layer.name() == name).ok_or("unknown layer")
     }
 }
+
+/// Returns false if `reply` is certainly not that to a payload which a layer has dropped. Such a reply
+/// has only status bytes, and ends with that of sessions or timers for a malformed entry.
+#[inline]
+pub(crate) const fn may_be_dropped(reply: &[u8]) -> bool {
+    matches!(reply, [0xd8 | 0xe9] | [0xd0..=0xff, .., 0xd8 | 0xe9])
+}

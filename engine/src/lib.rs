@@ -11,6 +11,7 @@ pub mod balancer;
 mod batch;
 mod cancel;
 mod client;
+mod committed;
 mod compat;
 pub mod core;
 pub mod digests;

@@ -55,6 +55,15 @@ pub const REMOTE_QUERIES_MAX: usize = 64;
 /// Maximum number of proposals in the rounds that a remote client has in flight on a connection.
 pub(crate) const REMOTE_CALLS_MAX: usize = 16 << 10;
 
+/// Reply bytes after which a step of a round of queries ends.
+pub(crate) const QUERY_STEP_BYTES: usize = 256 << 10;
+
+/// Time after which a step of a round of queries ends.
+pub(crate) const QUERY_STEP_TIME: Duration = Duration::from_micros(500);
+
+/// Requests that a shard may have in flight although other shards have filled the connection.
+pub(crate) const REMOTE_SHARD_REQUESTS: usize = 8;
+
 /// Time for which a shard may answer nothing before a full connection refuses its further requests.
 pub(crate) const REMOTE_STUCK_AFTER: Duration = Duration::from_millis(250);
 

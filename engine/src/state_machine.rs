@@ -105,7 +105,8 @@ pub trait SnapshotStream {
         false
     }
 
-    /// Returns whether queries should wait too, while the stream [is behind](Self::is_behind).
+    /// Returns whether queries and new proposals should wait too, while the stream
+    /// [is behind](Self::is_behind).
     ///
     /// This is a hint: the state machine must still answer a query that reaches it. A stream that
     /// wraps another one should forward the call. The default is `false`.

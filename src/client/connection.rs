@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::BytesMut;
+use coracle_engine::CoreId;
 use coracle_engine::env::{StreamReader, StreamWriter};
 use coracle_engine::limits::{CONNECT_TIMEOUT, SILENCE_TIMEOUTS};
 use coracle_engine::wire::client::{
@@ -26,6 +27,8 @@ pub(super) struct Connection<E: ClientEnv> {
     env: E,
     /// The description that the remote core sent in the handshake.
     pub(super) peer: Box<Description>,
+    /// The host and port that were dialed.
+    pub(super) address: (String, u16),
     /// The socket, until [`Connection::run`] takes it.
     stream: Cell<Option<(E::Reader, E::Writer)>>,
     pub(super) requests: Rc<Requests>,
@@ -37,7 +40,13 @@ pub(super) struct Connection<E: ClientEnv> {
 }
 
 impl<E: ClientEnv> Connection<E> {
-    pub(super) async fn open(env: &E, host: &str, port: u16) -> io::Result<Self> {
+    /// Connects to the core at an address, or through it to the core `behind` it on the same node.
+    pub(super) async fn open(
+        env: &E,
+        host: &str,
+        port: u16,
+        behind: Option<CoreId>,
+    ) -> io::Result<Self> {
         let mut stream = Err(io::ErrorKind::AddrNotAvailable.into());
         for address in env.resolve(host, port).await? {
             stream = env.connect(&address, CONNECT_TIMEOUT).await;
@@ -49,7 +58,8 @@ impl<E: ClientEnv> Connection<E> {
         }
         let (mut reader, mut writer) = stream?;
         let greeted =
-            before(env, env.instant() + CONNECT_TIMEOUT, greet(&mut reader, &mut writer)).await;
+            before(env, env.instant() + CONNECT_TIMEOUT, greet(&mut reader, &mut writer, behind))
+                .await;
         let peer = match greeted.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into())) {
             Ok(AnyResponse::Basic(Response::Description(peer))) => peer,
             Ok(AnyResponse::Basic(Response::Failed { text, .. })) => {
@@ -67,6 +77,7 @@ impl<E: ClientEnv> Connection<E> {
         Ok(Self {
             env: env.clone(),
             peer,
+            address: (host.to_owned(), port),
             stream: Cell::new(Some((reader, writer))),
             requests: Requests::new(),
             unanswered: Cell::new(0),
@@ -153,9 +164,11 @@ impl<E: ClientEnv> Connection<E> {
 async fn greet(
     reader: &mut impl StreamReader,
     writer: &mut impl StreamWriter,
+    behind: Option<CoreId>,
 ) -> io::Result<AnyResponse> {
     let mut greeting = BytesMut::new();
-    Request::Describe.encode(DESCRIBE, &mut greeting);
+    let request = behind.map_or(AnyRequest::Basic(Request::Describe), AnyRequest::Relay);
+    request.encode(request.id(DESCRIBE), &mut greeting);
     writer.write_all(&mut vec![greeting.freeze()]).await?;
     Ok(next_response(reader, &mut BytesMut::new(), &mut |_| {}).await?.1)
 }

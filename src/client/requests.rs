@@ -85,11 +85,12 @@ impl Requests {
 
     /// Queues a copy of `each` for every payload, in one message if the node supports that.
     pub(super) fn start_round(self: &Rc<Self>, each: &Request, payloads: &Payloads) -> Call {
-        let call = self.register(self.last_id.get() + 1, payloads.len());
+        let mut call = self.register(self.last_id.get() + 1, payloads.len());
         if call.is_refused() {
             return call;
         }
         if payloads.len() > 1 && self.has_rounds() {
+            call.is_read = !matches!(each, Request::Propose(..));
             self.push(call.id, &AnyRequest::Round(each.clone(), payloads.clone()));
             return call;
         }
@@ -201,7 +202,7 @@ pub(super) struct Call {
     requests: Rc<Requests>,
     id: u64,
     is_refused: bool,
-    /// Whether the node may hold the request until a log has new commands.
+    /// Whether the node can cancel it: a read of a log, or a round of queries.
     is_read: bool,
     /// The heartbeat whose response ends the extension of the deadline.
     last_heartbeat: Option<u64>,
@@ -247,7 +248,11 @@ impl Call {
     fn leave(&self) -> Option<Waiting> {
         let requests = &self.requests;
         let waiting = requests.waiting.borrow_mut().remove(&self.id)?;
-        if self.is_read && waiting.answered == 0 && requests.has_rounds() && requests.is_open() {
+        if self.is_read
+            && waiting.answered < waiting.count
+            && requests.has_rounds()
+            && requests.is_open()
+        {
             requests.push(self.id, &AnyRequest::Cancel);
         }
         Some(waiting)

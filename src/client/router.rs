@@ -12,10 +12,11 @@
 //! | several cores, as a load balancer does | a few times per member |
 //!
 //! Core *i* is also sought *i* ports above a seed that can lead to core 0 of its node. A second
-//! connection to a core is closed, and searches that end with such duplicates become rarer.
+//! connection to a core is closed, and searches that end with such duplicates become rarer. If its own
+//! port cannot be reached at all, the connection is *relayed* by core 0.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -35,8 +36,8 @@ use super::env::{ClientEnv, before};
 use super::route::Backoff;
 use crate::catalog::messages::{Question, ReplicaReport, decode, encode};
 use crate::limits::{
-    CLIENT_PAUSE_MAX, CLIENT_SEARCH_DELAY, CLIENT_SEARCH_DIALS_MAX, CLIENT_SEARCH_DIALS_MIN,
-    CLIENT_SEARCH_DIALS_PER_MEMBER, CLIENT_SEARCH_PAUSE_MAX, SHARDS_MAX,
+    CLIENT_PAUSE_MAX, CLIENT_RELAY_DELAY, CLIENT_SEARCH_DELAY, CLIENT_SEARCH_DIALS_MAX,
+    CLIENT_SEARCH_DIALS_MIN, CLIENT_SEARCH_DIALS_PER_MEMBER, CLIENT_SEARCH_PAUSE_MAX, SHARDS_MAX,
 };
 
 /// Host and port.
@@ -75,6 +76,8 @@ pub(super) struct Router<E: ClientEnv> {
     dials: RefCell<BTreeMap<Address, Dial<E>>>,
     /// The connections that are open or have just closed.
     connections: RefCell<BTreeMap<Peer, Rc<Connection<E>>>>,
+    /// The cores for which a relay is being set up.
+    relaying: RefCell<BTreeSet<Peer>>,
     /// The number of fixed shards.
     pub(super) shards: Cell<u32>,
     /// The highest id that a shard is known to have had. Ids are assigned in order.
@@ -96,6 +99,7 @@ impl<E: ClientEnv> Router<E> {
             seeds,
             entrances: RefCell::new(entrances),
             connections: RefCell::default(),
+            relaying: RefCell::default(),
             shards: Cell::new(0),
             newest: Cell::new(ShardId::CATALOG),
             deleted: RefCell::default(),
@@ -154,7 +158,7 @@ impl<E: ClientEnv> Router<E> {
     async fn connect(self: &Rc<Self>, address: &Address) -> Reached<E> {
         let (host, port) = address;
         let failed = |text: String| format!("{host}:{port}: {text}");
-        let opened = Connection::open(&self.env, host, *port).await;
+        let opened = Connection::open(&self.env, host, *port, None).await;
         let connection = opened.map_err(|error| failed(error.to_string()))?;
         self.learn(&connection.peer).map_err(failed)?;
         let peer = (connection.peer.node, connection.peer.core);
@@ -162,19 +166,25 @@ impl<E: ClientEnv> Router<E> {
             entrance.is_balanced |= entrance.peer.is_some_and(|last| last != peer);
             entrance.peer = Some(peer);
         }
+        Ok(self.adopt(connection))
+    }
+
+    /// Starts to use a new connection, unless its core has one.
+    fn adopt(self: &Rc<Self>, connection: Connection<E>) -> Rc<Connection<E>> {
+        let peer = (connection.peer.node, connection.peer.core);
         if let Some(existing) = self.connection(peer).filter(|existing| existing.is_open()) {
-            return Ok(existing);
+            return existing;
         }
         let connection = Rc::new(connection);
         self.connections.borrow_mut().insert(peer, connection.clone());
-        self.env.spawn(self.clone().maintain(peer, address.clone(), connection.clone()));
-        Ok(connection)
+        self.env.spawn(self.clone().maintain(peer, connection.clone()));
+        connection
     }
 
     /// Runs a connection and removes it after it closes.
-    async fn maintain(self: Rc<Self>, peer: Peer, address: Address, connection: Rc<Connection<E>>) {
+    async fn maintain(self: Rc<Self>, peer: Peer, connection: Rc<Connection<E>>) {
         connection.run(|description| self.learn(description)).await;
-        if let Some(entrance) = self.entrances.borrow_mut().get_mut(&address) {
+        if let Some(entrance) = self.entrances.borrow_mut().get_mut(&connection.address) {
             entrance.pause = Duration::ZERO;
         }
         // Until it is removed, requests move on to another node without waiting for a dial.
@@ -237,11 +247,43 @@ impl<E: ClientEnv> Router<E> {
             }
             self.search(peer);
             if let Either::Left((outcome, _)) = first {
+                self.relay(peer);
                 let other = outcome?;
                 let (node, core) = (other.peer.node, other.peer.core.0);
                 return Err(format!("{host}:{port} leads to core {core} of node {node}"));
             }
         }
+    }
+
+    /// Starts to connect to `wanted` through the address that leads to core 0 of its node.
+    fn relay(self: &Rc<Self>, wanted @ (node, core): Peer) {
+        let first = self.connection((node, CoreId(0))).filter(|it| it.is_open());
+        let Some((host, port)) = first.map(|it| it.address.clone()) else { return };
+        if !self.relaying.borrow_mut().insert(wanted) {
+            return;
+        }
+        let router = self.clone();
+        self.env.spawn(async move {
+            router.env.sleep(CLIENT_RELAY_DELAY).await;
+            // A load balancer may choose another node.
+            for _ in 0..router.dials_max() {
+                if !router.is_connected(wanted)
+                    && let Ok(found) = Connection::open(&router.env, &host, port, Some(core)).await
+                    && (found.peer.node, found.peer.core) == wanted
+                    && router.learn(&found.peer).is_ok()
+                {
+                    router.adopt(found);
+                }
+            }
+            if !router.is_connected(wanted) {
+                router.env.sleep(CLIENT_SEARCH_PAUSE_MAX).await;
+            }
+            router.relaying.borrow_mut().remove(&wanted);
+        });
+    }
+
+    fn dials_max(&self) -> usize {
+        CLIENT_SEARCH_DIALS_MAX.min(self.member_count() * CLIENT_SEARCH_DIALS_PER_MEMBER)
     }
 
     /// Starts to look for `wanted` behind the seeds. This also finds members that have all changed
@@ -290,9 +332,8 @@ impl<E: ClientEnv> Router<E> {
     /// Dials an entrance a limited number of times, until `wanted` is connected. Returns whether any
     /// core has answered.
     async fn redial(self: &Rc<Self>, address: &Address, wanted: Peer) -> bool {
-        let dials = self.member_count() * CLIENT_SEARCH_DIALS_PER_MEMBER;
         let mut has_answered = false;
-        for done in 0..dials.min(CLIENT_SEARCH_DIALS_MAX) {
+        for done in 0..self.dials_max() {
             let is_balanced = self.entrances.borrow()[address].is_balanced;
             if self.is_connected(wanted) || (done >= CLIENT_SEARCH_DIALS_MIN && !is_balanced) {
                 break;

@@ -29,7 +29,8 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     const VERSION: u32 = 1;
 
     /// Whether a large state is saved in steps, between which the core's other shards run. Set it to
-    /// false if `Serialize` holds a lock that other shards take, which would deadlock the core.
+    /// false if `Serialize` holds a lock or a thread-local borrow that other shards take, while it
+    /// writes a collection or a struct. That would deadlock the core, or stop those shards.
     const SNAPSHOT_IN_STEPS: bool = true;
 
     /// A request that changes the state.

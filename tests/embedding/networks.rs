@@ -127,7 +127,10 @@ fn forwarded_ports_and_load_balancers_lead_to_every_core() {
             tunnels.forward(3 * at as u16 + core, cluster, &[at], core);
         }
     }
-    for (mut gateway, seeds) in [(tunnels, vec![0, 3, 6]), (balancer, vec![0])] {
+    let mut one_port = Gateway::new();
+    one_port.forward(0, cluster, &[0, 1, 2], 0);
+    for (mut gateway, seeds) in [(tunnels, vec![0, 3, 6]), (balancer, vec![0]), (one_port, vec![0])]
+    {
         // The address of node 2 is silent, that of node 3 leads to node 1, and all others refuse.
         let _silent = TcpListener::bind((HOST, gateway.ports.base + 12)).unwrap();
         gateway.forward(15, cluster, &[0], 0);
@@ -138,13 +141,14 @@ fn forwarded_ports_and_load_balancers_lead_to_every_core() {
 }
 
 #[test]
-fn a_port_that_is_not_forwarded_is_named_and_causes_few_dials() {
-    let mut cluster = Cluster::new(1, 2).with(|config| config.cores = 2);
+fn a_port_that_cannot_be_reached_is_named_and_causes_few_dials() {
+    let mut cluster = Cluster::new(2, 2).with(|config| config.cores = 1);
     drop(cluster.start_all(|config| Node::builder(config, counter::machine)));
+    cluster.stop(1);
     let (mut gateway, began) = (Gateway::new(), Instant::now());
     gateway.forward(0, &cluster, &[0], 0);
     let client = gateway.client(&[0]).with_timeout(Duration::from_millis(300));
-    let port = format!(":{} (core 1 of node 1)", gateway.ports.base + 10);
+    let port = format!(":{} (core 0 of node 2)", gateway.ports.base + 12);
     wait::until("the advice", SOON, || {
         let mut calls = client.propose_many(ShardId(1), [""; 200]);
         let error = calls.pop().unwrap().wait().unwrap_err().to_string();

@@ -11,10 +11,12 @@ use futures_channel::oneshot;
 use crate::client::balancer::{BalancerCall, CorePlacement};
 use crate::client::created::{Capacity, Presence};
 use crate::client::events::Source;
+use crate::client::gather::Gathered;
 use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
 use crate::client::status::{CoreStatus, DrainReport, ShardLocation, ShardStatus};
 use crate::client::trace::Trace;
+pub use crate::committed::Committed;
 use crate::digests::{Verification, VerifyError};
 use crate::directory::Update;
 use crate::durable::history::Read;
@@ -22,7 +24,6 @@ use crate::limits::{CONFIGURATION_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use crate::placement::BalancerError;
 use crate::raft::membership::{NodeSet, Reconfiguration};
 use crate::round::Responder;
-use crate::round::gather::Gathered;
 use crate::snapshot::SnapshotId;
 use crate::transport::view::{MemberStatus, MemberUpdate};
 use crate::{
@@ -53,17 +54,6 @@ pub enum Consistency {
     },
     /// Reads the state that this replica has applied, which may be arbitrarily stale.
     Stale,
-}
-
-/// A proposal that is committed and applied.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Committed {
-    /// Term of the proposal's log entry.
-    pub term: Term,
-    /// Index of the proposal's log entry.
-    pub index: LogIndex,
-    /// The state machine's reply.
-    pub reply: Bytes,
 }
 
 /// The log position of a proposal that has been accepted but is not necessarily committed yet.

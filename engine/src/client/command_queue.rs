@@ -25,6 +25,7 @@ use crate::limits::{Limits, QUEUE_KEPT};
 use crate::on_demand::give_back;
 use crate::round::Responder;
 use crate::signal::Signal;
+use crate::state_machine::machine::Machine;
 use crate::transport::cluster::Cluster;
 use crate::{Payloads, ProposeError, QueryError, ShardId};
 
@@ -46,12 +47,26 @@ pub(crate) enum Request {
         consistency: Consistency,
         answer: Sender<Result<Bytes, QueryError>>,
     },
+    /// A query that further queries of a round follow.
+    LeadingQuery { shard: ShardId, payload: Bytes, consistency: Consistency, then: Sequel },
     /// Asks for a shard's history, for the read of a remote client.
     History {
         shard: ShardId,
         read: Read,
         answer: oneshot::Sender<Result<HistorySource, QueryError>>,
     },
+}
+
+/// Gets the outcome of a query, and the shard's machine if it runs on the core. During the call, that
+/// machine is as up to date as a successful query required.
+pub(crate) struct Sequel(pub(crate) Box<SequelFn>);
+
+type SequelFn = dyn FnOnce(Result<Bytes, QueryError>, Option<Machine>);
+
+impl fmt::Debug for Sequel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Sequel")
+    }
 }
 
 impl Request {
@@ -67,6 +82,7 @@ impl Request {
                 Some(*shard)
             }
             Self::Query { shard, consistency, .. }
+            | Self::LeadingQuery { shard, consistency, .. }
             | Self::Command(Command::Query { shard, consistency, .. }) => {
                 (*consistency != Consistency::Stale).then_some(*shard)
             }
@@ -79,6 +95,7 @@ impl Request {
             Self::Command(command) => command.payload_bytes(),
             Self::Propose { payload, .. }
             | Self::ReadInOrder { payload, .. }
+            | Self::LeadingQuery { payload, .. }
             | Self::Query { payload, .. } => payload.len(),
             Self::Round { commands, .. } => commands.cost(),
             Self::History { .. } => 0,
@@ -97,6 +114,7 @@ impl Request {
             Self::Round { commands, mut responder, .. } => {
                 responder.fail(0, commands.len(), refused.into());
             }
+            Self::LeadingQuery { then, .. } => then.0(Err(refused.into()), None),
             Self::History { answer, .. } => drop(answer.send(Err(refused.into()))),
         }
     }

@@ -36,13 +36,18 @@ impl LocalReads {
         let replicas = self.replicas.borrow();
         let open = replicas.get(shard.0 as usize)?.as_ref().filter(|open| now < open.until)?;
         let scratch = &mut *self.scratch.borrow_mut();
-        if open.machine.query(request, scratch).is_err() {
-            // The caller falls back to an ordinary query, which reports the error.
+        if open.machine.holds_queries() || open.machine.query(request, scratch).is_err() {
+            // The caller falls back to an ordinary query, which waits or reports the error.
             scratch.clear();
             return None;
         }
-        self.answered.set(self.answered.get() + 1);
+        self.count(1);
         Some(take_reply(scratch))
+    }
+
+    /// Counts reads that no replica has counted.
+    pub(crate) fn count(&self, reads: u64) {
+        self.answered.update(|answered| answered + reads);
     }
 
     /// Allows a replica to serve reads before `until`, as long as it is not closed.

@@ -23,6 +23,7 @@ use crate::client::command::{
 };
 use crate::client::created::{Capacity, Presence};
 use crate::client::events::ClusterEvents;
+use crate::client::gather::Lanes;
 use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
 use crate::client::status::{CoreStatus, DrainReport, ShardLocation, ShardStatus};
@@ -35,7 +36,6 @@ use crate::origin::Origin;
 use crate::pending::Pending;
 use crate::placement::{BalancerError, Change, Settings, Status};
 use crate::raft::membership::Reconfiguration;
-use crate::round::gather::Lanes;
 use crate::snapshot::SnapshotId;
 use crate::transport::view::{MemberStatus, MemberUpdate};
 use crate::{

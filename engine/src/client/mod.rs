@@ -6,6 +6,7 @@ pub(crate) mod command;
 pub(crate) mod command_queue;
 pub(crate) mod created;
 pub(crate) mod events;
+pub(crate) mod gather;
 pub(crate) mod handle;
 pub(crate) mod local_reads;
 pub(crate) mod mailbox;

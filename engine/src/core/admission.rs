@@ -9,6 +9,7 @@ use futures_channel::oneshot;
 use futures_util::future::select;
 
 use crate::client::command::Consistency;
+use crate::client::command_queue::Sequel;
 use crate::client::created::DELETED;
 use crate::core::config::CoreConfig;
 use crate::core::kinds::CreatedShards;
@@ -166,6 +167,18 @@ impl<E: Env> Admission<'_, E> {
                 }
             }
         }
+    }
+
+    pub(super) fn leading_query(
+        &mut self,
+        shard: ShardId,
+        payload: Bytes,
+        consistency: Consistency,
+        then: Sequel,
+    ) {
+        let replica = self.replicas.in_service(shard).map(|slot| &self.replicas[slot]);
+        let machine = replica.filter(|it| it.durable.is_none()).map(|it| it.machine().clone());
+        self.query(shard, payload, consistency, QueryAnswer::with(|it| then.0(it, machine)));
     }
 
     /// Serves a reader in this process, in a task of its own.

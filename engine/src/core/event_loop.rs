@@ -609,6 +609,9 @@ impl<E: Env> Core<E> {
             Request::Query { shard, payload, consistency, answer } => {
                 self.admission().query(shard, payload, consistency, Answer::Pooled(answer));
             }
+            Request::LeadingQuery { shard, payload, consistency, then } => {
+                self.admission().leading_query(shard, payload, consistency, then);
+            }
             Request::History { shard, read, answer } => {
                 drop(answer.send(self.admission().remote_reader(shard, &read)));
             }

@@ -10,12 +10,14 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 
+use crate::layer::may_be_dropped;
 use crate::layers::session::SessionReply;
 use crate::layers::timers::TimerReply;
 use crate::layers::{Layer, session, timers};
 
-/// The lowest first byte of any session or timer reply.
-const REPLY_BYTE_MIN: u8 = 0xd0;
+const _: () = assert!(
+    may_be_dropped(&[session::MALFORMED_BYTE]) && may_be_dropped(&[timers::MALFORMED_BYTE])
+);
 
 /// Formats a stack for use in a message.
 pub(crate) fn describe(stack: &[Layer]) -> String {
@@ -46,13 +48,6 @@ pub(crate) fn dropped_by(stack: &[Layer], payload: &[u8], reply: &[u8]) -> Optio
         return None;
     }
     find_dropping_layer(stack, payload, &Bytes::copy_from_slice(reply))
-}
-
-/// Returns false if `reply` is certainly not that to a [dropped](dropped_by) payload.
-#[inline]
-pub(crate) fn may_be_dropped(reply: &[u8]) -> bool {
-    matches!(reply.last(), Some(&(session::MALFORMED_BYTE | timers::MALFORMED_BYTE)))
-        && reply.iter().all(|byte| *byte >= REPLY_BYTE_MIN)
 }
 
 fn find_dropping_layer(stack: &[Layer], payload: &[u8], whole: &Bytes) -> Option<Layer> {

@@ -125,7 +125,8 @@ impl Replica {
         if self.holds_proposals() {
             if bytes > self.limits.uncommitted_bytes_max && self.incoming_bytes > 0 {
                 sometimes!(held_full);
-                let what = "too many proposals are waiting for a new leader of this shard";
+                let what =
+                    "too many proposals are waiting for a new leader or a snapshot of this shard";
                 return incoming.refuse(ProposeError::Overloaded(what));
             }
             if let Some(error) = self.history_refusal(&incoming) {
@@ -179,6 +180,12 @@ impl Replica {
             && self.incoming_bytes + bytes < COLLECTED_BYTES_MAX
     }
 
+    /// Returns true if admitting a proposal would use a state that a snapshot is encoding.
+    #[inline]
+    pub(super) fn waits_for_snapshot(&self) -> bool {
+        self.machine.holds_queries() && self.raft.role() == Role::Leader
+    }
+
     /// Refuses the queued proposals. With `keep_freeing`, space-freeing proposals are kept.
     pub(crate) fn refuse_incoming(
         &mut self,
@@ -186,6 +193,9 @@ impl Replica {
         keep_freeing: bool,
         counters: &mut CoreCounters,
     ) {
+        if keep_freeing && self.waits_for_snapshot() {
+            return;
+        }
         self.incoming_bytes = 0;
         self.split_rounds();
         for incoming in std::mem::take(&mut self.incoming) {

@@ -52,16 +52,18 @@ impl Replica {
             && self.out_of_service().is_none()
     }
 
-    /// Returns true if proposals must wait, for a new leader or for a switch that may be due. Each
-    /// command is thus checked against the version that applies it, and a new shard runs its first
-    /// command at the newest version.
+    /// Returns true if proposals must wait: for a new leader, for a snapshot, or for a switch that may
+    /// be due. Each command is thus checked against the version that applies it, and a new shard runs
+    /// its first command at the newest version.
     #[inline]
     pub(super) fn holds_proposals(&self) -> bool {
         let is_settled = || {
             let Led { surveyed_term, switch, .. } = self.markers.led();
             self.hook_term() == Some(surveyed_term) && switch <= self.applied
         };
-        self.raft.holds_clients() || self.wants_switch() && self.allows_markers() && !is_settled()
+        self.raft.holds_clients()
+            || self.waits_for_snapshot()
+            || self.wants_switch() && self.allows_markers() && !is_settled()
     }
 
     /// Returns true if the program has read all the data that this replica started with.

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 use crossbeam_queue::SegQueue;
 
 use super::{Part, Responder};
-use crate::client::command::Committed;
+use crate::committed::Committed;
 use crate::origin::Origin;
 use crate::{CommittedBatch, LogIndex, ShardId};
 

@@ -5,7 +5,6 @@
 //! the round's [`Completion`] and a position in it.
 
 mod completion;
-pub(crate) mod gather;
 
 use std::fmt;
 

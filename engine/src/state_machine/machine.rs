@@ -674,6 +674,8 @@ impl MachineStream {
 
 impl Drop for MachineStream {
     fn drop(&mut self) {
+        // The stream goes first, or a query would complete a snapshot that has failed.
+        drop(self.stream.replace(Box::new(super::BufferedSnapshot::new(Vec::new()))));
         self.machine.answer_held();
     }
 }

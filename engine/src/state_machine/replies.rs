@@ -1,6 +1,6 @@
 //! [`RunReplies`]: collects the replies to consecutive entries.
 
-use crate::layers::stack;
+use crate::layer::may_be_dropped;
 use crate::payloads::{LENGTH_BYTES, Payloads};
 use crate::versions::scope;
 
@@ -21,7 +21,7 @@ impl RunReplies {
     #[inline]
     pub(crate) fn offer(&mut self, status: Option<u8>, reply: &[u8]) -> bool {
         let is_ordinary =
-            self.has_room_for(reply) && !stack::may_be_dropped(reply) && !scope::has_unreadable();
+            self.has_room_for(reply) && !may_be_dropped(reply) && !scope::has_unreadable();
         if is_ordinary {
             self.push(status, reply);
         }

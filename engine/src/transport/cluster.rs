@@ -109,4 +109,16 @@ impl Cluster {
             .as_ref()
             .is_none_or(|membership_queue| membership_queue.post(MembershipEvent::Formed(core)))
     }
+
+    /// Returns the address at which to dial a core.
+    pub(crate) fn address(&self, member: NodeId, core: CoreId) -> Option<String> {
+        let view = self.view.borrow();
+        let member = view.member(member)?;
+        let port = member.peer_port.checked_add(core.0)?;
+        let (ip, table) = (&member.peer_host, self.member_table.borrow());
+        Some(match table.get(member.id).map(|record| &record.peer_host) {
+            Some(name) if name != ip => format!("{name}/{ip}:{port}"),
+            _ => format!("{ip}:{port}"),
+        })
+    }
 }

@@ -417,14 +417,7 @@ impl ConnectionManager {
     }
 
     pub(crate) fn address(&self, member: NodeId, core: CoreId) -> Option<String> {
-        let view = self.endpoint.cluster.view.borrow();
-        let member = view.member(member)?;
-        let port = member.peer_port.checked_add(core.0)?;
-        let (ip, table) = (&member.peer_host, self.endpoint.cluster.member_table.borrow());
-        Some(match table.get(member.id).map(|record| &record.peer_host) {
-            Some(name) if name != ip => format!("{name}/{ip}:{port}"),
-            _ => format!("{ip}:{port}"),
-        })
+        self.endpoint.cluster.address(member, core)
     }
 
     /// Opens a snapshot connection to the core that hosts `shard` on `node`.

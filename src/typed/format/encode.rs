@@ -52,9 +52,9 @@ pub(super) trait Sink {
     /// Adds a word to the hash.
     fn mix(&mut self, _word: u64) {}
 
-    /// Fails if the rest of the value is no longer wanted.
+    /// Is called before each part of a value. Fails if the rest is no longer wanted.
     #[inline]
-    fn proceed(&self) -> Done {
+    fn proceed(&mut self) -> Done {
         Ok(())
     }
 }

@@ -81,9 +81,10 @@ struct Paced<'a> {
 }
 
 impl Paced<'_> {
+    /// Is not called inside a number or a short string, whose `Serialize` may hold a lock, as that of
+    /// an interned name does.
     #[inline]
-    fn count(&mut self, work: usize) {
-        self.work += work;
+    fn pause_if_due(&mut self) {
         if self.work >= STEP_WORK && self.order == Order::Continue {
             self.work = 0;
             self.order = self.yielder.suspend(());
@@ -96,7 +97,7 @@ impl Sink for Paced<'_> {
     fn header(&mut self, header: Header) {
         self.output.header(header);
         self.hasher.header(header);
-        self.count(ITEM_WORK);
+        self.work += ITEM_WORK;
     }
 
     #[inline]
@@ -107,12 +108,13 @@ impl Sink for Paced<'_> {
             }
             self.output.extend_from_slice(piece);
             self.hasher.words(piece.as_chunks().0);
-            self.count(piece.len());
+            self.work += piece.len();
+            self.pause_if_due();
             bytes = rest;
         }
         self.output.extend_from_slice(bytes);
         self.hasher.bytes(bytes);
-        self.count(bytes.len());
+        self.work += bytes.len();
     }
 
     #[inline]
@@ -129,7 +131,8 @@ impl Sink for Paced<'_> {
     const GROWS_STACK: bool = false;
 
     #[inline]
-    fn proceed(&self) -> Result<(), Reason> {
+    fn proceed(&mut self) -> Result<(), Reason> {
+        self.pause_if_due();
         match self.order {
             Order::Continue => Ok(()),
             Order::Cancel => Err(Reason::new("the snapshot was cancelled")),

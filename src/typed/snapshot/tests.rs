@@ -146,3 +146,16 @@ fn a_panic_reaches_the_caller_and_releases_the_state() {
     assert!(contain_panic(|| chunks_in_steps(&mut state)).is_err());
     assert!(!state.is_encoding());
 }
+
+#[test]
+fn no_step_ends_inside_a_name_that_is_written_under_a_lock() {
+    static INTERNED: Mutex<&str> = Mutex::new("name");
+    fn resolve<S: Serializer>(_: &str, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&INTERNED.lock().unwrap())
+    }
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Name(#[serde(serialize_with = "resolve")] String);
+
+    let mut encoding = Encoding::new(Rc::new(vec![Name::default(); 20_000])).unwrap();
+    assert!(encoding.step().is_none() && INTERNED.try_lock().is_ok());
+}

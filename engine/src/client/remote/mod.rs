@@ -5,6 +5,7 @@
 //! they become ready. The task stops reading while its window is full or the client is not reading
 //! responses, so TCP applies backpressure.
 
+mod relay;
 mod responses;
 mod rounds;
 mod window;
@@ -22,7 +23,7 @@ use futures_util::stream::{self, Stream};
 use futures_util::{FutureExt, StreamExt};
 
 use self::responses::{failed, of_batch, of_query, of_verification};
-use self::rounds::{Pace, Queries};
+use self::rounds::Queries;
 use self::window::{Load, Verdict, Window};
 use crate::client::command::Consistency;
 use crate::client::handle::CoreHandle;
@@ -75,7 +76,7 @@ impl<E: Env> ServeClients<E> for ClientService {
         writer.keep_alive(REMOTE_KEEP_ALIVE);
         let is_admitted = self.connections.replace(self.connections.get() + 1) < REMOTE_CLIENTS_MAX;
         let result = if is_admitted {
-            self.exchange(&env, reader, &mut writer, received).await
+            self.run(&env, reader, &mut writer, received).await
         } else {
             let text = format!("this core already serves {REMOTE_CLIENTS_MAX} clients");
             let mut out = BytesMut::new();
@@ -100,6 +101,23 @@ impl ClientService {
         Rc::new(Self { core, cores, election_timeout, layers, connections: Cell::new(0) })
     }
 
+    async fn run<E: Env>(
+        &self,
+        env: &E,
+        mut reader: E::Reader,
+        writer: &mut E::Writer,
+        mut received: BytesMut,
+    ) -> io::Result<()> {
+        match relay::take_request(&mut reader, &mut received).await? {
+            None => self.exchange(env, reader, writer, received).await,
+            Some(core) => {
+                let address = self.core.commands().cluster.address(self.core.view().node, core);
+                let address = address.filter(|_| core.0 < self.cores && received.is_empty());
+                relay::run(env, &address.ok_or(io::ErrorKind::InvalidInput)?, reader, writer).await
+            }
+        }
+    }
+
     async fn exchange<E: Env>(
         &self,
         env: &E,
@@ -109,8 +127,8 @@ impl ClientService {
     ) -> io::Result<()> {
         let (mut arrivals, mut requests) = (pin!(receive(reader, received)), VecDeque::new());
         let clock = env.clone();
-        let pace = Pace::new(move || clock.now());
-        let (mut window, mut out) = (Window::new(self.core.view().node, pace), BytesMut::new());
+        let clock = Rc::new(move || clock.now());
+        let (mut window, mut out) = (Window::new(self.core.view().node, clock), BytesMut::new());
         let has_room = |out: &BytesMut| out.len() < RECEIVE_CHUNK_BYTES;
         let mut receiving_since = None;
         loop {
@@ -165,7 +183,11 @@ impl ClientService {
         let (request, round) = match request {
             AnyRequest::Basic(request) => (request, None),
             AnyRequest::Round(each, payloads) => (each, Some(payloads)),
-            AnyRequest::Cancel => return window.cancel_read(id),
+            AnyRequest::Cancel => return window.cancel(id),
+            AnyRequest::Relay(_) => {
+                return failed(Cause::Elsewhere, None, &"a relay must begin its connection")
+                    .encode(id, out);
+            }
             AnyRequest::HasRounds => {
                 window.wants_progress = true;
                 let response = match self.core.view().all_support(ROUNDS_SINCE) {
@@ -257,13 +279,8 @@ impl ClientService {
         let Some(queries) = round else {
             return window.push_query(id, shard, self.core.query_here(shard, payload, consistency));
         };
-        let load = Load { bytes: queries.packed_bytes(), ..Load::QUERY };
-        let (core, pace) = (self.core.clone(), window.pace.clone());
-        window.push(
-            shard,
-            load,
-            Queries { core, pace, id, shard, rest: queries, consistency }.run(),
-        );
+        let (core, clock) = (self.core.clone(), window.clock.clone());
+        window.push_queries(Queries { core, clock, id, shard, rest: queries, consistency });
     }
 
     fn propose_round(&self, id: u64, shard: ShardId, commands: Payloads, window: &mut Window) {

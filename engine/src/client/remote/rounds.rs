@@ -1,27 +1,27 @@
 //! Runs the [rounds](crate::round) of a remote client.
 
-use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::{Bytes, BytesMut};
+use futures_channel::oneshot;
 use futures_util::StreamExt;
 use futures_util::stream::{self, LocalBoxStream};
 
 use super::responses::{of_proposal, of_query};
 use crate::client::command::Consistency;
+use crate::client::command_queue::{Request, Sequel};
 use crate::client::handle::CoreHandle;
-use crate::limits::REMOTE_QUERIES_MAX;
+use crate::limits::{QUERY_STEP_BYTES, QUERY_STEP_TIME, REMOTE_QUERIES_MAX};
 use crate::round::Part;
+use crate::state_machine::machine::{Machine, take_reply};
 use crate::state_machine::replies::RunReplies;
+use crate::state_machine::run::Pace;
 use crate::transport::wire::client::{AnyResponse, Response};
-use crate::{CommittedBatch, LogIndex, Payloads, ShardId, Term};
+use crate::{CommittedBatch, LogIndex, NodeId, Payloads, QueryError, ShardId, Term};
 
 /// Responses with their ids.
 pub(super) type Responses = LocalBoxStream<'static, (u64, AnyResponse)>;
-
-/// Maximum [`Pace::queries`].
-const QUERIES_MAX: usize = 16 * REMOTE_QUERIES_MAX;
-const QUICK_STEP: Duration = Duration::from_millis(5);
 
 pub(super) fn propose(core: &CoreHandle, id: u64, shard: ShardId, commands: Payloads) -> Responses {
     let node = core.view().node;
@@ -46,25 +46,17 @@ pub(super) fn propose(core: &CoreHandle, id: u64, shard: ShardId, commands: Payl
     responses.boxed_local()
 }
 
-/// Limits the queries that the rounds of a connection run at once, because any of them may be slow
-/// or have a large reply. Each round runs its share in one *step*.
-pub(super) struct Pace {
-    /// Doubles after a quick step with small replies, and starts again after any other.
-    queries: Cell<usize>,
-    clock: Box<dyn Fn() -> Duration>,
-}
-
-impl Pace {
-    pub(super) fn new(clock: impl Fn() -> Duration + 'static) -> Rc<Self> {
-        Rc::new(Self { queries: Cell::new(REMOTE_QUERIES_MAX), clock: Box::new(clock) })
-    }
-}
+/// The core's clock. A connection and each of its rounds of queries have one reference.
+pub(super) type Clock = Rc<dyn Fn() -> Duration>;
 
 /// The rest of a round of queries.
+///
+/// Any query may be slow or have a large reply, so a round runs in *steps*. Each submits the round's
+/// share of [`REMOTE_QUERIES_MAX`]. When the last of those succeeds, the state is also fresh enough
+/// for the rest, which arrived together with it. They follow at once, within a budget.
 pub(super) struct Queries {
     pub(super) core: CoreHandle,
-    /// The connection and each of its rounds have one reference.
-    pub(super) pace: Rc<Pace>,
+    pub(super) clock: Clock,
     /// The id of the first query that has no response.
     pub(super) id: u64,
     pub(super) shard: ShardId,
@@ -74,52 +66,154 @@ pub(super) struct Queries {
 
 impl Queries {
     pub(super) fn run(self) -> Responses {
-        let steps = stream::unfold(self, async |mut queries| match queries.rest.is_empty() {
-            true => None,
-            false => Some((stream::iter(queries.step().await), queries)),
+        let steps = stream::unfold(self, async |mut queries| {
+            Some((stream::iter(queries.step().await?), queries))
         });
         steps.flatten().boxed_local()
     }
 
-    async fn step(&mut self) -> Vec<(u64, AnyResponse)> {
-        let (allowed, rounds) = (self.pace.queries.get(), Rc::strong_count(&self.pace) - 1);
-        let share = allowed.div_ceil(rounds.max(1));
-        let (began, queries) = ((self.pace.clock)(), self.rest.split_to(share));
-        let ask = |query| self.core.query_here(self.shard, query, self.consistency);
-        let calls = Vec::from_iter(queries.iter_shared().map(ask));
-        let (mut responses, mut small, mut is_cheap) = (Vec::new(), RunReplies::default(), true);
-        small.reserve(calls.len());
-        for call in calls {
-            let outcome = call.await;
-            if !outcome.as_ref().is_ok_and(|reply| small.has_room_for(reply)) {
-                responses.extend(self.answer_all(&mut small));
-            }
-            match outcome {
-                Ok(reply) if small.has_room_for(&reply) => small.push(None, &reply),
-                outcome => {
-                    let response = of_query(outcome, self.core.view().node);
-                    responses.push((self.take_ids(1), AnyResponse::Basic(response)));
-                    is_cheap = false;
+    /// Returns `None` if no query is left.
+    async fn step(&mut self) -> Option<Vec<(u64, AnyResponse)>> {
+        let Self { id, shard, consistency, .. } = *self;
+        let share = REMOTE_QUERIES_MAX.div_ceil(Rc::strong_count(&self.clock).max(2) - 1);
+        let mut queries = Vec::from_iter(self.rest.split_to(share).iter_shared());
+        let payload = queries.pop()?;
+        let ask = |query| self.core.query_here(shard, query, consistency);
+        let calls = Vec::from_iter(queries.into_iter().map(ask));
+
+        let (node, (sender, receiver)) = (self.core.view().node, oneshot::channel());
+        let mut later = Answers::new(node, id.wrapping_add(calls.len() as u64 + 1));
+        let (rest, clock) = (self.rest.clone(), Rc::downgrade(&self.clock));
+        let then = Sequel(Box::new(move |outcome, machine| {
+            let count = match (&outcome, machine, clock.upgrade()) {
+                (Ok(_), Some(machine), Some(clock)) if !sender.is_canceled() => {
+                    later.evaluate(&machine, &rest, &*clock)
                 }
+                _ => 0,
+            };
+            drop(sender.send((outcome, count, later.finish())));
+        }));
+        let submitted = self.core.commands().submit(Request::LeadingQuery {
+            shard,
+            payload,
+            consistency,
+            then,
+        });
+
+        let mut answers = Answers::new(node, id);
+        for call in calls {
+            answers.push(call.await);
+        }
+        let gone = submitted.map_or_else(QueryError::from, |()| QueryError::ShuttingDown);
+        let (outcome, count, later) = receiver.await.unwrap_or((Err(gone), 0, Vec::new()));
+        answers.push(outcome);
+        self.id = answers.id.wrapping_add(count as u64);
+        drop(self.rest.split_to(count));
+        self.core.commands().local_reads.count(count as u64);
+        Some(answers.finish().into_iter().chain(later).collect())
+    }
+}
+
+/// The responses to consecutive queries. Small replies share one.
+struct Answers {
+    node: NodeId,
+    /// The id of the next query.
+    id: u64,
+    small: RunReplies,
+    responses: Vec<(u64, AnyResponse)>,
+}
+
+impl Answers {
+    fn new(node: NodeId, id: u64) -> Self {
+        Self { node, id, small: RunReplies::default(), responses: Vec::new() }
+    }
+
+    /// Answers `queries` until the budget is spent or one fails, and returns how many succeeded.
+    fn evaluate(
+        &mut self,
+        machine: &Machine,
+        queries: &Payloads,
+        clock: &dyn Fn() -> Duration,
+    ) -> usize {
+        let (mut pace, mut reply, mut bytes) =
+            (Pace::new(clock, QUERY_STEP_TIME), BytesMut::new(), 0);
+        self.small.reserve(queries.len());
+        for (count, query) in queries.iter_shared().enumerate() {
+            if bytes >= QUERY_STEP_BYTES
+                || !pace.admit()
+                || machine.query(&query, &mut reply).is_err()
+            {
+                return count;
             }
+            bytes += reply.len();
+            if !self.push_small(&reply) {
+                self.push(Ok(take_reply(&mut reply)));
+            }
+            reply.clear();
         }
-        responses.extend(self.answer_all(&mut small));
-        if !is_cheap || (self.pace.clock)() > began + QUICK_STEP {
-            self.pace.queries.set(REMOTE_QUERIES_MAX);
-        } else if queries.len() == share && self.pace.queries.get() == allowed {
-            self.pace.queries.set(QUERIES_MAX.min(2 * allowed));
-        }
-        responses
+        queries.len()
     }
 
-    fn answer_all(&mut self, replies: &mut RunReplies) -> Option<(u64, AnyResponse)> {
-        let all = CommittedBatch::new(Term(0), LogIndex(0), replies.len(), replies.take()?);
-        Some((self.take_ids(all.count), AnyResponse::Committed(all)))
+    fn push(&mut self, outcome: Result<Bytes, QueryError>) {
+        if !outcome.as_ref().is_ok_and(|reply| self.push_small(reply)) {
+            self.flush();
+            self.responses.push((self.id, AnyResponse::Basic(of_query(outcome, self.node))));
+            self.id = self.id.wrapping_add(1);
+        }
     }
 
-    fn take_ids(&mut self, count: usize) -> u64 {
-        let first = self.id;
-        self.id = first.wrapping_add(count as u64);
-        first
+    #[inline]
+    fn push_small(&mut self, reply: &[u8]) -> bool {
+        let fits = self.small.has_room_for(reply);
+        if fits {
+            self.small.push(None, reply);
+            self.id = self.id.wrapping_add(1);
+        }
+        fits
+    }
+
+    fn flush(&mut self) {
+        if let Some(replies) = self.small.take() {
+            let all = CommittedBatch::new(Term(0), LogIndex(0), replies.len(), replies);
+            self.responses
+                .push((self.id.wrapping_sub(all.count as u64), AnyResponse::Committed(all)));
+        }
+    }
+
+    fn finish(mut self) -> Vec<(u64, AnyResponse)> {
+        self.flush();
+        self.responses
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::{Apply, StateMachine};
+
+    /// Replies with a kibibyte for each byte of a query.
+    struct Inflater;
+
+    impl StateMachine for Inflater {
+        fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {}
+
+        fn query(&self, request: &Bytes, reply: &mut BytesMut) {
+            reply.resize(request.len() << 10, 0);
+        }
+    }
+
+    #[test]
+    fn a_step_ends_when_its_replies_are_large_or_its_queries_slow() {
+        let (machine, now) = (Machine::new(Box::new(Inflater)), Cell::new(Duration::ZERO));
+        let evaluated = |kib: usize, tick: Duration| {
+            let queries = std::iter::repeat_n(vec![0; kib], 1000).collect();
+            Answers::new(NodeId(1), 1)
+                .evaluate(&machine, &queries, &|| now.replace(now.get() + tick))
+        };
+        assert_eq!(evaluated(0, Duration::ZERO), 1000);
+        assert_eq!(evaluated(QUERY_STEP_BYTES >> 12, Duration::ZERO), 4);
+        assert_eq!(evaluated(0, 2 * QUERY_STEP_TIME), 1);
     }
 }

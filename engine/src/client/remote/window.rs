@@ -1,7 +1,7 @@
 //! [`Window`]: the requests that a connection has in flight.
 //!
 //! While the window is full, the next request waits, and so do all behind it. Two rules keep one
-//! shard from holding up the others. A shard with nothing in flight may exceed the limits, up to
+//! shard from holding up the others. A shard with little in flight may exceed the limits, up to
 //! twice their size. And a shard that has answered nothing for a while has its requests refused.
 
 use std::collections::BTreeMap;
@@ -17,14 +17,14 @@ use futures_util::stream::{FuturesUnordered, StreamFuture};
 use futures_util::{FutureExt, StreamExt};
 
 use super::responses::{failed, of_proposal, of_query};
-use super::rounds::{Pace, Responses};
+use super::rounds::{Clock, Queries, Responses};
 use crate::client::command::Committed;
 use crate::durable::history::Read;
 use crate::durable::{HistorySource, Lanes};
 use crate::env::Env;
 use crate::limits::{
     REMOTE_ANSWERED_BATCHES_MAX, REMOTE_BATCH_BYTES_MAX, REMOTE_CALLS_MAX, REMOTE_QUERIES_MAX,
-    REMOTE_REPLY_BYTES_MAX, REMOTE_REQUESTS_MAX, REMOTE_STUCK_AFTER,
+    REMOTE_REPLY_BYTES_MAX, REMOTE_REQUESTS_MAX, REMOTE_SHARD_REQUESTS, REMOTE_STUCK_AFTER,
 };
 use crate::pending::{CorePending, Pending};
 use crate::transport::wire::client::{AnyRequest, AnyResponse, Cause, Request, Response};
@@ -58,13 +58,14 @@ impl Load {
         }
     }
 
-    /// Returns true if any amount has reached `factor` times its limit.
-    fn reaches(self, factor: usize) -> bool {
-        self.proposals >= factor * REMOTE_REQUESTS_MAX
-            || self.queries >= factor * REMOTE_QUERIES_MAX
-            || self.calls >= factor * REMOTE_CALLS_MAX
-            || self.bytes >= factor * REMOTE_BATCH_BYTES_MAX
-            || self.answered_batches >= factor * REMOTE_ANSWERED_BATCHES_MAX
+    /// Returns true if any amount has reached `percent` of its limit.
+    fn reaches(self, percent: usize) -> bool {
+        let reaches = |amount: usize, limit: usize| 100 * amount >= percent * limit;
+        reaches(self.proposals, REMOTE_REQUESTS_MAX)
+            || reaches(self.queries, REMOTE_QUERIES_MAX)
+            || reaches(self.calls, REMOTE_CALLS_MAX)
+            || reaches(self.bytes, REMOTE_BATCH_BYTES_MAX)
+            || reaches(self.answered_batches, REMOTE_ANSWERED_BATCHES_MAX)
     }
 }
 
@@ -88,7 +89,7 @@ pub(super) struct Window {
     pub(super) now: Duration,
     /// Whether the client understands reports that its requests are arriving slowly.
     pub(super) wants_progress: bool,
-    pub(super) pace: Rc<Pace>,
+    pub(super) clock: Clock,
     load: Load,
     shards: BTreeMap<ShardId, Busy>,
     proposals: Calls<Committed, ProposeError>,
@@ -100,16 +101,18 @@ pub(super) struct Window {
     pub(super) reads: FuturesUnordered<LocalBoxFuture<'static, (u64, AnyResponse)>>,
     /// A read of a log waits for new commands only while its sender is here.
     wanted_reads: BTreeMap<u64, oneshot::Sender<()>>,
+    /// The same for rounds of queries.
+    wanted_queries: Vec<(u64, oneshot::Sender<()>)>,
     lanes: Rc<Lanes>,
     /// A request for health reports or to the balancer, which the node answers as a whole.
     pub(super) node_request: Option<(u64, LocalBoxFuture<'static, Option<Bytes>>)>,
 }
 
 impl Window {
-    pub(super) fn new(node: NodeId, pace: Rc<Pace>) -> Self {
+    pub(super) fn new(node: NodeId, clock: Clock) -> Self {
         Self {
             node,
-            pace,
+            clock,
             now: Duration::ZERO,
             wants_progress: false,
             load: Load::default(),
@@ -119,6 +122,7 @@ impl Window {
             groups: FuturesUnordered::new(),
             reads: FuturesUnordered::new(),
             wanted_reads: BTreeMap::new(),
+            wanted_queries: Vec::new(),
             lanes: Rc::default(),
             node_request: None,
         }
@@ -129,13 +133,18 @@ impl Window {
         if self.node_request.is_some() {
             return Verdict::Wait;
         }
-        let Some(shard) = shard_of(request).filter(|_| self.load.reaches(1)) else {
+        let Some(shard) = shard_of(request).filter(|_| self.load.reaches(100)) else {
             return Verdict::Admit;
         };
-        match self.shards.get_mut(&shard).map(|it| *it.silent_since.get_or_insert(self.now)) {
-            Some(since) if self.now >= since + REMOTE_STUCK_AFTER => Verdict::Refuse,
-            None if !self.load.reaches(2) => Verdict::Admit,
-            _ => Verdict::Wait,
+        let Some(busy) = self.shards.get_mut(&shard) else {
+            return if self.load.reaches(200) { Verdict::Wait } else { Verdict::Admit };
+        };
+        if self.now >= *busy.silent_since.get_or_insert(self.now) + REMOTE_STUCK_AFTER {
+            Verdict::Refuse
+        } else if busy.requests < REMOTE_SHARD_REQUESTS && !self.load.reaches(150) {
+            Verdict::Admit
+        } else {
+            Verdict::Wait
         }
     }
 
@@ -193,7 +202,17 @@ impl Window {
         self.push_read(id, async move { source.await?.read(&read, timeout, &lanes).await });
     }
 
-    pub(super) fn cancel_read(&mut self, id: u64) {
+    /// Adds a round of queries.
+    pub(super) fn push_queries(&mut self, queries: Queries) {
+        let (wanted, cancelled) = oneshot::channel();
+        self.wanted_queries.retain(|(_, wanted)| !wanted.is_canceled());
+        self.wanted_queries.push((queries.id, wanted));
+        let load = Load { bytes: queries.rest.packed_bytes(), ..Load::QUERY };
+        self.push(queries.shard, load, queries.run().take_until(cancelled).boxed_local());
+    }
+
+    pub(super) fn cancel(&mut self, id: u64) {
+        self.wanted_queries.retain(|(round, _)| *round != id);
         self.wanted_reads.remove(&id);
     }
 

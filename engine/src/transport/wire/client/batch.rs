@@ -15,7 +15,9 @@ use crate::limits::{
 };
 use crate::transport::wire::body::{finish, get_u16, get_u32, get_u64};
 use crate::transport::wire::hello::{decode_text, encode_text};
-use crate::{CommittedBatch, LogIndex, NodeId, Payloads, Replies, SealedBatch, ShardId, Term};
+use crate::{
+    CommittedBatch, CoreId, LogIndex, NodeId, Payloads, Replies, SealedBatch, ShardId, Term,
+};
 
 /// Set in the id of a Describe message that is an [`AnyRequest::IsUpgraded`].
 const IS_UPGRADED_BIT: u64 = 1 << 63;
@@ -31,6 +33,9 @@ const CAN_VERIFY_BIT: u64 = 1 << 60;
 
 /// Set with [`IS_UPGRADED_BIT`] in the id of an [`AnyRequest::HasRounds`].
 const HAS_ROUNDS_BIT: u64 = 1 << 59;
+
+/// The id of an [`AnyRequest::Relay`], without the core in its lowest 16 bits.
+const CORE_RELAY_ID: u64 = IS_UPGRADED_BIT | 1 << 58;
 
 /// The id of the responses with which a node reports that requests are arriving slowly. It sends them
 /// only after an [`AnyRequest::HasRounds`].
@@ -80,9 +85,13 @@ pub enum AnyRequest {
     /// without a payload. [`AnyResponse::Committed`] answers several of them, even queries.
     #[doc(hidden)]
     Round(Request, Payloads),
-    /// Ends the wait of the [`AnyRequest::ReadLog`] with the same id. It needs rounds.
+    /// Ends the [`AnyRequest::ReadLog`] or the round of queries with the same id. It needs rounds.
     #[doc(hidden)]
     Cancel,
+    /// Replaces the handshake, and asks to be connected to this core of the same node. An older node
+    /// responds with something other than a description of that core.
+    #[doc(hidden)]
+    Relay(CoreId),
 }
 
 /// A response from a node of any version.
@@ -111,6 +120,7 @@ impl AnyRequest {
             Self::IsUpgraded => number | IS_UPGRADED_BIT,
             Self::CanVerify => number | IS_UPGRADED_BIT | CAN_VERIFY_BIT,
             Self::HasRounds => number | IS_UPGRADED_BIT | HAS_ROUNDS_BIT,
+            Self::Relay(core) => CORE_RELAY_ID | u64::from(core.0),
             Self::HealthReports { relay: false } => number | HEALTH_BIT,
             Self::HealthReports { relay: true } => number | HEALTH_BIT | RELAY_BIT,
             Self::Basic(_)
@@ -147,9 +157,11 @@ impl AnyRequest {
     pub fn encode_start(&self, id: u64, out: &mut BytesMut) -> Bytes {
         match self {
             Self::Basic(request) => request.encode(id, out),
-            Self::IsUpgraded | Self::CanVerify | Self::HasRounds | Self::HealthReports { .. } => {
-                Request::Describe.encode(id, out)
-            }
+            Self::IsUpgraded
+            | Self::CanVerify
+            | Self::HasRounds
+            | Self::Relay(_)
+            | Self::HealthReports { .. } => Request::Describe.encode(id, out),
             Self::Batch(shard, batch) => {
                 return put_up_to(batch.commands(), id, out, &|out| {
                     let replies = REPLIES.iter().position(|replies| *replies == batch.replies());
@@ -226,6 +238,9 @@ impl AnyRequest {
             Self::Verify(ShardId(shard), Duration::from_micros(wait))
         } else {
             match Request::from_body(kind, body)? {
+                Request::Describe if id >> 16 == CORE_RELAY_ID >> 16 => {
+                    Self::Relay(CoreId(id as u16))
+                }
                 Request::Describe if id & IS_UPGRADED_BIT != 0 => match id & CAN_VERIFY_BIT {
                     0 if id & HAS_ROUNDS_BIT != 0 => Self::HasRounds,
                     0 => Self::IsUpgraded,
@@ -465,6 +480,7 @@ mod tests {
                 Bytes::from("hi").into(),
             ),
             AnyRequest::Cancel,
+            AnyRequest::Relay(CoreId(2)),
         ] {
             let mut bytes = encoded(|out| request.encode(request.id(7), out));
             compare(&bytes);

@@ -1,0 +1,65 @@
+//! Connects a client to another core of this node, whose port the client cannot reach.
+
+use std::io;
+use std::pin::pin;
+
+use bytes::BytesMut;
+use futures_util::future::select;
+
+use super::send;
+use crate::CoreId;
+use crate::env::{Env, StreamReader, StreamWriter};
+use crate::limits::{CONNECT_TIMEOUT, RECEIVE_CHUNK_BYTES};
+use crate::transport::wire::HEADER_BYTES;
+use crate::transport::wire::client::{AnyRequest, Request, reserve_for_read};
+
+/// Consumes the first message of a connection if it asks for a relay, and returns the core.
+pub(super) async fn take_request(
+    reader: &mut impl StreamReader,
+    received: &mut BytesMut,
+) -> io::Result<Option<CoreId>> {
+    while received.len() < HEADER_BYTES {
+        reserve_for_read(received);
+        if reader.read(received).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    let first = AnyRequest::decode(&mut received[..HEADER_BYTES].into());
+    let Ok(Some((_, AnyRequest::Relay(core)))) = first else { return Ok(None) };
+    drop(received.split_to(HEADER_BYTES));
+    Ok(Some(core))
+}
+
+/// Copies bytes between the client and the core at `address`, until either side closes.
+pub(super) async fn run<E: Env>(
+    env: &E,
+    address: &str,
+    from_client: E::Reader,
+    to_client: &mut E::Writer,
+) -> io::Result<()> {
+    let (from_core, mut to_core) = env.connect(address, CONNECT_TIMEOUT).await?;
+    // This connection has the node's certificate. Its first message keeps the client from acting as
+    // a peer, and from asking for another relay.
+    let mut greeting = BytesMut::new();
+    Request::Describe.encode(0, &mut greeting);
+    send(env, &mut to_core, &mut greeting).await?;
+    let (requests, responses) =
+        (copy(env, from_client, &mut to_core), copy(env, from_core, to_client));
+    select(pin!(requests), pin!(responses)).await.factor_first().0
+}
+
+async fn copy(
+    env: &impl Env,
+    mut from: impl StreamReader,
+    to: &mut impl StreamWriter,
+) -> io::Result<()> {
+    let mut buffer = BytesMut::new();
+    loop {
+        buffer.reserve(RECEIVE_CHUNK_BYTES);
+        if from.read(&mut buffer).await? == 0 {
+            return Ok(());
+        }
+        send(env, to, &mut buffer.split()).await?;
+        env.yield_now().await;
+    }
+}
