@@ -117,7 +117,7 @@ impl Requests {
         let answered = if is_refused { count } else { 0 };
         self.last_id.update(|last| last + count as u64);
         self.waiting.borrow_mut().insert(id, Waiting { count, answered, responses, caller: None });
-        Call { requests: self.clone(), id, is_refused, is_read: false, last_heartbeat: None }
+        Call { requests: self.clone(), id, is_refused, is_read: false, extension: None }
     }
 
     fn push(&self, id: u64, request: &AnyRequest) {
@@ -204,8 +204,14 @@ pub(super) struct Call {
     is_refused: bool,
     /// Whether the node can cancel it: a read of a log, or a round of queries.
     is_read: bool,
-    /// The heartbeat whose response ends the extension of the deadline.
-    last_heartbeat: Option<u64>,
+    extension: Option<Extension>,
+}
+
+/// The reason that a call outlasts its deadline, with the heartbeat whose answer ends it.
+#[derive(Clone, Copy)]
+enum Extension {
+    ForRequest(u64),
+    ForResponse(u64),
 }
 
 impl Call {
@@ -216,13 +222,21 @@ impl Call {
 
     /// Returns a new deadline if the call may still be crossing a slow link.
     ///
-    /// A heartbeat queues behind the request, and its response behind earlier responses. Once two
-    /// new heartbeats are answered, it is not the link that delays this call.
+    /// A heartbeat queues behind the request, and its response behind earlier responses. The first
+    /// answer thus shows that the request has arrived. Once a heartbeat from a full interval after
+    /// that is answered too, it is not the link that delays this call.
     pub(super) fn extend(&mut self, now: Instant) -> Option<Instant> {
         let Requests { heartbeats_sent, heartbeats_answered, moving_until, .. } = &*self.requests;
-        let last = *self.last_heartbeat.get_or_insert(heartbeats_sent.get() + 2);
-        (now < moving_until.get()? && heartbeats_answered.get() < last)
-            .then(|| now + CLIENT_SLOW_LINK)
+        let (sent, answered) = (heartbeats_sent.get(), heartbeats_answered.get());
+        self.extension = match self.extension {
+            None if now < moving_until.get()? => Some(Extension::ForRequest(sent + 1)),
+            Some(Extension::ForRequest(last)) if answered >= last => {
+                Some(Extension::ForResponse(sent + 2))
+            }
+            Some(Extension::ForResponse(last)) if answered >= last => return None,
+            unchanged => unchanged,
+        };
+        self.extension.map(|_| now + CLIENT_SLOW_LINK)
     }
 
     /// Returns the responses in order, each with the number of requests that it answers. A failure
@@ -282,4 +296,26 @@ impl Drop for Call {
 /// Wraps a failure detected by the client in a response.
 pub(super) fn failed(cause: Cause, text: &str) -> AnyResponse {
     AnyResponse::Basic(Response::Failed { cause, leader: None, text: text.to_owned() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_link_extends_a_deadline_until_heartbeats_overtake_the_call() {
+        let (requests, now) = (Requests::new(), Instant::now());
+        let mut call = requests.start(&AnyRequest::IsUpgraded);
+        assert_eq!(call.extend(now), None);
+        requests.note_progress(now, CLIENT_SLOW_LINK);
+        // The first five have queued behind the request.
+        for heartbeats in [5, 1, 1] {
+            assert!(call.extend(now).is_some());
+            for _ in 0..heartbeats {
+                requests.send_heartbeat();
+                requests.receive(DESCRIBE, AnyResponse::upgraded(true));
+            }
+        }
+        assert_eq!(call.extend(now), None);
+    }
 }
