@@ -159,7 +159,7 @@ impl Client {
         call: Call<'_>,
         method: Method,
         lane: impl FnOnce(&mut Tails) -> &mut Option<Tail<T>>,
-        convert: fn(Committed) -> T,
+        convert: impl Fn(Committed) -> T + Send + Sync + 'static,
     ) -> Pending<T, ClientError> {
         let is_once = method == Method::ProposeOnce;
         let max = if is_once { SESSION_PAYLOAD_BYTES_MAX } else { PAYLOAD_BYTES_MAX };

@@ -479,10 +479,14 @@ impl NodeHandle {
         &self.0.vitals
     }
 
+    #[inline]
     fn core_of(&self, shard: ShardId) -> Option<&RemoteCore> {
         let cores = u16::try_from(self.0.cores.len()).ok()?;
         if shard.0 >= self.0.shards && shard.is_fixed() {
             return None;
+        }
+        if cores == 1 {
+            return self.0.cores.first();
         }
         self.0.cores.get(usize::from(CoreId::hosting(shard, self.0.shards, cores).0))
     }

@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use crate::client::command::Committed;
 use crate::limits::ENTRY_COST_BYTES;
-use crate::pending::Pending;
 use crate::round::{CALLS_MAX, Completion, Responder};
 use crate::{Payloads, ProposeError, ShardId};
 
@@ -47,7 +46,7 @@ impl Gathered {
     }
 
     /// Appends a payload, unless the round is full or closed. Callers must take turns.
-    #[inline]
+    #[inline(always)]
     fn push(&self, payload: &[u8]) -> bool {
         let start = self.used.load(Ordering::Relaxed);
         let end = start + words_for(payload);
@@ -88,6 +87,9 @@ impl Gathered {
         self.words.len() * WORD_BYTES + self.words.len().min(CALLS_MAX) * ENTRY_COST_BYTES
     }
 }
+
+/// A round, and the position of a call in it.
+pub(crate) type Place = (Arc<Completion<Committed, ProposeError>>, usize);
 
 /// The open rounds of a core. A shard always uses the same lane.
 #[derive(Debug)]
@@ -155,7 +157,7 @@ impl Lanes {
         shard: ShardId,
         payload: &[u8],
         post: &dyn Fn(Arc<Gathered>, Responder<ProposeError>),
-    ) -> Option<Pending<Committed, ProposeError>> {
+    ) -> Option<Place> {
         if payload.len() > PAYLOAD_BYTES_MAX {
             return None;
         }
@@ -169,18 +171,19 @@ impl Lanes {
             && round.gathered.push(payload)
         {
             tail.calls += 1;
-            return Some(Pending::in_round(completion, tail.calls - 1));
+            return Some((completion, tail.calls - 1));
         }
         self.open(tail, shard, payload, post)
     }
 
+    #[inline(never)]
     fn open(
         &self,
         tail: &mut Tail,
         shard: ShardId,
         payload: &[u8],
         post: &dyn Fn(Arc<Gathered>, Responder<ProposeError>),
-    ) -> Option<Pending<Committed, ProposeError>> {
+    ) -> Option<Place> {
         let drains = self.drains.load(Ordering::Relaxed);
         let is_busy = tail.shard == Some(shard) && (tail.round.is_some() || tail.drains == drains);
         let calls = if is_busy { tail.calls } else { 0 };
@@ -197,7 +200,7 @@ impl Lanes {
         post(gathered.clone(), responder);
         tail.round = Some(Open { gathered, completion: Arc::downgrade(&completion) });
         tail.calls = 1;
-        Some(Pending::in_round(completion, 0))
+        Some((completion, 0))
     }
 }
 

@@ -23,7 +23,7 @@ use crate::client::command::{
 };
 use crate::client::created::{Capacity, Presence};
 use crate::client::events::ClusterEvents;
-use crate::client::gather::Lanes;
+use crate::client::gather::{Lanes, Place};
 use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
 use crate::client::status::{CoreStatus, DrainReport, ShardLocation, ShardStatus};
@@ -202,19 +202,24 @@ impl RemoteCore {
     }
 
     /// Like [`CoreHandle::propose`](crate::core::CoreHandle::propose).
+    #[inline(always)]
     pub fn propose(&self, shard: ShardId, payload: Bytes) -> Pending<Committed, ProposeError> {
-        self.gather(shard, &payload).unwrap_or_else(|| self.propose_alone(shard, payload))
+        match self.gather(shard, &payload) {
+            Some((round, at)) => Pending::in_round(round, at),
+            None => self.propose_alone(shard, payload),
+        }
     }
 
     /// Like [`RemoteCore::propose`], for a payload that has to be copied.
     #[doc(hidden)]
     pub fn propose_copy(&self, shard: ShardId, payload: &[u8]) -> Pending<Committed, ProposeError> {
-        self.gather(shard, payload)
-            .unwrap_or_else(|| self.propose_alone(shard, Bytes::copy_from_slice(payload)))
+        match self.gather(shard, payload) {
+            Some((round, at)) => Pending::in_round(round, at),
+            None => self.propose_alone(shard, Bytes::copy_from_slice(payload)),
+        }
     }
 
-    #[inline]
-    fn gather(&self, shard: ShardId, payload: &[u8]) -> Option<Pending<Committed, ProposeError>> {
+    fn gather(&self, shard: ShardId, payload: &[u8]) -> Option<Place> {
         // A round counts as if it were full, so rounds must leave room for single proposals.
         let is_crowded = self.0.0.bytes.load(Ordering::Relaxed) > REQUEST_BYTES_PER_CORE_MAX / 4;
         if is_crowded || self.0.0.origin.is_inherited() {

@@ -7,6 +7,7 @@ use std::sync::atomic::{Ordering, fence};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 
+use bytes::Bytes;
 use crossbeam_queue::SegQueue;
 
 use super::{Part, Responder};
@@ -19,11 +20,16 @@ pub struct Completion<T, E> {
     first: OnceLock<Arc<Results<E>>>,
     /// Tasks that have begun to wait, with the positions of their calls.
     wakers: SegQueue<(usize, Waker)>,
-    convert: fn(Committed) -> T,
+    succeed: Box<Succeed<T, E>>,
     shard: ShardId,
     gone: fn(ShardId) -> E,
     origin: Origin,
 }
+
+/// Builds the result of the call at an offset, whose reply is in a range. It returns the whole
+/// `Poll`, because moving a value that was just written stalls the processor.
+type Succeed<T, E> =
+    dyn Fn(&CommittedBatch, usize, Range<usize>) -> Poll<Result<T, E>> + Send + Sync;
 
 /// The results of the calls at `positions` that no earlier element of the list covers.
 struct Results<E> {
@@ -71,11 +77,21 @@ impl<T: 'static, E: Clone + Send + Sync + 'static> Completion<T, E> {
     /// `convert` runs on the caller's thread. A call that gets no result fails with `gone`.
     pub fn new(
         shard: ShardId,
-        convert: fn(Committed) -> T,
+        convert: impl Fn(Committed) -> T + Send + Sync + 'static,
         gone: fn(ShardId) -> E,
     ) -> (Arc<Self>, Responder<E>) {
         let ((first, wakers), origin) = (Default::default(), Origin::current());
-        let completion = Arc::new(Self { first, wakers, convert, shard, gone, origin });
+        let succeed = Box::new(move |applied: &CommittedBatch, offset, span: Range<usize>| {
+            let index = LogIndex(applied.first_index.0.wrapping_add(offset as u64));
+            let ready =
+                |reply| Poll::Ready(Ok(convert(Committed { term: applied.term, index, reply })));
+            if span.is_empty() {
+                ready(Bytes::new())
+            } else {
+                ready(applied.replies.buffer().slice(span))
+            }
+        });
+        let completion = Arc::new(Self { first, wakers, succeed, shard, gone, origin });
         let (shared, mut waiting) = (completion.clone(), Vec::new());
         let mut last: Option<Arc<Results<E>>> = None;
         let responder = Responder::new(move |part| {
@@ -128,20 +144,20 @@ impl<T, E> Ticket<T, E> {
 
     #[inline]
     pub(crate) fn poll(&mut self, cx: &Context<'_>) -> Poll<Result<T, E>> {
-        if self.find().is_none() {
+        let mut found = self.find();
+        if found.is_none() {
             self.register(cx.waker());
+            found = self.find();
         }
-        let Completion { convert, shard, gone, origin, .. } = &*self.completion;
-        Poll::Ready(match self.find() {
-            Some((Outcome::Replies(applied, spans), offset)) => Ok(convert(Committed {
-                term: applied.term,
-                index: LogIndex(applied.first_index.0.wrapping_add(offset as u64)),
-                reply: applied.replies.buffer().slice(spans[offset].clone()),
-            })),
-            Some((Outcome::Failed(error), _)) => Err(error()),
-            None if !origin.is_inherited() => return Poll::Pending,
-            None | Some((Outcome::Gone, _)) => Err(gone(*shard)),
-        })
+        let Completion { succeed, shard, gone, origin, .. } = &*self.completion;
+        match found {
+            Some((Outcome::Replies(applied, spans), offset)) => {
+                succeed(applied, offset, spans[offset].clone())
+            }
+            Some((Outcome::Failed(error), _)) => Poll::Ready(Err(error())),
+            None if !origin.is_inherited() => Poll::Pending,
+            None | Some((Outcome::Gone, _)) => Poll::Ready(Err(gone(*shard))),
+        }
     }
 
     #[inline(never)]

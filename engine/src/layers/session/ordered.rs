@@ -192,7 +192,7 @@ fn with_headers<const N: usize>(
         let length =
             Some(prefix.len() + N + payload.len()).filter(|it| *it <= PAYLOAD_BYTES_MAX)?;
         packed.extend(&(length as u32).to_le_bytes());
-        packed.extend(prefix);
+        prefix.iter().for_each(|byte| packed.extend(&[*byte])); // too short for `memcpy`
         packed.extend(&numbers(at));
         packed.extend(payload);
     }
@@ -251,10 +251,20 @@ impl CommandHeader {
         (1..u64::MAX).contains(&sequence).then_some(Self { session, sequence, bytes })
     }
 
-    /// Counts the leading entries of `entries` that are this command and its consecutive
-    /// successors.
+    /// Counts this command, with which `entries` must begin, and its consecutive successors.
     pub(super) fn count_consecutive<'a>(self, entries: impl Iterator<Item = &'a [u8]>) -> usize {
-        let expected = (self.sequence..u64::MAX).map(|sequence| Self { sequence, ..self });
-        entries.zip(expected).take_while(|(entry, it)| Self::decode(entry) == Some(*it)).count()
+        let mut entries = entries.peekable();
+        let Some(&head) = entries.peek() else { return 0 };
+        // Comparing bytes is faster than decoding. Up to 8 of them are compared as one word.
+        let (prefix, word) = (&head[..self.bytes - 8], |bytes: &[u8]| {
+            bytes.first_chunk().copied().map(u64::from_le_bytes)
+        });
+        let Some(unused_bits) = 64_usize.checked_sub(8 * prefix.len()) else { return 1 };
+        let start = |entry| word(entry).map(|it| it << unused_bits);
+        let follows = |&(entry, sequence): &(&'a [u8], u64)| {
+            start(entry) == start(head)
+                && entry.get(prefix.len()..).and_then(word) == Some(sequence)
+        };
+        entries.zip(self.sequence..u64::MAX).take_while(follows).count()
     }
 }
