@@ -58,8 +58,8 @@ pub(crate) const REMOTE_CALLS_MAX: usize = 16 << 10;
 /// Reply bytes after which a step of a round of queries ends.
 pub(crate) const QUERY_STEP_BYTES: usize = 256 << 10;
 
-/// Time after which a step of a round of queries ends.
-pub(crate) const QUERY_STEP_TIME: Duration = Duration::from_micros(500);
+/// Time that the rounds of queries of a connection share for one step each.
+pub(crate) const QUERY_STEP_TIME: Duration = Duration::from_millis(1);
 
 /// Requests that a shard may have in flight although other shards have filled the connection.
 pub(crate) const REMOTE_SHARD_REQUESTS: usize = 8;

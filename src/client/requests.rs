@@ -17,6 +17,9 @@ use crate::limits::{CLIENT_SLOW_LINK, CLIENT_UNSENT_BYTES_MAX};
 /// The request id of the handshake and of heartbeats.
 pub(super) const DESCRIBE: u64 = 0;
 
+/// Heartbeat intervals without progress after which an extended call fails.
+const EXTENSION_INTERVALS: u32 = 3;
+
 #[derive(Default)]
 pub(super) struct Requests {
     unsent: RefCell<Unsent>,
@@ -29,8 +32,8 @@ pub(super) struct Requests {
     is_asking_for_rounds: Cell<bool>,
     heartbeats_sent: Cell<u64>,
     heartbeats_answered: Cell<u64>,
-    /// The time until which the link counts as slow but moving.
-    moving_until: Cell<Option<Instant>>,
+    /// When a message was last seen to cross slowly, and the interval between heartbeats.
+    progress: Cell<Option<(Instant, Duration)>>,
 }
 
 #[derive(Default)]
@@ -182,8 +185,8 @@ impl Requests {
     }
 
     /// Records that a message is crossing slowly. Calls may then outlast their deadlines.
-    pub(super) fn note_progress(&self, now: Instant, patience: Duration) {
-        self.moving_until.set(now.checked_add(patience));
+    pub(super) fn note_progress(&self, now: Instant, interval: Duration) {
+        self.progress.set(Some((now, interval)));
     }
 
     pub(super) fn end(&self, reason: String) {
@@ -226,10 +229,13 @@ impl Call {
     /// answer thus shows that the request has arrived. Once a heartbeat from a full interval after
     /// that is answered too, it is not the link that delays this call.
     pub(super) fn extend(&mut self, now: Instant) -> Option<Instant> {
-        let Requests { heartbeats_sent, heartbeats_answered, moving_until, .. } = &*self.requests;
+        let Requests { heartbeats_sent, heartbeats_answered, progress, .. } = &*self.requests;
+        let (moved_at, interval) = progress.get()?;
+        let quiet = now.saturating_duration_since(moved_at);
         let (sent, answered) = (heartbeats_sent.get(), heartbeats_answered.get());
         self.extension = match self.extension {
-            None if now < moving_until.get()? => Some(Extension::ForRequest(sent + 1)),
+            _ if quiet / EXTENSION_INTERVALS >= interval => return None,
+            None if quiet < interval => Some(Extension::ForRequest(sent + 1)),
             Some(Extension::ForRequest(last)) if answered >= last => {
                 Some(Extension::ForResponse(sent + 2))
             }
@@ -311,6 +317,7 @@ mod tests {
         // The first five have queued behind the request.
         for heartbeats in [5, 1, 1] {
             assert!(call.extend(now).is_some());
+            assert_eq!(call.extend(now + EXTENSION_INTERVALS * CLIENT_SLOW_LINK), None);
             for _ in 0..heartbeats {
                 requests.send_heartbeat();
                 requests.receive(DESCRIBE, AnyResponse::upgraded(true));

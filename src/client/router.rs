@@ -246,8 +246,8 @@ impl<E: ClientEnv> Router<E> {
                 return Ok(connection);
             }
             self.search(peer);
+            self.relay(peer);
             if let Either::Left((outcome, _)) = first {
-                self.relay(peer);
                 let other = outcome?;
                 let (node, core) = (other.peer.node, other.peer.core.0);
                 return Err(format!("{host}:{port} leads to core {core} of node {node}"));
@@ -266,13 +266,14 @@ impl<E: ClientEnv> Router<E> {
         self.env.spawn(async move {
             router.env.sleep(CLIENT_RELAY_DELAY).await;
             // A load balancer may choose another node.
-            for _ in 0..router.dials_max() {
+            let is_balanced = router.entrances.borrow().values().any(|it| it.is_balanced);
+            for _ in 0..if is_balanced { router.dials_max() } else { 1 } {
                 if !router.is_connected(wanted)
                     && let Ok(found) = Connection::open(&router.env, &host, port, Some(core)).await
                     && (found.peer.node, found.peer.core) == wanted
                     && router.learn(&found.peer).is_ok()
                 {
-                    router.adopt(found);
+                    router.adopt_unless_direct(found).await;
                 }
             }
             if !router.is_connected(wanted) {
@@ -280,6 +281,15 @@ impl<E: ClientEnv> Router<E> {
             }
             router.relaying.borrow_mut().remove(&wanted);
         });
+    }
+
+    /// Tries the advertised address again, because its core may only have been slow to start.
+    async fn adopt_unless_direct(self: &Rc<Self>, relayed: Connection<E>) {
+        if let Some(address) = self.advertised((relayed.peer.node, relayed.peer.core)) {
+            before(&self.env, self.env.instant() + CLIENT_RELAY_DELAY, self.connect(&address))
+                .await;
+        }
+        self.adopt(relayed);
     }
 
     fn dials_max(&self) -> usize {

@@ -30,7 +30,7 @@ pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
 
     /// Whether a large state is saved in steps, between which the core's other shards run. Set it to
     /// false if `Serialize` holds a lock or a thread-local borrow that other shards take, while it
-    /// writes a collection or a struct. That would deadlock the core, or stop those shards.
+    /// writes a collection, a struct or a string of 256 KiB. That would deadlock the core.
     const SNAPSHOT_IN_STEPS: bool = true;
 
     /// A request that changes the state.

@@ -415,10 +415,11 @@ impl<E: Env> ReplicaSet<E> {
         });
     }
 
-    /// Schedules a replica whose committed entries may have been blocked by a snapshot in progress.
+    /// Schedules a replica whose entries or proposals may have waited for a snapshot in progress.
     pub(super) fn resume_applying(&mut self, shard: ShardId) {
         if let Some(slot) = self.slot_of(shard)
-            && self.shards[slot].applied() < self.shards[slot].raft.commit()
+            && let replica = &self.shards[slot]
+            && (replica.applied() < replica.raft.commit() || replica.is_about_to_append())
         {
             self.touch(slot);
         }

@@ -52,7 +52,7 @@ pub(super) trait Sink {
     /// Adds a word to the hash.
     fn mix(&mut self, _word: u64) {}
 
-    /// Is called before each part of a value. Fails if the rest is no longer wanted.
+    /// Is called before each element or field. Fails if the rest is no longer wanted.
     #[inline]
     fn proceed(&mut self) -> Done {
         Ok(())
@@ -152,7 +152,6 @@ impl<'s, S: Sink> Encoder<'s, S> {
 
     #[inline]
     fn child(&mut self, value: &(impl Serialize + ?Sized)) -> Done {
-        self.sink.proceed()?;
         if S::GROWS_STACK { descend(|| value.serialize(&mut *self)) } else { value.serialize(self) }
     }
 
@@ -351,6 +350,7 @@ struct Items<'a, 's, S> {
 
 impl<S: Sink> Items<'_, '_, S> {
     fn ordered(&mut self, value: &(impl Serialize + ?Sized)) -> Done {
+        self.encoder.sink.proceed()?;
         self.encoder.child(value)
     }
 

@@ -65,9 +65,11 @@ pub(super) struct Queries {
 }
 
 impl Queries {
-    pub(super) fn run(self) -> Responses {
-        let steps = stream::unfold(self, async |mut queries| {
-            Some((stream::iter(queries.step().await?), queries))
+    /// Runs steps as long as the sender of `wanted` exists.
+    pub(super) fn run(self, wanted: oneshot::Receiver<()>) -> Responses {
+        let steps = stream::unfold((self, wanted), async |(mut queries, mut wanted)| {
+            wanted.try_recv().ok()?;
+            Some((stream::iter(queries.step().await?), (queries, wanted)))
         });
         steps.flatten().boxed_local()
     }
@@ -75,7 +77,8 @@ impl Queries {
     /// Returns `None` if no query is left.
     async fn step(&mut self) -> Option<Vec<(u64, AnyResponse)>> {
         let Self { id, shard, consistency, .. } = *self;
-        let share = REMOTE_QUERIES_MAX.div_ceil(Rc::strong_count(&self.clock).max(2) - 1);
+        let rounds = Rc::strong_count(&self.clock).max(2) - 1;
+        let (share, time) = (REMOTE_QUERIES_MAX.div_ceil(rounds), QUERY_STEP_TIME / rounds as u32);
         let mut queries = Vec::from_iter(self.rest.split_to(share).iter_shared());
         let payload = queries.pop()?;
         let ask = |query| self.core.query_here(shard, query, consistency);
@@ -87,7 +90,7 @@ impl Queries {
         let then = Sequel(Box::new(move |outcome, machine| {
             let count = match (&outcome, machine, clock.upgrade()) {
                 (Ok(_), Some(machine), Some(clock)) if !sender.is_canceled() => {
-                    later.evaluate(&machine, &rest, &*clock)
+                    later.evaluate(&machine, &rest, Pace::new(&*clock, time))
                 }
                 _ => 0,
             };
@@ -129,14 +132,8 @@ impl Answers {
     }
 
     /// Answers `queries` until the budget is spent or one fails, and returns how many succeeded.
-    fn evaluate(
-        &mut self,
-        machine: &Machine,
-        queries: &Payloads,
-        clock: &dyn Fn() -> Duration,
-    ) -> usize {
-        let (mut pace, mut reply, mut bytes) =
-            (Pace::new(clock, QUERY_STEP_TIME), BytesMut::new(), 0);
+    fn evaluate(&mut self, machine: &Machine, queries: &Payloads, mut pace: Pace<'_>) -> usize {
+        let (mut reply, mut bytes) = (BytesMut::new(), 0);
         self.small.reserve(queries.len());
         for (count, query) in queries.iter_shared().enumerate() {
             if bytes >= QUERY_STEP_BYTES
@@ -209,8 +206,11 @@ mod tests {
         let (machine, now) = (Machine::new(Box::new(Inflater)), Cell::new(Duration::ZERO));
         let evaluated = |kib: usize, tick: Duration| {
             let queries = std::iter::repeat_n(vec![0; kib], 1000).collect();
-            Answers::new(NodeId(1), 1)
-                .evaluate(&machine, &queries, &|| now.replace(now.get() + tick))
+            Answers::new(NodeId(1), 1).evaluate(
+                &machine,
+                &queries,
+                Pace::new(&|| now.replace(now.get() + tick), QUERY_STEP_TIME),
+            )
         };
         assert_eq!(evaluated(0, Duration::ZERO), 1000);
         assert_eq!(evaluated(QUERY_STEP_BYTES >> 12, Duration::ZERO), 4);

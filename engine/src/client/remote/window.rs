@@ -208,7 +208,7 @@ impl Window {
         self.wanted_queries.retain(|(_, wanted)| !wanted.is_canceled());
         self.wanted_queries.push((queries.id, wanted));
         let load = Load { bytes: queries.rest.packed_bytes(), ..Load::QUERY };
-        self.push(queries.shard, load, queries.run().take_until(cancelled).boxed_local());
+        self.push(queries.shard, load, queries.run(cancelled));
     }
 
     pub(super) fn cancel(&mut self, id: u64) {
