@@ -432,15 +432,17 @@ impl<E: ClientEnv> Route<E> {
             return Err(ClientError::Rejected(text.to_owned()));
         }
         let AnyResponse::Basic(Response::Failed { cause, leader, text }) = response else {
-            if self.failure.take().is_some() {
-                self.unreached.borrow_mut().clear();
-            }
             // Any node answers `IsUpgraded`, so a response of that form proves nothing.
             let is_from_shard = match &response {
                 AnyResponse::Basic(Response::Answer(answer)) => answer.len() != 1,
                 AnyResponse::Committed(_) => true,
                 _ => is_proposal,
             };
+            let names_layers =
+                || matches!(&response, AnyResponse::Basic(it) if it.layers().is_some());
+            if is_from_shard && self.failure.borrow_mut().take_if(|_| !names_layers()).is_some() {
+                self.unreached.borrow_mut().clear();
+            }
             if is_from_shard {
                 self.router.note_shard(self.shard);
             }

@@ -150,18 +150,21 @@ impl ClientService {
             if !out.is_empty() {
                 send(env, writer, &mut out).await?;
                 env.yield_now().await;
-                continue;
+                if !requests.is_empty() {
+                    continue;
+                }
             }
             if !requests.is_empty() {
                 select(pin!(window.respond(&mut out)), pin!(env.sleep(REMOTE_STUCK_AFTER))).await;
                 continue;
             }
+            // Requests come first, because a round of queries may always have a response ready.
             let is_partial;
             (requests, is_partial) =
-                match select(pin!(window.respond(&mut out)), arrivals.next()).await {
-                    Either::Left(_) => continue,
-                    Either::Right((None, _)) => return Ok(()),
-                    Either::Right((Some(arrived), _)) => arrived?,
+                match select(arrivals.next(), pin!(window.respond(&mut out))).await {
+                    Either::Right(_) => continue,
+                    Either::Left((None, _)) => return Ok(()),
+                    Either::Left((Some(arrived), _)) => arrived?,
                 };
             if !(is_partial && window.wants_progress) {
                 receiving_since = None;
