@@ -51,7 +51,9 @@ impl SmallDisk {
         file.set_len(bytes).map_err(|error| error.to_string())?;
         fs::create_dir(&mount).map_err(|error| error.to_string())?;
         run(kind.make().arg(&image))?;
-        run(Command::new("mount").args(["-o", "loop"]).args([&image, &mount]))?;
+        // btrfs frees the space of a deleted file only when it commits, by default every 30 s.
+        let options = if matches!(kind, FileSystem::Btrfs) { "loop,commit=1" } else { "loop" };
+        run(Command::new("mount").args(["-o", options]).args([&image, &mount]))?;
         Ok(Self { mount, _directory: directory })
     }
 
