@@ -2,7 +2,7 @@
 //! any number of times, serve reads, accept commands that free space, and then accept writes again,
 //! without losing acknowledged writes.
 //!
-//! Requires root to mount file systems, and the programs that create them.
+//! Most of them require root to mount file systems, and the programs that create them.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -21,8 +21,7 @@ const DISK_BYTES: u64 = 384 << 20;
 /// The space that the node gets. A file that is allocated but not written takes the rest.
 const ROOM_BYTES: u64 = 144 << 20;
 
-/// Value of `--log-disk-mib` in the test that sets it. It is less than the room, so the limit is
-/// reached first.
+/// Value of `--log-disk-mib` in the test that sets it.
 const BUDGET_MIB: u64 = 128;
 
 const VALUE_BYTES: usize = 500_000;
@@ -112,15 +111,19 @@ fn share_blocks(data: &Path) {
     assert!(copied.unwrap().success());
 }
 
-fn fills_up(kind: FileSystem, settings: &str) {
-    fills_up_after(kind, settings, ROOM_BYTES, |_| ());
+fn fills_up(kind: FileSystem) {
+    fills_up_after(kind, ROOM_BYTES, |_| ());
 }
 
-fn fills_up_after(kind: FileSystem, settings: &str, room: u64, prepare: fn(&Path)) {
+fn fills_up_after(kind: FileSystem, room: u64, prepare: fn(&Path)) {
     let disk = SmallDisk::mount_as(kind, DISK_BYTES).unwrap();
     disk.fill_except(room);
+    fills_up_in(disk.path(), "", prepare);
+}
+
+fn fills_up_in(directory: &Path, settings: &str, prepare: fn(&Path)) {
     let began = Instant::now();
-    let data = disk.path().join("data");
+    let data = directory.join("data");
     let mut node = Single::new(&data, settings);
     let (mut keys, mut next) = (BTreeSet::new(), 0);
     let mut connection = node.start(0);
@@ -130,7 +133,7 @@ fn fills_up_after(kind: FileSystem, settings: &str, room: u64, prepare: fn(&Path
     connection = node.start(0);
     write_once(&mut connection);
     fill(&mut connection, &mut keys, &mut next);
-    println!("{kind:?}{settings}: full with {} keys", keys.len());
+    println!("full with {} keys", keys.len());
     assert!(keys.len() * VALUE_BYTES > 16 << 20, "less than a segment was written");
     for start in 0..STARTS {
         println!("start {start}, {} keys, after {:?}", keys.len(), began.elapsed());
@@ -177,31 +180,30 @@ fn fills_up_after(kind: FileSystem, settings: &str, room: u64, prepare: fn(&Path
 #[test]
 #[ignore = "needs root"]
 fn an_ext4_fills_up() {
-    fills_up(FileSystem::Ext4, "");
+    fills_up(FileSystem::Ext4);
 }
 
 #[test]
 #[ignore = "needs root and xfsprogs"]
 fn an_xfs_fills_up() {
-    fills_up(FileSystem::Xfs, "");
+    fills_up(FileSystem::Xfs);
 }
 
 #[test]
 #[ignore = "needs root and btrfs-progs"]
 fn a_btrfs_fills_up() {
-    fills_up(FileSystem::Btrfs, "");
+    fills_up(FileSystem::Btrfs);
 }
 
 #[test]
-#[ignore = "needs root"]
-fn a_budget_on_ext4_is_used_up() {
+fn a_disk_budget_is_used_up() {
     let settings = format!(" --log-disk-mib {BUDGET_MIB}");
-    fills_up(FileSystem::Ext4, &settings);
+    fills_up_in(crate::support::scratch::directory().path(), &settings, |_| ());
 }
 
 #[test]
 #[ignore = "needs root and xfsprogs"]
 fn a_copy_that_shares_its_blocks_fills_up() {
     // The original keeps up to three segments.
-    fills_up_after(FileSystem::Xfs, "", ROOM_BYTES + (48 << 20), share_blocks);
+    fills_up_after(FileSystem::Xfs, ROOM_BYTES + (48 << 20), share_blocks);
 }
