@@ -2,7 +2,7 @@
 //!
 //! The proposals are numbered, and share a session and a connection. After a failure the writer
 //! *halts* until nothing is in flight, and then resends from the oldest unfinished proposal. The
-//! session detects duplicates and rejects gaps. A call that fails for good leaves a gap, which the
+//! session detects duplicates and rejects gaps. A call that fails permanently leaves a gap, which the
 //! next one closes by naming itself as the oldest.
 //!
 //! | | calls | a producer |
