@@ -78,14 +78,21 @@ impl Batch {
     /// limit. Use [`has_room_for`](Self::has_room_for) to fill batches up to their limits.
     #[inline]
     pub fn push(&mut self, command: impl AsRef<[u8]>) {
-        let command = command.as_ref();
-        if self.has_room_for(command.len()) {
-            self.packed.pack(command);
-        } else if command.len() > PAYLOAD_BYTES_MAX {
-            self.oversized.get_or_insert((self.count, command.len()));
+        self.push_tagged(None, command.as_ref());
+    }
+
+    /// Like [`push`](Self::push), and puts `tag` before the command.
+    #[doc(hidden)]
+    #[inline]
+    pub fn push_tagged(&mut self, tag: Option<u8>, command: &[u8]) {
+        let length = tag.iter().len() + command.len();
+        if self.has_room_for(length) {
+            self.packed.pack(tag, command);
+        } else if length > PAYLOAD_BYTES_MAX {
+            self.oversized.get_or_insert((self.count, length));
         }
         self.count += 1;
-        self.bytes = self.bytes.saturating_add(LENGTH_BYTES + command.len());
+        self.bytes = self.bytes.saturating_add(LENGTH_BYTES + length);
     }
 
     /// Returns true if the batch stays within its limits after a command of `bytes` bytes is
@@ -168,6 +175,12 @@ impl SealedBatch {
     pub fn from_packed(count: u32, packed: bytes::Bytes, replies: Replies) -> Option<Self> {
         check_size(count as usize, packed.len()).ok()?;
         Some(Self { commands: Payloads::from_packed(count, packed, PAYLOAD_BYTES_MAX)?, replies })
+    }
+
+    /// Takes `commands` that come from a sealed batch.
+    #[must_use]
+    pub fn from_sealed(commands: Payloads, replies: Replies) -> Self {
+        Self { commands, replies }
     }
 
     /// Returns the commands.

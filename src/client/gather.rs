@@ -10,7 +10,7 @@ use bytes::Bytes;
 use coracle_engine::core::{Committed, Consistency, Pending};
 use coracle_engine::limits::PAYLOAD_BYTES_MAX;
 use coracle_engine::round::{CALLS_MAX, Completion};
-use coracle_engine::session::{Answer, SessionReply};
+use coracle_engine::session::{Answer, RoundHeader, SessionReply};
 use coracle_engine::{Batch, ShardId};
 
 use super::room::{Permit, Room};
@@ -192,8 +192,14 @@ impl Client {
                     Capacity { calls: CLIENT_GROUP_CALLS_MAX, bytes: CLIENT_GROUP_BYTES_MAX }
                 }
             };
-            let buffer =
-                Buffer::new(Batch::with_capacity(1, bytes), call.payload, capacity, Some(permit));
+            let tag = (is_once && call.grouping.is_none()).then_some(RoundHeader::CALL);
+            let buffer = Buffer::new(
+                Batch::with_capacity(1, bytes + 1),
+                tag,
+                call.payload,
+                capacity,
+                Some(permit),
+            );
             // Another thread may have read the clock earlier and still come later.
             let spread = CLIENT_DEADLINE_SPREAD.min(self.timeout / 64);
             let deadlines = deadline - spread..=deadline + spread;

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_engine::limits::{SESSION_CALLS_MAX, SESSION_WINDOW_MAX};
-use coracle_engine::session::{Entry, OrderedEntry, RequestId};
+use coracle_engine::session::{Entry, OrderedEntry, RequestId, RoundHeader};
 use coracle_engine::wire::client::{AnyRequest, Request};
+use coracle_engine::{Replies, SealedBatch};
 
 use super::ClientError;
 use super::connection::Connection;
@@ -104,6 +105,28 @@ impl<'a, E: ClientEnv> Link<'a, E> {
         const FITS: &str = "a round leaves room for the headers";
         let (&Session { id: session, .. }, Connection { requests, .. }) = self.resumed();
         let (shard, Piece { number, payloads, .. }) = (self.route.shard(), piece);
+        // At its memory limit, a leader admits a retry only if it can read each entry's number.
+        if piece.is_tagged
+            && payloads.len() > 1
+            && !piece.is_in_doubt
+            && self.unordered_until.is_none()
+            && requests.has_rounds()
+        {
+            let (request, first) = match self.is_producer {
+                true => (
+                    AnyRequest::Batch(
+                        shard,
+                        SealedBatch::from_sealed(payloads.clone(), Replies::Last),
+                    ),
+                    RequestId(*number),
+                ),
+                false => (AnyRequest::Calls(shard, payloads.clone()), first),
+            };
+            let header =
+                RoundHeader { entries: payloads.len() as u32, session, number: *number, first };
+            return requests.start_with_header(&header.encode(), &request);
+        }
+        let payloads = &piece.untagged();
         if self.is_producer {
             let commands = OrderedEntry::encode_commands(session, *number, payloads).expect(FITS);
             return requests.start(&AnyRequest::Batch(shard, commands));

@@ -18,6 +18,8 @@ use super::session::in_doubt;
 pub(super) struct Piece {
     /// The payloads to send: one for each call, or one for a whole group.
     pub(super) payloads: Payloads,
+    /// Whether each payload starts with the [tag](super::round::Buffer::tag) of its round.
+    pub(super) is_tagged: bool,
     pub(super) method: Method,
     pub(super) deadline: Option<Instant>,
     /// The number of the first payload in its session.
@@ -39,6 +41,7 @@ impl Piece {
         let group = group.map(|how| (how, Vec::from_iter(calls.iter_shared())));
         Self {
             payloads: group.as_ref().map_or(calls, |(how, all)| (how.join)(all).into()),
+            is_tagged: buffer.tag.is_some(),
             method,
             deadline: times.map(|times| times.deadline),
             number: 0,
@@ -51,6 +54,15 @@ impl Piece {
 
     pub(super) fn calls(&self) -> usize {
         self.group.as_ref().map_or(self.payloads.len(), |(_, members)| members.len())
+    }
+
+    /// Returns the payloads without their tags.
+    pub(super) fn untagged(&self) -> Payloads {
+        let start = usize::from(self.is_tagged);
+        match self.payloads.iter_shared().next() {
+            Some(only) if self.payloads.len() == 1 => only.slice(start..).into(),
+            _ => self.payloads.iter().map(|payload| &payload[start..]).collect(),
+        }
     }
 
     /// Returns the number that follows the last payload.

@@ -13,6 +13,7 @@ use std::task::{Context, Poll, ready};
 use coracle_engine::Batch;
 use coracle_engine::origin::Origin;
 use coracle_engine::round::{Part, Responder};
+use coracle_engine::session::RoundHeader;
 use futures_channel::mpsc;
 use futures_util::task::AtomicWaker;
 use thiserror::Error;
@@ -206,10 +207,15 @@ impl Producer {
     fn open_round(&mut self, command: &[u8]) {
         let calls = PRODUCER_BATCH_COMMANDS.min(self.window / PRODUCER_BATCHES_PER_WINDOW);
         let capacity = Capacity { calls, bytes: PRODUCER_BATCH_BYTES };
-        // A round is likely to be as large as the one before it.
-        let last_bytes = self.starts.back().map_or(0, |start| self.sent.bytes - start.bytes);
+        // A round is likely to be as large as the one before it. Each command has a tag.
+        let last_bytes = self.starts.back().map_or(0, |start| {
+            (self.sent.bytes - start.bytes) + (self.sent.commands - start.commands)
+        });
         let batch = Batch::with_capacity(0, (last_bytes as usize).next_power_of_two());
-        let buffer = self.open.insert(Buffer::new(batch, command, capacity, None)).clone();
+        let buffer = self
+            .open
+            .insert(Buffer::new(batch, Some(RoundHeader::COMMAND), command, capacity, None))
+            .clone();
         self.forget_finished();
         self.starts.push_back(self.sent);
         let mut progress = Some(self.progress.clone());

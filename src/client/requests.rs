@@ -78,10 +78,16 @@ impl Requests {
 
     /// Queues a request to be sent after all earlier ones.
     pub(super) fn start(self: &Rc<Self>, request: &AnyRequest) -> Call {
-        let mut call = self.register(request.id(self.last_id.get() + 1), 1);
+        self.start_with_header(&[], request)
+    }
+
+    /// Like [`start`](Self::start), and puts `header` before the first of the request's payloads.
+    pub(super) fn start_with_header(self: &Rc<Self>, header: &[u8], request: &AnyRequest) -> Call {
+        let count = if let AnyRequest::Calls(_, calls) = request { calls.len() } else { 1 };
+        let mut call = self.register(request.id(self.last_id.get() + 1), count);
         call.is_read = matches!(request, AnyRequest::ReadLog(..));
         if !call.is_refused() {
-            self.push(call.id, request);
+            self.push_with_header(call.id, header, request);
         }
         call
     }
@@ -124,8 +130,12 @@ impl Requests {
     }
 
     fn push(&self, id: u64, request: &AnyRequest) {
+        self.push_with_header(id, &[], request);
+    }
+
+    fn push_with_header(&self, id: u64, header: &[u8], request: &AnyRequest) {
         let unsent = &mut *self.unsent.borrow_mut();
-        let rest = request.encode_start(id, &mut unsent.tail);
+        let rest = request.encode_start(id, header, &mut unsent.tail);
         if rest.len() < GATHER_BYTES_MIN {
             unsent.tail.extend_from_slice(&rest);
         } else {

@@ -77,7 +77,11 @@ pub(super) struct Capacity {
 
 /// The payloads of a round.
 #[derive(Debug)]
-pub(super) struct Buffer(Mutex<State>);
+pub(super) struct Buffer {
+    /// The byte before each payload, if they are to share a session header.
+    pub(super) tag: Option<u8>,
+    state: Mutex<State>,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -99,18 +103,19 @@ impl Buffer {
     /// Creates a buffer with the `first` call, which must be within the limit for a payload.
     pub(super) fn new(
         mut calls: Batch,
+        tag: Option<u8>,
         first: &[u8],
         capacity: Capacity,
         permit: Option<Permit>,
     ) -> Arc<Self> {
-        calls.push(first);
+        calls.push_tagged(tag, first);
         let capacity = Some(capacity).filter(|max| max.calls > 1 && calls.bytes() < max.bytes);
-        Arc::new(Self(Mutex::new(State { calls, capacity, permit, taker: None })))
+        Arc::new(Self { tag, state: Mutex::new(State { calls, capacity, permit, taker: None }) })
     }
 
     #[inline]
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds a call and returns its position, unless the round is closed or has no room.
@@ -118,13 +123,13 @@ impl Buffer {
     pub(super) fn join(&self, payload: &[u8]) -> Option<usize> {
         let mut state = self.lock();
         let (max, at) = (state.capacity?, state.calls.len());
-        let bytes = state.calls.bytes() + size_of::<u32>() + payload.len();
+        let bytes = state.calls.bytes() + size_of::<u32>() + self.tag.iter().len() + payload.len();
         if bytes > max.bytes
             || state.permit.as_mut().is_some_and(|it| !it.cover(cost(at + 1, bytes)))
         {
             return None;
         }
-        state.calls.push(payload);
+        state.calls.push_tagged(self.tag, payload);
         if at + 1 == max.calls {
             state.capacity = None;
             wake_taker(state);

@@ -269,6 +269,26 @@ fn applied() -> Option<Response> {
     session_reply(SessionReply::Applied(Bytes::new()))
 }
 
+#[test]
+fn after_an_eviction_a_call_is_sent_again_only_if_it_cannot_have_been_applied() {
+    let evicted = || session_reply(SessionReply::UnknownSession);
+    let (client, _) = scripted(vec![
+        opened(),
+        evicted(),
+        opened(),
+        applied(),
+        None,
+        evicted(),
+        opened(),
+        applied(),
+    ]);
+    let client = client.with_timeout(SOON);
+    client.propose_once(SHARD, "refused").wait().unwrap();
+    let error = client.propose_once(SHARD, "lost").wait().unwrap_err();
+    assert!(error.outcome_is_unknown(), "{error}");
+    client.propose_once(SHARD, "next").wait().unwrap();
+}
+
 /// Calls `propose_once` three times, and `script` permanently refuses the second call. For each
 /// request sent, returns its number and the number of the oldest unfinished request at that time.
 fn requests_around_a_refusal(script: Vec<Option<Response>>) -> Vec<(u64, u64)> {

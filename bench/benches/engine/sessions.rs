@@ -4,7 +4,8 @@ use std::cell::LazyCell;
 
 use bytes::Bytes;
 use coracle::batch::Payloads;
-use coracle::sessions::{Entry, OrderedEntry, RequestId, SessionId, SessionReply, Sessions};
+use coracle::sessions::{Entry, RequestId, SessionId, SessionReply, Sessions};
+use coracle_engine::session::RoundHeader;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
 
 use crate::machines::{Applier, Counter, RUN, VALUE};
@@ -77,8 +78,10 @@ pub fn producer(criterion: &mut Criterion) {
     benchmarks.bench_function("apply_512_commands_of_a_producer", |bencher| {
         let Shard { machine, applier, sessions, sent } = &mut *shard;
         let encode = |number| {
-            let (session, sequence) = (sessions[0], number + 1);
-            OrderedEntry::Command { session, sequence, payload: VALUE.into() }.encode()
+            let (session, first) = (sessions[0], RequestId(number + 1));
+            let header = RoundHeader { entries: RUN as u32, session, number: first.0, first };
+            let header = if number % RUN == 0 { header.encode() } else { Vec::new() };
+            [&header[..], &[RoundHeader::COMMAND], VALUE].concat().into()
         };
         bencher.iter_batched_ref(
             || next_run(sent, encode),

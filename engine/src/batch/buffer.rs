@@ -10,7 +10,7 @@
 use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use coracle_wal::limits::LARGE_BUFFER_BYTES;
 use crossbeam_utils::atomic::AtomicCell;
 
@@ -38,14 +38,27 @@ impl Buffer {
         Self(SPARES.take(bytes))
     }
 
+    /// Returns room for exactly `bytes`, into which a batch is received. [`From`] takes it back.
+    pub(crate) fn lend(bytes: usize) -> BytesMut {
+        // Similar sizes are rounded to the same, so that they find each other's spares.
+        let rounded = bytes.next_multiple_of(bytes.next_power_of_two().div_ceil(16));
+        let mut room = BytesMut::from(Bytes::from(SPARES.take(rounded)));
+        drop(room.split_off(bytes));
+        room
+    }
+
     /// Appends a command, which must not take the buffer beyond [`BATCH_BYTES_MAX`].
     #[inline]
-    pub(super) fn pack(&mut self, command: &[u8]) {
-        let bytes = LENGTH_BYTES + command.len();
+    pub(super) fn pack(&mut self, tag: Option<u8>, command: &[u8]) {
+        let length = tag.iter().len() + command.len();
+        let bytes = LENGTH_BYTES + length;
         if self.0.capacity() - self.0.len() < bytes {
             self.grow(bytes);
         }
-        self.0.extend_from_slice(&(command.len() as u32).to_le_bytes());
+        self.0.extend_from_slice(&(length as u32).to_le_bytes());
+        if let Some(tag) = tag {
+            self.0.push(tag);
+        }
         self.0.extend_from_slice(command);
     }
 
@@ -73,6 +86,12 @@ impl Buffer {
         } else {
             Bytes::from_owner(self)
         }
+    }
+}
+
+impl From<BytesMut> for Buffer {
+    fn from(lent: BytesMut) -> Self {
+        Self(lent.into())
     }
 }
 
@@ -166,9 +185,19 @@ mod tests {
     }
 
     #[test]
+    fn a_lent_buffer_comes_back_whole() {
+        let mut room = Buffer::lend(2 * LARGE - 1);
+        assert_eq!(room.capacity(), 2 * LARGE - 1);
+        room.extend_from_slice(b"received");
+        let (place, buffer) = (room.as_ptr(), Buffer::from(room));
+        assert_eq!((buffer.0.as_ptr(), buffer.as_ref()), (place, &b"received"[..]));
+        assert!(buffer.0.capacity() >= 2 * LARGE);
+    }
+
+    #[test]
     fn commands_survive_growth_and_freezing() {
         let mut buffer = Buffer::default();
-        (0..=255).for_each(|byte| buffer.pack(&[byte; 2044]));
+        (0..=255).for_each(|byte| buffer.pack(None, &[byte; 2044]));
         let frozen = buffer.freeze();
         assert_eq!(frozen.len(), 256 * 2048);
         for (byte, packed) in (0..=255).zip(frozen.chunks(2048)) {

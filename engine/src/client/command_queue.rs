@@ -37,7 +37,12 @@ pub(crate) enum Request {
     /// A proposal whose result is consumed on this core.
     Propose { shard: ShardId, payload: Bytes, answer: Sender<Result<Committed, ProposeError>> },
     /// The round of a remote client.
-    Round { shard: ShardId, commands: Payloads, responder: Responder<ProposeError> },
+    Round {
+        shard: ShardId,
+        commands: Payloads,
+        shares_header: bool,
+        responder: Responder<ProposeError>,
+    },
     /// A read-only command that is evaluated in log order and need not be appended.
     ReadInOrder { shard: ShardId, payload: Bytes, answer: Sender<Result<Committed, ProposeError>> },
     /// A query whose result is consumed on this core.

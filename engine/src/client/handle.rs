@@ -101,11 +101,14 @@ impl CoreHandle {
         &self,
         shard: ShardId,
         commands: Payloads,
+        shares_header: bool,
     ) -> mpsc::UnboundedReceiver<Part<ProposeError>> {
         let (count, (sender, parts)) = (commands.len(), mpsc::unbounded());
         let answer = sender.clone();
         let responder = Responder::new(move |part| drop(part.map(|it| answer.unbounded_send(it))));
-        if let Err(refused) = self.0.submit(Request::Round { shard, commands, responder }) {
+        if let Err(refused) =
+            self.0.submit(Request::Round { shard, commands, shares_header, responder })
+        {
             drop(sender.unbounded_send(Part { at: 0, count, result: Err(refused.into()) }));
         }
         parts

@@ -600,8 +600,8 @@ impl<E: Env> Core<E> {
             Request::Propose { shard, payload, answer } => {
                 self.admission().propose(shard, payload, None, Answer::Pooled(answer));
             }
-            Request::Round { shard, commands, responder } => {
-                self.admission().propose_round(shard, Round { commands, responder });
+            Request::Round { shard, commands, shares_header, responder } => {
+                self.admission().propose_round(shard, Round { commands, shares_header, responder });
             }
             Request::ReadInOrder { shard, payload, answer } => {
                 self.admission().read_in_order(shard, payload, Answer::Pooled(answer));
@@ -677,7 +677,8 @@ impl<E: Env> Core<E> {
                 self.admission().propose(shard, payload, accepted, answer.into());
             }
             Command::ProposeRound { shard, calls, responder } => {
-                self.admission().propose_round(shard, Round { commands: calls.close(), responder });
+                let round = Round { commands: calls.close(), shares_header: false, responder };
+                self.admission().propose_round(shard, round);
             }
             Command::ProposeBatch { shard, batch, answer } => {
                 self.admission().propose_batch(shard, batch, answer);

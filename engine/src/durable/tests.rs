@@ -11,7 +11,7 @@ use super::records::{Progress, Records};
 use super::stack::{Job, Stack};
 use super::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 use crate::layers::Layer;
-use crate::layers::session::{self, OrderedEntry, RequestId, SessionId, SessionReply};
+use crate::layers::session::{self, OrderedEntry, RequestId, RoundHeader, SessionId, SessionReply};
 use crate::layers::timers::{self, TimerId};
 use crate::raft::membership::Configuration;
 use crate::raft::{Entry, EntryKind};
@@ -164,6 +164,25 @@ fn a_machine_that_is_reopened_after_any_batch_continues_like_one_that_kept_runni
     let layers = |stack: &mut Stack| snapshot_chunks(stack.layers().snapshot().unwrap()).unwrap();
     assert!(layers(&mut reopened) == layers(&mut running));
     assert!(duplicates > 100 && has_shrunk, "{duplicates} duplicates, {most_records} records");
+}
+
+#[test]
+fn a_machine_that_is_reopened_inside_a_round_applies_the_rest_and_keeps_the_replies() {
+    let (mut stack, session, first) = (open(Counter::default()), SessionId(1), RequestId(1));
+    let mut round = vec![Bytes::from_static(&[RoundHeader::CALL, b'x']); 5];
+    round[0] = [&RoundHeader { entries: 5, session, number: 1, first }.encode()[..], &round[0]]
+        .concat()
+        .into();
+    apply(&mut stack, &[session::Entry::Open.encode()]);
+    let mut replies = apply(&mut stack, &round[..3]);
+    stack = open(files(&mut stack));
+    replies.extend(apply(&mut stack, &round[3..]));
+    for (reply, again) in replies.iter().zip(apply(&mut stack, &round)) {
+        let Ok(SessionReply::Applied(reply)) = SessionReply::decode(reply) else {
+            panic!("{reply:?}")
+        };
+        assert_eq!(SessionReply::decode(&again), Ok(SessionReply::Duplicate(reply)));
+    }
 }
 
 #[test]

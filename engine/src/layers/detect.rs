@@ -122,9 +122,19 @@ fn meaning(layer: Layer, payload: &Bytes) -> Meaning {
                 Meaning::Refers(session.0, Some(payload))
             }
             Ok(_) => Meaning::Other,
-            Err(_) => session::OrderedEntry::decode(payload).map_or(Meaning::Foreign, |entry| {
-                Meaning::Refers(entry.session().0, Some(entry.payload().clone()))
-            }),
+            Err(_) => {
+                match (session::OrderedEntry::decode(payload), session::RoundHeader::split(payload))
+                {
+                    (Ok(entry), _) => {
+                        Meaning::Refers(entry.session().0, Some(entry.payload().clone()))
+                    }
+                    (_, Some((Some(round), member))) => {
+                        Meaning::Refers(round.session.0, Some(payload.slice_ref(&member[1..])))
+                    }
+                    (_, Some(_)) => Meaning::Payload(payload.slice(1..)),
+                    (Err(_), None) => Meaning::Foreign,
+                }
+            }
         },
         Layer::Timers => match T::decode(payload) {
             Ok(T::Plain(inner)) => Meaning::Payload(inner),

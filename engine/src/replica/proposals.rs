@@ -261,7 +261,7 @@ impl Replica {
                     let has_layers = !self.machine.layers().is_empty();
                     Answer::Batch(PendingBatch::new(first, replies, has_layers, answer))
                 }
-                Incoming::Round(Round { commands, responder }) => {
+                Incoming::Round(Round { commands, responder, .. }) => {
                     let first = Position { index: position.index.next(), ..position };
                     let round = PendingRound::new(first, commands.len(), responder);
                     position.index = LogIndex(position.index.0 + commands.len() as u64);

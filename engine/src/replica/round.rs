@@ -12,6 +12,7 @@ use super::proposals::Incoming;
 use super::waiting::{Answer, Waiting};
 use super::{ProposeAnswer, Replica};
 use crate::client::command::{Committed, Position};
+use crate::layers::session;
 use crate::payloads::Payloads;
 use crate::round::Responder;
 use crate::state_machine::machine::take_reply;
@@ -25,6 +26,8 @@ const RUN_ENTRIES_MAX: u64 = 128;
 #[derive(Debug)]
 pub(crate) struct Round {
     pub(crate) commands: Payloads,
+    /// Whether the commands are calls with one session header, and so need their predecessors.
+    pub(crate) shares_header: bool,
     pub(crate) responder: Responder<ProposeError>,
 }
 
@@ -36,7 +39,12 @@ impl Round {
     /// Passes each command to `propose`.
     pub(crate) fn split(self, propose: &mut dyn FnMut(Bytes, ProposeAnswer)) {
         let responder = Rc::new(RefCell::new(self.responder));
-        for (at, payload) in self.commands.iter_shared().enumerate() {
+        let commands = if self.shares_header {
+            session::separate(&self.commands).collect()
+        } else {
+            self.commands
+        };
+        for (at, payload) in commands.iter_shared().enumerate() {
             let responder = responder.clone();
             let answer = ProposeAnswer::with(move |result| match result {
                 Ok(Committed { term, index, reply }) => {

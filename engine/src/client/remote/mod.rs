@@ -186,6 +186,9 @@ impl ClientService {
         let (request, round) = match request {
             AnyRequest::Basic(request) => (request, None),
             AnyRequest::Round(each, payloads) => (each, Some(payloads)),
+            AnyRequest::Calls(shard, calls) => {
+                return self.propose_round(id, shard, calls, true, window);
+            }
             AnyRequest::Cancel => return window.cancel(id),
             AnyRequest::Relay(_) => {
                 return failed(Cause::Elsewhere, None, &"a relay must begin its connection")
@@ -270,7 +273,7 @@ impl ClientService {
             Request::Propose(shard, payload) => {
                 return match round {
                     None => window.push_proposal(id, shard, self.core.propose_here(shard, payload)),
-                    Some(commands) => self.propose_round(id, shard, commands, window),
+                    Some(commands) => self.propose_round(id, shard, commands, false, window),
                 };
             }
             Request::Query(shard, payload) => (shard, payload, Consistency::Linearizable),
@@ -286,9 +289,16 @@ impl ClientService {
         window.push_queries(Queries { core, clock, id, shard, rest: queries, consistency });
     }
 
-    fn propose_round(&self, id: u64, shard: ShardId, commands: Payloads, window: &mut Window) {
+    fn propose_round(
+        &self,
+        id: u64,
+        shard: ShardId,
+        commands: Payloads,
+        shares_header: bool,
+        window: &mut Window,
+    ) {
         let load = Load { calls: commands.len(), bytes: commands.packed_bytes(), ..Load::PROPOSAL };
-        window.push(shard, load, rounds::propose(&self.core, id, shard, commands));
+        window.push(shard, load, rounds::propose(&self.core, id, shard, commands, shares_header));
     }
 
     fn describe(&self) -> Description {
@@ -329,7 +339,10 @@ pub(crate) async fn ask_for_layers<E: Env>(env: &E, address: &str) -> Option<Lay
 
 /// Answers a request, or each request of a round, that a full connection has no room for.
 fn refuse(id: u64, request: &AnyRequest, out: &mut BytesMut) {
-    let count = if let AnyRequest::Round(_, all) = request { all.len() as u64 } else { 1 };
+    let count = match request {
+        AnyRequest::Round(_, all) | AnyRequest::Calls(_, all) => all.len() as u64,
+        _ => 1,
+    };
     let refusal = failed(Cause::Overloaded, None, &"the shard has not answered earlier requests");
     (0..count).for_each(|at| refusal.encode(id.wrapping_add(at), out));
 }

@@ -23,10 +23,16 @@ use crate::{CommittedBatch, LogIndex, NodeId, Payloads, QueryError, ShardId, Ter
 /// Responses with their ids.
 pub(super) type Responses = LocalBoxStream<'static, (u64, AnyResponse)>;
 
-pub(super) fn propose(core: &CoreHandle, id: u64, shard: ShardId, commands: Payloads) -> Responses {
+pub(super) fn propose(
+    core: &CoreHandle,
+    id: u64,
+    shard: ShardId,
+    commands: Payloads,
+    shares_header: bool,
+) -> Responses {
     let node = core.view().node;
-    let responses =
-        core.propose_round(shard, commands).flat_map(move |Part { at, count, result }| {
+    let responses = core.propose_round(shard, commands, shares_header).flat_map(
+        move |Part { at, count, result }| {
             let (response, copies) = match result {
                 // Only a single reply can be too large to send.
                 Ok(CommittedBatch { term, first_index, count: 1, replies }) => (
@@ -42,7 +48,8 @@ pub(super) fn propose(core: &CoreHandle, id: u64, shard: ShardId, commands: Payl
             };
             let ids = (at as u64..).map(move |at| id.wrapping_add(at));
             stream::iter(ids.zip(std::iter::repeat_n(response, copies)))
-        });
+        },
+    );
     responses.boxed_local()
 }
 

@@ -280,7 +280,7 @@ fn shard_of(request: &AnyRequest) -> Option<ShardId> {
                 Some(*it)
             }
         },
-        AnyRequest::Batch(shard, _) => Some(*shard),
+        AnyRequest::Batch(shard, _) | AnyRequest::Calls(shard, _) => Some(*shard),
         _ => None,
     }
 }

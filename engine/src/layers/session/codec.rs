@@ -12,6 +12,7 @@
 //!   7 request in turn             | as request
 //!   8 owned                       | owner u64 LE | entry of kind 2, 3, 4 or 7, or of kind 1 followed by its session
 //!   9 command, 10 ordered request, 11 call: see `ordered.rs`
+//!   12 header of a round, 13 and 14 its members: see `round.rs`
 //! reply    = 0xE0 | status
 //!   0 applied                     | reply of the machine
 //!   1 applied before              | reply of the machine
@@ -53,6 +54,9 @@ mod kind {
     pub const COMMAND: u8 = 9;
     pub const ORDERED: u8 = 10;
     pub const CALL: u8 = 11;
+    pub const ROUND: u8 = 12;
+    pub const ROUND_COMMAND: u8 = 13;
+    pub const ROUND_CALL: u8 = 14;
 }
 
 pub(super) const OPEN_BYTE: u8 = VERSION | kind::OPEN;
@@ -60,6 +64,9 @@ pub(super) const OWNED_BYTE: u8 = VERSION | kind::OWNED;
 pub(super) const COMMAND_BYTE: u8 = VERSION | kind::COMMAND;
 pub(super) const ORDERED_BYTE: u8 = VERSION | kind::ORDERED;
 pub(super) const CALL_BYTE: u8 = VERSION | kind::CALL;
+pub(super) const ROUND_BYTE: u8 = VERSION | kind::ROUND;
+pub(super) const ROUND_COMMAND_BYTE: u8 = VERSION | kind::ROUND_COMMAND;
+pub(super) const ROUND_CALL_BYTE: u8 = VERSION | kind::ROUND_CALL;
 
 mod status {
     pub const APPLIED: u8 = 0;
@@ -82,7 +89,7 @@ pub(crate) const MALFORMED_BYTE: u8 = VERSION | status::MALFORMED;
 
 /// Returns `false` if no session keeps the inner machine's reply to this entry.
 pub(crate) fn may_keep_reply(entry: &[u8]) -> bool {
-    Entry::has_prefix(entry) && !matches!(entry[0], VERSION | COMMAND_BYTE)
+    Entry::has_prefix(entry) && !matches!(entry[0], VERSION | COMMAND_BYTE | ROUND_COMMAND_BYTE)
 }
 
 /// A log entry in the format of [`Sessions`](super::Sessions).

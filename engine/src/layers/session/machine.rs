@@ -9,9 +9,9 @@ use crate::hook::{HookCall, HookTimes, LeaderHook};
 use crate::layers::Layer;
 use crate::layers::forward::{Framing, apply_inner, prepend};
 use crate::layers::session::codec::{APPLIED_BYTE, Entry, SessionReply, VERSION};
-use crate::layers::session::ordered::{CommandHeader, OrderedEntry, RequestHeader};
+use crate::layers::session::ordered::{CommandHeader, Header, OrderedEntry, RequestHeader};
 use crate::layers::session::table::{Admission, Table};
-use crate::layers::session::{Owner, RequestId, SessionId, SessionLimits};
+use crate::layers::session::{Owner, RequestId, RoundHeader, SessionId, SessionLimits};
 use crate::layers::snapshots::Snapshots;
 use crate::layers::stack::why_dropped;
 use crate::limits::SESSION_RUN_ENTRIES_MAX;
@@ -200,19 +200,37 @@ impl<M: StateMachine> Sessions<M> {
         }
     }
 
-    /// Returns the header of the next entry, if it can start [a run](Self::apply_requests). A sweep
-    /// makes room for replies, so every replica must sweep between the same entries.
-    fn first_request(&self, run: &ApplyRun<'_>) -> Option<RequestHeader> {
-        RequestHeader::decode(run.peek().next()?).filter(|_| self.table.next_expired().is_none())
-    }
-
-    /// Applies the leading ordered requests of `run` that belong to one session, with a single
-    /// lookup. `header` is that of the first. `keep` is like [`RunReplies::offer`]. Returns `None` if
-    /// the run must end.
+    /// Applies the leading ordered requests of `run` that belong to one session. `keep` is like
+    /// [`RunReplies::offer`]. Returns whether the run may go on, or `None` if the next entry must be
+    /// applied alone.
     #[inline]
     fn apply_requests(
         &mut self,
+        run: &mut ApplyRun<'_>,
+        reply: &mut BytesMut,
+        keep: impl FnMut(Option<u8>, &[u8]) -> bool,
+    ) -> Option<bool> {
+        let (start, head) = (run.next_index(), run.peek().next()?);
+        let (header, members) = match self.table.round.peek(start, head, 0) {
+            Some((Header::Request(header), members)) => (header, members),
+            _ => (RequestHeader::decode(head)?, 0),
+        };
+        // A sweep makes room for replies, so every replica must sweep between the same entries.
+        if self.table.next_expired().is_some() {
+            return None;
+        }
+        let goes_on = self.apply_in_session(header, members, run, reply, keep).is_some();
+        self.table.round.advance(members.min((run.next_index().0 - start.0) as usize));
+        Some(goes_on)
+    }
+
+    /// Applies requests with a single lookup of their session. `header` is that of the first. Up to
+    /// `members` entries belong to the open round. Returns `None` if the run must end.
+    #[inline]
+    fn apply_in_session(
+        &mut self,
         mut header: RequestHeader,
+        mut members: usize,
         run: &mut ApplyRun<'_>,
         reply: &mut BytesMut,
         mut keep: impl FnMut(Option<u8>, &[u8]) -> bool,
@@ -238,9 +256,17 @@ impl<M: StateMachine> Sessions<M> {
                 }
             }
             reply.clear();
-            match run.peek().next().and_then(RequestHeader::decode) {
-                Some(next) if next.session == header.session => header = next,
-                _ => return Some(()),
+            let next = run.peek().next().unwrap_or_default();
+            if members > 1 && next.first() == Some(&RoundHeader::CALL) {
+                members -= 1;
+                header.request.0 += 1;
+            } else if members == 0
+                && let Some(next) =
+                    RequestHeader::decode(next).filter(|it| it.session == header.session)
+            {
+                header = next;
+            } else {
+                return Some(());
             }
             (index, entry) = run.next()?;
         }
@@ -249,14 +275,25 @@ impl<M: StateMachine> Sessions<M> {
     /// Applies the leading entries of `run` that can be handled as a group. `head` is the first of
     /// them. Returns `true` if the whole group was consumed.
     fn apply_group(&mut self, head: &[u8], run: &mut ApplyRun<'_>, scratch: &mut BytesMut) -> bool {
-        if let Some(header) = self.first_request(run) {
-            return self.apply_requests(header, run, scratch, |_, _| true).is_some();
+        if let Some(goes_on) = self.apply_requests(run, scratch, |_, _| true) {
+            return goes_on;
         }
         let entries = run.peek().take(SESSION_RUN_ENTRIES_MAX);
-        let command = CommandHeader::decode(head)
+        let (command, members) = match self.table.round.peek(run.next_index(), head, 0) {
+            Some((Header::Command(header), members)) => (Some(header), members),
+            _ => (CommandHeader::decode(head), 0),
+        };
+        let command = command
             .filter(|it| self.table.check_command(it.session, it.sequence) == Admission::Apply);
         let (count, header_bytes) = if let Some(command) = command {
-            (command.count_consecutive(entries), command.bytes)
+            let count = match members {
+                0 => command.count_consecutive(entries),
+                _ => entries
+                    .take(members)
+                    .take_while(|it| it.first() == Some(&RoundHeader::COMMAND))
+                    .count(),
+            };
+            (count, command.bytes)
         } else if let header @ Some(bytes) = self.framing.header_bytes(head) {
             (entries.take_while(|entry| self.framing.header_bytes(entry) == header).count(), bytes)
         } else {
@@ -267,6 +304,7 @@ impl<M: StateMachine> Sessions<M> {
         if let Some(CommandHeader { session, sequence, .. }) = command.filter(|_| taken > 0) {
             let last = LogIndex(run.next_index().0 - 1);
             self.table.keep_alive(last, session, RequestId(sequence + taken as u64));
+            self.table.round.advance(members.min(taken));
         }
         self.table.sweep_after(taken);
         taken == count
@@ -290,10 +328,16 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         if self.framing.bypasses(entry.payload) {
             self.machine.apply(entry, reply);
-        } else if let Some(header) = RequestHeader::decode(entry.payload) {
-            self.apply_request(entry, header, reply);
-        } else if let Some(header) = CommandHeader::decode(entry.payload) {
-            self.apply_command(entry, header, reply);
+        } else if let Some(header) = self
+            .table
+            .round
+            .take(entry.index, entry.payload)
+            .or_else(|| Header::decode(entry.payload))
+        {
+            match header {
+                Header::Request(header) => self.apply_request(entry, header, reply),
+                Header::Command(header) => self.apply_command(entry, header, reply),
+            }
         } else {
             match Entry::decode_owned(entry.payload) {
                 Ok(decoded) => self.apply_entry(entry, decoded, reply),
@@ -320,11 +364,12 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         replies: &mut RunReplies,
         scratch: &mut BytesMut,
     ) {
-        match self.first_request(run) {
-            Some(first) => {
-                _ = self.apply_requests(first, run, scratch, |status, it| replies.offer(status, it))
-            }
-            None => run.answer_each(self, replies, scratch),
+        if self.apply_requests(run, scratch, |status, it| replies.offer(status, it)).is_none() {
+            // The members after a round's first entry can take the faster path.
+            let starts_round =
+                matches!(run.peek().next().and_then(RoundHeader::split), Some((Some(_), _)));
+            let count = if starts_round { 1 } else { usize::MAX };
+            run.narrow(count, 0, |run| run.answer_each(self, replies, scratch));
         }
     }
 
@@ -346,8 +391,8 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         if self.framing.bypasses(payload) {
             return self.machine.frees_space(payload);
         }
-        if let Ok(ordered) = OrderedEntry::decode(payload) {
-            return self.machine.frees_space(ordered.payload());
+        if let Some(inner) = OrderedEntry::payload_of(payload) {
+            return self.machine.frees_space(&payload.slice_ref(inner));
         }
         match Entry::decode_owned(payload).map(|(entry, _)| entry) {
             Ok(
@@ -381,6 +426,8 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
             };
             let is_past = self.table.is_past(ordered.session(), number);
             return if is_past { 0 } else { self.machine.memory_growth(ordered.payload()) };
+        } else if let Some(inner) = OrderedEntry::payload_of(payload) {
+            return self.machine.memory_growth(&payload.slice_ref(inner));
         }
         match Entry::decode_owned(payload).map(|(entry, _)| entry) {
             Ok(Entry::Plain(payload)) => self.machine.memory_growth(&payload),
@@ -397,8 +444,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         let header_bytes = move |entry: &[u8]| {
             framing
                 .header_bytes(entry)
-                .or_else(|| Some(RequestHeader::decode(entry)?.bytes))
-                .or_else(|| Some(CommandHeader::decode(entry)?.bytes))
+                .or_else(|| Some(entry.len() - OrderedEntry::payload_of(entry)?.len()))
         };
         self.machine.schema().after_header(header_bytes, move |entry| {
             match Entry::decode_owned(entry).map(|(entry, _)| entry) {

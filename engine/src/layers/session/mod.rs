@@ -139,6 +139,7 @@ mod ordered;
 mod ordered_tests;
 mod owner;
 mod replies;
+mod round;
 mod snapshot;
 mod table;
 
@@ -151,6 +152,9 @@ pub(crate) use codec::{MALFORMED_BYTE, may_keep_reply};
 pub use machine::Sessions;
 pub use ordered::OrderedEntry;
 pub use owner::Owner;
+#[doc(hidden)]
+pub use round::RoundHeader;
+pub(crate) use round::separate;
 
 /// Identifies a session within a shard. It is the index of the entry that opened the session,
 /// unless the session is [owned](SessionId::owned).

@@ -15,7 +15,7 @@ use crate::layers::fields::{Malformed, positive};
 use crate::layers::session::codec::{
     CALL_BYTE, COMMAND_BYTE, ORDERED_BYTE, put_request, take_request,
 };
-use crate::layers::session::{RequestId, SessionId};
+use crate::layers::session::{RequestId, RoundHeader, SessionId};
 use crate::layers::varint;
 use crate::limits::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, PAYLOAD_BYTES_MAX};
 use crate::{Payloads, Replies, SealedBatch};
@@ -117,17 +117,34 @@ impl OrderedEntry {
     ///
     /// Returns [`Malformed`] if `bytes` is not a valid ordered entry.
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
-        if let Some(header) = RequestHeader::decode(bytes) {
-            let RequestHeader { session, request, first, .. } = header;
-            let payload = bytes.slice(header.bytes..);
-            return Ok(match header.is_call {
-                true => Self::Call { session, request, first, payload },
-                false => Self::Request { session, request, first, payload },
-            });
+        let header = Header::decode(bytes).ok_or(Malformed("not an ordered entry"))?;
+        Ok(Self::from_parts(header, bytes))
+    }
+
+    pub(super) fn from_parts(header: Header, entry: &Bytes) -> Self {
+        let payload = entry.slice(header.bytes()..);
+        match header {
+            Header::Command(CommandHeader { session, sequence, .. }) => {
+                Self::Command { session, sequence, payload }
+            }
+            Header::Request(RequestHeader { session, request, first, is_call: true, .. }) => {
+                Self::Call { session, request, first, payload }
+            }
+            Header::Request(RequestHeader { session, request, first, .. }) => {
+                Self::Request { session, request, first, payload }
+            }
         }
-        let header = CommandHeader::decode(bytes).ok_or(Malformed("not an ordered entry"))?;
-        let CommandHeader { session, sequence, bytes: header_bytes } = header;
-        Ok(Self::Command { session, sequence, payload: bytes.slice(header_bytes..) })
+    }
+
+    /// Returns the payload for the state machine. Unlike [`decode`](Self::decode), it also reads the
+    /// entries that a client sends together, which share one header.
+    #[inline]
+    #[must_use]
+    pub fn payload_of(entry: &[u8]) -> Option<&[u8]> {
+        match RoundHeader::split(entry) {
+            Some((_, member)) => member.get(1..),
+            None => entry.get(Header::decode(entry)?.bytes()..),
+        }
     }
 
     /// Encodes `payloads` as commands of `session`, numbered from `sequence`, in a batch that
@@ -197,6 +214,30 @@ fn with_headers<const N: usize>(
         packed.extend(payload);
     }
     Some(Payloads::from_valid(payloads.len() as u32, packed.freeze()))
+}
+
+/// The fields that precede the payload of an ordered entry.
+#[derive(Clone, Copy)]
+pub(super) enum Header {
+    Command(CommandHeader),
+    Request(RequestHeader),
+}
+
+impl Header {
+    #[inline]
+    pub(super) fn decode(entry: &[u8]) -> Option<Self> {
+        RequestHeader::decode(entry)
+            .map(Self::Request)
+            .or_else(|| CommandHeader::decode(entry).map(Self::Command))
+    }
+
+    /// Returns the encoded length.
+    #[inline]
+    fn bytes(self) -> usize {
+        let (Self::Command(CommandHeader { bytes, .. })
+        | Self::Request(RequestHeader { bytes, .. })) = self;
+        bytes
+    }
 }
 
 /// The fields that precede the payload of an ordered request or a call.

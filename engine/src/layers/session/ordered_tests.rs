@@ -5,15 +5,17 @@ use bytes::{BufMut, Bytes, BytesMut};
 use proptest::prelude::*;
 
 use super::SessionReply::{
-    Acknowledged, Applied, Duplicate, ReplyGone, UnknownSession, WindowFull,
+    Acknowledged, Applied, Duplicate, Malformed, ReplyGone, UnknownSession, WindowFull,
 };
 use super::{
-    Entry, OrderedEntry, Owner, RequestId, SessionId, SessionLimits, SessionReply, Sessions,
+    Entry, OrderedEntry, Owner, RequestId, RoundHeader, SessionId, SessionLimits, SessionReply,
+    Sessions, separate,
 };
 use crate::layers::testing;
 use crate::limits::{
     SESSION_CALLS_MAX, SESSION_REPLY_COST_BYTES, SESSION_WINDOW_MAX, SESSIONS_SWEPT_MAX,
 };
+use crate::state_machine::replies::RunReplies;
 use crate::{
     Apply, ApplyRun, LogIndex, Payloads, Restore, ShardId, SnapshotBuffer, SnapshotError,
     SnapshotStream, StateMachine, Term, restore_chunks,
@@ -90,6 +92,20 @@ impl Shard {
         }
     }
 
+    /// Applies `payloads` as the leader applies a round, and returns the replies.
+    fn answer_run(&mut self, payloads: &Payloads) -> Vec<Bytes> {
+        let mut run = ApplyRun::new(ShardId(0), Term(1), LogIndex(self.index + 1), payloads);
+        self.index += payloads.len() as u64;
+        let mut all = Vec::new();
+        while run.next_index().0 <= self.index {
+            let (mut replies, mut last) = (RunReplies::default(), BytesMut::new());
+            self.machine.apply_answered(&mut run, &mut replies, &mut last);
+            all.extend(replies.take().unwrap_or_default().iter_shared());
+            all.extend((!last.is_empty()).then(|| last.freeze()));
+        }
+        all
+    }
+
     fn snapshot(&mut self) -> Vec<Bytes> {
         testing::snapshot(&mut self.machine).into_iter().map(Bytes::from).collect()
     }
@@ -123,7 +139,7 @@ fn the_format_is_stable() {
         assert!((0..entry.len() - 1).all(|cut| OrderedEntry::decode(&entry.slice(..cut)).is_err()));
     }
     for entry in [command(session, 0, ""), command(session, u64::MAX, "")] {
-        assert_eq!(Shard::with_session().apply(entry), SessionReply::Malformed);
+        assert_eq!(Shard::with_session().apply(entry), Malformed);
     }
     let batch = OrderedEntry::encode_commands(session, 7, &["a", ""].into_iter().collect());
     let expected = [command(session, 7, "a"), command(session, 8, "")];
@@ -225,11 +241,61 @@ fn calls_have_the_small_window_while_the_shard_is_short_of_room() {
     assert_eq!(shard.machine.machine().applied.len() as u64, SESSION_WINDOW_MAX);
 }
 
+fn round(tag: u8, session: SessionId, number: u64, first: u64, entries: usize) -> Vec<Bytes> {
+    let mut header =
+        RoundHeader { entries: entries as u32, session, number, first: RequestId(first) }.encode();
+    (0..entries).map(|_| [std::mem::take(&mut header), vec![tag, b'x']].concat().into()).collect()
+}
+
+#[test]
+fn the_entries_of_a_round_share_a_header() {
+    let entries = round(RoundHeader::CALL, SessionId(300), 9, 7, 2);
+    assert_eq!(entries, [&b"\xec\x02\0\0\0\xac\x02\x09\x02\xeex"[..], b"\xeex"]);
+    assert!(entries.iter().all(|entry| OrderedEntry::payload_of(entry) == Some(b"x")));
+    assert!(separate(&entries.iter().collect()).eq(calls(SessionId(300), 9, 7, 2).iter_shared()));
+
+    let mut shard = Shard::with_session();
+    assert!(shard.machine.frees_space(&Bytes::from_static(b"\xeddelete")));
+    assert!(entries.iter().all(|entry| shard.machine.memory_growth(entry) == 1));
+    for (number, first) in [(0, 0), (u64::MAX - 1, u64::MAX - 1), (1 << 16, 1)] {
+        assert_eq!(
+            shard.apply(round(RoundHeader::CALL, SESSION, number, first, 2).remove(0)),
+            Malformed
+        );
+    }
+    shard.apply_run(&round(RoundHeader::COMMAND, SESSION, 1, 1, 100).iter().collect());
+    let journal = shard.machine.machine();
+    assert_eq!((journal.runs, journal.applied.len()), (1, 100));
+}
+
+#[test]
+fn a_round_continues_after_a_snapshot_but_not_after_a_gap_or_its_end() {
+    for tag in [RoundHeader::COMMAND, RoundHeader::CALL] {
+        let (mut shard, entries) = (Shard::with_session(), round(tag, SESSION, 1, 1, 3));
+        shard.apply(Entry::Configure(SessionLimits { sessions: 1, ..Default::default() }).encode());
+        for entry in &entries {
+            assert_eq!(shard.apply(entry.clone()), Applied("x".into()));
+            shard.restart();
+        }
+        assert_eq!(shard.apply(entries[1].clone()), Malformed);
+        assert_eq!(shard.apply(round(tag, SESSION, 4, 4, 3).remove(0)), Applied("x".into()));
+        shard.index += 1; // the no-op of a new leader
+        assert_eq!(shard.apply(entries[1].clone()), Malformed);
+    }
+}
+
 /// A few consecutive entries of a log that starts with [`many_sessions`].
 fn stretch() -> impl Strategy<Value = Vec<Bytes>> {
     let session = || (2..5_u64).prop_map(SessionId);
     let tick = |step: u64| Entry::Tick { now_ms: 1 + step * 25 }.encode();
+    let tag = || RoundHeader::COMMAND..=RoundHeader::CALL;
     prop_oneof![
+        8 => (tag(), session(), 1..4_u64, 0..3_u64, 1..8_usize, 1..20_usize).prop_map(
+            |(tag, session, first, ahead, count, kept)| {
+                round(tag, session, first + ahead, first, count).into_iter().take(kept).collect()
+            }
+        ),
+        2 => tag().prop_map(|tag| vec![vec![tag, b's'].into()]),
         6 => (session(), 1..8_u64, 1..8_u64).prop_map(|(session, from, count)| {
             (from..from + count).map(|sequence| command(session, sequence, "c")).collect()
         }),
@@ -256,6 +322,17 @@ fn many_sessions() -> impl Iterator<Item = Bytes> {
 
 proptest! {
     #[test]
+    fn a_round_has_the_effect_of_separate_entries(
+        stretches in prop::collection::vec(stretch(), 1..20),
+    ) {
+        let log: Payloads = many_sessions().chain(stretches.concat()).collect();
+        let [mut shared, mut separated] =
+            [(); 2].map(|()| Shard { machine: Sessions::new(Journal::default()), index: 0 });
+        prop_assert_eq!(shared.answer_run(&log), separated.answer_run(&separate(&log).collect()));
+        prop_assert_eq!(&shared.machine.machine().applied, &separated.machine.machine().applied);
+    }
+
+    #[test]
     fn the_state_does_not_depend_on_how_the_log_is_split(
         stretches in prop::collection::vec(stretch(), 1..20),
         cuts in prop::collection::vec((1..12_usize, any::<bool>()), 1..10),
@@ -275,10 +352,10 @@ proptest! {
             let (length, is_answered) = cuts.next().unwrap();
             let run = rest.split_off(..rest.len().min(*length)).unwrap();
             let replies: Vec<_> = run.iter().map(|entry| single.apply_raw(entry)).collect();
-            let unanswered = run.len() - usize::from(*is_answered);
-            split.apply_run(&run[..unanswered].iter().collect());
             if *is_answered {
-                prop_assert_eq!(&split.apply_raw(&run[unanswered]), &replies[unanswered]);
+                prop_assert_eq!(split.answer_run(&run.iter().collect()), replies);
+            } else {
+                split.apply_run(&run.iter().collect());
             }
             prop_assert_eq!(single.machine.count(), split.machine.count());
         }

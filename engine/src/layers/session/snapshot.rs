@@ -1,7 +1,8 @@
 //! The sessions [`Section`] of a snapshot.
 //!
 //! ```text
-//! section = "CSE1" | six limits | wall clock | session clock | sessions | session ... | crc
+//! section = "CSE1" | six limits | wall clock | session clock | records | [round] | session ... | crc
+//! round   = 0 | next index | entries | session | number | number - first    inside a round only
 //! session = id | last use - id | idle time | first | replies | reply ...
 //!         | id | last use | idle time | first | replies | owner | reply ...    if id >= 2^62
 //! reply   = id - first | 0, or length + 1 followed by the bytes
@@ -19,7 +20,7 @@ use crate::layers::section::{
 };
 use crate::layers::session::replies::Replies;
 use crate::layers::session::table::{Session, Table};
-use crate::layers::session::{Owner, RequestId, SessionId, SessionLimits};
+use crate::layers::session::{Owner, RequestId, RoundHeader, SessionId, SessionLimits};
 use crate::layers::varint;
 use crate::limits::{SESSION_CALLS_MAX, SESSION_REPLY_BYTES_MAX, SESSIONS_MAX};
 
@@ -42,11 +43,19 @@ impl Section for Table {
         let sessions = self.share();
         let (wall_ms, clock_ms) = self.clocks();
         self.limits().encode(header);
-        varint::put_all(header, [wall_ms, clock_ms, sessions.len() as u64]);
+        let mut round = self.round.0;
+        varint::put_all(header, [wall_ms, clock_ms, (round.iter().len() + sessions.len()) as u64]);
         let mut sessions = sessions.into_iter();
         // The session whose replies are being written, and the position at which to continue.
         let mut open: Option<(Arc<Session>, usize)> = None;
         Box::new(move |out| {
+            if let Some((next, RoundHeader { entries, session, number, first })) = round.take() {
+                varint::put_all(
+                    out,
+                    [0, next.0, entries.into(), session.0, number, number - first.0],
+                );
+                return true;
+            }
             if let Some((session, from)) = &mut open
                 && let Some((request, reply)) = session.replies.nth(*from)
             {
@@ -71,11 +80,11 @@ impl Section for Table {
 
     fn decode_header(rest: &mut &[u8]) -> Result<(Self, u64), DecodeError> {
         let limits = check_limits(SessionLimits::take(rest), SessionLimits::flaw)?;
-        let [wall_ms, clock_ms, sessions] = take_numbers(rest)?;
-        if sessions > limits.sessions.min(SESSIONS_MAX) {
+        let [wall_ms, clock_ms, records] = take_numbers(rest)?;
+        if records > limits.sessions.min(SESSIONS_MAX) + 1 {
             return Err("too many sessions".into());
         }
-        Ok((Self::restored(limits, wall_ms, clock_ms), sessions))
+        Ok((Self::restored(limits, wall_ms, clock_ms), records))
     }
 
     fn decode_record(&mut self, cursor: &mut Cursor, rest: &mut &[u8]) -> Result<u64, DecodeError> {
@@ -83,6 +92,13 @@ impl Section for Table {
             decode_reply(session, rest)?;
             *replies -= 1;
             0
+        } else if rest.first() == Some(&0) && cursor.id == 0 && self.round.0.is_none() {
+            let [_, next, fields @ ..] = take_numbers::<6>(rest)?;
+            self.round.0 =
+                Some((LogIndex(next), RoundHeader::checked(fields).ok_or("its round is invalid")?));
+            0
+        } else if self.len() as u64 >= self.limits().sessions {
+            return Err("too many sessions".into());
         } else {
             decode_session(cursor, self.clocks().1, rest)?
         };

@@ -16,6 +16,7 @@ use crate::LogIndex;
 use crate::layers::session::bounds::SessionLimits;
 use crate::layers::session::ordered::RequestHeader;
 use crate::layers::session::replies::Replies;
+use crate::layers::session::round::OpenRound;
 use crate::layers::session::{Owner, RequestId, SessionId};
 use crate::limits::{
     SESSION_CALLS_MAX, SESSION_REPLY_COST_BYTES, SESSION_TICKS_PER_TIMEOUT, SESSION_WINDOW_MAX,
@@ -145,12 +146,13 @@ pub(crate) struct Table {
     /// last one may be an earlier use, which keeps its consecutive entries cheap.
     by_use: BTreeMap<LogIndex, SessionId>,
     kept_bytes: u64,
+    pub(super) round: OpenRound,
 }
 
 impl PartialEq for Table {
     fn eq(&self, other: &Self) -> bool {
-        (self.limits, self.clocks(), &self.sessions)
-            == (other.limits, other.clocks(), &other.sessions)
+        (self.limits, self.clocks(), &self.sessions, self.round)
+            == (other.limits, other.clocks(), &other.sessions, other.round)
     }
 }
 

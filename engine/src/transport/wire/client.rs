@@ -18,6 +18,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
 pub use self::batch::{AnyRequest, AnyResponse, RECEIVING_ID};
+use crate::batch::Buffer;
 use crate::layers::LayerMap;
 use crate::limits::{
     PAYLOAD_BYTES_MAX, RECEIVE_CHUNK_BYTES, REFUSAL_TEXT_BYTES_MAX, REMOTE_REPLY_BYTES_MAX,
@@ -47,6 +48,7 @@ mod kind {
     pub(super) const VERIFY: u8 = 9;
     pub(super) const ROUND: u8 = 10;
     pub(super) const CANCEL: u8 = 11;
+    pub(super) const CALLS: u8 = 12;
     pub(super) const DESCRIPTION: u8 = 129;
     pub(super) const COMMITTED: u8 = 130;
     pub(super) const ANSWER: u8 = 131;
@@ -411,7 +413,7 @@ fn take_message(
     let has_own_buffer = received.capacity() == HEADER_BYTES + length;
     let Some(body) = rest.get(..length) else {
         if is_large(received) && !has_own_buffer {
-            let start = std::mem::replace(received, BytesMut::with_capacity(HEADER_BYTES + length));
+            let start = std::mem::replace(received, Buffer::lend(HEADER_BYTES + length));
             received.extend_from_slice(&start);
         }
         return Ok(None);
@@ -420,7 +422,11 @@ fn take_message(
         return Err(InvalidMessage("body checksum mismatch"));
     }
     if has_own_buffer && is_large(received) {
-        return Ok(Some((id, kind, std::mem::take(received).freeze().slice(HEADER_BYTES..))));
+        return Ok(Some((
+            id,
+            kind,
+            Buffer::from(std::mem::take(received)).freeze().slice(HEADER_BYTES..),
+        )));
     }
     // A slice would keep the whole receive buffer alive for as long as the log holds a small
     // payload.

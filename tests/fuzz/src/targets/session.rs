@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use coracle_engine::session::{
-    ClientSession, Entry, OrderedEntry, RequestId, SessionId, SessionReply, Sessions,
+    ClientSession, Entry, OrderedEntry, RequestId, RoundHeader, SessionId, SessionReply, Sessions,
 };
 
 use super::echo::{self, Echo};
@@ -71,6 +71,9 @@ fn seeds() -> Vec<Seed> {
         OrderedEntry::Command { session, sequence: 2, payload: "command".into() },
         OrderedEntry::Request { session, request: RequestId(5), first, payload: "five".into() },
     ];
-    let all = [&all[..], &ordered.map(|entry| entry.encode())].concat();
+    let header = RoundHeader { entries: 3, session, number: 6, first }.encode();
+    let round =
+        [header, Vec::new()].map(|start| [start, vec![RoundHeader::CALL, b'x']].concat().into());
+    let all = [&all[..], &ordered.map(|entry| entry.encode()), &round].concat();
     echo::seeds(|| Sessions::new(Echo::default()), &all)
 }

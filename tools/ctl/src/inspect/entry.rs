@@ -10,6 +10,7 @@ use coracle::sessions::{Entry as SessionEntry, OrderedEntry};
 use coracle_engine::layers::{long, register};
 use coracle_engine::raft::membership::Configuration;
 use coracle_engine::raft::{EntryKind, Readmission};
+use coracle_engine::session::RoundHeader;
 use coracle_engine::stored::StoredEntry;
 use coracle_engine::versions::Marker;
 
@@ -67,10 +68,9 @@ pub fn time_ms(entry: &StoredEntry<'_>) -> Option<u64> {
             | SessionEntry::RequestInTurn { payload: inner, .. },
         ) => Some(Payload::decode(&inner)?.head.now_ms),
         Some(_) => None,
-        None => match in_order(payload) {
-            Some(entry) => Some(Payload::decode(entry.payload())?.head.now_ms),
-            None => Some(Payload::decode(payload)?.head.now_ms),
-        },
+        None => {
+            Some(Payload::decode(OrderedEntry::payload_of(payload).unwrap_or(payload))?.head.now_ms)
+        }
     }
 }
 
@@ -107,7 +107,18 @@ fn command(shard: ShardId, payload: &[u8]) -> String {
             ) => {
                 format!("ONCE {shard}-{session} {request} {first} {}", plain(&payload))
             }
-            _ => plain(payload),
+            _ => match RoundHeader::split(payload) {
+                Some((Some(RoundHeader { entries, session, number, .. }), member)) => {
+                    format!(
+                        "round of {entries} in session {shard}-{session}, from number {number}: {}",
+                        plain(&member[1..])
+                    )
+                }
+                Some((None, member)) if Payload::decode(&member[1..]).is_some() => {
+                    format!("next of the round: {}", plain(&member[1..]))
+                }
+                _ => plain(payload),
+            },
         },
         Some(SessionEntry::Plain(inner)) => plain(&inner),
         Some(

@@ -13,6 +13,7 @@ use crate::limits::{
     BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, BATCH_REPLY_BYTES_MAX, PAYLOAD_BYTES_MAX,
     REFUSAL_TEXT_BYTES_MAX, REMOTE_REPLY_BYTES_MAX,
 };
+use crate::payloads::LENGTH_BYTES;
 use crate::transport::wire::body::{finish, get_u16, get_u32, get_u64};
 use crate::transport::wire::hello::{decode_text, encode_text};
 use crate::{
@@ -41,6 +42,9 @@ const CORE_RELAY_ID: u64 = IS_UPGRADED_BIT | 1 << 58;
 /// only after an [`AnyRequest::HasRounds`].
 #[doc(hidden)]
 pub const RECEIVING_ID: u64 = u64::MAX;
+
+/// The size limit of [`AnyRequest::Calls`]. It leaves room to give each call a header of its own.
+const CALLS_BYTES_MAX: usize = 1 << 20;
 
 /// The reply modes of a batch, indexed by their wire values.
 const REPLIES: [Replies; 3] = [Replies::None, Replies::Last, Replies::All];
@@ -85,6 +89,9 @@ pub enum AnyRequest {
     /// without a payload. [`AnyResponse::Committed`] answers several of them, even queries.
     #[doc(hidden)]
     Round(Request, Payloads),
+    /// Like a round of proposals, for calls that share a [session header](crate::session::RoundHeader).
+    #[doc(hidden)]
+    Calls(ShardId, Payloads),
     /// Ends the [`AnyRequest::ReadLog`] or the round of queries with the same id. It needs rounds.
     #[doc(hidden)]
     Cancel,
@@ -129,6 +136,7 @@ impl AnyRequest {
             | Self::Balancer(_)
             | Self::Catalog(_)
             | Self::Round(..)
+            | Self::Calls(..)
             | Self::Cancel
             | Self::Verify(..) => number,
         }
@@ -141,20 +149,22 @@ impl AnyRequest {
             self,
             Self::Basic(Request::Propose(..))
                 | Self::Round(Request::Propose(..), _)
+                | Self::Calls(..)
                 | Self::Batch(..)
         )
     }
 
     /// Appends this request to `out`, with an id from [`AnyRequest::id`].
     pub fn encode(&self, id: u64, out: &mut BytesMut) {
-        let rest = self.encode_start(id, out);
+        let rest = self.encode_start(id, &[], out);
         out.put_slice(&rest);
     }
 
     /// Like [`encode`](Self::encode), but returns the end of the message instead of copying it.
+    /// In a batch or a round, `header` is put before the first payload.
     #[doc(hidden)]
     #[must_use]
-    pub fn encode_start(&self, id: u64, out: &mut BytesMut) -> Bytes {
+    pub fn encode_start(&self, id: u64, header: &[u8], out: &mut BytesMut) -> Bytes {
         match self {
             Self::Basic(request) => request.encode(id, out),
             Self::IsUpgraded
@@ -163,7 +173,7 @@ impl AnyRequest {
             | Self::Relay(_)
             | Self::HealthReports { .. } => Request::Describe.encode(id, out),
             Self::Batch(shard, batch) => {
-                return put_up_to(batch.commands(), id, out, &|out| {
+                return put_up_to(header, batch.commands(), id, out, &|out| {
                     let replies = REPLIES.iter().position(|replies| *replies == batch.replies());
                     out.put_u32_le(shard.0);
                     out.put_u16_le(replies.expect("all are listed") as u16);
@@ -171,11 +181,17 @@ impl AnyRequest {
                 });
             }
             Self::Round(each, payloads) => {
-                return put_up_to(payloads, id, out, &|out| {
+                return put_up_to(header, payloads, id, out, &|out| {
                     let at = out.len();
                     out.put_u16_le(0);
                     out[at] = each.put_body(out);
                     kind::ROUND
+                });
+            }
+            Self::Calls(shard, calls) => {
+                return put_up_to(header, calls, id, out, &|out| {
+                    out.put_u32_le(shard.0);
+                    kind::CALLS
                 });
             }
             Self::Cancel => put_message(id, out, |_| kind::CANCEL),
@@ -208,12 +224,10 @@ impl AnyRequest {
     ///
     /// Returns [`InvalidMessage`] if the bytes violate the protocol.
     pub fn decode(received: &mut BytesMut) -> Result<Option<(u64, Self)>, InvalidMessage> {
-        let limit = |kind| {
-            if matches!(kind, kind::BATCH | kind::ROUND) {
-                BATCH_BYTES_MAX
-            } else {
-                PAYLOAD_BYTES_MAX
-            }
+        let limit = |kind| match kind {
+            kind::BATCH | kind::ROUND => BATCH_BYTES_MAX,
+            kind::CALLS => CALLS_BYTES_MAX,
+            _ => PAYLOAD_BYTES_MAX,
         };
         let Some((id, kind, mut body)) = take_message(received, limit)? else { return Ok(None) };
         let request = if kind == kind::BATCH {
@@ -224,6 +238,8 @@ impl AnyRequest {
             Self::Batch(shard, batch.ok_or(InvalidMessage("a malformed or oversized batch"))?)
         } else if kind == kind::ROUND {
             take_round(body)?
+        } else if kind == kind::CALLS {
+            Self::Calls(ShardId(get_u32(&mut body)?), take_members(body)?)
         } else if kind == kind::CANCEL {
             finish(&body).map(|()| Self::Cancel)?
         } else if kind == kind::READ_LOG {
@@ -340,35 +356,40 @@ impl AnyResponse {
 
 /// Appends a message that ends with `payloads`, except for their buffer, which it returns.
 fn put_up_to(
+    header: &[u8],
     payloads: &Payloads,
     id: u64,
     out: &mut BytesMut,
     put_fields: &dyn Fn(&mut BytesMut) -> u8,
 ) -> Bytes {
-    let rest = payloads.buffer();
+    let first = payloads.iter().next().unwrap_or_default();
+    let rest = payloads.buffer().slice(if payloads.len() > 1 { LENGTH_BYTES } else { 0 }..);
     let put_body = |out: &mut BytesMut| {
         let kind = put_fields(out);
         out.put_u32_le(payloads.len() as u32);
-        if payloads.len() == 1 {
-            out.put_u32_le(rest.len() as u32);
-        }
+        out.put_u32_le((header.len() + first.len()) as u32);
+        out.put_slice(header);
         kind
     };
-    put_start(id, out, put_body, rest);
-    rest.clone()
+    put_start(id, out, put_body, &rest);
+    rest
 }
 
+const MALFORMED_ROUND: InvalidMessage = InvalidMessage("a malformed or oversized round");
+
 fn take_round(mut body: Bytes) -> Result<AnyRequest, InvalidMessage> {
-    const MALFORMED: InvalidMessage = InvalidMessage("a malformed or oversized round");
-    let kind = u8::try_from(get_u16(&mut body)?).map_err(|_| MALFORMED)?;
+    let kind = u8::try_from(get_u16(&mut body)?).map_err(|_| MALFORMED_ROUND)?;
     let mut each = Request::from_body(kind, body)?;
-    let mut body = std::mem::take(each.payload_mut().ok_or(MALFORMED)?);
+    let body = std::mem::take(each.payload_mut().ok_or(MALFORMED_ROUND)?);
+    Ok(AnyRequest::Round(each, take_members(body)?))
+}
+
+fn take_members(mut body: Bytes) -> Result<Payloads, InvalidMessage> {
     let count = get_u32(&mut body)?;
     if !(1..=crate::round::CALLS_MAX).contains(&(count as usize)) {
-        return Err(MALFORMED);
+        return Err(MALFORMED_ROUND);
     }
-    let payloads = Payloads::from_packed(count, body, PAYLOAD_BYTES_MAX);
-    Ok(AnyRequest::Round(each, payloads.ok_or(MALFORMED)?))
+    Payloads::from_packed(count, body, PAYLOAD_BYTES_MAX).ok_or(MALFORMED_ROUND)
 }
 
 fn put_payloads(payloads: &Payloads, out: &mut BytesMut) {
@@ -481,6 +502,7 @@ mod tests {
             ),
             AnyRequest::Cancel,
             AnyRequest::Relay(CoreId(2)),
+            AnyRequest::Calls(ShardId(3), ["hi", ""].into_iter().collect()),
         ] {
             let mut bytes = encoded(|out| request.encode(request.id(7), out));
             compare(&bytes);
