@@ -142,10 +142,10 @@ pub const PRODUCER_BATCHES_MAX: usize = 16;
 
 /// A batch counts as small if this many batches of its size would not reach the producer's limit on
 /// unacknowledged commands.
-pub const PRODUCER_BATCHES_PER_WINDOW: usize = 2;
+pub const PRODUCER_BATCHES_PER_WINDOW: usize = 3;
 
 /// With this many batches in flight, a producer lets a small batch grow, unless the caller is
-/// waiting.
+/// flushing. With fewer, the batch leaves once it has as many commands as are in flight.
 pub const PRODUCER_SMALL_BATCHES_MAX: usize = 2;
 
 /// Minimum backoff between client retries.

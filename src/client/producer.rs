@@ -244,11 +244,7 @@ impl Producer {
         self.progress.caller.register(cx.waker());
         self.forget_finished();
         self.check()?;
-        if self.has_room(window) {
-            return Poll::Ready(Ok(()));
-        }
-        self.seal();
-        Poll::Pending
+        if self.has_room(window) { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
 
     /// Lets the newest round leave, because it will not grow.
@@ -259,6 +255,7 @@ impl Producer {
     /// Like [`flush`](Self::flush), for implementations of futures and sinks.
     pub fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ProducerError>> {
         self.check()?;
+        self.seal();
         self.poll_room(cx, 1)
     }
 

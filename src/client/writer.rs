@@ -208,7 +208,7 @@ impl<E: ClientEnv> Writer<'_, E> {
         let (attempts_max, enough) = match self.producer {
             None => (CLIENT_REQUESTS_PER_SHARD_MAX, self.load.calls / CLIENT_HOLD_FACTOR),
             Some(_) if self.in_flight.len() < PRODUCER_SMALL_BATCHES_MAX => {
-                (PRODUCER_BATCHES_MAX, 1)
+                (PRODUCER_BATCHES_MAX, self.load.calls)
             }
             Some(_) => (PRODUCER_BATCHES_MAX, usize::MAX),
         };

@@ -176,3 +176,30 @@ impl Replica {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::layers::session::{OrderedEntry, RequestId, RoundHeader, SessionId};
+
+    #[test]
+    fn the_calls_of_a_split_round_carry_their_own_numbers() {
+        let (session, first) = (SessionId(1), RequestId(7));
+        let header = RoundHeader { entries: 2, session, number: 7, first }.encode();
+        let commands: Payloads = [header, Vec::new()]
+            .into_iter()
+            .map(|start| [start, vec![RoundHeader::CALL]].concat())
+            .collect();
+        let split = |shares_header| {
+            let (commands, responder, mut all) =
+                (commands.clone(), Responder::new(drop), Vec::new());
+            Round { commands, shares_header, responder }.split(&mut |payload, _| all.push(payload));
+            all
+        };
+        let call = |request| {
+            OrderedEntry::Call { session, request, first, payload: Bytes::new() }.encode()
+        };
+        assert_eq!(split(true), [7, 8].map(RequestId).map(call));
+        assert!(commands.iter_shared().eq(split(false)), "plain proposals are never rewritten");
+    }
+}
