@@ -13,8 +13,8 @@ use coracle::sessions::Entry;
 use coracle::versions::Schema;
 use coracle::{
     Apply, Batch, Client, ClientError, Config, Consistency, LogIndex, MemoryLimit, Node,
-    NodeBuilder, NodeHandle, ProposeError, QueryError, Restore, Sessions, ShardId, SnapshotBuffer,
-    SnapshotError, SnapshotStream, StateMachine,
+    NodeBuilder, NodeHandle, ProposeError, QueryError, Replies, Restore, Sessions, ShardId,
+    SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
 };
 use coracle_engine::durable::history::limits::{
     READ_WAIT_MAX, READ_WAIT_MIN, READS_PER_CONNECTION_MAX,
@@ -197,6 +197,15 @@ const BURST: usize = 100;
 
 /// The positions of the calls that differ from the rest of a burst.
 const RARE: [usize; 4] = [20, 50, 51, BURST - 1];
+
+#[test]
+fn a_batch_is_refused_if_a_command_only_looks_like_part_of_a_round() {
+    let rig = Rig::start(|config, echo| with_sessions(config, Echo { has_check: true, ..echo }));
+    let good = Method::Propose.encode("good");
+    let batch = Batch::from_iter([&good, "한글".as_bytes(), &good]).with_replies(Replies::Last);
+    let error = rig.client.propose_batch(SHARD, batch).wait().unwrap_err();
+    assert!(error.to_string().contains("command 1 of its batch"), "{error}");
+}
 
 #[test]
 fn a_command_that_fails_the_check_or_a_query_that_panics_fails_alone() {

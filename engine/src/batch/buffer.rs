@@ -139,7 +139,7 @@ impl Spares {
     }
 
     fn put(&self, mut buffer: Vec<u8>) {
-        if buffer.capacity() >= LARGE_BUFFER_BYTES {
+        if (LARGE_BUFFER_BYTES..=BATCH_BYTES_MAX).contains(&buffer.capacity()) {
             buffer.clear();
             let at = self.returned.fetch_add(1, Ordering::Relaxed) % SPARE_BATCHES_MAX;
             self.slots[at].store(Some(Box::new(Spare(buffer))));
@@ -172,6 +172,8 @@ mod tests {
         let reused = spares.take(2 * LARGE);
         assert_eq!((reused.capacity(), reused.len()), (capacity, 0));
         assert_eq!(spares.take(2 * LARGE).capacity(), 2 * LARGE, "it was taken");
+        spares.put(Vec::with_capacity(BATCH_BYTES_MAX + 1));
+        assert_eq!(spares.take(BATCH_BYTES_MAX).capacity(), BATCH_BYTES_MAX, "too large to keep");
     }
 
     #[test]

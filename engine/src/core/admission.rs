@@ -21,6 +21,7 @@ use crate::durable::history::Read;
 use crate::durable::history::limits::READ_RETRY_PAUSE;
 use crate::durable::{HistorySource, Lanes};
 use crate::env::Env;
+use crate::layers::session::SEPARATE_BYTES_MAX;
 use crate::limits::PAYLOAD_BYTES_MAX;
 use crate::raft::membership::Reconfiguration;
 use crate::replica::round::Round;
@@ -64,7 +65,8 @@ impl<E: Env> Admission<'_, E> {
 
     pub(super) fn propose_round(&mut self, shard: ShardId, round: Round) {
         let (bytes, max) = (round.commands.cost(), self.config.limits.payload_bytes_max);
-        if bytes > max && round.commands.iter().any(|command| command.len() > max) {
+        let header = if round.shares_header { SEPARATE_BYTES_MAX } else { 0 };
+        if bytes > max && round.commands.iter().any(|command| header + command.len() > max) {
             return round.split(&mut |payload, answer| self.propose(shard, payload, None, answer));
         }
         match self.admit(shard, bytes.min(max)) {

@@ -4,8 +4,9 @@ use super::Replica;
 use super::proposals::Incoming;
 use super::round::Round;
 use crate::client::status::CoreCounters;
+use crate::layers::{session, stack};
 use crate::raft::{EntryKind, EntryRun, Role};
-use crate::versions::Marker;
+use crate::versions::{Marker, Refusal};
 use crate::{LogIndex, ProposeError, SealedBatch, Term};
 
 /// The markers that this replica has appended or waits for.
@@ -131,6 +132,14 @@ impl Replica {
 
     fn refusal_of(&self, incoming: &Incoming) -> Option<String> {
         let check = |command: &_| self.machine.check(command, self.allows_markers()).err();
+        // The schema sees one entry at a time, so it cannot know whether a round precedes it.
+        if let Incoming::Batch { batch, .. } = incoming
+            && let Some(sessions) = self.machine.layers().iter().find(|it| it.is_sessions())
+            && let Some(at) = session::find_stray(&batch.commands)
+        {
+            let refusal = Refusal::Unreadable(stack::why_dropped(*sessions).to_owned());
+            return Some(format!("{refusal} (command {at} of its batch)"));
+        }
         match incoming {
             Incoming::Proposal { payload, .. } => check(payload).map(|it| it.to_string()),
             Incoming::Batch { batch: SealedBatch { commands, .. }, .. }

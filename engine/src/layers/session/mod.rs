@@ -154,7 +154,7 @@ pub use ordered::OrderedEntry;
 pub use owner::Owner;
 #[doc(hidden)]
 pub use round::RoundHeader;
-pub(crate) use round::separate;
+pub(crate) use round::{SEPARATE_BYTES_MAX, find_stray, separate};
 
 /// Identifies a session within a shard. It is the index of the entry that opened the session,
 /// unless the session is [owned](SessionId::owned).

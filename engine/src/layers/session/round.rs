@@ -26,6 +26,9 @@ use crate::layers::varint;
 use crate::limits::BATCH_COMMANDS_MAX;
 use crate::{LogIndex, Payloads};
 
+/// The most that [`separate`] adds to an entry.
+pub(crate) const SEPARATE_BYTES_MAX: usize = 20;
+
 /// The header that the entries of a round share. All nodes must have peer protocol 8.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -149,4 +152,12 @@ pub(crate) fn separate(entries: &Payloads) -> impl Iterator<Item = Bytes> {
         Some(header) => OrderedEntry::from_parts(header, &entry).encode(),
         None => entry,
     })
+}
+
+/// Returns the position of an entry that looks like a member, in a batch that is not a round.
+pub(crate) fn find_stray(batch: &Payloads) -> Option<usize> {
+    match RoundHeader::split(batch.iter().next()?) {
+        Some((Some(header), _)) if header.entries as usize == batch.len() => None,
+        _ => batch.iter().position(|entry| matches!(RoundHeader::split(entry), Some((None, _)))),
+    }
 }
