@@ -125,15 +125,22 @@ impl<'a, E: ClientEnv> Backlog<'a, E> {
 
     /// Numbers the calls for a new session. Those that may be applied in the old one fail with `error`.
     pub(super) fn renumber(&mut self, error: &ClientError) {
-        self.next = 1;
-        for mut piece in std::mem::take(&mut self.pieces) {
+        for piece in std::mem::take(&mut self.pieces) {
             if piece.is_in_doubt {
                 piece.fail(error.clone());
             } else {
-                piece.number = self.next;
-                self.next = piece.end();
                 self.pieces.push_back(piece);
             }
+        }
+        self.number_from(1);
+    }
+
+    /// Gives the calls consecutive numbers.
+    pub(super) fn number_from(&mut self, first: u64) {
+        self.next = first;
+        for piece in &mut self.pieces {
+            piece.number = self.next;
+            self.next = piece.end();
         }
     }
 }

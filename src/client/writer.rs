@@ -2,8 +2,9 @@
 //!
 //! The proposals are numbered, and share a session and a connection. After a failure the writer
 //! *halts* until nothing is in flight, and then resends from the oldest unfinished proposal. The
-//! session detects duplicates and rejects gaps. A call that fails permanently leaves a gap, which the
-//! next one closes by naming itself as the oldest.
+//! session detects duplicates and rejects gaps. A call that fails permanently leaves a gap. The later
+//! calls then get new numbers. If an attempt with an old number may still arrive, they keep theirs, and
+//! the first one after the gap waits until it can name itself as the oldest.
 //!
 //! | | calls | a producer |
 //! |---|---|---|
@@ -60,6 +61,7 @@ pub(super) async fn run(
         producer_deadline: now,
         refusal: None,
         applied_end: 0,
+        doubt_end: 0,
         reply_cost: SESSION_REPLY_COST_BYTES,
         replied_bytes: 0,
         acknowledged_bytes: 0,
@@ -89,6 +91,8 @@ struct Writer<'a, E: ClientEnv> {
     refusal: Option<ClientError>,
     /// No call of the session at or after this number may be applied.
     applied_end: u64,
+    /// No attempt at or after this number has had an unknown outcome.
+    doubt_end: u64,
     /// Estimate of the bytes that one stored reply counts towards the session's limit.
     reply_cost: u64,
     /// The total size of the replies that the shard has stored for finished calls.
@@ -175,11 +179,17 @@ impl<E: ClientEnv> Writer<'_, E> {
             .await
         };
         match resumed {
-            Ok(true) => self.is_halted = false,
+            Ok(true) => {
+                // The oldest call is then not applied, so the session has accepted no later number.
+                if self.doubt_end <= self.backlog.first() && self.link.unordered_until.is_none() {
+                    self.backlog.number_from(self.backlog.first());
+                }
+                self.is_halted = false;
+            }
             Ok(false) if self.producer.is_some() && self.is_in_doubt() => return Err(EXPIRED),
             Ok(false) => {
                 self.backlog.renumber(&EXPIRED);
-                self.applied_end = 0;
+                (self.applied_end, self.doubt_end) = (0, 0);
             }
             Err(error) if self.producer.is_some() => return Err(error),
             Err(error) => self.fail_oldest(error),
@@ -287,6 +297,7 @@ impl<E: ClientEnv> Writer<'_, E> {
                     self.replied_bytes += self.reply_cost * piece.payloads.len() as u64;
                 }
                 self.applied_end = self.applied_end.max(piece.end());
+                self.doubt_end = self.doubt_end.max(piece.end());
                 return self.retry(piece);
             }
             // This attempt was rejected, but the earlier one may still be applied.
@@ -354,6 +365,7 @@ impl<E: ClientEnv> Writer<'_, E> {
             }
             Ok(Some(AnyResponse::Interrupted(..))) | Err(ClientError::OutcomeUnknown(_)) => {
                 piece.is_in_doubt = true;
+                self.doubt_end = self.doubt_end.max(piece.end());
             }
             Ok(Some(AnyResponse::Dropped(_, reason))) => {
                 self.refusal = Some(ClientError::Rejected(reason))

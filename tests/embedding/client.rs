@@ -308,22 +308,21 @@ fn requests_around_a_refusal(script: Vec<Option<Response>>) -> Vec<(u64, u64)> {
     payloads.try_iter().skip(1).map(numbers).collect()
 }
 
-/// When the first call is finally applied, the refused second call is dequeued too, without being
-/// resent.
+/// Otherwise each refusal would cost the later calls a round trip.
 #[test]
-fn sending_continues_after_a_refused_call_that_was_not_sent_again() {
+fn the_successor_of_a_refused_call_takes_its_number() {
     let overloaded = || failed(Cause::Overloaded);
     let script = vec![overloaded(), failed(Cause::NoSpace), overloaded(), applied(), applied()];
-    assert_eq!(requests_around_a_refusal(script).last().unwrap().0, 3);
+    assert_eq!(requests_around_a_refusal(script), [(1, 1), (2, 1), (3, 1), (1, 1), (2, 1)]);
 }
 
 /// The session rejects the third call as out of order until that call reports the second one as
 /// finished, which requires the first to finish.
 #[test]
-fn the_successor_of_a_refused_call_waits_for_the_calls_before_it() {
-    let (overloaded, gap) = (|| failed(Cause::Overloaded), session_reply(SessionReply::WindowFull));
+fn the_successor_of_a_refused_call_keeps_its_number_while_in_doubt() {
+    let (overloaded, unknown) = (|| failed(Cause::Overloaded), failed(Cause::OutcomeUnknown));
     let script =
-        vec![overloaded(), failed(Cause::NoSpace), gap, overloaded(), applied(), applied()];
+        vec![overloaded(), failed(Cause::NoSpace), unknown, overloaded(), applied(), applied()];
     let sent = requests_around_a_refusal(script);
     assert_eq!(sent, [(1, 1), (2, 1), (3, 1), (1, 1), (1, 1), (3, 3)]);
 }
