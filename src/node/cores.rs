@@ -151,6 +151,11 @@ pub(super) fn core_config(
 pub(super) fn wal_options(config: &Config) -> coracle_wal::Options {
     let mut options = coracle_wal::Options::default();
     options.segment_bytes = u64::from(config.segment_mib) << 20;
+    // The log starts with 18 MiB, whose last segment holds the whole reserve for a full disk. With
+    // smaller segments there is little to save, and a log with a budget needs files that it can reuse.
+    if config.segment_mib > 16 && config.log_disk_mib == 0 {
+        (options.first_segment_bytes, options.segment_growth) = (256 << 10, 8);
+    }
     options.start_on_damage = config.start_on_damage;
     options
 }

@@ -125,11 +125,15 @@ impl Batch {
 
     /// Adds a record. Its space must have been reserved.
     #[inline]
-    pub(crate) fn push(&mut self, record: &Record<'_>) {
+    pub(crate) fn push(&mut self, record: &Record<'_>, body_sum: Option<u32>) {
         let end = self.used + format::record_bytes(record);
         if end - self.used > UNSUMMED_BYTES_MAX {
             self.sum_records();
-            let sum = format::encode_record(&mut self.buf[self.used..end], self.id.seed, record);
+            let (dst, seed) = (&mut self.buf[self.used..end], self.id.seed);
+            let sum = match body_sum {
+                Some(body_sum) => format::encode_summed(dst, seed, record, body_sum),
+                None => format::encode_record(dst, seed, record),
+            };
             self.sums.update(&sum.to_le_bytes());
             self.unsummed = end;
         } else {

@@ -312,7 +312,7 @@ async fn run_task<D: Disk>(disk: D, wal: Wal<D>, task: Task) -> Finished<D::File
                 if segment::fill_may_wait(filled, wal.durable().0 - began.0, ready) {
                     disk.throttle().await;
                 }
-                !wal.state.borrow().is_stopping()
+                wal.state.borrow().fill()
             };
             match segment::prepare_new(&disk, &log_id, &id, Some(tail), goes_on).await {
                 Ok(file) => Finished::Prepared { id, file, filled: true },

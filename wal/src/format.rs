@@ -90,6 +90,7 @@ pub(crate) fn padded(bytes: usize) -> usize {
 }
 
 /// Returns the size of a record in a batch.
+#[inline]
 pub(crate) fn record_bytes(record: &Record<'_>) -> usize {
     RECORD_HEADER_BYTES + record.head.len() + record.body.len()
 }
@@ -378,6 +379,18 @@ pub(crate) fn encode_record(dst: &mut [u8], seed: u32, record: &Record<'_>) -> u
         hasher.update(copy);
         at += step.len();
     }
+    let sum = hasher.finalize();
+    dst[..4].copy_from_slice(&sum.to_le_bytes());
+    sum
+}
+
+/// Like [`encode_record`], for a body whose own checksum is known.
+pub(crate) fn encode_summed(dst: &mut [u8], seed: u32, record: &Record<'_>, body_sum: u32) -> u32 {
+    debug_assert_eq!(body_sum, crc32fast::hash(record.body));
+    copy_record(dst, record);
+    let mut hasher = Hasher::new_with_initial(seed);
+    hasher.update(&dst[4..dst.len() - record.body.len()]);
+    hasher.combine(&Hasher::new_with_initial_len(body_sum, record.body.len() as u64));
     let sum = hasher.finalize();
     dst[..4].copy_from_slice(&sum.to_le_bytes());
     sum

@@ -95,12 +95,22 @@ impl FileName {
     }
 }
 
-/// Creates a zero-filled file for `id` and returns it with its name. Before each write, `goes_on`
-/// is called with the bytes filled so far; it may delay the write or stop the work.
+/// How the filling of a new file with zeros goes on.
+#[derive(Clone, Copy)]
+pub(crate) enum Fill {
+    Continue,
+    /// The rest needs no zeros, if its space is reserved.
+    Skip,
+    /// The file is no longer needed.
+    Stop,
+}
+
+/// Creates a file of zeros for `id` and returns it with its name. Before each write, `goes_on` is
+/// called with the bytes filled so far; it may delay the write.
 pub(crate) async fn create<D: Disk>(
     disk: &D,
     id: &SegmentId,
-    goes_on: impl AsyncFn(u64) -> bool,
+    goes_on: impl AsyncFn(u64) -> Fill,
 ) -> Result<(D::File, String), Trouble> {
     let name = FileName::Fill(id.sequence).text();
     let mut created = disk.open(&name, OpenMode::CreateNew).await;
@@ -139,7 +149,7 @@ pub(crate) async fn prepare_new<D: Disk>(
     log_id: &[u8; 16],
     id: &SegmentId,
     tail: Option<Tail>,
-    goes_on: impl AsyncFn(u64) -> bool,
+    goes_on: impl AsyncFn(u64) -> Fill,
 ) -> Result<D::File, Trouble> {
     let (file, name) = create(disk, id, goes_on).await?;
     put_in_place(disk, file, &name, log_id, id, tail).await
@@ -275,14 +285,16 @@ async fn fill<F: DiskFile>(
     file: &F,
     name: &str,
     bytes: u64,
-    goes_on: impl AsyncFn(u64) -> bool,
+    goes_on: impl AsyncFn(u64) -> Fill,
 ) -> Result<(), Trouble> {
     file.allocate(bytes).await.map_err(Trouble::passing("allocating", name))?;
     let mut zeros = AlignedBuf::zeroed(FILL_BYTES.next_multiple_of(HUGE_PAGE_BYTES));
     let mut position = 0;
     while position < bytes {
-        if !goes_on(position).await {
-            return Err(Trouble::Stopped);
+        match goes_on(position).await {
+            Fill::Stop => return Err(Trouble::Stopped),
+            Fill::Skip if file.size().await.is_ok_and(|size| size >= bytes) => break,
+            Fill::Skip | Fill::Continue => {}
         }
         let len = (bytes - position).min(FILL_BYTES as u64) as usize;
         let (result, returned) = transfer::write_all(file, position, zeros, len).await;

@@ -40,7 +40,7 @@ use crate::limits::{
 use crate::reader::Reader;
 use crate::retry::{RetryState, is_no_room, step};
 use crate::scan::{Live, Newest, Segment, Survey, next_batch};
-use crate::segment::{self, Tail};
+use crate::segment::{self, Fill, Tail};
 use crate::state::Start;
 use crate::summary::Tally;
 use crate::{AlignedBuf, Disk, DiskFile, Lsn, OpenError, OpenMode, Options, Record, transfer};
@@ -229,7 +229,7 @@ impl Found {
             let mut anew = Batch::new(id, offset, padded, records, &mut pool);
             format::visit_records(batch, &header, &mut |record| {
                 let (stream, kind) = (record.stream, record.kind);
-                anew.push(&Record { stream, kind, head: record.payload, body: &[] });
+                anew.push(&Record { stream, kind, head: record.payload, body: &[] }, None);
             });
             // More batches will follow, so clear the close flag.
             let flags = header.flags & !FLAG_CLOSE;
@@ -315,7 +315,7 @@ async fn make_of<D: Disk>(
             let failed = |error| Trouble::Passing(Fault::new("opening", &name, error));
             (opened.map_err(failed)?, name)
         }
-        None => segment::create(disk, &first.id, async |_| true).await?,
+        None => segment::create(disk, &first.id, async |_| Fill::Continue).await?,
     };
     match write(&file, options, first).await {
         Ok(()) => {}

@@ -123,6 +123,8 @@ pub(crate) struct State<F> {
     /// Writes that were rejected for lack of space and are waiting to be resubmitted.
     pub(crate) refused_writes: Refused,
     refusals: u32,
+    /// A moving average of the size of batches.
+    recent_batch_bytes: usize,
     pool: Pool,
     pub(crate) waiters: Waiters,
     pub(crate) driver: Option<Waker>,
@@ -170,6 +172,7 @@ impl<F: Clone> State<F> {
             removal_postponed: false,
             refused_writes: Refused::default(),
             refusals: 0,
+            recent_batch_bytes: 0,
             pool: Pool::new(options.writes_in_flight + 2),
             waiters: Waiters::default(),
             driver: None,
@@ -178,7 +181,13 @@ impl<F: Clone> State<F> {
         }
     }
 
-    pub(crate) fn append(&mut self, records: &[Record<'_>]) -> Result<Appended, AppendError> {
+    /// `sum` returns the checksum of the body of the record at a position, if it is known.
+    #[inline]
+    pub(crate) fn append(
+        &mut self,
+        records: &[Record<'_>],
+        sum: impl Fn(usize) -> Option<u32>,
+    ) -> Result<Appended, AppendError> {
         let bytes: usize = records.iter().map(record_bytes).sum();
         let fits = self.open.as_ref().is_some_and(|open| open.fits(bytes));
         let usual = fits && self.failure.is_none() && !self.closing;
@@ -194,8 +203,8 @@ impl<F: Clone> State<F> {
         }
         let Some(open) = &mut self.open else { return Ok(nothing) };
         open.reserve(bytes, &mut self.pool);
-        for record in records {
-            open.push(record);
+        for (at, record) in records.iter().enumerate() {
+            open.push(record, sum(at));
         }
         let appended = Appended { batch: open.position(), end: open.end() };
         self.appended = appended.end;
@@ -430,6 +439,7 @@ impl<F: Clone> State<F> {
         }
         self.count(id, &batch.header);
         let padded = batch.header.padded_bytes() as u64;
+        self.recent_batch_bytes = (63 * self.recent_batch_bytes + padded as usize) / 64;
         self.stats.batches += 1;
         self.stats.written_bytes += padded;
         self.stats.padding_bytes += padded - u64::from(batch.header.bytes);

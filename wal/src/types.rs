@@ -108,9 +108,14 @@ pub struct Options {
     /// size.
     pub segment_bytes: u64,
     /// Size of a new log's first segment in bytes, a multiple of the block size. Each further
-    /// segment is twice as large as the previous one, up to `segment_bytes`, so a small log takes
+    /// segment is `segment_growth` times as large, up to `segment_bytes`, so a small log takes
     /// little disk space. The default is 0, which gives every segment its full size.
     pub first_segment_bytes: u64,
+    /// Factor by which the segments of a new log grow. The default and the minimum is 2.
+    pub segment_growth: u8,
+    /// Average batch size from which new segments are no longer filled with zeros. Zeros spare each
+    /// flush an update of the file's metadata, but for large batches they cost more than they save.
+    pub unfilled_batch_bytes: usize,
     /// Number of segments to keep prepared ahead of the current one.
     pub spares: usize,
     /// Maximum number of durable writes in flight.
@@ -153,6 +158,8 @@ impl Default for Options {
         Self {
             segment_bytes: 64 << 20,
             first_segment_bytes: 0,
+            segment_growth: 2,
+            unfilled_batch_bytes: 64 << 10,
             spares: 2,
             writes_in_flight: 2,
             beside_bytes_min: BESIDE_BYTES_MIN,
@@ -184,7 +191,7 @@ impl Options {
     pub(crate) fn segment_bytes_after(&self, bytes: u64) -> u64 {
         match self.first_segment_bytes {
             0 => self.segment_bytes,
-            _ => (2 * bytes).min(self.segment_bytes),
+            _ => (u64::from(self.segment_growth.max(2)) * bytes).min(self.segment_bytes),
         }
     }
 

@@ -81,7 +81,21 @@ impl<D: Disk> Wal<D> {
     /// # Errors
     /// [`AppendError`]; nothing is appended in that case.
     pub fn append(&self, records: &[Record<'_>]) -> Result<Appended, AppendError> {
-        self.state.borrow_mut().append(records)
+        self.append_summed(records, |_| None)
+    }
+
+    /// Like [`Wal::append`]. `sum` returns the CRC-32 of the body of the record at a position, if it
+    /// is known. A wrong value makes the record unreadable.
+    ///
+    /// # Errors
+    /// As for `append`.
+    #[doc(hidden)]
+    pub fn append_summed(
+        &self,
+        records: &[Record<'_>],
+        sum: impl Fn(usize) -> Option<u32>,
+    ) -> Result<Appended, AppendError> {
+        self.state.borrow_mut().append(records, sum)
     }
 
     /// Returns the durable position. Every record up to it survives any crash.

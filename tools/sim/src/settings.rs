@@ -381,6 +381,7 @@ impl Settings {
         options.spares = self.spares;
         options.writes_in_flight = self.writes_in_flight;
         options.beside_bytes_min = beside_bytes_min(self.writes_in_flight);
+        options.unfilled_batch_bytes = 2500 * self.writes_in_flight;
         options.batch_bytes_max = self.batch_bytes_max;
         options.buffer_bytes_max = self.wal_buffer_bytes_max;
         options

@@ -95,6 +95,7 @@ impl<'w> Scenario<'w> {
         options.spares = rng.usize(1..=3);
         options.writes_in_flight = rng.usize(1..=4);
         options.beside_bytes_min = beside_bytes_min(options.writes_in_flight);
+        options.unfilled_batch_bytes = 2500 * options.writes_in_flight;
         options.log_id = *b"a simulated log!";
         let habits = Habits {
             trim: [0, 2, 12][rng.usize(..3)],

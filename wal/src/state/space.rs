@@ -25,7 +25,7 @@ use super::State;
 use crate::AlignedBuf;
 use crate::format::SegmentId;
 use crate::limits::{BUDGET_SEGMENTS_MIN, ROOM_RESERVE_BYTES, SPARES_KEPT_PER_READY};
-use crate::segment::Tail;
+use crate::segment::{Fill, Tail};
 
 /// Background work for the driver.
 #[derive(Debug)]
@@ -223,6 +223,17 @@ impl<F: Clone> State<F> {
     pub(crate) fn is_stopping(&self) -> bool {
         let prepared = self.files.back().is_some_and(|(id, _)| id.sequence >= self.id.sequence);
         self.failure.is_some() || (self.closing && prepared)
+    }
+
+    /// Decides how the filling of a new segment goes on.
+    pub(crate) fn fill(&self) -> Fill {
+        if self.is_stopping() {
+            Fill::Stop
+        } else if self.recent_batch_bytes >= self.options.unfilled_batch_bytes {
+            Fill::Skip
+        } else {
+            Fill::Continue
+        }
     }
 
     /// Returns the oldest segment if a durable batch records it as trimmed. That batch shows
