@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_engine::limits::{SESSION_CALLS_MAX, SESSION_WINDOW_MAX};
-use coracle_engine::session::{Entry, OrderedEntry, RequestId, RoundHeader};
+use coracle_engine::session::{Cancellation, Entry, OrderedEntry, RequestId, RoundHeader};
 use coracle_engine::wire::client::{AnyRequest, Request};
 use coracle_engine::{Replies, SealedBatch};
 
@@ -85,6 +85,11 @@ impl<'a, E: ClientEnv> Link<'a, E> {
         self.session.as_ref().zip(self.connection.as_deref()).expect("the link has resumed")
     }
 
+    /// Returns true if the session is ordered, and all nodes read calls, rounds and cancellations.
+    pub(super) fn has_rounds(&self) -> bool {
+        self.unordered_until.is_none() && self.resumed().1.requests.has_rounds()
+    }
+
     /// Returns how many requests may be unfinished, if the session counts `reply_cost` bytes for each.
     pub(super) fn window(&self, reply_cost: u64) -> u64 {
         let (Session { limits, .. }, connection) = self.resumed();
@@ -105,13 +110,13 @@ impl<'a, E: ClientEnv> Link<'a, E> {
         const FITS: &str = "a round leaves room for the headers";
         let (&Session { id: session, .. }, Connection { requests, .. }) = self.resumed();
         let (shard, Piece { number, payloads, .. }) = (self.route.shard(), piece);
+        if let Some(cancel) = &piece.cancel {
+            let encode = |call| Cancellation::encode(session, RequestId(call), first, cancel.token);
+            let entries = (*number..piece.end()).map(encode).collect();
+            return requests.start_round(&Request::Propose(shard, Bytes::new()), &entries);
+        }
         // At its memory limit, a leader admits a retry only if it can read each entry's number.
-        if piece.is_tagged
-            && payloads.len() > 1
-            && !piece.is_in_doubt
-            && self.unordered_until.is_none()
-            && requests.has_rounds()
-        {
+        if piece.is_tagged && payloads.len() > 1 && !piece.is_in_doubt && self.has_rounds() {
             let (request, first) = match self.is_producer {
                 true => (
                     AnyRequest::Batch(
@@ -122,8 +127,7 @@ impl<'a, E: ClientEnv> Link<'a, E> {
                 ),
                 false => (AnyRequest::Calls(shard, payloads.clone()), first),
             };
-            let header =
-                RoundHeader { entries: payloads.len() as u32, session, number: *number, first };
+            let header = RoundHeader::new(payloads.len() as u32, session, *number, first);
             return requests.start_with_header(&header.encode(), &request);
         }
         let payloads = &piece.untagged();
@@ -138,7 +142,7 @@ impl<'a, E: ClientEnv> Link<'a, E> {
             }
             Some(_) => Entry::Request { session, request, first, payload }.encode(),
         };
-        let entries = if self.unordered_until.is_none() && requests.has_rounds() {
+        let entries = if self.has_rounds() {
             OrderedEntry::encode_calls(session, RequestId(*number), first, payloads).expect(FITS)
         } else {
             payloads.iter_shared().zip((*number..).map(RequestId)).map(encode).collect()

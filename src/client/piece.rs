@@ -26,11 +26,23 @@ pub(super) struct Piece {
     pub(super) number: u64,
     /// Whether an earlier attempt may have been applied, or may still be.
     pub(super) is_in_doubt: bool,
+    /// Set once the leader has had no room for a retry in doubt.
+    pub(super) cancel: Option<Box<Cancel>>,
     /// The position of the first call in its round.
     at: usize,
     /// The payloads that a group was made of.
     group: Option<(Grouping, Vec<Bytes>)>,
     round: Rc<(Option<Permit>, RefCell<Responder<ClientError>>)>,
+}
+
+/// The state of calls that are being [cancelled](coracle_engine::session::Cancellation).
+#[derive(Clone)]
+pub(super) struct Cancel {
+    pub(super) token: [u8; 8],
+    /// The error for the calls that turn out not to be applied.
+    pub(super) refusal: ClientError,
+    /// Whether an earlier cancellation may have taken effect.
+    pub(super) is_in_doubt: bool,
 }
 
 impl Piece {
@@ -46,6 +58,7 @@ impl Piece {
             deadline: times.map(|times| times.deadline),
             number: 0,
             is_in_doubt: false,
+            cancel: None,
             at: 0,
             group,
             round: Rc::new((permit, RefCell::new(responder))),
@@ -73,7 +86,8 @@ impl Piece {
     /// Removes the first `count` payloads, at least one, and returns them.
     pub(super) fn split_to(&mut self, count: usize) -> Self {
         let (payloads, group) = (self.payloads.split_to(count), self.group.take());
-        let front = Self { payloads, group, round: self.round.clone(), ..*self };
+        let (cancel, round) = (self.cancel.clone(), self.round.clone());
+        let front = Self { payloads, group, cancel, round, ..*self };
         (self.number, self.at) = (front.end(), self.at + front.calls());
         front
     }

@@ -6,6 +6,9 @@
 //! calls then get new numbers. If an attempt with an old number may still arrive, they keep theirs, and
 //! the first one after the gap waits until it can name itself as the oldest.
 //!
+//! If the leader has no room for the retry of a call whose outcome is unknown, the writer cancels the
+//! call. That settles its outcome, and lets later calls pass, which may free room.
+//!
 //! | | calls | a producer |
 //! |---|---|---|
 //! | replies | one each, which the session keeps | only that to the last command of a round |
@@ -30,7 +33,7 @@ use super::ClientError;
 use super::backlog::Backlog;
 use super::env::{Alarm, ClientEnv};
 use super::link::Link;
-use super::piece::{Load, Piece, replies_to};
+use super::piece::{Cancel, Load, Piece, replies_to};
 use super::requests::Call;
 use super::round::Round;
 use super::route::{Backoff, MISMATCH, Route};
@@ -298,10 +301,19 @@ impl<E: ClientEnv> Writer<'_, E> {
                 }
                 self.applied_end = self.applied_end.max(piece.end());
                 self.doubt_end = self.doubt_end.max(piece.end());
+                piece.cancel.iter_mut().for_each(|cancel| cancel.is_in_doubt = true);
                 return self.retry(piece);
             }
             // This attempt was rejected, but the earlier one may still be applied.
-            Err(error) if error.is_retryable() && piece.is_in_doubt => return self.retry(piece),
+            Err(error) if error.is_retryable() && piece.is_in_doubt => {
+                use ClientError::{LogFull, NoSpace, OutOfMemory};
+                if matches!(error, NoSpace | OutOfMemory | LogFull) && self.link.has_rounds() {
+                    let token = self.route.env().random().to_le_bytes();
+                    let cancel = Cancel { token, refusal: error, is_in_doubt: false };
+                    piece.cancel.get_or_insert(Box::new(cancel));
+                }
+                return self.retry(piece);
+            }
             Err(error) => {
                 // After some errors, such as a reply that is too large, the session has the call.
                 self.applied_end = self.applied_end.max(piece.end());
@@ -314,6 +326,7 @@ impl<E: ClientEnv> Writer<'_, E> {
                 replies.iter().take_while(|it| SessionReply::is_applied(it)).count()
             {
                 self.acknowledged_bytes = self.acknowledged_bytes.max(acknowledged_bytes);
+                let count = if piece.cancel.is_some() { 1 } else { count };
                 self.succeed(piece.split_to(count), replies.split_to(count));
                 continue;
             }
@@ -335,7 +348,7 @@ impl<E: ClientEnv> Writer<'_, E> {
         }
     }
 
-    fn succeed(&mut self, piece: Piece, replies: Payloads) {
+    fn succeed(&mut self, mut piece: Piece, replies: Payloads) {
         let bytes_max = self.link.session.map_or(0, |session| session.limits.reply_bytes);
         let kept = replies.iter().map(|reply| reply.len() as u64 - 1).filter(|it| *it <= bytes_max);
         let count = replies.len() as u64;
@@ -345,6 +358,15 @@ impl<E: ClientEnv> Writer<'_, E> {
         self.replied_bytes += bytes;
         self.applied_end = self.applied_end.max(piece.end());
         self.link.backoff = Backoff::default();
+        if let Some(cancel) = piece.cancel.take() {
+            let reply = replies.iter_shared().next().unwrap_or_default();
+            let reply = SessionReply::into_answer(reply).reply;
+            // Without its reply, the entry that took the number may have been a cancellation.
+            piece.is_in_doubt = reply.is_none() && cancel.is_in_doubt;
+            if piece.is_in_doubt || reply.is_some_and(|it| it == cancel.token[..]) {
+                return piece.fail(cancel.refusal);
+            }
+        }
         let applied = CommittedBatch::new(Term(0), LogIndex(0), piece.payloads.len(), replies);
         piece.succeed(applied);
     }
@@ -365,7 +387,6 @@ impl<E: ClientEnv> Writer<'_, E> {
             }
             Ok(Some(AnyResponse::Interrupted(..))) | Err(ClientError::OutcomeUnknown(_)) => {
                 piece.is_in_doubt = true;
-                self.doubt_end = self.doubt_end.max(piece.end());
             }
             Ok(Some(AnyResponse::Dropped(_, reason))) => {
                 self.refusal = Some(ClientError::Rejected(reason))

@@ -79,7 +79,7 @@ pub fn producer(criterion: &mut Criterion) {
         let Shard { machine, applier, sessions, sent } = &mut *shard;
         let encode = |number| {
             let (session, first) = (sessions[0], RequestId(number + 1));
-            let header = RoundHeader { entries: RUN as u32, session, number: first.0, first };
+            let header = RoundHeader::new(RUN as u32, session, first.0, first);
             let header = if number % RUN == 0 { header.encode() } else { Vec::new() };
             [&header[..], &[RoundHeader::COMMAND], VALUE].concat().into()
         };

@@ -5,6 +5,7 @@ use super::Replica;
 use super::proposals::Incoming;
 use crate::durable::HistorySource;
 use crate::durable::history::{Read, is_reserved};
+use crate::layers::session::Cancellation;
 use crate::{ProposeError, QueryError};
 
 impl Replica {
@@ -55,6 +56,12 @@ impl Replica {
         let durable = self.durable.as_ref()?;
         let room =
             durable.worker.status().history_room.filter(|_| !self.changes_history(incoming))?;
+        if let Incoming::Proposal { payload, .. } = incoming
+            && self.machine.layers().first().is_some_and(|layer| layer.is_sessions())
+            && Cancellation::decode(payload).is_some()
+        {
+            return None;
+        }
         let coming = (durable.backlog_bytes() + self.incoming_bytes) as u64;
         if self.has_uncounted_entries() || (room > 0 && coming >= room) {
             return Some(ProposeError::Overloaded("the log of this shard may be about to fill up"));

@@ -13,6 +13,7 @@
 //!   8 owned                       | owner u64 LE | entry of kind 2, 3, 4 or 7, or of kind 1 followed by its session
 //!   9 command, 10 ordered request, 11 call: see `ordered.rs`
 //!   12 header of a round, 13 and 14 its members: see `round.rs`
+//!   15 cancellation: see `cancel.rs`
 //! reply    = 0xE0 | status
 //!   0 applied                     | reply of the machine
 //!   1 applied before              | reply of the machine
@@ -57,6 +58,7 @@ mod kind {
     pub const ROUND: u8 = 12;
     pub const ROUND_COMMAND: u8 = 13;
     pub const ROUND_CALL: u8 = 14;
+    pub const CANCEL: u8 = 15;
 }
 
 pub(super) const OPEN_BYTE: u8 = VERSION | kind::OPEN;
@@ -67,6 +69,7 @@ pub(super) const CALL_BYTE: u8 = VERSION | kind::CALL;
 pub(super) const ROUND_BYTE: u8 = VERSION | kind::ROUND;
 pub(super) const ROUND_COMMAND_BYTE: u8 = VERSION | kind::ROUND_COMMAND;
 pub(super) const ROUND_CALL_BYTE: u8 = VERSION | kind::ROUND_CALL;
+pub(super) const CANCEL_BYTE: u8 = VERSION | kind::CANCEL;
 
 mod status {
     pub const APPLIED: u8 = 0;

@@ -11,7 +11,9 @@ use crate::layers::forward::{Framing, apply_inner, prepend};
 use crate::layers::session::codec::{APPLIED_BYTE, Entry, SessionReply, VERSION};
 use crate::layers::session::ordered::{CommandHeader, Header, OrderedEntry, RequestHeader};
 use crate::layers::session::table::{Admission, Table};
-use crate::layers::session::{Owner, RequestId, RoundHeader, SessionId, SessionLimits};
+use crate::layers::session::{
+    Cancellation, Owner, RequestId, RoundHeader, SessionId, SessionLimits,
+};
 use crate::layers::snapshots::Snapshots;
 use crate::layers::stack::why_dropped;
 use crate::limits::SESSION_RUN_ENTRIES_MAX;
@@ -200,6 +202,21 @@ impl<M: StateMachine> Sessions<M> {
         }
     }
 
+    fn cancel(&mut self, index: LogIndex, cancellation: Cancellation) -> SessionReply {
+        let Cancellation { session, request, first, token } = cancellation;
+        let header = RequestHeader { session, request, first, is_call: true, bytes: 0 };
+        let Some(mut session) = self.table.use_ordered(index, session) else {
+            return SessionReply::UnknownSession;
+        };
+        match session.admit(index, header) {
+            Admission::Apply => {
+                session.applied(request, &token);
+                SessionReply::Applied(Bytes::copy_from_slice(&token))
+            }
+            refused => refusal(refused),
+        }
+    }
+
     /// Applies the leading ordered requests of `run` that belong to one session. `keep` is like
     /// [`RunReplies::offer`]. Returns whether the run may go on, or `None` if the next entry must be
     /// applied alone.
@@ -338,6 +355,8 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
                 Header::Request(header) => self.apply_request(entry, header, reply),
                 Header::Command(header) => self.apply_command(entry, header, reply),
             }
+        } else if let Some(cancellation) = Cancellation::decode(entry.payload) {
+            self.cancel(entry.index, cancellation).encode(reply);
         } else {
             match Entry::decode_owned(entry.payload) {
                 Ok(decoded) => self.apply_entry(entry, decoded, reply),
@@ -402,7 +421,9 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
             ) => self.machine.frees_space(&payload),
             // A tick expires idle sessions.
             Ok(Entry::Close { .. } | Entry::Tick { .. }) => true,
-            Ok(Entry::Open | Entry::KeepAlive { .. } | Entry::Configure(_)) | Err(_) => false,
+            Ok(Entry::Open | Entry::KeepAlive { .. } | Entry::Configure(_)) => false,
+            // Deletes may be waiting behind the call.
+            Err(_) => Cancellation::decode(payload).is_some(),
         }
     }
 
@@ -454,6 +475,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
                     | Entry::RequestInTurn { payload, .. },
                 ) => Ok(Some(payload)),
                 Ok(_) => Ok(None),
+                Err(_) if Cancellation::decode(entry).is_some() => Ok(None),
                 Err(_) if framing.passes_through => Err(why_dropped(Layer::SessionsOverOldLog)),
                 Err(_) => Err(why_dropped(Layer::Sessions)),
             }

@@ -129,6 +129,7 @@
 //! ```
 
 mod bounds;
+mod cancel;
 mod client;
 mod codec;
 mod machine;
@@ -146,6 +147,7 @@ mod table;
 use std::fmt;
 
 pub use bounds::SessionLimits;
+pub use cancel::Cancellation;
 pub use client::{Answer, BeginError, ClientSession, OpenError, RequestError};
 pub use codec::{Entry, Malformed, SessionReply};
 pub(crate) use codec::{MALFORMED_BYTE, may_keep_reply};

@@ -32,6 +32,7 @@ pub(crate) const SEPARATE_BYTES_MAX: usize = 20;
 /// The header that the entries of a round share. All nodes must have peer protocol 8.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RoundHeader {
     /// The number of entries.
     pub entries: u32,
@@ -48,6 +49,12 @@ impl RoundHeader {
     pub const COMMAND: u8 = ROUND_COMMAND_BYTE;
     /// The byte before each call.
     pub const CALL: u8 = ROUND_CALL_BYTE;
+
+    /// Creates a header from its fields.
+    #[must_use]
+    pub fn new(entries: u32, session: SessionId, number: u64, first: RequestId) -> Self {
+        Self { entries, session, number, first }
+    }
 
     /// Returns the bytes that precede the first member.
     #[must_use]

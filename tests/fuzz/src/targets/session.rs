@@ -71,7 +71,7 @@ fn seeds() -> Vec<Seed> {
         OrderedEntry::Command { session, sequence: 2, payload: "command".into() },
         OrderedEntry::Request { session, request: RequestId(5), first, payload: "five".into() },
     ];
-    let header = RoundHeader { entries: 3, session, number: 6, first }.encode();
+    let header = RoundHeader::new(3, session, 6, first).encode();
     let round =
         [header, Vec::new()].map(|start| [start, vec![RoundHeader::CALL, b'x']].concat().into());
     let all = [&all[..], &ordered.map(|entry| entry.encode()), &round].concat();

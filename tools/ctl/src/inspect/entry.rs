@@ -10,6 +10,7 @@ use coracle::sessions::{Entry as SessionEntry, OrderedEntry};
 use coracle_engine::layers::{long, register};
 use coracle_engine::raft::membership::Configuration;
 use coracle_engine::raft::{EntryKind, Readmission};
+use coracle_engine::session::Cancellation;
 use coracle_engine::session::RoundHeader;
 use coracle_engine::stored::StoredEntry;
 use coracle_engine::versions::Marker;
@@ -95,6 +96,9 @@ fn command(shard: ShardId, payload: &[u8]) -> String {
     }
     if let Some((id, position, length)) = long::place_of(payload) {
         return format!("part of a command of {length} bytes, id {id}, position {position}");
+    }
+    if let Some(Cancellation { session, request, .. }) = Cancellation::decode(payload) {
+        return format!("cancellation of request {request} in session {shard}-{session}");
     }
     match in_session(payload) {
         None => match in_order(payload) {
