@@ -86,7 +86,7 @@ pub fn encode_batch(
 ) -> Vec<u8> {
     let bytes = records.iter().map(format::record_bytes).sum();
     let mut batch = Batch::new(segment.0, offset, BATCH_BYTES_MAX, bytes, &mut Pool::new(0));
-    records.iter().for_each(|record| batch.push(record));
+    records.iter().for_each(|record| batch.push(record, None));
     let chain = Chain { end: Lsn(claims.prev_end), checksum: claims.prev_checksum };
     let sealed = batch.seal(chain, Lsn(claims.durable), Lsn(claims.trimmed), claims.flags);
     sealed.buf[..sealed.header.padded_bytes()].to_vec()
