@@ -33,6 +33,7 @@
 mod admission;
 mod announced_leaders;
 mod catch_up;
+mod commit_announcer;
 mod comparisons;
 mod config;
 mod created_layers;
@@ -61,6 +62,7 @@ mod outages;
 mod peers;
 mod placement;
 mod publisher;
+mod receipts;
 mod removals;
 mod replica_groups;
 mod replicas;

@@ -33,8 +33,8 @@ pub mod origin;
 mod payloads;
 mod pending;
 pub mod placement;
-mod prefetch;
 pub mod raft;
+mod recycler;
 mod replica;
 mod report;
 #[doc(hidden)]

@@ -164,9 +164,25 @@ pub const EVENTS_PER_TURN_MAX: usize = 4 << 10;
 /// the turn processes them.
 pub(crate) const EVENTS_PER_SHARD_OF_TURN: usize = 128;
 
-/// Number of shards whose state is prefetched into the CPU cache at once. A core with fewer active
-/// shards does not prefetch.
-pub(crate) const PREFETCHED_SHARDS: usize = 16;
+/// Maximum number of appends on a connection that wait for a shared acknowledgement. Further ones get
+/// replies of their own.
+pub(crate) const NUMBERED_APPENDS_MAX: usize = 64 << 10;
+
+/// The ticks for which an append waits for its shared acknowledgement, unless a later one gets its own.
+pub(crate) const NUMBERED_APPEND_TICKS: u32 = 256;
+
+/// Maximum size of the buffers that one direction of a connection keeps for reuse.
+pub(crate) const RECYCLED_BYTES_MAX: usize = 2 << 20;
+
+/// Size from which a run's checksum is computed once per node, and combined into those of frames and
+/// records. For a smaller run, another pass is as fast as combining.
+pub(crate) const SUMMED_RUN_BYTES_MIN: usize = 16 << 10;
+
+/// A replica that applied its last entries within this time reads the clock less often.
+pub(crate) const QUICK_APPLY_MAX: Duration = Duration::from_micros(100);
+
+/// How often in a heartbeat interval a core may announce commit indexes.
+pub(crate) const ANNOUNCEMENTS_PER_HEARTBEAT: u32 = 32;
 
 /// Total time that a core's state machines may spend applying entries in one turn. Each shard with
 /// committed entries applies at least one.

@@ -14,6 +14,14 @@ macro_rules! sometimes {
     };
 }
 
+/// Like `sometimes!`, for a state that is common under load. All cores share the counter, so it counts
+/// only with debug assertions, as in the simulator.
+macro_rules! often {
+    ($name:ident $(, $condition:expr)?) => {
+        sometimes!($name, cfg!(debug_assertions) $(&& $condition)?)
+    };
+}
+
 /// Declares a crate's probes: one module with a counter for each, and a `probes()` function that
 /// lists them. A probe is listed under its identifier, unless `as "name"` gives another name.
 macro_rules! declare_probes {
@@ -217,6 +225,12 @@ declare_probes! {
     turn_short,
     /// An acknowledgement left a replica with no work, so the event loop skipped the replica.
     visit_skipped,
+    /// A number stood for a follower's reply to an append.
+    ack_shared,
+    /// The log had no room for the entries of a numbered append, so its reply travelled in full.
+    ack_behind_refused,
+    /// A leader sent its commit index to a follower in a message of its own.
+    commit_announced,
     /// A follower's log was truncated below its first entry in memory.
     evicted_entries_cut as "cold_entries_cut",
     /// A follower was probed at an index whose entries had been evicted.

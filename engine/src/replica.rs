@@ -18,11 +18,13 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_channel::oneshot;
+use smallvec::SmallVec;
 
 use crate::answer;
 use crate::client::command::{Committed, Position};
 use crate::client::status::{CoreCounters, ShardStatus};
 use crate::limits::{COMMIT_HINT_BYTES, Limits, PREFETCHED, SHARING_LOOKBACK};
+use crate::log::LogSlots;
 use crate::on_demand::OnDemand;
 use crate::raft::{
     AppendOutcome, EntryRun, Envelope, Event, Message, Raft, Ready, Role, Runs, VotingStatus,
@@ -36,6 +38,7 @@ use crate::replica::proposals::Incoming;
 use crate::replica::transfers::Transfers;
 use crate::replica::waiting::Waiting;
 use crate::state_machine::machine::{Machine, Unanswered, take_reply};
+use crate::transport::acks::Expected;
 use crate::transport::liveness::Sleepers;
 use crate::{LogIndex, NodeId, ProposeError, QueryError, ReconfigureError, ShardId, Term};
 
@@ -94,6 +97,14 @@ struct ReadBatch {
     queries: Vec<Query>,
 }
 
+/// The proposals of one turn, whose latency is being measured.
+#[derive(Clone, Copy)]
+pub(crate) struct Timing {
+    pub(crate) last: LogIndex,
+    pub(crate) began_ns: u64,
+    pub(crate) count: u64,
+}
+
 /// One replica.
 pub(crate) struct Replica {
     pub(crate) id: ShardId,
@@ -104,6 +115,13 @@ pub(crate) struct Replica {
     pub(crate) touched: bool,
     /// Whether this shard receives ticks.
     pub(crate) ticking: bool,
+    /// Whether this shard is scheduled to announce its commit index.
+    pub(crate) is_announcing: bool,
+    /// Whether the state machine took little time for its last entries.
+    pub(crate) applies_quickly: bool,
+    pub(crate) log_slots: LogSlots,
+    /// Oldest first. See `core/metrics.rs`.
+    pub(crate) timings: SmallVec<[Timing; 1]>,
     /// The number of the last event about a peer that this shard has seen. See `core/wakeups.rs`.
     pub(crate) event_seen: u32,
     /// This shard's contribution to the digests of quiescent shards that cores exchange.
@@ -175,6 +193,10 @@ impl Replica {
             ready: OnDemand::new(),
             touched: false,
             ticking: true,
+            is_announcing: false,
+            applies_quickly: false,
+            log_slots: LogSlots::default(),
+            timings: SmallVec::new(),
             event_seen: 0,
             sleepers: Sleepers::default(),
             snapshot_seen: None,
@@ -282,9 +304,28 @@ impl Replica {
         }
     }
 
+    /// Removes the reply to the append that was just received from `leader`, and returns true, if it
+    /// is the `expected` one and waits for the log.
+    #[inline]
+    pub(crate) fn take_reply(&mut self, leader: NodeId, expected: Expected) -> bool {
+        let is_expected = |(to, reply): &mut (NodeId, Message)| *to == leader && expected.is(reply);
+        self.ready.after_durable.pop_if(is_expected).is_some()
+    }
+
     /// Discards the work from this turn's steps.
     pub(crate) fn discard_ready(&mut self) {
         self.raft.discard(&mut self.ready);
+    }
+
+    /// Returns true if there are requests that [`Replica::submit`] may have to pass to Raft.
+    #[inline]
+    pub(crate) fn has_requests(&self) -> bool {
+        !self.incoming.is_empty() || self.has_other_requests()
+    }
+
+    #[inline]
+    fn has_other_requests(&self) -> bool {
+        self.reads_count > 0 || self.freshness.is_some() || self.held_change.is_some()
     }
 
     /// Submits this turn's client requests to Raft, unless a leadership transfer is holding them
@@ -301,7 +342,14 @@ impl Replica {
     }
 
     /// Like [`Replica::submit`], but keeps the proposals for a later turn.
+    #[inline]
     pub(crate) fn submit_except_proposals(&mut self, now: Duration) {
+        if self.has_other_requests() {
+            self.submit_others(now);
+        }
+    }
+
+    fn submit_others(&mut self, now: Duration) {
         if let Some(held) = self.held_change.take() {
             self.resume_change(held);
         }
@@ -340,7 +388,14 @@ impl Replica {
     }
 
     /// Processes Raft's results for ReadIndex rounds.
+    #[inline]
     fn confirm_reads(&mut self) {
+        if !(self.ready.read_states.is_empty() && self.ready.reads_failed.is_empty()) {
+            self.take_read_results();
+        }
+    }
+
+    fn take_read_results(&mut self) {
         for (id, index) in self.ready.read_states.drain(..) {
             if let Some(batch) = self.reads.iter_mut().find(|batch| batch.id == id) {
                 batch.ready_at = Some(index);
@@ -485,11 +540,12 @@ impl Replica {
 
     /// Hands out the entries to store. The commit index is periodically stored with them, so that a
     /// restart can apply up to it in one pass over the log, before a leader makes contact.
+    #[inline]
     pub(crate) fn take_unstored(&mut self) -> Runs {
-        let runs = self.raft.take_unstored();
-        if runs.is_empty() {
-            return runs;
+        if !self.raft.has_unstored() {
+            return Runs::new();
         }
+        let runs = self.raft.take_unstored();
         if self.suspended().is_none()
             && let Some(durable) = &mut self.durable
         {
@@ -519,6 +575,7 @@ impl Replica {
         }
         self.incoming.shrink_to_fit();
         self.waiting.shrink_to_fit();
+        self.timings.shrink_to_fit();
         self.reads_new.shrink_to_fit();
         self.reads.shrink_to_fit();
         if let Some(freshness) = &mut self.freshness {

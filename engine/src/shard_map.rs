@@ -1,92 +1,103 @@
 //! [`ShardMap`]: a map that is indexed by shard id.
 
-use std::collections::BTreeMap;
+use rustc_hash::FxHashMap;
 
 use crate::ShardId;
-use crate::prefetch::prefetch;
+use crate::limits::QUEUE_KEPT;
 
-const PAGE_SHARDS: u32 = 128;
-
-/// An ordered map for the shards of a core. The ids of its fixed shards are contiguous. They use
-/// pages rather than one vector, because ids also come from disk, and a large id must not cause a
-/// large allocation.
+/// A map for the fixed and created shards of a core, with look-ups in constant time.
 #[derive(Clone, Debug)]
 pub(crate) struct ShardMap<T> {
-    pages: BTreeMap<u32, Vec<Option<T>>>,
-    /// The shards that are not fixed, whose ids are sparse.
-    created: BTreeMap<ShardId, Option<T>>,
+    entries: Vec<(ShardId, T)>,
+    /// The position of each entry. It is never iterated, so its order has no effect.
+    positions: FxHashMap<ShardId, u32>,
 }
+
+/// Where a shard was last found in a [`ShardMap`]. An outdated slot only costs a look-up.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Slot(u32);
 
 impl<T> Default for ShardMap<T> {
     fn default() -> Self {
-        Self { pages: BTreeMap::new(), created: BTreeMap::new() }
+        Self { entries: Vec::new(), positions: FxHashMap::default() }
     }
-}
-
-fn locate(shard: ShardId) -> (u32, usize) {
-    (shard.0 / PAGE_SHARDS, (shard.0 % PAGE_SHARDS) as usize)
 }
 
 impl<T> ShardMap<T> {
+    pub(crate) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    #[inline]
     pub(crate) fn get(&self, shard: ShardId) -> Option<&T> {
-        if !shard.is_fixed() {
-            return self.created.get(&shard)?.as_ref();
-        }
-        let (page, at) = locate(shard);
-        self.pages.get(&page)?.get(at)?.as_ref()
+        self.positions.get(&shard).map(|at| &self.entries[*at as usize].1)
     }
 
-    /// Prefetches a shard's slot into the CPU cache.
-    pub(crate) fn prefetch(&self, shard: ShardId) {
-        let (page, at) = locate(shard);
-        self.pages.get(&page).and_then(|page| page.get(at)).into_iter().for_each(prefetch);
-    }
-
+    #[inline]
     pub(crate) fn get_mut(&mut self, shard: ShardId) -> Option<&mut T> {
-        if !shard.is_fixed() {
-            return self.created.get_mut(&shard)?.as_mut();
+        self.positions.get(&shard).map(|at| &mut self.entries[*at as usize].1)
+    }
+
+    pub(crate) fn get_or_default(&mut self, shard: ShardId) -> &mut T
+    where
+        T: Default,
+    {
+        self.resolve(shard, &mut Slot::default())
+    }
+
+    /// Like [`ShardMap::get_or_default`], but tries `slot` first, and updates it.
+    #[inline]
+    pub(crate) fn resolve(&mut self, shard: ShardId, slot: &mut Slot) -> &mut T
+    where
+        T: Default,
+    {
+        if self.entries.get(slot.0 as usize).is_none_or(|(found, _)| *found != shard) {
+            *slot = self.find_or_insert(shard);
         }
-        let (page, at) = locate(shard);
-        self.pages.get_mut(&page)?.get_mut(at)?.as_mut()
+        &mut self.entries[slot.0 as usize].1
+    }
+
+    #[inline(never)]
+    fn find_or_insert(&mut self, shard: ShardId) -> Slot
+    where
+        T: Default,
+    {
+        Slot(*self.positions.entry(shard).or_insert_with(|| {
+            self.entries.push((shard, T::default()));
+            self.entries.len() as u32 - 1
+        }))
     }
 
     pub(crate) fn remove(&mut self, shard: ShardId) -> Option<T> {
-        if !shard.is_fixed() {
-            return self.created.remove(&shard)?;
+        let at = self.positions.remove(&shard)?;
+        let (_, value) = self.entries.swap_remove(at as usize);
+        if let Some((moved, _)) = self.entries.get(at as usize) {
+            self.positions.insert(*moved, at);
         }
-        let (page, at) = locate(shard);
-        self.pages.get_mut(&page)?.get_mut(at)?.take()
+        if self.entries.capacity() > 4 * self.len().max(QUEUE_KEPT) {
+            self.entries.shrink_to(2 * self.len());
+            self.positions.shrink_to(2 * self.len());
+        }
+        Some(value)
     }
 
-    /// Returns a shard's slot, for inserting its value.
-    pub(crate) fn slot(&mut self, shard: ShardId) -> &mut Option<T> {
-        if !shard.is_fixed() {
-            return self.created.entry(shard).or_default();
-        }
-        let (page, at) = locate(shard);
-        let page = self.pages.entry(page).or_default();
-        if page.len() <= at {
-            page.resize_with((at + 1).next_power_of_two(), || None);
-        }
-        &mut page[at]
-    }
-
-    /// Iterates over the values in order of shard id.
+    /// Iterates in order of shard id. This takes linear time if the shards were added in about that order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (ShardId, &T)> {
-        let fixed = self.pages.iter().flat_map(|(page, slots)| {
-            let ids = (page * PAGE_SHARDS..=u32::MAX).map(ShardId);
-            ids.zip(slots).filter_map(|(id, slot)| Some((id, slot.as_ref()?)))
-        });
-        fixed.chain(self.created.iter().filter_map(|(id, slot)| Some((*id, slot.as_ref()?))))
+        let mut all: Vec<_> = self.entries.iter().map(|(shard, value)| (*shard, value)).collect();
+        all.sort_by_key(|(shard, _)| *shard);
+        all.into_iter()
     }
 
+    /// Iterates in any order.
     pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
-        self.pages.values_mut().flatten().chain(self.created.values_mut()).flatten()
+        self.entries.iter_mut().map(|(_, value)| value)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -97,18 +108,19 @@ mod tests {
             changes in prop::collection::vec((prop_oneof![0..300_u32, Just(u32::MAX)], any::<Option<u8>>()), 0..200),
         ) {
             let (mut map, mut tree) = (ShardMap::default(), BTreeMap::new());
+            let mut slot = Slot::default();
             for (id, value) in changes {
                 let shard = ShardId(id);
                 prop_assert_eq!(map.get(shard), tree.get(&shard));
                 prop_assert_eq!(map.get_mut(shard).copied(), tree.remove(&shard));
                 match value {
-                    Some(_) => *map.slot(shard) = value,
+                    Some(value) => *map.resolve(shard, &mut slot) = value,
                     None => drop(map.remove(shard)),
                 }
                 tree.extend(value.map(|value| (shard, value)));
             }
             prop_assert!(map.iter().eq(tree.iter().map(|(id, value)| (*id, value))));
-            prop_assert!(map.values_mut().eq(tree.values_mut()));
+            prop_assert_eq!(map.values_mut().count(), tree.len());
         }
     }
 }

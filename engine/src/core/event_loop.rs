@@ -21,6 +21,7 @@ use crate::client::mailbox::{MailboxReceiver, RemoteCore};
 use crate::client::remote::ClientService;
 use crate::client::status::CoreCounters;
 use crate::core::admission::Admission;
+use crate::core::commit_announcer::CommitAnnouncer;
 use crate::core::comparisons::Comparisons;
 use crate::core::config::{CoreConfig, OpenError};
 use crate::core::drain::Drain;
@@ -43,6 +44,7 @@ use crate::core::old_entries::OldEntries;
 use crate::core::open;
 use crate::core::peers::Peers;
 use crate::core::publisher::Publisher;
+use crate::core::receipts::{Receipt, Receipts};
 use crate::core::removals::{RemovalState, Removals, is_about_removal};
 use crate::core::replicas::{Halt, ReplicaSet};
 use crate::core::snapshots::Snapshots;
@@ -55,20 +57,20 @@ use crate::durable::{DurableShards, Worker};
 use crate::env::Env;
 use crate::layers::LayerMap;
 use crate::limits::{
-    APPLY_TURN_MAX, EVENTS_PER_SHARD_OF_TURN, MACHINE_ISSUES_MAX, PREFETCHED_SHARDS,
+    APPLY_TURN_MAX, EVENTS_PER_SHARD_OF_TURN, MACHINE_ISSUES_MAX, QUICK_APPLY_MAX,
 };
 use crate::log::fetcher::LogFetcher;
 use crate::log::{self, RUN_RECORDS_SINCE, Storage};
 use crate::placement::{BalancerError, Directives};
-use crate::prefetch::Depth;
 use crate::raft::{self, Envelope, Message};
 use crate::replica::Replica;
 use crate::replica::durable::JobDone;
 use crate::replica::round::Round;
 use crate::snapshot::FoldTask;
 use crate::state_machine::machine::Machine;
+use crate::transport::acks::Expected;
 use crate::transport::cluster::Cluster;
-use crate::transport::connection::{PeerConnection, PeerEvent};
+use crate::transport::connection::{Messages, PeerConnection, PeerEvent};
 use crate::transport::detector::DetectorFactory;
 use crate::transport::manager::ConnectionManager;
 use crate::transport::view::MemberUpdate;
@@ -91,6 +93,8 @@ pub struct Core<E: Env> {
     memory: MemoryGuard,
     replicas: ReplicaSet<E>,
     peers: Peers<E>,
+    receipts: Receipts,
+    announcer: CommitAnnouncer,
     membership: Membership<E>,
     leader_hints: LeaderHints,
     removals: RemovalState,
@@ -295,6 +299,8 @@ impl<E: Env> Core<E> {
             replicas,
             peers: Peers::new(env.clone(), &config, cluster.clone()),
             membership: Membership::new(env.clone(), &config, cluster.clone(), manager.clone()),
+            receipts: Receipts::default(),
+            announcer: CommitAnnouncer::new(events.clone(), config.heartbeat_interval),
             gate: WakeGate::new(config.limits),
             memory: MemoryGuard::default(),
             leader_hints: LeaderHints::default(),
@@ -508,7 +514,7 @@ impl<E: Env> Core<E> {
             self.take_commands();
         }
         let is_short = self.take_events(may_be_short);
-        sometimes!(events_left_over, !self.events.is_empty());
+        often!(events_left_over, !self.events.is_empty());
         self.finish_turn();
         let log_failed = self.log.failed;
         self.peers.report_disk_space(self.log.lacks_space(), log_failed);
@@ -539,22 +545,18 @@ impl<E: Env> Core<E> {
 
     /// Reports to Raft which writes are durable, and sends the messages that waited for them.
     fn release_synced(&mut self) {
-        for count in 0_usize.. {
-            if count.is_multiple_of(PREFETCHED_SHARDS) {
-                self.replicas.prefetch_shards(self.log.storage.synced_shards(), |_, _| {});
-            }
-            let Some(mut promise) = self.log.storage.next_synced() else { break };
+        while let Some(promise) = self.log.storage.next_synced() {
             let Some(slot) = self.replicas.running(promise.shard) else { continue };
             if let Some(mark) = promise.mark {
-                self.replicas.acknowledge(slot, |shard| shard.step(raft::Event::Durable(mark)));
+                self.replicas.on_durable(slot, mark);
             } else if self.replicas[slot].wants_log_read().is_some() {
                 self.replicas.touch(slot); // the rewritten entries are now readable
             }
-            for (to, message) in promise.messages.drain(..) {
+            for (to, message) in promise.messages {
                 self.peers.send(slot, to, message, &mut self.replicas, &mut self.counters);
             }
-            self.log.storage.recycle(promise);
         }
+        self.receipts.release(self.log.storage.wal().durable(), &mut self.counters);
     }
 
     /// Handles the requests that were held, then those from other threads and from this core's tasks.
@@ -802,77 +804,103 @@ impl<E: Env> Core<E> {
 
     /// Handles the queued events. With `may_be_short`, stops early once enough shards are scheduled
     /// for a visit. Returns true if it stopped early.
-    fn take_events(&mut self, mut may_be_short: bool) -> bool {
-        let events_max = self.config.limits.events_per_turn_max;
-        let touched = |core: &Self| core.replicas.touched().len();
-        let touched_max = touched(self) + (events_max / EVENTS_PER_SHARD_OF_TURN).max(2);
-        for count in 0..events_max {
-            if may_be_short && touched(self) >= touched_max && !self.events.is_empty() {
-                sometimes!(turn_short);
+    fn take_events(&mut self, may_be_short: bool) -> bool {
+        let mut left = self.config.limits.events_per_turn_max;
+        let visits = (left / EVENTS_PER_SHARD_OF_TURN).max(2);
+        let mut touched_max =
+            if may_be_short { self.replicas.touched().len() + visits } else { usize::MAX };
+        while left > 0 && !self.events.is_empty() {
+            if self.replicas.touched().len() >= touched_max {
+                often!(turn_short);
                 return true;
             }
-            if count.is_multiple_of(PREFETCHED_SHARDS) {
-                let also = |shard, depth| self.prefetch_log(shard, depth);
-                self.events.with_next_shards(|shards| self.replicas.prefetch_shards(shards, also));
-            }
-            let Self { config, replicas, log, snapshots, peers, publisher, counters, .. } = self;
             match self.events.pop() {
-                Some(Event::Peer(PeerEvent::Message { connection, shard, envelope })) => {
-                    self.on_message(&connection, shard, envelope);
+                Some(Event::Peer(PeerEvent::Messages(frame))) => {
+                    left -= self.on_messages(frame, left, touched_max);
+                    continue;
                 }
-                Some(Event::Peer(PeerEvent::Connected(connection))) if log.failed => {
-                    connection.close();
-                }
-                Some(Event::Peer(PeerEvent::Connected(connection))) => {
-                    self.membership.send_member_table(&connection);
-                    self.leader_hints.on_connected(&connection, &self.cluster, replicas, publisher);
-                    let node = connection.peer.node;
-                    peers.on_connected(connection, config, replicas, publisher);
-                    self.comparisons.remind(node, replicas, peers);
-                }
-                Some(Event::Peer(PeerEvent::Disconnected(connection))) => {
-                    peers.on_disconnected(&connection, replicas, publisher);
-                }
-                Some(Event::Peer(PeerEvent::Notes(connection))) => self.on_notes(&connection),
                 Some(Event::Tick) => {
                     self.on_tick();
                     // A tick schedules all active leaders, so the remaining events add few visits
                     // to this turn.
-                    may_be_short = false;
+                    touched_max = usize::MAX;
                 }
-                Some(Event::LogRead(read)) => {
-                    let result = self.old_entries().on_log_read(*read);
-                    self.halt_on(result);
-                }
-                Some(Event::SnapshotProgress(shard)) => replicas.resume_applying(*shard),
-                Some(Event::SnapshotCollected(shard)) => snapshots.scheduler.release(*shard),
-                Some(Event::SnapshotTaken(taken)) => {
-                    snapshots.on_taken(&taken, replicas, log.storage.wal(), publisher, counters);
-                    if taken.result.is_ok() {
-                        log.note_snapshot(taken.id.shard);
-                    }
-                }
-                Some(Event::SnapshotPulled(pulled)) => {
-                    snapshots.on_pulled(*pulled, replicas, log.storage.wal());
-                }
-                Some(Event::SnapshotRestored(restored)) => {
-                    let shard = restored.manifest.id.shard;
-                    if snapshots.on_restored(*restored, replicas, &log.fetcher, publisher, counters)
-                    {
-                        log.note_snapshot(shard);
-                    }
-                }
-                Some(Event::EntriesWanted(wanted)) => self.old_entries().read_for_fold(*wanted),
-                Some(Event::JobDone(done)) => self.on_job_done(*done),
-                Some(Event::StateRead(shard)) => {
-                    replicas.running(*shard).into_iter().for_each(|slot| replicas.touch(slot));
-                }
-                Some(Event::MachineOpened(opened)) => self.lifecycle().on_opened(*opened),
-                Some(Event::FilesDeleted(is_done)) => self.lifecycle().on_files_deleted(*is_done),
+                Some(event) => self.on_event(event),
                 None => break,
             }
+            left -= 1;
         }
         false
+    }
+
+    /// Handles at least one and at most `count_max` messages of a frame, until `touched_max` replicas
+    /// wait for a visit. Returns their number, and queues the rest again.
+    fn on_messages(&mut self, mut frame: Messages, count_max: usize, touched_max: usize) -> usize {
+        let mut count = 1;
+        while let Some((shard, envelope, number)) = frame.next() {
+            self.on_message(&frame.connection, shard, envelope, number);
+            if count == count_max || self.replicas.touched().len() >= touched_max {
+                break;
+            }
+            count += 1;
+        }
+        if !frame.is_empty() {
+            self.events.put_back(frame);
+        }
+        count
+    }
+
+    /// Handles an event of one of the core's other tasks.
+    fn on_event(&mut self, event: Event) {
+        let Self { config, replicas, log, snapshots, peers, publisher, counters, .. } = self;
+        match event {
+            Event::Peer(PeerEvent::Messages(_)) | Event::Tick => {
+                unreachable!("the turn handles these itself")
+            }
+            Event::MayAnnounce => self.announcer.resume(),
+            Event::Peer(PeerEvent::Connected(connection)) if log.failed => {
+                connection.close();
+            }
+            Event::Peer(PeerEvent::Connected(connection)) => {
+                self.membership.send_member_table(&connection);
+                self.leader_hints.on_connected(&connection, &self.cluster, replicas, publisher);
+                let node = connection.peer.node;
+                peers.on_connected(connection, config, replicas, publisher);
+                self.comparisons.remind(node, replicas, peers);
+            }
+            Event::Peer(PeerEvent::Disconnected(connection)) => {
+                peers.on_disconnected(&connection, replicas, publisher);
+            }
+            Event::Peer(PeerEvent::Notes(connection)) => self.on_notes(&connection),
+            Event::LogRead(read) => {
+                let result = self.old_entries().on_log_read(*read);
+                self.halt_on(result);
+            }
+            Event::SnapshotProgress(shard) => replicas.resume_applying(*shard),
+            Event::SnapshotCollected(shard) => snapshots.scheduler.release(*shard),
+            Event::SnapshotTaken(taken) => {
+                snapshots.on_taken(&taken, replicas, log.storage.wal(), publisher, counters);
+                if taken.result.is_ok() {
+                    log.note_snapshot(taken.id.shard);
+                }
+            }
+            Event::SnapshotPulled(pulled) => {
+                snapshots.on_pulled(*pulled, replicas, log.storage.wal());
+            }
+            Event::SnapshotRestored(restored) => {
+                let shard = restored.manifest.id.shard;
+                if snapshots.on_restored(*restored, replicas, &log.fetcher, publisher, counters) {
+                    log.note_snapshot(shard);
+                }
+            }
+            Event::EntriesWanted(wanted) => self.old_entries().read_for_fold(*wanted),
+            Event::JobDone(done) => self.on_job_done(*done),
+            Event::StateRead(shard) => {
+                replicas.running(*shard).into_iter().for_each(|slot| replicas.touch(slot));
+            }
+            Event::MachineOpened(opened) => self.lifecycle().on_opened(*opened),
+            Event::FilesDeleted(is_done) => self.lifecycle().on_files_deleted(*is_done),
+        }
     }
 
     /// Handles what a peer has sent about its state machines.
@@ -925,25 +953,18 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Prefetches a shard's log and metrics state, which an append uses, into the CPU cache.
-    fn prefetch_log(&self, shard: ShardId, depth: Depth) {
-        self.log.storage.prefetch(shard, depth);
-        self.meter.prefetch(shard, depth);
-    }
-
-    fn on_message(&mut self, connection: &PeerConnection, shard: ShardId, envelope: Envelope) {
+    /// Passes a peer's message to its replica. An append may have a `number` to acknowledge it by.
+    #[inline]
+    fn on_message(
+        &mut self,
+        connection: &Rc<PeerConnection>,
+        shard: ShardId,
+        envelope: Envelope,
+        number: Option<u64>,
+    ) {
         let (from, message) = (connection.peer.node, &envelope.message);
         let Some(slot) = self.replicas.running(shard) else {
-            if !shard.is_fixed() {
-                self.lifecycle().on_stray_message(shard, from, envelope.message);
-            } else if !self.replicas.hosts(shard) {
-                tracing::debug!(peer = %connection.peer, %shard, "message for a shard that is not \
-                    on this core");
-            } else if let Message::Append(_) | Message::Heartbeat(_) = message {
-                // The replica does not run, but its clients can still be redirected.
-                self.publisher.publish_leader(shard, message.term(), Some(from));
-            }
-            return;
+            return self.on_stray_message(connection, shard, envelope.message);
         };
         if is_about_removal(message) {
             self.removals().on_message(slot, from, message);
@@ -953,12 +974,33 @@ impl<E: Env> Core<E> {
         if let Some(request) = self.replicas[slot].observe_leader(message) {
             self.peers.send(slot, from, request, &mut self.replicas, &mut self.counters);
         }
-        let is_behind = self.replicas[slot].refuses_entries() && !envelope.runs.is_empty();
-        if self.log.accepts_message(&envelope.runs) && !is_behind {
-            let Self { replicas, peers, counters, .. } = self;
-            replicas.receive(slot, from, envelope, |shard| peers.send_messages(shard, counters));
-        } else {
+        let is_behind = !envelope.runs.is_empty() && self.replicas[slot].refuses_entries();
+        if is_behind || !self.log.accepts_message(&envelope.runs) {
             self.counters.messages_dropped += 1;
+            return;
+        }
+        let numbered =
+            number.and_then(|number| Some((number, Expected::of(message, &envelope.runs)?)));
+        let Self { replicas, peers, counters, .. } = self;
+        replicas.receive(slot, from, envelope, |shard| peers.send_messages(shard, counters));
+        if let Some((number, reply)) = numbered
+            && replicas[slot].take_reply(from, reply)
+        {
+            self.receipts.push(Receipt { connection: connection.clone(), number, shard, reply });
+        }
+    }
+
+    /// Handles a message for a shard that has no running replica on this core.
+    #[cold]
+    fn on_stray_message(&mut self, connection: &PeerConnection, shard: ShardId, message: Message) {
+        let from = connection.peer.node;
+        if !shard.is_fixed() {
+            self.lifecycle().on_stray_message(shard, from, message);
+        } else if !self.replicas.hosts(shard) {
+            tracing::debug!(peer = %connection.peer, %shard, "message for a shard that is not on this core");
+        } else if let Message::Append(_) | Message::Heartbeat(_) = message {
+            // The replica does not run, but its clients can still be redirected.
+            self.publisher.publish_leader(shard, message.term(), Some(from));
         }
     }
 
@@ -1006,6 +1048,7 @@ impl<E: Env> Core<E> {
         self.events.shrink();
         self.commands.shrink();
         self.log.storage.give_back();
+        self.receipts.give_back();
         self.peers.connections().for_each(PeerConnection::give_back);
         self.replicas.shrink();
         AlignedBuf::give_back();
@@ -1039,34 +1082,32 @@ impl<E: Env> Core<E> {
         // shards.
         let share = APPLY_TURN_MAX / u32::try_from(done).unwrap_or(u32::MAX).max(1);
         let is_busy = self.meter.is_collecting();
-        // Prefetch only for a medium number of visits. A few shards are already in the CPU cache,
-        // and the visits of all shards after a tick access little memory.
-        let prefetches = (2 * PREFETCHED_SHARDS + 1..self.replicas.active_count()).contains(&done);
         let applied = self.counters.applied;
         let mut clock = ApplyClock { now, spent: Duration::ZERO };
         for i in 0..done {
-            if prefetches && i.is_multiple_of(PREFETCHED_SHARDS) {
-                let also = |shard, depth| self.prefetch_log(shard, depth);
-                self.replicas.prefetch_touched(i..done, also);
-            }
             let slot = self.replicas.begin_visit(i);
             let (shard, counters) = (&mut self.replicas[slot], &mut self.counters);
-            if let Some(error) = &refusal {
-                shard.refuse_incoming(error, accepts_space_freeing, counters);
-            } else if any_peer_full && shard.has_incoming() && self.peers.is_majority_full(shard) {
-                shard.refuse_incoming(&ProposeError::NoSpace, true, counters);
-            }
-            let before = counters.proposals;
-            if is_busy && shard.may_collect() {
-                sometimes!(proposals_collected);
-                shard.submit_except_proposals(now);
-            } else {
-                self.memory.submit(slot, shard, now, counters);
+            if shard.has_requests() {
+                if let Some(error) = &refusal {
+                    shard.refuse_incoming(error, accepts_space_freeing, counters);
+                } else if any_peer_full
+                    && shard.has_incoming()
+                    && self.peers.is_majority_full(shard)
+                {
+                    shard.refuse_incoming(&ProposeError::NoSpace, true, counters);
+                }
+                let before = counters.proposals;
+                if is_busy && shard.may_collect() {
+                    often!(proposals_collected);
+                    shard.submit_except_proposals(now);
+                } else {
+                    self.memory.submit(slot, shard, now, counters);
+                }
+                self.meter.proposed(shard, counters.proposals - before, now);
             }
             if shard.durable.is_some() {
                 self.snapshots.exports.visit(shard);
             }
-            self.meter.proposed(shard, counters.proposals - before, now);
             self.peers.send_messages(shard, counters);
             if i == 0 {
                 // Wake the connection tasks before the log task: the followers' writes are on the
@@ -1077,10 +1118,15 @@ impl<E: Env> Core<E> {
             self.apply(slot, share, &mut clock);
             self.memory.measure(slot, &self.replicas[slot]);
             self.check_machine(slot, now);
-            self.meter.applied(&self.replicas[slot], clock.now, &self.commands.tracer);
+            self.meter.applied(&mut self.replicas[slot], clock.now, &self.commands.tracer);
             self.read_evicted(slot);
+            self.announcer.note(&mut self.replicas[slot]);
             self.replicas[slot].return_outputs();
         }
+        let Self { env, replicas, peers, log, counters, .. } = self;
+        self.receipts
+            .seal(&mut log.storage, |shard| !log.failed && replicas.running(shard).is_some());
+        self.announcer.announce(env, is_busy, (replicas, peers), counters);
         self.peers.flush();
         let (appended, durable) = (self.log.storage.appended(), self.log.storage.wal().durable());
         self.meter.logged(appended, durable, now, &self.commands.tracer);
@@ -1115,21 +1161,34 @@ impl<E: Env> Core<E> {
 
     /// Updates the tick schedule, quiescence digests and hook schedule for a replica that may have
     /// changed.
+    #[inline]
     fn update_schedules(&mut self, slot: usize, now: Duration) {
-        self.replicas.shrink_if_inactive(slot, &mut self.log.storage);
+        if !self.replicas[slot].ticking {
+            self.replicas.shrink_inactive(slot, &mut self.log.storage);
+        }
         self.peers.update_digests(&mut self.replicas[slot]);
-        self.replicas.reschedule_hook(slot, now);
+        if self.replicas[slot].hook.is_some() {
+            self.replicas.reschedule_hook(slot, now);
+        }
     }
 
-    /// Passes a shard's pending writes, and the messages that depend on them, to the log. Publishes
-    /// leadership changes.
+    /// Passes a shard's pending writes, and the messages that depend on them, to the log.
     fn store(&mut self, slot: usize) {
         let shard = &mut self.replicas[slot];
         if self.log.failed || shard.halted().is_some() {
             return shard.discard_ready();
         }
         let runs = shard.take_unstored();
-        self.log.storage.take_with_runs(shard.id, runs, &mut shard.ready);
+        self.log.storage.take_with_runs((shard.id, &mut shard.log_slots), runs, &mut shard.ready);
+        if shard.has_changes() {
+            self.publish_changes(slot);
+        }
+    }
+
+    /// Acts on a change of a shard's leader or members, on a snapshot offer, and on a fault.
+    #[cold]
+    fn publish_changes(&mut self, slot: usize) {
+        let shard = &mut self.replicas[slot];
         let offered = shard.ready.offered.take();
         let leadership_changed = shard.ready.soft_state.take().is_some();
         self.meter.elections_won +=
@@ -1168,13 +1227,18 @@ impl<E: Env> Core<E> {
     /// Applies a shard's committed entries for at most about `share`, and answers its reads.
     fn apply(&mut self, slot: usize, share: Duration, clock: &mut ApplyClock) {
         let shard = &mut self.replicas[slot];
-        let began = (shard.applied() < shard.raft.commit()).then(|| self.env.now());
-        let has_more = shard.apply(&mut self.counters, || self.env.now(), share);
-        if let Some(began) = began {
+        let has_entries = shard.applied() < shard.raft.commit();
+        let began = if has_entries { self.env.now() } else { clock.now };
+        let has_more = shard.apply(&mut self.counters, || self.env.now(), (began, share));
+        if has_entries {
             clock.now = self.env.now();
-            clock.spent += clock.now.saturating_sub(began);
+            let spent = clock.now.saturating_sub(began);
+            clock.spent += spent;
+            shard.applies_quickly = spent <= QUICK_APPLY_MAX;
         }
-        if let Some(job) = shard.start_job(&|| self.env.unix_ms()) {
+        if shard.durable.is_some()
+            && let Some(job) = shard.start_job(&|| self.env.unix_ms())
+        {
             self.hangs.watch(shard.id);
             let done = self.events.report(Event::JobDone);
             self.env.spawn(async move { done.send(job.await) });
@@ -1188,9 +1252,13 @@ impl<E: Env> Core<E> {
     fn read_evicted(&mut self, slot: usize) {
         if !self.log.failed && self.replicas[slot].halted().is_none() {
             self.snapshots.pin_offered(&mut self.replicas[slot]);
-            self.old_entries().read_for_followers(slot);
-            let result = self.old_entries().read_for_machine(slot);
-            self.halt_on(result);
+            if !self.replicas[slot].ready.fetches.is_empty() {
+                self.old_entries().read_for_followers(slot);
+            }
+            if self.replicas[slot].wants_log_read().is_some() {
+                let result = self.old_entries().read_for_machine(slot);
+                self.halt_on(result);
+            }
         }
     }
 
@@ -1255,8 +1323,8 @@ impl<E: Env> Core<E> {
         if machine.has_findings() {
             self.comparisons.publish(replica, &self.peers, now);
         }
-        if let Some(reason) = machine.stopped().map(str::to_owned) {
-            return self.halt(slot, &reason);
+        if let Some(reason) = machine.stopped() {
+            return self.halt(slot, &reason.to_owned());
         }
         match (machine.suspended(), replica.suspended()) {
             (Some(reason), None) => {

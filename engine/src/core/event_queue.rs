@@ -1,8 +1,7 @@
 //! The bounded queue of events from a core's other tasks to its loop.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{VecDeque, vec_deque};
-use std::iter::MapWhile;
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
@@ -10,14 +9,13 @@ use crate::ShardId;
 use crate::limits::Limits;
 use crate::log::fetcher::LogRead;
 use crate::on_demand::give_back;
-use crate::raft::{Message, cost_of};
 use crate::replica::durable::JobDone;
 use crate::report::Report;
 use crate::signal::Signal;
 use crate::snapshot::fold::EntriesWanted;
 use crate::snapshot::installer::{Pulled, Restored};
 use crate::snapshot::scheduler::Taken;
-use crate::transport::connection::{Inbound, PeerEvent};
+use crate::transport::connection::{Inbound, Messages, PeerEvent};
 
 /// An event from one of the core's own tasks. The loop's behavior depends only on these events, the
 /// log's durable position, the requests and the mailbox.
@@ -27,6 +25,8 @@ pub(crate) enum Event {
     Peer(PeerEvent),
     /// The tick timer fired.
     Tick,
+    /// The pause after an announcement of commit indexes is over.
+    MayAnnounce,
     /// Entries were read back from the log.
     LogRead(Box<LogRead>),
     /// A snapshot that was blocking its shard from applying entries has made progress.
@@ -51,14 +51,13 @@ pub(crate) enum Event {
     FilesDeleted(Box<bool>),
 }
 
-type NextShards<'a> = MapWhile<vec_deque::Iter<'a, Event>, fn(&Event) -> Option<ShardId>>;
-
 /// The event queue, shared by the tasks of one core. It never leaves its thread.
 #[derive(Debug, Default)]
 pub(crate) struct EventQueue {
     limits: Limits,
     events: RefCell<VecDeque<Event>>,
     frames_queued: Cell<usize>,
+    messages_queued: Cell<usize>,
     /// The total size of the entries in the queued frames, including per-entry overhead.
     frame_bytes_queued: Cell<usize>,
     /// Set when there is an event.
@@ -73,7 +72,7 @@ impl EventQueue {
     }
 
     fn is_full_of_frames(&self) -> bool {
-        self.frames_queued.get() >= self.limits.frames_queued_max
+        self.messages_queued.get().max(self.frames_queued.get()) >= self.limits.frames_queued_max
             || self.frame_bytes_queued.get() >= self.limits.frame_bytes_queued_max
     }
 
@@ -93,9 +92,10 @@ impl EventQueue {
     /// Removes and returns the oldest event.
     pub(crate) fn pop(&self) -> Option<Event> {
         let event = self.events.borrow_mut().pop_front()?;
-        if let Event::Peer(PeerEvent::Message { envelope, .. }) = &event {
+        if let Event::Peer(PeerEvent::Messages(frame)) = &event {
             self.frames_queued.set(self.frames_queued.get() - 1);
-            self.frame_bytes_queued.set(self.frame_bytes_queued.get() - cost_of(&envelope.runs));
+            self.frame_bytes_queued.set(self.frame_bytes_queued.get() - frame.bytes);
+            self.messages_queued.update(|count| count - frame.items.len());
             if !self.is_full_of_frames() {
                 self.taken.set();
             }
@@ -103,21 +103,19 @@ impl EventQueue {
         Some(event)
     }
 
-    /// Calls `visit` with the shard ids of the appends and their replies at the front of the queue,
-    /// up to the first event of another kind. Other messages access too little memory to prefetch.
-    pub(crate) fn with_next_shards(&self, visit: impl FnOnce(NextShards<'_>)) {
-        visit(self.events.borrow().iter().map_while(|event| {
-            match event {
-                Event::Peer(PeerEvent::Message { shard, envelope, .. }) => {
-                    matches!(envelope.message, Message::Append(_) | Message::AppendReply(_))
-                        .then_some(*shard)
-                }
-                _ => None,
-            }
-        }));
+    /// Makes the rest of a frame the oldest event again.
+    pub(crate) fn put_back(&self, frame: Messages) {
+        self.count(&frame);
+        self.events.borrow_mut().push_front(Event::Peer(PeerEvent::Messages(frame)));
     }
 
-    /// Returns the number of queued peer messages, and the size of their entries including
+    fn count(&self, frame: &Messages) {
+        self.frames_queued.update(|count| count + 1);
+        self.messages_queued.update(|count| count + frame.items.len());
+        self.frame_bytes_queued.update(|bytes| bytes + frame.bytes);
+    }
+
+    /// Returns the number of queued frames, and the size of their entries including
     /// overhead.
     pub(crate) fn frames(&self) -> (usize, usize) {
         (self.frames_queued.get(), self.frame_bytes_queued.get())
@@ -146,9 +144,8 @@ impl Inbound for EventQueue {
     }
 
     fn put(&self, event: PeerEvent) {
-        if let PeerEvent::Message { envelope, .. } = &event {
-            self.frames_queued.set(self.frames_queued.get() + 1);
-            self.frame_bytes_queued.set(self.frame_bytes_queued.get() + cost_of(&envelope.runs));
+        if let PeerEvent::Messages(frame) = &event {
+            self.count(frame);
         }
         self.push(Event::Peer(event));
     }

@@ -339,12 +339,12 @@ impl<E: Env> Lifecycle<'_, E> {
         sometimes!(created_replica_dropped);
         let (removed, renumbering) = self.replicas.remove(&shards);
         self.memory.renumber(&renumbering, self.replicas.len());
+        removed.iter().for_each(|replica| self.meter.forget(replica));
         self.state.unclosed.extend(removed.into_iter().filter_map(|it| Some(it.durable?.worker)));
         self.log.storage.forget(&shards);
         self.snapshots.forget_dropped(&shards);
         for &shard in &shards {
             self.log.forget(shard);
-            self.meter.forget(shard);
         }
         self.state.shards.leftovers.extend(shards);
     }

@@ -5,21 +5,19 @@ use std::time::Duration;
 
 use coracle_wal::Lsn;
 
+use crate::LogIndex;
 use crate::client::metrics::Histogram;
 use crate::client::trace::Tracer;
 use crate::limits::{COLLECTING_GROUPS_MIN, TIMED_BATCHES_MAX};
-use crate::prefetch::{Depth, prefetch_ends};
 use crate::raft::Role;
-use crate::replica::Replica;
-use crate::shard_map::ShardMap;
-use crate::{LogIndex, ShardId};
+use crate::replica::{Replica, Timing};
 
 #[derive(Debug, Default)]
 pub(super) struct Meter {
-    /// For each turn's proposals: the last index, the start time and the count.
-    proposed: ShardMap<VecDeque<(LogIndex, Duration, u64)>>,
-    /// The number of batches in `proposed`.
+    /// The number of [timings](Replica::timings) in all replicas.
     timed: usize,
+    /// The number of proposals that they cover.
+    in_flight: u64,
     /// The end of the log after each turn that appended, and the time of that turn.
     appended: VecDeque<(Lsn, Duration)>,
     pub(super) commit: Histogram,
@@ -31,17 +29,20 @@ pub(super) struct Meter {
 
 impl Meter {
     /// Records that `count` proposals were appended to a replica's log.
-    pub(super) fn proposed(&mut self, replica: &Replica, count: u64, now: Duration) {
+    #[inline]
+    pub(super) fn proposed(&mut self, replica: &mut Replica, count: u64, now: Duration) {
         if count > 0 && self.timed < TIMED_BATCHES_MAX {
-            let batches = self.proposed.slot(replica.id).get_or_insert_default();
-            batches.push_back((replica.raft.last_index(), now, count));
+            let (last, began_ns) = (replica.raft.last_index(), now.as_nanos() as u64);
+            replica.timings.push(Timing { last, began_ns, count });
             self.timed += 1;
+            self.in_flight += count;
         }
     }
 
     /// Forgets a replica that is dropped.
-    pub(super) fn forget(&mut self, shard: ShardId) {
-        self.timed -= self.proposed.remove(shard).map_or(0, |batches| batches.len());
+    pub(super) fn forget(&mut self, replica: &Replica) {
+        self.timed -= replica.timings.len();
+        self.in_flight -= replica.timings.iter().map(|timing| timing.count).sum::<u64>();
     }
 
     /// Returns true if so many batches are waiting to commit that small proposals should be held
@@ -52,33 +53,27 @@ impl Meter {
 
     /// Returns the number of timed proposals that are not applied yet.
     pub(super) fn proposals_in_flight(&self) -> u64 {
-        self.proposed.iter().flat_map(|(_, batches)| batches).map(|(.., count)| count).sum()
-    }
-
-    pub(super) fn prefetch(&self, shard: ShardId, depth: Depth) {
-        match depth {
-            Depth::Slot => self.proposed.prefetch(shard),
-            Depth::OnePointer => self.proposed.get(shard).into_iter().for_each(prefetch_ends),
-            Depth::TwoPointers => {}
-        }
+        self.in_flight
     }
 
     /// Records the latency of the proposals that a replica has applied. Discards the timings if it
     /// has lost leadership.
-    pub(super) fn applied(&mut self, replica: &Replica, now: Duration, tracer: &Tracer) {
-        let Some(batches) = self.proposed.get_mut(replica.id) else { return };
+    #[inline]
+    pub(super) fn applied(&mut self, replica: &mut Replica, now: Duration, tracer: &Tracer) {
+        if replica.timings.is_empty() {
+            return;
+        }
         let leads = replica.raft.role() == Role::Leader && replica.halted().is_none();
         let last = if leads { replica.applied() } else { LogIndex(u64::MAX) };
-        while let Some(&(_, since, count)) = batches.front().filter(|(index, ..)| *index <= last) {
-            batches.pop_front();
+        let ended = replica.timings.iter().take_while(|timing| timing.last <= last).count();
+        for Timing { began_ns, count, .. } in replica.timings.drain(..ended) {
             self.timed -= 1;
+            self.in_flight -= count;
             if leads {
-                self.commit.record(now.saturating_sub(since), count);
-                tracer.record("commit", Some(replica.id), since, now);
+                let began = Duration::from_nanos(began_ns);
+                self.commit.record(now.saturating_sub(began), count);
+                tracer.record("commit", Some(replica.id), began, now);
             }
-        }
-        if !replica.ticking {
-            batches.shrink_to_fit();
         }
     }
 

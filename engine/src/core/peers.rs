@@ -27,7 +27,7 @@ use crate::transport::connection::{PeerConnection, PeerCore};
 use crate::transport::detector::DetectorFactory;
 use crate::transport::liveness::{Connections, Found, Liveness, Sleepers};
 use crate::transport::view::ClusterView;
-use crate::transport::wire::{LeaderReport, Note, Topic};
+use crate::transport::wire::{ACKS_SINCE, LeaderReport, Note, Topic};
 use crate::{CoreId, NodeId, ShardId, Term};
 
 /// The established connections of a core.
@@ -182,19 +182,39 @@ impl<E: Env> Peers<E> {
     }
 
     /// Passes a shard's outgoing messages to the connections.
+    #[inline]
     pub(super) fn send_messages(&self, shard: &mut Replica, counters: &mut CoreCounters) {
-        if shard.ready.messages.is_empty() {
-            return;
+        if !shard.ready.messages.is_empty() {
+            self.send_all(shard, counters);
         }
-        let view = self.cluster.view.borrow();
-        let mut attached = shard.raft.take_attached().peekable();
-        for (position, (to, message)) in shard.ready.messages.drain(..).enumerate() {
-            debug_assert_ne!(to, self.node, "a replica's own vote must wait for the log");
-            let runs = attached.next_if(|(of, _)| *of == position);
-            let runs = runs.as_ref().map_or(&[][..], |(_, runs)| runs);
-            let connection = connection_to(&self.connections, &view, to, shard.id);
-            count(connection.is_some_and(|it| it.send(shard.id, &message, runs)), counters);
-        }
+    }
+
+    fn send_all(&self, shard: &mut Replica, counters: &mut CoreCounters) {
+        let (view, id, messages) =
+            (self.cluster.view.borrow(), shard.id, &mut shard.ready.messages);
+        shard.raft.take_attached(|attached| {
+            let mut attached = attached.iter().peekable();
+            for (position, (to, message)) in messages.iter().enumerate() {
+                debug_assert_ne!(*to, self.node, "a replica's own vote must wait for the log");
+                let runs = attached.next_if(|(of, _)| *of == position);
+                let runs = runs.map_or(&[][..], |(_, runs)| runs);
+                let connection = connection_to(&self.connections, &view, *to, id);
+                count(connection.is_some_and(|it| it.send(id, message, runs)), counters);
+            }
+        });
+        messages.clear();
+    }
+
+    /// Sends a leader's commit index to the followers that lack it. Those of older releases get it
+    /// with the next heartbeat.
+    pub(super) fn announce_commit(&self, shard: &mut Replica, counters: &mut CoreCounters) {
+        let (view, id) = (self.cluster.view.borrow(), shard.id);
+        shard.raft.announce_commit(|to, message| {
+            let connection = connection_to(&self.connections, &view, to, id);
+            if let Some(connection) = connection.filter(|it| it.protocol >= ACKS_SINCE) {
+                count(connection.send(id, &message, &[]), counters);
+            }
+        });
     }
 
     /// Sends a note about a replica's state machine with the next [`Self::flush_notes`].
@@ -298,7 +318,14 @@ impl<E: Env> Peers<E> {
 
     /// Updates the digests of quiescent shards, which node heartbeats carry, for a replica that may
     /// have changed.
+    #[inline]
     pub(super) fn update_digests(&mut self, shard: &mut Replica) {
+        if !shard.sleepers.is_empty() || shard.raft.has_quiescent_peers() {
+            self.recount_sleepers(shard);
+        }
+    }
+
+    fn recount_sleepers(&mut self, shard: &mut Replica) {
         let (id, raft) = (shard.id, &shard.raft);
         let live = shard.halted().is_none();
         let view = self.cluster.view.borrow();

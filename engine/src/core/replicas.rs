@@ -6,9 +6,11 @@
 //! wake at once.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Deref, DerefMut, Range};
+use std::ops::{Deref, DerefMut};
 use std::rc::Rc;
 use std::time::Duration;
+
+use rustc_hash::FxHashMap;
 
 use crate::client::command_queue::CommandQueue;
 use crate::client::status::{CoreCounters, ShardStatus};
@@ -16,13 +18,14 @@ use crate::core::start::Started;
 use crate::core::wakeups::Wakeups;
 use crate::env::Env;
 use crate::limits::{
-    HOOKS_PER_TICK_MAX, Limits, PREFETCHED_SHARDS, QUEUE_KEPT, RESTING_ENTRIES_PER_TICK,
-    UNNEEDED_BYTES_PER_TURN, WAKEUP_INSPECTIONS_MAX,
+    HOOKS_PER_TICK_MAX, Limits, QUEUE_KEPT, RESTING_ENTRIES_PER_TICK, UNNEEDED_BYTES_PER_TURN,
+    WAKEUP_INSPECTIONS_MAX,
 };
 use crate::log::Storage;
-use crate::prefetch::Depth;
 use crate::raft::membership::Configuration;
-use crate::raft::{self, AppendOutcome, Envelope, HardState, Message, Role, VotingStatus};
+use crate::raft::{
+    self, AppendOutcome, Envelope, HardState, Message, Role, VotingStatus, WriteMark,
+};
 use crate::replica::hook::Hooks;
 use crate::replica::{Replica, Scratch};
 use crate::transport::connection::PeerCore;
@@ -102,8 +105,8 @@ pub(super) struct ReplicaSet<E> {
     env: E,
     commands: Rc<CommandQueue>,
     shards: Vec<Replica>,
-    /// The slots of the shards that are not fixed.
-    created: BTreeMap<ShardId, usize>,
+    /// The slots of the shards that are not fixed. It is never iterated, so its order has no effect.
+    created: FxHashMap<ShardId, usize>,
     pub(super) failed: FailedReplicas,
     /// The slots of the replicas to visit in this turn.
     touched: Vec<usize>,
@@ -160,6 +163,7 @@ impl<E: Env> ReplicaSet<E> {
     }
 
     /// Returns the slot of a shard's replica, unless it is on another core or failed to start.
+    #[inline]
     pub(super) fn slot_of(&self, shard: ShardId) -> Option<usize> {
         if !shard.is_fixed() {
             return self.created.get(&shard).copied();
@@ -228,11 +232,13 @@ impl<E: Env> ReplicaSet<E> {
         if self.shards.capacity() / 4 > count {
             self.shards.shrink_to(2 * count);
             self.touched.shrink_to(2 * count);
+            self.created.shrink_to(2 * count);
         }
         (removed, renumbering)
     }
 
     /// Like [`Self::slot_of`], but also returns `None` for a halted replica.
+    #[inline]
     pub(super) fn running(&self, shard: ShardId) -> Option<usize> {
         self.slot_of(shard).filter(|slot| self.shards[*slot].halted().is_none())
     }
@@ -376,11 +382,25 @@ impl<E: Env> ReplicaSet<E> {
         }
     }
 
+    /// Reports to a replica that a write is durable.
+    #[inline]
+    pub(super) fn on_durable(&mut self, slot: usize, mark: WriteMark) {
+        let shard = &mut self.shards[slot];
+        if shard.is_between_visits()
+            && shard.applied() == shard.raft.commit()
+            && shard.raft.follow_durable(mark)
+        {
+            self.unvisited.iter_mut().for_each(|unvisited| unvisited.push(slot));
+        } else {
+            self.acknowledge(slot, |shard| shard.step(raft::Event::Durable(mark)));
+        }
+    }
+
     /// Skips the visit of a replica whose Raft steps produced no work, and releases its output
     /// buffers.
     #[inline]
     fn skip_visit(&mut self, slot: usize) {
-        sometimes!(visit_skipped);
+        often!(visit_skipped);
         self.shards[slot].return_outputs();
         if let Some(unvisited) = &mut self.unvisited {
             unvisited.push(slot);
@@ -451,45 +471,6 @@ impl<E: Env> ReplicaSet<E> {
         changed.sort_unstable();
         changed.dedup();
         changed
-    }
-
-    /// Prefetches the replicas of the first few `shards`. Calls `also` to prefetch the state that
-    /// other components keep for each.
-    pub(super) fn prefetch_shards(
-        &self,
-        shards: impl Iterator<Item = ShardId> + Clone,
-        also: impl Fn(ShardId, Depth),
-    ) {
-        if self.active.len() >= PREFETCHED_SHARDS {
-            let first = self.shards[0].id.0;
-            self.prefetch(shards.map(|shard| (shard.0.wrapping_sub(first) as usize, shard)), also);
-        }
-    }
-
-    /// Like [`Self::prefetch_shards`], for a range of the touched replicas.
-    pub(super) fn prefetch_touched(&self, range: Range<usize>, also: impl Fn(ShardId, Depth)) {
-        // Compute each shard id from its slot, because reading it from the replica would miss the
-        // cache.
-        let first = self.shards[0].id.0;
-        let slots = self.touched[range].iter();
-        self.prefetch(slots.map(|&slot| (slot, ShardId(first.wrapping_add(slot as u32)))), also);
-    }
-
-    /// Prefetches the first few replicas of `next`. A slot and its shard id do not match if an
-    /// earlier replica failed to start or the shard is not fixed, which only wastes the prefetch.
-    fn prefetch(
-        &self,
-        next: impl Iterator<Item = (usize, ShardId)> + Clone,
-        also: impl Fn(ShardId, Depth),
-    ) {
-        for depth in Depth::ALL {
-            for (slot, shard) in next.clone().take(PREFETCHED_SHARDS) {
-                if let Some(replica) = self.shards.get(slot) {
-                    replica.prefetch_state(depth);
-                    also(shard, depth);
-                }
-            }
-        }
     }
 
     /// Opens a replica for local reads until it is touched again, if its state may answer them.
@@ -606,11 +587,8 @@ impl<E: Env> ReplicaSet<E> {
     ///
     /// A burst can leave millions of entries, and freeing them all at once would stall the core. If
     /// entries remain, the shard becomes active again, and eviction continues at the next tick.
-    pub(super) fn shrink_if_inactive(&mut self, slot: usize, storage: &mut Storage<E::Disk>) {
+    pub(super) fn shrink_inactive(&mut self, slot: usize, storage: &mut Storage<E::Disk>) {
         let shard = &mut self.shards[slot];
-        if shard.ticking {
-            return;
-        }
         let last = shard.raft.last_index();
         let all = shard.applied() == last && shard.raft.evictable() == last;
         if all && shard.raft.is_asleep() && shard.halted().is_none() {

@@ -476,10 +476,17 @@ impl<E: Env> Snapshots<E> {
 
     /// Pins the snapshots that were offered to followers. Withdraws offers of deleted snapshots, so
     /// that the newest is offered next.
+    #[inline]
     pub(super) fn pin_offered(&mut self, replica: &mut Replica) {
-        if replica.durable.is_some() {
-            return; // it offers exports instead
+        // A durable machine offers exports instead.
+        if replica.durable.is_none()
+            && (!self.offered.is_empty() || replica.raft.has_follower_without_log())
+        {
+            self.update_pins(replica);
         }
+    }
+
+    fn update_pins(&mut self, replica: &mut Replica) {
         let (id, raft) = (replica.id, &mut replica.raft);
         let offered: Vec<(NodeId, LogIndex)> = raft.offered().collect();
         let pins = &mut self.offered;

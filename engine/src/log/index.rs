@@ -11,10 +11,9 @@ use coracle_wal::limits::RECORD_HEADER_BYTES;
 use crate::log::place::{Place, Stretch, Trail};
 use crate::log::records::ENTRY_HEAD_BYTES;
 use crate::log::runs::{Run, Runs};
-use crate::log::summary::{Item, Summaries};
-use crate::prefetch::Depth;
+use crate::log::summary::{Item, LastItem, Summaries};
 use crate::raft::{Base, HardState};
-use crate::shard_map::ShardMap;
+use crate::shard_map::{ShardMap, Slot};
 use crate::{LogIndex, ShardId, Term};
 
 /// The locations of one shard's live records.
@@ -75,6 +74,7 @@ impl ShardIndex {
     }
 
     /// Adds appended or rewritten entries. Entries before the start of the shard's log are ignored.
+    #[inline]
     pub(crate) fn take_run(&mut self, run: Run, kept: bool, stretch: Option<Stretch>) {
         let above = self.base.0.next();
         if run.last < above {
@@ -149,7 +149,7 @@ pub struct Index {
     trail: Trail,
     /// Total size of the records of rewritten entries.
     kept_bytes: u64,
-    shards: ShardMap<ShardIndex>,
+    shards: ShardMap<(ShardIndex, LastItem)>,
     summaries: Summaries,
 }
 
@@ -157,26 +157,18 @@ impl Index {
     /// Returns the index of one shard.
     #[must_use]
     pub fn shard(&self, shard: ShardId) -> Option<&ShardIndex> {
-        self.shards.get(shard)
-    }
-
-    pub(crate) fn prefetch(&self, shard: ShardId, depth: Depth) {
-        match depth {
-            Depth::Slot => self.shards.prefetch(shard),
-            Depth::OnePointer => self.shard(shard).into_iter().for_each(|it| it.runs.prefetch()),
-            Depth::TwoPointers => self.summaries.prefetch(shard),
-        }
+        self.shards.get(shard).map(|(index, _)| index)
     }
 
     /// Iterates over all shards that have records in the log.
     pub fn shards(&self) -> impl Iterator<Item = (ShardId, &ShardIndex)> {
-        self.shards.iter()
+        self.shards.iter().map(|(shard, (index, _))| (shard, index))
     }
 
     /// Returns the lowest batch that any shard needs; see [`ShardIndex::oldest`].
     #[must_use]
     pub fn oldest(&self) -> Option<Lsn> {
-        self.shards.iter().filter_map(|(_, shard)| shard.oldest()).min()
+        self.shards().filter_map(|(_, shard)| shard.oldest()).min()
     }
 
     /// Returns the total record size of all entries that were rewritten at the head of the log, as
@@ -208,15 +200,28 @@ impl Index {
         };
         let stretch = self.trail.step(place);
         self.take(&item, Some(stretch));
-        self.summaries.collect(stretch, item);
+        self.summaries.collect(stretch, item, &mut self.shards.get_or_default(shard).1);
     }
 
     /// Adds the entries of one record. `kept` and `reconfigures` are as in [`Appended::Entry`].
     pub(crate) fn entries(&mut self, shard: ShardId, run: Run, kept: bool, reconfigures: bool) {
+        self.entries_at((shard, &mut Slot::default()), run, kept, reconfigures);
+    }
+
+    /// Like [`Index::entries`], with the shard's slot.
+    #[inline]
+    pub(crate) fn entries_at(
+        &mut self,
+        (shard, slot): (ShardId, &mut Slot),
+        run: Run,
+        kept: bool,
+        reconfigures: bool,
+    ) {
         let stretch = self.trail.step(Place { batch: run.batch, end: run.end });
         self.kept_bytes += if kept { run.bytes } else { 0 };
-        self.shard_mut(shard).take_run(run, kept, Some(stretch));
-        self.summaries.collect(stretch, Item::Run { shard, run, kept });
+        let (index, last_item) = self.shards.resolve(shard, slot);
+        index.take_run(run, kept, Some(stretch));
+        self.summaries.collect(stretch, Item::Run { shard, run, kept }, last_item);
         if reconfigures {
             self.summaries.spoil(stretch);
         }
@@ -230,7 +235,7 @@ impl Index {
     /// Marks a gap: the next record does not directly follow the previous one.
     pub(crate) fn interrupt(&mut self) {
         self.trail.interrupt();
-        self.shards.values_mut().for_each(|shard| shard.runs.close());
+        self.shards.values_mut().for_each(|(shard, _)| shard.runs.close());
     }
 
     fn take(&mut self, item: &Item, stretch: Option<Stretch>) {
@@ -249,7 +254,7 @@ impl Index {
     }
 
     pub(crate) fn shard_mut(&mut self, shard: ShardId) -> &mut ShardIndex {
-        self.shards.slot(shard).get_or_insert_default()
+        &mut self.shards.get_or_default(shard).0
     }
 
     /// Returns the summary of a sealed segment whose records lie between `start` and `end`, if all

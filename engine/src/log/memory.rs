@@ -18,13 +18,13 @@
 //! The entries of a run share one buffer, so a run is charged in full until its last entry is
 //! removed.
 
-use std::collections::{BTreeMap, VecDeque};
+mod order;
 
 use coracle_wal::Lsn;
 
+use self::order::{Key, NONE, Order};
 use crate::limits::{MEMORY_GROUP_BYTES_MAX, MEMORY_TAIL_PARTS};
-use crate::prefetch::{Depth, prefetch, prefetch_ends};
-use crate::shard_map::ShardMap;
+use crate::shard_map::{ShardMap, Slot};
 use crate::{LogIndex, ShardId};
 
 /// An instruction to evict a shard's entries up to an index.
@@ -38,28 +38,34 @@ pub struct Eviction {
     pub bytes: u64,
 }
 
-/// Entries of one shard that were added to memory together and are evicted as a unit where
-/// possible.
+/// Entries of one shard that share a buffer.
 #[derive(Clone, Copy, Debug)]
-struct Group {
-    /// Sequence number among the groups of all shards.
-    number: u64,
+struct Run {
+    shard: ShardId,
+    slot: Slot,
     last: LogIndex,
-    bytes: u64,
-    /// The group is durable once the log is durable up to this position.
+    cost: u32,
+    /// The run is durable once the log is durable up to this position.
     end: Lsn,
+    /// The neighbouring runs of the same shard.
+    older: Key,
+    newer: Key,
+    /// Whether it is in the group of the older run. A group is evicted as a unit where possible.
+    continues_group: bool,
 }
 
-/// Accounting for one shard's in-memory entries.
-#[derive(Clone, Debug)]
+/// One shard's entries in memory, which may be none.
+#[derive(Clone, Copy, Debug)]
 struct Held {
     first: LogIndex,
-    /// The index after the last entry.
-    next: LogIndex,
-    /// The entry count and memory cost of each run (entries that share a buffer), from `first` on.
-    runs: VecDeque<(u32, u32)>,
-    /// Groups covering all entries, sorted by index and thus by sequence number.
-    groups: VecDeque<Group>,
+    oldest: Key,
+    newest: Key,
+}
+
+impl Default for Held {
+    fn default() -> Self {
+        Self { first: LogIndex(0), oldest: NONE, newest: NONE }
+    }
 }
 
 /// Accounts for the cost of in-memory entries. The shards own the entries themselves.
@@ -67,11 +73,11 @@ struct Held {
 pub struct Memory {
     budget: u64,
     held: u64,
-    groups_made: u64,
-    order: BTreeMap<u64, ShardId>,
-    /// Per-shard accounting. Boxed to keep the map's slots small, because the slots of quiescent
-    /// shards are empty.
-    shards: ShardMap<Box<Held>>,
+    /// The runs of all shards, in log order.
+    order: Order<Run>,
+    /// The shard and the size of the newest group.
+    open_group: (ShardId, u64),
+    shards: ShardMap<Held>,
 }
 
 impl Memory {
@@ -81,8 +87,8 @@ impl Memory {
         Self {
             budget,
             held: 0,
-            groups_made: 0,
-            order: BTreeMap::new(),
+            order: Order::new(),
+            open_group: (ShardId(0), 0),
             shards: ShardMap::default(),
         }
     }
@@ -102,7 +108,7 @@ impl Memory {
     /// Returns the index of a shard's first in-memory entry, if any.
     #[must_use]
     pub fn first(&self, shard: ShardId) -> Option<LogIndex> {
-        self.shards.get(shard).map(|held| held.first)
+        self.shards.get(shard).filter(|held| held.oldest != NONE).map(|held| held.first)
     }
 
     /// Admits newly appended entries starting at `first`, given the cost of each
@@ -117,60 +123,53 @@ impl Memory {
         costs: impl IntoIterator<Item = usize>,
         end: Lsn,
     ) {
-        self.admit_runs(shard, first, costs.into_iter().map(|cost| (1, cost)), end);
+        let runs: Vec<_> = costs.into_iter().map(|cost| (1, cost)).collect();
+        self.admit_runs((shard, &mut Slot::default()), first, runs.iter().copied(), end);
     }
 
     /// Like [`Memory::admit`], but takes the entry count and cost of each run (entries that share a
     /// buffer).
+    #[inline]
     pub(crate) fn admit_runs(
         &mut self,
-        shard: ShardId,
+        (shard, slot): (ShardId, &mut Slot),
         first: LogIndex,
-        runs: impl Iterator<Item = (u32, usize)>,
+        runs: impl Iterator<Item = (u32, usize)> + Clone,
         end: Lsn,
     ) {
-        if self.shards.get(shard).is_some_and(|held| held.next != first) {
-            self.truncate_from(shard, first);
-            if self.shards.get(shard).is_some_and(|held| held.next != first) {
-                self.reset(shard);
-            }
+        let mut held = self.shards.resolve(shard, slot);
+        if let Some(newest) = self.order.get(held.newest).filter(|it| it.last.next() != first) {
+            self.truncate_from(shard, if newest.last < first { LogIndex(0) } else { first });
+            held = self.shards.resolve(shard, slot);
         }
-        let mut runs = runs.peekable();
-        if runs.peek().is_none() {
-            return;
-        }
-        let held = self.shards.slot(shard).get_or_insert_with(|| {
-            Box::new(Held {
-                first,
-                next: first,
-                // Most shards have an entry or two in memory.
-                runs: VecDeque::with_capacity(1),
-                groups: VecDeque::with_capacity(1),
-            })
-        });
-        let mut bytes = 0;
+        let bytes: u64 = runs.clone().map(|(_, cost)| cost as u64).sum();
+        let (open_shard, open_bytes) = self.open_group;
+        let mut continues_group =
+            open_shard == shard && open_bytes + bytes <= MEMORY_GROUP_BYTES_MAX;
+        self.open_group = (shard, if continues_group { open_bytes + bytes } else { bytes });
+        let mut next = first;
         for (count, cost) in runs {
-            let cost = u32::try_from(cost).unwrap_or(u32::MAX);
-            bytes += u64::from(cost);
-            held.next.0 += u64::from(count);
-            held.runs.push_back((count, cost));
+            next.0 += u64::from(count);
+            let (cost, older) = (u32::try_from(cost).unwrap_or(u32::MAX), held.newest);
+            continues_group &= older == self.order.back;
+            let run = Run {
+                shard,
+                slot: *slot,
+                last: next.prev(),
+                cost,
+                end,
+                older,
+                newer: NONE,
+                continues_group,
+            };
+            held.newest = self.order.push_back(run);
+            match older {
+                NONE => (held.first, held.oldest) = (first, held.newest),
+                _ => self.order[older].newer = held.newest,
+            }
+            self.held += u64::from(cost);
+            continues_group = true;
         }
-        self.held += bytes;
-        let last = held.next.prev();
-        // Merge entries that one shard adds consecutively into one group. The bookkeeping for many
-        // small groups would cost more than their entries.
-        if let Some(group) = held.groups.back_mut()
-            && group.number == self.groups_made
-            && group.bytes + bytes <= MEMORY_GROUP_BYTES_MAX
-        {
-            (group.last, group.end) = (last, end);
-            group.bytes += bytes;
-            return;
-        }
-        self.groups_made += 1;
-        let number = self.groups_made;
-        held.groups.push_back(Group { number, last, bytes, end });
-        self.order.insert(number, shard);
     }
 
     /// Returns the next eviction while memory exceeds the budget: the oldest evictable entries of a
@@ -178,6 +177,7 @@ impl Memory {
     ///
     /// `evictable` returns the index up to which a shard's entries may be evicted. Later entries
     /// stay, and newer entries of other shards are evicted instead.
+    #[inline]
     pub fn next_eviction(
         &mut self,
         durable: Lsn,
@@ -186,120 +186,105 @@ impl Memory {
         if self.held <= self.budget {
             return None;
         }
-        let mut found = None;
-        for (&number, &shard) in &self.order {
-            let Some(held) = self.shards.get(shard) else { continue };
-            // Only a shard's oldest group can be evicted, so skip its later groups.
-            let Some(group) = held.groups.front().filter(|group| group.number == number) else {
-                continue;
-            };
-            if group.end > durable {
-                sometimes!(eviction_waits);
-                break; // later groups are not durable either
+        let mut key = self.order.front;
+        // Later runs are not durable either.
+        while let Some(mut run) = self.order.get(key).filter(|run| run.end <= durable) {
+            // Only a shard's oldest run can be evicted.
+            if run.older == NONE {
+                let (shard, limit) = (run.shard, evictable(run.shard));
+                while let Some(newer) = self.order.get(run.newer)
+                    && newer.continues_group
+                    && newer.end <= durable
+                    && run.last < limit
+                {
+                    run = newer;
+                }
+                let up_to = run.last.min(limit);
+                if self.first(shard) <= Some(up_to) {
+                    return Some(Eviction {
+                        shard,
+                        up_to,
+                        bytes: self.remove_to((shard, run.slot), up_to),
+                    });
+                }
+                sometimes!(eviction_skips);
             }
-            let up_to = group.last.min(evictable(shard));
-            if up_to >= held.first {
-                found = Some((shard, up_to));
-                break;
-            }
-            sometimes!(eviction_skips);
+            key = self.order.after(key);
         }
-        let (shard, up_to) = found?;
-        let before = self.held;
-        self.compact_to(shard, up_to);
-        Some(Eviction { shard, up_to, bytes: before - self.held })
+        sometimes!(eviction_waits, key != NONE);
+        None
     }
 
-    /// Evicts the oldest group of entries if `done` reports that its shard no longer needs any of
-    /// them, and they are not among the newest entries. The group is accounted as evicted on
-    /// return.
+    /// Evicts the oldest run if `done` reports that its shard no longer needs any of its entries, and
+    /// they are not among the newest ones. The run is accounted as evicted on return.
+    #[inline]
     pub(crate) fn next_unneeded(
         &mut self,
         durable: Lsn,
         done: impl FnOnce(ShardId) -> LogIndex,
     ) -> Option<Eviction> {
-        let (_, &shard) = self.order.first_key_value()?;
-        let Group { last, bytes, end, .. } = *self.shards.get(shard)?.groups.front()?;
-        if self.held - bytes < self.budget / MEMORY_TAIL_PARTS
+        let Run { shard, slot, last, cost, end, .. } = *self.order.get(self.order.front)?;
+        if self.held - u64::from(cost) < self.budget / MEMORY_TAIL_PARTS
             || end > durable
             || last > done(shard)
         {
             return None;
         }
-        self.compact_to(shard, last);
-        Some(Eviction { shard, up_to: last, bytes })
-    }
-
-    pub(crate) fn prefetch(&self, shard: ShardId, depth: Depth) {
-        match (depth, self.shards.get(shard)) {
-            (Depth::OnePointer, Some(held)) => prefetch(&**held),
-            (Depth::TwoPointers, Some(held)) => {
-                prefetch_ends(&held.runs);
-                prefetch_ends(&held.groups);
-            }
-            _ => {}
-        }
+        Some(Eviction { shard, up_to: last, bytes: self.remove_to((shard, slot), last) })
     }
 
     /// Removes a shard's entries from `index` on, after its log was truncated.
     pub fn truncate_from(&mut self, shard: ShardId, index: LogIndex) {
         let Some(held) = self.shards.get_mut(shard) else { return };
-        while held.next > index
-            && let Some((count, mut cost)) = held.runs.pop_back()
+        while let Some(&Run { cost, older, .. }) =
+            self.order.get(held.newest).filter(|it| it.last >= index)
         {
-            let gone = u64::from(count).min(held.next.0 - index.0);
-            if gone < u64::from(count) {
-                held.runs.push_back((count - gone as u32, std::mem::take(&mut cost)));
+            if self.order.get(older).map_or(held.first, |older| older.last.next()) < index {
+                self.order[held.newest].last = index.prev();
+                return;
             }
-            held.next.0 -= gone;
             self.held -= u64::from(cost);
-            let last = held.next.prev();
-            let before = held.groups.len().checked_sub(2).and_then(|at| held.groups.get(at));
-            let is_empty = last <= before.map_or(held.first.prev(), |group| group.last);
-            if let Some(group) = held.groups.back_mut() {
-                group.bytes -= u64::from(cost);
-                group.last = last;
-                if is_empty {
-                    self.order.remove(&group.number);
-                    held.groups.pop_back();
-                }
+            self.order.remove(std::mem::replace(&mut held.newest, older));
+            match older {
+                NONE => held.oldest = NONE,
+                _ => self.order[older].newer = NONE,
             }
         }
-        self.forget_if_empty(shard);
     }
 
     /// Removes a shard's entries up to and including `index`, after compaction or eviction.
     pub fn compact_to(&mut self, shard: ShardId, index: LogIndex) {
-        let Some(held) = self.shards.get_mut(shard) else { return };
+        self.remove_to((shard, Slot::default()), index);
+        if self.first(shard).is_none() {
+            self.shards.remove(shard);
+        }
+    }
+
+    /// Like [`Memory::compact_to`], but keeps the shard's place in the map. Returns the bytes freed.
+    #[inline]
+    fn remove_to(&mut self, (shard, mut slot): (ShardId, Slot), index: LogIndex) -> u64 {
+        let held = self.shards.resolve(shard, &mut slot);
+        let before = self.held;
         while held.first <= index
-            && let Some((count, cost)) = held.runs.pop_front()
-            && let Some(group) = held.groups.front_mut()
+            && let Some(&Run { last, cost, newer, .. }) = self.order.get(held.oldest)
         {
-            let last = LogIndex(held.first.0 + u64::from(count - 1));
             held.first = last.min(index).next();
             if last > index {
-                held.runs.push_front(((last.0 - index.0) as u32, cost));
                 break;
             }
             self.held -= u64::from(cost);
-            group.bytes -= u64::from(cost);
-            if group.last == last {
-                self.order.remove(&group.number);
-                held.groups.pop_front();
+            self.order.remove(std::mem::replace(&mut held.oldest, newer));
+            match newer {
+                NONE => held.newest = NONE,
+                _ => self.order[newer].older = NONE,
             }
         }
-        self.forget_if_empty(shard);
+        before - self.held
     }
 
     /// Removes all entries of a shard.
     pub fn reset(&mut self, shard: ShardId) {
         self.compact_to(shard, LogIndex(u64::MAX));
-    }
-
-    fn forget_if_empty(&mut self, shard: ShardId) {
-        if self.shards.get(shard).is_some_and(|held| held.runs.is_empty()) {
-            self.shards.remove(shard);
-        }
     }
 }
 

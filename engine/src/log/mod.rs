@@ -49,10 +49,11 @@ pub use place::{Place, Stretch, Trail};
 pub use records::{LogRecord, ReplayError, decode_record, decode_records};
 pub(crate) use records::{
     RUN_RECORDS_SINCE, base_head, base_record, copy_run, hard_state_head, hard_state_record,
-    run_head, run_of, run_record, single_record,
+    run_head, run_of, run_record, run_record_bytes, single_record,
 };
 pub use recovery::{Recovered, RecoveredShard, Recovery, ShardError, Unusable};
 pub use runs::{Run, Runs};
+pub(crate) use storage::LogSlots;
 pub use storage::{Again, PendingSync, Storage};
 
 pub use crate::raft::Base;

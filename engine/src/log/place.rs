@@ -33,6 +33,7 @@ pub struct Trail {
 impl Trail {
     /// Advances to the next record and returns its stretch, a part of the log without a segment
     /// boundary.
+    #[inline]
     pub fn step(&mut self, place: Place) -> Stretch {
         let stretch = match self.last {
             Some((stretch, last)) => {

@@ -132,6 +132,13 @@ pub(crate) fn run_record<'a>(
     Record { stream: shard.0, kind, head, body: run.buffer() }
 }
 
+/// Returns the size of the record of `run` in its batch.
+#[inline]
+pub(crate) fn run_record_bytes(run: &EntryRun) -> u64 {
+    let head = if run.len() > 1 { RUN_HEAD_BYTES } else { ENTRY_HEAD_BYTES };
+    (coracle_wal::limits::RECORD_HEADER_BYTES + head + run.buffer().len()) as u64
+}
+
 /// Returns the log record of a hard state whose head was made by [`hard_state_head`].
 pub(crate) fn hard_state_record(shard: ShardId, head: &[u8]) -> Record<'_> {
     Record { stream: shard.0, kind: KIND_HARD_STATE, head, body: &[] }

@@ -26,7 +26,6 @@ use coracle_wal::Lsn;
 
 use crate::limits::{RUN_BYTES_MAX, RUN_SPAN_BYTES_MAX, RUNS_FEW_MAX};
 use crate::log::place::{Place, Stretch};
-use crate::prefetch::prefetch;
 use crate::{LogIndex, Term};
 
 /// Consecutive entries of one shard and one term, and their location.
@@ -51,6 +50,7 @@ pub struct Run {
 impl Run {
     /// Creates a run of entries `first` to `last`, written at `place` as `bytes` of records.
     #[must_use]
+    #[inline]
     pub fn new(first: LogIndex, last: LogIndex, term: Term, place: Place, bytes: u64) -> Self {
         assert!(first.0 > 0 && first <= last, "a run has entries: {first} to {last}");
         let Place { batch, end } = place;
@@ -65,13 +65,18 @@ impl Run {
 
     /// Returns the live entries' share of the record bytes.
     #[must_use]
+    #[inline]
     pub fn live_bytes(&self) -> u64 {
+        if self.entries() == self.written {
+            return self.bytes;
+        }
         let share = u128::from(self.bytes) * u128::from(self.entries()) / u128::from(self.written);
         u64::try_from(share).expect("bounded by the run's size in bytes")
     }
 
     /// Returns whether `next` can be merged into this run. `next` must have been written after this
     /// run, with no segment boundary in between.
+    #[inline]
     pub(crate) fn takes(&self, next: &Self) -> bool {
         next.first == self.last.next()
             && next.term == self.term
@@ -80,6 +85,7 @@ impl Run {
     }
 
     /// Merges `next`, which [`Run::takes`] must have accepted.
+    #[inline]
     pub(crate) fn extend(&mut self, next: &Self) {
         self.last = next.last;
         self.end = next.end;
@@ -108,7 +114,9 @@ struct Trees {
 /// The locations of one shard's entries.
 #[derive(Clone, Debug, Default)]
 pub struct Runs {
-    /// Non-overlapping runs, sorted by first index. Empty while `many` is in use.
+    /// The run with the highest indexes, which is the only one that most appends need.
+    newest: Option<Run>,
+    /// The other runs, sorted by first index. Empty while `many` is in use.
     few: Vec<Run>,
     many: Option<Box<Trees>>,
     open: Option<Open>,
@@ -134,6 +142,7 @@ impl Trees {
 impl Runs {
     /// Adds appended entries, replacing any at or above their first index. If `stretch` is given,
     /// they may extend the previous run; otherwise they form a new run.
+    #[inline]
     pub fn append(&mut self, run: Run, stretch: Option<Stretch>) {
         if self.last().is_some_and(|last| last >= run.first) {
             self.truncate_from(run.first);
@@ -158,10 +167,6 @@ impl Runs {
         self.open = None;
     }
 
-    pub(crate) fn prefetch(&self) {
-        prefetch(&self.few[..]);
-    }
-
     /// Removes everything.
     pub fn reset(&mut self) {
         *self = Self::default();
@@ -172,6 +177,7 @@ impl Runs {
         self.open = None;
     }
 
+    #[inline]
     fn place(&mut self, run: Run, stretch: Option<Stretch>, kept: bool) {
         if let (Some(open), Some(stretch)) = (self.open, stretch)
             && (open.stretch, open.kept) == (stretch, kept)
@@ -185,7 +191,12 @@ impl Runs {
         self.open = stretch.map(|stretch| Open { stretch, kept, first: run.first });
     }
 
-    fn insert(&mut self, run: Run) {
+    fn insert(&mut self, mut run: Run) {
+        let Some(newest) = &mut self.newest else { return self.newest = Some(run) };
+        assert_ne!(run.first, newest.first, "runs do not overlap");
+        if run.first > newest.first {
+            std::mem::swap(newest, &mut run);
+        }
         if self.many.is_none() && self.few.len() >= RUNS_FEW_MAX {
             let mut trees = Trees::default();
             std::mem::take(&mut self.few).into_iter().for_each(|run| trees.insert(run));
@@ -203,7 +214,11 @@ impl Runs {
         }
     }
 
-    fn remove(&mut self, run: &Run) {
+    fn remove(&mut self, mut run: Run) {
+        if self.newest.take_if(|newest| newest.first == run.first).is_some() {
+            let Some(&next) = self.iter().next_back() else { return };
+            (self.newest, run) = (Some(next), next);
+        }
         match &mut self.many {
             Some(trees) => {
                 trees.runs.remove(&run.first);
@@ -217,7 +232,11 @@ impl Runs {
         }
     }
 
+    #[inline]
     fn get_mut(&mut self, first: LogIndex) -> Option<&mut Run> {
+        if let Some(newest) = self.newest.as_mut().filter(|run| run.first == first) {
+            return Some(newest);
+        }
         match &mut self.many {
             Some(trees) => trees.runs.get_mut(&first),
             None => self.few.iter_mut().find(|run| run.first == first),
@@ -228,7 +247,9 @@ impl Runs {
     fn up_to(&self, last: LogIndex) -> impl DoubleEndedIterator<Item = &Run> {
         let few = &self.few[..self.few.partition_point(|run| run.first <= last)];
         let many = self.many.iter().flat_map(move |trees| trees.runs.range(..=last));
-        few.iter().chain(many.map(|(_, run)| run))
+        few.iter()
+            .chain(many.map(|(_, run)| run))
+            .chain(self.newest.as_ref().filter(|run| run.first <= last))
     }
 
     fn last_up_to(&self, last: LogIndex) -> Option<Run> {
@@ -241,7 +262,7 @@ impl Runs {
         while let Some(run) = self.last_up_to(last)
             && run.last >= first
         {
-            self.remove(&run);
+            self.remove(run);
             if self.open.is_some_and(|open| open.first == run.first) {
                 self.open = None;
             }
@@ -275,28 +296,28 @@ impl Runs {
     /// Returns the index of the last entry.
     #[must_use]
     pub fn last(&self) -> Option<LogIndex> {
-        self.iter().next_back().map(|run| run.last)
+        self.newest.as_ref().map(|run| run.last)
     }
 
     /// Returns the position of the oldest batch that is still needed.
     #[must_use]
     pub fn oldest(&self) -> Option<Lsn> {
-        match &self.many {
-            Some(trees) => trees.places.first().map(|(batch, _)| *batch),
-            None => self.few.iter().map(|run| run.batch).min(),
-        }
+        let many =
+            self.many.as_ref().and_then(|trees| trees.places.first()).map(|(batch, _)| *batch);
+        self.few.iter().chain(&self.newest).map(|run| run.batch).chain(many).min()
     }
 
     /// Iterates over all runs in index order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Run> {
         let many = self.many.iter().flat_map(|trees| trees.runs.values());
-        self.few.iter().chain(many)
+        self.few.iter().chain(many).chain(&self.newest)
     }
 
     /// Returns the number of runs.
     #[must_use]
     pub fn len(&self) -> usize {
         self.many.as_ref().map_or(self.few.len(), |trees| trees.runs.len())
+            + self.newest.iter().len()
     }
 
     /// Returns whether there are no entries.
@@ -316,13 +337,14 @@ impl Runs {
         let from = (start, LogIndex(0));
         let to = (end.max(start), LogIndex(0));
         let within = |run: &&Run| start <= run.batch && run.batch < end;
-        let mut few: Vec<&Run> = self.few.iter().filter(within).collect();
-        few.sort_unstable_by_key(|run| (run.batch, run.first));
         let many = self.many.iter().flat_map(move |trees| {
             let places = trees.places.range(from..to);
             places.filter_map(|(_, first)| trees.runs.get(first))
         });
-        few.into_iter().chain(many)
+        let mut all: Vec<&Run> =
+            many.chain(self.few.iter().chain(&self.newest).filter(within)).collect();
+        all.sort_by_key(|run| (run.batch, run.first));
+        all.into_iter()
     }
 
     /// Returns the size of the live entries in a part of the log; see [`Runs::between`].

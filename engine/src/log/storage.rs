@@ -12,21 +12,20 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::task::Context;
 
-use coracle_wal::limits::RECORD_HEADER_BYTES;
 use coracle_wal::{AppendError, Disk, Lsn, Record, Wal};
 use smallvec::SmallVec;
 
-use crate::limits::{Limits, QUEUE_KEPT};
+use crate::limits::Limits;
 use crate::log::{
     Appended, Base, Eviction, Index, Memory, Place, Run, base_head, base_record, hard_state_head,
-    hard_state_record, run_head, run_record,
+    hard_state_record, run_head, run_record, run_record_bytes,
 };
 use crate::on_demand::give_back;
-use crate::prefetch::Depth;
 use crate::raft::{
     Entry, EntryKind, EntryRun, HardState, Message, Ready, Runs, VotingStatus, WriteMark, cost_of,
     fitting,
 };
+use crate::shard_map::Slot;
 use crate::{LogIndex, NodeId, ShardId};
 
 /// A recipient and the message for it.
@@ -52,6 +51,14 @@ struct Group {
     /// Whether the entries are copies of entries already in the log.
     kept: bool,
     promise: PendingSync,
+}
+
+/// Where the log keeps its state of a shard. A replica stores this, so that its appends need no
+/// look-ups.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LogSlots {
+    index: Slot,
+    memory: Slot,
 }
 
 /// Records of a shard to rewrite at the head of the log.
@@ -99,8 +106,6 @@ pub struct Storage<D: Disk> {
     is_rewrite_refused: bool,
     /// Work that waits for the log to become durable up to a position, ordered by that position.
     pending_syncs: VecDeque<(Lsn, PendingSync)>,
-    /// Empty message lists of completed syncs, for reuse.
-    spare_lists: Vec<Vec<Addressed>>,
     /// Whether several consecutive entries may be written as one record.
     writes_runs: bool,
     bookkeeping: Bookkeeping,
@@ -125,7 +130,6 @@ impl<D: Disk> Storage<D> {
             is_rewrite_refused: false,
             lacks_space: false,
             pending_syncs: VecDeque::new(),
-            spare_lists: Vec::new(),
             writes_runs: false,
             bookkeeping,
             limits,
@@ -180,7 +184,7 @@ impl<D: Disk> Storage<D> {
     /// Takes the parts of a shard's `Ready` that must be stored or must wait for storage.
     pub fn take(&mut self, shard: ShardId, ready: &mut Ready) {
         let runs = ready.entries.drain(..).map(EntryRun::from).collect();
-        self.take_with_runs(shard, runs, ready);
+        self.take_with_runs((shard, &mut LogSlots::default()), runs, ready);
     }
 
     /// Sets whether several consecutive entries are written as one record. Older releases cannot
@@ -190,46 +194,52 @@ impl<D: Disk> Storage<D> {
     }
 
     /// Like [`Storage::take`], with `runs` in place of [`Ready::entries`].
-    pub(crate) fn take_with_runs(&mut self, shard: ShardId, runs: Runs, ready: &mut Ready) {
-        let runs = self.writable(runs);
+    #[inline]
+    pub(crate) fn take_with_runs(
+        &mut self,
+        (shard, slots): (ShardId, &mut LogSlots),
+        mut runs: Runs,
+        ready: &mut Ready,
+    ) {
+        self.make_writable(&mut runs);
         let (base, hard_state) = (ready.base.take(), ready.hard_state.take());
         let writes = base.is_some() || hard_state.is_some() || !runs.is_empty();
         if !writes && ready.after_durable.is_empty() {
             return;
         }
-        // Drop the replaced entries from memory now, even if the log cannot accept the new records
-        // yet.
-        match (&base, runs.first()) {
-            (Some(Base { reset: true, .. }), _) => self.bookkeeping.memory.reset(shard),
-            (_, Some(run)) => self.bookkeeping.memory.truncate_from(shard, run.first()),
-            _ => {}
-        }
-        if let Some(base) = &base {
-            self.bookkeeping.memory.compact_to(shard, base.index);
-        }
-        let mut messages = Vec::new();
-        if !ready.after_durable.is_empty() {
-            messages = self.spare_lists.pop().unwrap_or_default();
-            messages.append(&mut ready.after_durable);
-        }
+        let messages = if ready.after_durable.is_empty() {
+            Vec::new()
+        } else {
+            ready.after_durable.split_off(0)
+        };
         let promise = PendingSync { shard, mark: ready.write_mark.take(), messages };
-        self.push(Group { base, hard_state, runs, kept: false, promise });
+        let mut group = Group { base, hard_state, runs, kept: false, promise };
+        let bytes_max = self.limits.append_group_bytes_max;
+        if self.refused.is_empty()
+            && append(&self.wal, (&mut group, slots), &mut self.bookkeeping, bytes_max).is_ok()
+        {
+            self.pending_syncs.push_back((self.bookkeeping.appended, group.promise));
+        } else {
+            self.queue(group);
+        }
+    }
+
+    /// Returns the position at which the groups that the log has accepted are durable.
+    pub(crate) fn last_sync(&self) -> Lsn {
+        self.pending_syncs.back().map_or(self.bookkeeping.appended, |(end, _)| *end)
+    }
+
+    /// Returns the messages that wait for a shard's newest group, if the log has not accepted it.
+    pub(crate) fn behind_refused(&mut self, shard: ShardId) -> Option<&mut Vec<Addressed>> {
+        let group = self.refused.iter_mut().rfind(|group| group.promise.shard == shard)?;
+        Some(&mut group.promise.messages)
     }
 
     /// Splits `runs` as needed, so that each item becomes one record.
     #[inline]
-    fn writable(&self, runs: Runs) -> Runs {
-        if self.writes_runs || runs.iter().all(|run| run.len() == 1) {
-            return runs;
-        }
-        runs.iter().flat_map(EntryRun::entries).map(EntryRun::from).collect()
-    }
-
-    /// Reuses the memory of a completed sync whose messages have been sent.
-    #[inline]
-    pub(crate) fn recycle(&mut self, promise: PendingSync) {
-        if promise.messages.capacity() > 0 && promise.messages.is_empty() {
-            self.spare_lists.push(promise.messages);
+    fn make_writable(&self, runs: &mut Runs) {
+        if !self.writes_runs && runs.iter().any(|run| run.len() > 1) {
+            *runs = runs.iter().flat_map(EntryRun::entries).map(EntryRun::from).collect();
         }
     }
 
@@ -242,8 +252,9 @@ impl<D: Disk> Storage<D> {
     }
 
     /// Like [`Storage::write_again`], for runs of entries.
-    pub(crate) fn rewrite(&mut self, shard: ShardId, runs: Runs) -> bool {
-        self.append_again(shard, None, None, self.writable(runs))
+    pub(crate) fn rewrite(&mut self, shard: ShardId, mut runs: Runs) -> bool {
+        self.make_writable(&mut runs);
+        self.append_again(shard, None, None, runs)
     }
 
     fn append_again(
@@ -258,7 +269,12 @@ impl<D: Disk> Storage<D> {
         let promise = PendingSync { shard, mark: None, messages: Vec::new() };
         let mut group = Group { base, hard_state, runs, kept: true, promise };
         let bytes_max = self.limits.append_group_bytes_max;
-        let outcome = append(&self.wal, &mut group, &mut self.bookkeeping, bytes_max);
+        let outcome = append(
+            &self.wal,
+            (&mut group, &mut LogSlots::default()),
+            &mut self.bookkeeping,
+            bytes_max,
+        );
         self.is_rewrite_refused = matches!(outcome, Err(AppendError::NoSpace));
         sometimes!(rewriting_refused, outcome.is_err());
         if reads && outcome.is_ok() {
@@ -283,10 +299,6 @@ impl<D: Disk> Storage<D> {
     pub fn give_back(&mut self) {
         give_back(&mut self.pending_syncs);
         give_back(&mut self.refused);
-        if self.pending_syncs.is_empty() {
-            self.spare_lists.truncate(QUEUE_KEPT);
-            self.spare_lists.shrink_to(QUEUE_KEPT);
-        }
     }
 
     /// Returns the newest hard state of a shard that the log has accepted.
@@ -306,12 +318,14 @@ impl<D: Disk> Storage<D> {
 
     /// Returns the next entries to evict. `evictable` returns the index up to which a shard's
     /// entries may be evicted.
+    #[inline]
     pub fn next_eviction(&mut self, evictable: impl Fn(ShardId) -> LogIndex) -> Option<Eviction> {
         self.bookkeeping.memory.next_eviction(self.wal.durable(), evictable)
     }
 
     /// Evicts the oldest in-memory entries, if `done` reports that their shard no longer needs
     /// them.
+    #[inline]
     pub(crate) fn next_unneeded(
         &mut self,
         done: impl FnOnce(ShardId) -> LogIndex,
@@ -336,7 +350,19 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    fn push(&mut self, group: Group) {
+    /// Queues a group that the log has refused, or that may have to wait for others.
+    #[cold]
+    fn queue(&mut self, group: Group) {
+        // Drop the replaced entries from memory now, because Raft has dropped them.
+        let (shard, memory) = (group.promise.shard, &mut self.bookkeeping.memory);
+        match (&group.base, group.runs.first()) {
+            (Some(Base { reset: true, .. }), _) => memory.reset(shard),
+            (_, Some(run)) => memory.truncate_from(shard, run.first()),
+            _ => {}
+        }
+        if let Some(base) = &group.base {
+            memory.compact_to(shard, base.index);
+        }
         let is_next = self.refused.is_empty() || self.lacks_space;
         self.refused.push_back(group);
         if is_next {
@@ -349,7 +375,9 @@ impl<D: Disk> Storage<D> {
     /// Appends as many of the previously rejected groups of records as the log now accepts.
     pub fn retry(&mut self) {
         self.lacks_space = false;
-        self.append_from(0);
+        if !self.refused.is_empty() {
+            self.append_from(0);
+        }
     }
 
     /// Appends the queued groups, starting at position `at` in the queue.
@@ -366,7 +394,7 @@ impl<D: Disk> Storage<D> {
             }
             match append(
                 &self.wal,
-                group,
+                (group, &mut LogSlots::default()),
                 &mut self.bookkeeping,
                 self.limits.append_group_bytes_max,
             ) {
@@ -426,22 +454,8 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    /// Returns the shards of the pending syncs that [`Storage::next_synced`] will return.
-    pub(crate) fn synced_shards(&self) -> impl Iterator<Item = ShardId> + Clone {
-        let durable = self.wal.durable();
-        self.pending_syncs
-            .iter()
-            .take_while(move |(lsn, _)| *lsn <= durable)
-            .map(|(_, it)| it.shard)
-    }
-
-    /// Prefetches into the CPU cache the bookkeeping data that an append for `shard` uses.
-    pub(crate) fn prefetch(&self, shard: ShardId, depth: Depth) {
-        self.bookkeeping.index.prefetch(shard, depth);
-        self.bookkeeping.memory.prefetch(shard, depth);
-    }
-
     /// Removes and returns the next pending sync whose records are durable.
+    #[inline]
     pub fn next_synced(&mut self) -> Option<PendingSync> {
         let durable = self.wal.durable();
         match self.pending_syncs.front() {
@@ -455,12 +469,12 @@ impl<D: Disk> Storage<D> {
 
 /// Appends a group in pieces that fit a batch, starting with the base and hard state.
 ///
-/// Appended records are removed from the group, so that the append can resume after an error. Each
+/// After an error, the group has only the records that remain, so that the append can resume. Each
 /// piece is recorded in `bookkeeping` immediately, because the records that it replaces must stay
 /// in the log until it is durable.
 fn append<D: Disk>(
     wal: &Wal<D>,
-    group: &mut Group,
+    (group, slots): (&mut Group, &mut LogSlots),
     bookkeeping: &mut Bookkeeping,
     bytes_max: usize,
 ) -> Result<(), AppendError> {
@@ -468,10 +482,11 @@ fn append<D: Disk>(
     while group.base.is_some() || group.hard_state.is_some() || !group.runs.is_empty() {
         // The memory cost of entries slightly exceeds the size of their records, so it is a safe
         // upper bound.
-        let piece = (cost_of(&group.runs) > bytes_max)
-            .then(|| fitting(group.runs.iter().cloned(), bytes_max).0);
-        let runs = piece.as_ref().unwrap_or(&group.runs);
-        if !group.kept && !runs.is_empty() && !wal.keeps_reserve(cost_of(runs)) {
+        let cost = cost_of(&group.runs);
+        let piece = (cost > bytes_max).then(|| fitting(group.runs.iter().cloned(), bytes_max));
+        let (runs, cost) =
+            piece.as_ref().map_or((&group.runs[..], cost), |(runs, cost)| (runs, *cost));
+        if !group.kept && !runs.is_empty() && !wal.keeps_reserve(cost) {
             return Err(AppendError::NoSpace);
         }
         let stored = || bookkeeping.hard_states.get(&shard).copied();
@@ -480,15 +495,14 @@ fn append<D: Disk>(
             true => state,
             false => hint(state, runs),
         });
-        append_records(wal, shard, (group.base, state), (runs, group.kept), bookkeeping)?;
+        append_records(wal, (shard, slots), (group.base, state), (runs, group.kept), bookkeeping)?;
+        if piece.is_none() {
+            break;
+        }
         let written = runs.last().map_or(LogIndex(0), EntryRun::last);
         (group.base, group.hard_state) = (None, interim.and(group.hard_state));
-        group.runs = match piece {
-            Some(_) => {
-                group.runs.iter().filter_map(|run| run.slice(written.next(), run.last())).collect()
-            }
-            None => Runs::new(),
-        };
+        group.runs =
+            group.runs.iter().filter_map(|run| run.slice(written.next(), run.last())).collect();
         sometimes!(group_split, !group.runs.is_empty());
     }
     Ok(())
@@ -497,37 +511,38 @@ fn append<D: Disk>(
 /// Appends records of one shard atomically and adds them to `bookkeeping`.
 fn append_records<D: Disk>(
     wal: &Wal<D>,
-    shard: ShardId,
+    (shard, slots): (ShardId, &mut LogSlots),
     (base, state): (Option<Base>, Option<HardState>),
     (runs, kept): (&[EntryRun], bool),
     bookkeeping: &mut Bookkeeping,
 ) -> Result<(), AppendError> {
-    let (base_bytes, state_bytes) =
-        (base.as_ref().map(base_head), state.as_ref().map(hard_state_head));
-    let heads: SmallVec<[_; 2]> = runs.iter().map(run_head).collect();
-    let mut records = SmallVec::<[Record<'_>; 4]>::new();
-    records.extend(base_bytes.as_ref().map(|head| base_record(shard, head)));
-    records.extend(state_bytes.as_ref().map(|head| hard_state_record(shard, head)));
-    records.extend(runs.iter().zip(&heads).map(|(run, head)| run_record(shard, head, run, kept)));
-    let result = wal.append(&records);
+    let result = match (&base, &state, runs) {
+        (None, None, [run]) => {
+            wal.append_summed(&[run_record(shard, &run_head(run), run, kept)], |_| run.checksum())
+        }
+        _ => write_several(wal, shard, (base, state), (runs, kept)),
+    };
     bookkeeping.found_no_space = matches!(result, Err(AppendError::NoSpace));
     let coracle_wal::Appended { batch, end } = result?;
 
     let Bookkeeping { appended, index, memory, hard_states, .. } = bookkeeping;
     *appended = end;
-    let bytes_of = |it: &Record<'_>| (RECORD_HEADER_BYTES + it.head.len() + it.body.len()) as u64;
-    let mut position = end.0 - records.iter().map(bytes_of).sum::<u64>();
-    let mut places = records.iter().map(bytes_of).map(|bytes| {
-        position += bytes;
-        (Place { batch, end: Lsn(position) }, bytes)
-    });
-    let others = base.map(Appended::Base).into_iter().chain(state.map(Appended::HardState));
-    for (record, (place, _)) in others.zip(&mut places) {
-        index.record(shard, &record, place);
+    let mut place =
+        Place { batch, end: Lsn(end.0 - runs.iter().map(run_record_bytes).sum::<u64>()) };
+    if base.is_some() || state.is_some() {
+        let others = base.map(Appended::Base).into_iter().chain(state.map(Appended::HardState));
+        index.appended(shard, &SmallVec::<[_; 2]>::from_iter(others), place);
     }
-    for (run, (place, bytes)) in runs.iter().zip(places) {
+    for run in runs {
+        let bytes = run_record_bytes(run);
+        place.end.0 += bytes;
         let located = Run::new(run.first(), run.last(), run.term(), place, bytes);
-        index.entries(shard, located, kept, run.kind() == EntryKind::Reconfiguration);
+        index.entries_at(
+            (shard, &mut slots.index),
+            located,
+            kept,
+            run.kind() == EntryKind::Reconfiguration,
+        );
     }
     // Drop the entries that the new start of the log removes. A group that had to wait for the log
     // may have added them to `memory` after Raft had already dropped them.
@@ -537,12 +552,34 @@ fn append_records<D: Disk>(
         None => {}
     }
     if let (false, Some(run)) = (kept, runs.first()) {
-        memory.admit_runs(shard, run.first(), runs.iter().map(|it| (it.len(), it.cost())), end);
+        memory.admit_runs(
+            (shard, &mut slots.memory),
+            run.first(),
+            runs.iter().map(|it| (it.len(), it.cost())),
+            end,
+        );
     }
     if let Some(state) = state {
         hard_states.insert(shard, state);
     }
     Ok(())
+}
+
+#[inline(never)]
+fn write_several<D: Disk>(
+    wal: &Wal<D>,
+    shard: ShardId,
+    (base, state): (Option<Base>, Option<HardState>),
+    (runs, kept): (&[EntryRun], bool),
+) -> Result<coracle_wal::Appended, AppendError> {
+    let (base, state) = (base.as_ref().map(base_head), state.as_ref().map(hard_state_head));
+    let heads: SmallVec<[_; 2]> = runs.iter().map(run_head).collect();
+    let mut records = SmallVec::<[Record<'_>; 4]>::new();
+    records.extend(base.as_ref().map(|head| base_record(shard, head)));
+    records.extend(state.as_ref().map(|head| hard_state_record(shard, head)));
+    let others = records.len();
+    records.extend(runs.iter().zip(&heads).map(|(run, head)| run_record(shard, head, run, kept)));
+    wal.append_summed(&records, |at| runs[at.checked_sub(others)?].checksum())
 }
 
 /// Returns `state` with the voting status that is `stored`, if it makes the replica a member again.

@@ -15,9 +15,7 @@ use crate::limits::{SUMMARY_DROPPED_MAX, SUMMARY_ITEMS_MAX, TERM_MAX};
 use crate::log::place::{Place, Stretch};
 use crate::log::records::{decode_hard_state, hard_state_head};
 use crate::log::runs::Run;
-use crate::prefetch::prefetch;
 use crate::raft::{Base, HardState};
-use crate::shard_map::ShardMap;
 use crate::{LogIndex, ShardId, Term};
 
 const VERSION: u8 = 1;
@@ -54,12 +52,15 @@ struct Part {
     stretch: Stretch,
     /// Runs of entries and changes to the start of a shard's log, in log order.
     items: Vec<Item>,
-    /// For each shard, the index in `items` of the run that the next entry may extend.
-    open: ShardMap<usize>,
     hard_states: BTreeMap<ShardId, Item>,
     /// Whether this part of the log has a record that a summary cannot represent.
     spoiled: bool,
 }
+
+/// The position of a shard's newest run or base among the items of its part. In a later part, that
+/// position has no item of the shard.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LastItem(Option<u32>);
 
 /// Collects the items of the segments that have no summary yet.
 #[derive(Clone, Debug, Default)]
@@ -74,7 +75,8 @@ pub(crate) struct Summaries {
 
 impl Summaries {
     /// Adds the item for one record.
-    pub(crate) fn collect(&mut self, stretch: Stretch, item: Item) {
+    #[inline]
+    pub(crate) fn collect(&mut self, stretch: Stretch, item: Item, last: &mut LastItem) {
         if stretch.0 < self.lost_before {
             return;
         }
@@ -85,11 +87,11 @@ impl Summaries {
             }
         }
         if self.parts.back().is_none_or(|part| part.stretch != stretch) {
-            let (items, open, hard_states, spoiled) = Default::default();
-            self.parts.push_back(Part { stretch, items, open, hard_states, spoiled });
+            let (items, hard_states, spoiled) = Default::default();
+            self.parts.push_back(Part { stretch, items, hard_states, spoiled });
         }
         if let Some(part) = self.parts.back_mut() {
-            self.count += usize::from(part.collect(item));
+            self.count += usize::from(part.collect(item, last));
         }
     }
 
@@ -99,11 +101,6 @@ impl Summaries {
         if let Some(part) = self.parts.back_mut().filter(|part| part.stretch == stretch) {
             part.spoiled = true;
         }
-    }
-
-    pub(crate) fn prefetch(&self, shard: ShardId) {
-        let open = self.parts.back().and_then(|part| part.items.get(*part.open.get(shard)?));
-        open.into_iter().for_each(prefetch);
     }
 
     /// Records that a replica was dropped. Its items cannot be left out of a summary, so after many
@@ -154,24 +151,25 @@ impl Part {
     }
 
     /// Adds an item. Returns `false` if it was merged into an existing item or replaced one.
-    fn collect(&mut self, item: Item) -> bool {
+    #[inline]
+    fn collect(&mut self, item: Item, last: &mut LastItem) -> bool {
         let shard = item.shard();
         match &item {
             Item::HardState { .. } => return self.hard_states.insert(shard, item).is_none(),
-            Item::Base { .. } => drop(self.open.remove(shard)),
+            Item::Base { .. } => {}
             Item::Run { run, kept, .. } => {
-                if let Some(at) = self.open.get(shard)
-                    && let Some(Item::Run { run: open, kept: open_kept, .. }) =
-                        self.items.get_mut(*at)
-                    && open_kept == kept
+                if let Some(at) = last.0
+                    && let Some(Item::Run { shard: of, run: open, kept: open_kept }) =
+                        self.items.get_mut(at as usize)
+                    && (*of, *open_kept) == (shard, *kept)
                     && open.takes(run)
                 {
                     open.extend(run);
                     return false;
                 }
-                *self.open.slot(shard) = Some(self.items.len());
             }
         }
+        last.0 = Some(self.items.len() as u32);
         self.items.push(item);
         true
     }

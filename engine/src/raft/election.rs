@@ -416,7 +416,7 @@ impl Raft {
         let has_it = self.log.term_at(mark.index) == Some(mark.term);
         let learns = has_it && self.role != Role::Leader && !self.recovery.has_lost_data();
         if learns && mark.index > self.log.committed() {
-            sometimes!(commit_learned_of_vote);
+            often!(commit_learned_of_vote);
             self.commit_to(mark.index, ready);
         }
     }

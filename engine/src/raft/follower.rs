@@ -30,6 +30,7 @@ use crate::raft::message::{
     ReadIndex, ReadIndexReply, SnapshotOffer, VotingStatus,
 };
 use crate::raft::quiescence::Quiescence;
+use crate::raft::reads::NO_REQUEST;
 use crate::raft::ready::{Base, Event, Fault, Ready, Role};
 use crate::raft::replica::Raft;
 use crate::raft::run::{EntryRun, Runs};
@@ -39,6 +40,7 @@ use crate::{LogIndex, NodeId, Term};
 impl Raft {
     /// Accepts `from` as the leader of the current term and restarts the election timer. Reports a
     /// fault and returns `false` if the term has another leader.
+    #[inline]
     fn follow(&mut self, from: NodeId, ready: &mut Ready) -> bool {
         if self.leader.is_some_and(|leader| leader != from) {
             Self::fault(ready, Fault::TwoLeaders { from, term: self.term });
@@ -291,18 +293,19 @@ impl Raft {
         ready.send(leader, Message::ReadIndex(ReadIndex::new(term, id, status)));
     }
 
-    /// Handles the leader's reply to a read index request.
+    /// Handles the leader's reply to a read index request, or its announcement of the commit index.
     pub(super) fn on_read_reply(&mut self, m: ReadIndexReply, ready: &mut Ready) {
+        self.learn_committed(m.committed, ready);
         let Some(owner_id) = self.read_requests.complete(m.id) else {
-            sometimes!(answer_outdated);
+            sometimes!(answer_outdated, m.id != NO_REQUEST);
             return;
         };
-        self.learn_committed(m.committed, ready);
         ready.read_states.push((owner_id, m.committed.index));
     }
 
     /// Fails the pending read index request if the leader or the term has changed. Called after
     /// each step.
+    #[inline]
     pub(super) fn fail_stale_read_request(&mut self, ready: &mut Ready) {
         if let Some(owner_id) = self.read_requests.cancel_if_stale(self.term, self.leader) {
             sometimes!(question_lost);
@@ -336,10 +339,6 @@ impl Raft {
                 self.restart_election_timer();
                 self.leader_contact = Duration::ZERO;
                 self.send_wakeup(ready);
-            }
-            // The message came from the leader, so there is no need to wake the leader.
-            Event::Message { from, .. } if Some(*from) == self.leader => {
-                self.restart_election_timer();
             }
             _ => self.wake_trusting_leader(ready),
         }
@@ -541,6 +540,7 @@ impl Raft {
     }
 
     /// Lets a replica that lost its data vote again, once the entry that readmits it is committed.
+    #[inline]
     pub(super) fn rejoin_if_readmitted(&mut self, ready: &mut Ready) {
         if self.recovery.finish(self.log.committed(), self.log.last_index()) {
             sometimes!(readmitted);

@@ -45,7 +45,7 @@ use crate::raft::message::{
     Quiesce, Quiesced, ReadIndex, ReadIndexReply, SnapshotOffer, VotingStatus,
 };
 use crate::raft::progress::{Fetching, FollowerStatus, State};
-use crate::raft::reads::Reader;
+use crate::raft::reads::{NO_REQUEST, Reader};
 use crate::raft::ready::{Fault, Fetch, Proposed, Ready, Refusal, Role};
 use crate::raft::replica::{Peer, Raft};
 use crate::raft::run::{EntryRun, Runs, fitting};
@@ -143,7 +143,8 @@ impl Raft {
             self.uncommitted += payloads.cost();
             let mut rest = Some(EntryRun::new(self.term, self.log.last_index().next(), payloads));
             while let Some(run) = rest.take() {
-                let (run, more) = run.split_within(RUN_COST_BYTES_MAX);
+                let (mut run, more) = run.split_within(RUN_COST_BYTES_MAX);
+                run.sum();
                 self.log.append(run);
                 rest = more;
             }
@@ -182,7 +183,14 @@ impl Raft {
 
     /// Sends a follower the entries that it lacks, as far as flow control allows. Evicted entries
     /// are fetched from disk. If the entries have been compacted, offers a snapshot instead.
+    #[inline]
     fn replicate_to(&mut self, slot: usize, ready: &mut Ready) {
+        if self.peers[slot].progress.next <= self.log.last_index() {
+            self.send_missing(slot, ready);
+        }
+    }
+
+    fn send_missing(&mut self, slot: usize, ready: &mut Ready) {
         loop {
             let progress = &self.peers[slot].progress;
             let (next, state) = (progress.next, progress.state);
@@ -197,7 +205,7 @@ impl Raft {
             }
             let Some(budget) = progress.budget(&self.config) else { return };
             if next >= self.log.first_in_memory() {
-                let (runs, bytes) = fitting(self.log.runs(next, self.log.last_index()), budget);
+                let (runs, bytes) = self.log.runs_from(next, budget);
                 self.send_append(slot, runs, bytes, ready);
             } else if state == State::Replicate {
                 self.fetch(slot, ready);
@@ -213,6 +221,7 @@ impl Raft {
     /// Sends a follower the entries in `runs`, which start at the follower's next index and have a
     /// total size of `bytes`. An empty append only checks the preceding entry, which must not be
     /// below the log's base.
+    #[inline]
     fn send_append(&mut self, slot: usize, runs: Runs, bytes: usize, ready: &mut Ready) {
         let peer = &mut self.peers[slot];
         let prev_index = peer.progress.next.prev();
@@ -220,6 +229,7 @@ impl Raft {
         let last = runs.last().map_or(prev_index, EntryRun::last);
         peer.progress.sent(last, bytes);
         let (term, commit) = (self.term, self.log.committed());
+        peer.progress.announced = commit.min(last);
         let append = Append { term, prev_index, prev_term, commit, entries: Vec::new() };
         if !runs.is_empty() {
             self.attached.push((ready.messages.len(), runs));
@@ -288,7 +298,7 @@ impl Raft {
     /// Commits the entries that are durable on a majority. Only entries of the current term are
     /// counted; earlier entries commit with them (Raft paper, 5.4.2 and figure 8).
     pub(super) fn advance_commit(&mut self, ready: &mut Ready) {
-        if self.role != Role::Leader {
+        if self.role != Role::Leader || self.log.committed() == self.log.last_index() {
             return;
         }
         let index = self.quorum_config().committed(|node| match self.peer(node) {
@@ -297,11 +307,38 @@ impl Raft {
             None => LogIndex(0),
         });
         if index > self.log.committed() && index >= self.term_start {
-            sometimes!(leader_durable_last, index > self.log.durable());
+            often!(leader_durable_last, index > self.log.durable());
             self.commit_to(index, ready);
             self.begin_read_round(ready);
         } else {
             sometimes!(commit_waited_for_own_term, index > self.log.committed());
+        }
+    }
+
+    /// Returns true if all entries are committed, and a follower was sent them but not the commit
+    /// index. While some are uncommitted, a higher index is about to follow.
+    #[inline]
+    pub(crate) fn owes_commit(&self) -> bool {
+        let commit = self.log.committed();
+        commit == self.log.last_index()
+            && self.led_peers().iter().any(|peer| peer.progress.lacks_commit(commit))
+    }
+
+    /// Sends the commit index to the followers that it [is owed](Self::owes_commit) to. The others get
+    /// it with their next append. The message needs no reply and no write. It names the entry's term, so
+    /// a follower whose log differs ignores it.
+    pub(crate) fn announce_commit(&mut self, mut send: impl FnMut(NodeId, Message)) {
+        let (term, committed) = (self.term, self.mark_at(self.log.committed()));
+        for slot in 0..self.led_peers().len() {
+            let peer = &mut self.peers[slot];
+            if peer.progress.lacks_commit(committed.index) {
+                often!(commit_announced);
+                peer.progress.announced = committed.index;
+                send(
+                    peer.id,
+                    Message::ReadIndexReply(ReadIndexReply { term, id: NO_REQUEST, committed }),
+                );
+            }
         }
     }
 
@@ -661,6 +698,12 @@ impl Raft {
             State::Snapshot { offer: Some((index, _)) } => Some((peer.id, index)),
             _ => None,
         })
+    }
+
+    /// Returns true if a follower needs a snapshot.
+    #[inline]
+    pub(crate) fn has_follower_without_log(&self) -> bool {
+        self.led_peers().iter().any(|peer| matches!(peer.progress.state, State::Snapshot { .. }))
     }
 
     /// Returns the followers that are receiving a snapshot or the entries after it, each with the

@@ -23,12 +23,11 @@
 
 use std::collections::VecDeque;
 
-use crate::prefetch::prefetch_ends;
 use crate::raft::config::StartError;
 use crate::raft::configurations::Configurations;
 use crate::raft::membership::Configuration;
 use crate::raft::message::Entry;
-use crate::raft::run::EntryRun;
+use crate::raft::run::{EntryRun, Runs, fitting};
 use crate::{LogIndex, Term};
 
 /// The log of one replica.
@@ -206,11 +205,6 @@ impl RaftLog {
         self.configurations.rest();
     }
 
-    pub(super) fn prefetch(&self) {
-        prefetch_ends(&self.terms);
-        prefetch_ends(&self.runs);
-    }
-
     /// Returns the index before the first entry.
     #[must_use]
     pub fn base_index(&self) -> LogIndex {
@@ -321,6 +315,7 @@ impl RaftLog {
     /// Returns the term of the entry at `index`. Also works for evicted entries and for the last
     /// compacted entry.
     #[must_use]
+    #[inline]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index == self.base.0 {
             return Some(self.base.1);
@@ -355,6 +350,17 @@ impl RaftLog {
         self.overlapping(first, last).filter_map(move |run| run.slice(first, last))
     }
 
+    /// Returns the entries from `first` on that are in memory and [fit](fitting), and their cost.
+    #[inline]
+    pub(super) fn runs_from(&self, first: LogIndex, cost_max: usize) -> (Runs, usize) {
+        match self.runs.back() {
+            Some(run) if run.first() == first && run.cost() <= cost_max => {
+                (Runs::from_buf([run.clone()]), run.cost())
+            }
+            _ => fitting(self.runs(first, self.last), cost_max),
+        }
+    }
+
     /// Returns the sum of [`Entry::cost`] over the entries in memory from `first` to `last`.
     pub(crate) fn cost_between(&self, first: LogIndex, last: LogIndex) -> usize {
         let cost = |run: &EntryRun| match first <= run.first() && run.last() <= last {
@@ -368,12 +374,15 @@ impl RaftLog {
     #[inline]
     fn overlapping(&self, first: LogIndex, last: LogIndex) -> impl Iterator<Item = &EntryRun> {
         let start = if first <= last { self.position(first) } else { self.runs.len() };
-        self.runs.range(start..).take_while(move |run| run.first() <= last)
+        (start..).map_while(move |at| self.runs.get(at).filter(|run| run.first() <= last))
     }
 
     /// Returns the position of the first run that ends at or after `index`.
     #[inline]
     fn position(&self, index: LogIndex) -> usize {
+        if index <= self.last && self.runs.back().is_some_and(|newest| newest.first() <= index) {
+            return self.runs.len() - 1;
+        }
         // Most lookups are near the end of the log. Each run has at least one entry, so the
         // distance from the last index bounds the number of runs to search.
         let tail = self.last.0.checked_sub(index.0).map_or(0, |after| after.saturating_add(1));
@@ -396,9 +405,9 @@ impl RaftLog {
     /// Hands out the entries that were appended since the last call. They replace stored entries
     /// from their first index on.
     #[inline]
-    pub(super) fn take_unstored(&mut self) -> impl Iterator<Item = EntryRun> {
+    pub(super) fn take_unstored(&mut self) -> Runs {
         let first = std::mem::replace(&mut self.handed_out, self.last).next();
-        self.runs(first, self.last)
+        self.runs_from(first, usize::MAX).0
     }
 
     /// Returns the last position at or below `index` whose term is at most `term`, or `None` if it
@@ -546,6 +555,7 @@ impl RaftLog {
     /// by (1, 5) again, the first write must not make the third count as durable. The remaining
     /// entries are marked when the overwrite is reported durable. Replacing the log with a snapshot
     /// counts as overwriting everything after the snapshot.
+    #[inline]
     pub(super) fn mark_durable(&mut self, index: LogIndex, rewrites: u64) {
         sometimes!(durable_beyond_log, index > self.last);
         let mut index = index.min(self.last);
@@ -559,11 +569,13 @@ impl RaftLog {
     }
 
     /// Moves the commit cursor forward.
+    #[inline]
     pub(super) fn commit_to(&mut self, index: LogIndex) {
         self.committed = self.committed.max(index);
         self.check();
     }
 
+    #[inline]
     fn check(&self) {
         let (base, last) = (self.base.0, self.last);
         assert!(base <= self.durable && self.durable <= last, "durable <= last: {self:?}");

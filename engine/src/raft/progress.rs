@@ -83,6 +83,8 @@ pub(super) struct Progress {
     pub(super) counted: LogIndex,
     /// The next index to send.
     pub(super) next: LogIndex,
+    /// The commit index that the follower was sent last, other than with a heartbeat.
+    pub(super) announced: LogIndex,
     pub(super) state: State,
     /// The time of the last message from the follower.
     pub(super) contact: Duration,
@@ -126,6 +128,7 @@ const UNUSED: Progress = Progress {
     matched: LogIndex(0),
     counted: LogIndex(0),
     next: LogIndex(1),
+    announced: LogIndex(0),
     state: State::Probe { waiting: false },
     contact: Duration::ZERO,
     member_contact: Duration::ZERO,
@@ -196,6 +199,7 @@ impl Progress {
 
     /// Returns the bytes of entries that the next message may carry, or `None` if nothing may be
     /// sent now.
+    #[inline]
     pub(super) fn budget(&self, config: &Config) -> Option<usize> {
         match self.state {
             State::Probe { waiting: true } | State::Snapshot { .. } => None,
@@ -211,7 +215,17 @@ impl Progress {
         }
     }
 
+    /// Returns true if the follower was sent the entries up to `commit`, but not that index.
+    #[inline]
+    pub(super) fn lacks_commit(&self, commit: LogIndex) -> bool {
+        self.announced < commit
+            && commit < self.next
+            && self.state == State::Replicate
+            && !self.quiescent
+    }
+
     /// Records that entries up to `last`, of `bytes` in total, were sent.
+    #[inline]
     pub(super) fn sent(&mut self, last: LogIndex, bytes: usize) {
         match &mut self.state {
             State::Probe { waiting } => *waiting = true,
@@ -257,6 +271,7 @@ impl Progress {
     }
 
     /// Handles an acknowledgement up to `matched`. `base` is the base of the leader's log.
+    #[inline]
     pub(super) fn accepted(&mut self, matched: LogIndex, base: LogIndex, config: &Config) {
         let old = matched < self.matched;
         self.matched = self.matched.max(matched);

@@ -167,6 +167,9 @@ pub(super) struct ReadRequests {
     next_id: u64,
 }
 
+/// The id of a reply that only carries the commit index. No read may rely on such a reply.
+pub(super) const NO_REQUEST: u64 = 0;
+
 /// A pending read index request to the leader.
 #[derive(Clone, Copy, Debug)]
 struct Request {
@@ -186,7 +189,7 @@ impl ReadRequests {
 
     /// Records a request to the `leader` of `term`, and returns the id for its message.
     pub(super) fn begin(&mut self, owner_id: u64, term: Term, leader: NodeId) -> u64 {
-        let id = self.next_id;
+        let id = self.next_id.max(NO_REQUEST + 1);
         self.next_id = id.wrapping_add(1);
         self.pending = Some(Request { owner_id, id, term, leader });
         id

@@ -587,6 +587,7 @@ impl Ready {
 
     /// Returns true if there is nothing to do.
     #[must_use]
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.base.is_none()
             && self.hard_state.is_none()
@@ -606,6 +607,7 @@ impl Ready {
             && self.fault.is_none()
     }
 
+    #[inline]
     pub(super) fn send(&mut self, to: NodeId, message: Message) {
         self.messages.push((to, message));
     }

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::on_demand::{Empty, OnDemand};
-use crate::prefetch::{Depth, prefetch};
 use crate::raft::config::{Config, StartError};
 use crate::raft::lease::Lease;
 use crate::raft::log::RaftLog;
@@ -333,6 +332,7 @@ impl Raft {
     }
 
     /// Returns the index of a peer in `peers`. Other methods call this index a *slot*.
+    #[inline]
     pub(super) fn peer(&self, id: NodeId) -> Option<usize> {
         self.peers.iter().position(|peer| peer.id == id)
     }
@@ -346,9 +346,9 @@ impl Raft {
         for run in self.log.take_unstored() {
             run.entries().for_each(|entry| ready.store(entry));
         }
-        for (position, runs) in self.take_attached() {
-            ready.messages[position].1.attach(&runs);
-        }
+        self.take_attached(|all| {
+            all.iter().for_each(|(at, runs)| ready.messages[*at].1.attach(runs))
+        });
     }
 
     /// Like [`Raft::step`], but puts no entries into `ready`. The caller gets the entries, still
@@ -364,9 +364,22 @@ impl Raft {
     }
 
     /// Handles [`Event::Message`].
-    #[inline]
     pub(crate) fn receive(&mut self, from: NodeId, envelope: Envelope, ready: &mut Ready) {
-        self.handle_with(Event::Message { from, message: envelope.message }, envelope.runs, ready);
+        let before = self.begin_step();
+        self.wake_for_message(from, &envelope.message, ready);
+        self.on_message(from, envelope.message, envelope.runs, ready);
+        self.end_step(before, ready);
+    }
+
+    /// Handles [`Event::Durable`] on a follower, where it produces no work. Returns `false`, and does
+    /// nothing, on any other replica.
+    #[inline]
+    pub(crate) fn follow_durable(&mut self, mark: WriteMark) -> bool {
+        let is_simple = self.role == Role::Follower && self.transfer.is_none();
+        if is_simple {
+            self.note_durable(mark);
+        }
+        is_simple
     }
 
     /// Handles [`Event::Fetched`].
@@ -410,6 +423,7 @@ impl Raft {
         self.end_step(before, ready);
     }
 
+    #[inline]
     pub(super) fn begin_step(&self) -> Before {
         (self.term, self.vote, self.soft_state())
     }
@@ -418,8 +432,12 @@ impl Raft {
     pub(super) fn end_step(&mut self, before: Before, ready: &mut Ready) {
         self.rejoin_if_readmitted(ready);
         self.finish_reconfiguration(ready);
-        self.update_peers(ready);
-        self.drive_transfer(ready);
+        if self.log.configurations().version() != self.configured {
+            self.update_peers(ready);
+        }
+        if self.transfer.is_some() {
+            self.drive_transfer(ready);
+        }
         self.fail_stale_read_request(ready);
         if (self.term, self.vote) != (before.0, before.1) {
             self.store_hard_state(ready);
@@ -529,12 +547,17 @@ impl Raft {
     }
 
     fn on_durable(&mut self, mark: WriteMark, ready: &mut Ready) {
+        self.note_durable(mark);
+        self.advance_commit(ready);
+    }
+
+    #[inline]
+    fn note_durable(&mut self, mark: WriteMark) {
         if mark.term > self.term {
             return; // not a mark of this replica
         }
         self.durable_term = self.durable_term.max(mark.term);
         self.log.mark_durable(mark.index, mark.rewrites);
-        self.advance_commit(ready);
     }
 
     /// Advances the commit index, from a leader's quorum count or from a message to a follower.
@@ -565,18 +588,22 @@ impl Raft {
     /// Hands out the entries to store, in place of [`Ready::entries`].
     #[inline]
     pub(crate) fn take_unstored(&mut self) -> Runs {
-        self.log.take_unstored().collect()
+        self.log.take_unstored()
     }
 
     /// Hands out the entries of the appends in [`Ready::messages`], each with the position of its
     /// message.
     #[inline]
-    pub(crate) fn take_attached(&mut self) -> impl Iterator<Item = (usize, Runs)> {
-        (!self.attached.is_empty()).then(|| self.attached.drain(..)).into_iter().flatten()
+    pub(crate) fn take_attached(&mut self, take: impl FnOnce(&[(usize, Runs)])) {
+        take(&self.attached);
+        if !self.attached.is_empty() {
+            self.attached.clear();
+        }
     }
 
     /// Swaps the list that holds the entries of outgoing appends with `empty`, so that replicas can
     /// reuse one allocation. Does nothing while the list is in use.
+    #[inline]
     pub(crate) fn swap_attached(&mut self, empty: &mut OnDemand<Vec<(usize, Runs)>>) {
         if self.attached.is_empty() {
             std::mem::swap(&mut self.attached, empty);
@@ -611,6 +638,7 @@ impl Raft {
     }
 
     /// Returns true if the batch that `ready` describes has entries to store.
+    #[inline]
     pub(super) fn stores_entries(&self, ready: &Ready) -> bool {
         self.log.has_unstored() || !ready.entries.is_empty()
     }
@@ -652,6 +680,12 @@ impl Raft {
         leader.into_iter().chain(members.map(|peer| peer.id))
     }
 
+    /// Returns false if [`Raft::sleeps_with`] is certain to return no node.
+    #[inline]
+    pub(crate) fn has_quiescent_peers(&self) -> bool {
+        self.quiescence.quiescent || self.led_peers().iter().any(|peer| peer.progress.quiescent)
+    }
+
     /// Returns true if events about `node` matter to this replica while it is quiescent.
     #[must_use]
     pub fn depends_on(&self, node: NodeId) -> bool {
@@ -668,7 +702,9 @@ impl Raft {
             Event::Tick { .. } | Event::Durable(_) | Event::Snapshot { .. } | Event::Founding => {
                 false
             }
-            Event::Message { from, message } => self.is_woken_by(*from, message),
+            Event::Message { from, message } => {
+                return self.wake_for_message(*from, message, ready);
+            }
             Event::PeerReachable { node }
             | Event::PeerUnreachable { node }
             | Event::PeerSuspected { node, .. } => self.depends_on(*node),
@@ -699,6 +735,23 @@ impl Raft {
         }
     }
 
+    #[inline]
+    fn wake_for_message(&mut self, from: NodeId, message: &Message, ready: &mut Ready) {
+        let leads = self.role == Role::Leader;
+        if !(leads || self.is_asleep()) || !self.is_woken_by(from, message) {
+            return;
+        }
+        if !leads && Some(from) == self.leader {
+            self.quiescence.wake();
+            self.restart_election_timer(); // the leader is awake already
+        } else if leads {
+            self.wake_leader(ready);
+        } else if self.quiescence.wake() {
+            self.wake_trusting_leader(ready);
+        }
+    }
+
+    #[inline]
     fn is_woken_by(&self, from: NodeId, message: &Message) -> bool {
         match message {
             // The quiesce handshake and late replies must not wake a leader.
@@ -810,6 +863,7 @@ impl Raft {
     /// when commits stall. Uncommitted entries that were evicted before the leader's election do
     /// not count towards that limit.
     #[must_use]
+    #[inline]
     pub fn evictable(&self) -> LogIndex {
         let durable = self.log.durable();
         if self.role == Role::Leader { durable.min(self.log.committed()) } else { durable }
@@ -817,6 +871,7 @@ impl Raft {
 
     /// Returns the index up to which entries are [evictable](Raft::evictable) and no follower needs
     /// them.
+    #[inline]
     pub(crate) fn replicated(&self) -> LogIndex {
         let followers = self.led_peers().iter();
         followers.map(|peer| peer.progress.matched).fold(self.evictable(), LogIndex::min)
@@ -855,20 +910,6 @@ impl Raft {
                 Role::Leader => peer.progress.rest(),
                 _ => peer.progress.free(),
             }
-        }
-    }
-
-    /// Prefetches the heap memory that most steps read.
-    pub(crate) fn prefetch(&self, depth: Depth) {
-        match depth {
-            Depth::OnePointer => {
-                self.log.prefetch();
-                prefetch(&self.peers[..]);
-            }
-            Depth::TwoPointers if self.role == Role::Leader => {
-                self.peers.iter().for_each(|peer| prefetch(&*peer.progress));
-            }
-            _ => {}
         }
     }
 }

@@ -1,9 +1,12 @@
 //! [`EntryRun`]: the unit in which entries are stored, sent and applied.
 
+use std::num::NonZeroU32;
+
 use bytes::Bytes;
+use crc32fast::Hasher;
 use smallvec::SmallVec;
 
-use crate::limits::ENTRY_COST_BYTES;
+use crate::limits::{ENTRY_COST_BYTES, SUMMED_RUN_BYTES_MIN};
 use crate::payloads::{self, PayloadIter, Payloads};
 use crate::raft::message::{Entry, EntryKind, Message};
 use crate::{LogIndex, Term};
@@ -13,12 +16,20 @@ use crate::{LogIndex, Term};
 ///
 /// Each entry keeps its own index, and a run can be split between any two of them. Only
 /// [normal](EntryKind::Normal) entries form runs of more than one.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Eq)]
 pub struct EntryRun {
     /// The first entry. In a run of several entries, its `payload` field holds the packed payloads
     /// of all of them.
     head: Entry,
     count: u32,
+    /// The CRC-32 of the buffer, if it is known.
+    checksum: Option<NonZeroU32>,
+}
+
+impl PartialEq for EntryRun {
+    fn eq(&self, other: &Self) -> bool {
+        self.count == other.count && self.head == other.head
+    }
 }
 
 /// A sequence of consecutive runs. Usually there is one.
@@ -27,7 +38,7 @@ pub(crate) type Runs = SmallVec<[EntryRun; 1]>;
 impl From<Entry> for EntryRun {
     #[inline]
     fn from(head: Entry) -> Self {
-        Self { head, count: 1 }
+        Self { head, count: 1, checksum: None }
     }
 }
 
@@ -42,7 +53,11 @@ impl EntryRun {
     pub fn new(term: Term, first: LogIndex, payloads: Payloads) -> Self {
         let (count, payload) = payloads.into_parts();
         assert!(count > 0, "a run has entries");
-        Self { head: Entry { term, index: first, kind: EntryKind::Normal, payload }, count }
+        Self {
+            head: Entry { term, index: first, kind: EntryKind::Normal, payload },
+            count,
+            checksum: None,
+        }
     }
 
     /// Returns the term of the entries.
@@ -98,6 +113,30 @@ impl EntryRun {
     #[inline]
     pub(crate) fn buffer(&self) -> &Bytes {
         &self.head.payload
+    }
+
+    /// Computes the checksum of a large buffer, so that frames and records need not read it again.
+    #[inline]
+    pub(crate) fn sum(&mut self) {
+        if self.buffer().len() >= SUMMED_RUN_BYTES_MIN {
+            self.checksum = NonZeroU32::new(crc32fast::hash(self.buffer()));
+        }
+    }
+
+    /// Returns the result of [`EntryRun::sum`].
+    #[inline]
+    pub(crate) fn checksum(&self) -> Option<u32> {
+        self.checksum.map(NonZeroU32::get)
+    }
+
+    /// Adds the buffer to a checksum.
+    pub(crate) fn add_to(&self, hasher: &mut Hasher) {
+        match self.checksum() {
+            Some(sum) => {
+                hasher.combine(&Hasher::new_with_initial_len(sum, self.buffer().len() as u64))
+            }
+            None => hasher.update(self.buffer()),
+        }
     }
 
     /// Iterates over the payloads.

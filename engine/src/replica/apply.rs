@@ -33,12 +33,12 @@ impl Empty for VecDeque<EntryRun> {
 impl Replica {
     /// Applies committed entries and answers the requests and reads that waited for them. Returns
     /// true if entries are left for the next turn, because there were too many or they took longer
-    /// than `share` by the clock `now`.
+    /// than `share` from the time `began`, by the clock `now`.
     pub(crate) fn apply(
         &mut self,
         counters: &mut CoreCounters,
         now: impl Fn() -> Duration,
-        share: Duration,
+        (began, share): (Duration, Duration),
     ) -> bool {
         let commit = self.raft.commit();
         if self.restoring || self.halted().is_some() {
@@ -52,15 +52,15 @@ impl Replica {
         let last = commit.min(LogIndex(self.applied.0 + self.limits.entries_per_turn_max));
         let is_in_memory = self.durable.is_none(); // a durable machine gets its entries in jobs
         if self.applied < last && is_in_memory && self.machine.suspended().is_none() {
-            // Each turn applies at least one entry, so a single entry needs no time limit.
-            let is_single = self.applied.next() == last;
-            let mut pace = if is_single { Pace::unlimited() } else { Pace::new(&now, share) };
+            let mut pace = Pace::since(&now, began, share, self.applies_quickly);
             self.apply_until(last, &mut pace, counters);
             sometimes!(apply_paused, pace.is_over());
         }
         self.confirm_reads();
-        self.answer_reads(counters);
-        self.answer_fresh(counters);
+        if self.has_other_requests() {
+            self.answer_reads(counters);
+            self.answer_fresh(counters);
+        }
         sometimes!(entries_left_over, self.applied < commit);
         if !is_in_memory {
             return false;

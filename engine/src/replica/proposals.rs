@@ -273,7 +273,7 @@ impl Replica {
                     Answer::Round(Box::new(round))
                 }
                 Incoming::Read { payload, answer } => {
-                    sometimes!(read_rode);
+                    often!(read_rode);
                     Answer::Read(payload, answer)
                 }
             };

@@ -45,7 +45,7 @@ fn shard(voters: &[NodeId], entries: Vec<Entry>) -> Replica {
 }
 
 fn apply(shard: &mut Replica, counters: &mut CoreCounters) -> bool {
-    shard.apply(counters, || Duration::ZERO, Duration::ZERO)
+    shard.apply(counters, || Duration::ZERO, (Duration::ZERO, Duration::ZERO))
 }
 
 fn elect(shard: &mut Replica, now: Duration) -> Term {
@@ -558,7 +558,7 @@ fn a_slow_state_machine_leaves_the_rest_to_the_next_turn() {
     // entries.
     let looks = std::cell::Cell::new(0);
     let now = || Duration::from_millis(looks.replace(looks.get() + 1));
-    assert!(shard.apply(&mut counters, now, Duration::from_millis(2)));
+    assert!(shard.apply(&mut counters, now, (now(), Duration::from_millis(2))));
     assert_eq!(counters.applied, 4);
     assert!(!apply(&mut shard, &mut counters));
     assert_eq!(counters.applied, 100);

@@ -1,15 +1,14 @@
 //! Makes the event loop's visits to a replica rare and cheap.
 //!
 //! On a core with many active shards, most time goes into cache misses. So a step that changes
-//! nothing for the loop gets no visit, the loop prefetches the replicas that come next, and all
-//! replicas take turns with the same few buffers for Raft's outputs.
+//! nothing for the loop gets no visit, and all replicas take turns with the same few buffers for
+//! Raft's outputs.
 
 use std::time::Duration;
 
 use super::{Buffers, Replica};
 use crate::ShardId;
 use crate::on_demand::OnDemand;
-use crate::prefetch::{Depth, prefetch, prefetch_ends};
 use crate::raft::{Ready, Role, Runs};
 
 /// Empty buffers for the outputs of Raft's steps.
@@ -75,6 +74,18 @@ impl Replica {
             || self.held_change.is_some()
     }
 
+    /// Returns true if Raft reports a change that the event loop must publish or act on.
+    #[inline]
+    pub(crate) fn has_changes(&self) -> bool {
+        let Ready { offered, soft_state, fault, configuration, transfers, .. } = &*self.ready;
+        self.unpublished
+            || offered.is_some()
+            || soft_state.is_some()
+            || fault.is_some()
+            || configuration.is_some()
+            || !transfers.is_empty()
+    }
+
     /// Takes spare buffers for the next steps, unless the replica has some.
     #[inline]
     pub(crate) fn borrow_outputs(&mut self) {
@@ -102,20 +113,5 @@ impl Replica {
             self.raft.swap_attached(&mut attached);
             self.scratch.outputs.borrow_mut().push(Outputs { ready, attached });
         }
-    }
-
-    /// Prefetches the memory that a Raft step and a visit access into the CPU cache.
-    #[inline]
-    pub(crate) fn prefetch_state(&self, depth: Depth) {
-        match depth {
-            Depth::Slot => return prefetch(self),
-            Depth::OnePointer => {
-                prefetch_ends(&self.waiting);
-                self.incoming.iter().take(4).for_each(prefetch);
-            }
-            Depth::TwoPointers => {}
-        }
-        self.raft.prefetch(depth);
-        self.machine.prefetch_state(depth);
     }
 }

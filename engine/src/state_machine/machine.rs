@@ -30,7 +30,6 @@ use crate::digests::Digest;
 use crate::hook::{HookCall, HookTimes, LeaderHook};
 use crate::layer::Layer;
 use crate::limits::{PANIC_TEXT_BYTES_MAX, REPLY_SCRATCH_BYTES, SESSION_RUN_ENTRIES_MAX};
-use crate::prefetch::{Depth, prefetch, prefetch_start};
 use crate::state_machine::ChunkSink;
 use crate::state_machine::findings::{Digests, Findings, Skips};
 use crate::state_machine::replies::RunReplies;
@@ -167,19 +166,6 @@ impl Machine {
     /// Returns the state machine's layers, outermost first.
     pub(crate) fn layers(&self) -> &[Layer] {
         &self.0.layers
-    }
-
-    /// Prefetches this wrapper and the state machine's own struct into the CPU cache.
-    pub(crate) fn prefetch_state(&self, depth: Depth) {
-        match depth {
-            Depth::Slot => {}
-            Depth::OnePointer => prefetch(&*self.0),
-            Depth::TwoPointers => {
-                if let Ok(code) = self.0.code.try_borrow() {
-                    prefetch_start(&**code);
-                }
-            }
-        }
     }
 
     /// Returns the reason why the state machine stopped, if it did.

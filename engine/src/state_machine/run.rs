@@ -214,9 +214,24 @@ impl<'a> Pace<'a> {
 
     /// Creates a time limit that admits entries until `share` has elapsed.
     pub(crate) fn new(clock: &'a dyn Fn() -> Duration, share: Duration) -> Self {
+        Self::since(clock, clock(), share, false)
+    }
+
+    /// Like [`Pace::new`], from the time `began`. For a machine that `is_quick`, the clock is first
+    /// read after [`ENTRIES_PER_LOOK`] entries.
+    #[inline]
+    pub(crate) fn since(
+        clock: &'a dyn Fn() -> Duration,
+        began: Duration,
+        share: Duration,
+        is_quick: bool,
+    ) -> Self {
         let allows_prefetch = share >= crate::limits::PREFETCH_SHARE_MIN;
-        let limit = Some((clock, clock().saturating_add(share)));
-        Self { limit, check_at: 1, allows_prefetch, ..Self::unlimited() }
+        let (limit, check_at) = (
+            Some((clock, began.saturating_add(share))),
+            if is_quick { ENTRIES_PER_LOOK } else { 1 },
+        );
+        Self { limit, check_at, allows_prefetch, ..Self::unlimited() }
     }
 
     /// Takes over the entry count and timeout state from `copy`, a copy of `self` that was used in

@@ -13,6 +13,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::poll_fn;
+use std::ops::Range;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -27,13 +28,16 @@ use crate::limits::{
     DIRECT_RECEIVE_BYTES_MIN, DIRECT_RECEIVE_STEP_BYTES, LINK_RESERVE_BYTES, Limits,
     MACHINE_NOTES_PER_FRAME_MAX, MACHINE_NOTES_QUEUED_MAX, MACHINE_NOTES_RESERVE_BYTES,
 };
-use crate::raft::{EntryRun, Envelope, Message};
+use crate::raft::{EntryRun, Envelope, Message, Runs, cost_of};
+use crate::recycler::Recycler;
 use crate::signal::Signal;
+use crate::transport::acks::{Expected, Outstanding};
 use crate::transport::cluster::Cluster;
 use crate::transport::members::MemberTable;
 use crate::transport::wire::{
-    AnyFrame, CANDIDACY_SINCE, EncodeError, Frame, FrameDecoder, HEADER_BYTES, LEADERS_SINCE,
-    LeaderAnnouncement, LeaderReport, Leadership, NodeHeartbeat, NodeHeartbeatFrame, Note, OutBuf,
+    ACKS_SINCE, AnyFrame, CANDIDACY_SINCE, EncodeError, Frame, FrameDecoder, HEADER_BYTES, Item,
+    LEADERS_SINCE, LeaderAnnouncement, LeaderReport, Leadership, NodeHeartbeat, NodeHeartbeatFrame,
+    Note, OutBuf,
 };
 use crate::versions::Marker;
 use crate::{CoreId, NodeId, ShardId};
@@ -60,8 +64,44 @@ pub(crate) enum PeerEvent {
     Disconnected(Rc<PeerConnection>),
     /// [`PeerConnection::notes_in`] is no longer empty.
     Notes(Rc<PeerConnection>),
-    /// A Raft message arrived on the connection.
-    Message { connection: Rc<PeerConnection>, shard: ShardId, envelope: Envelope },
+    /// A frame with Raft messages arrived.
+    Messages(Messages),
+}
+
+/// The messages of one frame that the event loop has yet to handle.
+#[derive(Debug)]
+pub(crate) struct Messages {
+    pub(crate) connection: Rc<PeerConnection>,
+    pub(crate) items: std::vec::IntoIter<Item>,
+    /// The rest of a shared acknowledgement, which precedes `items`.
+    acknowledged: Range<u64>,
+    /// The size of the frame's entries, including per-entry overhead.
+    pub(crate) bytes: usize,
+}
+
+impl Messages {
+    /// Takes the next message, and its number if it is a numbered append. A shared acknowledgement
+    /// yields the replies that it stands for.
+    #[inline]
+    pub(crate) fn next(&mut self) -> Option<(ShardId, Envelope, Option<u64>)> {
+        loop {
+            if !self.acknowledged.is_empty()
+                && let Some((shard, expected)) =
+                    self.connection.outstanding.borrow_mut().expand(&mut self.acknowledged)
+            {
+                let message = Message::AppendReply(expected.reply());
+                return Some((shard, Envelope { message, runs: Runs::new() }, None));
+            }
+            match self.items.next()? {
+                Item::Message(shard, envelope, number) => return Some((shard, envelope, number)),
+                Item::Ack(numbers) => self.acknowledged = numbers,
+            }
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.items.len() == 0 && self.acknowledged.is_empty()
+    }
 }
 
 /// A sink for connection events.
@@ -106,6 +146,9 @@ pub(crate) struct PeerConnection {
     pub(crate) protocol: u8,
     out: RefCell<OutBuf>,
     out_bytes_max: usize,
+    /// The appends that the peer may acknowledge by their numbers.
+    outstanding: RefCell<Outstanding>,
+    receive_buffers: RefCell<Recycler>,
     work: Signal,
     closed: Cell<bool>,
     /// Set together with `closed`, to interrupt a write that is blocked on the peer.
@@ -139,7 +182,7 @@ impl PeerConnection {
     pub(crate) fn new(
         peer: PeerCore,
         (instance, protocol): (u128, u8),
-        now: Duration,
+        (now, random): (Duration, u64),
         out_bytes_max: usize,
     ) -> Self {
         Self {
@@ -148,6 +191,8 @@ impl PeerConnection {
             protocol,
             out: RefCell::new(OutBuf::speaking(protocol)),
             out_bytes_max,
+            outstanding: RefCell::new(Outstanding::new(random)),
+            receive_buffers: RefCell::default(),
             work: Signal::default(),
             closed: Cell::new(false),
             cut: Signal::default(),
@@ -166,9 +211,7 @@ impl PeerConnection {
     /// Queues a shard's message. Returns `false` if the message was dropped, for example because
     /// the buffer is full. Messages with entries are dropped first.
     pub(crate) fn send(&self, shard: ShardId, message: &Message, runs: &[EntryRun]) -> bool {
-        let reserve = if runs.is_empty() { LINK_RESERVE_BYTES } else { 0 };
-        if self.closed.get() || self.buffered() > self.out_bytes_max.saturating_add(reserve) {
-            sometimes!(link_buffer_full, !self.closed.get());
+        if !self.has_room(if runs.is_empty() { LINK_RESERVE_BYTES } else { 0 }) {
             return false;
         }
         if let Message::Vote(vote) = message
@@ -178,13 +221,32 @@ impl PeerConnection {
             return true; // this peer would ignore the candidacy; the request is repeated later
         }
         let mut out = self.out.borrow_mut();
-        match out.push_with_runs(shard, message, runs) {
+        let reply = Expected::of(message, runs).filter(|_| self.protocol >= ACKS_SINCE);
+        let number = reply.and_then(|reply| self.outstanding.borrow_mut().number(shard, reply));
+        match out.push_numbered(shard, message, runs, number) {
             Ok(()) => true,
             Err(error) => {
                 tracing::error!(peer = %self.peer, %shard, "message not sent: {error}");
                 false
             }
         }
+    }
+
+    /// Acknowledges the appends with these numbers. Returns `false` if the buffer is full.
+    pub(crate) fn send_ack(&self, numbers: Range<u64>) -> bool {
+        let has_room = self.has_room(LINK_RESERVE_BYTES);
+        if has_room {
+            often!(ack_shared);
+            self.out.borrow_mut().push_ack(numbers);
+        }
+        has_room
+    }
+
+    #[inline]
+    fn has_room(&self, reserve: usize) -> bool {
+        let is_full = self.buffered() > self.out_bytes_max.saturating_add(reserve);
+        sometimes!(link_buffer_full, is_full && !self.closed.get());
+        !is_full && !self.closed.get()
     }
 
     /// Queues the member table. Returns `false` if the buffer is full.
@@ -249,9 +311,11 @@ impl PeerConnection {
         }
     }
 
-    /// Frees the excess capacity of the send buffer if it grew large and is now empty.
+    /// Frees the memory that is no longer needed. Called on every tick.
     pub(crate) fn give_back(&self) {
         self.out.borrow_mut().give_back();
+        self.receive_buffers.borrow_mut().release_if_idle();
+        self.outstanding.borrow_mut().tick();
     }
 
     /// Returns the number of bytes waiting to be sent.
@@ -368,7 +432,8 @@ async fn receive<E: Env>(
         if buf.capacity() - buf.len() < missing {
             // Allocate a new receive buffer only when the old one is nearly full, because the old
             // one stays allocated as long as any entry points into it.
-            buf.reserve(missing.max(own.limits.receive_chunk_bytes));
+            let bytes = (buf.len() + missing).max(own.limits.receive_chunk_bytes);
+            connection.receive_buffers.borrow_mut().renew(&mut buf, bytes);
         }
         match reader.read(&mut buf).await {
             Ok(0) => {
@@ -410,9 +475,7 @@ async fn accept(
     let frame = match frame {
         AnyFrame::Basic(frame) => frame,
         AnyFrame::Bundle(bundle) => {
-            for (shard, envelope) in bundle.0 {
-                queue(own, connection, shard, envelope).await;
-            }
+            queue(own, connection, bundle.0).await;
             return None;
         }
         AnyFrame::MachineNotes(notes) => {
@@ -444,7 +507,9 @@ async fn accept(
         }
     };
     match frame {
-        Frame::Raft { shard, message } => queue(own, connection, shard, message.into()).await,
+        Frame::Raft { shard, message } => {
+            queue(own, connection, vec![Item::Message(shard, message.into(), None)]).await
+        }
         Frame::Members(list) => {
             if !own.cluster.hear_members(connection.peer.node, connection.protocol, list) {
                 return Some("too many membership events are queued".to_owned());
@@ -465,16 +530,14 @@ async fn accept(
     None
 }
 
-/// Passes a message to the event loop. Waits while the queue is full, so that TCP applies
+/// Passes a frame to the event loop. Waits while the queue is full, so that TCP applies
 /// backpressure.
-async fn queue(
-    own: &Endpoint,
-    connection: &Rc<PeerConnection>,
-    shard: ShardId,
-    envelope: Envelope,
-) {
+async fn queue(own: &Endpoint, connection: &Rc<PeerConnection>, items: Vec<Item>) {
+    let cost = |item: &Item| if let Item::Message(_, it, _) = item { cost_of(&it.runs) } else { 0 };
+    let (bytes, connection) = (items.iter().map(cost).sum(), connection.clone());
     poll_fn(|cx| own.inbound.poll_room(cx)).await;
-    own.inbound.put(PeerEvent::Message { connection: connection.clone(), shard, envelope });
+    let messages = Messages { connection, items: items.into_iter(), acknowledged: 0..0, bytes };
+    own.inbound.put(PeerEvent::Messages(messages));
 }
 
 /// Records whether the peer is low on space. The flag flaps on a nearly full disk, so only the
@@ -544,7 +607,12 @@ mod tests {
 
     fn connection() -> PeerConnection {
         let peer = PeerCore { node: NodeId(2), core: CoreId(0) };
-        PeerConnection::new(peer, (1, crate::wire::VERSION), Duration::ZERO, LINK_BUFFER_BYTES_MAX)
+        PeerConnection::new(
+            peer,
+            (1, crate::wire::VERSION),
+            (Duration::ZERO, 0),
+            LINK_BUFFER_BYTES_MAX,
+        )
     }
 
     /// Closing must interrupt a blocked writer, or the connection would linger until TCP times out.

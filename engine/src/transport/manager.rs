@@ -484,7 +484,8 @@ impl ConnectionManager {
         let peer = PeerCore { node: hello.node, core: hello.core };
         let out_bytes_max = self.endpoint.limits.link_buffer_bytes_max;
         let spoken = (hello.instance, hello.protocol);
-        let connection = Rc::new(PeerConnection::new(peer, spoken, env.now(), out_bytes_max));
+        let connection =
+            Rc::new(PeerConnection::new(peer, spoken, (env.now(), env.random()), out_bytes_max));
         if hello.protocol < self.version_min() {
             return; // the floor was raised during the handshake
         }

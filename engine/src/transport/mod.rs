@@ -5,6 +5,7 @@
 //! holds one core's view of members and leaders. [`members`] defines the member table, and the
 //! `membership_queue` carries changes to the thread that maintains it.
 
+pub(crate) mod acks;
 pub(crate) mod cluster;
 pub(crate) mod connection;
 pub(crate) mod detector;

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::collections::BTreeMap;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -31,6 +33,7 @@ fn unneeded_entries_leave_in_order_down_to_a_tail() {
         memory.next_unneeded(durable, done).map(|gone| (gone.shard, gone.up_to.0))
     };
     assert_eq!(next(Lsn(9), 9), None, "not durable");
+    assert_eq!(next(FAR, 1), Some((A, 1)));
     assert_eq!(next(FAR, 1), None, "A needs one, and B does not overtake it");
     assert_eq!([next(FAR, 2), next(FAR, 2)], [Some((A, 2)), Some((B, 1))]);
     assert_eq!(next(FAR, 9), None, "the tail stays");
@@ -71,7 +74,7 @@ fn a_group_that_was_cut_evicts_only_what_is_left_of_it() {
     assert_eq!(evictions(&mut memory, Lsn(10)), [(1, 2)]);
     memory.reset(A);
     assert_eq!(evictions(&mut memory, FAR), []);
-    assert_eq!((memory.bytes(), memory.order.len(), memory.shards.iter().count()), (0, 0, 0));
+    assert_eq!((memory.bytes(), memory.order.front, memory.shards.len()), (0, NONE, 0));
 }
 
 #[test]
@@ -98,7 +101,7 @@ fn small_groups_of_one_shard_join() {
     for index in 1..=10_000 {
         memory.admit(A, LogIndex(index), [100], Lsn(index));
     }
-    assert!(memory.order.len() <= 16, "{}", memory.order.len());
+    assert_eq!(evictions(&mut memory.clone(), FAR).len(), 16);
     memory.admit(B, LogIndex(1), [100], Lsn(10_001));
     memory.admit(A, LogIndex(10_001), [100], Lsn(10_002));
     assert_eq!(evictions(&mut memory, FAR).last(), Some(&(1, 10_001)));

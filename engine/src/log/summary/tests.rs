@@ -60,7 +60,8 @@ fn collect(summaries: &mut Summaries, stretch: u64, index: u64) {
     // Use distinct terms so that the entries do not merge into one run.
     let run = Run::new(LogIndex(index), LogIndex(index), Term(index), place, 100);
     let item = Item::Run { shard: ShardId(1), run, kept: false };
-    summaries.collect(Stretch(Lsn(stretch)), item);
+    let mut last = LastItem(summaries.parts.back().map(|part| part.items.len() as u32 - 1));
+    summaries.collect(Stretch(Lsn(stretch)), item, &mut last);
 }
 
 #[test]

@@ -296,10 +296,7 @@ pub(crate) fn decode(version: u8, kind: Kind, mut body: Bytes) -> Result<Option<
             let (term, id) = (begun_term(b)?, get_u64(b)?);
             Message::ReadIndex(ReadIndex::new(term, id, decode_voting_status(b)?))
         }
-        Kind::ReadIndexReply => {
-            let (term, id) = (begun_term(b)?, get_u64(b)?);
-            Message::ReadIndexReply(ReadIndexReply { term, id, committed: decode_mark(b)? })
-        }
+        Kind::ReadIndexReply => Message::ReadIndexReply(decode_read_reply(b)?),
     };
     finish(&body)?;
     if message.term().0 > TERM_MAX {
@@ -324,7 +321,7 @@ fn decode_question(body: &mut Bytes) -> Result<(Term, LogIndex, Term), Problem> 
     Ok((begun_term(body)?, LogIndex(get_u64(body)?), Term(get_u64(body)?)))
 }
 
-fn decode_mark(body: &mut Bytes) -> Result<CommitMark, Problem> {
+fn decode_mark(body: &mut impl Buf) -> Result<CommitMark, Problem> {
     Ok(CommitMark { index: LogIndex(get_u64(body)?), term: Term(get_u64(body)?) })
 }
 
@@ -422,6 +419,11 @@ pub(super) fn decode_append_reply(body: &mut impl Buf) -> Result<AppendReply, Pr
         Err(_) => return Err(Problem::SHORT),
     };
     Ok(AppendReply::new(term, outcome, decode_voting_status(body)?))
+}
+
+pub(super) fn decode_read_reply(body: &mut impl Buf) -> Result<ReadIndexReply, Problem> {
+    let (term, id) = (begun_term(body)?, get_u64(body)?);
+    Ok(ReadIndexReply { term, id, committed: decode_mark(body)? })
 }
 
 fn decode_voting_status(body: &mut impl Buf) -> Result<VotingStatus, Problem> {

@@ -5,15 +5,19 @@
 //! message = type u8 | shard u32 | body            a body is that of the frame of the same type, except:
 //! append  = term | previous index | previous term | commit | runs u32 | line ... | buffer ...
 //! line    = term u64 | entry kind u8 | entries u32 | bytes u32
+//! numbers = 12 | 0 u32 | first u64                the later appends with entries in this bundle are numbered
+//! ack     = 13 | count u32 | first u64            stands for the replies to these appends; see `acks.rs`
 //! ```
 //!
 //! The buffer of a single-entry run is its payload. The buffer of a longer run holds its
 //! [packed](crate::payloads) payloads. The receiver checks the lengths and appends the buffer to
 //! its log unchanged.
 
+use std::ops::Range;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::limits::{PAYLOAD_BYTES_MAX, RUN_COST_BYTES_MAX, TERM_MAX};
+use crate::limits::{PAYLOAD_BYTES_MAX, RUN_COST_BYTES_MAX, SUMMED_RUN_BYTES_MIN, TERM_MAX};
 use crate::payloads::Payloads;
 use crate::raft::{Append, EntryKind, EntryRun, Envelope, Message, Runs};
 use crate::transport::wire::body::{self, Problem, begun_term, get_u8, get_u32, get_u64};
@@ -23,61 +27,157 @@ use crate::{LogIndex, ShardId, Term};
 /// The first protocol version with bundles: frames that carry the messages of many shards.
 pub(crate) const BUNDLES_SINCE: u8 = 7;
 
+/// The first protocol version with shared acknowledgements, and with read index replies in bundles.
+pub(crate) const ACKS_SINCE: u8 = 8;
+
+pub(super) const NUMBERS: u8 = 12;
+pub(super) const ACK: u8 = 13;
+pub(super) const RANGE_BYTES: usize = 13;
+
 const MESSAGE_HEAD_BYTES: usize = 5;
 const APPEND_HEAD_BYTES: usize = MESSAGE_HEAD_BYTES + 36;
 const LINE_BYTES: usize = 17;
 
 /// Raft messages of any number of shards that arrived in one frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Bundle(pub(crate) Vec<(ShardId, Envelope)>);
+pub struct Bundle(pub(crate) Vec<Item>);
+
+/// A part of a bundle.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Item {
+    /// A message, and its number if it is a numbered append.
+    Message(ShardId, Envelope, Option<u64>),
+    /// The numbers of acknowledged appends.
+    Ack(Range<u64>),
+}
 
 impl Bundle {
-    /// Returns the messages in order, with the entries of appends unpacked.
+    /// Returns the messages in order, with the entries of appends unpacked. Shared acknowledgements are
+    /// left out, because only their connection can expand them.
     pub fn into_messages(self) -> impl Iterator<Item = (ShardId, Message)> {
-        self.0.into_iter().map(|(shard, Envelope { mut message, runs })| {
+        self.into_numbered().map(|(shard, message, _)| (shard, message))
+    }
+
+    /// Like [`into_messages`](Self::into_messages), with the numbers of appends.
+    #[doc(hidden)]
+    pub fn into_numbered(self) -> impl Iterator<Item = (ShardId, Message, Option<u64>)> {
+        self.0.into_iter().filter_map(|item| {
+            let Item::Message(shard, Envelope { mut message, runs }, number) = item else {
+                return None;
+            };
             message.attach(&runs);
-            (shard, message)
+            Some((shard, message, number))
         })
     }
 
-    pub(super) fn decode(frame: &Bytes) -> Result<Self, Problem> {
-        let (mut messages, rest) = (Vec::new(), &mut &frame[..]);
+    /// Returns the numbers of the appends that the bundle acknowledges.
+    #[doc(hidden)]
+    pub fn acknowledged(&self) -> impl Iterator<Item = Range<u64>> {
+        self.0
+            .iter()
+            .filter_map(|item| if let Item::Ack(it) = item { Some(it.clone()) } else { None })
+    }
+
+    pub(super) fn decode(version: u8, frame: &Bytes) -> Result<Self, Problem> {
+        let (mut items, rest) =
+            (Vec::with_capacity((frame.len() / 256).clamp(1, 32)), &mut &frame[..]);
+        let mut numbers = 0..0;
         loop {
-            let (kind, shard) = (get_u8(rest)?, ShardId(get_u32(rest)?));
-            let mut runs = Runs::new();
-            let message = match Kind::from_number(kind, BUNDLES_SINCE) {
-                Some(Kind::Append) => Message::Append(decode_append(frame, rest, &mut runs)?),
-                Some(Kind::AppendReply) => Message::AppendReply(body::decode_append_reply(rest)?),
-                Some(Kind::Heartbeat) => Message::Heartbeat(body::decode_heartbeat(rest)?),
-                Some(Kind::HeartbeatReply) => {
-                    Message::HeartbeatReply(body::decode_heartbeat_reply(rest)?)
+            match (get_u8(rest)?, get_u32(rest)?) {
+                (NUMBERS, 0) if version >= ACKS_SINCE => numbers = get_u64(rest)?..u64::MAX,
+                (ACK, count) if version >= ACKS_SINCE => {
+                    let first = get_u64(rest)?;
+                    items.push(Item::Ack(first..first.saturating_add(count.into())));
                 }
-                _ => return Err(Problem("this type of message is not sent in bundles")),
-            };
-            if message.term().0 > TERM_MAX {
-                return Err(Problem::TERM);
+                (kind, shard) => {
+                    let mut runs = Runs::new();
+                    let message = decode_message(version, kind, frame, rest, &mut runs)?;
+                    if message.term().0 > TERM_MAX {
+                        return Err(Problem::TERM);
+                    }
+                    let number = if runs.is_empty() { None } else { numbers.next() };
+                    items.push(Item::Message(ShardId(shard), Envelope { message, runs }, number));
+                }
             }
-            messages.push((shard, Envelope { message, runs }));
             if rest.is_empty() {
-                return Ok(Self(messages));
+                return Ok(Self(items));
             }
         }
     }
+
+    /// Returns the checksum of the `frame` that this bundle was decoded from. A sender ends a bundle with
+    /// its large runs, which keep their own checksums for the log.
+    pub(super) fn checksum(&mut self, frame: &[u8]) -> u32 {
+        let runs = match self.0.last_mut() {
+            Some(Item::Message(_, last, _)) if frame.len() > SUMMED_RUN_BYTES_MIN => {
+                &mut last.runs[..]
+            }
+            _ => &mut [],
+        };
+        if runs.last().is_none_or(|run| run.buffer().as_ptr_range().end != frame.as_ptr_range().end)
+        {
+            return crc32fast::hash(frame);
+        }
+        let mut hasher = crc32fast::Hasher::new();
+        hasher.update(
+            &frame[..frame.len() - runs.iter().map(|run| run.buffer().len()).sum::<usize>()],
+        );
+        for run in runs {
+            run.sum();
+            run.add_to(&mut hasher);
+        }
+        hasher.finalize()
+    }
+}
+
+#[inline]
+fn decode_message(
+    version: u8,
+    kind: u8,
+    frame: &Bytes,
+    rest: &mut &[u8],
+    runs: &mut Runs,
+) -> Result<Message, Problem> {
+    Ok(match Kind::from_number(kind, version) {
+        Some(Kind::Append) => Message::Append(decode_append(frame, rest, runs)?),
+        Some(Kind::AppendReply) => Message::AppendReply(body::decode_append_reply(rest)?),
+        Some(Kind::Heartbeat) => Message::Heartbeat(body::decode_heartbeat(rest)?),
+        Some(Kind::HeartbeatReply) => Message::HeartbeatReply(body::decode_heartbeat_reply(rest)?),
+        Some(Kind::ReadIndexReply) if version >= ACKS_SINCE => {
+            Message::ReadIndexReply(body::decode_read_reply(rest)?)
+        }
+        _ => return Err(Problem("this type of message is not sent in bundles")),
+    })
 }
 
 /// Returns true for the frequent messages, which are sent in bundles.
-pub(super) fn carries(message: &Message) -> bool {
-    use Message::{Append, AppendReply, Heartbeat, HeartbeatReply};
-    matches!(message, Append(_) | AppendReply(_) | Heartbeat(_) | HeartbeatReply(_))
+#[inline]
+pub(super) fn carries(version: u8, message: &Message) -> bool {
+    use Message::{Append, AppendReply, Heartbeat, HeartbeatReply, ReadIndexReply};
+    match message {
+        Append(_) | AppendReply(_) | Heartbeat(_) | HeartbeatReply(_) => version >= BUNDLES_SINCE,
+        ReadIndexReply(_) => version >= ACKS_SINCE,
+        _ => false,
+    }
+}
+
+/// Encodes an item of type [`NUMBERS`] or [`ACK`].
+pub(super) fn encode_range(kind: u8, numbers: &Range<u64>) -> [u8; RANGE_BYTES] {
+    let mut item = [kind; RANGE_BYTES];
+    item[1..5].copy_from_slice(&((numbers.end - numbers.start) as u32).to_le_bytes());
+    item[5..].copy_from_slice(&numbers.start.to_le_bytes());
+    item
 }
 
 /// Returns the encoded size of an append of `runs` in a bundle.
+#[inline]
 pub(super) fn append_bytes(runs: &[EntryRun]) -> usize {
     APPEND_HEAD_BYTES + runs.iter().map(|run| LINE_BYTES + run.buffer().len()).sum::<usize>()
 }
 
 /// Writes a message except for the payload buffers of its entries, which the caller adds
 /// afterwards.
+#[inline]
 pub(super) fn encode_head(
     shard: ShardId,
     message: &Message,

@@ -151,14 +151,19 @@ impl FrameDecoder {
     fn finish(&mut self, header: Header, body: Bytes) -> Result<AnyFrame, WireError> {
         self.header = None;
         self.floor = header.floor;
-        let computed = crc32fast::hash(&body);
         let Header { version, kind, shard, .. } = header;
+        let mut memory_room = self.memory_room;
+        let mut frame = decode_body(version, kind, shard, body.clone(), &mut memory_room);
+        let computed = match &mut frame {
+            Ok(AnyFrame::Bundle(bundle)) => bundle.checksum(&body),
+            _ => crc32fast::hash(&body),
+        };
         if computed != header.body_checksum {
             let found = header.body_checksum;
             return Err(WireError::BodyChecksum { kind: kind as u8, shard, found, computed });
         }
-        decode_body(version, kind, shard, body, &mut self.memory_room)
-            .map_err(|Problem(problem)| WireError::Malformed { kind: kind as u8, shard, problem })
+        self.memory_room = memory_room;
+        frame.map_err(|Problem(problem)| WireError::Malformed { kind: kind as u8, shard, problem })
     }
 
     /// Returns the sender's protocol version, once a frame has arrived.
@@ -237,7 +242,7 @@ fn decode_body(
             return LeaderAnnouncement::decode(body).map(AnyFrame::LeaderAnnouncement);
         }
         Kind::MachineNotes => return machines::decode(body).map(AnyFrame::MachineNotes),
-        Kind::Bundle => return Bundle::decode(&body).map(AnyFrame::Bundle),
+        Kind::Bundle => return Bundle::decode(version, &body).map(AnyFrame::Bundle),
         _ => match body::decode(version, kind, body)? {
             Some(message) => Ok(Frame::Raft { shard, message }),
             None => Err(Problem("not a Raft message")),

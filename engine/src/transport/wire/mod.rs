@@ -43,6 +43,7 @@ pub use announcement::LeaderAnnouncement;
 pub(crate) use announcement::Leadership;
 pub(crate) use body::CANDIDACY_SINCE;
 pub use bundle::Bundle;
+pub(crate) use bundle::{ACKS_SINCE, Item};
 pub use decoder::{AnyFrame, Frame, FrameDecoder, NodeHeartbeatFrame};
 pub use error::{EncodeError, WireError};
 pub use header::{HEADER_BYTES, VERSION, VERSION_MIN};

@@ -1,15 +1,18 @@
 //! Encodes outgoing frames. Small frames are coalesced into one buffer, and large payloads are
 //! included by reference.
 
+use std::ops::Range;
+
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::identity::ClusterIdentity;
-use crate::limits::{BUNDLE_BYTES_MAX, GATHER_BYTES_MIN, OUT_BYTES_KEPT};
+use crate::limits::{BUNDLE_BYTES_MAX, GATHER_BYTES_MIN, OUT_BYTES_KEPT, RECEIVE_CHUNK_BYTES};
 use crate::raft::{Append, EntryRun, Message};
+use crate::recycler::Recycler;
 use crate::transport::members::{Floor, MemberRecord, UpgradeStage};
 use crate::transport::wire::announcement::LeaderAnnouncement;
 use crate::transport::wire::body::{append_bytes, encode_fixed, kind_of};
-use crate::transport::wire::bundle::{self, BUNDLES_SINCE};
+use crate::transport::wire::bundle::{self, RANGE_BYTES};
 use crate::transport::wire::error::EncodeError;
 use crate::transport::wire::header::{HEADER_BYTES, Header, Kind, VERSION, VERSION_MIN};
 use crate::transport::wire::heartbeat::NodeHeartbeat;
@@ -34,6 +37,11 @@ pub struct OutBuf {
     /// The position in `tail` of a bundle that can accept more messages. Its header is not written
     /// yet.
     open_bundle: Option<usize>,
+    /// The number that the receiver would give to the next append in the open bundle.
+    next_number: Option<u64>,
+    /// The numbers that follow `tail` in the open bundle as one acknowledgement.
+    acknowledged: Range<u64>,
+    recycler: Recycler,
     bytes: usize,
 }
 
@@ -61,6 +69,9 @@ impl OutBuf {
             pieces: Vec::new(),
             tail: BytesMut::new(),
             open_bundle: None,
+            next_number: None,
+            acknowledged: 0..0,
+            recycler: Recycler::default(),
             bytes: 0,
         }
     }
@@ -90,7 +101,10 @@ impl OutBuf {
 
     /// Frees the excess capacity of a buffer that grew large and is now empty.
     pub(crate) fn give_back(&mut self) {
-        if self.is_empty() && self.tail.capacity() > OUT_BYTES_KEPT {
+        if self.recycler.release_if_idle()
+            && self.is_empty()
+            && self.tail.capacity() > OUT_BYTES_KEPT
+        {
             self.tail = BytesMut::new();
         }
     }
@@ -258,18 +272,45 @@ impl OutBuf {
         message: &Message,
         runs: &[EntryRun],
     ) -> Result<(), EncodeError> {
-        if self.version < BUNDLES_SINCE || !bundle::carries(message) {
+        self.push_numbered(shard, message, runs, None)
+    }
+
+    /// Like [`OutBuf::push_with_runs`]. An append with entries may have a `number`, by which the
+    /// receiver can acknowledge it.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`OutBuf::push_message`].
+    #[doc(hidden)]
+    pub fn push_numbered(
+        &mut self,
+        shard: ShardId,
+        message: &Message,
+        runs: &[EntryRun],
+        number: Option<u64>,
+    ) -> Result<(), EncodeError> {
+        if !bundle::carries(self.version, message) {
             let mut message = message.clone();
             message.attach(runs);
             return self.push_message(shard, &message);
         }
-        check_length(Kind::Bundle, BUNDLE_BYTES_MAX + bundle::append_bytes(runs))?;
-        let start = self.open_bundle.unwrap_or_else(|| {
-            self.bytes += HEADER_BYTES;
-            self.begin()
-        });
-        self.open_bundle = Some(start);
-        let before = self.tail.len();
+        check_length(
+            Kind::Bundle,
+            BUNDLE_BYTES_MAX + 2 * RANGE_BYTES + bundle::append_bytes(runs),
+        )?;
+        let renumbers = !runs.is_empty() && number != self.next_number;
+        if renumbers && number.is_none() {
+            self.close_bundle(&[]);
+        }
+        self.end_ack();
+        let (start, before) = (self.open_bundle(), self.tail.len());
+        if let Some(number) = number.filter(|_| !runs.is_empty()) {
+            if renumbers {
+                self.tail
+                    .extend_from_slice(&bundle::encode_range(bundle::NUMBERS, &(number..number)));
+            }
+            self.next_number = Some(number.saturating_add(1));
+        }
         bundle::encode_head(shard, message, runs, &mut self.tail);
         let is_copied = runs.iter().all(|run| run.buffer().len() < GATHER_BYTES_MIN);
         if is_copied {
@@ -282,15 +323,64 @@ impl OutBuf {
         Ok(())
     }
 
+    /// Acknowledges the appends with these numbers, of which there must be fewer than 2^32.
+    #[doc(hidden)]
+    pub fn push_ack(&mut self, numbers: Range<u64>) {
+        if numbers.is_empty() {
+            return;
+        }
+        let continues = !self.acknowledged.is_empty()
+            && self.acknowledged.end == numbers.start
+            && numbers.end - self.acknowledged.start <= u32::MAX.into();
+        if !continues {
+            self.end_ack();
+            if self.open_bundle.is_some_and(|start| self.tail.len() - start >= BUNDLE_BYTES_MAX) {
+                self.close_bundle(&[]);
+            }
+            self.open_bundle();
+            self.acknowledged.start = numbers.start;
+            self.bytes += RANGE_BYTES;
+        }
+        self.acknowledged.end = numbers.end;
+    }
+
+    #[inline]
+    fn end_ack(&mut self) {
+        if !self.acknowledged.is_empty() {
+            let numbers = std::mem::take(&mut self.acknowledged);
+            self.tail.extend_from_slice(&bundle::encode_range(bundle::ACK, &numbers));
+        }
+    }
+
+    /// Returns the position of the open bundle, which it starts if necessary.
+    #[inline]
+    fn open_bundle(&mut self) -> usize {
+        if let Some(start) = self.open_bundle {
+            return start;
+        }
+        // Only a busy connection gets large buffers.
+        if self.tail.len() >= BUNDLE_BYTES_MAX
+            && self.tail.capacity() - self.tail.len() < BUNDLE_BYTES_MAX + GATHER_BYTES_MIN
+        {
+            self.cut();
+            self.recycler.renew(&mut self.tail, RECEIVE_CHUNK_BYTES);
+        }
+        self.bytes += HEADER_BYTES;
+        let start = self.begin();
+        *self.open_bundle.insert(start)
+    }
+
     /// Completes the bundle frame that is being built, if there is one, and appends the payload
     /// buffers of `runs` to it.
     fn close_bundle(&mut self, runs: &[EntryRun]) {
         let Some(start) = self.open_bundle.take() else { return };
+        self.end_ack();
+        self.next_number = None;
         let body = &self.tail[start + HEADER_BYTES..];
         let buffers: usize = runs.iter().map(|run| run.buffer().len()).sum();
         let mut checksum = crc32fast::Hasher::new();
         checksum.update(body);
-        runs.iter().for_each(|run| checksum.update(run.buffer()));
+        runs.iter().for_each(|run| run.add_to(&mut checksum));
         // Write the header first, because adding a large payload by reference makes all earlier
         // bytes immutable.
         self.put_header(start, Kind::Bundle, ShardId(0), body.len() + buffers, checksum.finalize());
