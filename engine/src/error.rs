@@ -63,7 +63,7 @@ pub enum ProposeError {
         in_log: bool,
     },
     /// The node is stopping; the proposal was not accepted.
-    #[error("{}", crate::origin::shutting_down())]
+    #[error("{}", crate::task::origin::shutting_down())]
     ShuttingDown,
     /// There is no such shard on this core or node.
     #[error("there is no shard {0} here")]
@@ -105,7 +105,7 @@ pub enum QueryError {
         reason: String,
     },
     /// The node is stopping.
-    #[error("{}", crate::origin::shutting_down())]
+    #[error("{}", crate::task::origin::shutting_down())]
     ShuttingDown,
     /// There is no such shard on this core or node.
     #[error("there is no shard {0} here")]
@@ -136,7 +136,7 @@ pub enum SnapshotRequestError {
     #[error("the storage of this core failed: {0}; repair the disk, then restart the node")]
     StorageFailed(String),
     /// The node is stopping.
-    #[error("{}", crate::origin::shutting_down())]
+    #[error("{}", crate::task::origin::shutting_down())]
     ShuttingDown,
     /// There is no such shard on this core or node.
     #[error("there is no shard {0} here")]
@@ -169,7 +169,7 @@ pub enum AddMemberError {
     #[error("overloaded: {0}; try again later")]
     Overloaded(&'static str),
     /// The node is stopping.
-    #[error("{}", crate::origin::shutting_down())]
+    #[error("{}", crate::task::origin::shutting_down())]
     ShuttingDown,
 }
 
@@ -204,7 +204,7 @@ pub enum RemoveMemberError {
     #[error("overloaded: {0}; try again later")]
     Overloaded(&'static str),
     /// The node is stopping.
-    #[error("{}", crate::origin::shutting_down())]
+    #[error("{}", crate::task::origin::shutting_down())]
     ShuttingDown,
 }
 
@@ -245,7 +245,7 @@ pub enum ReconfigureError {
     #[error("the storage of this core failed: {0}; repair the disk, then restart the node")]
     StorageFailed(String),
     /// The node is stopping.
-    #[error("{}", crate::origin::shutting_down())]
+    #[error("{}", crate::task::origin::shutting_down())]
     ShuttingDown,
     /// There is no such shard on this core or node.
     #[error("there is no shard {0} here")]
@@ -316,7 +316,7 @@ pub enum TransferError {
     #[error("the replica of this shard has stopped: {0}")]
     Stopped(String),
     /// The node is stopping.
-    #[error("{}", crate::origin::shutting_down())]
+    #[error("{}", crate::task::origin::shutting_down())]
     ShuttingDown,
     /// There is no such shard on this core or node.
     #[error("there is no shard {0} here")]

@@ -6,62 +6,48 @@
 #[macro_use]
 mod probe;
 
-mod answer;
 pub mod balancer;
-mod batch;
-mod cancel;
+mod call;
 mod client;
-mod committed;
+mod collections;
 mod compat;
 pub mod core;
-pub mod digests;
 pub mod directory;
 pub mod durable;
 pub mod env;
 mod error;
-mod fifo_lock;
-pub mod hook;
 pub mod identity;
-mod layer;
-pub mod layers;
 pub mod limits;
 pub mod log;
+mod machine;
 mod memory;
-mod on_demand;
-#[doc(hidden)]
-pub mod origin;
-mod payloads;
-mod pending;
 pub mod placement;
 pub mod raft;
-mod recycler;
 mod replica;
-mod report;
-#[doc(hidden)]
-pub mod round;
-mod shard_map;
-mod signal;
 pub mod snapshot;
-mod state_machine;
 pub mod stored;
+mod task;
 pub mod transport;
 mod types;
-pub mod versions;
 
-pub use batch::{Batch, BatchError, CommittedBatch, Replies, SealedBatch};
+pub use call::batch::{Batch, BatchError, CommittedBatch, Replies, SealedBatch};
+#[doc(hidden)]
+pub use call::round;
+pub use collections::payloads::{PayloadIter, Payloads};
 #[allow(deprecated)]
 pub use compat::{Fold, ImageBuffer, WholeImage};
 pub use error::{
     AddMemberError, ProposeError, QueryError, ReconfigureError, RemoveMemberError,
     SnapshotRequestError, TransferError,
 };
+pub use machine::buffered::{BufferedSnapshot, SnapshotBuffer, restore_chunks, snapshot_chunks};
+pub use machine::contract::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine};
+pub use machine::run::ApplyRun;
+pub use machine::{digests, hook, layers, versions};
 pub use memory::MemoryLimit;
-pub use payloads::{PayloadIter, Payloads};
 pub use probe::probes;
-pub use state_machine::{
-    Apply, ApplyRun, BufferedSnapshot, Restore, SnapshotBuffer, SnapshotError, SnapshotStream,
-    StateMachine, restore_chunks, snapshot_chunks,
-};
+#[doc(hidden)]
+pub use task::origin;
 pub use types::{CoreId, LogIndex, NodeId, ShardId, Term};
 
 #[doc(hidden)]

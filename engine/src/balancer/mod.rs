@@ -49,10 +49,10 @@ use crate::client::command::Position;
 use crate::client::handle::CoreHandle;
 use crate::client::mailbox::RemoteCore;
 use crate::env::Env;
-use crate::fifo_lock::FifoLock;
 use crate::limits::BALANCER_REQUESTS_MAX;
 use crate::placement::{Activity, BalancerError, Directives, NodeRole, Settings, Zone};
 use crate::raft::membership::Reconfiguration;
+use crate::task::fifo_lock::FifoLock;
 use crate::{NodeId, ReconfigureError, ShardId};
 
 /// The node services that a balancer requires in addition to an [`Env`].

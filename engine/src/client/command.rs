@@ -8,6 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_channel::oneshot;
 
+pub use crate::call::committed::Committed;
+use crate::call::round::Responder;
 use crate::client::balancer::{BalancerCall, CorePlacement};
 use crate::client::created::{Capacity, Presence};
 use crate::client::events::Source;
@@ -16,14 +18,12 @@ use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
 use crate::client::status::{CoreStatus, DrainReport, ShardLocation, ShardStatus};
 use crate::client::trace::Trace;
-pub use crate::committed::Committed;
-use crate::digests::{Verification, VerifyError};
 use crate::directory::Update;
 use crate::durable::history::Read;
 use crate::limits::{CONFIGURATION_BYTES_MAX, PAYLOAD_BYTES_MAX};
+use crate::machine::digests::{Verification, VerifyError};
 use crate::placement::BalancerError;
 use crate::raft::membership::{NodeSet, Reconfiguration};
-use crate::round::Responder;
 use crate::snapshot::SnapshotId;
 use crate::transport::view::{MemberStatus, MemberUpdate};
 use crate::{

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use futures_util::future::LocalBoxFuture;
 
-use crate::answer::{Answer, ReplyPool, Sender};
-use crate::cancel::Cancel;
+use crate::call::answer::{Answer, ReplyPool, Sender};
+use crate::call::round::Responder;
 use crate::client::balancer::BalancerPort;
 use crate::client::command::{Command, Committed, Consistency, Refused};
 use crate::client::created::CatalogPort;
@@ -19,13 +19,13 @@ use crate::client::local_reads::LocalReads;
 use crate::client::metrics::Histogram;
 use crate::client::status::CoreCounters;
 use crate::client::trace::Tracer;
+use crate::collections::on_demand::give_back;
 use crate::durable::history::Read;
 use crate::durable::{HistorySource, Lanes};
 use crate::limits::{Limits, QUEUE_KEPT};
-use crate::on_demand::give_back;
-use crate::round::Responder;
-use crate::signal::Signal;
-use crate::state_machine::machine::Machine;
+use crate::machine::host::Machine;
+use crate::task::cancel::Cancel;
+use crate::task::signal::Signal;
 use crate::transport::cluster::Cluster;
 use crate::{Payloads, ProposeError, QueryError, ShardId};
 

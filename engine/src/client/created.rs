@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 
 use crate::NodeId;
-use crate::layers::Layer;
+use crate::machine::layers::Layer;
 use crate::placement::{NodeRole, Settings};
 
 /// The reason with which requests to a deleted shard fail. It is part of the wire format.

@@ -174,7 +174,7 @@ struct Feed {
 /// The receiving end of a subscription, usable from any thread and any runtime. `next` is cancel
 /// safe.
 #[derive(Debug)]
-pub struct ClusterEvents(Arc<Feed>, crate::origin::Origin);
+pub struct ClusterEvents(Arc<Feed>, crate::task::origin::Origin);
 
 /// The sending end of a subscription, held by a core.
 #[derive(Debug)]
@@ -191,7 +191,7 @@ impl ClusterEvents {
             waker: AtomicWaker::new(),
         });
         let sources = (0..cores).map(|_| Source(feed.clone())).collect();
-        (Self(feed, crate::origin::Origin::current()), sources)
+        (Self(feed, crate::task::origin::Origin::current()), sources)
     }
 
     /// Returns the next event, or `None` once all cores have stopped.

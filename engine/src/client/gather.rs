@@ -9,9 +9,9 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
+use crate::call::round::{CALLS_MAX, Completion, Responder};
 use crate::client::command::Committed;
 use crate::limits::ENTRY_COST_BYTES;
-use crate::round::{CALLS_MAX, Completion, Responder};
 use crate::{Payloads, ProposeError, ShardId};
 
 /// Larger payloads travel alone, because copying them would cost more than a round saves.

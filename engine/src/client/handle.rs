@@ -7,18 +7,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_channel::{mpsc, oneshot};
 
-use crate::answer::Sender;
+use crate::call::answer::Sender;
+use crate::call::pending::{CorePending, Pending};
+use crate::call::round::{Part, Responder};
 use crate::client::command::{Command, Committed, Consistency, Position, Refused, check_size};
 use crate::client::command_queue::{CommandQueue, Request};
 use crate::client::status::{CoreCounters, ShardStatus};
-use crate::digests::{Verification, VerifyError};
+use crate::collections::payloads::Payloads;
 use crate::durable::HistorySource;
 use crate::durable::history::Read;
 use crate::limits::Limits;
-use crate::payloads::Payloads;
-use crate::pending::{CorePending, Pending};
+use crate::machine::digests::{Verification, VerifyError};
 use crate::raft::membership::Reconfiguration;
-use crate::round::{Part, Responder};
 use crate::transport::cluster::Cluster;
 use crate::transport::view::ClusterView;
 use crate::{

@@ -17,6 +17,7 @@ use crossbeam_queue::ArrayQueue;
 use futures_channel::oneshot;
 use futures_util::task::AtomicWaker;
 
+use crate::call::pending::Pending;
 use crate::client::balancer::{BalancerCall, CorePlacement};
 use crate::client::command::{
     Command, Committed, Consistency, CreatedCommand, Position, Refused, check_size,
@@ -28,15 +29,14 @@ use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
 use crate::client::status::{CoreStatus, DrainReport, ShardLocation, ShardStatus};
 use crate::client::trace::Trace;
-use crate::digests::{Verification, VerifyError};
 use crate::directory::Update;
 use crate::durable::history::Read;
 use crate::limits::{MAILBOX_COMMANDS_MAX, REQUEST_BYTES_PER_CORE_MAX};
-use crate::origin::Origin;
-use crate::pending::Pending;
+use crate::machine::digests::{Verification, VerifyError};
 use crate::placement::{BalancerError, Change, Settings, Status};
 use crate::raft::membership::Reconfiguration;
 use crate::snapshot::SnapshotId;
+use crate::task::origin::Origin;
 use crate::transport::view::{MemberStatus, MemberUpdate};
 use crate::{
     Batch, BatchError, CommittedBatch, LogIndex, NodeId, ProposeError, QueryError,

@@ -59,6 +59,6 @@ pub enum SettingError {
     #[error("overloaded: {0}; try again later")]
     Overloaded(&'static str),
     /// The node is stopping.
-    #[error("{}", crate::origin::shutting_down())]
+    #[error("{}", crate::task::origin::shutting_down())]
     ShuttingDown,
 }

@@ -7,8 +7,8 @@ use std::fmt;
 
 use crate::client::created::DELETED;
 use crate::error::Stop;
+use crate::machine::versions::Refusal;
 use crate::transport::wire::client::{Detail, LOG_FULL_TEXT, OUT_OF_MEMORY_TEXT};
-use crate::versions::Refusal;
 use crate::{ProposeError, QueryError, ShardId};
 
 /// The prefix of `reason` that marks a `Stopped` error as the rejection of a single request. A

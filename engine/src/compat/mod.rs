@@ -14,8 +14,8 @@ use crate::{Apply, BufferedSnapshot, SnapshotBuffer, SnapshotError, SnapshotStre
 /// Modules that existing programs import from the crate root.
 #[doc(hidden)]
 pub(crate) mod root {
-    pub use crate::layers::{session, timers};
     pub use crate::log as tier;
+    pub use crate::machine::layers::{session, timers};
     pub use crate::snapshot::transfer;
     pub use crate::transport::{members, wire};
 }

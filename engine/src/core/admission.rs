@@ -11,18 +11,18 @@ use futures_util::future::select;
 use crate::client::command::Consistency;
 use crate::client::command_queue::Sequel;
 use crate::client::created::DELETED;
+use crate::core::cluster::membership::Membership;
 use crate::core::config::CoreConfig;
-use crate::core::kinds::CreatedShards;
-use crate::core::log::CoreLog;
-use crate::core::membership::Membership;
-use crate::core::metrics::Meter;
+use crate::core::inspect::metrics::Meter;
+use crate::core::lifecycle::kinds::CreatedShards;
 use crate::core::replicas::ReplicaSet;
+use crate::core::storage::log::CoreLog;
 use crate::durable::history::Read;
 use crate::durable::history::limits::READ_RETRY_PAUSE;
 use crate::durable::{HistorySource, Lanes};
 use crate::env::Env;
-use crate::layers::session::SEPARATE_BYTES_MAX;
 use crate::limits::PAYLOAD_BYTES_MAX;
+use crate::machine::layers::session::SEPARATE_BYTES_MAX;
 use crate::raft::membership::Reconfiguration;
 use crate::replica::round::Round;
 use crate::replica::waiting::BatchAnswer;
@@ -33,19 +33,19 @@ use crate::{
 };
 
 /// Borrows the replicas, and the state that decides whether a client request is admitted.
-pub(super) struct Admission<'a, E: Env> {
-    pub(super) replicas: &'a mut ReplicaSet<E>,
-    pub(super) log: &'a CoreLog<E>,
-    pub(super) membership: &'a Membership<E>,
-    pub(super) created: &'a CreatedShards,
-    pub(super) config: &'a CoreConfig,
-    pub(super) meter: &'a Meter,
-    pub(super) env: &'a E,
+pub(crate) struct Admission<'a, E: Env> {
+    pub(crate) replicas: &'a mut ReplicaSet<E>,
+    pub(crate) log: &'a CoreLog<E>,
+    pub(crate) membership: &'a Membership<E>,
+    pub(crate) created: &'a CreatedShards,
+    pub(crate) config: &'a CoreConfig,
+    pub(crate) meter: &'a Meter,
+    pub(crate) env: &'a E,
 }
 
 impl<E: Env> Admission<'_, E> {
     #[inline]
-    pub(super) fn propose(
+    pub(crate) fn propose(
         &mut self,
         shard: ShardId,
         payload: Bytes,
@@ -63,7 +63,7 @@ impl<E: Env> Admission<'_, E> {
         }
     }
 
-    pub(super) fn propose_round(&mut self, shard: ShardId, round: Round) {
+    pub(crate) fn propose_round(&mut self, shard: ShardId, round: Round) {
         let (bytes, max) = (round.commands.cost(), self.config.limits.payload_bytes_max);
         let header = if round.shares_header { SEPARATE_BYTES_MAX } else { 0 };
         if bytes > max && round.commands.iter().any(|command| header + command.len() > max) {
@@ -75,7 +75,7 @@ impl<E: Env> Admission<'_, E> {
         }
     }
 
-    pub(super) fn propose_batch(
+    pub(crate) fn propose_batch(
         &mut self,
         shard: ShardId,
         batch: SealedBatch,
@@ -100,7 +100,7 @@ impl<E: Env> Admission<'_, E> {
         }
     }
 
-    pub(super) fn read_in_order(&mut self, shard: ShardId, payload: Bytes, answer: ProposeAnswer) {
+    pub(crate) fn read_in_order(&mut self, shard: ShardId, payload: Bytes, answer: ProposeAnswer) {
         match self.admit(shard, payload.len()) {
             Ok(slot) => self.replicas[slot].read_in_order(payload, answer),
             Err(error) => drop(answer.send(Err(error))),
@@ -132,7 +132,7 @@ impl<E: Env> Admission<'_, E> {
         }
     }
 
-    pub(super) fn query(
+    pub(crate) fn query(
         &mut self,
         shard: ShardId,
         payload: Bytes,
@@ -171,7 +171,7 @@ impl<E: Env> Admission<'_, E> {
         }
     }
 
-    pub(super) fn leading_query(
+    pub(crate) fn leading_query(
         &mut self,
         shard: ShardId,
         payload: Bytes,
@@ -184,7 +184,7 @@ impl<E: Env> Admission<'_, E> {
     }
 
     /// Serves a reader in this process, in a task of its own.
-    pub(super) fn read_history(
+    pub(crate) fn read_history(
         &mut self,
         shard: ShardId,
         read: Read,
@@ -211,7 +211,7 @@ impl<E: Env> Admission<'_, E> {
     }
 
     /// Admits a reader in another process, which can be sent to another replica.
-    pub(super) fn remote_reader(
+    pub(crate) fn remote_reader(
         &mut self,
         shard: ShardId,
         read: &Read,
@@ -233,7 +233,7 @@ impl<E: Env> Admission<'_, E> {
         Ok((slot, source))
     }
 
-    pub(super) fn reconfigure(
+    pub(crate) fn reconfigure(
         &mut self,
         shard: ShardId,
         change: Reconfiguration,
@@ -251,7 +251,7 @@ impl<E: Env> Admission<'_, E> {
     }
 
     /// Returns the slot of a shard's replica, if it may append an entry that is not a proposal.
-    pub(super) fn admit_own_entry(&self, shard: ShardId) -> Result<usize, ProposeError> {
+    pub(crate) fn admit_own_entry(&self, shard: ShardId) -> Result<usize, ProposeError> {
         match self.replicas.slot_of(shard) {
             Some(_) if self.log.failed => Err(ProposeError::StorageFailed(self.log.failure_text())),
             Some(_) if !self.log.storage.is_accepting() => Err(ProposeError::Overloaded(
@@ -262,7 +262,7 @@ impl<E: Env> Admission<'_, E> {
         }
     }
 
-    pub(super) fn transfer(
+    pub(crate) fn transfer(
         &mut self,
         shard: ShardId,
         to: Option<NodeId>,
@@ -280,7 +280,7 @@ impl<E: Env> Admission<'_, E> {
         self.replicas[slot].transfer(to, Some(answer));
     }
 
-    pub(super) fn confirm_status(&mut self, shard: ShardId, answer: StatusAnswer) {
+    pub(crate) fn confirm_status(&mut self, shard: ShardId, answer: StatusAnswer) {
         let Some(slot) = self.serving(shard) else {
             return drop(answer.send(Err(self.no_replica(shard))));
         };

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use crate::ShardId;
 use crate::client::status::CoreCounters;
+use crate::core::cluster::peers::Peers;
 use crate::core::event_queue::{Event, EventQueue};
-use crate::core::peers::Peers;
 use crate::core::replicas::ReplicaSet;
 use crate::env::Env;
 use crate::limits::{ANNOUNCEMENTS_PER_HEARTBEAT, QUEUE_KEPT};
 use crate::replica::Replica;
 
-pub(super) struct CommitAnnouncer {
+pub(crate) struct CommitAnnouncer {
     events: Rc<EventQueue>,
     pause: Duration,
     is_paused: bool,
@@ -27,14 +27,14 @@ pub(super) struct CommitAnnouncer {
 }
 
 impl CommitAnnouncer {
-    pub(super) fn new(events: Rc<EventQueue>, heartbeat_interval: Duration) -> Self {
+    pub(crate) fn new(events: Rc<EventQueue>, heartbeat_interval: Duration) -> Self {
         let pause = heartbeat_interval / ANNOUNCEMENTS_PER_HEARTBEAT;
         Self { events, pause, is_paused: false, shards: Vec::new(), overdue: 0 }
     }
 
     /// Lists a replica that has just been visited, if its followers lack the commit index.
     #[inline]
-    pub(super) fn note(&mut self, replica: &mut Replica) {
+    pub(crate) fn note(&mut self, replica: &mut Replica) {
         if !replica.is_announcing && replica.raft.owes_commit() {
             replica.is_announcing = true;
             self.shards.push(replica.id);
@@ -42,12 +42,12 @@ impl CommitAnnouncer {
     }
 
     /// Handles [`Event::MayAnnounce`].
-    pub(super) fn resume(&mut self) {
+    pub(crate) fn resume(&mut self) {
         self.is_paused = false;
     }
 
     /// Queues the announcements that are due. Called at the end of each turn.
-    pub(super) fn announce<E: Env>(
+    pub(crate) fn announce<E: Env>(
         &mut self,
         env: &E,
         is_busy: bool,

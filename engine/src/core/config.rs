@@ -86,19 +86,19 @@ pub struct CoreConfig {
 
 impl CoreConfig {
     /// Returns true if `shard`, which is not fixed, belongs to this core.
-    pub(super) fn hosts(&self, shard: ShardId) -> bool {
+    pub(crate) fn hosts(&self, shard: ShardId) -> bool {
         CoreId::hosting(shard, self.shards, self.cores) == self.core
     }
 
     /// Returns the fixed shards of this core, in order.
-    pub(super) fn hosted_shards(&self) -> impl Iterator<Item = ShardId> {
+    pub(crate) fn hosted_shards(&self) -> impl Iterator<Item = ShardId> {
         let all = (0..self.shards).map(ShardId);
         all.filter(|id| CoreId::hosting(*id, self.shards, self.cores) == self.core)
     }
 
     /// Returns how long a connection may be silent before it counts as dead. Both sides send
     /// something every heartbeat interval.
-    pub(super) fn silence_max(&self) -> Duration {
+    pub(crate) fn silence_max(&self) -> Duration {
         SILENCE_TIMEOUTS * self.election_timeout
     }
 }

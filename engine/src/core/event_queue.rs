@@ -6,15 +6,15 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use crate::ShardId;
+use crate::collections::on_demand::give_back;
 use crate::limits::Limits;
 use crate::log::fetcher::LogRead;
-use crate::on_demand::give_back;
 use crate::replica::durable::JobDone;
-use crate::report::Report;
-use crate::signal::Signal;
 use crate::snapshot::fold::EntriesWanted;
 use crate::snapshot::installer::{Pulled, Restored};
 use crate::snapshot::scheduler::Taken;
+use crate::task::report::Report;
+use crate::task::signal::Signal;
 use crate::transport::connection::{Inbound, Messages, PeerEvent};
 
 /// An event from one of the core's own tasks. The loop's behavior depends only on these events, the

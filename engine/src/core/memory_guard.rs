@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use crate::client::status::CoreCounters;
+use crate::core::cluster::peers::Peers;
 use crate::core::config::CoreConfig;
-use crate::core::peers::Peers;
 use crate::core::replicas::{Renumbering, ReplicaSet};
 use crate::env::Env;
 use crate::limits::{MEMORY_FULL_TIMEOUTS, MEMORY_RETRY_PAUSE, MEMORY_WARNING_PAUSE};
@@ -19,7 +19,7 @@ use crate::{CoreId, LogIndex, NodeId, ShardId};
 
 /// The state of the memory limit on one core.
 #[derive(Debug, Default)]
-pub(super) struct MemoryGuard {
+pub(crate) struct MemoryGuard {
     /// The limit of this node. Peers may have one even if this node has none.
     limit: Option<MemoryLimit>,
     /// The size that each state machine reported last, by slot. Empty without a limit.
@@ -152,7 +152,7 @@ impl MemoryGuard {
     }
 
     /// Counts this core's state machines towards `limit`.
-    pub(super) fn set_limit(
+    pub(crate) fn set_limit(
         &mut self,
         limit: MemoryLimit,
         now: Duration,
@@ -181,12 +181,12 @@ impl MemoryGuard {
     }
 
     /// Records that a replica was added after the last slot.
-    pub(super) fn add_slot(&mut self) {
+    pub(crate) fn add_slot(&mut self) {
         self.sizes.extend(self.limit.as_ref().map(|_| 0));
     }
 
     /// Releases the memory of the replicas that were removed, after which there are `count`.
-    pub(super) fn renumber(&mut self, slots: &Renumbering, count: usize) {
+    pub(crate) fn renumber(&mut self, slots: &Renumbering, count: usize) {
         // A replica moves to a lower slot, whose old size has been released by then.
         for (&old, &new) in slots.changes.range(..self.sizes.len()) {
             match new {
@@ -208,7 +208,7 @@ impl MemoryGuard {
     }
 
     /// Updates the size of a replica that may have changed.
-    pub(super) fn measure(&mut self, slot: usize, shard: &Replica) {
+    pub(crate) fn measure(&mut self, slot: usize, shard: &Replica) {
         let Some(size) = self.sizes.get_mut(slot) else { return };
         SIZE_IS_UNKNOWN.set(false);
         let Some(after) = shard.memory_bytes() else { return };
@@ -229,7 +229,7 @@ impl MemoryGuard {
     }
 
     /// Collects the headroom that peers have reported, and expires the reports of silent peers.
-    pub(super) fn collect_rooms<E: Env>(
+    pub(crate) fn collect_rooms<E: Env>(
         &mut self,
         now: Duration,
         config: &CoreConfig,
@@ -262,7 +262,7 @@ impl MemoryGuard {
     }
 
     /// Submits the requests of a replica to Raft, as far as the memory of the shard's nodes allows.
-    pub(super) fn submit(
+    pub(crate) fn submit(
         &mut self,
         slot: usize,
         shard: &mut Replica,
@@ -302,7 +302,7 @@ impl MemoryGuard {
     }
 
     /// Ends a turn: publishes this core's usage, and returns the node's headroom for its peers.
-    pub(super) fn settle(
+    pub(crate) fn settle(
         &mut self,
         now: Duration,
         core: CoreId,
@@ -332,7 +332,7 @@ impl MemoryGuard {
     }
 
     /// Schedules the replicas with deferred proposals, if entries were applied or time has passed.
-    pub(super) fn retry_deferred<E: Env>(
+    pub(crate) fn retry_deferred<E: Env>(
         &mut self,
         now: Duration,
         counters: &CoreCounters,

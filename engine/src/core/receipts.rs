@@ -12,18 +12,18 @@ use coracle_wal::{Disk, Lsn};
 
 use crate::ShardId;
 use crate::client::status::CoreCounters;
+use crate::collections::on_demand::give_back;
 use crate::log::Storage;
-use crate::on_demand::give_back;
 use crate::raft::Message;
 use crate::transport::acks::Expected;
 use crate::transport::connection::PeerConnection;
 
 /// The right to acknowledge an append, on the connection on which it came.
-pub(super) struct Receipt {
-    pub(super) connection: Rc<PeerConnection>,
-    pub(super) number: u64,
-    pub(super) shard: ShardId,
-    pub(super) reply: Expected,
+pub(crate) struct Receipt {
+    pub(crate) connection: Rc<PeerConnection>,
+    pub(crate) number: u64,
+    pub(crate) shard: ShardId,
+    pub(crate) reply: Expected,
 }
 
 /// Acknowledgements that wait for the log to be durable up to `end`.
@@ -34,7 +34,7 @@ struct Ack {
 }
 
 #[derive(Default)]
-pub(super) struct Receipts {
+pub(crate) struct Receipts {
     /// The receipts of this turn, whose entries have not been passed to the log.
     new: VecDeque<Receipt>,
     /// In log order.
@@ -43,13 +43,13 @@ pub(super) struct Receipts {
 
 impl Receipts {
     #[inline]
-    pub(super) fn push(&mut self, receipt: Receipt) {
+    pub(crate) fn push(&mut self, receipt: Receipt) {
         self.new.push_back(receipt);
     }
 
     /// Ends a turn whose visits have passed the entries of all running replicas to `storage`.
     /// `is_running` returns false for a replica that is halted or gone, and may have dropped them.
-    pub(super) fn seal<D: Disk>(
+    pub(crate) fn seal<D: Disk>(
         &mut self,
         storage: &mut Storage<D>,
         is_running: impl Fn(ShardId) -> bool,
@@ -74,7 +74,7 @@ impl Receipts {
     }
 
     /// Sends the acknowledgements whose entries are `durable`.
-    pub(super) fn release(&mut self, durable: Lsn, counters: &mut CoreCounters) {
+    pub(crate) fn release(&mut self, durable: Lsn, counters: &mut CoreCounters) {
         while self.waiting.front().is_some_and(|ack| ack.end <= durable)
             && let Some(Ack { connection, numbers, .. }) = self.waiting.pop_front()
         {
@@ -87,7 +87,7 @@ impl Receipts {
     }
 
     /// Shrinks queues that grew during a burst and are now empty.
-    pub(super) fn give_back(&mut self) {
+    pub(crate) fn give_back(&mut self) {
         give_back(&mut self.new);
         give_back(&mut self.waiting);
     }

@@ -14,7 +14,7 @@ use rustc_hash::FxHashMap;
 
 use crate::client::command_queue::CommandQueue;
 use crate::client::status::{CoreCounters, ShardStatus};
-use crate::core::start::Started;
+use crate::core::lifecycle::start::Started;
 use crate::core::wakeups::Wakeups;
 use crate::env::Env;
 use crate::limits::{
@@ -32,24 +32,24 @@ use crate::transport::connection::PeerCore;
 use crate::{LogIndex, NodeId, ShardId};
 
 /// A component's request that the event loop halt a replica.
-pub(super) struct Halt {
-    pub(super) slot: usize,
-    pub(super) reason: String,
+pub(crate) struct Halt {
+    pub(crate) slot: usize,
+    pub(crate) reason: String,
 }
 
 /// The replicas that failed to start. They do not participate in their shards.
 #[derive(Default)]
-pub(super) struct FailedReplicas {
-    pub(super) reasons: BTreeMap<ShardId, String>,
+pub(crate) struct FailedReplicas {
+    pub(crate) reasons: BTreeMap<ShardId, String>,
     /// The shards whose state machine could not take their intact data at the start. Their replicas
     /// have failed or are suspended.
-    pub(super) refused: BTreeSet<ShardId>,
-    pub(super) statuses: Vec<ShardStatus>,
+    pub(crate) refused: BTreeSet<ShardId>,
+    pub(crate) statuses: Vec<ShardStatus>,
 }
 
 impl FailedReplicas {
     /// Records a replica that cannot start, with its hard state, last index and configuration.
-    pub(super) fn insert(
+    pub(crate) fn insert(
         &mut self,
         shard: ShardId,
         (hard_state, last, configuration): (HardState, LogIndex, Configuration),
@@ -73,7 +73,7 @@ impl FailedReplicas {
     }
 
     /// Returns true if any of these replicas belongs to a shard that is not fixed.
-    pub(super) fn has_created(&self) -> bool {
+    pub(crate) fn has_created(&self) -> bool {
         self.reasons.range(ShardId::CATALOG..).next().is_some()
     }
 
@@ -85,14 +85,14 @@ impl FailedReplicas {
 }
 
 /// How the slots have changed in [`ReplicaSet::remove`].
-pub(super) struct Renumbering {
+pub(crate) struct Renumbering {
     /// The new slot of each replica that has moved, and `None` for each that was removed.
-    pub(super) changes: BTreeMap<usize, Option<usize>>,
+    pub(crate) changes: BTreeMap<usize, Option<usize>>,
 }
 
 impl Renumbering {
     /// Updates `slot`. Returns false if its replica was removed.
-    pub(super) fn update(&self, slot: &mut usize) -> bool {
+    pub(crate) fn update(&self, slot: &mut usize) -> bool {
         let new = self.changes.get(slot).copied().unwrap_or(Some(*slot));
         new.inspect(|new| *slot = *new).is_some()
     }
@@ -101,13 +101,13 @@ impl Renumbering {
 /// The replicas of a core. Dereferences to those that started: first those of fixed shards, ordered
 /// by id, and then the others. The index of a replica in that slice is its *slot*. That of a fixed
 /// shard never changes.
-pub(super) struct ReplicaSet<E> {
+pub(crate) struct ReplicaSet<E> {
     env: E,
     commands: Rc<CommandQueue>,
     shards: Vec<Replica>,
     /// The slots of the shards that are not fixed. It is never iterated, so its order has no effect.
     created: FxHashMap<ShardId, usize>,
-    pub(super) failed: FailedReplicas,
+    pub(crate) failed: FailedReplicas,
     /// The slots of the replicas to visit in this turn.
     touched: Vec<usize>,
     /// The slots of the replicas that changed in this turn without a visit. `None` unless the core
@@ -138,7 +138,7 @@ impl<E> DerefMut for ReplicaSet<E> {
 }
 
 impl<E: Env> ReplicaSet<E> {
-    pub(super) fn new(
+    pub(crate) fn new(
         env: E,
         commands: Rc<CommandQueue>,
         started: Started,
@@ -164,7 +164,7 @@ impl<E: Env> ReplicaSet<E> {
 
     /// Returns the slot of a shard's replica, unless it is on another core or failed to start.
     #[inline]
-    pub(super) fn slot_of(&self, shard: ShardId) -> Option<usize> {
+    pub(crate) fn slot_of(&self, shard: ShardId) -> Option<usize> {
         if !shard.is_fixed() {
             return self.created.get(&shard).copied();
         }
@@ -177,26 +177,26 @@ impl<E: Env> ReplicaSet<E> {
     }
 
     /// Returns the replicas of the fixed shards.
-    pub(super) fn fixed(&self) -> &[Replica] {
+    pub(crate) fn fixed(&self) -> &[Replica] {
         &self.shards[..self.shards.len() - self.created.len()]
     }
 
     /// Returns true if any shard that is not fixed has a replica here, even one that failed.
-    pub(super) fn has_created(&self) -> bool {
+    pub(crate) fn has_created(&self) -> bool {
         !self.created.is_empty() || self.failed.has_created()
     }
 
     /// Sets whether all nodes support [markers](crate::versions::Marker).
-    pub(super) fn allow_markers(&self, are_allowed: bool) {
+    pub(crate) fn allow_markers(&self, are_allowed: bool) {
         self.scratch.allows_markers.set(are_allowed);
     }
 
-    pub(super) fn scratch(&self) -> Scratch {
+    pub(crate) fn scratch(&self) -> Scratch {
         self.scratch.clone()
     }
 
     /// Adds the replica of a shard that is not fixed, schedules it, and returns its slot.
-    pub(super) fn insert(&mut self, mut replica: Replica) -> usize {
+    pub(crate) fn insert(&mut self, mut replica: Replica) -> usize {
         let slot = self.shards.len();
         replica.share_with_recent(&self.shards);
         replica.event_seen = self.wakeups.latest();
@@ -210,7 +210,7 @@ impl<E: Env> ReplicaSet<E> {
 
     /// Removes the halted or failed replicas of `shards`, which are not fixed. The last replicas
     /// take their slots. Must not be called during the visits of a turn.
-    pub(super) fn remove(&mut self, shards: &BTreeSet<ShardId>) -> (Vec<Replica>, Renumbering) {
+    pub(crate) fn remove(&mut self, shards: &BTreeSet<ShardId>) -> (Vec<Replica>, Renumbering) {
         self.failed.remove(shards);
         let slots = shards.iter().filter_map(|shard| self.created.remove(shard));
         let slots: BTreeSet<usize> = slots.collect();
@@ -239,39 +239,39 @@ impl<E: Env> ReplicaSet<E> {
 
     /// Like [`Self::slot_of`], but also returns `None` for a halted replica.
     #[inline]
-    pub(super) fn running(&self, shard: ShardId) -> Option<usize> {
+    pub(crate) fn running(&self, shard: ShardId) -> Option<usize> {
         self.slot_of(shard).filter(|slot| self.shards[*slot].halted().is_none())
     }
 
     /// Like [`Self::running`], but also returns `None` for a suspended replica.
-    pub(super) fn in_service(&self, shard: ShardId) -> Option<usize> {
+    pub(crate) fn in_service(&self, shard: ShardId) -> Option<usize> {
         self.slot_of(shard).filter(|slot| self.shards[*slot].out_of_service().is_none())
     }
 
     /// Returns true if a shard belongs to this core, even if its replica failed to start.
-    pub(super) fn hosts(&self, shard: ShardId) -> bool {
+    pub(crate) fn hosts(&self, shard: ShardId) -> bool {
         self.slot_of(shard).is_some() || self.failed.reasons.contains_key(&shard)
     }
 
     /// Returns the slots of the replicas that wait for a visit, in order.
-    pub(super) fn touched(&self) -> &[usize] {
+    pub(crate) fn touched(&self) -> &[usize] {
         &self.touched
     }
 
-    pub(super) fn active_count(&self) -> usize {
+    pub(crate) fn active_count(&self) -> usize {
         self.active.len()
     }
 
     /// Schedules a shard for this turn. Call this before any other operation on the shard, because
     /// an inactive shard first needs a tick to update its clock.
-    pub(super) fn touch(&mut self, slot: usize) {
+    pub(crate) fn touch(&mut self, slot: usize) {
         self.activate(slot, false);
     }
 
     /// Like [`Self::touch`]. A parked replica whose election is due starts it only if `campaigns`.
     /// Otherwise each request for votes would cause more of them.
     #[inline]
-    pub(super) fn activate(&mut self, slot: usize, campaigns: bool) {
+    pub(crate) fn activate(&mut self, slot: usize, campaigns: bool) {
         let shard = &mut self.shards[slot];
         shard.borrow_outputs();
         if !std::mem::replace(&mut shard.ticking, true) {
@@ -297,14 +297,14 @@ impl<E: Env> ReplicaSet<E> {
     }
 
     /// Delivers an event to Raft directly, bypassing the event queue.
-    pub(super) fn step(&mut self, slot: usize, event: raft::Event) {
+    pub(crate) fn step(&mut self, slot: usize, event: raft::Event) {
         self.touch(slot);
         self.shards[slot].step(event);
     }
 
     /// Delivers an event about `peer` to the shards that have a replica there, except quiescent
     /// shards that do not depend on it. Inactive shards may get it later.
-    pub(super) fn publish(&mut self, peer: PeerCore, event: raft::Event) {
+    pub(crate) fn publish(&mut self, peer: PeerCore, event: raft::Event) {
         let view = self.commands.cluster.view.borrow();
         self.wakeups.publish(&view, peer, event, self.shards.len());
         drop(view);
@@ -312,7 +312,7 @@ impl<E: Env> ReplicaSet<E> {
     }
 
     /// Wakes all replicas, so that their peers learn of a new priority. Inactive ones may wake later.
-    pub(super) fn wake_all(&mut self) {
+    pub(crate) fn wake_all(&mut self) {
         self.wakeups.publish_general(self.shards.len());
         self.deliver_events();
     }
@@ -326,7 +326,7 @@ impl<E: Env> ReplicaSet<E> {
     }
 
     /// Returns true if some replicas may still lack an event about `peer`.
-    pub(super) fn is_informing(&self, peer: PeerCore) -> bool {
+    pub(crate) fn is_informing(&self, peer: PeerCore) -> bool {
         self.wakeups.is_informing(peer)
     }
 
@@ -367,7 +367,7 @@ impl<E: Env> ReplicaSet<E> {
     /// Delivers an acknowledgement from the disk or a follower, or a heartbeat, to a replica. Most
     /// of these commit nothing, in which case the turn does not visit the replica.
     #[inline]
-    pub(super) fn acknowledge(&mut self, slot: usize, step: impl FnOnce(&mut Replica)) {
+    pub(crate) fn acknowledge(&mut self, slot: usize, step: impl FnOnce(&mut Replica)) {
         let shard = &mut self.shards[slot];
         if !shard.is_between_visits() {
             self.touch(slot);
@@ -384,7 +384,7 @@ impl<E: Env> ReplicaSet<E> {
 
     /// Reports to a replica that a write is durable.
     #[inline]
-    pub(super) fn on_durable(&mut self, slot: usize, mark: WriteMark) {
+    pub(crate) fn on_durable(&mut self, slot: usize, mark: WriteMark) {
         let shard = &mut self.shards[slot];
         if shard.is_between_visits()
             && shard.applied() == shard.raft.commit()
@@ -410,7 +410,7 @@ impl<E: Env> ReplicaSet<E> {
     /// Delivers a peer's message. A follower with no other work answers a heartbeat at once, through
     /// `send`. Otherwise the heartbeats of thousands of shards would leave no time for elections.
     #[inline]
-    pub(super) fn receive(
+    pub(crate) fn receive(
         &mut self,
         slot: usize,
         from: NodeId,
@@ -436,7 +436,7 @@ impl<E: Env> ReplicaSet<E> {
     }
 
     /// Schedules a replica whose entries or proposals may have waited for a snapshot in progress.
-    pub(super) fn resume_applying(&mut self, shard: ShardId) {
+    pub(crate) fn resume_applying(&mut self, shard: ShardId) {
         if let Some(slot) = self.slot_of(shard)
             && let replica = &self.shards[slot]
             && (replica.applied() < replica.raft.commit() || replica.is_about_to_append())
@@ -447,24 +447,24 @@ impl<E: Env> ReplicaSet<E> {
 
     /// Starts the visit of the `nth` touched replica, and returns its slot. Touching the replica
     /// again schedules it for the next turn.
-    pub(super) fn begin_visit(&mut self, nth: usize) -> usize {
+    pub(crate) fn begin_visit(&mut self, nth: usize) -> usize {
         let slot = self.touched[nth];
         self.shards[slot].touched = false;
         slot
     }
 
     /// Unschedules the first `visited` touched replicas.
-    pub(super) fn end_visits(&mut self, visited: usize) {
+    pub(crate) fn end_visits(&mut self, visited: usize) {
         self.touched.drain(..visited);
     }
 
     /// Starts recording the changes that [`Self::take_changed`] returns.
-    pub(super) fn record_changes(&mut self) {
+    pub(crate) fn record_changes(&mut self) {
         self.unvisited.get_or_insert_default();
     }
 
     /// Returns the sorted slots of the replicas that changed in a turn with `visited` visits.
-    pub(super) fn take_changed(&mut self, visited: usize) -> Vec<usize> {
+    pub(crate) fn take_changed(&mut self, visited: usize) -> Vec<usize> {
         let unvisited = self.unvisited.iter_mut().flat_map(|slots| slots.drain(..));
         let mut changed: Vec<_> =
             unvisited.chain(self.touched[..visited].iter().copied()).collect();
@@ -474,7 +474,7 @@ impl<E: Env> ReplicaSet<E> {
     }
 
     /// Opens a replica for local reads until it is touched again, if its state may answer them.
-    pub(super) fn open_for_reads(&self, slot: usize) {
+    pub(crate) fn open_for_reads(&self, slot: usize) {
         let shard = &self.shards[slot];
         if !shard.touched
             && shard.id.is_fixed()
@@ -485,7 +485,7 @@ impl<E: Env> ReplicaSet<E> {
     }
 
     /// Asserts that local reads are open only for replicas that may answer them.
-    pub(super) fn check_local_reads(&self, log_failed: bool) {
+    pub(crate) fn check_local_reads(&self, log_failed: bool) {
         for shard in &self.shards {
             let until = self.commands.local_reads.open_until(shard.id);
             let allowed = if log_failed { None } else { shard.answers_until() };
@@ -494,13 +494,13 @@ impl<E: Env> ReplicaSet<E> {
     }
 
     /// Lets fewer replicas be active after a tick that `is_late`, and more after any other.
-    pub(super) fn adapt_pace(&mut self, is_late: bool) {
+    pub(crate) fn adapt_pace(&mut self, is_late: bool) {
         self.wakeups.adapt(is_late, self.active.len());
     }
 
     /// Ticks the active shards, and deactivates shards that need no more ticks. This core has no
     /// connection to the `absent` nodes.
-    pub(super) fn tick(&mut self, now: Duration, election_timeout: Duration, absent: &[NodeId]) {
+    pub(crate) fn tick(&mut self, now: Duration, election_timeout: Duration, absent: &[NodeId]) {
         self.resting_entries = 0;
         let (count, awake_max, mut kept) = (self.shards.len(), self.wakeups.awake_max(), 0);
         let is_half_crowded = self.active.len() > awake_max / 2;
@@ -554,7 +554,7 @@ impl<E: Env> ReplicaSet<E> {
     }
 
     /// Calls the hooks that are due; see `replica/hook.rs` for the schedule. Called on each tick.
-    pub(super) fn call_hooks(&mut self, now: Duration, counters: &mut CoreCounters) {
+    pub(crate) fn call_hooks(&mut self, now: Duration, counters: &mut CoreCounters) {
         if self.hooks.is_empty() || self.commands.stop.is_cancelled() {
             return;
         }
@@ -571,7 +571,7 @@ impl<E: Env> ReplicaSet<E> {
     }
 
     /// Reschedules the hook of a touched shard.
-    pub(super) fn reschedule_hook(&mut self, slot: usize, now: Duration) {
+    pub(crate) fn reschedule_hook(&mut self, slot: usize, now: Duration) {
         let shard = &mut self.shards[slot];
         if let Some((before, due)) = shard.note_hook_due(now) {
             self.hooks.replace(slot, before, due);
@@ -587,7 +587,7 @@ impl<E: Env> ReplicaSet<E> {
     ///
     /// A burst can leave millions of entries, and freeing them all at once would stall the core. If
     /// entries remain, the shard becomes active again, and eviction continues at the next tick.
-    pub(super) fn shrink_inactive(&mut self, slot: usize, storage: &mut Storage<E::Disk>) {
+    pub(crate) fn shrink_inactive(&mut self, slot: usize, storage: &mut Storage<E::Disk>) {
         let shard = &mut self.shards[slot];
         let last = shard.raft.last_index();
         let all = shard.applied() == last && shard.raft.evictable() == last;
@@ -610,7 +610,7 @@ impl<E: Env> ReplicaSet<E> {
     }
 
     /// Frees the entries that exceed the memory budget, and those that are applied and replicated.
-    pub(super) fn evict(&mut self, storage: &mut Storage<E::Disk>) {
+    pub(crate) fn evict(&mut self, storage: &mut Storage<E::Disk>) {
         let mut freed = 0;
         loop {
             let ask = |shard, up_to: fn(&Replica) -> LogIndex| {
@@ -632,7 +632,7 @@ impl<E: Env> ReplicaSet<E> {
     }
 
     /// Compacts a shard's log up to `index`, which its newest snapshot covers.
-    pub(super) fn compact(&mut self, slot: usize, index: LogIndex) {
+    pub(crate) fn compact(&mut self, slot: usize, index: LogIndex) {
         let shard = &mut self.shards[slot];
         for (node, _) in shard.raft.catching_up().filter(|(_, first)| *first <= index) {
             tracing::warn!(
@@ -648,7 +648,7 @@ impl<E: Env> ReplicaSet<E> {
 
     /// Starts a leadership transfer for every shard led here that has none in progress. Returns
     /// false if some inactive shards have to wait for a later call, because the core is crowded.
-    pub(super) fn transfer_leaders(&mut self) -> bool {
+    pub(crate) fn transfer_leaders(&mut self) -> bool {
         let active_max = self.active.len() + self.wakeups.room(self.active.len());
         let mut is_complete = true;
         for slot in 0..self.shards.len() {
@@ -667,7 +667,7 @@ impl<E: Env> ReplicaSet<E> {
     }
 
     /// Shrinks the list of active shards and the spare buffers after shards have quiesced.
-    pub(super) fn shrink(&mut self) {
+    pub(crate) fn shrink(&mut self) {
         self.active.shrink_to(self.active.len().saturating_mul(2).max(QUEUE_KEPT));
         self.scratch.keep_spare_outputs(self.active.len());
     }

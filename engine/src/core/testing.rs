@@ -11,8 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_wal::{Lsn, RecordView};
 
-use crate::answer;
-use crate::cancel::Cancel;
+use crate::call::answer;
 use crate::client::command::{Command, Committed, Consistency, Position};
 use crate::client::command_queue::Request;
 use crate::client::handle::CoreHandle;
@@ -25,6 +24,7 @@ use crate::log::{self, Base, RecoveredShard, Recovery, ReplayError};
 use crate::raft::membership::Reconfiguration;
 use crate::raft::{Entry, HardState};
 use crate::snapshot::transfer::serve::SnapshotService;
+use crate::task::cancel::Cancel;
 use crate::transport::cluster::Cluster;
 use crate::transport::connection::Endpoint;
 use crate::transport::manager::ConnectionManager;

@@ -19,16 +19,16 @@ use crate::{LogIndex, ShardId};
 
 /// A shard that a request wakes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Waking {
+pub(crate) struct Waking {
     /// Its commit index before the request.
-    pub(super) commit: LogIndex,
+    pub(crate) commit: LogIndex,
     /// When it stops counting, so that shards without a quorum do not keep their places.
-    pub(super) until: Duration,
+    pub(crate) until: Duration,
 }
 
 /// The waking shards, and the requests that wait for them.
 #[derive(Debug)]
-pub(super) struct WakeGate {
+pub(crate) struct WakeGate {
     limits: Limits,
     waking: BTreeMap<ShardId, Waking>,
     held: BTreeMap<ShardId, Vec<Request>>,
@@ -40,7 +40,7 @@ pub(super) struct WakeGate {
 }
 
 impl WakeGate {
-    pub(super) fn new(limits: Limits) -> Self {
+    pub(crate) fn new(limits: Limits) -> Self {
         let (waking, held, order, requests, bytes) = Default::default();
         Self { limits, waking, held, order, requests, bytes }
     }
@@ -53,7 +53,7 @@ impl WakeGate {
 
     /// Returns `request` if it may go to its replica now, and otherwise holds or refuses it.
     /// `wakes` is `None` unless the replica is a quiescent leader.
-    pub(super) fn pass(
+    pub(crate) fn pass(
         &mut self,
         shard: ShardId,
         wakes: Option<Waking>,
@@ -88,19 +88,19 @@ impl WakeGate {
 
     /// Makes room for held requests. `awaited` returns the commit index of a shard that has
     /// unanswered requests.
-    pub(super) fn settle(&mut self, now: Duration, awaited: impl Fn(ShardId) -> Option<LogIndex>) {
+    pub(crate) fn settle(&mut self, now: Duration, awaited: impl Fn(ShardId) -> Option<LogIndex>) {
         if !self.order.is_empty() {
             self.waking.retain(|shard, it| now < it.until && awaited(*shard) == Some(it.commit));
         }
     }
 
     /// Returns the shard whose requests may be [released](Self::release) now.
-    pub(super) fn next(&self) -> Option<ShardId> {
+    pub(crate) fn next(&self) -> Option<ShardId> {
         self.order.front().copied().filter(|_| self.has_room())
     }
 
     /// Returns the requests of the [next](Self::next) shard, in order.
-    pub(super) fn release(&mut self, wakes: Option<Waking>) -> Vec<Request> {
+    pub(crate) fn release(&mut self, wakes: Option<Waking>) -> Vec<Request> {
         let Some(shard) = self.order.pop_front() else { return Vec::new() };
         if self.order.is_empty() {
             self.order.shrink_to_fit();
@@ -113,7 +113,7 @@ impl WakeGate {
     }
 
     /// Refuses the held requests of a core that has stopped.
-    pub(super) fn refuse_all(self) {
+    pub(crate) fn refuse_all(self) {
         self.held.into_values().flatten().for_each(|request| request.refuse(Refused::Stopping));
     }
 }

@@ -49,7 +49,7 @@ struct Published {
 
 /// The events about peers, and the progress of the sweep.
 #[derive(Debug)]
-pub(super) struct Wakeups {
+pub(crate) struct Wakeups {
     /// The last event of each kind about each peer core, oldest first.
     events: Vec<Published>,
     latest: EventId,
@@ -70,7 +70,7 @@ pub(super) struct Wakeups {
 
 impl Wakeups {
     /// Creates the state of a core with this many replicas of `fixed` shards.
-    pub(super) fn new(limits: &Limits, fixed: usize) -> Self {
+    pub(crate) fn new(limits: &Limits, fixed: usize) -> Self {
         // Scale with a limit that the simulator lowers.
         let scale =
             |count: usize| (count * limits.events_per_turn_max / EVENTS_PER_TURN_MAX).max(1);
@@ -91,21 +91,21 @@ impl Wakeups {
         }
     }
 
-    pub(super) fn latest(&self) -> EventId {
+    pub(crate) fn latest(&self) -> EventId {
         self.latest
     }
 
-    pub(super) fn awake_max(&self) -> usize {
+    pub(crate) fn awake_max(&self) -> usize {
         self.awake_max
     }
 
     /// Returns true if some replicas may still lack an event about `peer`.
-    pub(super) fn is_informing(&self, peer: PeerCore) -> bool {
+    pub(crate) fn is_informing(&self, peer: PeerCore) -> bool {
         self.events.iter().any(|it| it.peer == peer && it.spread_at > self.inspected)
     }
 
     /// Records an event about `peer`, for a core with this many `replicas`.
-    pub(super) fn publish(
+    pub(crate) fn publish(
         &mut self,
         view: &ClusterView,
         peer: PeerCore,
@@ -122,24 +122,24 @@ impl Wakeups {
     }
 
     /// Records an event that wakes each of this many `replicas`.
-    pub(super) fn publish_general(&mut self, replicas: usize) {
+    pub(crate) fn publish_general(&mut self, replicas: usize) {
         self.latest += 1;
         self.general = self.latest;
         self.sweep_all(replicas);
     }
 
     /// Returns true if an event after `seen` wakes every replica.
-    pub(super) fn has_general_after(&self, seen: EventId) -> bool {
+    pub(crate) fn has_general_after(&self, seen: EventId) -> bool {
         self.general > seen
     }
 
     /// Returns how many more replicas may wake now, if this many are `active`.
-    pub(super) fn room(&self, active: usize) -> usize {
+    pub(crate) fn room(&self, active: usize) -> usize {
         self.awake_max.saturating_sub(active).max(WAKEUPS_PER_TICK_MIN)
     }
 
     /// Returns the oldest event after `seen` that concerns a replica of `shard`.
-    pub(super) fn next_for(
+    pub(crate) fn next_for(
         &self,
         seen: EventId,
         shard: ShardId,
@@ -154,19 +154,19 @@ impl Wakeups {
     }
 
     /// Makes the sweep pass all `replicas` from now on.
-    pub(super) fn sweep_all(&mut self, replicas: usize) {
+    pub(crate) fn sweep_all(&mut self, replicas: usize) {
         self.end = self.end.max(self.inspected + replicas);
     }
 
     /// Extends the sweep by the slot of a new replica.
-    pub(super) fn note_inserted(&mut self) {
+    pub(crate) fn note_inserted(&mut self) {
         let ends = self.events.iter_mut().map(|it| &mut it.spread_at).chain([&mut self.end]);
         ends.filter(|end| **end > self.inspected).for_each(|end| *end += 1);
     }
 
     /// Adapts the limit to whether a tick with this many `active` replicas `is_late`. It takes about
     /// five timely ticks to make up for a late one.
-    pub(super) fn adapt(&mut self, is_late: bool, active: usize) {
+    pub(crate) fn adapt(&mut self, is_late: bool, active: usize) {
         let old = self.awake_max;
         // The timely ticks of an idle core do not show that it can serve many replicas.
         let may_grow = active > old / 2 || old < self.awake_bounds.end() / 4;
@@ -180,16 +180,16 @@ impl Wakeups {
     }
 
     /// Records the number of active replicas at a tick.
-    pub(super) fn on_tick(&mut self, active: usize) {
+    pub(crate) fn on_tick(&mut self, active: usize) {
         self.active_max = self.awake_max.max(active + WAKEUPS_PER_TICK_MIN.min(self.awake_max));
     }
 
-    pub(super) fn is_sweeping(&self) -> bool {
+    pub(crate) fn is_sweeping(&self) -> bool {
         self.inspected < self.end
     }
 
     /// Returns the next slot to inspect, unless the sweep has ended or has to wait.
-    pub(super) fn next_slot(&mut self, replicas: usize, active: usize) -> Option<usize> {
+    pub(crate) fn next_slot(&mut self, replicas: usize, active: usize) -> Option<usize> {
         if !self.is_sweeping() {
             return None;
         } else if active >= self.active_max {

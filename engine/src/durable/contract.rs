@@ -5,9 +5,9 @@ use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
 
-use crate::digests::Digest;
-use crate::state_machine::ChunkSink;
-use crate::versions::Schema;
+use crate::machine::digests::Digest;
+use crate::machine::sink::ChunkSink;
+use crate::machine::versions::Schema;
 use crate::{Apply, LogIndex};
 
 /// The state of one shard, kept in the application's own files.

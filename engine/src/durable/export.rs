@@ -16,10 +16,10 @@ use super::worker::Worker;
 use crate::LogIndex;
 use crate::identity::ClusterUuid;
 use crate::limits::{SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_CHUNKS_MAX};
+use crate::machine::sink::ChunkSink;
+use crate::machine::versions::{InEffect, with_version};
 use crate::snapshot::transfer::serve::ChunkSource;
 use crate::snapshot::{Chunk, Manifest, ReadError, SnapshotId};
-use crate::state_machine::ChunkSink;
-use crate::versions::{InEffect, with_version};
 
 /// The start of the header. The number of the layers' chunks follows, as a little-endian `u32`.
 const MAGIC: &[u8; 4] = b"CDU1";

@@ -8,7 +8,7 @@ use super::contract::{DurableMachine, MachineError};
 use super::history::{HistoryFiles, Retention};
 use super::readers::ReadQueue;
 use crate::ShardId;
-use crate::layers::Layer;
+use crate::machine::layers::Layer;
 
 /// Threads that run blocking jobs for a core.
 pub trait Workers: 'static {

@@ -4,10 +4,10 @@ use bytes::{Bytes, BytesMut};
 
 use super::contract::{DurableMachine, MachineError};
 use super::parts::Parts;
-use crate::layers::Layer;
-use crate::layers::session::Sessions;
-use crate::layers::timers::Timers;
-use crate::versions::Schema;
+use crate::machine::layers::Layer;
+use crate::machine::layers::session::Sessions;
+use crate::machine::layers::timers::Timers;
+use crate::machine::versions::Schema;
 use crate::{Apply, BufferedSnapshot, Restore, SnapshotError, SnapshotStream, StateMachine};
 
 /// The layers of a shard. Unlike a `Box<dyn StateMachine>`, they can move between threads and give

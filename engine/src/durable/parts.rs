@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use super::contract::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 use super::history::{self, History, is_reserved};
 use super::records::{seal, unseal};
-use crate::versions::Schema;
+use crate::machine::versions::Schema;
 use crate::{Apply, LogIndex};
 
 /// Behaves like one machine. The history's records are stored among those of the engine.

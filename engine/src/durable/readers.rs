@@ -17,7 +17,7 @@ use super::history::{Next, Read, Reply};
 use super::host::Workers;
 use super::worker::Worker;
 use crate::QueryError;
-use crate::fifo_lock::FifoLock;
+use crate::task::fifo_lock::FifoLock;
 
 /// Access to the history of one replica.
 pub(crate) struct HistorySource(pub(crate) Rc<Worker>);

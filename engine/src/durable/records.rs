@@ -12,10 +12,10 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::contract::{Commit, MachineError};
-use crate::layers::varint::{self, Taken};
 use crate::limits::{JOURNAL_COST_MIN, JOURNAL_TAIL_BYTES_MAX, SNAPSHOT_CHUNK_TARGET_BYTES};
+use crate::machine::layers::varint::{self, Taken};
+use crate::machine::versions::InEffect;
 use crate::raft::membership::Configuration;
-use crate::versions::InEffect;
 use crate::{LogIndex, Term};
 
 const VERSION: u8 = 1;

@@ -8,16 +8,14 @@ use super::history::{Appended, History, Retained, is_reserved};
 use super::layered::Layered;
 use super::parts::Parts;
 use super::records::{Progress, Records};
-use crate::hook::{HookCall, HookTimes};
-use crate::layers::{Layer, session};
 use crate::limits::JOB_REPLY_BYTES;
+use crate::machine::hook::{HookCall, HookTimes};
+use crate::machine::host::{Unanswered, apply_marker, contain_request, recheck, take_reply};
+use crate::machine::layers::{Layer, session};
+use crate::machine::versions::scope::{self, Scope};
+use crate::machine::versions::{InEffect, Schema};
 use crate::raft::membership::Configuration;
 use crate::raft::{EntryKind, EntryRun};
-use crate::state_machine::machine::{
-    Unanswered, apply_marker, contain_request, recheck, take_reply,
-};
-use crate::versions::scope::{self, Scope};
-use crate::versions::{InEffect, Schema};
 use crate::{Apply, LogIndex, ShardId, StateMachine, restore_chunks, snapshot_chunks};
 
 /// The work of one job, in the order in which it is done.

@@ -3,9 +3,9 @@
 use super::records::{Records, Stored};
 use super::worker::Worker;
 use crate::LogIndex;
-use crate::layers::Layer;
-use crate::layers::detect::{self, Mismatch};
 use crate::limits::LAYER_SAMPLE_ENTRIES;
+use crate::machine::layers::Layer;
+use crate::machine::layers::detect::{self, Mismatch};
 
 impl Worker {
     /// Looks for evidence that the files were written with other sessions or timers. The machine

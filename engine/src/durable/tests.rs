@@ -10,12 +10,14 @@ use super::parts::Parts;
 use super::records::{Progress, Records};
 use super::stack::{Job, Stack};
 use super::{Commit, DiskUse, DurableMachine, MachineError, StateView};
-use crate::layers::Layer;
-use crate::layers::session::{self, OrderedEntry, RequestId, RoundHeader, SessionId, SessionReply};
-use crate::layers::timers::{self, TimerId};
+use crate::machine::layers::Layer;
+use crate::machine::layers::session::{
+    self, OrderedEntry, RequestId, RoundHeader, SessionId, SessionReply,
+};
+use crate::machine::layers::timers::{self, TimerId};
+use crate::machine::sink::ChunkSink;
 use crate::raft::membership::Configuration;
 use crate::raft::{Entry, EntryKind};
-use crate::state_machine::ChunkSink;
 use crate::{Apply, LogIndex, NodeId, ShardId, Term, snapshot_chunks};
 
 /// Replies with the number of entries that it has applied.
@@ -238,7 +240,8 @@ fn the_head_record_keeps_its_format() {
     assert_eq!(records.commit(None).records, [(0, Some(head.clone()))]);
     assert_eq!(Records::decode(vec![(0, head)]).unwrap().0.progress, records.progress);
 
-    records.progress.in_effect = crate::versions::InEffect { version: 3, checked_term: Term(2) };
+    records.progress.in_effect =
+        crate::machine::versions::InEffect { version: 3, checked_term: Term(2) };
     let mut head = [&[2, 3, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0], &parts[1..].concat()[..]].concat();
     head.extend(crc32fast::hash(&head).to_le_bytes());
     assert_eq!(records.commit(None).records, [(0, Some(head.clone()))]);

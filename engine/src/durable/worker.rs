@@ -17,13 +17,13 @@ use super::layered::{Layered, stack_of};
 use super::parts::Parts;
 use super::records::Progress;
 use super::stack::{Job, Outcome, Stack, Status};
-use crate::hook::{HookCall, HookTimes};
-use crate::signal::Signal;
+use crate::machine::hook::{HookCall, HookTimes};
+use crate::machine::host::{Machine, Stopped, contain_panic};
+use crate::machine::versions::scope::{self, Scope};
+use crate::machine::versions::with_version;
 use crate::snapshot::installer::RestoreError;
 use crate::snapshot::{Manifest, SnapshotId, SnapshotStore};
-use crate::state_machine::machine::{Machine, Stopped, contain_panic};
-use crate::versions::scope::{self, Scope};
-use crate::versions::with_version;
+use crate::task::signal::Signal;
 use crate::{LogIndex, ShardId, SnapshotError};
 
 /// Runs the jobs of one shard, one at a time.

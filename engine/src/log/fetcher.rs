@@ -53,8 +53,8 @@ use crate::limits::{
 };
 use crate::log::run_of;
 use crate::raft::{EntryRun, Runs};
-use crate::report::Report;
-use crate::signal::Signal;
+use crate::task::report::Report;
+use crate::task::signal::Signal;
 use crate::{LogIndex, NodeId, ShardId, Term};
 
 /// The consumer of a log read.

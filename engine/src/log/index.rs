@@ -8,12 +8,12 @@
 use coracle_wal::Lsn;
 use coracle_wal::limits::RECORD_HEADER_BYTES;
 
+use crate::collections::shard_map::{ShardMap, Slot};
 use crate::log::place::{Place, Stretch, Trail};
 use crate::log::records::ENTRY_HEAD_BYTES;
 use crate::log::runs::{Run, Runs};
 use crate::log::summary::{Item, LastItem, Summaries};
 use crate::raft::{Base, HardState};
-use crate::shard_map::{ShardMap, Slot};
 use crate::{LogIndex, ShardId, Term};
 
 /// The locations of one shard's live records.

@@ -23,8 +23,8 @@ mod order;
 use coracle_wal::Lsn;
 
 use self::order::{Key, NONE, Order};
+use crate::collections::shard_map::{ShardMap, Slot};
 use crate::limits::{MEMORY_GROUP_BYTES_MAX, MEMORY_TAIL_PARTS};
-use crate::shard_map::{ShardMap, Slot};
 use crate::{LogIndex, ShardId};
 
 /// An instruction to evict a shard's entries up to an index.

@@ -19,8 +19,8 @@ use bytes::Bytes;
 use coracle_wal::{DurableRecord, Record, RecordView};
 use thiserror::Error;
 
+use crate::collections::payloads::{self, PayloadIter, Payloads};
 use crate::limits::{PAYLOAD_BYTES_MAX, RUN_COST_BYTES_MAX, TERM_MAX};
-use crate::payloads::{self, PayloadIter, Payloads};
 use crate::raft::membership::Configuration;
 use crate::raft::{Base, Entry, EntryKind, EntryRun, HardState, VotingStatus};
 use crate::{LogIndex, NodeId, ShardId, Term};

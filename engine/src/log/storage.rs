@@ -15,17 +15,17 @@ use std::task::Context;
 use coracle_wal::{AppendError, Disk, Lsn, Record, Wal};
 use smallvec::SmallVec;
 
+use crate::collections::on_demand::give_back;
+use crate::collections::shard_map::Slot;
 use crate::limits::Limits;
 use crate::log::{
     Appended, Base, Eviction, Index, Memory, Place, Run, base_head, base_record, hard_state_head,
     hard_state_record, run_head, run_record, run_record_bytes,
 };
-use crate::on_demand::give_back;
 use crate::raft::{
     Entry, EntryKind, EntryRun, HardState, Message, Ready, Runs, VotingStatus, WriteMark, cost_of,
     fitting,
 };
-use crate::shard_map::Slot;
 use crate::{LogIndex, NodeId, ShardId};
 
 /// A recipient and the message for it.

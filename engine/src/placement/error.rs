@@ -54,7 +54,7 @@ pub enum BalancerError {
     #[error("overloaded: {0}; try again later")]
     Overloaded(&'static str),
     /// The node is stopping.
-    #[error("{}", crate::origin::shutting_down())]
+    #[error("{}", crate::task::origin::shutting_down())]
     ShuttingDown,
 }
 

@@ -34,10 +34,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::collections::payloads::Payloads;
 use crate::limits::{
     ENTRY_COST_BYTES, OFFER_SILENCE_TIMEOUTS, QUIESCE_ABSENT_TIMEOUTS, RUN_COST_BYTES_MAX,
 };
-use crate::payloads::Payloads;
 use crate::raft::lease::Lease;
 use crate::raft::membership::Configuration;
 use crate::raft::message::{

@@ -10,7 +10,7 @@
 //!   committed entries. After a failure it waits for [`PRIORITY_PAUSE_TIMEOUTS`] election timeouts,
 //!   so that a voter that cannot lead does not keep pausing proposals.
 //! - A voter whose node **keeps failing** is not preferred, whatever its priority, until the node
-//!   has stayed up for a while (`core/outages.rs`).
+//!   has stayed up for a while (`core/cluster/outages.rs`).
 //! - A transfer without a target ([`Event::TransferLeadership`](super::Event::TransferLeadership)
 //!   with `None`) picks the highest priority among the followers that are nearly caught up.
 //! - A replica **declines** leadership ([`Raft::decline`]) when its node is about to stop or its

@@ -24,8 +24,8 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
 
+use crate::collections::on_demand::Empty;
 use crate::limits::PROMOTION_ENTRIES_BEHIND_MAX;
-use crate::on_demand::Empty;
 use crate::raft::config::Config;
 use crate::{LogIndex, NodeId, Term};
 

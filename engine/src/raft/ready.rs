@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use thiserror::Error;
 
-use crate::on_demand::Empty;
+use crate::collections::on_demand::Empty;
 use crate::raft::membership::{ChangeError, Configuration, Reconfiguration};
 use crate::raft::message::{Entry, HardState, Message};
 use crate::raft::progress::Readiness;

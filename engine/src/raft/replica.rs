@@ -11,7 +11,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::on_demand::{Empty, OnDemand};
+use crate::collections::on_demand::{Empty, OnDemand};
 use crate::raft::config::{Config, StartError};
 use crate::raft::lease::Lease;
 use crate::raft::log::RaftLog;

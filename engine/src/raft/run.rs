@@ -6,8 +6,8 @@ use bytes::Bytes;
 use crc32fast::Hasher;
 use smallvec::SmallVec;
 
+use crate::collections::payloads::{self, PayloadIter, Payloads};
 use crate::limits::{ENTRY_COST_BYTES, SUMMED_RUN_BYTES_MIN};
-use crate::payloads::{self, PayloadIter, Payloads};
 use crate::raft::message::{Entry, EntryKind, Message};
 use crate::{LogIndex, Term};
 

@@ -17,10 +17,10 @@ use super::Replica;
 use super::waiting::Waiting;
 use crate::client::command::Position;
 use crate::client::status::CoreCounters;
+use crate::collections::on_demand::Empty;
 use crate::limits::PREFETCHED;
-use crate::on_demand::Empty;
+use crate::machine::run::Pace;
 use crate::raft::{EntryKind, EntryRun, Runs};
-use crate::state_machine::run::Pace;
 use crate::{Apply, ApplyRun, LogIndex};
 
 impl Empty for VecDeque<EntryRun> {

@@ -2,7 +2,7 @@
 //!
 //! The replica has at most one job running. Meanwhile, committed entries wait in the log and queries
 //! in a queue. The visit after a job starts the next one with everything that has collected.
-//! `core/hang_detector.rs` describes what happens if a job does not end.
+//! `core/leadership/hang_detector.rs` describes what happens if a job does not end.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -19,8 +19,8 @@ use crate::limits::{
     FOLLOWER_BACKLOG_FACTOR, HUNG_JOB_TIMEOUTS, HUNG_LEADER_TIMEOUTS, JOB_ENTRY_BYTES,
     JOB_QUERIES_MAX, MACHINE_BACKLOG_BYTES,
 };
+use crate::machine::host::Stopped;
 use crate::raft::{EntryRun, Role};
-use crate::state_machine::machine::Stopped;
 use crate::{LogIndex, ShardId};
 
 /// The result of a shard's job.

@@ -22,8 +22,8 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 
 use crate::client::command::Committed;
-use crate::hook::{HookCall, HookTimes};
 use crate::limits::{HOOK_PROPOSALS_MAX, HOOK_RETRY_PAUSE};
+use crate::machine::hook::{HookCall, HookTimes};
 use crate::replica::Replica;
 use crate::{ProposeError, Term};
 

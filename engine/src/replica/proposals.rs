@@ -11,13 +11,13 @@ use super::waiting::{Answer, BatchAnswer, PendingBatch, Waiting};
 use super::{AcceptedAnswer, ProposeAnswer, Replica};
 use crate::client::command::Position;
 use crate::client::status::CoreCounters;
+use crate::collections::payloads::{self, LENGTH_BYTES, Payloads};
 use crate::limits::{
     COLLECTED_BYTES_MAX, ENTRY_COST_BYTES, GATHER_BYTES_MIN, MERGE_BUFFER_BYTES,
     PIGGYBACKED_READ_BYTES_MAX,
 };
-use crate::payloads::{self, LENGTH_BYTES, Payloads};
+use crate::machine::host::Machine;
 use crate::raft::{Refusal, Role};
-use crate::state_machine::machine::Machine;
 use crate::{BatchError, LogIndex, ProposeError, SealedBatch};
 
 /// A request that has not entered the log yet.

@@ -11,12 +11,12 @@ use bytes::{Bytes, BytesMut};
 use super::proposals::Incoming;
 use super::waiting::{Answer, Waiting};
 use super::{ProposeAnswer, Replica};
+use crate::call::round::Responder;
 use crate::client::command::{Committed, Position};
-use crate::layers::session;
-use crate::payloads::Payloads;
-use crate::round::Responder;
-use crate::state_machine::machine::take_reply;
-use crate::state_machine::replies::RunReplies;
+use crate::collections::payloads::Payloads;
+use crate::machine::host::take_reply;
+use crate::machine::layers::session;
+use crate::machine::replies::RunReplies;
 use crate::{ApplyRun, CommittedBatch, LogIndex, ProposeError, Term};
 
 /// Maximum entries in one call of [`Replica::apply_round`], all of which may be checked in advance.
@@ -180,7 +180,7 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::layers::session::{OrderedEntry, RequestId, RoundHeader, SessionId};
+    use crate::machine::layers::session::{OrderedEntry, RequestId, RoundHeader, SessionId};
 
     #[test]
     fn the_calls_of_a_split_round_carry_their_own_numbers() {

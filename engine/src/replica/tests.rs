@@ -5,8 +5,8 @@
 use futures_util::FutureExt;
 
 use super::*;
-use crate::layers::testing::Nothing;
 use crate::limits::ENTRY_COST_BYTES;
+use crate::machine::layers::testing::Nothing;
 use crate::raft::EntryKind;
 use crate::raft::membership::{Change, Reconfiguration, Transition};
 use crate::raft::{

@@ -4,9 +4,9 @@ use super::Replica;
 use super::proposals::Incoming;
 use super::round::Round;
 use crate::client::status::CoreCounters;
-use crate::layers::{session, stack};
+use crate::machine::layers::{session, stack};
+use crate::machine::versions::{Marker, Refusal};
 use crate::raft::{EntryKind, EntryRun, Role};
-use crate::versions::{Marker, Refusal};
 use crate::{LogIndex, ProposeError, SealedBatch, Term};
 
 /// The markers that this replica has appended or waits for.

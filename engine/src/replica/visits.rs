@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::{Buffers, Replica};
 use crate::ShardId;
-use crate::on_demand::OnDemand;
+use crate::collections::on_demand::OnDemand;
 use crate::raft::{Ready, Role, Runs};
 
 /// Empty buffers for the outputs of Raft's steps.

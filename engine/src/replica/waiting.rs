@@ -14,11 +14,11 @@ use futures_channel::oneshot;
 use super::round::PendingRound;
 use super::{ChangeAnswer, ProposeAnswer, Replica};
 use crate::client::command::{Committed, Position};
-use crate::layers::stack;
+use crate::collections::payloads::{self, LENGTH_BYTES, Payloads};
 use crate::limits::BATCH_REPLY_BYTES_MAX;
-use crate::payloads::{self, LENGTH_BYTES, Payloads};
+use crate::machine::host::{Unanswered, take_reply};
+use crate::machine::layers::stack;
 use crate::raft::Role;
-use crate::state_machine::machine::{Unanswered, take_reply};
 use crate::{BatchError, CommittedBatch, LogIndex, ProposeError, Replies, Term};
 
 pub(crate) type BatchAnswer = oneshot::Sender<Result<CommittedBatch, BatchError>>;

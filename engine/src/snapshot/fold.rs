@@ -15,13 +15,13 @@ use futures_util::future::{Either, select};
 
 use crate::env::Env;
 use crate::limits::{FOLD_READ_TIMEOUT, FOLD_READ_TRIES, LOG_READ_RETRY_PAUSE};
+use crate::machine::host::{Machine, MachineStream, contain_panic};
 use crate::raft::membership::Configuration;
 use crate::raft::{EntryKind, EntryRun, Runs};
-use crate::report::Report;
 use crate::snapshot::scheduler::TakeError;
 use crate::snapshot::transfer::budget::TransferBudget;
 use crate::snapshot::{ChunkSink, Manifest, Piece, SnapshotId, SnapshotStore, Writer};
-use crate::state_machine::machine::{Machine, MachineStream, contain_panic};
+use crate::task::report::Report;
 use crate::{Apply, LogIndex, Restore, ShardId, SnapshotError, StateMachine};
 
 #[derive(Debug)]

@@ -28,9 +28,9 @@ use thiserror::Error;
 
 use crate::env::Env;
 use crate::limits::{PULL_RETRY_PAUSE, PULLS_MAX, REFUSED_RETRY_PAUSE};
+use crate::machine::host::{Machine, Stopped};
 use crate::snapshot::transfer::pull::{PullError, PullProgress};
 use crate::snapshot::{Manifest, ReadError, SnapshotId, SnapshotStore};
-use crate::state_machine::machine::{Machine, Stopped};
 use crate::{NodeId, Restore, ShardId, SnapshotError};
 
 /// An error from restoring a state machine from a snapshot. The machine's state is unspecified

@@ -80,7 +80,7 @@ mod store;
 pub mod transfer;
 mod writer;
 
-pub use crate::state_machine::{ChunkFull, ChunkSink};
+pub use crate::machine::sink::{ChunkFull, ChunkSink};
 pub use error::{ChunkError, Damage, OpenError, ReadError, WriteError};
 pub use fold::FoldTask;
 pub use manifest::{Chunk, INLINE_CHUNKS_OFFSET, Manifest, ManifestError};

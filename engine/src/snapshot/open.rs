@@ -29,13 +29,13 @@ use coracle_wal::limits::{BLOCK_BYTES, READ_BYTES_MAX};
 use coracle_wal::{AlignedBuf, Disk, DiskFile, OpenMode, is_unreadable, patiently, transfer};
 use futures_util::stream::{self, StreamExt};
 
-use crate::fifo_lock::FifoLock;
 use crate::limits::{SNAPSHOT_MANIFEST_BYTES_MAX, SNAPSHOTS_OPENED_AT_ONCE_MAX};
 use crate::snapshot::error::OpenError;
 use crate::snapshot::manifest::{HEAD_BYTES, INLINE_CHUNKS_OFFSET};
 use crate::snapshot::name::{FileName, Kind};
 use crate::snapshot::store::{FileSizes, Shared, SnapshotStore, State};
 use crate::snapshot::{Manifest, ManifestError, SnapshotId, label};
+use crate::task::fifo_lock::FifoLock;
 
 /// The snapshots and problems that [`SnapshotStore::open`] found.
 #[derive(Debug, Default)]

@@ -5,7 +5,6 @@ use std::rc::Rc;
 use coracle_wal::limits::BLOCK_BYTES;
 use coracle_wal::{AlignedBuf, Disk, OpenMode};
 
-use crate::fifo_lock::Turn;
 use crate::identity::ClusterUuid;
 use crate::snapshot::error::{ChunkError, ReadError, WriteError};
 use crate::snapshot::manifest::{padded, position};
@@ -14,6 +13,7 @@ use crate::snapshot::pipe::Pipe;
 use crate::snapshot::reader::{Ahead, Source};
 use crate::snapshot::store::{Shared, SnapshotStore};
 use crate::snapshot::{Manifest, ManifestError, SnapshotId, label};
+use crate::task::fifo_lock::Turn;
 
 /// A sink for a snapshot offered by another replica. The snapshot exists once [`Receiver::finish`]
 /// succeeds. If the receiver is dropped earlier, its chunks are kept, and

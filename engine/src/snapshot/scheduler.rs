@@ -27,12 +27,12 @@ use crate::limits::{
     SMALL_SNAPSHOT_BYTES_MAX, SNAPSHOT_ANSWERS_MAX, SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_GROUP_MAX,
     SNAPSHOT_RETRY_PAUSE,
 };
+use crate::machine::host::{MachineStream, Stopped};
 use crate::raft::membership::Configuration;
-use crate::report::Report;
 use crate::snapshot::manifest::padded;
 use crate::snapshot::transfer::budget::TransferBudget;
 use crate::snapshot::{ChunkSink, Manifest, SnapshotId, SnapshotStore, WriteError};
-use crate::state_machine::machine::{MachineStream, Stopped};
+use crate::task::report::Report;
 use crate::{LogIndex, ShardId, SnapshotError, SnapshotRequestError};
 
 /// The reply channel of a snapshot request.

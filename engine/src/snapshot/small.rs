@@ -15,12 +15,12 @@ use coracle_wal::{AlignedBuf, Disk};
 use futures_channel::oneshot;
 use futures_util::future::{Either, join_all, select};
 
-use crate::fifo_lock::Turn;
 use crate::limits::{SNAPSHOT_GROUP_MAX, SNAPSHOT_GROUP_WRITES_MAX};
 use crate::raft::membership::Configuration;
 use crate::snapshot::store::Unsynced;
 use crate::snapshot::writer::Claim;
 use crate::snapshot::{Manifest, SnapshotId, SnapshotStore, WriteError};
+use crate::task::fifo_lock::Turn;
 
 /// The snapshots that wait for the next group, oldest first.
 pub(super) type Queue = RefCell<VecDeque<Waiting>>;

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use coracle_wal::limits::BLOCK_BYTES;
 use coracle_wal::{AlignedBuf, Disk, DiskFile, OpenMode, patiently, transfer};
 
-use crate::fifo_lock::{FifoLock, Turn};
 use crate::identity::ClusterUuid;
 use crate::snapshot::error::{OpenError, WriteError};
 use crate::snapshot::name::{FileName, Kind};
 use crate::snapshot::pipe::Pipe;
 use crate::snapshot::{Manifest, SnapshotId, small};
+use crate::task::fifo_lock::{FifoLock, Turn};
 use crate::{LogIndex, ShardId, Term};
 
 /// The snapshots of a core's shards. Clones share the same store, which belongs to one thread.

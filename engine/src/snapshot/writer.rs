@@ -6,7 +6,6 @@ use coracle_wal::limits::BLOCK_BYTES;
 use coracle_wal::{AlignedBuf, Disk};
 use futures_util::future::join;
 
-use crate::fifo_lock::Turn;
 use crate::limits::{SNAPSHOT_ALLOCATION_BYTES_MAX, SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_CHUNKS_MAX};
 use crate::raft::membership::Configuration;
 use crate::snapshot::error::WriteError;
@@ -15,6 +14,7 @@ use crate::snapshot::name::{FileName, Kind};
 use crate::snapshot::pipe::Pipe;
 use crate::snapshot::store::{Shared, SnapshotStore, Unsynced};
 use crate::snapshot::{Chunk, Manifest, ManifestError, SnapshotId, label};
+use crate::task::fifo_lock::Turn;
 
 /// A sink that stores a snapshot chunk by chunk. The snapshot exists once [`Writer::finish`]
 /// succeeds. If the writer is dropped earlier, its files are removed by the next modification of

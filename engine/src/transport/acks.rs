@@ -22,8 +22,8 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use crate::collections::on_demand::give_back;
 use crate::limits::{NUMBERED_APPEND_TICKS, NUMBERED_APPENDS_MAX};
-use crate::on_demand::give_back;
 use crate::raft::{AppendOutcome, AppendReply, EntryRun, Message, VotingStatus};
 use crate::{LogIndex, ShardId, Term};
 

@@ -22,15 +22,16 @@ use bytes::{Bytes, BytesMut};
 use coracle_wal::AlignedBuf;
 use futures_util::future::{Either, select};
 
+use crate::collections::recycler::Recycler;
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::identity::ClusterIdentity;
 use crate::limits::{
     DIRECT_RECEIVE_BYTES_MIN, DIRECT_RECEIVE_STEP_BYTES, LINK_RESERVE_BYTES, Limits,
     MACHINE_NOTES_PER_FRAME_MAX, MACHINE_NOTES_QUEUED_MAX, MACHINE_NOTES_RESERVE_BYTES,
 };
+use crate::machine::versions::Marker;
 use crate::raft::{EntryRun, Envelope, Message, Runs, cost_of};
-use crate::recycler::Recycler;
-use crate::signal::Signal;
+use crate::task::signal::Signal;
 use crate::transport::acks::{Expected, Outstanding};
 use crate::transport::cluster::Cluster;
 use crate::transport::members::MemberTable;
@@ -39,7 +40,6 @@ use crate::transport::wire::{
     LEADERS_SINCE, LeaderAnnouncement, LeaderReport, Leadership, NodeHeartbeat, NodeHeartbeatFrame,
     Note, OutBuf,
 };
-use crate::versions::Marker;
 use crate::{CoreId, NodeId, ShardId};
 
 /// One core of one peer.

@@ -54,13 +54,13 @@ use bytes::BytesMut;
 use coracle_wal::Notifier;
 use futures_util::future::{join, select};
 
-use crate::cancel::Cancel;
 use crate::env::{Env, Listener, StreamReader, StreamWriter};
 use crate::identity::{self, ClusterIdentity, Comparison, IDENTITY_SINCE};
 use crate::limits::{
     CONNECT_TIMEOUT, DIAL_PAUSE_MAX, GOODBYE_TIME, MEMBERS_BYTES_MAX, REFUSALS_REMEMBERED_MAX,
     ROUND_TRIPS_MIN, ROUND_TRIPS_WANTED, SILENCE_TIMEOUTS,
 };
+use crate::task::cancel::Cancel;
 use crate::transport::connection::{self, Endpoint, PeerConnection, PeerCore};
 use crate::transport::handshake::{DialError, read_frame, read_frame_within, read_greeting, write};
 use crate::transport::manager::fencing::Acceptance;

@@ -13,9 +13,9 @@ use crossbeam_queue::ArrayQueue;
 use futures_channel::oneshot;
 use futures_util::task::AtomicWaker;
 
+use crate::call::pending::Pending;
 use crate::limits::MEMBERSHIP_EVENTS_MAX;
-use crate::origin::Origin;
-use crate::pending::Pending;
+use crate::task::origin::Origin;
 use crate::transport::members::{MemberRecord, PeerReport, Waiting};
 use crate::transport::wire::MemberList;
 use crate::{AddMemberError, CoreId, NodeId, RemoveMemberError};

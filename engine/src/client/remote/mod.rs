@@ -30,11 +30,11 @@ use crate::client::handle::CoreHandle;
 use crate::durable::history::Read;
 use crate::durable::history::limits::READS_PER_CONNECTION_MAX;
 use crate::env::{Env, StreamReader, StreamWriter};
-use crate::layers::LayerMap;
 use crate::limits::{
     LAYER_QUERY_TIMEOUT, RECEIVE_CHUNK_BYTES, REMOTE_CLIENTS_MAX, REMOTE_KEEP_ALIVE,
     REMOTE_STUCK_AFTER, REMOTE_WRITE_TIMEOUT,
 };
+use crate::machine::layers::LayerMap;
 use crate::transport::manager::ServeClients;
 use crate::transport::members::MemberList;
 use crate::transport::wire::client::{

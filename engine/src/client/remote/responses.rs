@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use crate::client::command::Committed;
-use crate::digests::{Verification, VerifyError};
 use crate::error::Stop;
+use crate::machine::digests::{Verification, VerifyError};
 use crate::transport::wire::client::{AnyResponse, Cause, Detail, Response};
 use crate::{BatchError, CommittedBatch, NodeId, ProposeError, QueryError};
 

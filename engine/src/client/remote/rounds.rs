@@ -9,14 +9,14 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, LocalBoxStream};
 
 use super::responses::{of_proposal, of_query};
+use crate::call::round::Part;
 use crate::client::command::Consistency;
 use crate::client::command_queue::{Request, Sequel};
 use crate::client::handle::CoreHandle;
 use crate::limits::{QUERY_STEP_BYTES, QUERY_STEP_TIME, REMOTE_QUERIES_MAX};
-use crate::round::Part;
-use crate::state_machine::machine::{Machine, take_reply};
-use crate::state_machine::replies::RunReplies;
-use crate::state_machine::run::Pace;
+use crate::machine::host::{Machine, take_reply};
+use crate::machine::replies::RunReplies;
+use crate::machine::run::Pace;
 use crate::transport::wire::client::{AnyResponse, Response};
 use crate::{CommittedBatch, LogIndex, NodeId, Payloads, QueryError, ShardId, Term};
 

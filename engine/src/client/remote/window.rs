@@ -18,6 +18,7 @@ use futures_util::{FutureExt, StreamExt};
 
 use super::responses::{failed, of_proposal, of_query};
 use super::rounds::{Clock, Queries, Responses};
+use crate::call::pending::{CorePending, Pending};
 use crate::client::command::Committed;
 use crate::durable::history::Read;
 use crate::durable::{HistorySource, Lanes};
@@ -26,7 +27,6 @@ use crate::limits::{
     REMOTE_ANSWERED_BATCHES_MAX, REMOTE_BATCH_BYTES_MAX, REMOTE_CALLS_MAX, REMOTE_QUERIES_MAX,
     REMOTE_REPLY_BYTES_MAX, REMOTE_REQUESTS_MAX, REMOTE_SHARD_REQUESTS, REMOTE_STUCK_AFTER,
 };
-use crate::pending::{CorePending, Pending};
 use crate::transport::wire::client::{AnyRequest, AnyResponse, Cause, Request, Response};
 use crate::{NodeId, ProposeError, QueryError, ShardId};
 

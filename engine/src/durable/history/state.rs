@@ -21,7 +21,7 @@ use super::retention::{Retention, WhenFull};
 use super::segments::{Appended, Segments};
 use crate::LogIndex;
 use crate::durable::contract::{DiskUse, MachineError};
-use crate::hook::HookTimes;
+use crate::machine::hook::HookTimes;
 
 /// The lowest number of the records that belong to a history.
 pub(crate) const RECORDS_FROM: u64 = 4 << 60;

@@ -19,7 +19,7 @@ use super::*;
 use crate::LogIndex;
 use crate::durable::contract::{MachineError, StateView};
 use crate::limits::SNAPSHOT_CHUNK_BYTES_MAX;
-use crate::state_machine::ChunkSink;
+use crate::machine::sink::ChunkSink;
 
 type Contents = BTreeMap<u64, Vec<u8>>;
 

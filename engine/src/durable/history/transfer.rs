@@ -15,7 +15,7 @@ use super::protocol::{decode_positions, put_positions, take_number};
 use super::retained::Retained;
 use super::state::History;
 use crate::durable::contract::{MachineError, StateView};
-use crate::state_machine::ChunkSink;
+use crate::machine::sink::ChunkSink;
 
 const SEGMENT: u8 = 0;
 const RECORDS: u8 = 1;

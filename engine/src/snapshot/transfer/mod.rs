@@ -37,7 +37,7 @@ pub mod window;
 
 /// See [`Cancel`](cancel::Cancel).
 pub mod cancel {
-    pub use crate::cancel::Cancel;
+    pub use crate::task::cancel::Cancel;
 }
 
 /// Establishes connections for snapshot transfers.

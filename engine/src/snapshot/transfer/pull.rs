@@ -44,7 +44,6 @@ use coracle_wal::{AlignedBuf, Disk};
 use futures_util::future::{Either, select};
 use thiserror::Error;
 
-use crate::cancel::Cancel;
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::snapshot::transfer::budget::TransferBudget;
 use crate::snapshot::transfer::limits::{
@@ -60,6 +59,7 @@ use crate::snapshot::transfer::window::{Verdict, Window};
 use crate::snapshot::{
     ChunkError, Manifest, ManifestError, Receiver, SnapshotId, SnapshotStore, WriteError,
 };
+use crate::task::cancel::Cancel;
 
 pub use crate::transport::snapshot_dial::ConnectError;
 

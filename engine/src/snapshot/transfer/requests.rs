@@ -8,10 +8,10 @@ use bytes::BytesMut;
 use thiserror::Error;
 
 use crate::env::StreamReader;
-use crate::signal::Signal;
 use crate::snapshot::transfer::limits::REQUESTS_OUTSTANDING_MAX;
 use crate::snapshot::transfer::message::{MessageError, REQUEST_BYTES, Request};
 use crate::snapshot::transfer::stream::Incoming;
+use crate::task::signal::Signal;
 
 /// How the stream of requests ended.
 #[derive(Debug, Error)]

@@ -8,7 +8,7 @@ use coracle_wal::mem::{MemDisk, run_to_end};
 use futures_util::future::{Either, join, join_all, select};
 
 use super::*;
-use crate::payloads::Payloads;
+use crate::collections::payloads::Payloads;
 use crate::raft::{HardState, VotingStatus};
 use crate::{LogIndex, NodeId, Term};
 

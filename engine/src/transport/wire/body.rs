@@ -9,6 +9,7 @@ use std::num::NonZeroU64;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::limits::{PAYLOAD_BYTES_MAX, TERM_MAX};
+use crate::machine::versions::Marker;
 use crate::raft::{
     Append, AppendOutcome, AppendReply, BootstrapProbe, BootstrapProbeMessage, BootstrapProbeReply,
     BootstrapProbeReplyMessage, CommitMark, Entry, EntryKind, Heartbeat, HeartbeatReply, Message,
@@ -16,7 +17,6 @@ use crate::raft::{
     SnapshotOffer, TimeoutNow, Vote, VoteReply, VotingStatus,
 };
 use crate::transport::wire::header::Kind;
-use crate::versions::Marker;
 use crate::{LogIndex, Term};
 
 /// Length of the fixed part of an append's body.

@@ -10,15 +10,15 @@
 //! ```
 //!
 //! The buffer of a single-entry run is its payload. The buffer of a longer run holds its
-//! [packed](crate::payloads) payloads. The receiver checks the lengths and appends the buffer to
+//! [packed](crate::collections::payloads) payloads. The receiver checks the lengths and appends the buffer to
 //! its log unchanged.
 
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+use crate::collections::payloads::Payloads;
 use crate::limits::{PAYLOAD_BYTES_MAX, RUN_COST_BYTES_MAX, SUMMED_RUN_BYTES_MIN, TERM_MAX};
-use crate::payloads::Payloads;
 use crate::raft::{Append, EntryKind, EntryRun, Envelope, Message, Runs};
 use crate::transport::wire::body::{self, Problem, begun_term, get_u8, get_u32, get_u64};
 use crate::transport::wire::header::Kind;

@@ -18,11 +18,11 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
 pub use self::batch::{AnyRequest, AnyResponse, RECEIVING_ID};
-use crate::batch::Buffer;
-use crate::layers::LayerMap;
+use crate::call::batch::Buffer;
 use crate::limits::{
     PAYLOAD_BYTES_MAX, RECEIVE_CHUNK_BYTES, REFUSAL_TEXT_BYTES_MAX, REMOTE_REPLY_BYTES_MAX,
 };
+use crate::machine::layers::LayerMap;
 use crate::transport::members::MemberList;
 use crate::transport::wire::body::{Problem, finish, get_u16, get_u32, get_u64};
 use crate::transport::wire::hello::{decode_text, encode_text};

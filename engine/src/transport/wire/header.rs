@@ -2,6 +2,7 @@
 
 use crate::ShardId;
 use crate::limits::{FRAME_BYTES_MAX, HELLO_BYTES_MAX, MEMBERS_BYTES_MAX};
+use crate::machine::versions::Marker;
 use crate::transport::members::Floor;
 use crate::transport::wire::announcement::ANNOUNCEMENT_BYTES_MAX;
 use crate::transport::wire::bundle::BUNDLES_SINCE;
@@ -9,7 +10,6 @@ use crate::transport::wire::error::WireError;
 use crate::transport::wire::hello::{floor_flags, floor_of};
 use crate::transport::wire::leaders::{LEADERS_SINCE, QUERY_BYTES, REPORT_BYTES_MAX};
 use crate::transport::wire::machines::NOTES_BYTES_MAX;
-use crate::versions::Marker;
 
 /// Maximum body length of a node heartbeat.
 const NODE_HEARTBEAT_BYTES: usize = 21;

@@ -2,8 +2,8 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::digests::Digest;
 use crate::limits::MACHINE_NOTES_PER_FRAME_MAX;
+use crate::machine::digests::Digest;
 use crate::transport::wire::body::{Problem, get_u16, get_u32, get_u64};
 use crate::{LogIndex, NodeId, ShardId};
 

@@ -5,10 +5,10 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use crate::collections::recycler::Recycler;
 use crate::identity::ClusterIdentity;
 use crate::limits::{BUNDLE_BYTES_MAX, GATHER_BYTES_MIN, OUT_BYTES_KEPT, RECEIVE_CHUNK_BYTES};
 use crate::raft::{Append, EntryRun, Message};
-use crate::recycler::Recycler;
 use crate::transport::members::{Floor, MemberRecord, UpgradeStage};
 use crate::transport::wire::announcement::LeaderAnnouncement;
 use crate::transport::wire::body::{append_bytes, encode_fixed, kind_of};

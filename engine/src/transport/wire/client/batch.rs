@@ -8,12 +8,12 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::{
     Cause, InvalidMessage, Request, Response, kind, micros, put_message, put_start, take_message,
 };
-use crate::digests::Verification;
+use crate::collections::payloads::LENGTH_BYTES;
 use crate::limits::{
     BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, BATCH_REPLY_BYTES_MAX, PAYLOAD_BYTES_MAX,
     REFUSAL_TEXT_BYTES_MAX, REMOTE_REPLY_BYTES_MAX,
 };
-use crate::payloads::LENGTH_BYTES;
+use crate::machine::digests::Verification;
 use crate::transport::wire::body::{finish, get_u16, get_u32, get_u64};
 use crate::transport::wire::hello::{decode_text, encode_text};
 use crate::{
@@ -386,7 +386,7 @@ fn take_round(mut body: Bytes) -> Result<AnyRequest, InvalidMessage> {
 
 fn take_members(mut body: Bytes) -> Result<Payloads, InvalidMessage> {
     let count = get_u32(&mut body)?;
-    if !(1..=crate::round::CALLS_MAX).contains(&(count as usize)) {
+    if !(1..=crate::call::round::CALLS_MAX).contains(&(count as usize)) {
         return Err(MALFORMED_ROUND);
     }
     Payloads::from_packed(count, body, PAYLOAD_BYTES_MAX).ok_or(MALFORMED_ROUND)

@@ -1,0 +1,7 @@
+//! The caller's side of a request: how commands are grouped, and how their results come back.
+
+pub(crate) mod answer;
+pub(crate) mod batch;
+pub(crate) mod committed;
+pub(crate) mod pending;
+pub mod round;

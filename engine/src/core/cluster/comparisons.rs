@@ -1,0 +1,246 @@
+//! [`Comparisons`]: compares the [digests](crate::digests) of a core's replicas with those of their
+//! peers.
+//!
+//! Each replica sends its digests to all members, so each node reaches its own verdict. A difference
+//! is reported until a comparison of the whole states finds all members equal. It is kept in
+//! memory, and passed on to members that restart.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use smallvec::SmallVec;
+
+use crate::client::command::VerifyAnswer;
+use crate::client::metrics::MachineIssue;
+use crate::core::cluster::peers::Peers;
+use crate::core::replicas::ReplicaSet;
+use crate::env::Env;
+use crate::limits::{SAMPLE_KEEP_TIME, SAMPLES_KEPT_MAX, VERIFICATIONS_MAX};
+use crate::machine::digests::{Digest, Verification, VerifyError, odd_nodes};
+use crate::machine::versions::Marker;
+use crate::raft::membership::NodeSet;
+use crate::replica::Replica;
+use crate::transport::wire::Topic;
+use crate::{LogIndex, NodeId, ProposeError, ShardId};
+
+type Key = (ShardId, LogIndex);
+
+#[derive(Default)]
+pub(crate) struct Comparisons {
+    /// The sampled results that some members have not reported yet.
+    samples: BTreeMap<Key, SmallVec<[(NodeId, Digest); 3]>>,
+    /// When each sample is dropped, oldest first.
+    expiries: VecDeque<(Duration, Key)>,
+    requests: BTreeMap<ShardId, Request>,
+    /// For each shard whose replicas differ, where that was found and the odd nodes.
+    differences: BTreeMap<ShardId, (LogIndex, Vec<NodeId>)>,
+}
+
+/// A caller that waits for the digests of whole states.
+struct Request {
+    index: LogIndex,
+    deadline: Duration,
+    members: NodeSet,
+    /// `None` for a member that has replied, but cannot be compared.
+    digests: BTreeMap<NodeId, Option<Digest>>,
+    answer: VerifyAnswer,
+}
+
+impl Comparisons {
+    /// Sends the digests that a replica's machine has produced to all members, including this one.
+    pub(crate) fn publish<E: Env>(&mut self, replica: &Replica, peers: &Peers<E>, now: Duration) {
+        let (own, machine) = (replica.raft.config().id, replica.machine());
+        let (samples, state) = machine.take_digests();
+        let samples = samples.into_iter().map(|(index, digest)| Topic::Sample(index, digest));
+        for topic in samples.chain(state.map(|(index, digest)| Topic::State(index, digest))) {
+            peers.broadcast_note(replica, topic);
+            self.receive(replica, (own, machine.supported_version()), topic, now);
+        }
+    }
+
+    /// Handles a note from the node `from`, whose program has `version`.
+    pub(crate) fn receive(
+        &mut self,
+        replica: &Replica,
+        (from, version): (NodeId, u32),
+        topic: Topic,
+        now: Duration,
+    ) {
+        let shard = replica.id;
+        let is_comparable = version == replica.machine().supported_version();
+        match topic {
+            Topic::Sample(index, digest) if is_comparable => {
+                let members = replica.raft.configuration();
+                let count = members.incoming().len() + members.learners().len();
+                self.add_sample((shard, index), (from, digest), count, now);
+            }
+            Topic::State(index, digest) => {
+                if let Some(request) = self.requests.get_mut(&shard).filter(|it| it.index == index)
+                {
+                    request.digests.insert(from, digest.filter(|_| is_comparable));
+                }
+            }
+            Topic::Odd(index, node) if replica.raft.configuration().is_member(node) => {
+                let (first, odd) = self.differences.entry(shard).or_insert((index, Vec::new()));
+                if let (true, Err(at)) = (*first == index, odd.binary_search(&node)) {
+                    odd.insert(at, node);
+                }
+            }
+            Topic::Verified(index) => self.clear((shard, index)),
+            _ => {}
+        }
+    }
+
+    /// Sends the known differences to a node that has connected, and may have restarted.
+    pub(crate) fn remind<E: Env>(&self, to: NodeId, replicas: &ReplicaSet<E>, peers: &Peers<E>) {
+        for (shard, (index, odd)) in &self.differences {
+            if let Some(slot) = replicas.slot_of(*shard) {
+                odd.iter().for_each(|node| {
+                    peers.send_note(to, &replicas[slot], Topic::Odd(*index, *node))
+                });
+            }
+        }
+    }
+
+    fn add_sample(&mut self, key: Key, sample: (NodeId, Digest), members: usize, now: Duration) {
+        let mut entry = match self.samples.entry(key) {
+            Entry::Occupied(entry) => entry,
+            Entry::Vacant(_) if members < 2 => return,
+            Entry::Vacant(entry) => {
+                entry.insert(SmallVec::from_slice(&[sample]));
+                self.expiries.push_back((now + SAMPLE_KEEP_TIME, key));
+                return self.expire(now);
+            }
+        };
+        let all = entry.get_mut();
+        all.retain(|(node, _)| *node != sample.0);
+        all.push(sample);
+        let differs = all.iter().any(|(_, digest)| *digest != sample.1);
+        let odd = differs.then(|| odd_nodes(all.iter().copied()));
+        if all.len() >= members {
+            entry.remove();
+        }
+        // The first difference is closest to the cause. Further digests may show who is odd.
+        let is_better = |odd: &Vec<_>| {
+            let known = self.differences.get(&key.0);
+            known.is_none_or(|(index, known)| *index == key.1 || odd.len() == 1 && known.len() > 1)
+        };
+        if let Some(odd) = odd.filter(is_better) {
+            self.report(key, odd);
+        }
+    }
+
+    fn expire(&mut self, now: Duration) {
+        while let Some(&(time, key)) = self.expiries.front()
+            && (time <= now || self.expiries.len() > SAMPLES_KEPT_MAX)
+        {
+            self.expiries.pop_front();
+            self.samples.remove(&key);
+        }
+    }
+
+    fn report(&mut self, (shard, index): Key, odd: Vec<NodeId>) {
+        if self.differences.insert(shard, (index, odd)).is_none() {
+            tracing::error!(
+                %shard, %index,
+                "the replicas of this shard differ, because its state machine is not deterministic \
+                 or was changed without a new version; run `coraclectl verify`"
+            );
+        }
+    }
+
+    fn clear(&mut self, (shard, verified): Key) {
+        if self.differences.get(&shard).is_some_and(|(index, _)| *index < verified) {
+            self.differences.remove(&shard);
+        }
+    }
+
+    /// Asks all members of a shard that `replica` leads for a digest of their state.
+    pub(crate) fn verify(
+        &mut self,
+        replica: &mut Replica,
+        deadline: Duration,
+        answer: VerifyAnswer,
+    ) {
+        let is_busy =
+            self.requests.len() >= VERIFICATIONS_MAX || self.requests.contains_key(&replica.id);
+        let appended = if !replica.allows_markers() {
+            Err(VerifyError::NotUpgraded)
+        } else if is_busy {
+            Err(ProposeError::Overloaded("other comparisons of replicas are running").into())
+        } else {
+            replica.append_marker(Marker::Verify).map_err(VerifyError::from)
+        };
+        match appended {
+            Ok(index) => {
+                let (members, digests) = (replica.raft.configuration().members(), BTreeMap::new());
+                self.requests
+                    .insert(replica.id, Request { index, deadline, members, digests, answer });
+            }
+            Err(error) => drop(answer.send(Err(error))),
+        }
+    }
+
+    /// Drops old samples, and answers the callers that have nothing more to wait for.
+    pub(crate) fn on_tick<E: Env>(
+        &mut self,
+        own: NodeId,
+        replicas: &ReplicaSet<E>,
+        peers: &Peers<E>,
+        now: Duration,
+    ) {
+        self.expire(now);
+        if self.samples.is_empty() {
+            self.expiries = VecDeque::new();
+        }
+        let is_finished = |_: &ShardId, request: &mut Request| {
+            let is_awaited =
+                |node| !request.digests.contains_key(&node) && (node == own || peers.reaches(node));
+            now >= request.deadline
+                || request.answer.is_canceled()
+                || !request.members.iter().any(is_awaited)
+        };
+        for (shard, request) in self.requests.extract_if(.., is_finished).collect::<Vec<_>>() {
+            if request.digests.get(&own) == Some(&None) {
+                let _ = request.answer.send(Err(VerifyError::Unsupported(shard)));
+                continue;
+            }
+            let (result, key) = (request.result(shard), (shard, request.index));
+            if !result.odd.is_empty() {
+                self.report(key, result.odd.clone());
+            } else if let Some(slot) = replicas.slot_of(shard).filter(|_| result.is_consistent()) {
+                self.clear(key);
+                peers.broadcast_note(&replicas[slot], Topic::Verified(request.index));
+            }
+            let _ = request.answer.send(Ok(result));
+        }
+    }
+
+    /// Returns the differences, and forgets those of shards that have left this node.
+    pub(crate) fn issues<E: Env>(
+        &mut self,
+        replicas: &ReplicaSet<E>,
+    ) -> impl Iterator<Item = MachineIssue> + use<'_, E> {
+        self.differences.retain(|shard, _| {
+            let raft = replicas.slot_of(*shard).map(|slot| &replicas[slot].raft);
+            raft.is_some_and(|raft| raft.configuration().is_member(raft.config().id))
+        });
+        self.differences.iter().map(|(&shard, (index, odd))| MachineIssue::Diverged {
+            shard,
+            index: *index,
+            odd: odd.clone(),
+        })
+    }
+}
+
+impl Request {
+    fn result(&self, shard: ShardId) -> Verification {
+        let digests = self.digests.iter().filter_map(|(node, digest)| Some((*node, (*digest)?)));
+        let odd = odd_nodes(digests);
+        let others = self.members.iter().filter(|node| !odd.contains(node));
+        let (equal, missing) =
+            others.partition(|node| matches!(self.digests.get(node), Some(Some(_))));
+        Verification { shard, index: self.index, equal, odd, missing }
+    }
+}

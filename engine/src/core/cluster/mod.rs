@@ -1,0 +1,9 @@
+//! A core's dealings with other nodes: connections, members, versions and digests.
+
+pub(crate) mod comparisons;
+pub(crate) mod decommission;
+pub(crate) mod membership;
+pub(crate) mod outages;
+pub(crate) mod peers;
+pub(crate) mod publisher;
+pub(crate) mod surveys;

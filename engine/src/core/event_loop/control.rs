@@ -1,0 +1,491 @@
+//! The work of a [`Core`] besides replication: operators' commands, ticks, the results of background
+//! tasks, and failures. Each goes to the component that owns it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_wal::AlignedBuf;
+
+use crate::ShardId;
+use crate::call::batch;
+use crate::client::command::{Command, CreatedCommand};
+use crate::client::events::ClusterEvent;
+use crate::core::cluster::surveys::Surveys;
+use crate::core::event_queue::Event;
+use crate::core::inspect::status::{self, Inspector};
+use crate::core::lifecycle::created::Lifecycle;
+use crate::core::lifecycle::removals::Removals;
+use crate::core::replicas::Halt;
+use crate::core::storage::old_entries::OldEntries;
+use crate::env::Env;
+use crate::limits::MACHINE_ISSUES_MAX;
+use crate::placement::BalancerError;
+use crate::raft::{self, Message};
+use crate::replica::durable::JobDone;
+use crate::transport::connection::{PeerConnection, PeerEvent};
+use crate::transport::view::MemberUpdate;
+use crate::transport::wire::Topic;
+
+use super::Core;
+
+impl<E: Env> Core<E> {
+    /// Stops serving if the log has failed.
+    pub(super) fn check_storage(&mut self) {
+        let Some(failure) = self.log.storage.wal().failure() else { return };
+        let reason = failure.to_string();
+        if !std::mem::replace(&mut self.log.failed, true) {
+            let core = self.config.core;
+            tracing::error!(%core, "the log failed, this core stops serving: {reason}");
+            self.commands.local_reads.close_all();
+            self.publisher.notify(|| ClusterEvent::LogFailed { core, reason: reason.clone() });
+            self.manager.close();
+            self.publisher.clear_leaders(&self.replicas);
+        }
+        self.replicas.iter_mut().for_each(|shard| shard.fail(&reason));
+    }
+
+    pub(super) fn on_control(&mut self, command: Command) {
+        match command {
+            Command::Propose { .. }
+            | Command::ProposeRound { .. }
+            | Command::ProposeBatch { .. }
+            | Command::Query { .. } => unreachable!("the turn handles these itself"),
+            Command::ReadHistory { shard, read, answer } => {
+                let lanes = self.commands.history_lanes.clone();
+                self.admission().read_history(shard, read, lanes, answer);
+            }
+            Command::Reconfigure { shard, change, answer } => {
+                self.admission().reconfigure(shard, change, answer);
+            }
+            Command::Transfer { shard, to, answer } => self.admission().transfer(shard, to, answer),
+            Command::Status { shard, answer } => self.admission().confirm_status(shard, answer),
+            Command::Snapshot { shard, answer } => {
+                let log_failure = self.log.failed.then(|| self.log.failure_text());
+                self.snapshots.on_request(shard, answer, log_failure, &self.replicas);
+            }
+            Command::Verify { shard, timeout, answer } => {
+                match self.admission().admit_own_entry(shard) {
+                    Ok(slot) => {
+                        self.replicas.touch(slot);
+                        let deadline = self.env.now().saturating_add(timeout);
+                        self.comparisons.verify(&mut self.replicas[slot], deadline, answer);
+                    }
+                    Err(error) => drop(answer.send(Err(error.into()))),
+                }
+            }
+            Command::SnapshotDamaged(_) if self.log.failed => {}
+            Command::SnapshotDamaged(id) => self.snapshots.on_damaged(id, &mut self.replicas),
+            Command::CoreStatus(answer) => {
+                let _ = answer.send(self.inspect().status(self.drain.is_requested()));
+            }
+            Command::Metrics { with_sizes, answer } => {
+                let Self { env, meter, stall, leader_hints, lifecycle, .. } = &*self;
+                let mut metrics = self.inspect().metrics(
+                    meter,
+                    (stall, leader_hints, lifecycle),
+                    env.now(),
+                    self.drain.is_requested(),
+                    with_sizes,
+                );
+                metrics
+                    .machine_issues
+                    .extend(self.comparisons.issues(&self.replicas).take(MACHINE_ISSUES_MAX));
+                let _ = answer.send(metrics);
+            }
+            Command::Trace { shortest, answer } => {
+                drop(answer.send(self.commands.tracer.restart(shortest, self.env.now())));
+            }
+            Command::Members(answer) => drop(answer.send(self.membership.member_statuses())),
+            Command::Placement(answer) => {
+                let placement = self.inspect().placement(&self.lifecycle.shards, self.declines());
+                drop(answer.send(placement));
+            }
+            Command::Created(command) => self.on_created_command(command),
+            Command::Balancer(call) => match self.commands.balancer() {
+                Some(balancer) => balancer.call(*call),
+                None => call.refuse(BalancerError::ShuttingDown),
+            },
+            Command::Locate { shards, answer } => drop(answer.send(self.membership.locate(shards))),
+            Command::Subscribe(source) => self.publisher.subscribers.add(source),
+            Command::Set { setting, answer } => {
+                let Self { config, commands, replicas, snapshots, .. } = self;
+                let result = status::apply_setting(setting, config, commands, replicas, snapshots);
+                let _ = answer.send(result);
+            }
+            Command::Drain(answer) => {
+                self.drain.begin(answer, self.env.now(), &self.config, &mut self.replicas);
+                if !self.log.failed {
+                    self.replicas.transfer_leaders();
+                }
+            }
+            Command::Stop => self.commands.stop.cancel(),
+            Command::NoteLeader { shard, term, leader } => {
+                self.cluster.view.borrow_mut().replace_leader(shard, term, leader);
+            }
+            Command::NoteReplicas { shard, nodes } => {
+                self.cluster.view.borrow_mut().replicas.note(shard, nodes);
+            }
+            Command::UpdateMembers(update) => self.on_members(update),
+        }
+    }
+
+    fn on_created_command(&mut self, command: CreatedCommand) {
+        match command {
+            CreatedCommand::Update(update, answer) => {
+                self.lifecycle().on_update(&update);
+                self.commands.created_shards.set(self.lifecycle.shards.count(self.config.core));
+                let _ = answer.send(());
+            }
+            CreatedCommand::FoundCatalog(answer) => {
+                self.lifecycle().found_catalog();
+                let _ = answer.send(());
+            }
+            CreatedCommand::Presence(shard, answer) => {
+                drop(answer.send(self.lifecycle().presence(shard)));
+            }
+            CreatedCommand::Known(answer) => {
+                let shards = &self.lifecycle.shards;
+                drop(
+                    answer.send((shards.ids(self.config.core), shards.directory.highest_factor())),
+                );
+            }
+            CreatedCommand::Capacity(answer) => {
+                let _ = answer.send(self.inspect().capacity(self.declines()));
+            }
+        }
+    }
+
+    fn on_members(&mut self, update: Arc<MemberUpdate>) {
+        let Self { membership, snapshots, replicas, publisher, .. } = self;
+        let updated = membership.update(update, &snapshots.store, replicas, publisher);
+        if let Some(reason) = &updated.fence {
+            (0..self.replicas.len()).for_each(|slot| self.halt(slot, reason));
+        }
+        self.membership.reconnect(&updated.moved, &self.peers);
+    }
+
+    /// Handles an event of one of the core's other tasks.
+    pub(super) fn on_event(&mut self, event: Event) {
+        let Self { config, replicas, log, snapshots, peers, publisher, counters, .. } = self;
+        match event {
+            Event::Peer(PeerEvent::Messages(_)) | Event::Tick => {
+                unreachable!("the turn handles these itself")
+            }
+            Event::MayAnnounce => self.announcer.resume(),
+            Event::Peer(PeerEvent::Connected(connection)) if log.failed => {
+                connection.close();
+            }
+            Event::Peer(PeerEvent::Connected(connection)) => {
+                self.membership.send_member_table(&connection);
+                self.leader_hints.on_connected(&connection, &self.cluster, replicas, publisher);
+                let node = connection.peer.node;
+                peers.on_connected(connection, config, replicas, publisher);
+                self.comparisons.remind(node, replicas, peers);
+            }
+            Event::Peer(PeerEvent::Disconnected(connection)) => {
+                peers.on_disconnected(&connection, replicas, publisher);
+            }
+            Event::Peer(PeerEvent::Notes(connection)) => self.on_notes(&connection),
+            Event::LogRead(read) => {
+                let result = self.old_entries().on_log_read(*read);
+                self.halt_on(result);
+            }
+            Event::SnapshotProgress(shard) => replicas.resume_applying(*shard),
+            Event::SnapshotCollected(shard) => snapshots.scheduler.release(*shard),
+            Event::SnapshotTaken(taken) => {
+                snapshots.on_taken(&taken, replicas, log.storage.wal(), publisher, counters);
+                if taken.result.is_ok() {
+                    log.note_snapshot(taken.id.shard);
+                }
+            }
+            Event::SnapshotPulled(pulled) => {
+                snapshots.on_pulled(*pulled, replicas, log.storage.wal());
+            }
+            Event::SnapshotRestored(restored) => {
+                let shard = restored.manifest.id.shard;
+                if snapshots.on_restored(*restored, replicas, &log.fetcher, publisher, counters) {
+                    log.note_snapshot(shard);
+                }
+            }
+            Event::EntriesWanted(wanted) => self.old_entries().read_for_fold(*wanted),
+            Event::JobDone(done) => self.on_job_done(*done),
+            Event::StateRead(shard) => {
+                replicas.running(*shard).into_iter().for_each(|slot| replicas.touch(slot));
+            }
+            Event::MachineOpened(opened) => self.lifecycle().on_opened(*opened),
+            Event::FilesDeleted(is_done) => self.lifecycle().on_files_deleted(*is_done),
+        }
+    }
+
+    /// Handles what a peer has sent about its state machines.
+    fn on_notes(&mut self, connection: &PeerConnection) {
+        let (from, now) = (connection.peer.node, self.env.now());
+        let mut has_replies = false;
+        for note in connection.notes_in.take() {
+            let Some(slot) = self.replicas.slot_of(note.shard) else { continue };
+            let replica = &self.replicas[slot];
+            match note.topic {
+                // A program that cannot run the shard must remain free to go back.
+                Topic::VersionQuery { .. } if !replica.has_replayed() => {}
+                Topic::State(index, Some(_)) if replica.out_of_service().is_some() => {
+                    self.peers.send_note(from, replica, Topic::State(index, None));
+                }
+                Topic::VersionQuery { round } => {
+                    self.peers.send_note(from, replica, Topic::VersionReply { round });
+                    has_replies = true;
+                }
+                Topic::VersionReply { round } => self.surveys().on_reply(slot, from, note, round),
+                topic => self.comparisons.receive(replica, (from, note.version), topic, now),
+            }
+        }
+        if has_replies {
+            connection.flush_notes();
+        }
+    }
+
+    fn on_job_done(&mut self, mut done: JobDone) {
+        let Some(slot) = self.replicas.slot_of(done.shard) else { return };
+        self.replicas.touch(slot);
+        let shard = &mut self.replicas[slot];
+        if let Some(digest) = shard.start_digest(&mut done) {
+            let (id, read) = (shard.id, self.events.report(Event::StateRead));
+            self.env.spawn(async move {
+                digest.await;
+                read.send(id);
+            });
+        }
+        if let Some(view) = shard.end_job(done, &mut self.counters) {
+            self.snapshots.exports.on_view(shard, view, self.snapshots.store.cluster());
+        }
+        if shard.id.is_fixed() {
+            let disk = shard.durable.as_ref().map(|durable| durable.worker.status().disk);
+            self.snapshots.shared_machine_bytes = disk.map(|disk| disk.shared_bytes);
+        }
+        // Under load the next job starts before any tick, so this is the hook's only chance.
+        if shard.take_missed_hook() && shard.call_hook(self.env.now(), self.env.unix_ms()) {
+            self.counters.hook_calls += 1;
+        }
+    }
+
+    /// Handles a message for a shard that has no running replica on this core.
+    #[cold]
+    pub(super) fn on_stray_message(
+        &mut self,
+        connection: &PeerConnection,
+        shard: ShardId,
+        message: Message,
+    ) {
+        let from = connection.peer.node;
+        if !shard.is_fixed() {
+            self.lifecycle().on_stray_message(shard, from, message);
+        } else if !self.replicas.hosts(shard) {
+            tracing::debug!(peer = %connection.peer, %shard, "message for a shard that is not on this core");
+        } else if let Message::Append(_) | Message::Heartbeat(_) = message {
+            // The replica does not run, but its clients can still be redirected.
+            self.publisher.publish_leader(shard, message.term(), Some(from));
+        }
+    }
+
+    pub(super) fn on_tick(&mut self) {
+        let now = self.env.now();
+        if self.log.failed {
+            return;
+        }
+        // Ticks are due twice per heartbeat interval.
+        let gap = now.saturating_sub(self.last_tick.replace(now).unwrap_or(now));
+        let lateness = gap.saturating_sub(self.config.heartbeat_interval);
+        self.replicas.adapt_pace(!lateness.is_zero());
+        self.stall.excuse(lateness);
+        self.lifecycle().advance();
+        self.log.storage.wal().retry_space();
+        self.log.check_free_space(now, self.config.cores, &self.snapshots);
+        self.maintain_log(now);
+        for shard in self.snapshots.installer.due_again(now) {
+            let result = self.snapshots.retry_restore(shard, &mut self.replicas);
+            self.halt_on(result);
+        }
+        let Self { env, config, log, replicas, peers, publisher, counters, .. } = self;
+        peers.check_liveness(now, config, replicas);
+        self.leader_hints.exchange(now, config, peers, replicas, publisher);
+        replicas.tick(now, config.election_timeout, &peers.disconnected());
+        replicas.call_hooks(now, counters);
+        self.hangs.check(gap - lateness, replicas);
+        let is_drained = self.drain.is_requested();
+        self.stall.check(now, config, &log.storage, is_drained, replicas, publisher);
+        if self.drain.is_in_progress() && !replicas.transfer_leaders() {
+            self.drain.extend(now, config, replicas);
+        }
+        let may_balance = config.spread_leaders && !is_drained && !self.stall.is_stalled();
+        if may_balance && self.balancer.begin_round(env, now, config, replicas) {
+            self.balancer.run_round(peers, replicas, counters);
+        }
+        self.membership.maintain(config, &log.storage, peers, replicas);
+        self.membership.check_formed(&log.storage, replicas);
+        self.removals().on_tick(now);
+        self.surveys().on_tick();
+        self.comparisons.on_tick(self.config.node, &self.replicas, &self.peers, now);
+        self.peers.flush_notes();
+        // Shrink the queues that grew in a burst. Doing this every turn would cost too much under
+        // load.
+        self.events.shrink();
+        self.commands.shrink();
+        self.log.storage.give_back();
+        self.receipts.give_back();
+        self.peers.connections().for_each(PeerConnection::give_back);
+        self.replicas.shrink();
+        AlignedBuf::give_back();
+        batch::release_unused();
+        self.publisher.resend_updates(self.replicas.fixed());
+    }
+
+    pub(super) fn maintain_log(&mut self, now: Duration) {
+        let Self { config, replicas, snapshots, counters, .. } = self;
+        self.log.maintain(now, config, replicas, snapshots, counters);
+    }
+
+    /// Acts on a change of a shard's leader or members, on a snapshot offer, and on a fault.
+    #[cold]
+    pub(super) fn publish_changes(&mut self, slot: usize) {
+        let shard = &mut self.replicas[slot];
+        let offered = shard.ready.offered.take();
+        let leadership_changed = shard.ready.soft_state.take().is_some();
+        self.meter.elections_won +=
+            u64::from(leadership_changed && shard.raft.role() == raft::Role::Leader);
+        shard.end_transfers();
+        // During a leadership transfer, do not publish "no leader". Clients then keep sending
+        // requests to this replica, which holds them until the new leader is known.
+        let wait = shard.raft.leader().is_none() && shard.raft.holds_clients();
+        let leadership_changed = (leadership_changed || shard.unpublished) && !wait;
+        shard.unpublished = wait;
+        let fault = shard.ready.fault.take();
+        if shard.ready.configuration.take().is_some() {
+            self.leader_hints.on_members(shard, &self.cluster, &mut self.publisher);
+            self.publisher.publish_members(shard);
+        }
+        if leadership_changed {
+            shard.interrupt_readers();
+            self.leader_hints.on_leadership(shard, &self.cluster, &mut self.publisher);
+        }
+        if let Some(offered) = offered {
+            self.snapshots.on_offer(shard, offered);
+        }
+        if leadership_changed {
+            self.survey_versions(slot);
+        }
+        if let Some(fault) = fault {
+            self.counters.faults += 1;
+            let reason = format!(
+                "a peer violated a Raft invariant: {fault}; either acknowledged data was lost, or \
+                 two processes have the same node id"
+            );
+            self.halt(slot, &reason);
+        }
+    }
+
+    /// Halts one replica. Another replica may take over as leader.
+    pub(super) fn halt(&mut self, slot: usize, reason: &str) {
+        self.replicas[slot].halt(reason);
+        self.commands.local_reads.close(self.replicas[slot].id);
+        self.snapshots.exports.end(self.replicas[slot].id);
+        self.update_schedules(slot, self.env.now());
+        self.publisher.publish_halt(&self.replicas[slot], reason);
+        self.leader_hints.on_halt(&self.replicas[slot], &self.cluster, &mut self.publisher);
+    }
+
+    /// Halts a replica if a component has asked for it.
+    pub(super) fn halt_on(&mut self, result: Result<(), Halt>) {
+        if let Err(Halt { slot, reason }) = result {
+            self.halt(slot, &reason);
+        }
+    }
+
+    /// Asks for the members' machine versions, if this replica leads and has a newer one.
+    fn survey_versions(&mut self, slot: usize) {
+        if self.replicas[slot].wants_switch() {
+            self.surveys().begin(slot);
+            self.peers.flush_notes();
+        }
+    }
+
+    /// Publishes the digests of a replica's state machine. Halts or suspends the replica if the
+    /// machine has panicked or met unreadable data. The machine is not called after either, so no
+    /// result of the failed entry or request reaches a client.
+    ///
+    /// Call this after passing the turn's writes to the log. After a start, the log index already
+    /// assumes that they are stored.
+    pub(super) fn check_machine(&mut self, slot: usize, now: Duration) {
+        let replica = &self.replicas[slot];
+        let (shard, machine) = (replica.id, replica.machine());
+        if replica.halted().is_some() {
+            return;
+        }
+        if machine.has_findings() {
+            self.comparisons.publish(replica, &self.peers, now);
+        }
+        if let Some(reason) = machine.stopped() {
+            return self.halt(slot, &reason.to_owned());
+        }
+        match (machine.suspended(), replica.suspended()) {
+            (Some(reason), None) => {
+                let reason = reason.to_string();
+                self.replicas.touch(slot);
+                self.replicas[slot].suspend(&reason);
+                self.snapshots.exports.end(shard);
+                self.publisher.notify(|| ClusterEvent::ReplicaHalted { shard, reason });
+            }
+            (None, Some(_)) if replica.has_state() => {
+                self.replicas.touch(slot);
+                self.replicas[slot].end_suspension();
+                self.survey_versions(slot);
+            }
+            _ => {}
+        }
+    }
+
+    fn lifecycle(&mut self) -> Lifecycle<'_, E> {
+        let declines = self.declines();
+        let Self { env, config, events, replicas, log, snapshots, peers, memory, meter, .. } = self;
+        let state = &mut self.lifecycle;
+        Lifecycle {
+            state,
+            env,
+            config,
+            events,
+            replicas,
+            log,
+            snapshots,
+            peers,
+            memory,
+            meter,
+            declines,
+        }
+    }
+
+    /// Returns true if the core is drained or stalled, and so declines to lead.
+    fn declines(&self) -> bool {
+        self.drain.is_requested() || self.stall.is_stalled()
+    }
+
+    pub(super) fn old_entries(&mut self) -> OldEntries<'_, E> {
+        let Self { env, config, replicas, log, snapshots, .. } = self;
+        OldEntries { env, config, replicas, log, snapshots }
+    }
+
+    pub(super) fn removals(&mut self) -> Removals<'_, E> {
+        let Self { removals: state, env, config, replicas, log, snapshots, .. } = self;
+        let (peers, counters) = (&self.peers, &mut self.counters);
+        Removals { state, env, config, replicas, log, snapshots, peers, counters }
+    }
+
+    fn surveys(&mut self) -> Surveys<'_, E> {
+        let Self { surveys: state, env, replicas, log, peers, .. } = self;
+        let log_has_room = !log.failed && log.storage.is_accepting();
+        Surveys { state, replicas, peers, now: env.now(), log_has_room }
+    }
+
+    pub(super) fn inspect(&self) -> Inspector<'_, E> {
+        let Self { config, commands, events, log, snapshots, replicas, peers, counters, .. } = self;
+        let mailbox = &self.mailbox.0;
+        Inspector { config, commands, mailbox, events, log, snapshots, replicas, peers, counters }
+    }
+}

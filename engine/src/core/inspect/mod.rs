@@ -1,0 +1,7 @@
+//! Describes a core to operators, the balancer and tests.
+
+pub(crate) mod metrics;
+pub(crate) mod observe;
+pub(crate) mod placement;
+pub(crate) mod replica_groups;
+pub(crate) mod status;

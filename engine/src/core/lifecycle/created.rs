@@ -1,0 +1,410 @@
+//! [`Lifecycle`]: starts and drops the replicas of the shards that are created at run time.
+//!
+//! ```text
+//! absent -> opening -> running -> halted -> dropped, with files -> absent
+//! ```
+//!
+//! | event | result |
+//! |---|---|
+//! | the directory gets a shard that names this process | a voter starts; see [founding](crate::directory) |
+//! | a leader contacts a node that has no replica | a replica starts as one that lost its data |
+//! | a message arrives before its replica can start | the shard's last message waits, because a quiescent leader may send no other |
+//! | the shard is deleted | its replica halts at once |
+//! | the replica is freed (`removals.rs`) | it halts once that is durable |
+//! | the state machine cannot be made, or has other layers than the shard | the replica counts as failed until the next start |
+//!
+//! A halted replica is dropped once no task refers to it. The log then forgets its records. A
+//! restart may still find some of them, and discards them again (`created_start.rs`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::{Either, join_all, select};
+
+use crate::client::created::{DELETED, Presence, REMOVED};
+use crate::core::cluster::peers::Peers;
+use crate::core::config::CoreConfig;
+use crate::core::event_queue::{Event, EventQueue};
+use crate::core::inspect::metrics::Meter;
+use crate::core::lifecycle::created_layers::NewReplica;
+use crate::core::lifecycle::kinds::{CreatedShards, Made, NO_KINDS, not_made};
+use crate::core::lifecycle::start::{incarnation, raft_config};
+use crate::core::memory_guard::MemoryGuard;
+use crate::core::replicas::ReplicaSet;
+use crate::core::storage::log::CoreLog;
+use crate::core::storage::snapshots::Snapshots;
+use crate::directory::Update;
+use crate::durable::Worker;
+use crate::env::Env;
+use crate::limits::{CREATED_SHARDS_MAX, DELETIONS_MAX, Limits};
+use crate::raft::{HardState, Message, Raft, RaftLog, StartError, VotingStatus};
+use crate::replica::Replica;
+use crate::{CoreId, LogIndex, NodeId, ShardId};
+
+/// Why a replica starts.
+#[derive(Clone, Copy)]
+enum Start {
+    /// It is an initial voter of a new shard.
+    Found { campaigns: bool },
+    /// A leader has contacted it.
+    Join,
+}
+
+/// The replicas of a core that are starting or ending.
+pub(crate) struct LifecycleState {
+    pub(crate) shards: CreatedShards,
+    limits: Rc<Limits>,
+    /// The last message for each shard whose replica cannot start yet, and its sender.
+    waiting: BTreeMap<ShardId, (NodeId, Message)>,
+    opening: BTreeMap<ShardId, (Made, Start)>,
+    /// The replicas to drop.
+    pub(crate) ending: BTreeSet<ShardId>,
+    /// The workers of dropped replicas, until their files are closed.
+    unclosed: Vec<Rc<Worker>>,
+    /// The shards whose files a task is deleting.
+    deleting: BTreeSet<ShardId>,
+    /// The earliest time of the next deletion.
+    delete_at: Duration,
+}
+
+impl LifecycleState {
+    pub(crate) fn new(shards: CreatedShards, limits: Limits) -> Self {
+        let (waiting, opening, ending, unclosed, deleting, delete_at) = Default::default();
+        let limits = Rc::new(limits);
+        Self { shards, limits, waiting, opening, ending, unclosed, deleting, delete_at }
+    }
+
+    /// Returns the shards of `core` that exist, and have no replica here.
+    pub(crate) fn absent(&self, core: CoreId, replicas: &ReplicaSet<impl Env>) -> Vec<ShardId> {
+        let mut shards = self.shards.ids(core);
+        shards.retain(|shard| !replicas.hosts(*shard) && !self.opening.contains_key(shard));
+        shards
+    }
+}
+
+/// Borrows the components that know of a replica.
+pub(crate) struct Lifecycle<'a, E: Env> {
+    pub(crate) state: &'a mut LifecycleState,
+    pub(crate) env: &'a E,
+    pub(crate) config: &'a CoreConfig,
+    pub(crate) events: &'a Rc<EventQueue>,
+    pub(crate) replicas: &'a mut ReplicaSet<E>,
+    pub(crate) log: &'a mut CoreLog<E>,
+    pub(crate) snapshots: &'a mut Snapshots<E>,
+    pub(crate) peers: &'a mut Peers<E>,
+    pub(crate) memory: &'a mut MemoryGuard,
+    pub(crate) meter: &'a mut Meter,
+    /// Whether the core is drained or stalled.
+    pub(crate) declines: bool,
+}
+
+impl<E: Env> Lifecycle<'_, E> {
+    /// Starts the replicas that this process founds, and ends those of deleted shards.
+    pub(crate) fn on_update(&mut self, update: &Update) {
+        let before = self.state.shards.directory.next();
+        for shard in self.state.shards.apply(self.config, update) {
+            let founders = self.state.shards.definition(shard).map_or(&[][..], |it| &it.founders);
+            let own = (self.config.node, Some(self.config.instance));
+            if let Some(at) = founders.iter().position(|it| (it.node, it.instance) == own) {
+                self.start(shard, Start::Found { campaigns: at == 0 });
+            }
+        }
+        let learned = before..self.state.shards.directory.next();
+        let contacted: Vec<_> = self.state.waiting.range(learned.clone()).map(|it| *it.0).collect();
+        contacted.into_iter().for_each(|shard| self.join(shard));
+        // A replica has failed if the stored directory lacked its shard.
+        let failed = self.replicas.failed.reasons.range(learned).map(|(shard, _)| *shard);
+        for shard in update.deleted.iter().copied().chain(failed).collect::<Vec<_>>() {
+            if self.config.hosts(shard) && self.state.shards.directory.is_deleted(shard) {
+                self.state.waiting.remove(&shard);
+                if self.replicas.hosts(shard) {
+                    self.halt(shard, DELETED);
+                    self.state.ending.insert(shard);
+                }
+            }
+        }
+        self.advance();
+    }
+
+    pub(crate) fn found_catalog(&mut self) {
+        if self.state.shards.kinds.is_some() && self.config.hosts(ShardId::CATALOG) {
+            self.start(ShardId::CATALOG, Start::Found { campaigns: true });
+        }
+    }
+
+    /// Handles a message for a shard that is not fixed, and has no running replica here.
+    pub(crate) fn on_stray_message(&mut self, shard: ShardId, from: NodeId, mut message: Message) {
+        if self.state.shards.kinds.is_none() {
+            // One failed replica is enough to warn operators and the balancer.
+            if is_from_leader(&message) && self.config.hosts(shard) && !self.replicas.has_created()
+            {
+                self.fail(shard, NO_KINDS);
+            }
+            return;
+        }
+        let is_wanted = self.config.hosts(shard)
+            && (!self.replicas.hosts(shard) || self.state.ending.contains(&shard))
+            && self.state.waiting.len() < CREATED_SHARDS_MAX;
+        match &mut message {
+            _ if !is_wanted => return,
+            Message::Append(append) => append.entries = Vec::new(),
+            Message::Heartbeat(_) | Message::PreVote(_) | Message::Vote(_) => {}
+            _ => return,
+        }
+        // A candidate's request must not displace the message of a leader.
+        let has_leader = self.state.waiting.get(&shard).is_some_and(|it| is_from_leader(&it.1));
+        if is_from_leader(&message) || !has_leader {
+            self.state.waiting.insert(shard, (from, message));
+        }
+        self.join(shard);
+    }
+
+    /// Starts a replica for a leader's waiting message, or drops a message that has no use.
+    fn join(&mut self, shard: ShardId) {
+        let CreatedShards { directory, .. } = &self.state.shards;
+        let Some((_, message)) = self.state.waiting.get(&shard) else { return };
+        let is_known = shard == ShardId::CATALOG || shard < directory.next();
+        if !is_known || !self.is_vacant(shard) {
+            return;
+        }
+        if is_from_leader(message) && !directory.is_deleted(shard) {
+            sometimes!(created_replica_joined);
+            self.start(shard, Start::Join);
+        } else {
+            self.state.waiting.remove(&shard);
+        }
+    }
+
+    /// Returns true if a shard has neither a replica nor files here.
+    fn is_vacant(&self, shard: ShardId) -> bool {
+        !(self.replicas.hosts(shard)
+            || self.state.opening.contains_key(&shard)
+            || self.state.shards.leftovers.contains(&shard)
+            || self.state.deleting.contains(&shard))
+    }
+
+    fn start(&mut self, shard: ShardId, start: Start) {
+        let Some(kinds) = self.state.shards.kinds.clone() else { return };
+        if self.log.failed || !self.is_vacant(shard) {
+            return;
+        }
+        let made = match self.state.shards.make(self.config, shard) {
+            Ok(made) => made,
+            Err(reason) => return self.fail(shard, &reason),
+        };
+        let (admission, worker) = (self.admission(shard, &made, start), made.worker.clone());
+        if admission.is_none() && worker.is_none() {
+            return self.add(shard, made, start);
+        }
+        self.state.opening.insert(shard, (made, start));
+        let open = async move {
+            if let Some(admission) = admission {
+                admission.await?;
+            }
+            let Some(worker) = worker else { return Ok(()) };
+            // A crash may have left the files of a replica that had no record in the log.
+            match kinds.remove_files(vec![shard]).await {
+                true => worker.open().await,
+                false => Err("the files of an earlier replica cannot be removed".to_owned()),
+            }
+        };
+        let done = self.events.report(Event::MachineOpened);
+        self.env.spawn(async move { done.send((shard, open.await)) });
+    }
+
+    /// Returns the check that the layers of a new replica must pass, if there is one.
+    fn admission(
+        &self,
+        shard: ShardId,
+        made: &Made,
+        start: Start,
+    ) -> Option<impl Future<Output = Result<(), String>> + use<E>> {
+        let host = self.state.shards.layer_host.clone()?;
+        let definition = self.state.shards.directory.get(shard)?.clone();
+        let contact = self.state.waiting.get(&shard).filter(|_| matches!(start, Start::Join));
+        let (layers, leader) = (made.machine.layers().to_vec(), contact.map(|(from, _)| *from));
+        let admitted = host.admit(NewReplica { shard, definition, layers, leader });
+        let stop = self.snapshots.cancel.clone();
+        Some(async move {
+            match select(admitted, pin!(stop.cancelled())).await {
+                Either::Left((result, _)) => result,
+                Either::Right(_) => Err("the node is stopping".to_owned()),
+            }
+        })
+    }
+
+    pub(crate) fn on_opened(&mut self, (shard, result): (ShardId, Result<(), String>)) {
+        let Some((made, start)) = self.state.opening.remove(&shard) else { return };
+        match result {
+            _ if self.state.shards.directory.is_deleted(shard) => {
+                self.state.unclosed.extend(made.worker);
+                self.state.shards.leftovers.insert(shard);
+            }
+            Ok(()) => self.add(shard, made, start),
+            Err(cause) => self.fail(shard, &not_made(&cause)),
+        }
+    }
+
+    fn fail(&mut self, shard: ShardId, reason: &str) {
+        self.state.waiting.remove(&shard);
+        self.replicas.failed.insert(shard, Default::default(), reason);
+    }
+
+    fn add(&mut self, shard: ShardId, Made { machine, worker }: Made, start: Start) {
+        let mut raft = match self.new_raft(shard, start) {
+            Ok(raft) => raft,
+            Err(error) => return self.fail(shard, &error.to_string()),
+        };
+        if self.declines {
+            raft.decline();
+        }
+        let (scratch, limits) = (self.replicas.scratch(), self.state.limits.clone());
+        let mut replica = Replica::new(shard, raft, machine, LogIndex(0), scratch, limits);
+        if let Some(worker) = worker {
+            replica.make_durable(worker, LogIndex(0));
+            self.snapshots.service.serve_export(shard, None);
+        }
+        let slot = self.replicas.insert(replica);
+        self.memory.add_slot();
+        let replica = &mut self.replicas[slot];
+        replica.tick(self.env.now());
+        if let Some((from, message)) = self.state.waiting.remove(&shard) {
+            sometimes!(created_message_waited, matches!(start, Start::Found { .. }));
+            replica.message(from, message);
+        }
+        if replica.raft.is_freed() {
+            self.state.ending.insert(shard); // it has ignored the message
+        }
+    }
+
+    fn new_raft(&self, shard: ShardId, start: Start) -> Result<Raft, StartError> {
+        let voters = match (shard, start) {
+            (ShardId::CATALOG, Start::Found { .. }) => vec![self.config.node],
+            _ => self.state.shards.definition(shard).map(|it| it.voters()).unwrap_or_default(),
+        };
+        let mut config = raft_config(self.config, shard, voters, self.env);
+        let mut hard_state = HardState::default();
+        if let Start::Join = start {
+            // This node may have had a replica before, whose votes are forgotten.
+            config.damaged = Some(incarnation(self.env));
+            hard_state = hard_state.with_voting_status(VotingStatus::FREED);
+        }
+        let mut raft = Raft::new(config, hard_state, RaftLog::empty(), self.env.now())?;
+        match start {
+            Start::Found { campaigns } => raft.found(campaigns),
+            Start::Join => raft.finish_freeing(),
+        }
+        Ok(raft)
+    }
+
+    fn halt(&mut self, shard: ShardId, reason: &str) {
+        let Some(slot) = self.replicas.slot_of(shard) else { return };
+        self.replicas[slot].retire(reason);
+        self.snapshots.exports.end(shard);
+        self.peers.update_digests(&mut self.replicas[slot]);
+        self.replicas.reschedule_hook(slot, self.env.now());
+    }
+
+    /// Drops the ending replicas that nothing refers to, and deletes files. Called on each tick.
+    pub(crate) fn advance(&mut self) {
+        let mut dropped = BTreeSet::new();
+        for shard in std::mem::take(&mut self.state.ending) {
+            if let Some(slot) = self.replicas.running(shard) {
+                let raft = &self.replicas[slot].raft;
+                if !raft.is_freed() {
+                    continue; // a leader has contacted it after all
+                } else if !raft.log().is_being_replaced() {
+                    self.halt(shard, REMOVED);
+                }
+            }
+            let is_used = |slot: usize| {
+                let replica = &self.replicas[slot];
+                replica.halted().is_none() || replica.awaits_task()
+            };
+            if self.replicas.slot_of(shard).is_some_and(is_used) || self.snapshots.is_busy(shard) {
+                self.state.ending.insert(shard);
+            } else {
+                dropped.insert(shard);
+            }
+        }
+        if !dropped.is_empty() {
+            self.drop_replicas(dropped);
+        }
+        self.delete_files();
+    }
+
+    fn drop_replicas(&mut self, shards: BTreeSet<ShardId>) {
+        sometimes!(created_replica_dropped);
+        let (removed, renumbering) = self.replicas.remove(&shards);
+        self.memory.renumber(&renumbering, self.replicas.len());
+        removed.iter().for_each(|replica| self.meter.forget(replica));
+        self.state.unclosed.extend(removed.into_iter().filter_map(|it| Some(it.durable?.worker)));
+        self.log.storage.forget(&shards);
+        self.snapshots.forget_dropped(&shards);
+        for &shard in &shards {
+            self.log.forget(shard);
+        }
+        self.state.shards.leftovers.extend(shards);
+    }
+
+    /// Starts a task that deletes the files of all dropped replicas, unless one is running.
+    fn delete_files(&mut self) {
+        let state = &mut *self.state;
+        let is_due = state.deleting.is_empty() && self.env.now() >= state.delete_at;
+        if !is_due || state.shards.leftovers.is_empty() {
+            return;
+        }
+        state.deleting = std::mem::take(&mut state.shards.leftovers);
+        let shards: Vec<ShardId> = state.deleting.iter().copied().collect();
+        let (workers, kinds) = (std::mem::take(&mut state.unclosed), state.shards.kinds.clone());
+        let (store, done) = (self.snapshots.store.clone(), self.events.report(Event::FilesDeleted));
+        self.env.spawn(async move {
+            for workers in workers.chunks(DELETIONS_MAX) {
+                join_all(workers.iter().map(|worker| worker.close())).await;
+            }
+            // A checkpoint without the machine's files would look like damage, so it goes first.
+            let mut is_done = store.remove_shards(&shards).await;
+            if let Some(kinds) = kinds.filter(|_| is_done) {
+                is_done = kinds.remove_files(shards).await;
+            }
+            done.send(is_done);
+        });
+    }
+
+    pub(crate) fn on_files_deleted(&mut self, is_done: bool) {
+        let shards = std::mem::take(&mut self.state.deleting);
+        if is_done {
+            shards.into_iter().for_each(|shard| self.join(shard));
+            self.delete_files();
+        } else {
+            self.state.shards.leftovers.extend(shards);
+            self.state.delete_at = self.env.now() + self.config.election_timeout;
+        }
+    }
+
+    pub(crate) fn presence(&self, shard: ShardId) -> Presence {
+        if shard.is_fixed() || !self.config.hosts(shard) {
+            return Presence::Absent;
+        } else if self.state.shards.directory.is_deleted(shard) {
+            return Presence::Deleted;
+        } else if let Some(reason) = self.replicas.failed.reasons.get(&shard) {
+            return Presence::Failed(reason.clone());
+        }
+        let slot = self.replicas.slot_of(shard).filter(|_| !self.state.ending.contains(&shard));
+        let Some(replica) = slot.map(|slot| &self.replicas[slot]) else { return Presence::Absent };
+        match replica.halted() {
+            Some(reason) => Presence::Failed(reason.to_owned()),
+            None => Presence::Running {
+                layers: replica.machine().layers().to_vec(),
+                leader: replica.raft.leader(),
+                is_established: replica.raft.commit() > LogIndex(0),
+            },
+        }
+    }
+}
+
+fn is_from_leader(message: &Message) -> bool {
+    matches!(message, Message::Append(_) | Message::Heartbeat(_))
+}

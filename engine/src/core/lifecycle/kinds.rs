@@ -1,0 +1,151 @@
+//! How a core gets the state machines of the shards that are created at run time.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_util::future::LocalBoxFuture;
+
+use crate::core::config::{CoreConfig, OpenError};
+use crate::core::lifecycle::created_layers::{LayerHost, StartCheck};
+use crate::directory::{Definition, Directory, Update};
+use crate::durable::{DurableShards, ReadQueue, Worker};
+use crate::machine::host::{Machine, contain_panic};
+use crate::machine::layers::stack;
+use crate::raft::StartError;
+use crate::{CoreId, ShardId, StateMachine};
+
+/// The reason why a program without kinds runs no replica of a created shard.
+pub(crate) const NO_KINDS: &str =
+    "its shard was created at run time, but this program registers no kinds of shards";
+
+/// The state machine of a replica.
+#[non_exhaustive]
+pub enum Blueprint {
+    /// An empty state machine in memory.
+    InMemory(Box<dyn StateMachine>),
+    /// The description of a state machine on disk, whose files no other shard shares.
+    Durable(DurableShards),
+}
+
+impl std::fmt::Debug for Blueprint {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Blueprint").finish_non_exhaustive()
+    }
+}
+
+/// The kinds of state machines that a core can run, including that of the catalog.
+pub trait Kinds: 'static {
+    /// Makes the state machine of a replica, without blocking.
+    ///
+    /// # Errors
+    /// Returns the reason why the replica cannot run.
+    fn make(&self, shard: ShardId, definition: &Definition) -> Result<Blueprint, String>;
+
+    /// Returns the shards whose durable state machines had files when the node started.
+    fn with_files(&self) -> Vec<ShardId>;
+
+    /// Durably removes any files of the durable state machines of `shards`, which are closed.
+    /// Resolves to false if some remain.
+    fn remove_files(&self, shards: Vec<ShardId>) -> LocalBoxFuture<'static, bool>;
+}
+
+/// The state that a core needs to run shards created at run time. The default runs no such shards.
+#[derive(Default)]
+pub struct CreatedShards {
+    pub(crate) kinds: Option<Rc<dyn Kinds>>,
+    /// The shards that belong to this core, whether or not this node has a replica of them.
+    pub(crate) directory: Directory,
+    /// The shards that have no replica here, but may have files.
+    pub(crate) leftovers: BTreeSet<ShardId>,
+    /// `None` if layers are not checked.
+    pub(crate) layer_host: Option<Rc<dyn LayerHost>>,
+    pub(crate) check: StartCheck,
+    catalog: Arc<Definition>,
+    /// Limits the reads of all durable state machines together.
+    reads: Arc<ReadQueue>,
+}
+
+impl std::fmt::Debug for CreatedShards {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("CreatedShards").finish_non_exhaustive()
+    }
+}
+
+/// A [`Blueprint`] in the form that a replica uses.
+pub(crate) struct Made {
+    pub(crate) machine: Machine,
+    /// The worker of a durable state machine, which is not open yet.
+    pub(crate) worker: Option<Rc<Worker>>,
+}
+
+impl CreatedShards {
+    /// Describes the shards of the core with this `config`. `stored` is the node's directory.
+    #[must_use]
+    pub fn new(config: &CoreConfig, kinds: impl Kinds, stored: &Directory) -> Self {
+        let mut created = Self { kinds: Some(Rc::new(kinds)), ..Self::default() };
+        created.apply(config, &stored.to_update());
+        created
+    }
+
+    /// Applies the part of `update` that concerns this core, and returns its new shards.
+    pub(crate) fn apply(&mut self, config: &CoreConfig, update: &Update) -> Vec<ShardId> {
+        self.directory.apply_to(update, |shard| config.hosts(shard))
+    }
+
+    /// Returns the definition of one of this core's shards, if it is known to exist.
+    pub(crate) fn definition(&self, shard: ShardId) -> Option<&Arc<Definition>> {
+        if shard == ShardId::CATALOG { Some(&self.catalog) } else { self.directory.get(shard) }
+    }
+
+    /// Returns the number of this core's shards, with or without a replica on this node.
+    pub(crate) fn count(&self, core: CoreId) -> u32 {
+        let has_catalog = core == CoreId(0) && self.directory.is_open();
+        self.directory.iter().len() as u32 + u32::from(has_catalog)
+    }
+
+    /// Returns the shards that [`Self::count`] counts.
+    pub(crate) fn ids(&self, core: CoreId) -> Vec<ShardId> {
+        let catalog = (core == CoreId(0) && self.directory.is_open()).then_some(ShardId::CATALOG);
+        self.directory.iter().map(|(shard, _)| shard).chain(catalog).collect()
+    }
+
+    /// Makes the state machine of a replica. The error is the reason why the replica cannot run.
+    pub(crate) fn make(&self, config: &CoreConfig, shard: ShardId) -> Result<Made, String> {
+        let kinds = self.kinds.as_ref().ok_or(NO_KINDS)?;
+        let definition = self.definition(shard).ok_or(
+            "this node's copy of the catalog does not have its shard, so that copy was damaged or \
+             lost; restart the node after it has reached the catalog",
+        )?;
+        let (made, layers) = stack::observe(|| contain_panic(|| kinds.make(shard, definition)));
+        match made.unwrap_or_else(|text| Err(format!("the factory panicked: {text}"))) {
+            Ok(Blueprint::InMemory(machine)) => {
+                Ok(Made { machine: Machine::with_layers(machine, layers), worker: None })
+            }
+            Ok(Blueprint::Durable(mut host)) => {
+                host.reads = self.reads.clone();
+                let worker = Worker::new(&Rc::new(host), shard, config.wal.log_id);
+                Ok(Made { machine: worker.machine().clone(), worker: Some(worker) })
+            }
+            Err(reason) => Err(not_made(&reason)),
+        }
+    }
+
+    /// Replaces a state machine in memory whose snapshot could not be restored at startup.
+    pub(crate) fn make_again(
+        &self,
+        config: &CoreConfig,
+        shard: ShardId,
+    ) -> Result<Machine, OpenError> {
+        self.make(config, shard).map(|made| made.machine).map_err(|reason| OpenError::Replica {
+            core: config.core,
+            shard,
+            source: StartError::Config(reason),
+        })
+    }
+}
+
+/// Returns the reason for a replica whose state machine could not be made or opened.
+pub(crate) fn not_made(cause: &str) -> String {
+    format!("its state machine could not be made: {cause}")
+}

@@ -1,0 +1,80 @@
+//! One core of a node: its shards, its log and its connections to the cores of its peers.
+//!
+//! # The loop
+//! A core has three queues: commands from other threads ([`Mailbox`]), commands from its own tasks
+//! ([`CoreHandle`]), and events from its connections and its disk. Its loop ([`Core::run`]) works
+//! in *turns*. Safety depends on the order of these steps:
+//!
+//! 1. Writes that became durable since the last turn are reported to Raft. Messages that waited for
+//!    them are sent.
+//! 2. Commands and events are processed in order. Each goes to its replica, whose Raft core records
+//!    the resulting work in its [`Ready`](crate::raft::Ready).
+//! 3. Each touched shard is visited once. Its proposals and reads from this turn enter Raft
+//!    together, and its messages go to the connections. Its hard state and entries are appended to
+//!    the log as one group, and messages that depend on them are held until that group is durable.
+//!    Then its committed entries are applied, and their clients get replies.
+//! 4. After the turn, each connection sends its queued messages in one write.
+//!
+//! Nothing calls back into the loop. The log, the connections and the clients are other tasks;
+//! their results arrive as events in a later turn.
+//!
+//! # When the log is full
+//! The log can refuse a group that Raft has already accepted, because its backlog or the disk is
+//! full. Refused groups are kept in order and retried each turn. Until they are in the log, the
+//! core appends nothing newer and accepts neither proposals nor entries from peers, so it keeps at
+//! most one turn's worth. Votes and acknowledgements queue after them, up to a limit at which the
+//! core stops reading from its peers.
+//!
+//! If the log has *failed*, the core reports the failure to all clients, closes its connections,
+//! steps down as leader of its shards and does nothing more.
+
+// The fields of `Core` are private to `event_loop`. A component owns its state, and takes the
+// components that it needs as arguments.
+mod admission;
+mod cluster;
+mod commit_announcer;
+mod config;
+mod event_loop;
+mod event_queue;
+mod inspect;
+mod leadership;
+mod lifecycle;
+mod memory_guard;
+mod receipts;
+mod replicas;
+mod storage;
+pub mod testing;
+mod wake_gate;
+mod wakeups;
+
+pub use crate::call::pending::{CorePending, Pending};
+pub use crate::client::command::{Committed, Consistency, Position};
+pub use crate::client::created::{Capacity, DELETED, Presence, REMOVED};
+pub use crate::client::events::{ClusterEvent, ClusterEvents};
+pub use crate::client::handle::CoreHandle;
+pub use crate::client::mailbox::{Mailbox, RemoteCore};
+pub use crate::client::metrics::{
+    CoreMetrics, Histogram, MachineIssue, ReplicaGroup, ReplicaState, ShardMetrics,
+};
+pub use crate::client::settings::{Setting, SettingError, Settings};
+pub use crate::client::status::{
+    CoreCounters, CoreStatus, DrainReport, ShardLocation, ShardStatus,
+};
+pub use crate::client::trace::{Span, Trace};
+#[allow(deprecated)]
+pub use crate::compat::{MemberNews, NewsQueue, NewsReceiver};
+pub use crate::log::config::{DISK_SEGMENTS_MIN, TRANSFER_BYTES_PER_S_MIN, TierConfig};
+pub use crate::machine::host::{contain_panic, is_panic_contained, is_request_panic};
+pub use crate::transport::detector::{Detection, DetectorFactory, FailureDetector, Fixed, Phi};
+pub use crate::transport::membership_queue::{MembershipEvent, MembershipEvents, MembershipQueue};
+pub use crate::transport::view::{ClusterView, MemberView, Replicas};
+pub use crate::transport::view::{MemberStatus, MemberUpdate};
+pub use config::{CoreConfig, OpenError};
+pub use event_loop::Core;
+pub use inspect::observe::{CoreView, Observer, Queues, ShardView};
+#[doc(hidden)]
+pub use lifecycle::created_layers::{LayerHost, NewReplica};
+pub use lifecycle::kinds::{Blueprint, CreatedShards, Kinds};
+pub use lifecycle::machines::{CheckedOpenError, CoreLayers, FixedMachines, TryMachine};
+
+pub use crate::log::{LogRecord, ReplayError, decode_record, decode_records};

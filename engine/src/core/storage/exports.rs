@@ -1,0 +1,131 @@
+//! [`Exports`]: offers the state of durable machines to the followers that need all of it.
+//!
+//! ```text
+//! a follower waits -> the next job takes a view -> the view is read for its manifest -> offered
+//! ```
+//!
+//! A view holds on to old data in the machine's files. An export therefore ends, at any step, as
+//! soon as no follower needs it, or when its download stalls.
+
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use crate::core::event_queue::{Event, EventQueue};
+use crate::durable::{Export, Frozen};
+use crate::env::Env;
+use crate::identity::ClusterUuid;
+use crate::limits::{EXPORT_STALL_MAX, EXPORTS_MAX, PULL_RETRY_PAUSE};
+use crate::replica::Replica;
+use crate::snapshot::transfer::serve::{ChunkSource, SnapshotService};
+use crate::{LogIndex, ShardId};
+
+/// The exports of a core, at most one per shard.
+pub(crate) struct Exports<E: Env> {
+    env: E,
+    events: Rc<EventQueue>,
+    service: Rc<SnapshotService<E::Disk>>,
+    shards: BTreeMap<ShardId, Entry>,
+    /// The shards whose downloads stalled, and until when they let other shards go first.
+    paused: BTreeMap<ShardId, Duration>,
+}
+
+struct Entry {
+    /// The log must keep the entries after this one.
+    index: LogIndex,
+    /// Receives the export from the task that prepares it. `None` until the view is taken.
+    export: Option<Rc<OnceCell<Rc<Export>>>>,
+    /// The number of chunks that were served, and since when. `None` until the export is offered.
+    served: Option<(usize, Duration)>,
+}
+
+impl<E: Env> Exports<E> {
+    pub(crate) fn new(
+        env: &E,
+        events: &Rc<EventQueue>,
+        service: &Rc<SnapshotService<E::Disk>>,
+    ) -> Self {
+        let (env, events, service) = (env.clone(), events.clone(), service.clone());
+        Self { env, events, service, shards: BTreeMap::new(), paused: BTreeMap::new() }
+    }
+
+    /// Starts, offers or ends the export of a replica, as its followers need it.
+    pub(crate) fn visit(&mut self, replica: &mut Replica) {
+        let (shard, has_state) = (replica.id, replica.has_state());
+        let Replica { raft, ready, durable: Some(durable), .. } = replica else { return };
+        let (is_awaited, is_offered) = (raft.is_offer_awaited(), raft.offered().next().is_some());
+        let Some(entry) = self.shards.get_mut(&shard) else {
+            if is_awaited && has_state && self.shards.len() < EXPORTS_MAX {
+                self.paused.retain(|_, until| self.env.now() < *until);
+                if !self.paused.contains_key(&shard) {
+                    durable.wants_view = true;
+                    let entry = Entry { index: replica.applied(), export: None, served: None };
+                    self.shards.insert(shard, entry);
+                }
+            }
+            return;
+        };
+        let is_useful = is_awaited && entry.index >= raft.log().base_index();
+        if !has_state || !(is_useful || is_offered) {
+            durable.wants_view = false;
+            return self.end(shard);
+        }
+        let Some(export) = entry.export.as_ref().and_then(|cell| cell.get()) else { return };
+        let (manifest, now) = (export.manifest(), self.env.now());
+        if is_useful {
+            self.service.serve_export(shard, Some(export.clone()));
+            raft.offer_export(manifest.id.index, manifest.id.term, ready);
+        }
+        let furthest = self.service.progress(shard).filter(|(id, _)| *id == manifest.id);
+        let served = furthest.map_or(0, |(_, number)| number as usize + 1);
+        let since = entry.served.filter(|(before, _)| *before == served).map_or(now, |it| it.1);
+        entry.served = Some((served, since));
+        // A follower that has all chunks is loading them, which may take any time.
+        if served < manifest.chunks.len() && now >= since + EXPORT_STALL_MAX {
+            tracing::warn!(%shard, "a follower does not download the state; is its disk full?");
+            let followers: Vec<_> = raft.offered().map(|(node, _)| node).collect();
+            followers.into_iter().for_each(|node| raft.withdraw_offer(node));
+            self.paused.insert(shard, now + PULL_RETRY_PAUSE);
+            self.end(shard);
+        }
+    }
+
+    /// Prepares the export of a view that a job has taken, if it is still needed.
+    pub(crate) fn on_view(
+        &mut self,
+        replica: &Replica,
+        view: Frozen,
+        cluster: Option<ClusterUuid>,
+    ) {
+        let Some(worker) = replica.durable.as_ref().map(|it| it.worker.clone()) else { return };
+        let Some(entry) = self.shards.get_mut(&replica.id).filter(|it| it.export.is_none()) else {
+            return worker.drop_elsewhere(view);
+        };
+        entry.index = view.index();
+        let cell = Rc::downgrade(entry.export.insert(Rc::default()));
+        let (shard, done) = (replica.id, self.events.report(Event::StateRead));
+        self.env.spawn(async move {
+            let export = Export::prepare(worker, view, cluster, || cell.strong_count() > 0).await;
+            if let Some((export, cell)) = export.zip(cell.upgrade()) {
+                let manifest = export.manifest();
+                let (index, bytes) = (manifest.id.index, manifest.bytes);
+                tracing::info!(%shard, %index, bytes, "offering the state to a follower");
+                cell.get_or_init(|| Rc::new(export));
+            }
+            done.send(shard);
+        });
+    }
+
+    /// Ends the export of a shard, if it has one.
+    pub(crate) fn end(&mut self, shard: ShardId) {
+        if self.shards.remove(&shard).is_some() {
+            self.service.serve_export(shard, None);
+        }
+    }
+
+    /// Returns the first entry that the log must keep for the export of a shard.
+    pub(crate) fn first_needed(&self, shard: ShardId) -> Option<LogIndex> {
+        self.shards.get(&shard).map(|entry| entry.index.next())
+    }
+}

@@ -1,0 +1,146 @@
+//! Detecting replicas that differ, which a state machine that is not deterministic causes.
+//!
+//! Replicas continuously exchange digests of a [sample] of their results, and compare whole states
+//! on request. Typed machines and the store do both. Any other machine opts in by calling
+//! [`sample`] in `apply`, and by implementing `digest`.
+//!
+//! Only replicas whose programs have the same [version](crate::versions) are compared.
+
+use thiserror::Error;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::limits::SAMPLE_ONE_IN;
+use crate::machine::versions::scope::{self, Finding};
+use crate::{LogIndex, NodeId, ProposeError, ShardId};
+
+/// A hash that is the same on all platforms and in all releases. It is not cryptographic.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[must_use]
+pub struct Digest(pub(crate) u64);
+
+impl Digest {
+    /// Returns the digest of `bytes`.
+    pub fn of(bytes: impl AsRef<[u8]>) -> Self {
+        Self::default().and(bytes)
+    }
+
+    /// Returns the digest of the data so far, followed by the field `bytes`.
+    pub fn and(self, bytes: impl AsRef<[u8]>) -> Self {
+        Self(xxh3_64_with_seed(bytes.as_ref(), self.0))
+    }
+}
+
+impl From<u64> for Digest {
+    fn from(hash: u64) -> Self {
+        Self(hash)
+    }
+}
+
+/// Combines digests regardless of their order, as for the entries of a hash map.
+impl std::iter::Sum for Digest {
+    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
+        Self(all.fold(0, |sum, digest| sum.wrapping_add(digest.0)))
+    }
+}
+
+/// Compares the result of the entry at `index` between the replicas. Call it once while applying
+/// that entry. It calls `digest` for one entry in 32, which are the same on all replicas.
+///
+/// ```
+/// # use coracle_engine::digests::{self, Digest};
+/// # fn apply(entry: coracle_engine::Apply<'_>, reply: &mut bytes::BytesMut) {
+/// digests::sample(entry.index, || Digest::of(reply));
+/// # }
+/// ```
+#[inline]
+pub fn sample(index: LogIndex, digest: impl FnOnce() -> Digest) {
+    // Multiples of the golden ratio have small gaps, but no period that a workload could share.
+    if index.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) < u64::MAX / SAMPLE_ONE_IN {
+        scope::report(Finding::Sample(index, digest().0));
+    }
+}
+
+/// The result of comparing the whole states of a shard's replicas.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Verification {
+    /// The shard.
+    pub shard: ShardId,
+    /// The log index at which the states were compared.
+    pub index: LogIndex,
+    /// The nodes that have the most common state. Empty if no state is more common than all others.
+    pub equal: Vec<NodeId>,
+    /// The nodes that have another state.
+    pub odd: Vec<NodeId>,
+    /// The members that were not compared: they are down, suspended or too slow, or their program
+    /// has another version than the leader's.
+    pub missing: Vec<NodeId>,
+}
+
+impl Verification {
+    /// Creates a result that was received from another process.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(shard: ShardId, index: LogIndex, [equal, odd, missing]: [Vec<NodeId>; 3]) -> Self {
+        Self { shard, index, equal, odd, missing }
+    }
+
+    /// Returns true if all members were compared, and have the same state.
+    #[must_use]
+    pub fn is_consistent(&self) -> bool {
+        self.odd.is_empty() && self.missing.is_empty()
+    }
+}
+
+/// The states of a shard's replicas could not be compared.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum VerifyError {
+    /// The shard's state machine does not provide a digest.
+    #[error("the state machine of shard {0} provides no digest of its state; implement `digest`")]
+    Unsupported(ShardId),
+    /// A node runs a release of Coracle that cannot compare states.
+    #[error("replicas can be compared only after all nodes have been upgraded to Coracle 0.3")]
+    NotUpgraded,
+    /// This node does not lead the shard, or cannot append to its log.
+    #[error(transparent)]
+    Refused(#[from] ProposeError),
+}
+
+/// Returns the nodes whose digest is not the single most common one.
+pub(crate) fn odd_nodes(digests: impl Iterator<Item = (NodeId, Digest)> + Clone) -> Vec<NodeId> {
+    let count = |digest| digests.clone().filter(|(_, other)| *other == digest).count();
+    let is_odd = |own| digests.clone().any(|(_, other)| other != own && count(other) >= count(own));
+    let mut odd: Vec<_> = digests.clone().filter(|(_, it)| is_odd(*it)).map(|it| it.0).collect();
+    odd.sort_unstable();
+    odd
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_minority_is_odd_and_a_tie_blames_all() {
+        let odd = |digests: &[u64]| -> Vec<u64> {
+            let all = (1..).map(NodeId).zip(digests.iter().copied().map(Digest));
+            odd_nodes(all).into_iter().map(|node| node.0).collect()
+        };
+        assert_eq!(odd(&[7, 7, 7]), [0_u64; 0]);
+        assert_eq!(odd(&[7, 8, 7]), [2]);
+        assert_eq!(odd(&[7, 8]), [1, 2]);
+        assert_eq!(odd(&[7, 7, 8, 8, 9]), [1, 2, 3, 4, 5]);
+    }
+
+    #[test]
+    fn every_step_of_a_periodic_workload_is_sampled() {
+        let mut steps = [0; 64];
+        for index in 1..=64 * 320 {
+            sample(LogIndex(index), || {
+                steps[index as usize % 64] += 1;
+                Digest::default()
+            });
+        }
+        assert!(steps.iter().all(|count| (5..20).contains(count)), "{steps:?}");
+    }
+}

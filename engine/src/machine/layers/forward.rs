@@ -1,0 +1,243 @@
+//! Passes entries and calls through a layer to the state machine inside it.
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use crate::limits::SESSION_RUN_ENTRIES_MAX;
+use crate::machine::hook::HookCall;
+use crate::machine::layers::fields;
+use crate::{Apply, ApplyRun, StateMachine};
+
+/// The framing that the session and timer layers share.
+///
+/// The high nibble of the first byte of an entry or reply is `VERSION`. If the low nibble is zero,
+/// the entry is *plain*: the remaining bytes are a payload or a reply of the inner machine.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Framing<const VERSION: u8> {
+    /// Whether payloads that are not in the layer's format go to the inner machine unchanged.
+    pub(super) passes_through: bool,
+}
+
+impl<const VERSION: u8> Framing<VERSION> {
+    /// Returns `true` if `payload` goes to the inner machine unchanged.
+    pub(super) fn bypasses(self, payload: &[u8]) -> bool {
+        self.passes_through && !fields::has_version(VERSION, payload)
+    }
+
+    /// Returns the length of the layer's header if `entry` only concerns the inner machine.
+    pub(super) fn header_bytes(self, entry: &[u8]) -> Option<usize> {
+        if entry.first() == Some(&VERSION) { Some(1) } else { self.bypasses(entry).then_some(0) }
+    }
+
+    /// Forwards a read to the inner machine. Returns `false` if `payload` is malformed or is
+    /// addressed to the layer itself, because such entries are never read-only.
+    pub(super) fn read(
+        self,
+        inner: &impl StateMachine,
+        payload: &Bytes,
+        reply: &mut BytesMut,
+    ) -> bool {
+        match self.header_bytes(payload) {
+            None => return false,
+            Some(0) => inner.read(payload, reply),
+            Some(bytes) => {
+                reply.put_u8(VERSION);
+                inner.read(&payload.slice(bytes..), reply);
+            }
+        }
+        true
+    }
+
+    /// Prefetches the payloads that bypass the layer.
+    pub(super) fn prefetch(
+        self,
+        inner: &impl StateMachine,
+        payloads: &mut dyn Iterator<Item = &Bytes>,
+    ) {
+        if self.passes_through {
+            inner.prefetch(&mut payloads.filter(|payload| self.bypasses(payload)));
+        }
+    }
+
+    /// Calls the inner machine's hook if it is due, and frames its proposals as plain entries
+    /// unless they bypass the layer.
+    pub(super) fn call_hook(self, inner: &impl StateMachine, call: HookCall) -> Vec<Bytes> {
+        let frame = |payload: Bytes| match self.bypasses(&payload) {
+            true => payload,
+            false => [&[VERSION], &payload[..]].concat().into(),
+        };
+        call.pass(inner.hook()).into_iter().map(frame).collect()
+    }
+}
+
+/// Applies `payload` to the inner machine, and appends the `status` byte and the machine's reply to
+/// `reply`. Returns the machine's reply.
+pub(super) fn apply_inner<'r>(
+    inner: &mut impl StateMachine,
+    entry: Apply<'_>,
+    payload: &Bytes,
+    status: u8,
+    reply: &'r mut BytesMut,
+) -> &'r [u8] {
+    // The inner machine expects an empty buffer. Moving its reply is cheaper than splitting one off.
+    let before = (!reply.is_empty()).then(|| std::mem::take(reply));
+    inner.apply(Apply { payload, ..entry }, reply);
+    let length = reply.len();
+    prepend(status, reply);
+    if let Some(before) = before {
+        let own = std::mem::replace(reply, before);
+        reply.unsplit(own);
+    }
+    &reply[reply.len() - length..]
+}
+
+#[inline]
+pub(super) fn prepend(status: u8, reply: &mut BytesMut) {
+    let length = reply.len();
+    reply.extend_from_slice(&[status]);
+    reply.copy_within(..length, 1);
+    reply[0] = status;
+}
+
+/// Implements [`StateMachine::apply_run`] for a layer.
+///
+/// `header_bytes` returns the length of the layer's header if an entry only concerns the `inner`
+/// machine. Consecutive entries of that kind reach it as a run. The layer applies all others one by
+/// one.
+pub(super) fn forward_run<L: StateMachine, M: StateMachine>(
+    layer: &mut L,
+    inner: impl Fn(&mut L) -> &mut M,
+    header_bytes: impl Fn(&[u8]) -> Option<usize>,
+    run: &mut ApplyRun<'_>,
+    scratch: &mut BytesMut,
+) {
+    while let Some(header) = run.peek().next().map(&header_bytes) {
+        let entries = run.peek().take(SESSION_RUN_ENTRIES_MAX);
+        let count = entries.take_while(|entry| header_bytes(entry) == header).count();
+        let taken = match header {
+            Some(bytes) => run.narrow(count, bytes, |run| inner(layer).apply_run(run, scratch)),
+            None => run.narrow(count, 0, |run| run.apply_each(layer, scratch)),
+        };
+        scratch.clear();
+        if taken < count {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::cell::RefCell;
+    use std::rc::Rc;
+
+    use super::*;
+    use crate::limits::LONG_PART_BYTES_MAX;
+    use crate::machine::layers::long::{LongEntries, parts};
+    use crate::machine::layers::register::{Content, Register};
+    use crate::machine::layers::session::{self, Sessions};
+    use crate::machine::layers::timers::{Entry, TimerId, Timers};
+    use crate::{
+        BufferedSnapshot, LogIndex, Payloads, ShardId, SnapshotError, SnapshotStream, Term,
+        snapshot_chunks,
+    };
+
+    /// Stores its entries as its state, and records the entries of each `apply_run` call.
+    struct Journal {
+        state: Vec<u8>,
+        runs: Rc<RefCell<Vec<String>>>,
+        /// Maximum number of entries that one `apply_run` call consumes.
+        take_max: usize,
+    }
+
+    impl Journal {
+        fn keep(&mut self, index: LogIndex, payload: &[u8]) {
+            self.state.extend(format!("{index}:{payload:?}").bytes());
+        }
+    }
+
+    impl StateMachine for Journal {
+        fn apply(&mut self, entry: Apply<'_>, _: &mut BytesMut) {
+            self.keep(entry.index, entry.payload);
+        }
+
+        fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
+            assert!(scratch.is_empty());
+            scratch.extend_from_slice(b"left over");
+            let taken = run.take(self.take_max).inspect(|(index, it)| self.keep(*index, it));
+            let text = taken.map(|(_, payload)| String::from_utf8_lossy(payload)).collect();
+            self.runs.borrow_mut().push(text);
+        }
+
+        fn query(&self, _: &Bytes, _: &mut BytesMut) {}
+
+        fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
+            Ok(Box::new(BufferedSnapshot::new(self.state.clone())))
+        }
+    }
+
+    /// Applies the entries of each term with `apply_run`, and returns the groups in which they
+    /// reached the inner machine. After each call the state must equal the result of `apply`,
+    /// however few entries the inner machine consumes.
+    fn runs<L: StateMachine>(wrap: fn(Journal) -> L, terms: &[&[Bytes]]) -> Vec<String> {
+        let state = |layer: &mut L| snapshot_chunks(layer.snapshot().unwrap()).unwrap().concat();
+        let runs = Rc::<RefCell<Vec<String>>>::default();
+        for take_max in [0, 1, usize::MAX] {
+            runs.take();
+            let make = || wrap(Journal { state: Vec::new(), runs: runs.clone(), take_max });
+            let (mut layer, mut model, mut index) = (make(), make(), LogIndex(1));
+            for (entries, term) in terms.iter().zip((1..).map(Term)) {
+                let payloads: Payloads = entries.iter().collect();
+                let mut run = ApplyRun::new(ShardId(0), term, index, &payloads);
+                for payload in *entries {
+                    let entry = Apply { shard: ShardId(0), index, term, payload };
+                    if run.next_index() == index {
+                        assert!(state(&mut layer) == state(&mut model), "before {index}");
+                        layer.apply_run(&mut run, &mut BytesMut::new());
+                    }
+                    if run.next_index() == index {
+                        assert!(state(&mut layer) == state(&mut model), "nothing was taken");
+                        run.next();
+                        layer.apply(entry, &mut BytesMut::new());
+                    }
+                    model.apply(entry, &mut BytesMut::new());
+                    index = index.next();
+                }
+                assert!(state(&mut layer) == state(&mut model), "after term {term}");
+            }
+        }
+        runs.take()
+    }
+
+    fn bare(text: &'static str) -> Bytes {
+        text.into()
+    }
+
+    #[test]
+    fn timers_forward_the_entries_between_their_own() {
+        let plain = |text| Entry::Plain(bare(text)).encode();
+        let set = Entry::Set { at_ms: 1, payload: bare("later") }.encode();
+        let fire = Entry::Fire { timer: TimerId(3), now_ms: 1 }.encode();
+        let entries =
+            [plain("a"), plain("b"), set, plain(""), plain("c"), bare("d"), bare(""), fire];
+        assert_eq!(runs(Timers::new, &[&entries]), ["ab", "c"]);
+        assert_eq!(runs(Timers::over_old_log, &[&entries]), ["ab", "c", "d"]);
+        let nested = entries.map(|entry| session::Entry::Plain(entry).encode());
+        assert_eq!(runs(|it| Sessions::new(Timers::new(it)), &[&nested]), ["ab", "c"]);
+    }
+
+    #[test]
+    fn a_register_forwards_the_entries_between_its_own() {
+        let write = Content::default().replacement(b"value");
+        let entries = [bare("a"), bare("b"), write.clone(), write.slice(..3), bare(""), bare("c")];
+        assert_eq!(runs(Register::new, &[&entries]), ["ab", "c"]);
+    }
+
+    #[test]
+    fn long_entries_forward_short_ones_and_drop_the_parts_of_an_earlier_term() {
+        let whole = parts(&bare("whole"), 1).next().unwrap();
+        let begun = parts(&vec![0; LONG_PART_BYTES_MAX + 1].into(), 2).next().unwrap();
+        let first = [bare("a"), bare("b"), whole, begun, bare("c")];
+        assert_eq!(runs(LongEntries::new, &[&first, &[bare("d"), bare("e")]]), ["ab", "c", "de"]);
+    }
+}

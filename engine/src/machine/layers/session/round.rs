@@ -1,0 +1,170 @@
+//! Consecutive [ordered entries](OrderedEntry) that share one header.
+//!
+//! ```text
+//! first entry   = 0xEC | entries u32 LE | session | number | number - first | member
+//! later entries = member
+//! member        = 0xED | payload      a producer's command
+//!               | 0xEE | payload      a call
+//! ```
+//!
+//! Each member has exactly the effect of the command or call with the next number. It counts only at
+//! the log index right after its predecessor, and is malformed anywhere else.
+//!
+//! | what can separate the members | why that is safe |
+//! |---|---|
+//! | a new leader keeps only a prefix | its no-op takes the next index, which ends the round |
+//! | a snapshot falls between two | it stores the [`OpenRound`] |
+//! | the leader refuses or defers some | it first gives each a header of its own; see [`separate`] |
+
+use bytes::Bytes;
+
+use crate::limits::BATCH_COMMANDS_MAX;
+use crate::machine::layers::fields::{number, positive};
+use crate::machine::layers::session::codec::{ROUND_BYTE, ROUND_CALL_BYTE, ROUND_COMMAND_BYTE};
+use crate::machine::layers::session::ordered::{CommandHeader, Header, RequestHeader};
+use crate::machine::layers::session::{OrderedEntry, RequestId, SessionId};
+use crate::machine::layers::varint;
+use crate::{LogIndex, Payloads};
+
+/// The most that [`separate`] adds to an entry.
+pub(crate) const SEPARATE_BYTES_MAX: usize = 20;
+
+/// The header that the entries of a round share. All nodes must have peer protocol 8.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RoundHeader {
+    /// The number of entries.
+    pub entries: u32,
+    /// The session.
+    pub session: SessionId,
+    /// The sequence number or request id of the first entry.
+    pub number: u64,
+    /// The lowest call whose reply the client is still waiting for. For commands, it is `number`.
+    pub first: RequestId,
+}
+
+impl RoundHeader {
+    /// The byte before each command of a producer.
+    pub const COMMAND: u8 = ROUND_COMMAND_BYTE;
+    /// The byte before each call.
+    pub const CALL: u8 = ROUND_CALL_BYTE;
+
+    /// Creates a header from its fields.
+    #[must_use]
+    pub fn new(entries: u32, session: SessionId, number: u64, first: RequestId) -> Self {
+        Self { entries, session, number, first }
+    }
+
+    /// Returns the bytes that precede the first member.
+    #[must_use]
+    pub fn encode(self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(32);
+        out.push(ROUND_BYTE);
+        out.extend(self.entries.to_le_bytes());
+        varint::put_all(&mut out, [self.session.0, self.number, self.number - self.first.0]);
+        out
+    }
+
+    /// Splits an entry of a round into its header, if it is the first, and its member.
+    #[inline]
+    #[must_use]
+    pub fn split(entry: &[u8]) -> Option<(Option<Self>, &[u8])> {
+        match entry {
+            [Self::COMMAND | Self::CALL, ..] => Some((None, entry)),
+            [ROUND_BYTE, rest @ ..] => Self::decode(rest).map(|(it, member)| (Some(it), member)),
+            _ => None,
+        }
+    }
+
+    fn decode(fields: &[u8]) -> Option<(Self, &[u8])> {
+        let (entries, mut rest) = fields.split_first_chunk()?;
+        let (session, start) = (positive(&mut rest).ok()?, number(&mut rest).ok()?);
+        let distance = number(&mut rest).ok()?;
+        let header =
+            Self::checked([u32::from_le_bytes(*entries).into(), session, start, distance])?;
+        matches!(rest, [Self::COMMAND | Self::CALL, ..]).then_some((header, rest))
+    }
+
+    /// Creates a header from its fields, if each member could be written with a header of its own.
+    pub(super) fn checked([entries, session, number, distance]: [u64; 4]) -> Option<Self> {
+        let first = RequestId(number.checked_sub(distance)?);
+        let is_valid = (1..=BATCH_COMMANDS_MAX as u64).contains(&entries)
+            && session.min(first.0) > 0
+            && number.checked_add(entries)? - 1 - first.0 <= u16::MAX.into();
+        is_valid.then_some(Self {
+            entries: entries as u32,
+            session: SessionId(session),
+            number,
+            first,
+        })
+    }
+}
+
+/// The members of a round that are still to come, and the index of the next one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct OpenRound(pub(super) Option<(LogIndex, RoundHeader)>);
+
+impl OpenRound {
+    /// Returns the header that applies to the entry at `index` if it belongs to a round, and moves
+    /// past that entry.
+    #[inline]
+    pub(super) fn take(&mut self, index: LogIndex, entry: &[u8]) -> Option<Header> {
+        let (header, member) = RoundHeader::split(entry)?;
+        self.0 = header.map(|header| (index, header)).or(self.0);
+        let (header, _) = self.peek(index, member, entry.len() - member.len())?;
+        self.advance(1);
+        Some(header)
+    }
+
+    /// If `member` continues the round at `index`, returns its header and the number of members that
+    /// are left. `offset` is its position in its entry.
+    #[inline]
+    pub(super) fn peek(
+        &self,
+        index: LogIndex,
+        member: &[u8],
+        offset: usize,
+    ) -> Option<(Header, usize)> {
+        let (_, RoundHeader { entries, session, number, first }) =
+            self.0.filter(|(next, _)| *next == index)?;
+        let (request, bytes) = (RequestId(number), offset + 1);
+        let header = match *member.first()? {
+            RoundHeader::COMMAND => {
+                Header::Command(CommandHeader { session, sequence: number, bytes })
+            }
+            RoundHeader::CALL => {
+                Header::Request(RequestHeader { session, request, first, is_call: true, bytes })
+            }
+            _ => return None,
+        };
+        Some((header, entries as usize))
+    }
+
+    /// Moves past `count` members.
+    pub(super) fn advance(&mut self, count: usize) {
+        self.0.take_if(|(next, rest)| {
+            next.0 = next.0.wrapping_add(count as u64);
+            rest.number += count as u64;
+            rest.entries -= count as u32;
+            rest.entries == 0
+        });
+    }
+}
+
+/// Gives each call of a round a header of its own.
+pub(crate) fn separate(entries: &Payloads) -> impl Iterator<Item = Bytes> {
+    let mut round = OpenRound::default();
+    entries.iter_shared().zip(0..).map(move |(entry, at)| match round.take(LogIndex(at), &entry) {
+        Some(header) => OrderedEntry::from_parts(header, &entry).encode(),
+        None => entry,
+    })
+}
+
+/// Returns the position of an entry that looks like a member, in a batch that is not a round.
+pub(crate) fn find_stray(batch: &Payloads) -> Option<usize> {
+    match RoundHeader::split(batch.iter().next()?) {
+        Some((Some(header), _)) if header.entries as usize == batch.len() => None,
+        _ => batch.iter().position(|entry| matches!(RoundHeader::split(entry), Some((None, _)))),
+    }
+}

@@ -1,0 +1,207 @@
+//! Determines which layers a state machine has, and which changes to them are safe.
+//!
+//! A *stack* is a slice of layers, outermost first. Layers register themselves when they are
+//! constructed, and `observe` collects them while the factory runs. A `StateMachine` method would
+//! not work, because an application's wrapper that does not forward it would hide the inner layers.
+
+use std::cell::RefCell;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+
+use crate::machine::layer::may_be_dropped;
+use crate::machine::layers::session::SessionReply;
+use crate::machine::layers::timers::TimerReply;
+use crate::machine::layers::{Layer, session, timers};
+
+const _: () = assert!(
+    may_be_dropped(&[session::MALFORMED_BYTE]) && may_be_dropped(&[timers::MALFORMED_BYTE])
+);
+
+/// Formats a stack for use in a message.
+pub(crate) fn describe(stack: &[Layer]) -> String {
+    if stack.is_empty() {
+        return "no layers".to_owned();
+    }
+    let names: Vec<_> = stack.iter().map(|layer| layer.name()).collect();
+    format!("the layers [{}]", names.join(", "))
+}
+
+/// Returns `true` if a machine with the layers `new` can read everything written with `old` and get
+/// the same result. This holds if `new` only adds layers that pass payloads in other formats
+/// through unchanged.
+pub(crate) fn can_replace(old: &[Layer], new: &[Layer]) -> bool {
+    let is_optional =
+        |layer: &Layer| !layer.is_strict() && !matches!(layer, Layer::Durable | Layer::Log);
+    let mut old = old.iter().peekable();
+    new.iter().all(|layer| old.next_if_eq(&layer).is_some() || is_optional(layer))
+        && old.next().is_none()
+}
+
+/// Returns the layer that dropped `payload` as malformed, if `reply` indicates that one did.
+#[inline]
+pub(crate) fn dropped_by(stack: &[Layer], payload: &[u8], reply: &[u8]) -> Option<Layer> {
+    // The reply to a dropped payload consists of one status byte for each layer that the payload
+    // reached.
+    if reply.len() > stack.len() || !may_be_dropped(reply) {
+        return None;
+    }
+    find_dropping_layer(stack, payload, &Bytes::copy_from_slice(reply))
+}
+
+fn find_dropping_layer(stack: &[Layer], payload: &[u8], whole: &Bytes) -> Option<Layer> {
+    let mut reply = whole.clone();
+    for &layer in stack {
+        // A pass-through layer adds a status byte only if the payload is in its format. That can be
+        // checked only while no outer layer has unwrapped the payload.
+        let is_outermost = reply.len() == whole.len();
+        let frames = |is_own: bool| layer.is_strict() || (is_outermost && is_own);
+        match layer.kind() {
+            Layer::Sessions if frames(session::Entry::has_prefix(payload)) => {
+                match SessionReply::decode(&reply).ok()? {
+                    SessionReply::Malformed => return Some(layer),
+                    SessionReply::Applied(inner) | SessionReply::Duplicate(inner) => reply = inner,
+                    _ => return None,
+                }
+            }
+            Layer::Timers if frames(timers::Entry::has_prefix(payload)) => {
+                match TimerReply::decode(&reply).ok()? {
+                    TimerReply::Malformed => return Some(layer),
+                    TimerReply::Applied(inner) => reply = inner,
+                    _ => return None,
+                }
+            }
+            _ => {}
+        }
+    }
+    None
+}
+
+/// Returns a message for the client that explains why `layer` dropped its proposal.
+pub(crate) fn why_dropped(layer: Layer) -> &'static str {
+    match layer {
+        Layer::Sessions => {
+            "the shard has sessions, and the payload is not a session entry, so it was not applied; use \
+             `propose_once` (in Python, `sessions=True`), `producer` or `sessions::Entry::Plain`"
+        }
+        Layer::Timers => {
+            "the shard has timers, and the payload is not a timer entry, so it was not applied; wrap it in \
+             `timers::Entry::Plain`"
+        }
+        _ => {
+            "the payload was not applied, because its first byte is reserved for sessions (0xE0 to 0xEF) or \
+             timers (0xD0 to 0xDF) in this shard"
+        }
+    }
+}
+
+/// A constructed layer, and a weak reference that shows whether it still exists.
+type Constructed = (Layer, Weak<AtomicU64>);
+
+thread_local! {
+    /// The layers constructed so far on this thread. `Some` only while [`observe`] runs.
+    static CONSTRUCTED: RefCell<Option<Vec<Constructed>>> = const { RefCell::new(None) };
+}
+
+/// Registers a newly constructed layer. The layer owns `alive`, so a weak reference to it shows
+/// whether the layer still exists.
+pub(super) fn register(magic: &[u8], passes_through: bool, alive: &Arc<AtomicU64>) {
+    let layer = match Layer::of_magic(magic) {
+        Some(Layer::Sessions) if passes_through => Layer::SessionsOverOldLog,
+        Some(Layer::Timers) if passes_through => Layer::TimersOverOldLog,
+        Some(layer) => layer,
+        None => return,
+    };
+    CONSTRUCTED.with_borrow_mut(|all| {
+        if let Some(all) = all {
+            all.push((layer, Arc::downgrade(alive)));
+        }
+    });
+}
+
+/// Runs `factory`, which must not panic, and returns its result together with the stack of the
+/// machine it created.
+pub(crate) fn observe<T>(factory: impl FnOnce() -> T) -> (T, Vec<Layer>) {
+    CONSTRUCTED.set(Some(Vec::new()));
+    let made = factory();
+    // Layers are constructed innermost first.
+    let all = CONSTRUCTED.take().unwrap_or_default().into_iter().rev();
+    (made, all.filter(|(_, alive)| alive.strong_count() > 0).map(|(layer, _)| layer).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BytesMut;
+
+    use super::Layer::{SessionsOverOldLog, TimersOverOldLog};
+    use super::*;
+    use crate::machine::layers::long::LongEntries;
+    use crate::machine::layers::register::Register;
+    use crate::machine::layers::session::Sessions;
+    use crate::machine::layers::testing::apply;
+    use crate::machine::layers::timers::Timers;
+    use crate::{Apply, StateMachine};
+
+    /// Replies with the payload minus its first byte.
+    struct Tail;
+
+    impl StateMachine for Tail {
+        fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
+            reply.extend_from_slice(&entry.payload[1..]);
+        }
+
+        fn query(&self, _: &Bytes, _: &mut BytesMut) {}
+    }
+
+    #[test]
+    fn the_stack_has_the_layers_that_the_factory_keeps_outermost_first() {
+        let (_machine, stack) = observe(|| {
+            drop(Timers::new(Tail));
+            Register::new(LongEntries::new(Sessions::new(Timers::over_old_log(Tail))))
+        });
+        assert_eq!(stack, [Layer::Register, Layer::LongEntries, Layer::Sessions, TimersOverOldLog]);
+        assert_eq!(observe(|| Tail).1, []);
+    }
+
+    #[test]
+    fn only_layers_that_pass_entries_on_can_be_added() {
+        let (sessions, timers) = (Layer::Sessions, Layer::Timers);
+        let cases: [(&[Layer], &[Layer], bool); 9] = [
+            (&[sessions, timers], &[sessions, timers], true),
+            (&[], &[Layer::Register, SessionsOverOldLog], true),
+            (&[sessions], &[sessions, TimersOverOldLog], true),
+            (&[], &[sessions], false),
+            (&[sessions], &[], false),
+            (&[sessions], &[SessionsOverOldLog], false),
+            (&[SessionsOverOldLog], &[sessions], false),
+            (&[sessions, timers], &[timers, sessions], false),
+            (
+                &[SessionsOverOldLog, TimersOverOldLog],
+                &[TimersOverOldLog, SessionsOverOldLog],
+                false,
+            ),
+        ];
+        for (old, new, expected) in cases {
+            assert_eq!(can_replace(old, new), expected, "{old:?} to {new:?}");
+        }
+    }
+
+    fn dropped<M: StateMachine>(make: fn() -> M, payload: &'static [u8]) -> Option<Layer> {
+        let (mut machine, stack) = observe(make);
+        dropped_by(&stack, payload, &apply(&mut machine, 1, &Bytes::from_static(payload)))
+    }
+
+    #[test]
+    fn a_dropped_payload_is_told_from_a_reply_that_looks_the_same() {
+        let both = || Sessions::new(Timers::new(Tail));
+        assert_eq!(dropped(both, b"plain"), Some(Layer::Sessions));
+        assert_eq!(dropped(both, b"\xe0plain"), Some(Layer::Timers));
+        assert_eq!(dropped(both, b"\xe0\xd0x\xd8"), None);
+        let lenient = || Register::new(Sessions::over_old_log(Tail));
+        assert_eq!(dropped(lenient, b"\xefx"), Some(SessionsOverOldLog));
+        assert_eq!(dropped(lenient, b"x\xe9"), None);
+        assert_eq!(dropped(lenient, b"\xe0x\xe9"), None);
+        assert_eq!(dropped(|| Tail, b"x\xe9"), None);
+    }
+}

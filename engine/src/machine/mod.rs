@@ -1,0 +1,14 @@
+//! What runs a user's state: the [`contract`], the [`host`] that calls it, and the services around it.
+
+pub(crate) mod buffered;
+pub(crate) mod contract;
+pub mod digests;
+mod findings;
+pub mod hook;
+pub(crate) mod host;
+pub(crate) mod layer;
+pub mod layers;
+pub(crate) mod replies;
+pub(crate) mod run;
+pub(crate) mod sink;
+pub mod versions;

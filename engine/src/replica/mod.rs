@@ -1,0 +1,664 @@
+//! One replica on its core: the Raft core, the state machine, and the client requests that wait for
+//! either.
+//!
+//! A proposal waits in `incoming` until the end of the turn ([`proposals`]), and then in `waiting`
+//! ([`waiting`]) until its entry is applied ([`apply`]).
+//!
+//! Reads collect in `reads_new` until the end of the turn and share one ReadIndex round. They are
+//! answered once the commit index from the start of that round is applied. Bounded-staleness reads
+//! take a separate path that works on any replica (`replica/bounded.rs`).
+//!
+//! While the state is being restored from the leader's snapshot, nothing is applied or answered.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::num::NonZeroU64;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures_channel::oneshot;
+use smallvec::SmallVec;
+
+use crate::call::answer;
+use crate::client::command::{Committed, Position};
+use crate::client::status::{CoreCounters, ShardStatus};
+use crate::collections::on_demand::OnDemand;
+use crate::limits::{COMMIT_HINT_BYTES, Limits, PREFETCHED, SHARING_LOOKBACK};
+use crate::log::LogSlots;
+use crate::machine::host::{Machine, Unanswered, take_reply};
+use crate::raft::{
+    AppendOutcome, EntryRun, Envelope, Event, Message, Raft, Ready, Role, Runs, VotingStatus,
+    cost_of,
+};
+use crate::replica::bounded_reads::BoundedReads;
+use crate::replica::changes::HeldChange;
+use crate::replica::hook::HookState;
+use crate::replica::lag::Lag;
+use crate::replica::proposals::Incoming;
+use crate::replica::transfers::Transfers;
+use crate::replica::waiting::Waiting;
+use crate::transport::acks::Expected;
+use crate::transport::liveness::Sleepers;
+use crate::{LogIndex, NodeId, ProposeError, QueryError, ReconfigureError, ShardId, Term};
+
+pub(crate) type ProposeAnswer = answer::Answer<Result<Committed, ProposeError>>;
+pub(crate) type AcceptedAnswer = Option<oneshot::Sender<Result<Position, ProposeError>>>;
+pub(crate) type ChangeAnswer = oneshot::Sender<Result<Position, ReconfigureError>>;
+pub(crate) type QueryAnswer = answer::Answer<Result<Bytes, QueryError>>;
+
+pub(crate) type StatusAnswer = oneshot::Sender<Result<ShardStatus, QueryError>>;
+
+/// A read that waits for leadership to be confirmed.
+enum Query {
+    /// A query of the state machine.
+    State(Bytes, QueryAnswer),
+    /// A request for the shard's status.
+    Status(StatusAnswer),
+}
+
+impl Query {
+    /// Returns the payload of a state machine query.
+    fn payload(&self) -> Option<&Bytes> {
+        match self {
+            Self::State(payload, _) => Some(payload),
+            Self::Status(_) => None,
+        }
+    }
+
+    fn refuse(self, error: QueryError) {
+        match self {
+            Self::State(_, answer) => drop(answer.send(Err(error))),
+            Self::Status(answer) => drop(answer.send(Err(error))),
+        }
+    }
+}
+
+/// Scratch buffers and flags that all shards of a core share.
+#[derive(Default)]
+pub(crate) struct Buffers {
+    /// State machines write their replies here.
+    replies: RefCell<BytesMut>,
+    /// Small proposals are merged into runs here.
+    proposals: RefCell<BytesMut>,
+    /// Spare buffers for Raft's outputs. The most recently used one is last.
+    outputs: RefCell<Vec<visits::Outputs>>,
+    /// Whether all nodes support [markers](crate::versions::Marker).
+    pub(crate) allows_markers: Cell<bool>,
+}
+
+pub(crate) type Scratch = Rc<Buffers>;
+
+/// Queries that share one ReadIndex round.
+struct ReadBatch {
+    id: u64,
+    /// Set when the round has confirmed leadership: answer once this index is applied.
+    ready_at: Option<LogIndex>,
+    queries: Vec<Query>,
+}
+
+/// The proposals of one turn, whose latency is being measured.
+#[derive(Clone, Copy)]
+pub(crate) struct Timing {
+    pub(crate) last: LogIndex,
+    pub(crate) began_ns: u64,
+    pub(crate) count: u64,
+}
+
+/// One replica.
+pub(crate) struct Replica {
+    pub(crate) id: ShardId,
+    pub(crate) raft: Raft,
+    /// The work that Raft produced in this turn. The event loop performs and clears it.
+    pub(crate) ready: OnDemand<Ready>,
+    /// Whether this shard is scheduled for the current turn.
+    pub(crate) touched: bool,
+    /// Whether this shard receives ticks.
+    pub(crate) ticking: bool,
+    /// Whether this shard is scheduled to announce its commit index.
+    pub(crate) is_announcing: bool,
+    /// Whether the state machine took little time for its last entries.
+    pub(crate) applies_quickly: bool,
+    pub(crate) log_slots: LogSlots,
+    /// Oldest first. See `core/inspect/metrics.rs`.
+    pub(crate) timings: SmallVec<[Timing; 1]>,
+    /// The number of the last event about a peer that this shard has seen. See `core/wakeups.rs`.
+    pub(crate) event_seen: u32,
+    /// This shard's contribution to the digests of quiescent shards that cores exchange.
+    pub(crate) sleepers: Sleepers,
+    /// The index of the newest snapshot (0 without one), and when it was taken or first seen.
+    pub(crate) snapshot_seen: Option<(LogIndex, Duration)>,
+    /// The hook's state, or `None` if the state machine has no hook.
+    pub(crate) hook: Option<Box<HookState>>,
+    /// `None` while the replica takes requests.
+    outage: Option<Box<halt::Outage>>,
+    markers: versions::Markers,
+    /// Size of the entries stored since the commit index was last stored, including overhead.
+    unhinted: usize,
+    machine: Machine,
+    /// `None` if the state machine is in memory.
+    pub(crate) durable: Option<Box<durable::Durable>>,
+    applied: LogIndex,
+    lag: Lag,
+    /// Entries from `applied + 1` on that were read back from the log.
+    fetched: OnDemand<VecDeque<EntryRun>>,
+    /// Whether a read for `fetched` is in progress.
+    reading_log: bool,
+    /// Whether the state is being restored from a snapshot.
+    restoring: bool,
+    /// Whether the replica was freed, and may not have regained the state that it served before.
+    refilling: bool,
+    /// Whether the snapshot being restored could not be read. The restore is retried later.
+    refuses: bool,
+    /// The size of the proposals in `incoming`, including per-entry overhead.
+    incoming_bytes: usize,
+    incoming: Vec<Incoming>,
+    held_change: Option<Box<HeldChange>>,
+    /// `None` until the first transfer.
+    transfers: Option<Box<Transfers>>,
+    /// Whether a change to "no leader" is unpublished because a new leader is expected soon.
+    pub(crate) unpublished: bool,
+    waiting: VecDeque<Waiting>,
+    /// The deadline for proposals that were pending when leadership was lost, in nanoseconds.
+    give_up_at: Option<NonZeroU64>,
+    reads_new: Vec<Query>,
+    reads: VecDeque<ReadBatch>,
+    /// The total number of pending reads, in all queues.
+    reads_count: usize,
+    read_id_last: u64,
+    /// `None` until the first bounded-staleness read, because few replicas get any.
+    freshness: Option<Box<BoundedReads<(Bytes, QueryAnswer)>>>,
+    scratch: Scratch,
+    /// The core's limits.
+    limits: Rc<Limits>,
+}
+
+impl Replica {
+    pub(crate) fn new(
+        id: ShardId,
+        raft: Raft,
+        machine: Machine,
+        applied: LogIndex,
+        scratch: Scratch,
+        limits: Rc<Limits>,
+    ) -> Self {
+        let hook = machine.has_hook().then(Box::default);
+        Self {
+            id,
+            refilling: raft.is_freed()
+                || (!id.is_fixed()
+                    && matches!(raft.voting_status(), Some(VotingStatus::Returning(_)))),
+            markers: versions::Markers::new(raft.last_index()),
+            raft,
+            ready: OnDemand::new(),
+            touched: false,
+            ticking: true,
+            is_announcing: false,
+            applies_quickly: false,
+            log_slots: LogSlots::default(),
+            timings: SmallVec::new(),
+            event_seen: 0,
+            sleepers: Sleepers::default(),
+            snapshot_seen: None,
+            hook,
+            outage: None,
+            unhinted: 0,
+            machine,
+            durable: None,
+            applied,
+            lag: Lag::default(),
+            fetched: OnDemand::new(),
+            reading_log: false,
+            restoring: false,
+            refuses: false,
+            incoming_bytes: 0,
+            incoming: Vec::new(),
+            held_change: None,
+            transfers: None,
+            unpublished: false,
+            waiting: VecDeque::new(),
+            give_up_at: None,
+            reads_new: Vec::new(),
+            reads: VecDeque::new(),
+            reads_count: 0,
+            read_id_last: 0,
+            freshness: None,
+            scratch,
+            limits,
+        }
+    }
+
+    /// Shares Raft's settings with one of the last `others` that has the same initial voters.
+    pub(crate) fn share_with_recent(&mut self, others: &[Self]) {
+        let mut recent = others.iter().rev().take(SHARING_LOOKBACK);
+        if let Some(other) = recent.find(|it| it.raft.config().voters == self.raft.config().voters)
+        {
+            self.raft.share_with(&other.raft);
+        }
+    }
+
+    /// Queues a linearizable query, which is submitted at the end of the turn.
+    pub(crate) fn query(&mut self, payload: Bytes, answer: QueryAnswer) {
+        self.ask_leader(Query::State(payload, answer));
+    }
+
+    /// Queues a status request, which is answered like a linearizable query.
+    pub(crate) fn confirm_status(&mut self, answer: StatusAnswer) {
+        self.ask_leader(Query::Status(answer));
+    }
+
+    fn ask_leader(&mut self, query: Query) {
+        if self.raft.role() != Role::Leader && !self.raft.holds_clients() {
+            return query.refuse(self.redirect());
+        }
+        if let Some(error) = self.too_many_reads() {
+            return query.refuse(error);
+        }
+        self.reads_count += 1;
+        self.reads_new.push(query);
+    }
+
+    fn too_many_reads(&self) -> Option<QueryError> {
+        let full = self.reads_count >= self.limits.queries_per_shard_max;
+        sometimes!(queries_full, full);
+        full.then_some(QueryError::Overloaded("too many queries are waiting on this shard"))
+    }
+
+    /// Answers a query from the currently applied state.
+    pub(crate) fn query_stale(&mut self, payload: &Bytes, answer: QueryAnswer) {
+        if self.restoring || self.raft.is_damaged() || self.is_refilling() {
+            return drop(answer.send(Err(self.redirect())));
+        }
+        self.answer_now(payload, answer);
+    }
+
+    /// Passes one event to Raft, which records the resulting work in `ready`.
+    pub(crate) fn step(&mut self, event: Event) {
+        self.raft.handle(event, &mut self.ready);
+    }
+
+    /// Advances Raft's clock.
+    #[inline]
+    pub(crate) fn tick(&mut self, now: Duration) {
+        if let Some(index) = self.raft.stalled_change(now) {
+            self.roll_back_change(index);
+        }
+        self.step(Event::Tick { now });
+    }
+
+    /// Passes a peer's message to Raft.
+    pub(crate) fn message(&mut self, from: NodeId, message: Message) {
+        self.receive(from, message.into());
+    }
+
+    /// Like [`Replica::message`], with the entries of an append as runs.
+    #[inline]
+    pub(crate) fn receive(&mut self, from: NodeId, envelope: Envelope) {
+        self.raft.receive(from, envelope, &mut self.ready);
+        // Several appends in one turn need only one acknowledgement.
+        if let [.., older, newer] = &self.ready.after_durable[..]
+            && supersedes(newer, older)
+        {
+            let older = self.ready.after_durable.len() - 2;
+            self.ready.after_durable.swap_remove(older);
+        }
+    }
+
+    /// Removes the reply to the append that was just received from `leader`, and returns true, if it
+    /// is the `expected` one and waits for the log.
+    #[inline]
+    pub(crate) fn take_reply(&mut self, leader: NodeId, expected: Expected) -> bool {
+        let is_expected = |(to, reply): &mut (NodeId, Message)| *to == leader && expected.is(reply);
+        self.ready.after_durable.pop_if(is_expected).is_some()
+    }
+
+    /// Discards the work from this turn's steps.
+    pub(crate) fn discard_ready(&mut self) {
+        self.raft.discard(&mut self.ready);
+    }
+
+    /// Returns true if there are requests that [`Replica::submit`] may have to pass to Raft.
+    #[inline]
+    pub(crate) fn has_requests(&self) -> bool {
+        !self.incoming.is_empty() || self.has_other_requests()
+    }
+
+    #[inline]
+    fn has_other_requests(&self) -> bool {
+        self.reads_count > 0 || self.freshness.is_some() || self.held_change.is_some()
+    }
+
+    /// Submits this turn's client requests to Raft, unless a leadership transfer is holding them
+    /// back. `now` must be read after all of the requests arrived.
+    pub(crate) fn submit(&mut self, now: Duration, counters: &mut CoreCounters) {
+        if self.incoming.is_empty() {
+            self.incoming_bytes = 0;
+        } else if !self.holds_proposals() {
+            self.incoming_bytes = 0;
+            self.check_incoming(counters);
+            self.submit_proposals(counters);
+        }
+        self.submit_except_proposals(now);
+    }
+
+    /// Like [`Replica::submit`], but keeps the proposals for a later turn.
+    #[inline]
+    pub(crate) fn submit_except_proposals(&mut self, now: Duration) {
+        if self.has_other_requests() {
+            self.submit_others(now);
+        }
+    }
+
+    fn submit_others(&mut self, now: Duration) {
+        if let Some(held) = self.held_change.take() {
+            self.resume_change(held);
+        }
+        let holds = self.raft.holds_clients();
+        if !self.reads_new.is_empty() && (self.raft.role() == Role::Leader || !holds) {
+            self.read_id_last += 1;
+            let id = self.read_id_last;
+            let queries = std::mem::take(&mut self.reads_new);
+            self.reads.push_back(ReadBatch { id, ready_at: None, queries });
+            self.step(match self.raft.config().lease {
+                Some(_) => Event::LeaseRead { id, now },
+                None => Event::ReadIndex { id },
+            });
+        }
+        self.ask_for_proof(now);
+    }
+
+    /// Starts a restore and returns the state machine, or `None` if a restore is already in
+    /// progress.
+    pub(crate) fn begin_restore(&mut self) -> Option<Machine> {
+        self.redirect_queued_queries();
+        self.interrupt_readers();
+        let again = std::mem::take(&mut self.refuses);
+        (!std::mem::replace(&mut self.restoring, true) || again).then(|| self.machine.clone())
+    }
+
+    /// Finishes a restore from the snapshot at `index`, which is committed.
+    pub(crate) fn end_restore(&mut self, index: LogIndex) {
+        assert!(index >= self.applied, "restored {index}, applied {}", self.applied);
+        self.restoring = false;
+        self.refuses = false;
+        self.applied = index;
+        self.fetched.free();
+        self.drop_restored(index);
+        self.skip_backlog(index);
+    }
+
+    /// Processes Raft's results for ReadIndex rounds.
+    #[inline]
+    fn confirm_reads(&mut self) {
+        if !(self.ready.read_states.is_empty() && self.ready.reads_failed.is_empty()) {
+            self.take_read_results();
+        }
+    }
+
+    fn take_read_results(&mut self) {
+        for (id, index) in self.ready.read_states.drain(..) {
+            if let Some(batch) = self.reads.iter_mut().find(|batch| batch.id == id) {
+                batch.ready_at = Some(index);
+            }
+            if let Some(freshness) = &mut self.freshness {
+                freshness.answered(id, index);
+            }
+        }
+        for id in self.ready.reads_failed.drain(..) {
+            if let Some(freshness) = &mut self.freshness {
+                freshness.failed(id);
+            }
+            let Some(at) = self.reads.iter().position(|batch| batch.id == id) else { continue };
+            let Some(batch) = self.reads.remove(at) else { continue };
+            if self.raft.holds_clients() {
+                sometimes!(queries_held);
+                self.reads_new.extend(batch.queries);
+                continue;
+            }
+            sometimes!(queries_lost);
+            self.reads_count -= batch.queries.len();
+            let error = QueryError::NotLeader { shard: self.id, leader: self.raft.leader() };
+            batch.queries.into_iter().for_each(|query| query.refuse(error.clone()));
+        }
+    }
+
+    fn answer_reads(&mut self, counters: &mut CoreCounters) {
+        let applied = self.applied;
+        while self.reads.front().and_then(|b| b.ready_at).is_some_and(|index| index <= applied) {
+            let Some(batch) = self.reads.pop_front() else { break };
+            self.reads_count -= batch.queries.len();
+            counters.queries += batch.queries.len() as u64;
+            let mut queries = batch.queries.into_iter();
+            for count in 0_usize.. {
+                if count.is_multiple_of(PREFETCHED) && queries.len() > 1 {
+                    let next = queries.as_slice().iter().take(PREFETCHED);
+                    self.machine.prefetch(&mut next.filter_map(Query::payload));
+                }
+                let Some(query) = queries.next() else { break };
+                match query {
+                    Query::State(payload, answer) => self.answer(&payload, answer),
+                    Query::Status(answer)
+                        if self.raft.role() == Role::Leader && self.has_state() =>
+                    {
+                        let _ = answer.send(Ok(self.status()));
+                    }
+                    // Leadership was lost since the request, so the status may be outdated.
+                    status @ Query::Status(_) => status.refuse(self.redirect()),
+                }
+            }
+        }
+    }
+
+    /// Like [`Replica::answer`], for a query that has not been counted against the limit yet.
+    fn answer_now(&mut self, payload: &Bytes, answer: QueryAnswer) {
+        match self.durable.as_ref().and_then(|_| self.too_many_reads()) {
+            Some(error) => drop(answer.send(Err(error))),
+            None => self.answer(payload, answer),
+        }
+    }
+
+    /// Runs a query on the state machine. A durable machine gets it with its next job.
+    fn answer(&mut self, payload: &Bytes, answer: QueryAnswer) {
+        if let Some(durable) = &mut self.durable {
+            self.reads_count += 1;
+            return durable.push_query(payload.clone(), answer);
+        }
+        if self.machine.holds_queries() {
+            return self.hold_query(payload.clone(), answer);
+        }
+        let scratch = &mut *self.scratch.replies.borrow_mut();
+        let result = self.machine.query(payload, scratch).map(|()| take_reply(scratch));
+        scratch.clear();
+        let _ = answer.send(result.map_err(|error| query_error(self.id, error)));
+    }
+
+    /// Lets a query wait for the snapshot in progress.
+    #[cold]
+    fn hold_query(&self, payload: Bytes, answer: QueryAnswer) {
+        if self.machine.held_count() >= self.limits.queries_per_shard_max {
+            let error = QueryError::Overloaded("too many queries are waiting on this shard");
+            return drop(answer.send(Err(error)));
+        }
+        let shard = self.id;
+        self.machine.hold(move |machine, scratch| {
+            let result = machine.query(&payload, scratch).map(|()| take_reply(scratch));
+            let _ = answer.send(result.map_err(|error| query_error(shard, error)));
+        });
+    }
+
+    /// Returns the term in which the hook may be called: the current term, if this replica is
+    /// leader and has applied all entries of earlier terms.
+    pub(crate) fn hook_term(&self) -> Option<Term> {
+        let settled = self.raft.term_start().is_some_and(|start| start <= self.applied);
+        settled.then(|| self.raft.term())
+    }
+
+    /// Returns true unless a halt, a restore or a leadership transfer prevents calling the hook.
+    pub(crate) fn may_call_hook(&self) -> bool {
+        self.out_of_service().is_none() && !self.restoring && !self.raft.holds_clients()
+    }
+
+    /// Returns the time until which the current state may serve linearizable reads, or `None` if it
+    /// may not. This requires that all committed entries are applied, and that no other leader can
+    /// exist before that time.
+    pub(crate) fn answers_until(&self) -> Option<Duration> {
+        if self.durable.is_some() {
+            return None; // its queries may block
+        }
+        let is_settled = self.raft.term_start().is_some_and(|start| start <= self.applied);
+        if !is_settled || self.applied < self.raft.commit() || !self.has_state() {
+            return None;
+        }
+        if self.raft.is_only_voter() { Some(Duration::MAX) } else { self.raft.lease_until() }
+    }
+
+    /// Returns the state machine.
+    pub(crate) fn machine(&self) -> &Machine {
+        &self.machine
+    }
+
+    /// Returns the index of the last applied entry.
+    pub(crate) fn applied(&self) -> LogIndex {
+        self.applied
+    }
+
+    /// Returns the number of pending queries.
+    pub(crate) fn queries(&self) -> usize {
+        self.reads_count
+    }
+
+    /// Returns the number of proposals waiting to be applied.
+    pub(crate) fn proposals(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// Returns true if any request is waiting for an answer.
+    pub(crate) fn is_busy(&self) -> bool {
+        let unanswered = self.reads_count > 0 || !self.incoming.is_empty();
+        unanswered || !self.waiting.is_empty() || self.held_change.is_some()
+    }
+
+    /// Hands out the entries to store. The commit index is periodically stored with them, so that a
+    /// restart can apply up to it in one pass over the log, before a leader makes contact.
+    #[inline]
+    pub(crate) fn take_unstored(&mut self) -> Runs {
+        if !self.raft.has_unstored() {
+            return Runs::new();
+        }
+        let runs = self.raft.take_unstored();
+        if self.suspended().is_none()
+            && let Some(durable) = &mut self.durable
+        {
+            durable.note_appended(&runs);
+        }
+        self.unhinted += cost_of(&runs);
+        if self.ready.hard_state.is_none() && self.unhinted >= COMMIT_HINT_BYTES {
+            self.ready.hard_state = Some(self.raft.hard_state());
+        }
+        if self.ready.hard_state.is_some() {
+            self.unhinted = 0;
+        }
+        runs
+    }
+
+    /// Returns true if a follower or this replica needs a new snapshot of this state to continue.
+    pub(crate) fn is_snapshot_awaited(&self) -> bool {
+        self.raft.is_offer_awaited() || self.raft.awaits_snapshot()
+    }
+
+    /// Frees the per-turn buffers of a replica that receives no more ticks.
+    pub(crate) fn rest(&mut self) {
+        self.raft.rest();
+        self.ready.committed = None; // unused: the loop reads the commit index from Raft
+        if self.ready.is_empty() {
+            self.ready.free();
+        }
+        self.incoming.shrink_to_fit();
+        self.waiting.shrink_to_fit();
+        self.timings.shrink_to_fit();
+        self.reads_new.shrink_to_fit();
+        self.reads.shrink_to_fit();
+        if let Some(freshness) = &mut self.freshness {
+            freshness.shrink();
+        }
+    }
+
+    /// Returns the error that redirects a query to the leader.
+    fn redirect(&self) -> QueryError {
+        QueryError::NotLeader { shard: self.id, leader: self.raft.leader() }
+    }
+
+    fn not_leader(&self) -> ProposeError {
+        ProposeError::NotLeader { shard: self.id, leader: self.raft.leader() }
+    }
+
+    /// Returns the shard's status for operators.
+    pub(crate) fn status(&self) -> ShardStatus {
+        // A halted replica is never leader, whatever its Raft role was when it halted.
+        let halted = self.halted().or(self.machine.stopped());
+        let live = halted.is_none();
+        let leader = self.raft.leader().filter(|leader| live || *leader != self.raft.config().id);
+        ShardStatus {
+            shard: self.id,
+            term: self.raft.term(),
+            role: if live { self.raft.role() } else { Role::Follower },
+            leader,
+            commit: self.raft.commit(),
+            applied: self.applied,
+            last: self.raft.last_index(),
+            configuration: self.raft.configuration().clone(),
+            configuration_committed: self.raft.is_configuration_committed(),
+            followers: self.raft.followers().collect(),
+            halted: halted
+                .or(self.suspended())
+                .map(str::to_owned)
+                .or_else(|| Some(self.machine.suspended()?.to_string())),
+        }
+    }
+
+    /// Returns the current term and leader.
+    pub(crate) fn leadership(&self) -> (Term, Option<NodeId>) {
+        (self.raft.term(), self.raft.leader())
+    }
+}
+
+fn query_error(shard: ShardId, error: Unanswered) -> QueryError {
+    match error {
+        Unanswered::Panicked(why) => QueryError::rejected(shard, &why),
+        Unanswered::Stopped(stopped) => QueryError::Stopped { shard, reason: stopped.to_string() },
+    }
+}
+
+/// Returns true if `newer` acknowledges everything that `older` does, to the same leader.
+fn supersedes(newer: &(NodeId, Message), older: &(NodeId, Message)) -> bool {
+    let accepted = |(to, message): &(NodeId, Message)| match message {
+        Message::AppendReply(reply) => match reply.outcome {
+            AppendOutcome::Accepted { matched } => {
+                Some(((*to, reply.term, reply.voting_status()), matched))
+            }
+            AppendOutcome::Rejected { .. } => None,
+        },
+        _ => None,
+    };
+    accepted(newer).zip(accepted(older)).is_some_and(|(new, old)| new.0 == old.0 && new.1 >= old.1)
+}
+
+mod admission;
+mod apply;
+mod bounded;
+mod bounded_reads;
+mod changes;
+pub(crate) mod durable;
+mod free;
+mod halt;
+mod history;
+pub(crate) mod hook;
+mod lag;
+mod proposals;
+pub(crate) mod round;
+#[cfg(test)]
+mod tests;
+pub(crate) mod transfers;
+mod versions;
+mod visits;
+pub(crate) mod waiting;
