@@ -14,7 +14,7 @@ use coracle_wal::follow::DurableFiles;
 
 use super::checks::{Change, Checker, Contact, DurableView, Violation, Watch, is_failure};
 use super::disk::{DurableChange, SimDevice, SimDisk};
-use super::net::{HostId, Net};
+use super::net::{HostId, Net, NumberedAppends};
 use super::program::REFUSAL;
 use super::releases::{Program, Rollout};
 use super::settings::{Settings, one_of};
@@ -30,6 +30,7 @@ struct Inner {
     shards: u32,
     progress: RefCell<Progress>,
     contact: RefCell<Contact>,
+    appends: RefCell<NumberedAppends>,
     rollout: OnceCell<Rc<Rollout>>,
 }
 
@@ -89,6 +90,7 @@ impl Checks {
             shards: settings.shards,
             progress: RefCell::default(),
             rollout: OnceCell::new(),
+            appends: RefCell::default(),
             contact: RefCell::new(Contact::new(settings.election_timeout())),
         }))
     }
@@ -215,15 +217,16 @@ impl Checks {
 
     /// Checks all frames sent on a network.
     pub fn tap(&self, net: &Net) {
-        let watch = self.0.watch.clone();
+        let inner = self.0.clone();
         net.set_tap(Rc::new(move |sent| {
             let (from, to) = (NodeId(sent.from.0.into()), NodeId(sent.to.0.into()));
             // An undecodable frame is a failure, because it would bypass all frame checks.
-            let messages = sent.messages().unwrap_or_else(|problem| {
-                panic!("node {from} sends an unreadable frame to node {to}: {problem}")
-            });
+            let messages =
+                sent.expanded(&mut inner.appends.borrow_mut()).unwrap_or_else(|problem| {
+                    panic!("node {from} sends an unreadable frame to node {to}: {problem}")
+                });
             for (shard, message) in messages {
-                watch.sent(from, to, &Frame::Raft { shard, message });
+                inner.watch.sent(from, to, &Frame::Raft { shard, message });
             }
         }));
     }
@@ -238,7 +241,8 @@ impl Checks {
                 inner.contact.borrow_mut().note_heartbeat(from, to, now);
             }
             // Frames corrupted by the network are skipped, because their receivers reject them too.
-            for (shard, _) in frame.messages().unwrap_or_default() {
+            let messages = frame.expanded(&mut inner.appends.borrow_mut());
+            for (shard, _) in messages.unwrap_or_default() {
                 inner.contact.borrow_mut().heard(from, to, shard, now);
             }
         }));

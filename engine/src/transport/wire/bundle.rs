@@ -245,7 +245,7 @@ mod tests {
     use super::*;
     use crate::limits::{BUNDLE_BYTES_MAX, GATHER_BYTES_MIN};
     use crate::raft::{AppendOutcome, AppendReply, Heartbeat, TimeoutNow, VotingStatus};
-    use crate::transport::wire::{AnyFrame, Frame, FrameDecoder, OutBuf};
+    use crate::transport::wire::{AnyFrame, Frame, FrameDecoder, OutBuf, WireError};
 
     const TERM: Term = Term(7);
 
@@ -275,13 +275,86 @@ mod tests {
         pieces.concat()
     }
 
-    #[test]
-    fn a_bundle_matches_the_golden_file() {
+    fn hex(bytes: &[u8]) -> String {
         let line = |line: &[u8]| {
             line.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" ") + "\n"
         };
-        let text: String = encode(BUNDLES_SINCE, &frequent()).chunks(16).map(line).collect();
+        bytes.chunks(16).map(line).collect()
+    }
+
+    fn items(stream: &[u8]) -> Result<Vec<Item>, WireError> {
+        let (mut received, mut decoder, mut items) =
+            (BytesMut::from(stream), FrameDecoder::new(), Vec::new());
+        while let Some(AnyFrame::Bundle(bundle)) = decoder.decode_any(&mut received)? {
+            items.extend(bundle.0);
+        }
+        Ok(items)
+    }
+
+    fn encode_items(items: &[Item]) -> Vec<u8> {
+        let (mut out, mut pieces) = (OutBuf::speaking(ACKS_SINCE), Vec::new());
+        for item in items {
+            match item {
+                Item::Message(shard, it, number) => {
+                    out.push_numbered(*shard, &it.message, &it.runs, *number).unwrap()
+                }
+                Item::Ack(numbers) => out.push_ack(numbers.clone()),
+            }
+        }
+        let counted = out.bytes();
+        out.take(&mut pieces);
+        assert_eq!(pieces.concat().len(), counted);
+        pieces.concat()
+    }
+
+    fn numbered(bytes: usize, number: Option<u64>) -> Item {
+        Item::Message(ShardId(1), append(Bytes::from(vec![1; bytes]).into()), number)
+    }
+
+    #[test]
+    fn a_bundle_matches_the_golden_file() {
+        let text = hex(&encode(BUNDLES_SINCE, &frequent()));
         assert_eq!(text, include_str!("../../../testdata/wire/v7-bundle.txt"));
+    }
+
+    #[test]
+    fn numbers_and_acknowledgements_match_the_golden_file() {
+        let appends = [numbered(2, Some(0x500)), numbered(2, Some(0x501))];
+        let text = hex(&encode_items(
+            &[&appends[..], &[Item::Ack(0x70..0x72), Item::Ack(0x72..0x73)]].concat(),
+        ));
+        assert_eq!(text, include_str!("../../../testdata/wire/v8-bundle.txt"));
+    }
+
+    #[test]
+    fn each_append_keeps_its_number_and_each_range_its_place() {
+        let heartbeat = Item::Message(ShardId(2), frequent().remove(2), None);
+        let mut sent =
+            vec![numbered(1, None), numbered(1, Some(5)), heartbeat, numbered(1, Some(6))];
+        sent.extend([Item::Ack(1..4), Item::Ack(5..6), numbered(1, Some(9)), numbered(1, None)]);
+        sent.extend([Item::Ack(6..7), numbered(GATHER_BYTES_MIN, Some(10)), Item::Ack(7..8)]);
+        sent.extend(
+            (11..2000)
+                .flat_map(|number| [numbered(100, Some(number)), Item::Ack(number..number + 1)]),
+        );
+        assert_eq!(items(&encode_items(&sent)).unwrap(), sent);
+    }
+
+    #[test]
+    fn a_large_run_is_summed_once_and_its_damage_is_detected() {
+        let mut run =
+            EntryRun::new(TERM, LogIndex(11), Bytes::from(vec![1; SUMMED_RUN_BYTES_MIN]).into());
+        run.sum();
+        let sum = Some(crc32fast::hash(run.buffer()));
+        let envelope = Envelope { runs: Runs::from_buf([run]), ..append(Bytes::new().into()) };
+        let mut stream =
+            encode_items(&[numbered(1, Some(1)), Item::Message(ShardId(1), envelope, Some(2))]);
+        let Some(Item::Message(_, received, _)) = items(&stream).unwrap().pop() else {
+            panic!("no append")
+        };
+        assert_eq!(received.runs[0].checksum(), sum);
+        *stream.last_mut().unwrap() ^= 1;
+        assert!(matches!(items(&stream), Err(WireError::BodyChecksum { .. })));
     }
 
     #[test]

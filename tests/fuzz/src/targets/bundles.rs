@@ -64,8 +64,9 @@ fn seeds() -> Vec<Seed> {
     let noop = Entry { term, index: LogIndex(11), kind: EntryKind::Noop, payload: Bytes::new() };
     let run = EntryRun::new(term, LogIndex(12), ["one", "", "three"].into_iter().collect());
     let mut out = OutBuf::new();
-    out.push_with_runs(ShardId(3), &Message::Append(append), &[noop.into(), run])
+    out.push_numbered(ShardId(3), &Message::Append(append), &[noop.into(), run], Some(40))
         .expect("it is small");
+    out.push_ack(7..9);
     let others = frames::examples().into_iter().filter_map(|(_, frame)| match frame {
         Frame::Raft { shard, message } => Some((shard, message)),
         _ => None,

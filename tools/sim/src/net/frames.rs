@@ -6,9 +6,11 @@ use coracle_engine::limits::FRAME_BYTES_MAX;
 use coracle_engine::raft::{
     AppendOutcome, BootstrapProbeMessage, BootstrapProbeReplyMessage, Message,
 };
-use coracle_engine::wire::{AnyFrame, Frame, FrameDecoder, HEADER_BYTES, HelloReply, WireError};
+use coracle_engine::wire::{
+    AnyFrame, Bundle, Frame, FrameDecoder, HEADER_BYTES, HelloReply, WireError,
+};
 
-use super::HostId;
+use super::{HostId, NumberedAppends};
 use crate::world::ProcessId;
 
 const MAGIC: [u8; 2] = [0xC0, 0xAC];
@@ -96,9 +98,28 @@ impl SentFrame {
     /// A description of the problem if the frame is invalid, or of a type that the simulator does
     /// not know.
     pub fn messages(&self) -> Result<Vec<(ShardId, Message)>, String> {
+        self.messages_with(|bundle| Ok(bundle.into_messages().collect()))
+    }
+
+    /// Like [`SentFrame::messages`], with the replies that shared acknowledgements stand for.
+    /// `appends` must have seen all earlier frames.
+    ///
+    /// # Errors
+    /// As for `messages`, and if the frame acknowledges an unknown append.
+    pub fn expanded(
+        &self,
+        appends: &mut NumberedAppends,
+    ) -> Result<Vec<(ShardId, Message)>, String> {
+        self.messages_with(|bundle| appends.expand(self.from, self.to, bundle))
+    }
+
+    fn messages_with(
+        &self,
+        unpack: impl FnOnce(Bundle) -> Result<Vec<(ShardId, Message)>, String>,
+    ) -> Result<Vec<(ShardId, Message)>, String> {
         match decode_any(&self.bytes).map_err(|error| error.to_string())? {
             Some(AnyFrame::Basic(Frame::Raft { shard, message })) => Ok(vec![(shard, message)]),
-            Some(AnyFrame::Bundle(bundle)) => Ok(bundle.into_messages().collect()),
+            Some(AnyFrame::Bundle(bundle)) => unpack(bundle),
             Some(
                 AnyFrame::Basic(_)
                 | AnyFrame::LeaderQuery(_)
@@ -136,8 +157,13 @@ pub(super) fn describe(bytes: &Bytes) -> String {
     let decoded = match decode_any(bytes) {
         Ok(Some(AnyFrame::Basic(frame))) => Ok(Some(frame)),
         Ok(Some(AnyFrame::Bundle(bundle))) => {
-            let lines = bundle.into_messages().map(|(shard, m)| describe_message(shard, m));
-            return lines.collect::<Vec<_>>().join("; ");
+            let acks: Vec<_> =
+                bundle.acknowledged().map(|numbers| format!("Ack #{numbers:x?}")).collect();
+            let lines = bundle.into_numbered().map(|(shard, message, number)| {
+                describe_message(shard, message)
+                    + &number.map(|it| format!(" #{it:x}")).unwrap_or_default()
+            });
+            return lines.chain(acks).collect::<Vec<_>>().join("; ");
         }
         Ok(Some(other)) => return format!("{other:?}"),
         other => other.map(|_| None),

@@ -37,6 +37,7 @@
 
 mod connection;
 mod frames;
+mod numbers;
 mod path;
 mod pipe;
 mod stream;
@@ -55,6 +56,7 @@ use bytes::Bytes;
 
 use self::connection::Connection;
 pub use self::frames::{Fate, SentFrame};
+pub use self::numbers::NumberedAppends;
 use self::path::{By, Path};
 use self::stream::Backlog;
 pub use self::stream::{SimListener, SimReader, SimWriter};
