@@ -108,7 +108,9 @@ fn start_lane<E: ClientEnv>(
     shard.route.env().clone().spawn(async move {
         match method {
             Method::ProposeOnce => writer::run(&shard.route, rounds, None).await,
-            Method::Propose | Method::Query(_) => unordered::run(&shard.route, rounds).await,
+            Method::Propose | Method::Batch(_) | Method::Query(_) => {
+                unordered::run(&shard.route, rounds).await
+            }
         }
         drop(working);
     });
@@ -121,9 +123,6 @@ async fn work<E: ClientEnv>(shard: Rc<Shard<E>>, _working: mpsc::Sender<()>) {
     while let Some((request, deadline, _permit)) = next() {
         // Ignore send errors: the caller may have dropped the receiver.
         match request {
-            Request::Batch(batch, answer) => {
-                drop(answer.send(route.propose_batch(batch, deadline).await));
-            }
             Request::Verify(answer) => drop(answer.send(Box::pin(route.verify(deadline)).await)),
             Request::Layers(answer) => drop(answer.send(route.layers(deadline).await)),
         }

@@ -5,12 +5,13 @@
 //!
 //! ```text
 //! dispatch -> backlog -> writer, link, session  exactly once, in order  -> route -> connection
-//!                     -> unordered              queries, plain proposals
+//!                     -> unordered              queries, proposals, batches
 //! ```
 //!
 //! `route` chooses nodes, and `router` finds their cores. `catalog` creates and deletes shards.
 
 mod backlog;
+mod batch;
 mod builder;
 mod catalog;
 mod connection;
@@ -44,7 +45,7 @@ use coracle_engine::core::{Committed, Consistency, Pending};
 use coracle_engine::digests::Verification;
 use coracle_engine::origin::Origin;
 use coracle_engine::session::Answer;
-use coracle_engine::{Batch, BatchError, CommittedBatch, SealedBatch, ShardId};
+use coracle_engine::{Batch, BatchError, CommittedBatch, ShardId};
 use futures_channel::{mpsc, oneshot};
 
 pub use self::builder::ClientBuilder;
@@ -205,28 +206,6 @@ impl Client {
         self.propose_batch_at(Instant::now(), shard, batch)
     }
 
-    fn propose_batch_at(
-        &self,
-        now: Instant,
-        shard: ShardId,
-        batch: Batch,
-    ) -> Pending<CommittedBatch, BatchError<ClientError>> {
-        let bytes = batch.bytes();
-        let sealed = batch
-            .seal()
-            .map_err(|error| error.map_cause(|cause| ClientError::Rejected(cause.to_string())));
-        let admit = |batch| Ok((batch, self.admit(shard, bytes).map_err(BatchError::Failed)?));
-        let (batch, permit) = match sealed.and_then(admit) {
-            Ok(admitted) => admitted,
-            Err(error) => return Pending::ready(Err(error)),
-        };
-        let gone = BatchError::Failed(ClientError::OutcomeUnknown(THREAD_ENDED.into()));
-        let (answer, pending) = Pending::channel(gone);
-        let kind = Kind::Unordered(Request::Batch(batch, answer));
-        self.enqueue(now, shard, kind, permit);
-        pending
-    }
-
     /// Creates a [`Producer`] for a shard whose state machine is wrapped in
     /// [`Sessions`](crate::Sessions). The producer opens its session with the first command and
     /// reports all errors through its own methods. It may outlive the client.
@@ -369,7 +348,6 @@ enum CatalogCall {
 /// A request that needs no ordering relative to other requests.
 #[derive(Debug)]
 enum Request {
-    Batch(SealedBatch, oneshot::Sender<Result<CommittedBatch, BatchError<ClientError>>>),
     Layers(Reply<Option<Vec<crate::Layer>>>),
     Verify(Reply<Verification>),
 }

@@ -98,6 +98,13 @@ impl Piece {
         self.round.1.borrow_mut().fail(self.at, self.calls(), error);
     }
 
+    /// Reports the first calls as `applied`, and fails the others.
+    pub(super) fn fail_after(self, applied: CommittedBatch, error: ClientError) {
+        let (count, mut responder) = (applied.count, self.round.1.borrow_mut());
+        responder.succeed(self.at, applied);
+        responder.fail(self.at + count, self.calls().saturating_sub(count), error);
+    }
+
     /// Gives the calls their replies. Returns the queries of a group that are still unanswered.
     pub(super) fn succeed(mut self, mut applied: CommittedBatch) -> Option<Self> {
         let at = self.at;
@@ -159,7 +166,11 @@ pub(super) struct Load {
 
 impl Load {
     pub(super) fn of(piece: &Piece) -> Self {
-        Self { calls: piece.calls(), bytes: piece.payloads.packed_bytes() }
+        match piece.method {
+            // The caller chooses the size of its batches, so only their number is limited.
+            Method::Batch(_) => Self::default(),
+            _ => Self { calls: piece.calls(), bytes: piece.payloads.packed_bytes() },
+        }
     }
 
     pub(super) fn add(&mut self, other: Self) {

@@ -10,7 +10,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use coracle_engine::core::Consistency;
 use coracle_engine::round::Responder;
-use coracle_engine::{Batch, Payloads};
+use coracle_engine::{Batch, Payloads, Replies};
 
 use super::ClientError;
 use super::room::Permit;
@@ -21,13 +21,16 @@ use crate::limits::{CLIENT_CALL_BYTES, CLIENT_REQUEST_BYTES};
 pub(super) enum Method {
     ProposeOnce,
     Propose,
+    /// The commands of an explicit batch, which have one result.
+    Batch(Replies),
     Query(Consistency),
 }
 
 impl Method {
-    pub(super) const LANES: usize = 5;
+    pub(super) const LANES: usize = 6;
 
-    /// Returns the queue that such rounds use. A stale query must not wait behind one for a leader.
+    /// Returns the queue that such rounds use. A stale query must not wait behind one for a leader,
+    /// nor a proposal behind batches that wait for an upgrade.
     pub(super) fn lane(self) -> usize {
         match self {
             Self::Query(Consistency::Linearizable) => 0,
@@ -35,6 +38,7 @@ impl Method {
             Self::Query(Consistency::Stale) => 2,
             Self::Propose => 3,
             Self::ProposeOnce => 4,
+            Self::Batch(_) => 5,
         }
     }
 }
@@ -86,6 +90,8 @@ pub(super) struct Buffer {
 #[derive(Debug, Default)]
 struct State {
     calls: Batch,
+    /// Replaces `calls` in a round that is full from the start.
+    sealed: Option<Payloads>,
     /// `None` once no call can join.
     capacity: Option<Capacity>,
     permit: Option<Permit>,
@@ -110,7 +116,14 @@ impl Buffer {
     ) -> Arc<Self> {
         calls.push_tagged(tag, first);
         let capacity = Some(capacity).filter(|max| max.calls > 1 && calls.bytes() < max.bytes);
-        Arc::new(Self { tag, state: Mutex::new(State { calls, capacity, permit, taker: None }) })
+        let state = State { calls, sealed: None, capacity, permit, taker: None };
+        Arc::new(Self { tag, state: Mutex::new(state) })
+    }
+
+    /// Creates a buffer that no call can join.
+    pub(super) fn full(payloads: Payloads, permit: Permit) -> Arc<Self> {
+        let state = State { sealed: Some(payloads), permit: Some(permit), ..State::default() };
+        Arc::new(Self { tag: None, state: Mutex::new(state) })
     }
 
     #[inline]
@@ -156,8 +169,9 @@ impl Buffer {
 
     /// Closes the round, which must happen only once, and returns its payloads.
     pub(super) fn close(&self) -> (Payloads, Option<Permit>) {
-        let State { calls, permit, .. } = std::mem::take(&mut *self.lock());
-        (calls.seal().expect("a round is within the limits of a batch").commands().clone(), permit)
+        let State { calls, sealed, permit, .. } = std::mem::take(&mut *self.lock());
+        let seal = || calls.seal().expect("a round is within the limits of a batch");
+        (sealed.unwrap_or_else(|| seal().commands().clone()), permit)
     }
 }
 

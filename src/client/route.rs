@@ -22,7 +22,7 @@ use coracle_engine::durable::history::Read;
 use coracle_engine::identity::ClusterUuid;
 use coracle_engine::layers::LayerMap;
 use coracle_engine::wire::client::{AnyRequest, AnyResponse, Cause, Detail, Request, Response};
-use coracle_engine::{BatchError, CommittedBatch, NodeId, SealedBatch, ShardId};
+use coracle_engine::{NodeId, ShardId};
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use futures_util::lock::Mutex;
@@ -295,31 +295,6 @@ impl<E: ClientEnv> Route<E> {
                 }
                 None => backoff.pause(self.env(), deadline).await,
             }
-        }
-    }
-
-    /// Proposes a batch, retrying only if no part of it can be in the log.
-    pub(super) async fn propose_batch(
-        &self,
-        batch: SealedBatch,
-        deadline: Instant,
-    ) -> Result<CommittedBatch, BatchError<ClientError>> {
-        self.wait_for_batches(deadline).await.map_err(BatchError::Failed)?;
-        let request = AnyRequest::Batch(self.shard, batch);
-        match self.call_any(None, &self.leader, &request, deadline).await {
-            Ok(AnyResponse::Committed(applied)) => Ok(applied),
-            Ok(AnyResponse::Interrupted(applied, cause, text)) => {
-                let cause = match cause {
-                    Cause::OutcomeUnknown => ClientError::OutcomeUnknown(text.into()),
-                    _ => ClientError::Unavailable(text),
-                };
-                Err(BatchError::Interrupted { applied, cause })
-            }
-            Ok(AnyResponse::Dropped(position, reason)) => {
-                Err(BatchError::Rejected { position: position as usize, reason })
-            }
-            Ok(_) => Err(BatchError::Failed(ClientError::OutcomeUnknown(MISMATCH.into()))),
-            Err(error) => Err(BatchError::Failed(error)),
         }
     }
 

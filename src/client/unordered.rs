@@ -1,22 +1,24 @@
-//! Sends queries, and proposals without a session. Their rounds are independent of each other.
+//! Sends queries, batches and proposals without a session. Their rounds are independent of each
+//! other.
 
 use std::future::poll_fn;
 use std::task::Poll;
 
 use bytes::Bytes;
+use coracle_engine::SealedBatch;
 use coracle_engine::limits::SESSION_CALLS_MAX;
-use coracle_engine::wire::client::{Cause, Request};
+use coracle_engine::wire::client::{AnyRequest, Cause, Request};
 use futures_channel::mpsc;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use super::ClientError;
 use super::backlog::Backlog;
 use super::env::ClientEnv;
 use super::piece::{Load, Piece, replies_to};
 use super::requests::failed;
 use super::round::{Method, Round};
 use super::route::{MISMATCH, Route};
+use super::{ClientError, batch};
 use crate::limits::{CLIENT_HOLD_FACTOR, CLIENT_ORDERED_BYTES_MAX, CLIENT_REQUESTS_PER_SHARD_MAX};
 
 /// Runs until the sender of `rounds` is dropped and all calls are finished.
@@ -53,7 +55,12 @@ async fn deliver(route: &Route<impl ClientEnv>, round: Piece) -> Load {
         Method::Query(consistency) => route.query_request(Bytes::new(), consistency),
         _ => (&route.leader, Request::Propose(route.shard(), Bytes::new())),
     };
-    let is_proposal = round.method == Method::Propose;
+    let is_proposal = !matches!(round.method, Method::Query(_));
+    let is_batch = matches!(round.method, Method::Batch(_));
+    if is_batch && let Err(error) = Box::pin(route.wait_for_batches(deadline)).await {
+        round.fail(error);
+        return load;
+    }
     let (mut pieces, mut backoff) = (vec![round], route.backoff());
     while !pieces.is_empty() {
         let node = target.node.get();
@@ -64,17 +71,26 @@ async fn deliver(route: &Route<impl ClientEnv>, round: Piece) -> Load {
                 outcomes.extend(pieces.drain(..).map(|it| (it, failed(Cause::Elsewhere, &text))));
             }
             Some(Ok(connection)) => {
-                let start = |it: Piece| (connection.requests.start_round(&each, &it.payloads), it);
+                let start = |it: Piece| match it.method {
+                    Method::Batch(replies) => {
+                        let batch = SealedBatch::from_sealed(it.payloads.clone(), replies);
+                        (connection.requests.start(&AnyRequest::Batch(route.shard(), batch)), it)
+                    }
+                    _ => (connection.requests.start_round(&each, &it.payloads), it),
+                };
                 for (mut call, mut piece) in Vec::from_iter(pieces.drain(..).map(start)) {
                     connection.wait(&mut call, deadline).await;
-                    let responses = call.finish().into_iter();
-                    outcomes.extend(responses.map(|(count, it)| (piece.split_to(count), it)));
+                    for (count, response) in call.finish() {
+                        let count = if is_batch { usize::MAX } else { count };
+                        outcomes.push((piece.split_to(count), response));
+                    }
                 }
             }
         }
         let mut was_refused = false;
         for (piece, response) in outcomes {
             match route.review(target, node, response, is_proposal) {
+                Ok(Some(response)) if is_batch => batch::settle(piece, response),
                 Ok(Some(response)) => match replies_to(&piece, response) {
                     Some(replies) => pieces.extend(piece.succeed(replies)),
                     None if is_proposal => piece.fail(ClientError::OutcomeUnknown(MISMATCH.into())),
