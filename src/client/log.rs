@@ -1,6 +1,7 @@
 //! Sends requests to the log that a shard keeps for readers.
 //!
-//! Changes are not part of a session, so the shard applies every copy that it gets.
+//! Changes and questions travel in the rounds of plain proposals and queries. A change is for the log
+//! and not for the state machine, so it has no session, and the shard applies every copy.
 //!
 //! | change | after an unknown outcome |
 //! |---|---|
@@ -10,7 +11,7 @@
 
 use std::cell::Cell;
 use std::pin::pin;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use coracle_engine::LogIndex;
@@ -22,7 +23,7 @@ use futures_util::future::{Either, select};
 use super::env::ClientEnv;
 use super::route::{Backoff, MISMATCH, Route};
 use super::session::in_doubt;
-use super::{ClientError, Reply};
+use super::{Call, Client, ClientError, Reply};
 
 /// A request to a shard's log.
 #[derive(Clone, Debug)]
@@ -37,10 +38,11 @@ pub(crate) enum LogRequest {
 pub(super) async fn serve(
     route: &Route<impl ClientEnv>,
     has_log: &Cell<bool>,
-    (request, timeout): (LogRequest, Duration),
+    (request, client): (LogRequest, Client),
     mut answer: Reply<Bytes>,
 ) {
-    let deadline = route.env().instant() + timeout;
+    let deadline = route.env().instant() + client.timeout;
+    let caller = Caller { route, client, deadline };
     let is_read = matches!(request, LogRequest::Read(_));
     let call = pin!(async {
         // Without a log, the state machine would get the request as one of its own.
@@ -50,10 +52,8 @@ pub(super) async fn serve(
         }
         match request {
             _ if !has_log.get() => Err(ClientError::NoLog(route.shard())),
-            LogRequest::Change(change) => propose(route, change, deadline).await,
-            LogRequest::Ask(question, consistency) => {
-                route.query(question, consistency, deadline).await
-            }
+            LogRequest::Change(change) => caller.change(change).await,
+            LogRequest::Ask(question, consistency) => caller.query(&question, consistency).await,
             LogRequest::Read(read) => route.read_log(read, deadline).await,
         }
     });
@@ -65,55 +65,68 @@ pub(super) async fn serve(
     drop(answer.send(result));
 }
 
-/// Proposes a change, and returns its reply.
-async fn propose(
-    route: &Route<impl ClientEnv>,
-    change: Change,
+/// Makes the calls of one request, which share its deadline.
+struct Caller<'a, E: ClientEnv> {
+    route: &'a Route<E>,
+    client: Client,
     deadline: Instant,
-) -> Result<Bytes, ClientError> {
-    match change {
-        Change::Trim(before) => {
-            let end = locate(route, Start::End, deadline).await?;
-            let trim = Change::Trim(before.min(end)).encode();
-            route.propose_repeatedly(trim, deadline).await.map(|(reply, _)| reply)
-        }
-        Change::SetPosition(name, Some(next)) => store_position(route, name, next, deadline).await,
-        _ => Ok(route.propose(None, change.encode(), deadline).await?.reply),
-    }
 }
 
-async fn store_position(
-    route: &Route<impl ClientEnv>,
-    name: String,
-    next: LogIndex,
-    deadline: Instant,
-) -> Result<Bytes, ClientError> {
-    let change = Change::SetPosition(name.clone(), Some(next)).encode();
-    let stored = || locate(route, Start::Stored(name.clone()), deadline);
-    let (earlier, mut doubt, mut backoff) = (stored().await?, None, Backoff::default());
-    loop {
-        let error = match route.propose(None, change.clone(), deadline).await {
-            Ok(committed) => return Ok(committed.reply),
-            Err(error) if error.outcome_is_unknown() => error,
-            Err(error) => return Err(doubt.unwrap_or(error)),
-        };
-        backoff.pause(route.env(), deadline).await;
-        match stored().await.map_err(in_doubt)? {
-            found if found == next.max(LogIndex(1)) => return Ok(Bytes::from_static(Change::DONE)),
-            found if found == earlier => doubt = Some(error),
-            _ => return Err(error),
+impl<E: ClientEnv> Caller<'_, E> {
+    /// Proposes a change, and returns its reply.
+    async fn change(&self, mut change: Change) -> Result<Bytes, ClientError> {
+        let mut earlier = None;
+        match &mut change {
+            Change::Trim(before) => *before = self.locate(Start::End).await?.min(*before),
+            Change::SetPosition(name, Some(_)) => earlier = Some(self.position(name).await?),
+            _ => {}
+        }
+        let (payload, mut doubt, mut backoff) = (change.encode(), None, Backoff::default());
+        loop {
+            let (client, call) = self.call(&payload);
+            let error = match client.call_plain(call).await {
+                Ok(committed) => return Ok(committed.reply),
+                Err(error) if error.outcome_is_unknown() => error,
+                Err(error) => return Err(doubt.unwrap_or(error)),
+            };
+            backoff.pause(self.route.env(), self.deadline).await;
+            match &change {
+                Change::Trim(_) => {}
+                Change::SetPosition(name, Some(next)) => {
+                    let found = self.position(name).await.map_err(in_doubt)?;
+                    if found == LogIndex(1).max(*next) {
+                        return Ok(Bytes::from_static(Change::DONE));
+                    } else if Some(found) != earlier {
+                        return Err(error);
+                    }
+                }
+                _ => return Err(error),
+            }
+            doubt = Some(error);
         }
     }
-}
 
-/// Asks the leader for the index that `start` stands for.
-async fn locate(
-    route: &Route<impl ClientEnv>,
-    start: Start,
-    deadline: Instant,
-) -> Result<LogIndex, ClientError> {
-    let question = Question::Locate(start).encode();
-    let reply = route.query(question, Consistency::Linearizable, deadline).await?;
-    let located = Located::decode(&reply).ok_or_else(|| ClientError::Unavailable(MISMATCH.into()));
-    Ok(located?.from)
+    async fn position(&self, name: &str) -> Result<LogIndex, ClientError> {
+        self.locate(Start::Stored(name.to_owned())).await
+    }
+
+    /// Asks the leader for the index that `start` stands for.
+    async fn locate(&self, start: Start) -> Result<LogIndex, ClientError> {
+        let reply =
+            self.query(&Question::Locate(start).encode(), Consistency::Linearizable).await?;
+        let mismatch = || ClientError::Unavailable(MISMATCH.into());
+        Ok(Located::decode(&reply).ok_or_else(mismatch)?.from)
+    }
+
+    async fn query(&self, question: &[u8], consistency: Consistency) -> Result<Bytes, ClientError> {
+        let (client, call) = self.call(question);
+        client.call_query(call, consistency).await
+    }
+
+    /// Returns a call, and a client whose timeout is the time that is left.
+    fn call<'a>(&self, payload: &'a [u8]) -> (Client, Call<'a>) {
+        let now = self.route.env().instant();
+        let client = self.client.with_timeout(self.deadline.saturating_duration_since(now));
+        (client, Call { shard: self.route.shard(), payload, grouping: None, now })
+    }
 }

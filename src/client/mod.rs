@@ -280,7 +280,7 @@ impl Client {
         shard: ShardId,
         request: LogRequest,
     ) -> Pending<Bytes, ClientError> {
-        self.submit(shard, |answer| Kind::Log(Box::new((request, self.timeout)), answer))
+        self.submit(shard, |answer| Kind::Log(Box::new((request, self.clone())), answer))
     }
 
     fn submit<T>(
@@ -330,8 +330,9 @@ enum Kind {
     Unordered(Request),
     /// Starts a producer with this timeout.
     Produce(mpsc::UnboundedReceiver<Round>, Duration),
-    /// A request with its timeout, which does not count the time that a read waits for commands.
-    Log(Box<(LogRequest, Duration)>, Reply<Bytes>),
+    /// A request with the client that makes its calls. The timeout does not count the time that a
+    /// read waits for commands.
+    Log(Box<(LogRequest, Client)>, Reply<Bytes>),
     Catalog(Box<CatalogCall>),
 }
 
