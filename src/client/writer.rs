@@ -321,12 +321,13 @@ impl<E: ClientEnv> Writer<'_, E> {
                 return piece.fail(error);
             }
         };
+        // Each cancellation has its own outcome.
+        let together = if piece.cancel.is_some() { 1 } else { usize::MAX };
         while !replies.is_empty() {
             if let count @ 1.. =
-                replies.iter().take_while(|it| SessionReply::is_applied(it)).count()
+                replies.iter().take(together).take_while(|it| SessionReply::is_applied(it)).count()
             {
                 self.acknowledged_bytes = self.acknowledged_bytes.max(acknowledged_bytes);
-                let count = if piece.cancel.is_some() { 1 } else { count };
                 self.succeed(piece.split_to(count), replies.split_to(count));
                 continue;
             }

@@ -11,7 +11,7 @@ use coracle::{
     Apply, Client, ClientError, ClusterIdentity, ClusterPhase, ClusterUuid, Consistency, CoreId,
     LogIndex, MemberRecord, Node, NodeId, PAYLOAD_BYTES_MAX, Sessions, ShardId, StateMachine, Term,
 };
-use coracle_engine::session::OrderedEntry;
+use coracle_engine::session::{Cancellation, OrderedEntry};
 use coracle_engine::wire::MemberList;
 use coracle_engine::wire::client::{
     AnyRequest, AnyResponse, Cause, Description, Request, Response,
@@ -161,16 +161,24 @@ fn scripted_as(
     script: Vec<Option<Response>>,
     identity: fn(usize) -> ClusterIdentity,
 ) -> (Client, mpsc::Receiver<Bytes>) {
-    let (address, payloads) = scripted_node(script.into_iter(), identity, false);
+    let (address, payloads) = scripted_node(script.into_iter(), identity, Formats::Plain);
     (impatient(&address.to_string()), payloads)
 }
 
-/// Starts the fake node for [`scripted_as`]. If `is_upgraded` is set, the node reports that it
-/// supports ordered entries.
+/// The newest entries that a fake node claims to support.
+#[derive(Clone, Copy, PartialEq)]
+enum Formats {
+    Plain,
+    Ordered,
+    /// The node still answers only single calls.
+    Rounds,
+}
+
+/// Starts the fake node for [`scripted_as`].
 fn scripted_node(
     mut script: impl Iterator<Item = Option<Response>> + Send + 'static,
     identity: fn(usize) -> ClusterIdentity,
-    is_upgraded: bool,
+    formats: Formats,
 ) -> (SocketAddr, mpsc::Receiver<Bytes>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -200,7 +208,12 @@ fn scripted_node(
                             let Some(response) = response else { continue 'accept };
                             AnyResponse::Basic(response)
                         }
-                        AnyRequest::IsUpgraded if is_upgraded => AnyResponse::upgraded(true),
+                        AnyRequest::IsUpgraded if formats != Formats::Plain => {
+                            AnyResponse::upgraded(true)
+                        }
+                        AnyRequest::HasRounds if formats == Formats::Rounds => {
+                            AnyResponse::HAS_ROUNDS
+                        }
                         _ => AnyResponse::Basic(description(connection)),
                     };
                     let mut out = BytesMut::new();
@@ -294,7 +307,7 @@ fn after_an_eviction_a_call_is_sent_again_only_if_it_cannot_have_been_applied() 
 fn requests_around_a_refusal(script: Vec<Option<Response>>) -> Vec<(u64, u64)> {
     let (release, responses) = mpsc::channel();
     let identity = |_| ClusterIdentity::founded(ClusterUuid::from_random(1));
-    let (address, payloads) = scripted_node(responses.into_iter(), identity, true);
+    let (address, payloads) = scripted_node(responses.into_iter(), identity, Formats::Ordered);
     let client = Client::builder([address]).timeout(SOON).connect().wait().unwrap();
     // The session opens only after all calls are queued, so they are in flight together.
     let calls = ["a", "b", "c"].map(|payload| client.propose_once(SHARD, payload));
@@ -325,6 +338,46 @@ fn the_successor_of_a_refused_call_keeps_its_number_while_in_doubt() {
         vec![overloaded(), failed(Cause::NoSpace), unknown, overloaded(), applied(), applied()];
     let sent = requests_around_a_refusal(script);
     assert_eq!(sent, [(1, 1), (2, 1), (3, 1), (1, 1), (1, 1), (3, 3)]);
+}
+
+#[test]
+fn a_call_in_doubt_is_cancelled_if_its_retry_finds_no_room() {
+    use SessionReply::{Applied, Duplicate, ReplyGone};
+
+    let (release, responses) = mpsc::channel();
+    let identity = |_| ClusterIdentity::founded(ClusterUuid::from_random(1));
+    let (address, payloads) = scripted_node(responses.into_iter(), identity, Formats::Rounds);
+    let client = Client::builder([address]).timeout(SOON).connect().wait().unwrap();
+    let next = || payloads.recv_timeout(SOON).unwrap();
+    let respond = |response| release.send(response).unwrap();
+    // Makes a call whose last cancellation gets a `reply` that may depend on the token.
+    let cancel = |number, loses_first: bool, reply: fn(Bytes) -> SessionReply| {
+        let call = client.propose_once(SHARD, "x");
+        if number == 1 {
+            assert_eq!(next(), Entry::Open.encode());
+            respond(opened());
+        }
+        for cause in [Cause::OutcomeUnknown, Cause::NoSpace] {
+            assert_eq!(OrderedEntry::decode(&next()).unwrap().payload(), "x");
+            respond(failed(cause));
+        }
+        let cancellation = Cancellation::decode(&next()).unwrap();
+        assert_eq!(cancellation.request.0, number);
+        if loses_first {
+            respond(failed(Cause::OutcomeUnknown));
+            assert_eq!(Cancellation::decode(&next()), Some(cancellation));
+        }
+        respond(session_reply(reply(Bytes::copy_from_slice(&cancellation.token))));
+        call.wait().map(|answer| answer.reply)
+    };
+    // The cancellation took the number.
+    assert_eq!(cancel(1, false, Applied), Err(ClientError::NoSpace));
+    assert_eq!(cancel(2, true, Duplicate), Err(ClientError::NoSpace));
+    // The call took it.
+    assert_eq!(cancel(3, true, |_| Duplicate("done".into())), Ok(Some("done".into())));
+    assert_eq!(cancel(4, false, |_| ReplyGone), Ok(None));
+    // Either may have taken it.
+    assert!(cancel(5, true, |_| ReplyGone).unwrap_err().outcome_is_unknown());
 }
 
 /// A pending connection attempt must not outlive its client.
