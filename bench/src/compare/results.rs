@@ -15,7 +15,7 @@ use crate::environment::Environment;
 /// The size of the largest file that is read.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 /// Top-level keys that hold options. All keys of an object `asked` do so too.
-const OPTION_KEYS: [&str; 16] = [
+const OPTION_KEYS: [&str; 17] = [
     "cluster",
     "rate",
     "nodes",
@@ -25,6 +25,7 @@ const OPTION_KEYS: [&str; 16] = [
     "in_flight",
     "batch",
     "via",
+    "created",
     "mib",
     "keys",
     "deleted",

@@ -21,7 +21,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use coracle::{BATCH_BYTES_MAX, Batch, PAYLOAD_BYTES_MAX, typed};
+use coracle::shards::Kind;
+use coracle::{BATCH_BYTES_MAX, Batch, Node, PAYLOAD_BYTES_MAX, typed};
 use serde::Serialize;
 
 use crate::harness::drive::{Demand, Plan, drive_with_marks};
@@ -53,6 +54,8 @@ const FLOOR_DURATION_MAX: Duration = Duration::from_secs(5);
 /// The largest command that a producer accepts. The rest of an entry is reserved for the session
 /// header.
 const PRODUCER_COMMAND_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 32;
+/// The kind of the created shards.
+const KIND: &str = "reader";
 
 /// Options of `coracle-bench embedded`.
 #[derive(Args, Clone, Debug)]
@@ -67,6 +70,9 @@ pub struct EmbeddedArgs {
     #[arg(long, value_enum, default_value_t = Via::Handle)]
     #[arg(conflicts_with_all = ["processes", "addr"])]
     via: Via,
+    /// Load shards that are created at run time instead of fixed ones
+    #[arg(long, conflicts_with_all = ["processes", "addr"], help_heading = "Cluster")]
+    created: bool,
     /// Do not measure the floor, the minimum cost of a durable commit on this machine
     #[arg(long)]
     no_floor: bool,
@@ -117,6 +123,9 @@ impl EmbeddedArgs {
         }
         if self.via() == Via::Typed && self.run.batch.is_some() {
             return Err("typed calls are batched automatically: omit --batch".to_owned());
+        }
+        if self.created && matches!(self.via(), Via::Client | Via::Typed) {
+            return Err("--created cannot be combined with --via client or --via typed".to_owned());
         }
         self.check_shards(self.run.shards)?;
         let most = BATCH_BYTES_MAX / fill_batch(1, &vec![0; value_bytes]).bytes();
@@ -181,8 +190,7 @@ fn measure_and_report(args: &EmbeddedArgs) -> Result<(), RunError> {
     let wants_floor = !args.no_floor && args.run.rate.is_none() && !args.run.sweep.is_on();
     let dir = dir.filter(|_| wants_floor && !interrupt::is_requested());
     let floor = dir.and_then(|dir| run_floor(args, dir));
-    let load = (args.value_bytes, args.via());
-    let mut outcome = Outcome::new(load, results, growth, raw.as_ref(), floor);
+    let mut outcome = Outcome::new(args, results, growth, raw.as_ref(), floor);
     outcome.print();
     write_json(args.run.json.as_deref(), &outcome)?;
     stopped?;
@@ -207,7 +215,13 @@ fn start(args: &EmbeddedArgs, dir: Option<&Path>) -> Result<Site, HarnessError> 
     interrupt::check().map_err(|_| HarnessError::Interrupted)?;
     eprintln!("starting the cluster");
     match args.via() {
-        Via::Handle => Site::in_process(&args.run, dir, machine::plain),
+        Via::Handle => Site::build(&args.run, dir, args.created.then_some(KIND), |node| {
+            let mut builder = Node::builder(node, machine::plain);
+            if args.created {
+                builder = builder.kind(KIND, Kind::in_memory(|shard, _| Ok(machine::plain(shard))));
+            }
+            builder
+        }),
         Via::Typed => Site::in_process(&args.run, dir, typed::machine::<Counter>),
         Via::Client => Site::children(&args.run, dir, remote::subcommand(args.uses_producers())),
     }
@@ -220,14 +234,14 @@ fn measure_site(
 ) -> Result<(Results, Option<Growth>), HarnessError> {
     args.check_shards(site.shards()).map_err(HarnessError::Options)?;
     let before = match site {
-        Site::Remote(client) => tallies::read(client)?,
+        Site::Remote(_) => tallies::read(site)?,
         Site::InProcess(_) | Site::Children(..) => Vec::new(),
     };
     let results = measure(&args.run, site, |plan, mark| load(args, site, plan, mark))?;
     if args.via() == Via::Typed {
         return Ok((results, site.client().ok().and_then(counter::growth)));
     }
-    let after = site.client().and_then(|client| tallies::read(&client));
+    let after = tallies::read(site);
     Ok((results, after.ok().map(|after| Growth::between(&before, &after))))
 }
 
@@ -247,7 +261,7 @@ fn load(
         return Ok(match site {
             Site::InProcess(cluster) => drive_with_marks(cluster, plan, mark)?,
             Site::Children(_, client) | Site::Remote(client) => {
-                produce(client, plan, &tallies::read(client)?, mark)?
+                produce(client, plan, &tallies::read(site)?, mark)?
             }
         });
     };
@@ -319,6 +333,29 @@ mod tests {
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "only the results are left");
     }
 
+    /// Runs a brief load, checks that all commands were applied, and returns the JSON.
+    fn run_briefly(options: &str) -> serde_json::Value {
+        let dir = tempfile::tempdir().unwrap();
+        let mut args =
+            arguments(dir.path(), &format!("{options} --seconds 2 --warmup 0 --no-floor"));
+        let json = args.run.json.insert(dir.path().join("out.json")).clone();
+        // A slow machine may commit nothing in the measured time.
+        let result = run(&args);
+        let is_slow = matches!(result, Err(RunError::Harness(HarnessError::NothingMeasured)));
+        assert!(result.is_ok() || is_slow, "{result:?}");
+        let found: serde_json::Value = serde_json::from_reader(File::open(json).unwrap()).unwrap();
+        assert_eq!(found["applied"], found["committed_ever"], "{found}");
+        // Each shard commits a probe before the load begins.
+        assert!(found["applied"].as_u64() > found["shards"].as_u64(), "{found}");
+        found
+    }
+
+    #[test]
+    fn created_shards_take_the_load() {
+        let found = run_briefly("--created --nodes 1 --shards 3 --in-flight 6");
+        assert!(found["created"] == true && found["shards"] == 3, "{found}");
+    }
+
     #[test]
     fn options_that_do_not_fit_are_refused() {
         let check = |options| arguments(Path::new("."), options).check();
@@ -327,6 +364,7 @@ mod tests {
             ("--batch 1024 --in-flight 1024 --value-bytes 4096", "at most 1023 commands"),
             ("--via client --value-bytes 7", "use --value-bytes 8"),
             ("--via client --shards 1000", "use --in-flight 1000"),
+            ("--via typed --created", "--created cannot"),
             ("--batch 2048", "try --in-flight 2048"),
             ("--batch 300 --in-flight 1000", "try --in-flight 1200"),
             ("--batch 1000 --in-flight 65536", "try --in-flight 65000"),

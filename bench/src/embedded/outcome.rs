@@ -3,10 +3,10 @@
 use serde::Serialize;
 use thiserror::Error;
 
-use super::Via;
 use super::baseline::{Baseline, BaselineSummary};
 use super::floor::Comparison;
 use super::tallies::Growth;
+use super::{EmbeddedArgs, Via};
 use crate::harness::meter::Rate;
 use crate::harness::results::{Results, rate_rows};
 use crate::interrupt;
@@ -48,6 +48,9 @@ pub enum Mismatch {
 pub struct Outcome {
     value_bytes: usize,
     via: Via,
+    /// Whether the shards were created at run time. Absent if they are fixed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    created: bool,
     /// The figures that every load test has.
     #[serde(flatten)]
     pub results: Results,
@@ -68,7 +71,7 @@ pub struct Outcome {
 impl Outcome {
     /// Combines the measurements of a run.
     pub fn new(
-        (value_bytes, via): (usize, Via),
+        args: &EmbeddedArgs,
         results: Results,
         growth: Option<Growth>,
         raw: Option<&Baseline>,
@@ -80,8 +83,9 @@ impl Outcome {
         };
         let raw = raw.map(Baseline::summary);
         Self {
-            value_bytes,
-            via,
+            value_bytes: args.value_bytes,
+            via: args.via(),
+            created: args.created,
             floor: floor.map(compare),
             p50_to_raw: raw.as_ref().map(|raw| results.latency.p50_us / raw.commit_bound_us),
             raw,
@@ -107,7 +111,8 @@ impl Outcome {
 
     /// Prints the tables.
     pub fn print(&self) {
-        let mut table = self.results.table(&format!("{} B, ", self.value_bytes));
+        let created = if self.created { "created at run time, " } else { "" };
+        let mut table = self.results.table(&format!("{created}{} B, ", self.value_bytes));
         let mut latencies = self.results.latency_table();
         if let Some(floor) = self.floor {
             rate_rows(&mut table, "floor: ", floor.rate);

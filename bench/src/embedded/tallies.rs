@@ -1,19 +1,20 @@
 //! Reads from each shard how many commands it has applied.
 
 use bytes::Bytes;
-use coracle::{Client, Consistency, ShardId};
+use coracle::Consistency;
 
 use super::machine::Tally;
 use crate::harness::error::HarnessError;
-use crate::harness::site::answer;
+use crate::harness::site::{Site, answer};
 
-/// Reads the tally of every shard from its leader.
+/// Reads the tally of every shard under load from its leader.
 ///
 /// # Errors
 /// Fails if a shard does not answer within the client's timeout, or has another state machine.
-pub fn read(client: &Client) -> Result<Vec<Tally>, HarnessError> {
-    let ask = |shard| client.query(ShardId(shard), Bytes::new(), Consistency::Linearizable);
-    let asked = Vec::from_iter((0..client.shards()).map(ask));
+pub fn read(site: &Site) -> Result<Vec<Tally>, HarnessError> {
+    let client = site.client()?;
+    let ask = |index| client.query(site.shard(index), Bytes::new(), Consistency::Linearizable);
+    let asked = Vec::from_iter((0..site.shards() as usize).map(ask));
     let foreign = || {
         let advice = "start its nodes with `coracle-bench embedded serve`";
         HarnessError::Options(format!("the cluster runs another state machine: {advice}"))

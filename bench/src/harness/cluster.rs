@@ -1,14 +1,25 @@
 //! A cluster in this process, which is loaded through the handles of its nodes.
 
 use std::path::Path;
+use std::thread;
+use std::time::Duration;
 
 use bytes::Bytes;
+use coracle::shards::ShardSpec;
 use coracle::{
-    ClientBuilder, Committed, Config, LocalCluster, LocalClusterConfig, Node, NodeHandle, NodeId,
-    Pending, ProposeError, ShardId, StateMachine,
+    ClientBuilder, Committed, Config, Consistency, LocalCluster, LocalClusterConfig, Node,
+    NodeBuilder, NodeHandle, NodeId, Pending, ProposeError, ShardId, StateMachine,
 };
 
-use super::drive::Target;
+use super::drive::{LEADERS_WITHIN, Target};
+use super::error::HarnessError;
+use super::site::answer;
+use super::wait::Deadline;
+
+/// Shards that are created together. The time of each creation counts from its call.
+const CREATIONS_MAX: usize = 256;
+/// Pause between two checks of a replica that has not started yet.
+const REPLICA_PAUSE: Duration = Duration::from_millis(5);
 
 /// The reason that a cluster does not start.
 pub type StartError = Box<dyn std::error::Error + Send + Sync>;
@@ -22,6 +33,8 @@ impl<F: Fn(ShardId) -> Box<dyn StateMachine> + Clone + Send + Sync + 'static> Ma
 pub struct Cluster {
     nodes: LocalCluster,
     handles: Vec<NodeHandle>,
+    /// The shards under load.
+    shards: Vec<ShardId>,
 }
 
 impl Cluster {
@@ -32,17 +45,70 @@ impl Cluster {
     /// Fails if a node cannot start. The error suggests a remedy.
     pub fn start_with(
         dir: &Path,
-        (nodes, cores, shards): (u16, u16, u32),
+        size: (u16, u16, u32),
         adjust: impl Fn(&mut Config),
         machines: impl Machines,
     ) -> Result<Self, StartError> {
-        let free = LocalClusterConfig::on_free_ports(dir)?;
-        let config = LocalClusterConfig { nodes, cores, shards, ..free };
-        let nodes = LocalCluster::start_with(&config, |mut node| {
+        Self::build(dir, size, |mut node| {
             adjust(&mut node);
             Node::builder(node, machines.clone())
-        })?;
-        Ok(Self { handles: nodes.handles(), nodes })
+        })
+    }
+
+    /// Like [`Cluster::start_with`], with a function that creates the builder of each node.
+    ///
+    /// # Errors
+    /// Fails if a node cannot start. The error suggests a remedy.
+    pub fn build(
+        dir: &Path,
+        (nodes, cores, shards): (u16, u16, u32),
+        builder: impl Fn(Config) -> NodeBuilder,
+    ) -> Result<Self, StartError> {
+        let free = LocalClusterConfig::on_free_ports(dir)?;
+        let config = LocalClusterConfig { nodes, cores, shards, ..free };
+        let nodes = LocalCluster::start_with(&config, builder)?;
+        Ok(Self { handles: nodes.handles(), nodes, shards: (0..shards).map(ShardId).collect() })
+    }
+
+    /// Creates `count` shards of `kind` on all nodes. They get the load instead of the fixed shards.
+    ///
+    /// # Errors
+    /// Fails if a shard cannot be created, or after an interrupt.
+    pub fn create_shards(&mut self, kind: &str, count: u32) -> Result<(), HarnessError> {
+        let client = answer(self.client().timeout(LEADERS_WITHIN).connect())?;
+        let spec = ShardSpec::new(kind).replicas(self.handles.len());
+        let create = |number: &u32| client.create_shard(number.to_string(), spec.clone());
+        self.shards.clear();
+        for numbers in Vec::from_iter(0..count).chunks(CREATIONS_MAX) {
+            for creation in Vec::from_iter(numbers.iter().map(create)) {
+                let shard = answer(creation).map_err(|error| match error {
+                    HarnessError::Connect(error) => HarnessError::Start(error.into()),
+                    other => other,
+                })?;
+                self.wait_for_replicas(shard)?;
+                self.shards.push(shard);
+            }
+        }
+        Ok(())
+    }
+
+    /// A creation may end before all replicas run, and a node without one refuses the load.
+    fn wait_for_replicas(&self, shard: ShardId) -> Result<(), HarnessError> {
+        let mut deadline = Deadline::after(LEADERS_WITHIN);
+        for node in &self.handles {
+            while let Some(Err(error)) = deadline.wait(node.query(shard, "", Consistency::Stale)) {
+                if deadline.has_passed() {
+                    return Err(HarnessError::Start(error.into()));
+                }
+                thread::sleep(REPLICA_PAUSE);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the shards under load.
+    pub fn shards(&self) -> &[ShardId] {
+        &self.shards
     }
 
     /// Returns the node handles, ordered by node id.
@@ -69,6 +135,11 @@ impl Target for Cluster {
     #[inline]
     fn request(&self, node: usize, shard: ShardId, payload: Bytes) -> Self::Answer {
         self.handles[node].propose(shard, payload)
+    }
+
+    #[inline]
+    fn shard(&self, index: usize) -> ShardId {
+        self.shards[index]
     }
 
     fn place(&self, id: NodeId) -> Option<usize> {

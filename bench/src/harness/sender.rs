@@ -63,6 +63,10 @@ where
         self.send.borrow_mut()(node, shard, self.commands as usize)
     }
 
+    fn shard(&self, index: usize) -> ShardId {
+        self.site.shard(index)
+    }
+
     fn place(&self, id: NodeId) -> Option<usize> {
         if let Site::InProcess(cluster) = self.site { cluster.place(id) } else { None }
     }

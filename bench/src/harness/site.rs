@@ -3,10 +3,13 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use coracle::{Client, ClientBuilder, ClientError, LocalClusterConfig, Member, ShardId};
+use coracle::{
+    Client, ClientBuilder, ClientError, Config, LocalClusterConfig, Member, Node, NodeBuilder,
+    ShardId,
+};
 
 use super::cluster::{Cluster, Machines};
-use super::drive::LEADERS_WITHIN;
+use super::drive::{LEADERS_WITHIN, Target};
 use super::error::HarnessError;
 use super::options::RunArgs;
 use super::processes::Processes;
@@ -35,10 +38,28 @@ impl Site {
         dir: &Path,
         machines: impl Machines,
     ) -> Result<Self, HarnessError> {
+        Self::build(args, dir, None, |node| Node::builder(node, machines.clone()))
+    }
+
+    /// Like [`Site::in_process`], with a function that creates the builder of each node. With a
+    /// `kind`, the load goes to created shards, and each core has one idle fixed shard.
+    ///
+    /// # Errors
+    /// Fails if the nodes do not start, or a shard cannot be created.
+    pub fn build(
+        args: &RunArgs,
+        dir: &Path,
+        kind: Option<&str>,
+        builder: impl Fn(Config) -> NodeBuilder,
+    ) -> Result<Self, HarnessError> {
         warn_of_unused_tls(args);
-        let size = (args.nodes, args.cores, args.shards);
-        let cluster = Cluster::start_with(dir, size, |_| {}, machines);
-        cluster.map(Self::InProcess).map_err(HarnessError::Start)
+        let fixed = if kind.is_some() { args.cores.into() } else { args.shards };
+        let size = (args.nodes, args.cores, fixed);
+        let mut cluster = Cluster::build(dir, size, builder).map_err(HarnessError::Start)?;
+        if let Some(kind) = kind {
+            cluster.create_shards(kind, args.shards)?;
+        }
+        Ok(Self::InProcess(cluster))
     }
 
     /// Starts one node with one shard and a small log in this process.
@@ -77,11 +98,19 @@ impl Site {
         Ok(Self::Remote(client.with_timeout(args.timeout())))
     }
 
-    /// Returns the number of shards.
+    /// Returns the number of shards under load.
     pub fn shards(&self) -> u32 {
         match self {
-            Self::InProcess(cluster) => cluster.handles()[0].shards(),
+            Self::InProcess(cluster) => cluster.shards().len() as u32,
             Self::Children(_, client) | Self::Remote(client) => client.shards(),
+        }
+    }
+
+    /// Returns the id of the shard that has the zero-based `index` among those under load.
+    pub fn shard(&self, index: usize) -> ShardId {
+        match self {
+            Self::InProcess(cluster) => cluster.shard(index),
+            Self::Children(..) | Self::Remote(_) => ShardId(index as u32),
         }
     }
 

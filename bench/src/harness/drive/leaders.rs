@@ -3,8 +3,6 @@
 use std::thread;
 use std::time::Duration;
 
-use coracle::ShardId;
-
 use super::error::DriveError;
 use super::target::Target;
 use crate::harness::failure::Cause;
@@ -41,7 +39,8 @@ impl<'a, T: Target> Leaders<'a, T> {
         let mut deadline = Deadline::after(LEADERS_WITHIN);
         let mut left: Vec<usize> = (0..self.nodes.len()).collect();
         while !left.is_empty() && !interrupt::is_requested() {
-            let probe = |at: usize| (at, self.cluster.probe(self.nodes[at], ShardId(at as u32)));
+            let probe =
+                |at: usize| (at, self.cluster.probe(self.nodes[at], self.cluster.shard(at)));
             let probes: Vec<_> = left.drain(..).map(probe).collect();
             let mut must_pause = false;
             for (at, answer) in probes {
@@ -53,7 +52,7 @@ impl<'a, T: Target> Leaders<'a, T> {
                     Some(Err(error)) => (error.to_string(), error.into().cause),
                     None => ("no answer".to_owned(), Cause::Unknown),
                 };
-                let shard = ShardId(at as u32);
+                let shard = self.cluster.shard(at);
                 match cause {
                     Cause::Machine => {
                         driven.committed_ever += 1;

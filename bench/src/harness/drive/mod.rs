@@ -20,7 +20,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle::{PAYLOAD_BYTES_MAX, ShardId};
+use coracle::PAYLOAD_BYTES_MAX;
 
 use super::failure::{Cause, Failure};
 use super::meter::{Driven, Mark, Meter, count};
@@ -299,7 +299,7 @@ impl<'a, T: Target> Driver<'a, T> {
     fn send(&mut self, shard: usize, started: Instant) {
         let node = self.leaders.of(shard);
         let payload = Bytes::from_static(self.payload);
-        let answer = self.cluster.request(node, ShardId(shard as u32), payload);
+        let answer = self.cluster.request(node, self.cluster.shard(shard), payload);
         self.lanes.push(node * self.shards + shard, started, answer);
     }
 

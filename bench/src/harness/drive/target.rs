@@ -17,6 +17,12 @@ pub trait Target {
     /// Sends `payload` to `shard` through the node with the zero-based index `node`.
     fn request(&self, node: usize, shard: ShardId, payload: Bytes) -> Self::Answer;
 
+    /// Returns the id of the shard that has the zero-based `index` among those under load.
+    #[inline]
+    fn shard(&self, index: usize) -> ShardId {
+        ShardId(index as u32)
+    }
+
     /// Returns the index of the node `id`.
     fn place(&self, _id: NodeId) -> Option<usize> {
         None

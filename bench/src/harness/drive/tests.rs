@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use std::thread;
 
 use coracle::{
-    BatchError, Committed, CommittedBatch, LogIndex, NodeId, Payloads, ProposeError, Term,
+    BatchError, Committed, CommittedBatch, LogIndex, NodeId, Payloads, ProposeError, ShardId, Term,
 };
 use futures_channel::oneshot;
 use futures_util::future::Either;
