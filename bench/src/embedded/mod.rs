@@ -25,7 +25,7 @@ use coracle::shards::Kind;
 use coracle::{BATCH_BYTES_MAX, Batch, Node, PAYLOAD_BYTES_MAX, typed};
 use serde::Serialize;
 
-use crate::harness::drive::{Demand, Plan, drive_with_marks};
+use crate::harness::drive::{Cores, Demand, Plan, drive_with_marks};
 use crate::harness::error::HarnessError;
 use crate::harness::measure::{OnMark, measure};
 use crate::harness::meter::{Driven, Rate};
@@ -96,6 +96,8 @@ enum Via {
     Client,
     /// The typed client of a counter, in this process; --value-bytes applies only to the floor
     Typed,
+    /// A task on each core, which proposes to the shards of that core; needs --nodes 1
+    Cores,
 }
 
 impl EmbeddedArgs {
@@ -124,6 +126,9 @@ impl EmbeddedArgs {
         if self.via() == Via::Typed && self.run.batch.is_some() {
             return Err("typed calls are batched automatically: omit --batch".to_owned());
         }
+        if self.via() == Via::Cores {
+            self.check_cores()?;
+        }
         if self.created && matches!(self.via(), Via::Client | Via::Typed) {
             return Err("--created cannot be combined with --via client or --via typed".to_owned());
         }
@@ -136,6 +141,19 @@ impl EmbeddedArgs {
             ));
         }
         self.run.check()
+    }
+
+    fn check_cores(&self) -> Result<(), String> {
+        let RunArgs { nodes, cores, in_flight, batch, .. } = *self.run;
+        if nodes > 1 {
+            Err("a core can propose only to the shards that it leads: use --nodes 1".to_owned())
+        } else if batch.is_some() {
+            Err("--via cores sends single proposals: omit --batch".to_owned())
+        } else if in_flight < cores.into() {
+            Err(format!("each core has its own load: use --in-flight {cores} or more"))
+        } else {
+            Ok(())
+        }
     }
 
     fn check_shards(&self, shards: u32) -> Result<(), String> {
@@ -176,8 +194,9 @@ fn measure_and_report(args: &EmbeddedArgs) -> Result<(), RunError> {
     let scratch = args.run.addr.is_empty().then(|| scratch(&args.run.dir)).transpose()?;
     let dir = scratch.as_ref().map(|dir| dir.path());
     let mut raw = dir.map(measure_baseline).transpose()?.flatten();
-    let site = start(args, dir)?;
-    let measured = measure_site(args, &site);
+    let cores = (args.via() == Via::Cores).then(|| Cores::new(args.run.cores));
+    let site = start(args, dir, cores.as_ref())?;
+    let measured = measure_site(args, &site, cores.as_ref());
     let stopped = site.stop(&args.run);
     let Ok((results, growth)) = measured else { return Ok(stopped.and(measured.map(drop))?) };
     let dir = dir.filter(|_| !interrupt::is_requested());
@@ -210,18 +229,28 @@ fn measure_baseline(dir: &Path) -> Result<Option<Baseline>, RunError> {
 }
 
 /// Starts a cluster in `dir`, or connects to the remote one.
-fn start(args: &EmbeddedArgs, dir: Option<&Path>) -> Result<Site, HarnessError> {
+fn start(
+    args: &EmbeddedArgs,
+    dir: Option<&Path>,
+    cores: Option<&Cores>,
+) -> Result<Site, HarnessError> {
     let Some(dir) = dir else { return Site::remote(&args.run) };
     interrupt::check().map_err(|_| HarnessError::Interrupted)?;
     eprintln!("starting the cluster");
     match args.via() {
-        Via::Handle => Site::build(&args.run, dir, args.created.then_some(KIND), |node| {
-            let mut builder = Node::builder(node, machine::plain);
-            if args.created {
-                builder = builder.kind(KIND, Kind::in_memory(|shard, _| Ok(machine::plain(shard))));
-            }
-            builder
-        }),
+        Via::Handle | Via::Cores => {
+            Site::build(&args.run, dir, args.created.then_some(KIND), |node| {
+                let mut builder = Node::builder(node, machine::plain);
+                if args.created {
+                    builder =
+                        builder.kind(KIND, Kind::in_memory(|shard, _| Ok(machine::plain(shard))));
+                }
+                match cores {
+                    Some(cores) => cores.attach(builder),
+                    None => builder,
+                }
+            })
+        }
         Via::Typed => Site::in_process(&args.run, dir, typed::machine::<Counter>),
         Via::Client => Site::children(&args.run, dir, remote::subcommand(args.uses_producers())),
     }
@@ -231,13 +260,14 @@ fn start(args: &EmbeddedArgs, dir: Option<&Path>) -> Result<Site, HarnessError> 
 fn measure_site(
     args: &EmbeddedArgs,
     site: &Site,
+    cores: Option<&Cores>,
 ) -> Result<(Results, Option<Growth>), HarnessError> {
     args.check_shards(site.shards()).map_err(HarnessError::Options)?;
     let before = match site {
         Site::Remote(_) => tallies::read(site)?,
         Site::InProcess(_) | Site::Children(..) => Vec::new(),
     };
-    let results = measure(&args.run, site, |plan, mark| load(args, site, plan, mark))?;
+    let results = measure(&args.run, site, |plan, mark| load(args, site, cores, plan, mark))?;
     if args.via() == Via::Typed {
         return Ok((results, site.client().ok().and_then(counter::growth)));
     }
@@ -248,6 +278,7 @@ fn measure_site(
 fn load(
     args: &EmbeddedArgs,
     site: &Site,
+    cores: Option<&Cores>,
     mut plan: Plan,
     mark: OnMark<'_>,
 ) -> Result<Driven, HarnessError> {
@@ -259,7 +290,10 @@ fn load(
     }
     let Some(commands) = args.run.batch else {
         return Ok(match site {
-            Site::InProcess(cluster) => drive_with_marks(cluster, plan, mark)?,
+            Site::InProcess(cluster) => match cores {
+                Some(cores) => cores.drive(cluster, plan, mark)?,
+                None => drive_with_marks(cluster, plan, mark)?,
+            },
             Site::Children(_, client) | Site::Remote(client) => {
                 produce(client, plan, &tallies::read(site)?, mark)?
             }
@@ -357,6 +391,17 @@ mod tests {
     }
 
     #[test]
+    fn the_loads_of_all_cores_are_added_up() {
+        for shards in ["--shards 3", "--shards 3 --created --rate 200"] {
+            let found =
+                run_briefly(&format!("--via cores --nodes 1 --cores 2 --in-flight 5 {shards}"));
+            let seconds = found["progress"].as_array().unwrap().iter();
+            let progress: u64 = seconds.map(|second| second["ok"].as_u64().unwrap()).sum();
+            assert!(found["via"] == "cores" && found["committed"] == progress, "{found}");
+        }
+    }
+
+    #[test]
     fn options_that_do_not_fit_are_refused() {
         let check = |options| arguments(Path::new("."), options).check();
         assert_eq!(check("--batch 1023 --in-flight 1023 --value-bytes 4096"), Ok(()));
@@ -365,6 +410,10 @@ mod tests {
             ("--via client --value-bytes 7", "use --value-bytes 8"),
             ("--via client --shards 1000", "use --in-flight 1000"),
             ("--via typed --created", "--created cannot"),
+            ("--via cores", "use --nodes 1"),
+            ("--via cores --nodes 1 --batch 2", "omit --batch"),
+            ("--via cores --nodes 1 --cores 16 --in-flight 8", "use --in-flight 16"),
+            ("--cores 11", "need --nodes 1"),
             ("--batch 2048", "try --in-flight 2048"),
             ("--batch 300 --in-flight 1000", "try --in-flight 1200"),
             ("--batch 1000 --in-flight 65536", "try --in-flight 65000"),

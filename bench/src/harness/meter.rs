@@ -93,6 +93,30 @@ impl Default for Driven {
     }
 }
 
+impl Driven {
+    /// Adds the result of a sender that ran in this process at the same time. The times of the
+    /// sender are then those of the busiest one.
+    pub fn merge(&mut self, other: &Self) {
+        let busy = |it: &Self| it.elapsed.saturating_sub(it.sender_idle);
+        let busiest = busy(self).max(busy(other));
+        self.elapsed = self.elapsed.max(other.elapsed);
+        self.sender_idle = self.elapsed - busiest;
+        self.sender_time = self.sender_time.max(other.sender_time);
+        // Each sender has measured the whole process.
+        self.processor_time = self.processor_time.max(other.processor_time);
+        self.committed += other.committed;
+        self.committed_ever += other.committed_ever;
+        self.unknown += other.unknown;
+        self.machine_errors += other.machine_errors;
+        self.trend.add(&other.trend);
+        self.latency.add(&other.latency).expect("all histograms have the same bounds");
+        other.errors.iter().for_each(|(kind, &number)| count(&mut self.errors, kind, number));
+        other.retries.iter().for_each(|(kind, &number)| count(&mut self.retries, kind, number));
+        self.last_stall = self.last_stall.max(other.last_stall);
+        self.ends_in_failure |= other.ends_in_failure;
+    }
+}
+
 /// Adds `count` to the counter of `kind`.
 pub fn count(counters: &mut BTreeMap<String, u64>, kind: &str, count: u64) {
     match counters.get_mut(kind) {
@@ -102,7 +126,7 @@ pub fn count(counters: &mut BTreeMap<String, u64>, kind: &str, count: u64) {
 }
 
 /// The commands that ended in one part of the measurement.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Interval {
     /// Time since the start of the measurement.
     pub start: Duration,
@@ -114,6 +138,17 @@ pub struct Interval {
     pub latency: Histogram<u64>,
     /// The longest stall of shard 0 that ended in the interval.
     pub stall: Stall,
+}
+
+impl Interval {
+    /// Adds the commands of another sender in the same interval.
+    pub fn merge(mut self, other: Self) -> Self {
+        self.ok += other.ok;
+        self.failed += other.failed;
+        self.latency.add(other.latency).expect("all histograms have the same bounds");
+        self.stall.keep_longer(other.stall);
+        self
+    }
 }
 
 /// A point in time during the measurement.
@@ -218,8 +253,13 @@ impl Meter {
     pub fn park(&mut self, limit: Duration) {
         let parked = Instant::now();
         std::thread::park_timeout(limit);
+        self.note_idle(parked);
+    }
+
+    /// Counts the time from `since` until now as idle.
+    pub fn note_idle(&mut self, since: Instant) {
         if self.counting.is_some() {
-            self.driven.sender_idle += parked.elapsed();
+            self.driven.sender_idle += since.elapsed();
         }
     }
 

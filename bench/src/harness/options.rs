@@ -15,6 +15,8 @@ use crate::sweep::SweepArgs;
 
 /// Maximum number of proposals in flight. More would be refused as overloaded.
 const IN_FLIGHT_MAX: i64 = 64 << 10;
+/// Maximum number of cores if there are several nodes, whose ports are this far apart.
+const CLUSTER_CORES_MAX: u16 = 10;
 
 /// The cluster, the load and the output files of a run.
 #[derive(Args, Clone, Debug)]
@@ -43,8 +45,8 @@ pub struct RunArgs {
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u16).range(1..=9))]
     #[arg(help_heading = "Cluster")]
     pub nodes: u16,
-    /// Cores per node
-    #[arg(long, default_value_t = 1, value_parser = value_parser!(u16).range(1..=10))]
+    /// Cores per node; more than 10 need --nodes 1
+    #[arg(long, default_value_t = 1, value_parser = value_parser!(u16).range(1..=256))]
     #[arg(help_heading = "Cluster")]
     pub cores: u16,
     /// Number of shards; proposals are spread round-robin
@@ -99,6 +101,9 @@ impl RunArgs {
                 "--in-flight {in_flight} counts commands, so it must be a multiple of --batch \
                  {batch}: try --in-flight {fitting}"
             ));
+        }
+        if self.nodes > 1 && self.cores > CLUSTER_CORES_MAX {
+            return Err(format!("more than {CLUSTER_CORES_MAX} cores need --nodes 1"));
         }
         let is_one_load = self.rate.is_some() || self.hdr_log.is_some() || self.faults.is_on();
         if self.sweep.is_on() && is_one_load {

@@ -9,7 +9,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use crossbeam_queue::ArrayQueue;
@@ -17,7 +16,7 @@ use crossbeam_queue::ArrayQueue;
 /// The lanes whose oldest request may have an answer.
 struct Woken {
     lanes: ArrayQueue<usize>,
-    thread: Thread,
+    driver: Waker,
 }
 
 struct LaneWaker {
@@ -36,7 +35,7 @@ impl Wake for LaneWaker {
         if !self.queued.swap(true, Ordering::AcqRel) {
             let full = self.woken.lanes.push(self.lane).is_err();
             debug_assert!(!full, "the queue has room for every lane once");
-            self.woken.thread.unpark();
+            self.woken.driver.wake_by_ref();
         }
     }
 }
@@ -50,7 +49,7 @@ struct Lane<A> {
     waker: Waker,
 }
 
-/// Numbered lanes of futures `A`. An answer unparks the thread that created the lanes.
+/// Numbered lanes of futures `A`.
 pub struct Lanes<A> {
     lanes: Vec<Lane<A>>,
     woken: Arc<Woken>,
@@ -61,9 +60,9 @@ pub struct Lanes<A> {
 }
 
 impl<A: Future + Unpin> Lanes<A> {
-    /// Creates `count` empty lanes.
-    pub fn new(count: usize) -> Self {
-        let woken = Arc::new(Woken { lanes: ArrayQueue::new(count), thread: thread::current() });
+    /// Creates `count` empty lanes. An answer wakes `driver`.
+    pub fn new(count: usize, driver: Waker) -> Self {
+        let woken = Arc::new(Woken { lanes: ArrayQueue::new(count), driver });
         let new_lane = |lane: usize| {
             let woken = Arc::clone(&woken);
             let handle = Arc::new(LaneWaker { lane, queued: AtomicBool::new(false), woken });

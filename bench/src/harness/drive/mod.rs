@@ -10,6 +10,7 @@
 //!   too long, but never too short.
 //! - Payloads are static, so threads share no reference count.
 
+mod cores;
 mod error;
 mod lanes;
 mod leaders;
@@ -17,6 +18,7 @@ mod plan;
 mod target;
 
 use std::sync::LazyLock;
+use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -25,10 +27,11 @@ use coracle::PAYLOAD_BYTES_MAX;
 use super::failure::{Cause, Failure};
 use super::meter::{Driven, Mark, Meter, count};
 use super::schedule::{NOT_SENT, Schedule};
-use super::wait::{Deadline, PARK_MAX};
+use super::wait::{Deadline, PARK_MAX, thread_waker};
 use lanes::Lanes;
 use leaders::Leaders;
 
+pub use cores::Cores;
 pub use error::DriveError;
 pub use leaders::LEADERS_WITHIN;
 pub use plan::{Demand, Plan};
@@ -117,12 +120,7 @@ pub fn drive_with_marks<T: Target>(
     let mut driver = Driver::new(cluster, plan);
     driver.leaders.discover(&mut driver.meter.driven)?;
     let mut now = Instant::now();
-    driver.open_loop = plan.rate.map(|rate| OpenLoop {
-        schedule: Schedule::new(now, rate / cluster.commands() as f64, plan.timeout),
-        room: 0,
-        checked_at: now,
-    });
-    let times = (now + plan.demand.warmup, plan.demand.duration);
+    let times = driver.begin(plan, now);
     while driver.meter.advance(now, times, &mut mark) {
         driver.check_timeouts(now);
         driver.turn()?;
@@ -134,13 +132,18 @@ pub fn drive_with_marks<T: Target>(
 }
 
 impl<'a, T: Target> Driver<'a, T> {
-    fn new(cluster: &'a T, Plan { demand, timeout, .. }: Plan) -> Self {
+    /// Creates a driver that has this thread to itself.
+    fn new(cluster: &'a T, plan: Plan) -> Self {
+        Self::with_waker(cluster, plan, thread_waker())
+    }
+
+    fn with_waker(cluster: &'a T, Plan { demand, timeout, .. }: Plan, waker: Waker) -> Self {
         let shards = demand.shards as usize;
         Self {
             cluster,
             payload: &VALUE[..demand.value_bytes],
             shards,
-            lanes: Lanes::new(shards * cluster.nodes()),
+            lanes: Lanes::new(shards * cluster.nodes(), waker),
             leaders: Leaders::new(cluster, shards),
             retries: Vec::new(),
             next_shard: 0,
@@ -155,9 +158,27 @@ impl<'a, T: Target> Driver<'a, T> {
         }
     }
 
-    /// Collects the answers that have arrived and sends new requests in their place. Parks the
-    /// thread if no answer has arrived.
+    /// Starts the schedule of an open loop. Returns the start and the length of the measurement.
+    fn begin(&mut self, plan: Plan, now: Instant) -> (Instant, Duration) {
+        self.open_loop = plan.rate.map(|rate| OpenLoop {
+            schedule: Schedule::new(now, rate / self.cluster.commands() as f64, plan.timeout),
+            room: 0,
+            checked_at: now,
+        });
+        (now + plan.demand.warmup, plan.demand.duration)
+    }
+
+    /// Takes a [step](Self::step), and parks the thread if no answer has arrived.
     fn turn(&mut self) -> Result<(), DriveError> {
+        if let Some(limit) = self.step()? {
+            self.meter.park(limit);
+        }
+        Ok(())
+    }
+
+    /// Collects the answers that have arrived and sends new requests in their place. If none has
+    /// arrived, returns how long the driver may wait for one.
+    fn step(&mut self) -> Result<Option<Duration>, DriveError> {
         // Poll only the lanes that are queued now, so that this call returns and the caller can
         // check the time.
         let (unpolled, woken) = self.lanes.ready();
@@ -171,12 +192,11 @@ impl<'a, T: Target> Driver<'a, T> {
         }
         self.refill();
         self.resend();
-        if unpolled + woken == 0 && self.lanes.ready() == (0, 0) {
+        Ok((unpolled + woken == 0 && self.lanes.ready() == (0, 0)).then(|| {
             let limit = if self.retries.is_empty() { PARK_MAX } else { RETRY_PAUSE };
             let until_due = self.open_loop.as_ref().map(|it| it.schedule.sleep(it.checked_at));
-            self.meter.park(until_due.map_or(limit, |until_due| until_due.min(limit)));
-        }
-        Ok(())
+            until_due.map_or(limit, |until_due| until_due.min(limit))
+        }))
     }
 
     /// Collects the answers at the front of a lane.
@@ -342,20 +362,29 @@ impl<'a, T: Target> Driver<'a, T> {
 
     /// Waits until the requests that were due before `end` have succeeded or failed.
     fn drain(&mut self, end: Instant) -> Result<(), DriveError> {
-        self.is_draining = true;
-        if let Some(open) = &mut self.open_loop {
-            open.schedule.close(end);
-        }
+        self.begin_drain(end);
         let mut deadline = Deadline::after(self.timeout);
         while !self.is_drained() && !deadline.has_passed() {
             self.check_timeouts(Instant::now());
             self.turn()?;
         }
+        self.end_drain();
+        Ok(())
+    }
+
+    fn begin_drain(&mut self, end: Instant) {
+        self.is_draining = true;
+        if let Some(open) = &mut self.open_loop {
+            open.schedule.close(end);
+        }
+    }
+
+    /// Counts the requests that are left as failed.
+    fn end_drain(&mut self) {
         let now = Instant::now();
         self.abandon(Duration::ZERO, now);
         let unsent = self.open_loop.as_mut().and_then(|open| open.schedule.drop_before(now));
         self.count_unsent(unsent, now);
-        Ok(())
     }
 
     fn is_drained(&self) -> bool {
