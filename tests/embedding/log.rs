@@ -217,6 +217,13 @@ fn retention_drops_old_commands_or_refuses_new_ones() {
     let entries = log.read(other, Start::First, 1000).wait().unwrap();
     let expected = indexes.into_iter().zip(["plain", "local"].map(Bytes::from));
     assert!(entries.iter().map(|entry| (entry.index, entry.payload)).eq(expected));
+    // Changes that share a round with a refused proposal still pass, each with its own result.
+    let store = |number| log.store_position(SHARD, &format!("reader {number}"), full.end);
+    let calls = Vec::from_iter((0..50).map(|number| (store(number), client.propose(SHARD, "x"))));
+    for (stored, proposed) in calls {
+        assert_eq!((stored.wait(), proposed.wait()), (Ok(()), Err(ClientError::LogFull)));
+    }
+    assert_eq!(log.info(SHARD).wait().unwrap().positions.len(), 50);
     log.trim(SHARD, full.end).wait().unwrap();
     log.append(SHARD, "there is room again").wait().unwrap();
 
