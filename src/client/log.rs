@@ -91,6 +91,7 @@ impl<E: ClientEnv> Caller<'_, E> {
             };
             backoff.pause(self.route.env(), self.deadline).await;
             match &change {
+                _ if self.route.env().instant() >= self.deadline => return Err(error),
                 Change::Trim(_) => {}
                 Change::SetPosition(name, Some(next)) => {
                     let found = self.position(name).await.map_err(in_doubt)?;
