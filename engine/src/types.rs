@@ -81,6 +81,7 @@ impl CoreId {
     /// assert_eq!(CoreId::hosting(ShardId(8), 16, 2), CoreId(1));
     /// ```
     #[must_use]
+    #[inline]
     pub fn hosting(shard: ShardId, shards: u32, cores: u16) -> Self {
         let shard = match shard.0.checked_sub(ShardId::CATALOG.0) {
             // Multiples of the golden ratio spread any run of consecutive ids evenly.
@@ -92,6 +93,9 @@ impl CoreId {
         };
         assert!(shard.0 < shards, "shard {shard} of {shards}");
         assert!(cores > 0, "a node has at least one core");
+        if cores == 1 {
+            return Self(0);
+        }
         let core = u64::from(shard.0) * u64::from(cores) / u64::from(shards);
         Self(u16::try_from(core).expect("less than the core count"))
     }

@@ -83,9 +83,13 @@ impl<T> ShardMap<T> {
 
     /// Iterates in order of shard id. This takes linear time if the shards were added in about that order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (ShardId, &T)> {
-        let mut all: Vec<_> = self.entries.iter().map(|(shard, value)| (*shard, value)).collect();
+        let mut all: Vec<_> = self.unordered().collect();
         all.sort_by_key(|(shard, _)| *shard);
         all.into_iter()
+    }
+
+    pub(crate) fn unordered(&self) -> impl Iterator<Item = (ShardId, &T)> {
+        self.entries.iter().map(|(shard, value)| (*shard, value))
     }
 
     /// Iterates in any order.

@@ -95,7 +95,7 @@ impl EventQueue {
         if let Event::Peer(PeerEvent::Messages(frame)) = &event {
             self.frames_queued.set(self.frames_queued.get() - 1);
             self.frame_bytes_queued.set(self.frame_bytes_queued.get() - frame.bytes);
-            self.messages_queued.update(|count| count - frame.items.len());
+            self.messages_queued.update(|count| count - frame.len());
             if !self.is_full_of_frames() {
                 self.taken.set();
             }
@@ -111,7 +111,7 @@ impl EventQueue {
 
     fn count(&self, frame: &Messages) {
         self.frames_queued.update(|count| count + 1);
-        self.messages_queued.update(|count| count + frame.items.len());
+        self.messages_queued.update(|count| count + frame.len());
         self.frame_bytes_queued.update(|bytes| bytes + frame.bytes);
     }
 

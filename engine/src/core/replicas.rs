@@ -392,7 +392,7 @@ impl<E: Env> ReplicaSet<E> {
         {
             self.unvisited.iter_mut().for_each(|unvisited| unvisited.push(slot));
         } else {
-            self.acknowledge(slot, |shard| shard.step(raft::Event::Durable(mark)));
+            self.acknowledge(slot, |shard| shard.raft.durable(mark, &mut shard.ready));
         }
     }
 
@@ -414,7 +414,7 @@ impl<E: Env> ReplicaSet<E> {
         &mut self,
         slot: usize,
         from: NodeId,
-        envelope: Envelope,
+        envelope: &mut Envelope,
         send: impl FnOnce(&mut Replica),
     ) {
         let (is_routine, replies) = match &envelope.message {
@@ -499,8 +499,13 @@ impl<E: Env> ReplicaSet<E> {
     }
 
     /// Ticks the active shards, and deactivates shards that need no more ticks. This core has no
-    /// connection to the `absent` nodes.
-    pub(crate) fn tick(&mut self, now: Duration, election_timeout: Duration, absent: &[NodeId]) {
+    /// connection to the `absent` nodes. A leader with no other work passes its heartbeats to `send`.
+    pub(crate) fn tick(
+        &mut self,
+        (now, election_timeout): (Duration, Duration),
+        absent: &[NodeId],
+        mut send: impl FnMut(&mut Replica),
+    ) {
         self.resting_entries = 0;
         let (count, awake_max, mut kept) = (self.shards.len(), self.wakeups.awake_max(), 0);
         let is_half_crowded = self.active.len() > awake_max / 2;
@@ -525,8 +530,20 @@ impl<E: Env> ReplicaSet<E> {
             if makes_room {
                 shard.raft.quiesce_early();
             }
-            shard.borrow_outputs();
-            shard.tick(now);
+            let is_steady = !may_skip_visit && shard.is_steady_leader();
+            if !((may_skip_visit || is_steady) && shard.raft.advance_clock(now)) {
+                shard.borrow_outputs();
+                shard.tick(now);
+            } else if !shard.ready.is_allocated()
+                && shard.applied() == shard.raft.commit()
+                && shard.suspended().is_none()
+            {
+                shard.give_up_on_lost(now, 2 * election_timeout);
+                shard.track_lag(now);
+                self.unvisited.iter_mut().for_each(|unvisited| unvisited.push(slot));
+                kept += 1;
+                return true;
+            }
             shard.give_up_on_lost(now, 2 * election_timeout);
             shard.refuse_late_reads(now);
             shard.track_lag(now);
@@ -538,7 +555,11 @@ impl<E: Env> ReplicaSet<E> {
             }
             // Thousands of replicas wait for an election after a start or a node failure. Visiting
             // them at every tick would leave no time for the elections.
-            if may_skip_visit && shard.is_passive() && !shard.needs_visit() {
+            let is_steady = is_steady && shard.is_steady_leader();
+            if is_steady {
+                send(shard);
+            }
+            if (is_steady || may_skip_visit && shard.is_passive()) && !shard.needs_visit() {
                 self.skip_visit(slot);
             } else {
                 self.touch(slot);

@@ -125,7 +125,12 @@ impl ShardStates {
     /// Returns the state of the replica of `shard`.
     #[must_use]
     pub fn get(&self, shard: ShardId) -> Option<&ShardState> {
-        let at = self.0.binary_search_by_key(&shard, |(id, _)| *id).ok()?;
+        // The ids of fixed shards are contiguous.
+        let guess = shard.0.wrapping_sub(self.0.first()?.0.0) as usize;
+        let at = match self.0.get(guess) {
+            Some((id, _)) if *id == shard => guess,
+            _ => self.0.binary_search_by_key(&shard, |(id, _)| *id).ok()?,
+        };
         Some(&self.0[at].1)
     }
 
@@ -518,7 +523,7 @@ impl<'a> Situation<'a> {
     /// rewrites to free segments.
     fn target(&self) -> u64 {
         let Budget { segment_bytes, bytes, snapshot_log_bytes, keep_log_bytes, .. } = *self.budget;
-        let needs = self.index.shards().map(|(shard, _)| {
+        let needs = self.index.unordered().map(|(shard, _)| {
             let snapshot = self.shards.get(shard).map_or(0, |state| state.snapshot_bytes);
             snapshot_log_bytes.max(snapshot).saturating_add(keep_log_bytes)
         });
@@ -546,7 +551,7 @@ impl<'a> Situation<'a> {
     /// Returns the position of the oldest record that is still needed, or the end of the log if
     /// there is none.
     fn needed_from(&self) -> Lsn {
-        let oldest = self.index.shards().filter_map(|(shard, index)| {
+        let oldest = self.index.unordered().filter_map(|(shard, index)| {
             let given_up = self.shards.get(shard).is_some_and(|state| state.given_up);
             let runs = index.runs.oldest().filter(|_| !given_up);
             [runs, index.base_at(), index.hard_state_at()].into_iter().flatten().min()
@@ -578,7 +583,8 @@ impl<'a> Situation<'a> {
             let Some(state) = self.shards.get(shard).filter(|state| !state.given_up) else {
                 continue;
             };
-            if index.runs.oldest().is_none_or(|oldest| oldest >= horizon) {
+            let has_new_snapshot = state.snapshot > index.base().0;
+            if !has_new_snapshot || index.runs.oldest().is_none_or(|oldest| oldest >= horizon) {
                 continue;
             }
             let limit = self.limit(index, state, pressure);
@@ -654,15 +660,14 @@ impl<'a> Situation<'a> {
 
     /// Requests the snapshots that are due regardless of disk pressure.
     fn due_snapshots(&self, snapshots: &mut usize, actions: &mut Vec<Action>) {
-        for (shard, _) in self.index.shards() {
+        let due = self.shards.0.iter().filter(|(_, state)| state.snapshot_due);
+        for &(shard, ref state) in due.filter(|(shard, _)| self.index.shard(*shard).is_some()) {
             if *snapshots == 0 || actions.len() >= self.shards.actions_max() {
                 return;
             }
-            let Some(state) = self.shards.get(shard) else { continue };
             let possible = state.snapshot_possible && !state.snapshot_running && !state.given_up;
             let action = Action::Snapshot { shard };
-            if state.snapshot_due
-                && possible
+            if possible
                 && state.applied > state.snapshot
                 && !actions.contains(&action)
                 && self.push(actions, action)

@@ -165,10 +165,15 @@ impl Index {
         self.shards.iter().map(|(shard, (index, _))| (shard, index))
     }
 
+    /// Like [`Index::shards`], in any order.
+    pub(crate) fn unordered(&self) -> impl Iterator<Item = (ShardId, &ShardIndex)> {
+        self.shards.unordered().map(|(shard, (index, _))| (shard, index))
+    }
+
     /// Returns the lowest batch that any shard needs; see [`ShardIndex::oldest`].
     #[must_use]
     pub fn oldest(&self) -> Option<Lsn> {
-        self.shards().filter_map(|(_, shard)| shard.oldest()).min()
+        self.unordered().filter_map(|(_, shard)| shard.oldest()).min()
     }
 
     /// Returns the total record size of all entries that were rewritten at the head of the log, as

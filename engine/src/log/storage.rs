@@ -86,6 +86,15 @@ struct Bookkeeping {
     found_no_space: bool,
 }
 
+impl Bookkeeping {
+    /// Adds a run whose record ends at `place` to the index.
+    #[inline]
+    fn index_run(&mut self, shard: (ShardId, &mut Slot), run: &EntryRun, place: Place, kept: bool) {
+        let located = Run::new(run.first(), run.last(), run.term(), place, run_record_bytes(run));
+        self.index.entries_at(shard, located, kept, run.kind() == EntryKind::Reconfiguration);
+    }
+}
+
 /// The records that wait for a log that has used up its reserve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Blocked {
@@ -213,15 +222,17 @@ impl<D: Disk> Storage<D> {
             ready.after_durable.split_off(0)
         };
         let promise = PendingSync { shard, mark: ready.write_mark.take(), messages };
-        let mut group = Group { base, hard_state, runs, kept: false, promise };
         let bytes_max = self.limits.append_group_bytes_max;
-        if self.refused.is_empty()
-            && append(&self.wal, (&mut group, slots), &mut self.bookkeeping, bytes_max).is_ok()
+        // Most groups are one small run that fits.
+        if let (None, None, [run]) = (&base, &hard_state, &runs[..])
+            && self.refused.is_empty()
+            && run.cost() <= bytes_max
+            && self.wal.keeps_reserve(run.cost())
+            && append_run(&self.wal, (shard, slots), run, &mut self.bookkeeping)
         {
-            self.pending_syncs.push_back((self.bookkeeping.appended, group.promise));
-        } else {
-            self.queue(group);
+            return self.pending_syncs.push_back((self.bookkeeping.appended, promise));
         }
+        self.queue(Group { base, hard_state, runs, kept: false, promise });
     }
 
     /// Returns the position at which the groups that the log has accepted are durable.
@@ -269,12 +280,7 @@ impl<D: Disk> Storage<D> {
         let promise = PendingSync { shard, mark: None, messages: Vec::new() };
         let mut group = Group { base, hard_state, runs, kept: true, promise };
         let bytes_max = self.limits.append_group_bytes_max;
-        let outcome = append(
-            &self.wal,
-            (&mut group, &mut LogSlots::default()),
-            &mut self.bookkeeping,
-            bytes_max,
-        );
+        let outcome = append(&self.wal, &mut group, &mut self.bookkeeping, bytes_max);
         self.is_rewrite_refused = matches!(outcome, Err(AppendError::NoSpace));
         sometimes!(rewriting_refused, outcome.is_err());
         if reads && outcome.is_ok() {
@@ -350,8 +356,8 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    /// Queues a group that the log has refused, or that may have to wait for others.
-    #[cold]
+    /// Queues a group, and appends it unless it has to wait for others or the log refuses it.
+    #[inline(never)]
     fn queue(&mut self, group: Group) {
         // Drop the replaced entries from memory now, because Raft has dropped them.
         let (shard, memory) = (group.promise.shard, &mut self.bookkeeping.memory);
@@ -394,7 +400,7 @@ impl<D: Disk> Storage<D> {
             }
             match append(
                 &self.wal,
-                (group, &mut LogSlots::default()),
+                group,
                 &mut self.bookkeeping,
                 self.limits.append_group_bytes_max,
             ) {
@@ -474,7 +480,7 @@ impl<D: Disk> Storage<D> {
 /// in the log until it is durable.
 fn append<D: Disk>(
     wal: &Wal<D>,
-    (group, slots): (&mut Group, &mut LogSlots),
+    group: &mut Group,
     bookkeeping: &mut Bookkeeping,
     bytes_max: usize,
 ) -> Result<(), AppendError> {
@@ -495,7 +501,7 @@ fn append<D: Disk>(
             true => state,
             false => hint(state, runs),
         });
-        append_records(wal, (shard, slots), (group.base, state), (runs, group.kept), bookkeeping)?;
+        append_records(wal, shard, (group.base, state), (runs, group.kept), bookkeeping)?;
         if piece.is_none() {
             break;
         }
@@ -508,42 +514,49 @@ fn append<D: Disk>(
     Ok(())
 }
 
+/// Appends one new run and adds it to `bookkeeping`. Returns `false` if the log refuses it.
+#[inline]
+fn append_run<D: Disk>(
+    wal: &Wal<D>,
+    (shard, slots): (ShardId, &mut LogSlots),
+    run: &EntryRun,
+    bookkeeping: &mut Bookkeeping,
+) -> bool {
+    let head = run_head(run);
+    let result = wal.append_summed(&[run_record(shard, &head, run, false)], |_| run.checksum());
+    let Ok(coracle_wal::Appended { batch, end }) = result else { return false };
+    (bookkeeping.appended, bookkeeping.found_no_space) = (end, false);
+    bookkeeping.index_run((shard, &mut slots.index), run, Place { batch, end }, false);
+    let costs = std::iter::once((run.len(), run.cost()));
+    bookkeeping.memory.admit_runs((shard, &mut slots.memory), run.first(), costs, end);
+    true
+}
+
 /// Appends records of one shard atomically and adds them to `bookkeeping`.
 fn append_records<D: Disk>(
     wal: &Wal<D>,
-    (shard, slots): (ShardId, &mut LogSlots),
+    shard: ShardId,
     (base, state): (Option<Base>, Option<HardState>),
     (runs, kept): (&[EntryRun], bool),
     bookkeeping: &mut Bookkeeping,
 ) -> Result<(), AppendError> {
-    let result = match (&base, &state, runs) {
-        (None, None, [run]) => {
-            wal.append_summed(&[run_record(shard, &run_head(run), run, kept)], |_| run.checksum())
-        }
-        _ => write_several(wal, shard, (base, state), (runs, kept)),
-    };
+    let result = write_records(wal, shard, (base, state), (runs, kept));
     bookkeeping.found_no_space = matches!(result, Err(AppendError::NoSpace));
     let coracle_wal::Appended { batch, end } = result?;
 
-    let Bookkeeping { appended, index, memory, hard_states, .. } = bookkeeping;
-    *appended = end;
+    bookkeeping.appended = end;
+    let mut slots = LogSlots::default();
     let mut place =
         Place { batch, end: Lsn(end.0 - runs.iter().map(run_record_bytes).sum::<u64>()) };
     if base.is_some() || state.is_some() {
         let others = base.map(Appended::Base).into_iter().chain(state.map(Appended::HardState));
-        index.appended(shard, &SmallVec::<[_; 2]>::from_iter(others), place);
+        bookkeeping.index.appended(shard, &SmallVec::<[_; 2]>::from_iter(others), place);
     }
     for run in runs {
-        let bytes = run_record_bytes(run);
-        place.end.0 += bytes;
-        let located = Run::new(run.first(), run.last(), run.term(), place, bytes);
-        index.entries_at(
-            (shard, &mut slots.index),
-            located,
-            kept,
-            run.kind() == EntryKind::Reconfiguration,
-        );
+        place.end.0 += run_record_bytes(run);
+        bookkeeping.index_run((shard, &mut slots.index), run, place, kept);
     }
+    let Bookkeeping { memory, hard_states, .. } = bookkeeping;
     // Drop the entries that the new start of the log removes. A group that had to wait for the log
     // may have added them to `memory` after Raft had already dropped them.
     match base {
@@ -565,8 +578,7 @@ fn append_records<D: Disk>(
     Ok(())
 }
 
-#[inline(never)]
-fn write_several<D: Disk>(
+fn write_records<D: Disk>(
     wal: &Wal<D>,
     shard: ShardId,
     (base, state): (Option<Base>, Option<HardState>),

@@ -59,11 +59,17 @@ impl Raft {
     }
 
     /// Handles an append, whose entries are in `runs`.
-    pub(super) fn on_append(&mut self, from: NodeId, m: &Append, runs: Runs, ready: &mut Ready) {
+    pub(super) fn on_append(
+        &mut self,
+        from: NodeId,
+        m: &Append,
+        runs: &mut Runs,
+        ready: &mut Ready,
+    ) {
         if !self.follow(from, ready) {
             return;
         }
-        if !is_well_formed(m, &runs) {
+        if !is_well_formed(m, runs) {
             Self::fault(ready, Fault::BrokenAppend { from, index: m.prev_index });
             return;
         }
@@ -89,8 +95,9 @@ impl Raft {
     /// Appends the entries that the log lacks. Truncates only where a term differs, because a
     /// delayed message that ends before the end of the log must not shorten it. Returns `false`
     /// after a fault.
-    fn append_runs(&mut self, from: NodeId, runs: Runs, ready: &mut Ready) -> bool {
-        for mut run in runs {
+    fn append_runs(&mut self, from: NodeId, runs: &mut Runs, ready: &mut Ready) -> bool {
+        runs.reverse();
+        while let Some(mut run) = runs.pop() {
             let (mut index, theirs) = (run.first().max(self.log.base_index().next()), run.term());
             if self.log.term_at(index) == Some(theirs) {
                 index = self.log.term_end(index).next();
@@ -621,7 +628,7 @@ mod tests {
                     (envelope.message.clone(), Ready::default(), Ready::default());
                 message.attach(&envelope.runs);
                 single.step(Event::Message { from, message }, &mut expected);
-                packed.receive(from, envelope, &mut ready);
+                packed.receive(from, &mut envelope.clone(), &mut ready);
 
                 prop_assert_eq!(unpack(&packed.take_unstored()), expected.entries);
                 prop_assert_eq!(

@@ -700,6 +700,18 @@ impl Raft {
         })
     }
 
+    /// Returns true for a leader without a lease or a transfer, whose followers are all awake and
+    /// follow its log.
+    #[inline]
+    pub(crate) fn is_steady_leader(&self) -> bool {
+        let follows =
+            |peer: &Peer| peer.progress.state == State::Replicate && !peer.progress.quiescent;
+        self.role == Role::Leader
+            && self.config.lease.is_none()
+            && self.transfer.is_none()
+            && self.peers.iter().all(follows)
+    }
+
     /// Returns true if a follower needs a snapshot.
     #[inline]
     pub(crate) fn has_follower_without_log(&self) -> bool {

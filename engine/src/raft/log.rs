@@ -350,6 +350,12 @@ impl RaftLog {
         self.overlapping(first, last).filter_map(move |run| run.slice(first, last))
     }
 
+    /// Returns the first of [`RaftLog::runs`].
+    #[inline]
+    pub(crate) fn run_at(&self, first: LogIndex, last: LogIndex) -> Option<EntryRun> {
+        self.runs.get(self.position(first))?.slice(first, last)
+    }
+
     /// Returns the entries from `first` on that are in memory and [fit](fitting), and their cost.
     #[inline]
     pub(super) fn runs_from(&self, first: LogIndex, cost_max: usize) -> (Runs, usize) {
@@ -486,7 +492,9 @@ impl RaftLog {
         {
             self.memory -= run.cost();
             self.first_in_memory = run.last().min(index).next();
-            if let Some(kept) = run.slice(index.next(), run.last()) {
+            if index < run.last()
+                && let Some(kept) = run.slice(index.next(), run.last())
+            {
                 sometimes!(run_partly_evicted);
                 self.memory += kept.cost();
                 self.runs.push_front(kept);

@@ -396,7 +396,12 @@ impl Configuration {
     /// Without voters the result is `u64::MAX`, so a replica without a configuration must not call
     /// this.
     #[must_use]
+    #[inline]
     pub fn committed(&self, mut matched: impl FnMut(NodeId) -> LogIndex) -> LogIndex {
+        if let ([a, b, c], []) = (&self.incoming.0[..], &self.outgoing.0[..]) {
+            let (a, b, c) = (matched(*a), matched(*b), matched(*c));
+            return a.max(b).min(a.min(b).max(c)); // the median
+        }
         let (mut incoming, mut outgoing) = ([LogIndex(0); VOTERS_MAX], [LogIndex(0); VOTERS_MAX]);
         for (slot, node) in incoming.iter_mut().zip(self.incoming.iter()) {
             *slot = matched(node);

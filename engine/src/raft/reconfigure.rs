@@ -117,9 +117,12 @@ impl Raft {
     /// Returns true if this replica alone is a quorum. In a joint configuration, this must hold for
     /// both the old and the new voters.
     #[must_use]
+    #[inline]
     pub fn is_only_voter(&self) -> bool {
         let (own, configuration) = (self.config.id, self.log.configuration());
-        configuration.is_voter(own) && configuration.has_quorum(|node| node == own)
+        configuration.incoming().len() <= 1
+            && configuration.is_voter(own)
+            && configuration.has_quorum(|node| node == own)
     }
 
     /// Returns a node's role in the current configuration.

@@ -355,7 +355,7 @@ impl Raft {
     /// packed in runs, from [`Raft::take_unstored`] and [`Raft::take_attached`].
     pub(crate) fn handle(&mut self, event: Event, ready: &mut Ready) {
         match event {
-            Event::Message { from, message } => self.receive(from, message.into(), ready),
+            Event::Message { from, message } => self.receive(from, &mut message.into(), ready),
             Event::Fetched { to, first, entries } => {
                 self.fetched(to, first, entries.into_iter().map(EntryRun::from).collect(), ready);
             }
@@ -363,12 +363,29 @@ impl Raft {
         }
     }
 
-    /// Handles [`Event::Message`].
-    pub(crate) fn receive(&mut self, from: NodeId, envelope: Envelope, ready: &mut Ready) {
+    /// Handles [`Event::Message`], and takes the entries out of `envelope`.
+    pub(crate) fn receive(&mut self, from: NodeId, envelope: &mut Envelope, ready: &mut Ready) {
         let before = self.begin_step();
         self.wake_for_message(from, &envelope.message, ready);
-        self.on_message(from, envelope.message, envelope.runs, ready);
+        self.on_message(from, &envelope.message, &mut envelope.runs, ready);
         self.end_step(before, ready);
+    }
+
+    /// Handles [`Event::Tick`] if it would only advance the clock. Returns `false`, and does nothing,
+    /// if a timer is due or may be.
+    #[inline]
+    pub(crate) fn advance_clock(&mut self, now: Duration) -> bool {
+        let now = self.now.max(now);
+        let is_early = match self.role {
+            Role::Leader => now < self.heartbeat_due && self.is_configuration_committed(),
+            _ => now < self.election_due,
+        };
+        let is_simple = is_early && self.transfer.is_none() && self.recovery.may_vote();
+        if is_simple {
+            self.now = now;
+            self.lease.tick(&self.config, now);
+        }
+        is_simple
     }
 
     /// Handles [`Event::Durable`] on a follower, where it produces no work. Returns `false`, and does
@@ -382,13 +399,20 @@ impl Raft {
         is_simple
     }
 
+    /// Handles [`Event::Durable`].
+    pub(crate) fn durable(&mut self, mark: WriteMark, ready: &mut Ready) {
+        let before = self.begin_step();
+        self.on_durable(mark, ready);
+        self.end_step(before, ready);
+    }
+
     /// Handles [`Event::Fetched`].
     pub(crate) fn fetched(&mut self, to: NodeId, first: LogIndex, runs: Runs, ready: &mut Ready) {
         self.handle_with(Event::Fetched { to, first, entries: Vec::new() }, runs, ready);
     }
 
     /// Handles an event whose entries are in `runs`.
-    fn handle_with(&mut self, event: Event, runs: Runs, ready: &mut Ready) {
+    fn handle_with(&mut self, event: Event, mut runs: Runs, ready: &mut Ready) {
         let before = self.begin_step();
         self.wake_for(&event, ready);
         match event {
@@ -397,7 +421,7 @@ impl Raft {
             Event::Reconfigure { change, only_if_ready } => {
                 self.on_reconfigure(&change, only_if_ready, ready);
             }
-            Event::Message { from, message } => self.on_message(from, message, runs, ready),
+            Event::Message { from, message } => self.on_message(from, &message, &mut runs, ready),
             Event::Durable(mark) => self.on_durable(mark, ready),
             Event::ReadIndex { id } => self.on_read_index(id, ready),
             Event::LeaseRead { id, now } => self.on_lease_read(id, now, ready),
@@ -431,7 +455,9 @@ impl Raft {
     /// Acts on the state that the step has produced, and reports the changes in `ready`.
     pub(super) fn end_step(&mut self, before: Before, ready: &mut Ready) {
         self.rejoin_if_readmitted(ready);
-        self.finish_reconfiguration(ready);
+        if self.role == Role::Leader {
+            self.finish_reconfiguration(ready);
+        }
         if self.log.configurations().version() != self.configured {
             self.update_peers(ready);
         }
@@ -470,31 +496,32 @@ impl Raft {
     }
 
     /// Filters a message by sender, voting status and term, and passes it to its handler.
-    fn on_message(&mut self, from: NodeId, message: Message, runs: Runs, ready: &mut Ready) {
+    #[inline]
+    fn on_message(&mut self, from: NodeId, message: &Message, runs: &mut Runs, ready: &mut Ready) {
         let own_vote = from == self.config.id && matches!(message, Message::VoteReply(_));
-        if !own_vote && self.peer(from).is_none() && !self.accepts_from_non_member(from, &message) {
+        if !own_vote && self.peer(from).is_none() && !self.accepts_from_non_member(from, message) {
             return; // its votes and acks must not count
         }
-        if !self.filter_by_voting_status(from, &message, ready) {
+        if !self.filter_by_voting_status(from, message, ready) {
             return;
         }
         let term = message.term();
         if term < self.term {
-            self.answer_outdated(from, &message, ready);
+            self.answer_outdated(from, message, ready);
             return;
         }
-        if self.ignores_for_lease(&message) {
+        if self.ignores_for_lease(message) {
             return;
         }
-        if term > self.term && !self.enter_term_of(from, &message, ready) {
+        if term > self.term && !self.enter_term_of(from, message, ready) {
             return;
         }
-        match message {
+        match *message {
             Message::PreVote(m) => self.on_pre_vote(from, m, ready),
             Message::PreVoteReply(m) => self.on_pre_vote_reply(from, m, ready),
             Message::Vote(m) => self.on_vote(from, m, ready),
             Message::VoteReply(m) => self.on_vote_reply(from, m, ready),
-            Message::Append(m) => self.on_append(from, &m, runs, ready),
+            Message::Append(ref m) => self.on_append(from, m, runs, ready),
             Message::AppendReply(m) => self.on_append_reply(from, m, ready),
             Message::Heartbeat(m) => self.on_heartbeat(from, m, ready),
             Message::HeartbeatReply(m) => self.on_heartbeat_reply(from, m, ready),

@@ -89,10 +89,11 @@ impl Replica {
     }
 
     /// Returns the entries to apply that start at `next`, up to `last`.
+    #[inline]
     pub(super) fn run_at(&self, next: LogIndex, last: LogIndex) -> Option<EntryRun> {
         let log = self.raft.log();
         if next >= log.first_in_memory() {
-            return log.runs(next, last).next();
+            return log.run_at(next, last);
         }
         let run = self.fetched.get(self.fetched.partition_point(|run| run.last() < next))?;
         run.slice(next, last).filter(|run| run.first() == next)

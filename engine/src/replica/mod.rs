@@ -288,12 +288,12 @@ impl Replica {
 
     /// Passes a peer's message to Raft.
     pub(crate) fn message(&mut self, from: NodeId, message: Message) {
-        self.receive(from, message.into());
+        self.receive(from, &mut message.into());
     }
 
     /// Like [`Replica::message`], with the entries of an append as runs.
     #[inline]
-    pub(crate) fn receive(&mut self, from: NodeId, envelope: Envelope) {
+    pub(crate) fn receive(&mut self, from: NodeId, envelope: &mut Envelope) {
         self.raft.receive(from, envelope, &mut self.ready);
         // Several appends in one turn need only one acknowledgement.
         if let [.., older, newer] = &self.ready.after_durable[..]

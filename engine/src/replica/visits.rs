@@ -37,6 +37,7 @@ impl Replica {
 
     /// Returns true if the replica only waits for a leader or its messages. A tick then needs a
     /// visit only if it produces output.
+    #[inline]
     pub(crate) fn is_passive(&self) -> bool {
         self.is_between_visits()
             && self.raft.role() != Role::Leader
@@ -44,6 +45,23 @@ impl Replica {
             && !self.is_busy()
             && !self.unpublished
             && self.machine.stopped().is_none()
+    }
+
+    /// Returns true for a leader that only replicates: nothing that a visit does depends on the time.
+    /// A tick then needs a visit only if it produces more than heartbeats.
+    #[inline]
+    pub(crate) fn is_steady_leader(&self) -> bool {
+        self.is_between_visits()
+            && self.raft.is_steady_leader()
+            && self.durable.is_none()
+            && self.hook.is_none()
+            && self.outage.is_none()
+            && !self.unpublished
+            && !self.has_other_requests()
+            && (self.incoming.is_empty() || self.may_collect())
+            && self.applied == self.raft.commit()
+            && self.has_state()
+            && !self.machine.has_findings()
     }
 
     /// Returns true for an active follower of a created shard whose election is due at `now`.

@@ -72,35 +72,47 @@ pub(crate) enum PeerEvent {
 #[derive(Debug)]
 pub(crate) struct Messages {
     pub(crate) connection: Rc<PeerConnection>,
-    pub(crate) items: std::vec::IntoIter<Item>,
-    /// The rest of a shared acknowledgement, which precedes `items`.
-    acknowledged: Range<u64>,
+    items: Vec<Item>,
+    handled: usize,
     /// The size of the frame's entries, including per-entry overhead.
     pub(crate) bytes: usize,
 }
 
 impl Messages {
-    /// Takes the next message, and its number if it is a numbered append. A shared acknowledgement
-    /// yields the replies that it stands for.
+    /// Passes the next message to `handle`, with its number if it is a numbered append. A shared
+    /// acknowledgement yields the replies that it stands for. Returns `false` if nothing is left.
     #[inline]
-    pub(crate) fn next(&mut self) -> Option<(ShardId, Envelope, Option<u64>)> {
-        loop {
-            if !self.acknowledged.is_empty()
-                && let Some((shard, expected)) =
-                    self.connection.outstanding.borrow_mut().expand(&mut self.acknowledged)
-            {
-                let message = Message::AppendReply(expected.reply());
-                return Some((shard, Envelope { message, runs: Runs::new() }, None));
+    pub(crate) fn handle_next(
+        &mut self,
+        handle: impl FnOnce(&Rc<PeerConnection>, ShardId, &mut Envelope, Option<u64>),
+    ) -> bool {
+        let mut reply;
+        let (shard, envelope, number) = loop {
+            match self.items.get_mut(self.handled) {
+                None => return false,
+                Some(Item::Message(shard, envelope, number)) => {
+                    self.handled += 1;
+                    break (*shard, envelope, *number);
+                }
+                Some(Item::Ack(numbers)) => {
+                    match self.connection.outstanding.borrow_mut().expand(numbers) {
+                        None => self.handled += 1,
+                        Some((shard, expected)) => {
+                            let message = Message::AppendReply(expected.reply());
+                            reply = Envelope { message, runs: Runs::new() };
+                            break (shard, &mut reply, None);
+                        }
+                    }
+                }
             }
-            match self.items.next()? {
-                Item::Message(shard, envelope, number) => return Some((shard, envelope, number)),
-                Item::Ack(numbers) => self.acknowledged = numbers,
-            }
-        }
+        };
+        handle(&self.connection, shard, envelope, number);
+        true
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.items.len() == 0 && self.acknowledged.is_empty()
+    /// Returns the number of items that are left.
+    pub(crate) fn len(&self) -> usize {
+        self.items.len() - self.handled
     }
 }
 
@@ -536,7 +548,7 @@ async fn queue(own: &Endpoint, connection: &Rc<PeerConnection>, items: Vec<Item>
     let cost = |item: &Item| if let Item::Message(_, it, _) = item { cost_of(&it.runs) } else { 0 };
     let (bytes, connection) = (items.iter().map(cost).sum(), connection.clone());
     poll_fn(|cx| own.inbound.poll_room(cx)).await;
-    let messages = Messages { connection, items: items.into_iter(), acknowledged: 0..0, bytes };
+    let messages = Messages { connection, items, handled: 0, bytes };
     own.inbound.put(PeerEvent::Messages(messages));
 }
 

@@ -21,6 +21,7 @@ use crate::env::Env;
 use crate::limits::MACHINE_ISSUES_MAX;
 use crate::placement::BalancerError;
 use crate::raft::{self, Message};
+use crate::replica::Replica;
 use crate::replica::durable::JobDone;
 use crate::transport::connection::{PeerConnection, PeerEvent};
 use crate::transport::view::MemberUpdate;
@@ -307,7 +308,8 @@ impl<E: Env> Core<E> {
         let Self { env, config, log, replicas, peers, publisher, counters, .. } = self;
         peers.check_liveness(now, config, replicas);
         self.leader_hints.exchange(now, config, peers, replicas, publisher);
-        replicas.tick(now, config.election_timeout, &peers.disconnected());
+        let send = |shard: &mut Replica| peers.send_messages(shard, counters);
+        replicas.tick((now, config.election_timeout), &peers.disconnected(), send);
         replicas.call_hooks(now, counters);
         self.hangs.check(gap - lateness, replicas);
         let is_drained = self.drain.is_requested();

@@ -330,14 +330,15 @@ impl<E: Env> Core<E> {
     /// wait for a visit. Returns their number, and queues the rest again.
     fn on_messages(&mut self, mut frame: Messages, count_max: usize, touched_max: usize) -> usize {
         let mut count = 1;
-        while let Some((shard, envelope, number)) = frame.next() {
-            self.on_message(&frame.connection, shard, envelope, number);
+        while frame.handle_next(|connection, shard, envelope, number| {
+            self.on_message(connection, shard, envelope, number)
+        }) {
             if count == count_max || self.replicas.touched().len() >= touched_max {
                 break;
             }
             count += 1;
         }
-        if !frame.is_empty() {
+        if frame.len() > 0 {
             self.events.put_back(frame);
         }
         count
@@ -349,12 +350,12 @@ impl<E: Env> Core<E> {
         &mut self,
         connection: &Rc<PeerConnection>,
         shard: ShardId,
-        envelope: Envelope,
+        envelope: &mut Envelope,
         number: Option<u64>,
     ) {
         let (from, message) = (connection.peer.node, &envelope.message);
         let Some(slot) = self.replicas.running(shard) else {
-            return self.on_stray_message(connection, shard, envelope.message);
+            return self.on_stray_message(connection, shard, message.clone());
         };
         if is_about_removal(message) {
             self.removals().on_message(slot, from, message);

@@ -66,7 +66,7 @@ impl Meter {
         let leads = replica.raft.role() == Role::Leader && replica.halted().is_none();
         let last = if leads { replica.applied() } else { LogIndex(u64::MAX) };
         let ended = replica.timings.iter().take_while(|timing| timing.last <= last).count();
-        for Timing { began_ns, count, .. } in replica.timings.drain(..ended) {
+        for &Timing { began_ns, count, .. } in &replica.timings[..ended] {
             self.timed -= 1;
             self.in_flight -= count;
             if leads {
@@ -74,6 +74,10 @@ impl Meter {
                 self.commit.record(now.saturating_sub(began), count);
                 tracer.record("commit", Some(replica.id), began, now);
             }
+        }
+        if ended > 0 {
+            replica.timings.copy_within(ended.., 0);
+            replica.timings.truncate(replica.timings.len() - ended);
         }
     }
 

@@ -188,6 +188,10 @@ pub(super) fn encode_head(
     let mut fields = &mut head[..];
     fields.put_u8(body::kind_of(message) as u8);
     fields.put_u32_le(shard.0);
+    if let Message::Heartbeat(m) = message {
+        [m.term.0, m.commit.0, m.round].into_iter().for_each(|number| fields.put_u64_le(number));
+        return out.extend_from_slice(&head[..MESSAGE_HEAD_BYTES + 24]);
+    }
     let Message::Append(append) = message else {
         out.extend_from_slice(&head[..MESSAGE_HEAD_BYTES]);
         return body::encode_fixed(BUNDLES_SINCE, message, out);
