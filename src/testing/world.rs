@@ -11,8 +11,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use coracle_engine::core::{
-    Core, CoreConfig, CoreMetrics, Detection, MachineIssue, Mailbox, MemberView, RemoteCore,
-    TierConfig,
+    Core, CoreConfig, CoreMetrics, CreatedShards, Detection, FixedMachines, MachineIssue, Mailbox,
+    MemberView, RemoteCore, TierConfig,
 };
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid};
 use coracle_engine::layers::LayerMap;
@@ -262,7 +262,8 @@ impl World {
         let (report, opened) = oneshot::channel();
         tasks.spawner().spawn(async move {
             let factory = |shard| Ok(machines(shard));
-            match Core::open_checked(env, disk, config, &factory, &layers).await {
+            let (fixed, created) = (FixedMachines::InMemory(&factory), CreatedShards::default());
+            match Core::open_with(env, disk, config, fixed, Some(&layers), created).await {
                 Ok((core, layers)) => {
                     drop(report.send(Ok(layers.record)));
                     core.run().await;

@@ -4,6 +4,7 @@
 
 mod errors;
 pub(crate) mod limits;
+mod open;
 
 use crate::raft::{BootstrapProbe, BootstrapProbeReply, Raft, Ready, VotingStatus};
 use crate::transport::members::MemberTable;

@@ -72,9 +72,10 @@ pub use crate::transport::view::{MemberStatus, MemberUpdate};
 pub use config::{CoreConfig, OpenError};
 pub use event_loop::Core;
 pub use inspect::observe::{CoreView, Observer, Queues, ShardView};
+pub use lifecycle::blueprint::Blueprint;
 #[doc(hidden)]
 pub use lifecycle::created_layers::{LayerHost, NewReplica};
-pub use lifecycle::kinds::{Blueprint, CreatedShards, Kinds};
+pub use lifecycle::kinds::{CreatedShards, Kinds};
 pub use lifecycle::machines::{CheckedOpenError, CoreLayers, FixedMachines, TryMachine};
 
 pub use crate::log::{LogRecord, ReplayError, decode_record, decode_records};

@@ -32,7 +32,7 @@ pub trait MachineFiles: Send + Sync + 'static {
     fn mark_damaged(&self, shard: ShardId);
 }
 
-/// The durable state machines of a core. See [`Core::open_durable`](crate::core::Core::open_durable).
+/// The durable state machines of a core. See [`Core::open_with`](crate::core::Core::open_with).
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct DurableShards {

@@ -393,22 +393,17 @@ impl Cluster {
             let created_shards = self.created_shards.clone();
             self.world.spawn(process, async move {
                 let (own_env, own_config) = (env.clone(), config.clone());
-                let make = |shard| Ok(machines(id, shard));
-                let opened = match (&durable, created_shards.describe(&config)) {
-                    (None, None) => Core::open(own_env, disk, own_config, &|it| machines(id, it))
-                        .await
-                        .map_err(|error| refusal(&error)),
-                    (_, created) => {
-                        let fixed = durable.as_ref().map(FixedMachines::Durable);
-                        let fixed = fixed.unwrap_or(FixedMachines::InMemory(&make));
-                        let created = created.unwrap_or_default();
-                        let opened =
-                            Core::open_with(own_env, disk, own_config, fixed, None, created);
-                        opened.await.map(|(core, _)| core).map_err(|error| durable_refusal(&error))
-                    }
+                let opaque = |shard| machines(id, shard);
+                let make = |shard| Ok(opaque(shard));
+                let created = created_shards.describe(&config);
+                let fixed = match (&durable, &created) {
+                    (Some(durable), _) => FixedMachines::Durable(durable),
+                    (None, Some(_)) => FixedMachines::InMemory(&make),
+                    (None, None) => FixedMachines::Opaque(&opaque),
                 };
-                match opened {
-                    Ok(mut opened) => {
+                let created = created.unwrap_or_default();
+                match Core::open_with(own_env, disk, own_config, fixed, None, created).await {
+                    Ok((mut opened, _)) => {
                         let observer =
                             created_shards.on_open((&mut opened, &config, &env), checks.observer());
                         opened.observe(observer);
@@ -424,8 +419,8 @@ impl Cluster {
                         opened.run().await;
                         report.ended.set(report.ended.get() + 1);
                     }
-                    Err(refusal) => {
-                        report.refused.borrow_mut().get_or_insert(refusal);
+                    Err(error) => {
+                        report.refused.borrow_mut().get_or_insert(refusal(&error));
                     }
                 }
             });
@@ -711,16 +706,16 @@ async fn vary_limit(env: SimEnv, world: World, limit: MemoryLimit) {
 }
 
 /// Only an injected failure may keep an undamaged node's state machines from starting.
-fn durable_refusal(error: &CheckedOpenError) -> Refusal {
+fn refusal(error: &CheckedOpenError) -> Refusal {
     let text = error.to_string();
     match error {
         _ if text.contains(INJECTED) => Refusal { text, damage: false },
-        CheckedOpenError::Open(error) => refusal(error),
+        CheckedOpenError::Open(error) => core_refusal(error),
         _ => Refusal { text, damage: true },
     }
 }
 
-fn refusal(error: &OpenError) -> Refusal {
+fn core_refusal(error: &OpenError) -> Refusal {
     let damage = match error {
         OpenError::Wal { source, .. } => !matches!(
             source,

@@ -1,7 +1,6 @@
 //! Opens a [`Core`], and configures it before it runs.
 
 use coracle_wal::Recovery;
-use futures_util::future::join_all;
 
 use crate::balancer::{self, Balancer};
 use crate::client::command_queue::HealthReporter;
@@ -26,14 +25,11 @@ use crate::core::leadership::hang_detector::HangDetector;
 use crate::core::leadership::hints::LeaderHints;
 use crate::core::leadership::stall_detector::StallDetector;
 use crate::core::lifecycle::created::LifecycleState;
-use crate::core::lifecycle::durable_start::DurableWorkers;
 use crate::core::lifecycle::kinds::CreatedShards;
-use crate::core::lifecycle::machines::{
-    self, CheckedOpenError, CoreLayers, FixedMachines, Machines, TryMachine,
-};
+use crate::core::lifecycle::machines::{CheckedOpenError, CoreLayers, FixedMachines, Machines};
 use crate::core::lifecycle::open;
 use crate::core::lifecycle::removals::RemovalState;
-use crate::core::lifecycle::start::start_replicas;
+use crate::core::lifecycle::start::Startup;
 use crate::core::memory_guard::MemoryGuard;
 use crate::core::receipts::Receipts;
 use crate::core::replicas::ReplicaSet;
@@ -41,11 +37,9 @@ use crate::core::storage::log::CoreLog;
 use crate::core::storage::old_entries::OldEntries;
 use crate::core::storage::snapshots::Snapshots;
 use crate::core::wake_gate::WakeGate;
-use crate::durable::{DurableShards, Worker};
 use crate::env::Env;
 use crate::log::fetcher::LogFetcher;
 use crate::log::{self, Storage};
-use crate::machine::host::Machine;
 use crate::machine::layers::LayerMap;
 use crate::placement::Directives;
 use crate::raft::{self};
@@ -56,59 +50,12 @@ use crate::{CoreId, MemoryLimit, ShardId, StateMachine};
 use super::Core;
 
 impl<E: Env> Core<E> {
-    /// Recovers the log in `disk`, starts the replicas that this core hosts, and begins listening
-    /// for and dialing peers. The replicas make no progress until [`Core::run`] is called.
+    /// Recovers the log in `disk`, starts the replicas of this core's `fixed` and `created` shards,
+    /// and begins listening for and dialing peers. The replicas make no progress until
+    /// [`Core::run`] is called.
     ///
-    /// # Errors
-    /// Returns [`OpenError`] if the log or the port is unusable. Nothing is changed in that case.
-    pub async fn open(
-        env: E,
-        disk: E::Disk,
-        config: CoreConfig,
-        machines: &dyn Fn(ShardId) -> Box<dyn StateMachine>,
-    ) -> Result<Self, OpenError> {
-        let machines = |shard| Ok::<_, OpenError>(Machine::new(machines(shard)));
-        let mut core =
-            Self::recover(env, disk, config, &machines, None, Default::default()).await?;
-        core.finish_open().await;
-        Ok(core)
-    }
-
-    /// Opens a core like [`Core::open`], with a factory that can fail, and checks the layers of the
-    /// state machines against the `recorded` ones. The core reports the layers to clients, and
-    /// fails proposals that a layer drops.
-    ///
-    /// # Errors
-    /// [`CheckedOpenError`].
-    pub async fn open_checked(
-        env: E,
-        disk: E::Disk,
-        config: CoreConfig,
-        factory: &TryMachine<'_>,
-        recorded: &LayerMap,
-    ) -> Result<(Self, CoreLayers), CheckedOpenError> {
-        let (fixed, created) = (FixedMachines::InMemory(factory), CreatedShards::default());
-        Self::open_with(env, disk, config, fixed, Some(recorded), created).await
-    }
-
-    /// Opens a core like [`Core::open_checked`], with state machines that keep their state on disk.
-    /// Without `recorded`, the layers are not checked.
-    ///
-    /// # Errors
-    /// [`CheckedOpenError`].
-    pub async fn open_durable(
-        env: E,
-        disk: E::Disk,
-        config: CoreConfig,
-        shards: &DurableShards,
-        recorded: Option<&LayerMap>,
-    ) -> Result<(Self, CoreLayers), CheckedOpenError> {
-        let (fixed, created) = (FixedMachines::Durable(shards), CreatedShards::default());
-        Self::open_with(env, disk, config, fixed, recorded, created).await
-    }
-
-    /// Opens a core like [`Core::open_checked`] or [`Core::open_durable`], which also runs the
-    /// shards that are `created` at run time.
+    /// The layers of the state machines are checked against the `recorded` ones, if those are
+    /// given. The core reports the layers to clients, and fails proposals that a layer drops.
     ///
     /// # Errors
     /// [`CheckedOpenError`]. A created shard whose state machine cannot be made causes no error:
@@ -121,39 +68,15 @@ impl<E: Env> Core<E> {
         recorded: Option<&LayerMap>,
         created: CreatedShards,
     ) -> Result<(Self, CoreLayers), CheckedOpenError> {
-        let workers = fixed.workers(&config);
-        let make = |shard| match fixed {
-            FixedMachines::InMemory(factory) => machines::make(factory, shard),
-            FixedMachines::Durable(_) => Ok(workers[&shard].machine().clone()),
+        let nothing = LayerMap::default();
+        let (is_checked, recorded) = (recorded.is_some(), recorded.unwrap_or(&nothing));
+        let mut machines = Machines::open(&config, fixed, recorded).await?;
+        let mut core = Self::recover(env, disk, config, &mut machines, created).await?;
+        let checked = match is_checked {
+            true => core.check_layers(&machines).await,
+            false => Ok(LayerMap::default()),
         };
-        let machines = Machines::new(&config, &make, recorded.unwrap_or(&LayerMap::default()))?;
-        let opened = join_all(workers.values().map(Worker::open)).await;
-        for (&shard, result) in workers.keys().zip(opened) {
-            result.map_err(|reason| CheckedOpenError::Factory { shard, reason })?;
-        }
-        let (take, layers) = (|shard| machines.take(shard), Some(&machines.current));
-        let shards = (workers.clone(), created);
-        let mut core = Self::recover(env, disk, config, &take, layers, shards).await?;
-        let checks = async {
-            if recorded.is_none() {
-                return Ok(LayerMap::default());
-            }
-            let (store, refused) = (&core.snapshots.store, &core.replicas.failed.refused);
-            machines.check_data(&core.env, &core.log.storage, store, refused).await?;
-            // The peer port is open by now, so of two nodes that start together at least one sees
-            // the other.
-            machines.check_members(&core.env, &core.config, &core.manager).await?;
-            let (created, data) = (&mut core.lifecycle.shards, (&core.log.storage, store));
-            let created = created.check_data((&core.env, &core.config), data, refused).await?;
-            // A start could complete an upgrade, and lock out the program that can read the data.
-            match core.replicas.iter().find_map(|it| Some((it.id, it.machine().suspended()?))) {
-                Some((shard, reason)) if core.cluster.defers_handshakes() => {
-                    Err(CheckedOpenError::Unreadable { shard, reason: reason.to_string() })
-                }
-                _ => Ok(created),
-            }
-        };
-        let created = match checks.await {
+        let created = match checked {
             Ok(created) => created,
             Err(error) => {
                 core.close().await;
@@ -161,21 +84,18 @@ impl<E: Env> Core<E> {
             }
         };
         core.finish_open().await;
-        let nothing = LayerMap::default();
-        let recorded = recorded.unwrap_or(&nothing);
         let layers = machines.into_layers(&core.config, recorded, &core.replicas.failed.refused);
         Ok((core, CoreLayers { created, ..layers }))
     }
 
     /// Restores the snapshots and starts the replicas, without applying any entries.
-    async fn recover<F: From<OpenError>>(
+    async fn recover(
         env: E,
         disk: E::Disk,
         config: CoreConfig,
-        machines: &dyn Fn(ShardId) -> Result<Machine, F>,
-        layers: Option<&LayerMap>,
-        (mut workers, mut created): (DurableWorkers, CreatedShards),
-    ) -> Result<Self, F> {
+        fixed: &mut Machines<'_>,
+        mut created: CreatedShards,
+    ) -> Result<Self, CheckedOpenError> {
         // Take the mailbox first, so that senders get an answer even if the core fails to start.
         let mailbox = MailboxReceiver(config.mailboxes[usize::from(config.core.0)].clone());
 
@@ -184,36 +104,26 @@ impl<E: Env> Core<E> {
         let mut replay = log::Recovery::new(memory_bytes);
         let (wal, driver, recovery) = open::wal(&env, disk, &config, &store, &mut replay).await?;
         let disk_share = open::share_disk(&env, &config, &wal, &store).await;
-        let shards = (&config, &mut created);
-        let (restored, mut found) =
-            open::restore_machines(&env, shards, &store, replay, machines, &mut workers).await?;
+        let mut startup =
+            Startup { env: &env, config: &config, store: &store, fixed, created: &mut created };
+        let mut candidates = startup.restore(&mut replay).await?;
+        let mut found = startup.reconcile(&mut candidates, replay).await?;
         let (core, address) = (config.core, config.peer_listen.clone());
         let listener = env.listen(&address).await;
         let listener = listener.map_err(|source| OpenError::Listen { core, address, source })?;
         // The driver's result can be dropped: the log records a failure, and every turn checks for
         // one.
         env.spawn_first(async move { drop(driver.run().await) });
-        let shards = (&config, &created);
-        let machines = |shard: ShardId| match workers.get(&shard) {
-            _ if shard.is_fixed() => machines(shard),
-            Some(worker) => Ok(worker.machine().clone()),
-            None => Ok(created.make_again(&config, shard)?),
-        };
-        let mut started =
-            start_replicas(&env, shards, &store, &recovery, restored, &mut found, &machines)
-                .await?;
+        let damaged = open::end_of_damage(&recovery);
+        let mut started = startup.start(candidates, &mut found, damaged).await?;
 
         let (events, commands, manager) = open::queues(&config);
         let (cluster, handle) = (commands.cluster.clone(), CoreHandle::new(commands.clone()));
         store.limit(disk_share.quota());
         let unreadable = std::mem::take(&mut started.unreadable);
         let snapshots = Snapshots::new(&env, &config.tiers, store, unreadable, &events, &manager);
-        for replica in &mut started.replicas {
-            if let Some(worker) = workers.get(&replica.id) {
-                replica.make_durable(worker.clone(), worker.progress().index);
-            }
-        }
-        workers.keys().for_each(|shard| snapshots.service.serve_export(*shard, None));
+        started.durable.iter().for_each(|shard| snapshots.service.serve_export(*shard, None));
+        let layers = fixed.layers();
         let clients = ClientService::new(handle, config.cores, config.election_timeout, layers);
         manager.start(&env, listener, Some(snapshots.service.clone()), clients);
         if let Some(address) = config.join.clone().filter(|_| core == CoreId(0)) {
@@ -266,6 +176,26 @@ impl<E: Env> Core<E> {
             snapshots,
             recovery,
         })
+    }
+
+    /// Compares the layers that have no record with the stored data and with the other members.
+    /// Returns the layers to record for the created shards.
+    async fn check_layers(&mut self, fixed: &Machines<'_>) -> Result<LayerMap, CheckedOpenError> {
+        let (env, config, storage) = (&self.env, &self.config, &self.log.storage);
+        let (store, refused) = (&self.snapshots.store, &self.replicas.failed.refused);
+        fixed.check_data(env, storage, store, refused).await?;
+        // The peer port is open by now, so of two nodes that start together at least one sees the
+        // other.
+        fixed.check_members(env, config, &self.manager).await?;
+        let CreatedShards { layers, directory, .. } = &mut self.lifecycle.shards;
+        let created = layers.check_data(env, config, directory, storage, store, refused).await?;
+        // A start could complete an upgrade, and lock out the program that can read the data.
+        match self.replicas.iter().find_map(|it| Some((it.id, it.machine().suspended()?))) {
+            Some((shard, reason)) if self.cluster.defers_handshakes() => {
+                Err(CheckedOpenError::Unreadable { shard, reason: reason.to_string() })
+            }
+            _ => Ok(created),
+        }
     }
 
     /// Applies the entries that are known to be committed.

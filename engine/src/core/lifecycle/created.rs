@@ -14,7 +14,7 @@
 //! | the state machine cannot be made, or has other layers than the shard | the replica counts as failed until the next start |
 //!
 //! A halted replica is dropped once no task refers to it. The log then forgets its records. A
-//! restart may still find some of them, and discards them again (`created_start.rs`).
+//! restart may still find some of them, and discards them again (`start.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -28,9 +28,10 @@ use crate::core::cluster::peers::Peers;
 use crate::core::config::CoreConfig;
 use crate::core::event_queue::{Event, EventQueue};
 use crate::core::inspect::metrics::Meter;
+use crate::core::lifecycle::blueprint::Made;
+use crate::core::lifecycle::builder::{ReplicaBuilder, ShardData, Start};
 use crate::core::lifecycle::created_layers::NewReplica;
-use crate::core::lifecycle::kinds::{CreatedShards, Made, NO_KINDS, not_made};
-use crate::core::lifecycle::start::{incarnation, raft_config};
+use crate::core::lifecycle::kinds::{CreatedShards, NO_KINDS, not_made};
 use crate::core::memory_guard::MemoryGuard;
 use crate::core::replicas::ReplicaSet;
 use crate::core::storage::log::CoreLog;
@@ -39,18 +40,8 @@ use crate::directory::Update;
 use crate::durable::Worker;
 use crate::env::Env;
 use crate::limits::{CREATED_SHARDS_MAX, DELETIONS_MAX, Limits};
-use crate::raft::{HardState, Message, Raft, RaftLog, StartError, VotingStatus};
-use crate::replica::Replica;
+use crate::raft::Message;
 use crate::{CoreId, LogIndex, NodeId, ShardId};
-
-/// Why a replica starts.
-#[derive(Clone, Copy)]
-enum Start {
-    /// It is an initial voter of a new shard.
-    Found { campaigns: bool },
-    /// A leader has contacted it.
-    Join,
-}
 
 /// The replicas of a core that are starting or ending.
 pub(crate) struct LifecycleState {
@@ -221,7 +212,7 @@ impl<E: Env> Lifecycle<'_, E> {
         made: &Made,
         start: Start,
     ) -> Option<impl Future<Output = Result<(), String>> + use<E>> {
-        let host = self.state.shards.layer_host.clone()?;
+        let host = self.state.shards.layers.host.clone()?;
         let definition = self.state.shards.directory.get(shard)?.clone();
         let contact = self.state.waiting.get(&shard).filter(|_| matches!(start, Start::Join));
         let (layers, leader) = (made.machine.layers().to_vec(), contact.map(|(from, _)| *from));
@@ -252,18 +243,18 @@ impl<E: Env> Lifecycle<'_, E> {
         self.replicas.failed.insert(shard, Default::default(), reason);
     }
 
-    fn add(&mut self, shard: ShardId, Made { machine, worker }: Made, start: Start) {
-        let mut raft = match self.new_raft(shard, start) {
-            Ok(raft) => raft,
+    fn add(&mut self, shard: ShardId, made: Made, start: Start) {
+        let (scratch, limits) = (self.replicas.scratch(), self.state.limits.clone());
+        let (env, config, created) = (self.env, self.config, &self.state.shards);
+        let builder = ReplicaBuilder { env, config, created, scratch, limits };
+        let mut replica = match builder.build(shard, made, ShardData::New(start), None) {
+            Ok(replica) => replica,
             Err(error) => return self.fail(shard, &error.to_string()),
         };
         if self.declines {
-            raft.decline();
+            replica.raft.decline();
         }
-        let (scratch, limits) = (self.replicas.scratch(), self.state.limits.clone());
-        let mut replica = Replica::new(shard, raft, machine, LogIndex(0), scratch, limits);
-        if let Some(worker) = worker {
-            replica.make_durable(worker, LogIndex(0));
+        if replica.durable.is_some() {
             self.snapshots.service.serve_export(shard, None);
         }
         let slot = self.replicas.insert(replica);
@@ -277,26 +268,6 @@ impl<E: Env> Lifecycle<'_, E> {
         if replica.raft.is_freed() {
             self.state.ending.insert(shard); // it has ignored the message
         }
-    }
-
-    fn new_raft(&self, shard: ShardId, start: Start) -> Result<Raft, StartError> {
-        let voters = match (shard, start) {
-            (ShardId::CATALOG, Start::Found { .. }) => vec![self.config.node],
-            _ => self.state.shards.definition(shard).map(|it| it.voters()).unwrap_or_default(),
-        };
-        let mut config = raft_config(self.config, shard, voters, self.env);
-        let mut hard_state = HardState::default();
-        if let Start::Join = start {
-            // This node may have had a replica before, whose votes are forgotten.
-            config.damaged = Some(incarnation(self.env));
-            hard_state = hard_state.with_voting_status(VotingStatus::FREED);
-        }
-        let mut raft = Raft::new(config, hard_state, RaftLog::empty(), self.env.now())?;
-        match start {
-            Start::Found { campaigns } => raft.found(campaigns),
-            Start::Join => raft.finish_freeing(),
-        }
-        Ok(raft)
     }
 
     fn halt(&mut self, shard: ShardId, reason: &str) {

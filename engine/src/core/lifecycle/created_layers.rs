@@ -13,9 +13,9 @@ use std::sync::Arc;
 use futures_util::future::LocalBoxFuture;
 
 use crate::core::config::{CoreConfig, OpenError};
-use crate::core::lifecycle::kinds::{CreatedShards, Made};
+use crate::core::lifecycle::blueprint::Made;
 use crate::core::lifecycle::machines::{self, Verdict};
-use crate::directory::Definition;
+use crate::directory::{Definition, Directory};
 use crate::env::Env;
 use crate::log::Storage;
 use crate::machine::layers::detect::Mismatch;
@@ -64,22 +64,19 @@ impl NewReplica {
     }
 }
 
-/// The state of the check while a core starts.
+/// The state of the check. Only the host is needed after the core has started.
 #[derive(Default)]
-pub(crate) struct StartCheck {
+pub(crate) struct LayerCheck {
+    /// `None` if layers are not checked.
+    pub(crate) host: Option<Rc<dyn LayerHost>>,
     records: Vec<Arc<LayerMap>>,
     current: LayerMap,
     unrecorded: BTreeMap<ShardId, Vec<Layer>>,
 }
 
-impl CreatedShards {
-    /// Turns on the check of layers. A shard is compared with the first of `records` that has it.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn check_layers_with(mut self, host: impl LayerHost, records: Vec<Arc<LayerMap>>) -> Self {
-        self.layer_host = Some(Rc::new(host));
-        self.check.records = records;
-        self
+impl LayerCheck {
+    pub(crate) fn new(host: impl LayerHost, records: Vec<Arc<LayerMap>>) -> Self {
+        Self { host: Some(Rc::new(host)), records, ..Self::default() }
     }
 
     /// Compares a state machine that is not open yet with its record, or else with its files. Must
@@ -87,38 +84,45 @@ impl CreatedShards {
     pub(crate) async fn check_machine(
         &mut self,
         config: &CoreConfig,
-        (shard, made): (ShardId, &Made),
+        directory: &Directory,
+        shard: ShardId,
+        made: &Made,
         has_files: bool,
     ) -> Result<(), OpenError> {
-        let Some(host) = self.layer_host.as_ref().filter(|_| shard != ShardId::CATALOG) else {
+        let Some(host) = self.host.as_ref().filter(|_| shard != ShardId::CATALOG) else {
             return Ok(());
         };
         let layers = made.machine.layers();
-        self.check.current.push(shard.0..=shard.0, layers);
-        let evidence = match self.check.records.iter().find_map(|record| record.get(shard)) {
+        self.current.push(shard.0..=shard.0, layers);
+        let evidence = match self.records.iter().find_map(|record| record.get(shard)) {
             Some(old) if stack::can_replace(old, layers) => None,
             Some(old) => Some(format!("its data was written with {}", stack::describe(old))),
             None => {
-                self.check.unrecorded.insert(shard, layers.to_vec());
+                self.unrecorded.insert(shard, layers.to_vec());
                 evidence_in_files(made, has_files, host.has_log(shard)).await
             }
         };
-        evidence.map_or(Ok(()), |evidence| Err(self.refusal(config, shard, layers, &evidence)))
+        evidence
+            .map_or(Ok(()), |evidence| Err(refusal(config, directory, shard, layers, &evidence)))
     }
 
     /// Compares the shards that have no record with their snapshots and entries. Returns the layers
     /// to record, which leave out the `refused` shards.
     pub(crate) async fn check_data<E: Env>(
         &mut self,
-        (env, config): (&E, &CoreConfig),
-        (storage, store): (&Storage<E::Disk>, &SnapshotStore<E::Disk>),
+        env: &E,
+        config: &CoreConfig,
+        directory: &Directory,
+        storage: &Storage<E::Disk>,
+        store: &SnapshotStore<E::Disk>,
         refused: &BTreeSet<ShardId>,
     ) -> Result<LayerMap, OpenError> {
-        let StartCheck { current, unrecorded, .. } = std::mem::take(&mut self.check);
+        let done = Self { host: self.host.clone(), ..Self::default() };
+        let Self { current, unrecorded, .. } = std::mem::replace(self, done);
         let verdicts = machines::judge(env, storage, store, &unrecorded, refused).await;
         // A small shard may hold nothing but a client's malformed payloads. Shards with the same
         // kind and parameters have the same layers, so they can outvote it.
-        let group = |shard| self.definition(shard).map(|it| (&it.kind[..], &it.parameters[..]));
+        let group = |shard| directory.get(shard).map(|it| (&it.kind[..], &it.parameters[..]));
         let mut votes = BTreeMap::<_, i32>::new();
         for (shard, verdict) in &verdicts {
             *votes.entry(group(*shard)).or_default() +=
@@ -129,7 +133,7 @@ impl CreatedShards {
                 Verdict::Fits => {}
                 Verdict::Doubtful(_) if votes[&group(shard)] > 0 => {}
                 Verdict::Doubtful(evidence) | Verdict::Differs(evidence) => {
-                    return Err(self.refusal(config, shard, &unrecorded[&shard], &evidence));
+                    return Err(refusal(config, directory, shard, &unrecorded[&shard], &evidence));
                 }
             }
         }
@@ -139,18 +143,18 @@ impl CreatedShards {
         }
         Ok(record)
     }
+}
 
-    fn refusal(
-        &self,
-        config: &CoreConfig,
-        shard: ShardId,
-        layers: &[Layer],
-        evidence: &str,
-    ) -> OpenError {
-        let kind = self.definition(shard).map_or("", |it| &it.kind);
-        let source = StartError::Config(changed_kind(kind, layers, evidence));
-        OpenError::Replica { core: config.core, shard, source }
-    }
+fn refusal(
+    config: &CoreConfig,
+    directory: &Directory,
+    shard: ShardId,
+    layers: &[Layer],
+    evidence: &str,
+) -> OpenError {
+    let kind = directory.get(shard).map_or("", |it| &it.kind);
+    let source = StartError::Config(changed_kind(kind, layers, evidence));
+    OpenError::Replica { core: config.core, shard, source }
 }
 
 /// Describes how the files of a shard contradict the layers of its state machine, if they do.

@@ -6,33 +6,17 @@ use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 
-use crate::core::config::{CoreConfig, OpenError};
-use crate::core::lifecycle::created_layers::{LayerHost, StartCheck};
+use crate::core::config::CoreConfig;
+use crate::core::lifecycle::blueprint::{Blueprint, Made};
+use crate::core::lifecycle::created_layers::{LayerCheck, LayerHost};
 use crate::directory::{Definition, Directory, Update};
-use crate::durable::{DurableShards, ReadQueue, Worker};
-use crate::machine::host::{Machine, contain_panic};
-use crate::machine::layers::stack;
-use crate::raft::StartError;
-use crate::{CoreId, ShardId, StateMachine};
+use crate::durable::ReadQueue;
+use crate::machine::layers::LayerMap;
+use crate::{CoreId, ShardId};
 
 /// The reason why a program without kinds runs no replica of a created shard.
 pub(crate) const NO_KINDS: &str =
     "its shard was created at run time, but this program registers no kinds of shards";
-
-/// The state machine of a replica.
-#[non_exhaustive]
-pub enum Blueprint {
-    /// An empty state machine in memory.
-    InMemory(Box<dyn StateMachine>),
-    /// The description of a state machine on disk, whose files no other shard shares.
-    Durable(DurableShards),
-}
-
-impl std::fmt::Debug for Blueprint {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Blueprint").finish_non_exhaustive()
-    }
-}
 
 /// The kinds of state machines that a core can run, including that of the catalog.
 pub trait Kinds: 'static {
@@ -58,9 +42,7 @@ pub struct CreatedShards {
     pub(crate) directory: Directory,
     /// The shards that have no replica here, but may have files.
     pub(crate) leftovers: BTreeSet<ShardId>,
-    /// `None` if layers are not checked.
-    pub(crate) layer_host: Option<Rc<dyn LayerHost>>,
-    pub(crate) check: StartCheck,
+    pub(crate) layers: LayerCheck,
     catalog: Arc<Definition>,
     /// Limits the reads of all durable state machines together.
     reads: Arc<ReadQueue>,
@@ -72,13 +54,6 @@ impl std::fmt::Debug for CreatedShards {
     }
 }
 
-/// A [`Blueprint`] in the form that a replica uses.
-pub(crate) struct Made {
-    pub(crate) machine: Machine,
-    /// The worker of a durable state machine, which is not open yet.
-    pub(crate) worker: Option<Rc<Worker>>,
-}
-
 impl CreatedShards {
     /// Describes the shards of the core with this `config`. `stored` is the node's directory.
     #[must_use]
@@ -86,6 +61,14 @@ impl CreatedShards {
         let mut created = Self { kinds: Some(Rc::new(kinds)), ..Self::default() };
         created.apply(config, &stored.to_update());
         created
+    }
+
+    /// Turns on the check of layers. A shard is compared with the first of `records` that has it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn check_layers_with(mut self, host: impl LayerHost, records: Vec<Arc<LayerMap>>) -> Self {
+        self.layers = LayerCheck::new(host, records);
+        self
     }
 
     /// Applies the part of `update` that concerns this core, and returns its new shards.
@@ -117,31 +100,14 @@ impl CreatedShards {
             "this node's copy of the catalog does not have its shard, so that copy was damaged or \
              lost; restart the node after it has reached the catalog",
         )?;
-        let (made, layers) = stack::observe(|| contain_panic(|| kinds.make(shard, definition)));
-        match made.unwrap_or_else(|text| Err(format!("the factory panicked: {text}"))) {
-            Ok(Blueprint::InMemory(machine)) => {
-                Ok(Made { machine: Machine::with_layers(machine, layers), worker: None })
-            }
-            Ok(Blueprint::Durable(mut host)) => {
+        let factory = || {
+            let mut blueprint = kinds.make(shard, definition)?;
+            if let Blueprint::Durable(host) = &mut blueprint {
                 host.reads = self.reads.clone();
-                let worker = Worker::new(&Rc::new(host), shard, config.wal.log_id);
-                Ok(Made { machine: worker.machine().clone(), worker: Some(worker) })
             }
-            Err(reason) => Err(not_made(&reason)),
-        }
-    }
-
-    /// Replaces a state machine in memory whose snapshot could not be restored at startup.
-    pub(crate) fn make_again(
-        &self,
-        config: &CoreConfig,
-        shard: ShardId,
-    ) -> Result<Machine, OpenError> {
-        self.make(config, shard).map(|made| made.machine).map_err(|reason| OpenError::Replica {
-            core: config.core,
-            shard,
-            source: StartError::Config(reason),
-        })
+            Ok(blueprint)
+        };
+        Made::new(config, shard, factory).map_err(|cause| not_made(&cause))
     }
 }
 

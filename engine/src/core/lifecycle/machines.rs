@@ -1,13 +1,11 @@
-//! Creates a core's state machines at startup, and checks that their layers match the stored data.
+//! Makes the state machines of fixed shards, and checks that their layers match the stored data.
 //!
 //! | a shard that | is compared with |
 //! |---|---|
 //! | has recorded layers | the record, before the log is opened |
 //! | has none (new, or from an earlier version) | its snapshot or first entries, then the members that respond |
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
 
 use coracle_wal::Disk;
 use coracle_wal::limits::READS_IN_FLIGHT_MAX;
@@ -16,13 +14,13 @@ use thiserror::Error;
 
 use crate::client::remote::ask_for_layers;
 use crate::core::config::{CoreConfig, OpenError};
-use crate::core::lifecycle::durable_start::DurableWorkers;
+use crate::core::lifecycle::blueprint::{Blueprint, Made};
+use crate::durable::DurableShards;
 use crate::durable::history::is_reserved;
-use crate::durable::{DurableShards, Worker};
 use crate::env::Env;
 use crate::limits::{LAYER_SAMPLE_BYTES, LAYER_SAMPLE_CHUNKS, LAYER_SAMPLE_ENTRIES};
 use crate::log::{Storage, run_of};
-use crate::machine::host::{Machine, contain_panic};
+use crate::machine::host::Machine;
 use crate::machine::layers::detect::{self, Mismatch, Sample};
 use crate::machine::layers::{Layer, LayerMap, stack};
 use crate::machine::versions::InEffect;
@@ -42,15 +40,26 @@ pub enum FixedMachines<'a> {
     InMemory(&'a TryMachine<'a>),
     /// They keep their state on disk.
     Durable(&'a DurableShards),
+    /// They are in memory, and the core knows nothing of their layers. The factory is called after
+    /// the log is opened, and its panics are not caught.
+    #[doc(hidden)]
+    Opaque(&'a dyn Fn(ShardId) -> Box<dyn StateMachine>),
 }
 
 impl FixedMachines<'_> {
-    /// Creates the workers of a core's durable state machines, which are not open yet.
-    pub(crate) fn workers(self, config: &CoreConfig) -> DurableWorkers {
-        let Self::Durable(shards) = self else { return DurableWorkers::new() };
-        let host = Rc::new(shards.clone());
-        let worker = |shard| (shard, Worker::new(&host, shard, config.wal.log_id));
-        config.hosted_shards().map(worker).collect()
+    fn make(self, config: &CoreConfig, shard: ShardId) -> Result<Made, CheckedOpenError> {
+        let made = match self {
+            Self::InMemory(factory) => {
+                Made::new(config, shard, || factory(shard).map(Blueprint::InMemory))
+            }
+            Self::Durable(host) => {
+                Made::new(config, shard, || Ok(Blueprint::Durable(host.clone())))
+            }
+            Self::Opaque(factory) => {
+                Ok(Made { machine: Machine::new(factory(shard)), worker: None })
+            }
+        };
+        made.map_err(|reason| CheckedOpenError::Factory { shard, reason })
     }
 }
 
@@ -60,15 +69,12 @@ impl std::fmt::Debug for FixedMachines<'_> {
     }
 }
 
-/// Returns the state machine of a shard, with its layers.
-pub(crate) type MakeMachine<'a> = dyn Fn(ShardId) -> Result<Machine, CheckedOpenError> + 'a;
-
-/// Why [`Core::open_checked`](crate::core::Core::open_checked) failed. The stored entries and snapshots
+/// Why [`Core::open_with`](crate::core::Core::open_with) failed. The stored entries and snapshots
 /// are unchanged.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum CheckedOpenError {
-    /// An error that [`Core::open`](crate::core::Core::open) can also return.
+    /// The settings, the stored data or the peer port are unusable.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The factory returned an error or panicked.
@@ -124,46 +130,64 @@ pub struct CoreLayers {
     pub created: LayerMap,
 }
 
-/// The state machines of a core that is starting, and their layers.
+/// The state machines of the fixed shards of a core that is starting, and their layers.
 pub(crate) struct Machines<'a> {
-    factory: &'a MakeMachine<'a>,
+    fixed: FixedMachines<'a>,
     /// The machines that no replica has taken yet.
-    made: RefCell<BTreeMap<ShardId, Machine>>,
-    pub(crate) current: LayerMap,
+    made: BTreeMap<ShardId, Made>,
+    current: LayerMap,
     /// The layers of the shards that have no record to compare them with.
     unrecorded: BTreeMap<ShardId, Vec<Layer>>,
 }
 
 impl<'a> Machines<'a> {
-    /// Creates the state machines, and compares their layers with the `recorded` ones.
-    pub(crate) fn new(
+    /// Makes the state machines, compares their layers with the `recorded` ones, and then opens the
+    /// files of those that are durable.
+    pub(crate) async fn open(
         config: &CoreConfig,
-        factory: &'a MakeMachine<'a>,
+        fixed: FixedMachines<'a>,
         recorded: &LayerMap,
     ) -> Result<Self, CheckedOpenError> {
-        let (mut made, mut current) = (BTreeMap::new(), LayerMap::default());
-        let mut unrecorded = BTreeMap::new();
+        let (made, current, unrecorded) = Default::default();
+        let mut all = Self { fixed, made, current, unrecorded };
+        if let FixedMachines::Opaque(_) = fixed {
+            return Ok(all);
+        }
         for shard in config.hosted_shards() {
-            let machine = factory(shard)?;
-            let layers = machine.layers();
+            let made = fixed.make(config, shard)?;
+            let layers = made.machine.layers();
             match recorded.get(shard) {
                 Some(old) if !stack::can_replace(old, layers) => {
                     let evidence = format!("its data was written with {}", stack::describe(old));
                     return Err(mismatch(shard, layers, evidence));
                 }
                 Some(_) => {}
-                None => drop(unrecorded.insert(shard, layers.to_vec())),
+                None => drop(all.unrecorded.insert(shard, layers.to_vec())),
             }
-            current.push(shard.0..=shard.0, layers);
-            made.insert(shard, machine);
+            all.current.push(shard.0..=shard.0, layers);
+            all.made.insert(shard, made);
         }
-        Ok(Self { factory, made: RefCell::new(made), current, unrecorded })
+        let workers = all.made.values().filter_map(|made| made.worker.as_ref());
+        let opened = join_all(workers.clone().map(|worker| worker.open())).await;
+        for (worker, result) in workers.zip(opened) {
+            result.map_err(|reason| CheckedOpenError::Factory { shard: worker.shard(), reason })?;
+        }
+        Ok(all)
     }
 
-    /// Returns a shard's state machine. A repeated call, which is needed after an unreadable
-    /// snapshot, creates a new one.
-    pub(crate) fn take(&self, shard: ShardId) -> Result<Machine, CheckedOpenError> {
-        self.made.borrow_mut().remove(&shard).map_or_else(|| (self.factory)(shard), Ok)
+    /// Returns a shard's state machine. A repeated call makes a new one, which is needed in memory
+    /// after an unreadable snapshot.
+    pub(crate) fn take(
+        &mut self,
+        config: &CoreConfig,
+        shard: ShardId,
+    ) -> Result<Made, CheckedOpenError> {
+        self.made.remove(&shard).map_or_else(|| self.fixed.make(config, shard), Ok)
+    }
+
+    /// Returns the layers to report to clients, if they are known.
+    pub(crate) fn layers(&self) -> Option<&LayerMap> {
+        (!matches!(self.fixed, FixedMachines::Opaque(_))).then_some(&self.current)
     }
 
     /// Returns the layers to record. `refused` has the shards that rejected their snapshots.
@@ -365,14 +389,6 @@ async fn sample_entries<E: Env>(
         env.yield_now().await;
     }
     samples.into_iter().for_each(|(shard, sample)| examine(shard, sample));
-}
-
-pub(crate) fn make(factory: &TryMachine<'_>, shard: ShardId) -> Result<Machine, CheckedOpenError> {
-    let (made, layers) = stack::observe(|| contain_panic(|| factory(shard)));
-    match made.unwrap_or_else(|text| Err(format!("the factory panicked: {text}"))) {
-        Ok(machine) => Ok(Machine::with_layers(machine, layers)),
-        Err(reason) => Err(CheckedOpenError::Factory { shard, reason }),
-    }
 }
 
 fn uses(data: &str, layer: Layer) -> String {

@@ -1,11 +1,14 @@
 //! Starts the replicas of a core, and drops those that are deleted or moved away.
+//!
+//! `start.rs` describes the steps that every replica takes.
 
+pub(crate) mod blueprint;
+pub(crate) mod builder;
 pub(crate) mod created;
 pub(crate) mod created_layers;
-pub(crate) mod created_start;
-pub(crate) mod durable_start;
 pub(crate) mod kinds;
 pub(crate) mod machines;
 pub(crate) mod open;
 pub(crate) mod removals;
+mod restore;
 pub(crate) mod start;

@@ -1,28 +1,22 @@
 //! The startup steps that open a core's snapshots, log and queues, in the order in which they run.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use coracle_wal::{Disk, Driver, Recovery, Wal};
+use coracle_wal::{Disk, Driver, Lsn, Recovery, Wal};
 
+use crate::Term;
 use crate::client::command_queue::CommandQueue;
 use crate::core::config::{CoreConfig, OpenError};
 use crate::core::event_queue::EventQueue;
-use crate::core::lifecycle::created_start;
-use crate::core::lifecycle::durable_start::{self, DurableWorkers};
-use crate::core::lifecycle::kinds::CreatedShards;
-use crate::core::lifecycle::start::{self, Restored};
 use crate::env::Env;
+use crate::log;
 use crate::log::disk_share::{self, DiskShare};
-use crate::log::{self, Recovered};
-use crate::machine::host::Machine;
 use crate::snapshot::SnapshotStore;
 use crate::transport::cluster::Cluster;
 use crate::transport::connection::Endpoint;
 use crate::transport::manager::ConnectionManager;
 use crate::transport::view::{ClusterView, Replicas};
 use crate::transport::wire::{Hello, VERSION};
-use crate::{ShardId, Term};
 
 /// Checks that the limits, the tier settings and the log's options are compatible, and opens the
 /// snapshot directory.
@@ -69,13 +63,18 @@ pub(crate) async fn wal<E: Env>(
         tracing::warn!(%core, "the log's torn end was cut off; none of it is known to have \
             been durable: {cut}");
     }
-    if let Some(end) = start::end_of_damage(&recovery) {
+    if let Some(end) = end_of_damage(&recovery) {
         replay.damaged(end);
     }
     if config.members.len() == 1 || config.wal.start_on_damage {
         replay.trust_marked();
     }
     Ok((wal, driver, recovery))
+}
+
+/// Returns the position after the last damaged part of the log, if there is one.
+pub(crate) fn end_of_damage(recovery: &Recovery) -> Option<Lsn> {
+    recovery.damage.iter().map(|damage| damage.to).max()
 }
 
 /// Returns the log's options, adjusted by the tier settings. The initial size limit is the disk
@@ -103,58 +102,6 @@ pub(crate) async fn share_disk<E: Env>(
     share.looked(env.now());
     share.give_log_the_rest(store.disk_bytes(), 0);
     share
-}
-
-/// Restores the state machines from their snapshots, and reconciles the log with the snapshots.
-pub(crate) async fn restore_machines<E: Env, F: From<OpenError>>(
-    env: &E,
-    (config, created): (&CoreConfig, &mut CreatedShards),
-    store: &SnapshotStore<E::Disk>,
-    mut replay: log::Recovery,
-    machines: &dyn Fn(ShardId) -> Result<Machine, F>,
-    workers: &mut DurableWorkers,
-) -> Result<(BTreeMap<ShardId, Restored>, Recovered), F> {
-    let core = config.core;
-    // Restore before reconciling the log with the snapshots, so that a rejected snapshot leaves
-    // the log unchanged.
-    let restored = created_start::restore(env, (config, created), store, &mut replay, workers);
-    let mut restored = restored.await?;
-    for id in config.hosted_shards() {
-        let found = match workers.get(&id) {
-            Some(worker) if replay.is_freed(id) => {
-                worker.forget();
-                Ok(Restored::Intact(worker.machine().clone(), None))
-            }
-            None if replay.is_freed(id) => Ok(Restored::Intact(machines(id)?, None)),
-            Some(worker) => durable_start::restore(store, worker).await,
-            None => start::restore(env, store, id, machines(id)?).await,
-        };
-        let found = found.map_err(|source| OpenError::Snapshots { core, source })?;
-        restored.insert(id, found);
-    }
-    for (id, found) in &restored {
-        if let Restored::Refused { .. } | Restored::Unstartable(_) = found {
-            replay.leave(*id);
-        }
-    }
-    let newest = |id: ShardId| {
-        // The files of a durable machine stand in for a snapshot at its last entry.
-        let progress = workers.get(&id).map(|worker| worker.progress());
-        if let Some(progress) = progress.filter(|progress| progress.index.0 > 0) {
-            return Some((id, (progress.index, progress.term)));
-        }
-        let manifest = store.newest(id)?;
-        Some((id, (manifest.id.index, manifest.id.term)))
-    };
-    let recovered = replay
-        .finish(&restored.keys().copied().filter_map(newest).collect())
-        .map_err(|source| OpenError::Replay { core, source })?;
-    for (id, found) in &mut restored {
-        let Some(worker) = workers.get(id) else { continue };
-        let covered = durable_start::cover(store, worker, found, &recovered).await;
-        covered.map_err(|source| OpenError::Snapshots { core, source })?;
-    }
-    Ok((restored, recovered))
 }
 
 /// Creates the core's queues, and the connection manager that feeds them.

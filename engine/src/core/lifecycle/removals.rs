@@ -18,8 +18,8 @@ use std::time::Duration;
 use crate::client::status::CoreCounters;
 use crate::core::cluster::peers::Peers;
 use crate::core::config::CoreConfig;
+use crate::core::lifecycle::builder::incarnation;
 use crate::core::lifecycle::machines::TryMachine;
-use crate::core::lifecycle::start::incarnation;
 use crate::core::replicas::ReplicaSet;
 use crate::core::storage::log::CoreLog;
 use crate::core::storage::snapshots::Snapshots;
@@ -45,7 +45,7 @@ pub(crate) struct RemovalState {
     /// The slots of the freed replicas that may have files, each with the time of the next attempt
     /// to delete them.
     undeleted: VecDeque<(usize, Duration)>,
-    /// The shards that are not fixed and whose replicas were freed, for `lifecycle.rs` to drop.
+    /// The shards that are not fixed and whose replicas were freed, for `created.rs` to drop.
     pub(crate) freed_created: Vec<ShardId>,
     /// The deletions in progress, by slot. Each reports whether all files are gone.
     deleting: Vec<(usize, Rc<OnceCell<bool>>)>,

@@ -1,25 +1,55 @@
-//! Starts each replica from its recovered log and snapshot, or decides that it cannot start.
+//! [`Startup`]: starts each replica from its stored data, or decides that it cannot start.
+//!
+//! Every replica takes the same steps:
+//!
+//! 1. Its state machine is made, compared with the recorded layers, and opened (`blueprint.rs`).
+//!    For a fixed shard this precedes the opening of the log, and a failure stops the core.
+//! 2. The machine is restored from its newest snapshot (`restore.rs`).
+//! 3. The log is reconciled with the machine, which shows whether the replica has lost data.
+//! 4. The replica and its Raft core are built (`builder.rs`).
+//!
+//! A replica that is added at run time (`created.rs`) has no data, and skips steps 2 and 3.
+//!
+//! | the node has data of a created shard that | outcome |
+//! |---|---|
+//! | is deleted, or whose replica was freed or never stored | its records are forgotten, and its files are deleted later |
+//! | the directory lacks, or whose state machine cannot be made | the replica does not run, and its data is kept |
+//! | was written with other layers | the core does not start (`created_layers.rs`) |
+//! | has only files, while the log is damaged | it starts as a damaged replica |
+//! | exists | it starts like a fixed shard |
 
-use std::collections::BTreeMap;
-use std::io;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use coracle_wal::{Lsn, Recovery};
+use coracle_wal::Lsn;
+use futures_util::future::join_all;
 
 use crate::core::config::{CoreConfig, OpenError};
-use crate::core::lifecycle::kinds::CreatedShards;
+use crate::core::lifecycle::blueprint::Made;
+use crate::core::lifecycle::builder::{ReplicaBuilder, ShardData, mark_damaged};
+use crate::core::lifecycle::kinds::{CreatedShards, not_made};
+use crate::core::lifecycle::machines::{CheckedOpenError, Machines};
+use crate::core::lifecycle::restore::{self, Restored};
 use crate::core::replicas::FailedReplicas;
-use crate::core::storage::snapshots::refused;
+use crate::durable::Worker;
 use crate::env::Env;
-use crate::identity::Phase;
+use crate::limits::CREATED_OPENS_MAX;
 use crate::log::{self, Recovered, RecoveredShard, ShardIndex};
 use crate::machine::host::Machine;
 use crate::raft::membership::Configuration;
-use crate::raft::{self, HardState, Raft, RaftLog, Ready, VotingStatus};
+use crate::raft::{HardState, StartError};
 use crate::replica::{Replica, Scratch};
-use crate::snapshot::installer::{self, RestoreError};
-use crate::snapshot::{self, Manifest, ReadError, SnapshotId, SnapshotStore};
-use crate::{LogIndex, NodeId, ShardId, Term};
+use crate::snapshot::{Manifest, SnapshotId, SnapshotStore};
+use crate::{LogIndex, ShardId};
+
+/// Protects the files of a shard even if layers are not checked.
+const WAS_DURABLE: &str = "its state is on disk, but this program registers its kind as in memory";
+
+/// A replica that is not built yet.
+pub(crate) struct Candidate {
+    restored: Restored,
+    worker: Option<Rc<Worker>>,
+}
 
 /// The outcome of starting a core's replicas.
 #[derive(Default)]
@@ -33,25 +63,190 @@ pub(crate) struct Started {
     pub(crate) hard_states: BTreeMap<ShardId, HardState>,
     /// The damaged replicas that do not run, and so cannot store their mark themselves.
     pub(crate) unmarked: Vec<ShardId>,
+    /// The shards whose state machines are durable, even if their replicas failed.
+    pub(crate) durable: Vec<ShardId>,
     /// The snapshots that could not be restored.
     pub(crate) unreadable: BTreeMap<ShardId, SnapshotId>,
 }
 
-/// Starts a replica for each `restored` state machine, from the shard's part of `recovered`.
-pub(crate) async fn start_replicas<E: Env, F: From<OpenError>>(
-    env: &E,
-    (config, created): (&CoreConfig, &CreatedShards),
-    store: &SnapshotStore<E::Disk>,
-    recovery: &Recovery,
-    restored: BTreeMap<ShardId, Restored>,
-    recovered: &mut Recovered,
-    machines: &dyn Fn(ShardId) -> Result<Machine, F>,
-) -> Result<Started, F> {
-    let (core, limits) = (config.core, Rc::new(config.limits));
-    let damaged = end_of_damage(recovery);
-    let mut started =
-        Started { replicas: Vec::with_capacity(restored.len()), ..Started::default() };
-    for (id, restored) in restored {
+impl Started {
+    /// Records a replica that does not run because its state machine cannot take its data.
+    fn refuse(&mut self, id: ShardId, found: (HardState, LogIndex, Configuration), reason: &str) {
+        self.hard_states.insert(id, found.0);
+        self.failed.insert(id, found, reason);
+        self.failed.refused.insert(id);
+    }
+}
+
+/// Borrows what a core needs to start its replicas.
+pub(crate) struct Startup<'a, 'f, E: Env> {
+    pub(crate) env: &'a E,
+    pub(crate) config: &'a CoreConfig,
+    pub(crate) store: &'a SnapshotStore<E::Disk>,
+    pub(crate) fixed: &'a mut Machines<'f>,
+    pub(crate) created: &'a mut CreatedShards,
+}
+
+impl<E: Env> Startup<'_, '_, E> {
+    /// Gets and restores the state machines of the replicas that this core holds.
+    pub(crate) async fn restore(
+        &mut self,
+        replay: &mut log::Recovery,
+    ) -> Result<BTreeMap<ShardId, Candidate>, CheckedOpenError> {
+        let with_files = self.created.kinds.iter().flat_map(|it| it.with_files()).collect();
+        let mut candidates = BTreeMap::new();
+        for shards in self.find_created(replay, &with_files).chunks(CREATED_OPENS_MAX) {
+            for (&shard, made) in shards.iter().zip(self.open_created(shards, &with_files).await?) {
+                candidates.insert(shard, self.restore_one(shard, made, replay).await?);
+            }
+        }
+        for shard in self.config.hosted_shards() {
+            let made = self.fixed.take(self.config, shard)?;
+            candidates.insert(shard, self.restore_one(shard, Ok(made), replay).await?);
+        }
+        Ok(candidates)
+    }
+
+    /// Returns the created shards that have a replica here, and discards the data of the others.
+    fn find_created(
+        &mut self,
+        replay: &mut log::Recovery,
+        with_files: &BTreeSet<ShardId>,
+    ) -> Vec<ShardId> {
+        let (config, store, created) = (self.config, self.store, &mut *self.created);
+        let mut found = store.shards();
+        found.extend(replay.shard_ids());
+        found.extend(with_files);
+        let is_stored = |shard: &ShardId| {
+            replay.has_data(*shard)
+            || store.newest(*shard).is_some()
+                // The log may have lost the shard's records, and the files may be its last copy.
+                || replay.is_damaged() && with_files.contains(shard)
+        };
+        let is_gone = |shard: &ShardId| {
+            created.directory.is_deleted(*shard) || replay.is_freed(*shard) || !is_stored(shard)
+        };
+        let own = found.range(ShardId::CATALOG..).filter(|shard| config.hosts(**shard));
+        let (gone, held): (Vec<ShardId>, Vec<ShardId>) = own.copied().partition(is_gone);
+        gone.iter().for_each(|shard| replay.forget(*shard));
+        created.leftovers.extend(gone);
+        held
+    }
+
+    /// Makes the state machines of created shards, checks their layers, and then opens them all at
+    /// once. An inner error is the reason why that replica cannot run.
+    async fn open_created(
+        &mut self,
+        shards: &[ShardId],
+        with_files: &BTreeSet<ShardId>,
+    ) -> Result<Vec<Result<Made, String>>, OpenError> {
+        let made: Vec<_> = shards.iter().map(|it| self.created.make(self.config, *it)).collect();
+        let CreatedShards { layers, directory, .. } = &mut *self.created;
+        for (shard, made) in shards.iter().zip(&made) {
+            let Ok(made) = made else { continue };
+            let has_files = with_files.contains(shard);
+            layers.check_machine(self.config, directory, *shard, made, has_files).await?;
+        }
+        let opened = shards.iter().zip(made).map(|(shard, made)| async move {
+            let made = made?;
+            match &made.worker {
+                Some(worker) => worker.open().await.map_err(|cause| not_made(&cause))?,
+                None if with_files.contains(shard) => return Err(WAS_DURABLE.to_owned()),
+                None => {}
+            }
+            Ok(made)
+        });
+        Ok(join_all(opened).await)
+    }
+
+    async fn restore_one(
+        &self,
+        shard: ShardId,
+        made: Result<Made, String>,
+        replay: &log::Recovery,
+    ) -> Result<Candidate, OpenError> {
+        let worker = made.as_ref().ok().and_then(|made| made.worker.clone());
+        let restored = match made {
+            Ok(made) => restore::restore(self.env, self.store, shard, made, replay.is_freed(shard))
+                .await
+                .map_err(|source| OpenError::Snapshots { core: self.config.core, source })?,
+            Err(reason) => Restored::Unstartable(reason),
+        };
+        Ok(Candidate { restored, worker })
+    }
+
+    /// Reconciles the log with the restored state machines. It follows the restore, so that a
+    /// rejected snapshot leaves the log unchanged.
+    pub(crate) async fn reconcile(
+        &self,
+        candidates: &mut BTreeMap<ShardId, Candidate>,
+        mut replay: log::Recovery,
+    ) -> Result<Recovered, OpenError> {
+        let core = self.config.core;
+        for (id, candidate) in &*candidates {
+            if let Restored::Refused { .. } | Restored::Unstartable(_) = candidate.restored {
+                replay.leave(*id);
+            }
+        }
+        let newest = candidates.iter().filter_map(|(&id, candidate)| {
+            // The files of a durable machine stand in for a snapshot at its last entry.
+            let progress = candidate.worker.as_ref().map(|worker| worker.progress());
+            if let Some(progress) = progress.filter(|progress| progress.index.0 > 0) {
+                return Some((id, (progress.index, progress.term)));
+            }
+            let manifest = self.store.newest(id)?;
+            Some((id, (manifest.id.index, manifest.id.term)))
+        });
+        let recovered = replay
+            .finish(&newest.collect())
+            .map_err(|source| OpenError::Replay { core, source })?;
+        for Candidate { restored, worker } in candidates.values_mut() {
+            let Some(worker) = worker else { continue };
+            let covered = restore::cover(self.store, worker, restored, &recovered).await;
+            covered.map_err(|source| OpenError::Snapshots { core, source })?;
+        }
+        Ok(recovered)
+    }
+
+    /// Builds the replica of each candidate that can run, from the shard's part of `recovered`.
+    /// `damaged` is the position after the last damaged part of the log.
+    pub(crate) async fn start(
+        mut self,
+        candidates: BTreeMap<ShardId, Candidate>,
+        recovered: &mut Recovered,
+        damaged: Option<Lsn>,
+    ) -> Result<Started, CheckedOpenError> {
+        let Self { env, config, .. } = self;
+        let (core, limits) = (config.core, Rc::new(config.limits));
+        let mut started =
+            Started { replicas: Vec::with_capacity(candidates.len()), ..Started::default() };
+        for (id, candidate) in candidates {
+            started.durable.extend(candidate.worker.as_ref().map(|_| id));
+            let verdict = self.examine(id, candidate, recovered, damaged, &mut started).await?;
+            let Some((made, data, snapshot)) = verdict else { continue };
+            let (scratch, limits) = (started.scratch.clone(), limits.clone());
+            let builder = ReplicaBuilder { env, config, created: self.created, scratch, limits };
+            let built = builder.build(id, made, data, snapshot);
+            let mut replica =
+                built.map_err(|source| OpenError::Replica { core, shard: id, source })?;
+            replica.share_with_recent(&started.replicas);
+            started.replicas.push(replica);
+        }
+        Ok(started)
+    }
+
+    /// Returns the state machine, data and snapshot that a replica starts from, or records in
+    /// `started` why it cannot start.
+    async fn examine(
+        &mut self,
+        id: ShardId,
+        Candidate { restored, worker }: Candidate,
+        recovered: &mut Recovered,
+        damaged: Option<Lsn>,
+        started: &mut Started,
+    ) -> Result<Option<(Made, ShardData, Option<Rc<Manifest>>)>, CheckedOpenError> {
+        let core = self.config.core;
+        let last = recovered.index.shard(id).map_or(LogIndex(0), ShardIndex::last);
         let log = recovered.shards.remove(&id).or_else(|| Some(Err(missing_records(id, damaged?))));
         let hard_state = log.as_ref().and_then(|log| log.as_ref().ok()).map(|found| found.recorded);
         let mut cause = None;
@@ -64,20 +259,16 @@ pub(crate) async fn start_replicas<E: Env, F: From<OpenError>>(
             (Restored::Intact(machine, snapshot), _) => {
                 // An earlier process may have kept older snapshots for peers, or failed to
                 // remove them.
-                if let Err(error) = store.remove_older(id).await {
+                if let Err(error) = self.store.remove_older(id).await {
                     tracing::warn!(%core, shard = %id, "an old snapshot could not be removed: \
                         {error}");
                 }
                 (machine, snapshot)
             }
             (Restored::Refused { snapshot, reason }, Some(hard_state)) => {
-                started.hard_states.insert(id, hard_state);
-                let last = recovered.index.shard(id).map_or(LogIndex(0), ShardIndex::last);
-                let found =
-                    (hard_state, last.max(snapshot.id.index), snapshot.configuration.clone());
-                started.failed.insert(id, found, &reason);
-                started.failed.refused.insert(id);
-                continue;
+                let last = last.max(snapshot.id.index);
+                started.refuse(id, (hard_state, last, snapshot.configuration.clone()), &reason);
+                return Ok(None);
             }
             (Restored::Unstartable(reason), _) => {
                 let hard_state = match log {
@@ -87,11 +278,8 @@ pub(crate) async fn start_replicas<E: Env, F: From<OpenError>>(
                     }
                     _ => hard_state.unwrap_or_default(),
                 };
-                started.hard_states.insert(id, hard_state);
-                let last = recovered.index.shard(id).map_or(LogIndex(0), ShardIndex::last);
-                started.failed.insert(id, (hard_state, last, Configuration::default()), &reason);
-                started.failed.refused.insert(id);
-                continue;
+                started.refuse(id, (hard_state, last, Configuration::default()), &reason);
+                return Ok(None);
             }
             // If the log is damaged too, the replica can recover everything from its peers.
             (
@@ -101,7 +289,7 @@ pub(crate) async fn start_replicas<E: Env, F: From<OpenError>>(
                 tracing::error!(%core, shard = %id, "{} can't be restored: {reason}", snapshot.id);
                 started.unreadable.insert(id, snapshot.id);
                 cause = snapshot.chunks.is_empty().then_some(reason);
-                (machines(id)?, None)
+                (self.empty_machine(id, worker.as_deref())?, None)
             }
         };
         let newest = snapshot.as_ref().map(|newest| newest.id);
@@ -111,11 +299,11 @@ pub(crate) async fn start_replicas<E: Env, F: From<OpenError>>(
             // For a durable state machine, the problem is in its files and not in the checkpoint.
             let reason = cause.as_ref().unwrap_or(reason);
             recovered.memory.reset(id);
-            if config.members.len() == 1 {
+            if self.config.members.len() == 1 {
                 // There are no peers to recover from.
                 let empty = (mark_damaged(*hard_state), LogIndex(0), Configuration::default());
                 started.failed.insert(id, empty, reason);
-                continue;
+                return Ok(None);
             }
             tracing::error!(
                 %core, shard = %id,
@@ -123,117 +311,24 @@ pub(crate) async fn start_replicas<E: Env, F: From<OpenError>>(
                  discard the rest of its log and recover as a replica that lost its data"
             );
         }
+        Ok(Some((Made { machine, worker }, found, snapshot)))
+    }
 
-        let voters = match (id, &found) {
-            // Only the founder of the catalog can vote without having stored a configuration.
-            (ShardId::CATALOG, ShardData::Intact(log))
-                if log.recorded.voting_status() == VotingStatus::Member
-                    && log.configurations.is_empty()
-                    && snapshot.is_none() =>
-            {
-                vec![config.node]
-            }
-            _ if id.is_fixed() => config.voters.clone(),
-            _ => created.definition(id).map(|it| it.voters()).unwrap_or_default(),
+    /// Returns a state machine to replace one whose snapshot could not be restored.
+    fn empty_machine(
+        &mut self,
+        shard: ShardId,
+        worker: Option<&Worker>,
+    ) -> Result<Machine, CheckedOpenError> {
+        let made = match worker {
+            Some(worker) => return Ok(worker.machine().clone()),
+            None if shard.is_fixed() => self.fixed.take(self.config, shard)?,
+            None => self.created.make(self.config, shard).map_err(|reason| {
+                let source = StartError::Config(reason);
+                OpenError::Replica { core: self.config.core, shard, source }
+            })?,
         };
-        let settings = raft_config(config, id, voters, env);
-        let (raft, ready, applied) = new_raft(config, settings, found, snapshot, env)
-            .map_err(|source| OpenError::Replica { core, shard: id, source })?;
-        let scratch = started.scratch.clone();
-        let mut shard = Replica::new(id, raft, machine, applied, scratch, limits.clone());
-        shard.share_with_recent(&started.replicas);
-        *shard.ready = ready;
-        started.replicas.push(shard);
-    }
-    Ok(started)
-}
-
-/// Returns the position after the last damaged part of the log, if there is one.
-pub(crate) fn end_of_damage(recovery: &Recovery) -> Option<Lsn> {
-    recovery.damage.iter().map(|damage| damage.to).max()
-}
-
-/// The result of restoring a state machine from its newest snapshot.
-pub(crate) enum Restored {
-    /// The snapshot was restored, or there is none. A machine that rejected it is suspended.
-    Intact(Machine, Option<Rc<Manifest>>),
-    /// The state machine panicked or failed. The snapshot itself may be intact.
-    Refused { snapshot: Rc<Manifest>, reason: String },
-    /// The snapshot is damaged.
-    Unreadable { snapshot: Rc<Manifest>, reason: String },
-    /// The state machine of a shard that is not fixed could not be made, for this reason.
-    Unstartable(String),
-}
-
-/// The state of a shard after log recovery.
-enum ShardData {
-    /// The log has no records of the shard.
-    Blank,
-    /// The shard is intact.
-    Intact(RecoveredShard),
-    /// The replica may have lost acknowledged data. Everything except its hard state must be
-    /// rebuilt. The hard state is the one in the log, so that a lost snapshot cannot raise its
-    /// commit index.
-    Damaged { hard_state: HardState, reason: String },
-}
-
-impl ShardData {
-    /// Returns true if the replica is damaged or freed, and so stays idle until a leader contacts it.
-    fn awaits_leader(&self) -> bool {
-        match self {
-            Self::Blank => false,
-            Self::Intact(found) => found.recorded.voting_status() == VotingStatus::FREED,
-            Self::Damaged { .. } => true,
-        }
-    }
-
-    /// Returns the hard state as stored in the log, or as it will be stored by the first write.
-    fn hard_state(&self) -> Option<HardState> {
-        match self {
-            Self::Blank => None,
-            Self::Intact(found) => Some(found.recorded),
-            Self::Damaged { hard_state, .. } => Some(mark_damaged(*hard_state)),
-        }
-    }
-}
-
-/// Restores a shard's state machine from the newest snapshot, if there is one. A persistent I/O
-/// error fails startup, because it does not show whether the snapshot is damaged.
-pub(crate) async fn restore<E: Env>(
-    env: &E,
-    store: &SnapshotStore<E::Disk>,
-    shard: ShardId,
-    machine: Machine,
-) -> Result<Restored, snapshot::OpenError> {
-    let Some(snapshot) = store.newest(shard) else { return Ok(Restored::Intact(machine, None)) };
-    let result = installer::restore(env, store, &snapshot, &machine).await;
-    Restored::of(machine, snapshot, result)
-}
-
-impl Restored {
-    /// Interprets the result of restoring `machine` from `snapshot`.
-    pub(crate) fn of(
-        machine: Machine,
-        snapshot: Rc<Manifest>,
-        result: Result<(), RestoreError>,
-    ) -> Result<Self, snapshot::OpenError> {
-        Ok(match result {
-            Ok(()) => Restored::Intact(machine, Some(snapshot)),
-            Err(RestoreError::Machine(refusal)) => {
-                machine.suspend(&refused(snapshot.id, &refusal));
-                Restored::Intact(machine, Some(snapshot))
-            }
-            Err(RestoreError::Stopped(stopped)) => {
-                Restored::Refused { reason: stopped.to_string(), snapshot }
-            }
-            Err(RestoreError::Store(ReadError::Io { file, kind, message, .. })) => {
-                let (what, source) = (file.to_string(), io::Error::new(kind, &*message));
-                return Err(snapshot::OpenError { action: "reading", what, source });
-            }
-            Err(RestoreError::Store(error)) => {
-                Restored::Unreadable { reason: error.to_string(), snapshot }
-            }
-        })
+        Ok(made.machine)
     }
 }
 
@@ -287,100 +382,10 @@ fn classify(
     }
 }
 
-/// Returns the Raft settings of a replica that has lost no data.
-pub(crate) fn raft_config<E: Env>(
-    config: &CoreConfig,
-    shard: ShardId,
-    voters: Vec<NodeId>,
-    env: &E,
-) -> raft::Config {
-    // Vary the seed so that the shards of a node have different election timeouts.
-    let seed = env.random() ^ u64::from(shard.0);
-    let limits = &config.limits;
-    raft::Config {
-        election_timeout: config.election_timeout,
-        heartbeat_interval: config.heartbeat_interval,
-        payload_bytes_max: limits.payload_bytes_max,
-        append_bytes_min: limits.append_bytes_min,
-        append_bytes_max: limits.append_bytes_max,
-        inflight_messages_max: limits.inflight_messages_max,
-        inflight_bytes_max: limits.inflight_bytes_max,
-        uncommitted_bytes_max: limits.uncommitted_bytes_max,
-        read_batches_max: limits.read_batches_max,
-        lease: config.lease,
-        priority: config.priority,
-        quiesce: config.quiesce,
-        ..raft::Config::new(config.node, voters, seed)
-    }
-}
-
-/// Builds a replica's Raft core from its recovered data. `snapshot` is the one that its state
-/// machine was restored from.
-fn new_raft<E: Env>(
-    config: &CoreConfig,
-    settings: raft::Config,
-    found: ShardData,
-    snapshot: Option<Rc<Manifest>>,
-    env: &E,
-) -> Result<(Raft, Ready, LogIndex), raft::StartError> {
-    let raft_config = raft::Config {
-        blank: matches!(found, ShardData::Blank).then(|| incarnation(env)),
-        founding: config.identity.is_some_and(|own| own.phase == Phase::Founding),
-        damaged: found.awaits_leader().then(|| incarnation(env)),
-        ..settings
-    };
-    let mark = found.hard_state().filter(|_| matches!(found, ShardData::Damaged { .. }));
-    let found = match found {
-        ShardData::Blank => RecoveredShard::default(),
-        ShardData::Intact(found) => found,
-        ShardData::Damaged { hard_state, .. } => {
-            // A damaged log may have lost the records that followed a mark as freed.
-            let hard_state = mark_damaged(hard_state);
-            empty_log(hard_state, snapshot.as_ref().map(|newest| newest.id))
-        }
-    };
-    let (base, base_term) = found.base;
-    let log = RaftLog::restore(base, base_term, found.terms, found.last, found.entries)?;
-    let (applied, configuration) = match &snapshot {
-        Some(newest) => (newest.id.index, newest.configuration.clone()),
-        None => (base, Configuration::default()),
-    };
-    let log = log.with_configurations(applied, configuration, found.configurations);
-    let mut raft = Raft::new(raft_config, found.hard_state, log, env.now())?;
-    let mut ready = Ready { base: found.unstored, hard_state: mark, ..Ready::default() };
-    if let Some(newest) = snapshot {
-        let SnapshotId { index, term, .. } = newest.id;
-        let configuration = newest.configuration.clone();
-        raft.step(raft::Event::Snapshot { index, term, configuration }, &mut ready);
-    }
-    Ok((raft, ready, applied))
-}
-
-/// Returns a random id for this start of a replica. The id is never that of
-/// [`VotingStatus::DAMAGED`] or [`VotingStatus::FREED`].
-pub(crate) fn incarnation<E: Env>(env: &E) -> u64 {
-    env.random().clamp(1, u64::MAX - 1)
-}
-
-/// Marks a hard state as damaged. The mark is stored immediately, because the evidence of damage
-/// may be gone at the next start.
-fn mark_damaged(hard_state: HardState) -> HardState {
-    hard_state.with_voting_status(VotingStatus::DAMAGED)
-}
-
-/// Returns an empty log that starts after `snapshot`, or at 0.
-fn empty_log(hard_state: HardState, snapshot: Option<SnapshotId>) -> RecoveredShard {
-    let base = snapshot.map_or((LogIndex(0), Term(0)), |id| (id.index, id.term));
-    let HardState { term, vote, .. } = hard_state;
-    // The vote in a lost term is unknown. The replica does not vote until its peers readmit it.
-    let (term, vote) = if base.1 > term { (base.1, None) } else { (term, vote) };
-    let hard_state = HardState { term, vote, commit: base.0, ..hard_state };
-    RecoveredShard { hard_state, base, last: base.0, ..RecoveredShard::default() }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Term;
 
     #[test]
     fn an_unreadable_snapshot_does_not_raise_the_stored_commit_index() {

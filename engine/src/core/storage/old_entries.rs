@@ -8,7 +8,7 @@ use coracle_wal::limits::READS_IN_FLIGHT_MAX;
 
 use crate::client::status::CoreCounters;
 use crate::core::config::CoreConfig;
-use crate::core::lifecycle::start::incarnation;
+use crate::core::lifecycle::builder::incarnation;
 use crate::core::replicas::{Halt, ReplicaSet};
 use crate::core::storage::log::CoreLog;
 use crate::core::storage::snapshots::Snapshots;
