@@ -16,6 +16,7 @@ pub mod directory;
 pub mod durable;
 pub mod env;
 mod error;
+mod feed;
 pub mod identity;
 pub mod limits;
 pub mod log;

@@ -15,7 +15,7 @@ use crate::client::command_queue::{CommandQueue, Request};
 use crate::client::status::{CoreCounters, ShardStatus};
 use crate::collections::payloads::Payloads;
 use crate::durable::HistorySource;
-use crate::durable::history::Read;
+use crate::feed::Read;
 use crate::limits::Limits;
 use crate::machine::digests::{Verification, VerifyError};
 use crate::raft::membership::Reconfiguration;

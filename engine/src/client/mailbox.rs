@@ -30,7 +30,7 @@ use crate::client::settings::{Setting, SettingError};
 use crate::client::status::{CoreStatus, DrainReport, ShardLocation, ShardStatus};
 use crate::client::trace::Trace;
 use crate::directory::Update;
-use crate::durable::history::Read;
+use crate::feed::Read;
 use crate::limits::{MAILBOX_COMMANDS_MAX, REQUEST_BYTES_PER_CORE_MAX};
 use crate::machine::digests::{Verification, VerifyError};
 use crate::placement::{BalancerError, Change, Settings, Status};

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use coracle_wal::AlignedBuf;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 
-use super::contract::{MachineError, StateView};
 use super::records::Progress;
 use super::worker::Worker;
 use crate::LogIndex;
 use crate::identity::ClusterUuid;
 use crate::limits::{SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_CHUNKS_MAX};
+use crate::machine::durable::{MachineError, StateView};
 use crate::machine::sink::ChunkSink;
 use crate::machine::versions::{InEffect, with_version};
 use crate::snapshot::transfer::serve::ChunkSource;

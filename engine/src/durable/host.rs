@@ -4,10 +4,10 @@ use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use super::contract::{DurableMachine, MachineError};
-use super::history::{HistoryFiles, Retention};
 use super::readers::ReadQueue;
 use crate::ShardId;
+use crate::feed::{HistoryFiles, Retention};
+use crate::machine::durable::{DurableMachine, MachineError};
 use crate::machine::layers::Layer;
 
 /// Threads that run blocking jobs for a core.

@@ -2,8 +2,8 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::contract::{DurableMachine, MachineError};
 use super::parts::Parts;
+use crate::machine::durable::{DurableMachine, MachineError};
 use crate::machine::layers::Layer;
 use crate::machine::layers::session::Sessions;
 use crate::machine::layers::timers::Timers;

@@ -2,13 +2,13 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `contract.rs` | what the application implements |
+//! | `../machine/durable.rs` | what the application implements |
 //! | `host.rs` | what the node or the simulator provides: threads and files |
 //! | `layered.rs`, `stack.rs` | a machine inside its layers; the work of each job |
 //! | `records.rs` | the applied index, sessions and timers, stored with each batch |
 //! | `stored_layers.rs` | infers from those records which layers wrote them |
 //! | `worker.rs` | the core's handle, which lends the stack to one job at a time |
-//! | `history/`, `parts.rs`, `readers.rs` | the commands that are kept for readers; storing and serving them |
+//! | `parts.rs`, `readers.rs` | storing and serving the commands that `../feed/` keeps for readers |
 //! | `export.rs` | the whole state, served to a follower like a snapshot |
 //!
 //! # Checkpoints
@@ -29,9 +29,7 @@
 //! A machine applies only entries that are durable in the local log, so that a crash alone never
 //! leaves it ahead of the log.
 
-mod contract;
 mod export;
-pub mod history;
 mod host;
 mod layered;
 mod parts;
@@ -43,7 +41,7 @@ mod stored_layers;
 mod tests;
 mod worker;
 
-pub use contract::{Commit, DiskUse, DurableMachine, MachineError, StateView};
+pub use crate::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 pub(crate) use export::{Export, Frozen};
 pub use host::{DurableShards, KeptLog, MachineFiles, Workers};
 pub(crate) use readers::ReadQueue;
@@ -53,3 +51,15 @@ pub(crate) use records::Progress;
 pub use records::version_in;
 pub(crate) use stack::{Job, Outcome};
 pub(crate) use worker::Worker;
+
+/// The *history* of a shard: the commands that its state machine has seen, kept in files of their
+/// own so that readers can follow them.
+///
+/// A history depends only on the applied entries, so all replicas have the same one. After a crash
+/// it ends exactly where the machine does, and the replay of the Raft log writes the rest again.
+pub mod history {
+    pub use crate::feed::{
+        Change, Entries, Entry, HistoryFiles, Info, IntoIter, Located, Question, Read, ReadAhead,
+        Reply, Retention, Start, WhenFull, limits,
+    };
+}

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 
-use super::contract::{Commit, DiskUse, DurableMachine, MachineError, StateView};
-use super::history::{self, History, is_reserved};
 use super::records::{seal, unseal};
+use crate::feed::{self, History, is_reserved};
+use crate::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 use crate::machine::versions::Schema;
 use crate::{Apply, LogIndex};
 
@@ -37,7 +37,7 @@ impl Parts {
 impl DurableMachine for Parts {
     fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, MachineError> {
         let mut records = self.machine.records()?;
-        let has_history = records.iter().any(|(number, _)| *number >= history::RECORDS_FROM);
+        let has_history = records.iter().any(|(number, _)| *number >= feed::RECORDS_FROM);
         if !records.is_empty() && has_history != self.history.is_some() {
             // This must not count as damage, or every replica would erase its files.
             let with = if has_history { "with" } else { "without" };
@@ -47,7 +47,7 @@ impl DurableMachine for Parts {
             )));
         }
         if let Some(history) = self.history.as_mut().filter(|_| !records.is_empty()) {
-            let own = records.extract_if(.., |(number, _)| *number >= history::RECORDS_FROM);
+            let own = records.extract_if(.., |(number, _)| *number >= feed::RECORDS_FROM);
             let own: Option<BTreeMap<_, _>> =
                 own.map(|(number, record)| Some((number, unseal(record)?))).collect();
             history.open(

@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
 
-use super::history::limits::{DISK_READS_PER_CONNECTION_MAX, READ_THREADS_MAX};
-use super::history::{Next, Read, Reply};
 use super::host::Workers;
 use super::worker::Worker;
 use crate::QueryError;
+use crate::feed::limits::{DISK_READS_PER_CONNECTION_MAX, READ_THREADS_MAX};
+use crate::feed::{Next, Read, Reply};
 use crate::task::fifo_lock::FifoLock;
 
 /// Access to the history of one replica.

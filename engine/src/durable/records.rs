@@ -11,8 +11,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::contract::{Commit, MachineError};
 use crate::limits::{JOURNAL_COST_MIN, JOURNAL_TAIL_BYTES_MAX, SNAPSHOT_CHUNK_TARGET_BYTES};
+use crate::machine::durable::{Commit, MachineError};
 use crate::machine::layers::varint::{self, Taken};
 use crate::machine::versions::InEffect;
 use crate::raft::membership::Configuration;

@@ -2,13 +2,13 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::contract::{DiskUse, DurableMachine, MachineError, StateView};
 use super::export::Frozen;
-use super::history::{Appended, History, Retained, is_reserved};
 use super::layered::Layered;
 use super::parts::Parts;
 use super::records::{Progress, Records};
+use crate::feed::{Appended, History, Retained, is_reserved};
 use crate::limits::JOB_REPLY_BYTES;
+use crate::machine::durable::{DiskUse, DurableMachine, MachineError, StateView};
 use crate::machine::hook::{HookCall, HookTimes};
 use crate::machine::host::{Unanswered, apply_marker, contain_request, recheck, take_reply};
 use crate::machine::layers::{Layer, session};

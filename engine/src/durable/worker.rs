@@ -9,14 +9,14 @@ use std::rc::Rc;
 use coracle_wal::Disk;
 use futures_channel::oneshot;
 
-use super::contract::{MachineError, StateView};
 use super::export;
-use super::history::{Feed, History};
 use super::host::DurableShards;
 use super::layered::{Layered, stack_of};
 use super::parts::Parts;
 use super::records::Progress;
 use super::stack::{Job, Outcome, Stack, Status};
+use crate::feed::{Feed, History};
+use crate::machine::durable::{MachineError, StateView};
 use crate::machine::hook::{HookCall, HookTimes};
 use crate::machine::host::{Machine, Stopped, contain_panic};
 use crate::machine::versions::scope::{self, Scope};

@@ -3,6 +3,7 @@
 pub(crate) mod buffered;
 pub(crate) mod contract;
 pub mod digests;
+pub(crate) mod durable;
 mod findings;
 pub mod hook;
 pub(crate) mod host;

@@ -4,7 +4,7 @@
 use super::Replica;
 use super::proposals::Incoming;
 use crate::durable::HistorySource;
-use crate::durable::history::{Read, is_reserved};
+use crate::feed::{Read, is_reserved};
 use crate::machine::layers::session::Cancellation;
 use crate::{ProposeError, QueryError};
 

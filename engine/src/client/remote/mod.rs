@@ -27,9 +27,9 @@ use self::rounds::Queries;
 use self::window::{Load, Verdict, Window};
 use crate::client::command::Consistency;
 use crate::client::handle::CoreHandle;
-use crate::durable::history::Read;
-use crate::durable::history::limits::READS_PER_CONNECTION_MAX;
 use crate::env::{Env, StreamReader, StreamWriter};
+use crate::feed::Read;
+use crate::feed::limits::READS_PER_CONNECTION_MAX;
 use crate::limits::{
     LAYER_QUERY_TIMEOUT, RECEIVE_CHUNK_BYTES, REMOTE_CLIENTS_MAX, REMOTE_KEEP_ALIVE,
     REMOTE_STUCK_AFTER, REMOTE_WRITE_TIMEOUT,

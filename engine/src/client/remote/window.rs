@@ -20,9 +20,9 @@ use super::responses::{failed, of_proposal, of_query};
 use super::rounds::{Clock, Queries, Responses};
 use crate::call::pending::{CorePending, Pending};
 use crate::client::command::Committed;
-use crate::durable::history::Read;
 use crate::durable::{HistorySource, Lanes};
 use crate::env::Env;
+use crate::feed::Read;
 use crate::limits::{
     REMOTE_ANSWERED_BATCHES_MAX, REMOTE_BATCH_BYTES_MAX, REMOTE_CALLS_MAX, REMOTE_QUERIES_MAX,
     REMOTE_REPLY_BYTES_MAX, REMOTE_REQUESTS_MAX, REMOTE_SHARD_REQUESTS, REMOTE_STUCK_AFTER,

@@ -14,7 +14,7 @@ use super::format::{Place, Record};
 use super::protocol::{decode_positions, put_positions, take_number};
 use super::retained::Retained;
 use super::state::History;
-use crate::durable::contract::{MachineError, StateView};
+use crate::machine::durable::{MachineError, StateView};
 use crate::machine::sink::ChunkSink;
 
 const SEGMENT: u8 = 0;

@@ -11,14 +11,14 @@
 //! | `state.rs` | retention, time and stored positions |
 //! | `clock.rs` | the replica's own clock, and how it relates to the recorded time |
 //! | `transfer.rs` | the history as part of a state that is sent to a follower |
-//! | `feed.rs` | the readers that wait on a core |
+//! | `waiting.rs` | the readers that wait on a core |
 //! | `ahead.rs` | the reads that a follower has in flight |
 //!
 //! # Consistency
 //! A history is written by the jobs of a [durable](crate::durable) machine, inside its sessions. It
 //! depends only on the applied entries, so all replicas have the same one. Its bounds are stored in
-//! the machine's [records](super::Commit::records). After a crash it therefore ends exactly where
-//! the machine does, and the replay of the Raft log writes the rest again.
+//! the machine's [records](crate::durable::Commit::records). After a crash it therefore ends exactly
+//! where the machine does, and the replay of the Raft log writes the rest again.
 //!
 //! | after a crash | result |
 //! |---|---|
@@ -31,7 +31,6 @@
 
 mod ahead;
 mod clock;
-mod feed;
 mod files;
 mod format;
 pub mod limits;
@@ -43,9 +42,9 @@ mod state;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod waiting;
 
 pub use ahead::ReadAhead;
-pub(crate) use feed::{Feed, Next};
 pub use files::HistoryFiles;
 pub use format::{Entries, Entry, IntoIter};
 pub(crate) use protocol::is_reserved;
@@ -54,3 +53,4 @@ pub(crate) use retained::Retained;
 pub use retention::{Retention, WhenFull};
 pub(crate) use segments::Appended;
 pub(crate) use state::{History, RECORDS_FROM};
+pub(crate) use waiting::{Feed, Next};

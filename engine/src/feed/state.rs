@@ -20,7 +20,7 @@ use super::retained::Retained;
 use super::retention::{Retention, WhenFull};
 use super::segments::{Appended, Segments};
 use crate::LogIndex;
-use crate::durable::contract::{DiskUse, MachineError};
+use crate::machine::durable::{DiskUse, MachineError};
 use crate::machine::hook::HookTimes;
 
 /// The lowest number of the records that belong to a history.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::files::HistoryFiles;
 use super::format::{Place, Record, SLOT_BYTES, STRIDE, TABLE_BYTES};
 use crate::LogIndex;
-use crate::durable::contract::MachineError;
+use crate::machine::durable::MachineError;
 
 /// One file of a history. It ends where the next one starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

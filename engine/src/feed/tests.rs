@@ -17,8 +17,8 @@ use super::format::TABLE_BYTES;
 use super::limits::{POSITIONS_MAX, SEGMENT_BYTES_MIN};
 use super::*;
 use crate::LogIndex;
-use crate::durable::contract::{MachineError, StateView};
 use crate::limits::SNAPSHOT_CHUNK_BYTES_MAX;
+use crate::machine::durable::{MachineError, StateView};
 use crate::machine::sink::ChunkSink;
 
 type Contents = BTreeMap<u64, Vec<u8>>;

@@ -13,7 +13,7 @@ use super::format::{Place, Record, SLOT_BYTES, STRIDE, TABLE_BYTES};
 use super::limits::SHARED_BATCH_BYTES_MAX;
 use super::retained::{Retained, Segment};
 use crate::LogIndex;
-use crate::durable::contract::MachineError;
+use crate::machine::durable::MachineError;
 
 /// The records of one commit, for the readers that are waiting for them.
 #[derive(Clone)]
