@@ -3,9 +3,12 @@
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::readers::ReadQueue;
+use crossbeam_queue::SegQueue;
+
 use crate::ShardId;
+use crate::feed::limits::READ_THREADS_MAX;
 use crate::feed::{HistoryFiles, Retention};
 use crate::machine::durable::{DurableMachine, MachineError};
 use crate::machine::layers::Layer;
@@ -81,5 +84,37 @@ impl DurableShards {
 impl std::fmt::Debug for DurableShards {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("DurableShards").field("layers", &self.layers).finish_non_exhaustive()
+    }
+}
+
+/// The reads of a core that wait for a thread.
+#[derive(Default)]
+pub(crate) struct ReadQueue {
+    jobs: SegQueue<Box<dyn FnOnce() + Send>>,
+    /// The number of reads that are queued or running.
+    unfinished: AtomicUsize,
+}
+
+/// Runs reads on at most [`READ_THREADS_MAX`] threads. The threads take the next read themselves, so
+/// that a client that is stuck delays no other.
+pub(super) struct ReadThreads<'a> {
+    pub(super) queue: &'a Arc<ReadQueue>,
+    pub(super) workers: &'a dyn Workers,
+}
+
+impl ReadThreads<'_> {
+    pub(super) fn run(&self, job: Box<dyn FnOnce() + Send>) {
+        let queue = self.queue.clone();
+        queue.jobs.push(job);
+        if queue.unfinished.fetch_add(1, Ordering::SeqCst) < READ_THREADS_MAX {
+            self.workers.run(Box::new(move || {
+                while let Some(job) = queue.jobs.pop() {
+                    job();
+                    if queue.unfinished.fetch_sub(1, Ordering::SeqCst) <= READ_THREADS_MAX {
+                        break;
+                    }
+                }
+            }));
+        }
     }
 }

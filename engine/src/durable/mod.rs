@@ -9,7 +9,7 @@
 //! | `stored_layers.rs` | infers from those records which layers wrote them |
 //! | `worker.rs` | the core's handle, which lends the stack to one job at a time |
 //! | `parts.rs`, `readers.rs` | storing and serving the commands that `../feed/` keeps for readers |
-//! | `export.rs` | the whole state, served to a follower like a snapshot |
+//! | `frozen.rs`, `export.rs` | the whole state, served to a follower like a snapshot |
 //!
 //! # Checkpoints
 //! A machine's files are self-contained: they also hold the applied index, the membership and the
@@ -30,6 +30,7 @@
 //! leaves it ahead of the log.
 
 mod export;
+mod frozen;
 mod host;
 mod layered;
 mod parts;
@@ -42,9 +43,10 @@ mod tests;
 mod worker;
 
 pub use crate::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
-pub(crate) use export::{Export, Frozen};
+pub(crate) use export::Export;
+pub(crate) use frozen::Frozen;
+pub(crate) use host::ReadQueue;
 pub use host::{DurableShards, KeptLog, MachineFiles, Workers};
-pub(crate) use readers::ReadQueue;
 pub(crate) use readers::{HistorySource, Lanes};
 pub(crate) use records::Progress;
 #[doc(hidden)]

@@ -6,16 +6,13 @@
 use std::cell::Cell;
 use std::fmt;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use crossbeam_queue::SegQueue;
 
-use super::host::Workers;
+use super::host::ReadThreads;
 use super::worker::Worker;
 use crate::QueryError;
-use crate::feed::limits::{DISK_READS_PER_CONNECTION_MAX, READ_THREADS_MAX};
+use crate::feed::limits::DISK_READS_PER_CONNECTION_MAX;
 use crate::feed::{Next, Read, Reply};
 use crate::task::fifo_lock::FifoLock;
 
@@ -73,37 +70,5 @@ impl Lanes {
     fn next(&self) -> &FifoLock {
         self.last.update(|last| (last + 1) % self.locks.len());
         &self.locks[self.last.get()]
-    }
-}
-
-/// The reads of a core that wait for a thread.
-#[derive(Default)]
-pub(crate) struct ReadQueue {
-    jobs: SegQueue<Box<dyn FnOnce() + Send>>,
-    /// The number of reads that are queued or running.
-    unfinished: AtomicUsize,
-}
-
-/// Runs reads on at most [`READ_THREADS_MAX`] threads. The threads take the next read themselves, so
-/// that a client that is stuck delays no other.
-struct ReadThreads<'a> {
-    queue: &'a Arc<ReadQueue>,
-    workers: &'a dyn Workers,
-}
-
-impl ReadThreads<'_> {
-    fn run(&self, job: Box<dyn FnOnce() + Send>) {
-        let queue = self.queue.clone();
-        queue.jobs.push(job);
-        if queue.unfinished.fetch_add(1, Ordering::SeqCst) < READ_THREADS_MAX {
-            self.workers.run(Box::new(move || {
-                while let Some(job) = queue.jobs.pop() {
-                    job();
-                    if queue.unfinished.fetch_sub(1, Ordering::SeqCst) <= READ_THREADS_MAX {
-                        break;
-                    }
-                }
-            }));
-        }
     }
 }

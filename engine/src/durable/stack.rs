@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::export::Frozen;
+use super::frozen::Frozen;
 use super::layered::Layered;
 use super::parts::Parts;
 use super::records::{Progress, Records};

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use coracle_wal::Disk;
 use futures_channel::oneshot;
 
-use super::export;
+use super::frozen;
 use super::host::DurableShards;
 use super::layered::{Layered, stack_of};
 use super::parts::Parts;
@@ -182,7 +182,7 @@ impl Worker {
         let refused = |why: &str| SnapshotError::Damaged(why.to_owned());
         let mut chunks = store.reader(manifest.id).await?.sequential(0);
         let header = chunks.next().await.transpose()?;
-        let header = header.and_then(|header| export::decode_header(header.bytes()));
+        let header = header.and_then(|header| frozen::decode_header(header.bytes()));
         let (in_effect, count) =
             header.ok_or_else(|| refused("it is not that of a durable state machine"))?;
         let mut layers = Vec::new();

@@ -7,7 +7,7 @@
 use coracle_wal::limits::BLOCK_BYTES;
 use coracle_wal::{AlignedBuf, Disk, is_unreadable, patiently, transfer};
 
-use crate::snapshot::open::ProblemKind;
+use crate::snapshot::problem::ProblemKind;
 use crate::snapshot::{Manifest, SnapshotId};
 use crate::{LogIndex, ShardId, Term};
 

@@ -22,8 +22,8 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::rc::Rc;
-use std::{fmt, io};
 
 use coracle_wal::limits::{BLOCK_BYTES, READ_BYTES_MAX};
 use coracle_wal::{AlignedBuf, Disk, DiskFile, OpenMode, is_unreadable, patiently, transfer};
@@ -33,8 +33,9 @@ use crate::limits::{SNAPSHOT_MANIFEST_BYTES_MAX, SNAPSHOTS_OPENED_AT_ONCE_MAX};
 use crate::snapshot::error::OpenError;
 use crate::snapshot::manifest::{HEAD_BYTES, INLINE_CHUNKS_OFFSET};
 use crate::snapshot::name::{FileName, Kind};
+use crate::snapshot::problem::{Problem, ProblemKind};
 use crate::snapshot::store::{FileSizes, Shared, SnapshotStore, State};
-use crate::snapshot::{Manifest, ManifestError, SnapshotId, label};
+use crate::snapshot::{Manifest, SnapshotId, label};
 use crate::task::fifo_lock::FifoLock;
 
 /// The snapshots and problems that [`SnapshotStore::open`] found.
@@ -49,93 +50,6 @@ pub struct Inventory {
     pub removed: Vec<String>,
     /// The problems found, ordered by shard and index.
     pub problems: Vec<Problem>,
-}
-
-/// An unusable snapshot, or a leftover file that could not be removed. Other snapshots are not
-/// affected.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
-    /// The snapshot, according to the file name.
-    pub id: SnapshotId,
-    /// The file.
-    pub file: String,
-    /// The kind of problem.
-    pub kind: ProblemKind,
-}
-
-/// The kind of problem with a snapshot file.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ProblemKind {
-    /// The manifest is damaged or has a newer format version.
-    Manifest(ManifestError),
-    /// The manifest describes a different snapshot than its file name.
-    OtherSnapshot(SnapshotId),
-    /// The manifest was written for a different log.
-    ForeignLog([u8; 16]),
-    /// The chunk file is missing.
-    ChunksMissing,
-    /// The chunk file is too short.
-    ChunksShort {
-        /// The actual length in bytes.
-        found: u64,
-        /// The expected length in bytes.
-        expected: u64,
-    },
-    /// The chunk file belongs to the given other snapshot, or has no valid label.
-    OtherChunks(Option<SnapshotId>),
-    /// The disk returned a read error.
-    Unreadable(String),
-    /// A leftover file could not be removed. It is harmless apart from the space it uses.
-    NotRemoved(String),
-}
-
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { id, file, kind } = self;
-        let instead = "the shard falls back to an older snapshot, its log, or a snapshot from its \
-            leader; the file is kept until a newer one is stored";
-        match kind {
-            ProblemKind::Manifest(error @ ManifestError::Newer { .. }) => {
-                write!(f, "{file}, the manifest of {id}, can't be read: {error}; {instead}")
-            }
-            ProblemKind::Manifest(error) => {
-                write!(f, "{file}, the manifest of {id}, is damaged: {error}; {instead}")
-            }
-            ProblemKind::OtherSnapshot(other) => write!(
-                f,
-                "{file} should be the manifest of {id}, but describes {other}; check who copied \
-                 files into the data directory; {instead}"
-            ),
-            ProblemKind::ForeignLog(found) => {
-                write!(f, "{file}, the manifest of {id}, belongs to another log (")?;
-                found.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
-                write!(f, "); check who copied files into the data directory; {instead}")
-            }
-            ProblemKind::ChunksMissing => {
-                write!(f, "{file} is missing although {id} has a manifest; {instead}")
-            }
-            ProblemKind::ChunksShort { found, expected } => write!(
-                f,
-                "{file} has {found} of {expected} bytes although {id} has a manifest; {instead}"
-            ),
-            ProblemKind::OtherChunks(found) => {
-                write!(f, "{file} does not hold the chunks of {id}, ")?;
-                match found {
-                    Some(other) => write!(f, "but those of {other}")?,
-                    None => write!(f, "or is damaged at its end")?,
-                }
-                write!(f, "; check who copied files into the data directory; {instead}")
-            }
-            ProblemKind::Unreadable(error) => {
-                write!(f, "{file} of {id} can't be read: {error}; check the disk; {instead}")
-            }
-            ProblemKind::NotRemoved(error) => write!(
-                f,
-                "{file}, a leftover of {id}, can't be removed: {error}; it uses disk space until \
-                 it is removed"
-            ),
-        }
-    }
 }
 
 /// The result of reading a file that should contain a manifest.

@@ -7,8 +7,6 @@
 //! Many files are written before the first is synced, and all are synced before the first rename.
 //! The file system then flushes the blocks of metadata that they share only once.
 
-use std::cell::RefCell;
-use std::collections::VecDeque;
 use std::rc::Rc;
 
 use coracle_wal::{AlignedBuf, Disk};
@@ -17,20 +15,10 @@ use futures_util::future::{Either, join_all, select};
 
 use crate::limits::{SNAPSHOT_GROUP_MAX, SNAPSHOT_GROUP_WRITES_MAX};
 use crate::raft::membership::Configuration;
-use crate::snapshot::store::Unsynced;
+use crate::snapshot::store::{Unsynced, Waiting};
 use crate::snapshot::writer::Claim;
 use crate::snapshot::{Manifest, SnapshotId, SnapshotStore, WriteError};
 use crate::task::fifo_lock::Turn;
-
-/// The snapshots that wait for the next group, oldest first.
-pub(super) type Queue = RefCell<VecDeque<Waiting>>;
-
-pub(super) struct Waiting {
-    id: SnapshotId,
-    configuration: Configuration,
-    chunks: Vec<(AlignedBuf, usize)>,
-    answer: oneshot::Sender<Result<Rc<Manifest>, WriteError>>,
-}
 
 impl<D: Disk> SnapshotStore<D> {
     /// Stores a snapshot whose `chunks` are all in memory, each with its length. Like

@@ -1,7 +1,7 @@
 //! [`SnapshotStore`]: tracks the existing snapshots, their users and their removal.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::ops::RangeInclusive;
 use std::rc::Rc;
@@ -9,12 +9,14 @@ use std::sync::Arc;
 
 use coracle_wal::limits::BLOCK_BYTES;
 use coracle_wal::{AlignedBuf, Disk, DiskFile, OpenMode, patiently, transfer};
+use futures_channel::oneshot;
 
 use crate::identity::ClusterUuid;
+use crate::raft::membership::Configuration;
 use crate::snapshot::error::{OpenError, WriteError};
 use crate::snapshot::name::{FileName, Kind};
 use crate::snapshot::pipe::Pipe;
-use crate::snapshot::{Manifest, SnapshotId, small};
+use crate::snapshot::{Manifest, SnapshotId};
 use crate::task::fifo_lock::{FifoLock, Turn};
 use crate::{LogIndex, ShardId, Term};
 
@@ -33,13 +35,22 @@ impl<D: Disk> std::fmt::Debug for SnapshotStore<D> {
     }
 }
 
+/// A small snapshot that waits in memory to be stored. See `small.rs`.
+pub(super) struct Waiting {
+    pub(super) id: SnapshotId,
+    pub(super) configuration: Configuration,
+    pub(super) chunks: Vec<(AlignedBuf, usize)>,
+    pub(super) answer: oneshot::Sender<Result<Rc<Manifest>, WriteError>>,
+}
+
 pub(super) struct Shared<D: Disk> {
     pub(super) disk: D,
     pub(super) log_id: [u8; 16],
     pub(super) state: Rc<RefCell<State>>,
     pub(super) gate: FifoLock,
     pub(super) dir_syncs: DirSyncs,
-    pub(super) small: small::Queue,
+    /// The small snapshots that wait for the next group, oldest first.
+    pub(super) small: RefCell<VecDeque<Waiting>>,
     /// Writes that were in flight when a receiver was dropped, by shard.
     pub(super) left: RefCell<BTreeMap<ShardId, Pipe<D::File>>>,
     pub(super) quota: RefCell<Option<Quota>>,

@@ -141,6 +141,7 @@ mod ordered_tests;
 mod owner;
 mod replies;
 mod round;
+mod round_header;
 mod snapshot;
 mod table;
 
@@ -154,9 +155,9 @@ pub(crate) use codec::{MALFORMED_BYTE, may_keep_reply};
 pub use machine::Sessions;
 pub use ordered::OrderedEntry;
 pub use owner::Owner;
-#[doc(hidden)]
-pub use round::RoundHeader;
 pub(crate) use round::{SEPARATE_BYTES_MAX, find_stray, separate};
+#[doc(hidden)]
+pub use round_header::RoundHeader;
 
 /// Identifies a session within a shard. It is the index of the entry that opened the session,
 /// unless the session is [owned](SessionId::owned).

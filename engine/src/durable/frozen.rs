@@ -1,0 +1,68 @@
+//! [`Frozen`]: the state of a durable machine after one entry, in the chunks that a transfer sends.
+
+use coracle_wal::AlignedBuf;
+
+use super::records::Progress;
+use crate::LogIndex;
+use crate::limits::SNAPSHOT_CHUNK_BYTES_MAX;
+use crate::machine::durable::{MachineError, StateView};
+use crate::machine::sink::ChunkSink;
+use crate::machine::versions::{InEffect, with_version};
+use crate::snapshot::Chunk;
+
+/// The start of the header. The number of the layers' chunks follows, as a little-endian `u32`.
+const MAGIC: &[u8; 4] = b"CDU1";
+/// The start of a header that has an [`InEffect`] before that number.
+const MAGIC_MARKED: &[u8; 4] = b"CDU2";
+
+/// Decodes the header. The number is that of the layers' chunks.
+pub(super) fn decode_header(header: &[u8]) -> Option<(InEffect, u32)> {
+    let (in_effect, count) = match header.strip_prefix(MAGIC_MARKED) {
+        Some(rest) => InEffect::decode(rest)?,
+        None => (InEffect::INITIAL, header.strip_prefix(MAGIC)?),
+    };
+    Some((in_effect, u32::from_le_bytes(count.try_into().ok()?)))
+}
+
+/// The state of a shard after one entry.
+pub(crate) struct Frozen {
+    pub(super) progress: Progress,
+    /// The header and the chunks of the layers.
+    pub(super) leading: Vec<Vec<u8>>,
+    view: Box<dyn StateView>,
+}
+
+impl Frozen {
+    pub(super) fn new(progress: Progress, layers: Vec<Vec<u8>>, view: Box<dyn StateView>) -> Self {
+        let count = (layers.len() as u32).to_le_bytes();
+        let header = match progress.in_effect.encode() {
+            None => [*MAGIC, count].concat(),
+            Some(in_effect) => [MAGIC_MARKED, &in_effect[..], &count].concat(),
+        };
+        Self { progress, leading: std::iter::once(header).chain(layers).collect(), view }
+    }
+
+    pub(crate) fn index(&self) -> LogIndex {
+        self.progress.index
+    }
+
+    /// Reads the machine's chunk at `from`. Also returns the position of the next one.
+    pub(super) fn read(
+        &self,
+        from: &[u8],
+    ) -> Result<(AlignedBuf, Chunk, Option<Vec<u8>>), MachineError> {
+        let mut buf = AlignedBuf::arbitrary(SNAPSHOT_CHUNK_BYTES_MAX);
+        let mut sink = ChunkSink::new(&mut buf);
+        let version = self.progress.in_effect.version;
+        let next = with_version(version, || self.view.read(from, &mut sink))?;
+        if next.as_deref() == Some(from) {
+            return Err(MachineError::failed("its view returned the position that it was given"));
+        }
+        let chunk = describe(sink.bytes());
+        Ok((buf, chunk, next))
+    }
+}
+
+pub(super) fn describe(bytes: &[u8]) -> Chunk {
+    Chunk { bytes: bytes.len() as u32, checksum: crc32fast::hash(bytes) }
+}
