@@ -9,14 +9,14 @@ use std::rc::Rc;
 use coracle_wal::Disk;
 use futures_channel::oneshot;
 
-use super::contract::{MachineError, StateView};
-use super::export;
-use super::history::{Feed, History};
+use super::frozen;
 use super::host::DurableShards;
 use super::layered::{Layered, stack_of};
 use super::parts::Parts;
 use super::records::Progress;
 use super::stack::{Job, Outcome, Stack, Status};
+use crate::feed::{Feed, History};
+use crate::machine::durable::{MachineError, StateView};
 use crate::machine::hook::{HookCall, HookTimes};
 use crate::machine::host::{Machine, Stopped, contain_panic};
 use crate::machine::versions::scope::{self, Scope};
@@ -182,7 +182,7 @@ impl Worker {
         let refused = |why: &str| SnapshotError::Damaged(why.to_owned());
         let mut chunks = store.reader(manifest.id).await?.sequential(0);
         let header = chunks.next().await.transpose()?;
-        let header = header.and_then(|header| export::decode_header(header.bytes()));
+        let header = header.and_then(|header| frozen::decode_header(header.bytes()));
         let (in_effect, count) =
             header.ok_or_else(|| refused("it is not that of a durable state machine"))?;
         let mut layers = Vec::new();
