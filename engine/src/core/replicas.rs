@@ -14,7 +14,6 @@ use rustc_hash::FxHashMap;
 
 use crate::client::command_queue::CommandQueue;
 use crate::client::status::{CoreCounters, ShardStatus};
-use crate::core::lifecycle::start::Started;
 use crate::core::wakeups::Wakeups;
 use crate::env::Env;
 use crate::limits::{
@@ -141,10 +140,9 @@ impl<E: Env> ReplicaSet<E> {
     pub(crate) fn new(
         env: E,
         commands: Rc<CommandQueue>,
-        started: Started,
+        (shards, failed, scratch): (Vec<Replica>, FailedReplicas, Scratch),
         limits: &Limits,
     ) -> Self {
-        let Started { replicas: shards, failed, scratch, .. } = started;
         let slots = shards.iter().enumerate().map(|(slot, replica)| (replica.id, slot));
         Self {
             created: slots.filter(|(shard, _)| !shard.is_fixed()).collect(),

@@ -42,7 +42,7 @@ use crate::log::fetcher::LogFetcher;
 use crate::log::{self, Storage};
 use crate::machine::layers::LayerMap;
 use crate::placement::Directives;
-use crate::raft::{self};
+use crate::raft;
 use crate::snapshot::FoldTask;
 use crate::transport::detector::DetectorFactory;
 use crate::{CoreId, MemoryLimit, ShardId, StateMachine};
@@ -138,7 +138,8 @@ impl<E: Env> Core<E> {
             storage.take(shard, &mut raft::Ready { hard_state, ..raft::Ready::default() });
         }
         let mut log = CoreLog::new(env.clone(), &config, storage, fetcher, disk_share);
-        let replicas = ReplicaSet::new(env.clone(), commands.clone(), started, &config.limits);
+        let parts = (started.replicas, started.failed, started.scratch);
+        let replicas = ReplicaSet::new(env.clone(), commands.clone(), parts, &config.limits);
         for shard in replicas.iter().filter(|shard| snapshots.store.newest(shard.id).is_some()) {
             log.note_snapshot(shard.id);
         }

@@ -119,7 +119,7 @@ impl<E: Env> Startup<'_, '_, E> {
         found.extend(with_files);
         let is_stored = |shard: &ShardId| {
             replay.has_data(*shard)
-            || store.newest(*shard).is_some()
+                || store.newest(*shard).is_some()
                 // The log may have lost the shard's records, and the files may be its last copy.
                 || replay.is_damaged() && with_files.contains(shard)
         };
