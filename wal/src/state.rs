@@ -123,6 +123,10 @@ pub(crate) struct State<F> {
     /// Writes that were rejected for lack of space and are waiting to be resubmitted.
     pub(crate) refused_writes: Refused,
     refusals: u32,
+    /// The size of the small segments that were removed since the disk has been full.
+    freed_bytes: u64,
+    /// The sequence number and size of a segment that does not follow the usual growth.
+    resized: Option<(u64, u64)>,
     /// A moving average of the size of batches.
     recent_batch_bytes: usize,
     pool: Pool,
@@ -172,6 +176,8 @@ impl<F: Clone> State<F> {
             removal_postponed: false,
             refused_writes: Refused::default(),
             refusals: 0,
+            freed_bytes: 0,
+            resized: None,
             recent_batch_bytes: 0,
             pool: Pool::new(options.writes_in_flight + 2),
             waiters: Waiters::default(),
@@ -297,7 +303,10 @@ impl<F: Clone> State<F> {
     }
 
     fn next_id(&self, id: &SegmentId) -> SegmentId {
-        let bytes = self.options.segment_bytes_after(id.bytes);
+        let bytes = match self.resized {
+            Some((sequence, bytes)) if sequence == id.sequence + 1 => bytes,
+            _ => self.options.segment_bytes_after(id.bytes),
+        };
         SegmentId::new(&self.options.log_id, id.generation, id.sequence + 1, id.end(), bytes)
     }
 

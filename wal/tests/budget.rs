@@ -394,6 +394,28 @@ fn segments_double_up_to_their_full_size_and_are_then_reused() {
 }
 
 #[test]
+fn a_growing_log_on_a_full_disk_goes_on_within_its_own_space() {
+    let disk = MemDisk::new();
+    let mut rig = Rig::open_with(&disk, growing()).unwrap();
+    rig.commit(b"first");
+    disk.set_capacity(Some(disk.used()));
+    for _ in 0..10 {
+        let (count, last) = fill(&mut rig);
+        assert!(count > 10, "{count} records fit into {:?}", sizes(&disk));
+        rig.wal.trim(last);
+        rig.driver.pump();
+    }
+    disk.set_capacity(None);
+    rig.wal.retry_space();
+    rig.driver.pump();
+    rig.commit_many(500, 3000);
+    assert_eq!(sizes(&disk).last(), Some(&16));
+    rig.commit(b"last");
+    let rig = Rig::open_with(&disk.crash(&mut |_| 0), growing()).unwrap();
+    assert_eq!(rig.payloads().last().unwrap(), b"last");
+}
+
+#[test]
 fn restarts_do_not_make_a_small_log_grow() {
     let disk = MemDisk::new();
     for _ in 0..20 {

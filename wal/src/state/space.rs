@@ -18,6 +18,9 @@
 //! becomes a spare. A few spares are always kept. The owner, which has a clock, decides when to
 //! remove the others: trims come in bursts, the log may soon need the spares again, and a file
 //! system that discards freed blocks can keep the disk busy for longer than a write may take.
+//!
+//! A **small segment** of a growing log is removed instead. If the disk is full and the log has no
+//! budget, the next segment gets the size that this has freed, so the log goes on within its own space.
 
 use std::iter::successors;
 
@@ -91,9 +94,13 @@ impl<F: Clone> State<F> {
             return None;
         }
         self.retry = false;
+        // A promised segment must keep its size.
+        if self.id.sequence <= last.sequence {
+            self.resized = self.unusual_size(&last).map(|bytes| (last.sequence + 1, bytes));
+        }
         let id = self.next_id(&last);
         let tail = self.marked_tail;
-        let task = match self.spares.pop() {
+        let task = match self.spares.pop_if(|_| id.bytes == self.options.segment_bytes) {
             Some(spare) => Task::Reuse { id, spare, tail },
             None if self.fits_budget(id.bytes) || self.mark_needs_segment() => {
                 Task::Create { id, tail }
@@ -109,6 +116,16 @@ impl<F: Clone> State<F> {
         };
         self.in_work_bytes = id.bytes;
         Some(task)
+    }
+
+    /// Returns the size of the segment after `last`, if a spare or a full disk decides it.
+    fn unusual_size(&self, last: &SegmentId) -> Option<u64> {
+        if !self.spares.is_empty() {
+            return Some(self.options.segment_bytes);
+        }
+        let is_smaller =
+            (1..self.options.segment_bytes_after(last.bytes)).contains(&self.freed_bytes);
+        (is_smaller && self.options.log_bytes_max == 0).then_some(self.freed_bytes)
     }
 
     /// Returns the task that removes a spare file, if the log is over budget or
@@ -254,6 +271,9 @@ impl<F: Clone> State<F> {
         let is_last = self.spares.is_empty() && self.ready() == 0;
         self.may_replace = archived && is_last && self.is_over_budget();
         if let Some(live) = self.live.pop_front() {
+            if self.out_of_space && spare.is_none() && !archived {
+                self.freed_bytes += live.bytes;
+            }
             self.gone = self.gone.max(live.end);
             self.forget_sealed(live.sequence + 1);
         }
@@ -269,6 +289,7 @@ impl<F: Clone> State<F> {
         self.marked_tail = Tail::of(&id);
         self.stats.segments_filled += u64::from(filled);
         self.out_of_space = false;
+        self.freed_bytes = 0;
         self.refusals = 0;
     }
 
