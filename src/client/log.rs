@@ -23,7 +23,7 @@ use futures_util::future::{Either, select};
 use super::env::ClientEnv;
 use super::route::{Backoff, MISMATCH, Route};
 use super::session::in_doubt;
-use super::{Call, Client, ClientError, Reply};
+use super::{Call, Client, ClientError, Pending, Reply};
 
 /// A request to a shard's log.
 #[derive(Clone, Debug)]
@@ -83,8 +83,7 @@ impl<E: ClientEnv> Caller<'_, E> {
         }
         let (payload, mut doubt, mut backoff) = (change.encode(), None, Backoff::default());
         loop {
-            let (client, call) = self.call(&payload);
-            let error = match client.call_plain(call).await {
+            let error = match self.call(&payload, Client::call_plain).await {
                 Ok(committed) => return Ok(committed.reply),
                 Err(error) if error.outcome_is_unknown() => error,
                 Err(error) => return Err(doubt.unwrap_or(error)),
@@ -120,14 +119,25 @@ impl<E: ClientEnv> Caller<'_, E> {
     }
 
     async fn query(&self, question: &[u8], consistency: Consistency) -> Result<Bytes, ClientError> {
-        let (client, call) = self.call(question);
-        client.call_query(call, consistency).await
+        self.call(question, |client, call| client.call_query(call, consistency)).await
     }
 
-    /// Returns a call, and a client whose timeout is the time that is left.
-    fn call<'a>(&self, payload: &'a [u8]) -> (Client, Call<'a>) {
-        let now = self.route.env().instant();
-        let client = self.client.with_timeout(self.deadline.saturating_duration_since(now));
-        (client, Call { shard: self.route.shard(), payload, grouping: None, now })
+    /// Makes a call within the time that is left. The request was admitted, so it waits for room.
+    async fn call<T>(
+        &self,
+        payload: &[u8],
+        make: impl Fn(&Client, Call<'_>) -> Pending<T, ClientError>,
+    ) -> Result<T, ClientError> {
+        let (env, shard, mut backoff) = (self.route.env(), self.route.shard(), Backoff::default());
+        loop {
+            let now = env.instant();
+            let client = self.client.with_timeout(self.deadline.saturating_duration_since(now));
+            match make(&client, Call { shard, payload, grouping: None, now }).await {
+                Err(ClientError::Overloaded) if env.instant() < self.deadline => {
+                    backoff.pause(env, self.deadline).await;
+                }
+                result => return result,
+            }
+        }
     }
 }

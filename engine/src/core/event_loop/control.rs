@@ -424,8 +424,8 @@ impl<E: Env> Core<E> {
         if machine.has_findings() {
             self.comparisons.publish(replica, &self.peers, now);
         }
-        if let Some(reason) = machine.stopped() {
-            return self.halt(slot, &reason.to_owned());
+        if let Some(reason) = machine.stopped().map(str::to_owned) {
+            return self.halt(slot, &reason);
         }
         match (machine.suspended(), replica.suspended()) {
             (Some(reason), None) => {
