@@ -9,7 +9,7 @@ runs=${1:-5} seconds=${2:-5}
 bench=${BENCH:-$bin/coracle-bench}
 openraft=${OPENRAFT:-bench/peers/openraft/target/release/openraft-peer}
 
-# A new log fills its files with zeros until it can reuse them. The floor and openraft start with filled files.
+# A new log is slower until it can reuse its files. The floor and openraft start with filled files.
 warmup=${WARMUP:-3}
 
 # Commands per batch, by the size of a command.
