@@ -302,11 +302,14 @@ impl Raft {
 
     /// Handles the leader's reply to a read index request, or its announcement of the commit index.
     pub(super) fn on_read_reply(&mut self, m: ReadIndexReply, ready: &mut Ready) {
-        self.learn_committed(m.committed, ready);
+        if m.id == NO_REQUEST {
+            return self.learn_committed(m.committed, ready);
+        }
         let Some(owner_id) = self.read_requests.complete(m.id) else {
-            sometimes!(answer_outdated, m.id != NO_REQUEST);
+            sometimes!(answer_outdated);
             return;
         };
+        self.learn_committed(m.committed, ready);
         ready.read_states.push((owner_id, m.committed.index));
     }
 

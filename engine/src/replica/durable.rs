@@ -293,7 +293,8 @@ impl Replica {
         };
         let queued =
             queries.drain(job.queries..).map(|(payload, answer)| Query::State(payload, answer));
-        for query in queued.chain(self.reads.drain(..).flat_map(|batch| batch.queries)) {
+        let batches = self.reads.iter_mut().flat_map(|reads| reads.batches.drain(..));
+        for query in queued.chain(batches.flat_map(|batch| batch.queries)) {
             self.reads_count -= 1;
             query.refuse(error.clone());
         }

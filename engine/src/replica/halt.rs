@@ -130,11 +130,12 @@ impl Replica {
             let _ = answer.send(Err(TransferError::Stopped(reason.to_owned())));
         }
         self.waiting.drain(..).for_each(|waiting| waiting.fail(lost.clone()));
-        let reads = std::mem::take(&mut self.reads).into_iter().flat_map(|batch| batch.queries);
+        let super::Reads { new, batches } = *self.reads.take().unwrap_or_default();
+        let reads = batches.into_iter().flat_map(|batch| batch.queries);
         let bounded = self.freshness.iter_mut().flat_map(|freshness| freshness.take_all());
         let queued = self.durable.iter_mut().flat_map(|durable| durable.take_queries());
         let bounded = bounded.chain(queued).map(|(payload, answer)| Query::State(payload, answer));
-        for query in reads.chain(std::mem::take(&mut self.reads_new)).chain(bounded) {
+        for query in reads.chain(new).chain(bounded) {
             query.refuse(unanswered.clone());
         }
         self.reads_count = 0;

@@ -93,7 +93,7 @@ impl Replica {
                 self.lag.heartbeats = (self.lag.heartbeats + 1) % COMMIT_QUERY_HEARTBEATS;
                 let status = self.raft.voting_status().filter(|_| self.lag.heartbeats == 0)?;
                 sometimes!(commit_index_requested);
-                // Raft ignores the reply, because its own requests have other ids.
+                // Raft takes only the commit index from the reply, because its reads have other ids.
                 return Some(Message::ReadIndex(ReadIndex::new(term, 0, status)));
             }
             _ => return None,

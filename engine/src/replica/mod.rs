@@ -4,7 +4,7 @@
 //! A proposal waits in `incoming` until the end of the turn ([`proposals`]), and then in `waiting`
 //! ([`waiting`]) until its entry is applied ([`apply`]).
 //!
-//! Reads collect in `reads_new` until the end of the turn and share one ReadIndex round. They are
+//! Reads collect in `reads` until the end of the turn and share one ReadIndex round. They are
 //! answered once the commit index from the start of that round is applied. Bounded-staleness reads
 //! take a separate path that works on any replica (`replica/bounded.rs`).
 //!
@@ -97,6 +97,14 @@ struct ReadBatch {
     queries: Vec<Query>,
 }
 
+/// The reads that wait for leadership to be confirmed.
+#[derive(Default)]
+struct Reads {
+    /// Those that no round covers yet.
+    new: Vec<Query>,
+    batches: VecDeque<ReadBatch>,
+}
+
 /// The proposals of one turn, whose latency is being measured.
 #[derive(Clone, Copy)]
 pub(crate) struct Timing {
@@ -161,8 +169,8 @@ pub(crate) struct Replica {
     waiting: VecDeque<Waiting>,
     /// The deadline for proposals that were pending when leadership was lost, in nanoseconds.
     give_up_at: Option<NonZeroU64>,
-    reads_new: Vec<Query>,
-    reads: VecDeque<ReadBatch>,
+    /// `None` until the first such read, and again once the replica rests.
+    reads: Option<Box<Reads>>,
     /// The total number of pending reads, in all queues.
     reads_count: usize,
     read_id_last: u64,
@@ -218,8 +226,7 @@ impl Replica {
             unpublished: false,
             waiting: VecDeque::new(),
             give_up_at: None,
-            reads_new: Vec::new(),
-            reads: VecDeque::new(),
+            reads: None,
             reads_count: 0,
             read_id_last: 0,
             freshness: None,
@@ -255,7 +262,7 @@ impl Replica {
             return query.refuse(error);
         }
         self.reads_count += 1;
-        self.reads_new.push(query);
+        self.reads.get_or_insert_default().new.push(query);
     }
 
     fn too_many_reads(&self) -> Option<QueryError> {
@@ -354,11 +361,14 @@ impl Replica {
             self.resume_change(held);
         }
         let holds = self.raft.holds_clients();
-        if !self.reads_new.is_empty() && (self.raft.role() == Role::Leader || !holds) {
+        if let Some(reads) = &mut self.reads
+            && !reads.new.is_empty()
+            && (self.raft.role() == Role::Leader || !holds)
+        {
             self.read_id_last += 1;
             let id = self.read_id_last;
-            let queries = std::mem::take(&mut self.reads_new);
-            self.reads.push_back(ReadBatch { id, ready_at: None, queries });
+            let queries = std::mem::take(&mut reads.new);
+            reads.batches.push_back(ReadBatch { id, ready_at: None, queries });
             self.step(match self.raft.config().lease {
                 Some(_) => Event::LeaseRead { id, now },
                 None => Event::ReadIndex { id },
@@ -397,7 +407,9 @@ impl Replica {
 
     fn take_read_results(&mut self) {
         for (id, index) in self.ready.read_states.drain(..) {
-            if let Some(batch) = self.reads.iter_mut().find(|batch| batch.id == id) {
+            if let Some(reads) = &mut self.reads
+                && let Some(batch) = reads.batches.iter_mut().find(|batch| batch.id == id)
+            {
                 batch.ready_at = Some(index);
             }
             if let Some(freshness) = &mut self.freshness {
@@ -408,11 +420,12 @@ impl Replica {
             if let Some(freshness) = &mut self.freshness {
                 freshness.failed(id);
             }
-            let Some(at) = self.reads.iter().position(|batch| batch.id == id) else { continue };
-            let Some(batch) = self.reads.remove(at) else { continue };
+            let Some(reads) = &mut self.reads else { continue };
+            let Some(at) = reads.batches.iter().position(|batch| batch.id == id) else { continue };
+            let Some(batch) = reads.batches.remove(at) else { continue };
             if self.raft.holds_clients() {
                 sometimes!(queries_held);
-                self.reads_new.extend(batch.queries);
+                reads.new.extend(batch.queries);
                 continue;
             }
             sometimes!(queries_lost);
@@ -424,8 +437,11 @@ impl Replica {
 
     fn answer_reads(&mut self, counters: &mut CoreCounters) {
         let applied = self.applied;
-        while self.reads.front().and_then(|b| b.ready_at).is_some_and(|index| index <= applied) {
-            let Some(batch) = self.reads.pop_front() else { break };
+        let is_ready = |batch: &ReadBatch| batch.ready_at.is_some_and(|index| index <= applied);
+        while let Some(reads) = &mut self.reads
+            && reads.batches.front().is_some_and(is_ready)
+            && let Some(batch) = reads.batches.pop_front()
+        {
             self.reads_count -= batch.queries.len();
             counters.queries += batch.queries.len() as u64;
             let mut queries = batch.queries.into_iter();
@@ -576,8 +592,7 @@ impl Replica {
         self.incoming.shrink_to_fit();
         self.waiting.shrink_to_fit();
         self.timings.shrink_to_fit();
-        self.reads_new.shrink_to_fit();
-        self.reads.shrink_to_fit();
+        self.reads.take_if(|reads| reads.new.is_empty() && reads.batches.is_empty());
         if let Some(freshness) = &mut self.freshness {
             freshness.shrink();
         }
