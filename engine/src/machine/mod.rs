@@ -1,4 +1,4 @@
-//! What runs a user's state: the [`contract`], the [`host`] that calls it, and the services around it.
+//! State machines: their [`contract`], the [`host`] that calls them, and the services around them.
 
 pub(crate) mod buffered;
 pub(crate) mod contract;

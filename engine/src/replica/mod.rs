@@ -100,7 +100,7 @@ struct ReadBatch {
 /// The reads that wait for leadership to be confirmed.
 #[derive(Default)]
 struct Reads {
-    /// Those that no round covers yet.
+    /// The reads that no round covers yet.
     new: Vec<Query>,
     batches: VecDeque<ReadBatch>,
 }

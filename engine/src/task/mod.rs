@@ -1,4 +1,4 @@
-//! What the tasks of one core use to wait for each other, and to stop.
+//! Signals, locks and cancellation for the tasks of one core.
 
 pub(crate) mod cancel;
 pub(crate) mod fifo_lock;
