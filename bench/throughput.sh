@@ -10,7 +10,7 @@ bench=${BENCH:-$bin/coracle-bench}
 openraft=${OPENRAFT:-bench/peers/openraft/target/release/openraft-peer}
 
 # A new log is slower until it can reuse its files. The floor and openraft start with filled files.
-warmup=${WARMUP:-3}
+warmup=${WARMUP:-6}
 
 # Commands per batch, by the size of a command.
 batch_16=${BATCH_16:-2048}
