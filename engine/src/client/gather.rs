@@ -9,8 +9,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
+use crate::call::committed::Committed;
 use crate::call::round::{CALLS_MAX, Completion, Responder};
-use crate::client::command::Committed;
 use crate::limits::ENTRY_COST_BYTES;
 use crate::{Payloads, ProposeError, ShardId};
 

@@ -10,8 +10,9 @@ use crate::feed::{Appended, History, Retained, is_reserved};
 use crate::limits::JOB_REPLY_BYTES;
 use crate::machine::durable::{DiskUse, DurableMachine, MachineError, StateView};
 use crate::machine::hook::{HookCall, HookTimes};
-use crate::machine::host::{Unanswered, apply_marker, contain_request, recheck, take_reply};
+use crate::machine::host::{Unanswered, apply_marker, recheck, take_reply};
 use crate::machine::layers::{Layer, session};
+use crate::machine::panics::contain_request;
 use crate::machine::versions::scope::{self, Scope};
 use crate::machine::versions::{InEffect, Schema};
 use crate::raft::membership::Configuration;
@@ -282,7 +283,8 @@ impl Stack {
         let (machine, mut reply, mut reply_bytes) = (self.machine()?, BytesMut::new(), 0);
         let mut answers = Vec::with_capacity(queries.len());
         for request in queries {
-            let answered = contain_request("query", || machine.query(request, &mut reply));
+            let answered = contain_request("query", || machine.query(request, &mut reply))
+                .map_err(Unanswered::Panicked);
             reply_bytes += reply.len();
             let reply = take_reply(&mut reply);
             answers.push(match answered {

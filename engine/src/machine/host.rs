@@ -10,27 +10,20 @@
 //!
 //! A machine that meets data that it cannot read is *suspended*. It is then treated like a stopped
 //! one, except that a restore may replace its state, and that its replica keeps running.
-//!
-//! A panic outside these calls is a bug in Coracle with unknown effects, and is not caught. To exit
-//! immediately in that case, as the server does, install a panic hook that checks
-//! [`is_panic_contained`].
-//!
-//! With `panic = "abort"` in the profile, any panic ends the process.
 
-use std::any::Any;
 use std::cell::{Cell, OnceCell, Ref, RefCell};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use thiserror::Error;
 
-use crate::limits::{PANIC_TEXT_BYTES_MAX, REPLY_SCRATCH_BYTES, SESSION_RUN_ENTRIES_MAX};
+use crate::limits::{REPLY_SCRATCH_BYTES, SESSION_RUN_ENTRIES_MAX};
 use crate::machine::digests::Digest;
 use crate::machine::findings::{Digests, Findings, Skips};
 use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
 use crate::machine::layer::Layer;
+use crate::machine::panics::{contain_panic, contain_request};
 use crate::machine::replies::RunReplies;
 use crate::machine::sink::ChunkSink;
 use crate::machine::versions::scope::{self, Finding, Scope};
@@ -38,69 +31,6 @@ use crate::machine::versions::{self, InEffect, Marker, Refusal, Schema};
 use crate::{
     Apply, ApplyRun, LogIndex, Payloads, Restore, SnapshotError, SnapshotStream, StateMachine, Term,
 };
-
-thread_local! {
-    static CONTAINED: Cell<bool> = const { Cell::new(false) };
-    static IN_REQUEST: Cell<bool> = const { Cell::new(false) };
-    /// Panics that failed a request on this core.
-    static REQUEST_PANICS: Cell<u64> = const { Cell::new(0) };
-}
-
-/// Returns true if a panic on this thread would now fail one request only. The core logs such
-/// panics at a limited rate, so a panic hook may skip them.
-#[must_use]
-pub fn is_request_panic() -> bool {
-    IN_REQUEST.get()
-}
-
-/// Returns true if [`contain_panic`] would now catch a panic on this thread. Intended for panic
-/// hooks.
-#[must_use]
-pub fn is_panic_contained() -> bool {
-    CONTAINED.get()
-}
-
-/// Runs application code, such as a state machine, and catches its panics. State that a panic
-/// interrupted must not be used again.
-///
-/// # Errors
-/// Returns the panic message.
-pub fn contain_panic<T>(code: impl FnOnce() -> T) -> Result<T, String> {
-    let before = CONTAINED.replace(true);
-    let result = catch_unwind(AssertUnwindSafe(code));
-    CONTAINED.set(before);
-    result.map_err(|panic| {
-        let text = text_of(&*panic);
-        // The panic payload is an application value, so dropping it may panic again.
-        if let Err(again) = catch_unwind(AssertUnwindSafe(|| drop(panic))) {
-            std::mem::forget(again);
-        }
-        text
-    })
-}
-
-/// Runs a call of [`StateMachine::prefetch`]. It is only a hint, so its panic is logged and
-/// otherwise ignored.
-pub(super) fn contain_hint(prefetch: impl FnOnce()) {
-    let _ = contain_request("prefetch", prefetch);
-}
-
-/// Runs `method` of a state machine for one request.
-pub(crate) fn contain_request<T>(
-    method: &'static str,
-    code: impl FnOnce() -> T,
-) -> Result<T, Unanswered> {
-    let before = IN_REQUEST.replace(true);
-    let result = contain_panic(code);
-    IN_REQUEST.set(before);
-    result.map_err(|text| request_panicked(method, &text))
-}
-
-fn text_of(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-    text.or_else(|| panic.downcast_ref::<String>().cloned())
-        .unwrap_or_else(|| "a panic without a message".to_owned())
-}
 
 /// The error from a state machine that is stopped or suspended, by this call or earlier.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -285,7 +215,8 @@ impl Machine {
     ) -> Result<T, Unanswered> {
         self.check_running().map_err(Unanswered::Stopped)?;
         let scope = Scope { takes_findings: false, ..Scope::new(self.0.in_effect.get()) };
-        scope.run(|| contain_request(method, || code(&**self.0.code.borrow())))
+        let result = scope.run(|| contain_request(method, || code(&**self.0.code.borrow())));
+        result.map_err(Unanswered::Panicked)
     }
 
     pub(crate) fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Result<(), Unanswered> {
@@ -554,10 +485,7 @@ impl Machine {
 
 /// Runs the check of `schema`. A panic counts as a refusal.
 fn version_of(schema: &Schema, command: &Bytes) -> Result<u32, String> {
-    contain_request("check", || schema.version_of(command)).unwrap_or_else(|error| match error {
-        Unanswered::Panicked(why) => Err(why),
-        Unanswered::Stopped(stopped) => Err(stopped.to_string()),
-    })
+    contain_request("check", || schema.version_of(command))?
 }
 
 /// Reports a committed command as unreadable if it fails the check of `schema`.
@@ -591,22 +519,6 @@ pub(crate) fn apply_marker<E>(
     }
     Scope::update(in_effect);
     Ok(in_effect)
-}
-
-/// Describes a panic for the client. Logs only the 1st, 2nd, 4th, 8th ... such panic on this core.
-#[cold]
-fn request_panicked(method: &str, text: &str) -> Unanswered {
-    let end = (0..=PANIC_TEXT_BYTES_MAX).rev().find(|end| text.is_char_boundary(*end));
-    let why = format!("the state machine failed in `{method}`: {}", &text[..end.unwrap_or(0)]);
-    let count = REQUEST_PANICS.get() + 1;
-    REQUEST_PANICS.set(count);
-    if count.is_power_of_two() {
-        tracing::warn!(
-            count,
-            "{why}; the replica keeps serving, and this is logged whenever the count doubles"
-        );
-    }
-    Unanswered::Panicked(why)
 }
 
 /// Takes the reply out of the shared reply buffer, leaving the buffer empty and with capacity for
@@ -672,6 +584,8 @@ mod tests {
 
     use super::*;
     use crate::ShardId;
+    use crate::limits::PANIC_TEXT_BYTES_MAX;
+    use crate::machine::panics::{is_panic_contained, is_request_panic};
 
     /// A state machine that panics on request, and counts its calls.
     #[derive(Default)]

@@ -9,6 +9,7 @@ pub mod hook;
 pub(crate) mod host;
 pub(crate) mod layer;
 pub mod layers;
+pub(crate) mod panics;
 pub(crate) mod replies;
 pub(crate) mod run;
 pub(crate) mod sink;

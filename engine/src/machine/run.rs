@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-use super::host::contain_hint;
+use super::panics::contain_hint;
 use super::replies::RunReplies;
 use crate::collections::payloads::{PayloadIter, Payloads};
 use crate::limits::{ENTRIES_PER_LOOK, PREFETCHED};

@@ -15,7 +15,8 @@ use futures_util::future::{Either, select};
 
 use crate::env::Env;
 use crate::limits::{FOLD_READ_TIMEOUT, FOLD_READ_TRIES, LOG_READ_RETRY_PAUSE};
-use crate::machine::host::{Machine, MachineStream, contain_panic};
+use crate::machine::host::{Machine, MachineStream};
+use crate::machine::panics::contain_panic;
 use crate::raft::membership::Configuration;
 use crate::raft::{EntryKind, EntryRun, Runs};
 use crate::snapshot::scheduler::TakeError;

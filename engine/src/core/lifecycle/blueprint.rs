@@ -4,8 +4,9 @@ use std::rc::Rc;
 
 use crate::core::config::CoreConfig;
 use crate::durable::{DurableShards, Worker};
-use crate::machine::host::{Machine, contain_panic};
+use crate::machine::host::Machine;
 use crate::machine::layers::stack;
+use crate::machine::panics::contain_panic;
 use crate::{ShardId, StateMachine};
 
 /// The state machine of a replica.

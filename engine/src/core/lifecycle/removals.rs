@@ -25,7 +25,7 @@ use crate::core::storage::log::CoreLog;
 use crate::core::storage::snapshots::Snapshots;
 use crate::env::Env;
 use crate::limits::{DELETIONS_MAX, REMOVAL_QUERIES_MAX, SPREAD_SHARD_PAUSE};
-use crate::machine::host::contain_panic;
+use crate::machine::panics::contain_panic;
 use crate::raft::{CommitMark, Message, REMOVAL_ID};
 use crate::replica::Replica;
 use crate::{NodeId, ShardId, StateMachine};
