@@ -1,5 +1,6 @@
 //! [`UringDisk`], a directory of files accessed through one core's ring.
 
+use std::cell::Cell;
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
@@ -13,9 +14,10 @@ use thiserror::Error;
 
 use super::operation::{self, Durable, Outcome, Payload, Request};
 use super::preflight::{self, Io};
+use super::quick_sync::{QUICK_BYTES_MAX, QuickSync};
 use super::ring::Ring;
 use super::threads::Threads;
-use super::{DeviceFacts, SyncChoice, SyncMethod, choose_sync_method, files};
+use super::{DeviceFacts, SyncChoice, SyncMethod, WriteCache, choose_sync_method, files};
 use crate::io::executor;
 use crate::io::fork::CloseOnFork;
 
@@ -78,6 +80,8 @@ struct Directory {
     lock: CloseOnFork<Arc<OwnedFd>>,
     path: PathBuf,
     choice: SyncChoice,
+    /// `None` if small writes must use the method of `choice` too.
+    quick_sync: Option<Cell<QuickSync>>,
     /// Whether files are opened with O_DIRECT.
     direct: bool,
     /// Whether the file system is copy-on-write. If so, copy-on-write is disabled for new files.
@@ -203,8 +207,13 @@ impl UringDisk {
         let at = |error| on(error, "open the directory", dir.display());
         let (fd, file) = lock(dir, lock_timeout).await.map_err(at)?;
         let (fd, lock) = (OwnedFd::from(fd), file.map(OwnedFd::from));
-        let choice = choose_sync_method(options.sync_method, &DeviceFacts::of(dir).map_err(at)?);
+        let device = DeviceFacts::of(dir).map_err(at)?;
+        let choice = choose_sync_method(options.sync_method, &device);
         let direct = choice.method != SyncMethod::BufferedNone && accepts_direct(dir)?;
+        let may_vary = options.sync_method == SyncMethod::Auto
+            && choice.method == SyncMethod::Linked
+            && device.write_cache == Some(WriteCache::WriteBack);
+        let quick_sync = (direct && may_vary).then(|| Cell::new(QuickSync::new()));
         let copies_on_write = files::copies_on_write(&fd).map_err(at)?;
         let fd = Arc::new(fd);
         let lock = CloseOnFork::new(lock.map_or_else(|| fd.clone(), Arc::new));
@@ -219,6 +228,7 @@ impl UringDisk {
             lock,
             path,
             choice,
+            quick_sync,
             direct,
             copies_on_write,
             names,
@@ -534,11 +544,15 @@ impl DiskFile for UringFile {
         len: usize,
     ) -> (io::Result<usize>, AlignedBuf) {
         let method = self.0.directory.choice.method;
+        let quick_sync = self.0.directory.quick_sync.as_ref().filter(|_| len <= QUICK_BYTES_MAX);
         let durable = match method {
             SyncMethod::BufferedNone => Durable::Unsynced,
             SyncMethod::Dsync => Durable::Dsync,
-            SyncMethod::Linked | SyncMethod::Auto => Durable::ThenSync,
+            SyncMethod::Linked | SyncMethod::Auto => {
+                quick_sync.map_or(Durable::ThenSync, |it| it.get().choose())
+            }
         };
+        let began = Instant::now();
         let request = |len| Request::Write { position, len, durable };
         // Holds the buffer while no transfer is using it.
         let mut buf = Some(buf);
@@ -568,6 +582,9 @@ impl DiskFile for UringFile {
                 if self.0.directory.direct { write.await } else { self.0.syncs.sync(write).await };
             done.flatten()
         };
+        if let (Some(quick_sync), Ok(_)) = (quick_sync, &result) {
+            quick_sync.update(|it| it.after(durable, began.elapsed()));
+        }
         let buf = buf.expect("a transfer returns its buffer");
         (result.map_err(|e| self.0.named(e, "write durably to")), buf)
     }

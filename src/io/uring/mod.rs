@@ -20,6 +20,7 @@ mod files;
 mod operation;
 mod pace;
 pub mod preflight;
+mod quick_sync;
 mod ring;
 mod threads;
 
