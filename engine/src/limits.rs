@@ -429,11 +429,25 @@ pub const DIGEST_MISMATCHES_MAX: u32 = 3;
 /// heartbeat to agree for every so many quiescent shards, because doubt would wake them all.
 pub(crate) const DIGEST_SHARDS_PER_MISMATCH: u32 = 16;
 
+/// How many periodic heartbeats in a row a busy leader may leave out.
+pub(crate) const HEARTBEATS_SKIPPED_MAX: u8 = 4;
+
+/// The shortest election timeout, in heartbeat intervals, at which it may do so. A follower can then
+/// go without a message for twice as long.
+pub(crate) const SKIPPING_INTERVALS_MIN: u32 = 5;
+
+/// How many times a core's recent delay is added to the timeouts of elections. A request and its
+/// reply can each wait that long on both cores.
+pub(crate) const GRACE_PER_LATENESS: u32 = 4;
+
+/// The most that delays add to a timeout, in election timeouts.
+pub(crate) const GRACE_TIMEOUTS_MAX: u32 = 10;
+
 /// The number of active replicas at which a core delays the waking of others. Their heartbeats take
 /// about a tenth of the core.
 pub(crate) const AWAKE_REPLICAS_MAX: usize = 2048;
 
-/// How far an overloaded core lowers [`AWAKE_REPLICAS_MAX`], not counting its fixed shards.
+/// How far an overloaded core lowers [`AWAKE_REPLICAS_MAX`], apart from some room for fixed shards.
 pub(crate) const AWAKE_REPLICAS_MIN: usize = 64;
 
 /// How many created shards of a core the requests of clients wake at once. Enough to share flushes,

@@ -63,6 +63,12 @@ declare_probes! {
     wakeups_delayed,
     /// A core lowered its limit on active replicas, because a tick was late.
     wakeups_slowed,
+    /// A leader left out its periodic heartbeats, because its followers had answered appends.
+    heartbeats_skipped,
+    /// An election was due, but waited because cores were late.
+    election_excused,
+    /// A leader without recent replies from a majority went on, because cores were late.
+    quorum_excused,
     /// A request to an idle shard waited because too many others were waking.
     wakeup_request_held,
     /// A crowded core stopped ticking a replica that has no leader.

@@ -491,8 +491,10 @@ impl<E: Env> ReplicaSet<E> {
         }
     }
 
-    /// Lets fewer replicas be active after a tick that `is_late`, and more after any other.
-    pub(crate) fn adapt_pace(&mut self, is_late: bool) {
+    /// Lets fewer replicas be active after a tick that `is_late`, and more after any other. Their
+    /// timeouts are longer by `grace` from now on.
+    pub(crate) fn adapt_pace(&mut self, is_late: bool, grace: Duration) {
+        self.scratch.grace_ms.set(grace.as_millis().try_into().unwrap_or(u16::MAX));
         self.wakeups.adapt(is_late, self.active.len());
     }
 
@@ -516,6 +518,7 @@ impl<E: Env> ReplicaSet<E> {
                 shard.ticking = false;
                 return false;
             }
+            shard.raft.set_grace(self.scratch.grace_ms.get());
             let may_skip_visit = shard.is_passive();
             if kept >= awake_max && shard.only_awaits_election(now) {
                 // One that is scheduled for this turn skips the tick, and is parked at the next.
@@ -529,6 +532,9 @@ impl<E: Env> ReplicaSet<E> {
                 shard.raft.quiesce_early();
             }
             let is_steady = !may_skip_visit && shard.is_steady_leader();
+            if is_steady && is_half_crowded {
+                shard.raft.skip_heartbeats(now);
+            }
             if !((may_skip_visit || is_steady) && shard.raft.advance_clock(now)) {
                 shard.borrow_outputs();
                 shard.tick(now);

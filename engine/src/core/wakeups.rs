@@ -8,7 +8,7 @@
 //! replicas. A *sweep* goes round the inactive replicas, and activates those that need it until the
 //! core is crowded. It activates a few on each tick even then.
 //!
-//! A core with created shards lowers that number while its ticks are late, because a slow or shared
+//! A core with many shards lowers that number while its ticks are late, because a slow or shared
 //! CPU cannot serve so many, and their elections would keep it overloaded.
 //!
 //! | replica | what happens |
@@ -17,7 +17,7 @@
 //! | inactive | it gets the events that it has missed when the sweep, a request or a message activates it |
 //! | without a leader, on a crowded core | it is *parked*: it gets no ticks until it is activated in the same way, and a message does not make it campaign |
 //! | a follower of a created shard whose leader is overdue, on a crowded core | it is parked too, because the leader is often just slow |
-//! | a leader, on a core that is half crowded | it quiesces without waiting for a disconnected member, and during a sweep, at its first idle heartbeat |
+//! | a leader, on a core that is half crowded | it quiesces without waiting for a disconnected member, and during a sweep, at its first idle heartbeat; it leaves out most heartbeats while its appends are answered |
 //!
 //! Raft's safety does not depend on when a replica gets ticks or these events.
 
@@ -75,7 +75,8 @@ impl Wakeups {
         let scale =
             |count: usize| (count * limits.events_per_turn_max / EVENTS_PER_TURN_MAX).max(1);
         let awake_max = scale(AWAKE_REPLICAS_MAX);
-        // Fixed shards that are busy with requests must not make the core half crowded.
+        // A few fixed shards that are busy with requests must not make the core half crowded.
+        let fixed = fixed.min(2 * AWAKE_REPLICAS_MIN);
         let awake_bounds = awake_max.min(scale(AWAKE_REPLICAS_MIN) + 2 * fixed)..=awake_max;
         let (events, latest, general, cursor, inspected, end) = Default::default();
         Self {

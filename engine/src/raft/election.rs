@@ -128,9 +128,24 @@ impl Raft {
         }
     }
 
+    /// Lengthens the timeouts for contact with a leader or a majority, because cores are short of
+    /// processor time. Elections would add to their load, and make more messages late. This affects
+    /// only liveness, and never extends a lease.
+    #[inline]
+    pub(crate) fn set_grace(&mut self, grace_ms: u16) {
+        self.grace_ms = grace_ms;
+    }
+
+    pub(super) fn grace(&self) -> Duration {
+        Duration::from_millis(self.grace_ms.into())
+    }
+
     /// Campaigns if the election timeout has passed.
     pub(super) fn tick_election(&mut self, ready: &mut Ready) {
-        if self.now < self.election_due || self.is_quiet() {
+        let is_first = self.leader.is_none() && self.vote.is_none() && self.role == Role::Follower;
+        let grace = if is_first || self.is_only_voter() { Duration::ZERO } else { self.grace() };
+        if self.now < self.election_due + grace || self.is_quiet() {
+            often!(election_excused, self.now >= self.election_due && !self.is_quiet());
             return;
         }
         if self.may_campaign() {
@@ -316,7 +331,8 @@ impl Raft {
         match self.role {
             Role::Leader => true,
             _ => {
-                let recent = self.now < self.leader_contact + self.config.election_timeout;
+                let timeout = self.config.election_timeout + self.grace();
+                let recent = self.now < self.leader_contact + timeout;
                 self.leader.is_some() && (recent || self.is_asleep())
             }
         }

@@ -36,7 +36,8 @@ use bytes::Bytes;
 
 use crate::collections::payloads::Payloads;
 use crate::limits::{
-    ENTRY_COST_BYTES, OFFER_SILENCE_TIMEOUTS, QUIESCE_ABSENT_TIMEOUTS, RUN_COST_BYTES_MAX,
+    ENTRY_COST_BYTES, HEARTBEATS_SKIPPED_MAX, OFFER_SILENCE_TIMEOUTS, QUIESCE_ABSENT_TIMEOUTS,
+    RUN_COST_BYTES_MAX, SKIPPING_INTERVALS_MIN,
 };
 use crate::raft::lease::Lease;
 use crate::raft::membership::Configuration;
@@ -367,7 +368,8 @@ impl Raft {
             return;
         }
         self.heartbeat_due = self.now + self.config.heartbeat_interval;
-        if self.has_quorum_contact(self.quorum_config(), self.now) {
+        if self.has_quorum_contact(self.quorum_config(), self.now.saturating_sub(self.grace())) {
+            often!(quorum_excused, !self.has_quorum_contact(self.quorum_config(), self.now));
             self.count_idle_interval();
             self.send_periodic_heartbeats(ready);
             self.request_quiescence(ready);
@@ -375,6 +377,36 @@ impl Raft {
         } else {
             sometimes!(check_quorum_failed);
             self.become_follower(self.term, None, ready);
+        }
+    }
+
+    /// Leaves out a [steady](Raft::is_steady_leader) leader's heartbeats if they are due at `now`, and
+    /// every follower was sent an append and has answered one in this interval. Only heartbeat replies
+    /// carry the followers' priorities, so some heartbeats are still sent.
+    #[inline]
+    pub(crate) fn skip_heartbeats(&mut self, now: Duration) {
+        let is_in_contact = |Peer { progress, leaving, .. }: &Peer| {
+            progress.has_sent
+                && progress.answered
+                && progress.heartbeats_skipped < HEARTBEATS_SKIPPED_MAX
+                && progress.recovering.is_none()
+                && progress.readmitting.is_none()
+                && leaving.is_none()
+        };
+        let interval = self.config.heartbeat_interval;
+        let may_skip = now >= self.heartbeat_due
+            && interval * SKIPPING_INTERVALS_MIN <= self.config.election_timeout
+            && self.reads.pending() == 0
+            && !self.peers.is_empty()
+            && self.peers.iter().all(is_in_contact);
+        if may_skip {
+            often!(heartbeats_skipped);
+            self.heartbeat_due = now + interval;
+            self.quiescence.reset_idle_intervals();
+            for Peer { progress, .. } in &mut self.peers {
+                (progress.has_sent, progress.answered) = (false, false);
+                progress.heartbeats_skipped += 1;
+            }
         }
     }
 
@@ -397,6 +429,7 @@ impl Raft {
         for peer in &mut self.peers {
             peer.progress.stalled = !peer.progress.answered;
             peer.progress.answered = false;
+            (peer.progress.has_sent, peer.progress.heartbeats_skipped) = (false, 0);
         }
         self.number_heartbeats();
         self.send_heartbeats(ready);

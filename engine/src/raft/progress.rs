@@ -117,6 +117,10 @@ pub(super) struct Progress {
     /// Whether no append was answered between the last two periodic heartbeats, so messages in
     /// flight may be lost.
     pub(super) stalled: bool,
+    /// Whether an append was sent since the last periodic heartbeat was due.
+    pub(super) has_sent: bool,
+    /// How many periodic heartbeats in a row were left out because appends were answered.
+    pub(super) heartbeats_skipped: u8,
     inflight: Inflight,
     batch_bytes: usize,
     /// [`Config::append_bytes_min`].
@@ -144,6 +148,8 @@ const UNUSED: Progress = Progress {
     priority: 0,
     answered: false,
     stalled: false,
+    has_sent: false,
+    heartbeats_skipped: 0,
     inflight: Inflight { messages: VecDeque::new(), bytes: 0 },
     batch_bytes: 0,
     batch_bytes_min: 0,
@@ -227,6 +233,7 @@ impl Progress {
     /// Records that entries up to `last`, of `bytes` in total, were sent.
     #[inline]
     pub(super) fn sent(&mut self, last: LogIndex, bytes: usize) {
+        self.has_sent = true;
         match &mut self.state {
             State::Probe { waiting } => *waiting = true,
             State::Replicate => {

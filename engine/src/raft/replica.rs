@@ -51,6 +51,8 @@ pub struct Raft {
     pub(super) election_timeout: Duration,
     /// The time at which to campaign, absent leader contact. Unused on a leader.
     pub(super) election_due: Duration,
+    /// See [`Raft::set_grace`].
+    pub(super) grace_ms: u16,
     /// The time of the last message from the leader.
     pub(super) leader_contact: Duration,
     /// The time of a leader's next heartbeats.
@@ -205,6 +207,7 @@ impl Raft {
             random,
             election_timeout: Duration::ZERO,
             election_due: now,
+            grace_ms: 0,
             leader_contact: now,
             heartbeat_due: now,
             candidacy: None,

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Query, QueryAnswer, Replica};
+use super::reads::{Query, query_error};
+use super::{QueryAnswer, Replica};
 use crate::client::command::Position;
 use crate::client::status::CoreCounters;
 use crate::durable::{Frozen, Job, Outcome, Worker};
@@ -293,8 +294,8 @@ impl Replica {
         };
         let queued =
             queries.drain(job.queries..).map(|(payload, answer)| Query::State(payload, answer));
-        let batches = self.reads.iter_mut().flat_map(|reads| reads.batches.drain(..));
-        for query in queued.chain(batches.flat_map(|batch| batch.queries)) {
+        let batches = self.reads.iter_mut().flat_map(|reads| reads.take_submitted());
+        for query in queued.chain(batches) {
             self.reads_count -= 1;
             query.refuse(error.clone());
         }
@@ -324,7 +325,7 @@ impl Replica {
         durable.backlog.remove_to(applied);
         let count = asked.min(answers.len());
         for ((_, answer), result) in durable.queries.drain(..count).zip(answers) {
-            let _ = answer.send(result.map_err(|error| super::query_error(self.id, error)));
+            let _ = answer.send(result.map_err(|error| query_error(self.id, error)));
         }
         self.reads_count -= count;
         if runs.is_empty() {

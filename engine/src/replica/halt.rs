@@ -1,7 +1,8 @@
 //! Replicas that cannot serve because they are halted, suspended or damaged, or lack a state or a
 //! log. Their pending requests fail.
 
-use crate::replica::{Query, Replica};
+use crate::replica::Replica;
+use crate::replica::reads::Query;
 use crate::{LogIndex, ProposeError, QueryError, TransferError};
 
 /// The reason why a replica takes no requests.
@@ -130,12 +131,11 @@ impl Replica {
             let _ = answer.send(Err(TransferError::Stopped(reason.to_owned())));
         }
         self.waiting.drain(..).for_each(|waiting| waiting.fail(lost.clone()));
-        let super::Reads { new, batches } = *self.reads.take().unwrap_or_default();
-        let reads = batches.into_iter().flat_map(|batch| batch.queries);
+        let reads = self.reads.take().into_iter().flat_map(|reads| reads.into_queries());
         let bounded = self.freshness.iter_mut().flat_map(|freshness| freshness.take_all());
         let queued = self.durable.iter_mut().flat_map(|durable| durable.take_queries());
         let bounded = bounded.chain(queued).map(|(payload, answer)| Query::State(payload, answer));
-        for query in reads.chain(new).chain(bounded) {
+        for query in reads.chain(bounded) {
             query.refuse(unanswered.clone());
         }
         self.reads_count = 0;

@@ -2,11 +2,7 @@
 //! either.
 //!
 //! A proposal waits in `incoming` until the end of the turn ([`proposals`]), and then in `waiting`
-//! ([`waiting`]) until its entry is applied ([`apply`]).
-//!
-//! Reads collect in `reads` until the end of the turn and share one ReadIndex round. They are
-//! answered once the commit index from the start of that round is applied. Bounded-staleness reads
-//! take a separate path that works on any replica (`replica/bounded.rs`).
+//! ([`waiting`]) until its entry is applied ([`apply`]). Queries wait in [`reads`].
 //!
 //! While the state is being restored from the leader's snapshot, nothing is applied or answered.
 
@@ -24,9 +20,9 @@ use crate::call::answer;
 use crate::client::command::{Committed, Position};
 use crate::client::status::{CoreCounters, ShardStatus};
 use crate::collections::on_demand::OnDemand;
-use crate::limits::{COMMIT_HINT_BYTES, Limits, PREFETCHED, SHARING_LOOKBACK};
+use crate::limits::{COMMIT_HINT_BYTES, Limits, SHARING_LOOKBACK};
 use crate::log::LogSlots;
-use crate::machine::host::{Machine, Unanswered, take_reply};
+use crate::machine::host::Machine;
 use crate::raft::{
     AppendOutcome, EntryRun, Envelope, Event, Message, Raft, Ready, Role, Runs, VotingStatus,
     cost_of,
@@ -36,6 +32,7 @@ use crate::replica::changes::HeldChange;
 use crate::replica::hook::HookState;
 use crate::replica::lag::Lag;
 use crate::replica::proposals::Incoming;
+use crate::replica::reads::Reads;
 use crate::replica::transfers::Transfers;
 use crate::replica::waiting::Waiting;
 use crate::transport::acks::Expected;
@@ -49,31 +46,6 @@ pub(crate) type QueryAnswer = answer::Answer<Result<Bytes, QueryError>>;
 
 pub(crate) type StatusAnswer = oneshot::Sender<Result<ShardStatus, QueryError>>;
 
-/// A read that waits for leadership to be confirmed.
-enum Query {
-    /// A query of the state machine.
-    State(Bytes, QueryAnswer),
-    /// A request for the shard's status.
-    Status(StatusAnswer),
-}
-
-impl Query {
-    /// Returns the payload of a state machine query.
-    fn payload(&self) -> Option<&Bytes> {
-        match self {
-            Self::State(payload, _) => Some(payload),
-            Self::Status(_) => None,
-        }
-    }
-
-    fn refuse(self, error: QueryError) {
-        match self {
-            Self::State(_, answer) => drop(answer.send(Err(error))),
-            Self::Status(answer) => drop(answer.send(Err(error))),
-        }
-    }
-}
-
 /// Scratch buffers and flags that all shards of a core share.
 #[derive(Default)]
 pub(crate) struct Buffers {
@@ -85,25 +57,11 @@ pub(crate) struct Buffers {
     outputs: RefCell<Vec<visits::Outputs>>,
     /// Whether all nodes support [markers](crate::versions::Marker).
     pub(crate) allows_markers: Cell<bool>,
+    /// See [`Raft::set_grace`].
+    pub(crate) grace_ms: Cell<u16>,
 }
 
 pub(crate) type Scratch = Rc<Buffers>;
-
-/// Queries that share one ReadIndex round.
-struct ReadBatch {
-    id: u64,
-    /// Set when the round has confirmed leadership: answer once this index is applied.
-    ready_at: Option<LogIndex>,
-    queries: Vec<Query>,
-}
-
-/// The reads that wait for leadership to be confirmed.
-#[derive(Default)]
-struct Reads {
-    /// The reads that no round covers yet.
-    new: Vec<Query>,
-    batches: VecDeque<ReadBatch>,
-}
 
 /// The proposals of one turn, whose latency is being measured.
 #[derive(Clone, Copy)]
@@ -244,41 +202,6 @@ impl Replica {
         }
     }
 
-    /// Queues a linearizable query, which is submitted at the end of the turn.
-    pub(crate) fn query(&mut self, payload: Bytes, answer: QueryAnswer) {
-        self.ask_leader(Query::State(payload, answer));
-    }
-
-    /// Queues a status request, which is answered like a linearizable query.
-    pub(crate) fn confirm_status(&mut self, answer: StatusAnswer) {
-        self.ask_leader(Query::Status(answer));
-    }
-
-    fn ask_leader(&mut self, query: Query) {
-        if self.raft.role() != Role::Leader && !self.raft.holds_clients() {
-            return query.refuse(self.redirect());
-        }
-        if let Some(error) = self.too_many_reads() {
-            return query.refuse(error);
-        }
-        self.reads_count += 1;
-        self.reads.get_or_insert_default().new.push(query);
-    }
-
-    fn too_many_reads(&self) -> Option<QueryError> {
-        let full = self.reads_count >= self.limits.queries_per_shard_max;
-        sometimes!(queries_full, full);
-        full.then_some(QueryError::Overloaded("too many queries are waiting on this shard"))
-    }
-
-    /// Answers a query from the currently applied state.
-    pub(crate) fn query_stale(&mut self, payload: &Bytes, answer: QueryAnswer) {
-        if self.restoring || self.raft.is_damaged() || self.is_refilling() {
-            return drop(answer.send(Err(self.redirect())));
-        }
-        self.answer_now(payload, answer);
-    }
-
     /// Passes one event to Raft, which records the resulting work in `ready`.
     pub(crate) fn step(&mut self, event: Event) {
         self.raft.handle(event, &mut self.ready);
@@ -290,6 +213,7 @@ impl Replica {
         if let Some(index) = self.raft.stalled_change(now) {
             self.roll_back_change(index);
         }
+        self.raft.set_grace(self.scratch.grace_ms.get());
         self.step(Event::Tick { now });
     }
 
@@ -360,20 +284,7 @@ impl Replica {
         if let Some(held) = self.held_change.take() {
             self.resume_change(held);
         }
-        let holds = self.raft.holds_clients();
-        if let Some(reads) = &mut self.reads
-            && !reads.new.is_empty()
-            && (self.raft.role() == Role::Leader || !holds)
-        {
-            self.read_id_last += 1;
-            let id = self.read_id_last;
-            let queries = std::mem::take(&mut reads.new);
-            reads.batches.push_back(ReadBatch { id, ready_at: None, queries });
-            self.step(match self.raft.config().lease {
-                Some(_) => Event::LeaseRead { id, now },
-                None => Event::ReadIndex { id },
-            });
-        }
+        self.submit_reads(now);
         self.ask_for_proof(now);
     }
 
@@ -397,111 +308,6 @@ impl Replica {
         self.skip_backlog(index);
     }
 
-    /// Processes Raft's results for ReadIndex rounds.
-    #[inline]
-    fn confirm_reads(&mut self) {
-        if !(self.ready.read_states.is_empty() && self.ready.reads_failed.is_empty()) {
-            self.take_read_results();
-        }
-    }
-
-    fn take_read_results(&mut self) {
-        for (id, index) in self.ready.read_states.drain(..) {
-            if let Some(reads) = &mut self.reads
-                && let Some(batch) = reads.batches.iter_mut().find(|batch| batch.id == id)
-            {
-                batch.ready_at = Some(index);
-            }
-            if let Some(freshness) = &mut self.freshness {
-                freshness.answered(id, index);
-            }
-        }
-        for id in self.ready.reads_failed.drain(..) {
-            if let Some(freshness) = &mut self.freshness {
-                freshness.failed(id);
-            }
-            let Some(reads) = &mut self.reads else { continue };
-            let Some(at) = reads.batches.iter().position(|batch| batch.id == id) else { continue };
-            let Some(batch) = reads.batches.remove(at) else { continue };
-            if self.raft.holds_clients() {
-                sometimes!(queries_held);
-                reads.new.extend(batch.queries);
-                continue;
-            }
-            sometimes!(queries_lost);
-            self.reads_count -= batch.queries.len();
-            let error = QueryError::NotLeader { shard: self.id, leader: self.raft.leader() };
-            batch.queries.into_iter().for_each(|query| query.refuse(error.clone()));
-        }
-    }
-
-    fn answer_reads(&mut self, counters: &mut CoreCounters) {
-        let applied = self.applied;
-        let is_ready = |batch: &ReadBatch| batch.ready_at.is_some_and(|index| index <= applied);
-        while let Some(reads) = &mut self.reads
-            && reads.batches.front().is_some_and(is_ready)
-            && let Some(batch) = reads.batches.pop_front()
-        {
-            self.reads_count -= batch.queries.len();
-            counters.queries += batch.queries.len() as u64;
-            let mut queries = batch.queries.into_iter();
-            for count in 0_usize.. {
-                if count.is_multiple_of(PREFETCHED) && queries.len() > 1 {
-                    let next = queries.as_slice().iter().take(PREFETCHED);
-                    self.machine.prefetch(&mut next.filter_map(Query::payload));
-                }
-                let Some(query) = queries.next() else { break };
-                match query {
-                    Query::State(payload, answer) => self.answer(&payload, answer),
-                    Query::Status(answer)
-                        if self.raft.role() == Role::Leader && self.has_state() =>
-                    {
-                        let _ = answer.send(Ok(self.status()));
-                    }
-                    // Leadership was lost since the request, so the status may be outdated.
-                    status @ Query::Status(_) => status.refuse(self.redirect()),
-                }
-            }
-        }
-    }
-
-    /// Like [`Replica::answer`], for a query that has not been counted against the limit yet.
-    fn answer_now(&mut self, payload: &Bytes, answer: QueryAnswer) {
-        match self.durable.as_ref().and_then(|_| self.too_many_reads()) {
-            Some(error) => drop(answer.send(Err(error))),
-            None => self.answer(payload, answer),
-        }
-    }
-
-    /// Runs a query on the state machine. A durable machine gets it with its next job.
-    fn answer(&mut self, payload: &Bytes, answer: QueryAnswer) {
-        if let Some(durable) = &mut self.durable {
-            self.reads_count += 1;
-            return durable.push_query(payload.clone(), answer);
-        }
-        if self.machine.holds_queries() {
-            return self.hold_query(payload.clone(), answer);
-        }
-        let scratch = &mut *self.scratch.replies.borrow_mut();
-        let result = self.machine.query(payload, scratch).map(|()| take_reply(scratch));
-        scratch.clear();
-        let _ = answer.send(result.map_err(|error| query_error(self.id, error)));
-    }
-
-    /// Lets a query wait for the snapshot in progress.
-    #[cold]
-    fn hold_query(&self, payload: Bytes, answer: QueryAnswer) {
-        if self.machine.held_count() >= self.limits.queries_per_shard_max {
-            let error = QueryError::Overloaded("too many queries are waiting on this shard");
-            return drop(answer.send(Err(error)));
-        }
-        let shard = self.id;
-        self.machine.hold(move |machine, scratch| {
-            let result = machine.query(&payload, scratch).map(|()| take_reply(scratch));
-            let _ = answer.send(result.map_err(|error| query_error(shard, error)));
-        });
-    }
-
     /// Returns the term in which the hook may be called: the current term, if this replica is
     /// leader and has applied all entries of earlier terms.
     pub(crate) fn hook_term(&self) -> Option<Term> {
@@ -512,20 +318,6 @@ impl Replica {
     /// Returns true unless a halt, a restore or a leadership transfer prevents calling the hook.
     pub(crate) fn may_call_hook(&self) -> bool {
         self.out_of_service().is_none() && !self.restoring && !self.raft.holds_clients()
-    }
-
-    /// Returns the time until which the current state may serve linearizable reads, or `None` if it
-    /// may not. This requires that all committed entries are applied, and that no other leader can
-    /// exist before that time.
-    pub(crate) fn answers_until(&self) -> Option<Duration> {
-        if self.durable.is_some() {
-            return None; // its queries may block
-        }
-        let is_settled = self.raft.term_start().is_some_and(|start| start <= self.applied);
-        if !is_settled || self.applied < self.raft.commit() || !self.has_state() {
-            return None;
-        }
-        if self.raft.is_only_voter() { Some(Duration::MAX) } else { self.raft.lease_until() }
     }
 
     /// Returns the state machine.
@@ -592,15 +384,10 @@ impl Replica {
         self.incoming.shrink_to_fit();
         self.waiting.shrink_to_fit();
         self.timings.shrink_to_fit();
-        self.reads.take_if(|reads| reads.new.is_empty() && reads.batches.is_empty());
+        self.reads.take_if(|reads| reads.is_empty());
         if let Some(freshness) = &mut self.freshness {
             freshness.shrink();
         }
-    }
-
-    /// Returns the error that redirects a query to the leader.
-    fn redirect(&self) -> QueryError {
-        QueryError::NotLeader { shard: self.id, leader: self.raft.leader() }
     }
 
     fn not_leader(&self) -> ProposeError {
@@ -637,13 +424,6 @@ impl Replica {
     }
 }
 
-fn query_error(shard: ShardId, error: Unanswered) -> QueryError {
-    match error {
-        Unanswered::Panicked(why) => QueryError::rejected(shard, &why),
-        Unanswered::Stopped(stopped) => QueryError::Stopped { shard, reason: stopped.to_string() },
-    }
-}
-
 /// Returns true if `newer` acknowledges everything that `older` does, to the same leader.
 fn supersedes(newer: &(NodeId, Message), older: &(NodeId, Message)) -> bool {
     let accepted = |(to, message): &(NodeId, Message)| match message {
@@ -670,6 +450,7 @@ mod history;
 pub(crate) mod hook;
 mod lag;
 mod proposals;
+mod reads;
 pub(crate) mod round;
 #[cfg(test)]
 mod tests;

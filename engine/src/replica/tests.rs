@@ -580,3 +580,26 @@ fn a_freed_replica_that_returns_serves_no_stale_reads_from_its_empty_state() {
     assert_eq!(shard.raft.voting_status(), Some(VotingStatus::Returning(7)));
     assert!(!serves(&mut shard));
 }
+
+#[test]
+fn a_leader_skips_a_few_heartbeats_but_only_while_appends_go_out_and_are_answered() {
+    let mut shard = shard(&[OWN, FRIEND], Vec::new());
+    let mut now = Duration::from_secs(2);
+    let term = elect(&mut shard, now);
+    let mut beats = |sends: bool, is_answered: bool| {
+        let _pending = sends.then(|| propose(&mut shard));
+        if is_answered {
+            let outcome = AppendOutcome::Accepted { matched: shard.raft.last_index() };
+            let reply = AppendReply::new(term, outcome, VotingStatus::Member);
+            shard.message(FRIEND, Message::AppendReply(reply));
+        }
+        shard.discard_ready();
+        now += shard.raft.config().heartbeat_interval;
+        shard.raft.skip_heartbeats(now);
+        shard.tick(now);
+        shard.ready.messages.iter().any(|(_, message)| matches!(message, Message::Heartbeat(_)))
+    };
+    assert_eq!([(); 6].map(|()| beats(true, true)), [false, false, false, false, true, false]);
+    assert!(beats(true, false), "the append may be lost");
+    assert!(beats(false, true), "the follower has heard nothing in this interval");
+}

@@ -13,7 +13,8 @@
 //! counts after a time that grows with the number of quiescent shards.
 //!
 //! After this process is paused, its peers appear to have been silent. The detectors therefore
-//! restart their timers if a tick is late by more than half an election timeout.
+//! restart their timers if a tick is late by more than half an election timeout. Late ticks and
+//! heartbeats also lengthen the timeouts of elections (`lateness.rs`).
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -22,6 +23,7 @@ use std::time::Duration;
 use crate::limits::{DIGEST_MISMATCHES_MAX, DIGEST_SHARDS_PER_MISMATCH};
 use crate::transport::connection::{PeerConnection, PeerCore};
 use crate::transport::detector::FailureDetector;
+use crate::transport::lateness::{Lateness, majority_grace};
 use crate::transport::wire::NodeHeartbeat;
 use crate::{ShardId, Term};
 
@@ -42,6 +44,8 @@ pub(crate) struct Liveness {
     /// The memory headroom that this core reported in its latest heartbeats.
     memory_room_sent: Option<u64>,
     looked_at: Duration,
+    /// The delays of this core's ticks.
+    lateness: Lateness,
 }
 
 /// The liveness state of one connection.
@@ -50,6 +54,9 @@ struct Watch {
     detector: Box<dyn FailureDetector>,
     suspected: bool,
     mismatches: Mismatches,
+    /// When the last heartbeat arrived, and the delays of the recent ones.
+    pulsed_at: Option<Duration>,
+    lateness: Lateness,
 }
 
 /// The consecutive heartbeats in which a peer's digest of quiescent replicas differed from this
@@ -140,6 +147,7 @@ impl Liveness {
             memory_room: None,
             memory_room_sent: None,
             looked_at: now,
+            lateness: Lateness::default(),
         }
     }
 
@@ -150,8 +158,8 @@ impl Liveness {
 
     /// Starts watching a newly connected peer core.
     pub(crate) fn begin_watch(&mut self, peer: PeerCore, detector: Box<dyn FailureDetector>) {
-        let mismatches = Mismatches::default();
-        self.watches.insert(peer, Watch { detector, suspected: false, mismatches });
+        let (suspected, mismatches, pulsed_at, lateness) = Default::default();
+        self.watches.insert(peer, Watch { detector, suspected, mismatches, pulsed_at, lateness });
     }
 
     /// Stops watching a disconnected peer core.
@@ -159,12 +167,21 @@ impl Liveness {
         self.watches.remove(&peer);
     }
 
+    /// Records that a tick is `late` by so much, and returns the grace until the next one.
+    pub(crate) fn adapt_grace(&mut self, late: Duration, election_timeout: Duration) -> Duration {
+        self.watches.values_mut().for_each(|watch| watch.lateness.fade());
+        self.lateness.fade();
+        self.lateness.record(late, election_timeout);
+        let peers = majority_grace(self.watches.values().map(|watch| watch.lateness));
+        self.lateness.grace().max(peers)
+    }
+
     /// Checks all connections. Called on every tick.
     pub(crate) fn look(
         &mut self,
         connections: &Connections,
         now: Duration,
-        election_timeout: Duration,
+        (heartbeat_interval, election_timeout): (Duration, Duration),
     ) -> Found {
         let late = now.saturating_sub(self.looked_at) > election_timeout / 2;
         self.looked_at = now;
@@ -179,6 +196,9 @@ impl Liveness {
             watch.detector.heard(heard);
             if let Some((heartbeat, at)) = connection.heartbeat.take() {
                 watch.detector.pulsed(at);
+                let gap = at.saturating_sub(watch.pulsed_at.replace(at).unwrap_or(at));
+                // A heartbeat that is due waits for the peer's next tick.
+                watch.lateness.record(gap.saturating_sub(2 * heartbeat_interval), election_timeout);
                 let ours = self.digests.get(peer).map_or(NodeHeartbeat::default(), |d| d.here);
                 if watch.mismatches.compare(ours, heartbeat) {
                     found.doubted.push(*peer);

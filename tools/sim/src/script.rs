@@ -3,8 +3,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use coracle_engine::ShardId;
 use coracle_engine::core::CoreHandle;
+use coracle_engine::{ShardId, Term};
 
 use crate::batches::Batches;
 use crate::durable_model::Host;
@@ -82,6 +82,13 @@ impl Script {
         let cluster = self.0.cluster.borrow();
         let shards = (0..self.0.settings.shards).map(ShardId);
         shards.filter(|shard| cluster.leader_of(*shard) == Some(at)).count()
+    }
+
+    /// Returns the term of each shard, as a running node knows it.
+    #[must_use]
+    pub fn terms(&self, at: usize) -> Vec<Option<Term>> {
+        let term = |shard| Some(self.handle(at, ShardId(shard))?.view().leaders[shard as usize].0);
+        (0..self.0.settings.shards).map(term).collect()
     }
 
     /// Returns true if leadership was withheld from a node because of repeated failures.

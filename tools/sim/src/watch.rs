@@ -116,7 +116,7 @@ impl Checks {
         if self.rollout().is_some_and(|rollout| rollout.start(node) < Program::NEWEST) {
             self.0.watch.checker_mut().outdated(node);
         }
-        self.resumed(node);
+        self.0.contact.borrow_mut().resumed(node);
         let mut progress = self.0.progress.borrow_mut();
         progress.failed.insert(node, false);
         progress.disk.retain(|(of, _), _| *of != node);
@@ -130,7 +130,9 @@ impl Checks {
 
     /// Records that a node's process resumed after a pause.
     pub fn resumed(&self, node: NodeId) {
-        self.0.contact.borrow_mut().resumed(node);
+        let mut contact = self.0.contact.borrow_mut();
+        contact.resumed(node);
+        contact.note_delay(node, self.0.world.now());
     }
 
     /// Records that a node's process ended.

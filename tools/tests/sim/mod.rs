@@ -6,6 +6,7 @@ mod back_off;
 mod hangs;
 mod modes;
 mod rollback;
+mod starved;
 
 use std::collections::BTreeSet;
 use std::fs;

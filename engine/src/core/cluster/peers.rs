@@ -262,6 +262,11 @@ impl<E: Env> Peers<E> {
         self.connections().for_each(PeerConnection::flush);
     }
 
+    /// Records that a tick is `late` by so much, and returns how much longer elections must wait.
+    pub(crate) fn adapt_grace(&mut self, late: Duration, election_timeout: Duration) -> Duration {
+        self.liveness.adapt_grace(late, election_timeout)
+    }
+
     /// Checks the liveness of peers and sends node heartbeats. Called on each tick.
     pub(crate) fn check_liveness(
         &mut self,
@@ -271,8 +276,11 @@ impl<E: Env> Peers<E> {
     ) {
         let silence_max = config.silence_max();
         self.connections.values().for_each(|connection| connection.watch(now, silence_max));
-        let Found { suspected, doubted } =
-            self.liveness.look(&self.connections, now, config.election_timeout);
+        let Found { suspected, doubted } = self.liveness.look(
+            &self.connections,
+            now,
+            (config.heartbeat_interval, config.election_timeout),
+        );
         for (peer, heard) in suspected {
             tracing::info!(%peer, "the peer is not responding");
             replicas.publish(peer, raft::Event::PeerSuspected { node: peer.node, heard });

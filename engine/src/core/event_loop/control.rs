@@ -295,7 +295,8 @@ impl<E: Env> Core<E> {
         // Ticks are due twice per heartbeat interval.
         let gap = now.saturating_sub(self.last_tick.replace(now).unwrap_or(now));
         let lateness = gap.saturating_sub(self.config.heartbeat_interval);
-        self.replicas.adapt_pace(!lateness.is_zero());
+        let grace = self.peers.adapt_grace(lateness, self.config.election_timeout);
+        self.replicas.adapt_pace(!lateness.is_zero(), grace);
         self.stall.excuse(lateness);
         self.lifecycle().advance();
         self.log.storage.wal().retry_space();

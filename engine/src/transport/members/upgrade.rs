@@ -24,7 +24,7 @@ use crate::NodeId;
 use crate::identity::ClusterUuid;
 use crate::limits::MEMBER_RECORDS_MAX;
 use crate::transport::members::MemberTable;
-use crate::transport::wire::VERSION;
+use crate::transport::version::VERSION;
 
 /// The peer protocol version that a node requires of its peers once its [`UpgradeStage`] is
 /// `Committed`. Later upgrades raise the requirement further.

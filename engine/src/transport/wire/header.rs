@@ -4,6 +4,7 @@ use crate::ShardId;
 use crate::limits::{FRAME_BYTES_MAX, HELLO_BYTES_MAX, MEMBERS_BYTES_MAX};
 use crate::machine::versions::Marker;
 use crate::transport::members::Floor;
+use crate::transport::version::{VERSION, VERSION_MIN};
 use crate::transport::wire::announcement::ANNOUNCEMENT_BYTES_MAX;
 use crate::transport::wire::bundle::BUNDLES_SINCE;
 use crate::transport::wire::error::WireError;
@@ -16,13 +17,6 @@ const NODE_HEARTBEAT_BYTES: usize = 21;
 
 /// Length of a frame header in bytes.
 pub const HEADER_BYTES: usize = 24;
-
-/// Version of the peer protocol.
-pub const VERSION: u8 = 8;
-
-/// The oldest supported protocol version. Nodes of earlier releases run alongside this one during a
-/// rolling upgrade.
-pub const VERSION_MIN: u8 = 5;
 
 const MAGIC: [u8; 2] = [0xC0, 0xAC];
 

@@ -39,6 +39,7 @@ mod members;
 mod out;
 
 pub use crate::transport::members::MemberList;
+pub use crate::transport::version::{VERSION, VERSION_MIN};
 pub use announcement::LeaderAnnouncement;
 pub(crate) use announcement::Leadership;
 pub(crate) use body::CANDIDACY_SINCE;
@@ -46,7 +47,7 @@ pub use bundle::Bundle;
 pub(crate) use bundle::{ACKS_SINCE, Item};
 pub use decoder::{AnyFrame, Frame, FrameDecoder, NodeHeartbeatFrame};
 pub use error::{EncodeError, WireError};
-pub use header::{HEADER_BYTES, VERSION, VERSION_MIN};
+pub use header::HEADER_BYTES;
 pub use heartbeat::NodeHeartbeat;
 pub use hello::{Hello, HelloReply, RefuseReason};
 pub(crate) use leaders::LEADERS_SINCE;

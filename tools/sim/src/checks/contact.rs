@@ -23,6 +23,8 @@ pub struct Contact {
     heartbeats: BTreeMap<(NodeId, NodeId), Duration>,
     /// Time at which each leader was first seen without a majority.
     alone: BTreeMap<(NodeId, ShardId), Duration>,
+    /// The last time at which each node resumed after a pause or got a late heartbeat.
+    delayed: BTreeMap<NodeId, Duration>,
 }
 
 impl Contact {
@@ -35,6 +37,7 @@ impl Contact {
             heard: BTreeMap::new(),
             heartbeats: BTreeMap::new(),
             alone: BTreeMap::new(),
+            delayed: BTreeMap::new(),
         }
     }
 
@@ -45,7 +48,15 @@ impl Contact {
 
     /// Records that `to` received a node heartbeat from `from`.
     pub fn note_heartbeat(&mut self, from: NodeId, to: NodeId, now: Duration) {
-        self.heartbeats.insert((to, from), now);
+        let last = self.heartbeats.insert((to, from), now).unwrap_or(now);
+        if now - last > self.election_timeout * 2 / 3 {
+            self.note_delay(to, now);
+        }
+    }
+
+    /// Records that `node` has a reason to lengthen its timeouts.
+    pub(crate) fn note_delay(&mut self, node: NodeId, now: Duration) {
+        self.delayed.insert(node, now);
     }
 
     /// Records that a node started or resumed after a pause. Its leaders get a new grace period to
@@ -77,7 +88,7 @@ impl Contact {
     /// # Errors
     /// Fails if the replica leads but has had no contact with a majority for three election
     /// timeouts. The bound is wide because any received message counts, not only replies, and
-    /// because clocks may run slow.
+    /// because clocks may run slow. It starts later after a delay.
     pub fn look(
         &mut self,
         (node, shard): (NodeId, ShardId),
@@ -96,7 +107,8 @@ impl Contact {
             return Ok(());
         }
         let since = *self.alone.entry((node, shard)).or_insert(now);
-        if now - since <= 2 * self.election_timeout {
+        let excused = self.delayed.get(&node).map(|at| *at + 4 * self.election_timeout);
+        if now <= since.max(excused.unwrap_or_default()) + 2 * self.election_timeout {
             return Ok(());
         }
         let expected = "a leader without contact to a majority to step down";

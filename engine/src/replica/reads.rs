@@ -1,0 +1,260 @@
+//! Linearizable and stale reads.
+//!
+//! Linearizable reads collect until the end of the turn and share one ReadIndex round. They are
+//! answered once the commit index from the start of that round is applied. Bounded-staleness reads
+//! take a separate path that works on any replica (`bounded.rs`).
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{QueryAnswer, Replica, StatusAnswer};
+use crate::client::status::CoreCounters;
+use crate::limits::PREFETCHED;
+use crate::machine::host::{Unanswered, take_reply};
+use crate::raft::{Event, Role};
+use crate::{LogIndex, QueryError, ShardId};
+
+/// A read that waits for leadership to be confirmed.
+pub(super) enum Query {
+    /// A query of the state machine.
+    State(Bytes, QueryAnswer),
+    /// A request for the shard's status.
+    Status(StatusAnswer),
+}
+
+impl Query {
+    /// Returns the payload of a state machine query.
+    fn payload(&self) -> Option<&Bytes> {
+        match self {
+            Self::State(payload, _) => Some(payload),
+            Self::Status(_) => None,
+        }
+    }
+
+    pub(super) fn refuse(self, error: QueryError) {
+        match self {
+            Self::State(_, answer) => drop(answer.send(Err(error))),
+            Self::Status(answer) => drop(answer.send(Err(error))),
+        }
+    }
+}
+
+/// Queries that share one ReadIndex round.
+struct ReadBatch {
+    id: u64,
+    /// Set when the round has confirmed leadership: answer once this index is applied.
+    ready_at: Option<LogIndex>,
+    queries: Vec<Query>,
+}
+
+/// The reads that wait for leadership to be confirmed.
+#[derive(Default)]
+pub(super) struct Reads {
+    /// The reads that no round covers yet.
+    new: Vec<Query>,
+    batches: VecDeque<ReadBatch>,
+}
+
+impl Reads {
+    pub(super) fn is_empty(&self) -> bool {
+        self.new.is_empty() && self.batches.is_empty()
+    }
+
+    /// Removes the reads that a round covers.
+    pub(super) fn take_submitted(&mut self) -> impl Iterator<Item = Query> {
+        self.batches.drain(..).flat_map(|batch| batch.queries)
+    }
+
+    /// Returns all reads, oldest first.
+    pub(super) fn into_queries(self) -> impl Iterator<Item = Query> {
+        self.batches.into_iter().flat_map(|batch| batch.queries).chain(self.new)
+    }
+}
+
+impl Replica {
+    /// Queues a linearizable query, which is submitted at the end of the turn.
+    pub(crate) fn query(&mut self, payload: Bytes, answer: QueryAnswer) {
+        self.ask_leader(Query::State(payload, answer));
+    }
+
+    /// Queues a status request, which is answered like a linearizable query.
+    pub(crate) fn confirm_status(&mut self, answer: StatusAnswer) {
+        self.ask_leader(Query::Status(answer));
+    }
+
+    fn ask_leader(&mut self, query: Query) {
+        if self.raft.role() != Role::Leader && !self.raft.holds_clients() {
+            return query.refuse(self.redirect());
+        }
+        if let Some(error) = self.too_many_reads() {
+            return query.refuse(error);
+        }
+        self.reads_count += 1;
+        self.reads.get_or_insert_default().new.push(query);
+    }
+
+    pub(super) fn too_many_reads(&self) -> Option<QueryError> {
+        let full = self.reads_count >= self.limits.queries_per_shard_max;
+        sometimes!(queries_full, full);
+        full.then_some(QueryError::Overloaded("too many queries are waiting on this shard"))
+    }
+
+    /// Answers a query from the currently applied state.
+    pub(crate) fn query_stale(&mut self, payload: &Bytes, answer: QueryAnswer) {
+        if self.restoring || self.raft.is_damaged() || self.is_refilling() {
+            return drop(answer.send(Err(self.redirect())));
+        }
+        self.answer_now(payload, answer);
+    }
+
+    /// Starts a ReadIndex round for the new reads.
+    pub(super) fn submit_reads(&mut self, now: Duration) {
+        let holds = self.raft.holds_clients();
+        if let Some(reads) = &mut self.reads
+            && !reads.new.is_empty()
+            && (self.raft.role() == Role::Leader || !holds)
+        {
+            self.read_id_last += 1;
+            let id = self.read_id_last;
+            let queries = std::mem::take(&mut reads.new);
+            reads.batches.push_back(ReadBatch { id, ready_at: None, queries });
+            self.step(match self.raft.config().lease {
+                Some(_) => Event::LeaseRead { id, now },
+                None => Event::ReadIndex { id },
+            });
+        }
+    }
+
+    /// Processes Raft's results for ReadIndex rounds.
+    #[inline]
+    pub(super) fn confirm_reads(&mut self) {
+        if !(self.ready.read_states.is_empty() && self.ready.reads_failed.is_empty()) {
+            self.take_read_results();
+        }
+    }
+
+    fn take_read_results(&mut self) {
+        for (id, index) in self.ready.read_states.drain(..) {
+            if let Some(reads) = &mut self.reads
+                && let Some(batch) = reads.batches.iter_mut().find(|batch| batch.id == id)
+            {
+                batch.ready_at = Some(index);
+            }
+            if let Some(freshness) = &mut self.freshness {
+                freshness.answered(id, index);
+            }
+        }
+        for id in self.ready.reads_failed.drain(..) {
+            if let Some(freshness) = &mut self.freshness {
+                freshness.failed(id);
+            }
+            let Some(reads) = &mut self.reads else { continue };
+            let Some(at) = reads.batches.iter().position(|batch| batch.id == id) else { continue };
+            let Some(batch) = reads.batches.remove(at) else { continue };
+            if self.raft.holds_clients() {
+                sometimes!(queries_held);
+                reads.new.extend(batch.queries);
+                continue;
+            }
+            sometimes!(queries_lost);
+            self.reads_count -= batch.queries.len();
+            let error = QueryError::NotLeader { shard: self.id, leader: self.raft.leader() };
+            batch.queries.into_iter().for_each(|query| query.refuse(error.clone()));
+        }
+    }
+
+    pub(super) fn answer_reads(&mut self, counters: &mut CoreCounters) {
+        let applied = self.applied;
+        let is_ready = |batch: &ReadBatch| batch.ready_at.is_some_and(|index| index <= applied);
+        while let Some(reads) = &mut self.reads
+            && reads.batches.front().is_some_and(is_ready)
+            && let Some(batch) = reads.batches.pop_front()
+        {
+            self.reads_count -= batch.queries.len();
+            counters.queries += batch.queries.len() as u64;
+            let mut queries = batch.queries.into_iter();
+            for count in 0_usize.. {
+                if count.is_multiple_of(PREFETCHED) && queries.len() > 1 {
+                    let next = queries.as_slice().iter().take(PREFETCHED);
+                    self.machine.prefetch(&mut next.filter_map(Query::payload));
+                }
+                let Some(query) = queries.next() else { break };
+                match query {
+                    Query::State(payload, answer) => self.answer(&payload, answer),
+                    Query::Status(answer)
+                        if self.raft.role() == Role::Leader && self.has_state() =>
+                    {
+                        let _ = answer.send(Ok(self.status()));
+                    }
+                    // Leadership was lost since the request, so the status may be outdated.
+                    status @ Query::Status(_) => status.refuse(self.redirect()),
+                }
+            }
+        }
+    }
+
+    /// Like [`Replica::answer`], for a query that has not been counted against the limit yet.
+    pub(super) fn answer_now(&mut self, payload: &Bytes, answer: QueryAnswer) {
+        match self.durable.as_ref().and_then(|_| self.too_many_reads()) {
+            Some(error) => drop(answer.send(Err(error))),
+            None => self.answer(payload, answer),
+        }
+    }
+
+    /// Runs a query on the state machine. A durable machine gets it with its next job.
+    pub(super) fn answer(&mut self, payload: &Bytes, answer: QueryAnswer) {
+        if let Some(durable) = &mut self.durable {
+            self.reads_count += 1;
+            return durable.push_query(payload.clone(), answer);
+        }
+        if self.machine.holds_queries() {
+            return self.hold_query(payload.clone(), answer);
+        }
+        let scratch = &mut *self.scratch.replies.borrow_mut();
+        let result = self.machine.query(payload, scratch).map(|()| take_reply(scratch));
+        scratch.clear();
+        let _ = answer.send(result.map_err(|error| query_error(self.id, error)));
+    }
+
+    /// Lets a query wait for the snapshot in progress.
+    #[cold]
+    fn hold_query(&self, payload: Bytes, answer: QueryAnswer) {
+        if self.machine.held_count() >= self.limits.queries_per_shard_max {
+            let error = QueryError::Overloaded("too many queries are waiting on this shard");
+            return drop(answer.send(Err(error)));
+        }
+        let shard = self.id;
+        self.machine.hold(move |machine, scratch| {
+            let result = machine.query(&payload, scratch).map(|()| take_reply(scratch));
+            let _ = answer.send(result.map_err(|error| query_error(shard, error)));
+        });
+    }
+
+    /// Returns the time until which the current state may serve linearizable reads, or `None` if it
+    /// may not. This requires that all committed entries are applied, and that no other leader can
+    /// exist before that time.
+    pub(crate) fn answers_until(&self) -> Option<Duration> {
+        if self.durable.is_some() {
+            return None; // its queries may block
+        }
+        let is_settled = self.raft.term_start().is_some_and(|start| start <= self.applied);
+        if !is_settled || self.applied < self.raft.commit() || !self.has_state() {
+            return None;
+        }
+        if self.raft.is_only_voter() { Some(Duration::MAX) } else { self.raft.lease_until() }
+    }
+
+    /// Returns the error that redirects a query to the leader.
+    pub(super) fn redirect(&self) -> QueryError {
+        QueryError::NotLeader { shard: self.id, leader: self.raft.leader() }
+    }
+}
+
+pub(super) fn query_error(shard: ShardId, error: Unanswered) -> QueryError {
+    match error {
+        Unanswered::Panicked(why) => QueryError::rejected(shard, &why),
+        Unanswered::Stopped(stopped) => QueryError::Stopped { shard, reason: stopped.to_string() },
+    }
+}

@@ -1,0 +1,8 @@
+//! The versions of the peer protocol that this release supports.
+
+/// Version of the peer protocol.
+pub const VERSION: u8 = 8;
+
+/// The oldest supported protocol version. Nodes of earlier releases run alongside this one during a
+/// rolling upgrade.
+pub const VERSION_MIN: u8 = 5;
