@@ -40,14 +40,16 @@ pub(crate) fn run_in_background() {
 
 /// Returns the CPUs for the calling thread's kernel I/O workers, or `None` to keep the default.
 ///
-/// These are all CPUs of the process except the one that the thread is pinned to. If that CPU were
-/// included, the kernel would intersect the set with the thread's own, and every flush would wait
-/// for the core.
-pub(crate) fn worker_cpus() -> Option<libc::cpu_set_t> {
+/// These are the CPUs of the process, except the one that the thread is pinned to and the `core_cpus`
+/// of its node. If its own CPU were included, the kernel would intersect the set with the thread's
+/// own, and every flush would wait for the core. Waiting for another core is worse still, because a
+/// core that needs its flush is idle.
+pub(crate) fn worker_cpus(core_cpus: &[usize]) -> Option<libc::cpu_set_t> {
     let (mut cpus, own) = (process_cpus()?, cpus_of(0)?);
     // SAFETY: reads and clears bits of initialised sets, within their size.
     unsafe {
-        for cpu in (0..libc::CPU_SETSIZE as usize).filter(|cpu| libc::CPU_ISSET(*cpu, &own)) {
+        let is_taken = |cpu: &usize| libc::CPU_ISSET(*cpu, &own) || core_cpus.contains(cpu);
+        for cpu in (0..libc::CPU_SETSIZE as usize).filter(is_taken) {
             libc::CPU_CLR(cpu, &mut cpus);
         }
         (libc::CPU_COUNT(&cpus) > 0).then_some(cpus)
@@ -78,4 +80,24 @@ pub fn allowed_cpus() -> Vec<usize> {
     let is_allowed = |cpu: &usize| unsafe { libc::CPU_ISSET(*cpu, &cpus) };
     let allowed: Vec<usize> = (0..libc::CPU_SETSIZE as usize).filter(is_allowed).collect();
     if allowed.is_empty() { vec![0] } else { allowed }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::io::runtime::allowed_cpus;
+
+    #[test]
+    fn workers_use_only_cpus_without_a_core() {
+        let cpus = allowed_cpus();
+        let check = move || {
+            pin(cpus[0]).unwrap();
+            // SAFETY: reads an initialised set.
+            let count = |cores| worker_cpus(cores).map(|set| unsafe { libc::CPU_COUNT(&set) });
+            assert_eq!(count(&cpus[..1]).unwrap_or(0) as usize, cpus.len() - 1);
+            assert_eq!(count(&cpus), None);
+        };
+        std::thread::spawn(check).join().unwrap();
+    }
 }

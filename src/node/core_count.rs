@@ -70,7 +70,7 @@ async fn copy(
     for (dir, log_id) in new {
         let mut options = wal_options(&config);
         options.log_id = log_id;
-        cores.push((open_disk(&dir, config.sync_method).await?, options));
+        cores.push((open_disk(&dir, config.sync_method, &[]).await?, options));
     }
     // A log records the failure of its driver, and reports it when it is closed.
     let spawn = |driver: Driver<_>| env.spawn(async move { drop(driver.run().await) });
@@ -79,7 +79,7 @@ async fn copy(
     let is_full = pin!(until_disk_is_full(&env, copy.logs()));
     let copied = pin!(async {
         for (core, (dir, log_id)) in (0..).map(CoreId).zip(&old) {
-            let disk = open_disk(dir, config.sync_method).await?;
+            let disk = open_disk(dir, config.sync_method, &[]).await?;
             copy.take((core, old.len() as u16), disk, *log_id).await?;
         }
         Ok(copy.finish().await?)

@@ -34,7 +34,7 @@ use crate::durable::{Durable, Host, Pool, Site};
 use crate::io::executor::spawn_blocking_or_drop;
 use crate::io::fork::ProcessLocal;
 use crate::io::runtime::{self, CoreSpec, GlommioEnv};
-use crate::io::uring::{SyncMethod, UringDisk};
+use crate::io::uring::{SyncMethod, Tuning, UringDisk, UringOptions};
 use crate::limits::{DRAIN_TIMEOUT, EARLIER_WRITES_WAITS};
 
 /// A fallible state machine factory. The error is a message.
@@ -320,16 +320,22 @@ async fn run_core(
 /// Opens the directory of a core's log, waiting while the log is locked. The data directory lock
 /// excludes other live processes, so a locked log belongs to a killed process whose last writes the
 /// kernel is still finishing. The wait lasts as long as the disk is stalled.
-pub(super) async fn open_disk(dir: &Path, method: SyncMethod) -> io::Result<UringDisk> {
+pub(super) async fn open_disk(
+    dir: &Path,
+    sync_method: SyncMethod,
+    core_cpus: &[usize],
+) -> io::Result<UringDisk> {
+    let options = UringOptions { sync_method, ..UringOptions::default() };
+    let open = || UringDisk::open_tuned(dir, options, Tuning { core_cpus, ..Tuning::default() });
     for _ in 1..EARLIER_WRITES_WAITS {
-        match UringDisk::open(dir, method).await {
+        match open().await {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
                 tracing::warn!(dir = %dir.display(), "waiting for the disk to finish the writes of a process that was killed");
             }
             opened => return opened,
         }
     }
-    UringDisk::open(dir, method).await
+    open().await
 }
 
 async fn open_core(
@@ -339,7 +345,8 @@ async fn open_core(
 ) -> Result<(Core<GlommioEnv>, CoreLayers, Option<LocalFuture>), StartError> {
     let config = &shared.config;
     let dir: PathBuf = shared.data_dir.core_dir(core);
-    let disk = open_disk(&dir, config.sync_method).await;
+    let disk =
+        open_disk(&dir, config.sync_method, shared.cpus.as_deref().unwrap_or_default()).await;
     let disk = disk.map_err(|error| StartError::log_directory(core, &dir, &error))?;
     let mut core_config = shared.core_config.clone();
     core_config.core = core;

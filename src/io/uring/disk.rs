@@ -52,17 +52,19 @@ pub struct UringOptions {
 
 /// The internal settings of a [`UringDisk`].
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Tuning {
+pub(crate) struct Tuning<'a> {
     /// Time after which opening a locked directory fails with [`io::ErrorKind::ResourceBusy`].
     pub(crate) lock_timeout: Duration,
     /// Durable writes up to this size block the thread if no other operation is in flight. That
     /// saves the hand-off to a kernel worker and back, but suits only a thread without other work.
     pub(crate) blocking_bytes_max: Option<u32>,
+    /// The CPUs of the node's pinned cores, which the kernel's I/O workers avoid.
+    pub(crate) core_cpus: &'a [usize],
 }
 
-impl Default for Tuning {
+impl Default for Tuning<'_> {
     fn default() -> Self {
-        Self { lock_timeout: LOCK_TIMEOUT, blocking_bytes_max: None }
+        Self { lock_timeout: LOCK_TIMEOUT, blocking_bytes_max: None, core_cpus: &[] }
     }
 }
 
@@ -98,7 +100,7 @@ enum Operations {
 }
 
 impl Operations {
-    fn new(lock: &Arc<OwnedFd>, spin: Duration) -> io::Result<Self> {
+    fn new(lock: &Arc<OwnedFd>, spin: Duration, core_cpus: &[usize]) -> io::Result<Self> {
         if preflight::io() == Io::Threads {
             return Ok(Self::Threads(Threads::new(lock.clone())));
         }
@@ -119,7 +121,7 @@ impl Operations {
             }
         };
         ring.hold(lock.as_raw_fd())?;
-        if let Some(cpus) = crate::io::affinity::worker_cpus()
+        if let Some(cpus) = crate::io::affinity::worker_cpus(core_cpus)
             && let Err(error) = ring.spread_workers(&cpus)
         {
             // Before Linux 5.14, flushes may be delayed while the core is busy.
@@ -201,9 +203,9 @@ impl UringDisk {
     pub(crate) async fn open_tuned(
         dir: &Path,
         options: UringOptions,
-        tuning: Tuning,
+        tuning: Tuning<'_>,
     ) -> io::Result<Self> {
-        let Tuning { lock_timeout, blocking_bytes_max } = tuning;
+        let Tuning { lock_timeout, blocking_bytes_max, core_cpus } = tuning;
         let at = |error| on(error, "open the directory", dir.display());
         let (fd, file) = lock(dir, lock_timeout).await.map_err(at)?;
         let (fd, lock) = (OwnedFd::from(fd), file.map(OwnedFd::from));
@@ -217,7 +219,7 @@ impl UringDisk {
         let copies_on_write = files::copies_on_write(&fd).map_err(at)?;
         let fd = Arc::new(fd);
         let lock = CloseOnFork::new(lock.map_or_else(|| fd.clone(), Arc::new));
-        let operations = Operations::new(&lock, options.spin).map_err(at)?;
+        let operations = Operations::new(&lock, options.spin, core_cpus).map_err(at)?;
         tracing::debug!(
             dir = %dir.display(), sync = choice.reason, direct, copies_on_write, "disk opened"
         );

@@ -78,7 +78,7 @@ pub(super) async fn open_directory(
     make_dir(dir).map_err(at)?;
     let disk = UringOptions { sync_method: options.sync_method, ..UringOptions::default() };
     let blocking_bytes_max = Some(BLOCKING_BYTES_MAX);
-    let tuning = Tuning { lock_timeout: options.lock_timeout, blocking_bytes_max };
+    let tuning = Tuning { lock_timeout: options.lock_timeout, blocking_bytes_max, core_cpus: &[] };
     UringDisk::open_tuned(dir, disk, tuning).await.map_err(at)
 }
 
