@@ -111,6 +111,9 @@ pub(crate) const CLIENT_CALL_BYTES: usize = 256;
 /// Memory that the calls to a shard may take although `CLIENT_QUEUE_BYTES_MAX` is reached.
 pub(crate) const CLIENT_SHARD_RESERVE_BYTES: usize = 4 << 20;
 
+/// More than the largest call that a request to a shard's log makes.
+pub(crate) const CLIENT_LOG_CALL_BYTES: usize = 4 << 10;
+
 /// A link counts as slow once it has been in the middle of a message for this long.
 pub(crate) const CLIENT_SLOW_LINK: Duration = Duration::from_millis(50);
 

@@ -62,7 +62,7 @@ use self::room::Permit;
 pub(crate) use self::round::Grouping;
 use self::round::Round;
 use self::router::Router;
-use crate::limits::CLIENT_TIMEOUT_MAX;
+use crate::limits::{CLIENT_LOG_CALL_BYTES, CLIENT_TIMEOUT_MAX};
 use crate::shards::{ShardInfo, ShardSpec};
 
 /// A cluster client that works from any process, thread or async runtime. Clones share their
@@ -280,6 +280,12 @@ impl Client {
         shard: ShardId,
         request: LogRequest,
     ) -> Pending<Bytes, ClientError> {
+        // The request makes calls of its own. Requests must leave room for those, or they could all
+        // wait for each other.
+        let _room_for_call = match self.admit(shard, CLIENT_LOG_CALL_BYTES) {
+            Ok(permit) => permit,
+            Err(error) => return Pending::ready(Err(error)),
+        };
         self.submit(shard, |answer| Kind::Log(Box::new((request, self.clone())), answer))
     }
 
