@@ -215,8 +215,10 @@ impl UringDisk {
         let may_vary = options.sync_method == SyncMethod::Auto
             && choice.method == SyncMethod::Linked
             && device.write_cache == Some(WriteCache::WriteBack);
-        let quick_sync = (direct && may_vary).then(|| Cell::new(QuickSync::new()));
         let copies_on_write = files::copies_on_write(&fd).map_err(at)?;
+        // A lack of space is final for a quick write, so these must only overwrite allocated blocks.
+        let is_quick = may_vary && direct && !copies_on_write;
+        let quick_sync = is_quick.then(|| Cell::new(QuickSync::new()));
         let fd = Arc::new(fd);
         let lock = CloseOnFork::new(lock.map_or_else(|| fd.clone(), Arc::new));
         let operations = Operations::new(&lock, options.spin, core_cpus).map_err(at)?;
@@ -564,7 +566,10 @@ impl DiskFile for UringFile {
                 let (outcome, own) = self.0.transfer((own, len), request).await;
                 buf = Some(own);
                 if self.0.directory.direct {
-                    return Ok(outcome.and_then(|outcome| check_durable(outcome, len)));
+                    // A quick write has one result for the write and its flush.
+                    let is_quick = quick_sync.is_some() && durable == Durable::Dsync;
+                    let check = if is_quick { check_data_sync } else { check_durable };
+                    return Ok(outcome.and_then(|outcome| check(outcome, len)));
                 }
                 // Only an error that may come from the sync goes to the outer result, which `syncs`
                 // remembers. An error of the write alone does not affect other operations.
@@ -631,7 +636,7 @@ fn check_sync(result: i32) -> io::Result<()> {
     }
 }
 
-/// Checks the result of a buffered data-sync write, where an error may come from either the write
+/// Checks the result of a data-sync write, where an error may come from either the write
 /// or the sync. Only a "try again" error proves that neither has started.
 fn check_data_sync(outcome: Outcome, len: usize) -> io::Result<usize> {
     match check_write(outcome.result, len) {
