@@ -277,6 +277,7 @@ impl<E: Env> ReplicaSet<E> {
             if shard.halted().is_none() {
                 let now = self.env.now();
                 if !campaigns && shard.raft.needs_ticks() {
+                    shard.raft.set_grace(self.scratch.grace_ms.get());
                     shard.raft.delay_election(now);
                 }
                 shard.tick(now);

@@ -121,10 +121,12 @@ impl Raft {
         now >= self.election_due
     }
 
-    /// Delays an election that is due at `now` by a heartbeat interval.
+    /// Delays an election that is due at `now`, so that it starts after a heartbeat interval at the
+    /// earliest.
     pub(crate) fn delay_election(&mut self, now: Duration) {
         if self.is_election_due(now) {
-            self.election_due = now + self.config.heartbeat_interval;
+            let due = (now + self.config.heartbeat_interval).saturating_sub(self.election_grace());
+            self.election_due = self.election_due.max(due);
         }
     }
 
@@ -140,11 +142,15 @@ impl Raft {
         Duration::from_millis(self.grace_ms.into())
     }
 
+    /// Returns the grace for the election timer. It has none if there is nobody to wait for.
+    fn election_grace(&self) -> Duration {
+        let is_first = self.leader.is_none() && self.vote.is_none() && self.role == Role::Follower;
+        if is_first || self.is_only_voter() { Duration::ZERO } else { self.grace() }
+    }
+
     /// Campaigns if the election timeout has passed.
     pub(super) fn tick_election(&mut self, ready: &mut Ready) {
-        let is_first = self.leader.is_none() && self.vote.is_none() && self.role == Role::Follower;
-        let grace = if is_first || self.is_only_voter() { Duration::ZERO } else { self.grace() };
-        if self.now < self.election_due + grace || self.is_quiet() {
+        if self.now < self.election_due + self.election_grace() || self.is_quiet() {
             often!(election_excused, self.now >= self.election_due && !self.is_quiet());
             return;
         }

@@ -388,7 +388,7 @@ impl Raft {
         let is_in_contact = |Peer { progress, leaving, .. }: &Peer| {
             progress.has_sent
                 && progress.answered
-                && progress.heartbeats_skipped < HEARTBEATS_SKIPPED_MAX
+                && progress.heartbeats_spare > 0
                 && progress.recovering.is_none()
                 && progress.readmitting.is_none()
                 && leaving.is_none()
@@ -405,7 +405,7 @@ impl Raft {
             self.quiescence.reset_idle_intervals();
             for Peer { progress, .. } in &mut self.peers {
                 (progress.has_sent, progress.answered) = (false, false);
-                progress.heartbeats_skipped += 1;
+                progress.heartbeats_spare -= 1;
             }
         }
     }
@@ -429,7 +429,7 @@ impl Raft {
         for peer in &mut self.peers {
             peer.progress.stalled = !peer.progress.answered;
             peer.progress.answered = false;
-            (peer.progress.has_sent, peer.progress.heartbeats_skipped) = (false, 0);
+            peer.progress.has_sent = false;
         }
         self.number_heartbeats();
         self.send_heartbeats(ready);
@@ -475,7 +475,7 @@ impl Raft {
             self.replicate_to(slot, ready);
         }
         let progress = &mut self.peers[slot].progress;
-        progress.priority = m.priority;
+        (progress.priority, progress.heartbeats_spare) = (m.priority, HEARTBEATS_SKIPPED_MAX);
         if m.voting_status() == VotingStatus::Member {
             if Lease::accepts_promise(&self.config, m.quiet_ms) {
                 progress.quiet_round = progress.quiet_round.max(m.round);

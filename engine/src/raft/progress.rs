@@ -119,8 +119,9 @@ pub(super) struct Progress {
     pub(super) stalled: bool,
     /// Whether an append was sent since the last periodic heartbeat was due.
     pub(super) has_sent: bool,
-    /// How many periodic heartbeats in a row were left out because appends were answered.
-    pub(super) heartbeats_skipped: u8,
+    /// How many more periodic heartbeats may be left out. None may until the follower has answered
+    /// one, which tells its priority.
+    pub(super) heartbeats_spare: u8,
     inflight: Inflight,
     batch_bytes: usize,
     /// [`Config::append_bytes_min`].
@@ -149,7 +150,7 @@ const UNUSED: Progress = Progress {
     answered: false,
     stalled: false,
     has_sent: false,
-    heartbeats_skipped: 0,
+    heartbeats_spare: 0,
     inflight: Inflight { messages: VecDeque::new(), bytes: 0 },
     batch_bytes: 0,
     batch_bytes_min: 0,

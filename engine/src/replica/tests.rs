@@ -597,9 +597,29 @@ fn a_leader_skips_a_few_heartbeats_but_only_while_appends_go_out_and_are_answere
         now += shard.raft.config().heartbeat_interval;
         shard.raft.skip_heartbeats(now);
         shard.tick(now);
-        shard.ready.messages.iter().any(|(_, message)| matches!(message, Message::Heartbeat(_)))
+        let beats = shard.ready.messages.iter().any(|it| matches!(it.1, Message::Heartbeat(_)));
+        if beats {
+            let reply = HeartbeatReply::new(term, 0, VotingStatus::Member);
+            shard.message(FRIEND, Message::HeartbeatReply(reply));
+        }
+        beats
     };
-    assert_eq!([(); 6].map(|()| beats(true, true)), [false, false, false, false, true, false]);
+    assert_eq!([(); 7].map(|()| u8::from(beats(true, true))), [1, 0, 0, 0, 0, 1, 0]);
     assert!(beats(true, false), "the append may be lost");
     assert!(beats(false, true), "the follower has heard nothing in this interval");
+}
+
+#[test]
+fn requests_of_another_candidate_do_not_restart_the_grace() {
+    let mut shard = shard(&[OWN, FRIEND, RIVAL], Vec::new());
+    shard.message(FRIEND, first_append(Term(1)));
+    shard.scratch.grace_ms.set(3000);
+    let campaigns_at = (0..10).map(Duration::from_secs).find(|now| {
+        shard.raft.delay_election(*now);
+        shard.tick(*now);
+        shard.raft.role() == Role::PreCandidate
+    });
+    assert_eq!(campaigns_at, None, "each request delays the election a little");
+    shard.tick(Duration::from_millis(9200));
+    assert_eq!(shard.raft.role(), Role::PreCandidate);
 }

@@ -1,7 +1,9 @@
 //! [`Lateness`]: how far a core has recently fallen behind its schedule.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::NodeId;
 use crate::limits::{GRACE_PER_LATENESS, GRACE_TIMEOUTS_MAX};
 
 /// The extra time that a core's messages may need, judging by its recent delays.
@@ -27,10 +29,15 @@ impl Lateness {
     }
 }
 
-/// Returns the grace that enough of these `peers` need to form a majority with this core. A slow
-/// minority gets none, so it still loses its shards to faster nodes.
-pub(super) fn majority_grace(peers: impl Iterator<Item = Lateness>) -> Duration {
-    let mut graces = Vec::from_iter(peers.map(Lateness::grace));
+/// Returns the grace that enough of the nodes of these peer `cores` need to form a majority with
+/// this one. A slow minority gets none, so it still loses its shards to faster nodes.
+pub(super) fn majority_grace(cores: impl Iterator<Item = (NodeId, Lateness)>) -> Duration {
+    let mut nodes = BTreeMap::<NodeId, Duration>::new();
+    for (node, core) in cores {
+        let grace = nodes.entry(node).or_default();
+        *grace = core.grace.max(*grace);
+    }
+    let mut graces = Vec::from_iter(nodes.into_values());
     graces.sort_unstable();
     graces.get(graces.len().saturating_sub(1) / 2).copied().unwrap_or_default()
 }
@@ -58,7 +65,12 @@ mod tests {
 
     #[test]
     fn a_slow_minority_gets_no_grace() {
-        let grace = |peers: &[u64]| majority_grace(peers.iter().copied().map(late_by)).as_millis();
+        let cores =
+            [(1, 300), (1, 300), (1, 300), (2, 0)].map(|(id, ms)| (NodeId(id), late_by(ms)));
+        assert_eq!(majority_grace(cores.into_iter()), Duration::ZERO);
+        let grace = |peers: &[u64]| {
+            majority_grace((1..).map(NodeId).zip(peers.iter().copied().map(late_by))).as_millis()
+        };
         assert_eq!([grace(&[]), grace(&[100, 0]), grace(&[100, 0, 200, 0])], [0; 3]);
         assert_eq!([grace(&[100]), grace(&[200, 100]), grace(&[300, 0, 200, 100])], [400; 3]);
     }

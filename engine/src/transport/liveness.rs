@@ -172,7 +172,7 @@ impl Liveness {
         self.watches.values_mut().for_each(|watch| watch.lateness.fade());
         self.lateness.fade();
         self.lateness.record(late, election_timeout);
-        let peers = majority_grace(self.watches.values().map(|watch| watch.lateness));
+        let peers = majority_grace(self.watches.iter().map(|(peer, it)| (peer.node, it.lateness)));
         self.lateness.grace().max(peers)
     }
 
