@@ -74,7 +74,7 @@ use crate::limits::QUIESCE_BEATS;
 pub(super) struct Quiescence {
     pub(super) quiescent: bool,
     /// The number of periodic heartbeats that the leader has sent since the shard became idle.
-    idle_intervals: u32,
+    idle_intervals: u8,
 }
 
 impl Quiescence {
@@ -89,7 +89,7 @@ impl Quiescence {
 
     /// Makes one more idle interval enough.
     pub(super) fn hurry(&mut self) {
-        self.idle_intervals = self.idle_intervals.max(QUIESCE_BEATS - 1);
+        self.idle_intervals = self.idle_intervals.max(QUIESCE_BEATS as u8 - 1);
     }
 
     pub(super) fn reset_idle_intervals(&mut self) {
@@ -98,6 +98,6 @@ impl Quiescence {
 
     /// Returns true if the shard has been idle long enough to quiesce.
     pub(super) fn is_due(self) -> bool {
-        self.idle_intervals >= QUIESCE_BEATS
+        u32::from(self.idle_intervals) >= QUIESCE_BEATS
     }
 }

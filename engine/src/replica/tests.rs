@@ -605,8 +605,8 @@ fn a_leader_skips_a_few_heartbeats_but_only_while_appends_go_out_and_are_answere
         beats
     };
     assert_eq!([(); 7].map(|()| u8::from(beats(true, true))), [1, 0, 0, 0, 0, 1, 0]);
-    assert!(beats(true, false), "the append may be lost");
     assert!(beats(false, true), "the follower has heard nothing in this interval");
+    assert!(beats(true, false), "the append may be lost");
 }
 
 #[test]
