@@ -380,12 +380,12 @@ impl Raft {
     /// If two replicas granted each other's pre-votes, both would vote for themselves and split the
     /// election. After a node failure, some of that node's shards would then be leaderless for
     /// another timeout. With equal logs, the replica with the larger id therefore refuses the
-    /// other's pre-vote. It does so for only one heartbeat interval, because `other` may be the
-    /// only replica that can reach a majority.
+    /// other's pre-vote. It does so for only one heartbeat interval and the grace, because `other`
+    /// may be the only replica that can reach a majority.
     fn wins_tie_break(&self, other: NodeId, m: &PreVote) -> bool {
         let asked = self.election_due.saturating_sub(self.election_timeout);
         self.role == Role::PreCandidate
-            && self.now < asked + self.config.heartbeat_interval
+            && self.now < asked + self.config.heartbeat_interval + self.grace()
             && (m.last_term, m.last_index) == (self.log.last_term(), self.log.last_index())
             && self.config.id > other
     }

@@ -623,3 +623,20 @@ fn requests_of_another_candidate_do_not_restart_the_grace() {
     shard.tick(Duration::from_millis(9200));
     assert_eq!(shard.raft.role(), Role::PreCandidate);
 }
+
+#[test]
+fn pre_votes_that_cross_slowly_do_not_split_the_vote_under_a_grace() {
+    let grants = |grace_ms| {
+        let config = Config::new(RIVAL, vec![OWN, FRIEND, RIVAL], 1);
+        let log = RaftLog::in_memory(LogIndex(0), Term(0), Vec::new()).unwrap();
+        let mut shard = shard(&[OWN], Vec::new());
+        shard.raft = Raft::new(config, HardState::default(), log, Duration::ZERO).unwrap();
+        shard.scratch.grace_ms.set(grace_ms);
+        shard.tick(secs(2));
+        let (_, pre_vote) = shard.ready.messages.pop().unwrap();
+        shard.tick(Duration::from_millis(2400));
+        shard.message(OWN, pre_vote);
+        matches!(shard.ready.messages.pop(), Some((_, Message::PreVoteReply(m))) if m.granted)
+    };
+    assert_eq!((grants(0), grants(1000)), (true, false));
+}
