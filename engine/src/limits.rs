@@ -447,7 +447,7 @@ pub(crate) const GRACE_TIMEOUTS_MAX: u32 = 10;
 /// about a tenth of the core.
 pub(crate) const AWAKE_REPLICAS_MAX: usize = 2048;
 
-/// How far an overloaded core lowers [`AWAKE_REPLICAS_MAX`], apart from some room for fixed shards.
+/// How far an overloaded core lowers [`AWAKE_REPLICAS_MAX`], not counting its fixed shards.
 pub(crate) const AWAKE_REPLICAS_MIN: usize = 64;
 
 /// How many created shards of a core the requests of clients wake at once. Enough to share flushes,

@@ -8,7 +8,7 @@
 //! replicas. A *sweep* goes round the inactive replicas, and activates those that need it until the
 //! core is crowded. It activates a few on each tick even then.
 //!
-//! A core with many shards lowers that number while its ticks are late, because a slow or shared
+//! A core with created shards lowers that number while its ticks are late, because a slow or shared
 //! CPU cannot serve so many, and their elections would keep it overloaded.
 //!
 //! | replica | what happens |
@@ -75,8 +75,7 @@ impl Wakeups {
         let scale =
             |count: usize| (count * limits.events_per_turn_max / EVENTS_PER_TURN_MAX).max(1);
         let awake_max = scale(AWAKE_REPLICAS_MAX);
-        // A few fixed shards that are busy with requests must not make the core half crowded.
-        let fixed = fixed.min(2 * AWAKE_REPLICAS_MIN);
+        // Fixed shards that are busy with requests must not make the core half crowded.
         let awake_bounds = awake_max.min(scale(AWAKE_REPLICAS_MIN) + 2 * fixed)..=awake_max;
         let (events, latest, general, cursor, inspected, end) = Default::default();
         Self {
