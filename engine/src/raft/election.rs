@@ -142,7 +142,7 @@ impl Raft {
         Duration::from_millis(self.grace_ms.into())
     }
 
-    /// Returns the grace for the election timer. It has none if there is nobody to wait for.
+    /// Returns the grace for the election timer. A first election and a sole voter get none.
     fn election_grace(&self) -> Duration {
         let is_first = self.leader.is_none() && self.vote.is_none() && self.role == Role::Follower;
         if is_first || self.is_only_voter() { Duration::ZERO } else { self.grace() }

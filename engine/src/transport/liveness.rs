@@ -55,7 +55,7 @@ struct Watch {
     suspected: bool,
     mismatches: Mismatches,
     /// When the last heartbeat arrived, and the delays of the recent ones.
-    pulsed_at: Option<Duration>,
+    last_heartbeat: Option<Duration>,
     lateness: Lateness,
 }
 
@@ -158,8 +158,9 @@ impl Liveness {
 
     /// Starts watching a newly connected peer core.
     pub(crate) fn begin_watch(&mut self, peer: PeerCore, detector: Box<dyn FailureDetector>) {
-        let (suspected, mismatches, pulsed_at, lateness) = Default::default();
-        self.watches.insert(peer, Watch { detector, suspected, mismatches, pulsed_at, lateness });
+        let (suspected, mismatches, last_heartbeat, lateness) = Default::default();
+        self.watches
+            .insert(peer, Watch { detector, suspected, mismatches, last_heartbeat, lateness });
     }
 
     /// Stops watching a disconnected peer core.
@@ -196,7 +197,7 @@ impl Liveness {
             watch.detector.heard(heard);
             if let Some((heartbeat, at)) = connection.heartbeat.take() {
                 watch.detector.pulsed(at);
-                let gap = at.saturating_sub(watch.pulsed_at.replace(at).unwrap_or(at));
+                let gap = at.saturating_sub(watch.last_heartbeat.replace(at).unwrap_or(at));
                 // A heartbeat that is due waits for the peer's next tick.
                 watch.lateness.record(gap.saturating_sub(2 * heartbeat_interval), election_timeout);
                 let ours = self.digests.get(peer).map_or(NodeHeartbeat::default(), |d| d.here);
