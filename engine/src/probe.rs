@@ -65,6 +65,10 @@ declare_probes! {
     wakeups_slowed,
     /// A leader left out its periodic heartbeats, because its followers had answered appends.
     heartbeats_skipped,
+    /// A leader sent no heartbeat to a follower, because the last one was probably still queued.
+    heartbeat_held,
+    /// A follower stopped waiting for its leader, because the leader asked for a pre-vote.
+    leader_asked_for_pre_vote,
     /// An election was due, but waited because cores were late.
     election_excused,
     /// A leader without recent replies from a majority went on, because cores were late.

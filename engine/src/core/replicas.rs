@@ -25,6 +25,7 @@ use crate::raft::membership::Configuration;
 use crate::raft::{
     self, AppendOutcome, Envelope, HardState, Message, Role, VotingStatus, WriteMark,
 };
+use crate::replica::grace::Grace;
 use crate::replica::hook::Hooks;
 use crate::replica::{Replica, Scratch};
 use crate::transport::connection::PeerCore;
@@ -277,7 +278,7 @@ impl<E: Env> ReplicaSet<E> {
             if shard.halted().is_none() {
                 let now = self.env.now();
                 if !campaigns && shard.raft.needs_ticks() {
-                    shard.raft.set_grace(self.scratch.grace_ms.get());
+                    shard.update_grace();
                     shard.raft.delay_election(now);
                 }
                 shard.tick(now);
@@ -492,25 +493,35 @@ impl<E: Env> ReplicaSet<E> {
         }
     }
 
-    /// Lets fewer replicas be active after a tick that `is_late`, and more after any other. Their
-    /// timeouts are longer by `grace` from now on.
-    pub(crate) fn adapt_pace(&mut self, is_late: bool, grace: Duration) {
-        self.scratch.grace_ms.set(grace.as_millis().try_into().unwrap_or(u16::MAX));
+    /// Lets fewer replicas be active after a tick that `is_late`, and more after any other. `update`
+    /// records the delays of the cluster.
+    pub(crate) fn adapt_pace(
+        &mut self,
+        is_late: bool,
+        election_timeout: Duration,
+        update: impl FnOnce(&mut Grace),
+    ) {
         self.wakeups.adapt(is_late, self.active.len());
+        let mut grace = self.scratch.grace.borrow_mut();
+        grace.note_crowding(self.active.len(), self.wakeups.awake_max(), election_timeout);
+        update(&mut grace);
     }
 
-    /// Ticks the active shards, and deactivates shards that need no more ticks. This core has no
-    /// connection to the `absent` nodes. A leader with no other work passes its heartbeats to `send`.
+    /// Ticks the active shards, and deactivates shards that need no more ticks. A leader with no
+    /// other work passes its heartbeats to `send`.
     pub(crate) fn tick(
         &mut self,
         (now, election_timeout): (Duration, Duration),
-        absent: &[NodeId],
         mut send: impl FnMut(&mut Replica),
     ) {
         self.resting_entries = 0;
         let (count, awake_max, mut kept) = (self.shards.len(), self.wakeups.awake_max(), 0);
         let is_half_crowded = self.active.len() > awake_max / 2;
-        let absent = if is_half_crowded { absent } else { &[] };
+        let absent = match is_half_crowded {
+            true => self.scratch.grace.borrow().disconnected.clone(),
+            false => Vec::new(),
+        };
+        let mut elections_left = self.wakeups.elections_min();
         let makes_room = is_half_crowded && self.wakeups.is_sweeping();
         let mut active = std::mem::take(&mut self.active);
         active.retain(|&slot| {
@@ -519,9 +530,12 @@ impl<E: Env> ReplicaSet<E> {
                 shard.ticking = false;
                 return false;
             }
-            shard.raft.set_grace(self.scratch.grace_ms.get());
+            shard.update_grace();
             let may_skip_visit = shard.is_passive();
-            if kept >= awake_max && shard.only_awaits_election(now) {
+            let is_electing = is_half_crowded && shard.only_awaits_election(now);
+            if is_electing && elections_left > 0 {
+                elections_left -= 1;
+            } else if is_electing && kept >= awake_max {
                 // One that is scheduled for this turn skips the tick, and is parked at the next.
                 shard.ticking = !may_skip_visit;
                 sometimes!(replica_parked, may_skip_visit);
@@ -575,7 +589,7 @@ impl<E: Env> ReplicaSet<E> {
             self.shards[slot].ticking
         });
         self.active = active;
-        self.wakeups.on_tick(self.active.len());
+        self.wakeups.on_tick(self.active.len(), elections_left);
         self.sweep(now);
     }
 

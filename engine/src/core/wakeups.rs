@@ -6,7 +6,7 @@
 //!
 //! A core is *crowded* when it has [`AWAKE_REPLICAS_MAX`](crate::limits::AWAKE_REPLICAS_MAX) active
 //! replicas. A *sweep* goes round the inactive replicas, and activates those that need it until the
-//! core is crowded. It activates a few on each tick even then.
+//! core is crowded. It activates a few on each tick even then, and more if few replicas hold elections.
 //!
 //! A core with created shards lowers that number while its ticks are late, because a slow or shared
 //! CPU cannot serve so many, and their elections would keep it overloaded.
@@ -179,9 +179,17 @@ impl Wakeups {
         sometimes!(wakeups_slowed, self.awake_max < old);
     }
 
-    /// Records the number of active replicas at a tick.
-    pub(crate) fn on_tick(&mut self, active: usize) {
-        self.active_max = self.awake_max.max(active + WAKEUPS_PER_TICK_MIN.min(self.awake_max));
+    /// Returns how many replicas may hold elections however many others are active. Otherwise busy
+    /// shards would leave no room for those that have lost their leader.
+    pub(crate) fn elections_min(&self) -> usize {
+        self.awake_max / 8
+    }
+
+    /// Records the number of active replicas at a tick, and how many of
+    /// [`elections_min`](Self::elections_min) are unused.
+    pub(crate) fn on_tick(&mut self, active: usize, elections_left: usize) {
+        let room = WAKEUPS_PER_TICK_MIN.min(self.awake_max).max(elections_left);
+        self.active_max = self.awake_max.max(active + room);
     }
 
     pub(crate) fn is_sweeping(&self) -> bool {
@@ -226,7 +234,7 @@ mod tests {
         // No replica ever quiesces.
         let mut run = |ticks| {
             for _ in 0..ticks {
-                wakeups.on_tick(active);
+                wakeups.on_tick(active, 0);
                 while wakeups.next_slot(100_000, active).is_some() {
                     active += 1;
                 }

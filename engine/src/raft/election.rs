@@ -41,6 +41,12 @@ impl Raft {
         message: &Message,
         ready: &mut Ready,
     ) -> bool {
+        if self.leader == Some(from) && self.grace_ms > 0 && matches!(message, Message::PreVote(_))
+        {
+            // The leader has stepped down or restarted, so its node's health says nothing about it.
+            sometimes!(leader_asked_for_pre_vote);
+            self.become_follower(self.term, None, ready);
+        }
         let leader = match message {
             // A pre-vote names a term that may never begin, so do not enter that term.
             Message::PreVote(_) => {
@@ -134,8 +140,8 @@ impl Raft {
     /// processor time. Elections would add to their load, and make more messages late. This affects
     /// only liveness, and never extends a lease.
     #[inline]
-    pub(crate) fn set_grace(&mut self, grace_ms: u16) {
-        self.grace_ms = grace_ms;
+    pub(crate) fn set_grace(&mut self, grace: Duration) {
+        self.grace_ms = grace.as_millis().try_into().unwrap_or(u16::MAX);
     }
 
     pub(super) fn grace(&self) -> Duration {
@@ -143,7 +149,7 @@ impl Raft {
     }
 
     /// Returns the grace for the election timer. A first election and a sole voter get none.
-    fn election_grace(&self) -> Duration {
+    pub(super) fn election_grace(&self) -> Duration {
         let is_first = self.leader.is_none() && self.vote.is_none() && self.role == Role::Follower;
         if is_first || self.is_only_voter() { Duration::ZERO } else { self.grace() }
     }

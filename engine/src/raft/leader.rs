@@ -45,7 +45,7 @@ use crate::raft::message::{
     Append, AppendOutcome, AppendReply, Entry, EntryKind, Heartbeat, HeartbeatReply, Message,
     Quiesce, Quiesced, ReadIndex, ReadIndexReply, SnapshotOffer, VotingStatus,
 };
-use crate::raft::progress::{Fetching, FollowerStatus, State};
+use crate::raft::progress::{Fetching, FollowerStatus, Progress, State};
 use crate::raft::reads::{NO_REQUEST, Reader};
 use crate::raft::ready::{Fault, Fetch, Proposed, Ready, Refusal, Role};
 use crate::raft::replica::{Peer, Raft};
@@ -346,7 +346,7 @@ impl Raft {
     pub(super) fn on_reachable(&mut self, node: NodeId, ready: &mut Ready) {
         let Some(slot) = self.follower(node) else { return };
         let progress = &mut self.peers[slot].progress;
-        progress.is_given_up = false;
+        (progress.is_given_up, progress.unanswered_beats) = (false, 0);
         progress.unreachable(); // messages on the old connection are lost
         progress.resume();
         self.replicate_to(slot, ready);
@@ -432,7 +432,21 @@ impl Raft {
             peer.progress.has_sent = false;
         }
         self.number_heartbeats();
-        self.send_heartbeats(ready);
+        self.lease.record_round(&self.config, self.reads.round(), self.now);
+        // Under a grace, an unanswered heartbeat is probably still in a queue, which more of them
+        // would only lengthen.
+        let patience = self.grace() / 2;
+        for slot in 0..self.peers.len() {
+            let progress = &mut self.peers[slot].progress;
+            let waited = self.config.heartbeat_interval * u32::from(progress.unanswered_beats);
+            if !waited.is_zero() && waited < patience && progress.unanswered_beats < u8::MAX {
+                often!(heartbeat_held);
+                progress.unanswered_beats += 1;
+            } else if !progress.quiescent {
+                progress.unanswered_beats = 1;
+                self.send_heartbeat(slot, ready);
+            }
+        }
         for slot in 0..self.peers.len() {
             self.repeat_offer(slot, ready);
             self.retry_fetch(slot, ready);
@@ -451,13 +465,16 @@ impl Raft {
 
     pub(super) fn send_heartbeats(&mut self, ready: &mut Ready) {
         self.lease.record_round(&self.config, self.reads.round(), self.now);
-        let (term, round) = (self.term, self.reads.round());
-        for peer in self.peers.iter().filter(|peer| !peer.progress.quiescent) {
-            // Cap the commit index at the follower's match index, because its log may differ above
-            // that.
-            let commit = self.log.committed().min(peer.progress.matched);
-            ready.send(peer.id, Message::Heartbeat(Heartbeat { term, commit, round }));
+        for slot in (0..self.peers.len()).filter(|slot| !self.peers[*slot].progress.quiescent) {
+            self.send_heartbeat(slot, ready);
         }
+    }
+
+    fn send_heartbeat(&self, slot: usize, ready: &mut Ready) {
+        let (peer, term, round) = (&self.peers[slot], self.term, self.reads.round());
+        // Cap the commit index at the follower's match index, because its log may differ above that.
+        let commit = self.log.committed().min(peer.progress.matched);
+        ready.send(peer.id, Message::Heartbeat(Heartbeat { term, commit, round }));
     }
 
     pub(super) fn on_heartbeat_reply(
@@ -476,6 +493,7 @@ impl Raft {
         }
         let progress = &mut self.peers[slot].progress;
         (progress.priority, progress.heartbeats_spare) = (m.priority, HEARTBEATS_SKIPPED_MAX);
+        progress.unanswered_beats = 0;
         if m.voting_status() == VotingStatus::Member {
             if Lease::accepts_promise(&self.config, m.quiet_ms) {
                 progress.quiet_round = progress.quiet_round.max(m.round);
@@ -943,7 +961,8 @@ impl Raft {
             return;
         }
         let request = Quiesce { term: self.term, last: self.log.last_index() };
-        for peer in self.peers.iter().filter(|peer| !peer.progress.quiescent) {
+        let got_heartbeat = |it: &Progress| !it.quiescent && it.unanswered_beats <= 1;
+        for peer in self.peers.iter().filter(|peer| got_heartbeat(&peer.progress)) {
             ready.send(peer.id, Message::Quiesce(request));
         }
         self.quiesce_after_followers();
@@ -988,7 +1007,7 @@ impl Raft {
             // A quiescent follower sends nothing, and its node was not reported as failed, so treat
             // the follower as having just responded.
             (progress.contact, progress.member_contact) = (now, now);
-            (progress.answered, progress.stalled) = (true, false);
+            (progress.answered, progress.stalled, progress.unanswered_beats) = (true, false, 0);
             followers_were_quiescent = true;
         }
         self.cancel_quiescing();

@@ -122,6 +122,9 @@ pub(super) struct Progress {
     /// How many more periodic heartbeats may be left out. None may until the follower has answered
     /// one, which tells its priority.
     pub(super) heartbeats_spare: u8,
+    /// How many periodic heartbeats were due since the last one that was sent, including it. Zero
+    /// once the follower has answered a heartbeat.
+    pub(super) unanswered_beats: u8,
     inflight: Inflight,
     batch_bytes: usize,
     /// [`Config::append_bytes_min`].
@@ -151,6 +154,7 @@ const UNUSED: Progress = Progress {
     stalled: false,
     has_sent: false,
     heartbeats_spare: 0,
+    unanswered_beats: 0,
     inflight: Inflight { messages: VecDeque::new(), bytes: 0 },
     batch_bytes: 0,
     batch_bytes_min: 0,

@@ -381,7 +381,7 @@ impl Raft {
         let now = self.now.max(now);
         let is_early = match self.role {
             Role::Leader => now < self.heartbeat_due && self.is_configuration_committed(),
-            _ => now < self.election_due,
+            _ => now < self.election_due + self.election_grace(),
         };
         let is_simple = is_early && self.transfer.is_none() && self.recovery.may_vote();
         if is_simple {

@@ -29,6 +29,7 @@ use crate::raft::{
 };
 use crate::replica::bounded_reads::BoundedReads;
 use crate::replica::changes::HeldChange;
+use crate::replica::grace::Grace;
 use crate::replica::hook::HookState;
 use crate::replica::lag::Lag;
 use crate::replica::proposals::Incoming;
@@ -57,8 +58,7 @@ pub(crate) struct Buffers {
     outputs: RefCell<Vec<visits::Outputs>>,
     /// Whether all nodes support [markers](crate::versions::Marker).
     pub(crate) allows_markers: Cell<bool>,
-    /// See [`Raft::set_grace`].
-    pub(crate) grace_ms: Cell<u16>,
+    pub(crate) grace: RefCell<Grace>,
 }
 
 pub(crate) type Scratch = Rc<Buffers>;
@@ -213,8 +213,14 @@ impl Replica {
         if let Some(index) = self.raft.stalled_change(now) {
             self.roll_back_change(index);
         }
-        self.raft.set_grace(self.scratch.grace_ms.get());
+        self.update_grace();
         self.step(Event::Tick { now });
+    }
+
+    /// Tells Raft how much longer than configured it has to wait for other replicas now.
+    #[inline]
+    pub(crate) fn update_grace(&mut self) {
+        self.scratch.grace.borrow().apply(&mut self.raft);
     }
 
     /// Passes a peer's message to Raft.
@@ -445,6 +451,7 @@ mod bounded_reads;
 mod changes;
 pub(crate) mod durable;
 mod free;
+pub(crate) mod grace;
 mod halt;
 mod history;
 pub(crate) mod hook;

@@ -17,6 +17,7 @@ use crate::raft::{
 use crate::{Apply, StateMachine};
 
 mod changes;
+mod overload;
 
 /// A state machine whose memory use grows with every entry.
 struct Growing;
@@ -581,62 +582,3 @@ fn a_freed_replica_that_returns_serves_no_stale_reads_from_its_empty_state() {
     assert!(!serves(&mut shard));
 }
 
-#[test]
-fn a_leader_skips_a_few_heartbeats_but_only_while_appends_go_out_and_are_answered() {
-    let mut shard = shard(&[OWN, FRIEND], Vec::new());
-    let mut now = Duration::from_secs(2);
-    let term = elect(&mut shard, now);
-    let mut beats = |sends: bool, is_answered: bool| {
-        let _pending = sends.then(|| propose(&mut shard));
-        if is_answered {
-            let outcome = AppendOutcome::Accepted { matched: shard.raft.last_index() };
-            let reply = AppendReply::new(term, outcome, VotingStatus::Member);
-            shard.message(FRIEND, Message::AppendReply(reply));
-        }
-        shard.discard_ready();
-        now += shard.raft.config().heartbeat_interval;
-        shard.raft.skip_heartbeats(now);
-        shard.tick(now);
-        let beats = shard.ready.messages.iter().any(|it| matches!(it.1, Message::Heartbeat(_)));
-        if beats {
-            let reply = HeartbeatReply::new(term, 0, VotingStatus::Member);
-            shard.message(FRIEND, Message::HeartbeatReply(reply));
-        }
-        beats
-    };
-    assert_eq!([(); 7].map(|()| u8::from(beats(true, true))), [1, 0, 0, 0, 0, 1, 0]);
-    assert!(beats(false, true), "the follower has heard nothing in this interval");
-    assert!(beats(true, false), "the append may be lost");
-}
-
-#[test]
-fn requests_of_another_candidate_do_not_restart_the_grace() {
-    let mut shard = shard(&[OWN, FRIEND, RIVAL], Vec::new());
-    shard.message(FRIEND, first_append(Term(1)));
-    shard.scratch.grace_ms.set(3000);
-    let campaigns_at = (0..10).map(Duration::from_secs).find(|now| {
-        shard.raft.delay_election(*now);
-        shard.tick(*now);
-        shard.raft.role() == Role::PreCandidate
-    });
-    assert_eq!(campaigns_at, None, "each request delays the election a little");
-    shard.tick(Duration::from_millis(9200));
-    assert_eq!(shard.raft.role(), Role::PreCandidate);
-}
-
-#[test]
-fn pre_votes_that_cross_slowly_do_not_split_the_vote_under_a_grace() {
-    let grants = |grace_ms| {
-        let config = Config::new(RIVAL, vec![OWN, FRIEND, RIVAL], 1);
-        let log = RaftLog::in_memory(LogIndex(0), Term(0), Vec::new()).unwrap();
-        let mut shard = shard(&[OWN], Vec::new());
-        shard.raft = Raft::new(config, HardState::default(), log, Duration::ZERO).unwrap();
-        shard.scratch.grace_ms.set(grace_ms);
-        shard.tick(secs(2));
-        let (_, pre_vote) = shard.ready.messages.pop().unwrap();
-        shard.tick(Duration::from_millis(2400));
-        shard.message(OWN, pre_vote);
-        matches!(shard.ready.messages.pop(), Some((_, Message::PreVoteReply(m))) if m.granted)
-    };
-    assert_eq!((grants(0), grants(1000)), (true, false));
-}

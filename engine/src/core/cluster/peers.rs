@@ -22,6 +22,7 @@ use crate::limits::REPORTED_LEADERS_MAX;
 use crate::raft::membership::Configuration;
 use crate::raft::{self, Message, Role};
 use crate::replica::Replica;
+use crate::replica::grace::Grace;
 use crate::transport::cluster::Cluster;
 use crate::transport::connection::{PeerConnection, PeerCore};
 use crate::transport::detector::DetectorFactory;
@@ -104,7 +105,7 @@ impl<E: Env> Peers<E> {
     }
 
     /// Returns the other members to which this core has no connection.
-    pub(crate) fn disconnected(&self) -> Vec<NodeId> {
+    fn disconnected(&self) -> Vec<NodeId> {
         let view = self.cluster.view.borrow();
         let down = view.members.iter().filter(|member| member.id != self.node && !member.up);
         down.map(|member| member.id).collect()
@@ -262,9 +263,13 @@ impl<E: Env> Peers<E> {
         self.connections().for_each(PeerConnection::flush);
     }
 
-    /// Records that a tick is `late` by so much, and returns how much longer elections must wait.
-    pub(crate) fn adapt_grace(&mut self, late: Duration, election_timeout: Duration) -> Duration {
-        self.liveness.adapt_grace(late, election_timeout)
+    /// Records that a tick is `late` by so much, and updates what `grace` knows about the cluster.
+    pub(crate) fn adapt_grace(&mut self, grace: &mut Grace, late: Duration, timeout: Duration) {
+        grace.late = self.liveness.adapt_grace(late, timeout);
+        grace.disconnected = self.disconnected();
+        let suspected = self.connections.keys().filter(|peer| self.liveness.suspects(**peer));
+        grace.silent = suspected.map(|peer| peer.node).collect();
+        grace.silent.extend(&grace.disconnected);
     }
 
     /// Checks the liveness of peers and sends node heartbeats. Called on each tick.

@@ -295,8 +295,10 @@ impl<E: Env> Core<E> {
         // Ticks are due twice per heartbeat interval.
         let gap = now.saturating_sub(self.last_tick.replace(now).unwrap_or(now));
         let lateness = gap.saturating_sub(self.config.heartbeat_interval);
-        let grace = self.peers.adapt_grace(lateness, self.config.election_timeout);
-        self.replicas.adapt_pace(!lateness.is_zero(), grace);
+        let timeout = self.config.election_timeout;
+        self.replicas.adapt_pace(!lateness.is_zero(), timeout, |grace| {
+            self.peers.adapt_grace(grace, lateness, timeout);
+        });
         self.stall.excuse(lateness);
         self.lifecycle().advance();
         self.log.storage.wal().retry_space();
@@ -310,7 +312,7 @@ impl<E: Env> Core<E> {
         peers.check_liveness(now, config, replicas);
         self.leader_hints.exchange(now, config, peers, replicas, publisher);
         let send = |shard: &mut Replica| peers.send_messages(shard, counters);
-        replicas.tick((now, config.election_timeout), &peers.disconnected(), send);
+        replicas.tick((now, timeout), send);
         replicas.call_hooks(now, counters);
         self.hangs.check(gap - lateness, replicas);
         let is_drained = self.drain.is_requested();
