@@ -18,8 +18,10 @@
 use bytes::{Bytes, BytesMut};
 use thiserror::Error;
 
+use crate::limits::PREFETCHED;
 use crate::machine::digests::Digest;
 use crate::machine::hook::LeaderHook;
+use crate::machine::panics::contain_hint;
 use crate::machine::replies::RunReplies;
 use crate::machine::run::ApplyRun;
 use crate::machine::sink::{ChunkFull, ChunkSink};
@@ -474,5 +476,62 @@ impl<M: StateMachine + ?Sized> StateMachine for Box<M> {
 
     fn hook(&self) -> Option<&dyn LeaderHook> {
         (**self).hook()
+    }
+}
+
+/// The default ways to apply a run.
+impl ApplyRun<'_> {
+    /// Passes each entry to [`StateMachine::apply_unanswered`], and announces them to
+    /// [`StateMachine::prefetch`].
+    pub(crate) fn apply_each<M: StateMachine + ?Sized>(
+        &mut self,
+        machine: &mut M,
+        scratch: &mut BytesMut,
+    ) {
+        self.visit(machine, |machine, entry| {
+            machine.apply_unanswered(entry, scratch);
+            scratch.clear();
+            true
+        });
+    }
+
+    /// Like [`apply_each`](Self::apply_each), for [`StateMachine::apply_answered`].
+    pub(crate) fn answer_each<M: StateMachine + ?Sized>(
+        &mut self,
+        machine: &mut M,
+        replies: &mut RunReplies,
+        scratch: &mut BytesMut,
+    ) {
+        self.visit(machine, |machine, entry| {
+            machine.apply(entry, scratch);
+            replies.offer(None, scratch).then(|| scratch.clear()).is_some()
+        });
+    }
+
+    /// Passes entries to `apply` while it returns true.
+    #[inline]
+    fn visit<M: StateMachine + ?Sized>(
+        &mut self,
+        machine: &mut M,
+        mut apply: impl FnMut(&mut M, Apply<'_>) -> bool,
+    ) {
+        let (shard, term) = (self.shard(), self.term());
+        let mut window: [Option<Bytes>; PREFETCHED] = Default::default();
+        while self.has_next() {
+            let mut count = 0;
+            for (place, payload) in window.iter_mut().zip(self.peek()) {
+                *place = Some(self.share(payload));
+                count += 1;
+            }
+            if count > 1 && self.pace.allows_prefetch {
+                contain_hint(|| machine.prefetch(&mut window[..count].iter().flatten()));
+            }
+            for payload in &window[..count] {
+                let (Some(payload), Some((index, _))) = (payload, self.next()) else { return };
+                if !apply(machine, Apply { shard, index, term, payload }) {
+                    return;
+                }
+            }
+        }
     }
 }

@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
-use super::panics::contain_hint;
-use super::replies::RunReplies;
 use crate::collections::payloads::{PayloadIter, Payloads};
-use crate::limits::{ENTRIES_PER_LOOK, PREFETCHED};
-use crate::{Apply, LogIndex, ShardId, StateMachine, Term};
+use crate::limits::ENTRIES_PER_LOOK;
+use crate::{LogIndex, ShardId, Term};
 
-/// Consecutive committed entries of one term, as they are given to [`StateMachine::apply_run`].
+/// Consecutive committed entries of one term, as they are given to
+/// [`StateMachine::apply_run`](crate::StateMachine::apply_run).
 ///
 /// It is an iterator over the index and payload of each entry. An entry counts as applied once the
 /// iterator has returned it. The iterator ends early when the shard has used up its share of the
@@ -112,58 +111,10 @@ impl<'a> ApplyRun<'a> {
         (self.next.0 - first.0) as usize
     }
 
-    /// Passes each entry to [`StateMachine::apply_unanswered`], and announces them to
-    /// [`StateMachine::prefetch`].
-    pub(crate) fn apply_each<M: StateMachine + ?Sized>(
-        &mut self,
-        machine: &mut M,
-        scratch: &mut BytesMut,
-    ) {
-        self.visit(machine, |machine, entry| {
-            machine.apply_unanswered(entry, scratch);
-            scratch.clear();
-            true
-        });
-    }
-
-    /// Like [`apply_each`](Self::apply_each), for [`StateMachine::apply_answered`].
-    pub(crate) fn answer_each<M: StateMachine + ?Sized>(
-        &mut self,
-        machine: &mut M,
-        replies: &mut RunReplies,
-        scratch: &mut BytesMut,
-    ) {
-        self.visit(machine, |machine, entry| {
-            machine.apply(entry, scratch);
-            replies.offer(None, scratch).then(|| scratch.clear()).is_some()
-        });
-    }
-
-    /// Passes entries to `apply` while it returns true.
+    /// Returns true unless the entries or the time are used up.
     #[inline]
-    fn visit<M: StateMachine + ?Sized>(
-        &mut self,
-        machine: &mut M,
-        mut apply: impl FnMut(&mut M, Apply<'_>) -> bool,
-    ) {
-        let (shard, term) = (self.shard, self.term);
-        let mut window: [Option<Bytes>; PREFETCHED] = Default::default();
-        while self.next < self.end && !self.pace.is_over() {
-            let mut count = 0;
-            for (place, payload) in window.iter_mut().zip(self.peek()) {
-                *place = Some(self.share(payload));
-                count += 1;
-            }
-            if count > 1 && self.pace.allows_prefetch {
-                contain_hint(|| machine.prefetch(&mut window[..count].iter().flatten()));
-            }
-            for payload in &window[..count] {
-                let (Some(payload), Some((index, _))) = (payload, self.next()) else { return };
-                if !apply(machine, Apply { shard, index, term, payload }) {
-                    return;
-                }
-            }
-        }
+    pub(super) fn has_next(&self) -> bool {
+        self.next < self.end && !self.pace.is_over()
     }
 }
 
@@ -267,7 +218,10 @@ impl<'a> Pace<'a> {
 mod tests {
     use std::cell::Cell;
 
+    use bytes::BytesMut;
+
     use super::*;
+    use crate::{Apply, StateMachine};
 
     #[derive(Default)]
     struct Journal(Vec<(u64, Bytes)>);

@@ -1,15 +1,29 @@
-//! Requests for membership changes: appending them, and rolling them back.
+//! Requests that change the members or the leader of a shard.
 //!
+//! # Members
 //! Most changes are appended immediately, before the turn's proposals. One that needs a quorum probe
 //! (`raft/quorum_probe.rs`) is held for at most an election timeout, while proposals continue. Other
 //! changes are refused meanwhile.
+//!
+//! # The leader
+//! From when the leader stops accepting proposals (`raft/transfer.rs`) until the new leader is
+//! known, the shard *holds* incoming requests: proposals up to
+//! [`Limits::uncommitted_bytes_max`](crate::limits::Limits), and queries up to their usual limit.
+//! The cluster view still names this node as leader. Afterwards the requests go to Raft if this
+//! replica still leads, and are otherwise redirected to the new leader. Clients therefore see a
+//! redirect rather than an error, unless there is still no leader after an election timeout.
+//!
+//! Proposals that are already in the log are answered as usual, because the successor has them and
+//! commits them.
 
 use super::waiting::{Answer, Waiting};
 use super::{ChangeAnswer, Replica};
-use crate::client::command::Position;
+use crate::client::command::{Position, TransferAnswer};
 use crate::raft::membership::Reconfiguration;
-use crate::raft::{Event, QuorumProbe, ReconfigureRefusal, Reconfigured};
-use crate::{LogIndex, ProposeError, ReconfigureError};
+use crate::raft::{
+    Event, QuorumProbe, ReconfigureRefusal, Reconfigured, Role, TransferOutcome, TransferRefusal,
+};
+use crate::{LogIndex, NodeId, ProposeError, ReconfigureError, TransferError};
 
 /// A change that waits for its probe.
 pub(super) struct HeldChange {
@@ -18,6 +32,7 @@ pub(super) struct HeldChange {
     pub(super) answer: ChangeAnswer,
 }
 
+/// Membership changes.
 impl Replica {
     /// Changes the shard's membership, if that is safe.
     pub(crate) fn reconfigure(&mut self, change: Reconfiguration, answer: ChangeAnswer) {
@@ -83,5 +98,50 @@ impl Replica {
             }
             refusal => ReconfigureError::Refused { shard, refusal },
         }));
+    }
+}
+
+/// The callers that wait for transfers of one shard.
+#[derive(Debug, Default)]
+pub(crate) struct Transfers {
+    last_id: u64,
+    pub(super) waiting: Vec<(u64, TransferAnswer)>,
+}
+
+/// Leadership transfers.
+impl Replica {
+    /// Starts a leadership transfer. `answer` is `None` if no caller waits for the outcome.
+    pub(crate) fn transfer(&mut self, to: Option<NodeId>, answer: Option<TransferAnswer>) {
+        let transfers = self.transfers.get_or_insert_default();
+        transfers.last_id += 1;
+        let id = transfers.last_id;
+        transfers.waiting.extend(answer.map(|answer| (id, answer)));
+        self.step(Event::TransferLeadership { id, to });
+    }
+
+    /// Answers the callers whose transfers have ended.
+    pub(crate) fn end_transfers(&mut self) {
+        for (id, outcome) in std::mem::take(&mut self.ready.transfers) {
+            tracing::debug!(shard = %self.id, ?outcome, "leadership transfer ended");
+            let Some(Transfers { waiting, .. }) = self.transfers.as_deref_mut() else { continue };
+            let Some(at) = waiting.iter().position(|(waits, _)| *waits == id) else { continue };
+            let (_, answer) = waiting.swap_remove(at);
+            let shard = self.id;
+            let _ = answer.send(match outcome {
+                TransferOutcome::Done { leader } => Ok(leader),
+                TransferOutcome::TimedOut { to } => Err(TransferError::TimedOut { shard, to }),
+                TransferOutcome::Lost { leader } => Err(TransferError::Lost { shard, leader }),
+                TransferOutcome::Refused(TransferRefusal::NotLeader { leader }) => {
+                    Err(TransferError::NotLeader { shard, leader })
+                }
+                TransferOutcome::Refused(reason) => Err(TransferError::Refused { shard, reason }),
+            });
+        }
+    }
+
+    /// Returns true if this replica is leader and has another voter to transfer to.
+    pub(crate) fn is_led_here(&self) -> bool {
+        let leads = self.halted().is_none() && self.raft.role() == Role::Leader;
+        leads && !self.raft.is_only_voter()
     }
 }

@@ -15,8 +15,7 @@
 use std::time::Duration;
 
 use crate::limits::{BEHIND_TIMEOUTS, COMMIT_QUERY_HEARTBEATS};
-use crate::raft::{Message, ReadIndex};
-use crate::replica::Replica;
+use crate::raft::{Message, Raft, ReadIndex};
 use crate::{LogIndex, Term};
 
 /// How far a replica is behind its shard.
@@ -32,7 +31,7 @@ pub(crate) struct Lag {
     goal_set_ms: u32,
     /// Heartbeats that arrived while no target was known.
     heartbeats: u8,
-    is_caught_up: bool,
+    pub(super) is_caught_up: bool,
 }
 
 impl Lag {
@@ -68,65 +67,46 @@ impl Lag {
         self.is_caught_up |= is_reached;
         self
     }
-}
 
-impl Replica {
     /// Updates the target from a leader's message. Returns a request for the leader's commit index,
     /// if one is needed.
-    pub(crate) fn observe_leader(&mut self, message: &Message) -> Option<Message> {
-        let term = self.raft.term();
+    pub(super) fn observe_leader(&mut self, raft: &Raft, message: &Message) -> Option<Message> {
+        let term = raft.term();
         let index = match message {
             _ if message.term() < term => return None,
             // A new leader's commit index may be outdated, but `prev_index` shows how far its log
             // reaches.
-            Message::Append(m) if m.prev_index > self.raft.last_index() => {
-                m.commit.max(m.prev_index)
-            }
+            Message::Append(m) if m.prev_index > raft.last_index() => m.commit.max(m.prev_index),
             Message::Append(m) => m.commit,
             Message::SnapshotOffer(m) => {
-                self.lag.is_caught_up &= m.index <= self.raft.last_index();
+                self.is_caught_up &= m.index <= raft.last_index();
                 m.index
             }
             Message::Quiesce(m) => m.last,
             Message::ReadIndexReply(m) => m.committed.index,
-            Message::Heartbeat(m) if m.term == term && self.lag.term == Term(0) => {
-                self.lag.heartbeats = (self.lag.heartbeats + 1) % COMMIT_QUERY_HEARTBEATS;
-                let status = self.raft.voting_status().filter(|_| self.lag.heartbeats == 0)?;
+            Message::Heartbeat(m) if m.term == term && self.term == Term(0) => {
+                self.heartbeats = (self.heartbeats + 1) % COMMIT_QUERY_HEARTBEATS;
+                let status = raft.voting_status().filter(|_| self.heartbeats == 0)?;
                 sometimes!(commit_index_requested);
                 // Raft takes only the commit index from the reply, because its reads have other ids.
                 return Some(Message::ReadIndex(ReadIndex::new(term, 0, status)));
             }
             _ => return None,
         };
-        self.lag.announce(message.term(), index);
+        self.announce(message.term(), index);
         None
     }
 
-    /// Resets the lag, because the replica may have missed messages from its leader.
-    pub(crate) fn forget_lag(&mut self) {
-        self.lag = Lag::default();
-    }
-
-    /// Updates the lag. Called every tick while the replica is active.
-    pub(crate) fn track_lag(&mut self, now: Duration) {
-        self.lag = self.lag_at(now);
-    }
-
-    /// Returns whether the replica keeps pace with its shard.
-    pub(crate) fn is_caught_up(&self, now: Duration) -> bool {
-        self.lag_at(now).is_caught_up
-    }
-
-    fn lag_at(&self, now: Duration) -> Lag {
-        if self.raft.leader().is_none() {
-            return Lag::default();
+    /// Returns the state at `now` of a replica that has `applied` this index.
+    pub(super) fn updated(mut self, raft: &Raft, applied: LogIndex, now: Duration) -> Self {
+        if raft.leader().is_none() {
+            return Self::default();
         }
-        let mut lag = self.lag;
-        if let Some(start) = self.raft.term_start() {
-            lag.announce(self.raft.term(), self.raft.commit().max(start));
+        if let Some(start) = raft.term_start() {
+            self.announce(raft.term(), raft.commit().max(start));
         }
-        let reached = self.applied.min(self.raft.log().durable());
-        lag.at(now, reached, self.raft.config().election_timeout)
+        let reached = applied.min(raft.log().durable());
+        self.at(now, reached, raft.config().election_timeout)
     }
 }
 

@@ -28,13 +28,12 @@ use crate::raft::{
     cost_of,
 };
 use crate::replica::bounded_reads::BoundedReads;
-use crate::replica::changes::HeldChange;
+use crate::replica::changes::{HeldChange, Transfers};
 use crate::replica::grace::Grace;
 use crate::replica::hook::HookState;
 use crate::replica::lag::Lag;
 use crate::replica::proposals::Incoming;
 use crate::replica::reads::Reads;
-use crate::replica::transfers::Transfers;
 use crate::replica::waiting::Waiting;
 use crate::transport::acks::Expected;
 use crate::transport::liveness::Sleepers;
@@ -396,6 +395,27 @@ impl Replica {
         }
     }
 
+    /// Updates the lag from a leader's message. Returns a request for its commit index, if needed.
+    #[inline]
+    pub(crate) fn observe_leader(&mut self, message: &Message) -> Option<Message> {
+        self.lag.observe_leader(&self.raft, message)
+    }
+
+    /// Resets the lag, because the replica may have missed messages from its leader.
+    pub(crate) fn forget_lag(&mut self) {
+        self.lag = Lag::default();
+    }
+
+    /// Updates the lag. Called every tick while the replica is active.
+    pub(crate) fn track_lag(&mut self, now: Duration) {
+        self.lag = self.lag.updated(&self.raft, self.applied, now);
+    }
+
+    /// Returns whether the replica keeps pace with its shard.
+    pub(crate) fn is_caught_up(&self, now: Duration) -> bool {
+        self.lag.updated(&self.raft, self.applied, now).is_caught_up
+    }
+
     fn not_leader(&self) -> ProposeError {
         ProposeError::NotLeader { shard: self.id, leader: self.raft.leader() }
     }
@@ -444,16 +464,12 @@ fn supersedes(newer: &(NodeId, Message), older: &(NodeId, Message)) -> bool {
     accepted(newer).zip(accepted(older)).is_some_and(|(new, old)| new.0 == old.0 && new.1 >= old.1)
 }
 
-mod admission;
 mod apply;
-mod bounded;
 mod bounded_reads;
 mod changes;
 pub(crate) mod durable;
-mod free;
 pub(crate) mod grace;
 mod halt;
-mod history;
 pub(crate) mod hook;
 mod lag;
 mod proposals;
@@ -461,7 +477,6 @@ mod reads;
 pub(crate) mod round;
 #[cfg(test)]
 mod tests;
-pub(crate) mod transfers;
 mod versions;
 mod visits;
 pub(crate) mod waiting;

@@ -581,4 +581,3 @@ fn a_freed_replica_that_returns_serves_no_stale_reads_from_its_empty_state() {
     assert_eq!(shard.raft.voting_status(), Some(VotingStatus::Returning(7)));
     assert!(!serves(&mut shard));
 }
-

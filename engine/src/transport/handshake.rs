@@ -10,10 +10,11 @@ use futures_util::future::{Either, select};
 use thiserror::Error;
 
 use crate::env::{Env, StreamReader, StreamWriter};
-use crate::limits::{HANDSHAKE_BYTES_MAX, HANDSHAKE_TIMEOUT};
+use crate::limits::{HANDSHAKE_BYTES_MAX, HANDSHAKE_TIMEOUT, MEMBERS_BYTES_MAX};
 use crate::transport::members::Floor;
 use crate::transport::wire::{
-    EncodeError, Frame, FrameDecoder, OutBuf, RefuseReason, WireError, client, is_tls,
+    EncodeError, Frame, FrameDecoder, HEADER_BYTES, MemberList, OutBuf, RefuseReason, WireError,
+    client, is_tls,
 };
 
 /// An error from establishing a connection to a peer.
@@ -127,5 +128,18 @@ async fn read_into<E: Env>(
             sometimes!(hello_timeout);
             Err(DialError::Timeout)
         }
+    }
+}
+
+/// Reads the member table that follows a handshake.
+pub(super) async fn read_member_table<E: Env>(
+    env: &E,
+    reader: &mut E::Reader,
+    received: BytesMut,
+) -> Result<MemberList, DialError> {
+    let bytes_max = HEADER_BYTES + MEMBERS_BYTES_MAX;
+    match read_frame_within(env, reader, received, bytes_max).await? {
+        (Frame::Members(list), ..) => Ok(list),
+        (other, ..) => Err(DialError::BadFrame(format!("{other:?}"))),
     }
 }

@@ -8,15 +8,16 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use coracle_wal::Notifier;
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, join, select};
 
 use crate::env::Env;
-use crate::limits::{DIAL_PAUSE_LOCAL_MAX, DIAL_PAUSE_MAX, DIAL_PAUSE_MIN};
+use crate::limits::{CONNECT_TIMEOUT, DIAL_PAUSE_LOCAL_MAX, DIAL_PAUSE_MAX, DIAL_PAUSE_MIN};
 use crate::transport::connection::PeerCore;
-use crate::transport::manager::{
-    ConnectionManager, DialError, Peer, Purpose, read_member_table, say_hello,
-};
+use crate::transport::handshake::{DialError, read_frame, read_member_table, write};
+use crate::transport::manager::state::{ConnectionManager, Peer, Purpose};
+use crate::transport::wire::{Frame, Hello, HelloReply, OutBuf, RefuseReason, VERSION};
 use crate::{CoreId, NodeId, ShardId};
 
 /// The cores of one member that have a [`dial`] task.
@@ -25,7 +26,7 @@ type Dialled = Rc<RefCell<BTreeSet<CoreId>>>;
 /// Learns a member's core count from its core 0, and dials its cores if this node is the dialing
 /// side. The count can change when the member is replaced by another machine. Core 0 also keeps
 /// introducing itself until both nodes have confirmed that they belong to the same cluster.
-pub(crate) async fn introduce<E: Env>(
+pub(super) async fn introduce<E: Env>(
     env: E,
     manager: Rc<ConnectionManager>,
     member: NodeId,
@@ -200,5 +201,110 @@ impl Pause {
             sometimes!(dial_poked);
             self.attempts = 0;
         }
+    }
+}
+
+type Greeted<E> = (Hello, <E as Env>::Reader, <E as Env>::Writer, BytesMut);
+
+/// Connects to a core of a member, sends HELLO and validates the reply.
+async fn say_hello<E: Env>(
+    env: &E,
+    manager: &ConnectionManager,
+    member: NodeId,
+    core: CoreId,
+    purpose: Purpose,
+) -> Result<Greeted<E>, DialError> {
+    let address = manager.address(member, core).ok_or(DialError::Closed)?;
+    let greeted = exchange_hellos(env, manager, &address, purpose).await;
+    let greeted = greeted.inspect_err(|error| manager.note_refusal(member, error, env.now()))?;
+    let theirs = &greeted.0;
+    if theirs.node != member || theirs.core != core {
+        let text = format!("{address} is node {} core {}", theirs.node, theirs.core);
+        return Err(DialError::Refused { peer: address, reason: RefuseReason::WrongCore, text });
+    }
+    manager.note_member(theirs);
+    Ok(greeted)
+}
+
+/// Connects to the core at `address` and completes the handshake. Falls back to older protocol
+/// versions until the peer accepts one.
+pub(super) async fn exchange_hellos<E: Env>(
+    env: &E,
+    manager: &ConnectionManager,
+    address: &str,
+    purpose: Purpose,
+) -> Result<Greeted<E>, DialError> {
+    if let Some(text) = manager.still_starting() {
+        return Err(DialError::Busy(text));
+    }
+    let mut version = VERSION;
+    loop {
+        match exchange_in(env, manager, address, purpose, version).await {
+            Err(DialError::Refused { reason: RefuseReason::Version, .. })
+                if version > manager.version_min() =>
+            {
+                version -= 1;
+            }
+            result => return result,
+        }
+    }
+}
+
+async fn exchange_in<E: Env>(
+    env: &E,
+    manager: &ConnectionManager,
+    address: &str,
+    purpose: Purpose,
+    version: u8,
+) -> Result<Greeted<E>, DialError> {
+    let (mut reader, mut writer) = env.connect(address, CONNECT_TIMEOUT).await?;
+    let began = env.now();
+    let table = manager.endpoint.cluster.member_table.borrow().clone();
+    let ours = manager.hello();
+    let greeting = |out: &mut OutBuf| {
+        out.set_floor(table.floor());
+        match purpose {
+            // Include the member table: the peer may have an outdated address for this node and be
+            // unable to dial it.
+            Purpose::Introduction if !table.is_empty() => {
+                out.push_introduction(&ours)?;
+                out.push_members(ours.identity, table.records())
+            }
+            Purpose::Introduction => out.push_introduction(&ours),
+            Purpose::PeerConnection => out.push_hello(&ours),
+            Purpose::Snapshots => out.push_snapshot_hello(&ours),
+        }
+    };
+    // Read while writing. A member table may exceed the socket buffers, so two sides that only
+    // write would deadlock.
+    let writing = write(env, &mut writer, version, greeting);
+    let (written, read) = join(writing, read_frame(env, &mut reader)).await;
+    let (frame, received, floor) = match (read, written) {
+        (Err(_), Err(error)) => return Err(error.into()),
+        (read, _) => read?,
+    };
+    manager.judge_distance(address, env.now().saturating_sub(began));
+    match frame {
+        Frame::HelloReply(HelloReply::Accepted(theirs)) => match manager.foreign_answer(&theirs) {
+            Some(text) => {
+                let (peer, reason) = (address.to_owned(), RefuseReason::Cluster);
+                Err(DialError::Refused { peer, reason, text })
+            }
+            None => {
+                manager.note_acceptance(theirs.node);
+                match manager.note_floor(&theirs, floor, purpose) {
+                    Some(text) => Err(DialError::Busy(text)),
+                    None => Ok((theirs, reader, writer, received)),
+                }
+            }
+        },
+        Frame::HelloReply(HelloReply::Refused { reason: RefuseReason::Busy, text }) => {
+            Err(DialError::Busy(text))
+        }
+        Frame::HelloReply(HelloReply::Refused { reason, text }) => {
+            let text = manager.explain_refusal(reason, text);
+            Err(DialError::Refused { peer: address.to_owned(), reason, text })
+        }
+        other => Err(DialError::BadFrame(format!("{other:?}"))),
     }
 }

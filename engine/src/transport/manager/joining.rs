@@ -12,10 +12,9 @@ use std::rc::Rc;
 use coracle_wal::Notifier;
 
 use crate::env::Env;
-use crate::transport::manager::dialling::{Pause, report};
-use crate::transport::manager::{
-    ConnectionManager, DialError, Purpose, exchange_hellos, read_member_table,
-};
+use crate::transport::handshake::{DialError, read_member_table};
+use crate::transport::manager::dialling::{Pause, exchange_hellos, report};
+use crate::transport::manager::state::{ConnectionManager, Purpose};
 use crate::transport::wire::RefuseReason;
 
 /// Requests the member table from `address` until a peer connection is established.
