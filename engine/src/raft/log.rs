@@ -23,6 +23,8 @@
 
 use std::collections::VecDeque;
 
+use smallvec::SmallVec;
+
 use crate::raft::config::StartError;
 use crate::raft::configurations::Configurations;
 use crate::raft::membership::Configuration;
@@ -36,7 +38,7 @@ pub struct RaftLog {
     /// Position before the first entry; (0, 0) for a log from the beginning.
     base: (LogIndex, Term),
     /// The first index of each term in the log, with that term. Covers only entries after `base`.
-    terms: VecDeque<(LogIndex, Term)>,
+    terms: SmallVec<[(LogIndex, Term); 1]>,
     last: LogIndex,
     /// The newest entries, up to `last`.
     runs: VecDeque<EntryRun>,
@@ -101,7 +103,7 @@ impl RaftLog {
         };
         let mut log = Self {
             base: (base_index, base_term),
-            terms: terms.into(),
+            terms: SmallVec::from_slice(&terms),
             last,
             runs: VecDeque::new(),
             first_in_memory: LogIndex(before).next(),
@@ -178,7 +180,7 @@ impl RaftLog {
     pub fn empty() -> Self {
         Self {
             base: (LogIndex(0), Term(0)),
-            terms: VecDeque::new(),
+            terms: SmallVec::new(),
             last: LogIndex(0),
             runs: VecDeque::new(),
             first_in_memory: LogIndex(1),
@@ -264,7 +266,7 @@ impl RaftLog {
     /// Returns the term of the last entry, or the base term if there is none.
     #[must_use]
     pub fn last_term(&self) -> Term {
-        self.terms.back().map_or(self.base.1, |(_, term)| *term)
+        self.terms.last().map_or(self.base.1, |(_, term)| *term)
     }
 
     /// Returns the index of the oldest entry in memory, or the index after the last entry if none
@@ -324,7 +326,7 @@ impl RaftLog {
             return None;
         }
         // Most lookups are in the newest term.
-        let (first, term) = *self.terms.back()?;
+        let (first, term) = *self.terms.last()?;
         if index >= first {
             return Some(term);
         }
@@ -439,8 +441,8 @@ impl RaftLog {
         let run = run.into();
         assert_eq!(run.first(), self.last.next(), "entries are appended in order");
         assert!(run.term() >= self.last_term(), "terms never decrease along the log");
-        if self.terms.back().is_none_or(|(_, term)| *term != run.term()) {
-            self.terms.push_back((run.first(), run.term()));
+        if self.terms.last().is_none_or(|(_, term)| *term != run.term()) {
+            self.terms.push((run.first(), run.term()));
         }
         self.last = run.last();
         self.memory += run.cost();
@@ -474,8 +476,8 @@ impl RaftLog {
         self.last = index.prev();
         self.first_in_memory = self.first_in_memory.min(index);
         self.handed_out = self.handed_out.min(self.last);
-        while self.terms.back().is_some_and(|(first, _)| *first >= index) {
-            self.terms.pop_back();
+        while self.terms.last().is_some_and(|(first, _)| *first >= index) {
+            self.terms.pop();
         }
         self.configurations.truncate_from(index);
         self.durable = self.durable.min(index.prev());
@@ -510,10 +512,9 @@ impl RaftLog {
         self.evict_to(index);
         self.configurations.compact_to(index);
         self.base = (index, term);
-        while self.terms.get(1).is_some_and(|(second, _)| second.prev() <= index) {
-            self.terms.pop_front();
-        }
-        match self.terms.front_mut() {
+        let begun = self.terms.partition_point(|(first, _)| first.prev() <= index);
+        self.terms.drain(..begun.saturating_sub(1));
+        match self.terms.first_mut() {
             Some(first) if self.last > index => first.0 = first.0.max(index.next()),
             _ => self.terms.clear(),
         }

@@ -502,7 +502,7 @@ impl Raft {
     #[inline]
     fn on_message(&mut self, from: NodeId, message: &Message, runs: &mut Runs, ready: &mut Ready) {
         let own_vote = from == self.config.id && matches!(message, Message::VoteReply(_));
-        if !own_vote && self.peer(from).is_none() && !self.accepts_from_non_member(from, message) {
+        if !own_vote && !self.accepts_from_non_member(from, message) && self.peer(from).is_none() {
             return; // its votes and acks must not count
         }
         if !self.filter_by_voting_status(from, message, ready) {
@@ -552,7 +552,10 @@ impl Raft {
                 | Message::TimeoutNow(_)
                 | BootstrapProbeMessage(_)
         );
-        sometimes!(stranger_answered, is_request && from != self.config.id);
+        often!(
+            stranger_answered,
+            is_request && from != self.config.id && self.peer(from).is_none()
+        );
         is_request && from != self.config.id
     }
 
