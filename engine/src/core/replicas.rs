@@ -348,7 +348,11 @@ impl<E: Env> ReplicaSet<E> {
         let count = self.shards.len();
         for _ in 0..count.min(WAKEUP_INSPECTIONS_MAX) {
             let Some(slot) = self.wakeups.next_slot(count, self.active.len()) else { return };
+            let active = self.active.len();
             self.inspect(slot, now);
+            if self.active.len() > active && self.shards[slot].is_electing(now) {
+                self.wakeups.note_election();
+            }
         }
     }
 
@@ -532,10 +536,10 @@ impl<E: Env> ReplicaSet<E> {
             }
             shard.update_grace();
             let may_skip_visit = shard.is_passive();
-            let is_electing = is_half_crowded && shard.only_awaits_election(now);
-            if is_electing && elections_left > 0 {
+            let may_park = is_half_crowded && shard.only_awaits_election(now);
+            if may_park && elections_left > 0 && shard.is_electing(now) {
                 elections_left -= 1;
-            } else if is_electing && kept >= awake_max {
+            } else if may_park && kept >= awake_max {
                 // One that is scheduled for this turn skips the tick, and is parked at the next.
                 shard.ticking = !may_skip_visit;
                 sometimes!(replica_parked, may_skip_visit);

@@ -58,8 +58,10 @@ pub(crate) struct Wakeups {
     /// The number of active replicas at which the core is crowded, and its bounds.
     awake_max: usize,
     awake_bounds: RangeInclusive<usize>,
-    /// The number of active replicas at which the sweep waits for the next tick.
+    /// The number of active replicas at which the sweep of a crowded core waits for the next tick.
     active_max: usize,
+    /// How many more replicas may wake beyond that, if they hold elections.
+    elections_left: usize,
     /// The slot that the sweep has inspected last.
     cursor: usize,
     /// The number of inspections so far.
@@ -85,6 +87,7 @@ impl Wakeups {
             awake_max,
             awake_bounds,
             active_max: awake_max,
+            elections_left: 0,
             cursor,
             inspected,
             end,
@@ -188,8 +191,16 @@ impl Wakeups {
     /// Records the number of active replicas at a tick, and how many of
     /// [`elections_min`](Self::elections_min) are unused.
     pub(crate) fn on_tick(&mut self, active: usize, elections_left: usize) {
-        let room = WAKEUPS_PER_TICK_MIN.min(self.awake_max).max(elections_left);
-        self.active_max = self.awake_max.max(active + room);
+        self.active_max = active + WAKEUPS_PER_TICK_MIN.min(self.awake_max);
+        self.elections_left = elections_left;
+    }
+
+    /// Records that the sweep has woken a replica that holds an election.
+    pub(crate) fn note_election(&mut self) {
+        if self.elections_left > 0 {
+            self.elections_left -= 1;
+            self.active_max += 1;
+        }
     }
 
     pub(crate) fn is_sweeping(&self) -> bool {
@@ -200,7 +211,7 @@ impl Wakeups {
     pub(crate) fn next_slot(&mut self, replicas: usize, active: usize) -> Option<usize> {
         if !self.is_sweeping() {
             return None;
-        } else if active >= self.active_max {
+        } else if active >= self.active_max.max(self.awake_max) {
             sometimes!(wakeups_delayed);
             return None;
         }
@@ -234,7 +245,7 @@ mod tests {
         // No replica ever quiesces.
         let mut run = |ticks| {
             for _ in 0..ticks {
-                wakeups.on_tick(active, 0);
+                wakeups.on_tick(active, wakeups.elections_min());
                 while wakeups.next_slot(100_000, active).is_some() {
                     active += 1;
                 }
@@ -243,6 +254,18 @@ mod tests {
         };
         assert_eq!(run(1), AWAKE_REPLICAS_MAX);
         assert_eq!(run(400), AWAKE_REPLICAS_MAX + 400 * WAKEUPS_PER_TICK_MIN);
+    }
+
+    #[test]
+    fn busy_shards_leave_room_for_elections() {
+        let (mut wakeups, mut woken) = (Wakeups::new(&Limits::default(), 0), 0);
+        wakeups.sweep_all(100_000);
+        wakeups.on_tick(10_000, 200);
+        while wakeups.next_slot(100_000, 10_000 + woken).is_some() {
+            wakeups.note_election();
+            woken += 1;
+        }
+        assert_eq!(woken, 200 + WAKEUPS_PER_TICK_MIN);
     }
 
     #[test]

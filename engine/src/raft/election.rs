@@ -149,7 +149,7 @@ impl Raft {
     }
 
     /// Returns the grace for the election timer. A first election and a sole voter get none.
-    pub(super) fn election_grace(&self) -> Duration {
+    pub(crate) fn election_grace(&self) -> Duration {
         let is_first = self.leader.is_none() && self.vote.is_none() && self.role == Role::Follower;
         if is_first || self.is_only_voter() { Duration::ZERO } else { self.grace() }
     }

@@ -434,12 +434,15 @@ impl Raft {
         self.number_heartbeats();
         self.lease.record_round(&self.config, self.reads.round(), self.now);
         // Under a grace, an unanswered heartbeat is probably still in a queue, which more of them
-        // would only lengthen.
-        let patience = self.grace() / 2;
+        // would only lengthen. But it may be lost, and the follower may have no grace.
+        let patience = self.grace().min(self.config.election_timeout) / 2;
         for slot in 0..self.peers.len() {
-            let progress = &mut self.peers[slot].progress;
+            let Peer { progress, leaving, .. } = &mut self.peers[slot];
             let waited = self.config.heartbeat_interval * u32::from(progress.unanswered_beats);
-            if !waited.is_zero() && waited < patience && progress.unanswered_beats < u8::MAX {
+            if (1..u8::MAX).contains(&progress.unanswered_beats)
+                && waited < patience
+                && leaving.is_none()
+            {
                 often!(heartbeat_held);
                 progress.unanswered_beats += 1;
             } else if !progress.quiescent {

@@ -82,6 +82,11 @@ impl Replica {
             && !self.unpublished
     }
 
+    /// Like [`Self::only_awaits_election`], but false while an overdue leader has a grace.
+    pub(crate) fn is_electing(&self, now: Duration) -> bool {
+        self.only_awaits_election(now.saturating_sub(self.raft.election_grace()))
+    }
+
     /// Returns true if the steps since the last visit left something to send, store, apply or
     /// answer, or may have ended a quorum probe.
     #[inline]

@@ -64,11 +64,11 @@ fn pre_votes_that_cross_slowly_do_not_split_the_vote_under_a_grace() {
 }
 
 #[test]
-fn under_a_grace_a_heartbeat_waits_for_the_reply_to_the_last_one_but_not_for_ever() {
+fn under_a_grace_a_heartbeat_waits_for_the_reply_to_the_last_one_but_not_for_long() {
     let mut shard = shard(&[OWN, FRIEND], Vec::new());
     let (mut now, interval) = (secs(2), shard.raft.config().heartbeat_interval);
     let term = elect(&mut shard, now);
-    shard.scratch.grace.borrow_mut().late = 6 * interval;
+    shard.scratch.grace.borrow_mut().late = secs(5);
     let beats = [false, false, false, false, true, false].map(|is_answered| {
         shard.discard_ready();
         now += interval;
