@@ -78,7 +78,7 @@ pub struct NodeHealth {
     pub id: u64,
     /// Its state.
     pub state: NodeState,
-    /// Whether it was drained, and so cannot become leader until it restarts.
+    /// Whether it was drained, and so cannot become leader.
     pub is_drained: bool,
     /// The number of shards that it leads.
     pub leads: usize,

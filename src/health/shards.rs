@@ -191,7 +191,9 @@ impl<'a> Shards<'a> {
             }
             Finding::NoLeader { is_drained } => {
                 let advice = match is_drained {
-                    true => "All voters that could lead were drained. Restart one of them.",
+                    true => {
+                        "All voters that could lead were drained. Restart one of them, or run `coraclectl undrain`."
+                    }
                     false => {
                         "An election takes about a second. If this persists, check the network."
                     }

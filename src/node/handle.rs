@@ -300,10 +300,20 @@ impl NodeHandle {
 
     /// Transfers leadership of all shards away from this node, and returns a report for each core
     /// that is still running. Takes at most two election timeouts. The node then declines to lead
-    /// until it restarts, but continues to vote and store entries.
+    /// until [`undrain`](Self::undrain) or a restart, but continues to vote and store entries.
     pub async fn drain(&self) -> Vec<DrainReport> {
         let all = futures_util::future::join_all(self.0.cores.iter().map(RemoteCore::drain));
         all.await.into_iter().flatten().collect()
+    }
+
+    /// Undoes a [`drain`](Self::drain), so that this node may lead again. Leadership returns through
+    /// transfers, priorities or the balancing of leaders. Has no effect on a node that is not drained.
+    ///
+    /// Returns `false` if a core is stopping, has a failed log, or is too busy to take the request.
+    #[must_use]
+    pub async fn undrain(&self) -> bool {
+        let all = futures_util::future::join_all(self.0.cores.iter().map(RemoteCore::undrain));
+        !all.await.contains(&false)
     }
 
     /// Returns all members of the cluster, including removed ones, ordered by ID. Each item has the

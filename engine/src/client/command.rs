@@ -161,6 +161,8 @@ pub(crate) enum Command {
     /// Transfers all leadership away and sends a report. Without a reply channel, the core stops
     /// afterwards.
     Drain(Option<oneshot::Sender<DrainReport>>),
+    /// Ends a drain. Answers `false` if the core is about to stop.
+    Undrain(oneshot::Sender<bool>),
     /// Finishes in-flight work, makes the log durable and stops.
     Stop,
     /// A command about the shards that are created at run time.
@@ -231,6 +233,7 @@ impl Command {
             | Self::Subscribe(_)
             | Self::Set { .. }
             | Self::Drain(_)
+            | Self::Undrain(_)
             | Self::Stop
             | Self::Created(_)
             | Self::NoteLeader { .. }

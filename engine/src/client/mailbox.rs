@@ -332,13 +332,19 @@ impl RemoteCore {
     }
 
     /// Transfers away the leadership of all shards that the core leads, within a time limit. The
-    /// core then declines leadership until its node is restarted.
+    /// core then declines leadership until the drain is undone or its node restarts.
     ///
     /// Returns `None` if the core has stopped, its mailbox is full, or
     /// [`DRAIN_ANSWERS_MAX`](crate::limits::DRAIN_ANSWERS_MAX) other callers are already waiting
     /// for the report.
     pub async fn drain(&self) -> Option<DrainReport> {
         self.ask(|answer| Command::Drain(Some(answer))).await
+    }
+
+    /// Lets a drained core lead again. Returns `false` if it is stopping or its mailbox is full.
+    #[doc(hidden)]
+    pub async fn undrain(&self) -> bool {
+        self.ask(Command::Undrain).await.unwrap_or(false)
     }
 
     /// Changes a setting of the core until its node stops.

@@ -128,7 +128,7 @@ pub struct CoreMetrics {
     pub follower_lag: BTreeMap<NodeId, u64>,
     /// The nodes that keep failing, each with its number of recent failures.
     pub flapping: Vec<(NodeId, u32)>,
-    /// Whether the core was drained. It then leads no shard until it restarts.
+    /// Whether the core is drained, and so declines leadership.
     pub is_drained: bool,
     /// Why the log has failed, if it has.
     pub log_failure: Option<String>,

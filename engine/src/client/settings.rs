@@ -42,8 +42,7 @@ pub struct Settings {
     /// Maximum staleness of follower reads, or `None` for no limit. Applies to services that leave
     /// the bound to the operator, as the server does for `READONLY`.
     pub replica_read_staleness: Option<Duration>,
-    /// Whether the core was drained. A drained core declines leadership until its node is
-    /// restarted.
+    /// Whether the core is drained, and so declines leadership.
     pub drained: bool,
     /// Whether the core's disk is stalled. The core declines leadership until the stall ends.
     pub stalled: bool,

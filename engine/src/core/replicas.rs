@@ -317,6 +317,12 @@ impl<E: Env> ReplicaSet<E> {
         self.deliver_events();
     }
 
+    /// Lets all replicas lead again, and wakes them to tell their peers.
+    pub(crate) fn stop_declining(&mut self) {
+        self.shards.iter_mut().for_each(|shard| shard.raft.stop_declining());
+        self.wake_all();
+    }
+
     /// Delivers new events to the active replicas, and to some of the others.
     fn deliver_events(&mut self) {
         for at in 0..self.active.len() {

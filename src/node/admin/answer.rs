@@ -46,6 +46,15 @@ impl Administered {
         self.check_recipient(envelope, deadline).map(|()| deadline)
     }
 
+    pub(super) fn undrain(&self, deadline: Instant) -> Result<(), Failure> {
+        match within(deadline, self.handle.undrain())? {
+            true => Ok(()),
+            false => Err(not_yet(
+                "the node is stopping or overloaded, or its log has failed; check its status",
+            )),
+        }
+    }
+
     fn check_recipient(&self, envelope: &Envelope, deadline: Instant) -> Result<(), Failure> {
         let (own, cluster) = (self.handle.id().0, self.handle.cluster_id());
         let refused = |message| Err(Failure::new(FailureKind::Invalid, message));

@@ -93,7 +93,7 @@ pub enum Request {
         to: Option<u64>,
     },
     /// Transfers leadership of all shards away from the node, which then declines to lead until it
-    /// restarts.
+    /// restarts or gets the request `{"undrain":{}}`.
     Drain,
     /// Takes a snapshot of the node's replica of a shard.
     Snapshot {
@@ -291,7 +291,7 @@ pub struct NodeStatus {
     pub shards: u32,
     /// Minimum time without a leader before an election starts.
     pub election_timeout_ms: u64,
-    /// Whether the node was drained. A drained node declines to lead until it restarts.
+    /// Whether the node is drained, and so declines to lead.
     pub drained: bool,
     /// Whether a core's disk is stalled. That core declines to lead until the stall ends.
     pub stalled: bool,

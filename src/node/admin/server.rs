@@ -117,6 +117,7 @@ fn serve(
                     Extension::Balancer(it) => Ok(json!({"balancer": node.balance(&it, end)?})),
                     Extension::Catalog(it) => Ok(json!({"catalog": node.use_catalog(it, end)?})),
                     Extension::Verify(it) => Ok(json!({"verify": node.verify(&it, end)?})),
+                    Extension::Undrain {} => node.undrain(end).map(|()| json!({"undrain": null})),
                 });
                 match answer {
                     Err(failure) => Reply::Error(failure),
@@ -147,6 +148,7 @@ enum Extension {
     Balancer(BalancerRequest),
     Catalog(CatalogRequest),
     Verify(Vec<u32>),
+    Undrain {},
 }
 
 /// Parses a request. An extension is returned beside an envelope whose own request is a placeholder.
@@ -157,7 +159,7 @@ fn parse(line: &[u8]) -> serde_json::Result<(Envelope, Option<Extension>)> {
     };
     let Ok(mut document) = serde_json::from_slice::<Value>(line) else { return Err(error) };
     let is_extension = |it: &&mut Value| {
-        ["balancer", "catalog", "verify"].iter().any(|name| it.get(name).is_some())
+        ["balancer", "catalog", "verify", "undrain"].iter().any(|name| it.get(name).is_some())
     };
     let request = document.get_mut("request").filter(is_extension).ok_or(error)?;
     let request = std::mem::replace(request, json!(Request::Status));

@@ -96,6 +96,12 @@ pub(super) enum AnyCommand {
     Catalog(CatalogArgs),
     #[command(flatten)]
     Basic(Command),
+    /// Let a drained node lead again; `transfer --spread` then gives it its share of the leaders.
+    Undrain {
+        /// The node.
+        #[arg(value_name = "ID")]
+        node: u64,
+    },
 }
 
 /// The subcommands of `coraclectl`.
@@ -166,7 +172,7 @@ pub enum Command {
         #[arg(long, value_name = "ID")]
         to: u64,
     },
-    /// Transfer all leadership away from a node and keep it from leading until it restarts.
+    /// Transfer all leadership away from a node and keep it from leading until `undrain` or a restart.
     Drain {
         /// The node.
         #[arg(value_name = "ID")]

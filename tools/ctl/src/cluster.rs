@@ -209,7 +209,7 @@ impl Cluster {
     pub fn unwillingness(&self, node: NodeId) -> Option<&'static str> {
         let status = &self.nodes.get(&node)?.heard.as_ref().ok()?.status;
         match (status.drained, status.stalled) {
-            (true, _) => Some("it was drained and cannot lead until it restarts"),
+            (true, _) => Some("it was drained and cannot lead until it restarts or is undrained"),
             (_, true) => Some("its disk is not responding"),
             _ => None,
         }

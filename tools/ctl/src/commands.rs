@@ -69,6 +69,7 @@ fn run_any(args: CommandLine<AnyCommand>) -> ExitCode {
         AnyCommand::Grow(what) => Ok((balancer::grow(&mut session, &what)?, 0)),
         AnyCommand::Shrink(what) => Ok((balancer::shrink(&mut session, what)?, 0)),
         AnyCommand::Catalog(what) => Ok((catalog::run(&mut session, what)?, 0)),
+        AnyCommand::Undrain { node } => Ok((undrain(&mut session, NodeId(node))?, 0)),
         AnyCommand::Tail(_) => unreachable!("this command prints its own output"),
         AnyCommand::Basic(command) => Ok((carry_out_command(&mut session, command)?, 0)),
     });
@@ -617,7 +618,7 @@ fn drain(session: &mut Session, node: NodeId) -> Result<Done, CtlError> {
         Ok(Answer::Drained { handed_over, kept }) if kept.is_empty() => {
             let count = usize::try_from(handed_over).unwrap_or(usize::MAX);
             let text = format!(
-                "node {node} has handed over {} and will not lead again until it restarts",
+                "node {node} has handed over {} and will not lead again until it restarts or is undrained",
                 count_of(count, "shard")
             );
             Ok(Done::new(text, json!({"node": node.0, "handed_over": handed_over})))
@@ -629,6 +630,16 @@ fn drain(session: &mut Session, node: NodeId) -> Result<Done, CtlError> {
         Ok(_) => Err(CtlError::Refused(unexpected("the node").to_string())),
         Err(error) => Err(CtlError::Refused(error.to_string())),
     }
+}
+
+fn undrain(session: &mut Session, node: NodeId) -> Result<Done, CtlError> {
+    let cluster = session.look()?;
+    check_answers(&cluster, node)?;
+    session
+        .connect(node)
+        .and_then(|mut admin| admin.call_extension::<()>("undrain", &json!({}), session.left()))
+        .map_err(|error| CtlError::Refused(error.to_string()))?;
+    Ok(Done::new(format!("node {node} may lead again"), json!({"node": node.0})))
 }
 
 fn snapshot(

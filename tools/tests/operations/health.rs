@@ -196,3 +196,16 @@ fn q_ends_top_and_restores_the_terminal() {
     until_has(" icanon ", screen);
     assert!(script.wait().unwrap().success());
 }
+
+#[test]
+fn an_undrained_node_leads_again() {
+    let mut site = Site::new(3);
+    (1..=3).for_each(|id| start(&mut site, id));
+    assert_has(health(&site, "--wait"), "exit 0: ");
+    let ctl = |line| site.ctl(line).unwrap_or_else(|error| error);
+    until_has("will not lead again", || ctl("drain 2"));
+    until_has("drained", || ctl("members"));
+    (0..2).for_each(|_| until_has("node 2 may lead again", || ctl("undrain 2")));
+    assert!(!site.ctl("members").unwrap().contains("drained"));
+    wait::until("node 2 to lead", SOON, || site.ctl("transfer 0 --to 2"));
+}

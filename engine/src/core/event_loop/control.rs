@@ -119,6 +119,7 @@ impl<E: Env> Core<E> {
                     self.replicas.transfer_leaders();
                 }
             }
+            Command::Undrain(answer) => drop(answer.send(self.undrain())),
             Command::Stop => self.commands.stop.cancel(),
             Command::NoteLeader { shard, term, leader } => {
                 self.cluster.view.borrow_mut().replace_leader(shard, term, leader);
@@ -285,6 +286,17 @@ impl<E: Env> Core<E> {
             // The replica does not run, but its clients can still be redirected.
             self.publisher.publish_leader(shard, message.term(), Some(from));
         }
+    }
+
+    /// Lets a drained core lead again, unless its disk has stalled. Returns false if it is stopping.
+    fn undrain(&mut self) -> bool {
+        if self.commands.stop.is_cancelled() || self.drain.precedes_stop() || self.log.failed {
+            return false;
+        }
+        if self.drain.undo(self.config.core, &self.replicas) && !self.stall.is_stalled() {
+            self.replicas.stop_declining();
+        }
+        true
     }
 
     pub(super) fn on_tick(&mut self) {

@@ -1,7 +1,7 @@
 //! Drain: a core transfers all its leaderships, before a stop or on request.
 //!
-//! A draining core permanently declines leadership, and transfers each shard that it leads to the
-//! replica that can take over soonest. Failed transfers are retried on each tick for up to
+//! A core declines leadership until its drain is undone. It transfers each shard that it leads to
+//! the replica that can take over soonest. Failed transfers are retried on each tick for up to
 //! [`DRAIN_ELECTION_TIMEOUTS`]. Shards with no other voter keep their leader. The core then reports
 //! the result or stops, as requested.
 //!
@@ -41,13 +41,26 @@ struct Progress {
 }
 
 impl Drain {
-    /// Returns true if a drain was ever requested. If so, the core never leads a shard again.
+    /// Returns true if a drain was requested, and has not been undone.
     pub(crate) fn is_requested(&self) -> bool {
         self.is_requested
     }
 
     pub(crate) fn is_in_progress(&self) -> bool {
         self.current.is_some()
+    }
+
+    /// Returns true if the core stops after the drain in progress.
+    pub(crate) fn precedes_stop(&self) -> bool {
+        self.current.as_ref().is_some_and(|drain| drain.stops)
+    }
+
+    /// Withdraws the request, and ends a drain in progress. Returns false if there was no request.
+    pub(crate) fn undo(&mut self, core: CoreId, replicas: &[Replica]) -> bool {
+        if let Some(drain) = self.current.take() {
+            drain.finish(core, replicas);
+        }
+        std::mem::take(&mut self.is_requested)
     }
 
     /// Starts a drain. Reports the result to `answer`, or stops the core afterwards if `answer` is
@@ -93,15 +106,21 @@ impl Drain {
         let is_over = |drain: &mut Progress| {
             env.now() >= drain.until || log_failed || !replicas.iter().any(busy)
         };
-        let Some(drain) = self.current.take_if(is_over) else { return false };
+        self.current.take_if(is_over).is_some_and(|drain| drain.finish(core, replicas))
+    }
+}
+
+impl Progress {
+    /// Sends the report. Returns true if the core should now stop.
+    fn finish(self, core: CoreId, replicas: &[Replica]) -> bool {
         let kept: Vec<_> = replicas.iter().filter(|it| it.is_led_here()).map(|it| it.id).collect();
-        let report = DrainReport { handed_over: drain.led.saturating_sub(kept.len()), kept };
+        let report = DrainReport { handed_over: self.led.saturating_sub(kept.len()), kept };
         sometimes!(drain_kept, !report.kept.is_empty());
         tracing::info!(%core, ?report, "drained");
 
-        for answer in drain.answers {
+        for answer in self.answers {
             let _ = answer.send(report.clone());
         }
-        drain.stops
+        self.stops
     }
 }

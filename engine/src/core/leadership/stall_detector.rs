@@ -105,8 +105,7 @@ impl StallDetector {
                 tracing::info!(%core, "the log's disk responds again");
                 publisher.notify(|| ClusterEvent::LogStalled { core, stalled: false });
                 if !is_drained {
-                    replicas.iter_mut().for_each(|shard| shard.raft.stop_declining());
-                    replicas.wake_all();
+                    replicas.stop_declining();
                 }
             }
         }
