@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle::admin::limits::{LOGIN_MAX, REPLY_BYTES_MAX, WAIT_MAX};
@@ -21,6 +21,9 @@ const CONNECT_MAX: Duration = Duration::from_secs(2);
 
 /// Extra time allowed for a reply, beyond the request's own wait time.
 const ANSWER_MARGIN: Duration = Duration::from_secs(3);
+
+/// A socket's timeout can expire early by one tick of the kernel.
+const TIMER_SLACK: Duration = Duration::from_millis(20);
 
 /// An error from an admin request.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -89,16 +92,30 @@ pub struct Credentials {
     pub token: Option<Secret>,
 }
 
+/// Shortens `timeout` so that it expires at `end`. Fails if no time is left.
+fn within(timeout: Duration, end: Option<Instant>) -> io::Result<Duration> {
+    let left = end.map_or(timeout, |end| end.saturating_duration_since(Instant::now()));
+    if left.is_zero() {
+        Err(io::ErrorKind::TimedOut.into())
+    } else {
+        Ok(timeout.min(left + TIMER_SLACK))
+    }
+}
+
 /// Connects to `HOST:PORT`, with a timeout of two seconds for each address of the host.
-pub(super) fn open_stream(address: &str, tls: Option<&Connector>) -> io::Result<Stream<TcpStream>> {
+pub(super) fn open_stream(
+    address: &str,
+    tls: Option<&Connector>,
+    end: Option<Instant>,
+) -> io::Result<Stream<TcpStream>> {
     let mut socket = Err(io::Error::new(io::ErrorKind::NotFound, "the host has no address"));
     for found in address.to_socket_addrs()? {
-        socket = socket.or_else(|_| TcpStream::connect_timeout(&found, CONNECT_MAX));
+        socket = socket.or_else(|_| TcpStream::connect_timeout(&found, within(CONNECT_MAX, end)?));
     }
     let socket = socket?;
     // Each request is a single write, which Nagle's algorithm could delay.
     socket.set_nodelay(true)?;
-    socket.set_read_timeout(Some(LOGIN_MAX))?;
+    socket.set_read_timeout(Some(within(LOGIN_MAX, end)?))?;
     Stream::connect(socket, tls, address.rsplit_once(':').map_or(address, |(host, _)| host))
 }
 
@@ -114,6 +131,7 @@ pub struct AdminClient {
     address: String,
     recipient: Recipient,
     stream: BufReader<Stream<TcpStream>>,
+    end: Option<Instant>,
 }
 
 impl AdminClient {
@@ -122,9 +140,18 @@ impl AdminClient {
     /// # Errors
     /// Returns [`CallError::Unreached`] after at most two seconds for each address of the host.
     pub fn connect(address: &str, recipient: Recipient) -> Result<Self, CallError> {
+        Self::connect_until(address, recipient, None)
+    }
+
+    /// Like [`AdminClient::connect`]. Neither this nor any call waits for the node beyond `end`.
+    pub(super) fn connect_until(
+        address: &str,
+        recipient: Recipient,
+        end: Option<Instant>,
+    ) -> Result<Self, CallError> {
         let address = address.to_owned();
-        match open_stream(&address, recipient.credentials.tls.as_ref()) {
-            Ok(stream) => Ok(Self { address, recipient, stream: BufReader::new(stream) }),
+        match open_stream(&address, recipient.credentials.tls.as_ref(), end) {
+            Ok(stream) => Ok(Self { address, recipient, stream: BufReader::new(stream), end }),
             Err(error) => Err(denied(&error)
                 .unwrap_or(CallError::Unreached { address, reason: error.to_string() })),
         }
@@ -206,7 +233,7 @@ impl AdminClient {
     ) -> io::Result<Reply<T>> {
         let mut line = serde_json::to_vec(envelope)?;
         line.push(b'\n');
-        let stream = self.stream.get_mut();
+        let (stream, timeout) = (self.stream.get_mut(), within(timeout, self.end)?);
         stream.socket().set_write_timeout(Some(timeout))?;
         stream.socket().set_read_timeout(Some(timeout))?;
         stream.write_all(&line)?;

@@ -301,7 +301,7 @@ fn change_members(
             session.pause(RETRY_PAUSE);
             continue;
         };
-        let error = match session.call(*node, request.clone(), session.left()) {
+        let error = match session.ask(*node, request.clone()) {
             Ok(_) => return Ok(None),
             Err(error) => error,
         };
@@ -565,7 +565,7 @@ fn transfer(
             return Err(CtlError::Unfit(format!("node {to} cannot lead shard {shard}: {why}")));
         }
         let request = Request::Transfer { shard: shard.0, to: to.map(|to| to.0) };
-        let error = match session.call(leader, request, session.left()) {
+        let error = match session.ask(leader, request) {
             Ok(Answer::Transferred { leader }) => return Ok(led_by(shard, NodeId(leader))),
             Ok(_) => unexpected("the leader"),
             Err(error) => error,
@@ -614,7 +614,7 @@ fn spread(session: &mut Session, progress: &mut Progress) -> Result<Done, CtlErr
 fn drain(session: &mut Session, node: NodeId) -> Result<Done, CtlError> {
     let cluster = session.look()?;
     check_answers(&cluster, node)?;
-    match session.call(node, Request::Drain, session.left()) {
+    match session.ask(node, Request::Drain) {
         Ok(Answer::Drained { handed_over, kept }) if kept.is_empty() => {
             let count = usize::try_from(handed_over).unwrap_or(usize::MAX);
             let text = format!(
@@ -636,7 +636,7 @@ fn undrain(session: &mut Session, node: NodeId) -> Result<Done, CtlError> {
     let cluster = session.look()?;
     check_answers(&cluster, node)?;
     session
-        .connect(node)
+        .connect_in_time(node)
         .and_then(|mut admin| admin.call_extension::<()>("undrain", &json!({}), session.left()))
         .map_err(|error| CtlError::Refused(error.to_string()))?;
     Ok(Done::new(format!("node {node} may lead again"), json!({"node": node.0})))
@@ -664,7 +664,7 @@ fn snapshot(
     for shard in &shards {
         loop {
             let request = Request::Snapshot { shard: shard.0 };
-            match session.call(node, request, session.left()) {
+            match session.ask(node, request) {
                 Ok(Answer::Snapshot { index }) => {
                     taken.insert(shard.to_string(), index);
                     break;
@@ -696,7 +696,7 @@ fn nodes_to_set(
 fn set(session: &mut Session, nodes: &[NodeId], name: &str, value: &str) -> Result<Done, CtlError> {
     for node in nodes {
         let request = Request::Set { name: name.to_owned(), value: value.to_owned() };
-        while let Err(error) = session.call(*node, request.clone(), session.left()) {
+        while let Err(error) = session.ask(*node, request.clone()) {
             retry(session, &error)?;
         }
     }
@@ -709,7 +709,7 @@ fn settings(session: &mut Session, nodes: &[NodeId]) -> Result<Done, CtlError> {
     let mut rows = Vec::new();
     let mut all = BTreeMap::new();
     for node in nodes {
-        let values = match session.call(*node, Request::Settings, session.left()) {
+        let values = match session.ask(*node, Request::Settings) {
             Ok(Answer::Settings(values)) => values,
             Ok(_) => return Err(CtlError::Refused(unexpected("the node").to_string())),
             Err(error) => return Err(CtlError::Refused(error.to_string())),

@@ -201,8 +201,8 @@ fn carry_out_on(
     wait: Duration,
 ) -> Vec<(ShardId, CallError)> {
     let mut hindered = Vec::new();
-    let mut connection = session.connect(node);
-    for (shard, step) in steps {
+    let mut connection = session.connect_in_time(node);
+    for (shard, step) in steps.into_iter().take_while(|_| !session.left().is_zero()) {
         let client = match &mut connection {
             Ok(client) => client,
             Err(error) => {

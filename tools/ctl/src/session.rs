@@ -24,6 +24,9 @@ const LOOK_WAIT: Duration = Duration::from_secs(3);
 /// Maximum number of times that a poll restarts because the replies changed the member list.
 const LOOK_ROUNDS: usize = 3;
 
+/// Time after the deadline in which nodes can still report what is left to do.
+const OVERTIME: Duration = Duration::from_secs(2);
+
 /// Pause before unresponsive nodes are polled again.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -88,13 +91,18 @@ impl Session {
     /// # Errors
     /// Returns [`CtlError::NoContact`] if no node responds.
     pub fn look_once(&mut self) -> Result<Cluster, CtlError> {
+        self.poll(None)
+    }
+
+    /// Polls all nodes. Those that have not responded at `end` count as silent.
+    fn poll(&mut self, end: Option<Instant>) -> Result<Cluster, CtlError> {
         let mut rounds = 1..=LOOK_ROUNDS;
         loop {
-            let (address, status) = self.contact()?;
+            let (address, status) = self.contact(end)?;
             self.cluster = Some(status.cluster.clone());
             self.reached.insert(NodeId(status.node), address);
             let before = self.members();
-            let nodes = self.hear_all(before.clone(), &status);
+            let nodes = self.hear_all(before.clone(), &status, end);
             // Poll again if the replies changed the member list.
             if self.members() == before || rounds.next().is_none() {
                 return Ok(Cluster::new(&status, nodes));
@@ -133,6 +141,7 @@ impl Session {
         &mut self,
         members: Vec<MemberInfo>,
         contact: &NodeStatus,
+        end: Option<Instant>,
     ) -> BTreeMap<NodeId, Node> {
         let own = self.member_table.get(&NodeId(contact.node)).cloned();
         let asked: Vec<(MemberInfo, Result<Said, String>)> = thread::scope(|scope| {
@@ -144,7 +153,8 @@ impl Session {
                     // to.
                     let recipient =
                         Recipient { cluster_uuid: None, ..self.recipient(NodeId(member.id)) };
-                    let ask = move || hear(&address?, recipient).map_err(|error| error.to_string());
+                    let ask =
+                        move || hear(&address?, recipient, end).map_err(|error| error.to_string());
                     (member, scope.spawn(ask))
                 })
                 .collect();
@@ -183,11 +193,25 @@ impl Session {
     /// Polls the state of all nodes, retrying until the deadline if none responds.
     ///
     /// # Errors
-    /// [`CtlError::NoContact`].
+    /// [`CtlError::NoContact`], or [`CtlError::TimedOut`] if a node has responded earlier.
     pub fn look(&mut self) -> Result<Cluster, CtlError> {
+        let end = self.deadline + OVERTIME;
         loop {
-            match self.look_once() {
+            match self.poll(Some(end)) {
+                // Healthy nodes may be missing from a poll that was cut short.
+                Ok(cluster) if Instant::now() >= end => {
+                    let silent = cluster.nodes.iter().find(|(_, node)| node.heard.is_err());
+                    return match silent {
+                        Some((id, _)) => Err(self.timed_out(format!("node {id} has not answered"))),
+                        None => Ok(cluster),
+                    };
+                }
                 Err(CtlError::NoContact(_)) if !self.left().is_zero() => self.pause(RETRY_PAUSE),
+                Err(CtlError::NoContact(reason)) if !self.reached.is_empty() => {
+                    return Err(
+                        self.timed_out(format!("no member has answered in time ({reason})"))
+                    );
+                }
                 looked => return looked,
             }
         }
@@ -209,6 +233,11 @@ impl Session {
         wait: Duration,
     ) -> Result<Answer, CallError> {
         self.connect(node)?.call(request, wait)
+    }
+
+    /// Like [`Session::call`], and waits until the deadline.
+    pub(super) fn ask(&self, node: NodeId, request: Request) -> Result<Answer, CallError> {
+        self.connect_in_time(node)?.call(request, self.left())
     }
 
     /// Sends one request to all nodes at the same time.
@@ -238,11 +267,20 @@ impl Session {
     /// # Errors
     /// [`CallError::Unreached`].
     pub fn connect(&self, node: NodeId) -> Result<AdminClient, CallError> {
+        self.connect_until(node, None)
+    }
+
+    /// Like [`Session::connect`], for calls that must end with the command.
+    pub(super) fn connect_in_time(&self, node: NodeId) -> Result<AdminClient, CallError> {
+        self.connect_until(node, Some(self.deadline + OVERTIME))
+    }
+
+    fn connect_until(&self, node: NodeId, end: Option<Instant>) -> Result<AdminClient, CallError> {
         let Some(address) = self.reached.get(&node) else {
             let reason = "its admin port was not reached".to_owned();
             return Err(CallError::Unreached { address: format!("node {node}"), reason });
         };
-        AdminClient::connect(address, self.recipient(node))
+        AdminClient::connect_until(address, self.recipient(node), end)
     }
 
     fn recipient(&self, node: NodeId) -> Recipient {
@@ -257,11 +295,11 @@ impl Session {
 
     /// Returns the address and status of the first member that responds, and merges its member
     /// records.
-    fn contact(&mut self) -> Result<(String, NodeStatus), CtlError> {
+    fn contact(&mut self, end: Option<Instant>) -> Result<(String, NodeStatus), CtlError> {
         let (mut reasons, mut refusal) = (BTreeSet::new(), None);
         for at in 0..self.addresses.len() {
             let address = self.addresses[at].clone();
-            match ask_contact(&address, self.cluster.clone(), self.credentials.clone()) {
+            match ask_contact(&address, self.cluster.clone(), self.credentials.clone(), end) {
                 Ok(Said { heard: Heard { status, .. }, members }) => {
                     self.note(members, true);
                     if self.is_member(status.node) {
@@ -361,8 +399,9 @@ fn ask_contact(
     address: &str,
     cluster: Option<String>,
     credentials: Credentials,
+    end: Option<Instant>,
 ) -> Result<Said, CallError> {
-    let mut said = hear(address, Recipient { cluster, credentials, ..Recipient::default() })?;
+    let mut said = hear(address, Recipient { cluster, credentials, ..Recipient::default() }, end)?;
     let Heard { status, replicas, .. } = &said.heard;
     // A node that lists only itself, has never been added, and has no shard configuration is
     // waiting to join. It is not a single-node cluster.
@@ -373,8 +412,8 @@ fn ask_contact(
     Ok(said)
 }
 
-fn hear(address: &str, recipient: Recipient) -> Result<Said, CallError> {
-    let mut client = AdminClient::connect(address, recipient)?;
+fn hear(address: &str, recipient: Recipient, end: Option<Instant>) -> Result<Said, CallError> {
+    let mut client = AdminClient::connect_until(address, recipient, end)?;
     let status = client.call(Request::Status, LOOK_WAIT)?;
     let replicas = client.call(Request::Shards, LOOK_WAIT)?;
     let members = client.call(Request::Members, LOOK_WAIT)?;
@@ -417,6 +456,17 @@ mod tests {
         assert!(session.is_member(1) && !session.members()[0].up);
         session.note(vec![of(3, false, true)], true);
         assert!(session.members()[0].up);
+    }
+
+    #[test]
+    fn a_hung_node_uses_up_the_overtime_only_once() -> std::io::Result<()> {
+        let hung = std::net::TcpListener::bind("127.0.0.1:0")?;
+        let address = hung.local_addr()?.to_string();
+        let mut session = Session::new(vec![address.clone(); 3], Duration::ZERO);
+        session.reached.insert(NodeId(1), address);
+        assert!(matches!(session.look(), Err(CtlError::TimedOut { .. })));
+        assert!(matches!(session.ask(NodeId(1), Request::Drain), Err(CallError::Unreached { .. })));
+        Ok(())
     }
 
     #[test]

@@ -79,7 +79,7 @@ impl Server {
     /// Connects and logs in. A permanent refusal is reported as
     /// [`io::ErrorKind::PermissionDenied`].
     pub(super) fn connect(&self, address: &str, timeout: Duration) -> io::Result<Connection> {
-        let mut stream = open_stream(address, self.tls.as_ref())?;
+        let mut stream = open_stream(address, self.tls.as_ref(), None)?;
         let mut connection =
             Connection::over(stream.socket().try_clone()?, timeout)?.through(stream);
         if self.password.is_some() || self.url.user.is_some() {

@@ -12,7 +12,7 @@ use coracle::placement::NodeRole;
 use coracle::{Member, NodeId};
 use serde_json::json;
 
-use super::client::CallError;
+use super::client::{AdminClient, CallError};
 use super::drive::Progress;
 use super::session::Session;
 use super::{CtlError, Done};
@@ -163,7 +163,7 @@ fn call(session: &mut Session, request: &BalancerRequest) -> Result<BalancerInfo
         let node = answering.min_by_key(rank).copied().unwrap_or(cluster.contact);
         let wait = if is_long { session.left() } else { LOOK_WAIT };
         let error = match session
-            .connect(node)
+            .connect_in_time(node)
             .and_then(|mut it| it.call_extension("balancer", request, wait))
         {
             Ok(info) => return Ok(info),
@@ -176,8 +176,8 @@ fn call(session: &mut Session, request: &BalancerRequest) -> Result<BalancerInfo
             (CallError::Failed(_), FailureKind::Unknown) if session.left().is_zero() => {
                 let added = request.grow.iter().filter_map(|text| text.parse::<Member>().ok());
                 let added = Vec::from_iter(added.map(|member| member.id.0));
-                let cause =
-                    look(session, node, GLANCE_WAIT).map(|it| show::unfinished(&it, &added));
+                let cause = look(session.connect_in_time(node), GLANCE_WAIT)
+                    .map(|it| show::unfinished(&it, &added));
                 return Err(session.timed_out(cause.unwrap_or_else(|| error.to_string())));
             }
             _ if session.left().is_zero() => return Err(session.timed_out(error.to_string())),
@@ -188,10 +188,10 @@ fn call(session: &mut Session, request: &BalancerRequest) -> Result<BalancerInfo
 }
 
 /// Returns the balancer's status if it is on. A node that is too old to tell has no balancer.
-fn look(session: &Session, node: NodeId, wait: Duration) -> Option<BalancerInfo> {
+fn look(admin: Result<AdminClient, CallError>, wait: Duration) -> Option<BalancerInfo> {
     let mut request = BalancerRequest::default();
     request.only_if_enabled = true;
-    let info = session.connect(node).ok()?.call_extension("balancer", &request, wait);
+    let info = admin.ok()?.call_extension("balancer", &request, wait);
     info.ok().filter(|info: &BalancerInfo| info.enabled)
 }
 
@@ -202,7 +202,7 @@ pub(super) fn check_manual(
     is_removal: bool,
 ) -> Result<(), CtlError> {
     let contact = session.look()?.contact;
-    let Some(info) = look(session, contact, LOOK_WAIT) else { return Ok(()) };
+    let Some(info) = look(session.connect_in_time(contact), LOOK_WAIT) else { return Ok(()) };
     let is_allowed = |id: &&u64| match info.nodes.iter().find(|node| node.id == **id) {
         // Removing a node that is down is how a cluster regains its majority.
         Some(node) => {
@@ -221,6 +221,6 @@ pub(super) fn check_manual(
 
 /// Returns the line of `coraclectl status` about the balancer, if it is on.
 pub(super) fn summary(session: &Session, node: NodeId) -> Option<(String, BalancerInfo)> {
-    let info = look(session, node, GLANCE_WAIT)?;
+    let info = look(session.connect(node), GLANCE_WAIT)?;
     Some((format!("\nbalancer: {}\n", show::remaining(&info)), info))
 }
