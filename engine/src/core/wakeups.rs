@@ -60,7 +60,7 @@ pub(crate) struct Wakeups {
     awake_bounds: RangeInclusive<usize>,
     /// The number of active replicas at which the sweep of a crowded core waits for the next tick.
     active_max: usize,
-    /// How many more replicas may wake beyond that, if they hold elections.
+    /// How many more elections may raise that number before the next tick.
     elections_left: usize,
     /// The slot that the sweep has inspected last.
     cursor: usize,
@@ -195,11 +195,12 @@ impl Wakeups {
         self.elections_left = elections_left;
     }
 
-    /// Records that the sweep has woken a replica that holds an election.
+    /// Records that the sweep has woken a replica that holds an election. This makes room for one
+    /// more, because a failed node also wakes the leaders that it followed.
     pub(crate) fn note_election(&mut self) {
         if self.elections_left > 0 {
             self.elections_left -= 1;
-            self.active_max += 1;
+            self.active_max += 2;
         }
     }
 
@@ -262,10 +263,12 @@ mod tests {
         wakeups.sweep_all(100_000);
         wakeups.on_tick(10_000, 200);
         while wakeups.next_slot(100_000, 10_000 + woken).is_some() {
-            wakeups.note_election();
+            if woken % 2 == 0 {
+                wakeups.note_election();
+            }
             woken += 1;
         }
-        assert_eq!(woken, 200 + WAKEUPS_PER_TICK_MIN);
+        assert_eq!(woken, 2 * 200 + WAKEUPS_PER_TICK_MIN);
     }
 
     #[test]

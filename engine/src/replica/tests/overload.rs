@@ -103,9 +103,9 @@ fn a_crowded_follower_waits_only_for_a_leader_whose_node_responds() {
             shard.raft.role() == Role::PreCandidate
         })
     };
-    assert_eq!(campaigns_at(secs(3), &[RIVAL], &[RIVAL]), Some(12));
-    assert_eq!(campaigns_at(secs(3), &[FRIEND], &[]), Some(5));
-    assert_eq!(campaigns_at(secs(3), &[FRIEND], &[FRIEND]), Some(2));
+    assert_eq!(campaigns_at(secs(3), &[RIVAL], &[RIVAL]), Some(11));
+    assert_eq!(campaigns_at(secs(3), &[FRIEND], &[]), Some(4));
+    assert_eq!(campaigns_at(secs(3), &[FRIEND], &[FRIEND]), Some(1));
 }
 
 #[test]
