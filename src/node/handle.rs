@@ -299,8 +299,9 @@ impl NodeHandle {
     }
 
     /// Transfers leadership of all shards away from this node, and returns a report for each core
-    /// that is still running. Takes at most two election timeouts. The node then declines to lead
-    /// until [`undrain`](Self::undrain) or a restart, but continues to vote and store entries.
+    /// that is still running. Takes at most two election timeouts, or longer if thousands of idle
+    /// shards have to wake. The node then declines to lead until [`undrain`](Self::undrain) or a
+    /// restart, but continues to vote and store entries.
     pub async fn drain(&self) -> Vec<DrainReport> {
         let all = futures_util::future::join_all(self.0.cores.iter().map(RemoteCore::drain));
         all.await.into_iter().flatten().collect()

@@ -110,6 +110,11 @@ impl Administered {
             }
             Request::Drain => {
                 let reports = within(deadline, self.handle.drain())?;
+                if reports.len() < self.handle.cores().len() {
+                    return Err(not_yet(
+                        "a core of the node is overloaded or has stopped, and was not drained",
+                    ));
+                }
                 let handed_over = reports.iter().map(|report| report.handed_over as u64).sum();
                 let kept = reports.iter().flat_map(|report| &report.kept);
                 Ok(Answer::Drained { handed_over, kept: kept.map(|shard| shard.0).collect() })

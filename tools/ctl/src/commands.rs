@@ -625,7 +625,10 @@ fn drain(session: &mut Session, node: NodeId) -> Result<Done, CtlError> {
         }
         Ok(Answer::Drained { kept, .. }) => {
             let kept = shard_list(kept.into_iter().map(ShardId));
-            Err(session.timed_out(format!("no other node could take over shards {kept} yet")))
+            Err(CtlError::Unfit(format!(
+                "no other node could take over shards {kept} yet; check that another voter is up, \
+                 has caught up and is not drained, and run the same command again"
+            )))
         }
         Ok(_) => Err(CtlError::Refused(unexpected("the node").to_string())),
         Err(error) => Err(CtlError::Refused(error.to_string())),
@@ -635,10 +638,12 @@ fn drain(session: &mut Session, node: NodeId) -> Result<Done, CtlError> {
 fn undrain(session: &mut Session, node: NodeId) -> Result<Done, CtlError> {
     let cluster = session.look()?;
     check_answers(&cluster, node)?;
-    session
-        .connect_in_time(node)
-        .and_then(|mut admin| admin.call_extension::<()>("undrain", &json!({}), session.left()))
-        .map_err(|error| CtlError::Refused(error.to_string()))?;
+    let send = || {
+        session.connect_in_time(node)?.call_extension::<()>("undrain", &json!({}), session.left())
+    };
+    while let Err(error) = send() {
+        retry(session, &error)?;
+    }
     Ok(Done::new(format!("node {node} may lead again"), json!({"node": node.0})))
 }
 
