@@ -72,6 +72,7 @@ pub(super) fn run(session: &mut Session, args: CatalogArgs) -> Result<Done, CtlE
     let node = session.look()?.contact;
     let mut shards = call(session, node, &request)?;
     while let (CatalogRequest::ListAfter(_), Some(last)) = (&request, shards.last()) {
+        session.renew();
         let page = call(session, node, &CatalogRequest::ListAfter(last.name.clone()))?;
         if page.is_empty() {
             break;

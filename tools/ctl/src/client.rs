@@ -131,7 +131,8 @@ pub struct AdminClient {
     address: String,
     recipient: Recipient,
     stream: BufReader<Stream<TcpStream>>,
-    end: Option<Instant>,
+    /// No call waits beyond this time.
+    pub(super) end: Option<Instant>,
 }
 
 impl AdminClient {

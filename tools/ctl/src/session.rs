@@ -413,8 +413,15 @@ fn ask_contact(
 }
 
 fn hear(address: &str, recipient: Recipient, end: Option<Instant>) -> Result<Said, CallError> {
-    let mut client = AdminClient::connect_until(address, recipient, end)?;
+    // A hung node must leave time for the others, and for the command.
+    let first_reply_by = end.map(|end| {
+        let now = Instant::now();
+        let left = end.saturating_duration_since(now + OVERTIME);
+        end.min(now + (left / 3).max(OVERTIME / 2))
+    });
+    let mut client = AdminClient::connect_until(address, recipient, first_reply_by)?;
     let status = client.call(Request::Status, LOOK_WAIT)?;
+    client.end = end;
     let replicas = client.call(Request::Shards, LOOK_WAIT)?;
     let members = client.call(Request::Members, LOOK_WAIT)?;
     match (status, replicas, members) {

@@ -90,7 +90,10 @@ pub(super) fn write(session: &mut Session, output: Output) -> Result<Manifest, C
             if export.writer.has_passed(&mark) {
                 export.writer.rewind(mark.clone()).map_err(unwritable)?;
             }
-            cluster = session.look()?;
+            match session.look() {
+                Err(CtlError::TimedOut { .. }) => {} // the last attempt tells what is wrong with the shard
+                looked => cluster = looked?,
+            }
         }
     }
     let Export { writer, manifest, .. } = { export };
