@@ -354,6 +354,9 @@ impl<E: Env> ReplicaSet<E> {
         let count = self.shards.len();
         for _ in 0..count.min(WAKEUP_INSPECTIONS_MAX) {
             let Some(slot) = self.wakeups.next_slot(count, self.active.len()) else { return };
+            if self.wakeups.skips_leaders() && self.shards[slot].raft.role() == Role::Leader {
+                continue;
+            }
             let active = self.active.len();
             self.inspect(slot, now);
             if self.active.len() > active && self.shards[slot].is_electing(now) {

@@ -8,6 +8,9 @@
 //! replicas. A *sweep* goes round the inactive replicas, and activates those that need it until the
 //! core is crowded. It activates a few on each tick even then, and more if few replicas hold elections.
 //!
+//! When a peer fails, the shards that it led are unavailable, and the others are not. A core that
+//! cannot wake all its replicas at once therefore sweeps twice, and skips the leaders the first time.
+//!
 //! A core with created shards lowers that number while its ticks are late, because a slow or shared
 //! CPU cannot serve so many, and their elections would keep it overloaded.
 //!
@@ -68,6 +71,8 @@ pub(crate) struct Wakeups {
     inspected: usize,
     /// The value of `inspected` at which the sweep ends.
     end: usize,
+    /// The values of `inspected` at which the two passes after a failure end.
+    passes: [usize; 2],
 }
 
 impl Wakeups {
@@ -79,7 +84,7 @@ impl Wakeups {
         let awake_max = scale(AWAKE_REPLICAS_MAX);
         // Fixed shards that are busy with requests must not make the core half crowded.
         let awake_bounds = awake_max.min(scale(AWAKE_REPLICAS_MIN) + 2 * fixed)..=awake_max;
-        let (events, latest, general, cursor, inspected, end) = Default::default();
+        let (events, latest, general, cursor, inspected, end, passes) = Default::default();
         Self {
             events,
             latest,
@@ -91,6 +96,7 @@ impl Wakeups {
             cursor,
             inspected,
             end,
+            passes,
         }
     }
 
@@ -119,9 +125,27 @@ impl Wakeups {
         let kind = std::mem::discriminant(&event);
         self.events.retain(|old| (old.peer, std::mem::discriminant(&old.event)) != (peer, kind));
         self.latest += 1;
+        if matches!(event, raft::Event::PeerSuspected { .. }) {
+            self.put_followers_first(replicas);
+        }
         self.sweep_all(replicas);
         let (id, layout, spread_at) = (self.latest, (view.shards, cores), self.end);
         self.events.push(Published { id, peer, layout, event, spread_at });
+    }
+
+    /// Begins a pass without leaders, unless they are still waiting because of the previous one.
+    fn put_followers_first(&mut self, replicas: usize) {
+        if replicas > self.awake_max && self.inspected >= self.passes[1] {
+            self.passes = [1, 2].map(|count| self.inspected + count * replicas);
+            self.sweep_all(replicas);
+            let unspread = self.events.iter_mut().filter(|it| it.spread_at > self.inspected);
+            unspread.for_each(|it| it.spread_at = self.end);
+        }
+    }
+
+    /// Returns true if a leader at the last slot from [`next_slot`](Self::next_slot) has to wait.
+    pub(crate) fn skips_leaders(&self) -> bool {
+        self.inspected <= self.passes[0]
     }
 
     /// Records an event that wakes each of this many `replicas`.
@@ -158,7 +182,7 @@ impl Wakeups {
 
     /// Makes the sweep pass all `replicas` from now on.
     pub(crate) fn sweep_all(&mut self, replicas: usize) {
-        self.end = self.end.max(self.inspected + replicas);
+        self.end = self.end.max(self.inspected.max(self.passes[0]) + replicas);
     }
 
     /// Extends the sweep by the slot of a new replica.
@@ -255,6 +279,18 @@ mod tests {
         };
         assert_eq!(run(1), AWAKE_REPLICAS_MAX);
         assert_eq!(run(400), AWAKE_REPLICAS_MAX + 400 * WAKEUPS_PER_TICK_MIN);
+    }
+
+    #[test]
+    fn leaders_wait_for_one_pass_however_often_peers_fail() {
+        let (mut wakeups, mut slots) = (Wakeups::new(&Limits::default(), 0), BTreeSet::new());
+        for nth in 0..10_000 {
+            wakeups.put_followers_first(5000);
+            let slot = wakeups.next_slot(5000, 0);
+            assert_eq!(wakeups.skips_leaders(), nth < 5000);
+            slots.extend(slot.filter(|_| nth >= 5000));
+        }
+        assert!(slots.into_iter().eq(0..5000) && !wakeups.is_sweeping());
     }
 
     #[test]
