@@ -435,12 +435,12 @@ impl Raft {
         self.lease.record_round(&self.config, self.reads.round(), self.now);
         // Under a grace, an unanswered heartbeat is probably still in a queue, which more of them
         // would only lengthen. But it may be lost, and the follower may have no grace.
-        let patience = self.grace().min(self.config.election_timeout) / 2;
+        let wait_max = self.grace().min(self.config.election_timeout) / 2;
         for slot in 0..self.peers.len() {
             let Peer { progress, leaving, .. } = &mut self.peers[slot];
             let waited = self.config.heartbeat_interval * u32::from(progress.unanswered_beats);
             if (1..u8::MAX).contains(&progress.unanswered_beats)
-                && waited < patience
+                && waited < wait_max
                 && leaving.is_none()
             {
                 often!(heartbeat_held);

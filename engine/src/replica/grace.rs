@@ -15,7 +15,7 @@ use crate::NodeId;
 use crate::limits::GRACE_TIMEOUTS_MAX;
 use crate::raft::{Raft, Role};
 
-/// What a core knows about delays. Updated on each tick.
+/// The delays that a core has observed. Updated on each tick.
 #[derive(Debug, Default)]
 pub(crate) struct Grace {
     /// The grace for late cores.
