@@ -295,11 +295,11 @@ mod tests {
 
     #[test]
     fn busy_shards_leave_room_for_elections() {
-        let (mut wakeups, mut woken) = (Wakeups::new(&Limits::default(), 0), 0);
+        let (mut wakeups, mut woken) = (Wakeups::new(&Limits::default(), 0), 0_usize);
         wakeups.sweep_all(100_000);
         wakeups.on_tick(10_000, 200);
         while wakeups.next_slot(100_000, 10_000 + woken).is_some() {
-            if woken % 2 == 0 {
+            if woken.is_multiple_of(2) {
                 wakeups.note_election();
             }
             woken += 1;
