@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn consecutive_shards_are_spread_over_the_cores() {
-        for (shards, cores) in [(4, 4), (16, 2), (16_384, 8)] {
+        for (shards, cores) in [(0, 3), (0, 8), (4, 4), (16, 2), (16_384, 8)] {
             assert_eq!(CoreId::hosting(ShardId::CATALOG, shards, cores), CoreId(0));
             let mut counts = vec![0; usize::from(cores)];
             for shard in (0..100 * u32::from(cores)).map(nth) {

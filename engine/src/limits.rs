@@ -640,6 +640,10 @@ pub(crate) const DELETIONS_MAX: usize = 64;
 /// Maximum shards that a cluster can have besides its fixed ones.
 pub const CREATED_SHARDS_MAX: usize = 128 << 10;
 
+/// The number of positions over which a cluster without fixed shards spreads its created shards: 16
+/// for each of 256 cores. It determines which core's log has a shard, so it must never change.
+pub(crate) const POSITIONS_WITHOUT_FIXED_SHARDS: u32 = 4096;
+
 /// Maximum size of the name of a shard that is created at run time, or of its kind.
 pub const SHARD_NAME_BYTES_MAX: usize = 255;
 

@@ -73,7 +73,8 @@ impl CoreId {
     /// Shards are assigned in ranges rather than by modulo. If two nodes have different core
     /// counts, each core then shares shards with only a few cores of the other node. A shard
     /// that is not [fixed](ShardId::is_fixed) goes wherever one of the fixed shards goes, so it
-    /// needs no other connections. The catalog is on core 0.
+    /// needs no other connections. The catalog is on core 0. Without fixed shards, the others
+    /// are spread as if there were many.
     ///
     /// ```
     /// use coracle_engine::{CoreId, ShardId};
@@ -83,6 +84,7 @@ impl CoreId {
     #[must_use]
     #[inline]
     pub fn hosting(shard: ShardId, shards: u32, cores: u16) -> Self {
+        let shards = Self::positions(shards);
         let shard = match shard.0.checked_sub(ShardId::CATALOG.0) {
             // Multiples of the golden ratio spread any run of consecutive ids evenly.
             Some(nth) if shard.0 >= shards => {
@@ -98,5 +100,12 @@ impl CoreId {
         }
         let core = u64::from(shard.0) * u64::from(cores) / u64::from(shards);
         Self(u16::try_from(core).expect("less than the core count"))
+    }
+
+    /// Returns the number of positions that a node divides among its cores, in a cluster of `shards`
+    /// fixed shards.
+    #[inline]
+    pub(crate) fn positions(shards: u32) -> u32 {
+        if shards == 0 { crate::limits::POSITIONS_WITHOUT_FIXED_SHARDS } else { shards }
     }
 }

@@ -159,7 +159,7 @@ impl<E: ClientEnv> CatalogClient<E> {
         if self.is_open.get() {
             return Ok(());
         }
-        Route::new(self.router.clone(), ShardId(0)).wait_for_batches(deadline).await?;
+        Route::new(self.router.clone(), ShardId::CATALOG).wait_for_batches(deadline).await?;
         let (mut rejected, mut backoff) = (None, Backoff::default());
         while self.now() < deadline {
             let survey = self.survey(rejected, deadline).await;

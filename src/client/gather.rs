@@ -138,6 +138,14 @@ impl Client {
     /// Reserves room for a request that is not part of a round.
     pub(super) fn admit(&self, shard: ShardId, bytes: usize) -> Result<Permit, ClientError> {
         self.check(shard)?;
+        self.reserve(shard, bytes)
+    }
+
+    /// Like [`Self::admit`], but also accepts the catalog, which callers must not address by its id.
+    pub(super) fn reserve(&self, shard: ShardId, bytes: usize) -> Result<Permit, ClientError> {
+        if self.origin.is_inherited() {
+            return Err(ClientError::Inherited);
+        }
         self.gathered.with(shard, |shard| shard.room.reserve(bytes + CLIENT_REQUEST_BYTES))
     }
 

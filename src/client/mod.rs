@@ -294,16 +294,17 @@ impl Client {
         shard: ShardId,
         kind: impl FnOnce(Reply<T>) -> Kind,
     ) -> Pending<T, ClientError> {
-        self.submit_at(Instant::now(), shard, kind)
+        self.submit_at(Instant::now(), shard, self.admit(shard, 0), kind)
     }
 
     fn submit_at<T>(
         &self,
         now: Instant,
         shard: ShardId,
+        admitted: Result<Permit, ClientError>,
         kind: impl FnOnce(Reply<T>) -> Kind,
     ) -> Pending<T, ClientError> {
-        let permit = match self.admit(shard, 0) {
+        let permit = match admitted {
             Ok(permit) => permit,
             Err(error) => return Pending::ready(Err(error)),
         };

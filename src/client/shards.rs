@@ -92,6 +92,6 @@ impl Client {
             return Pending::ready(Err(ClientError::InvalidShard(flaw)));
         }
         let kind = |answer| Kind::Catalog(Box::new(call(answer)));
-        self.submit_at(now, ShardId(0), kind)
+        self.submit_at(now, ShardId::CATALOG, self.reserve(ShardId::CATALOG, 0), kind)
     }
 }

@@ -64,6 +64,10 @@ impl<'a> Shards<'a> {
         // A shard without replicas that only some nodes know is being created or deleted.
         let lists = all.len() - held;
         created.retain(|_, at| at[0] < held || at.len() == lists);
+        // Without fixed shards, a cluster serves nothing until its catalog has started.
+        if positions.is_empty() && network.is_known() {
+            created.entry(ShardId::CATALOG.0).or_default();
+        }
         let mut alike = BTreeMap::<_, Vec<_>>::new();
         for (shard, at) in (0..).zip(positions).chain(created) {
             alike.entry(at).or_default().push(shard);
@@ -184,7 +188,14 @@ impl<'a> Shards<'a> {
         let cause = |reason: Option<&str>| {
             reason.map(|it| format!(": {}", it.trim_end_matches('.'))).unwrap_or_default()
         };
+        let is_empty = self.network.observation.shards == 0 && self.count() == 1;
         match *finding {
+            Finding::NoQuorum(_) if is_empty && holders.is_empty() => {
+                let nodes = self.network.witnesses().map(|report| report.node);
+                let text = "The catalog of shards is not running.".to_owned();
+                let advice = "It starts once all members are up, each with its kinds registered.";
+                Problem::new(Kind::NoQuorum, nodes, text, advice)
+            }
             Finding::NoQuorum(shortfall) => {
                 let text = format!("No quorum: writes fail in {shards}.");
                 Problem::new(Kind::NoQuorum, holders, text, self.advice(shortfall, groups))

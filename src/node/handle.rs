@@ -168,6 +168,9 @@ impl NodeHandle {
 
     /// Returns the shard that owns `key`. Like the server, it uses Redis Cluster hash slots, so
     /// keys with the same hash tag (the part in braces) map to the same shard.
+    ///
+    /// Only fixed shards own keys. If there are none, the result is shard 0, and requests to it fail
+    /// with `UnknownShard`.
     #[must_use]
     pub fn shard_of(&self, key: &[u8]) -> ShardId {
         slots::shard_of_slot(slots::key_hash_slot(key), self.0.shards)

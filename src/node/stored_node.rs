@@ -98,9 +98,8 @@ impl StoredNode {
         let file = path.join(IDENTITY_FILE);
         let damaged = |reason: String| DataDirError::Damaged { path: file.clone(), reason };
         let incarnation = identity.number().map_err(damaged)?;
-        let in_range = |count: u64, max: u64| (1..=max).contains(&count);
-        if !in_range(identity.cores.into(), crate::limits::CORES_MAX.into())
-            || !in_range(identity.shards.into(), crate::limits::SHARDS_MAX.into())
+        if !(1..=crate::limits::CORES_MAX).contains(&identity.cores)
+            || identity.shards > crate::limits::SHARDS_MAX
         {
             return Err(damaged("its core or shard count is out of range".to_owned()).into());
         }

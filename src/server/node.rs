@@ -10,7 +10,9 @@ use super::metrics::{self, CoreMetrics};
 use super::state::NodeHandles;
 use super::{KvSessions, Server, ServerConfig, ServerOptions};
 use crate::io::runtime::preflight::open_files_max;
+use crate::limits::SHARDS_MAX;
 use crate::memory::{MemoryLimit, default_limit};
+use crate::node::config::ConfigError;
 use crate::node::{NodeBuilder, ServiceContext};
 use crate::tls::TlsMode;
 use crate::{Config, CoreId, Node, StartError};
@@ -46,6 +48,11 @@ pub fn builder_with(mut config: Config, mut server: ServerConfig) -> NodeBuilder
     let node = Node::builder(config, |shard| Box::new(KvSessions::of(shard))).service_from(
         move |cluster, rejection| {
             merged.validate()?;
+            // The server keeps all keys in fixed shards.
+            if merged.shards == 0 {
+                let max = SHARDS_MAX.into();
+                return Err(ConfigError::Range { what: "shards", value: 0, min: 1, max }.into());
+            }
             let directory = Directory::start(&merged, cluster, rejection)?;
             let acl_log = Arc::<acl::Log>::default();
             Ok(move |context: ServiceContext| {

@@ -152,8 +152,8 @@ pub struct Config {
     /// Number of cores to run, each with its own log, ports and shards. A start with another number
     /// than before first copies the node's logs and snapshots.
     pub cores: u16,
-    /// Number of shards (Raft groups) in the cluster. Must be the same on all nodes and cannot be
-    /// changed later.
+    /// Number of fixed shards (Raft groups) in the cluster. Must be the same on all nodes and cannot
+    /// be changed later. It may be 0 if all shards are [created at run time](crate::shards).
     pub shards: u32,
     /// The known members, including this node. A running cluster propagates added, removed and
     /// moved members, and each node persists those changes. An entry that was edited since the last
@@ -496,7 +496,7 @@ impl Config {
             return Err(ConfigError::NoDataDir);
         }
         range("cores", self.cores.into(), 1, CORES_MAX.into())?;
-        range("shards", self.shards.into(), 1, SHARDS_MAX.into())?;
+        range("shards", self.shards.into(), 0, SHARDS_MAX.into())?;
         range("members", self.members.len() as u64, 0, MEMBERS_MAX as u64)?;
         range("election_timeout_ms", self.election_timeout_ms, 50, 60_000)?;
         range(
@@ -518,7 +518,7 @@ impl Config {
         range("value_mib", self.value_mib, 1, 16)?;
         self.validate_tiers()?;
         self.validate_security()?;
-        if u32::from(self.cores) > self.shards {
+        if (1..u32::from(self.cores)).contains(&self.shards) {
             return Err(ConfigError::FewShards { shards: self.shards, cores: self.cores });
         }
         let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);

@@ -195,9 +195,11 @@ fn check_shards(cluster: &Cluster, shards: Option<&Shards>) -> Result<(), CtlErr
     let is_unknown =
         |it: &&ShardId| it.0 >= cluster.shard_count && !cluster.shards.contains_key(it);
     match shards.and_then(|shards| shards.0.iter().find(is_unknown)) {
-        Some(shard) if !shard.is_fixed() => Err(CtlError::Unfit(format!(
-            "there is no shard {shard} on the nodes that respond; see coraclectl catalog list"
-        ))),
+        Some(shard) if !shard.is_fixed() || cluster.shard_count == 0 => {
+            Err(CtlError::Unfit(format!(
+                "there is no shard {shard} on the nodes that respond; see coraclectl catalog list"
+            )))
+        }
         Some(shard) => Err(CtlError::Unfit(format!(
             "there is no shard {shard}: the cluster has {}, numbered from 0",
             count_of(cluster.shard_count as usize, "shard")

@@ -406,7 +406,9 @@ fn ask_contact(
     // A node that lists only itself, has never been added, and has no shard configuration is
     // waiting to join. It is not a single-node cluster.
     let alone = said.members.iter().all(|m| m.id == status.node && m.version == 0);
-    if alone && replicas.iter().all(|replica| replica.voters.is_empty()) {
+    // Without fixed shards, a new cluster has no replicas at first.
+    let is_founded = status.shards == 0 && status.cluster_uuid.is_some();
+    if alone && !is_founded && replicas.iter().all(|replica| replica.voters.is_empty()) {
         said.members.clear();
     }
     Ok(said)

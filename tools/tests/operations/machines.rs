@@ -12,7 +12,7 @@ use crate::support::wait::SOON;
 
 /// Stores its last command, multiplied by `FACTOR`.
 #[derive(Default, serde::Serialize, serde::Deserialize)]
-struct Cell<const VERSION: u32, const FACTOR: u64>(u64);
+pub(super) struct Cell<const VERSION: u32, const FACTOR: u64>(u64);
 
 impl<const VERSION: u32, const FACTOR: u64> typed::Machine for Cell<VERSION, FACTOR> {
     const VERSION: u32 = VERSION;

@@ -136,6 +136,11 @@ impl<E: Env> Membership<E> {
         Updated { fence, moved }
     }
 
+    /// Returns true if this node is fenced off from its cluster, and must serve nothing.
+    pub(crate) fn is_fenced(&self) -> bool {
+        self.cluster.member_table.borrow().fence().is_some()
+    }
+
     /// Adjusts the connections to an updated member table, and sends the table to peers.
     pub(crate) fn reconnect(&mut self, moved: &[NodeId], peers: &Peers<E>) {
         self.manager.take_members(&self.env, moved);

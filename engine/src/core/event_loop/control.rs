@@ -139,7 +139,10 @@ impl<E: Env> Core<E> {
                 let _ = answer.send(());
             }
             CreatedCommand::FoundCatalog(answer) => {
-                self.lifecycle().found_catalog();
+                // A fence has halted only the replicas that existed at the time.
+                if !self.membership.is_fenced() {
+                    self.lifecycle().found_catalog();
+                }
                 let _ = answer.send(());
             }
             CreatedCommand::Presence(shard, answer) => {

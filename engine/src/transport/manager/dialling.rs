@@ -75,10 +75,11 @@ fn cores_of(manager: &ConnectionManager, member: NodeId) -> Option<u16> {
 fn shared_cores(manager: &ConnectionManager, member: NodeId) -> BTreeSet<CoreId> {
     let Some(cores) = cores_of(manager, member) else { return BTreeSet::new() };
     let own = &manager.own;
+    let shards = CoreId::positions(own.shards);
     // The inverse of `CoreId::hosting`: each core hosts a contiguous range of shards.
-    let first_of = |core: u64| (core * u64::from(own.shards)).div_ceil(own.cores.into()) as u32;
+    let first_of = |core: u64| (core * u64::from(shards)).div_ceil(own.cores.into()) as u32;
     let hosted = first_of(own.core.0.into())..first_of(u64::from(own.core.0) + 1);
-    hosted.map(|shard| CoreId::hosting(ShardId(shard), own.shards, cores)).collect()
+    hosted.map(|shard| CoreId::hosting(ShardId(shard), shards, cores)).collect()
 }
 
 /// Exchanges HELLO with core 0 of `member`, and reads the member's table if its cluster identity

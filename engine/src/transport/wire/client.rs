@@ -332,8 +332,8 @@ impl Description {
         let (core, cores) = (CoreId(get_u16(&mut body)?), get_u16(&mut body)?);
         let shards = get_u32(&mut body)?;
         let election_timeout = Duration::from_micros(get_u64(&mut body)?);
-        if shards == 0 || core.0 >= cores || election_timeout.is_zero() {
-            return Err(Problem("no shards, no election timeout, or a core beyond the core count"));
+        if core.0 >= cores || election_timeout.is_zero() {
+            return Err(Problem("no election timeout, or a core beyond the core count"));
         }
         let members = members::decode(MEMBERS_VERSION, body)?;
         Ok(Self { node, core, cores, shards, election_timeout, members })

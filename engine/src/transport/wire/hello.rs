@@ -124,8 +124,8 @@ pub(crate) fn decode_hello(version: u8, mut body: Bytes) -> Result<Hello, Proble
     if node.0 == 0 {
         return Err(Problem("node id 0"));
     }
-    if shards == 0 || core.0 >= cores {
-        return Err(Problem("no shards, or a core beyond the core count"));
+    if core.0 >= cores {
+        return Err(Problem("a core beyond the core count"));
     }
     Ok(Hello { cluster_id, node, core, cores, shards, instance, identity, protocol: version })
 }

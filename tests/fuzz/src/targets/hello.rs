@@ -51,7 +51,7 @@ fn run(data: &[u8]) {
 }
 
 fn check(hello: &Hello) {
-    assert!(hello.node.0 > 0 && hello.shards > 0 && hello.core.0 < hello.cores, "{hello:?}");
+    assert!(hello.node.0 > 0 && hello.core.0 < hello.cores, "{hello:?}");
     assert!(hello.cluster_id.len() <= CLUSTER_ID_BYTES_MAX);
 }
 

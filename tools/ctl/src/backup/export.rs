@@ -48,6 +48,11 @@ struct Export<'a> {
 pub(super) fn write(session: &mut Session, output: Output) -> Result<Manifest, CtlError> {
     let unwritable = |error| output.failed(error);
     let mut cluster = session.look_once()?;
+    if cluster.shard_count == 0 {
+        let message = "this command copies the keys of a Redis server, and this cluster has only \
+            created shards";
+        return Err(CtlError::Unfit(message.to_owned()));
+    }
     let manifest = Manifest {
         format: FORMAT,
         cluster: cluster.name.clone(),

@@ -179,6 +179,9 @@ fn look(args: &RecoverArgs) -> Result<Recovery, CtlError> {
                 dir.display()
             )));
         }
+        if node.shards() == 0 {
+            return Err(unfit(format!("{} has no shards to recover", dir.display())));
+        }
         let lock = node.lock().map_err(unfit)?;
         let stored = Stored::read(&dir, Depth::Whole).map_err(unfit)?;
         survivors.push(Survivor { stored, _lock: lock });

@@ -1,0 +1,105 @@
+//! A cluster whose shards are all created at run time.
+
+use coracle::error::ClientError;
+use coracle::shards::{Kind, ShardSpec};
+use coracle::{Client, Config, Consistency, Node, ShardId, typed};
+
+use crate::operations::assert_has;
+use crate::operations::site::{Site, until_has};
+use crate::support::http;
+use crate::support::wait::SOON;
+
+type Cell = super::machines::Cell<1, 1>;
+
+/// Starts a node. Nodes 1 to 3 found the cluster, and any other joins it.
+pub(super) fn start(site: &Site, id: u64, cores: u16) -> Node {
+    let cluster = match id {
+        1..=3 => format!("members = {:?}", [1, 2, 3].map(|id| site.member(id))),
+        _ => {
+            format!("members = [{:?}]\njoin = '127.0.0.1:{}'", site.member(id), site.ports.peer(1))
+        }
+    };
+    let dir = site.path(&format!("node-{id}"));
+    let config = format!(
+        "id = {id}\nshards = 0\ncores = {cores}\nsegment_mib = 16\npin = 'never'\n\
+         data_dir = {dir:?}\n{cluster}"
+    );
+    let mut config = Config::from_toml(&config).unwrap();
+    config.metrics = Some(format!("127.0.0.1:{}", site.ports.admin(id) + 1));
+    Node::builder(config, |_| unreachable!("there are no fixed shards"))
+        .kind("cell", Kind::in_memory(|shard, _| Ok(typed::machine::<Cell>(shard))))
+        .admin(site.admin_address(id).to_string())
+        .start()
+        .unwrap()
+}
+
+pub(super) fn connect(node: &Node) -> Client {
+    node.handle().client().timeout(SOON).connect().wait().unwrap()
+}
+
+/// Returns a page of the monitoring port of node 1.
+pub(super) fn get(site: &Site, path: &str) -> String {
+    let response = http::request(site.ports.admin(1) + 1, &format!("GET {path}"), "");
+    response.map_or_else(|error| error, |(_, body)| body)
+}
+
+/// Creates some shards, each of which stores its own id.
+fn fill(client: &Client) -> Vec<ShardId> {
+    let cells = typed::Client::<Cell>::new(client.clone());
+    let create = |nth| {
+        let shard = client.create_shard(format!("cell-{nth}"), ShardSpec::new("cell"));
+        let shard = shard.wait().unwrap();
+        cells.propose(shard, &shard.0.into()).wait().unwrap();
+        shard
+    };
+    (0..6).map(create).collect()
+}
+
+fn check(site: &Site, node: &Node, shards: &[ShardId]) {
+    let cells = typed::Client::<Cell>::new(connect(node));
+    for shard in shards {
+        let stored = cells.query(*shard, &(), Consistency::Linearizable).wait().unwrap();
+        assert_eq!(stored, u64::from(shard.0));
+    }
+    site.ctl("health --wait").unwrap();
+    until_has("equal in 6 of 6", || site.ctl("verify").unwrap_or_else(|error| error));
+}
+
+#[test]
+fn data_survives_other_core_counts_and_the_loss_of_the_founder() {
+    let site = Site::new(3);
+    let nodes = [(1, 1), (2, 2), (3, 3)].map(|(id, cores)| start(&site, id, cores));
+    let client = connect(&nodes[0]);
+    let shards = fill(&client);
+    for shard in [client.shard_of(b"key"), ShardId::CATALOG] {
+        let refused = client.propose(shard, "").wait().unwrap_err();
+        assert_eq!(refused, ClientError::UnknownShard { shard, shards: 0 });
+    }
+    let handle = nodes[1].handle();
+    assert_has(format!("{:?}", handle.propose(handle.shard_of(b"key"), "").wait()), "UnknownShard");
+    check(&site, &nodes[0], &shards);
+    until_has("ok", || get(&site, "/readyz"));
+    until_has("coracle_health_status 0", || get(&site, "/metrics"));
+    until_has("healthy", || get(&site, "/overview.json"));
+    assert_has(site.ctl("transfer 0").unwrap_err(), "there is no shard 0");
+    assert_has(site.ctl("backup copy").unwrap_err(), "only created shards");
+
+    drop(nodes);
+    assert_has(site.ctl("inspect node-3").unwrap(), "1000006");
+    std::fs::remove_dir_all(site.path("node-1")).unwrap();
+    let nodes = [(1, 2), (2, 3), (3, 1)].map(|(id, cores)| start(&site, id, cores));
+    check(&site, &nodes[0], &shards);
+    assert_eq!(connect(&nodes[0]).list_shards().wait().unwrap().len(), shards.len());
+}
+
+#[test]
+fn nodes_join_are_drained_and_leave() {
+    let site = Site::new(4);
+    let nodes = [1, 2, 3, 4].map(|id| start(&site, id, 1));
+    let shards = fill(&connect(&nodes[0]));
+    site.ctl("balancer on --replicas 3").unwrap();
+    site.ctl(&format!("grow {}", site.member(4))).unwrap();
+    until_has("has handed over", || site.ctl("drain 3").unwrap_or_else(|error| error));
+    site.ctl("shrink 3").unwrap();
+    check(&site, &nodes[3], &shards);
+}
