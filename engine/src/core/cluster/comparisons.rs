@@ -49,7 +49,13 @@ struct Request {
 
 impl Comparisons {
     /// Sends the digests that a replica's machine has produced to all members, including this one.
-    pub(crate) fn publish<E: Env>(&mut self, replica: &Replica, peers: &Peers<E>, now: Duration) {
+    /// Returns true if one covers the whole state, which means that a caller is waiting.
+    pub(crate) fn publish<E: Env>(
+        &mut self,
+        replica: &Replica,
+        peers: &Peers<E>,
+        now: Duration,
+    ) -> bool {
         let (own, machine) = (replica.raft.config().id, replica.machine());
         let (samples, state) = machine.take_digests();
         let samples = samples.into_iter().map(|(index, digest)| Topic::Sample(index, digest));
@@ -57,6 +63,7 @@ impl Comparisons {
             peers.broadcast_note(replica, topic);
             self.receive(replica, (own, machine.supported_version()), topic, now);
         }
+        state.is_some()
     }
 
     /// Handles a note from the node `from`, whose program has `version`.
@@ -183,7 +190,7 @@ impl Comparisons {
     }
 
     /// Drops old samples, and answers the callers that have nothing more to wait for.
-    pub(crate) fn on_tick<E: Env>(
+    pub(crate) fn advance<E: Env>(
         &mut self,
         own: NodeId,
         replicas: &ReplicaSet<E>,

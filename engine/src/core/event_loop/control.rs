@@ -240,6 +240,11 @@ impl<E: Env> Core<E> {
                     has_replies = true;
                 }
                 Topic::VersionReply { round } => self.surveys().on_reply(slot, from, note, round),
+                topic @ Topic::State(..) => {
+                    self.comparisons.receive(replica, (from, note.version), topic, now);
+                    self.comparisons.advance(self.config.node, &self.replicas, &self.peers, now);
+                    self.peers.flush_notes();
+                }
                 topic => self.comparisons.receive(replica, (from, note.version), topic, now),
             }
         }
@@ -343,7 +348,7 @@ impl<E: Env> Core<E> {
         self.membership.check_formed(&log.storage, replicas);
         self.removals().on_tick(now);
         self.surveys().on_tick();
-        self.comparisons.on_tick(self.config.node, &self.replicas, &self.peers, now);
+        self.comparisons.advance(self.config.node, &self.replicas, &self.peers, now);
         self.peers.flush_notes();
         // Shrink the queues that grew in a burst. Doing this every turn would cost too much under
         // load.
@@ -439,8 +444,9 @@ impl<E: Env> Core<E> {
         if replica.halted().is_some() {
             return;
         }
-        if machine.has_findings() {
-            self.comparisons.publish(replica, &self.peers, now);
+        if machine.has_findings() && self.comparisons.publish(replica, &self.peers, now) {
+            self.comparisons.advance(self.config.node, &self.replicas, &self.peers, now);
+            self.peers.flush_notes();
         }
         if let Some(reason) = machine.stopped().map(str::to_owned) {
             return self.halt(slot, &reason);
