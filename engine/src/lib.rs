@@ -17,6 +17,7 @@ pub mod durable;
 pub mod env;
 mod error;
 mod feed;
+mod host;
 pub mod identity;
 pub mod limits;
 pub mod log;
@@ -25,6 +26,7 @@ mod memory;
 pub mod placement;
 pub mod raft;
 mod replica;
+mod services;
 pub mod snapshot;
 pub mod stored;
 mod task;
@@ -43,10 +45,12 @@ pub use error::{
 };
 pub use machine::buffered::{BufferedSnapshot, SnapshotBuffer, restore_chunks, snapshot_chunks};
 pub use machine::contract::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine};
+pub use machine::gauges::Gauges;
 pub use machine::run::ApplyRun;
 pub use machine::{digests, hook, layers, versions};
 pub use memory::MemoryLimit;
 pub use probe::probes;
+pub use services::effects;
 #[doc(hidden)]
 pub use task::origin;
 pub use types::{CoreId, LogIndex, NodeId, ShardId, Term};

@@ -906,6 +906,16 @@ pub const HOOKS_PER_TICK_MAX: usize = 256;
 /// retrying against a full disk or a busy shard on every tick.
 pub const HOOK_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
+/// Largest event that a state machine emits. It fits a chunk of a transfer, like a command.
+pub(crate) const EVENT_BYTES_MAX: usize = 1 << 20;
+
+/// Largest step back that a shard's time ignores. Healthy clocks differ by far less, and a larger step
+/// corrects a clock that was wrong. It decides what entries do, so it must never change.
+pub(crate) const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10);
+
+/// Maximum number of gauges of a kind of shard. Each is a time series.
+pub(crate) const GAUGES_MAX: usize = 64;
+
 const _: () = assert!(TIMERS <= TIMERS_MAX && TIMER_PAYLOAD_BYTES <= TIMER_PAYLOAD_BYTES_MAX);
 const _: () = assert!(TIMERS_BYTES <= TIMERS_BYTES_MAX);
 const _: () = assert!(TIMERS_FIRED_PER_CALL < HOOK_PROPOSALS_MAX);

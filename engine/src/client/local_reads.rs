@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 
 use crate::ShardId;
-use crate::machine::host::{Machine, take_reply};
+use crate::host::{Machine, take_reply};
 
 /// The replicas of a core that can serve reads between turns.
 #[derive(Default)]

@@ -7,7 +7,7 @@ use crate::client::status::CoreCounters;
 use crate::identity::ClusterUuid;
 use crate::placement::Activity;
 use crate::raft::membership::NodeSet;
-use crate::{CoreId, LogIndex, NodeId, ShardId, Term};
+use crate::{CoreId, Gauges, LogIndex, NodeId, ShardId, Term};
 
 /// A histogram of durations with bucket bounds that double from 8 us to 8.4 s. The last bucket is
 /// unbounded.
@@ -138,6 +138,29 @@ pub struct CoreMetrics {
     pub balancer: Option<Activity>,
     /// Problems with state machines, for at most 64 shards of each kind.
     pub machine_issues: Vec<MachineIssue>,
+    /// The metrics of the core's shards by the name of their kind, which is empty if they have none.
+    pub kinds: BTreeMap<String, KindMetrics>,
+}
+
+/// The metrics of the shards of one kind. All but `replicas` cover only the shards that are led here,
+/// so a sum over the cluster counts each shard once.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct KindMetrics {
+    /// Running replicas.
+    pub replicas: u64,
+    /// Timers that have not fired.
+    pub timers: u64,
+    /// The size of the feeds.
+    pub feed_bytes: u64,
+    /// The bytes that retention and trims have dropped from the feeds.
+    pub feed_dropped_bytes: u64,
+    /// Feeds that refuse writes, because they have reached their limit.
+    pub feeds_full: u64,
+    /// The largest distance from a stored position to the end of its feed.
+    pub reader_lag: u64,
+    /// The sums of the state machines' own numbers.
+    pub gauges: Gauges,
 }
 
 /// A problem with the state machine of a replica that keeps serving.

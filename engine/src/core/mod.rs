@@ -54,7 +54,7 @@ pub use crate::client::events::{ClusterEvent, ClusterEvents};
 pub use crate::client::handle::CoreHandle;
 pub use crate::client::mailbox::{Mailbox, RemoteCore};
 pub use crate::client::metrics::{
-    CoreMetrics, Histogram, MachineIssue, ReplicaGroup, ReplicaState, ShardMetrics,
+    CoreMetrics, Histogram, KindMetrics, MachineIssue, ReplicaGroup, ReplicaState, ShardMetrics,
 };
 pub use crate::client::settings::{Setting, SettingError, Settings};
 pub use crate::client::status::{

@@ -50,6 +50,15 @@ pub struct DurableShards {
     pub frees_space: fn(&[u8]) -> bool,
     /// Where the shards keep their commands for readers, if they do.
     pub log: Option<KeptLog>,
+    /// Where the shards keep their events, unless they keep their commands.
+    #[doc(hidden)]
+    pub events: Option<KeptLog>,
+    /// Whether clients can read and change a feed that has no event yet.
+    #[doc(hidden)]
+    pub offers_feed: bool,
+    /// The machine version that starts [`Layer::SessionsOverOldLog`].
+    #[doc(hidden)]
+    pub sessions_since: u32,
     pub(crate) reads: Arc<ReadQueue>,
 }
 
@@ -76,8 +85,18 @@ impl DurableShards {
     /// Describes machines without layers, of which no payload frees space.
     #[must_use]
     pub fn new(files: Arc<dyn MachineFiles>, workers: Rc<dyn Workers>) -> Self {
-        let (layers, log, reads) = Default::default();
-        Self { files, workers, layers, frees_space: |_| false, log, reads }
+        let (layers, log, events, offers_feed, reads) = Default::default();
+        Self {
+            files,
+            workers,
+            layers,
+            frees_space: |_| false,
+            log,
+            events,
+            offers_feed,
+            sessions_since: 1,
+            reads,
+        }
     }
 }
 

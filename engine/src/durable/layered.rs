@@ -44,10 +44,11 @@ pub(super) fn stack_of(wanted: &[Layer], has_history: bool) -> Vec<Layer> {
 }
 
 impl Layered {
-    /// Creates empty layers without a machine. `stack` comes from [`stack_of`].
-    pub(super) fn new(stack: &[Layer], frees_space: fn(&[u8]) -> bool) -> Self {
-        fn sessions<M: StateMachine>(layer: Layer, inner: M) -> Sessions<M> {
-            if layer.is_strict() { Sessions::new(inner) } else { Sessions::over_old_log(inner) }
+    /// Creates empty layers without a machine. `stack` comes from [`stack_of`]. Sessions that
+    /// were added later start with the machine version `since`.
+    pub(super) fn new(stack: &[Layer], since: u32, frees_space: fn(&[u8]) -> bool) -> Self {
+        fn sessions<M: StateMachine>(layer: Layer, since: u32, inner: M) -> Sessions<M> {
+            if layer.is_strict() { Sessions::new(inner) } else { Sessions::since(since, inner) }
         }
         fn timers(layer: Layer, inner: Inner) -> Timers<Inner> {
             if layer.is_strict() { Timers::new(inner) } else { Timers::over_old_log(inner) }
@@ -61,8 +62,8 @@ impl Layered {
             error: None,
         };
         match *stack.strip_suffix(&[Layer::Log]).unwrap_or(stack) {
-            [outer, next, _] => Self::Both(sessions(outer, timers(next, inner))),
-            [only, _] if only.is_sessions() => Self::Sessions(sessions(only, inner)),
+            [outer, next, _] => Self::Both(sessions(outer, since, timers(next, inner))),
+            [only, _] if only.is_sessions() => Self::Sessions(sessions(only, since, inner)),
             [only, _] => Self::Timers(timers(only, inner)),
             _ => Self::Bare(inner),
         }

@@ -8,7 +8,7 @@
 //! | `records.rs` | the applied index, sessions and timers, stored with each batch |
 //! | `stored_layers.rs` | infers from those records which layers wrote them |
 //! | `worker.rs` | the core's handle, which lends the stack to one job at a time |
-//! | `parts.rs`, `readers.rs` | storing and serving the commands that `../feed/` keeps for readers |
+//! | `parts.rs`, `readers.rs` | storing the timers and the feed, and serving readers |
 //! | `frozen.rs`, `export.rs` | the whole state, served to a follower like a snapshot |
 //!
 //! # Checkpoints

@@ -1,116 +1,112 @@
-//! [`Parts`]: an application's machine together with its [history](super::history), if it has one.
+//! [`Parts`]: an application's machine together with its [`Services`].
 
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 
 use super::records::{seal, unseal};
-use crate::feed::{self, History, is_reserved};
+use crate::feed::{History, is_reserved};
+use crate::machine::digests::Digest;
 use crate::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
-use crate::machine::versions::Schema;
+use crate::machine::gauges::Gauges;
+use crate::machine::versions::{Marker, Schema, scope};
+use crate::services::{self, Services};
 use crate::{Apply, LogIndex};
 
-/// Behaves like one machine. The history's records are stored among those of the engine.
+/// The application's state, and the digest of the services at the same entry.
+pub(crate) type Compared = (Box<dyn StateView>, Digest);
+
+/// Behaves like one machine. The records of the services are stored among those of the engine.
 pub(super) struct Parts {
     machine: Box<dyn DurableMachine>,
-    pub(super) history: Option<History>,
-    /// Whether the next chunk of a transfer belongs to the history.
-    is_loading_history: bool,
+    pub(super) services: Services,
+    /// Whether questions about the feed are answered before it has started.
+    pub(super) offers_feed: bool,
 }
 
 impl Parts {
-    pub(super) fn new(machine: Box<dyn DurableMachine>, history: Option<History>) -> Self {
-        Self { machine, history, is_loading_history: false }
+    pub(super) fn new(machine: Box<dyn DurableMachine>, services: Services) -> Self {
+        Self { machine, services, offers_feed: false }
     }
 
-    /// Returns a view of the application's state, without the history.
-    pub(super) fn own_view(&mut self) -> Result<Box<dyn StateView>, MachineError> {
-        self.machine.view()
+    /// Returns the state that the replicas compare.
+    pub(super) fn compared(&mut self) -> Result<Compared, MachineError> {
+        Ok((self.machine.view()?, self.services.digest()))
     }
 
-    /// Returns true if a flush would let the history remove files.
+    /// Returns true if a flush would let the feed remove files.
     pub(super) fn wants_flush(&self, flushed: LogIndex) -> bool {
-        self.history.as_ref().is_some_and(|it| it.wants_flush(flushed, self.machine.disk_use()))
+        self.services.feed().is_some_and(|it| it.wants_flush(flushed, self.machine.disk_use()))
+    }
+
+    /// Applies a no-op to the services, and then any timer that it fires.
+    pub(super) fn apply_noop(&mut self, entry: Apply<'_>) -> Result<(), MachineError> {
+        let Some(marker) = Marker::decode(entry.payload) else { return Ok(()) };
+        let Some(command) = self.services.apply_marker(marker)? else { return Ok(()) };
+        scope::as_timer(|| self.apply(Apply { payload: &command, ..entry }, &mut BytesMut::new()))
     }
 }
 
 impl DurableMachine for Parts {
     fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, MachineError> {
         let mut records = self.machine.records()?;
-        let has_history = records.iter().any(|(number, _)| *number >= feed::RECORDS_FROM);
-        if !records.is_empty() && has_history != self.history.is_some() {
-            // This must not count as damage, or every replica would erase its files.
-            let with = if has_history { "with" } else { "without" };
-            return Err(MachineError::failed(format!(
-                "its files were written {with} a log for readers, which cannot be changed: start \
-                 this node with the previous program"
-            )));
-        }
-        if let Some(history) = self.history.as_mut().filter(|_| !records.is_empty()) {
-            let own = records.extract_if(.., |(number, _)| *number >= feed::RECORDS_FROM);
+        if !records.is_empty() {
+            let own = records.extract_if(.., |(number, _)| *number >= services::RECORDS_FROM);
             let own: Option<BTreeMap<_, _>> =
                 own.map(|(number, record)| Some((number, unseal(record)?))).collect();
-            history.open(
-                &own.ok_or_else(|| MachineError::damaged("its record of the log is corrupt"))?,
-            )?;
+            let corrupt = || MachineError::damaged("a record of its timers or its feed is corrupt");
+            self.services.open(&own.ok_or_else(corrupt)?)?;
         }
         Ok(records)
     }
 
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) -> Result<(), MachineError> {
-        self.machine.apply(entry, reply)?;
-        self.history.as_mut().map_or(Ok(()), |history| history.append(entry.index, entry.payload))
+        self.services.run(|| self.machine.apply(entry, reply))?;
+        self.services.keep(entry.index, entry.payload)
     }
 
     fn commit(&mut self, commit: &Commit) -> Result<(), MachineError> {
-        let Some(history) = &mut self.history else { return self.machine.commit(commit) };
-        let own = history
-            .commit(commit.applied)?
-            .into_iter()
-            .map(|(number, it)| (number, it.and_then(seal)));
+        let own = self.services.commit(commit.applied)?;
+        if own.is_empty() {
+            return self.machine.commit(commit);
+        }
+        let own = own.into_iter().map(|(number, it)| (number, it.and_then(seal)));
         let records = commit.records.iter().cloned().chain(own).collect();
         self.machine.commit(&Commit::new(commit.applied, records))
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Result<(), MachineError> {
-        match &self.history {
-            Some(history) if is_reserved(request) => history.answer(request, reply),
-            _ => self.machine.query(request, reply),
+        match is_reserved(request) && (self.offers_feed || self.services.has_feed()) {
+            true => self.services.answer(request, reply),
+            false => self.machine.query(request, reply),
         }
     }
 
     fn flush(&mut self) -> Result<(), MachineError> {
-        self.history.as_mut().map_or(Ok(()), History::sync)?;
+        self.services.feed_mut().map_or(Ok(()), History::sync)?;
         self.machine.flush()
     }
 
     fn view(&mut self) -> Result<Box<dyn StateView>, MachineError> {
-        let view = self.machine.view()?;
-        Ok(match &mut self.history {
-            Some(history) => history.view(view),
-            None => view,
-        })
+        Ok(self.services.view(self.machine.view()?))
     }
 
     fn clear(&mut self) -> Result<(), MachineError> {
         self.machine.clear()?;
-        self.is_loading_history = true;
-        self.history.as_mut().map_or(Ok(()), History::clear)
+        self.services.clear()
     }
 
     fn load(&mut self, chunk: &[u8]) -> Result<(), MachineError> {
-        match &mut self.history {
-            Some(history) if self.is_loading_history => {
-                self.is_loading_history = !history.load(chunk)?
-            }
-            _ => self.machine.load(chunk)?,
-        }
-        Ok(())
+        if self.services.load(chunk)? { Ok(()) } else { self.machine.load(chunk) }
     }
 
     fn disk_use(&self) -> DiskUse {
         let own = self.machine.disk_use();
-        DiskUse { bytes: own.bytes + self.history.as_ref().map_or(0, History::disk_bytes), ..own }
+        DiskUse { bytes: own.bytes + self.services.feed().map_or(0, History::disk_bytes), ..own }
+    }
+
+    fn gauges(&self, gauges: &mut Gauges) {
+        self.machine.gauges(gauges);
     }
 
     fn schema(&self) -> Schema {
@@ -118,7 +114,7 @@ impl DurableMachine for Parts {
     }
 
     fn migrate(&mut self, version: u32) -> Result<(), MachineError> {
-        self.machine.migrate(version)
+        self.services.run(|| self.machine.migrate(version))
     }
 
     fn is_batch_full(&self) -> bool {

@@ -13,19 +13,30 @@ use super::host::ReadThreads;
 use super::worker::Worker;
 use crate::QueryError;
 use crate::feed::limits::DISK_READS_PER_CONNECTION_MAX;
-use crate::feed::{Next, Read, Reply};
+use crate::feed::{Feed, Next, Read, Reply};
+use crate::host::Machine;
 use crate::task::fifo_lock::FifoLock;
 
 /// Access to the history of one replica.
-pub(crate) struct HistorySource(pub(crate) Rc<Worker>);
+pub(crate) enum HistorySource {
+    InMemory(Machine),
+    OnDisk(Rc<Worker>),
+}
 
 impl fmt::Debug for HistorySource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("HistorySource").field(&self.0.shard()).finish()
+        f.debug_struct("HistorySource").finish_non_exhaustive()
     }
 }
 
 impl HistorySource {
+    pub(crate) fn feed(&self) -> &Feed {
+        match self {
+            Self::InMemory(machine) => machine.feed(),
+            Self::OnDisk(worker) => &worker.feed,
+        }
+    }
+
     /// Returns the encoded [`Reply`]. The wait for new commands ends when `timeout` resolves.
     pub(crate) async fn read(
         &self,
@@ -33,12 +44,16 @@ impl HistorySource {
         timeout: impl Future,
         lanes: &Lanes,
     ) -> Result<Bytes, QueryError> {
-        let (worker, max_bytes) = (&self.0, read.max_bytes);
-        let (retained, from) = match worker.feed.next(read, timeout).await {
+        let max_bytes = read.max_bytes;
+        let (retained, from) = match self.feed().next(read, timeout).await {
             Next::Reply(reply) => return Ok(reply),
             Next::Fetch(retained, from) => (retained, from),
         };
         let _lane = lanes.next().enter().await;
+        let Self::OnDisk(worker) = self else {
+            let records = retained.read(from, max_bytes).ok().flatten();
+            return Ok(records.unwrap_or_else(|| Reply::none(read.from)));
+        };
         let host = worker.host();
         let threads = ReadThreads { queue: &host.reads, workers: &*host.workers };
         let fetch =

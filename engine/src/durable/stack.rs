@@ -4,20 +4,21 @@ use bytes::{Bytes, BytesMut};
 
 use super::frozen::Frozen;
 use super::layered::Layered;
-use super::parts::Parts;
+use super::parts::{Compared, Parts};
 use super::records::{Progress, Records};
-use crate::feed::{Appended, History, Retained, is_reserved};
+use crate::feed::{Appended, History, Retained};
+use crate::host::{Unanswered, take_reply};
 use crate::limits::JOB_REPLY_BYTES;
-use crate::machine::durable::{DiskUse, DurableMachine, MachineError, StateView};
+use crate::machine::durable::{DiskUse, DurableMachine, MachineError};
 use crate::machine::hook::{HookCall, HookTimes};
-use crate::machine::host::{Unanswered, apply_marker, recheck, take_reply};
 use crate::machine::layers::{Layer, session};
 use crate::machine::panics::contain_request;
 use crate::machine::versions::scope::{self, Scope};
-use crate::machine::versions::{InEffect, Schema};
+use crate::machine::versions::{InEffect, Schema, apply_marker, recheck};
 use crate::raft::membership::Configuration;
 use crate::raft::{EntryKind, EntryRun};
-use crate::{Apply, LogIndex, ShardId, StateMachine, restore_chunks, snapshot_chunks};
+use crate::services::{Services, Usage};
+use crate::{Apply, Gauges, LogIndex, ShardId, StateMachine, restore_chunks, snapshot_chunks};
 
 /// The work of one job, in the order in which it is done.
 #[derive(Debug, Default)]
@@ -44,7 +45,7 @@ pub(crate) struct Outcome {
     pub(crate) answers: Vec<Result<Bytes, Unanswered>>,
     pub(crate) frozen: Option<Frozen>,
     /// The state at [`Job::digests_at`].
-    pub(crate) compared: Option<Box<dyn StateView>>,
+    pub(crate) compared: Option<Compared>,
 }
 
 /// The state of a machine after a job.
@@ -53,8 +54,7 @@ pub(crate) struct Status {
     /// The index up to which the machine's files are durable.
     pub(crate) flushed: LogIndex,
     pub(crate) disk: DiskUse,
-    /// The bytes that the history has room for, if it refuses proposals at its limit.
-    pub(crate) history_room: Option<u64>,
+    pub(crate) usage: Usage,
 }
 
 /// A shard's state machine and layers. It moves to a thread for each job.
@@ -62,23 +62,34 @@ pub(crate) struct Stack {
     shard: ShardId,
     log_id: [u8; 16],
     layers: Vec<Layer>,
+    sessions_since: u32,
     layered: Layered,
     pub(super) schema: Schema,
     records: Records,
     /// Whether the files may hold data that the records do not describe.
     needs_clear: bool,
     status: Status,
+    /// The gauges after the last job, until the core takes them.
+    pub(super) gauges: Gauges,
 }
 
 impl Stack {
     /// Creates a stack without a machine. [`Stack::open`] must be its first job.
-    pub(super) fn new(shard: ShardId, log_id: [u8; 16], layers: Vec<Layer>) -> Self {
-        let (layered, records) = (Layered::new(&layers, |_| false), Records::default());
+    pub(super) fn new(
+        shard: ShardId,
+        log_id: [u8; 16],
+        layers: Vec<Layer>,
+        sessions_since: u32,
+    ) -> Self {
+        let (layered, records) =
+            (Layered::new(&layers, sessions_since, |_| false), Records::default());
         Self {
             shard,
             log_id,
             layers,
+            sessions_since,
             layered,
+            gauges: Gauges::default(),
             schema: Schema::default(),
             records,
             needs_clear: true,
@@ -95,6 +106,7 @@ impl Stack {
             }
             found => found?,
         };
+        Scope::update(records.progress.in_effect);
         self.restore_layers(&stored.base)?;
         let (shard, term, mut reply) = (self.shard, records.progress.term, BytesMut::new());
         for item in stored.journal {
@@ -109,12 +121,7 @@ impl Stack {
         self.needs_clear = records.progress.index == LogIndex(0);
         self.records = records;
         self.schema = self.layered.outer().schema();
-        if self.history().is_some() {
-            let unwrap = |entry: &Bytes| Ok((!is_reserved(entry)).then(|| entry.clone()));
-            self.schema = self.schema.clone().inside(unwrap);
-        }
         let Progress { index, in_effect, .. } = *self.progress();
-        Scope::update(in_effect);
         if let Some(reason) = self.schema.lacks(in_effect.version) {
             scope::unreadable_state(&format!("at entry {index}, {reason}"));
         }
@@ -135,8 +142,12 @@ impl Stack {
         self.layered.outer()
     }
 
+    fn services(&mut self) -> Option<&mut Services> {
+        Some(&mut self.layered.inner().machine.as_mut()?.services)
+    }
+
     fn history(&mut self) -> Option<&mut History> {
-        self.layered.inner().machine.as_mut()?.history.as_mut()
+        self.services()?.feed_mut()
     }
 
     /// Returns the history, unless the state is missing or incomplete, and its last batch.
@@ -146,28 +157,25 @@ impl Stack {
         history.map_or((None, None), |it| (Some(it.retained().clone()), it.take_appended()))
     }
 
-    /// Returns the schedule of the layers' hook and of the history's ticks.
+    /// Returns the schedule of the layers' hook and of the services.
     pub(super) fn hook_times(&mut self) -> HookTimes {
         let layers = HookTimes::of(self.layers().hook());
-        let own = self.history().map_or(HookTimes::NEVER, |history| history.tick_times());
-        HookTimes { every: layers.every.or(own.every), ..layers }.or_at(own.at_unix_ms)
+        self.services().map_or(layers, |services| services.hook_times(layers))
     }
 
-    /// Returns the proposals of the layers' hook and of the history. Neither blocks.
-    pub(super) fn call_hook(&mut self, call: HookCall) -> Vec<Bytes> {
+    /// Returns the payloads to propose, and the number of timers to fire. It does not block.
+    pub(super) fn call_hook(&mut self, call: HookCall) -> (Vec<Bytes>, usize) {
         let hook = self.layers().hook();
-        let interval = call.interval && HookTimes::of(hook).every.is_some();
-        let mut payloads =
-            hook.map(|it| it.call(HookCall { interval, ..call })).unwrap_or_default();
-        payloads.extend(self.history().and_then(|history| history.tick(call.unix_ms)));
-        payloads
+        let mut payloads = hook.map(|it| Services::call_machine(it, call)).unwrap_or_default();
+        let timers = self.services().map_or(0, |it| it.call_hook(call.unix_ms, &mut payloads));
+        (payloads, timers)
     }
 
     /// Makes the state empty. The files are cleared only by the next job, because they may be the
     /// last copy until a leader has been found.
     pub(super) fn forget(&mut self) {
         let machine = self.layered.inner().machine.take();
-        self.layered = Layered::new(&self.layers, |_| false);
+        self.layered = Layered::new(&self.layers, self.sessions_since, |_| false);
         self.layered.inner().machine = machine;
         (self.records, self.needs_clear) = (Records::default(), true);
         self.status.flushed = LogIndex(0);
@@ -204,7 +212,7 @@ impl Stack {
         let frozen = job.freezes.then(|| self.freeze()).transpose()?;
         let applied = self.progress().index;
         let compared =
-            (job.digests_at == Some(applied)).then(|| self.machine()?.own_view()).transpose()?;
+            (job.digests_at == Some(applied)).then(|| self.machine()?.compared()).transpose()?;
         self.update_status()?;
         Ok(Outcome { runs: job.runs, applied, replies, answers, frozen, compared })
     }
@@ -225,6 +233,7 @@ impl Stack {
                     (self.schema.clone(), Apply { shard, index, term, payload: &entry.payload });
                 self.records.progress.in_effect =
                     apply_marker(&schema, marker, |version| self.machine()?.migrate(version))?;
+                self.machine()?.apply_noop(marker)?;
             } else if let Some(configuration) = entry.configuration() {
                 self.records.progress.configuration = configuration;
             }
@@ -244,7 +253,7 @@ impl Stack {
 
     /// Passes an entry through the layers to the machine, and adds it to the journal.
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) -> Result<(), MachineError> {
-        if let Some(history) = self.history().filter(|_| is_reserved(entry.payload)) {
+        if let Some(history) = self.services().and_then(|it| it.changed_by(entry.payload)) {
             return history.change(entry.payload, reply);
         }
         if self.schema.is_rechecked_before_apply() && scope::is_checked(entry.term) {
@@ -310,8 +319,10 @@ impl Stack {
     fn update_status(&mut self) -> Result<(), MachineError> {
         let (applied, machine) = (self.progress().index, self.machine()?);
         let (durable, disk) = (machine.durable_index().min(applied), machine.disk_use());
-        let history_room = machine.history.as_ref().and_then(History::room);
-        self.status = Status { flushed: self.status.flushed.max(durable), disk, history_room };
+        let (usage, mut gauges) = (machine.services.usage(), Gauges::default());
+        let _ = contain_request("gauges", || machine.gauges(&mut gauges));
+        self.gauges = gauges;
+        self.status = Status { flushed: self.status.flushed.max(durable), disk, usage };
         Ok(())
     }
 

@@ -89,8 +89,8 @@ impl StateView for Counter {
 const LAYERS: [Layer; 3] = [Layer::Sessions, Layer::TimersOverOldLog, Layer::Durable];
 
 fn open(files: Counter) -> Stack {
-    let mut stack = Stack::new(ShardId(0), [7; 16], LAYERS.to_vec());
-    stack.open(Parts::new(Box::new(files), None)).unwrap();
+    let mut stack = Stack::new(ShardId(0), [7; 16], LAYERS.to_vec(), 1);
+    stack.open(Parts::new(Box::new(files), Default::default())).unwrap();
     stack
 }
 

@@ -12,20 +12,21 @@ use futures_channel::oneshot;
 use super::frozen;
 use super::host::DurableShards;
 use super::layered::{Layered, stack_of};
-use super::parts::Parts;
+use super::parts::{Compared, Parts};
 use super::records::Progress;
 use super::stack::{Job, Outcome, Stack, Status};
-use crate::feed::{Feed, History};
-use crate::machine::durable::{MachineError, StateView};
+use crate::feed::{Feed, Retention};
+use crate::host::{Machine, Stopped};
+use crate::machine::durable::MachineError;
 use crate::machine::hook::{HookCall, HookTimes};
-use crate::machine::host::{Machine, Stopped};
 use crate::machine::panics::contain_panic;
 use crate::machine::versions::scope::{self, Scope};
 use crate::machine::versions::with_version;
+use crate::services::{FeedPlan, Services};
 use crate::snapshot::installer::RestoreError;
 use crate::snapshot::{Manifest, SnapshotId, SnapshotStore};
 use crate::task::signal::Signal;
-use crate::{LogIndex, ShardId, SnapshotError};
+use crate::{Gauges, LogIndex, ShardId, SnapshotError};
 
 /// Runs the jobs of one shard, one at a time.
 pub(crate) struct Worker {
@@ -40,6 +41,7 @@ pub(crate) struct Worker {
     status: Cell<Status>,
     hook_times: Cell<HookTimes>,
     is_digesting: Cell<bool>,
+    pub(crate) gauges: RefCell<Gauges>,
     /// The history after the last job, and its readers.
     pub(crate) feed: Feed,
 }
@@ -48,30 +50,46 @@ impl Worker {
     /// Creates the worker of a shard. [`Worker::open`] must be called next.
     pub(crate) fn new(host: &Rc<DurableShards>, shard: ShardId, log_id: [u8; 16]) -> Rc<Self> {
         let layers = stack_of(&host.layers, host.log.is_some());
-        let stateless = Layered::new(&layers, host.frees_space).into_outer();
+        let stateless = Layered::new(&layers, 1, host.frees_space).into_outer();
+        let machine = Machine::with_layers(stateless, layers.clone());
+        if host.offers_feed || host.log.is_some() {
+            machine.offer_feed(Retention::new());
+        }
         Rc::new(Self {
             shard,
             host: host.clone(),
-            machine: Machine::with_layers(stateless, layers.clone()),
-            stack: RefCell::new(Some(Box::new(Stack::new(shard, log_id, layers)))),
+            machine,
+            stack: RefCell::new(Some(Box::new(Stack::new(
+                shard,
+                log_id,
+                layers,
+                host.sessions_since,
+            )))),
             returned: Signal::default(),
             status: Cell::default(),
             hook_times: Cell::default(),
             is_digesting: Cell::default(),
+            gauges: RefCell::default(),
             feed: Feed::default(),
         })
     }
 
     /// Opens the machine's files. The error is the cause.
     pub(crate) async fn open(self: &Rc<Self>) -> Result<(), String> {
-        let (files, log, shard) = (self.host.files.clone(), self.host.log.clone(), self.shard);
+        let (files, shard) = (self.host.files.clone(), self.shard);
+        let (keeps_commands, offers_feed) = (self.has_history(), self.host.offers_feed);
+        let log = self.host.log.as_ref().or(self.host.events.as_ref()).cloned();
         let open = move |stack: &mut Stack| {
             let machine = files.open(shard)?;
-            let needs_copies = machine.stores_unflushed_commits();
-            let history = log.map(|log| {
-                (log.open)(shard).map(|files| History::new(files, log.retention, needs_copies))
+            let plan = log.map(|log| FeedPlan {
+                retention: log.retention,
+                open: Box::new(move || (log.open)(shard)),
+                needs_copies: machine.stores_unflushed_commits(),
+                keeps_commands,
             });
-            stack.open(Parts::new(machine, history.transpose()?))
+            let mut parts = Parts::new(machine, Services::new(plan)?);
+            parts.offers_feed = offers_feed;
+            stack.open(parts)
         };
         self.lend(open).await.map_err(|it| it.to_string())
     }
@@ -104,7 +122,7 @@ impl Worker {
     }
 
     /// Calls the layers' hook, unless a job is running. The layers do not block.
-    pub(crate) fn call_hook(&self, call: HookCall) -> Vec<bytes::Bytes> {
+    pub(crate) fn call_hook(&self, call: HookCall) -> (Vec<bytes::Bytes>, usize) {
         self.stack.borrow_mut().as_mut().map(|stack| stack.call_hook(call)).unwrap_or_default()
     }
 
@@ -131,13 +149,15 @@ impl Worker {
     }
 
     /// Computes the digest of `view`, the state at `index`, unless an earlier one is still running.
-    pub(crate) async fn digest(self: Rc<Self>, index: LogIndex, view: Box<dyn StateView>) {
+    pub(crate) async fn digest(self: Rc<Self>, index: LogIndex, (view, services): Compared) {
         if self.is_digesting.replace(true) {
             return self.drop_elsewhere(view);
         }
         let version = self.machine.version_in_effect();
         match self.run(move || with_version(version, || view.digest())).await {
-            Ok(digest) => self.machine.note_state(index, digest),
+            Ok(digest) => {
+                self.machine.note_state(index, digest.map(|own| [own, services].into_iter().sum()))
+            }
             Err(error) => drop(self.stop(&error)),
         }
         self.is_digesting.set(false);
@@ -243,6 +263,10 @@ impl Worker {
         self.status.set(stack.status());
         self.hook_times.set(stack.hook_times());
         let (retained, appended) = stack.take_history();
+        if retained.is_some() {
+            self.machine.offer_feed(Retention::new());
+        }
+        self.gauges.replace(std::mem::take(&mut stack.gauges));
         self.feed.publish(retained, appended);
         self.stack.replace(Some(stack));
     }

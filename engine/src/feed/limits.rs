@@ -83,3 +83,6 @@ pub(super) const COPIED_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum number of records with such copies.
 pub(super) const COPIED_RECORDS_MAX: u64 = 256;
+
+/// Default size limit of a feed whose shard is in memory. Every snapshot holds the whole feed.
+pub const MEMORY_FEED_BYTES: u64 = 16 << 20;

@@ -1,11 +1,12 @@
-//! The *history* of a shard: the commands that its state machine has seen, kept in files of their
-//! own so that readers can follow them.
+//! The *history* of a shard: the events that its state machine has emitted, or the commands that it
+//! has seen, kept in files of their own so that readers can follow them.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `protocol.rs`, `retention.rs` | what clients send and receive |
 //! | `format.rs` | records, and places between them |
 //! | `files.rs` | the files, and what makes writes to them durable |
+//! | `memory.rs` | the files of a shard in memory |
 //! | `segments.rs` | appending to the newest segment, and removing old ones |
 //! | `retained.rs` | finding and reading records, on any thread |
 //! | `state.rs` | retention, time and stored positions |
@@ -34,6 +35,7 @@ mod clock;
 mod files;
 mod format;
 pub mod limits;
+mod memory;
 mod protocol;
 mod retained;
 mod retention;
@@ -47,6 +49,7 @@ mod waiting;
 pub use ahead::ReadAhead;
 pub use files::HistoryFiles;
 pub use format::{Entries, Entry, IntoIter};
+pub(crate) use memory::MemoryFiles;
 pub(crate) use protocol::is_reserved;
 pub use protocol::{Change, Info, Located, Question, Read, Reply, Start};
 pub(crate) use retained::Retained;

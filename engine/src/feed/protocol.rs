@@ -23,7 +23,8 @@ pub(crate) fn is_reserved(payload: &[u8]) -> bool {
     payload.starts_with(PREFIX)
 }
 
-/// Where a reader starts.
+/// Where a reader starts. In a feed of events, read "event" for "command", and the number of an event
+/// for its index. A number converts into [`Start::Index`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Start {
@@ -46,6 +47,12 @@ pub enum Start {
 impl From<LogIndex> for Start {
     fn from(index: LogIndex) -> Self {
         Self::Index(index)
+    }
+}
+
+impl From<u64> for Start {
+    fn from(number: u64) -> Self {
+        Self::Index(LogIndex(number))
     }
 }
 

@@ -20,6 +20,7 @@ use super::retained::Retained;
 use super::retention::{Retention, WhenFull};
 use super::segments::{Appended, Segments};
 use crate::LogIndex;
+use crate::machine::digests::Digest;
 use crate::machine::durable::{DiskUse, MachineError};
 use crate::machine::hook::HookTimes;
 
@@ -159,6 +160,16 @@ impl History {
         self.keep_size()
     }
 
+    /// Appends an event, whose number takes the place of an index.
+    pub(crate) fn append_event(&mut self, event: &[u8]) -> Result<(), MachineError> {
+        self.append(self.end(), event)
+    }
+
+    /// Returns the index after the newest command.
+    fn end(&self) -> LogIndex {
+        self.retained().end.last.next()
+    }
+
     /// Applies an entry with the reserved prefix.
     pub(crate) fn change(
         &mut self,
@@ -271,6 +282,13 @@ impl History {
         Ok(changes)
     }
 
+    /// Ends a batch of a machine that has no records, and frees the dropped files.
+    pub(crate) fn commit_in_memory(&mut self) -> Result<(), MachineError> {
+        self.appended = self.segments.end_batch()?;
+        self.segments.commit(LogIndex(0))?;
+        self.tidy(LogIndex(0))
+    }
+
     pub(crate) fn take_appended(&mut self) -> Option<Appended> {
         self.appended.take()
     }
@@ -294,6 +312,24 @@ impl History {
 
     pub(crate) fn disk_bytes(&self) -> u64 {
         self.segments.disk_bytes()
+    }
+
+    /// Returns a digest of the bounds. The records have checksums of their own.
+    pub(crate) fn digest(&self) -> Digest {
+        let Retained { first, end, .. } = self.retained();
+        Digest::of([first.last.0, end.last.0, end.offset].map(u64::to_le_bytes).as_flattened())
+    }
+
+    pub(crate) fn kept_and_dropped_bytes(&self) -> (u64, u64) {
+        (self.retained().bytes(), self.retained().first.offset)
+    }
+
+    /// Returns the distance from the lowest stored position to the end.
+    pub(crate) fn reader_lag(&self) -> u64 {
+        self.positions
+            .values()
+            .min()
+            .map_or(0, |lowest| self.end().0.saturating_sub(lowest.0.max(1)))
     }
 
     /// Returns the bytes that are left before a leader refuses proposals, if it ever does.

@@ -20,6 +20,7 @@ use thiserror::Error;
 
 use crate::limits::PREFETCHED;
 use crate::machine::digests::Digest;
+use crate::machine::gauges::Gauges;
 use crate::machine::hook::LeaderHook;
 use crate::machine::panics::contain_hint;
 use crate::machine::replies::RunReplies;
@@ -391,6 +392,12 @@ pub trait StateMachine: 'static {
         None
     }
 
+    /// Reports numbers for the node's metrics. It is called about once per second, and must be
+    /// cheap. The default reports none.
+    fn gauges(&self, gauges: &mut Gauges) {
+        let _ = gauges;
+    }
+
     /// Returns the hook that is called on the leader only. See [`hook`](crate::hook).
     ///
     /// Whether a state machine has a hook must not change during its lifetime. The default is
@@ -468,6 +475,10 @@ impl<M: StateMachine + ?Sized> StateMachine for Box<M> {
 
     fn digest(&self) -> Option<Digest> {
         (**self).digest()
+    }
+
+    fn gauges(&self, gauges: &mut Gauges) {
+        (**self).gauges(gauges);
     }
 
     fn is_self_contained(&self) -> bool {

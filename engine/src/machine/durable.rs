@@ -6,6 +6,7 @@ use std::{fmt, io};
 use bytes::{Bytes, BytesMut};
 
 use crate::machine::digests::Digest;
+use crate::machine::gauges::Gauges;
 use crate::machine::sink::ChunkSink;
 use crate::machine::versions::Schema;
 use crate::{Apply, LogIndex};
@@ -102,6 +103,11 @@ pub trait DurableMachine: Send + 'static {
     fn migrate(&mut self, version: u32) -> Result<(), MachineError> {
         let _ = version;
         Ok(())
+    }
+
+    /// Reports numbers for the node's metrics. Called after each batch, so it must be cheap.
+    fn gauges(&self, gauges: &mut Gauges) {
+        let _ = gauges;
     }
 
     /// Returns true if the changes since the last commit take so much memory that the batch should

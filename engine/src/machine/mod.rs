@@ -1,12 +1,11 @@
-//! State machines: their [`contract`], the [`host`] that calls them, and the services around them.
+//! State machines: their [`contract`], their versions, and the layers around them.
 
 pub(crate) mod buffered;
 pub(crate) mod contract;
 pub mod digests;
 pub(crate) mod durable;
-mod findings;
+pub(crate) mod gauges;
 pub mod hook;
-pub(crate) mod host;
 pub(crate) mod layer;
 pub mod layers;
 pub(crate) mod panics;

@@ -74,6 +74,9 @@ impl Replica {
     /// cannot go on.
     fn apply_until(&mut self, last: LogIndex, pace: &mut Pace<'_>, counters: &mut CoreCounters) {
         let before = self.applied;
+        if self.machine.services().is_some() {
+            self.machine.note_clock(self.unix_ms());
+        }
         let scratch = self.scratch.clone();
         let scratch = &mut *scratch.replies.borrow_mut();
         while self.applied < last
@@ -81,6 +84,9 @@ impl Replica {
             && self.apply_run(&run, pace, scratch)
         {}
         scratch.clear();
+        if self.machine.services().is_some() {
+            self.hook.get_or_insert_default();
+        }
         counters.applied += self.applied.0 - before.0;
         if !self.fetched.is_empty() {
             let applied = self.applied;

@@ -11,21 +11,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::proposals::Incoming;
 use super::reads::{Query, query_error};
 use super::{QueryAnswer, Replica};
 use crate::client::command::Position;
 use crate::client::status::CoreCounters;
-use crate::durable::{Frozen, HistorySource, Job, Outcome, Worker};
-use crate::feed::{Read, is_reserved};
+use crate::durable::{Frozen, Job, Outcome, Worker};
+use crate::host::Stopped;
 use crate::limits::{
     FOLLOWER_BACKLOG_FACTOR, HUNG_JOB_TIMEOUTS, HUNG_LEADER_TIMEOUTS, JOB_ENTRY_BYTES,
     JOB_QUERIES_MAX, MACHINE_BACKLOG_BYTES,
 };
-use crate::machine::host::Stopped;
-use crate::machine::layers::session::Cancellation;
+use crate::machine::hook::HookTimes;
 use crate::raft::{EntryRun, Role};
-use crate::{LogIndex, ProposeError, QueryError, ShardId};
+use crate::{LogIndex, ShardId};
 
 /// The result of a shard's job.
 pub(crate) struct JobDone {
@@ -135,9 +133,6 @@ impl Replica {
         self.applied =
             if self.machine.suspended().is_some() { applied.max(self.applied) } else { applied };
         self.raft.offer_only_exports();
-        if worker.has_history() {
-            self.hook.get_or_insert_default();
-        }
         self.durable = Some(Box::new(Durable {
             worker,
             running: None,
@@ -216,7 +211,7 @@ impl Replica {
             queries: queries.map(|(payload, _)| payload.clone()).collect(),
             flushes: durable.flush_goal.get() > durable.worker.status().flushed,
             freezes: std::mem::take(&mut durable.wants_view),
-            unix_ms: durable.worker.has_history().then(unix_ms),
+            unix_ms: self.machine.offers_feed().then(unix_ms),
         };
         let running = Running {
             has_entries: !job.runs.is_empty(),
@@ -326,6 +321,9 @@ impl Replica {
         // After an error, the visit halts the replica.
         let Outcome { runs, applied, replies, answers, frozen, .. } = done.result.ok()?;
         durable.backlog.remove_to(applied);
+        if durable.worker.hook_times() != HookTimes::NEVER {
+            self.hook.get_or_insert_default();
+        }
         let count = asked.min(answers.len());
         for ((_, answer), result) in durable.queries.drain(..count).zip(answers) {
             let _ = answer.send(result.map_err(|error| query_error(self.id, error)));
@@ -361,68 +359,5 @@ impl Replica {
     /// Stops counting the entries that a restored snapshot at `index` covers.
     pub(super) fn skip_backlog(&mut self, index: LogIndex) {
         self.durable.iter_mut().for_each(|durable| durable.backlog.remove_to(index));
-    }
-}
-
-/// Admitting readers and proposals to a shard that keeps a [history](crate::durable::history).
-impl Replica {
-    /// Returns the history for a read.
-    pub(crate) fn history(&self) -> Result<HistorySource, QueryError> {
-        let worker = self.durable.as_ref().map(|it| &it.worker).filter(|it| it.has_history());
-        let worker = worker.ok_or_else(|| QueryError::rejected(self.id, "it keeps no log"))?;
-        match self.machine.stopped() {
-            Some(reason) => Err(QueryError::Stopped { shard: self.id, reason: reason.to_owned() }),
-            None => Ok(HistorySource(worker.clone())),
-        }
-    }
-
-    /// Returns the error that sends a reader to another replica, if one would serve it better. A
-    /// replica without a leader serves what it has, but may never get more.
-    pub(crate) fn redirect_reader(&self, read: &Read) -> Option<QueryError> {
-        let is_misplaced = match self.raft.leader() {
-            Some(leader) => read.prefers_leader && leader != self.raft.config().id,
-            None => !self.durable.as_ref()?.worker.feed.has(read.from) && !read.wait.is_zero(),
-        };
-        let is_empty = self.raft.is_damaged() || self.raft.is_freed();
-        (is_misplaced || self.restoring || is_empty).then(|| self.redirect())
-    }
-
-    /// Makes the waiting readers ask again.
-    pub(crate) fn interrupt_readers(&self) {
-        self.durable.iter().for_each(|durable| durable.worker.feed.interrupt());
-    }
-
-    /// Returns true if `incoming` only changes the history, for example to trim it.
-    pub(super) fn changes_history(&self, incoming: &Incoming) -> bool {
-        matches!(incoming, Incoming::Proposal { payload, .. } if is_reserved(payload))
-            && self.durable.as_ref().is_some_and(|durable| durable.worker.has_history())
-    }
-
-    /// Returns true if the history may have no room for some of the next `bytes` bytes.
-    pub(super) fn history_may_refuse(&self, bytes: usize) -> bool {
-        let Some(durable) = &self.durable else { return false };
-        let coming = (durable.backlog_bytes() + self.incoming_bytes + bytes) as u64;
-        let room = durable.worker.status().history_room;
-        room.is_some_and(|room| coming >= room || self.has_uncounted_entries())
-    }
-
-    /// Returns the error for a proposal that the history has no room for. While that depends on
-    /// entries that are not applied yet, the proposer is asked to try again.
-    #[inline]
-    pub(super) fn history_refusal(&self, incoming: &Incoming) -> Option<ProposeError> {
-        let durable = self.durable.as_ref()?;
-        let room =
-            durable.worker.status().history_room.filter(|_| !self.changes_history(incoming))?;
-        if let Incoming::Proposal { payload, .. } = incoming
-            && self.machine.layers().first().is_some_and(|layer| layer.is_sessions())
-            && Cancellation::decode(payload).is_some()
-        {
-            return None;
-        }
-        let coming = (durable.backlog_bytes() + self.incoming_bytes) as u64;
-        if self.has_uncounted_entries() || (room > 0 && coming >= room) {
-            return Some(ProposeError::Overloaded("the log of this shard may be about to fill up"));
-        }
-        (room == 0).then_some(ProposeError::LOG_FULL)
     }
 }

@@ -24,8 +24,9 @@ use futures_channel::oneshot;
 use crate::client::command::Committed;
 use crate::limits::{HOOK_PROPOSALS_MAX, HOOK_RETRY_PAUSE};
 use crate::machine::hook::{HookCall, HookTimes};
+use crate::machine::versions::Marker;
 use crate::replica::Replica;
-use crate::{ProposeError, Term};
+use crate::{LogIndex, ProposeError, Term};
 
 /// The due times of a core's hooks, with their shard indices.
 #[derive(Debug, Default)]
@@ -94,6 +95,8 @@ pub(crate) struct HookState {
     paused: Option<Duration>,
     /// The last term in which a rejected proposal was logged.
     warned: Term,
+    /// The last entry that this replica has appended in `term` to fire a timer.
+    fired: LogIndex,
     under_way: Vec<oneshot::Receiver<Result<Committed, ProposeError>>>,
 }
 
@@ -102,7 +105,13 @@ impl HookState {
     fn lead(&mut self, term: Term) {
         if self.term != term {
             (self.term, self.called, self.paused) = (term, None, None);
+            self.fired = LogIndex(0);
         }
+    }
+
+    /// Returns true if all entries of the last call are applied or lost.
+    fn is_settled(&self, term: Term, applied: LogIndex) -> bool {
+        self.under_way.is_empty() && (self.term != term || self.fired <= applied)
     }
 
     /// Returns the due time, assuming that no proposal is pending.
@@ -161,7 +170,7 @@ impl Replica {
             return false;
         }
         let call = HookCall { shard: self.id, term, unix_ms, interval };
-        let payloads = match &self.durable {
+        let (payloads, timers) = match &self.durable {
             Some(durable) => durable.worker.call_hook(call),
             None => self.machine().call_hook(call),
         };
@@ -169,6 +178,9 @@ impl Replica {
             state.called = Some(now);
         }
         sometimes!(hook_retried, state.paused.take().is_some());
+        for _ in 0..timers {
+            state.fired = self.append_marker(Marker::Fire(unix_ms)).unwrap_or(state.fired);
+        }
         self.propose_for_hook(state, payloads);
         true
     }
@@ -185,7 +197,7 @@ impl Replica {
         let mut state = self.hook.take()?;
         state.settle(now);
         let due = match self.hook_term().filter(|_| self.out_of_service().is_none()) {
-            Some(term) if state.under_way.is_empty() => {
+            Some(term) if state.is_settled(term, self.applied) => {
                 state.lead(term);
                 state.due(self.hook_times(), now)
             }

@@ -6,7 +6,7 @@
 //!
 //! While the state is being restored from the leader's snapshot, nothing is applied or answered.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
 use std::rc::Rc;
@@ -20,9 +20,9 @@ use crate::call::answer;
 use crate::client::command::{Committed, Position};
 use crate::client::status::{CoreCounters, ShardStatus};
 use crate::collections::on_demand::OnDemand;
+use crate::host::Machine;
 use crate::limits::{COMMIT_HINT_BYTES, Limits, SHARING_LOOKBACK};
 use crate::log::LogSlots;
-use crate::machine::host::Machine;
 use crate::raft::{
     AppendOutcome, EntryRun, Envelope, Event, Message, Raft, Ready, Role, Runs, VotingStatus,
     cost_of,
@@ -57,6 +57,8 @@ pub(crate) struct Buffers {
     outputs: RefCell<Vec<visits::Outputs>>,
     /// Whether all nodes support [markers](crate::versions::Marker).
     pub(crate) allows_markers: Cell<bool>,
+    /// Reads the milliseconds since the Unix epoch.
+    pub(crate) wall_clock: OnceCell<Box<dyn Fn() -> u64>>,
     pub(crate) grace: RefCell<Grace>,
 }
 
@@ -93,7 +95,7 @@ pub(crate) struct Replica {
     pub(crate) sleepers: Sleepers,
     /// The index of the newest snapshot (0 without one), and when it was taken or first seen.
     pub(crate) snapshot_seen: Option<(LogIndex, Duration)>,
-    /// The hook's state, or `None` if the state machine has no hook.
+    /// The hook's state, or `None` if the state machine has no hook, timers or feed.
     pub(crate) hook: Option<Box<HookState>>,
     /// `None` while the replica takes requests.
     outage: Option<Box<halt::Outage>>,
@@ -475,6 +477,7 @@ mod lag;
 mod proposals;
 mod reads;
 pub(crate) mod round;
+mod services;
 #[cfg(test)]
 mod tests;
 mod versions;

@@ -12,11 +12,11 @@ use super::{AcceptedAnswer, ProposeAnswer, Replica};
 use crate::client::command::Position;
 use crate::client::status::CoreCounters;
 use crate::collections::payloads::{self, LENGTH_BYTES, Payloads};
+use crate::host::Machine;
 use crate::limits::{
     COLLECTED_BYTES_MAX, ENTRY_COST_BYTES, GATHER_BYTES_MIN, MERGE_BUFFER_BYTES,
     PIGGYBACKED_READ_BYTES_MAX,
 };
-use crate::machine::host::Machine;
 use crate::memory::{Budget, Verdict};
 use crate::raft::{Refusal, Role};
 use crate::{BatchError, LogIndex, ProposeError, SealedBatch};
@@ -235,7 +235,7 @@ impl Replica {
 
     /// Appends the proposals of this turn to the log, and refuses those that do not fit.
     pub(super) fn submit_proposals(&mut self, counters: &mut CoreCounters) {
-        let admitted = self.raft.admit(self.incoming.iter().map(Incoming::cost));
+        let mut admitted = self.raft.admit(self.incoming.iter().map(Incoming::cost));
         if let Some(refusal) = admitted.refusal {
             let error = match refusal {
                 Refusal::UncommittedLimit => {
@@ -257,6 +257,11 @@ impl Replica {
         if admitted.accepted == 0 {
             return;
         }
+        if !self.prepare_services() {
+            let what = "the time and the events of a shard need Coracle 0.3 on all nodes";
+            return self.refuse_incoming(&ProposeError::Overloaded(what), false, counters);
+        }
+        admitted.first = self.raft.last_index().next();
         self.drop_replaced(admitted.first);
         let mut buffer = self.scratch.proposals.borrow_mut();
         let mut merger = Merger { buffer: &mut buffer, count: 0, runs: SmallVec::new() };

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use super::bounded_reads::BoundedReads;
 use super::{QueryAnswer, Replica, StatusAnswer};
 use crate::client::status::CoreCounters;
+use crate::host::{Unanswered, take_reply};
 use crate::limits::{BOUNDED_READ_TIMEOUTS, PREFETCHED, QUESTIONS_PER_TIMEOUT};
-use crate::machine::host::{Unanswered, take_reply};
 use crate::raft::{Event, Role};
 use crate::{LogIndex, NodeId, QueryError, ShardId};
 

@@ -25,6 +25,8 @@ struct Led {
     surveyed_term: Term,
     /// The switch that followed that survey, or 0.
     switch: LogIndex,
+    /// The term and the value of its last [`Marker::Time`].
+    time: (Term, u64),
 }
 
 impl Markers {
@@ -34,6 +36,15 @@ impl Markers {
 
     fn led(&self) -> Led {
         self.led.as_deref().copied().unwrap_or_default()
+    }
+
+    /// Returns true if the replica had entries when it started.
+    pub(super) fn has_earlier_entries(&self) -> bool {
+        self.replayed > LogIndex(0)
+    }
+
+    pub(super) fn last_time(&mut self) -> &mut (Term, u64) {
+        &mut self.led.get_or_insert_default().time
     }
 
     /// Returns true if `run` asks for a digest of the state.
@@ -87,7 +98,7 @@ impl Replica {
         if self.has_surveyed() && self.markers.led().switch > self.applied {
             return;
         }
-        let is_due = version > self.machine.version_in_effect();
+        let is_due = version > self.machine.version_in_effect() && self.append_time();
         let index = is_due.then(|| self.append_marker(Marker::Switch(version)).ok()).flatten();
         let led = self.markers.led.get_or_insert_default();
         (led.surveyed_term, led.switch) = (self.raft.term(), index.unwrap_or_default());

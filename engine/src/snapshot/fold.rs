@@ -14,8 +14,8 @@ use futures_util::StreamExt;
 use futures_util::future::{Either, select};
 
 use crate::env::Env;
+use crate::host::{Machine, MachineStream};
 use crate::limits::{FOLD_READ_TIMEOUT, FOLD_READ_TRIES, LOG_READ_RETRY_PAUSE};
-use crate::machine::host::{Machine, MachineStream};
 use crate::machine::panics::contain_panic;
 use crate::raft::membership::Configuration;
 use crate::raft::{EntryKind, EntryRun, Runs};

@@ -27,8 +27,8 @@ use std::time::Duration;
 use thiserror::Error;
 
 use crate::env::Env;
+use crate::host::{Machine, Stopped};
 use crate::limits::{PULL_RETRY_PAUSE, PULLS_MAX, REFUSED_RETRY_PAUSE};
-use crate::machine::host::{Machine, Stopped};
 use crate::snapshot::transfer::pull::{PullError, PullProgress};
 use crate::snapshot::{Manifest, ReadError, SnapshotId, SnapshotStore};
 use crate::{NodeId, Restore, ShardId, SnapshotError};

@@ -23,11 +23,11 @@ use futures_channel::oneshot;
 use thiserror::Error;
 
 use crate::env::Env;
+use crate::host::{MachineStream, Stopped};
 use crate::limits::{
     SMALL_SNAPSHOT_BYTES_MAX, SNAPSHOT_ANSWERS_MAX, SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_GROUP_MAX,
     SNAPSHOT_RETRY_PAUSE,
 };
-use crate::machine::host::{MachineStream, Stopped};
 use crate::raft::membership::Configuration;
 use crate::snapshot::manifest::padded;
 use crate::snapshot::transfer::budget::TransferBudget;

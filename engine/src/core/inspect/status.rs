@@ -1,10 +1,12 @@
 //! Status, metrics and runtime settings of a core.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::ShardId;
 use crate::client::command_queue::CommandQueue;
 use crate::client::mailbox::Mailbox;
-use crate::client::metrics::{CoreMetrics, MachineIssue, ShardMetrics};
+use crate::client::metrics::{CoreMetrics, KindMetrics, MachineIssue, ShardMetrics};
 use crate::client::settings::{Setting, SettingError, Settings};
 use crate::client::status::{CoreCounters, CoreStatus};
 use crate::core::cluster::peers::Peers;
@@ -150,7 +152,12 @@ impl<'a, E: Env> Inspector<'a, E> {
                 version_in_effect: replica.machine().version_in_effect(),
             }
         };
+        let mut kinds = BTreeMap::<&str, KindMetrics>::new();
+        for replica in replicas.iter().filter(runs_here).filter(|it| it.id != ShardId::CATALOG) {
+            replica.add_metrics(kinds.entry(lifecycle.shards.kind_of(replica.id)).or_default());
+        }
         CoreMetrics {
+            kinds: kinds.into_iter().map(|(kind, sum)| (kind.to_owned(), sum)).collect(),
             core: config.core,
             cluster_uuid: self.commands.cluster.identity.get().map(|identity| identity.uuid),
             counters: *self.counters,

@@ -1,10 +1,12 @@
 //! Makes the state machine of a replica, in memory or on disk, from the result of a factory.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use crate::core::config::CoreConfig;
-use crate::durable::{DurableShards, Worker};
-use crate::machine::host::Machine;
+use crate::durable::{DurableShards, ReadQueue, Worker};
+use crate::feed::Retention;
+use crate::host::Machine;
 use crate::machine::layers::stack;
 use crate::machine::panics::contain_panic;
 use crate::{ShardId, StateMachine};
@@ -14,8 +16,21 @@ use crate::{ShardId, StateMachine};
 pub enum Blueprint {
     /// An empty state machine in memory.
     InMemory(Box<dyn StateMachine>),
-    /// The description of a state machine on disk, whose files no other shard shares.
+    /// The description of a state machine on disk.
     Durable(DurableShards),
+    /// Like `InMemory`, and clients can follow its events, which have this retention.
+    #[doc(hidden)]
+    WithFeed(Box<dyn StateMachine>, Retention),
+}
+
+impl Blueprint {
+    /// Makes a durable machine count its reads together with those of the core's other shards.
+    pub(super) fn sharing(mut self, reads: &Arc<ReadQueue>) -> Self {
+        if let Self::Durable(host) = &mut self {
+            host.reads = reads.clone();
+        }
+        self
+    }
 }
 
 impl std::fmt::Debug for Blueprint {
@@ -42,6 +57,11 @@ impl Made {
         Ok(match made.unwrap_or_else(|text| Err(format!("the factory panicked: {text}")))? {
             Blueprint::InMemory(machine) => {
                 Self { machine: Machine::with_layers(machine, layers), worker: None }
+            }
+            Blueprint::WithFeed(machine, retention) => {
+                let machine = Machine::with_layers(machine, layers);
+                machine.offer_feed(retention);
+                Self { machine, worker: None }
             }
             Blueprint::Durable(host) => {
                 let worker = Worker::new(&Rc::new(host), shard, config.wal.log_id);

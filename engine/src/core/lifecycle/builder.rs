@@ -111,6 +111,10 @@ impl<E: Env> ReplicaBuilder<'_, E> {
             Some(Start::Join) => raft.finish_freeing(),
             None => {}
         }
+        self.scratch.wall_clock.get_or_init(|| {
+            let env = self.env.clone();
+            Box::new(move || env.unix_ms())
+        });
         let mut replica = Replica::new(shard, raft, machine, applied, self.scratch, self.limits);
         // A new replica has no output yet, and borrows its buffers when it needs them.
         if start.is_none() {

@@ -1,6 +1,7 @@
 //! How a core gets the state machines of the shards that are created at run time.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -43,6 +44,7 @@ pub struct CreatedShards {
     /// The shards that have no replica here, but may have files.
     pub(crate) leftovers: BTreeSet<ShardId>,
     pub(crate) layers: LayerCheck,
+    fixed_kinds: Vec<(Range<u32>, String)>,
     catalog: Arc<Definition>,
     /// Limits the reads of all durable state machines together.
     reads: Arc<ReadQueue>,
@@ -71,6 +73,13 @@ impl CreatedShards {
         self
     }
 
+    /// Names the kinds of the fixed shards, for metrics.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_fixed_kinds(self, fixed_kinds: Vec<(Range<u32>, String)>) -> Self {
+        Self { fixed_kinds, ..self }
+    }
+
     /// Applies the part of `update` that concerns this core, and returns its new shards.
     pub(crate) fn apply(&mut self, config: &CoreConfig, update: &Update) -> Vec<ShardId> {
         self.directory.apply_to(update, |shard| config.hosts(shard))
@@ -79,6 +88,14 @@ impl CreatedShards {
     /// Returns the definition of one of this core's shards, if it is known to exist.
     pub(crate) fn definition(&self, shard: ShardId) -> Option<&Arc<Definition>> {
         if shard == ShardId::CATALOG { Some(&self.catalog) } else { self.directory.get(shard) }
+    }
+
+    /// Returns the name of a shard's kind, which is empty if it has none.
+    pub(crate) fn kind_of(&self, shard: ShardId) -> &str {
+        match self.fixed_kinds.iter().find(|(shards, _)| shards.contains(&shard.0)) {
+            Some((_, kind)) => kind,
+            None => self.definition(shard).map_or("", |definition| &definition.kind),
+        }
     }
 
     /// Returns the number of this core's shards, with or without a replica on this node.
@@ -100,13 +117,7 @@ impl CreatedShards {
             "this node's copy of the catalog does not have its shard, so that copy was damaged or \
              lost; restart the node after it has reached the catalog",
         )?;
-        let factory = || {
-            let mut blueprint = kinds.make(shard, definition)?;
-            if let Blueprint::Durable(host) = &mut blueprint {
-                host.reads = self.reads.clone();
-            }
-            Ok(blueprint)
-        };
+        let factory = || Ok(kinds.make(shard, definition)?.sharing(&self.reads));
         Made::new(config, shard, factory).map_err(|cause| not_made(&cause))
     }
 }

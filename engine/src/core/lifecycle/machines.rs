@@ -6,6 +6,7 @@
 //! | has none (new, or from an earlier version) | its snapshot or first entries, then the members that respond |
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use coracle_wal::Disk;
 use coracle_wal::limits::READS_IN_FLIGHT_MAX;
@@ -15,12 +16,12 @@ use thiserror::Error;
 use crate::client::remote::ask_for_layers;
 use crate::core::config::{CoreConfig, OpenError};
 use crate::core::lifecycle::blueprint::{Blueprint, Made};
-use crate::durable::DurableShards;
+use crate::durable::{DurableShards, ReadQueue};
 use crate::env::Env;
 use crate::feed::is_reserved;
+use crate::host::Machine;
 use crate::limits::{LAYER_SAMPLE_BYTES, LAYER_SAMPLE_CHUNKS, LAYER_SAMPLE_ENTRIES};
 use crate::log::{Storage, run_of};
-use crate::machine::host::Machine;
 use crate::machine::layers::detect::{self, Mismatch, Sample};
 use crate::machine::layers::{Layer, LayerMap, stack};
 use crate::machine::versions::InEffect;
@@ -44,10 +45,18 @@ pub enum FixedMachines<'a> {
     /// the log is opened, and its panics are not caught.
     #[doc(hidden)]
     Opaque(&'a dyn Fn(ShardId) -> Box<dyn StateMachine>),
+    /// Each is in memory or on disk, as this factory decides.
+    #[doc(hidden)]
+    Mixed(&'a dyn Fn(ShardId) -> Result<Blueprint, String>),
 }
 
 impl FixedMachines<'_> {
-    fn make(self, config: &CoreConfig, shard: ShardId) -> Result<Made, CheckedOpenError> {
+    fn make(
+        self,
+        config: &CoreConfig,
+        shard: ShardId,
+        reads: &Arc<ReadQueue>,
+    ) -> Result<Made, CheckedOpenError> {
         let made = match self {
             Self::InMemory(factory) => {
                 Made::new(config, shard, || factory(shard).map(Blueprint::InMemory))
@@ -55,6 +64,7 @@ impl FixedMachines<'_> {
             Self::Durable(host) => {
                 Made::new(config, shard, || Ok(Blueprint::Durable(host.clone())))
             }
+            Self::Mixed(factory) => Made::new(config, shard, || Ok(factory(shard)?.sharing(reads))),
             Self::Opaque(factory) => {
                 Ok(Made { machine: Machine::new(factory(shard)), worker: None })
             }
@@ -98,7 +108,7 @@ pub enum CheckedOpenError {
     #[error(
         "the state machine of shard {shard} has {}, but {evidence}: use the same layers, in the \
          same order. To add sessions or timers to a shard that has data, use \
-         `Sessions::over_old_log` or `Timers::over_old_log` (in Python, \
+         `Kind::sessions_since`, `Sessions::over_old_log` or `Timers::over_old_log` (in Python, \
          `sessions=\"over_old_log\"`). Layers cannot be removed, and a shard cannot \
          change between memory and disk or gain a log for readers: copy the data to a new \
          cluster instead",
@@ -138,6 +148,7 @@ pub(crate) struct Machines<'a> {
     current: LayerMap,
     /// The layers of the shards that have no record to compare them with.
     unrecorded: BTreeMap<ShardId, Vec<Layer>>,
+    reads: Arc<ReadQueue>,
 }
 
 impl<'a> Machines<'a> {
@@ -148,13 +159,13 @@ impl<'a> Machines<'a> {
         fixed: FixedMachines<'a>,
         recorded: &LayerMap,
     ) -> Result<Self, CheckedOpenError> {
-        let (made, current, unrecorded) = Default::default();
-        let mut all = Self { fixed, made, current, unrecorded };
+        let (made, current, unrecorded, reads) = Default::default();
+        let mut all = Self { fixed, made, current, unrecorded, reads };
         if let FixedMachines::Opaque(_) = fixed {
             return Ok(all);
         }
         for shard in config.hosted_shards() {
-            let made = fixed.make(config, shard)?;
+            let made = fixed.make(config, shard, &all.reads)?;
             let layers = made.machine.layers();
             match recorded.get(shard) {
                 Some(old) if !stack::can_replace(old, layers) => {
@@ -182,7 +193,7 @@ impl<'a> Machines<'a> {
         config: &CoreConfig,
         shard: ShardId,
     ) -> Result<Made, CheckedOpenError> {
-        self.made.remove(&shard).map_or_else(|| self.fixed.make(config, shard), Ok)
+        self.made.remove(&shard).map_or_else(|| self.fixed.make(config, shard, &self.reads), Ok)
     }
 
     /// Returns the layers to report to clients, if they are known.
@@ -307,8 +318,8 @@ fn judge_snapshot(layers: &[Layer], found: &[Layer], is_refused: bool) -> Verdic
 }
 
 fn judge_log(layers: &[Layer], mut sample: Sample) -> Option<Verdict> {
-    // The entries that maintain a log for readers bypass the layers.
-    sample.retain(|(_, payload)| !(layers.contains(&Layer::Log) && is_reserved(payload)));
+    // The entries that maintain a feed bypass the layers.
+    sample.retain(|(_, payload)| !is_reserved(payload));
     match detect::in_log(layers, sample.clone()) {
         Some(Mismatch::Uses(layer)) => Some(Verdict::Differs(uses("log", layer))),
         Some(Mismatch::Lacks(layer, index)) => Some(Verdict::Doubtful(format!(

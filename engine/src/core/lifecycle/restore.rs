@@ -12,8 +12,8 @@ use crate::core::lifecycle::blueprint::Made;
 use crate::core::storage::snapshots::refused;
 use crate::durable::{Progress, Worker};
 use crate::env::Env;
+use crate::host::Machine;
 use crate::log::Recovered;
-use crate::machine::host::Machine;
 use crate::snapshot::installer::{self, RestoreError};
 use crate::snapshot::{self, Manifest, ReadError, SnapshotId, SnapshotStore, scheduler};
 

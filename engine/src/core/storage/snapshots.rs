@@ -18,6 +18,7 @@ use crate::core::replicas::{Halt, ReplicaSet};
 use crate::core::storage::catch_up::CatchUps;
 use crate::core::storage::exports::Exports;
 use crate::env::Env;
+use crate::host::Stopped;
 use crate::limits::{
     DISK_FULL_SNAPSHOT_PAUSE, SNAPSHOT_BURST_BYTES, SNAPSHOT_HURRY_BYTES_PER_S,
     SNAPSHOT_WRITE_BYTES_PER_S,
@@ -26,7 +27,6 @@ use crate::log::config::TierConfig;
 use crate::log::fetcher::LogFetcher;
 use crate::log::maintenance::LogMaintenance;
 use crate::log::{self, Index, ShardState};
-use crate::machine::host::Stopped;
 use crate::raft::membership::Configuration;
 use crate::raft::{self, Role};
 use crate::replica::Replica;
@@ -280,7 +280,9 @@ impl<E: Env> Snapshots<E> {
         configuration: &Configuration,
     ) -> bool {
         // The host knows only the factory of the fixed shards.
-        let Some(host) = self.folds.host.as_ref().filter(|_| id.shard.is_fixed()) else {
+        let Some(host) =
+            self.folds.host.as_ref().filter(|_| id.shard.is_fixed() && replica.durable.is_none())
+        else {
             return false;
         };
         let previous = self.store.newest(id.shard).map(|newest| newest.id);

@@ -16,6 +16,12 @@ pub enum Marker {
     Switch(u32),
     /// Each replica reports a digest of its state.
     Verify,
+    /// The leader's wall clock, in milliseconds since the Unix epoch.
+    Time(u64),
+    /// Like `Time`, and the earliest timer fires if it is due.
+    Fire(u64),
+    /// The shard has a feed from here on.
+    Feed,
 }
 
 impl Marker {
@@ -27,6 +33,9 @@ impl Marker {
             Self::Checked => Bytes::from_static(&[1]),
             Self::Switch(version) => [&[2], &version.to_le_bytes()[..]].concat().into(),
             Self::Verify => Bytes::from_static(&[3]),
+            Self::Time(now_ms) => [&[4], &now_ms.to_le_bytes()[..]].concat().into(),
+            Self::Fire(now_ms) => [&[5], &now_ms.to_le_bytes()[..]].concat().into(),
+            Self::Feed => Bytes::from_static(&[6]),
         }
     }
 
@@ -37,6 +46,9 @@ impl Marker {
             [1] => Some(Self::Checked),
             [2, a, b, c, d] => Some(Self::Switch(u32::from_le_bytes([a, b, c, d]))),
             [3] => Some(Self::Verify),
+            [4, ref time @ ..] => Some(Self::Time(u64::from_le_bytes(time.try_into().ok()?))),
+            [5, ref time @ ..] => Some(Self::Fire(u64::from_le_bytes(time.try_into().ok()?))),
+            [6] => Some(Self::Feed),
             _ => None,
         }
     }

@@ -29,6 +29,7 @@ pub struct Schema {
     version: u32,
     check: Option<Arc<Check>>,
     recheck: Recheck,
+    uses_time: bool,
 }
 
 /// How a replica finds a committed command that its program cannot read.
@@ -42,7 +43,7 @@ enum Recheck {
 impl Schema {
     /// Describes a machine that supports the versions from 1 up to `version`. 0 counts as 1.
     pub fn new(version: u32) -> Self {
-        Self { version: version.max(1), check: None, recheck: Recheck::Never }
+        Self { version: version.max(1), check: None, recheck: Recheck::Never, uses_time: false }
     }
 
     /// Sets the function that returns the version that a command needs, or the reason why this
@@ -58,6 +59,28 @@ impl Schema {
     ) -> Self {
         let check = Arc::new(move |_: &Bytes, command: &[u8]| check(command));
         Self { check: Some(check), recheck: Recheck::BeforeApply, ..self }
+    }
+
+    /// Gives the machine a replicated [time](crate::effects::now) and
+    /// [timers](crate::effects::after). While the shard gets commands, its leader then appends its
+    /// clock to the log, at most once per millisecond.
+    pub fn with_time(self) -> Self {
+        Self { uses_time: true, ..self }
+    }
+
+    pub(crate) fn uses_time(&self) -> bool {
+        self.uses_time
+    }
+
+    /// Until `version` is in effect, makes the entries that `is_new` accepts need that version.
+    pub(crate) fn new_in(self, version: u32, is_new: fn(&[u8]) -> bool) -> Self {
+        let inner = self.check;
+        let check = move |buffer: &Bytes, entry: &[u8]| match &inner {
+            _ if super::in_effect() < version && is_new(entry) => Ok(version),
+            Some(inner) => inner(buffer, entry),
+            None => Ok(1),
+        };
+        Self { check: Some(Arc::new(check)), ..self }
     }
 
     /// Returns the newest version that the machine supports.

@@ -15,6 +15,8 @@ thread_local! {
     static FINDINGS: RefCell<Vec<Finding>> = const { RefCell::new(Vec::new()) };
     /// Whether `FINDINGS` has any. This is cheaper to read, because it has no destructor.
     static HAS_FINDINGS: Cell<bool> = const { Cell::new(false) };
+    pub(super) static SWITCHED_AT: Cell<LogIndex> = const { Cell::new(LogIndex(0)) };
+    static IS_TIMER: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The values that a state machine can ask for.
@@ -98,6 +100,33 @@ pub fn has_unreadable() -> bool {
 #[must_use]
 pub fn is_checked(term: Term) -> bool {
     Scope::current().in_effect.checked_term == term
+}
+
+/// Returns the index of the entry for which `migrate` is being called.
+#[must_use]
+pub fn switched_at() -> LogIndex {
+    SWITCHED_AT.get()
+}
+
+/// Runs `apply`, which applies the command of a [timer](crate::effects::after).
+pub(crate) fn as_timer<T>(apply: impl FnOnce() -> T) -> T {
+    struct Reset;
+    impl Drop for Reset {
+        fn drop(&mut self) {
+            IS_TIMER.set(false);
+        }
+    }
+    IS_TIMER.set(true);
+    let _reset = Reset;
+    apply()
+}
+
+/// Returns true if the command that is being applied comes from the machine itself, through a timer.
+/// It has no header of any layer.
+#[inline]
+#[must_use]
+pub fn is_timer() -> bool {
+    IS_TIMER.get()
 }
 
 /// Returns true if all nodes can read the formats of this release.

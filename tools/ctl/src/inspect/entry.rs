@@ -41,6 +41,11 @@ pub fn text(shard: ShardId, entry: &StoredEntry<'_>) -> String {
             Some(Marker::Checked) => "the leader checks the commands that follow".to_owned(),
             Some(Marker::Switch(version)) => format!("machine version {version} takes effect"),
             Some(Marker::Verify) => "the replicas compare their states".to_owned(),
+            Some(Marker::Time(now_ms)) => format!("the time is {now_ms} ms since 1970"),
+            Some(Marker::Fire(now_ms)) => {
+                format!("a timer that is due at {now_ms} ms since 1970 fires")
+            }
+            Some(Marker::Feed) => "the shard has a feed".to_owned(),
             _ => "a leader began its term".to_owned(),
         },
         EntryKind::Readmission => match Readmission::decode(entry.payload) {

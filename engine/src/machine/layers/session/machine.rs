@@ -6,6 +6,7 @@ use bytes::{Bytes, BytesMut};
 
 use crate::limits::SESSION_RUN_ENTRIES_MAX;
 use crate::machine::digests::Digest;
+use crate::machine::gauges::Gauges;
 use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
 use crate::machine::layers::Layer;
 use crate::machine::layers::forward::{Framing, apply_inner, prepend};
@@ -20,7 +21,7 @@ use crate::machine::layers::session::{
 use crate::machine::layers::snapshots::Snapshots;
 use crate::machine::layers::stack::why_dropped;
 use crate::machine::replies::RunReplies;
-use crate::machine::versions::Schema;
+use crate::machine::versions::{self, Schema, scope};
 use crate::{
     Apply, ApplyRun, LogIndex, Restore, SnapshotError, SnapshotStream, StateMachine, Term,
 };
@@ -36,6 +37,8 @@ pub struct Sessions<M> {
     framing: Framing<VERSION>,
     snapshots: Snapshots<Table>,
     lag: ClockLag,
+    /// The machine version that starts the sessions.
+    since: u32,
 }
 
 /// Local state of a leader whose wall clock lags behind the latest tick. It is not replicated.
@@ -92,9 +95,28 @@ impl<M: StateMachine> Sessions<M> {
         Self::wrap(machine, true)
     }
 
+    /// Like [`Sessions::over_old_log`], but all payloads pass until `version` is in effect.
+    #[doc(hidden)]
+    pub fn since(version: u32, machine: M) -> Self {
+        Self { since: version, ..Self::over_old_log(machine) }
+    }
+
     fn wrap(machine: M, passes_through: bool) -> Self {
         let (framing, snapshots) = (Framing { passes_through }, Snapshots::new(passes_through));
-        Self { machine, table: Table::default(), framing, snapshots, lag: ClockLag::default() }
+        Self {
+            machine,
+            table: Table::default(),
+            framing,
+            snapshots,
+            lag: ClockLag::default(),
+            since: 1,
+        }
+    }
+
+    /// Returns true if all entries still go to the machine unchanged.
+    #[inline]
+    fn is_off(&self) -> bool {
+        self.since > 1 && versions::in_effect() < self.since
     }
 
     /// Returns the inner state machine.
@@ -345,7 +367,7 @@ fn refusal(admission: Admission) -> SessionReply {
 
 impl<M: StateMachine> StateMachine for Sessions<M> {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
-        if self.framing.bypasses(entry.payload) {
+        if self.framing.bypasses(entry.payload) || self.is_off() || scope::is_timer() {
             self.machine.apply(entry, reply);
         } else if let Some(header) = self
             .table
@@ -374,6 +396,9 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
     /// Passes consecutive commands of one session to the inner machine as one run, with a single
     /// lookup. Consecutive plain entries also form a run.
     fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
+        if self.is_off() {
+            return self.machine.apply_run(run, scratch);
+        }
         while let Some(head) = run.peek().next()
             && self.apply_group(head, run, scratch)
         {}
@@ -385,7 +410,12 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         replies: &mut RunReplies,
         scratch: &mut BytesMut,
     ) {
-        if self.apply_requests(run, scratch, |status, it| replies.offer(status, it)).is_none() {
+        if self.is_off() {
+            self.machine.apply_answered(run, replies, scratch);
+        } else if self
+            .apply_requests(run, scratch, |status, it| replies.offer(status, it))
+            .is_none()
+        {
             // The members after a round's first entry can take the faster path.
             let starts_round =
                 matches!(run.peek().next().and_then(RoundHeader::split), Some((Some(_), _)));
@@ -399,7 +429,9 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
     }
 
     fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
-        if !self.framing.read(&self.machine, payload, reply) {
+        if self.is_off() {
+            self.machine.read(payload, reply);
+        } else if !self.framing.read(&self.machine, payload, reply) {
             SessionReply::Malformed.encode(reply);
         }
     }
@@ -469,19 +501,22 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
                 .header_bytes(entry)
                 .or_else(|| Some(entry.len() - OrderedEntry::payload_of(entry)?.len()))
         };
-        self.machine.schema().after_header(header_bytes, move |entry| {
-            match Entry::decode_owned(entry).map(|(entry, _)| entry) {
-                Ok(
-                    Entry::Plain(payload)
-                    | Entry::Request { payload, .. }
-                    | Entry::RequestInTurn { payload, .. },
-                ) => Ok(Some(payload)),
-                Ok(_) => Ok(None),
-                Err(_) if Cancellation::decode(entry).is_some() => Ok(None),
-                Err(_) if framing.passes_through => Err(why_dropped(Layer::SessionsOverOldLog)),
-                Err(_) => Err(why_dropped(Layer::Sessions)),
-            }
-        })
+        let schema =
+            self.machine.schema().after_header(
+                header_bytes,
+                move |entry| match Entry::decode_owned(entry).map(|(entry, _)| entry) {
+                    Ok(
+                        Entry::Plain(payload)
+                        | Entry::Request { payload, .. }
+                        | Entry::RequestInTurn { payload, .. },
+                    ) => Ok(Some(payload)),
+                    Ok(_) => Ok(None),
+                    Err(_) if Cancellation::decode(entry).is_some() => Ok(None),
+                    Err(_) if framing.passes_through => Err(why_dropped(Layer::SessionsOverOldLog)),
+                    Err(_) => Err(why_dropped(Layer::Sessions)),
+                },
+            );
+        if self.since > 1 { schema.new_in(self.since, Entry::has_prefix) } else { schema }
     }
 
     fn migrate(&mut self, version: u32) {
@@ -490,6 +525,10 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
 
     fn digest(&self) -> Option<Digest> {
         self.machine.digest()
+    }
+
+    fn gauges(&self, gauges: &mut Gauges) {
+        self.machine.gauges(gauges);
     }
 
     fn is_self_contained(&self) -> bool {

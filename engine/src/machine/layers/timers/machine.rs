@@ -4,8 +4,8 @@ use bytes::{Bytes, BytesMut};
 
 use crate::limits::TIMERS_FIRED_PER_CALL;
 use crate::machine::digests::Digest;
+use crate::machine::gauges::Gauges;
 use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
-use crate::machine::host::recheck;
 use crate::machine::layers::Layer;
 use crate::machine::layers::forward::{Framing, apply_inner, forward_run};
 use crate::machine::layers::snapshots::Snapshots;
@@ -13,7 +13,7 @@ use crate::machine::layers::stack::why_dropped;
 use crate::machine::layers::timers::codec::{APPLIED_BYTE, Entry, FIRED_BYTE, TimerReply, VERSION};
 use crate::machine::layers::timers::table::{Refused, Table, Unfired};
 use crate::machine::layers::timers::{TimerId, TimerLimits};
-use crate::machine::versions::{Schema, scope};
+use crate::machine::versions::{Schema, recheck, scope};
 use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
 
 /// Adds timers to a state machine. See the [module](super) documentation.
@@ -122,7 +122,7 @@ impl<M: StateMachine> Timers<M> {
 
 impl<M: StateMachine> StateMachine for Timers<M> {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
-        if self.framing.bypasses(entry.payload) {
+        if self.framing.bypasses(entry.payload) || scope::is_timer() {
             return self.machine.apply(entry, reply);
         }
         match Entry::decode(entry.payload) {
@@ -206,6 +206,10 @@ impl<M: StateMachine> StateMachine for Timers<M> {
 
     fn digest(&self) -> Option<Digest> {
         self.machine.digest()
+    }
+
+    fn gauges(&self, gauges: &mut Gauges) {
+        self.machine.gauges(gauges);
     }
 
     fn is_self_contained(&self) -> bool {

@@ -126,8 +126,9 @@ pub use bounds::TimerLimits;
 pub(crate) use codec::MALFORMED_BYTE;
 pub use codec::{Entry, Malformed, TimerReply};
 pub use machine::Timers;
+pub(crate) use table::{Table, Timer};
 
-/// Identifies a timer within a shard. It is the index of the entry that set the timer.
+/// Identifies a timer within a shard. A shard never uses an id twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TimerId(pub u64);
 

@@ -127,7 +127,11 @@ impl Table {
         self.by_time.iter().take_while(move |(at_ms, _)| *at_ms <= now_ms).map(|(_, id)| *id)
     }
 
-    fn remove(&mut self, id: TimerId) -> Option<Timer> {
+    pub(crate) fn get(&self, id: TimerId) -> Option<&Timer> {
+        self.timers.get(&id)
+    }
+
+    pub(crate) fn remove(&mut self, id: TimerId) -> Option<Timer> {
         let timer = self.timers.remove(&id)?;
         self.by_time.remove(&(timer.at_ms, id));
         self.bytes -= timer.cost();

@@ -11,6 +11,9 @@
 //! A machine that meets data that it cannot read is *suspended*. It is then treated like a stopped
 //! one, except that a restore may replace its state, and that its replica keeps running.
 
+mod findings;
+mod services;
+
 use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -18,16 +21,22 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use thiserror::Error;
 
+use self::findings::{Digests, Findings, Skips};
+use self::services::{Chunks, InMemory};
+use crate::feed::{Retention, is_reserved};
 use crate::limits::{REPLY_SCRATCH_BYTES, SESSION_RUN_ENTRIES_MAX};
 use crate::machine::digests::Digest;
-use crate::machine::findings::{Digests, Findings, Skips};
+use crate::machine::gauges::Gauges;
 use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
 use crate::machine::layer::Layer;
 use crate::machine::panics::{contain_panic, contain_request};
 use crate::machine::replies::RunReplies;
 use crate::machine::sink::ChunkSink;
 use crate::machine::versions::scope::{self, Finding, Scope};
-use crate::machine::versions::{self, InEffect, Marker, Refusal, Schema};
+use crate::machine::versions::{
+    InEffect, Marker, Refusal, Schema, apply_marker, recheck, version_of,
+};
+use crate::services::Services;
 use crate::{
     Apply, ApplyRun, LogIndex, Payloads, Restore, SnapshotError, SnapshotStream, StateMachine, Term,
 };
@@ -63,10 +72,15 @@ struct Inner {
     layers: Box<[Layer]>,
     schema: RefCell<Schema>,
     in_effect: Cell<InEffect>,
-    /// Whether the next chunk to restore is the first one.
+    /// Whether the next chunk to restore is the first one, not counting that of the version.
     is_first_chunk: Cell<bool>,
     suspended: RefCell<Option<Stopped>>,
     findings: RefCell<Option<Box<Findings>>>,
+    services: OnceCell<Box<InMemory>>,
+    /// The configured retention, if the shard offers a feed.
+    retention: Cell<Option<Retention>>,
+    /// False if the machine has reported no gauges for its current state.
+    may_have_gauges: Cell<bool>,
 }
 
 impl Machine {
@@ -86,6 +100,9 @@ impl Machine {
             is_first_chunk: Cell::default(),
             suspended: RefCell::default(),
             findings: RefCell::default(),
+            services: OnceCell::new(),
+            retention: Cell::default(),
+            may_have_gauges: Cell::new(true),
         }));
         let schema =
             machine.call(|| "described its schema".to_owned(), || machine.0.code.borrow().schema());
@@ -146,8 +163,11 @@ impl Machine {
 
     pub(crate) fn apply(&self, entry: Apply<'_>, reply: &mut BytesMut) -> Result<(), Stopped> {
         let doing = || format!("applied entry {} of term {}", entry.index, entry.term);
+        if let Some(changed) = self.change_feed(entry.payload, reply) {
+            return changed;
+        }
         self.recheck(entry.term, || [(entry.index, entry.payload.clone())])?;
-        self.call(doing, || self.0.code.borrow_mut().apply(entry, reply))
+        self.with_effects(|| self.call(doing, || self.0.code.borrow_mut().apply(entry, reply)))
     }
 
     pub(crate) fn apply_unanswered(
@@ -156,8 +176,12 @@ impl Machine {
         scratch: &mut BytesMut,
     ) -> Result<(), Stopped> {
         let doing = || format!("applied entry {} of term {}", entry.index, entry.term);
+        if let Some(changed) = self.change_feed(entry.payload, scratch) {
+            return changed;
+        }
         self.recheck(entry.term, || [(entry.index, entry.payload.clone())])?;
-        self.call(doing, || self.0.code.borrow_mut().apply_unanswered(entry, scratch))
+        let apply = || self.0.code.borrow_mut().apply_unanswered(entry, scratch);
+        self.with_effects(|| self.call(doing, apply))
     }
 
     /// Offers the machine the next `count` entries of `run`.
@@ -195,15 +219,25 @@ impl Machine {
     ) -> Result<(), Stopped> {
         self.check_running()?;
         let (first, mut count) = (run.next_index(), usize::try_from(count).unwrap_or(usize::MAX));
+        if self.has_feed() {
+            // A change to the feed is applied alone.
+            let next = run.peek().take(count.min(SESSION_RUN_ENTRIES_MAX));
+            count = next.take_while(|entry| !is_reserved(entry)).count();
+            if count == 0 {
+                return Ok(());
+            }
+        }
         self.recheck(run.term(), || {
             count = count.min(SESSION_RUN_ENTRIES_MAX);
             (first.0..).map(LogIndex).zip(run.peek().take(count).map(|it| run.share(it)))
         })?;
         let apply = |run: &mut ApplyRun<'_>| apply(&mut **self.0.code.borrow_mut(), run);
-        let outcome = self.enter(|| run.narrow(count, 0, apply));
-        outcome?.map(drop).map_err(|text| {
-            let index = run.next_index().prev().max(first);
-            self.stop(&format!("applied entry {index} of term {}", run.term()), &text)
+        self.with_effects(|| {
+            let outcome = self.enter(|| run.narrow(count, 0, apply));
+            outcome?.map(drop).map_err(|text| {
+                let index = run.next_index().prev().max(first);
+                self.stop(&format!("applied entry {index} of term {}", run.term()), &text)
+            })
         })
     }
 
@@ -220,6 +254,9 @@ impl Machine {
     }
 
     pub(crate) fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Result<(), Unanswered> {
+        if is_reserved(request) && self.offers_feed() {
+            return self.serve("query", |_| self.answer_question(request, reply));
+        }
         self.serve("query", |machine| machine.query(request, reply))
     }
 
@@ -233,12 +270,25 @@ impl Machine {
 
     pub(crate) fn memory_bytes(&self) -> Result<u64, Stopped> {
         let doing = || "reported its size".to_owned();
-        self.call(doing, || self.0.code.borrow().memory_bytes())
+        let own = self.call(doing, || self.0.code.borrow().memory_bytes())?;
+        Ok(own.saturating_add(self.services().map_or(0, |services| services.bytes())))
+    }
+
+    pub(crate) fn gauges(&self) -> Gauges {
+        let mut gauges = Gauges::default();
+        if self.0.may_have_gauges.get() {
+            let _ = self.serve("gauges", |machine| machine.gauges(&mut gauges));
+            self.0.may_have_gauges.set(gauges.iter().len() > 0);
+        }
+        gauges
     }
 
     /// Returns the memory growth that `payload` causes, or the payload's length if the state
     /// machine panics.
     pub(crate) fn memory_growth(&self, payload: &Bytes) -> u64 {
+        if is_reserved(payload) && self.offers_feed() {
+            return 0;
+        }
         let growth = self.serve("memory_growth", |machine| machine.memory_growth(payload));
         growth.unwrap_or(payload.len().max(1) as u64)
     }
@@ -256,11 +306,17 @@ impl Machine {
         if let Restore::Begin = part {
             self.0.in_effect.set(InEffect::INITIAL);
         } else if let (true, Restore::Chunk(chunk)) = (is_first, part)
+            && self.0.in_effect.get() == InEffect::INITIAL
             && let Some(found) = InEffect::from_chunk(chunk)
         {
             self.0.in_effect.set(found);
+            self.0.is_first_chunk.set(true);
             let refusal = self.schema().lacks(found.version).map(SnapshotError::Damaged);
             return Ok(refusal.map_or(Ok(()), Err));
+        }
+        match self.restore_services(part, is_first) {
+            Ok(false) => {}
+            taken => return Ok(taken.map(drop)),
         }
         let result = match self.enter(|| self.0.code.borrow_mut().restore(part)) {
             Ok(result) => result.map_err(|text| self.stop("restored a snapshot", &text))?,
@@ -283,7 +339,8 @@ impl Machine {
         Ok(stream.map(|stream| {
             let stream = Rc::new(RefCell::new(stream));
             self.0.stream.replace(Rc::downgrade(&stream));
-            MachineStream { machine: self.clone(), stream, scope, header: in_effect.to_chunk() }
+            let (header, services) = (in_effect.to_chunk(), self.snapshot_services());
+            MachineStream { machine: self.clone(), stream, scope, header, services }
         }))
     }
 
@@ -300,6 +357,8 @@ impl Machine {
         self.0.in_effect.set(InEffect::INITIAL);
         self.0.suspended.take();
         self.0.findings.take();
+        let _ = self.clear_services(); // a failure stops the machine
+        self.interrupt_readers();
         let _ = self.call(|| "was dropped".to_owned(), || drop(old));
     }
 
@@ -342,13 +401,20 @@ impl Machine {
         self.hook(|_| ()).is_some()
     }
 
-    /// Returns the hook's schedule, which is empty without a hook.
+    /// Returns the schedule of the hook and of the services.
     pub(crate) fn hook_times(&self) -> HookTimes {
-        self.hook(|hook| hook.times()).unwrap_or(HookTimes::NEVER)
+        let own = self.hook(|hook| hook.times()).unwrap_or(HookTimes::NEVER);
+        self.services().map_or(own, |services| services.hook_times(own))
     }
 
-    pub(crate) fn call_hook(&self, call: HookCall) -> Vec<Bytes> {
-        self.hook(|hook| hook.call(call)).unwrap_or_default()
+    /// Returns the payloads to propose, and the number of timers to fire.
+    pub(crate) fn call_hook(&self, call: HookCall) -> (Vec<Bytes>, usize) {
+        if self.services().is_none() {
+            return (self.hook(|hook| hook.call(call)).unwrap_or_default(), 0);
+        }
+        let mut payloads = self.hook(|hook| Services::call_machine(hook, call)).unwrap_or_default();
+        let timers = self.call_services(call.unix_ms, &mut payloads);
+        (payloads, timers)
     }
 
     fn hook<T>(&self, ask: impl FnOnce(&dyn LeaderHook) -> T) -> Option<T> {
@@ -383,6 +449,9 @@ impl Machine {
     /// Decides whether `command` may enter the log. If the cluster `is_upgraded`, the command may use
     /// the newest formats.
     pub(crate) fn check(&self, command: &Bytes, is_upgraded: bool) -> Result<(), Refusal> {
+        if is_reserved(command) && self.offers_feed() {
+            return Ok(());
+        }
         let scope = Scope { in_effect: self.0.in_effect.get(), is_upgraded, takes_findings: false };
         let in_effect = self.version_in_effect();
         match scope.run(|| version_of(&self.schema(), command)).map_err(Refusal::Unreadable)? {
@@ -414,15 +483,21 @@ impl Machine {
 
     /// Applies a no-op, which may have a [`Marker`].
     pub(crate) fn apply_noop(&self, entry: Apply<'_>) -> Result<(), Stopped> {
+        if let Some(marker @ (Marker::Time(_) | Marker::Fire(_) | Marker::Feed)) =
+            Marker::decode(entry.payload)
+        {
+            return self.apply_to_services(marker, entry);
+        }
         let doing = || format!("migrated its state at entry {}", entry.index);
-        self.call(doing, || {
+        let apply = || {
             let migrate = |version| {
                 self.0.code.borrow_mut().migrate(version);
                 Ok::<_, std::convert::Infallible>(())
             };
             let Ok(in_effect) = apply_marker(&self.schema(), entry, migrate);
             self.0.in_effect.set(in_effect);
-        })
+        };
+        self.with_effects(|| self.call(doing, apply))
     }
 
     /// Returns the reason why the machine is suspended, if it is.
@@ -458,7 +533,8 @@ impl Machine {
     }
 
     pub(crate) fn digest(&self) -> Option<Digest> {
-        self.serve("digest", |machine| machine.digest()).ok().flatten()
+        let own = self.serve("digest", |machine| machine.digest()).ok()??;
+        Some(self.services().iter().map(|services| services.digest()).chain([own]).sum())
     }
 
     /// Records the digest of the whole state at `index`.
@@ -483,44 +559,6 @@ impl Machine {
     }
 }
 
-/// Runs the check of `schema`. A panic counts as a refusal.
-fn version_of(schema: &Schema, command: &Bytes) -> Result<u32, String> {
-    contain_request("check", || schema.version_of(command))?
-}
-
-/// Reports a committed command as unreadable if it fails the check of `schema`.
-pub(crate) fn recheck(schema: &Schema, index: LogIndex, command: &Bytes) {
-    if let Err(reason) = version_of(schema, command) {
-        versions::unreadable(index, &reason);
-    }
-}
-
-/// Applies the marker of a no-op to the current [`Scope`], and returns the new state.
-pub(crate) fn apply_marker<E>(
-    schema: &Schema,
-    entry: Apply<'_>,
-    mut migrate: impl FnMut(u32) -> Result<(), E>,
-) -> Result<InEffect, E> {
-    let mut in_effect = Scope::current().in_effect;
-    match Marker::decode(entry.payload) {
-        Some(Marker::Checked) => in_effect.checked_term = entry.term,
-        Some(Marker::Switch(version)) => {
-            if let Some(reason) = schema.lacks(version) {
-                versions::unreadable(entry.index, &reason);
-                in_effect.version = version;
-            }
-            while in_effect.version < version {
-                in_effect.version += 1;
-                Scope::update(in_effect);
-                migrate(in_effect.version)?;
-            }
-        }
-        Some(Marker::Verify) | None => {}
-    }
-    Scope::update(in_effect);
-    Ok(in_effect)
-}
-
 /// Takes the reply out of the shared reply buffer, leaving the buffer empty and with capacity for
 /// the next reply.
 #[inline]
@@ -543,6 +581,8 @@ pub(crate) struct MachineStream {
     scope: Scope,
     /// The engine's own chunk, until it is written.
     header: Option<Vec<u8>>,
+    /// The chunks of the services that are still to be written.
+    services: Option<Chunks>,
 }
 
 impl MachineStream {
@@ -559,6 +599,12 @@ impl MachineStream {
     ) -> Result<Result<bool, SnapshotError>, Stopped> {
         if let Some(header) = self.header.take() {
             return Ok(chunk.put(&header).map(|()| true).map_err(SnapshotError::from));
+        }
+        if let Some(services) = self.services.take() {
+            return Ok(services.fill(chunk).map(|rest| {
+                self.services = rest;
+                true
+            }));
         }
         let doing = || "wrote a snapshot".to_owned();
         let filled =

@@ -1,0 +1,159 @@
+//! A replica's part in the [services](crate::services) of its machine: it appends their markers, and
+//! admits readers and proposals to a shard with a feed.
+
+use super::Replica;
+use super::proposals::Incoming;
+use super::round::Round;
+use crate::client::metrics::KindMetrics;
+use crate::durable::HistorySource;
+use crate::feed::{Read, is_reserved};
+use crate::machine::layers::Layer;
+use crate::machine::layers::session::{Cancellation, OrderedEntry};
+use crate::machine::versions::Marker;
+use crate::raft::Role;
+use crate::{ProposeError, QueryError, SealedBatch};
+
+impl Replica {
+    pub(super) fn unix_ms(&self) -> u64 {
+        self.scratch.wall_clock.get().map_or(0, |read| read())
+    }
+
+    /// Appends the markers that must precede the queued proposals. Returns false if that is not
+    /// possible yet.
+    #[inline]
+    pub(super) fn prepare_services(&mut self) -> bool {
+        // The marker also ends the run, so no replica applies a change together with the first event.
+        let changes_events = self.machine.offers_feed()
+            && self.incoming.iter().any(has_change)
+            && !self.machine.layers().contains(&Layer::Log);
+        if !self.allows_markers() {
+            // A shard of an earlier release starts to use the time only with its next version.
+            let is_old = self.wants_switch() && self.markers.has_earlier_entries();
+            return !changes_events && (is_old || !self.machine.schema().uses_time());
+        }
+        self.append_time() && (!changes_events || self.append_marker(Marker::Feed).is_ok())
+    }
+
+    /// Appends the time if the machine uses it and it has changed. Returns false if that fails.
+    #[inline]
+    pub(super) fn append_time(&mut self) -> bool {
+        if !self.machine.schema().uses_time() {
+            return true;
+        }
+        let now = (self.raft.term(), self.unix_ms());
+        let is_current =
+            *self.markers.last_time() == now || self.append_marker(Marker::Time(now.1)).is_ok();
+        if is_current {
+            *self.markers.last_time() = now;
+        }
+        is_current
+    }
+
+    /// Adds this replica to the metrics of its kind.
+    pub(crate) fn add_metrics(&self, sum: &mut KindMetrics) {
+        sum.replicas += 1;
+        if self.raft.role() != Role::Leader || !self.has_state() {
+            return;
+        }
+        let (usage, gauges) = match &self.durable {
+            Some(it) => (it.worker.status().usage, it.worker.gauges.borrow().clone()),
+            None => {
+                let usage = self.machine.services().map(|services| services.usage());
+                (usage.unwrap_or_default(), self.machine.gauges())
+            }
+        };
+        sum.timers += usage.timers;
+        sum.feed_bytes += usage.feed_bytes;
+        sum.feed_dropped_bytes += usage.dropped_bytes;
+        sum.feeds_full += u64::from(usage.room == Some(0));
+        sum.reader_lag = sum.reader_lag.max(usage.reader_lag);
+        gauges.iter().for_each(|(name, value)| sum.gauges.add(name, value));
+    }
+}
+
+/// Returns true if `incoming` has a change to a feed. Such a change never follows a session's call.
+fn has_change(incoming: &Incoming) -> bool {
+    match incoming {
+        Incoming::Proposal { payload, .. } => is_reserved(payload),
+        Incoming::Batch { batch: SealedBatch { commands, .. }, .. }
+        | Incoming::Round(Round { commands, .. }) => {
+            commands.iter().take_while(|it| OrderedEntry::payload_of(it).is_none()).any(is_reserved)
+        }
+        Incoming::Read { .. } => false,
+    }
+}
+
+/// Admitting readers and proposals to a shard that keeps a [history](crate::durable::history).
+impl Replica {
+    /// Returns the history for a read.
+    pub(crate) fn history(&self) -> Result<HistorySource, QueryError> {
+        match (self.machine.stopped(), &self.durable) {
+            _ if !self.machine.offers_feed() => {
+                Err(QueryError::rejected(self.id, "it keeps no log"))
+            }
+            (Some(reason), _) => {
+                Err(QueryError::Stopped { shard: self.id, reason: reason.to_owned() })
+            }
+            (None, Some(durable)) => Ok(HistorySource::OnDisk(durable.worker.clone())),
+            (None, None) => Ok(HistorySource::InMemory(self.machine.clone())),
+        }
+    }
+
+    /// Returns the error that sends a reader to another replica, if one would serve it better. A
+    /// replica without a leader serves what it has, but may never get more.
+    pub(crate) fn redirect_reader(&self, read: &Read) -> Option<QueryError> {
+        let is_misplaced = match self.raft.leader() {
+            Some(leader) => read.prefers_leader && leader != self.raft.config().id,
+            None => !self.history().ok()?.feed().has(read.from) && !read.wait.is_zero(),
+        };
+        let is_empty = self.raft.is_damaged() || self.raft.is_freed();
+        (is_misplaced || self.restoring || is_empty).then(|| self.redirect())
+    }
+
+    /// Makes the waiting readers ask again.
+    pub(crate) fn interrupt_readers(&self) {
+        self.durable.iter().for_each(|durable| durable.worker.feed.interrupt());
+        self.machine.interrupt_readers();
+    }
+
+    /// Returns true if `incoming` only changes the history, for example to trim it.
+    pub(super) fn changes_history(&self, incoming: &Incoming) -> bool {
+        matches!(incoming, Incoming::Proposal { payload, .. } if is_reserved(payload))
+            && self.machine.offers_feed()
+    }
+
+    /// Returns true if the history may have no room for some of the next `bytes` bytes.
+    pub(super) fn history_may_refuse(&self, bytes: usize) -> bool {
+        self.history_room().is_some_and(|(room, coming)| {
+            coming + bytes as u64 >= room || self.has_uncounted_entries()
+        })
+    }
+
+    /// Returns the room in a history that refuses proposals at its limit, and the size of the
+    /// proposals that it has yet to see.
+    #[inline]
+    fn history_room(&self) -> Option<(u64, u64)> {
+        let (room, backlog) = match &self.durable {
+            Some(durable) => (durable.worker.status().usage.room?, durable.backlog_bytes()),
+            None => (self.machine.services()?.feed()?.room()?, 0),
+        };
+        Some((room, (backlog + self.incoming_bytes) as u64))
+    }
+
+    /// Returns the error for a proposal that the history has no room for. While that depends on
+    /// entries that are not applied yet, the proposer is asked to try again.
+    #[inline]
+    pub(super) fn history_refusal(&self, incoming: &Incoming) -> Option<ProposeError> {
+        let (room, coming) = self.history_room().filter(|_| !self.changes_history(incoming))?;
+        if let Incoming::Proposal { payload, .. } = incoming
+            && self.machine.layers().first().is_some_and(|layer| layer.is_sessions())
+            && Cancellation::decode(payload).is_some()
+        {
+            return None;
+        }
+        if self.has_uncounted_entries() || (room > 0 && coming >= room) {
+            return Some(ProposeError::Overloaded("the log of this shard may be about to fill up"));
+        }
+        (room == 0).then_some(ProposeError::LOG_FULL)
+    }
+}

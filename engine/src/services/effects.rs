@@ -1,0 +1,182 @@
+//! The time, timers and events of a state machine that works on bytes.
+//!
+//! Call these functions from `apply` or `migrate`, on the thread that called that method. A typed
+//! machine has them in its context. Their effects are replicated state, like the machine's own.
+//!
+//! A shard pays for them only once it uses them. If a later release of your program starts to, it
+//! must do so from a new [version](crate::versions) on.
+#![allow(clippy::disallowed_types, reason = "the time comes from the log, and no clock is read")]
+
+use std::cell::{Cell, RefCell};
+use std::time::{Duration, SystemTime};
+
+use thiserror::Error;
+
+use super::clock::Clock;
+use crate::limits::{EVENT_BYTES_MAX, TIMER_PAYLOAD_BYTES_MAX, TIMERS_BYTES, TIMERS_MAX};
+pub use crate::machine::layers::timers::TimerId;
+
+thread_local! {
+    static STATE: Cell<State> = const { Cell::new(State::OUTSIDE) };
+    static LENT: RefCell<Lent> = const { RefCell::new(Lent { clock: None, events: Vec::new() }) };
+}
+
+#[derive(Clone, Copy)]
+struct State {
+    takes_events: bool,
+    /// Whether `LENT` holds anything. This is cheaper to read, because it has no destructor.
+    is_lent: bool,
+}
+
+impl State {
+    const OUTSIDE: Self = Self { takes_events: false, is_lent: false };
+}
+
+/// The part of a shard's services that its machine can change.
+#[derive(Default)]
+pub(crate) struct Lent {
+    pub(super) clock: Option<Box<Clock>>,
+    pub(super) events: Vec<Vec<u8>>,
+}
+
+/// Runs `code`, which may have effects. Returns `clock` and the events, unless there are neither.
+#[inline]
+pub(crate) fn collect<T>(
+    clock: Option<Box<Clock>>,
+    takes_events: bool,
+    code: impl FnOnce() -> T,
+) -> (T, Option<Lent>) {
+    /// Keeps the effects of a call that panics from reaching the thread's next shard.
+    struct Unwinding;
+    impl Drop for Unwinding {
+        fn drop(&mut self) {
+            STATE.set(State::OUTSIDE);
+            LENT.take();
+        }
+    }
+    STATE.set(State { takes_events, is_lent: clock.is_some() });
+    if clock.is_some() {
+        LENT.with_borrow_mut(|lent| lent.clock = clock);
+    }
+    let guard = Unwinding;
+    let result = code();
+    std::mem::forget(guard);
+    (result, STATE.replace(State::OUTSIDE).is_lent.then(|| LENT.take()))
+}
+
+/// Why an effect was refused. All replicas refuse it alike.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum EffectError {
+    /// An event, a timer's command, a key, a value, or the sum of a command's effects is too large.
+    #[error("{what} has {bytes} bytes, but the limit is {max}")]
+    TooLarge {
+        /// Describes the item.
+        what: &'static str,
+        /// Its size.
+        bytes: usize,
+        /// The limit.
+        max: usize,
+    },
+    /// The shard has no room for another timer.
+    #[error(
+        "the shard has reached its limit of {TIMERS_MAX} timers or {TIMERS_BYTES} bytes of them"
+    )]
+    TooManyTimers,
+    /// A typed value cannot be encoded, or cannot be decoded from its encoding.
+    #[error("a value cannot be stored: {0}")]
+    Unencodable(String),
+    /// The shard has no time, or the call came from another method than `apply` or `migrate`.
+    #[error("timers need `Schema::with_time`, and work only in `apply` and `migrate`")]
+    NoTime,
+    /// The shard's feed holds its commands, or the call came from another method than `apply` or
+    /// `migrate`.
+    #[error("events work only in `apply` and `migrate`, and not in a shard that is a log")]
+    NoFeed,
+}
+
+impl EffectError {
+    /// Fails if `what` has more than `max` bytes.
+    #[doc(hidden)]
+    pub fn check_size(what: &'static str, bytes: usize, max: usize) -> Result<(), Self> {
+        if bytes > max { Err(Self::TooLarge { what, bytes, max }) } else { Ok(()) }
+    }
+}
+
+impl From<EffectError> for String {
+    fn from(error: EffectError) -> Self {
+        error.to_string()
+    }
+}
+
+fn with_clock<T>(work: impl FnOnce(&mut Clock) -> T) -> Option<T> {
+    LENT.with_borrow_mut(|lent| lent.clock.as_deref_mut().map(work))
+}
+
+/// Returns the leader's wall clock, to the millisecond, at which the current entry was appended.
+/// Returns `None` without [`Schema::with_time`](crate::versions::Schema::with_time).
+///
+/// If the leader's clock is up to 10 s behind an earlier entry, the time stands still. It goes
+/// back only with a larger correction, so that one wrong clock does not stop it permanently.
+#[must_use]
+pub fn now() -> Option<SystemTime> {
+    with_clock(|clock| SystemTime::UNIX_EPOCH + Duration::from_millis(clock.now_ms))
+}
+
+/// Sets a timer. Once `delay` has passed, the machine applies `command` exactly once, at a log
+/// index of its own. The command is not [checked](crate::versions::Schema::check), and its reply is
+/// dropped. Timers fire in the order of their deadlines.
+///
+/// # Errors
+/// The command exceeds 64 KiB, or the shard already has 65,536 timers or 16 MiB of them.
+pub fn after(delay: Duration, command: &[u8]) -> Result<TimerId, EffectError> {
+    EffectError::check_size("a timer's command", command.len(), TIMER_PAYLOAD_BYTES_MAX as usize)?;
+    let delay_ms = delay.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX);
+    let set = with_clock(|clock| clock.set(delay_ms, command));
+    set.ok_or(EffectError::NoTime)?.ok_or(EffectError::TooManyTimers)
+}
+
+/// Cancels a timer. Returns false if it has fired or was cancelled before.
+pub fn cancel(timer: TimerId) -> bool {
+    with_clock(|clock| clock.cancel(timer)).unwrap_or(false)
+}
+
+/// Appends an event to the shard's feed. Events are numbered from 1, without gaps.
+///
+/// # Errors
+/// The event exceeds 1 MiB, or the shard is a log, whose feed holds its commands.
+pub fn emit(event: impl Into<Vec<u8>>) -> Result<(), EffectError> {
+    let event = event.into();
+    EffectError::check_size("an event", event.len(), EVENT_BYTES_MAX)?;
+    if !STATE.get().takes_events {
+        return Err(EffectError::NoFeed);
+    }
+    STATE.set(State { takes_events: true, is_lent: true });
+    LENT.with_borrow_mut(|lent| lent.events.push(event));
+    Ok(())
+}
+
+/// A point in the current call, to which its effects can be undone.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Savepoint {
+    events: usize,
+    timers: usize,
+}
+
+impl Savepoint {
+    /// Marks the effects so far.
+    #[must_use]
+    pub fn here() -> Self {
+        LENT.with_borrow(|Lent { clock, events }| Self {
+            events: events.len(),
+            timers: clock.as_ref().map_or(0, |clock| clock.steps()),
+        })
+    }
+
+    /// Undoes the later effects.
+    pub fn roll_back(self) {
+        LENT.with_borrow_mut(|lent| lent.events.truncate(self.events));
+        with_clock(|clock| clock.undo_to(self.timers));
+    }
+}

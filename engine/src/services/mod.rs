@@ -1,0 +1,363 @@
+//! [`Services`]: the time, the timers and the feed that the engine keeps for a state machine.
+//!
+//! They are replicated state beside the machine's own, and are stored with it: in front of its
+//! snapshot, or among its records on disk. A shard that has not used them stores nothing, so any
+//! shard can start to.
+//!
+//! | entry | effect |
+//! |---|---|
+//! | [`Marker::Time`] | sets the time; it precedes commands if the schema asks for it |
+//! | [`Marker::Fire`] | sets the time, and applies the earliest timer if it is due |
+//! | [`Marker::Feed`] | starts the feed; it precedes changes to a feed of events |
+//! | a [change](crate::feed::Change) | trims or configures the feed, if there is one |
+//! | a command | has the [`effects`] that the machine asks for; the first event starts the feed |
+//!
+//! The effect of an entry depends on the replicated state alone, and not on a node's settings. A
+//! surplus `Fire`, as after a change of leader, finds no timer that is due and only sets the time.
+
+mod clock;
+pub mod effects;
+mod format;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+
+use self::clock::Clock;
+use self::effects::Lent;
+use self::format::{Head, View, decode_timers, encode_timer};
+use crate::LogIndex;
+use crate::feed::{self, History, HistoryFiles, MemoryFiles, Retention, is_reserved};
+use crate::limits::TIMERS_FIRED_PER_CALL;
+use crate::machine::digests::Digest;
+use crate::machine::durable::{MachineError, StateView};
+use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
+use crate::machine::versions::Marker;
+
+/// The number of the head's record. That of a timer is higher by its id.
+pub(crate) const RECORDS_FROM: u64 = 2 << 60;
+
+/// Where and how a shard keeps its feed.
+pub(crate) struct FeedPlan {
+    pub(crate) open: Box<dyn Fn() -> io::Result<Arc<dyn HistoryFiles>> + Send>,
+    pub(crate) retention: Retention,
+    /// Whether the machine can become durable without a flush.
+    pub(crate) needs_copies: bool,
+    /// Whether the feed holds all commands, from the shard's first entry on, instead of events.
+    pub(crate) keeps_commands: bool,
+}
+
+/// The state of a shard's services, for metrics and admission.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Usage {
+    pub(crate) timers: u64,
+    pub(crate) feed_bytes: u64,
+    pub(crate) dropped_bytes: u64,
+    /// How far the lowest stored position is from the end of the feed.
+    pub(crate) reader_lag: u64,
+    /// The bytes that the feed has room for, if it refuses proposals at its limit.
+    pub(crate) room: Option<u64>,
+}
+
+#[derive(Default)]
+pub(crate) struct Services {
+    clock: Option<Box<Clock>>,
+    plan: Option<FeedPlan>,
+    /// Once opened, it stays open even without a feed, because a view may still need its files.
+    history: Option<Box<History>>,
+    has_events: bool,
+    loading: Loading,
+}
+
+/// The part that the next chunk of a snapshot belongs to.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Loading {
+    Start,
+    /// Timers, until there are this many.
+    Timers(usize),
+    Feed,
+    #[default]
+    Machine,
+}
+
+/// Applying entries.
+impl Services {
+    /// Creates unused services. Without a `plan`, the shard cannot have a feed.
+    pub(crate) fn new(plan: Option<FeedPlan>) -> Result<Self, MachineError> {
+        let mut services = Self { plan, ..Self::default() };
+        if services.keeps_commands() {
+            services.open_history()?;
+        }
+        Ok(services)
+    }
+
+    /// Creates unused services that need no files.
+    pub(crate) fn in_memory(retention: Retention) -> Self {
+        let open = Box::new(|| Ok(Arc::new(MemoryFiles::default()) as _));
+        let plan = FeedPlan { open, retention, needs_copies: false, keeps_commands: false };
+        Self { plan: Some(plan), ..Self::default() }
+    }
+
+    fn keeps_commands(&self) -> bool {
+        self.plan.as_ref().is_some_and(|plan| plan.keeps_commands)
+    }
+
+    pub(crate) fn has_feed(&self) -> bool {
+        self.has_events || self.keeps_commands()
+    }
+
+    pub(crate) fn feed(&self) -> Option<&History> {
+        self.history.as_deref().filter(|_| self.has_feed())
+    }
+
+    pub(crate) fn feed_mut(&mut self) -> Option<&mut History> {
+        let has_feed = self.has_feed();
+        self.history.as_deref_mut().filter(|_| has_feed)
+    }
+
+    fn open_history(&mut self) -> Result<&mut History, MachineError> {
+        let history = match (self.history.take(), &self.plan) {
+            (Some(history), _) => history,
+            (None, Some(it)) => Box::new(History::new((it.open)()?, it.retention, it.needs_copies)),
+            (None, None) => return Err(MachineError::failed("it has no files for its feed")),
+        };
+        Ok(self.history.insert(history))
+    }
+
+    fn start_feed(&mut self) -> Result<&mut History, MachineError> {
+        if !self.has_feed() {
+            // A crash may have left files that no record describes.
+            self.open_history()?.clear()?;
+            self.has_events = true;
+        }
+        self.open_history()
+    }
+
+    /// Runs `code` of the machine, and carries out its effects.
+    pub(crate) fn run(
+        &mut self,
+        code: impl FnOnce() -> Result<(), MachineError>,
+    ) -> Result<(), MachineError> {
+        let takes_events = self.plan.is_some() && !self.keeps_commands();
+        let (result, lent) = effects::collect(self.lend(), takes_events, code);
+        result.and_then(|()| lent.map_or(Ok(()), |lent| self.take_back(lent)))
+    }
+
+    /// Returns the argument for [`effects::collect`].
+    pub(crate) fn lend(&mut self) -> Option<Box<Clock>> {
+        self.clock.take()
+    }
+
+    /// Takes the result of [`effects::collect`].
+    pub(crate) fn take_back(&mut self, Lent { clock, events }: Lent) -> Result<(), MachineError> {
+        self.clock = clock;
+        self.clock.iter_mut().for_each(|clock| clock.end_call());
+        events.iter().try_for_each(|event| self.start_feed()?.append_event(event))
+    }
+
+    /// Appends a command that the machine has applied, if the shard keeps those.
+    pub(crate) fn keep(&mut self, index: LogIndex, command: &[u8]) -> Result<(), MachineError> {
+        if self.keeps_commands() { self.open_history()?.append(index, command) } else { Ok(()) }
+    }
+
+    /// Applies a marker. Returns the command of the timer that fires, if one does.
+    pub(crate) fn apply_marker(&mut self, marker: Marker) -> Result<Option<Bytes>, MachineError> {
+        match marker {
+            Marker::Time(now_ms) | Marker::Fire(now_ms) => {
+                let clock = self.clock.get_or_insert_with(|| Clock::new(now_ms, 0));
+                clock.advance(now_ms);
+                Ok(matches!(marker, Marker::Fire(_)).then(|| clock.fire()).flatten())
+            }
+            Marker::Feed => self.start_feed().map(|_| None),
+            _ => Ok(None),
+        }
+    }
+
+    /// Returns the feed if `entry` is a change to it.
+    pub(crate) fn changed_by(&mut self, entry: &[u8]) -> Option<&mut History> {
+        self.feed_mut().filter(|_| is_reserved(entry))
+    }
+
+    /// Answers a question about the feed. One that has not started is empty.
+    pub(crate) fn answer(&self, question: &[u8], reply: &mut BytesMut) -> Result<(), MachineError> {
+        if let Some(feed) = self.feed() {
+            return feed.answer(question, reply);
+        }
+        let retention = self.plan.as_ref().map(|plan| plan.retention).unwrap_or_default();
+        History::new(Arc::new(MemoryFiles::default()), retention, false).answer(question, reply)
+    }
+}
+
+/// The work of a leader, and reports.
+impl Services {
+    /// Adds the next timer and the feed's next tick to the schedule of the machine's hook.
+    pub(crate) fn hook_times(&self, machine: HookTimes) -> HookTimes {
+        let ticks = self.feed().map_or(HookTimes::NEVER, History::tick_times);
+        HookTimes { every: machine.every.or(ticks.every), ..machine }
+            .or_at(ticks.at_unix_ms)
+            .or_at(self.clock.as_ref().and_then(|clock| clock.timers.next_ms()))
+    }
+
+    /// Calls the machine's hook if it is due by its own schedule.
+    pub(crate) fn call_machine(hook: &dyn LeaderHook, call: HookCall) -> Vec<Bytes> {
+        let interval = call.interval && hook.times().every.is_some();
+        HookCall { interval, ..call }.pass(Some(hook))
+    }
+
+    /// Adds the feed's tick to `payloads` if it is due. Returns the number of timers to fire.
+    pub(crate) fn call_hook(&mut self, unix_ms: u64, payloads: &mut Vec<Bytes>) -> usize {
+        payloads.extend(self.feed_mut().and_then(|feed| feed.tick(unix_ms)));
+        let due = self.clock.iter().flat_map(|clock| clock.timers.due(unix_ms));
+        due.take(TIMERS_FIRED_PER_CALL).count()
+    }
+
+    pub(crate) fn usage(&self) -> Usage {
+        let feed = self.feed();
+        let (feed_bytes, dropped_bytes) = feed.map_or((0, 0), History::kept_and_dropped_bytes);
+        Usage {
+            timers: self.clock.as_ref().map_or(0, |clock| clock.timers.len() as u64),
+            feed_bytes,
+            dropped_bytes,
+            reader_lag: feed.map_or(0, History::reader_lag),
+            room: feed.and_then(History::room),
+        }
+    }
+
+    /// Returns the size of the timers and of the feed's files.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.clock.as_ref().map_or(0, |clock| clock.timers.bytes())
+            + self.feed().map_or(0, History::disk_bytes)
+    }
+
+    /// Returns a digest of the timers and of the extent of the feed. It is the default without any.
+    pub(crate) fn digest(&self) -> Digest {
+        let timers = self.clock.iter().flat_map(|clock| clock.timers.share());
+        let events = self.feed().map(History::digest);
+        timers.map(|(id, it)| Digest::of(encode_timer(id, &it))).chain(events).sum()
+    }
+}
+
+/// Storing and sending.
+impl Services {
+    /// Restores the services from their records, those of a machine that is not empty.
+    pub(crate) fn open(&mut self, records: &BTreeMap<u64, Vec<u8>>) -> Result<(), MachineError> {
+        if let Some(head) = records.get(&RECORDS_FROM) {
+            let newer = || MachineError::failed("its timers are from a newer version of Coracle");
+            let head = Head::decode(head).ok_or_else(newer)?;
+            (self.clock, self.has_events) = (head.clock, head.has_events);
+            if let Some(clock) = &mut self.clock {
+                let mut timers = records.range(RECORDS_FROM + 1..feed::RECORDS_FROM);
+                let decoded = timers.try_for_each(|(_, timer)| decode_timers(timer, clock));
+                if decoded.is_none() || clock.timers.len() != head.timers {
+                    return Err(MachineError::damaged("its records of timers are incomplete"));
+                }
+                clock.changed.clear();
+            }
+        }
+        let has_commands = !self.has_events && records.range(feed::RECORDS_FROM..).next().is_some();
+        if has_commands != self.keeps_commands() {
+            // This must not count as damage, or every replica would erase its files.
+            let with = if has_commands { "with" } else { "without" };
+            return Err(MachineError::failed(format!(
+                "its files were written {with} a log for readers, which cannot be changed: start \
+                 this node with the previous program"
+            )));
+        }
+        if self.has_feed() { self.open_history()?.open(records) } else { Ok(()) }
+    }
+
+    /// Ends a batch, and returns the changes to the records.
+    pub(crate) fn commit(
+        &mut self,
+        applied: LogIndex,
+    ) -> Result<BTreeMap<u64, Option<Vec<u8>>>, MachineError> {
+        let feed = self.feed_mut().map(|feed| feed.commit(applied));
+        let mut changes = feed.transpose()?.unwrap_or_default();
+        changes.extend(self.head().map(|head| (RECORDS_FROM, Some(head))));
+        if let Some(clock) = &mut self.clock {
+            for id in std::mem::take(&mut clock.changed) {
+                let record = clock.timers.get(id).map(|timer| encode_timer(id, timer));
+                changes.insert(RECORDS_FROM + id.0, record);
+            }
+        }
+        Ok(changes)
+    }
+
+    /// Ends a batch of a machine that has no records.
+    pub(crate) fn commit_in_memory(&mut self) -> Result<(), MachineError> {
+        self.clock.iter_mut().for_each(|clock| clock.changed.clear());
+        self.feed_mut().map_or(Ok(()), History::commit_in_memory)
+    }
+
+    fn head(&self) -> Option<Vec<u8>> {
+        Head::encode(self.clock.as_deref(), self.has_events)
+    }
+
+    /// Returns a view of the services that are in use, followed by that of their `machine`.
+    pub(crate) fn view(&mut self, machine: Box<dyn StateView>) -> Box<dyn StateView> {
+        let rest = match self.feed_mut() {
+            Some(feed) => feed.view(machine),
+            None => machine,
+        };
+        let Some(head) = self.head() else { return rest };
+        let timers = self.clock.as_ref().map(|clock| clock.timers.share()).unwrap_or_default();
+        Box::new(View { head, timers, rest })
+    }
+
+    /// Returns true if `chunk` is the first one of a view with services.
+    pub(crate) fn starts_with(chunk: &[u8]) -> bool {
+        Head::decode(chunk).is_some()
+    }
+
+    /// Makes the services unused, and ready to [load](Self::load) others.
+    pub(crate) fn clear(&mut self) -> Result<(), MachineError> {
+        (self.clock, self.has_events, self.loading) = (None, false, Loading::Start);
+        self.history.as_deref_mut().map_or(Ok(()), History::clear)
+    }
+
+    /// Adds the next chunk of a view. Returns false if the chunk is the machine's.
+    pub(crate) fn load(&mut self, chunk: &[u8]) -> Result<bool, MachineError> {
+        let invalid = || MachineError::failed("the timers that it received are invalid");
+        match self.loading {
+            Loading::Start => {
+                let Some(head) = Head::decode(chunk) else {
+                    self.expect_timers(0);
+                    return self.load(chunk);
+                };
+                self.clock = head.clock;
+                if head.has_events {
+                    self.start_feed()?;
+                }
+                self.expect_timers(head.timers);
+            }
+            Loading::Timers(count) => {
+                self.clock.as_mut().and_then(|it| decode_timers(chunk, it)).ok_or_else(invalid)?;
+                self.expect_timers(count);
+            }
+            Loading::Feed => {
+                if self.open_history()?.load(chunk)? {
+                    self.loading = Loading::Machine;
+                }
+            }
+            Loading::Machine => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    fn expect_timers(&mut self, count: usize) {
+        self.loading = match self.clock.as_ref().map_or(0, |clock| clock.timers.len()) < count {
+            true => Loading::Timers(count),
+            false if self.has_feed() => Loading::Feed,
+            false => Loading::Machine,
+        };
+    }
+
+    /// Returns true if only a part of the services has been loaded.
+    pub(crate) fn is_incomplete(&self) -> bool {
+        matches!(self.loading, Loading::Timers(_) | Loading::Feed)
+    }
+}

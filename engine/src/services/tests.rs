@@ -1,0 +1,152 @@
+//! Tests of the services alone: their effects, their records, and their transfer.
+#![allow(clippy::unwrap_used)]
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use coracle_wal::AlignedBuf;
+
+use super::effects::{self, EffectError, Savepoint, TimerId};
+use super::*;
+use crate::limits::{SNAPSHOT_CHUNK_BYTES_MAX, TIMERS_MAX};
+use crate::machine::sink::ChunkSink;
+
+fn at(now_ms: u64) -> Services {
+    let mut services = Services::in_memory(Retention::new());
+    services.apply_marker(Marker::Time(now_ms)).unwrap();
+    services
+}
+
+fn run<T>(services: &mut Services, code: impl FnOnce() -> T) -> T {
+    let (result, lent) = effects::collect(services.lend(), true, code);
+    lent.into_iter().for_each(|lent| services.take_back(lent).unwrap());
+    result
+}
+
+fn after(ms: u64, command: &str) -> TimerId {
+    effects::after(Duration::from_millis(ms), command.as_bytes()).unwrap()
+}
+
+fn fire_all(services: &mut Services, now_ms: u64) -> Vec<Bytes> {
+    std::iter::from_fn(|| services.apply_marker(Marker::Fire(now_ms)).unwrap()).collect()
+}
+
+struct Machine;
+
+impl StateView for Machine {
+    fn read(&self, _: &[u8], chunk: &mut ChunkSink<'_>) -> Result<Option<Vec<u8>>, MachineError> {
+        chunk.put(b"machine").unwrap();
+        Ok(None)
+    }
+}
+
+fn chunks(services: &mut Services) -> Vec<Vec<u8>> {
+    services.commit_in_memory().unwrap();
+    let (view, mut position) = (services.view(Box::new(Machine)), Some(Vec::new()));
+    let mut buffer = AlignedBuf::arbitrary(SNAPSHOT_CHUNK_BYTES_MAX);
+    let next = || {
+        let mut chunk = ChunkSink::with_target(&mut buffer, 64);
+        position = view.read(&position.take()?, &mut chunk).unwrap();
+        Some(chunk.bytes().to_vec())
+    };
+    std::iter::from_fn(next).collect()
+}
+
+#[test]
+fn timers_fire_once_in_the_order_of_their_deadlines_and_never_early() {
+    let services = &mut at(1000);
+    run(services, || [after(20, "late"), after(10, "first"), after(10, "second")]);
+    assert!(fire_all(services, 1009).is_empty());
+    assert_eq!(fire_all(services, 1010), ["first", "second"]);
+    assert_eq!(fire_all(services, 5000), ["late"]);
+}
+
+#[test]
+fn the_time_ignores_skew_and_follows_the_correction_of_a_wrong_clock() {
+    let services = &mut at(50_000);
+    for (leader_ms, expected) in [(40_000, 50_000), (900_000, 900_000), (51_000, 51_000)] {
+        services.apply_marker(Marker::Time(leader_ms)).unwrap();
+        assert_eq!(run(services, effects::now), Some(UNIX_EPOCH + Duration::from_millis(expected)));
+    }
+}
+
+#[test]
+fn a_savepoint_undoes_later_effects_and_no_id_is_used_again() {
+    let services = &mut at(0);
+    run(services, || {
+        let (kept, savepoint) = (after(1, "kept"), Savepoint::here());
+        let undone = after(1, "undone");
+        assert!(effects::cancel(kept));
+        effects::emit("undone").unwrap();
+        savepoint.roll_back();
+        assert!(after(2, "next") > undone);
+    });
+    assert!(!services.has_feed());
+    assert_eq!(fire_all(services, 2), ["kept", "next"]);
+}
+
+#[test]
+fn effects_are_refused_at_their_limits_and_outside_of_a_call() {
+    run(&mut at(0), || {
+        assert!(matches!(effects::emit(vec![0; 2 << 20]), Err(EffectError::TooLarge { .. })));
+        (0..TIMERS_MAX).for_each(|_| _ = after(u64::MAX, ""));
+        assert_eq!(effects::after(Duration::MAX, b""), Err(EffectError::TooManyTimers));
+    });
+    let panics = || run(&mut at(0), || effects::emit("lost").map(|()| panic!("in apply")));
+    assert!(std::panic::catch_unwind(panics).is_err());
+    assert_eq!(effects::emit(""), Err(EffectError::NoFeed));
+    assert_eq!(effects::after(Duration::ZERO, b""), Err(EffectError::NoTime));
+}
+
+#[test]
+fn unused_services_store_nothing() {
+    let services = &mut Services::in_memory(Retention::new());
+    assert!(services.commit(LogIndex(1)).unwrap().is_empty());
+    assert_eq!(chunks(services), [b"machine"]);
+    assert_eq!(services.digest(), Digest::default());
+}
+
+#[test]
+fn records_bring_the_timers_back_and_a_missing_one_is_damage() {
+    let (services, mut records) = (&mut at(0), BTreeMap::new());
+    for now_ms in [10, 20, 30] {
+        run(services, || (after(1, "brief"), after(15, "long"), effects::cancel(after(1, "no"))));
+        fire_all(services, now_ms);
+        for (number, record) in services.commit(LogIndex(now_ms)).unwrap() {
+            match record {
+                Some(record) => drop(records.insert(number, record)),
+                None => assert!(records.remove(&number).is_some()),
+            }
+        }
+        let reopened = &mut Services::default();
+        reopened.open(&records).unwrap();
+        assert_eq!(chunks(reopened), chunks(services));
+    }
+    records.pop_last();
+    assert!(Services::default().open(&records).unwrap_err().is_damage());
+}
+
+#[test]
+fn a_transfer_replaces_the_timers_and_the_feed() {
+    let (sender, receiver) = (&mut at(7), &mut at(99));
+    run(receiver, || (after(1, "old"), effects::emit("old"))).1.unwrap();
+    for number in 0..9 {
+        run(sender, || (after(number, "timer"), effects::emit("event"))).1.unwrap();
+    }
+    let sent = chunks(sender);
+    receiver.clear().unwrap();
+    let passed_on = Vec::from_iter(sent.iter().filter(|chunk| !receiver.load(chunk).unwrap()));
+    assert_eq!(passed_on, [b"machine"]);
+    assert_eq!((chunks(receiver), receiver.digest()), (sent, sender.digest()));
+}
+
+#[test]
+fn the_encoding_does_not_change() {
+    let services = &mut at(7);
+    run(services, || after(2, "ring"));
+    let head = b"CORACLES\x01\x01\x07\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0";
+    let timer = b"\x01\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\x04\0\0\0ring";
+    assert_eq!(chunks(services), [&head[..], timer, b"machine"]);
+    assert_eq!(Marker::Time(7).encode(), b"\x04\x07\0\0\0\0\0\0\0"[..]);
+    assert_eq!(Marker::Fire(7).encode(), b"\x05\x07\0\0\0\0\0\0\0"[..]);
+    assert_eq!(Marker::Feed.encode(), b"\x06"[..]);
+}
