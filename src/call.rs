@@ -1,19 +1,83 @@
-//! [`Call`]: the result of a call that takes several requests.
+//! [`Call`]: the result of a call of a shard.
 
 use std::fmt;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
+use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
-/// The result of a call of a store or a log. Await it on any runtime, or call [`wait`](Self::wait).
-/// Dropping it does not cancel a write.
-#[must_use = "the call may fail"]
-pub struct Call<T, E>(BoxFuture<'static, Result<T, E>>);
+use crate::sessions::{Answer, SessionReply};
+use crate::{ClientError, Pending};
+
+/// The result of a call. Await it on any runtime, or call [`wait`](Self::wait).
+///
+/// The request is already on its way. Dropping the call discards the result, but does not cancel a
+/// write.
+#[must_use = "the call may fail, so await it or call `wait`"]
+pub struct Call<T, E>(State<T, E>);
+
+/// Turns the machine's reply into the result for the caller.
+type Decode<T, E> = fn(Result<&[u8], ClientError>) -> Result<T, E>;
+
+enum State<T, E> {
+    /// A single request, which needs no allocation.
+    Request(Request, Decode<T, E>),
+    Steps(BoxFuture<'static, Result<T, E>>),
+}
+
+/// A write or a read of a client.
+pub(crate) enum Request {
+    Write(Pending<Answer, ClientError>),
+    Read(Pending<Bytes, ClientError>),
+}
+
+impl Request {
+    pub(crate) fn failed(error: ClientError) -> Self {
+        Self::Read(Pending::ready(Err(error)))
+    }
+
+    /// Borrows the machine's reply from the call's round, in the usual case of success.
+    #[inline]
+    pub(crate) fn peek(&self) -> Option<&[u8]> {
+        match self {
+            Self::Write(call) => SessionReply::strip_applied(call.peek_reply()?),
+            Self::Read(call) => call.peek_reply(),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn poll<T, E>(
+        &mut self,
+        cx: &mut Context<'_>,
+        decode: Decode<T, E>,
+    ) -> Poll<Result<T, E>> {
+        const GONE: &str =
+            "the command was retried, and its reply was too large for the session to keep";
+        if let Some(reply) = self.peek() {
+            return Poll::Ready(decode(Ok(reply)));
+        }
+        let reply = match self {
+            Self::Write(call) => ready!(call.poll_unpin(cx))
+                .and_then(|it| it.reply.ok_or_else(|| ClientError::UnreadableReply(GONE.into()))),
+            Self::Read(call) => ready!(call.poll_unpin(cx)),
+        };
+        Poll::Ready(match reply {
+            Ok(reply) => decode(Ok(&reply)),
+            Err(error) => decode(Err(error)),
+        })
+    }
+}
 
 impl<T, E> Call<T, E> {
     pub(crate) fn new(future: impl Future<Output = Result<T, E>> + Send + 'static) -> Self {
-        Self(Box::pin(future))
+        Self(State::Steps(Box::pin(future)))
+    }
+
+    #[inline]
+    pub(crate) fn request(request: Request, decode: Decode<T, E>) -> Self {
+        Self(State::Request(request, decode))
     }
 
     /// Blocks the thread until the result is there. Do not call it from async code.
@@ -21,6 +85,11 @@ impl<T, E> Call<T, E> {
     /// # Errors
     /// The call failed.
     pub fn wait(self) -> Result<T, E> {
+        if let State::Request(request, decode) = &self.0
+            && let Some(reply) = request.peek()
+        {
+            return decode(Ok(reply));
+        }
         futures_executor::block_on(self)
     }
 }
@@ -28,8 +97,12 @@ impl<T, E> Call<T, E> {
 impl<T, E> Future for Call<T, E> {
     type Output = Result<T, E>;
 
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        self.0.as_mut().poll(context)
+    #[inline]
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        match &mut self.0 {
+            State::Request(request, decode) => request.poll(cx, *decode),
+            State::Steps(future) => future.as_mut().poll(cx),
+        }
     }
 }
 

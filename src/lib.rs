@@ -72,11 +72,13 @@
     allow(deprecated, reason = "internal items are deprecated for other crates only")
 )]
 
+mod app;
 mod call;
 mod catalog;
 mod client;
 mod compat;
 pub mod durable;
+mod handle;
 #[doc(hidden)]
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub mod health;
@@ -92,27 +94,45 @@ pub mod shards;
 #[cfg(feature = "store")]
 pub mod store;
 pub mod testing;
+#[doc(hidden)]
 pub mod typed;
 
+pub use app::{App, Kind};
 pub use bytes;
 pub use call::Call;
 pub use client::{Client, ClientBuilder, Producer};
 pub use coracle_engine::core::{Committed, Consistency, Pending, Position};
+#[doc(hidden)]
+pub use coracle_engine::timers;
 pub use coracle_engine::{
-    Apply, ApplyRun, Batch, CommittedBatch, CoreId, LogIndex, NodeId, ShardId, StateMachine, Term,
-    digests, hook, timers, versions,
+    Apply, ApplyRun, Batch, CommittedBatch, CoreId, Gauges, LogIndex, NodeId, ShardId,
+    StateMachine, Term, digests, effects, hook, versions,
 };
 /// The version of glommio that the cores run; see [`service::GlommioEnv::enable_glommio`].
 #[cfg(feature = "glommio")]
 pub use glommio;
+pub use handle::{Error, Event, Events, Shard, ShardRef};
+#[doc(hidden)]
+pub use handle::{HasEvents, Protocol};
 #[doc(inline)]
 pub use io::{tls, wal};
+#[doc(no_inline)]
+pub use logs::{Log, Retention, Start};
 #[doc(inline)]
 pub use node::config::{Config, ConfigFile, Member};
 #[doc(inline)]
 pub use node::local_cluster::{LocalCluster, LocalClusterConfig};
 #[doc(inline)]
 pub use node::{Node, NodeBuilder, NodeHandle, admin, config, memory};
+#[doc(no_inline)]
+pub use shards::ShardSpec;
+#[cfg(feature = "store")]
+#[doc(no_inline)]
+pub use store::Store;
+#[doc(inline)]
+pub use typed::machine::{Emits, Machine};
+#[doc(inline)]
+pub use typed::{Context, Key, Table, Tables, Timer};
 
 /// The commands and replies of a [`Batch`].
 ///
@@ -294,8 +314,8 @@ pub mod snapshot {
 /// | [`NodeHandle::subscribe`] | a stream of [`ClusterEvent`]s |
 pub mod status {
     pub use coracle_engine::core::{
-        ClusterEvent, CoreCounters, CoreMetrics, CoreStatus, DrainReport, Histogram, MachineIssue,
-        MemberStatus, ReplicaGroup, ReplicaState, ShardMetrics, ShardStatus,
+        ClusterEvent, CoreCounters, CoreMetrics, CoreStatus, DrainReport, Histogram, KindMetrics,
+        MachineIssue, MemberStatus, ReplicaGroup, ReplicaState, ShardMetrics, ShardStatus,
     };
     pub use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase as ClusterPhase};
     pub use coracle_engine::layers::Layer;

@@ -340,3 +340,20 @@ pub(crate) const CLIENT_SEARCH_DIALS_MAX: usize = 64;
 /// Maximum pause between searches that find only other cores. Several fit in the default timeout.
 pub(crate) const CLIENT_SEARCH_PAUSE_MAX: Duration = Duration::from_secs(2);
 const _: () = assert!(CLIENT_PAUSE_MAX.as_millis() <= CLIENT_SEARCH_PAUSE_MAX.as_millis());
+
+// The limits of a typed machine's effects decide which commands fail, so they must never change.
+
+/// Longest key of a table, with the table's name. It is the same in memory and on disk.
+pub(crate) const ROW_KEY_BYTES_MAX: usize = 4 << 10;
+
+/// Largest encoded value of a table. With its key, it fits a chunk of a snapshot.
+pub(crate) const ROW_VALUE_BYTES_MAX: usize = 1 << 20;
+
+/// Memory that a row or another effect takes beside its bytes.
+pub(crate) const ROW_OVERHEAD_BYTES: usize = 128;
+
+/// Maximum size of the effects of one command, which stay in memory until it ends.
+pub(crate) const EFFECT_BYTES_MAX: usize = 8 << 20;
+
+/// The feeds of a process keep at most one in this many of its file descriptors open.
+pub(crate) const FEED_DESCRIPTORS_ONE_IN: u64 = 4;

@@ -87,7 +87,8 @@ pub enum ClientError {
     LogFull,
     /// The shard keeps no [log](crate::logs) for readers.
     #[error(
-        "shard {0} keeps no log for readers: its nodes must run `coracle::logs::Log` from their first start"
+        "shard {0} keeps no log for readers: it must be a `coracle::logs::Log`, or a \
+         `Kind` that emits events"
     )]
     NoLog(ShardId),
     /// The shard was deleted. A shard that is created with the same name has another id.
@@ -99,7 +100,7 @@ pub enum ClientError {
     /// No node has registered a [kind](crate::shards::Kind) of shard.
     #[error(
         "this cluster has only fixed shards: to create others, start every node with \
-         `NodeBuilder::kind` (in Python, with `kinds`)"
+         `App::kind` or `NodeBuilder::kind` (in Python, with `kinds`)"
     )]
     NoKinds,
     /// No responding node has registered the kind of a new shard.
@@ -138,6 +139,20 @@ pub enum ClientError {
     /// A replica of a new shard could not start, so the shard was not created.
     #[error("the shard was not created, because a replica could not start: {0}")]
     ReplicaFailed(String),
+    /// No shard has this name.
+    #[error("there is no shard named {0:?}: create it first")]
+    NoSuchShard(String),
+    /// A typed request could not be encoded, so it was not sent.
+    #[error("cannot encode the request: {0}")]
+    Unencodable(String),
+    /// The node could not decode a typed request, or a row that a query needs.
+    #[error(
+        "the node cannot decode the request or its data, check that it has the client's types: {0}"
+    )]
+    Undecodable(String),
+    /// The request **was** executed, but its reply cannot be decoded, or the session could not keep it.
+    #[error("the request was carried out, but its reply cannot be read: {0}")]
+    UnreadableReply(String),
 }
 
 impl ClientError {

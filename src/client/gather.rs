@@ -114,7 +114,7 @@ impl Shards {
 }
 
 impl Client {
-    /// See [`Client::propose_once`].
+    /// Proposes a command in a session.
     pub(crate) fn call_once(&self, call: Call<'_>) -> Pending<Answer, ClientError> {
         let convert = |committed: Committed| SessionReply::into_answer(committed.reply);
         self.gather(call, Method::ProposeOnce, |tails| &mut tails.once, convert)
@@ -151,7 +151,7 @@ impl Client {
 
     /// Must precede any lock, which a thread of a parent process may hold.
     #[inline]
-    fn check(&self, shard: ShardId) -> Result<(), ClientError> {
+    pub(crate) fn check(&self, shard: ShardId) -> Result<(), ClientError> {
         if self.origin.is_inherited() {
             Err(ClientError::Inherited)
         } else if shard.0 >= self.shards && shard <= ShardId::CATALOG {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coracle_engine::limits::{SESSION_CALLS_MAX, SESSION_WINDOW_MAX};
 use coracle_engine::session::{Cancellation, Entry, OrderedEntry, RequestId, RoundHeader};
+use coracle_engine::timers;
 use coracle_engine::wire::client::{AnyRequest, Request};
 use coracle_engine::{Replies, SealedBatch};
 
@@ -108,7 +109,8 @@ impl<'a, E: ClientEnv> Link<'a, E> {
     /// request.
     pub(super) fn send(&self, piece: &Piece, first: RequestId) -> Call {
         const FITS: &str = "a round leaves room for the headers";
-        let (&Session { id: session, .. }, Connection { requests, .. }) = self.resumed();
+        let (&Session { id: session, has_timers, .. }, Connection { requests, .. }) =
+            self.resumed();
         let (shard, Piece { number, payloads, .. }) = (self.route.shard(), piece);
         if let Some(cancel) = &piece.cancel {
             let encode = |call| Cancellation::encode(session, RequestId(call), first, cancel.token);
@@ -130,7 +132,11 @@ impl<'a, E: ClientEnv> Link<'a, E> {
             let header = RoundHeader::new(payloads.len() as u32, session, *number, first);
             return requests.start_with_header(&header.encode(), &request);
         }
-        let payloads = &piece.untagged();
+        // Only the store's commands have no tag. Any other caller adds the header of timers itself.
+        let payloads = &match has_timers && !piece.is_tagged {
+            true => payloads.iter_shared().map(|it| timers::Entry::Plain(it).encode()).collect(),
+            false => piece.untagged(),
+        };
         if self.is_producer {
             let commands = OrderedEntry::encode_commands(session, *number, payloads).expect(FITS);
             return requests.start(&AnyRequest::Batch(shard, commands));

@@ -51,7 +51,7 @@ impl<E: ClientEnv> LocalClient<E> {
 
     /// See [`Client::producer`].
     pub fn producer(&self, shard: ShardId) -> Producer {
-        self.client.producer(shard)
+        self.client.open_producer(shard)
     }
 
     /// See [`Client::create_shard`].

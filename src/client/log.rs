@@ -11,7 +11,7 @@
 
 use std::cell::Cell;
 use std::pin::pin;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_engine::LogIndex;
@@ -48,7 +48,7 @@ pub(super) async fn serve(
         // Without a log, the state machine would get the request as one of its own.
         if !has_log.get() {
             let layers = route.layers(deadline).await?.unwrap_or_default();
-            has_log.set(layers.contains(&Layer::Log));
+            has_log.set(layers.contains(&Layer::Log) || has_events(route, deadline).await?);
         }
         match request {
             _ if !has_log.get() => Err(ClientError::NoLog(route.shard())),
@@ -63,6 +63,19 @@ pub(super) async fn serve(
         Either::Right((_, call)) => call.await,
     };
     drop(answer.send(result));
+}
+
+/// Returns whether the shard offers a feed of events. Unlike other requests, a read never reaches the
+/// state machine.
+async fn has_events(route: &Route<impl ClientEnv>, deadline: Instant) -> Result<bool, ClientError> {
+    let probe = async {
+        route.wait_for_batches(deadline).await?;
+        route.read_log(Read::new(LogIndex(u64::MAX), 0, Duration::ZERO), deadline).await
+    };
+    match probe.await {
+        Err(ClientError::Rejected(_) | ClientError::UpgradeUnfinished) => Ok(false),
+        other => other.map(|_| true),
+    }
 }
 
 /// Makes the calls of one request, which share its deadline.

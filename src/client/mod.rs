@@ -44,7 +44,6 @@ use bytes::Bytes;
 use coracle_engine::core::{Committed, Consistency, Pending};
 use coracle_engine::digests::Verification;
 use coracle_engine::origin::Origin;
-use coracle_engine::session::Answer;
 use coracle_engine::{Batch, BatchError, CommittedBatch, ShardId};
 use futures_channel::{mpsc, oneshot};
 
@@ -70,22 +69,19 @@ use crate::shards::{ShardInfo, ShardSpec};
 ///
 /// The client discovers members and leaders from the nodes, tracks changes, and retries a request
 /// as long as that is safe and the [timeout](ClientBuilder::timeout) allows. Each call starts
-/// immediately and returns a [`Pending`]: await it, or call [`wait`](Pending::wait) on a plain
-/// thread. Calls of [`propose_once`](Self::propose_once) to one shard are applied in order, as are
-/// the commands of a batch or a [`Producer`]. Other concurrent requests may take effect in any
-/// order.
+/// immediately: await its result, or call `wait` on a plain thread.
 ///
-/// Calls that are in flight together share their buffers, messages and durable writes, so throughput
-/// needs only concurrency. A lone call is sent at once.
+/// Get a [`Shard`](crate::Shard) from [`create`](Self::create) or [`shard`](Self::shard), and write
+/// and read through that. The `propose` methods are the lower level: they send bytes at most once,
+/// in any order, to a kind [without sessions](crate::Kind::without_sessions).
 ///
 /// ```no_run
-/// use coracle::{Client, Consistency};
+/// use coracle::{Client, Log};
 ///
-/// # fn main() -> Result<(), coracle::error::ClientError> {
+/// # fn main() -> Result<(), coracle::Error> {
 /// let client = Client::connect(["db1:8001", "db2:8001", "db3:8001"]).wait()?;
-/// let shard = client.shard_of(b"visits");
-/// client.propose(shard, "visits").wait()?;
-/// let visits = client.query(shard, "visits", Consistency::Linearizable).wait()?;
+/// let orders = client.shard::<Log>("orders").wait()?;
+/// orders.write("order 17 is paid").wait()?;
 /// # Ok(())
 /// # }
 /// ```
@@ -175,24 +171,12 @@ impl Client {
         self.call_plain(Call::new(shard, &payload.into()))
     }
 
-    /// Calls [`Client::propose`] for each payload. The proposals share messages and durable writes.
-    ///
-    /// # Errors
-    /// Each proposal can fail like [`Client::propose`].
-    pub fn propose_many(
-        &self,
-        shard: ShardId,
-        payloads: impl IntoIterator<Item = impl Into<Bytes>>,
-    ) -> Vec<Pending<Committed, ClientError>> {
-        payloads.into_iter().map(|payload| self.propose(shard, payload)).collect()
-    }
-
     /// Proposes a [`Batch`] to `shard` as one request. Its commands get consecutive log indexes,
     /// and each is applied **at most once**. Resolves when all are durable on a majority and
     /// applied on the leader.
     ///
     /// The batch is retried only if none of it can be in the log. If the leader fails partway
-    /// through, the remaining commands are not resent. Use a [`producer`](Self::producer) if you
+    /// through, the remaining commands are not resent. Use a [`Producer`] if you
     /// need that.
     ///
     /// # Errors
@@ -206,36 +190,12 @@ impl Client {
         self.propose_batch_at(Instant::now(), shard, batch)
     }
 
-    /// Creates a [`Producer`] for a shard whose state machine is wrapped in
-    /// [`Sessions`](crate::Sessions). The producer opens its session with the first command and
-    /// reports all errors through its own methods. It may outlive the client.
-    #[must_use]
-    pub fn producer(&self, shard: ShardId) -> Producer {
+    pub(crate) fn open_producer<K>(&self, shard: ShardId) -> Producer<K> {
         let (rounds, receiver) = mpsc::unbounded();
         let admitted = self.admit(shard, 0).map(|permit| {
             self.enqueue(Instant::now(), shard, Kind::Produce(receiver, self.timeout), permit);
         });
         Producer::new(rounds, admitted.err())
-    }
-
-    /// Proposes `payload` to a shard whose state machine is wrapped in
-    /// [`Sessions`](crate::Sessions), and retries across failures until it is applied **exactly
-    /// once**. The client opens and renews sessions automatically.
-    ///
-    /// Calls to one shard through this client and its clones are applied **in the order in which
-    /// they were made**. A failed call does not block later calls and is never applied after them.
-    /// While any node runs an older release, the order holds only as long as no proposal has to be
-    /// retried.
-    ///
-    /// # Errors
-    /// [`ClientError`]; [`ClientError::OutcomeUnknown`] only after the timeout, or if the shard has
-    /// evicted the session between two attempts.
-    pub fn propose_once(
-        &self,
-        shard: ShardId,
-        payload: impl Into<Bytes>,
-    ) -> Pending<Answer, ClientError> {
-        self.call_once(Call::new(shard, &payload.into()))
     }
 
     /// Queries the state machine of `shard`. Linearizable queries go to the leader. Other queries

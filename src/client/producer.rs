@@ -5,11 +5,13 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::marker::PhantomData;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
+use bytes::Bytes;
 use coracle_engine::Batch;
 use coracle_engine::origin::Origin;
 use coracle_engine::round::{Part, Responder};
@@ -28,10 +30,10 @@ use crate::limits::{
 
 /// Sends commands to one shard, where they are applied **exactly once and in the order sent**,
 /// across leader changes, restarts and snapshots. Created by
-/// [`Client::producer`](crate::Client::producer).
+/// the `producer` method of a [`Shard`](crate::Shard). `K` is a typed machine, or `Bytes`.
 ///
-/// The state machine must be wrapped in [`Sessions`](crate::Sessions). Each command is an entry
-/// with its own log index. Replies are discarded.
+/// Each command is an entry with its own log index. Replies are discarded. A producer has a session
+/// of its own, so its commands are not ordered relative to other writes. It may outlive its client.
 ///
 /// Commands are batched automatically, and several batches can be in flight. There is no linger
 /// timer: a command is sent immediately or, if earlier batches are in flight, at the latest when
@@ -46,8 +48,8 @@ use crate::limits::{
 /// [`flush`](Self::flush) first to learn the outcome.
 ///
 /// ```no_run
-/// # async fn example(client: coracle::Client) -> Result<(), coracle::error::ProducerError> {
-/// let mut producer = client.producer(coracle::ShardId(0));
+/// # async fn example(shard: coracle::Shard<coracle::Log>) -> Result<(), coracle::error::ProducerError> {
+/// let mut producer = shard.producer();
 /// for number in 0..1_000_000_u64 {
 ///     producer.send(number.to_le_bytes()).await?;
 /// }
@@ -57,7 +59,8 @@ use crate::limits::{
 /// # }
 /// ```
 #[derive(Debug)]
-pub struct Producer {
+pub struct Producer<K = Bytes> {
+    commands: PhantomData<fn(K)>,
     origin: Origin,
     rounds: mpsc::UnboundedSender<Round>,
     /// The newest round.
@@ -69,8 +72,8 @@ pub struct Producer {
     starts: VecDeque<Total>,
 }
 
-impl UnwindSafe for Producer {}
-impl RefUnwindSafe for Producer {}
+impl<K> UnwindSafe for Producer<K> {}
+impl<K> RefUnwindSafe for Producer<K> {}
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Total {
@@ -119,22 +122,6 @@ pub struct ProducerError {
 }
 
 impl Producer {
-    pub(super) fn new(rounds: mpsc::UnboundedSender<Round>, failure: Option<ClientError>) -> Self {
-        let failure = failure.map_or_else(OnceLock::new, OnceLock::from);
-        let progress = Arc::new(Progress { failure, ..Progress::default() });
-        let (origin, window) = (Origin::current(), PRODUCER_IN_FLIGHT);
-        let (open, sent, starts) = Default::default();
-        Self { origin, rounds, open, progress, window, sent, starts }
-    }
-
-    /// Sets the maximum number of unacknowledged commands. The default is 65,536 and the minimum
-    /// is 1. Their total size is also limited to 8 MiB.
-    #[must_use]
-    pub fn max_in_flight(mut self, commands: usize) -> Self {
-        self.window = commands.max(1);
-        self
-    }
-
     /// Copies a command into the producer. Waits only while [too many](Self::max_in_flight)
     /// commands are in flight, not for this command to be applied. If the future is dropped before
     /// it completes, the command is not sent.
@@ -145,14 +132,6 @@ impl Producer {
     pub async fn send(&mut self, command: impl AsRef<[u8]>) -> Result<(), ProducerError> {
         let command = command.as_ref();
         poll_fn(|cx| self.poll_send(cx, command)).await
-    }
-
-    /// Waits until all commands that were sent are durable on a majority and applied on the leader.
-    ///
-    /// # Errors
-    /// [`ProducerError`].
-    pub async fn flush(&mut self) -> Result<(), ProducerError> {
-        poll_fn(|cx| self.poll_flush(cx)).await
     }
 
     /// Like [`send`](Self::send), but blocks the calling thread.
@@ -169,6 +148,32 @@ impl Producer {
             Poll::Ready(result) => result,
             Poll::Pending => futures_executor::block_on(self.send(command)),
         }
+    }
+}
+
+impl<K> Producer<K> {
+    pub(super) fn new(rounds: mpsc::UnboundedSender<Round>, failure: Option<ClientError>) -> Self {
+        let failure = failure.map_or_else(OnceLock::new, OnceLock::from);
+        let progress = Arc::new(Progress { failure, ..Progress::default() });
+        let (origin, window) = (Origin::current(), PRODUCER_IN_FLIGHT);
+        let (open, sent, starts) = Default::default();
+        Self { commands: PhantomData, origin, rounds, open, progress, window, sent, starts }
+    }
+
+    /// Sets the maximum number of unacknowledged commands. The default is 65,536 and the minimum
+    /// is 1. Their total size is also limited to 8 MiB.
+    #[must_use]
+    pub fn max_in_flight(mut self, commands: usize) -> Self {
+        self.window = commands.max(1);
+        self
+    }
+
+    /// Waits until all commands that were sent are durable on a majority and applied on the leader.
+    ///
+    /// # Errors
+    /// [`ProducerError`].
+    pub async fn flush(&mut self) -> Result<(), ProducerError> {
+        poll_fn(|cx| self.poll_flush(cx)).await
     }
 
     /// Like [`flush`](Self::flush), but blocks the calling thread.
@@ -276,12 +281,12 @@ impl Producer {
         }
     }
 
-    fn error(&self, cause: ClientError) -> ProducerError {
+    pub(crate) fn error(&self, cause: ClientError) -> ProducerError {
         ProducerError { acknowledged: self.acknowledged(), cause }
     }
 }
 
-impl Drop for Producer {
+impl<K> Drop for Producer<K> {
     fn drop(&mut self) {
         if !self.origin.is_inherited() {
             self.seal();

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use coracle_engine::identity::ClusterUuid;
+use coracle_engine::layers::Layer;
 use coracle_engine::limits::PAYLOAD_BYTES_MAX;
 use coracle_engine::session::{Entry, RequestId, SessionId, SessionLimits, SessionReply};
 
@@ -45,6 +46,8 @@ pub(super) struct Session {
     pub(super) id: SessionId,
     /// The limits at the time the session was opened.
     pub(super) limits: SessionLimits,
+    /// Whether the shard has a layer of timers that drops commands without its header.
+    pub(super) has_timers: bool,
     /// The cluster that issued `id`. Another cluster may give the same ID to a different client.
     cluster: Option<ClusterUuid>,
 }
@@ -56,6 +59,7 @@ impl Session {
     ) -> Result<Self, ClientError> {
         loop {
             let layers = route.layers(deadline).await?;
+            let has_timers = layers.as_ref().is_some_and(|it| it.contains(&Layer::Timers));
             if layers.is_some_and(|layers| !layers.iter().any(|layer| layer.is_sessions())) {
                 return Err(ClientError::NoSessions(route.shard()));
             }
@@ -68,7 +72,7 @@ impl Session {
             };
             return match SessionReply::decode(&reply) {
                 Ok(SessionReply::Opened { session, limits }) => {
-                    Ok(Self { id: session, limits, cluster })
+                    Ok(Self { id: session, limits, has_timers, cluster })
                 }
                 _ => Err(ClientError::NoSessions(route.shard())),
             };

@@ -17,6 +17,7 @@ impl Client {
     /// # Errors
     /// [`ClientError`], such as `UnknownKind`, `NameInUse`, `TooFewNodes` or `ReplicaFailed`. After
     /// a timeout the shard may exist. The call is always safe to repeat.
+    #[doc(hidden)]
     pub fn create_shard(
         &self,
         name: impl Into<String>,

@@ -2,12 +2,17 @@
 //!
 //! Other modules name this one only to re-export an item at its released path.
 
+pub(crate) mod app;
+mod client;
+pub(crate) mod log_client;
 pub(crate) mod root;
 pub(crate) mod session_client;
+pub(crate) mod typed;
 
 use coracle_engine::transport::members::MemberTable;
 use coracle_engine::versions::Refusal;
 
+pub use crate::app::Kind;
 use crate::client::ClientError;
 // A type alias would not allow importing the variants.
 pub use crate::node::config::DetectorKind as FailureDetector;

@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `NAME/` | the files of one shard, or of all shards if they share a directory |
 //! | `log-N/` | the commands that shard N keeps for readers (`log_files.rs`) |
+//! | `events-N/` | the events of shard N, in the same format |
+//! | `keys-N` | an empty file, which says that the created shard N may have keys in `store/` |
 //! | `NAME.rebuild` | damage was found, and the next start sets the directory aside |
 //! | `NAME.damaged/` | the files that were last set aside; they are never read |
 
@@ -22,13 +24,16 @@ use crate::limits::RECORD_CHECKS_AT_ONCE;
 /// The directory, within a data directory, of the machines' files.
 pub(crate) const STATE_DIR: &str = "state";
 
+/// The directory, within [`STATE_DIR`], that stores and tables share.
+pub(crate) const STORE_DIR: &str = "store";
+
 /// The extension of a directory that was set aside.
 const DAMAGED: &str = "damaged";
 
-type Opened = Result<Box<dyn DurableMachine>, MachineError>;
+pub(super) type Opened = Result<Box<dyn DurableMachine>, MachineError>;
 
 /// The application's function that opens a shard's machine in a directory.
-pub(super) type Open = Arc<dyn Fn(ShardId, &Path) -> Opened + Send + Sync>;
+type Open = Arc<dyn Fn(ShardId, &Path) -> Opened + Send + Sync>;
 
 /// The files of a node's machines.
 pub(super) struct Files {
@@ -39,7 +44,7 @@ pub(super) struct Files {
     shards: u32,
     has_peers: bool,
     /// Whether a shard has tried to open the shared directory. Locked during that first attempt.
-    is_tried: Mutex<bool>,
+    is_tried: Arc<Mutex<bool>>,
 }
 
 impl Files {
@@ -51,7 +56,32 @@ impl Files {
         has_peers: bool,
     ) -> Self {
         let root = data_dir.join(STATE_DIR);
-        Self { open, root, shared_directory, shards, has_peers, is_tried: Mutex::new(false) }
+        Self { open, root, shared_directory, shards, has_peers, is_tried: Arc::default() }
+    }
+
+    /// Shares the directory with the other `Files` that have this flag.
+    pub(super) fn sharing(self, is_tried: Arc<Mutex<bool>>) -> Self {
+        Self { is_tried, ..self }
+    }
+
+    /// Records that a created shard uses the shared directory. Fails if the shard's state is in the
+    /// other place, where it would seem to be lost.
+    fn claim(&self, shard: ShardId) -> Result<(), MachineError> {
+        let (own, keys) =
+            (self.root.join(format!("shard-{}", shard.0)), keys_file(&self.root, shard));
+        let exists = |path: &Path| path.try_exists().map_err(cannot("read", &self.root));
+        let is_shared = self.shared_directory.is_some();
+        if exists(if is_shared { &own } else { &keys })? {
+            return Err(MachineError::failed(
+                "its kind has changed between the store and files of its own: start this node with \
+                 the previous program",
+            ));
+        }
+        if is_shared && !shard.is_fixed() && !exists(&keys)? {
+            let created = create(&self.root).and_then(|()| File::create(&keys));
+            created.and_then(|_| sync_name(&keys)).map_err(cannot("create", &keys))?;
+        }
+        Ok(())
     }
 
     fn directory(&self, shard: ShardId) -> PathBuf {
@@ -128,6 +158,7 @@ impl Files {
 
 impl MachineFiles for Files {
     fn open(&self, shard: ShardId) -> Opened {
+        self.claim(shard)?;
         let dir = self.directory(shard);
         if self.shared_directory.is_none() {
             return self.open_unused(shard, &dir);
@@ -153,7 +184,7 @@ impl MachineFiles for Files {
 }
 
 /// Removes all files of `shards` from `data_dir`, durably.
-pub(crate) fn remove_shards(data_dir: &Path, shards: Vec<ShardId>) -> io::Result<()> {
+pub(super) fn remove_shards(data_dir: &Path, shards: Vec<ShardId>) -> io::Result<()> {
     let root = data_dir.join(STATE_DIR);
     if !root.try_exists()? {
         return Ok(());
@@ -164,10 +195,12 @@ pub(crate) fn remove_shards(data_dir: &Path, shards: Vec<ShardId>) -> io::Result
         let aside = dir.with_added_extension(DAMAGED);
         unless_missing(fs::remove_dir_all(&aside))?;
         unless_missing(fs::rename(&dir, &aside))?;
-        for dir in [aside, root.join(format!("log-{}", shard.0))] {
+        let [log, events] = ["log", "events"].map(|name| root.join(format!("{name}-{}", shard.0)));
+        for dir in [aside, log, events] {
             unless_missing(fs::remove_dir_all(dir))?;
         }
         unless_missing(fs::remove_file(marker(&dir)))?;
+        unless_missing(fs::remove_file(keys_file(&root, shard)))?;
     }
     File::open(root)?.sync_all()
 }
@@ -183,6 +216,15 @@ pub(crate) fn shards_with_files(data_dir: &Path) -> BTreeMap<ShardId, bool> {
     let mut shards = BTreeMap::new();
     entries.filter_map(shard_of).for_each(|(id, is_log)| *shards.entry(id).or_default() |= is_log);
     shards
+}
+
+/// Returns false if the created `shard` is known to have no keys in the store of `data_dir`.
+pub(crate) fn is_in_store(data_dir: &Path, shard: ShardId) -> bool {
+    keys_file(&data_dir.join(STATE_DIR), shard).try_exists().unwrap_or(true)
+}
+
+fn keys_file(root: &Path, shard: ShardId) -> PathBuf {
+    root.join(format!("keys-{}", shard.0))
 }
 
 fn unless_missing(removed: io::Result<()>) -> io::Result<()> {

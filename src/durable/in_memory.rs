@@ -18,7 +18,9 @@ use coracle_engine::durable::{
 use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use coracle_engine::snapshot::ChunkSink;
 use coracle_engine::versions::{Schema, scope, with_version};
-use coracle_engine::{Apply, LogIndex, Restore, SnapshotError, StateMachine, snapshot_chunks};
+use coracle_engine::{
+    Apply, Gauges, LogIndex, Restore, SnapshotError, StateMachine, snapshot_chunks,
+};
 use coracle_wal::AlignedBuf;
 
 use super::files::{cannot, sync_name};
@@ -255,6 +257,10 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
     fn migrate(&mut self, version: u32) -> Result<(), MachineError> {
         self.machine.migrate(version);
         Ok(())
+    }
+
+    fn gauges(&self, gauges: &mut Gauges) {
+        self.machine.gauges(gauges);
     }
 
     fn stores_unflushed_commits(&self) -> bool {

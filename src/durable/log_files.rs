@@ -7,13 +7,16 @@ use std::io;
 use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use coracle_engine::durable::history::HistoryFiles;
 use rustix::fs::Advice;
+use rustix::process::{Resource, getrlimit};
 
 use super::files::create;
-use crate::limits::LOG_WRITEBACK_BYTES;
+use crate::limits::{FEED_DESCRIPTORS_ONE_IN, LOG_WRITEBACK_BYTES};
 
 /// The number of digits in a file's name.
 const DIGITS: usize = 16;
@@ -21,8 +24,30 @@ const DIGITS: usize = 16;
 pub(super) struct LogFiles {
     dir: PathBuf,
     /// The files with writes that are not synced. They stay open, so that the sync reports every
-    /// error of their writes. Readers do not use the lock.
-    unsynced: Mutex<BTreeMap<u64, File>>,
+    /// error of their writes. If too many are open, a write is synced at once. Readers do not use
+    /// the lock.
+    unsynced: Mutex<BTreeMap<u64, (File, Kept)>>,
+}
+
+/// The number of files that the feeds of this process keep open.
+static KEPT: AtomicU64 = AtomicU64::new(0);
+
+/// The right to keep a file open.
+struct Kept;
+
+impl Kept {
+    fn reserve() -> Option<Self> {
+        let max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / FEED_DESCRIPTORS_ONE_IN;
+        KEPT.fetch_update(Relaxed, Relaxed, |kept| (kept < max).then_some(kept + 1))
+            .ok()
+            .map(|_| Self)
+    }
+}
+
+impl Drop for Kept {
+    fn drop(&mut self) {
+        KEPT.fetch_sub(1, Relaxed);
+    }
 }
 
 impl LogFiles {
@@ -36,7 +61,7 @@ impl LogFiles {
         self.dir.join(format!("{file:0DIGITS$}.log"))
     }
 
-    fn unsynced(&self) -> MutexGuard<'_, BTreeMap<u64, File>> {
+    fn unsynced(&self) -> MutexGuard<'_, BTreeMap<u64, (File, Kept)>> {
         self.unsynced.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -57,11 +82,19 @@ impl LogFiles {
 
     fn write_at(&self, file: u64, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut unsynced = self.unsynced();
-        let file = match unsynced.entry(file) {
+        let (file, _) = match unsynced.entry(file) {
             Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => entry.insert(
-                File::options().write(true).create(true).truncate(false).open(self.path(file))?,
-            ),
+            Entry::Vacant(entry) => {
+                let open = File::options()
+                    .write(true)
+                    .create(true)
+                    .truncate(false)
+                    .open(self.path(file))?;
+                let Some(kept) = Kept::reserve() else {
+                    return open.write_all_at(bytes, offset).and_then(|()| open.sync_data());
+                };
+                entry.insert((open, kept))
+            }
         };
         file.write_all_at(bytes, offset)?;
         // This starts to write completed parts to the disk, so that a sync has little left to do.
@@ -85,8 +118,9 @@ impl HistoryFiles for LogFiles {
     }
 
     fn sync(&self, file: u64) -> io::Result<()> {
-        let Some(open) = self.unsynced().remove(&file) else { return Ok(()) };
-        open.sync_data().map_err(cannot("sync", &self.path(file)))?;
+        if let Some((open, _)) = self.unsynced().remove(&file) {
+            open.sync_data().map_err(cannot("sync", &self.path(file)))?;
+        }
         File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(cannot("sync", &self.dir))
     }
 

@@ -1,7 +1,7 @@
 //! State machines that keep their state on disk, for data that is larger than memory.
 //!
-//! Implement [`DurableMachine`] over your storage engine, describe it with a [`Durable`], and pass
-//! that to [`Node::durable_builder`](crate::Node::durable_builder). The machine runs on threads
+//! Implement [`DurableMachine`] over your storage engine, and describe it with
+//! [`Kind::files`](crate::Kind::files) or a [`Durable`]. The machine runs on threads
 //! beside the cores, so it may block and may fail. A restart replays only the entries that its
 //! files do not have. The [guide](crate::guide#state-on-disk) has an example.
 
@@ -9,24 +9,27 @@ mod files;
 mod in_memory;
 mod log_files;
 mod pool;
+mod site;
 
 use std::fmt;
-use std::path::{Path, PathBuf};
-use std::rc::Rc;
+use std::path::Path;
 use std::sync::Arc;
 
 use coracle_engine::durable::history::Retention;
 pub use coracle_engine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
-use coracle_engine::durable::{DurableShards, KeptLog};
 use coracle_engine::layers::Layer;
 use coracle_engine::{ShardId, StateMachine};
 
-use self::files::{Files, Open};
-pub(crate) use self::files::{STATE_DIR, copy_state, remove_shards, shards_with_files};
+use self::files::Opened;
+#[cfg(feature = "store")]
+pub(crate) use self::files::STORE_DIR;
+pub(crate) use self::files::{STATE_DIR, copy_state, is_in_store, shards_with_files};
 use self::in_memory::InMemory;
-use self::log_files::LogFiles;
-pub(crate) use self::pool::Pool;
-use self::pool::Queue;
+pub(crate) use self::pool::{Pool, Queue};
+pub(crate) use self::site::{Site, StoreSettings};
+
+/// Opens a shard's machine in a directory. The number is the node's memory for its store, in MiB.
+type Open = Arc<dyn Fn(ShardId, &Path, Option<u64>) -> Opened + Send + Sync>;
 
 /// Describes the durable state machines of a node: how to open them, and their
 /// [layers](crate::status::Layer).
@@ -37,10 +40,13 @@ use self::pool::Queue;
 pub struct Durable {
     open: Open,
     layers: Vec<Layer>,
+    sessions_since: u32,
     frees_space: fn(&[u8]) -> bool,
-    shared_directory: Option<&'static str>,
-    /// Set if the shards keep their commands for readers.
-    retention: Option<Retention>,
+    is_in_store: bool,
+    store_memory_mib: Option<u64>,
+    /// Whether the feed holds the commands instead of events.
+    keeps_commands: bool,
+    retention: Retention,
 }
 
 impl Durable {
@@ -56,12 +62,19 @@ impl Durable {
     pub fn new<M: DurableMachine>(
         open: impl Fn(ShardId, &Path) -> Result<M, MachineError> + Send + Sync + 'static,
     ) -> Self {
+        Self::opened_by(Arc::new(move |shard, dir, _| Ok(Box::new(open(shard, dir)?))))
+    }
+
+    fn opened_by(open: Open) -> Self {
         Self {
-            open: Arc::new(move |shard, dir| Ok(Box::new(open(shard, dir)?))),
+            open,
             layers: Vec::new(),
+            sessions_since: 1,
             frees_space: |_| false,
-            shared_directory: None,
-            retention: None,
+            is_in_store: false,
+            store_memory_mib: None,
+            keeps_commands: false,
+            retention: Retention::new(),
         }
     }
 
@@ -84,6 +97,7 @@ impl Durable {
 
     /// Adds [sessions](crate::sessions), which apply a request exactly once. They are stored with
     /// the machine's [records](Commit::records).
+    #[doc(hidden)]
     pub fn with_sessions(mut self) -> Self {
         self.layers.retain(|layer| !layer.is_sessions());
         self.layers.insert(0, Layer::Sessions);
@@ -92,6 +106,7 @@ impl Durable {
 
     /// Adds [timers](crate::timers), inside the sessions if there are any. They are stored with the
     /// machine's [records](Commit::records).
+    #[doc(hidden)]
     pub fn with_timers(mut self) -> Self {
         self.layers.retain(|layer| layer.is_sessions());
         self.layers.push(Layer::Timers);
@@ -108,7 +123,22 @@ impl Durable {
 
     /// Makes the shards keep their commands for readers.
     pub(crate) fn with_log(self, retention: Retention) -> Self {
-        Self { retention: Some(retention), ..self }
+        Self { keeps_commands: true, retention, ..self }
+    }
+
+    /// Replaces the retention of the feed, if one is given.
+    pub(crate) fn with_retention(self, retention: Option<Retention>) -> Self {
+        Self { retention: retention.unwrap_or(self.retention), ..self }
+    }
+
+    pub(crate) fn has_sessions(&self) -> bool {
+        self.layers.iter().any(|layer| layer.is_sessions())
+    }
+
+    /// Adds sessions that start with the machine version `sessions_since`.
+    pub(crate) fn with_sessions_since(mut self, sessions_since: u32) -> Self {
+        self.layers.insert(0, Layer::SessionsOverOldLog);
+        Self { sessions_since, ..self }
     }
 
     /// Replaces the layers, outermost first.
@@ -117,79 +147,19 @@ impl Durable {
         self
     }
 
-    /// Gives all shards the directory `DATA_DIR/state/NAME`, which is set aside as a whole.
+    /// Describes machines that share the directory of the store, which is set aside as a whole.
     #[cfg(feature = "store")]
-    pub(crate) fn in_one_directory(mut self, name: &'static str) -> Self {
-        self.shared_directory = Some(name);
-        self
-    }
-}
-
-/// The directory and the threads of a node's durable state machines.
-#[derive(Clone)]
-pub(crate) struct Site {
-    data_dir: PathBuf,
-    queue: Queue,
-}
-
-impl Site {
-    pub(crate) fn new(data_dir: &Path, pool: &Pool) -> Self {
-        Self { data_dir: data_dir.to_owned(), queue: pool.queue() }
+    pub(crate) fn in_store(open: Open, store_memory_mib: Option<u64>) -> Self {
+        Self { is_in_store: true, store_memory_mib, ..Self::opened_by(open) }
     }
 
-    /// Places the machines of `shards` fixed shards. Damaged files are set aside only if the node
-    /// `has_peers` to rebuild them from.
-    pub(crate) fn host(&self, durable: &Durable, shards: u32, has_peers: bool) -> Host {
-        let Durable { open, layers, frees_space, shared_directory, retention } = durable.clone();
-        let files = Files::new(open, &self.data_dir, shared_directory, shards, has_peers);
-        let root = self.data_dir.join(STATE_DIR);
-        let open_log = move |shard: ShardId| {
-            Ok(Arc::new(LogFiles::open(root.join(format!("log-{}", shard.0)))?) as _)
-        };
-        Host {
-            log: retention.map(|retention| KeptLog::new(open_log, retention)),
-            files: Arc::new(files),
-            queue: self.queue.clone(),
-            layers,
-            frees_space,
-        }
-    }
-
-    /// Like [`Site::host`], for one shard that was created at run time.
-    pub(crate) fn host_created(
-        &self,
-        durable: &Durable,
-        has_peers: bool,
-    ) -> Result<DurableShards, String> {
-        match durable.shared_directory {
-            Some(_) => Err("a store works only with fixed shards, which share its files".into()),
-            None => Ok(self.host(durable, 0, has_peers).shards()),
-        }
+    pub(crate) fn store_memory_mib(&self) -> Option<u64> {
+        self.store_memory_mib
     }
 }
 
 impl fmt::Debug for Durable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Durable").field("layers", &self.layers).finish_non_exhaustive()
-    }
-}
-
-/// The files and threads of one node's machines, in a form that can be sent to its cores.
-pub(crate) struct Host {
-    log: Option<KeptLog>,
-    files: Arc<Files>,
-    queue: Queue,
-    layers: Vec<Layer>,
-    frees_space: fn(&[u8]) -> bool,
-}
-
-impl Host {
-    /// Returns the description for one core.
-    pub(crate) fn shards(&self) -> DurableShards {
-        let mut shards = DurableShards::new(self.files.clone(), Rc::new(self.queue.clone()));
-        shards.layers.clone_from(&self.layers);
-        shards.frees_space = self.frees_space;
-        shards.log.clone_from(&self.log);
-        shards
     }
 }

@@ -31,7 +31,7 @@ pub(crate) struct Pool {
 
 /// Submits jobs to a [`Pool`]. The channel is unbounded, because the cores limit their jobs.
 #[derive(Clone)]
-pub(super) struct Queue(Sender<Message>);
+pub(crate) struct Queue(Sender<Message>);
 
 /// The state that the threads share. Only they refer to it.
 struct Shared {
@@ -61,7 +61,7 @@ impl Pool {
         Ok(Self { queue, ended })
     }
 
-    pub(super) fn queue(&self) -> Queue {
+    pub(crate) fn queue(&self) -> Queue {
         self.queue.clone()
     }
 }

@@ -8,12 +8,12 @@ use std::time::Duration;
 use coracle_engine::durable::history::{Read, ReadAhead};
 use futures_util::{FutureExt, Stream, StreamExt};
 
+use super::feed::{Feed, Pending};
 use super::limits::{READ_BYTES, READ_BYTES_MAX, READ_WAIT_MAX, READ_WAIT_MIN};
-use super::{Entries, Error, LogClient, Pending};
-use crate::{LogIndex, ShardId};
+use super::{Entries, Error};
+use crate::LogIndex;
 
-/// A stream of the commands of one shard, in batches that are never empty. It is created by
-/// [`LogClient::follow`].
+/// A stream of the commands of one shard, in batches that are never empty.
 ///
 /// It continues across failures of nodes without a gap or a duplicate. It reads at most two batches
 /// ahead, so a slow consumer holds up nothing else.
@@ -23,8 +23,7 @@ use crate::{LogIndex, ShardId};
 #[derive(Debug)]
 #[must_use = "a follower does nothing unless it is polled"]
 pub struct Follower {
-    log: LogClient,
-    shard: ShardId,
+    log: Feed,
     /// `None` after the stream has ended.
     position: Option<ReadAhead<Pending<Entries>>>,
     max_bytes: usize,
@@ -33,9 +32,9 @@ pub struct Follower {
 }
 
 impl Follower {
-    pub(super) fn new(log: LogClient, shard: ShardId, from: LogIndex) -> Self {
+    pub(super) fn new(log: Feed, from: LogIndex) -> Self {
         let position = Some(ReadAhead::new(from));
-        Self { log, shard, position, max_bytes: READ_BYTES, wait: READ_WAIT_MIN }
+        Self { log, position, max_bytes: READ_BYTES, wait: READ_WAIT_MIN }
     }
 
     /// Sets the size that a batch exceeds only if it has a single command. The default is 1 MiB, and
@@ -60,7 +59,7 @@ impl Follower {
         Some(self.position.as_mut()?.fill(|from, is_guess| {
             let wait =
                 if is_guess { Duration::ZERO } else { mem::replace(&mut self.wait, READ_WAIT_MAX) };
-            self.log.fetch(self.shard, Read::new(from, self.max_bytes, wait))
+            self.log.fetch(Read::new(from, self.max_bytes, wait))
         }))
     }
 

@@ -1,24 +1,19 @@
 //! Shards that keep their committed commands, so that readers can follow them.
 //!
-//! Run a [`Log`] on each node. Write to it like to any shard, and read it through a [`LogClient`]:
+//! A [`Log`] is a [kind](crate::Kind) of shard:
 //!
 //! ```no_run
-//! use coracle::logs::{Log, Retention, Start};
-//! use coracle::{Config, Node, NodeId, ShardId};
+//! use coracle::{App, LocalCluster, Log, Retention, Start};
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let member = "1=127.0.0.1:7001,127.0.0.1:8001".parse()?;
-//! let config = Config::new(NodeId(1), "data", vec![member]);
-//! let log = Log::new().retention(Retention::new().max_bytes(1 << 30));
-//! let node = Node::durable_builder(config, log).start()?;
+//! let topic = Log::new().retention(Retention::new().max_bytes(1 << 30));
+//! let cluster = LocalCluster::for_app("data", &App::new().kind("topic", topic))?;
 //!
-//! let log = node.handle().client().connect().await?.log();
-//! log.append(ShardId(0), "order 17 is paid").await?;
-//! let mut follower = log.follow(ShardId(0), Start::First).await?;
-//! while let Some(entries) = follower.next().await {
-//!     for entry in entries? {
-//!         println!("{}: {:?}", entry.index, entry.payload);
-//!     }
+//! let orders = cluster.client().connect().await?.create::<Log>("orders", "topic").await?;
+//! orders.write("order 17 is paid").await?;
+//! let mut records = orders.follow(Start::First).await?;
+//! while let Some(record) = records.next().await {
+//!     println!("{:?}", record?.value);
 //! }
 //! # Ok(())
 //! # }
@@ -30,23 +25,25 @@
 //! Each shard keeps its commands in `DATA_DIR/state/log-N`. They are replicated state, so a new or
 //! rebuilt replica gets them too. For a log without Raft, see [`wal`](crate::wal).
 
-mod client;
 mod error;
+mod feed;
 mod follower;
 mod pure;
 
-pub use coracle_engine::durable::history::{
-    Entries, Entry, Info, IntoIter, Retention, Start, WhenFull, limits,
-};
+#[doc(hidden)]
+pub use coracle_engine::durable::history::{Entries, Entry, IntoIter};
+pub use coracle_engine::durable::history::{Info, Retention, Start, WhenFull, limits};
 
-pub use self::client::{LogClient, Pending};
-pub use self::error::Error;
-pub use self::follower::Follower;
-use self::pure::Pure;
+pub(crate) use self::feed::{Feed, Source, has_log};
+pub(crate) use self::pure::Pure;
+#[doc(hidden)]
+pub use self::{error::Error, follower::Follower};
 use crate::Layer;
+#[doc(hidden)]
+pub use crate::compat::log_client::{LogClient, Pending};
 use crate::durable::Durable;
 
-/// The logs of one node's shards. Pass it to [`Node::durable_builder`](crate::Node::durable_builder).
+/// The [kind](crate::Kind) of shard whose feed holds all its commands, on disk.
 ///
 /// A shard keeps a log from its first entry on, or never.
 #[derive(Clone, Debug)]
@@ -69,7 +66,7 @@ impl Log {
         Self { machines: machines.into(), retention: Retention::new() }
     }
 
-    /// Sets the retention of the shards that have [none of their own](LogClient::set_retention). By
+    /// Sets the retention of the shards that have [none of their own](crate::Shard::set_retention). By
     /// default they keep everything. All replicas of a shard apply the setting of its leader.
     pub fn retention(self, retention: Retention) -> Self {
         Self { retention, ..self }

@@ -1,6 +1,7 @@
 //! [`Pure`]: the state machine of a shard that is only a log.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use coracle_engine::digests::Digest;
 use coracle_engine::{
     Apply, BufferedSnapshot, LogIndex, Restore, SnapshotError, SnapshotStream, StateMachine,
 };
@@ -9,10 +10,10 @@ use coracle_engine::{
 const TAG: &[u8] = b"CLI1";
 
 /// Has no state. It replies with the entry's index, which a session then keeps for retries.
-pub(super) struct Pure;
+pub(crate) struct Pure;
 
 impl Pure {
-    pub(super) fn decode_reply(reply: &[u8]) -> Option<LogIndex> {
+    pub(crate) fn decode_reply(reply: &[u8]) -> Option<LogIndex> {
         reply.strip_prefix(TAG)?.try_into().ok().map(u64::from_le_bytes).map(LogIndex)
     }
 }
@@ -24,6 +25,10 @@ impl StateMachine for Pure {
     }
 
     fn query(&self, _: &Bytes, _: &mut BytesMut) {}
+
+    fn digest(&self) -> Option<Digest> {
+        Some(Digest::default())
+    }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         Ok(Box::new(BufferedSnapshot::new(Vec::new())))

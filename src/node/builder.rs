@@ -1,79 +1,46 @@
 //! [`NodeBuilder`] collects the options of a node and starts its parts in order.
 
-use std::collections::BTreeMap;
-use std::error::Error as StdError;
 use std::net::TcpListener as AdminListener;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_engine::core::{DetectorFactory, FailureDetector, Mailbox};
 use coracle_engine::placement::Zone;
-use coracle_engine::{MemoryLimit, NodeId, ShardId, StateMachine};
+use coracle_engine::{CoreId, MemoryLimit, NodeId};
 
 use super::admin::{self, AdminOptions};
 use super::catalog::NodeKinds;
 use super::config::{Config, ConfigError, ConfigFile, ConfigFileError};
-use super::cores::{CoreStart, Machines, choose_cpus, core_config, start_cores};
-use super::data_dir::{balancer_record, created_layers, layer_record};
-use super::error::with_sources;
+use super::cores::{CoreStart, choose_cpus, core_config, start_cores};
+use super::data_dir::{balancer_record, created_layers, fixed_kinds, layer_record};
 use super::members::MembershipHandle;
 use super::monitor::{Monitor, Sources};
 use super::ports::{CorePorts, listen_beside_cores};
 use super::security::Security;
 use super::service::{LocalFuture, Service, ServiceContext, ServiceFactory, ServiceMetrics};
 use super::{Node, StartError, core_count, dry_run};
+use crate::app::App;
 use crate::client::{Client, ClientBuilder};
-use crate::durable::{Durable, Site};
+use crate::durable::Pool;
 use crate::io::credentials::Rejection;
 use crate::io::runtime;
 use crate::limits::FOUND_AFTER;
-use crate::shards::{Kind, Make};
-
-/// Creates the state machine of a shard. Called once per shard, on its core's thread, and again to
-/// replace a [self-contained](StateMachine::is_self_contained) machine whose replica was moved away.
-pub type MachineFactory = Arc<dyn Fn(ShardId) -> Box<dyn StateMachine> + Send + Sync>;
 
 impl Node {
-    /// Returns a builder for a node with `config`, whose state machines are created by `machines`.
-    ///
-    /// The [layers](crate::status::Layer) that `machines` constructs are recorded in the data
-    /// directory. A later start with different layers fails, unless it only adds `over_old_log`
-    /// forms.
-    pub fn builder(
-        config: Config,
-        machines: impl Fn(ShardId) -> Box<dyn StateMachine> + Send + Sync + 'static,
-    ) -> NodeBuilder {
-        Self::try_builder(config, move |shard| Ok(machines(shard)))
-    }
-
-    /// Like [`Node::builder`], but the factory can fail. [`NodeBuilder::start`] then returns
-    /// [`StartError::Core`] with the messages of the error and its sources.
-    pub fn try_builder(
-        config: Config,
-        machines: impl Fn(ShardId) -> Result<Box<dyn StateMachine>, Box<dyn StdError + Send + Sync>>
-        + Send
-        + Sync
-        + 'static,
-    ) -> NodeBuilder {
-        let factory = move |shard| machines(shard).map_err(|error| with_sources(&*error));
-        NodeBuilder::new(config, Machines::InMemory(Arc::new(factory)))
-    }
-
-    /// Like [`Node::builder`], for state machines that keep their state [on disk](crate::durable).
-    ///
-    /// [`NodeBuilder::start`] fails if a machine cannot be opened, or if the data directory belongs
-    /// to state machines that are not durable.
-    pub fn durable_builder(config: Config, machines: impl Into<Durable>) -> NodeBuilder {
-        NodeBuilder::new(config, Machines::Durable(machines.into()))
+    /// Returns a builder for a node that runs `app`. The application's fixed shards replace
+    /// [`Config::shards`].
+    pub fn for_app(mut config: Config, app: &App) -> NodeBuilder {
+        config.shards = app.fixed_shards();
+        NodeBuilder::new(config, app.clone())
     }
 }
 
 impl ConfigFile {
     /// Returns a builder for a node on which every setting of the file takes effect.
     ///
-    /// `make` creates the builder, for example with [`Node::builder`], and adds any service, kinds
+    /// `make` creates the builder, for example with [`Node::for_app`], and adds any service
     /// and default admin port. The file's `zone`, `maxmemory` and `admin` are applied afterwards.
-    /// The node warns if it has `maxmemory` and a machine lacks [`StateMachine::memory_bytes`].
+    /// The node warns if it has `maxmemory` and a machine lacks [`StateMachine::memory_bytes`](crate::StateMachine::memory_bytes).
     ///
     /// # Errors
     /// Names a setting that cannot take effect: a [server setting](Config#server-settings) other
@@ -85,6 +52,10 @@ impl ConfigFile {
         make: impl FnOnce(Config) -> NodeBuilder,
     ) -> Result<NodeBuilder, ConfigFileError> {
         let node = self.apply_to(make(self.config.clone()))?;
+        let is_set_by_app = node.app.fixed_shards() == 0 || !node.app.fixed_kinds().is_empty();
+        if is_set_by_app && self.has_key("shards") && self.config.shards != node.config.shards {
+            return Err(self.no_effect("shards", "the application defines its shards; remove it"));
+        }
         let ignored =
             node.config.ignored_settings(node.admin.as_deref(), node.service.is_some()).next();
         ignored.map_or(Ok(node), |(key, reason)| Err(self.no_effect(key, reason)))
@@ -100,9 +71,7 @@ impl ConfigFile {
         {
             return Err(self.no_effect(key, "the program sets up its own logging; remove it"));
         }
-        let is_durable = matches!(node.machines, Machines::Durable(_))
-            && node.kinds.values().all(|kind| matches!(kind.0, Make::Durable(_)));
-        if is_durable && self.maxmemory.is_some_and(|bytes| bytes > 0) {
+        if !node.app.may_use_memory() && self.maxmemory.is_some_and(|bytes| bytes > 0) {
             return Err(self.no_effect("maxmemory", "all state machines are durable; remove it"));
         }
         if let Some(bytes) = self.maxmemory {
@@ -121,12 +90,11 @@ impl ConfigFile {
     }
 }
 
-/// A builder for a node, created by [`Node::builder`].
+/// A builder for a node, created by [`Node::for_app`].
 #[must_use = "a builder does nothing until it is started"]
 pub struct NodeBuilder {
     config: Config,
-    machines: Machines<Durable>,
-    kinds: BTreeMap<String, Kind>,
+    pub(crate) app: App,
     service: Option<ServiceFactory>,
     service_metrics: Option<Arc<dyn Fn() -> ServiceMetrics + Send + Sync>>,
     admin: Option<String>,
@@ -139,11 +107,10 @@ pub struct NodeBuilder {
 }
 
 impl NodeBuilder {
-    fn new(config: Config, machines: Machines<Durable>) -> Self {
+    fn new(config: Config, app: App) -> Self {
         Self {
             config,
-            machines,
-            kinds: BTreeMap::new(),
+            app,
             service: None,
             service_metrics: None,
             admin: None,
@@ -171,18 +138,11 @@ impl NodeBuilder {
     }
 
     /// Limits the memory of the node's state machines, which report their size with
-    /// [`StateMachine::memory_bytes`]. Keep a clone of `limit` to read the usage or to change the
+    /// [`StateMachine::memory_bytes`](crate::StateMachine::memory_bytes). Keep a clone of `limit` to read the usage or to change the
     /// limit. [`default_limit`](crate::memory::default_limit) suggests a value. By default there is
     /// no limit.
     pub fn memory_limit(mut self, limit: MemoryLimit) -> Self {
         self.memory_limit = Some(limit);
-        self
-    }
-
-    /// Registers a kind of [shard that clients can create](crate::shards), in place of any with the
-    /// same name. Register the same kinds on all nodes, and keep each for as long as it has shards.
-    pub fn kind(mut self, name: impl Into<String>, kind: Kind) -> Self {
-        self.kinds.insert(name.into(), kind);
         self
     }
 
@@ -193,7 +153,7 @@ impl NodeBuilder {
         self
     }
 
-    /// Takes snapshots without a pause, even if [`StateMachine::snapshot`] serializes the whole
+    /// Takes snapshots without a pause, even if [`StateMachine::snapshot`](crate::StateMachine::snapshot) serializes the whole
     /// state at once. A second instance from the factory, on another thread, restores the previous
     /// snapshot, applies the entries since, and writes the next one.
     ///
@@ -272,7 +232,7 @@ impl NodeBuilder {
     /// The same [`StartError::Config`] or [`StartError::Credentials`] that starting the node would
     /// return.
     pub fn check(self) -> Result<(), StartError> {
-        prepare(&self.config, self.admin.as_deref(), self.service).map(drop)
+        prepare(&self.config, &self.app, self.admin.as_deref(), self.service).map(drop)
     }
 
     /// Checks whether the node would start on this machine, as this user. In addition to what
@@ -289,7 +249,8 @@ impl NodeBuilder {
     /// # Errors
     /// The [`StartError`] that starting the node would return.
     pub fn dry_run(self) -> Result<(), StartError> {
-        let (_, _, service) = prepare(&self.config, self.admin.as_deref(), self.service)?;
+        let (_, _, service) =
+            prepare(&self.config, &self.app, self.admin.as_deref(), self.service)?;
         dry_run::run(&self.config, self.admin.as_deref(), service.is_some())
     }
 
@@ -300,8 +261,7 @@ impl NodeBuilder {
     pub fn start(self) -> Result<Node, StartError> {
         let Self {
             config,
-            machines,
-            kinds,
+            app,
             service,
             admin,
             admin_options,
@@ -312,9 +272,10 @@ impl NodeBuilder {
             zone,
             before_serving,
         } = self;
-        let (security, client, service) = prepare(&config, admin.as_deref(), service)?;
+        let (security, client, service) = prepare(&config, &app, admin.as_deref(), service)?;
         runtime::preflight::prepare(usize::from(config.cores), runtime::IO_MEMORY_BYTES)?;
         let data_dir = Arc::new(core_count::open(&config)?);
+        fixed_kinds::check(data_dir.path(), &app)?;
         let given = admin.clone().unwrap_or_default();
         let bind = |addresses: &[_]| AdminListener::bind(addresses);
         let [admin, monitor] = listen_beside_cores(&config, admin.as_deref(), bind)?;
@@ -330,11 +291,13 @@ impl NodeBuilder {
         let others = admin.iter().chain(&monitor).filter_map(|port| port.local_addr().ok());
         data_dir.record_addresses(ports.addresses().chain(others));
         let (cpus, held_cpus) = choose_cpus(&config, &membership);
-        let shards = (config.shards, kinds.values().any(|it| matches!(it.0, Make::Durable(_))));
-        let (machines, workers) = machines.start(&data_dir, shards, &membership)?;
-        let site = workers.as_ref().map(|pool| Site::new(data_dir.path(), pool));
-        let open = |kinds| NodeKinds::open(kinds, (&config, zone.clone()), data_dir.clone(), site);
-        let kinds = (!kinds.is_empty()).then(|| open(kinds)).transpose()?;
+        let has_peers = membership.update().members.len() > 1;
+        let workers = app.may_use_disk().then(Pool::start).transpose().map_err(|error| {
+            refused(format!("cannot start a thread for the state machines: {error}"))
+        })?;
+        let queue = workers.as_ref().map(Pool::queue);
+        let kinds =
+            NodeKinds::open(app, (&config, zone.clone()), data_dir.clone(), queue, has_peers)?;
         let shared = Arc::new(CoreStart {
             ports,
             core_config: core_config(&config, &membership, membership_queue.clone(), mailboxes)?,
@@ -345,7 +308,6 @@ impl NodeBuilder {
             memory_limit,
             config,
             data_dir,
-            machines,
             kinds,
             service,
             detectors,
@@ -390,6 +352,7 @@ impl NodeBuilder {
 /// Runs the startup steps that touch neither the data directory nor a port.
 fn prepare(
     config: &Config,
+    app: &App,
     admin: Option<&str>,
     service: Option<ServiceFactory>,
 ) -> Result<(Security, ClientBuilder, Option<Service>), StartError> {
@@ -403,7 +366,12 @@ fn prepare(
         .tls(security.tls.connector.clone());
     let service =
         service.map(|make| make(client.clone(), security.service_rejection.clone())).transpose()?;
+    app.check().map_err(refused)?;
     Ok((security, client, service))
+}
+
+fn refused(reason: String) -> StartError {
+    StartError::Core { core: CoreId(0), reason }
 }
 
 /// Returns the address of a port to advertise. Uses the peer host if the port listens on all

@@ -13,7 +13,7 @@ use coracle_engine::layers::LayerMap;
 use coracle_engine::limits::Limits;
 use coracle_engine::placement::{Directives, Zone};
 use coracle_engine::raft::{self, LeaseConfig};
-use coracle_engine::{CoreId, MemoryLimit, ShardId, StateMachine};
+use coracle_engine::{CoreId, MemoryLimit};
 use futures_channel::oneshot;
 use futures_util::future::select;
 
@@ -21,7 +21,7 @@ use super::balancer::NodeHost;
 use super::catalog::{Admission, CatalogHost, NodeKinds, run_catalog};
 use super::config::{Config, Pin};
 use super::data_dir::created_layers::Stacks;
-use super::data_dir::{DataDir, layer_record, random_u128};
+use super::data_dir::{DataDir, fixed_kinds, layer_record, random_u128};
 use super::handle::HandleInner;
 use super::members::MembershipHandle;
 use super::monitor::{self, Vitals};
@@ -30,50 +30,12 @@ use super::security::Security;
 use super::service::{LocalFuture, Service, ServiceContext};
 use super::{Node, NodeHandle, StartError};
 use crate::client::ClientBuilder;
-use crate::durable::{Durable, Host, Pool, Site};
+use crate::durable::Pool;
 use crate::io::executor::spawn_blocking_or_drop;
 use crate::io::fork::ProcessLocal;
 use crate::io::runtime::{self, CoreSpec, GlommioEnv};
 use crate::io::uring::{SyncMethod, Tuning, UringDisk, UringOptions};
 use crate::limits::{DRAIN_TIMEOUT, EARLIER_WRITES_WAITS};
-
-/// A fallible state machine factory. The error is a message.
-pub(super) type TryFactory =
-    Arc<dyn Fn(ShardId) -> Result<Box<dyn StateMachine>, String> + Send + Sync>;
-
-/// The state machines of a node. `D` is [`Durable`] until the node starts, and then [`Host`].
-pub(super) enum Machines<D> {
-    InMemory(TryFactory),
-    Durable(D),
-}
-
-impl Machines<Durable> {
-    /// Starts the threads for durable machines, if these are durable or the node has
-    /// `durable_kinds`.
-    pub(super) fn start(
-        self,
-        data_dir: &DataDir,
-        (shards, durable_kinds): (u32, bool),
-        membership: &MembershipHandle,
-    ) -> Result<(Machines<Host>, Option<Pool>), StartError> {
-        let start_pool = || {
-            Pool::start().map_err(|error| StartError::Core {
-                core: CoreId(0),
-                reason: format!("cannot start a thread for the state machines: {error}"),
-            })
-        };
-        match self {
-            Self::InMemory(factory) => {
-                Ok((Machines::InMemory(factory), durable_kinds.then(start_pool).transpose()?))
-            }
-            Self::Durable(durable) => {
-                let (pool, has_peers) = (start_pool()?, membership.update().members.len() > 1);
-                let host = Site::new(data_dir.path(), &pool).host(&durable, shards, has_peers);
-                Ok((Machines::Durable(host), Some(pool)))
-            }
-        }
-    }
-}
 
 /// The reply to a plain-text connection on a client port that requires TLS.
 const CLIENT_REFUSAL: &[u8] = b"-ERR this port requires TLS: use rediss://, or redis-cli --tls\r\n";
@@ -87,9 +49,7 @@ pub(super) struct CoreStart {
     pub(super) cpus: Option<Vec<usize>>,
     pub(super) memory_limit: Option<MemoryLimit>,
     /// Dropped before the directory is unlocked, because a factory may keep files open.
-    pub(super) machines: Machines<Host>,
-    /// `None` if the node has only fixed shards.
-    pub(super) kinds: Option<NodeKinds>,
+    pub(super) kinds: NodeKinds,
     pub(super) data_dir: Arc<DataDir>,
     /// The layers recorded in `layers.toml`, and whether both copies of that file are intact.
     pub(super) recorded: (LayerMap, bool),
@@ -266,8 +226,9 @@ fn record_layers(shared: &CoreStart, cores: Vec<OpenedCore>) -> Result<LayerMap,
     let changed =
         created.filter(|(shard, layers)| shared.created_layers.get(*shard) != Some(layers));
     let changed: Stacks = changed.map(|(shard, layers)| (shard, layers.to_vec())).collect();
-    if let Some(kinds) = shared.kinds.as_ref().filter(|_| !changed.is_empty()) {
-        kinds.record_layers(changed)?;
+    fixed_kinds::record(shared.data_dir.path(), &shared.kinds.host().app)?;
+    if !changed.is_empty() {
+        shared.kinds.record_layers(changed)?;
     }
     let (old, is_whole) = &shared.recorded;
     if record != *old || !is_whole {
@@ -373,15 +334,10 @@ async fn open_core(
         CreatedShards::new(&core_config, kinds.clone(), &kinds.stored())
             .check_layers_with(admission, records)
     };
-    let created = shared.kinds.as_ref().map(created).unwrap_or_default();
-    let durable;
-    let fixed = match &shared.machines {
-        Machines::InMemory(factory) => FixedMachines::InMemory(&**factory),
-        Machines::Durable(host) => {
-            durable = host.shards();
-            FixedMachines::Durable(&durable)
-        }
-    };
+    let (host, has_kinds) = (shared.kinds.host(), !shared.kinds.kinds().is_empty());
+    let created = if has_kinds { created(&shared.kinds) } else { CreatedShards::default() };
+    let created = created.with_fixed_kinds(host.app.fixed_kinds());
+    let fixed = FixedMachines::Mixed(&|shard| shared.kinds.blueprint(shard, None));
     let recorded = Some(&shared.recorded.0);
     let opened = Core::open_with(peers.clone(), disk, core_config, fixed, recorded, created).await;
     let (mut opened, layers) = opened.map_err(|error| match error {
@@ -399,25 +355,26 @@ async fn open_core(
     if let Some(detectors) = &shared.detectors {
         opened.detect_failures_with(detectors.clone());
     }
-    if let (true, Machines::InMemory(factory)) = (shared.folds_snapshots, &shared.machines) {
+    let factory = {
+        let host = host.clone();
+        move |shard| host.make_in_memory(shard)
+    };
+    if shared.folds_snapshots {
         let factory = factory.clone();
         opened.fold_snapshots_with(move |task| {
             let factory = factory.clone();
-            spawn_blocking_or_drop(move || futures_executor::block_on(task.run(&*factory)));
+            spawn_blocking_or_drop(move || futures_executor::block_on(task.run(&factory)));
         });
     }
-    if let Machines::InMemory(factory) = &shared.machines {
-        let factory = factory.clone();
-        opened.free_replicas_with(move |shard| factory(shard));
-    }
+    opened.free_replicas_with(factory);
     if let Some(limit) = &shared.memory_limit {
         opened.limit_memory(limit.clone());
     }
     if core == CoreId(0) {
         let host = NodeHost { zone: shared.zone.clone(), data_dir: shared.data_dir.clone() };
         opened.run_balancer(host, shared.directives.clone());
-        if let Some(kinds) = &shared.kinds {
-            run_catalog(&mut opened, &shared.core_config, peers, kinds.clone());
+        if has_kinds {
+            run_catalog(&mut opened, &shared.core_config, peers, shared.kinds.clone());
         }
     }
     let service = listener.map(|(service, listener)| {

@@ -110,11 +110,3 @@ fn advice(error: &OpenError) -> &'static str {
         _ => "",
     }
 }
-
-/// Formats an error, followed by any of its sources that the message does not already include.
-pub(super) fn with_sources(error: &(dyn std::error::Error + 'static)) -> String {
-    let sources = std::iter::successors(error.source(), |&error| error.source());
-    sources.map(ToString::to_string).fold(error.to_string(), |text, source| {
-        if text.contains(&source) { text } else { format!("{text}: {source}") }
-    })
-}

@@ -5,8 +5,9 @@ mod ports;
 use std::io;
 use std::path::PathBuf;
 
-use coracle_engine::{NodeId, ShardId, StateMachine};
+use coracle_engine::{CoreId, NodeId};
 
+use crate::app::App;
 use crate::client::{Client, ClientBuilder};
 use crate::node::config::{Config, Member};
 use crate::node::{Node, NodeBuilder, NodeHandle, StartError};
@@ -23,7 +24,7 @@ pub struct LocalClusterConfig {
     pub nodes: u16,
     /// Number of cores per node. At most 10, because the nodes' ports are 10 apart.
     pub cores: u16,
-    /// Number of shards.
+    /// The value of [`Config::shards`], which an [`App`] replaces.
     pub shards: u32,
     /// First client port of node 1. Node *n* starts at this port + 10 (n - 1), and its peer ports
     /// are 1000 higher.
@@ -79,21 +80,22 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Starts all nodes, with state machines created by `machines`.
+    /// Starts three nodes that run `app`, on free ports. They keep their data in `data_dir`, and find
+    /// it there when the program runs again.
     ///
     /// # Errors
     /// Same as [`NodeBuilder::start`]. Any nodes that had already started are stopped.
-    pub fn start(
-        config: &LocalClusterConfig,
-        machines: impl Fn(ShardId) -> Box<dyn StateMachine> + Clone + Send + Sync + 'static,
-    ) -> Result<Self, StartError> {
-        Self::start_with(config, |node| Node::builder(node, machines.clone()))
+    pub fn for_app(data_dir: impl Into<PathBuf>, app: &App) -> Result<Self, StartError> {
+        let config = LocalClusterConfig::on_free_ports(data_dir).map_err(|source| {
+            StartError::Listen { core: CoreId(0), address: "127.0.0.1".to_owned(), source }
+        })?;
+        Self::start_with(&config, |node| Node::for_app(node, app))
     }
 
     /// Starts all nodes, using `build` to create each node's builder.
     ///
     /// # Errors
-    /// Same as [`LocalCluster::start`].
+    /// Same as [`LocalCluster::for_app`].
     pub fn start_with(
         config: &LocalClusterConfig,
         build: impl Fn(Config) -> NodeBuilder,
@@ -134,7 +136,7 @@ pub(crate) mod tests {
     use coracle_engine::core::ClusterEvent;
 
     use super::*;
-    use crate::{Apply, Consistency, ProposeError, QueryError};
+    use crate::{Apply, Consistency, ProposeError, QueryError, ShardId, StateMachine};
 
     /// Returns the configuration of a cluster with two shards, on free ports.
     pub(crate) fn two_shards(dir: &tempfile::TempDir, nodes: u16) -> LocalClusterConfig {

@@ -10,7 +10,7 @@
 pub mod admin;
 mod balancer;
 mod builder;
-mod catalog;
+pub(crate) mod catalog;
 pub mod config;
 mod core_count;
 mod cores;
@@ -31,7 +31,7 @@ mod service;
 pub mod stored_node;
 
 pub use balancer::Balancer;
-pub use builder::{MachineFactory, NodeBuilder};
+pub use builder::NodeBuilder;
 #[cfg(feature = "internals")]
 pub use catalog::{CatalogHost, run_catalog};
 pub use error::StartError;
@@ -40,3 +40,5 @@ pub use running::Node;
 pub use service::ServiceContext;
 #[cfg(feature = "server")]
 pub(crate) use service::ServiceMetrics;
+
+pub use crate::compat::app::MachineFactory;

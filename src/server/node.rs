@@ -15,7 +15,7 @@ use crate::memory::{MemoryLimit, default_limit};
 use crate::node::config::ConfigError;
 use crate::node::{NodeBuilder, ServiceContext};
 use crate::tls::TlsMode;
-use crate::{Config, CoreId, Node, StartError};
+use crate::{App, Config, CoreId, Kind, Node, StartError};
 
 /// Like [`builder_with`], but takes the [server settings](Config#server-settings) from `config`, as
 /// in a configuration file.
@@ -45,24 +45,23 @@ pub fn builder_with(mut config: Config, mut server: ServerConfig) -> NodeBuilder
     let limit = MemoryLimit::new(default_limit(&config));
     let cores: Arc<[Arc<CoreMetrics>]> = (0..config.cores).map(|_| Arc::default()).collect();
     let published = cores.clone();
-    let node = Node::builder(config, |shard| Box::new(KvSessions::of(shard))).service_from(
-        move |cluster, rejection| {
-            merged.validate()?;
-            // The server keeps all keys in fixed shards.
-            if merged.shards == 0 {
-                let max = SHARDS_MAX.into();
-                return Err(ConfigError::Range { what: "shards", value: 0, min: 1, max }.into());
-            }
-            let directory = Directory::start(&merged, cluster, rejection)?;
-            let acl_log = Arc::<acl::Log>::default();
-            Ok(move |context: ServiceContext| {
-                let metrics = cores[usize::from(context.core.view().core.0)].clone();
-                let handles =
-                    NodeHandles { directory: directory.clone(), acl_log: acl_log.clone(), metrics };
-                serve_core(context, merged.clone(), handles)
-            })
-        },
-    );
+    let app = App::new().fixed("", Kind::bytes(KvSessions::of).without_sessions(), config.shards);
+    let node = Node::for_app(config, &app).service_from(move |cluster, rejection| {
+        merged.validate()?;
+        // The server keeps all keys in fixed shards.
+        if merged.shards == 0 {
+            let max = SHARDS_MAX.into();
+            return Err(ConfigError::Range { what: "shards", value: 0, min: 1, max }.into());
+        }
+        let directory = Directory::start(&merged, cluster, rejection)?;
+        let acl_log = Arc::<acl::Log>::default();
+        Ok(move |context: ServiceContext| {
+            let metrics = cores[usize::from(context.core.view().core.0)].clone();
+            let handles =
+                NodeHandles { directory: directory.clone(), acl_log: acl_log.clone(), metrics };
+            serve_core(context, merged.clone(), handles)
+        })
+    });
     let node = node.memory_limit(limit).service_metrics(move || metrics::total(&published));
     match admin {
         Some(address) => node.admin(address),

@@ -6,13 +6,13 @@ use bytes::Bytes;
 use coracle_engine::ShardId;
 use coracle_engine::limits::{SHARD_NAME_BYTES_MAX, SHARD_PARAMETER_BYTES_MAX, VOTERS_MAX};
 
-/// The settings of a shard, for [`Client::create_shard`](crate::Client::create_shard). They never
+/// The settings of a shard, for [`Client::create`](crate::Client::create). They never
 /// change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[must_use]
 pub struct ShardSpec {
-    /// The name of the [kind](super::Kind) of its state machine.
+    /// The name of the [kind](crate::Kind) of its state machine.
     pub kind: String,
     /// The parameters that the kind receives.
     pub parameters: Bytes,
@@ -55,6 +55,12 @@ impl ShardSpec {
                 Err(format!("a shard has 1 to {VOTERS_MAX} replicas, not {replicas}"))
             }
         }
+    }
+}
+
+impl From<&str> for ShardSpec {
+    fn from(kind: &str) -> Self {
+        Self::new(kind)
     }
 }
 

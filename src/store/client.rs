@@ -12,7 +12,8 @@ use crate::call::Call;
 use crate::client::{self, Grouping};
 use crate::{Client, Consistency, ShardId};
 
-/// A client for a cluster that runs [`Store::new`](super::Store::new). It works from any process,
+/// Spreads keys over the fixed shards, which must all be [stores](super::Store::new), by their
+/// hash. It works from any process,
 /// thread or async runtime, finds the leaders, and retries. Clones share their connections.
 ///
 /// A write is sent when the method is called, and is applied **exactly once**. Writes to one shard
@@ -46,15 +47,7 @@ impl StoreClient {
     /// Returns the value of `key`.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Pending<Option<Bytes>> {
         let key = key.as_ref();
-        let sent = Refusal::check(key, None).map(|()| {
-            let (shard, request) = (self.shard_of(key), Query::Get(key).encode());
-            let call = client::Call::new(shard, &request).grouped(codec::QUERY_GROUPING);
-            self.client.call_query(call, self.consistency)
-        });
-        Pending::new(async move {
-            let (exists, value) = codec::decode_reply(sent?.await?)?;
-            Ok(exists.then_some(value))
-        })
+        Pending::new(get(&self.client, self.shard_of(key), key, self.consistency))
     }
 
     /// Sets `key` to `value`.
@@ -113,22 +106,8 @@ impl StoreClient {
         Pending::new(Scan { client, consistency, shards, range, limit }.run())
     }
 
-    /// `result` returns `None` for an answer that the built-in commands never give.
     fn send<T: 'static>(&self, batch: WriteBatch, result: fn(bool) -> Option<T>) -> Pending<T> {
-        let sent = batch.encode().map_err(Error::from).and_then(|command| {
-            let grouping = Grouping {
-                join: codec::join,
-                split: codec::split_written,
-                frees_space: Commands::frees_space(&command),
-            };
-            let call = client::Call::new(self.shard_of_command(&command)?, &command);
-            Ok(self.client.call_once(call.grouped(grouping)))
-        });
-        Pending::new(async move {
-            let reply = sent?.await?.reply.ok_or(Error::UnknownReply)?;
-            let (is_applied, rest) = codec::decode_reply(reply)?;
-            result(is_applied).filter(|_| rest.is_empty()).ok_or(Error::UnknownReply)
-        })
+        Pending::new(write(&self.client, &|command| self.shard_of_command(command), batch, result))
     }
 
     fn shard_of_command(&self, command: &[u8]) -> Result<ShardId, Error> {
@@ -144,5 +123,46 @@ impl StoreClient {
     }
 }
 
+/// Starts to read `key`.
+pub(super) fn get(
+    client: &Client,
+    shard: ShardId,
+    key: &[u8],
+    consistency: Consistency,
+) -> impl Future<Output = Result<Option<Bytes>, Error>> + use<> {
+    let sent = Refusal::check(key, None).map(|()| {
+        let request = Query::Get(key).encode();
+        let call = client::Call::new(shard, &request).grouped(codec::QUERY_GROUPING);
+        client.call_query(call, consistency)
+    });
+    async move {
+        let (exists, value) = codec::decode_reply(sent?.await?)?;
+        Ok(exists.then_some(value))
+    }
+}
+
+/// Starts to write `batch`. `result` returns `None` for an answer that the built-in commands never give.
+pub(super) fn write<T>(
+    client: &Client,
+    shard_of: &dyn Fn(&[u8]) -> Result<ShardId, Error>,
+    batch: WriteBatch,
+    result: fn(bool) -> Option<T>,
+) -> impl Future<Output = Result<T, Error>> + use<T> {
+    let sent = batch.encode().map_err(Error::from).and_then(|command| {
+        let grouping = Grouping {
+            join: codec::join,
+            split: codec::split_written,
+            frees_space: Commands::frees_space(&command),
+        };
+        Ok(client.call_once(client::Call::new(shard_of(&command)?, &command).grouped(grouping)))
+    });
+    async move {
+        let reply = sent?.await?.reply.ok_or(Error::UnknownReply)?;
+        let (is_applied, rest) = codec::decode_reply(codec::without_timers(&reply))?;
+        result(is_applied).filter(|_| rest.is_empty()).ok_or(Error::UnknownReply)
+    }
+}
+
 /// The result of a [`StoreClient`]'s call.
+#[doc(hidden)]
 pub type Pending<T> = Call<T, Error>;

@@ -22,6 +22,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::error::{Error, Refusal};
 use super::keys::KeyRange;
 use crate::client::Grouping;
+use crate::timers::TimerReply;
 
 /// Outside `0xD0..=0xEF`, which the layers use, so a command can be proposed without a session.
 pub(super) const VERSION: u8 = 1;
@@ -104,8 +105,17 @@ pub(super) fn commands(payload: &[u8]) -> impl Iterator<Item = Result<&[u8], Ref
     group.is_none().then_some(Ok(payload)).into_iter().chain(group.into_iter().flatten())
 }
 
+/// Removes the status that the layer of timers adds. No reply of the store starts like one.
+pub(super) fn without_timers(reply: &Bytes) -> Bytes {
+    match TimerReply::decode(reply) {
+        Ok(TimerReply::Applied(own)) => own,
+        _ => reply.clone(),
+    }
+}
+
 /// Returns the replies in the reply to a group of commands. A refusal has none.
 pub(super) fn split_written(reply: &Bytes) -> Vec<Bytes> {
+    let reply = without_timers(reply);
     let each = reply.iter().map_while(|byte| [&[NO], &[YES]].get(usize::from(*byte)).copied());
     each.map(|reply| Bytes::from_static(reply)).collect()
 }

@@ -2,6 +2,7 @@
 
 use std::cell::OnceCell;
 use std::ops::Deref;
+use std::panic::{self, AssertUnwindSafe};
 use std::{fmt, mem};
 
 use bytes::{Bytes, BytesMut};
@@ -14,6 +15,7 @@ use super::limits::TRANSACTION_BYTES_MAX;
 use super::shard::Shard;
 use crate::Apply;
 use crate::digests::Digest;
+use crate::durable::MachineError;
 use crate::versions::Schema;
 
 /// The application's commands and queries over the keys of a shard. See
@@ -26,7 +28,8 @@ pub trait Logic: Send + Sync + 'static {
     /// be deterministic. The writes of an entry are atomic.
     ///
     /// # Errors
-    /// A [`Refusal`] undoes the entry's writes, and a storage error stops the replica.
+    /// A [`Refusal`] undoes the entry's writes and its [effects](crate::effects), and a storage error
+    /// stops the replica.
     fn apply(
         &self,
         entry: Apply<'_>,
@@ -164,15 +167,26 @@ impl Transaction {
 
     fn write(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), Refusal> {
         Refusal::check(key, value)?;
-        let bytes = self.bytes + buffer::cost(key, value);
-        if bytes > TRANSACTION_BYTES_MAX {
+        if self.bytes + buffer::cost(key, value) > TRANSACTION_BYTES_MAX {
             return Err(Refusal::TransactionTooLarge);
         }
-        self.bytes = bytes;
+        self.write_unchecked(key, value);
+        Ok(())
+    }
+
+    pub(super) fn write_unchecked(&mut self, key: &[u8], value: Option<&[u8]>) {
+        self.bytes += buffer::cost(key, value);
         let key = Space::Data.key(key);
         let replaced = self.reader.pending.insert(key.clone(), value.map(Slice::new));
         self.undo.push((key, replaced));
-        Ok(())
+    }
+
+    /// Runs `code`, which does not see failed reads. Such a read is the error even if `code` panics
+    /// over the missing key.
+    pub(super) fn guard(&mut self, code: impl FnOnce(&mut Self)) -> Result<(), MachineError> {
+        let outcome = panic::catch_unwind(AssertUnwindSafe(|| code(self)));
+        self.settle(Ok(()))?;
+        outcome.map_err(|payload| panic::resume_unwind(payload))
     }
 
     /// Starts the next entry.

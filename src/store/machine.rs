@@ -1,9 +1,10 @@
 //! One shard of the store, as a durable state machine.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use coracle_engine::durable::version_in;
 use lsm_tree::Slice;
 
 use super::buffer::Writes;
@@ -14,15 +15,18 @@ use super::frozen::Frozen;
 use super::keys::{KeyRange, Space, from_tree, range_in_tree};
 use super::limits::CLEAR_KEYS_AT_ONCE;
 use super::logic::{Logic, Reader, Transaction};
+use super::rules::Rules;
 use super::shard::Shard;
-use crate::digests::{self, Digest};
+use crate::digests::Digest;
 use crate::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
-use crate::versions::Schema;
-use crate::{Apply, ChunkSink, LogIndex, ShardId};
+use crate::versions::{Schema, scope, with_version};
+use crate::{Apply, ChunkSink, Gauges, LogIndex, ShardId};
 
-pub(super) struct Machine {
+pub(super) struct Machine<R = Arc<dyn Logic>> {
     shard: Shard,
-    logic: Arc<dyn Logic>,
+    rules: R,
+    /// Whether chunks of another replica were loaded since the last commit.
+    is_loading: bool,
     transaction: Transaction,
     /// The generation of the last write.
     written: u64,
@@ -31,11 +35,11 @@ pub(super) struct Machine {
     commits: VecDeque<(u64, LogIndex)>,
 }
 
-impl Machine {
-    pub fn new(database: Arc<Database>, shard: ShardId, logic: Arc<dyn Logic>) -> Self {
+impl<R> Machine<R> {
+    pub fn new(database: Arc<Database>, shard: ShardId, rules: R) -> Self {
         let shard = Shard::new(database, shard);
         let transaction = Transaction::new(Reader::new(shard.clone()));
-        Self { shard, logic, transaction, written: 0, commits: VecDeque::new() }
+        Self { shard, rules, is_loading: false, transaction, written: 0, commits: VecDeque::new() }
     }
 
     fn write(&mut self, writes: Writes) -> Result<(), StorageError> {
@@ -55,7 +59,7 @@ impl Machine {
     }
 }
 
-impl DurableMachine for Machine {
+impl<R: Rules> DurableMachine for Machine<R> {
     fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, MachineError> {
         let pairs = self.shard.range(&Space::Records.range(&KeyRange::all()));
         let record = |pair: Result<lsm_tree::KvPair, StorageError>| {
@@ -65,36 +69,41 @@ impl DurableMachine for Machine {
             })?;
             Ok((u64::from_be_bytes(number), value.to_vec()))
         };
-        pairs.map(record).collect()
+        let records: BTreeMap<_, _> = pairs.map(record).collect::<Result<_, MachineError>>()?;
+        // The engine suspends a machine that lacks the version, and needs only its records then.
+        let version = version_in(&records);
+        if !records.is_empty() && version <= self.rules.schema().version() {
+            with_version(version, || self.rules.load_fields(&self.transaction))?;
+        }
+        Ok(records.into_iter().collect())
     }
 
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) -> Result<(), MachineError> {
         self.transaction.begin();
-        let outcome = self.logic.apply(entry, &mut self.transaction, reply);
-        if let Some(refusal) = self.transaction.settle(outcome)? {
-            self.transaction.roll_back();
-            reply.clear();
-            self.logic.refuse(refusal, reply);
-        }
-        digests::sample(entry.index, || self.transaction.digest().and(reply));
-        Ok(())
+        self.rules.apply(entry, &mut self.transaction, reply)
     }
 
     fn schema(&self) -> Schema {
-        self.logic.schema()
+        self.rules.schema()
     }
 
     fn migrate(&mut self, version: u32) -> Result<(), MachineError> {
         self.transaction.begin();
-        let outcome = self.logic.migrate(version, &mut self.transaction);
-        self.transaction.settle(outcome)?.map_or(Ok(()), |refusal| {
-            Err(MachineError::failed(format!(
-                "the migration to version {version} failed: {refusal}"
-            )))
-        })
+        self.rules.migrate(version, &mut self.transaction)
+    }
+
+    fn gauges(&self, gauges: &mut Gauges) {
+        self.rules.gauges(gauges);
     }
 
     fn commit(&mut self, commit: &Commit) -> Result<(), MachineError> {
+        if std::mem::take(&mut self.is_loading) {
+            self.rules.load_fields(&self.transaction)?;
+            if scope::has_unreadable() {
+                return Err(MachineError::failed("it cannot read the state that it received"));
+            }
+        }
+        self.rules.save_fields(&mut self.transaction)?;
         let mut writes = self.transaction.take_writes();
         writes.extend(commit.records.iter().map(|(number, value)| {
             let key = Space::Records.key(&number.to_be_bytes());
@@ -111,12 +120,7 @@ impl DurableMachine for Machine {
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Result<(), MachineError> {
-        let reader = Reader::new(self.shard.clone());
-        if let Some(refusal) = reader.settle(self.logic.query(request, &reader, reply))? {
-            reply.clear();
-            self.logic.refuse(refusal, reply);
-        }
-        Ok(())
+        self.rules.query(request, &self.transaction, reply)
     }
 
     fn flush(&mut self) -> Result<(), MachineError> {
@@ -126,13 +130,19 @@ impl DurableMachine for Machine {
     fn view(&mut self) -> Result<Box<dyn StateView>, MachineError> {
         self.flush()?;
         let data = range_in_tree(self.shard.id, &Space::Data.range(&KeyRange::all()));
-        Ok(Box::new(View { tables: self.shard.database.freeze(&data), shard: self.shard.clone() }))
+        Ok(Box::new(View {
+            tables: self.shard.database.freeze(&data),
+            shard: self.shard.clone(),
+            compared: self.rules.compared(),
+        }))
     }
 
     fn clear(&mut self) -> Result<(), MachineError> {
         self.shard.database.check()?;
         self.transaction.take_writes();
         self.commits.clear();
+        self.rules.clear_fields();
+        self.is_loading = false;
         let (all, data) = (KeyRange::all(), Space::Data);
         let records = self.deletions(Space::Records, &all, usize::MAX)?;
         if !records.is_empty() {
@@ -157,6 +167,7 @@ impl DurableMachine for Machine {
         let pairs = codec::decode_chunk(chunk).map_err(|_| {
             MachineError::failed("the state from another replica is not in this store's format")
         })?;
+        self.is_loading = true;
         let write = |(key, value)| (Space::Data.key(key), Some(Slice::new(value)));
         Ok(self.write(pairs.into_iter().map(write).collect())?)
     }
@@ -181,6 +192,8 @@ struct View {
     tables: Arc<Frozen>,
     /// Keeps the directory locked until `tables` has released its files.
     shard: Shard,
+    /// See [`Rules::compared`].
+    compared: (Digest, KeyRange),
 }
 
 impl Drop for View {
@@ -192,8 +205,8 @@ impl Drop for View {
 
 impl StateView for View {
     fn digest(&self) -> Result<Option<Digest>, MachineError> {
-        let range = range_in_tree(self.shard.id, &Space::Data.range(&KeyRange::all()));
-        let mut digest = Digest::default();
+        let (mut digest, ref keys) = self.compared;
+        let range = range_in_tree(self.shard.id, &Space::Data.range(keys));
         for pair in self.tables.range(&range) {
             let (key, value) = pair.map_err(|error| self.shard.database.error(error))?;
             digest = digest.and(Space::strip(from_tree(&key))).and(value);

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -14,10 +15,12 @@ use coracle_wal::AlignedBuf;
 
 use super::codec::{self, Query};
 use super::commands::Commands;
+use super::database::Database;
 use super::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX, WAIT_MAX};
+use super::tree::Options;
 use super::*;
 use crate::durable::{Commit, DurableMachine, MachineError, StateView};
-use crate::{Apply, ChunkSink, LogIndex, Term};
+use crate::{Apply, ChunkSink, LogIndex, ShardId, Term};
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -27,7 +30,7 @@ const ROOMY: Options = Options { memory_bytes: 256 << 20, ..TINY };
 
 fn open(path: &Path, options: Options) -> [Machine; 2] {
     let database = Arc::new(Database::open(path, options).unwrap());
-    [0, 1].map(|shard| Machine::new(Arc::clone(&database), ShardId(shard), Arc::new(Commands)))
+    [0, 1].map(|shard| <Machine>::new(Arc::clone(&database), ShardId(shard), Arc::new(Commands)))
 }
 
 fn apply(machine: &mut Machine, payload: &Bytes) -> Result<Bytes, MachineError> {
@@ -313,7 +316,7 @@ fn damage_is_reported_even_if_the_logic_ignores_it() {
 
     flip("tables/0", 500);
     let database = Arc::new(Database::open(dir.path(), ROOMY).unwrap());
-    let mut machine = Machine::new(database, ShardId(0), Arc::new(Careless));
+    let mut machine = <Machine>::new(database, ShardId(0), Arc::new(Careless));
     assert!(machine.query(&Bytes::new(), &mut BytesMut::new()).unwrap_err().is_damage());
     assert!(apply(&mut machine, &Bytes::new()).unwrap_err().is_damage());
     drop(machine);
@@ -386,7 +389,7 @@ fn a_full_disk_delays_flushes_and_does_not_prevent_closing() {
 fn an_idle_store_flushes_and_frees_the_space_of_deleted_keys() {
     let dir = tempfile::tempdir().unwrap();
     let database = Arc::new(Database::open(dir.path(), ROOMY).unwrap());
-    let mut machine = Machine::new(Arc::clone(&database), ShardId(0), Arc::new(Commands));
+    let mut machine = <Machine>::new(Arc::clone(&database), ShardId(0), Arc::new(Commands));
     let keys = || (0..100_u32).map(u32::to_be_bytes);
     let puts = keys().fold(WriteBatch::new(), |batch, key| batch.put(key, [1; 5000]));
     write(&mut machine, puts).unwrap();

@@ -54,8 +54,8 @@ pub(super) struct Tree {
 
 /// The state that the writers and the background threads share.
 pub(super) struct State {
-    /// The buffers of each shard that was opened.
-    buffers: HashMap<ShardId, Arc<Buffers>>,
+    /// The buffers of each shard that is open, or has writes in memory.
+    buffers: HashMap<ShardId, Weak<Buffers>>,
     /// The generation that takes new writes.
     active: u64,
     /// The shards that have writes in that generation.
@@ -68,7 +68,7 @@ pub(super) struct State {
     pub last_write: Instant,
     /// Changes whenever the set of tables does.
     pub version: u64,
-    level_0_runs: usize,
+    pub level_0_runs: usize,
     /// The number of runs in level 0 at which writers wait.
     level_0_runs_max: usize,
     pub disk_bytes: u64,
@@ -124,7 +124,11 @@ impl Tree {
 
     /// Returns the write buffers of a shard.
     pub fn buffers(&self, shard: ShardId) -> Arc<Buffers> {
-        Arc::clone(self.state().buffers.entry(shard).or_default())
+        let mut state = self.state();
+        let known = state.buffers.entry(shard).or_default();
+        let buffers = known.upgrade().unwrap_or_default();
+        *known = Arc::downgrade(&buffers);
+        buffers
     }
 
     /// Returns the value of a key as of the last flush.
@@ -220,6 +224,7 @@ impl Tree {
             let seal =
                 |(shard, buffers): (_, Arc<Buffers>)| (shard, Arc::clone(&buffers), buffers.seal());
             let shards = mem::take(&mut state.written).into_iter().map(seal).collect();
+            state.buffers.retain(|_, buffers| buffers.strong_count() > 0);
             state.active += 1;
             let bytes = mem::take(&mut state.active_bytes);
             Sealed { generation: state.active - 1, bytes, shards }

@@ -33,7 +33,8 @@ impl Env for MemoryEnv {
     }
 
     fn unix_ms(&self) -> u64 {
-        SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+        let real = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        real.saturating_add(self.clock.wall_offset.get()).as_millis().min(i64::MAX as u128) as u64
     }
 
     fn random(&self) -> u64 {

@@ -63,6 +63,8 @@ impl Spawner {
 #[derive(Default)]
 pub(super) struct Clock {
     now: Cell<Duration>,
+    /// How far the wall clock is ahead of the real one.
+    pub(super) wall_offset: Cell<Duration>,
     /// Sleeping tasks, by deadline and a sequence number.
     timers: RefCell<BTreeMap<(Duration, u64), Waker>>,
     last_timer: Cell<u64>,

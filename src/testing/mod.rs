@@ -1,33 +1,33 @@
 //! [`MemoryCluster`], a whole cluster in memory for unit tests.
 //!
-//! The cluster runs the real engine and the real [`Client`], but needs no sockets, files or
-//! io_uring. Clusters share nothing, so tests can run in parallel.
+//! The cluster runs the real engine and the real [`Client`], but needs no sockets or io_uring.
+//! Kinds on disk get a temporary directory. Clusters share nothing, so tests can run in parallel.
 //!
 //! ```
 //! use coracle::testing::MemoryCluster;
-//! use coracle::{ShardId, typed};
+//! use coracle::{App, Kind};
 //! # #[derive(Default, serde::Serialize, serde::Deserialize)]
 //! # struct Counter(u64);
-//! # impl typed::Machine for Counter {
+//! # impl coracle::Machine for Counter {
 //! #     type Command = u64;
 //! #     type Query = ();
 //! #     type Reply = u64;
 //! #     type Error = String;
-//! #     fn apply(&mut self, amount: u64) -> Result<u64, String> { self.0 += amount; Ok(self.0) }
-//! #     fn query(&self, (): ()) -> Result<u64, String> { Ok(self.0) }
+//! #     fn apply(&mut self, _: &mut coracle::Context<Self>, amount: u64) -> Result<u64, String> { self.0 += amount; Ok(self.0) }
+//! #     fn query(&self, _: &coracle::Tables, (): ()) -> Result<u64, String> { Ok(self.0) }
 //! # }
 //!
-//! let cluster = MemoryCluster::start(typed::machine::<Counter>)?;
-//! let client = typed::Client::<Counter>::new(cluster.client());
-//! assert_eq!(client.propose(ShardId(0), &5).wait()?, 5);
-//! cluster.stop(cluster.leader(ShardId(0))?)?;
-//! assert_eq!(client.propose(ShardId(0), &2).wait()?, 7);
+//! let cluster = MemoryCluster::for_app(&App::new().kind("counter", Kind::of::<Counter>()))?;
+//! let visits = cluster.client().create::<Counter>("visits", "counter").wait()?;
+//! assert_eq!(visits.write(&5).wait()?, 5);
+//! cluster.stop(cluster.leader(visits.id())?)?;
+//! assert_eq!(visits.write(&2).wait()?, 7);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
 //! # Data
 //! One background thread owns all nodes, their disks, the network, the clients' tasks and a clock.
-//! The nodes are numbered from 1. Each has one core and a replica of every shard. The methods of
+//! The nodes are numbered from 1. Each has one core and a replica of every fixed shard. The methods of
 //! [`MemoryCluster`] send their work to that thread and block until it is done, so they can be
 //! called from any thread or async runtime.
 //!
@@ -44,8 +44,9 @@
 //! - It skips idle time during a method call. Each call that changes the cluster skips about half
 //!   a second, so that elections and reconnections are normally over when the call returns.
 //!
-//! The intervals of [hooks](crate::LeaderHook) use this clock. [Timers](crate::Timers) and client
-//! timeouts use real time. Runs are not reproducible; use the simulator if you need that.
+//! The intervals of [hooks](crate::LeaderHook) use this clock. Client timeouts use real time.
+//! So do timers, but [`MemoryCluster::advance`] moves their time forward.
+//! Runs are not reproducible; use the simulator if you need that.
 //!
 //! # Failures
 //! | event | result |
@@ -61,12 +62,13 @@
 mod env;
 mod error;
 mod executor;
+mod host;
 mod network;
 mod world;
 
-use std::rc::Rc;
 use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use coracle_engine::limits::VOTERS_MAX;
 
@@ -75,14 +77,15 @@ use self::world::{Job, World};
 use crate::digests::Verification;
 use crate::limits::{MEMORY_CALL_TIMEOUT, SHARDS_MAX};
 use crate::status::MachineIssue;
-use crate::{Client, NodeId, ShardId, ShardStatus, StateMachine};
+use crate::{App, Client, NodeId, ShardId, ShardStatus};
 
 /// A builder for a [`MemoryCluster`], created by [`MemoryCluster::builder`].
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until it is started"]
 pub struct MemoryClusterBuilder {
     nodes: u16,
-    shards: u32,
+    /// Used only without an [`App`].
+    pub(crate) shards: u32,
 }
 
 impl MemoryClusterBuilder {
@@ -92,23 +95,13 @@ impl MemoryClusterBuilder {
         self
     }
 
-    /// Sets the number of shards. The default is 1.
-    pub fn shards(mut self, shards: u32) -> Self {
-        self.shards = shards;
-        self
-    }
-
-    /// Starts the cluster, and returns once every shard has a leader. `machines` creates the state
-    /// machine of a replica whenever its node starts, as for
-    /// [`Node::builder`](crate::Node::builder).
+    /// Starts the cluster, and returns once the fixed shards have leaders and others can be created.
     ///
     /// # Errors
-    /// [`Error::OutOfRange`] for an invalid setting, or [`Error::Start`] if `machines` panics.
-    pub fn start(
-        self,
-        machines: impl Fn(ShardId) -> Box<dyn StateMachine> + Send + 'static,
-    ) -> Result<MemoryCluster, Error> {
-        let Self { nodes, shards } = self;
+    /// [`Error::OutOfRange`] for an invalid setting, or [`Error::Start`] if a machine cannot be made.
+    pub fn start_app(self, app: &App) -> Result<MemoryCluster, Error> {
+        let (nodes, app) = (self.nodes, app.clone());
+        let shards = app.fixed_shards().max((!app.kinds().is_empty()).into());
         for (setting, value, max) in
             [("nodes", nodes.into(), VOTERS_MAX as u32), ("shards", shards, SHARDS_MAX)]
         {
@@ -120,7 +113,7 @@ impl MemoryClusterBuilder {
         let ((jobs, queue), ids) = (mpsc::channel(), nodes.clone());
         let handle = thread::Builder::new()
             .name("coracle-memory".to_owned())
-            .spawn(move || World::new(ids, shards, machines).serve(&queue))
+            .spawn(move || World::new(ids, &app).serve(&queue))
             .map_err(|error| Error::Thread(error.to_string()))?;
         let thread = WorldThread { jobs, handle: Some(handle) };
         let client = thread.call(World::start)?;
@@ -140,14 +133,12 @@ pub struct MemoryCluster {
 }
 
 impl MemoryCluster {
-    /// Starts three nodes with one shard.
+    /// Starts three nodes that run `app`.
     ///
     /// # Errors
-    /// Same as [`MemoryClusterBuilder::start`].
-    pub fn start(
-        machines: impl Fn(ShardId) -> Box<dyn StateMachine> + Send + 'static,
-    ) -> Result<Self, Error> {
-        Self::builder().start(machines)
+    /// Same as [`MemoryClusterBuilder::start_app`].
+    pub fn for_app(app: &App) -> Result<Self, Error> {
+        Self::builder().start_app(app)
     }
 
     /// Returns a builder for a cluster of another size.
@@ -219,16 +210,23 @@ impl MemoryCluster {
     }
 
     /// Restarts `node` with another program, to test an upgrade or a downgrade. The node keeps using
-    /// `machines` at later restarts.
+    /// `app` at later restarts.
     ///
     /// # Errors
-    /// Same as [`restart`](Self::restart). [`Error::Start`] also reports changed layers.
-    pub fn restart_with(
-        &self,
-        node: NodeId,
-        machines: impl Fn(ShardId) -> Box<dyn StateMachine> + Send + 'static,
-    ) -> Result<(), Error> {
-        self.thread.call(move |world| world.restart_with(node, Rc::new(machines)))
+    /// Same as [`restart`](Self::restart). [`Error::Start`] also reports a kind that has changed in a
+    /// way that its shards cannot follow.
+    pub fn upgrade(&self, node: NodeId, app: &App) -> Result<(), Error> {
+        let app = app.clone();
+        self.thread.call(move |world| world.upgrade(node, app))
+    }
+
+    /// Moves the wall clocks of all nodes forward, without waiting, and fires the timers that are then
+    /// due. The clocks jump, so a timer that sets itself again fires only once.
+    ///
+    /// # Errors
+    /// [`Error::Unresponsive`].
+    pub fn advance(&self, duration: Duration) -> Result<(), Error> {
+        self.thread.call(move |world| world.advance(duration))
     }
 
     /// Returns the [machine version](crate::versions) of `shard`, after any switch that is due.

@@ -3,6 +3,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,25 +12,28 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use coracle_engine::core::{
-    Core, CoreConfig, CoreMetrics, CreatedShards, Detection, FixedMachines, MachineIssue, Mailbox,
-    MemberView, RemoteCore, TierConfig,
+    Core, CoreConfig, CoreMetrics, Detection, FixedMachines, MachineIssue, Mailbox, MemberView,
+    RemoteCore, TierConfig,
 };
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid};
-use coracle_engine::layers::LayerMap;
 use coracle_engine::limits::Limits;
 use coracle_engine::members::{MemberRecord, MemberTable};
 use coracle_engine::wire::VERSION;
 use coracle_wal::mem::MemDisk;
 use futures_channel::oneshot;
+use tempfile::TempDir;
 
 use super::Error;
 use super::env::MemoryEnv;
 use super::executor::{Executor, Idle, Tasks};
+use super::host::{NodeHost, Stored};
 use super::network::{Host, Network};
+use crate::app::{App, AppHost};
 use crate::digests::Verification;
 use crate::limits::CLIENT_TIMEOUT;
+use crate::node::catalog::run_catalog;
 use crate::node::members::view_of;
-use crate::{Client, CoreId, NodeId, ShardId, ShardStatus, StateMachine, client};
+use crate::{Client, CoreId, NodeId, ShardId, ShardStatus, client};
 
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(100);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(20);
@@ -41,9 +45,8 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 /// Size of a log segment: small enough to prepare quickly, and large enough for the largest group
 /// of log records.
 const SEGMENT_BYTES: u64 = 2304 << 10;
-/// Capacity of a core's mailbox. It can be small, because only the `World` sends requests, one at a
-/// time.
-const MAILBOX_COMMANDS: usize = 16;
+/// Capacity of a core's mailbox. Only the `World` and the node's catalog send requests.
+const MAILBOX_COMMANDS: usize = 1024;
 /// The host in every node's address. No socket is opened, but the engine reconnects sooner to peers
 /// that have a loopback address.
 const HOST: &str = "127.0.0.1";
@@ -60,15 +63,14 @@ pub(super) struct World {
     identity: ClusterIdentity,
 }
 
-type Program = Rc<dyn Fn(ShardId) -> Box<dyn StateMachine>>;
-
 struct Node {
-    machines: Program,
+    app: App,
     disk: MemDisk,
-    /// The layers that the node has run with. A real node records them in its data directory.
-    layers: LayerMap,
+    stored: Rc<RefCell<Stored>>,
     /// `None` while the node is stopped.
     process: Option<Process>,
+    /// The files of the machines on disk, if the node has had any. Dropped after them.
+    files: Option<TempDir>,
 }
 
 struct Process {
@@ -78,24 +80,17 @@ struct Process {
 
 impl World {
     /// Creates stopped nodes with empty disks.
-    pub(super) fn new(
-        nodes: Vec<NodeId>,
-        shards: u32,
-        machines: impl Fn(ShardId) -> Box<dyn StateMachine> + 'static,
-    ) -> Self {
-        let machines: Program = Rc::new(machines);
-        let node = || Node {
-            machines: machines.clone(),
-            disk: MemDisk::default(),
-            layers: LayerMap::default(),
-            process: None,
+    pub(super) fn new(nodes: Vec<NodeId>, app: &App) -> Self {
+        let node = || {
+            let (disk, stored, process, files) = Default::default();
+            Node { app: app.clone(), disk, stored, process, files }
         };
         Self {
             executor: Executor::new(),
             network: Rc::default(),
             nodes: nodes.into_iter().map(|id| (id, node())).collect(),
             clients: Tasks::default(),
-            shards,
+            shards: app.fixed_shards(),
             identity: ClusterIdentity::founded(ClusterUuid::from_random(fastrand::u128(..))),
         }
     }
@@ -117,6 +112,12 @@ impl World {
         nodes.iter().try_for_each(|node| self.boot(*node))?;
         self.skip(SETTLE_TIME);
         (0..self.shards).try_for_each(|shard| self.leader(ShardId(shard)).map(drop))?;
+        let is_ready =
+            |it: &Node| it.app.kinds().is_empty() || it.stored.borrow().directory.is_open();
+        let deadline = self.executor.clock.now() + WAIT_MAX;
+        while !self.nodes.values().all(is_ready) && self.executor.clock.now() < deadline {
+            self.skip(HEARTBEAT_INTERVAL);
+        }
         self.connect(Host::Client, &nodes)
     }
 
@@ -138,7 +139,7 @@ impl World {
             self.skip(ELECTION_TIMEOUT);
         }
         for node in self.running() {
-            check_not_halted(node, self.status(node, shard)?)?;
+            self.status(node, shard).map_or(Ok(()), |status| check_not_halted(node, status))?;
         }
         Err(Error::NoLeader(shard))
     }
@@ -161,9 +162,33 @@ impl World {
         self.statuses(node)?.into_iter().try_for_each(|status| check_not_halted(node, status))
     }
 
-    pub(super) fn restart_with(&mut self, node: NodeId, machines: Program) -> Result<(), Error> {
-        self.node(node)?.machines = machines;
+    pub(super) fn upgrade(&mut self, node: NodeId, app: App) -> Result<(), Error> {
+        let (shards, old) = (self.shards, self.node(node)?.app.fixed_kinds());
+        let is_renamed = !old.is_empty() && ![old, Vec::new()].contains(&app.fixed_kinds());
+        if app.fixed_shards() != shards || is_renamed {
+            self.stop(node)?;
+            return Err(Error::Start { node, reason: "the fixed shards cannot change".to_owned() });
+        }
+        self.node(node)?.app = app;
         self.restart(node)
+    }
+
+    pub(super) fn advance(&mut self, duration: Duration) -> Result<(), Error> {
+        self.executor.clock.wall_offset.update(|offset| offset.saturating_add(duration));
+        // A leader fires a limited number of timers at a time.
+        let mut before = self.timers()?;
+        loop {
+            self.skip(SETTLE_TIME);
+            let left = self.timers()?;
+            if left >= std::mem::replace(&mut before, left) {
+                return Ok(());
+            }
+        }
+    }
+
+    fn timers(&mut self) -> Result<u64, Error> {
+        let of_node = |it: CoreMetrics| it.kinds.values().map(|kind| kind.timers).sum::<u64>();
+        self.running().into_iter().map(|node| self.metrics(node).map(of_node)).sum()
     }
 
     pub(super) fn version_in_effect(&mut self, shard: ShardId) -> Result<u32, Error> {
@@ -211,6 +236,9 @@ impl World {
         // Let the followers apply the latest commands, so that their snapshots include them.
         self.skip(SETTLE_TIME);
         for node in self.running() {
+            if self.status(node, shard).is_err() {
+                continue; // the node has no replica
+            }
             let taken = self.wait(self.core(node)?.snapshot(shard))?;
             taken.map_err(|source| Error::Snapshot { node, source })?;
         }
@@ -235,7 +263,12 @@ impl World {
     }
 
     fn check_shard(&self, shard: ShardId) -> Result<(), Error> {
-        if shard.0 < self.shards { Ok(()) } else { Err(Error::UnknownShard(shard)) }
+        let is_created = |node: &Node| node.stored.borrow().directory.get(shard).is_some();
+        if shard.0 < self.shards || self.nodes.values().any(is_created) {
+            Ok(())
+        } else {
+            Err(Error::UnknownShard(shard))
+        }
     }
 
     fn statuses(&mut self, node: NodeId) -> Result<Vec<ShardStatus>, Error> {
@@ -257,24 +290,34 @@ impl World {
         let (tasks, mailbox) = (Tasks::default(), Mailbox::with_capacity(MAILBOX_COMMANDS));
         let (env, config) = (self.env(Host::Node(id), &tasks), self.config(id, mailbox.clone()));
         let node = self.node(id)?;
-        let (machines, disk, layers) =
-            (node.machines.clone(), node.disk.clone(), node.layers.clone());
+        let failed = |reason| Error::Start { node: id, reason };
+        if node.files.is_none() && (node.app.may_use_disk() || !node.app.kinds().is_empty()) {
+            let cannot = |error| failed(format!("cannot create a temporary directory: {error}"));
+            node.files = Some(TempDir::new().map_err(cannot)?);
+        }
+        let dir = node.files.as_ref().map_or(Path::new("/dev/null"), TempDir::path);
+        let has_peers = config.members.len() > 1;
+        let machines =
+            AppHost::open(node.app.clone(), dir, has_peers, &node.stored.borrow().directory);
+        let host = NodeHost {
+            machines: Rc::new(machines),
+            stored: node.stored.clone(),
+            spawner: tasks.spawner(),
+            address: (HOST.to_owned(), port(id)),
+        };
         let (report, opened) = oneshot::channel();
+        let core = open_core(env, node.disk.clone(), config, host);
         tasks.spawner().spawn(async move {
-            let factory = |shard| Ok(machines(shard));
-            let (fixed, created) = (FixedMachines::InMemory(&factory), CreatedShards::default());
-            match Core::open_with(env, disk, config, fixed, Some(&layers), created).await {
-                Ok((core, layers)) => {
-                    drop(report.send(Ok(layers.record)));
+            match Box::pin(core).await {
+                Ok(core) => {
+                    drop(report.send(Ok(())));
                     core.run().await;
                 }
-                Err(error) => drop(report.send(Err(error.to_string()))),
+                Err(error) => drop(report.send(Err(error))),
             }
         });
         node.process = Some(Process { tasks, core: RemoteCore::new(mailbox) });
-        let opened = self.wait(opened)?.map_err(|_| Error::Unresponsive)?;
-        self.node(id)?.layers = opened.map_err(|reason| Error::Start { node: id, reason })?;
-        Ok(())
+        self.wait(opened)?.map_err(|_| Error::Unresponsive)?.map_err(failed)
     }
 
     fn connect(&mut self, host: Host, seeds: &[NodeId]) -> Result<Client, Error> {
@@ -352,6 +395,25 @@ impl World {
         }
         Err(Error::Unresponsive)
     }
+}
+
+async fn open_core(
+    env: MemoryEnv,
+    disk: MemDisk,
+    config: CoreConfig,
+    host: NodeHost,
+) -> Result<Core<MemoryEnv>, String> {
+    let (recorded, created) = (host.stored.borrow().layer_map(), host.created_shards(&config));
+    let fixed = FixedMachines::Mixed(&|shard| host.blueprint(shard, None));
+    let opened =
+        Core::open_with(env.clone(), disk, config.clone(), fixed, Some(&recorded), created);
+    let (mut core, layers) = opened.await.map_err(|error| error.to_string())?;
+    let layers = layers.record.iter().chain(layers.created.iter());
+    host.stored.borrow_mut().layers.extend(layers.map(|(shard, it)| (shard, it.to_vec())));
+    if !host.machines.app.kinds().is_empty() {
+        run_catalog(&mut core, &config, env, host);
+    }
+    Ok(core)
 }
 
 /// Returns the port in a node's address, which is the node's ID.

@@ -10,6 +10,7 @@ mod steps;
 #[cfg(test)]
 mod tests;
 
+use std::cell::Cell;
 use std::fmt::{self, Display};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -21,10 +22,11 @@ use self::decode::{Decoder, Dialect};
 use self::encode::{Found, encode};
 use self::hash::Hasher;
 use self::limits::{
-    REASON_CHARS_MAX, REQUEST_DEPTH_MAX, SHALLOW_DEPTH, STATE_DEPTH_MAX, with_stack,
+    REASON_CHARS_MAX, REQUEST_DEPTH_MAX, SCRATCH_BYTES_MAX, SHALLOW_DEPTH, STATE_DEPTH_MAX,
+    with_stack,
 };
 pub(super) use self::steps::Encoding;
-use super::error::Error;
+use crate::client::ClientError;
 
 /// The format version that every release reads.
 const PLAIN: u8 = 1;
@@ -45,7 +47,7 @@ const TAGGED: &str = "@@TAGGED@@";
 const UNTAGGED: &str = "@@UNTAGGED@@";
 
 /// Encodes a command or query into the empty `bytes`. An error leaves a part of it there.
-pub(super) fn put_request(value: &impl Serialize, bytes: &mut Vec<u8>) -> Result<(), String> {
+pub(crate) fn put_request(value: &impl Serialize, bytes: &mut Vec<u8>) -> Result<(), String> {
     debug_assert!(bytes.is_empty(), "the version must be the first byte");
     bytes.push(PLAIN);
     let found = encode(value, bytes, REQUEST_DEPTH_MAX)?;
@@ -55,14 +57,32 @@ pub(super) fn put_request(value: &impl Serialize, bytes: &mut Vec<u8>) -> Result
     Ok(())
 }
 
-#[cfg(test)]
-pub(super) fn encode_request(value: &impl Serialize) -> Result<Vec<u8>, String> {
+pub(crate) fn encode_request(value: &impl Serialize) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     put_request(value, &mut bytes).map(|()| bytes)
 }
 
+/// Encodes `request` and passes it to `send`, without an allocation. No code of the application
+/// then runs under the lock of a round.
+#[inline]
+pub(crate) fn with_request<T>(
+    request: &impl Serialize,
+    send: impl FnOnce(&mut Vec<u8>) -> T,
+) -> Result<T, ClientError> {
+    thread_local! {
+        static SCRATCH: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+    }
+    let mut bytes = SCRATCH.try_with(Cell::take).unwrap_or_default();
+    let sent = put_request(request, &mut bytes).map(|()| send(&mut bytes));
+    if bytes.capacity() <= SCRATCH_BYTES_MAX {
+        bytes.clear();
+        let _ = SCRATCH.try_with(|scratch| scratch.set(bytes));
+    }
+    sent.map_err(ClientError::Unencodable)
+}
+
 /// Decodes a command or query. Fails if `T` would lose a part of it.
-pub(super) fn decode_request<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+pub(crate) fn decode_request<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     read_exact(bytes, REQUEST_DEPTH_MAX)
 }
 
@@ -82,6 +102,20 @@ pub(super) fn encode_state<M: Serialize + DeserializeOwned>(state: &M) -> Result
         let found = encode(state, &mut bytes, STATE_DEPTH_MAX)?;
         Unchecked { bytes, found, expected: digest(state) }.check::<M>()
     })
+}
+
+/// Like [`encode_state`], and cheaper for a state that is shallow or still has the encoding `before`.
+#[cfg(feature = "store")]
+pub(crate) fn encode_changed_state<M: Serialize + DeserializeOwned>(
+    state: &M,
+    before: &[u8],
+) -> Result<Vec<u8>, String> {
+    let reads_back =
+        |it: &[u8]| decode_request::<M>(it).is_ok_and(|it| digest(&it) == digest(state));
+    match encode_request(state) {
+        Ok(bytes) if bytes == before || reads_back(&bytes) => Ok(bytes),
+        _ => encode_state(state),
+    }
 }
 
 /// An encoded state that has not been read back, and whose format version is not decided yet.
@@ -131,7 +165,7 @@ pub(super) fn needs_upgrade(bytes: &[u8]) -> bool {
 
 /// Hashes a value, ignoring the order within maps, structs and sequences, but not within tuples.
 /// Returns `None` if the value cannot be encoded.
-pub(super) fn digest(value: &impl Serialize) -> Option<u64> {
+pub(crate) fn digest(value: &impl Serialize) -> Option<u64> {
     let mut hasher = Hasher::default();
     catch_unwind(AssertUnwindSafe(|| encode(value, &mut hasher, STATE_DEPTH_MAX))).ok()?.ok()?;
     Some(hasher.finish())
@@ -177,25 +211,30 @@ pub(super) fn put_undecodable(reason: &str, reply: &mut BytesMut) {
     reply.put_slice(reason.as_bytes());
 }
 
-/// Decodes a reply into the result for the caller.
-pub(super) fn decode_reply<T, E>(reply: &[u8]) -> Result<T, Error<E>>
+/// Decodes a reply into the machine's result.
+pub(crate) fn decode_reply<T, E>(reply: &[u8]) -> Result<Result<T, E>, ClientError>
 where
     T: DeserializeOwned,
     E: DeserializeOwned,
 {
-    let (dialect, body) = split_version(reply).map_err(Error::ReplyLost)?;
+    use ClientError::{Undecodable, UnreadableReply};
+    let (dialect, body) = split_version(reply).map_err(UnreadableReply)?;
     match body {
-        [OK, value @ ..] => read_lenient(value, dialect).map_err(Error::ReplyLost),
-        [ERR, value @ ..] => {
-            Err(read_lenient(value, dialect).map_or_else(Error::ReplyLost, Error::Machine))
-        }
-        [UNDECODABLE] => Err(Error::Undecodable("the nodes log the reason".into())),
+        [OK, value @ ..] => read_lenient(value, dialect).map(Ok).map_err(UnreadableReply),
+        [ERR, value @ ..] => read_lenient(value, dialect).map(Err).map_err(UnreadableReply),
+        [UNDECODABLE] => Err(Undecodable("the nodes log the reason".into())),
         [UNDECODABLE, reason @ ..] => {
-            Err(Error::Undecodable(String::from_utf8_lossy(reason).into_owned()))
+            Err(Undecodable(String::from_utf8_lossy(reason).into_owned()))
         }
-        [UNENCODABLE] => Err(Error::ReplyLost("the node could not encode it".into())),
-        _ => Err(Error::ReplyLost("it is not from a typed state machine".into())),
+        [UNENCODABLE] => Err(UnreadableReply("the node could not encode it".into())),
+        _ => Err(UnreadableReply("it is not from a typed state machine".into())),
     }
+}
+
+/// Decodes an event, ignoring unknown fields.
+pub(crate) fn decode_event<T: DeserializeOwned>(event: &[u8]) -> Result<T, String> {
+    let (dialect, value) = split_version(event)?;
+    read_lenient(value, dialect)
 }
 
 #[inline(always)]

@@ -1,66 +1,7 @@
 //! State machines whose commands, queries, replies and state are serde types.
 //!
-//! Implement [`Machine`], and pass [`machine`] to [`Node::builder`](crate::Node::builder).
-//! Snapshots and [sessions](crate::Sessions) are built in. A [`Client`] reaches the cluster from
-//! any process and has each command applied exactly once. A [`Handle`] talks to the node in this
-//! process, without a network hop.
-//!
-//! ```no_run
-//! use coracle::{Consistency, ShardId, typed};
-//!
-//! #[derive(Default, serde::Serialize, serde::Deserialize)]
-//! struct Names {
-//!     taken: std::collections::BTreeSet<String>,
-//! }
-//!
-//! impl typed::Machine for Names {
-//!     type Command = String;
-//!     type Query = ();
-//!     type Reply = usize;
-//!     type Error = String;
-//!
-//!     fn apply(&mut self, name: String) -> Result<usize, String> {
-//!         if self.taken.insert(name) { Ok(self.taken.len()) } else { Err("taken".into()) }
-//!     }
-//!
-//!     fn query(&self, (): ()) -> Result<usize, String> {
-//!         Ok(self.taken.len())
-//!     }
-//! }
-//!
-//! # async fn example(config: coracle::Config) -> Result<(), Box<dyn std::error::Error>> {
-//! let node = coracle::Node::builder(config, typed::machine::<Names>).start()?;
-//! let client = typed::Client::<Names>::new(node.handle().client().connect().await?);
-//! match client.propose(ShardId(0), &"ada".to_owned()).await {
-//!     Ok(count) => println!("registered as number {count}"),
-//!     Err(typed::Error::Machine(reason)) => println!("refused: {reason}"),
-//!     Err(error) => return Err(error.into()),
-//! }
-//! let count = client.query(ShardId(0), &(), Consistency::Linearizable).await?;
-//! # Ok(())
-//! # }
-//! ```
-//!
-//! # Changing the types
-//! The leader refuses a command that it cannot decode exactly, and a replica that cannot decode a
-//! committed command or a snapshot is [suspended](crate::versions). A field that the type does not
-//! know counts as such a failure. The [guide](crate::guide#releasing-a-new-version) shows how to
-//! change the types with [`Machine::VERSION`].
-//!
-//! # Limits
-//! A snapshot encodes the whole state, and decodes the result to check that it can be restored, so
-//! it needs memory for the encoding and for a copy of the state. A large state is encoded in short
-//! steps: its shard's commands and queries wait, while the other shards of the core keep serving.
-//! The copy is then checked on another thread. If that fails, later snapshots run on the core, all
-//! at once. See also [`Machine::SNAPSHOT_IN_STEPS`].
-//!
-//! Restoring a snapshot and computing the state's digest each block the core for one pass over the
-//! state. To avoid these pauses, implement [`StateMachine`](crate::StateMachine) with a
-//! [`SnapshotStream`](crate::SnapshotStream). Hooks and timers also need that interface.
-//!
-//! Commands and queries may be nested 64 levels deep, and replies and states 2,048 levels. Each
-//! struct, collection and enum is a level. `Some` and newtype structs are counted separately, with
-//! four times these limits. A deeper state gives no snapshot, so its shard keeps the log.
+//! [`crate::Machine`] describes them. A `runner` calls a machine with a `context`, whose `tables` are
+//! `rows` in memory or in the store. This module is public for the superseded names of 0.2.
 //!
 //! # Format
 //! Values are [CBOR](https://www.rfc-editor.org/rfc/rfc8949). A struct is a map from field names to
@@ -85,14 +26,23 @@
 //! The [session layer](crate::sessions) adds its own framing to commands, their replies and
 //! snapshots.
 
-mod client;
-mod error;
-mod format;
-mod pending;
+mod context;
+pub(crate) mod format;
+mod in_memory;
+mod key;
+pub(crate) mod machine;
+mod rows;
+mod runner;
 mod snapshot;
-mod state;
+mod tables;
 
-pub use self::client::{Client, Handle};
-pub use self::error::Error;
-pub use self::pending::Pending;
-pub use self::state::{Machine, machine};
+pub use self::context::{Context, Timer};
+pub(crate) use self::in_memory::InMemory;
+pub use self::key::Key;
+pub use self::tables::{Table, Tables};
+#[cfg(feature = "store")]
+pub(crate) use self::{
+    rows::{Rows, Scan},
+    runner::{Entry, Runner, decode_fields},
+};
+pub use crate::compat::typed::{Client, Error, Handle, Machine, Pending, machine};

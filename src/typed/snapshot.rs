@@ -25,7 +25,8 @@ use coracle_engine::core::contain_panic;
 use futures_channel::oneshot;
 
 use super::format::{self, Encoding, Unchecked};
-use super::state::{Machine, NEEDS_UPGRADE};
+use super::machine::Machine;
+use super::runner::NEEDS_UPGRADE;
 use crate::snapshot::{BufferedSnapshot, ChunkSink, SnapshotError, SnapshotStream};
 use crate::versions::{self, scope};
 
@@ -111,7 +112,7 @@ impl<M: Machine> Shared<M> {
     }
 
     #[inline]
-    fn is_encoding(&self) -> bool {
+    pub fn is_encoding(&self) -> bool {
         Rc::strong_count(&self.state) > 1
     }
 

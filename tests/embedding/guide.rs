@@ -36,7 +36,7 @@ fn every_listing_is_code_that_tests_run() {
         include_str!("../../examples/redb.rs"),
         include_str!("../../examples/wal.rs"),
         // Its `main` is visible only so that a test can call it.
-        &include_str!("../../examples/typed_counter.rs").replace("pub(crate) ", ""),
+        &include_str!("typed_counter.rs").replace("pub(crate) ", ""),
     ]
     .map(words);
     let pages = [

@@ -15,8 +15,6 @@ mod large_state;
 #[path = "../../examples/stream.rs"]
 #[allow(dead_code, reason = "its `main`")]
 mod stream;
-#[path = "../../examples/typed_counter.rs"]
-mod typed_counter;
 
 mod backpressure;
 mod batches;
@@ -54,4 +52,5 @@ mod store;
 mod store_faults;
 mod timers;
 mod typed;
+mod typed_counter;
 mod versions;

@@ -1,7 +1,7 @@
 //! [`NodeKinds`]: gives the cores of a node its kinds of shards, their files, and its copy of the
 //! catalog.
 
-use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use coracle_engine::ShardId;
@@ -12,28 +12,25 @@ use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 
 use super::CatalogHost;
-use crate::durable::{Site, remove_shards, shards_with_files};
+use crate::app::{App, AppHost};
+use crate::durable::Queue;
 use crate::io::executor::unblock;
 use crate::io::tuning::release_freed_memory;
 use crate::node::config::Config;
 use crate::node::data_dir::catalog_copy::{self, CatalogCopy};
 use crate::node::data_dir::created_layers::{Recorder, Stacks};
 use crate::node::data_dir::{DataDir, DataDirError};
-use crate::node::error::with_sources;
-use crate::shards::{Kind, Make};
 
-/// Everything that a node needs for the shards that are created at run time.
+/// Everything that a node needs to start and remove replicas.
 #[derive(Clone)]
 pub(in crate::node) struct NodeKinds(Arc<Shared>);
 
 struct Shared {
-    kinds: BTreeMap<String, Kind>,
+    host: Arc<AppHost>,
     zone: Option<Zone>,
     address: (String, u16),
     /// Present if a kind is durable.
-    site: Option<Site>,
-    /// The shards that had files at the start, and whether each had a log.
-    with_files: BTreeMap<ShardId, bool>,
+    workers: Option<Queue>,
     /// Locked during the start, and afterwards only by blocking threads.
     copy: Mutex<CatalogCopy>,
     /// Locked like `copy`, and before it.
@@ -45,23 +42,38 @@ struct Shared {
 impl NodeKinds {
     /// Reads the node's copy of the catalog. Blocking.
     pub(in crate::node) fn open(
-        kinds: BTreeMap<String, Kind>,
+        app: App,
         (config, zone): (&Config, Option<Zone>),
         data_dir: Arc<DataDir>,
-        site: Option<Site>,
+        workers: Option<Queue>,
+        has_peers: bool,
     ) -> Result<Self, DataDirError> {
-        let stored = catalog_copy::read(data_dir.path())?;
-        let with_files = shards_with_files(data_dir.path());
+        let stored = match app.kinds().is_empty() {
+            true => Default::default(),
+            false => catalog_copy::read(data_dir.path())?,
+        };
+        let copy = CatalogCopy::new(data_dir.path(), stored);
+        let host = Arc::new(AppHost::open(app, data_dir.path(), has_peers, copy.directory()));
         let address = config.own_member().map(|own| (own.peer_host.clone(), own.peer_port));
-        let copy = Mutex::new(CatalogCopy::new(data_dir.path(), stored));
-        let address = address.unwrap_or_default();
-        let layers = Mutex::default();
-        let shared = Shared { kinds, zone, address, site, with_files, copy, layers, data_dir };
-        Ok(Self(Arc::new(shared)))
+        let (address, copy, layers) = (address.unwrap_or_default(), copy.into(), Mutex::default());
+        Ok(Self(Arc::new(Shared { host, zone, address, workers, copy, layers, data_dir })))
+    }
+
+    pub(in crate::node) fn host(&self) -> &Arc<AppHost> {
+        &self.0.host
+    }
+
+    /// Makes the state machine of a replica. A fixed shard has no `definition`.
+    pub(in crate::node) fn blueprint(
+        &self,
+        shard: ShardId,
+        definition: Option<&Definition>,
+    ) -> Result<Blueprint, String> {
+        self.0.host.make(shard, definition, &|| Some(Rc::new(self.0.workers.clone()?)))
     }
 
     pub(super) fn has_log(&self, shard: ShardId) -> bool {
-        self.0.with_files.get(&shard) == Some(&true)
+        self.0.host.with_files.get(&shard) == Some(&true)
     }
 
     /// Records the layers of some replicas, durably. Blocking.
@@ -80,32 +92,16 @@ impl NodeKinds {
 
 impl Kinds for NodeKinds {
     fn make(&self, shard: ShardId, definition: &Definition) -> Result<Blueprint, String> {
-        if shard == ShardId::CATALOG {
-            return Ok(Blueprint::InMemory(crate::catalog::machine()));
-        }
-        let Definition { kind, parameters, replicas, founders, .. } = definition;
-        match (self.0.kinds.get(kind), &self.0.site) {
-            (Some(Kind(Make::InMemory(make))), _) => {
-                make(shard, parameters).map(Blueprint::InMemory).map_err(|it| with_sources(&*it))
-            }
-            (Some(Kind(Make::Durable(describe))), Some(site)) => {
-                let durable = describe(parameters).map_err(|error| with_sources(&*error))?;
-                let has_peers = replicas.unwrap_or(founders.len()) > 1;
-                site.host_created(&durable, has_peers).map(Blueprint::Durable)
-            }
-            _ => Err(format!("this program does not register the kind {kind:?}")),
-        }
+        self.blueprint(shard, Some(definition))
     }
 
     fn with_files(&self) -> Vec<ShardId> {
-        self.0.with_files.keys().copied().collect()
+        self.0.host.with_files.keys().copied().collect()
     }
 
     fn remove_files(&self, shards: Vec<ShardId>) -> LocalBoxFuture<'static, bool> {
-        let dir = self.0.data_dir.clone();
-        let warn = |error: &_| tracing::warn!("the files of a shard cannot be removed: {error}");
-        dir.run_job(move |dir| remove_shards(dir.path(), shards).inspect_err(warn).is_ok())
-            .boxed_local()
+        let host = self.0.host.clone();
+        self.0.data_dir.clone().run_job(move |_| host.remove_files(shards)).boxed_local()
     }
 }
 
@@ -115,7 +111,7 @@ impl CatalogHost for NodeKinds {
     }
 
     fn kinds(&self) -> Vec<String> {
-        self.0.kinds.keys().cloned().collect()
+        self.0.host.app.kinds()
     }
 
     fn address(&self) -> (String, u16) {

@@ -205,9 +205,13 @@ impl ConfigFile {
         ConfigFileError { path: self.path.clone(), line, reason: format!("{key}: {reason}") }
     }
 
+    pub(crate) fn has_key(&self, key: &str) -> bool {
+        self.lines.contains_key(key)
+    }
+
     /// Returns a key of the parsed text for which [`Config`] has no field, if there is one.
     pub(crate) fn extra_key(&self) -> Option<&'static str> {
-        Self::EXTRA_KEYS.into_iter().find(|key| self.lines.contains_key(*key))
+        Self::EXTRA_KEYS.into_iter().find(|key| self.has_key(key))
     }
 
     /// Fails if the file has the placeholder for a password, and nothing has replaced it.

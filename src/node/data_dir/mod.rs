@@ -29,6 +29,7 @@ pub(super) mod access;
 pub(super) mod balancer_record;
 pub(super) mod catalog_copy;
 pub(super) mod created_layers;
+pub(super) mod fixed_kinds;
 mod jobs;
 pub(super) mod layer_record;
 pub(super) mod lock_file;

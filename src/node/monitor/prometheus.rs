@@ -2,7 +2,7 @@
 
 use std::fmt::{Arguments, Display, Write as _};
 
-use coracle_engine::core::{Histogram, ShardMetrics};
+use coracle_engine::core::{Histogram, KindMetrics, ShardMetrics};
 use coracle_engine::placement::Activity;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -101,6 +101,11 @@ pub(super) fn node(node: &NodeHandle, sample: &Sample, sources: &Sources) -> Str
         "Messages dropped because stderr was slow.",
         (sources.dropped_lines)(),
     );
+    write_kinds(&mut out, sample);
+    #[cfg(feature = "store")]
+    for (name, help, value) in store_metrics(node).into_iter().flatten() {
+        out.single(name, help, Some(value));
+    }
     write_balancer(&mut out, sample.balancer());
     write_health(&mut out, id.0, &observe_cluster(node, sample));
     if let Some(service) = sources.service.as_ref().map(|read| read()) {
@@ -109,6 +114,51 @@ pub(super) fn node(node: &NodeHandle, sample: &Sample, sources: &Sources) -> Str
             .for_each(|(name, help, read)| out.single(name, help, Some(read(&service))));
     }
     out.0
+}
+
+/// The name, help text and accessor of a metric of a kind of shard.
+type KindReading = (&'static str, &'static str, fn(&KindMetrics) -> u64);
+
+#[rustfmt::skip]
+const BY_KIND: &[KindReading] = &[
+    ("coracle_kind_replicas", "Running replicas of the kind.", |it| it.replicas),
+    ("coracle_timers", "Timers that have not fired, in the shards led.", |it| it.timers),
+    ("coracle_feed_bytes", "Bytes in the feeds of the shards led.", |it| it.feed_bytes),
+    ("coracle_feed_dropped_bytes", "Bytes that retention and trims have dropped from those feeds.", |it| it.feed_dropped_bytes),
+    ("coracle_feeds_full", "Shards led that refuse writes at their retention limit.", |it| it.feeds_full),
+    ("coracle_feed_reader_lag", "Largest distance from a stored position to the end of its feed.", |it| it.reader_lag),
+];
+
+/// Renders the metrics of each kind of shard on each core, and the machines' own.
+fn write_kinds(out: &mut Exposition, sample: &Sample) {
+    let kinds = sample.cores().flat_map(|core| core.kinds.iter().map(|kind| (core.core, kind)));
+    let labelled =
+        kinds.map(|(core, (kind, it))| (format!(r#"core="{core}",kind="{}""#, escape(kind)), it));
+    let kinds: Vec<_> = labelled.collect();
+    for (name, help, read) in BY_KIND {
+        out.head(name, help);
+        kinds
+            .iter()
+            .for_each(|(labels, it)| out.line(format_args!("{name}{{{labels}}} {}", read(it))));
+    }
+    out.head("coracle_machine_gauge", "A machine's own number, summed over the shards led.");
+    for (labels, kind) in &kinds {
+        for (name, value) in kind.gauges.iter() {
+            let name = escape(name);
+            out.line(format_args!(r#"coracle_machine_gauge{{{labels},name="{name}"}} {value}"#));
+        }
+    }
+}
+
+/// Escapes the value of a label.
+fn escape(text: &str) -> String {
+    text.replace('\\', r"\\").replace('"', r#"\""#).replace('\n', r"\n")
+}
+
+#[cfg(feature = "store")]
+fn store_metrics(node: &NodeHandle) -> Option<impl IntoIterator<Item = (&str, &str, u64)>> {
+    use crate::durable::{STATE_DIR, STORE_DIR};
+    crate::store::metrics(&node.0.core_dirs.first()?.parent()?.join(STATE_DIR).join(STORE_DIR))
 }
 
 /// Renders the balancer's latest round, which is the same on all nodes, and this node's part in it.

@@ -2,6 +2,9 @@
 
 use super::Reason;
 
+/// Maximum size of the buffer that a thread keeps for its next request.
+pub(super) const SCRATCH_BYTES_MAX: usize = 64 << 10;
+
 /// Maximum nesting of a command or query. This limit decides which commands are applied, so
 /// changing it would change the result of replaying a log.
 pub(super) const REQUEST_DEPTH_MAX: usize = 64;

@@ -110,7 +110,7 @@ fn shown(value: &impl Debug) -> String {
 fn through_reply<T: DeserializeOwned>(value: &impl Serialize) -> Option<T> {
     let mut reply = BytesMut::new();
     put_result(&Ok::<_, ()>(value), &mut reply);
-    decode_reply::<T, ()>(&reply.freeze()).ok()
+    decode_reply::<T, ()>(&reply.freeze()).ok()?.ok()
 }
 
 proptest! {

@@ -24,11 +24,11 @@ impl<T: Default + Serialize + DeserializeOwned + 'static> Machine for State<T> {
     type Reply = ();
     type Error = ();
 
-    fn apply(&mut self, (): ()) -> Result<(), ()> {
+    fn apply(&mut self, _: &mut crate::Context<Self>, (): ()) -> Result<(), ()> {
         Ok(())
     }
 
-    fn query(&self, (): ()) -> Result<(), ()> {
+    fn query(&self, _: &crate::Tables, (): ()) -> Result<(), ()> {
         Ok(())
     }
 

@@ -47,9 +47,14 @@ pub enum Error<E> {
 }
 
 impl<E> Error<E> {
-    /// Converts the error of a proposal, which the leader's check may have refused.
-    pub(super) fn of_proposal(error: impl Into<Self>) -> Self {
-        let error = error.into();
+    /// Converts the error of a call, some of whose causes have variants of their own here.
+    pub(super) fn of_call(error: impl Into<Self>) -> Self {
+        let error = match error.into() {
+            Self::Client(ClientError::Unencodable(reason)) => Self::Unencodable(reason),
+            Self::Client(ClientError::Undecodable(reason)) => Self::Undecodable(reason),
+            Self::Client(ClientError::UnreadableReply(reason)) => Self::ReplyLost(reason),
+            other => other,
+        };
         let refusal = match &error {
             Self::Client(error) => error.refusal(),
             Self::Propose(error) => error.refusal(),

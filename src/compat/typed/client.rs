@@ -3,13 +3,13 @@
 use std::fmt;
 use std::marker::PhantomData;
 
+use super::Machine;
 use super::pending::{Call, Pending};
-use super::state::Machine;
+use crate::call::Request;
 use crate::sessions::Entry;
 use crate::{Consistency, NodeHandle, ShardId, client};
 
-/// A client for shards that run the machine `M`. It works from any process, thread or async
-/// runtime, finds the leaders, and retries. Clones share their connections.
+/// A client for shards that run the machine `M`. Superseded by [`Shard`](crate::Shard).
 pub struct Client<M> {
     client: crate::Client,
     machine: PhantomData<fn() -> M>,
@@ -38,7 +38,7 @@ impl<M: Machine> Client<M> {
     /// shard has evicted the session between two attempts.
     pub fn propose(&self, shard: ShardId, command: &M::Command) -> Pending<M::Reply, M::Error> {
         Pending::start(command, |bytes| {
-            Call::ClientPropose(self.client.call_once(client::Call::new(shard, bytes)))
+            Call::Client(Request::Write(self.client.call_once(client::Call::new(shard, bytes))))
         })
     }
 
@@ -53,7 +53,8 @@ impl<M: Machine> Client<M> {
         consistency: Consistency,
     ) -> Pending<M::Reply, M::Error> {
         Pending::start(query, |bytes| {
-            Call::ClientQuery(self.client.call_query(client::Call::new(shard, bytes), consistency))
+            let call = client::Call::new(shard, bytes);
+            Call::Client(Request::Read(self.client.call_query(call, consistency)))
         })
     }
 }

@@ -1,0 +1,93 @@
+//! [`AppHost`]: makes the state machines of an application on one node, and removes their files.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::path::Path;
+use std::rc::Rc;
+
+use coracle_engine::core::Blueprint;
+use coracle_engine::directory::{Definition, Directory};
+use coracle_engine::durable::Workers;
+
+use super::App;
+use crate::durable::{Durable, MachineError, Site, StoreSettings, is_in_store, shards_with_files};
+use crate::{ShardId, StateMachine};
+
+pub(crate) struct AppHost {
+    pub(crate) app: App,
+    site: Site,
+    /// Whether other nodes have replicas of the fixed shards.
+    has_peers: bool,
+    /// The shards that had files at the start, and whether each had a log.
+    pub(crate) with_files: BTreeMap<ShardId, bool>,
+}
+
+impl AppHost {
+    /// Looks at the files in `data_dir`. `created` is the node's stored directory. Blocking.
+    pub(crate) fn open(app: App, data_dir: &Path, has_peers: bool, created: &Directory) -> Self {
+        let is_only_copy = |(shard, it): (_, &_)| !has_copies(it) && is_in_store(data_dir, shard);
+        let of_kinds = app.all_kinds().filter_map(|kind| kind.store_memory_mib()).max();
+        let store = StoreSettings {
+            fixed_shards: app.fixed_shards(),
+            can_rebuild: has_peers && !created.iter().map(|(id, it)| (id, &**it)).any(is_only_copy),
+            memory_mib: app.store_memory_mib.or(of_kinds),
+        };
+        let with_files = shards_with_files(data_dir);
+        Self { app, site: Site::new(data_dir, store), has_peers, with_files }
+    }
+
+    /// Makes the state machine of a replica. A fixed shard has no `definition`. `workers` returns the
+    /// threads for a machine on disk, if the caller can run one.
+    pub(crate) fn make(
+        &self,
+        shard: ShardId,
+        definition: Option<&Definition>,
+        workers: &dyn Fn() -> Option<Rc<dyn Workers>>,
+    ) -> Result<Blueprint, String> {
+        if shard == ShardId::CATALOG {
+            return Ok(Blueprint::InMemory(crate::catalog::machine()));
+        }
+        let (name, parameters) = definition.map_or(("", &[][..]), |it| (&it.kind, &it.parameters));
+        let place = |durable: &Durable| {
+            let has_peers = definition.map_or(self.has_peers, has_copies);
+            Ok(self.site.place(durable, has_peers, workers().ok_or(ON_DISK)?))
+        };
+        self.app
+            .kind_of(shard, name)?
+            .make(shard, parameters, &place)
+            .map_err(|it| with_sources(&*it))
+    }
+
+    /// Makes another instance of the state machine of a fixed shard in memory.
+    pub(crate) fn make_in_memory(&self, shard: ShardId) -> Result<Box<dyn StateMachine>, String> {
+        match self.make(shard, None, &|| None)? {
+            Blueprint::InMemory(machine) | Blueprint::WithFeed(machine, _) => Ok(machine),
+            _ => Err(ON_DISK.to_owned()),
+        }
+    }
+
+    /// Removes all data of the closed `shards`, durably. Returns false if some remains. Blocking.
+    pub(crate) fn remove_files(&self, shards: Vec<ShardId>) -> bool {
+        #[cfg(feature = "store")]
+        let store = Some(Durable::from(crate::store::Store::new()));
+        #[cfg(not(feature = "store"))]
+        let store = None;
+        let warn =
+            |it: &MachineError| tracing::warn!("the files of a shard cannot be removed: {it}");
+        self.site.remove(shards, store).inspect_err(warn).is_ok()
+    }
+}
+
+const ON_DISK: &str = "its state is on disk";
+
+fn has_copies(definition: &Definition) -> bool {
+    definition.replicas.unwrap_or(definition.founders.len()) > 1
+}
+
+/// Formats an error, followed by any of its sources that the message does not already include.
+fn with_sources(error: &(dyn Error + 'static)) -> String {
+    let sources = std::iter::successors(error.source(), |&error| error.source());
+    sources.map(ToString::to_string).fold(error.to_string(), |text, source| {
+        if text.contains(&source) { text } else { format!("{text}: {source}") }
+    })
+}

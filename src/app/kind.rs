@@ -1,0 +1,225 @@
+//! [`Kind`]: how a node makes the state machine of a shard.
+
+use std::error::Error;
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+
+use coracle_engine::core::Blueprint;
+use coracle_engine::durable::DurableShards;
+
+use crate::durable::{Durable, DurableMachine, MachineError};
+use crate::logs::limits::MEMORY_FEED_BYTES;
+use crate::logs::{Log, Retention};
+use crate::typed::InMemory;
+use crate::{Machine, Sessions, ShardId, StateMachine};
+
+type Made<T> = Result<T, Box<dyn Error + Send + Sync>>;
+type Make = dyn Fn(ShardId, &[u8], SessionPlan) -> Made<Box<dyn StateMachine>> + Send + Sync;
+type Choose = dyn Fn(&[u8]) -> Made<Kind> + Send + Sync;
+
+/// A kind of shard: its state machine, and where that keeps its state.
+///
+/// | state | kind | handle |
+/// |---|---|---|
+/// | typed, in memory | [`Kind::of`] | `Shard<M>` |
+/// | typed, on disk | `Kind::on_disk` | `Shard<M>` |
+/// | bytes, in memory | [`Kind::bytes`] | `Shard<Bytes>` |
+/// | bytes, in its own files | [`Kind::files`] | `Shard<Bytes>` |
+/// | ordered keys and values | a `Store` | `Shard<Store>` |
+/// | a sequence of records | a [`Log`] | `Shard<Log>` |
+///
+/// Every kind applies a write exactly once, and every machine can have timers and a feed of events.
+/// A shard cannot change between memory and disk: a node refuses to start with such a program.
+#[derive(Clone)]
+pub struct Kind {
+    state: State,
+    retention: Option<Retention>,
+    sessions: Option<SessionPlan>,
+}
+
+#[derive(Clone)]
+enum State {
+    InMemory(Arc<Make>),
+    OnDisk(Durable),
+    ByParameters { choose: Arc<Choose>, may_use_memory: bool },
+}
+
+/// When the sessions of a shard start.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SessionPlan {
+    Always,
+    Since(u32),
+    Never,
+}
+
+impl Kind {
+    fn new(state: State) -> Self {
+        Self { state, retention: None, sessions: None }
+    }
+
+    /// Describes a typed machine that runs on its core, and has its fields, tables and feed in
+    /// memory. The log and snapshots make them durable. This is the fastest typed kind.
+    pub fn of<M: Machine>() -> Self {
+        Self::bytes(|_| InMemory::<M>::default())
+    }
+
+    /// Describes a typed machine whose tables and feed are on disk. It runs on threads beside its
+    /// core. All such shards of a node share [one memory budget](crate::App::store_memory_mib).
+    ///
+    /// Its timers and its own fields are also in memory. The fields are encoded after each batch of
+    /// commands, so keep them small.
+    #[cfg(feature = "store")]
+    pub fn on_disk<M: Machine + Send>() -> Self {
+        crate::store::typed::<M>().into()
+    }
+
+    /// Describes a state machine on bytes, in memory. `make` returns an empty one whenever a replica
+    /// starts. It runs on a core, so it must not block.
+    pub fn bytes<M: StateMachine>(make: impl Fn(ShardId) -> M + Send + Sync + 'static) -> Self {
+        Self::try_bytes(move |shard, _| Ok(make(shard)), |machine| Box::new(machine))
+    }
+
+    /// `boxed` saves a second box around a machine that has one.
+    pub(crate) fn try_bytes<M: StateMachine>(
+        make: impl Fn(ShardId, &[u8]) -> Made<M> + Send + Sync + 'static,
+        boxed: fn(M) -> Box<dyn StateMachine>,
+    ) -> Self {
+        Self::new(State::InMemory(Arc::new(move |shard, parameters, sessions| {
+            let machine = make(shard, parameters)?;
+            Ok(match sessions {
+                SessionPlan::Always => Box::new(Sessions::new(machine)),
+                SessionPlan::Since(version) => Box::new(Sessions::since(version, machine)),
+                SessionPlan::Never => boxed(machine),
+            })
+        })))
+    }
+
+    /// Describes a state machine that keeps its own files. `open` works as for [`Durable::new`],
+    /// which has further options and also converts into a kind.
+    pub fn files<M: DurableMachine>(
+        open: impl Fn(ShardId, &Path) -> Result<M, MachineError> + Send + Sync + 'static,
+    ) -> Self {
+        Durable::new(open).into()
+    }
+
+    /// Describes a kind that depends on a shard's [parameters](crate::ShardSpec::parameters), which
+    /// are empty for a fixed shard. The same parameters must always give the same kind.
+    ///
+    /// `choose` runs on a core, so it must not block. If it fails or panics for a new shard,
+    /// [`create`](crate::Client::create) returns its message. If it fails later, that replica does
+    /// not run until the node restarts.
+    pub fn with_parameters<K: Into<Self>>(
+        choose: impl Fn(&[u8]) -> Made<K> + Send + Sync + 'static,
+    ) -> Self {
+        Self::chosen(move |parameters| choose(parameters).map(Into::into), true)
+    }
+
+    pub(crate) fn chosen(
+        choose: impl Fn(&[u8]) -> Made<Self> + Send + Sync + 'static,
+        may_use_memory: bool,
+    ) -> Self {
+        Self::new(State::ByParameters { choose: Arc::new(choose), may_use_memory })
+    }
+
+    /// Sets how much of its feed a shard keeps, unless it has a
+    /// [retention of its own](crate::Shard::set_retention). By default, a shard on disk keeps
+    /// everything, and one in memory keeps up to 16 MiB.
+    pub fn retention(self, retention: Retention) -> Self {
+        Self { retention: Some(retention), ..self }
+    }
+
+    /// Adds no [sessions](crate::sessions), so that the machine gets the payloads of
+    /// [`propose_batch`](crate::NodeHandle::propose_batch) as they are. Unless the machine has
+    /// sessions of its own, a [`Shard`](crate::Shard) cannot write to it. Its feed can be followed
+    /// only once it has an event.
+    pub fn without_sessions(self) -> Self {
+        Self { sessions: Some(SessionPlan::Never), ..self }
+    }
+
+    /// Adds sessions to shards that have run [without](Self::without_sessions). They start when the
+    /// machine's [`version`](crate::versions) takes effect, which this release must introduce. Keep
+    /// this call unchanged in all later releases.
+    ///
+    /// Earlier entries keep their meaning. From this release on, a payload that is proposed without a
+    /// session must not begin with a byte from `0xE0` to `0xEF`. Upgrade all nodes before a client
+    /// writes through a [`Shard`](crate::Shard).
+    pub fn sessions_since(self, version: u32) -> Self {
+        Self { sessions: Some(SessionPlan::Since(version)), ..self }
+    }
+
+    pub(super) fn may_use_disk(&self) -> bool {
+        !matches!(self.state, State::InMemory(_))
+    }
+
+    pub(super) fn may_use_memory(&self) -> bool {
+        matches!(self.state, State::InMemory(_) | State::ByParameters { may_use_memory: true, .. })
+    }
+
+    pub(super) fn store_memory_mib(&self) -> Option<u64> {
+        if let State::OnDisk(durable) = &self.state { durable.store_memory_mib() } else { None }
+    }
+
+    /// Makes the state machine of a replica. `place` gives one on disk its files and threads.
+    pub(super) fn make(
+        &self,
+        shard: ShardId,
+        parameters: &[u8],
+        place: &dyn Fn(&Durable) -> Made<DurableShards>,
+    ) -> Made<Blueprint> {
+        let sessions = self.sessions.unwrap_or(SessionPlan::Always);
+        let offers_feed = sessions != SessionPlan::Never || self.retention.is_some();
+        match &self.state {
+            State::InMemory(make) => {
+                let machine = make(shard, parameters, sessions)?;
+                let default = Retention::new().max_bytes(MEMORY_FEED_BYTES);
+                Ok(match offers_feed {
+                    true => Blueprint::WithFeed(machine, self.retention.unwrap_or(default)),
+                    false => Blueprint::InMemory(machine),
+                })
+            }
+            State::OnDisk(durable) => {
+                let durable = match sessions {
+                    _ if durable.has_sessions() => durable.clone(),
+                    SessionPlan::Always => durable.clone().with_sessions(),
+                    SessionPlan::Since(version) => durable.clone().with_sessions_since(version),
+                    SessionPlan::Never => durable.clone(),
+                };
+                let mut shards = place(&durable.with_retention(self.retention))?;
+                shards.offers_feed = offers_feed;
+                Ok(Blueprint::Durable(shards))
+            }
+            State::ByParameters { choose, .. } => {
+                let Self { state, retention, sessions } = choose(parameters)?;
+                let (retention, sessions) =
+                    (retention.or(self.retention), sessions.or(self.sessions));
+                Self { state, retention, sessions }.make(shard, parameters, place)
+            }
+        }
+    }
+}
+
+impl From<Durable> for Kind {
+    fn from(durable: Durable) -> Self {
+        Self::new(State::OnDisk(durable))
+    }
+}
+
+impl From<Log> for Kind {
+    fn from(log: Log) -> Self {
+        Durable::from(log).into()
+    }
+}
+
+#[cfg(feature = "store")]
+impl From<crate::store::Store> for Kind {
+    fn from(store: crate::store::Store) -> Self {
+        Durable::from(store).into()
+    }
+}
+
+impl fmt::Debug for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Kind").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,109 @@
+//! [`App`]: the kinds of shards that an application has. A `host` makes their state machines.
+
+mod host;
+mod kind;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+pub(crate) use self::host::AppHost;
+pub use self::kind::Kind;
+use crate::ShardId;
+use crate::shards::check_name;
+
+/// The definition of an application: its [kinds](Kind) of shards.
+///
+/// The same definition runs on a [`Node`](crate::Node::for_app), in a
+/// [`LocalCluster`](crate::LocalCluster::for_app) and in a
+/// [`MemoryCluster`](crate::testing::MemoryCluster::for_app). All nodes of a cluster need it.
+///
+/// ```
+/// use coracle::{App, Log, Retention};
+///
+/// let app = App::new()
+///     .fixed("audit", Log::new(), 4)
+///     .kind("topic", Log::new().retention(Retention::new().max_bytes(1 << 30)));
+/// ```
+#[derive(Clone, Debug, Default)]
+#[must_use]
+pub struct App {
+    kinds: BTreeMap<String, Kind>,
+    fixed: Vec<(Range<u32>, String, Kind)>,
+    store_memory_mib: Option<u64>,
+}
+
+impl App {
+    /// Creates an application without any kinds.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Adds a kind whose shards clients [create](crate::Client::create) and delete by name, in place
+    /// of any with the same name. Keep a kind for as long as it has shards.
+    pub fn kind(mut self, name: impl Into<String>, kind: impl Into<Kind>) -> Self {
+        self.kinds.insert(name.into(), kind.into());
+        self
+    }
+
+    /// Adds `shards` shards of a kind that are created with the cluster. They have numbers instead of
+    /// names: from 0, in the order of the calls. Neither their numbers nor `name` can change later.
+    pub fn fixed(mut self, name: impl Into<String>, kind: impl Into<Kind>, shards: u32) -> Self {
+        let first = self.fixed_shards();
+        self.fixed.push((first..first.saturating_add(shards), name.into(), kind.into()));
+        self
+    }
+
+    /// Sets a node's memory for the write buffers and the cache that all its stores and tables on
+    /// disk share. The default is the largest that a [`Store`](crate::Store) asks for, or 128 MiB.
+    #[cfg(feature = "store")]
+    pub fn store_memory_mib(self, mib: u64) -> Self {
+        Self { store_memory_mib: Some(mib), ..self }
+    }
+
+    /// Returns the number of fixed shards.
+    #[must_use]
+    pub fn fixed_shards(&self) -> u32 {
+        self.fixed.last().map_or(0, |(shards, ..)| shards.end)
+    }
+
+    /// Returns the names of the kinds whose shards can be created.
+    #[must_use]
+    pub fn kinds(&self) -> Vec<String> {
+        self.kinds.keys().cloned().collect()
+    }
+
+    /// Returns the fixed shards whose kinds have names.
+    pub(crate) fn fixed_kinds(&self) -> Vec<(Range<u32>, String)> {
+        let named = self.fixed.iter().filter(|(ids, name, _)| !ids.is_empty() && !name.is_empty());
+        named.map(|(shards, name, _)| (shards.clone(), name.clone())).collect()
+    }
+
+    /// Returns the kind of a fixed shard, or that of a created shard whose kind has this `name`.
+    fn kind_of(&self, shard: ShardId, name: &str) -> Result<&Kind, String> {
+        let fixed = self.fixed.iter().find(|(shards, ..)| shards.contains(&shard.0));
+        let kind = fixed.map(|(.., kind)| kind).or_else(|| self.kinds.get(name));
+        kind.ok_or_else(|| format!("this program does not register the kind {name:?}"))
+    }
+
+    fn all_kinds(&self) -> impl Iterator<Item = &Kind> {
+        self.fixed.iter().map(|(.., kind)| kind).chain(self.kinds.values())
+    }
+
+    /// Returns true if a shard may keep its state on disk.
+    pub(crate) fn may_use_disk(&self) -> bool {
+        self.all_kinds().any(Kind::may_use_disk)
+    }
+
+    /// Returns true if a shard may keep its state in memory.
+    pub(crate) fn may_use_memory(&self) -> bool {
+        self.all_kinds().any(Kind::may_use_memory)
+    }
+
+    /// Returns a message if no node should run this definition.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        if self.fixed_shards() == 0 && self.kinds.is_empty() {
+            return Err("the application has no shards: add `App::kind` or `App::fixed`".to_owned());
+        }
+        self.fixed_kinds().iter().try_for_each(|(_, name)| check_name("kind", name))
+    }
+}

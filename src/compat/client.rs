@@ -1,0 +1,34 @@
+//! The methods of [`Client`] that [`Shard`](crate::Shard) has superseded.
+
+use bytes::Bytes;
+
+use crate::client::{Call, Client, ClientError, Producer};
+use crate::sessions::Answer;
+use crate::{Committed, Pending, ShardId};
+
+#[doc(hidden)]
+impl Client {
+    /// Calls [`Client::propose`] for each payload.
+    pub fn propose_many(
+        &self,
+        shard: ShardId,
+        payloads: impl IntoIterator<Item = impl Into<Bytes>>,
+    ) -> Vec<Pending<Committed, ClientError>> {
+        payloads.into_iter().map(|payload| self.propose(shard, payload)).collect()
+    }
+
+    /// Superseded by `Shard::write`.
+    pub fn propose_once(
+        &self,
+        shard: ShardId,
+        payload: impl Into<Bytes>,
+    ) -> Pending<Answer, ClientError> {
+        self.call_once(Call::new(shard, &payload.into()))
+    }
+
+    /// Superseded by `Shard::producer`.
+    #[must_use]
+    pub fn producer(&self, shard: ShardId) -> Producer {
+        self.open_producer(shard)
+    }
+}

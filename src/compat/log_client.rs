@@ -1,0 +1,128 @@
+//! [`LogClient`], which [`Shard`](crate::Shard) has superseded.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::call::Call;
+use crate::logs::{Entries, Error, Feed, Follower, Info, Pure, Retention, Source, Start, has_log};
+use crate::sessions::Entry as SessionEntry;
+use crate::{Client, Consistency, LogIndex, NodeHandle, ShardId};
+
+/// The result of a [`LogClient`]'s call.
+pub type Pending<T> = Call<T, Error>;
+
+/// Reads and manages the logs of shards. Superseded by [`Shard`](crate::Shard).
+#[derive(Clone, Debug)]
+pub struct LogClient {
+    source: Source,
+    consistency: Consistency,
+}
+
+#[doc(hidden)]
+impl Client {
+    /// Returns a client for the [logs](crate::logs) of the shards. It reads from their leaders, and
+    /// moves to another replica when one fails.
+    #[must_use]
+    pub fn log(&self) -> LogClient {
+        LogClient { source: Source::Cluster(self.clone()), consistency: Consistency::Linearizable }
+    }
+}
+
+#[doc(hidden)]
+impl NodeHandle {
+    /// Returns a client for the [logs](crate::logs) of this node's replicas, which need not lead.
+    /// Calls that write fail unless this node leads the shard.
+    #[must_use]
+    pub fn log(&self) -> LogClient {
+        let consistency = Consistency::Bounded { staleness: Duration::ZERO };
+        LogClient { source: Source::Node(self.clone()), consistency }
+    }
+}
+
+#[cfg(feature = "internals")]
+impl<E> crate::client::LocalClient<E> {
+    /// See [`Client::log`]. [`LogClient::append`] does not use the clock of `E`.
+    pub fn log(&self) -> LogClient {
+        self.client.log()
+    }
+}
+
+impl LogClient {
+    /// Returns a clone that reads with the given consistency.
+    #[must_use]
+    pub fn with_consistency(&self, consistency: Consistency) -> Self {
+        Self { source: self.source.clone(), consistency }
+    }
+
+    fn feed(&self, shard: ShardId) -> Feed {
+        Feed { source: self.source.clone(), shard, consistency: self.consistency }
+    }
+
+    /// See [`Shard::read_feed`](crate::Shard::read_feed).
+    pub fn read(
+        &self,
+        shard: ShardId,
+        start: impl Into<Start>,
+        max_bytes: usize,
+    ) -> Pending<Entries> {
+        self.feed(shard).read(start.into(), max_bytes)
+    }
+
+    /// See [`Shard::follow`](crate::Shard::follow).
+    pub fn follow(&self, shard: ShardId, start: impl Into<Start>) -> Pending<Follower> {
+        self.feed(shard).follow(start.into())
+    }
+
+    /// See [`Shard::feed_info`](crate::Shard::feed_info).
+    pub fn info(&self, shard: ShardId) -> Pending<Info> {
+        self.feed(shard).info()
+    }
+
+    /// See [`Shard::trim`](crate::Shard::trim).
+    pub fn trim(&self, shard: ShardId, before: LogIndex) -> Pending<()> {
+        self.feed(shard).trim(before)
+    }
+
+    /// See [`Shard::set_retention`](crate::Shard::set_retention).
+    pub fn set_retention(
+        &self,
+        shard: ShardId,
+        retention: impl Into<Option<Retention>>,
+    ) -> Pending<()> {
+        self.feed(shard).set_retention(retention.into())
+    }
+
+    /// See [`Shard::store_position`](crate::Shard::store_position).
+    pub fn store_position(&self, shard: ShardId, name: &str, next: LogIndex) -> Pending<()> {
+        self.feed(shard).set_position(name, Some(next))
+    }
+
+    /// See [`Shard::remove_position`](crate::Shard::remove_position).
+    pub fn remove_position(&self, shard: ShardId, name: &str) -> Pending<()> {
+        self.feed(shard).set_position(name, None)
+    }
+
+    /// Appends a command to a shard that is only a log, and returns its index.
+    pub fn append(&self, shard: ShardId, command: impl Into<Bytes>) -> Pending<LogIndex> {
+        let command = command.into();
+        match &self.source {
+            Source::Cluster(client) => {
+                let answer = client.propose_once(shard, command);
+                Call::new(async move {
+                    let reply = answer.await?.reply.ok_or(Error::IndexLost(shard))?;
+                    Pure::decode_reply(&reply).ok_or(Error::HasMachine(shard))
+                })
+            }
+            Source::Node(node) => {
+                // The header keeps a command from being taken for a request to the log itself.
+                let has_sessions =
+                    node.layers(shard).is_some_and(|it| it.iter().any(|it| it.is_sessions()));
+                let entry =
+                    if has_sessions { SessionEntry::Plain(command).encode() } else { command };
+                let committed = has_log(node, shard).map(|()| node.propose(shard, entry));
+                Call::new(async move { Ok(committed?.await?.index) })
+            }
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! [`Error`]: the error of every call of a shard.
+
+use std::convert::Infallible;
+
+use crate::client::{ClientError, ProducerError};
+use crate::logs;
+
+/// The error of a call of a [`Shard`](crate::Shard). The variant says what became of the request.
+/// `E` is the [machine's own error](crate::Machine::Error).
+#[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Error<E = Infallible> {
+    /// The machine ran the request, and returned this error.
+    #[error("the shard refused the request: {0:?}")]
+    Refused(E),
+    /// The request had no effect, and never will. See [`is_retryable`](Self::is_retryable).
+    #[error(transparent)]
+    NotApplied(ClientError),
+    /// The write **may or may not** be applied. This happens only after the client's timeout, or if
+    /// the shard has evicted the client's session between two attempts.
+    #[error(transparent)]
+    Unknown(ClientError),
+    /// The machine **did** run the request, but its result is not available.
+    #[error(transparent)]
+    ReplyLost(ClientError),
+    /// The feed no longer has events that the reader has not seen.
+    #[error("the feed no longer has the events at that position; to skip them, read from {first}")]
+    #[non_exhaustive]
+    Gone {
+        /// The lowest number from which the feed can be read.
+        first: u64,
+    },
+    /// An event is not a valid value of this program's type.
+    #[error("event {number} cannot be decoded; upgrade this reader, or skip the event: {reason}")]
+    #[non_exhaustive]
+    UnreadableEvent {
+        /// The number of the event.
+        number: u64,
+        /// The decoder's message.
+        reason: String,
+    },
+}
+
+impl<E> Error<E> {
+    /// Returns true if the same call may succeed later, and cannot apply a write twice.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        matches!(self, Self::NotApplied(cause) if cause.is_retryable())
+    }
+
+    pub(super) fn of_feed(error: logs::Error) -> Self {
+        match error {
+            logs::Error::Gone { first, .. } => Self::Gone { first: first.0 },
+            logs::Error::Client(cause) => cause.into(),
+            logs::Error::NoLog(shard) => ClientError::NoLog(shard).into(),
+            _ if error.is_retryable() => ClientError::Unavailable(error.to_string()).into(),
+            _ => ClientError::Rejected(error.to_string()).into(),
+        }
+    }
+}
+
+impl<E> From<ClientError> for Error<E> {
+    fn from(cause: ClientError) -> Self {
+        match cause {
+            ClientError::OutcomeUnknown(_) => Self::Unknown(cause),
+            ClientError::ReplyTooLarge | ClientError::UnreadableReply(_) => Self::ReplyLost(cause),
+            _ => Self::NotApplied(cause),
+        }
+    }
+}
+
+/// Some of a producer's commands may have been applied, so the outcome as a whole is unknown.
+impl<E> From<ProducerError> for Error<E> {
+    fn from(error: ProducerError) -> Self {
+        Self::Unknown(ClientError::OutcomeUnknown(error.to_string().into()))
+    }
+}

@@ -1,0 +1,146 @@
+//! Following and managing the feed of a [`Shard`].
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use futures_util::{Stream, StreamExt, TryFutureExt};
+
+use super::{Error, HasEvents, Protocol, Shard};
+use crate::LogIndex;
+use crate::call::Call;
+use crate::logs::limits::READ_BYTES;
+use crate::logs::{self, Entry, Feed, Follower, Info, IntoIter, Retention, Source, Start};
+
+/// An event in the feed of a shard, or a record in a [`Log`](crate::Log).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Event<T> {
+    /// Its position. To resume after it, start at `number + 1`. A machine's events are numbered 1, 2,
+    /// 3 and so on. The numbers in a log also rise, but have gaps.
+    pub number: u64,
+    /// The content.
+    pub value: T,
+}
+
+type ErrorOf<K> = Error<<K as Protocol>::Refusal>;
+type Item<K> = Result<Event<<K as HasEvents>::Value>, ErrorOf<K>>;
+
+impl<K: HasEvents> Shard<K> {
+    /// Returns a stream of the shard's events from `start` on, including future ones. `start` is a
+    /// [`Start`] or the number of an event.
+    pub fn follow(&self, start: impl Into<Start>) -> Call<Events<K>, ErrorOf<K>> {
+        let events = |it| Events { follower: Some(it), batch: None, kind: PhantomData };
+        converted(self.feed().follow(start.into()).map_ok(events))
+    }
+
+    /// Returns about 1 MiB of events from `start` on, without waiting for new ones. The result is
+    /// empty only at the end of the feed.
+    pub fn read_feed(&self, start: impl Into<Start>) -> Call<Vec<Event<K::Value>>, ErrorOf<K>> {
+        let entries = self.feed().read(start.into(), READ_BYTES);
+        Call::new(async move {
+            let mut events = entries.await.map_err(Error::of_feed)?.into_iter().map(decode::<K>);
+            // An unreadable event only ends the result. The next read starts there, and reports it.
+            let first = events.next().transpose()?;
+            Ok(first.into_iter().chain(events.map_while(Result::ok)).collect())
+        })
+    }
+
+    /// Returns the bounds, the retention and the stored positions of the feed.
+    pub fn feed_info(&self) -> Call<Info, ErrorOf<K>> {
+        converted(self.feed().info())
+    }
+
+    /// Stores the number of the next event that the reader `name` needs, for [`Start::Stored`]. A
+    /// stored position does not keep events from being dropped.
+    pub fn store_position(&self, name: &str, next: u64) -> Call<(), ErrorOf<K>> {
+        converted(self.feed().set_position(name, Some(LogIndex(next))))
+    }
+
+    /// Removes a stored position, if it exists. The call is not retried if its outcome is unknown.
+    pub fn remove_position(&self, name: &str) -> Call<(), ErrorOf<K>> {
+        converted(self.feed().set_position(name, None))
+    }
+
+    /// Drops the events before the number `before`, on all replicas. A number beyond the end drops
+    /// all present events, and no later ones.
+    pub fn trim(&self, before: u64) -> Call<(), ErrorOf<K>> {
+        converted(self.feed().trim(LogIndex(before)))
+    }
+
+    /// Gives the shard a retention of its own. With `None`, it returns to
+    /// [that of its kind](crate::Kind::retention). The call is not retried if its outcome is unknown.
+    pub fn set_retention(&self, retention: impl Into<Option<Retention>>) -> Call<(), ErrorOf<K>> {
+        converted(self.feed().set_retention(retention.into()))
+    }
+
+    fn feed(&self) -> Feed {
+        let source = Source::Cluster(self.client.clone());
+        Feed { source, shard: self.id, consistency: self.consistency }
+    }
+}
+
+fn converted<T, E: 'static>(
+    call: impl Future<Output = Result<T, logs::Error>> + Send + 'static,
+) -> Call<T, Error<E>> {
+    Call::new(call.map_err(Error::of_feed))
+}
+
+fn decode<K: HasEvents>(Entry { index: LogIndex(number), payload, .. }: Entry) -> Item<K> {
+    let value = K::decode(payload).map_err(|reason| Error::UnreadableEvent { number, reason })?;
+    Ok(Event { number, value })
+}
+
+/// A [`Stream`] of the events of one shard, created by [`Shard::follow`].
+///
+/// It continues across failures of nodes without a gap or a duplicate. It reads at most 2 MiB ahead,
+/// so a slow consumer holds up nothing else.
+///
+/// After a [retryable](Error::is_retryable) error, such as a cluster that is down for longer than the
+/// client's timeout, poll it again to continue. After any other error, the stream ends.
+#[must_use = "a stream does nothing unless it is polled"]
+pub struct Events<K> {
+    /// `None` after an event that cannot be decoded.
+    follower: Option<Follower>,
+    batch: Option<IntoIter>,
+    kind: PhantomData<fn() -> K>,
+}
+
+impl<K: HasEvents> Events<K> {
+    /// Waits for the next event. It is cancel safe.
+    pub async fn next(&mut self) -> Option<Item<K>> {
+        StreamExt::next(self).await
+    }
+
+    /// Turns the stream into an iterator that blocks the calling thread. Do not use it in async code.
+    pub fn blocking(self) -> impl Iterator<Item = Item<K>> {
+        futures_executor::block_on_stream(self)
+    }
+}
+
+impl<K: HasEvents> Stream for Events<K> {
+    type Item = Item<K>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        loop {
+            if let Some(event) = self.batch.as_mut().and_then(Iterator::next).map(decode::<K>) {
+                if event.is_err() {
+                    (self.follower, self.batch) = (None, None);
+                }
+                return Poll::Ready(Some(event));
+            }
+            let Some(follower) = &mut self.follower else { return Poll::Ready(None) };
+            let Some(entries) = ready!(follower.poll_next_unpin(cx)) else {
+                return Poll::Ready(None);
+            };
+            self.batch = Some(entries.map_err(Error::of_feed)?.into_iter());
+        }
+    }
+}
+
+impl<K> fmt::Debug for Events<K> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Events").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,158 @@
+//! The writes and reads of typed machines, machines on bytes, and logs.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::task::{Context, Poll, Waker};
+
+use bytes::Bytes;
+
+use super::{Error, Shard};
+use crate::call::{Call, Request};
+use crate::client::{ClientError, Producer, ProducerError};
+use crate::logs::{Log, Pure};
+use crate::typed::format;
+use crate::{Emits, Machine};
+
+/// The types that a [`Shard`] can have.
+#[diagnostic::on_unimplemented(note = "a shard is a `Machine`, `Store`, `Log` or `Bytes`")]
+pub trait Protocol: 'static {
+    /// The content of [`Error::Refused`].
+    type Refusal: 'static;
+}
+
+/// The types of a [`Shard`] that can be followed.
+#[diagnostic::on_unimplemented(note = "implement `Emits` for the machine")]
+pub trait HasEvents: Protocol {
+    /// The content of an [`Event`](super::Event).
+    type Value: Send + 'static;
+
+    /// Decodes an event.
+    fn decode(event: Bytes) -> Result<Self::Value, String>;
+}
+
+impl<M: Machine> Protocol for M {
+    type Refusal = M::Error;
+}
+
+impl<M: Emits> HasEvents for M {
+    type Value = M::Event;
+
+    fn decode(event: Bytes) -> Result<M::Event, String> {
+        format::decode_event(&event)
+    }
+}
+
+impl<M: Machine> Shard<M> {
+    /// Applies `command` exactly once, and returns the machine's reply.
+    pub fn write(&self, command: &M::Command) -> Call<M::Reply, Error<M::Error>> {
+        let request = format::with_request(command, |bytes| self.start_write(bytes));
+        Call::request(request.unwrap_or_else(Request::failed), decode_typed::<M>)
+    }
+
+    /// Returns the machine's answer to `query`.
+    pub fn read(&self, query: &M::Query) -> Call<M::Reply, Error<M::Error>> {
+        let request = format::with_request(query, |bytes| self.start_read(bytes));
+        Call::request(request.unwrap_or_else(Request::failed), decode_typed::<M>)
+    }
+
+    /// Creates a [`Producer`], which writes faster because it drops the results, **including the
+    /// machine's errors**.
+    #[must_use]
+    pub fn producer(&self) -> Producer<M> {
+        self.client.open_producer(self.id)
+    }
+}
+
+fn decode_typed<M: Machine>(
+    reply: Result<&[u8], ClientError>,
+) -> Result<M::Reply, Error<M::Error>> {
+    format::decode_reply(reply?)?.map_err(Error::Refused)
+}
+
+impl<M: Machine> Producer<M> {
+    /// Like [`send`](Producer::send), for a typed command.
+    ///
+    /// # Errors
+    /// [`ProducerError`]; the command is not sent.
+    pub async fn write(&mut self, command: &M::Command) -> Result<(), ProducerError> {
+        poll_fn(|cx| self.poll_write(cx, command)).await
+    }
+
+    /// Like [`write`](Self::write), but blocks the calling thread.
+    ///
+    /// # Errors
+    /// [`ProducerError`]; the command is not sent.
+    pub fn blocking_write(&mut self, command: &M::Command) -> Result<(), ProducerError> {
+        match self.poll_write(&mut Context::from_waker(Waker::noop()), command) {
+            Poll::Ready(result) => result,
+            Poll::Pending => futures_executor::block_on(self.write(command)),
+        }
+    }
+
+    fn poll_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        command: &M::Command,
+    ) -> Poll<Result<(), ProducerError>> {
+        format::with_request(command, |bytes| self.poll_send(cx, bytes))
+            .map_err(|it| self.error(it))?
+    }
+}
+
+impl Protocol for Bytes {
+    type Refusal = Infallible;
+}
+
+impl HasEvents for Bytes {
+    type Value = Self;
+
+    fn decode(event: Self) -> Result<Self, String> {
+        Ok(event)
+    }
+}
+
+impl Shard<Bytes> {
+    /// Applies `command` exactly once, and returns the machine's reply.
+    pub fn write(&self, command: impl AsRef<[u8]>) -> Call<Bytes, Error> {
+        Call::request(self.start_write(command.as_ref()), |it| Ok(Bytes::copy_from_slice(it?)))
+    }
+
+    /// Returns the machine's answer to `query`.
+    pub fn read(&self, query: impl AsRef<[u8]>) -> Call<Bytes, Error> {
+        Call::request(self.start_read(query.as_ref()), |it| Ok(Bytes::copy_from_slice(it?)))
+    }
+
+    /// Creates a [`Producer`], which writes faster because it drops the replies.
+    #[must_use]
+    pub fn producer(&self) -> Producer {
+        self.client.open_producer(self.id)
+    }
+}
+
+impl Protocol for Log {
+    type Refusal = Infallible;
+}
+
+impl HasEvents for Log {
+    type Value = Bytes;
+
+    fn decode(record: Bytes) -> Result<Bytes, String> {
+        Ok(record)
+    }
+}
+
+impl Shard<Log> {
+    /// Appends `record` exactly once, and returns its [number](super::Event::number).
+    pub fn write(&self, record: impl AsRef<[u8]>) -> Call<u64, Error> {
+        Call::request(self.start_write(record.as_ref()), |reply| {
+            let other = || ClientError::UnreadableReply("the shard is not only a log".to_owned());
+            Ok(Pure::decode_reply(reply?).ok_or_else(other)?.0)
+        })
+    }
+
+    /// Creates a [`Producer`], which appends faster because it does not return the numbers.
+    #[must_use]
+    pub fn producer(&self) -> Producer {
+        self.client.open_producer(self.id)
+    }
+}

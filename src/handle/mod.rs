@@ -1,0 +1,170 @@
+//! [`Shard`]: the handle through which a client writes, reads and follows a shard of any kind.
+
+mod error;
+mod feed;
+mod kinds;
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::time::Duration;
+
+pub use self::error::Error;
+pub use self::feed::{Event, Events};
+pub use self::kinds::{HasEvents, Protocol};
+use crate::call::{Call, Request};
+use crate::client::{self, Client, ClientError};
+use crate::digests::Verification;
+use crate::shards::ShardSpec;
+use crate::{Consistency, ShardId};
+
+/// A handle to one shard, from [`Client::shard`] or [`Client::create`]. It works from any process,
+/// thread or async runtime, and finds the shard's leader. It is cheap to clone.
+///
+/// `K` gives the calls their types. It is your [`Machine`](crate::Machine), `Store`,
+/// [`Log`](crate::Log), or [`Bytes`](bytes::Bytes) for a machine on bytes.
+///
+/// - `write` applies a command **exactly once**, and retries across failures until the timeout. The
+///   writes of a client and its clones to one shard are applied in the order of the calls. A failed
+///   write does not block later ones, and is never applied after them.
+/// - `read` sees every write that was acknowledged before it.
+/// - [`follow`](Self::follow) returns the shard's events, in order, without gaps or duplicates.
+///
+/// Each call starts at once. Calls that are in flight together share their buffers, messages and
+/// durable writes, so throughput needs only concurrency. Every call can fail with an [`Error`].
+pub struct Shard<K> {
+    pub(crate) client: Client,
+    id: ShardId,
+    pub(crate) consistency: Consistency,
+    kind: PhantomData<fn() -> K>,
+}
+
+/// The name or the number of a shard. Strings, numbers and [`ShardId`]s convert into it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ShardRef {
+    /// The name of a created shard.
+    Name(String),
+    /// The number of any shard.
+    Id(ShardId),
+}
+
+impl<T: AsRef<str> + ?Sized> From<&T> for ShardRef {
+    fn from(name: &T) -> Self {
+        Self::Name(name.as_ref().to_owned())
+    }
+}
+
+impl From<String> for ShardRef {
+    fn from(name: String) -> Self {
+        Self::Name(name)
+    }
+}
+
+impl From<ShardId> for ShardRef {
+    fn from(id: ShardId) -> Self {
+        Self::Id(id)
+    }
+}
+
+impl From<u32> for ShardRef {
+    fn from(number: u32) -> Self {
+        Self::Id(ShardId(number))
+    }
+}
+
+impl Client {
+    /// Returns a handle to the shard with this name or number. A name is looked up once, so keep the
+    /// handle. A number needs no request.
+    ///
+    /// # Errors
+    /// [`Error::NotApplied`], with [`ClientError::NoSuchShard`] if no shard has the name.
+    pub fn shard<K: Protocol>(
+        &self,
+        shard: impl Into<ShardRef>,
+    ) -> Call<Shard<K>, Error<K::Refusal>> {
+        let client = self.clone();
+        match shard.into() {
+            ShardRef::Id(id) => Call::new(async move {
+                client.check(id)?;
+                Ok(Shard::new(client, id))
+            }),
+            ShardRef::Name(name) => {
+                let found = self.find_shard(&name);
+                Call::new(async move {
+                    Ok(Shard::new(client, found.await?.ok_or(ClientError::NoSuchShard(name))?.id))
+                })
+            }
+        }
+    }
+
+    /// Creates a shard unless it exists, and returns a handle once the shard accepts writes. `kind` is
+    /// the name of a [kind](crate::App::kind), or a [`ShardSpec`] with further settings.
+    ///
+    /// A name has 1 to 255 bytes without control characters.
+    ///
+    /// # Errors
+    /// The cause may be `UnknownKind`, `NameInUse` for other settings, `TooFewNodes` or
+    /// `ReplicaFailed`. After a timeout the shard may exist. The call is always safe to repeat.
+    pub fn create<K: Protocol>(
+        &self,
+        name: impl Into<String>,
+        kind: impl Into<ShardSpec>,
+    ) -> Call<Shard<K>, Error<K::Refusal>> {
+        let (client, created) = (self.clone(), self.create_shard(name, kind.into()));
+        Call::new(async move { Ok(Shard::new(client, created.await?)) })
+    }
+}
+
+impl<K: Protocol> Shard<K> {
+    fn new(client: Client, id: ShardId) -> Self {
+        Self { client, id, consistency: Consistency::Linearizable, kind: PhantomData }
+    }
+
+    /// Returns the shard's number, which no other shard of the cluster will ever have.
+    #[must_use]
+    pub fn id(&self) -> ShardId {
+        self.id
+    }
+
+    /// Returns a clone whose reads have another consistency. With anything but
+    /// [`Consistency::Linearizable`], it reads and follows on the node that the client first
+    /// connected to, whether or not that node leads.
+    #[must_use]
+    pub fn with_consistency(&self, consistency: Consistency) -> Self {
+        Self { consistency, ..self.clone() }
+    }
+
+    /// Returns a clone whose calls have another [timeout](crate::ClientBuilder::timeout).
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { client: self.client.with_timeout(timeout), ..*self }
+    }
+
+    /// Compares the whole states of the replicas, like [`Client::verify`].
+    pub fn verify(&self) -> Call<Verification, Error<K::Refusal>> {
+        let verification = self.client.verify(self.id);
+        Call::new(async move { Ok(verification.await?) })
+    }
+
+    #[inline]
+    fn start_write(&self, command: &[u8]) -> Request {
+        Request::Write(self.client.call_once(client::Call::new(self.id, command)))
+    }
+
+    #[inline]
+    fn start_read(&self, query: &[u8]) -> Request {
+        Request::Read(self.client.call_query(client::Call::new(self.id, query), self.consistency))
+    }
+}
+
+impl<K> Clone for Shard<K> {
+    fn clone(&self) -> Self {
+        Self { client: self.client.clone(), ..*self }
+    }
+}
+
+impl<K> fmt::Debug for Shard<K> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Shard").field("id", &self.id).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,163 @@
+//! [`Feed`]: the requests that read and manage the log or the events of one shard.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_engine::QueryError;
+use coracle_engine::durable::history::{Change, Located, Question, Read, Reply};
+
+use super::limits::NAME_BYTES_MAX;
+use super::{Entries, Error, Follower, Info, Retention, Start};
+use crate::call::Call;
+use crate::client::LogRequest;
+use crate::limits::{LOG_CATCH_UP_TRIES, LOG_CATCH_UP_WAIT};
+use crate::{Client, Consistency, Layer, LogIndex, NodeHandle, ShardId};
+
+pub(super) type Pending<T> = Call<T, Error>;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Feed {
+    pub(crate) source: Source,
+    pub(crate) shard: ShardId,
+    pub(crate) consistency: Consistency,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Source {
+    Cluster(Client),
+    Node(NodeHandle),
+}
+
+impl Feed {
+    pub(crate) fn read(&self, start: Start, max_bytes: usize) -> Pending<Entries> {
+        let (log, located) = (self.clone(), self.locate(start));
+        Call::new(async move {
+            let Located { from, first, end, .. } = located.await?;
+            let next = if from == Read::FIRST { first } else { from };
+            if next >= end {
+                return Ok(Entries::none(next));
+            }
+            for _ in 0..LOG_CATCH_UP_TRIES {
+                let entries = log.fetch(Read::new(from, max_bytes, LOG_CATCH_UP_WAIT)).await?;
+                if !entries.is_empty() || entries.next_index() >= end {
+                    return Ok(entries);
+                }
+            }
+            Err(Error::Behind(log.shard))
+        })
+    }
+
+    pub(crate) fn follow(&self, start: Start) -> Pending<Follower> {
+        let from = match start {
+            Start::First => self.check(Read::FIRST),
+            Start::Index(index) => self.check(index.max(LogIndex(1))),
+            start => {
+                let located = self.locate(start);
+                Call::new(async move { Ok(located.await?.from) })
+            }
+        };
+        let log = self.clone();
+        Call::new(async move { Ok(Follower::new(log, from.await?)) })
+    }
+
+    pub(crate) fn info(&self) -> Pending<Info> {
+        self.ask(&Question::Info, Info::decode)
+    }
+
+    pub(crate) fn trim(&self, before: LogIndex) -> Pending<()> {
+        self.change(Change::Trim(before), Error::UnknownReply)
+    }
+
+    pub(crate) fn set_retention(&self, retention: Option<Retention>) -> Pending<()> {
+        self.change(Change::SetRetention(retention), Error::UnknownReply)
+    }
+
+    pub(crate) fn set_position(&self, name: &str, next: Option<LogIndex>) -> Pending<()> {
+        if name.len() > NAME_BYTES_MAX {
+            return failed(Error::NameTooLong(name.len()));
+        }
+        self.change(Change::SetPosition(name.to_owned(), next), Error::TooManyPositions)
+    }
+
+    fn locate(&self, start: Start) -> Pending<Located> {
+        match &start {
+            Start::Stored(name) if name.len() > NAME_BYTES_MAX => {
+                failed(Error::NameTooLong(name.len()))
+            }
+            _ => self.ask(&Question::Locate(start), Located::decode),
+        }
+    }
+
+    /// Returns `from` if the shard has a log. Unlike [`Self::locate`], this needs no leader.
+    fn check(&self, from: LogIndex) -> Pending<LogIndex> {
+        if let Source::Node(node) = &self.source {
+            return Call::new(std::future::ready(has_log(node, self.shard).map(|()| from)));
+        }
+        let beyond = self.fetch(Read::new(LogIndex(u64::MAX), 0, Duration::ZERO));
+        Call::new(async move { beyond.await.map(|_| from) })
+    }
+
+    /// Sends a read at once.
+    pub(super) fn fetch(&self, mut read: Read) -> Pending<Entries> {
+        read.prefers_leader = self.consistency == Consistency::Linearizable;
+        let (shard, reply) = (self.shard, self.send(LogRequest::Read(read)));
+        Call::new(async move {
+            match Reply::decode(reply.await?, read.from) {
+                Some(Reply::Entries(entries)) => Ok(entries),
+                Some(Reply::Gone(first)) => Err(Error::Gone { shard, first }),
+                _ => Err(Error::UnknownReply(shard)),
+            }
+        })
+    }
+
+    fn ask<T: 'static>(&self, question: &Question, decode: fn(&[u8]) -> Option<T>) -> Pending<T> {
+        let (shard, reply) =
+            (self.shard, self.send(LogRequest::Ask(question.encode(), self.consistency)));
+        Call::new(async move {
+            match &reply.await?[..] {
+                Question::UNREADABLE => Err(Error::Unreadable(shard)),
+                reply => decode(reply).ok_or(Error::UnknownReply(shard)),
+            }
+        })
+    }
+
+    fn change(&self, change: Change, refusal: fn(ShardId) -> Error) -> Pending<()> {
+        let (shard, reply) = (self.shard, self.send(LogRequest::Change(change)));
+        Call::new(async move {
+            (reply.await? == Change::DONE).then_some(()).ok_or_else(|| refusal(shard))
+        })
+    }
+
+    fn send(&self, request: LogRequest) -> Pending<Bytes> {
+        let shard = self.shard;
+        let node = match &self.source {
+            Source::Cluster(client) => {
+                let reply = client.call_log(shard, request);
+                return Call::new(async move { Ok(reply.await?) });
+            }
+            Source::Node(node) => node,
+        };
+        let reply = match (has_log(node, shard), request) {
+            (Err(error), _) => return failed(error),
+            (_, LogRequest::Read(read)) => node.read_history(shard, read),
+            (_, LogRequest::Ask(question, consistency)) => node.query(shard, question, consistency),
+            (_, LogRequest::Change(change)) => {
+                let committed = node.propose(shard, change.encode());
+                return Call::new(async move { Ok(committed.await?.reply) });
+            }
+        };
+        Call::new(async move { Ok(reply.await?) })
+    }
+}
+
+pub(crate) fn has_log(node: &NodeHandle, shard: ShardId) -> Result<(), Error> {
+    match node.layers(shard) {
+        Some(layers) if layers.contains(&Layer::Log) => Ok(()),
+        Some(_) => Err(Error::NoLog(shard)),
+        None => Err(QueryError::UnknownShard(shard).into()),
+    }
+}
+
+fn failed<T: Send + 'static>(error: Error) -> Pending<T> {
+    Call::new(std::future::ready(Err(error)))
+}

@@ -1,0 +1,99 @@
+//! [`Rules`]: the code that runs on the keys of a shard, which is a [`Logic`] or a typed machine.
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+
+use super::keys::KeyRange;
+use super::logic::{Logic, Transaction};
+use crate::digests::{self, Digest};
+use crate::durable::MachineError;
+use crate::effects::Savepoint;
+use crate::versions::Schema;
+use crate::{Apply, Gauges};
+
+/// The *fields* are any state that the rules keep in memory.
+pub(super) trait Rules: Send + 'static {
+    fn apply(
+        &mut self,
+        entry: Apply<'_>,
+        keys: &mut Transaction,
+        reply: &mut BytesMut,
+    ) -> Result<(), MachineError>;
+
+    fn query(
+        &self,
+        request: &Bytes,
+        keys: &Transaction,
+        reply: &mut BytesMut,
+    ) -> Result<(), MachineError>;
+
+    fn schema(&self) -> Schema;
+
+    fn migrate(&mut self, version: u32, keys: &mut Transaction) -> Result<(), MachineError>;
+
+    /// Reads the fields from the keys of a state that was opened or received.
+    fn load_fields(&mut self, _keys: &Transaction) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    /// Writes the fields to the keys, before a commit.
+    fn save_fields(&mut self, _keys: &mut Transaction) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn clear_fields(&mut self) {}
+
+    /// Returns the digest of the fields, and the keys that replicas compare besides.
+    fn compared(&self) -> (Digest, KeyRange) {
+        (Digest::default(), KeyRange::all())
+    }
+
+    fn gauges(&self, _gauges: &mut Gauges) {}
+}
+
+impl Rules for Arc<dyn Logic> {
+    fn apply(
+        &mut self,
+        entry: Apply<'_>,
+        keys: &mut Transaction,
+        reply: &mut BytesMut,
+    ) -> Result<(), MachineError> {
+        let savepoint = Savepoint::here();
+        let outcome = (**self).apply(entry, keys, reply);
+        if let Some(refusal) = keys.settle(outcome)? {
+            keys.roll_back();
+            savepoint.roll_back();
+            reply.clear();
+            self.refuse(refusal, reply);
+        }
+        digests::sample(entry.index, || keys.digest().and(reply));
+        Ok(())
+    }
+
+    fn query(
+        &self,
+        request: &Bytes,
+        keys: &Transaction,
+        reply: &mut BytesMut,
+    ) -> Result<(), MachineError> {
+        if let Some(refusal) = keys.settle((**self).query(request, keys, reply))? {
+            reply.clear();
+            self.refuse(refusal, reply);
+        }
+        Ok(())
+    }
+
+    fn schema(&self) -> Schema {
+        (**self).schema()
+    }
+
+    fn migrate(&mut self, version: u32, keys: &mut Transaction) -> Result<(), MachineError> {
+        let outcome = (**self).migrate(version, keys);
+        keys.settle(outcome)?.map_or(Ok(()), |refusal| {
+            Err(MachineError::failed(format!(
+                "the migration to version {version} failed: {refusal}"
+            )))
+        })
+    }
+}

@@ -1,0 +1,115 @@
+//! [`NodeHost`]: gives a node in memory its state machines, and what a real node keeps in its data
+//! directory.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use coracle_engine::core::{Blueprint, CoreConfig, CreatedShards, Kinds, LayerHost, NewReplica};
+use coracle_engine::directory::{Definition, Directory, Update};
+use coracle_engine::durable::Workers;
+use coracle_engine::layers::{Layer, LayerMap};
+use coracle_engine::placement::Zone;
+use futures_util::future::LocalBoxFuture;
+
+use super::executor::Spawner;
+use crate::ShardId;
+use crate::app::AppHost;
+use crate::node::catalog::CatalogHost;
+
+/// The records that survive a restart.
+#[derive(Default)]
+pub(super) struct Stored {
+    pub(super) directory: Directory,
+    pub(super) layers: BTreeMap<ShardId, Vec<Layer>>,
+}
+
+impl Stored {
+    pub(super) fn layer_map(&self) -> LayerMap {
+        let runs = self.layers.iter().map(|(shard, layers)| (shard.0..=shard.0, layers.clone()));
+        LayerMap::new(runs).expect("the keys of a map are distinct")
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct NodeHost {
+    pub(super) machines: Rc<AppHost>,
+    pub(super) stored: Rc<RefCell<Stored>>,
+    pub(super) spawner: Spawner,
+    pub(super) address: (String, u16),
+}
+
+impl NodeHost {
+    pub(super) fn blueprint(
+        &self,
+        shard: ShardId,
+        definition: Option<&Definition>,
+    ) -> Result<Blueprint, String> {
+        self.machines.make(shard, definition, &|| Some(Rc::new(self.spawner.clone())))
+    }
+
+    pub(super) fn created_shards(&self, config: &CoreConfig) -> CreatedShards {
+        if self.kinds().is_empty() {
+            return CreatedShards::default();
+        }
+        let stored = self.stored.borrow();
+        CreatedShards::new(config, self.clone(), &stored.directory)
+            .check_layers_with(self.clone(), vec![Arc::new(stored.layer_map())])
+    }
+}
+
+/// The jobs of machines on disk run on the cluster's thread, so its clock waits for them.
+impl Workers for Spawner {
+    fn run(&self, job: Box<dyn FnOnce() + Send>) {
+        self.spawn(async move { job() });
+    }
+}
+
+impl Kinds for NodeHost {
+    fn make(&self, shard: ShardId, definition: &Definition) -> Result<Blueprint, String> {
+        self.blueprint(shard, Some(definition))
+    }
+
+    fn with_files(&self) -> Vec<ShardId> {
+        self.machines.with_files.keys().copied().collect()
+    }
+
+    fn remove_files(&self, shards: Vec<ShardId>) -> LocalBoxFuture<'static, bool> {
+        Box::pin(std::future::ready(self.machines.remove_files(shards)))
+    }
+}
+
+impl LayerHost for NodeHost {
+    fn has_log(&self, shard: ShardId) -> bool {
+        self.machines.with_files.get(&shard) == Some(&true)
+    }
+
+    fn admit(self: Rc<Self>, replica: NewReplica) -> LocalBoxFuture<'static, Result<(), String>> {
+        self.stored.borrow_mut().layers.insert(replica.shard, replica.layers);
+        Box::pin(std::future::ready(Ok(())))
+    }
+}
+
+impl CatalogHost for NodeHost {
+    fn zone(&self) -> Option<Zone> {
+        None
+    }
+
+    fn kinds(&self) -> Vec<String> {
+        self.machines.app.kinds()
+    }
+
+    fn address(&self) -> (String, u16) {
+        self.address.clone()
+    }
+
+    fn stored(&self) -> Directory {
+        self.stored.borrow().directory.clone()
+    }
+
+    async fn store(&self, update: Arc<Update>) -> Result<(), String> {
+        self.stored.borrow_mut().directory.apply(&update);
+        Ok(())
+    }
+}

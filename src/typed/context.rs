@@ -1,0 +1,200 @@
+//! [`Context`]: what a typed machine can do while it applies a command.
+
+use std::borrow::Borrow;
+use std::fmt;
+use std::marker::PhantomData;
+use std::ops::Deref;
+use std::time::{Duration, SystemTime};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::format;
+use super::key::{Encode, Key};
+use super::machine::{Emits, Machine};
+use super::rows::Rows;
+use super::tables::{Access, Checked, Table, Tables};
+use crate::LogIndex;
+use crate::effects::{self, EffectError, Savepoint, TimerId};
+use crate::limits::{EFFECT_BYTES_MAX, ROW_KEY_BYTES_MAX, ROW_OVERHEAD_BYTES, ROW_VALUE_BYTES_MAX};
+
+/// Identifies a timer within its shard. Keep it in the state to [cancel](Context::cancel) the timer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Timer(u64);
+
+/// The tables, the time, the timers and the feed of a shard, for one command of the machine `M`.
+///
+/// If the command returns an error, **all its effects through the context are undone**. Changes to
+/// the machine's own fields are not, so make those last.
+///
+/// The effects of one command may have 8 MiB together. Each counts as its encoding plus 128 bytes.
+/// An [`EffectError`] converts into a `String` with `?`; for another error type, implement `From`.
+pub struct Context<'a, M> {
+    tables: Tables<'a>,
+    index: LogIndex,
+    /// The size of the effects so far.
+    bytes: usize,
+    /// Set before the first effect.
+    savepoint: Option<Savepoint>,
+    machine: PhantomData<fn(M)>,
+}
+
+impl<M: Machine> Context<'_, M> {
+    /// Runs `command`, and undoes its effects if it fails.
+    #[inline]
+    pub(super) fn run<T, E>(
+        rows: &mut dyn Rows,
+        checked: &Checked,
+        index: LogIndex,
+        command: impl FnOnce(&mut Context<'_, M>) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let tables = Tables { access: Access::Command(rows, index), checked };
+        let mut cx = Context { tables, index, bytes: 0, savepoint: None, machine: PhantomData };
+        let result = command(&mut cx);
+        if let Some(savepoint) = cx.savepoint {
+            rows.end_command(result.is_ok());
+            if result.is_err() {
+                savepoint.roll_back();
+            }
+        }
+        result
+    }
+
+    /// Returns the log index of the command. It rises with each command of the shard, so it can
+    /// serve as an id or as a fencing token.
+    #[must_use]
+    pub fn index(&self) -> LogIndex {
+        self.index
+    }
+
+    /// Returns the leader's [time](effects::now) when it accepted the command, which is the same on
+    /// all replicas. It needs [`Machine::USES_TIME`].
+    #[must_use]
+    pub fn now(&self) -> SystemTime {
+        const { assert!(M::USES_TIME, "`now` needs `const USES_TIME: bool = true;` in the machine") }
+        effects::now().unwrap_or_else(|| {
+            self.lacks_time();
+            SystemTime::UNIX_EPOCH
+        })
+    }
+
+    /// Sets a timer. Once `delay` has passed, the machine applies `command` exactly once, even after
+    /// crashes. Its result is dropped. It needs [`Machine::USES_TIME`].
+    ///
+    /// # Errors
+    /// The command exceeds 64 KiB, or the shard already has 65,536 timers or 16 MiB of them.
+    pub fn after(&mut self, delay: Duration, command: &M::Command) -> Result<Timer, EffectError> {
+        const { assert!(M::USES_TIME, "`after` needs `const USES_TIME: bool = true;` in the machine") }
+        let command = encode(command)?;
+        self.spend(command.len())?;
+        let timer = effects::after(delay, &command);
+        if timer == Err(EffectError::NoTime) {
+            self.lacks_time();
+        }
+        timer.map(|id| Timer(id.0))
+    }
+
+    /// A replay must not turn a command that once succeeded into one that fails.
+    #[cold]
+    fn lacks_time(&self) {
+        let reason = "it was written without the time: raise `VERSION`, and use the time and timers \
+                      only once that version is in effect";
+        crate::versions::unreadable(self.index, reason);
+    }
+
+    /// Cancels a timer. Returns false if it has fired or was cancelled before.
+    pub fn cancel(&mut self, timer: Timer) -> bool {
+        self.savepoint.get_or_insert_with(Savepoint::here);
+        effects::cancel(TimerId(timer.0))
+    }
+
+    /// Appends an event to the shard's feed, which clients can [follow](crate::Shard::follow).
+    ///
+    /// # Errors
+    /// The event exceeds 1 MiB.
+    pub fn emit(&mut self, event: &M::Event) -> Result<(), EffectError>
+    where
+        M: Emits,
+    {
+        let event = encode(event)?;
+        self.spend(event.len())?;
+        effects::emit(event)
+    }
+
+    /// Sets `key` to `value`.
+    ///
+    /// # Errors
+    /// The key or the value is [too large](Table).
+    pub fn insert<K, Q, V>(
+        &mut self,
+        table: Table<K, V>,
+        key: &Q,
+        value: &V,
+    ) -> Result<(), EffectError>
+    where
+        K: Key + Borrow<Q>,
+        Q: Encode + ?Sized,
+        V: Serialize + DeserializeOwned,
+    {
+        self.set(&self.row_key(table, key), Some(&encode(value)?))
+    }
+
+    /// Removes `key`, and returns its value.
+    ///
+    /// # Errors
+    /// The command has too many effects.
+    pub fn remove<K, Q, V>(&mut self, table: Table<K, V>, key: &Q) -> Result<Option<V>, EffectError>
+    where
+        K: Key + Borrow<Q>,
+        Q: Encode + ?Sized,
+        V: Serialize + DeserializeOwned,
+    {
+        let old = self.get(table, key);
+        if old.is_some() {
+            self.set(&self.row_key(table, key), None)?;
+        }
+        Ok(old)
+    }
+
+    fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), EffectError> {
+        let value_bytes = value.map_or(0, <[u8]>::len);
+        EffectError::check_size("a key with its table's name", key.len(), ROW_KEY_BYTES_MAX)?;
+        EffectError::check_size("a value", value_bytes, ROW_VALUE_BYTES_MAX)?;
+        self.spend(key.len() + value_bytes)?;
+        if let Access::Command(rows, _) = &mut self.tables.access {
+            rows.set(key, value);
+        }
+        Ok(())
+    }
+
+    /// Accounts for an effect that is about to happen.
+    fn spend(&mut self, bytes: usize) -> Result<(), EffectError> {
+        let bytes = self.bytes + bytes + ROW_OVERHEAD_BYTES;
+        EffectError::check_size("the sum of a command's effects", bytes, EFFECT_BYTES_MAX)?;
+        self.bytes = bytes;
+        self.savepoint.get_or_insert_with(Savepoint::here);
+        Ok(())
+    }
+}
+
+/// Encodes a value that can be read back. Any other would later suspend all replicas, or stop readers.
+fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, EffectError> {
+    let bytes = format::encode_request(value);
+    bytes
+        .and_then(|it| format::decode_request::<T>(&it).map(|_| it))
+        .map_err(EffectError::Unencodable)
+}
+
+impl<'a, M> Deref for Context<'a, M> {
+    type Target = Tables<'a>;
+
+    fn deref(&self) -> &Tables<'a> {
+        &self.tables
+    }
+}
+
+impl<M> fmt::Debug for Context<'_, M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Context").field("index", &self.index).finish_non_exhaustive()
+    }
+}

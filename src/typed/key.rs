@@ -1,0 +1,192 @@
+//! [`Key`]: the types that can be keys of a table, and their encoding, which keeps their order.
+
+/// A type that can be the key of a [`Table`](super::Table): an integer of a fixed size, `bool`,
+/// `String`, `Vec<u8>`, an array of bytes, or a tuple of up to four keys. Tables order keys as
+/// [`Ord`] does.
+#[diagnostic::on_unimplemented(
+    note = "a key is an integer of a fixed size, `bool`, `String`, `Vec<u8>`, `[u8; N]`, or a tuple of them"
+)]
+pub trait Key: Encode + Sized {
+    /// Appends a description of the encoding, without any zero byte.
+    #[doc(hidden)]
+    fn describe(out: &mut Vec<u8>);
+
+    #[doc(hidden)]
+    fn decode(rest: &mut &[u8]) -> Option<Self>;
+}
+
+/// A key or its borrowed form. Other crates cannot name this trait, which seals [`Key`].
+pub trait Encode {
+    /// Appends the encoding. No encoding is a prefix of another one of the same type.
+    fn encode(&self, out: &mut Vec<u8>);
+}
+
+/// An integer is big-endian, with the sign bit flipped.
+macro_rules! integers {
+    ($($type:ty = $letter:literal),*) => {$(
+        impl Encode for $type {
+            fn encode(&self, out: &mut Vec<u8>) {
+                out.extend_from_slice(&(*self ^ <$type>::MIN).to_be_bytes());
+            }
+        }
+
+        impl Key for $type {
+            fn describe(out: &mut Vec<u8>) {
+                out.push($letter);
+            }
+
+            fn decode(rest: &mut &[u8]) -> Option<Self> {
+                let bytes = rest.split_off(..size_of::<Self>())?.try_into().ok()?;
+                Some(Self::from_be_bytes(bytes) ^ Self::MIN)
+            }
+        }
+    )*};
+}
+
+integers!(u8 = b'B', u16 = b'H', u32 = b'I', u64 = b'Q', u128 = b'O');
+integers!(i8 = b'b', i16 = b'h', i32 = b'i', i64 = b'q', i128 = b'o');
+
+impl Encode for bool {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.push((*self).into());
+    }
+}
+
+impl Key for bool {
+    fn describe(out: &mut Vec<u8>) {
+        out.push(b'?');
+    }
+
+    fn decode(rest: &mut &[u8]) -> Option<Self> {
+        u8::decode(rest).map(|byte| byte != 0)
+    }
+}
+
+/// Bytes end with a 0. The bytes 0 and 1 are written as 1, 1 and as 1, 2.
+impl Encode for [u8] {
+    fn encode(&self, out: &mut Vec<u8>) {
+        for &byte in self {
+            if byte < 2 { out.extend([1, byte + 1]) } else { out.push(byte) }
+        }
+        out.push(0);
+    }
+}
+
+impl Encode for Vec<u8> {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self[..].encode(out);
+    }
+}
+
+impl Key for Vec<u8> {
+    fn describe(out: &mut Vec<u8>) {
+        out.push(b'v');
+    }
+
+    fn decode(rest: &mut &[u8]) -> Option<Self> {
+        let mut bytes = Self::new();
+        loop {
+            bytes.push(match u8::decode(rest)? {
+                0 => return Some(bytes),
+                1 => u8::decode(rest)?.checked_sub(1)?,
+                byte => byte,
+            });
+        }
+    }
+}
+
+impl<const N: usize> Encode for [u8; N] {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self[..].encode(out);
+    }
+}
+
+impl<const N: usize> Key for [u8; N] {
+    fn describe(out: &mut Vec<u8>) {
+        out.extend_from_slice(format!("a{N}").as_bytes());
+    }
+
+    fn decode(rest: &mut &[u8]) -> Option<Self> {
+        Vec::decode(rest)?.try_into().ok()
+    }
+}
+
+impl Encode for str {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.as_bytes().encode(out);
+    }
+}
+
+impl Encode for String {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.as_bytes().encode(out);
+    }
+}
+
+impl Key for String {
+    fn describe(out: &mut Vec<u8>) {
+        out.push(b's');
+    }
+
+    fn decode(rest: &mut &[u8]) -> Option<Self> {
+        Self::from_utf8(Vec::decode(rest)?).ok()
+    }
+}
+
+macro_rules! tuple {
+    ($($part:ident $at:tt),*) => {
+        impl<$($part: Key),*> Encode for ($($part,)*) {
+            fn encode(&self, out: &mut Vec<u8>) {
+                $(self.$at.encode(out);)*
+            }
+        }
+
+        impl<$($part: Key),*> Key for ($($part,)*) {
+            fn describe(out: &mut Vec<u8>) {
+                $($part::describe(out);)*
+            }
+
+            fn decode(rest: &mut &[u8]) -> Option<Self> {
+                Some(($($part::decode(rest)?,)*))
+            }
+        }
+    };
+}
+
+tuple!(A 0, B 1);
+tuple!(A 0, B 1, C 2);
+tuple!(A 0, B 1, C 2, D 3);
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn encoded(key: &impl Key) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        key.encode(&mut bytes);
+        bytes
+    }
+
+    fn keys() -> impl Strategy<Value = (Vec<u8>, i16, String, bool)> {
+        (prop::collection::vec(0..3_u8, 0..3), -2..2_i16, "[\0aé]{0,2}", any::<bool>())
+    }
+
+    proptest! {
+        #[test]
+        fn the_encoding_keeps_keys_and_their_order(one in keys(), other in keys()) {
+            prop_assert_eq!(encoded(&one).cmp(&encoded(&other)), one.cmp(&other));
+            prop_assert_eq!(Key::decode(&mut &encoded(&one)[..]), Some(one));
+        }
+    }
+
+    #[test]
+    fn the_encoding_does_not_change() {
+        let key = (-2_i16, "a\0".to_owned(), [1_u8, 9], 3_u32);
+        assert_eq!(encoded(&key), b"\x7f\xfea\x01\x01\0\x01\x02\x09\0\0\0\0\x03");
+        let mut description = Vec::new();
+        <(i16, String, [u8; 2], u32)>::describe(&mut description);
+        assert_eq!(description, b"hsa2I");
+    }
+}

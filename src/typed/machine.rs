@@ -1,0 +1,162 @@
+//! The [`Machine`] and [`Emits`] traits.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{Context, Tables};
+use crate::Gauges;
+use crate::effects::EffectError;
+use crate::memory::MemoryLimit;
+
+/// The state of one shard, and the operations on it, with serde types.
+///
+/// A shard starts with the [`Default`] value. The state is the machine's fields and its
+/// [tables](super::Table). The fields must survive serialization, so do not skip any that affect
+/// results. Use `BTreeMap` rather than `HashMap`, whose order differs between replicas.
+///
+/// ```
+/// use coracle::{Context, Machine, Table, Tables};
+///
+/// const OWNERS: Table<String, u64> = Table::new("owners");
+///
+/// #[derive(Default, serde::Serialize, serde::Deserialize)]
+/// struct Names;
+///
+/// impl Machine for Names {
+///     type Command = (String, u64);
+///     type Query = String;
+///     type Reply = u64;
+///     type Error = String;
+///
+///     fn apply(&mut self, cx: &mut Context<Self>, (name, user): (String, u64)) -> Result<u64, String> {
+///         if cx.get(OWNERS, &name).is_some() {
+///             return Err("taken".into());
+///         }
+///         cx.insert(OWNERS, &name, &user)?;
+///         Ok(user)
+///     }
+///
+///     fn query(&self, tables: &Tables, name: String) -> Result<u64, String> {
+///         tables.get(OWNERS, &name).ok_or("free".into())
+///     }
+/// }
+/// ```
+///
+/// # Changing the types
+/// The leader refuses a command that it cannot decode exactly, and a replica that cannot decode a
+/// committed command or its state is [suspended](crate::versions). A field that the type does not
+/// know counts as such a failure. Change the types together with [`Machine::VERSION`].
+///
+/// # Limits
+/// In memory, a snapshot encodes all fields, and decodes the result to check that it can be restored,
+/// so it needs memory for the encoding and for a copy. Large fields are encoded in short steps: their
+/// shard's commands and queries wait, while the other shards of the core keep serving. The copy is
+/// then checked on another thread. If that fails, later snapshots run on the core, all at once.
+/// Tables need no copy, and only commands wait while they are written.
+///
+/// Restoring the fields and computing the state's digest each block the core for one pass. To avoid
+/// all these pauses, keep large data in tables on disk.
+///
+/// Commands, queries, events and the values of tables may be nested 64 levels deep, and replies and
+/// fields 2,048 levels. Each struct, collection and enum is a level. `Some` and newtype structs are
+/// counted separately, with four times these limits. Deeper fields cannot be saved: a shard in memory
+/// then keeps its log, and a replica on disk stops.
+pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
+    /// The newest [version](crate::versions) that this program supports. Raise it when a release
+    /// adds a command, or changes what a command does or returns.
+    const VERSION: u32 = 1;
+
+    /// Whether the machine uses [`Context::now`] or [`Context::after`], which do not compile without
+    /// it. While the shard gets commands, its leader then adds the time to the log, at most once per
+    /// millisecond.
+    const USES_TIME: bool = false;
+
+    /// Whether a large state is saved in steps, between which the core's other shards run. Set it to
+    /// false if `Serialize` holds a lock or a thread-local borrow that other shards take, while it
+    /// writes a collection, a struct or a string of 256 KiB. That would deadlock the core.
+    const SNAPSHOT_IN_STEPS: bool = true;
+
+    /// A request that changes the state.
+    type Command: Serialize + DeserializeOwned;
+    /// A request that reads the state.
+    type Query: Serialize + DeserializeOwned;
+    /// The result of a successful command or query.
+    type Reply: Serialize + DeserializeOwned;
+    /// The result of a failed command or query. Callers receive it as
+    /// [`Error::Refused`](crate::Error::Refused).
+    type Error: Serialize + DeserializeOwned;
+
+    /// Applies a committed command.
+    ///
+    /// It must be **deterministic**: the same commands in the same order must produce the same
+    /// state and results on every replica. Take the time from `cx`, and pass randomness in the
+    /// command. It must not block, and a panic
+    /// [stops the replica](crate::StateMachine#other-panics-and-rejected-snapshots).
+    ///
+    /// # Errors
+    /// An error goes to the caller. It undoes the command's effects through `cx`, but not its changes
+    /// to `self`.
+    fn apply(
+        &mut self,
+        cx: &mut Context<'_, Self>,
+        command: Self::Command,
+    ) -> Result<Self::Reply, Self::Error>;
+
+    /// Answers a query. It must not change the state. A panic fails only this query.
+    ///
+    /// # Errors
+    /// An error goes to the caller.
+    fn query(&self, tables: &Tables<'_>, query: Self::Query) -> Result<Self::Reply, Self::Error>;
+
+    /// Returns the version that introduced `command`. Until that version is
+    /// [in effect](crate::versions::in_effect), the command fails with
+    /// [`Error::NotApplied`](crate::Error::NotApplied). The default is 1.
+    fn version_of(command: &Self::Command) -> u32 {
+        let _ = command;
+        1
+    }
+
+    /// Converts the state from the previous version to `version`. It must be deterministic. Every
+    /// replica calls it at the same log index, once for each version from 2 on, even in a new shard.
+    ///
+    /// # Errors
+    /// It may have as many effects as one command, and an error [suspends](crate::versions) the
+    /// replica. Convert a large table with commands or timers of the new version, or when it is read.
+    fn migrate(&mut self, cx: &mut Context<'_, Self>, version: u32) -> Result<(), EffectError> {
+        let _ = (cx, version);
+        Ok(())
+    }
+
+    /// Reports numbers for the node's metrics. It is called often, so it must be cheap.
+    fn gauges(&self, gauges: &mut Gauges) {
+        let _ = gauges;
+    }
+
+    /// Returns the approximate memory of the fields in bytes, which counts towards the node's
+    /// [memory limit](crate::NodeBuilder::memory_limit). It is called often, so keep a running
+    /// total. Tables, timers and events in memory are counted without it. The default is 0, and causes
+    /// a warning on a node that has a limit if the fields own any memory.
+    fn memory_bytes(&self) -> u64 {
+        if std::mem::needs_drop::<Self>() { MemoryLimit::unknown_size() } else { 0 }
+    }
+
+    /// Returns true if `command` only removes data, so that it is accepted while memory or the disk
+    /// is full. The default is false.
+    fn frees_space(command: &Self::Command) -> bool {
+        let _ = command;
+        false
+    }
+
+    /// Like `frees_space`, for a machine in memory, whose state is at hand.
+    #[doc(hidden)]
+    fn frees_space_now(&self, command: &Self::Command) -> bool {
+        Self::frees_space(command)
+    }
+}
+
+/// A [`Machine`] that has a feed of events.
+pub trait Emits: Machine {
+    /// The events that [`Context::emit`] takes, and that [`Shard::follow`](crate::Shard::follow)
+    /// returns. Readers ignore the fields that they do not know.
+    type Event: Serialize + DeserializeOwned + Send;
+}

@@ -1,0 +1,175 @@
+//! [`Runner`]: decodes the requests of a typed machine, calls it, and encodes its results.
+
+use std::any::type_name;
+use std::cell::{Cell, OnceCell};
+use std::marker::PhantomData;
+
+use bytes::BytesMut;
+
+use super::rows::Rows;
+use super::tables::{Access, Checked, Tables};
+use super::{Context, format};
+use crate::versions::{self, Schema, scope};
+use crate::{Apply, ApplyRun, LogIndex, Machine, ShardId, Term, digests};
+
+pub(super) const NEEDS_UPGRADE: &str = "its encoding needs Coracle 0.3 on all nodes";
+
+/// Nothing here is replicated.
+#[derive(Default)]
+pub(crate) struct Runner<M> {
+    /// Number of undecodable commands since the node started.
+    skipped: u64,
+    /// Set once the engine has asked for the schema, or a warning was logged.
+    is_known: Cell<bool>,
+    checked: Checked,
+    machine: PhantomData<fn(M)>,
+}
+
+/// Like [`Apply`], with a borrowed payload.
+#[derive(Clone, Copy)]
+pub(crate) struct Entry<'a> {
+    shard: ShardId,
+    term: Term,
+    index: LogIndex,
+    payload: &'a [u8],
+}
+
+impl<'a> Entry<'a> {
+    #[inline]
+    pub(crate) fn of(Apply { shard, term, index, payload }: Apply<'a>) -> Self {
+        Self { shard, term, index, payload }
+    }
+
+    /// Returns the entry that `run` has returned last.
+    #[inline]
+    pub(crate) fn last_of(run: &ApplyRun<'_>, payload: &'a [u8]) -> Self {
+        Self {
+            shard: run.shard(),
+            term: run.term(),
+            index: LogIndex(run.next_index().0 - 1),
+            payload,
+        }
+    }
+}
+
+impl<M: Machine> Runner<M> {
+    /// Applies the entry's command. Returns `None` if it cannot be decoded.
+    #[inline]
+    pub(super) fn run(
+        &mut self,
+        state: &mut M,
+        rows: &mut dyn Rows,
+        entry: Entry<'_>,
+    ) -> Option<Result<M::Reply, M::Error>> {
+        if scope::has_unreadable() {
+            return None;
+        }
+        let command = if scope::is_checked(entry.term) || scope::is_timer() {
+            let decoded = format::decode_request(entry.payload);
+            decoded.map_err(|reason| versions::unreadable(entry.index, &Self::explain(&reason)))
+        } else {
+            self.decode_unchecked(entry)
+        };
+        let command = command.ok()?;
+        let result = Context::run(rows, &self.checked, entry.index, |cx| state.apply(cx, command));
+        digests::sample(entry.index, || format::digest(&result).unwrap_or(0).into());
+        Some(result)
+    }
+
+    #[cold]
+    fn decode_unchecked(&mut self, entry: Entry<'_>) -> Result<M::Command, ()> {
+        if !self.is_known.replace(true) {
+            tracing::warn!(shard = %entry.shard, "commands are not checked: forward `schema`, \
+                `migrate` and `digest` in the wrapper of `{}`", type_name::<M>());
+        }
+        // Coracle 0.2 logs any command, and skips those that it cannot decode.
+        format::decode_unchecked(entry.payload).map_err(|reason| self.skip(entry, &reason))
+    }
+
+    #[cold]
+    fn skip(&mut self, entry: Entry<'_>, reason: &str) {
+        let (Entry { shard, index, .. }, reason) = (entry, Self::explain(reason));
+        self.skipped += 1;
+        if self.skipped.is_power_of_two() {
+            tracing::warn!(
+                %shard, %index, skipped = self.skipped, ?reason,
+                "skipped an unreadable command that entered the log without a check"
+            );
+        }
+        scope::skipped(index, reason);
+    }
+
+    fn explain(reason: &str) -> String {
+        format!("it is not a valid `{}`: {reason}", type_name::<M::Command>())
+    }
+
+    /// Returns the version that a proposed command needs.
+    fn check(bytes: &[u8]) -> Result<u32, String> {
+        let command = format::decode_request(bytes)?;
+        if !scope::is_upgraded() && format::decode_unchecked::<M::Command>(bytes).is_err() {
+            return Err(NEEDS_UPGRADE.to_owned());
+        }
+        Ok(M::version_of(&command))
+    }
+
+    #[inline]
+    pub(crate) fn answer(
+        &mut self,
+        state: &mut M,
+        rows: &mut dyn Rows,
+        entry: Entry<'_>,
+        reply: &mut BytesMut,
+    ) {
+        match self.run(state, rows, entry) {
+            Some(result) if !scope::is_upgraded() => format::put_plain_result(&result, reply),
+            Some(result) => format::put_result(&result, reply),
+            // Sessions keep replies as replicated state, so the reply must not contain the reason,
+            // whose text depends on the version of the program.
+            None => format::put_undecodable("", reply),
+        }
+    }
+
+    pub(crate) fn query(&self, state: &M, rows: &dyn Rows, request: &[u8], reply: &mut BytesMut) {
+        let failure = OnceCell::new();
+        let tables = Tables { access: Access::Query(rows, &failure), checked: &self.checked };
+        let result = format::decode_request(request).map(|query| state.query(&tables, query));
+        match failure.into_inner().map_or(result, Err) {
+            Ok(result) => format::put_result(&result, reply),
+            Err(reason) => format::put_undecodable(&reason, reply),
+        }
+    }
+
+    pub(crate) fn schema(&self) -> Schema {
+        self.is_known.set(true);
+        let schema = Schema::new(M::VERSION).check(Self::check).rechecked_by_apply();
+        if M::USES_TIME { schema.with_time() } else { schema }
+    }
+
+    pub(crate) fn migrate(&self, state: &mut M, rows: &mut dyn Rows, version: u32) {
+        let index = scope::switched_at();
+        if let Err(error) =
+            Context::run(rows, &self.checked, index, |cx| state.migrate(cx, version))
+        {
+            versions::unreadable(
+                index,
+                &format!("the migration to version {version} fails: {error}"),
+            );
+        }
+    }
+
+    /// Forgets what is known about the tables, because the rows are being replaced.
+    pub(crate) fn forget_tables(&mut self) {
+        self.checked.take();
+    }
+}
+
+/// Decodes the stored fields of a machine. The error names the cause and the remedy.
+pub(crate) fn decode_fields<M: Machine>(bytes: &[u8]) -> Result<M, String> {
+    format::decode_state(bytes).map_err(|reason| {
+        format!(
+            "it cannot be decoded as `{}`: {reason}; run the program that wrote it, or make the \
+             type accept it: keep its old fields, and give new ones a default",
+            type_name::<M>()
+        )
+    })
+}
