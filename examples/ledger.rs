@@ -34,17 +34,17 @@ impl Machine for Ledger {
 
     fn apply(&mut self, cx: &mut Context<Self>, command: Command) -> Result<i64, String> {
         match command {
-            Command::Deposit { to, amount } => book(cx, to, amount.into()),
+            Command::Deposit { to, amount } => adjust(cx, to, amount.into()),
             Command::Hold { from, amount } => {
                 let hold = cx.index().0 as i64;
                 cx.insert(HOLDS, &hold, &amount)?;
                 cx.after(HOLD, &Command::Pay { hold, to: from.clone() })?;
-                book(cx, from, -i64::from(amount))?; // an error undoes the hold and its timer
+                adjust(cx, from, -i64::from(amount))?; // an error undoes the hold and its timer
                 Ok(hold)
             }
             Command::Pay { hold, to } => {
                 let amount = cx.remove(HOLDS, &hold)?.ok_or("no such hold")?;
-                book(cx, to, amount.into())
+                adjust(cx, to, amount.into())
             }
         }
     }
@@ -54,7 +54,7 @@ impl Machine for Ledger {
     }
 }
 
-fn book(cx: &mut Context<Ledger>, account: String, change: i64) -> Result<i64, String> {
+fn adjust(cx: &mut Context<Ledger>, account: String, change: i64) -> Result<i64, String> {
     let balance = cx.get(BALANCES, &account).unwrap_or(0).checked_add(change);
     let balance = balance.filter(|balance| *balance >= 0).ok_or("balance out of range")?;
     cx.insert(BALANCES, &account, &balance)?;

@@ -33,7 +33,12 @@ impl Env for MemoryEnv {
     }
 
     fn unix_ms(&self) -> u64 {
-        let real = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let real = self
+            .clock
+            .wall_start
+            .get()
+            .or_else(|| SystemTime::UNIX_EPOCH.elapsed().ok())
+            .unwrap_or_default();
         real.saturating_add(self.clock.wall_offset.get()).as_millis().min(i64::MAX as u128) as u64
     }
 

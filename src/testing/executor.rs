@@ -63,7 +63,9 @@ impl Spawner {
 #[derive(Default)]
 pub(super) struct Clock {
     now: Cell<Duration>,
-    /// How far the wall clock is ahead of the real one.
+    /// The time at which the wall clock stands still, if it does not follow the real one.
+    pub(super) wall_start: Cell<Option<Duration>>,
+    /// How far the wall clock was moved forward.
     pub(super) wall_offset: Cell<Duration>,
     /// Sleeping tasks, by deadline and a sequence number.
     timers: RefCell<BTreeMap<(Duration, u64), Waker>>,

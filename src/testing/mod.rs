@@ -220,6 +220,18 @@ impl MemoryCluster {
         self.thread.call(move |world| world.upgrade(node, app))
     }
 
+    /// Stops the wall clocks of all nodes, so that only [`advance`](Self::advance) moves them. A short
+    /// timer then cannot fire just because the test is slow.
+    ///
+    /// # Errors
+    /// [`Error::Unresponsive`].
+    pub fn pause_time(&self) -> Result<(), Error> {
+        self.thread.call(|world| {
+            world.pause_time();
+            Ok(())
+        })
+    }
+
     /// Moves the wall clocks of all nodes forward, without waiting, and fires the timers that are then
     /// due. The clocks jump, so a timer that sets itself again fires only once.
     ///

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use coracle_engine::core::{
     Core, CoreConfig, CoreMetrics, Detection, FixedMachines, MachineIssue, Mailbox, MemberView,
@@ -171,6 +171,11 @@ impl World {
         }
         self.node(node)?.app = app;
         self.restart(node)
+    }
+
+    pub(super) fn pause_time(&self) {
+        let start = &self.executor.clock.wall_start;
+        start.update(|start| start.or_else(|| SystemTime::UNIX_EPOCH.elapsed().ok()));
     }
 
     pub(super) fn advance(&mut self, duration: Duration) -> Result<(), Error> {

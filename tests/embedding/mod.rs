@@ -16,6 +16,8 @@ mod large_state;
 #[allow(dead_code, reason = "its `main`")]
 mod stream;
 
+#[cfg(feature = "store")]
+mod apps;
 mod backpressure;
 mod batches;
 mod client;

@@ -9,7 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use coracle::sessions::Sessions;
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
 use coracle::timers::{Entry, TimerId, TimerReply, Timers};
-use coracle::{Apply, Client, Node, ShardId, StateMachine};
+use coracle::{App, Apply, Client, Kind, Node, ShardId, StateMachine};
 
 use super::{LOCAL, Notes, SHARDS, open, value};
 use crate::support::wait::{self, SOON};
@@ -75,7 +75,12 @@ fn commands_and_timers_are_kept() {
             (_, lines) => Box::new(lines),
         })
     };
-    let (cluster, notes) = open("bytes", build, check);
+    let timed = Kind::bytes(|_| Timers::new(Lines::default()));
+    let app = App::new()
+        .fixed("timers", timed.clone().without_sessions(), 1)
+        .fixed("both", timed, 1)
+        .fixed("plain", Kind::bytes(|_| Lines::default()).without_sessions(), 1);
+    let (cluster, notes) = open("bytes", build, &app, check);
     let client = cluster.client();
     for (name, expected) in [("far", TimerReply::Done), ("cancelled", TimerReply::UnknownTimer)] {
         for round in 0..2 {

@@ -4,7 +4,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use coracle::logs::{Error, Log, Retention, Start, WhenFull};
-use coracle::{Client, LogIndex, Node, ShardId};
+use coracle::{App, Client, LogIndex, Node, ShardId};
 
 use super::{LOCAL, Notes, SHARDS, open, padding, repeat, value};
 
@@ -52,7 +52,8 @@ fn check(client: &Client, notes: &Notes) {
 
 #[test]
 fn commands_positions_and_retention_are_kept() {
-    let (cluster, notes) = open("logs", |config| Node::durable_builder(config, Log::new()), check);
+    let build = |config| Node::durable_builder(config, Log::new());
+    let (cluster, notes) = open("logs", build, &App::new().fixed("log", Log::new(), 3), check);
     let (client, shard) = (cluster.client(), ShardId(1));
     repeat(&cluster, &notes, shard, 0, value(0).as_bytes());
     repeat(&cluster, &notes, shard, 1, value(300).as_bytes());

@@ -16,7 +16,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use coracle::sessions::{Entry, RequestId, SessionId, SessionReply};
-use coracle::{Client, Config, Consistency, NodeBuilder, ShardId};
+use coracle::{App, Client, Config, Consistency, Node, NodeBuilder, ShardId};
 use futures_executor::block_on;
 
 use super::cluster::Cluster;
@@ -42,10 +42,22 @@ fn padding() -> String {
 }
 
 /// Starts the nodes of `archive`, and calls `check` with a client of each. Does so again after new
-/// snapshots and a restart.
+/// snapshots and a restart. The released data is opened both with `build`, which uses the API of its
+/// release, and as `app`. Each also continues where the other has stopped.
 fn open(
     archive: &str,
     build: fn(Config) -> NodeBuilder,
+    app: &App,
+    check: fn(&Client, &Notes),
+) -> (Cluster, Notes) {
+    let as_app = |config| Node::for_app(config, app);
+    drop(open_with(archive, [&build, &as_app], check));
+    open_with(archive, [&as_app, &build], check)
+}
+
+fn open_with(
+    archive: &str,
+    programs: [&dyn Fn(Config) -> NodeBuilder; 2],
     check: fn(&Client, &Notes),
 ) -> (Cluster, Notes) {
     let mut cluster =
@@ -53,7 +65,7 @@ fn open(
     released::unpack("893dc4a0", archive, cluster.dir.path());
     let notes = fs::read(cluster.dir.path().join("notes.json")).unwrap();
     let notes = serde_json::from_slice(&notes).unwrap();
-    for _ in 0..2 {
+    for build in programs {
         cluster.start_all(build);
         for node in cluster.handles() {
             check(&node.client().timeout(SOON).connect().wait().unwrap(), &notes);

@@ -4,7 +4,7 @@ use coracle::durable::Durable;
 use coracle::error::ClientError;
 use coracle::logs::{Log, Start};
 use coracle::shards::{Kind, ShardSpec};
-use coracle::{Client, Config, Consistency, Node, NodeBuilder, NodeId, ShardId, typed};
+use coracle::{App, Client, Config, Consistency, Node, NodeBuilder, NodeId, ShardId, typed};
 
 use super::bytes::{Lines, lines};
 use super::logs::assert_log;
@@ -48,7 +48,12 @@ fn check(client: &Client, notes: &Notes) {
 
 #[test]
 fn the_catalog_its_shards_and_the_settings_of_the_balancer_are_kept() {
-    let (cluster, notes) = open("shards", build, check);
+    let app = App::new()
+        .fixed("stock", Kind::of::<Stock>(), 3)
+        .kind("journal", Log::around(Durable::in_memory(|_| Lines::default())))
+        .kind("stock", Kind::of::<Stock>())
+        .kind("topic", Log::new());
+    let (cluster, notes) = open("shards", build, &app, check);
     let ask = || cluster.node(0).balancer().status().wait().map_err(|it| it.to_string());
     let status = wait::until("the balancer", SOON, ask);
     assert!(status.settings.is_enabled);

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use coracle::store::{KeyRange, Store, StoreClient};
-use coracle::{Client, Node};
+use coracle::{App, Client, Node};
 
 use super::{LOCAL, Notes, open, padding, value};
 
@@ -40,7 +40,7 @@ fn check(client: &Client, _: &Notes) {
 #[test]
 fn keys_and_deletions_are_kept() {
     let build = |config| Node::durable_builder(config, Store::new().memory_mib(4));
-    let (cluster, _) = open("store", build, check);
+    let (cluster, _) = open("store", build, &App::new().fixed("store", Store::new(), 3), check);
     let store = StoreClient::new(cluster.client());
     assert_eq!(store.compare_and_set("{t}a", Some(b"paid"), None).wait(), Ok(true));
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use coracle::typed::{self, Machine};
-use coracle::{Client, Node, ShardId};
+use coracle::{App, Client, Kind, Node, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::{LOCAL, SHARDS, open, repeat, value};
@@ -67,7 +67,8 @@ pub fn assert_stock(client: &Client, shard: ShardId, first: u32, tickets: u64) {
 #[test]
 fn typed_state_and_the_replies_of_sessions_are_kept() {
     let build = |config| Node::builder(config, typed::machine::<Stock>);
-    let (cluster, notes) = open("typed", build, |client, _| {
+    let app = App::new().fixed("stock", Kind::of::<Stock>(), 3);
+    let (cluster, notes) = open("typed", build, &app, |client, _| {
         SHARDS.into_iter().for_each(|shard| assert_stock(client, shard, 0, 2));
     });
     let client = typed::Client::<Stock>::new(cluster.client());
@@ -76,5 +77,7 @@ fn typed_state_and_the_replies_of_sessions_are_kept() {
         // `Ok((1, None))` and `Ok((2, None))`.
         assert_eq!(replies, [b"\x01\0\x82\x01\xf6", b"\x01\0\x82\x02\xf6"]);
         assert_eq!(client.propose(shard, &Order::Ticket).wait(), Ok((3, None)));
+        let shard = cluster.client().shard::<Stock>(shard).wait().unwrap();
+        assert_eq!(shard.write(&Order::Ticket).wait(), Ok((4, None)));
     }
 }

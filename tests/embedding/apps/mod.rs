@@ -1,0 +1,17 @@
+//! Tests of applications: their kinds, the context of typed machines, and the handles of shards.
+
+#[path = "../../../examples/ledger.rs"]
+mod ledger;
+#[path = "../../../examples/pipeline.rs"]
+mod pipeline;
+#[path = "../../../examples/typed_counter.rs"]
+mod typed_counter;
+#[path = "../../../examples/work_queue.rs"]
+mod work_queue;
+
+mod context;
+mod every_kind;
+mod examples;
+mod releases;
+mod tallies;
+mod tenants;

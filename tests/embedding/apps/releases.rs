@@ -1,0 +1,119 @@
+//! Tests of programs that change between restarts.
+
+use std::marker::PhantomData;
+
+use coracle::bytes::{Buf, Bytes};
+use coracle::testing::MemoryCluster;
+use coracle::{App, Context, Key, Kind, Log, Machine, Node, NodeId, Store, Table, Tables};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::tallies::{InFile, InMemory, MIGRATED};
+use crate::embedding::cluster::Cluster;
+
+#[test]
+fn sessions_can_be_added_to_shards_whose_commands_look_like_theirs() {
+    let app = |kind: Kind| App::new().kind("tally", kind);
+    for [old, new] in [
+        [Kind::bytes(|_| InMemory::<1>::default()), Kind::bytes(|_| InMemory::<2>::default())],
+        [Kind::files(|_, it| InFile::<1>::open(it)), Kind::files(|_, it| InFile::<2>::open(it))],
+    ] {
+        let cluster = MemoryCluster::for_app(&app(old.without_sessions())).unwrap();
+        let client = cluster.client();
+        let shard = client.create::<Bytes>("tally", "tally").wait().unwrap();
+        let calls = Vec::from_iter((0xe0..=0xef).map(|it| client.propose(shard.id(), vec![it])));
+        calls.into_iter().for_each(|call| drop(call.wait().unwrap()));
+
+        let refused = cluster.upgrade(NodeId(1), &app(new.clone())).unwrap_err();
+        assert!(refused.to_string().contains("sessions_since"), "{refused}");
+        let new = app(new.sessions_since(2));
+        for total in [17, 18, 19] {
+            cluster.nodes().into_iter().for_each(|node| cluster.upgrade(node, &new).unwrap());
+            assert_eq!(cluster.version_in_effect(shard.id()), Ok(2));
+            assert_eq!(shard.write("add").wait().unwrap().get_u64(), MIGRATED + total);
+            if total == 18 {
+                cluster.snapshot(shard.id()).unwrap();
+            }
+        }
+    }
+}
+
+/// Adds a row with the default key and value, and replies with the number of rows before that.
+#[derive(Default, Serialize, Deserialize)]
+struct Rows<K, V, F>(F, #[serde(skip)] PhantomData<(K, V)>);
+
+trait Value: Default + Serialize + DeserializeOwned + Send + 'static {}
+impl<T: Default + Serialize + DeserializeOwned + Send + 'static> Value for T {}
+
+impl<K: Key + Value, V: Value, F: Value> Machine for Rows<K, V, F> {
+    type Command = ();
+    type Query = ();
+    type Reply = usize;
+    type Error = String;
+
+    fn apply(&mut self, cx: &mut Context<Self>, (): ()) -> Result<usize, String> {
+        let before = self.query(cx, ());
+        cx.insert(Table::<K, V>::new("rows"), &K::default(), &V::default())?;
+        before
+    }
+
+    fn query(&self, tables: &Tables, (): ()) -> Result<usize, String> {
+        Ok(tables.range(Table::<K, V>::new("rows"), ..).count())
+    }
+}
+
+#[test]
+fn a_program_that_cannot_read_a_shard_says_why_and_changes_nothing() {
+    type Old = Rows<u32, u32, u32>;
+    fn both<M: Machine + Send>() -> [Kind; 2] {
+        [Kind::of::<M>(), Kind::on_disk::<M>()]
+    }
+    let files = Kind::files(|_, dir| InFile::<1>::open(dir));
+    let changes = [
+        (both::<Rows<u64, u32, u32>>(), "other keys than `u64`"),
+        (both::<Rows<u32, bool, u32>>(), "not a valid `bool`"),
+        (both::<Rows<u32, u32, bool>>(), "cannot be decoded as"),
+        ([Kind::on_disk::<Old>(), Kind::of::<Old>()], "previous kind"),
+        ([files.clone(), files], "previous"),
+    ];
+    for place in 0..2 {
+        let app = |kinds: &[Kind; 2]| App::new().kind("rows", kinds[place].clone());
+        let (old, node) = (app(&both::<Old>()), NodeId(3));
+        let cluster = MemoryCluster::for_app(&old).unwrap();
+        let shard = cluster.client().create::<Old>("rows", "rows").wait().unwrap();
+        shard.write(&()).wait().unwrap();
+        for (kinds, cause) in &changes {
+            cluster.snapshot(shard.id()).unwrap();
+            cluster.stop(node).unwrap();
+            assert_eq!(shard.write(&()).wait(), Ok(1));
+            let error = cluster.upgrade(node, &app(kinds)).unwrap_err().to_string();
+            assert!(error.contains(cause), "{error}");
+            cluster.upgrade(node, &old).unwrap();
+            assert!(cluster.verify(shard.id()).unwrap().is_consistent(), "after {error}");
+        }
+    }
+}
+
+#[test]
+fn a_node_refuses_an_application_without_shards_or_with_its_fixed_kinds_swapped() {
+    let mut cluster = Cluster::new(1, 0);
+    let mut start =
+        |app: App| cluster.try_start(0, |it| Node::for_app(it, &app)).map_err(|it| it.to_string());
+    let logs = |one, other| App::new().fixed(one, Log::new(), 2).fixed(other, Log::new(), 2);
+    assert!(start(App::new()).unwrap_err().contains("has no shards"));
+    start(logs("orders", "audit")).unwrap();
+    let error = start(logs("audit", "orders")).unwrap_err();
+    assert!(error.contains(r#"0 to 1 of "orders" and 2 to 3 of "audit", not"#), "{error}");
+    start(logs("orders", "audit").kind("new", Store::new())).unwrap();
+}
+
+/// The store's client did not add the header of the timers that clients set.
+#[test]
+fn the_built_in_commands_work_in_a_store_with_timers() {
+    let cluster =
+        MemoryCluster::for_app(&App::new().fixed("s", Store::new().with_timers(), 1)).unwrap();
+    let store = cluster.client().shard::<Store>(0).wait().unwrap();
+    let puts = Vec::from_iter((0..100).map(|number| store.put("key", [number])));
+    puts.into_iter().for_each(|put| put.wait().unwrap());
+    assert_eq!(store.read("key").wait().unwrap().unwrap(), [99][..]);
+}
