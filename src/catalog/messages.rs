@@ -100,6 +100,8 @@ pub(crate) enum Query {
     Find(String),
     /// Returns the first ready shards whose names follow this one.
     ListAfter(String),
+    /// Returns the shards with these ids, up to a page. Older releases reply `Invalid`.
+    Identify(Vec<u32>),
     /// Returns the oldest unfinished shards.
     Unfinished,
     /// Returns the changes that a directory lacks, given its next id and its number of shards.

@@ -99,6 +99,7 @@ impl Catalog {
                 let later = self.names.range::<str, _>((Bound::Excluded(&*name), Bound::Unbounded));
                 self.records(later.map(|(_, id)| id).filter(|id| !self.unfinished.contains(id)))
             }
+            Query::Identify(ids) => self.records(ids.iter().take(CATALOG_PAGE_SHARDS)),
             Query::Unfinished => self.records(self.unfinished.iter()),
             Query::Changes { next, .. } if self.next == 0 || next > self.next => Reply::Closed,
             Query::Changes { next, count } => self.changes(next, count),

@@ -228,6 +228,19 @@ impl<E: ClientEnv> CatalogClient<E> {
         Ok(record.filter(|record| record.is_ready).map(ShardInfo::from))
     }
 
+    /// Looks up shards by id. The name of an id never changes, so any replica may answer.
+    pub(super) async fn identify(
+        &self,
+        ids: Vec<u32>,
+        deadline: Instant,
+    ) -> Result<Vec<ShardInfo>, ClientError> {
+        let query = encode(&Query::Identify(ids));
+        match decode(&self.route.query(query, Consistency::Stale, deadline).await?) {
+            Some(Reply::Shards(records)) => Ok(records.into_iter().map(ShardInfo::from).collect()),
+            _ => Err(mismatch()),
+        }
+    }
+
     pub(super) async fn list(
         &self,
         after: &str,

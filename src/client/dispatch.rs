@@ -144,6 +144,9 @@ async fn work_on_names<E: ClientEnv>(names: Rc<Names<E>>, _working: mpsc::Sender
             CatalogCall::List(after, enough, answer) => {
                 drop(answer.send(catalog.list(&after, enough, deadline).await));
             }
+            CatalogCall::Identify(ids, answer) => {
+                drop(answer.send(catalog.identify(ids, deadline).await));
+            }
             CatalogCall::Delete(name, answer) => {
                 let result = catalog.delete(&name, deadline).await;
                 drop(answer.send(result.map(|shard| shard.is_some())));

@@ -310,6 +310,7 @@ enum CatalogCall {
     Find(String, Reply<Option<ShardInfo>>),
     /// Lists the shards after a name, until it has at least a number of them.
     List(String, usize, Reply<Vec<ShardInfo>>),
+    Identify(Vec<u32>, Reply<Vec<ShardInfo>>),
     Delete(String, Reply<bool>),
 }
 

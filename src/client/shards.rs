@@ -65,6 +65,11 @@ impl Client {
         self.call_catalog(now, Ok(()), |answer| CatalogCall::List(after, enough, answer))
     }
 
+    /// Looks up a page of shards by id. It needs no quorum, and may miss the newest shards.
+    pub(crate) fn identify_shards(&self, ids: Vec<u32>) -> Pending<Vec<ShardInfo>, ClientError> {
+        self.call_catalog(Instant::now(), Ok(()), |answer| CatalogCall::Identify(ids, answer))
+    }
+
     /// Deletes a created shard and **all its data**. Resolves to `false` if there is no such shard.
     ///
     /// Afterwards, requests to the shard fail with [`ClientError::Deleted`], and the nodes free its

@@ -29,6 +29,9 @@ pub enum CatalogRequest {
     Create(NamedShard),
     /// Deletes the shard of this name and all its data.
     Delete(String),
+    /// Looks up the first [`LOOKUP_SHARDS_MAX`](super::limits::LOOKUP_SHARDS_MAX) of these ids. It
+    /// needs one replica of the catalog, and may miss the latest changes.
+    Identify(Vec<u32>),
 }
 
 /// A shard that is created at run time.
@@ -70,6 +73,7 @@ impl Administered {
                     client.list_shards_at(Instant::now(), name, CATALOG_PAGE_SHARDS).await?
                 }
                 CatalogRequest::Find(name) => Vec::from_iter(client.find_shard(name).await?),
+                CatalogRequest::Identify(ids) => client.identify_shards(ids).await?,
                 CatalogRequest::Create(NamedShard { name, kind, parameters, replicas, .. }) => {
                     let spec = ShardSpec { kind, parameters: parameters.into(), replicas };
                     let id = client.create_shard(&name, spec.clone()).await?;

@@ -32,3 +32,6 @@ pub const TRACE_SPANS_MAX: usize = 400_000;
 
 /// Maximum number of shards that one request compares. A core compares no more at once.
 pub const VERIFY_SHARDS_MAX: u16 = 64;
+
+/// Maximum number of shards that one request looks up by id: a page of the catalog.
+pub const LOOKUP_SHARDS_MAX: usize = crate::limits::CATALOG_PAGE_SHARDS;
