@@ -66,7 +66,7 @@ impl NodeHandle {
     /// Returns the UUID assigned to the cluster at creation. Returns `None` if the node does not
     /// belong to a cluster yet, or has stopped.
     pub async fn cluster_uuid(&self) -> Option<ClusterUuid> {
-        Some(self.0.cores.first()?.status().await?.identity?.uuid)
+        Some(self.0.cores.first()?.status_of(Some(Vec::new())).await?.status.identity?.uuid)
     }
 
     /// If the node does not belong to a cluster yet, returns what it is waiting for and what an

@@ -16,7 +16,7 @@ use crate::client::events::Source;
 use crate::client::gather::Gathered;
 use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
-use crate::client::status::{CoreStatus, DrainReport, ShardLocation, ShardStatus};
+use crate::client::status::{DrainReport, PartialStatus, ShardLocation, ShardStatus};
 use crate::client::trace::Trace;
 use crate::directory::Update;
 use crate::feed::Read;
@@ -140,8 +140,8 @@ pub(crate) enum Command {
     /// Transfers leadership to node `to`, or to any node if `None`, and returns the new leader.
     Transfer { shard: ShardId, to: Option<NodeId>, answer: TransferAnswer },
     // Commands for the whole core.
-    /// Returns the core's status.
-    CoreStatus(oneshot::Sender<CoreStatus>),
+    /// Returns the core's status, with all replicas or `only` those of these sorted shards.
+    CoreStatus { only: Option<Vec<ShardId>>, answer: oneshot::Sender<PartialStatus> },
     /// Returns the core's metrics.
     Metrics { with_sizes: bool, answer: oneshot::Sender<CoreMetrics> },
     /// Ends the current trace, and starts a new one if `shortest` is given.
@@ -223,7 +223,7 @@ impl Command {
             Self::Transfer { answer, .. } => drop(answer.send(Err(refused.into()))),
             Self::Balancer(call) => call.refuse(refused.into()),
             // Dropping the reply channel signals that the core has stopped.
-            Self::CoreStatus(_)
+            Self::CoreStatus { .. }
             | Self::Metrics { .. }
             | Self::Trace { .. }
             | Self::SnapshotDamaged(_)

@@ -27,7 +27,7 @@ use crate::client::events::ClusterEvents;
 use crate::client::gather::{Lanes, Place};
 use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
-use crate::client::status::{CoreStatus, DrainReport, ShardLocation, ShardStatus};
+use crate::client::status::{CoreStatus, DrainReport, PartialStatus, ShardLocation, ShardStatus};
 use crate::client::trace::Trace;
 use crate::directory::Update;
 use crate::feed::Read;
@@ -369,7 +369,14 @@ impl RemoteCore {
 
     /// Returns the core's status, or `None` if the core has stopped or its mailbox is full.
     pub async fn status(&self) -> Option<CoreStatus> {
-        self.ask(Command::CoreStatus).await
+        Some(self.status_of(None).await?.status)
+    }
+
+    /// Like [`status`](Self::status), optionally with `only` the replicas of some shards. This takes
+    /// much less of the core's time if it has thousands.
+    pub async fn status_of(&self, mut only: Option<Vec<ShardId>>) -> Option<PartialStatus> {
+        only.iter_mut().for_each(|shards| shards.sort_unstable());
+        self.ask(|answer| Command::CoreStatus { only, answer }).await
     }
 
     /// Returns the core's metrics, including shard sizes if `with_sizes` is set. Returns `None` if

@@ -127,6 +127,18 @@ pub struct CoreStatus {
     pub storage_failure: Option<String>,
 }
 
+/// The status of a core with only some of its replicas.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct PartialStatus {
+    /// The status, which lists only the requested replicas.
+    pub status: CoreStatus,
+    /// The number of all replicas.
+    pub replicas: usize,
+    /// The number of replicas that lead and are in service.
+    pub led: usize,
+}
+
 /// The result of draining a core.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DrainReport {

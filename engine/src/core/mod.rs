@@ -58,7 +58,7 @@ pub use crate::client::metrics::{
 };
 pub use crate::client::settings::{Setting, SettingError, Settings};
 pub use crate::client::status::{
-    CoreCounters, CoreStatus, DrainReport, ShardLocation, ShardStatus,
+    CoreCounters, CoreStatus, DrainReport, PartialStatus, ShardLocation, ShardStatus,
 };
 pub use crate::client::trace::{Span, Trace};
 #[allow(deprecated)]

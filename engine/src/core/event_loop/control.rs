@@ -76,8 +76,9 @@ impl<E: Env> Core<E> {
             }
             Command::SnapshotDamaged(_) if self.log.failed => {}
             Command::SnapshotDamaged(id) => self.snapshots.on_damaged(id, &mut self.replicas),
-            Command::CoreStatus(answer) => {
-                let _ = answer.send(self.inspect().status(self.drain.is_requested()));
+            Command::CoreStatus { only, answer } => {
+                let _ =
+                    answer.send(self.inspect().status(only.as_deref(), self.drain.is_requested()));
             }
             Command::Metrics { with_sizes, answer } => {
                 let Self { env, meter, stall, leader_hints, lifecycle, .. } = &*self;

@@ -8,7 +8,7 @@ use crate::client::command_queue::CommandQueue;
 use crate::client::mailbox::Mailbox;
 use crate::client::metrics::{CoreMetrics, KindMetrics, MachineIssue, ShardMetrics};
 use crate::client::settings::{Setting, SettingError, Settings};
-use crate::client::status::{CoreCounters, CoreStatus};
+use crate::client::status::{CoreCounters, CoreStatus, PartialStatus};
 use crate::core::cluster::peers::Peers;
 use crate::core::config::CoreConfig;
 use crate::core::event_queue::EventQueue;
@@ -23,6 +23,7 @@ use crate::core::storage::log::CoreLog;
 use crate::core::storage::snapshots::Snapshots;
 use crate::env::Env;
 use crate::limits::{MACHINE_ISSUES_MAX, PRIORITY_MAX};
+use crate::raft::Role;
 use crate::replica::Replica;
 
 /// Borrows the components of a core to report on them.
@@ -80,15 +81,17 @@ impl<'a, E: Env> Inspector<'a, E> {
     }
 
     /// Returns the core's status, which includes the replicas that failed to start.
-    pub(crate) fn status(&self, drained: bool) -> CoreStatus {
+    pub(crate) fn status(&self, only: Option<&[ShardId]>, drained: bool) -> PartialStatus {
         let Self { config, commands, log, snapshots, replicas, .. } = *self;
-        let live = replicas.iter().map(|shard| {
+        let is_wanted = |shard| only.is_none_or(|only| only.binary_search(&shard).is_ok());
+        let live = replicas.iter().filter(|it| is_wanted(it.id)).map(|shard| {
             let mut status = shard.status();
             let refusal = || snapshots.installer.refusal(shard.id).map(str::to_owned);
             status.halted = status.halted.or_else(refusal);
             status
         });
-        let mut shards: Vec<_> = live.chain(replicas.failed.statuses.iter().cloned()).collect();
+        let failed = replicas.failed.statuses.iter().filter(|it| is_wanted(it.shard));
+        let mut shards: Vec<_> = live.chain(failed.cloned()).collect();
         shards.sort_by_key(|status| status.shard);
         let tiers = &config.tiers;
         let settings = Settings {
@@ -103,7 +106,13 @@ impl<'a, E: Env> Inspector<'a, E> {
         };
         let storage_failure = log.storage.wal().failure().map(|failure| failure.to_string());
         let (core, identity) = (config.core, commands.cluster.identity.get());
-        CoreStatus { core, identity, shards, counters: *self.counters, settings, storage_failure }
+        let leads = |it: &&Replica| it.raft.role() == Role::Leader && it.out_of_service().is_none();
+        let counters = *self.counters;
+        PartialStatus {
+            status: CoreStatus { core, identity, shards, counters, settings, storage_failure },
+            replicas: replicas.len() + replicas.failed.statuses.len(),
+            led: replicas.iter().filter(leads).count(),
+        }
     }
 
     /// Returns the failing snapshots and the skipped commands.
