@@ -32,6 +32,7 @@ pub(super) struct Group<'a> {
     /// The voters according to the best-informed replica: one set, or two in a joint configuration.
     /// Empty if no replica knows them.
     pub(super) voter_sets: Vec<&'a [u64]>,
+    pub(super) learners: &'a [u64],
 }
 
 /// Why shards have no quorum.
@@ -94,7 +95,8 @@ impl<'a> Group<'a> {
         }
         let sets = best.into_iter().flat_map(|it| [&it.voters[..], &it.outgoing[..]]);
         let voter_sets = sets.filter(|set| (1..=VOTERS_MAX).contains(&set.len())).collect();
-        Self { network, shards, replicas, leader, voter_sets }
+        let learners = best.map_or(&[][..], |it| &it.learners);
+        Self { network, shards, replicas, leader, voter_sets, learners }
     }
 
     pub(super) fn voters(&self) -> impl Iterator<Item = u64> + use<> {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Divergence, Kind, Problem, Report, Skips, text};
+use super::{Divergence, Kind, Names, Problem, Report, Skips, text};
 
 /// Merges the nodes' verdicts into one for each shard. A node that has missed a digest may blame
 /// too many, so the narrowest verdict wins, and then the earliest.
@@ -14,11 +14,14 @@ pub(super) fn diverged<'a>(reports: impl Iterator<Item = &'a Report>) -> Vec<Div
     all
 }
 
-pub(super) fn divergence_problems(diverged: &[Divergence]) -> impl Iterator<Item = Problem> {
+pub(super) fn divergence_problems(
+    diverged: &[Divergence],
+    names: &Names,
+) -> impl Iterator<Item = Problem> {
     let mut by_nodes = BTreeMap::<_, Vec<_>>::new();
     diverged.iter().for_each(|it| by_nodes.entry(&it.odd).or_default().push(it));
     by_nodes.into_iter().map(|(odd, all)| {
-        let (place, index) = (place(all.iter().map(|it| it.shard)), all[0].index);
+        let (place, index) = (place(all.iter().map(|it| it.shard), names), all[0].index);
         let text = format!("Replicas differ in {place}: at index {index}, {}.", text::odd(odd));
         let advice = "The state machine is not deterministic, or was changed without a new \
             version. Run coraclectl verify, fix the machine, and rebuild the odd replicas. This \
@@ -27,18 +30,18 @@ pub(super) fn divergence_problems(diverged: &[Divergence]) -> impl Iterator<Item
     })
 }
 
-pub(super) fn problems(report: &Report) -> impl Iterator<Item = Problem> {
+pub(super) fn problems(report: &Report, names: &Names) -> impl Iterator<Item = Problem> {
     let Report { node, failing_snapshots, skipped, .. } = report;
     let snapshots = failing_snapshots.values().next().map(|reason| {
         let (place, reason) =
-            (place(failing_snapshots.keys().copied()), reason.trim_end_matches('.'));
+            (place(failing_snapshots.keys().copied(), names), reason.trim_end_matches('.'));
         let text = format!("Snapshots fail on node {node} in {place}: {reason}.");
         let advice = "The log is kept, and grows until a snapshot succeeds. Correct the cause \
             before the disk is full.";
         Problem::new(Kind::SnapshotsFailing, [*node], text, advice)
     });
     let skips = skipped.values().next().map(|Skips { count, first, last, reason }| {
-        let (place, reason) = (place(skipped.keys().copied()), reason.trim_end_matches('.'));
+        let (place, reason) = (place(skipped.keys().copied(), names), reason.trim_end_matches('.'));
         let which = match count {
             1 => format!("one at index {first}"),
             _ => format!("{} from index {first} to {last}", text::thousands(*count)),
@@ -53,10 +56,10 @@ pub(super) fn problems(report: &Report) -> impl Iterator<Item = Problem> {
 }
 
 /// Names ascending shards, and leads up to the details of the first.
-fn place(shards: impl Iterator<Item = u32>) -> String {
+fn place(shards: impl Iterator<Item = u32>, names: &Names) -> String {
     let shards: Vec<_> = shards.collect();
     match shards[..] {
-        [first, _, ..] => format!("{}. Shard {first}", text::shards(shards)),
-        _ => text::shards(shards),
+        [first, _, ..] => format!("{}. Shard {first}", names.shards(shards)),
+        _ => names.shards(shards),
     }
 }

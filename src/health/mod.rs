@@ -12,6 +12,7 @@
 
 mod group;
 mod machines;
+mod names;
 mod network;
 mod problem;
 mod report;
@@ -21,9 +22,11 @@ pub mod text;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_engine::ShardId;
 use serde::Serialize;
 
 pub use self::group::ShardState;
+pub use self::names::{NameMap, Names};
 use self::network::Network;
 pub use self::problem::{Kind, Problem, Severity, Status};
 pub use self::report::{
@@ -31,7 +34,7 @@ pub use self::report::{
     Usage,
 };
 use self::shards::Shards;
-pub use self::shards::{ShardHealth, Unsafe};
+pub use self::shards::{ShardGroup, ShardHealth, Unsafe};
 
 /// Everything that is known about a cluster at one moment.
 #[derive(Clone, Debug, Default)]
@@ -131,19 +134,65 @@ impl NodeState {
     }
 }
 
+/// The result of [`examine`].
+#[derive(Clone, Debug)]
+pub struct Assessment {
+    /// The health of the cluster.
+    pub health: Health,
+    /// All shards.
+    pub groups: Vec<ShardGroup>,
+    /// The shards whose state machines have a problem.
+    faulty: BTreeSet<u32>,
+}
+
+impl Assessment {
+    /// Returns the number of shards in the groups that are `wanted`.
+    pub fn count(&self, wanted: impl Fn(&ShardGroup) -> bool) -> usize {
+        self.groups.iter().filter(|group| wanted(group)).map(|group| group.shards.len()).sum()
+    }
+
+    /// Returns up to `max` shards that are not fixed, starting with the most serious problems.
+    #[must_use]
+    pub fn worst_created(&self, max: usize) -> Vec<(u32, ShardHealth)> {
+        let rank = |shard: u32, group: &ShardGroup| match group.health.state {
+            ShardState::Unavailable => 0,
+            _ if self.faulty.contains(&shard) => 1,
+            ShardState::UnderReplicated => 2,
+            _ if group.has_problem => 3,
+            ShardState::Unknown => 4,
+            ShardState::Replicated => 5,
+        };
+        let mut all = Vec::new();
+        for group in &self.groups {
+            let created = group.shards.iter().filter(|shard| !ShardId(**shard).is_fixed());
+            all.extend(created.map(|shard| (rank(*shard, group), *shard, group.health)));
+        }
+        all.sort_by_key(|(rank, shard, _)| (*rank, *shard));
+        all.into_iter().take(max).map(|(_, shard, health)| (shard, health)).collect()
+    }
+}
+
 /// Assesses the health of a cluster.
 #[must_use]
 pub fn assess(observation: &Observation) -> Health {
+    examine(observation, |_| NameMap::new()).health
+}
+
+/// Assesses a cluster and each of its shards. The problems have the names that `look_up` finds.
+pub fn examine(observation: &Observation, look_up: impl FnOnce(&[u32]) -> NameMap) -> Assessment {
     let network = Network::new(observation);
     let shards = Shards::new(&network);
-    let mut problems = shards.problems();
+    let diverged_shards = machines::diverged(network.witnesses());
+    let mut problems = Names::render(look_up, |names| {
+        let mut problems = shards.problems(names);
+        problems.extend(machines::divergence_problems(&diverged_shards, names));
+        problems.extend(network.witnesses().flat_map(|report| machines::problems(report, names)));
+        problems
+    });
     problems.extend(network.problems(shards.have_quorum()));
     for report in observation.reports.values().flatten() {
         problems.extend(resources::problems(report, observation.unix_s));
     }
-    let diverged_shards = machines::diverged(network.witnesses());
-    problems.extend(machines::divergence_problems(&diverged_shards));
-    problems.extend(network.witnesses().flat_map(machines::problems));
     problems.sort_by_key(|problem| problem.kind);
 
     let unavailable_shards = shards.unavailable();
@@ -163,7 +212,11 @@ pub fn assess(observation: &Observation) -> Health {
         shards: shards.each(),
     };
     health.summary = health.summarize(shards.count());
-    health
+    let reported =
+        network.witnesses().flat_map(|it| it.failing_snapshots.keys().chain(it.skipped.keys()));
+    let faulty =
+        reported.copied().chain(health.diverged_shards.iter().map(|it| it.shard)).collect();
+    Assessment { health, groups: shards.into_groups(), faulty }
 }
 
 /// Checks whether stopping `nodes` leaves every shard that they vote in with a quorum of voters
@@ -172,7 +225,21 @@ pub fn assess(observation: &Observation) -> Health {
 /// # Errors
 /// Fails if it is not safe, or if that cannot be told.
 pub fn check_stop(observation: &Observation, nodes: &BTreeSet<u64>) -> Result<(), Unsafe> {
-    Shards::new(&Network::new(observation)).check_stop(nodes)
+    check_stop_with_names(observation, nodes, |_| NameMap::new())
+}
+
+/// Like [`check_stop`], with the names that `look_up` finds.
+///
+/// # Errors
+/// As [`check_stop`].
+pub fn check_stop_with_names(
+    observation: &Observation,
+    nodes: &BTreeSet<u64>,
+    look_up: impl FnOnce(&[u32]) -> NameMap,
+) -> Result<(), Unsafe> {
+    let network = Network::new(observation);
+    let shards = Shards::new(&network);
+    Names::render(look_up, |names| shards.check_stop(nodes, names))
 }
 
 fn node_health(
@@ -237,6 +304,9 @@ impl Health {
             (shards, _) => format!("Under-replicated: {}.", of_all(shards)),
         };
         match self.failures_tolerated {
+            _ if !self.nodes.is_empty() && self.nodes.iter().all(|node| node.is_drained) => {
+                format!("{replication} All nodes are drained: run coraclectl undrain.")
+            }
             None => replication,
             Some(0) => format!("{replication} One more failure can stop writes."),
             Some(1) => format!("{replication} Any one node may fail."),

@@ -7,7 +7,7 @@ use coracle_engine::ShardId;
 
 use super::group::{Finding, Group, ShardState, Shortfall};
 use super::network::Network;
-use super::{Kind, Problem, Replicas, State, text};
+use super::{Kind, Names, Problem, Replicas, State, text};
 
 /// Stands for the replica of a created shard on a node that has none. It cannot vote.
 static ABSENT: LazyLock<Replicas> =
@@ -20,6 +20,20 @@ pub struct ShardHealth {
     pub leader: Option<u64>,
     /// The state.
     pub state: ShardState,
+}
+
+/// Shards that have the same health and members.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ShardGroup {
+    /// The ids, in order.
+    pub shards: Vec<u32>,
+    /// The leader and the state.
+    pub health: ShardHealth,
+    /// The voters and learners.
+    pub members: BTreeSet<u64>,
+    /// Whether any of the replicas has a problem.
+    pub has_problem: bool,
 }
 
 /// The refusal to let nodes stop.
@@ -91,6 +105,16 @@ impl<'a> Shards<'a> {
         all
     }
 
+    pub(super) fn into_groups(self) -> Vec<ShardGroup> {
+        let summarize = |group: Group<'_>| ShardGroup {
+            health: ShardHealth { leader: group.leader, state: group.state() },
+            members: group.voters().chain(group.learners.iter().copied()).collect(),
+            has_problem: !group.findings().is_empty(),
+            shards: group.shards,
+        };
+        self.groups.into_iter().map(summarize).collect()
+    }
+
     /// Returns the number of shards, including the created ones that some node has reported.
     pub(super) fn count(&self) -> usize {
         self.groups.iter().map(|group| group.shards.len()).sum()
@@ -128,7 +152,7 @@ impl<'a> Shards<'a> {
         (caught_up.map(|it| it.shards.len()).sum(), held.map(|it| it.shards.len()).sum())
     }
 
-    pub(super) fn check_stop(&self, nodes: &BTreeSet<u64>) -> Result<(), Unsafe> {
+    pub(super) fn check_stop(&self, nodes: &BTreeSet<u64>, names: &Names) -> Result<(), Unsafe> {
         // No stop can harm a created shard that has no replica on any node that is up.
         let is_gone = |group: &Group<'_>| {
             group.replicas.is_empty()
@@ -137,7 +161,7 @@ impl<'a> Shards<'a> {
         };
         let unknown = self.shards_where(|group| group.voter_sets.is_empty() && !is_gone(group));
         if !unknown.is_empty() {
-            let reason = format!("no node reports the voters of {}", text::shards(unknown));
+            let reason = format!("no node reports the voters of {}", names.shards(unknown));
             return Err(Unsafe { reason, is_lasting: false });
         }
         let fails = |group: &Group<'_>| {
@@ -163,7 +187,7 @@ impl<'a> Shards<'a> {
             true => "too few voters would be left".to_owned(),
             false => Vec::from_iter(obstacles).join(", and "),
         };
-        let shards = text::shards(self.shards_where(fails));
+        let shards = names.shards(self.shards_where(fails));
         Err(Unsafe { reason: format!("writes would stop in {shards}: {cause}"), is_lasting })
     }
 
@@ -172,16 +196,16 @@ impl<'a> Shards<'a> {
         groups.flat_map(|group| &group.shards).copied().collect()
     }
 
-    pub(super) fn problems(&self) -> Vec<Problem> {
+    pub(super) fn problems(&self, names: &Names) -> Vec<Problem> {
         let mut found = BTreeMap::<_, Vec<_>>::new();
         for group in &self.groups {
             group.findings().into_iter().for_each(|it| found.entry(it).or_default().push(group));
         }
-        found.iter().map(|(finding, groups)| self.describe(finding, groups)).collect()
+        found.iter().map(|(finding, groups)| self.describe(finding, groups, names)).collect()
     }
 
-    fn describe(&self, finding: &Finding<'_>, groups: &[&Group<'_>]) -> Problem {
-        let shards = text::shards(groups.iter().flat_map(|it| &it.shards).copied().collect());
+    fn describe(&self, finding: &Finding<'_>, groups: &[&Group<'_>], names: &Names) -> Problem {
+        let shards = names.shards(groups.iter().flat_map(|it| &it.shards).copied().collect());
         let holders: BTreeSet<u64> =
             groups.iter().flat_map(|it| it.replicas.keys()).copied().collect();
         let wait = "Do not stop another node until coraclectl health --wait succeeds.";

@@ -386,3 +386,37 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_cluster_without_fixed_shards_needs_its_catalog() {
+    let mut world =
+        (1..=3).fold(World::of(3), |world, id| world.node(id, |it| it.replicas.clear()));
+    world.0.shards = 0;
+    assert_eq!(assess(&world.0).status, Unavailable);
+    assert!(world.text().contains("The catalog of shards is not running."));
+    assert_eq!(world.failing(Severity::NotReady), [1, 2, 3]);
+}
+
+#[test]
+fn draining_all_nodes_leads_to_advice() {
+    let world = (1..=3).fold(World::of(3), |world, id| world.node(id, |it| it.is_drained = true));
+    assert!(world.text().contains("run coraclectl undrain"));
+}
+
+#[test]
+fn a_problem_of_100_000_shards_has_a_few_escaped_names() {
+    let many = |it: &mut Replicas| {
+        let first = CREATED + 2 * it.shards[0];
+        it.shards.extend((first..CREATED + 200_000).step_by(6));
+    };
+    let world = World::of(3).everywhere(many).in_state(3, State::Behind);
+    let assessment = examine(&world.0, |ids| {
+        assert_eq!(ids.len(), 3);
+        ids.iter().map(|id| (*id, "a\x1b\u{202e}".to_owned())).collect()
+    });
+    assert_eq!(assessment.count(|group| group.members.contains(&3)), 100_003);
+    let [Problem { text, .. }] = &assessment.health.problems[..] else {
+        panic!("{}", world.text())
+    };
+    assert!(text.len() < 200 && text.ends_with(r#""a\u{1b}\u{202e}", ...)."#), "{text}");
+}
