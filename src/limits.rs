@@ -204,6 +204,12 @@ pub const DISK_WARNING_PERCENT: u8 = 85;
 /// Memory usage of a node's data, as a percentage of its limit, at which a warning is raised.
 pub const MEMORY_WARNING_PERCENT: u8 = 90;
 
+/// Time for which the live page waits for the names of shards, before it shows only their numbers.
+pub(crate) const MONITOR_NAMES_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum number of created shards that the live page lists, so that it stays small.
+pub(crate) const MONITOR_CREATED_SHARDS_MAX: usize = 100;
+
 /// Timeout for receiving an HTTP request.
 pub const MONITOR_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 

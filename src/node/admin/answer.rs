@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use coracle_engine::core::{CoreStatus, ShardStatus};
+use coracle_engine::core::{PartialStatus, ShardStatus};
 use coracle_engine::raft::membership::{Change, NodeSet, Reconfiguration, Transition};
 use coracle_engine::raft::{self, FollowerStatus, ReconfigureRefusal, TransferRefusal};
 use coracle_engine::{NodeId, ReconfigureError, ShardId, SnapshotRequestError, TransferError};
+use futures_util::future::join_all;
 
 use super::AdminOptions;
 use super::copy::SnapshotCopy;
@@ -95,12 +96,7 @@ impl Administered {
         match request {
             Request::Status => Ok(Answer::Status(Box::new(self.status(deadline)?))),
             Request::Members => Ok(Answer::Members(self.members(deadline)?)),
-            Request::Shards => {
-                let cores = within(deadline, self.handle.status())?;
-                let all =
-                    cores.iter().flat_map(|core| core.shards.iter().map(move |s| (core.core, s)));
-                Ok(Answer::Shards(all.map(|(core, shard)| replica_info(core.0, shard)).collect()))
-            }
+            Request::Shards => Ok(Answer::Shards(self.replicas(None, deadline)?)),
             Request::Reconfigure { shard, changes } => self.reconfigure(shard, &changes, deadline),
             Request::Transfer { shard, to } => {
                 let done = self.handle.transfer_leadership(ShardId(shard), to.map(NodeId));
@@ -125,7 +121,7 @@ impl Administered {
                 Ok(Answer::Snapshot { index: index.0 })
             }
             Request::Settings => {
-                Ok(Answer::Settings(self.settings(&within(deadline, self.handle.status())?)))
+                Ok(Answer::Settings(self.settings(&self.cores(Some(&[]), deadline)?)))
             }
             Request::Set { name, value } => self.set(&name, &value, deadline),
             Request::AddMember { member } => {
@@ -136,16 +132,47 @@ impl Administered {
             Request::Copy { shard } => {
                 Ok(follows.insert(self.copy(ShardId(shard), deadline)?).answer())
             }
-            Request::Overview { ms } => {
-                Ok(Answer::Overview(monitor::measure(&self.handle, at_most(ms))))
-            }
+            Request::Overview { ms } => Ok(Answer::Overview(monitor::measure(
+                &self.handle,
+                at_most(ms),
+                monitor::Detail::Full,
+                deadline,
+            ))),
             Request::Trace { ms, min_us } => self.trace(at_most(ms), Duration::from_micros(min_us)),
         }
     }
 
+    /// Returns the status of each running core, with all replicas or `only` those of some shards.
+    fn cores(
+        &self,
+        only: Option<&[ShardId]>,
+        deadline: Instant,
+    ) -> Result<Vec<PartialStatus>, Failure> {
+        let each = self.handle.cores().iter().map(|core| core.status_of(only.map(<[_]>::to_vec)));
+        Ok(within(deadline, join_all(each))?.into_iter().flatten().collect())
+    }
+
+    pub(super) fn replicas(
+        &self,
+        only: Option<&[ShardId]>,
+        deadline: Instant,
+    ) -> Result<Vec<ReplicaInfo>, Failure> {
+        let mut all = Vec::new();
+        for PartialStatus { status, .. } in self.cores(only, deadline)? {
+            all.extend(status.shards.iter().map(|shard| replica_info(status.core.0, shard)));
+        }
+        Ok(all)
+    }
+
+    pub(super) fn summary(&self, ms: u64, deadline: Instant) -> serde_json::Value {
+        let time =
+            Duration::from_millis(ms).min(deadline.saturating_duration_since(Instant::now()));
+        monitor::measure(&self.handle, time, monitor::Detail::Summary, deadline)
+    }
+
     fn status(&self, deadline: Instant) -> Result<NodeStatus, Failure> {
-        let cores = within(deadline, self.handle.status())?;
-        let identity = cores.iter().find_map(|core| core.identity);
+        let cores = self.cores(Some(&[]), deadline)?;
+        let identity = cores.iter().find_map(|core| core.status.identity);
         let waiting = match identity {
             None => within(deadline, self.handle.waits_for())?,
             Some(_) => None,
@@ -159,16 +186,16 @@ impl Administered {
             shards: self.handle.shards(),
             election_timeout_ms: u64::try_from(self.handle.election_timeout().as_millis())
                 .unwrap_or(u64::MAX),
-            drained: cores.iter().any(|core| core.settings.drained),
-            stalled: cores.iter().any(|core| core.settings.stalled),
+            drained: cores.iter().any(|core| core.status.settings.drained),
+            stalled: cores.iter().any(|core| core.status.settings.stalled),
             settings: self.settings(&cores),
             cores: cores.iter().map(core_info).collect(),
         })
     }
 
     /// Returns the current settings, which are the same on all cores.
-    fn settings(&self, cores: &[CoreStatus]) -> BTreeMap<String, String> {
-        let first = cores.first().map(|core| settings::by_name(&core.settings));
+    fn settings(&self, cores: &[PartialStatus]) -> BTreeMap<String, String> {
+        let first = cores.first().map(|core| settings::by_name(&core.status.settings));
         let mut all = first.unwrap_or_default();
         all.extend(self.options.log.as_ref().map(|log| (LOG.to_owned(), log.get())));
         all
@@ -311,13 +338,12 @@ fn change_of(change: MemberChange) -> Change {
     }
 }
 
-fn core_info(core: &CoreStatus) -> CoreInfo {
-    let serving = core.shards.iter().filter(|shard| shard.halted.is_none());
-    let led = serving.filter(|shard| shard.role == raft::Role::Leader).count();
+fn core_info(partial: &PartialStatus) -> CoreInfo {
+    let core = &partial.status;
     CoreInfo {
         core: core.core.0,
-        shards: u32::try_from(core.shards.len()).unwrap_or(u32::MAX),
-        led: u32::try_from(led).unwrap_or(u32::MAX),
+        shards: u32::try_from(partial.replicas).unwrap_or(u32::MAX),
+        led: u32::try_from(partial.led).unwrap_or(u32::MAX),
         returning: core.counters.shards_returning,
         halted: core.counters.shards_halted,
         proposals: core.counters.proposals,

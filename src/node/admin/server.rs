@@ -24,6 +24,7 @@ use super::balancer::BalancerRequest;
 use super::catalog::CatalogRequest;
 use super::limits::{CONNECTIONS_MAX, IDLE_MAX, LOGIN_MAX, REQUEST_BYTES_MAX, WAIT_MAX, WRITE_MAX};
 use super::protocol::{Envelope, Failure, FailureKind, Reply, Request};
+use crate::ShardId;
 use crate::io::acceptor::{Acceptor, Timed, receive};
 use crate::io::refusals::Refusals;
 use crate::io::tls::{HANDSHAKE, Stream};
@@ -117,12 +118,19 @@ fn serve(
                     Extension::Balancer(it) => Ok(json!({"balancer": node.balance(&it, end)?})),
                     Extension::Catalog(it) => Ok(json!({"catalog": node.use_catalog(it, end)?})),
                     Extension::Verify(it) => Ok(json!({"verify": node.verify(&it, end)?})),
+                    Extension::Summary { ms } => {
+                        Ok(Value::from_iter([("summary", node.summary(ms, end))]))
+                    }
+                    Extension::Replicas(ids) => {
+                        let ids = Vec::from_iter((0..node.handle.shards()).chain(ids).map(ShardId));
+                        Ok(json!({"replicas": node.replicas(Some(&ids), end)?}))
+                    }
                     Extension::Undrain {} => node.undrain(end).map(|()| json!({"undrain": null})),
                 });
                 match answer {
                     Err(failure) => Reply::Error(failure),
                     Ok(answer) => {
-                        connection.reply(&json!({"ok": answer}))?;
+                        connection.reply(&Value::from_iter([("ok", answer)]))?;
                         continue;
                     }
                 }
@@ -149,6 +157,12 @@ enum Extension {
     Catalog(CatalogRequest),
     Verify(Vec<u32>),
     Undrain {},
+    /// Like [`Request::Overview`], with a limited list of shards.
+    Summary {
+        ms: u64,
+    },
+    /// Like [`Request::Shards`], for the fixed shards and these others.
+    Replicas(Vec<u32>),
 }
 
 /// Parses a request. An extension is returned beside an envelope whose own request is a placeholder.
@@ -159,7 +173,9 @@ fn parse(line: &[u8]) -> serde_json::Result<(Envelope, Option<Extension>)> {
     };
     let Ok(mut document) = serde_json::from_slice::<Value>(line) else { return Err(error) };
     let is_extension = |it: &&mut Value| {
-        ["balancer", "catalog", "verify", "undrain"].iter().any(|name| it.get(name).is_some())
+        ["balancer", "catalog", "verify", "undrain", "summary", "replicas"]
+            .iter()
+            .any(|name| it.get(name).is_some())
     };
     let request = document.get_mut("request").filter(is_extension).ok_or(error)?;
     let request = std::mem::replace(request, json!(Request::Status));

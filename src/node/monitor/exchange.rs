@@ -56,8 +56,13 @@ fn answer(node: &NodeHandle, relay: bool) -> Option<Bytes> {
 
 /// Returns what this node and the others that it can reach know of the cluster.
 pub(super) fn observe_cluster(node: &NodeHandle, sample: &Sample) -> Observation {
+    observe_within(node, sample, HEALTH_REPORT_TIMEOUT)
+}
+
+/// Like [`observe_cluster`], and waits for `timeout` at most twice.
+pub(super) fn observe_within(node: &NodeHandle, sample: &Sample, timeout: Duration) -> Observation {
     let mut observation = observe_locally(node, sample);
-    let own = ask_directly(node, sample, &mut observation, HEALTH_REPORT_TIMEOUT);
+    let own = ask_directly(node, sample, &mut observation, timeout);
     let is_missing = |(id, link): (&u64, &Link)| {
         *link == Link::Up && *id != own.node && !observation.reports.contains_key(id)
     };
@@ -67,7 +72,7 @@ pub(super) fn observe_cluster(node: &NodeHandle, sample: &Sample) -> Observation
     };
     // Asking only one node bounds the time. It nearly always reaches all missing members.
     let third = sample.members.iter().find(reaches_more).map(|member| &member.record);
-    let answers = ask_all(node, third, true, HEALTH_REPORT_TIMEOUT);
+    let answers = ask_all(node, third, true, timeout);
     for report in answers.into_iter().flat_map(|(_, reports)| reports).flatten() {
         if observation.members.contains_key(&report.node) && is_of_cluster(&report, &own) {
             observation.reports.entry(report.node).or_insert(Ok(report));

@@ -22,7 +22,7 @@ use std::thread;
 pub(crate) use self::exchange::reporter;
 use self::http::Response;
 use self::overview::History;
-pub(crate) use self::overview::measure;
+pub(crate) use self::overview::{Detail, measure};
 pub(crate) use self::report::Vitals;
 use self::sample::Sample;
 use crate::health::{self, Severity};
@@ -89,7 +89,10 @@ impl Pages {
             "/overview.json" => {
                 let sample = sample();
                 let observation = exchange::observe_cluster(&self.node, &sample);
-                let overview = overview::render(&self.node, &sample, &observation, &self.history());
+                let look_up = |ids: &[u32]| overview::look_up(&self.node, ids);
+                let mut overview =
+                    overview::render(&self.node, &sample, &observation, Detail::Summary, &look_up);
+                overview["history"] = self.history().to_json();
                 Response::ok("application/json", overview.to_string())
             }
             "/metrics" => Response::ok(

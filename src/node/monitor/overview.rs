@@ -7,11 +7,25 @@ use coracle_engine::core::{CoreMetrics, Histogram};
 use coracle_engine::placement::Activity;
 use serde_json::{Value, json};
 
-use super::exchange::observe_cluster;
+use super::exchange::observe_within;
 use super::sample::{LATENCIES, Sample, led_by};
-use crate::health::{self, Health, NodeHealth, Observation, Problem, Report, Usage};
-use crate::limits::{MONITOR_HISTORY, MONITOR_INTERVAL};
+use crate::health::{
+    self, Assessment, NameMap, Names, NodeHealth, Observation, Problem, Report, Usage,
+};
+use crate::io::wait::wait_until;
+use crate::limits::{
+    HEALTH_REPORT_TIMEOUT, MONITOR_CREATED_SHARDS_MAX, MONITOR_HISTORY, MONITOR_INTERVAL,
+    MONITOR_NAMES_TIMEOUT,
+};
 use crate::node::NodeHandle;
+
+/// The replicas that an overview lists.
+#[derive(Clone, Copy)]
+pub(crate) enum Detail {
+    /// The replicas of the fixed shards, and a limited number of others.
+    Summary,
+    Full,
+}
 
 #[derive(Default)]
 pub(super) struct History {
@@ -29,6 +43,13 @@ impl History {
         self.points.retain(|(taken, _)| sample.taken - *taken <= MONITOR_HISTORY);
         self.points.extend(self.last.as_ref().map(|last| (sample.taken, between(last, &sample))));
         self.last = Some(sample);
+    }
+
+    pub(super) fn to_json(&self) -> Value {
+        self.points
+            .iter()
+            .map(|(taken, point)| json!([taken.elapsed().as_secs_f64(), point]))
+            .collect()
     }
 }
 
@@ -52,7 +73,12 @@ fn between(before: &Sample, after: &Sample) -> Value {
 
 /// Measures the node for `time`, and returns an overview with that single point of history. It also
 /// has the nodes' `reports`, which `coraclectl` combines with those that it gets elsewhere.
-pub(crate) fn measure(node: &NodeHandle, time: Duration) -> Value {
+pub(crate) fn measure(
+    node: &NodeHandle,
+    time: Duration,
+    detail: Detail,
+    deadline: Instant,
+) -> Value {
     let (mut history, mut sample) = (History::default(), Sample::take(node, false));
     if !time.is_zero() {
         history.push(sample);
@@ -60,19 +86,32 @@ pub(crate) fn measure(node: &NodeHandle, time: Duration) -> Value {
         sample = Sample::take(node, false);
         history.push(sample.clone());
     }
-    let observation = observe_cluster(node, &sample);
-    let mut overview = render(node, &sample, &observation, &history);
+    let left = deadline.saturating_duration_since(Instant::now());
+    let observation = observe_within(node, &sample, HEALTH_REPORT_TIMEOUT.min(left / 3));
+    let mut overview = render(node, &sample, &observation, detail, &|_| NameMap::new());
+    overview["history"] = history.to_json();
     overview["reports"] = json!(Vec::from_iter(observation.reports.values().flatten()));
     overview
 }
 
+/// Returns the names of the shards with these `ids`, or no names if the catalog does not respond.
+pub(super) fn look_up(node: &NodeHandle, ids: &[u32]) -> NameMap {
+    let shards = wait_until(Instant::now() + MONITOR_NAMES_TIMEOUT, async {
+        let client = node.client().timeout(MONITOR_NAMES_TIMEOUT).connect().await.ok()?;
+        client.identify_shards(ids.to_vec()).await.ok()
+    });
+    shards.flatten().into_iter().flatten().map(|shard| (shard.id.0, shard.name)).collect()
+}
+
+/// Returns an overview without its history.
 pub(super) fn render(
     node: &NodeHandle,
     sample: &Sample,
     observation: &Observation,
-    history: &History,
+    detail: Detail,
+    look_up: &dyn Fn(&[u32]) -> NameMap,
 ) -> Value {
-    let health = health::assess(observation);
+    let assessment = health::examine(observation, look_up);
     let problem = |problem: &Problem| {
         json!({
             "kind": problem.kind,
@@ -102,22 +141,23 @@ pub(super) fn render(
             "disk_limit_bytes": core.disk_limit_bytes,
         })
     });
-    let shards =
-        sample.shards().map(|shard| json!([shard.shard.0, shard.leader.map(|id| id.to_string())]));
-    let points =
-        history.points.iter().map(|(taken, point)| json!([taken.elapsed().as_secs_f64(), point]));
+    let mut room = match detail {
+        Detail::Summary => 0..MONITOR_CREATED_SHARDS_MAX,
+        Detail::Full => 0..usize::MAX,
+    };
+    let shards = sample.shards().filter(|it| it.shard.is_fixed() || room.next().is_some());
+    let shards = shards.map(|it| json!([it.shard.0, it.leader.map(|id| id.to_string())]));
     json!({
         "cluster": node.cluster_id(),
         "node": sample.node.to_string(),
         "version": env!("CARGO_PKG_VERSION"),
-        "problems": Value::from_iter(health.problems.iter().map(problem)),
-        "health": cluster(&health, observation),
+        "problems": Value::from_iter(assessment.health.problems.iter().map(problem)),
+        "health": cluster(&assessment, observation, look_up),
         "balancer": balancer(sample.balancer()),
         "members": Value::from_iter(members),
         "cores": Value::from_iter(cores),
         "shards": Value::from_iter(shards),
         "interval_s": MONITOR_INTERVAL.as_secs(),
-        "history": Value::from_iter(points),
     })
 }
 
@@ -138,7 +178,12 @@ fn balancer(activity: Activity) -> Option<String> {
 }
 
 /// Returns the state of the whole cluster.
-fn cluster(health: &Health, observation: &Observation) -> Value {
+fn cluster(
+    assessment: &Assessment,
+    observation: &Observation,
+    look_up: &dyn Fn(&[u32]) -> NameMap,
+) -> Value {
+    let health = &assessment.health;
     let node = |node: &NodeHealth| {
         let report = observation.reports.get(&node.id).and_then(|report| report.as_ref().ok());
         // The fullest disk is the one that matters.
@@ -156,12 +201,52 @@ fn cluster(health: &Health, observation: &Observation) -> Value {
     };
     let shards =
         health.shards.iter().map(|it| json!([it.leader.map(|id| id.to_string()), it.state]));
+    let worst = assessment.worst_created(MONITOR_CREATED_SHARDS_MAX);
+    let created = Names::render(look_up, |names| {
+        Value::from_iter(worst.iter().map(|(shard, it)| {
+            let leader = it.leader.map(|id| id.to_string());
+            json!({"shard": shard, "name": names.get(*shard), "leader": leader, "state": it.state})
+        }))
+    });
     json!({
         "status": health.status,
         "summary": health.summary,
         "has_machine_versions": health.has_machine_versions(),
         "failures_tolerated": health.failures_tolerated,
         "nodes": Value::from_iter(health.nodes.iter().map(node)),
+        "created_shards": created,
+        "omitted_shards": assessment.count(|_| true) - health.shards.len() - worst.len(),
         "shards": Value::from_iter(shards),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::health::{Replicas, State};
+
+    #[test]
+    fn the_page_lists_the_worst_of_100_000_shards() {
+        let group = |shards, state, leader| Replicas {
+            shards,
+            state,
+            leader,
+            voters: vec![1],
+            ..Replicas::default()
+        };
+        let replicas = vec![
+            group((1_000_000..1_100_000).collect(), State::CaughtUp, Some(1)),
+            group(vec![1_100_000], State::Stopped, None),
+        ];
+        let observation = Observation {
+            members: [(1, String::new())].into(),
+            reports: [(1, Ok(Report { node: 1, replicas, ..Report::default() }))].into(),
+            ..Observation::default()
+        };
+        let look_up = |ids: &[u32]| ids.iter().map(|id| (*id, format!("{id:x<255}"))).collect();
+        let page = cluster(&health::examine(&observation, look_up), &observation, &look_up);
+        assert_eq!(page["created_shards"][0]["name"], format!("{:x<255}", 1_100_000));
+        assert_eq!(page["omitted_shards"], 100_001 - MONITOR_CREATED_SHARDS_MAX);
+        assert!(page.to_string().len() < 40_000);
+    }
 }

@@ -3,6 +3,7 @@
 
 const SVG = "http://www.w3.org/2000/svg";
 const LABELLED_SHARDS_MAX = 256;
+const CATALOG = 1000000;
 // No red: that marks a shard that accepts no writes.
 const NODE_COLOURS = ["#1769c4", "#0d7d6c", "#7a4fc9", "#8a6d00", "#4d6479", "#a8408f", "#4c7a15", "#0b7595"];
 
@@ -88,7 +89,7 @@ function linkTo(page) {
   return Object.assign(element("a", "", "page"), { href: `http://${page}/` });
 }
 
-const STATE_STYLES = { up: "healthy", down: "unavailable", failed: "unavailable" };
+const STATE_STYLES = { up: "healthy", replicated: "healthy", unavailable: "unavailable", down: "unavailable", failed: "unavailable" };
 
 function nodeRow({ id, state, is_drained, caught_up, replicas, lag_entries, leads, memory, disk, address, version, page, is_this }) {
   return row(
@@ -104,11 +105,20 @@ function nodeRow({ id, state, is_drained, caught_up, replicas, lag_entries, lead
   );
 }
 
+function shardRow({ shard, name, leader, state }) {
+  return row(
+    shard,
+    shard === CATALOG ? element("i", "", "the catalog") : element("bdi", "", name ?? "–"),
+    chip(leader, leader ? `node ${leader}` : "no known leader", state),
+    element("b", STATE_STYLES[state] ?? "degraded", state.replace("_", "-")),
+  );
+}
+
 function show({ cluster, node, version, problems, health, balancer, members, cores, history }) {
   document.title = `${problems.length ? "⚠ " : ""}${cluster}, node ${node}`;
   fill("cluster", [cluster], String);
   fill("identity", [`seen from node ${node}, Coracle ${version}`], String);
-  const { status, summary, nodes, shards } = health;
+  const { status, summary, nodes, shards, created_shards, omitted_shards } = health;
   const headline = `The cluster ${status === "warning" ? "needs attention" : `is ${status}`}.`;
   showProblems([{ impact: `${status} headline`, text: headline, advice: summary }, ...problems]);
 
@@ -121,6 +131,11 @@ function show({ cluster, node, version, problems, health, balancer, members, cor
   document.getElementById("shards").classList.toggle("many", shards.length > LABELLED_SHARDS_MAX);
   fill("shards", shards, ([leader, state], shard) =>
     chip(leader, `shard ${shard}: ${leader ? `node ${leader}` : "no known leader"}, ${state.replace("_", "-")}`, state));
+  document.getElementById("fixed").hidden = !shards.length;
+  document.getElementById("created").hidden = !created_shards.length;
+  fill("named", created_shards, shardRow);
+  fill("omitted", omitted_shards ? [omitted_shards] : [], (count) =>
+    element("p", "", `And ${count.toLocaleString("en")} more; coraclectl shards --all lists them.`));
   fill("cores", cores, (core) =>
     row(core.core, core.leads, core.in_flight, bytes(core.log_memory_bytes), usage(core.disk_bytes, core.disk_limit_bytes)));
   document.getElementById("charts").replaceChildren(...CHARTS.map((kind) => chart(history, kind)));
