@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use clap::{Parser, Subcommand};
+use clap::{Arg, ArgAction, CommandFactory as _, Parser, Subcommand};
 use coracle::admin::limits::VERIFY_SHARDS_MAX;
 use coracle::manual::Generate;
 use coracle::tls::ConnectorArgs;
@@ -67,6 +67,19 @@ impl<C: Subcommand> CommandLine<C> {
     }
 }
 
+/// Returns the definition of the command line.
+pub(super) fn command() -> clap::Command {
+    let command = CommandLine::<AnyCommand>::command();
+    let order = command.find_subcommand("drain").map_or(0, clap::Command::get_display_order);
+    command.mut_subcommand("undrain", |it| it.display_order(order))
+}
+
+/// Returns the flag `shards --all`, for which [`Command`] cannot gain a field.
+fn all_shards() -> Arg {
+    let help = "List all created shards, and not only 100, of which those with problems come first";
+    Arg::new("all").long("all").action(ArgAction::SetTrue).help(help)
+}
+
 // `Command` cannot grow, because programs may match on it exhaustively. New commands go here.
 #[derive(Debug, Subcommand)]
 pub(super) enum AnyCommand {
@@ -116,8 +129,9 @@ pub enum Command {
     /// Show the members and their addresses.
     Members,
     /// Show the shards: leader, members, replication lag.
+    #[command(arg(all_shards()))]
     Shards {
-        /// Only these shards, such as 0-3,7.
+        /// Only these shards, by number or name, such as 0-3,7,orders.
         #[arg(value_name = "SHARDS")]
         shards: Option<Shards>,
     },
@@ -126,7 +140,7 @@ pub enum Command {
         /// The new members; for an existing member, its id is enough.
         #[arg(required = true, value_name = "ID=CLIENT_HOST:PORT,PEER_HOST:PORT")]
         members: Vec<Newcomer>,
-        /// Only for these shards, such as 0-3,7.
+        /// Only for these shards, by number or name, such as 0-3,7,orders.
         #[arg(long, value_name = "SHARDS")]
         shards: Option<Shards>,
         /// Promote them to voters once they have caught up.
@@ -150,7 +164,7 @@ pub enum Command {
     },
     /// Transfer the leadership of a shard, or balance the leaders of all shards.
     Transfer {
-        /// The shard.
+        /// The number or name of the shard.
         #[arg(value_name = "SHARD", required_unless_present = "spread", conflicts_with = "spread")]
         shard: Option<u32>,
         /// The new leader [default: the voter that can take over soonest].
@@ -162,7 +176,7 @@ pub enum Command {
     },
     /// Move replicas from one node to another.
     Move {
-        /// The shards, such as 3 or 0-3,7.
+        /// The shards, by number or name, such as 3 or 0-3,7,orders.
         #[arg(value_name = "SHARDS")]
         shards: Shards,
         /// The node to move them from.
@@ -180,7 +194,7 @@ pub enum Command {
     },
     /// Take snapshots of a node's replicas.
     Snapshot {
-        /// The shard [default: all].
+        /// The number or name of the shard [default: all].
         #[arg(value_name = "SHARD")]
         shard: Option<u32>,
         /// The node [default: the one given by --admin].
@@ -244,7 +258,7 @@ pub struct OnNodes {
     /// The nodes.
     #[arg(required = true, value_name = "ID")]
     pub nodes: Vec<u64>,
-    /// Only in these shards, such as 0-3,7.
+    /// Only in these shards, by number or name, such as 0-3,7,orders.
     #[arg(long, value_name = "SHARDS")]
     pub shards: Option<Shards>,
 }
@@ -312,7 +326,7 @@ impl FromStr for Shards {
 /// The arguments of `verify`.
 #[derive(Debug, clap::Args)]
 pub(super) struct VerifyArgs {
-    /// Only these shards, such as 0-3,7.
+    /// Only these shards, by number or name, such as 0-3,7,orders.
     #[arg(value_name = "SHARDS")]
     pub(super) shards: Option<Shards>,
     /// Number of shards to compare at once. A state in memory blocks its core while it is read.
@@ -325,13 +339,14 @@ pub(super) struct VerifyArgs {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use clap::CommandFactory as _;
-
     use super::*;
 
     #[test]
     fn the_command_line_is_consistent() {
         CommandLine::<AnyCommand>::command().debug_assert();
+        let help = command().render_help().to_string();
+        let commands = Vec::from_iter(help.lines().filter_map(|it| it.split_whitespace().next()));
+        assert!(commands.windows(2).any(|pair| pair == ["drain", "undrain"]), "{help}");
     }
 
     #[test]

@@ -9,7 +9,7 @@ use coracle::admin::protocol::FailureKind;
 use serde_json::json;
 
 use super::drive::Progress;
-use super::session::Session;
+use super::session::{Listing, Session};
 use super::{CtlError, Done, show};
 
 /// How long one attempt may take.
@@ -27,7 +27,11 @@ pub(super) struct CatalogArgs {
 #[derive(Debug, Subcommand)]
 enum CatalogCommand {
     /// List the created shards. This is the default.
-    List,
+    List {
+        /// List all of them, and not only the first 100. The JSON always has all.
+        #[arg(long)]
+        all: bool,
+    },
     /// Show one shard.
     Show {
         /// The name of the shard.
@@ -57,9 +61,15 @@ enum CatalogCommand {
     },
 }
 
-pub(super) fn run(session: &mut Session, args: CatalogArgs) -> Result<Done, CtlError> {
-    let request = match args.command.unwrap_or(CatalogCommand::List) {
-        CatalogCommand::List => CatalogRequest::ListAfter(String::new()),
+pub(super) fn run(
+    session: &mut Session,
+    args: CatalogArgs,
+    as_json: bool,
+) -> Result<Done, CtlError> {
+    let lists_all = as_json || matches!(args.command, Some(CatalogCommand::List { all: true }));
+    let max = if lists_all { usize::MAX } else { show::CREATED_ROWS_MAX };
+    let request = match args.command.unwrap_or(CatalogCommand::List { all: false }) {
+        CatalogCommand::List { .. } => CatalogRequest::ListAfter(String::new()),
         CatalogCommand::Show { name } => CatalogRequest::Find(name),
         CatalogCommand::Create { name, kind, parameters, replicas } => {
             let mut shard = NamedShard::default();
@@ -69,9 +79,11 @@ pub(super) fn run(session: &mut Session, args: CatalogArgs) -> Result<Done, CtlE
         }
         CatalogCommand::Delete { name, .. } => CatalogRequest::Delete(name),
     };
-    let node = session.look()?.contact;
+    let node = session.look_at(Listing::Nothing)?.contact;
     let mut shards = call(session, node, &request)?;
-    while let (CatalogRequest::ListAfter(_), Some(last)) = (&request, shards.last()) {
+    while let (CatalogRequest::ListAfter(_), Some(last)) = (&request, shards.last())
+        && shards.len() <= max
+    {
         session.renew();
         let page = call(session, node, &CatalogRequest::ListAfter(last.name.clone()))?;
         if page.is_empty() {
@@ -86,6 +98,9 @@ pub(super) fn run(session: &mut Session, args: CatalogArgs) -> Result<Done, CtlE
         (CatalogRequest::Delete(name), None) => format!("there is no shard named {name:?}\n"),
         (CatalogRequest::Delete(name), Some(it)) => format!("deleted shard {} ({name:?})\n", it.id),
         (_, None) => "there are no created shards\n".to_owned(),
+        _ if shards.len() > max => {
+            table(&shards[..max]) + "and more; coraclectl catalog list --all lists all\n"
+        }
         _ => table(&shards),
     };
     Ok(Done { text, json: json!({"shards": shards}) })
@@ -95,10 +110,19 @@ fn table(shards: &[NamedShard]) -> String {
     let row = |shard: &NamedShard| {
         let replicas = shard.replicas.map_or_else(|| "default".to_owned(), |it| it.to_string());
         let parameters = shard.parameters.escape_ascii().to_string();
-        vec![shard.id.to_string(), shard.name.clone(), shard.kind.clone(), replicas, parameters]
+        vec![shard.id.to_string(), escape(&shard.name), escape(&shard.kind), replicas, parameters]
     };
     let rows: Vec<_> = shards.iter().map(row).collect();
     show::table(&["shard", "name", "kind", "replicas", "parameters"], &[0], &rows)
+}
+
+/// Escapes unprintable characters, such as those that reverse the direction of a line.
+fn escape(name: &str) -> String {
+    let part = |part: &str| {
+        let text = part.trim_end_matches(['\\', '\'', '"']);
+        format!("{}{}", text.escape_debug(), &part[text.len()..])
+    };
+    name.split_inclusive(['\\', '\'', '"']).map(part).collect()
 }
 
 /// Sends a request, and repeats it until it succeeds, is refused or runs out of time. A change that
@@ -133,6 +157,6 @@ fn call(
         if session.left().is_zero() {
             return Err(session.timed_out(error.to_string()));
         }
-        node = session.look()?.contact;
+        node = session.look_at(Listing::Nothing)?.contact;
     }
 }

@@ -236,14 +236,25 @@ impl AdminClient {
         line.push(b'\n');
         let (stream, timeout) = (self.stream.get_mut(), within(timeout, self.end)?);
         stream.socket().set_write_timeout(Some(timeout))?;
-        stream.socket().set_read_timeout(Some(timeout))?;
         stream.write_all(&line)?;
         stream.flush()?;
         line.clear();
-        let mut bounded = self.stream.by_ref().take(REPLY_BYTES_MAX as u64);
-        bounded.read_until(b'\n', &mut line)?;
-        if line.last() != Some(&b'\n') {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed"));
+        while line.last() != Some(&b'\n') {
+            // A socket's timeout applies to each read, so a slow reply could outlast it.
+            self.stream.get_mut().socket().set_read_timeout(Some(within(timeout, self.end)?))?;
+            let received = match self.stream.fill_buf() {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                received => received?,
+            };
+            let room = REPLY_BYTES_MAX - line.len();
+            let count = received.take(room as u64).read_until(b'\n', &mut line)?;
+            if count == 0 {
+                return Err(io::Error::new(
+                    io::ErrorKind::UnexpectedEof,
+                    "the connection was closed",
+                ));
+            }
+            self.stream.consume(count);
         }
         serde_json::from_slice(&line).map_err(|error| {
             let what = format!("invalid response from the admin port: {error}");

@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::FromArgMatches as _;
 use coracle::admin::SETTINGS;
 use coracle::admin::protocol::{Answer, FailureKind, Request};
 use coracle::{NodeId, Secret, ShardId};
@@ -14,12 +15,13 @@ use super::args::{AnyCommand, Args, Command, CommandLine, Newcomer, OnNodes, Sha
 use super::client::{CallError, Credentials, unexpected};
 use super::cluster::{Cluster, Shard};
 use super::drive::{Goals, Progress, carry_out, reach};
+use super::names::{self, Resolver};
 use super::plan::{self, Goal, Step, Want};
-use super::session::Session;
+use super::session::{Listing, Session};
 use super::show::{self, count_of, shard_list};
 use super::{
-    CtlError, Done, backup, balancer, catalog, health, inspect, observe, recover, tail, top, trace,
-    verify,
+    CtlError, Done, backup, balancer, catalog, health, inspect, observe, recover, shards, tail,
+    top, trace, verify,
 };
 
 /// Pause before a retry.
@@ -28,49 +30,67 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// Runs the command line of this process.
 #[must_use]
 pub fn main() -> ExitCode {
-    run_any(clap::Parser::parse())
+    let resolver = Resolver::default();
+    let parse = || {
+        let matches = resolver.extend(super::args::command()).get_matches();
+        let lists_all = matches.subcommand_matches("shards").is_some_and(|it| it.get_flag("all"));
+        (CommandLine::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()), lists_all)
+    };
+    let session = open(&parse().0).and_then(|mut it| resolver.resolve(&mut it).map(|()| it));
+    let (args, lists_all) = parse();
+    run_any(args, session, lists_all)
 }
 
 /// Runs a command and prints its result.
 #[must_use]
 pub fn run(args: Args) -> ExitCode {
-    run_any(args.map(AnyCommand::Basic))
+    let args = args.map(AnyCommand::Basic);
+    let session = open(&args);
+    run_any(args, session, true)
 }
 
-fn run_any(args: CommandLine<AnyCommand>) -> ExitCode {
-    let mut stdout = std::io::stdout().lock();
-    let printed = match &args.command {
-        AnyCommand::Basic(Command::Inspect(what)) => {
-            Some(inspect::run(what, args.json, &mut stdout))
-        }
-        AnyCommand::Basic(Command::Recover(what)) => {
-            Some(recover::run(what, args.json, &mut stdout))
-        }
-        AnyCommand::Basic(Command::Generate(what)) => Some(
-            what.run::<CommandLine<AnyCommand>>()
-                .map_err(|error| CtlError::Unfit(error.to_string())),
-        ),
+/// Runs a command. An error in `session` matters only if the command contacts a node.
+fn run_any(
+    args: CommandLine<AnyCommand>,
+    session: Result<Session, CtlError>,
+    lists_all: bool,
+) -> ExitCode {
+    let stdout = || std::io::stdout().lock();
+    let done = match &args.command {
+        AnyCommand::Basic(Command::Inspect(what)) => inspect::run(what, args.json, &mut stdout()),
+        AnyCommand::Basic(Command::Recover(what)) => recover::run(what, args.json, &mut stdout()),
+        AnyCommand::Basic(Command::Generate(what)) => what
+            .run::<CommandLine<AnyCommand>>()
+            .map_err(|error| CtlError::Unfit(error.to_string())),
         AnyCommand::Basic(Command::Top(what)) => {
-            Some(open(&args).and_then(|session| top::run(session, what, args.json)))
+            session.and_then(|session| top::run(session, what, args.json))
         }
-        AnyCommand::Tail(what) => Some(tail::run(open(&args), what, args.json, &mut stdout)),
-        _ => None,
+        AnyCommand::Tail(what) => tail::run(session, what, args.json, &mut stdout()),
+        _ => return run_and_print(args, session, lists_all),
     };
-    drop(stdout);
-    if let Some(done) = printed {
-        return done.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
-    }
+    done.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)
+}
+
+/// Runs a command that does not print its own output.
+fn run_and_print(
+    args: CommandLine<AnyCommand>,
+    session: Result<Session, CtlError>,
+    lists_all: bool,
+) -> ExitCode {
     let has_data = matches!(&args.command, AnyCommand::Basic(it) if it.writes_data_to_stdout());
     let say = if has_data { |text: &str| eprint!("{text}") } else { say };
-    let outcome = open(&args).and_then(|mut session| match args.command {
+    let outcome = session.and_then(|mut session| match args.command {
         AnyCommand::Health(what) => health::run(&mut session, &what, args.admin.len()),
-        AnyCommand::Verify(what) => verify::run(&mut session, &what),
+        AnyCommand::Verify(what) => verify::run(&mut session, &what, args.json),
         AnyCommand::Balancer(what) => Ok((balancer::run(&mut session, what)?, 0)),
         AnyCommand::Grow(what) => Ok((balancer::grow(&mut session, &what)?, 0)),
         AnyCommand::Shrink(what) => Ok((balancer::shrink(&mut session, what)?, 0)),
-        AnyCommand::Catalog(what) => Ok((catalog::run(&mut session, what)?, 0)),
+        AnyCommand::Catalog(what) => Ok((catalog::run(&mut session, what, args.json)?, 0)),
         AnyCommand::Undrain { node } => Ok((undrain(&mut session, NodeId(node))?, 0)),
         AnyCommand::Tail(_) => unreachable!("this command prints its own output"),
+        AnyCommand::Basic(Command::Shards { shards }) => {
+            Ok((shards::run(&mut session, shards.as_ref(), lists_all, args.json)?, 0))
+        }
         AnyCommand::Basic(command) => Ok((carry_out_command(&mut session, command)?, 0)),
     });
     match outcome {
@@ -116,9 +136,11 @@ fn carry_out_command(session: &mut Session, command: Command) -> Result<Done, Ct
     match command {
         Command::Status => {
             let (cluster, observation) = observe::now(session)?;
-            let health = coracle::health::assess(&observation);
+            let found =
+                coracle::health::examine(&observation, names::look_up(session, cluster.contact));
             let (text, json) = (show::status_with, show::status_json_with);
-            let mut done = Done { text: text(&cluster, &health), json: json(&cluster, &health) };
+            let mut done =
+                Done { text: text(&cluster, &found), json: json(&cluster, &found.health) };
             if let Some((line, info)) = balancer::summary(session, cluster.contact) {
                 done.text += &line;
                 done.json["balancer"] = json!(info);
@@ -126,15 +148,8 @@ fn carry_out_command(session: &mut Session, command: Command) -> Result<Done, Ct
             Ok(done)
         }
         Command::Members => {
-            let cluster = session.look_once()?;
+            let cluster = session.poll_in_time(Listing::Nothing)?;
             Ok(Done { text: show::members(&cluster), json: show::members_json(&cluster) })
-        }
-        Command::Shards { shards } => {
-            let cluster = session.look_once()?;
-            check_shards(&cluster, shards.as_ref())?;
-            let wanted = |id: ShardId| shards.as_ref().is_none_or(|shards| shards.0.contains(&id));
-            let text = show::shards(&cluster, &wanted);
-            Ok(Done { text, json: show::shards_json(&cluster, &wanted) })
         }
         Command::Add { members, shards, promote } => {
             add(session, &mut progress, &members, shards.as_ref(), promote)
@@ -166,8 +181,12 @@ fn carry_out_command(session: &mut Session, command: Command) -> Result<Done, Ct
         Command::Export { file } => backup::export(session, &file),
         Command::Import(what) => backup::import(session, &what),
         Command::Trace(what) => trace::run(session, &what),
-        Command::Inspect(_) | Command::Recover(_) | Command::Generate(_) | Command::Top(_) => {
-            unreachable!("these commands print their own output")
+        Command::Inspect(_)
+        | Command::Recover(_)
+        | Command::Generate(_)
+        | Command::Top(_)
+        | Command::Shards { .. } => {
+            unreachable!("the callers run these commands")
         }
     }
 }
@@ -191,7 +210,7 @@ fn chosen(cluster: &Cluster, shards: Option<&Shards>) -> Vec<ShardId> {
     }
 }
 
-fn check_shards(cluster: &Cluster, shards: Option<&Shards>) -> Result<(), CtlError> {
+pub(super) fn check_shards(cluster: &Cluster, shards: Option<&Shards>) -> Result<(), CtlError> {
     let is_unknown =
         |it: &&ShardId| it.0 >= cluster.shard_count && !cluster.shards.contains_key(it);
     match shards.and_then(|shards| shards.0.iter().find(is_unknown)) {
@@ -543,7 +562,7 @@ fn transfer(
     to: Option<NodeId>,
 ) -> Result<Done, CtlError> {
     loop {
-        let cluster = session.look()?;
+        let cluster = session.look_at(Listing::FixedAnd(&[shard.0]))?;
         check_shards(&cluster, Some(&Shards([shard].into())))?;
         let leader = cluster.shards.get(&shard).and_then(|shard| shard.leader);
         if let (Some(leader), Some(to)) = (leader, to)
@@ -614,7 +633,7 @@ fn spread(session: &mut Session, progress: &mut Progress) -> Result<Done, CtlErr
 }
 
 fn drain(session: &mut Session, node: NodeId) -> Result<Done, CtlError> {
-    let cluster = session.look()?;
+    let cluster = session.look_at(Listing::Nothing)?;
     check_answers(&cluster, node)?;
     match session.ask(node, Request::Drain) {
         Ok(Answer::Drained { handed_over, kept }) if kept.is_empty() => {
@@ -638,7 +657,7 @@ fn drain(session: &mut Session, node: NodeId) -> Result<Done, CtlError> {
 }
 
 fn undrain(session: &mut Session, node: NodeId) -> Result<Done, CtlError> {
-    let cluster = session.look()?;
+    let cluster = session.look_at(Listing::Nothing)?;
     check_answers(&cluster, node)?;
     let send = || {
         session.connect_in_time(node)?.call_extension::<()>("undrain", &json!({}), session.left())

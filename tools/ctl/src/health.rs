@@ -1,18 +1,21 @@
 //! `health`: reports the health of the cluster, with an exit code for scripts.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coracle::NodeId;
-use coracle::health::{Health, NodeHealth, Status, Unsafe, assess, check_stop, text};
+use coracle::health::{Health, NodeHealth, Status, Unsafe, check_stop_with_names, examine, text};
 use serde_json::json;
 
 use super::session::Session;
 use super::show::{self, table, thousands};
-use super::{CtlError, Done, observe};
+use super::{CtlError, Done, names, observe};
 
 /// Pause between two checks.
 const WAIT_PAUSE: Duration = Duration::from_millis(500);
+
+/// The least time that must be left for another check.
+const CHECK_TIME_MIN: Duration = Duration::from_millis(500);
 
 /// The exit code for a degraded cluster, and for nodes that are not safe to stop.
 const DEGRADED: u8 = 3;
@@ -52,7 +55,10 @@ pub(super) fn run(
     }
     let (mut nodes, mut announced) = (args.safe_to_stop.clone(), String::new());
     loop {
+        let began = Instant::now();
         let verdict = check(session, &mut nodes);
+        // A check that is cut short would report healthy nodes as silent.
+        let has_time = session.left() > WAIT_PAUSE + CHECK_TIME_MIN + began.elapsed();
         let obstacle = match &verdict {
             Ok(verdict) if verdict.code(args.strict) == 0 => None,
             Ok(verdict) => verdict.obstacle(),
@@ -62,7 +68,7 @@ pub(super) fn run(
             Err(error @ CtlError::NoContact(_)) => Some(error.to_string()),
             Err(_) => None,
         };
-        let Some(obstacle) = obstacle.filter(|_| args.wait && !session.left().is_zero()) else {
+        let Some(obstacle) = obstacle.filter(|_| args.wait && has_time) else {
             return verdict.map(|verdict| (verdict.output(), verdict.code(args.strict)));
         };
         if obstacle != announced {
@@ -83,12 +89,13 @@ fn check(session: &mut Session, nodes: &mut Option<Vec<u64>>) -> Result<Verdict,
     if let Some(node) = nodes.iter().flatten().find(|node| !session.knows(NodeId(**node))) {
         return Err(CtlError::Unfit(format!("there is no node {node} in this cluster")));
     }
+    let look_up = names::look_up(session, cluster.contact);
     let stop = nodes.as_ref().map(|nodes| {
         let nodes = nodes.iter().copied().collect();
-        let result = check_stop(&observation, &nodes);
+        let result = check_stop_with_names(&observation, &nodes, look_up);
         (nodes, result)
     });
-    Ok(Verdict { health: assess(&observation), stop })
+    Ok(Verdict { health: examine(&observation, look_up).health, stop })
 }
 
 impl Verdict {

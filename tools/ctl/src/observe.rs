@@ -4,43 +4,72 @@
 //! releases have no reports; theirs are derived from their status.
 
 use std::collections::BTreeMap;
-use std::thread;
 use std::time::{Duration, SystemTime};
 
-use coracle::admin::protocol::{Answer, FollowerState, ReplicaInfo, Request};
+use coracle::admin::protocol::{Answer, FailureKind, FollowerState, ReplicaInfo, Request};
 use coracle::health::{CoreReport, Link, Observation, Replicas, Report, State};
 use coracle::limits::{HEALTH_REPORT_TIMEOUT, MONITOR_ANSWER_TIMEOUT};
 use coracle::{NodeId, ShardId};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::CtlError;
+use super::client::{CallError, unexpected};
 use super::cluster::{Cluster, Heard};
-use super::session::Session;
+use super::session::{Listing, Session};
 
 /// The overview of each node, or the reason it is unavailable.
 pub(super) type Overviews = BTreeMap<NodeId, Result<Value, String>>;
 
-/// Polls the cluster.
+/// Polls the cluster, and returns by the deadline. Only the observation has the shards.
 pub(super) fn now(session: &mut Session) -> Result<(Cluster, Observation), CtlError> {
-    let cluster = session.look_once()?;
-    let (_, observation) = during(session, &cluster, Duration::ZERO);
+    let cluster = session.poll_in_time(Listing::Nothing)?;
+    let observation = of(session, &cluster)?;
     Ok((cluster, observation))
 }
 
-/// Measures the nodes of `cluster` for `time`, and returns their state at the end.
+/// Collects the reports of the nodes of `cluster`, and returns by the deadline.
+pub(super) fn of(session: &mut Session, cluster: &Cluster) -> Result<Observation, CtlError> {
+    let (_, observation) = during(session, cluster, Duration::ZERO, false);
+    if session.left().is_zero() && observation.reports.values().all(Result::is_err) {
+        return Err(session.timed_out("no node has sent its health report"));
+    }
+    Ok(observation)
+}
+
+/// Measures a node for `time`. Unless it `lists_all`, the overview may omit created shards.
+fn overview(
+    session: &Session,
+    node: NodeId,
+    time: Duration,
+    lists_all: bool,
+) -> Result<Value, CallError> {
+    let (ms, left) = (time.as_millis() as u64, || time + session.left());
+    let wait = left().min(time + 2 * (MONITOR_ANSWER_TIMEOUT + HEALTH_REPORT_TIMEOUT));
+    if !lists_all {
+        match session.connect_for(node, left())?.call_extension("summary", &json!({"ms": ms}), wait)
+        {
+            Err(error) if error.kind() == FailureKind::Invalid => {} // an older node
+            summary => return summary,
+        }
+    }
+    match session.connect_for(node, left())?.call(Request::Overview { ms }, wait)? {
+        Answer::Overview(overview) => Ok(overview),
+        _ => Err(unexpected("the node")),
+    }
+}
+
+/// Measures the nodes of `cluster` for `time`, and returns their state at the end. The timeout
+/// restarts after a measurement.
 pub(super) fn during(
     session: &mut Session,
     cluster: &Cluster,
     time: Duration,
+    lists_all: bool,
 ) -> (Overviews, Observation) {
-    let request = Request::Overview { ms: time.as_millis() as u64 };
-    let wait = time + 2 * (MONITOR_ANSWER_TIMEOUT + HEALTH_REPORT_TIMEOUT);
-    let overview = |answer| match answer {
-        Answer::Overview(overview) => Ok(overview),
-        _ => Err("unexpected answer".to_owned()),
-    };
-    let answers = session.call_all(cluster, &request, wait).into_iter();
-    let mut overviews: Overviews = answers.map(|(id, it)| (id, it.and_then(overview))).collect();
+    let mut overviews = Session::call_all(cluster, |id| overview(session, id, time, lists_all));
+    if !time.is_zero() {
+        session.renew();
+    }
     let mut reports = BTreeMap::new();
     for (from, overview) in &mut overviews {
         let sent = overview.as_mut().ok().and_then(|it| it.as_object_mut()?.remove("reports"));
@@ -53,12 +82,13 @@ pub(super) fn during(
         }
     }
     let lacks_report = |id: &NodeId| cluster.silence(*id).is_none() && !reports.contains_key(&id.0);
-    let later = cluster.nodes.keys().any(lacks_report).then(|| {
-        thread::sleep(cluster.election_timeout.saturating_sub(time));
-        session.look_once()
+    let derived = cluster.nodes.keys().any(lacks_report).then(|| {
+        let earlier = session.poll_in_time(Listing::All)?;
+        session.pause(cluster.election_timeout);
+        session.poll_in_time(Listing::All).map(|later| derive(&later, Some(&earlier)))
     });
-    let mut observation = match later {
-        Some(Ok(later)) => derive(&later, Some(cluster)),
+    let mut observation = match derived {
+        Some(Ok(observation)) => observation,
         Some(Err(error)) => {
             let silent = cluster.nodes.keys().map(|id| (id.0, Err(error.to_string())));
             Observation { reports: silent.collect(), ..from_status(cluster) }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use coracle::NodeId;
 use coracle::admin::limits::ADMIN_PORT_OFFSET;
-use coracle::admin::protocol::{Answer, FailureKind, MemberInfo, NodeStatus, Request};
+use coracle::admin::protocol::{Answer, FailureKind, MemberInfo, NodeStatus, ReplicaInfo, Request};
 
 use super::CtlError;
 use super::client::{AdminClient, CallError, Credentials, Recipient, unexpected};
@@ -29,6 +29,36 @@ const OVERTIME: Duration = Duration::from_secs(2);
 
 /// Pause before unresponsive nodes are polled again.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// The replicas that a poll lists. Each takes some hundred bytes, and a node may have 100,000.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Listing<'a> {
+    Nothing,
+    /// The replicas of the fixed shards and of these others. Older nodes list all.
+    FixedAnd(&'a [u32]),
+    All,
+}
+
+/// The time limit of a poll. Nodes that have not responded by then count as silent.
+#[derive(Clone, Copy)]
+struct Limit {
+    deadline: Instant,
+    overtime: Duration,
+}
+
+impl Limit {
+    fn end(self) -> Instant {
+        self.deadline + self.overtime
+    }
+
+    /// Returns the deadline of a node's first reply. A hung node must leave time for the others, and
+    /// for the command.
+    fn first_reply_by(self) -> Instant {
+        let now = Instant::now();
+        let left = self.deadline.saturating_duration_since(now);
+        self.end().min(now + (left / 3).max(self.overtime / 2))
+    }
+}
 
 /// The admin addresses of a cluster, and the deadline of the current command.
 #[derive(Debug)]
@@ -91,18 +121,22 @@ impl Session {
     /// # Errors
     /// Returns [`CtlError::NoContact`] if no node responds.
     pub fn look_once(&mut self) -> Result<Cluster, CtlError> {
-        self.poll(None)
+        self.poll(Listing::All, None)
     }
 
-    /// Polls all nodes. Those that have not responded at `end` count as silent.
-    fn poll(&mut self, end: Option<Instant>) -> Result<Cluster, CtlError> {
+    /// Polls all nodes once, and returns by the deadline.
+    pub(super) fn poll_in_time(&mut self, listing: Listing<'_>) -> Result<Cluster, CtlError> {
+        self.poll(listing, Some(Limit { deadline: self.deadline, overtime: Duration::ZERO }))
+    }
+
+    fn poll(&mut self, listing: Listing<'_>, limit: Option<Limit>) -> Result<Cluster, CtlError> {
         let mut rounds = 1..=LOOK_ROUNDS;
         loop {
-            let (address, status) = self.contact(end)?;
+            let (address, status) = self.contact(limit)?;
             self.cluster = Some(status.cluster.clone());
             self.reached.insert(NodeId(status.node), address);
             let before = self.members();
-            let nodes = self.hear_all(before.clone(), &status, end);
+            let nodes = self.hear_all(before.clone(), &status, listing, limit);
             // Poll again if the replies changed the member list.
             if self.members() == before || rounds.next().is_none() {
                 return Ok(Cluster::new(&status, nodes));
@@ -141,7 +175,8 @@ impl Session {
         &mut self,
         members: Vec<MemberInfo>,
         contact: &NodeStatus,
-        end: Option<Instant>,
+        listing: Listing<'_>,
+        limit: Option<Limit>,
     ) -> BTreeMap<NodeId, Node> {
         let own = self.member_table.get(&NodeId(contact.node)).cloned();
         let asked: Vec<(MemberInfo, Result<Said, String>)> = thread::scope(|scope| {
@@ -153,8 +188,10 @@ impl Session {
                     // to.
                     let recipient =
                         Recipient { cluster_uuid: None, ..self.recipient(NodeId(member.id)) };
-                    let ask =
-                        move || hear(&address?, recipient, end).map_err(|error| error.to_string());
+                    let ask = move || {
+                        hear(&address?, recipient, listing, limit)
+                            .map_err(|error| error.to_string())
+                    };
                     (member, scope.spawn(ask))
                 })
                 .collect();
@@ -195,11 +232,16 @@ impl Session {
     /// # Errors
     /// [`CtlError::NoContact`], or [`CtlError::TimedOut`] if a node has responded earlier.
     pub fn look(&mut self) -> Result<Cluster, CtlError> {
-        let end = self.deadline + OVERTIME;
+        self.look_at(Listing::All)
+    }
+
+    /// Like [`Session::look`], for a command that does not need all replicas.
+    pub(super) fn look_at(&mut self, listing: Listing<'_>) -> Result<Cluster, CtlError> {
+        let limit = Limit { deadline: self.deadline, overtime: OVERTIME };
         loop {
-            match self.poll(Some(end)) {
+            match self.poll(listing, Some(limit)) {
                 // Healthy nodes may be missing from a poll that was cut short.
-                Ok(cluster) if Instant::now() >= end => {
+                Ok(cluster) if Instant::now() >= limit.end() => {
                     let silent = cluster.nodes.iter().find(|(_, node)| node.heard.is_err());
                     return match silent {
                         Some((id, _)) => Err(self.timed_out(format!("node {id} has not answered"))),
@@ -240,16 +282,14 @@ impl Session {
         self.connect_in_time(node)?.call(request, self.left())
     }
 
-    /// Sends one request to all nodes at the same time.
-    pub(super) fn call_all(
-        &self,
+    /// Runs `call` for all nodes at the same time.
+    pub(super) fn call_all<T: Send>(
         cluster: &Cluster,
-        request: &Request,
-        wait: Duration,
-    ) -> BTreeMap<NodeId, Result<Answer, String>> {
+        call: impl Fn(NodeId) -> Result<T, CallError> + Sync,
+    ) -> BTreeMap<NodeId, Result<T, String>> {
         let call = |id, node: &Node| {
             node.heard.as_ref().map_err(String::clone)?;
-            self.call(id, request.clone(), wait).map_err(|error| error.to_string())
+            call(id).map_err(|error| error.to_string())
         };
         thread::scope(|scope| {
             let calls = Vec::from_iter(
@@ -275,6 +315,15 @@ impl Session {
         self.connect_until(node, Some(self.deadline + OVERTIME))
     }
 
+    /// Like [`Session::connect`], for calls that must end within `time` from now.
+    pub(super) fn connect_for(
+        &self,
+        node: NodeId,
+        time: Duration,
+    ) -> Result<AdminClient, CallError> {
+        self.connect_until(node, Some(Instant::now() + time))
+    }
+
     fn connect_until(&self, node: NodeId, end: Option<Instant>) -> Result<AdminClient, CallError> {
         let Some(address) = self.reached.get(&node) else {
             let reason = "its admin port was not reached".to_owned();
@@ -295,11 +344,11 @@ impl Session {
 
     /// Returns the address and status of the first member that responds, and merges its member
     /// records.
-    fn contact(&mut self, end: Option<Instant>) -> Result<(String, NodeStatus), CtlError> {
+    fn contact(&mut self, limit: Option<Limit>) -> Result<(String, NodeStatus), CtlError> {
         let (mut reasons, mut refusal) = (BTreeSet::new(), None);
         for at in 0..self.addresses.len() {
             let address = self.addresses[at].clone();
-            match ask_contact(&address, self.cluster.clone(), self.credentials.clone(), end) {
+            match ask_contact(&address, self.cluster.clone(), self.credentials.clone(), limit) {
                 Ok(Said { heard: Heard { status, .. }, members }) => {
                     self.note(members, true);
                     if self.is_member(status.node) {
@@ -399,35 +448,52 @@ fn ask_contact(
     address: &str,
     cluster: Option<String>,
     credentials: Credentials,
-    end: Option<Instant>,
+    limit: Option<Limit>,
 ) -> Result<Said, CallError> {
-    let mut said = hear(address, Recipient { cluster, credentials, ..Recipient::default() }, end)?;
-    let Heard { status, replicas, .. } = &said.heard;
+    let recipient = Recipient { cluster, credentials, ..Recipient::default() };
+    let mut said = hear(address, recipient.clone(), Listing::Nothing, limit)?;
+    let status = &said.heard.status;
     // A node that lists only itself, has never been added, and has no shard configuration is
     // waiting to join. It is not a single-node cluster.
     let alone = said.members.iter().all(|m| m.id == status.node && m.version == 0);
     // Without fixed shards, a new cluster has no replicas at first.
-    let is_founded = status.shards == 0 && status.cluster_uuid.is_some();
-    if alone && !is_founded && replicas.iter().all(|replica| replica.voters.is_empty()) {
-        said.members.clear();
+    let is_founded = status.shards == 0 && status.cluster_uuid.is_some()
+        || status.cores.iter().any(|core| core.led > 0);
+    if alone && !is_founded {
+        let replicas = hear(address, recipient, Listing::All, limit)?.heard.replicas;
+        if replicas.iter().all(|replica| replica.voters.is_empty()) {
+            said.members.clear();
+        }
     }
     Ok(said)
 }
 
-fn hear(address: &str, recipient: Recipient, end: Option<Instant>) -> Result<Said, CallError> {
-    // A hung node must leave time for the others, and for the command.
-    let first_reply_by = end.map(|end| {
-        let now = Instant::now();
-        let left = end.saturating_duration_since(now + OVERTIME);
-        end.min(now + (left / 3).max(OVERTIME / 2))
-    });
-    let mut client = AdminClient::connect_until(address, recipient, first_reply_by)?;
+fn hear(
+    address: &str,
+    recipient: Recipient,
+    listing: Listing<'_>,
+    limit: Option<Limit>,
+) -> Result<Said, CallError> {
+    let mut client =
+        AdminClient::connect_until(address, recipient.clone(), limit.map(Limit::first_reply_by))?;
     let status = client.call(Request::Status, LOOK_WAIT)?;
-    client.end = end;
-    let replicas = client.call(Request::Shards, LOOK_WAIT)?;
-    let members = client.call(Request::Members, LOOK_WAIT)?;
-    match (status, replicas, members) {
-        (Answer::Status(status), Answer::Shards(replicas), Answer::Members(members)) => {
+    client.end = limit.map(Limit::end);
+    let replicas: Vec<ReplicaInfo> = match listing {
+        Listing::Nothing => Vec::new(),
+        Listing::FixedAnd(ids) => match client.call_extension("replicas", &ids, LOOK_WAIT) {
+            // An older node does not know the request, and has closed the connection.
+            Err(error) if error.kind() == FailureKind::Invalid => {
+                return hear(address, recipient, Listing::All, limit);
+            }
+            replicas => replicas?,
+        },
+        Listing::All => match client.call(Request::Shards, LOOK_WAIT)? {
+            Answer::Shards(replicas) => replicas,
+            _ => return Err(unexpected(address)),
+        },
+    };
+    match (status, client.call(Request::Members, LOOK_WAIT)?) {
+        (Answer::Status(status), Answer::Members(members)) => {
             let heard = Heard { status: *status, replicas, members: members.clone() };
             Ok(Said { heard, members })
         }
@@ -475,6 +541,23 @@ mod tests {
         session.reached.insert(NodeId(1), address);
         assert!(matches!(session.look(), Err(CtlError::TimedOut { .. })));
         assert!(matches!(session.ask(NodeId(1), Request::Drain), Err(CallError::Unreached { .. })));
+        Ok(())
+    }
+
+    #[test]
+    fn a_reply_that_never_ends_does_not_outlast_the_deadline() -> std::io::Result<()> {
+        let slow = std::net::TcpListener::bind("127.0.0.1:0")?;
+        let mut session =
+            Session::new(vec![slow.local_addr()?.to_string()], Duration::from_millis(300));
+        thread::spawn(move || -> std::io::Result<()> {
+            let (mut stream, _) = slow.accept()?;
+            (0..1000).try_for_each(|_| {
+                thread::sleep(Duration::from_millis(10));
+                std::io::Write::write_all(&mut stream, b" ")
+            })
+        });
+        assert!(matches!(crate::observe::now(&mut session), Err(CtlError::NoContact(_))));
+        assert!(session.deadline.elapsed() < Duration::from_secs(5));
         Ok(())
     }
 

@@ -4,12 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 pub use coracle::health::text::{count_of, thousands};
-use coracle::health::{Health, MachineVersion, Problem, Status, assess, text};
+use coracle::health::{
+    Assessment, Health, MachineVersion, NameMap, Names, Problem, Status, assess, examine, text,
+};
 use coracle::{NodeId, ShardId};
 use serde_json::{Value, json};
 
 use super::cluster::{Cluster, Node, Shard};
 use super::observe;
+
+/// Maximum number of created shards in a table, unless the user asks for more.
+pub(super) const CREATED_ROWS_MAX: usize = 100;
 
 /// Formats a table with two spaces between columns. The columns in `right` are right-aligned.
 #[must_use]
@@ -59,10 +64,16 @@ pub fn shard_list(shards: impl IntoIterator<Item = ShardId>) -> String {
 /// Formats the cluster status as text.
 #[must_use]
 pub fn status(cluster: &Cluster) -> String {
-    status_with(cluster, &assess(&observe::from_status(cluster)))
+    status_with(cluster, &examine(&observe::from_status(cluster), |_| NameMap::new()))
 }
 
-pub(super) fn status_with(cluster: &Cluster, health: &Health) -> String {
+pub(super) fn status_with(cluster: &Cluster, assessment: &Assessment) -> String {
+    let health = &assessment.health;
+    // The poll may have listed no replicas.
+    let holds = |id: NodeId| match cluster.shards.is_empty() {
+        true => assessment.count(|group| group.members.contains(&id.0)),
+        false => cluster.shards.values().filter(|shard| shard.has(id)).count(),
+    };
     let heads = [
         "node",
         "state",
@@ -88,7 +99,7 @@ pub(super) fn status_with(cluster: &Cluster, health: &Health) -> String {
                 state(node).to_owned(),
                 cores.len().to_string(),
                 cores.iter().map(|core| core.led).sum::<u32>().to_string(),
-                cluster.shards.values().filter(|shard| shard.has(*id)).count().to_string(),
+                holds(*id).to_string(),
                 setting("priority").unwrap_or_default(),
                 mib(cores.iter().map(|core| core.log_memory_bytes).sum()),
                 mib(cores.iter().map(|core| core.disk_bytes).sum()),
@@ -100,7 +111,7 @@ pub(super) fn status_with(cluster: &Cluster, health: &Health) -> String {
         "cluster {}: {}, {}\n{}\n",
         cluster.name,
         count_of(cluster.nodes.len(), "node"),
-        count_of(cluster.shard_ids().count(), "shard"),
+        count_of(assessment.count(|_| true), "shard"),
         uuid_line(cluster)
     );
     text += &table(&heads, &[0, 2, 3, 4, 5, 6, 7], &rows);
@@ -274,12 +285,22 @@ pub fn members_json(cluster: &Cluster) -> Value {
 /// Formats the shards as text.
 #[must_use]
 pub fn shards(cluster: &Cluster, wanted: &dyn Fn(ShardId) -> bool) -> String {
-    let heads = ["shard", "leader", "term", "voters", "learners", "commit", "applied", "lag"];
-    let rows: Vec<Vec<String>> = cluster
-        .shard_ids()
-        .filter(|id| wanted(*id))
-        .map(|id| cluster.shards.get(&id).map_or_else(|| vec![id.to_string(), "?".into()], row))
-        .collect();
+    let ids = Vec::from_iter(cluster.shard_ids().filter(|id| wanted(*id)));
+    shards_with(cluster, &ids, &Names::default())
+}
+
+pub(super) fn shards_with(cluster: &Cluster, ids: &[ShardId], names: &Names) -> String {
+    let mut heads =
+        vec!["shard", "leader", "term", "voters", "learners", "commit", "applied", "lag"];
+    let named_row = |id: &ShardId| {
+        let mut cells =
+            cluster.shards.get(id).map_or_else(|| vec![id.to_string(), "?".into()], row);
+        cells.resize(heads.len(), String::new());
+        cells.extend(names.label(id.0));
+        cells
+    };
+    let rows = Vec::from_iter(ids.iter().map(named_row));
+    heads.extend(ids.iter().any(|id| !id.is_fixed()).then_some("name"));
     table(&heads, &[0, 1, 2, 5, 6], &rows)
 }
 
@@ -317,8 +338,21 @@ fn row(shard: &Shard) -> Vec<String> {
 /// Returns the shards as JSON.
 #[must_use]
 pub fn shards_json(cluster: &Cluster, wanted: &dyn Fn(ShardId) -> bool) -> Value {
+    let ids = Vec::from_iter(cluster.shard_ids().filter(|id| wanted(*id)));
+    shards_json_with(cluster, &ids, &Names::default())
+}
+
+/// Adds the `name` of a shard to a JSON object, if the name is known.
+pub(super) fn with_name(mut fields: Value, shard: u32, names: &Names) -> Value {
+    if let Some(name) = names.get(shard) {
+        fields["name"] = json!(name);
+    }
+    fields
+}
+
+pub(super) fn shards_json_with(cluster: &Cluster, ids: &[ShardId], names: &Names) -> Value {
     let raw = |nodes: &BTreeSet<NodeId>| nodes.iter().map(|node| node.0).collect::<Vec<_>>();
-    let all = cluster.shard_ids().filter(|id| wanted(*id)).map(|id| {
+    let fields = |id: ShardId| {
         let Some(shard) = cluster.shards.get(&id) else { return json!({"shard": id.0}) };
         let follower = |(node, follower): (&NodeId, &super::cluster::Follower)| {
             let lag = shard.commit.saturating_sub(follower.matched);
@@ -339,8 +373,9 @@ pub fn shards_json(cluster: &Cluster, wanted: &dyn Fn(ShardId) -> bool) -> Value
             "applied": shard.applied,
             "followers": followers,
         })
-    });
-    json!({"shards": all.collect::<Vec<_>>()})
+    };
+    let all = ids.iter().map(|id| with_name(fields(*id), id.0, names));
+    Value::from_iter([("shards", Value::from_iter(all))])
 }
 
 #[cfg(test)]

@@ -6,15 +6,15 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use coracle::health::{Health, assess};
+use coracle::health::{Assessment, Names, examine, text};
 use serde_json::{Value, json};
 
-use super::CtlError;
 use super::cluster::Cluster;
 use super::keyboard::Keyboard;
 use super::observe::{self, Overviews};
-use super::session::Session;
-use super::show::{self, mib, shard_list, table, thousands};
+use super::session::{Listing, Session};
+use super::show::{self, mib, table, thousands};
+use super::{CtlError, names};
 
 /// Number of points in the rate sparkline.
 const HISTORY: usize = 60;
@@ -40,7 +40,8 @@ pub(super) fn run(mut session: Session, args: &TopArgs, as_json: bool) -> Result
     let (interval, is_live) =
         (Duration::from_secs(args.interval_s), io::stdout().is_terminal() && !as_json);
     let count = args.count.unwrap_or(if is_live { u64::MAX } else { 1 });
-    let mut watch = Watch { cluster: session.look_once()?, session, rates: VecDeque::new() };
+    let mut watch =
+        Watch { cluster: session.poll_in_time(Listing::Nothing)?, session, rates: VecDeque::new() };
     // Screens are prepared on another thread, so that a key takes effect at once. `None` ends the
     // display.
     let (screens, next) = mpsc::sync_channel(0);
@@ -76,23 +77,30 @@ struct Watch {
 impl Watch {
     /// Measures the nodes for `interval` and formats the result.
     fn screen(&mut self, interval: Duration, looks_again: bool, as_json: bool) -> String {
+        self.session.renew();
         // If no node responds, show the last known nodes as down.
-        if looks_again && let Ok(cluster) = self.session.look_once() {
+        if looks_again && let Ok(cluster) = self.session.poll_in_time(Listing::Nothing) {
             self.cluster = cluster;
         }
-        let (nodes, observation) = observe::during(&mut self.session, &self.cluster, interval);
-        let health = assess(&observation);
+        let (nodes, observation) =
+            observe::during(&mut self.session, &self.cluster, interval, as_json);
+        let look_up = names::look_up(&self.session, self.cluster.contact);
+        let assessment = examine(&observation, look_up);
         if as_json {
             let each = nodes.into_iter().map(|(id, node)| {
                 node.unwrap_or_else(|error| json!({"node": id.to_string(), "error": error}))
             });
-            return format!("{}\n", json!({"nodes": Value::from_iter(each), "health": health}));
+            return format!(
+                "{}\n",
+                json!({"nodes": Value::from_iter(each), "health": assessment.health})
+            );
         }
         let rates = nodes.values().flatten().flat_map(|node| list(&latest(node)["operations"]));
         self.rates.push_back(rates.filter_map(Value::as_f64).sum());
         self.rates.drain(..self.rates.len().saturating_sub(HISTORY));
         let (name, trend) = (&self.cluster.name, trend(&self.rates));
-        format!("cluster {name}   {trend}\n\n{}", render(&nodes, &health))
+        let tables = Names::render(look_up, |names| render(&nodes, &assessment, names));
+        format!("cluster {name}   {trend}\n\n{tables}")
     }
 }
 
@@ -112,7 +120,8 @@ fn trend(rates: &VecDeque<f64>) -> String {
     format!("{} operations/s\n{bars}", thousands(rates.back().map_or(0, |rate| *rate as u64)))
 }
 
-fn render(nodes: &Overviews, health: &Health) -> String {
+fn render(nodes: &Overviews, assessment: &Assessment, names: &Names) -> String {
+    let health = &assessment.health;
     let (mut rates, mut cores, mut leaders) = (Vec::new(), Vec::new(), Vec::new());
     let line = |problem| format!("! {}\n", show::problem(problem, "\n  "));
     let (warnings, problems): (Vec<_>, Vec<_>) =
@@ -131,7 +140,7 @@ fn render(nodes: &Overviews, health: &Health) -> String {
         };
         rates.push(row(rates_of(latest(node))));
         cores.extend(list(&node["cores"]).iter().map(|core| row(sizes_of(core))));
-        leaders.push(row(vec![led_by(node)]));
+        leaders.push(row(vec![led_by(id.0, assessment, names)]));
     }
     let heads = ["NODE", "WRITES/S", "READS/S", "LOG/S", "REQUEST", "COMMIT", "FLUSH", "APPLY"];
     [
@@ -183,11 +192,13 @@ fn sizes_of(core: &Value) -> Vec<String> {
     .concat()
 }
 
-fn led_by(node: &Value) -> String {
-    let led = list(&node["shards"]).iter().filter(|shard| shard[1] == node["node"]);
-    let text = shard_list(led.map(|shard| coracle::ShardId(number(&shard[0]) as u32)));
+fn led_by(node: u64, assessment: &Assessment, names: &Names) -> String {
+    let groups = assessment.groups.iter().filter(|group| group.health.leader == Some(node));
+    let mut led = Vec::from_iter(groups.flat_map(|group| &group.shards).copied());
+    led.sort_unstable();
+    let (suffix, text) = (names.suffix(&led), text::ranges(led));
     match text.get(..SHARDS_WIDTH).and_then(|start| start.rsplit_once(',')) {
-        Some((start, _)) => format!("{start},..."),
-        None => text,
+        Some((start, _)) => format!("{start},...{suffix}"),
+        None => text + &suffix,
     }
 }

@@ -9,7 +9,7 @@ use coracle::NodeId;
 use coracle::admin::protocol::{Answer, Request, SpanInfo};
 use serde_json::{Value, json};
 
-use super::session::Session;
+use super::session::{Listing, Session};
 use super::show::count_of;
 use super::stdio::Output;
 use super::{CtlError, Done};
@@ -28,11 +28,11 @@ pub struct TraceArgs {
 }
 
 pub(super) fn run(session: &mut Session, args: &TraceArgs) -> Result<Done, CtlError> {
-    let (output, cluster) = (Output::text(&args.file)?, session.look_once()?);
+    let (output, cluster) = (Output::text(&args.file)?, session.poll_in_time(Listing::Nothing)?);
     let request = Request::Trace { ms: args.seconds * 1000, min_us: args.min_us };
     let (mut nodes, mut notes) = (BTreeMap::new(), String::new());
-    for (id, answer) in session.call_all(&cluster, &request, Duration::from_secs(args.seconds + 20))
-    {
+    let wait = Duration::from_secs(args.seconds + 20);
+    for (id, answer) in Session::call_all(&cluster, |id| session.call(id, request.clone(), wait)) {
         let Ok(Answer::Trace { spans, dropped }) = answer else {
             notes += &format!("\nnode {id} is missing: {}", answer.err().unwrap_or_default());
             continue;

@@ -6,15 +6,15 @@ use std::time::Instant;
 use coracle::admin::limits::WAIT_MAX;
 use coracle::admin::protocol::FailureKind;
 use coracle::admin::verify::{Comparison, Verdict};
-use coracle::health::{Observation, assess, text};
+use coracle::health::{NameMap, Names, Observation, assess, text};
 use coracle::{NodeId, ShardId};
 use indicatif::ProgressBar;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::args::{Shards, VerifyArgs};
 use super::session::Session;
-use super::show::{count_of, paragraph, printable};
-use super::{CtlError, Done, observe};
+use super::show::{count_of, paragraph, printable, with_name};
+use super::{CtlError, Done, names, observe};
 
 /// The exit code if no replicas differ, but not all were compared.
 const INCOMPLETE: u8 = 3;
@@ -25,7 +25,11 @@ const DIFFERENT: u8 = 4;
 const LINES_MAX: usize = 64;
 
 /// Returns the output and the exit code.
-pub(super) fn run(session: &mut Session, args: &VerifyArgs) -> Result<(Done, u8), CtlError> {
+pub(super) fn run(
+    session: &mut Session,
+    args: &VerifyArgs,
+    as_json: bool,
+) -> Result<(Done, u8), CtlError> {
     let (cluster, observation) = observe::now(session)?;
     let mut shards = choose(&observation, args.shards.as_ref())?;
     // Shards without a leader come last, because they may end the run.
@@ -33,7 +37,8 @@ pub(super) fn run(session: &mut Session, args: &VerifyArgs) -> Result<(Done, u8)
     shards.sort_by_key(|shard| unavailable.binary_search(shard).is_ok());
     let mut results = compare(session, cluster.contact, &shards, args.parallel.into())?;
     results.sort_by_key(|result| result.shard);
-    Ok(output(&results))
+    session.renew();
+    Ok(output(&results, as_json, names::look_up(session, cluster.contact)))
 }
 
 /// Returns the `wanted` shards, or all that any node knows, except the catalog.
@@ -90,7 +95,11 @@ fn compare(
     Ok(results)
 }
 
-fn output(results: &[Comparison]) -> (Done, u8) {
+fn output(
+    results: &[Comparison],
+    as_json: bool,
+    look_up: impl FnOnce(&[u32]) -> NameMap,
+) -> (Done, u8) {
     let count = |verdict| results.iter().filter(|it| it.verdict == verdict).count();
     let (equal, different) = (count(Verdict::Equal), count(Verdict::Different));
     let (verdict, code, summary) = match (different, results.len() - equal) {
@@ -100,6 +109,13 @@ fn output(results: &[Comparison]) -> (Done, u8) {
         }
         _ => ("different", DIFFERENT, format!("Replicas differ in {different}")),
     };
+    if as_json {
+        let names = Names::of(results.iter().map(|it| it.shard), look_up);
+        let shards =
+            Vec::from_iter(results.iter().map(|it| with_name(json!(it), it.shard, &names)));
+        let json = json!({"verdict": verdict, "shards": shards});
+        return (Done { text: String::new(), json }, code);
+    }
     let mut findings = BTreeMap::<_, Vec<_>>::new();
     for result in results.iter().filter(|it| it.verdict != Verdict::Equal) {
         let key = (result.verdict != Verdict::Different, describe(result));
@@ -108,14 +124,16 @@ fn output(results: &[Comparison]) -> (Done, u8) {
     let mut findings = Vec::from_iter(findings);
     findings.sort_by_key(|((is_minor, _), shards)| (*is_minor, shards[0]));
     let more = findings.len().saturating_sub(LINES_MAX);
-    let line = |((_, finding), shards)| format!("{}: {finding}", text::shards(shards));
-    let mut lines: Vec<_> = findings.into_iter().take(LINES_MAX).map(line).collect();
+    let mut lines = Names::render(look_up, |names| {
+        let shown = findings.iter().take(LINES_MAX);
+        Vec::from_iter(shown.map(|((_, it), ids)| format!("{}: {it}", names.shards(ids.clone()))))
+    });
     lines.extend((more > 0).then(|| format!("and {more} more; see --json")));
     let advice = "\nFix the state machine, rebuild the odd replicas, and run this command again.";
     lines.extend((different > 0).then(|| advice.to_owned()));
     let all = count_of(results.len(), "shard");
     let text = format!("{verdict}: {summary} of {all}.\n{}", paragraph(&lines));
-    (Done { text, json: json!({"verdict": verdict, "shards": results}) }, code)
+    (Done { text, json: Value::Null }, code)
 }
 
 fn describe(result: &Comparison) -> String {
@@ -132,4 +150,21 @@ fn describe(result: &Comparison) -> String {
         (!missing.is_empty()).then(|| format!("{} not compared ({causes})", text::nodes(missing)));
     let error = error.as_ref().map(|error| format!("not compared: {}", printable(error)));
     Vec::from_iter([odd, missing, error].into_iter().flatten()).join("; ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_text_for_100_000_findings_is_short() {
+        let results = Vec::from_iter(
+            (1_000_001..=1_100_000).map(|id| Comparison::failed(id, id.to_string())),
+        );
+        let (done, _) = output(&results, false, |ids| {
+            assert_eq!(ids.len(), LINES_MAX);
+            [(1_000_001, "orders".to_owned())].into()
+        });
+        assert!(done.text.len() < 4000 && done.text.contains(r#"shard 1000001 ("orders"): "#));
+    }
 }

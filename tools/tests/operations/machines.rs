@@ -99,9 +99,10 @@ fn versions_suspensions_and_differences_are_shown() {
     until_has("exit 0: healthy", || ctl("health"));
 
     site.ctl("catalog create orders --kind topic").unwrap();
-    until_has("shard 1000002: not compared: the state machine provides no digest", || {
-        ctl("verify")
-    });
+    until_has(
+        "shard 1000002 (\"orders\"): not compared: the state machine provides no digest",
+        || ctl("verify"),
+    );
     third.stop();
 
     // The third node goes back to version 1.

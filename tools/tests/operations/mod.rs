@@ -9,6 +9,7 @@ mod catalog;
 mod exchanges;
 mod health;
 mod machines;
+mod names;
 mod no_fixed_shards;
 mod redis;
 mod site;

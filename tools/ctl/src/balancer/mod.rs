@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::client::{AdminClient, CallError};
 use super::drive::Progress;
-use super::session::Session;
+use super::session::{Listing, Session};
 use super::{CtlError, Done};
 
 /// Pause between two looks at a cluster that is being balanced, and before a retry.
@@ -201,7 +201,7 @@ pub(super) fn check_manual(
     nodes: &[u64],
     is_removal: bool,
 ) -> Result<(), CtlError> {
-    let contact = session.look()?.contact;
+    let contact = session.look_at(Listing::Nothing)?.contact;
     let Some(info) = look(session.connect_in_time(contact), LOOK_WAIT) else { return Ok(()) };
     let is_allowed = |id: &&u64| match info.nodes.iter().find(|node| node.id == **id) {
         // Removing a node that is down is how a cluster regains its majority.
@@ -221,6 +221,6 @@ pub(super) fn check_manual(
 
 /// Returns the line of `coraclectl status` about the balancer, if it is on.
 pub(super) fn summary(session: &Session, node: NodeId) -> Option<(String, BalancerInfo)> {
-    let info = look(session.connect(node), GLANCE_WAIT)?;
+    let info = look(session.connect_for(node, session.left()), GLANCE_WAIT)?;
     Some((format!("\nbalancer: {}\n", show::remaining(&info)), info))
 }

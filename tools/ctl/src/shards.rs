@@ -1,0 +1,66 @@
+//! `shards`: lists the shards. If there are many, it reads only the ones that it shows.
+
+use coracle::ShardId;
+use coracle::admin::limits::LOOKUP_SHARDS_MAX;
+use coracle::health::{NameMap, Names, examine};
+use serde_json::Value;
+
+use super::args::Shards;
+use super::cluster::Cluster;
+use super::commands::check_shards;
+use super::session::{Listing, Session};
+use super::show::{self, CREATED_ROWS_MAX, thousands};
+use super::{CtlError, Done, names, observe};
+
+/// Runs the command. Only the requested form of the output is built, because it can be large.
+pub(super) fn run(
+    session: &mut Session,
+    wanted: Option<&Shards>,
+    lists_all: bool,
+    as_json: bool,
+) -> Result<Done, CtlError> {
+    let (cluster, ids, footer) = match wanted {
+        None if !lists_all && !as_json => summarize(session)?,
+        _ => {
+            let few = wanted.filter(|it| it.0.len() <= LOOKUP_SHARDS_MAX);
+            let few = few.map(|it| Vec::from_iter(it.0.iter().map(|shard| shard.0)));
+            let cluster =
+                session.poll_in_time(few.as_deref().map_or(Listing::All, Listing::FixedAnd))?;
+            check_shards(&cluster, wanted)?;
+            let ids = cluster.shard_ids().filter(|id| wanted.is_none_or(|it| it.0.contains(id)));
+            (cluster, ids.collect(), String::new())
+        }
+    };
+    let names = Names::of(ids.iter().map(|id| id.0), names::look_up(session, cluster.contact));
+    Ok(match as_json {
+        true => Done { text: String::new(), json: show::shards_json_with(&cluster, &ids, &names) },
+        false => {
+            Done { text: show::shards_with(&cluster, &ids, &names) + &footer, json: Value::Null }
+        }
+    })
+}
+
+/// Returns the fixed shards and the worst of the others, and a note about the rest.
+fn summarize(session: &mut Session) -> Result<(Cluster, Vec<ShardId>, String), CtlError> {
+    let cluster = session.poll_in_time(Listing::FixedAnd(&[]))?;
+    let mut ids = Vec::from_iter((0..cluster.shard_count).map(ShardId));
+    let has_created = cluster.nodes.values().flat_map(|node| &node.heard).any(|heard| {
+        let fixed = heard.replicas.iter().filter(|it| ShardId(it.shard).is_fixed()).count();
+        heard.status.cores.iter().map(|core| core.shards as usize).sum::<usize>() > fixed
+    });
+    if !has_created {
+        return Ok((cluster, ids, String::new()));
+    }
+    let assessment = examine(&observe::of(session, &cluster)?, |_| NameMap::new());
+    let worst = Vec::from_iter(assessment.worst_created(CREATED_ROWS_MAX).iter().map(|it| it.0));
+    ids.extend(worst.iter().copied().map(ShardId));
+    let footer = match assessment.count(|_| true).saturating_sub(ids.len()) {
+        0 => String::new(),
+        more => format!(
+            "and {} more; shards with problems come first, and --all lists all\n\n{}",
+            thousands(more as u64),
+            show::headline(&assessment.health)
+        ),
+    };
+    Ok((session.poll_in_time(Listing::FixedAnd(&worst))?, ids, footer))
+}
