@@ -1,59 +1,82 @@
-"""Replicated state machines: write a `StateMachine`, run a `Node` in each process, and use a `Client`."""
+"""Replicated shards: define an `App`, run a `Node` in each process, and get a `Shard` from a `Client`."""
 
+from .app import App, Kind, Log, Store
 from .client import AsyncClient, Client
+from .compat import StateMachine
 from .entries import Committed, CommittedBatch, Entry, current_entry
 from .errors import (
     CoracleError,
+    EffectError,
     Gone,
     LogFull,
     NeedsVersion,
     NoLog,
+    NotApplied,
     OutcomeUnknown,
     OutOfMemory,
+    Refused,
     Rejected,
+    ReplyLost,
     ShardDeleted,
     Unavailable,
+    Unknown,
 )
+from .feed import AsyncEvents, Event, Events, FeedInfo, Retention, Start, Stored
 from .follower import AsyncFollower, Follower
 from .log import AsyncLogClient, LogClient
-from .log_types import Log, LogEntries, LogEntry, LogInfo, Retention, Start, Stored
+from .log_types import LogEntries, LogEntry, LogInfo
+from .machine import Context, Machine
 from .members import Member, Replicas
-from .node import Node, StateMachine
+from .node import Node
 from .producer import AsyncProducer, Producer
-from .shards import ShardInfo
-from .store import AsyncStoreClient, Store, StoreClient
+from .shards import AsyncShard, Shard, ShardInfo
+from .store import AsyncStoreClient, StoreClient
 from .versions import Schema, Verification, version_in_effect
 
 __all__ = [
+    "App",
     "AsyncClient",
+    "AsyncEvents",
     "AsyncFollower",
     "AsyncLogClient",
     "AsyncProducer",
+    "AsyncShard",
     "AsyncStoreClient",
     "Client",
     "Committed",
     "CommittedBatch",
+    "Context",
     "CoracleError",
+    "EffectError",
     "Entry",
+    "Event",
+    "Events",
+    "FeedInfo",
     "Follower",
     "Gone",
+    "Kind",
     "Log",
     "LogClient",
     "LogEntries",
     "LogEntry",
     "LogFull",
     "LogInfo",
+    "Machine",
     "Member",
     "NeedsVersion",
     "NoLog",
     "Node",
+    "NotApplied",
     "OutOfMemory",
     "OutcomeUnknown",
     "Producer",
+    "Refused",
     "Rejected",
     "Replicas",
+    "ReplyLost",
     "Retention",
     "Schema",
+    "Shard",
     "ShardDeleted",
     "ShardInfo",
     "Start",
@@ -62,6 +85,7 @@ __all__ = [
     "StoreClient",
     "Stored",
     "Unavailable",
+    "Unknown",
     "Verification",
     "current_entry",
     "version_in_effect",

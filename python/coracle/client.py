@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
+import operator
 import os
-import weakref
 from collections.abc import Iterable, Mapping
-from typing import Protocol
 
-from . import _native
+from . import _native, compat
 from ._asyncio import result
 from ._buffer import Buffer
 from .entries import Committed, CommittedBatch
-from .errors import CoracleError
-from .producer import AsyncProducer, Producer
-from .shards import ShardInfo
-from .versions import Verification
+from .errors import NotApplied
+from .shards import AsyncShard, Protocol, Shard, ShardInfo
 
 Tls = Mapping[str, "str | os.PathLike[str]"]
-
-_MAX_IN_FLIGHT = 65536
 
 
 def _connect(peers: str | Iterable[str], timeout: float | None, tls: Tls | None) -> _native.Call[_native.Client]:
@@ -28,46 +23,17 @@ def _connect(peers: str | Iterable[str], timeout: float | None, tls: Tls | None)
     return _native.Client.connect(peers.split(",") if isinstance(peers, str) else list(peers), timeout, files)
 
 
-class _Reader(Protocol):
-    def _end(self) -> None: ...
+def _number(shard: str | int, found: ShardInfo | None) -> int:
+    if found:
+        return found.id
+    if isinstance(shard, str):
+        raise NotApplied(f"there is no shard named {shard!r}: create it first")
+    if not 0 <= operator.index(shard) < 1 << 32:
+        raise ValueError(f"there is no shard {shard}")
+    return shard
 
 
-class _BaseClient:
-    def __init__(self, client: _native.Client, sessions: bool | None) -> None:
-        self.__client: _native.Client | None = client
-        self.__pid = os.getpid()
-        self._followers: weakref.WeakSet[_Reader] = weakref.WeakSet()
-        self._sessions = True if sessions is None else sessions
-
-    @property
-    def _client(self) -> _native.Client:
-        # The thread of the client does not exist in a forked process, so a call would wait for ever.
-        if os.getpid() != self.__pid:
-            raise CoracleError("this client belongs to the parent process: connect only after forking")
-        if (client := self.__client) is None:
-            raise CoracleError("this client is closed")
-        return client
-
-    def _close(self) -> None:
-        # The client's thread exits when the last reference is gone and all requests have finished.
-        self.__client = None
-        for follower in list(self._followers):
-            follower._end()
-
-    def _producer(self, shard: int, max_in_flight: int | None) -> _native.Producer:
-        return self._client.producer(shard, _MAX_IN_FLIGHT if max_in_flight is None else max_in_flight)
-
-    @property
-    def shards(self) -> int:
-        """The number of fixed shards of the cluster."""
-        return self._client.shards()
-
-    def shard_of(self, key: Buffer | str) -> int:
-        """The shard of a key. Keys with the same part in braces share one."""
-        return self._client.shard_of(key.encode() if isinstance(key, str) else key)
-
-
-class Client(_BaseClient):
+class Client(compat._ClientMethods):
     """A blocking client that finds leaders and retries. Threads may share it. A `with` block closes it."""
 
     @classmethod
@@ -76,19 +42,41 @@ class Client(_BaseClient):
         peers: str | Iterable[str],
         *,
         timeout: float | None = 10,
-        sessions: bool | None = True,
+        sessions: bool | None = None,
         tls: Tls | None = None,
     ) -> Client:
         """Connect through any of these peer addresses.
 
         `timeout` is in seconds, for this call and each request; `None` selects the default.
-        `sessions` must be as on the nodes. `tls` names the PEM files `cert`, `key` and `ca`.
+        `tls` names the PEM files `cert`, `key` and `ca`. `sessions=False` sends batches as they are, without first
+        asking whether the shard has sessions.
         """
         return cls(_connect(peers, timeout, tls).wait(), sessions)
 
-    def propose(self, shard: int, payload: Buffer) -> bytes:
-        """Replicate a payload and return the reply of `apply`. With sessions it is applied exactly once."""
-        return self._client.propose(shard, payload, self._sessions).wait()
+    def create(
+        self,
+        name: str,
+        kind: str,
+        *,
+        parameters: Buffer = b"",
+        replicas: int | None = None,
+        protocol: Protocol | None = None,
+    ) -> Shard:
+        """Create a shard of an `App.kind` unless it exists, and return a handle once the shard accepts writes.
+
+        This raises `NotApplied` if the shard exists with other settings. It is safe to repeat after any error.
+        """
+        number = self._client.catalog().create(name, kind, parameters, replicas).wait()
+        return self.shard(number, protocol=protocol)
+
+    def shard(self, shard: str | int, *, protocol: Protocol | None = None) -> Shard:
+        """Return a handle to the shard with this name or number. This asks the cluster, so keep the handle.
+
+        An unknown name raises `NotApplied`. The `protocol` is detected; set it only for a Rust machine on disk that has
+        gained its sessions later, or for a store inside a Rust `Log::around`.
+        """
+        number = _number(shard, self.find_shard(shard) if isinstance(shard, str) else None)
+        return Shard(self, number, protocol or self._client.protocol(number).wait())
 
     def commit(self, shard: int, payload: Buffer) -> Committed:
         """Replicate a payload and return its log index with the reply. It is applied at most once."""
@@ -96,27 +84,8 @@ class Client(_BaseClient):
 
     def propose_batch(self, shard: int, commands: Iterable[Buffer], *, replies: bool = False) -> CommittedBatch:
         """Apply commands in order, each at most once, and return their replies if `replies` is true."""
-        batch = _native.Commands(commands, self._sessions, replies)
-        return CommittedBatch(*self._client.propose_batch(shard, batch).wait())
-
-    def producer(self, shard: int, *, max_in_flight: int | None = _MAX_IN_FLIGHT) -> Producer:
-        """Create a producer, whose commands are applied exactly once and in order. It needs sessions."""
-        return Producer(self._producer(shard, max_in_flight))
-
-    def query(self, shard: int, request: Buffer, *, staleness: float | None = None) -> bytes:
-        """Return the reply of `query`: linearizable, or from any replica at most `staleness` seconds old."""
-        return self._client.query(shard, request, staleness).wait()
-
-    def verify(self, shard: int) -> Verification:
-        """Compare the whole states of a shard's replicas. This raises `Rejected` if the machine gives no digest."""
-        return Verification(shard, *self._client.verify(shard).wait())
-
-    def create_shard(self, name: str, kind: str, *, parameters: Buffer = b"", replicas: int | None = None) -> int:
-        """Create a shard of one of the `kinds` of the nodes, and return its number once it accepts writes.
-
-        If it exists with the same settings, return its number. The call is safe to repeat after any error.
-        """
-        return self._client.catalog().create(name, kind, parameters, replicas).wait()
+        batch = _native.Commands(commands, replies)
+        return CommittedBatch(*self._client.propose_batch(shard, batch, self._sessions).wait())
 
     def find_shard(self, name: str) -> ShardInfo | None:
         """Return the created shard of this name, if there is one."""
@@ -147,7 +116,7 @@ class Client(_BaseClient):
         self.close()
 
 
-class AsyncClient(_BaseClient):
+class AsyncClient(compat._AsyncClientMethods):
     """`Client` for asyncio. Cancelling a proposal does not take it back. An `async with` block closes it."""
 
     @classmethod
@@ -156,15 +125,29 @@ class AsyncClient(_BaseClient):
         peers: str | Iterable[str],
         *,
         timeout: float | None = 10,
-        sessions: bool | None = True,
+        sessions: bool | None = None,
         tls: Tls | None = None,
     ) -> AsyncClient:
         """As `Client.connect`."""
         return cls(await result(_connect(peers, timeout, tls)), sessions)
 
-    async def propose(self, shard: int, payload: Buffer) -> bytes:
-        """As `Client.propose`."""
-        return await result(self._client.propose(shard, payload, self._sessions))
+    async def create(
+        self,
+        name: str,
+        kind: str,
+        *,
+        parameters: Buffer = b"",
+        replicas: int | None = None,
+        protocol: Protocol | None = None,
+    ) -> AsyncShard:
+        """As `Client.create`."""
+        number = await result(self._client.catalog().create(name, kind, parameters, replicas))
+        return await self.shard(number, protocol=protocol)
+
+    async def shard(self, shard: str | int, *, protocol: Protocol | None = None) -> AsyncShard:
+        """As `Client.shard`."""
+        number = _number(shard, await self.find_shard(shard) if isinstance(shard, str) else None)
+        return AsyncShard(self, number, protocol or await result(self._client.protocol(number)))
 
     async def commit(self, shard: int, payload: Buffer) -> Committed:
         """As `Client.commit`."""
@@ -172,24 +155,8 @@ class AsyncClient(_BaseClient):
 
     async def propose_batch(self, shard: int, commands: Iterable[Buffer], *, replies: bool = False) -> CommittedBatch:
         """As `Client.propose_batch`."""
-        batch = _native.Commands(commands, self._sessions, replies)
-        return CommittedBatch(*await result(self._client.propose_batch(shard, batch)))
-
-    def producer(self, shard: int, *, max_in_flight: int | None = _MAX_IN_FLIGHT) -> AsyncProducer:
-        """As `Client.producer`."""
-        return AsyncProducer(self._producer(shard, max_in_flight))
-
-    async def query(self, shard: int, request: Buffer, *, staleness: float | None = None) -> bytes:
-        """As `Client.query`."""
-        return await result(self._client.query(shard, request, staleness))
-
-    async def verify(self, shard: int) -> Verification:
-        """As `Client.verify`."""
-        return Verification(shard, *await result(self._client.verify(shard)))
-
-    async def create_shard(self, name: str, kind: str, *, parameters: Buffer = b"", replicas: int | None = None) -> int:
-        """As `Client.create_shard`."""
-        return await result(self._client.catalog().create(name, kind, parameters, replicas))
+        batch = _native.Commands(commands, replies)
+        return CommittedBatch(*await result(self._client.propose_batch(shard, batch, self._sessions)))
 
     async def find_shard(self, name: str) -> ShardInfo | None:
         """As `Client.find_shard`."""

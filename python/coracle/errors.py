@@ -4,9 +4,18 @@
 class CoracleError(Exception):
     """An operation failed; the message says why."""
 
+    is_retryable: bool = False
+    """Whether the same call may succeed later, and cannot apply a write twice."""
 
-class Unavailable(CoracleError):
+
+class NotApplied(CoracleError):
+    """The request had no effect, and never will. The subclasses name common causes."""
+
+
+class Unavailable(NotApplied):
     """Nothing was done, and the same call may succeed later."""
+
+    is_retryable = True
 
 
 class OutOfMemory(Unavailable):
@@ -14,37 +23,53 @@ class OutOfMemory(Unavailable):
 
 
 class LogFull(Unavailable):
-    """A log has reached the size at which it refuses proposals. Nothing was done; trim it or raise the limit."""
+    """A feed has reached the size at which it refuses writes. Nothing was done; trim it or raise the limit."""
 
 
-class OutcomeUnknown(CoracleError):
-    """The proposal may or may not be applied. Read before you repeat it."""
-
-    applied: int = 0
-    """After `propose_batch`, the number of commands at the start of the batch that are known to be applied."""
+class Rejected(NotApplied):
+    """`query` or `Schema.check` raised an exception, or the call does not suit the shard. Do not repeat the call."""
 
 
-class Rejected(CoracleError):
-    """`query` or `Schema.check` raised an exception, or `sessions` does not match the nodes. Do not repeat the call."""
-
-
-class NeedsVersion(CoracleError):
+class NeedsVersion(NotApplied):
     """The command was not applied. It needs a version that takes effect once all members of the shard support it."""
 
     needed: int = 0
     in_effect: int = 0
 
 
+class NoLog(NotApplied):
+    """The shard has no feed."""
+
+
+class ShardDeleted(NotApplied):
+    """The shard was deleted. One that is created with the same name has another number."""
+
+
+class Unknown(CoracleError):
+    """The write may or may not be applied. Read before you repeat it."""
+
+    applied: int = 0
+    """After `propose_batch`, the number of commands at the start of the batch that are known to be applied."""
+
+
+OutcomeUnknown = Unknown
+"""The earlier name of `Unknown`."""
+
+
+class ReplyLost(CoracleError):
+    """The shard did run the request, but its result is not available. Do not repeat a write."""
+
+
+class Refused(CoracleError):
+    """A store refused a key, a value or a batch that exceeds its limits, and changed nothing."""
+
+
 class Gone(CoracleError):
-    """Entries that the reader has not seen may have been trimmed, or dropped by the retention."""
+    """Events that the reader has not seen may have been trimmed, or dropped by the retention."""
 
     first: int = 0
-    """The lowest index from which the log can be read."""
+    """The lowest number from which the feed can be read."""
 
 
-class NoLog(CoracleError):
-    """The shard keeps no log for readers, because its nodes do not run a `Log`."""
-
-
-class ShardDeleted(CoracleError):
-    """The shard was deleted. One that is created with the same name has another number."""
+class EffectError(CoracleError):
+    """An event or a timer exceeds a limit. `Context` raises this on all replicas alike, so `apply` can handle it."""

@@ -1,4 +1,4 @@
-"""A node of a cluster, and the state machines that it replicates."""
+"""A node of a cluster."""
 
 from __future__ import annotations
 
@@ -7,70 +7,21 @@ import json
 import os
 import signal
 import time
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping
-from typing import Literal
+from collections.abc import Iterable
+from functools import lru_cache
 
-from . import _native
+from . import _native, compat
 from ._buffer import Buffer
+from .app import App, _State
 from .client import Client
+from .compat import StateMachine as StateMachine
 from .entries import CommittedBatch
-from .log_types import Log, _limits
 from .members import Member, Replicas
-from .store import Store
 
 # Seconds between two checks for a request to stop.
 _STOP_INTERVAL = 0.1
-
-
-class StateMachine(ABC):
-    """The state of one shard. One thread of the node calls its methods; they must not block.
-
-    An exception in `apply` stops the replica, so report bad input in the reply. One in `query` fails that query only.
-    A reply is any bytes-like object, or `None` for an empty one.
-    For versions, a check of commands and digests, set the attribute `schema` to a `coracle.Schema`.
-    """
-
-    @abstractmethod
-    def apply(self, payload: bytes) -> Buffer | None:
-        """Apply a committed payload and return the reply. Every replica must come to the same result.
-
-        `coracle.current_entry()` returns the log index of the payload.
-        """
-
-    @abstractmethod
-    def query(self, request: bytes) -> Buffer | None:
-        """Answer a read without changing anything."""
-
-    def memory_bytes(self) -> int:
-        """Return the approximate size of the state, for `maxmemory`. It is called often, so keep a running total."""
-        return 0
-
-    def frees_space(self, payload: bytes) -> bool:
-        """Return whether a payload shrinks the state. Such payloads are accepted at `maxmemory` and on a full disk."""
-        return False
-
-    def snapshot(self) -> Buffer:
-        """Return the whole state. Without this method the log grows for ever."""
-        raise NotImplementedError
-
-    def restore(self, snapshot: bytes) -> None:
-        """Replace the state with one that `snapshot` has returned."""
-        raise NotImplementedError
-
-
-_Kind = Callable[[int, bytes], StateMachine] | Log
-
-
-def _checked(made: object, needs_size: bool) -> StateMachine:
-    if not isinstance(made, StateMachine):
-        raise TypeError(f"{type(made).__name__} is not a subclass of coracle.StateMachine")
-    # Such a machine would give up its log for snapshots that it cannot read.
-    if type(made).snapshot is not StateMachine.snapshot and type(made).restore is StateMachine.restore:
-        raise TypeError(f"{type(made).__name__} has snapshot() but no restore()")
-    if needs_size and type(made).memory_bytes is StateMachine.memory_bytes:
-        raise TypeError(f"maxmemory needs {type(made).__name__}.memory_bytes()")
-    return made
+# The number of shards for which a node remembers whether they have sessions.
+_CACHED_SHARDS_MAX = 4096
 
 
 def _without_none(settings: dict[str, object]) -> dict[str, object]:
@@ -89,60 +40,36 @@ class Node:
 
     def __init__(
         self,
-        machine: Callable[[int], StateMachine] | Store | Log,
+        app: App | _State | None = None,
         *,
         id: int,
         data_dir: str | os.PathLike[str],
         members: Iterable[str],
-        sessions: bool | Literal["over_old_log"] | None = True,
         maxmemory: int | str | None = None,
-        kinds: Mapping[str, _Kind] | None = None,
         zone: str | None = None,
         **settings: object,
     ) -> None:
-        """Start a node; `machine` makes the state machine for the number of a shard, or is a `Store` or a `Log`.
+        """Start a node that runs `app`. An exception from making a fixed shard's machine reaches the caller.
 
         Each member is `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`. `settings` are keys of the configuration file, and
-        `None` leaves a key unset.
-        `sessions` must be the same on all nodes and at every start, except that `"over_old_log"` adds sessions to data
-        that was written without them. An exception in `machine` reaches the caller.
-        With `maxmemory`, in bytes or as `"4gb"`, proposals that add data raise `OutOfMemory` once the state machines
+        `None` leaves a key unset. `zone` is the node's rack or availability zone.
+        With `maxmemory`, in bytes or as `"4gb"`, writes that add data raise `OutOfMemory` once the machines
         report that size.
-        `kinds` names the kinds of shards that clients can create. Each is a `Log`, or a function that makes a state
-        machine from the number of a shard and its parameters. `zone` is the node's rack or availability zone.
         """
-        if sessions is None:
-            sessions = True
-        if isinstance(sessions, str) and sessions != "over_old_log":
-            raise ValueError(f'sessions must be True, False or "over_old_log", not {sessions!r}')
-        built_in: int | _native._Limits | None = None
-        if isinstance(machine, Store):
-            if maxmemory or sessions is not True:
-                raise ValueError("a Store takes neither sessions nor maxmemory; use Store(memory_mib=...)")
-            built_in = machine.memory_mib
-        elif isinstance(machine, Log):
-            if maxmemory or sessions is not True:
-                raise ValueError("a Log takes neither sessions nor maxmemory; use Log(Retention(max_bytes=...))")
-            built_in = _limits(machine.retention)
-
-        def make_fixed(shard: int) -> StateMachine:
-            assert not isinstance(machine, Store | Log)
-            return _checked(machine(shard), bool(maxmemory))
-
-        def describe(kind: _Kind) -> Callable[[int, bytes], object] | _native._Limits:
-            if isinstance(kind, Log):
-                return _limits(kind.retention)
-            if not callable(kind):
-                raise TypeError(f"a kind is a function or a Log, not {type(kind).__name__}")
-            return lambda shard, parameters: _checked(kind(shard, parameters), bool(maxmemory))
-
         settings = _without_none({**settings, "maxmemory": str(maxmemory) if maxmemory else None, "zone": zone})
+        if isinstance(app, App):
+            app._configure(settings)
+            self._sessions = app._common_sessions()
+        else:
+            app, self._sessions = compat._app(app, settings)
         config = {"id": id, "data_dir": os.fspath(data_dir), "members": list(members), "admin": "off", **settings}
         toml = "\n".join(f"{key} = {_toml(value)}" for key, value in config.items())
-        layers = (bool(sessions), sessions == "over_old_log")
-        makers = {name: describe(kind) for name, kind in (kinds or {}).items()}
-        self._node = _native.Node(toml, make_fixed, layers, built_in, makers)
-        self._sessions = bool(sessions)
+        fixed = [(name, kind._describe(bool(maxmemory)), shards) for name, kind, shards in app._fixed]
+        kinds = [(name, kind._describe(bool(maxmemory))) for name, kind in app._kinds.items()]
+        self._node = node = _native.Node(toml, fixed, kinds)
+        self._has_sessions = lru_cache(_CACHED_SHARDS_MAX)(
+            lambda shard: node.client(None).wait().has_sessions(shard).wait()
+        )
         self._is_stopping = False
         atexit.register(self.stop)
 
@@ -157,8 +84,9 @@ class Node:
 
     def propose_batch(self, shard: int, commands: Iterable[Buffer], *, replies: bool = False) -> CommittedBatch:
         """As `Client.propose_batch`, but raises `Unavailable` unless this node leads the shard."""
-        batch = _native.Commands(commands, self._sessions, replies)
-        return CommittedBatch(*self._node.propose_batch(shard, batch).wait())
+        sessions = self._has_sessions(shard) if self._sessions is None else self._sessions
+        batch = _native.Commands(commands, replies)
+        return CommittedBatch(*self._node.propose_batch(shard, batch, sessions).wait())
 
     def leader(self, shard: int) -> int | None:
         """The id of the node that leads a shard, as far as this node knows."""

@@ -10,6 +10,8 @@ from ._asyncio import result
 from ._buffer import Buffer
 from .errors import CoracleError
 
+_MAX_IN_FLIGHT = 65536
+
 
 class _BaseProducer:
     def __init__(self, producer: _native.Producer) -> None:
@@ -34,7 +36,7 @@ class _BaseProducer:
 
 
 class Producer(_BaseProducer):
-    """Sends commands to one shard in batches. Made by `Client.producer`. A `with` block closes it."""
+    """Sends commands to one shard in batches. Made by `Shard.producer`. A `with` block closes it."""
 
     def __init__(self, producer: _native.Producer) -> None:
         super().__init__(producer)

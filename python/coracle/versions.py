@@ -11,9 +11,16 @@ from . import _native
 from ._buffer import Buffer
 
 
+def _check_version(version: int) -> None:
+    if not isinstance(version, int):
+        raise TypeError(f"version must be an int, not {type(version).__name__}")
+    if not 1 <= version < 2**32:
+        raise ValueError(f"version must be from 1 to {2**32 - 1}, not {version}")
+
+
 @dataclass(frozen=True)
 class Schema:
-    """The version, command check and digests of a `StateMachine`, which has this object as its attribute `schema`."""
+    """The version, command check, digests and time of a `Machine`, which has this object as its attribute `schema`."""
 
     version: int = 1
     """The newest version that this program supports. A shard switches to it once all its members do."""
@@ -24,20 +31,20 @@ class Schema:
     A leader refuses a command that fails. A replica on which a committed command fails is suspended, so later releases
     must keep accepting it.
     """
-    migrate: Callable[[Any, int], object] | None = None
-    """A method that converts the state to the given version. It runs for each one from 2 on, even in a new shard."""
+    migrate: Callable[..., object] | None = None
+    """A method `(self, cx, version)` that converts the state, once for each version from 2 on, even in a new shard."""
     digest: Callable[[Any], Buffer] | None = None
-    """A method that returns the same bytes for equal states, such as a hash, for `Client.verify`."""
+    """A method that returns the same bytes for equal states, such as a hash, for `Shard.verify`."""
     compare_replies: bool = False
     """Whether the replicas continuously compare a sample of the replies of `apply`."""
+    with_time: bool = False
+    """Whether the machine uses `Context.now` or `Context.after`. The leader then adds its time to the log."""
 
     def __post_init__(self) -> None:
-        if not isinstance(self.version, int):
-            raise TypeError(f"version must be an int, not {type(self.version).__name__}")
-        if not 1 <= self.version < 2**32:
-            raise ValueError(f"version must be from 1 to {2**32 - 1}, not {self.version}")
-        if not isinstance(self.compare_replies, bool):
-            raise TypeError("compare_replies must be True or False")
+        _check_version(self.version)
+        for name in ("compare_replies", "with_time"):
+            if not isinstance(getattr(self, name), bool):
+                raise TypeError(f"{name} must be True or False")
         for name in ("check", "migrate", "digest"):
             if (function := getattr(self, name)) is not None and not callable(function):
                 raise TypeError(f"{name} must be a function, not {type(function).__name__}")
@@ -64,7 +71,7 @@ def version_in_effect() -> int:
 
 @dataclass(frozen=True)
 class Verification:
-    """The result of `Client.verify`."""
+    """The result of `Shard.verify`."""
 
     shard: int
     index: int

@@ -9,71 +9,63 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 
+use crate::SESSION_BYTES;
 use crate::buffer::bytes_of;
 use crate::call::{Call, Value};
-use crate::{OutcomeUnknown, Rejected, SESSION_BYTES, raise};
+use crate::error::{Rejected, Unknown, raise};
 
 /// The commands of a batch, and how to send them.
 #[pyclass(frozen)]
 pub(crate) struct Commands {
     payloads: Vec<PyBackedBytes>,
-    pub(crate) sessions: bool,
     replies: bool,
 }
 
 #[pymethods]
 impl Commands {
     #[new]
-    fn new(commands: &Bound<'_, PyAny>, sessions: bool, replies: bool) -> PyResult<Self> {
+    fn new(commands: &Bound<'_, PyAny>, replies: bool) -> PyResult<Self> {
         // Read each command before asking for the next, because a generator may reuse its buffer.
         let payloads = commands.try_iter()?.map(|command| bytes_of(&command?, "a command"));
-        Ok(Self { payloads: payloads.collect::<PyResult<_>>()?, sessions, replies })
+        Ok(Self { payloads: payloads.collect::<PyResult<_>>()?, replies })
     }
 }
 
 impl Commands {
-    /// Returns true if the commands are for a shard with client sessions, or if any command starts
-    /// with a byte that such a shard would mistake for a session entry.
-    pub(crate) fn involve_sessions(&self) -> bool {
+    /// Returns true if a shard with sessions would mistake any command for a session entry.
+    pub(crate) fn resemble_session_entries(&self) -> bool {
         let mut first_bytes = self.payloads.iter().filter_map(|payload| payload.first());
-        self.sessions || first_bytes.any(|byte| SESSION_BYTES.contains(byte))
-    }
-
-    /// Passes the commands to `submit` as a batch. The returned call yields the replies, without
-    /// the status byte that the session layer prepends.
-    pub(crate) fn propose<E: std::error::Error + 'static, F>(
-        &self,
-        raise: fn(E) -> PyErr,
-        submit: impl FnOnce(Batch) -> F,
-    ) -> Call
-    where
-        F: Future<Output = PyResult<Result<CommittedBatch, BatchError<E>>>> + Send + 'static,
-    {
-        let (outcome, header_bytes) = (submit(self.pack()), usize::from(self.sessions));
-        Call::new(async move {
-            let applied = outcome.await?.map_err(|error| raise_batch(error, raise))?;
-            let own = |reply: &[u8]| reply.get(header_bytes..).unwrap_or_default().to_vec();
-            let replies = applied.replies.iter().map(own).collect();
-            Ok(Value::Batch(applied.first_index.0, applied.term.0, replies))
-        })
+        first_bytes.any(|byte| SESSION_BYTES.contains(byte))
     }
 
     /// Packs the commands into a batch. If the shard uses client sessions, wraps each command as an
     /// `Entry::Plain`, which belongs to no session.
-    fn pack(&self) -> Batch {
+    pub(crate) fn pack(&self, sessions: bool) -> Batch {
         let plain = |command: &PyBackedBytes| Entry::Plain(command.to_vec().into()).encode();
         let commands = self.payloads.iter();
         let batch: Batch =
-            if self.sessions { commands.map(plain).collect() } else { commands.collect() };
+            if sessions { commands.map(plain).collect() } else { commands.collect() };
         batch.with_replies(if self.replies { Replies::All } else { Replies::None })
     }
+}
+
+/// Returns the replies to a batch, without the status byte that the session layer prepends.
+pub(crate) fn unpack<E: std::error::Error>(
+    outcome: Result<CommittedBatch, BatchError<E>>,
+    sessions: bool,
+    raise: fn(E) -> PyErr,
+) -> PyResult<Value> {
+    let applied = outcome.map_err(|error| raise_batch(error, raise))?;
+    let own = |reply: &[u8]| reply.get(usize::from(sessions)..).unwrap_or_default().to_vec();
+    let replies = applied.replies.iter().map(own).collect();
+    Ok(Value::Batch(applied.first_index.0, applied.term.0, replies))
 }
 
 fn raise_batch<E: std::error::Error>(error: BatchError<E>, raise: fn(E) -> PyErr) -> PyErr {
     match error {
         BatchError::Failed(cause) => raise(cause),
         BatchError::Interrupted { .. } => Python::attach(|py| {
-            let exception = OutcomeUnknown::new_err(error.to_string());
+            let exception = Unknown::new_err(error.to_string());
             exception.value(py).setattr("applied", error.applied()).err().unwrap_or(exception)
         }),
         BatchError::Rejected { .. } => Rejected::new_err(error.to_string()),

@@ -1,4 +1,4 @@
-//! Follows the log of a shard, one entry at a time.
+//! Follows the feed of a shard, one entry at a time.
 //!
 //! Waiting and taking an entry are separate calls, so that an interrupted wait loses nothing.
 
@@ -12,7 +12,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
 use crate::call::{Call, Value, lock};
-use crate::log_error::raise;
+use crate::error::raise_for_feed;
 
 #[pyclass(frozen)]
 pub(crate) struct Follower(Arc<Mutex<State>>);
@@ -51,8 +51,8 @@ impl Follower {
     fn fill(&self) -> Call {
         let state = self.0.clone();
         let filled = poll_fn(move |cx| lock(&state).poll_fill(cx));
-        // `raise` may let other Python threads run, so it must not be called under the lock.
-        Call::new(async { filled.await.map(Value::Flag).map_err(raise) })
+        // Raising may let other Python threads run, so it must not happen under the lock.
+        Call::new(async { filled.await.map(Value::Flag).map_err(raise_for_feed) })
     }
 
     /// Returns the index and the payload of the next entry, if it has been received.

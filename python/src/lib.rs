@@ -1,28 +1,29 @@
 //! The native module `coracle._native`. The public Python classes in `coracle/` are built on it.
 
+mod app;
 mod batch;
 mod buffer;
 mod call;
+mod catalog;
+mod context;
+mod error;
+mod feed;
 mod follower;
-mod log;
-mod log_error;
 mod machine;
 mod members;
-mod shards;
 mod store;
 
-use std::collections::BTreeMap;
+use std::fmt::{Debug, Display};
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::{Mutex, PoisonError};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use coracle::logs::Log;
-use coracle::store::Store;
+use coracle::bytes::Bytes;
+use coracle::status::Layer;
 use coracle::tls::Connector;
-use coracle::versions::Refusal;
-use coracle::{
-    ClientBuilder, ClientError, Config, ConfigFile, Consistency, NodeHandle, ProposeError, ShardId,
-};
+use coracle::{ClientBuilder, ConfigFile, Consistency, Log, NodeHandle, Protocol, Shard, ShardId};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use tracing_subscriber::EnvFilter;
@@ -30,75 +31,12 @@ use tracing_subscriber::EnvFilter;
 use batch::Commands;
 use buffer::bytes_of;
 use call::{Call, Notifier, Value};
-use machine::{Instance, Layering};
+use error::{CoracleError, Rejected, raise, raise_for_shard, raise_invalid, raise_local};
 use members::Membership;
-
-pyo3::import_exception!(coracle.errors, CoracleError);
-pyo3::import_exception!(coracle.errors, Gone);
-pyo3::import_exception!(coracle.errors, LogFull);
-pyo3::import_exception!(coracle.errors, NeedsVersion);
-pyo3::import_exception!(coracle.errors, NoLog);
-pyo3::import_exception!(coracle.errors, OutcomeUnknown);
-pyo3::import_exception!(coracle.errors, OutOfMemory);
-pyo3::import_exception!(coracle.errors, Rejected);
-pyo3::import_exception!(coracle.errors, ShardDeleted);
-pyo3::import_exception!(coracle.errors, Unavailable);
 
 /// A payload that starts with one of these bytes is interpreted by the client session layer, if the
 /// shard has one.
 const SESSION_BYTES: std::ops::RangeInclusive<u8> = 0xe0..=0xef;
-
-fn raise(error: ClientError) -> PyErr {
-    let text = error.to_string();
-    match error {
-        ClientError::Address(_)
-        | ClientError::TooLarge { .. }
-        | ClientError::InvalidShard(_)
-        | ClientError::UnknownKind { .. }
-        | ClientError::UnknownShard { .. } => PyValueError::new_err(text),
-        ClientError::Deleted(_) => ShardDeleted::new_err(text),
-        ClientError::Rejected(_) => raise_rejection(text, error.refusal()),
-        ClientError::NoSessions(shard) => Rejected::new_err(format!(
-            "shard {shard} has no sessions: connect with `sessions=False`"
-        )),
-        ClientError::OutOfMemory => OutOfMemory::new_err(text),
-        ClientError::LogFull => LogFull::new_err(text),
-        _ => raise_by_outcome(text, error.outcome_is_unknown(), error.is_retryable()),
-    }
-}
-
-fn raise_local(error: ProposeError) -> PyErr {
-    let text = error.to_string();
-    match error {
-        ProposeError::OUT_OF_MEMORY => OutOfMemory::new_err(text),
-        ProposeError::LOG_FULL => LogFull::new_err(text),
-        _ if error.rejection().is_some() => raise_rejection(text, error.refusal()),
-        _ => raise_by_outcome(text, error.outcome_is_unknown(), error.is_retryable()),
-    }
-}
-
-fn raise_rejection(text: String, refusal: Option<Refusal>) -> PyErr {
-    let Some(Refusal::NeedsVersion { needed, in_effect, .. }) = refusal else {
-        return Rejected::new_err(text);
-    };
-    Python::attach(|py| {
-        let exception = NeedsVersion::new_err(text);
-        let set = |name, version: u32| exception.value(py).setattr(name, version);
-        set("needed", needed).and(set("in_effect", in_effect)).err().unwrap_or(exception)
-    })
-}
-
-fn raise_invalid(error: impl ToString) -> PyErr {
-    PyValueError::new_err(error.to_string())
-}
-
-fn raise_by_outcome(text: String, is_unknown: bool, is_retryable: bool) -> PyErr {
-    match (is_unknown, is_retryable) {
-        (true, _) => OutcomeUnknown::new_err(text),
-        (false, true) => Unavailable::new_err(text),
-        (false, false) => CoracleError::new_err(text),
-    }
-}
 
 fn duration(seconds: f64) -> PyResult<Duration> {
     Duration::try_from_secs_f64(seconds)
@@ -121,6 +59,12 @@ fn connect(mut builder: ClientBuilder, timeout: Option<f64>) -> PyResult<Call> {
     Ok(Call::new(async { Ok(Value::Client(Client(pending.await.map_err(raise)?))) }))
 }
 
+/// Returns `None` if the node is too old to report its layers.
+async fn has_sessions(client: &coracle::Client, shard: ShardId) -> PyResult<Option<bool>> {
+    let layers = client.layers(shard).await.map_err(raise)?;
+    Ok(layers.map(|layers| layers.iter().any(|layer| layer.is_sessions())))
+}
+
 /// Proposes a payload whose first byte is in the range reserved for client sessions. Fails if the
 /// shard uses sessions, because it would misread the payload.
 async fn propose_unless_sessions(
@@ -128,8 +72,7 @@ async fn propose_unless_sessions(
     shard: ShardId,
     payload: Vec<u8>,
 ) -> PyResult<Value> {
-    let layers = client.layers(shard).await.map_err(raise)?.unwrap_or_default();
-    if layers.iter().any(|layer| layer.is_sessions()) {
+    if has_sessions(&client, shard).await? == Some(true) {
         let text = format!("shard {shard} has sessions: connect with `sessions=True`");
         return Err(Rejected::new_err(text));
     }
@@ -138,6 +81,15 @@ async fn propose_unless_sessions(
 
 #[pyclass(frozen)]
 struct Client(coracle::Client);
+
+impl Client {
+    fn handle<K: Protocol<Refusal: Debug + Display>>(&self, shard: u32) -> PyResult<Shard<K>> {
+        match pin!(self.0.shard::<K>(shard)).poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(handle) => handle.map_err(raise_for_shard),
+            Poll::Pending => unreachable!("a number needs no request"),
+        }
+    }
+}
 
 #[pymethods]
 impl Client {
@@ -156,51 +108,70 @@ impl Client {
         self.0.shards()
     }
 
-    fn catalog(&self) -> shards::Catalog {
-        shards::Catalog(self.0.clone())
+    fn catalog(&self) -> catalog::Catalog {
+        catalog::Catalog(self.0.clone())
     }
 
     fn shard_of(&self, key: &Bound<'_, PyAny>) -> PyResult<u32> {
         Ok(self.0.shard_of(&bytes_of(key, "a key")?).0)
     }
 
-    fn propose(&self, shard: u32, payload: &Bound<'_, PyAny>, once: bool) -> PyResult<Call> {
-        let (shard, payload) = (ShardId(shard), bytes_of(payload, "a payload")?.to_vec());
-        if !once && payload.first().is_some_and(|byte| SESSION_BYTES.contains(byte)) {
-            return Ok(Call::new(propose_unless_sessions(self.0.clone(), shard, payload)));
-        }
-        if !once {
-            let pending = self.0.propose(shard, payload);
-            return Ok(Call::new(async {
-                Ok(Value::Bytes(pending.await.map_err(raise)?.reply.into()))
-            }));
-        }
-        let pending = self.0.propose_once(shard, payload);
-        Ok(Call::new(async {
-            let reply = pending.await.map_err(raise)?.reply;
-            let lost = || {
-                CoracleError::new_err(
-                    "the proposal was applied, but its reply did not fit in the session's reply \
-                     cache",
-                )
-            };
-            Ok(Value::Bytes(reply.ok_or_else(lost)?.into()))
-        }))
+    /// Recognizes the built-in kinds by their layers.
+    fn protocol(&self, shard: u32) -> Call {
+        let pending = self.0.layers(ShardId(shard));
+        Call::new(async {
+            Ok(Value::Text(match &pending.await.map_err(raise)?.unwrap_or_default()[..] {
+                [Layer::SessionsOverOldLog, rest @ ..] if rest.contains(&Layer::Log) => "log",
+                [Layer::SessionsOverOldLog, .., Layer::Durable] => "store",
+                _ => "bytes",
+            }))
+        })
     }
 
-    fn propose_batch(&self, shard: u32, commands: &Commands) -> Call {
+    fn has_sessions(&self, shard: u32) -> Call {
+        let client = self.0.clone();
+        Call::new(async move {
+            Ok(Value::Flag(has_sessions(&client, ShardId(shard)).await?.unwrap_or(true)))
+        })
+    }
+
+    fn write(&self, shard: u32, command: &Bound<'_, PyAny>) -> PyResult<Call> {
+        let pending = self.handle::<Bytes>(shard)?.write(bytes_of(command, "a payload")?);
+        Ok(Call::new(async { Ok(Value::Bytes(pending.await.map_err(raise_for_shard)?.into())) }))
+    }
+
+    fn append(&self, shard: u32, record: &Bound<'_, PyAny>) -> PyResult<Call> {
+        let pending = self.handle::<Log>(shard)?.write(bytes_of(record, "a payload")?);
+        Ok(Call::new(async { Ok(Value::Number(Some(pending.await.map_err(raise_for_shard)?))) }))
+    }
+
+    /// Proposes a payload at most once, to a shard without sessions.
+    fn propose(&self, shard: u32, payload: &Bound<'_, PyAny>) -> PyResult<Call> {
+        let (shard, payload) = (ShardId(shard), bytes_of(payload, "a payload")?.to_vec());
+        if payload.first().is_some_and(|byte| SESSION_BYTES.contains(byte)) {
+            return Ok(Call::new(propose_unless_sessions(self.0.clone(), shard, payload)));
+        }
+        let pending = self.0.propose(shard, payload);
+        Ok(Call::new(async { Ok(Value::Bytes(pending.await.map_err(raise)?.reply.into())) }))
+    }
+
+    /// `expected` says whether the caller expects the shard to have sessions.
+    fn propose_batch(&self, shard: u32, commands: Py<Commands>, expected: Option<bool>) -> Call {
         let (client, shard) = (self.0.clone(), ShardId(shard));
-        let (sessions, needs_check) = (commands.sessions, commands.involve_sessions());
-        commands.propose(raise, |batch| async move {
-            if needs_check
-                && let Some(layers) = client.layers(shard).await.map_err(raise)?
-                && layers.iter().any(|layer| layer.is_sessions()) != sessions
-            {
-                return Err(Rejected::new_err(format!(
-                    "the `sessions` option does not match shard {shard}"
-                )));
+        Call::new(async move {
+            let commands = commands.get();
+            let needs_check = expected != Some(false) || commands.resemble_session_entries();
+            let found = if needs_check { has_sessions(&client, shard).await? } else { None };
+            let sessions = found.or(expected).unwrap_or(true);
+            if expected == Some(!sessions) {
+                let text = format!("the `sessions` option does not match shard {shard}");
+                return Err(Rejected::new_err(text));
             }
-            Ok(client.propose_batch(shard, batch).await)
+            batch::unpack(
+                client.propose_batch(shard, commands.pack(sessions)).await,
+                sessions,
+                raise,
+            )
         })
     }
 
@@ -232,28 +203,6 @@ impl Client {
     }
 }
 
-/// Returns the builder of a node whose state machines `factory` makes.
-fn with_machines(
-    config: Config,
-    factory: &Bound<'_, PyAny>,
-    layering: Layering,
-) -> PyResult<coracle::NodeBuilder> {
-    // Create the state machines here so that an exception from the factory reaches the caller.
-    let machines = (0..config.shards).map(|shard| Instance::new(factory.call1((shard,))?));
-    let machines = machines.collect::<PyResult<Vec<_>>>()?;
-    Ok(coracle::Node::builder(config, move |shard| {
-        layering.around(machines[shard.0 as usize].clone())
-    }))
-}
-
-/// A built-in application, which a node runs instead of state machines written in Python.
-#[derive(FromPyObject)]
-enum BuiltIn {
-    /// The key-value store, with its memory in MiB.
-    Store(u64),
-    Log(call::Limits),
-}
-
 /// An embedded node. Its worker threads call into Python, so methods must detach from the
 /// interpreter (release the GIL) before waiting for those threads.
 #[pyclass(frozen)]
@@ -271,30 +220,15 @@ impl Node {
     fn start(
         py: Python<'_>,
         config: &str,
-        factory: &Bound<'_, PyAny>,
-        layers: (bool, bool),
-        built_in: Option<BuiltIn>,
-        kinds: BTreeMap<String, shards::Maker>,
+        fixed: Vec<app::Fixed>,
+        kinds: Vec<(String, app::Description)>,
     ) -> PyResult<Self> {
-        let (sessions, over_old_log) = layers;
-        let layering = Layering { sessions, over_old_log };
         let file = ConfigFile::parse(config).map_err(raise_for_setting)?;
         let config = file.config.clone();
         config.validate().map_err(raise_invalid)?;
         let address = config.own_member().map(|own| format!("{}:{}", own.peer_host, own.peer_port));
-        let mut builder = match built_in {
-            Some(BuiltIn::Store(mib)) => {
-                coracle::Node::durable_builder(config, Store::new().memory_mib(mib))
-            }
-            Some(BuiltIn::Log(limits)) => coracle::Node::durable_builder(
-                config,
-                Log::new().retention(log::retention(limits)?),
-            ),
-            None => with_machines(config, factory, layering)?,
-        };
-        for (name, maker) in kinds {
-            builder = builder.kind(name, maker.into_kind(layering)?);
-        }
+        let app = app::build(py, fixed, kinds, config.shards)?;
+        let builder = coracle::Node::for_app(config, &app);
         let builder = file.apply_to(builder).map_err(raise_for_setting)?;
         let filter = EnvFilter::try_from_env("CORACLE_LOG").unwrap_or_else(|_| "warn".into());
         // Ignore the error, which means that an earlier node has already set up logging.
@@ -318,11 +252,9 @@ impl Node {
         connect(self.handle.client(), timeout)
     }
 
-    fn propose_batch(&self, shard: u32, commands: &Commands) -> Call {
-        commands.propose(raise_local, |batch| {
-            let pending = self.handle.propose_batch(ShardId(shard), batch);
-            async { Ok(pending.await) }
-        })
+    fn propose_batch(&self, shard: u32, commands: &Commands, sessions: bool) -> Call {
+        let pending = self.handle.propose_batch(ShardId(shard), commands.pack(sessions));
+        Call::new(async move { batch::unpack(pending.await, sessions, raise_local) })
     }
 
     fn snapshot(&self, shard: u32) -> Call {
@@ -378,6 +310,11 @@ impl Drop for Node {
 fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(machine::current_entry, module)?)?;
     module.add_function(wrap_pyfunction!(machine::version_in_effect, module)?)?;
+    module.add_function(wrap_pyfunction!(context::after, module)?)?;
+    module.add_function(wrap_pyfunction!(context::cancel, module)?)?;
+    module.add_function(wrap_pyfunction!(context::command_index, module)?)?;
+    module.add_function(wrap_pyfunction!(context::emit, module)?)?;
+    module.add_function(wrap_pyfunction!(context::now, module)?)?;
     module.add_class::<Call>()?;
     module.add_class::<Client>()?;
     module.add_class::<Commands>()?;
@@ -385,8 +322,8 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<Node>()?;
     module.add_class::<batch::Producer>()?;
     module.add_class::<follower::Follower>()?;
-    module.add_class::<log::Log>()?;
-    module.add_class::<shards::Catalog>()?;
+    module.add_class::<feed::Feed>()?;
+    module.add_class::<catalog::Catalog>()?;
     module.add_class::<store::Store>()?;
     module.add_class::<Notifier>()
 }

@@ -1,19 +1,26 @@
 //! Adapts a Python object to a shard's state machine.
 
 use std::cell::Cell;
-use std::sync::Arc;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use coracle::bytes::{Bytes, BytesMut};
 use coracle::digests::{self, Digest};
 use coracle::versions::{self, Schema};
 use coracle::{
-    Apply, Restore, Sessions, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
+    Apply, Gauges, Restore, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
 };
-use pyo3::exceptions::PyNotImplementedError;
+use pyo3::exceptions::{PyNotImplementedError, PyValueError};
 use pyo3::prelude::*;
 
 use crate::buffer::bytes_of;
+use crate::call::lock;
+use crate::context;
+
+/// Limits on the names of gauges, which a process never frees.
+const GAUGE_NAMES_MAX: usize = 1024;
+const GAUGE_NAME_BYTES_MAX: usize = 255;
 
 thread_local! {
     /// The shard, index and term of the entry that this thread is applying.
@@ -43,6 +50,23 @@ fn report(py: Python<'_>, method: &str, error: &PyErr) {
     }
 }
 
+/// Returns the permanent copy of a gauge's name.
+fn intern(name: String) -> PyResult<&'static str> {
+    static NAMES: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
+    let mut names = lock(&NAMES);
+    if let Some(&known) = names.get(name.as_str()) {
+        return Ok(known);
+    }
+    if names.len() == GAUGE_NAMES_MAX || name.len() > GAUGE_NAME_BYTES_MAX {
+        return Err(PyValueError::new_err(format!(
+            "a process has at most {GAUGE_NAMES_MAX} names of up to {GAUGE_NAME_BYTES_MAX} bytes"
+        )));
+    }
+    let name = &*name.leak();
+    names.insert(name);
+    Ok(name)
+}
+
 /// The fields of a `coracle.Schema`.
 #[derive(FromPyObject)]
 struct PythonSchema {
@@ -51,53 +75,57 @@ struct PythonSchema {
     migrate: Option<Py<PyAny>>,
     digest: Option<Py<PyAny>>,
     compare_replies: bool,
+    with_time: bool,
 }
 
-/// A `coracle.StateMachine` and its schema.
+/// A machine, its schema, and its `coracle.Context`. A `coracle.StateMachine` has no context.
 #[derive(Clone)]
-pub(crate) struct Instance(Arc<Py<PyAny>>, Arc<PythonSchema>);
+pub(crate) struct Instance(Arc<Py<PyAny>>, Arc<PythonSchema>, Option<Arc<Py<PyAny>>>);
 
 impl Instance {
-    pub(crate) fn new(object: Bound<'_, PyAny>) -> PyResult<Self> {
-        let module = object.py().import("coracle.versions")?;
-        let schema = module.call_method1("_schema_of", (&object,))?.extract()?;
-        Ok(Self(Arc::new(object.unbind()), Arc::new(schema)))
+    /// `parts` is a tuple of the three fields.
+    pub(crate) fn new(parts: Bound<'_, PyAny>) -> PyResult<Self> {
+        let (object, schema, context): (Py<PyAny>, PythonSchema, Option<Py<PyAny>>) =
+            parts.extract()?;
+        Ok(Self(Arc::new(object), Arc::new(schema), context.map(Arc::new)))
     }
 }
 
-/// The layers around the state machines of a node.
-#[derive(Clone, Copy)]
-pub(crate) struct Layering {
-    pub(crate) sessions: bool,
-    pub(crate) over_old_log: bool,
-}
-
-impl Layering {
-    pub(crate) fn around(self, instance: Instance) -> Box<dyn StateMachine> {
-        let machine = PythonMachine::new(instance);
-        match (self.sessions, self.over_old_log) {
-            (false, _) => Box::new(machine),
-            (true, false) => Box::new(Sessions::new(machine)),
-            (true, true) => Box::new(Sessions::over_old_log(machine)),
-        }
-    }
-}
-
-struct PythonMachine {
+pub(crate) struct PythonMachine {
     object: Arc<Py<PyAny>>,
     schema: Arc<PythonSchema>,
+    context: Option<Arc<Py<PyAny>>>,
     buffer: SnapshotBuffer,
 }
 
 impl PythonMachine {
-    fn new(Instance(object, schema): Instance) -> Self {
-        Self { object, schema, buffer: SnapshotBuffer::default() }
+    pub(crate) fn new(Instance(object, schema, context): Instance) -> Self {
+        Self { object, schema, context, buffer: SnapshotBuffer::default() }
+    }
+
+    fn read_gauges(&self, py: Python<'_>, gauges: &mut Gauges) -> PyResult<()> {
+        for item in
+            self.object.bind(py).call_method0("gauges")?.call_method0("items")?.try_iter()?
+        {
+            let (name, value): (String, f64) = item?.extract()?;
+            gauges.add(intern(name)?, value);
+        }
+        Ok(())
     }
 
     /// Calls `method` and appends its result, unless that is `None`, to `reply`.
-    fn answer(&self, method: &str, argument: &[u8], reply: &mut BytesMut) -> PyResult<()> {
+    fn answer(
+        &self,
+        method: &str,
+        context: Option<&Py<PyAny>>,
+        argument: &[u8],
+        reply: &mut BytesMut,
+    ) -> PyResult<()> {
         Python::attach(|py| {
-            let result = self.object.bind(py).call_method1(method, (argument,))?;
+            let result = match context {
+                Some(context) => self.object.bind(py).call_method1(method, (context, argument))?,
+                None => self.object.bind(py).call_method1(method, (argument,))?,
+            };
             if !result.is_none() {
                 reply.extend_from_slice(&bytes_of(&result, "a reply")?);
             }
@@ -123,7 +151,9 @@ impl StateMachine for PythonMachine {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         ENTRY.set(Some((entry.shard.0, entry.index.0, entry.term.0)));
         let start = reply.len();
-        let result = self.answer("apply", entry.payload, reply);
+        let result = context::enter(entry.index, || {
+            self.answer("apply", self.context.as_deref(), entry.payload, reply)
+        });
         ENTRY.set(None);
         if let Err(error) = result {
             fail("apply", error, true);
@@ -135,6 +165,7 @@ impl StateMachine for PythonMachine {
 
     fn schema(&self) -> Schema {
         let schema = Schema::new(self.schema.version);
+        let schema = if self.schema.with_time { schema.with_time() } else { schema };
         let Some(check) = &self.schema.check else { return schema };
         let check = Python::attach(|py| check.clone_ref(py));
         schema.check(move |command| {
@@ -147,7 +178,11 @@ impl StateMachine for PythonMachine {
 
     fn migrate(&mut self, version: u32) {
         let Some(migrate) = &self.schema.migrate else { return };
-        let result = Python::attach(|py| migrate.call1(py, (&*self.object, version)).map(drop));
+        let call = |py: Python<'_>| match self.context.as_deref() {
+            Some(context) => migrate.call1(py, (&*self.object, context, version)).map(drop),
+            None => migrate.call1(py, (&*self.object, version)).map(drop),
+        };
+        let result = context::enter(versions::scope::switched_at(), || Python::attach(call));
         if let Err(error) = result {
             fail("migrate", error, true);
         }
@@ -163,8 +198,17 @@ impl StateMachine for PythonMachine {
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {
-        if let Err(error) = self.answer("query", request, reply) {
+        if let Err(error) = self.answer("query", None, request, reply) {
             fail("query", error, is_worth_printing());
+        }
+    }
+
+    fn gauges(&self, gauges: &mut Gauges) {
+        // A `coracle.StateMachine` may use the method's name for something else.
+        if self.context.is_some() {
+            Python::attach(|py| {
+                self.read_gauges(py, gauges).unwrap_or_else(|it| report(py, "gauges", &it))
+            });
         }
     }
 

@@ -9,7 +9,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use crate::call::{Call, Value};
-use crate::{CoracleError, Unavailable, raise_by_outcome};
+use crate::error::{CoracleError, Unavailable, raise_by_outcome};
 
 /// The membership operations of a node.
 #[pyclass(frozen)]

@@ -1,40 +1,65 @@
 //! The calls of a client of the key-value store.
 
+use coracle::Shard;
+use coracle::bytes::Bytes;
 use coracle::store::{Error, KeyRange, StoreClient, WriteBatch};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use crate::buffer::bytes_of;
 use crate::call::{Call, Value};
-use crate::{Client, Rejected, consistency};
+use crate::error::{self, Rejected, raise_for_shard};
+use crate::{Client, consistency};
 
 /// A key, and its value or `None` for an absent key.
 type Pair<'py> = (Bound<'py, PyAny>, Option<Bound<'py, PyAny>>);
 
 fn raise(error: Error) -> PyErr {
     match error {
-        Error::Client(error) => crate::raise(error),
+        Error::Client(error) => error::raise(error),
         Error::UnknownReply => Rejected::new_err("the nodes of this cluster do not run a `Store`"),
         invalid => PyValueError::new_err(invalid.to_string()),
     }
 }
 
+fn call<T: 'static, E: 'static>(
+    pending: coracle::Call<T, E>,
+    convert: fn(T) -> Value,
+    raise: fn(E) -> PyErr,
+) -> Call {
+    Call::new(async move { pending.await.map(convert).map_err(raise) })
+}
+
 #[pyclass(frozen)]
-pub(crate) struct Store(StoreClient);
+pub(crate) struct Store(Target);
+
+enum Target {
+    One(Shard<coracle::Store>),
+    /// All fixed shards, by the hash of the key.
+    Fixed(StoreClient),
+}
 
 #[pymethods]
 impl Store {
     #[new]
-    fn new(client: &Client, staleness: Option<f64>) -> PyResult<Self> {
-        Ok(Self(StoreClient::new(client.0.clone()).with_consistency(consistency(staleness)?)))
+    fn new(client: &Client, shard: Option<u32>, staleness: Option<f64>) -> PyResult<Self> {
+        let consistency = consistency(staleness)?;
+        Ok(Self(match shard {
+            Some(id) => {
+                Target::One(client.handle::<coracle::Store>(id)?.with_consistency(consistency))
+            }
+            None => Target::Fixed(StoreClient::new(client.0.clone()).with_consistency(consistency)),
+        }))
     }
 
     /// The result is a list with at most one value, because `None` means "pending".
     fn get(&self, key: &Bound<'_, PyAny>) -> PyResult<Call> {
-        let pending = self.0.get(&*bytes_of(key, "a key")?);
-        Ok(Call::new(async {
-            Ok(Value::List(pending.await.map_err(raise)?.map(Vec::from).into_iter().collect()))
-        }))
+        let key = bytes_of(key, "a key")?;
+        let list = |value: Option<Bytes>| Value::List(value.map(Vec::from).into_iter().collect());
+        Ok(match &self.0 {
+            Target::One(shard) => call(shard.read(key), list, raise_for_shard),
+            Target::Fixed(store) => call(store.get(key), list, raise),
+        })
     }
 
     fn write(&self, writes: Vec<Pair<'_>>, conditions: Vec<Pair<'_>>) -> PyResult<Call> {
@@ -50,8 +75,10 @@ impl Store {
                 (false, None) => batch.delete(&*key),
             };
         }
-        let pending = self.0.write(batch);
-        Ok(Call::new(async { Ok(Value::Flag(pending.await.map_err(raise)?)) }))
+        Ok(match &self.0 {
+            Target::One(shard) => call(shard.write(batch), Value::Flag, raise_for_shard),
+            Target::Fixed(store) => call(store.write(batch), Value::Flag, raise),
+        })
     }
 
     fn scan(
@@ -64,10 +91,12 @@ impl Store {
         if let Some(end) = end {
             range = range.before(&*bytes_of(end, "a key")?);
         }
-        let pending = self.0.scan(range, limit);
-        Ok(Call::new(async {
-            let pairs = pending.await.map_err(raise)?.into_iter();
-            Ok(Value::Pairs(pairs.map(|(key, value)| (key.into(), value.into())).collect()))
-        }))
+        let pairs = |pairs: Vec<(Bytes, Bytes)>| {
+            Value::Pairs(pairs.into_iter().map(|(key, value)| (key.into(), value.into())).collect())
+        };
+        Ok(match &self.0 {
+            Target::One(shard) => call(shard.scan(range, limit), pairs, raise_for_shard),
+            Target::Fixed(store) => call(store.scan(range, limit), pairs, raise),
+        })
     }
 }

@@ -1,4 +1,4 @@
-//! The calls of a client of the shards' logs.
+//! Reads and manages the feed of a shard.
 
 use std::time::UNIX_EPOCH;
 
@@ -7,10 +7,9 @@ use coracle::{LogIndex, ShardId};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
-use crate::buffer::bytes_of;
 use crate::call::{Call, Limits, Value};
+use crate::error::raise_for_feed;
 use crate::follower::Follower;
-use crate::log_error::raise;
 use crate::{Client, consistency, duration};
 
 /// The kind of a start, and its index, Unix time or name.
@@ -44,61 +43,58 @@ fn parse_start((kind, value): StartArgument<'_>) -> PyResult<Start> {
 }
 
 fn call<T: 'static>(pending: Pending<T>, convert: fn(T) -> Value) -> Call {
-    Call::new(async move { pending.await.map(convert).map_err(raise) })
+    Call::new(async move { pending.await.map(convert).map_err(raise_for_feed) })
 }
 
+/// Uses a `LogClient`, because a `Shard` takes no size for a read and does not return its end.
 #[pyclass(frozen)]
-pub(crate) struct Log(LogClient);
+pub(crate) struct Feed(LogClient, ShardId);
 
 #[pymethods]
-impl Log {
+impl Feed {
     #[new]
-    fn new(client: &Client, staleness: Option<f64>) -> PyResult<Self> {
-        Ok(Self(client.0.log().with_consistency(consistency(staleness)?)))
+    fn new(client: &Client, id: u32, staleness: Option<f64>) -> PyResult<Self> {
+        Ok(Self(client.0.log().with_consistency(consistency(staleness)?), ShardId(id)))
     }
 
-    fn append(&self, shard: u32, payload: &Bound<'_, PyAny>) -> PyResult<Call> {
-        let pending = self.0.append(ShardId(shard), bytes_of(payload, "a payload")?.to_vec());
-        Ok(call(pending, |index| Value::Number(Some(index.0))))
-    }
-
-    fn read(&self, shard: u32, start: StartArgument<'_>, max_bytes: usize) -> PyResult<Call> {
-        Ok(call(self.0.read(ShardId(shard), parse_start(start)?, max_bytes), |entries| {
+    fn read(&self, start: StartArgument<'_>, max_bytes: usize) -> PyResult<Call> {
+        Ok(call(self.0.read(self.1, parse_start(start)?, max_bytes), |entries| {
             let all = entries.iter().map(|entry| (entry.index.0, entry.payload.to_vec()));
             Value::Entries(all.collect(), entries.next_index().0)
         }))
     }
 
-    fn follow(&self, shard: u32, start: StartArgument<'_>, max_bytes: usize) -> PyResult<Call> {
-        let pending = self.0.follow(ShardId(shard), parse_start(start)?);
+    fn follow(&self, start: StartArgument<'_>, max_bytes: usize) -> PyResult<Call> {
+        let pending = self.0.follow(self.1, parse_start(start)?);
         Ok(Call::new(async move {
-            let follower = Follower::new(pending.await.map_err(raise)?.max_bytes(max_bytes));
+            let follower =
+                Follower::new(pending.await.map_err(raise_for_feed)?.max_bytes(max_bytes));
             Python::attach(|py| Ok(Value::Object(Py::new(py, follower)?.into_any())))
         }))
     }
 
-    fn info(&self, shard: u32) -> Call {
-        call(self.0.info(ShardId(shard)), |info| {
+    fn info(&self) -> Call {
+        call(self.0.info(self.1), |info| {
             let Info { first, end, bytes, retention, positions, .. } = info;
             let positions = positions.into_iter().map(|(name, index)| (name, index.0)).collect();
-            Value::LogInfo(first.0, end.0, bytes, limits(retention), positions)
+            Value::FeedInfo(first.0, end.0, bytes, limits(retention), positions)
         })
     }
 
-    fn trim(&self, shard: u32, before: u64) -> Call {
-        call(self.0.trim(ShardId(shard), LogIndex(before)), |()| Value::DONE)
+    fn trim(&self, before: u64) -> Call {
+        call(self.0.trim(self.1, LogIndex(before)), |()| Value::DONE)
     }
 
-    fn set_retention(&self, shard: u32, limits: Option<Limits>) -> PyResult<Call> {
-        let pending = self.0.set_retention(ShardId(shard), limits.map(retention).transpose()?);
+    fn set_retention(&self, limits: Option<Limits>) -> PyResult<Call> {
+        let pending = self.0.set_retention(self.1, limits.map(retention).transpose()?);
         Ok(call(pending, |()| Value::DONE))
     }
 
-    fn store_position(&self, shard: u32, name: &str, next_index: u64) -> Call {
-        call(self.0.store_position(ShardId(shard), name, LogIndex(next_index)), |()| Value::DONE)
+    fn store_position(&self, name: &str, next_index: u64) -> Call {
+        call(self.0.store_position(self.1, name, LogIndex(next_index)), |()| Value::DONE)
     }
 
-    fn remove_position(&self, shard: u32, name: &str) -> Call {
-        call(self.0.remove_position(ShardId(shard), name), |()| Value::DONE)
+    fn remove_position(&self, name: &str) -> Call {
+        call(self.0.remove_position(self.1, name), |()| Value::DONE)
     }
 }

@@ -1,0 +1,172 @@
+"""The definition of an application: its kinds of shards."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable
+from copy import copy
+from dataclasses import dataclass
+from typing import Literal
+
+from .feed import Retention, _limits, _unsigned
+from .machine import _BaseMachine, _parts
+from .versions import _check_version
+
+_NAME_BYTES_MAX = 255
+
+
+@dataclass(frozen=True)
+class Store:
+    """The kind of shard that holds ordered keys and values on disk."""
+
+    memory_mib: int = 128
+    """The memory for the write buffers and the cache that all stores of a node share. The largest value applies."""
+
+
+@dataclass(frozen=True)
+class Log:
+    """The kind of shard whose feed holds all the records that are written to it, on disk."""
+
+    retention: Retention = Retention()
+    """The retention of the shards that have none of their own."""
+
+
+@dataclass(frozen=True)
+class _ByParameters:
+    choose: Callable[[bytes], Kind | _State]
+
+
+_State = Callable[[int], _BaseMachine] | Store | Log
+_BUILT_IN: tuple[object, ...] = (Store, Log)
+
+
+class Kind:
+    """A kind of shard. It applies each write exactly once. Its methods return a changed copy."""
+
+    def __init__(self, state: _State | _ByParameters) -> None:
+        """`state` is a `Store`, a `Log`, or a function that makes an empty `Machine` from the number of a shard."""
+        if any(state is built_in for built_in in _BUILT_IN):
+            raise TypeError("a kind needs an instance: write Store() or Log()")
+        if not (isinstance(state, Store | Log | _ByParameters) or callable(state)):
+            raise TypeError(f"a kind is a function, a Store or a Log, not {type(state).__name__}")
+        self._state = state
+        self._retention: Retention | None = None
+        self._sessions: int | Literal["never"] | None = None
+        """The version from which there are sessions, or `None` for the default."""
+
+    @staticmethod
+    def with_parameters(choose: Callable[[bytes], Kind | _State]) -> Kind:
+        """Describe a kind that depends on the `parameters` of `Client.create`, which are empty for a fixed shard.
+
+        The same parameters must always give the same kind. An exception in `choose` makes `create` fail.
+        """
+        return Kind(_ByParameters(choose))
+
+    def retention(self, retention: Retention) -> Kind:
+        """Set how much of its feed a shard keeps. By default, a machine keeps 16 MiB and a log keeps everything."""
+        _limits(retention)
+        if isinstance(self._state, Store):
+            raise ValueError("a Store has no feed, so it takes no retention")
+        kind = copy(self)
+        kind._retention = retention
+        return kind
+
+    def without_sessions(self) -> Kind:
+        """Add no sessions. A `Shard` then cannot write: use `Client.commit` or `Client.propose_batch`."""
+        return self._with_sessions("never")
+
+    def sessions_since(self, version: int) -> Kind:
+        """Add sessions to shards that have run without. They start when this `Schema.version` takes effect.
+
+        This release must introduce the version, and all later ones must keep this call. From this release on, a payload
+        that is proposed without a session must not begin with a byte from 0xE0 to 0xEF.
+        """
+        _check_version(version)
+        return self._with_sessions(version)
+
+    def _with_sessions(self, sessions: int | Literal["never"]) -> Kind:
+        if isinstance(self._state, Store | Log):
+            raise ValueError(f"a {type(self._state).__name__} always has sessions")
+        kind = copy(self)
+        kind._sessions = sessions
+        return kind
+
+    def _describe(self, needs_size: bool) -> dict[str, object]:
+        """Return the native module's `Description`."""
+        state = self._state
+        if isinstance(state, Store):
+            return {"memory_mib": _unsigned("memory_mib", state.memory_mib)}
+        if isinstance(state, Log):
+            return {"limits": _limits(self._retention or state.retention)}
+        if isinstance(state, _ByParameters):
+            return {"choose": lambda parameters: self._inherited_by(state.choose(parameters))._describe(needs_size)}
+        return {"make": lambda shard, _: _parts(state(shard), needs_size), "services": self._services()}
+
+    def _services(self) -> dict[str, object]:
+        has_sessions = self._sessions != "never"
+        return {
+            "has_sessions": has_sessions,
+            "sessions_since": self._sessions if has_sessions else None,
+            "offers_feed": has_sessions,
+            "limits": self._retention and _limits(self._retention),
+        }
+
+    def _inherited_by(self, chosen: Kind | _State) -> Kind:
+        kind = copy(_as_kind(chosen))
+        if isinstance(kind._state, _ByParameters):
+            raise TypeError("Kind.with_parameters cannot be nested")
+        kind._retention = kind._retention or self._retention
+        kind._sessions = kind._sessions or self._sessions
+        return kind
+
+
+def _as_kind(kind: Kind | _State) -> Kind:
+    return kind if isinstance(kind, Kind) else Kind(kind)
+
+
+def _check_name(name: str) -> None:
+    if not isinstance(name, str):
+        raise TypeError(f"the name of a kind must be a str, not {type(name).__name__}")
+    if not 1 <= len(name.encode()) <= _NAME_BYTES_MAX:
+        raise ValueError(f"the name of a kind has 1 to {_NAME_BYTES_MAX} bytes, not {len(name.encode())}")
+
+
+class App:
+    """The kinds of shards of an application. All nodes of a cluster need the same definition."""
+
+    def __init__(self) -> None:
+        self._kinds: dict[str, Kind] = {}
+        self._fixed: list[tuple[str, Kind, int | None]] = []
+
+    def kind(self, name: str, kind: Kind | _State) -> App:
+        """Add a kind whose shards clients create by name, and return this app. Keep a kind while it has shards."""
+        _check_name(name)
+        self._kinds[name] = _as_kind(kind)
+        return self
+
+    def fixed(self, name: str, kind: Kind | _State, shards: int) -> App:
+        """Add shards that are created with the cluster, and return this app.
+
+        They are numbered from 0, in the order of the calls. Neither their numbers nor `name` can change later.
+        """
+        _check_name(name)
+        if not 0 <= operator.index(shards) < 1 << 32:
+            raise ValueError(f"{shards} is not a number of shards")
+        self._fixed.append((name, _as_kind(kind), shards))
+        return self
+
+    def _configure(self, settings: dict[str, object]) -> None:
+        """Add the number of fixed shards to the settings of a node."""
+        shards = sum(count or 0 for _, _, count in self._fixed)
+        if not shards and not self._kinds:
+            raise ValueError("the application has no shards: call App.kind or App.fixed")
+        if settings.setdefault("shards", shards) != shards:
+            raise ValueError("the application defines its shards: remove the setting `shards`")
+        if old := sorted(settings.keys() & {"kinds", "machine", "sessions"}):
+            raise ValueError(f"the application defines its kinds and their sessions: remove `{old[0]}`")
+
+    def _common_sessions(self) -> bool | None:
+        """Return whether the shards have sessions, or `None` if that depends on the shard."""
+        kinds = [*self._kinds.values(), *(kind for _, kind, _ in self._fixed)]
+        found = {None if isinstance(kind._state, _ByParameters) else kind._sessions != "never" for kind in kinds}
+        return found.pop() if len(found) == 1 else None

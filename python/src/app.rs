@@ -1,0 +1,122 @@
+//! Turns the package's description of an application into an [`App`].
+
+use coracle::logs::limits::MEMORY_FEED_BYTES;
+use coracle::{App, Kind, Log, Retention, Sessions, ShardId, StateMachine, Store};
+use pyo3::prelude::*;
+
+use crate::call::Limits;
+use crate::feed::retention;
+use crate::machine::{Instance, PythonMachine};
+
+/// The name, the kind and the number of some fixed shards. `None` stands for all fixed shards.
+pub(crate) type Fixed = (String, Description, Option<u32>);
+
+/// A `coracle.Kind`, as a dictionary.
+#[derive(FromPyObject)]
+pub(crate) enum Description {
+    Machine {
+        /// A function from a shard and its parameters to a machine.
+        #[pyo3(item)]
+        make: Py<PyAny>,
+        #[pyo3(item)]
+        services: Services,
+    },
+    Store {
+        #[pyo3(item)]
+        memory_mib: u64,
+    },
+    Log {
+        #[pyo3(item)]
+        limits: Limits,
+    },
+    ByParameters {
+        /// A function from the parameters to another description.
+        #[pyo3(item)]
+        choose: Py<PyAny>,
+    },
+}
+
+/// The sessions and the feed of a Python machine.
+#[derive(Clone, Copy, FromPyObject)]
+#[pyo3(from_item_all)]
+pub(crate) struct Services {
+    has_sessions: bool,
+    sessions_since: Option<u32>,
+    offers_feed: bool,
+    limits: Option<Limits>,
+}
+
+impl Services {
+    /// `Kind::bytes` would add the services, but its factory can neither fail nor see parameters.
+    fn around(
+        self,
+        make: impl Fn(ShardId, &[u8]) -> Result<Instance, String> + Send + Sync + 'static,
+    ) -> PyResult<Kind> {
+        let kind = Kind::in_memory(move |shard, it| Ok(self.add_sessions(make(shard, it)?)));
+        Ok(match self.limits {
+            Some(limits) => kind.retention(retention(limits)?),
+            None if self.offers_feed => {
+                kind.retention(Retention::new().max_bytes(MEMORY_FEED_BYTES))
+            }
+            None => kind,
+        })
+    }
+
+    fn add_sessions(self, instance: Instance) -> Box<dyn StateMachine> {
+        let machine = PythonMachine::new(instance);
+        match self.sessions_since {
+            Some(version) => Box::new(Sessions::since(version, machine)),
+            None if self.has_sessions => Box::new(Sessions::new(machine)),
+            None => Box::new(machine),
+        }
+    }
+}
+
+impl Description {
+    fn into_kind(self) -> PyResult<Kind> {
+        Ok(match self {
+            Self::Machine { make, services } => services.around(move |shard, parameters| {
+                attached(|py| Instance::new(make.bind(py).call1((shard.0, parameters))?))
+            })?,
+            // A store has sessions of its own, so this only keeps it from offering an empty feed.
+            Self::Store { memory_mib } => {
+                Kind::from(Store::new().memory_mib(memory_mib)).without_sessions()
+            }
+            Self::Log { limits } => Log::new().retention(retention(limits)?).into(),
+            Self::ByParameters { choose } => Kind::with_parameters(move |parameters| {
+                Ok(attached(|py| {
+                    choose.bind(py).call1((parameters,))?.extract::<Self>()?.into_kind()
+                })?)
+            }),
+        })
+    }
+}
+
+/// Runs `work` in the interpreter, and releases its exception there.
+fn attached<T>(work: impl FnOnce(Python<'_>) -> PyResult<T>) -> Result<T, String> {
+    Python::attach(|py| work(py).map_err(|error| error.to_string()))
+}
+
+/// `shards` is the number of fixed shards in the validated configuration.
+pub(crate) fn build(
+    py: Python<'_>,
+    fixed: Vec<Fixed>,
+    kinds: Vec<(String, Description)>,
+    shards: u32,
+) -> PyResult<App> {
+    let mut app = App::new();
+    for (name, description, count) in fixed {
+        let (first, count) = (app.fixed_shards(), count.unwrap_or(shards));
+        let kind = match description {
+            // Make the machines here, so that an exception from the factory reaches the caller.
+            Description::Machine { make, services } => {
+                let make = |at: u32| Instance::new(make.bind(py).call1((first + at, &b""[..]))?);
+                let made = (0..count).map(make).collect::<PyResult<Vec<_>>>()?;
+                services.around(move |shard, _| Ok(made[(shard.0 - first) as usize].clone()))?
+            }
+            other => other.into_kind()?,
+        };
+        app = app.fixed(name, kind, count);
+    }
+    kinds.into_iter().try_fold(app, |app, (name, kind)| Ok(app.kind(name, kind.into_kind()?)))
+}

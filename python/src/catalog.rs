@@ -1,0 +1,55 @@
+//! Creates, finds and deletes shards by name.
+
+use coracle::shards::{ShardInfo, ShardSpec};
+use coracle::{Client, ClientError};
+use pyo3::prelude::*;
+
+use crate::call::{Call, Value};
+use crate::error::raise;
+
+/// The calls of a client that concern the names of shards.
+#[pyclass(frozen)]
+pub(crate) struct Catalog(pub(crate) Client);
+
+fn list(
+    shards: impl Future<Output = Result<impl IntoIterator<Item = ShardInfo>, ClientError>>
+    + Send
+    + 'static,
+) -> Call {
+    let fields = |ShardInfo { id, name, spec, .. }| {
+        (id.0, name, spec.kind, spec.parameters.to_vec(), spec.replicas)
+    };
+    Call::new(async move {
+        Ok(Value::Shards(shards.await.map_err(raise)?.into_iter().map(fields).collect()))
+    })
+}
+
+#[pymethods]
+impl Catalog {
+    fn create(
+        &self,
+        name: String,
+        kind: String,
+        parameters: &Bound<'_, PyAny>,
+        replicas: Option<usize>,
+    ) -> PyResult<Call> {
+        let parameters = crate::buffer::bytes_of(parameters, "the parameters")?.to_vec();
+        let mut spec = ShardSpec::new(kind).parameters(parameters);
+        spec.replicas = replicas;
+        let pending = self.0.create_shard(name, spec);
+        Ok(Call::new(async { Ok(Value::Number(Some(pending.await.map_err(raise)?.0.into()))) }))
+    }
+
+    fn find(&self, name: String) -> Call {
+        list(self.0.find_shard(name))
+    }
+
+    fn all(&self) -> Call {
+        list(self.0.list_shards())
+    }
+
+    fn delete(&self, name: String) -> Call {
+        let pending = self.0.delete_shard(name);
+        Call::new(async { Ok(Value::Flag(pending.await.map_err(raise)?)) })
+    }
+}

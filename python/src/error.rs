@@ -1,0 +1,102 @@
+//! Turns errors into the exceptions of `coracle.errors`.
+
+use std::fmt::{Debug, Display};
+
+use coracle::versions::Refusal;
+use coracle::{ClientError, Error, ProposeError, logs};
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+
+pyo3::import_exception!(coracle.errors, CoracleError);
+pyo3::import_exception!(coracle.errors, EffectError);
+pyo3::import_exception!(coracle.errors, Gone);
+pyo3::import_exception!(coracle.errors, LogFull);
+pyo3::import_exception!(coracle.errors, NeedsVersion);
+pyo3::import_exception!(coracle.errors, NoLog);
+pyo3::import_exception!(coracle.errors, NotApplied);
+pyo3::import_exception!(coracle.errors, OutOfMemory);
+pyo3::import_exception!(coracle.errors, Refused);
+pyo3::import_exception!(coracle.errors, Rejected);
+pyo3::import_exception!(coracle.errors, ReplyLost);
+pyo3::import_exception!(coracle.errors, ShardDeleted);
+pyo3::import_exception!(coracle.errors, Unavailable);
+pyo3::import_exception!(coracle.errors, Unknown);
+
+pub(crate) fn raise(error: ClientError) -> PyErr {
+    let text = error.to_string();
+    match error {
+        ClientError::Address(_)
+        | ClientError::TooLarge { .. }
+        | ClientError::InvalidShard(_)
+        | ClientError::UnknownKind { .. }
+        | ClientError::UnknownShard { .. } => PyValueError::new_err(text),
+        ClientError::Deleted(_) => ShardDeleted::new_err(text),
+        ClientError::Rejected(_) => raise_rejection(text, error.refusal()),
+        ClientError::NoSessions(shard) => Rejected::new_err(format!(
+            "shard {shard} has no sessions: use `commit` or `propose_batch`, or connect with \
+             `sessions=False`"
+        )),
+        ClientError::ReplyTooLarge | ClientError::UnreadableReply(_) => ReplyLost::new_err(text),
+        ClientError::OutOfMemory => OutOfMemory::new_err(text),
+        ClientError::LogFull => LogFull::new_err(text),
+        _ => raise_by_outcome(text, error.outcome_is_unknown(), error.is_retryable()),
+    }
+}
+
+pub(crate) fn raise_local(error: ProposeError) -> PyErr {
+    let text = error.to_string();
+    match error {
+        ProposeError::OUT_OF_MEMORY => OutOfMemory::new_err(text),
+        ProposeError::LOG_FULL => LogFull::new_err(text),
+        _ if error.rejection().is_some() => raise_rejection(text, error.refusal()),
+        _ => raise_by_outcome(text, error.outcome_is_unknown(), error.is_retryable()),
+    }
+}
+
+fn raise_rejection(text: String, refusal: Option<Refusal>) -> PyErr {
+    let Some(Refusal::NeedsVersion { needed, in_effect, .. }) = refusal else {
+        return Rejected::new_err(text);
+    };
+    Python::attach(|py| {
+        let exception = NeedsVersion::new_err(text);
+        let set = |name, version: u32| exception.value(py).setattr(name, version);
+        set("needed", needed).and(set("in_effect", in_effect)).err().unwrap_or(exception)
+    })
+}
+
+pub(crate) fn raise_invalid(error: impl ToString) -> PyErr {
+    PyValueError::new_err(error.to_string())
+}
+
+pub(crate) fn raise_by_outcome(text: String, is_unknown: bool, is_retryable: bool) -> PyErr {
+    match (is_unknown, is_retryable) {
+        (true, _) => Unknown::new_err(text),
+        (false, true) => Unavailable::new_err(text),
+        (false, false) => NotApplied::new_err(text),
+    }
+}
+
+pub(crate) fn raise_for_shard<E: Debug + Display>(error: Error<E>) -> PyErr {
+    match error {
+        Error::Refused(refusal) => Refused::new_err(refusal.to_string()),
+        Error::NotApplied(cause) | Error::Unknown(cause) | Error::ReplyLost(cause) => raise(cause),
+        other => CoracleError::new_err(other.to_string()),
+    }
+}
+
+pub(crate) fn raise_for_feed(error: logs::Error) -> PyErr {
+    let text = error.to_string();
+    match error {
+        logs::Error::Client(error) => raise(error),
+        logs::Error::Gone { first, .. } => Python::attach(|py| {
+            let exception = Gone::new_err(text);
+            exception.value(py).setattr("first", first.0).err().unwrap_or(exception)
+        }),
+        logs::Error::NoLog(shard) => NoLog::new_err(format!(
+            "shard {shard} keeps no log for readers: it must be a `Log`, or a machine of an `App`"
+        )),
+        logs::Error::UnknownReply(_) => ReplyLost::new_err(text),
+        logs::Error::NameTooLong(_) => PyValueError::new_err(text),
+        _ => raise_by_outcome(text, false, error.is_retryable()),
+    }
+}
