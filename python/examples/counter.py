@@ -10,11 +10,11 @@ import sys
 import coracle
 
 
-class Counter(coracle.StateMachine):
+class Counter(coracle.Machine):
     def __init__(self, shard: int) -> None:
         self.total = 0
 
-    def apply(self, payload: bytes) -> bytes:
+    def apply(self, cx: coracle.Context, command: bytes) -> bytes:
         self.total += 1
         return b"%d" % self.total
 
@@ -30,15 +30,17 @@ class Counter(coracle.StateMachine):
 
 async def add(count: int, peers: list[str]) -> None:
     async with await coracle.AsyncClient.connect(peers, timeout=60) as client:
+        counter = await client.shard(0)
         for left in range(count, 0, -500):
-            await asyncio.gather(*(client.propose(0, b"+1") for _ in range(min(left, 500))))
-        print("the counter is", int(await client.query(0, b"")))
+            await asyncio.gather(*(counter.write(b"+1") for _ in range(min(left, 500))))
+        print("the counter is", int(await counter.read()))
 
 
 if __name__ == "__main__":
     match sys.argv[1:]:
         case ["node", node_id, data_dir, *members]:
-            coracle.Node(Counter, id=int(node_id), data_dir=data_dir, members=members).serve_forever()
+            app = coracle.App().fixed("counter", Counter, shards=1)
+            coracle.Node(app, id=int(node_id), data_dir=data_dir, members=members).serve_forever()
         case ["add", count, *peers]:
             asyncio.run(add(int(count), peers))
         case _:
