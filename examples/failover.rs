@@ -7,9 +7,7 @@ use std::collections::VecDeque;
 use std::error::Error;
 use std::time::{Duration, Instant};
 
-use coracle::{Consistency, LocalClusterConfig, Node, ShardId, typed};
-
-const SHARD: ShardId = ShardId(0);
+use coracle::{App, Context, Kind, LocalClusterConfig, Machine, Node, Tables};
 
 /// Commands that are in flight together share their disk flushes and network packets.
 const IN_FLIGHT: usize = 4096;
@@ -17,18 +15,18 @@ const IN_FLIGHT: usize = 4096;
 #[derive(Default, serde::Serialize, serde::Deserialize)]
 struct Sum(u64);
 
-impl typed::Machine for Sum {
+impl Machine for Sum {
     type Command = u64;
     type Query = ();
     type Reply = u64;
     type Error = String;
 
-    fn apply(&mut self, number: u64) -> Result<u64, String> {
+    fn apply(&mut self, _: &mut Context<Self>, number: u64) -> Result<u64, String> {
         self.0 = self.0.checked_add(number).ok_or("overflow")?;
         Ok(self.0)
     }
 
-    fn query(&self, (): ()) -> Result<u64, String> {
+    fn query(&self, _: &Tables, (): ()) -> Result<u64, String> {
         Ok(self.0)
     }
 }
@@ -37,18 +35,18 @@ impl typed::Machine for Sum {
 pub fn run(commands: u64) -> Result<(), Box<dyn Error>> {
     // Not in /tmp, which may be in memory.
     let dir = tempfile::TempDir::with_prefix_in("data-", ".")?;
-    let cluster =
-        LocalClusterConfig { shards: 1, ..LocalClusterConfig::on_free_ports(dir.path())? };
-    let start = |config| Node::builder(config, typed::machine::<Sum>).start();
+    let cluster = LocalClusterConfig::on_free_ports(dir.path())?;
+    let app = App::new().fixed("sum", Kind::of::<Sum>(), 1);
+    let start = |config| Node::for_app(config, &app).start();
     let mut nodes = cluster.nodes().into_iter().map(start).collect::<Result<Vec<_>, _>>()?;
     let client = nodes[0].handle().client().timeout(Duration::from_secs(60)).connect().wait()?;
-    let client = typed::Client::<Sum>::new(client);
-    let sum = || client.query(SHARD, &(), Consistency::Linearizable).wait();
+    let shard = client.shard::<Sum>(0).wait()?;
+    let sum = || shard.read(&()).wait();
     println!("three nodes are running; the sum is {}", sum()?);
 
     let (started, mut in_flight) = (Instant::now(), VecDeque::new());
     for number in 1..=commands {
-        in_flight.push_back(client.propose(SHARD, &number));
+        in_flight.push_back(shard.write(&number));
         if in_flight.len() == IN_FLIGHT
             && let Some(oldest) = in_flight.pop_front()
         {
@@ -56,7 +54,7 @@ pub fn run(commands: u64) -> Result<(), Box<dyn Error>> {
         }
         while number == commands / 2 && nodes.len() == 3 {
             // Only the leader has the status of the whole shard.
-            let leads = |node: &Node| node.handle().shard_status(SHARD).wait().is_ok();
+            let leads = |node: &Node| node.handle().shard_status(shard.id()).wait().is_ok();
             if let Some(leader) = nodes.iter().position(leads) {
                 println!("stopping the leader, node {}", nodes[leader].handle().id());
                 nodes.remove(leader).stop();

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use coracle::bytes::{Bytes, BytesMut};
 use coracle::service::{CoreHandle, ServiceContext};
-use coracle::{Apply, LocalClusterConfig, Node, ShardId, StateMachine, glommio};
+use coracle::{App, Apply, Kind, LocalClusterConfig, Node, ShardId, StateMachine, glommio};
 
 type Failure = Box<dyn Error + Send + Sync>;
 
@@ -80,9 +80,11 @@ fn fastest(times: Vec<Duration>) -> Duration {
 fn run() -> Result<(Duration, Duration), Failure> {
     let dir = tempfile::tempdir()?;
     let cluster = LocalClusterConfig::on_free_ports(dir.path())?;
-    let config = LocalClusterConfig { nodes: 1, shards: 1, ..cluster }.nodes().remove(0);
+    let config = LocalClusterConfig { nodes: 1, ..cluster }.nodes().remove(0);
     let (report, reports) = mpsc::channel();
-    let node = Node::builder(config, |_shard| Box::new(Echo))
+    // Without sessions, the machine gets the payloads of `CoreHandle::propose` as they are.
+    let app = App::new().fixed("echo", Kind::bytes(|_| Echo).without_sessions(), 1);
+    let node = Node::for_app(config, &app)
         .service(move |context| service(context, report.clone()))
         .start()?;
     let (server, sleep) = reports.recv_timeout(TIMEOUT)??;

@@ -24,10 +24,8 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, post};
 use coracle::bytes::{BufMut, Bytes, BytesMut};
-use coracle::error::ClientError;
-use coracle::sessions::Sessions;
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
-use coracle::{Apply, Client, Config, Consistency, Node, NodeId, StateMachine};
+use coracle::{App, Apply, Client, Config, Kind, Node, NodeId, Shard, StateMachine};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -125,23 +123,24 @@ async fn finish(State(client): State<Client>, Path((queue, id)): Path<(String, u
 }
 
 async fn count(State(client): State<Client>, Path(queue): Path<String>) -> Response {
-    let shard = client.shard_of(queue.as_bytes());
-    respond(client.query(shard, queue, Consistency::Linearizable).await.map(Some))
+    respond(async { shard_of(&client, &queue).await?.read(&queue).await }.await)
 }
 
 async fn execute(client: &Client, queue: &str, command: Command) -> Response {
-    let (shard, payload) = (client.shard_of(queue.as_bytes()), json!((queue, command)).to_string());
-    respond(client.propose_once(shard, payload).await.map(|answer| answer.reply))
+    let payload = json!((queue, command)).to_string();
+    respond(async { shard_of(client, queue).await?.write(payload).await }.await)
 }
 
-fn respond(outcome: Result<Option<Bytes>, ClientError>) -> Response {
+async fn shard_of(client: &Client, queue: &str) -> Result<Shard<Bytes>, coracle::Error> {
+    client.shard(client.shard_of(queue.as_bytes())).await
+}
+
+fn respond(outcome: Result<Bytes, coracle::Error>) -> Response {
     match outcome {
-        Ok(Some(reply)) if reply.is_empty() => {
-            (StatusCode::NOT_FOUND, "no such job").into_response()
-        }
-        Ok(Some(reply)) => ([(CONTENT_TYPE, "application/json")], reply).into_response(),
+        Ok(reply) if reply.is_empty() => (StatusCode::NOT_FOUND, "no such job").into_response(),
+        Ok(reply) => ([(CONTENT_TYPE, "application/json")], reply).into_response(),
         // An earlier attempt was applied, and the session had no room for its reply.
-        Ok(None) => StatusCode::NO_CONTENT.into_response(),
+        Err(coracle::Error::ReplyLost(_)) => StatusCode::NO_CONTENT.into_response(),
         Err(error) if error.is_retryable() => {
             (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response()
         }
@@ -156,7 +155,8 @@ pub fn run(arguments: &[&str]) -> Result<(), Box<dyn Error>> {
     let config = Config::new(NodeId(id.parse()?), dir, members);
     let own = config.own_member().ok_or("ID is not among the members")?;
     let address = format!("{}:{}", own.client_host, own.client_port);
-    let node = Node::builder(config, |_| Box::new(Sessions::new(Queues::default()))).start()?;
+    let app = App::new().fixed("queues", Kind::bytes(|_| Queues::default()), 16);
+    let node = Node::for_app(config, &app).start()?;
 
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let client = loop {

@@ -10,9 +10,8 @@
 use std::collections::BTreeMap;
 
 use coracle::bytes::{Buf, BufMut, Bytes, BytesMut};
-use coracle::error::ClientError;
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
-use coracle::{Apply, Client, Consistency, LocalCluster, LocalClusterConfig, StateMachine};
+use coracle::{App, Apply, Client, Error, Kind, LocalCluster, Shard, StateMachine};
 
 /// A write command. Strings are encoded as a u32 length followed by the bytes.
 #[derive(Debug)]
@@ -125,56 +124,60 @@ impl StateMachine for Store {
     }
 }
 
+fn app() -> App {
+    App::new().fixed("kv", Kind::bytes(|_| Store::default()), 4)
+}
+
 /// A client of the store. The inner client finds the leaders, and retries when that is safe.
 struct StoreClient(Client);
 
 impl StoreClient {
-    fn connect(cluster: &LocalCluster) -> Result<Self, ClientError> {
-        cluster.client().connect().wait().map(Self)
+    fn connect(cluster: &LocalCluster) -> Result<Self, Error> {
+        Ok(Self(cluster.client().connect().wait()?))
     }
 
-    fn put(&self, key: &str, value: &str) -> Result<bool, ClientError> {
+    fn shard_of(&self, key: &str) -> Result<Shard<Bytes>, Error> {
+        self.0.shard(self.0.shard_of(key.as_bytes())).wait()
+    }
+
+    fn put(&self, key: &str, value: &str) -> Result<bool, Error> {
         self.write(key, &Command::Put { key: key.as_bytes(), value: value.as_bytes() })
     }
 
-    fn delete(&self, key: &str) -> Result<bool, ClientError> {
+    fn delete(&self, key: &str) -> Result<bool, Error> {
         self.write(key, &Command::Delete { key: key.as_bytes() })
     }
 
-    fn swap(&self, key: &str, expected: &str, value: &str) -> Result<bool, ClientError> {
+    fn swap(&self, key: &str, expected: &str, value: &str) -> Result<bool, Error> {
         let (expected, value) = (expected.as_bytes(), value.as_bytes());
         self.write(key, &Command::Swap { key: key.as_bytes(), expected, value })
     }
 
-    fn write(&self, key: &str, command: &Command<'_>) -> Result<bool, ClientError> {
-        let committed = self.0.propose(self.0.shard_of(key.as_bytes()), command.encode()).wait()?;
-        Ok(committed.reply[..] == *b"+")
+    fn write(&self, key: &str, command: &Command<'_>) -> Result<bool, Error> {
+        Ok(self.shard_of(key)?.write(command.encode()).wait()? == "+")
     }
 
-    fn get(&self, key: &str) -> Result<Option<String>, ClientError> {
-        let shard = self.0.shard_of(key.as_bytes());
-        let reply = self.0.query(shard, key.to_owned(), Consistency::Linearizable).wait()?;
+    fn get(&self, key: &str) -> Result<Option<String>, Error> {
+        let reply = self.shard_of(key)?.read(key).wait()?;
         Ok(reply.strip_prefix(b"+").map(|value| String::from_utf8_lossy(value).into_owned()))
     }
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
-    let mut config = LocalClusterConfig::on_free_ports(dir.path())?;
-    config.shards = 4;
 
-    let cluster = LocalCluster::start(&config, |_shard| Box::new(Store::default()))?;
+    let cluster = LocalCluster::for_app(dir.path(), &app())?;
     demo(&StoreClient::connect(&cluster)?)?;
     cluster.stop();
 
-    let cluster = LocalCluster::start(&config, |_shard| Box::new(Store::default()))?;
+    let cluster = LocalCluster::for_app(dir.path(), &app())?;
     let value = StoreClient::connect(&cluster)?.get("boat")?;
     println!("after a restart, boat = {value:?}");
     cluster.stop();
     Ok(())
 }
 
-fn demo(client: &StoreClient) -> Result<(), ClientError> {
+fn demo(client: &StoreClient) -> Result<(), Error> {
     client.put("boat", "coracle")?;
     println!("boat = {:?}", client.get("boat")?);
     println!("swap raft -> ark: {}", client.swap("boat", "raft", "ark")?);
@@ -207,10 +210,8 @@ mod tests {
     #[test]
     fn what_was_written_is_there_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let mut config = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
-        config.shards = 4;
         for round in 0..2 {
-            let cluster = LocalCluster::start(&config, |_| Box::new(Store::default())).unwrap();
+            let cluster = LocalCluster::for_app(dir.path(), &app()).unwrap();
             let client = StoreClient::connect(&cluster).unwrap();
             for key in 0..20 {
                 let (key, value) = (format!("key{key}"), format!("value{key}"));

@@ -13,7 +13,7 @@ use std::rc::Rc;
 
 use coracle::bytes::{BufMut, Bytes, BytesMut};
 use coracle::snapshot::{ChunkSink, Restore, SnapshotError, SnapshotStream};
-use coracle::{Apply, Consistency, LocalCluster, LocalClusterConfig, ShardId, StateMachine};
+use coracle::{App, Apply, Kind, LocalCluster, LocalClusterConfig, Node, StateMachine};
 
 const PAGE_BYTES: usize = 64 << 10;
 /// A record is the number of a page and its content. Entries and snapshots both consist of records.
@@ -81,31 +81,27 @@ pub fn record(number: u32, byte: u8) -> Vec<u8> {
 
 /// Writes so many MiB, takes a snapshot, restarts from it, and compares every page.
 pub fn run(mib: u16) -> Result<(), Box<dyn Error>> {
-    let (shard, pages) = (ShardId(0), u32::from(mib) * 16);
+    let pages = u32::from(mib) * 16;
     let dir = tempfile::tempdir()?;
-    let config = LocalClusterConfig {
-        nodes: 1,
-        shards: 1,
-        ..LocalClusterConfig::on_free_ports(dir.path())?
-    };
-    let start = || LocalCluster::start(&config, |_| Box::new(Volume::default()));
+    let config = LocalClusterConfig { nodes: 1, ..LocalClusterConfig::on_free_ports(dir.path())? };
+    let app = App::new().fixed("volume", Kind::bytes(|_| Volume::default()), 1);
+    let start = || LocalCluster::start_with(&config, |node| Node::for_app(node, &app));
 
     let cluster = start()?;
-    let client = cluster.client().connect().wait()?;
+    let volume = cluster.client().connect().wait()?.shard::<Bytes>(0).wait()?;
     for first in (0..pages).step_by(16) {
-        let records = (first..first + 16).map(|number| record(number, number as u8));
-        for pending in client.propose_many(shard, records) {
-            pending.wait()?;
+        let calls = (first..first + 16).map(|number| volume.write(record(number, number as u8)));
+        for call in calls.collect::<Vec<_>>() {
+            call.wait()?;
         }
     }
-    let index = cluster.handles()[0].snapshot(shard).wait()?;
+    let index = cluster.handles()[0].snapshot(volume.id()).wait()?;
     println!("{mib} MiB are in a snapshot at index {index}");
     cluster.stop();
 
     let _cluster = start()?;
     for number in 0..pages {
-        let page =
-            client.query(shard, number.to_be_bytes().to_vec(), Consistency::Linearizable).wait()?;
+        let page = volume.read(number.to_be_bytes()).wait()?;
         if page != [number as u8; PAGE_BYTES][..] {
             return Err(format!("page {number} differs after the restart").into());
         }

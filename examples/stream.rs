@@ -13,8 +13,8 @@
 
 use std::error::Error;
 
-use coracle::logs::{Log, Retention, Start};
-use coracle::{Client, Config, Node, NodeId, ShardId};
+use coracle::{App, Client, Config, Log, Node, NodeId, Retention, ShardId, Start};
+use futures_util::StreamExt;
 
 const USAGE: &str =
     "usage: node ID DIR MEMBER... | produce NAME COUNT PEER... | consume NAME PEER...";
@@ -24,10 +24,9 @@ const EVENTS: ShardId = ShardId(0);
 
 fn node(id: NodeId, dir: &str, members: &[&str]) -> Result<(), Box<dyn Error>> {
     let members = members.iter().map(|text| text.parse()).collect::<Result<_, _>>()?;
-    let mut config = Config::new(id, dir, members);
-    config.shards = 1;
+    let config = Config::new(id, dir, members);
     let log = Log::new().retention(Retention::new().max_bytes(1 << 30));
-    let _node = Node::durable_builder(config, log).start()?;
+    let _node = Node::for_app(config, &App::new().fixed("events", log, 1)).start()?;
     loop {
         std::thread::park();
     }
@@ -35,7 +34,7 @@ fn node(id: NodeId, dir: &str, members: &[&str]) -> Result<(), Box<dyn Error>> {
 
 fn produce(client: &Client, name: &str, count: u64) -> Result<(), Box<dyn Error>> {
     // The producer sends batches, and retries them without creating duplicates.
-    let mut producer = client.producer(EVENTS);
+    let mut producer = client.shard::<Log>(EVENTS).wait()?.producer();
     for number in 1..=count {
         producer.blocking_send(format!("event {number} from {name}"))?;
     }
@@ -45,15 +44,17 @@ fn produce(client: &Client, name: &str, count: u64) -> Result<(), Box<dyn Error>
 }
 
 fn consume(client: &Client, name: &str) -> Result<(), Box<dyn Error>> {
-    let log = client.log();
-    let mut follower = log.follow(EVENTS, Start::Stored(name.to_owned())).wait()?;
-    while let Some(entries) = follower.blocking_next() {
-        let entries = entries?;
-        for entry in &entries {
-            println!("{}: {}", entry.index, entry.payload.escape_ascii());
+    let log = client.shard::<Log>(EVENTS).wait()?;
+    let events = log.follow(Start::Stored(name.to_owned())).wait()?;
+    for batch in futures_executor::block_on_stream(events.ready_chunks(4096)) {
+        let mut next = 0;
+        for event in batch {
+            let event = event?;
+            println!("{}: {}", event.number, event.value.escape_ascii());
+            next = event.number + 1;
         }
         // The position is stored last, so a crash may repeat this batch but never skips it.
-        log.store_position(EVENTS, name, entries.next_index()).wait()?;
+        log.store_position(name, next).wait()?;
     }
     Ok(())
 }
