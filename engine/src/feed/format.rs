@@ -1,4 +1,4 @@
-//! The records of a history, and the places between them. `docs/log.md` specifies the encoding.
+//! The records of a history, and the places between them. `docs/feed-format.md` specifies the encoding.
 //!
 //! ```text
 //! segment:  | table of places | record | record | ...

@@ -1,4 +1,4 @@
-//! The requests that clients send to a history, and its replies. `docs/log.md` specifies the encoding.
+//! The requests that clients send to a history, and its replies. `docs/feed-format.md` specifies the encoding.
 //!
 //! A [`Change`] is a proposal, and a [`Question`] is a query. Both start with a reserved prefix, and
 //! reach neither the layers nor the state machine. A command inside a session is never taken for
