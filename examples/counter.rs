@@ -1,4 +1,4 @@
-//! A replicated counter, the first program of the guide.
+//! A replicated counter as a state machine on bytes.
 //!
 //! ```text
 //! counter demo DIR                  three nodes and a client in this process
@@ -9,12 +9,8 @@
 use std::error::Error;
 
 use coracle::bytes::{Buf, BufMut, Bytes, BytesMut};
-use coracle::sessions::Sessions;
 use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
-use coracle::{
-    Apply, Client, Config, Consistency, LocalCluster, LocalClusterConfig, Node, NodeId, ShardId,
-    StateMachine,
-};
+use coracle::{App, Apply, Client, Config, Kind, LocalCluster, Node, NodeId, StateMachine};
 
 /// Counts the entries of its shard.
 #[derive(Default)]
@@ -46,21 +42,26 @@ impl StateMachine for Counter {
     }
 }
 
-/// The state machine of each shard. `Sessions` recognises requests that a client repeats.
-pub fn machine(_shard: ShardId) -> Box<dyn StateMachine> {
-    Box::new(Sessions::new(Counter::default()))
+fn app() -> App {
+    App::new().fixed("counter", Kind::bytes(|_shard| Counter::default()), 16)
+}
+
+/// Returns the counter inside its sessions, for tests that start a node without an `App`.
+#[cfg(test)]
+pub fn machine(_shard: coracle::ShardId) -> Box<dyn StateMachine> {
+    Box::new(coracle::sessions::Sessions::new(Counter::default()))
 }
 
 fn add(client: &Client, count: u64) -> Result<(), Box<dyn Error>> {
-    let shard = ShardId(0);
+    let counter = client.shard::<Bytes>(0).wait()?;
     for done in (0..count).step_by(500) {
         // Requests that are in flight together share their durable writes.
-        let batch = (done..count).take(500).map(|_| client.propose_once(shard, "+1"));
+        let batch = (done..count).take(500).map(|_| counter.write("+1"));
         for pending in batch.collect::<Vec<_>>() {
             pending.wait()?;
         }
     }
-    let mut total = client.query(shard, "", Consistency::Linearizable).wait()?;
+    let mut total = counter.read("").wait()?;
     println!("the counter is {}", total.try_get_u64()?);
     Ok(())
 }
@@ -69,13 +70,13 @@ fn add(client: &Client, count: u64) -> Result<(), Box<dyn Error>> {
 pub fn run(arguments: &[&str]) -> Result<(), Box<dyn Error>> {
     match arguments {
         ["demo", dir] => {
-            let cluster = LocalCluster::start(&LocalClusterConfig::on_free_ports(dir)?, machine)?;
+            let cluster = LocalCluster::for_app(dir, &app())?;
             add(&cluster.client().connect().wait()?, 1000)
         }
         ["node", id, dir, members @ ..] => {
             let members = members.iter().map(|text| text.parse()).collect::<Result<_, _>>()?;
             let config = Config::new(NodeId(id.parse()?), dir, members);
-            let _node = Node::builder(config, machine).start()?;
+            let _node = Node::for_app(config, &app()).start()?;
             loop {
                 std::thread::park();
             }

@@ -9,9 +9,9 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 
 use coracle::bytes::{Buf, BufMut, Bytes, BytesMut};
-use coracle::durable::{Commit, DiskUse, Durable, DurableMachine, MachineError, StateView};
+use coracle::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 use coracle::snapshot::ChunkSink;
-use coracle::{Apply, Config, LocalClusterConfig, Node, NodeBuilder, ShardId};
+use coracle::{App, Apply, Kind, LocalClusterConfig, Node, ShardId};
 use redb::{
     Database, Durability, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition,
     WriteTransaction,
@@ -166,19 +166,19 @@ impl StateView for View {
     }
 }
 
-fn builder(config: Config) -> NodeBuilder {
-    Node::durable_builder(config, Durable::new(Words::open).with_sessions())
+fn app() -> App {
+    App::new().fixed("words", Kind::files(Words::open), 2)
 }
 
 /// Starts a node in `dir`, proposes `words`, and returns their counts.
 fn count(dir: &Path, words: &[String]) -> Result<Vec<u64>, Box<dyn Error>> {
-    let one = LocalClusterConfig { nodes: 1, shards: 2, ..LocalClusterConfig::on_free_ports(dir)? };
-    let node = builder(one.nodes().remove(0)).start()?;
+    let one = LocalClusterConfig { nodes: 1, ..LocalClusterConfig::on_free_ports(dir)? };
+    let node = Node::for_app(one.nodes().remove(0), &app()).start()?;
     let client = node.handle().client().connect().wait()?;
     let mut counts = Vec::new();
     for word in words {
-        let done = client.propose_once(client.shard_of(word.as_bytes()), word.clone()).wait()?;
-        let count = done.reply.and_then(|mut reply| reply.try_get_u64().ok());
+        let shard = client.shard::<Bytes>(client.shard_of(word.as_bytes())).wait()?;
+        let count = shard.write(word).wait()?.try_get_u64().ok();
         counts.push(count.ok_or("a word has at most 255 bytes")?);
     }
     node.stop();

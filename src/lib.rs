@@ -1,67 +1,62 @@
 //! A replicated, sharded storage engine: many Raft groups, one pinned thread per core.
 //!
-//! You provide a [`StateMachine`] and a [`Config`]. A [`Node`] hosts one replica of each shard and
-//! replicates proposals. Futures can be awaited on any thread, with any runtime. A [`Client`]
-//! connects to the cluster from any process. **The [guide] takes you from an empty project to a
-//! cluster of three machines.**
+//! - A [`Machine`] holds your state and your rules. Its [`Context`] gives it tables, timers and a feed
+//!   of events.
+//! - An [`App`] lists your [kinds](Kind) of shards. Each [`Node`] of a cluster runs it.
+//! - A [`Shard`] writes, reads and follows one shard, from any process and with any runtime.
 //!
-//! The quickest start is a [`typed`] state machine, which has serde types and built-in snapshots
-//! and sessions. A [`StateMachine`] works on bytes, and suits large states and the highest
-//! throughput:
+//! **The [tutorial](guide::tutorial) takes you from an empty project to three processes**, and the
+//! [guide] has a page for each task.
 //!
 //! ```no_run
-//! use coracle::bytes::{Bytes, BytesMut};
-//! use coracle::{Apply, Config, Consistency, Node, NodeId, ShardId, StateMachine};
+//! use coracle::{App, Context, Kind, LocalCluster, Machine, Tables};
 //!
-//! /// Counts how many bytes were proposed to its shard.
-//! #[derive(Default)]
+//! #[derive(Default, serde::Serialize, serde::Deserialize)]
 //! struct Counter(u64);
 //!
-//! impl StateMachine for Counter {
-//!     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
-//!         self.0 += entry.payload.len() as u64;
-//!         reply.extend_from_slice(&self.0.to_be_bytes());
+//! impl Machine for Counter {
+//!     type Command = u64;
+//!     type Query = ();
+//!     type Reply = u64;
+//!     type Error = String;
+//!
+//!     fn apply(&mut self, _: &mut Context<Self>, amount: u64) -> Result<u64, String> {
+//!         self.0 = self.0.checked_add(amount).ok_or("overflow")?;
+//!         Ok(self.0)
 //!     }
 //!
-//!     fn query(&self, _request: &Bytes, reply: &mut BytesMut) {
-//!         reply.extend_from_slice(&self.0.to_be_bytes());
+//!     fn query(&self, _: &Tables, (): ()) -> Result<u64, String> {
+//!         Ok(self.0)
 //!     }
 //! }
 //!
-//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let member = "1=127.0.0.1:7001,127.0.0.1:8001".parse()?;
-//! let config = Config::new(NodeId(1), "data", vec![member]);
-//! let node = Node::builder(config, |_shard| Box::new(Counter::default())).start()?;
-//! let client = node.handle().client().connect().await?;
-//! let committed = client.propose(ShardId(0), "five!").await?;
-//! println!("{:?} at index {}", committed.reply, committed.index);
-//! let count = client.query(ShardId(0), "", Consistency::Linearizable).await?;
-//! println!("{count:?}");
-//! node.stop();
-//! # Ok(())
-//! # }
+//! fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let app = App::new().fixed("counter", Kind::of::<Counter>(), 16);
+//!     let cluster = LocalCluster::for_app("data/typed-counter", &app)?;
+//!     let counter = cluster.client().connect().wait()?.shard::<Counter>(0).wait()?;
+//!     println!("the counter is {}", counter.write(&5).wait()?);
+//!     Ok(())
+//! }
 //! ```
 //!
 //! # Where to look
 //!
 //! | task | use |
 //! |---|---|
-//! | run a node | [`Node::builder`] with a [`Config`], or a [`ConfigFile`] |
-//! | propose and query from any process | [`Client`] |
-//! | propose and query on the local node | [`NodeHandle`] |
-//! | apply a request exactly once | [`Client::propose_once`], with [`sessions`] |
-//! | stream commands exactly once and in order | [`Producer`], with [`sessions`] |
-//! | write at the highest rate | [`Batch`] and [`NodeHandle::propose_batch`] |
-//! | keep the log short | [`snapshot`] |
-//! | keep more state than fits in memory | [`durable`] |
-//! | read or follow the committed commands | [`logs`] |
-//! | act later or periodically | [`timers`], [`hook`] |
+//! | run a node | [`Node::for_app`] with a [`Config`], or a [`ConfigFile`] |
+//! | create or find a shard | [`Client::create`], [`Client::shard`] |
+//! | handle a failed call | [`Error`] |
+//! | keep more state than fits in memory | [`Table`] with `Kind::on_disk`, or a `Store` |
+//! | act later or periodically | [`Context::after`] |
+//! | publish and follow events | [`Emits`], [`Log`], [`Shard::follow`] |
+//! | write at a high rate | [`Producer`], [`Batch`] |
+//! | use your own encoding or storage engine | [`StateMachine`], [`durable`] |
 //! | release a new version of your program | [`versions`] |
-//! | find replicas that differ | [`digests`], [`Client::verify`] |
+//! | find replicas that differ | [`digests`], [`Shard::verify`] |
 //! | observe or change the cluster | [`status`], [`membership`], [`admin`] |
 //! | serve your own protocol on the cores | [`service`] |
 //! | grow or shrink a cluster, and place replicas automatically | [`placement`] |
-//! | unit-test a state machine | [`testing::MemoryCluster`] |
+//! | unit-test an application | [`testing::MemoryCluster`] |
 //! | run a whole cluster in one process | [`LocalCluster`] |
 //!
 //! The `server` module is a ready-made key-value server built on this interface, and [`wal`]
@@ -144,6 +139,11 @@ pub mod batch {
 /// Failure detectors, for [`NodeBuilder::failure_detector`].
 ///
 /// To choose between the built-in detectors, set [`Config::failure_detector`] instead.
+///
+/// Each connection to a peer has a failure detector. When the detector suspects the peer, it wakes the
+/// quiescent shards that depend on that peer, so that they can hold an election or run check-quorum.
+/// Active shards also use their own heartbeats and the election timeout, and leases depend only on the
+/// clock, so a wrong verdict never affects safety.
 pub mod detector {
     pub use coracle_engine::core::{Detection, FailureDetector, Phi};
 }
@@ -152,15 +152,41 @@ pub mod detector {
 ///
 /// | call | error |
 /// |---|---|
+/// | any call of a [`Shard`] | [`Error`] |
 /// | [`NodeBuilder::start`] | [`StartError`] |
 /// | [`NodeHandle::propose`] | [`ProposeError`] |
 /// | [`NodeHandle::propose_batch`] | [`BatchError`] |
 /// | [`NodeHandle::query`] | [`QueryError`] |
-/// | any call of a [`Client`] | [`ClientError`] |
+/// | other calls of a [`Client`] | [`ClientError`] |
 /// | any call of a [`Producer`] | [`ProducerError`] |
 ///
-/// The other types are causes of these errors, or belong to administrative calls. A failed proposal
-/// may still have been applied: the [guide](guide#errors) explains when a retry is safe.
+/// The other types are causes of these errors, or belong to administrative calls.
+///
+/// # Retrying a proposal
+/// A proposal through a [`NodeHandle`] that fails may still have been applied.
+///
+/// | [`ProposeError`] | is it in the log? | what to do |
+/// |---|---|---|
+/// | `NotLeader { leader }` | no | send it to `leader`; if none is known, retry after a short pause |
+/// | `Overloaded` | no | retry later; a proposal is refused immediately when a limit is reached |
+/// | `NoSpace` | no | the disk is full |
+/// | `OUT_OF_MEMORY`, a kind of `Overloaded` | no | delete data, or raise the [memory limit](NodeBuilder::memory_limit) |
+/// | `TooLarge` | no | the payload exceeds 1,088 KiB |
+/// | `OutcomeUnknown` | **perhaps** | leadership was lost while the proposal was in flight. Read the state before you retry, or use a [`Shard`] |
+/// | `Stopped { in_log }` | perhaps, if `in_log` is set | this replica has stopped and no other leader is known; `reason` says why |
+/// | `Stopped`, and `rejection()` is `Some` | perhaps, but it has no effect | only this request failed, as with `ClientError::Rejected`; fix the request |
+/// | `StorageFailed` | no | this core's log failed; repair the disk, then restart the node |
+/// | `ShuttingDown`, `UnknownShard` | no | use another node; check the shard number |
+///
+/// `is_retryable()` returns whether a retry, possibly on another node, may succeed and cannot apply the
+/// proposal twice. `outcome_is_unknown()` returns whether the proposal may already have been applied.
+///
+/// **`QueryError`** has the same variants where they make sense, plus `TooStale`. A query changes
+/// nothing, so it is always safe to retry, but retrying does not help after a `rejection()`.
+///
+/// Of the administrative errors, only `ReconfigureError::OutcomeUnknown` and `TransferError::Lost`
+/// leave the outcome unknown. In those cases, check `shard_status` on the leader once
+/// `configuration_committed` is true, and repeat the call if necessary.
 pub mod error {
     pub use coracle_engine::core::{OpenError, ReplayError, SettingError};
     pub use coracle_engine::raft::{
@@ -246,6 +272,30 @@ pub mod placement {
 ///
 /// The library changes none of them unless you call these functions, usually at the start of
 /// `main`.
+///
+/// # Memory
+/// Without [`tune_process`], a node needs about a quarter more memory than its budget. With it, every
+/// allocation of 128 KiB or more in your program is slower. With glibc, call
+/// [`release_freed_memory`](process::release_freed_memory) from one of your own threads to return freed
+/// memory to the system. A node does so only after at least 1,024 shards were created or deleted.
+///
+/// # Panics
+/// Each core logs the 1st, 2nd, 4th, 8th ... panic that fails only a request. Rust's default hook prints
+/// all of them, unless you call [`silence_request_panics`] or [`abort_on_panic`].
+///
+/// # Forking
+/// A child process can start its own `Node` and `Client`. It cannot use the ones that it
+/// inherits, because `fork` does not copy their threads:
+///
+/// | inherited | in the child |
+/// |---|---|
+/// | `Client` | calls fail with `ClientError::Inherited` |
+/// | `NodeHandle`, `Subscription` | behave as if the node had stopped: requests fail with `ShuttingDown` |
+/// | an unresolved `Pending` | fails immediately; the outcome of a proposal is unknown, because the parent may still complete it |
+/// | `Node` | `stop` and `drop` return immediately and leave the parent's node running |
+///
+/// A `pthread_atfork` handler releases the child's copies of a node's locks and ports, so the parent
+/// can restart its node while the child runs.
 pub mod process {
     #[doc(inline)]
     pub use crate::io::tuning::{release_freed_memory, tune_process};
@@ -258,6 +308,14 @@ pub mod process {
 /// A service is an async function that runs on every core alongside the shards, with a listener on
 /// the core's client port. Pass it to [`NodeBuilder::service`]. The built-in server is one such
 /// service.
+///
+/// # Glommio tasks
+/// With the feature `glommio`, a service can run glommio tasks, timers and I/O on its core's thread.
+/// Call `context.env.enable_glommio()`, then use `coracle::glommio`. That call fails if io_uring is
+/// denied or locked memory is limited to less than 512 KiB.
+///
+/// A CPU-bound task delays the core's shards by glommio's time slice, which is 100 ms by default. Put
+/// such a task in a queue with `Latency::Matters`, and call `yield_if_needed` in its loop.
 pub mod service {
     pub use coracle_engine::core::{ClusterView, CoreHandle, CorePending, MemberView, Replicas};
     pub use coracle_engine::env::{Env, Listener, StreamReader, StreamWriter};
@@ -270,14 +328,39 @@ pub mod service {
 
 /// Client sessions, which apply a request exactly once however often it is retried.
 ///
-/// Wrap the state machine in [`Sessions`] on all nodes, and write with [`Client::propose_once`] or
-/// a [`Producer`]. They open sessions and retry as needed. A session keeps the reply to each
-/// request until the client has received it, so a retry gets the original reply. Sessions are
-/// replicated state, and survive leader changes, restarts and snapshots.
+/// Every [`Kind`] has sessions unless it [opts out](Kind::without_sessions), and a [`Shard`] opens them
+/// and retries as needed. A session keeps the reply to each request until the client has received it, so
+/// a retry gets the original reply. Sessions are replicated state (section 6.3 of Ongaro's thesis).
 ///
-/// The other types describe the entries and replies of a wrapped shard. You need them only to
-/// change the [limits](sessions::SessionLimits), or to propose through a [`NodeHandle`]. The
-/// [guide](guide#sessions) describes the protocol, expiry and limits.
+/// You need the types here only to change the limits, or to propose through a [`NodeHandle`]. Every such
+/// proposal must be an [`Entry`](sessions::Entry), such as `Entry::Plain`, and every reply is a
+/// [`SessionReply`](sessions::SessionReply). The module `coracle_engine::session` describes the protocol.
+///
+/// # Expiry
+/// A session is dropped if it is not used for the idle timeout. Every entry of the session counts as
+/// use, including refused and duplicate ones. While a shard has sessions, its leader proposes its
+/// wall-clock time (`Entry::Tick`) at intervals of a tenth of the idle timeout. Only these entries
+/// advance the session clock, so all replicas agree on when a session expires. If the wall clock goes
+/// backwards, the tick has no effect. If it jumps ahead, the session clock advances by at most a
+/// quarter of the timeout. After a period without sessions, the first tick may age new sessions by the
+/// same amount.
+///
+/// # Limits
+/// Limits are part of the replicated state: a shard starts with the defaults, and `Entry::Configure`
+/// changes them on all replicas.
+///
+/// | limit | default | maximum | when it is reached |
+/// |---|---|---|---|
+/// | sessions per shard | 4,096 | 16,384 | the least recently used one is dropped |
+/// | window: requests from `first` on | 64 | 1,024 | *window full*. A `Client` has its own window of 4,096. That drops to 1,024 during an upgrade from 0.2, and while the shard's replies exceed a quarter of their limit |
+/// | size of one reply | 16 KiB | 1 MiB | the reply is not kept: duplicates get *reply gone* |
+/// | replies of one session | 256 KiB | 1 GiB | *replies full*. A `Client` limits its calls in flight so that their replies fit, so raise this limit if replies are large |
+/// | replies of all sessions of a shard | 8 MiB | 1 GiB | new replies are not kept. An idle `Client` frees its replies after 100 ms, unless they are small. Those of a client that has crashed stay until its session is dropped |
+/// | idle timeout | 1 hour | | the session is dropped |
+///
+/// Each stored reply counts as its size plus 64 bytes. The number of sessions multiplied by the window
+/// may not exceed 1,048,576. Tracking which requests were applied therefore takes at most 64 MiB per
+/// shard, or 16 MiB with the defaults. Starting a snapshot copies one pointer per session.
 pub mod sessions {
     // Items that are not listed below, such as `ClientSession`, are exported only for
     // compatibility.
@@ -294,7 +377,7 @@ pub mod sessions {
 /// Without snapshots, a shard's log grows without bound. For a small state, a [`SnapshotBuffer`]
 /// builds and restores the whole snapshot in memory. For a large state, implement
 /// [`SnapshotStream`], which writes one chunk at a time while the shard keeps applying entries. The
-/// [guide](guide#snapshots) shows both.
+/// [guide](guide::bytes#snapshots) shows both.
 pub mod snapshot {
     pub use coracle_engine::snapshot::{ChunkFull, ChunkSink};
     pub use coracle_engine::{
@@ -312,6 +395,10 @@ pub mod snapshot {
 /// | [`NodeHandle::members`] | a [`MemberStatus`] per member |
 /// | [`NodeHandle::metrics`] | [`CoreMetrics`] per core |
 /// | [`NodeHandle::subscribe`] | a stream of [`ClusterEvent`]s |
+///
+/// Subscriptions never slow a node down. Each has a queue of 4,096 events, and a node has at most 64
+/// subscriptions. A subscriber that falls behind gets `ClusterEvent::Missed` and should read `status()`
+/// again. Events of one core arrive in order; there is no order between cores.
 pub mod status {
     pub use coracle_engine::core::{
         ClusterEvent, CoreCounters, CoreMetrics, CoreStatus, DrainReport, Histogram, KindMetrics,
@@ -328,8 +415,10 @@ pub mod status {
 
 // The guide's listings are not complete programs, so `tests/embedding/guide.rs` tests them instead.
 #[cfg(all(doc, not(doctest)))]
-#[doc = include_str!(concat!(env!("OUT_DIR"), "/guide.md"))]
-pub mod guide {}
+#[doc = include_str!(concat!(env!("OUT_DIR"), "/embedding.md"))]
+pub mod guide {
+    include!(concat!(env!("OUT_DIR"), "/guide.rs"));
+}
 
 // Internals for the programs of this workspace.
 

@@ -3,7 +3,7 @@
 //! Implement [`DurableMachine`] over your storage engine, and describe it with
 //! [`Kind::files`](crate::Kind::files) or a [`Durable`]. The machine runs on threads
 //! beside the cores, so it may block and may fail. A restart replays only the entries that its
-//! files do not have. The [guide](crate::guide#state-on-disk) has an example.
+//! files do not have. The [guide](crate::guide::own_files) explains the steps.
 
 mod files;
 mod in_memory;

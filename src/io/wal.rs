@@ -13,6 +13,23 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
+//! An append completes when its records are durable. Concurrent appends share writes. Unlike a call of a
+//! `Client`, an append does nothing until it is awaited, and takes its place in the log only then.
+//!
+//! A position is a point between two records, and stays valid across restarts. To recover your state,
+//! read from [`SharedLog::first`] to [`SharedLog::end`] after opening the log.
+//!
+//! - **Back-pressure.** When 4 MiB are queued, appends wait for room. Readers never hold back appends.
+//! - **Disk space.** A new log takes 768 KiB, and its files double in size up to 16 MiB. Each durable
+//!   write takes at least 4 KiB. Trimming frees whole files.
+//! - **A full disk.** New appends fail with `NoSpace` until you trim the log or free some space.
+//!   Appends that the log has already accepted wait for that space, and later ones then wait behind
+//!   them instead of failing.
+//! - **A failed write.** All waiting and later appends fail with `Failed`. Reopen the log to see which
+//!   records survived.
+//! - **Restarts.** Opening reads and verifies the whole log, so trim what you no longer need. It fails
+//!   if the log is open elsewhere, or if durable records are damaged.
+//!
 //! See `examples/wal.rs` for a complete program.
 //!
 //! # On a core

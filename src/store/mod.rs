@@ -18,10 +18,50 @@
 //! ```
 //!
 //! To spread keys over many fixed shards, use a [`StoreClient`].
-//! To run your own commands over the keys, implement [`Logic`].
 //!
 //! All shards of a node share one log-structured merge tree in `DATA_DIR/state/store`, and one
 //! [memory budget](Store::memory_mib). The Raft log is its only write-ahead log.
+//!
+//! # Your own logic
+//! To run your own commands over the keys, implement [`Logic`], and call it through a `Shard<Bytes>`.
+//!
+//! ```
+//! use coracle::Apply;
+//! use coracle::bytes::{Bytes, BytesMut};
+//! use coracle::store::{Logic, LogicError, Reader, Store, Transaction};
+//!
+//! /// Remembers the log index at which each name was first seen.
+//! struct FirstSeen;
+//!
+//! impl Logic for FirstSeen {
+//!     fn apply(
+//!         &self,
+//!         entry: Apply<'_>,
+//!         keys: &mut Transaction,
+//!         reply: &mut BytesMut,
+//!     ) -> Result<(), LogicError> {
+//!         if keys.get(entry.payload)?.is_none() {
+//!             keys.put(entry.payload, entry.index.0.to_be_bytes())?;
+//!         }
+//!         self.query(entry.payload, keys, reply)
+//!     }
+//!
+//!     fn query(&self, name: &Bytes, keys: &Reader, reply: &mut BytesMut) -> Result<(), LogicError> {
+//!         reply.extend_from_slice(&keys.get(name)?.unwrap_or_default());
+//!         Ok(())
+//!     }
+//! }
+//!
+//! let store = Store::with_logic(FirstSeen);
+//! ```
+//!
+//! Your logic replaces the built-in commands. To keep those as well, let `apply`, `query` and `refuse`
+//! pass the requests that start with the byte 1 on to [`Commands`]. Such a request may hold many calls,
+//! and if you refuse it, they all fail.
+//!
+//! If `apply` returns the error for an exceeded limit, the entry's writes are undone and the reply is
+//! `ERR` followed by the reason. Override `Logic::refuse` to use your own format. An error from the
+//! disk stops the replica, even if your logic ignores it.
 
 mod batch;
 mod buffer;

@@ -8,47 +8,60 @@ use std::time::Duration;
 
 use coracle::bytes::{Buf, Bytes, BytesMut};
 use coracle::detector::FailureDetector;
-use coracle::error::{BatchError, ClientError, ProducerError, ProposeError, StartError};
+use coracle::effects::EffectError;
+use coracle::error::{BatchError, ProducerError, StartError};
 use coracle::hook::{HookCall, HookTimes, LeaderHook};
 use coracle::server::{self, ServerConfig};
-use coracle::timers::{Entry, TimerId, TimerReply, Timers};
+use coracle::testing::MemoryCluster;
 use coracle::{
-    Apply, Batch, Client, Config, Consistency, LocalCluster, LocalClusterConfig, Member, Node,
-    NodeBuilder, NodeHandle, NodeId, ShardId, StateMachine, typed,
+    App, Apply, Batch, Client, Config, Consistency, Context, Emits, Kind, LocalCluster,
+    LocalClusterConfig, Log, Machine, Member, Node, NodeBuilder, NodeHandle, NodeId, Retention,
+    Shard, ShardId, ShardSpec, Start, StateMachine, Tables, versions,
 };
 use futures_executor::block_on;
+use serde::{Deserialize, Serialize};
 
 use crate::embedding::client::{SHARD, plain};
 use crate::embedding::cluster::Fixture;
-use crate::embedding::counter::{Counter, machine};
-use crate::embedding::typed::{Change, SoldOut, Stock};
+use crate::embedding::counter::machine;
 use crate::support::wait::{self, SOON};
+
+#[path = "../../examples/typed_counter.rs"]
+#[allow(dead_code, clippy::duplicate_mod, reason = "only its machine is needed")]
+mod example;
+use example::Counter;
+
+type Outcome = Result<(), Box<dyn Error>>;
+
+/// Returns a file of the repository with single spaces. Examples use `pub(crate)` only for tests.
+fn words(path: impl AsRef<Path>) -> String {
+    let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap();
+    Vec::from_iter(text.split_whitespace().filter(|word| *word != "pub(crate)")).join(" ")
+}
+
+fn listings(page: &str) -> Vec<String> {
+    let code = |rest: &str| rest.split_once("```").unwrap().0.trim().to_owned();
+    words(page).split("```rust").skip(1).map(code).collect()
+}
+
+#[test]
+fn the_listings_of_the_tutorial_are_a_whole_program() {
+    let program = words("examples/tickets.rs");
+    assert_eq!(listings("docs/tutorial.md").join(" "), program[program.find("use std").unwrap()..]);
+}
 
 #[test]
 fn every_listing_is_code_that_tests_run() {
-    let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let sources = [
-        include_str!("versions/releases.rs"),
-        include_str!("guide.rs"),
-        include_str!("created_shards.rs"),
-        include_str!("../../examples/counter.rs"),
-        include_str!("../../examples/large_state.rs"),
-        include_str!("../../examples/redb.rs"),
-        include_str!("../../examples/wal.rs"),
-        // Its `main` is visible only so that a test can call it.
-        &include_str!("typed_counter.rs").replace("pub(crate) ", ""),
-    ]
-    .map(words);
-    let pages = [
-        include_str!("../../docs/embedding.md"),
-        include_str!("../../docs/shards.md"),
-        include_str!("../../README.md"),
-    ];
-    let listings: Vec<_> = pages.iter().flat_map(|page| page.split("```rust").skip(1)).collect();
-    assert!(!listings.is_empty());
-    for listing in listings {
-        let listing = listing.split_once("```").unwrap().0;
-        assert!(sources.iter().any(|source| source.contains(&words(listing))), "{listing}");
+    let examples = ["counter", "large_state", "redb", "tickets", "typed_counter"];
+    let mut sources = Vec::from(examples.map(|name| words(format!("examples/{name}.rs"))));
+    sources.push(words("tests/embedding/guide.rs"));
+    let summary = words("docs/SUMMARY.md");
+    let guide = summary.split("# ").find(|part| part.starts_with("The guide")).unwrap();
+    let pages = guide.split(['(', ')']).filter(|part| part.ends_with(".md"));
+    for page in pages.map(|name| format!("docs/{name}")).chain(["README.md".into()]) {
+        for listing in listings(&page) {
+            assert!(sources.iter().any(|source| source.contains(&listing)), "{page}: {listing}");
+        }
     }
 }
 
@@ -59,28 +72,123 @@ fn reaches(client: &Client, wanted: u64) {
     });
 }
 
-async fn sell(client: &typed::Client<Stock>, item: String) -> Result<bool, Box<dyn Error>> {
-    match client.propose(client.shard_of(item.as_bytes()), &Change::Take { item }).await {
-        Ok(_left) => Ok(true),
-        Err(typed::Error::Machine(SoldOut)) => Ok(false),
-        Err(error) => Err(error.into()),
+fn app() -> App {
+    App::new()
+        .fixed("visits", Kind::of::<Counter>(), 16)
+        .kind("counter", Kind::of::<Counter>())
+        .kind("topic", Log::new().retention(Retention::new().max_bytes(1 << 30)))
+}
+
+#[test]
+fn fixed_and_created_shards() -> Outcome {
+    let cluster = MemoryCluster::for_app(&app())?;
+    let client = cluster.client();
+    block_on(async {
+        let visits = client.shard::<Counter>(client.shard_of(b"/docs")).await?;
+        let tenant = client.create::<Counter>("tenant-42", "counter").await?;
+        let orders = client.create::<Log>("orders", ShardSpec::new("topic").replicas(3)).await?;
+        assert_eq!((visits.write(&1).await?, tenant.write(&2).await?), (1, 2));
+
+        let number = orders.write("order 17 is paid").await?;
+        let stored = async {
+            while orders.feed_info().await?.positions.is_empty() {}
+            Ok::<_, coracle::Error>(())
+        };
+        let both = futures_util::future::select(Box::pin(consume(&orders)), Box::pin(stored));
+        both.await.factor_first().0?;
+        assert_eq!(orders.feed_info().await?.positions["mailer"].0, number + 1);
+        Ok(())
+    })
+}
+
+async fn consume(orders: &Shard<Log>) -> Result<(), coracle::Error> {
+    let mut events = orders.follow(Start::Stored("mailer".into())).await?;
+    while let Some(event) = events.next().await {
+        let event = match event {
+            Err(error) if error.is_retryable() => continue,
+            event => event?,
+        };
+        println!("{:?}", event.value);
+        orders.store_position("mailer", event.number + 1).await?;
+    }
+    Ok(())
+}
+
+#[cfg(feature = "store")]
+#[test]
+fn the_store() -> Outcome {
+    use coracle::store::{KeyRange, Store, WriteBatch};
+
+    let cluster = MemoryCluster::for_app(&App::new().kind("store", Store::new()))?;
+    let client = cluster.client();
+    block_on(async {
+        let shop = client.create::<Store>("shop", "store").await?;
+        shop.put("order/7", "open").await?;
+        let pay = WriteBatch::new().if_equal("order/7", "open").put("order/7", "paid");
+        let is_applied = shop.write(pay.delete("cart/7")).await?;
+        let state = shop.read("order/7").await?;
+        let orders = shop.scan(KeyRange::prefix("order/"), 100).await?;
+        assert_eq!((is_applied, state, orders.len()), (true, Some("paid".into()), 1));
+        Ok(())
+    })
+}
+
+/// The second release of [`Counter`].
+#[derive(Default, Serialize, Deserialize)]
+struct Cents(u64);
+
+impl Emits for Cents {
+    type Event = u64;
+}
+
+impl Machine for Cents {
+    type Command = u64;
+    type Query = ();
+    type Reply = u64;
+    type Error = String;
+
+    const VERSION: u32 = 2;
+
+    fn migrate(&mut self, _: &mut Context<Self>, version: u32) -> Result<(), EffectError> {
+        if version == 2 {
+            self.0 = self.0.saturating_mul(100); // from euros to cents
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, cx: &mut Context<Self>, mut amount: u64) -> Result<u64, String> {
+        if versions::in_effect() >= 2 {
+            amount = amount.checked_mul(100).ok_or("overflow")?;
+            cx.emit(&amount)?;
+        }
+        self.0 = self.0.checked_add(amount).ok_or("overflow")?;
+        Ok(self.0)
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<u64, String> {
+        Ok(self.0)
     }
 }
 
 #[test]
-fn a_typed_client() {
-    let Fixture { client, .. } = &Fixture::start(1, typed::machine::<Stock>);
-    let client = typed::Client::<Stock>::new(client.clone());
-    let delivery = Change::Add { item: "tea".into(), count: 1 };
-    client.propose(client.shard_of(b"tea"), &delivery).wait().unwrap();
-    assert_eq!([(); 2].map(|()| block_on(sell(&client, "tea".into())).unwrap()), [true, false]);
+fn a_new_version_starts_a_feed() -> Outcome {
+    let app = |kind: Kind| App::new().fixed("account", kind, 1);
+    let cluster = MemoryCluster::for_app(&app(Kind::of::<Counter>()))?;
+    let account = cluster.client().shard::<Cents>(0).wait()?;
+    account.write(&5).wait()?;
+    for node in cluster.nodes() {
+        cluster.upgrade(node, &app(Kind::of::<Cents>()))?;
+    }
+    assert_eq!(cluster.version_in_effect(account.id())?, 2);
+    assert_eq!(account.write(&2).wait()?, 700);
+    assert_eq!(account.read_feed(Start::First).wait()?[0].value, 200);
+    Ok(())
 }
 
 fn start(id: NodeId, dir: &Path, members: Vec<Member>) -> Result<Node, StartError> {
     let mut config = Config::new(id, dir, members);
     config.cores = 2;
-    config.shards = 64;
-    Node::builder(config, machine).admin("127.0.0.1:0").start()
+    Node::for_app(config, &app()).admin("127.0.0.1:0").start()
 }
 
 fn key_value_server(config: Config, password_file: &Path) -> NodeBuilder {
@@ -100,11 +208,11 @@ fn the_server_reads_its_own_settings() {
     key_value_server(config, &file).check().unwrap();
 }
 
-async fn visit(peers: &[String], page: &str) -> Result<Bytes, ClientError> {
+async fn visit(peers: &[String]) -> Result<u64, coracle::Error<String>> {
     let client = Client::builder(peers).timeout(Duration::from_secs(30)).connect().await?;
-    let shard = client.shard_of(page.as_bytes());
-    client.propose_once(shard, page.to_owned()).await?;
-    client.query(shard, page.to_owned(), Consistency::Linearizable).await
+    let visits = client.shard::<Counter>(0).await?;
+    visits.write(&1).await?;
+    visits.read(&()).await
 }
 
 #[test]
@@ -113,35 +221,7 @@ fn a_node_and_a_client() {
     let member = LocalClusterConfig::on_free_ports(dir.path()).unwrap().members().remove(0);
     let peer = format!("127.0.0.1:{}", member.peer_port);
     let _node = start(NodeId(1), dir.path(), vec![member]).unwrap();
-    assert_eq!(block_on(visit(&[peer], "/")).unwrap().get_u64(), 1);
-}
-
-async fn write_and_read(node: &NodeHandle) -> Result<(), Box<dyn Error>> {
-    let shard = ShardId(0);
-    let done = node.propose(shard, "five!").await?;
-    println!("applied at index {}: {:?}", done.index, done.reply);
-
-    let now = node.query(shard, "", Consistency::Linearizable).await?;
-    let staleness = Duration::from_millis(500);
-    let recent = node.query(shard, "", Consistency::Bounded { staleness }).await?;
-    println!("{now:?} {recent:?}");
-    Ok(())
-}
-
-fn write_all(node: &NodeHandle, shard: ShardId, lines: Vec<String>) -> Result<(), ProposeError> {
-    for pending in node.propose_many(shard, lines) {
-        pending.wait()?;
-    }
-    Ok(())
-}
-
-#[test]
-fn proposals_through_a_handle() {
-    let Fixture { client, cluster } = &Fixture::start(1, plain);
-    let node = &cluster.handles()[0];
-    block_on(write_and_read(node)).unwrap();
-    write_all(node, SHARD, vec![String::new(); 3]).unwrap();
-    reaches(client, 4);
+    assert_eq!(block_on(visit(&[peer])).unwrap(), 1);
 }
 
 async fn ingest(node: &NodeHandle, shard: ShardId, events: &[Vec<u8>]) -> Result<(), BatchError> {
@@ -175,19 +255,21 @@ fn batches_through_a_handle() {
     reaches(client, 5000);
 }
 
-fn stream(client: &Client, shard: ShardId, events: &[Vec<u8>]) -> Result<(), ProducerError> {
-    let mut producer = client.producer(shard);
-    for event in events {
-        producer.blocking_send(event)?;
+fn stream(counter: &Shard<Counter>, amounts: &[u64]) -> Result<(), ProducerError> {
+    let mut producer = counter.producer();
+    for amount in amounts {
+        producer.blocking_write(amount)?;
     }
     producer.blocking_flush()
 }
 
 #[test]
-fn a_stream_through_a_producer() {
-    let Fixture { client, .. } = &Fixture::start(1, machine);
-    stream(client, SHARD, &vec![Vec::new(); 5000]).unwrap();
-    reaches(client, 5000);
+fn a_stream_through_a_producer() -> Outcome {
+    let cluster = MemoryCluster::for_app(&app())?;
+    let counter = cluster.client().shard(0).wait()?;
+    stream(&counter, &[1; 5000])?;
+    assert_eq!(counter.read(&()).wait()?, 5000);
+    Ok(())
 }
 
 /// Forgets half of its count every minute.
@@ -223,28 +305,6 @@ impl LeaderHook for Fading {
 #[test]
 fn a_hook() {
     reaches(&Fixture::start(1, |_| Box::new(Fading(8))).client, 4);
-}
-
-/// For shards with `Timers::new(Store::default())`.
-async fn remind(
-    node: &NodeHandle,
-    at_ms: u64, // milliseconds since 1970
-    payload: Bytes,
-) -> Result<Option<TimerId>, Box<dyn Error>> {
-    let set = Entry::Set { at_ms, payload }.encode();
-    let done = node.propose(ShardId(0), set).await?;
-    match TimerReply::decode(&done.reply)? {
-        TimerReply::Set(timer) => Ok(Some(timer)),
-        _ => Ok(None), // too many timers, or too large a payload
-    }
-}
-
-#[test]
-fn a_timer() {
-    let Fixture { client, cluster } =
-        &Fixture::start(1, |_| Box::new(Timers::new(Counter::default())));
-    assert!(block_on(remind(&cluster.handles()[0], 1, Bytes::new())).unwrap().is_some());
-    reaches(client, 1);
 }
 
 /// Suspects a peer after two seconds of silence.
@@ -300,33 +360,21 @@ fn failure_detectors_are_asked_and_a_wrong_one_does_no_harm() {
     reaches(&client, 1);
 }
 
-mod unit_test {
-    use crate::embedding::typed_counter::Counter;
+#[test]
+fn the_counter_survives_failures() -> Result<(), Box<dyn Error>> {
+    let cluster = MemoryCluster::for_app(&app())?;
+    let counter = cluster.client().create::<Counter>("tenant-42", "counter").wait()?;
+    counter.write(&5).wait()?;
 
-    #[test]
-    fn the_counter_survives_failures() -> Result<(), Box<dyn std::error::Error>> {
-        use coracle::testing::MemoryCluster;
-        use coracle::{Consistency, ShardId, typed};
+    cluster.isolate(cluster.leader(counter.id())?)?;
+    counter.write(&2).wait()?;
+    cluster.heal()?;
 
-        let cluster = MemoryCluster::start(typed::machine::<Counter>)?;
-        let client = typed::Client::<Counter>::new(cluster.client());
-        let shard = ShardId(0);
-        assert_eq!(client.propose(shard, &5).wait()?, 5);
-
-        // The other two nodes continue without the leader.
-        let leader = cluster.leader(shard)?;
-        cluster.stop(leader)?;
-        assert_eq!(client.propose(shard, &2).wait()?, 7);
-        cluster.restart(leader)?;
-
-        // Every replica restores the same state from its snapshot.
-        cluster.snapshot(shard)?;
-        let caught_up = Consistency::Bounded { staleness: std::time::Duration::ZERO };
-        for node in cluster.nodes() {
-            cluster.restart(node)?;
-            let replica = typed::Client::<Counter>::new(cluster.client_of(node)?);
-            assert_eq!(replica.query(shard, &(), caught_up).wait()?, 7);
-        }
-        Ok(())
+    cluster.snapshot(counter.id())?;
+    for node in cluster.nodes() {
+        cluster.restart(node)?;
     }
+    assert_eq!(counter.read(&()).wait()?, 7);
+    assert!(cluster.verify(counter.id())?.is_consistent());
+    Ok(())
 }

@@ -20,12 +20,12 @@ use crate::node::memory::parse_size;
 /// Change the fields as needed, and start a node with [`ConfigFile::into_builder`]:
 ///
 /// ```no_run
-/// use coracle::logs::Log;
-/// use coracle::{ConfigFile, Node, NodeId};
+/// use coracle::{App, ConfigFile, Log, Node, NodeId};
 ///
 /// let mut file = ConfigFile::read("node.toml")?;
 /// file.config.id = NodeId(2);
-/// let node = file.into_builder(|config| Node::durable_builder(config, Log::new()))?.start()?;
+/// let app = App::new().kind("topic", Log::new());
+/// let node = file.into_builder(|config| Node::for_app(config, &app))?.start()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Debug)]
