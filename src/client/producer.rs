@@ -338,7 +338,7 @@ mod tests {
         for (window, bytes, fit) in [(5, 1, 5), (100, 1 << 20, PRODUCER_BYTES_MAX >> 20)] {
             let ((sender, mut rounds), (waker, wakes)) = (mpsc::unbounded(), counter());
             let (mut producer, command) =
-                (Producer::new(sender, None).max_in_flight(window), vec![0; bytes]);
+                (<Producer>::new(sender, None).max_in_flight(window), vec![0; bytes]);
             let mut send = || producer.poll_send(&mut Context::from_waker(&waker), &command);
             assert_eq!((0..200).take_while(|_| send().is_ready()).count(), fit);
             let Round { buffer, mut responder, .. } = rounds.try_recv().unwrap();

@@ -9,7 +9,7 @@ use crate::machine::durable::{MachineError, StateView};
 use crate::machine::layers::timers::{Timer, TimerId};
 use crate::machine::sink::ChunkSink;
 
-const MAGIC: &[u8] = b"CORACLES\x01";
+const MAGIC: &[u8] = b"CORACLET\x01";
 const HAS_CLOCK: u8 = 1;
 const HAS_EVENTS: u8 = 2;
 

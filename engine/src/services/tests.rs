@@ -143,7 +143,7 @@ fn a_transfer_replaces_the_timers_and_the_feed() {
 fn the_encoding_does_not_change() {
     let services = &mut at(7);
     run(services, || after(2, "ring"));
-    let head = b"CORACLES\x01\x01\x07\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0";
+    let head = b"CORACLET\x01\x01\x07\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0";
     let timer = b"\x01\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\x04\0\0\0ring";
     assert_eq!(chunks(services), [&head[..], timer, b"machine"]);
     assert_eq!(Marker::Time(7).encode(), b"\x04\x07\0\0\0\0\0\0\0"[..]);

@@ -190,7 +190,7 @@ fn use_all_features(
 #[test]
 fn on_real_nodes_and_after_a_move_to_another_node() {
     let cluster = Cluster::new(4, 0).with(quick_elections).with(short_log);
-    let mut cluster = cluster.with(|config| config.voters = vec![1, 2, 3]);
+    let mut cluster = cluster.with(|config| config.voters = Some(vec![1, 2, 3]));
     let client = cluster.start_all(|config| Node::for_app(config, &app(0)));
     let restart = |at, app: &App| cluster.start(at, |config| Node::for_app(config, app));
     let mut rows = use_all_features(&client, 4, restart);
