@@ -52,6 +52,7 @@ impl Machine for Queue {
                 cx.cancel(timer);
                 self.unfinished -= 1;
             }
+            Command::Expire(_) if !cx.is_timer() => return Err("only a timer ends a lease".into()),
             Command::Expire(lease) => {
                 let (job, _) = cx.remove(LEASED, &lease)?.ok_or("the lease has ended")?;
                 cx.insert(WAITING, &index, &job)?;

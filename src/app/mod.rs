@@ -9,6 +9,7 @@ use std::ops::Range;
 pub(crate) use self::host::AppHost;
 pub use self::kind::Kind;
 use crate::ShardId;
+use crate::client::slots::{key_hash_slot, shard_of_slot};
 use crate::shards::check_name;
 
 /// The definition of an application: its [kinds](Kind) of shards.
@@ -64,6 +65,14 @@ impl App {
     #[must_use]
     pub fn fixed_shards(&self) -> u32 {
         self.fixed.last().map_or(0, |(shards, ..)| shards.end)
+    }
+
+    /// Returns the fixed shard of the kind `name` that owns `key`, or `None` if there is none. Unlike
+    /// [`Client::shard_of`](crate::Client::shard_of), it leaves out the shards of other kinds.
+    #[must_use]
+    pub fn shard_of(&self, name: &str, key: &[u8]) -> Option<ShardId> {
+        let (ids, ..) = self.fixed.iter().find(|(ids, kind, _)| kind == name && !ids.is_empty())?;
+        Some(ShardId(ids.start + shard_of_slot(key_hash_slot(key), ids.end - ids.start).0))
     }
 
     /// Returns the names of the kinds whose shards can be created.

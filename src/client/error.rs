@@ -55,7 +55,7 @@ pub enum ClientError {
     ReplyTooLarge,
     /// There is no such fixed shard, and no shard was ever created with this id.
     #[error(
-        "there is no shard {shard}: the cluster has {shards}, numbered from 0, besides any created shards"
+        "there is no shard {shard}: the cluster has {shards} with fixed numbers, which start at 0, and any created ones"
     )]
     UnknownShard {
         /// The requested shard.
@@ -100,7 +100,7 @@ pub enum ClientError {
     /// No node has registered a [kind](crate::shards::Kind) of shard.
     #[error(
         "this cluster has only fixed shards: to create others, start every node with \
-         `App::kind` or `NodeBuilder::kind` (in Python, with `kinds`)"
+         an application that has kinds (`App::kind`)"
     )]
     NoKinds,
     /// No responding node has registered the kind of a new shard.

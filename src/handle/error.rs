@@ -53,6 +53,7 @@ impl<E> Error<E> {
             logs::Error::Gone { first, .. } => Self::Gone { first: first.0 },
             logs::Error::Client(cause) => cause.into(),
             logs::Error::NoLog(shard) => ClientError::NoLog(shard).into(),
+            logs::Error::UnknownReply(_) => ClientError::UnreadableReply(error.to_string()).into(),
             _ if error.is_retryable() => ClientError::Unavailable(error.to_string()).into(),
             _ => ClientError::Rejected(error.to_string()).into(),
         }

@@ -67,6 +67,12 @@ impl<M: Machine> Context<'_, M> {
         self.index
     }
 
+    /// Returns true if the command comes from a [timer](Self::after), and not from a client.
+    #[must_use]
+    pub fn is_timer(&self) -> bool {
+        crate::versions::scope::is_timer()
+    }
+
     /// Returns the leader's [time](effects::now) when it accepted the command, which is the same on
     /// all replicas. It needs [`Machine::USES_TIME`].
     #[must_use]

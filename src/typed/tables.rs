@@ -84,7 +84,7 @@ pub struct Tables<'a> {
     pub(super) checked: &'a Checked,
 }
 
-impl Tables<'_> {
+impl<'a> Tables<'a> {
     /// Returns the value of `key`.
     pub fn get<K, Q, V>(&self, table: Table<K, V>, key: &Q) -> Option<V>
     where
@@ -103,19 +103,44 @@ impl Tables<'_> {
         table: Table<K, V>,
         range: impl RangeBounds<K>,
     ) -> impl Iterator<Item = (K, V)> {
-        let prefix = self.prefix(table);
         let after = |key| [self.row_key(table, key), vec![0]].concat();
         let start = match range.start_bound() {
             Bound::Included(key) => self.row_key(table, key),
             Bound::Excluded(key) => after(key),
-            Bound::Unbounded => prefix.clone(),
+            Bound::Unbounded => self.prefix(table),
         };
         let end = match range.end_bound() {
             Bound::Included(key) => after(key),
             Bound::Excluded(key) => self.row_key(table, key),
-            Bound::Unbounded => end_of(&prefix),
+            Bound::Unbounded => end_of(&self.prefix(table)),
         };
-        self.rows().scan(&start, &end).map_while(move |(key, value)| {
+        self.scan(table, &start, &end)
+    }
+
+    /// Like [`range`](Self::range), for the rows whose keys are pairs that start with `first`.
+    pub fn prefixed<A, B, Q, V>(
+        &self,
+        table: Table<(A, B), V>,
+        first: &Q,
+    ) -> impl Iterator<Item = ((A, B), V)> + use<'_, 'a, A, B, Q, V>
+    where
+        A: Key + Borrow<Q>,
+        B: Key,
+        Q: Encode + ?Sized,
+        V: Serialize + DeserializeOwned,
+    {
+        let start = self.row_key(table, first);
+        self.scan(table, &start, &end_of(&start))
+    }
+
+    fn scan<K: Key, V: Serialize + DeserializeOwned>(
+        &self,
+        table: Table<K, V>,
+        start: &[u8],
+        end: &[u8],
+    ) -> impl Iterator<Item = (K, V)> + use<'_, 'a, K, V> {
+        let prefix = self.prefix(table);
+        self.rows().scan(start, end).map_while(move |(key, value)| {
             let key = key.get(prefix.len()..).and_then(|mut key| K::decode(&mut key));
             if key.is_none() {
                 self.fail(format!("the table {:?} has an invalid key", table.name));
@@ -185,9 +210,10 @@ impl Tables<'_> {
     }
 }
 
-/// Returns the first key after all that start with `prefix`, which ends with a zero.
+/// Returns the first key after all that start with `prefix`, which has a byte below 255.
 fn end_of(prefix: &[u8]) -> Vec<u8> {
-    [&prefix[..prefix.len() - 1], &[1]].concat()
+    let last = prefix.iter().rposition(|byte| *byte < u8::MAX).unwrap_or(0);
+    [&prefix[..last], &[prefix[last] + 1]].concat()
 }
 
 impl fmt::Debug for Tables<'_> {

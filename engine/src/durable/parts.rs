@@ -42,6 +42,9 @@ impl Parts {
     /// Applies a no-op to the services, and then any timer that it fires.
     pub(super) fn apply_noop(&mut self, entry: Apply<'_>) -> Result<(), MachineError> {
         let Some(marker) = Marker::decode(entry.payload) else { return Ok(()) };
+        if marker == Marker::Feed {
+            self.services.sample(entry.index);
+        }
         let Some(command) = self.services.apply_marker(marker)? else { return Ok(()) };
         scope::as_timer(|| self.apply(Apply { payload: &command, ..entry }, &mut BytesMut::new()))
     }

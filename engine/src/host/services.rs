@@ -116,6 +116,9 @@ impl Machine {
         entry: Apply<'_>,
     ) -> Result<(), Stopped> {
         self.check_running()?;
+        if let (Marker::Feed, Some(services)) = (marker, self.services()) {
+            self.call(|| "compared its feed".to_owned(), || services.sample(entry.index))?;
+        }
         let Some(command) = self.update(|services| services.apply_marker(marker))? else {
             return Ok(());
         };

@@ -37,6 +37,7 @@ use crate::machine::digests::Digest;
 use crate::machine::durable::{MachineError, StateView};
 use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
 use crate::machine::versions::Marker;
+use crate::machine::versions::scope::{self, Finding};
 
 /// The number of the head's record. That of a timer is higher by its id.
 pub(crate) const RECORDS_FROM: u64 = 2 << 60;
@@ -175,6 +176,12 @@ impl Services {
             Marker::Feed => self.start_feed().map(|_| None),
             _ => Ok(None),
         }
+    }
+
+    /// Has the replicas compare the extent of their feeds at `index`. They differ if a program has
+    /// started to emit events without a new version, which the results of commands would not show.
+    pub(crate) fn sample(&self, index: LogIndex) {
+        self.feed().inspect(|feed| scope::report(Finding::Sample(index, feed.digest().0)));
     }
 
     /// Returns the feed if `entry` is a change to it.

@@ -55,7 +55,8 @@ impl Machine for Script {
                 Step::Fail => return Err("failed".into()),
             }
         }
-        self.query(cx, ALL)
+        let rows = (-1..3).flat_map(|first| cx.prefixed(ROWS, &first));
+        Ok((self.0, rows.map(|(key, value)| (key, value.len())).collect()))
     }
 
     fn query(&self, tables: &Tables, range: Self::Query) -> Result<Self::Reply, String> {

@@ -101,6 +101,8 @@ fn a_node_refuses_an_application_without_shards_or_with_its_fixed_kinds_swapped(
         |app: App| cluster.try_start(0, |it| Node::for_app(it, &app)).map_err(|it| it.to_string());
     let logs = |one, other| App::new().fixed(one, Log::new(), 2).fixed(other, Log::new(), 2);
     assert!(start(App::new()).unwrap_err().contains("has no shards"));
+    let owners = [b"a", b"b"].map(|key| logs("orders", "audit").shard_of("audit", key).unwrap().0);
+    assert_eq!(owners, [3, 2]);
     start(logs("orders", "audit")).unwrap();
     let error = start(logs("audit", "orders")).unwrap_err();
     assert!(error.contains(r#"0 to 1 of "orders" and 2 to 3 of "audit", not"#), "{error}");
@@ -116,4 +118,46 @@ fn the_built_in_commands_work_in_a_store_with_timers() {
     let puts = Vec::from_iter((0..100).map(|number| store.put("key", [number])));
     puts.into_iter().for_each(|put| put.wait().unwrap());
     assert_eq!(store.read("key").wait().unwrap().unwrap(), [99][..]);
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Careless<const EMITS: bool>;
+
+impl<const EMITS: bool> coracle::Emits for Careless<EMITS> {
+    type Event = ();
+}
+
+impl<const EMITS: bool> Machine for Careless<EMITS> {
+    type Command = ();
+    type Query = ();
+    type Reply = ();
+    type Error = String;
+
+    fn apply(&mut self, cx: &mut Context<Self>, (): ()) -> Result<(), String> {
+        if EMITS { Ok(cx.emit(&())?) } else { Ok(()) }
+    }
+
+    fn query(&self, _: &Tables, (): ()) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+#[test]
+fn events_that_start_without_a_new_version_are_reported() {
+    for kinds in [
+        [Kind::of::<Careless<false>>(), Kind::of::<Careless<true>>()],
+        [Kind::on_disk::<Careless<false>>(), Kind::on_disk::<Careless<true>>()],
+    ] {
+        let [old, new] = kinds.map(|kind| App::new().fixed("careless", kind, 1));
+        let cluster = MemoryCluster::for_app(&old).unwrap();
+        let shard = cluster.client().shard::<Careless<true>>(0).wait().unwrap();
+        for node in cluster.nodes() {
+            cluster.snapshot(shard.id()).unwrap();
+            cluster.upgrade(node, &new).unwrap();
+            shard.write(&()).wait().unwrap();
+        }
+        cluster.advance(std::time::Duration::from_secs(2)).unwrap();
+        let issues = format!("{:?}", cluster.issues(NodeId(1)).unwrap());
+        assert!(issues.contains("Diverged"), "{issues}");
+    }
 }

@@ -12,7 +12,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use serde_json::json;
 
 use super::CtlError;
-use super::session::Session;
+use super::session::{Listing, Session};
 
 /// The arguments of `tail`.
 #[derive(Debug, clap::Args)]
@@ -67,7 +67,7 @@ pub(super) fn run(
 
 /// Connects to the peer ports of the nodes that the session finds.
 fn connect(mut session: Session) -> Result<LogClient, CtlError> {
-    let cluster = session.look_once()?;
+    let cluster = session.poll_in_time(Listing::Nothing)?;
     // A node that did not answer may belong to another cluster.
     let nodes =
         cluster.nodes.iter().filter(|(id, node)| node.heard.is_ok() || **id == cluster.contact);
