@@ -69,12 +69,7 @@ pub(crate) struct Call<'a> {
     pub now: Instant,
 }
 
-impl<'a> Call<'a> {
-    #[inline]
-    pub(crate) fn new(shard: ShardId, payload: &'a [u8]) -> Self {
-        Self { shard, payload, grouping: None, now: Instant::now() }
-    }
-
+impl Call<'_> {
     #[cfg(feature = "store")]
     pub(crate) fn grouped(self, grouping: Grouping) -> Self {
         Self { grouping: Some(grouping), ..self }
@@ -114,6 +109,12 @@ impl Shards {
 }
 
 impl Client {
+    /// Describes a call that starts now.
+    #[inline]
+    pub(crate) fn call<'a>(&self, shard: ShardId, payload: &'a [u8]) -> Call<'a> {
+        Call { shard, payload, grouping: None, now: self.now() }
+    }
+
     /// Proposes a command in a session.
     pub(crate) fn call_once(&self, call: Call<'_>) -> Pending<Answer, ClientError> {
         let convert = |committed: Committed| SessionReply::into_answer(committed.reply);

@@ -1,6 +1,6 @@
 //! [`LocalClient`]: a [`Client`] without a thread of its own, for the simulator.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_engine::core::{Committed, Consistency, Pending};
@@ -28,6 +28,12 @@ impl<E: ClientEnv> LocalClient<E> {
         let (answer, pending) = Pending::channel(ClientError::Start(THREAD_ENDED.to_owned()));
         env.spawn(run(env.clone(), seeds, timeout, answer));
         Ok(Self { env, client: pending.await? })
+    }
+
+    /// Returns the client itself, for [`Shard`](crate::Shard) handles. `clock` must return the same
+    /// time as [`ClientEnv::instant`].
+    pub fn into_client(self, clock: fn() -> Instant) -> Client {
+        Client { clock, ..self.client }
     }
 
     /// See [`Client::propose`].

@@ -51,7 +51,7 @@ pub use self::builder::ClientBuilder;
 pub(crate) use self::catalog::CatalogClient;
 pub use self::env::ClientEnv;
 pub use self::error::ClientError;
-pub(crate) use self::gather::Call;
+use self::gather::Call;
 #[cfg(feature = "internals")]
 pub use self::local::LocalClient;
 pub(crate) use self::log::LogRequest;
@@ -93,6 +93,8 @@ pub struct Client {
     gathered: Arc<gather::Shards>,
     shards: u32,
     timeout: Duration,
+    /// The clock of the deadlines, which only the simulator replaces.
+    clock: fn() -> Instant,
 }
 
 /// Connects, sends the new `Client` to `answer`, and serves its requests until all its clones are
@@ -112,7 +114,14 @@ pub(crate) async fn run(
         };
         let (jobs, queue) = mpsc::unbounded();
         let (origin, gathered) = (Origin::current(), Arc::default());
-        drop(answer.send(Ok(Client { origin, jobs, gathered, shards, timeout })));
+        drop(answer.send(Ok(Client {
+            origin,
+            jobs,
+            gathered,
+            shards,
+            timeout,
+            clock: Instant::now,
+        })));
         dispatch::run(router, queue).await;
     })
     .await;
@@ -168,7 +177,7 @@ impl Client {
         shard: ShardId,
         payload: impl Into<Bytes>,
     ) -> Pending<Committed, ClientError> {
-        self.call_plain(Call::new(shard, &payload.into()))
+        self.call_plain(self.call(shard, &payload.into()))
     }
 
     /// Proposes a [`Batch`] to `shard` as one request. Its commands get consecutive log indexes,
@@ -187,13 +196,13 @@ impl Client {
         shard: ShardId,
         batch: Batch,
     ) -> Pending<CommittedBatch, BatchError<ClientError>> {
-        self.propose_batch_at(Instant::now(), shard, batch)
+        self.propose_batch_at(self.now(), shard, batch)
     }
 
     pub(crate) fn open_producer<K>(&self, shard: ShardId) -> Producer<K> {
         let (rounds, receiver) = mpsc::unbounded();
         let admitted = self.admit(shard, 0).map(|permit| {
-            self.enqueue(Instant::now(), shard, Kind::Produce(receiver, self.timeout), permit);
+            self.enqueue(self.now(), shard, Kind::Produce(receiver, self.timeout), permit);
         });
         Producer::new(rounds, admitted.err())
     }
@@ -210,7 +219,7 @@ impl Client {
         request: impl Into<Bytes>,
         consistency: Consistency,
     ) -> Pending<Bytes, ClientError> {
-        self.call_query(Call::new(shard, &request.into()), consistency)
+        self.call_query(self.call(shard, &request.into()), consistency)
     }
 
     /// Compares [digests](crate::digests) of the whole states of the replicas of `shard`, at one log
@@ -249,12 +258,17 @@ impl Client {
         self.submit(shard, |answer| Kind::Log(Box::new((request, self.clone())), answer))
     }
 
+    #[inline]
+    fn now(&self) -> Instant {
+        (self.clock)()
+    }
+
     fn submit<T>(
         &self,
         shard: ShardId,
         kind: impl FnOnce(Reply<T>) -> Kind,
     ) -> Pending<T, ClientError> {
-        self.submit_at(Instant::now(), shard, self.admit(shard, 0), kind)
+        self.submit_at(self.now(), shard, self.admit(shard, 0), kind)
     }
 
     fn submit_at<T>(

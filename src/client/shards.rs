@@ -23,7 +23,7 @@ impl Client {
         name: impl Into<String>,
         spec: ShardSpec,
     ) -> Pending<ShardId, ClientError> {
-        self.create_shard_at(Instant::now(), name.into(), spec)
+        self.create_shard_at(self.now(), name.into(), spec)
     }
 
     pub(super) fn create_shard_at(
@@ -43,7 +43,7 @@ impl Client {
     pub fn find_shard(&self, name: impl Into<String>) -> Pending<Option<ShardInfo>, ClientError> {
         let name = name.into();
         let check = check_name("shard", &name);
-        self.call_catalog(Instant::now(), check, |answer| CatalogCall::Find(name, answer))
+        self.call_catalog(self.now(), check, |answer| CatalogCall::Find(name, answer))
     }
 
     /// Returns all created shards, ordered by name. A shard that is created or deleted during the
@@ -52,7 +52,7 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn list_shards(&self) -> Pending<Vec<ShardInfo>, ClientError> {
-        self.list_shards_at(Instant::now(), String::new(), usize::MAX)
+        self.list_shards_at(self.now(), String::new(), usize::MAX)
     }
 
     /// Lists the shards whose names come `after` this one, and stops once it has `enough`.
@@ -80,7 +80,7 @@ impl Client {
     /// [`ClientError`]. After a timeout the shard may be deleted. Calling again deletes the shard
     /// that has the name by then, which may be a new one.
     pub fn delete_shard(&self, name: impl Into<String>) -> Pending<bool, ClientError> {
-        self.delete_shard_at(Instant::now(), name.into())
+        self.delete_shard_at(self.now(), name.into())
     }
 
     pub(super) fn delete_shard_at(&self, now: Instant, name: String) -> Pending<bool, ClientError> {

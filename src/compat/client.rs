@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::client::{Call, Client, ClientError, Producer};
+use crate::client::{Client, ClientError, Producer};
 use crate::sessions::Answer;
 use crate::{Committed, Pending, ShardId};
 
@@ -23,7 +23,7 @@ impl Client {
         shard: ShardId,
         payload: impl Into<Bytes>,
     ) -> Pending<Answer, ClientError> {
-        self.call_once(Call::new(shard, &payload.into()))
+        self.call_once(self.call(shard, &payload.into()))
     }
 
     /// Superseded by `Shard::producer`.

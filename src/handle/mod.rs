@@ -12,7 +12,7 @@ pub use self::error::Error;
 pub use self::feed::{Event, Events};
 pub use self::kinds::{HasEvents, Protocol};
 use crate::call::{Call, Request};
-use crate::client::{self, Client, ClientError};
+use crate::client::{Client, ClientError};
 use crate::digests::Verification;
 use crate::shards::ShardSpec;
 use crate::{Consistency, ShardId};
@@ -148,12 +148,12 @@ impl<K: Protocol> Shard<K> {
 
     #[inline]
     fn start_write(&self, command: &[u8]) -> Request {
-        Request::Write(self.client.call_once(client::Call::new(self.id, command)))
+        Request::Write(self.client.call_once(self.client.call(self.id, command)))
     }
 
     #[inline]
     fn start_read(&self, query: &[u8]) -> Request {
-        Request::Read(self.client.call_query(client::Call::new(self.id, query), self.consistency))
+        Request::Read(self.client.call_query(self.client.call(self.id, query), self.consistency))
     }
 }
 

@@ -9,7 +9,7 @@ use super::error::{Error, Refusal};
 use super::keys::KeyRange;
 use super::scan::Scan;
 use crate::call::Call;
-use crate::client::{self, Grouping};
+use crate::client::Grouping;
 use crate::{Client, Consistency, ShardId};
 
 /// Spreads keys over the fixed shards, which must all be [stores](super::Store::new), by their
@@ -132,7 +132,7 @@ pub(super) fn get(
 ) -> impl Future<Output = Result<Option<Bytes>, Error>> + use<> {
     let sent = Refusal::check(key, None).map(|()| {
         let request = Query::Get(key).encode();
-        let call = client::Call::new(shard, &request).grouped(codec::QUERY_GROUPING);
+        let call = client.call(shard, &request).grouped(codec::QUERY_GROUPING);
         client.call_query(call, consistency)
     });
     async move {
@@ -154,7 +154,7 @@ pub(super) fn write<T>(
             split: codec::split_written,
             frees_space: Commands::frees_space(&command),
         };
-        Ok(client.call_once(client::Call::new(shard_of(&command)?, &command).grouped(grouping)))
+        Ok(client.call_once(client.call(shard_of(&command)?, &command).grouped(grouping)))
     });
     async move {
         let reply = sent?.await?.reply.ok_or(Error::UnknownReply)?;

@@ -9,7 +9,6 @@ use super::codec::{self, Query};
 use super::error::Error;
 use super::keys::KeyRange;
 use super::limits::SCAN_SHARDS_AT_ONCE;
-use crate::client::Call;
 use crate::{Client, Consistency, ShardId};
 
 pub(super) struct Scan {
@@ -62,7 +61,7 @@ impl Scan {
         // Keys are spread evenly, so twice a shard's share rarely needs a second request.
         let limit = (missing / self.shards.len()).saturating_add(2).saturating_mul(2).min(missing);
         let request = Query::Scan(range, limit.try_into().unwrap_or(u32::MAX)).encode();
-        let call = Call::new(shard, &request).grouped(codec::QUERY_GROUPING);
+        let call = self.client.call(shard, &request).grouped(codec::QUERY_GROUPING);
         let reply = self.client.call_query(call, self.consistency).await?;
         let (has_more, body) = codec::decode_reply(reply)?;
         let pairs = codec::decode_pairs(&body).map_err(|_| Error::UnknownReply)?;

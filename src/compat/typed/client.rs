@@ -7,7 +7,7 @@ use super::Machine;
 use super::pending::{Call, Pending};
 use crate::call::Request;
 use crate::sessions::Entry;
-use crate::{Consistency, NodeHandle, ShardId, client};
+use crate::{Consistency, NodeHandle, ShardId};
 
 /// A client for shards that run the machine `M`. Superseded by [`Shard`](crate::Shard).
 pub struct Client<M> {
@@ -38,7 +38,7 @@ impl<M: Machine> Client<M> {
     /// shard has evicted the session between two attempts.
     pub fn propose(&self, shard: ShardId, command: &M::Command) -> Pending<M::Reply, M::Error> {
         Pending::start(command, |bytes| {
-            Call::Client(Request::Write(self.client.call_once(client::Call::new(shard, bytes))))
+            Call::Client(Request::Write(self.client.call_once(self.client.call(shard, bytes))))
         })
     }
 
@@ -53,7 +53,7 @@ impl<M: Machine> Client<M> {
         consistency: Consistency,
     ) -> Pending<M::Reply, M::Error> {
         Pending::start(query, |bytes| {
-            let call = client::Call::new(shard, bytes);
+            let call = self.client.call(shard, bytes);
             Call::Client(Request::Read(self.client.call_query(call, consistency)))
         })
     }
