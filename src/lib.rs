@@ -436,6 +436,7 @@ pub use io::credentials::decode_text;
 pub use self::{
     catalog::machine as catalog_machine,
     client::{ClientEnv, LocalClient},
+    durable::stand_in::{SimulatedFiles, StandIn},
 };
 #[doc(hidden)]
 pub use self::{

@@ -1,6 +1,8 @@
 //! [`App`]: the kinds of shards that an application has. A `host` makes their state machines.
 
 mod host;
+#[cfg(feature = "internals")]
+mod internals;
 mod kind;
 
 use std::collections::BTreeMap;

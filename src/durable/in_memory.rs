@@ -42,7 +42,8 @@ pub(super) struct InMemory<M> {
 }
 
 impl<M: StateMachine + Send> InMemory<M> {
-    pub(super) fn open(
+    /// Creates an empty machine, without touching `dir`.
+    pub(super) fn new(
         make: Arc<dyn Fn() -> M + Send + Sync>,
         dir: &Path,
     ) -> Result<Self, MachineError> {
@@ -59,7 +60,7 @@ impl<M: StateMachine + Send> InMemory<M> {
             ));
         }
         let (path, (records, applied, flushed)) = (dir.join("checkpoint"), Default::default());
-        let mut this = Self {
+        Ok(Self {
             make,
             machine,
             path,
@@ -68,7 +69,14 @@ impl<M: StateMachine + Send> InMemory<M> {
             flushed,
             file_bytes: 0,
             is_restoring: false,
-        };
+        })
+    }
+
+    pub(super) fn open(
+        make: Arc<dyn Fn() -> M + Send + Sync>,
+        dir: &Path,
+    ) -> Result<Self, MachineError> {
+        let mut this = Self::new(make, dir)?;
         match File::open(&this.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             file => {
@@ -273,9 +281,9 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
 }
 
 /// A copy of the state. A position is the number of a chunk.
-struct Chunks {
-    chunks: Vec<Vec<u8>>,
-    digest: Option<Digest>,
+pub(crate) struct Chunks {
+    pub(crate) chunks: Vec<Vec<u8>>,
+    pub(crate) digest: Option<Digest>,
 }
 
 impl StateView for Chunks {

@@ -10,6 +10,8 @@ mod in_memory;
 mod log_files;
 mod pool;
 mod site;
+#[cfg(feature = "internals")]
+pub(crate) mod stand_in;
 
 use std::fmt;
 use std::path::Path;
@@ -27,6 +29,8 @@ pub(crate) use self::files::{STATE_DIR, copy_state, is_in_store, shards_with_fil
 use self::in_memory::InMemory;
 pub(crate) use self::pool::{Pool, Queue};
 pub(crate) use self::site::{Site, StoreSettings};
+#[cfg(all(feature = "internals", feature = "store"))]
+pub(crate) use self::{in_memory::Chunks, stand_in::StandIn};
 
 /// Opens a shard's machine in a directory. The number is the node's memory for its store, in MiB.
 type Open = Arc<dyn Fn(ShardId, &Path, Option<u64>) -> Opened + Send + Sync>;
@@ -47,6 +51,8 @@ pub struct Durable {
     /// Whether the feed holds the commands instead of events.
     keeps_commands: bool,
     retention: Retention,
+    #[cfg(feature = "internals")]
+    stand_in: Option<stand_in::StandIn>,
 }
 
 impl Durable {
@@ -75,6 +81,8 @@ impl Durable {
             store_memory_mib: None,
             keeps_commands: false,
             retention: Retention::new(),
+            #[cfg(feature = "internals")]
+            stand_in: None,
         }
     }
 
@@ -89,10 +97,15 @@ impl Durable {
         make: impl Fn(ShardId) -> M + Send + Sync + 'static,
     ) -> Self {
         let make = Arc::new(make);
-        Self::new(move |shard, dir| {
+        #[cfg(feature = "internals")]
+        let stand_in = stand_in::in_memory(make.clone());
+        let durable = Self::new(move |shard, dir| {
             let make = make.clone();
             InMemory::open(Arc::new(move || make(shard)), dir)
-        })
+        });
+        #[cfg(feature = "internals")]
+        let durable = durable.with_stand_in(stand_in);
+        durable
     }
 
     /// Adds [sessions](crate::sessions), which apply a request exactly once. They are stored with

@@ -1,10 +1,12 @@
 //! [`Site`]: gives the durable state machines of a node their files.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 
 use coracle_engine::ShardId;
+use coracle_engine::durable::history::HistoryFiles;
 use coracle_engine::durable::{DurableShards, KeptLog, MachineError, MachineFiles, Workers};
 
 use super::Durable;
@@ -25,6 +27,23 @@ pub(crate) struct Site {
     is_store_tried: Arc<Mutex<bool>>,
 }
 
+impl Durable {
+    /// Describes a machine for its core, given its files and those of its feed.
+    pub(super) fn on_files(
+        &self,
+        files: Arc<dyn MachineFiles>,
+        open_feed: impl Fn(ShardId) -> io::Result<Arc<dyn HistoryFiles>> + Send + Sync + 'static,
+        workers: Rc<dyn Workers>,
+    ) -> DurableShards {
+        let mut shards = DurableShards::new(files, workers);
+        shards.layers.clone_from(&self.layers);
+        (shards.frees_space, shards.sessions_since) = (self.frees_space, self.sessions_since);
+        let feed = if self.keeps_commands { &mut shards.log } else { &mut shards.events };
+        *feed = Some(KeptLog::new(open_feed, self.retention));
+        shards
+    }
+}
+
 impl Site {
     pub(crate) fn new(data_dir: &Path, store: StoreSettings) -> Self {
         Self { data_dir: data_dir.to_owned(), store, is_store_tried: Arc::default() }
@@ -38,19 +57,12 @@ impl Site {
         has_peers: bool,
         workers: Rc<dyn Workers>,
     ) -> DurableShards {
-        let mut shards = DurableShards::new(Arc::new(self.files(durable, has_peers)), workers);
-        shards.layers.clone_from(&durable.layers);
-        (shards.frees_space, shards.sessions_since) = (durable.frees_space, durable.sessions_since);
-        let (name, feed) = match durable.keeps_commands {
-            true => ("log", &mut shards.log),
-            false => ("events", &mut shards.events),
-        };
+        let name = if durable.keeps_commands { "log" } else { "events" };
         let root = self.data_dir.join(STATE_DIR);
         let open = move |shard: ShardId| {
             Ok(Arc::new(LogFiles::open(root.join(format!("{name}-{}", shard.0)))?) as _)
         };
-        *feed = Some(KeptLog::new(open, durable.retention));
-        shards
+        durable.on_files(Arc::new(self.files(durable, has_peers)), open, workers)
     }
 
     fn files(&self, durable: &Durable, has_peers: bool) -> Files {

@@ -70,7 +70,8 @@ pub trait Logic: Send + Sync + 'static {
 
 /// Reads the keys of one shard.
 pub struct Reader {
-    shard: Shard,
+    /// `None` in the simulator, where all keys stay in `pending`.
+    shard: Option<Shard>,
     /// The writes since the last commit.
     pending: Writes,
     /// The first failed read. The logic may have ignored it, and would then diverge from its peers.
@@ -78,8 +79,8 @@ pub struct Reader {
 }
 
 impl Reader {
-    pub(super) fn new(shard: Shard) -> Self {
-        Self { shard, pending: Writes::new(), failure: OnceCell::new() }
+    pub(super) fn new(shard: impl Into<Option<Shard>>) -> Self {
+        Self { shard: shard.into(), pending: Writes::new(), failure: OnceCell::new() }
     }
 
     /// Returns the value of `key`.
@@ -89,9 +90,10 @@ impl Reader {
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, LogicError> {
         Refusal::check(key.as_ref(), None)?;
         let key = Space::Data.key(key.as_ref());
-        let value = match self.pending.get(&key) {
-            Some(value) => value.clone(),
-            None => self.shard.get(&key).map_err(|error| self.latch(error))?,
+        let value = match (self.pending.get(&key), &self.shard) {
+            (Some(value), _) => value.clone(),
+            (None, Some(shard)) => shard.get(&key).map_err(|error| self.latch(error))?,
+            (None, None) => None,
         };
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
@@ -102,7 +104,9 @@ impl Reader {
         range: &KeyRange,
     ) -> impl Iterator<Item = Result<(Bytes, Bytes), LogicError>> + use<'a> {
         let range = Space::Data.range(range);
-        buffer::overlay(Some(&self.pending), &range, self.shard.range(&range)).map(|pair| {
+        let mut stored = self.shard.as_ref().map(|shard| shard.range(&range));
+        let stored = std::iter::from_fn(move || stored.as_mut()?.next());
+        buffer::overlay(Some(&self.pending), &range, stored).map(|pair| {
             let (key, value) = pair.map_err(|error| self.latch(error))?;
             Ok((Bytes::copy_from_slice(Space::strip(&key)), Bytes::copy_from_slice(&value)))
         })
@@ -117,7 +121,7 @@ impl Reader {
         &self,
         outcome: Result<(), LogicError>,
     ) -> Result<Option<Refusal>, StorageError> {
-        self.shard.database.check()?;
+        self.shard.iter().try_for_each(|shard| shard.database.check())?;
         match (self.failure.get().cloned(), outcome) {
             (Some(error), _) | (None, Err(LogicError::Storage(error))) => Err(error),
             (None, Err(LogicError::Refused(refusal))) => Ok(Some(refusal)),
@@ -128,7 +132,9 @@ impl Reader {
 
 impl fmt::Debug for Reader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Reader").field("shard", &self.shard.id).finish_non_exhaustive()
+        f.debug_struct("Reader")
+            .field("shard", &self.shard.as_ref().map(|it| it.id))
+            .finish_non_exhaustive()
     }
 }
 

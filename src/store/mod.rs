@@ -81,6 +81,8 @@ mod open;
 mod rules;
 mod scan;
 mod shard;
+#[cfg(feature = "internals")]
+mod stand_in;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -189,10 +191,16 @@ fn with_rules<R: Rules>(
     rules: impl Fn() -> R + Send + Sync + 'static,
     memory_mib: Option<u64>,
 ) -> Durable {
-    Durable::in_store(
+    let rules = Arc::new(rules);
+    #[cfg(feature = "internals")]
+    let stand_in = stand_in::of(rules.clone());
+    let durable = Durable::in_store(
         Arc::new(move |shard, path, mib| {
             Ok(Box::new(Machine::new(open::tree(path, mib)?, shard, rules())))
         }),
         memory_mib,
-    )
+    );
+    #[cfg(feature = "internals")]
+    let durable = durable.with_stand_in(stand_in);
+    durable
 }

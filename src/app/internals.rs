@@ -1,0 +1,35 @@
+//! The parts of an [`App`] that the simulator and the load tester need.
+
+use std::rc::Rc;
+
+use coracle_engine::core::Blueprint;
+use coracle_engine::directory::Definition;
+use coracle_engine::durable::Workers;
+
+use super::App;
+use crate::ShardId;
+use crate::durable::stand_in::SimulatedFiles;
+
+#[doc(hidden)]
+impl App {
+    /// Returns the fixed shards of the kind with this name.
+    #[must_use]
+    pub fn fixed_shards_of(&self, kind: &str) -> Vec<ShardId> {
+        let named = self.fixed.iter().filter(|(_, name, _)| name == kind);
+        named.flat_map(|(shards, ..)| shards.clone().map(ShardId)).collect()
+    }
+
+    /// Makes the state machine of a simulated replica. A fixed shard has no `definition`.
+    pub fn make_simulated(
+        &self,
+        shard: ShardId,
+        definition: Option<&Definition>,
+        files: &dyn SimulatedFiles,
+        workers: &Rc<dyn Workers>,
+    ) -> Result<Blueprint, String> {
+        let (name, parameters) = definition.map_or(("", &[][..]), |it| (&it.kind, &it.parameters));
+        self.kind_of(shard, name)?
+            .make(shard, parameters, &|durable| Ok(durable.simulated(files, workers.clone())?))
+            .map_err(|error| error.to_string())
+    }
+}

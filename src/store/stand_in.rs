@@ -1,0 +1,98 @@
+//! Runs the rules of a shard on keys in memory, for the simulator.
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+
+use super::codec;
+use super::keys::KeyRange;
+use super::logic::{Reader, Transaction};
+use super::rules::Rules;
+use crate::Apply;
+use crate::durable::{Chunks, Commit, DiskUse, DurableMachine, MachineError, StandIn, StateView};
+use crate::versions::{Schema, scope};
+
+/// Small enough that the transfer of a simulated state has several chunks.
+const CHUNK_BYTES: usize = 256;
+
+pub(super) fn of<R: Rules>(rules: Arc<impl Fn() -> R + Send + Sync + 'static>) -> StandIn {
+    Arc::new(move |_| {
+        let keys = Transaction::new(Reader::new(None));
+        Ok(Box::new(Machine { rules: rules(), keys, is_loading: false }))
+    })
+}
+
+struct Machine<R> {
+    rules: R,
+    keys: Transaction,
+    is_loading: bool,
+}
+
+impl<R: Rules> DurableMachine for Machine<R> {
+    fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, MachineError> {
+        Ok(Vec::new())
+    }
+
+    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) -> Result<(), MachineError> {
+        self.keys.begin();
+        self.rules.apply(entry, &mut self.keys, reply)
+    }
+
+    fn commit(&mut self, _: &Commit) -> Result<(), MachineError> {
+        if std::mem::take(&mut self.is_loading) {
+            self.rules.load_fields(&self.keys)?;
+            if scope::has_unreadable() {
+                return Err(MachineError::failed("it cannot read its own state"));
+            }
+        }
+        self.rules.save_fields(&mut self.keys)
+    }
+
+    fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Result<(), MachineError> {
+        self.rules.query(request, &self.keys, reply)
+    }
+
+    fn flush(&mut self) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn view(&mut self) -> Result<Box<dyn StateView>, MachineError> {
+        let (mut chunks, mut chunk) = (Vec::new(), BytesMut::new());
+        for (key, value) in self.keys.scan(&KeyRange::all()).flatten() {
+            if chunk.len() >= CHUNK_BYTES {
+                chunks.push(chunk.split().to_vec());
+            }
+            let is_first = chunk.is_empty();
+            codec::encode_chunk_pair(&mut chunk, is_first, &key, &value);
+        }
+        chunks.push(chunk.to_vec());
+        let (fields, compared) = self.rules.compared();
+        let pairs = self.keys.scan(&compared).flatten();
+        let digest = Some(pairs.fold(fields, |digest, (key, value)| digest.and(key).and(value)));
+        Ok(Box::new(Chunks { chunks, digest }))
+    }
+
+    fn clear(&mut self) -> Result<(), MachineError> {
+        unreachable!("the simulator makes a new stand-in instead")
+    }
+
+    fn load(&mut self, chunk: &[u8]) -> Result<(), MachineError> {
+        self.is_loading = true;
+        let pairs = codec::decode_chunk(chunk).map_err(MachineError::failed)?;
+        pairs.into_iter().for_each(|(key, value)| self.keys.write_unchecked(key, Some(value)));
+        Ok(())
+    }
+
+    fn disk_use(&self) -> DiskUse {
+        DiskUse::default()
+    }
+
+    fn schema(&self) -> Schema {
+        self.rules.schema()
+    }
+
+    fn migrate(&mut self, version: u32) -> Result<(), MachineError> {
+        self.keys.begin();
+        self.rules.migrate(version, &mut self.keys)
+    }
+}
