@@ -1,186 +1,87 @@
-//! Runs a custom state machine in the simulator: a bank with two optional bugs.
+//! Runs an application in the simulator: a bank, with two optional bugs.
 //!
 //! ```text
 //! cargo run --profile sim -p coracle-tools --example own_state_machine
 //! cargo run --profile sim -p coracle-tools --example own_state_machine -- --bug applies-twice
 //! cargo run --profile sim -p coracle-tools --example own_state_machine -- --seed 7
 //! ```
-//!
-//! Each shard is a bank with a few accounts. Each transfer has an id. A client retries a transfer
-//! whose outcome is unknown, and the bank must apply it only once. The total balance never changes.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::cell::Cell;
+use std::collections::HashSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
 use clap::{Parser, ValueEnum};
-use coracle_engine::{
-    Apply, BufferedSnapshot, Restore, ShardId, SnapshotBuffer, SnapshotError, SnapshotStream,
-    StateMachine,
-};
-use coracle_sim::{Ask, Campaign, Outcome, Plan, Request, Then, Workload, run};
+use coracle::{App, Context, Error, Kind, Machine, Table, Tables};
+use coracle_sim::app::{self, AppWorkload, Stop, User};
+use coracle_sim::{Campaign, Report};
+use serde::{Deserialize, Serialize};
 
-const ACCOUNTS: u8 = 5;
-const BALANCE_AT_FIRST: u64 = 100;
-const TOTAL: u64 = ACCOUNTS as u64 * BALANCE_AT_FIRST;
+const BALANCES: Table<u32, u64> = Table::new("balances");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Bug {
-    /// The bank does not deduplicate transfers.
+    /// A customer repeats a deposit whose outcome is unknown.
     AppliesTwice,
-    /// The bank charges a fee to the first account in hash set order, which differs between
-    /// replicas.
+    /// The bank chooses an account in the order of a hash set, which differs between replicas.
     HashOrder,
 }
 
-/// The state of one shard.
-struct Bank {
-    balances: [u64; ACCOUNTS as usize],
-    /// Ids of the applied transfers, in order.
-    done: Vec<u64>,
-    seen: BTreeSet<u64>,
-    /// The part of a snapshot received so far.
-    restoring: SnapshotBuffer,
-    bug: Option<Bug>,
-}
+#[derive(Default, Serialize, Deserialize)]
+struct Bank;
 
-impl Bank {
-    fn new(bug: Option<Bug>) -> Self {
-        let (balances, seen) = ([BALANCE_AT_FIRST; ACCOUNTS as usize], BTreeSet::new());
-        Self { balances, done: Vec::new(), seen, restoring: SnapshotBuffer::default(), bug }
+impl Machine for Bank {
+    /// Deposits a coin into one of these accounts.
+    type Command = Vec<u32>;
+    /// Adds up all balances.
+    type Query = ();
+    type Reply = u64;
+    type Error = String;
+
+    fn apply(&mut self, cx: &mut Context<Self>, accounts: Vec<u32>) -> Result<u64, String> {
+        let account = HashSet::<u32>::from_iter(accounts).into_iter().next().ok_or("no account")?;
+        let balance = cx.get(BALANCES, &account).unwrap_or(0) + 1;
+        cx.insert(BALANCES, &account, &balance)?;
+        Ok(balance)
+    }
+
+    fn query(&self, tables: &Tables, (): ()) -> Result<u64, String> {
+        Ok(tables.range(BALANCES, ..).map(|(_, balance)| balance).sum())
     }
 }
 
-impl StateMachine for Bank {
-    /// Applies a transfer, encoded as its id, source account, target account and amount. Replies
-    /// with all balances.
-    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
-        let mut payload = entry.payload.clone();
-        let (id, from, to) = (payload.get_u64(), payload.get_u8(), payload.get_u8());
-        let amount = payload.get_u64().min(self.balances[usize::from(from)]);
-        if self.seen.insert(id) || self.bug == Some(Bug::AppliesTwice) {
-            self.done.push(id);
-            self.balances[usize::from(from)] -= amount;
-            self.balances[usize::from(to)] += amount;
-        }
-        if self.bug == Some(Bug::HashOrder) {
-            let accounts: HashSet<usize> = (0..self.balances.len()).collect();
-            let payer = accounts.into_iter().find(|at| self.balances[*at] > 0).unwrap_or(0);
-            self.balances[payer] -= 1;
-            self.balances[0] += 1;
-        }
-        self.balances.iter().for_each(|balance| reply.put_u64(*balance));
-    }
-
-    /// Replies with all balances and the ids of all applied transfers.
-    fn query(&self, _: &Bytes, reply: &mut BytesMut) {
-        self.balances.iter().chain(&self.done).for_each(|number| reply.put_u64(*number));
-    }
-
-    /// Builds the snapshot in one step, because the state is small. It reuses `query`, whose reply
-    /// contains the whole state.
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        let mut image = BytesMut::new();
-        self.query(&Bytes::new(), &mut image);
-        Ok(Box::new(BufferedSnapshot::new(image.to_vec())))
-    }
-
-    fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
-        let Some(image) = self.restoring.take(part)? else { return Ok(()) };
-        let damaged = || SnapshotError::Damaged(format!("a bank in {} bytes", image.len()));
-        let (numbers, []) = image.as_chunks::<8>() else { return Err(damaged()) };
-        let mut numbers = numbers.iter().map(|number| u64::from_be_bytes(*number));
-        for balance in &mut self.balances {
-            *balance = numbers.next().ok_or_else(damaged)?;
-        }
-        self.done = numbers.collect();
-        self.seen = self.done.iter().copied().collect();
-        Ok(())
-    }
+fn bank() -> App {
+    App::new().kind("bank", Kind::on_disk::<Bank>())
 }
 
-/// The client workload and the state used to check replies.
 #[derive(Default)]
 struct Customers {
     bug: Option<Bug>,
-    transfers: u64,
-    /// Each client's pending request, with the number of transfers that its bank had acknowledged
-    /// before the request.
-    asked: BTreeMap<u32, (Request, usize)>,
-    /// Acknowledged transfers, by shard.
-    answered: BTreeMap<ShardId, Vec<u64>>,
+    sent: Cell<u64>,
+    acknowledged: Cell<u64>,
 }
 
-impl Customers {
-    fn ask(&mut self, client: u32, shard: ShardId, payload: Bytes) -> Request {
-        let request = Request { shard, write: !payload.is_empty(), payload, staleness: None };
-        let before = self.answered.entry(shard).or_default().len();
-        self.asked.insert(client, (request.clone(), before));
-        request
-    }
-}
-
-impl Workload for Customers {
-    fn machine(&self, _: ShardId) -> Box<dyn StateMachine> {
-        Box::new(Bank::new(self.bug))
-    }
-
-    fn next(&mut self, ask: Ask<'_>) -> (String, Request) {
-        let shard = ShardId(ask.rng.u32(..ask.shards));
-        if ask.rng.u8(..4) == 0 {
-            return (format!("audit bank {shard}"), self.ask(ask.client, shard, Bytes::new()));
-        }
-        self.transfers += 1;
-        let (id, amount) = (self.transfers, ask.rng.u64(1..50));
-        let (from, to) = (ask.rng.u8(..ACCOUNTS), ask.rng.u8(..ACCOUNTS));
-        let mut payload = BytesMut::new();
-        payload.put_u64(id);
-        payload.put_slice(&[from, to]);
-        payload.put_u64(amount);
-        let words = format!("transfer {id}: {amount} from {from} to {to} in bank {shard}");
-        (words, self.ask(ask.client, shard, payload.freeze()))
-    }
-
-    fn ended(&mut self, client: u32, _: Duration, outcome: Outcome) -> Result<Then, String> {
-        let Some((request, before)) = self.asked.get(&client) else { return Ok(Then::Done) };
-        let mut reply = match outcome {
-            // The transfer may have been applied, so retry with the same id.
-            Outcome::Unknown => return Ok(Then::Ask(request.clone())),
-            Outcome::Refused => return Ok(Then::Done),
-            Outcome::Replied(reply) => reply,
-        };
-        let shard = request.shard;
-        let answered = self.answered.entry(shard).or_default();
-        let sum: u64 = (0..ACCOUNTS).map(|_| reply.get_u64()).sum();
-        if sum != TOTAL {
-            return Err(format!("bank {shard} has {sum}, not {TOTAL}"));
-        }
-        if request.write {
-            answered.push(request.payload.clone().get_u64());
-            return Ok(Then::Done);
-        }
-        let mut done = BTreeSet::new();
-        while reply.has_remaining() {
-            let id = reply.get_u64();
-            if !done.insert(id) {
-                return Err(format!("bank {shard} has done transfer {id} twice"));
+impl AppWorkload for Customers {
+    async fn step(&self, user: &mut User) -> Result<(), Stop> {
+        let bank = user.client.create::<Bank>("savings", "bank").await?;
+        let choices = if self.bug == Some(Bug::HashOrder) { 8 } else { 1 };
+        let accounts = (0..choices).map(|_| user.rng.u32(..20)).collect();
+        self.sent.update(|count| count + 1);
+        let timeout = Duration::from_millis(user.rng.u64(1..500));
+        match bank.with_timeout(timeout).write(&accounts).await {
+            Err(Error::Unknown(_)) if self.bug == Some(Bug::AppliesTwice) => {
+                bank.write(&accounts).await?
             }
-        }
-        match answered[..*before].iter().find(|id| !done.contains(id)) {
-            Some(id) => Err(format!("bank {shard} has lost transfer {id}")),
-            None => Ok(Then::Done),
-        }
+            result => result?,
+        };
+        self.acknowledged.update(|count| count + 1);
+        Ok(())
     }
 
-    fn final_read(&mut self, number: usize, ask: Ask<'_>) -> Option<(String, Request)> {
-        let shard = ShardId(number as u32);
-        let words = format!("audit bank {shard}");
-        (shard.0 < ask.shards).then(|| (words, self.ask(ask.client, shard, Bytes::new())))
-    }
-
-    fn verdict(&mut self) -> Result<(), String> {
-        Ok(()) // every audit was judged when it came
+    async fn check(&self, user: &mut User) -> Result<(), Stop> {
+        let total = user.client.create::<Bank>("savings", "bank").await?.read(&()).await?;
+        let expected = self.acknowledged.get()..=self.sent.get();
+        Stop::unless(expected.contains(&total), || format!("{total} coins, not {expected:?}"))
     }
 }
 
@@ -193,62 +94,39 @@ struct Args {
     /// Run only this seed and print its event log.
     #[arg(long)]
     seed: Option<u64>,
-    /// Inject a bug into the bank.
+    /// Inject a bug.
     #[arg(long, value_enum)]
     bug: Option<Bug>,
 }
 
+fn replay(seed: u64, bug: Option<Bug>, story: bool) -> Report {
+    let customers = || Customers { bug, ..Customers::default() };
+    app::run(&app::draw(seed, &bank()), &bank(), &customers, story)
+}
+
 fn main() -> ExitCode {
-    let args = Args::parse();
-    let customers = |bug| move |_: &_, _: &_| Customers { bug, ..Customers::default() };
-    if let Some(seed) = args.seed {
-        let report = run(&Plan::draw(seed), &customers(args.bug), true);
+    let Args { seeds, seed, bug } = Args::parse();
+    if let Some(seed) = seed {
+        let report = replay(seed, bug, true);
         println!("{}\n{:?}", report.story.join("\n"), report.failure);
         return ExitCode::from(u8::from(report.failure.is_some()));
     }
-    match Campaign::of(args.seeds).check(customers(args.bug)) {
+    match Campaign::of(seeds).check_app(&bank(), || Customers { bug, ..Customers::default() }) {
         Ok(total) => println!("{total}\nno invariant was violated"),
         Err(found) => println!("{found}"),
     }
     ExitCode::SUCCESS
 }
 
-#[cfg(test)]
-mod tests {
-    use coracle_sim::Report;
-    use coracle_sim::shrink::shrink;
+#[test]
+fn the_bank_is_sound() {
+    Campaign::of(2).check_app(&bank(), Customers::default).unwrap_or_else(|it| panic!("{it}"));
+}
 
-    use super::*;
-
-    fn simulate(plan: &Plan, bug: Option<Bug>) -> Report {
-        run(plan, &|_: &_, _: &_| Customers { bug, ..Customers::default() }, false)
-    }
-
-    /// Returns plans of small clusters with many faults.
-    fn small_plans() -> impl Iterator<Item = Plan> {
-        (0..10_000).map(Plan::draw).filter(|Plan { settings, faults, .. }| {
-            (settings.nodes, settings.joiners, settings.shards) == (3, 0, 1)
-                && settings.clients * settings.operations <= 400
-                && settings.frame_faults
-                && faults.len() >= 15
-        })
-    }
-
-    #[test]
-    fn the_bank_is_sound() {
-        for seed in coracle_testkit::seeds::seeds(small_plans().take(2).map(|plan| plan.seed)) {
-            assert_eq!(simulate(&Plan::draw(seed), None).failure, None, "seed {seed}");
-        }
-    }
-
-    #[test]
-    fn both_bugs_are_found() {
-        for (bug, invariant) in [(Bug::AppliesTwice, "answer"), (Bug::HashOrder, "ApplyResult")] {
-            let (plan, failure) = small_plans()
-                .find_map(|plan| simulate(&plan, Some(bug)).failure.map(|failure| (plan, failure)))
-                .expect("some plan finds the bug");
-            let shrunk = shrink(&plan, &failure, &|plan, _| simulate(plan, Some(bug)), 2);
-            assert_eq!(shrunk.failure.invariant, invariant, "{}", shrunk.to_toml());
-        }
+#[test]
+fn both_bugs_are_found() {
+    for (bug, invariant) in [(Bug::AppliesTwice, "history"), (Bug::HashOrder, "replicas")] {
+        let failure = (0..300).find_map(|seed| replay(seed, Some(bug), false).failure);
+        assert_eq!(failure.expect("some seed finds the bug").invariant, invariant);
     }
 }

@@ -197,11 +197,18 @@ impl Campaign {
         &self,
         make: impl Fn(&Settings, &World) -> W + Sync,
     ) -> Result<Total, Box<Counterexample>> {
-        let runner = |plan: &Plan, story: bool| run(plan, &make, story);
-        let mut total = self.run(&runner, &|_| {});
+        self.check_plans(&Plan::draw, &|plan, story| run(plan, &make, story))
+    }
+
+    pub(crate) fn check_plans(
+        &self,
+        draw: &(dyn Fn(u64) -> Plan + Sync),
+        runner: &Runner<'_>,
+    ) -> Result<Total, Box<Counterexample>> {
+        let mut total = self.run_plans(draw, runner, &|_| {});
         total.failures.sort_by_key(|failed| failed.seed);
         let Some(failed) = total.failures.first().cloned() else { return Ok(total) };
-        let shrunk = shrink(&Plan::draw(failed.seed), &failed.failure, &runner, SHRINK_RUNS_MAX);
+        let shrunk = shrink(&draw(failed.seed), &failed.failure, runner, SHRINK_RUNS_MAX);
         Err(Box::new(Counterexample { failed, shrunk, total }))
     }
 

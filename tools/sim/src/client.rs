@@ -348,7 +348,7 @@ impl<W: Workload> Clients<W> {
         let clients = self.clone();
         let mut rng = self.world.rng_for("statuses");
         self.world.spawn(CLIENTS, async move {
-            while clients.world.now() < end {
+            while clients.world.now() < end && clients.shards > 0 {
                 let pause = Duration::from_nanos(rng.u64(..=pause_max.as_nanos() as u64));
                 clients.world.sleep(pause).await;
                 let (at, shard) =

@@ -6,12 +6,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use coracle_engine::core::{
-    CheckedOpenError, Core, CoreConfig, CoreHandle, CreatedShards, FixedMachines, Mailbox,
-    MembershipEvents, MembershipQueue, Observer, OpenError, RemoteCore,
+    Blueprint, CheckedOpenError, Core, CoreConfig, CoreHandle, CreatedShards, FixedMachines,
+    Mailbox, MembershipEvents, MembershipQueue, Observer, OpenError, RemoteCore,
 };
 use coracle_engine::env::Env;
 use coracle_engine::members::MembershipService;
-use coracle_engine::{CoreId, MemoryLimit, NodeId, ShardId, StateMachine};
+use coracle_engine::{CoreId, LogIndex, MemoryLimit, NodeId, ShardId, StateMachine};
 use fastrand::Rng;
 
 use super::clock::HostClock;
@@ -98,6 +98,9 @@ pub struct Node {
 /// A function of a node, the number of its disk, and its first core.
 type OnFirstCore = dyn Fn(NodeId, u128, &Core<SimEnv>);
 
+/// Makes the state machine of a fixed shard.
+pub(crate) type MakeFixed = dyn Fn(ShardId) -> Result<Blueprint, String>;
+
 /// The shards of a run that are created at run time. The default methods describe a run without any.
 pub(crate) trait CreatedShardsHost {
     /// Records that a node starts a process.
@@ -105,6 +108,14 @@ pub(crate) trait CreatedShardsHost {
     /// Returns the description of the shards for a core, unless there are none.
     fn describe(&self, _config: &CoreConfig) -> Option<CreatedShards> {
         None
+    }
+    /// Returns the factory of a running node's fixed shards, if they belong to an application too.
+    fn fixed_machines(&self, _node: NodeId) -> Option<Box<MakeFixed>> {
+        None
+    }
+    /// Returns the applied index in the files of each of the application's machines on a node.
+    fn applied(&self, _node: NodeId) -> Vec<(ShardId, LogIndex)> {
+        Vec::new()
     }
     /// Called before a core runs. Returns its observer, given that of the fixed shards.
     fn on_open(
@@ -353,6 +364,9 @@ impl Cluster {
         self.world.story(|| format!("node {} starts (process {})", node.id, node.incarnation));
         self.checks.started(node.id, node.disks.len() as u16);
         self.created_shards.start(node.id, process);
+        for (shard, applied) in self.created_shards.applied(node.id) {
+            self.checks.machine_found(node.id, shard, applied);
+        }
         let durable = self.host.as_ref().map(|host| {
             for shard in (0..self.settings.shards).map(ShardId) {
                 self.checks.machine_found(node.id, shard, host.applied(node.id, shard));
@@ -396,10 +410,12 @@ impl Cluster {
                 let opaque = |shard| machines(id, shard);
                 let make = |shard| Ok(opaque(shard));
                 let created = created_shards.describe(&config);
-                let fixed = match (&durable, &created) {
-                    (Some(durable), _) => FixedMachines::Durable(durable),
-                    (None, Some(_)) => FixedMachines::InMemory(&make),
-                    (None, None) => FixedMachines::Opaque(&opaque),
+                let of_app = created_shards.fixed_machines(id);
+                let fixed = match (&of_app, &durable, &created) {
+                    (Some(make), ..) => FixedMachines::Mixed(make),
+                    (_, Some(durable), _) => FixedMachines::Durable(durable),
+                    (.., Some(_)) => FixedMachines::InMemory(&make),
+                    (.., None) => FixedMachines::Opaque(&opaque),
                 };
                 let created = created.unwrap_or_default();
                 match Core::open_with(own_env, disk, own_config, fixed, None, created).await {

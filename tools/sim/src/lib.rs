@@ -2,7 +2,8 @@
 //!
 //! A seed generates a [`Plan`]: a cluster, its environment and a list of faults. [`run()`] runs the
 //! plan with the clients of a [`Workload`] and reports any violation. A [`Campaign`] runs many
-//! seeds and shrinks a failure. To test your own state machine, start with [`workload`]. See
+//! seeds and shrinks a failure. To test your own application, start with the module `app`, which
+//! needs the feature `server`. For a bare state machine, use [`workload`]. See
 //! `docs/simulation.md` for details.
 //!
 //! The Raft core, the shard loop, the frame codec, the links between nodes and the log are the real
@@ -25,6 +26,8 @@
 //!
 //! Any other probe that a long campaign never hits may be a blind spot.
 
+#[cfg(feature = "server")]
+pub mod app;
 #[cfg(feature = "server")]
 pub mod balancer;
 pub mod batches;
@@ -58,6 +61,8 @@ pub mod scope;
 #[doc(hidden)]
 pub mod script;
 pub mod sealed;
+#[cfg(feature = "server")]
+pub mod services;
 pub mod sessions;
 pub mod settings;
 pub mod shrink;

@@ -158,6 +158,10 @@ pub(super) trait ScopeClients {
     fn tally(&self) -> Tally {
         Tally::default()
     }
+    /// Starts the final check, if there is one. It must end or report a violation soon after `end`.
+    fn start_check(&self, _end: Duration) -> bool {
+        false
+    }
 }
 
 /// Creates the run's [`ScopeClients`], if it has any. Called before any node starts.
@@ -324,6 +328,7 @@ impl<W: Workload> Driver<W> {
         self.replicas_must_be_placed()?;
         self.fill_up()?;
         self.scan()?;
+        self.final_check()?;
         #[cfg(feature = "server")]
         self.tenants_must_settle(usize::MAX)?;
         let verdict = self.workload.borrow_mut().verdict();
@@ -379,6 +384,8 @@ impl<W: Workload> Driver<W> {
         // count until a majority has readmitted them, and a cluster that has only just bootstrapped
         // needs all nodes.
         let least = (0..sound.len()).find(|size| self.is_quorum(&sound[..*size]));
+        // Without fixed shards, even no node at all would count as a quorum.
+        let least = least.filter(|_| self.settings.shards > 0);
         let size = self.rng.usize(least.unwrap_or(sound.len())..=sound.len());
         let (quorum, others) = sound.split_at(size);
         self.world.story(|| format!("a quorum is healed: {}", list(quorum)));
@@ -495,6 +502,18 @@ impl<W: Workload> Driver<W> {
         let message =
             format!("the workload did not finish on its own within {:?}", self.time_limit());
         Err(self.failure("progress", message))
+    }
+
+    /// Runs the final check of the special clients.
+    fn final_check(&mut self) -> Result<(), Failure> {
+        let end = self.world.now() + self.time_limit();
+        let is_done = |driver: &Self| driver.users.as_ref().is_none_or(|users| users.are_done());
+        if self.users.as_ref().is_some_and(|users| users.start_check(end))
+            && !self.advance(end + self.time_limit(), &is_done)?
+        {
+            return Err(self.failure("progress", "the final check does not end".to_owned()));
+        }
+        Ok(())
     }
 
     fn sound(&self) -> Vec<usize> {

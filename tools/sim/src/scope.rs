@@ -3,7 +3,7 @@
 use super::plan::Plan;
 use super::run::{Report, run};
 use super::sessions::WithSessions;
-use super::{balancer, batches, connections, durable};
+use super::{balancer, batches, connections, durable, services};
 
 /// The part of the product that a run tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,6 +19,8 @@ pub enum Scope {
     Durable,
     /// Automatic placement; see [`balancer`]. No seed has it by default.
     Balancer,
+    /// An application with all kinds of shards; see [`services`]. No seed has it by default.
+    Services,
 }
 
 impl Scope {
@@ -42,6 +44,7 @@ impl Scope {
             Self::Batches => batches::draw(seed),
             Self::Durable => durable::draw(seed),
             Self::Balancer => balancer::draw(seed),
+            Self::Services => services::draw(seed),
         }
     }
 
@@ -54,6 +57,7 @@ impl Scope {
             Self::Batches => batches::run(plan, story),
             Self::Durable => durable::run(plan, story),
             Self::Balancer => balancer::run(plan, story),
+            Self::Services => services::run(plan, story),
         }
     }
 }

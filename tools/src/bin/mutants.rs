@@ -76,6 +76,8 @@ enum With {
     Durable,
     /// The simulator, with the balancer and the catalog.
     Balancer,
+    /// The simulator, with tables, timers and feeds.
+    Services,
     /// Only the compiler.
     Check,
 }
@@ -87,6 +89,7 @@ impl With {
             (Self::Sim, _) => "sim",
             (Self::Durable, _) => "sim --durable",
             (Self::Balancer, _) => "sim --balancer",
+            (Self::Services, _) => "sim --services",
             (Self::WalOnly, _) => "test coracle-sim --lib wal_only::tests::the_log",
             (Self::Tests, Part::Wal) => "test coracle-wal",
             (Self::Tests, Part::Engine) => "test coracle-engine",

@@ -49,6 +49,9 @@ struct Args {
     /// Run the balancer and the catalog of created shards in every seed, or in the plan.
     #[arg(long, conflicts_with_all = ["connections", "batches", "durable"])]
     balancer: bool,
+    /// Run an application with tables, timers and feeds in every seed, or in the plan.
+    #[arg(long, conflicts_with_all = ["connections", "batches", "durable", "balancer"])]
+    services: bool,
     /// Stop starting new seeds after a failure.
     #[arg(long)]
     until_failure: bool,
@@ -77,6 +80,7 @@ impl Args {
             _ if self.batches => Scope::Batches,
             _ if self.durable => Scope::Durable,
             _ if self.balancer => Scope::Balancer,
+            _ if self.services => Scope::Services,
             Some(_) => Scope::Engine,
             None => Scope::of(seed),
         }
@@ -259,6 +263,7 @@ fn explain(args: &Args, failed: &Failed) {
         Scope::Batches => " --batches",
         Scope::Durable => " --durable",
         Scope::Balancer => " --balancer",
+        Scope::Services => " --services",
         _ => "",
     };
     println!("replay: cargo sim{flag} --seed {}", failed.seed);

@@ -10,7 +10,7 @@ use super::patch::{self, DIR, Mutant, MutantError};
 const TITLE: &str = "Killed-by:";
 
 /// The simulator's flags that select a kind of run.
-const MODES: [&str; 4] = ["--connections", "--batches", "--durable", "--balancer"];
+const MODES: [&str; 5] = ["--connections", "--batches", "--durable", "--balancer", "--services"];
 
 /// The packages that can be built for a check, and their manifests.
 pub(super) const PACKAGES: [(&str, &str); 5] = [

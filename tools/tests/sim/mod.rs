@@ -2,6 +2,7 @@
 //!
 //! See [`coracle_testkit::seeds`] for longer runs. For many seeds, prefer `cargo sim`, which shows progress.
 
+mod app;
 mod back_off;
 mod hangs;
 mod modes;

@@ -3,7 +3,7 @@
 use coracle_testkit::seeds::{assert_reached_soon, seeds};
 use coracle_tools::sim::campaign::{Runner, run_seed};
 use coracle_tools::sim::{
-    Failed, Plan, SEEDS_PER_UPGRADE, World, balancer, batches, durable, full_log,
+    Failed, Plan, SEEDS_PER_UPGRADE, World, balancer, batches, durable, full_log, services,
 };
 
 const DURABLE_STEPS: &[&str] = &[
@@ -45,6 +45,19 @@ const BALANCER_STEPS: &[&str] = &[
     "tenants.refused",
     "tenants.moved",
     "tenants.settled",
+];
+
+const SERVICE_STEPS: &[&str] = &[
+    "rang",
+    "cancelled",
+    "refused",
+    "followed",
+    "resumed",
+    "trimmed",
+    "gone",
+    "bytes",
+    "store",
+    "log",
 ];
 
 const RELEASE_STEPS: &[&str] = &[
@@ -90,6 +103,11 @@ fn durable_machines() {
 #[test]
 fn the_balancer() {
     assert_reaches(&[5, 1, 3, 4, 8], (&balancer::draw, &balancer::run), "balancer", BALANCER_STEPS);
+}
+
+#[test]
+fn tables_timers_and_feeds() {
+    assert_reaches(&[4, 1, 2], (&services::draw, &services::run), "services", SERVICE_STEPS);
 }
 
 #[test]

@@ -16,7 +16,7 @@
 //! Not covered: real storage engines, batches, bounded reads, and files that fill the disk.
 
 mod clients;
-mod plan;
+pub(crate) mod plan;
 #[cfg(feature = "server")]
 mod readers;
 

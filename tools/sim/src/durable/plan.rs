@@ -48,7 +48,7 @@ pub fn draw(seed: u64) -> Plan {
     with_restarts(Plan { seed, settings, faults })
 }
 
-fn draw_settings(rng: &mut Rng) -> Settings {
+pub(crate) fn draw_settings(rng: &mut Rng) -> Settings {
     let usual = Settings::draw(rng);
     let nodes = one_of(rng, &[1, 2, 3, 3, 3, 3, 3, 3, 3, 5]);
     let (cores, shards) = one_of(rng, &[(1, 1), (1, 1), (1, 1), (1, 2), (1, 2), (1, 3), (2, 2)]);
@@ -89,7 +89,7 @@ fn draw_settings(rng: &mut Rng) -> Settings {
 }
 
 /// Draws a fault, mostly for `node`. The driver directs some disk faults at the machines' files.
-fn draw_fault(rng: &mut Rng, settings: &Settings, node: Who) -> Fault {
+pub(crate) fn draw_fault(rng: &mut Rng, settings: &Settings, node: Who) -> Fault {
     let (timeout, shard) = (settings.election_timeout_ms, rng.u32(..settings.shards));
     let who = one_of(rng, &[node, node, node, Who::LeaderOf(shard)]);
     let (ms, down_ms) = (rng.u64(2 * timeout..5 * timeout), log_uniform(rng, 1, 3 * timeout));

@@ -9,7 +9,10 @@
 //! | `log_files.rs` | the engine's access to those files, and its errors |
 //! | `host.rs` | the threads and files of all nodes, and the faults that affect them |
 //! | `ledger.rs` | the history of each shard, against which states and replies are checked |
+//! | `app_files.rs` | the files of an application's own machines |
 
+#[cfg(feature = "server")]
+mod app_files;
 mod files;
 mod host;
 mod ledger;
@@ -18,6 +21,8 @@ mod log_directory;
 mod log_files;
 mod machine;
 
+#[cfg(feature = "server")]
+pub(crate) use app_files::AppFiles;
 pub(crate) use host::Host;
 pub(crate) use ledger::WriteId;
 #[cfg(feature = "server")]

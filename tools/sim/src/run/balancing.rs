@@ -64,7 +64,7 @@ pub(crate) fn run_balanced<W: Workload>(
     let zones = rng.u8(1..=4);
     let zones: Vec<_> =
         (0..plan.settings.nodes).map(|_| (zones > 1).then(|| rng.u8(..zones))).collect();
-    let tenants = Tenants::new(&world, &driver.net, &plan.settings, zones.clone());
+    let tenants = Tenants::new(&world, &driver.net, &plan.settings, zones.clone(), None);
     driver.cluster.borrow_mut().created_shards = Nodes::new(&tenants);
     tenants.start_clients(Duration::from_millis(plan.settings.chaos_ms));
     let is_manual =

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle::App;
 use coracle::node::CatalogHost;
 use coracle_engine::core::{Blueprint, CoreConfig, CreatedShards, Kinds};
 use coracle_engine::directory::{Definition, Directory, Update};
@@ -17,6 +18,7 @@ use futures_util::future::LocalBoxFuture;
 use super::Tenants;
 use super::machines::Ledger;
 use crate::checks::BAD_PARAMETERS;
+use crate::durable_model::AppFiles;
 use crate::members::PEER_PORT;
 use crate::settings::log_uniform;
 use crate::world::ProcessId;
@@ -46,6 +48,26 @@ impl TenantHost {
         CreatedShards::new(config, self.clone(), &self.stored())
     }
 
+    /// Makes a state machine of `app`. A fixed shard has no `definition`.
+    ///
+    /// # Panics
+    /// The machine cannot be made. This ends the run at once, with the reason.
+    pub(super) fn make_of(
+        &self,
+        app: &App,
+        shard: ShardId,
+        definition: Option<&Definition>,
+    ) -> Blueprint {
+        let (all, place) = (&mut *self.tenants.app_files.borrow_mut(), (self.node, shard));
+        let empty = || AppFiles::new(self.tenants.rng.borrow_mut().fork());
+        let files = all.get(&place).cloned().unwrap_or_else(empty);
+        let made = app.make_simulated(shard, definition, &files, &(Rc::new(self.clone()) as _));
+        if let Ok(Blueprint::Durable(_)) = made {
+            all.insert(place, files);
+        }
+        made.unwrap_or_else(|reason| panic!("shard {shard} cannot start: {reason}"))
+    }
+
     /// Draws the duration of a blocking call, and whether it fails.
     fn draw_call(&self) -> (Duration, bool) {
         let (rng, is_calm) = (&mut *self.tenants.rng.borrow_mut(), self.tenants.is_calm.get());
@@ -56,6 +78,9 @@ impl TenantHost {
 
 impl Kinds for TenantHost {
     fn make(&self, shard: ShardId, definition: &Definition) -> Result<Blueprint, String> {
+        if let Some(app) = self.tenants.app.as_ref().filter(|_| shard != ShardId::CATALOG) {
+            return Ok(self.make_of(app, shard, Some(definition)));
+        }
         let ledger = Ledger::new(&self.tenants.ledgers, (self.node, shard));
         match &*definition.kind {
             _ if shard == ShardId::CATALOG => Ok(Blueprint::InMemory(coracle::catalog_machine())),
@@ -74,8 +99,10 @@ impl Kinds for TenantHost {
     fn remove_files(&self, shards: Vec<ShardId>) -> LocalBoxFuture<'static, bool> {
         let (Self { tenants, node, .. }, (duration, _)) = (self.clone(), self.draw_call());
         Box::pin(tenants.world.sleep(duration).map(move |()| {
-            let files = &mut tenants.ledgers.lock().files;
-            shards.into_iter().for_each(|shard| drop(files.remove(&(node, shard))));
+            for shard in shards {
+                tenants.ledgers.lock().files.remove(&(node, shard));
+                tenants.app_files.borrow().get(&(node, shard)).inspect(|files| files.erase());
+            }
             true
         }))
     }
@@ -97,7 +124,7 @@ impl CatalogHost for TenantHost {
     }
 
     fn kinds(&self) -> Vec<String> {
-        KINDS.map(str::to_owned).into()
+        self.tenants.app.as_ref().map_or_else(|| KINDS.map(str::to_owned).into(), App::kinds)
     }
 
     fn address(&self) -> (String, u16) {

@@ -19,6 +19,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use coracle::App;
 use coracle_engine::directory::Directory;
 use coracle_engine::{NodeId, ShardId};
 use fastrand::Rng;
@@ -27,17 +28,21 @@ use self::clients::History;
 use self::machines::Ledgers;
 pub(crate) use self::nodes::Nodes;
 use self::replicas::Replicas;
+use crate::durable_model::AppFiles;
 use crate::net::Net;
 use crate::settings::Settings;
 use crate::world::World;
 
 /// The created shards of a run.
 pub(crate) struct Tenants {
-    world: World,
-    net: Net,
-    settings: Settings,
+    pub(crate) world: World,
+    pub(crate) net: Net,
+    pub(crate) settings: Settings,
     zones: Vec<Option<u8>>,
     ledgers: Ledgers,
+    /// If set, all shards have the kinds of this application, and their files are in `app_files`.
+    app: Option<App>,
+    app_files: RefCell<BTreeMap<(NodeId, ShardId), AppFiles>>,
     pub(crate) replicas: RefCell<Replicas>,
     /// The stored copy of the catalog on each node.
     directories: RefCell<BTreeMap<NodeId, Directory>>,
@@ -55,6 +60,7 @@ impl Tenants {
         net: &Net,
         settings: &Settings,
         zones: Vec<Option<u8>>,
+        app: Option<App>,
     ) -> Rc<Self> {
         Rc::new(Self {
             world: world.clone(),
@@ -62,6 +68,8 @@ impl Tenants {
             settings: settings.clone(),
             zones,
             ledgers: Ledgers::default(),
+            app,
+            app_files: RefCell::default(),
             replicas: RefCell::default(),
             directories: RefCell::default(),
             history: RefCell::default(),
@@ -69,6 +77,11 @@ impl Tenants {
             is_calm: Cell::default(),
             rng: RefCell::new(world.rng_for("tenants")),
         })
+    }
+
+    /// Returns false for an application that has only fixed shards.
+    pub(crate) fn has_catalog(&self) -> bool {
+        self.app.as_ref().is_none_or(|app| !app.kinds().is_empty())
     }
 
     /// Takes the first violation.
@@ -90,7 +103,9 @@ impl Tenants {
 
     /// Returns the shards that have durable machines with files on `node`.
     pub(crate) fn with_files(&self, node: NodeId) -> Vec<ShardId> {
-        let ledgers = self.ledgers.lock();
-        ledgers.files.keys().filter(|(owner, _)| *owner == node).map(|(_, shard)| *shard).collect()
+        let (ledgers, app_files) = (self.ledgers.lock(), self.app_files.borrow());
+        let used = app_files.iter().filter(|(_, files)| files.applied().0 > 0);
+        let places = ledgers.files.keys().chain(used.map(|(place, _)| place));
+        places.filter(|(owner, _)| *owner == node).map(|(_, shard)| *shard).collect()
     }
 }

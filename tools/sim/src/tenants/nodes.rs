@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use coracle_engine::core::{Core, CoreConfig, CoreView, CreatedShards, Observer};
-use coracle_engine::{CoreId, NodeId};
+use coracle_engine::{CoreId, LogIndex, NodeId, ShardId};
 
 use super::Tenants;
 use super::host::TenantHost;
-use crate::cluster::CreatedShardsHost;
+use crate::cluster::{CreatedShardsHost, MakeFixed};
 use crate::env::SimEnv;
 use crate::world::ProcessId;
 
@@ -28,7 +28,18 @@ impl CreatedShardsHost for Nodes {
     }
 
     fn describe(&self, config: &CoreConfig) -> Option<CreatedShards> {
-        Some(self.1.borrow().get(&config.node)?.shards(config))
+        Some(self.1.borrow().get(&config.node).filter(|_| self.0.has_catalog())?.shards(config))
+    }
+
+    fn fixed_machines(&self, node: NodeId) -> Option<Box<MakeFixed>> {
+        let (app, host) = (self.0.app.clone()?, self.1.borrow().get(&node)?.clone());
+        Some(Box::new(move |shard| Ok(host.make_of(&app, shard, None))))
+    }
+
+    fn applied(&self, node: NodeId) -> Vec<(ShardId, LogIndex)> {
+        let files = self.0.app_files.borrow();
+        let own = files.iter().filter(|((owner, _), _)| *owner == node);
+        own.map(|((_, shard), files)| (*shard, files.applied())).collect()
     }
 
     fn on_open(
@@ -36,7 +47,7 @@ impl CreatedShardsHost for Nodes {
         (core, config, env): (&mut Core<SimEnv>, &CoreConfig, &SimEnv),
         observer: Box<dyn Observer>,
     ) -> Box<dyn Observer> {
-        if config.core == CoreId(0) {
+        if config.core == CoreId(0) && self.0.has_catalog() {
             let host = self.1.borrow()[&config.node].clone();
             coracle::node::run_catalog(core, config, env.clone(), host);
         }
@@ -47,6 +58,9 @@ impl CreatedShardsHost for Nodes {
         self.1.borrow_mut().remove(&node).iter().for_each(TenantHost::end);
         if power_cut {
             self.0.ledgers.cut_power(node, &mut self.0.rng.borrow_mut());
+            let files = self.0.app_files.borrow();
+            let own = files.iter().filter(|((owner, _), _)| *owner == node);
+            own.flat_map(|(_, files)| files.cut_power()).for_each(|loss| self.0.world.count(loss));
         }
     }
 
@@ -57,6 +71,7 @@ impl CreatedShardsHost for Nodes {
     fn wipe(&self, node: NodeId) {
         self.0.directories.borrow_mut().remove(&node);
         self.0.ledgers.lock().files.retain(|(owner, _), _| *owner != node);
+        self.0.app_files.borrow_mut().retain(|(owner, _), _| *owner != node);
         self.0.replicas.borrow_mut().wipe(node);
     }
 

@@ -128,6 +128,11 @@ impl Replicas {
             || is_small && !has_shards && !self.damaged.is_empty()
     }
 
+    /// Returns true if damage has cost any shard its quorum.
+    pub(crate) fn has_excused(&self) -> bool {
+        self.shards.values().any(|shard| shard.is_excused)
+    }
+
     /// Returns the shards that undamaged nodes hold, each with its committed configuration and
     /// those nodes.
     pub(crate) fn held(&self) -> impl Iterator<Item = (ShardId, &Configuration, Vec<NodeId>)> {
