@@ -1,36 +1,23 @@
 //! Load tests for Coracle and for your own state machine.
 //!
-//! Pass a state machine and a command generator to [`run_typed`] or [`run`], and your program has
-//! the command line of a load tester:
+//! Pass your application, one of its kinds and a command generator to [`run_app`], and your program
+//! has the command line of a load tester:
 //!
 //! ```no_run
-//! #[derive(Default, serde::Serialize, serde::Deserialize)]
-//! struct Counter(u64);
-//!
-//! impl coracle::typed::Machine for Counter {
-//!     type Command = u64;
-//!     type Query = ();
-//!     type Reply = u64;
-//!     type Error = String;
-//!
-//!     fn apply(&mut self, amount: u64) -> Result<u64, String> {
-//!         self.0 = self.0.checked_add(amount).ok_or("overflow")?;
-//!         Ok(self.0)
-//!     }
-//!
-//!     fn query(&self, (): ()) -> Result<u64, String> {
-//!         Ok(self.0)
-//!     }
-//! }
+//! use coracle::{App, Log, Shard};
 //!
 //! fn main() -> std::process::ExitCode {
-//!     coracle_bench::run_typed::<Counter>(|next| next.number % 10)
+//!     let app = App::new().kind("topic", Log::new());
+//!     coracle_bench::run_app(&app, "topic", |topic: &Shard<Log>, next| {
+//!         topic.write(next.number.to_string())
+//!     })
 //! }
 //! ```
 //!
 //! | options | effect |
 //! |---|---|
 //! | none | loads three nodes in this process for 10 seconds, with 512 commands in flight |
+//! | `--created N` | loads N created shards of the kind, instead of its fixed shards |
 //! | `--processes` | runs each node in a child process, and loads them through a client |
 //! | `--addr HOST:PORT` | loads a running cluster, over TLS with `--tls-ca` and `--tls-cert` |
 //! | `--rate N` | sends N commands per second, and measures each from the time at which it is due |
@@ -93,7 +80,7 @@ mod wal;
 
 #[doc(hidden)]
 pub use cli::main as run_tool;
-pub use harness::program::{run, run_typed};
+pub use harness::program::{run, run_app, run_typed};
 pub use harness::workload::Next;
 // For the profiler of the criterion benches.
 #[doc(hidden)]

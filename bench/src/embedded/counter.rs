@@ -1,31 +1,46 @@
 //! The typed counter of the README, for `--via typed`.
 
-use coracle::{Client, Consistency, ShardId, typed};
+use coracle::{App, Context, Kind, Machine, Shard, ShardId, Tables};
 
 use super::tallies::Growth;
+use crate::harness::drive::LEADERS_WITHIN;
+use crate::harness::error::HarnessError;
+use crate::harness::options::RunArgs;
+use crate::harness::site::Site;
+use crate::harness::workload;
 
 #[derive(Default, serde::Serialize, serde::Deserialize)]
 pub struct Counter(u64);
 
-impl typed::Machine for Counter {
+impl Machine for Counter {
     type Command = u64;
     type Query = ();
     type Reply = u64;
     type Error = String;
 
-    fn apply(&mut self, amount: u64) -> Result<u64, String> {
+    fn apply(&mut self, _: &mut Context<Self>, amount: u64) -> Result<u64, String> {
         self.0 = self.0.checked_add(amount).ok_or("overflow")?;
         Ok(self.0)
     }
 
-    fn query(&self, (): ()) -> Result<u64, String> {
+    fn query(&self, _: &Tables, (): ()) -> Result<u64, String> {
         Ok(self.0)
     }
 }
 
+/// Defines an application with `shards` counters.
+pub fn app(shards: u32) -> App {
+    App::new().fixed("counter", Kind::of::<Counter>(), shards)
+}
+
+/// Returns a handle to each counter.
+pub fn open(args: &RunArgs, site: &Site) -> Result<Vec<Shard<Counter>>, HarnessError> {
+    workload::open(args, site, (0..site.shards()).map(ShardId).collect(), ("", 0))
+}
+
 /// Adds up the counters of a new cluster, if all shards answer.
-pub fn growth(client: Client) -> Option<Growth> {
-    let (shards, client) = (client.shards(), typed::Client::<Counter>::new(client));
-    let read = |shard| client.query(ShardId(shard), &(), Consistency::Linearizable).wait().ok();
-    Some(Growth { applied: (0..shards).map(read).sum::<Option<_>>()?, misplaced: 0 })
+pub(super) fn growth(args: &RunArgs, site: &Site) -> Option<Growth> {
+    let read = |it: &Shard<Counter>| it.with_timeout(LEADERS_WITHIN).read(&()).wait().ok();
+    let applied = open(args, site).ok()?.iter().map(read).sum::<Option<_>>()?;
+    Some(Growth { applied, misplaced: 0 })
 }

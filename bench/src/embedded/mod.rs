@@ -8,7 +8,7 @@
 
 pub mod baseline;
 pub mod cluster;
-mod counter;
+pub mod counter;
 pub mod error;
 mod floor;
 mod machine;
@@ -22,9 +22,10 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use coracle::shards::Kind;
-use coracle::{BATCH_BYTES_MAX, Batch, Node, PAYLOAD_BYTES_MAX, typed};
+use coracle::{BATCH_BYTES_MAX, Batch, Node, PAYLOAD_BYTES_MAX};
 use serde::Serialize;
 
+use crate::harness::cluster::app_of;
 use crate::harness::drive::{Cores, Demand, Plan, drive_with_marks};
 use crate::harness::error::HarnessError;
 use crate::harness::measure::{OnMark, measure};
@@ -39,7 +40,6 @@ use crate::interrupt;
 use crate::report::write_json;
 use crate::scratch::scratch;
 use baseline::Baseline;
-use counter::Counter;
 use error::RunError;
 use machine::{FILLER, SEQUENCE_BYTES};
 use outcome::{Mismatch, Outcome};
@@ -94,7 +94,7 @@ enum Via {
     Handle,
     /// A client in another process: one producer per shard, or batches with --batch
     Client,
-    /// The typed client of a counter, in this process; --value-bytes applies only to the floor
+    /// The shard handles of a typed counter, in this process; --value-bytes applies only to the floor
     Typed,
     /// A task on each core, which proposes to the shards of that core; needs --nodes 1
     Cores,
@@ -180,7 +180,7 @@ fn parse_bytes(text: &str) -> Result<usize, String> {
 /// [`RunError`].
 pub fn run(args: &EmbeddedArgs) -> Result<(), RunError> {
     if let Some(Command::Serve(args)) = &args.command {
-        return Ok(serve::run(args, machine::ordered)?);
+        return Ok(serve::run(args, &app_of(machine::ordered))?);
     }
     args.check().map_err(HarnessError::Options)?;
     args.run.check_outputs()?;
@@ -251,7 +251,7 @@ fn start(
                 }
             })
         }
-        Via::Typed => Site::in_process(&args.run, dir, typed::machine::<Counter>),
+        Via::Typed => Site::in_process(&args.run, dir, &counter::app),
         Via::Client => Site::children(&args.run, dir, remote::subcommand(args.uses_producers())),
     }
 }
@@ -269,7 +269,7 @@ fn measure_site(
     };
     let results = measure(&args.run, site, |plan, mark| load(args, site, cores, plan, mark))?;
     if args.via() == Via::Typed {
-        return Ok((results, site.client().ok().and_then(counter::growth)));
+        return Ok((results, counter::growth(&args.run, site)));
     }
     let after = tallies::read(site);
     Ok((results, after.ok().map(|after| Growth::between(&before, &after))))
@@ -284,9 +284,8 @@ fn load(
 ) -> Result<Driven, HarnessError> {
     plan.demand.value_bytes = args.value_bytes;
     if args.via() == Via::Typed {
-        let client = typed::Client::<Counter>::new(site.client()?);
-        return Load { site, plan, mark, commands: 1 }
-            .drive(|_, shard, _| client.propose(shard, &1));
+        let counters = counter::open(&args.run, site)?;
+        return Load { site, plan, mark, commands: 1 }.drive_handles(&counters, |it| it.write(&1));
     }
     let Some(commands) = args.run.batch else {
         return Ok(match site {

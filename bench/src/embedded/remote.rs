@@ -4,6 +4,7 @@ use clap::Args;
 
 use super::machine;
 use crate::harness::child::{self, NodesArgs};
+use crate::harness::cluster::app_of;
 
 /// The name of the child's subcommand.
 pub const SUBCOMMAND: &str = "embedded-nodes";
@@ -28,5 +29,6 @@ pub fn subcommand(is_for_producers: bool) -> &'static [&'static str] {
 /// # Errors
 /// Fails if a node cannot start, or a file cannot be written.
 pub fn run_child(args: &ChildArgs) -> Result<(), Box<dyn std::error::Error>> {
-    Ok(child::run(&args.nodes, if args.ordered { machine::ordered } else { machine::plain })?)
+    let app = app_of(if args.ordered { machine::ordered } else { machine::plain });
+    Ok(child::run(&args.nodes, &app)?)
 }

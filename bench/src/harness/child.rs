@@ -10,14 +10,16 @@ use clap::Args;
 use coracle::status::ClusterEvent;
 use coracle::{LocalClusterConfig, Node, NodeHandle, NodeId, ShardId};
 
-use super::cluster::Machines;
+use super::cluster::Define;
 use super::drive::LEADERS_WITHIN;
 use super::error::HarnessError;
 use super::wait::{PARK_MAX, block_on};
 use crate::flame::Profile;
 use crate::interrupt;
 
-/// The file to which each child writes the id of the leader of shard 0, whenever that changes.
+/// The file to which the parent writes the number of the first shard under load.
+pub const SHARD_FILE: &str = "shard";
+/// The file to which each child writes the id of that shard's leader, whenever the leader changes.
 pub const LEADER_FILE: &str = "leader";
 /// The file to which a child that is profiled writes its flame graph when it gets SIGTERM.
 pub const FLAME_FILE: &str = "flame.svg";
@@ -46,18 +48,21 @@ pub struct NodesArgs {
 ///
 /// # Errors
 /// Fails if a node cannot start, or a file cannot be written.
-pub fn run(args: &NodesArgs, machines: impl Machines) -> Result<(), HarnessError> {
+pub fn run(args: &NodesArgs, app: Define<'_>) -> Result<(), HarnessError> {
     let NodesArgs { dir, port, nodes, cores, shards, only, profile } = args.clone();
     let (leader_file, flame_file) = (dir.join(LEADER_FILE), dir.join(FLAME_FILE));
+    let shard_file = dir.join(SHARD_FILE);
+    let chosen = || std::fs::read_to_string(&shard_file).ok()?.parse().ok().map(ShardId);
     // This can take seconds, and the load begins as soon as the nodes run.
     let profile = profile.then(|| Profile::start(&flame_file)).transpose()?;
     let configs = LocalClusterConfig { nodes, cores, shards, port, data_dir: dir }.nodes();
     let own = configs.into_iter().filter(|config| only.is_none_or(|id| config.id.0 == id));
-    let nodes = own.map(|config| Node::builder(config, machines.clone()).start());
+    let nodes = own.map(|config| Node::for_app(config, &app(shards)).start());
     let nodes: Vec<Node> =
         nodes.collect::<Result<_, _>>().map_err(|error| HarnessError::Start(error.into()))?;
     let node = nodes.first().ok_or(HarnessError::Options("there is no such node".to_owned()))?;
-    watch_leader(&node.handle(), |leader| {
+    let first = if app(shards).fixed_shards() > 0 { ShardId(0) } else { ShardId::CATALOG };
+    watch_leader(&node.handle(), first, chosen, |leader| {
         // The parent may read the file at any time, and the other children write it too.
         let new_file = leader_file.with_extension(std::process::id().to_string());
         std::fs::write(&new_file, leader.0.to_string())
@@ -67,20 +72,27 @@ pub fn run(args: &NodesArgs, machines: impl Machines) -> Result<(), HarnessError
     Ok(profile.map_or(Ok(()), Profile::write)?)
 }
 
-/// Calls `report` with each new leader of shard 0, until the process is asked to stop.
+/// Calls `report` with each new leader of `watched`, or of the `chosen` shard once there is one,
+/// until the process is asked to stop.
 fn watch_leader(
     node: &NodeHandle,
+    mut watched: ShardId,
+    chosen: impl Fn() -> Option<ShardId>,
     report: impl Fn(NodeId) -> Result<(), HarnessError>,
 ) -> Result<(), HarnessError> {
     let stopped = || HarnessError::Start("the node has stopped".into());
-    let current = || block_on(node.leader(ShardId(0)), Instant::now() + LEADERS_WITHIN).flatten();
+    let current = |shard| block_on(node.leader(shard), Instant::now() + LEADERS_WITHIN).flatten();
     let mut events = node.subscribe().ok_or_else(stopped)?;
-    let mut leader = current();
+    let mut is_chosen = false;
+    let mut leader = current(watched);
     while !interrupt::is_requested() {
+        if !is_chosen && let Some(shard) = chosen() {
+            (watched, is_chosen, leader) = (shard, true, current(shard));
+        }
         leader.map_or(Ok(()), &report)?;
         leader = match block_on(events.next(), Instant::now() + PARK_MAX) {
-            Some(Some(ClusterEvent::Leader { shard: ShardId(0), leader, .. })) => leader,
-            Some(Some(ClusterEvent::Missed { .. })) => current(),
+            Some(Some(ClusterEvent::Leader { shard, leader, .. })) if shard == watched => leader,
+            Some(Some(ClusterEvent::Missed { .. })) => current(watched),
             Some(None) => return Err(stopped()),
             _ => None,
         };

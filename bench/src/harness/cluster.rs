@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle::shards::ShardSpec;
 use coracle::{
-    ClientBuilder, Committed, Config, Consistency, LocalCluster, LocalClusterConfig, Node,
-    NodeBuilder, NodeHandle, NodeId, Pending, ProposeError, ShardId, StateMachine,
+    App, ClientBuilder, Committed, Config, Consistency, Kind, LocalCluster, LocalClusterConfig,
+    Node, NodeBuilder, NodeHandle, NodeId, Pending, ProposeError, ShardId, StateMachine,
 };
 
 use super::drive::{LEADERS_WITHIN, Target};
@@ -17,7 +17,7 @@ use super::site::answer;
 use super::wait::Deadline;
 
 /// Shards that are created together. The time of each creation counts from its call.
-const CREATIONS_MAX: usize = 256;
+pub const CREATIONS_MAX: usize = 256;
 /// Pause between two checks of a replica that has not started yet.
 const REPLICA_PAUSE: Duration = Duration::from_millis(5);
 
@@ -28,6 +28,15 @@ pub type StartError = Box<dyn std::error::Error + Send + Sync>;
 pub trait Machines: Fn(ShardId) -> Box<dyn StateMachine> + Clone + Send + Sync + 'static {}
 
 impl<F: Fn(ShardId) -> Box<dyn StateMachine> + Clone + Send + Sync + 'static> Machines for F {}
+
+/// Returns the application, given the number of fixed shards that the options ask for.
+pub type Define<'a> = &'a dyn Fn(u32) -> App;
+
+/// Defines an application whose fixed shards are `machines`, without further layers.
+pub fn app_of(machines: impl Machines) -> impl Fn(u32) -> App {
+    let kind = Kind::in_memory(move |shard, _| Ok(machines(shard)));
+    move |shards| App::new().fixed("", kind.clone(), shards)
+}
 
 /// A running cluster with handles to its nodes.
 pub struct Cluster {

@@ -57,6 +57,9 @@ pub enum HarnessError {
     /// No node answers.
     #[error("cannot connect: {0}; check that the nodes run, their peer addresses, and TLS")]
     Connect(ClientError),
+    /// The shards for the load cannot be found or created.
+    #[error("cannot open the shards: {0}")]
+    Shards(String),
     /// The user stopped the program before the load began.
     #[error("interrupted before the load began")]
     Interrupted,
@@ -88,7 +91,7 @@ pub enum HarnessError {
     )]
     Outage(String),
     /// The fault could not be injected.
-    #[error("no fault was injected, because no leader of shard 0 was known")]
+    #[error("no fault was injected, because no leader of the first shard was known")]
     NoFault,
     /// No step of a sweep met the target.
     #[error(transparent)]

@@ -1,6 +1,6 @@
 //! [`Failure`], the load driver's common error type for all kinds of requests.
 
-use coracle::{BatchError, ClientError, NodeId, ProposeError, typed};
+use coracle::{BatchError, ClientError, Error, NodeId, ProposeError};
 
 /// Why a request was not acknowledged as a whole.
 #[derive(Debug)]
@@ -58,6 +58,8 @@ impl From<ClientError> for Failure {
             ClientError::Unavailable(_) => (Cause::Unavailable, "unavailable"),
             ClientError::OutOfMemory => (Cause::Refused, "out of memory"),
             ClientError::TooLarge { .. } => (Cause::Refused, "too large"),
+            ClientError::Unencodable(_) => (Cause::Refused, "cannot be encoded"),
+            ClientError::Undecodable(_) => (Cause::Refused, "cannot be decoded"),
             ClientError::NoSpace => (Cause::Refused, "no space"),
             _ => (Cause::Refused, "refused"),
         };
@@ -78,14 +80,11 @@ impl<E: Into<Failure>> From<BatchError<E>> for Failure {
     }
 }
 
-impl<E> From<typed::Error<E>> for Failure {
-    fn from(error: typed::Error<E>) -> Self {
+impl<E> From<Error<E>> for Failure {
+    fn from(error: Error<E>) -> Self {
         let (cause, kind) = match error {
-            typed::Error::Client(error) => return error.into(),
-            typed::Error::Propose(error) => return error.into(),
-            typed::Error::Machine(_) => (Cause::Machine, "error of the state machine"),
-            typed::Error::Unencodable(_) => (Cause::Refused, "cannot be encoded"),
-            typed::Error::Undecodable(_) => (Cause::Refused, "cannot be decoded"),
+            Error::NotApplied(error) | Error::Unknown(error) => return error.into(),
+            Error::Refused(_) => (Cause::Machine, "error of the state machine"),
             _ => (Cause::Unknown, "reply lost"),
         };
         Self { applied: u64::from(cause == Cause::Machine), cause, kind }

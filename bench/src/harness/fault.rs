@@ -20,11 +20,11 @@ const RELAPSE_FACTOR: f64 = 4.0;
 /// The fault to inject.
 #[derive(Args, Clone, Debug)]
 pub struct FaultArgs {
-    /// Kill the leader of shard 0 (SIGKILL) after this second of the measurement
+    /// Kill the leader of the first shard (SIGKILL) after this second of the measurement
     #[arg(long, value_name = "SECOND", requires = "processes", help_heading = "Faults")]
     #[arg(value_parser = value_parser!(u32).range(1..), conflicts_with = "addr")]
     kill_leader: Option<u32>,
-    /// Pause the leader of shard 0 (SIGSTOP) after this second of the measurement
+    /// Pause the leader of the first shard (SIGSTOP) after this second of the measurement
     #[arg(long, value_name = "SECOND", requires = "processes", help_heading = "Faults")]
     #[arg(value_parser = value_parser!(u32).range(1..))]
     #[arg(conflicts_with_all = ["addr", "kill_leader"])]
@@ -86,7 +86,7 @@ pub struct Fault {
     pub outage_from: f64,
     /// Time since the start of the measurement at which the outage ended, in seconds.
     pub outage_to: f64,
-    /// The longest time without a commit in shard 0 after the fault, as the client saw it. Counts
+    /// The longest time without a commit in the first shard after the fault, as the client saw it. Counts
     /// only the time in which a command for the shard was due and unanswered.
     pub outage_seconds: f64,
     /// Whether the shard committed again, and the cluster still worked at the end of the run.

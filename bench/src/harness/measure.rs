@@ -26,11 +26,21 @@ pub type OnMark<'a> = &'a mut dyn FnMut(Mark<'_>);
 pub fn measure(
     args: &RunArgs,
     site: &Site,
+    load: impl FnMut(Plan, OnMark<'_>) -> Result<Driven, HarnessError>,
+) -> Result<Results, HarnessError> {
+    measure_shards(args, site, site.shards(), load)
+}
+
+/// Like [`measure`], for a load that chooses its own `shards`.
+pub fn measure_shards(
+    args: &RunArgs,
+    site: &Site,
+    shards: u32,
     mut load: impl FnMut(Plan, OnMark<'_>) -> Result<Driven, HarnessError>,
 ) -> Result<Results, HarnessError> {
     let own_profile = args.flamegraph.as_deref().filter(|_| site.processes().is_none());
     let profile = own_profile.map(Profile::start).transpose()?;
-    let plan = args.plan(site.shards());
+    let plan = args.plan(shards);
     let mut results = if args.sweep.is_on() {
         run_sweep(args, site, plan, &mut load)?
     } else {

@@ -63,7 +63,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', help_heading = "Cluster")]
     #[arg(conflicts_with_all = ["nodes", "cores", "shards", "dir", "processes", "flamegraph"])]
     pub addr: Vec<String>,
-    /// Write a flame graph (SVG) of the process that runs the leader of shard 0
+    /// Write a flame graph (SVG) of the process that runs the leader of the first shard
     #[arg(long, value_name = "FILE", help_heading = "Report")]
     pub flamegraph: Option<PathBuf>,
     /// Also write the results to this file

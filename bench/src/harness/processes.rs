@@ -8,7 +8,7 @@ use std::time::Duration;
 use coracle::LocalClusterConfig;
 use coracle_process::Process;
 
-use super::child::{FLAME_FILE, LEADER_FILE};
+use super::child::{FLAME_FILE, LEADER_FILE, SHARD_FILE};
 use super::drive::LEADERS_WITHIN;
 use super::error::HarnessError;
 use super::wait::PARK_MAX;
@@ -34,7 +34,7 @@ pub struct Processes {
 
 impl Processes {
     /// Starts this program with `subcommand`, once per node if `is_one_per_node` is set, and waits
-    /// until shard 0 has a leader.
+    /// until the first shard has a leader.
     ///
     /// # Errors
     /// Fails if a child cannot start or exits, or after an interrupt.
@@ -69,9 +69,16 @@ impl Processes {
         Err(failure(&processes.children[0], format!("saw no leader within {LEADERS_WITHIN:?}")))
     }
 
-    /// Returns the id of the node that was last seen to lead shard 0.
+    /// Returns the id of the node that was last seen to lead the first shard.
     pub fn leader(&self) -> Option<u16> {
         std::fs::read_to_string(self.dir.join(LEADER_FILE)).ok()?.parse().ok()
+    }
+
+    /// Makes the children report the leader of `shard` from now on.
+    pub fn watch(&self, shard: coracle::ShardId) -> Result<(), HarnessError> {
+        let path = self.dir.join(SHARD_FILE);
+        std::fs::write(&path, shard.0.to_string())
+            .map_err(|source| HarnessError::File { path, source })
     }
 
     fn index(&self, node: u16) -> usize {
@@ -108,7 +115,7 @@ impl Processes {
         Ok(())
     }
 
-    /// Stops the children. Writes the flame graph of the leader of shard 0 to `flamegraph`.
+    /// Stops the children. Writes the flame graph of the leader of the first shard to `flamegraph`.
     ///
     /// # Errors
     /// Fails if a child has exited or panicked, or the flame graph cannot be written.

@@ -6,16 +6,16 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use coracle::{ShardId, StateMachine, typed};
+use coracle::{App, Call, Protocol, Shard, ShardId, StateMachine, typed};
 
 use super::child::{self, NodesArgs};
-use super::cluster::Machines;
+use super::cluster::{Define, app_of};
 use super::error::HarnessError;
 use super::options::RunArgs;
 use super::results::Results;
 use super::serve::{self, ServeArgs};
 use super::site::Site;
-use super::workload::{Next, NotInlined, measure_raw, measure_typed};
+use super::workload::{Next, NotInlined, measure_handles, measure_raw, open};
 use crate::compare::{self, CompareArgs};
 use crate::page::{self, PageArgs};
 use crate::report::write_json;
@@ -31,10 +31,29 @@ const CHILD: &str = "child-nodes";
 struct Cli {
     #[command(subcommand)]
     command: Option<Command>,
+    /// Load N created shards instead of the fixed ones
+    #[arg(long, value_name = "N", conflicts_with = "shards", help_heading = "Cluster")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=16_384))]
+    created: Option<u32>,
     #[command(flatten)]
     run: RunArgs,
     #[command(flatten)]
     page: PageArgs,
+}
+
+impl Cli {
+    /// Returns the number of shards of `kind` to create, which is 0 for a load of its fixed shards.
+    fn created(&self, app: &App, kind: &str) -> Result<u32, String> {
+        let (fixed, kinds) = (app.fixed_shards_of(kind).len(), app.kinds());
+        let created = self.created.unwrap_or((fixed == 0).into());
+        if created > 0 && !kinds.iter().any(|name| name == kind) {
+            Err(format!("the App cannot create shards of the kind {kind:?}, only of {kinds:?}"))
+        } else if ![1, fixed].contains(&(self.run.shards as usize)) {
+            Err("the App sets the number of fixed shards: use --created instead of --shards".into())
+        } else {
+            Ok(created)
+        }
+    }
 }
 
 #[derive(Subcommand)]
@@ -81,36 +100,77 @@ pub fn run(
     machine: impl Fn(ShardId) -> Box<dyn StateMachine> + Clone + Send + Sync + 'static,
     generate: impl FnMut(Next, &mut Vec<u8>),
 ) -> ExitCode {
-    run_cli(Cli::parse(), machine, |args, site| measure_raw(args, site, generate))
+    let cli = Cli::parse();
+    if cli.created.is_some() {
+        refuse("--created needs an App: call coracle_bench::run_app");
+    }
+    run_cli(cli, &app_of(machine), |args, site| measure_raw(args, site, generate))
 }
 
-/// Runs a load test of the [typed](coracle::typed) state machine `M`, as the command line asks.
-/// Call it from `main`, before you start any thread, and return its result.
+/// Runs a load test of one `kind` of an application, as the command line asks. Call it from `main`,
+/// before you start any thread, and return its result.
 ///
-/// `generate` returns the next command. A command for which the machine returns `Err` counts as
-/// committed, and the report says how many there were. The [crate documentation](crate) has an
-/// example.
+/// The load goes to the kind's fixed shards, or with `--created N` to that many created ones. A
+/// kind without fixed shards gets one created shard by default.
 ///
-/// `--batch` is refused, because [`typed::Handle`] and [`typed::Client`] cannot propose batches.
+/// `call` makes the next call of a shard, usually a write. A command that the machine refuses counts
+/// as committed, and the report says how many there were. Mark your `apply` `#[inline(never)]` to
+/// see it in flame graphs.
+///
+/// ```no_run
+/// use coracle::{App, Shard, Store};
+///
+/// fn main() -> std::process::ExitCode {
+///     let app = App::new().kind("store", Store::new());
+///     coracle_bench::run_app(&app, "store", |store: &Shard<Store>, next| {
+///         store.put(next.number.to_be_bytes(), "value")
+///     })
+/// }
+/// ```
+pub fn run_app<K: Protocol<Refusal: Debug>, T>(
+    app: &App,
+    kind: &str,
+    call: impl FnMut(&Shard<K>, Next) -> Call<T, coracle::Error<K::Refusal>>,
+) -> ExitCode {
+    run_handles(&|_| app.clone(), kind, call)
+}
+
+/// Like [`run_app`], for `--shards` fixed shards of a [`typed::Machine`]. `generate` returns the next
+/// command.
 pub fn run_typed<M: typed::Machine<Error: Debug>>(
-    generate: impl FnMut(Next) -> M::Command,
+    mut generate: impl FnMut(Next) -> M::Command,
+) -> ExitCode {
+    let app = app_of(typed::machine::<NotInlined<M>>);
+    run_handles(&app, "", |shard: &Shard<M>, next| shard.write(&generate(next)))
+}
+
+fn run_handles<K: Protocol<Refusal: Debug>, T>(
+    app: Define<'_>,
+    kind: &str,
+    call: impl FnMut(&Shard<K>, Next) -> Call<T, coracle::Error<K::Refusal>>,
 ) -> ExitCode {
     let cli = Cli::parse();
     if cli.run.batch.is_some() {
-        let advice = "--batch does not work with a typed state machine, because coracle::typed \
-                      proposes only single commands: raise --in-flight, since commands in flight \
-                      share messages and disk writes, or implement StateMachine and call \
-                      coracle_bench::run\n";
-        clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, advice).exit();
+        refuse(
+            "--batch does not work here, because a Shard writes only single commands: raise \
+             --in-flight, since commands in flight share messages and disk writes, or implement \
+             StateMachine and call coracle_bench::run",
+        );
     }
-    run_cli(cli, typed::machine::<NotInlined<M>>, |args, site| {
-        measure_typed::<M>(args, site, generate)
+    let created = cli.created(&app(cli.run.shards), kind).unwrap_or_else(|it| refuse(&it));
+    run_cli(cli, app, |args, site| {
+        let fixed = if created == 0 { app(site.shards()).fixed_shards_of(kind) } else { vec![] };
+        measure_handles(args, site, &open(args, site, fixed, (kind, created))?, call)
     })
+}
+
+fn refuse(advice: &str) -> ! {
+    clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, format!("{advice}\n")).exit()
 }
 
 fn run_cli(
     cli: Cli,
-    machines: impl Machines,
+    app: Define<'_>,
     measure: impl FnOnce(&RunArgs, &Site) -> Result<Results, HarnessError>,
 ) -> ExitCode {
     coracle::process::tune_process();
@@ -118,13 +178,13 @@ fn run_cli(
     let program = Path::new(&path).file_name().unwrap_or_default().display().to_string();
     page::run_command(&program, &cli.page, || -> Result<(), Box<dyn Error>> {
         match &cli.command {
-            None => match load(&cli.run, machines, measure) {
+            None => match load(&cli.run, app, measure) {
                 Err(HarnessError::Interrupted) => {}
                 result => result?,
             },
-            Some(Command::Serve(args)) => serve::run(args, machines)?,
+            Some(Command::Serve(args)) => serve::run(args, app)?,
             Some(Command::Compare(args)) => compare::run(args)?,
-            Some(Command::Child(args)) => child::run(args, machines)?,
+            Some(Command::Child(args)) => child::run(args, app)?,
         }
         Ok(())
     })
@@ -133,7 +193,7 @@ fn run_cli(
 /// Starts or connects to the cluster, measures it, prints the tables and writes the JSON.
 fn load(
     args: &RunArgs,
-    machines: impl Machines,
+    app: Define<'_>,
     measure: impl FnOnce(&RunArgs, &Site) -> Result<Results, HarnessError>,
 ) -> Result<(), HarnessError> {
     args.check().map_err(HarnessError::Options)?;
@@ -141,7 +201,7 @@ fn load(
     let dir = args.addr.is_empty().then(|| scratch(&args.dir)).transpose()?;
     let site = match &dir {
         Some(dir) if args.processes => Site::children(args, dir.path(), &[CHILD])?,
-        Some(dir) => Site::in_process(args, dir.path(), machines)?,
+        Some(dir) => Site::in_process(args, dir.path(), app)?,
         None => Site::remote(args)?,
     };
     let results = measure(args, &site);
@@ -161,9 +221,10 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use bytes::{Bytes, BytesMut};
-    use coracle::{Apply, PAYLOAD_BYTES_MAX, Sessions};
+    use coracle::{Apply, Kind, Log, PAYLOAD_BYTES_MAX, Sessions, Store};
 
     use super::*;
+    use crate::embedded::counter::Counter;
     use crate::harness::drive::DriveError;
     use crate::harness::measure::measure;
     use crate::harness::meter::Driven;
@@ -225,6 +286,54 @@ mod tests {
                 assert_eq!(numbers.len() as u64, results.committed_ever, "{options}");
             }
         }
+    }
+
+    #[test]
+    fn every_kind_of_an_app_takes_a_load_on_fixed_and_created_shards() {
+        fn load<K: Protocol<Refusal: Debug>, T>(
+            (app, site): (&App, &Site),
+            kind: &str,
+            call: impl Fn(&Shard<K>) -> Call<T, coracle::Error<K::Refusal>>,
+        ) {
+            let args = RunArgs { seconds: 0, ..arguments("--in-flight 6") };
+            let handles = open(&args, site, app.fixed_shards_of(kind), (kind, 2)).unwrap();
+            let mut used = std::collections::BTreeSet::new();
+            let results = measure_handles(&args, site, &handles, |shard, next| {
+                used.insert(next.shard);
+                call(shard)
+            });
+            assert!(results.unwrap().committed_ever > 3 && used.len() == 3, "{kind}");
+        }
+        let kinds = [
+            ("memory", Kind::of::<Counter>()),
+            ("disk", Kind::on_disk::<Counter>()),
+            ("bytes", Kind::bytes(|_| Recorder(Applied::default()))),
+            ("store", Store::new().into()),
+            ("log", Log::new().into()),
+        ];
+        let add = |app: App, (name, it): (_, Kind)| app.fixed(name, it.clone(), 1).kind(name, it);
+        let (app, dir) = (kinds.into_iter().fold(App::new(), add), tempfile::tempdir().unwrap());
+        let site = Site::build(&arguments("--cores 1"), dir.path(), None, |mut node| {
+            node.segment_mib = 16;
+            coracle::Node::for_app(node, &app)
+        });
+        let cluster = (&app, &site.unwrap());
+        load(cluster, "memory", |it: &Shard<Counter>| it.write(&1));
+        load(cluster, "disk", |it: &Shard<Counter>| it.write(&1));
+        load(cluster, "bytes", |it: &Shard<Bytes>| it.write("command"));
+        load(cluster, "store", |it: &Shard<Store>| it.put("key", "value"));
+        load(cluster, "log", |it: &Shard<Log>| it.write("record"));
+    }
+
+    #[test]
+    fn the_options_choose_between_fixed_and_created_shards() {
+        let app = App::new().fixed("audit", Log::new(), 2).kind("topic", Log::new());
+        let created = |kind, line: &str| Cli::parse_from(line.split(' ')).created(&app, kind);
+        assert_eq!(created("audit", "test"), Ok(0));
+        assert_eq!(created("topic", "test"), Ok(1));
+        assert_eq!(created("topic", "test --created 5"), Ok(5));
+        assert!(created("audit", "test --created 5").unwrap_err().contains("topic"));
+        assert!(created("audit", "test --shards 5").unwrap_err().contains("--created"));
     }
 
     #[test]

@@ -1,9 +1,10 @@
 //! Loads a [`Site`] with the requests that a closure sends.
 
 use std::cell::RefCell;
+use std::fmt::Debug;
 
 use bytes::Bytes;
-use coracle::{NodeId, ShardId};
+use coracle::{Call, Error, NodeId, Protocol, Shard, ShardId};
 
 use super::drive::{Plan, Target, drive_with_marks};
 use super::error::HarnessError;
@@ -37,7 +38,21 @@ impl Load<'_, '_> {
         A: Future<Output = Result<T, E>> + Unpin,
         E: Into<Failure> + ToString,
     {
-        let target = Sender { site: self.site, commands: self.commands, send: RefCell::new(send) };
+        let shards = (0..self.site.shards() as usize).map(|it| self.site.shard(it)).collect();
+        let target = Sender { site: self.site, shards, commands: self.commands, send: send.into() };
+        Ok(drive_with_marks(&target, self.plan, self.mark)?)
+    }
+
+    /// Like [`Load::drive`], through `handles`, which are ordered by their ids.
+    pub fn drive_handles<K: Protocol<Refusal: Debug>, T>(
+        self,
+        handles: &[Shard<K>],
+        mut call: impl FnMut(&Shard<K>) -> Call<T, Error<K::Refusal>>,
+    ) -> Result<Driven, HarnessError> {
+        let send =
+            RefCell::new(|_, id, _| call(&handles[handles.partition_point(|it| it.id() < id)]));
+        let shards = handles.iter().map(Shard::id).collect();
+        let target = Sender { site: self.site, shards, commands: self.commands, send };
         Ok(drive_with_marks(&target, self.plan, self.mark)?)
     }
 }
@@ -45,6 +60,7 @@ impl Load<'_, '_> {
 /// A [`Target`] that generates its own commands, and so ignores the driver's payloads.
 struct Sender<'a, S> {
     site: &'a Site,
+    shards: Vec<ShardId>,
     commands: u64,
     send: RefCell<S>,
 }
@@ -64,7 +80,7 @@ where
     }
 
     fn shard(&self, index: usize) -> ShardId {
-        self.site.shard(index)
+        self.shards[index]
     }
 
     fn place(&self, id: NodeId) -> Option<usize> {

@@ -9,7 +9,7 @@ use coracle::config::{ConfigFileError, LogFormat};
 use coracle::{ConfigFile, Node};
 use tracing_subscriber::EnvFilter;
 
-use super::cluster::{Machines, StartError};
+use super::cluster::{Define, StartError};
 use super::error::HarnessError;
 use crate::flame::Profile;
 use crate::interrupt;
@@ -30,14 +30,14 @@ pub struct ServeArgs {
 ///
 /// # Errors
 /// Fails if the node cannot start, or the flame graph cannot be written.
-pub fn run(args: &ServeArgs, machines: impl Machines) -> Result<(), HarnessError> {
+pub fn run(args: &ServeArgs, app: Define<'_>) -> Result<(), HarnessError> {
     check_output(args.flamegraph.as_deref())?;
     begin_run(None)?;
     let start = || -> Result<Node, StartError> {
         let builder = ConfigFile::read(&args.config)
             .and_then(|mut file| {
                 start_logging(&mut file)?;
-                file.apply_to(Node::builder(file.config.clone(), machines))
+                file.apply_to(Node::for_app(file.config.clone(), &app(file.config.shards)))
             })
             .map_err(|mut error| {
                 // `HarnessError` names the file.

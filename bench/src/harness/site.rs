@@ -8,7 +8,7 @@ use coracle::{
     ShardId,
 };
 
-use super::cluster::{Cluster, Machines};
+use super::cluster::{Cluster, Define};
 use super::drive::{LEADERS_WITHIN, Target};
 use super::error::HarnessError;
 use super::options::RunArgs;
@@ -33,12 +33,8 @@ impl Site {
     ///
     /// # Errors
     /// [`HarnessError::Start`].
-    pub fn in_process(
-        args: &RunArgs,
-        dir: &Path,
-        machines: impl Machines,
-    ) -> Result<Self, HarnessError> {
-        Self::build(args, dir, None, |node| Node::builder(node, machines.clone()))
+    pub fn in_process(args: &RunArgs, dir: &Path, app: Define<'_>) -> Result<Self, HarnessError> {
+        Self::build(args, dir, None, |node| Node::for_app(node, &app(args.shards)))
     }
 
     /// Like [`Site::in_process`], with a function that creates the builder of each node. With a
@@ -64,7 +60,7 @@ impl Site {
 
     /// Starts one node with one shard and a small log in this process.
     #[cfg(test)]
-    pub fn small(dir: &Path, machines: impl Machines) -> Self {
+    pub fn small(dir: &Path, machines: impl super::cluster::Machines) -> Self {
         let cluster = Cluster::start_with(dir, (1, 1, 1), |node| node.segment_mib = 16, machines);
         Self::InProcess(cluster.expect("the node starts"))
     }

@@ -4,15 +4,18 @@ use std::fmt::Debug;
 
 use bytes::{Bytes, BytesMut};
 use coracle::sessions::Entry;
-use coracle::{Batch, ShardId, typed};
+use coracle::{Batch, Call, Error, Protocol, Shard, ShardId, typed};
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 
+use super::cluster::CREATIONS_MAX;
+use super::drive::LEADERS_WITHIN;
 use super::error::HarnessError;
-use super::measure::measure;
+use super::measure::{measure, measure_shards};
 use super::options::RunArgs;
 use super::results::Results;
 use super::sender::Load;
-use super::site::Site;
+use super::site::{Site, answer};
 
 /// Size of the buffers from which single commands are sliced, to avoid an allocation for each.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -78,30 +81,43 @@ pub fn measure_raw(
     })
 }
 
-/// Measures the typed state machine `M` with the commands that `generate` returns.
+/// Returns handles to the `fixed` shards, and to `created` shards of `kind`, ordered by their ids.
+///
+/// # Errors
+/// Fails if a shard does not exist and cannot be created.
+pub fn open<K: Protocol<Refusal: Debug>>(
+    args: &RunArgs,
+    site: &Site,
+    fixed: Vec<ShardId>,
+    (kind, created): (&str, u32),
+) -> Result<Vec<Shard<K>>, HarnessError> {
+    let client = site.client()?.with_timeout(LEADERS_WITHIN);
+    let creations = (0..created).map(|it| client.create::<K>(format!("load-{kind}-{it}"), kind));
+    let calls = fixed.into_iter().map(|id| client.shard(id)).chain(creations);
+    let opened =
+        stream::iter(calls).buffered(CREATIONS_MAX).map_ok(|it| it.with_timeout(args.timeout()));
+    let mut handles: Vec<_> = answer(opened.try_collect().map(Ok))?
+        .map_err(|error| HarnessError::Shards(error.to_string()))?;
+    handles.sort_by_key(Shard::id);
+    Ok(handles)
+}
+
+/// Measures the calls that `call` makes through `handles`.
 ///
 /// # Errors
 /// As [`measure`].
-pub fn measure_typed<M: typed::Machine<Error: Debug>>(
+pub fn measure_handles<K: Protocol<Refusal: Debug>, T>(
     args: &RunArgs,
     site: &Site,
-    mut generate: impl FnMut(Next) -> M::Command,
+    handles: &[Shard<K>],
+    mut call: impl FnMut(&Shard<K>, Next) -> Call<T, Error<K::Refusal>>,
 ) -> Result<Results, HarnessError> {
+    let first = handles.first().ok_or_else(|| HarnessError::Shards("there are none".to_owned()))?;
+    site.processes().map_or(Ok(()), |processes| processes.watch(first.id()))?;
     let mut generated = 0;
-    let mut next = |shard| generate(Next::take(&mut generated, shard));
-    measure(args, site, |plan, mark| {
-        let load = Load { site, plan, mark, commands: 1 };
-        match site {
-            Site::InProcess(cluster) => {
-                let handles = cluster.handles().iter().cloned().map(typed::Handle::<M>::new);
-                let handles = Vec::from_iter(handles);
-                load.drive(|node, shard, _| handles[node].propose(shard, &next(shard)))
-            }
-            Site::Children(_, client) | Site::Remote(client) => {
-                let client = typed::Client::<M>::new(client.clone());
-                load.drive(|_, shard, _| client.propose(shard, &next(shard)))
-            }
-        }
+    measure_shards(args, site, handles.len() as u32, |plan, mark| {
+        Load { site, plan, mark, commands: 1 }
+            .drive_handles(handles, |shard| call(shard, Next::take(&mut generated, shard.id())))
     })
 }
 
