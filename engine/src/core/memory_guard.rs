@@ -261,6 +261,12 @@ impl MemoryGuard {
         }
     }
 
+    /// Returns true if a member of the shard has reached its memory limit.
+    pub(crate) fn is_full(&self, shard: &Replica) -> bool {
+        let room = self.tightest_of(|node| shard.raft.configuration().is_member(node));
+        room.is_some_and(|room| room.bytes == 0)
+    }
+
     /// Submits the requests of a replica to Raft, as far as the memory of the shard's nodes allows.
     pub(crate) fn submit(
         &mut self,

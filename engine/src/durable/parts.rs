@@ -121,7 +121,7 @@ impl DurableMachine for Parts {
     }
 
     fn is_batch_full(&self) -> bool {
-        self.machine.is_batch_full()
+        self.machine.is_batch_full() || self.services.feed().is_some_and(History::is_batch_full)
     }
 
     fn durable_index(&self) -> LogIndex {

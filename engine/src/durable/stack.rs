@@ -17,7 +17,7 @@ use crate::machine::versions::scope::{self, Scope};
 use crate::machine::versions::{InEffect, Schema, apply_marker, recheck};
 use crate::raft::membership::Configuration;
 use crate::raft::{EntryKind, EntryRun};
-use crate::services::{Services, Usage};
+use crate::services::{DueTimers, Services, Usage};
 use crate::{Apply, Gauges, LogIndex, ShardId, StateMachine, restore_chunks, snapshot_chunks};
 
 /// The work of one job, in the order in which it is done.
@@ -163,11 +163,11 @@ impl Stack {
         self.services().map_or(layers, |services| services.hook_times(layers))
     }
 
-    /// Returns the payloads to propose, and the number of timers to fire. It does not block.
-    pub(super) fn call_hook(&mut self, call: HookCall) -> (Vec<Bytes>, usize) {
+    /// Returns the payloads to propose, and the timers to fire. It does not block.
+    pub(super) fn call_hook(&mut self, call: HookCall) -> (Vec<Bytes>, Option<DueTimers>) {
         let hook = self.layers().hook();
         let mut payloads = hook.map(|it| Services::call_machine(it, call)).unwrap_or_default();
-        let timers = self.services().map_or(0, |it| it.call_hook(call.unix_ms, &mut payloads));
+        let timers = self.services().and_then(|it| it.call_hook(call.unix_ms, &mut payloads));
         (payloads, timers)
     }
 

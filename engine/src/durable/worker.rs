@@ -22,7 +22,7 @@ use crate::machine::hook::{HookCall, HookTimes};
 use crate::machine::panics::contain_panic;
 use crate::machine::versions::scope::{self, Scope};
 use crate::machine::versions::with_version;
-use crate::services::{FeedPlan, Services};
+use crate::services::{DueTimers, FeedPlan, Services};
 use crate::snapshot::installer::RestoreError;
 use crate::snapshot::{Manifest, SnapshotId, SnapshotStore};
 use crate::task::signal::Signal;
@@ -122,7 +122,7 @@ impl Worker {
     }
 
     /// Calls the layers' hook, unless a job is running. The layers do not block.
-    pub(crate) fn call_hook(&self, call: HookCall) -> (Vec<bytes::Bytes>, usize) {
+    pub(crate) fn call_hook(&self, call: HookCall) -> (Vec<bytes::Bytes>, Option<DueTimers>) {
         self.stack.borrow_mut().as_mut().map(|stack| stack.call_hook(call)).unwrap_or_default()
     }
 

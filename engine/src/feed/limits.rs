@@ -36,6 +36,9 @@ pub const READ_THREADS_MAX: usize = 4;
 /// Largest batch that is handed to waiting readers from memory. They read larger ones from the file.
 pub const SHARED_BATCH_BYTES_MAX: usize = 256 << 10;
 
+/// Size of the records at which a job ends. Small commands can emit large events.
+pub(super) const BATCH_BYTES_MAX: usize = 8 << 20;
+
 /// Maximum stored positions of a shard. They are stored as one record.
 pub const POSITIONS_MAX: usize = 1024;
 

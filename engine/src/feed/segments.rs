@@ -148,6 +148,10 @@ impl Segments {
         self.retained.segments.last().map(|newest| self.retained.end.offset - newest.start.offset)
     }
 
+    pub(super) fn batch_bytes(&self) -> usize {
+        self.batch.len()
+    }
+
     /// Sets the place at which an empty history starts.
     pub(super) fn start_at(&mut self, place: Place) {
         (self.retained.first, self.retained.end) = (place, place);

@@ -9,8 +9,8 @@ use super::clock::Clock;
 use super::files::{Changes, HistoryFiles};
 use super::format::{Place, Record};
 use super::limits::{
-    AGE_STEPS, CHEAP_FLUSH_BYTES, CLOCK_CHECK_INTERVAL, POSITIONS_MAX, SEGMENTS_PER_LIMIT,
-    SHARED_FLUSH_BYTES, TIME_STEP, TRIMMED_BYTES_MAX,
+    AGE_STEPS, BATCH_BYTES_MAX, CHEAP_FLUSH_BYTES, CLOCK_CHECK_INTERVAL, POSITIONS_MAX,
+    SEGMENTS_PER_LIMIT, SHARED_FLUSH_BYTES, TIME_STEP, TRIMMED_BYTES_MAX,
 };
 use super::protocol::{
     Change, Info, Located, Question, Read, Start, decode_positions, put_positions, take_number,
@@ -266,6 +266,10 @@ impl History {
         }
         self.segments.drop_before(place);
         Ok(())
+    }
+
+    pub(crate) fn is_batch_full(&self) -> bool {
+        self.segments.batch_bytes() >= BATCH_BYTES_MAX
     }
 
     /// Ends a batch, and returns the changes to the machine's records.

@@ -36,7 +36,7 @@ use crate::machine::versions::scope::{self, Finding, Scope};
 use crate::machine::versions::{
     InEffect, Marker, Refusal, Schema, apply_marker, recheck, version_of,
 };
-use crate::services::Services;
+use crate::services::{DueTimers, Services};
 use crate::{
     Apply, ApplyRun, LogIndex, Payloads, Restore, SnapshotError, SnapshotStream, StateMachine, Term,
 };
@@ -407,10 +407,10 @@ impl Machine {
         self.services().map_or(own, |services| services.hook_times(own))
     }
 
-    /// Returns the payloads to propose, and the number of timers to fire.
-    pub(crate) fn call_hook(&self, call: HookCall) -> (Vec<Bytes>, usize) {
+    /// Returns the payloads to propose, and the timers to fire.
+    pub(crate) fn call_hook(&self, call: HookCall) -> (Vec<Bytes>, Option<DueTimers>) {
         if self.services().is_none() {
-            return (self.hook(|hook| hook.call(call)).unwrap_or_default(), 0);
+            return (self.hook(|hook| hook.call(call)).unwrap_or_default(), None);
         }
         let mut payloads = self.hook(|hook| Services::call_machine(hook, call)).unwrap_or_default();
         let timers = self.call_services(call.unix_ms, &mut payloads);

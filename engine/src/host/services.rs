@@ -10,7 +10,7 @@ use crate::feed::{Feed, Retention, is_reserved};
 use crate::machine::durable::{MachineError, StateView};
 use crate::machine::sink::ChunkSink;
 use crate::machine::versions::{Marker, scope};
-use crate::services::{Services, effects};
+use crate::services::{DueTimers, Services, effects};
 use crate::{Apply, Restore, SnapshotError};
 
 pub(super) struct InMemory {
@@ -136,7 +136,11 @@ impl Machine {
     }
 
     /// See [`Services::call_hook`].
-    pub(super) fn call_services(&self, unix_ms: u64, payloads: &mut Vec<Bytes>) -> usize {
+    pub(super) fn call_services(
+        &self,
+        unix_ms: u64,
+        payloads: &mut Vec<Bytes>,
+    ) -> Option<DueTimers> {
         self.in_memory().services.borrow_mut().call_hook(unix_ms, payloads)
     }
 

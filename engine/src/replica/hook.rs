@@ -24,8 +24,9 @@ use futures_channel::oneshot;
 use crate::client::command::Committed;
 use crate::limits::{HOOK_PROPOSALS_MAX, HOOK_RETRY_PAUSE};
 use crate::machine::hook::{HookCall, HookTimes};
-use crate::machine::versions::Marker;
+use crate::machine::versions::{Marker, scope};
 use crate::replica::Replica;
+use crate::services::DueTimers;
 use crate::{LogIndex, ProposeError, Term};
 
 /// The due times of a core's hooks, with their shard indices.
@@ -82,6 +83,15 @@ pub(crate) struct Due {
     clock: Option<u64>,
 }
 
+/// The room that the disks and the memory of a shard's nodes have for new entries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Room {
+    Enough,
+    /// Proposals are accepted only if they free space.
+    Short,
+    None,
+}
+
 /// The scheduling state of a shard's hook.
 #[derive(Debug, Default)]
 pub(crate) struct HookState {
@@ -95,6 +105,10 @@ pub(crate) struct HookState {
     paused: Option<Duration>,
     /// The last term in which a rejected proposal was logged.
     warned: Term,
+    /// The timers that the next visit fires, as far as there is room.
+    timers: Option<Box<DueTimers>>,
+    /// While the shard is short of room, the id of the newest timer when that was noticed.
+    accepted: Option<u64>,
     /// The last entry that this replica has appended in `term` to fire a timer.
     fired: LogIndex,
     under_way: Vec<oneshot::Receiver<Result<Committed, ProposeError>>>,
@@ -178,11 +192,38 @@ impl Replica {
             state.called = Some(now);
         }
         sometimes!(hook_retried, state.paused.take().is_some());
-        for _ in 0..timers {
-            state.fired = self.append_marker(Marker::Fire(unix_ms)).unwrap_or(state.fired);
-        }
+        state.timers = timers.map(Box::new);
         self.propose_for_hook(state, payloads);
         true
+    }
+
+    #[inline]
+    pub(crate) fn has_due_timers(&self) -> bool {
+        self.hook.as_ref().is_some_and(|state| state.timers.is_some())
+    }
+
+    /// Fires the timers that the last call of the hook found due.
+    ///
+    /// While room is short, the timers that were set before still fire, because they often remove
+    /// data. A later one waits unless it frees space, or one that sets itself again would grow the
+    /// state without a limit.
+    pub(crate) fn fire_timers(&mut self, room: Room, now: Duration) {
+        let Some(mut state) = self.hook.take() else { return };
+        if let Some(due) = state.timers.take().filter(|_| self.may_call_hook()) {
+            let is_short = room != Room::Enough || self.is_history_full();
+            state.accepted = is_short.then(|| state.accepted.unwrap_or(due.last_id));
+            for (id, command) in &due.commands {
+                let fits = state.accepted.is_none_or(|accepted| *id <= accepted)
+                    || !self.waits_for_snapshot()
+                        && scope::as_timer(|| self.machine.frees_space(command));
+                if room == Room::None || !fits {
+                    state.paused = Some(now + HOOK_RETRY_PAUSE);
+                    break;
+                }
+                state.fired = self.append_marker(Marker::Fire(due.unix_ms)).unwrap_or(state.fired);
+            }
+        }
+        self.hook = Some(state);
     }
 
     fn hook_times(&self) -> HookTimes {

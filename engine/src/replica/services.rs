@@ -129,6 +129,10 @@ impl Replica {
         })
     }
 
+    pub(super) fn is_history_full(&self) -> bool {
+        self.history_room().is_some_and(|(room, _)| room == 0)
+    }
+
     /// Returns the room in a history that refuses proposals at its limit, and the size of the
     /// proposals that it has yet to see.
     #[inline]

@@ -64,6 +64,16 @@ pub(crate) struct Usage {
     pub(crate) room: Option<u64>,
 }
 
+/// The next timers that a leader should fire.
+#[derive(Debug)]
+pub(crate) struct DueTimers {
+    pub(crate) unix_ms: u64,
+    /// Their ids and commands, in order.
+    pub(crate) commands: Vec<(u64, Bytes)>,
+    /// The id of the shard's newest timer.
+    pub(crate) last_id: u64,
+}
+
 #[derive(Default)]
 pub(crate) struct Services {
     clock: Option<Box<Clock>>,
@@ -215,11 +225,18 @@ impl Services {
         HookCall { interval, ..call }.pass(Some(hook))
     }
 
-    /// Adds the feed's tick to `payloads` if it is due. Returns the number of timers to fire.
-    pub(crate) fn call_hook(&mut self, unix_ms: u64, payloads: &mut Vec<Bytes>) -> usize {
+    /// Adds the feed's tick to `payloads` if it is due. Returns the timers that are, if any.
+    pub(crate) fn call_hook(
+        &mut self,
+        unix_ms: u64,
+        payloads: &mut Vec<Bytes>,
+    ) -> Option<DueTimers> {
         payloads.extend(self.feed_mut().and_then(|feed| feed.tick(unix_ms)));
-        let due = self.clock.iter().flat_map(|clock| clock.timers.due(unix_ms));
-        due.take(TIMERS_FIRED_PER_CALL).count()
+        let Clock { timers, last_id, .. } = self.clock.as_deref()?;
+        let due =
+            timers.due(unix_ms).filter_map(|id| Some((id.0, timers.get(id)?.payload.clone())));
+        let commands = Vec::from_iter(due.take(TIMERS_FIRED_PER_CALL));
+        (!commands.is_empty()).then_some(DueTimers { unix_ms, commands, last_id: *last_id })
     }
 
     pub(crate) fn usage(&self) -> Usage {

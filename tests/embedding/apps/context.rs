@@ -10,6 +10,8 @@ use coracle::testing::MemoryCluster;
 use coracle::{App, Context, Emits, Error, Kind, Machine, Retention, Shard, Start, Table, Tables};
 use serde::{Deserialize, Serialize};
 
+use crate::embedding::cluster::until;
+
 type Key = (i8, String);
 const ROWS: Table<Key, String> = Table::new("rows");
 /// Its rows must never appear among those of `ROWS`.
@@ -160,9 +162,32 @@ fn a_feed_of_events_keeps_its_retention() {
         shard.set_retention(small.max_age(Duration::from_secs(60))).wait().unwrap();
         emit(100).unwrap();
         assert!((5000..=10_000).contains(&shard.feed_info().wait().unwrap().bytes));
-        (0..2).for_each(|_| cluster.advance(Duration::from_secs(100)).unwrap());
+        until("the events to expire", || {
+            cluster.advance(Duration::from_secs(100)).unwrap();
+            shard.read_feed(Start::First).wait().unwrap().is_empty().then_some(())
+        });
         restart_from_snapshot(cluster, &shard);
         emit(1).unwrap();
         assert!(matches!(shard.read_feed(111).wait(), Err(Error::Gone { first: 112, .. })));
+    });
+}
+
+#[test]
+fn a_series_of_timers_waits_while_the_shard_has_no_room() {
+    in_memory_and_on_disk(|cluster, shard| {
+        let series = (0..5).fold(vec![], |rest, _| vec![Step::Emit(1000), Step::Later(rest)]);
+        let end_after_a_minute = || {
+            cluster.advance(Duration::from_secs(60)).unwrap();
+            shard.feed_info().wait().unwrap().end.0
+        };
+        shard.write(&series).wait().unwrap();
+        shard
+            .set_retention(Retention::new().max_bytes(500).when_full(WhenFull::Refuse))
+            .wait()
+            .unwrap();
+        // The timer that was set before still fires.
+        assert_eq!((0..12).map(|_| end_after_a_minute()).max(), Some(3));
+        shard.set_retention(None).wait().unwrap();
+        until("the series to go on", || (end_after_a_minute() == 6).then_some(()));
     });
 }

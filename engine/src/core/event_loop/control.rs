@@ -268,9 +268,8 @@ impl<E: Env> Core<E> {
         if let Some(view) = shard.end_job(done, &mut self.counters) {
             self.snapshots.exports.on_view(shard, view, self.snapshots.store.cluster());
         }
-        if shard.id.is_fixed() {
-            let disk = shard.durable.as_ref().map(|durable| durable.worker.status().disk);
-            self.snapshots.shared_machine_bytes = disk.map(|disk| disk.shared_bytes);
+        if let Some(durable) = &shard.durable {
+            self.snapshots.note_shared_bytes(shard.id, durable.worker.status().disk.shared_bytes);
         }
         // Under load the next job starts before any tick, so this is the hook's only chance.
         if shard.take_missed_hook() && shard.call_hook(self.env.now(), self.env.unix_ms()) {

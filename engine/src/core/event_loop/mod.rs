@@ -47,6 +47,7 @@ use crate::log::RUN_RECORDS_SINCE;
 use crate::machine::versions::Marker;
 use crate::raft::Envelope;
 use crate::replica::Replica;
+use crate::replica::hook::Room;
 use crate::replica::round::Round;
 use crate::transport::acks::Expected;
 use crate::transport::cluster::Cluster;
@@ -407,6 +408,15 @@ impl<E: Env> Core<E> {
         for i in 0..done {
             let slot = self.replicas.begin_visit(i);
             let (shard, counters) = (&mut self.replicas[slot], &mut self.counters);
+            if shard.has_due_timers() {
+                let is_full = self.memory.is_full(shard) || self.peers.is_majority_full(shard);
+                let room = match refusal {
+                    Some(_) if !accepts_space_freeing => Room::None,
+                    None if !is_full => Room::Enough,
+                    _ => Room::Short,
+                };
+                shard.fire_timers(room, now);
+            }
             if shard.has_requests() {
                 if let Some(error) = &refusal {
                     shard.refuse_incoming(error, accepts_space_freeing, counters);

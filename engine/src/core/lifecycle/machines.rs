@@ -26,6 +26,7 @@ use crate::machine::layers::detect::{self, Mismatch, Sample};
 use crate::machine::layers::{Layer, LayerMap, stack};
 use crate::machine::versions::InEffect;
 use crate::raft::EntryKind;
+use crate::services::Services;
 use crate::snapshot::SnapshotStore;
 use crate::transport::manager::ConnectionManager;
 use crate::{CoreId, ShardId, StateMachine};
@@ -341,6 +342,9 @@ async fn layers_in_snapshot<D: Disk>(
     for _ in 0..LAYER_SAMPLE_CHUNKS {
         let Some(piece) = chunks.next().await else { break };
         let piece = piece.ok()?;
+        if found.is_empty() && Services::starts_with(piece.bytes()) {
+            return None; // a feed of any size precedes the layers
+        }
         found.extend(Layer::of_magic(piece.bytes()));
         if found.is_empty() && InEffect::from_chunk(piece.bytes()).is_none() {
             break;

@@ -249,7 +249,7 @@ impl<E: Env> Removals<'_, E> {
             }
             if let Some(durable) = &replica.durable {
                 let disk = durable.worker.status().disk;
-                self.snapshots.shared_machine_bytes = Some(disk.shared_bytes);
+                self.snapshots.note_shared_bytes(replica.id, disk.shared_bytes);
             }
         }
     }

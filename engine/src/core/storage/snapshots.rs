@@ -65,8 +65,8 @@ pub(crate) struct Snapshots<E: Env> {
     pub(crate) service: Rc<SnapshotService<E::Disk>>,
     pub(crate) exports: Exports<E>,
     pub(crate) folds: Folds,
-    /// The latest report of [`DiskUse::shared_bytes`](crate::durable::DiskUse::shared_bytes).
-    pub(crate) shared_machine_bytes: Option<u64>,
+    /// The latest report of [`DiskUse::shared_bytes`](crate::durable::DiskUse::shared_bytes), and its shard.
+    shared_machine_bytes: Option<(ShardId, u64)>,
     catch_ups: CatchUps,
     /// Snapshots that could not be restored at startup. Each is deleted once its shard continues
     /// without it.
@@ -710,21 +710,30 @@ impl<E: Env> Snapshots<E> {
         cores: u16,
         is_full: bool,
     ) {
-        let mut bytes = 0;
+        let (mut bytes, mut any_report) = (0, None);
         for slot in 0..replicas.len() {
             let Replica { id, durable: Some(durable), .. } = &mut replicas[slot] else { continue };
             let disk = durable.worker.status().disk;
             bytes += disk.bytes;
-            if id.is_fixed() {
-                self.shared_machine_bytes.get_or_insert(disk.shared_bytes);
+            if disk.shared_bytes > 0 {
+                any_report = Some((*id, disk.shared_bytes));
             }
             if is_full {
                 durable.wants_status = true;
                 replicas.touch(slot);
             }
         }
-        let shared = self.shared_machine_bytes.unwrap_or(0) / u64::from(cores.max(1));
+        self.shared_machine_bytes = any_report.map(|it| self.shared_machine_bytes.unwrap_or(it));
+        let shared =
+            self.shared_machine_bytes.map_or(0, |(_, bytes)| bytes) / u64::from(cores.max(1));
         self.store.set_machine_bytes(bytes + shared);
+    }
+
+    /// Records a shard's report of the shared files. Kinds that do not use them always report 0.
+    pub(crate) fn note_shared_bytes(&mut self, shard: ShardId, bytes: u64) {
+        if bytes > 0 || self.shared_machine_bytes.is_some_and(|(last, _)| last == shard) {
+            self.shared_machine_bytes = Some((shard, bytes));
+        }
     }
 
     /// Describes a replica and its snapshots to the compactor.

@@ -441,7 +441,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
     }
 
     fn frees_space(&self, payload: &Bytes) -> bool {
-        if self.framing.bypasses(payload) {
+        if self.framing.bypasses(payload) || scope::is_timer() {
             return self.machine.frees_space(payload);
         }
         if let Some(inner) = OrderedEntry::payload_of(payload) {

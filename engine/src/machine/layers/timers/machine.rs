@@ -154,7 +154,7 @@ impl<M: StateMachine> StateMachine for Timers<M> {
     }
 
     fn frees_space(&self, payload: &Bytes) -> bool {
-        if self.framing.bypasses(payload) {
+        if self.framing.bypasses(payload) || scope::is_timer() {
             return self.machine.frees_space(payload);
         }
         match Entry::decode(payload) {
