@@ -107,7 +107,6 @@ class Kind:
         return {
             "has_sessions": has_sessions,
             "sessions_since": self._sessions if has_sessions else None,
-            "offers_feed": has_sessions,
             "limits": self._retention and _limits(self._retention),
         }
 

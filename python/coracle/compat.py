@@ -40,7 +40,7 @@ class _MachineKind(Kind):
     def _describe(self, needs_size: bool) -> dict[str, object]:
         return {
             "make": lambda shard, parameters: _parts(self._make(shard, parameters), needs_size),
-            "services": {**self._services(), "offers_feed": False},
+            "services": self._services(),
         }
 
 

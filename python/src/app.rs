@@ -1,7 +1,6 @@
 //! Turns the package's description of an application into an [`App`].
 
-use coracle::logs::limits::MEMORY_FEED_BYTES;
-use coracle::{App, Kind, Log, Retention, Sessions, ShardId, StateMachine, Store};
+use coracle::{App, Kind, Log, ShardId, Store};
 use pyo3::prelude::*;
 
 use crate::call::Limits;
@@ -42,33 +41,21 @@ pub(crate) enum Description {
 pub(crate) struct Services {
     has_sessions: bool,
     sessions_since: Option<u32>,
-    offers_feed: bool,
     limits: Option<Limits>,
 }
 
 impl Services {
-    /// `Kind::bytes` would add the services, but its factory can neither fail nor see parameters.
     fn around(
         self,
         make: impl Fn(ShardId, &[u8]) -> Result<Instance, String> + Send + Sync + 'static,
     ) -> PyResult<Kind> {
-        let kind = Kind::in_memory(move |shard, it| Ok(self.add_sessions(make(shard, it)?)));
-        Ok(match self.limits {
-            Some(limits) => kind.retention(retention(limits)?),
-            None if self.offers_feed => {
-                kind.retention(Retention::new().max_bytes(MEMORY_FEED_BYTES))
-            }
-            None => kind,
-        })
-    }
-
-    fn add_sessions(self, instance: Instance) -> Box<dyn StateMachine> {
-        let machine = PythonMachine::new(instance);
-        match self.sessions_since {
-            Some(version) => Box::new(Sessions::since(version, machine)),
-            None if self.has_sessions => Box::new(Sessions::new(machine)),
-            None => Box::new(machine),
-        }
+        let kind = Kind::try_bytes(move |shard, it| Ok(PythonMachine::new(make(shard, it)?)));
+        let kind = match self.sessions_since {
+            Some(version) => kind.sessions_since(version),
+            None if self.has_sessions => kind,
+            None => kind.without_sessions(),
+        };
+        Ok(self.limits.map(retention).transpose()?.into_iter().fold(kind, Kind::retention))
     }
 }
 

@@ -27,7 +27,12 @@ impl AppHost {
     pub(crate) fn open(app: App, data_dir: &Path, has_peers: bool, created: &Directory) -> Self {
         let is_only_copy = |(shard, it): (_, &_)| !has_copies(it) && is_in_store(data_dir, shard);
         let of_kinds = app.all_kinds().filter_map(|kind| kind.store_memory_mib()).max();
+        #[cfg(feature = "store")]
+        let plain = Some(Durable::from(crate::store::Store::new()));
+        #[cfg(not(feature = "store"))]
+        let plain = None;
         let store = StoreSettings {
+            plain,
             fixed_shards: app.fixed_shards(),
             can_rebuild: has_peers && !created.iter().map(|(id, it)| (id, &**it)).any(is_only_copy),
             memory_mib: app.store_memory_mib.or(of_kinds),
@@ -68,13 +73,9 @@ impl AppHost {
 
     /// Removes all data of the closed `shards`, durably. Returns false if some remains. Blocking.
     pub(crate) fn remove_files(&self, shards: Vec<ShardId>) -> bool {
-        #[cfg(feature = "store")]
-        let store = Some(Durable::from(crate::store::Store::new()));
-        #[cfg(not(feature = "store"))]
-        let store = None;
         let warn =
             |it: &MachineError| tracing::warn!("the files of a shard cannot be removed: {it}");
-        self.site.remove(shards, store).inspect_err(warn).is_ok()
+        self.site.remove(shards).inspect_err(warn).is_ok()
     }
 }
 

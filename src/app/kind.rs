@@ -77,11 +77,19 @@ impl Kind {
     /// Describes a state machine on bytes, in memory. `make` returns an empty one whenever a replica
     /// starts. It runs on a core, so it must not block.
     pub fn bytes<M: StateMachine>(make: impl Fn(ShardId) -> M + Send + Sync + 'static) -> Self {
-        Self::try_bytes(move |shard, _| Ok(make(shard)), |machine| Box::new(machine))
+        Self::try_bytes(move |shard, _| Ok(make(shard)))
+    }
+
+    /// Like [`Kind::bytes`], but `make` also gets the shard's [parameters](Self::with_parameters), and
+    /// can fail.
+    pub fn try_bytes<M: StateMachine>(
+        make: impl Fn(ShardId, &[u8]) -> Made<M> + Send + Sync + 'static,
+    ) -> Self {
+        Self::made_by(make, |machine| Box::new(machine))
     }
 
     /// `boxed` saves a second box around a machine that has one.
-    pub(crate) fn try_bytes<M: StateMachine>(
+    pub(crate) fn made_by<M: StateMachine>(
         make: impl Fn(ShardId, &[u8]) -> Made<M> + Send + Sync + 'static,
         boxed: fn(M) -> Box<dyn StateMachine>,
     ) -> Self {
@@ -139,7 +147,7 @@ impl Kind {
 
     /// Adds sessions to shards that have run [without](Self::without_sessions). They start when the
     /// machine's [`version`](crate::versions) takes effect, which this release must introduce. Keep
-    /// this call unchanged in all later releases.
+    /// this call in all later releases: a node refuses to start with another number.
     ///
     /// Earlier entries keep their meaning. From this release on, a payload that is proposed without a
     /// session must not begin with a byte from `0xE0` to `0xEF`. Upgrade all nodes before a client
@@ -154,6 +162,19 @@ impl Kind {
 
     pub(super) fn may_use_memory(&self) -> bool {
         matches!(self.state, State::InMemory(_) | State::ByParameters { may_use_memory: true, .. })
+    }
+
+    /// Returns `None` unless the kind is known to be on disk.
+    pub(super) fn is_in_store(&self) -> Option<bool> {
+        if let State::OnDisk(durable) = &self.state { Some(durable.is_in_store) } else { None }
+    }
+
+    pub(super) fn first_version_with_sessions(&self) -> Option<u32> {
+        if let Some(SessionPlan::Since(version)) = self.sessions {
+            Some(version.max(1))
+        } else {
+            None
+        }
     }
 
     pub(super) fn store_memory_mib(&self) -> Option<u64> {

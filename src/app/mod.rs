@@ -1,5 +1,6 @@
 //! [`App`]: the kinds of shards that an application has. A `host` makes their state machines.
 
+mod commitments;
 mod host;
 #[cfg(feature = "internals")]
 mod internals;
@@ -8,6 +9,7 @@ mod kind;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+pub(crate) use self::commitments::Commitments;
 pub(crate) use self::host::AppHost;
 pub use self::kind::Kind;
 use crate::ShardId;
@@ -85,8 +87,11 @@ impl App {
 
     /// Returns the fixed shards whose kinds have names.
     pub(crate) fn fixed_kinds(&self) -> Vec<(Range<u32>, String)> {
-        let named = self.fixed.iter().filter(|(ids, name, _)| !ids.is_empty() && !name.is_empty());
-        named.map(|(shards, name, _)| (shards.clone(), name.clone())).collect()
+        self.named_fixed().map(|(shards, name, _)| (shards.clone(), name.clone())).collect()
+    }
+
+    fn named_fixed(&self) -> impl Iterator<Item = &(Range<u32>, String, Kind)> {
+        self.fixed.iter().filter(|(shards, name, _)| !shards.is_empty() && !name.is_empty())
     }
 
     /// Returns the kind of a fixed shard, or that of a created shard whose kind has this `name`.

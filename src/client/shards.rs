@@ -67,7 +67,7 @@ impl Client {
 
     /// Looks up a page of shards by id. It needs no quorum, and may miss the newest shards.
     pub(crate) fn identify_shards(&self, ids: Vec<u32>) -> Pending<Vec<ShardInfo>, ClientError> {
-        self.call_catalog(Instant::now(), Ok(()), |answer| CatalogCall::Identify(ids, answer))
+        self.call_catalog(self.now(), Ok(()), |answer| CatalogCall::Identify(ids, answer))
     }
 
     /// Deletes a created shard and **all its data**. Resolves to `false` if there is no such shard.

@@ -38,6 +38,8 @@ type Open = Arc<dyn Fn(ShardId, &Path) -> Opened + Send + Sync>;
 /// The files of a node's machines.
 pub(super) struct Files {
     open: Open,
+    /// Opens the other shards of a shared directory, which may be of other kinds.
+    open_other: Open,
     /// `DATA_DIR/state`.
     root: PathBuf,
     shared_directory: Option<&'static str>,
@@ -56,12 +58,21 @@ impl Files {
         has_peers: bool,
     ) -> Self {
         let root = data_dir.join(STATE_DIR);
-        Self { open, root, shared_directory, shards, has_peers, is_tried: Arc::default() }
+        let open_other = open.clone();
+        Self {
+            open,
+            open_other,
+            root,
+            shared_directory,
+            shards,
+            has_peers,
+            is_tried: Arc::default(),
+        }
     }
 
     /// Shares the directory with the other `Files` that have this flag.
-    pub(super) fn sharing(self, is_tried: Arc<Mutex<bool>>) -> Self {
-        Self { is_tried, ..self }
+    pub(super) fn sharing(self, is_tried: Arc<Mutex<bool>>, open_other: Open) -> Self {
+        Self { is_tried, open_other, ..self }
     }
 
     /// Records that a created shard uses the shared directory. Fails if the shard's state is in the
@@ -128,7 +139,7 @@ impl Files {
     fn check_records(&self, dir: &Path) -> Result<(), MachineError> {
         let check = |first| {
             let mut shards = (first..self.shards).step_by(RECORD_CHECKS_AT_ONCE).map(ShardId);
-            shards.try_for_each(|shard| (self.open)(shard, dir)?.records().map(drop))
+            shards.try_for_each(|shard| (self.open_other)(shard, dir)?.records().map(drop))
         };
         thread::scope(|scope| {
             let start = |first| thread::Builder::new().spawn_scoped(scope, move || check(first));

@@ -46,7 +46,7 @@ pub struct Durable {
     layers: Vec<Layer>,
     sessions_since: u32,
     frees_space: fn(&[u8]) -> bool,
-    is_in_store: bool,
+    pub(crate) is_in_store: bool,
     store_memory_mib: Option<u64>,
     /// Whether the feed holds the commands instead of events.
     keeps_commands: bool,

@@ -15,6 +15,8 @@ use super::log_files::LogFiles;
 
 /// The settings of the store, whose files several kinds of shards share.
 pub(crate) struct StoreSettings {
+    /// Opens a shard of any kind without interpreting its keys. `None` if the program has no store.
+    pub(crate) plain: Option<Durable>,
     pub(crate) fixed_shards: u32,
     /// Whether other nodes have all its shards, so that damaged files can be set aside.
     pub(crate) can_rebuild: bool,
@@ -66,26 +68,32 @@ impl Site {
     }
 
     fn files(&self, durable: &Durable, has_peers: bool) -> Files {
-        let StoreSettings { fixed_shards, can_rebuild, memory_mib } = self.store;
-        let (open, memory_mib) = (durable.open.clone(), memory_mib.or(durable.store_memory_mib));
-        let open = Arc::new(move |shard, dir: &Path| open(shard, dir, memory_mib));
-        match durable.is_in_store {
-            true => Files::new(open, &self.data_dir, Some(STORE_DIR), fixed_shards, can_rebuild)
-                .sharing(self.is_store_tried.clone()),
-            false => Files::new(open, &self.data_dir, None, 0, has_peers),
+        let StoreSettings { fixed_shards, can_rebuild, memory_mib, ref plain } = self.store;
+        let memory_mib = memory_mib.or(durable.store_memory_mib);
+        let open = |durable: &Durable| {
+            let open = durable.open.clone();
+            Arc::new(move |shard, dir: &Path| open(shard, dir, memory_mib))
+        };
+        match plain.as_ref().filter(|_| durable.is_in_store) {
+            Some(plain) => Files::new(
+                open(durable),
+                &self.data_dir,
+                Some(STORE_DIR),
+                fixed_shards,
+                can_rebuild,
+            )
+            .sharing(self.is_store_tried.clone(), open(plain)),
+            None => Files::new(open(durable), &self.data_dir, None, 0, has_peers),
         }
     }
 
-    /// Removes all data of `shards`, durably. `store` opens those that have keys in the store.
-    pub(crate) fn remove(
-        &self,
-        shards: Vec<ShardId>,
-        store: Option<Durable>,
-    ) -> Result<(), MachineError> {
+    /// Removes all data of `shards`, durably.
+    pub(crate) fn remove(&self, shards: Vec<ShardId>) -> Result<(), MachineError> {
         let mut cleared = Vec::new();
         for &shard in shards.iter().filter(|shard| is_in_store(&self.data_dir, **shard)) {
             let missing = || MachineError::failed("this program lacks the feature `store`");
-            let mut machine = self.files(store.as_ref().ok_or_else(missing)?, false).open(shard)?;
+            let plain = self.store.plain.as_ref().ok_or_else(missing)?;
+            let mut machine = self.files(plain, false).open(shard)?;
             machine.clear()?;
             cleared.push(machine);
         }

@@ -128,7 +128,8 @@ impl<K: Protocol> Shard<K> {
 
     /// Returns a clone whose reads have another consistency. With anything but
     /// [`Consistency::Linearizable`], it reads and follows on the node that the client first
-    /// connected to, whether or not that node leads.
+    /// connected to, whether or not that node leads. A stale reader may also find an older
+    /// [stored position](Self::store_position), or none.
     #[must_use]
     pub fn with_consistency(&self, consistency: Consistency) -> Self {
         Self { consistency, ..self.clone() }

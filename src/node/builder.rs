@@ -12,7 +12,7 @@ use super::admin::{self, AdminOptions};
 use super::catalog::NodeKinds;
 use super::config::{Config, ConfigError, ConfigFile, ConfigFileError};
 use super::cores::{CoreStart, choose_cpus, core_config, start_cores};
-use super::data_dir::{balancer_record, created_layers, fixed_kinds, layer_record};
+use super::data_dir::{balancer_record, created_layers, kind_record, layer_record};
 use super::members::MembershipHandle;
 use super::monitor::{Monitor, Sources};
 use super::ports::{CorePorts, listen_beside_cores};
@@ -275,7 +275,7 @@ impl NodeBuilder {
         let (security, client, service) = prepare(&config, &app, admin.as_deref(), service)?;
         runtime::preflight::prepare(usize::from(config.cores), runtime::IO_MEMORY_BYTES)?;
         let data_dir = Arc::new(core_count::open(&config)?);
-        fixed_kinds::check(data_dir.path(), &app)?;
+        kind_record::check(data_dir.path(), &app)?;
         let given = admin.clone().unwrap_or_default();
         let bind = |addresses: &[_]| AdminListener::bind(addresses);
         let [admin, monitor] = listen_beside_cores(&config, admin.as_deref(), bind)?;

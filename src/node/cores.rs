@@ -21,7 +21,7 @@ use super::balancer::NodeHost;
 use super::catalog::{Admission, CatalogHost, NodeKinds, run_catalog};
 use super::config::{Config, Pin};
 use super::data_dir::created_layers::Stacks;
-use super::data_dir::{DataDir, fixed_kinds, layer_record, random_u128};
+use super::data_dir::{DataDir, kind_record, layer_record, random_u128};
 use super::handle::HandleInner;
 use super::members::MembershipHandle;
 use super::monitor::{self, Vitals};
@@ -29,6 +29,7 @@ use super::ports::CorePorts;
 use super::security::Security;
 use super::service::{LocalFuture, Service, ServiceContext};
 use super::{Node, NodeHandle, StartError};
+use crate::app::Commitments;
 use crate::client::ClientBuilder;
 use crate::durable::Pool;
 use crate::io::executor::spawn_blocking_or_drop;
@@ -226,7 +227,7 @@ fn record_layers(shared: &CoreStart, cores: Vec<OpenedCore>) -> Result<LayerMap,
     let changed =
         created.filter(|(shard, layers)| shared.created_layers.get(*shard) != Some(layers));
     let changed: Stacks = changed.map(|(shard, layers)| (shard, layers.to_vec())).collect();
-    fixed_kinds::record(shared.data_dir.path(), &shared.kinds.host().app)?;
+    kind_record::write(shared.data_dir.path(), &Commitments::of(&shared.kinds.host().app))?;
     if !changed.is_empty() {
         shared.kinds.record_layers(changed)?;
     }

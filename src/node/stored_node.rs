@@ -19,7 +19,7 @@ use crate::io::fork::LockedFile;
 use crate::node::data_dir::sealed::Identity;
 use crate::node::data_dir::{
     CORE_PREFIX, DataDirError, FORMAT, IDENTITY_FILE, LOCK_FILE, catalog_copy, core_dir, io_error,
-    layer_record, lock, new_cores, random_u128, read_identity, write_identity,
+    kind_record, layer_record, lock, new_cores, random_u128, read_identity, write_identity,
 };
 use crate::node::members::stored as members;
 
@@ -344,6 +344,7 @@ impl Successor {
                 .map_err(fail("copy `state/` into it from the old directory"))?;
         }
         members::write((path, &self.node.identity), None, &self.node.knowledge)?;
+        kind_record::copy(&self.model, path)?;
         layer_record::copy(&self.model, path, &self.node.identity)?;
         write_identity(path, &self.node.identity).map_err(fail("write its identity file"))?;
         like(path, &self.model)

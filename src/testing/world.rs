@@ -28,7 +28,7 @@ use super::env::MemoryEnv;
 use super::executor::{Executor, Idle, Tasks};
 use super::host::{NodeHost, Stored};
 use super::network::{Host, Network};
-use crate::app::{App, AppHost};
+use crate::app::{App, AppHost, Commitments};
 use crate::digests::Verification;
 use crate::limits::CLIENT_TIMEOUT;
 use crate::node::catalog::run_catalog;
@@ -163,11 +163,13 @@ impl World {
     }
 
     pub(super) fn upgrade(&mut self, node: NodeId, app: App) -> Result<(), Error> {
-        let (shards, old) = (self.shards, self.node(node)?.app.fixed_kinds());
-        let is_renamed = !old.is_empty() && ![old, Vec::new()].contains(&app.fixed_kinds());
-        if app.fixed_shards() != shards || is_renamed {
+        let count = (self.shards != app.fixed_shards())
+            .then(|| (format!("{} fixed shards", self.shards), app.fixed_shards().to_string()));
+        let conflict = Commitments::of(&self.node(node)?.app).conflict(&Commitments::of(&app));
+        if let Some((old, new)) = conflict.or(count) {
             self.stop(node)?;
-            return Err(Error::Start { node, reason: "the fixed shards cannot change".to_owned() });
+            let reason = format!("its data belongs to an application with {old}, not {new}");
+            return Err(Error::Start { node, reason });
         }
         self.node(node)?.app = app;
         self.restart(node)

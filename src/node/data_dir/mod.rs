@@ -6,6 +6,7 @@
 //! DIR/members.toml    where the members of the cluster are reached, as last known
 //! DIR/balancer.toml   the settings of the balancer, once it has been configured
 //! DIR/catalog         the shards that were created at run time, if there can be any
+//! DIR/kinds           what a later release of the application must keep
 //! DIR/layers.toml     which layers the state machines of the fixed shards have
 //! DIR/created-layers  the same for the replicas of created shards
 //! DIR/last-start.toml the --member and --join flags of the last start
@@ -29,8 +30,8 @@ pub(super) mod access;
 pub(super) mod balancer_record;
 pub(super) mod catalog_copy;
 pub(super) mod created_layers;
-pub(super) mod fixed_kinds;
 mod jobs;
+pub(super) mod kind_record;
 pub(super) mod layer_record;
 pub(super) mod lock_file;
 pub(super) mod new_cores;

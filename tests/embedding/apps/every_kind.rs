@@ -155,7 +155,6 @@ fn restart_under_load(rows: &mut [Row], nodes: usize, mut restart: impl FnMut(us
         restart(at);
         writes.into_iter().for_each(|write| write());
     }
-    rows.iter().for_each(Row::check);
 }
 
 /// Upgrades the shards to a release with timers and events, and uses those.
@@ -184,6 +183,7 @@ fn use_all_features(
         assert!(matches!(shard.read_feed(1).wait(), Err(Error::Gone { .. })), "{row:?}");
     }
     restart_under_load(&mut rows, nodes, |at| restart(at, &app(1)));
+    rows.iter().for_each(Row::check);
     rows
 }
 

@@ -26,7 +26,7 @@ fn sessions_can_be_added_to_shards_whose_commands_look_like_theirs() {
 
         let refused = cluster.upgrade(NodeId(1), &app(new.clone())).unwrap_err();
         assert!(refused.to_string().contains("sessions_since"), "{refused}");
-        let new = app(new.sessions_since(2));
+        let [new, changed] = [2, 3].map(|version| app(new.clone().sessions_since(version)));
         for total in [17, 18, 19] {
             cluster.nodes().into_iter().for_each(|node| cluster.upgrade(node, &new).unwrap());
             assert_eq!(cluster.version_in_effect(shard.id()), Ok(2));
@@ -35,6 +35,8 @@ fn sessions_can_be_added_to_shards_whose_commands_look_like_theirs() {
                 cluster.snapshot(shard.id()).unwrap();
             }
         }
+        let refused = cluster.upgrade(NodeId(1), &changed).unwrap_err();
+        assert!(refused.to_string().contains("since version 2, not 3"), "{refused}");
     }
 }
 
@@ -106,6 +108,9 @@ fn a_node_refuses_an_application_without_shards_or_with_its_fixed_kinds_swapped(
     start(logs("orders", "audit")).unwrap();
     let error = start(logs("audit", "orders")).unwrap_err();
     assert!(error.contains(r#"0 to 1 of "orders" and 2 to 3 of "audit", not"#), "{error}");
+    let moved =
+        App::new().fixed("orders", Log::around(Store::new()), 2).fixed("audit", Log::new(), 2);
+    assert!(start(moved).unwrap_err().contains("in files of its own, not in the store"));
     start(logs("orders", "audit").kind("new", Store::new())).unwrap();
 }
 
