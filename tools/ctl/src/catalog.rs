@@ -1,5 +1,7 @@
 //! `coraclectl catalog`: creates, lists and deletes shards by name.
 
+use std::io::IsTerminal;
+
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -28,7 +30,7 @@ pub(super) struct CatalogArgs {
 enum CatalogCommand {
     /// List the created shards. This is the default.
     List {
-        /// List all of them, and not only the first 100. The JSON always has all.
+        /// List all of them, even on a terminal, which otherwise gets the first 100.
         #[arg(long)]
         all: bool,
     },
@@ -66,7 +68,10 @@ pub(super) fn run(
     args: CatalogArgs,
     as_json: bool,
 ) -> Result<Done, CtlError> {
-    let lists_all = as_json || matches!(args.command, Some(CatalogCommand::List { all: true }));
+    // A script must not take a part of the list for the whole.
+    let lists_all = as_json
+        || !std::io::stdout().is_terminal()
+        || matches!(args.command, Some(CatalogCommand::List { all: true }));
     let max = if lists_all { usize::MAX } else { show::CREATED_ROWS_MAX };
     let request = match args.command.unwrap_or(CatalogCommand::List { all: false }) {
         CatalogCommand::List { .. } => CatalogRequest::ListAfter(String::new()),

@@ -15,9 +15,11 @@ use super::args::{AnyCommand, Args, Command, CommandLine, Newcomer, OnNodes, Sha
 use super::client::{CallError, Credentials, unexpected};
 use super::cluster::{Cluster, Shard};
 use super::drive::{Goals, Progress, carry_out, reach};
-use super::names::{self, Resolver};
+use super::names;
 use super::plan::{self, Goal, Step, Want};
+use super::resolver::Resolver;
 use super::session::{Listing, Session};
+use super::shards::check_shards;
 use super::show::{self, count_of, shard_list};
 use super::{
     CtlError, Done, backup, balancer, catalog, health, inspect, observe, recover, shards, tail,
@@ -207,23 +209,6 @@ fn chosen(cluster: &Cluster, shards: Option<&Shards>) -> Vec<ShardId> {
     match shards {
         Some(shards) => shards.0.iter().copied().collect(),
         None => cluster.shard_ids().collect(),
-    }
-}
-
-pub(super) fn check_shards(cluster: &Cluster, shards: Option<&Shards>) -> Result<(), CtlError> {
-    let is_unknown =
-        |it: &&ShardId| it.0 >= cluster.shard_count && !cluster.shards.contains_key(it);
-    match shards.and_then(|shards| shards.0.iter().find(is_unknown)) {
-        Some(shard) if !shard.is_fixed() || cluster.shard_count == 0 => {
-            Err(CtlError::Unfit(format!(
-                "there is no shard {shard} on the nodes that respond; see coraclectl catalog list"
-            )))
-        }
-        Some(shard) => Err(CtlError::Unfit(format!(
-            "there is no shard {shard}: the cluster has {}, numbered from 0",
-            count_of(cluster.shard_count as usize, "shard")
-        ))),
-        None => Ok(()),
     }
 }
 

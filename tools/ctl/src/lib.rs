@@ -46,6 +46,7 @@ mod observe;
 pub mod plan;
 mod rdb;
 pub mod recover;
+mod resolver;
 mod session;
 mod shards;
 pub mod show;

@@ -1,33 +1,19 @@
-//! Translates between the names and the ids of created shards.
-//!
-//! The parsed commands hold only ids. A command line with names is therefore parsed twice: first to
-//! find the names and the cluster, and again once the catalog has resolved the names.
+//! Asks the catalog for the names of created shards.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use clap::{Arg, Command};
+use coracle::NodeId;
 use coracle::admin::catalog::{CatalogRequest, NamedShard};
 use coracle::admin::limits::LOOKUP_SHARDS_MAX;
 use coracle::health::NameMap;
-use coracle::{NodeId, ShardId};
 
-use super::CtlError;
-use super::args::Shards;
 use super::client::CallError;
-use super::session::{Listing, Session};
+use super::session::Session;
 
 /// Time to wait for a page of names, before only numbers are shown.
 const IDENTIFY_WAIT: Duration = Duration::from_secs(2);
 
-/// Time to wait for the id of a name. It covers several elections.
-const FIND_WAIT: Duration = Duration::from_secs(10);
-
-/// Marks the rest of an argument as one name, even if it has commas or looks like a number.
-const PREFIX: &str = "name:";
-
-fn ask(
+pub(super) fn ask(
     session: &Session,
     node: NodeId,
     request: &CatalogRequest,
@@ -44,103 +30,5 @@ pub(super) fn look_up(session: &Session, node: NodeId) -> impl Fn(&[u32]) -> Nam
             ids.chunks(LOOKUP_SHARDS_MAX).map(|it| CatalogRequest::Identify(it.to_vec()));
         let pages = requests.map_while(|it| ask(session, node, &it, IDENTIFY_WAIT).ok());
         pages.flatten().map(|shard| (shard.id, shard.name)).collect()
-    }
-}
-
-/// The names on the command line, each with its id or a placeholder.
-#[derive(Clone, Default)]
-pub(super) struct Resolver(Arc<Mutex<BTreeMap<String, ShardId>>>);
-
-impl Resolver {
-    /// Makes the `SHARD` and `SHARDS` arguments of all subcommands accept names.
-    pub(super) fn extend(&self, command: Command) -> Command {
-        let extend = |arg: Arg| {
-            let this = self.clone();
-            match arg.get_value_names() {
-                Some([it]) if it == "SHARD" => arg.value_parser(move |text: &str| this.one(text)),
-                Some([it]) if it == "SHARDS" => arg.value_parser(move |text: &str| this.list(text)),
-                _ => arg,
-            }
-        };
-        // `inspect` contacts no node.
-        command
-            .mut_subcommands(|it| if it.get_name() == "inspect" { it } else { it.mut_args(extend) })
-    }
-
-    /// Looks up the names that were parsed. This needs a quorum of the catalog, because a name may
-    /// have passed to a new shard.
-    pub(super) fn resolve(&self, session: &mut Session) -> Result<(), CtlError> {
-        if self.names().is_empty() {
-            return Ok(());
-        }
-        let node = session.poll_in_time(Listing::Nothing)?.contact;
-        for (name, id) in self.names().iter_mut() {
-            let found = ask(session, node, &CatalogRequest::Find(name.clone()), FIND_WAIT);
-            let found = found.map_err(|error| {
-                CtlError::Unfit(format!("cannot look up shard {name:?}: {error}; use its number"))
-            })?;
-            let unknown = || CtlError::Unfit(format!("there is no shard named {name:?}"));
-            *id = ShardId(found.first().ok_or_else(unknown)?.id);
-        }
-        Ok(())
-    }
-
-    fn names(&self) -> MutexGuard<'_, BTreeMap<String, ShardId>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Returns the shard of the name in `text`, or `None` if `text` has only numbers and ranges.
-    fn named(&self, text: &str) -> Option<ShardId> {
-        let is_numeric =
-            text.chars().all(|it| it.is_ascii_digit() || it.is_whitespace() || "+-,".contains(it));
-        let name = text.strip_prefix(PREFIX).or((!is_numeric).then_some(text))?;
-        Some(*self.names().entry(name.to_owned()).or_insert(ShardId(u32::MAX)))
-    }
-
-    fn one(&self, text: &str) -> Result<u32, std::num::ParseIntError> {
-        self.named(text).map_or_else(|| text.parse(), |shard| Ok(shard.0))
-    }
-
-    fn list(&self, text: &str) -> Result<Shards, String> {
-        let mut shards = BTreeSet::new();
-        for part in text.split(|it| it == ',' && !text.starts_with(PREFIX)) {
-            match self.named(part) {
-                Some(shard) => shards.extend([shard]),
-                None => shards.extend(part.parse::<Shards>()?.0),
-            }
-        }
-        Ok(Shards(shards))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_argument_for_shards_takes_names() {
-        let names = |line: &str| {
-            let resolver = Resolver::default();
-            let command = resolver.extend(crate::args::command()).no_binary_name(true);
-            command.try_get_matches_from(line.split(' ')).ok()?;
-            Some(Vec::from_iter(resolver.names().keys().cloned()).join(" "))
-        };
-        for (line, expected) in [
-            ("shards 0-3,eu-1,7,b", Some("b eu-1")),
-            ("verify name:1,2", Some("1,2")),
-            ("tail a", Some("a")),
-            ("transfer a", Some("a")),
-            ("snapshot name:7", Some("7")),
-            ("snapshot 7", Some("")),
-            ("move a --from 1 --to 2", Some("a")),
-            ("add 4 --shards a", Some("a")),
-            ("remove 4 --shards a", Some("a")),
-            ("shards 3-1", None),
-            ("shards a,", None),
-            ("transfer 1,2", None),
-            ("inspect dir --shard a", None),
-        ] {
-            assert_eq!(names(line).as_deref(), expected, "{line}");
-        }
     }
 }

@@ -7,9 +7,8 @@ use serde_json::Value;
 
 use super::args::Shards;
 use super::cluster::Cluster;
-use super::commands::check_shards;
 use super::session::{Listing, Session};
-use super::show::{self, CREATED_ROWS_MAX, thousands};
+use super::show::{self, CREATED_ROWS_MAX, count_of, thousands};
 use super::{CtlError, Done, names, observe};
 
 /// Runs the command. Only the requested form of the output is built, because it can be large.
@@ -63,4 +62,21 @@ fn summarize(session: &mut Session) -> Result<(Cluster, Vec<ShardId>, String), C
         ),
     };
     Ok((session.poll_in_time(Listing::FixedAnd(&worst))?, ids, footer))
+}
+
+pub(super) fn check_shards(cluster: &Cluster, shards: Option<&Shards>) -> Result<(), CtlError> {
+    let is_unknown =
+        |it: &&ShardId| it.0 >= cluster.shard_count && !cluster.shards.contains_key(it);
+    match shards.and_then(|shards| shards.0.iter().find(is_unknown)) {
+        Some(shard) if !shard.is_fixed() || cluster.shard_count == 0 => {
+            Err(CtlError::Unfit(format!(
+                "there is no shard {shard} on the nodes that respond; see coraclectl catalog list"
+            )))
+        }
+        Some(shard) => Err(CtlError::Unfit(format!(
+            "there is no shard {shard}: the cluster has {}, numbered from 0",
+            count_of(cluster.shard_count as usize, "shard")
+        ))),
+        None => Ok(()),
+    }
 }

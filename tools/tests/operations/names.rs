@@ -32,8 +32,7 @@ fn shards_have_names_even_without_a_quorum() {
     until_has(r#""orders""#, || ctl("top --interval-s 1"));
     until_has("and 13 more", || ctl("shards"));
     assert_eq!(ctl("shards --all").lines().count(), 114);
-    assert_eq!(ctl("catalog list").lines().count(), 102);
-    assert_eq!(ctl("catalog list --all").lines().count(), 113);
+    assert_eq!(ctl("catalog list").lines().count(), 113);
     assert_has(ctl("catalog"), r" <b>'\u{202e} ");
     let page: Value = get(&site, "/overview.json").parse().unwrap();
     assert_eq!(page["shards"].as_array().unwrap().len(), 100);

@@ -108,7 +108,7 @@ impl StateMachine for Tape {
     }
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
-        self.0 = self.1.take(part)?.map(Vec::from).unwrap_or_default();
+        self.0 = self.1.take(part)?.unwrap_or_default();
         Ok(())
     }
 }
