@@ -9,7 +9,6 @@ use coracle_engine::core::Blueprint;
 use coracle_engine::durable::DurableShards;
 
 use crate::durable::{Durable, DurableMachine, MachineError};
-use crate::logs::limits::MEMORY_FEED_BYTES;
 use crate::logs::{Log, Retention};
 use crate::typed::InMemory;
 use crate::{Machine, Sessions, ShardId, StateMachine};
@@ -193,9 +192,8 @@ impl Kind {
         match &self.state {
             State::InMemory(make) => {
                 let machine = make(shard, parameters, sessions)?;
-                let default = Retention::new().max_bytes(MEMORY_FEED_BYTES);
                 Ok(match offers_feed {
-                    true => Blueprint::WithFeed(machine, self.retention.unwrap_or(default)),
+                    true => Blueprint::WithFeed(machine, self.retention),
                     false => Blueprint::InMemory(machine),
                 })
             }

@@ -15,7 +15,7 @@ use super::layered::{Layered, stack_of};
 use super::parts::{Compared, Parts};
 use super::records::Progress;
 use super::stack::{Job, Outcome, Stack, Status};
-use crate::feed::{Feed, Retention};
+use crate::feed::Feed;
 use crate::host::{Machine, Stopped};
 use crate::machine::durable::MachineError;
 use crate::machine::hook::{HookCall, HookTimes};
@@ -53,7 +53,7 @@ impl Worker {
         let stateless = Layered::new(&layers, 1, host.frees_space).into_outer();
         let machine = Machine::with_layers(stateless, layers.clone());
         if host.offers_feed || host.log.is_some() {
-            machine.offer_feed(Retention::new());
+            machine.offer_feed(None);
         }
         Rc::new(Self {
             shard,
@@ -264,7 +264,7 @@ impl Worker {
         self.hook_times.set(stack.hook_times());
         let (retained, appended) = stack.take_history();
         if retained.is_some() {
-            self.machine.offer_feed(Retention::new());
+            self.machine.offer_feed(None);
         }
         self.gauges.replace(std::mem::take(&mut stack.gauges));
         self.feed.publish(retained, appended);

@@ -77,8 +77,9 @@ struct Inner {
     suspended: RefCell<Option<Stopped>>,
     findings: RefCell<Option<Box<Findings>>>,
     services: OnceCell<Box<InMemory>>,
-    /// The configured retention, if the shard offers a feed.
-    retention: Cell<Option<Retention>>,
+    offers_feed: Cell<bool>,
+    /// The configured retention of a feed in memory, unless it is the default.
+    retention: OnceCell<Box<Retention>>,
     /// False if the machine has reported no gauges for its current state.
     may_have_gauges: Cell<bool>,
 }
@@ -101,7 +102,8 @@ impl Machine {
             suspended: RefCell::default(),
             findings: RefCell::default(),
             services: OnceCell::new(),
-            retention: Cell::default(),
+            offers_feed: Cell::default(),
+            retention: OnceCell::new(),
             may_have_gauges: Cell::new(true),
         }));
         let schema =

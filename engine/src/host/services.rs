@@ -20,14 +20,17 @@ pub(super) struct InMemory {
 
 impl Machine {
     /// Lets clients read and change the shard's feed, even before it has an event.
-    pub(crate) fn offer_feed(&self, retention: Retention) {
-        self.0.retention.set(Some(retention));
+    pub(crate) fn offer_feed(&self, retention: Option<Retention>) {
+        self.0.offers_feed.set(true);
+        if let Some(retention) = retention {
+            self.0.retention.get_or_init(|| Box::new(retention));
+        }
     }
 
     /// Returns true if requests with the reserved prefix are for the feed.
     #[inline]
     pub(crate) fn offers_feed(&self) -> bool {
-        self.0.retention.get().is_some() || self.has_feed()
+        self.0.offers_feed.get() || self.has_feed()
     }
 
     #[inline]
@@ -53,7 +56,7 @@ impl Machine {
     fn in_memory(&self) -> &InMemory {
         self.0.services.get_or_init(|| {
             let default = Retention::new().max_bytes(MEMORY_FEED_BYTES);
-            let services = Services::in_memory(self.0.retention.get().unwrap_or(default));
+            let services = Services::in_memory(self.0.retention.get().map_or(default, |it| **it));
             Box::new(InMemory { services: services.into(), feed: Feed::default() })
         })
     }

@@ -105,13 +105,19 @@ pub(crate) struct HookState {
     paused: Option<Duration>,
     /// The last term in which a rejected proposal was logged.
     warned: Term,
+    /// `None` until a timer is due in `term`.
+    timers: Option<Box<TimerState>>,
+    under_way: Vec<oneshot::Receiver<Result<Committed, ProposeError>>>,
+}
+
+#[derive(Debug, Default)]
+struct TimerState {
     /// The timers that the next visit fires, as far as there is room.
-    timers: Option<Box<DueTimers>>,
+    due: Option<DueTimers>,
     /// While the shard is short of room, the id of the newest timer when that was noticed.
     accepted: Option<u64>,
-    /// The last entry that this replica has appended in `term` to fire a timer.
+    /// The last entry that this replica has appended to fire a timer.
     fired: LogIndex,
-    under_way: Vec<oneshot::Receiver<Result<Committed, ProposeError>>>,
 }
 
 impl HookState {
@@ -119,13 +125,14 @@ impl HookState {
     fn lead(&mut self, term: Term) {
         if self.term != term {
             (self.term, self.called, self.paused) = (term, None, None);
-            self.fired = LogIndex(0);
+            self.timers = None;
         }
     }
 
     /// Returns true if all entries of the last call are applied or lost.
     fn is_settled(&self, term: Term, applied: LogIndex) -> bool {
-        self.under_way.is_empty() && (self.term != term || self.fired <= applied)
+        self.under_way.is_empty()
+            && (self.term != term || self.timers.as_ref().is_none_or(|it| it.fired <= applied))
     }
 
     /// Returns the due time, assuming that no proposal is pending.
@@ -192,14 +199,19 @@ impl Replica {
             state.called = Some(now);
         }
         sometimes!(hook_retried, state.paused.take().is_some());
-        state.timers = timers.map(Box::new);
+        if timers.is_some() {
+            state.timers.get_or_insert_default().due = timers;
+        }
         self.propose_for_hook(state, payloads);
         true
     }
 
     #[inline]
     pub(crate) fn has_due_timers(&self) -> bool {
-        self.hook.as_ref().is_some_and(|state| state.timers.is_some())
+        self.hook
+            .as_ref()
+            .and_then(|state| state.timers.as_ref())
+            .is_some_and(|it| it.due.is_some())
     }
 
     /// Fires the timers that the last call of the hook found due.
@@ -209,18 +221,21 @@ impl Replica {
     /// state without a limit.
     pub(crate) fn fire_timers(&mut self, room: Room, now: Duration) {
         let Some(mut state) = self.hook.take() else { return };
-        if let Some(due) = state.timers.take().filter(|_| self.may_call_hook()) {
+        if let Some(timers) = &mut state.timers
+            && let Some(due) = timers.due.take().filter(|_| self.may_call_hook())
+        {
             let is_short = room != Room::Enough || self.is_history_full();
-            state.accepted = is_short.then(|| state.accepted.unwrap_or(due.last_id));
+            timers.accepted = is_short.then(|| timers.accepted.unwrap_or(due.last_id));
             for (id, command) in &due.commands {
-                let fits = state.accepted.is_none_or(|accepted| *id <= accepted)
+                let fits = timers.accepted.is_none_or(|accepted| *id <= accepted)
                     || !self.waits_for_snapshot()
                         && scope::as_timer(|| self.machine.frees_space(command));
                 if room == Room::None || !fits {
                     state.paused = Some(now + HOOK_RETRY_PAUSE);
                     break;
                 }
-                state.fired = self.append_marker(Marker::Fire(due.unix_ms)).unwrap_or(state.fired);
+                timers.fired =
+                    self.append_marker(Marker::Fire(due.unix_ms)).unwrap_or(timers.fired);
             }
         }
         self.hook = Some(state);

@@ -196,11 +196,6 @@ fn on_real_nodes_and_after_a_move_to_another_node() {
     let mut rows = use_all_features(&client, 4, restart);
 
     let leader = |shard| cluster.node(cluster.leader(shard));
-    let change = |shard, change| {
-        let change =
-            Reconfiguration::Change { changes: vec![change], transition: Transition::Auto };
-        until("a change", || leader(shard).reconfigure(shard, change.clone()).wait().ok());
-    };
     let moves = Vec::from_iter(rows.iter().map(|&Row { id, .. }| {
         let members = until("a status", || leader(id).shard_status(id).wait().ok()).configuration;
         let (old, new): (Vec<_>, _) =
@@ -208,6 +203,14 @@ fn on_real_nodes_and_after_a_move_to_another_node() {
         old.iter().for_each(|node| _ = until("a snapshot", || node.snapshot(id).wait().ok()));
         (id, old[0].id(), new[0].id())
     }));
+    // A node that starts drops the entries that its snapshots cover.
+    cluster.start_all(|config| Node::for_app(config, &app(1)));
+    let leader = |shard| cluster.node(cluster.leader(shard));
+    let change = |shard, change| {
+        let change =
+            Reconfiguration::Change { changes: vec![change], transition: Transition::Auto };
+        until("a change", || leader(shard).reconfigure(shard, change.clone()).wait().ok());
+    };
     moves.iter().for_each(|&(id, _, new)| change(id, Change::AddLearner(new)));
     moves.iter().for_each(|&(id, _, new)| change(id, Change::AddVoter(new)));
     for (row, (id, old, new)) in rows.iter_mut().zip(moves) {

@@ -1,6 +1,6 @@
 //! Machine versions, and replicas that are suspended or differ, in an embedded typed cluster.
 
-use coracle::logs::Log;
+use coracle::server::KvSessions;
 use coracle::shards::Kind;
 use coracle::{Config, Node, ShardId, typed};
 use serde_json::{Value, json};
@@ -41,7 +41,7 @@ fn start<M: typed::Machine>(site: &Site, id: u64) -> Node {
     config.metrics = Some(format!("127.0.0.1:{}", site.ports.admin(id) + 1));
     Node::builder(config, typed::machine::<M>)
         .kind("cell", Kind::in_memory(|shard, _| Ok(typed::machine::<M>(shard))))
-        .kind("topic", Kind::durable(|_| Ok(Log::new())))
+        .kind("keys", Kind::in_memory(|_, _| Ok(Box::<KvSessions>::default())))
         .admin(site.admin_address(id).to_string())
         .start()
         .unwrap()
@@ -98,7 +98,7 @@ fn versions_suspensions_and_differences_are_shown() {
     until_has("exit 0: equal", || ctl("verify --parallel 1"));
     until_has("exit 0: healthy", || ctl("health"));
 
-    site.ctl("catalog create orders --kind topic").unwrap();
+    site.ctl("catalog create orders --kind keys").unwrap();
     until_has(
         "shard 1000002 (\"orders\"): not compared: the state machine provides no digest",
         || ctl("verify"),

@@ -18,9 +18,9 @@ pub enum Blueprint {
     InMemory(Box<dyn StateMachine>),
     /// The description of a state machine on disk.
     Durable(DurableShards),
-    /// Like `InMemory`, and clients can follow its events, which have this retention.
+    /// Like `InMemory`, and clients can follow its events, which have this retention or the default.
     #[doc(hidden)]
-    WithFeed(Box<dyn StateMachine>, Retention),
+    WithFeed(Box<dyn StateMachine>, Option<Retention>),
 }
 
 impl Blueprint {
