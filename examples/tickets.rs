@@ -152,6 +152,7 @@ fn main() -> Result<(), String> {
 #[test]
 fn an_unpaid_hold_expires_after_a_failover() -> Outcome {
     let cluster = coracle::testing::MemoryCluster::for_app(&app())?;
+    cluster.pause_time()?;
     let venue = cluster.client().create::<Venue>("globe", "venue").wait()?;
     let hold = |seat, guest: &str| venue.write(&Command::Hold { seat, guest: guest.into() }).wait();
     hold((1, 1), "ada")?;

@@ -146,9 +146,7 @@ pub enum ClientError {
     #[error("cannot encode the request: {0}")]
     Unencodable(String),
     /// The node could not decode a typed request, or a row that a query needs.
-    #[error(
-        "the node cannot decode the request or its data, check that it has the client's types: {0}"
-    )]
+    #[error("the node's types do not fit the request, or a row that it needs: {0}")]
     Undecodable(String),
     /// The request **was** executed, but its reply cannot be decoded, or the session could not keep it.
     #[error("the request was carried out, but its reply cannot be read: {0}")]

@@ -149,6 +149,7 @@ impl<E: ClientEnv> Route<E> {
     /// Asks the members in turn, because only those with a replica know the layers.
     async fn layers_of_created(&self, deadline: Instant) -> Result<Option<LayerMap>, ClientError> {
         let (mut node, mut backoff) = (self.leader.node.get(), self.backoff());
+        let mut failure = None;
         while self.env().instant() < deadline {
             match self.router.inspect(node, self.shard, deadline).await {
                 Some(ReplicaReport::Running { layers, .. }) => {
@@ -156,8 +157,12 @@ impl<E: ClientEnv> Route<E> {
                     return Ok(LayerMap::decode(&layers));
                 }
                 Some(ReplicaReport::Deleted) => return Err(self.deleted()),
-                _ => node = self.router.member_after(node),
+                Some(ReplicaReport::Failed(reason)) => {
+                    failure = Some(format!("; on node {node}, {reason}"))
+                }
+                _ => {}
             }
+            node = self.router.member_after(node);
             self.refusals.update(|refusals| refusals.saturating_add(1));
             if self.is_doubtful() && self.is_absent(deadline).await {
                 return Err(self.unknown());
@@ -165,7 +170,8 @@ impl<E: ClientEnv> Route<E> {
             backoff.pause(self.env(), deadline).await;
         }
         let shard = self.shard;
-        let advice = self.router.advice(self.router.members(), ShardId::CATALOG);
+        let advice =
+            failure.unwrap_or_else(|| self.router.advice(self.router.members(), ShardId::CATALOG));
         Err(ClientError::Unavailable(format!(
             "no node reported a replica of shard {shard} in time{advice}"
         )))

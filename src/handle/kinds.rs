@@ -8,16 +8,19 @@ use bytes::Bytes;
 
 use super::{Error, Shard};
 use crate::call::{Call, Request};
-use crate::client::{ClientError, Producer, ProducerError};
+use crate::client::{Client, ClientError, Producer, ProducerError};
 use crate::logs::{Log, Pure};
 use crate::typed::format;
-use crate::{Emits, Machine};
+use crate::{Consistency, Emits, Layer, Machine, ShardId};
 
 /// The types that a [`Shard`] can have.
 #[diagnostic::on_unimplemented(note = "a shard is a `Machine`, `Store`, `Log` or `Bytes`")]
 pub trait Protocol: 'static {
     /// The content of [`Error::Refused`].
     type Refusal: 'static;
+
+    /// Finds out whether `shard` understands these calls, without changing it.
+    fn fits(client: &Client, shard: ShardId) -> Call<bool, ClientError>;
 }
 
 /// The types of a [`Shard`] that can be followed.
@@ -32,6 +35,12 @@ pub trait HasEvents: Protocol {
 
 impl<M: Machine> Protocol for M {
     type Refusal = M::Error;
+
+    fn fits(client: &Client, shard: ShardId) -> Call<bool, ClientError> {
+        Call::request(Request::Read(client.query(shard, "", Consistency::Linearizable)), |reply| {
+            Ok(matches!(format::decode_reply::<(), ()>(reply?), Err(ClientError::Undecodable(_))))
+        })
+    }
 }
 
 impl<M: Emits> HasEvents for M {
@@ -101,6 +110,10 @@ impl<M: Machine> Producer<M> {
 
 impl Protocol for Bytes {
     type Refusal = Infallible;
+
+    fn fits(_: &Client, _: ShardId) -> Call<bool, ClientError> {
+        Call::new(async { Ok(true) })
+    }
 }
 
 impl HasEvents for Bytes {
@@ -131,6 +144,11 @@ impl Shard<Bytes> {
 
 impl Protocol for Log {
     type Refusal = Infallible;
+
+    fn fits(client: &Client, shard: ShardId) -> Call<bool, ClientError> {
+        let layers = client.layers(shard);
+        Call::new(async move { Ok(layers.await?.is_some_and(|it| it.contains(&Layer::Log))) })
+    }
 }
 
 impl HasEvents for Log {
@@ -145,7 +163,8 @@ impl Shard<Log> {
     /// Appends `record` exactly once, and returns its [number](super::Event::number).
     pub fn write(&self, record: impl AsRef<[u8]>) -> Call<u64, Error> {
         Call::request(self.start_write(record.as_ref()), |reply| {
-            let other = || ClientError::UnreadableReply("the shard is not only a log".to_owned());
+            let other =
+                || ClientError::UnreadableReply("the shard is not a plain `Log`".to_owned());
             Ok(Pure::decode_reply(reply?).ok_or_else(other)?.0)
         })
     }

@@ -4,6 +4,7 @@ mod error;
 mod feed;
 mod kinds;
 
+use std::any::type_name;
 use std::fmt;
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -74,10 +75,12 @@ impl From<u32> for ShardRef {
 
 impl Client {
     /// Returns a handle to the shard with this name or number. A name is looked up once, so keep the
-    /// handle. A number needs no request.
+    /// handle. A number needs no request, so `K` is not checked for it.
     ///
     /// # Errors
-    /// [`Error::NotApplied`], with [`ClientError::NoSuchShard`] if no shard has the name.
+    /// [`Error::NotApplied`], with [`ClientError::NoSuchShard`] if no shard has the name, or with
+    /// [`ClientError::Rejected`] if `K` confuses a typed machine, a store and a log. Two typed machines
+    /// are told apart only by the requests that they can decode.
     pub fn shard<K: Protocol>(
         &self,
         shard: impl Into<ShardRef>,
@@ -91,7 +94,8 @@ impl Client {
             ShardRef::Name(name) => {
                 let found = self.find_shard(&name);
                 Call::new(async move {
-                    Ok(Shard::new(client, found.await?.ok_or(ClientError::NoSuchShard(name))?.id))
+                    let shard = found.await?.ok_or(ClientError::NoSuchShard(name))?;
+                    Shard::checked(client, shard.id, &shard.spec.kind).await
                 })
             }
         }
@@ -110,14 +114,29 @@ impl Client {
         name: impl Into<String>,
         kind: impl Into<ShardSpec>,
     ) -> Call<Shard<K>, Error<K::Refusal>> {
-        let (client, created) = (self.clone(), self.create_shard(name, kind.into()));
-        Call::new(async move { Ok(Shard::new(client, created.await?)) })
+        let spec: ShardSpec = kind.into();
+        let (client, kind, created) =
+            (self.clone(), spec.kind.clone(), self.create_shard(name, spec));
+        Call::new(async move {
+            let id = created.await?;
+            Shard::checked(client, id, &kind).await
+        })
     }
 }
 
 impl<K: Protocol> Shard<K> {
     fn new(client: Client, id: ShardId) -> Self {
         Self { client, id, consistency: Consistency::Linearizable, kind: PhantomData }
+    }
+
+    /// Returns a handle unless `K` does not fit the shard. A log would accept any of its writes.
+    async fn checked(client: Client, id: ShardId, kind: &str) -> Result<Self, Error<K::Refusal>> {
+        if K::fits(&client, id).await? {
+            return Ok(Self::new(client, id));
+        }
+        let reason =
+            format!("shard {id} has the kind {kind:?}, which is not a `{}`", type_name::<K>());
+        Err(ClientError::Rejected(reason).into())
     }
 
     /// Returns the shard's number, which no other shard of the cluster will ever have.

@@ -2,15 +2,22 @@
 
 use bytes::Bytes;
 
+use super::codec::{NO, Query};
 use super::error::{self, Refusal};
 use super::scan::Scan;
 use super::{KeyRange, Store, WriteBatch, client};
-use crate::ClientError;
 use crate::call::Call;
 use crate::handle::{Error, Protocol, Shard};
+use crate::{Client, ClientError, Consistency, ShardId};
 
 impl Protocol for Store {
     type Refusal = Refusal;
+
+    fn fits(client: &Client, shard: ShardId) -> Call<bool, ClientError> {
+        let no_keys = Query::Scan(KeyRange::all().before(""), 0).encode();
+        let reply = client.query(shard, no_keys, Consistency::Linearizable);
+        Call::new(async move { Ok(reply.await? == [NO][..]) })
+    }
 }
 
 impl Shard<Store> {

@@ -35,6 +35,7 @@ use crate::{LogIndex, versions};
 /// A later release must still be able to read the stored values, like the fields of its
 /// [`Machine`](crate::Machine), and cannot change the type of the keys. Otherwise its replica is
 /// [suspended](crate::versions) by the first command that needs them. Use a new table instead.
+/// The name identifies the rows, so a renamed table is a new, empty one.
 pub struct Table<K, V> {
     name: &'static str,
     types: PhantomData<fn() -> (K, V)>,
@@ -66,7 +67,7 @@ impl<K, V> fmt::Debug for Table<K, V> {
     }
 }
 
-/// The row prefixes of the tables that are known to have no keys of another type.
+/// The row prefixes of the tables whose types have been checked.
 pub(super) type Checked = RefCell<Vec<Vec<u8>>>;
 
 pub(super) enum Access<'a> {
@@ -156,7 +157,7 @@ impl<'a> Tables<'a> {
         }
     }
 
-    pub(super) fn row_key<K: Key, V>(
+    pub(super) fn row_key<K: Key, V: Serialize + DeserializeOwned>(
         &self,
         table: Table<K, V>,
         key: &(impl Encode + ?Sized),
@@ -166,26 +167,33 @@ impl<'a> Tables<'a> {
         bytes
     }
 
-    fn prefix<K: Key, V>(&self, Table { name, .. }: Table<K, V>) -> Vec<u8> {
+    fn prefix<K: Key, V: Serialize + DeserializeOwned>(
+        &self,
+        table @ Table { name, .. }: Table<K, V>,
+    ) -> Vec<u8> {
         let mut prefix = Vec::with_capacity(64);
         prefix.push(name.len() as u8);
         prefix.extend_from_slice(name.as_bytes());
         K::describe(&mut prefix);
         prefix.push(0);
         if !RefCell::borrow(self.checked).contains(&prefix) {
-            self.check_keys(name, &prefix, type_name::<K>());
+            self.check_types(table, &prefix);
         }
         prefix
     }
 
+    /// Checks the types of a table before its first use, so that a write cannot mix two of them.
     #[cold]
-    fn check_keys(&self, name: &str, prefix: &[u8], key_type: &str) {
-        let named = &prefix[..=name.len()];
-        let mut before = self.rows().scan(named, prefix);
-        let mut after = self.rows().scan(&end_of(prefix), &[named, &[u8::MAX]].concat());
-        match before.next().or_else(|| after.next()) {
-            None => self.checked.borrow_mut().push(prefix.to_vec()),
-            Some(_) => self.fail(format!("the table {name:?} has other keys than `{key_type}`")),
+    fn check_types<K, V: Serialize + DeserializeOwned>(&self, table: Table<K, V>, prefix: &[u8]) {
+        let (name, end) = (table.name, end_of(prefix));
+        let (named, first) =
+            (&prefix[..=name.len()], |start, end| self.rows().scan(start, end).next());
+        let last = [named, &[u8::MAX]].concat();
+        if first(named, prefix).or_else(|| first(&end, &last)).is_some() {
+            self.fail(format!("the table {name:?} has other keys than `{}`", type_name::<K>()));
+        } else if first(prefix, &end).is_none_or(|(_, value)| self.decode(table, &value).is_some())
+        {
+            self.checked.borrow_mut().push(prefix.to_vec());
         }
     }
 

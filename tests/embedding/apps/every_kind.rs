@@ -5,7 +5,9 @@ use coracle::bytes::{Buf, Bytes};
 use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::store::WriteBatch;
 use coracle::testing::MemoryCluster;
-use coracle::{App, Client, Error, Kind, Log, Node, NodeId, Shard, ShardId, Start, Store};
+use coracle::{
+    App, Client, Error, Kind, Log, Node, NodeId, Shard, ShardId, ShardSpec, Start, Store,
+};
 
 use super::tallies::{InFile, InMemory, InStore, MIGRATED, Typed, TypedV1};
 use crate::embedding::cluster::{Cluster, quick_elections, short_log, until};
@@ -203,9 +205,10 @@ fn on_real_nodes_and_after_a_move_to_another_node() {
         old.iter().for_each(|node| _ = until("a snapshot", || node.snapshot(id).wait().ok()));
         (id, old[0].id(), new[0].id())
     }));
-    // A node that starts drops the entries that its snapshots cover.
-    cluster.start_all(|config| Node::for_app(config, &app(1)));
-    let leader = |shard| cluster.node(cluster.leader(shard));
+    // Push the entries out of the logs, so that the new replicas need whole states.
+    let padding =
+        client.create::<Bytes>("padding", ShardSpec::new("bytes").replicas(4)).wait().unwrap();
+    (0..40).for_each(|_| drop(padding.write(vec![0; 1 << 20]).wait().unwrap()));
     let change = |shard, change| {
         let change =
             Reconfiguration::Change { changes: vec![change], transition: Transition::Auto };

@@ -40,7 +40,7 @@ fn sessions_can_be_added_to_shards_whose_commands_look_like_theirs() {
     }
 }
 
-/// Adds a row with the default key and value, and replies with the number of rows before that.
+/// Adds a row with the default key and value, and replies with the number of rows.
 #[derive(Default, Serialize, Deserialize)]
 struct Rows<K, V, F>(F, #[serde(skip)] PhantomData<(K, V)>);
 
@@ -54,9 +54,8 @@ impl<K: Key + Value, V: Value, F: Value> Machine for Rows<K, V, F> {
     type Error = String;
 
     fn apply(&mut self, cx: &mut Context<Self>, (): ()) -> Result<usize, String> {
-        let before = self.query(cx, ());
         cx.insert(Table::<K, V>::new("rows"), &K::default(), &V::default())?;
-        before
+        self.query(cx, ())
     }
 
     fn query(&self, tables: &Tables, (): ()) -> Result<usize, String> {
@@ -112,6 +111,25 @@ fn a_node_refuses_an_application_without_shards_or_with_its_fixed_kinds_swapped(
         App::new().fixed("orders", Log::around(Store::new()), 2).fixed("audit", Log::new(), 2);
     assert!(start(moved).unwrap_err().contains("in files of its own, not in the store"));
     start(logs("orders", "audit").kind("new", Store::new())).unwrap();
+}
+
+#[test]
+fn a_name_gives_no_handle_of_the_wrong_type() {
+    type Typed = Rows<u8, u8, u8>;
+    let app = App::new()
+        .kind("typed", Kind::of::<Typed>())
+        .kind("store", Store::new())
+        .kind("log", Log::new());
+    let cluster = MemoryCluster::for_app(&app).unwrap();
+    for (own, kind) in ["typed", "store", "log"].into_iter().enumerate() {
+        let errors = [
+            cluster.client().create::<Typed>(kind, kind).wait().err().map(|it| it.to_string()),
+            cluster.client().shard::<Store>(kind).wait().err().map(|it| it.to_string()),
+            cluster.client().shard::<Log>(kind).wait().err().map(|it| it.to_string()),
+        ];
+        let names_kind = errors.map(|error| error.map(|it| it.contains(&format!("kind {kind:?}"))));
+        assert_eq!(names_kind, [0, 1, 2].map(|at| (at != own).then_some(true)));
+    }
 }
 
 /// The store's client did not add the header of the timers that clients set.

@@ -184,7 +184,8 @@ fn changed_kind(kind: &str, layers: &[Layer], evidence: &str) -> String {
     format!(
         "the kind {kind:?} gives this shard {}, but {evidence}: no data was changed, so give every \
          node the previous kind, and register the new one under another name. A kind that has \
-         shards can gain only `Kind::sessions_since`, `Sessions::over_old_log` or \
+         shards cannot move between memory and disk, and \
+         can gain only `Kind::sessions_since`, `Sessions::over_old_log` or \
          `Timers::over_old_log`",
         stack::describe(layers)
     )
