@@ -79,8 +79,8 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::NotApplied`], with [`ClientError::NoSuchShard`] if no shard has the name, or with
-    /// [`ClientError::Rejected`] if `K` confuses a typed machine, a store and a log. Two typed machines
-    /// are told apart only by the requests that they can decode.
+    /// [`ClientError::Rejected`] if `K` confuses a typed machine, a store and a log. The wrong typed
+    /// machine is noticed only when a request or a reply cannot be decoded.
     pub fn shard<K: Protocol>(
         &self,
         shard: impl Into<ShardRef>,
