@@ -9,16 +9,23 @@ use std::iter;
 use std::ops::{Bound, Deref, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use lsm_tree::{KvPair, Slice};
+use lsm_tree::Slice;
 
+use super::gaps::Gaps;
 use super::limits::WRITE_OVERHEAD_BYTES;
 
 /// Keys of a shard with their new values. `None` deletes a key.
 pub(super) type Writes = BTreeMap<Slice, Option<Slice>>;
 
-/// The two write buffers of a shard.
+/// A key with its newest value, or with `None` if it was deleted.
+pub(super) type Item = (Slice, Option<Slice>);
+
+/// The two write buffers of a shard, and its gaps, which every write must keep up to date.
 #[derive(Default)]
-pub(super) struct Buffers(Mutex<Layers>);
+pub(super) struct Buffers {
+    layers: Mutex<Layers>,
+    gaps: Mutex<Gaps>,
+}
 
 #[derive(Clone, Default)]
 struct Layers {
@@ -30,6 +37,8 @@ struct Layers {
 impl Buffers {
     /// Adds `writes` to the active buffer. Returns true if they are its first ones.
     pub fn add(&self, writes: Writes) -> bool {
+        let mut gaps = self.gaps();
+        writes.iter().filter(|(_, value)| value.is_some()).for_each(|(key, _)| gaps.fill(key));
         let mut layers = self.lock();
         match &mut layers.active {
             // No copy is made, because a shard's scans have ended when it writes.
@@ -45,13 +54,13 @@ impl Buffers {
         active.iter().chain(sealed).find_map(|writes| writes.get(key).cloned())
     }
 
-    /// Lays both buffers over the pairs that `stored` returns for `range`. It is called after the
+    /// Lays both buffers over the items that `stored` returns for `range`. It is called after the
     /// buffers are taken, so that a flush in between loses nothing.
-    pub fn over<E, I: Iterator<Item = Result<KvPair, E>>, F: FnOnce() -> I>(
+    pub fn over<E, I: Iterator<Item = Result<Item, E>>, F: FnOnce() -> I>(
         &self,
         range: &Range<Slice>,
         stored: F,
-    ) -> impl Iterator<Item = Result<KvPair, E>> + use<E, I, F> {
+    ) -> impl Iterator<Item = Result<Item, E>> + use<E, I, F> {
         let Layers { active, sealed } = self.lock().clone();
         overlay(active, range, overlay(sealed, range, stored()))
     }
@@ -68,17 +77,21 @@ impl Buffers {
         self.lock().sealed = None;
     }
 
+    pub fn gaps(&self) -> MutexGuard<'_, Gaps> {
+        self.gaps.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn lock(&self) -> MutexGuard<'_, Layers> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.layers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Returns the `older` pairs of `range` as they are after `writes`.
-pub(super) fn overlay<E, W: Deref<Target = Writes>, I: Iterator<Item = Result<KvPair, E>>>(
+/// Returns the `older` items of `range` as they are after `writes`.
+pub(super) fn overlay<E, W: Deref<Target = Writes>, I: Iterator<Item = Result<Item, E>>>(
     writes: Option<W>,
     range: &Range<Slice>,
     older: I,
-) -> impl Iterator<Item = Result<KvPair, E>> + use<E, W, I> {
+) -> impl Iterator<Item = Result<Item, E>> + use<E, W, I> {
     let (mut from, end) = (Bound::Included(range.start.clone()), range.end.clone());
     let next_write = move || {
         let rest = (from.as_ref(), Bound::Excluded(&end));
@@ -88,18 +101,14 @@ pub(super) fn overlay<E, W: Deref<Target = Writes>, I: Iterator<Item = Result<Kv
     };
     let (mut writes, mut older) = (iter::from_fn(next_write).peekable(), older.peekable());
     iter::from_fn(move || {
-        loop {
-            let write = writes.next_if(|(key, _)| match older.peek() {
-                Some(Ok((old, _))) => key[..] <= old[..],
-                Some(Err(_)) => false,
-                None => true,
-            });
-            let Some((key, value)) = write else { return older.next() };
-            older.next_if(|pair| matches!(pair, Ok((old, _)) if *old == key));
-            if let Some(value) = value {
-                return Some(Ok((key, value)));
-            }
-        }
+        let write = writes.next_if(|(key, _)| match older.peek() {
+            Some(Ok((old, _))) => key[..] <= old[..],
+            Some(Err(_)) => false,
+            None => true,
+        });
+        let Some((key, value)) = write else { return older.next() };
+        older.next_if(|item| matches!(item, Ok((old, _)) if *old == key));
+        Some(Ok((key, value)))
     })
 }
 

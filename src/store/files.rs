@@ -1,20 +1,20 @@
-//! Locks, checks and opens the files of the tree.
+//! Locks and opens the files of the tree.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Write};
+use std::io;
 use std::num::NonZeroU64;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
-use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::config::PinningPolicy;
-use lsm_tree::file::{CURRENT_VERSION_FILE, TABLES_FOLDER};
+use lsm_tree::file::TABLES_FOLDER;
 use lsm_tree::{AbstractTree, AnyTree, Cache, Config, SequenceNumberCounter};
 use rustix::fs::Advice;
 
 use super::error::StorageError;
+use super::integrity;
 use super::limits::{POLL_INTERVAL, PREFETCH_BYTES_MAX, PREFETCH_ONE_IN, WAIT_MAX};
 use crate::io::fork::LockedFile;
 
@@ -42,11 +42,9 @@ pub(super) fn open(
     path: &Path,
     cache_bytes: u64,
 ) -> Result<(AnyTree, SequenceNumberCounter), StorageError> {
-    if !is_table_list_intact(path).map_err(|error| StorageError::of(path, error))? {
-        return Err(StorageError::damaged(path, "its list of tables is missing or corrupt"));
-    }
     // Opening the tree reports the errors that matter.
     let _ = prefetch_tables(path);
+    integrity::check(path)?;
     let seqno = SequenceNumberCounter::default();
     // Below level 0, indexes and filters are only cached, so memory does not grow with the data.
     let tree = Config::new(path, seqno.clone(), SequenceNumberCounter::default())
@@ -75,22 +73,6 @@ fn prefetch_tables(path: &Path) -> io::Result<()> {
         budget -= bytes;
     }
     Ok(())
-}
-
-/// Verifies the checksum of the list of tables, which `lsm-tree` writes but does not check. It
-/// would delete every table that a damaged list omits.
-fn is_table_list_intact(path: &Path) -> io::Result<bool> {
-    let current = match fs::read(path.join(CURRENT_VERSION_FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let tables = path.join(TABLES_FOLDER);
-            return Ok(!tables.try_exists()? || fs::read_dir(tables)?.next().is_none());
-        }
-        current => current?,
-    };
-    let Some((version, checksum)) = current.split_first_chunk() else { return Ok(false) };
-    let mut hasher = ChecksummedWriter::new(io::sink());
-    hasher.write_all(&fs::read(path.join(format!("v{}", u64::from_le_bytes(*version))))?)?;
-    Ok(checksum.starts_with(&hasher.checksum().into_u128().to_le_bytes()))
 }
 
 /// Returns the bytes that can still be written to the file system of `path`.

@@ -84,6 +84,16 @@ pub(super) const ROOM_MARGIN_BYTES: u64 = 1 << 20;
 /// is the case once a third of the keys are deleted.
 pub(super) const TOMBSTONES_ONE_IN: u64 = 4;
 
+/// Number of deleted keys in a row from which a seek is cheaper than stepping over them.
+pub(super) const GAP_KEYS_MIN: usize = 32;
+
+/// Memory for the ranges of deleted keys that a shard remembers: about 200 with short keys.
+pub(super) const GAPS_BYTES: usize = 32 << 10;
+
+/// Number of times that puts may split such a range between two scans. Further puts shorten it, so
+/// that refilling one range does not evict all others.
+pub(super) const GAP_SPLITS_MAX: u8 = 4;
+
 /// Time without writes after which the store flushes, so that a restart has little to replay.
 pub(super) const IDLE_TIME: Duration = Duration::from_secs(3);
 

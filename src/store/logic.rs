@@ -106,9 +106,11 @@ impl Reader {
         let range = Space::Data.range(range);
         let mut stored = self.shard.as_ref().map(|shard| shard.range(&range));
         let stored = std::iter::from_fn(move || stored.as_mut()?.next());
-        buffer::overlay(Some(&self.pending), &range, stored).map(|pair| {
-            let (key, value) = pair.map_err(|error| self.latch(error))?;
-            Ok((Bytes::copy_from_slice(Space::strip(&key)), Bytes::copy_from_slice(&value)))
+        let stored = stored.map(|pair| pair.map(|(key, value)| (key, Some(value))));
+        let copy = Bytes::copy_from_slice;
+        buffer::overlay(Some(&self.pending), &range, stored).filter_map(move |item| match item {
+            Ok((key, value)) => value.map(|value| Ok((copy(Space::strip(&key)), copy(&value)))),
+            Err(error) => Some(Err(self.latch(error))),
         })
     }
 

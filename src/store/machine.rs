@@ -153,7 +153,7 @@ impl<R: Rules> DurableMachine for Machine<R> {
             return Ok(());
         }
         // Only the data: dropping the tombstones of the records could bring old records back.
-        self.shard.database.drop_tables(range_in_tree(self.shard.id, &data.range(&all)))?;
+        self.shard.drop_tables(&data.range(&all))?;
         let mut rest = all;
         loop {
             let deletions = self.deletions(data, &rest, CLEAR_KEYS_AT_ONCE)?;

@@ -2,7 +2,10 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,11 +14,13 @@ use std::{fs, thread};
 
 use bytes::{Bytes, BytesMut};
 use coracle_wal::AlignedBuf;
+use lsm_tree::AbstractTree;
 
 use super::codec::{self, Query};
 use super::commands::Commands;
 use super::database::Database;
-use super::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX, WAIT_MAX};
+use super::keys::Space;
+use super::limits::{GAP_KEYS_MIN, KEY_BYTES_MAX, VALUE_BYTES_MAX, WAIT_MAX};
 use super::tree::Options;
 use super::*;
 use crate::durable::{Commit, DurableMachine, MachineError, StateView};
@@ -330,6 +335,124 @@ fn damage_is_reported_even_if_the_logic_ignores_it() {
     fs::write(dir.path().join("current"), current).unwrap();
     fs::remove_file(dir.path().join("tables/0")).unwrap();
     assert!(is_damaged());
+}
+
+#[test]
+fn a_table_that_is_cut_or_has_any_byte_changed_is_damaged_or_reads_correctly() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || Database::without_threads(dir.path(), TINY).map(Arc::new);
+    let shard = shard::Shard::new(open().unwrap(), ShardId(0));
+    set(&shard, 0..1, Some(b"value"));
+    store(&shard);
+    drop(shard);
+    let table = dir.path().join("tables/0");
+    let intact = fs::read(&table).unwrap();
+    let read = || shard::Shard::new(open()?, ShardId(0)).get(&numbered(0));
+
+    // A crash may leave a table that the tree does not use yet.
+    fs::write(dir.path().join("tables/9"), "").unwrap();
+    assert_eq!(read().unwrap().unwrap(), b"value");
+
+    let flip = |at: usize| [&intact[..at], &[intact[at] ^ 0x80], &intact[at + 1..]].concat();
+    let cut = [0, 37, 38, intact.len() - 1].map(|length| intact[..length].to_vec());
+    let file = fs::File::options().write(true).open(&table).unwrap();
+    for (case, bytes) in (0..intact.len()).map(flip).chain(cut).enumerate() {
+        file.write_all_at(&bytes, 0).and_then(|()| file.set_len(bytes.len() as u64)).unwrap();
+        match read().map_err(MachineError::from) {
+            Ok(value) => assert_eq!(value.unwrap(), b"value", "{case}"),
+            Err(error) => assert!(error.is_damage(), "{case}: {error}"),
+        }
+    }
+}
+
+fn numbered(number: u32) -> lsm_tree::Slice {
+    Space::Data.key(&number.to_be_bytes())
+}
+
+fn set(shard: &shard::Shard, numbers: Range<u32>, value: Option<&[u8]>) {
+    shard.write(numbers.map(|number| (numbered(number), value.map(Into::into))).collect()).unwrap();
+}
+
+fn store(shard: &shard::Shard) {
+    shard.database.store(shard.database.seal()).unwrap();
+}
+
+fn shard_without_threads(path: &Path) -> shard::Shard {
+    shard::Shard::new(Arc::new(Database::without_threads(path, ROOMY).unwrap()), ShardId(0))
+}
+
+#[test]
+fn finding_the_head_of_a_queue_does_not_visit_old_jobs_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard = shard_without_threads(dir.path());
+    let (buffers, all) = (shard.database.buffers(shard.id), Space::Data.range(&KeyRange::all()));
+    // One job is never finished.
+    set(&shard, 0..2, Some(b"job"));
+    for job in 1..500 {
+        set(&shard, job + 1..job + 2, Some(b"job"));
+        set(&shard, job..job + 1, None);
+        if job % 200 == 0 {
+            store(&shard);
+        }
+        let visited = Cell::new(0);
+        let seek = |range: &_| shard.items(range).inspect(|_| visited.update(|count| count + 1));
+        let jobs = shard::live_pairs(&buffers, &all, seek).map(|pair| pair.unwrap().0);
+        assert!(jobs.eq([0, job + 1].map(numbered)));
+        assert!(visited.get() <= GAP_KEYS_MIN + 2, "{visited:?} at job {job}");
+    }
+}
+
+#[test]
+fn scans_match_a_model_while_long_runs_of_keys_are_deleted_and_put_back() {
+    let (dir, mut random) = (tempfile::tempdir().unwrap(), fastrand::Rng::with_seed(2));
+    let (shard, mut is_live) = (shard_without_threads(dir.path()), [false; 400]);
+    for round in 1..400 {
+        let (start, puts) = (random.u32(..300), random.bool());
+        let numbers = start..start + random.u32(..if puts { 4 } else { 100 });
+        numbers.clone().for_each(|number| is_live[number as usize] = puts);
+        set(&shard, numbers, puts.then_some(b""));
+        if round % 50 == 0 {
+            store(&shard);
+        }
+        if round % 170 == 0 {
+            shard.database.lsm.major_compact(1, u64::MAX).unwrap();
+        }
+        let (start, limit) = (random.u32(..200), random.usize(1..20));
+        let end = start + random.u32(..200);
+        let found = shard.range(&(numbered(start)..numbered(end))).map(|pair| pair.unwrap().0);
+        let expected = (start..end).filter(|number| is_live[*number as usize]).map(numbered);
+        assert!(found.take(limit).eq(expected.take(limit)), "round {round}");
+    }
+}
+
+#[test]
+fn clearing_a_shard_deletes_the_keys_that_dropped_tombstones_uncover() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard = shard_without_threads(dir.path());
+    // This table stays, because it also has a key of another shard.
+    set(&shard, 0..101, Some(b"old"));
+    set(&shard::Shard::new(Arc::clone(&shard.database), ShardId(1)), 0..1, Some(b""));
+    store(&shard);
+    set(&shard, 1..100, None);
+    store(&shard);
+    set(&shard, 0..1, None);
+    <Machine>::new(Arc::clone(&shard.database), shard.id, Arc::new(Commands)).clear().unwrap();
+    assert!((0..101).all(|number| shard.get(&numbered(number)).unwrap().is_none()));
+}
+
+#[test]
+fn a_scan_keeps_its_tables_while_they_are_compacted() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard = shard_without_threads(dir.path());
+    for first in [0, 10, 20] {
+        set(&shard, first..first + 10, Some(&[1; 5000]));
+        store(&shard);
+    }
+    let mut scan = shard.range(&Space::Data.range(&KeyRange::all())).map(|pair| pair.unwrap().0);
+    assert_eq!(scan.next(), Some(numbered(0)));
+    shard.database.lsm.major_compact(u64::MAX, u64::MAX).unwrap();
+    assert!(scan.eq((1..30).map(numbered)));
+    assert_eq!(fs::read_dir(dir.path().join("tables")).unwrap().count(), 1);
 }
 
 #[test]

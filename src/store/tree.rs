@@ -14,12 +14,13 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, 
 use std::time::Instant;
 use std::{io, mem};
 
+use lsm_tree::merge::Merger;
+use lsm_tree::mvcc_stream::MvccStream;
 use lsm_tree::{
-    AbstractTree, AnyTree, Guard, InternalValue, KvPair, SeqNo, SequenceNumberCounter, Slice,
-    ValueType,
+    AbstractTree, AnyTree, InternalValue, SeqNo, SequenceNumberCounter, Slice, ValueType,
 };
 
-use super::buffer::{self, Buffers, Writes};
+use super::buffer::{self, Buffers, Item, Writes};
 use super::error::StorageError;
 use super::files;
 use super::frozen::Frozen;
@@ -136,10 +137,20 @@ impl Tree {
         self.lsm.get(key, SeqNo::MAX).map_err(|error| self.error(error))
     }
 
-    /// Returns the pairs in `range` as of the last flush.
-    pub fn range(&self, range: Range<Slice>) -> impl Iterator<Item = Result<KvPair, StorageError>> {
-        let pairs = self.lsm.range(range, SeqNo::MAX, None);
-        pairs.map(|pair| pair.into_inner().map_err(|error| self.error(error)))
+    /// Returns the items in `range` as of the last flush. The tree's own scan would hide tombstones.
+    pub fn range(&self, range: Range<Slice>) -> impl Iterator<Item = Result<Item, StorageError>> {
+        let version = self.lsm.current_version();
+        let runs = version.iter_levels().flat_map(|level| level.iter()).filter_map(|run| {
+            let (first, last) = run.range_overlap_indexes(&range)?;
+            // The run keeps its files on disk, even if they are compacted meanwhile.
+            let (run, range) = (Arc::clone(run), range.clone());
+            Some((first..=last).flat_map(move |table| run[table].range(range.clone())))
+        });
+        MvccStream::new(Merger::new(runs.collect())).map(|item| {
+            let InternalValue { key, value } = item.map_err(|error| self.error(error))?;
+            let value = (!key.is_tombstone()).then_some(value);
+            Ok((key.user_key, value))
+        })
     }
 
     /// Returns the keys in `range` as of the last flush. Call [`note_tables`](Self::note_tables)
