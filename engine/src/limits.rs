@@ -1214,6 +1214,24 @@ pub const MACHINE_BACKLOG_BYTES: usize = 16 << 20;
 /// a follower that is as fast as its leader drops none.
 pub const FOLLOWER_BACKLOG_FACTOR: usize = 4;
 
+/// First pause before a durable state machine that has failed is opened again. It doubles with each
+/// attempt.
+pub(crate) const REOPEN_PAUSE_MIN: Duration = Duration::from_millis(100);
+
+/// Longest such pause, and so the longest time until a replica notices that its disk has room.
+pub(crate) const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// Longest pause for a machine that is damaged repeatedly. Each rebuild reads a peer's whole state.
+pub(crate) const REBUILD_PAUSE_MAX: Duration = Duration::from_secs(3600);
+
+/// Time without a failure after which these pauses start from the shortest again. It is far longer
+/// than a rebuild.
+pub(crate) const FAILURES_KEPT: Duration = Duration::from_secs(6 * 3600);
+
+/// Election timeouts within which a replica must use its leader's permit for a rebuild. The leader
+/// gives none to another replica for twice as long.
+pub(crate) const REBUILD_PERMIT_TIMEOUTS: u32 = 5;
+
 /// Maximum shards of a core whose durable state is being offered to followers. Each holds on to old
 /// data, and a follower's core downloads no more than this at a time.
 pub const EXPORTS_MAX: usize = PULLS_MAX;

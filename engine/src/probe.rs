@@ -292,6 +292,14 @@ declare_probes! {
     commit_index_requested,
     /// A replica could not read the next entry to apply.
     damaged_while_running,
+    /// A durable machine was opened again, and continued from its files.
+    healed_from_files,
+    /// A durable machine was opened again without a state, and replayed the whole log.
+    healed_from_log,
+    /// A durable machine was opened again without a state, and its replica discarded its log.
+    healed_from_peers,
+    /// A leader could not spare a replica that asked to be rebuilt.
+    rebuild_denied,
     /// A damaged replica ignored its leader until its applied state was in a snapshot.
     damaged_without_snapshot,
     /// Recovery found data of a later term than the stored hard state.

@@ -140,6 +140,8 @@ pub(crate) enum Command {
     /// Transfers leadership to node `to`, or to any node if `None`, and returns the new leader.
     Transfer { shard: ShardId, to: Option<NodeId>, answer: TransferAnswer },
     // Commands for the whole core.
+    /// Makes all durable state machines check their files, because one on this node has failed.
+    CheckMachines,
     /// Returns the core's status, with all replicas or `only` those of these sorted shards.
     CoreStatus { only: Option<Vec<ShardId>>, answer: oneshot::Sender<PartialStatus> },
     /// Returns the core's metrics.
@@ -227,6 +229,7 @@ impl Command {
             | Self::Metrics { .. }
             | Self::Trace { .. }
             | Self::SnapshotDamaged(_)
+            | Self::CheckMachines
             | Self::Members(_)
             | Self::Placement(_)
             | Self::Locate { .. }

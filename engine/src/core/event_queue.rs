@@ -47,6 +47,8 @@ pub(crate) enum Event {
     StateRead(Box<ShardId>),
     /// The durable state machine of a new replica is open, or could not be opened.
     MachineOpened(Box<(ShardId, Result<(), String>)>),
+    /// The durable state machine that replaces a failed one is open, or has failed too.
+    MachineReopened(Box<ShardId>),
     /// The files of dropped replicas are all deleted, or some remain.
     FilesDeleted(Box<bool>),
 }

@@ -12,7 +12,7 @@ use futures_util::future::{FutureExt, LocalBoxFuture};
 
 use super::frozen::{Frozen, describe};
 use super::records::Progress;
-use super::worker::Worker;
+use super::worker::{FilesInUse, Worker};
 use crate::identity::ClusterUuid;
 use crate::limits::SNAPSHOT_CHUNKS_MAX;
 use crate::machine::durable::MachineError;
@@ -24,6 +24,7 @@ struct Reader {
     worker: Rc<Worker>,
     /// `None` only while it is dropped.
     frozen: Option<Arc<Frozen>>,
+    _files: FilesInUse,
 }
 
 impl Reader {
@@ -32,6 +33,7 @@ impl Reader {
         &self,
         code: impl FnOnce(&Frozen) -> Result<T, MachineError> + Send + 'static,
     ) -> Option<T> {
+        self.worker.machine().check_running().ok()?;
         let frozen = self.frozen.clone()?;
         let result = self.worker.run(move || code(&frozen)).await;
         result.map_err(|error| self.worker.stop(&error)).ok()
@@ -63,7 +65,7 @@ impl Export {
     ) -> Option<Self> {
         let Progress { index, term, configuration, .. } = frozen.progress.clone();
         let id = SnapshotId { shard: worker.shard(), index, term };
-        let reader = Reader { worker, frozen: Some(Arc::new(frozen)) };
+        let reader = Reader { _files: worker.use_files(), worker, frozen: Some(Arc::new(frozen)) };
         let leading = |it: &Frozen| Ok(it.leading.iter().map(|bytes| describe(bytes)).collect());
         let mut chunks: Vec<Chunk> = reader.read(leading).await?;
         let (mut positions, mut next) = (Vec::new(), Some(Vec::new()));

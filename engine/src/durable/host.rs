@@ -23,15 +23,16 @@ pub trait Workers: 'static {
 
 /// The files of a node's durable state machines. The methods are called from [`Workers`].
 pub trait MachineFiles: Send + Sync + 'static {
-    /// Opens the state machine of a shard, which is empty if it has no files.
+    /// Opens the state machine of a shard, which is empty if it has no files. It is called
+    /// again after damage or a full disk, once the previous machine and its views are dropped.
     ///
     /// # Errors
     /// The core then fails to start. To have damaged files rebuilt instead, set them aside and
-    /// return an empty machine.
+    /// return an empty machine. A running core retries after damage or a full disk.
     fn open(&self, shard: ShardId) -> Result<Box<dyn DurableMachine>, MachineError>;
 
-    /// Records that a shard's files are [damaged](MachineError::damaged), so that the next start
-    /// does not use them.
+    /// Records that a shard's files are [damaged](MachineError::damaged), so that the next
+    /// [`open`](Self::open) does not use them.
     fn mark_damaged(&self, shard: ShardId);
 }
 

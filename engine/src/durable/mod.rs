@@ -27,7 +27,8 @@
 //! | that of a freed replica | it is cleared |
 //!
 //! A machine applies only entries that are durable in the local log, so that a crash alone never
-//! leaves it ahead of the log.
+//! leaves it ahead of the log. After damage or a full disk, a machine starts again while its core
+//! runs (`core/lifecycle/healing.rs`).
 
 mod export;
 mod frozen;
@@ -52,7 +53,7 @@ pub(crate) use records::Progress;
 #[doc(hidden)]
 pub use records::version_in;
 pub(crate) use stack::{Job, Outcome};
-pub(crate) use worker::Worker;
+pub(crate) use worker::{Failure, Worker};
 
 /// The *history* of a shard: the commands that its state machine has seen, kept in files of their
 /// own so that readers can follow them.

@@ -127,4 +127,8 @@ impl DurableMachine for Parts {
     fn durable_index(&self) -> LogIndex {
         self.machine.durable_index()
     }
+
+    fn check(&self) -> Result<(), MachineError> {
+        self.machine.check()
+    }
 }

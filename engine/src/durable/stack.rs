@@ -34,9 +34,12 @@ pub(crate) struct Job {
     pub(crate) digests_at: Option<LogIndex>,
     /// The wall clock, if the shard has a history.
     pub(crate) unix_ms: Option<u64>,
+    /// Whether the job has no work, and must leave the files of an empty machine as they are.
+    pub(crate) keeps_files: bool,
 }
 
 /// The results of a job. A job whose replies or writes grow too large leaves some entries and queries undone.
+#[derive(Default)]
 pub(crate) struct Outcome {
     pub(crate) runs: Vec<EntryRun>,
     pub(crate) applied: LogIndex,
@@ -55,6 +58,8 @@ pub(crate) struct Status {
     pub(crate) flushed: LogIndex,
     pub(crate) disk: DiskUse,
     pub(crate) usage: Usage,
+    /// Whether a flush has failed since `flushed` was reached.
+    pub(super) has_failed_flush: bool,
 }
 
 /// A shard's state machine and layers. It moves to a thread for each job.
@@ -125,9 +130,26 @@ impl Stack {
         if let Some(reason) = self.schema.lacks(in_effect.version) {
             scope::unreadable_state(&format!("at entry {index}, {reason}"));
         }
+        let before = std::mem::take(&mut self.status);
+        if index == before.flushed {
+            self.status.flushed = index;
+        } else if before.has_failed_flush && index > self.machine()?.durable_index() {
+            return Err(MachineError::failed(format!(
+                "its files reach entry {index}, which may not be durable because a flush failed"
+            )));
+        }
         // After a crash of the process alone, the files may be only in the page cache.
         self.flush()?;
         self.update_status()
+    }
+
+    /// Tells a new stack the last status of the one that it replaces.
+    pub(super) fn inherit(&mut self, status: Status) {
+        self.status = status;
+    }
+
+    pub(super) fn has_machine(&mut self) -> bool {
+        self.layered.inner().machine.is_some()
     }
 
     pub(super) fn progress(&self) -> &Progress {
@@ -187,6 +209,10 @@ impl Stack {
     }
 
     pub(super) fn run(&mut self, job: Job) -> Result<Outcome, MachineError> {
+        self.machine()?.check()?;
+        if job.keeps_files {
+            return Ok(Outcome::default());
+        }
         if self.needs_clear {
             self.clear()?;
             Scope::update(InEffect::INITIAL);
@@ -310,7 +336,7 @@ impl Stack {
     fn flush(&mut self) -> Result<(), MachineError> {
         let applied = self.progress().index;
         if self.status.flushed < applied {
-            self.machine()?.flush()?;
+            self.machine()?.flush().map_err(MachineError::in_flush)?;
             self.status.flushed = applied;
         }
         Ok(())
@@ -322,7 +348,8 @@ impl Stack {
         let (usage, mut gauges) = (machine.services.usage(), Gauges::default());
         let _ = contain_request("gauges", || machine.gauges(&mut gauges));
         self.gauges = gauges;
-        self.status = Status { flushed: self.status.flushed.max(durable), disk, usage };
+        let flushed = self.status.flushed.max(durable);
+        self.status = Status { flushed, disk, usage, has_failed_flush: false };
         Ok(())
     }
 

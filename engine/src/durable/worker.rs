@@ -1,16 +1,17 @@
 //! [`Worker`]: a core's handle to a durable state machine.
 //!
 //! The [`Stack`] is either here or with a job on another thread, so it needs no lock. After an
-//! error or a panic it is dropped, and the replica stops.
+//! error or a panic it is dropped, and the worker is never used again.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::Arc;
 
 use coracle_wal::Disk;
 use futures_channel::oneshot;
 
 use super::frozen;
-use super::host::DurableShards;
+use super::host::{DurableShards, MachineFiles};
 use super::layered::{Layered, stack_of};
 use super::parts::{Compared, Parts};
 use super::records::Progress;
@@ -28,6 +29,26 @@ use crate::snapshot::{Manifest, SnapshotId, SnapshotStore};
 use crate::task::signal::Signal;
 use crate::{Gauges, LogIndex, ShardId, SnapshotError};
 
+/// An error after which the machine is opened again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Failure {
+    DiskFull,
+    Damage,
+}
+
+/// The files of one machine. They are not opened again while a job or a view has a clone.
+#[derive(Clone)]
+pub(super) struct FilesInUse(Arc<(Arc<dyn MachineFiles>, ShardId)>);
+
+impl FilesInUse {
+    fn mark_if_damaged<T>(&self, result: &Result<T, MachineError>) {
+        let (files, shard) = &*self.0;
+        if result.as_ref().is_err_and(MachineError::is_damage) {
+            files.mark_damaged(*shard);
+        }
+    }
+}
+
 /// Runs the jobs of one shard, one at a time.
 pub(crate) struct Worker {
     shard: ShardId,
@@ -36,6 +57,9 @@ pub(crate) struct Worker {
     /// why the machine has stopped.
     machine: Machine,
     stack: RefCell<Option<Box<Stack>>>,
+    files: FilesInUse,
+    failure: Cell<Option<Failure>>,
+    is_lent: Cell<bool>,
     /// Set when a job ends.
     returned: Signal,
     status: Cell<Status>,
@@ -65,6 +89,9 @@ impl Worker {
                 layers,
                 host.sessions_since,
             )))),
+            files: FilesInUse(Arc::new((host.files.clone(), shard))),
+            failure: Cell::default(),
+            is_lent: Cell::default(),
             returned: Signal::default(),
             status: Cell::default(),
             hook_times: Cell::default(),
@@ -72,6 +99,15 @@ impl Worker {
             gauges: RefCell::default(),
             feed: Feed::default(),
         })
+    }
+
+    /// Creates the worker that replaces this one, after it has failed and [is
+    /// closed](Worker::is_closed).
+    pub(crate) fn successor(&self, log_id: [u8; 16]) -> Rc<Self> {
+        let next = Self::new(&self.host, self.shard, log_id);
+        next.status.set(self.status());
+        next.stack.borrow_mut().iter_mut().for_each(|stack| stack.inherit(self.status()));
+        next
     }
 
     /// Opens the machine's files. The error is the cause.
@@ -91,7 +127,36 @@ impl Worker {
             parts.offers_feed = offers_feed;
             stack.open(parts)
         };
-        self.lend(open).await.map_err(|it| it.to_string())
+        self.lend(open)
+            .await
+            .inspect_err(|error| drop(self.stop(error)))
+            .map_err(|it| it.to_string())
+    }
+
+    /// Returns why the machine must be opened again, if it must.
+    pub(crate) fn failure(&self) -> Option<Failure> {
+        self.failure.get()
+    }
+
+    /// Returns true if a job has the stack.
+    pub(crate) fn is_lent(&self) -> bool {
+        self.is_lent.get()
+    }
+
+    pub(super) fn use_files(&self) -> FilesInUse {
+        self.files.clone()
+    }
+
+    /// Starts to drop a machine that gets no more jobs, unless one is still running.
+    pub(crate) fn release(&self) {
+        self.feed.publish(None, None);
+        self.feed.interrupt();
+        self.stack.take().into_iter().for_each(|stack| self.drop_elsewhere(stack));
+    }
+
+    /// Returns true once the machine and all its views are dropped.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.stack.borrow().is_none() && Arc::strong_count(&self.files.0) == 1
     }
 
     pub(super) fn host(&self) -> &DurableShards {
@@ -154,12 +219,15 @@ impl Worker {
             return self.drop_elsewhere(view);
         }
         let version = self.machine.version_in_effect();
-        match self.run(move || with_version(version, || view.digest())).await {
+        let view = Arc::new(view);
+        let read = view.clone();
+        match self.run(move || with_version(version, || read.digest())).await {
             Ok(digest) => {
                 self.machine.note_state(index, digest.map(|own| [own, services].into_iter().sum()))
             }
             Err(error) => drop(self.stop(&error)),
         }
+        self.drop_elsewhere(view);
         self.is_digesting.set(false);
     }
 
@@ -197,7 +265,7 @@ impl Worker {
         manifest: &Manifest,
     ) -> Result<(), RestoreError> {
         // Even a refusal waits for the running job, whose entries precede the snapshot.
-        while self.stack.borrow().is_none() && self.machine.check_running().is_ok() {
+        while self.is_lent() {
             self.returned.wait().await;
         }
         let refused = |why: &str| SnapshotError::Damaged(why.to_owned());
@@ -235,24 +303,29 @@ impl Worker {
     where
         F: FnOnce(&mut Stack) -> Result<T, MachineError> + Send + 'static,
     {
-        let (worker, stack) = (self.clone(), self.stack.take());
+        let (worker, stack, files) = (self.clone(), self.stack.take(), self.use_files());
+        self.is_lent.set(true);
         let result = self.run(move || {
             let mut stack = stack.ok_or_else(|| MachineError::failed("it has stopped"))?;
             let run = || Scope::new(stack.progress().in_effect).run(|| job(&mut stack));
             let result = contain_panic(run).unwrap_or_else(panicked);
-            let is_unreadable = scope::has_unreadable();
-            match (scope::take_findings(), result) {
-                // Unreadable data is not damage, whatever the machine returned afterwards.
-                (findings, Err(error)) if is_unreadable => Ok((findings, Err(error))),
-                (findings, result) => Ok((findings, Ok((stack, result?)))),
+            // Unreadable data is not damage, whatever the machine returned afterwards. Once the
+            // machine is dropped, another shard may replace shared files, so the mark comes first.
+            if !scope::has_unreadable() && stack.has_machine() {
+                files.mark_if_damaged(&result);
             }
+            Ok((scope::take_findings(), result.map(|result| (stack, result))))
         });
         async move {
             let result = result.await;
+            worker.is_lent.set(false);
             worker.returned.set();
             let (findings, result) = result?;
             let _ = worker.machine.note(findings); // the next visit handles a suspension
-            let (stack, result) = result?;
+            let (stack, result) = result.inspect_err(|error| {
+                let has_failed_flush = error.is_from_flush || worker.status().has_failed_flush;
+                worker.status.set(Status { has_failed_flush, ..worker.status() });
+            })?;
             worker.take_back(stack);
             Ok(result)
         }
@@ -291,43 +364,57 @@ impl Worker {
     where
         F: FnOnce() -> Result<T, MachineError> + Send + 'static,
     {
-        let (files, shard) = (self.host.files.clone(), self.shard);
+        let (files, until_received) = (self.use_files(), self.use_files());
+        // The files may already belong to the successor.
+        let may_mark = self.failure().is_none();
         let (sender, receiver) = oneshot::channel();
         start(Box::new(move || {
             let result = contain_panic(code).unwrap_or_else(panicked);
             // If the core has ended, the result is dropped here, which runs more of that code.
             let _ = contain_panic(move || {
-                if result.as_ref().is_err_and(MachineError::is_damage) {
-                    files.mark_damaged(shard);
+                if may_mark {
+                    files.mark_if_damaged(&result);
                 }
                 drop(sender.send(result));
             });
         }));
-        async {
+        async move {
+            let _files = until_received;
             receiver.await.unwrap_or_else(|_| Err(MachineError::failed("its thread has ended")))
         }
     }
 
     /// Drops a value that holds the application's resources, which may block.
     pub(crate) fn drop_elsewhere(&self, value: impl Send + 'static) {
+        let value = (value, self.use_files());
         self.host.workers.run(Box::new(move || drop(contain_panic(move || drop(value)))));
     }
 
-    /// Stops the replica because of `error`, unless that only follows from a suspension.
-    pub(super) fn stop(&self, error: &MachineError) -> Stopped {
-        if let Some(suspended) = self.machine.suspended() {
-            return suspended;
+    /// Suspends the replica if it can heal from `error`, and stops it otherwise. Ignores an error
+    /// that only follows from a suspension.
+    pub(crate) fn stop(&self, error: &MachineError) -> Stopped {
+        let failure = match error.is_damage() {
+            true => Some(Failure::Damage),
+            false => error.is_disk_full().then_some(Failure::DiskFull),
+        };
+        if let Err(stopped) = self.machine.check_running() {
+            self.failure.update(|first| first.and(first.max(failure)));
+            return stopped;
         }
-        self.machine.stop_because(&match error.is_damage() {
-            true => format!(
-                "the files of its state machine are damaged: {error}; restart this node to rebuild \
-                 them from the other replicas"
-            ),
-            false => format!(
+        self.failure.set(failure);
+        match failure {
+            Some(Failure::Damage) => self.machine.suspend(&format!(
+                "the files of its state machine are damaged: {error}; they are rebuilt once the \
+                 other replicas form a majority; if there are none, restore a backup"
+            )),
+            Some(Failure::DiskFull) => self.machine.suspend(&format!(
+                "its state machine has no disk space: {error}; it continues once there is room"
+            )),
+            None => self.machine.stop_because(&format!(
                 "its state machine failed: {error}; its log is unchanged: remove the cause and \
                  restart this node"
-            ),
-        })
+            )),
+        }
     }
 }
 

@@ -23,6 +23,9 @@ use crate::{Apply, LogIndex};
 /// An error or a panic stops the replica on this node, with the cause in its status. Other shards
 /// and other nodes continue. Only a panic in [`query`](Self::query) fails just that request. Report
 /// invalid input in the reply, because an error that depends on the entry would stop every replica.
+///
+/// After [damage](MachineError::damaged) or a [full disk](MachineError::is_disk_full), Coracle drops
+/// the machine and its views, and opens the files again as it does at a start.
 pub trait DurableMachine: Send + 'static {
     /// Returns all records that [`commit`](Self::commit) has stored, in any order. Called once,
     /// after opening. A new machine has none.
@@ -127,6 +130,16 @@ pub trait DurableMachine: Send + 'static {
     fn durable_index(&self) -> LogIndex {
         LogIndex(0)
     }
+
+    /// Fails if files that this machine shares with others have become unusable. Called before each
+    /// batch, and on all machines of a node after one has found damage or a full disk.
+    ///
+    /// # Errors
+    /// The files must be opened again.
+    #[doc(hidden)]
+    fn check(&self) -> Result<(), MachineError> {
+        Ok(())
+    }
 }
 
 /// An unchanging view of a [`DurableMachine`]'s state, which stays valid while entries are applied.
@@ -206,25 +219,41 @@ impl DiskUse {
 pub struct MachineError {
     cause: Box<dyn StdError + Send + Sync>,
     is_damage: bool,
+    /// Whether a flush returned it, so that the files may show data that is not durable.
+    pub(crate) is_from_flush: bool,
 }
 
 impl MachineError {
     /// Creates an error that leaves the files usable once the cause is removed, such as a full disk
     /// or a missing permission.
     pub fn failed(cause: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
-        Self { cause: cause.into(), is_damage: false }
+        Self { cause: cause.into(), is_damage: false, is_from_flush: false }
     }
 
-    /// Creates an error for files that are damaged, such as a wrong checksum. The next start of the
-    /// node sets them aside, and rebuilds the state from the other replicas.
+    /// Creates an error for files that are damaged, such as a wrong checksum. The node sets them
+    /// aside, and rebuilds the state from the other replicas.
     pub fn damaged(cause: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
-        Self { cause: cause.into(), is_damage: true }
+        Self { is_damage: true, ..Self::failed(cause) }
     }
 
     /// Returns true if the files are damaged.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         self.is_damage
+    }
+
+    /// Returns true if the cause, or one of its sources, is an [`io::Error`] for a full disk or an
+    /// exceeded quota. The replica then continues once there is room.
+    #[must_use]
+    pub fn is_disk_full(&self) -> bool {
+        let cause: &(dyn StdError + 'static) = &*self.cause;
+        std::iter::successors(Some(cause), |&error| error.source())
+            .filter_map(|error| error.downcast_ref().map(io::Error::kind))
+            .any(|kind| matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+    }
+
+    pub(crate) fn in_flush(self) -> Self {
+        Self { is_from_flush: true, ..self }
     }
 }
 

@@ -130,6 +130,11 @@ impl Configurations {
         *self.base.1 == Configuration::default()
     }
 
+    /// Returns true if the history goes back to the start of the shard.
+    pub(super) fn is_whole(&self) -> bool {
+        self.base.0 == LogIndex(0)
+    }
+
     /// Sets the configuration at the base.
     pub(super) fn begin_with(&mut self, configuration: Configuration) {
         self.base.1 = Arc::new(configuration);

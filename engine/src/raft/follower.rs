@@ -419,6 +419,34 @@ impl Raft {
         assert!(!self.is_only_voter(), "the only voter has no peer to recover from");
         let term = self.log.term_at(index);
         let term = term.expect("the applied index is not below the base of the log");
+        self.abandon_log((index, term), incarnation, ready);
+    }
+
+    /// Like [`Raft::become_damaged`], for a replica that has lost its applied state as well.
+    pub(crate) fn start_over(&mut self, incarnation: u64, ready: &mut Ready) {
+        self.wake_for_heartbeats(ready);
+        self.abandon_log((LogIndex(0), Term(0)), incarnation, ready);
+        let initial = Configuration::of_voters(self.config.voters.iter().copied());
+        self.log.configure(initial.unwrap_or_default());
+        self.update_peers(ready);
+    }
+
+    /// Returns true if an empty state machine can be rebuilt from this replica's own log.
+    pub(crate) fn has_whole_log(&self) -> bool {
+        self.log.base_index() == LogIndex(0) && self.log.configurations().is_whole()
+    }
+
+    /// Forgets a snapshot whose state is lost, so that it frees no more of the log.
+    pub(crate) fn forget_snapshot(&mut self) {
+        self.snapshot = None;
+    }
+
+    fn abandon_log(
+        &mut self,
+        (index, term): (LogIndex, Term),
+        incarnation: u64,
+        ready: &mut Ready,
+    ) {
         if self.role != Role::Follower {
             self.become_follower(self.term, None, ready);
         }

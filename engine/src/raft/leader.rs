@@ -79,6 +79,19 @@ impl Raft {
         peer.is_some_and(|peer| peer.progress.quiescent || self.is_responsive(peer))
     }
 
+    /// Returns true if this replica leads, and has a quorum without `node`.
+    pub(crate) fn can_spare(&self, node: NodeId) -> bool {
+        let counts = |id| {
+            self.is_following(id)
+                && self.followers().any(|it| it.id == id && it.returning.is_none())
+        };
+        self.role == Role::Leader
+            && self.is_configuration_committed()
+            && self
+                .configuration()
+                .has_quorum(|id| id == self.config.id || id != node && counts(id))
+    }
+
     /// Returns all peers if this replica is the leader, and an empty slice otherwise.
     pub(super) fn led_peers(&self) -> &[Peer] {
         if self.role == Role::Leader { &self.peers } else { &[] }

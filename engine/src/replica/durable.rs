@@ -11,11 +11,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::halt::Outage;
 use super::reads::{Query, query_error};
 use super::{QueryAnswer, Replica};
 use crate::client::command::Position;
 use crate::client::status::CoreCounters;
-use crate::durable::{Frozen, Job, Outcome, Worker};
+use crate::durable::{Failure, Frozen, Job, Outcome, Worker};
 use crate::host::Stopped;
 use crate::limits::{
     FOLLOWER_BACKLOG_FACTOR, HUNG_JOB_TIMEOUTS, HUNG_LEADER_TIMEOUTS, JOB_ENTRY_BYTES,
@@ -47,7 +48,8 @@ pub(crate) struct Durable {
     flush_goal: Cell<LogIndex>,
     /// Whether the next job is to take a view of the state, for a follower.
     pub(crate) wants_view: bool,
-    /// Whether a job is to run even without work, so that the machine reports its disk use.
+    /// Whether a job is to run even without work, so that the machine checks its files and reports
+    /// its disk use.
     pub(crate) wants_status: bool,
     /// Whether the hook was due while a job was running.
     pub(super) missed_hook: bool,
@@ -145,6 +147,30 @@ impl Replica {
         }));
     }
 
+    pub(crate) fn worker(&self) -> Option<&Rc<Worker>> {
+        self.durable.as_ref().map(|durable| &durable.worker)
+    }
+
+    /// Returns why the durable machine must be opened again, if it must.
+    pub(crate) fn failure(&self) -> Option<Failure> {
+        self.worker()?.failure()
+    }
+
+    /// Continues with a machine that was opened again. The replica stays suspended until the machine
+    /// has applied all that is committed now, so that no client sees the state go back.
+    pub(crate) fn replace_worker(&mut self, worker: Rc<Worker>) {
+        self.machine = worker.machine().clone();
+        let is_open = self.machine.check_running().is_ok();
+        let applied = if is_open { worker.progress().index } else { self.applied };
+        self.make_durable(worker, applied);
+        (self.restoring, self.refuses, self.freshness) = (false, false, None);
+        self.fetched.free();
+        self.markers.replay_to(self.raft.commit());
+        if let Some(reason) = self.machine.suspended() {
+            self.outage = Some(Outage::Suspended(reason.to_string()).into());
+        }
+    }
+
     /// Returns true if the machine is so far behind that this leader must refuse proposals.
     pub(super) fn refuses_proposals(&self) -> bool {
         self.is_backlog_above(1)
@@ -193,14 +219,14 @@ impl Replica {
         &mut self,
         unix_ms: &dyn Fn() -> u64,
     ) -> Option<impl Future<Output = JobDone> + use<>> {
-        if self.durable.as_ref()?.is_running() || !self.has_state() {
+        if self.has_job() || self.worker()?.is_lent() || !self.has_state() {
             return None;
         }
         let (runs, log) = (self.next_runs(), self.raft.log());
         let durable = self.durable.as_mut()?;
         let is_new = self.applied == LogIndex(0);
         let queries = durable.queries.iter().take(JOB_QUERIES_MAX);
-        let job = Job {
+        let mut job = Job {
             configuration: is_new.then(|| log.configuration_at(self.applied).clone()),
             digests_at: runs
                 .last()
@@ -212,6 +238,7 @@ impl Replica {
             flushes: durable.flush_goal.get() > durable.worker.status().flushed,
             freezes: std::mem::take(&mut durable.wants_view),
             unix_ms: self.machine.offers_feed().then(unix_ms),
+            keeps_files: false,
         };
         let running = Running {
             has_entries: !job.runs.is_empty(),
@@ -220,7 +247,8 @@ impl Replica {
         };
         let has_work = running.has_entries || running.queries > 0 || job.flushes || job.freezes;
         // A damaged replica's first job would clear files that may be the last copy.
-        if !(std::mem::take(&mut durable.wants_status) && !is_new || has_work) {
+        job.keeps_files = is_new && !has_work;
+        if !(std::mem::take(&mut durable.wants_status) || has_work) {
             return None;
         }
         durable.running = Some(running);

@@ -10,7 +10,7 @@ use crate::{LogIndex, ProposeError, QueryError, TransferError};
 /// The reason why a replica takes no requests.
 pub(super) enum Outage {
     Halted(String),
-    /// See [`crate::versions`].
+    /// See [`crate::versions`] and `core/lifecycle/healing.rs`.
     Suspended(String),
 }
 
@@ -100,6 +100,13 @@ impl Replica {
         self.raft.become_damaged(self.applied, incarnation, &mut self.ready);
     }
 
+    /// Discards the log of a suspended replica whose state is lost, so that a leader rebuilds it.
+    pub(crate) fn start_over(&mut self, incarnation: u64) {
+        self.discard_ready();
+        self.raft.start_over(incarnation, &mut self.ready);
+        (self.refilling, self.lag) = (true, Lag::default());
+    }
+
     /// Returns the reason why this replica halted, if it did.
     pub(crate) fn halted(&self) -> Option<&str> {
         if let Outage::Halted(reason) = self.outage.as_deref()? { Some(reason) } else { None }
@@ -151,8 +158,10 @@ impl Replica {
     pub(crate) fn is_idle(&self) -> bool {
         let has_output = !self.ready.is_empty() || self.raft.has_unstored();
         let is_running = self.halted().is_none() && self.machine.stopped().is_none();
-        // A suspended durable machine is closed, and so cannot clear its files.
-        let is_closed = self.suspended().is_some() && self.durable.is_some() && self.id.is_fixed();
+        // A suspended durable machine is closed, and can clear its files only if it is opened again.
+        let is_closed = self.suspended().is_some()
+            && self.worker().is_some_and(|it| it.failure().is_none())
+            && self.id.is_fixed();
         is_running && !(is_closed || has_output || self.is_busy() || self.awaits_task())
     }
 

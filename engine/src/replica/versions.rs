@@ -34,6 +34,11 @@ impl Markers {
         Self { led: None, replayed }
     }
 
+    /// Records that the entries up to `index` are applied again.
+    pub(super) fn replay_to(&mut self, index: LogIndex) {
+        self.replayed = index;
+    }
+
     fn led(&self) -> Led {
         self.led.as_deref().copied().unwrap_or_default()
     }

@@ -117,9 +117,9 @@ impl SnapshotInstaller {
         room.then(|| self.waiting.pop_first()).flatten().map(|(_, offer)| offer)
     }
 
-    /// Records that a downloaded snapshot is durable and is now being restored.
-    pub(crate) fn restoring(&mut self, id: SnapshotId) {
-        self.shards.insert(id.shard);
+    /// Records that a shard's state is being restored from local files.
+    pub(crate) fn restoring(&mut self, shard: ShardId) {
+        self.shards.insert(shard);
     }
 
     /// Records that an installation has ended, successfully or not.

@@ -14,6 +14,7 @@ use crate::core::cluster::surveys::Surveys;
 use crate::core::event_queue::Event;
 use crate::core::inspect::status::{self, Inspector};
 use crate::core::lifecycle::created::Lifecycle;
+use crate::core::lifecycle::healing::Healing;
 use crate::core::lifecycle::removals::Removals;
 use crate::core::replicas::Halt;
 use crate::core::storage::old_entries::OldEntries;
@@ -76,6 +77,7 @@ impl<E: Env> Core<E> {
             }
             Command::SnapshotDamaged(_) if self.log.failed => {}
             Command::SnapshotDamaged(id) => self.snapshots.on_damaged(id, &mut self.replicas),
+            Command::CheckMachines => self.healing().check_machines(),
             Command::CoreStatus { only, answer } => {
                 let _ =
                     answer.send(self.inspect().status(only.as_deref(), self.drain.is_requested()));
@@ -219,6 +221,7 @@ impl<E: Env> Core<E> {
                 replicas.running(*shard).into_iter().for_each(|slot| replicas.touch(slot));
             }
             Event::MachineOpened(opened) => self.lifecycle().on_opened(*opened),
+            Event::MachineReopened(shard) => self.healing().on_reopened(*shard),
             Event::FilesDeleted(is_done) => self.lifecycle().on_files_deleted(*is_done),
         }
     }
@@ -241,6 +244,8 @@ impl<E: Env> Core<E> {
                     has_replies = true;
                 }
                 Topic::VersionReply { round } => self.surveys().on_reply(slot, from, note, round),
+                Topic::RebuildRequest => self.healing().on_request(slot, from),
+                Topic::RebuildPermit => self.healing().on_permit(slot, from),
                 topic @ Topic::State(..) => {
                     self.comparisons.receive(replica, (from, note.version), topic, now);
                     self.comparisons.advance(self.config.node, &self.replicas, &self.peers, now);
@@ -321,6 +326,7 @@ impl<E: Env> Core<E> {
         });
         self.stall.excuse(lateness);
         self.lifecycle().advance();
+        self.healing().on_tick();
         self.log.storage.wal().retry_space();
         self.log.check_free_space(now, self.config.cores, &self.snapshots);
         self.maintain_log(now);
@@ -451,6 +457,12 @@ impl<E: Env> Core<E> {
         if let Some(reason) = machine.stopped().map(str::to_owned) {
             return self.halt(slot, &reason);
         }
+        if let Some(failure) = replica.failure() {
+            self.healing.note(shard, failure, now);
+            self.snapshots.exports.end(shard);
+        }
+        let is_ready =
+            || if replica.durable.is_some() { replica.has_replayed() } else { replica.has_state() };
         match (machine.suspended(), replica.suspended()) {
             (Some(reason), None) => {
                 let reason = reason.to_string();
@@ -459,7 +471,7 @@ impl<E: Env> Core<E> {
                 self.snapshots.exports.end(shard);
                 self.publisher.notify(|| ClusterEvent::ReplicaHalted { shard, reason });
             }
-            (None, Some(_)) if replica.has_state() => {
+            (None, Some(_)) if is_ready() => {
                 self.replicas.touch(slot);
                 self.replicas[slot].end_suspension();
                 self.survey_versions(slot);
@@ -501,6 +513,12 @@ impl<E: Env> Core<E> {
         let Self { removals: state, env, config, replicas, log, snapshots, .. } = self;
         let (peers, counters) = (&self.peers, &mut self.counters);
         Removals { state, env, config, replicas, log, snapshots, peers, counters }
+    }
+
+    fn healing(&mut self) -> Healing<'_, E> {
+        let Self { healing: state, env, config, events, replicas, log, snapshots, peers, .. } =
+            self;
+        Healing { state, env, config, events, replicas, log, snapshots, peers }
     }
 
     fn surveys(&mut self) -> Surveys<'_, E> {

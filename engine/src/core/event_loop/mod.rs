@@ -34,6 +34,7 @@ use crate::core::leadership::hang_detector::HangDetector;
 use crate::core::leadership::hints::LeaderHints;
 use crate::core::leadership::stall_detector::StallDetector;
 use crate::core::lifecycle::created::LifecycleState;
+use crate::core::lifecycle::healing::HealingState;
 use crate::core::lifecycle::removals::{RemovalState, is_about_removal};
 use crate::core::memory_guard::MemoryGuard;
 use crate::core::receipts::{Receipt, Receipts};
@@ -75,6 +76,7 @@ pub struct Core<E: Env> {
     membership: Membership<E>,
     leader_hints: LeaderHints,
     removals: RemovalState,
+    healing: HealingState,
     lifecycle: LifecycleState,
     surveys: SurveyState,
     comparisons: Comparisons,

@@ -25,6 +25,7 @@ use crate::core::leadership::hang_detector::HangDetector;
 use crate::core::leadership::hints::LeaderHints;
 use crate::core::leadership::stall_detector::StallDetector;
 use crate::core::lifecycle::created::LifecycleState;
+use crate::core::lifecycle::healing::HealingState;
 use crate::core::lifecycle::kinds::CreatedShards;
 use crate::core::lifecycle::machines::{CheckedOpenError, CoreLayers, FixedMachines, Machines};
 use crate::core::lifecycle::open;
@@ -156,6 +157,7 @@ impl<E: Env> Core<E> {
             gate: WakeGate::new(config.limits),
             memory: MemoryGuard::default(),
             leader_hints: LeaderHints::default(),
+            healing: HealingState::default(),
             surveys: SurveyState::default(),
             comparisons: Comparisons::default(),
             drain: Drain::default(),

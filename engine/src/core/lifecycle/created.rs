@@ -197,7 +197,10 @@ impl<E: Env> Lifecycle<'_, E> {
             let Some(worker) = worker else { return Ok(()) };
             // A crash may have left the files of a replica that had no record in the log.
             match kinds.remove_files(vec![shard]).await {
-                true => worker.open().await,
+                // After damage or a full disk, the replica starts suspended and heals.
+                true => {
+                    worker.open().await.or_else(|cause| worker.failure().map(drop).ok_or(cause))
+                }
                 false => Err("the files of an earlier replica cannot be removed".to_owned()),
             }
         };

@@ -6,6 +6,7 @@ pub(crate) mod blueprint;
 pub(crate) mod builder;
 pub(crate) mod created;
 pub(crate) mod created_layers;
+pub(crate) mod healing;
 pub(crate) mod kinds;
 pub(crate) mod machines;
 pub(crate) mod open;

@@ -213,7 +213,8 @@ impl<E: Env> Removals<'_, E> {
             if replica.halted().is_some() {
                 continue;
             }
-            if now < due || replica.raft.log().is_being_replaced() || replica.has_job() {
+            let is_busy = replica.has_job() || replica.failure().is_some();
+            if now < due || replica.raft.log().is_being_replaced() || is_busy {
                 self.state.undeleted.push_back((slot, due));
                 continue;
             }

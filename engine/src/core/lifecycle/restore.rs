@@ -1,4 +1,4 @@
-//! Brings a state machine to the state of its newest snapshot, or a later one, at startup.
+//! Brings a state machine to the state of its newest snapshot, or a later one, when it is opened.
 //!
 //! The [`durable`](crate::durable) module has the table of cases for a machine with its own files.
 

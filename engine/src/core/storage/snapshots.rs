@@ -68,9 +68,9 @@ pub(crate) struct Snapshots<E: Env> {
     /// The latest report of [`DiskUse::shared_bytes`](crate::durable::DiskUse::shared_bytes), and its shard.
     shared_machine_bytes: Option<(ShardId, u64)>,
     catch_ups: CatchUps,
-    /// Snapshots that could not be restored at startup. Each is deleted once its shard continues
-    /// without it.
-    unreadable: BTreeMap<ShardId, SnapshotId>,
+    /// Snapshots that could not be restored when their machines were opened. Each is deleted once
+    /// its shard continues without it.
+    pub(crate) unreadable: BTreeMap<ShardId, SnapshotId>,
     /// Damaged snapshots that are not replaced yet, and whether each was discarded.
     damaged: BTreeMap<SnapshotId, bool>,
     /// The bandwidth budget shared by all transfers of this core.
@@ -607,7 +607,7 @@ impl<E: Env> Snapshots<E> {
     /// Starts restoring the state machine from a locally durable snapshot.
     fn begin_restore(&mut self, replica: &mut Replica, manifest: Rc<Manifest>) {
         if let Some(machine) = replica.begin_restore() {
-            self.installer.restoring(manifest.id);
+            self.installer.restoring(replica.id);
             let (env, store) = (self.env.clone(), self.store.clone());
             let done = self.events.report(Event::SnapshotRestored);
             let worker = replica.durable.as_ref().map(|durable| durable.worker.clone());
@@ -718,7 +718,8 @@ impl<E: Env> Snapshots<E> {
             if disk.shared_bytes > 0 {
                 any_report = Some((*id, disk.shared_bytes));
             }
-            if is_full {
+            // A reader of the feed may have found damage, of which only a visit takes notice.
+            if is_full || durable.worker.failure().is_some() {
                 durable.wants_status = true;
                 replicas.touch(slot);
             }
@@ -844,7 +845,7 @@ pub(crate) fn refused(id: SnapshotId, refusal: &SnapshotError) -> String {
 }
 
 /// Returns the Raft event for an installed snapshot.
-fn installed(manifest: &Manifest) -> raft::Event {
+pub(crate) fn installed(manifest: &Manifest) -> raft::Event {
     let SnapshotId { index, term, .. } = manifest.id;
     raft::Event::Installed { index, term, configuration: manifest.configuration.clone() }
 }

@@ -40,6 +40,9 @@ pub(crate) enum Topic {
     Verified(LogIndex),
     /// This node was found to differ at an entry.
     Odd(LogIndex, NodeId),
+    /// Asks the leader whether the sender may give up its vote in order to be rebuilt.
+    RebuildRequest,
+    RebuildPermit,
 }
 
 pub(super) fn encode(notes: &[Note], out: &mut BytesMut) {
@@ -52,6 +55,8 @@ pub(super) fn encode(notes: &[Note], out: &mut BytesMut) {
             Topic::State(index, None) => (5, index.0, 0),
             Topic::Verified(index) => (6, index.0, 0),
             Topic::Odd(index, node) => (7, index.0, node.0),
+            Topic::RebuildRequest => (8, 0, 0),
+            Topic::RebuildPermit => (9, 0, 0),
         };
         out.put_u16_le(kind);
         out.put_u32_le(note.shard.0);
@@ -73,6 +78,8 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<MachineNotes, Problem> {
             (5, index, 0) => Topic::State(LogIndex(index), None),
             (6, index, 0) => Topic::Verified(LogIndex(index)),
             (7, index, node) => Topic::Odd(LogIndex(index), NodeId(node)),
+            (8, 0, 0) => Topic::RebuildRequest,
+            (9, 0, 0) => Topic::RebuildPermit,
             _ => return Err(Problem("an invalid note about a state machine")),
         };
         notes.push(Note { shard, version, topic });
@@ -95,6 +102,8 @@ mod tests {
             Topic::State(index, None),
             Topic::Verified(index),
             Topic::Odd(index, NodeId(3)),
+            Topic::RebuildRequest,
+            Topic::RebuildPermit,
         ];
         let notes = topics.map(|topic| Note { shard: ShardId(0x0A0B), version: 2, topic });
         let mut bytes = BytesMut::new();

@@ -237,10 +237,8 @@ impl Checker {
         }
         // On nodes with buggy state machines, check halted replicas too. A replica whose state
         // machine panicked has committed the offending entry, and may have announced the commit.
-        // Likewise, one whose machine has damaged files stores the entries of the turn that halts it.
         let is_flawed = self.flawed.contains(&core.node);
-        let looks_at = |why: &str| is_flawed || why.contains("of its state machine are damaged");
-        for replica in core.touched().filter(|replica| replica.halted().is_none_or(looks_at)) {
+        for replica in core.touched().filter(|replica| is_flawed || replica.halted().is_none()) {
             self.replica(core.node, &replica, core.failed)?;
         }
         Ok(())

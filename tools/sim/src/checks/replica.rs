@@ -75,6 +75,10 @@ pub trait Replica {
     fn halted(&self) -> Option<&str> {
         None
     }
+    /// Returns true if the replica takes no requests, but stores entries and votes.
+    fn is_suspended(&self) -> bool {
+        false
+    }
     /// Returns true if the replica detected damage and has had no contact with a leader since.
     fn is_damaged(&self) -> bool {
         false
@@ -167,6 +171,10 @@ impl Replica for ShardView<'_> {
         ShardView::halted(self)
     }
 
+    fn is_suspended(&self) -> bool {
+        self.suspended().is_some()
+    }
+
     fn is_damaged(&self) -> bool {
         self.raft().is_damaged()
     }
@@ -217,6 +225,7 @@ pub(super) struct Mirror {
     pub(super) durable_term: Term,
     pub(super) uncommitted: usize,
     rewrites: u64,
+    is_suspended: bool,
     pub(super) log: Chain,
     /// Index, term and hash of each entry applied since the last check.
     pub(super) applied_new: Vec<(LogIndex, Term, u64)>,
@@ -244,6 +253,7 @@ impl Mirror {
             durable_term: Term(0),
             uncommitted: 0,
             rewrites: 0,
+            is_suspended: false,
             log: Chain::default(),
             applied_new: Vec::new(),
             applied_last: LogIndex(0),
@@ -407,9 +417,11 @@ impl Mirror {
             let seen = format!("a vote for {:?}", new.vote);
             return fail(Violation::new(Invariant::OneVotePerTerm, expected, seen).term(new.term));
         }
+        // A machine that is opened again may be at an earlier entry.
+        let applied = if self.is_suspended { LogIndex(0) } else { self.applied };
         let monotonic = [
             ("commit", old.commit, new.commit),
-            ("applied", self.applied, replica.applied()),
+            ("applied", applied, replica.applied()),
             ("durable term", LogIndex(self.durable_term.0), LogIndex(replica.durable_term().0)),
         ];
         for (name, before, now) in monotonic {
@@ -503,6 +515,7 @@ impl Mirror {
     pub(super) fn remember(&mut self, replica: &impl Replica) {
         self.state = replica.hard_state();
         self.role = replica.role();
+        self.is_suspended = replica.is_suspended();
         self.applied = replica.applied();
         // A snapshot may have replaced entries that were not yet applied.
         self.applied_last = self.applied_last.max(self.applied);

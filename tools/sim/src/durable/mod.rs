@@ -11,6 +11,8 @@
 //!   if it lost data or joined later.
 //! - `once`: no write is applied at two indexes, and no timer fires twice.
 //! - `damage`: files are reported as damaged only after a fault has damaged them.
+//! - `reopen`: files are opened again only after their machine and its views were dropped.
+//! - `flush`: a process never retries a failed flush.
 //! - `hang`: a leader whose machine hangs is replaced.
 //!
 //! Not covered: real storage engines, batches, bounded reads, and files that fill the disk.

@@ -35,6 +35,8 @@ pub(crate) struct Files {
     pub(crate) is_marked: bool,
     /// Whether the shard's log has lost data, and the machine has not been flushed since.
     pub(crate) has_damaged_log: bool,
+    /// Whether the running process has failed to flush commits that the files still show.
+    pub(crate) has_failed_flush: bool,
 }
 
 impl Files {
@@ -65,9 +67,14 @@ impl Files {
         self.old.push(std::mem::replace(&mut self.durable, newest));
     }
 
+    pub(crate) fn fail_flush(&mut self) {
+        self.has_failed_flush = !self.unflushed.is_empty();
+    }
+
     /// Loses some of the unflushed changes, and returns true if there were any. Without a power
     /// cut, the others stay in the system's cache and may be lost later.
     pub(crate) fn crash(&mut self, power_cut: bool, rng: &mut Rng) -> bool {
+        self.has_failed_flush = false;
         let all = self.unflushed.len();
         let kept = [0, all, rng.usize(..=all), rng.usize(..=all)][rng.usize(..4)];
         self.unflushed.truncate(kept);
@@ -79,6 +86,7 @@ impl Files {
 
     /// Loses all unflushed changes, and returns true if there were any.
     pub(crate) fn return_to_flush(&mut self) -> bool {
+        self.has_failed_flush = false;
         !std::mem::take(&mut self.unflushed).is_empty()
     }
 
@@ -101,7 +109,7 @@ impl Files {
         self.durable = image;
         self.unflushed.clear();
         self.lost = Some(self.highest);
-        self.is_marked = false;
+        (self.is_marked, self.has_failed_flush) = (false, false);
     }
 
     pub(crate) fn has_ever_lost_data(&self) -> bool {

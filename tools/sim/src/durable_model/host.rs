@@ -13,7 +13,7 @@ use coracle_engine::{LogIndex, NodeId, ShardId};
 use super::ledger::Wrong;
 use super::log::Logs;
 use super::log_files::LogFiles;
-use super::machine::{Call, Model, NodeFiles, Shared, Trap};
+use super::machine::{Call, Harm, Model, NodeFiles, Shared, Trap};
 use crate::program::Programs;
 use crate::releases::Rollout;
 use crate::settings::{Settings, log_uniform, one_of};
@@ -107,7 +107,9 @@ impl Host {
     pub(crate) fn crash(&self, node: NodeId, power_cut: bool) {
         self.processes.borrow_mut().remove(&node);
         let keeps_commits = self.model.lock().stores_unflushed_commits();
-        let Model { files, logs, rng, .. } = &mut *self.model.lock();
+        let Model { files, logs, rng, full, users, .. } = &mut *self.model.lock();
+        full.remove(&node);
+        users.retain(|(owner, _), _| *owner != node);
         for (_, files) in files.iter_mut().filter(|((owner, _), _)| *owner == node) {
             if keeps_commits && files.crash(power_cut, rng) {
                 self.world.count("durable.commits_lost");
@@ -165,7 +167,11 @@ impl Host {
             0..4 => one_of(rng, &ROUTINE),
             _ => one_of(rng, &STEPS),
         };
-        traps.entry(node).or_insert(Trap { call, is_damage });
+        let harm = match is_damage {
+            true => Harm::Damage,
+            false => one_of(rng, &[Harm::Error, Harm::FullDisk, Harm::FullSharedDisk]),
+        };
+        traps.entry(node).or_insert(Trap { call, harm });
     }
 
     /// Cuts a node's power soon after a step of a checkpoint, an export or an installation.
@@ -203,7 +209,7 @@ impl Host {
     /// Returns true unless a machine lacks data that was durable, or is about to lose it.
     pub(crate) fn is_intact(&self, node: NodeId, shard: ShardId) -> bool {
         let mut model = self.model.lock();
-        model.traps.get(&node).is_none_or(|trap| !trap.is_damage)
+        model.traps.get(&node).is_none_or(|trap| trap.harm != Harm::Damage)
             && model.files((node, shard)).is_intact()
     }
 

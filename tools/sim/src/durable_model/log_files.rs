@@ -7,7 +7,7 @@ use coracle_engine::durable::history::HistoryFiles;
 use coracle_engine::{NodeId, ShardId};
 
 use super::log_directory::Directory;
-use super::machine::{Call, INJECTED, Model, Shared};
+use super::machine::{Call, INJECTED, Model, Shared, disk_full};
 
 /// An offset at which only a read that has searched the table of its segment starts.
 const LONG_SEGMENT_BYTES: u64 = 84 << 10;
@@ -33,6 +33,7 @@ impl LogFiles {
             model.note(self.place, "durable.log.error");
             match error.is_damage() {
                 true => io::Error::new(io::ErrorKind::UnexpectedEof, INJECTED),
+                false if error.is_disk_full() => disk_full(),
                 false => io::Error::other(INJECTED),
             }
         })

@@ -1,6 +1,7 @@
 //! A durable state machine on modelled files, which checks every call and fails some on demand.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -51,7 +52,23 @@ pub(crate) enum Call {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Trap {
     pub(crate) call: Call,
-    pub(crate) is_damage: bool,
+    pub(crate) harm: Harm,
+}
+
+/// The kind of an injected error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Harm {
+    Error,
+    Damage,
+    /// One machine runs out of space.
+    FullDisk,
+    /// All machines of the node fail, as if they shared their files, until all have been dropped.
+    FullSharedDisk,
+}
+
+/// Returns the error of a full disk.
+pub(super) fn disk_full() -> io::Error {
+    io::Error::new(io::ErrorKind::StorageFull, INJECTED)
 }
 
 /// Everything that the machines of a run share.
@@ -61,6 +78,10 @@ pub(crate) struct Model {
     /// Set if the shards keep their commands for readers.
     pub(crate) logs: Option<Logs>,
     pub(crate) traps: BTreeMap<NodeId, Trap>,
+    /// The nodes that suffer from [`Harm::FullSharedDisk`].
+    pub(super) full: BTreeSet<NodeId>,
+    /// A token of which each machine and view of a running process has a clone.
+    pub(super) users: BTreeMap<(NodeId, ShardId), Arc<()>>,
     /// The nodes that have the initial membership from the start. The others replay the log after
     /// each restart until they have applied a membership.
     pub(crate) founders: BTreeSet<NodeId>,
@@ -91,6 +112,8 @@ impl Shared {
             files: BTreeMap::new(),
             logs,
             traps: BTreeMap::new(),
+            full: BTreeSet::new(),
+            users: BTreeMap::new(),
             founders: settings.initial_voters().collect(),
             flaw: None,
             calls: Vec::new(),
@@ -138,16 +161,46 @@ impl Model {
         call: Call,
     ) -> Result<(), MachineError> {
         self.calls.push(call);
+        self.check(place.0)?;
         let Some(trap) = self.traps.get(&place.0).copied().filter(|trap| trap.call == call) else {
             return Ok(());
         };
-        self.note(place, if trap.is_damage { "durable.damage" } else { "durable.error" });
-        if trap.is_damage {
-            // The trap stays until the damage is recorded.
-            return Err(MachineError::damaged(INJECTED));
+        let (event, error) = match trap.harm {
+            Harm::Error => ("durable.error", MachineError::failed(INJECTED)),
+            Harm::Damage => ("durable.damage", MachineError::damaged(INJECTED)),
+            Harm::FullDisk | Harm::FullSharedDisk => ("durable.disk_full", disk_full().into()),
+        };
+        self.note(place, event);
+        self.full.extend((trap.harm == Harm::FullSharedDisk).then_some(place.0));
+        // The trap for damage stays until the damage is recorded.
+        if trap.harm != Harm::Damage {
+            self.traps.remove(&place.0);
         }
-        self.traps.remove(&place.0);
-        Err(MachineError::failed(INJECTED))
+        Err(error)
+    }
+
+    fn check(&self, node: NodeId) -> Result<(), MachineError> {
+        if self.full.contains(&node) { Err(disk_full().into()) } else { Ok(()) }
+    }
+
+    /// Returns the token for a machine that is being opened. If the process had opened it before,
+    /// it may have lost its unflushed commits.
+    fn begin_use(&mut self, place: (NodeId, ShardId)) -> Arc<()> {
+        let is_used = |token| Arc::strong_count(token) > 1;
+        if !self.users.iter().any(|((node, _), token)| *node == place.0 && is_used(token)) {
+            self.full.remove(&place.0);
+        }
+        if let Some(is_used) = self.users.get(&place).map(is_used) {
+            self.note(place, "durable.reopened");
+            if is_used {
+                let message = "its files are opened while a machine or a view uses them";
+                self.keep(place, Err(("reopen", message.to_owned())));
+            }
+            if !self.stores_unflushed_commits() || self.rng.bool() {
+                self.files(place).return_to_flush();
+            }
+        }
+        self.users.entry(place).or_default().clone()
     }
 }
 
@@ -162,6 +215,7 @@ pub(crate) struct NodeFiles {
 impl MachineFiles for NodeFiles {
     fn open(&self, shard: ShardId) -> Result<Box<dyn DurableMachine>, MachineError> {
         let (mut model, place) = (self.model.lock(), (self.node, shard));
+        let user = model.begin_use(place);
         model.call(place, Call::Open)?;
         if model.files(place).is_marked {
             model.note(place, "durable.set_aside");
@@ -175,12 +229,20 @@ impl MachineFiles for NodeFiles {
             model.note(place, "durable.found_incomplete");
         }
         let (model, program) = (self.model.clone(), self.program);
-        Ok(Box::new(Machine { model, place, program, state, applied, phase: Phase::Applying }))
+        Ok(Box::new(Machine {
+            model,
+            place,
+            program,
+            state,
+            applied,
+            phase: Phase::Applying,
+            user,
+        }))
     }
 
     fn mark_damaged(&self, shard: ShardId) {
         let mut model = self.model.lock();
-        if model.traps.remove(&self.node).is_none_or(|trap| !trap.is_damage) {
+        if model.traps.remove(&self.node).is_none_or(|trap| trap.harm != Harm::Damage) {
             let message = "its files are reported as damaged, but nothing damaged them".to_owned();
             model.keep((self.node, shard), Err(("damage", message)));
         }
@@ -206,6 +268,7 @@ struct Machine {
     /// The index of the last entry in `state`.
     applied: LogIndex,
     phase: Phase,
+    user: Arc<()>,
 }
 
 impl Machine {
@@ -316,7 +379,12 @@ impl DurableMachine for Machine {
 
     fn flush(&mut self) -> Result<(), MachineError> {
         let mut model = self.model.lock();
-        model.call(self.place, Call::Flush)?;
+        if model.files(self.place).has_failed_flush {
+            model.keep(self.place, Err(("flush", "a failed flush is retried".to_owned())));
+        }
+        model
+            .call(self.place, Call::Flush)
+            .inspect_err(|_| model.files(self.place).fail_flush())?;
         model.flush(self.place);
         model.files(self.place).has_damaged_log = false;
         model.note(self.place, "durable.flushed");
@@ -328,13 +396,19 @@ impl DurableMachine for Machine {
         model.call(self.place, Call::View)?;
         model.note(self.place, "durable.exported");
         let state = model.files(self.place).current().state.clone();
-        Ok(Box::new(View { model: self.model.clone(), place: self.place, state }))
+        Ok(Box::new(View {
+            model: self.model.clone(),
+            place: self.place,
+            state,
+            _user: self.user.clone(),
+        }))
     }
 
     fn clear(&mut self) -> Result<(), MachineError> {
         let mut model = self.model.lock();
         model.call(self.place, Call::Clear)?;
         let files = model.files(self.place);
+        files.has_failed_flush = false;
         files.write(|image| {
             image.records.clear();
             image.applied = LogIndex(0);
@@ -375,6 +449,10 @@ impl DurableMachine for Machine {
         Ok(())
     }
 
+    fn check(&self) -> Result<(), MachineError> {
+        self.model.lock().check(self.place.0)
+    }
+
     fn disk_use(&self) -> DiskUse {
         DiskUse::new(DISK_BYTES, DISK_BYTES)
     }
@@ -394,6 +472,7 @@ struct View {
     model: Shared,
     place: (NodeId, ShardId),
     state: State,
+    _user: Arc<()>,
 }
 
 impl StateView for View {
@@ -413,6 +492,7 @@ impl StateView for View {
     }
 
     fn digest(&self) -> Result<Option<Digest>, MachineError> {
+        self.model.lock().call(self.place, Call::Read)?;
         Ok(Some(self.state.digest()))
     }
 }
