@@ -3,10 +3,12 @@
 
 mod tally;
 
-use std::fs;
 use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
+use std::{fs, io};
 
 use bytes::{Buf, Bytes};
 use coracle::durable::{Durable, MachineError};
@@ -128,28 +130,67 @@ fn a_blocked_machine_delays_only_its_own_shard() {
     assert_eq!(blocked.wait().unwrap().reply.unwrap().get_u64(), 1);
 }
 
-#[test]
-fn an_error_halts_only_its_replica_and_damage_is_rebuilt_by_a_restart() {
-    let failing = |node| {
-        tallies(move |entry: &Apply<'_>| match (node, entry.shard) {
-            (NodeId(3), SHARD) => Err(MachineError::damaged("page 7 has a wrong checksum")),
-            _ => Ok(()),
-        })
-    };
-    let mut cluster = prepare(3);
-    let client = cluster.start_all(on_disk(failing));
-    let nodes = cluster.handles();
-    assert_eq!(add(&client, SHARD), 1);
-    let cause = wait::until("a halt", SOON, || halted(&nodes[2], SHARD).ok_or_else(String::new));
-    assert!(cause.contains("page 7 has a wrong checksum"), "{cause}");
-    assert_eq!([add(&client, SHARD), add(&client, OTHER)], [2, 1]);
-    reaches(&nodes[2], OTHER, 1);
-    cluster.stop_all();
+/// Returns machines that fail with `error` in [`SHARD`] while `fails` is set.
+fn failing(fails: &Arc<AtomicBool>, error: fn() -> MachineError) -> Durable {
+    let fails = fails.clone();
+    tallies(move |entry: &Apply<'_>| match entry.shard {
+        SHARD if fails.load(SeqCst) => Err(error()),
+        _ => Ok(()),
+    })
+}
 
-    cluster.start_all(on_disk(plain));
-    reaches(&cluster.node(2), SHARD, 2);
+fn wrong_checksum() -> MachineError {
+    MachineError::damaged("page 7 has a wrong checksum")
+}
+
+fn reports(node: &NodeHandle, cause: &str) {
+    wait::until(cause, SOON, || match halted(node, SHARD) {
+        Some(found) if found.contains(cause) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+}
+
+#[test]
+fn damage_suspends_only_its_replicas_which_are_rebuilt_one_after_the_other() {
+    let fails = Arc::new(AtomicBool::new(false));
+    let machines =
+        |node| if node == NodeId(1) { plain(node) } else { failing(&fails, wrong_checksum) };
+    let mut cluster = prepare(3);
+    assert_eq!(add(&cluster.start_all(on_disk(plain)), SHARD), 1);
+    // A replica that starts from a checkpoint does not replay its whole log.
+    for node in &cluster.handles() {
+        reaches(node, SHARD, 1);
+        checkpoint(node);
+    }
+    cluster.stop_all();
+    let client = cluster.start_all(on_disk(machines));
+    let nodes = cluster.handles();
+    fails.store(true, SeqCst);
+    assert_eq!(add(&client, SHARD), 2);
+    nodes[1..].iter().for_each(|node| reports(node, "page 7 has a wrong checksum"));
+    assert_eq!([add(&client, SHARD), add(&client, OTHER)], [3, 1]);
+    reaches(&nodes[2], OTHER, 1);
+
+    fails.store(false, SeqCst);
+    nodes.iter().for_each(|node| reaches(node, SHARD, 3));
     let is_set_aside = |name: &str| state(&cluster, 2).join(format!("{name}.damaged")).is_dir();
     assert!(is_set_aside("shard-1") && !is_set_aside("shard-0"));
+}
+
+#[test]
+fn the_only_replica_continues_when_its_disk_has_room_again() {
+    let (mut cluster, fails) = (prepare(1), Arc::new(AtomicBool::new(false)));
+    let full = || io::Error::from(io::ErrorKind::StorageFull).into();
+    let client = cluster.start_all(on_disk(|_| failing(&fails, full)));
+    add(&client, SHARD);
+    checkpoint(&cluster.node(0));
+    add(&client, SHARD);
+    fails.store(true, SeqCst);
+    let _unanswered = client.propose_once(SHARD, "one");
+    reports(&cluster.node(0), "no disk space");
+    fails.store(false, SeqCst);
+    reaches(&cluster.node(0), SHARD, 3);
+    assert_eq!(add(&client, SHARD), 4);
 }
 
 #[test]

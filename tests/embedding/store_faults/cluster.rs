@@ -81,10 +81,12 @@ impl Cluster {
         Request::IsCaughtUp.send(self.admin_address(id)).map(drop)
     }
 
-    /// Succeeds if a replica of node `id` has stopped, and its status contains `cause`.
+    /// Succeeds if a replica of node `id` is out of service, and its status contains `cause`.
     pub fn has_stopped(&self, id: u64, cause: &str) -> Result<(), String> {
         let states = self.is_caught_up(id).err().ok_or("it is caught up")?;
-        (states.contains("Stopped") && states.contains(cause)).then_some(()).ok_or(states)
+        ((states.contains("Stopped") || states.contains("Suspended")) && states.contains(cause))
+            .then_some(())
+            .ok_or(states)
     }
 
     /// Queries the replica on node `id`, and no other.
