@@ -183,6 +183,8 @@ pub struct LogReader<D: Disk> {
     position: Lsn,
     /// Link to the previous batch, if that was read.
     chain: Option<Chain>,
+    /// See [`LogReader::until`].
+    until: Lsn,
     window: Window<D::File>,
     /// Open files with their sequence numbers, most recently used last.
     files: Vec<(u64, D::File)>,
@@ -197,7 +199,14 @@ enum Found {
 
 impl<D: Disk> LogReader<D> {
     pub(crate) fn new(wal: Wal<D>, from: Lsn) -> Self {
-        Self { wal, position: from, chain: None, window: Window::new(), files: Vec::new() }
+        Self {
+            wal,
+            position: from,
+            chain: None,
+            until: Lsn(u64::MAX),
+            window: Window::new(),
+            files: Vec::new(),
+        }
     }
 
     /// Sets how many 1 MiB reads are kept in flight ahead of a sequential read, from 1 to
@@ -206,6 +215,14 @@ impl<D: Disk> LogReader<D> {
     #[must_use]
     pub fn ahead(mut self, reads: usize) -> Self {
         self.window.ahead = reads.clamp(1, READS_IN_FLIGHT_MAX);
+        self
+    }
+
+    /// Reads ahead no further than `position`. Later batches can still be read.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn until(mut self, position: Lsn) -> Self {
+        self.until = position;
         self
     }
 
@@ -330,7 +347,10 @@ impl<D: Disk> LogReader<D> {
     /// Reads and validates the batch at `offset` of the window's segment.
     async fn read(&mut self, spot: &Spot<D::File>, offset: u64) -> Result<Found, ReadError> {
         let (id, sequence) = (&spot.id, spot.id.sequence);
-        let fetched = self.window.fetch(offset, BLOCK_BYTES, spot.limit).await;
+        let wanted = self.until.0.saturating_sub(id.lsn(offset).0).min(spot.limit);
+        let wanted = wanted.next_multiple_of(BLOCK_BYTES as u64);
+        let limit = |bytes: usize| spot.limit.min(offset + wanted.max(bytes as u64));
+        let fetched = self.window.fetch(offset, BLOCK_BYTES, limit(BLOCK_BYTES)).await;
         let Some(block) = fetched.map_err(|error| self.failed(sequence, error))? else {
             return Ok(Found::Damage);
         };
@@ -341,7 +361,7 @@ impl<D: Disk> LogReader<D> {
             return Ok(Found::Damage);
         }
         drop(block);
-        let fetched = self.window.fetch(offset, padded, spot.limit).await;
+        let fetched = self.window.fetch(offset, padded, limit(padded)).await;
         let Some(bytes) = fetched.map_err(|error| self.failed(sequence, error))? else {
             return Ok(Found::Damage);
         };

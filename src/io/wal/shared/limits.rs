@@ -36,10 +36,19 @@ pub(super) const READERS: usize = 4;
 /// Size at which a read stops adding records. Copying this much delays a write only briefly.
 pub(super) const PAGE_BYTES: usize = 256 << 10;
 
-/// Number of cursors that are kept for sequential reads. Each holds a few MiB of read buffers.
+/// Number of idle cursors at which further readers get none. Each holds a few MiB of read buffers.
 pub(super) const CURSORS_MAX: usize = 8;
 
-/// Minimum distance between two entries of the index, which then takes 128 KiB per GiB of log.
+/// Size of the results that are kept for other readers at the same positions.
+pub(super) const SHARED_BYTES_MAX: usize = 2 * BATCH_BYTES_MAX;
+
+/// Maximum number of those results, which each read searches.
+pub(super) const SHARED_PAGES_MAX: usize = 64;
+
+/// Number of the newest batches that the index has in any case.
+pub(super) const INDEX_RECENT_MAX: usize = 256;
+
+/// Minimum distance between two entries of the index, which then takes 256 KiB per GiB of log.
 pub(super) const INDEX_STEP_BYTES: u64 = 64 << 10;
 
 /// Interval at which the log retries a full disk and, if it is idle, frees memory and files.

@@ -159,7 +159,9 @@ impl SharedLog {
         Append::many(&self.0.link, records)
     }
 
-    /// Reads the durable records that follow the position `from`, up to about 256 KiB of them.
+    /// Reads the durable records that follow the position `from`, usually up to about 256 KiB of
+    /// them. If the log has many readers, a read also returns the rest of its last batch, which has
+    /// up to 4 MiB, so that the batch is read from the disk only once.
     ///
     /// Returns at least one record, unless `from` is the [end](SharedLog::end) of the log. To
     /// continue, read from the [`end`](StoredRecord::end) of the last record.

@@ -1,4 +1,8 @@
 //! [`Readers`] serves reads and trims on the thread of a shared log.
+//!
+//! A batch can only be read and verified as a whole. A few readers get a cursor, which keeps the rest
+//! of a batch and reads ahead. The others get whole batches up to a start in the index, so their next
+//! read needs no state. Readers at the same position share the result of one read.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -9,7 +13,7 @@ use bytes::BytesMut;
 use coracle_wal::{Disk, DurableRecord, LogReader, Lsn, ReadError, Wal};
 
 use super::index::Index;
-use super::limits::{CURSORS_MAX, PAGE_BYTES};
+use super::limits::{CURSORS_MAX, PAGE_BYTES, SHARED_BYTES_MAX, SHARED_PAGES_MAX};
 use super::link::{Link, Request};
 use super::{SharedLogError, StoredRecord};
 use crate::io::executor;
@@ -42,17 +46,29 @@ impl<D: Disk> Cursor<D> {
     }
 }
 
+/// The result of a read.
+struct Page {
+    from: Lsn,
+    /// The end of the log, if the read stopped there.
+    log_end: Option<Lsn>,
+    bytes: usize,
+    records: Vec<StoredRecord>,
+}
+
 pub(super) struct Readers<D: Disk> {
     wal: Wal<D>,
     link: Arc<Link>,
     index: Rc<RefCell<Index>>,
     /// The cursors of recent reads, oldest first. A read that continues one of them needs no seek.
     cursors: RefCell<VecDeque<Cursor<D>>>,
+    /// The results of recent reads, oldest first.
+    pages: RefCell<VecDeque<Page>>,
 }
 
 impl<D: Disk> Readers<D> {
     pub(super) fn new(wal: Wal<D>, link: Arc<Link>, index: Rc<RefCell<Index>>) -> Self {
-        let readers = Self { wal, link, index, cursors: RefCell::default() };
+        let readers =
+            Self { wal, link, index, cursors: RefCell::default(), pages: RefCell::default() };
         readers.publish_trim();
         readers
     }
@@ -71,8 +87,9 @@ impl<D: Disk> Readers<D> {
         }
     }
 
-    /// Drops the oldest cursor, with its buffers and open files.
-    pub(super) fn drop_cursor(&self) {
+    /// Drops the shared results, and the oldest cursor with its buffers and open files.
+    pub(super) fn shrink(&self) {
+        self.pages.take();
         self.cursors.borrow_mut().pop_front();
     }
 
@@ -82,10 +99,44 @@ impl<D: Disk> Readers<D> {
         if from == end {
             return Ok(Vec::new());
         }
-        let mut cursor = self.seek(from).await?;
+        if from < self.link.first() {
+            return Err(self.trimmed(from));
+        }
+        let is_current =
+            |page: &&Page| page.from == from && page.log_end.is_none_or(|it| it == end);
+        if let Some(page) = self.pages.borrow().iter().rfind(is_current) {
+            return Ok(page.records.clone());
+        }
+        let mut cursor = self.take_cursor(from);
+        if cursor.is_none() && self.cursors.borrow().len() < CURSORS_MAX {
+            cursor = Some(self.seek(from, Lsn(u64::MAX)).await?);
+        }
+        let page = if let Some(mut cursor) = cursor {
+            let page = self.fill(&mut cursor, from, end, PAGE_BYTES).await?;
+            self.cursors.borrow_mut().push_back(cursor);
+            page
+        } else {
+            let (_, next) =
+                self.index.borrow().around(Lsn(from.0.saturating_add(PAGE_BYTES as u64)));
+            let limit = next.map_or(end, |start| start.after.min(end));
+            self.fill(&mut self.seek(from, limit).await?, from, limit, usize::MAX).await?
+        };
+        let (records, last) = (page.records.clone(), page.records.last().map(|last| last.end));
+        self.share(Page { log_end: last.filter(|last| *last == end), ..page });
+        Ok(records)
+    }
+
+    /// Reads the records between `from` and `limit`, until they take `bytes_max`.
+    async fn fill(
+        &self,
+        cursor: &mut Cursor<D>,
+        from: Lsn,
+        limit: Lsn,
+        bytes_max: usize,
+    ) -> Result<Page, SharedLogError> {
         let (mut found, mut bytes) = (Vec::new(), 0);
-        while bytes < PAGE_BYTES {
-            match cursor.next(end).await {
+        while bytes < bytes_max {
+            match cursor.next(limit).await {
                 Ok(Some(record)) => {
                     bytes += size_of::<StoredRecord>() + record.payload.len();
                     found.push(record);
@@ -98,17 +149,22 @@ impl<D: Disk> Readers<D> {
         if found.is_empty() {
             return Err(self.unknown(from));
         }
-        let mut cursors = self.cursors.borrow_mut();
-        if cursors.len() == CURSORS_MAX {
-            cursors.pop_front();
+        Ok(Page { from, log_end: None, bytes, records: copy(from, &found) })
+    }
+
+    fn share(&self, page: Page) {
+        let mut pages = self.pages.borrow_mut();
+        pages.push_back(page);
+        while pages.len() > SHARED_PAGES_MAX
+            || pages.iter().map(|page| page.bytes).sum::<usize>() > SHARED_BYTES_MAX
+        {
+            pages.pop_front();
         }
-        cursors.push_back(cursor);
-        Ok(copy(from, &found))
     }
 
     async fn trim(&self, before: Lsn) -> Result<(), SharedLogError> {
         if before != self.link.end() {
-            match self.seek(before).await {
+            match self.seek(before, before).await {
                 Ok(_) | Err(SharedLogError::Trimmed { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -128,11 +184,13 @@ impl<D: Disk> Readers<D> {
             self.index.borrow_mut().trim(oldest.start);
         }
         self.cursors.borrow_mut().retain(|cursor| cursor.position >= first);
+        self.pages.borrow_mut().retain(|page| page.from >= first);
         self.link.set_first(first);
     }
 
-    /// Returns a cursor whose next record is the first one after `position`.
-    async fn seek(&self, position: Lsn) -> Result<Cursor<D>, SharedLogError> {
+    /// Returns a new cursor whose next record is the first one after `position`. It reads ahead up to
+    /// `until`.
+    async fn seek(&self, position: Lsn, until: Lsn) -> Result<Cursor<D>, SharedLogError> {
         loop {
             let first = self.link.first();
             if position < first {
@@ -141,10 +199,7 @@ impl<D: Disk> Readers<D> {
             if position > self.link.end() {
                 return Err(self.unknown(position));
             }
-            if let Some(cursor) = self.take_cursor(position) {
-                return Ok(cursor);
-            }
-            match self.scan_to(position).await {
+            match self.scan_to(position, until).await {
                 Ok(cursor) if cursor.position == position || position == first => {
                     return Ok(cursor);
                 }
@@ -163,9 +218,10 @@ impl<D: Disk> Readers<D> {
     }
 
     /// Returns a new cursor that has passed all records up to `position`.
-    async fn scan_to(&self, position: Lsn) -> Result<Cursor<D>, ReadError> {
-        let reader = self.wal.reader(self.index.borrow().before(position)).ahead(1);
-        let mut cursor = Cursor { position: Lsn(0), records: VecDeque::new(), reader };
+    async fn scan_to(&self, position: Lsn, until: Lsn) -> Result<Cursor<D>, ReadError> {
+        let (start, _) = self.index.borrow().around(position);
+        let reader = self.wal.reader(start.batch).ahead(1).until(until);
+        let mut cursor = Cursor { position: start.after, records: VecDeque::new(), reader };
         while cursor.next(position).await?.is_some() {}
         Ok(cursor)
     }

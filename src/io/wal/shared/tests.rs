@@ -11,7 +11,7 @@ use coracle_wal::mem::{Fate, MemDisk, Operation};
 use futures_util::future::join_all;
 use futures_util::{FutureExt as _, StreamExt as _};
 
-use super::limits::{QUEUE_BYTES_MAX, REQUESTS_MAX};
+use super::limits::{CURSORS_MAX, QUEUE_BYTES_MAX, REQUESTS_MAX};
 use super::*;
 use crate::io::wait::wait_until;
 
@@ -29,6 +29,7 @@ struct Rig {
     stall: Sender<()>,
     stalled: Receiver<()>,
     writes: Arc<AtomicUsize>,
+    reads: Arc<AtomicUsize>,
     log: SharedLog,
 }
 
@@ -36,8 +37,10 @@ impl Rig {
     fn open() -> Self {
         let ((fate, fates), (stall, stalls)) = (mpsc::channel(), mpsc::channel());
         let ((report, stalled), writes) = (mpsc::channel(), Arc::new(AtomicUsize::new(0)));
-        let counted = writes.clone();
+        let reads = Arc::new(AtomicUsize::new(0));
+        let (counted, counted_reads) = (writes.clone(), reads.clone());
         let hook = move |operation| {
+            counted_reads.fetch_add(usize::from(operation == Operation::Read), Ordering::SeqCst);
             if operation != Operation::WriteDurable {
                 return Fate::Succeed;
             }
@@ -56,7 +59,7 @@ impl Rig {
         let log = soon(thread::start(Path::new("test").into(), Default::default(), disk)).unwrap();
         // The disk never waits, so the second segment is prepared once this completes.
         soon(log.append_all::<&str>(&[])).unwrap();
-        Self { fate, stall, stalled, writes, log }
+        Self { fate, stall, stalled, writes, reads, log }
     }
 
     /// Appends a record, and returns when the log's thread is stalled in its write.
@@ -217,4 +220,26 @@ fn a_panic_of_the_thread_fails_the_waiters() {
     stall.send(()).unwrap();
     assert!(matches!(soon(log.append("record")), Err(SharedLogError::Failed { .. })));
     assert!(matches!(soon(log.close()), Err(SharedLogError::Failed { .. })));
+}
+
+#[test]
+fn many_readers_read_each_batch_from_the_disk_once() {
+    let (rig, records) = (Rig::open(), vec![[7; 50_000]; 18]);
+    let append = |_| soon(rig.log.append_all(&records)).unwrap();
+    let mut parts: Vec<Span> = (0..4 * CURSORS_MAX).map(append).collect();
+    let (batches, before) = (parts.len(), rig.reads.load(Ordering::SeqCst));
+    let mut count = 0;
+    while !parts.is_empty() {
+        for part in &mut parts {
+            let [page, same] = [(); 2].map(|()| soon(rig.log.read(part.start)).unwrap());
+            assert_eq!((page[0].start, &page[0]), (part.start, &same[0]));
+            count += page.iter().filter(|record| record.end <= part.end).count();
+            part.start = page.last().unwrap().end;
+        }
+        parts.retain(|part| part.start < part.end);
+    }
+    assert_eq!(count, batches * records.len());
+    // A batch takes two reads. The margin is for the ticks, which drop cursors and results.
+    let reads = rig.reads.load(Ordering::SeqCst) - before;
+    assert!(reads < 4 * batches, "{reads} reads");
 }

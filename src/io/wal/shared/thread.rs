@@ -86,7 +86,7 @@ pub(super) async fn open_directory(
 async fn run<D: Disk>(disk: D, options: &SharedLogOptions, link: Arc<Link>, opened: Opened) {
     let (mut index, mut end) = (Index::new(), Lsn(0));
     let mut visit = |record: RecordView<'_>| {
-        index.add(record.batch);
+        index.add(record.batch, end);
         end = record.lsn;
     };
     let (wal, driver, _) = match Wal::open(disk, options.for_wal(), &mut visit).await {
@@ -130,7 +130,7 @@ async fn maintain<D: Disk>(
             wal.give_back_spares(1);
         }
         wal.retry_space();
-        readers.drop_cursor();
+        readers.shrink();
         AlignedBuf::give_back();
     }
 }

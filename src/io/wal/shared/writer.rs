@@ -105,7 +105,7 @@ impl<D: Disk> Writer<D> {
                 let start = self.end;
                 if !records.is_empty() {
                     let appended = self.wal.append(&records)?;
-                    index.add(appended.batch);
+                    index.add(appended.batch, start);
                     self.end = appended.end;
                 }
                 Ok(Span { start, end: self.end })
