@@ -9,7 +9,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use crate::sessions::{Answer, SessionReply};
-use crate::{ClientError, Pending};
+use crate::{ClientError, LogIndex, Pending};
 
 /// The result of a call. Await it on any runtime, or call [`wait`](Self::wait).
 ///
@@ -21,9 +21,13 @@ pub struct Call<T, E>(State<T, E>);
 /// Turns the machine's reply into the result for the caller.
 type Decode<T, E> = fn(Result<&[u8], ClientError>) -> Result<T, E>;
 
+type DecodeIndexed<T, E> = fn(Result<Answer, ClientError>, Option<LogIndex>) -> Result<T, E>;
+
 enum State<T, E> {
     /// A single request, which needs no allocation.
     Request(Request, Decode<T, E>),
+    /// A write whose result depends on the index of its entry.
+    Indexed(Pending<Answer, ClientError>, DecodeIndexed<T, E>),
     Steps(BoxFuture<'static, Result<T, E>>),
 }
 
@@ -80,6 +84,13 @@ impl<T, E> Call<T, E> {
         Self(State::Request(request, decode))
     }
 
+    pub(crate) fn indexed(
+        write: Pending<Answer, ClientError>,
+        decode: DecodeIndexed<T, E>,
+    ) -> Self {
+        Self(State::Indexed(write, decode))
+    }
+
     /// Blocks the thread until the result is there. Do not call it from async code.
     ///
     /// # Errors
@@ -101,6 +112,9 @@ impl<T, E> Future for Call<T, E> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut self.0 {
             State::Request(request, decode) => request.poll(cx, *decode),
+            State::Indexed(write, decode) => {
+                write.poll_unpin(cx).map(|answer| decode(answer, write.peek_index()))
+            }
             State::Steps(future) => future.as_mut().poll(cx),
         }
     }

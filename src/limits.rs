@@ -163,6 +163,24 @@ pub(crate) const LOG_CATCH_UP_WAIT: Duration = Duration::from_secs(1);
 /// Number of such waits after which the read fails. A change of leader ends one early.
 pub(crate) const LOG_CATCH_UP_TRIES: u32 = 10;
 
+/// Maximum reads, writes and syncs of feeds that a core runs at once. Each may take a descriptor, and
+/// together they take at most half of the ring.
+pub(crate) const FEED_READS_MAX: usize = 8;
+pub(crate) const FEED_WRITES_MAX: usize = 24;
+pub(crate) const FEED_SYNCS_MAX: usize = 8;
+
+/// Time after which a core may close the unused file of a feed.
+pub(crate) const FEED_FILE_IDLE: Duration = Duration::from_millis(500);
+
+/// Batches that a follower asks for at once while its consumer waits for a backlog.
+pub(crate) const CATCH_UP_BATCHES: usize = 4;
+
+/// Largest such read. With its header, the reply still fits into a spare buffer.
+pub(crate) const CATCH_UP_BYTES_MAX: usize = (4 << 20) - (4 << 10);
+
+/// Number of its latest batches whose indexes a producer remembers.
+pub(crate) const PRODUCER_INDEXED_BATCHES: usize = 4096;
+
 /// Size of the parts in which a log for readers goes to the disk before it is synced.
 pub(crate) const LOG_WRITEBACK_BYTES: u64 = 2 << 20;
 

@@ -66,18 +66,18 @@ fn every_phase_of_follow_verifies_its_messages() {
         let (output, found) = run_line(&format!(
             "follow --nodes 1 --shards 2 --busy-shards 3 --idle-followers 10 --in-flight 256 \
              --seconds 0.05 --backlog-mib 0.0625 --retention-mib 0.015625 --log-disk-mib 128 \
-             --phases {phases}"
+             --logs 50 --open-files 128 --phases {phases}"
         ));
         assert!(output.status.success(), "{output:?}");
         found["phases"].as_array().unwrap().clone()
     };
     // Most of the time is spent waiting for nodes to start, so two runs share the phases.
     let phases = std::thread::scope(|scope| {
-        let last = scope.spawn(|| follow("catch-up,retention"));
+        let last = scope.spawn(|| follow("catch-up,retention,many"));
         [follow("stream,latency,idle"), last.join().unwrap()].concat()
     });
     let names = phases.iter().map(|phase| &phase["name"]);
-    assert!(names.eq(["stream", "latency", "idle", "catch-up", "retention"]), "{phases:?}");
+    assert!(names.eq(["stream", "latency", "idle", "catch-up", "retention", "many"]), "{phases:?}");
     for phase in &phases {
         assert!(phase["figures"]["verified"].as_f64() > Some(0.0), "{phase}");
         assert!(phase["targets"][0]["limit"].is_f64(), "{phase}");

@@ -30,6 +30,14 @@ class _BaseProducer:
         producer = self._open
         return self._acknowledged_at_close if producer is None else producer.acknowledged()
 
+    def index_of(self, position: int) -> int | None:
+        """Return the log index of an acknowledged command, which in a log is the number of the record.
+
+        The first command sent has position 0. The result is `None` if the command is not in the last 4,096 acknowledged
+        batches, or if its batch was sent again because a reply was lost. The producer must be open.
+        """
+        return self._producer.index_of(position)
+
     def _release(self) -> None:
         self._acknowledged_at_close = self.acknowledged
         self._open = None

@@ -100,6 +100,10 @@ impl Producer {
         }))
     }
 
+    fn index_of(&self, position: u64) -> Option<u64> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).index_of(position)
+    }
+
     fn acknowledged(&self) -> u64 {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).acknowledged()
     }

@@ -110,7 +110,11 @@ def test_an_async_follower_can_be_cancelled(node: coracle.Node) -> None:
                 async with client.producer(0) as producer:
                     for payload in sent:
                         await producer.send(payload)
-                assert [(await anext(follower)).payload for _ in sent] == sent
+                    await producer.flush()
+                    indexes = [producer.index_of(position) for position in range(len(sent))]
+                entries = [await anext(follower) for _ in sent]
+                assert [entry.payload for entry in entries] == sent
+                assert [entry.index for entry in entries] == indexes
                 waiting = asyncio.ensure_future(anext(follower, None))
                 await asyncio.sleep(0)
             assert await asyncio.wait_for(waiting, 120) is None

@@ -6,9 +6,10 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::marker::PhantomData;
+use std::ops::Range;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -25,15 +26,16 @@ use super::session::check_size;
 use super::{ClientError, THREAD_ENDED};
 use crate::limits::{
     PRODUCER_BATCH_BYTES, PRODUCER_BATCH_COMMANDS, PRODUCER_BATCHES_PER_WINDOW, PRODUCER_BYTES_MAX,
-    PRODUCER_IN_FLIGHT,
+    PRODUCER_IN_FLIGHT, PRODUCER_INDEXED_BATCHES,
 };
 
 /// Sends commands to one shard, where they are applied **exactly once and in the order sent**,
 /// across leader changes, restarts and snapshots. Created by
 /// the `producer` method of a [`Shard`](crate::Shard). `K` is a typed machine, or `Bytes`.
 ///
-/// Each command is an entry with its own log index. Replies are discarded. A producer has a session
-/// of its own, so its commands are not ordered relative to other writes. It may outlive its client.
+/// Each command is an entry with its own [log index](Self::index_of). Replies are discarded. A
+/// producer has a session of its own, so its commands are not ordered relative to other writes. It
+/// may outlive its client.
 ///
 /// Commands are batched automatically, and several batches can be in flight. There is no linger
 /// timer: a command is sent immediately or, if earlier batches are in flight, at the latest when
@@ -86,6 +88,8 @@ struct Total {
 #[derive(Debug, Default)]
 struct Progress {
     acknowledged: AtomicU64,
+    /// The positions of the latest rounds, and the index of the first command of each.
+    indexes: Mutex<VecDeque<(Range<u64>, u64)>>,
     failure: OnceLock<ClientError>,
     caller: AtomicWaker,
 }
@@ -94,7 +98,15 @@ impl Progress {
     fn note(&self, part: Option<Part<ClientError>>) {
         let gone = Err(ClientError::OutcomeUnknown(THREAD_ENDED.into()));
         match part.map_or(gone, |part| part.result) {
-            Ok(applied) => _ = self.acknowledged.fetch_add(applied.count as u64, Ordering::Release),
+            Ok(applied) => {
+                let mut indexes = self.indexes.lock().unwrap_or_else(PoisonError::into_inner);
+                let count = applied.count as u64;
+                let start = self.acknowledged.fetch_add(count, Ordering::Release);
+                if indexes.len() == PRODUCER_INDEXED_BATCHES {
+                    indexes.pop_front();
+                }
+                indexes.push_back((start..start + count, applied.first_index.0));
+            }
             Err(cause) => drop(self.failure.set(cause)),
         }
         self.caller.wake();
@@ -269,6 +281,21 @@ impl<K> Producer<K> {
     #[must_use]
     pub fn acknowledged(&self) -> u64 {
         self.progress.acknowledged.load(Ordering::Acquire)
+    }
+
+    /// Returns the log index of an [acknowledged](Self::acknowledged) command, which in a
+    /// [`Log`](crate::Log) is the number of the record. The first command sent has `position` 0.
+    ///
+    /// Returns `None` if the command is not in the last 4,096 acknowledged batches, or if its batch
+    /// was sent again because a reply was lost. The `write` of a log returns the number even then.
+    #[must_use]
+    pub fn index_of(&self, position: u64) -> Option<u64> {
+        if self.origin.is_inherited() {
+            return None;
+        }
+        let indexes = self.progress.indexes.lock().unwrap_or_else(PoisonError::into_inner);
+        let (round, first) = indexes.get(indexes.partition_point(|(it, _)| it.end <= position))?;
+        position.checked_sub(round.start).filter(|_| *first > 0)?.checked_add(*first)
     }
 
     /// Also fails in a forked child, where a thread of the parent may hold the lock of a round.

@@ -291,36 +291,39 @@ impl<E: ClientEnv> Writer<'_, E> {
     }
 
     fn settle_calls(&mut self, mut piece: Piece, outcome: Outcome, acknowledged_bytes: u64) {
-        let mut replies = match outcome.map(|it| it.map(|response| replies_to(&piece, response))) {
-            Ok(Some(Some(applied))) => applied.replies,
-            Ok(Some(None)) => return piece.fail(mismatch()),
-            Ok(None) => return self.retry(piece),
-            Err(ClientError::OutcomeUnknown(_)) => {
-                if !std::mem::replace(&mut piece.is_in_doubt, true) {
-                    self.replied_bytes += self.reply_cost * piece.payloads.len() as u64;
+        let (mut replies, end) =
+            match outcome.map(|it| it.map(|response| replies_to(&piece, response))) {
+                Ok(Some(Some(applied))) => {
+                    (applied.replies, applied.first_index.0.wrapping_add(applied.count as u64))
                 }
-                self.applied_end = self.applied_end.max(piece.end());
-                self.doubt_end = self.doubt_end.max(piece.end());
-                piece.cancel.iter_mut().for_each(|cancel| cancel.is_in_doubt = true);
-                return self.retry(piece);
-            }
-            // This attempt was rejected, but the earlier one may still be applied.
-            Err(error) if error.is_retryable() && piece.is_in_doubt => {
-                use ClientError::{LogFull, NoSpace, OutOfMemory};
-                if matches!(error, NoSpace | OutOfMemory | LogFull) && self.link.has_rounds() {
-                    let token = self.route.env().random().to_le_bytes();
-                    let cancel = Cancel { token, refusal: error, is_in_doubt: false };
-                    piece.cancel.get_or_insert(Box::new(cancel));
+                Ok(Some(None)) => return piece.fail(mismatch()),
+                Ok(None) => return self.retry(piece),
+                Err(ClientError::OutcomeUnknown(_)) => {
+                    if !std::mem::replace(&mut piece.is_in_doubt, true) {
+                        self.replied_bytes += self.reply_cost * piece.payloads.len() as u64;
+                    }
+                    self.applied_end = self.applied_end.max(piece.end());
+                    self.doubt_end = self.doubt_end.max(piece.end());
+                    piece.cancel.iter_mut().for_each(|cancel| cancel.is_in_doubt = true);
+                    return self.retry(piece);
                 }
-                return self.retry(piece);
-            }
-            Err(error) => {
-                // After some errors, such as a reply that is too large, the session has the call.
-                self.applied_end = self.applied_end.max(piece.end());
-                self.link.backoff = Backoff::default();
-                return piece.fail(error);
-            }
-        };
+                // This attempt was rejected, but the earlier one may still be applied.
+                Err(error) if error.is_retryable() && piece.is_in_doubt => {
+                    use ClientError::{LogFull, NoSpace, OutOfMemory};
+                    if matches!(error, NoSpace | OutOfMemory | LogFull) && self.link.has_rounds() {
+                        let token = self.route.env().random().to_le_bytes();
+                        let cancel = Cancel { token, refusal: error, is_in_doubt: false };
+                        piece.cancel.get_or_insert(Box::new(cancel));
+                    }
+                    return self.retry(piece);
+                }
+                Err(error) => {
+                    // After some errors, such as a reply that is too large, the session has the call.
+                    self.applied_end = self.applied_end.max(piece.end());
+                    self.link.backoff = Backoff::default();
+                    return piece.fail(error);
+                }
+            };
         // Each cancellation has its own outcome.
         let together = if piece.cancel.is_some() { 1 } else { usize::MAX };
         while !replies.is_empty() {
@@ -328,7 +331,8 @@ impl<E: ClientEnv> Writer<'_, E> {
                 replies.iter().take(together).take_while(|it| SessionReply::is_applied(it)).count()
             {
                 self.acknowledged_bytes = self.acknowledged_bytes.max(acknowledged_bytes);
-                self.succeed(piece.split_to(count), replies.split_to(count));
+                let index = LogIndex(end.wrapping_sub(replies.len() as u64));
+                self.succeed(piece.split_to(count), index, replies.split_to(count));
                 continue;
             }
             let reply = replies.iter_shared().next().unwrap_or_default();
@@ -349,7 +353,8 @@ impl<E: ClientEnv> Writer<'_, E> {
         }
     }
 
-    fn succeed(&mut self, mut piece: Piece, replies: Payloads) {
+    /// Finishes calls whose entries start at `index`, which is 0 if it is unknown.
+    fn succeed(&mut self, mut piece: Piece, index: LogIndex, replies: Payloads) {
         let bytes_max = self.link.session.map_or(0, |session| session.limits.reply_bytes);
         let kept = replies.iter().map(|reply| reply.len() as u64 - 1).filter(|it| *it <= bytes_max);
         let count = replies.len() as u64;
@@ -368,7 +373,7 @@ impl<E: ClientEnv> Writer<'_, E> {
                 return piece.fail(cancel.refusal);
             }
         }
-        let applied = CommittedBatch::new(Term(0), LogIndex(0), piece.payloads.len(), replies);
+        let applied = CommittedBatch::new(Term(0), index, piece.payloads.len(), replies);
         piece.succeed(applied);
     }
 
@@ -379,7 +384,10 @@ impl<E: ClientEnv> Writer<'_, E> {
                     // A reply is missing only if it was too large to send. Only the state machine
                     // produces such replies, so the command was applied.
                     None | Some(Ok(SessionReply::Applied(_) | SessionReply::ReplyGone)) => {
-                        return self.acknowledge(piece);
+                        // An earlier attempt may have applied some of the commands.
+                        let index =
+                            if piece.is_in_doubt { LogIndex(0) } else { applied.first_index };
+                        return self.acknowledge(piece, index);
                     }
                     Some(Ok(SessionReply::WindowFull)) => {}
                     Some(Ok(SessionReply::UnknownSession)) => self.link.is_expired = true,
@@ -401,7 +409,7 @@ impl<E: ClientEnv> Writer<'_, E> {
 
     /// Reports a producer's commands as applied. The session allows no gaps, so the earlier ones are
     /// applied too.
-    fn acknowledge(&mut self, piece: Piece) {
+    fn acknowledge(&mut self, piece: Piece, index: LogIndex) {
         let end = piece.end();
         self.backlog.put_back(piece);
         // A round with a dropped command must not count as applied just because a later one was.
@@ -412,7 +420,8 @@ impl<E: ClientEnv> Writer<'_, E> {
         while self.backlog.first() < end
             && let Some(piece) = self.backlog.pieces.pop_front()
         {
-            self.succeed(piece, Payloads::default());
+            let index = if piece.end() == end { index } else { LogIndex(0) };
+            self.succeed(piece, index, Payloads::default());
         }
         self.restart_timeout();
     }

@@ -103,15 +103,17 @@ impl LogClient {
         self.feed(shard).set_position(name, None)
     }
 
-    /// Appends a command to a shard that is only a log, and returns its index.
+    /// Appends a command to a log, and returns its index.
     pub fn append(&self, shard: ShardId, command: impl Into<Bytes>) -> Pending<LogIndex> {
         let command = command.into();
         match &self.source {
             Source::Cluster(client) => {
-                let answer = client.propose_once(shard, command);
+                let mut write = client.propose_once(shard, command);
                 Call::new(async move {
-                    let reply = answer.await?.reply.ok_or(Error::IndexLost(shard))?;
-                    Pure::decode_reply(&reply).ok_or(Error::HasMachine(shard))
+                    let answer = (&mut write).await?;
+                    let lost =
+                        if answer.reply.is_some() { Error::HasMachine } else { Error::IndexLost };
+                    Pure::index_of(&answer, write.peek_index()).ok_or_else(|| lost(shard))
                 })
             }
             Source::Node(node) => {

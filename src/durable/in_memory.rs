@@ -39,6 +39,7 @@ pub(super) struct InMemory<M> {
     flushed: LogIndex,
     file_bytes: u64,
     is_restoring: bool,
+    runs_on_core: bool,
 }
 
 impl<M: StateMachine + Send> InMemory<M> {
@@ -69,7 +70,12 @@ impl<M: StateMachine + Send> InMemory<M> {
             flushed,
             file_bytes: 0,
             is_restoring: false,
+            runs_on_core: false,
         })
+    }
+
+    pub(super) fn on_core(self, runs_on_core: bool) -> Self {
+        Self { runs_on_core, ..self }
     }
 
     pub(super) fn open(
@@ -273,6 +279,10 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
 
     fn stores_unflushed_commits(&self) -> bool {
         false
+    }
+
+    fn runs_on_core(&self) -> bool {
+        self.runs_on_core
     }
 
     fn durable_index(&self) -> LogIndex {

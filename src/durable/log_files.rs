@@ -1,4 +1,6 @@
 //! The files in which a shard keeps its log for readers: `DATA_DIR/state/log-N/NUMBER.log`.
+//!
+//! The operations here block. `log_ring.rs` has those of a core.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -8,39 +10,44 @@ use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use coracle_engine::durable::history::HistoryFiles;
+use coracle_engine::durable::history::{CoreFiles, HistoryFiles};
 use rustix::fs::Advice;
 use rustix::process::{Resource, getrlimit};
 
 use super::files::create;
+use super::log_ring;
+use crate::io::executor::is_core;
 use crate::limits::{FEED_DESCRIPTORS_ONE_IN, LOG_WRITEBACK_BYTES};
 
 /// The number of digits in a file's name.
 const DIGITS: usize = 16;
 
 pub(super) struct LogFiles {
-    dir: PathBuf,
-    /// The files with writes that are not synced. They stay open, so that the sync reports every
-    /// error of their writes. If too many are open, a write is synced at once. Readers do not use
-    /// the lock.
+    pub(super) dir: PathBuf,
+    /// The files with writes that are not synced. They stay open if the process has descriptors to
+    /// spare, so that the sync reports every error of their writes. Cores do not use the lock.
     unsynced: Mutex<BTreeMap<u64, (File, Kept)>>,
+    /// No file from this number on was closed with unsynced writes.
+    closed_below: AtomicU64,
+    /// No file from this number on was dropped or removed.
+    dropped_below: AtomicU64,
 }
 
 /// The number of files that the feeds of this process keep open.
 static KEPT: AtomicU64 = AtomicU64::new(0);
 
 /// The right to keep a file open.
-struct Kept;
+pub(super) struct Kept(());
 
 impl Kept {
-    fn reserve() -> Option<Self> {
+    pub(super) fn reserve() -> Option<Self> {
         let max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / FEED_DESCRIPTORS_ONE_IN;
         KEPT.fetch_update(Relaxed, Relaxed, |kept| (kept < max).then_some(kept + 1))
             .ok()
-            .map(|_| Self)
+            .map(|_| Self(()))
     }
 }
 
@@ -54,10 +61,20 @@ impl LogFiles {
     /// Opens the directory, and creates it if necessary.
     pub(super) fn open(dir: PathBuf) -> io::Result<Self> {
         create(&dir).map_err(cannot("create", &dir))?;
-        Ok(Self { dir, unsynced: Mutex::default() })
+        let (unsynced, closed_below, dropped_below) = Default::default();
+        Ok(Self { dir, unsynced, closed_below, dropped_below })
     }
 
-    fn path(&self, file: u64) -> PathBuf {
+    /// Must be called before a file with unsynced writes is closed.
+    pub(super) fn note_closing(&self, file: u64) {
+        self.closed_below.fetch_max(file + 1, SeqCst);
+    }
+
+    pub(super) fn may_be_dropped(&self, file: u64) -> bool {
+        file < self.dropped_below.load(SeqCst)
+    }
+
+    pub(super) fn path(&self, file: u64) -> PathBuf {
         self.dir.join(format!("{file:0DIGITS$}.log"))
     }
 
@@ -91,21 +108,26 @@ impl LogFiles {
                     .truncate(false)
                     .open(self.path(file))?;
                 let Some(kept) = Kept::reserve() else {
-                    return open.write_all_at(bytes, offset).and_then(|()| open.sync_data());
+                    self.note_closing(file);
+                    return open.write_all_at(bytes, offset);
                 };
                 entry.insert((open, kept))
             }
         };
         file.write_all_at(bytes, offset)?;
-        // This starts to write completed parts to the disk, so that a sync has little left to do.
-        // Dirty pages stay in the cache.
-        let [from, to] =
-            [offset, offset + bytes.len() as u64].map(|it| it - it % LOG_WRITEBACK_BYTES);
-        if let Some(length) = NonZeroU64::new(to - from) {
+        if let Some((from, length)) = completed_part(offset, bytes) {
+            // This starts to write dirty pages, which stay in the cache.
             let _ = rustix::fs::fadvise(file, from, Some(length), Advice::DontNeed);
         }
         Ok(())
     }
+}
+
+/// Returns the offset and the length of the part of a file that a write completes. That part should
+/// go to the disk now, so that a sync has little left to do.
+pub(super) fn completed_part(offset: u64, bytes: &[u8]) -> Option<(u64, NonZeroU64)> {
+    let [from, to] = [offset, offset + bytes.len() as u64].map(|it| it - it % LOG_WRITEBACK_BYTES);
+    Some((from, NonZeroU64::new(to - from)?))
 }
 
 impl HistoryFiles for LogFiles {
@@ -118,9 +140,9 @@ impl HistoryFiles for LogFiles {
     }
 
     fn sync(&self, file: u64) -> io::Result<()> {
-        if let Some((open, _)) = self.unsynced().remove(&file) {
-            open.sync_data().map_err(cannot("sync", &self.path(file)))?;
-        }
+        let (kept, path) = (self.unsynced().remove(&file), self.path(file));
+        let open = kept.map_or_else(|| File::open(&path), |(open, _)| Ok(open));
+        open.and_then(|open| open.sync_data()).map_err(cannot("sync", &path))?;
         File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(cannot("sync", &self.dir))
     }
 
@@ -131,7 +153,22 @@ impl HistoryFiles for LogFiles {
     }
 
     fn close(&self, file: u64) {
-        self.unsynced().remove(&file);
+        // A core may call this, and must neither wait nor close a file. `remove` follows anyway.
+        self.dropped_below.fetch_max(file + 1, SeqCst);
+        if !is_core()
+            && let Entry::Occupied(open) = self.unsynced().entry(file)
+        {
+            self.note_closing(file);
+            open.remove();
+        }
+    }
+
+    fn was_closed_unsynced(&self, file: u64) -> bool {
+        file < self.closed_below.load(SeqCst)
+    }
+
+    fn on_core(self: Arc<Self>) -> Option<Box<dyn CoreFiles>> {
+        log_ring::access(self)
     }
 
     fn remove(&self, file: u64) -> io::Result<()> {
@@ -144,6 +181,6 @@ impl HistoryFiles for LogFiles {
 }
 
 /// Adds the path to an error, and keeps its kind.
-fn cannot(what: &str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {
+pub(super) fn cannot(what: &str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("cannot {what} {}: {error}", path.display()))
 }

@@ -8,6 +8,7 @@
 mod files;
 mod in_memory;
 mod log_files;
+mod log_ring;
 mod pool;
 mod site;
 #[cfg(feature = "internals")]
@@ -18,7 +19,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use coracle_engine::durable::history::Retention;
-pub use coracle_engine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
+pub use coracle_engine::durable::{
+    Commit, DiskUse, DurableMachine, FeedSync, MachineError, StateView,
+};
 use coracle_engine::layers::Layer;
 use coracle_engine::{ShardId, StateMachine};
 
@@ -27,6 +30,7 @@ use self::files::Opened;
 pub(crate) use self::files::STORE_DIR;
 pub(crate) use self::files::{STATE_DIR, copy_state, is_in_store, shards_with_files};
 use self::in_memory::InMemory;
+pub(crate) use self::log_ring::share_ring_with_feeds;
 pub(crate) use self::pool::{Pool, Queue};
 pub(crate) use self::site::{Site, StoreSettings};
 #[cfg(all(feature = "internals", feature = "store"))]
@@ -96,12 +100,20 @@ impl Durable {
     pub fn in_memory<M: StateMachine + Send>(
         make: impl Fn(ShardId) -> M + Send + Sync + 'static,
     ) -> Self {
+        Self::in_memory_with(make, false)
+    }
+
+    /// Like [`Durable::in_memory`]. See [`DurableMachine::runs_on_core`].
+    pub(crate) fn in_memory_with<M: StateMachine + Send>(
+        make: impl Fn(ShardId) -> M + Send + Sync + 'static,
+        runs_on_core: bool,
+    ) -> Self {
         let make = Arc::new(make);
         #[cfg(feature = "internals")]
-        let stand_in = stand_in::in_memory(make.clone());
+        let stand_in = stand_in::in_memory(make.clone(), runs_on_core);
         let durable = Self::new(move |shard, dir| {
             let make = make.clone();
-            InMemory::open(Arc::new(move || make(shard)), dir)
+            Ok(InMemory::open(Arc::new(move || make(shard)), dir)?.on_core(runs_on_core))
         });
         #[cfg(feature = "internals")]
         let durable = durable.with_stand_in(stand_in);

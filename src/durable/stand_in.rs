@@ -29,10 +29,13 @@ const OWN_FILES: &str = "the simulator cannot run a machine that has its own fil
 
 pub(super) fn in_memory<M: StateMachine + Send>(
     make: Arc<impl Fn(ShardId) -> M + Send + Sync + 'static>,
+    runs_on_core: bool,
 ) -> StandIn {
     Arc::new(move |shard| {
         let make = make.clone();
-        Ok(Box::new(InMemory::new(Arc::new(move || make(shard)), Path::new(""))?))
+        Ok(Box::new(
+            InMemory::new(Arc::new(move || make(shard)), Path::new(""))?.on_core(runs_on_core),
+        ))
     })
 }
 

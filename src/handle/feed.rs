@@ -94,7 +94,7 @@ fn decode<K: HasEvents>(Entry { index: LogIndex(number), payload, .. }: Entry) -
 
 /// A [`Stream`] of the events of one shard, created by [`Shard::follow`].
 ///
-/// It continues across failures of nodes without a gap or a duplicate. It reads at most 2 MiB ahead,
+/// It continues across failures of nodes without a gap or a duplicate. It reads at most 8 MiB ahead,
 /// so a slow consumer holds up nothing else.
 ///
 /// After a [retryable](Error::is_retryable) error, such as a cluster that is down for longer than the

@@ -162,14 +162,15 @@ impl HasEvents for Log {
 impl Shard<Log> {
     /// Appends `record` exactly once, and returns its [number](super::Event::number).
     pub fn write(&self, record: impl AsRef<[u8]>) -> Call<u64, Error> {
-        Call::request(self.start_write(record.as_ref()), |reply| {
-            let other =
-                || ClientError::UnreadableReply("the shard is not a plain `Log`".to_owned());
-            Ok(Pure::decode_reply(reply?).ok_or_else(other)?.0)
+        const LOST: &str = "the record was retried, and the session did not keep its number";
+        let write = self.client.call_once(self.client.call(self.id, record.as_ref()));
+        Call::indexed(write, |answer, entry| {
+            let lost = || ClientError::UnreadableReply(LOST.to_owned());
+            Ok(Pure::index_of(&answer?, entry).ok_or_else(lost)?.0)
         })
     }
 
-    /// Creates a [`Producer`], which appends faster because it does not return the numbers.
+    /// Creates a [`Producer`], which appends faster. [`Producer::index_of`] returns the numbers.
     #[must_use]
     pub fn producer(&self) -> Producer {
         self.client.open_producer(self.id)

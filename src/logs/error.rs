@@ -37,10 +37,11 @@ pub enum Error {
     /// The shard has no room for another stored position.
     #[error("shard {0} already stores {POSITIONS_MAX} positions; remove one that is not used")]
     TooManyPositions(ShardId),
-    /// The command **was** appended, but the shard's state machine replied instead of the log.
+    /// The command **was** appended, but its reply was lost, and the session kept only that of the
+    /// shard's state machine.
     #[error(
-        "the command was applied, so do not send it again; shard {0} has a state machine and does \
-         not report the index, so use `propose_once` for further commands"
+        "the command was applied, so do not send it again; its index was lost in a retry, because \
+         the sessions of shard {0} keep the replies of its state machine"
     )]
     HasMachine(ShardId),
     /// The command **was** appended, but its reply was lost, and the session had no room for a copy.

@@ -2,21 +2,22 @@
 
 use std::mem;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use coracle_engine::durable::history::{Read, ReadAhead};
+use coracle_engine::durable::history::Read;
 use futures_util::{FutureExt, Stream, StreamExt};
 
 use super::feed::{Feed, Pending};
 use super::limits::{READ_BYTES, READ_BYTES_MAX, READ_WAIT_MAX, READ_WAIT_MIN};
 use super::{Entries, Error};
 use crate::LogIndex;
+use crate::limits::{CATCH_UP_BATCHES, CATCH_UP_BYTES_MAX};
 
 /// A stream of the commands of one shard, in batches that are never empty.
 ///
-/// It continues across failures of nodes without a gap or a duplicate. It reads at most two batches
-/// ahead, so a slow consumer holds up nothing else.
+/// It continues across failures of nodes without a gap or a duplicate. It reads one batch ahead, so
+/// a slow consumer holds up nothing else, and up to seven for one that has to wait for a backlog.
 ///
 /// After a [retryable](Error::is_retryable) error, such as a cluster that is down for longer than the
 /// client's timeout, poll it again to continue. After any other error, the stream ends.
@@ -24,8 +25,13 @@ use crate::LogIndex;
 #[must_use = "a follower does nothing unless it is polled"]
 pub struct Follower {
     log: Feed,
-    /// `None` after the stream has ended.
-    position: Option<ReadAhead<Pending<Entries>>>,
+    /// The commands that were not returned yet, or `None` after the stream has ended.
+    received: Option<Entries>,
+    /// The read of the commands after those.
+    reading: Option<Pending<Entries>>,
+    /// Whether the consumer has waited for one of the full reads that led up to that one.
+    is_catching_up: bool,
+    was_full: bool,
     max_bytes: usize,
     /// How long the next read waits for new commands.
     wait: Duration,
@@ -33,14 +39,21 @@ pub struct Follower {
 
 impl Follower {
     pub(super) fn new(log: Feed, from: LogIndex) -> Self {
-        let position = Some(ReadAhead::new(from));
-        Self { log, position, max_bytes: READ_BYTES, wait: READ_WAIT_MIN }
+        let (received, max_bytes) = (Some(Entries::none(from)), READ_BYTES);
+        Self {
+            log,
+            received,
+            reading: None,
+            is_catching_up: false,
+            was_full: false,
+            max_bytes,
+            wait: READ_WAIT_MIN,
+        }
     }
 
     /// Sets the size that a batch exceeds only if it has a single command. The default is 1 MiB, and
     /// the maximum 4 MiB.
-    pub fn max_bytes(mut self, max_bytes: usize) -> Self {
-        self.position.as_mut().map(ReadAhead::reset);
+    pub fn max_bytes(self, max_bytes: usize) -> Self {
         Self { max_bytes: max_bytes.min(READ_BYTES_MAX), ..self }
     }
 
@@ -54,46 +67,48 @@ impl Follower {
         futures_executor::block_on(self.next())
     }
 
-    /// Starts the reads that are due, and returns the one to wait for.
-    fn read(&mut self) -> Option<&mut Pending<Entries>> {
-        Some(self.position.as_mut()?.fill(|from, is_guess| {
-            let wait =
-                if is_guess { Duration::ZERO } else { mem::replace(&mut self.wait, READ_WAIT_MAX) };
-            self.log.fetch(Read::new(from, self.max_bytes, wait))
-        }))
+    fn read(&mut self, from: LogIndex) -> Pending<Entries> {
+        let batches = if self.is_catching_up { CATCH_UP_BATCHES } else { 1 };
+        let bytes = (batches * self.max_bytes).min(CATCH_UP_BYTES_MAX).max(self.max_bytes);
+        self.log.fetch(Read::new(from, bytes, mem::replace(&mut self.wait, READ_WAIT_MAX)))
     }
 
-    /// Takes the result of that read, and returns the stream's next item, if there is one.
-    fn receive(&mut self, result: Result<Entries, Error>) -> Option<Result<Entries, Error>> {
-        let position = self.position.as_mut()?;
-        match result {
-            Ok(entries) => {
-                let entries = position.advance(entries, self.max_bytes);
-                if !entries.is_empty() {
-                    self.wait = READ_WAIT_MIN;
-                }
-                self.read();
-                (!entries.is_empty()).then_some(Ok(entries))
-            }
-            Err(_) if position.reset() => None,
-            Err(error) => {
-                if !error.is_retryable() {
-                    self.position = None;
-                }
-                Some(Err(error))
-            }
+    /// Takes the result of a read, and starts the next one.
+    fn receive(&mut self, entries: Entries) {
+        if !entries.is_empty() {
+            self.wait = READ_WAIT_MIN;
         }
+        // A single short read may only be the end of a segment.
+        let is_full = entries.bytes() > self.max_bytes / 2;
+        self.is_catching_up &= mem::replace(&mut self.was_full, is_full) || is_full;
+        self.reading = Some(self.read(entries.next_index()));
+        self.received = Some(entries);
     }
 }
 
 impl Stream for Follower {
     type Item = Result<Entries, Error>;
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        while let Some(reading) = self.read() {
-            let result = ready!(reading.poll_unpin(cx));
-            if let Some(item) = self.receive(result) {
-                return Poll::Ready(Some(item));
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let this = self.get_mut();
+        while let Some(received) = &mut this.received {
+            if !received.is_empty() {
+                return Poll::Ready(Some(Ok(received.split_to(this.max_bytes))));
+            }
+            let next = received.next_index();
+            *received = Entries::none(next);
+            let mut reading = this.reading.take().unwrap_or_else(|| this.read(next));
+            match reading.poll_unpin(cx) {
+                Poll::Ready(Ok(entries)) => this.receive(entries),
+                Poll::Ready(Err(error)) => {
+                    this.received.take_if(|_| !error.is_retryable());
+                    return Poll::Ready(Some(Err(error)));
+                }
+                Poll::Pending => {
+                    this.is_catching_up |= this.was_full;
+                    this.reading = Some(reading);
+                    return Poll::Pending;
+                }
             }
         }
         Poll::Ready(None)

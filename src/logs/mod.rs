@@ -57,7 +57,8 @@ impl Log {
     /// Describes shards that are only logs, without a state machine. They have
     /// [sessions](crate::sessions), so a [`Producer`](crate::Producer) writes to them exactly once.
     pub fn new() -> Self {
-        Self::around(Durable::in_memory(|_| Pure).with_layers(vec![Layer::SessionsOverOldLog]))
+        let machines = Durable::in_memory_with(|_| Pure, true);
+        Self::around(machines.with_layers(vec![Layer::SessionsOverOldLog]))
     }
 
     /// Describes shards that run `machines`, and keep the commands that those apply. For an ordinary

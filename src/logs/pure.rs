@@ -2,6 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_engine::digests::Digest;
+use coracle_engine::session::Answer;
 use coracle_engine::{
     Apply, BufferedSnapshot, LogIndex, Restore, SnapshotError, SnapshotStream, StateMachine,
 };
@@ -13,8 +14,13 @@ const TAG: &[u8] = b"CLI1";
 pub(crate) struct Pure;
 
 impl Pure {
-    pub(crate) fn decode_reply(reply: &[u8]) -> Option<LogIndex> {
-        reply.strip_prefix(TAG)?.try_into().ok().map(u64::from_le_bytes).map(LogIndex)
+    /// Returns the index of an appended command, given that of the `entry` that was answered. The
+    /// entry of a retry is not the command's, so only the reply of a pure log can tell then.
+    pub(crate) fn index_of(answer: &Answer, entry: Option<LogIndex>) -> Option<LogIndex> {
+        entry.filter(|_| !answer.is_duplicate).or_else(|| {
+            let index = answer.reply.as_ref()?.strip_prefix(TAG)?;
+            index.try_into().ok().map(u64::from_le_bytes).map(LogIndex)
+        })
     }
 }
 

@@ -310,6 +310,7 @@ async fn open_core(
     let disk =
         open_disk(&dir, config.sync_method, shared.cpus.as_deref().unwrap_or_default()).await;
     let disk = disk.map_err(|error| StartError::log_directory(core, &dir, &error))?;
+    crate::durable::share_ring_with_feeds(&disk);
     let mut core_config = shared.core_config.clone();
     core_config.core = core;
     core_config.wal.log_id = shared.data_dir.log_id(core);

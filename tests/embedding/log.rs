@@ -156,6 +156,56 @@ fn followers_continue_while_nodes_stop_and_a_lost_disk_gets_the_log_back() {
 }
 
 #[test]
+fn a_replica_that_is_behind_downloads_only_the_end_of_the_log() {
+    let program = serving(Log::new().retention(Retention::new().max_bytes(24 << 20)));
+    let mut cluster = started(3, &program);
+    let (client, bytes) = (cluster.client(), 100_000);
+    let check = |cluster: &Cluster, at: usize, count| {
+        let node = cluster.node(at);
+        assert_follows(
+            &mut node.log().follow(SHARD, Start::First).wait().unwrap(),
+            0..count,
+            bytes,
+        );
+        node.snapshot(SHARD).wait().unwrap();
+    };
+    produce(&client, 0..100, bytes);
+    check(&cluster, 2, 100);
+    cluster.stop(2);
+    produce(&client, 100..110, bytes);
+    for at in [0, 1] {
+        check(&cluster, at, 110);
+    }
+    // After a restart, the Raft log starts at the checkpoint.
+    [0, 1].into_iter().for_each(|at| cluster.stop(at));
+    cluster.start_all(&program);
+    check(&cluster, 2, 110);
+    let received = wait::until("the download to be counted", SOON, || {
+        let cores = futures_executor::block_on(cluster.node(2).metrics());
+        let received: u64 = cores.iter().map(|it| it.counters.snapshot_bytes_received).sum();
+        Some(received).filter(|it| *it >= 1_000_000).ok_or(format!("{received} bytes"))
+    });
+    assert!(received < 3_500_000, "{received} of 11 MB");
+}
+
+#[test]
+fn every_way_to_append_returns_the_index() {
+    let counter = Durable::in_memory(|_| Counter::default()).with_sessions();
+    let cluster = started(1, serving(Log::around(counter)));
+    let (client, one) = (cluster.client(), 1_u64.to_le_bytes());
+    let shard = client.shard::<Log>(SHARD).wait().unwrap();
+    let writes = Vec::from_iter((0..20).map(|_| shard.write(one)));
+    let mut indexes = Vec::from_iter(writes.into_iter().map(|it| it.wait().unwrap()));
+    indexes.push(client.log().append(SHARD, one.to_vec()).wait().unwrap().0);
+    let mut producer = shard.producer().max_in_flight(20);
+    (0..50).for_each(|_| producer.blocking_send(one).unwrap());
+    producer.blocking_flush().unwrap();
+    indexes.extend((0..).map_while(|position| producer.index_of(position)));
+    let records = shard.read_feed(Start::First).wait().unwrap();
+    assert_eq!(indexes, Vec::from_iter(records.iter().map(|record| record.number)));
+}
+
+#[test]
 fn a_node_that_joins_can_follow_its_replica_from_its_start() {
     let cluster = started(1, serving(Log::new()));
     produce(&cluster.client(), 0..10, 300);

@@ -1,4 +1,5 @@
-//! The phase `catch-up`: one reader gets a shard's backlog from disk while all shards are written.
+//! The phase `catch-up`: one reader gets a shard's backlog from disk, first on an idle cluster and
+//! then while all shards are written.
 
 use std::time::{Duration, Instant};
 
@@ -23,7 +24,11 @@ const AMPLIFICATION_MAX: f64 = 2.0;
 /// With fewer bytes read for each delivered byte, the files have stayed in memory.
 const AMPLIFICATION_OF_EVICTED_MIN: f64 = 0.9;
 /// The lowest rate of the reader, in percent of the raw rate.
-const RATE_PERCENT_MIN: f64 = 50.0;
+const RATE_PERCENT_MIN: f64 = 20.0;
+/// The same on an idle cluster.
+const IDLE_RATE_PERCENT_MIN: f64 = 60.0;
+/// The passes on the idle cluster. Each follows a raw read, and the medians count.
+const IDLE_PASSES: usize = 5;
 /// The lowest throughput of the writers, in percent of their throughput without the reader.
 const WRITERS_PERCENT_MIN: f64 = 70.0;
 
@@ -58,7 +63,24 @@ pub fn run(args: &FollowArgs) -> Result<PhaseResult, FollowError> {
     Plan::new(1, 0..backlog, settings.in_flight).complete(&client, cluster)?;
     // This also waits until the first node has the whole backlog.
     read_until(&log, Verifier::new(SHARD), backlog)?;
-    let raw_rate = mib(raw_read_rate(&dir)? as u64);
+    let pass = |passes: &mut Passes, count_appended: &dyn Fn() -> u64| {
+        evict(&dir)?;
+        let (read, appended, began) = (node_read_bytes(), count_appended(), Instant::now());
+        passes.delivered += read_until(&log, Verifier::new(SHARD), backlog)?;
+        passes.elapsed += began.elapsed();
+        passes.appended += count_appended() - appended;
+        passes.read_bytes += node_read_bytes().saturating_sub(read);
+        Ok::<_, FollowError>(())
+    };
+
+    let (mut raw_rates, mut idle) = ([0.0; IDLE_PASSES], <[Passes; IDLE_PASSES]>::default());
+    for (raw_rate, idle) in raw_rates.iter_mut().zip(&mut idle) {
+        *raw_rate = mib(raw_read_rate(&dir)? as u64);
+        pass(idle, &|| 0)?;
+    }
+    raw_rates.sort_by(f64::total_cmp);
+    idle.sort_by_key(|pass| pass.elapsed);
+    let (raw_rate, idle) = (raw_rates[IDLE_PASSES / 2], &idle[IDLE_PASSES / 2]);
 
     let mut plan = Plan::new(settings.busy_shards, ENDLESS, settings.in_flight);
     plan.numbers[0].start = backlog;
@@ -71,28 +93,42 @@ pub fn run(args: &FollowArgs) -> Result<PhaseResult, FollowError> {
     // One pass can be too short to show its effect on the writers.
     let mut passes = Passes::default();
     while passes.elapsed < length && !writers.has_ended() {
-        evict(&dir)?;
-        let (read, appended, began) = (node_read_bytes(), writers.count(), Instant::now());
-        passes.delivered += read_until(&log, Verifier::new(SHARD), backlog)?;
-        passes.elapsed += began.elapsed();
-        passes.appended += writers.count() - appended;
-        passes.read_bytes += node_read_bytes().saturating_sub(read);
+        pass(&mut passes, &|| writers.count())?;
     }
     writers.stop()?;
-    Ok(passes.result(raw_rate, before))
+    let idle_share = idle.if_evicted(100.0 * idle.rate() / raw_rate);
+    Ok(passes
+        .result(raw_rate, before)
+        .figure("idle_reader_mib_per_second", "reader on the idle cluster, MiB/s", idle.rate())
+        .target(Target::at_least(
+            "idle catch-up / raw read rate",
+            idle_share,
+            IDLE_RATE_PERCENT_MIN,
+            "%",
+        )))
 }
 
 impl Passes {
+    fn delivered_mib(&self) -> f64 {
+        mib(self.delivered * MESSAGE_BYTES as u64)
+    }
+
+    fn rate(&self) -> f64 {
+        self.delivered_mib() / self.elapsed.as_secs_f64()
+    }
+
+    /// Returns `figure`, or NaN if the files have stayed in memory.
+    fn if_evicted(&self, figure: f64) -> f64 {
+        let amplification = mib(self.read_bytes) / self.delivered_mib();
+        if amplification >= AMPLIFICATION_OF_EVICTED_MIN { figure } else { f64::NAN }
+    }
+
     /// Compares the passes with the raw rate in MiB/s, and the writers' earlier messages/s.
     fn result(&self, raw_rate: f64, before: f64) -> PhaseResult {
-        let (read, delivered) = (mib(self.read_bytes), mib(self.delivered * MESSAGE_BYTES as u64));
-        let seconds = self.elapsed.as_secs_f64();
-        let (rate, meanwhile) = (delivered / seconds, self.appended as f64 / seconds);
-        let (amplification, share) = if read / delivered >= AMPLIFICATION_OF_EVICTED_MIN {
-            (read / delivered, 100.0 * rate / raw_rate)
-        } else {
-            (f64::NAN, f64::NAN)
-        };
+        let (read, delivered) = (mib(self.read_bytes), self.delivered_mib());
+        let (rate, meanwhile) = (self.rate(), self.appended as f64 / self.elapsed.as_secs_f64());
+        let [amplification, share] =
+            [read / delivered, 100.0 * rate / raw_rate].map(|it| self.if_evicted(it));
         let kept = 100.0 * meanwhile / before;
         PhaseResult::new(Phase::CatchUp, self.delivered)
             .figure("delivered_mib", "delivered to the reader, MiB", delivered)

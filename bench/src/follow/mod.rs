@@ -2,7 +2,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `stream.rs`, `idle.rs`, `catch_up.rs`, `retention.rs` | the phases |
+//! | `stream.rs`, `idle.rs`, `catch_up.rs`, `retention.rs`, `many.rs` | the phases |
 //! | `message.rs` | the messages, and how a reader verifies them |
 //! | `writers.rs`, `probes.rs`, `readers.rs`, `worker.rs` | the load, and its threads |
 //! | `site.rs`, `node.rs` | the cluster of a phase, and a node's process |
@@ -13,6 +13,7 @@ mod catch_up;
 mod error;
 mod files;
 mod idle;
+mod many;
 mod message;
 pub mod node;
 mod options;
@@ -61,6 +62,7 @@ fn run_phases(args: &FollowArgs, outcome: &mut Outcome) -> Result<(), FollowErro
             },
             Phase::Idle => idle::run(args)?,
             Phase::CatchUp => catch_up::run(args)?,
+            Phase::Many => many::run(args)?,
             Phase::Retention => retention::run(args)?,
         };
         progress.step(done, &result.summary());

@@ -4,6 +4,7 @@ use std::error::Error;
 
 use clap::Args;
 use coracle::logs::{Log, Retention};
+use rustix::process::{Resource, Rlimit, setrlimit};
 
 use crate::nodes::ChildArgs;
 
@@ -25,6 +26,9 @@ pub struct NodeArgs {
     /// The limit of each shard's log
     #[arg(long)]
     retention_bytes: Option<u64>,
+    /// The limit on open files
+    #[arg(long)]
+    open_files: Option<u64>,
 }
 
 /// Runs the node until the process is killed.
@@ -32,6 +36,9 @@ pub struct NodeArgs {
 /// # Errors
 /// The node cannot start.
 pub fn run(args: &NodeArgs) -> Result<(), Box<dyn Error>> {
+    if let limit @ Some(_) = args.open_files {
+        setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit })?;
+    }
     args.child.run(|config| {
         let Some(limit) = args.retention_bytes else { return Log::new() };
         config.segment_mib = (args.log_disk_mib / BUDGET_SEGMENTS).clamp(16, config.segment_mib);

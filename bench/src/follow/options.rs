@@ -34,10 +34,12 @@ pub enum Phase {
     Latency,
     /// Measures the CPU time that idle followers cost
     Idle,
-    /// Reads one shard's backlog from disk while all shards are written
+    /// Reads one shard's backlog from disk: on an idle cluster, and while all shards are written
     CatchUp,
     /// Writes ten times the retention limit
     Retention,
+    /// Runs many logs, a tenth of them busy, with a limit on open files
+    Many,
 }
 
 impl Phase {
@@ -49,6 +51,7 @@ impl Phase {
             Self::Idle => "idle",
             Self::CatchUp => "catch-up",
             Self::Retention => "retention",
+            Self::Many => "many",
         }
     }
 }
@@ -59,7 +62,7 @@ pub struct Settings {
     /// Number of nodes, each in its own process with one core
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u16).range(1..=9))]
     pub nodes: u16,
-    /// Number of shards, except in the phase catch-up
+    /// Number of shards, except in the phases catch-up and many
     #[arg(long, default_value_t = 4, value_parser = value_parser!(u32).range(1..=1024))]
     pub shards: u32,
     /// Unacknowledged messages of all producers together
@@ -74,6 +77,12 @@ pub struct Settings {
     /// Number of shards in the phase catch-up
     #[arg(long, default_value_t = 100, value_parser = value_parser!(u32).range(1..=1024))]
     pub busy_shards: u32,
+    /// Number of shards in the phase many
+    #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u32).range(1..=16_384))]
+    pub logs: u32,
+    /// Each node's limit on open files in the phase many
+    #[arg(long, default_value_t = 1024, value_parser = value_parser!(u64).range(128..))]
+    pub open_files: u64,
     /// Size of the log that the reader catches up on
     #[arg(long, value_name = "MIB", default_value_t = 256.0, value_parser = amount)]
     pub backlog_mib: f64,

@@ -10,6 +10,9 @@ use super::options::{FollowArgs, Settings};
 use crate::nodes::{Cluster, Spec, finish};
 use crate::scratch::scratch;
 
+/// The most shards that get a single call at once.
+pub const CALLS_MAX: usize = 1024;
+
 /// A running cluster. Dropping it kills the nodes and deletes their data.
 pub struct Site {
     pub cluster: Cluster,
@@ -27,11 +30,18 @@ impl Site {
         shards: u32,
         retention_bytes: Option<u64>,
     ) -> Result<Self, FollowError> {
-        let Settings { nodes, log_disk_mib, log_memory_mib, .. } = args.settings;
         let retention = retention_bytes.map(|bytes| format!(" --retention-bytes {bytes}"));
-        let retention = retention.unwrap_or_default();
+        Self::start_with(args, shards, &retention.unwrap_or_default())
+    }
+
+    /// Starts nodes with further `options`, each after a space.
+    ///
+    /// # Errors
+    /// A node cannot start.
+    pub fn start_with(args: &FollowArgs, shards: u32, options: &str) -> Result<Self, FollowError> {
+        let Settings { nodes, log_disk_mib, log_memory_mib, .. } = args.settings;
         let spec = Spec {
-            command: format!("{SUBCOMMAND} --log-disk-mib {log_disk_mib}{retention}"),
+            command: format!("{SUBCOMMAND} --log-disk-mib {log_disk_mib}{options}"),
             nodes,
             cores: 1,
             shards,
@@ -50,7 +60,9 @@ impl Site {
     pub fn connect(&self) -> Result<Client, FollowError> {
         let client = finish(self.cluster.client().connect())??;
         let log = client.log();
-        finish(try_join_all((0..client.shards()).map(|shard| log.info(ShardId(shard)))))??;
+        for shards in Vec::from_iter((0..client.shards()).map(ShardId)).chunks(CALLS_MAX) {
+            finish(try_join_all(shards.iter().map(|shard| log.info(*shard))))??;
+        }
         Ok(client)
     }
 }

@@ -7,10 +7,10 @@ use std::task::{Context, Poll, Waker};
 
 use futures_channel::oneshot;
 
-use crate::ShardId;
 use crate::call::answer::Receiver;
 use crate::call::round::{Completion, Ticket};
 use crate::task::origin::Origin;
+use crate::{LogIndex, ShardId};
 
 /// A future for the result of a request. Dropping it discards the result, but does not cancel a
 /// proposal.
@@ -51,6 +51,13 @@ impl<T, E> Pending<T, E> {
     pub fn peek_reply(&self) -> Option<&[u8]> {
         let State::InRound(ticket) = &self.0 else { return None };
         ticket.reply()
+    }
+
+    /// Returns the log index of a call of a round that has succeeded.
+    #[doc(hidden)]
+    pub fn peek_index(&self) -> Option<LogIndex> {
+        let State::InRound(ticket) = &self.0 else { return None };
+        ticket.index()
     }
 
     /// Creates a future that waits for `answer`, and fails with `gone` if the sender is dropped.

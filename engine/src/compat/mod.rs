@@ -5,6 +5,7 @@
 mod errors;
 pub(crate) mod limits;
 mod open;
+pub(crate) mod read_ahead;
 
 use crate::raft::{BootstrapProbe, BootstrapProbeReply, Raft, Ready, VotingStatus};
 use crate::transport::members::MemberTable;

@@ -9,6 +9,7 @@
 //! | `stored_layers.rs` | infers from those records which layers wrote them |
 //! | `worker.rs` | the core's handle, which lends the stack to one job at a time |
 //! | `parts.rs`, `readers.rs` | storing the timers and the feed, and serving readers |
+//! | `feed_io.rs` | the jobs and the file operations of a feed that the core runs itself |
 //! | `frozen.rs`, `export.rs` | the whole state, served to a follower like a snapshot |
 //!
 //! # Checkpoints
@@ -31,6 +32,7 @@
 //! runs (`core/lifecycle/healing.rs`).
 
 mod export;
+mod feed_io;
 mod frozen;
 mod host;
 mod layered;
@@ -44,6 +46,7 @@ mod tests;
 mod worker;
 
 pub use crate::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
+pub use crate::machine::feed_sync::FeedSync;
 pub(crate) use export::Export;
 pub(crate) use frozen::Frozen;
 pub(crate) use host::ReadQueue;
@@ -61,8 +64,11 @@ pub(crate) use worker::{Failure, Worker};
 /// A history depends only on the applied entries, so all replicas have the same one. After a crash
 /// it ends exactly where the machine does, and the replay of the Raft log writes the rest again.
 pub mod history {
+    pub use crate::compat::read_ahead::ReadAhead;
     pub use crate::feed::{
-        Change, Entries, Entry, HistoryFiles, Info, IntoIter, Located, Question, Read, ReadAhead,
-        Reply, Retention, Start, WhenFull, limits,
+        Change, Entries, Entry, HistoryFiles, Info, IntoIter, Located, Question, Read, Reply,
+        Retention, Start, WhenFull, limits,
     };
+    #[doc(hidden)]
+    pub use crate::feed::{CoreFiles, Started};
 }

@@ -124,6 +124,10 @@ impl DurableMachine for Parts {
         self.machine.is_batch_full() || self.services.feed().is_some_and(History::is_batch_full)
     }
 
+    fn runs_on_core(&self) -> bool {
+        self.machine.runs_on_core()
+    }
+
     fn durable_index(&self) -> LogIndex {
         self.machine.durable_index()
     }

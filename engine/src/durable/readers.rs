@@ -1,7 +1,8 @@
 //! Serves reads of a shard's [history](super::history), beside the jobs of its machine.
 //!
 //! A read takes no part in the core's turns. It waits on the shard's feed, and then gets the newest
-//! batch from memory, or reads the files on another thread.
+//! batch from memory, or reads the files through the core's cache. If that fails, another thread
+//! repeats the read, and records any damage.
 
 use std::cell::Cell;
 use std::fmt;
@@ -9,11 +10,12 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
+use super::feed_io::core_files;
 use super::host::ReadThreads;
 use super::worker::Worker;
 use crate::QueryError;
 use crate::feed::limits::DISK_READS_PER_CONNECTION_MAX;
-use crate::feed::{Feed, Next, Read, Reply};
+use crate::feed::{Feed, Next, Read, ReadCache, Reply};
 use crate::host::Machine;
 use crate::task::fifo_lock::FifoLock;
 
@@ -55,6 +57,12 @@ impl HistorySource {
             return Ok(records.unwrap_or_else(|| Reply::none(read.from)));
         };
         let host = worker.host();
+        let files = core_files(host, &retained);
+        // Most reads only wait, and should not take the memory of this future.
+        let cached = Box::pin(lanes.cache.read(&*files, &retained, from, max_bytes));
+        if let Some(records) = cached.await {
+            return Ok(records);
+        }
         let threads = ReadThreads { queue: &host.reads, workers: &*host.workers };
         let fetch =
             worker.run_with(&|job| threads.run(job), move || retained.read(from, max_bytes));
@@ -79,9 +87,16 @@ impl HistorySource {
 pub(crate) struct Lanes {
     locks: [FifoLock; DISK_READS_PER_CONNECTION_MAX],
     last: Cell<usize>,
+    /// All clients of a core share it.
+    pub(crate) cache: Rc<ReadCache>,
 }
 
 impl Lanes {
+    /// Returns the lanes for another client of the same core.
+    pub(crate) fn for_another_client(&self) -> Rc<Self> {
+        Rc::new(Self { cache: self.cache.clone(), ..Self::default() })
+    }
+
     fn next(&self) -> &FifoLock {
         self.last.update(|last| (last + 1) % self.locks.len());
         &self.locks[self.last.get()]

@@ -168,7 +168,13 @@ impl Stack {
         Some(&mut self.layered.inner().machine.as_mut()?.services)
     }
 
-    fn history(&mut self) -> Option<&mut History> {
+    /// Returns the machine, if its jobs need not block for its own sake.
+    pub(super) fn parts_on_core(&mut self) -> Option<&mut Parts> {
+        let is_plain = !self.needs_clear && self.layers.iter().all(|it| it.kind() != Layer::Timers);
+        self.layered.inner().machine.as_mut().filter(|it| is_plain && it.runs_on_core())
+    }
+
+    pub(super) fn history(&mut self) -> Option<&mut History> {
         self.services()?.feed_mut()
     }
 

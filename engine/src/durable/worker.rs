@@ -9,14 +9,15 @@ use std::sync::Arc;
 
 use coracle_wal::Disk;
 use futures_channel::oneshot;
+use futures_util::FutureExt;
 
-use super::frozen;
 use super::host::{DurableShards, MachineFiles};
 use super::layered::{Layered, stack_of};
 use super::parts::{Compared, Parts};
 use super::records::Progress;
 use super::stack::{Job, Outcome, Stack, Status};
-use crate::feed::Feed;
+use super::{feed_io, frozen};
+use crate::feed::{Durability, Feed, OwnChunks};
 use crate::host::{Machine, Stopped};
 use crate::machine::durable::MachineError;
 use crate::machine::hook::{HookCall, HookTimes};
@@ -120,7 +121,7 @@ impl Worker {
             let plan = log.map(|log| FeedPlan {
                 retention: log.retention,
                 open: Box::new(move || (log.open)(shard)),
-                needs_copies: machine.stores_unflushed_commits(),
+                durability: Durability::of(&*machine),
                 keeps_commands,
             });
             let mut parts = Parts::new(machine, Services::new(plan)?);
@@ -209,8 +210,59 @@ impl Worker {
         self: &Rc<Self>,
         job: Job,
     ) -> impl Future<Output = Result<Outcome, Stopped>> + use<> {
-        let (worker, outcome) = (self.clone(), self.lend(move |stack| stack.run(job)));
+        let on_core = self.stack.borrow_mut().take_if(|stack| feed_io::begin_job(stack, &job));
+        self.is_lent.set(true);
+        let outcome = match on_core {
+            Some(stack) => {
+                self.clone().run_on_core((stack, self.use_files()), job).boxed_local().left_future()
+            }
+            None => self.lend(move |stack| stack.run(job)).right_future(),
+        };
+        let worker = self.clone();
         async move { outcome.await.map_err(|error| worker.stop(&error)) }
+    }
+
+    /// Runs a job that [`feed_io::begin_job`] has accepted.
+    async fn run_on_core(
+        self: Rc<Self>,
+        (mut stack, _files): (Box<Stack>, FilesInUse),
+        mut job: Job,
+    ) -> Result<Outcome, MachineError> {
+        let flushes = std::mem::take(&mut job.flushes);
+        let run = || Scope::new(stack.progress().in_effect).run(|| stack.run(job));
+        let (outcome, findings) =
+            (contain_panic(run).unwrap_or_else(panicked), scope::take_findings());
+        let result =
+            async { Ok((outcome?, feed_io::end_job(&self.host, &mut stack, flushes).await?)) };
+        let result = result.await;
+        let _ = self.machine.note(findings); // the next visit handles a suspension
+        match result {
+            Ok((outcome, rest)) => {
+                self.take_back(stack);
+                match rest {
+                    Some(rest) => drop(self.lend(move |stack| stack.run(rest)).await?),
+                    None => {
+                        self.is_lent.set(false);
+                        self.returned.set();
+                    }
+                }
+                Ok(outcome)
+            }
+            Err(error) => {
+                // Closing the machine and recording damage may block.
+                self.stack.replace(Some(stack));
+                let is_suspended = self.machine.suspended().is_some();
+                let error = if is_suspended { MachineError::failed(error) } else { error };
+                self.lend(move |_| Err(error)).await
+            }
+        }
+    }
+
+    /// Returns the chunks of a newer state that this replica can make from its feed.
+    pub(crate) fn own_chunks(&self) -> Option<OwnChunks> {
+        let retained = self.feed.retained()?;
+        let files = feed_io::core_files(&self.host, &retained);
+        Some(OwnChunks::new(retained, files))
     }
 
     /// Computes the digest of `view`, the state at `index`, unless an earlier one is still running.

@@ -1,19 +1,11 @@
-//! The files of a history, and what makes writes to them durable.
-//!
-//! A machine's records say where the history ends, so the files must have everything up to there
-//! whenever those records are durable. Most machines can become durable at any commit, and a sync
-//! before each commit would double the cost of small batches. Their records therefore hold copies
-//! of the writes since the last sync.
+//! The files of a history, as the node or the simulator provides them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
-use std::mem;
 use std::sync::Arc;
 
-use bytes::BufMut;
-
-use super::limits::{COPIED_BYTES_MAX, COPIED_RECORDS_MAX};
-use super::protocol::take_number;
+use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 
 /// The numbered files of one shard's history. The methods may block, and [`read`](Self::read) is
 /// called from several threads while others run.
@@ -37,104 +29,34 @@ pub trait HistoryFiles: Send + Sync + 'static {
 
     /// Removes a file if it exists. A crash may bring it back.
     fn remove(&self, file: u64) -> io::Result<()>;
-}
 
-/// Changes to a machine's records: the new value of each number, or `None` to remove it.
-pub(super) type Changes = BTreeMap<u64, Option<Vec<u8>>>;
+    /// Returns true if a sync may not have reported the loss of a write, because the file was closed
+    /// in between. The writes are then read back. It does not block.
+    #[doc(hidden)]
+    fn was_closed_unsynced(&self, _file: u64) -> bool {
+        false
+    }
 
-/// The copy of one write.
-pub(super) struct Write<'a> {
-    pub(super) file: u64,
-    pub(super) offset: u64,
-    pub(super) bytes: &'a [u8],
-}
-
-impl<'a> Write<'a> {
-    /// Decodes the writes of a record.
-    pub(super) fn decode_all(mut record: &'a [u8]) -> Option<Vec<Self>> {
-        let take = |rest: &mut &'a [u8]| {
-            let (file, offset, len) = (take_number(rest)?, take_number(rest)?, take_number(rest)?);
-            Some(Self { file, offset, bytes: rest.split_off(..len.try_into().ok()?)? })
-        };
-        std::iter::from_fn(|| (!record.is_empty()).then(|| take(&mut record))).collect()
+    /// Returns access for the calling core. Without it, the core calls the other methods on threads.
+    #[doc(hidden)]
+    fn on_core(self: Arc<Self>) -> Option<Box<dyn CoreFiles>> {
+        None
     }
 }
 
-/// Writes to the files, and keeps track of what is not synced.
-pub(super) struct Writer {
-    pub(super) files: Arc<dyn HistoryFiles>,
-    /// Whether the machine can become durable without a flush.
-    pub(super) needs_copies: bool,
-    unsynced: BTreeSet<u64>,
-    /// Copies of the writes since the last commit.
-    copies: Vec<u8>,
-    /// The size of the writes since the last sync.
-    unsynced_bytes: usize,
-    /// The number of records that hold copies.
-    records: u64,
-}
+/// The result of an operation, which runs to its end even if this is not polled.
+#[doc(hidden)]
+pub type Started<T> = LocalBoxFuture<'static, io::Result<T>>;
 
-impl Writer {
-    /// The number of the first record with copies.
-    pub(super) const RECORDS_FROM: u64 = 5 << 60;
+/// The operations of [`HistoryFiles`] that a core starts itself. They do not block.
+#[doc(hidden)]
+pub trait CoreFiles {
+    /// Appends exactly `length` bytes of a file to `buffer`.
+    fn read(&self, file: u64, offset: u64, length: usize, buffer: Vec<u8>) -> Started<Vec<u8>>;
 
-    pub(super) fn new(files: Arc<dyn HistoryFiles>, needs_copies: bool) -> Self {
-        let (unsynced, copies) = Default::default();
-        Self { files, needs_copies, unsynced, copies, unsynced_bytes: 0, records: 0 }
-    }
+    /// Writes bytes at offsets, in any order.
+    fn write(&self, file: u64, parts: Vec<(u64, Bytes)>) -> Started<()>;
 
-    pub(super) fn write(&mut self, Write { file, offset, bytes }: Write<'_>) -> io::Result<()> {
-        if bytes.is_empty() {
-            return Ok(());
-        }
-        self.files.write(file, offset, bytes)?;
-        self.unsynced.insert(file);
-        self.unsynced_bytes += bytes.len();
-        if self.needs_copies && self.unsynced_bytes <= COPIED_BYTES_MAX {
-            [file, offset, bytes.len() as u64].iter().for_each(|it| self.copies.put_u64_le(*it));
-            self.copies.put_slice(bytes);
-        }
-        Ok(())
-    }
-
-    /// Repeats the `writes` that were copied into this many `records`, and syncs them.
-    pub(super) fn repeat(
-        &mut self,
-        writes: Vec<Write<'_>>,
-        records: u64,
-        changes: &mut Changes,
-    ) -> io::Result<()> {
-        self.records = records;
-        writes.into_iter().try_for_each(|write| self.write(write))?;
-        self.sync(changes)
-    }
-
-    /// Ensures that the writes so far are durable whenever the commit of `changes` is.
-    pub(super) fn commit(&mut self, changes: &mut Changes) -> io::Result<()> {
-        if !self.needs_copies {
-            return Ok(());
-        }
-        if self.unsynced_bytes > COPIED_BYTES_MAX || self.records == COPIED_RECORDS_MAX {
-            return self.sync(changes);
-        }
-        if !self.copies.is_empty() {
-            changes.insert(Self::RECORDS_FROM + self.records, Some(mem::take(&mut self.copies)));
-            self.records += 1;
-        }
-        Ok(())
-    }
-
-    /// Makes all writes durable. The next commit removes their copies.
-    pub(super) fn sync(&mut self, changes: &mut Changes) -> io::Result<()> {
-        mem::take(&mut self.unsynced).into_iter().try_for_each(|file| self.files.sync(file))?;
-        changes.extend((0..self.records).map(|number| (Self::RECORDS_FROM + number, None)));
-        (self.copies, self.unsynced_bytes, self.records) = (Vec::new(), 0, 0);
-        Ok(())
-    }
-
-    /// Stops tracking a file that no later commit needs.
-    pub(super) fn forget(&mut self, file: u64) {
-        self.unsynced.remove(&file);
-        self.files.close(file);
-    }
+    /// Makes a file's content and name durable.
+    fn sync(&self, file: u64) -> Started<()>;
 }

@@ -163,21 +163,30 @@ impl Entries {
     }
 
     /// Returns the size of the records.
-    pub(super) fn bytes(&self) -> usize {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bytes(&self) -> usize {
         self.records.len()
     }
 
-    /// Removes the commands before `index`.
-    pub(super) fn skip_to(&mut self, index: LogIndex) {
-        while let Some(record) = Record::unverified(&self.records) {
-            match record {
-                Record::Command(at, _) if at >= index => break,
-                Record::Command(..) => self.len -= 1,
-                Record::Mark(_) => {}
-            }
-            self.records.advance(record.len());
+    /// Removes and returns the first commands: one, or as many as fit into `max_bytes`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn split_to(&mut self, max_bytes: usize) -> Self {
+        if self.bytes() <= max_bytes {
+            return std::mem::replace(self, Self::none(self.next));
         }
-        self.next = self.next.max(index);
+        let (mut bytes, mut len, mut next) = (0, 0, self.next);
+        while let Some(record) = Record::unverified(&self.records[bytes..])
+            && (len == 0 || bytes + record.len() <= max_bytes)
+        {
+            if let Record::Command(index, _) = record {
+                (len, next) = (len + 1, index.next());
+            }
+            bytes += record.len();
+        }
+        self.len -= len;
+        Self { records: self.records.split_to(bytes), len, next }
     }
 
     /// Returns the number of commands.

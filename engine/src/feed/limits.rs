@@ -19,8 +19,7 @@ pub const READ_WAIT_MIN: Duration = Duration::from_secs(1);
 /// Delay of a retryable error for a follower in the node's own process.
 pub(crate) const READ_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Maximum reads that a follower has in flight while it catches up. More would take too much
-/// processor time from the writers on a small machine.
+/// Maximum reads that a follower is ahead of its consumer: one that has arrived, and one in flight.
 pub const READS_AHEAD_MAX: usize = 2;
 
 /// Maximum reads of one connection, most of which only wait. Further ones are refused.
@@ -30,7 +29,8 @@ pub const READS_PER_CONNECTION_MAX: usize = 4096;
 /// that does not take its responses.
 pub const DISK_READS_PER_CONNECTION_MAX: usize = 4;
 
-/// Maximum threads that read for one core, so that the others remain free for state machines.
+/// Maximum threads that read files which a core cannot read itself, so that the others remain free
+/// for state machines.
 pub const READ_THREADS_MAX: usize = 4;
 
 /// Largest batch that is handed to waiting readers from memory. They read larger ones from the file.
@@ -89,3 +89,18 @@ pub(super) const COPIED_RECORDS_MAX: u64 = 256;
 
 /// Default size limit of a feed whose shard is in memory. Every snapshot holds the whole feed.
 pub const MEMORY_FEED_BYTES: u64 = 16 << 20;
+
+/// Spare buffers of each size that a process keeps, which is 48 MiB at most.
+pub(super) const SPARE_BUFFERS_MAX: usize = 6;
+
+/// Maximum tables of segments that a core caches. Each has at most 20 KiB.
+pub(super) const CACHED_TABLES_MAX: usize = 128;
+
+/// Maximum readers whose places a core remembers. The others search a table for each read.
+pub(super) const CURSORS_MAX: usize = 4096;
+
+/// Maximum bytes that a core reads ahead for all its readers.
+pub(super) const READ_AHEAD_BYTES_MAX: usize = 4 * READ_BYTES_MAX;
+
+/// Interval at which a core frees the cursors, tables and buffers that were not used.
+pub(super) const CACHE_SWEEP_INTERVAL: Duration = Duration::from_secs(1);

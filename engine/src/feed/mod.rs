@@ -5,7 +5,8 @@
 //! |---|---|
 //! | `protocol.rs`, `retention.rs` | what clients send and receive |
 //! | `format.rs` | records, and places between them |
-//! | `files.rs` | the files, and what makes writes to them durable |
+//! | `files.rs` | the interface to the files |
+//! | `writer.rs`, `unsynced.rs` | making writes durable |
 //! | `memory.rs` | the files of a shard in memory |
 //! | `segments.rs` | appending to the newest segment, and removing old ones |
 //! | `retained.rs` | finding and reading records, on any thread |
@@ -13,7 +14,7 @@
 //! | `clock.rs` | the replica's own clock, and how it relates to the recorded time |
 //! | `transfer.rs` | the history as part of a state that is sent to a follower |
 //! | `waiting.rs` | the readers that wait on a core |
-//! | `ahead.rs` | the reads that a follower has in flight |
+//! | `cache.rs`, `buffers.rs` | reading on a core: cursors, read-ahead, tables and spare buffers |
 //!
 //! # Consistency
 //! A history is written by the jobs of a [durable](crate::durable) machine, inside its sessions. It
@@ -24,13 +25,14 @@
 //! | after a crash | result |
 //! |---|---|
 //! | the files have more than the records say | the excess is never read, and is overwritten |
-//! | the files lack writes that were not synced | the records hold copies, which are written again |
+//! | the files lack writes that were not synced | only if the records hold copies, which are written again |
 //! | the files lack anything else | the state is damaged, and is rebuilt from the peers |
 //! | a file is not in the records | it is removed by the first job |
 //!
 //! A segment is removed only after a flush has made durable that it is no longer needed.
 
-mod ahead;
+mod buffers;
+mod cache;
 mod clock;
 mod files;
 mod format;
@@ -44,10 +46,12 @@ mod state;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod unsynced;
 mod waiting;
+mod writer;
 
-pub use ahead::ReadAhead;
-pub use files::HistoryFiles;
+pub(crate) use cache::ReadCache;
+pub use files::{CoreFiles, HistoryFiles, Started};
 pub use format::{Entries, Entry, IntoIter};
 pub(crate) use memory::MemoryFiles;
 pub(crate) use protocol::is_reserved;
@@ -56,4 +60,6 @@ pub(crate) use retained::Retained;
 pub use retention::{Retention, WhenFull};
 pub(crate) use segments::Appended;
 pub(crate) use state::{History, RECORDS_FROM};
+pub(crate) use transfer::OwnChunks;
 pub(crate) use waiting::{Feed, Next};
+pub(crate) use writer::Durability;

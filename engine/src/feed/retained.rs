@@ -6,8 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
+use super::buffers;
 use super::files::HistoryFiles;
 use super::format::{Place, Record, SLOT_BYTES, STRIDE, TABLE_BYTES};
+use super::limits::READ_BYTES_MAX;
 use crate::LogIndex;
 use crate::machine::durable::MachineError;
 
@@ -22,7 +24,7 @@ pub(super) struct Segment {
 /// The bounds and the segments of a history. It is cheap to clone, and can be read on any thread.
 #[derive(Clone)]
 pub(crate) struct Retained {
-    pub(super) files: Arc<dyn HistoryFiles>,
+    pub(crate) files: Arc<dyn HistoryFiles>,
     /// Files with lower numbers have been dropped since, and may be removed at any time.
     pub(super) dropped_below: Arc<AtomicU64>,
     /// The oldest segment may start before `first`. Only the newest may be empty.
@@ -37,6 +39,35 @@ pub(super) struct Found {
     pub(super) after: Place,
     /// That record and later ones of its segment, up to the requested size.
     pub(super) records: Bytes,
+    /// The place after `records`.
+    pub(super) end: Place,
+}
+
+impl Found {
+    /// Searches and verifies the records in `buffer`, which starts at `before`. The error is the
+    /// place of a record that is incomplete or damaged.
+    pub(super) fn search(
+        buffer: &Bytes,
+        mut before: Place,
+        is_reached: impl Fn(&Place) -> bool,
+        max_bytes: usize,
+    ) -> Result<Self, Place> {
+        let mut from = 0;
+        let (after, mut to) = loop {
+            let record = Record::verified(&buffer[from..]).ok_or(before)?;
+            let after = before.after(&record);
+            if is_reached(&after) {
+                break (after, from + record.len());
+            }
+            (before, from) = (after, from + record.len());
+        };
+        // Damage only ends the result. The next read starts there, and reports it.
+        let (limit, mut end) = (buffer.len().min(from + max_bytes), after);
+        while let Some(record) = buffer.get(to..limit).and_then(Record::verified) {
+            (to, end) = (to + record.len(), end.after(&record));
+        }
+        Ok(Self { before, after, records: buffer.slice(from..to), end })
+    }
 }
 
 impl Retained {
@@ -102,48 +133,47 @@ impl Retained {
         max_bytes: usize,
     ) -> Result<Found, MachineError> {
         let at = self.segment_of(&is_reached);
-        let (Segment { file, start }, size) = (self.segments[at], self.segment_bytes(at));
+        let Segment { file, start } = self.segments[at];
         let damaged = |place: Place| {
             let offset = TABLE_BYTES + place.offset - start.offset;
             MachineError::damaged(format!(
                 "segment {file} in its `state/log-*` directory is corrupt at byte {offset}"
             ))
         };
-        let (mut before, until) = self.narrow(at, &is_reached)?;
-        let skipped = before.offset - start.offset;
-        let length = (until - before.offset + max_bytes as u64).min(size - skipped);
-        let buffer = self.read_file(file, TABLE_BYTES + skipped, length as usize)?;
-        let mut from = 0;
-        let (after, mut to) = loop {
-            let record = Record::verified(&buffer[from..]).ok_or_else(|| damaged(before))?;
-            let after = before.after(&record);
-            if is_reached(&after) {
-                break (after, from + record.len());
-            }
-            (before, from) = (after, from + record.len());
-        };
-        // Damage only ends the result. The next read starts there, and reports it.
-        let limit = buffer.len().min(from + max_bytes);
-        while let Some(record) = buffer.get(to..limit).and_then(Record::verified) {
-            to += record.len();
-        }
-        Ok(Found { before, after, records: Bytes::from(buffer).slice(from..to) })
+        let table = self.read_file(file, 0, self.table_bytes(at))?;
+        let (before, distance) = self.narrow(at, &table, &is_reached)?;
+        let (offset, length) = self.span(at, before.offset, distance + max_bytes);
+        let buffer = self.read_file(file, offset, length)?;
+        Found::search(&buffer, before, is_reached, max_bytes).map_err(damaged)
     }
 
-    fn segment_of(&self, is_reached: impl Fn(&Place) -> bool) -> usize {
+    /// Returns the file offset and the length for a read of up to `bytes` from the segment at `at`.
+    /// `offset` is that of a place.
+    pub(super) fn span(&self, at: usize, offset: u64, bytes: usize) -> (u64, usize) {
+        let skipped = offset - self.segments[at].start.offset;
+        let left = (self.segment_bytes(at) - skipped) as usize;
+        (TABLE_BYTES + skipped, bytes.min(left).min(READ_BYTES_MAX))
+    }
+
+    /// Returns the size of the used part of a segment's table.
+    pub(super) fn table_bytes(&self, at: usize) -> usize {
+        ((self.segment_bytes(at) / STRIDE) as usize + 1) * SLOT_BYTES
+    }
+
+    pub(super) fn segment_of(&self, is_reached: impl Fn(&Place) -> bool) -> usize {
         self.segments.partition_point(|segment| !is_reached(&segment.start)) - 1
     }
 
-    /// Searches the table of a segment. Returns a place that is not reached, and the offset of the
-    /// next one that is.
-    fn narrow(
+    /// Searches the table of a segment. Returns a place that is not reached, and the distance to
+    /// the next one that is.
+    pub(super) fn narrow(
         &self,
         at: usize,
+        table: &[u8],
         is_reached: impl Fn(&Place) -> bool,
-    ) -> Result<(Place, u64), MachineError> {
+    ) -> Result<(Place, usize), MachineError> {
         let (Segment { file, start }, size) = (self.segments[at], self.segment_bytes(at));
-        let count = (size / STRIDE) as usize + 1;
-        let table = self.read_file(file, 0, count * SLOT_BYTES)?;
+        let count = self.table_bytes(at) / SLOT_BYTES;
         let damaged = || {
             MachineError::damaged(format!(
                 "segment {file} in its `state/log-*` directory has a corrupt table"
@@ -162,15 +192,16 @@ impl Retained {
                 low = (middle, place);
             }
         }
-        Ok((low.1, high.1))
+        Ok((low.1, (high.1 - low.1.offset) as usize))
     }
 
-    fn read_file(&self, file: u64, offset: u64, length: usize) -> Result<Vec<u8>, MachineError> {
-        let mut buffer = vec![0; length];
+    fn read_file(&self, file: u64, offset: u64, length: usize) -> Result<Bytes, MachineError> {
+        let mut buffer = buffers::take(length);
+        buffer.resize(length, 0);
         self.files.read(file, offset, &mut buffer).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof => MachineError::damaged(error),
             _ => MachineError::failed(error),
         })?;
-        Ok(buffer)
+        Ok(buffers::share(buffer))
     }
 }

@@ -8,10 +8,12 @@ use std::{io, mem};
 
 use bytes::Bytes;
 
-use super::files::{Changes, HistoryFiles, Write, Writer};
+use super::buffers;
+use super::files::HistoryFiles;
 use super::format::{Place, Record, SLOT_BYTES, STRIDE, TABLE_BYTES};
 use super::limits::SHARED_BATCH_BYTES_MAX;
 use super::retained::{Retained, Segment};
+use super::writer::{Changes, Durability, Write, Writer};
 use crate::LogIndex;
 use crate::machine::durable::MachineError;
 
@@ -39,14 +41,14 @@ impl Dropped {
 pub(super) struct Segments {
     /// Its files lack the end of `batch` until [`Segments::readable`] is called.
     retained: Retained,
-    writer: Writer,
+    pub(super) writer: Writer,
     pub(super) changes: Changes,
     next_file: u64,
     /// The records since the last commit, and the reads that they serve.
     batch: Vec<u8>,
     batch_from: Option<RangeInclusive<LogIndex>>,
-    /// The size of the previous batch.
-    usual_bytes: usize,
+    /// The expected size of the next batch.
+    pub(super) usual_bytes: usize,
     /// The bytes at the end of `batch` that are not in the file yet.
     unwritten: usize,
     /// The end of the newest segment's table, which is not in the file yet.
@@ -60,11 +62,11 @@ impl Segments {
     /// The number of the record that describes file 0.
     pub(super) const RECORDS_FROM: u64 = 6 << 60;
 
-    pub(super) fn new(files: Arc<dyn HistoryFiles>, needs_copies: bool) -> Self {
+    pub(super) fn new(files: Arc<dyn HistoryFiles>, durability: Durability) -> Self {
         let (dropped_below, segments, first, end) = Default::default();
         Self {
             retained: Retained { files: files.clone(), dropped_below, segments, first, end },
-            writer: Writer::new(files, needs_copies),
+            writer: Writer::new(files, durability),
             changes: Changes::new(),
             next_file: 0,
             batch: Vec::new(),
@@ -123,7 +125,7 @@ impl Segments {
 
     /// Starts again without any records, and removes the files that no view needs.
     pub(super) fn clear(&mut self) -> io::Result<()> {
-        let empty = Self::new(self.writer.files.clone(), self.writer.needs_copies);
+        let empty = Self::new(self.writer.files.clone(), self.writer.durability.clone());
         let old = mem::replace(self, empty);
         (self.next_file, self.pins) = (old.next_file, old.pins);
         self.drop_unlisted(self.writer.files.list()?);
@@ -159,7 +161,7 @@ impl Segments {
 
     /// Ends the newest segment, and starts an empty one. Its file is created with its first record.
     pub(super) fn roll(&mut self) -> io::Result<()> {
-        self.readable()?;
+        self.write(None)?;
         let segment = Segment { file: self.next_file, start: self.retained.end };
         self.next_file += 1;
         let mut record = Vec::new();
@@ -176,7 +178,7 @@ impl Segments {
             before.put(&mut self.slots);
         }
         if self.batch.is_empty() {
-            self.batch.reserve(self.usual_bytes);
+            self.batch = buffers::take(self.usual_bytes);
         }
         if let Record::Command(index, _) = *record {
             self.batch_from.get_or_insert(before.last.next()..=index);
@@ -191,16 +193,24 @@ impl Segments {
 
     /// Writes the appended records to their file, so that all records can be read.
     pub(super) fn readable(&mut self) -> io::Result<&Retained> {
+        assert!(self.writer.deferred.is_none(), "a job on the core reads no files");
+        self.write(None)?;
+        Ok(&self.retained)
+    }
+
+    /// Writes the rest of the current batch, or of the one that has just `ended`.
+    fn write(&mut self, ended: Option<&Bytes>) -> io::Result<()> {
         if let Some((newest, size)) = self.retained.segments.last().zip(self.newest_bytes()) {
             let (file, unwritten) = (newest.file, mem::take(&mut self.unwritten));
             let offset = TABLE_BYTES + size - unwritten as u64;
-            let bytes = &self.batch[self.batch.len() - unwritten..];
-            self.writer.write(Write { file, offset, bytes })?;
+            let batch = ended.map_or(&self.batch[..], |it| it);
+            let bytes = &batch[batch.len() - unwritten..];
+            self.writer.write(Write { file, offset, bytes }, ended)?;
             let offset = (size / STRIDE + 1) * SLOT_BYTES as u64 - self.slots.len() as u64;
-            self.writer.write(Write { file, offset, bytes: &self.slots })?;
+            self.writer.write(Write { file, offset, bytes: &self.slots }, None)?;
             self.slots.clear();
         }
-        Ok(&self.retained)
+        Ok(())
     }
 
     /// Drops the records before `place`, unless they are dropped already.
@@ -227,11 +237,14 @@ impl Segments {
 
     /// Ends the batch. Returns its records if they include a command and are few.
     pub(super) fn end_batch(&mut self) -> io::Result<Option<Appended>> {
-        self.readable()?;
-        let batch = mem::take(&mut self.batch);
+        if self.batch.is_empty() {
+            return Ok(None);
+        }
+        let batch = buffers::share(mem::take(&mut self.batch));
+        self.write(Some(&batch))?;
         self.usual_bytes = batch.len();
         let from = self.batch_from.take().filter(|_| batch.len() <= SHARED_BATCH_BYTES_MAX);
-        Ok(from.map(|from| Appended { from, records: batch.into_boxed_slice().into() }))
+        Ok(from.map(|from| Appended { from, records: batch }))
     }
 
     /// Returns the changes to the machine's records since the last commit.
@@ -251,15 +264,22 @@ impl Segments {
         self.dropped.values().filter(|it| !it.is_gone_by(flushed)).map(|it| it.bytes).sum()
     }
 
-    /// Removes the dropped files that neither a view nor the commit `flushed` needs.
+    /// Returns a dropped file that neither a view nor the commit `flushed` needs.
+    pub(super) fn unused(&self, flushed: LogIndex) -> Option<u64> {
+        let is_pinned =
+            |file| self.pins.iter().any(|(view, it)| view.strong_count() > 0 && it.contains(file));
+        let mut dropped = self.dropped.iter();
+        dropped.find(|(file, it)| it.is_gone_by(flushed) && !is_pinned(*file)).map(|it| *it.0)
+    }
+
+    /// Removes the [unused](Self::unused) files.
     pub(super) fn remove_dropped(&mut self, flushed: LogIndex) -> io::Result<()> {
         self.pins.retain(|(view, _)| view.strong_count() > 0);
-        let is_unused = |file: &u64, dropped: &mut Dropped| {
-            dropped.is_gone_by(flushed) && !self.pins.iter().any(|(_, files)| files.contains(file))
-        };
-        self.dropped
-            .extract_if(.., is_unused)
-            .try_for_each(|(file, _)| self.writer.files.remove(file))
+        while let Some(file) = self.unused(flushed) {
+            self.dropped.remove(&file);
+            self.writer.files.remove(file)?;
+        }
+        Ok(())
     }
 
     /// Keeps the current files on disk until the result is dropped.

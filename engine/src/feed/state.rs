@@ -6,19 +6,20 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 
 use super::clock::Clock;
-use super::files::{Changes, HistoryFiles};
-use super::format::{Place, Record};
+use super::files::HistoryFiles;
+use super::format::{HEADER_BYTES, Place, Record};
 use super::limits::{
     AGE_STEPS, BATCH_BYTES_MAX, CHEAP_FLUSH_BYTES, CLOCK_CHECK_INTERVAL, POSITIONS_MAX,
     SEGMENTS_PER_LIMIT, SHARED_FLUSH_BYTES, TIME_STEP, TRIMMED_BYTES_MAX,
 };
 use super::protocol::{
-    Change, Info, Located, Question, Read, Start, decode_positions, put_positions, take_number,
-    unix_ms,
+    Change, Info, Located, Question, Read, Start, decode_positions, is_reserved, put_positions,
+    take_number, unix_ms,
 };
 use super::retained::Retained;
 use super::retention::{Retention, WhenFull};
 use super::segments::{Appended, Segments};
+use super::writer::{Changes, Deferred, Durability};
 use crate::LogIndex;
 use crate::machine::digests::Digest;
 use crate::machine::durable::{DiskUse, MachineError};
@@ -55,15 +56,14 @@ struct Settings {
 }
 
 impl History {
-    /// Creates an empty history. It `needs_copies` of unsynced writes if its machine can become
-    /// durable without a flush.
+    /// Creates an empty history.
     pub(crate) fn new(
         files: Arc<dyn HistoryFiles>,
         retention: Retention,
-        needs_copies: bool,
+        durability: Durability,
     ) -> Self {
         Self {
-            segments: Segments::new(files, needs_copies),
+            segments: Segments::new(files, durability),
             configured: retention.rounded(),
             settings: Settings::default(),
             clock: Clock::default(),
@@ -232,7 +232,7 @@ impl History {
         let Some(limit) = self.retention().limit(WhenFull::DropOldest) else { return Ok(()) };
         let step = limit / SEGMENTS_PER_LIMIT;
         while self.retained().bytes() > limit {
-            let retained = self.segments.readable()?;
+            let retained = self.retained();
             let (first, end) = (retained.first, retained.end);
             let keeps_newest = |place: &Place| place.last < end.last;
             let keeps_enough = |place: &Place| end.offset - place.offset >= limit - 2 * step;
@@ -245,7 +245,7 @@ impl History {
                     if is_reached(&first) {
                         break;
                     }
-                    let found = retained.find(is_reached, 0)?;
+                    let found = self.segments.readable()?.find(is_reached, 0)?;
                     Some(found.after).filter(keeps_newest).unwrap_or(found.before)
                 }
             };
@@ -306,12 +306,14 @@ impl History {
     /// files be removed.
     pub(crate) fn wants_flush(&self, flushed: LogIndex, machine: DiskUse) -> bool {
         let cost = machine.bytes + machine.shared_bytes.min(SHARED_FLUSH_BYTES);
-        self.segments.unflushed_dropped_bytes(flushed) > cost.saturating_sub(CHEAP_FLUSH_BYTES)
+        !self.is_on_core()
+            && self.segments.unflushed_dropped_bytes(flushed)
+                > cost.saturating_sub(CHEAP_FLUSH_BYTES)
     }
 
     /// Removes the files that are not needed once the machine is durable up to `flushed`.
     pub(crate) fn tidy(&mut self, flushed: LogIndex) -> Result<(), MachineError> {
-        Ok(self.segments.remove_dropped(flushed)?)
+        if self.is_on_core() { Ok(()) } else { Ok(self.segments.remove_dropped(flushed)?) }
     }
 
     pub(crate) fn disk_bytes(&self) -> u64 {
@@ -434,5 +436,91 @@ impl History {
                 false => now_ms,
             };
         Some(Change::Tick(time_ms, self.configured).encode())
+    }
+}
+
+/// Jobs on the core, which leave all use of the files for later.
+impl History {
+    /// Starts such a job and returns true, unless its `entries` or `queries` may read the files. An
+    /// entry must append at most its own bytes. `now_ms` is the job's wall clock.
+    pub(crate) fn begin_on_core<'a>(
+        &mut self,
+        entries: impl Iterator<Item = &'a [u8]>,
+        queries: &[Bytes],
+        now_ms: u64,
+    ) -> bool {
+        let (mut bytes, mut marked_ms) = (0, self.retained().end.time_ms);
+        for entry in entries {
+            bytes += HEADER_BYTES + entry.len();
+            match is_reserved(entry).then(|| Change::decode(entry)).flatten() {
+                None | Some(Change::SetPosition(..)) => {}
+                Some(Change::Tick(time_ms, retention)) => {
+                    marked_ms = time_ms.max(marked_ms.saturating_add(1));
+                    let is_ahead = marked_ms.saturating_sub(now_ms) > TIME_STEP.as_millis() as u64;
+                    let expires = self.retention().max_age.is_some();
+                    if is_ahead || expires || retention != self.settings.ticked {
+                        return false;
+                    }
+                }
+                Some(_) => return false,
+            }
+        }
+        let searches =
+            |it: &Bytes| matches!(Question::decode(it), Some(Question::Locate(Start::Time(_))));
+        if matches!(self.segments.writer.durability, Durability::AtFlush)
+            && self.clock.job_ms.is_some()
+            && self.drops_whole_segments(bytes as u64)
+            && !queries.iter().any(searches)
+        {
+            self.segments.usual_bytes = bytes;
+            self.segments.writer.deferred = Some(Deferred::new());
+        }
+        self.is_on_core()
+    }
+
+    /// Returns true if [`History::keep_size`] can make room for `bytes` without a search.
+    fn drops_whole_segments(&self, bytes: u64) -> bool {
+        let Some(limit) = self.retention().limit(WhenFull::DropOldest) else { return true };
+        let Retained { segments, first, end, .. } = self.retained();
+        let (mut first, mut starts) = (first.offset, segments.iter().skip(1).map(|it| it.start));
+        while end.offset + bytes - first > limit {
+            let is_near = |it: &Place| it.offset - first <= limit / SEGMENTS_PER_LIMIT * 2;
+            match starts.next().filter(is_near).filter(|it| it.last < end.last) {
+                Some(start) => first = start.offset,
+                None => return false,
+            }
+        }
+        true
+    }
+
+    pub(crate) fn is_on_core(&self) -> bool {
+        self.segments.writer.deferred.is_some()
+    }
+
+    /// Ends the job. Its writes must be complete before the history is used again.
+    pub(crate) fn end_on_core(&mut self) -> Deferred {
+        self.segments.writer.deferred.take().unwrap_or_default()
+    }
+
+    /// Returns the unsynced files that the core can sync.
+    pub(crate) fn unsynced_by_core(&mut self) -> Vec<u64> {
+        let writer = &mut self.segments.writer;
+        writer
+            .unsynced
+            .files_of_core()
+            .filter(|it| !writer.files.was_closed_unsynced(*it))
+            .collect()
+    }
+
+    /// Records that the core has synced a file.
+    pub(crate) fn note_synced(&mut self, file: u64) {
+        if !self.retained().files.was_closed_unsynced(file) {
+            self.segments.writer.unsynced.forget(file);
+        }
+    }
+
+    /// Returns true if [`History::tidy`] has a file to remove.
+    pub(crate) fn is_untidy(&self, flushed: LogIndex) -> bool {
+        self.segments.unused(flushed).is_some()
     }
 }

@@ -5,12 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use coracle_wal::AlignedBuf;
+use futures_util::FutureExt;
 use proptest::prelude::*;
 
 use super::format::TABLE_BYTES;
@@ -19,6 +20,7 @@ use super::*;
 use crate::LogIndex;
 use crate::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use crate::machine::durable::{MachineError, StateView};
+use crate::machine::feed_sync::FeedSync;
 use crate::machine::sink::ChunkSink;
 
 type Contents = BTreeMap<u64, Vec<u8>>;
@@ -30,6 +32,27 @@ struct Files {
     /// The files with writes that are neither synced nor given up.
     open: Mutex<BTreeSet<u64>>,
     refuses_reads: AtomicBool,
+    read_by_core: AtomicUsize,
+}
+
+struct OnCore(Arc<Files>);
+
+impl CoreFiles for OnCore {
+    fn read(&self, file: u64, offset: u64, length: usize, mut buffer: Vec<u8>) -> Started<Vec<u8>> {
+        self.0.read_by_core.fetch_add(length, Ordering::SeqCst);
+        let mut part = vec![0; length];
+        let result = self.0.read(file, offset, &mut part);
+        buffer.extend(part);
+        async { result.map(|()| buffer) }.boxed_local()
+    }
+
+    fn write(&self, _: u64, _: Vec<(u64, Bytes)>) -> Started<()> {
+        unreachable!("only readers use these files")
+    }
+
+    fn sync(&self, _: u64) -> Started<()> {
+        unreachable!("only readers use these files")
+    }
 }
 
 impl HistoryFiles for Files {
@@ -50,6 +73,10 @@ impl HistoryFiles for Files {
         self.synced.lock().unwrap().insert(file, self.current.lock().unwrap()[&file].clone());
         self.close(file);
         Ok(())
+    }
+
+    fn was_closed_unsynced(&self, _: u64) -> bool {
+        true
     }
 
     fn close(&self, file: u64) {
@@ -90,8 +117,12 @@ struct Shard {
 
 impl Shard {
     fn new() -> Self {
+        Self::with(Durability::Copied)
+    }
+
+    fn with(durability: Durability) -> Self {
         let files = Arc::new(Files::default());
-        let history = History::new(files.clone(), Retention::new(), true);
+        let history = History::new(files.clone(), Retention::new(), durability);
         Self { files, history, records: Contents::new(), commands: Vec::new() }
     }
 
@@ -141,7 +172,7 @@ impl Shard {
 
     fn cut_power(&mut self) -> Result<(), MachineError> {
         self.files.current.lock().unwrap().clone_from(&self.files.synced.lock().unwrap());
-        self.history = History::new(self.files.clone(), Retention::new(), true);
+        self.history = History::new(self.files.clone(), Retention::new(), Durability::Copied);
         self.history.open(&self.records)
     }
 
@@ -177,10 +208,13 @@ impl Shard {
     /// Reads everything, and compares it with the commands from the first one that is kept.
     fn check(&self, max_bytes: usize) -> Result<(), MachineError> {
         let (Info { first, end, .. }, mut found) = (self.info(), Vec::new());
-        let mut from = first;
+        let (mut from, cache, files) = (first, ReadCache::default(), OnCore(self.files.clone()));
         while from < end {
             let records = self.history.retained().read(from, max_bytes)?.unwrap();
-            let bytes = records.len();
+            let cached = cache.read(&files, self.history.retained(), from, max_bytes);
+            let cached = cached.now_or_never().flatten().unwrap();
+            assert!(records.starts_with(&cached));
+            let (bytes, records) = (cached.len(), cached);
             let entries = Entries::decode(records, from).unwrap();
             assert!(entries.len() == 1 || (entries.len() > 1 && bytes <= max_bytes));
             from = entries.next_index();
@@ -258,6 +292,36 @@ proptest! {
         prop_assert_eq!(steady.file_bytes(), other.file_bytes());
         steady.check(max_bytes).unwrap();
         other.check(max_bytes).unwrap();
+    }
+
+    /// A job on the core panics if it reads the files.
+    #[test]
+    fn jobs_on_the_core_leave_the_same_files(
+        limit in prop_oneof![0..2000_u64, 100_000..2_500_000_u64],
+        jobs in prop::collection::vec((1..4_usize, 0..90_000_usize, 0..1500_u64), 1..40),
+    ) {
+        let [on_thread, on_core] = [false, true].map(|may_use_core| {
+            let mut shard = Shard::with(Durability::AtFlush);
+            shard.history.note_clock(0);
+            shard.change(&Change::SetRetention(Some(Retention::new().max_bytes(limit))));
+            for (&(count, bytes, ahead_ms), now_ms) in jobs.iter().zip((0..).step_by(500)) {
+                let (command, tick) = (vec![0; bytes], Change::Tick(now_ms + ahead_ms, Retention::new()));
+                let encoded = tick.encode();
+                let entries = std::iter::repeat_n(&command[..], count).chain([&encoded[..]]);
+                let is_easy = now_ms == 0 && ahead_ms < 1000 && limit > 300_000;
+                assert!(!may_use_core || shard.history.begin_on_core(entries, &[], now_ms) || !is_easy);
+                shard.history.note_clock(now_ms);
+                (0..count).for_each(|_| _ = shard.append(bytes));
+                shard.change(&tick);
+                shard.commit();
+                for (file, parts) in shard.history.end_on_core() {
+                    parts.iter().for_each(|(at, it)| shard.files.write(file, *at, it).unwrap());
+                }
+                shard.history.tidy(LogIndex(1)).unwrap();
+            }
+            (shard.records, shard.files.current.lock().unwrap().clone())
+        });
+        prop_assert!(on_thread == on_core);
     }
 
     #[test]
@@ -466,7 +530,7 @@ fn positions_are_limited_and_survive_a_crash() {
 #[test]
 fn dropped_segments_are_closed_although_nothing_is_synced() {
     let mut shard = Shard::new();
-    shard.history = History::new(shard.files.clone(), Retention::new(), false);
+    shard.history = History::new(shard.files.clone(), Retention::new(), Durability::AtFlush);
     shard.change(&Change::SetRetention(Some(Retention::new().max_bytes(SEGMENT_BYTES_MIN))));
     for _ in 0..20 {
         shard.append(SEGMENT_BYTES_MIN as usize);
@@ -487,4 +551,41 @@ fn a_question_that_cannot_read_the_files_does_not_stop_the_replica() {
     shard.files.refuses_reads.store(true, Ordering::SeqCst);
     let start = Start::Time(UNIX_EPOCH + Duration::from_millis(1500));
     assert_eq!(shard.ask(&Question::Locate(start)), Question::UNREADABLE);
+}
+
+#[test]
+fn a_reader_that_catches_up_reads_each_byte_once() {
+    let mut shard = Shard::new();
+    shard.change(&Change::SetRetention(Some(Retention::new().max_bytes(8 << 20))));
+    (0..100).for_each(|_| _ = shard.append(30_000));
+    shard.commit();
+    shard.check(50_000).unwrap();
+    let excess = shard.files.read_by_core.load(Ordering::SeqCst) as u64 - shard.info().bytes;
+    assert!(excess < 150_000, "only the first and the last read take more: {excess}");
+}
+
+#[test]
+fn a_machine_that_syncs_its_feed_stores_no_copies() {
+    let feed_sync = FeedSync::default();
+    let mut shard = Shard::with(Durability::ByMachine(feed_sync.clone()));
+    for _ in 0..2 {
+        for _ in 0..3 {
+            shard.append(30_000);
+            shard.commit();
+        }
+        assert!(shard.records.values().all(|record| record.len() < 1000));
+        feed_sync.sync().unwrap();
+    }
+    shard.cut_power().unwrap();
+    shard.check(1).unwrap();
+}
+
+#[test]
+fn a_sync_fails_permanently_if_a_closed_file_has_lost_a_write() {
+    let feed_sync = FeedSync::default();
+    let mut shard = Shard::with(Durability::ByMachine(feed_sync.clone()));
+    shard.append(1000);
+    shard.commit();
+    shard.files.write(0, TABLE_BYTES + 500, &[0; 10]).unwrap();
+    assert!(feed_sync.sync().is_err() && feed_sync.sync().is_err());
 }

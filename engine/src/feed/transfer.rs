@@ -5,11 +5,16 @@
 //! | [`SEGMENT`] | the place at which a segment starts, and its first records |
 //! | [`RECORDS`] | further records of that segment |
 //! | [`END`] | the bounds, the settings and the stored positions; the machine's chunks follow |
+//!
+//! All replicas have the same records at the same places, and start their segments at the same
+//! places. A replica that is behind can therefore make many of these chunks itself ([`OwnChunks`]).
 
 use std::sync::Arc;
 
-use bytes::BufMut;
+use bytes::{BufMut, Bytes};
 
+use super::buffers;
+use super::files::CoreFiles;
 use super::format::{Place, Record};
 use super::protocol::{decode_positions, put_positions, take_number};
 use super::retained::Retained;
@@ -101,10 +106,8 @@ impl StateView for View {
             chunk.put(&self.last_chunk).map_err(MachineError::failed)?;
             return Ok(Some(in_machine(Vec::new())));
         };
-        let mut header = vec![if offset == 0 { SEGMENT } else { RECORDS }];
-        if offset == 0 {
-            segment.start.put(&mut header);
-        }
+        let mut header = Vec::new();
+        put_header(&mut header, segment.start, offset);
         chunk.put(&header).map_err(MachineError::failed)?;
         let (size, mut end) = (self.retained.segment_bytes(at as usize), offset);
         if size > 0 {
@@ -117,5 +120,63 @@ impl StateView for View {
         let numbers = if end < size { [at, end] } else { [at + 1, 0] };
         numbers.into_iter().for_each(|number| next.put_u64_le(number));
         Ok(Some(next))
+    }
+}
+
+/// Makes the chunks of another replica's view from this replica's older history.
+///
+/// One received [`SEGMENT`] chunk says where it is in the history. The places of the later chunks
+/// follow from their lengths. The caller must compare each chunk with the sender's checksum.
+pub(crate) struct OwnChunks {
+    retained: Retained,
+    files: Box<dyn CoreFiles>,
+    /// The number of the next chunk, and the offset at which its records start.
+    next: Option<(u32, u64)>,
+}
+
+impl OwnChunks {
+    pub(crate) fn new(retained: Retained, files: Box<dyn CoreFiles>) -> Self {
+        Self { retained, files, next: None }
+    }
+
+    /// Learns from a chunk that is known to be right.
+    pub(crate) fn note(&mut self, number: u32, chunk: &[u8]) {
+        let Some((&kind, mut rest)) = chunk.split_first() else { return };
+        let start = match kind {
+            SEGMENT => Place::take(&mut rest).map(|place| place.offset),
+            RECORDS => self.offset_of(number),
+            _ => None,
+        };
+        self.next = start.map(|start| (number + 1, start.saturating_add(rest.len() as u64)));
+    }
+
+    fn offset_of(&self, number: u32) -> Option<u64> {
+        self.next.filter(|(next, _)| *next == number).map(|(_, offset)| offset)
+    }
+
+    /// Returns true if this replica has none of the later chunks.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.next.map_or(0, |(_, offset)| offset) >= self.retained.end.offset
+    }
+
+    /// Returns the chunk with this number and size, if it is the next one and is stored here.
+    pub(crate) async fn make(&self, number: u32, bytes: usize) -> Option<Bytes> {
+        let offset = self.offset_of(number).filter(|_| !self.is_exhausted())?;
+        let segments = &self.retained.segments;
+        let at = segments.partition_point(|it| it.start.offset <= offset).checked_sub(1)?;
+        let mut chunk = buffers::take(bytes);
+        put_header(&mut chunk, segments[at].start, offset - segments[at].start.offset);
+        let wanted = bytes.checked_sub(chunk.len())?;
+        let (offset, length) =
+            Some(self.retained.span(at, offset, wanted)).filter(|it| it.1 == wanted)?;
+        self.files.read(segments[at].file, offset, length, chunk).await.ok().map(buffers::share)
+    }
+}
+
+/// Starts a chunk whose records are `offset` bytes into the segment at `start`.
+fn put_header(out: &mut Vec<u8>, start: Place, offset: u64) {
+    out.push(if offset == 0 { SEGMENT } else { RECORDS });
+    if offset == 0 {
+        start.put(out);
     }
 }

@@ -61,6 +61,10 @@ impl Feed {
         retained.as_ref().is_some_and(|it| from_in(it, from) <= it.end.last)
     }
 
+    pub(crate) fn retained(&self) -> Option<Retained> {
+        self.retained.borrow().clone()
+    }
+
     fn last(&self) -> Option<LogIndex> {
         self.retained.borrow().as_ref().map(|retained| retained.end.last)
     }

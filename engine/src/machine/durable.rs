@@ -6,6 +6,7 @@ use std::{fmt, io};
 use bytes::{Bytes, BytesMut};
 
 use crate::machine::digests::Digest;
+use crate::machine::feed_sync::FeedSync;
 use crate::machine::gauges::Gauges;
 use crate::machine::sink::ChunkSink;
 use crate::machine::versions::Schema;
@@ -123,6 +124,21 @@ pub trait DurableMachine: Send + 'static {
     /// a later one. A shard that keeps its log for readers then writes less. The default is `true`.
     fn stores_unflushed_commits(&self) -> bool {
         true
+    }
+
+    /// Returns a handle whose [`sync`](FeedSync::sync) the machine calls between a commit and the
+    /// moment at which that commit can survive a crash, also in [`flush`](Self::flush). Called once.
+    /// With the default, `None`, the records of a machine that
+    /// [stores unflushed commits](Self::stores_unflushed_commits) hold copies of its newest events.
+    fn feed_sync(&self) -> Option<FeedSync> {
+        None
+    }
+
+    /// Returns true if applying, committing and querying are quick, never block and emit nothing, so
+    /// that the core can do them.
+    #[doc(hidden)]
+    fn runs_on_core(&self) -> bool {
+        false
     }
 
     /// Returns [`Commit::applied`] of a commit that is known to be durable. A machine that flushes

@@ -31,7 +31,7 @@ use self::clock::Clock;
 use self::effects::Lent;
 use self::format::{Head, View, decode_timers, encode_timer};
 use crate::LogIndex;
-use crate::feed::{self, History, HistoryFiles, MemoryFiles, Retention, is_reserved};
+use crate::feed::{self, Durability, History, HistoryFiles, MemoryFiles, Retention, is_reserved};
 use crate::limits::TIMERS_FIRED_PER_CALL;
 use crate::machine::digests::Digest;
 use crate::machine::durable::{MachineError, StateView};
@@ -46,8 +46,7 @@ pub(crate) const RECORDS_FROM: u64 = 2 << 60;
 pub(crate) struct FeedPlan {
     pub(crate) open: Box<dyn Fn() -> io::Result<Arc<dyn HistoryFiles>> + Send>,
     pub(crate) retention: Retention,
-    /// Whether the machine can become durable without a flush.
-    pub(crate) needs_copies: bool,
+    pub(crate) durability: Durability,
     /// Whether the feed holds all commands, from the shard's first entry on, instead of events.
     pub(crate) keeps_commands: bool,
 }
@@ -109,7 +108,8 @@ impl Services {
     /// Creates unused services that need no files.
     pub(crate) fn in_memory(retention: Retention) -> Self {
         let open = Box::new(|| Ok(Arc::new(MemoryFiles::default()) as _));
-        let plan = FeedPlan { open, retention, needs_copies: false, keeps_commands: false };
+        let plan =
+            FeedPlan { open, retention, durability: Durability::AtFlush, keeps_commands: false };
         Self { plan: Some(plan), ..Self::default() }
     }
 
@@ -133,7 +133,9 @@ impl Services {
     fn open_history(&mut self) -> Result<&mut History, MachineError> {
         let history = match (self.history.take(), &self.plan) {
             (Some(history), _) => history,
-            (None, Some(it)) => Box::new(History::new((it.open)()?, it.retention, it.needs_copies)),
+            (None, Some(it)) => {
+                Box::new(History::new((it.open)()?, it.retention, it.durability.clone()))
+            }
             (None, None) => return Err(MachineError::failed("it has no files for its feed")),
         };
         Ok(self.history.insert(history))
@@ -205,7 +207,8 @@ impl Services {
             return feed.answer(question, reply);
         }
         let retention = self.plan.as_ref().map(|plan| plan.retention).unwrap_or_default();
-        History::new(Arc::new(MemoryFiles::default()), retention, false).answer(question, reply)
+        History::new(Arc::new(MemoryFiles::default()), retention, Durability::AtFlush)
+            .answer(question, reply)
     }
 }
 

@@ -73,10 +73,10 @@ impl Default for Tuning<'_> {
 /// Clones share the ring. The ring is closed once the last clone and the last file are dropped and
 /// all its operations have completed.
 #[derive(Clone)]
-pub struct UringDisk(Rc<Directory>);
+pub struct UringDisk(pub(super) Rc<Directory>);
 
-struct Directory {
-    operations: Operations,
+pub(super) struct Directory {
+    pub(super) operations: Operations,
     fd: Arc<OwnedFd>,
     /// The locked descriptor: the directory itself, or a lock file in it.
     lock: CloseOnFork<Arc<OwnedFd>>,
@@ -94,7 +94,7 @@ struct Directory {
 }
 
 /// The backend that executes file operations.
-enum Operations {
+pub(super) enum Operations {
     Ring(RingHandle),
     Threads(Threads),
 }
@@ -130,7 +130,7 @@ impl Operations {
         Ok(Self::Ring(RingHandle(ring)))
     }
 
-    async fn run(
+    pub(super) async fn run(
         &self,
         payload: Payload,
         descriptor: &Arc<OwnedFd>,
@@ -144,7 +144,7 @@ impl Operations {
 
     /// Closes a file off the core's thread, because the last close of a deleted file frees its
     /// blocks.
-    fn close(&self, file: OwnedFd) {
+    pub(super) fn close(&self, file: OwnedFd) {
         match self {
             Self::Ring(ring) => ring.0.close(file.into_raw_fd()),
             Self::Threads(_) => executor::spawn_blocking(move || drop(file)),
@@ -160,7 +160,7 @@ impl Operations {
 }
 
 /// Closes the ring when its last user is gone.
-struct RingHandle(Ring);
+pub(super) struct RingHandle(Ring);
 
 impl Drop for RingHandle {
     fn drop(&mut self) {
@@ -320,7 +320,7 @@ impl Directory {
     }
 
     /// Runs an operation on the directory and returns its raw result.
-    async fn op(&self, payload: Payload, request: Request) -> i32 {
+    pub(super) async fn op(&self, payload: Payload, request: Request) -> i32 {
         self.operations.run(payload, &self.fd, request).await.0.result
     }
 
@@ -611,13 +611,13 @@ impl DiskFile for UringFile {
 }
 
 /// Converts a raw kernel result, which is a count or a negated error number.
-fn check(result: i32) -> io::Result<usize> {
+pub(super) fn check(result: i32) -> io::Result<usize> {
     usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result))
 }
 
 /// Checks a write result. The caller continues a short write, but a zero-length write is an error
 /// because retrying would loop forever.
-fn check_write(result: i32, len: usize) -> io::Result<usize> {
+pub(super) fn check_write(result: i32, len: usize) -> io::Result<usize> {
     match check(result)? {
         0 if len > 0 => Err(io::Error::new(io::ErrorKind::WriteZero, "nothing was written")),
         count => Ok(count),
@@ -657,7 +657,7 @@ fn check_durable(outcome: Outcome, len: usize) -> io::Result<usize> {
     Ok(count)
 }
 
-fn is_retried(error: &io::Error) -> bool {
+pub(super) fn is_retried(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
 }
 

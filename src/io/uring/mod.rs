@@ -14,6 +14,7 @@
     reason = "the ring: the kernel reads and writes memory that slots keep alive"
 )]
 
+mod cached;
 mod device;
 mod disk;
 mod files;
@@ -24,6 +25,7 @@ mod quick_sync;
 mod ring;
 mod threads;
 
+pub(crate) use cached::{CachedFile, CoreRing};
 pub use device::{
     DeviceFacts, SyncChoice, SyncMethod, UnknownSyncMethod, WriteCache, choose_sync_method,
 };

@@ -6,12 +6,16 @@ use std::io;
 use std::mem;
 use std::os::fd::RawFd;
 
+use bytes::Bytes;
 use coracle_wal::AlignedBuf;
-use io_uring::squeue::Entry;
+use io_uring::squeue::{Entry, Flags};
 use io_uring::{opcode, types};
 
 /// Permissions of new files: owner only, because logs hold user data.
 const FILE_MODE: libc::mode_t = 0o600;
+
+/// Largest read from the page cache that the core's thread copies itself.
+const INLINE_READ_BYTES_MAX: u32 = 512 << 10;
 
 /// An operation on a file or directory. The descriptor and the payload are passed separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +46,15 @@ pub(super) enum Request {
         len: u32,
         durable: Durable,
     },
+    /// Writes shared bytes to the page cache. It does not wait for the device, so it is not paced.
+    WriteCached {
+        position: u64,
+    },
+    /// Starts to write cached pages to the device.
+    WriteBack {
+        position: u64,
+        len: u32,
+    },
 }
 
 /// Whether a write is durable when it completes.
@@ -63,6 +76,9 @@ pub(super) enum Payload {
     #[default]
     None,
     Buf(AlignedBuf),
+    /// A vector whose spare capacity a read fills.
+    Spare(Vec<u8>),
+    Shared(Bytes),
     Name(CString),
     Names(CString, CString),
     Stat(Box<libc::statx>),
@@ -145,6 +161,18 @@ impl Request {
             (Self::Read { position, len }, Payload::Buf(buf)) => {
                 opcode::Read::new(fd, buf.as_mut_ptr(), len).offset(position).build()
             }
+            (Self::Read { position, len }, Payload::Spare(buf)) => {
+                let at = buf.spare_capacity_mut()[..len as usize].as_mut_ptr().cast();
+                let flags = if len > INLINE_READ_BYTES_MAX { Flags::ASYNC } else { Flags::empty() };
+                opcode::Read::new(fd, at, len).offset(position).build().flags(flags)
+            }
+            (Self::WriteCached { position }, Payload::Shared(bytes)) => {
+                opcode::Write::new(fd, bytes.as_ptr(), bytes.len() as u32).offset(position).build()
+            }
+            (Self::WriteBack { position, len }, _) => {
+                let request = opcode::SyncFileRange::new(fd, len).offset(position);
+                request.flags(libc::SYNC_FILE_RANGE_WRITE).build()
+            }
             (Self::Write { position, len, durable }, Payload::Buf(buf)) => {
                 let write = opcode::Write::new(fd, buf.as_ptr(), len).offset(position);
                 match durable {
@@ -193,6 +221,18 @@ impl Request {
                 (Self::Read { position, len }, Payload::Buf(buf)) => {
                     let (at, position) = (buf.as_mut_ptr().cast(), position.cast_signed());
                     done(libc::pread(fd, at, len as usize, position) as i64)
+                }
+                (Self::Read { position, len }, Payload::Spare(buf)) => {
+                    let at = buf.spare_capacity_mut()[..len as usize].as_mut_ptr().cast();
+                    done(libc::pread(fd, at, len as usize, position.cast_signed()) as i64)
+                }
+                (Self::WriteCached { position }, Payload::Shared(bytes)) => {
+                    let (at, position) = (bytes.as_ptr().cast(), position.cast_signed());
+                    done(libc::pwrite(fd, at, bytes.len(), position) as i64)
+                }
+                (Self::WriteBack { position, len }, _) => {
+                    let (position, flags) = (position.cast_signed(), libc::SYNC_FILE_RANGE_WRITE);
+                    done(libc::sync_file_range(fd, position, len.into(), flags).into())
                 }
                 (Self::Write { position, len, durable }, Payload::Buf(buf)) => {
                     let flags = if durable == Durable::Dsync { libc::RWF_DSYNC } else { 0 };

@@ -142,6 +142,12 @@ impl<T, E> Ticket<T, E> {
         Some(&applied.replies.buffer()[spans[offset].clone()])
     }
 
+    /// Returns the index of the call's entry, if the call has succeeded.
+    pub(crate) fn index(&self) -> Option<LogIndex> {
+        let (Outcome::Replies(applied, _), offset) = self.find()? else { return None };
+        Some(LogIndex(applied.first_index.0.wrapping_add(offset as u64)))
+    }
+
     #[inline]
     pub(crate) fn poll(&mut self, cx: &Context<'_>) -> Poll<Result<T, E>> {
         let mut found = self.find();

@@ -13,6 +13,7 @@ mod window;
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::io;
+use std::mem::take;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -49,7 +50,12 @@ const ROUNDS_SINCE: u8 = 8;
 const RECEIVING_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The bytes that a client must accept within [`REMOTE_WRITE_TIMEOUT`].
-const WRITE_BYTES_MAX: usize = 256 << 10;
+const WRITE_BYTES_MIN: usize = 256 << 10;
+
+/// The same for a client that has accepted the last write within [`QUICK_WRITE`]. On a busy core,
+/// each write waits for a turn.
+const WRITE_BYTES_MAX: usize = 4 << 20;
+const QUICK_WRITE: Duration = Duration::from_millis(100);
 
 /// The first peer protocol version in which nodes accept client batches and sessions accept ordered
 /// entries.
@@ -128,13 +134,17 @@ impl ClientService {
         let (mut arrivals, mut requests) = (pin!(receive(reader, received)), VecDeque::new());
         let clock = env.clone();
         let clock = Rc::new(move || clock.now());
-        let (mut window, mut out) = (Window::new(self.core.view().node, clock), BytesMut::new());
-        let has_room = |out: &BytesMut| out.len() < RECEIVE_CHUNK_BYTES;
-        let mut receiving_since = None;
+        let lanes = self.core.commands().history_lanes.for_another_client();
+        let (mut window, mut out) =
+            (Window::new(self.core.view().node, clock, lanes), BytesMut::new());
+        let has_room = |out: &BytesMut, window: &Window| {
+            out.len() + window.large_reply.len() < RECEIVE_CHUNK_BYTES
+        };
+        let (mut receiving_since, mut write_bytes) = (None, WRITE_BYTES_MIN);
         loop {
             window.now = env.now();
-            while has_room(&out) && window.respond(&mut out).now_or_never().is_some() {}
-            while has_room(&out)
+            while has_room(&out, &window) && window.respond(&mut out).now_or_never().is_some() {}
+            while has_room(&out, &window)
                 && let Some((id, request)) = requests.pop_front()
             {
                 match window.decide(&request) {
@@ -148,7 +158,8 @@ impl ClientService {
                 }
             }
             if !out.is_empty() {
-                send(env, writer, &mut out).await?;
+                let parts = [take(&mut out).freeze(), take(&mut window.large_reply)];
+                send_parts(env, writer, parts, &mut write_bytes).await?;
                 env.yield_now().await;
                 if !requests.is_empty() {
                     continue;
@@ -375,14 +386,34 @@ async fn send<E: Env>(
     writer: &mut impl StreamWriter,
     out: &mut BytesMut,
 ) -> io::Result<()> {
-    let mut rest = std::mem::take(out).freeze();
-    while !rest.is_empty() {
-        let mut buffers = vec![rest.split_to(rest.len().min(WRITE_BYTES_MAX))];
+    send_parts(env, writer, [take(out).freeze(), Bytes::new()], &mut { WRITE_BYTES_MIN }).await
+}
+
+/// Sends `parts` in writes of `write_bytes`, which it adapts to the speed of the client.
+async fn send_parts<E: Env>(
+    env: &E,
+    writer: &mut impl StreamWriter,
+    mut parts: [Bytes; 2],
+    write_bytes: &mut usize,
+) -> io::Result<()> {
+    while parts.iter().any(|part| !part.is_empty()) {
+        let (mut room, mut buffers) = (*write_bytes, Vec::new());
+        for part in &mut parts {
+            let bytes = room.min(part.len());
+            buffers.extend((bytes > 0).then(|| part.split_to(bytes)));
+            room -= bytes;
+        }
+        let began = (*write_bytes - room >= WRITE_BYTES_MIN).then(|| env.now());
         match select(pin!(writer.write_all(&mut buffers)), pin!(env.sleep(REMOTE_WRITE_TIMEOUT)))
             .await
         {
             Either::Left((written, _)) => written?,
             Either::Right(_) => return Err(io::ErrorKind::TimedOut.into()),
+        }
+        match began.map(|began| env.now() - began <= QUICK_WRITE) {
+            Some(true) => *write_bytes = WRITE_BYTES_MAX.min(*write_bytes + WRITE_BYTES_MIN),
+            Some(false) => *write_bytes = WRITE_BYTES_MIN,
+            None => {}
         }
     }
     Ok(())

@@ -24,8 +24,9 @@ use crate::durable::{HistorySource, Lanes};
 use crate::env::Env;
 use crate::feed::Read;
 use crate::limits::{
-    REMOTE_ANSWERED_BATCHES_MAX, REMOTE_BATCH_BYTES_MAX, REMOTE_CALLS_MAX, REMOTE_QUERIES_MAX,
-    REMOTE_REPLY_BYTES_MAX, REMOTE_REQUESTS_MAX, REMOTE_SHARD_REQUESTS, REMOTE_STUCK_AFTER,
+    RECEIVE_CHUNK_BYTES, REMOTE_ANSWERED_BATCHES_MAX, REMOTE_BATCH_BYTES_MAX, REMOTE_CALLS_MAX,
+    REMOTE_QUERIES_MAX, REMOTE_REPLY_BYTES_MAX, REMOTE_REQUESTS_MAX, REMOTE_SHARD_REQUESTS,
+    REMOTE_STUCK_AFTER,
 };
 use crate::transport::wire::client::{AnyRequest, AnyResponse, Cause, Request, Response};
 use crate::{NodeId, ProposeError, QueryError, ShardId};
@@ -104,12 +105,14 @@ pub(super) struct Window {
     /// The same for rounds of queries.
     wanted_queries: Vec<(u64, oneshot::Sender<()>)>,
     lanes: Rc<Lanes>,
+    /// The end of the last response, if it was too large to copy. It must be sent next.
+    pub(super) large_reply: Bytes,
     /// A request for health reports or to the balancer, which the node answers as a whole.
     pub(super) node_request: Option<(u64, LocalBoxFuture<'static, Option<Bytes>>)>,
 }
 
 impl Window {
-    pub(super) fn new(node: NodeId, clock: Clock) -> Self {
+    pub(super) fn new(node: NodeId, clock: Clock, lanes: Rc<Lanes>) -> Self {
         Self {
             node,
             clock,
@@ -123,7 +126,8 @@ impl Window {
             reads: FuturesUnordered::new(),
             wanted_reads: BTreeMap::new(),
             wanted_queries: Vec::new(),
-            lanes: Rc::default(),
+            lanes,
+            large_reply: Bytes::new(),
             node_request: None,
         }
     }
@@ -236,6 +240,10 @@ impl Window {
                 if reply.len() > REMOTE_REPLY_BYTES_MAX =>
             {
                 failed(Cause::ReplyTooLarge, None, &"the reply is too large").encode(id, out);
+            }
+            AnyResponse::Basic(Response::Answer(reply)) if reply.len() >= RECEIVE_CHUNK_BYTES => {
+                Response::encode_answer_start(reply, id, out);
+                self.large_reply = reply.clone();
             }
             _ => response.encode(id, out),
         }

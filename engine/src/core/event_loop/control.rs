@@ -366,6 +366,7 @@ impl<E: Env> Core<E> {
         self.replicas.shrink();
         AlignedBuf::give_back();
         batch::release_unused();
+        self.commands.history_lanes.cache.on_tick(now);
         self.publisher.resend_updates(self.replicas.fixed());
     }
 

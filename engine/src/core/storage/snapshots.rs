@@ -542,6 +542,7 @@ impl<E: Env> Snapshots<E> {
         let (env, store, manager) = (self.env.clone(), self.store.clone(), self.manager.clone());
         let (budget, cancel) = (self.transfers.clone(), self.cancel.clone());
         let progress = self.installer.progress(shard);
+        let own = replica.durable.as_ref().and_then(|durable| durable.worker.own_chunks());
         let done = self.events.report(Event::SnapshotPulled);
         self.env.spawn(async move {
             let pull = Pull {
@@ -554,7 +555,7 @@ impl<E: Env> Snapshots<E> {
                 cancel: &cancel,
             };
             let connect = async || manager.connect_for_snapshots(&env, from, shard).await;
-            done.send(Pulled { id, result: pull.run(connect).await });
+            done.send(Pulled { id, result: pull.run_with(connect, own).await });
         });
     }
 

@@ -54,6 +54,10 @@ pub const RECONNECT_PAUSE_MIN: Duration = Duration::from_millis(50);
 /// Maximum backoff before a puller reconnects.
 pub const RECONNECT_PAUSE_MAX: Duration = Duration::from_secs(5);
 
+/// Consecutive chunks that a replica downloads one by one before it stops looking for chunks that it
+/// has. It covers the usual sessions and timers, and one segment of a feed.
+pub(crate) const OWN_CHUNK_MISSES_MAX: u32 = 128;
+
 const _: () = assert!(REQUESTS_OUTSTANDING_DEFAULT <= REQUESTS_OUTSTANDING_MAX);
 const _: () = assert!(CHUNKS_READ_AHEAD_MAX <= REQUESTS_OUTSTANDING_DEFAULT);
 const _: () = assert!(CHUNKS_READ_AHEAD_MAX <= REQUESTS_OUTSTANDING_MAX);

@@ -11,7 +11,7 @@
 //! Every connection starts by fetching the manifest. If it matches the one being received, only the
 //! missing chunks are requested. If the sender now has a different manifest with the same id, the
 //! download starts over. Chunks received before this node restarted are reused after the store has
-//! verified them.
+//! verified them. Chunks of a feed that the replica already has are copied from its own files.
 //!
 //! # Failure cases
 //!
@@ -45,11 +45,12 @@ use futures_util::future::{Either, select};
 use thiserror::Error;
 
 use crate::env::{Env, StreamReader, StreamWriter};
+use crate::feed::OwnChunks;
 use crate::snapshot::transfer::budget::TransferBudget;
 use crate::snapshot::transfer::limits::{
-    CHUNK_TRIES_MAX, CONNECTIONS_IN_VAIN_MAX, PIECE_BYTES, RECONNECT_PAUSE_MAX,
-    RECONNECT_PAUSE_MIN, REQUESTS_OUTSTANDING_DEFAULT, REQUESTS_OUTSTANDING_MAX, SILENCE_MAX,
-    SYNC_EVERY_BYTES,
+    CHUNK_TRIES_MAX, CONNECTIONS_IN_VAIN_MAX, OWN_CHUNK_MISSES_MAX, PIECE_BYTES,
+    RECONNECT_PAUSE_MAX, RECONNECT_PAUSE_MIN, REQUESTS_OUTSTANDING_DEFAULT,
+    REQUESTS_OUTSTANDING_MAX, SILENCE_MAX, SYNC_EVERY_BYTES,
 };
 use crate::snapshot::transfer::message::{
     ANSWER_BYTES, Answer, MessageError, Part, REQUEST_BYTES, Request, Status,
@@ -258,7 +259,21 @@ impl<E: Env> Pull<'_, E> {
     ///
     /// Returns a [`PullError`] if the pull is aborted. Unless writing failed, the received chunks
     /// stay in the store for the next attempt.
-    pub async fn run<R, W, C>(&self, mut connect: C) -> Result<Rc<Manifest>, PullError>
+    pub async fn run<R, W, C>(&self, connect: C) -> Result<Rc<Manifest>, PullError>
+    where
+        R: StreamReader,
+        W: StreamWriter,
+        C: AsyncFnMut() -> Result<(R, W, BytesMut), ConnectError>,
+    {
+        self.run_with(connect, None).await
+    }
+
+    /// Like [`Pull::run`], but does not download the replica's `own` chunks.
+    pub(crate) async fn run_with<R, W, C>(
+        &self,
+        mut connect: C,
+        mut own: Option<OwnChunks>,
+    ) -> Result<Rc<Manifest>, PullError>
     where
         R: StreamReader,
         W: StreamWriter,
@@ -266,7 +281,7 @@ impl<E: Env> Pull<'_, E> {
     {
         let mut reception = None;
         let result = {
-            let pulling = pin!(self.pull_all(&mut connect, &mut reception));
+            let pulling = pin!(self.pull_all(&mut connect, &mut reception, &mut own));
             match select(pulling, pin!(self.cancel.cancelled())).await {
                 Either::Left((result, _)) => result,
                 Either::Right(_) => {
@@ -296,6 +311,7 @@ impl<E: Env> Pull<'_, E> {
         &self,
         connect: &mut C,
         reception: &mut Option<Reception<E::Disk>>,
+        own: &mut Option<OwnChunks>,
     ) -> Result<Option<Rc<Manifest>>, PullError>
     where
         R: StreamReader,
@@ -306,7 +322,7 @@ impl<E: Env> Pull<'_, E> {
         let mut reported = String::new();
         loop {
             let chunks_before = self.progress.chunks.get();
-            let broken = match self.connection(connect, reception).await {
+            let broken = match self.connection(connect, reception, own).await {
                 Ok(there) => return Ok(there),
                 Err(Ended::GaveUp(error)) => return Err(error),
                 Err(Ended::Broken(broken)) => broken,
@@ -355,6 +371,7 @@ impl<E: Env> Pull<'_, E> {
         &self,
         connect: &mut C,
         reception: &mut Option<Reception<E::Disk>>,
+        own: &mut Option<OwnChunks>,
     ) -> Result<Option<Rc<Manifest>>, Ended>
     where
         R: StreamReader,
@@ -363,7 +380,7 @@ impl<E: Env> Pull<'_, E> {
     {
         let (reader, mut writer, early) = connect().await?;
         let mut incoming = Incoming::new(reader, early);
-        let result = self.over(&mut incoming, &mut writer, reception).await;
+        let result = self.over(&mut incoming, &mut writer, reception, own).await;
         writer.shutdown();
         result
     }
@@ -373,6 +390,7 @@ impl<E: Env> Pull<'_, E> {
         incoming: &mut Incoming<R>,
         writer: &mut W,
         reception: &mut Option<Reception<E::Disk>>,
+        own: &mut Option<OwnChunks>,
     ) -> Result<Option<Rc<Manifest>>, Ended> {
         let mut head = AlignedBuf::zeroed(ANSWER_BYTES);
         let manifest = self.manifest(incoming, writer, &mut head).await?;
@@ -380,14 +398,70 @@ impl<E: Env> Pull<'_, E> {
             return Ok(Some(there));
         }
         let Some(reception) = reception else { return Ok(None) };
+        if let Some(own) = own {
+            self.copy_own(own, incoming, writer, reception).await?;
+        }
+        *own = None;
         loop {
             self.ask(writer, &mut reception.window).await?;
             if reception.window.is_done() {
                 return Ok(None);
             }
             let answer = self.answer(incoming, &mut head).await?;
-            self.take_in(answer, incoming, reception).await?;
+            self.take_in(answer, incoming, reception, None).await?;
         }
+    }
+
+    /// Stores the chunks that the replica can make itself. Requests the others one by one, as long as
+    /// they may lead to more of those.
+    async fn copy_own<R: StreamReader, W: StreamWriter>(
+        &self,
+        own: &mut OwnChunks,
+        incoming: &mut Incoming<R>,
+        writer: &mut W,
+        reception: &mut Reception<E::Disk>,
+    ) -> Result<(), Ended> {
+        let (mut head, mut misses, mut asked_at) =
+            (AlignedBuf::zeroed(ANSWER_BYTES), 0, self.env.now());
+        while misses < OWN_CHUNK_MISSES_MAX
+            && !own.is_exhausted()
+            && let Some(number) = reception.window.ask()
+        {
+            // The sender ends a transfer that shows no progress.
+            let may_skip = self.env.now() < asked_at + SILENCE_MAX;
+            if may_skip && self.store_own(own, number, reception).await? {
+                misses = 0;
+                continue;
+            }
+            let request = Request { snapshot: self.id, part: Part::Chunk(number) };
+            self.send(writer, Bytes::copy_from_slice(&request.encode())).await?;
+            let answer = self.answer(incoming, &mut head).await?;
+            self.take_in(answer, incoming, reception, Some(own)).await?;
+            (misses, asked_at) = (misses + 1, self.env.now());
+        }
+        Ok(())
+    }
+
+    /// Returns true if the only outstanding chunk was made and stored.
+    async fn store_own(
+        &self,
+        own: &mut OwnChunks,
+        number: u32,
+        Reception { receiver, window, .. }: &mut Reception<E::Disk>,
+    ) -> Result<bool, Ended> {
+        let len = receiver.manifest().chunks[number as usize].bytes as usize;
+        let Some(chunk) = own.make(number, len).await else { return Ok(false) };
+        let mut buf = receiver.buffer();
+        buf[..len].copy_from_slice(&chunk);
+        match receiver.put(number, buf, len).await {
+            Ok(()) => own.note(number, &chunk),
+            Err(ChunkError::Write(error)) => return Err(Ended::GaveUp(error.into())),
+            Err(_) => return Ok(false),
+        }
+        window.answered(number).expect("no other chunk is outstanding");
+        window.stored(number);
+        add(&self.progress.chunks, 1);
+        Ok(true)
     }
 
     /// Requests the manifest and validates it.
@@ -536,6 +610,7 @@ impl<E: Env> Pull<'_, E> {
         answer: Answer,
         incoming: &mut Incoming<R>,
         reception: &mut Reception<E::Disk>,
+        own: Option<&mut OwnChunks>,
     ) -> Result<(), Ended> {
         let Reception { receiver, window, bytes_unsynced } = reception;
         let Part::Chunk(number) = answer.part else {
@@ -573,6 +648,9 @@ impl<E: Env> Pull<'_, E> {
                 return Err(ended);
             }
         };
+        if let Some(own) = own.filter(|_| crc32fast::hash(&buf[..len]) == expected.checksum) {
+            own.note(number, &buf[..len]);
+        }
         match receiver.put(number, buf, len).await {
             Ok(()) => window.stored(number),
             Err(ChunkError::Write(error)) => {

@@ -287,6 +287,11 @@ impl Response {
         });
     }
 
+    /// Appends a [`Response::Answer`] without its `reply`, which the caller sends next.
+    pub(crate) fn encode_answer_start(reply: &[u8], id: u64, out: &mut BytesMut) {
+        put_start(id, out, |_| kind::ANSWER, reply);
+    }
+
     /// Consumes the next response and its id from `received`. Returns `None` if the response is
     /// incomplete.
     ///

@@ -203,6 +203,10 @@ impl DurableMachine for Machine {
         self.inner.migrate(version)
     }
 
+    fn runs_on_core(&self) -> bool {
+        self.inner.runs_on_core()
+    }
+
     fn stores_unflushed_commits(&self) -> bool {
         self.inner.stores_unflushed_commits()
     }

@@ -231,6 +231,7 @@ impl Host {
     fn run_job(self: &Rc<Self>, node: NodeId, job: Box<dyn FnOnce() + Send>) {
         self.model.lock().flaw = self.programs.flaw(node);
         job();
+        self.model.lock().flaw = None;
         let Model { calls, events, rng, .. } = &mut *self.model.lock();
         for (event, shard, applied) in events.drain(..) {
             self.world.count(event);

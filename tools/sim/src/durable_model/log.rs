@@ -22,6 +22,9 @@ pub(crate) struct Logs {
     /// The sizes of the values that clients write, if they are larger than in the plan.
     pub(crate) large_values: Option<RangeInclusive<u64>>,
     pub(super) stores_unflushed_commits: bool,
+    /// Whether machines that lose unflushed commits flush on their own, and sync their logs first.
+    /// Otherwise they run on the core.
+    pub(super) syncs_logs: bool,
     directories: BTreeMap<(NodeId, ShardId), Directory>,
     rng: Rng,
 }
@@ -38,8 +41,16 @@ impl Logs {
             None => draw_retention(&mut rng, settings),
         };
         let stores_unflushed_commits = rng.u8(..3) > 0;
+        let syncs_logs = !stores_unflushed_commits && rng.u8(..3) == 0;
         let directories = BTreeMap::new();
-        Some(Self { retention, large_values, stores_unflushed_commits, directories, rng })
+        Some(Self {
+            retention,
+            large_values,
+            stores_unflushed_commits,
+            syncs_logs,
+            directories,
+            rng,
+        })
     }
 
     pub(super) fn directory(&mut self, place: (NodeId, ShardId)) -> &mut Directory {

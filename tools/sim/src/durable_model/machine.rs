@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::{Bytes, BytesMut};
 use coracle_engine::digests::{self, Digest};
 use coracle_engine::durable::{
-    Commit, DiskUse, DurableMachine, MachineError, MachineFiles, StateView,
+    Commit, DiskUse, DurableMachine, FeedSync, MachineError, MachineFiles, StateView,
 };
 use coracle_engine::snapshot::ChunkSink;
 use coracle_engine::versions::{self, Schema};
@@ -106,7 +106,8 @@ pub(crate) struct Shared(Arc<Mutex<Model>>);
 impl Shared {
     pub(crate) fn new(settings: &Settings, logs: Option<Logs>, mut rng: Rng) -> Self {
         let own_flushes = one_of(&mut rng, &[0.0, 0.0, 0.05, 0.3, 1.0]);
-        let may_flush = logs.as_ref().is_none_or(|logs| logs.stores_unflushed_commits);
+        let may_flush =
+            logs.as_ref().is_none_or(|logs| logs.stores_unflushed_commits || logs.syncs_logs);
         Self(Arc::new(Mutex::new(Model {
             ledgers: (0..settings.shards).map(|_| Ledger::new()).collect(),
             files: BTreeMap::new(),
@@ -228,6 +229,8 @@ impl MachineFiles for NodeFiles {
         } else if !state.0.is_empty() {
             model.note(place, "durable.found_incomplete");
         }
+        let feed_sync = model.logs.as_ref().filter(|it| it.syncs_logs).map(|_| FeedSync::default());
+        let is_flawed = model.flaw.is_some();
         let (model, program) = (self.model.clone(), self.program);
         Ok(Box::new(Machine {
             model,
@@ -237,6 +240,8 @@ impl MachineFiles for NodeFiles {
             applied,
             phase: Phase::Applying,
             user,
+            feed_sync,
+            is_flawed,
         }))
     }
 
@@ -269,9 +274,17 @@ struct Machine {
     applied: LogIndex,
     phase: Phase,
     user: Arc<()>,
+    feed_sync: Option<FeedSync>,
+    is_flawed: bool,
 }
 
 impl Machine {
+    fn store(&self) -> Result<(), MachineError> {
+        self.feed_sync.iter().try_for_each(FeedSync::sync)?;
+        self.model.lock().flush(self.place);
+        Ok(())
+    }
+
     /// Checks that the engine may pass the entry at `index` now.
     fn check_order(&self, model: &mut Model, index: LogIndex) -> Result<(), Wrong> {
         let must_resume =
@@ -365,7 +378,8 @@ impl DurableMachine for Machine {
             _ => {}
         }
         if model.rng.f64() < model.own_flushes {
-            model.flush(self.place);
+            drop(model);
+            self.store()?;
         }
         Ok(())
     }
@@ -385,7 +399,9 @@ impl DurableMachine for Machine {
         model
             .call(self.place, Call::Flush)
             .inspect_err(|_| model.files(self.place).fail_flush())?;
-        model.flush(self.place);
+        drop(model);
+        self.store()?;
+        let mut model = self.model.lock();
         model.files(self.place).has_damaged_log = false;
         model.note(self.place, "durable.flushed");
         Ok(())
@@ -434,7 +450,8 @@ impl DurableMachine for Machine {
         self.state.0.extend(chunk.as_chunks().0.iter().copied().map(u64::from_be_bytes));
         model.files(self.place).write(|image| image.state = self.state.clone());
         if model.rng.f64() < model.own_flushes {
-            model.flush(self.place);
+            drop(model);
+            self.store()?;
         }
         Ok(())
     }
@@ -458,7 +475,18 @@ impl DurableMachine for Machine {
     }
 
     fn stores_unflushed_commits(&self) -> bool {
-        self.model.lock().stores_unflushed_commits()
+        self.feed_sync.is_some() || self.model.lock().stores_unflushed_commits()
+    }
+
+    fn feed_sync(&self) -> Option<FeedSync> {
+        self.feed_sync.clone()
+    }
+
+    fn runs_on_core(&self) -> bool {
+        // Only the jobs on threads have flaws, and record damage at once.
+        let is_damaged =
+            self.model.lock().traps.get(&self.place.0).is_some_and(|it| it.harm == Harm::Damage);
+        !self.is_flawed && !is_damaged
     }
 
     fn durable_index(&self) -> LogIndex {

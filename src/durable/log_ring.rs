@@ -1,0 +1,210 @@
+//! Reads, writes and syncs the files of feeds through a core's ring.
+//!
+//! A file stays open while it is in use, if the process has descriptors to spare. Otherwise each
+//! operation opens it. Reads, writes and syncs wait in separate queues, so that readers delay no
+//! writer, and the Raft log always finds room in the ring.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::rc::Rc;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use coracle_engine::durable::history::{CoreFiles, Started};
+use futures_channel::oneshot;
+use futures_util::FutureExt;
+use futures_util::future::{LocalBoxFuture, join_all};
+
+use super::log_files::{Kept, LogFiles, cannot, completed_part};
+use crate::io::executor;
+use crate::io::uring::{CachedFile, CoreRing, UringDisk};
+use crate::limits::{FEED_FILE_IDLE, FEED_READS_MAX, FEED_SYNCS_MAX, FEED_WRITES_MAX};
+
+thread_local! {
+    static FEEDS: RefCell<Option<Rc<Feeds>>> = const { RefCell::new(None) };
+}
+
+/// Lets the feeds of the calling core use the ring of its log.
+pub(crate) fn share_ring_with_feeds(disk: &UringDisk) {
+    let [reads, writes, syncs] = [FEED_READS_MAX, FEED_WRITES_MAX, FEED_SYNCS_MAX].map(Queue::new);
+    let (ring, (open, is_short)) = (CoreRing::of(disk), Default::default());
+    FEEDS.set(Some(Rc::new(Feeds { ring, open, is_short, reads, writes, syncs })));
+}
+
+/// Returns the calling core's access to `files`, if it has a ring.
+pub(super) fn access(files: Arc<LogFiles>) -> Option<Box<dyn CoreFiles>> {
+    Some(Box::new(Access { feeds: FEEDS.with_borrow(Clone::clone)?, files }))
+}
+
+/// The state that all feeds of a core share.
+struct Feeds {
+    ring: CoreRing,
+    /// A task sweeps these files while there are any.
+    open: RefCell<BTreeMap<Key, (Rc<Segment>, Kept)>>,
+    /// Whether a file could not be kept open since the last sweep.
+    is_short: Cell<bool>,
+    reads: Rc<Queue>,
+    writes: Rc<Queue>,
+    syncs: Rc<Queue>,
+}
+
+/// The address of a [`LogFiles`], and the number of a file. Neither is reused while the file is open.
+type Key = (usize, u64);
+
+struct Segment {
+    file: CachedFile,
+    owner: Weak<LogFiles>,
+    number: u64,
+    is_recent: Cell<bool>,
+    is_unsynced: Cell<bool>,
+}
+
+impl Drop for Segment {
+    fn drop(&mut self) {
+        if let Some(owner) = self.owner.upgrade().filter(|_| self.is_unsynced.get()) {
+            owner.note_closing(self.number);
+        }
+    }
+}
+
+impl Feeds {
+    /// Closes idle files. Those with unsynced writes stay open unless others need their descriptors.
+    async fn sweep(self: Rc<Self>) {
+        while !self.open.borrow().is_empty() {
+            executor::sleep(FEED_FILE_IDLE).await;
+            let is_short = self.is_short.take();
+            self.open.borrow_mut().retain(|_, (it, _)| {
+                let is_live = it.owner.upgrade().is_some_and(|own| !own.may_be_dropped(it.number));
+                it.is_recent.take() || (it.is_unsynced.get() && is_live && !is_short)
+            });
+        }
+    }
+}
+
+#[derive(Clone)]
+struct Access {
+    feeds: Rc<Feeds>,
+    files: Arc<LogFiles>,
+}
+
+impl Access {
+    async fn open(&self, number: u64, creates: bool) -> io::Result<Rc<Segment>> {
+        let (Feeds { ring, open, .. }, key) =
+            (&*self.feeds, (Arc::as_ptr(&self.files).addr(), number));
+        let cached = || open.borrow().get(&key).map(|(segment, _)| segment.clone());
+        if let Some(segment) = cached() {
+            segment.is_recent.set(true);
+            return Ok(segment);
+        }
+        // An open that may create the file always takes a kernel worker.
+        let path = self.files.path(number);
+        let file = match ring.open(&path, libc::O_RDWR).await {
+            Err(error) if creates && error.kind() == io::ErrorKind::NotFound => {
+                ring.open(&path, libc::O_RDWR | libc::O_CREAT).await?
+            }
+            opened => opened?,
+        };
+        if let Some(opened_meanwhile) = cached() {
+            return Ok(opened_meanwhile);
+        }
+        let (owner, is_recent, is_unsynced) =
+            (Arc::downgrade(&self.files), true.into(), false.into());
+        let segment = Rc::new(Segment { file, owner, number, is_recent, is_unsynced });
+        if let Some(kept) = Kept::reserve() {
+            if open.borrow().is_empty() {
+                executor::spawn(self.feeds.clone().sweep());
+            }
+            open.borrow_mut().insert(key, (segment.clone(), kept));
+        } else {
+            self.feeds.is_short.set(true);
+        }
+        Ok(segment)
+    }
+
+    /// Starts an operation on a file, and adds the path to its error.
+    fn start<T: 'static>(
+        &self,
+        (queue, what, file): (&Rc<Queue>, &'static str, u64),
+        operation: impl AsyncFnOnce(&Self) -> io::Result<T> + 'static,
+    ) -> Started<T> {
+        let (this, (sender, result)) = (self.clone(), oneshot::channel());
+        queue.push(Box::pin(async move {
+            let result = operation(&this).await;
+            drop(sender.send(result.map_err(|error| cannot(what, &this.files.path(file))(error))));
+        }));
+        let stopped = |_| Err(io::Error::other("the core has stopped"));
+        result.map(move |result| result.unwrap_or_else(stopped)).boxed_local()
+    }
+}
+
+impl CoreFiles for Access {
+    fn read(&self, file: u64, offset: u64, length: usize, buffer: Vec<u8>) -> Started<Vec<u8>> {
+        self.start((&self.feeds.reads, "read", file), async move |this| {
+            this.open(file, false).await?.file.read(offset, length, buffer).await
+        })
+    }
+
+    fn write(&self, file: u64, parts: Vec<(u64, Bytes)>) -> Started<()> {
+        self.start((&self.feeds.writes, "write", file), async move |this| {
+            let segment = this.open(file, true).await?;
+            segment.is_unsynced.set(true);
+            let completed = parts.iter().find_map(|(offset, bytes)| completed_part(*offset, bytes));
+            let writes = parts.into_iter().map(|(offset, bytes)| segment.file.write(offset, bytes));
+            join_all(writes).await.into_iter().collect::<io::Result<()>>()?;
+            if let Some((from, length)) = completed.filter(|_| this.feeds.syncs.room.get() > 0) {
+                let write_back =
+                    async move { segment.file.write_back(from, length.get() as u32).await };
+                this.feeds.syncs.push(Box::pin(write_back));
+            }
+            Ok(())
+        })
+    }
+
+    fn sync(&self, file: u64) -> Started<()> {
+        self.start((&self.feeds.syncs, "sync", file), async move |this| {
+            let segment = this.open(file, false).await?;
+            segment.file.sync(true).await?;
+            segment.is_unsynced.set(false);
+            drop(segment);
+            this.feeds.ring.open(&this.files.dir, libc::O_RDONLY).await?.sync(false).await
+        })
+    }
+}
+
+/// Runs a limited number of operations at once. Shards and connections limit how many can wait.
+struct Queue {
+    room: Cell<usize>,
+    waiting: RefCell<VecDeque<LocalBoxFuture<'static, ()>>>,
+}
+
+impl Queue {
+    fn new(running_max: usize) -> Rc<Self> {
+        Rc::new(Self { room: running_max.into(), waiting: RefCell::default() })
+    }
+
+    fn push(self: &Rc<Self>, operation: LocalBoxFuture<'static, ()>) {
+        if self.room.get() == 0 {
+            return self.waiting.borrow_mut().push_back(operation);
+        }
+        self.room.update(|room| room - 1);
+        let (runner, mut next) = (Runner(self.clone()), Some(operation));
+        executor::spawn(async move {
+            while let Some(operation) = next {
+                operation.await;
+                next = runner.0.waiting.borrow_mut().pop_front();
+            }
+        });
+    }
+}
+
+/// Takes room in a [`Queue`].
+struct Runner(Rc<Queue>);
+
+impl Drop for Runner {
+    fn drop(&mut self) {
+        self.0.room.update(|room| room + 1);
+        // Operations are left only if the core has stopped. They would keep its files open.
+        drop(self.0.waiting.take());
+    }
+}

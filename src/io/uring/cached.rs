@@ -1,0 +1,114 @@
+//! [`CachedFile`]: a file in any directory, used through the page cache and the ring of a core's log.
+
+use std::ffi::{CString, c_int};
+use std::io;
+use std::os::fd::{FromRawFd, OwnedFd, RawFd};
+use std::os::unix::ffi::OsStringExt;
+use std::path::Path;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
+
+use super::disk::{Directory, UringDisk, check, check_write, is_retried};
+use super::operation::{Payload, Request};
+
+/// The ring of a [`UringDisk`]. It does not keep the disk open or its directory locked.
+#[derive(Clone)]
+pub(crate) struct CoreRing(Weak<Directory>);
+
+impl CoreRing {
+    pub(crate) fn of(disk: &UringDisk) -> Self {
+        Self(Rc::downgrade(&disk.0))
+    }
+
+    fn disk(&self) -> io::Result<Rc<Directory>> {
+        self.0.upgrade().ok_or_else(|| io::Error::other("the core has stopped"))
+    }
+
+    /// Opens a file or a directory with the flags of `open(2)`.
+    pub(crate) async fn open(&self, path: &Path, flags: c_int) -> io::Result<CachedFile> {
+        let name = CString::new(std::path::absolute(path)?.into_os_string().into_vec())?;
+        let request = Request::Open(flags | libc::O_CLOEXEC);
+        let fd = check(self.disk()?.op(Payload::Name(name), request).await)?;
+        // SAFETY: the kernel has just created this descriptor, and it has no other owner.
+        let fd = unsafe { OwnedFd::from_raw_fd(fd as RawFd) };
+        Ok(CachedFile { ring: self.clone(), fd: Some(Arc::new(fd)) })
+    }
+}
+
+/// An open file. Its transfers need no alignment.
+pub(crate) struct CachedFile {
+    ring: CoreRing,
+    /// Always `Some` until the file is dropped.
+    fd: Option<Arc<OwnedFd>>,
+}
+
+impl CachedFile {
+    async fn op(&self, payload: Payload, request: Request) -> io::Result<(i32, Payload)> {
+        let fd = self.fd.as_ref().expect("a file is open until it is dropped");
+        let (outcome, payload) = self.ring.disk()?.operations.run(payload, fd, request).await;
+        Ok((outcome.result, payload))
+    }
+
+    /// Appends exactly `length` bytes of the file to `buffer`.
+    pub(crate) async fn read(
+        &self,
+        mut position: u64,
+        length: usize,
+        mut buffer: Vec<u8>,
+    ) -> io::Result<Vec<u8>> {
+        let end = position + length as u64;
+        buffer.reserve_exact(length);
+        while position < end {
+            let request = Request::Read { position, len: (end - position) as u32 };
+            let (result, Payload::Spare(filled)) = self.op(Payload::Spare(buffer), request).await?
+            else {
+                unreachable!("an operation returns its payload")
+            };
+            buffer = filled;
+            let count = match check(result) {
+                Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                Err(error) if is_retried(&error) => 0,
+                count => count?,
+            };
+            // SAFETY: the kernel has initialized this many bytes of the spare capacity.
+            unsafe { buffer.set_len(buffer.len() + count) };
+            position += count as u64;
+        }
+        Ok(buffer)
+    }
+
+    /// Writes all of `bytes`.
+    pub(crate) async fn write(&self, mut position: u64, mut bytes: Bytes) -> io::Result<()> {
+        while !bytes.is_empty() {
+            let request = Request::WriteCached { position };
+            let (result, _) = self.op(Payload::Shared(bytes.clone()), request).await?;
+            let count = match check_write(result, bytes.len()) {
+                Err(error) if is_retried(&error) => 0,
+                count => count?,
+            };
+            bytes.advance(count);
+            position += count as u64;
+        }
+        Ok(())
+    }
+
+    /// Starts to write a part of the file to the device. The next sync reports any error.
+    pub(crate) async fn write_back(&self, position: u64, len: u32) {
+        drop(self.op(Payload::None, Request::WriteBack { position, len }).await);
+    }
+
+    /// Makes the file's data or the directory's entries durable. Every error is final.
+    pub(crate) async fn sync(&self, data_only: bool) -> io::Result<()> {
+        check(self.op(Payload::None, Request::Sync { data_only }).await?.0).map(drop)
+    }
+}
+
+impl Drop for CachedFile {
+    fn drop(&mut self) {
+        if let (Some(fd), Ok(disk)) = (self.fd.take().and_then(Arc::into_inner), self.ring.disk()) {
+            disk.operations.close(fd);
+        }
+    }
+}
