@@ -19,7 +19,7 @@ use crate::{ClientError, LogIndex, Pending};
 pub struct Call<T, E>(State<T, E>);
 
 /// Turns the machine's reply into the result for the caller.
-type Decode<T, E> = fn(Result<&[u8], ClientError>) -> Result<T, E>;
+pub(crate) type Decode<T, E> = fn(Result<&[u8], ClientError>) -> Result<T, E>;
 
 type DecodeIndexed<T, E> = fn(Result<Answer, ClientError>, Option<LogIndex>) -> Result<T, E>;
 

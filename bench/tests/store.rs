@@ -49,6 +49,17 @@ fn a_restart_and_a_rebuild_are_timed() {
 }
 
 #[test]
+fn churn_on_ranges_reports_each_third() {
+    let (output, found) = run("--nodes 1 --placement range --phases churn");
+    assert!(output.status.success(), "{output:?}");
+    for third in 1..=3 {
+        let part = &found["phases"][third];
+        assert!(part["name"] == "churn" && part["third"] == third, "{found}");
+        assert!(part["mean"]["resident_bytes"].as_u64() > Some(0), "{found}");
+    }
+}
+
+#[test]
 fn impossible_runs_are_refused_with_the_cause() {
     for (options, cause) in [
         ("--nodes 1 --phases rebuild", "needs --nodes 3"),

@@ -131,7 +131,7 @@ impl Kind {
 
     /// Sets how much of its feed a shard keeps, unless it has a
     /// [retention of its own](crate::Shard::set_retention). By default, a shard on disk keeps
-    /// everything, and one in memory keeps up to 16 MiB.
+    /// everything, one in memory up to 16 MiB, and `Store::new()` up to 64 MiB.
     pub fn retention(self, retention: Retention) -> Self {
         Self { retention: Some(retention), ..self }
     }
@@ -204,6 +204,7 @@ impl Kind {
                     SessionPlan::Since(version) => durable.clone().with_sessions_since(version),
                     SessionPlan::Never => durable.clone(),
                 };
+                let offers_feed = offers_feed || durable.has_retention();
                 let mut shards = place(&durable.with_retention(self.retention))?;
                 shards.offers_feed = offers_feed;
                 Ok(Blueprint::Durable(shards))

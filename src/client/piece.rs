@@ -112,12 +112,16 @@ impl Piece {
             let is_write = self.method == Method::ProposeOnce;
             let mut whole = applied.replies.iter_shared().next().unwrap_or_default();
             let session_status = whole.split_to(usize::from(is_write));
-            let mut replies = (how.split)(&whole);
+            let replies = (how.split)(&whole);
             let fewest = if is_write { members.len() } else { 1 };
-            if !(fewest..=members.len()).contains(&replies.len()) {
-                replies = vec![whole; members.len()];
-            }
-            (applied.count, applied.replies) = (replies.len(), pack(&session_status, &replies));
+            applied.replies = if !(fewest..=members.len()).contains(&replies.len()) {
+                pack(&session_status, &vec![whole; members.len()])
+            } else if !is_write && let Some(packed) = packed_in(&whole, &replies) {
+                packed
+            } else {
+                pack(&session_status, &replies)
+            };
+            applied.count = applied.replies.len();
             members.drain(..applied.count);
             self.at += applied.count;
         }
@@ -126,6 +130,16 @@ impl Piece {
         self.payloads = (how.join)(rest).into();
         Some(self)
     }
+}
+
+/// Returns the `replies` at the end of `whole`, without copying them.
+fn packed_in(whole: &Bytes, replies: &[Bytes]) -> Option<Payloads> {
+    let bytes = replies.iter().map(|reply| size_of::<u32>() + reply.len()).sum();
+    Payloads::from_packed(
+        replies.len() as u32,
+        whole.slice(whole.len().checked_sub(bytes)?..),
+        bytes,
+    )
 }
 
 /// Packs `replies`, each after `prefix`.

@@ -156,6 +156,10 @@ impl Durable {
         Self { retention: retention.unwrap_or(self.retention), ..self }
     }
 
+    pub(crate) fn has_retention(&self) -> bool {
+        self.retention != Retention::new()
+    }
+
     pub(crate) fn has_sessions(&self) -> bool {
         self.layers.iter().any(|layer| layer.is_sessions())
     }

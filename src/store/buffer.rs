@@ -4,6 +4,7 @@
 //! shard, each is a plain map that keeps only the newest value of a key. That is cheaper to fill
 //! than a skiplist that all shards share.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::iter;
 use std::ops::{Bound, Deref, Range};
@@ -12,6 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use lsm_tree::Slice;
 
 use super::gaps::Gaps;
+use super::keys::Order;
 use super::limits::WRITE_OVERHEAD_BYTES;
 
 /// Keys of a shard with their new values. `None` deletes a key.
@@ -59,10 +61,11 @@ impl Buffers {
     pub fn over<E, I: Iterator<Item = Result<Item, E>>, F: FnOnce() -> I>(
         &self,
         range: &Range<Slice>,
+        order: Order,
         stored: F,
     ) -> impl Iterator<Item = Result<Item, E>> + use<E, I, F> {
         let Layers { active, sealed } = self.lock().clone();
-        overlay(active, range, overlay(sealed, range, stored()))
+        overlay(active, range, order, overlay(sealed, range, order, stored()))
     }
 
     /// Starts a new active buffer, and returns the previous one. Reads still see it until
@@ -90,25 +93,34 @@ impl Buffers {
 pub(super) fn overlay<E, W: Deref<Target = Writes>, I: Iterator<Item = Result<Item, E>>>(
     writes: Option<W>,
     range: &Range<Slice>,
-    older: I,
+    order: Order,
+    mut older: I,
 ) -> impl Iterator<Item = Result<Item, E>> + use<E, W, I> {
-    let (mut from, end) = (Bound::Included(range.start.clone()), range.end.clone());
+    let (mut start, mut end) = (Bound::Included(range.start.clone()), range.end.clone());
     let next_write = move || {
-        let rest = (from.as_ref(), Bound::Excluded(&end));
-        let (key, value) = writes.as_ref()?.range::<Slice, _>(rest).next()?;
-        from = Bound::Excluded(key.clone());
+        let rest = (start.as_ref(), Bound::Excluded(&end));
+        let (key, value) = order.next(&mut writes.as_ref()?.range::<Slice, _>(rest))?;
+        match order {
+            Order::Ascending => start = Bound::Excluded(key.clone()),
+            Order::Descending => end = key.clone(),
+        }
         Some((key.clone(), value.clone()))
     };
-    let (mut writes, mut older) = (iter::from_fn(next_write).peekable(), older.peekable());
+    // `held` is a result of `older` that had to wait for a write.
+    let (mut writes, mut held) = (iter::from_fn(next_write).peekable(), None);
     iter::from_fn(move || {
-        let write = writes.next_if(|(key, _)| match older.peek() {
-            Some(Ok((old, _))) => key[..] <= old[..],
-            Some(Err(_)) => false,
-            None => true,
-        });
-        let Some((key, value)) = write else { return older.next() };
-        older.next_if(|item| matches!(item, Ok((old, _)) if *old == key));
-        Some(Ok((key, value)))
+        let old = held.take().unwrap_or_else(|| older.next());
+        let place = match (writes.peek(), &old) {
+            (Some((key, _)), Some(Ok((old, _)))) => order.compare(key, old),
+            (Some(_), None) => Ordering::Less,
+            _ => Ordering::Greater,
+        };
+        match place {
+            Ordering::Greater => return old,
+            Ordering::Less => held = Some(old),
+            Ordering::Equal => {}
+        }
+        writes.next().map(Ok)
     })
 }
 

@@ -1,26 +1,15 @@
 //! The format of the built-in commands, of their replies, and of the chunks of a transfer.
 //!
-//! Numbers are little-endian. A *field* is a `u32` length followed by that many bytes.
-//!
-//! | message | bytes |
-//! |---|---|
-//! | command | version, then operations: a tag, a key field and, for tags 1 and 3, a value field |
-//! | group | version, 5, then a field with each command, or with each query |
-//! | get | version, 16, a key field |
-//! | scan | version, 17, a `u32` limit, a start field, and an end field unless there is no end |
-//! | reply | 0 for no, 1 for yes, or 2 with a refusal's code and a `u64` size |
-//! | reply to a group of commands | no or yes for each, or one refusal for all |
-//! | reply to a group of queries | yes and a field with the reply to each of the first ones, or one refusal |
-//! | reply to a get | no, or yes followed by the value |
-//! | reply to a scan | whether more keys follow, then key and value fields |
-//! | chunk | nothing, or the version followed by key and value fields |
+//! `docs/store-format.md` specifies it.
 
 use std::iter;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use lsm_tree::Slice;
 
 use super::error::{Error, Refusal};
-use super::keys::KeyRange;
+use super::keys::{self, KeyRange, Space};
+use super::limits::KEY_BYTES_MAX;
 use crate::client::Grouping;
 use crate::timers::TimerReply;
 
@@ -32,48 +21,100 @@ const DELETE: u8 = 2;
 const IF_EQUAL: u8 = 3;
 const IF_ABSENT: u8 = 4;
 const GROUP: u8 = 5;
+const PUT_EXPIRING: u8 = 7;
+const IF_REVISION: u8 = 8;
 const GET: u8 = 16;
 const SCAN: u8 = 17;
+const SCAN_REV: u8 = 18;
+const GET_ITEM: u8 = 19;
+const BOUNDARIES: u8 = 20;
+
+/// Starts the commands that Coracle 0.2 lacks. A [`Control`] or an ordinary command follows. It is
+/// long enough not to be confused with the commands of an application's logic.
+pub(super) const EXTENDED: &[u8] = b"\x01\x06KV";
+
+const DELETE_RANGE: u8 = 2;
+const WATCH: u8 = 3;
+const STOP_WATCHES: u8 = 4;
+const PLACE: u8 = 5;
+
+/// The command of the timer that expires keys. Clients cannot send it.
+pub(super) const EXPIRE: &[u8] = b"\x01\x06KV\x06";
+
+/// Starts a chunk whose keys begin with their [`Space`].
+const CHUNK_WITH_SPACES: u8 = 2;
 
 pub(super) const NO: u8 = 0;
 pub(super) const YES: u8 = 1;
 const REFUSED: u8 = 2;
+/// Yes, followed by a `u64` revision.
+pub(super) const YES_AT: u8 = 3;
 
 /// How a client sends several queries as one.
 pub(super) const QUERY_GROUPING: Grouping = Grouping { join, split, frees_space: false };
 
-/// A part of a command. A value of `None` stands for an absent key.
+/// A part of a command.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Operation<'a> {
-    pub is_condition: bool,
     pub key: &'a [u8],
-    pub value: Option<&'a [u8]>,
+    pub action: Action<'a>,
+}
+
+/// A value of `None` stands for an absent key.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Action<'a> {
+    Set(Option<&'a [u8]>),
+    Expect(Option<&'a [u8]>),
+    /// Sets a value for this many milliseconds.
+    SetFor(&'a [u8], u64),
+    ExpectRevision(u64),
 }
 
 impl<'a> Operation<'a> {
-    pub fn encoded_bytes(self) -> usize {
-        1 + field_bytes(self.key) + self.value.map_or(0, field_bytes)
-    }
-
-    pub fn encode(self, command: &mut BytesMut) {
-        command.put_u8(match (self.is_condition, self.value) {
-            (false, Some(_)) => PUT,
-            (false, None) => DELETE,
-            (true, Some(_)) => IF_EQUAL,
-            (true, None) => IF_ABSENT,
-        });
-        put_field(command, self.key);
-        if let Some(value) = self.value {
-            put_field(command, value);
+    /// Returns the tag, and the value and the number that follow the key.
+    fn parts(self) -> (u8, Option<&'a [u8]>, Option<u64>) {
+        match self.action {
+            Action::Set(value) => (value.map_or(DELETE, |_| PUT), value, None),
+            Action::Expect(value) => (value.map_or(IF_ABSENT, |_| IF_EQUAL), value, None),
+            Action::SetFor(value, ttl_ms) => (PUT_EXPIRING, Some(value), Some(ttl_ms)),
+            Action::ExpectRevision(revision) => (IF_REVISION, None, Some(revision)),
         }
     }
 
-    fn decode(input: &mut &'a [u8]) -> Result<Self, Refusal> {
-        let Ok(tag @ PUT..=IF_ABSENT) = input.try_get_u8() else { return Err(Refusal::Malformed) };
+    pub fn check(self) -> Result<Self, Refusal> {
+        Refusal::check(self.key, self.parts().1).map(|()| self)
+    }
+
+    pub fn encoded_bytes(self) -> usize {
+        let (_, value, number) = self.parts();
+        1 + field_bytes(self.key) + value.map_or(0, field_bytes) + number.map_or(0, |_| 8)
+    }
+
+    pub fn encode(self, command: &mut BytesMut) {
+        let (tag, value, number) = self.parts();
+        command.put_u8(tag);
+        put_field(command, self.key);
+        if let Some(value) = value {
+            put_field(command, value);
+        }
+        if let Some(number) = number {
+            command.put_u64_le(number);
+        }
+    }
+
+    fn decode(input: &mut &'a [u8], is_extended: bool) -> Result<Self, Refusal> {
+        let tag = *input.split_off_first().ok_or(Refusal::Malformed)?;
         let key = take_field(input)?;
-        let value = matches!(tag, PUT | IF_EQUAL).then(|| take_field(input)).transpose()?;
-        Refusal::check(key, value)?;
-        Ok(Self { is_condition: matches!(tag, IF_EQUAL | IF_ABSENT), key, value })
+        let action = match tag {
+            PUT => Action::Set(Some(take_field(input)?)),
+            DELETE => Action::Set(None),
+            IF_EQUAL => Action::Expect(Some(take_field(input)?)),
+            IF_ABSENT => Action::Expect(None),
+            PUT_EXPIRING if is_extended => Action::SetFor(take_field(input)?, take_number(input)?),
+            IF_REVISION if is_extended => Action::ExpectRevision(take_number(input)?),
+            _ => return Err(Refusal::Malformed),
+        };
+        Self { key, action }.check()
     }
 }
 
@@ -81,8 +122,61 @@ impl<'a> Operation<'a> {
 pub(super) fn operations(
     command: &[u8],
 ) -> Result<impl Iterator<Item = Result<Operation<'_>, Refusal>>, Refusal> {
-    let mut input = command.strip_prefix(&[VERSION]).ok_or(Refusal::Malformed)?;
-    Ok(iter::from_fn(move || (!input.is_empty()).then(|| Operation::decode(&mut input))))
+    let extended = command.strip_prefix(EXTENDED);
+    let mut input =
+        extended.unwrap_or(command).strip_prefix(&[VERSION]).ok_or(Refusal::Malformed)?;
+    Ok(iter::from_fn(move || {
+        (!input.is_empty()).then(|| Operation::decode(&mut input, extended.is_some()))
+    }))
+}
+
+/// Returns true if `payload` has an [extended](EXTENDED) command.
+pub(super) fn has_extended(payload: &[u8]) -> bool {
+    commands(payload).map_while(Result::ok).any(|command| command.starts_with(EXTENDED))
+}
+
+/// A command that is never part of a group.
+#[derive(Debug)]
+pub(super) enum Control<'a> {
+    DeleteRange(KeyRange),
+    Watch(KeyRange),
+    StopWatches,
+    /// Gives the shard its range. The first shard also gets a field for each of the store's boundaries.
+    Place(KeyRange, &'a [u8]),
+}
+
+impl<'a> Control<'a> {
+    pub fn encode(&self) -> Bytes {
+        let mut command = BytesMut::from(EXTENDED);
+        let (tag, range) = match self {
+            Self::DeleteRange(range) => (DELETE_RANGE, Some(range)),
+            Self::Watch(range) => (WATCH, Some(range)),
+            Self::StopWatches => (STOP_WATCHES, None),
+            Self::Place(range, _) => (PLACE, Some(range)),
+        };
+        command.put_u8(tag);
+        if let Self::Place(_, boundaries) = self {
+            put_field(&mut command, boundaries);
+        }
+        if let Some(range) = range {
+            put_range(&mut command, range);
+        }
+        command.freeze()
+    }
+
+    pub fn decode(command: &'a [u8]) -> Option<Self> {
+        let (tag, mut rest) = command.strip_prefix(EXTENDED)?.split_first()?;
+        match *tag {
+            DELETE_RANGE => decode_range(rest).ok().map(Self::DeleteRange),
+            WATCH => decode_range(rest).ok().map(Self::Watch),
+            STOP_WATCHES => rest.is_empty().then_some(Self::StopWatches),
+            PLACE => {
+                let boundaries = take_field(&mut rest).ok()?;
+                Some(Self::Place(decode_range(rest).ok()?, boundaries))
+            }
+            _ => None,
+        }
+    }
 }
 
 /// Encodes several commands, or several queries, as a group.
@@ -116,8 +210,14 @@ pub(super) fn without_timers(reply: &Bytes) -> Bytes {
 /// Returns the replies in the reply to a group of commands. A refusal has none.
 pub(super) fn split_written(reply: &Bytes) -> Vec<Bytes> {
     let reply = without_timers(reply);
-    let each = reply.iter().map_while(|byte| [&[NO], &[YES]].get(usize::from(*byte)).copied());
-    each.map(|reply| Bytes::from_static(reply)).collect()
+    let (mut rest, mut replies) = (&reply[..], Vec::with_capacity(reply.len()));
+    replies.extend(iter::from_fn(|| match *rest.first()? {
+        NO => rest.split_off_first().map(|_| Bytes::from_static(&[NO])),
+        YES => rest.split_off_first().map(|_| Bytes::from_static(&[YES])),
+        YES_AT => rest.split_off(..1 + size_of::<u64>()).map(|one| reply.slice_ref(one)),
+        _ => None,
+    }));
+    replies
 }
 
 /// Returns the replies in the reply to a group of queries. A refusal has none.
@@ -129,42 +229,47 @@ pub(super) fn split(reply: &Bytes) -> Vec<Bytes> {
 #[derive(Debug)]
 pub(super) enum Query<'a> {
     Get(&'a [u8]),
+    GetItem(&'a [u8]),
     Scan(KeyRange, u32),
+    ScanRev(KeyRange, u32),
+    Boundaries,
 }
 
 impl<'a> Query<'a> {
     pub fn encode(&self) -> Bytes {
-        let mut request = BytesMut::new();
+        let with_key = |tag, key| {
+            let mut request = Vec::with_capacity(2 + field_bytes(key));
+            request.put_slice(&[VERSION, tag]);
+            put_field(&mut request, key);
+            request.into()
+        };
+        let with_range = |tag, range, limit| {
+            let mut request = Vec::with_capacity(2 + size_of::<u32>() + range_bytes(range));
+            request.put_slice(&[VERSION, tag]);
+            request.put_u32_le(limit);
+            put_range(&mut request, range);
+            request.into()
+        };
         match self {
-            Self::Get(key) => {
-                request.reserve(2 + field_bytes(key));
-                request.put_slice(&[VERSION, GET]);
-                put_field(&mut request, key);
-            }
-            Self::Scan(range, limit) => {
-                request.put_slice(&[VERSION, SCAN]);
-                request.put_u32_le(*limit);
-                put_field(&mut request, &range.start);
-                if let Some(end) = &range.end {
-                    put_field(&mut request, end);
-                }
-            }
+            Self::Get(key) => with_key(GET, key),
+            Self::GetItem(key) => with_key(GET_ITEM, key),
+            Self::Scan(range, limit) => with_range(SCAN, range, *limit),
+            Self::ScanRev(range, limit) => with_range(SCAN_REV, range, *limit),
+            Self::Boundaries => Bytes::from_static(&[VERSION, BOUNDARIES]),
         }
-        request.freeze()
     }
 
     pub fn decode(request: &'a [u8]) -> Result<Self, Refusal> {
         let (header, mut input) = request.split_first_chunk().ok_or(Refusal::Malformed)?;
         let query = match *header {
             [VERSION, GET] => Self::Get(take_field(&mut input)?),
-            [VERSION, SCAN] => {
+            [VERSION, GET_ITEM] => Self::GetItem(take_field(&mut input)?),
+            [VERSION, tag @ (SCAN | SCAN_REV)] => {
                 let limit = input.try_get_u32_le().map_err(|_| Refusal::Malformed)?;
-                let mut range = KeyRange::all().at_or_after(take_field(&mut input)?);
-                if !input.is_empty() {
-                    range = range.before(take_field(&mut input)?);
-                }
-                Self::Scan(range, limit)
+                let scan = if tag == SCAN { Self::Scan } else { Self::ScanRev };
+                return Ok(scan(decode_range(input)?, limit));
             }
+            [VERSION, BOUNDARIES] => Self::Boundaries,
             _ => return Err(Refusal::Malformed),
         };
         if input.is_empty() { Ok(query) } else { Err(Refusal::Malformed) }
@@ -178,6 +283,11 @@ pub(super) fn encode_refusal(refusal: Refusal, reply: &mut BytesMut) {
         Refusal::ValueTooLong(bytes) => (2, bytes),
         Refusal::BatchTooLarge(bytes) => (3, bytes),
         Refusal::TransactionTooLarge => (4, 0),
+        Refusal::Misplaced => (5, 0),
+        Refusal::AlreadyPlaced => (6, 0),
+        Refusal::NoFeed => (7, 0),
+        Refusal::TooManyTimers => (8, 0),
+        Refusal::InvalidPosition => (9, 0),
     };
     reply.put_slice(&[REFUSED, code]);
     reply.put_u64_le(bytes as u64);
@@ -186,13 +296,18 @@ pub(super) fn encode_refusal(refusal: Refusal, reply: &mut BytesMut) {
 /// Returns whether the reply says yes, and the rest of it.
 pub(super) fn decode_reply(mut reply: Bytes) -> Result<(bool, Bytes), Error> {
     match reply.try_get_u8() {
-        Ok(status @ (NO | YES)) => Ok((status == YES, reply)),
+        Ok(status @ (NO | YES | YES_AT)) => Ok((status != NO, reply)),
         Ok(REFUSED) => Err(Error::Refused(match (reply.try_get_u8(), reply.try_get_u64_le()) {
             (Ok(0), Ok(_)) => Refusal::Malformed,
             (Ok(1), Ok(bytes)) => Refusal::KeyTooLong(bytes as usize),
             (Ok(2), Ok(bytes)) => Refusal::ValueTooLong(bytes as usize),
             (Ok(3), Ok(bytes)) => Refusal::BatchTooLarge(bytes as usize),
             (Ok(4), Ok(_)) => Refusal::TransactionTooLarge,
+            (Ok(5), Ok(_)) => Refusal::Misplaced,
+            (Ok(6), Ok(_)) => Refusal::AlreadyPlaced,
+            (Ok(7), Ok(_)) => Refusal::NoFeed,
+            (Ok(8), Ok(_)) => Refusal::TooManyTimers,
+            (Ok(9), Ok(_)) => Refusal::InvalidPosition,
             _ => return Err(Error::UnknownReply),
         })),
         _ => Err(Error::UnknownReply),
@@ -207,11 +322,14 @@ pub(super) fn encode_pair(output: &mut BytesMut, key: &[u8], value: &[u8]) {
     put_field(output, value);
 }
 
+/// Decodes ascending pairs. A key may start with its space and a deadline.
 pub(super) fn decode_pairs(mut input: &[u8]) -> Result<Vec<Pair<'_>>, Refusal> {
     let mut pairs: Vec<Pair<'_>> = Vec::new();
     while !input.is_empty() {
         let (key, value) = (take_field(&mut input)?, take_field(&mut input)?);
-        Refusal::check(key, Some(value))?;
+        if key.len() > KEY_BYTES_MAX + 1 + size_of::<u64>() {
+            return Err(Refusal::KeyTooLong(key.len()));
+        }
         if pairs.last().is_some_and(|(previous, _)| *previous >= key) {
             return Err(Refusal::Malformed);
         }
@@ -220,19 +338,65 @@ pub(super) fn decode_pairs(mut input: &[u8]) -> Result<Vec<Pair<'_>>, Refusal> {
     Ok(pairs)
 }
 
-pub(super) fn encode_chunk_pair(output: &mut BytesMut, is_first: bool, key: &[u8], value: &[u8]) {
+/// Encodes a key in a shard, and its stored value. A shard without metadata has only data, and keeps
+/// the format that Coracle 0.2 reads.
+pub(super) fn encode_chunk_pair(
+    output: &mut BytesMut,
+    is_first: bool,
+    has_metadata: bool,
+    (key, value): Pair<'_>,
+) {
     if is_first {
-        output.put_u8(VERSION);
+        output.put_u8(if has_metadata { CHUNK_WITH_SPACES } else { VERSION });
     }
-    encode_pair(output, key, value);
+    encode_pair(output, if has_metadata { key } else { Space::strip(key) }, value);
 }
 
-pub(super) fn decode_chunk(chunk: &[u8]) -> Result<Vec<Pair<'_>>, Refusal> {
-    match chunk {
-        [] => Ok(Vec::new()),
-        [VERSION, pairs @ ..] => decode_pairs(pairs),
-        _ => Err(Refusal::Malformed),
+/// Returns the writes that add `chunk` to a shard.
+pub(super) fn decode_chunk<W: FromIterator<(Slice, Option<Slice>)>>(
+    chunk: &[u8],
+) -> Result<W, Refusal> {
+    let (space, pairs): (&[u8], _) = match chunk {
+        [] => (&[], chunk),
+        [VERSION, pairs @ ..] => (&[Space::Data as u8], pairs),
+        [CHUNK_WITH_SPACES, pairs @ ..] => (&[], pairs),
+        _ => return Err(Refusal::Malformed),
+    };
+    let contents = keys::contents();
+    let write = |(key, value)| {
+        let key = keys::join(space, key);
+        contents.contains(&key).then(|| (key, Some(Slice::new(value)))).ok_or(Refusal::Malformed)
+    };
+    decode_pairs(pairs)?.into_iter().map(write).collect()
+}
+
+fn range_bytes(range: &KeyRange) -> usize {
+    field_bytes(&range.start) + range.end.as_deref().map_or(0, field_bytes)
+}
+
+/// Nothing may follow the range.
+fn put_range(output: &mut impl BufMut, range: &KeyRange) {
+    put_field(output, &range.start);
+    if let Some(end) = &range.end {
+        put_field(output, end);
     }
+}
+
+pub(super) fn put_range_field(output: &mut impl BufMut, range: &KeyRange) {
+    output.put_u32_le(range_bytes(range) as u32);
+    put_range(output, range);
+}
+
+pub(super) fn decode_range(mut input: &[u8]) -> Result<KeyRange, Refusal> {
+    let mut range = KeyRange::all().at_or_after(take_field(&mut input)?);
+    if !input.is_empty() {
+        range = range.before(take_field(&mut input)?);
+    }
+    if input.is_empty() { Ok(range) } else { Err(Refusal::Malformed) }
+}
+
+pub(super) fn take_number(input: &mut &[u8]) -> Result<u64, Refusal> {
+    input.try_get_u64_le().map_err(|_| Refusal::Malformed)
 }
 
 fn field_bytes(field: &[u8]) -> usize {
@@ -240,16 +404,16 @@ fn field_bytes(field: &[u8]) -> usize {
 }
 
 /// The callers have checked the length against the limits.
-pub(super) fn put_field(output: &mut BytesMut, field: &[u8]) {
+pub(super) fn put_field(output: &mut impl BufMut, field: &[u8]) {
     output.put_u32_le(field.len() as u32);
     output.put_slice(field);
 }
 
-fn fields(mut input: &[u8]) -> impl Iterator<Item = Result<&[u8], Refusal>> {
+pub(super) fn fields(mut input: &[u8]) -> impl Iterator<Item = Result<&[u8], Refusal>> {
     iter::from_fn(move || (!input.is_empty()).then(|| take_field(&mut input)))
 }
 
-fn take_field<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], Refusal> {
+pub(super) fn take_field<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], Refusal> {
     let length = input.try_get_u32_le().map_err(|_| Refusal::Malformed)?;
     input.split_off(..length as usize).ok_or(Refusal::Malformed)
 }

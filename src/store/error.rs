@@ -19,7 +19,8 @@ pub enum Error {
     /// The keys of a batch belong to different shards. Nothing was sent.
     #[error(
         "the batch has keys in shards {} and {}; give its keys the same tag in braces, as in \
-         `{{user1}}.name` and `{{user1}}.email`, to keep them in one shard",
+         `{{user1}}.name` and `{{user1}}.email`, to keep them in one shard, or keep them within one \
+         range if the store has boundaries",
         .first.0, .second.0
     )]
     #[non_exhaustive]
@@ -35,6 +36,36 @@ pub enum Error {
     /// The reply is not one of the store's.
     #[error("the reply cannot be decoded; check that the cluster runs `Store::new()`")]
     UnknownReply,
+    /// The boundaries for [placement by range](super::StoreClient::create_ranged) are invalid.
+    #[error(
+        "the store has {shards} shards, so it needs one boundary fewer; they must be ascending, and \
+         have 1 to {KEY_BYTES_MAX} bytes each"
+    )]
+    #[non_exhaustive]
+    InvalidBoundaries {
+        /// The number of fixed shards.
+        shards: u32,
+    },
+    /// A [watch](super::Watch) cannot continue without a gap.
+    #[error(
+        "shard {shard} no longer has the changes that this watch needs; start a new watch, and then \
+         read the keys again"
+    )]
+    #[non_exhaustive]
+    Gone {
+        /// The shard that has dropped the changes, or has stopped recording them.
+        shard: ShardId,
+        /// The first number in its feed after the gap.
+        first: u64,
+    },
+}
+
+impl Error {
+    /// Returns true if the same call may succeed later, and cannot apply a write twice.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        matches!(self, Self::Client(cause) if cause.is_retryable())
+    }
 }
 
 /// The reason why a request is invalid. Every replica refuses it alike, and it changes nothing.
@@ -59,8 +90,30 @@ pub enum Refusal {
     #[error("one entry writes more than {TRANSACTION_BYTES_MAX} bytes; split it")]
     TransactionTooLarge,
     /// The request cannot be decoded.
-    #[error("the request cannot be decoded; check that the client matches the cluster's logic")]
+    #[error(
+        "the request cannot be decoded; check that the client matches the cluster's logic, and that \
+         no node runs an older release"
+    )]
     Malformed,
+    /// The store places its keys by range, and the key belongs to another shard.
+    #[error("the key is outside the range of this shard; get the client from `StoreClient::open`")]
+    Misplaced,
+    /// The store already has other boundaries, or keys that were placed by their hash.
+    #[error(
+        "the store already has keys or other boundaries; use `StoreClient::open`, or a new cluster"
+    )]
+    AlreadyPlaced,
+    /// The shard is inside a log, whose feed cannot hold changes for a watch.
+    #[error("a store inside a `Log` cannot be watched; follow the log instead")]
+    NoFeed,
+    /// The shard's own logic has left no room for the timer that expires keys.
+    #[error(
+        "the shard has no room for the timer that expires keys; let its logic set fewer timers"
+    )]
+    TooManyTimers,
+    /// The position is damaged, or comes from a watch of other shards.
+    #[error("the position does not come from a watch of this store; start a new watch")]
+    InvalidPosition,
 }
 
 impl Refusal {

@@ -1,7 +1,9 @@
 //! Ranges of keys, and the place of each shard's keys in the tree.
 
+use std::cmp::Ordering;
 use std::ops::Range;
 
+use byteview::ByteView;
 use lsm_tree::Slice;
 
 use super::limits::KEY_BYTES_MAX;
@@ -20,6 +22,12 @@ impl KeyRange {
     #[must_use]
     pub fn all() -> Self {
         Self { start: Vec::new(), end: None }
+    }
+
+    /// Returns the range that has only `key`.
+    #[must_use]
+    pub fn key(key: impl AsRef<[u8]>) -> Self {
+        Self::all().at_or_after(&key).before([key.as_ref(), &[0]].concat())
     }
 
     /// Returns the range of the keys that start with `prefix`.
@@ -52,6 +60,42 @@ impl KeyRange {
         let end = bound(key.as_ref());
         Self { end: self.end.into_iter().chain([end]).min(), ..self }
     }
+
+    /// Returns true if `key` is in the range.
+    #[must_use]
+    pub fn contains(&self, key: impl AsRef<[u8]>) -> bool {
+        let key = key.as_ref();
+        *self.start <= *key && self.end.as_deref().is_none_or(|end| key < end)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        !self.contains(&self.start)
+    }
+}
+
+/// The order of a scan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Order {
+    Ascending,
+    Descending,
+}
+
+impl Order {
+    /// Returns `Less` if a scan reaches `first` before `second`.
+    pub fn compare(self, first: &[u8], second: &[u8]) -> Ordering {
+        match self {
+            Self::Ascending => first.cmp(second),
+            Self::Descending => second.cmp(first),
+        }
+    }
+
+    /// Takes the next item from this order's end of `items`.
+    pub fn next<I: DoubleEndedIterator>(self, items: &mut I) -> Option<I::Item> {
+        match self {
+            Self::Ascending => items.next(),
+            Self::Descending => items.next_back(),
+        }
+    }
 }
 
 /// Cuts off the bytes of a bound that cannot affect a comparison with a valid key.
@@ -66,6 +110,10 @@ pub(super) enum Space {
     Records = 0,
     /// The application's keys.
     Data = 1,
+    /// The shard's [metadata](super::metadata).
+    Metadata = 2,
+    /// The keys that [expire](super::expiry), by their deadline.
+    Deadlines = 3,
 }
 
 impl Space {
@@ -89,6 +137,11 @@ impl Space {
     }
 }
 
+/// Returns the range of all keys in a shard except for its records.
+pub(super) fn contents() -> Range<Slice> {
+    Slice::from([Space::Data as u8])..Slice::from([Space::Deadlines as u8 + 1])
+}
+
 /// Returns the key in the tree for a key in a shard, by prefixing the shard in big-endian order.
 pub(super) fn in_tree(shard: ShardId, key: &[u8]) -> Slice {
     join(&shard.0.to_be_bytes(), key)
@@ -104,13 +157,13 @@ pub(super) fn from_tree(key: &[u8]) -> &[u8] {
     key.get(size_of::<u32>()..).unwrap_or_default()
 }
 
-/// Concatenates two parts of a key. Usual keys need no temporary allocation.
-fn join(prefix: &[u8], rest: &[u8]) -> Slice {
-    let mut room = [0; 64];
-    let Some(key) = room.get_mut(..prefix.len() + rest.len()) else {
-        return [prefix, rest].concat().into();
-    };
-    key[..prefix.len()].copy_from_slice(prefix);
-    key[prefix.len()..].copy_from_slice(rest);
-    Slice::new(key)
+/// Like [`from_tree`], and shares the memory of `key`.
+pub(super) fn shared_from_tree(key: Slice) -> Slice {
+    let start = size_of::<u32>().min(key.len());
+    ByteView::from(key).slice(start..).into()
+}
+
+/// Concatenates two parts, without a temporary allocation.
+pub(super) fn join(first: &[u8], second: &[u8]) -> Slice {
+    ByteView::fused(first, second).into()
 }

@@ -41,6 +41,30 @@ pub(super) const SCAN_REPLY_BYTES: usize = 256 << 10;
 /// Number of shards that a scan asks at once, well within a client's window.
 pub(super) const SCAN_SHARDS_AT_ONCE: usize = 64;
 
+/// Number of pairs that a scan without a limit reads first. Each further read is four times larger.
+pub(super) const SCAN_FIRST_PAIRS: usize = 64;
+
+/// Number of keys in one request of a multi-get. That many of the longest keys fit a request.
+pub(super) const GET_KEYS_AT_ONCE: usize = 256;
+
+/// Number of keys that one entry removes for a range delete or a timer, so that it does not hold up
+/// its shard. Replicas must agree on it, so it must never change.
+pub(super) const REMOVAL_KEYS: usize = 2048;
+
+/// Size of the pairs that such an entry has read when it ends early. It must never change either.
+pub(super) const REMOVAL_BYTES: usize = 4 << 20;
+
+/// Deadlines are rounded up to this many milliseconds for the timer, so that keys share its entries.
+/// It must never change.
+pub(super) const EXPIRY_STEP_MS: u64 = 16;
+
+/// Number of separate ranges whose changes a shard records. Beyond that it joins neighbours, and also
+/// records the keys between them. It must never change.
+pub(super) const WATCHED_RANGES_MAX: usize = 64;
+
+/// Default size of the changes that a shard keeps for watches.
+pub const WATCH_HISTORY_BYTES: u64 = 64 << 20;
+
 /// Number of keys that clearing a shard deletes at once, which bounds its memory.
 pub(super) const CLEAR_KEYS_AT_ONCE: usize = 1024;
 

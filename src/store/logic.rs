@@ -1,17 +1,19 @@
 //! [`Logic`], and the [`Reader`] and [`Transaction`] through which it uses a shard's keys.
 
 use std::cell::OnceCell;
-use std::ops::Deref;
+use std::ops::{Deref, Range};
 use std::panic::{self, AssertUnwindSafe};
 use std::{fmt, mem};
 
 use bytes::{Bytes, BytesMut};
-use lsm_tree::Slice;
+use lsm_tree::{KvPair, Slice};
 
 use super::buffer::{self, Writes};
+use super::changes;
 use super::error::{LogicError, Refusal, StorageError};
-use super::keys::{KeyRange, Space};
+use super::keys::{KeyRange, Order, Space};
 use super::limits::TRANSACTION_BYTES_MAX;
+use super::metadata::{self, Head, Metadata, Stamp};
 use super::shard::Shard;
 use crate::Apply;
 use crate::digests::Digest;
@@ -74,13 +76,20 @@ pub struct Reader {
     shard: Option<Shard>,
     /// The writes since the last commit.
     pending: Writes,
+    /// `None` until the shard needs any.
+    metadata: Option<Box<Metadata>>,
     /// The first failed read. The logic may have ignored it, and would then diverge from its peers.
     failure: OnceCell<StorageError>,
 }
 
 impl Reader {
     pub(super) fn new(shard: impl Into<Option<Shard>>) -> Self {
-        Self { shard: shard.into(), pending: Writes::new(), failure: OnceCell::new() }
+        Self {
+            shard: shard.into(),
+            pending: Writes::new(),
+            metadata: None,
+            failure: OnceCell::new(),
+        }
     }
 
     /// Returns the value of `key`.
@@ -88,14 +97,7 @@ impl Reader {
     /// # Errors
     /// The key is too long, or the files cannot be read.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, LogicError> {
-        Refusal::check(key.as_ref(), None)?;
-        let key = Space::Data.key(key.as_ref());
-        let value = match (self.pending.get(&key), &self.shard) {
-            (Some(value), _) => value.clone(),
-            (None, Some(shard)) => shard.get(&key).map_err(|error| self.latch(error))?,
-            (None, None) => None,
-        };
-        Ok(value.map(|value| Bytes::copy_from_slice(&value)))
+        self.read(key.as_ref(), |value, _| Bytes::copy_from_slice(value))
     }
 
     /// Returns the keys in `range` with their values, in ascending order. They are read on demand.
@@ -103,19 +105,77 @@ impl Reader {
         &'a self,
         range: &KeyRange,
     ) -> impl Iterator<Item = Result<(Bytes, Bytes), LogicError>> + use<'a> {
-        let range = Space::Data.range(range);
-        let mut stored = self.shard.as_ref().map(|shard| shard.range(&range));
-        let stored = std::iter::from_fn(move || stored.as_mut()?.next());
-        let stored = stored.map(|pair| pair.map(|(key, value)| (key, Some(value))));
-        let copy = Bytes::copy_from_slice;
-        buffer::overlay(Some(&self.pending), &range, stored).filter_map(move |item| match item {
-            Ok((key, value)) => value.map(|value| Ok((copy(Space::strip(&key)), copy(&value)))),
-            Err(error) => Some(Err(self.latch(error))),
+        self.copies(range, Order::Ascending)
+    }
+
+    /// Like [`scan`](Self::scan), in descending order.
+    pub fn scan_rev<'a>(
+        &'a self,
+        range: &KeyRange,
+    ) -> impl Iterator<Item = Result<(Bytes, Bytes), LogicError>> + use<'a> {
+        self.copies(range, Order::Descending)
+    }
+
+    fn copies<'a>(
+        &'a self,
+        range: &KeyRange,
+        order: Order,
+    ) -> impl Iterator<Item = Result<(Bytes, Bytes), LogicError>> + use<'a> {
+        self.stored_pairs(&Space::Data.range(range), order).map(|pair| {
+            let ((key, stored), copy) = (pair?, Bytes::copy_from_slice);
+            Ok((copy(Space::strip(&key)), copy(self.metadata().split(&stored).0)))
         })
     }
 
-    fn latch(&self, error: StorageError) -> LogicError {
-        self.failure.get_or_init(|| error).clone().into()
+    /// Passes the value and the stamp of `key` to `take`, if the key exists.
+    pub(super) fn read<T>(
+        &self,
+        key: &[u8],
+        take: impl FnOnce(&[u8], Stamp) -> T,
+    ) -> Result<Option<T>, LogicError> {
+        Refusal::check(key, None)?;
+        Ok(self.stored(&Space::Data.key(key))?.map(|stored| {
+            let (value, stamp) = self.metadata().split(&stored);
+            take(value, stamp)
+        }))
+    }
+
+    /// Returns the bytes under a key of any space.
+    pub(super) fn stored(&self, key: &Slice) -> Result<Option<Slice>, StorageError> {
+        match (self.pending.get(key), &self.shard) {
+            (Some(value), _) => Ok(value.clone()),
+            (None, Some(shard)) => shard.get(key).map_err(|error| self.latch(error)),
+            (None, None) => Ok(None),
+        }
+    }
+
+    /// Returns keys of any space with their bytes, without copying them.
+    pub(super) fn stored_pairs<'a>(
+        &'a self,
+        range: &Range<Slice>,
+        order: Order,
+    ) -> impl Iterator<Item = Result<KvPair, StorageError>> + use<'a> {
+        let mut stored = self.shard.as_ref().map(|shard| shard.pairs(range, order));
+        let stored = std::iter::from_fn(move || stored.as_mut()?.next());
+        let stored = stored.map(|pair| pair.map(|(key, value)| (key, Some(value))));
+        buffer::overlay(Some(&self.pending), range, order, stored).filter_map(
+            move |item| match item {
+                Ok((key, value)) => value.map(|value| Ok((key, value))),
+                Err(error) => Some(Err(self.latch(error))),
+            },
+        )
+    }
+
+    pub(super) fn metadata(&self) -> &Metadata {
+        self.metadata.as_deref().unwrap_or(&metadata::UNUSED)
+    }
+
+    pub(super) fn has_metadata(&self) -> bool {
+        self.metadata.is_some()
+    }
+
+    fn latch(&self, error: StorageError) -> StorageError {
+        self.failure.get_or_init(|| error).clone()
     }
 
     /// Returns the refusal, if any, in the `outcome` of a logic that used this reader.
@@ -146,15 +206,26 @@ pub struct Transaction {
     reader: Reader,
     /// The values in `pending` that the current entry has replaced.
     undo: Vec<(Slice, Option<Option<Slice>>)>,
-    /// The size of the current entry's writes.
+    /// The size of the writes that the current entry has asked for.
     bytes: usize,
-    /// The size of the writes of earlier entries since the last commit.
-    earlier_bytes: usize,
+    /// The size of all writes since the last commit, including the store's own.
+    batch_bytes: usize,
+    /// Whether the current command has taken a revision.
+    has_revision: bool,
+    /// Whether the current entry has changed the head.
+    has_new_head: bool,
 }
 
 impl Transaction {
     pub(super) fn new(reader: Reader) -> Self {
-        Self { reader, undo: Vec::new(), bytes: 0, earlier_bytes: 0 }
+        Self {
+            reader,
+            undo: Vec::new(),
+            bytes: 0,
+            batch_bytes: 0,
+            has_revision: false,
+            has_new_head: false,
+        }
     }
 
     /// Sets `key` to `value`.
@@ -162,7 +233,7 @@ impl Transaction {
     /// # Errors
     /// The key, the value or the sum of this entry's writes exceeds its [limit](super::limits).
     pub fn put(&mut self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<(), Refusal> {
-        self.write(key.as_ref(), Some(value.as_ref()))
+        self.write(key.as_ref(), Some(value.as_ref()), None)
     }
 
     /// Removes `key`, if it exists.
@@ -170,23 +241,122 @@ impl Transaction {
     /// # Errors
     /// The key or the sum of this entry's writes exceeds its [limit](super::limits).
     pub fn delete(&mut self, key: impl AsRef<[u8]>) -> Result<(), Refusal> {
-        self.write(key.as_ref(), None)
+        self.write(key.as_ref(), None, None)
     }
 
-    fn write(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), Refusal> {
+    pub(super) fn write(
+        &mut self,
+        key: &[u8],
+        value: Option<&[u8]>,
+        deadline_ms: Option<u64>,
+    ) -> Result<(), Refusal> {
         Refusal::check(key, value)?;
-        if self.bytes + buffer::cost(key, value) > TRANSACTION_BYTES_MAX {
+        let bytes = self.bytes + buffer::cost(key, value);
+        if bytes > TRANSACTION_BYTES_MAX {
             return Err(Refusal::TransactionTooLarge);
         }
-        self.write_unchecked(key, value);
+        self.bytes = bytes;
+        let metadata = self.metadata();
+        match value {
+            _ if !metadata.has_revisions() => self.write_unchecked(key, value),
+            Some(value) => self.put_stamped(key, value, deadline_ms),
+            None if metadata.head.timer.is_some() || metadata.is_watched(key) => {
+                if let Some(stamp) = self.stamp_of(key) {
+                    self.remove(key, stamp, false);
+                }
+            }
+            None => self.remove(key, Stamp::default(), false),
+        }
         Ok(())
     }
 
+    /// Writes to a shard that has no revisions, regardless of the limits.
     pub(super) fn write_unchecked(&mut self, key: &[u8], value: Option<&[u8]>) {
-        self.bytes += buffer::cost(key, value);
-        let key = Space::Data.key(key);
-        let replaced = self.reader.pending.insert(key.clone(), value.map(Slice::new));
+        self.store(Space::Data.key(key), value.map(Slice::new));
+    }
+
+    fn put_stamped(&mut self, key: &[u8], value: &[u8], deadline_ms: Option<u64>) {
+        let stamp = Stamp { revision: self.revision(), deadline_ms };
+        if let Some(new) = stamp.deadline_key(key) {
+            if let Some(old) = self.stamp_of(key).and_then(|old| old.deadline_key(key)) {
+                self.store(old, None);
+            }
+            self.store(new, Some(Slice::default()));
+        }
+        self.store(Space::Data.key(key), Some(self.metadata().join(value, stamp)));
+        if self.metadata().is_watched(key) {
+            changes::emit_put(stamp.revision, key, value);
+        }
+    }
+
+    /// Removes a key that has this `stamp`, regardless of the limits.
+    pub(super) fn remove(&mut self, key: &[u8], stamp: Stamp, is_expired: bool) {
+        self.store(Space::Data.key(key), None);
+        if let Some(deadline) = stamp.deadline_key(key) {
+            self.store(deadline, None);
+        }
+        let revision = self.revision();
+        if self.metadata().is_watched(key) {
+            changes::emit_removal(revision, key, is_expired);
+        }
+    }
+
+    /// A failed read is latched, and stops the replica after this entry.
+    fn stamp_of(&self, key: &[u8]) -> Option<Stamp> {
+        self.read(key, |_, stamp| stamp).ok()?
+    }
+
+    /// Sets or removes the bytes under a key of any space.
+    pub(super) fn store(&mut self, key: Slice, value: Option<Slice>) {
+        self.batch_bytes += buffer::cost(&key, value.as_deref());
+        let replaced = self.reader.pending.insert(key.clone(), value);
         self.undo.push((key, replaced));
+    }
+
+    /// Gives all later writes revisions, unless the shard does that already.
+    pub(super) fn start_revisions(&mut self, entry: Apply<'_>) -> Result<(), Refusal> {
+        if !self.metadata().has_revisions() {
+            let head = Head::first(entry, metadata::now_ms()?);
+            *self.head_mut() = head;
+        }
+        Ok(())
+    }
+
+    /// Returns the revision of the current command's writes.
+    fn revision(&mut self) -> u64 {
+        if self.metadata().has_revisions() && !mem::replace(&mut self.has_revision, true) {
+            self.head_mut().revision += 1;
+        }
+        self.metadata().head.revision
+    }
+
+    /// Gives the next write a new revision.
+    pub(super) fn end_revision(&mut self) {
+        self.has_revision = false;
+    }
+
+    pub(super) fn head_mut(&mut self) -> &mut Head {
+        self.has_new_head = true;
+        &mut self.reader.metadata.get_or_insert_default().head
+    }
+
+    /// Changes the range that the shard owns, or those that are watched.
+    pub(super) fn set_ranges(&mut self, change: impl FnOnce(&mut Metadata)) {
+        change(self.reader.metadata.get_or_insert_default());
+        self.store(Metadata::ranges_key(), Some(self.metadata().encode_ranges()));
+    }
+
+    /// Reads the metadata from the keys.
+    pub(super) fn load_metadata(&mut self) -> Result<(), StorageError> {
+        let (head, ranges) = (self.stored(&Head::key())?, self.stored(&Metadata::ranges_key())?);
+        self.has_new_head = false;
+        self.reader.metadata =
+            Metadata::decode(head.as_deref(), ranges.as_deref()).map_err(|_| {
+                let path =
+                    self.shard.as_ref().map(|it| it.database.path.clone()).unwrap_or_default();
+                StorageError::failed(&path, "this release cannot read a shard's metadata")
+            })?;
+        Ok(())
     }
 
     /// Runs `code`, which does not see failed reads. Such a read is the error even if `code` panics
@@ -200,12 +370,19 @@ impl Transaction {
     /// Starts the next entry.
     pub(super) fn begin(&mut self) {
         self.undo.clear();
-        self.earlier_bytes += mem::take(&mut self.bytes);
+        (self.bytes, self.has_revision) = (0, false);
+    }
+
+    /// Ends the entry of a logic.
+    pub(super) fn end(&mut self) {
+        if mem::take(&mut self.has_new_head) {
+            self.store(Head::key(), Some(self.metadata().head.encode()));
+        }
     }
 
     /// Returns true if the writes since the last commit are as large as those of one entry may be.
     pub(super) fn is_full(&self) -> bool {
-        self.earlier_bytes + self.bytes >= TRANSACTION_BYTES_MAX
+        self.batch_bytes >= TRANSACTION_BYTES_MAX
     }
 
     /// Returns a digest of the current entry's writes, regardless of their order.
@@ -227,9 +404,15 @@ impl Transaction {
         }
     }
 
+    /// Forgets the pending writes and the metadata, because the shard is being emptied.
+    pub(super) fn clear(&mut self) {
+        self.take_writes();
+        (self.reader.metadata, self.has_new_head) = (None, false);
+    }
+
     /// Removes and returns the writes of all entries since the last call.
     pub(super) fn take_writes(&mut self) -> Writes {
-        (self.undo, self.bytes, self.earlier_bytes) = (Vec::new(), 0, 0);
+        (self.undo, self.bytes, self.batch_bytes) = (Vec::new(), 0, 0);
         mem::take(&mut self.reader.pending)
     }
 }

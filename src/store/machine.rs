@@ -1,6 +1,7 @@
 //! One shard of the store, as a durable state machine.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -12,7 +13,7 @@ use super::codec;
 use super::database::Database;
 use super::error::StorageError;
 use super::frozen::Frozen;
-use super::keys::{KeyRange, Space, from_tree, range_in_tree};
+use super::keys::{KeyRange, Space, contents, from_tree, join, range_in_tree};
 use super::limits::CLEAR_KEYS_AT_ONCE;
 use super::logic::{Logic, Reader, Transaction};
 use super::rules::Rules;
@@ -48,14 +49,9 @@ impl<R> Machine<R> {
     }
 
     /// Returns deletions of the first `limit` keys in `range`.
-    fn deletions(
-        &self,
-        space: Space,
-        range: &KeyRange,
-        limit: usize,
-    ) -> Result<Writes, StorageError> {
-        let pairs = self.shard.range(&space.range(range)).take(limit);
-        pairs.map(|pair| Ok((pair?.0, None))).collect()
+    fn deletions(&self, range: &Range<Slice>, limit: usize) -> Result<Writes, StorageError> {
+        let pairs = self.shard.range(range).take(limit);
+        pairs.map(|pair| Ok((Slice::new(&pair?.0), None))).collect()
     }
 }
 
@@ -73,6 +69,7 @@ impl<R: Rules> DurableMachine for Machine<R> {
         // The engine suspends a machine that lacks the version, and needs only its records then.
         let version = version_in(&records);
         if !records.is_empty() && version <= self.rules.schema().version() {
+            self.transaction.load_metadata()?;
             with_version(version, || self.rules.load_fields(&self.transaction))?;
         }
         Ok(records.into_iter().collect())
@@ -98,6 +95,7 @@ impl<R: Rules> DurableMachine for Machine<R> {
 
     fn commit(&mut self, commit: &Commit) -> Result<(), MachineError> {
         if std::mem::take(&mut self.is_loading) {
+            self.transaction.load_metadata()?;
             self.rules.load_fields(&self.transaction)?;
             if scope::has_unreadable() {
                 return Err(MachineError::failed("it cannot read the state that it received"));
@@ -129,47 +127,46 @@ impl<R: Rules> DurableMachine for Machine<R> {
 
     fn view(&mut self) -> Result<Box<dyn StateView>, MachineError> {
         self.flush()?;
-        let data = range_in_tree(self.shard.id, &Space::Data.range(&KeyRange::all()));
+        let data = range_in_tree(self.shard.id, &contents());
         Ok(Box::new(View {
             tables: self.shard.database.freeze(&data),
             shard: self.shard.clone(),
             compared: self.rules.compared(),
+            has_metadata: self.transaction.has_metadata(),
         }))
     }
 
     fn clear(&mut self) -> Result<(), MachineError> {
         self.shard.database.check()?;
-        self.transaction.take_writes();
+        self.transaction.clear();
         self.commits.clear();
         self.rules.clear_fields();
         self.is_loading = false;
-        let (all, data) = (KeyRange::all(), Space::Data);
-        let records = self.deletions(Space::Records, &all, usize::MAX)?;
+        let mut rest = contents();
+        let records = self.deletions(&Space::Records.range(&KeyRange::all()), usize::MAX)?;
         if !records.is_empty() {
             self.write(records)?;
             self.flush()?;
         }
-        if self.deletions(data, &all, 1)?.is_empty() {
+        if self.deletions(&rest, 1)?.is_empty() {
             return Ok(());
         }
         // Only the data: dropping the tombstones of the records could bring old records back.
-        self.shard.drop_tables(&data.range(&all))?;
-        let mut rest = all;
+        self.shard.drop_tables(&rest)?;
         loop {
-            let deletions = self.deletions(data, &rest, CLEAR_KEYS_AT_ONCE)?;
+            let deletions = self.deletions(&rest, CLEAR_KEYS_AT_ONCE)?;
             let Some((last, _)) = deletions.last_key_value() else { return Ok(()) };
-            rest = rest.after(Space::strip(last));
+            rest.start = join(last, &[0]);
             self.write(deletions)?;
         }
     }
 
     fn load(&mut self, chunk: &[u8]) -> Result<(), MachineError> {
-        let pairs = codec::decode_chunk(chunk).map_err(|_| {
+        let writes = codec::decode_chunk(chunk).map_err(|_| {
             MachineError::failed("the state from another replica is not in this store's format")
         })?;
         self.is_loading = true;
-        let write = |(key, value)| (Space::Data.key(key), Some(Slice::new(value)));
-        Ok(self.write(pairs.into_iter().map(write).collect())?)
+        Ok(self.write(writes)?)
     }
 
     fn disk_use(&self) -> DiskUse {
@@ -193,7 +190,8 @@ struct View {
     /// Keeps the directory locked until `tables` has released its files.
     shard: Shard,
     /// See [`Rules::compared`].
-    compared: (Digest, KeyRange),
+    compared: (Digest, Range<Slice>),
+    has_metadata: bool,
 }
 
 impl Drop for View {
@@ -206,7 +204,7 @@ impl Drop for View {
 impl StateView for View {
     fn digest(&self) -> Result<Option<Digest>, MachineError> {
         let (mut digest, ref keys) = self.compared;
-        let range = range_in_tree(self.shard.id, &Space::Data.range(keys));
+        let range = range_in_tree(self.shard.id, keys);
         for pair in self.tables.range(&range) {
             let (key, value) = pair.map_err(|error| self.shard.database.error(error))?;
             digest = digest.and(Space::strip(from_tree(&key))).and(value);
@@ -220,12 +218,18 @@ impl StateView for View {
         chunk: &mut ChunkSink<'_>,
     ) -> Result<Option<Vec<u8>>, MachineError> {
         let mut encoded = BytesMut::new();
-        let range = Space::Data.range(&KeyRange::all().at_or_after(from));
+        let Range { start, end } = contents();
+        let range = Slice::from(from).clamp(start, end.clone())..end;
         for pair in self.tables.range(&range_in_tree(self.shard.id, &range)) {
             let (key, value) = pair.map_err(|error| self.shard.database.error(error))?;
-            let key = Space::strip(from_tree(&key));
+            let key = from_tree(&key);
             encoded.clear();
-            codec::encode_chunk_pair(&mut encoded, chunk.is_empty(), key, &value);
+            codec::encode_chunk_pair(
+                &mut encoded,
+                chunk.is_empty(),
+                self.has_metadata,
+                (key, &value),
+            );
             if !chunk.is_empty() && (chunk.is_full() || encoded.len() > chunk.remaining()) {
                 return Ok(Some(key.to_vec()));
             }

@@ -17,7 +17,7 @@
 //! # }
 //! ```
 //!
-//! To spread keys over many fixed shards, use a [`StoreClient`].
+//! To spread keys over many fixed shards, by their hash or by range, use a [`StoreClient`].
 //!
 //! All shards of a node share one log-structured merge tree in `DATA_DIR/state/store`, and one
 //! [memory budget](Store::memory_mib). The Raft log is its only write-ahead log.
@@ -65,12 +65,17 @@
 
 mod batch;
 mod buffer;
+mod calls;
+mod changes;
 mod client;
 mod codec;
 mod commands;
 mod database;
 mod error;
+mod expiry;
 mod files;
+#[cfg(test)]
+mod format_tests;
 mod frozen;
 mod gaps;
 mod handle;
@@ -79,7 +84,9 @@ mod keys;
 pub mod limits;
 mod logic;
 mod machine;
+mod metadata;
 mod open;
+mod placement;
 mod rules;
 mod scan;
 mod shard;
@@ -89,11 +96,14 @@ mod stand_in;
 mod tests;
 mod tree;
 mod typed;
+mod watch;
 
 use std::fmt;
 use std::sync::Arc;
 
 pub use self::batch::WriteBatch;
+pub use self::calls::Item;
+pub use self::changes::Change;
 pub use self::client::{Pending, StoreClient};
 pub use self::commands::Commands;
 pub use self::error::{Error, LogicError, Refusal, StorageError};
@@ -102,9 +112,12 @@ pub use self::logic::{Logic, Reader, Transaction};
 use self::machine::Machine;
 pub(crate) use self::open::metrics;
 use self::rules::Rules;
+pub use self::scan::Scan;
 use self::typed::Typed;
+pub use self::watch::{Watch, WatchPosition};
 use crate::Layer;
 use crate::durable::Durable;
+use crate::logs::Retention;
 
 /// The [kind](crate::Kind) of shard that holds ordered keys and values on disk.
 #[derive(Clone)]
@@ -115,6 +128,7 @@ pub struct Store {
     sessions: Option<Layer>,
     timers: Option<Layer>,
     frees_space: fn(&[u8]) -> bool,
+    retention: Option<Retention>,
 }
 
 impl Store {
@@ -123,6 +137,7 @@ impl Store {
         Self {
             sessions: Some(Layer::SessionsOverOldLog),
             frees_space: Commands::frees_space,
+            retention: Some(Retention::new().max_bytes(limits::WATCH_HISTORY_BYTES)),
             ..Self::with_logic(Commands)
         }
     }
@@ -136,6 +151,7 @@ impl Store {
             sessions: None,
             timers: None,
             frees_space: |_| false,
+            retention: None,
         }
     }
 
@@ -181,6 +197,7 @@ impl From<Store> for Durable {
         with_rules(move || store.logic.clone(), store.memory_mib)
             .with_layers(store.sessions.into_iter().chain(store.timers).collect())
             .frees_space(store.frees_space)
+            .with_retention(store.retention)
     }
 }
 

@@ -1,15 +1,18 @@
 //! [`Rules`]: the code that runs on the keys of a shard, which is a [`Logic`] or a typed machine.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use lsm_tree::Slice;
 
-use super::keys::KeyRange;
+use super::keys::contents;
 use super::logic::{Logic, Transaction};
+use super::{codec, expiry};
 use crate::digests::{self, Digest};
 use crate::durable::MachineError;
 use crate::effects::Savepoint;
-use crate::versions::Schema;
+use crate::versions::{Schema, scope};
 use crate::{Apply, Gauges};
 
 /// The *fields* are any state that the rules keep in memory.
@@ -45,8 +48,8 @@ pub(super) trait Rules: Send + 'static {
     fn clear_fields(&mut self) {}
 
     /// Returns the digest of the fields, and the keys that replicas compare besides.
-    fn compared(&self) -> (Digest, KeyRange) {
-        (Digest::default(), KeyRange::all())
+    fn compared(&self) -> (Digest, Range<Slice>) {
+        (Digest::default(), contents())
     }
 
     fn gauges(&self, _gauges: &mut Gauges) {}
@@ -60,13 +63,21 @@ impl Rules for Arc<dyn Logic> {
         reply: &mut BytesMut,
     ) -> Result<(), MachineError> {
         let savepoint = Savepoint::here();
-        let outcome = (**self).apply(entry, keys, reply);
+        let outcome = match scope::is_timer() && entry.payload == codec::EXPIRE {
+            true => expiry::fire(keys),
+            false => (**self).apply(entry, keys, reply),
+        };
+        let outcome = outcome.and_then(|()| expiry::keep_up(keys));
         if let Some(refusal) = keys.settle(outcome)? {
             keys.roll_back();
+            if keys.has_metadata() {
+                keys.load_metadata()?;
+            }
             savepoint.roll_back();
             reply.clear();
             self.refuse(refusal, reply);
         }
+        keys.end();
         digests::sample(entry.index, || keys.digest().and(reply));
         Ok(())
     }
@@ -85,11 +96,12 @@ impl Rules for Arc<dyn Logic> {
     }
 
     fn schema(&self) -> Schema {
-        (**self).schema()
+        (**self).schema().with_time_for(codec::has_extended)
     }
 
     fn migrate(&mut self, version: u32, keys: &mut Transaction) -> Result<(), MachineError> {
         let outcome = (**self).migrate(version, keys);
+        keys.end();
         keys.settle(outcome)?.map_or(Ok(()), |refusal| {
             Err(MachineError::failed(format!(
                 "the migration to version {version} failed: {refusal}"

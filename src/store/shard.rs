@@ -10,7 +10,7 @@ use super::buffer::{Buffers, Item, Writes};
 use super::database::Database;
 use super::error::StorageError;
 use super::gaps::Gaps;
-use super::keys::{from_tree, in_tree, range_in_tree};
+use super::keys::{Order, in_tree, range_in_tree, shared_from_tree};
 use super::limits::GAP_KEYS_MIN;
 use crate::ShardId;
 
@@ -37,17 +37,30 @@ impl Shard {
         &'a self,
         range: &Range<Slice>,
     ) -> impl Iterator<Item = Result<KvPair, StorageError>> + use<'a> {
-        live_pairs(&self.buffers, range, |range| self.items(range))
+        self.pairs(range, Order::Ascending)
     }
 
-    /// Like [`range`](Self::range), but includes the deleted keys.
+    /// Like [`range`](Self::range), in either order.
+    pub fn pairs<'a>(
+        &'a self,
+        range: &Range<Slice>,
+        order: Order,
+    ) -> impl Iterator<Item = Result<KvPair, StorageError>> + use<'a> {
+        live_pairs(&self.buffers, range, order, move |range| self.items(range, order))
+    }
+
+    /// Like [`pairs`](Self::pairs), but includes the deleted keys.
     pub fn items<'a>(
         &'a self,
         range: &Range<Slice>,
+        order: Order,
     ) -> impl Iterator<Item = Result<Item, StorageError>> + use<'a> {
         let stored = range_in_tree(self.id, range);
-        let strip = |(key, value): Item| (Slice::from(from_tree(&key)), value);
-        self.buffers.over(range, move || self.database.range(stored).map(move |it| it.map(strip)))
+        self.buffers.over(range, order, move || {
+            let mut items = self.database.range(stored);
+            let strip = |(key, value): Item| (shared_from_tree(key), value);
+            iter::from_fn(move || Some(order.next(&mut items)?.map(strip)))
+        })
     }
 
     /// Stores `writes` atomically, and returns their generation.
@@ -66,13 +79,14 @@ impl Shard {
 pub(super) fn live_pairs<'a, E, I, F>(
     buffers: &'a Buffers,
     range: &Range<Slice>,
+    order: Order,
     seek: F,
 ) -> impl Iterator<Item = Result<KvPair, E>> + use<'a, E, I, F>
 where
     I: Iterator<Item = Result<Item, E>>,
     F: Fn(&Range<Slice>) -> I,
 {
-    let (mut items, end) = (Some(seek(range)), range.end.clone());
+    let (mut items, range) = (Some(seek(range)), range.clone());
     iter::from_fn(move || {
         let (mut passed, mut deleted) = (None::<Range<Slice>>, 0);
         let pair = loop {
@@ -86,14 +100,21 @@ where
                 }
                 None => break None,
             };
-            let start = passed.take().map_or_else(|| key.clone(), |passed| passed.start);
             let gap = buffers.gaps().around(&key);
-            if let Some(gap) = gap {
-                items = (gap.end < end).then(|| seek(&(gap.end.clone()..end.clone())));
-                (passed, deleted) = (Some(start..gap.end), GAP_KEYS_MIN);
-            } else {
-                (passed, deleted) = (Some(start..key), deleted + 1);
+            if let Some(gap) = &gap {
+                let rest = match order {
+                    Order::Ascending => gap.end.clone()..range.end.clone(),
+                    Order::Descending => range.start.clone()..gap.start.clone(),
+                };
+                items = (!rest.is_empty()).then(|| seek(&rest));
             }
+            deleted += if gap.is_some() { GAP_KEYS_MIN } else { 1 };
+            let step = gap.unwrap_or_else(|| key.clone()..key);
+            passed = Some(match (passed, order) {
+                (None, _) => step,
+                (Some(passed), Order::Ascending) => passed.start..step.end,
+                (Some(passed), Order::Descending) => step.start..passed.end,
+            });
         };
         if let Some(passed) = passed.filter(|_| deleted >= GAP_KEYS_MIN) {
             buffers.gaps().add(passed);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 
 use super::codec;
-use super::keys::KeyRange;
+use super::keys::{Order, Space, contents};
 use super::logic::{Reader, Transaction};
 use super::rules::Rules;
 use crate::Apply;
@@ -40,6 +40,7 @@ impl<R: Rules> DurableMachine for Machine<R> {
 
     fn commit(&mut self, _: &Commit) -> Result<(), MachineError> {
         if std::mem::take(&mut self.is_loading) {
+            self.keys.load_metadata()?;
             self.rules.load_fields(&self.keys)?;
             if scope::has_unreadable() {
                 return Err(MachineError::failed("it cannot read its own state"));
@@ -58,17 +59,24 @@ impl<R: Rules> DurableMachine for Machine<R> {
 
     fn view(&mut self) -> Result<Box<dyn StateView>, MachineError> {
         let (mut chunks, mut chunk) = (Vec::new(), BytesMut::new());
-        for (key, value) in self.keys.scan(&KeyRange::all()).flatten() {
+        for (key, value) in self.keys.stored_pairs(&contents(), Order::Ascending).flatten() {
             if chunk.len() >= CHUNK_BYTES {
                 chunks.push(chunk.split().to_vec());
             }
             let is_first = chunk.is_empty();
-            codec::encode_chunk_pair(&mut chunk, is_first, &key, &value);
+            codec::encode_chunk_pair(
+                &mut chunk,
+                is_first,
+                self.keys.has_metadata(),
+                (&key, &value),
+            );
         }
         chunks.push(chunk.to_vec());
         let (fields, compared) = self.rules.compared();
-        let pairs = self.keys.scan(&compared).flatten();
-        let digest = Some(pairs.fold(fields, |digest, (key, value)| digest.and(key).and(value)));
+        let pairs = self.keys.stored_pairs(&compared, Order::Ascending).flatten();
+        let digest = Some(
+            pairs.fold(fields, |digest, (key, value)| digest.and(Space::strip(&key)).and(value)),
+        );
         Ok(Box::new(Chunks { chunks, digest }))
     }
 
@@ -78,8 +86,8 @@ impl<R: Rules> DurableMachine for Machine<R> {
 
     fn load(&mut self, chunk: &[u8]) -> Result<(), MachineError> {
         self.is_loading = true;
-        let pairs = codec::decode_chunk(chunk).map_err(MachineError::failed)?;
-        pairs.into_iter().for_each(|(key, value)| self.keys.write_unchecked(key, Some(value)));
+        let pairs: Vec<_> = codec::decode_chunk(chunk).map_err(MachineError::failed)?;
+        pairs.into_iter().for_each(|(key, value)| self.keys.store(key, value));
         Ok(())
     }
 

@@ -19,6 +19,7 @@ use lsm_tree::AbstractTree;
 use super::codec::{self, Query};
 use super::commands::Commands;
 use super::database::Database;
+use super::keys::Order::Ascending;
 use super::keys::Space;
 use super::limits::{GAP_KEYS_MIN, KEY_BYTES_MAX, VALUE_BYTES_MAX, WAIT_MAX};
 use super::tree::Options;
@@ -202,7 +203,7 @@ fn invalid_requests_get_a_reply_and_change_nothing() {
 
     let valid = WriteBatch::new().put("key", "value").encode().unwrap();
     let mut long = BytesMut::from(&valid[..]);
-    codec::Operation { is_condition: false, key: &[0; KEY_BYTES_MAX + 1], value: None }
+    codec::Operation { key: &[0; KEY_BYTES_MAX + 1], action: codec::Action::Set(None) }
         .encode(&mut long);
     let reply = codec::decode_reply(apply(&mut machine, &long.freeze()).unwrap());
     assert_eq!(reply, Err(Refusal::KeyTooLong(KEY_BYTES_MAX + 1).into()));
@@ -395,8 +396,10 @@ fn finding_the_head_of_a_queue_does_not_visit_old_jobs_again() {
             store(&shard);
         }
         let visited = Cell::new(0);
-        let seek = |range: &_| shard.items(range).inspect(|_| visited.update(|count| count + 1));
-        let jobs = shard::live_pairs(&buffers, &all, seek).map(|pair| pair.unwrap().0);
+        let seek = |range: &_| {
+            shard.items(range, Ascending).inspect(|_| visited.update(|count| count + 1))
+        };
+        let jobs = shard::live_pairs(&buffers, &all, Ascending, seek).map(|pair| pair.unwrap().0);
         assert!(jobs.eq([0, job + 1].map(numbered)));
         assert!(visited.get() <= GAP_KEYS_MIN + 2, "{visited:?} at job {job}");
     }

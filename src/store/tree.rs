@@ -138,7 +138,10 @@ impl Tree {
     }
 
     /// Returns the items in `range` as of the last flush. The tree's own scan would hide tombstones.
-    pub fn range(&self, range: Range<Slice>) -> impl Iterator<Item = Result<Item, StorageError>> {
+    pub fn range(
+        &self,
+        range: Range<Slice>,
+    ) -> impl DoubleEndedIterator<Item = Result<Item, StorageError>> {
         let version = self.lsm.current_version();
         let runs = version.iter_levels().flat_map(|level| level.iter()).filter_map(|run| {
             let (first, last) = run.range_overlap_indexes(&range)?;

@@ -4,10 +4,12 @@
 //! commands, and stored in pieces under keys that start with a zero byte, as no row does.
 
 use std::any::type_name;
+use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
+use lsm_tree::Slice;
 
-use super::keys::KeyRange;
+use super::keys::{KeyRange, Space};
 use super::limits::{self, FIELD_PIECE_BYTES, FIELDS_WARNING_BYTES};
 use super::logic::Transaction;
 use super::rules::Rules;
@@ -117,9 +119,9 @@ impl<M: Machine + Send> Rules for Typed<M> {
     }
 
     /// Equal fields may have different encodings, so their keys are left out.
-    fn compared(&self) -> (Digest, KeyRange) {
+    fn compared(&self) -> (Digest, Range<Slice>) {
         let fields = format::digest(&self.state).unwrap_or_default();
-        (fields.into(), KeyRange::all().at_or_after([FIELDS + 1]))
+        (fields.into(), Space::Data.range(&KeyRange::all().at_or_after([FIELDS + 1])))
     }
 
     fn gauges(&self, gauges: &mut Gauges) {
@@ -135,6 +137,11 @@ impl Rows for Transaction {
     fn scan(&self, start: &[u8], end: &[u8]) -> Scan<'_> {
         let range = KeyRange::all().at_or_after(start).before(end);
         Box::new((**self).scan(&range).map_while(Result::ok))
+    }
+
+    fn scan_rev(&self, start: &[u8], end: &[u8]) -> Scan<'_> {
+        let range = KeyRange::all().at_or_after(start).before(end);
+        Box::new((**self).scan_rev(&range).map_while(Result::ok))
     }
 
     fn set(&mut self, key: &[u8], value: Option<&[u8]>) {

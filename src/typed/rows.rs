@@ -9,7 +9,7 @@ use bytes::{Buf, Bytes};
 use crate::limits::ROW_OVERHEAD_BYTES;
 use crate::snapshot::{ChunkSink, SnapshotError, SnapshotStream};
 
-/// Keys with their values, in ascending order.
+/// Keys with their values, in the order of the scan.
 pub(crate) type Scan<'a> = Box<dyn Iterator<Item = (Bytes, Bytes)> + 'a>;
 
 /// The rows of one shard. If they cannot be read, they seem absent, and the replica stops before
@@ -19,6 +19,9 @@ pub(crate) trait Rows {
 
     /// Returns the rows at or after `start`, and before `end`.
     fn scan(&self, start: &[u8], end: &[u8]) -> Scan<'_>;
+
+    /// Like [`scan`](Self::scan), in descending order.
+    fn scan_rev(&self, start: &[u8], end: &[u8]) -> Scan<'_>;
 
     /// Sets or removes a row. The caller has checked the limits.
     fn set(&mut self, key: &[u8], value: Option<&[u8]>);
@@ -76,6 +79,16 @@ impl MemoryRows {
         Ok(true)
     }
 
+    fn range(
+        &self,
+        start: &[u8],
+        end: &[u8],
+    ) -> impl DoubleEndedIterator<Item = (Bytes, Bytes)> + use<'_> {
+        let bounds = (Bound::Included(start), Bound::Excluded(end.max(start)));
+        let rows = self.map.as_ref().map(|map| map.range::<[u8], _>(bounds)).unwrap_or_default();
+        rows.map(|(key, value)| (key.clone(), value.clone()))
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
         self.map.iter().flat_map(|map| map.iter())
     }
@@ -87,9 +100,11 @@ impl Rows for MemoryRows {
     }
 
     fn scan(&self, start: &[u8], end: &[u8]) -> Scan<'_> {
-        let bounds = (Bound::Included(start), Bound::Excluded(end.max(start)));
-        let rows = self.map.as_ref().map(|map| map.range::<[u8], _>(bounds)).unwrap_or_default();
-        Box::new(rows.map(|(key, value)| (key.clone(), value.clone())))
+        Box::new(self.range(start, end))
+    }
+
+    fn scan_rev(&self, start: &[u8], end: &[u8]) -> Scan<'_> {
+        Box::new(self.range(start, end).rev())
     }
 
     fn set(&mut self, key: &[u8], value: Option<&[u8]>) {

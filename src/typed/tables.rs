@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 
 use super::format;
 use super::key::{Encode, Key};
-use super::rows::Rows;
+use super::rows::{Rows, Scan};
 use crate::limits::ROW_KEY_BYTES_MAX;
 use crate::{LogIndex, versions};
 
@@ -104,6 +104,25 @@ impl<'a> Tables<'a> {
         table: Table<K, V>,
         range: impl RangeBounds<K>,
     ) -> impl Iterator<Item = (K, V)> {
+        let (start, end) = self.bounds(table, range);
+        self.decoded(table, self.rows().scan(&start, &end))
+    }
+
+    /// Like [`range`](Self::range), in descending order.
+    pub fn range_rev<K: Key, V: Serialize + DeserializeOwned>(
+        &self,
+        table: Table<K, V>,
+        range: impl RangeBounds<K>,
+    ) -> impl Iterator<Item = (K, V)> {
+        let (start, end) = self.bounds(table, range);
+        self.decoded(table, self.rows().scan_rev(&start, &end))
+    }
+
+    fn bounds<K: Key, V: Serialize + DeserializeOwned>(
+        &self,
+        table: Table<K, V>,
+        range: impl RangeBounds<K>,
+    ) -> (Vec<u8>, Vec<u8>) {
         let after = |key| [self.row_key(table, key), vec![0]].concat();
         let start = match range.start_bound() {
             Bound::Included(key) => self.row_key(table, key),
@@ -115,7 +134,7 @@ impl<'a> Tables<'a> {
             Bound::Excluded(key) => self.row_key(table, key),
             Bound::Unbounded => end_of(&self.prefix(table)),
         };
-        self.scan(table, &start, &end)
+        (start, end)
     }
 
     /// Like [`range`](Self::range), for the rows whose keys are pairs that start with `first`.
@@ -131,17 +150,16 @@ impl<'a> Tables<'a> {
         V: Serialize + DeserializeOwned,
     {
         let start = self.row_key(table, first);
-        self.scan(table, &start, &end_of(&start))
+        self.decoded(table, self.rows().scan(&start, &end_of(&start)))
     }
 
-    fn scan<K: Key, V: Serialize + DeserializeOwned>(
-        &self,
+    fn decoded<'s, K: Key, V: Serialize + DeserializeOwned>(
+        &'s self,
         table: Table<K, V>,
-        start: &[u8],
-        end: &[u8],
-    ) -> impl Iterator<Item = (K, V)> + use<'_, 'a, K, V> {
+        rows: Scan<'s>,
+    ) -> impl Iterator<Item = (K, V)> + use<'s, 'a, K, V> {
         let prefix = self.prefix(table);
-        self.rows().scan(start, end).map_while(move |(key, value)| {
+        rows.map_while(move |(key, value)| {
             let key = key.get(prefix.len()..).and_then(|mut key| K::decode(&mut key));
             if key.is_none() {
                 self.fail(format!("the table {:?} has an invalid key", table.name));

@@ -129,6 +129,12 @@ fn the_store() -> Outcome {
         let state = shop.read("order/7").await?;
         let orders = shop.scan(KeyRange::prefix("order/"), 100).await?;
         assert_eq!((is_applied, state, orders.len()), (true, Some("paid".into()), 1));
+
+        let mut changes = shop.watch(KeyRange::prefix("order/")).await?;
+        shop.put_expiring("order/8", "open", Duration::from_secs(600)).await?;
+        let change = changes.next().await.ok_or("the watch has ended")??;
+        let saved = changes.position().to_bytes();
+        assert!(change.key == "order/8" && !saved.is_empty());
         Ok(())
     })
 }

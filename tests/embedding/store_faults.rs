@@ -4,7 +4,7 @@
 //! | variable | meaning | default |
 //! |---|---|---|
 //! | `CORACLE_STORE_KILLS` | minimum number of nodes that are killed | 6 |
-//! | `CORACLE_FAULT_SEED` | seed for the kills and the operations | 1 |
+//! | `CORACLE_FAULT_SEED` | seed for the kills and the operations | 1, but random for the model |
 
 mod cluster;
 mod damage;
@@ -12,5 +12,6 @@ mod full_disk;
 mod kills;
 mod load;
 mod logic;
+mod model;
 mod node;
 mod rebuilds;

@@ -114,6 +114,12 @@ impl Cluster {
         self.nodes.iter().filter_map(|node| node.process.as_ref().map(Process::id))
     }
 
+    /// Returns the most disk space that any node uses for `state/`, and for all its files.
+    pub fn most_state_and_disk_bytes(&self) -> (u64, u64) {
+        let most = |name| self.nodes.iter().map(|it| disk_bytes(&it.dir.join(name))).max();
+        most(STATE_DIR).zip(most("")).unwrap_or_default()
+    }
+
     /// Starts the last node, without waiting for it.
     ///
     /// # Errors

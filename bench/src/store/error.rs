@@ -20,6 +20,8 @@ pub enum StoreError {
     Operation(#[from] coracle::store::Error),
     #[error("record {0} is missing or has a wrong value")]
     WrongRecord(u64),
+    #[error("queue {0} does not start with its oldest job")]
+    WrongJob(u32),
     #[error(transparent)]
     Dir(#[from] ScratchError),
     #[error(transparent)]

@@ -24,7 +24,7 @@ use serde::Serialize;
 use self::error::StoreError;
 use self::outcome::Outcome;
 use self::phases::{Phase, Run};
-use self::ycsb::Distribution;
+use self::ycsb::{Distribution, Placement};
 use crate::ending::conclude;
 use crate::nodes::{Cluster, Spec};
 use crate::report::{self, Progress, grouped};
@@ -71,12 +71,15 @@ struct LoadArgs {
     /// Operations in flight at the same time
     #[arg(long, default_value_t = 1024, value_parser = value_parser!(u32).range(1..=16_384))]
     in_flight: u32,
-    /// Duration of each of the phases a to f, in seconds
+    /// Duration of each of the phases a to f and churn, in seconds
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u32).range(1..=86_400))]
     seconds: u32,
     /// How records are chosen
     #[arg(long, value_enum, default_value_t = Distribution::Zipfian)]
     distribution: Distribution,
+    /// How keys are spread over the shards
+    #[arg(long, value_enum, default_value_t = Placement::Hash)]
+    placement: Placement,
 }
 
 /// The settings that all nodes share.
@@ -114,11 +117,13 @@ pub fn run(args: &StoreArgs) -> Result<(), StoreError> {
     let ending =
         Cluster::start(&args.spec(), dir.path()).map_err(StoreError::from).and_then(|cluster| {
             let mut run = Run::new(cluster, args.load)?;
-            let progress = Progress::new("store", args.phases.len() as u64 + 1);
-            for (done, phase) in (1..).zip([Phase::Load].iter().chain(&args.phases)) {
-                let result = run.phase(*phase)?;
+            let parts =
+                Vec::from_iter([Phase::Load].iter().chain(&args.phases).flat_map(|it| it.parts()));
+            let progress = Progress::new("store", parts.len() as u64);
+            for (done, part) in (1..).zip(parts) {
+                let result = run.part(part)?;
                 let rate = grouped(result.per_second as u64);
-                progress.step(done, &format!("{}: {rate} operations/s", phase.title()));
+                progress.step(done, &format!("{}: {rate} operations/s", part.title()));
                 outcome.phases.push(result);
             }
             Ok(())

@@ -5,12 +5,13 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use super::phases::Phase;
+use super::phases::Part;
 use super::{LoadArgs, NodeSettings, StoreArgs};
 use crate::latency::LatencySummary;
-use crate::nodes::Activity;
+use crate::nodes::{Activity, Cluster};
 use crate::page;
 use crate::report::{Table, grouped, micros};
+use crate::usage::rss_bytes;
 
 /// The settings of a run, and the results of its completed phases.
 #[derive(Debug, Serialize)]
@@ -26,7 +27,8 @@ pub struct Outcome {
 /// The results of one phase.
 #[derive(Debug, Serialize)]
 pub struct PhaseResult {
-    name: Phase,
+    #[serde(flatten)]
+    part: Part,
     operations: u64,
     seconds: f64,
     pub per_second: f64,
@@ -35,32 +37,68 @@ pub struct PhaseResult {
     #[serde(skip_serializing_if = "Option::is_none")]
     recovery_seconds: Option<f64>,
     nodes: Vec<Activity>,
+    /// The mean of the samples, if the phase takes any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mean: Option<Usage>,
+}
+
+/// The highest memory and disk use of any node.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Usage {
+    resident_bytes: u64,
+    store_bytes: u64,
+    /// The store and the log together.
+    disk_bytes: u64,
+}
+
+impl Usage {
+    pub fn of(cluster: &Cluster) -> Self {
+        let (store_bytes, disk_bytes) = cluster.most_state_and_disk_bytes();
+        Self {
+            resident_bytes: cluster.pids().flat_map(rss_bytes).max().unwrap_or(0),
+            store_bytes,
+            disk_bytes,
+        }
+    }
+
+    fn mean(samples: &[Self]) -> Option<Self> {
+        let mean = |bytes: fn(&Self) -> u64| {
+            samples.iter().map(bytes).sum::<u64>().checked_div(samples.len() as u64)
+        };
+        Some(Self {
+            resident_bytes: mean(|it| it.resident_bytes)?,
+            store_bytes: mean(|it| it.store_bytes)?,
+            disk_bytes: mean(|it| it.disk_bytes)?,
+        })
+    }
 }
 
 impl PhaseResult {
     pub fn new(
-        name: Phase,
+        part: Part,
         latency: &Histogram<u64>,
         elapsed: Duration,
         recovery: Option<Duration>,
         nodes: Vec<Activity>,
+        samples: &[Usage],
     ) -> Self {
-        page::distribution(page::DISTRIBUTION, name.title(), latency);
+        page::distribution(page::DISTRIBUTION, &part.title(), latency);
         let (operations, seconds) = (latency.len(), elapsed.as_secs_f64());
         Self {
-            name,
+            part,
             operations,
             seconds,
             per_second: operations as f64 / seconds,
             latency: latency.into(),
             recovery_seconds: recovery.map(|time| time.as_secs_f64()),
             nodes,
+            mean: Usage::mean(samples),
         }
     }
 
     fn load_row(&self) -> [String; 6] {
         [
-            self.name.title().to_owned(),
+            self.part.title(),
             grouped(self.per_second as u64),
             micros(self.latency.p50_us),
             micros(self.latency.p99_us),
@@ -69,12 +107,25 @@ impl PhaseResult {
         ]
     }
 
+    fn mean_row(&self) -> Option<[String; 6]> {
+        let (mean, mib) = (self.mean?, |bytes: u64| grouped(bytes >> 20));
+        let [title, rate, _, p99, ..] = self.load_row();
+        Some([
+            title,
+            rate,
+            p99,
+            mib(mean.resident_bytes),
+            mib(mean.store_bytes),
+            mib(mean.disk_bytes),
+        ])
+    }
+
     fn node_row(&self) -> [String; 6] {
         let nodes = || self.nodes.iter();
         let mib =
             |bytes: fn(&Activity) -> u64| grouped(nodes().map(bytes).max().unwrap_or(0) >> 20);
         [
-            self.name.title().to_owned(),
+            self.part.title(),
             grouped(nodes().map(|node| node.elections_won).sum()),
             micros(nodes().map(|node| node.turn_p999_us).fold(0.0, f64::max)),
             mib(|node| node.peak_resident_bytes),
@@ -112,5 +163,13 @@ impl Outcome {
         }
         load.print_as_summary();
         nodes.print();
+        if self.phases.iter().any(|phase| phase.mean.is_some()) {
+            let heads = ["phase", "operations/s", "p99", "resident MiB", "store MiB", "disk MiB"];
+            let mut means = Table::new("each third, with the mean use of the fullest node", &heads);
+            for row in self.phases.iter().filter_map(PhaseResult::mean_row) {
+                means.row(row);
+            }
+            means.print();
+        }
     }
 }

@@ -14,12 +14,15 @@ use super::LoadArgs;
 use super::drive::Driver;
 use super::error::StoreError;
 use super::node::{BLOCK, NOTHING};
-use super::outcome::PhaseResult;
-use super::ycsb::Workload;
+use super::outcome::{PhaseResult, Usage};
+use super::ycsb::{Placement, Workload, boundaries};
 use crate::nodes::{Cluster, finish};
 
 /// How long the load runs before a fault.
 const BEFORE_FAULT: Duration = Duration::from_secs(2);
+
+/// The interval at which memory and disk use are sampled.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A part of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
@@ -46,11 +49,33 @@ pub enum Phase {
     Restart,
     /// Deletes the last node's data during YCSB B, and times its rebuild
     Rebuild,
+    /// Queues, updates and keys that expire, over constant live data; reports each third
+    Churn,
+}
+
+/// A phase, or a third of one, with a result of its own.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Part {
+    name: Phase,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    third: Option<u8>,
+}
+
+impl Part {
+    /// Returns the name for tables.
+    pub fn title(self) -> String {
+        let title = self.name.title();
+        self.third.map_or(title.to_owned(), |third| format!("{title} {third}/3"))
+    }
 }
 
 impl Phase {
-    /// Returns the name for tables.
-    pub fn title(self) -> &'static str {
+    pub fn parts(self) -> impl Iterator<Item = Part> {
+        let thirds: &[_] = if self == Self::Churn { &[Some(1), Some(2), Some(3)] } else { &[None] };
+        thirds.iter().map(move |&third| Part { name: self, third })
+    }
+
+    fn title(self) -> &'static str {
         match self {
             Self::Load => "load",
             Self::A => "YCSB A",
@@ -62,6 +87,7 @@ impl Phase {
             Self::Block => "block",
             Self::Restart => "restart",
             Self::Rebuild => "rebuild",
+            Self::Churn => "churn",
         }
     }
 
@@ -74,6 +100,7 @@ impl Phase {
             Self::D => Workload::Latest,
             Self::E => Workload::Scans,
             Self::F => Workload::Modifies,
+            Self::Churn => Workload::Churn,
             Self::Block | Self::Restart => Workload::Updates(100),
         }
     }
@@ -95,26 +122,40 @@ impl Run {
     pub fn new(cluster: Cluster, args: LoadArgs) -> Result<Self, StoreError> {
         let client = finish(cluster.client().connect())??;
         write_to_all_shards(&client)?;
-        let driver = Driver::new(StoreClient::new(client.clone()), args);
+        let store = match args.placement {
+            Placement::Hash => StoreClient::new(client.clone()),
+            Placement::Range => {
+                finish(StoreClient::create_ranged(client.clone(), boundaries(client.shards())))??
+            }
+        };
+        let driver = Driver::new(store, args);
         Ok(Self { cluster, client, driver, length: Duration::from_secs(args.seconds.into()) })
     }
 
-    /// Runs one phase, once all replicas have caught up with the previous one.
+    /// Runs one part. A phase begins once all replicas have caught up with the previous one.
     ///
     /// # Errors
     /// A node or an operation failed.
-    pub fn phase(&mut self, phase: Phase) -> Result<PhaseResult, StoreError> {
+    pub fn part(&mut self, part: Part) -> Result<PhaseResult, StoreError> {
         let Self { cluster, client, driver, length } = self;
-        cluster.wait_until_caught_up(|| false)?;
-        cluster.take_activity()?;
+        let (phase, mut samples) = (part.name, Vec::new());
+        if part.third <= Some(1) {
+            cluster.wait_until_caught_up(|| false)?;
+            cluster.take_activity()?;
+        }
         let (stop, began) = (AtomicBool::new(false), Instant::now());
         let (latency, recovery) = thread::scope(|scope| {
             let load = scope.spawn(|| {
                 let latency = driver.run(phase.workload(), &stop);
                 latency.map(|latency| (latency, began.elapsed()))
             });
-            let mut events =
-                Events { cluster, client, stop: &stop, is_over: &|| load.is_finished() };
+            let mut events = Events {
+                cluster,
+                client,
+                stop: &stop,
+                samples: &mut samples,
+                is_over: &|| load.is_finished(),
+            };
             let recovery = events.run(phase, *length);
             stop.store(true, Ordering::Relaxed);
             (load.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), recovery)
@@ -122,7 +163,7 @@ impl Run {
         // A node that has failed is the likely cause of a failed operation, so report it first.
         let (recovery, activity) = (recovery?, cluster.take_activity()?);
         let (latency, elapsed) = latency?;
-        Ok(PhaseResult::new(phase, &latency, elapsed, recovery, activity))
+        Ok(PhaseResult::new(part, &latency, elapsed, recovery, activity, &samples))
     }
 }
 
@@ -132,6 +173,7 @@ struct Events<'a> {
     client: &'a Client,
     /// Ends the load.
     stop: &'a AtomicBool,
+    samples: &'a mut Vec<Usage>,
     /// Returns true once the load has ended.
     is_over: &'a dyn Fn() -> bool,
 }
@@ -156,6 +198,14 @@ impl Events<'_> {
                 self.cluster.watch(BEFORE_FAULT, self.is_over)?;
                 self.cluster.wipe_last()?;
                 return self.time_return(self.is_over).map(Some);
+            }
+            Phase::Churn => {
+                let end = Instant::now() + length / 3;
+                while self.samples.is_empty() || Instant::now() < end && !(self.is_over)() {
+                    let rest = end.saturating_duration_since(Instant::now());
+                    self.cluster.watch(rest.min(SAMPLE_INTERVAL), self.is_over)?;
+                    self.samples.push(Usage::of(self.cluster));
+                }
             }
             _ => self.cluster.watch(length, self.is_over)?,
         }

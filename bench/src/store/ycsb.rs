@@ -23,6 +23,16 @@ pub enum Distribution {
     Uniform,
 }
 
+/// How keys are spread over the shards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum Placement {
+    /// By their hash, so that a scan asks all shards
+    Hash,
+    /// In ranges of equal size
+    Range,
+}
+
 /// A mix of operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Workload {
@@ -36,6 +46,8 @@ pub enum Workload {
     Scans,
     /// Reads, of which half are followed by an update.
     Modifies,
+    /// Updates, steps of queues, and puts that expire, in equal shares.
+    Churn,
 }
 
 /// An operation on the record with the given number.
@@ -46,6 +58,10 @@ pub enum Operation {
     Update(u64),
     Modify(u64),
     Scan(u64, usize),
+    /// Takes the oldest job from the client's queue, and adds a new one.
+    Requeue,
+    /// Puts a key that is derived from this random number, and expires.
+    PutExpiring(u64),
 }
 
 /// Chooses operations, and makes values.
@@ -76,6 +92,9 @@ impl Generator {
             Workload::Modifies if percentile < 50 => Operation::Modify(self.rank()),
             Workload::Updates(_) | Workload::Modifies => Operation::Read(self.rank()),
             Workload::Latest => Operation::Read(stored - 1 - self.rank()),
+            Workload::Churn if percentile < 33 => Operation::Requeue,
+            Workload::Churn if percentile < 66 => Operation::PutExpiring(self.random.random()),
+            Workload::Churn => Operation::Update(self.rank()),
             Workload::Scans => {
                 Operation::Scan(self.rank(), self.random.random_range(1..=SCAN_RECORDS_MAX))
             }
@@ -109,6 +128,12 @@ pub fn key(record: u64) -> [u8; 16] {
     hash = (hash ^ hash >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
     hash ^= hash >> 31;
     std::array::from_fn(|at| b"0123456789abcdef"[(hash >> (60 - 4 * at)) as usize & 15])
+}
+
+/// Returns the boundaries that give each of `shards` an equal share of the keys.
+pub fn boundaries(shards: u32) -> impl Iterator<Item = String> {
+    (1..u64::from(shards))
+        .map(move |shard| format!("{:016x}", u64::MAX / u64::from(shards) * shard))
 }
 
 #[cfg(test)]

@@ -36,6 +36,12 @@ impl From<u64> for Digest {
     }
 }
 
+impl From<Digest> for u64 {
+    fn from(digest: Digest) -> Self {
+        digest.0
+    }
+}
+
 /// Combines digests regardless of their order, as for the entries of a hash map.
 impl std::iter::Sum for Digest {
     fn sum<I: Iterator<Item = Self>>(all: I) -> Self {

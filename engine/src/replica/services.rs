@@ -10,6 +10,7 @@ use crate::feed::{Read, is_reserved};
 use crate::machine::layers::Layer;
 use crate::machine::layers::session::{Cancellation, OrderedEntry};
 use crate::machine::versions::Marker;
+use crate::machine::versions::scope::NEEDS_TIME;
 use crate::raft::Role;
 use crate::{ProposeError, QueryError, SealedBatch};
 
@@ -18,14 +19,17 @@ impl Replica {
         self.scratch.wall_clock.get().map_or(0, |read| read())
     }
 
-    /// Appends the markers that must precede the queued proposals. Returns false if that is not
-    /// possible yet.
+    /// Appends the markers that must precede the queued proposals, right after their check. Returns
+    /// false if that is not possible yet.
     #[inline]
     pub(super) fn prepare_services(&mut self) -> bool {
         // The marker also ends the run, so no replica applies a change together with the first event.
         let changes_events = self.machine.offers_feed()
             && self.incoming.iter().any(has_change)
             && !self.machine.layers().contains(&Layer::Log);
+        if NEEDS_TIME.get() && !(self.allows_markers() && self.append_new_time()) {
+            return false;
+        }
         if !self.allows_markers() {
             // A shard of an earlier release starts to use the time only with its next version.
             let is_old = self.wants_switch() && self.markers.has_earlier_entries();
@@ -37,9 +41,10 @@ impl Replica {
     /// Appends the time if the machine uses it and it has changed. Returns false if that fails.
     #[inline]
     pub(super) fn append_time(&mut self) -> bool {
-        if !self.machine.schema().uses_time() {
-            return true;
-        }
+        !self.machine.schema().uses_time() || self.append_new_time()
+    }
+
+    fn append_new_time(&mut self) -> bool {
         let now = (self.raft.term(), self.unix_ms());
         let is_current =
             *self.markers.last_time() == now || self.append_marker(Marker::Time(now.1)).is_ok();

@@ -5,7 +5,7 @@ use super::proposals::Incoming;
 use super::round::Round;
 use crate::client::status::CoreCounters;
 use crate::machine::layers::{session, stack};
-use crate::machine::versions::{Marker, Refusal};
+use crate::machine::versions::{Marker, Refusal, scope};
 use crate::raft::{EntryKind, EntryRun, Role};
 use crate::{LogIndex, ProposeError, SealedBatch, Term};
 
@@ -122,6 +122,7 @@ impl Replica {
 
     /// Refuses the queued proposals that the machine cannot read or may not apply yet.
     pub(super) fn check_incoming(&mut self, counters: &mut CoreCounters) {
+        scope::NEEDS_TIME.set(false);
         if !self.machine.schema().has_check() || self.raft.role() != Role::Leader {
             return;
         }

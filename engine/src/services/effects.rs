@@ -13,7 +13,9 @@ use std::time::{Duration, SystemTime};
 use thiserror::Error;
 
 use super::clock::Clock;
-use crate::limits::{EVENT_BYTES_MAX, TIMER_PAYLOAD_BYTES_MAX, TIMERS_BYTES, TIMERS_MAX};
+use crate::limits::{
+    EVENT_BYTES_MAX, PAYLOAD_BYTES_MAX, TIMER_PAYLOAD_BYTES_MAX, TIMERS_BYTES, TIMERS_MAX,
+};
 pub use crate::machine::layers::timers::TimerId;
 
 thread_local! {
@@ -148,6 +150,13 @@ pub fn cancel(timer: TimerId) -> bool {
 pub fn emit(event: impl Into<Vec<u8>>) -> Result<(), EffectError> {
     let event = event.into();
     EffectError::check_size("an event", event.len(), EVENT_BYTES_MAX)?;
+    emit_large(event)
+}
+
+/// Like [`emit`], but the event may be as large as a record of a log.
+#[doc(hidden)]
+pub fn emit_large(event: Vec<u8>) -> Result<(), EffectError> {
+    EffectError::check_size("an event", event.len(), PAYLOAD_BYTES_MAX)?;
     if !STATE.get().takes_events {
         return Err(EffectError::NoFeed);
     }

@@ -62,7 +62,9 @@ impl Machine for Script {
     }
 
     fn query(&self, tables: &Tables, range: Self::Query) -> Result<Self::Reply, String> {
-        Ok((self.0, tables.range(ROWS, range).map(|(key, value)| (key, value.len())).collect()))
+        let rows = Vec::from_iter(tables.range(ROWS, range.clone()));
+        assert!(tables.range_rev(ROWS, range).eq(rows.iter().rev().cloned()));
+        Ok((self.0, rows.into_iter().map(|(key, value)| (key, value.len())).collect()))
     }
 }
 

@@ -8,7 +8,7 @@ use coracle::testing::MemoryCluster;
 use coracle::{Client, Config, Error, Node, NodeId, Shard, Start};
 
 use super::ledger::{self, Command, HOLD, Ledger};
-use super::{pipeline, typed_counter, work_queue};
+use super::{lock, pipeline, typed_counter, work_queue};
 use crate::embedding::cluster::quick_elections;
 use crate::support::child;
 use crate::support::harness::Harness;
@@ -94,7 +94,8 @@ fn the_feed_matches_the_balances_although_processes_are_killed() {
 #[test]
 fn the_examples_run_and_continue_where_they_stopped() {
     child::main(|at: usize| {
-        [ledger::main, work_queue::main, pipeline::main, typed_counter::main][at]().unwrap()
+        [ledger::main, work_queue::main, pipeline::main, typed_counter::main, lock::main][at]()
+            .unwrap()
     });
     let dir = tempfile::tempdir().unwrap();
     for (at, expected) in [
@@ -103,6 +104,7 @@ fn the_examples_run_and_continue_where_they_stopped() {
         (2, "/docs has 100 views"),
         (2, "/docs has 200 views"),
         (3, "the counter is 5"),
+        (4, "ada writes with token 2: false\nbob writes with token 4: true"),
     ] {
         let printed = child::output(child::command(&at).current_dir(&dir));
         assert!(printed.contains(expected), "{printed}");

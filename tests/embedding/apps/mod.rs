@@ -2,6 +2,8 @@
 
 #[path = "../../../examples/ledger.rs"]
 mod ledger;
+#[path = "../../../examples/lock.rs"]
+mod lock;
 #[path = "../../../examples/pipeline.rs"]
 mod pipeline;
 #[path = "../../../examples/typed_counter.rs"]
@@ -13,5 +15,6 @@ mod context;
 mod every_kind;
 mod examples;
 mod releases;
+mod stores;
 mod tallies;
 mod tenants;

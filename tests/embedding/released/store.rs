@@ -2,8 +2,8 @@
 //! times into separate tables, and the last time only into the log.
 
 use bytes::Bytes;
-use coracle::store::{KeyRange, Store, StoreClient};
-use coracle::{App, Client, Node};
+use coracle::store::{KeyRange, Store, StoreClient, WriteBatch};
+use coracle::{App, Client, Node, ShardId};
 
 use super::{LOCAL, Notes, open, padding, value};
 
@@ -40,7 +40,15 @@ fn check(client: &Client, _: &Notes) {
 #[test]
 fn keys_and_deletions_are_kept() {
     let build = |config| Node::durable_builder(config, Store::new().memory_mib(4));
-    let (cluster, _) = open("store", build, &App::new().fixed("store", Store::new(), 3), check);
-    let store = StoreClient::new(cluster.client());
+    let (cluster, notes) = open("store", build, &App::new().fixed("store", Store::new(), 3), check);
+    let client = cluster.client();
+    let store = StoreClient::open(client.clone()).wait().unwrap();
+    // Reading a revision makes even a put of the same value change it.
+    assert_eq!(store.get_item("{t}a").wait().unwrap().unwrap().revision, 1);
+    store.put("{t}a", "paid").wait().unwrap();
+    let has = |key, revision| store.write(WriteBatch::new().if_revision(key, revision)).wait();
+    assert_eq!([has("long", 1), has("{t}a", 1), has("{t}a", 2)], [Ok(true), Ok(false), Ok(true)]);
+    check(&client, &notes);
+    assert!((0..3).all(|shard| client.verify(ShardId(shard)).wait().unwrap().is_consistent()));
     assert_eq!(store.compare_and_set("{t}a", Some(b"paid"), None).wait(), Ok(true));
 }

@@ -6,9 +6,10 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::thread;
 
+use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::status::ReplicaState;
 use coracle::store::Store;
-use coracle::{Consistency, LocalClusterConfig, Node, NodeHandle, ShardId};
+use coracle::{Consistency, LocalClusterConfig, Node, NodeHandle, NodeId, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::logic::Numbered;
@@ -40,6 +41,18 @@ pub enum Request {
     IsCaughtUp,
     /// A stale query of a shard.
     Query(u32, Vec<u8>),
+    /// Asks the leader of a shard to give a node this role.
+    SetRole(u32, u64, Role),
+    /// Succeeds if the replica of a shard has no entries.
+    IsFreed(u32),
+    Checkpoint(u32),
+}
+
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub enum Role {
+    None,
+    Learner,
+    Voter,
 }
 
 impl Request {
@@ -70,6 +83,27 @@ impl Request {
                     false => Err(format!("{groups:?}")),
                 }
             }
+            Self::SetRole(shard, id, role) => {
+                let change = match role {
+                    Role::None => Change::Remove,
+                    Role::Learner => Change::AddLearner,
+                    Role::Voter => Change::AddVoter,
+                };
+                let (changes, transition) = (vec![change(NodeId(id))], Transition::Auto);
+                let done = node
+                    .reconfigure(ShardId(shard), Reconfiguration::Change { changes, transition });
+                done.wait().map(|_| Vec::new()).map_err(|error| error.to_string())
+            }
+            Self::IsFreed(shard) => {
+                let core = futures_executor::block_on(node.status()).pop().ok_or("no core")?;
+                let replica = &core.shards[shard as usize];
+                (replica.last.0 == 0).then(Vec::new).ok_or(format!("{replica:?}"))
+            }
+            Self::Checkpoint(shard) => node
+                .snapshot(ShardId(shard))
+                .wait()
+                .map(|_| Vec::new())
+                .map_err(|it| it.to_string()),
             Self::Query(shard, query) => {
                 let reply = node.query(ShardId(shard), query, Consistency::Stale).wait();
                 reply.map(Vec::from).map_err(|error| error.to_string())

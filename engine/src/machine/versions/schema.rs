@@ -68,6 +68,20 @@ impl Schema {
         Self { uses_time: true, ..self }
     }
 
+    /// Like [`with_time`](Self::with_time), but the leader appends its clock only before the commands
+    /// that `needs_time` accepts. It refuses those until all nodes support the time.
+    #[doc(hidden)]
+    pub fn with_time_for(self, needs_time: fn(&[u8]) -> bool) -> Self {
+        let inner = self.check;
+        let check = move |buffer: &Bytes, command: &[u8]| {
+            if needs_time(command) {
+                super::scope::NEEDS_TIME.set(true);
+            }
+            inner.as_ref().map_or(Ok(1), |inner| inner(buffer, command))
+        };
+        Self { check: Some(Arc::new(check)), ..self }
+    }
+
     pub(crate) fn uses_time(&self) -> bool {
         self.uses_time
     }

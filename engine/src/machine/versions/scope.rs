@@ -16,6 +16,8 @@ thread_local! {
     /// Whether `FINDINGS` has any. This is cheaper to read, because it has no destructor.
     static HAS_FINDINGS: Cell<bool> = const { Cell::new(false) };
     pub(super) static SWITCHED_AT: Cell<LogIndex> = const { Cell::new(LogIndex(0)) };
+    /// Whether a check has met a command that [needs the time](super::Schema::with_time_for).
+    pub(crate) static NEEDS_TIME: Cell<bool> = const { Cell::new(false) };
     static IS_TIMER: Cell<bool> = const { Cell::new(false) };
 }
 

@@ -1,0 +1,182 @@
+//! [`Watch`], which follows the feeds of the shards that have a range of keys.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::marker::PhantomData;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, BufMut, Bytes};
+use futures_util::stream::{BoxStream, SelectAll};
+use futures_util::{Stream, StreamExt};
+
+use super::calls::{CallError, Target, call, control, in_turns};
+use super::changes::{Change, Event};
+use super::codec::{self, Control, VERSION};
+use super::error::{Error, Refusal};
+use super::keys::KeyRange;
+use crate::call::Call;
+use crate::{Client, Consistency, ShardId, handle};
+
+/// An item of a feed, with the number of its shard.
+type Received = (u32, Result<handle::Event<Bytes>, handle::Error>);
+
+/// A [`Stream`] of the changes of a range of keys, from [`StoreClient::watch`](super::StoreClient::watch)
+/// or the same method of a `Shard<Store>`.
+///
+/// It has each change once, and those of one shard in order, across failures of nodes. If changes were
+/// dropped before it has read them, it fails with `Gone`. After a retryable error, poll it again to
+/// continue. After any other error, it ends.
+#[must_use = "a stream does nothing unless it is polled"]
+pub struct Watch<E = Error> {
+    feeds: SelectAll<BoxStream<'static, Received>>,
+    position: WatchPosition,
+    error: PhantomData<fn() -> E>,
+}
+
+/// The range of a [`Watch`], and how far it has read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WatchPosition {
+    range: KeyRange,
+    /// The number of the next event in each shard.
+    next: BTreeMap<u32, u64>,
+}
+
+pub(super) fn start<E: CallError>(target: &Target<'_>, range: KeyRange) -> Call<Watch<E>, E> {
+    let (client, consistency) = (target.client.clone(), target.consistency);
+    let shards = target.placement.shards_of(&client, &range);
+    call(async move {
+        let next = in_turns(shards, |shard| record(&client, shard, range.clone())).await?;
+        follow(client, consistency, WatchPosition { range, next: next.into_iter().collect() }).await
+    })
+}
+
+pub(super) fn resume<E: CallError>(
+    target: &Target<'_>,
+    position: WatchPosition,
+) -> Call<Watch<E>, E> {
+    if !target.placement.shards_of(target.client, &position.range).eq(position.next.keys().copied())
+    {
+        return call(async { Err(Refusal::InvalidPosition.into()) });
+    }
+    call(follow(target.client.clone(), target.consistency, position))
+}
+
+/// Makes `shard` record the changes of `range`, and returns where to read them.
+async fn record(client: &Client, shard: u32, range: KeyRange) -> Result<(u32, u64), Error> {
+    // In the other order, a stop between the two steps would go unnoticed.
+    let info = async { client.shard::<Bytes>(shard).await?.feed_info().await };
+    let end = info.await.map_err(|error| of_feed(shard, error))?.end;
+    control(client, shard, &Control::Watch(range)).await?;
+    Ok((shard, end.0))
+}
+
+async fn follow<E>(
+    client: Client,
+    consistency: Consistency,
+    position: WatchPosition,
+) -> Result<Watch<E>, Error> {
+    let feeds = in_turns(position.next.clone(), move |(shard, next)| {
+        let handle = client.shard::<Bytes>(shard);
+        call(async move {
+            let events = async { handle.await?.with_consistency(consistency).follow(next).await };
+            events.await.map(|events| (shard, events)).map_err(|error| of_feed(shard, error))
+        })
+    });
+    let feeds =
+        feeds.await?.into_iter().map(|(shard, it)| it.map(move |event| (shard, event)).boxed());
+    Ok(Watch { feeds: feeds.collect(), position, error: PhantomData })
+}
+
+fn of_feed(shard: u32, error: handle::Error) -> Error {
+    use handle::Error::{Gone, NotApplied, ReplyLost, Unknown};
+    match error {
+        Gone { first } => Error::Gone { shard: ShardId(shard), first },
+        NotApplied(cause) | Unknown(cause) | ReplyLost(cause) => cause.into(),
+        _ => Error::UnknownReply,
+    }
+}
+
+impl<E: From<Error>> Watch<E> {
+    /// Waits for the next change. It is cancel safe.
+    pub async fn next(&mut self) -> Option<Result<Change, E>> {
+        StreamExt::next(self).await
+    }
+
+    /// Returns an iterator that blocks the calling thread. Do not use it in async code.
+    pub fn blocking(&mut self) -> impl Iterator<Item = Result<Change, E>> {
+        futures_executor::block_on_stream(self)
+    }
+
+    /// Returns the position after the changes that the stream has returned, for
+    /// [`resume_watch`](super::StoreClient::resume_watch).
+    #[must_use]
+    pub fn position(&self) -> WatchPosition {
+        self.position.clone()
+    }
+
+    fn receive(&mut self, (shard, event): Received) -> Result<Option<Change>, Error> {
+        let event = event.map_err(|error| of_feed(shard, error))?;
+        let next = event.number + 1;
+        let change = match Event::decode(&event.value).map_err(|_| Error::UnknownReply)? {
+            Event::Change(change) => {
+                Some(change).filter(|it| self.position.range.contains(&it.key))
+            }
+            Event::Stop => return Err(Error::Gone { shard: ShardId(shard), first: next }),
+            Event::Other => None,
+        };
+        self.position.next.insert(shard, next);
+        Ok(change)
+    }
+}
+
+impl<E: From<Error>> Stream for Watch<E> {
+    type Item = Result<Change, E>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        while let Some(received) = ready!(self.feeds.poll_next_unpin(cx)) {
+            if let Some(item) = self.receive(received).transpose() {
+                if item.as_ref().is_err_and(|error| !error.is_retryable()) {
+                    self.feeds.clear();
+                }
+                return Poll::Ready(Some(item.map_err(E::from)));
+            }
+        }
+        Poll::Ready(None)
+    }
+}
+
+impl<E> fmt::Debug for Watch<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Watch").field("position", &self.position).finish_non_exhaustive()
+    }
+}
+
+impl WatchPosition {
+    /// Encodes the position, so that it can be saved.
+    #[must_use]
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut bytes = vec![VERSION];
+        codec::put_range_field(&mut bytes, &self.range);
+        for (shard, next) in &self.next {
+            bytes.put_u32_le(*shard);
+            bytes.put_u64_le(*next);
+        }
+        bytes
+    }
+
+    /// Reverses [`to_bytes`](Self::to_bytes).
+    ///
+    /// # Errors
+    /// [`Refusal::InvalidPosition`].
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, Refusal> {
+        let decode = || {
+            let mut rest = bytes.strip_prefix(&[VERSION])?;
+            let range = codec::take_field(&mut rest).and_then(codec::decode_range).ok()?;
+            let place = |mut it: &[u8]| it.try_get_u32_le().ok().zip(it.try_get_u64_le().ok());
+            let next = rest.chunks(size_of::<u32>() + size_of::<u64>()).map(place);
+            Some(Self { range, next: next.collect::<Option<_>>()? })
+        };
+        decode().ok_or(Refusal::InvalidPosition)
+    }
+}

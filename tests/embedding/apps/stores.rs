@@ -1,0 +1,179 @@
+//! Tests of the store's placement, revisions, expiry and watches, at their limits.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use coracle::store::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use coracle::store::{
+    Commands, Error, KeyRange, Logic, LogicError, Reader, Refusal, StoreClient, Transaction,
+    WriteBatch,
+};
+use coracle::testing::MemoryCluster;
+use coracle::{App, Apply, Kind, Log, NodeId, ShardId, Store, effects};
+
+use crate::support::wait::{self, SOON};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+fn start(kind: impl Into<Kind>, shards: u32) -> (MemoryCluster, StoreClient) {
+    let app = App::new().fixed("store", kind, shards);
+    let cluster = MemoryCluster::builder().nodes(1).start_app(&app).unwrap();
+    cluster.pause_time().unwrap();
+    let store = StoreClient::new(cluster.client());
+    (cluster, store)
+}
+
+fn wait_for_keys(store: &StoreClient, count: usize) {
+    wait::until("keys to expire", SOON, || {
+        let found = store.scan(KeyRange::all(), count + 1).wait().unwrap();
+        (found.len() == count).then_some(()).ok_or(format!("{found:?}"))
+    });
+}
+
+#[test]
+fn boundaries_are_stored_and_enforced() {
+    let (cluster, hashed) = start(Store::new(), 3);
+    let create =
+        |boundaries: &[&str]| StoreClient::create_ranged(cluster.client(), boundaries).wait().err();
+    for invalid in [&["h"][..], &["p", "h"], &["h", "h"], &["", "h"]] {
+        assert!(matches!(create(invalid), Some(Error::InvalidBoundaries { shards: 3, .. })));
+    }
+    // This key is hashed to the last shard, and the first one must not get a range either.
+    hashed.put("a", "").wait().unwrap();
+    assert_eq!(create(&["b", "c"]), Some(Refusal::AlreadyPlaced.into()));
+    assert_eq!(StoreClient::open(cluster.client()).wait().unwrap().shard_of("a"), ShardId(2));
+    hashed.delete("a").wait().unwrap();
+
+    // A creator fails after the first shard.
+    let first = cluster.client().shard::<Bytes>(0).wait().unwrap();
+    first
+        .write(b"\x01\x06KV\x05\x0a\0\0\0\x01\0\0\0h\x01\0\0\0p\0\0\0\0\x01\0\0\0h")
+        .wait()
+        .unwrap();
+    let store = StoreClient::open(cluster.client()).wait().unwrap();
+    assert_eq!(["g", "h", "p"].map(|key| store.shard_of(key).0), [0, 1, 2]);
+    ["a", "g", "p"].iter().for_each(|key| store.put(key, "").wait().unwrap());
+    cluster.snapshot(ShardId(2)).unwrap();
+    cluster.restart(NodeId(1)).unwrap();
+    assert_eq!(hashed.put("a", "").wait(), Err(Refusal::Misplaced.into()));
+    assert_eq!(hashed.get("a").wait(), Err(Refusal::Misplaced.into()));
+    assert_eq!(create(&["h", "q"]), Some(Refusal::AlreadyPlaced.into()));
+    assert_eq!(create(&["h", "p"]), None);
+    let keys = store.range(KeyRange::all()).descending().blocking().map(|pair| pair.unwrap().0);
+    assert!(keys.eq(["p", "g", "a"]));
+}
+
+#[test]
+fn large_ranges_are_read_deleted_and_expired_in_steps() {
+    let (cluster, store) = start(Store::new(), 1);
+    let keys = || (0..4300_u16).map(u16::to_be_bytes);
+    let batch = keys().fold(WriteBatch::new(), |batch, key| batch.put_expiring(key, key, MINUTE));
+    store.write(batch.put("kept", "").put_expiring("long", "", Duration::MAX)).wait().unwrap();
+    let values = store.get_many(keys().take(600)).wait().unwrap();
+    assert!(values.iter().map(|value| value.as_deref().unwrap()).eq(keys().take(600)));
+
+    let middle = KeyRange::all().at_or_after([0, 9]).before(2109_u16.to_be_bytes());
+    assert_eq!(store.delete_range(middle).wait(), Ok(2100));
+    cluster.snapshot(ShardId(0)).unwrap();
+    cluster.restart(NodeId(1)).unwrap();
+    cluster.advance(MINUTE - Duration::from_millis(1)).unwrap();
+    // The second scan skips the deleted keys that the first has stepped over.
+    for _ in 0..2 {
+        let found = store.range(KeyRange::all().before("kept")).descending().blocking();
+        assert!(
+            found
+                .map(|pair| pair.unwrap().1.to_vec())
+                .eq(keys().take(9).chain(keys().skip(2109)).rev())
+        );
+    }
+    cluster.advance(MINUTE).unwrap();
+    wait_for_keys(&store, 2);
+}
+
+#[test]
+fn a_watch_has_only_its_keys_and_reports_any_gap() {
+    let (cluster, store) = start(Store::new(), 1);
+    let feed = cluster.client().shard::<Bytes>(0).wait().unwrap();
+    let end = || feed.feed_info().wait().unwrap().end.0;
+    let [mut prefix, mut single] =
+        [KeyRange::prefix("a"), KeyRange::key("a")].map(|it| store.watch(it).wait().unwrap());
+    let (start, before) = (single.position(), end());
+    store.put("b", "").wait().unwrap();
+    assert_eq!(end(), before);
+
+    let (key, value) = (vec![b'a'; KEY_BYTES_MAX], vec![7; VALUE_BYTES_MAX]);
+    store.write(WriteBatch::new().put(&key, &value).put("a", "")).wait().unwrap();
+    assert!(prefix.blocking().next().unwrap().unwrap().value.unwrap() == value);
+    store.stop_watches().wait().unwrap();
+    let rest = Vec::from_iter(single.blocking());
+    assert!(matches!(&rest[..], [Ok(change), Err(Error::Gone { .. })] if change.key == "a"));
+
+    let before = end();
+    store.put("a", "").wait().unwrap();
+    assert_eq!(end(), before);
+    feed.trim(before).wait().unwrap();
+    let rest = Vec::from_iter(store.resume_watch(start).wait().unwrap().blocking());
+    assert!(matches!(rest[..], [Err(Error::Gone { .. })]));
+}
+
+#[test]
+fn a_store_inside_a_log_refuses_a_watch() {
+    let (_cluster, store) = start(Log::around(Store::new()), 1);
+    assert_eq!(store.watch(KeyRange::all()).wait().err(), Some(Refusal::NoFeed.into()));
+    store.put("a", "").wait().unwrap();
+}
+
+/// Runs the built-in commands, but refuses them if they put `forbidden`. Any other command copies the
+/// value of the last key.
+struct Guarded;
+
+impl Logic for Guarded {
+    fn apply(
+        &self,
+        entry: Apply<'_>,
+        keys: &mut Transaction,
+        reply: &mut BytesMut,
+    ) -> Result<(), LogicError> {
+        if entry.payload.starts_with(&[1]) {
+            Commands::new().apply(entry, keys, reply)?;
+            return keys.get("forbidden")?.map_or(Ok(()), |_| Err(Refusal::Malformed.into()));
+        }
+        effects::emit("an event of its own").unwrap();
+        let (_, value) = keys.scan_rev(&KeyRange::all()).next().unwrap()?;
+        Ok(keys.put(entry.payload, value)?)
+    }
+
+    fn query(
+        &self,
+        request: &Bytes,
+        keys: &Reader,
+        reply: &mut BytesMut,
+    ) -> Result<(), LogicError> {
+        Commands::new().query(request, keys, reply)
+    }
+
+    fn refuse(&self, refusal: Refusal, reply: &mut BytesMut) {
+        Commands::new().refuse(refusal, reply);
+    }
+}
+
+#[test]
+fn a_logic_that_forwards_has_revisions_expiry_and_watches() {
+    let (cluster, store) = start(Store::with_logic(Guarded), 1);
+    store.put("a", "").wait().unwrap();
+    let mut watch = store.watch(KeyRange::all()).wait().unwrap();
+    store.put_expiring("forbidden", "", MINUTE).wait().unwrap_err();
+    store.put_expiring("z", "last", MINUTE).wait().unwrap();
+    cluster.client().shard::<Bytes>(0).wait().unwrap().write("copy").wait().unwrap();
+    cluster.advance(2 * MINUTE).unwrap();
+    wait_for_keys(&store, 2);
+    for (revision, key, value) in
+        [(2, "z", Some("last")), (3, "copy", Some("last")), (4, "z", None)]
+    {
+        let change = watch.blocking().next().unwrap().unwrap();
+        assert_eq!(
+            (change.revision, change.key, change.value),
+            (revision, key.into(), value.map(Into::into))
+        );
+    }
+}
