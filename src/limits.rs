@@ -276,20 +276,13 @@ pub const TLS_BATCH_BYTES: usize = 64 << 10;
 /// Minimum size of the receive buffer for TLS records.
 pub const TLS_RECEIVE_BYTES_MIN: usize = 4 << 10;
 
-/// Maximum number of threads that run a node's [durable](crate::durable) state machines. It is
-/// enough to keep a fast disk busy. If more shards block at once, the others wait.
-pub const WORKERS_MAX: usize = 128;
-
-/// Idle time after which such a thread exits, unless it is the last idle one. It spans the pauses
-/// between bursts of work.
-pub(crate) const WORKER_IDLE_MAX: Duration = Duration::from_secs(10);
+/// Maximum number of threads that run the [durable](crate::durable) state machines of one core. It
+/// is enough to keep a fast disk busy. If more of its shards block at once, the others wait.
+pub const WORKERS_MAX: usize = 16;
 
 /// Amount by which such a thread raises its nice value, so that a core that shares its CPU runs
 /// first. A larger amount would starve the state machines on a busy host.
 pub(crate) const WORKER_NICENESS: i32 = 5;
-
-/// Number of shards in one directory whose records are checked at the same time during a start.
-pub(crate) const RECORD_CHECKS_AT_ONCE: usize = 16;
 
 /// Maximum calls of a client that create, delete or look up shards at once. Others wait.
 pub(crate) const CLIENT_CATALOG_CALLS_MAX: usize = 256;

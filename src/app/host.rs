@@ -10,35 +10,31 @@ use coracle_engine::directory::{Definition, Directory};
 use coracle_engine::durable::Workers;
 
 use super::App;
-use crate::durable::{Durable, MachineError, Site, StoreSettings, is_in_store, shards_with_files};
+use crate::durable::{
+    Durable, MachineError, NodeFacts, Site, StoreSettings, is_in_store, shards_with_files,
+};
 use crate::{ShardId, StateMachine};
 
 pub(crate) struct AppHost {
     pub(crate) app: App,
     site: Site,
-    /// Whether other nodes have replicas of the fixed shards.
-    has_peers: bool,
     /// The shards that had files at the start, and whether each had a log.
     pub(crate) with_files: BTreeMap<ShardId, bool>,
 }
 
 impl AppHost {
     /// Looks at the files in `data_dir`. `created` is the node's stored directory. Blocking.
-    pub(crate) fn open(app: App, data_dir: &Path, has_peers: bool, created: &Directory) -> Self {
-        let is_only_copy = |(shard, it): (_, &_)| !has_copies(it) && is_in_store(data_dir, shard);
+    pub(crate) fn open(app: App, data_dir: &Path, node: NodeFacts, created: &Directory) -> Self {
+        let only_copies =
+            created.iter().filter(|(id, it)| !has_copies(it) && is_in_store(data_dir, *id));
         let of_kinds = app.all_kinds().filter_map(|kind| kind.store_memory_mib()).max();
-        #[cfg(feature = "store")]
-        let plain = Some(Durable::from(crate::store::Store::new()));
-        #[cfg(not(feature = "store"))]
-        let plain = None;
         let store = StoreSettings {
-            plain,
-            fixed_shards: app.fixed_shards(),
-            can_rebuild: has_peers && !created.iter().map(|(id, it)| (id, &**it)).any(is_only_copy),
+            node,
+            only_copies: only_copies.map(|(id, _)| id).collect(),
             memory_mib: app.store_memory_mib.or(of_kinds),
         };
         let with_files = shards_with_files(data_dir);
-        Self { app, site: Site::new(data_dir, store), has_peers, with_files }
+        Self { app, site: Site::new(data_dir, store), with_files }
     }
 
     /// Makes the state machine of a replica. A fixed shard has no `definition`. `workers` returns the
@@ -54,8 +50,8 @@ impl AppHost {
         }
         let (name, parameters) = definition.map_or(("", &[][..]), |it| (&it.kind, &it.parameters));
         let place = |durable: &Durable| {
-            let has_peers = definition.map_or(self.has_peers, has_copies);
-            Ok(self.site.place(durable, has_peers, workers().ok_or(ON_DISK)?))
+            let is_only_copy = !definition.is_none_or(has_copies);
+            Ok(self.site.place(durable, is_only_copy, workers().ok_or(ON_DISK)?))
         };
         self.app
             .kind_of(shard, name)?

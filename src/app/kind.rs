@@ -165,7 +165,7 @@ impl Kind {
 
     /// Returns `None` unless the kind is known to be on disk.
     pub(super) fn is_in_store(&self) -> Option<bool> {
-        if let State::OnDisk(durable) = &self.state { Some(durable.is_in_store) } else { None }
+        if let State::OnDisk(durable) = &self.state { Some(durable.is_in_store()) } else { None }
     }
 
     pub(super) fn first_version_with_sessions(&self) -> Option<u32> {

@@ -5,6 +5,7 @@
 //! beside the cores, so it may block and may fail. A restart replays only the entries that its
 //! files do not have. The [guide](crate::guide::own_files) explains the steps.
 
+pub(crate) mod damage;
 mod files;
 mod in_memory;
 mod log_files;
@@ -26,18 +27,25 @@ use coracle_engine::layers::Layer;
 use coracle_engine::{ShardId, StateMachine};
 
 use self::files::Opened;
-#[cfg(feature = "store")]
-pub(crate) use self::files::STORE_DIR;
 pub(crate) use self::files::{STATE_DIR, copy_state, is_in_store, shards_with_files};
+#[cfg(feature = "store")]
+pub(crate) use self::files::{sync_name, unless_missing};
 use self::in_memory::InMemory;
 pub(crate) use self::log_ring::share_ring_with_feeds;
 pub(crate) use self::pool::{Pool, Queue};
-pub(crate) use self::site::{Site, StoreSettings};
+pub(crate) use self::site::{NodeFacts, Site, StoreSettings};
 #[cfg(all(feature = "internals", feature = "store"))]
 pub(crate) use self::{in_memory::Chunks, stand_in::StandIn};
 
-/// Opens a shard's machine in a directory. The number is the node's memory for its store, in MiB.
-type Open = Arc<dyn Fn(ShardId, &Path, Option<u64>) -> Opened + Send + Sync>;
+/// Opens a shard's machine in a place of type `P`.
+type OpenIn<P> = Arc<dyn Fn(ShardId, &P) -> Opened + Send + Sync>;
+
+#[derive(Clone)]
+enum Open {
+    InDirectory(OpenIn<Path>),
+    #[cfg(feature = "store")]
+    InStore(OpenIn<Arc<crate::store::Trees>>),
+}
 
 /// Describes the durable state machines of a node: how to open them, and their
 /// [layers](crate::status::Layer).
@@ -50,7 +58,6 @@ pub struct Durable {
     layers: Vec<Layer>,
     sessions_since: u32,
     frees_space: fn(&[u8]) -> bool,
-    pub(crate) is_in_store: bool,
     store_memory_mib: Option<u64>,
     /// Whether the feed holds the commands instead of events.
     keeps_commands: bool,
@@ -72,7 +79,9 @@ impl Durable {
     pub fn new<M: DurableMachine>(
         open: impl Fn(ShardId, &Path) -> Result<M, MachineError> + Send + Sync + 'static,
     ) -> Self {
-        Self::opened_by(Arc::new(move |shard, dir, _| Ok(Box::new(open(shard, dir)?))))
+        Self::opened_by(Open::InDirectory(Arc::new(move |shard, dir| {
+            Ok(Box::new(open(shard, dir)?))
+        })))
     }
 
     fn opened_by(open: Open) -> Self {
@@ -81,7 +90,6 @@ impl Durable {
             layers: Vec::new(),
             sessions_since: 1,
             frees_space: |_| false,
-            is_in_store: false,
             store_memory_mib: None,
             keeps_commands: false,
             retention: Retention::new(),
@@ -176,10 +184,17 @@ impl Durable {
         self
     }
 
-    /// Describes machines that share the directory of the store, which is set aside as a whole.
+    /// Describes machines whose keys are in the store.
     #[cfg(feature = "store")]
-    pub(crate) fn in_store(open: Open, store_memory_mib: Option<u64>) -> Self {
-        Self { is_in_store: true, store_memory_mib, ..Self::opened_by(open) }
+    pub(crate) fn in_store(
+        open: OpenIn<Arc<crate::store::Trees>>,
+        store_memory_mib: Option<u64>,
+    ) -> Self {
+        Self { store_memory_mib, ..Self::opened_by(Open::InStore(open)) }
+    }
+
+    pub(crate) fn is_in_store(&self) -> bool {
+        !matches!(self.open, Open::InDirectory(_))
     }
 
     pub(crate) fn store_memory_mib(&self) -> Option<u64> {

@@ -1,131 +1,137 @@
-//! The threads that run the jobs of a node's durable state machines.
+//! The threads that run the jobs of durable state machines. Each core has its own.
 //!
-//! A core only appends to the queue. The threads start each other, so that one of them is always
-//! idle, and a job that blocks delays no other.
+//! A core appends the jobs of a turn to its queue, and then wakes one thread. A thread that takes a
+//! job and leaves others behind wakes the next thread, or starts one. Short jobs therefore stay on few
+//! threads, and a job that blocks delays no other until [`WORKERS_MAX`] of them do.
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::{io, thread};
 
 use coracle_engine::durable::Workers;
 use crossbeam_channel::{Receiver, Sender};
+use crossbeam_queue::SegQueue;
 use rustix::process::{getpriority_process, setpriority_process};
 
 use crate::io::affinity;
-use crate::limits::{WORKER_IDLE_MAX, WORKER_NICENESS, WORKERS_MAX};
+use crate::limits::{WORKER_NICENESS, WORKERS_MAX};
 
-enum Message {
-    Run(Box<dyn FnOnce() + Send>),
-    /// Follows the last job. Each thread passes it on before it exits.
-    Stop,
-}
-
-/// Owns the threads. Dropping it waits for all queued jobs.
+/// Owns the threads of all cores. Dropping it waits for all queued jobs.
 pub(crate) struct Pool {
-    queue: Queue,
+    queues: Vec<Queue>,
     /// Disconnects when the last thread exits.
     ended: Receiver<Infallible>,
 }
 
-/// Submits jobs to a [`Pool`]. The channel is unbounded, because the cores limit their jobs.
+/// Submits the jobs of one core. It is unbounded, because the core limits its jobs.
 #[derive(Clone)]
-pub(crate) struct Queue(Sender<Message>);
+pub(crate) struct Queue(Arc<Shared>);
 
-/// The state that the threads share. Only they refer to it.
 struct Shared {
-    queue: Queue,
-    messages: Receiver<Message>,
+    jobs: SegQueue<Box<dyn FnOnce() + Send>>,
+    /// Holds at most one call for a thread.
+    bell: (Sender<()>, Receiver<()>),
+    /// Whether the core is collecting the jobs of a turn.
+    is_held: AtomicBool,
+    is_stopping: AtomicBool,
     threads: AtomicUsize,
     idle: AtomicUsize,
     niceness: i32,
-    _running: Sender<Infallible>,
 }
 
 impl Pool {
-    /// Starts the first thread.
-    pub(crate) fn start() -> io::Result<Self> {
-        let (sender, messages) = crossbeam_channel::unbounded();
+    /// Starts the first thread of each core.
+    pub(crate) fn start(cores: u16) -> io::Result<Self> {
         let (running, ended) = crossbeam_channel::bounded(0);
-        let queue = Queue(sender);
-        let shared = Arc::new(Shared {
-            queue: queue.clone(),
-            messages,
-            threads: AtomicUsize::new(0),
-            idle: AtomicUsize::new(0),
-            niceness: getpriority_process(None).unwrap_or(0) + WORKER_NICENESS,
-            _running: running,
-        });
-        shared.add_thread()?;
-        Ok(Self { queue, ended })
+        let niceness = getpriority_process(None).unwrap_or(0) + WORKER_NICENESS;
+        let queue = |_| {
+            let (jobs, is_held, is_stopping, threads, idle) = Default::default();
+            let bell = crossbeam_channel::bounded(1);
+            Queue(Arc::new(Shared { jobs, bell, is_held, is_stopping, threads, idle, niceness }))
+        };
+        let pool = Self { queues: (0..cores).map(queue).collect(), ended };
+        pool.queues.iter().try_for_each(move |queue| queue.add_thread(&running))?;
+        Ok(pool)
     }
 
-    pub(crate) fn queue(&self) -> Queue {
-        self.queue.clone()
+    /// Returns the queue of each core.
+    pub(crate) fn queues(&self) -> Vec<Queue> {
+        self.queues.clone()
     }
 }
 
 impl Drop for Pool {
     fn drop(&mut self) {
-        self.queue.send(Message::Stop);
+        for queue in &self.queues {
+            queue.0.is_stopping.store(true, SeqCst);
+            queue.ring();
+        }
         let _ = self.ended.recv();
-    }
-}
-
-impl Queue {
-    fn send(&self, message: Message) {
-        // This fails only after the pool has stopped, which it does after the cores.
-        let _ = self.0.send(message);
     }
 }
 
 impl Workers for Queue {
     fn run(&self, job: Box<dyn FnOnce() + Send>) {
-        self.send(Message::Run(job));
+        self.0.jobs.push(job);
+        if !self.0.is_held.load(SeqCst) {
+            self.ring();
+        }
+    }
+
+    fn hold(&self, is_held: bool) {
+        self.0.is_held.store(is_held, SeqCst);
+        if !is_held && !self.0.jobs.is_empty() {
+            self.ring();
+        }
     }
 }
 
-impl Shared {
+impl Queue {
+    fn ring(&self) {
+        // If the bell is full, the thread that answers it will see the jobs.
+        let _ = self.0.bell.0.try_send(());
+    }
+
     /// Starts an idle thread, unless there are [`WORKERS_MAX`] threads.
-    fn add_thread(self: &Arc<Self>) -> io::Result<()> {
+    fn add_thread(&self, running: &Sender<Infallible>) -> io::Result<()> {
         let one_more = |threads| (threads < WORKERS_MAX).then_some(threads + 1);
-        if self.threads.fetch_update(SeqCst, SeqCst, one_more).is_err() {
+        if self.0.threads.fetch_update(SeqCst, SeqCst, one_more).is_err() {
             return Ok(());
         }
-        self.idle.fetch_add(1, SeqCst);
-        let shared = self.clone();
+        self.0.idle.fetch_add(1, SeqCst);
+        let (queue, running) = (self.clone(), running.clone());
         let builder = thread::Builder::new().name("coracle-state".to_owned());
-        builder.spawn(move || shared.work()).map(drop).inspect_err(|_| {
-            self.idle.fetch_sub(1, SeqCst);
-            self.threads.fetch_sub(1, SeqCst);
+        builder.spawn(move || queue.work(&running)).map(drop).inspect_err(|_| {
+            self.0.idle.fetch_sub(1, SeqCst);
+            self.0.threads.fetch_sub(1, SeqCst);
         })
     }
 
-    fn work(self: &Arc<Self>) {
+    fn work(&self, running: &Sender<Infallible>) {
+        let Shared { jobs, bell, is_stopping, idle, niceness, .. } = &*self.0;
         affinity::unpin();
         affinity::run_in_background();
         // On Linux, this affects only the calling thread. If it fails, only latency suffers.
-        let _ = setpriority_process(None, self.niceness);
-        loop {
-            match self.messages.recv_timeout(WORKER_IDLE_MAX) {
-                Ok(Message::Run(job)) => {
-                    if self.idle.fetch_sub(1, SeqCst) == 1
-                        && let Err(error) = self.add_thread()
-                    {
-                        tracing::debug!(%error, "cannot start another thread for state machines");
-                    }
-                    job();
-                    self.idle.fetch_add(1, SeqCst);
+        let _ = setpriority_process(None, *niceness);
+        while bell.1.recv().is_ok() {
+            let is_last_round = is_stopping.load(SeqCst);
+            while let Some(job) = jobs.pop() {
+                // One thread stays idle, because a core must not start one.
+                if idle.fetch_sub(1, SeqCst) == 1
+                    && let Err(error) = self.add_thread(running)
+                {
+                    tracing::debug!(%error, "cannot start another thread for state machines");
                 }
-                Ok(Message::Stop) => return self.queue.send(Message::Stop),
-                Err(_) => {
-                    let one_less = |idle| (idle > 1).then(|| idle - 1);
-                    if self.idle.fetch_update(SeqCst, SeqCst, one_less).is_ok() {
-                        self.threads.fetch_sub(1, SeqCst);
-                        return;
-                    }
+                if !jobs.is_empty() {
+                    self.ring();
                 }
+                job();
+                idle.fetch_add(1, SeqCst);
+            }
+            if is_last_round {
+                return self.ring();
             }
         }
     }
@@ -142,20 +148,25 @@ mod tests {
 
     #[test]
     fn jobs_run_concurrently_up_to_the_limit_and_finish_before_the_pool_ends() {
-        let pool = Pool::start().unwrap();
-        let queue = pool.queue();
+        let pool = Pool::start(2).unwrap();
         let (done, finished) = mpsc::channel();
-        let barrier = Arc::new(Barrier::new(WORKERS_MAX));
-        for _ in 0..2 * WORKERS_MAX {
-            let (done, barrier) = (done.clone(), barrier.clone());
-            queue.run(Box::new(move || {
-                barrier.wait();
-                done.send(thread::current().id()).unwrap();
-            }));
+        let barrier = Arc::new(Barrier::new(2 * WORKERS_MAX));
+        for queue in pool.queues() {
+            queue.hold(true);
+            for _ in 0..2 * WORKERS_MAX {
+                let (done, barrier) = (done.clone(), barrier.clone());
+                queue.run(Box::new(move || {
+                    barrier.wait();
+                    done.send(thread::current().id()).unwrap();
+                }));
+            }
+            assert_eq!(queue.0.jobs.len(), 2 * WORKERS_MAX);
+            queue.hold(false);
         }
+        let mut threads = vec![finished.recv().unwrap()];
         drop(pool);
-        let threads: Vec<_> = finished.try_iter().collect();
-        assert_eq!(threads.len(), 2 * WORKERS_MAX);
-        assert_eq!(HashSet::<_>::from_iter(threads).len(), WORKERS_MAX);
+        threads.extend(finished.try_iter());
+        assert_eq!(threads.len(), 4 * WORKERS_MAX);
+        assert_eq!(HashSet::<_>::from_iter(threads).len(), 2 * WORKERS_MAX);
     }
 }

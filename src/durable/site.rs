@@ -1,32 +1,90 @@
 //! [`Site`]: gives the durable state machines of a node their files.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use coracle_engine::ShardId;
 use coracle_engine::durable::history::HistoryFiles;
 use coracle_engine::durable::{DurableShards, KeptLog, MachineError, MachineFiles, Workers};
 
-use super::Durable;
-use super::files::{Files, STATE_DIR, STORE_DIR, is_in_store, remove_shards};
+use super::files::{self, Opened, STATE_DIR, is_in_store, remove_shards};
 use super::log_files::LogFiles;
+use super::{Durable, Open, damage};
+#[cfg(feature = "store")]
+use crate::store::Trees;
+
+/// Answers a question about the node as it is now. It may block.
+type Question = Arc<dyn Fn() -> bool + Send + Sync>;
+
+/// What the machines' files depend on.
+#[derive(Clone)]
+#[cfg_attr(not(feature = "store"), expect(dead_code))]
+pub(crate) struct NodeFacts {
+    pub(crate) cores: u16,
+    pub(crate) fixed_shards: u32,
+    /// Whether the cluster has other members.
+    pub(crate) has_peers: Question,
+    /// Whether older releases refuse the data directory.
+    pub(crate) is_upgraded: Question,
+}
 
 /// The settings of the store, whose files several kinds of shards share.
+#[cfg_attr(not(feature = "store"), expect(dead_code))]
 pub(crate) struct StoreSettings {
-    /// Opens a shard of any kind without interpreting its keys. `None` if the program has no store.
-    pub(crate) plain: Option<Durable>,
-    pub(crate) fixed_shards: u32,
-    /// Whether other nodes have all its shards, so that damaged files can be set aside.
-    pub(crate) can_rebuild: bool,
+    pub(crate) node: NodeFacts,
+    /// Its created shards that have no other replica.
+    pub(crate) only_copies: BTreeSet<ShardId>,
     pub(crate) memory_mib: Option<u64>,
 }
 
+#[derive(Clone)]
 pub(crate) struct Site {
-    data_dir: PathBuf,
-    store: StoreSettings,
-    is_store_tried: Arc<Mutex<bool>>,
+    data_dir: Arc<Path>,
+    has_peers: Question,
+    #[cfg(feature = "store")]
+    trees: Arc<Trees>,
+}
+
+/// The files of one shard's machine.
+struct Files {
+    site: Site,
+    open: Open,
+    /// Whether the shard has a single replica, however many members there are.
+    is_only_copy: bool,
+}
+
+impl MachineFiles for Files {
+    fn open(&self, shard: ShardId) -> Opened {
+        let root = self.site.root();
+        match &self.open {
+            Open::InDirectory(open) => {
+                files::claim(&root, shard, false)?;
+                let dir = files::directory(&root, shard);
+                damage::open(
+                    &dir,
+                    || !self.is_only_copy && (self.site.has_peers)(),
+                    || open(shard, &dir),
+                )
+            }
+            #[cfg(feature = "store")]
+            Open::InStore(open) => {
+                files::claim(&root, shard, true)?;
+                self.site.trees.set_only_copy(shard, self.is_only_copy);
+                open(shard, &self.site.trees)
+            }
+        }
+    }
+
+    fn mark_damaged(&self, shard: ShardId) {
+        match self.open {
+            Open::InDirectory(_) => damage::mark(&files::directory(&self.site.root(), shard)),
+            #[cfg(feature = "store")]
+            Open::InStore(_) => self.site.trees.mark_damaged(shard),
+        }
+    }
 }
 
 impl Durable {
@@ -48,56 +106,43 @@ impl Durable {
 
 impl Site {
     pub(crate) fn new(data_dir: &Path, store: StoreSettings) -> Self {
-        Self { data_dir: data_dir.to_owned(), store, is_store_tried: Arc::default() }
+        Self {
+            data_dir: data_dir.into(),
+            has_peers: store.node.has_peers.clone(),
+            #[cfg(feature = "store")]
+            trees: Trees::new(data_dir, store),
+        }
     }
 
-    /// Describes a machine for its core. Its own files are set aside after damage only if the shard
-    /// `has_peers` to rebuild them from.
+    fn root(&self) -> PathBuf {
+        self.data_dir.join(STATE_DIR)
+    }
+
+    /// Describes a machine for its core. Damaged files are kept if this replica `is_only_copy`.
     pub(crate) fn place(
         &self,
         durable: &Durable,
-        has_peers: bool,
+        is_only_copy: bool,
         workers: Rc<dyn Workers>,
     ) -> DurableShards {
         let name = if durable.keeps_commands { "log" } else { "events" };
-        let root = self.data_dir.join(STATE_DIR);
+        let root = self.root();
         let open = move |shard: ShardId| {
             Ok(Arc::new(LogFiles::open(root.join(format!("{name}-{}", shard.0)))?) as _)
         };
-        durable.on_files(Arc::new(self.files(durable, has_peers)), open, workers)
-    }
-
-    fn files(&self, durable: &Durable, has_peers: bool) -> Files {
-        let StoreSettings { fixed_shards, can_rebuild, memory_mib, ref plain } = self.store;
-        let memory_mib = memory_mib.or(durable.store_memory_mib);
-        let open = |durable: &Durable| {
-            let open = durable.open.clone();
-            Arc::new(move |shard, dir: &Path| open(shard, dir, memory_mib))
-        };
-        match plain.as_ref().filter(|_| durable.is_in_store) {
-            Some(plain) => Files::new(
-                open(durable),
-                &self.data_dir,
-                Some(STORE_DIR),
-                fixed_shards,
-                can_rebuild,
-            )
-            .sharing(self.is_store_tried.clone(), open(plain)),
-            None => Files::new(open(durable), &self.data_dir, None, 0, has_peers),
-        }
+        let files = Files { site: self.clone(), open: durable.open.clone(), is_only_copy };
+        durable.on_files(Arc::new(files), open, workers)
     }
 
     /// Removes all data of `shards`, durably.
     pub(crate) fn remove(&self, shards: Vec<ShardId>) -> Result<(), MachineError> {
-        let mut cleared = Vec::new();
-        for &shard in shards.iter().filter(|shard| is_in_store(&self.data_dir, **shard)) {
-            let missing = || MachineError::failed("this program lacks the feature `store`");
-            let plain = self.store.plain.as_ref().ok_or_else(missing)?;
-            let mut machine = self.files(plain, false).open(shard)?;
-            machine.clear()?;
-            cleared.push(machine);
+        let in_store = shards.iter().copied().filter(|shard| is_in_store(&self.data_dir, *shard));
+        #[cfg(feature = "store")]
+        crate::store::remove(&self.trees, in_store)?;
+        #[cfg(not(feature = "store"))]
+        if in_store.count() > 0 {
+            return Err(MachineError::failed("this program lacks the feature `store`"));
         }
-        cleared.iter_mut().try_for_each(|machine| machine.flush())?;
         Ok(remove_shards(&self.data_dir, shards)?)
     }
 }

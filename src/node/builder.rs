@@ -291,13 +291,12 @@ impl NodeBuilder {
         let others = admin.iter().chain(&monitor).filter_map(|port| port.local_addr().ok());
         data_dir.record_addresses(ports.addresses().chain(others));
         let (cpus, held_cpus) = choose_cpus(&config, &membership);
-        let has_peers = membership.update().members.len() > 1;
-        let workers = app.may_use_disk().then(Pool::start).transpose().map_err(|error| {
-            refused(format!("cannot start a thread for the state machines: {error}"))
-        })?;
-        let queue = workers.as_ref().map(Pool::queue);
-        let kinds =
-            NodeKinds::open(app, (&config, zone.clone()), data_dir.clone(), queue, has_peers)?;
+        let workers =
+            app.may_use_disk().then(|| Pool::start(config.cores)).transpose().map_err(|error| {
+                refused(format!("cannot start a thread for the state machines: {error}"))
+            })?;
+        let queues = workers.as_ref().map(Pool::queues).unwrap_or_default();
+        let kinds = NodeKinds::open(app, (&config, zone.clone()), data_dir.clone(), queues)?;
         let shared = Arc::new(CoreStart {
             ports,
             core_config: core_config(&config, &membership, membership_queue.clone(), mailboxes)?,

@@ -1,21 +1,19 @@
 //! An open tree, with the threads that flush and compact it.
 
+use std::mem;
 use std::ops::Deref;
 use std::panic::{self, AssertUnwindSafe};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::thread::{self, JoinHandle};
-use std::time::Instant;
-
-use lsm_tree::compaction::Leveled;
-use lsm_tree::{AbstractTree, SeqNo};
+use std::time::{Duration, Instant};
 
 use super::error::StorageError;
 use super::files;
-use super::limits::{
-    COMPACTION_DELAY, COMPACTION_THREADS, IDLE_TIME, LEVEL_0_RUNS_MAX, LEVEL_0_TABLES,
-    LEVEL_RATIO_MAX, ROOM_MARGIN_BYTES, TOMBSTONES_ONE_IN,
-};
+use super::garbage::{Collector, Urgency};
+use super::levels::{self, Step};
+use super::limits::{COMPACTION_DELAY, COMPACTION_THREADS, POLL_INTERVAL};
 use super::tree::{Options, State, Tree};
 use crate::io::fork::LockedFile;
 
@@ -28,19 +26,39 @@ pub(super) struct Database {
 }
 
 impl Database {
-    pub fn open(path: &Path, options: Options) -> Result<Self, StorageError> {
-        let mut database = Self::without_threads(path, options)?;
+    /// Opens a tree, which adds the size of its files to `node_bytes`.
+    pub fn start(
+        path: &Path,
+        options: Options,
+        node_bytes: Arc<AtomicU64>,
+    ) -> Result<Self, StorageError> {
+        let mut database = Self::load(path, options, node_bytes)?;
         database.spawn("store-flush", flush)?;
-        for number in 0..COMPACTION_THREADS {
-            database.spawn("store-compact", move |tree| compact(tree, number == 0))?;
+        database.spawn("store-collect", collect)?;
+        for _ in 0..COMPACTION_THREADS {
+            database.spawn("store-compact", compact)?;
         }
         Ok(database)
     }
 
+    #[cfg(test)]
+    pub fn open(path: &Path, options: Options) -> Result<Self, StorageError> {
+        Self::start(path, options, Arc::default())
+    }
+
+    #[cfg(test)]
     pub fn without_threads(path: &Path, options: Options) -> Result<Self, StorageError> {
+        Self::load(path, options, Arc::default())
+    }
+
+    fn load(
+        path: &Path,
+        options: Options,
+        node_bytes: Arc<AtomicU64>,
+    ) -> Result<Self, StorageError> {
         let lock = files::lock(path)?;
         let began = Instant::now();
-        let tree = Arc::new(Tree::open(path, options)?);
+        let tree = Arc::new(Tree::open(path, options, node_bytes)?);
         let (bytes, ms) = (tree.state().disk_bytes, began.elapsed().as_millis() as u64);
         tracing::info!(bytes, ms, "store opened");
         Ok(Self { tree, threads: Vec::new(), _lock: lock })
@@ -85,87 +103,67 @@ impl Drop for Database {
     }
 }
 
-/// Writes each generation to disk when it is full, wanted or idle.
+/// Writes each generation to disk when it is due.
 fn flush(tree: &Tree) -> lsm_tree::Result<()> {
-    let is_due =
-        |state: &State| tree.needs_flush(state) || state.active_bytes > 0 && is_idle(state);
-    while wait_for(tree, is_due) {
+    while wait_for(tree, |state| tree.needs_flush(state)) {
         let sealed = tree.seal();
-        if !wait_for_room(tree, sealed.bytes)? {
-            break;
+        while !tree.has_room(sealed.bytes)? {
+            if !tree.update(|state| mem::replace(&mut state.cannot_flush, true)) {
+                tracing::warn!(path = %tree.path.display(), "the store is waiting for disk space");
+            }
+            if !sleep(tree, POLL_INTERVAL) {
+                return Ok(());
+            }
         }
+        tree.state().cannot_flush = false;
         tree.store(sealed)?;
     }
     Ok(())
 }
 
-/// Compacts whenever the tables have changed. One thread also `tidies` the idle tree.
-fn compact(tree: &Tree, tidies: bool) -> lsm_tree::Result<()> {
-    let (mut compacted, mut tidied) = (None, None);
-    let opened = Instant::now();
-    wait_for(tree, |_| opened.elapsed() >= COMPACTION_DELAY);
-    while wait_for(tree, |state| {
-        compacted != Some(state.version) || tidies && tidied != compacted && is_idle(state)
-    }) {
-        let state = tree.state();
-        let (version, all_bytes) = (Some(state.version), state.disk_bytes);
-        let bytes = tree.compaction_bytes(&state);
-        drop(state);
-        if compacted != version {
-            if !wait_for_room(tree, bytes)? {
-                break;
-            }
-            tree.lsm.compact(Arc::new(strategy(tree.table_bytes(), all_bytes)), SeqNo::MAX)?;
-            compacted = version;
-        } else {
-            let is_due = if is_stuck(tree) {
-                wait_for_room(tree, all_bytes + bytes)?
-            } else if !has_many_tombstones(tree) {
-                false
-            } else if has_room(tree, all_bytes + bytes)? {
-                true
-            } else {
-                // Writers need not wait for this, but it is tried again until there is room.
-                drop(tree.pause(tree.state()));
-                continue;
-            };
-            if is_due {
-                tree.lsm.major_compact(tree.table_bytes(), SeqNo::MAX)?;
-            }
-            tidied = version;
+/// Compacts whenever the tables have changed.
+fn compact(tree: &Tree) -> lsm_tree::Result<()> {
+    let mut compacted = None;
+    sleep(tree, COMPACTION_DELAY);
+    while wait_for(tree, |_| compacted != Some(tree.tables().version)) {
+        compacted = Some(tree.tables().version);
+        let has_no_room = levels::balance(tree)? == Step::NoRoom;
+        tree.update(|state| state.cannot_compact = has_no_room && state.claimed_bytes == 0);
+        if has_no_room {
+            compacted = None;
+            sleep(tree, POLL_INTERVAL);
         }
-        tree.note_tables();
     }
     Ok(())
 }
 
-/// Returns the strategy for a tree of `all_bytes`. Its levels grow by equal ratios up to that size.
-/// With a fixed ratio, the last two levels can be equally large, which doubles the disk use.
-fn strategy(table_bytes: u64, all_bytes: u64) -> Leveled {
-    let level_1_bytes = table_bytes * u64::from(LEVEL_0_TABLES);
-    let growth = (all_bytes as f64 / level_1_bytes as f64).max(2.0);
-    let ratio = growth.powf(growth.log(LEVEL_RATIO_MAX).ceil().recip());
-    Leveled::default()
-        .with_l0_threshold(LEVEL_0_TABLES)
-        .with_table_target_size(table_bytes)
-        .with_level_ratio_policy(vec![ratio as f32])
+/// Looks for garbage, and frees it.
+fn collect(tree: &Tree) -> lsm_tree::Result<()> {
+    let (mut collector, mut pause) = (Collector::default(), COMPACTION_DELAY);
+    while sleep(tree, pause) {
+        let urgency = Urgency::of(tree)?;
+        if collector.is_survey_due(tree, urgency) {
+            collector.survey(tree);
+        }
+        let began = Instant::now();
+        pause = match tree.is_running() && collector.collect(tree, urgency)? {
+            // Leaves half of the time to flushes and compactions.
+            true => began.elapsed(),
+            false => POLL_INTERVAL,
+        };
+    }
+    Ok(())
 }
 
-/// Leveled compaction may find no step to take although level 0 is keeping the writers waiting.
-fn is_stuck(tree: &Tree) -> bool {
-    tree.lsm.l0_run_count() >= LEVEL_0_RUNS_MAX
-        && !matches!(&tree.lsm, lsm_tree::AnyTree::Standard(lsm) if lsm.is_compacting())
-}
-
-/// Leveled compaction only acts on levels that grow, so on its own it frees little after deletes.
-fn has_many_tombstones(tree: &Tree) -> bool {
-    let version = tree.lsm.current_version();
-    let items: u64 = version.iter_tables().map(|table| table.metadata.item_count).sum();
-    tree.lsm.tombstone_count() * TOMBSTONES_ONE_IN > items
-}
-
-fn is_idle(state: &State) -> bool {
-    state.last_write.elapsed() >= IDLE_TIME
+/// Returns true after `time`, or false when the thread should end.
+fn sleep(tree: &Tree, time: Duration) -> bool {
+    let (end, mut state) = (Instant::now() + time, tree.state());
+    while !state.is_closing
+        && let Some(rest) = end.checked_duration_since(Instant::now())
+    {
+        state = tree.pause(state, rest);
+    }
+    !state.is_closing && tree.check().is_ok()
 }
 
 /// Returns true when `is_due` does, or false when the thread should end.
@@ -175,29 +173,7 @@ fn wait_for(tree: &Tree, is_due: impl Fn(&State) -> bool) -> bool {
         if is_due(&state) {
             return true;
         }
-        state = tree.pause(state);
+        state = tree.pause(state, POLL_INTERVAL);
     }
     false
-}
-
-/// Returns true when the disk has room for `bytes`, or false when the thread should end.
-fn wait_for_room(tree: &Tree, bytes: u64) -> lsm_tree::Result<bool> {
-    if has_room(tree, bytes)? {
-        return Ok(true);
-    }
-    tracing::warn!(path = %tree.path.display(), bytes, "the store is waiting for disk space");
-    tree.update(|state| state.short_of_room += 1);
-    while !has_room(tree, bytes)? {
-        let state = tree.state();
-        if state.is_closing {
-            return Ok(false);
-        }
-        drop(tree.pause(state));
-    }
-    tree.update(|state| state.short_of_room -= 1);
-    Ok(true)
-}
-
-fn has_room(tree: &Tree, bytes: u64) -> lsm_tree::Result<bool> {
-    Ok((tree.options.free_bytes)(&tree.path)? >= bytes + ROOM_MARGIN_BYTES)
 }

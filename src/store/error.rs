@@ -144,26 +144,47 @@ pub enum LogicError {
 #[error("{message}")]
 pub struct StorageError {
     message: String,
-    is_damage: bool,
+    cause: Cause,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    Damage,
+    DiskFull,
+    Other,
 }
 
 impl StorageError {
     pub(super) fn failed(path: &Path, cause: impl std::fmt::Display) -> Self {
         let message = format!("the store in {} failed: {cause}", path.display());
-        Self { message, is_damage: false }
+        Self { message, cause: Cause::Other }
     }
 
     pub(super) fn damaged(path: &Path, cause: impl std::fmt::Display) -> Self {
         let message = format!("the store in {} is damaged: {cause}", path.display());
-        Self { message, is_damage: true }
+        Self { message, cause: Cause::Damage }
+    }
+
+    pub(super) fn full(path: &Path) -> Self {
+        Self { cause: Cause::DiskFull, ..Self::failed(path, "the disk is full; free some space") }
+    }
+
+    pub(super) fn is_damage(&self) -> bool {
+        self.cause == Cause::Damage
+    }
+
+    /// Returns true if the tree may be opened again without a restart.
+    pub(super) fn can_heal(&self) -> bool {
+        self.cause != Cause::Other
     }
 
     /// Tells damage from failures that leave the files usable.
     pub(super) fn of(path: &Path, error: impl Into<lsm_tree::Error>) -> Self {
-        use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
+        use io::ErrorKind::{InvalidData, NotFound, QuotaExceeded, StorageFull, UnexpectedEof};
         match error.into() {
             lsm_tree::Error::Io(error) => match error.kind() {
                 InvalidData | NotFound | UnexpectedEof => Self::damaged(path, error),
+                StorageFull | QuotaExceeded => Self::full(path),
                 _ => Self::failed(path, error),
             },
             lsm_tree::Error::InvalidVersion(version) => {
@@ -179,6 +200,10 @@ impl StorageError {
 
 impl From<StorageError> for MachineError {
     fn from(error: StorageError) -> Self {
-        if error.is_damage { Self::damaged(error) } else { Self::failed(error) }
+        match error.cause {
+            Cause::Damage => Self::damaged(error),
+            Cause::DiskFull => io::Error::new(io::ErrorKind::StorageFull, error).into(),
+            Cause::Other => Self::failed(error),
+        }
     }
 }

@@ -9,14 +9,51 @@ use std::thread;
 use std::time::Instant;
 
 use lsm_tree::config::PinningPolicy;
-use lsm_tree::file::TABLES_FOLDER;
-use lsm_tree::{AbstractTree, AnyTree, Cache, Config, SequenceNumberCounter};
+use lsm_tree::file::{CURRENT_VERSION_FILE, TABLES_FOLDER};
+use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, SequenceNumberCounter};
 use rustix::fs::Advice;
 
 use super::error::StorageError;
 use super::integrity;
-use super::limits::{POLL_INTERVAL, PREFETCH_BYTES_MAX, PREFETCH_ONE_IN, WAIT_MAX};
+use super::limits::{
+    DESCRIPTORS, POLL_INTERVAL, PREFETCH_BYTES_MAX, PREFETCH_ONE_IN, TREE_DESCRIPTORS_MIN, WAIT_MAX,
+};
+use super::tree::Options;
 use crate::io::fork::LockedFile;
+use crate::limits::CORES_MAX;
+
+/// Returns the name of a tree's directory.
+pub(super) fn name(number: u16) -> String {
+    if number == 0 { "store".to_owned() } else { format!("store.{number}") }
+}
+
+/// Returns one more than the highest number of a tree in `root`.
+pub(super) fn count(root: &Path) -> io::Result<u16> {
+    let mut count = 0;
+    for entry in entries(root)? {
+        let found = entry?.file_name();
+        let digits = found.to_str().and_then(|name| name.strip_prefix("store."));
+        let number = digits.and_then(|digits| digits.parse().ok()).unwrap_or(0);
+        if *found == *name(number) && number < CORES_MAX {
+            count = count.max(number + 1);
+        }
+    }
+    Ok(count)
+}
+
+/// Returns true if a tree has been created in `path`.
+pub(super) fn exists(path: &Path) -> io::Result<bool> {
+    path.join(CURRENT_VERSION_FILE).try_exists()
+}
+
+pub(super) fn is_empty(path: &Path) -> io::Result<bool> {
+    Ok(entries(&path.join(TABLES_FOLDER))?.next().is_none())
+}
+
+/// Lists a directory that may not exist.
+fn entries(dir: &Path) -> io::Result<impl Iterator<Item = io::Result<fs::DirEntry>> + use<>> {
+    Ok(dir.try_exists()?.then(|| fs::read_dir(dir)).transpose()?.into_iter().flatten())
+}
 
 /// Locks the directory until the result is dropped. After a restart within one process, the
 /// previous tree may still be finishing a compaction.
@@ -40,15 +77,21 @@ pub(super) fn lock(path: &Path) -> Result<LockedFile, StorageError> {
 /// Opens or creates the tree, and returns it with the counter for its next writes.
 pub(super) fn open(
     path: &Path,
-    cache_bytes: u64,
+    options: Options,
 ) -> Result<(AnyTree, SequenceNumberCounter), StorageError> {
     // Opening the tree reports the errors that matter.
-    let _ = prefetch_tables(path);
+    let _ = prefetch_tables(path, PREFETCH_BYTES_MAX / options.trees);
     integrity::check(path)?;
+    // After a crash of the process alone, the newest list of tables may be only in the page cache.
+    File::open(path)
+        .and_then(|dir| dir.sync_all())
+        .map_err(|error| StorageError::of(path, error))?;
     let seqno = SequenceNumberCounter::default();
+    let descriptors = (DESCRIPTORS / options.trees).max(TREE_DESCRIPTORS_MIN);
     // Below level 0, indexes and filters are only cached, so memory does not grow with the data.
     let tree = Config::new(path, seqno.clone(), SequenceNumberCounter::default())
-        .use_cache(Arc::new(Cache::with_capacity_bytes(cache_bytes)))
+        .use_cache(Arc::new(Cache::with_capacity_bytes(options.memory_bytes / 2)))
+        .use_descriptor_table(Some(Arc::new(DescriptorTable::new(descriptors as usize))))
         .index_block_pinning_policy(PinningPolicy::new([true, false]))
         .filter_block_pinning_policy(PinningPolicy::new([true, false]))
         .index_block_partitioning_policy(PinningPolicy::new([false, true]))
@@ -61,8 +104,7 @@ pub(super) fn open(
 
 /// Starts to read the ends of the tables, which hold their indexes and filters. `lsm-tree` reads
 /// them one after another, which takes seconds on a busy disk.
-fn prefetch_tables(path: &Path) -> io::Result<()> {
-    let mut budget = PREFETCH_BYTES_MAX;
+fn prefetch_tables(path: &Path, mut budget: u64) -> io::Result<()> {
     for entry in fs::read_dir(path.join(TABLES_FOLDER))? {
         let table = File::open(entry?.path())?;
         let size = table.metadata()?.len();

@@ -33,9 +33,7 @@ pub(super) fn check(path: &Path) -> Result<(), StorageError> {
 fn listed_tables(path: &Path) -> io::Result<Option<Vec<u64>>> {
     let current = match fs::read(path.join(CURRENT_VERSION_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let tables = path.join(TABLES_FOLDER);
-            let is_new = !tables.try_exists()? || fs::read_dir(tables)?.next().is_none();
-            return Ok(is_new.then(Vec::new));
+            return Ok(super::files::is_empty(path)?.then(Vec::new));
         }
         current => current?,
     };

@@ -22,8 +22,17 @@ pub const TRANSACTION_BYTES_MAX: usize = 8 << 20;
 /// headers of its allocations. It decides which entries are refused, so it must never change.
 pub const WRITE_OVERHEAD_BYTES: usize = 128;
 
-/// Default memory budget of a node's store, in MiB.
+/// Default memory budget of a node's store, in MiB, with up to four cores.
 pub const MEMORY_MIB: u64 = 128;
+
+/// Default memory for each core of a larger node, in MiB. Less would make its tables small.
+pub(super) const CORE_MEMORY_MIB: u64 = 32;
+
+/// Number of tables that the trees of a node keep open together.
+pub(super) const DESCRIPTORS: u64 = 256;
+
+/// Number of tables that each tree keeps open even so, which is enough for one of each run.
+pub(super) const TREE_DESCRIPTORS_MIN: u64 = 16;
 
 /// Largest memory budget, in MiB. It keeps sizes in bytes far from overflowing.
 pub const MEMORY_MIB_MAX: u64 = 1 << 20;
@@ -78,6 +87,10 @@ pub(super) const LEVEL_0_TABLES: u8 = 10;
 /// Number of runs in level 0 at which writers wait for a compaction.
 pub(super) const LEVEL_0_RUNS_MAX: usize = 26;
 
+/// Most runs in level 0 while there is no room to compact it. Writers may add half of them, and the
+/// rest is for freeing space. The format allows 255.
+pub(super) const LEVEL_0_RUNS_WITHOUT_ROOM: usize = 128;
+
 /// Further runs that level 0 may take after a start, until its first compaction. The replay of the
 /// log then need not wait for the compaction that a crash has interrupted.
 pub(super) const LEVEL_0_RUNS_AT_START: usize = 6;
@@ -95,7 +108,7 @@ pub(super) const PREFETCH_BYTES_MAX: u64 = 128 << 20;
 pub(super) const LEVEL_RATIO_MAX: f64 = 10.0;
 
 /// Largest target size of a table. Larger tables make each compaction need more room.
-pub(super) const TABLE_BYTES_MAX: u64 = 64 << 20;
+pub(super) const TABLE_BYTES_MAX: u64 = 32 << 20;
 
 /// Estimate of what compactions rewrite at once, in generations: a full level 0, and what it
 /// overlaps.
@@ -104,9 +117,21 @@ pub(super) const COMPACTION_GENERATIONS: u64 = 28;
 /// Room for the list of tables and for partly used blocks, added to each flush and compaction.
 pub(super) const ROOM_MARGIN_BYTES: u64 = 1 << 20;
 
-/// One in this many items must be a tombstone before an idle store rewrites all its tables. That
-/// is the case once a third of the keys are deleted.
-pub(super) const TOMBSTONES_ONE_IN: u64 = 4;
+/// Number of blocks from which a table's garbage is estimated, to about a tenth of its size.
+pub(super) const SAMPLE_BLOCKS: u64 = 32;
+
+/// Number of items in each such block that are looked up in the other tables.
+pub(super) const SAMPLE_ITEMS: usize = 16;
+
+/// Most tables that are read to free one range, while flushes wait.
+pub(super) const EVACUATED_TABLES_MAX: u64 = 8;
+
+/// Free space beside the store's reserves below which the disk counts as nearly full. It covers the
+/// log's reserve, so that garbage is freed before the node refuses writes.
+pub(super) const TIGHT_DISK_BYTES: u64 = 1 << 30;
+
+/// Longest time that a write stays in memory. A delete frees space only once it is on disk.
+pub(super) const GENERATION_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// Number of deleted keys in a row from which a seek is cheaper than stepping over them.
 pub(super) const GAP_KEYS_MIN: usize = 32;

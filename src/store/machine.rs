@@ -12,12 +12,13 @@ use super::buffer::Writes;
 use super::codec;
 use super::database::Database;
 use super::error::StorageError;
-use super::frozen::Frozen;
 use super::keys::{KeyRange, Space, contents, from_tree, join, range_in_tree};
 use super::limits::CLEAR_KEYS_AT_ONCE;
 use super::logic::{Logic, Reader, Transaction};
 use super::rules::Rules;
 use super::shard::Shard;
+use super::tables::Tables;
+use super::trees::Home;
 use crate::digests::Digest;
 use crate::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 use crate::versions::{Schema, scope, with_version};
@@ -25,6 +26,8 @@ use crate::{Apply, ChunkSink, Gauges, LogIndex, ShardId};
 
 pub(super) struct Machine<R = Arc<dyn Logic>> {
     shard: Shard,
+    /// Present until the first `clear`, which precedes the first write of an empty shard.
+    home: Option<Home>,
     rules: R,
     /// Whether chunks of another replica were loaded since the last commit.
     is_loading: bool,
@@ -40,7 +43,20 @@ impl<R> Machine<R> {
     pub fn new(database: Arc<Database>, shard: ShardId, rules: R) -> Self {
         let shard = Shard::new(database, shard);
         let transaction = Transaction::new(Reader::new(shard.clone()));
-        Self { shard, rules, is_loading: false, transaction, written: 0, commits: VecDeque::new() }
+        Self {
+            shard,
+            home: None,
+            rules,
+            is_loading: false,
+            transaction,
+            written: 0,
+            commits: VecDeque::new(),
+        }
+    }
+
+    pub fn open(home: Home, shard: ShardId, rules: R) -> Result<Self, MachineError> {
+        let machine = Self::new(home.tree(shard)?, shard, rules);
+        Ok(Self { home: Some(home), ..machine })
     }
 
     fn write(&mut self, writes: Writes) -> Result<(), StorageError> {
@@ -137,6 +153,12 @@ impl<R: Rules> DurableMachine for Machine<R> {
     }
 
     fn clear(&mut self) -> Result<(), MachineError> {
+        if let Some(home) = self.home.take()
+            && let Some(database) = home.final_tree(self.shard.id)?
+        {
+            self.shard = Shard::new(database, self.shard.id);
+            self.transaction = Transaction::new(Reader::new(self.shard.clone()));
+        }
         self.shard.database.check()?;
         self.transaction.clear();
         self.commits.clear();
@@ -186,7 +208,7 @@ impl<R: Rules> DurableMachine for Machine<R> {
 
 /// The flushed keys of a shard. A position is the first key of a chunk.
 struct View {
-    tables: Arc<Frozen>,
+    tables: Arc<Tables>,
     /// Keeps the directory locked until `tables` has released its files.
     shard: Shard,
     /// See [`Rules::compared`].

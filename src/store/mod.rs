@@ -19,7 +19,7 @@
 //!
 //! To spread keys over many fixed shards, by their hash or by range, use a [`StoreClient`].
 //!
-//! All shards of a node share one log-structured merge tree in `DATA_DIR/state/store`, and one
+//! The shards of a core share one log-structured merge tree in `DATA_DIR/state`. A node has one
 //! [memory budget](Store::memory_mib). The Raft log is its only write-ahead log.
 //!
 //! # Your own logic
@@ -76,25 +76,29 @@ mod expiry;
 mod files;
 #[cfg(test)]
 mod format_tests;
-mod frozen;
 mod gaps;
+mod garbage;
 mod handle;
 mod integrity;
 mod keys;
+mod levels;
 pub mod limits;
 mod logic;
 mod machine;
 mod metadata;
-mod open;
+mod migration;
 mod placement;
 mod rules;
 mod scan;
 mod shard;
 #[cfg(feature = "internals")]
 mod stand_in;
+mod survey;
+mod tables;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod trees;
 mod typed;
 mod watch;
 
@@ -110,14 +114,15 @@ pub use self::error::{Error, LogicError, Refusal, StorageError};
 pub use self::keys::KeyRange;
 pub use self::logic::{Logic, Reader, Transaction};
 use self::machine::Machine;
-pub(crate) use self::open::metrics;
 use self::rules::Rules;
 pub use self::scan::Scan;
+use self::trees::Home;
+pub(crate) use self::trees::{Trees, metrics};
 use self::typed::Typed;
 pub use self::watch::{Watch, WatchPosition};
-use crate::Layer;
-use crate::durable::Durable;
+use crate::durable::{Durable, DurableMachine, MachineError};
 use crate::logs::Retention;
+use crate::{Layer, ShardId};
 
 /// The [kind](crate::Kind) of shard that holds ordered keys and values on disk.
 #[derive(Clone)]
@@ -156,7 +161,8 @@ impl Store {
     }
 
     /// Sets the memory for the write buffers and the cache of all shards together. The default is
-    /// 128 MiB. The value is clamped between 1 and [`limits::MEMORY_MIB_MAX`].
+    /// 128 MiB, or 32 MiB for each core if that is more.
+    /// The value is clamped between 1 and [`limits::MEMORY_MIB_MAX`].
     pub fn memory_mib(self, mib: u64) -> Self {
         Self { memory_mib: Some(mib), ..self }
     }
@@ -206,6 +212,21 @@ pub(crate) fn typed<M: crate::Machine + Send>() -> Durable {
     with_rules(Typed::<M>::default, None).frees_space(Typed::<M>::frees_space)
 }
 
+/// Removes the keys of closed `shards` of any kind, durably.
+pub(crate) fn remove(
+    trees: &Arc<Trees>,
+    shards: impl Iterator<Item = ShardId>,
+) -> Result<(), MachineError> {
+    let mut cleared = Vec::new();
+    for shard in shards {
+        trees.set_only_copy(shard, false);
+        let mut machine = <Machine>::new(trees.of(shard, None)?, shard, Arc::new(Commands));
+        machine.clear()?;
+        cleared.push(machine);
+    }
+    cleared.iter_mut().try_for_each(|machine| machine.flush())
+}
+
 fn with_rules<R: Rules>(
     rules: impl Fn() -> R + Send + Sync + 'static,
     memory_mib: Option<u64>,
@@ -214,8 +235,8 @@ fn with_rules<R: Rules>(
     #[cfg(feature = "internals")]
     let stand_in = stand_in::of(rules.clone());
     let durable = Durable::in_store(
-        Arc::new(move |shard, path, mib| {
-            Ok(Box::new(Machine::new(open::tree(path, mib)?, shard, rules())))
+        Arc::new(move |shard, trees| {
+            Ok(Box::new(Machine::open(Home { trees: trees.clone(), memory_mib }, shard, rules())?))
         }),
         memory_mib,
     );

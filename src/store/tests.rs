@@ -2,6 +2,9 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod garbage;
+mod trees;
+
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -30,7 +33,7 @@ use crate::{Apply, ChunkSink, LogIndex, ShardId, Term};
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
 const TINY: Options =
-    Options { memory_bytes: 64 << 10, free_bytes: files::free_bytes, wait_max: WAIT_MAX };
+    Options { memory_bytes: 64 << 10, trees: 1, free_bytes: files::free_bytes, wait_max: WAIT_MAX };
 const ROOMY: Options = Options { memory_bytes: 256 << 20, ..TINY };
 
 fn open(path: &Path, options: Options) -> [Machine; 2] {
@@ -419,6 +422,7 @@ fn scans_match_a_model_while_long_runs_of_keys_are_deleted_and_put_back() {
         }
         if round % 170 == 0 {
             shard.database.lsm.major_compact(1, u64::MAX).unwrap();
+            shard.database.note_tables();
         }
         let (start, limit) = (random.u32(..200), random.usize(1..20));
         let end = start + random.u32(..200);
@@ -454,6 +458,7 @@ fn a_scan_keeps_its_tables_while_they_are_compacted() {
     let mut scan = shard.range(&Space::Data.range(&KeyRange::all())).map(|pair| pair.unwrap().0);
     assert_eq!(scan.next(), Some(numbered(0)));
     shard.database.lsm.major_compact(u64::MAX, u64::MAX).unwrap();
+    shard.database.note_tables();
     assert!(scan.eq((1..30).map(numbered)));
     assert_eq!(fs::read_dir(dir.path().join("tables")).unwrap().count(), 1);
 }

@@ -1,4 +1,4 @@
-//! The tree that all shards of a node share: reads, atomic writes, and waiting for flushes.
+//! The tree that all shards of a core share: reads, atomic writes, and waiting for flushes.
 //!
 //! The tree has no log. Writes go to the [buffers](super::buffer) of their shard, and a flush stores
 //! the buffers of all shards in one atomic step. The writes between two flushes are a *generation*,
@@ -10,12 +10,13 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use std::{io, mem};
 
-use lsm_tree::merge::Merger;
-use lsm_tree::mvcc_stream::MvccStream;
+use arc_swap::ArcSwap;
 use lsm_tree::{
     AbstractTree, AnyTree, InternalValue, SeqNo, SequenceNumberCounter, Slice, ValueType,
 };
@@ -23,12 +24,12 @@ use lsm_tree::{
 use super::buffer::{self, Buffers, Item, Writes};
 use super::error::StorageError;
 use super::files;
-use super::frozen::Frozen;
 use super::keys::in_tree;
 use super::limits::{
-    COMPACTION_GENERATIONS, LEVEL_0_RUNS_AT_START, LEVEL_0_RUNS_MAX, POLL_INTERVAL,
-    ROOM_MARGIN_BYTES, TABLE_BYTES_MAX,
+    COMPACTION_GENERATIONS, GENERATION_AGE_MAX, IDLE_TIME, LEVEL_0_RUNS_AT_START, LEVEL_0_RUNS_MAX,
+    LEVEL_0_RUNS_WITHOUT_ROOM, POLL_INTERVAL, ROOM_MARGIN_BYTES, TABLE_BYTES_MAX,
 };
+use super::tables::{self, Tables};
 use crate::ShardId;
 use crate::durable::DiskUse;
 
@@ -36,17 +37,30 @@ use crate::durable::DiskUse;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Options {
     pub memory_bytes: u64,
+    /// The number of trees in the node.
+    pub trees: u64,
     pub free_bytes: fn(&Path) -> io::Result<u64>,
     /// How long writers wait for disk space.
-    pub wait_max: std::time::Duration,
+    pub wait_max: Duration,
 }
 
+/// The locks are taken in the order of their fields.
 pub(super) struct Tree {
     pub lsm: AnyTree,
     pub path: PathBuf,
     pub options: Options,
     seqno: SequenceNumberCounter,
-    /// Shared by writers, and exclusive while a generation ends. Taken before `state`.
+    /// What reads see.
+    tables: ArcSwap<Tables>,
+    /// The size of the files of all trees in the node.
+    node_bytes: Arc<AtomicU64>,
+    /// Shared by compactions.
+    compactions: RwLock<()>,
+    /// Held while a run is added to level 0.
+    flushes: Mutex<()>,
+    /// The tables that views hold. Also locked while `tables` is replaced.
+    frozen: Mutex<Vec<Weak<Tables>>>,
+    /// Shared by writers, and exclusive while a generation ends.
     rotation: RwLock<()>,
     state: Mutex<State>,
     changed: Condvar,
@@ -66,19 +80,48 @@ pub(super) struct State {
     wanted: u64,
     /// The newest generation that is on disk.
     pub flushed: u64,
-    pub last_write: Instant,
-    /// Changes whenever the set of tables does.
-    pub version: u64,
+    /// The number of writes in those generations.
+    pub flushed_writes: u64,
+    /// The times of the first and the last write of the active generation.
+    first_write: Instant,
+    last_write: Instant,
+    /// Whether the previous generation was large.
+    was_large: bool,
     pub level_0_runs: usize,
     /// The number of runs in level 0 at which writers wait.
     level_0_runs_max: usize,
     pub disk_bytes: u64,
-    frozen: Vec<Weak<Frozen>>,
-    /// The size of the tables that are on disk only because they are frozen.
+    /// The size of the tables that are on disk only because views hold them.
     frozen_bytes: u64,
-    /// The number of background threads that wait for disk space.
-    pub short_of_room: usize,
+    /// The disk space that running compactions may take.
+    pub claimed_bytes: u64,
+    /// Whether a flush waits for disk space.
+    pub cannot_flush: bool,
+    /// Whether a compaction does.
+    pub cannot_compact: bool,
     pub is_closing: bool,
+}
+
+impl State {
+    pub fn is_busy(&self) -> bool {
+        self.was_large && self.last_write.elapsed() < IDLE_TIME
+    }
+
+    /// Without room to compact, level 0 may grow further, because deletes must pass it to free space.
+    fn is_level_0_full(&self) -> bool {
+        let max =
+            if self.cannot_compact { LEVEL_0_RUNS_WITHOUT_ROOM / 2 } else { self.level_0_runs_max };
+        self.level_0_runs >= max
+    }
+}
+
+/// Disk space that other compactions leave alone until this is dropped.
+pub(super) struct Room<'a>(&'a Tree, u64);
+
+impl Drop for Room<'_> {
+    fn drop(&mut self) {
+        self.0.state().claimed_bytes -= self.1;
+    }
 }
 
 /// A generation that has ended and is not on disk yet.
@@ -90,8 +133,12 @@ pub(super) struct Sealed {
 }
 
 impl Tree {
-    pub fn open(path: &Path, options: Options) -> Result<Self, StorageError> {
-        let (lsm, seqno) = files::open(path, options.memory_bytes / 2)?;
+    pub fn open(
+        path: &Path,
+        options: Options,
+        node_bytes: Arc<AtomicU64>,
+    ) -> Result<Self, StorageError> {
+        let (lsm, seqno) = files::open(path, options)?;
         let state = State {
             buffers: HashMap::new(),
             active: 1,
@@ -100,13 +147,16 @@ impl Tree {
             wanted: 0,
             flushed: 0,
             last_write: Instant::now(),
-            version: 0,
+            first_write: Instant::now(),
+            was_large: false,
+            flushed_writes: 0,
             level_0_runs: 0,
             level_0_runs_max: LEVEL_0_RUNS_MAX + LEVEL_0_RUNS_AT_START,
             disk_bytes: 0,
-            frozen: Vec::new(),
             frozen_bytes: 0,
-            short_of_room: 0,
+            claimed_bytes: 0,
+            cannot_flush: false,
+            cannot_compact: false,
             is_closing: false,
         };
         let tree = Self {
@@ -114,6 +164,11 @@ impl Tree {
             path: path.into(),
             options,
             seqno,
+            tables: ArcSwap::default(),
+            node_bytes,
+            compactions: RwLock::new(()),
+            flushes: Mutex::new(()),
+            frozen: Mutex::default(),
             rotation: RwLock::new(()),
             state: Mutex::new(state),
             changed: Condvar::new(),
@@ -132,24 +187,23 @@ impl Tree {
         buffers
     }
 
-    /// Returns the value of a key as of the last flush.
-    pub fn get(&self, key: &[u8]) -> Result<Option<Slice>, StorageError> {
-        self.lsm.get(key, SeqNo::MAX).map_err(|error| self.error(error))
+    /// Returns the tables as of the last flush.
+    pub fn tables(&self) -> Arc<Tables> {
+        self.tables.load_full()
     }
 
-    /// Returns the items in `range` as of the last flush. The tree's own scan would hide tombstones.
+    /// Returns the value of a key as of the last flush.
+    pub fn get(&self, key: &[u8]) -> Result<Option<Slice>, StorageError> {
+        let item = self.tables.load().find(key).map_err(|error| self.error(error))?;
+        Ok(item.filter(|item| !item.is_tombstone()).map(|item| item.value))
+    }
+
+    /// Returns the items in `range` as of the last flush.
     pub fn range(
         &self,
         range: Range<Slice>,
     ) -> impl DoubleEndedIterator<Item = Result<Item, StorageError>> {
-        let version = self.lsm.current_version();
-        let runs = version.iter_levels().flat_map(|level| level.iter()).filter_map(|run| {
-            let (first, last) = run.range_overlap_indexes(&range)?;
-            // The run keeps its files on disk, even if they are compacted meanwhile.
-            let (run, range) = (Arc::clone(run), range.clone());
-            Some((first..=last).flat_map(move |table| run[table].range(range.clone())))
-        });
-        MvccStream::new(Merger::new(runs.collect())).map(|item| {
+        self.tables.load().items(&range).map(|item| {
             let InternalValue { key, value } = item.map_err(|error| self.error(error))?;
             let value = (!key.is_tombstone()).then_some(value);
             Ok((key.user_key, value))
@@ -158,9 +212,10 @@ impl Tree {
 
     /// Returns the keys in `range` as of the last flush. Call [`note_tables`](Self::note_tables)
     /// after dropping the result.
-    pub fn freeze(&self, range: &Range<Slice>) -> Arc<Frozen> {
-        let frozen = Arc::new(Frozen::new(&self.lsm, range));
-        self.state().frozen.push(Arc::downgrade(&frozen));
+    pub fn freeze(&self, range: &Range<Slice>) -> Arc<Tables> {
+        let mut all = lock(&self.frozen);
+        let frozen = Arc::new(self.tables().select(range, |_| true));
+        all.push(Arc::downgrade(&frozen));
         frozen
     }
 
@@ -174,15 +229,17 @@ impl Tree {
     ) -> Result<u64, StorageError> {
         let costs = writes.iter().map(|(key, value)| buffer::cost(key, value.as_deref()));
         let bytes: usize = costs.sum();
-        let has_room =
-            |state: &State| !self.is_full(state) && state.level_0_runs < state.level_0_runs_max;
+        let has_room = |state: &State| !self.is_full(state) && !state.is_level_0_full();
         let (_rotation, generation) = loop {
             self.wait_until(has_room)?;
             let rotation = self.rotation.read().unwrap_or_else(PoisonError::into_inner);
             let mut state = self.state();
             if has_room(&state) {
-                state.active_bytes += bytes as u64;
                 state.last_write = Instant::now();
+                if state.active_bytes == 0 {
+                    state.first_write = state.last_write;
+                }
+                state.active_bytes += bytes as u64;
                 if self.is_full(&state) {
                     self.changed.notify_all();
                 }
@@ -203,18 +260,61 @@ impl Tree {
 
     /// Removes the tables that lie wholly in `range`. This may uncover older values in the range.
     pub fn drop_tables(&self, range: Range<Slice>) -> Result<(), StorageError> {
-        self.lsm.drop_range(range).map_err(|error| self.error(error))?;
+        let _compactions = self.pause_compactions();
+        self.check()?;
+        self.drop_range(range)
+            .map_err(|error| self.error(error))
+            .inspect_err(|it| self.fail(it.clone()))
+    }
+
+    /// Like [`drop_tables`](Self::drop_tables), for a caller that has paused the compactions.
+    pub fn drop_range(&self, range: Range<Slice>) -> lsm_tree::Result<()> {
+        self.lsm.drop_range(range)?;
         // The files stay on disk while an older version refers to them.
         let released = self.lsm.get_version_history_lock().maintenance(&self.path, SeqNo::MAX);
         self.note_tables();
-        released.map_err(|error| self.error(error))
+        released
     }
 
-    /// Returns the size of the files, and the room for a flush and a compaction.
+    pub fn share_compactions(&self) -> impl Sized {
+        self.compactions.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn pause_compactions(&self) -> impl Sized {
+        self.compactions.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn pause_flushes(&self) -> impl Sized {
+        lock(&self.flushes)
+    }
+
+    pub fn free_bytes(&self) -> io::Result<u64> {
+        (self.options.free_bytes)(&self.path)
+    }
+
+    pub fn has_room(&self, bytes: u64) -> io::Result<bool> {
+        Ok(self.free_bytes()? >= bytes + ROOM_MARGIN_BYTES)
+    }
+
+    /// Claims disk space for a compaction, if there is enough.
+    pub fn claim_room(&self, bytes: u64) -> io::Result<Option<Room<'_>>> {
+        let mut state = self.state();
+        state.claimed_bytes += bytes;
+        let claimed = state.claimed_bytes;
+        drop(state);
+        let room = Room(self, bytes);
+        Ok(self.has_room(claimed)?.then_some(room))
+    }
+
+    /// Returns the size of the node's trees, and this one's room for a flush and a compaction.
     pub fn disk_use(&self) -> DiskUse {
-        let state = self.state();
-        let reserve = self.generation_bytes() + self.compaction_bytes(&state) + ROOM_MARGIN_BYTES;
-        DiskUse::shared(state.disk_bytes + state.frozen_bytes, reserve)
+        let flush = self.generation_bytes();
+        let compaction = self.state().disk_bytes.min(COMPACTION_GENERATIONS * flush);
+        DiskUse::shared(self.node_bytes.load(Relaxed), flush + compaction + ROOM_MARGIN_BYTES)
+    }
+
+    pub fn is_running(&self) -> bool {
+        !self.state().is_closing && self.check().is_ok()
     }
 
     /// Fails if a flush or a compaction has failed.
@@ -241,68 +341,95 @@ impl Tree {
             state.buffers.retain(|_, buffers| buffers.strong_count() > 0);
             state.active += 1;
             let bytes = mem::take(&mut state.active_bytes);
+            state.was_large = bytes >= self.generation_bytes() / 4;
             Sealed { generation: state.active - 1, bytes, shards }
         })
     }
 
     /// Writes a generation to disk, as one new run of level 0.
     pub fn store(&self, sealed: Sealed) -> lsm_tree::Result<()> {
-        let seqno = self.seqno.next();
+        let _flushes = self.pause_flushes();
         let items = sealed.shards.iter().flat_map(|(shard, _, writes)| {
             writes.iter().map(move |(key, value)| {
                 let kind = if value.is_some() { ValueType::Value } else { ValueType::Tombstone };
                 let (key, value) = (in_tree(*shard, key), value.clone().unwrap_or_default());
-                Ok(InternalValue::from_components(key, value, seqno, kind))
+                Ok(InternalValue::from_components(key, value, 0, kind))
             })
         });
-        let tables = self.lsm.flush_to_tables(items)?.filter(|(tables, _)| !tables.is_empty());
-        if let Some((tables, _)) = tables {
-            self.lsm.register_tables(&tables, None, None, &[], SeqNo::MAX)?;
-        }
+        self.add_run(items)?;
         sealed.shards.iter().for_each(|(_, buffers, _)| buffers.release());
-        self.note_tables();
-        self.update(|state| state.flushed = sealed.generation);
+        let writes: usize = sealed.shards.iter().map(|(_, _, writes)| writes.len()).sum();
+        self.update(|state| {
+            state.flushed = sealed.generation;
+            state.flushed_writes += writes as u64;
+        });
         Ok(())
     }
 
-    /// Brings the state up to date after the set of tables may have changed.
+    /// Stores sorted `items` as the newest versions of their keys. Flushes must be paused.
+    pub fn add_run(
+        &self,
+        items: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
+    ) -> lsm_tree::Result<()> {
+        let seqno = self.seqno.next();
+        let renew = |mut item: InternalValue| {
+            item.key.seqno = seqno;
+            item
+        };
+        let tables = self.lsm.flush_to_tables(items.map(|item| item.map(renew)))?;
+        if let Some((tables, _)) = tables.filter(|(tables, _)| !tables.is_empty()) {
+            self.lsm.register_tables(&tables, None, None, &[], SeqNo::MAX)?;
+        }
+        self.note_tables();
+        Ok(())
+    }
+
+    /// Shows the current tables to readers, after they may have changed.
     pub fn note_tables(&self) {
+        let mut frozen = lock(&self.frozen);
+        let current = Arc::new(Tables::of(&self.lsm));
+        frozen.retain(|view| view.strong_count() > 0);
+        let mut sizes = HashMap::new();
+        for view in frozen.iter().filter_map(Weak::upgrade) {
+            sizes.extend(view.iter().map(|table| (table.id(), tables::bytes(table))));
+        }
+        for table in current.iter() {
+            sizes.remove(&table.id());
+        }
+        let (runs, bytes) = (current.level_0_runs(), current.iter().map(tables::bytes).sum());
+        let previous = self.tables.swap(current);
         self.update(|state| {
-            // Read first, so that a concurrent change is never taken as seen.
-            let version = self.lsm.current_version();
-            state.version = version.id();
-            let runs = self.lsm.l0_run_count();
             if runs < mem::replace(&mut state.level_0_runs, runs) {
                 state.level_0_runs_max = LEVEL_0_RUNS_MAX;
             }
-            state.disk_bytes = self.lsm.disk_space();
-            state.frozen.retain(|frozen| frozen.strong_count() > 0);
-            let mut sizes = HashMap::new();
-            for frozen in state.frozen.iter().filter_map(Weak::upgrade) {
-                sizes.extend(frozen.tables().map(|table| (table.id(), table.metadata.file_size)));
-            }
-            for table in version.iter_tables() {
-                sizes.remove(&table.id());
-            }
-            state.frozen_bytes = sizes.values().sum();
+            self.set_bytes(state, bytes, sizes.values().sum());
         });
+        // Removing the files that are no longer used can be slow.
+        drop((frozen, previous));
     }
 
+    fn set_bytes(&self, state: &mut State, disk_bytes: u64, frozen_bytes: u64) {
+        let growth =
+            (disk_bytes + frozen_bytes).wrapping_sub(state.disk_bytes + state.frozen_bytes);
+        self.node_bytes.fetch_add(growth, Relaxed);
+        (state.disk_bytes, state.frozen_bytes) = (disk_bytes, frozen_bytes);
+    }
+
+    /// Returns true if the active generation is full, wanted, idle or old.
     pub fn needs_flush(&self, state: &State) -> bool {
-        self.is_full(state) || state.wanted > state.flushed
+        let is_old = || {
+            state.last_write.elapsed() >= IDLE_TIME
+                || state.first_write.elapsed() >= GENERATION_AGE_MAX
+        };
+        self.is_full(state) || state.wanted > state.flushed || state.active_bytes > 0 && is_old()
     }
 
     pub fn table_bytes(&self) -> u64 {
         self.generation_bytes().min(TABLE_BYTES_MAX)
     }
 
-    /// Estimates the room that the next compactions need.
-    pub fn compaction_bytes(&self, state: &State) -> u64 {
-        state.disk_bytes.min(COMPACTION_GENERATIONS * self.generation_bytes())
-    }
-
     pub fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Changes the state, and wakes all threads that wait for it.
@@ -312,9 +439,9 @@ impl Tree {
         result
     }
 
-    /// Waits until the state changes, or for [`POLL_INTERVAL`].
-    pub fn pause<'a>(&self, state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
-        self.changed.wait_timeout(state, POLL_INTERVAL).unwrap_or_else(PoisonError::into_inner).0
+    /// Waits until the state changes, or for `time`.
+    pub fn pause<'a>(&self, state: MutexGuard<'a, State>, time: Duration) -> MutexGuard<'a, State> {
+        self.changed.wait_timeout(state, time).unwrap_or_else(PoisonError::into_inner).0
     }
 
     fn wait_until(&self, is_done: impl Fn(&State) -> bool) -> Result<(), StorageError> {
@@ -325,23 +452,32 @@ impl Tree {
             if is_done(&state) {
                 return Ok(());
             }
-            if state.short_of_room == 0 {
+            if !state.cannot_flush && !state.cannot_compact {
                 short_since = None;
             } else if short_since.get_or_insert_with(Instant::now).elapsed() > self.options.wait_max
             {
-                let cause = "the disk is full; free some space and restart the node";
-                return Err(StorageError::failed(&self.path, cause));
+                return Err(StorageError::full(&self.path));
             }
-            state = self.pause(state);
+            state = self.pause(state, POLL_INTERVAL);
         }
     }
 
     /// Two generations are in memory at once, and the cache has the other half.
-    fn generation_bytes(&self) -> u64 {
+    pub fn generation_bytes(&self) -> u64 {
         self.options.memory_bytes / 4
     }
 
     fn is_full(&self, state: &State) -> bool {
         state.active_bytes >= self.generation_bytes()
     }
+}
+
+impl Drop for Tree {
+    fn drop(&mut self) {
+        self.set_bytes(&mut self.state(), 0, 0);
+    }
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

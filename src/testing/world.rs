@@ -30,6 +30,7 @@ use super::host::{NodeHost, Stored};
 use super::network::{Host, Network};
 use crate::app::{App, AppHost, Commitments};
 use crate::digests::Verification;
+use crate::durable::NodeFacts;
 use crate::limits::CLIENT_TIMEOUT;
 use crate::node::catalog::run_catalog;
 use crate::node::members::view_of;
@@ -304,8 +305,13 @@ impl World {
         }
         let dir = node.files.as_ref().map_or(Path::new("/dev/null"), TempDir::path);
         let has_peers = config.members.len() > 1;
-        let machines =
-            AppHost::open(node.app.clone(), dir, has_peers, &node.stored.borrow().directory);
+        let facts = NodeFacts {
+            cores: 1,
+            fixed_shards: node.app.fixed_shards(),
+            has_peers: Arc::new(move || has_peers),
+            is_upgraded: Arc::new(|| true),
+        };
+        let machines = AppHost::open(node.app.clone(), dir, facts, &node.stored.borrow().directory);
         let host = NodeHost {
             machines: Rc::new(machines),
             stored: node.stored.clone(),

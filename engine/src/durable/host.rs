@@ -19,6 +19,10 @@ pub trait Workers: 'static {
     ///
     /// A core has at most one job per shard, and a few per transfer. Jobs do not panic.
     fn run(&self, job: Box<dyn FnOnce() + Send>);
+
+    /// Marks the start and the end of a turn. The jobs in between may be handed over together.
+    #[doc(hidden)]
+    fn hold(&self, _is_held: bool) {}
 }
 
 /// The files of a node's durable state machines. The methods are called from [`Workers`].

@@ -160,7 +160,7 @@ impl Worker {
         self.stack.borrow().is_none() && Arc::strong_count(&self.files.0) == 1
     }
 
-    pub(super) fn host(&self) -> &DurableShards {
+    pub(crate) fn host(&self) -> &DurableShards {
         &self.host
     }
 

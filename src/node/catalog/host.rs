@@ -4,22 +4,23 @@
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use coracle_engine::ShardId;
 use coracle_engine::core::{Blueprint, Kinds};
 use coracle_engine::directory::{Definition, Directory, Update};
 use coracle_engine::placement::Zone;
+use coracle_engine::{CoreId, ShardId};
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 
 use super::CatalogHost;
 use crate::app::{App, AppHost};
-use crate::durable::Queue;
+use crate::durable::{NodeFacts, Queue};
 use crate::io::executor::unblock;
 use crate::io::tuning::release_freed_memory;
 use crate::node::config::Config;
 use crate::node::data_dir::catalog_copy::{self, CatalogCopy};
 use crate::node::data_dir::created_layers::{Recorder, Stacks};
-use crate::node::data_dir::{DataDir, DataDirError};
+use crate::node::data_dir::{DataDir, DataDirError, read_identity};
+use crate::node::members::stored;
 
 /// Everything that a node needs to start and remove replicas.
 #[derive(Clone)]
@@ -29,8 +30,8 @@ struct Shared {
     host: Arc<AppHost>,
     zone: Option<Zone>,
     address: (String, u16),
-    /// Present if a kind is durable.
-    workers: Option<Queue>,
+    /// The queue of each core, if a kind is durable.
+    workers: Vec<Queue>,
     /// Locked during the start, and afterwards only by blocking threads.
     copy: Mutex<CatalogCopy>,
     /// Locked like `copy`, and before it.
@@ -45,15 +46,19 @@ impl NodeKinds {
         app: App,
         (config, zone): (&Config, Option<Zone>),
         data_dir: Arc<DataDir>,
-        workers: Option<Queue>,
-        has_peers: bool,
+        workers: Vec<Queue>,
     ) -> Result<Self, DataDirError> {
         let stored = match app.kinds().is_empty() {
             true => Default::default(),
             false => catalog_copy::read(data_dir.path())?,
         };
         let copy = CatalogCopy::new(data_dir.path(), stored);
-        let host = Arc::new(AppHost::open(app, data_dir.path(), has_peers, copy.directory()));
+        let host = Arc::new(AppHost::open(
+            app,
+            data_dir.path(),
+            facts(config, &data_dir),
+            copy.directory(),
+        ));
         let address = config.own_member().map(|own| (own.peer_host.clone(), own.peer_port));
         let (address, copy, layers) = (address.unwrap_or_default(), copy.into(), Mutex::default());
         Ok(Self(Arc::new(Shared { host, zone, address, workers, copy, layers, data_dir })))
@@ -69,7 +74,9 @@ impl NodeKinds {
         shard: ShardId,
         definition: Option<&Definition>,
     ) -> Result<Blueprint, String> {
-        self.0.host.make(shard, definition, &|| Some(Rc::new(self.0.workers.clone()?)))
+        let Shared { host, workers, .. } = &*self.0;
+        let core = || CoreId::hosting(shard, host.app.fixed_shards(), workers.len().max(1) as u16);
+        host.make(shard, definition, &|| Some(Rc::new(workers.get(usize::from(core().0))?.clone())))
     }
 
     pub(super) fn has_log(&self, shard: ShardId) -> bool {
@@ -88,6 +95,24 @@ impl NodeKinds {
         let recorded = self.0.data_dir.clone().run_job(move |_| self.record_layers(stacks));
         recorded.await.map_err(|error| error.to_string())
     }
+}
+
+/// The answers come from the node's files. If those cannot be read, each is the cautious one.
+fn facts(config: &Config, data_dir: &DataDir) -> NodeFacts {
+    /// The first format in which each core has its own tree.
+    const TREES_SINCE: u32 = 3;
+    let (path, owner) = (data_dir.path().to_owned(), data_dir.identity().clone());
+    let is_upgraded = Arc::new({
+        let (path, format) = (path.clone(), owner.format);
+        move || {
+            format >= TREES_SINCE
+                || matches!(read_identity(&path), Ok(Some((now, _))) if now.format >= TREES_SINCE)
+        }
+    });
+    let has_peers = Arc::new(
+        move || matches!(stored::read(&path, &owner), Ok(Some(known)) if known.member_table().members().count() > 1),
+    );
+    NodeFacts { cores: config.cores, fixed_shards: config.shards, has_peers, is_upgraded }
 }
 
 impl Kinds for NodeKinds {

@@ -157,8 +157,7 @@ fn escape(text: &str) -> String {
 
 #[cfg(feature = "store")]
 fn store_metrics(node: &NodeHandle) -> Option<impl IntoIterator<Item = (&str, &str, u64)>> {
-    use crate::durable::{STATE_DIR, STORE_DIR};
-    crate::store::metrics(&node.0.core_dirs.first()?.parent()?.join(STATE_DIR).join(STORE_DIR))
+    crate::store::metrics(node.0.core_dirs.first()?.parent()?)
 }
 
 /// Renders the balancer's latest round, which is the same on all nodes, and this node's part in it.

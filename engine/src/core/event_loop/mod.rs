@@ -407,6 +407,7 @@ impl<E: Env> Core<E> {
         let is_busy = self.meter.is_collecting();
         let applied = self.counters.applied;
         let mut clock = ApplyClock { now, spent: Duration::ZERO };
+        let mut held_workers = None;
         for i in 0..done {
             let slot = self.replicas.begin_visit(i);
             let (shard, counters) = (&mut self.replicas[slot], &mut self.counters);
@@ -437,7 +438,10 @@ impl<E: Env> Core<E> {
                 }
                 self.meter.proposed(shard, counters.proposals - before, now);
             }
-            if shard.durable.is_some() {
+            if let Some(durable) = &shard.durable {
+                if held_workers.is_none() {
+                    held_workers.insert(durable.worker.host().workers.clone()).hold(true);
+                }
                 self.snapshots.exports.visit(shard);
             }
             self.peers.send_messages(shard, counters);
@@ -455,6 +459,7 @@ impl<E: Env> Core<E> {
             self.announcer.note(&mut self.replicas[slot]);
             self.replicas[slot].return_outputs();
         }
+        held_workers.inspect(|workers| workers.hold(false));
         let Self { env, replicas, peers, log, counters, .. } = self;
         self.receipts
             .seal(&mut log.storage, |shard| !log.failed && replicas.running(shard).is_some());

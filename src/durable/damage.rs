@@ -1,0 +1,157 @@
+//! Sets damaged directories aside, so that their shards are rebuilt from the other replicas.
+//!
+//! | file | meaning |
+//! |---|---|
+//! | `NAME.rebuild` | damage was found, and the directory is set aside before it is opened again |
+//! | `NAME.damaged/` | the files that were last set aside; they are never read |
+
+use std::fmt;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use coracle_engine::durable::MachineError;
+
+use super::files::{cannot, create, sync_name, unless_missing};
+
+/// The extension of a directory that was set aside.
+pub(super) const DAMAGED: &str = "damaged";
+
+/// Creates `dir` if necessary, and calls `open`. If the files are damaged and the node `can_rebuild`
+/// them, it calls `open` with an empty directory instead. Nothing else may be using the files.
+pub(crate) fn open<T>(
+    dir: &Path,
+    can_rebuild: impl Fn() -> bool,
+    open: impl Fn() -> Result<T, MachineError>,
+) -> Result<T, MachineError> {
+    dir.parent().map_or(Ok(()), |root| create(root).map_err(cannot("create", root)))?;
+    if marker(dir).try_exists().map_err(cannot("read", dir))? {
+        if can_rebuild() {
+            set_aside(dir, &"the damage was found while they were in use")?;
+        }
+        // Otherwise the files are the only copy. Any damage that remains is found again.
+        let removed = fs::remove_file(marker(dir)).and_then(|()| sync_name(dir));
+        removed.map_err(cannot("remove", &marker(dir)))?;
+    }
+    create(dir).map_err(cannot("create", dir))?;
+    match open() {
+        Err(error) if error.is_damage() && can_rebuild() => {
+            set_aside(dir, &error)?;
+            create(dir).map_err(cannot("create", dir))?;
+            open()
+        }
+        Err(error) if error.is_damage() => Err(only_copy(dir, &error)),
+        opened => opened,
+    }
+}
+
+pub(super) fn marker(dir: &Path) -> PathBuf {
+    dir.with_added_extension("rebuild")
+}
+
+/// Records that the files in `dir` are damaged.
+pub(crate) fn mark(dir: &Path) {
+    let marked = File::create(marker(dir)).and_then(|file| file.sync_all());
+    if let Err(error) = marked.and_then(|()| sync_name(dir)) {
+        tracing::error!(
+            "cannot record that the files in {} are damaged: {error}; to rebuild them from the other \
+             replicas, stop the node and move that directory away",
+            dir.display()
+        );
+    }
+}
+
+/// Renames `dir` to `NAME.damaged`, in place of any older one.
+pub(crate) fn set_aside(dir: &Path, cause: &dyn fmt::Display) -> Result<(), MachineError> {
+    // A start that crashed may have renamed it already.
+    if !dir.try_exists().map_err(cannot("read", dir))? {
+        return Ok(());
+    }
+    let aside = dir.with_added_extension(DAMAGED);
+    unless_missing(fs::remove_dir_all(&aside)).map_err(cannot("remove", &aside))?;
+    fs::rename(dir, &aside).and_then(|()| sync_name(dir)).map_err(cannot("rename", dir))?;
+    tracing::error!(
+        "the files in {} are damaged ({cause}), and will be rebuilt from the other replicas; they \
+         were moved to {}, which can be deleted after the rebuild",
+        dir.display(),
+        aside.display()
+    );
+    Ok(())
+}
+
+fn only_copy(dir: &Path, error: &MachineError) -> MachineError {
+    MachineError::damaged(format!(
+        "the files in {} are damaged ({error}), and the cluster has no other member to rebuild \
+         them from: repair them, or restore the whole data directory from a backup",
+        dir.display()
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use tempfile::tempdir;
+
+    use super::*;
+
+    /// Opens `root/name`, which is damaged if it has the file `bad`.
+    fn open(root: &Path, name: &str, has_peers: bool) -> Result<(), MachineError> {
+        let dir = root.join(name);
+        let check = || match dir.join("bad").exists() {
+            true => Err(MachineError::damaged("wrong checksum")),
+            false => Ok(fs::write(dir.join("opened"), "")?),
+        };
+        super::open(&dir, || has_peers, check)
+    }
+
+    fn put(root: &Path, files: &[&str]) {
+        for path in files.iter().map(|file| root.join(file)) {
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "").unwrap();
+        }
+    }
+
+    fn list(root: &Path, name: &str) -> Vec<String> {
+        let entries = fs::read_dir(root.join(name)).unwrap();
+        let mut names: Vec<_> =
+            entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+        names.sort();
+        names
+    }
+
+    #[test]
+    fn damaged_and_marked_directories_are_set_aside() {
+        let dir = tempdir().unwrap();
+        let root = dir.path();
+        put(root, &["a/bad", "a.damaged/older", "b/data", "c/data"]);
+        mark(&root.join("b"));
+        ["a", "b", "c"].iter().for_each(|name| open(root, name, true).unwrap());
+        assert_eq!(list(root, ""), ["a", "a.damaged", "b", "b.damaged", "c"]);
+        assert_eq!(list(root, "a.damaged"), ["bad"]);
+        assert_eq!(list(root, "b"), ["opened"]);
+        assert_eq!(list(root, "c"), ["data", "opened"]);
+    }
+
+    #[test]
+    fn a_crash_after_the_rename_keeps_the_damaged_files() {
+        let dir = tempdir().unwrap();
+        let root = dir.path();
+        put(root, &["a.damaged/data", "a.rebuild"]);
+        open(root, "a", true).unwrap();
+        assert_eq!(list(root, ""), ["a", "a.damaged"]);
+        assert_eq!(list(root, "a.damaged"), ["data"]);
+    }
+
+    #[test]
+    fn the_only_copy_is_never_set_aside() {
+        let dir = tempdir().unwrap();
+        let root = dir.path();
+        put(root, &["a/bad", "b/data"]);
+        mark(&root.join("b"));
+        let error = open(root, "a", false).unwrap_err().to_string();
+        assert!(error.contains("wrong checksum") && error.contains("backup"), "{error}");
+        open(root, "b", false).unwrap();
+        assert_eq!(list(root, ""), ["a", "b"]);
+        assert_eq!(list(root, "b"), ["data", "opened"]);
+    }
+}

@@ -1,0 +1,133 @@
+//! Drives the leveled compaction of `lsm-tree`: the sizes of the levels, and the room for each step.
+
+use std::sync::Arc;
+
+use lsm_tree::compaction::{CompactionStrategy, Leveled, PullDown};
+use lsm_tree::{AbstractTree, SeqNo};
+
+use super::limits::{LEVEL_0_RUNS_MAX, LEVEL_0_TABLES, LEVEL_RATIO_MAX};
+use super::tables::{self, LAST_LEVEL, Tables};
+use super::tree::Tree;
+
+/// The result of an attempt to compact.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Taken,
+    NotNeeded,
+    NoRoom,
+}
+
+/// Takes one step that brings the levels closer to their usual sizes.
+pub(super) fn balance(tree: &Tree) -> lsm_tree::Result<Step> {
+    let compacting = tree.share_compactions();
+    let tables = tree.tables();
+    let [level_0, level_1] = [0, tables.top_level()].map(|level| size(&tables, level));
+    let is_due = tables.level(0).count() >= LEVEL_0_TABLES.into();
+    let shape = Shape::usual(&tables, tree.table_bytes());
+    drop(tables);
+    if is_due && level_0 <= tree.table_bytes() && level_1 > 2 * tree.table_bytes() {
+        // A few small flushes are not worth rewriting level 1. The result becomes the newest run.
+        let _flushes = tree.pause_flushes();
+        return run(tree, PullDown(0, 0), level_0);
+    }
+    let step = shape.step(tree)?;
+    drop(compacting);
+    if step != Step::NotNeeded || tree.tables().level_0_runs() < LEVEL_0_RUNS_MAX {
+        return Ok(step);
+    }
+    // The strategy only looks at the fullest level, and may find no step there while writers wait.
+    let _compactions = tree.pause_compactions();
+    let (step, tables) = (shape.step(tree)?, tree.tables());
+    if step != Step::NotNeeded || tables.level_0_runs() < LEVEL_0_RUNS_MAX {
+        return Ok(step);
+    }
+    let top = tables.top_level();
+    run(tree, PullDown(0, top as u8), size(&tables, 0) + size(&tables, top))
+}
+
+/// Takes one step that moves data towards the last level.
+pub(super) fn drain(tree: &Tree) -> lsm_tree::Result<Step> {
+    let _compacting = tree.share_compactions();
+    let shape = Shape::drained(&tree.tables(), tree.table_bytes());
+    shape.step(tree)
+}
+
+fn run(
+    tree: &Tree,
+    strategy: impl CompactionStrategy + 'static,
+    bytes: u64,
+) -> lsm_tree::Result<Step> {
+    let Some(_room) = tree.claim_room(bytes)? else { return Ok(Step::NoRoom) };
+    let before = tree.tables().version;
+    tree.lsm.compact(Arc::new(strategy), SeqNo::MAX)?;
+    tree.note_tables();
+    Ok(if tree.tables().version == before { Step::NotNeeded } else { Step::Taken })
+}
+
+fn size(tables: &Tables, level: usize) -> u64 {
+    tables.level(level).map(tables::bytes).sum()
+}
+
+/// The sizes that the levels should have.
+struct Shape {
+    table_bytes: u64,
+    /// The number of tables in each of the levels 0 and 1.
+    top_tables: u8,
+    /// The size of each further level relative to the one above it.
+    ratios: [f32; LAST_LEVEL],
+}
+
+impl Shape {
+    /// The levels grow by equal ratios up to the size of the tree. With a fixed ratio, the last two
+    /// levels can be equally large, which doubles the disk use.
+    fn usual(tables: &Tables, table_bytes: u64) -> Self {
+        let all_bytes: u64 = tables.iter().map(tables::bytes).sum();
+        let growth = (all_bytes as f64 / (table_bytes * u64::from(LEVEL_0_TABLES)) as f64).max(2.0);
+        // A tree that has shrunk still has its levels.
+        let steps =
+            growth.log(LEVEL_RATIO_MAX).ceil().max((LAST_LEVEL - tables.top_level()) as f64);
+        let ratios = [growth.powf(steps.recip()) as f32; LAST_LEVEL];
+        Self { table_bytes, top_tables: LEVEL_0_TABLES, ratios }
+    }
+
+    /// Only the last level is large. The others keep up to three tables, because the strategy may be
+    /// unable to move the first and the last one.
+    fn drained(tables: &Tables, table_bytes: u64) -> Self {
+        let mut ratios = [1.0; LAST_LEVEL];
+        ratios[0] = 3.0;
+        ratios[(LAST_LEVEL - 1).saturating_sub(tables.top_level())] = 1e9;
+        Self { table_bytes, top_tables: 1, ratios }
+    }
+
+    fn step(&self, tree: &Tree) -> lsm_tree::Result<Step> {
+        let strategy = Leveled::default()
+            .with_l0_threshold(self.top_tables)
+            .with_table_target_size(self.table_bytes)
+            .with_level_ratio_policy(self.ratios.into());
+        let bytes = self.step_bytes(&tree.tables());
+        run(tree, strategy, bytes)
+    }
+
+    /// Estimates the input of the next step. The strategy takes all of level 0, or the cheapest part
+    /// of another level that is too large.
+    fn step_bytes(&self, tables: &Tables) -> u64 {
+        let (top, mut bytes) = (tables.top_level(), 0);
+        let mut target = self.table_bytes * u64::from(self.top_tables);
+        if tables.level(0).count() >= self.top_tables.into() {
+            // If the only level is too large, a new one is added above it.
+            let most = if top == LAST_LEVEL { target } else { u64::MAX };
+            bytes = size(tables, 0) + size(tables, top).min(most);
+        }
+        for (level, ratio) in (top..LAST_LEVEL).zip(self.ratios) {
+            if size(tables, level) > target {
+                let below = |it| size(&tables.select(&tables::span(it), |_| true), level + 1);
+                let costs =
+                    Vec::from_iter(tables.level(level).map(|it| tables::bytes(it) + below(it)));
+                let inner = costs.get(1..costs.len() - 1).and_then(|inner| inner.iter().min());
+                bytes = inner.or(costs.iter().max()).map_or(bytes, |cost| bytes.max(*cost));
+            }
+            target = (target as f32 * ratio) as u64;
+        }
+        bytes
+    }
+}

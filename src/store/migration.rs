@@ -1,0 +1,213 @@
+//! Moves shards to the trees of their cores, after an upgrade or a change in the number of cores.
+//!
+//! Keys move in batches. A batch is durable in its new tree before it is deleted from the old one, so
+//! a shard is always the union of its keys in all trees, and needs no room for a second copy. After a
+//! crash, the next start moves the rest, even if the number of cores has changed again.
+//!
+//! The file `store.moving` exists while shards may be split, and holds the number of trees.
+//!
+//! | found at a start | result |
+//! |---|---|
+//! | that file, and a damaged or missing tree | shards may be incomplete, so all trees are damaged |
+//! | no such file, and a shard in two trees | one is an old copy, so all trees are damaged |
+//! | no such file, and a damaged tree | only its shards are rebuilt |
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Instant;
+use std::{mem, panic, thread};
+
+use lsm_tree::Slice;
+
+use super::buffer::{Writes, cost};
+use super::database::Database;
+use super::error::StorageError;
+use super::files;
+use super::keys::in_tree;
+use super::limits::POLL_INTERVAL;
+use super::shard::Shard;
+use super::trees::Trees;
+use crate::ShardId;
+use crate::durable::{MachineError, damage, sync_name, unless_missing};
+
+/// Leaves `count` trees, with each shard in the one of its core.
+pub(super) fn run(node: &Trees, count: u16, memory_mib: Option<u64>) -> Result<(), MachineError> {
+    let found = files::count(&node.root)?;
+    if !marker(node).try_exists()? && (found == 0 || found == 1 && count == 1) {
+        return Ok(());
+    }
+    match sort(node, found, count, memory_mib) {
+        Err(error) if error.is_damage() && node.can_rebuild(|_| true) => {
+            // No start accepts this number, so a crash cannot leave some of the trees in use.
+            write_marker(node, u16::MAX)?;
+            (0..found.max(count)).try_for_each(|it| damage::set_aside(&node.path(it), &error))?;
+            Ok(remove_marker(node)?)
+        }
+        sorted => sorted,
+    }
+}
+
+fn sort(node: &Trees, found: u16, count: u16, memory_mib: Option<u64>) -> Result<(), MachineError> {
+    let (was_moving, all) = (was_moving(node)?, found.max(count));
+    let open = |number| {
+        let shares = if number < count { count } else { all };
+        let is_affected = |shard| {
+            found > count || node.home(shard, found) == number || node.home(shard, count) == number
+        };
+        let can_rebuild = || !was_moving && node.can_rebuild(is_affected);
+        damage::open(&node.path(number), can_rebuild, || node.start(number, shares, memory_mib))
+    };
+    let mut trees = thread::scope(|scope| {
+        let start = |number| thread::Builder::new().spawn_scoped(scope, move || open(number));
+        let threads = (0..all).map(start).collect::<io::Result<Vec<_>>>()?.into_iter();
+        let opened = threads.map(|it| it.join().unwrap_or_else(|it| panic::resume_unwind(it)));
+        opened.map(|tree| tree.map(Arc::new)).collect::<Result<Vec<_>, _>>()
+    })?;
+    let (mut moves, mut moved) = (Vec::new(), BTreeSet::new());
+    for (number, tree) in (0..).zip(&trees) {
+        for id in strays(tree, |shard| node.home(shard, count) != number)? {
+            let to = Shard::new(Arc::clone(&trees[usize::from(node.home(id, count))]), id);
+            if !was_moving && (!moved.insert(id) || has_keys(&to)?) {
+                let cause =
+                    format_args!("shard {} is also in another directory of the store", id.0);
+                return Err(StorageError::damaged(&tree.path, cause).into());
+            }
+            moves.push((Shard::new(Arc::clone(tree), id), to));
+        }
+    }
+    if !moves.is_empty() {
+        tracing::info!(
+            shards = moves.len(),
+            "moving the store's shards to the files of their cores"
+        );
+        write_marker(node, all)?;
+        move_all(moves)?;
+    }
+    remove_marker(node)?;
+    trees.truncate(count.into());
+    (count..all).rev().try_for_each(|number| remove(&node.path(number)))?;
+    (0..).zip(trees).for_each(|(number, tree)| node.keep(number, tree));
+    Ok(())
+}
+
+/// Returns the shards that have keys in `tree` and do not belong there.
+fn strays(
+    tree: &Arc<Database>,
+    is_stray: impl Fn(ShardId) -> bool,
+) -> Result<Vec<ShardId>, StorageError> {
+    let (mut strays, mut next) = (Vec::new(), Some(0));
+    while let Some(first) = next
+        && let Some(item) = tree.range(in_tree(ShardId(first), &[])..[u8::MAX; 5].into()).next()
+    {
+        let mut prefix = [0; 4];
+        prefix.iter_mut().zip(&item?.0[..]).for_each(|(to, from)| *to = *from);
+        let id = ShardId(u32::from_be_bytes(prefix));
+        if is_stray(id) && has_keys(&Shard::new(Arc::clone(tree), id))? {
+            strays.push(id);
+        }
+        next = id.0.checked_add(1);
+    }
+    Ok(strays)
+}
+
+/// Returns the keys of a shard from `start` on. No key space has the last number.
+fn keys_from(start: &[u8]) -> Range<Slice> {
+    start.into()..[u8::MAX].into()
+}
+
+fn has_keys(shard: &Shard) -> Result<bool, StorageError> {
+    Ok(shard.range(&keys_from(&[])).next().transpose()?.is_some())
+}
+
+fn move_all(moves: Vec<(Shard, Shard)>) -> Result<(), StorageError> {
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    for (from, to) in &moves {
+        let (mut rest, batch_bytes) = (keys_from(&[]), to.database.generation_bytes());
+        loop {
+            let mut pairs = Writes::new();
+            for pair in from.range(&rest) {
+                let (key, value) = pair?;
+                bytes += cost(&key, Some(&value)) as u64;
+                pairs.insert(key, Some(value));
+                if bytes >= batch_bytes {
+                    break;
+                }
+            }
+            let Some((last, _)) = pairs.last_key_value() else { break };
+            rest = keys_from(&[last, &[0][..]].concat());
+            batch.push((from, to, pairs));
+            if bytes >= batch_bytes {
+                move_batch(mem::take(&mut batch), mem::take(&mut bytes))?;
+            }
+        }
+    }
+    move_batch(batch, bytes)
+}
+
+fn move_batch(batch: Vec<(&Shard, &Shard, Writes)>, bytes: u64) -> Result<(), StorageError> {
+    let Some(tree) = batch.first().map(|(from, ..)| &from.database) else { return Ok(()) };
+    // The deletions need room too, and so does freeing the keys that have moved already.
+    let began = Instant::now();
+    while !tree.has_room(4 * bytes).map_err(|error| tree.error(error))? {
+        if began.elapsed() > tree.options.wait_max {
+            return Err(StorageError::full(&tree.path));
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    let without_values = |pairs: &Writes| pairs.keys().map(|key| (Slice::new(key), None)).collect();
+    let deletions = batch.iter().map(|(from, _, pairs)| (*from, without_values(pairs))).collect();
+    store(batch.into_iter().map(|(_, to, pairs)| (to, pairs)).collect())?;
+    store(deletions)
+}
+
+fn store(writes: Vec<(&Shard, Writes)>) -> Result<(), StorageError> {
+    let written = writes.into_iter().map(|(shard, writes)| Ok((shard, shard.write(writes)?)));
+    let written = written.collect::<Result<Vec<_>, StorageError>>()?;
+    written.into_iter().try_for_each(|(shard, generation)| shard.database.flush(generation))
+}
+
+fn marker(node: &Trees) -> PathBuf {
+    node.root.join("store.moving")
+}
+
+/// Returns true if a migration was interrupted. Fails unless all its trees still exist.
+fn was_moving(node: &Trees) -> Result<bool, MachineError> {
+    let content = match fs::read(marker(node)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        content => content?,
+    };
+    for number in 0..content.try_into().map_or(u16::MAX, u16::from_le_bytes) {
+        if !files::exists(&node.path(number))? {
+            let cause = "it was lost while shards were being moved between the cores";
+            return Err(StorageError::damaged(&node.path(number), cause).into());
+        }
+    }
+    Ok(true)
+}
+
+fn write_marker(node: &Trees, trees: u16) -> io::Result<()> {
+    let draft = marker(node).with_added_extension("new");
+    let mut file = File::create(&draft)?;
+    file.write_all(&trees.to_le_bytes())?;
+    file.sync_all()?;
+    fs::rename(draft, marker(node))?;
+    File::open(&node.root)?.sync_all()
+}
+
+fn remove_marker(node: &Trees) -> io::Result<()> {
+    unless_missing(fs::remove_file(marker(node)))?;
+    File::open(&node.root)?.sync_all()
+}
+
+/// Removes a tree without keys. It is renamed first, because a part of it would look damaged.
+fn remove(path: &Path) -> io::Result<()> {
+    let unused = path.with_file_name("store.unused");
+    unless_missing(fs::remove_dir_all(&unused))?;
+    fs::rename(path, &unused)?;
+    sync_name(path)?;
+    fs::remove_dir_all(unused)
+}

@@ -1,0 +1,77 @@
+//! Estimates the *garbage* in a table: values that were deleted or overwritten, and tombstones that
+//! hide nothing. Counting tombstones would not tell how large the values behind them are.
+
+use std::fs::File;
+use std::ops::Bound;
+
+use lsm_tree::table::block::decoder::ParsedItem;
+use lsm_tree::table::{Block, BlockHandle, IndexBlock, KeyedBlockHandle};
+use lsm_tree::{InternalValue, Slice, Table};
+
+use super::limits::{SAMPLE_BLOCKS, SAMPLE_ITEMS};
+use super::tables::{self, Tables};
+
+/// Returns false if the tree reads the same without `item`. `others` are the tables that remain.
+pub(super) fn is_needed(item: &InternalValue, others: &Tables) -> lsm_tree::Result<bool> {
+    Ok(match others.find(&item.key.user_key)? {
+        Some(other) if other.key.seqno > item.key.seqno => false,
+        Some(other) if !other.is_tombstone() => true,
+        _ => !item.is_tombstone(),
+    })
+}
+
+/// Returns the bytes of garbage in `table`, which is one of `all`.
+pub(super) fn garbage_bytes(table: &Table, all: &Tables) -> lsm_tree::Result<u64> {
+    let others = all.select(&tables::span(table), |other| other.id() != table.id());
+    if others.iter().next().is_none() && table.tombstone_count() == 0 {
+        return Ok(0);
+    }
+    let mut shares = 0.0;
+    for (keys, weight) in sample(table)? {
+        let (mut bytes, mut garbage) = (0, 0);
+        // A large value always ends its block.
+        for item in table.range(keys).rev().take(SAMPLE_ITEMS) {
+            let item = item?;
+            let size = item.key.user_key.len() + item.value.len();
+            bytes += size;
+            garbage += if is_needed(&item, &others)? { 0 } else { size };
+        }
+        shares += weight * garbage as f64 / bytes.max(1) as f64;
+    }
+    Ok((shares.min(1.0) * tables::bytes(table) as f64) as u64)
+}
+
+type Keys = (Bound<Slice>, Bound<Slice>);
+
+/// Picks blocks in proportion to their size. Returns the keys of each, and its share of the picks.
+fn sample(table: &Table) -> lsm_tree::Result<Vec<(Keys, f64)>> {
+    let blocks = blocks(table)?;
+    // Always the same picks, or repeated surveys would sooner or later overrate every table.
+    let mut random = fastrand::Rng::with_seed(table.id());
+    let stride = table.metadata.file_size.div_ceil(SAMPLE_BLOCKS).max(1);
+    let offsets = (0..SAMPLE_BLOCKS).map(|nth| nth * stride + random.u64(..stride));
+    let picks = Vec::from_iter(offsets.map(|at| blocks.partition_point(|it| *it.offset() <= at)));
+    let end_of = |at: Option<usize>| Some(blocks.get(at?)?.end_key().clone());
+    let picked = |same: &[usize]| {
+        let start = end_of(same[0].checked_sub(2)).map_or(Bound::Unbounded, Bound::Excluded);
+        let end = end_of(same[0].checked_sub(1)).map_or(Bound::Unbounded, Bound::Included);
+        ((start, end), same.len() as f64 / SAMPLE_BLOCKS as f64)
+    };
+    Ok(picks.chunk_by(PartialEq::eq).map(picked).collect())
+}
+
+/// Reads the index of `table`, which has one or two levels.
+fn blocks(table: &Table) -> lsm_tree::Result<Vec<KeyedBlockHandle>> {
+    let file = File::open(&*table.path)?;
+    let read = |at: BlockHandle| {
+        let block = Block::from_file(&file, at, table.metadata.index_block_compression)?;
+        let index = IndexBlock::new(block);
+        Ok(Vec::from_iter(index.iter().map(|entry| entry.materialize(index.as_slice()))))
+    };
+    let top = read(table.regions.tli)?;
+    if table.regions.index.is_none() {
+        return Ok(top);
+    }
+    let parts: lsm_tree::Result<Vec<_>> = top.into_iter().map(|it| read(it.into_inner())).collect();
+    Ok(parts?.into_iter().flatten().collect())
+}

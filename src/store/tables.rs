@@ -1,0 +1,130 @@
+//! [`Tables`]: the files of a tree at one moment.
+//!
+//! Reads go through this instead of `lsm-tree`'s own calls, which wait while it syncs its list of
+//! tables. A snapshot of `lsm-tree` would also keep the old tables of all shards on disk.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use lsm_tree::merge::Merger;
+use lsm_tree::mvcc_stream::MvccStream;
+use lsm_tree::table::filter::standard_bloom;
+use lsm_tree::{AbstractTree, AnyTree, InternalValue, KvPair, SeqNo, Slice, Table};
+
+/// The level that holds the oldest data. `lsm-tree` adds levels above it as the tree grows.
+pub(super) const LAST_LEVEL: usize = 6;
+
+/// Tables that stay on disk until this is dropped, even if they are compacted.
+#[derive(Default)]
+pub(super) struct Tables {
+    /// Changes whenever the tree's set of tables does.
+    pub version: u64,
+    /// The newest run is first.
+    runs: Vec<Run>,
+}
+
+/// Tables that do not overlap, in the order of their keys.
+struct Run {
+    level: usize,
+    tables: Arc<[Table]>,
+}
+
+impl Run {
+    /// Returns the positions of the tables that overlap `range`.
+    fn overlap(&self, range: &Range<Slice>) -> Range<usize> {
+        let start = self.tables.partition_point(|it| *last_key(it) < range.start);
+        start..self.tables.partition_point(|it| *first_key(it) < range.end).max(start)
+    }
+}
+
+impl Tables {
+    pub fn of(tree: &AnyTree) -> Self {
+        let version = tree.current_version();
+        let runs = version.iter_levels().enumerate().flat_map(|(level, runs)| {
+            runs.iter().map(move |run| Run { level, tables: run.iter().cloned().collect() })
+        });
+        Self { version: version.id(), runs: runs.collect() }
+    }
+
+    /// Returns those of the tables that overlap `range` and are `wanted`.
+    pub fn select(&self, range: &Range<Slice>, wanted: impl Fn(&Table) -> bool) -> Self {
+        let runs = self.runs.iter().map(|run| {
+            let tables = run.tables[run.overlap(range)].iter().filter(|it| wanted(it));
+            Run { level: run.level, tables: tables.cloned().collect() }
+        });
+        Self { version: self.version, runs: runs.filter(|run| !run.tables.is_empty()).collect() }
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &Table> {
+        self.runs.iter().flat_map(|run| &*run.tables)
+    }
+
+    pub fn level(&self, level: usize) -> impl Iterator<Item = &Table> {
+        self.runs.iter().filter(move |run| run.level == level).flat_map(|run| &*run.tables)
+    }
+
+    pub fn level_0_runs(&self) -> usize {
+        self.runs.partition_point(|run| run.level == 0)
+    }
+
+    /// Returns the level that serves as level 1.
+    pub fn top_level(&self) -> usize {
+        self.runs.get(self.level_0_runs()).map_or(LAST_LEVEL, |run| run.level)
+    }
+
+    /// Returns the newest item of `key`, which may be a tombstone.
+    pub fn find(&self, key: &[u8]) -> lsm_tree::Result<Option<InternalValue>> {
+        let hash = standard_bloom::Builder::get_hash(key);
+        for Run { tables, .. } in &self.runs {
+            if let Some(table) = tables.get(tables.partition_point(|it| last_key(it)[..] < *key))
+                && first_key(table)[..] <= *key
+                && let Some(item) = table.get(key, SeqNo::MAX, hash)?
+            {
+                return Ok(Some(item));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the newest item of each key in `range`, including tombstones.
+    pub fn items(
+        &self,
+        range: &Range<Slice>,
+    ) -> impl DoubleEndedIterator<Item = lsm_tree::Result<InternalValue>> + use<> {
+        let overlaps = self.runs.iter().map(|run| (run, run.overlap(range)));
+        let runs = overlaps.filter(|(_, overlap)| !overlap.is_empty()).map(|(run, overlap)| {
+            let (tables, range) = (Arc::clone(&run.tables), range.clone());
+            overlap.flat_map(move |at| tables[at].range(range.clone()))
+        });
+        MvccStream::new(Merger::new(runs.collect()))
+    }
+
+    /// Returns the live pairs in `range`.
+    pub fn range(
+        &self,
+        range: &Range<Slice>,
+    ) -> impl Iterator<Item = lsm_tree::Result<KvPair>> + use<> {
+        let live = self.items(range).filter(|it| !it.as_ref().is_ok_and(|it| it.is_tombstone()));
+        live.map(|item| item.map(|item| (item.key.user_key, item.value)))
+    }
+}
+
+pub(super) fn first_key(table: &Table) -> &Slice {
+    table.metadata.key_range.min()
+}
+
+pub(super) fn last_key(table: &Table) -> &Slice {
+    table.metadata.key_range.max()
+}
+
+/// Returns the smallest range that has all keys of `table`.
+pub(super) fn span(table: &Table) -> Range<Slice> {
+    first_key(table).clone()..[last_key(table), &[0][..]].concat().into()
+}
+
+/// Returns the size of a table's file, without a trailer of about 200 bytes. The size that `lsm-tree`
+/// reports omits the indexes and filters.
+pub(super) fn bytes(table: &Table) -> u64 {
+    let last = &table.regions.metadata;
+    *last.offset() + u64::from(last.size())
+}

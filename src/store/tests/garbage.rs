@@ -1,0 +1,119 @@
+//! Tests of freeing space. They take each step themselves, without the tree's threads.
+
+use lsm_tree::Slice;
+
+use super::*;
+use crate::store::garbage::{Collector, Urgency, evacuate};
+use crate::store::levels::{Step, balance, drain};
+use crate::store::limits::ROOM_MARGIN_BYTES;
+use crate::store::shard::Shard;
+
+fn shard(path: &Path, options: Options) -> Shard {
+    Shard::new(Arc::new(Database::without_threads(path, options).unwrap()), ShardId(0))
+}
+
+fn file_bytes(path: &Path) -> u64 {
+    let tables = fs::read_dir(path.join("tables")).unwrap();
+    tables.map(|table| table.unwrap().metadata().unwrap().len()).sum()
+}
+
+/// Writes one generation, and compacts as the tree's threads would.
+fn flush(shard: &Shard, numbers: impl Iterator<Item = u32>, value: Option<&[u8]>) {
+    shard.write(numbers.map(|number| (numbered(number), value.map(Into::into))).collect()).unwrap();
+    store(shard);
+    while balance(&shard.database).unwrap() == Step::Taken {}
+}
+
+fn collect_all(tree: &Database, urgency: Urgency) {
+    let (mut collector, mut surveyed) = (Collector::default(), None);
+    while surveyed.replace(tree.tables().version) != surveyed {
+        collector.survey(tree);
+        while collector.collect(tree, urgency).unwrap() {
+            while balance(tree).unwrap() == Step::Taken {}
+        }
+    }
+}
+
+fn keys(shard: &Shard) -> Vec<Slice> {
+    shard.range(&Space::Data.range(&KeyRange::all())).map(|pair| pair.unwrap().0).collect()
+}
+
+#[test]
+fn evacuating_any_range_changes_no_read() {
+    const SMALL: Options = Options { memory_bytes: 16 << 10, ..TINY };
+    let (dir, seed) = (tempfile::tempdir().unwrap(), fastrand::u64(..));
+    let (mut random, mut model) = (fastrand::Rng::with_seed(seed), BTreeMap::new());
+    let mut shard = shard(dir.path(), SMALL);
+    for round in 0..120_u8 {
+        let first = random.u32(200..300);
+        let numbers = (first..first + random.u32(1..40)).step_by(random.usize(1..4));
+        let value = (random.u8(..3) > 0).then_some([round; 300]);
+        model.extend(numbers.clone().map(|number| (numbered(number), value.map(Slice::from))));
+        flush(&shard, numbers, value.as_ref().map(|value| &value[..]));
+        let spans = Vec::from_iter(shard.database.tables().iter().map(tables::span));
+        match (random.u8(..10), random.choice(spans)) {
+            (0..5, Some(span)) => assert_eq!(evacuate(&shard.database, span).unwrap(), Step::Taken),
+            (5 | 6, _) => drop(drain(&shard.database).unwrap()),
+            (7, _) => {
+                drop(shard);
+                shard = self::shard(dir.path(), SMALL);
+            }
+            _ => {}
+        }
+        while balance(&shard.database).unwrap() == Step::Taken {}
+        let live = model.iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?)));
+        let found = shard.range(&Space::Data.range(&KeyRange::all())).map(Result::unwrap);
+        assert!(found.eq(live), "seed {seed}");
+        assert!(model.iter().all(|(key, value)| shard.get(key).unwrap() == *value), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_nearly_full_disk_gets_back_the_space_of_scattered_deletes_and_overwrites() {
+    static DISK: AtomicU64 = AtomicU64::new(u64::MAX);
+    let free_bytes =
+        |path: &Path| Ok(DISK.load(Ordering::Relaxed).checked_sub(file_bytes(path)).unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let shard = shard(dir.path(), Options { memory_bytes: 256 << 10, free_bytes, ..TINY });
+    // Each generation spans all keys.
+    (0..60).for_each(|first| flush(&shard, (first..900).step_by(60), Some(&[1; 4000])));
+    let before = file_bytes(dir.path());
+    let counted = shard.database.disk_use().shared_bytes;
+    assert!(counted.abs_diff(before) < before / 100, "{counted} of {before}");
+
+    DISK.store(before + before / 3 + ROOM_MARGIN_BYTES, Ordering::Relaxed);
+    flush(&shard, (0..900).step_by(7), None);
+    flush(&shard, (1..900).step_by(7), Some(b"short"));
+    collect_all(&shard.database, Urgency::Tight);
+    let after = file_bytes(dir.path());
+    assert!(after < before * 4 / 5, "from {before} to {after}");
+    assert!(keys(&shard).into_iter().eq((0..900).filter(|it| it % 7 > 0).map(numbered)));
+
+    // Tables without live data need no room at all.
+    flush(&shard, 0..900, None);
+    DISK.store(file_bytes(dir.path()), Ordering::Relaxed);
+    collect_all(&shard.database, Urgency::Tight);
+    assert_eq!((file_bytes(dir.path()), keys(&shard)), (0, vec![]));
+}
+
+#[test]
+fn a_busy_tree_frees_a_deleted_range_and_leaves_the_rest_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard = shard(dir.path(), TINY);
+    (0..30).for_each(|nth| flush(&shard, 4 * nth..4 * nth + 4, Some(&[1; 4000])));
+    flush(&shard, (40..60).chain([100]), None);
+    collect_all(&shard.database, Urgency::Busy);
+    let ids = Vec::from_iter(shard.database.tables().iter().map(lsm_tree::Table::id));
+    assert!((0..30).all(|id| ids.contains(&id) != (10..15).contains(&id)), "{ids:?}");
+}
+
+#[test]
+fn small_flushes_do_not_rewrite_the_next_level() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard = shard(dir.path(), Options { memory_bytes: 256 << 10, ..TINY });
+    flush(&shard, 0..100, Some(&[1; 4000]));
+    (0..25).for_each(|round| flush(&shard, 50..51, Some(&[round])));
+    let tables = shard.database.tables();
+    assert!(tables.level_0_runs() < 10 && tables.iter().any(|table| table.id() == 0));
+    assert_eq!(shard.get(&numbered(50)).unwrap().unwrap(), [24]);
+}

@@ -1,0 +1,136 @@
+//! Tests of the trees of a node: their number, moving shards between them, and damage.
+
+use std::sync::atomic::AtomicBool;
+
+use super::*;
+use crate::durable::{NodeFacts, StoreSettings};
+
+const SHARDS: u32 = 6;
+
+fn facts(cores: u16, has_peers: bool) -> NodeFacts {
+    let (has_peers, is_upgraded) = (Arc::new(move || has_peers), Arc::new(|| true));
+    NodeFacts { cores, fixed_shards: SHARDS, has_peers, is_upgraded }
+}
+
+fn node(dir: &Path, node: NodeFacts) -> Arc<Trees> {
+    Trees::new(dir, StoreSettings { node, only_copies: [].into(), memory_mib: Some(1) })
+}
+
+fn machine(trees: &Arc<Trees>, shard: u32) -> Result<Machine, MachineError> {
+    <Machine>::open(
+        Home { trees: trees.clone(), memory_mib: None },
+        ShardId(shard),
+        Arc::new(Commands),
+    )
+}
+
+fn machines(trees: &Arc<Trees>) -> Vec<Machine> {
+    (0..SHARDS).map(|shard| machine(trees, shard).unwrap()).collect()
+}
+
+fn model(shard: u8) -> Model {
+    (0..30).map(|key| (vec![key], vec![shard; 5000])).collect()
+}
+
+fn fill(mut machines: Vec<Machine>) {
+    for (shard, machine) in (0..).zip(&mut machines) {
+        machine.clear().unwrap();
+        let puts = model(shard).into_iter().fold(WriteBatch::new(), |all, (k, v)| all.put(k, v));
+        write(machine, puts).unwrap();
+        commit(machine, 9).unwrap();
+    }
+    machines.iter_mut().for_each(|machine| machine.flush().unwrap());
+}
+
+/// Returns which shards are whole. The others must be empty.
+fn whole(trees: &Arc<Trees>) -> Vec<bool> {
+    let is_whole = |(shard, mut machine)| {
+        let state = (applied(&mut machine), contents(&machine));
+        assert!(state == (9, model(shard)) || state == (0, Model::new()), "shard {shard}");
+        state.0 == 9
+    };
+    (0..).zip(machines(trees)).map(is_whole).collect()
+}
+
+fn with_tables(dir: &Path) -> Vec<u16> {
+    let path = |number| dir.join("state").join(files::name(number));
+    (0..8).filter(|number| !files::is_empty(&path(*number)).unwrap()).collect()
+}
+
+#[test]
+fn shards_follow_their_cores() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(machines(&node(dir.path(), facts(1, false))));
+    for cores in [3, 2, 2, 1] {
+        assert_eq!(whole(&node(dir.path(), facts(cores, false))), [true; 6]);
+        assert_eq!(with_tables(dir.path()), Vec::from_iter(0..cores));
+    }
+    assert_eq!(fs::read_dir(dir.path().join("state")).unwrap().count(), 1);
+}
+
+#[test]
+fn cores_share_a_tree_while_an_older_release_may_open_it() {
+    for (has_old_peers, trees) in [(true, &[0][..]), (false, &[0, 1])] {
+        let (dir, flag) = (tempfile::tempdir().unwrap(), Arc::new(AtomicBool::new(false)));
+        let seen = flag.clone();
+        let facts = NodeFacts {
+            is_upgraded: Arc::new(move || seen.load(Ordering::SeqCst)),
+            ..facts(2, true)
+        };
+        let empty = machines(&node(dir.path(), facts.clone()));
+        flag.store(!has_old_peers, Ordering::SeqCst);
+        fill(empty);
+        assert_eq!(with_tables(dir.path()), trees);
+        assert_eq!(whole(&node(dir.path(), facts)), [true; 6]);
+        assert_eq!(with_tables(dir.path()), trees);
+    }
+}
+
+/// Leaves shard 5 as a crash does: some keys have moved, and some are in both trees.
+fn interrupted() -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    fill(machines(&node(dir.path(), facts(1, false))));
+    let root = dir.path().join("state");
+    fs::create_dir(root.join("store.1")).unwrap();
+    fs::write(root.join("store.moving"), [2, 0]).unwrap();
+    let open = |name| Arc::new(Database::without_threads(&root.join(name), ROOMY).unwrap());
+    let [from, to] = ["store", "store.1"].map(|name| shard::Shard::new(open(name), ShardId(5)));
+    let pairs = Vec::from_iter(from.range(&([0].into()..[9].into())).take(20).map(Result::unwrap));
+    from.write(pairs[..10].iter().map(|(key, _)| (key.clone(), None)).collect()).unwrap();
+    to.write(pairs.into_iter().map(|(key, value)| (key, Some(value))).collect()).unwrap();
+    [from, to].iter().for_each(store);
+    dir
+}
+
+#[test]
+fn an_interrupted_move_is_finished_with_any_number_of_cores() {
+    for cores in 1..=3 {
+        assert_eq!(whole(&node(interrupted().path(), facts(cores, false))), [true; 6]);
+    }
+}
+
+#[test]
+fn a_part_of_a_shard_is_never_taken_for_all_of_it() {
+    for lost in ["store", "store.1/current", "store.moving"] {
+        let dir = interrupted();
+        fs::rename(dir.path().join("state").join(lost), dir.path().join("lost")).unwrap();
+        for _ in 0..2 {
+            assert!(machine(&node(dir.path(), facts(2, false)), 5).err().unwrap().is_damage());
+        }
+        assert_eq!(whole(&node(dir.path(), facts(2, true))), [false; 6], "{lost}");
+    }
+}
+
+#[test]
+fn damage_empties_one_tree_once_its_machines_are_closed_unless_it_has_an_only_copy() {
+    let dir = tempfile::tempdir().unwrap();
+    let trees = node(dir.path(), facts(2, true));
+    fill(machines(&trees));
+    trees.set_only_copy(ShardId(1), true);
+    let mut neighbour = machine(&trees, 4).unwrap();
+    [0, 5].map(ShardId).into_iter().for_each(|shard| trees.mark_damaged(shard));
+    assert!(commit(&mut neighbour, 10).unwrap_err().is_damage());
+    assert!(machine(&trees, 5).err().unwrap().is_damage());
+    drop(neighbour);
+    assert_eq!(whole(&trees), [true, true, true, false, false, false]);
+}

@@ -1,0 +1,228 @@
+//! [`Trees`]: the trees of a node, one for each core. All kinds of shards in the store share them.
+//!
+//! Core 0 has `state/store`, and core N has `state/store.N`. Older releases know only the first, so
+//! all cores share it while the node can still go back to one of them.
+//!
+//! A tree that has failed is opened again once all its machines are closed. If it is damaged, and
+//! other nodes have all its shards, it is set aside first.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, Weak};
+
+use super::database::Database;
+use super::error::StorageError;
+use super::limits::{CORE_MEMORY_MIB, MEMORY_MIB, MEMORY_MIB_MAX, WAIT_MAX};
+use super::tree::{Options, State, lock};
+use super::{files, migration};
+use crate::durable::{MachineError, STATE_DIR, StoreSettings, damage};
+use crate::{CoreId, ShardId};
+
+/// The stores of this process by their data directories, for the metrics.
+static NODES: Mutex<BTreeMap<PathBuf, Weak<Trees>>> = Mutex::new(BTreeMap::new());
+
+/// Its locks are only for opening and clearing shards. All methods block.
+pub(crate) struct Trees {
+    /// `DATA_DIR/state`.
+    pub(super) root: PathBuf,
+    settings: StoreSettings,
+    layout: Mutex<Layout>,
+    slots: Vec<Mutex<Option<Arc<Database>>>>,
+    /// The shards that have no other replica.
+    only_copies: Mutex<BTreeSet<ShardId>>,
+    bytes: Arc<AtomicU64>,
+}
+
+#[derive(Clone, Copy)]
+enum Layout {
+    /// The shards may not be in the trees of their cores yet.
+    Unchecked,
+    /// The store is empty. By its first write, the node knows whether it has older peers.
+    Undecided,
+    Trees(u16),
+}
+
+impl Trees {
+    pub(crate) fn new(data_dir: &Path, mut settings: StoreSettings) -> Arc<Self> {
+        let trees = Arc::new(Self {
+            root: data_dir.join(STATE_DIR),
+            layout: Mutex::new(Layout::Unchecked),
+            slots: (0..settings.node.cores).map(|_| Mutex::default()).collect(),
+            only_copies: Mutex::new(std::mem::take(&mut settings.only_copies)),
+            bytes: Arc::default(),
+            settings,
+        });
+        let mut nodes = lock(&NODES);
+        nodes.retain(|_, trees| trees.strong_count() > 0);
+        nodes.insert(data_dir.to_owned(), Arc::downgrade(&trees));
+        trees
+    }
+
+    /// Returns the tree of `shard`. The first call moves all shards to the trees of their cores.
+    pub(super) fn of(
+        &self,
+        shard: ShardId,
+        memory_mib: Option<u64>,
+    ) -> Result<Arc<Database>, MachineError> {
+        let (mut layout, cores) = (lock(&self.layout), self.settings.node.cores);
+        if let Layout::Unchecked = *layout {
+            let count = self.allowed();
+            migration::run(self, count, memory_mib)?;
+            if count < cores && files::is_empty(&self.path(0))? {
+                // It may have been opened with the memory of all cores.
+                *lock(&self.slots[0]) = None;
+                *layout = Layout::Undecided;
+            } else {
+                *layout = Layout::Trees(count);
+            }
+        }
+        let count = if let Layout::Trees(count) = *layout { count } else { cores };
+        drop(layout);
+        self.tree(self.home(shard, count), count, memory_mib)
+    }
+
+    /// Fixes the number of trees before the first write. Returns true if all cores share one.
+    fn decide(&self) -> bool {
+        let mut layout = lock(&self.layout);
+        if let Layout::Undecided = *layout {
+            *layout = Layout::Trees(self.allowed());
+        }
+        matches!(*layout, Layout::Trees(count) if count < self.settings.node.cores)
+    }
+
+    fn allowed(&self) -> u16 {
+        let node = &self.settings.node;
+        if node.cores > 1 && (node.is_upgraded)() { node.cores } else { 1 }
+    }
+
+    /// Returns which of `count` trees holds `shard`.
+    pub(super) fn home(&self, shard: ShardId, count: u16) -> u16 {
+        let fixed = self.settings.node.fixed_shards;
+        if shard.is_fixed() && shard.0 >= fixed {
+            0
+        } else {
+            CoreId::hosting(shard, fixed, count).0
+        }
+    }
+
+    pub(super) fn path(&self, number: u16) -> PathBuf {
+        self.root.join(files::name(number))
+    }
+
+    /// Returns one of `count` trees, and opens it if necessary.
+    fn tree(
+        &self,
+        number: u16,
+        count: u16,
+        memory_mib: Option<u64>,
+    ) -> Result<Arc<Database>, MachineError> {
+        let mut slot = lock(&self.slots[usize::from(number)]);
+        if let Some(tree) = &*slot {
+            match tree.check() {
+                Ok(()) => return Ok(Arc::clone(tree)),
+                Err(error) if Arc::strong_count(tree) > 1 || !error.can_heal() => {
+                    return Err(error.into());
+                }
+                Err(error) if error.is_damage() => damage::mark(&tree.path),
+                Err(_) => {}
+            }
+        }
+        *slot = None;
+        let can_rebuild = || self.can_rebuild(|shard| self.home(shard, count) == number);
+        let tree = damage::open(&self.path(number), can_rebuild, || {
+            self.start(number, count, memory_mib)
+        })?;
+        Ok(Arc::clone(slot.insert(Arc::new(tree))))
+    }
+
+    /// Opens the existing directory of a tree, with its share of the memory.
+    pub(super) fn start(
+        &self,
+        number: u16,
+        count: u16,
+        memory_mib: Option<u64>,
+    ) -> Result<Database, MachineError> {
+        let trees = u64::from(count);
+        let mib = self
+            .settings
+            .memory_mib
+            .or(memory_mib)
+            .unwrap_or(MEMORY_MIB.max(trees * CORE_MEMORY_MIB));
+        let memory_bytes = (mib.clamp(1, MEMORY_MIB_MAX) << 20) / trees;
+        let options =
+            Options { memory_bytes, trees, free_bytes: files::free_bytes, wait_max: WAIT_MAX };
+        Ok(Database::start(&self.path(number), options, Arc::clone(&self.bytes))?)
+    }
+
+    /// Keeps a tree that the migration has opened.
+    pub(super) fn keep(&self, number: u16, tree: Arc<Database>) {
+        *lock(&self.slots[usize::from(number)]) = Some(tree);
+    }
+
+    /// Returns true if other nodes have all the shards that are `affected`.
+    pub(super) fn can_rebuild(&self, affected: impl Fn(ShardId) -> bool) -> bool {
+        !lock(&self.only_copies).iter().copied().any(affected) && (self.settings.node.has_peers)()
+    }
+
+    /// Records whether this node holds the only replica of a created shard.
+    pub(crate) fn set_only_copy(&self, shard: ShardId, is_only_copy: bool) {
+        let mut shards = lock(&self.only_copies);
+        if is_only_copy {
+            shards.insert(shard)
+        } else {
+            shards.remove(&shard)
+        };
+    }
+
+    /// Fails the tree of a damaged shard, so that it is rebuilt. If that is impossible, the tree keeps
+    /// serving its other shards.
+    pub(crate) fn mark_damaged(&self, shard: ShardId) {
+        let Layout::Trees(count) = *lock(&self.layout) else { return };
+        let number = self.home(shard, count);
+        let slot = lock(&self.slots[usize::from(number)]);
+        if let Some(tree) = slot.as_ref().filter(|tree| tree.check().is_ok())
+            && self.can_rebuild(|shard| self.home(shard, count) == number)
+        {
+            damage::mark(&tree.path);
+            tree.fail(StorageError::damaged(
+                &tree.path,
+                format_args!("shard {} cannot be read", shard.0),
+            ));
+        }
+    }
+}
+
+/// Where a machine finds its tree.
+pub(super) struct Home {
+    pub trees: Arc<Trees>,
+    pub memory_mib: Option<u64>,
+}
+
+impl Home {
+    pub fn tree(&self, shard: ShardId) -> Result<Arc<Database>, MachineError> {
+        self.trees.of(shard, self.memory_mib)
+    }
+
+    /// Returns the tree for the first write of an empty shard, if that may be another one.
+    pub fn final_tree(&self, shard: ShardId) -> Result<Option<Arc<Database>>, MachineError> {
+        self.trees.decide().then(|| self.tree(shard)).transpose()
+    }
+}
+
+/// Returns the name, help text and value of each metric of a node's store, if that is open.
+#[rustfmt::skip]
+pub(crate) fn metrics(data_dir: &Path) -> Option<[(&'static str, &'static str, u64); 6]> {
+    let node = lock(&NODES).get(data_dir)?.upgrade()?;
+    let trees = Vec::from_iter(node.slots.iter().filter_map(|slot| slot.try_lock().ok()?.clone()));
+    let options = trees.first()?.options;
+    let each = |of: fn(&State) -> u64| trees.iter().map(move |tree| of(&tree.state()));
+    Some([
+        ("coracle_store_disk_bytes", "Bytes of the store's files.", each(|it| it.disk_bytes).sum()),
+        ("coracle_store_memory_limit_bytes", "Budget of the store's buffers and cache.", (options.memory_bytes * options.trees).next_multiple_of(1 << 20)),
+        ("coracle_store_buffered_bytes", "Bytes of writes that wait for the next flush.", each(|it| it.active_bytes).sum()),
+        ("coracle_store_flushes_total", "Flushes of the store's buffers.", each(|it| it.flushed).sum()),
+        ("coracle_store_level0_runs", "Most flushed runs of a core that wait for a compaction.", each(|it| it.level_0_runs as u64).max()?),
+        ("coracle_store_out_of_space", "1 while a flush or a compaction waits for disk space.", each(|it| (it.cannot_flush || it.cannot_compact).into()).max()?),
+    ])
+}
