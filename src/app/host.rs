@@ -11,7 +11,8 @@ use coracle_engine::durable::Workers;
 
 use super::App;
 use crate::durable::{
-    Durable, MachineError, NodeFacts, Site, StoreSettings, is_in_store, shards_with_files,
+    Durable, MachineError, NodeFacts, OpenFiles, Site, StoreSettings, is_in_store,
+    shards_with_files,
 };
 use crate::{ShardId, StateMachine};
 
@@ -35,6 +36,10 @@ impl AppHost {
         };
         let with_files = shards_with_files(data_dir);
         Self { app, site: Site::new(data_dir, store), with_files }
+    }
+
+    pub(crate) fn open_files(&self) -> OpenFiles {
+        OpenFiles(self.site.clone())
     }
 
     /// Makes the state machine of a replica. A fixed shard has no `definition`. `workers` returns the

@@ -33,7 +33,7 @@ pub(crate) use self::files::{sync_name, unless_missing};
 use self::in_memory::InMemory;
 pub(crate) use self::log_ring::share_ring_with_feeds;
 pub(crate) use self::pool::{Pool, Queue};
-pub(crate) use self::site::{NodeFacts, Site, StoreSettings};
+pub(crate) use self::site::{NodeFacts, OpenFiles, Site, StoreSettings};
 #[cfg(all(feature = "internals", feature = "store"))]
 pub(crate) use self::{in_memory::Chunks, stand_in::StandIn};
 

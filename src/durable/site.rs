@@ -48,6 +48,16 @@ pub(crate) struct Site {
     trees: Arc<Trees>,
 }
 
+/// Closes the store when it is dropped, which must be after the node's last job.
+pub(crate) struct OpenFiles(#[cfg_attr(not(feature = "store"), expect(dead_code))] pub(crate) Site);
+
+#[cfg(feature = "store")]
+impl Drop for OpenFiles {
+    fn drop(&mut self) {
+        self.0.trees.close();
+    }
+}
+
 /// The files of one shard's machine.
 struct Files {
     site: Site,

@@ -176,6 +176,7 @@ pub(super) fn start_cores(
         monitor: None,
         admin: None,
         _workers: workers.map(ProcessLocal::new),
+        _files: ProcessLocal::new(shared.kinds.host().open_files()),
         data_dir: shared.data_dir.clone(),
         _cpus: Vec::new(),
     };

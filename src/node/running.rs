@@ -8,7 +8,7 @@ use super::NodeHandle;
 use super::data_dir::DataDir;
 use super::members::MembershipThread;
 use super::monitor::Monitor;
-use crate::durable::Pool;
+use crate::durable::{OpenFiles, Pool};
 use crate::io::acceptor::Acceptor;
 use crate::io::fork::ProcessLocal;
 use crate::io::runtime::{self, CoreHandle as CoreThread};
@@ -28,6 +28,7 @@ pub struct Node {
     /// The threads of durable state machines. Their last jobs close the machines' files, so they
     /// must end after the cores and before the directory lock is released.
     pub(super) _workers: Option<ProcessLocal<Pool>>,
+    pub(super) _files: ProcessLocal<OpenFiles>,
     /// Keeps the directory locked until all cores have exited.
     pub(super) data_dir: Arc<DataDir>,
     /// The CPU reservations of the cores.

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use coracle_engine::durable::version_in;
+use coracle_engine::durable::{FeedSync, applied_in, version_in};
 use lsm_tree::Slice;
 
 use super::buffer::Writes;
@@ -41,6 +41,8 @@ pub(super) struct Machine<R = Arc<dyn Logic>> {
 
 impl<R> Machine<R> {
     pub fn new(database: Arc<Database>, shard: ShardId, rules: R) -> Self {
+        // An earlier machine of the shard may have left writes in the buffers.
+        let written = database.last_generation(shard);
         let shard = Shard::new(database, shard);
         let transaction = Transaction::new(Reader::new(shard.clone()));
         Self {
@@ -49,7 +51,7 @@ impl<R> Machine<R> {
             rules,
             is_loading: false,
             transaction,
-            written: 0,
+            written,
             commits: VecDeque::new(),
         }
     }
@@ -82,6 +84,10 @@ impl<R: Rules> DurableMachine for Machine<R> {
             Ok((u64::from_be_bytes(number), value.to_vec()))
         };
         let records: BTreeMap<_, _> = pairs.map(record).collect::<Result<_, MachineError>>()?;
+        if !records.is_empty() {
+            self.flush()?;
+            self.commits.push_front((0, applied_in(&records)));
+        }
         // The engine suspends a machine that lacks the version, and needs only its records then.
         let version = version_in(&records);
         if !records.is_empty() && version <= self.rules.schema().version() {
@@ -189,6 +195,14 @@ impl<R: Rules> DurableMachine for Machine<R> {
         })?;
         self.is_loading = true;
         Ok(self.write(writes)?)
+    }
+
+    fn check(&self) -> Result<(), MachineError> {
+        Ok(self.shard.database.check()?)
+    }
+
+    fn feed_sync(&self) -> Option<FeedSync> {
+        Some(self.shard.database.feeds.clone())
     }
 
     fn disk_use(&self) -> DiskUse {

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use std::{io, mem};
 
 use arc_swap::ArcSwap;
+use coracle_engine::durable::FeedSync;
 use lsm_tree::{
     AbstractTree, AnyTree, InternalValue, SeqNo, SequenceNumberCounter, Slice, ValueType,
 };
@@ -49,6 +50,8 @@ pub(super) struct Tree {
     pub lsm: AnyTree,
     pub path: PathBuf,
     pub options: Options,
+    /// The feeds of the shards, which must be durable before the records that describe them.
+    pub feeds: FeedSync,
     seqno: SequenceNumberCounter,
     /// What reads see.
     tables: ArcSwap<Tables>,
@@ -163,6 +166,7 @@ impl Tree {
             lsm,
             path: path.into(),
             options,
+            feeds: FeedSync::default(),
             seqno,
             tables: ArcSwap::default(),
             node_bytes,
@@ -185,6 +189,12 @@ impl Tree {
         let buffers = known.upgrade().unwrap_or_default();
         *known = Arc::downgrade(&buffers);
         buffers
+    }
+
+    /// Returns a generation whose flush makes all writes of `shard` durable.
+    pub fn last_generation(&self, shard: ShardId) -> u64 {
+        let state = self.state();
+        state.active - u64::from(!state.written.contains_key(&shard))
     }
 
     /// Returns the tables as of the last flush.
@@ -348,6 +358,7 @@ impl Tree {
 
     /// Writes a generation to disk, as one new run of level 0.
     pub fn store(&self, sealed: Sealed) -> lsm_tree::Result<()> {
+        self.feeds.sync()?;
         let _flushes = self.pause_flushes();
         let items = sealed.shards.iter().flat_map(|(shard, _, writes)| {
             writes.iter().map(move |(key, value)| {

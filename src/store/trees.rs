@@ -155,6 +155,11 @@ impl Trees {
         Ok(Database::start(&self.path(number), options, Arc::clone(&self.bytes))?)
     }
 
+    /// Closes the trees once no machine uses them. Until then, they free space even without one.
+    pub(crate) fn close(&self) {
+        self.slots.iter().for_each(|slot| *lock(slot) = None);
+    }
+
     /// Keeps a tree that the migration has opened.
     pub(super) fn keep(&self, number: u16, tree: Arc<Database>) {
         *lock(&self.slots[usize::from(number)]) = Some(tree);

@@ -30,7 +30,7 @@ use super::host::{NodeHost, Stored};
 use super::network::{Host, Network};
 use crate::app::{App, AppHost, Commitments};
 use crate::digests::Verification;
-use crate::durable::NodeFacts;
+use crate::durable::{NodeFacts, OpenFiles};
 use crate::limits::CLIENT_TIMEOUT;
 use crate::node::catalog::run_catalog;
 use crate::node::members::view_of;
@@ -77,6 +77,7 @@ struct Node {
 struct Process {
     tasks: Tasks,
     core: RemoteCore,
+    _files: OpenFiles,
 }
 
 impl World {
@@ -312,6 +313,7 @@ impl World {
             is_upgraded: Arc::new(|| true),
         };
         let machines = AppHost::open(node.app.clone(), dir, facts, &node.stored.borrow().directory);
+        let files = machines.open_files();
         let host = NodeHost {
             machines: Rc::new(machines),
             stored: node.stored.clone(),
@@ -329,7 +331,7 @@ impl World {
                 Err(error) => drop(report.send(Err(error))),
             }
         });
-        node.process = Some(Process { tasks, core: RemoteCore::new(mailbox) });
+        node.process = Some(Process { tasks, core: RemoteCore::new(mailbox), _files: files });
         self.wait(opened)?.map_err(|_| Error::Unresponsive)?.map_err(failed)
     }
 

@@ -17,7 +17,7 @@ pub struct Cluster {
     /// The configuration for the next start of each node.
     pub configs: Vec<Config>,
     pub dir: TempDir,
-    _ports: Ports,
+    ports: Ports,
 }
 
 impl Cluster {
@@ -27,8 +27,13 @@ impl Cluster {
         let (port, data_dir) = (ports.base, dir.path().into());
         let configs = LocalClusterConfig { nodes, cores: 1, shards, port, data_dir }.nodes();
         let nodes = configs.iter().map(|_| None).collect();
-        Self { nodes, configs, dir, _ports: ports }
+        Self { nodes, configs, dir, ports }
             .with(|config| (config.segment_mib, config.pin) = (16, Pin::Never))
+    }
+
+    /// Returns the first port of the cluster.
+    pub fn port(&self) -> u16 {
+        self.ports.base
     }
 
     /// Changes the configuration of every node.

@@ -174,3 +174,16 @@ fn a_single_node_keeps_its_data_when_its_number_of_cores_changes() {
         cluster.stop_all();
     }
 }
+
+#[test]
+fn each_core_of_a_new_cluster_writes_to_its_own_tree() {
+    for nodes in [1, 3] {
+        let mut cluster = Cluster::new(nodes, 2).with(|config| config.cores = 2);
+        let client = cluster.start_all(|config| Node::durable_builder(config, Store::new()));
+        client.shard::<Store>(1).wait().unwrap().put("key", "value").wait().unwrap();
+        for config in &cluster.configs {
+            let table = config.data_dir.join("state/store.1/tables/0");
+            wait::until("a flush", SOON, || table.metadata().map_err(|it| it.to_string()));
+        }
+    }
+}

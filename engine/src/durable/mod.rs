@@ -54,7 +54,7 @@ pub use host::{DurableShards, KeptLog, MachineFiles, Workers};
 pub(crate) use readers::{HistorySource, Lanes};
 pub(crate) use records::Progress;
 #[doc(hidden)]
-pub use records::version_in;
+pub use records::{applied_in, version_in};
 pub(crate) use stack::{Job, Outcome};
 pub(crate) use worker::{Failure, Worker};
 

@@ -221,6 +221,13 @@ pub fn version_in(records: &BTreeMap<u64, Vec<u8>>) -> u32 {
     records.get(&HEAD).and_then(|head| split_head(head)).map_or(1, |(found, _)| found.version)
 }
 
+/// Returns the applied index according to a machine's `records`, or 0 if they have none.
+#[must_use]
+pub fn applied_in(records: &BTreeMap<u64, Vec<u8>>) -> LogIndex {
+    let after_log_id = records.get(&HEAD).and_then(|head| split_head(head)?.1.get(16..));
+    LogIndex(after_log_id.and_then(|mut rest| take_number(&mut rest)).unwrap_or(0))
+}
+
 /// Appends the checksum that ends every record.
 pub(super) fn seal(mut record: Vec<u8>) -> Option<Vec<u8>> {
     record.extend_from_slice(&crc32fast::hash(&record).to_le_bytes());

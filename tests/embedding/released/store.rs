@@ -1,11 +1,17 @@
 //! The store. Its keys were written and then twice partly overwritten or deleted: the first two
 //! times into separate tables, and the last time only into the log.
 
+use std::path::PathBuf;
+use std::thread;
+
 use bytes::Bytes;
 use coracle::store::{KeyRange, Store, StoreClient, WriteBatch};
-use coracle::{App, Client, Node, ShardId};
+use coracle::{App, Client, Config, Consistency, LocalClusterConfig, Node, NodeBuilder, ShardId};
 
-use super::{LOCAL, Notes, open, padding, value};
+use super::{LOCAL, Notes, assert_nothing_is_set_aside, open, open_with, padding, value};
+use crate::support::child;
+use crate::support::harness::Harness;
+use crate::support::wait::{self, SOON};
 
 /// Returns the final value of the key with this number.
 fn last_value(number: u64) -> Option<String> {
@@ -19,6 +25,10 @@ fn last_value(number: u64) -> Option<String> {
 }
 
 fn check(client: &Client, _: &Notes) {
+    check_with(client, LOCAL);
+}
+
+fn check_with(client: &Client, consistency: Consistency) {
     let mut keys = vec![(Bytes::new(), Some(value(0)))];
     keys.extend((0..4400).map(|number| (format!("key/{number:05}").into(), last_value(number))));
     keys.extend([
@@ -27,7 +37,7 @@ fn check(client: &Client, _: &Notes) {
         ("{t}b".into(), None),
         (vec![0xff; 4096].into(), Some(String::new())),
     ]);
-    let store = StoreClient::new(client.clone()).with_consistency(LOCAL);
+    let store = StoreClient::new(client.clone()).with_consistency(consistency);
     // Gets also use the hash of the key and the filters of the tables.
     let gets = Vec::from_iter(keys.iter().step_by(5).map(|(key, value)| (store.get(key), value)));
     for (get, value) in gets {
@@ -51,4 +61,50 @@ fn keys_and_deletions_are_kept() {
     check(&client, &notes);
     assert!((0..3).all(|shard| client.verify(ShardId(shard)).wait().unwrap().is_consistent()));
     assert_eq!(store.compare_and_set("{t}a", Some(b"paid"), None).wait(), Ok(true));
+}
+
+/// With so little memory, the keys move in many batches.
+fn with_little_memory(config: Config) -> NodeBuilder {
+    Node::durable_builder(config, Store::new().memory_mib(1))
+}
+
+#[test]
+fn keys_are_kept_if_the_node_is_killed_while_they_move_between_cores() {
+    child::main(|(data_dir, port, cores): (PathBuf, u16, u16)| {
+        let all = LocalClusterConfig { nodes: 3, cores, shards: 3, port, data_dir: PathBuf::new() };
+        let _node =
+            with_little_memory(Config { data_dir, segment_mib: 16, ..all.nodes().remove(0) })
+                .start()
+                .unwrap();
+        println!("all keys have moved");
+        loop {
+            thread::park();
+        }
+    });
+    let (mut cluster, _) = open_with("store", [&with_little_memory; 2].map(|it| it as _), check);
+    cluster.stop(0);
+    let (dir, mut processes) = (cluster.configs[0].data_dir.clone(), Harness::new());
+    let is_moving = || dir.join("state/store.moving").exists();
+    // A kill that comes too late is tried again with another number of cores.
+    for cores in [2, 3].repeat(20) {
+        processes.start_child(1, &(&dir, cluster.port(), cores));
+        wait::until("some keys to move", SOON, || {
+            let output = processes.node(1).output();
+            let has_begun =
+                is_moving() && dir.join(format!("state/store.{}/tables/2", cores - 1)).exists();
+            (has_begun || output.contains("all keys have moved")).then_some(()).ok_or(output)
+        });
+        processes.kill(1);
+        if is_moving() {
+            break;
+        }
+    }
+    assert!(is_moving());
+    cluster.configs[0].cores = 3;
+    // Without the other nodes, nothing can be rebuilt or be read elsewhere.
+    cluster.stop_all();
+    cluster.start(0, with_little_memory);
+    assert!(!is_moving());
+    check_with(&cluster.client(), Consistency::Stale);
+    assert_nothing_is_set_aside(&dir);
 }

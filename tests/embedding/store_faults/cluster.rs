@@ -112,7 +112,7 @@ impl Cluster {
 
     /// Returns the paths and sizes of the tables of node `id`.
     pub fn tables(&self, id: u64) -> BTreeSet<(PathBuf, u64)> {
-        let entries = fs::read_dir(self.state(id, "store/tables")).unwrap().map(Result::unwrap);
+        let entries = fs::read_dir(self.state(id, "store/tables")).into_iter().flatten().flatten();
         entries.filter_map(|entry| Some((entry.path(), entry.metadata().ok()?.len()))).collect()
     }
 

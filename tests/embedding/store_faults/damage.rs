@@ -1,5 +1,5 @@
-//! Damages the store's files under load. No read returns a wrong value, and one start rebuilds the
-//! node.
+//! Damages the store's files under load. No read returns a wrong value, and the node rebuilds
+//! itself.
 
 use std::fs::{self, File};
 use std::io;
@@ -42,20 +42,20 @@ fn restart(cluster: &mut Cluster, load: &Load, id: u64) -> Result<(), String> {
 }
 
 #[test]
-fn damage_to_a_running_node_stops_its_replica_until_a_restart_rebuilds_it() {
+fn damage_to_a_running_node_is_repaired_without_a_restart() {
     child::main(super::node::run);
     let (mut cluster, load) = start();
     for (id, harm) in [(1, flip as fn(&Path, u64) -> _), (2, truncate)] {
         // The cache or a compaction may hide the damage, so repeat it until it is found.
-        cluster.wait("the damage to be reported", |cluster| {
+        cluster.wait("the damage to be found", |cluster| {
             let (table, bytes) = largest_table(cluster, id)?;
             harm(&table, bytes).map_err(|error| error.to_string())?;
             drop(Load::read_replicas(cluster, id, 0));
-            cluster.has_stopped(id, "damaged")
+            fs::metadata(cluster.state(id, "store.damaged")).map_err(|error| error.to_string())
         });
         load.wait_for_progress(&mut cluster);
-        cluster.kill(id);
-        restart(&mut cluster, &load, id).unwrap();
+        cluster.wait("the rebuild", |cluster| cluster.is_caught_up(id));
+        load.check_node(&mut cluster, id);
     }
     load.finish(&mut cluster);
 }

@@ -100,7 +100,7 @@ fn a_full_disk_refuses_puts_but_serves_reads_and_deletes_until_it_has_room() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_replica_without_room_to_flush_stops_and_recovers_after_a_restart() {
+fn a_replica_without_room_to_flush_continues_when_there_is_room() {
     child::main(super::node::run);
     let disks = [SmallDisk::mount(DISK_BYTES).unwrap()];
     let (mut cluster, store) = start(&disks);
@@ -108,12 +108,10 @@ fn a_replica_without_room_to_flush_stops_and_recovers_after_a_restart() {
     // Enough for a flush that is running, but not for the store to begin another.
     let filler = disks[0].fill_except(512 << 10);
     (1..64).for_each(|number| put(&store, number).unwrap());
-    cluster.wait("node 1 to stop", |cluster| cluster.has_stopped(1, "the disk is full"));
+    cluster.wait("node 1 to pause", |cluster| cluster.has_stopped(1, "the disk is full"));
     (64..80).for_each(|number| put(&store, number).unwrap());
 
     fs::remove_file(filler).unwrap();
-    cluster.kill(1);
-    cluster.start_all();
     NODES.into_iter().for_each(|id| check_node(&mut cluster, &store, id, 0..80));
     assert!(!cluster.state(1, "store.damaged").exists());
 }
