@@ -59,7 +59,8 @@ impl App {
     }
 
     /// Sets a node's memory for the write buffers and the cache that all its stores and tables on
-    /// disk share. The default is the largest that a [`Store`](crate::Store) asks for, or 128 MiB.
+    /// disk share. The default is the largest that a [`Store`](crate::Store) asks for. Otherwise it
+    /// is 128 MiB, or 32 MiB for each core if that is more.
     #[cfg(feature = "store")]
     pub fn store_memory_mib(self, mib: u64) -> Self {
         Self { store_memory_mib: Some(mib), ..self }
