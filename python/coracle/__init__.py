@@ -23,6 +23,7 @@ from .errors import (
 )
 from .feed import AsyncEvents, Event, Events, FeedInfo, Retention, Start, Stored
 from .follower import AsyncFollower, Follower
+from .keys import AsyncScan, AsyncWatch, Change, Item, Scan, Watch
 from .log import AsyncLogClient, LogClient
 from .log_types import LogEntries, LogEntry, LogInfo
 from .machine import Context, Machine
@@ -40,8 +41,11 @@ __all__ = [
     "AsyncFollower",
     "AsyncLogClient",
     "AsyncProducer",
+    "AsyncScan",
     "AsyncShard",
     "AsyncStoreClient",
+    "AsyncWatch",
+    "Change",
     "Client",
     "Committed",
     "CommittedBatch",
@@ -54,6 +58,7 @@ __all__ = [
     "FeedInfo",
     "Follower",
     "Gone",
+    "Item",
     "Kind",
     "Log",
     "LogClient",
@@ -75,6 +80,7 @@ __all__ = [
     "Replicas",
     "ReplyLost",
     "Retention",
+    "Scan",
     "Schema",
     "Shard",
     "ShardDeleted",
@@ -87,6 +93,7 @@ __all__ = [
     "Unavailable",
     "Unknown",
     "Verification",
+    "Watch",
     "current_entry",
     "version_in_effect",
 ]

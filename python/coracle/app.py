@@ -63,10 +63,8 @@ class Kind:
         return Kind(_ByParameters(choose))
 
     def retention(self, retention: Retention) -> Kind:
-        """Set how much of its feed a shard keeps. By default, a machine keeps 16 MiB and a log keeps everything."""
+        """Set how much of its feed a shard keeps. By default, a machine keeps 16 MiB, a store 64 MiB, a log all."""
         _limits(retention)
-        if isinstance(self._state, Store):
-            raise ValueError("a Store has no feed, so it takes no retention")
         kind = copy(self)
         kind._retention = retention
         return kind
@@ -95,7 +93,8 @@ class Kind:
         """Return the native module's `Description`."""
         state = self._state
         if isinstance(state, Store):
-            return {"memory_mib": _unsigned("memory_mib", state.memory_mib)}
+            limits = self._retention and _limits(self._retention)
+            return {"memory_mib": _unsigned("memory_mib", state.memory_mib), "limits": limits}
         if isinstance(state, Log):
             return {"limits": _limits(self._retention or state.retention)}
         if isinstance(state, _ByParameters):

@@ -15,7 +15,7 @@ from .app import App, Kind, Log, Store, _State
 from .feed import _READ_BYTES, FeedInfo, Retention, Start, _AsyncFollower, _Follower
 from .machine import _BaseMachine, _parts
 from .producer import _MAX_IN_FLIGHT, AsyncProducer, Producer
-from .shards import AsyncShard, Shard, Values, _BaseShard
+from .shards import AsyncShard, Shard
 from .versions import Verification
 
 LogInfo = FeedInfo
@@ -207,75 +207,3 @@ class AsyncLogClient:
 
     async def remove_position(self, shard: int, name: str) -> None:
         await self.__shard(shard).remove_position(name)
-
-
-class _FixedStores(_BaseShard):
-    """Treats all fixed shards as one store."""
-
-    @property
-    def _store(self) -> _native.Store:
-        return _native.Store(self._connection._client, None, self._staleness)
-
-
-class StoreClient:
-    """Spreads keys by their hash over the fixed shards, which must all be stores. See `Shard` for the methods.
-
-    All keys of a `write` must be in one shard, as those with the same `{tag}` are.
-    """
-
-    class _Stores(_FixedStores, Shard):
-        pass
-
-    def __init__(self, client: Connection, *, staleness: float | None = None) -> None:
-        self.__stores = self._Stores(client, 0, "store", staleness)
-
-    def get(self, key: bytes) -> bytes | None:
-        value: bytes | None = self.__stores.read(key)
-        return value
-
-    def put(self, key: bytes, value: Buffer) -> None:
-        self.write({key: memoryview(value)})
-
-    def delete(self, key: bytes) -> None:
-        self.write({key: None})
-
-    def compare_and_set(self, key: bytes, expected: Buffer | None, new: Buffer | None) -> bool:
-        return self.write({key: new}, expected={key: expected})
-
-    def write(self, writes: Values, *, expected: Values | None = None) -> bool:
-        return bool(self.__stores.write(writes, expected=expected))
-
-    def scan(self, start: bytes = b"", end: bytes | None = None, *, limit: int) -> list[tuple[bytes, bytes]]:
-        return self.__stores.scan(start, end, limit=limit)
-
-
-class AsyncStoreClient:
-    """Spreads keys by their hash over the fixed shards, which must all be stores. See `AsyncShard` for the methods.
-
-    All keys of a `write` must be in one shard, as those with the same `{tag}` are.
-    """
-
-    class _Stores(_FixedStores, AsyncShard):
-        pass
-
-    def __init__(self, client: Connection, *, staleness: float | None = None) -> None:
-        self.__stores = self._Stores(client, 0, "store", staleness)
-
-    async def get(self, key: bytes) -> bytes | None:
-        value: bytes | None = await self.__stores.read(key)
-        return value
-
-    async def put(self, key: bytes, value: Buffer) -> None:
-        await self.write({key: memoryview(value)})
-
-    async def delete(self, key: bytes) -> None:
-        await self.write({key: None})
-
-    async def compare_and_set(self, key: bytes, expected: Buffer | None, new: Buffer | None) -> bool:
-        return await self.write({key: new}, expected={key: expected})
-
-    async def write(self, writes: Values, *, expected: Values | None = None) -> bool:
-        return bool(await self.__stores.write(writes, expected=expected))
-
-    async def scan(self, start: bytes = b"", end: bytes | None = None, *, limit: int) -> list[tuple[bytes, bytes]]:
-        return await self.__stores.scan(start, end, limit=limit)

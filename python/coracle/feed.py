@@ -111,9 +111,9 @@ def _info(first: int, end: int, size: int, limits: _native._Limits, positions: l
 
 
 class _BaseFollower(Generic[_T]):
-    _item: Callable[[int, bytes], _T]
+    _item: Callable[..., _T]
 
-    def __init__(self, follower: _native.Follower, client: Connection) -> None:
+    def __init__(self, follower: _native.Follower | _native.Items, client: Connection) -> None:
         self._follower = follower
         self.__client = client
         client._followers.add(self)
@@ -128,7 +128,7 @@ class _BaseFollower(Generic[_T]):
 
 
 class _Follower(_BaseFollower[_T]):
-    def __init__(self, follower: _native.Follower, client: Connection) -> None:
+    def __init__(self, follower: _native.Follower | _native.Items, client: Connection) -> None:
         super().__init__(follower, client)
         self._lock = threading.Lock()
 
@@ -154,7 +154,7 @@ class _Follower(_BaseFollower[_T]):
 
 
 class _AsyncFollower(_BaseFollower[_T]):
-    def __init__(self, follower: _native.Follower, client: Connection) -> None:
+    def __init__(self, follower: _native.Follower | _native.Items, client: Connection) -> None:
         super().__init__(follower, client)
         self._lock = asyncio.Lock()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -11,14 +10,12 @@ from ._asyncio import result
 from ._buffer import Buffer
 from ._connection import Connection
 from .feed import _READ_BYTES, AsyncEvents, Event, Events, FeedInfo, Retention, Start, _info, _limits, _start, _unsigned
+from .keys import Values, _AsyncKeys, _BaseKeys, _batch, _Keys
 from .producer import _MAX_IN_FLIGHT, AsyncProducer, Producer
 from .versions import Verification
 
 Protocol = Literal["bytes", "log", "store"]
 """The requests that a shard understands: those of a machine, a `Log` or a `Store`."""
-
-Values = Mapping[bytes, "Buffer | None"]
-"""Keys of a store, each with its value or with `None` for an absent key."""
 
 
 @dataclass(frozen=True)
@@ -34,7 +31,7 @@ class ShardInfo:
     """The replication factor, or `None` if the shard follows that of the cluster."""
 
 
-class _BaseShard:
+class _BaseShard(_BaseKeys):
     # A handle makes its native objects for each call, so that closing the client also closes the handle.
     def __init__(self, connection: Connection, id: int, protocol: Protocol, staleness: float | None = None) -> None:
         if protocol not in ("bytes", "log", "store"):
@@ -60,10 +57,7 @@ class _BaseShard:
 
     def _write(self, command: Any, expected: Values | None = None) -> _native.Call[Any]:
         if self._protocol == "store" or expected is not None:
-            store = self._store
-            if not hasattr(command, "items"):
-                raise TypeError(f"a Store takes a mapping of keys to values, not {type(command).__name__}")
-            return store.write(list(command.items()), list((expected or {}).items()))
+            return self._store.write(_batch(command, expected))
         client = self._connection._client
         return client.append(self.id, command) if self._protocol == "log" else client.write(self.id, command)
 
@@ -86,7 +80,7 @@ class _BaseShard:
         return self._feed.read(_start(start), _unsigned("max_bytes", max_bytes))
 
 
-class Shard(_BaseShard):
+class Shard(_BaseShard, _Keys):
     """A blocking handle to one shard, from `Client.create` or `Client.shard`. Threads may share it."""
 
     def with_staleness(self, staleness: float | None) -> Shard:
@@ -117,18 +111,6 @@ class Shard(_BaseShard):
     def verify(self) -> Verification:
         """Compare the whole states of the replicas. This raises `Rejected` if the machine gives no digest."""
         return Verification(self.id, *self._connection._client.verify(self.id).wait())
-
-    def put(self, key: bytes, value: Buffer) -> None:
-        """Set a key of a store."""
-        self._store.write([(key, memoryview(value))], []).wait()
-
-    def delete(self, key: bytes) -> None:
-        """Remove a key of a store, if it exists."""
-        self._store.write([(key, None)], []).wait()
-
-    def scan(self, start: bytes = b"", end: bytes | None = None, *, limit: int) -> list[tuple[bytes, bytes]]:
-        """Return a store's first `limit` pairs from `start` up to, but not including, `end`. A scan is not atomic."""
-        return self._store.scan(start, end, _unsigned("limit", limit)).wait()
 
     def follow(self, start: Start = "first") -> Events:
         """Return an iterator over the events from `start` on, including future ones, without a gap or a duplicate.
@@ -163,7 +145,7 @@ class Shard(_BaseShard):
         self._feed.set_retention(None if retention is None else _limits(retention)).wait()
 
 
-class AsyncShard(_BaseShard):
+class AsyncShard(_BaseShard, _AsyncKeys):
     """`Shard` for asyncio. Cancelling a write does not take it back."""
 
     def with_staleness(self, staleness: float | None) -> AsyncShard:
@@ -187,18 +169,6 @@ class AsyncShard(_BaseShard):
     async def verify(self) -> Verification:
         """As `Shard.verify`."""
         return Verification(self.id, *await result(self._connection._client.verify(self.id)))
-
-    async def put(self, key: bytes, value: Buffer) -> None:
-        """As `Shard.put`."""
-        await result(self._store.write([(key, memoryview(value))], []))
-
-    async def delete(self, key: bytes) -> None:
-        """As `Shard.delete`."""
-        await result(self._store.write([(key, None)], []))
-
-    async def scan(self, start: bytes = b"", end: bytes | None = None, *, limit: int) -> list[tuple[bytes, bytes]]:
-        """As `Shard.scan`."""
-        return await result(self._store.scan(start, end, _unsigned("limit", limit)))
 
     async def follow(self, start: Start = "first") -> AsyncEvents:
         """As `Shard.follow`."""

@@ -23,6 +23,8 @@ pub(crate) enum Description {
     Store {
         #[pyo3(item)]
         memory_mib: u64,
+        #[pyo3(item)]
+        limits: Option<Limits>,
     },
     Log {
         #[pyo3(item)]
@@ -65,9 +67,9 @@ impl Description {
             Self::Machine { make, services } => services.around(move |shard, parameters| {
                 attached(|py| Instance::new(make.bind(py).call1((shard.0, parameters))?))
             })?,
-            // A store has sessions of its own, so this only keeps it from offering an empty feed.
-            Self::Store { memory_mib } => {
-                Kind::from(Store::new().memory_mib(memory_mib)).without_sessions()
+            Self::Store { memory_mib, limits } => {
+                let kind = Kind::from(Store::new().memory_mib(memory_mib));
+                limits.map(retention).transpose()?.into_iter().fold(kind, Kind::retention)
             }
             Self::Log { limits } => Log::new().retention(retention(limits)?).into(),
             Self::ByParameters { choose } => Kind::with_parameters(move |parameters| {

@@ -35,6 +35,12 @@ pub(crate) enum Value {
     Replicas(Vec<u64>, Vec<u64>),
     Shards(Vec<ShardFields>),
     List(Vec<Vec<u8>>),
+    Options(Vec<Option<Vec<u8>>>),
+    /// A value, its revision, and the Unix time at which it expires.
+    Item(Vec<u8>, u64, Option<f64>),
+    /// A key, its new value, the revision, and whether the key has expired.
+    Change(Vec<u8>, Option<Vec<u8>>, u64, bool),
+    Pair(Vec<u8>, Vec<u8>),
     Pairs(Vec<(Vec<u8>, Vec<u8>)>),
     /// The index and the payload of each entry, and the index from which to continue.
     Entries(Vec<(u64, Vec<u8>)>, u64),
@@ -46,6 +52,8 @@ pub(crate) enum Value {
     Text(&'static str),
     Number(Option<u64>),
     Client(crate::Client),
+    Store(crate::store::Store),
+    Items(crate::items::Items),
     Object(Py<PyAny>),
 }
 

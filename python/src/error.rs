@@ -3,7 +3,7 @@
 use std::fmt::{Debug, Display};
 
 use coracle::versions::Refusal;
-use coracle::{ClientError, Error, ProposeError, logs};
+use coracle::{ClientError, Error, ProposeError, logs, store};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
@@ -80,7 +80,37 @@ pub(crate) fn raise_for_shard<E: Debug + Display>(error: Error<E>) -> PyErr {
     match error {
         Error::Refused(refusal) => Refused::new_err(refusal.to_string()),
         Error::NotApplied(cause) | Error::Unknown(cause) | Error::ReplyLost(cause) => raise(cause),
+        Error::Gone { first, .. } => raise_gone(error.to_string(), first),
         other => CoracleError::new_err(other.to_string()),
+    }
+}
+
+fn raise_gone(text: String, first: u64) -> PyErr {
+    let exception = Gone::new_err(text);
+    Python::attach(|py| exception.value(py).setattr("first", first).err().unwrap_or(exception))
+}
+
+/// The error of either handle of a store.
+pub(crate) trait StoreError: Send + 'static {
+    fn raise(&self) -> PyErr;
+}
+
+impl StoreError for Error<store::Refusal> {
+    fn raise(&self) -> PyErr {
+        raise_for_shard(self.clone())
+    }
+}
+
+impl StoreError for store::Error {
+    fn raise(&self) -> PyErr {
+        match self {
+            Self::Client(error) => raise(error.clone()),
+            Self::UnknownReply => {
+                Rejected::new_err("the nodes of this cluster do not run a `Store`")
+            }
+            Self::Gone { first, .. } => raise_gone(self.to_string(), *first),
+            invalid => raise_invalid(invalid),
+        }
     }
 }
 
@@ -88,10 +118,7 @@ pub(crate) fn raise_for_feed(error: logs::Error) -> PyErr {
     let text = error.to_string();
     match error {
         logs::Error::Client(error) => raise(error),
-        logs::Error::Gone { first, .. } => Python::attach(|py| {
-            let exception = Gone::new_err(text);
-            exception.value(py).setattr("first", first.0).err().unwrap_or(exception)
-        }),
+        logs::Error::Gone { first, .. } => raise_gone(text, first.0),
         logs::Error::NoLog(shard) => NoLog::new_err(format!(
             "shard {shard} keeps no log for readers: it must be a `Log`, or a machine of an `App`"
         )),

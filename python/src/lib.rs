@@ -9,6 +9,7 @@ mod context;
 mod error;
 mod feed;
 mod follower;
+mod items;
 mod machine;
 mod members;
 mod store;
@@ -325,6 +326,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<feed::Feed>()?;
     module.add_class::<catalog::Catalog>()?;
     module.add_class::<store::Store>()?;
+    module.add_class::<items::Items>()?;
     module.add_class::<Notifier>()
 }
 

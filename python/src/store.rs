@@ -1,33 +1,66 @@
 //! The calls of a client of the key-value store.
 
+use std::time::UNIX_EPOCH;
+
 use coracle::Shard;
-use coracle::bytes::Bytes;
-use coracle::store::{Error, KeyRange, StoreClient, WriteBatch};
-use pyo3::exceptions::PyValueError;
+use coracle::store::{Item, KeyRange, StoreClient, WatchPosition, WriteBatch};
 use pyo3::prelude::*;
 
 use crate::buffer::bytes_of;
 use crate::call::{Call, Value};
-use crate::error::{self, Rejected, raise_for_shard};
-use crate::{Client, consistency};
+use crate::error::{StoreError, raise_invalid};
+use crate::items::Items;
+use crate::{Client, consistency, duration};
+
+type Key<'py> = Bound<'py, PyAny>;
 
 /// A key, and its value or `None` for an absent key.
-type Pair<'py> = (Bound<'py, PyAny>, Option<Bound<'py, PyAny>>);
+type Pair<'py> = (Key<'py>, Option<Bound<'py, PyAny>>);
 
-fn raise(error: Error) -> PyErr {
-    match error {
-        Error::Client(error) => error::raise(error),
-        Error::UnknownReply => Rejected::new_err("the nodes of this cluster do not run a `Store`"),
-        invalid => PyValueError::new_err(invalid.to_string()),
-    }
+/// A prefix, a start and an end.
+type Bounds<'py> = (Key<'py>, Key<'py>, Option<Key<'py>>);
+
+/// The writes, the expected values, the expected revisions, and the seconds until the puts expire.
+type Parts<'py> = (Vec<Pair<'py>>, Vec<Pair<'py>>, Vec<(Key<'py>, u64)>, Option<f64>);
+
+fn range_of((prefix, start, end): Bounds<'_>) -> PyResult<KeyRange> {
+    let range =
+        KeyRange::prefix(bytes_of(&prefix, "a prefix")?).at_or_after(bytes_of(&start, "a key")?);
+    Ok(match end {
+        Some(end) => range.before(bytes_of(&end, "a key")?),
+        None => range,
+    })
 }
 
-fn call<T: 'static, E: 'static>(
-    pending: coracle::Call<T, E>,
-    convert: fn(T) -> Value,
-    raise: fn(E) -> PyErr,
+fn batch_of((writes, conditions, revisions, ttl): Parts<'_>) -> PyResult<WriteBatch> {
+    let (mut batch, ttl) = (WriteBatch::new(), ttl.map(duration).transpose()?);
+    for (key, revision) in revisions {
+        batch = batch.if_revision(bytes_of(&key, "a key")?, revision);
+    }
+    let all = conditions.iter().map(|it| (true, it)).chain(writes.iter().map(|it| (false, it)));
+    for (is_condition, (key, value)) in all {
+        let key = bytes_of(key, "a key")?;
+        let value = value.as_ref().map(|value| bytes_of(value, "a value")).transpose()?;
+        batch = match (is_condition, value, ttl) {
+            (true, Some(value), _) => batch.if_equal(key, value),
+            (true, None, _) => batch.if_absent(key),
+            (false, Some(value), None) => batch.put(key, value),
+            (false, Some(value), Some(ttl)) => batch.put_expiring(key, value, ttl),
+            (false, None, _) => batch.delete(key),
+        };
+    }
+    Ok(batch)
+}
+
+fn keys_of(keys: &[Key<'_>]) -> PyResult<Vec<Vec<u8>>> {
+    keys.iter().map(|key| Ok(bytes_of(key, "a key")?.to_vec())).collect()
+}
+
+fn call<T: 'static>(
+    pending: coracle::Call<T, impl StoreError>,
+    convert: impl FnOnce(T) -> Value + Send + 'static,
 ) -> Call {
-    Call::new(async move { pending.await.map(convert).map_err(raise) })
+    Call::new(async move { pending.await.map(convert).map_err(|error| error.raise()) })
 }
 
 #[pyclass(frozen)]
@@ -35,8 +68,17 @@ pub(crate) struct Store(Target);
 
 enum Target {
     One(Shard<coracle::Store>),
-    /// All fixed shards, by the hash of the key.
     Fixed(StoreClient),
+}
+
+/// Evaluates `$body` for either kind of target.
+macro_rules! on {
+    ($own:ident, |$store:ident| $body:expr) => {
+        match &$own.0 {
+            Target::One($store) => $body,
+            Target::Fixed($store) => $body,
+        }
+    };
 }
 
 #[pymethods]
@@ -52,51 +94,92 @@ impl Store {
         }))
     }
 
-    /// The result is a list with at most one value, because `None` means "pending".
-    fn get(&self, key: &Bound<'_, PyAny>) -> PyResult<Call> {
-        let key = bytes_of(key, "a key")?;
-        let list = |value: Option<Bytes>| Value::List(value.map(Vec::from).into_iter().collect());
-        Ok(match &self.0 {
-            Target::One(shard) => call(shard.read(key), list, raise_for_shard),
-            Target::Fixed(store) => call(store.get(key), list, raise),
-        })
-    }
-
-    fn write(&self, writes: Vec<Pair<'_>>, conditions: Vec<Pair<'_>>) -> PyResult<Call> {
-        let mut batch = WriteBatch::new();
-        let all = conditions.iter().map(|it| (true, it)).chain(writes.iter().map(|it| (false, it)));
-        for (is_condition, (key, value)) in all {
-            let key = bytes_of(key, "a key")?;
-            let value = value.as_ref().map(|value| bytes_of(value, "a value")).transpose()?;
-            batch = match (is_condition, value) {
-                (true, Some(value)) => batch.if_equal(&*key, &*value),
-                (true, None) => batch.if_absent(&*key),
-                (false, Some(value)) => batch.put(&*key, &*value),
-                (false, None) => batch.delete(&*key),
-            };
-        }
-        Ok(match &self.0 {
-            Target::One(shard) => call(shard.write(batch), Value::Flag, raise_for_shard),
-            Target::Fixed(store) => call(store.write(batch), Value::Flag, raise),
-        })
-    }
-
-    fn scan(
-        &self,
-        start: &Bound<'_, PyAny>,
-        end: Option<&Bound<'_, PyAny>>,
-        limit: usize,
+    /// Uses the store's placement, after setting it if there are `boundaries`.
+    #[staticmethod]
+    fn open(
+        client: &Client,
+        boundaries: Option<Vec<Key<'_>>>,
+        staleness: Option<f64>,
     ) -> PyResult<Call> {
-        let mut range = KeyRange::all().at_or_after(&*bytes_of(start, "a key")?);
-        if let Some(end) = end {
-            range = range.before(&*bytes_of(end, "a key")?);
-        }
-        let pairs = |pairs: Vec<(Bytes, Bytes)>| {
-            Value::Pairs(pairs.into_iter().map(|(key, value)| (key.into(), value.into())).collect())
+        let (client, consistency) = (client.0.clone(), consistency(staleness)?);
+        let opened = match boundaries {
+            Some(boundaries) => StoreClient::create_ranged(client, keys_of(&boundaries)?),
+            None => StoreClient::open(client),
         };
-        Ok(match &self.0 {
-            Target::One(shard) => call(shard.scan(range, limit), pairs, raise_for_shard),
-            Target::Fixed(store) => call(store.scan(range, limit), pairs, raise),
-        })
+        Ok(call(opened, move |it| {
+            Value::Store(Self(Target::Fixed(it.with_consistency(consistency))))
+        }))
+    }
+
+    /// The result is a list with at most one value, because `None` means "pending".
+    fn get(&self, key: &Key<'_>) -> PyResult<Call> {
+        let key = bytes_of(key, "a key")?;
+        let list = |value: Option<_>| Value::List(value.map(Vec::from).into_iter().collect());
+        Ok(on!(self, |store| call(store.get(key), list)))
+    }
+
+    /// An absent key has revision 0.
+    fn get_item(&self, key: &Key<'_>) -> PyResult<Call> {
+        let key = bytes_of(key, "a key")?;
+        let fields = |item| match item {
+            Some(Item { value, revision, expires_at, .. }) => {
+                let expires_at = expires_at.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+                Value::Item(value.into(), revision, expires_at.map(|time| time.as_secs_f64()))
+            }
+            None => Value::Item(Vec::new(), 0, None),
+        };
+        Ok(on!(self, |store| call(store.get_item(key), fields)))
+    }
+
+    fn get_many(&self, keys: Vec<Key<'_>>) -> PyResult<Call> {
+        let list = |all: Vec<Option<_>>| {
+            Value::Options(all.into_iter().map(|it| it.map(Vec::from)).collect())
+        };
+        Ok(on!(self, |store| call(store.get_many(keys_of(&keys)?), list)))
+    }
+
+    fn write(&self, batch: Parts<'_>) -> PyResult<Call> {
+        Ok(on!(self, |store| call(store.write(batch_of(batch)?), Value::Flag)))
+    }
+
+    /// The result is 0 if a condition is not met.
+    fn commit(&self, batch: Parts<'_>) -> PyResult<Call> {
+        let number = |revision: Option<u64>| Value::Number(revision.or(Some(0)));
+        Ok(on!(self, |store| call(store.commit(batch_of(batch)?), number)))
+    }
+
+    fn delete_range(&self, range: Bounds<'_>) -> PyResult<Call> {
+        let number = |count| Value::Number(Some(count));
+        Ok(on!(self, |store| call(store.delete_range(range_of(range)?), number)))
+    }
+
+    fn scan(&self, range: Bounds<'_>, reverse: bool, limit: usize) -> PyResult<Call> {
+        Ok(on!(self, |store| {
+            let scan = store.range(range_of(range)?).limit(limit);
+            call(if reverse { scan.descending() } else { scan }.into_vec(), |pairs| {
+                Value::Pairs(pairs.into_iter().map(|it| (it.0.into(), it.1.into())).collect())
+            })
+        }))
+    }
+
+    fn range(&self, range: Bounds<'_>, reverse: bool) -> PyResult<Items> {
+        Ok(on!(self, |store| {
+            let scan = store.range(range_of(range)?);
+            Items::new(if reverse { scan.descending() } else { scan })
+        }))
+    }
+
+    fn watch(&self, range: Bounds<'_>) -> PyResult<Call> {
+        let range = range_of(range)?;
+        Ok(on!(self, |store| call(store.watch(range), |it| Value::Items(Items::new(it)))))
+    }
+
+    fn resume_watch(&self, position: &[u8]) -> PyResult<Call> {
+        let position = WatchPosition::from_bytes(position).map_err(raise_invalid)?;
+        Ok(on!(self, |store| call(store.resume_watch(position), |it| Value::Items(Items::new(it)))))
+    }
+
+    fn stop_watches(&self) -> Call {
+        on!(self, |store| call(store.stop_watches(), |()| Value::DONE))
     }
 }

@@ -1,6 +1,7 @@
 """The key-value store, through both clients."""
 
 import asyncio
+import time
 from typing import Any
 
 import coracle
@@ -35,3 +36,40 @@ def test_the_store_keeps_its_keys_across_a_restart(alone: dict[str, Any]) -> Non
 
     with coracle.Node(coracle.Store(), **alone) as node:
         assert asyncio.run(read(node.address)) == (False, None, [(b"a", b"new"), (b"b", b"2"), (b"empty", b"")])
+
+
+def test_ranges_revisions_expiry_and_watches(alone: dict[str, Any]) -> None:
+    with coracle.Node(coracle.Store(memory_mib=8), **alone) as node, node.client(timeout=120) as client:
+        store = coracle.StoreClient.create_ranged(client, [b"m"])
+        with pytest.raises(ValueError, match="outside the range"):
+            coracle.StoreClient(client).put(b"a", b"")
+        with store.watch(prefix=b"a") as changes:
+            revision = store.commit({b"a1": b"1", b"a2": b"2"}, revisions={b"a1": 0})
+            assert next(changes) == (b"a1", b"1", revision, False)
+        assert (store.get_item(b"a1"), store.get_item(b"b")) == ((b"1", revision, None), None)
+        assert store.commit({b"a1": None}, revisions={b"a1": 0}) is None
+        store.put(b"z", b"3", ttl=3600)
+        assert (item := store.get_item(b"z")) and item.expires_at == pytest.approx(time.time() + 3600, abs=600)
+        assert store.get_many([b"z", b"b", b"a1"]) == [b"3", None, b"1"]
+        assert list(store.range(b"a2", reverse=True)) == [(b"z", b"3"), (b"a2", b"2")]
+        assert store.scan(prefix=b"a", reverse=True, limit=1) == [(b"a2", b"2")]
+        with pytest.raises(TypeError, match="needs a start"):
+            store.delete_range()
+
+        async def resume() -> None:
+            async with await coracle.AsyncClient.connect(node.address, timeout=120) as client:
+                store, last = await coracle.AsyncStoreClient.open(client), await client.shard(1)
+                resumed, single = await store.resume_watch(changes.position), await last.watch(b"z")
+                assert (await anext(resumed)).key == b"a2"
+                await store.put(b"z", b"", ttl=0)
+                assert [(await anext(single)).is_expired for _ in range(2)] == [False, True]
+                await store.stop_watches()
+                for watch in (resumed, single):
+                    with pytest.raises(coracle.Gone):
+                        await anext(watch)
+                assert await store.delete_range(b"a2") == 1
+                assert [pair async for pair in store.range()] == [(b"a1", b"1")]
+
+        asyncio.run(resume())
+    with pytest.raises(coracle.CoracleError, match="closed"):
+        store.get(b"a1")
