@@ -60,9 +60,7 @@ fn open_with(
     programs: [&dyn Fn(Config) -> NodeBuilder; 2],
     check: fn(&Client, &Notes),
 ) -> (Cluster, Notes) {
-    let mut cluster =
-        Cluster::new(3, 3).with(|config| config.data_dir.set_file_name(config.id.to_string()));
-    released::unpack("893dc4a0", archive, cluster.dir.path());
+    let mut cluster = unpack(archive);
     let notes = fs::read(cluster.dir.path().join("notes.json")).unwrap();
     let notes = serde_json::from_slice(&notes).unwrap();
     for build in programs {
@@ -102,4 +100,12 @@ fn repeat(cluster: &Cluster, notes: &Notes, shard: ShardId, round: u8, command: 
         SessionReply::Duplicate(reply) => reply.into(),
         other => panic!("the session of round {round} is lost: {other:?}"),
     }
+}
+
+/// Returns stopped nodes that have the data of `archive`.
+fn unpack(archive: &str) -> Cluster {
+    let cluster =
+        Cluster::new(3, 3).with(|config| config.data_dir.set_file_name(config.id.to_string()));
+    released::unpack("893dc4a0", archive, cluster.dir.path());
+    cluster
 }

@@ -3,12 +3,13 @@
 
 use std::path::PathBuf;
 use std::thread;
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle::store::{KeyRange, Store, StoreClient, WriteBatch};
 use coracle::{App, Client, Config, Consistency, LocalClusterConfig, Node, NodeBuilder, ShardId};
 
-use super::{LOCAL, Notes, assert_nothing_is_set_aside, open, open_with, padding, value};
+use super::{LOCAL, Notes, assert_nothing_is_set_aside, open, open_with, padding, unpack, value};
 use crate::support::child;
 use crate::support::harness::Harness;
 use crate::support::wait::{self, SOON};
@@ -107,4 +108,23 @@ fn keys_are_kept_if_the_node_is_killed_while_they_move_between_cores() {
     assert!(!is_moving());
     check_with(&cluster.client(), Consistency::Stale);
     assert_nothing_is_set_aside(&dir);
+}
+
+#[test]
+fn new_commands_wait_until_all_nodes_are_upgraded() {
+    let build = |config| Node::durable_builder(config, Store::new().memory_mib(4));
+    let mut cluster = unpack("store");
+    (0..2).for_each(|at| cluster.start(at, build));
+    let client = cluster.client();
+    let store = StoreClient::open(client.clone()).wait().unwrap();
+    let hasty = StoreClient::new(client.with_timeout(Duration::from_millis(500)));
+    let change = WriteBatch::new().if_revision("key", 1).put("key", "new");
+    store.put("key", "first").wait().unwrap();
+    wait::until("the leader's refusal", SOON, || {
+        let error = hasty.commit(WriteBatch::new().if_revision("key", 1)).wait().unwrap_err();
+        error.to_string().contains("on all nodes").then_some(()).ok_or(error.to_string())
+    });
+    store.put("key", "second").wait().unwrap();
+    cluster.start(2, build);
+    assert_eq!(store.commit(change).wait(), Ok(Some(2)));
 }
