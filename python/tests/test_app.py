@@ -97,8 +97,7 @@ def fill_store(shard: coracle.Shard) -> None:
 def check_store(shard: coracle.Shard) -> None:
     assert [shard.read(key) for key in (b"a", b"b", b"c")] == [b"1", b"", None]
     assert shard.scan(limit=9) == [(b"a", b"1"), (b"b", b"")]
-    with pytest.raises(coracle.NoLog):
-        shard.follow()
+    assert shard.read_feed() == []
 
 
 KINDS = {

@@ -171,8 +171,15 @@ def test_mistakes_are_explained(log: coracle.LogClient, alone: dict[str, Any]) -
         log.append(0, "text")  # type: ignore[arg-type]
 
 
-def test_a_store_has_no_log(alone: dict[str, Any]) -> None:
-    with coracle.Node(coracle.Store(memory_mib=8), **alone) as node, node.client(timeout=120) as client:
+def test_a_machine_without_sessions_has_no_log(alone: dict[str, Any]) -> None:
+    class Silent(coracle.StateMachine):
+        def apply(self, payload: bytes) -> None:
+            pass
+
+        def query(self, request: bytes) -> bytes:
+            return b""
+
+    with coracle.Node(lambda _: Silent(), sessions=False, **alone) as node, node.client(timeout=120) as client:
         log = coracle.LogClient(client)
         for call in (log.read, log.follow, log.info):
             with pytest.raises(coracle.NoLog):
