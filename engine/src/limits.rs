@@ -1240,6 +1240,14 @@ pub const EXPORTS_MAX: usize = PULLS_MAX;
 /// takes at the lowest transfer rate.
 pub const EXPORT_STALL_MAX: Duration = Duration::from_secs(64);
 
+/// Time for which an export may wait for a responsive follower that downloads other shards first, or
+/// loads the chunks. Starting over would read the whole state again.
+pub(crate) const EXPORT_WAIT_MAX: Duration = Duration::from_secs(900);
+
+/// Chunks that one job reads for a manifest, or loads. Each job queues behind those of the clients,
+/// which can take far longer than a chunk does.
+pub(crate) const JOB_CHUNKS_MAX: usize = 8;
+
 /// Size in bytes below which the journal of a durable machine's layers is never replaced by a
 /// snapshot of them. Replaying this much at a start takes about a millisecond.
 pub const JOURNAL_COST_MIN: usize = 64 << 10;

@@ -4,6 +4,7 @@
 //! read twice: once for the manifest, and again as the follower asks for each chunk. The chunks are
 //! a header, those of the layers, and those of the machine.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use super::frozen::{Frozen, describe};
 use super::records::Progress;
 use super::worker::{FilesInUse, Worker};
 use crate::identity::ClusterUuid;
-use crate::limits::SNAPSHOT_CHUNKS_MAX;
+use crate::limits::{JOB_CHUNKS_MAX, SNAPSHOT_CHUNKS_MAX};
 use crate::machine::durable::MachineError;
 use crate::snapshot::transfer::serve::ChunkSource;
 use crate::snapshot::{Chunk, Manifest, ReadError, SnapshotId};
@@ -52,6 +53,8 @@ pub(crate) struct Export {
     manifest: Rc<Manifest>,
     /// The position of each of the machine's chunks in its view.
     positions: Vec<Vec<u8>>,
+    /// Whether a follower has begun to download it.
+    pub(crate) is_requested: Cell<bool>,
 }
 
 impl Export {
@@ -73,10 +76,9 @@ impl Export {
             if !is_wanted() {
                 return None;
             }
-            let position = from.clone();
-            let chunk;
-            (_, chunk, next) = reader.read(move |frozen| frozen.read(&from)).await?;
-            if chunk.bytes > 0 {
+            let found;
+            (found, next) = reader.read(move |frozen| survey(frozen, from)).await?;
+            for (position, chunk) in found.into_iter().filter(|(_, chunk)| chunk.bytes > 0) {
                 chunks.push(chunk);
                 positions.push(position);
             }
@@ -85,7 +87,7 @@ impl Export {
             reader.worker.stop(&MachineError::failed(format!("its state cannot be sent: {flaw}")))
         });
         let manifest = Rc::new(Manifest { cluster, ..manifest.ok()? });
-        Some(Self { reader, manifest, positions })
+        Some(Self { reader, manifest, positions, is_requested: Cell::new(false) })
     }
 
     async fn read(&self, number: usize) -> Option<AlignedBuf> {
@@ -107,9 +109,27 @@ impl Export {
     }
 }
 
+/// Some chunks with their positions, and the position of the next one.
+type Survey = (Vec<(Vec<u8>, Chunk)>, Option<Vec<u8>>);
+
+/// Describes as many chunks as one job may read.
+fn survey(frozen: &Frozen, from: Vec<u8>) -> Result<Survey, MachineError> {
+    let (mut found, mut next) = (Vec::new(), Some(from));
+    while let Some(position) = next.take_if(|_| found.len() < JOB_CHUNKS_MAX) {
+        let chunk;
+        (_, chunk, next) = frozen.read(&position)?;
+        found.push((position, chunk));
+    }
+    Ok((found, next))
+}
+
 impl ChunkSource for Export {
     fn manifest(&self) -> &Rc<Manifest> {
         &self.manifest
+    }
+
+    fn note_request(&self) {
+        self.is_requested.set(true);
     }
 
     fn chunk(&self, number: u32) -> LocalBoxFuture<'_, Result<AlignedBuf, ReadError>> {

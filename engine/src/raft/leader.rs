@@ -779,6 +779,12 @@ impl Raft {
             && self.peers.iter().all(follows)
     }
 
+    /// Returns true if a responsive follower waits for a snapshot, or is installing one.
+    pub(crate) fn is_sending_state(&self) -> bool {
+        let needs = |peer: &Peer| matches!(peer.progress.state, State::Snapshot { .. });
+        self.led_peers().iter().any(|peer| needs(peer) && self.is_responsive(peer))
+    }
+
     /// Returns true if a follower needs a snapshot.
     #[inline]
     pub(crate) fn has_follower_without_log(&self) -> bool {

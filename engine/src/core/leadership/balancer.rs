@@ -38,6 +38,7 @@
 //! | a node lags, is recovering, or has a stalled disk | it gets no shards until it has caught up, counts as a voter and accepts leadership |
 //! | a shard is quiescent | its transfer wakes it once |
 //! | a shard is being reconfigured or transferred | it is skipped |
+//! | a follower is getting the state of a durable shard | it is skipped, because another leader would start over |
 //! | nodes have different priorities | the highest-priority nodes share the shards; `raft/priority.rs` moves leadership to them |
 //! | all shards have different members | nothing moves, because a group of one shard is already balanced |
 
@@ -170,7 +171,8 @@ impl LeaderBalancer {
             }
             let shards = replicas.iter().enumerate().filter(|(_, shard)| {
                 let of_group = view.replicas.get(shard.id).is_some_and(|own| *own == members);
-                of_group && shard.halted().is_none()
+                let exports = shard.durable.is_some() && shard.raft.is_sending_state();
+                of_group && shard.halted().is_none() && !exports
             });
             let led = shards.map(|(slot, shard)| {
                 let cores = shard.raft.peers_to_lead().filter_map(|node| {

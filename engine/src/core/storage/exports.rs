@@ -16,7 +16,7 @@ use crate::core::event_queue::{Event, EventQueue};
 use crate::durable::{Export, Frozen};
 use crate::env::Env;
 use crate::identity::ClusterUuid;
-use crate::limits::{EXPORT_STALL_MAX, EXPORTS_MAX, PULL_RETRY_PAUSE};
+use crate::limits::{EXPORT_STALL_MAX, EXPORT_WAIT_MAX, EXPORTS_MAX, PULL_RETRY_PAUSE};
 use crate::replica::Replica;
 use crate::snapshot::transfer::serve::{ChunkSource, SnapshotService};
 use crate::{LogIndex, ShardId};
@@ -36,8 +36,9 @@ struct Entry {
     index: LogIndex,
     /// Receives the export from the task that prepares it. `None` until the view is taken.
     export: Option<Rc<OnceCell<Rc<Export>>>>,
-    /// The number of chunks that were served, and since when. `None` until the export is offered.
-    served: Option<(usize, Duration)>,
+    /// The number of chunks that were served, if a download has begun, and since when. `None` until
+    /// the export is offered.
+    served: Option<(Option<usize>, Duration)>,
 }
 
 impl<E: Env> Exports<E> {
@@ -79,10 +80,12 @@ impl<E: Env> Exports<E> {
         }
         let furthest = self.service.progress(shard).filter(|(id, _)| *id == manifest.id);
         let served = furthest.map_or(0, |(_, number)| number as usize + 1);
+        let served = export.is_requested.get().then_some(served);
         let since = entry.served.filter(|(before, _)| *before == served).map_or(now, |it| it.1);
         entry.served = Some((served, since));
+        let timeout = if served.is_none() { EXPORT_WAIT_MAX } else { EXPORT_STALL_MAX };
         // A follower that has all chunks is loading them, which may take any time.
-        if served < manifest.chunks.len() && now >= since + EXPORT_STALL_MAX {
+        if served < Some(manifest.chunks.len()) && now >= since + timeout {
             tracing::warn!(%shard, "a follower does not download the state; is its disk full?");
             let followers: Vec<_> = raft.offered().map(|(node, _)| node).collect();
             followers.into_iter().for_each(|node| raft.withdraw_offer(node));
@@ -126,6 +129,9 @@ impl<E: Env> Exports<E> {
 
     /// Returns the first entry that the log must keep for the export of a shard.
     pub(crate) fn first_needed(&self, shard: ShardId) -> Option<LogIndex> {
-        self.shards.get(&shard).map(|entry| entry.index.next())
+        let entry = self.shards.get(&shard)?;
+        let is_recent =
+            entry.served.is_none_or(|(_, since)| self.env.now() < since + EXPORT_WAIT_MAX);
+        is_recent.then(|| entry.index.next())
     }
 }

@@ -785,12 +785,7 @@ impl<E: Env> Snapshots<E> {
             state.snapshot_due |= newest.is_some_and(|copy| copy.id.index < shard.applied());
             let reserve = durable.worker.status().disk.reserve_bytes;
             state.next_snapshot_bytes = if never { 0 } else { least + grown + reserve };
-            state.pins.extend(
-                self.exports
-                    .first_needed(id)
-                    .filter(|_| is_preparing(shard))
-                    .map(log::Pin::catching_up),
-            );
+            state.pins.extend(self.exports.first_needed(id).map(log::Pin::catching_up));
         }
         // Do not offer an outdated snapshot: a new one is cheaper to fetch than this one plus the
         // log that follows it.
@@ -825,11 +820,6 @@ impl<E: Env> Snapshots<E> {
         });
         slow.chain(offered).collect()
     }
-}
-
-/// Returns true if a replica's export is not offered yet. Afterwards, the offer pins the log.
-fn is_preparing(replica: &Replica) -> bool {
-    replica.raft.offered().next().is_none()
 }
 
 /// Returns the burst size of a bandwidth budget.

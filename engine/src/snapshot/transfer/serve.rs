@@ -117,6 +117,9 @@ pub struct SnapshotService<D: Disk> {
 pub(crate) trait ChunkSource {
     fn manifest(&self) -> &Rc<Manifest>;
 
+    /// Records that a peer has begun a download.
+    fn note_request(&self);
+
     /// Like [`Reader::chunk`].
     fn chunk(&self, number: u32) -> LocalBoxFuture<'_, Result<AlignedBuf, ReadError>>;
 }
@@ -181,6 +184,7 @@ impl<D: Disk> SnapshotService<D> {
         let export = self.exports.borrow().get(&id.shard).cloned();
         let Some(export) = export else { return self.store.reader(id).await.map(Source::Stored) };
         let export = export.filter(|export| export.manifest().id == id);
+        export.iter().for_each(|export| export.note_request());
         export.map(Source::Exported).ok_or(ReadError::Missing { id })
     }
 
