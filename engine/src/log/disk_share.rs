@@ -55,6 +55,8 @@ struct Shared {
     there: Cell<Option<u64>>,
     /// Free space at the last disk check.
     free: Cell<u64>,
+    /// Size of the log at the last disk check.
+    log_bytes: Cell<u64>,
     /// Whether writes are being rejected.
     refuses: Cell<bool>,
     /// Whether a snapshot was allowed to exceed the configured budget and usage is still above it.
@@ -107,12 +109,22 @@ impl<D: Disk> DiskShare<D> {
         match self.wal.disk().free_bytes().await {
             Ok(Some(free)) => {
                 let there = before.min(used()).saturating_add(free / u64::from(parts.max(1)));
-                self.shared.there.set(Some(there));
+                self.note_capacity(there, store.writing_bytes());
                 self.shared.free.set(free);
             }
             Ok(None) => {}
             Err(error) => tracing::debug!(%error, "cannot determine the free disk space"),
         }
+    }
+
+    /// Records the `measured` sum of used and free space. A file system may still report new files
+    /// as free, so new segments and the `writing_bytes` of snapshots never raise the capacity.
+    fn note_capacity(&self, measured: u64, writing_bytes: u64) {
+        let Shared { there, log_bytes, .. } = &*self.shared;
+        let log = self.wal.disk_bytes();
+        let new = log.saturating_sub(log_bytes.replace(log)) + writing_bytes;
+        let before = there.get().unwrap_or(measured);
+        there.set(Some(before.clamp(measured.saturating_sub(new), measured)));
     }
 
     /// Returns whether a disk check is due. If so, the caller must call [`DiskShare::looked`] after
@@ -292,6 +304,23 @@ mod tests {
             let _ = log.append(&[Record { stream: 1, kind: 1, head: &[], body: &[7; 4000] }]);
             let _ = driver.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         })
+    }
+
+    #[test]
+    fn new_files_that_still_count_as_free_do_not_raise_the_capacity() {
+        let (log, mut append) = log_of(POSITION_MAX);
+        let (share, free) = (DiskShare::new(log.clone(), 0, SEGMENT_BYTES_MIN), 1 << 30);
+        let capacity = log.disk_bytes() + free;
+        share.note_capacity(capacity, 0);
+        while log.disk_bytes() + free == capacity {
+            append();
+        }
+        share.note_capacity(log.disk_bytes() + 500 + free, 500);
+        assert_eq!(share.disk_bytes_max(), capacity);
+        for measured in [2 * capacity, capacity / 2] {
+            share.note_capacity(measured, 0);
+            assert_eq!(share.disk_bytes_max(), measured);
+        }
     }
 
     #[test]

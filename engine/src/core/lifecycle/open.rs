@@ -100,7 +100,11 @@ pub(crate) async fn share_disk<E: Env>(
     let share = DiskShare::new(wal.clone(), config.tiers.disk_bytes_max, config.wal.segment_bytes);
     share.look(store, config.cores).await;
     share.looked(env.now());
-    share.give_log_the_rest(store.disk_bytes(), 0);
+    // The log prepares segments before the replicas can estimate their next snapshots, and never
+    // gives those back. Until then, assume that the whole log adds to the largest snapshot.
+    let largest = store.shards().into_iter().map(|shard| store.newest_disk_bytes(shard)).max();
+    let next_bytes = if share.is_short() { largest.unwrap_or(0) + wal.needed_bytes() } else { 0 };
+    share.give_log_the_rest(store.disk_bytes(), next_bytes);
     share
 }
 

@@ -225,7 +225,8 @@ impl<E: Env> CoreLog<E> {
         };
         let before = self.maintenance.pressure();
         let least = if self.is_nearly_full() { Pressure::Snapshot } else { Pressure::Normal };
-        let has_room = self.has_room_of_its_own(&segments, spares);
+        // A snapshot that fails also fills the disk for a while, which must not end a refusal.
+        let has_room = before != Pressure::Refuse && self.has_room_of_its_own(&segments, spares);
         let actions = self.maintenance.decide(&situation, least, has_room);
         let after = self.maintenance.pressure();
         share.note_refusing(after == Pressure::Refuse);
