@@ -1,15 +1,24 @@
-//! Tests that a machine's records bring its layers back, whichever commit a crash leaves.
+//! Tests that a machine's records bring its layers back, whichever commit a crash leaves, and
+//! that a machine is opened again safely after a failure.
 
 #![allow(clippy::unwrap_used)]
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::io;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 
 use bytes::{Buf, Bytes, BytesMut};
+use futures_util::FutureExt;
 
 use super::parts::Parts;
 use super::records::{Progress, Records};
 use super::stack::{Job, Stack};
-use super::{Commit, DiskUse, DurableMachine, MachineError, StateView};
+use super::{
+    Commit, DiskUse, DurableMachine, DurableShards, Failure, MachineError, MachineFiles, StateView,
+    Worker, Workers,
+};
 use crate::machine::layers::Layer;
 use crate::machine::layers::session::{
     self, OrderedEntry, RequestId, RoundHeader, SessionId, SessionReply,
@@ -25,6 +34,8 @@ use crate::{Apply, LogIndex, NodeId, ShardId, Term, snapshot_chunks};
 struct Counter {
     count: u64,
     records: BTreeMap<u64, Vec<u8>>,
+    /// If set, a flush finds the disk full, and leaves the commits visible in these files.
+    full_disk: Option<Cached>,
 }
 
 impl DurableMachine for Counter {
@@ -59,7 +70,9 @@ impl DurableMachine for Counter {
     }
 
     fn flush(&mut self) -> Result<(), MachineError> {
-        Ok(())
+        let Some(files) = self.full_disk.take() else { return Ok(()) };
+        *files.0.lock().unwrap() = self.clone();
+        Err(io::Error::from(io::ErrorKind::StorageFull).into())
     }
 
     fn view(&mut self) -> Result<Box<dyn StateView>, MachineError> {
@@ -67,7 +80,7 @@ impl DurableMachine for Counter {
     }
 
     fn clear(&mut self) -> Result<(), MachineError> {
-        *self = Self::default();
+        (self.count, self.records) = Default::default();
         Ok(())
     }
 
@@ -246,4 +259,74 @@ fn the_head_record_keeps_its_format() {
     head.extend(crc32fast::hash(&head).to_le_bytes());
     assert_eq!(records.commit(None).records, [(0, Some(head.clone()))]);
     assert_eq!(Records::decode(vec![(0, head)]).unwrap().0.progress, records.progress);
+}
+
+/// Files on a full disk, as the page cache shows them.
+#[derive(Clone, Default)]
+struct Cached(Arc<Mutex<Counter>>);
+
+impl MachineFiles for Cached {
+    fn open(&self, _: ShardId) -> Result<Box<dyn DurableMachine>, MachineError> {
+        Ok(Box::new(Counter { full_disk: Some(self.clone()), ..self.0.lock().unwrap().clone() }))
+    }
+
+    fn mark_damaged(&self, _: ShardId) {}
+}
+
+/// Jobs that run only when the test says so.
+#[derive(Default)]
+struct Jobs(RefCell<Vec<Box<dyn FnOnce() + Send>>>);
+
+impl Workers for Jobs {
+    fn run(&self, job: Box<dyn FnOnce() + Send>) {
+        self.0.borrow_mut().push(job);
+    }
+}
+
+impl Jobs {
+    fn run_all(&self) {
+        self.0.take().into_iter().for_each(|job| job());
+    }
+
+    fn finish<T>(&self, future: impl Future<Output = T>) -> T {
+        let mut future = std::pin::pin!(future);
+        assert!(future.as_mut().now_or_never().is_none());
+        self.run_all();
+        future.now_or_never().unwrap()
+    }
+}
+
+fn open_worker() -> (Rc<Worker>, Rc<Jobs>) {
+    let jobs = Rc::<Jobs>::default();
+    let host = Rc::new(DurableShards::new(Arc::new(Cached::default()), jobs.clone()));
+    let worker = Worker::new(&host, ShardId(0), [7; 16]);
+    jobs.finish(worker.open()).unwrap();
+    (worker, jobs)
+}
+
+#[test]
+fn commits_whose_flush_failed_are_not_trusted() {
+    let (worker, jobs) = open_worker();
+    let entry =
+        Entry { term: Term(1), index: LogIndex(1), kind: EntryKind::Normal, payload: "x".into() };
+    let job = Job { runs: vec![entry.into()], flushes: true, ..Job::default() };
+    assert!(jobs.finish(worker.start(job)).is_err());
+    assert_eq!(worker.failure(), Some(Failure::DiskFull));
+
+    let next = worker.successor([7; 16]);
+    let cause = jobs.finish(next.open()).unwrap_err();
+    assert!(cause.contains("a flush failed") && next.failure().is_none(), "{cause}");
+}
+
+#[test]
+fn a_failed_machine_is_closed_only_when_nothing_uses_its_files() {
+    let (worker, jobs) = open_worker();
+    worker.stop(&MachineError::damaged("a reader found a wrong checksum"));
+    worker.release();
+    assert!(!worker.is_closed());
+    let read = worker.run(|| Ok(()));
+    jobs.run_all();
+    assert!(!worker.is_closed());
+    drop(read);
+    assert!(worker.is_closed());
 }
