@@ -115,7 +115,7 @@ fn flush(tree: &Tree) -> lsm_tree::Result<()> {
                 return Ok(());
             }
         }
-        tree.state().cannot_flush = false;
+        tree.update(|state| state.cannot_flush = false);
         tree.store(sealed)?;
     }
     Ok(())

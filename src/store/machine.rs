@@ -18,7 +18,7 @@ use super::logic::{Logic, Reader, Transaction};
 use super::rules::Rules;
 use super::shard::Shard;
 use super::tables::Tables;
-use super::trees::Home;
+use super::trees::{Found, Home};
 use crate::digests::Digest;
 use crate::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 use crate::versions::{Schema, scope, with_version};
@@ -26,8 +26,9 @@ use crate::{Apply, ChunkSink, Gauges, LogIndex, ShardId};
 
 pub(super) struct Machine<R = Arc<dyn Logic>> {
     shard: Shard,
-    /// Present until the first `clear`, which precedes the first write of an empty shard.
+    /// Present while the tree is not final. A `clear` precedes the first write of an empty shard.
     home: Option<Home>,
+    feeds: FeedSync,
     rules: R,
     /// Whether chunks of another replica were loaded since the last commit.
     is_loading: bool,
@@ -46,6 +47,7 @@ impl<R> Machine<R> {
         let shard = Shard::new(database, shard);
         let transaction = Transaction::new(Reader::new(shard.clone()));
         Self {
+            feeds: shard.database.feeds.clone(),
             shard,
             home: None,
             rules,
@@ -57,8 +59,12 @@ impl<R> Machine<R> {
     }
 
     pub fn open(home: Home, shard: ShardId, rules: R) -> Result<Self, MachineError> {
-        let machine = Self::new(home.tree(shard)?, shard, rules);
-        Ok(Self { home: Some(home), ..machine })
+        let Found { tree, early_feeds } = home.find(shard)?;
+        let machine = Self::new(tree, shard, rules);
+        Ok(match early_feeds {
+            Some(feeds) => Self { home: Some(home), feeds, ..machine },
+            None => machine,
+        })
     }
 
     fn write(&mut self, writes: Writes) -> Result<(), StorageError> {
@@ -159,10 +165,9 @@ impl<R: Rules> DurableMachine for Machine<R> {
     }
 
     fn clear(&mut self) -> Result<(), MachineError> {
-        if let Some(home) = self.home.take()
-            && let Some(database) = home.final_tree(self.shard.id)?
-        {
-            self.shard = Shard::new(database, self.shard.id);
+        if let Some(home) = self.home.take() {
+            self.shard = Shard::new(home.final_tree(self.shard.id)?, self.shard.id);
+            self.written = self.shard.database.last_generation(self.shard.id);
             self.transaction = Transaction::new(Reader::new(self.shard.clone()));
         }
         self.shard.database.check()?;
@@ -202,7 +207,7 @@ impl<R: Rules> DurableMachine for Machine<R> {
     }
 
     fn feed_sync(&self) -> Option<FeedSync> {
-        Some(self.shard.database.feeds.clone())
+        Some(self.feeds.clone())
     }
 
     fn disk_use(&self) -> DiskUse {

@@ -56,20 +56,28 @@ fn sort(node: &Trees, found: u16, count: u16, memory_mib: Option<u64>) -> Result
     let open = |number| {
         let shares = if number < count { count } else { all };
         let is_affected = |shard| {
-            found > count || node.home(shard, found) == number || node.home(shard, count) == number
+            let (old, new) = (node.home(shard, found), node.home(shard, count));
+            // An empty tree may have been created while its shards were in any other.
+            let is_elsewhere =
+                old != number && files::is_empty(&node.path(old)).is_ok_and(|is| !is);
+            found > count || !is_elsewhere || new == number
         };
         let can_rebuild = || !was_moving && node.can_rebuild(is_affected);
-        damage::open(&node.path(number), can_rebuild, || node.start(number, shares, memory_mib))
+        damage::open(&node.path(number), can_rebuild, || {
+            let tree = Arc::new(node.start(number, shares, memory_mib)?);
+            let strays = strays(&tree, |shard| node.home(shard, count) != number)?;
+            Ok((tree, strays))
+        })
     };
-    let mut trees = thread::scope(|scope| {
+    let (mut trees, strays) = thread::scope(|scope| {
         let start = |number| thread::Builder::new().spawn_scoped(scope, move || open(number));
         let threads = (0..all).map(start).collect::<io::Result<Vec<_>>>()?.into_iter();
         let opened = threads.map(|it| it.join().unwrap_or_else(|it| panic::resume_unwind(it)));
-        opened.map(|tree| tree.map(Arc::new)).collect::<Result<Vec<_>, _>>()
+        opened.collect::<Result<(Vec<_>, Vec<_>), _>>()
     })?;
     let (mut moves, mut moved) = (Vec::new(), BTreeSet::new());
-    for (number, tree) in (0..).zip(&trees) {
-        for id in strays(tree, |shard| node.home(shard, count) != number)? {
+    for (tree, strays) in trees.iter().zip(strays) {
+        for id in strays {
             let to = Shard::new(Arc::clone(&trees[usize::from(node.home(id, count))]), id);
             if !was_moving && (!moved.insert(id) || has_keys(&to)?) {
                 let cause =

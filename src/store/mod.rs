@@ -220,7 +220,7 @@ pub(crate) fn remove(
     let mut cleared = Vec::new();
     for shard in shards {
         trees.set_only_copy(shard, false);
-        let mut machine = <Machine>::new(trees.of(shard, None)?, shard, Arc::new(Commands));
+        let mut machine = <Machine>::new(trees.of(shard, None)?.tree, shard, Arc::new(Commands));
         machine.clear()?;
         cleared.push(machine);
     }

@@ -117,7 +117,8 @@ where
             });
         };
         if let Some(passed) = passed.filter(|_| deleted >= GAP_KEYS_MIN) {
-            buffers.gaps().add(passed);
+            // A key from the tree may keep its whole block in memory.
+            buffers.gaps().add(Slice::new(&passed.start)..Slice::new(&passed.end));
         }
         pair
     })

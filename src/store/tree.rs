@@ -52,6 +52,8 @@ pub(super) struct Tree {
     pub options: Options,
     /// The feeds of the shards, which must be durable before the records that describe them.
     pub feeds: FeedSync,
+    /// Those of the machines that were opened before their tree was known, by core.
+    pub early_feeds: Mutex<BTreeMap<u16, FeedSync>>,
     seqno: SequenceNumberCounter,
     /// What reads see.
     tables: ArcSwap<Tables>,
@@ -102,12 +104,18 @@ pub(super) struct State {
     pub cannot_flush: bool,
     /// Whether a compaction does.
     pub cannot_compact: bool,
+    /// Since when either has held up writers.
+    stuck_since: Option<Instant>,
     pub is_closing: bool,
 }
 
 impl State {
     pub fn is_busy(&self) -> bool {
         self.was_large && self.last_write.elapsed() < IDLE_TIME
+    }
+
+    fn is_stuck(&self) -> bool {
+        self.cannot_flush || self.cannot_compact && self.is_level_0_full()
     }
 
     /// Without room to compact, level 0 may grow further, because deletes must pass it to free space.
@@ -160,6 +168,7 @@ impl Tree {
             claimed_bytes: 0,
             cannot_flush: false,
             cannot_compact: false,
+            stuck_since: None,
             is_closing: false,
         };
         let tree = Self {
@@ -167,6 +176,7 @@ impl Tree {
             path: path.into(),
             options,
             feeds: FeedSync::default(),
+            early_feeds: Mutex::default(),
             seqno,
             tables: ArcSwap::default(),
             node_bytes,
@@ -241,7 +251,7 @@ impl Tree {
         let bytes: usize = costs.sum();
         let has_room = |state: &State| !self.is_full(state) && !state.is_level_0_full();
         let (_rotation, generation) = loop {
-            self.wait_until(has_room)?;
+            self.wait_until(has_room, State::is_stuck)?;
             let rotation = self.rotation.read().unwrap_or_else(PoisonError::into_inner);
             let mut state = self.state();
             if has_room(&state) {
@@ -265,7 +275,7 @@ impl Tree {
     /// Returns when `generation` is on disk. Concurrent callers share a flush.
     pub fn flush(&self, generation: u64) -> Result<(), StorageError> {
         self.update(|state| state.wanted = state.wanted.max(generation));
-        self.wait_until(|state| state.flushed >= generation)
+        self.wait_until(|state| state.flushed >= generation, |state| state.cannot_flush)
     }
 
     /// Removes the tables that lie wholly in `range`. This may uncover older values in the range.
@@ -358,6 +368,8 @@ impl Tree {
 
     /// Writes a generation to disk, as one new run of level 0.
     pub fn store(&self, sealed: Sealed) -> lsm_tree::Result<()> {
+        let early_feeds = lock(&self.early_feeds).clone();
+        early_feeds.values().try_for_each(FeedSync::sync)?;
         self.feeds.sync()?;
         let _flushes = self.pause_flushes();
         let items = sealed.shards.iter().flat_map(|(shard, _, writes)| {
@@ -445,7 +457,11 @@ impl Tree {
 
     /// Changes the state, and wakes all threads that wait for it.
     pub fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let result = change(&mut self.state());
+        let mut state = self.state();
+        let result = change(&mut state);
+        state.stuck_since =
+            state.is_stuck().then(|| state.stuck_since.unwrap_or_else(Instant::now));
+        drop(state);
         self.changed.notify_all();
         result
     }
@@ -455,18 +471,20 @@ impl Tree {
         self.changed.wait_timeout(state, time).unwrap_or_else(PoisonError::into_inner).0
     }
 
-    fn wait_until(&self, is_done: impl Fn(&State) -> bool) -> Result<(), StorageError> {
+    /// All callers share one time limit for disk space, or they would occupy the core's threads in turn.
+    fn wait_until(
+        &self,
+        is_done: impl Fn(&State) -> bool,
+        lacks_space: fn(&State) -> bool,
+    ) -> Result<(), StorageError> {
         let mut state = self.state();
-        let mut short_since = None;
         loop {
             self.check()?;
             if is_done(&state) {
                 return Ok(());
             }
-            if !state.cannot_flush && !state.cannot_compact {
-                short_since = None;
-            } else if short_since.get_or_insert_with(Instant::now).elapsed() > self.options.wait_max
-            {
+            let is_over = |since: Instant| since.elapsed() > self.options.wait_max;
+            if lacks_space(&state) && state.stuck_since.is_some_and(is_over) {
                 return Err(StorageError::full(&self.path));
             }
             state = self.pause(state, POLL_INTERVAL);

@@ -16,7 +16,7 @@ use super::error::StorageError;
 use super::limits::{CORE_MEMORY_MIB, MEMORY_MIB, MEMORY_MIB_MAX, WAIT_MAX};
 use super::tree::{Options, State, lock};
 use super::{files, migration};
-use crate::durable::{MachineError, STATE_DIR, StoreSettings, damage};
+use crate::durable::{FeedSync, MachineError, STATE_DIR, StoreSettings, damage};
 use crate::{CoreId, ShardId};
 
 /// The stores of this process by their data directories, for the metrics.
@@ -29,6 +29,8 @@ pub(crate) struct Trees {
     settings: StoreSettings,
     layout: Mutex<Layout>,
     slots: Vec<Mutex<Option<Arc<Database>>>>,
+    /// The feeds of each core's machines that were opened while the layout was undecided.
+    early_feeds: Vec<FeedSync>,
     /// The shards that have no other replica.
     only_copies: Mutex<BTreeSet<ShardId>>,
     bytes: Arc<AtomicU64>,
@@ -49,6 +51,7 @@ impl Trees {
             root: data_dir.join(STATE_DIR),
             layout: Mutex::new(Layout::Unchecked),
             slots: (0..settings.node.cores).map(|_| Mutex::default()).collect(),
+            early_feeds: (0..settings.node.cores).map(|_| FeedSync::default()).collect(),
             only_copies: Mutex::new(std::mem::take(&mut settings.only_copies)),
             bytes: Arc::default(),
             settings,
@@ -64,7 +67,7 @@ impl Trees {
         &self,
         shard: ShardId,
         memory_mib: Option<u64>,
-    ) -> Result<Arc<Database>, MachineError> {
+    ) -> Result<Found, MachineError> {
         let (mut layout, cores) = (lock(&self.layout), self.settings.node.cores);
         if let Layout::Unchecked = *layout {
             let count = self.allowed();
@@ -77,18 +80,24 @@ impl Trees {
                 *layout = Layout::Trees(count);
             }
         }
-        let count = if let Layout::Trees(count) = *layout { count } else { cores };
+        let (number, count, early_feeds) = match *layout {
+            Layout::Trees(count) => (self.home(shard, count), count, None),
+            // The first tree stays closed until its share of the memory is known.
+            _ => {
+                let core = self.home(shard, cores);
+                (core.max(1), cores, Some(self.early_feeds[usize::from(core)].clone()))
+            }
+        };
         drop(layout);
-        self.tree(self.home(shard, count), count, memory_mib)
+        Ok(Found { tree: self.tree(number, count, memory_mib)?, early_feeds })
     }
 
-    /// Fixes the number of trees before the first write. Returns true if all cores share one.
-    fn decide(&self) -> bool {
+    /// Fixes the number of trees before the first write.
+    fn decide(&self) {
         let mut layout = lock(&self.layout);
         if let Layout::Undecided = *layout {
             *layout = Layout::Trees(self.allowed());
         }
-        matches!(*layout, Layout::Trees(count) if count < self.settings.node.cores)
     }
 
     fn allowed(&self) -> u16 {
@@ -198,6 +207,13 @@ impl Trees {
     }
 }
 
+/// The tree of a shard.
+pub(super) struct Found {
+    pub tree: Arc<Database>,
+    /// If present, `tree` only stands in for the [final one](Home::final_tree), which syncs these.
+    pub early_feeds: Option<FeedSync>,
+}
+
 /// Where a machine finds its tree.
 pub(super) struct Home {
     pub trees: Arc<Trees>,
@@ -205,13 +221,17 @@ pub(super) struct Home {
 }
 
 impl Home {
-    pub fn tree(&self, shard: ShardId) -> Result<Arc<Database>, MachineError> {
+    pub fn find(&self, shard: ShardId) -> Result<Found, MachineError> {
         self.trees.of(shard, self.memory_mib)
     }
 
-    /// Returns the tree for the first write of an empty shard, if that may be another one.
-    pub fn final_tree(&self, shard: ShardId) -> Result<Option<Arc<Database>>, MachineError> {
-        self.trees.decide().then(|| self.tree(shard)).transpose()
+    /// Returns the tree for the first write of a shard that was opened in an empty store.
+    pub fn final_tree(&self, shard: ShardId) -> Result<Arc<Database>, MachineError> {
+        self.trees.decide();
+        let core = self.trees.home(shard, self.trees.settings.node.cores);
+        let tree = self.find(shard)?.tree;
+        lock(&tree.early_feeds).insert(core, self.trees.early_feeds[usize::from(core)].clone());
+        Ok(tree)
     }
 }
 

@@ -77,9 +77,14 @@ fn cores_share_a_tree_while_an_older_release_may_open_it() {
             is_upgraded: Arc::new(move || seen.load(Ordering::SeqCst)),
             ..facts(2, true)
         };
-        let empty = machines(&node(dir.path(), facts.clone()));
+        let first = node(dir.path(), facts.clone());
+        let empty = machines(&first);
         flag.store(!has_old_peers, Ordering::SeqCst);
         fill(empty);
+        let (tree, count) = (first.of(ShardId(0), None).unwrap().tree, trees.len());
+        assert_eq!(tree.options.memory_bytes, (1 << 20) / count as u64);
+        assert_eq!(tree.early_feeds.lock().unwrap().len(), 2 / count);
+        drop((first, tree));
         assert_eq!(with_tables(dir.path()), trees);
         assert_eq!(whole(&node(dir.path(), facts)), [true; 6]);
         assert_eq!(with_tables(dir.path()), trees);
@@ -133,4 +138,36 @@ fn damage_empties_one_tree_once_its_machines_are_closed_unless_it_has_an_only_co
     assert!(machine(&trees, 5).err().unwrap().is_damage());
     drop(neighbour);
     assert_eq!(whole(&trees), [true, true, true, false, false, false]);
+}
+
+/// Damages the first block of each table of the first tree.
+fn damage_blocks(dir: &Path) {
+    for table in fs::read_dir(dir.join("state/store/tables")).unwrap() {
+        let path = table.unwrap().path();
+        let mut bytes = fs::read(&path).unwrap();
+        bytes[50] ^= 1;
+        fs::write(path, bytes).unwrap();
+    }
+}
+
+#[test]
+fn a_damaged_block_at_a_start_empties_only_its_tree() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(machines(&node(dir.path(), facts(2, true))));
+    damage_blocks(dir.path());
+    assert_eq!(whole(&node(dir.path(), facts(2, true))), [false, false, false, true, true, true]);
+}
+
+#[test]
+fn an_only_copy_that_has_not_moved_to_its_tree_yet_is_kept() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(machines(&node(
+        dir.path(),
+        NodeFacts { is_upgraded: Arc::new(|| false), ..facts(2, true) },
+    )));
+    fs::remove_file(dir.path().join("state/store/current")).unwrap();
+    let trees = node(dir.path(), facts(2, true));
+    trees.set_only_copy(ShardId(5), true);
+    assert!(machine(&trees, 5).err().unwrap().is_damage());
+    assert_eq!(with_tables(dir.path()), [0]);
 }
