@@ -169,6 +169,9 @@ pub(crate) const FEED_READS_MAX: usize = 8;
 pub(crate) const FEED_WRITES_MAX: usize = 24;
 pub(crate) const FEED_SYNCS_MAX: usize = 8;
 
+/// Maximum jobs of logs that a core runs before its other tasks get a turn.
+pub(crate) const FEED_JOBS_MAX: usize = 8;
+
 /// Time after which a core may close the unused file of a feed.
 pub(crate) const FEED_FILE_IDLE: Duration = Duration::from_millis(500);
 

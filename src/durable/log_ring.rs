@@ -6,9 +6,11 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
 use std::io;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use coracle_engine::durable::history::{CoreFiles, Started};
@@ -19,7 +21,9 @@ use futures_util::future::{LocalBoxFuture, join_all};
 use super::log_files::{Kept, LogFiles, cannot, completed_part};
 use crate::io::executor;
 use crate::io::uring::{CachedFile, CoreRing, UringDisk};
-use crate::limits::{FEED_FILE_IDLE, FEED_READS_MAX, FEED_SYNCS_MAX, FEED_WRITES_MAX};
+use crate::limits::{
+    FEED_FILE_IDLE, FEED_JOBS_MAX, FEED_READS_MAX, FEED_SYNCS_MAX, FEED_WRITES_MAX,
+};
 
 thread_local! {
     static FEEDS: RefCell<Option<Rc<Feeds>>> = const { RefCell::new(None) };
@@ -28,8 +32,8 @@ thread_local! {
 /// Lets the feeds of the calling core use the ring of its log.
 pub(crate) fn share_ring_with_feeds(disk: &UringDisk) {
     let [reads, writes, syncs] = [FEED_READS_MAX, FEED_WRITES_MAX, FEED_SYNCS_MAX].map(Queue::new);
-    let (ring, (open, is_short)) = (CoreRing::of(disk), Default::default());
-    FEEDS.set(Some(Rc::new(Feeds { ring, open, is_short, reads, writes, syncs })));
+    let (ring, (open, is_short, jobs)) = (CoreRing::of(disk), Default::default());
+    FEEDS.set(Some(Rc::new(Feeds { ring, open, is_short, jobs, reads, writes, syncs })));
 }
 
 /// Returns the calling core's access to `files`, if it has a ring.
@@ -44,6 +48,8 @@ struct Feeds {
     open: RefCell<BTreeMap<Key, (Rc<Segment>, Kept)>>,
     /// Whether a file could not be kept open since the last sweep.
     is_short: Cell<bool>,
+    /// The jobs that wait for their turn. A task releases them while there are any.
+    jobs: RefCell<VecDeque<oneshot::Sender<()>>>,
     reads: Rc<Queue>,
     writes: Rc<Queue>,
     syncs: Rc<Queue>,
@@ -69,6 +75,18 @@ impl Drop for Segment {
 }
 
 impl Feeds {
+    /// Lets a few jobs run, and lines up behind them.
+    fn release_jobs(&self, cx: &Context<'_>) -> Poll<()> {
+        let mut jobs = self.jobs.borrow_mut();
+        let count = jobs.len().min(FEED_JOBS_MAX);
+        jobs.drain(..count).for_each(|job| _ = job.send(()));
+        if jobs.is_empty() {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+
     /// Closes idle files. Those with unsynced writes stay open unless others need their descriptors.
     async fn sweep(self: Rc<Self>) {
         while !self.open.borrow().is_empty() {
@@ -139,6 +157,15 @@ impl Access {
 }
 
 impl CoreFiles for Access {
+    fn take_turn(&self) -> Started<()> {
+        let (feeds, (job, turn)) = (self.feeds.clone(), oneshot::channel());
+        if feeds.jobs.borrow().is_empty() {
+            executor::spawn(poll_fn(move |cx| feeds.release_jobs(cx)));
+        }
+        self.feeds.jobs.borrow_mut().push_back(job);
+        turn.map(|turn| turn.map_err(io::Error::other)).boxed_local()
+    }
+
     fn read(&self, file: u64, offset: u64, length: usize, buffer: Vec<u8>) -> Started<Vec<u8>> {
         self.start((&self.feeds.reads, "read", file), async move |this| {
             this.open(file, false).await?.file.read(offset, length, buffer).await
@@ -189,7 +216,7 @@ impl Queue {
         }
         self.room.update(|room| room - 1);
         let (runner, mut next) = (Runner(self.clone()), Some(operation));
-        executor::spawn(async move {
+        executor::spawn_first(async move {
             while let Some(operation) = next {
                 operation.await;
                 next = runner.0.waiting.borrow_mut().pop_front();

@@ -211,11 +211,13 @@ impl Worker {
         self: &Rc<Self>,
         job: Job,
     ) -> impl Future<Output = Result<Outcome, Stopped>> + use<> {
-        let on_core = self.stack.borrow_mut().take_if(|stack| feed_io::begin_job(stack, &job));
-        self.is_lent.set(true);
-        let outcome = match on_core {
-            Some(stack) => {
-                self.clone().run_on_core((stack, self.use_files()), job).boxed_local().left_future()
+        let turn =
+            self.stack.borrow_mut().as_mut().and_then(|it| feed_io::take_turn(&self.host, it));
+        let outcome = match turn.and_then(|turn| Some((turn, self.stack.take()?))) {
+            Some((turn, stack)) => {
+                self.is_lent.set(true);
+                let run = self.clone().run_on_core((stack, self.use_files()), job);
+                turn.then(|_| run).boxed_local().left_future()
             }
             None => self.lend(move |stack| stack.run(job)).right_future(),
         };
@@ -223,12 +225,16 @@ impl Worker {
         async move { outcome.await.map_err(|error| worker.stop(&error)) }
     }
 
-    /// Runs a job that [`feed_io::begin_job`] has accepted.
+    /// Runs a job on the core, unless it may block.
     async fn run_on_core(
         self: Rc<Self>,
         (mut stack, _files): (Box<Stack>, FilesInUse),
         mut job: Job,
     ) -> Result<Outcome, MachineError> {
+        if !feed_io::begin_job(&mut stack, &job) {
+            self.stack.replace(Some(stack));
+            return self.lend(move |stack| stack.run(job)).await;
+        }
         let flushes = std::mem::take(&mut job.flushes);
         let run = || Scope::new(stack.progress().in_effect).run(|| stack.run(job));
         let (outcome, findings) =

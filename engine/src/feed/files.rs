@@ -59,4 +59,10 @@ pub trait CoreFiles {
 
     /// Makes a file's content and name durable.
     fn sync(&self, file: u64) -> Started<()>;
+
+    /// Waits until a job may run on the core. The jobs of many shards would otherwise delay each step
+    /// of all other tasks.
+    fn take_turn(&self) -> Started<()> {
+        Box::pin(async { Ok(()) })
+    }
 }

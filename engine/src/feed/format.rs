@@ -59,6 +59,14 @@ impl<'a> Record<'a> {
         checksum.copy_from_slice(&crc32fast::hash(checked).to_le_bytes());
     }
 
+    /// Loads the likely place of a later header into the CPU cache. `bytes` starts with this record.
+    /// Each header leads to the next, so a pass over them would otherwise wait for memory each time.
+    #[inline]
+    fn prefetch_later(&self, bytes: &[u8]) {
+        const RECORDS_AHEAD: usize = 16;
+        std::hint::black_box(bytes.get(RECORDS_AHEAD * self.len() + CHECKSUM_BYTES).copied());
+    }
+
     /// Returns the record at the start of `bytes`, unless it is incomplete or damaged.
     pub(super) fn verified(bytes: &'a [u8]) -> Option<Self> {
         let record = Self::unverified(bytes)?;
@@ -157,6 +165,7 @@ impl Entries {
                 next = LogIndex(index.0.checked_add(1).filter(|_| index >= next)?);
                 len += 1;
             }
+            record.prefetch_later(rest);
             rest = &rest[record.len()..];
         }
         Some(Self { records, len, next })
@@ -183,6 +192,7 @@ impl Entries {
             if let Record::Command(index, _) = record {
                 (len, next) = (len + 1, index.next());
             }
+            record.prefetch_later(&self.records[bytes..]);
             bytes += record.len();
         }
         self.len -= len;
