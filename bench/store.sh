@@ -3,14 +3,14 @@
 # Markdown tables of the operations per second, and of the store's behaviour under faults.
 # Usage: bench/store.sh [RECORDS] [SECONDS] [ENGINE...]
 # Needs: cargo build --release; the builds in bench/peers/engines; jq; etcd; ports 27101 to 27106; root
-# DIR chooses the disk, BIN another build, and PEER and ROCKSDB_LOAD other programs. CGROUP is the parent of the cgroups, and
+# DIR chooses the disk, BIN another build, and PEER and DB_BENCH other programs. CGROUP is the parent of the cgroups, and
 # CGROUP_MIB their size. The JSON results are kept in the directory RESULTS, if it is set. PLACEMENT=hash hashes the keys.
 # shellcheck source=bench/common.sh
 source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 records=${1:-15800000} seconds=${2:-10} engines=("${@:3}") # 4 GiB of keys and values
 [ ${#engines[@]} -gt 0 ] || engines=(coracle coracle-tenth fjall rocksdb lsm-tree redb coracle-3 etcd-3)
 peer=${PEER:-bench/peers/engines/target/release/engines-peer}
-rocksdb_load=${ROCKSDB_LOAD:-bench/peers/engines/target/rocksdb_load}
+rocksdb_load=bench/peers/engines/target/rocksdb_load
 limit_mib=${CGROUP_MIB:-512}
 # With cgroup v1, this shell's own cgroup.
 parent=${CGROUP:-/sys/fs/cgroup$(sed -n 's|^[0-9]*:memory:|/memory|p' /proc/self/cgroup)}
@@ -58,9 +58,21 @@ embedded() { # the engine, then options for its load
     jq --slurpfile load "$dir/load.json" '$load[0] + {workloads: ($load[0].workloads + .workloads)}'
 }
 
+db_bench_rate() {
+  local keys=$(((records + 1023) / 1024 * 1024))
+  # Its list of keys, 8 bytes each, does not count against the engine.
+  (limit_mib=$((limit_mib + (8 * keys >> 20))) limited rocksdb "$DB_BENCH" --db="$dir/data/rocksdb" --benchmarks=filluniquerandom --num="$keys" --key_size=16 \
+    --value_size=256 --compression_type=none --compression_ratio=1 --sync=1 --batch_size=1024 \
+    --write_buffer_size=$((32 << 20)) --max_write_buffer_number=2 --cache_size=$((64 << 20)) \
+    --cache_index_and_filter_blocks=1 --bloom_bits=10 --max_background_jobs=3) >"$dir/rocksdb.log" 2>&1 ||
+    fail "db_bench failed: $(tail -n 3 "$dir/rocksdb.log")"
+  ! grep -q 'Assertions are enabled' "$dir/rocksdb.log" || fail "$DB_BENCH is a debug build: choose another with DB_BENCH"
+  grep -oP 'filluniquerandom .* \K[0-9]+(?= ops/sec)' "$dir/rocksdb.log"
+}
+
 rocksdb() {
   local rate
-  rate=$(limited rocksdb "$rocksdb_load" "$dir/data/rocksdb" "$records")
+  rate=$(if [ -n "${DB_BENCH:-}" ]; then db_bench_rate; else limited rocksdb "$rocksdb_load" "$dir/data/rocksdb" "$records"; fi)
   jq -n --argjson keys "$records" --argjson rate "$rate" --argjson bytes "$(du -sB1 "$dir/data/rocksdb" | cut -f1)" \
     '{workloads: [{name: "load", operations: $keys, per_second: $rate}], disk_bytes: $bytes}'
 }

@@ -184,6 +184,8 @@ impl<R: Rules> DurableMachine for Machine<R> {
         if self.deletions(&rest, 1)?.is_empty() {
             return Ok(());
         }
+        // An earlier machine may have deleted the records without flushing that.
+        self.flush()?;
         // Only the data: dropping the tombstones of the records could bring old records back.
         self.shard.drop_tables(&rest)?;
         loop {
