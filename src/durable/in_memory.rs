@@ -186,6 +186,12 @@ fn read_item(file: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
     Ok((!crc32fast::hash(&item) == checksum).then_some(item))
 }
 
+/// Syncs the name of `path`. Even a full disk stops the replica, because opening it again would repeat
+/// the sync.
+fn sync_once(path: &Path) -> Result<(), MachineError> {
+    sync_name(path).map_err(|error| MachineError::failed(cannot("sync", path)(error).to_string()))
+}
+
 impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
     fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, MachineError> {
         Ok(self.records.clone().into_iter().collect())
@@ -219,8 +225,8 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
         if self.flushed < self.applied {
             let new = self.path.with_extension("new");
             self.file_bytes = self.write(&new).map_err(cannot("write", &new))?;
-            let renamed = fs::rename(&new, &self.path).and_then(|()| sync_name(&self.path));
-            renamed.map_err(cannot("rename", &new))?;
+            fs::rename(&new, &self.path).map_err(cannot("rename", &new))?;
+            sync_once(&self.path)?;
             self.flushed = self.applied;
         }
         Ok(())
@@ -239,7 +245,7 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
             match fs::remove_file(path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 removed => {
-                    removed.and_then(|()| sync_name(path)).map_err(cannot("remove", path))?
+                    removed.map_err(cannot("remove", path)).and_then(|()| sync_once(path))?
                 }
             }
         }

@@ -31,8 +31,8 @@ pub(crate) struct Queue(Arc<Shared>);
 
 struct Shared {
     jobs: SegQueue<Box<dyn FnOnce() + Send>>,
-    /// Holds at most one call for a thread.
-    bell: (Sender<()>, Receiver<()>),
+    /// Holds at most one wake-up.
+    wakeups: (Sender<()>, Receiver<()>),
     /// Whether the core is collecting the jobs of a turn.
     is_held: AtomicBool,
     is_stopping: AtomicBool,
@@ -48,8 +48,8 @@ impl Pool {
         let niceness = getpriority_process(None).unwrap_or(0) + WORKER_NICENESS;
         let queue = |_| {
             let (jobs, is_held, is_stopping, threads, idle) = Default::default();
-            let bell = crossbeam_channel::bounded(1);
-            Queue(Arc::new(Shared { jobs, bell, is_held, is_stopping, threads, idle, niceness }))
+            let wakeups = crossbeam_channel::bounded(1);
+            Queue(Arc::new(Shared { jobs, wakeups, is_held, is_stopping, threads, idle, niceness }))
         };
         let pool = Self { queues: (0..cores).map(queue).collect(), ended };
         pool.queues.iter().try_for_each(move |queue| queue.add_thread(&running))?;
@@ -66,7 +66,7 @@ impl Drop for Pool {
     fn drop(&mut self) {
         for queue in &self.queues {
             queue.0.is_stopping.store(true, SeqCst);
-            queue.ring();
+            queue.wake();
         }
         let _ = self.ended.recv();
     }
@@ -76,22 +76,22 @@ impl Workers for Queue {
     fn run(&self, job: Box<dyn FnOnce() + Send>) {
         self.0.jobs.push(job);
         if !self.0.is_held.load(SeqCst) {
-            self.ring();
+            self.wake();
         }
     }
 
     fn hold(&self, is_held: bool) {
         self.0.is_held.store(is_held, SeqCst);
         if !is_held && !self.0.jobs.is_empty() {
-            self.ring();
+            self.wake();
         }
     }
 }
 
 impl Queue {
-    fn ring(&self) {
-        // If the bell is full, the thread that answers it will see the jobs.
-        let _ = self.0.bell.0.try_send(());
+    fn wake(&self) {
+        // If a wake-up is pending, the thread that takes it will see the jobs.
+        let _ = self.0.wakeups.0.try_send(());
     }
 
     /// Starts an idle thread, unless there are [`WORKERS_MAX`] threads.
@@ -110,12 +110,12 @@ impl Queue {
     }
 
     fn work(&self, running: &Sender<Infallible>) {
-        let Shared { jobs, bell, is_stopping, idle, niceness, .. } = &*self.0;
+        let Shared { jobs, wakeups, is_stopping, idle, niceness, .. } = &*self.0;
         affinity::unpin();
         affinity::run_in_background();
         // On Linux, this affects only the calling thread. If it fails, only latency suffers.
         let _ = setpriority_process(None, *niceness);
-        while bell.1.recv().is_ok() {
+        while wakeups.1.recv().is_ok() {
             let is_last_round = is_stopping.load(SeqCst);
             while let Some(job) = jobs.pop() {
                 // One thread stays idle, because a core must not start one.
@@ -125,13 +125,13 @@ impl Queue {
                     tracing::debug!(%error, "cannot start another thread for state machines");
                 }
                 if !jobs.is_empty() {
-                    self.ring();
+                    self.wake();
                 }
                 job();
                 idle.fetch_add(1, SeqCst);
             }
             if is_last_round {
-                return self.ring();
+                return self.wake();
             }
         }
     }

@@ -19,7 +19,7 @@ use crate::store::Trees;
 /// Answers a question about the node as it is now. It may block.
 type Question = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// What the machines' files depend on.
+/// The properties of a node that affect its machines' files.
 #[derive(Clone)]
 #[cfg_attr(not(feature = "store"), expect(dead_code))]
 pub(crate) struct NodeFacts {
@@ -141,7 +141,9 @@ impl Site {
             Ok(Arc::new(LogFiles::open(root.join(format!("{name}-{}", shard.0)))?) as _)
         };
         let files = Files { site: self.clone(), open: durable.open.clone(), is_only_copy };
-        durable.on_files(Arc::new(files), open, workers)
+        let mut shards = durable.on_files(Arc::new(files), open, workers);
+        shards.shares_files = durable.is_in_store();
+        shards
     }
 
     /// Removes all data of `shards`, durably.

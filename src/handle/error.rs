@@ -24,7 +24,9 @@ pub enum Error<E = Infallible> {
     #[error(transparent)]
     ReplyLost(ClientError),
     /// The feed no longer has events that the reader has not seen.
-    #[error("the feed no longer has the events at that position; to skip them, read from {first}")]
+    #[error(
+        "the feed no longer has the events at that position; to skip them, read from {first}, or start a new watch"
+    )]
     #[non_exhaustive]
     Gone {
         /// The lowest number from which the feed can be read.

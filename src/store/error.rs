@@ -38,8 +38,8 @@ pub enum Error {
     UnknownReply,
     /// The boundaries for [placement by range](super::StoreClient::create_ranged) are invalid.
     #[error(
-        "the store has {shards} shards, so it needs one boundary fewer; they must be ascending, and \
-         have 1 to {KEY_BYTES_MAX} bytes each"
+        "the store's {shards} shards need {} boundaries in ascending order, each of 1 to \
+         {KEY_BYTES_MAX} bytes", .shards.saturating_sub(1)
     )]
     #[non_exhaustive]
     InvalidBoundaries {

@@ -64,6 +64,9 @@ pub struct DurableShards {
     /// The machine version that starts [`Layer::SessionsOverOldLog`].
     #[doc(hidden)]
     pub sessions_since: u32,
+    /// Whether the machines share their files, and therefore fail together.
+    #[doc(hidden)]
+    pub shares_files: bool,
     pub(crate) reads: Arc<ReadQueue>,
 }
 
@@ -100,6 +103,7 @@ impl DurableShards {
             events,
             offers_feed,
             sessions_since: 1,
+            shares_files: false,
             reads,
         }
     }

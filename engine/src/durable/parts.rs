@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::{Bytes, BytesMut};
 
 use super::records::{seal, unseal};
-use crate::feed::{History, is_reserved};
+use crate::feed::{Durability, History, is_reserved};
 use crate::machine::digests::Digest;
 use crate::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 use crate::machine::gauges::Gauges;
@@ -68,14 +68,15 @@ impl DurableMachine for Parts {
         self.services.keep(entry.index, entry.payload)
     }
 
+    /// A machine may sync here, so its errors count as those of a flush.
     fn commit(&mut self, commit: &Commit) -> Result<(), MachineError> {
         let own = self.services.commit(commit.applied)?;
         if own.is_empty() {
-            return self.machine.commit(commit);
+            return self.machine.commit(commit).map_err(MachineError::in_flush);
         }
         let own = own.into_iter().map(|(number, it)| (number, it.and_then(seal)));
         let records = commit.records.iter().cloned().chain(own).collect();
-        self.machine.commit(&Commit::new(commit.applied, records))
+        self.machine.commit(&Commit::new(commit.applied, records)).map_err(MachineError::in_flush)
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Result<(), MachineError> {
@@ -96,6 +97,7 @@ impl DurableMachine for Parts {
 
     fn clear(&mut self) -> Result<(), MachineError> {
         self.machine.clear()?;
+        self.services.set_durability(Durability::of(&*self.machine));
         self.services.clear()
     }
 

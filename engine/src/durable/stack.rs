@@ -231,6 +231,8 @@ impl Stack {
         }
         let mut replies = Vec::new();
         if !job.runs.is_empty() {
+            // The files that a failed machine has left may be what fills the disk.
+            self.tidy()?;
             self.apply_all(&job.runs, job.wants_replies.then_some(&mut replies))?;
             self.commit(self.records.wants_base())?;
         }
@@ -239,14 +241,18 @@ impl Stack {
         if job.flushes || self.machine()?.wants_flush(flushed) {
             self.flush()?;
         }
-        let flushed = self.status.flushed;
-        self.history().map_or(Ok(()), |history| history.tidy(flushed))?;
+        self.tidy()?;
         let frozen = job.freezes.then(|| self.freeze()).transpose()?;
         let applied = self.progress().index;
         let compared =
             (job.digests_at == Some(applied)).then(|| self.machine()?.compared()).transpose()?;
         self.update_status()?;
         Ok(Outcome { runs: job.runs, applied, replies, answers, frozen, compared })
+    }
+
+    fn tidy(&mut self) -> Result<(), MachineError> {
+        let flushed = self.status.flushed;
+        self.history().map_or(Ok(()), |history| history.tidy(flushed))
     }
 
     fn apply_all(

@@ -133,8 +133,10 @@ impl ReadCache {
             let is_behind = place.last < retained.end.last
                 && place.offset + max_bytes.max(rest.len()) as u64 <= retained.end.offset;
             let has_room = state.ahead_bytes + max_bytes <= READ_AHEAD_BYTES_MAX;
+            // A small read must not copy all that a large one has read ahead.
+            let known = &rest[..rest.len().min(max_bytes)];
             let ahead = (is_sequential && is_behind && has_room)
-                .then(|| (max_bytes, Run::start(files, retained, (place, &rest), max_bytes)));
+                .then(|| (max_bytes, Run::start(files, retained, (place, known), max_bytes)));
             let cursor = Cursor { place, ahead };
             state.ahead_bytes += cursor.ahead_bytes();
             state.cursors.insert(next, Cached::new(retained, cursor));

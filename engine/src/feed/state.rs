@@ -316,6 +316,10 @@ impl History {
         if self.is_on_core() { Ok(()) } else { Ok(self.segments.remove_dropped(flushed)?) }
     }
 
+    pub(crate) fn set_durability(&mut self, durability: Durability) {
+        self.segments.writer.durability = durability;
+    }
+
     pub(crate) fn disk_bytes(&self) -> u64 {
         self.segments.disk_bytes()
     }

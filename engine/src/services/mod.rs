@@ -130,6 +130,12 @@ impl Services {
         self.history.as_deref_mut().filter(|_| has_feed)
     }
 
+    /// Changes how the feed becomes durable. It must be cleared next.
+    pub(crate) fn set_durability(&mut self, durability: Durability) {
+        self.history.iter_mut().for_each(|it| it.set_durability(durability.clone()));
+        self.plan.iter_mut().for_each(|it| it.durability = durability.clone());
+    }
+
     fn open_history(&mut self) -> Result<&mut History, MachineError> {
         let history = match (self.history.take(), &self.plan) {
             (Some(history), _) => history,

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! The replica keeps storing entries and voting meanwhile. Machines may share their files, so a
-//! failure makes all machines of the node check theirs.
+//! failure makes all such machines of the node check theirs.
 //!
 //! | the new machine | result |
 //! |---|---|
@@ -129,17 +129,17 @@ impl<E: Env> Healing<'_, E> {
         self.state.failed = failed;
     }
 
-    /// Makes every durable machine check its files, and drops those that will not run again.
+    /// Makes the machines with shared files check them, and drops those that will not run again.
     pub(crate) fn check_machines(&mut self) {
         for slot in 0..self.replicas.len() {
             let replica = &mut self.replicas[slot];
             let runs = replica.halted().is_none() && replica.machine().check_running().is_ok();
             let Some(durable) = &mut replica.durable else { continue };
-            if runs {
+            if !runs {
+                durable.worker.release();
+            } else if durable.worker.host().shares_files {
                 durable.wants_status = true;
                 self.replicas.touch(slot);
-            } else {
-                durable.worker.release();
             }
         }
     }
@@ -167,13 +167,17 @@ impl<E: Env> Healing<'_, E> {
     /// Returns true if the replica could be rebuilt without putting its shard at risk.
     fn may_lose_state(&self, slot: usize, attempt: &Attempt) -> bool {
         let raft = &self.replicas[slot].raft;
-        raft.has_whole_log()
+        // Shared files take the other shards' states with them, so a whole log is not enough.
+        let shares_files = self.replicas[slot].worker().is_some_and(|it| it.host().shares_files);
+        raft.has_whole_log() && !shares_files
             || raft.voting_status() != Some(VotingStatus::Member)
             || self.env.now() < attempt.permitted_until
     }
 
     /// Answers a replica that asks for a permit, if it may have one.
     pub(crate) fn on_request(&mut self, slot: usize, from: NodeId) {
+        // An inactive leader may not know yet which peers are down.
+        self.replicas.touch(slot);
         let replica = &self.replicas[slot];
         let is_free = self.state.permits.get(&replica.id).is_none_or(|(node, _)| *node == from);
         if !(is_free && replica.has_state() && replica.raft.can_spare(from)) {
@@ -247,7 +251,7 @@ impl<E: Env> Healing<'_, E> {
             sometimes!(healed_from_files);
             return tracing::info!(%shard, %index, "the state machine was opened again");
         }
-        if !self.may_lose_state(slot, attempt) {
+        if !raft.has_whole_log() && !self.may_lose_state(slot, attempt) {
             return drop(worker.stop(&MachineError::damaged("they lack data that was flushed")));
         }
         worker.forget();
