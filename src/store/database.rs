@@ -5,7 +5,6 @@ use std::ops::Deref;
 use std::panic::{self, AssertUnwindSafe};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -14,7 +13,7 @@ use super::files;
 use super::garbage::{Collector, Urgency};
 use super::levels::{self, Step};
 use super::limits::{COMPACTION_DELAY, COMPACTION_THREADS, POLL_INTERVAL};
-use super::tree::{Options, State, Tree};
+use super::tree::{Options, State, Totals, Tree};
 use crate::io::fork::LockedFile;
 
 /// Dropping it waits for the threads, and does not flush: the Raft log has the recent writes.
@@ -26,13 +25,9 @@ pub(super) struct Database {
 }
 
 impl Database {
-    /// Opens a tree, which adds the size of its files to `node_bytes`.
-    pub fn start(
-        path: &Path,
-        options: Options,
-        node_bytes: Arc<AtomicU64>,
-    ) -> Result<Self, StorageError> {
-        let mut database = Self::load(path, options, node_bytes)?;
+    /// Opens a tree, which adds the size of its files to `totals`.
+    pub fn start(path: &Path, options: Options, totals: Arc<Totals>) -> Result<Self, StorageError> {
+        let mut database = Self::load(path, options, totals)?;
         database.spawn("store-flush", flush)?;
         database.spawn("store-collect", collect)?;
         for _ in 0..COMPACTION_THREADS {
@@ -51,14 +46,10 @@ impl Database {
         Self::load(path, options, Arc::default())
     }
 
-    fn load(
-        path: &Path,
-        options: Options,
-        node_bytes: Arc<AtomicU64>,
-    ) -> Result<Self, StorageError> {
+    fn load(path: &Path, options: Options, totals: Arc<Totals>) -> Result<Self, StorageError> {
         let lock = files::lock(path)?;
         let began = Instant::now();
-        let tree = Arc::new(Tree::open(path, options, node_bytes)?);
+        let tree = Arc::new(Tree::open(path, options, totals)?);
         let (bytes, ms) = (tree.state().disk_bytes, began.elapsed().as_millis() as u64);
         tracing::info!(bytes, ms, "store opened");
         Ok(Self { tree, threads: Vec::new(), _lock: lock })
@@ -128,7 +119,7 @@ fn compact(tree: &Tree) -> lsm_tree::Result<()> {
     while wait_for(tree, |_| compacted != Some(tree.tables().version)) {
         compacted = Some(tree.tables().version);
         let has_no_room = levels::balance(tree)? == Step::NoRoom;
-        tree.update(|state| state.cannot_compact = has_no_room && state.claimed_bytes == 0);
+        tree.update(|state| state.cannot_compact = has_no_room && !tree.is_room_claimed());
         if has_no_room {
             compacted = None;
             sleep(tree, POLL_INTERVAL);

@@ -46,6 +46,11 @@ pub(super) fn exists(path: &Path) -> io::Result<bool> {
     path.join(CURRENT_VERSION_FILE).try_exists()
 }
 
+/// Returns true if the tree in `path` would open with this version of its list of tables.
+pub(super) fn names_version(path: &Path, version: u64) -> bool {
+    fs::read(path.join(CURRENT_VERSION_FILE)).is_ok_and(|it| it.starts_with(&version.to_le_bytes()))
+}
+
 pub(super) fn is_empty(path: &Path) -> io::Result<bool> {
     Ok(entries(&path.join(TABLES_FOLDER))?.next().is_none())
 }

@@ -28,7 +28,6 @@ pub(super) struct Machine<R = Arc<dyn Logic>> {
     shard: Shard,
     /// Present while the tree is not final. A `clear` precedes the first write of an empty shard.
     home: Option<Home>,
-    feeds: FeedSync,
     rules: R,
     /// Whether chunks of another replica were loaded since the last commit.
     is_loading: bool,
@@ -47,7 +46,6 @@ impl<R> Machine<R> {
         let shard = Shard::new(database, shard);
         let transaction = Transaction::new(Reader::new(shard.clone()));
         Self {
-            feeds: shard.database.feeds.clone(),
             shard,
             home: None,
             rules,
@@ -59,12 +57,8 @@ impl<R> Machine<R> {
     }
 
     pub fn open(home: Home, shard: ShardId, rules: R) -> Result<Self, MachineError> {
-        let Found { tree, early_feeds } = home.find(shard)?;
-        let machine = Self::new(tree, shard, rules);
-        Ok(match early_feeds {
-            Some(feeds) => Self { home: Some(home), feeds, ..machine },
-            None => machine,
-        })
+        let Found { tree, is_final } = home.find(shard)?;
+        Ok(Self { home: (!is_final).then_some(home), ..Self::new(tree, shard, rules) })
     }
 
     fn write(&mut self, writes: Writes) -> Result<(), StorageError> {
@@ -209,7 +203,7 @@ impl<R: Rules> DurableMachine for Machine<R> {
     }
 
     fn feed_sync(&self) -> Option<FeedSync> {
-        Some(self.feeds.clone())
+        Some(self.shard.database.feeds.clone())
     }
 
     fn disk_use(&self) -> DiskUse {

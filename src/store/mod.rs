@@ -219,8 +219,7 @@ pub(crate) fn remove(
 ) -> Result<(), MachineError> {
     let mut cleared = Vec::new();
     for shard in shards {
-        trees.set_only_copy(shard, false);
-        let mut machine = <Machine>::new(trees.of(shard, None)?.tree, shard, Arc::new(Commands));
+        let mut machine = <Machine>::new(trees.forget(shard)?, shard, Arc::new(Commands));
         machine.clear()?;
         cleared.push(machine);
     }

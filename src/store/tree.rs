@@ -45,6 +45,14 @@ pub(super) struct Options {
     pub wait_max: Duration,
 }
 
+/// The disk use of all trees in a node. Only flushes and compactions change it.
+#[derive(Default)]
+pub(super) struct Totals {
+    bytes: AtomicU64,
+    /// The space that running compactions may take.
+    claimed: AtomicU64,
+}
+
 /// The locks are taken in the order of their fields.
 pub(super) struct Tree {
     pub lsm: AnyTree,
@@ -52,13 +60,10 @@ pub(super) struct Tree {
     pub options: Options,
     /// The feeds of the shards, which must be durable before the records that describe them.
     pub feeds: FeedSync,
-    /// Those of the machines that were opened before their tree was known, by core.
-    pub early_feeds: Mutex<BTreeMap<u16, FeedSync>>,
     seqno: SequenceNumberCounter,
-    /// What reads see.
+    /// The tables that reads use.
     tables: ArcSwap<Tables>,
-    /// The size of the files of all trees in the node.
-    node_bytes: Arc<AtomicU64>,
+    totals: Arc<Totals>,
     /// Shared by compactions.
     compactions: RwLock<()>,
     /// Held while a run is added to level 0.
@@ -98,8 +103,6 @@ pub(super) struct State {
     pub disk_bytes: u64,
     /// The size of the tables that are on disk only because views hold them.
     frozen_bytes: u64,
-    /// The disk space that running compactions may take.
-    pub claimed_bytes: u64,
     /// Whether a flush waits for disk space.
     pub cannot_flush: bool,
     /// Whether a compaction does.
@@ -131,7 +134,7 @@ pub(super) struct Room<'a>(&'a Tree, u64);
 
 impl Drop for Room<'_> {
     fn drop(&mut self) {
-        self.0.state().claimed_bytes -= self.1;
+        self.0.totals.claimed.fetch_sub(self.1, Relaxed);
     }
 }
 
@@ -144,11 +147,7 @@ pub(super) struct Sealed {
 }
 
 impl Tree {
-    pub fn open(
-        path: &Path,
-        options: Options,
-        node_bytes: Arc<AtomicU64>,
-    ) -> Result<Self, StorageError> {
+    pub fn open(path: &Path, options: Options, totals: Arc<Totals>) -> Result<Self, StorageError> {
         let (lsm, seqno) = files::open(path, options)?;
         let state = State {
             buffers: HashMap::new(),
@@ -165,7 +164,6 @@ impl Tree {
             level_0_runs_max: LEVEL_0_RUNS_MAX + LEVEL_0_RUNS_AT_START,
             disk_bytes: 0,
             frozen_bytes: 0,
-            claimed_bytes: 0,
             cannot_flush: false,
             cannot_compact: false,
             stuck_since: None,
@@ -176,10 +174,9 @@ impl Tree {
             path: path.into(),
             options,
             feeds: FeedSync::default(),
-            early_feeds: Mutex::default(),
             seqno,
             tables: ArcSwap::default(),
-            node_bytes,
+            totals,
             compactions: RwLock::new(()),
             flushes: Mutex::new(()),
             frozen: Mutex::default(),
@@ -316,12 +313,20 @@ impl Tree {
         Ok(self.free_bytes()? >= bytes + ROOM_MARGIN_BYTES)
     }
 
+    /// Returns true if a running compaction of the node is going to give its room back.
+    pub fn is_room_claimed(&self) -> bool {
+        self.totals.claimed.load(Relaxed) > 0
+    }
+
+    /// Returns false if a newer list of tables is in place than the last one that was synced.
+    pub fn is_list_synced(&self) -> bool {
+        let (_compactions, _flushes) = (self.pause_compactions(), self.pause_flushes());
+        files::names_version(&self.path, self.lsm.current_version().id())
+    }
+
     /// Claims disk space for a compaction, if there is enough.
     pub fn claim_room(&self, bytes: u64) -> io::Result<Option<Room<'_>>> {
-        let mut state = self.state();
-        state.claimed_bytes += bytes;
-        let claimed = state.claimed_bytes;
-        drop(state);
+        let claimed = self.totals.claimed.fetch_add(bytes, Relaxed) + bytes;
         let room = Room(self, bytes);
         Ok(self.has_room(claimed)?.then_some(room))
     }
@@ -330,7 +335,7 @@ impl Tree {
     pub fn disk_use(&self) -> DiskUse {
         let flush = self.generation_bytes();
         let compaction = self.state().disk_bytes.min(COMPACTION_GENERATIONS * flush);
-        DiskUse::shared(self.node_bytes.load(Relaxed), flush + compaction + ROOM_MARGIN_BYTES)
+        DiskUse::shared(self.totals.bytes.load(Relaxed), flush + compaction + ROOM_MARGIN_BYTES)
     }
 
     pub fn is_running(&self) -> bool {
@@ -368,9 +373,6 @@ impl Tree {
 
     /// Writes a generation to disk, as one new run of level 0.
     pub fn store(&self, sealed: Sealed) -> lsm_tree::Result<()> {
-        let early_feeds = lock(&self.early_feeds).clone();
-        early_feeds.values().try_for_each(FeedSync::sync)?;
-        self.feeds.sync()?;
         let _flushes = self.pause_flushes();
         let items = sealed.shards.iter().flat_map(|(shard, _, writes)| {
             writes.iter().map(move |(key, value)| {
@@ -434,7 +436,7 @@ impl Tree {
     fn set_bytes(&self, state: &mut State, disk_bytes: u64, frozen_bytes: u64) {
         let growth =
             (disk_bytes + frozen_bytes).wrapping_sub(state.disk_bytes + state.frozen_bytes);
-        self.node_bytes.fetch_add(growth, Relaxed);
+        self.totals.bytes.fetch_add(growth, Relaxed);
         (state.disk_bytes, state.frozen_bytes) = (disk_bytes, frozen_bytes);
     }
 

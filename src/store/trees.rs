@@ -8,15 +8,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, Weak};
 
 use super::database::Database;
 use super::error::StorageError;
 use super::limits::{CORE_MEMORY_MIB, MEMORY_MIB, MEMORY_MIB_MAX, WAIT_MAX};
-use super::tree::{Options, State, lock};
+use super::tree::{Options, State, Totals, lock};
 use super::{files, migration};
-use crate::durable::{FeedSync, MachineError, STATE_DIR, StoreSettings, damage};
+use crate::durable::{MachineError, STATE_DIR, StoreSettings, damage};
 use crate::{CoreId, ShardId};
 
 /// The stores of this process by their data directories, for the metrics.
@@ -29,11 +28,11 @@ pub(crate) struct Trees {
     settings: StoreSettings,
     layout: Mutex<Layout>,
     slots: Vec<Mutex<Option<Arc<Database>>>>,
-    /// The feeds of each core's machines that were opened while the layout was undecided.
-    early_feeds: Vec<FeedSync>,
+    /// The shards that have asked for their tree. The engine asks again only when it may rebuild one.
+    opened: Mutex<BTreeSet<ShardId>>,
     /// The shards that have no other replica.
     only_copies: Mutex<BTreeSet<ShardId>>,
-    bytes: Arc<AtomicU64>,
+    totals: Arc<Totals>,
 }
 
 #[derive(Clone, Copy)]
@@ -51,9 +50,9 @@ impl Trees {
             root: data_dir.join(STATE_DIR),
             layout: Mutex::new(Layout::Unchecked),
             slots: (0..settings.node.cores).map(|_| Mutex::default()).collect(),
-            early_feeds: (0..settings.node.cores).map(|_| FeedSync::default()).collect(),
+            opened: Mutex::default(),
             only_copies: Mutex::new(std::mem::take(&mut settings.only_copies)),
-            bytes: Arc::default(),
+            totals: Arc::default(),
             settings,
         });
         let mut nodes = lock(&NODES);
@@ -80,16 +79,16 @@ impl Trees {
                 *layout = Layout::Trees(count);
             }
         }
-        let (number, count, early_feeds) = match *layout {
-            Layout::Trees(count) => (self.home(shard, count), count, None),
+        let (number, count, is_final) = match *layout {
+            Layout::Trees(count) => (self.home(shard, count), count, true),
             // The first tree stays closed until its share of the memory is known.
-            _ => {
-                let core = self.home(shard, cores);
-                (core.max(1), cores, Some(self.early_feeds[usize::from(core)].clone()))
-            }
+            _ => (self.home(shard, cores).max(1), cores, false),
         };
         drop(layout);
-        Ok(Found { tree: self.tree(number, count, memory_mib)?, early_feeds })
+        if !lock(&self.opened).insert(shard) {
+            self.close_if_failed(number)?;
+        }
+        Ok(Found { tree: self.tree(number, count, memory_mib)?, is_final })
     }
 
     /// Fixes the number of trees before the first write.
@@ -119,6 +118,34 @@ impl Trees {
         self.root.join(files::name(number))
     }
 
+    /// Closes a tree that can heal, unless a machine still uses it.
+    fn close_if_failed(&self, number: u16) -> Result<(), StorageError> {
+        let mut slot = lock(&self.slots[usize::from(number)]);
+        if let Some(tree) = slot.as_ref().filter(|tree| Arc::strong_count(tree) == 1)
+            && let Some(error) = tree.check().err().filter(StorageError::can_heal)
+        {
+            if error.is_damage() {
+                damage::mark(&tree.path);
+            } else if !tree.is_list_synced() {
+                return Err(StorageError::failed(
+                    &tree.path,
+                    "its list of tables could not be synced",
+                ));
+            }
+            *slot = None;
+        }
+        Ok(())
+    }
+
+    /// Returns the tree of a shard that is being deleted, which is no reason to rebuild the others.
+    pub(super) fn forget(&self, shard: ShardId) -> Result<Arc<Database>, MachineError> {
+        self.set_only_copy(shard, false);
+        lock(&self.opened).remove(&shard);
+        let found = self.of(shard, None);
+        lock(&self.opened).remove(&shard);
+        Ok(found?.tree)
+    }
+
     /// Returns one of `count` trees, and opens it if necessary.
     fn tree(
         &self,
@@ -128,16 +155,9 @@ impl Trees {
     ) -> Result<Arc<Database>, MachineError> {
         let mut slot = lock(&self.slots[usize::from(number)]);
         if let Some(tree) = &*slot {
-            match tree.check() {
-                Ok(()) => return Ok(Arc::clone(tree)),
-                Err(error) if Arc::strong_count(tree) > 1 || !error.can_heal() => {
-                    return Err(error.into());
-                }
-                Err(error) if error.is_damage() => damage::mark(&tree.path),
-                Err(_) => {}
-            }
+            tree.check()?;
+            return Ok(Arc::clone(tree));
         }
-        *slot = None;
         let can_rebuild = || self.can_rebuild(|shard| self.home(shard, count) == number);
         let tree = damage::open(&self.path(number), can_rebuild, || {
             self.start(number, count, memory_mib)
@@ -161,7 +181,7 @@ impl Trees {
         let memory_bytes = (mib.clamp(1, MEMORY_MIB_MAX) << 20) / trees;
         let options =
             Options { memory_bytes, trees, free_bytes: files::free_bytes, wait_max: WAIT_MAX };
-        Ok(Database::start(&self.path(number), options, Arc::clone(&self.bytes))?)
+        Ok(Database::start(&self.path(number), options, Arc::clone(&self.totals))?)
     }
 
     /// Closes the trees once no machine uses them. Until then, they free space even without one.
@@ -210,8 +230,8 @@ impl Trees {
 /// The tree of a shard.
 pub(super) struct Found {
     pub tree: Arc<Database>,
-    /// If present, `tree` only stands in for the [final one](Home::final_tree), which syncs these.
-    pub early_feeds: Option<FeedSync>,
+    /// If false, `tree` only stands in for the [final one](Home::final_tree).
+    pub is_final: bool,
 }
 
 /// Where a machine finds its tree.
@@ -228,10 +248,7 @@ impl Home {
     /// Returns the tree for the first write of a shard that was opened in an empty store.
     pub fn final_tree(&self, shard: ShardId) -> Result<Arc<Database>, MachineError> {
         self.trees.decide();
-        let core = self.trees.home(shard, self.trees.settings.node.cores);
-        let tree = self.find(shard)?.tree;
-        lock(&tree.early_feeds).insert(core, self.trees.early_feeds[usize::from(core)].clone());
-        Ok(tree)
+        Ok(self.find(shard)?.tree)
     }
 }
 

@@ -83,7 +83,6 @@ fn cores_share_a_tree_while_an_older_release_may_open_it() {
         fill(empty);
         let (tree, count) = (first.of(ShardId(0), None).unwrap().tree, trees.len());
         assert_eq!(tree.options.memory_bytes, (1 << 20) / count as u64);
-        assert_eq!(tree.early_feeds.lock().unwrap().len(), 2 / count);
         drop((first, tree));
         assert_eq!(with_tables(dir.path()), trees);
         assert_eq!(whole(&node(dir.path(), facts)), [true; 6]);
@@ -137,6 +136,10 @@ fn damage_empties_one_tree_once_its_machines_are_closed_unless_it_has_an_only_co
     assert!(commit(&mut neighbour, 10).unwrap_err().is_damage());
     assert!(machine(&trees, 5).err().unwrap().is_damage());
     drop(neighbour);
+    // Neither a new shard nor a deleted one decides that for the others.
+    let new = (1..).map(|nth| ShardId(ShardId::CATALOG.0 + nth)).find(|it| trees.home(*it, 2) == 1);
+    assert!(machine(&trees, new.unwrap().0).err().unwrap().is_damage());
+    assert!(remove(&trees, new.into_iter()).unwrap_err().is_damage());
     assert_eq!(whole(&trees), [true, true, true, false, false, false]);
 }
 
