@@ -443,6 +443,7 @@ fn clearing_a_shard_deletes_the_keys_that_dropped_tombstones_uncover() {
     set(&shard, 1..100, None);
     store(&shard);
     set(&shard, 0..1, None);
+    store(&shard);
     <Machine>::new(Arc::clone(&shard.database), shard.id, Arc::new(Commands)).clear().unwrap();
     assert!((0..101).all(|number| shard.get(&numbered(number)).unwrap().is_none()));
 }

@@ -94,6 +94,7 @@ impl Host {
         let files = Arc::new(NodeFiles { model: self.model(), node, program });
         let workers = Rc::new(Jobs { host: self.clone(), node, process });
         let mut shards = DurableShards::new(files, workers);
+        shards.shares_files = true;
         shards.layers.clone_from(&self.layers);
         shards.log = self.model.lock().logs.as_ref().map(|logs| {
             let model = self.model();
