@@ -4,13 +4,15 @@
 # Usage: bench/store.sh [RECORDS] [SECONDS] [ENGINE...]
 # Needs: cargo build --release; the builds in bench/peers/engines; jq; etcd; ports 27101 to 27106; root
 # DIR chooses the disk, BIN another build, and PEER and DB_BENCH other programs. CGROUP is the parent of the cgroups, and
-# CGROUP_MIB their size. The JSON results are kept in the directory RESULTS, if it is set. PLACEMENT=hash hashes the keys.
+# CGROUP_MIB their size. The JSON results are kept in the directory RESULTS, if it is set.
+# WORKLOADS chooses some of a,b,c,d,e,f, and PLACEMENT=hash hashes the keys of the store.
 # shellcheck source=bench/common.sh
 source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 records=${1:-15800000} seconds=${2:-10} engines=("${@:3}") # 4 GiB of keys and values
 [ ${#engines[@]} -gt 0 ] || engines=(coracle coracle-tenth fjall rocksdb lsm-tree redb coracle-3 etcd-3)
 peer=${PEER:-bench/peers/engines/target/release/engines-peer}
 rocksdb_load=bench/peers/engines/target/rocksdb_load
+workloads=${WORKLOADS:-a,b,c,d,e,f}
 limit_mib=${CGROUP_MIB:-512}
 # With cgroup v1, this shell's own cgroup.
 parent=${CGROUP:-/sys/fs/cgroup$(sed -n 's|^[0-9]*:memory:|/memory|p' /proc/self/cgroup)}
@@ -54,7 +56,7 @@ embedded() { # the engine, then options for its load
   local run=(limited "$1" "$peer" "$1" --dir "$dir/data/$1" --seconds "$seconds") loaded threads=16
   ("${run[@]}" --records "$records" --workloads load "${@:2}") >"$dir/load.json"
   loaded=$(jq '.workloads[0].operations' "$dir/load.json")
-  ("${run[@]}" --records "$loaded" --workloads a,b,c,d,e,f --threads $threads --in-flight $((1024 / threads))) |
+  ("${run[@]}" --records "$loaded" --workloads "$workloads" --threads $threads --in-flight $((1024 / threads))) |
     jq --slurpfile load "$dir/load.json" '$load[0] + {workloads: ($load[0].workloads + .workloads)}'
 }
 
@@ -90,7 +92,7 @@ etcd_cluster() {
     until grep -q 'ready to serve' "$dir/etcd-$id.log"; do running "${servers[@]}" && sleep 0.2; done
   done
   "$peer" etcd --endpoints "${url}1,${url}2,${url}3" --records "$records" --seconds "$seconds" \
-    --load-seconds-max $slow_load_seconds --workloads load,a,b,c,d,e,f
+    --load-seconds-max $slow_load_seconds --workloads "load,$workloads"
   running "${servers[@]}"
 }
 
@@ -98,9 +100,9 @@ for engine in "${engines[@]}"; do
   echo "measuring $engine" >&2
   mkdir "$dir/data"
   case $engine in
-    coracle) coracle 1 a,b,c,d,e,f,block,restart,restart,restart ;;
+    coracle) coracle 1 "$workloads,block,restart,restart,restart" ;;
     coracle-tenth) records=$((records / 10 + 1)) coracle 1 restart,restart,restart ;;
-    coracle-3) coracle 3 a,b,c,d,e,f,block,restart,restart,restart,rebuild ;;
+    coracle-3) coracle 3 "$workloads,block,restart,restart,restart,rebuild" ;;
     fjall | lsm-tree) embedded "$engine" ;;
     redb) embedded redb --load-seconds-max $slow_load_seconds ;;
     rocksdb) rocksdb ;;
