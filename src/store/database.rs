@@ -112,12 +112,13 @@ fn flush(tree: &Tree) -> lsm_tree::Result<()> {
     Ok(())
 }
 
-/// Compacts whenever the tables have changed.
+/// Compacts whenever the tables have changed, or reads need it.
 fn compact(tree: &Tree) -> lsm_tree::Result<()> {
+    let situation = |state: &State| Some((tree.tables().version, tree.do_reads_need_merge(state)));
     let mut compacted = None;
     sleep(tree, COMPACTION_DELAY);
-    while wait_for(tree, |_| compacted != Some(tree.tables().version)) {
-        compacted = Some(tree.tables().version);
+    while wait_for(tree, |state| compacted != situation(state)) {
+        compacted = situation(&tree.state());
         let has_no_room = levels::balance(tree)? == Step::NoRoom;
         tree.update(|state| state.cannot_compact = has_no_room && !tree.is_room_claimed());
         if has_no_room {

@@ -24,11 +24,18 @@ pub(super) fn balance(tree: &Tree) -> lsm_tree::Result<Step> {
     let [level_0, level_1] = [0, tables.top_level()].map(|level| size(&tables, level));
     let is_due = tables.level(0).count() >= LEVEL_0_TABLES.into();
     let shape = Shape::usual(&tables, tree.table_bytes());
+    let runs = tables.level_0_runs();
     drop(tables);
-    if is_due && level_0 <= tree.table_bytes() && level_1 > 2 * tree.table_bytes() {
-        // A few small flushes are not worth rewriting level 1. The result becomes the newest run.
+    // A few small flushes are not worth rewriting level 1.
+    let is_small = is_due && level_0 <= tree.table_bytes() && level_1 > 2 * tree.table_bytes();
+    if is_small || !is_due && tree.do_reads_need_merge(&tree.state()) {
+        // The result becomes the newest run.
         let _flushes = tree.pause_flushes();
-        return run(tree, PullDown(0, 0), level_0);
+        if tree.tables().level_0_runs() >= runs
+            && run(tree, PullDown(0, 0), level_0)? == Step::Taken
+        {
+            return Ok(Step::Taken);
+        }
     }
     let step = shape.step(tree)?;
     drop(compacting);

@@ -84,6 +84,12 @@ pub(super) const COMPACTION_THREADS: usize = 2;
 /// often, but a read searches every one.
 pub(super) const LEVEL_0_TABLES: u8 = 10;
 
+/// Estimate of the bytes that a compaction merges in the time in which a scan seeks in one run.
+pub(super) const SEEK_COST_BYTES: u64 = 8 << 10;
+
+/// The same for a get, which usually only consults the run's filter.
+pub(super) const LOOKUP_COST_BYTES: u64 = 128;
+
 /// Number of runs in level 0 at which writers wait for a compaction.
 pub(super) const LEVEL_0_RUNS_MAX: usize = 26;
 

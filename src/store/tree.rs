@@ -16,7 +16,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, 
 use std::time::{Duration, Instant};
 use std::{io, mem};
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, Guard};
 use coracle_engine::durable::FeedSync;
 use lsm_tree::{
     AbstractTree, AnyTree, InternalValue, SeqNo, SequenceNumberCounter, Slice, ValueType,
@@ -28,7 +28,8 @@ use super::files;
 use super::keys::in_tree;
 use super::limits::{
     COMPACTION_GENERATIONS, GENERATION_AGE_MAX, IDLE_TIME, LEVEL_0_RUNS_AT_START, LEVEL_0_RUNS_MAX,
-    LEVEL_0_RUNS_WITHOUT_ROOM, POLL_INTERVAL, ROOM_MARGIN_BYTES, TABLE_BYTES_MAX,
+    LEVEL_0_RUNS_WITHOUT_ROOM, LEVEL_0_TABLES, LOOKUP_COST_BYTES, POLL_INTERVAL, ROOM_MARGIN_BYTES,
+    SEEK_COST_BYTES, TABLE_BYTES_MAX,
 };
 use super::tables::{self, Tables};
 use crate::ShardId;
@@ -63,6 +64,8 @@ pub(super) struct Tree {
     seqno: SequenceNumberCounter,
     /// The tables that reads use.
     tables: ArcSwap<Tables>,
+    /// The bytes that could have been merged in the time that reads have lost to the runs of level 0.
+    read_cost: AtomicU64,
     totals: Arc<Totals>,
     /// Shared by compactions.
     compactions: RwLock<()>,
@@ -95,8 +98,8 @@ pub(super) struct State {
     /// The times of the first and the last write of the active generation.
     first_write: Instant,
     last_write: Instant,
-    /// Whether the previous generation was large.
-    was_large: bool,
+    /// When the last large generation ended.
+    last_large: Option<Instant>,
     pub level_0_runs: usize,
     /// The number of runs in level 0 at which writers wait.
     level_0_runs_max: usize,
@@ -114,7 +117,7 @@ pub(super) struct State {
 
 impl State {
     pub fn is_busy(&self) -> bool {
-        self.was_large && self.last_write.elapsed() < IDLE_TIME
+        self.last_large.is_some_and(|time| time.elapsed() < GENERATION_AGE_MAX)
     }
 
     fn is_stuck(&self) -> bool {
@@ -158,7 +161,7 @@ impl Tree {
             flushed: 0,
             last_write: Instant::now(),
             first_write: Instant::now(),
-            was_large: false,
+            last_large: None,
             flushed_writes: 0,
             level_0_runs: 0,
             level_0_runs_max: LEVEL_0_RUNS_MAX + LEVEL_0_RUNS_AT_START,
@@ -176,6 +179,7 @@ impl Tree {
             feeds: FeedSync::default(),
             seqno,
             tables: ArcSwap::default(),
+            read_cost: AtomicU64::new(0),
             totals,
             compactions: RwLock::new(()),
             flushes: Mutex::new(()),
@@ -209,9 +213,29 @@ impl Tree {
         self.tables.load_full()
     }
 
+    /// Returns the tables for a read that has this `cost` for each run.
+    fn read(&self, cost: u64) -> Guard<Arc<Tables>> {
+        let tables = self.tables.load();
+        if let runs @ 2.. = tables.level_0_runs() {
+            self.read_cost.fetch_add(cost * (runs as u64 - 1), Relaxed);
+        }
+        tables
+    }
+
+    /// Returns true if merging the runs of level 0 would have paid for itself in the recent reads, and
+    /// writers can spare the time.
+    pub fn do_reads_need_merge(&self, state: &State) -> bool {
+        let bytes: u64 = self.tables.load().level(0).map(tables::bytes).sum();
+        let cost = bytes.max(self.table_bytes());
+        state.level_0_runs > 1
+            && bytes <= self.table_bytes() * u64::from(LEVEL_0_TABLES)
+            && self.read_cost.load(Relaxed) >= cost
+            && state.last_large.is_none_or(|time| time.elapsed() >= IDLE_TIME)
+    }
+
     /// Returns the value of a key as of the last flush.
     pub fn get(&self, key: &[u8]) -> Result<Option<Slice>, StorageError> {
-        let item = self.tables.load().find(key).map_err(|error| self.error(error))?;
+        let item = self.read(LOOKUP_COST_BYTES).find(key).map_err(|error| self.error(error))?;
         Ok(item.filter(|item| !item.is_tombstone()).map(|item| item.value))
     }
 
@@ -220,7 +244,7 @@ impl Tree {
         &self,
         range: Range<Slice>,
     ) -> impl DoubleEndedIterator<Item = Result<Item, StorageError>> {
-        self.tables.load().items(&range).map(|item| {
+        self.read(SEEK_COST_BYTES).items(&range).map(|item| {
             let InternalValue { key, value } = item.map_err(|error| self.error(error))?;
             let value = (!key.is_tombstone()).then_some(value);
             Ok((key.user_key, value))
@@ -366,7 +390,9 @@ impl Tree {
             state.buffers.retain(|_, buffers| buffers.strong_count() > 0);
             state.active += 1;
             let bytes = mem::take(&mut state.active_bytes);
-            state.was_large = bytes >= self.generation_bytes() / 4;
+            if bytes >= self.generation_bytes() / 4 {
+                state.last_large = Some(Instant::now());
+            }
             Sealed { generation: state.active - 1, bytes, shards }
         })
     }
@@ -426,6 +452,7 @@ impl Tree {
         self.update(|state| {
             if runs < mem::replace(&mut state.level_0_runs, runs) {
                 state.level_0_runs_max = LEVEL_0_RUNS_MAX;
+                self.read_cost.store(0, Relaxed);
             }
             self.set_bytes(state, bytes, sizes.values().sum());
         });

@@ -117,3 +117,17 @@ fn small_flushes_do_not_rewrite_the_next_level() {
     assert!(tables.level_0_runs() < 10 && tables.iter().any(|table| table.id() == 0));
     assert_eq!(shard.get(&numbered(50)).unwrap().unwrap(), [24]);
 }
+
+#[test]
+fn frequent_scans_merge_the_runs_of_level_0() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard = shard(dir.path(), Options { memory_bytes: 1 << 20, ..TINY });
+    (0..5).for_each(|round| flush(&shard, 0..3, Some(&[round])));
+    let runs = [1, 20].map(|scans| {
+        (0..scans).for_each(|_| assert_eq!(keys(&shard).len(), 3));
+        balance(&shard.database).unwrap();
+        shard.database.tables().level_0_runs()
+    });
+    assert_eq!(runs, [4, 1]);
+    assert_eq!(shard.get(&numbered(1)).unwrap().unwrap(), [4]);
+}
