@@ -52,8 +52,6 @@ pub(crate) enum Value {
     Text(&'static str),
     Number(Option<u64>),
     Client(crate::Client),
-    Store(crate::store::Store),
-    Items(crate::items::Items),
     Object(Py<PyAny>),
 }
 

@@ -4,6 +4,7 @@ use std::time::UNIX_EPOCH;
 
 use coracle::Shard;
 use coracle::store::{Item, KeyRange, StoreClient, WatchPosition, WriteBatch};
+use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 
 use crate::buffer::bytes_of;
@@ -106,9 +107,7 @@ impl Store {
             Some(boundaries) => StoreClient::create_ranged(client, keys_of(&boundaries)?),
             None => StoreClient::open(client),
         };
-        Ok(call(opened, move |it| {
-            Value::Store(Self(Target::Fixed(it.with_consistency(consistency))))
-        }))
+        Ok(object(opened, move |it| Self(Target::Fixed(it.with_consistency(consistency)))))
     }
 
     /// The result is a list with at most one value, because `None` means "pending".
@@ -171,15 +170,26 @@ impl Store {
 
     fn watch(&self, range: Bounds<'_>) -> PyResult<Call> {
         let range = range_of(range)?;
-        Ok(on!(self, |store| call(store.watch(range), |it| Value::Items(Items::new(it)))))
+        Ok(on!(self, |store| object(store.watch(range), Items::new)))
     }
 
     fn resume_watch(&self, position: &[u8]) -> PyResult<Call> {
         let position = WatchPosition::from_bytes(position).map_err(raise_invalid)?;
-        Ok(on!(self, |store| call(store.resume_watch(position), |it| Value::Items(Items::new(it)))))
+        Ok(on!(self, |store| object(store.resume_watch(position), Items::new)))
     }
 
     fn stop_watches(&self) -> Call {
         on!(self, |store| call(store.stop_watches(), |()| Value::DONE))
     }
+}
+
+/// Like [`call`], for a result that is an instance of a class.
+fn object<T, E: StoreError, O: for<'py> IntoPyObject<'py>>(
+    future: impl Future<Output = Result<T, E>> + Send + 'static,
+    make: impl FnOnce(T) -> O + Send + 'static,
+) -> Call {
+    Call::new(async move {
+        let made = make(future.await.map_err(|error| error.raise())?);
+        Python::attach(|py| made.into_py_any(py)).map(Value::Object)
+    })
 }

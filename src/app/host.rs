@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use coracle_engine::core::Blueprint;
 use coracle_engine::directory::{Definition, Directory};
@@ -11,8 +12,7 @@ use coracle_engine::durable::Workers;
 
 use super::App;
 use crate::durable::{
-    Durable, MachineError, NodeFacts, OpenFiles, Site, StoreSettings, is_in_store,
-    shards_with_files,
+    Durable, MachineError, NodeFacts, OpenFiles, SharedFiles, Site, is_in_store, shards_with_files,
 };
 use crate::{ShardId, StateMachine};
 
@@ -29,13 +29,11 @@ impl AppHost {
         let only_copies =
             created.iter().filter(|(id, it)| !has_copies(it) && is_in_store(data_dir, *id));
         let of_kinds = app.all_kinds().filter_map(|kind| kind.store_memory_mib()).max();
-        let store = StoreSettings {
-            node,
-            only_copies: only_copies.map(|(id, _)| id).collect(),
-            memory_mib: app.store_memory_mib.or(of_kinds),
-        };
+        let memory_mib = app.store_memory_mib.or(of_kinds);
+        let store = store(data_dir, &node, memory_mib)
+            .inspect(|store| only_copies.for_each(|(id, _)| store.set_only_copy(id, true)));
         let with_files = shards_with_files(data_dir);
-        Self { app, site: Site::new(data_dir, store), with_files }
+        Self { app, site: Site::new(data_dir, &node, store), with_files }
     }
 
     pub(crate) fn open_files(&self) -> OpenFiles {
@@ -78,6 +76,20 @@ impl AppHost {
             |it: &MachineError| tracing::warn!("the files of a shard cannot be removed: {it}");
         self.site.remove(shards).inspect_err(warn).is_ok()
     }
+}
+
+#[cfg(feature = "store")]
+fn store(
+    data_dir: &Path,
+    node: &NodeFacts,
+    memory_mib: Option<u64>,
+) -> Option<Arc<dyn SharedFiles>> {
+    Some(crate::store::Trees::new(data_dir, node.clone(), memory_mib))
+}
+
+#[cfg(not(feature = "store"))]
+fn store(_: &Path, _: &NodeFacts, _: Option<u64>) -> Option<Arc<dyn SharedFiles>> {
+    None
 }
 
 const ON_DISK: &str = "its state is on disk";

@@ -33,7 +33,7 @@ pub(crate) use self::files::{sync_name, unless_missing};
 use self::in_memory::InMemory;
 pub(crate) use self::log_ring::share_ring_with_feeds;
 pub(crate) use self::pool::{Pool, Queue};
-pub(crate) use self::site::{NodeFacts, OpenFiles, Site, StoreSettings};
+pub(crate) use self::site::{NodeFacts, OpenFiles, SharedFiles, Site};
 #[cfg(all(feature = "internals", feature = "store"))]
 pub(crate) use self::{in_memory::Chunks, stand_in::StandIn};
 
@@ -43,8 +43,8 @@ type OpenIn<P> = Arc<dyn Fn(ShardId, &P) -> Opened + Send + Sync>;
 #[derive(Clone)]
 enum Open {
     InDirectory(OpenIn<Path>),
-    #[cfg(feature = "store")]
-    InStore(OpenIn<Arc<crate::store::Trees>>),
+    #[cfg_attr(not(feature = "store"), expect(dead_code))]
+    InStore(OpenIn<Arc<dyn SharedFiles>>),
 }
 
 /// Describes the durable state machines of a node: how to open them, and their
@@ -187,7 +187,7 @@ impl Durable {
     /// Describes machines whose keys are in the store.
     #[cfg(feature = "store")]
     pub(crate) fn in_store(
-        open: OpenIn<Arc<crate::store::Trees>>,
+        open: OpenIn<Arc<dyn SharedFiles>>,
         store_memory_mib: Option<u64>,
     ) -> Self {
         Self { store_memory_mib, ..Self::opened_by(Open::InStore(open)) }

@@ -1,6 +1,6 @@
 //! [`Site`]: gives the durable state machines of a node their files.
 
-use std::collections::BTreeSet;
+use std::any::Any;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -13,8 +13,6 @@ use coracle_engine::durable::{DurableShards, KeptLog, MachineError, MachineFiles
 use super::files::{self, Opened, STATE_DIR, is_in_store, remove_shards};
 use super::log_files::LogFiles;
 use super::{Durable, Open, damage};
-#[cfg(feature = "store")]
-use crate::store::Trees;
 
 /// Answers a question about the node as it is now. It may block.
 type Question = Arc<dyn Fn() -> bool + Send + Sync>;
@@ -31,30 +29,35 @@ pub(crate) struct NodeFacts {
     pub(crate) is_upgraded: Question,
 }
 
-/// The settings of the store, whose files several kinds of shards share.
-#[cfg_attr(not(feature = "store"), expect(dead_code))]
-pub(crate) struct StoreSettings {
-    pub(crate) node: NodeFacts,
-    /// Its created shards that have no other replica.
-    pub(crate) only_copies: BTreeSet<ShardId>,
-    pub(crate) memory_mib: Option<u64>,
+/// The files of the store, which several kinds of shards share. All methods block.
+pub(crate) trait SharedFiles: Any + Send + Sync {
+    /// Records whether this node holds the only replica of a created shard.
+    fn set_only_copy(&self, shard: ShardId, is_only_copy: bool);
+
+    /// Like [`MachineFiles::mark_damaged`].
+    fn mark_damaged(&self, shard: ShardId);
+
+    /// Removes the keys of closed `shards` of any kind, durably.
+    fn remove(&self, shards: &[ShardId]) -> Result<(), MachineError>;
+
+    /// Closes the files once no machine uses them.
+    fn close(&self);
 }
 
 #[derive(Clone)]
 pub(crate) struct Site {
     data_dir: Arc<Path>,
     has_peers: Question,
-    #[cfg(feature = "store")]
-    trees: Arc<Trees>,
+    /// `None` if the program has no store.
+    store: Option<Arc<dyn SharedFiles>>,
 }
 
 /// Closes the store when it is dropped, which must be after the node's last job.
-pub(crate) struct OpenFiles(#[cfg_attr(not(feature = "store"), expect(dead_code))] pub(crate) Site);
+pub(crate) struct OpenFiles(pub(crate) Site);
 
-#[cfg(feature = "store")]
 impl Drop for OpenFiles {
     fn drop(&mut self) {
-        self.0.trees.close();
+        self.0.store.iter().for_each(|store| store.close());
     }
 }
 
@@ -79,11 +82,10 @@ impl MachineFiles for Files {
                     || open(shard, &dir),
                 )
             }
-            #[cfg(feature = "store")]
             Open::InStore(open) => {
                 files::claim(&root, shard, true)?;
-                self.site.trees.set_only_copy(shard, self.is_only_copy);
-                open(shard, &self.site.trees)
+                self.site.store()?.set_only_copy(shard, self.is_only_copy);
+                open(shard, self.site.store()?)
             }
         }
     }
@@ -91,8 +93,7 @@ impl MachineFiles for Files {
     fn mark_damaged(&self, shard: ShardId) {
         match self.open {
             Open::InDirectory(_) => damage::mark(&files::directory(&self.site.root(), shard)),
-            #[cfg(feature = "store")]
-            Open::InStore(_) => self.site.trees.mark_damaged(shard),
+            Open::InStore(_) => self.site.store.iter().for_each(|it| it.mark_damaged(shard)),
         }
     }
 }
@@ -115,13 +116,18 @@ impl Durable {
 }
 
 impl Site {
-    pub(crate) fn new(data_dir: &Path, store: StoreSettings) -> Self {
-        Self {
-            data_dir: data_dir.into(),
-            has_peers: store.node.has_peers.clone(),
-            #[cfg(feature = "store")]
-            trees: Trees::new(data_dir, store),
-        }
+    pub(crate) fn new(
+        data_dir: &Path,
+        node: &NodeFacts,
+        store: Option<Arc<dyn SharedFiles>>,
+    ) -> Self {
+        Self { data_dir: data_dir.into(), has_peers: node.has_peers.clone(), store }
+    }
+
+    fn store(&self) -> Result<&Arc<dyn SharedFiles>, MachineError> {
+        self.store
+            .as_ref()
+            .ok_or_else(|| MachineError::failed("this program lacks the feature `store`"))
     }
 
     fn root(&self) -> PathBuf {
@@ -149,11 +155,9 @@ impl Site {
     /// Removes all data of `shards`, durably.
     pub(crate) fn remove(&self, shards: Vec<ShardId>) -> Result<(), MachineError> {
         let in_store = shards.iter().copied().filter(|shard| is_in_store(&self.data_dir, *shard));
-        #[cfg(feature = "store")]
-        crate::store::remove(&self.trees, in_store)?;
-        #[cfg(not(feature = "store"))]
-        if in_store.count() > 0 {
-            return Err(MachineError::failed("this program lacks the feature `store`"));
+        let in_store = Vec::from_iter(in_store);
+        if !in_store.is_empty() {
+            self.store()?.remove(&in_store)?;
         }
         Ok(remove_shards(&self.data_dir, shards)?)
     }

@@ -120,7 +120,7 @@ use self::trees::Home;
 pub(crate) use self::trees::{Trees, metrics};
 use self::typed::Typed;
 pub use self::watch::{Watch, WatchPosition};
-use crate::durable::{Durable, DurableMachine, MachineError};
+use crate::durable::{Durable, DurableMachine, MachineError, SharedFiles};
 use crate::logs::Retention;
 use crate::{Layer, ShardId};
 
@@ -212,18 +212,28 @@ pub(crate) fn typed<M: crate::Machine + Send>() -> Durable {
     with_rules(Typed::<M>::default, None).frees_space(Typed::<M>::frees_space)
 }
 
-/// Removes the keys of closed `shards` of any kind, durably.
-pub(crate) fn remove(
-    trees: &Arc<Trees>,
-    shards: impl Iterator<Item = ShardId>,
-) -> Result<(), MachineError> {
-    let mut cleared = Vec::new();
-    for shard in shards {
-        let mut machine = <Machine>::new(trees.forget(shard)?, shard, Arc::new(Commands));
-        machine.clear()?;
-        cleared.push(machine);
+impl SharedFiles for Trees {
+    fn set_only_copy(&self, shard: ShardId, is_only_copy: bool) {
+        Self::set_only_copy(self, shard, is_only_copy);
     }
-    cleared.iter_mut().try_for_each(|machine| machine.flush())
+
+    fn mark_damaged(&self, shard: ShardId) {
+        Self::mark_damaged(self, shard);
+    }
+
+    fn remove(&self, shards: &[ShardId]) -> Result<(), MachineError> {
+        let mut cleared = Vec::new();
+        for &shard in shards {
+            let mut machine = <Machine>::new(self.forget(shard)?, shard, Arc::new(Commands));
+            machine.clear()?;
+            cleared.push(machine);
+        }
+        cleared.iter_mut().try_for_each(|machine| machine.flush())
+    }
+
+    fn close(&self) {
+        Self::close(self);
+    }
 }
 
 fn with_rules<R: Rules>(
@@ -234,8 +244,10 @@ fn with_rules<R: Rules>(
     #[cfg(feature = "internals")]
     let stand_in = stand_in::of(rules.clone());
     let durable = Durable::in_store(
-        Arc::new(move |shard, trees| {
-            Ok(Box::new(Machine::open(Home { trees: trees.clone(), memory_mib }, shard, rules())?))
+        Arc::new(move |shard, files| {
+            let trees =
+                Arc::downcast(files.clone()).expect("only `Trees` implements `SharedFiles`");
+            Ok(Box::new(Machine::open(Home { trees, memory_mib }, shard, rules())?))
         }),
         memory_mib,
     );

@@ -15,7 +15,7 @@ use super::error::StorageError;
 use super::limits::{CORE_MEMORY_MIB, MEMORY_MIB, MEMORY_MIB_MAX, WAIT_MAX};
 use super::tree::{Options, State, Totals, lock};
 use super::{files, migration};
-use crate::durable::{MachineError, STATE_DIR, StoreSettings, damage};
+use crate::durable::{MachineError, NodeFacts, STATE_DIR, damage};
 use crate::{CoreId, ShardId};
 
 /// The stores of this process by their data directories, for the metrics.
@@ -25,7 +25,8 @@ static NODES: Mutex<BTreeMap<PathBuf, Weak<Trees>>> = Mutex::new(BTreeMap::new()
 pub(crate) struct Trees {
     /// `DATA_DIR/state`.
     pub(super) root: PathBuf,
-    settings: StoreSettings,
+    node: NodeFacts,
+    memory_mib: Option<u64>,
     layout: Mutex<Layout>,
     slots: Vec<Mutex<Option<Arc<Database>>>>,
     /// The shards that have asked for their tree. The engine asks again only when it may rebuild one.
@@ -45,15 +46,16 @@ enum Layout {
 }
 
 impl Trees {
-    pub(crate) fn new(data_dir: &Path, mut settings: StoreSettings) -> Arc<Self> {
+    pub(crate) fn new(data_dir: &Path, node: NodeFacts, memory_mib: Option<u64>) -> Arc<Self> {
         let trees = Arc::new(Self {
             root: data_dir.join(STATE_DIR),
             layout: Mutex::new(Layout::Unchecked),
-            slots: (0..settings.node.cores).map(|_| Mutex::default()).collect(),
+            slots: (0..node.cores).map(|_| Mutex::default()).collect(),
             opened: Mutex::default(),
-            only_copies: Mutex::new(std::mem::take(&mut settings.only_copies)),
+            only_copies: Mutex::default(),
             totals: Arc::default(),
-            settings,
+            node,
+            memory_mib,
         });
         let mut nodes = lock(&NODES);
         nodes.retain(|_, trees| trees.strong_count() > 0);
@@ -67,7 +69,7 @@ impl Trees {
         shard: ShardId,
         memory_mib: Option<u64>,
     ) -> Result<Found, MachineError> {
-        let (mut layout, cores) = (lock(&self.layout), self.settings.node.cores);
+        let (mut layout, cores) = (lock(&self.layout), self.node.cores);
         if let Layout::Unchecked = *layout {
             let count = self.allowed();
             migration::run(self, count, memory_mib)?;
@@ -100,13 +102,13 @@ impl Trees {
     }
 
     fn allowed(&self) -> u16 {
-        let node = &self.settings.node;
+        let node = &self.node;
         if node.cores > 1 && (node.is_upgraded)() { node.cores } else { 1 }
     }
 
     /// Returns which of `count` trees holds `shard`.
     pub(super) fn home(&self, shard: ShardId, count: u16) -> u16 {
-        let fixed = self.settings.node.fixed_shards;
+        let fixed = self.node.fixed_shards;
         if shard.is_fixed() && shard.0 >= fixed {
             0
         } else {
@@ -173,11 +175,7 @@ impl Trees {
         memory_mib: Option<u64>,
     ) -> Result<Database, MachineError> {
         let trees = u64::from(count);
-        let mib = self
-            .settings
-            .memory_mib
-            .or(memory_mib)
-            .unwrap_or(MEMORY_MIB.max(trees * CORE_MEMORY_MIB));
+        let mib = self.memory_mib.or(memory_mib).unwrap_or(MEMORY_MIB.max(trees * CORE_MEMORY_MIB));
         let memory_bytes = (mib.clamp(1, MEMORY_MIB_MAX) << 20) / trees;
         let options =
             Options { memory_bytes, trees, free_bytes: files::free_bytes, wait_max: WAIT_MAX };
@@ -185,7 +183,7 @@ impl Trees {
     }
 
     /// Closes the trees once no machine uses them. Until then, they free space even without one.
-    pub(crate) fn close(&self) {
+    pub(super) fn close(&self) {
         self.slots.iter().for_each(|slot| *lock(slot) = None);
     }
 
@@ -196,11 +194,11 @@ impl Trees {
 
     /// Returns true if other nodes have all the shards that are `affected`.
     pub(super) fn can_rebuild(&self, affected: impl Fn(ShardId) -> bool) -> bool {
-        !lock(&self.only_copies).iter().copied().any(affected) && (self.settings.node.has_peers)()
+        !lock(&self.only_copies).iter().copied().any(affected) && (self.node.has_peers)()
     }
 
     /// Records whether this node holds the only replica of a created shard.
-    pub(crate) fn set_only_copy(&self, shard: ShardId, is_only_copy: bool) {
+    pub(super) fn set_only_copy(&self, shard: ShardId, is_only_copy: bool) {
         let mut shards = lock(&self.only_copies);
         if is_only_copy {
             shards.insert(shard)
@@ -211,7 +209,7 @@ impl Trees {
 
     /// Fails the tree of a damaged shard, so that it is rebuilt. If that is impossible, the tree keeps
     /// serving its other shards.
-    pub(crate) fn mark_damaged(&self, shard: ShardId) {
+    pub(super) fn mark_damaged(&self, shard: ShardId) {
         let Layout::Trees(count) = *lock(&self.layout) else { return };
         let number = self.home(shard, count);
         let slot = lock(&self.slots[usize::from(number)]);

@@ -3,7 +3,7 @@
 use std::sync::atomic::AtomicBool;
 
 use super::*;
-use crate::durable::{NodeFacts, StoreSettings};
+use crate::durable::NodeFacts;
 
 const SHARDS: u32 = 6;
 
@@ -13,7 +13,7 @@ fn facts(cores: u16, has_peers: bool) -> NodeFacts {
 }
 
 fn node(dir: &Path, node: NodeFacts) -> Arc<Trees> {
-    Trees::new(dir, StoreSettings { node, only_copies: [].into(), memory_mib: Some(1) })
+    Trees::new(dir, node, Some(1))
 }
 
 fn machine(trees: &Arc<Trees>, shard: u32) -> Result<Machine, MachineError> {
@@ -139,7 +139,7 @@ fn damage_empties_one_tree_once_its_machines_are_closed_unless_it_has_an_only_co
     // Neither a new shard nor a deleted one decides that for the others.
     let new = (1..).map(|nth| ShardId(ShardId::CATALOG.0 + nth)).find(|it| trees.home(*it, 2) == 1);
     assert!(machine(&trees, new.unwrap().0).err().unwrap().is_damage());
-    assert!(remove(&trees, new.into_iter()).unwrap_err().is_damage());
+    assert!(trees.remove(new.as_slice()).unwrap_err().is_damage());
     assert_eq!(whole(&trees), [true, true, true, false, false, false]);
 }
 
