@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::FutureExt;
@@ -263,7 +263,8 @@ fn the_head_record_keeps_its_format() {
 
 /// Files on a full disk, as the page cache shows them.
 #[derive(Clone, Default)]
-struct Cached(Arc<Mutex<Counter>>);
+#[allow(clippy::disallowed_types)] // no core runs it
+struct Cached(Arc<std::sync::Mutex<Counter>>);
 
 impl MachineFiles for Cached {
     fn open(&self, _: ShardId) -> Result<Box<dyn DurableMachine>, MachineError> {

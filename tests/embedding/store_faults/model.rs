@@ -284,7 +284,8 @@ fn move_away_and_back(cluster: &mut Cluster, shard: ShardId, id: u64) {
     for role in [Role::None, Role::Learner, Role::Voter] {
         cluster.wait("the members to change", |cluster| {
             let send = |to| Request::SetRole(shard.0, id, role).send(cluster.admin_address(to));
-            NODES.into_iter().fold(Err(String::new()), |result, to| result.or_else(|_| send(to)))
+            let [first, second, third] = NODES;
+            send(first).or_else(|_| send(second)).or_else(|_| send(third))
         });
         if let Role::None = role {
             for to in NODES {
