@@ -1244,7 +1244,7 @@ pub const EXPORT_STALL_MAX: Duration = Duration::from_secs(64);
 /// loads the chunks. Starting over would read the whole state again.
 pub(crate) const EXPORT_WAIT_MAX: Duration = Duration::from_secs(900);
 
-/// Chunks that one job reads for a manifest, or loads. Each job queues behind those of the clients,
+/// Chunks that one job reads for a manifest. Each job queues behind those of the clients,
 /// which can take far longer than a chunk does.
 pub(crate) const JOB_CHUNKS_MAX: usize = 8;
 

@@ -19,7 +19,6 @@ use super::stack::{Job, Outcome, Stack, Status};
 use super::{feed_io, frozen};
 use crate::feed::{Durability, Feed, OwnChunks};
 use crate::host::{Machine, Stopped};
-use crate::limits::JOB_CHUNKS_MAX;
 use crate::machine::durable::MachineError;
 use crate::machine::hook::{HookCall, HookTimes};
 use crate::machine::panics::contain_panic;
@@ -346,15 +345,8 @@ impl Worker {
         self.feed.publish(None, None);
         self.lend(move |stack| stack.begin_load(in_effect)).await.map_err(stop)?;
         while let Some(piece) = chunks.next().await.transpose()? {
-            let mut pieces = vec![piece];
-            while pieces.len() < JOB_CHUNKS_MAX
-                && let Some(piece) = chunks.next().await.transpose()?
-            {
-                pieces.push(piece);
-            }
-            let load =
-                |stack: &mut Stack| pieces.into_iter().try_for_each(|it| stack.load(it.bytes()));
-            self.lend(load).await.map_err(stop)?;
+            // One chunk at a time, because all shards of the core may be waiting here.
+            self.lend(move |stack| stack.load(piece.bytes())).await.map_err(stop)?;
         }
         let (SnapshotId { index, term, .. }, configuration) =
             (manifest.id, manifest.configuration.clone());
