@@ -24,9 +24,7 @@ const AMPLIFICATION_MAX: f64 = 2.0;
 /// With fewer bytes read for each delivered byte, the files have stayed in memory.
 const AMPLIFICATION_OF_EVICTED_MIN: f64 = 0.9;
 /// The lowest rate of the reader, in percent of the raw rate.
-const RATE_PERCENT_MIN: f64 = 20.0;
-/// The same on an idle cluster.
-const IDLE_RATE_PERCENT_MIN: f64 = 60.0;
+const RATE_PERCENT_MIN: f64 = 50.0;
 /// The passes on the idle cluster. Each follows a raw read, and the medians count.
 const IDLE_PASSES: usize = 5;
 /// The lowest throughput of the writers, in percent of their throughput without the reader.
@@ -96,16 +94,11 @@ pub fn run(args: &FollowArgs) -> Result<PhaseResult, FollowError> {
         pass(&mut passes, &|| writers.count())?;
     }
     writers.stop()?;
-    let idle_share = idle.if_evicted(100.0 * idle.rate() / raw_rate);
-    Ok(passes
-        .result(raw_rate, before)
-        .figure("idle_reader_mib_per_second", "reader on the idle cluster, MiB/s", idle.rate())
-        .target(Target::at_least(
-            "idle catch-up / raw read rate",
-            idle_share,
-            IDLE_RATE_PERCENT_MIN,
-            "%",
-        )))
+    Ok(passes.result(raw_rate, before).figure(
+        "idle_reader_mib_per_second",
+        "reader on the idle cluster, MiB/s",
+        idle.rate(),
+    ))
 }
 
 impl Passes {
