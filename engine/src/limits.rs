@@ -18,6 +18,10 @@ pub const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Large batch buffers that a process keeps for reuse. Each has at most [`BATCH_BYTES_MAX`] bytes.
 pub(crate) const SPARE_BATCHES_MAX: usize = 8;
 
+/// Further spares, for buffers of up to a quarter of that size. A few producers have as many in
+/// flight, and get them back in bursts.
+pub(crate) const SMALLER_SPARE_BATCHES_MAX: usize = 16;
+
 /// Maximum size of the replies to one [`Batch`](crate::Batch), including 4 bytes for each. Further
 /// replies are dropped.
 pub const BATCH_REPLY_BYTES_MAX: usize = REMOTE_REPLY_BYTES_MAX;

@@ -15,7 +15,9 @@ use coracle_wal::limits::LARGE_BUFFER_BYTES;
 use crossbeam_utils::atomic::AtomicCell;
 
 use crate::collections::payloads::LENGTH_BYTES;
-use crate::limits::{BATCH_BYTES_MAX, SPARE_BATCHES_MAX};
+use crate::limits::{BATCH_BYTES_MAX, SMALLER_SPARE_BATCHES_MAX, SPARE_BATCHES_MAX};
+
+const SLOTS: usize = SPARE_BATCHES_MAX + SMALLER_SPARE_BATCHES_MAX;
 
 static SPARES: Spares = Spares::new();
 
@@ -39,9 +41,12 @@ impl Buffer {
     }
 
     /// Returns room for exactly `bytes`, into which a batch is received. [`From`] takes it back.
-    pub(crate) fn lend(bytes: usize) -> BytesMut {
-        // Similar sizes are rounded to the same, so that they find each other's spares.
-        let rounded = bytes.next_multiple_of(bytes.next_power_of_two().div_ceil(16));
+    ///
+    /// Similar sizes are rounded to the same, so that they find each other's spares. Little is added
+    /// to a batch that `is_kept` in the log.
+    pub(crate) fn lend(bytes: usize, is_kept: bool) -> BytesMut {
+        let steps = if is_kept || bytes > BATCH_BYTES_MAX { 16 } else { 1 };
+        let rounded = bytes.next_multiple_of(bytes.next_power_of_two().div_ceil(steps));
         let mut room = BytesMut::from(Bytes::from(SPARES.take(rounded)));
         drop(room.split_off(bytes));
         room
@@ -110,9 +115,8 @@ impl Drop for Buffer {
 struct Spare(Vec<u8>);
 
 struct Spares {
-    slots: [AtomicCell<Option<Box<Spare>>>; SPARE_BATCHES_MAX],
-    /// The number of buffers that were ever added. It selects the next slot, so the oldest spare is
-    /// replaced first.
+    slots: [AtomicCell<Option<Box<Spare>>>; SLOTS],
+    /// The number of buffers that were ever added.
     returned: AtomicUsize,
 }
 
@@ -120,7 +124,7 @@ const _: () = assert!(AtomicCell::<Option<Box<Spare>>>::is_lock_free());
 
 impl Spares {
     const fn new() -> Self {
-        let slots = [const { AtomicCell::new(None) }; SPARE_BATCHES_MAX];
+        let slots = [const { AtomicCell::new(None) }; SLOTS];
         Self { slots, returned: AtomicUsize::new(0) }
     }
 
@@ -141,8 +145,13 @@ impl Spares {
     fn put(&self, mut buffer: Vec<u8>) {
         if (LARGE_BUFFER_BYTES..=BATCH_BYTES_MAX).contains(&buffer.capacity()) {
             buffer.clear();
-            let at = self.returned.fetch_add(1, Ordering::Relaxed) % SPARE_BATCHES_MAX;
-            self.slots[at].store(Some(Box::new(Spare(buffer))));
+            let slots = match buffer.capacity() > BATCH_BYTES_MAX / 4 {
+                true => &self.slots[..SPARE_BATCHES_MAX],
+                false => &self.slots[SPARE_BATCHES_MAX..],
+            };
+            self.returned.fetch_add(1, Ordering::Relaxed);
+            // Each spare moves on by one slot until one is free, so the oldest is dropped first.
+            slots.iter().try_fold(Box::new(Spare(buffer)), |spare, slot| slot.swap(Some(spare)));
         }
     }
 
@@ -188,7 +197,7 @@ mod tests {
 
     #[test]
     fn a_lent_buffer_comes_back_whole() {
-        let mut room = Buffer::lend(2 * LARGE - 1);
+        let mut room = Buffer::lend(2 * LARGE - 1, true);
         assert_eq!(room.capacity(), 2 * LARGE - 1);
         room.extend_from_slice(b"received");
         let (place, buffer) = (room.as_ptr(), Buffer::from(room));

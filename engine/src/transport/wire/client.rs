@@ -418,7 +418,8 @@ fn take_message(
     let has_own_buffer = received.capacity() == HEADER_BYTES + length;
     let Some(body) = rest.get(..length) else {
         if is_large(received) && !has_own_buffer {
-            let start = std::mem::replace(received, Buffer::lend(HEADER_BYTES + length));
+            let room = Buffer::lend(HEADER_BYTES + length, kind != kind::ANSWER);
+            let start = std::mem::replace(received, room);
             received.extend_from_slice(&start);
         }
         return Ok(None);
