@@ -19,7 +19,7 @@ use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use coracle_engine::snapshot::ChunkSink;
 use coracle_engine::versions::{Schema, scope, with_version};
 use coracle_engine::{
-    Apply, Gauges, LogIndex, Restore, SnapshotError, StateMachine, snapshot_chunks,
+    Apply, ApplyRun, Gauges, LogIndex, Restore, SnapshotError, StateMachine, snapshot_chunks,
 };
 use coracle_wal::AlignedBuf;
 
@@ -199,6 +199,16 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
 
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) -> Result<(), MachineError> {
         self.machine.apply(entry, reply);
+        Ok(())
+    }
+
+    fn apply_borrowed(
+        &mut self,
+        run: &ApplyRun<'_>,
+        payload: &[u8],
+        reply: &mut BytesMut,
+    ) -> Result<(), MachineError> {
+        self.machine.apply_borrowed(run, payload, reply);
         Ok(())
     }
 

@@ -1,10 +1,11 @@
 //! [`Pure`]: the state machine of a shard that is only a log.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use coracle_engine::digests::Digest;
 use coracle_engine::session::Answer;
 use coracle_engine::{
-    Apply, BufferedSnapshot, LogIndex, Restore, SnapshotError, SnapshotStream, StateMachine,
+    Apply, ApplyRun, BufferedSnapshot, LogIndex, Restore, SnapshotError, SnapshotStream,
+    StateMachine,
 };
 
 /// Starts a reply, to tell it from that of another state machine.
@@ -24,10 +25,18 @@ impl Pure {
     }
 }
 
+fn put_index(index: LogIndex, reply: &mut BytesMut) {
+    reply.extend_from_slice(TAG);
+    reply.extend_from_slice(&index.0.to_le_bytes());
+}
+
 impl StateMachine for Pure {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
-        reply.put_slice(TAG);
-        reply.put_u64_le(entry.index.0);
+        put_index(entry.index, reply);
+    }
+
+    fn apply_borrowed(&mut self, run: &ApplyRun<'_>, _: &[u8], reply: &mut BytesMut) {
+        put_index(run.next_index().prev(), reply);
     }
 
     fn query(&self, _: &Bytes, _: &mut BytesMut) {}

@@ -8,7 +8,9 @@ use crate::machine::layers::Layer;
 use crate::machine::layers::session::Sessions;
 use crate::machine::layers::timers::Timers;
 use crate::machine::versions::Schema;
-use crate::{Apply, BufferedSnapshot, Restore, SnapshotError, SnapshotStream, StateMachine};
+use crate::{
+    Apply, ApplyRun, BufferedSnapshot, Restore, SnapshotError, SnapshotStream, StateMachine,
+};
 
 /// The layers of a shard. Unlike a `Box<dyn StateMachine>`, they can move between threads and give
 /// access to the machine inside.
@@ -104,6 +106,16 @@ impl StateMachine for Inner {
         self.received = Some((entry.payload.as_ptr_range().end.addr(), entry.payload.len()));
         if self.keeps_reply {
             self.reply.extend_from_slice(reply);
+        }
+    }
+
+    /// Takes all entries, but applies none after an error.
+    fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
+        while let Some((_, payload)) = run.next() {
+            if let (Some(machine), None) = (&mut self.machine, &self.error) {
+                self.error = machine.apply_borrowed(run, payload, scratch).err();
+                scratch.clear();
+            }
         }
     }
 

@@ -11,7 +11,7 @@ use crate::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, Sta
 use crate::machine::gauges::Gauges;
 use crate::machine::versions::{Marker, Schema, scope};
 use crate::services::{self, Services};
-use crate::{Apply, LogIndex};
+use crate::{Apply, ApplyRun, LogIndex};
 
 /// The application's state, and the digest of the services at the same entry.
 pub(crate) type Compared = (Box<dyn StateView>, Digest);
@@ -66,6 +66,16 @@ impl DurableMachine for Parts {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) -> Result<(), MachineError> {
         self.services.run(|| self.machine.apply(entry, reply))?;
         self.services.keep(entry.index, entry.payload)
+    }
+
+    fn apply_borrowed(
+        &mut self,
+        run: &ApplyRun<'_>,
+        payload: &[u8],
+        reply: &mut BytesMut,
+    ) -> Result<(), MachineError> {
+        self.services.run(|| self.machine.apply_borrowed(run, payload, reply))?;
+        self.services.keep(run.next_index().prev(), payload)
     }
 
     /// A machine may sync here, so its errors count as those of a flush.

@@ -128,18 +128,18 @@ impl Records {
         Some((records, stored))
     }
 
-    /// Adds an entry to the journal.
-    pub(super) fn note(&mut self, index: LogIndex, header: &[u8], reply: &[u8]) {
-        self.journal_cost += ENTRY_COST;
+    /// Adds entries to the journal.
+    pub(super) fn note(&mut self, indexes: Range<u64>, header: &[u8], reply: &[u8]) {
+        self.journal_cost += (indexes.end - indexes.start) as usize * ENTRY_COST;
         let last = &mut self.last;
-        if last.indexes.end != index.0 || last.header != header || last.reply != reply {
+        if last.indexes.end != indexes.start || last.header != header || last.reply != reply {
             last.encode(&mut self.tail);
-            last.indexes.start = index.0;
+            last.indexes.start = indexes.start;
             header.clone_into(&mut last.header);
             reply.clone_into(&mut last.reply);
             self.journal_cost += header.len() + reply.len();
         }
-        last.indexes.end = index.0 + 1;
+        last.indexes.end = indexes.end;
     }
 
     /// Returns true if the next commit should replace the journal with a new base.

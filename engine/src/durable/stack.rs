@@ -1,5 +1,7 @@
 //! [`Stack`]: a durable state machine inside its layers, and the blocking work done on it.
 
+use std::ops::Range;
+
 use bytes::{Bytes, BytesMut};
 
 use super::frozen::Frozen;
@@ -13,12 +15,15 @@ use crate::machine::durable::{DiskUse, DurableMachine, MachineError};
 use crate::machine::hook::{HookCall, HookTimes};
 use crate::machine::layers::{Layer, session};
 use crate::machine::panics::contain_request;
+use crate::machine::run::Pace;
 use crate::machine::versions::scope::{self, Scope};
 use crate::machine::versions::{InEffect, Schema, apply_marker, recheck};
 use crate::raft::membership::Configuration;
-use crate::raft::{EntryKind, EntryRun};
+use crate::raft::{Entry, EntryKind, EntryRun};
 use crate::services::{DueTimers, Services, Usage};
-use crate::{Apply, Gauges, LogIndex, ShardId, StateMachine, restore_chunks, snapshot_chunks};
+use crate::{
+    Apply, ApplyRun, Gauges, LogIndex, ShardId, StateMachine, restore_chunks, snapshot_chunks,
+};
 
 /// The work of one job, in the order in which it is done.
 #[derive(Debug, Default)]
@@ -27,6 +32,8 @@ pub(crate) struct Job {
     pub(crate) configuration: Option<Configuration>,
     pub(crate) runs: Vec<EntryRun>,
     pub(crate) wants_replies: bool,
+    /// Entries whose replies are not needed even so, in order.
+    pub(crate) unanswered: Vec<Range<LogIndex>>,
     pub(crate) queries: Vec<Bytes>,
     pub(crate) flushes: bool,
     pub(crate) freezes: bool,
@@ -38,13 +45,24 @@ pub(crate) struct Job {
     pub(crate) keeps_files: bool,
 }
 
+impl Job {
+    /// Returns how many entries from `index` on need no reply.
+    fn unanswered_from(&self, index: LogIndex) -> usize {
+        match self.unanswered.get(self.unanswered.partition_point(|it| it.end <= index)) {
+            _ if !self.wants_replies => usize::MAX,
+            Some(entries) if entries.start <= index => (entries.end.0 - index.0) as usize,
+            _ => 0,
+        }
+    }
+}
+
 /// The results of a job. A job whose replies or writes grow too large leaves some entries and queries undone.
 #[derive(Default)]
 pub(crate) struct Outcome {
     pub(crate) runs: Vec<EntryRun>,
     pub(crate) applied: LogIndex,
-    /// One reply for each applied entry, if replies were wanted.
-    pub(crate) replies: Vec<Bytes>,
+    /// If replies were wanted, one for each applied entry, except for some that are unanswered.
+    pub(crate) replies: Vec<(LogIndex, Bytes)>,
     pub(crate) answers: Vec<Result<Bytes, Unanswered>>,
     pub(crate) frozen: Option<Frozen>,
     /// The state at [`Job::digests_at`].
@@ -214,7 +232,7 @@ impl Stack {
         machine.ok_or_else(|| MachineError::failed("it has not been opened"))
     }
 
-    pub(super) fn run(&mut self, job: Job) -> Result<Outcome, MachineError> {
+    pub(super) fn run(&mut self, mut job: Job) -> Result<Outcome, MachineError> {
         self.machine()?.check()?;
         if job.keeps_files {
             return Ok(Outcome::default());
@@ -226,14 +244,14 @@ impl Stack {
         if let Some((history, unix_ms)) = self.history().zip(job.unix_ms) {
             history.note_clock(unix_ms);
         }
-        if let Some(configuration) = job.configuration {
+        if let Some(configuration) = job.configuration.take() {
             self.records.progress.configuration = configuration;
         }
         let mut replies = Vec::new();
         if !job.runs.is_empty() {
             // The files that a failed machine has left may be what fills the disk.
             self.tidy()?;
-            self.apply_all(&job.runs, job.wants_replies.then_some(&mut replies))?;
+            self.apply_all(&job, &mut replies)?;
             self.commit(self.records.wants_base())?;
         }
         let answers = self.answer(&job.queries)?;
@@ -257,36 +275,66 @@ impl Stack {
 
     fn apply_all(
         &mut self,
-        runs: &[EntryRun],
-        mut replies: Option<&mut Vec<Bytes>>,
+        job: &Job,
+        replies: &mut Vec<(LogIndex, Bytes)>,
     ) -> Result<(), MachineError> {
         let (shard, mut reply, mut reply_bytes) = (self.shard, BytesMut::new(), 0);
-        for entry in runs.iter().flat_map(EntryRun::entries) {
-            let (index, term) = (entry.index, entry.term);
-            assert_eq!(index, self.progress().index.next(), "entries are applied in order");
-            if entry.kind == EntryKind::Normal {
-                self.apply(Apply { shard, index, term, payload: &entry.payload }, &mut reply)?;
-            } else if entry.kind == EntryKind::Noop {
-                let (schema, marker) =
-                    (self.schema.clone(), Apply { shard, index, term, payload: &entry.payload });
-                self.records.progress.in_effect =
-                    apply_marker(&schema, marker, |version| self.machine()?.migrate(version))?;
-                self.machine()?.apply_noop(marker)?;
-            } else if let Some(configuration) = entry.configuration() {
-                self.records.progress.configuration = configuration;
-            }
-            ensure_readable()?;
-            (self.records.progress.index, self.records.progress.term) = (index, term);
-            reply_bytes += reply.len();
-            match &mut replies {
-                Some(replies) => replies.push(take_reply(&mut reply)),
-                None => reply.clear(),
-            }
-            if reply_bytes >= JOB_REPLY_BYTES || self.machine()?.is_batch_full() {
-                break;
+        // Other machines are asked after each entry whether their batch is full.
+        let takes_runs = self.parts_on_core().is_some()
+            && self.layers[0].is_sessions()
+            && !self.schema.is_rechecked_before_apply();
+        for run in &job.runs {
+            let start @ (term, first) = (run.term(), run.first());
+            assert_eq!(first, self.progress().index.next(), "entries are applied in order");
+            let mut rest =
+                ApplyRun::paced(shard, start, run.buffer(), run.payloads(), Pace::unlimited());
+            while let Some((index, payload)) = rest.next() {
+                let entry = Apply { shard, index, term, payload: &rest.share(payload) };
+                if run.kind() == EntryKind::Normal {
+                    self.apply(entry, &mut reply)?;
+                } else if run.kind() == EntryKind::Noop {
+                    let schema = self.schema.clone();
+                    self.records.progress.in_effect =
+                        apply_marker(&schema, entry, |version| self.machine()?.migrate(version))?;
+                    self.machine()?.apply_noop(entry)?;
+                } else if let Some(configuration) = run.as_entry().and_then(Entry::configuration) {
+                    self.records.progress.configuration = configuration;
+                }
+                ensure_readable()?;
+                reply_bytes += reply.len();
+                match job.wants_replies {
+                    true => replies.push((index, take_reply(&mut reply))),
+                    false => reply.clear(),
+                }
+                if takes_runs {
+                    self.apply_commands(&mut rest, job.unanswered_from(index.next()), &mut reply)?;
+                }
+                (self.records.progress.index, self.records.progress.term) =
+                    (rest.next_index().prev(), term);
+                if reply_bytes >= JOB_REPLY_BYTES || self.machine()?.is_batch_full() {
+                    return Ok(());
+                }
             }
         }
         Ok(())
+    }
+
+    /// Applies up to `count` entries that continue a producer's round. The sessions keep none of their
+    /// replies, and take them together.
+    fn apply_commands(
+        &mut self,
+        run: &mut ApplyRun<'_>,
+        count: usize,
+        scratch: &mut BytesMut,
+    ) -> Result<(), MachineError> {
+        const HEADER: &[u8] = &[session::RoundHeader::COMMAND];
+        let count = run.peek().take(count).take_while(|entry| entry.starts_with(HEADER)).count();
+        let first = run.next_index();
+        if count > 0 {
+            run.narrow(count, 0, |run| self.layered.outer().apply_run(run, scratch));
+            self.records.note(first.0..run.next_index().0, HEADER, &[]);
+        }
+        self.layered.inner().error.take().map_or_else(ensure_readable, Err)
     }
 
     /// Passes an entry through the layers to the machine, and adds it to the journal.
@@ -311,7 +359,7 @@ impl Stack {
             let end = entry.payload.as_ptr_range().end.addr();
             let own = inner.received.take().filter(|(at, _)| *at == end).map_or(0, |(_, len)| len);
             let header = &entry.payload[..entry.payload.len().saturating_sub(own)];
-            self.records.note(entry.index, header, &inner.reply);
+            self.records.note(entry.index.0..entry.index.next().0, header, &inner.reply);
         }
         Ok(())
     }

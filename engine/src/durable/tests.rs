@@ -26,7 +26,7 @@ use crate::machine::layers::session::{
 use crate::machine::layers::timers::{self, TimerId};
 use crate::machine::sink::ChunkSink;
 use crate::raft::membership::Configuration;
-use crate::raft::{Entry, EntryKind};
+use crate::raft::{Entry, EntryKind, EntryRun};
 use crate::{Apply, LogIndex, NodeId, ShardId, Term, snapshot_chunks};
 
 /// Replies with the number of entries that it has applied.
@@ -91,6 +91,10 @@ impl DurableMachine for Counter {
     fn disk_use(&self) -> DiskUse {
         DiskUse::default()
     }
+
+    fn runs_on_core(&self) -> bool {
+        true
+    }
 }
 
 impl StateView for Counter {
@@ -102,7 +106,11 @@ impl StateView for Counter {
 const LAYERS: [Layer; 3] = [Layer::Sessions, Layer::TimersOverOldLog, Layer::Durable];
 
 fn open(files: Counter) -> Stack {
-    let mut stack = Stack::new(ShardId(0), [7; 16], LAYERS.to_vec(), 1);
+    open_with(&LAYERS, files)
+}
+
+fn open_with(layers: &[Layer], files: Counter) -> Stack {
+    let mut stack = Stack::new(ShardId(0), [7; 16], layers.to_vec(), 1);
     stack.open(Parts::new(Box::new(files), Default::default())).unwrap();
     stack
 }
@@ -124,7 +132,8 @@ fn apply(stack: &mut Stack, payloads: &[Bytes]) -> Vec<Bytes> {
         Entry { term: Term(1), index, kind: EntryKind::Normal, payload }.into()
     };
     let runs = (stack.progress().index.0 + 1..).zip(payloads).map(entry).collect();
-    stack.run(Job { runs, wants_replies: true, ..Job::default() }).unwrap().replies
+    let outcome = stack.run(Job { runs, wants_replies: true, ..Job::default() }).unwrap();
+    outcome.replies.into_iter().map(|(_, reply)| reply).collect()
 }
 
 /// Returns an arbitrary number below `bound`, which depends only on the arguments.
@@ -198,6 +207,33 @@ fn a_machine_that_is_reopened_inside_a_round_applies_the_rest_and_keeps_the_repl
         };
         assert_eq!(SessionReply::decode(&again), Ok(SessionReply::Duplicate(reply)));
     }
+}
+
+#[test]
+fn commands_that_are_applied_together_have_the_effect_of_single_ones() {
+    let (session, first) = (SessionId(1), RequestId(1));
+    let round = |entries| {
+        let mut round = vec![Bytes::from_static(&[RoundHeader::COMMAND, b'x']); entries as usize];
+        round[0] =
+            [&RoundHeader::new(entries, session, 1, first).encode()[..], &round[0]].concat().into();
+        round
+    };
+    // The second round repeats the first, and a stray member follows it.
+    let entries =
+        [&[session::Entry::Open.encode()], &round(5)[..], &round(9), &round(2)[1..]].concat();
+    let open = |files| open_with(&[Layer::Sessions, Layer::Durable], files);
+    let (mut single, mut together) = (open(Counter::default()), open(Counter::default()));
+    let replies = apply(&mut single, &entries);
+    let runs = vec![EntryRun::new(Term(1), LogIndex(1), entries.iter().collect())];
+    let unanswered = [2..6, 7..15, 16..17].map(|it| LogIndex(it.start)..LogIndex(it.end)).into();
+    let job = Job { runs, wants_replies: true, unanswered, ..Job::default() };
+    let expected = [1, 2, 6, 7, 15].map(|at| (LogIndex(at), replies[at as usize - 1].clone()));
+    assert_eq!(together.run(job).unwrap().replies, expected);
+    let layers = |stack: &mut Stack| snapshot_chunks(stack.layers().snapshot().unwrap()).unwrap();
+    assert_eq!(layers(&mut together), layers(&mut single));
+    let left = files(&mut together);
+    assert_eq!(left.count, 9);
+    assert_eq!(layers(&mut open(left)), layers(&mut single));
 }
 
 #[test]

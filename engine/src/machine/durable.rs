@@ -10,7 +10,7 @@ use crate::machine::feed_sync::FeedSync;
 use crate::machine::gauges::Gauges;
 use crate::machine::sink::ChunkSink;
 use crate::machine::versions::Schema;
-use crate::{Apply, LogIndex};
+use crate::{Apply, ApplyRun, LogIndex};
 
 /// The state of one shard, kept in the application's own files.
 ///
@@ -133,6 +133,18 @@ pub trait DurableMachine: Send + 'static {
     /// [stores unflushed commits](Self::stores_unflushed_commits) hold copies of its newest events.
     fn feed_sync(&self) -> Option<FeedSync> {
         None
+    }
+
+    /// Like [`apply`](Self::apply), for the `payload` that was just taken from `run`.
+    #[doc(hidden)]
+    fn apply_borrowed(
+        &mut self,
+        run: &ApplyRun<'_>,
+        payload: &[u8],
+        reply: &mut BytesMut,
+    ) -> Result<(), MachineError> {
+        let (shard, term, index) = (run.shard(), run.term(), run.next_index().prev());
+        self.apply(Apply { shard, index, term, payload: &run.share(payload) }, reply)
     }
 
     /// Returns true if applying, committing and querying are quick, never block and emit nothing, so

@@ -223,6 +223,7 @@ impl Replica {
             return None;
         }
         let (runs, log) = (self.next_runs(), self.raft.log());
+        let unanswered = runs.last().map(|run| self.unanswered(run.last())).unwrap_or_default();
         let durable = self.durable.as_mut()?;
         let is_new = self.applied == LogIndex(0);
         let queries = durable.queries.iter().take(JOB_QUERIES_MAX);
@@ -234,6 +235,7 @@ impl Replica {
                 .map(EntryRun::last),
             runs,
             wants_replies: !self.waiting.is_empty(),
+            unanswered,
             queries: queries.map(|(payload, _)| payload.clone()).collect(),
             flushes: durable.flush_goal.get() > durable.worker.status().flushed,
             freezes: std::mem::take(&mut durable.wants_view),
@@ -365,9 +367,20 @@ impl Replica {
         self.fetched.retain(|run| run.last() > applied);
         let scratch = self.scratch.clone();
         let scratch = &mut *scratch.replies.borrow_mut();
-        for (reply, entry) in replies.iter().zip(runs.iter().flat_map(EntryRun::entries)) {
-            scratch.extend_from_slice(reply);
-            self.settle(Position { term: entry.term, index: entry.index }, &entry.payload, scratch);
+        let mut replies = replies.iter().peekable();
+        for run in &runs {
+            let (term, mut entries) = (run.term(), (run.first().0..).zip(run.payloads()));
+            while let Some((index, reply)) = replies.next_if(|(index, _)| *index <= run.last())
+                && let Some((_, payload)) = entries.find(|(at, _)| *at == index.0)
+            {
+                scratch.extend_from_slice(reply);
+                self.settle(Position { term, index: *index }, payload, scratch);
+            }
+            // A batch that is interrupted reports how many of its commands were applied.
+            let index = run.last().min(applied);
+            if index >= run.first() && index <= self.unanswered_until() {
+                self.settle(Position { term, index }, &[], scratch);
+            }
         }
         frozen
     }

@@ -6,6 +6,7 @@
 //! or this replica leads again without the entry, the request fails with an unknown outcome.
 
 use std::num::NonZeroU64;
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -217,6 +218,15 @@ impl Replica {
             Answer::Round(round) => round.first.index.prev(),
             _ => position.index.prev(),
         }
+    }
+
+    /// Returns the entries whose replies are not needed, of the batches that start by `last`.
+    pub(super) fn unanswered(&self, last: LogIndex) -> Vec<Range<LogIndex>> {
+        let requests = self.waiting.iter().take_while(|it| it.first() <= last);
+        Vec::from_iter(requests.filter_map(|Waiting { position, answer }| match answer {
+            Answer::Batch(it) => Some(it.first..it.first_reply(position.index).min(position.index)),
+            _ => None,
+        }))
     }
 
     /// Returns how many of the next entries, which are from `term`, belong to the oldest round and are
