@@ -178,7 +178,10 @@ pub(crate) const FEED_FILE_IDLE: Duration = Duration::from_millis(500);
 /// Batches that a follower asks for at once while its consumer waits for a backlog.
 pub(crate) const CATCH_UP_BATCHES: usize = 4;
 
-/// Largest such read. With its header, the reply still fits into a spare buffer.
+/// Reads for which a follower requests no sequel after one that was of no use.
+pub(crate) const SEQUEL_PAUSE_READS: u8 = 8;
+
+/// Largest read of a follower that catches up. With its header, the reply fits into a spare buffer.
 pub(crate) const CATCH_UP_BYTES_MAX: usize = (4 << 20) - (4 << 10);
 
 /// Number of its latest batches whose indexes a producer remembers.

@@ -4,7 +4,7 @@
 //! operation opens it. Reads, writes and syncs wait in separate queues, so that readers delay no
 //! writer, and the Raft log always finds room in the ring.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::io;
@@ -13,7 +13,8 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use coracle_engine::durable::history::{CoreFiles, Started};
+use coracle_engine::durable::history::{CoreFiles, Started, buffers};
+use coracle_wal::limits::BLOCK_BYTES;
 use futures_channel::oneshot;
 use futures_util::FutureExt;
 use futures_util::future::{LocalBoxFuture, join_all};
@@ -60,6 +61,8 @@ type Key = (usize, u64);
 
 struct Segment {
     file: CachedFile,
+    /// The file with `O_DIRECT`, or `None` if it cannot be opened so.
+    direct: OnceCell<Option<(CachedFile, Kept)>>,
     owner: Weak<LogFiles>,
     number: u64,
     is_recent: Cell<bool>,
@@ -128,7 +131,8 @@ impl Access {
         }
         let (owner, is_recent, is_unsynced) =
             (Arc::downgrade(&self.files), true.into(), false.into());
-        let segment = Rc::new(Segment { file, owner, number, is_recent, is_unsynced });
+        let direct = OnceCell::new();
+        let segment = Rc::new(Segment { file, direct, owner, number, is_recent, is_unsynced });
         if let Some(kept) = Kept::reserve() {
             if open.borrow().is_empty() {
                 executor::spawn(self.feeds.clone().sweep());
@@ -138,6 +142,19 @@ impl Access {
             self.feeds.is_short.set(true);
         }
         Ok(segment)
+    }
+
+    /// Reads past the page cache, which saves a copy and leaves the cache to the newest records.
+    async fn read_direct(&self, segment: &Segment, offset: u64, length: usize) -> Option<Bytes> {
+        if segment.direct.get().is_none() {
+            let (kept, path) = (Kept::reserve()?, self.files.path(segment.number));
+            let opened = self.feeds.ring.open(&path, libc::O_RDONLY | libc::O_DIRECT).await;
+            segment.direct.get_or_init(|| opened.ok().zip(Some(kept)));
+        }
+        let ((file, _), before) = (segment.direct.get()?.as_ref()?, offset as usize % BLOCK_BYTES);
+        let read =
+            file.read_blocks(offset - before as u64, before + length, buffers::take_blocks());
+        Some(buffers::share_blocks(read.await?).slice(before..before + length))
     }
 
     /// Starts an operation on a file, and adds the path to its error.
@@ -169,6 +186,18 @@ impl CoreFiles for Access {
     fn read(&self, file: u64, offset: u64, length: usize, buffer: Vec<u8>) -> Started<Vec<u8>> {
         self.start((&self.feeds.reads, "read", file), async move |this| {
             this.open(file, false).await?.file.read(offset, length, buffer).await
+        })
+    }
+
+    fn read_once(&self, file: u64, offset: u64, length: usize) -> Started<Bytes> {
+        self.start((&self.feeds.reads, "read", file), async move |this| {
+            let segment = this.open(file, false).await?;
+            if segment.file.is_cold(offset, length)
+                && let Some(bytes) = this.read_direct(&segment, offset, length).await
+            {
+                return Ok(bytes);
+            }
+            segment.file.read(offset, length, buffers::take(length)).await.map(buffers::share)
         })
     }
 

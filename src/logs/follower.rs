@@ -1,4 +1,8 @@
 //! [`Follower`]: a stream of a shard's commands.
+//!
+//! Only a reply tells where the next read starts. To keep the node busy meanwhile, a follower that
+//! catches up also requests the *sequel* of the read in flight. It uses that reply only if it starts
+//! with exactly the next index, and otherwise reads again.
 
 use std::mem;
 use std::pin::Pin;
@@ -8,16 +12,16 @@ use std::time::Duration;
 use coracle_engine::durable::history::Read;
 use futures_util::{FutureExt, Stream, StreamExt};
 
-use super::feed::{Feed, Pending};
+use super::feed::{Feed, Pending, Source};
 use super::limits::{READ_BYTES, READ_BYTES_MAX, READ_WAIT_MAX, READ_WAIT_MIN};
 use super::{Entries, Error};
 use crate::LogIndex;
-use crate::limits::{CATCH_UP_BATCHES, CATCH_UP_BYTES_MAX};
+use crate::limits::{CATCH_UP_BATCHES, CATCH_UP_BYTES_MAX, SEQUEL_PAUSE_READS};
 
 /// A stream of the commands of one shard, in batches that are never empty.
 ///
 /// It continues across failures of nodes without a gap or a duplicate. It reads one batch ahead, so
-/// a slow consumer holds up nothing else, and up to seven for one that has to wait for a backlog.
+/// a slow consumer holds up nothing else, and up to eleven for one that has to wait for a backlog.
 ///
 /// After a [retryable](Error::is_retryable) error, such as a cluster that is down for longer than the
 /// client's timeout, poll it again to continue. After any other error, the stream ends.
@@ -29,7 +33,13 @@ pub struct Follower {
     received: Option<Entries>,
     /// The read of the commands after those.
     reading: Option<Pending<Entries>>,
-    /// Whether the consumer has waited for one of the full reads that led up to that one.
+    /// Whether `reading` was requested as a sequel.
+    reads_sequel: bool,
+    /// The sequel of `reading`.
+    sequel: Option<Pending<Entries>>,
+    /// The number of reads that get no sequel.
+    sequel_pause: u8,
+    /// Whether the consumer has waited for one of the full reads that led up to `reading`.
     is_catching_up: bool,
     was_full: bool,
     max_bytes: usize,
@@ -44,6 +54,9 @@ impl Follower {
             log,
             received,
             reading: None,
+            reads_sequel: false,
+            sequel: None,
+            sequel_pause: 0,
             is_catching_up: false,
             was_full: false,
             max_bytes,
@@ -67,10 +80,15 @@ impl Follower {
         futures_executor::block_on(self.next())
     }
 
-    fn read(&mut self, from: LogIndex) -> Pending<Entries> {
+    fn read_bytes(&self) -> usize {
         let batches = if self.is_catching_up { CATCH_UP_BATCHES } else { 1 };
-        let bytes = (batches * self.max_bytes).min(CATCH_UP_BYTES_MAX).max(self.max_bytes);
-        self.log.fetch(Read::new(from, bytes, mem::replace(&mut self.wait, READ_WAIT_MAX)))
+        (batches * self.max_bytes).min(CATCH_UP_BYTES_MAX).max(self.max_bytes)
+    }
+
+    fn read(&mut self, from: LogIndex) -> Pending<Entries> {
+        (self.reads_sequel, self.sequel) = (false, None);
+        let wait = mem::replace(&mut self.wait, READ_WAIT_MAX);
+        self.log.fetch(Read::new(from, self.read_bytes(), wait))
     }
 
     /// Takes the result of a read, and starts the next one.
@@ -81,7 +99,20 @@ impl Follower {
         // A single short read may only be the end of a segment.
         let is_full = entries.bytes() > self.max_bytes / 2;
         self.is_catching_up &= mem::replace(&mut self.was_full, is_full) || is_full;
-        self.reading = Some(self.read(entries.next_index()));
+        let next = entries.next_index();
+        self.reads_sequel = self.sequel.is_some();
+        self.reading = Some(self.sequel.take().unwrap_or_else(|| self.read(next)));
+        self.sequel_pause = self.sequel_pause.saturating_sub(1);
+        let is_remote = matches!(self.log.source, Source::Cluster(_));
+        if is_remote
+            && self.is_catching_up
+            && entries.bytes() > READ_BYTES
+            && self.sequel_pause == 0
+        {
+            let mut sequel = Read::new(next, self.read_bytes(), Duration::ZERO);
+            sequel.is_sequel = true;
+            self.sequel = Some(self.log.fetch(sequel));
+        }
         self.received = Some(entries);
     }
 }
@@ -98,7 +129,12 @@ impl Stream for Follower {
             let next = received.next_index();
             *received = Entries::none(next);
             let mut reading = this.reading.take().unwrap_or_else(|| this.read(next));
+            let follows = |it: &Entries| it.iter().next().is_some_and(|first| first.index == next);
             match reading.poll_unpin(cx) {
+                // This includes the refusal of a node that knows no sequels.
+                Poll::Ready(read) if this.reads_sequel && !read.as_ref().is_ok_and(follows) => {
+                    this.sequel_pause = SEQUEL_PAUSE_READS;
+                }
                 Poll::Ready(Ok(entries)) => this.receive(entries),
                 Poll::Ready(Err(error)) => {
                     this.received.take_if(|_| !error.is_retryable());

@@ -189,6 +189,24 @@ fn a_replica_that_is_behind_downloads_only_the_end_of_the_log() {
 }
 
 #[test]
+fn followers_with_different_batches_catch_up_on_one_connection_from_an_empty_cache() {
+    let cluster = started(1, serving(Log::new()));
+    let (client, count, bytes) = (cluster.client(), 800, 50_001);
+    produce(&client, 0..count, bytes);
+    for file in log_files(&cluster, 0).iter().map(|path| fs::File::open(path).unwrap()) {
+        file.sync_data().unwrap();
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+    }
+    std::thread::scope(|threads| {
+        for max_bytes in [1 << 20, 600 << 10] {
+            let follower = client.log().follow(SHARD, Start::First).wait().unwrap();
+            threads
+                .spawn(move || assert_follows(&mut follower.max_bytes(max_bytes), 0..count, bytes));
+        }
+    });
+}
+
+#[test]
 fn every_way_to_append_returns_the_index() {
     let counter = Durable::in_memory(|_| Counter::default()).with_sessions();
     let cluster = started(1, serving(Log::around(counter)));

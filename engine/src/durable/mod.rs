@@ -65,6 +65,8 @@ pub(crate) use worker::{Failure, Worker};
 /// it ends exactly where the machine does, and the replay of the Raft log writes the rest again.
 pub mod history {
     pub use crate::compat::read_ahead::ReadAhead;
+    #[doc(hidden)]
+    pub use crate::feed::buffers;
     pub use crate::feed::{
         Change, Entries, Entry, HistoryFiles, Info, IntoIter, Located, Question, Read, Reply,
         Retention, Start, WhenFull, limits,

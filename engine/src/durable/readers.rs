@@ -4,7 +4,8 @@
 //! batch from memory, or reads the files through the core's cache. If that fails, another thread
 //! repeats the read, and records any damage.
 
-use std::cell::Cell;
+use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::fmt;
 use std::rc::Rc;
 
@@ -13,11 +14,11 @@ use bytes::Bytes;
 use super::feed_io::core_files;
 use super::host::ReadThreads;
 use super::worker::Worker;
-use crate::QueryError;
-use crate::feed::limits::DISK_READS_PER_CONNECTION_MAX;
+use crate::feed::limits::{DISK_READS_PER_CONNECTION_MAX, READ_BYTES, SEQUELS_PER_CONNECTION_MAX};
 use crate::feed::{Feed, Next, Read, ReadCache, Reply};
 use crate::host::Machine;
 use crate::task::fifo_lock::FifoLock;
+use crate::{LogIndex, QueryError, ShardId};
 
 /// Access to the history of one replica.
 pub(crate) enum HistorySource {
@@ -46,21 +47,33 @@ impl HistorySource {
         timeout: impl Future,
         lanes: &Lanes,
     ) -> Result<Bytes, QueryError> {
-        let max_bytes = read.max_bytes;
-        let (retained, from) = match self.feed().next(read, timeout).await {
+        let (mut read, max_bytes) = (*read, read.max_bytes);
+        if read.is_sequel {
+            let end = match self {
+                Self::InMemory(_) => None,
+                Self::OnDisk(worker) => lanes.end_of((worker.shard(), read.from)).await,
+            };
+            let Some(end) = end else { return Ok(Reply::none(read.from)) };
+            read.from = end;
+        }
+        let (retained, from) = match self.feed().next(&read, timeout).await {
             Next::Reply(reply) => return Ok(reply),
             Next::Fetch(retained, from) => (retained, from),
         };
-        let _lane = lanes.next().enter().await;
         let Self::OnDisk(worker) = self else {
             let records = retained.read(from, max_bytes).ok().flatten();
             return Ok(records.unwrap_or_else(|| Reply::none(read.from)));
         };
+        let start = (worker.shard(), from);
+        let _lane = lanes.lane(start).enter().await;
         let host = worker.host();
         let files = core_files(host, &retained);
         // Most reads only wait, and should not take the memory of this future.
         let cached = Box::pin(lanes.cache.read(&*files, &retained, from, max_bytes));
-        if let Some(records) = cached.await {
+        if let Some((records, end)) = cached.await {
+            if records.len() > READ_BYTES {
+                lanes.note_end(start, end);
+            }
             return Ok(records);
         }
         let threads = ReadThreads { queue: &host.reads, workers: &*host.workers };
@@ -82,11 +95,14 @@ impl HistorySource {
     }
 }
 
-/// Limits how many reads of one client hold data from the disk.
+type ReadStart = (ShardId, LogIndex);
+
+/// Limits how many reads of one client hold data from the disk, and puts a sequel after its read.
 #[derive(Debug, Default)]
 pub(crate) struct Lanes {
     locks: [FifoLock; DISK_READS_PER_CONNECTION_MAX],
-    last: Cell<usize>,
+    /// The index after each of the latest large reads, newest first.
+    ends: RefCell<VecDeque<(ReadStart, LogIndex)>>,
     /// All clients of a core share it.
     pub(crate) cache: Rc<ReadCache>,
 }
@@ -97,8 +113,20 @@ impl Lanes {
         Rc::new(Self { cache: self.cache.clone(), ..Self::default() })
     }
 
-    fn next(&self) -> &FifoLock {
-        self.last.update(|last| (last + 1) % self.locks.len());
-        &self.locks[self.last.get()]
+    fn lane(&self, (shard, from): ReadStart) -> &FifoLock {
+        let hash = crc32fast::hash([shard.0.into(), from.0].map(u64::to_le_bytes).as_flattened());
+        &self.locks[hash as usize % self.locks.len()]
+    }
+
+    fn note_end(&self, start: ReadStart, end: LogIndex) {
+        let mut ends = self.ends.borrow_mut();
+        ends.truncate(SEQUELS_PER_CONNECTION_MAX - 1);
+        ends.push_front((start, end));
+    }
+
+    /// Waits for the read from `start` if it is in progress, and returns the index after it.
+    async fn end_of(&self, start: ReadStart) -> Option<LogIndex> {
+        let _lane = self.lane(start).enter().await;
+        self.ends.borrow().iter().find(|(found, _)| *found == start).map(|(_, end)| *end)
     }
 }

@@ -12,11 +12,14 @@ use std::time::Duration;
 use std::{fmt, mem};
 
 use bytes::Bytes;
+use futures_util::TryFutureExt;
 
 use super::buffers;
 use super::files::{CoreFiles, Started};
-use super::format::Place;
-use super::limits::{CACHE_SWEEP_INTERVAL, CACHED_TABLES_MAX, CURSORS_MAX, READ_AHEAD_BYTES_MAX};
+use super::format::{Place, STRIDE};
+use super::limits::{
+    CACHE_SWEEP_INTERVAL, CACHED_TABLES_MAX, CURSORS_MAX, READ_AHEAD_BYTES_MAX, READ_BYTES_MAX,
+};
 use super::retained::{Found, Retained};
 use crate::LogIndex;
 
@@ -68,7 +71,7 @@ impl Cursor {
 }
 
 /// Stored bytes from a place on, which may end within a record.
-struct Run(Place, Started<Vec<u8>>);
+struct Run(Place, Started<Bytes>);
 
 impl Run {
     /// Reads up to `bytes` from `place` on, of which the first are `known`. A command must follow.
@@ -88,15 +91,34 @@ impl Run {
         let (offset, length) = retained.span(at, place.offset, bytes.max(known.len()));
         let mut buffer = buffers::take(length);
         buffer.extend_from_slice(known);
-        Self(
-            place,
-            files.read(segment.file, offset + known.len() as u64, length - known.len(), buffer),
-        )
+        let read =
+            files.read(segment.file, offset + known.len() as u64, length - known.len(), buffer);
+        Self(place, Box::pin(read.map_ok(buffers::share)))
+    }
+
+    /// Like [`Run::start`], for a reader that is working through a backlog.
+    fn start_ahead(
+        files: &dyn CoreFiles,
+        retained: &Retained,
+        (place, known): (Place, &[u8]),
+        bytes: usize,
+    ) -> Self {
+        let at = retained.segment_of(|it| it.last > place.last);
+        let segment = retained.segments[at];
+        let start = std::cmp::max_by_key(place, segment.start, |it| it.offset);
+        let left = (segment.start.offset + retained.segment_bytes(at) - start.offset) as usize;
+        if bytes.min(left) <= READ_BYTES_MAX / 2 {
+            return Self::start(files, retained, (place, known), bytes);
+        }
+        // The disk would be idle after a short last read of the segment.
+        let even = left / left.div_ceil(bytes) + STRIDE as usize;
+        let (offset, length) = retained.span(at, start.offset, even.min(bytes));
+        Self(start, files.read_once(segment.file, offset, length))
     }
 
     /// Returns the records from `from` on, and the bytes after them.
     async fn search(self, from: LogIndex, max_bytes: usize) -> Option<(Found, Bytes)> {
-        let (place, buffer) = (self.0, buffers::share(self.1.await.ok()?));
+        let (place, buffer) = (self.0, self.1.await.ok()?);
         let found = Found::search(&buffer, place, |it| it.last >= from, max_bytes).ok()?;
         let rest = buffer.slice((found.end.offset - place.offset) as usize..);
         Some((found, rest))
@@ -104,14 +126,15 @@ impl Run {
 }
 
 impl ReadCache {
-    /// Like [`Retained::read`], which finds the cause if this returns `None`.
+    /// Like [`Retained::read`], which finds the cause if this returns `None`. Also returns the index
+    /// after the records.
     pub(crate) async fn read(
         &self,
         files: &dyn CoreFiles,
         retained: &Retained,
         from: LogIndex,
         max_bytes: usize,
-    ) -> Option<Bytes> {
+    ) -> Option<(Bytes, LogIndex)> {
         let (cursor, mut found) = (self.0.borrow_mut().take(key(retained, from.0)), None);
         if let Some(Cursor { place, ahead }) = cursor {
             let start = || Run::start(files, retained, (place, &[]), max_bytes);
@@ -136,12 +159,12 @@ impl ReadCache {
             // A small read must not copy all that a large one has read ahead.
             let known = &rest[..rest.len().min(max_bytes)];
             let ahead = (is_sequential && is_behind && has_room)
-                .then(|| (max_bytes, Run::start(files, retained, (place, known), max_bytes)));
+                .then(|| (max_bytes, Run::start_ahead(files, retained, (place, known), max_bytes)));
             let cursor = Cursor { place, ahead };
             state.ahead_bytes += cursor.ahead_bytes();
             state.cursors.insert(next, Cached::new(retained, cursor));
         }
-        Some(records)
+        Some((records, place.last.next()))
     }
 
     async fn table(&self, files: &dyn CoreFiles, retained: &Retained, at: usize) -> Option<Bytes> {

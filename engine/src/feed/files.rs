@@ -5,7 +5,9 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{LocalBoxFuture, TryFutureExt};
+
+use super::buffers;
 
 /// The numbered files of one shard's history. The methods may block, and [`read`](Self::read) is
 /// called from several threads while others run.
@@ -53,6 +55,11 @@ pub type Started<T> = LocalBoxFuture<'static, io::Result<T>>;
 pub trait CoreFiles {
     /// Appends exactly `length` bytes of a file to `buffer`.
     fn read(&self, file: u64, offset: u64, length: usize, buffer: Vec<u8>) -> Started<Vec<u8>>;
+
+    /// Reads a large part of a file that need not be cached afterwards.
+    fn read_once(&self, file: u64, offset: u64, length: usize) -> Started<Bytes> {
+        Box::pin(self.read(file, offset, length, buffers::take(length)).map_ok(buffers::share))
+    }
 
     /// Writes bytes at offsets, in any order.
     fn write(&self, file: u64, parts: Vec<(u64, Bytes)>) -> Started<()>;

@@ -47,16 +47,24 @@ impl<'a> Record<'a> {
         }
     }
 
+    /// Appends the record without its checksum, which [`Record::sum_all`] adds.
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         let (length, number, payload) = match *self {
             Self::Command(index, payload) => (payload.len() as u32, index.0, payload),
             Self::Mark(time_ms) => (MARK, time_ms, &[][..]),
         };
-        let start = out.len();
         out.extend_from_slice(&(u128::from(number) << 64 | u128::from(length) << 32).to_le_bytes());
         out.extend_from_slice(payload);
-        let (checksum, checked) = out[start..].split_at_mut(CHECKSUM_BYTES);
-        checksum.copy_from_slice(&crc32fast::hash(checked).to_le_bytes());
+    }
+
+    /// Sets the checksums of `records`.
+    pub(super) fn sum_all(mut records: &mut [u8]) {
+        while let Some(bytes) = Record::unverified(records).map(|record| record.len())
+            && let Some(record) = records.split_off_mut(..bytes)
+        {
+            let (checksum, checked) = record.split_at_mut(CHECKSUM_BYTES);
+            checksum.copy_from_slice(&crc32fast::hash(checked).to_le_bytes());
+        }
     }
 
     /// Loads the likely place of a later header into the CPU cache. `bytes` starts with this record.
@@ -75,6 +83,7 @@ impl<'a> Record<'a> {
     }
 
     /// Returns the record at the start of `bytes`, unless it is incomplete.
+    #[inline]
     pub(super) fn unverified(bytes: &'a [u8]) -> Option<Self> {
         let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
         let header = u128::from_le_bytes(*header);
@@ -249,6 +258,7 @@ pub struct IntoIter(Entries);
 impl Iterator for IntoIter {
     type Item = Entry;
 
+    #[inline]
     fn next(&mut self) -> Option<Entry> {
         let Entries { records, len, .. } = &mut self.0;
         loop {

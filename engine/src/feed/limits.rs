@@ -20,6 +20,7 @@ pub const READ_WAIT_MIN: Duration = Duration::from_secs(1);
 pub(crate) const READ_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Maximum reads that a follower is ahead of its consumer: one that has arrived, and one in flight.
+/// While it catches up, that one may have a sequel.
 pub const READS_AHEAD_MAX: usize = 2;
 
 /// Maximum reads of one connection, most of which only wait. Further ones are refused.
@@ -38,6 +39,13 @@ pub const SHARED_BATCH_BYTES_MAX: usize = 256 << 10;
 
 /// Size of the records at which a job ends. Small commands can emit large events.
 pub(super) const BATCH_BYTES_MAX: usize = 8 << 20;
+
+/// Size of the records that get their checksums together. Reading bytes right after writing them
+/// stalls the processor, and these still fit into its first cache.
+pub(super) const UNSUMMED_BYTES_MAX: usize = 8 << 10;
+
+/// Large reads of one connection for which a sequel can be requested.
+pub(crate) const SEQUELS_PER_CONNECTION_MAX: usize = 16;
 
 /// Maximum stored positions of a shard. They are stored as one record.
 pub const POSITIONS_MAX: usize = 1024;
@@ -90,7 +98,7 @@ pub(super) const COPIED_RECORDS_MAX: u64 = 256;
 /// Default size limit of a feed whose shard is in memory. Every snapshot holds the whole feed.
 pub const MEMORY_FEED_BYTES: u64 = 16 << 20;
 
-/// Spare buffers of each size that a process keeps, which is 48 MiB at most.
+/// Spare buffers of each size that a process keeps, which is 72 MiB at most.
 pub(super) const SPARE_BUFFERS_MAX: usize = 6;
 
 /// Maximum tables of segments that a core caches. Each has at most 20 KiB.

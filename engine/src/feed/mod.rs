@@ -31,7 +31,8 @@
 //!
 //! A segment is removed only after a flush has made durable that it is no longer needed.
 
-mod buffers;
+#[doc(hidden)]
+pub mod buffers;
 mod cache;
 mod clock;
 mod files;

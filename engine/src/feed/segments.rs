@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::buffers;
 use super::files::HistoryFiles;
 use super::format::{Place, Record, SLOT_BYTES, STRIDE, TABLE_BYTES};
-use super::limits::SHARED_BATCH_BYTES_MAX;
+use super::limits::{SHARED_BATCH_BYTES_MAX, UNSUMMED_BYTES_MAX};
 use super::retained::{Retained, Segment};
 use super::writer::{Changes, Durability, Write, Writer};
 use crate::LogIndex;
@@ -51,6 +51,8 @@ pub(super) struct Segments {
     pub(super) usual_bytes: usize,
     /// The bytes at the end of `batch` that are not in the file yet.
     unwritten: usize,
+    /// The bytes at the end of `batch` whose records have no checksums yet.
+    unsummed: usize,
     /// The end of the newest segment's table, which is not in the file yet.
     slots: Vec<u8>,
     dropped: BTreeMap<u64, Dropped>,
@@ -73,6 +75,7 @@ impl Segments {
             batch_from: None,
             usual_bytes: 0,
             unwritten: 0,
+            unsummed: 0,
             slots: Vec::new(),
             dropped: BTreeMap::new(),
             pins: Vec::new(),
@@ -185,10 +188,19 @@ impl Segments {
         }
         record.put(&mut self.batch);
         self.unwritten += record.len();
+        self.unsummed += record.len();
+        if self.unsummed >= UNSUMMED_BYTES_MAX {
+            self.sum();
+        }
         self.retained.end = before.after(record);
         for _ in size / STRIDE..(size + record.len() as u64) / STRIDE {
             self.retained.end.put(&mut self.slots);
         }
+    }
+
+    fn sum(&mut self) {
+        let start = self.batch.len() - mem::take(&mut self.unsummed);
+        Record::sum_all(&mut self.batch[start..]);
     }
 
     /// Writes the appended records to their file, so that all records can be read.
@@ -200,6 +212,7 @@ impl Segments {
 
     /// Writes the rest of the current batch, or of the one that has just `ended`.
     fn write(&mut self, ended: Option<&Bytes>) -> io::Result<()> {
+        self.sum();
         if let Some((newest, size)) = self.retained.segments.last().zip(self.newest_bytes()) {
             let (file, unwritten) = (newest.file, mem::take(&mut self.unwritten));
             let offset = TABLE_BYTES + size - unwritten as u64;
@@ -240,6 +253,7 @@ impl Segments {
         if self.batch.is_empty() {
             return Ok(None);
         }
+        self.sum();
         let batch = buffers::share(mem::take(&mut self.batch));
         self.write(Some(&batch))?;
         self.usual_bytes = batch.len();

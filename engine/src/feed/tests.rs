@@ -212,12 +212,13 @@ impl Shard {
         while from < end {
             let records = self.history.retained().read(from, max_bytes)?.unwrap();
             let cached = cache.read(&files, self.history.retained(), from, max_bytes);
-            let cached = cached.now_or_never().flatten().unwrap();
+            let (cached, next) = cached.now_or_never().flatten().unwrap();
             assert!(records.starts_with(&cached));
             let (bytes, records) = (cached.len(), cached);
             let entries = Entries::decode(records, from).unwrap();
             assert!(entries.len() == 1 || (entries.len() > 1 && bytes <= max_bytes));
             from = entries.next_index();
+            assert_eq!(from, next);
             found.extend(entries.into_iter().map(|entry| (entry.index, entry.payload.to_vec())));
         }
         let kept = self.commands.partition_point(|(index, _)| *index < first);

@@ -2,13 +2,15 @@
 
 use std::ffi::{CString, c_int};
 use std::io;
-use std::os::fd::{FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
+use coracle_wal::AlignedBuf;
+use coracle_wal::limits::BLOCK_BYTES;
 
 use super::disk::{Directory, UringDisk, check, check_write, is_retried};
 use super::operation::{Payload, Request};
@@ -37,7 +39,7 @@ impl CoreRing {
     }
 }
 
-/// An open file. Its transfers need no alignment.
+/// An open file. Its transfers need no alignment, unless it was opened with `O_DIRECT`.
 pub(crate) struct CachedFile {
     ring: CoreRing,
     /// Always `Some` until the file is dropped.
@@ -77,6 +79,41 @@ impl CachedFile {
             position += count as u64;
         }
         Ok(buffer)
+    }
+
+    /// Returns true if most of a range is missing from the page cache, and none of it is waiting to be
+    /// written. It is always false before Linux 6.5, and under a seccomp filter, which may end the
+    /// process for a system call that it does not know.
+    pub(crate) fn is_cold(&self, position: u64, length: usize) -> bool {
+        const SYS_CACHESTAT: libc::c_long = 451;
+        // SAFETY: this option takes no arguments.
+        let is_filtered = unsafe { libc::prctl(libc::PR_GET_SECCOMP) } != 0;
+        let Some(fd) = self.fd.as_ref().filter(|_| !is_filtered) else { return false };
+        let (range, mut pages) = ([position, length as u64], [0_u64; 5]);
+        // SAFETY: the arrays have the layouts of `cachestat_range` and `cachestat`, and outlive the call.
+        let (result, page_bytes) = unsafe {
+            (
+                libc::syscall(SYS_CACHESTAT, fd.as_raw_fd(), &raw const range, &raw mut pages, 0),
+                libc::sysconf(libc::_SC_PAGESIZE),
+            )
+        };
+        let [cached, dirty, being_written, ..] = pages;
+        result == 0 && dirty + being_written == 0 && cached * (page_bytes as u64) < range[1] / 2
+    }
+
+    /// Reads the blocks that hold `length` bytes from `position`, which starts a block. Returns `None`
+    /// if they do not fit into `buffer`, or if one request does not deliver those bytes.
+    pub(crate) async fn read_blocks(
+        &self,
+        position: u64,
+        length: usize,
+        buffer: AlignedBuf,
+    ) -> Option<AlignedBuf> {
+        let len = buffer.get(..length.next_multiple_of(BLOCK_BYTES))?.len() as u32;
+        match self.op(Payload::Buf(buffer), Request::Read { position, len }).await.ok()? {
+            (result, Payload::Buf(buffer)) if check(result).ok()? >= length => Some(buffer),
+            _ => None,
+        }
     }
 
     /// Writes all of `bytes`.
