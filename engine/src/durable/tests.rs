@@ -275,8 +275,8 @@ fn the_head_record_keeps_its_format() {
         log_id: [9; 16],
         ..Progress::default()
     };
-    records.note(LogIndex(299), b"h", b"r");
-    records.note(LogIndex(300), b"h", b"r");
+    records.note(299..300, b"h", b"r");
+    records.note(300..301, b"h", b"r");
     let parts: [&[u8]; 5] = [
         &[1],
         &[9; 16],
