@@ -2,11 +2,12 @@
 //!
 //! | file | meaning |
 //! |---|---|
-//! | `NAME.rebuild` | damage was found, and the directory is set aside before it is opened again |
+//! | `NAME.rebuild` | damage was found, and the directory is set aside before it is opened again; if shards share it, this lists those that found it |
 //! | `NAME.damaged/` | the files that were last set aside; they are never read |
 
 use std::fmt;
 use std::fs::{self, File};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use coracle_engine::durable::MachineError;
@@ -23,10 +24,49 @@ pub(crate) fn open<T>(
     can_rebuild: impl Fn() -> bool,
     open: impl Fn() -> Result<T, MachineError>,
 ) -> Result<T, MachineError> {
+    open_with(dir, can_rebuild, |cause| set_aside(dir, cause), open)
+}
+
+/// Like [`open`], for files that shards share. If they are damaged, `copy` fills the empty directory
+/// that it is given with what is intact, durably, and that takes their place.
+#[cfg(feature = "store")]
+pub(crate) fn open_shared<T>(
+    dir: &Path,
+    can_rebuild: impl Fn() -> bool,
+    copy: impl Fn(&Path) -> Result<(), MachineError>,
+    open: impl Fn() -> Result<T, MachineError>,
+) -> Result<T, MachineError> {
+    use rustix::fs::{CWD, RenameFlags, renameat_with};
+    let aside = dir.with_added_extension(DAMAGED);
+    let exchange = || -> Result<(), MachineError> {
+        // A start that crashed may have set it aside already.
+        fs::metadata(dir)?;
+        unless_missing(fs::remove_dir_all(&aside)).and_then(|()| create(&aside))?;
+        copy(&aside)?;
+        Ok(renameat_with(CWD, dir, CWD, &aside, RenameFlags::EXCHANGE)
+            .map_err(std::io::Error::from)?)
+    };
+    let replace = |cause: &dyn fmt::Display| {
+        if let Err(error) = exchange() {
+            tracing::warn!("none of the shards in {} can be kept: {error}", dir.display());
+            return set_aside(dir, cause);
+        }
+        report(dir, &aside, cause);
+        sync_name(dir).map_err(cannot("rename", dir))
+    };
+    open_with(dir, can_rebuild, replace, open)
+}
+
+fn open_with<T>(
+    dir: &Path,
+    can_rebuild: impl Fn() -> bool,
+    replace: impl Fn(&dyn fmt::Display) -> Result<(), MachineError>,
+    open: impl Fn() -> Result<T, MachineError>,
+) -> Result<T, MachineError> {
     dir.parent().map_or(Ok(()), |root| create(root).map_err(cannot("create", root)))?;
     if marker(dir).try_exists().map_err(cannot("read", dir))? {
         if can_rebuild() {
-            set_aside(dir, &"the damage was found while they were in use")?;
+            replace(&"the damage was found while they were in use")?;
         }
         // Otherwise the files are the only copy. Any damage that remains is found again.
         let removed = fs::remove_file(marker(dir)).and_then(|()| sync_name(dir));
@@ -35,7 +75,7 @@ pub(crate) fn open<T>(
     create(dir).map_err(cannot("create", dir))?;
     match open() {
         Err(error) if error.is_damage() && can_rebuild() => {
-            set_aside(dir, &error)?;
+            replace(&error)?;
             create(dir).map_err(cannot("create", dir))?;
             open()
         }
@@ -50,7 +90,31 @@ pub(super) fn marker(dir: &Path) -> PathBuf {
 
 /// Records that the files in `dir` are damaged.
 pub(crate) fn mark(dir: &Path) {
-    let marked = File::create(marker(dir)).and_then(|file| file.sync_all());
+    append_to_marker(dir, "");
+}
+
+/// Like [`mark`], for shared files in which `shard` has found the damage.
+#[cfg(feature = "store")]
+pub(crate) fn mark_shard(dir: &Path, shard: crate::ShardId) {
+    append_to_marker(dir, &format!("{}\n", shard.0));
+}
+
+#[cfg(feature = "store")]
+pub(crate) fn is_marked(dir: &Path) -> bool {
+    marker(dir).exists()
+}
+
+/// Returns the shards that were passed to [`mark_shard`].
+#[cfg(feature = "store")]
+pub(crate) fn marked(dir: &Path) -> Vec<crate::ShardId> {
+    let lines = fs::read_to_string(marker(dir)).unwrap_or_default();
+    lines.lines().filter_map(|line| line.parse().ok().map(crate::ShardId)).collect()
+}
+
+fn append_to_marker(dir: &Path, text: &str) {
+    let file = File::options().create(true).append(true).open(marker(dir));
+    let marked =
+        file.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
     if let Err(error) = marked.and_then(|()| sync_name(dir)) {
         tracing::error!(
             "cannot record that the files in {} are damaged: {error}; to rebuild them from the other \
@@ -69,13 +133,17 @@ pub(crate) fn set_aside(dir: &Path, cause: &dyn fmt::Display) -> Result<(), Mach
     let aside = dir.with_added_extension(DAMAGED);
     unless_missing(fs::remove_dir_all(&aside)).map_err(cannot("remove", &aside))?;
     fs::rename(dir, &aside).and_then(|()| sync_name(dir)).map_err(cannot("rename", dir))?;
+    report(dir, &aside, cause);
+    Ok(())
+}
+
+fn report(dir: &Path, aside: &Path, cause: &dyn fmt::Display) {
     tracing::error!(
         "the files in {} are damaged ({cause}), and will be rebuilt from the other replicas; they \
          were moved to {}, which can be deleted after the rebuild",
         dir.display(),
         aside.display()
     );
-    Ok(())
 }
 
 fn only_copy(dir: &Path, error: &MachineError) -> MachineError {

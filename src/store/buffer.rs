@@ -1,11 +1,9 @@
 //! The writes of a shard that are not on disk yet.
 //!
 //! These buffers take the place of the tree's memtable. Because only one job at a time uses a
-//! shard, each is a plain map that keeps only the newest value of a key. That is cheaper to fill
-//! than a skiplist that all shards share.
+//! shard, they are cheaper to fill than a skiplist that all shards share.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 use std::iter;
 use std::ops::{Bound, Deref, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,12 +13,8 @@ use lsm_tree::Slice;
 use super::gaps::Gaps;
 use super::keys::Order;
 use super::limits::WRITE_OVERHEAD_BYTES;
-
-/// Keys of a shard with their new values. `None` deletes a key.
-pub(super) type Writes = BTreeMap<Slice, Option<Slice>>;
-
-/// A key with its newest value, or with `None` if it was deleted.
-pub(super) type Item = (Slice, Option<Slice>);
+use super::write_buffer::WriteBuffer;
+pub(super) use super::write_buffer::{Item, Writes};
 
 /// The two write buffers of a shard, and its gaps, which every write must keep up to date.
 #[derive(Default)]
@@ -31,29 +25,26 @@ pub(super) struct Buffers {
 
 #[derive(Clone, Default)]
 struct Layers {
-    active: Option<Arc<Writes>>,
+    active: Option<Arc<WriteBuffer>>,
     /// Older writes, which are being flushed.
-    sealed: Option<Arc<Writes>>,
+    sealed: Option<Arc<WriteBuffer>>,
 }
 
 impl Buffers {
     /// Adds `writes` to the active buffer. Returns true if they are its first ones.
-    pub fn add(&self, writes: Writes) -> bool {
+    pub fn add(&self, writes: &Writes) -> bool {
         let mut gaps = self.gaps();
         writes.iter().filter(|(_, value)| value.is_some()).for_each(|(key, _)| gaps.fill(key));
-        let mut layers = self.lock();
-        match &mut layers.active {
-            // No copy is made, because a shard's scans have ended when it writes.
-            Some(active) => Arc::make_mut(active).extend(writes),
-            none => return none.replace(Arc::new(writes)).is_none(),
-        }
-        false
+        let active = &mut self.lock().active;
+        let is_first = active.is_none();
+        active.get_or_insert_default().add(writes);
+        is_first
     }
 
     /// Returns the newest write of `key`, if there is one.
     pub fn get(&self, key: &Slice) -> Option<Option<Slice>> {
         let Layers { active, sealed } = &*self.lock();
-        active.iter().chain(sealed).find_map(|writes| writes.get(key).cloned())
+        active.iter().chain(sealed).find_map(|buffer| buffer.sorted().get(key).cloned())
     }
 
     /// Lays both buffers over the items that `stored` returns for `range`. It is called after the
@@ -65,12 +56,13 @@ impl Buffers {
         stored: F,
     ) -> impl Iterator<Item = Result<Item, E>> + use<E, I, F> {
         let Layers { active, sealed } = self.lock().clone();
+        let [active, sealed] = [active, sealed].map(|buffer| Some(buffer?.sorted()));
         overlay(active, range, order, overlay(sealed, range, order, stored()))
     }
 
     /// Starts a new active buffer, and returns the previous one. Reads still see it until
     /// [`release`](Self::release) is called.
-    pub fn seal(&self) -> Arc<Writes> {
+    pub fn seal(&self) -> Arc<WriteBuffer> {
         let layers = &mut *self.lock();
         Arc::clone(layers.sealed.insert(layers.active.take().unwrap_or_default()))
     }

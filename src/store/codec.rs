@@ -5,6 +5,7 @@
 use std::iter;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use byteview::ByteView;
 use lsm_tree::Slice;
 
 use super::error::{Error, Refusal};
@@ -362,10 +363,12 @@ pub(super) fn decode_chunk<W: FromIterator<(Slice, Option<Slice>)>>(
         [CHUNK_WITH_SPACES, pairs @ ..] => (&[], pairs),
         _ => return Err(Refusal::Malformed),
     };
-    let contents = keys::contents();
-    let write = |(key, value)| {
-        let key = keys::join(space, key);
-        contents.contains(&key).then(|| (key, Some(Slice::new(value)))).ok_or(Refusal::Malformed)
+    // One allocation holds all values.
+    let (contents, copy) = (keys::contents(), ByteView::new(pairs));
+    let write = |(key, value): Pair<'_>| {
+        let (key, start) = (keys::join(space, key), value.as_ptr().addr() - pairs.as_ptr().addr());
+        let value = copy.slice(start..start + value.len()).into();
+        contents.contains(&key).then_some((key, Some(value))).ok_or(Refusal::Malformed)
     };
     decode_pairs(pairs)?.into_iter().map(write).collect()
 }

@@ -41,7 +41,7 @@ impl Database {
         Self::start(path, options, Arc::default())
     }
 
-    #[cfg(test)]
+    /// Opens a tree that is neither flushed nor compacted.
     pub fn without_threads(path: &Path, options: Options) -> Result<Self, StorageError> {
         Self::load(path, options, Arc::default())
     }

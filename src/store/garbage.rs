@@ -173,7 +173,7 @@ impl Collector {
 
     fn estimate(&self, tables: &Tables) -> Estimate {
         let garbage = tables.iter().filter_map(|table| self.garbage.get(&table.id())).sum();
-        Estimate { bytes: tables.iter().map(tables::bytes).sum(), garbage }
+        Estimate { bytes: tables.bytes(), garbage }
     }
 
     /// Returns the range of a table with the largest share of garbage. Flushes wait for its evacuation,
@@ -191,7 +191,7 @@ impl Collector {
     }
 }
 
-fn lies_in(table: &Table, range: &Range<Slice>) -> bool {
+pub(super) fn lies_in(table: &Table, range: &Range<Slice>) -> bool {
     range.contains(tables::first_key(table)) && range.contains(tables::last_key(table))
 }
 
@@ -212,7 +212,7 @@ pub(super) fn evacuate(tree: &Tree, range: Range<Slice>) -> lsm_tree::Result<Ste
     let beyond = all.find(&key)?.unwrap_or_else(|| InternalValue::new_tombstone(key, 0));
     let if_needed = |item| Ok(survey::is_needed(&item, &others)?.then_some(item));
     let needed = inside.items(&range).filter_map(|item| item.and_then(if_needed).transpose());
-    let (mut needed, most) = (needed.peekable(), inside.iter().map(tables::bytes).sum::<u64>());
+    let (mut needed, most) = (needed.peekable(), inside.bytes());
     // `lsm-tree` splits a flush at 64 MiB, and only the last part would get that key.
     const _: () = assert!(TABLE_BYTES_MAX <= 32 << 20);
     while needed.peek().is_some() {

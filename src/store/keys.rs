@@ -157,6 +157,13 @@ pub(super) fn from_tree(key: &[u8]) -> &[u8] {
     key.get(size_of::<u32>()..).unwrap_or_default()
 }
 
+/// Returns the shard of a key in the tree.
+pub(super) fn shard_of(key: &[u8]) -> ShardId {
+    let mut prefix = [0; 4];
+    prefix.iter_mut().zip(key).for_each(|(to, from)| *to = *from);
+    ShardId(u32::from_be_bytes(prefix))
+}
+
 /// Like [`from_tree`], and shares the memory of `key`.
 pub(super) fn shared_from_tree(key: Slice) -> Slice {
     let start = size_of::<u32>().min(key.len());

@@ -21,7 +21,7 @@ pub(super) enum Step {
 pub(super) fn balance(tree: &Tree) -> lsm_tree::Result<Step> {
     let compacting = tree.share_compactions();
     let tables = tree.tables();
-    let [level_0, level_1] = [0, tables.top_level()].map(|level| size(&tables, level));
+    let [level_0, level_1] = [0, tables.top_level()].map(|level| tables.level_bytes(level));
     let is_due = tables.level(0).count() >= LEVEL_0_TABLES.into();
     let shape = Shape::usual(&tables, tree.table_bytes());
     let runs = tables.level_0_runs();
@@ -49,7 +49,7 @@ pub(super) fn balance(tree: &Tree) -> lsm_tree::Result<Step> {
         return Ok(step);
     }
     let top = tables.top_level();
-    run(tree, PullDown(0, top as u8), size(&tables, 0) + size(&tables, top))
+    run(tree, PullDown(0, top as u8), tables.level_bytes(0) + tables.level_bytes(top))
 }
 
 /// Takes one step that moves data towards the last level.
@@ -59,7 +59,8 @@ pub(super) fn drain(tree: &Tree) -> lsm_tree::Result<Step> {
     shape.step(tree)
 }
 
-fn run(
+/// Runs a compaction that needs room for `bytes`.
+pub(super) fn run(
     tree: &Tree,
     strategy: impl CompactionStrategy + 'static,
     bytes: u64,
@@ -69,10 +70,6 @@ fn run(
     tree.lsm.compact(Arc::new(strategy), SeqNo::MAX)?;
     tree.note_tables();
     Ok(if tree.tables().version == before { Step::NotNeeded } else { Step::Taken })
-}
-
-fn size(tables: &Tables, level: usize) -> u64 {
-    tables.level(level).map(tables::bytes).sum()
 }
 
 /// The sizes that the levels should have.
@@ -88,7 +85,7 @@ impl Shape {
     /// The levels grow by equal ratios up to the size of the tree. With a fixed ratio, the last two
     /// levels can be equally large, which doubles the disk use.
     fn usual(tables: &Tables, table_bytes: u64) -> Self {
-        let all_bytes: u64 = tables.iter().map(tables::bytes).sum();
+        let all_bytes = tables.bytes();
         let growth = (all_bytes as f64 / (table_bytes * u64::from(LEVEL_0_TABLES)) as f64).max(2.0);
         // A tree that has shrunk still has its levels.
         let steps =
@@ -123,11 +120,11 @@ impl Shape {
         if tables.level(0).count() >= self.top_tables.into() {
             // If the only level is too large, a new one is added above it.
             let most = if top == LAST_LEVEL { target } else { u64::MAX };
-            bytes = size(tables, 0) + size(tables, top).min(most);
+            bytes = tables.level_bytes(0) + tables.level_bytes(top).min(most);
         }
         for (level, ratio) in (top..LAST_LEVEL).zip(self.ratios) {
-            if size(tables, level) > target {
-                let below = |it| size(&tables.select(&tables::span(it), |_| true), level + 1);
+            if tables.level_bytes(level) > target {
+                let below = |it| tables.select(&tables::span(it), |_| true).level_bytes(level + 1);
                 let costs =
                     Vec::from_iter(tables.level(level).map(|it| tables::bytes(it) + below(it)));
                 let inner = costs.get(1..costs.len() - 1).and_then(|inner| inner.iter().min());

@@ -77,6 +77,16 @@ pub const WATCH_HISTORY_BYTES: u64 = 64 << 20;
 /// Number of keys that clearing a shard deletes at once, which bounds its memory.
 pub(super) const CLEAR_KEYS_AT_ONCE: usize = 1024;
 
+/// Size of a chunk from which a received state is likely to be large enough for tables of its own. Also
+/// the size of the batches in which it passes the buffers if it is not.
+pub(super) const LOAD_BATCH_BYTES: usize = 256 << 10;
+
+/// Number of such states that a tree writes at once, each on a thread. A core downloads no more.
+pub(super) const LOADERS_MAX: usize = 4;
+
+/// Size of each read from a table while a whole shard is read. The allocator reuses such a buffer.
+pub(super) const STREAM_READ_BYTES: usize = 64 << 10;
+
 /// Number of compaction threads. With two, a long compaction does not keep level 0 waiting.
 pub(super) const COMPACTION_THREADS: usize = 2;
 
@@ -92,6 +102,16 @@ pub(super) const LOOKUP_COST_BYTES: u64 = 128;
 
 /// Number of runs in level 0 at which writers wait for a compaction.
 pub(super) const LEVEL_0_RUNS_MAX: usize = 26;
+
+/// Number of runs before that limit from which writers are slowed down.
+pub(super) const SLOW_RUNS: usize = 7;
+
+/// The rate of writes for each run that is then left. With the default memory, the last runs take
+/// about seven seconds, which is enough for a compaction on a busy machine.
+pub(super) const SLOW_BYTES_PER_SECOND: usize = 12 << 20;
+
+/// Longest delay of one such write, so that its shard does not seem to hang.
+pub(super) const SLOW_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// Most runs in level 0 while there is no room to compact it. Writers may add half of them, and the
 /// rest is for freeing space. The format allows 255.

@@ -13,7 +13,8 @@ use super::codec;
 use super::database::Database;
 use super::error::StorageError;
 use super::keys::{KeyRange, Space, contents, from_tree, join, range_in_tree};
-use super::limits::CLEAR_KEYS_AT_ONCE;
+use super::limits::{CLEAR_KEYS_AT_ONCE, LOAD_BATCH_BYTES};
+use super::loader::Loader;
 use super::logic::{Logic, Reader, Transaction};
 use super::rules::Rules;
 use super::shard::Shard;
@@ -31,6 +32,8 @@ pub(super) struct Machine<R = Arc<dyn Logic>> {
     rules: R,
     /// Whether chunks of another replica were loaded since the last commit.
     is_loading: bool,
+    /// Has those chunks if they are large.
+    loader: Option<Loader>,
     transaction: Transaction,
     /// The generation of the last write.
     written: u64,
@@ -50,6 +53,7 @@ impl<R> Machine<R> {
             home: None,
             rules,
             is_loading: false,
+            loader: None,
             transaction,
             written,
             commits: VecDeque::new(),
@@ -117,6 +121,7 @@ impl<R: Rules> DurableMachine for Machine<R> {
 
     fn commit(&mut self, commit: &Commit) -> Result<(), MachineError> {
         if std::mem::take(&mut self.is_loading) {
+            self.loader.take().map_or(Ok(()), Loader::finish)?;
             self.transaction.load_metadata()?;
             self.rules.load_fields(&self.transaction)?;
             if scope::has_unreadable() {
@@ -168,7 +173,7 @@ impl<R: Rules> DurableMachine for Machine<R> {
         self.transaction.clear();
         self.commits.clear();
         self.rules.clear_fields();
-        self.is_loading = false;
+        (self.is_loading, self.loader) = (false, None);
         let mut rest = contents();
         let records = self.deletions(&Space::Records.range(&KeyRange::all()), usize::MAX)?;
         if !records.is_empty() {
@@ -191,11 +196,17 @@ impl<R: Rules> DurableMachine for Machine<R> {
     }
 
     fn load(&mut self, chunk: &[u8]) -> Result<(), MachineError> {
-        let writes = codec::decode_chunk(chunk).map_err(|_| {
+        let items = codec::decode_chunk(chunk).map_err(|_| {
             MachineError::failed("the state from another replica is not in this store's format")
         })?;
         self.is_loading = true;
-        Ok(self.write(writes)?)
+        if self.loader.is_none() && chunk.len() >= LOAD_BATCH_BYTES {
+            self.loader = Loader::start(&self.shard);
+        }
+        match &mut self.loader {
+            Some(loader) => Ok(loader.add(items)?),
+            None => Ok(self.write(Writes::from_iter(items))?),
+        }
     }
 
     fn check(&self) -> Result<(), MachineError> {

@@ -27,7 +27,7 @@ use super::buffer::{Writes, cost};
 use super::database::Database;
 use super::error::StorageError;
 use super::files;
-use super::keys::in_tree;
+use super::keys::{in_tree, shard_of};
 use super::limits::POLL_INTERVAL;
 use super::shard::Shard;
 use super::trees::Trees;
@@ -63,7 +63,7 @@ fn sort(node: &Trees, found: u16, count: u16, memory_mib: Option<u64>) -> Result
             found > count || !is_elsewhere || new == number
         };
         let can_rebuild = || !was_moving && node.can_rebuild(is_affected);
-        damage::open(&node.path(number), can_rebuild, || {
+        node.open_or_replace(number, can_rebuild, || {
             let tree = Arc::new(node.start(number, shares, memory_mib)?);
             let strays = strays(&tree, |shard| node.home(shard, count) != number)?;
             Ok((tree, strays))
@@ -111,9 +111,7 @@ fn strays(
     while let Some(first) = next
         && let Some(item) = tree.range(in_tree(ShardId(first), &[])..[u8::MAX; 5].into()).next()
     {
-        let mut prefix = [0; 4];
-        prefix.iter_mut().zip(&item?.0[..]).for_each(|(to, from)| *to = *from);
-        let id = ShardId(u32::from_be_bytes(prefix));
+        let id = shard_of(&item?.0);
         if is_stray(id) && has_keys(&Shard::new(Arc::clone(tree), id))? {
             strays.push(id);
         }

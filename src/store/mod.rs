@@ -64,7 +64,9 @@
 //! disk stops the replica, even if your logic ignores it.
 
 mod batch;
+mod blocks;
 mod buffer;
+mod bulk;
 mod calls;
 mod changes;
 mod client;
@@ -83,11 +85,13 @@ mod integrity;
 mod keys;
 mod levels;
 pub mod limits;
+mod loader;
 mod logic;
 mod machine;
 mod metadata;
 mod migration;
 mod placement;
+mod rescue;
 mod rules;
 mod scan;
 mod shard;
@@ -101,6 +105,7 @@ mod tree;
 mod trees;
 mod typed;
 mod watch;
+mod write_buffer;
 
 use std::fmt;
 use std::sync::Arc;

@@ -68,9 +68,14 @@ impl Shard {
         self.database.write(self.id, &self.buffers, writes)
     }
 
+    /// Must be called if keys appear without a write.
+    pub fn forget_gaps(&self) {
+        *self.buffers.gaps() = Gaps::default();
+    }
+
     /// Removes the tables that lie wholly in `range`. This may uncover older values in the range.
     pub fn drop_tables(&self, range: &Range<Slice>) -> Result<(), StorageError> {
-        *self.buffers.gaps() = Gaps::default();
+        self.forget_gaps();
         self.database.drop_tables(range_in_tree(self.id, range))
     }
 }

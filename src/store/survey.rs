@@ -1,13 +1,11 @@
 //! Estimates the *garbage* in a table: values that were deleted or overwritten, and tombstones that
 //! hide nothing. Counting tombstones would not tell how large the values behind them are.
 
-use std::fs::File;
 use std::ops::Bound;
 
-use lsm_tree::table::block::decoder::ParsedItem;
-use lsm_tree::table::{Block, BlockHandle, IndexBlock, KeyedBlockHandle};
 use lsm_tree::{InternalValue, Slice, Table};
 
+use super::blocks;
 use super::limits::{SAMPLE_BLOCKS, SAMPLE_ITEMS};
 use super::tables::{self, Tables};
 
@@ -45,7 +43,7 @@ type Keys = (Bound<Slice>, Bound<Slice>);
 
 /// Picks blocks in proportion to their size. Returns the keys of each, and its share of the picks.
 fn sample(table: &Table) -> lsm_tree::Result<Vec<(Keys, f64)>> {
-    let blocks = blocks(table)?;
+    let blocks = blocks::all(table)?;
     // Always the same picks, or repeated surveys would sooner or later overrate every table.
     let mut random = fastrand::Rng::with_seed(table.id());
     let stride = table.metadata.file_size.div_ceil(SAMPLE_BLOCKS).max(1);
@@ -58,20 +56,4 @@ fn sample(table: &Table) -> lsm_tree::Result<Vec<(Keys, f64)>> {
         ((start, end), same.len() as f64 / SAMPLE_BLOCKS as f64)
     };
     Ok(picks.chunk_by(PartialEq::eq).map(picked).collect())
-}
-
-/// Reads the index of `table`, which has one or two levels.
-fn blocks(table: &Table) -> lsm_tree::Result<Vec<KeyedBlockHandle>> {
-    let file = File::open(&*table.path)?;
-    let read = |at: BlockHandle| {
-        let block = Block::from_file(&file, at, table.metadata.index_block_compression)?;
-        let index = IndexBlock::new(block);
-        Ok(Vec::from_iter(index.iter().map(|entry| entry.materialize(index.as_slice()))))
-    };
-    let top = read(table.regions.tli)?;
-    if table.regions.index.is_none() {
-        return Ok(top);
-    }
-    let parts: lsm_tree::Result<Vec<_>> = top.into_iter().map(|it| read(it.into_inner())).collect();
-    Ok(parts?.into_iter().flatten().collect())
 }

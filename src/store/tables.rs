@@ -3,6 +3,7 @@
 //! Reads go through this instead of `lsm-tree`'s own calls, which wait while it syncs its list of
 //! tables. A snapshot of `lsm-tree` would also keep the old tables of all shards on disk.
 
+use std::iter::FlatMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -10,6 +11,8 @@ use lsm_tree::merge::Merger;
 use lsm_tree::mvcc_stream::MvccStream;
 use lsm_tree::table::filter::standard_bloom;
 use lsm_tree::{AbstractTree, AnyTree, InternalValue, KvPair, SeqNo, Slice, Table};
+
+use super::blocks;
 
 /// The level that holds the oldest data. `lsm-tree` adds levels above it as the tree grows.
 pub(super) const LAST_LEVEL: usize = 6;
@@ -46,6 +49,11 @@ impl Tables {
         Self { version: version.id(), runs: runs.collect() }
     }
 
+    /// Takes sorted `tables` that do not overlap.
+    pub fn of_run(tables: Vec<Table>) -> Self {
+        Self { version: 0, runs: vec![Run { level: LAST_LEVEL, tables: tables.into() }] }
+    }
+
     /// Returns those of the tables that overlap `range` and are `wanted`.
     pub fn select(&self, range: &Range<Slice>, wanted: impl Fn(&Table) -> bool) -> Self {
         let runs = self.runs.iter().map(|run| {
@@ -61,6 +69,14 @@ impl Tables {
 
     pub fn level(&self, level: usize) -> impl Iterator<Item = &Table> {
         self.runs.iter().filter(move |run| run.level == level).flat_map(|run| &*run.tables)
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.iter().map(bytes).sum()
+    }
+
+    pub fn level_bytes(&self, level: usize) -> u64 {
+        self.level(level).map(bytes).sum()
     }
 
     pub fn level_0_runs(&self) -> usize {
@@ -91,21 +107,34 @@ impl Tables {
         &self,
         range: &Range<Slice>,
     ) -> impl DoubleEndedIterator<Item = lsm_tree::Result<InternalValue>> + use<> {
-        let overlaps = self.runs.iter().map(|run| (run, run.overlap(range)));
-        let runs = overlaps.filter(|(_, overlap)| !overlap.is_empty()).map(|(run, overlap)| {
-            let (tables, range) = (Arc::clone(&run.tables), range.clone());
-            overlap.flat_map(move |at| tables[at].range(range.clone()))
-        });
-        MvccStream::new(Merger::new(runs.collect()))
+        MvccStream::new(self.merge(range, |table, range| table.range(range)))
     }
 
-    /// Returns the live pairs in `range`.
+    /// Returns the live pairs in a large `range`, mostly without using the cache. Stop at the first error.
     pub fn range(
         &self,
         range: &Range<Slice>,
     ) -> impl Iterator<Item = lsm_tree::Result<KvPair>> + use<> {
-        let live = self.items(range).filter(|it| !it.as_ref().is_ok_and(|it| it.is_tombstone()));
-        live.map(|item| item.map(|item| (item.key.user_key, item.value)))
+        let mut previous = None;
+        let mut if_live = move |InternalValue { key, value }| {
+            let is_newest = previous.replace(key.user_key.clone()) != previous;
+            (is_newest && !key.is_tombstone()).then_some((key.user_key, value))
+        };
+        self.merge(range, blocks::stream).filter_map(move |item| item.map(&mut if_live).transpose())
+    }
+
+    /// Returns all items in `range`, by key and from the newest, as `read` gives them for each table.
+    fn merge<I: Iterator<Item = lsm_tree::Result<InternalValue>>>(
+        &self,
+        range: &Range<Slice>,
+        read: fn(&Table, Range<Slice>) -> I,
+    ) -> Merger<FlatMap<Range<usize>, I, impl FnMut(usize) -> I + use<I>>> {
+        let overlaps = self.runs.iter().map(|run| (run, run.overlap(range)));
+        let runs = overlaps.filter(|(_, overlap)| !overlap.is_empty()).map(|(run, overlap)| {
+            let (tables, range) = (Arc::clone(&run.tables), range.clone());
+            overlap.flat_map(move |at| read(&tables[at], range.clone()))
+        });
+        Merger::new(runs.collect())
     }
 }
 

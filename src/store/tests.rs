@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod bulk;
 mod garbage;
 mod trees;
 
@@ -280,6 +281,7 @@ fn the_largest_pairs_fit_the_chunks_of_a_transfer() {
     }
     commit(&mut from, 1).unwrap();
     copy(&*from.view().unwrap(), &mut to, 1 << 20);
+    commit(&mut to, 1).unwrap();
     for (key, bytes) in &pairs {
         let mut reply = BytesMut::new();
         to.query(&Query::Get(key).encode(), &mut reply).unwrap();

@@ -7,6 +7,7 @@
 //! Only one job at a time uses a shard's keys. Reads therefore always want the newest version of a
 //! key, and older versions can be dropped at once.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -14,7 +15,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
-use std::{io, mem};
+use std::{io, mem, thread};
 
 use arc_swap::{ArcSwap, Guard};
 use coracle_engine::durable::FeedSync;
@@ -29,9 +30,10 @@ use super::keys::in_tree;
 use super::limits::{
     COMPACTION_GENERATIONS, GENERATION_AGE_MAX, IDLE_TIME, LEVEL_0_RUNS_AT_START, LEVEL_0_RUNS_MAX,
     LEVEL_0_RUNS_WITHOUT_ROOM, LEVEL_0_TABLES, LOOKUP_COST_BYTES, POLL_INTERVAL, ROOM_MARGIN_BYTES,
-    SEEK_COST_BYTES, TABLE_BYTES_MAX,
+    SEEK_COST_BYTES, SLOW_BYTES_PER_SECOND, SLOW_RUNS, SLOW_WAIT_MAX, TABLE_BYTES_MAX,
 };
 use super::tables::{self, Tables};
+use super::write_buffer::WriteBuffer;
 use crate::ShardId;
 use crate::durable::DiskUse;
 
@@ -61,6 +63,8 @@ pub(super) struct Tree {
     pub options: Options,
     /// The feeds of the shards, which must be durable before the records that describe them.
     pub feeds: FeedSync,
+    /// Each [loader](super::loader) holds a clone.
+    pub loaders: Arc<()>,
     seqno: SequenceNumberCounter,
     /// The tables that reads use.
     tables: ArcSwap<Tables>,
@@ -103,6 +107,8 @@ pub(super) struct State {
     pub level_0_runs: usize,
     /// The number of runs in level 0 at which writers wait.
     level_0_runs_max: usize,
+    /// The time from which the next write may go ahead, while writers are slowed down.
+    next_write: Instant,
     pub disk_bytes: u64,
     /// The size of the tables that are on disk only because views hold them.
     frozen_bytes: u64,
@@ -122,6 +128,19 @@ impl State {
 
     fn is_stuck(&self) -> bool {
         self.cannot_flush || self.cannot_compact && self.is_level_0_full()
+    }
+
+    /// Returns how long a write of `bytes` has to wait. Writers slow down as level 0 nears its limit,
+    /// where they would stop for a whole compaction.
+    fn pace(&mut self, bytes: usize) -> Duration {
+        let spare_runs = self.level_0_runs_max.saturating_sub(self.level_0_runs).max(1);
+        if spare_runs > SLOW_RUNS || self.cannot_compact {
+            return Duration::ZERO;
+        }
+        let (now, rate) = (Instant::now(), spare_runs * SLOW_BYTES_PER_SECOND);
+        let turn = self.next_write.clamp(now, now + SLOW_WAIT_MAX);
+        self.next_write = turn + Duration::from_secs_f64(bytes as f64 / rate as f64);
+        turn - now
     }
 
     /// Without room to compact, level 0 may grow further, because deletes must pass it to free space.
@@ -146,7 +165,7 @@ pub(super) struct Sealed {
     generation: u64,
     pub bytes: u64,
     /// In the order of the shards.
-    shards: Vec<(ShardId, Arc<Buffers>, Arc<Writes>)>,
+    shards: Vec<(ShardId, Arc<Buffers>, Arc<WriteBuffer>)>,
 }
 
 impl Tree {
@@ -165,6 +184,7 @@ impl Tree {
             flushed_writes: 0,
             level_0_runs: 0,
             level_0_runs_max: LEVEL_0_RUNS_MAX + LEVEL_0_RUNS_AT_START,
+            next_write: Instant::now(),
             disk_bytes: 0,
             frozen_bytes: 0,
             cannot_flush: false,
@@ -177,6 +197,7 @@ impl Tree {
             path: path.into(),
             options,
             feeds: FeedSync::default(),
+            loaders: Arc::default(),
             seqno,
             tables: ArcSwap::default(),
             read_cost: AtomicU64::new(0),
@@ -225,7 +246,7 @@ impl Tree {
     /// Returns true if merging the runs of level 0 would have paid for itself in the recent reads, and
     /// writers can spare the time.
     pub fn do_reads_need_merge(&self, state: &State) -> bool {
-        let bytes: u64 = self.tables.load().level(0).map(tables::bytes).sum();
+        let bytes = self.tables.load().level_bytes(0);
         let cost = bytes.max(self.table_bytes());
         state.level_0_runs > 1
             && bytes <= self.table_bytes() * u64::from(LEVEL_0_TABLES)
@@ -270,6 +291,8 @@ impl Tree {
     ) -> Result<u64, StorageError> {
         let costs = writes.iter().map(|(key, value)| buffer::cost(key, value.as_deref()));
         let bytes: usize = costs.sum();
+        let pause = self.state().pace(bytes);
+        thread::sleep(pause);
         let has_room = |state: &State| !self.is_full(state) && !state.is_level_0_full();
         let (_rotation, generation) = loop {
             self.wait_until(has_room, State::is_stuck)?;
@@ -287,7 +310,7 @@ impl Tree {
                 break (rotation, state.active);
             }
         };
-        if buffers.add(writes) {
+        if buffers.add(&writes) {
             self.state().written.insert(shard, Arc::clone(buffers));
         }
         Ok(generation)
@@ -400,8 +423,10 @@ impl Tree {
     /// Writes a generation to disk, as one new run of level 0.
     pub fn store(&self, sealed: Sealed) -> lsm_tree::Result<()> {
         let _flushes = self.pause_flushes();
-        let items = sealed.shards.iter().flat_map(|(shard, _, writes)| {
-            writes.iter().map(move |(key, value)| {
+        // Each buffer is sorted just before it is written, which finds it in the processor's cache.
+        let sorted = vec![OnceCell::new(); sealed.shards.len()];
+        let items = sealed.shards.iter().zip(&sorted).flat_map(|((shard, _, buffer), sorted)| {
+            sorted.get_or_init(|| buffer.sorted()).iter().map(move |(key, value)| {
                 let kind = if value.is_some() { ValueType::Value } else { ValueType::Tombstone };
                 let (key, value) = (in_tree(*shard, key), value.clone().unwrap_or_default());
                 Ok(InternalValue::from_components(key, value, 0, kind))
@@ -409,7 +434,7 @@ impl Tree {
         });
         self.add_run(items)?;
         sealed.shards.iter().for_each(|(_, buffers, _)| buffers.release());
-        let writes: usize = sealed.shards.iter().map(|(_, _, writes)| writes.len()).sum();
+        let writes: usize = sorted.iter().filter_map(OnceCell::get).map(|it| it.len()).sum();
         self.update(|state| {
             state.flushed = sealed.generation;
             state.flushed_writes += writes as u64;
@@ -417,12 +442,17 @@ impl Tree {
         Ok(())
     }
 
+    /// Returns a sequence number above those of all stored items.
+    pub fn next_seqno(&self) -> SeqNo {
+        self.seqno.next()
+    }
+
     /// Stores sorted `items` as the newest versions of their keys. Flushes must be paused.
     pub fn add_run(
         &self,
         items: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
     ) -> lsm_tree::Result<()> {
-        let seqno = self.seqno.next();
+        let seqno = self.next_seqno();
         let renew = |mut item: InternalValue| {
             item.key.seqno = seqno;
             item
@@ -447,7 +477,7 @@ impl Tree {
         for table in current.iter() {
             sizes.remove(&table.id());
         }
-        let (runs, bytes) = (current.level_0_runs(), current.iter().map(tables::bytes).sum());
+        let (runs, bytes) = (current.level_0_runs(), current.bytes());
         let previous = self.tables.swap(current);
         self.update(|state| {
             if runs < mem::replace(&mut state.level_0_runs, runs) {

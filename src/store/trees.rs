@@ -4,17 +4,17 @@
 //! all cores share it while the node can still go back to one of them.
 //!
 //! A tree that has failed is opened again once all its machines are closed. If it is damaged, and
-//! other nodes have all its shards, it is set aside first.
+//! other nodes have all its shards, it is first replaced by a [copy](rescue) of the intact ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, TryLockError, Weak};
 
 use super::database::Database;
 use super::error::StorageError;
 use super::limits::{CORE_MEMORY_MIB, MEMORY_MIB, MEMORY_MIB_MAX, WAIT_MAX};
 use super::tree::{Options, State, Totals, lock};
-use super::{files, migration};
+use super::{files, migration, rescue};
 use crate::durable::{MachineError, NodeFacts, STATE_DIR, damage};
 use crate::{CoreId, ShardId};
 
@@ -122,7 +122,12 @@ impl Trees {
 
     /// Closes a tree that can heal, unless a machine still uses it.
     fn close_if_failed(&self, number: u16) -> Result<(), StorageError> {
-        let mut slot = lock(&self.slots[usize::from(number)]);
+        let (slot, path) = (&self.slots[usize::from(number)], self.path(number));
+        // Waiting for a large copy would occupy all of the core's threads.
+        if matches!(slot.try_lock(), Err(TryLockError::WouldBlock)) && damage::is_marked(&path) {
+            return Err(StorageError::damaged(&path, "its intact shards are being copied"));
+        }
+        let mut slot = lock(slot);
         if let Some(tree) = slot.as_ref().filter(|tree| Arc::strong_count(tree) == 1)
             && let Some(error) = tree.check().err().filter(StorageError::can_heal)
         {
@@ -161,10 +166,24 @@ impl Trees {
             return Ok(Arc::clone(tree));
         }
         let can_rebuild = || self.can_rebuild(|shard| self.home(shard, count) == number);
-        let tree = damage::open(&self.path(number), can_rebuild, || {
-            self.start(number, count, memory_mib)
-        })?;
+        let tree =
+            self.open_or_replace(number, can_rebuild, || self.start(number, count, memory_mib))?;
         Ok(Arc::clone(slot.insert(Arc::new(tree))))
+    }
+
+    /// Like [`damage::open`], and keeps the intact shards of a damaged tree.
+    pub(super) fn open_or_replace<T>(
+        &self,
+        number: u16,
+        can_rebuild: impl Fn() -> bool,
+        open: impl Fn() -> Result<T, MachineError>,
+    ) -> Result<T, MachineError> {
+        let path = self.path(number);
+        let copy = |to: &Path| {
+            let (options, marked) = (self.options(self.node.cores, None), damage::marked(&path));
+            Ok(rescue::copy(&path, to, options, |shard| marked.contains(&shard))?)
+        };
+        damage::open_shared(&path, can_rebuild, copy, open)
     }
 
     /// Opens the existing directory of a tree, with its share of the memory.
@@ -174,12 +193,15 @@ impl Trees {
         count: u16,
         memory_mib: Option<u64>,
     ) -> Result<Database, MachineError> {
+        let options = self.options(count, memory_mib);
+        Ok(Database::start(&self.path(number), options, Arc::clone(&self.totals))?)
+    }
+
+    fn options(&self, count: u16, memory_mib: Option<u64>) -> Options {
         let trees = u64::from(count);
         let mib = self.memory_mib.or(memory_mib).unwrap_or(MEMORY_MIB.max(trees * CORE_MEMORY_MIB));
         let memory_bytes = (mib.clamp(1, MEMORY_MIB_MAX) << 20) / trees;
-        let options =
-            Options { memory_bytes, trees, free_bytes: files::free_bytes, wait_max: WAIT_MAX };
-        Ok(Database::start(&self.path(number), options, Arc::clone(&self.totals))?)
+        Options { memory_bytes, trees, free_bytes: files::free_bytes, wait_max: WAIT_MAX }
     }
 
     /// Closes the trees once no machine uses them. Until then, they free space even without one.
@@ -216,7 +238,7 @@ impl Trees {
         if let Some(tree) = slot.as_ref().filter(|tree| tree.check().is_ok())
             && self.can_rebuild(|shard| self.home(shard, count) == number)
         {
-            damage::mark(&tree.path);
+            damage::mark_shard(&tree.path, shard);
             tree.fail(StorageError::damaged(
                 &tree.path,
                 format_args!("shard {} cannot be read", shard.0),

@@ -126,7 +126,7 @@ fn a_part_of_a_shard_is_never_taken_for_all_of_it() {
 }
 
 #[test]
-fn damage_empties_one_tree_once_its_machines_are_closed_unless_it_has_an_only_copy() {
+fn damage_empties_a_shard_once_its_neighbours_are_closed_unless_one_is_an_only_copy() {
     let dir = tempfile::tempdir().unwrap();
     let trees = node(dir.path(), facts(2, true));
     fill(machines(&trees));
@@ -140,25 +140,29 @@ fn damage_empties_one_tree_once_its_machines_are_closed_unless_it_has_an_only_co
     let new = (1..).map(|nth| ShardId(ShardId::CATALOG.0 + nth)).find(|it| trees.home(*it, 2) == 1);
     assert!(machine(&trees, new.unwrap().0).err().unwrap().is_damage());
     assert!(trees.remove(new.as_slice()).unwrap_err().is_damage());
-    assert_eq!(whole(&trees), [true, true, true, false, false, false]);
+    assert_eq!(whole(&trees), [true, true, true, true, true, false]);
 }
 
-/// Damages the first block of each table of the first tree.
-fn damage_blocks(dir: &Path) {
+/// Damages a value of `shard` in each table of the first tree.
+fn damage_values(dir: &Path, shard: u8) {
     for table in fs::read_dir(dir.join("state/store/tables")).unwrap() {
         let path = table.unwrap().path();
         let mut bytes = fs::read(&path).unwrap();
-        bytes[50] ^= 1;
-        fs::write(path, bytes).unwrap();
+        if let Some(at) = bytes.windows(5000).position(|value| value == [shard; 5000]) {
+            bytes[at + 100] ^= 1;
+            fs::write(path, bytes).unwrap();
+        }
     }
 }
 
 #[test]
-fn a_damaged_block_at_a_start_empties_only_its_tree() {
+fn a_damaged_block_at_a_start_empties_only_its_shard() {
     let dir = tempfile::tempdir().unwrap();
     fill(machines(&node(dir.path(), facts(2, true))));
-    damage_blocks(dir.path());
-    assert_eq!(whole(&node(dir.path(), facts(2, true))), [false, false, false, true, true, true]);
+    damage_values(dir.path(), 0);
+    for _start in 0..2 {
+        assert_eq!(whole(&node(dir.path(), facts(2, true))), [false, true, true, true, true, true]);
+    }
 }
 
 #[test]

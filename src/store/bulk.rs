@@ -1,0 +1,175 @@
+//! [`Bulk`]: sorted pairs that are written once, into tables for the last level.
+//!
+//! `lsm-tree` adds tables only to level 0, and moves only whole levels. [`Bulk::place`] therefore
+//! takes these steps. Other keys read the same after each, so a crash does no harm.
+//!
+//! 1. It [evacuates](evacuate) the tables of the last level that are in the way.
+//! 2. It merges level 0 into an unused level.
+//! 3. It adds the new tables to level 0, and moves them to the last level.
+//! 4. It moves the former level 0 back.
+
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::{fs, io, mem};
+
+use lsm_tree::compaction::{MoveDown, PullDown};
+use lsm_tree::file::TABLES_FOLDER;
+use lsm_tree::table::Writer;
+use lsm_tree::{
+    AbstractTree, Checksum, DescriptorTable, InternalValue, KvPair, SeqNo, Slice, Table, ValueType,
+};
+
+use super::garbage::{evacuate, lies_in};
+use super::keys::join;
+use super::levels::{self, Step};
+use super::limits::{EVACUATED_TABLES_MAX, LEVEL_0_RUNS_WITHOUT_ROOM};
+use super::tables::{self, LAST_LEVEL, Tables};
+use super::tree::Tree;
+
+/// Durable tables that the tree does not list yet. Dropping them removes their files, and so does the
+/// next start after a crash.
+#[derive(Default)]
+pub(super) struct Bulk {
+    drafts: Vec<(Draft, Checksum)>,
+    keys: Range<Slice>,
+    bytes: u64,
+}
+
+/// A file that is removed when this is dropped, unless its path was taken.
+struct Draft(PathBuf);
+
+impl Drop for Draft {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+/// The result of [`Bulk::place`].
+pub(super) enum Placed {
+    /// The tree has the tables. Any tombstones that it had `before` may still hide their keys.
+    Yes { keys: Range<Slice>, before: Tables, added: Tables },
+    /// That would cost more than it saves, or there is no room.
+    No(Bulk),
+}
+
+impl Bulk {
+    /// Writes `pairs`, which must be in ascending order.
+    pub fn write(
+        tree: &Tree,
+        pairs: impl Iterator<Item = lsm_tree::Result<KvPair>>,
+    ) -> lsm_tree::Result<Self> {
+        let (mut bulk, mut pairs, seqno) = (Self::default(), pairs.peekable(), tree.next_seqno());
+        if let Some(Ok((first, _))) = pairs.peek() {
+            bulk.keys.start = Slice::new(first);
+        }
+        while pairs.peek().is_some() {
+            // Flushes keep their room.
+            if !tree.has_room(tree.table_bytes() + tree.generation_bytes())? {
+                return Err(io::Error::from(io::ErrorKind::StorageFull).into());
+            }
+            let id = tree.lsm.get_next_table_id();
+            let path = tree.path.join(TABLES_FOLDER).join(id.to_string());
+            let table = Writer::new(path.clone(), id, LAST_LEVEL as u8)?;
+            let (draft, mut table) =
+                (Draft(path), table.use_partitioned_index().use_partitioned_filter());
+            let (full, mut last) = (bulk.bytes + tree.table_bytes(), Slice::default());
+            while let Some((key, value)) = pairs.next_if(|_| bulk.bytes < full).transpose()? {
+                bulk.bytes += (key.len() + value.len()) as u64;
+                last = key.clone();
+                table.write(InternalValue::from_components(key, value, seqno, ValueType::Value))?;
+            }
+            bulk.keys.end = join(&last, &[0]);
+            bulk.drafts.extend(table.finish()?.map(|(_, checksum)| (draft, checksum)));
+        }
+        Ok(bulk)
+    }
+
+    /// Adds the tables to the last level. The tree must have no live key in their range, and no write
+    /// to it in memory.
+    pub fn place(mut self, tree: &Tree) -> lsm_tree::Result<Placed> {
+        if !self.is_worth_placing(tree) {
+            return Ok(Placed::No(self));
+        }
+        let (_compactions, _flushes) = (tree.pause_compactions(), tree.pause_flushes());
+        if tree.check().is_err() || !self.is_worth_placing(tree) {
+            return Ok(Placed::No(self));
+        }
+        for obstacle in self.obstacles(&tree.tables()) {
+            evacuate(tree, obstacle)?;
+        }
+        let all = tree.tables();
+        let (spare, level_0) = (all.top_level() as u8 - 1, all.level_bytes(0));
+        if !self.obstacles(&all).is_empty()
+            || level_0 > 0 && levels::run(tree, PullDown(0, spare), level_0)? != Step::Taken
+        {
+            return Ok(Placed::No(self));
+        }
+        drop(all);
+        let descriptors = &tree.lsm.tree_config().descriptor_table;
+        let opened = self.drafts.iter().map(|draft| open(tree, draft, descriptors.clone()));
+        let added = opened.collect::<lsm_tree::Result<Vec<_>>>()?;
+        let before = tree.tables().select(&self.keys, |_| true);
+        // The list on disk may name the files even if the next step fails.
+        self.drafts.iter_mut().for_each(|(draft, _)| drop(mem::take(&mut draft.0)));
+        tree.lsm.register_tables(&added, None, None, &[], SeqNo::MAX)?;
+        for (from, to) in [(0, LAST_LEVEL as u8), (spare, 0)] {
+            tree.lsm.compact(Arc::new(MoveDown(from, to)), SeqNo::MAX)?;
+        }
+        tree.note_tables();
+        Ok(Placed::Yes { keys: self.keys, before, added: Tables::of_run(added) })
+    }
+
+    /// Passes each pair to `take`, and removes each table once it has been read.
+    pub fn drain<E>(
+        self,
+        tree: &Tree,
+        error: impl Fn(lsm_tree::Error) -> E,
+        mut take: impl FnMut(KvPair) -> Result<(), E>,
+    ) -> Result<(), E> {
+        for draft in self.drafts {
+            // The cache of descriptors would keep the removed file on disk.
+            for item in open(tree, &draft, None).and_then(|it| it.scan()).map_err(&error)? {
+                let InternalValue { key, value } = item.map_err(&error)?;
+                take((key.user_key, value))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the ranges of the tables in the last level that overlap these.
+    fn obstacles(&self, all: &Tables) -> Vec<Range<Slice>> {
+        all.select(&self.keys, |_| true).level(LAST_LEVEL).map(tables::span).collect()
+    }
+
+    /// Returns true if making way takes a bounded time, and less than passing through all levels.
+    fn is_worth_placing(&self, tree: &Tree) -> bool {
+        let (all, unit) = (tree.tables(), tree.table_bytes());
+        let inside = |range: &Range<Slice>| all.select(range, |it| lies_in(it, range)).bytes();
+        let evacuated: u64 = self.obstacles(&all).iter().map(inside).sum();
+        // Many small tables would slow down reads and compactions.
+        (self.bytes >= unit / 4 || self.bytes > 0 && all.bytes() == 0)
+            && 2 * evacuated + all.level_bytes(0) <= 3 * self.bytes
+            && evacuated <= EVACUATED_TABLES_MAX * unit
+            && all.level_0_runs() < LEVEL_0_RUNS_WITHOUT_ROOM / 2
+            && all.top_level() > 1
+    }
+}
+
+fn open(
+    tree: &Tree,
+    (Draft(path), checksum): &(Draft, Checksum),
+    descriptors: Option<Arc<DescriptorTable>>,
+) -> lsm_tree::Result<Table> {
+    let (cache, is_pinned) = (Arc::clone(&tree.lsm.tree_config().cache), false);
+    Table::recover(
+        path.clone(),
+        *checksum,
+        0,
+        tree.lsm.id(),
+        cache,
+        descriptors,
+        is_pinned,
+        is_pinned,
+    )
+}

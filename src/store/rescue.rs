@@ -1,0 +1,66 @@
+//! Copies the intact shards out of a damaged tree. Their other replicas may be damaged too, and a
+//! local copy is faster than a download.
+
+use std::ops::Range;
+use std::path::Path;
+
+use lsm_tree::{Slice, Table};
+
+use super::blocks;
+use super::bulk::{Bulk, Placed};
+use super::database::Database;
+use super::error::StorageError;
+use super::keys::{in_tree, shard_of};
+use super::tables::{self, Tables};
+use super::tree::Options;
+use crate::ShardId;
+
+/// Creates a durable tree in `to` with each shard that can be read completely, unless it `is_damaged`.
+pub(super) fn copy(
+    from: &Path,
+    to: &Path,
+    options: Options,
+    is_damaged: impl Fn(ShardId) -> bool,
+) -> Result<(), StorageError> {
+    let old = Database::without_threads(from, options)?;
+    let all = old.tables();
+    if !old.has_room(all.bytes() + old.disk_use().reserve_bytes).map_err(|it| old.error(it))? {
+        return Err(StorageError::full(from));
+    }
+    let is_intact = |id: &ShardId| !is_damaged(*id) && all.range(&keys(*id)).all(|it| it.is_ok());
+    let pairs = shards(&all).filter(is_intact).flat_map(|id| all.range(&keys(id)));
+    let new = Database::without_threads(to, options)?;
+    match Bulk::write(&new, pairs).and_then(|it| it.place(&new)).map_err(|it| new.error(it))? {
+        Placed::Yes { .. } => Ok(()),
+        Placed::No(_) => Err(StorageError::damaged(from, "none of its shards is intact")),
+    }
+}
+
+/// No key space has the last number.
+fn keys(shard: ShardId) -> Range<Slice> {
+    in_tree(shard, &[])..in_tree(shard, &[u8::MAX])
+}
+
+/// Returns the shards that have items, in order. It may omit those that cannot be read.
+fn shards(all: &Tables) -> impl Iterator<Item = ShardId> {
+    let first_from = |id| {
+        let start = in_tree(ShardId(id), &[]);
+        Some(shard_of(&all.iter().filter_map(|table| first_key_from(table, &start)).min()?))
+    };
+    std::iter::successors(first_from(0), move |last| first_from(last.0.checked_add(1)?))
+}
+
+/// Skips to the end of a block that is damaged.
+fn first_key_from(table: &Table, start: &Slice) -> Option<Slice> {
+    let (first, last) = (tables::first_key(table), tables::last_key(table));
+    if !(first..=last).contains(&start) {
+        return (start < first).then(|| first.clone());
+    }
+    Some(match table.range(start.clone()..).next()? {
+        Ok(item) => item.key.user_key,
+        Err(_) => {
+            let blocks = blocks::all(table).unwrap_or_default();
+            blocks.iter().map(|it| it.end_key()).find(|end| *end >= start).unwrap_or(last).clone()
+        }
+    })
+}

@@ -1,0 +1,91 @@
+//! [`WriteBuffer`]: the writes of one shard in one generation.
+//!
+//! Each commit is packed into one allocation, and joins the sorted map only when the buffer is read.
+//! A shard that is only written thus sorts its keys once, for the flush. Inserting them one by one
+//! would miss the processor's cache at every level of the map.
+
+use std::collections::BTreeMap;
+use std::iter;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::{Buf, BufMut};
+use byteview::ByteView;
+use lsm_tree::Slice;
+
+/// Keys of a shard with their new values. `None` deletes a key.
+pub(super) type Writes = BTreeMap<Slice, Option<Slice>>;
+
+/// A key with its newest value, or with `None` if it was deleted.
+pub(super) type Item = (Slice, Option<Slice>);
+
+/// A packed write starts with the lengths of its key and its value.
+const HEADER_BYTES: usize = 2 * size_of::<u32>();
+
+/// The length of a value that deletes its key.
+const DELETED: u32 = u32::MAX;
+
+#[derive(Default)]
+pub(super) struct WriteBuffer(Mutex<Parts>);
+
+#[derive(Default)]
+struct Parts {
+    sorted: Arc<Writes>,
+    /// The later commits, from the oldest.
+    packed: Vec<ByteView>,
+}
+
+impl WriteBuffer {
+    pub fn add(&self, writes: &Writes) {
+        self.lock().packed.push(pack(writes));
+    }
+
+    /// Returns the newest write of each key.
+    pub fn sorted(&self) -> Arc<Writes> {
+        let Parts { sorted, packed } = &mut *self.lock();
+        if !packed.is_empty() && sorted.is_empty() {
+            let mut items = Vec::from_iter(packed.drain(..).rev().flat_map(unpack));
+            // The sort is stable, so the newest write of each key stays first.
+            items.sort_by(|(a, _), (b, _)| a.cmp(b));
+            items.dedup_by(|(a, _), (b, _)| a == b);
+            *sorted = Arc::new(Writes::from_iter(items));
+        } else if !packed.is_empty() {
+            // No copy is made, because a shard's scans have ended when it writes.
+            Arc::make_mut(sorted).extend(packed.drain(..).flat_map(unpack));
+        }
+        Arc::clone(sorted)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Parts> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Puts all keys before the values, so that sorting touches little memory.
+fn pack(writes: &Writes) -> ByteView {
+    let key_bytes: usize = writes.keys().map(|key| HEADER_BYTES + key.len()).sum();
+    let value_bytes: usize = writes.values().flatten().map(|value| value.len()).sum();
+    let mut packed = ByteView::builder(key_bytes + value_bytes);
+    let mut rest = &mut packed[..];
+    for (key, value) in writes {
+        rest.put_u32_le(key.len() as u32);
+        rest.put_u32_le(value.as_ref().map_or(DELETED, |value| value.len() as u32));
+        rest.put_slice(key);
+    }
+    writes.values().rev().flatten().for_each(|value| rest.put_slice(value));
+    packed.freeze()
+}
+
+/// Takes keys from the start and values from the end, until they meet.
+fn unpack(packed: ByteView) -> impl Iterator<Item = Item> {
+    let (mut start, mut end) = (0, packed.len());
+    iter::from_fn(move || {
+        let mut header = packed[start..end].get(..HEADER_BYTES)?;
+        let (key, value) = (header.get_u32_le() as usize, header.get_u32_le());
+        start += HEADER_BYTES + key;
+        let value = (value != DELETED).then(|| {
+            end -= value as usize;
+            packed.slice(end..end + value as usize).into()
+        });
+        Some((packed.slice(start - key..start).into(), value))
+    })
+}
