@@ -43,6 +43,8 @@ pub(crate) fn open_shared<T>(
         fs::metadata(dir)?;
         unless_missing(fs::remove_dir_all(&aside)).and_then(|()| create(&aside))?;
         copy(&aside)?;
+        // After a crash, the mark would be taken for that of the copy.
+        unmark(dir)?;
         Ok(renameat_with(CWD, dir, CWD, &aside, RenameFlags::EXCHANGE)
             .map_err(std::io::Error::from)?)
     };
@@ -69,8 +71,7 @@ fn open_with<T>(
             replace(&"the damage was found while they were in use")?;
         }
         // Otherwise the files are the only copy. Any damage that remains is found again.
-        let removed = fs::remove_file(marker(dir)).and_then(|()| sync_name(dir));
-        removed.map_err(cannot("remove", &marker(dir)))?;
+        unmark(dir)?;
     }
     create(dir).map_err(cannot("create", dir))?;
     match open() {
@@ -86,6 +87,11 @@ fn open_with<T>(
 
 pub(super) fn marker(dir: &Path) -> PathBuf {
     dir.with_added_extension("rebuild")
+}
+
+fn unmark(dir: &Path) -> Result<(), MachineError> {
+    let removed = unless_missing(fs::remove_file(marker(dir))).and_then(|()| sync_name(dir));
+    removed.map_err(cannot("remove", &marker(dir)))
 }
 
 /// Records that the files in `dir` are damaged.

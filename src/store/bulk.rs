@@ -11,7 +11,8 @@
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::{fs, io, mem};
+use std::time::Instant;
+use std::{fs, io, mem, thread};
 
 use lsm_tree::compaction::{MoveDown, PullDown};
 use lsm_tree::file::TABLES_FOLDER;
@@ -23,15 +24,17 @@ use lsm_tree::{
 use super::garbage::{evacuate, lies_in};
 use super::keys::join;
 use super::levels::{self, Step};
-use super::limits::{EVACUATED_TABLES_MAX, LEVEL_0_RUNS_WITHOUT_ROOM};
+use super::limits::{
+    EVACUATED_TABLES_MAX, LEVEL_0_RUNS_WITHOUT_ROOM, PARKED_TABLES_MAX, POLL_INTERVAL,
+};
 use super::tables::{self, LAST_LEVEL, Tables};
-use super::tree::Tree;
+use super::tree::{Tree, Unlisted};
 
 /// Durable tables that the tree does not list yet. Dropping them removes their files, and so does the
 /// next start after a crash.
 #[derive(Default)]
 pub(super) struct Bulk {
-    drafts: Vec<(Draft, Checksum)>,
+    drafts: Vec<(Draft, Checksum, Unlisted)>,
     keys: Range<Slice>,
     bytes: u64,
 }
@@ -64,23 +67,25 @@ impl Bulk {
             bulk.keys.start = Slice::new(first);
         }
         while pairs.peek().is_some() {
-            // Flushes keep their room.
-            if !tree.has_room(tree.table_bytes() + tree.generation_bytes())? {
-                return Err(io::Error::from(io::ErrorKind::StorageFull).into());
-            }
+            wait_for_room(tree)?;
             let id = tree.lsm.get_next_table_id();
             let path = tree.path.join(TABLES_FOLDER).join(id.to_string());
             let table = Writer::new(path.clone(), id, LAST_LEVEL as u8)?;
             let (draft, mut table) =
                 (Draft(path), table.use_partitioned_index().use_partitioned_filter());
-            let (full, mut last) = (bulk.bytes + tree.table_bytes(), Slice::default());
-            while let Some((key, value)) = pairs.next_if(|_| bulk.bytes < full).transpose()? {
-                bulk.bytes += (key.len() + value.len()) as u64;
+            let (mut bytes, mut last) = (0, Slice::default());
+            while let Some((key, value)) =
+                pairs.next_if(|_| bytes < tree.table_bytes()).transpose()?
+            {
+                bytes += (key.len() + value.len()) as u64;
                 last = key.clone();
                 table.write(InternalValue::from_components(key, value, seqno, ValueType::Value))?;
             }
+            bulk.bytes += bytes;
             bulk.keys.end = join(&last, &[0]);
-            bulk.drafts.extend(table.finish()?.map(|(_, checksum)| (draft, checksum)));
+            bulk.drafts.extend(
+                table.finish()?.map(|(_, checksum)| (draft, checksum, tree.count_unlisted(bytes))),
+            );
         }
         Ok(bulk)
     }
@@ -91,7 +96,17 @@ impl Bulk {
         if !self.is_worth_placing(tree) {
             return Ok(Placed::No(self));
         }
-        let (_compactions, _flushes) = (tree.pause_compactions(), tree.pause_flushes());
+        let _compactions = tree.pause_compactions();
+        let top = tree.tables().top_level().min(LAST_LEVEL - 1);
+        let [level_0, level_1] = [0, top].map(|level| tree.tables().level_bytes(level));
+        // Flushes would wait too long for a large level 0, so it is compacted as usual first.
+        if tree.check().is_err()
+            || level_0 > PARKED_TABLES_MAX * tree.table_bytes()
+                && levels::run(tree, PullDown(0, top as u8), level_0 + level_1)? != Step::Taken
+        {
+            return Ok(Placed::No(self));
+        }
+        let _flushes = tree.pause_flushes();
         if tree.check().is_err() || !self.is_worth_placing(tree) {
             return Ok(Placed::No(self));
         }
@@ -111,7 +126,7 @@ impl Bulk {
         let added = opened.collect::<lsm_tree::Result<Vec<_>>>()?;
         let before = tree.tables().select(&self.keys, |_| true);
         // The list on disk may name the files even if the next step fails.
-        self.drafts.iter_mut().for_each(|(draft, _)| drop(mem::take(&mut draft.0)));
+        self.drafts.iter_mut().for_each(|(draft, ..)| drop(mem::take(&mut draft.0)));
         tree.lsm.register_tables(&added, None, None, &[], SeqNo::MAX)?;
         for (from, to) in [(0, LAST_LEVEL as u8), (spare, 0)] {
             tree.lsm.compact(Arc::new(MoveDown(from, to)), SeqNo::MAX)?;
@@ -153,12 +168,25 @@ impl Bulk {
             && evacuated <= EVACUATED_TABLES_MAX * unit
             && all.level_0_runs() < LEVEL_0_RUNS_WITHOUT_ROOM / 2
             && all.top_level() > 1
+            && tree.has_room(evacuated + all.level_bytes(0)).unwrap_or(false)
     }
+}
+
+/// Fails unless a table fits beside a flush, now or once the running compactions have ended.
+fn wait_for_room(tree: &Tree) -> io::Result<()> {
+    let began = Instant::now();
+    while tree.claim_room(tree.table_bytes() + tree.generation_bytes())?.is_none() {
+        if !tree.is_room_claimed() || began.elapsed() > tree.options.wait_max {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
 }
 
 fn open(
     tree: &Tree,
-    (Draft(path), checksum): &(Draft, Checksum),
+    (Draft(path), checksum, _): &(Draft, Checksum, Unlisted),
     descriptors: Option<Arc<DescriptorTable>>,
 ) -> lsm_tree::Result<Table> {
     let (cache, is_pinned) = (Arc::clone(&tree.lsm.tree_config().cache), false);

@@ -84,6 +84,9 @@ pub(super) const LOAD_BATCH_BYTES: usize = 256 << 10;
 /// Number of such states that a tree writes at once, each on a thread. A core downloads no more.
 pub(super) const LOADERS_MAX: usize = 4;
 
+/// Size of level 0, in tables, that is merged to make way for such a state while flushes wait.
+pub(super) const PARKED_TABLES_MAX: u64 = 4;
+
 /// Size of each read from a table while a whole shard is read. The allocator reuses such a buffer.
 pub(super) const STREAM_READ_BYTES: usize = 64 << 10;
 

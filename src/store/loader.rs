@@ -28,18 +28,22 @@ type Thread = JoinHandle<lsm_tree::Result<Bulk>>;
 
 impl Loader {
     /// Returns `None` if no thread is available. The shard must have been cleared.
-    pub fn start(shard: &Shard) -> Option<Self> {
+    pub fn start(shard: &Shard) -> Result<Option<Self>, StorageError> {
         let counted = Arc::clone(&shard.database.loaders);
         if Arc::strong_count(&counted) > 1 + LOADERS_MAX {
-            return None;
+            return Ok(None);
         }
+        // The new items must be newer than the shard's tombstones.
+        shard.database.flush(shard.database.last_generation(shard.id))?;
         let (chunks, received) = mpsc::sync_channel::<Vec<Item>>(1);
         let (id, tree) = (shard.id, Arc::clone(&shard.database));
         let pair = move |(key, value): Item| Some(Ok((in_tree(id, &key), value?)));
         let write = move || Bulk::write(&tree, received.iter().flatten().filter_map(pair));
-        let thread = thread::Builder::new().name("store-load".into()).spawn(write).ok()?;
+        let Ok(thread) = thread::Builder::new().name("store-load".into()).spawn(write) else {
+            return Ok(None);
+        };
         let (shard, last_key) = (shard.clone(), Slice::default());
-        Some(Self { shard, writer: Some((chunks, thread)), last_key, _counted: counted })
+        Ok(Some(Self { shard, writer: Some((chunks, thread)), last_key, _counted: counted }))
     }
 
     /// Adds the sorted items of a chunk.
@@ -61,7 +65,6 @@ impl Loader {
         let (bulk, shard) = (self.join()?, &self.shard);
         let (tree, mut batch) = (&shard.database, Batch { shard, writes: Writes::new(), bytes: 0 });
         let error = |error| tree.error(error);
-        tree.flush(tree.last_generation(shard.id))?;
         match bulk.place(tree).map_err(error).inspect_err(|it| tree.fail(it.clone()))? {
             Placed::No(bulk) => bulk.drain(tree, error, |pair| batch.add(pair))?,
             Placed::Yes { keys, before, added } => {

@@ -201,7 +201,7 @@ impl<R: Rules> DurableMachine for Machine<R> {
         })?;
         self.is_loading = true;
         if self.loader.is_none() && chunk.len() >= LOAD_BATCH_BYTES {
-            self.loader = Loader::start(&self.shard);
+            self.loader = Loader::start(&self.shard)?;
         }
         match &mut self.loader {
             Some(loader) => Ok(loader.add(items)?),

@@ -12,9 +12,9 @@ use super::tables::{self, Tables};
 /// Returns false if the tree reads the same without `item`. `others` are the tables that remain.
 pub(super) fn is_needed(item: &InternalValue, others: &Tables) -> lsm_tree::Result<bool> {
     Ok(match others.find(&item.key.user_key)? {
-        Some(other) if other.key.seqno > item.key.seqno => false,
-        Some(other) if !other.is_tombstone() => true,
-        _ => !item.is_tombstone(),
+        // Even an older tombstone needs covering, because a newer `Bulk` may lie below it.
+        Some(other) => other.key.seqno <= item.key.seqno,
+        None => !item.is_tombstone(),
     })
 }
 

@@ -48,7 +48,7 @@ pub(super) struct Options {
     pub wait_max: Duration,
 }
 
-/// The disk use of all trees in a node. Only flushes and compactions change it.
+/// The disk use of all trees in a node. Only writing or removing a table changes it.
 #[derive(Default)]
 pub(super) struct Totals {
     bytes: AtomicU64,
@@ -157,6 +157,15 @@ pub(super) struct Room<'a>(&'a Tree, u64);
 impl Drop for Room<'_> {
     fn drop(&mut self) {
         self.0.totals.claimed.fetch_sub(self.1, Relaxed);
+    }
+}
+
+/// Counts a file that the tree does not list towards the node's disk use, until this is dropped.
+pub(super) struct Unlisted(Arc<Totals>, u64);
+
+impl Drop for Unlisted {
+    fn drop(&mut self) {
+        self.0.bytes.fetch_sub(self.1, Relaxed);
     }
 }
 
@@ -376,6 +385,11 @@ impl Tree {
         let claimed = self.totals.claimed.fetch_add(bytes, Relaxed) + bytes;
         let room = Room(self, bytes);
         Ok(self.has_room(claimed)?.then_some(room))
+    }
+
+    pub fn count_unlisted(&self, bytes: u64) -> Unlisted {
+        self.totals.bytes.fetch_add(bytes, Relaxed);
+        Unlisted(Arc::clone(&self.totals), bytes)
     }
 
     /// Returns the size of the node's trees, and this one's room for a flush and a compaction.

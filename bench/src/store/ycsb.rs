@@ -10,8 +10,8 @@ use serde::Serialize;
 const ZIPF_EXPONENT: f64 = 0.99;
 /// The most records that a scan asks for.
 const SCAN_RECORDS_MAX: usize = 100;
-/// The size of the random bytes that values are cut from.
-const NOISE_BYTES: usize = 1 << 20;
+/// The size of the random bytes that values are cut from. They stay in the processor's cache.
+const NOISE_BYTES: usize = 64 << 10;
 
 /// How often each record is chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]

@@ -32,7 +32,7 @@ fn loads_among_writes_compactions_and_restarts_match_a_model() {
             model.clear();
             // This scan records the deleted keys as a gap.
             assert_eq!(shard.range(&keys::contents()).count(), 0);
-            let mut loader = Loader::start(&shard).unwrap();
+            let mut loader = Loader::start(&shard).unwrap().unwrap();
             items.chunks(50).for_each(|chunk| loader.add(chunk.to_vec()).unwrap());
             loader.finish().unwrap();
             let first = keys::in_tree(shard.id, &items[0].0);
@@ -69,6 +69,29 @@ fn loads_among_writes_compactions_and_restarts_match_a_model() {
 }
 
 #[test]
+fn a_loaded_key_below_an_older_tombstone_stays_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard =
+        Shard::new(Arc::new(Database::without_threads(dir.path(), SMALL).unwrap()), ShardId(0));
+    let delete = |numbers| {
+        set(&shard, numbers, None);
+        store(&shard);
+    };
+    delete(0..30);
+    let mut loader = Loader::start(&shard).unwrap().unwrap();
+    loader.add((0..30).map(|it| (numbered(it), Some([1; 1500].into()))).collect()).unwrap();
+    loader.finish().unwrap();
+    delete(7..8);
+    let newest = tables::span(shard.database.tables().iter().next().unwrap());
+    let tombstone =
+        shard.database.tables().find(&keys::in_tree(shard.id, &numbered(7))).unwrap().unwrap();
+    let older =
+        shard.database.tables().select(&newest, |it| it.get_highest_seqno() < tombstone.key.seqno);
+    assert_eq!(older.level(LAST_LEVEL).count(), 1);
+    assert!(survey::is_needed(&tombstone, &older).unwrap());
+}
+
+#[test]
 fn a_large_state_skips_the_buffers_and_leaves_no_files_if_it_is_abandoned() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [[mut from, _], [mut to, _]] = dirs.each_ref().map(|dir| open(dir.path(), SMALL));
@@ -91,7 +114,7 @@ fn a_large_state_skips_the_buffers_and_leaves_no_files_if_it_is_abandoned() {
 fn chunks_out_of_order_and_a_full_disk_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let full = Database::open(dir.path(), Options { free_bytes: |_| Ok(0), ..SMALL }).unwrap();
-    let mut loader = Loader::start(&Shard::new(Arc::new(full), ShardId(0))).unwrap();
+    let mut loader = Loader::start(&Shard::new(Arc::new(full), ShardId(0))).unwrap().unwrap();
     let mut add = |number| loader.add(vec![(numbered(number), Some([1].into()))]);
     add(2).unwrap();
     assert!(add(2).unwrap_err().to_string().contains("not in order"));
