@@ -1,36 +1,42 @@
 //! An event pipeline: page views go to a log, and a consumer counts each of them exactly once.
 
-use coracle::{App, Context, Kind, LocalCluster, Log, Machine, Retention, Start, Table, Tables};
+use coracle::logs::HistoryId;
+use coracle::{
+    App, Context, FeedPosition, Kind, LocalCluster, Log, Machine, Retention, Table, Tables,
+};
 use serde::{Deserialize, Serialize};
 
 const VIEWS: Table<String, u64> = Table::new("views");
 
+/// The two parts of a position in the log.
+type Saved = (u64, u64);
+
 #[derive(Default, Serialize, Deserialize)]
 struct Totals {
-    /// The number of the last event that was counted. A consumer may repeat events after a crash.
-    counted: u64,
+    /// The position after the last event that was counted. A consumer may repeat events after a crash.
+    counted: Saved,
 }
 
 impl Machine for Totals {
-    type Command = (u64, String);
+    type Command = (Saved, String);
     type Query = String;
-    type Reply = u64;
+    type Reply = (u64, Saved);
     type Error = String;
 
     fn apply(
         &mut self,
         cx: &mut Context<Self>,
-        (number, page): (u64, String),
-    ) -> Result<u64, String> {
-        if number > self.counted {
+        (position, page): (Saved, String),
+    ) -> Result<Self::Reply, String> {
+        if position.1 > self.counted.1 {
             cx.insert(VIEWS, &page, &(cx.get(VIEWS, &page).unwrap_or(0) + 1))?;
-            self.counted = number;
+            self.counted = position;
         }
-        Ok(self.counted)
+        Ok((cx.get(VIEWS, &page).unwrap_or(0), self.counted))
     }
 
-    fn query(&self, tables: &Tables, page: String) -> Result<u64, String> {
-        Ok(tables.get(VIEWS, &page).unwrap_or(0))
+    fn query(&self, tables: &Tables, page: String) -> Result<Self::Reply, String> {
+        Ok((tables.get(VIEWS, &page).unwrap_or(0), self.counted))
     }
 }
 
@@ -51,15 +57,18 @@ pub(crate) fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let mut counter = totals.producer();
     loop {
-        let events = views.read_feed(Start::Stored("counter".into())).wait()?;
-        let Some(last) = events.last().map(|event| event.number) else { break };
+        let (count, (history, next)) = totals.read(&"/docs".into()).wait()?;
+        // This fails if a restore or a recovery has undone events that were counted.
+        let events = views.read_feed(FeedPosition::new(HistoryId(history), next)).wait()?;
+        if events.is_empty() {
+            println!("/docs has {count} views");
+            return Ok(());
+        }
         for event in events {
             let page = String::from_utf8_lossy(&event.value).into_owned();
-            counter.blocking_write(&(event.number, page))?;
+            let FeedPosition { history, next, .. } = event.position();
+            counter.blocking_write(&((history.0, next), page))?;
         }
         counter.blocking_flush()?;
-        views.store_position("counter", last + 1).wait()?;
     }
-    println!("/docs has {} views", totals.read(&"/docs".into()).wait()?);
-    Ok(())
 }

@@ -112,7 +112,7 @@ pub use handle::{HasEvents, Protocol};
 #[doc(inline)]
 pub use io::{tls, wal};
 #[doc(no_inline)]
-pub use logs::{Log, Retention, Start};
+pub use logs::{FeedPosition, Log, Retention, Start};
 #[doc(inline)]
 pub use node::config::{Config, ConfigFile, Member};
 #[doc(inline)]

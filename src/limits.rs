@@ -157,6 +157,10 @@ pub const CLIENT_PAUSE_MIN: Duration = Duration::from_millis(2);
 /// Maximum backoff between client retries, which is short compared to an election.
 pub const CLIENT_PAUSE_MAX: Duration = Duration::from_millis(100);
 
+/// How long a reader that needs no leader waits for one to name the shard's history. It outlasts an
+/// election with the default timeout.
+pub(crate) const LOG_LEADER_WAIT: Duration = Duration::from_secs(2);
+
 /// Time that a single read of a log waits for its replica to apply a command that is committed.
 pub(crate) const LOG_CATCH_UP_WAIT: Duration = Duration::from_secs(1);
 

@@ -53,7 +53,7 @@ pub use probe::probes;
 pub use services::effects;
 #[doc(hidden)]
 pub use task::origin;
-pub use types::{CoreId, LogIndex, NodeId, ShardId, Term};
+pub use types::{CoreId, HistoryId, LogIndex, NodeId, ShardId, Term};
 
 #[doc(hidden)]
 pub use crate::compat::root::*;

@@ -66,6 +66,21 @@ impl ShardId {
     }
 }
 
+/// Names a *history* of a shard. The first one is 0. A restore or a recovery may undo writes, and so
+/// begins a new history, whose id is derived from the wall clock.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct HistoryId(pub u64);
+
+impl HistoryId {
+    /// Returns the id of a history that begins at `unix_ms`. Ids rise by 2^20 per millisecond, which is
+    /// faster than any counter of writes, and fit an `i64`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(unix_ms: u64, random: u64) -> Self {
+        Self((unix_ms.clamp(1, (1 << 43) - 1) << 20) | (random % (1 << 20)))
+    }
+}
+
 impl CoreId {
     /// Returns the core that hosts `shard` on a node with `cores` cores, in a cluster of `shards`
     /// fixed shards.

@@ -17,11 +17,12 @@ from .errors import (
     Refused,
     Rejected,
     ReplyLost,
+    RolledBack,
     ShardDeleted,
     Unavailable,
     Unknown,
 )
-from .feed import AsyncEvents, Event, Events, FeedInfo, Retention, Start, Stored
+from .feed import AsyncEvents, Event, Events, FeedInfo, FeedPosition, Retention, Start, Stored
 from .follower import AsyncFollower, Follower
 from .keys import AsyncScan, AsyncWatch, Change, Item, Scan, Watch
 from .log import AsyncLogClient, LogClient
@@ -56,6 +57,7 @@ __all__ = [
     "Event",
     "Events",
     "FeedInfo",
+    "FeedPosition",
     "Follower",
     "Gone",
     "Item",
@@ -80,6 +82,7 @@ __all__ = [
     "Replicas",
     "ReplyLost",
     "Retention",
+    "RolledBack",
     "Scan",
     "Schema",
     "Shard",

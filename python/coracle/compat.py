@@ -12,7 +12,7 @@ from ._asyncio import result
 from ._buffer import Buffer
 from ._connection import Connection
 from .app import App, Kind, Log, Store, _State
-from .feed import _READ_BYTES, FeedInfo, Retention, Start, _AsyncFollower, _Follower
+from .feed import _READ_BYTES, FeedInfo, FeedPosition, Retention, Start, _AsyncFollower, _Follower
 from .machine import _BaseMachine, _parts
 from .producer import _MAX_IN_FLIGHT, AsyncProducer, Producer
 from .shards import AsyncShard, Shard
@@ -119,24 +119,29 @@ class LogEntry:
     payload: bytes
 
 
-class LogEntries(list[LogEntry]):
-    """The result of `LogClient.read`. To continue, read from `next_index`."""
+def _entry(index: int, payload: bytes, _history: int) -> LogEntry:
+    return LogEntry(index, payload)
 
-    def __init__(self, entries: Iterable[tuple[int, bytes]], next_index: int) -> None:
+
+class LogEntries(list[LogEntry]):
+    """The result of `LogClient.read`. To continue, read from `position` or `next_index`."""
+
+    def __init__(self, entries: Iterable[tuple[int, bytes]], next_index: int, history: int = 0) -> None:
         super().__init__(LogEntry(*entry) for entry in entries)
         self.next_index = next_index
+        self.position = FeedPosition(history, next_index)
 
 
 class Follower(_Follower[LogEntry]):
     """Superseded by `Events`."""
 
-    _item = LogEntry
+    _item = staticmethod(_entry)
 
 
 class AsyncFollower(_AsyncFollower[LogEntry]):
     """Superseded by `AsyncEvents`."""
 
-    _item = LogEntry
+    _item = staticmethod(_entry)
 
 
 class LogClient:

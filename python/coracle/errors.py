@@ -71,5 +71,12 @@ class Gone(CoracleError):
     """The lowest number from which the feed can be read."""
 
 
+class RolledBack(CoracleError):
+    """A restore or a recovery has undone events that the reader has seen."""
+
+    start: int = 0
+    """The lowest number that may now belong to another event. Discard the events from there on, and read again."""
+
+
 class EffectError(CoracleError):
     """An event or a timer exceeds a limit. `Context` raises this on all replicas alike, so `apply` can handle it."""

@@ -61,8 +61,17 @@ class Stored:
     name: str
 
 
-Start = Literal["first", "last", "end"] | int | datetime | Stored
-"""Where a reader starts: at the oldest or newest event, after the newest, or at a number, time or stored position."""
+class FeedPosition(NamedTuple):
+    """How far a reader has read. One that resumes here raises `RolledBack` if events before it were undone."""
+
+    history: int
+    """Changes with each restore or recovery of the shard."""
+    next: int
+    """The lowest number that was not read yet."""
+
+
+Start = Literal["first", "last", "end"] | int | datetime | Stored | FeedPosition
+"""Where a reader starts: at the oldest or newest event, after the newest, or at a number, time or position."""
 
 
 def _start(start: Start) -> tuple[str, object]:
@@ -76,16 +85,24 @@ def _start(start: Start) -> tuple[str, object]:
             return "time", max(start.timestamp(), 0) if start.year >= 1970 else 0
         case Stored(name):
             return "stored", name
+        case FeedPosition(history, number):
+            return "position", (_unsigned("a history", history), _unsigned("an index", number))
     error = ValueError if isinstance(start, str) else TypeError
-    raise error(f'start must be "first", "last", "end", a number, a datetime or Stored(name), not {start!r}')
+    raise error(f'start must be "first", "last", "end", a number, a FeedPosition, a datetime or Stored(name), not {start!r}')
 
 
 class Event(NamedTuple):
     """An event in the feed of a shard, or a record in a `Log`."""
 
     number: int
-    """To resume after it, start at `number + 1`. A machine's events count from 1. The numbers in a log have gaps."""
+    """A machine's events count from 1. The numbers in a log have gaps."""
     value: bytes
+    history: int = 0
+
+    @property
+    def position(self) -> FeedPosition:
+        """The position from which to resume after this event."""
+        return FeedPosition(self.history, self.number + 1)
 
 
 @dataclass(frozen=True)

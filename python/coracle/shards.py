@@ -76,7 +76,7 @@ class _BaseShard(_BaseKeys):
 
     def _read_feed(
         self, start: Start, max_bytes: int = _READ_BYTES
-    ) -> _native.Call[tuple[list[tuple[int, bytes]], int]]:
+    ) -> _native.Call[tuple[list[tuple[int, bytes]], int, int]]:
         return self._feed.read(_start(start), _unsigned("max_bytes", max_bytes))
 
 
@@ -115,14 +115,15 @@ class Shard(_BaseShard, _Keys):
     def follow(self, start: Start = "first") -> Events:
         """Return an iterator over the events from `start` on, including future ones, without a gap or a duplicate.
 
-        It raises `Gone` if events were dropped before it could read them.
+        It raises `Gone` if events were dropped before it could read them, and `RolledBack` if events before a
+        `FeedPosition` were undone.
         """
         return Events(self._follow(start).wait(), self._connection)
 
     def read_feed(self, start: Start = "first") -> list[Event]:
         """Return about 1 MiB of events from `start` on, without waiting. The list is empty only at the end."""
-        events, _ = self._read_feed(start).wait()
-        return [Event(*event) for event in events]
+        events, _, history = self._read_feed(start).wait()
+        return [Event(*event, history) for event in events]
 
     def feed_info(self) -> FeedInfo:
         """Return the bounds, the retention and the stored positions of the feed."""
@@ -176,8 +177,8 @@ class AsyncShard(_BaseShard, _AsyncKeys):
 
     async def read_feed(self, start: Start = "first") -> list[Event]:
         """As `Shard.read_feed`."""
-        events, _ = await result(self._read_feed(start))
-        return [Event(*event) for event in events]
+        events, _, history = await result(self._read_feed(start))
+        return [Event(*event, history) for event in events]
 
     async def feed_info(self) -> FeedInfo:
         """As `Shard.feed_info`."""

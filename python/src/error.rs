@@ -18,6 +18,7 @@ pyo3::import_exception!(coracle.errors, OutOfMemory);
 pyo3::import_exception!(coracle.errors, Refused);
 pyo3::import_exception!(coracle.errors, Rejected);
 pyo3::import_exception!(coracle.errors, ReplyLost);
+pyo3::import_exception!(coracle.errors, RolledBack);
 pyo3::import_exception!(coracle.errors, ShardDeleted);
 pyo3::import_exception!(coracle.errors, Unavailable);
 pyo3::import_exception!(coracle.errors, Unknown);
@@ -81,6 +82,7 @@ pub(crate) fn raise_for_shard<E: Debug + Display>(error: Error<E>) -> PyErr {
         Error::Refused(refusal) => Refused::new_err(refusal.to_string()),
         Error::NotApplied(cause) | Error::Unknown(cause) | Error::ReplyLost(cause) => raise(cause),
         Error::Gone { first, .. } => raise_gone(error.to_string(), first),
+        Error::RolledBack { from, .. } => raise_rollback(error.to_string(), from),
         other => CoracleError::new_err(other.to_string()),
     }
 }
@@ -88,6 +90,11 @@ pub(crate) fn raise_for_shard<E: Debug + Display>(error: Error<E>) -> PyErr {
 fn raise_gone(text: String, first: u64) -> PyErr {
     let exception = Gone::new_err(text);
     Python::attach(|py| exception.value(py).setattr("first", first).err().unwrap_or(exception))
+}
+
+fn raise_rollback(text: String, from: u64) -> PyErr {
+    let exception = RolledBack::new_err(text);
+    Python::attach(|py| exception.value(py).setattr("start", from).err().unwrap_or(exception))
 }
 
 /// The error of either handle of a store.
@@ -109,6 +116,7 @@ impl StoreError for store::Error {
                 Rejected::new_err("the nodes of this cluster do not run a `Store`")
             }
             Self::Gone { first, .. } => raise_gone(self.to_string(), *first),
+            Self::RolledBack { from, .. } => raise_rollback(self.to_string(), *from),
             invalid => raise_invalid(invalid),
         }
     }
@@ -119,6 +127,7 @@ pub(crate) fn raise_for_feed(error: logs::Error) -> PyErr {
     match error {
         logs::Error::Client(error) => raise(error),
         logs::Error::Gone { first, .. } => raise_gone(text, first.0),
+        logs::Error::RolledBack { from, .. } => raise_rollback(text, from.0),
         logs::Error::NoLog(shard) => NoLog::new_err(format!(
             "shard {shard} keeps no log for readers: it must be a `Log`, or a machine of an `App`"
         )),

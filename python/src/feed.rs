@@ -2,7 +2,9 @@
 
 use std::time::UNIX_EPOCH;
 
-use coracle::logs::{Info, LogClient, Pending, Retention, Start, WhenFull};
+use coracle::logs::{
+    FeedPosition, HistoryId, Info, LogClient, Pending, Retention, Start, WhenFull,
+};
 use coracle::{LogIndex, ShardId};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -12,7 +14,7 @@ use crate::error::raise_for_feed;
 use crate::follower::Follower;
 use crate::{Client, consistency, duration};
 
-/// The kind of a start, and its index, Unix time or name.
+/// The kind of a start, and its index, Unix time, position or name.
 type StartArgument<'py> = (String, Bound<'py, PyAny>);
 
 pub(crate) fn retention((max_bytes, max_age, refuses): Limits) -> PyResult<Retention> {
@@ -37,6 +39,10 @@ fn parse_start((kind, value): StartArgument<'_>) -> PyResult<Start> {
             let time = UNIX_EPOCH.checked_add(duration(value.extract()?)?);
             Start::Time(time.ok_or_else(|| PyValueError::new_err("the time is out of range"))?)
         }
+        "position" => {
+            let (history, next) = value.extract()?;
+            FeedPosition::new(HistoryId(history), next).into()
+        }
         "stored" => Start::Stored(value.extract()?),
         _ => return Err(PyValueError::new_err(format!("{kind:?} is not a kind of start"))),
     })
@@ -60,7 +66,7 @@ impl Feed {
     fn read(&self, start: StartArgument<'_>, max_bytes: usize) -> PyResult<Call> {
         Ok(call(self.0.read(self.1, parse_start(start)?, max_bytes), |entries| {
             let all = entries.iter().map(|entry| (entry.index.0, entry.payload.to_vec()));
-            Value::Entries(all.collect(), entries.next_index().0)
+            Value::Entries(all.collect(), entries.next_index().0, entries.position().history.0)
         }))
     }
 

@@ -23,6 +23,7 @@ struct State {
     stream: Option<coracle::logs::Follower>,
     /// The rest of the last batch.
     entries: Option<IntoIter>,
+    history: u64,
     /// The waiting call, which `close` must wake.
     waker: Option<Waker>,
 }
@@ -33,6 +34,7 @@ impl State {
         if self.entries.as_ref().is_none_or(|entries| entries.len() == 0) {
             self.waker = Some(cx.waker().clone());
             let batch = ready!(pin!(stream.next()).poll(cx)).transpose()?;
+            self.history = batch.as_ref().map_or(0, |it| it.position().history.0);
             self.entries = batch.map(IntoIterator::into_iter);
         }
         Poll::Ready(Ok(self.entries.is_some()))
@@ -55,10 +57,13 @@ impl Follower {
         Call::new(async { filled.await.map(Value::Flag).map_err(raise_for_feed) })
     }
 
-    /// Returns the index and the payload of the next entry, if it has been received.
-    fn take<'py>(&self, py: Python<'py>) -> Option<(u64, Bound<'py, PyBytes>)> {
-        let entry = lock(&self.0).entries.as_mut()?.next()?;
-        Some((entry.index.0, PyBytes::new(py, &entry.payload)))
+    /// Returns the index, the payload and the history of the next entry, if it has been received.
+    fn take<'py>(&self, py: Python<'py>) -> Option<(u64, Bound<'py, PyBytes>, u64)> {
+        let (entry, history) = {
+            let mut state = lock(&self.0);
+            (state.entries.as_mut()?.next()?, state.history)
+        };
+        Some((entry.index.0, PyBytes::new(py, &entry.payload), history))
     }
 
     fn close(&self) {

@@ -246,6 +246,11 @@ def test_old_stores_and_logs_open(alone: dict[str, Any]) -> None:
     with coracle.Node(app, **alone) as node, node.client(timeout=60) as client:
         assert client.shard(client.shard_of(b"key")).read(b"key") == b"value"
         assert client.shard("orders").read_feed() == [Event(index, b"paid")]
+        with client.shard("orders").follow(coracle.FeedPosition(0, index)) as follower:
+            assert client.shard("orders").read_feed(next(follower).position) == []
+        with pytest.raises(coracle.RolledBack) as undone:
+            client.shard("orders").follow(coracle.FeedPosition(7, index + 1))
+        assert undone.value.start == 1
 
 
 def test_batches_reach_kinds_with_and_without_sessions(settings: dict[str, Any]) -> None:

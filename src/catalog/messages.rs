@@ -91,6 +91,8 @@ pub(crate) enum Command {
     Abandon(u32),
     /// Removes a shard.
     Delete(u32),
+    /// Adds a shard of an earlier cluster, or skips the ids below this one. The id must be unused.
+    Adopt { id: u32, shard: Option<(String, Plan)> },
 }
 
 /// A query of the catalog.

@@ -13,6 +13,8 @@
 pub(crate) mod founders;
 pub(crate) mod messages;
 pub(crate) mod page;
+#[cfg(all(feature = "internals", feature = "store"))]
+pub(crate) mod salvage;
 mod snapshot;
 mod state;
 

@@ -14,7 +14,7 @@ use super::state::Catalog;
 use crate::limits::CATALOG_PART_SHARDS;
 
 #[derive(Default)]
-pub(super) struct Machine(Catalog);
+pub(super) struct Machine(pub(super) Catalog);
 
 #[derive(Default, Serialize, Deserialize)]
 struct Part {

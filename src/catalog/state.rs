@@ -32,6 +32,15 @@ impl Catalog {
                 None
             }
             Command::Create { name, plan } => return self.create(name, plan),
+            Command::Adopt { id, .. } if id < self.next.max(FIRST_CREATED.0) => None,
+            Command::Adopt { id, shard } => {
+                self.next = id;
+                if let Some((name, plan)) = shard {
+                    self.create(name, plan);
+                    self.unfinished.remove(&id);
+                }
+                Some(id)
+            }
             Command::Activate(id) => {
                 self.unfinished.remove(&id);
                 Some(id)

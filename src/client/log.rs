@@ -62,7 +62,7 @@ pub(super) async fn serve(
         Either::Right(_) if is_read => return,
         Either::Right((_, call)) => call.await,
     };
-    drop(answer.send(result));
+    drop(answer.send(result.map_err(|error| route.unless_replaced(error))));
 }
 
 /// Returns whether the shard offers a feed of events. Unlike other requests, a read never reaches the

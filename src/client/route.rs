@@ -135,6 +135,17 @@ impl<E: ClientEnv> Route<E> {
         self.router.identity.get().map(|identity| identity.uuid)
     }
 
+    /// Makes a timeout final if the cluster was replaced, so that a reader does not retry forever.
+    pub(super) fn unless_replaced(&self, error: ClientError) -> ClientError {
+        match (error, self.router.successor()) {
+            (ClientError::Unavailable(_), Some(cluster)) => ClientError::Rejected(format!(
+                "the nodes now belong to another cluster, {cluster}, as after a restore or a \
+                 recovery; connect again, and resume at a saved position"
+            )),
+            (error, _) => error,
+        }
+    }
+
     pub(super) async fn layers(
         &self,
         deadline: Instant,

@@ -69,6 +69,8 @@ pub(super) struct Router<E: ClientEnv> {
     seeds: Vec<Address>,
     entrances: RefCell<BTreeMap<Address, Entrance>>,
     pub(super) identity: Cell<Option<ClusterIdentity>>,
+    /// Another cluster that has answered in place of a member, since the last answer of this one.
+    successor: Cell<Option<ClusterUuid>>,
     members: RefCell<MemberTable>,
     /// The node that responded first. Each shard's first request goes to this node.
     pub(super) nearest: Cell<NodeId>,
@@ -104,6 +106,7 @@ impl<E: ClientEnv> Router<E> {
             newest: Cell::new(ShardId::CATALOG),
             deleted: RefCell::default(),
             identity,
+            successor: Cell::default(),
             members,
             nearest: Cell::new(NodeId(0)),
             dials,
@@ -208,15 +211,24 @@ impl<E: ClientEnv> Router<E> {
         Some((member.peer_host.clone(), member.peer_port.saturating_add(core.0)))
     }
 
+    /// Returns the cluster that has taken the place of this one, if no node of this one is left.
+    pub(super) fn successor(&self) -> Option<ClusterUuid> {
+        self.successor.get().filter(|_| !self.connections.borrow().values().any(|it| it.is_open()))
+    }
+
     fn learn(&self, peer: &Description) -> Result<(), String> {
         let theirs = peer.members.identity.ok_or("this node has not discovered a cluster yet")?;
         if identity::compare(self.identity.get(), Some(theirs)) == Comparison::Foreign {
+            if self.members.borrow().get(peer.node).is_some_and(|member| !member.removed) {
+                self.successor.set(Some(theirs.uuid));
+            }
             return Err(format!("this node belongs to another cluster, {}", theirs.uuid));
         }
         if peer.shards > SHARDS_MAX {
             return Err(format!("this node has more than {SHARDS_MAX} shards"));
         }
         self.identity.set(Some(ClusterIdentity::adopt(self.identity.get(), theirs)));
+        self.successor.set(None);
         self.shards.set(peer.shards);
         self.election_timeout.set(peer.election_timeout);
         self.members.borrow_mut().merge(peer.members.records.iter().cloned());

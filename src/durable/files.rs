@@ -105,7 +105,7 @@ pub(crate) fn copy_state(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// Copies a file, or a directory with those of its direct entries that are `wanted`.
-fn copy(from: &Path, to: &Path, wanted: fn(&Path) -> bool) -> io::Result<()> {
+pub(super) fn copy(from: &Path, to: &Path, wanted: fn(&Path) -> bool) -> io::Result<()> {
     let found = fs::metadata(from)?;
     if found.is_dir() {
         fs::create_dir(to)?;

@@ -25,6 +25,7 @@ use coracle_wal::AlignedBuf;
 
 use super::files::{cannot, sync_name};
 
+pub(super) const CHECKPOINT: &str = "checkpoint";
 /// Starts the header, and is the first chunk of a transfer.
 const MAGIC: &[u8] = b"CIM1";
 /// An item is a chunk, or a record with its number.
@@ -60,7 +61,7 @@ impl<M: StateMachine + Send> InMemory<M> {
                 "`Durable::in_memory` needs a state machine with snapshots",
             ));
         }
-        let (path, (records, applied, flushed)) = (dir.join("checkpoint"), Default::default());
+        let (path, (records, applied, flushed)) = (dir.join(CHECKPOINT), Default::default());
         Ok(Self {
             make,
             machine,
@@ -96,27 +97,9 @@ impl<M: StateMachine + Send> InMemory<M> {
 
     fn read(&mut self, file: File) -> Result<(), MachineError> {
         self.file_bytes = file.metadata()?.len();
-        let (mut file, path) = (BufReader::new(file), &self.path);
-        let corrupt = || MachineError::damaged(format!("{} is corrupt", path.display()));
-        let mut next = || match read_item(&mut file) {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(corrupt()),
-            item => item.map_err(cannot("read", path))?.ok_or_else(corrupt),
-        };
-        let header = next()?;
-        let mut header =
-            header.strip_prefix(MAGIC).filter(|it| it.len() == 16).ok_or_else(|| {
-                MachineError::failed(format!(
-                    "{} is from a newer version of Coracle",
-                    path.display()
-                ))
-            })?;
-        self.applied = LogIndex(header.get_u64_le());
+        let mut file = Checkpoint::new(file, &self.path);
+        (self.applied, self.records) = file.head()?;
         self.flushed = self.applied;
-        for _ in 0..header.get_u64_le() {
-            let item = next()?;
-            let (number, record) = item.split_first_chunk().ok_or_else(corrupt)?;
-            self.records.insert(u64::from_le_bytes(*number), record.to_vec());
-        }
         // The engine suspends a machine that lacks the version or refuses the state, and needs only
         // its records then.
         let (version, machine) = (version_in(&self.records), &mut self.machine);
@@ -124,7 +107,7 @@ impl<M: StateMachine + Send> InMemory<M> {
         let mut accepts =
             |part: Restore<'_>| with_version(version, || restore(machine, part)).is_ok();
         if is_supported && accepts(Restore::Begin) {
-            while let Some(chunk) = Some(next()?).filter(|chunk| !chunk.is_empty()) {
+            while let Some(chunk) = Some(file.item()?).filter(|chunk| !chunk.is_empty()) {
                 if !accepts(Restore::Chunk(&chunk)) {
                     return Ok(());
                 }
@@ -155,6 +138,52 @@ impl<M: StateMachine + Send> InMemory<M> {
         let file = file.into_inner().map_err(io::IntoInnerError::into_error)?;
         file.sync_all()?;
         Ok(file.metadata()?.len())
+    }
+}
+
+/// Reads a checkpoint from start to end.
+pub(super) struct Checkpoint<'a> {
+    file: BufReader<File>,
+    path: &'a Path,
+}
+
+impl<'a> Checkpoint<'a> {
+    pub(super) fn new(file: File, path: &'a Path) -> Self {
+        Self { file: BufReader::new(file), path }
+    }
+
+    /// Returns true if `path` starts like a checkpoint. An application may use the same name.
+    #[cfg(all(feature = "internals", feature = "store"))]
+    pub(super) fn is_at(path: &Path) -> bool {
+        let mut start = [0; 8 + MAGIC.len()];
+        File::open(path).and_then(|mut it| it.read_exact(&mut start)).is_ok()
+            && start.ends_with(MAGIC)
+    }
+
+    /// Reads the applied index and the records.
+    pub(super) fn head(&mut self) -> Result<(LogIndex, BTreeMap<u64, Vec<u8>>), MachineError> {
+        let (header, path) = (self.item()?, self.path.display());
+        let newer = || MachineError::failed(format!("{path} is from a newer version of Coracle"));
+        let mut header =
+            header.strip_prefix(MAGIC).filter(|it| it.len() == 16).ok_or_else(newer)?;
+        let (applied, mut records) = (LogIndex(header.get_u64_le()), BTreeMap::new());
+        for _ in 0..header.get_u64_le() {
+            let item = self.item()?;
+            let (number, record) = item.split_first_chunk().ok_or_else(|| self.corrupt())?;
+            records.insert(u64::from_le_bytes(*number), record.to_vec());
+        }
+        Ok((applied, records))
+    }
+
+    pub(super) fn item(&mut self) -> Result<Vec<u8>, MachineError> {
+        match read_item(&mut self.file) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(self.corrupt()),
+            item => item.map_err(cannot("read", self.path))?.ok_or_else(|| self.corrupt()),
+        }
+    }
+
+    fn corrupt(&self) -> MachineError {
+        MachineError::damaged(format!("{} is corrupt", self.path.display()))
     }
 }
 

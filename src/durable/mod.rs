@@ -11,6 +11,8 @@ mod in_memory;
 mod log_files;
 mod log_ring;
 mod pool;
+#[cfg(all(feature = "internals", feature = "store"))]
+pub(crate) mod salvage;
 mod site;
 #[cfg(feature = "internals")]
 pub(crate) mod stand_in;

@@ -32,6 +32,16 @@ pub enum Error<E = Infallible> {
         /// The lowest number from which the feed can be read.
         first: u64,
     },
+    /// A restore or a recovery has undone events that the reader has seen.
+    #[error(
+        "the shard was restored or recovered, and the events that were read from number {from} on \
+         may be undone; discard them and read from there, or start a new watch"
+    )]
+    #[non_exhaustive]
+    RolledBack {
+        /// The lowest number that may now belong to another event.
+        from: u64,
+    },
     /// An event is not a valid value of this program's type.
     #[error("event {number} cannot be decoded; upgrade this reader, or skip the event: {reason}")]
     #[non_exhaustive]
@@ -53,6 +63,7 @@ impl<E> Error<E> {
     pub(super) fn of_feed(error: logs::Error) -> Self {
         match error {
             logs::Error::Gone { first, .. } => Self::Gone { first: first.0 },
+            logs::Error::RolledBack { from, .. } => Self::RolledBack { from: from.0 },
             logs::Error::Client(cause) => cause.into(),
             logs::Error::NoLog(shard) => ClientError::NoLog(shard).into(),
             logs::Error::UnknownReply(_) => ClientError::UnreadableReply(error.to_string()).into(),

@@ -11,17 +11,27 @@ use super::{Error, HasEvents, Protocol, Shard};
 use crate::LogIndex;
 use crate::call::Call;
 use crate::logs::limits::READ_BYTES;
-use crate::logs::{self, Entry, Feed, Follower, Info, IntoIter, Retention, Source, Start};
+use crate::logs::{
+    self, Entry, Feed, FeedPosition, Follower, HistoryId, Info, IntoIter, Retention, Source, Start,
+};
 
 /// An event in the feed of a shard, or a record in a [`Log`](crate::Log).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Event<T> {
-    /// Its position. To resume after it, start at `number + 1`. A machine's events are numbered 1, 2,
-    /// 3 and so on. The numbers in a log also rise, but have gaps.
+    /// A machine's events are numbered 1, 2, 3 and so on. The numbers in a log also rise, but have gaps.
     pub number: u64,
     /// The content.
     pub value: T,
+    history: HistoryId,
+}
+
+impl<T> Event<T> {
+    /// Returns the position after this event. A reader that resumes there fails with
+    /// [`Error::RolledBack`] if the event has been undone.
+    pub fn position(&self) -> FeedPosition {
+        FeedPosition::new(self.history, self.number + 1)
+    }
 }
 
 type ErrorOf<K> = Error<<K as Protocol>::Refusal>;
@@ -29,7 +39,7 @@ type Item<K> = Result<Event<<K as HasEvents>::Value>, ErrorOf<K>>;
 
 impl<K: HasEvents> Shard<K> {
     /// Returns a stream of the shard's events from `start` on, including future ones. `start` is a
-    /// [`Start`] or the number of an event.
+    /// [`Start`], a [`FeedPosition`] or the number of an event.
     pub fn follow(&self, start: impl Into<Start>) -> Call<Events<K>, ErrorOf<K>> {
         let events = |it| Events { follower: Some(it), batch: None, kind: PhantomData };
         converted(self.feed().follow(start.into()).map_ok(events))
@@ -40,11 +50,18 @@ impl<K: HasEvents> Shard<K> {
     pub fn read_feed(&self, start: impl Into<Start>) -> Call<Vec<Event<K::Value>>, ErrorOf<K>> {
         let entries = self.feed().read(start.into(), READ_BYTES);
         Call::new(async move {
-            let mut events = entries.await.map_err(Error::of_feed)?.into_iter().map(decode::<K>);
+            let entries = entries.await.map_err(Error::of_feed)?;
+            let history = entries.position().history;
+            let mut events = entries.into_iter().map(|entry| decode::<K>(entry, history));
             // An unreadable event only ends the result. The next read starts there, and reports it.
             let first = events.next().transpose()?;
             Ok(first.into_iter().chain(events.map_while(Result::ok)).collect())
         })
+    }
+
+    /// Returns the position after the newest event.
+    pub fn feed_end(&self) -> Call<FeedPosition, ErrorOf<K>> {
+        converted(self.feed().read(Start::End, 0).map_ok(|none| none.position()))
     }
 
     /// Returns the bounds, the retention and the stored positions of the feed.
@@ -93,9 +110,12 @@ fn converted<T, E: 'static>(
     Call::new(call.map_err(Error::of_feed))
 }
 
-fn decode<K: HasEvents>(Entry { index: LogIndex(number), payload, .. }: Entry) -> Item<K> {
+fn decode<K: HasEvents>(
+    Entry { index: LogIndex(number), payload, .. }: Entry,
+    history: HistoryId,
+) -> Item<K> {
     let value = K::decode(payload).map_err(|reason| Error::UnreadableEvent { number, reason })?;
-    Ok(Event { number, value })
+    Ok(Event { number, value, history })
 }
 
 /// A [`Stream`] of the events of one shard, created by [`Shard::follow`].
@@ -109,7 +129,7 @@ fn decode<K: HasEvents>(Entry { index: LogIndex(number), payload, .. }: Entry) -
 pub struct Events<K> {
     /// `None` after an event that cannot be decoded.
     follower: Option<Follower>,
-    batch: Option<IntoIter>,
+    batch: Option<(HistoryId, IntoIter)>,
     kind: PhantomData<fn() -> K>,
 }
 
@@ -130,7 +150,10 @@ impl<K: HasEvents> Stream for Events<K> {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            if let Some(event) = self.batch.as_mut().and_then(Iterator::next).map(decode::<K>) {
+            if let Some((history, batch)) = &mut self.batch
+                && let Some(entry) = batch.next()
+            {
+                let event = decode::<K>(entry, *history);
                 if event.is_err() {
                     (self.follower, self.batch) = (None, None);
                 }
@@ -140,7 +163,8 @@ impl<K: HasEvents> Stream for Events<K> {
             let Some(entries) = ready!(follower.poll_next_unpin(cx)) else {
                 return Poll::Ready(None);
             };
-            self.batch = Some(entries.map_err(Error::of_feed)?.into_iter());
+            let entries = entries.map_err(Error::of_feed)?;
+            self.batch = Some((entries.position().history, entries.into_iter()));
         }
     }
 }

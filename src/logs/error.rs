@@ -22,6 +22,18 @@ pub enum Error {
         /// The lowest index from which its log can be read.
         first: LogIndex,
     },
+    /// A restore or a recovery has undone commands that the reader has seen.
+    #[error(
+        "shard {shard} was restored or recovered, and the commands that were read from index {from} \
+         on may be undone; discard them, and read from there"
+    )]
+    #[non_exhaustive]
+    RolledBack {
+        /// The shard.
+        shard: ShardId,
+        /// The lowest index that may now hold another command.
+        from: LogIndex,
+    },
     /// The shard keeps no log for readers.
     #[error("{}", ClientError::NoLog(*.0))]
     NoLog(ShardId),

@@ -7,10 +7,10 @@ use coracle_engine::QueryError;
 use coracle_engine::durable::history::{Change, Located, Question, Read, Reply};
 
 use super::limits::NAME_BYTES_MAX;
-use super::{Entries, Error, Follower, Info, Retention, Start};
+use super::{Entries, Error, Follower, HistoryId, Info, Retention, Start};
 use crate::call::Call;
 use crate::client::LogRequest;
-use crate::limits::{LOG_CATCH_UP_TRIES, LOG_CATCH_UP_WAIT};
+use crate::limits::{LOG_CATCH_UP_TRIES, LOG_CATCH_UP_WAIT, LOG_LEADER_WAIT};
 use crate::{Client, Consistency, Layer, LogIndex, NodeHandle, ShardId};
 
 pub(super) type Pending<T> = Call<T, Error>;
@@ -32,15 +32,15 @@ impl Feed {
     pub(crate) fn read(&self, start: Start, max_bytes: usize) -> Pending<Entries> {
         let (log, located) = (self.clone(), self.locate(start));
         Call::new(async move {
-            let Located { from, first, end, .. } = located.await?;
+            let (Located { from, first, end, .. }, history) = located.await?;
             let next = if from == Read::FIRST { first } else { from };
             if next >= end {
-                return Ok(Entries::none(next));
+                return Ok(Entries::none(next).in_history(history));
             }
             for _ in 0..LOG_CATCH_UP_TRIES {
                 let entries = log.fetch(Read::new(from, max_bytes, LOG_CATCH_UP_WAIT)).await?;
                 if !entries.is_empty() || entries.next_index() >= end {
-                    return Ok(entries);
+                    return Ok(entries.in_history(history));
                 }
             }
             Err(Error::Behind(log.shard))
@@ -53,11 +53,13 @@ impl Feed {
             Start::Index(index) => self.check(index.max(LogIndex(1))),
             start => {
                 let located = self.locate(start);
-                Call::new(async move { Ok(located.await?.from) })
+                Call::new(async move { located.await.map(|(it, history)| (it.from, history)) })
             }
         };
         let log = self.clone();
-        Call::new(async move { Ok(Follower::new(log, from.await?)) })
+        Call::new(
+            async move { from.await.map(|(from, history)| Follower::new(log, from, history)) },
+        )
     }
 
     pub(crate) fn info(&self) -> Pending<Info> {
@@ -79,22 +81,59 @@ impl Feed {
         self.change(Change::SetPosition(name.to_owned(), next), Error::TooManyPositions)
     }
 
-    fn locate(&self, start: Start) -> Pending<Located> {
-        match &start {
+    /// Finds `start`, and returns it with the shard's history.
+    fn locate(&self, start: Start) -> Pending<(Located, HistoryId)> {
+        let position = match &start {
             Start::Stored(name) if name.len() > NAME_BYTES_MAX => {
-                failed(Error::NameTooLong(name.len()))
+                return failed(Error::NameTooLong(name.len()));
             }
-            _ => self.ask(&Question::Locate(start), Located::decode),
-        }
+            Start::Position(position) => Some(*position),
+            _ => None,
+        };
+        let (log, reply) =
+            (self.clone(), self.ask(&Question::Locate(start), Located::with_lineage));
+        Call::new(async move {
+            let (located, lineage) = reply.await?;
+            let Some(position) = position else { return Ok((located, lineage.current())) };
+            let (rollback, consistency) = (lineage.rollback(position), Consistency::Linearizable);
+            // A replica that is behind may not have reached the newest history.
+            if log.consistency != consistency && (rollback.is_some() || located.from > located.end)
+            {
+                return Self { consistency, ..log }.locate(position.into()).await;
+            }
+            match rollback {
+                Some(from) => Err(Error::RolledBack { shard: log.shard, from: LogIndex(from) }),
+                None => Ok((located, lineage.current())),
+            }
+        })
     }
 
-    /// Returns `from` if the shard has a log. Unlike [`Self::locate`], this needs no leader.
-    fn check(&self, from: LogIndex) -> Pending<LogIndex> {
-        if let Source::Node(node) = &self.source {
-            return Call::new(std::future::ready(has_log(node, self.shard).map(|()| from)));
+    /// Returns `from` and the history if the shard has a log. Unlike [`Self::locate`], this needs no
+    /// leader.
+    fn check(&self, from: LogIndex) -> Pending<(LogIndex, HistoryId)> {
+        let log = self.clone();
+        Call::new(async move {
+            match &log.source {
+                Source::Node(node) => has_log(node, log.shard)?,
+                Source::Cluster(_) => {
+                    log.fetch(Read::new(LogIndex(u64::MAX), 0, Duration::ZERO)).await?;
+                }
+            }
+            Ok((from, log.history().await))
+        })
+    }
+
+    /// Returns the shard's history, or perhaps an earlier one if no leader answers. A position in that
+    /// may count as rolled back although it is not, but never the reverse.
+    async fn history(mut self) -> HistoryId {
+        if let Source::Cluster(client) = &mut self.source {
+            *client = client.with_timeout(LOG_LEADER_WAIT);
+            if let Ok((_, history)) = self.locate(Start::End).await {
+                return history;
+            }
         }
-        let beyond = self.fetch(Read::new(LogIndex(u64::MAX), 0, Duration::ZERO));
-        Call::new(async move { beyond.await.map(|_| from) })
+        self.consistency = Consistency::Stale;
+        self.locate(Start::End).await.map(|(_, history)| history).unwrap_or_default()
     }
 
     /// Sends a read at once.

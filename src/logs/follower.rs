@@ -14,7 +14,7 @@ use futures_util::{FutureExt, Stream, StreamExt};
 
 use super::feed::{Feed, Pending, Source};
 use super::limits::{READ_BYTES, READ_BYTES_MAX, READ_WAIT_MAX, READ_WAIT_MIN};
-use super::{Entries, Error};
+use super::{Entries, Error, HistoryId};
 use crate::LogIndex;
 use crate::limits::{CATCH_UP_BATCHES, CATCH_UP_BYTES_MAX, SEQUEL_PAUSE_READS};
 
@@ -29,6 +29,7 @@ use crate::limits::{CATCH_UP_BATCHES, CATCH_UP_BYTES_MAX, SEQUEL_PAUSE_READS};
 #[must_use = "a follower does nothing unless it is polled"]
 pub struct Follower {
     log: Feed,
+    history: HistoryId,
     /// The commands that were not returned yet, or `None` after the stream has ended.
     received: Option<Entries>,
     /// The read of the commands after those.
@@ -48,10 +49,11 @@ pub struct Follower {
 }
 
 impl Follower {
-    pub(super) fn new(log: Feed, from: LogIndex) -> Self {
+    pub(super) fn new(log: Feed, from: LogIndex, history: HistoryId) -> Self {
         let (received, max_bytes) = (Some(Entries::none(from)), READ_BYTES);
         Self {
             log,
+            history,
             received,
             reading: None,
             reads_sequel: false,
@@ -124,7 +126,8 @@ impl Stream for Follower {
         let this = self.get_mut();
         while let Some(received) = &mut this.received {
             if !received.is_empty() {
-                return Poll::Ready(Some(Ok(received.split_to(this.max_bytes))));
+                let batch = received.split_to(this.max_bytes).in_history(this.history);
+                return Poll::Ready(Some(Ok(batch)));
             }
             let next = received.next_index();
             *received = Entries::none(next);

@@ -30,9 +30,12 @@ mod feed;
 mod follower;
 mod pure;
 
+pub use coracle_engine::HistoryId;
 #[doc(hidden)]
 pub use coracle_engine::durable::history::{Entries, Entry, IntoIter};
-pub use coracle_engine::durable::history::{Info, Retention, Start, WhenFull, limits};
+pub use coracle_engine::durable::history::{
+    FeedPosition, Info, Retention, Start, WhenFull, limits,
+};
 
 pub(crate) use self::feed::{Feed, Source, has_log};
 pub(crate) use self::pure::Pure;

@@ -1,6 +1,9 @@
 //! [`StoredNode`] gives offline access to a node's data directory, for tools that inspect it or
 //! derive a new one from it.
 
+#[cfg(all(feature = "internals", feature = "store"))]
+mod state;
+
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, chown};
@@ -14,6 +17,10 @@ use coracle_engine::members::{Floor, Knowledge, MemberRecord, MemberTable};
 use coracle_engine::{CoreId, NodeId};
 use thiserror::Error;
 
+#[cfg(all(feature = "internals", feature = "store"))]
+pub use self::state::{Inherited, StateFiles, StoredState};
+#[cfg(all(feature = "internals", feature = "store"))]
+pub use crate::catalog::salvage::{CatalogReplay, Listed, Listing};
 use crate::durable::{STATE_DIR, copy_state};
 use crate::io::fork::LockedFile;
 use crate::node::data_dir::sealed::Identity;
@@ -243,6 +250,19 @@ impl StoredNode {
         path: &Path,
         cluster: ClusterUuid,
     ) -> Result<Successor, DataDirError> {
+        self.begin_successor_among(path, cluster, &[self.node()])
+    }
+
+    /// Like [`begin_successor`](Self::begin_successor), for a cluster with these `members`.
+    ///
+    /// # Errors
+    /// [`DataDirError::Io`].
+    pub fn begin_successor_among(
+        &self,
+        path: &Path,
+        cluster: ClusterUuid,
+        members: &[NodeId],
+    ) -> Result<Successor, DataDirError> {
         let fail = |what| io_error(path, what);
         let incarnation = random_u128().map_err(fail("generate random numbers"))?;
         // Use the newest format, because the directory may receive entries from nodes with a newer
@@ -255,7 +275,7 @@ impl StoredNode {
         let mut table = self.member_table().clone();
         table.set_floor(Floor::NEWEST);
         let others: Vec<MemberRecord> =
-            table.members().filter(|record| record.id != self.node()).cloned().collect();
+            table.members().filter(|record| !members.contains(&record.id)).cloned().collect();
         for record in others {
             // Ignore the result: the record is already in the table, so it is valid and needs no
             // extra room.
@@ -338,11 +358,17 @@ impl Successor {
     /// [`DataDirError::Io`].
     pub fn finish(self) -> Result<StoredNode, DataDirError> {
         let path = &self.node.path;
-        let fail = |what| io_error(path, what);
         if self.node.is_durable {
             copy_state(&self.model, path)
-                .map_err(fail("copy `state/` into it from the old directory"))?;
+                .map_err(io_error(path, "copy `state/` into it from the old directory"))?;
         }
+        self.seal()
+    }
+
+    /// Writes the metadata files, and the identity last.
+    fn seal(self) -> Result<StoredNode, DataDirError> {
+        let path = &self.node.path;
+        let fail = |what| io_error(path, what);
         members::write((path, &self.node.identity), None, &self.node.knowledge)?;
         kind_record::copy(&self.model, path)?;
         layer_record::copy(&self.model, path, &self.node.identity)?;

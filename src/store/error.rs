@@ -58,6 +58,18 @@ pub enum Error {
         /// The first number in its feed after the gap.
         first: u64,
     },
+    /// A restore or a recovery has undone changes that a [watch](super::Watch) has seen.
+    #[error(
+        "shard {shard} was restored or recovered, and changes that this watch has seen may be \
+         undone; start a new watch, and then read the keys again"
+    )]
+    #[non_exhaustive]
+    RolledBack {
+        /// The shard.
+        shard: ShardId,
+        /// The lowest number in its feed that may now belong to another change.
+        from: u64,
+    },
 }
 
 impl Error {

@@ -53,6 +53,7 @@ impl From<error::Error> for Error<Refusal> {
             error::Error::Refused(refusal) => Self::Refused(refusal),
             error::Error::Client(cause) => cause.into(),
             error::Error::Gone { first, .. } => Self::Gone { first },
+            error::Error::RolledBack { from, .. } => Self::RolledBack { from },
             error::Error::UnknownReply => ClientError::UnreadableReply(error.to_string()).into(),
             invalid => ClientError::Rejected(invalid.to_string()).into(),
         }

@@ -325,7 +325,9 @@ impl Transaction {
     /// Returns the revision of the current command's writes.
     fn revision(&mut self) -> u64 {
         if self.metadata().has_revisions() && !mem::replace(&mut self.has_revision, true) {
-            self.head_mut().revision += 1;
+            // Revisions are fencing tokens, so they must exceed those that a rollback has undone.
+            let head = self.head_mut();
+            head.revision = (head.revision + 1).max(crate::effects::history().0);
         }
         self.metadata().head.revision
     }

@@ -93,6 +93,8 @@ mod migration;
 mod placement;
 mod rescue;
 mod rules;
+#[cfg(feature = "internals")]
+pub(crate) mod salvage;
 mod scan;
 mod shard;
 #[cfg(feature = "internals")]

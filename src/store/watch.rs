@@ -16,7 +16,8 @@ use super::codec::{self, Control, VERSION};
 use super::error::{Error, Refusal};
 use super::keys::KeyRange;
 use crate::call::Call;
-use crate::{Client, Consistency, ShardId, handle};
+use crate::logs::HistoryId;
+use crate::{Client, Consistency, FeedPosition, ShardId, handle};
 
 /// An item of a feed, with the number of its shard.
 type Received = (u32, Result<handle::Event<Bytes>, handle::Error>);
@@ -38,8 +39,8 @@ pub struct Watch<E = Error> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchPosition {
     range: KeyRange,
-    /// The number of the next event in each shard.
-    next: BTreeMap<u32, u64>,
+    /// The position in the feed of each shard.
+    next: BTreeMap<u32, FeedPosition>,
 }
 
 pub(super) fn start<E: CallError>(target: &Target<'_>, range: KeyRange) -> Call<Watch<E>, E> {
@@ -63,12 +64,16 @@ pub(super) fn resume<E: CallError>(
 }
 
 /// Makes `shard` record the changes of `range`, and returns where to read them.
-async fn record(client: &Client, shard: u32, range: KeyRange) -> Result<(u32, u64), Error> {
+async fn record(
+    client: &Client,
+    shard: u32,
+    range: KeyRange,
+) -> Result<(u32, FeedPosition), Error> {
     // In the other order, a stop between the two steps would go unnoticed.
-    let info = async { client.shard::<Bytes>(shard).await?.feed_info().await };
-    let end = info.await.map_err(|error| of_feed(shard, error))?.end;
+    let end = async { client.shard::<Bytes>(shard).await?.feed_end().await };
+    let end = end.await.map_err(|error| of_feed(shard, error))?;
     control(client, shard, &Control::Watch(range)).await?;
-    Ok((shard, end.0))
+    Ok((shard, end))
 }
 
 async fn follow<E>(
@@ -89,9 +94,10 @@ async fn follow<E>(
 }
 
 fn of_feed(shard: u32, error: handle::Error) -> Error {
-    use handle::Error::{Gone, NotApplied, ReplyLost, Unknown};
+    use handle::Error::{Gone, NotApplied, ReplyLost, RolledBack, Unknown};
     match error {
         Gone { first } => Error::Gone { shard: ShardId(shard), first },
+        RolledBack { from } => Error::RolledBack { shard: ShardId(shard), from },
         NotApplied(cause) | Unknown(cause) | ReplyLost(cause) => cause.into(),
         _ => Error::UnknownReply,
     }
@@ -117,15 +123,15 @@ impl<E: From<Error>> Watch<E> {
 
     fn receive(&mut self, (shard, event): Received) -> Result<Option<Change>, Error> {
         let event = event.map_err(|error| of_feed(shard, error))?;
-        let next = event.number + 1;
+        let position = event.position();
         let change = match Event::decode(&event.value).map_err(|_| Error::UnknownReply)? {
             Event::Change(change) => {
                 Some(change).filter(|it| self.position.range.contains(&it.key))
             }
-            Event::Stop => return Err(Error::Gone { shard: ShardId(shard), first: next }),
+            Event::Stop => return Err(Error::Gone { shard: ShardId(shard), first: position.next }),
             Event::Other => None,
         };
-        self.position.next.insert(shard, next);
+        self.position.next.insert(shard, position);
         Ok(change)
     }
 }
@@ -158,9 +164,10 @@ impl WatchPosition {
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = vec![VERSION];
         codec::put_range_field(&mut bytes, &self.range);
-        for (shard, next) in &self.next {
+        for (shard, position) in &self.next {
             bytes.put_u32_le(*shard);
-            bytes.put_u64_le(*next);
+            bytes.put_u64_le(position.history.0);
+            bytes.put_u64_le(position.next);
         }
         bytes
     }
@@ -173,8 +180,11 @@ impl WatchPosition {
         let decode = || {
             let mut rest = bytes.strip_prefix(&[VERSION])?;
             let range = codec::take_field(&mut rest).and_then(codec::decode_range).ok()?;
-            let place = |mut it: &[u8]| it.try_get_u32_le().ok().zip(it.try_get_u64_le().ok());
-            let next = rest.chunks(size_of::<u32>() + size_of::<u64>()).map(place);
+            let place = |mut it: &[u8]| {
+                let (shard, history) = (it.try_get_u32_le().ok()?, it.try_get_u64_le().ok()?);
+                Some((shard, FeedPosition::new(HistoryId(history), it.try_get_u64_le().ok()?)))
+            };
+            let next = rest.chunks(size_of::<u32>() + 2 * size_of::<u64>()).map(place);
             Some(Self { range, next: next.collect::<Option<_>>()? })
         };
         decode().ok_or(Refusal::InvalidPosition)

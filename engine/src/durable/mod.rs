@@ -52,9 +52,9 @@ pub(crate) use frozen::Frozen;
 pub(crate) use host::ReadQueue;
 pub use host::{DurableShards, KeptLog, MachineFiles, Workers};
 pub(crate) use readers::{HistorySource, Lanes};
-pub(crate) use records::Progress;
 #[doc(hidden)]
-pub use records::{applied_in, version_in};
+pub use records::{Applied, applied_in, version_in};
+pub(crate) use records::{Progress, is_same_node};
 pub(crate) use stack::{Job, Outcome};
 pub(crate) use worker::{Failure, Worker};
 
@@ -68,9 +68,9 @@ pub mod history {
     #[doc(hidden)]
     pub use crate::feed::buffers;
     pub use crate::feed::{
-        Change, Entries, Entry, HistoryFiles, Info, IntoIter, Located, Question, Read, Reply,
-        Retention, Start, WhenFull, limits,
+        Change, Entries, Entry, FeedPosition, HistoryFiles, Info, IntoIter, Located, Question,
+        Read, Reply, Retention, Start, WhenFull, limits,
     };
     #[doc(hidden)]
-    pub use crate::feed::{CoreFiles, Started};
+    pub use crate::feed::{CoreFiles, Lineage, Started};
 }

@@ -215,6 +215,44 @@ fn split_head(head: &[u8]) -> Option<(InEffect, &[u8])> {
     }
 }
 
+/// The last entry in a machine's files, for tools that cannot open the machine.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Applied {
+    /// The entry's index, or 0 if a node would start the machine empty.
+    pub index: LogIndex,
+    /// The entry's term.
+    pub term: Term,
+    /// The shard's membership at that entry.
+    pub configuration: Configuration,
+    log_id: [u8; 16],
+}
+
+impl Applied {
+    /// Decodes the `records` of a machine.
+    ///
+    /// # Errors
+    /// They are damaged, or from a newer version.
+    pub fn decode(records: Vec<(u64, Vec<u8>)>) -> Result<Self, MachineError> {
+        let Progress { index, term, configuration, log_id, .. } =
+            Records::decode(records)?.0.progress;
+        let is_empty = configuration.incoming().is_empty();
+        Ok(if is_empty { Self::default() } else { Self { index, term, configuration, log_id } })
+    }
+
+    /// Returns true if the entry came from the data directory that has the log `log_id`.
+    #[must_use]
+    pub fn is_from(&self, log_id: [u8; 16]) -> bool {
+        is_same_node(self.log_id, log_id)
+    }
+}
+
+/// Returns true for two logs of one data directory. Their ids differ only in the last two bytes,
+/// and a shard moves between them when the number of cores changes.
+pub(crate) fn is_same_node(one: [u8; 16], other: [u8; 16]) -> bool {
+    one[..14] == other[..14]
+}
+
 /// Returns the machine version that is in effect according to a machine's `records`.
 #[must_use]
 pub fn version_in(records: &BTreeMap<u64, Vec<u8>>) -> u32 {

@@ -12,8 +12,9 @@
 use bytes::{Buf, BufMut, Bytes};
 
 use super::limits::SEGMENT_BYTES_MAX;
-use crate::LogIndex;
+use super::lineage::FeedPosition;
 use crate::limits::PAYLOAD_BYTES_MAX;
+use crate::{HistoryId, LogIndex};
 
 pub(super) const HEADER_BYTES: usize = 16;
 const CHECKSUM_BYTES: usize = size_of::<u32>();
@@ -154,6 +155,7 @@ pub struct Entries {
     records: Bytes,
     len: usize,
     next: LogIndex,
+    history: HistoryId,
 }
 
 impl Entries {
@@ -161,7 +163,7 @@ impl Entries {
     #[doc(hidden)]
     #[must_use]
     pub fn none(next: LogIndex) -> Self {
-        Self { records: Bytes::new(), len: 0, next }
+        Self { records: Bytes::new(), len: 0, next, history: HistoryId::default() }
     }
 
     /// Checks that `records` are whole and in order, from `from` on. The node that read them has
@@ -177,7 +179,7 @@ impl Entries {
             record.prefetch_later(rest);
             rest = &rest[record.len()..];
         }
-        Some(Self { records, len, next })
+        Some(Self { records, len, ..Self::none(next) })
     }
 
     /// Returns the size of the records.
@@ -205,7 +207,7 @@ impl Entries {
             bytes += record.len();
         }
         self.len -= len;
-        Self { records: self.records.split_to(bytes), len, next }
+        Self { records: self.records.split_to(bytes), len, next, history: self.history }
     }
 
     /// Returns the number of commands.
@@ -224,6 +226,20 @@ impl Entries {
     #[must_use]
     pub fn next_index(&self) -> LogIndex {
         self.next
+    }
+
+    /// Returns the position from which to continue reading. Save it instead of the index, to be told
+    /// of a rollback.
+    #[must_use]
+    pub fn position(&self) -> FeedPosition {
+        FeedPosition::new(self.history, self.next.0)
+    }
+
+    /// Sets the history in which the commands were read.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_history(self, history: HistoryId) -> Self {
+        Self { history, ..self }
     }
 
     /// Iterates over the commands in order.

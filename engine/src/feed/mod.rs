@@ -11,6 +11,7 @@
 //! | `segments.rs` | appending to the newest segment, and removing old ones |
 //! | `retained.rs` | finding and reading records, on any thread |
 //! | `state.rs` | retention, time and stored positions |
+//! | `lineage.rs` | where restores and recoveries have cut the feed |
 //! | `clock.rs` | the replica's own clock, and how it relates to the recorded time |
 //! | `transfer.rs` | the history as part of a state that is sent to a follower |
 //! | `waiting.rs` | the readers that wait on a core |
@@ -38,6 +39,7 @@ mod clock;
 mod files;
 mod format;
 pub mod limits;
+mod lineage;
 mod memory;
 mod protocol;
 mod retained;
@@ -54,6 +56,7 @@ mod writer;
 pub(crate) use cache::ReadCache;
 pub use files::{CoreFiles, HistoryFiles, Started};
 pub use format::{Entries, Entry, IntoIter};
+pub use lineage::{FeedPosition, Lineage};
 pub(crate) use memory::MemoryFiles;
 pub(crate) use protocol::is_reserved;
 pub use protocol::{Change, Info, Located, Question, Read, Reply, Start};

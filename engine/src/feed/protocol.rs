@@ -13,6 +13,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use super::format::{Entries, HEADER_BYTES};
 use super::limits::{READ_BYTES_MAX, READ_WAIT_MAX};
+use super::lineage::{FeedPosition, Lineage};
 use super::retention::Retention;
 use crate::LogIndex;
 
@@ -42,6 +43,14 @@ pub enum Start {
     Time(SystemTime),
     /// At the position that is stored under this name, or at the oldest command if there is none.
     Stored(String),
+    /// Where an earlier reader stopped. The read fails if events before it were rolled back.
+    Position(FeedPosition),
+}
+
+impl From<FeedPosition> for Start {
+    fn from(position: FeedPosition) -> Self {
+        Self::Position(position)
+    }
 }
 
 impl From<LogIndex> for Start {
@@ -139,6 +148,7 @@ impl Question {
             Self::Locate(Start::Last) => out.put_u8(2),
             Self::Locate(Start::End) => out.put_u8(3),
             Self::Locate(Start::Index(index)) => put_tagged(&mut out, 4, index.0),
+            Self::Locate(Start::Position(position)) => put_tagged(&mut out, 4, position.next),
             Self::Locate(Start::Time(time)) => put_tagged(&mut out, 5, unix_ms(*time)),
             Self::Locate(Start::Stored(name)) => {
                 out.put_u8(6);
@@ -194,6 +204,13 @@ impl Located {
     pub fn decode(mut reply: &[u8]) -> Option<Self> {
         let rest = &mut reply;
         Some(Self { from: take_index(rest)?, first: take_index(rest)?, end: take_index(rest)? })
+    }
+
+    /// Decodes a reply, and the shard's histories at its end.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_lineage(reply: &[u8]) -> Option<(Self, Lineage)> {
+        Self::decode(reply).zip(Lineage::decode(reply.get(3 * size_of::<u64>()..)?))
     }
 }
 

@@ -12,6 +12,7 @@ use super::limits::{
     AGE_STEPS, BATCH_BYTES_MAX, CHEAP_FLUSH_BYTES, CLOCK_CHECK_INTERVAL, POSITIONS_MAX,
     SEGMENTS_PER_LIMIT, SHARED_FLUSH_BYTES, TIME_STEP, TRIMMED_BYTES_MAX,
 };
+use super::lineage::Lineage;
 use super::protocol::{
     Change, Info, Located, Question, Read, Start, decode_positions, is_reserved, put_positions,
     take_number, unix_ms,
@@ -166,7 +167,7 @@ impl History {
     }
 
     /// Returns the index after the newest command.
-    fn end(&self) -> LogIndex {
+    pub(crate) fn end(&self) -> LogIndex {
         self.retained().end.last.next()
     }
 
@@ -352,7 +353,12 @@ impl History {
     }
 
     /// Answers a query with the reserved prefix.
-    pub(crate) fn answer(&self, query: &[u8], reply: &mut BytesMut) -> Result<(), MachineError> {
+    pub(crate) fn answer(
+        &self,
+        query: &[u8],
+        lineage: &Lineage,
+        reply: &mut BytesMut,
+    ) -> Result<(), MachineError> {
         let retained = self.retained();
         let (first, end) = (retained.first.last.next(), retained.end.last.next());
         match Question::decode(query) {
@@ -362,7 +368,10 @@ impl History {
                 Info { first, end, bytes: retained.bytes(), retention, positions }.put(reply);
             }
             Some(Question::Locate(start)) => match self.locate(start) {
-                Ok(from) => Located { from, first, end }.put(reply),
+                Ok(from) => {
+                    Located { from, first, end }.put(reply);
+                    lineage.put(reply);
+                }
                 Err(error) if error.is_damage() => return Err(error),
                 Err(error) => {
                     tracing::warn!(%error, "cannot read a shard's log");
@@ -382,6 +391,7 @@ impl History {
             Start::Last if first.last < end.last => end.last,
             Start::Last | Start::End => end.last.next(),
             Start::Index(index) => index.max(LogIndex(1)),
+            Start::Position(position) => LogIndex(position.next.max(1)),
             Start::Stored(name) => {
                 self.positions.get(&name).map_or(Read::FIRST, |index| LogIndex(index.0.max(1)))
             }

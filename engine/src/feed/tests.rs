@@ -192,7 +192,7 @@ impl Shard {
 
     fn ask(&self, question: &Question) -> BytesMut {
         let mut reply = BytesMut::new();
-        self.history.answer(&question.encode(), &mut reply).unwrap();
+        self.history.answer(&question.encode(), &super::Lineage::default(), &mut reply).unwrap();
         reply
     }
 

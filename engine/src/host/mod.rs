@@ -485,8 +485,9 @@ impl Machine {
 
     /// Applies a no-op, which may have a [`Marker`].
     pub(crate) fn apply_noop(&self, entry: Apply<'_>) -> Result<(), Stopped> {
-        if let Some(marker @ (Marker::Time(_) | Marker::Fire(_) | Marker::Feed)) =
-            Marker::decode(entry.payload)
+        if let Some(
+            marker @ (Marker::Time(_) | Marker::Fire(_) | Marker::Feed | Marker::History(_)),
+        ) = Marker::decode(entry.payload)
         {
             return self.apply_to_services(marker, entry);
         }

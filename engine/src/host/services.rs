@@ -87,8 +87,8 @@ impl Machine {
         call: impl FnOnce() -> Result<(), Stopped>,
     ) -> Result<(), Stopped> {
         self.0.may_have_gauges.set(true);
-        let clock = self.0.services.get().and_then(|it| it.services.borrow_mut().lend());
-        match effects::collect(clock, true, call) {
+        let lent = self.0.services.get().map(|it| it.services.borrow_mut().lend());
+        match effects::collect(lent.unwrap_or_default(), true, call) {
             (Ok(()), Some(lent)) => self.update(|services| services.take_back(lent)),
             (result, _) => result,
         }

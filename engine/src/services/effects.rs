@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime};
 use thiserror::Error;
 
 use super::clock::Clock;
+use crate::HistoryId;
 use crate::limits::{
     EVENT_BYTES_MAX, PAYLOAD_BYTES_MAX, TIMER_PAYLOAD_BYTES_MAX, TIMERS_BYTES, TIMERS_MAX,
 };
@@ -28,10 +29,11 @@ struct State {
     takes_events: bool,
     /// Whether `LENT` holds anything. This is cheaper to read, because it has no destructor.
     is_lent: bool,
+    history: HistoryId,
 }
 
 impl State {
-    const OUTSIDE: Self = Self { takes_events: false, is_lent: false };
+    const OUTSIDE: Self = Self { takes_events: false, is_lent: false, history: HistoryId(0) };
 }
 
 /// The part of a shard's services that its machine can change.
@@ -44,7 +46,7 @@ pub(crate) struct Lent {
 /// Runs `code`, which may have effects. Returns `clock` and the events, unless there are neither.
 #[inline]
 pub(crate) fn collect<T>(
-    clock: Option<Box<Clock>>,
+    (clock, history): (Option<Box<Clock>>, HistoryId),
     takes_events: bool,
     code: impl FnOnce() -> T,
 ) -> (T, Option<Lent>) {
@@ -56,7 +58,7 @@ pub(crate) fn collect<T>(
             LENT.take();
         }
     }
-    STATE.set(State { takes_events, is_lent: clock.is_some() });
+    STATE.set(State { takes_events, is_lent: clock.is_some(), history });
     if clock.is_some() {
         LENT.with_borrow_mut(|lent| lent.clock = clock);
     }
@@ -125,6 +127,16 @@ pub fn now() -> Option<SystemTime> {
     with_clock(|clock| SystemTime::UNIX_EPOCH + Duration::from_millis(clock.now_ms))
 }
 
+/// Returns the shard's history, which changes with each restore or recovery.
+///
+/// A counter that advances by `(counter + 1).max(history().0)` never repeats a value that a rollback
+/// has undone, so it can serve as a fencing token. This relies on the wall clock of each restore or
+/// recovery being later than that of the one before.
+#[must_use]
+pub fn history() -> HistoryId {
+    STATE.get().history
+}
+
 /// Sets a timer. Once `delay` has passed, the machine applies `command` exactly once, at a log
 /// index of its own. The command is not [checked](crate::versions::Schema::check), and its reply is
 /// dropped. Timers fire in the order of their deadlines.
@@ -160,7 +172,7 @@ pub fn emit_large(event: Vec<u8>) -> Result<(), EffectError> {
     if !STATE.get().takes_events {
         return Err(EffectError::NoFeed);
     }
-    STATE.set(State { takes_events: true, is_lent: true });
+    STATE.set(State { is_lent: true, ..STATE.get() });
     LENT.with_borrow_mut(|lent| lent.events.push(event));
     Ok(())
 }

@@ -4,6 +4,7 @@
 use bytes::{Buf, BufMut, Bytes};
 
 use super::clock::Clock;
+use crate::feed::Lineage;
 use crate::limits::{TIMER_PAYLOAD_BYTES_MAX, TIMERS_MAX};
 use crate::machine::durable::{MachineError, StateView};
 use crate::machine::layers::timers::{Timer, TimerId};
@@ -12,6 +13,7 @@ use crate::machine::sink::ChunkSink;
 const MAGIC: &[u8] = b"CORACLET\x01";
 const HAS_CLOCK: u8 = 1;
 const HAS_EVENTS: u8 = 2;
+const HAS_LINEAGE: u8 = 4;
 
 /// Says which services are in use.
 pub(super) struct Head {
@@ -19,25 +21,37 @@ pub(super) struct Head {
     pub(super) clock: Option<Box<Clock>>,
     pub(super) timers: usize,
     pub(super) has_events: bool,
+    pub(super) lineage: Lineage,
 }
 
 impl Head {
     /// Returns the encoding, or `None` if there is nothing to store.
-    pub(super) fn encode(clock: Option<&Clock>, has_events: bool) -> Option<Vec<u8>> {
-        let flags = clock.map_or(0, |_| HAS_CLOCK) | if has_events { HAS_EVENTS } else { 0 };
+    pub(super) fn encode(
+        clock: Option<&Clock>,
+        has_events: bool,
+        lineage: &Lineage,
+    ) -> Option<Vec<u8>> {
+        let flags = clock.map_or(0, |_| HAS_CLOCK)
+            | if has_events { HAS_EVENTS } else { 0 }
+            | if lineage.is_first() { 0 } else { HAS_LINEAGE };
         let numbers = clock.map_or([0; 3], |it| [it.now_ms, it.last_id, it.timers.len() as u64]);
-        (flags != 0)
-            .then(|| [MAGIC, &[flags], numbers.map(u64::to_le_bytes).as_flattened()].concat())
+        (flags != 0).then(|| {
+            let mut out = [MAGIC, &[flags], numbers.map(u64::to_le_bytes).as_flattened()].concat();
+            lineage.put(&mut out);
+            out
+        })
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (&flags, mut rest) = bytes.strip_prefix(MAGIC)?.split_first()?;
         let mut number = || rest.try_get_u64_le().ok();
         let (now_ms, last_id, timers) = (number()?, number()?, number()?);
-        (rest.is_empty() && timers <= TIMERS_MAX).then(|| Self {
+        let lineage = Lineage::decode(rest)?;
+        (rest.is_empty() == (flags & HAS_LINEAGE == 0) && timers <= TIMERS_MAX).then(|| Self {
             clock: (flags & HAS_CLOCK != 0).then(|| Clock::new(now_ms, last_id)),
             timers: timers as usize,
             has_events: flags & HAS_EVENTS != 0,
+            lineage,
         })
     }
 }

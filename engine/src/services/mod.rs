@@ -9,6 +9,7 @@
 //! | [`Marker::Time`] | sets the time; it precedes commands if the schema asks for it |
 //! | [`Marker::Fire`] | sets the time, and applies the earliest timer if it is due |
 //! | [`Marker::Feed`] | starts the feed; it precedes changes to a feed of events |
+//! | [`Marker::History`] | begins a new history, and records where the feed ended in the last one |
 //! | a [change](crate::feed::Change) | trims or configures the feed, if there is one |
 //! | a command | has the [`effects`] that the machine asks for; the first event starts the feed |
 //!
@@ -30,14 +31,16 @@ use bytes::{Bytes, BytesMut};
 use self::clock::Clock;
 use self::effects::Lent;
 use self::format::{Head, View, decode_timers, encode_timer};
-use crate::LogIndex;
-use crate::feed::{self, Durability, History, HistoryFiles, MemoryFiles, Retention, is_reserved};
+use crate::feed::{
+    self, Durability, History, HistoryFiles, Lineage, MemoryFiles, Retention, is_reserved,
+};
 use crate::limits::TIMERS_FIRED_PER_CALL;
 use crate::machine::digests::Digest;
 use crate::machine::durable::{MachineError, StateView};
 use crate::machine::hook::{HookCall, HookTimes, LeaderHook};
 use crate::machine::versions::Marker;
 use crate::machine::versions::scope::{self, Finding};
+use crate::{HistoryId, LogIndex};
 
 /// The number of the head's record. That of a timer is higher by its id.
 pub(crate) const RECORDS_FROM: u64 = 2 << 60;
@@ -80,6 +83,7 @@ pub(crate) struct Services {
     /// Once opened, it stays open even without a feed, because a view may still need its files.
     history: Option<Box<History>>,
     has_events: bool,
+    lineage: Lineage,
     loading: Loading,
 }
 
@@ -167,8 +171,8 @@ impl Services {
     }
 
     /// Returns the argument for [`effects::collect`].
-    pub(crate) fn lend(&mut self) -> Option<Box<Clock>> {
-        self.clock.take()
+    pub(crate) fn lend(&mut self) -> (Option<Box<Clock>>, HistoryId) {
+        (self.clock.take(), self.lineage.current())
     }
 
     /// Takes the result of [`effects::collect`].
@@ -192,6 +196,10 @@ impl Services {
                 Ok(matches!(marker, Marker::Fire(_)).then(|| clock.fire()).flatten())
             }
             Marker::Feed => self.start_feed().map(|_| None),
+            Marker::History(id) => {
+                self.lineage.begin(id, self.feed().map_or(LogIndex(1), History::end));
+                Ok(None)
+            }
             _ => Ok(None),
         }
     }
@@ -210,11 +218,14 @@ impl Services {
     /// Answers a question about the feed. One that has not started is empty.
     pub(crate) fn answer(&self, question: &[u8], reply: &mut BytesMut) -> Result<(), MachineError> {
         if let Some(feed) = self.feed() {
-            return feed.answer(question, reply);
+            return feed.answer(question, &self.lineage, reply);
         }
         let retention = self.plan.as_ref().map(|plan| plan.retention).unwrap_or_default();
-        History::new(Arc::new(MemoryFiles::default()), retention, Durability::AtFlush)
-            .answer(question, reply)
+        History::new(Arc::new(MemoryFiles::default()), retention, Durability::AtFlush).answer(
+            question,
+            &self.lineage,
+            reply,
+        )
     }
 }
 
@@ -281,7 +292,8 @@ impl Services {
         if let Some(head) = records.get(&RECORDS_FROM) {
             let newer = || MachineError::failed("its timers are from a newer version of Coracle");
             let head = Head::decode(head).ok_or_else(newer)?;
-            (self.clock, self.has_events) = (head.clock, head.has_events);
+            (self.clock, self.has_events, self.lineage) =
+                (head.clock, head.has_events, head.lineage);
             if let Some(clock) = &mut self.clock {
                 let mut timers = records.range(RECORDS_FROM + 1..feed::RECORDS_FROM);
                 let decoded = timers.try_for_each(|(_, timer)| decode_timers(timer, clock));
@@ -327,7 +339,7 @@ impl Services {
     }
 
     fn head(&self) -> Option<Vec<u8>> {
-        Head::encode(self.clock.as_deref(), self.has_events)
+        Head::encode(self.clock.as_deref(), self.has_events, &self.lineage)
     }
 
     /// Returns a view of the services that are in use, followed by that of their `machine`.
@@ -349,6 +361,7 @@ impl Services {
     /// Makes the services unused, and ready to [load](Self::load) others.
     pub(crate) fn clear(&mut self) -> Result<(), MachineError> {
         (self.clock, self.has_events, self.loading) = (None, false, Loading::Start);
+        self.lineage = Lineage::default();
         self.history.as_deref_mut().map_or(Ok(()), History::clear)
     }
 
@@ -361,7 +374,7 @@ impl Services {
                     self.expect_timers(0);
                     return self.load(chunk);
                 };
-                self.clock = head.clock;
+                (self.clock, self.lineage) = (head.clock, head.lineage);
                 if head.has_events {
                     self.start_feed()?;
                 }

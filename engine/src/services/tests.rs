@@ -150,3 +150,18 @@ fn the_encoding_does_not_change() {
     assert_eq!(Marker::Fire(7).encode(), b"\x05\x07\0\0\0\0\0\0\0"[..]);
     assert_eq!(Marker::Feed.encode(), b"\x06"[..]);
 }
+
+#[test]
+fn a_history_is_stored_and_sent_even_if_the_feed_has_not_started() {
+    let [mut services, mut opened, mut loaded] =
+        [(); 3].map(|()| Services::in_memory(Retention::new()));
+    services.apply_marker(Marker::History(HistoryId(7))).unwrap();
+    let records = services.commit(LogIndex(1)).unwrap().into_iter();
+    opened.open(&records.map(|(number, it)| (number, it.unwrap())).collect()).unwrap();
+    loaded.clear().unwrap();
+    assert!(loaded.load(&chunks(&mut services)[0]).unwrap());
+    for mut copy in [opened, loaded] {
+        assert_eq!(copy.lineage, services.lineage);
+        assert_eq!(run(&mut copy, effects::history), HistoryId(7));
+    }
+}

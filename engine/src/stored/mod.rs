@@ -192,7 +192,7 @@ impl<D: Disk> StoredCore<D> {
             while let Some(manifest) = store.newest(shard) {
                 let damage = match depth {
                     Depth::Quick => None,
-                    Depth::Whole => check(&store, manifest.id).await.err(),
+                    Depth::Whole => read_chunks(&store, manifest.id, &mut |_| ()).await.err(),
                 };
                 let Some(damage) = damage else {
                     newest.insert(shard, manifest);
@@ -265,6 +265,19 @@ impl<D: Disk> StoredCore<D> {
         Ok(())
     }
 
+    /// Calls `visit` with each chunk of the newest snapshot of `shard`, if it has one.
+    #[doc(hidden)]
+    pub async fn chunks(
+        &self,
+        shard: ShardId,
+        visit: &mut dyn FnMut(&[u8]),
+    ) -> Result<(), snapshot::ReadError> {
+        match self.shards.get(&shard).and_then(|stored| stored.snapshot.as_ref()) {
+            Some(manifest) => read_chunks(&self.store, manifest.id, visit).await,
+            None => Ok(()),
+        }
+    }
+
     /// Returns true if this record of an entry is current: the entry was not replaced, compacted or
     /// rewritten.
     fn is_live(&self, record: &RecordView<'_>, entry: &StoredEntry<'_>) -> bool {
@@ -298,13 +311,14 @@ fn entry_of<'a>(record: &LogRecord<'a>) -> Option<StoredEntry<'a>> {
 }
 
 /// Reads all chunks of a snapshot.
-async fn check<D: Disk>(
+async fn read_chunks<D: Disk>(
     store: &SnapshotStore<D>,
     id: SnapshotId,
+    visit: &mut dyn FnMut(&[u8]),
 ) -> Result<(), snapshot::ReadError> {
     let mut chunks = store.reader(id).await?.sequential(0);
     while let Some(piece) = chunks.next().await {
-        piece?;
+        visit(piece?.bytes());
     }
     Ok(())
 }

@@ -17,6 +17,7 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use coracle_wal::{AppendError, Disk, Driver, Lsn, Options, Record, RecordView, Wal, WalFailure};
 use thiserror::Error;
 
@@ -27,7 +28,7 @@ use crate::log::{
 };
 use crate::raft::membership::Configuration;
 use crate::raft::{Base, Entry, EntryKind, HardState, VotingStatus};
-use crate::snapshot::{self, Manifest, SnapshotStore, WriteError};
+use crate::snapshot::{self, Manifest, SnapshotId, SnapshotStore, WriteError};
 use crate::stored::{StoredCore, StoredError, StoredShard, entry_of};
 use crate::{LogIndex, ShardId, Term};
 
@@ -41,6 +42,12 @@ pub struct Start {
     pub commit: LogIndex,
     /// The shard's new members.
     pub configuration: Configuration,
+}
+
+impl Start {
+    fn entry(&self) -> (EntryKind, Bytes) {
+        (EntryKind::Reconfiguration, self.configuration.encode())
+    }
 }
 
 /// An error from rebuilding a core. The partly written directory is unusable.
@@ -152,25 +159,83 @@ impl<D: Disk> Rebuild<D> {
                 copied.insert(*shard, (base.index, last, 0));
             }
         }
-        self.copy_entries(from, &mut copied).await?;
-        for (&shard, (base, last, found)) in &copied {
-            let (expected, found) = (last.0 - base.0, *found);
-            if found != expected {
-                return Err(RebuildError::Missing { shard, expected, found });
-            }
-        }
+        self.copy_entries(from, copied).await?;
         for (shard, start) in shards {
             let last = from.shards.get(shard).map_or(LogIndex(0), |stored| stored.last().0);
-            let entry = Entry {
-                term: start.term,
-                index: last.next(),
-                kind: EntryKind::Reconfiguration,
-                payload: start.configuration.encode(),
-            };
-            let run = entry.into();
-            self.append(&[run_record(*shard, &run_head(&run), &run, false)]).await?;
+            self.append_entry(*shard, (last.next(), start.term), start.entry()).await?;
         }
         Ok(())
+    }
+
+    /// Like [`take`](Self::take), for a shard without a log. It continues from the entry at which its
+    /// machine's files end, or from index 0 if it is empty.
+    #[doc(hidden)]
+    pub async fn start_after(&self, id: SnapshotId, start: &Start) -> Result<(), RebuildError> {
+        let SnapshotId { shard, index, term } = id;
+        if index > LogIndex(0) {
+            self.store.create(id).await?.finish(start.configuration.clone()).await?;
+        }
+        let state = HardState::new(start.term, None, index, VotingStatus::Member);
+        self.begin_log(shard, &Base { index, term, reset: true }, &state).await?;
+        self.append_entry(shard, (index.next(), start.term), start.entry()).await
+    }
+
+    async fn append_entry(
+        &self,
+        shard: ShardId,
+        (index, term): (LogIndex, Term),
+        (kind, payload): (EntryKind, Bytes),
+    ) -> Result<(), RebuildError> {
+        let run = Entry { term, index, kind, payload }.into();
+        self.append(&[run_record(shard, &run_head(&run), &run, false)]).await
+    }
+
+    /// Appends committed entries of `term` to a log that ends at `index`. All voters of the shard must
+    /// get the same log.
+    #[doc(hidden)]
+    pub async fn extend(
+        &self,
+        shard: ShardId,
+        (mut index, term): (LogIndex, Term),
+        entries: Vec<(EntryKind, Bytes)>,
+    ) -> Result<(), RebuildError> {
+        for entry in entries {
+            index = index.next();
+            self.append_entry(shard, (index, term), entry).await?;
+        }
+        let state = hard_state_head(&HardState::new(term, None, index, VotingStatus::Member));
+        self.append(&[hard_state_record(shard, &state)]).await
+    }
+
+    /// Copies usable replicas as they are, with their votes and members.
+    #[doc(hidden)]
+    pub async fn keep<S: Disk>(
+        &self,
+        from: &StoredCore<S>,
+        shards: &[ShardId],
+    ) -> Result<(), RebuildError> {
+        let mut copied = BTreeMap::new();
+        for shard in shards {
+            let Some(StoredShard { replica: Ok(log), snapshot, .. }) = from.shards.get(shard)
+            else {
+                continue;
+            };
+            if let Some(manifest) = snapshot {
+                self.copy_snapshot(from, manifest, &manifest.configuration).await?;
+            }
+            let (index, term) = log.base;
+            self.begin_log(*shard, &Base { index, term, reset: true }, &log.recorded).await?;
+            copied.insert(*shard, (index, log.last, 0));
+        }
+        self.copy_entries(from, copied).await
+    }
+
+    /// Writes a replica that has discarded its data in `term`, and waits for a leader.
+    #[doc(hidden)]
+    pub async fn free(&self, shard: ShardId, term: Term) -> Result<(), RebuildError> {
+        let base = Base { index: LogIndex(0), term: Term(0), reset: true };
+        self.begin_log(shard, &base, &HardState::new(term, None, base.index, VotingStatus::FREED))
+            .await
     }
 
     /// Writes the first records of a shard.
@@ -187,10 +252,10 @@ impl<D: Disk> Rebuild<D> {
     async fn copy_entries<S: Disk>(
         &self,
         from: &StoredCore<S>,
-        copied: &mut BTreeMap<ShardId, (LogIndex, LogIndex, u64)>,
+        mut copied: BTreeMap<ShardId, (LogIndex, LogIndex, u64)>,
     ) -> Result<(), RebuildError> {
         let mut batches = from.log.batches(Lsn(0));
-        loop {
+        while !copied.is_empty() {
             // The entries of one log batch of at most 4 MiB. A record with several entries is split
             // into single entries, because some of them may be obsolete.
             let mut records: Vec<(u32, u8, Vec<u8>)> = Vec::new();
@@ -214,9 +279,16 @@ impl<D: Disk> Rebuild<D> {
                 self.append(&[record]).await?;
             }
             if end.is_none() {
-                return Ok(());
+                break;
             }
         }
+        for (shard, (base, last, found)) in copied {
+            let expected = last.0 - base.0;
+            if found != expected {
+                return Err(RebuildError::Missing { shard, expected, found });
+            }
+        }
+        Ok(())
     }
 
     pub(super) async fn copy_snapshot<S: Disk>(

@@ -74,6 +74,9 @@ pub(crate) const CLUSTER_FILE: &str = "cluster.toml";
 pub(crate) const MEMBERS_FILE: &str = "members.toml";
 pub(crate) const FENCE_FILE: &str = "FENCED";
 pub(crate) const LOCK_FILE: &str = "LOCK";
+/// Describes the recovery that has written the directory, until a node starts on it.
+#[doc(hidden)]
+pub const RECOVERY_FILE: &str = "recovery.json";
 pub(crate) const CORE_PREFIX: &str = "core-";
 
 /// Maximum size of the identity file.
@@ -229,6 +232,10 @@ impl DataDir {
         let mut dir = Self { path, identity, incarnation, lock, jobs: Arc::default() };
         dir.settle_cores()?;
         require_core_dirs(&dir.path, &dir.identity)?;
+        if fs::remove_file(dir.path.join(RECOVERY_FILE)).is_ok() {
+            let synced = File::open(&dir.path).and_then(|it| it.sync_all());
+            synced.map_err(io_error(&dir.path, "sync it"))?;
+        }
         Ok(dir)
     }
 

@@ -15,7 +15,7 @@ use super::balancer::{BalancerArgs, GrowArgs, ShrinkArgs};
 use super::catalog::CatalogArgs;
 use super::health::HealthArgs;
 use super::inspect::InspectArgs;
-use super::recover::RecoverArgs;
+use super::recover::{self, RecoverArgs};
 use super::stdio;
 use super::tail::TailArgs;
 pub use super::top::TopArgs;
@@ -235,7 +235,8 @@ pub enum Command {
     /// node may be running.
     Inspect(InspectArgs),
     /// Recover a cluster that has permanently lost a majority of its nodes, using the data
-    /// directory of a surviving node. First lists what may be lost, and asks for confirmation.
+    /// directories of the survivors. First lists what may be lost, and asks for confirmation.
+    #[command(args(recover::MoreArgs::definitions()))]
     Recover(RecoverArgs),
     /// Generate manual pages or shell completions.
     #[command(subcommand)]

@@ -35,11 +35,18 @@ pub fn main() -> ExitCode {
     let resolver = Resolver::default();
     let parse = || {
         let matches = resolver.extend(super::args::command()).get_matches();
-        let lists_all = matches.subcommand_matches("shards").is_some_and(|it| it.get_flag("all"));
-        (CommandLine::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()), lists_all)
+        (CommandLine::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()), matches)
     };
     let session = open(&parse().0).and_then(|mut it| resolver.resolve(&mut it).map(|()| it));
-    let (args, lists_all) = parse();
+    let (args, matches) = parse();
+    if let (AnyCommand::Basic(Command::Recover(what)), Some((_, flags))) =
+        (&args.command, matches.subcommand())
+    {
+        let more = recover::MoreArgs::from_arg_matches(flags).unwrap_or_else(|error| error.exit());
+        let done = recover::run_with(what, &more, args.json, &mut std::io::stdout().lock());
+        return done.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
+    }
+    let lists_all = matches.subcommand_matches("shards").is_some_and(|it| it.get_flag("all"));
     run_any(args, session, lists_all)
 }
 

@@ -43,5 +43,5 @@ fn shards_are_created_listed_inspected_and_deleted() {
     node.stop();
     let report = site.ctl("inspect data").unwrap();
     assert!(report.contains("1000001") && !report.contains("1000002"), "{report}");
-    assert_has(site.ctl("recover data").unwrap_err(), "created at run time");
+    assert_has(site.ctl("recover data").unwrap_err(), "are a majority");
 }

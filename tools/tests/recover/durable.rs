@@ -1,14 +1,12 @@
 //! `inspect` and `recover` on a node whose state machines keep their state on disk.
 
-#[path = "../../../tests/embedding/durable/tally.rs"]
-mod tally;
-
 use std::fs;
 
 use bytes::Buf;
 use coracle::{Config, LocalClusterConfig, Node, Pin, ShardId};
 
-use super::tool::{self, digest, fails, text};
+use super::tally;
+use super::tool::{self, digest, text};
 use crate::support::ports::Ports;
 use crate::support::wait::SOON;
 
@@ -39,7 +37,6 @@ fn a_recovery_keeps_the_files_of_durable_shards() {
     assert_eq!(tool::json(&["inspect", text(&dir)])["durable"], true);
     let shown = String::from_utf8(tool::ctl(&["inspect", text(&dir)]).stdout).unwrap();
     assert!(shown.contains("checkpoints"), "{shown}");
-    fails(&["recover", text(&dir), "another", "--yes"], "only one data directory");
 
     tool::json(&["recover", text(&dir), "--to", text(&clone), "--yes"]);
     assert_eq!(digest(&clone.join("state")), files);

@@ -4,9 +4,13 @@
 
 mod alone;
 mod durable;
+mod embedded;
 mod inspecting;
+mod interrupted;
 mod journal;
 mod refusals;
+#[path = "../../../tests/embedding/durable/tally.rs"]
+mod tally;
 mod tool;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +24,7 @@ use self::journal::Journal;
 use self::tool::{beside, digest, entries, fails, text};
 use crate::nodes::Nodes;
 use crate::support::Reply;
-use crate::support::wait::{self, SOON};
+use crate::support::wait::SOON;
 
 /// Number of shards in each cluster.
 const SHARDS: usize = 4;
@@ -169,66 +173,4 @@ fn the_new_files_belong_to_the_owner_of_the_old_directory() {
     chown(&dir, Some(owner), None).unwrap();
     tool::json(&["recover", text(&dir), "--yes"]);
     assert_eq!(dir.join("coracle.toml").metadata().unwrap().uid(), owner);
-}
-
-/// Wherever a recovery is interrupted, the data directory holds either the old or the new data, and
-/// the old data is intact.
-#[test]
-fn a_recovery_that_is_killed_leaves_the_old_data() {
-    let mut nodes = cluster(2);
-    (1..=2).for_each(|id| nodes.kill(id));
-    let (dir, aside) = (nodes.data_dir(1), nodes.data_dir(1).with_extension("before-recovery"));
-    let before = digest(&dir);
-    // Kill the recovery at three points: after it has created the directory, started the log, and
-    // completed a segment.
-    for step in ["", "core-000", "core-000/seg-0000000000000001"] {
-        let mut running = crate::support::seccomp::command(env!("CARGO_BIN_EXE_coraclectl"))
-            .args(["recover", text(&dir), "--yes"])
-            .stdout(std::process::Stdio::null())
-            .spawn()
-            .unwrap();
-        let begun = || {
-            // Skip hidden directories, which the tool creates only to test whether it can swap
-            // directories atomically.
-            let is_new = |name: &String| name.contains(".recovering-") && !name.starts_with('.');
-            let name = beside(&dir).into_iter().find(is_new)?;
-            Some(dir.with_file_name(name)).filter(|begun| begun.join(step).exists())
-        };
-        let begun = wait::until("its next step, or its end", SOON, || {
-            let ended = running.try_wait().unwrap().is_some();
-            begun().map(Some).or_else(|| ended.then_some(None)).ok_or_else(String::new)
-        });
-        running.kill().unwrap();
-        running.wait().unwrap();
-        if aside.exists() && digest(&dir) != before {
-            // The recovery finished before the kill, which is the other valid state.
-            assert_eq!(digest(&aside), before);
-            break;
-        }
-        assert_eq!(digest(&dir), before, "killed at {step:?}");
-        let begun = begun.unwrap();
-        if begun.exists() {
-            // The identity file is written last, preceded by its copy. If either exists, the new
-            // data is complete and only the rename is missing.
-            let is_whole =
-                || ["coracle.copy", "coracle.toml"].iter().any(|name| begun.join(name).exists());
-            if is_whole() {
-                tool::json(&["inspect", text(&begun)]);
-            } else {
-                let inspected = tool::ctl(&["inspect", text(&begun)]);
-                let said = String::from_utf8_lossy(&inspected.stderr);
-                // The other files may be enough to inspect the directory without the identity file.
-                let is_known = inspected.status.success() || said.contains("coracle.toml");
-                let is_empty = step.is_empty() && said.contains("is empty");
-                assert!(is_known || is_empty || is_whole(), "{said}");
-            }
-            std::fs::remove_dir_all(begun).unwrap();
-        }
-    }
-    if !aside.exists() {
-        tool::json(&["recover", text(&dir), "--yes"]);
-        assert_eq!(digest(&aside), before);
-    }
-    nodes.start_with(1, &nodes.alone(1));
-    nodes.wait_for_a_write(1);
 }

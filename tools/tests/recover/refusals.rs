@@ -69,7 +69,7 @@ fn nodes_that_run_or_need_no_help_are_left_alone() {
 }
 
 /// Flips a byte of a file.
-fn harm(file: &Path, at: u64) {
+pub fn harm(file: &Path, at: u64) {
     let file = fs::File::options().read(true).write(true).open(file).unwrap();
     let mut byte = [0];
     file.read_exact_at(&mut byte, at).unwrap();

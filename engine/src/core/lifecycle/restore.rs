@@ -10,7 +10,7 @@ use coracle_wal::Disk;
 use crate::ShardId;
 use crate::core::lifecycle::blueprint::Made;
 use crate::core::storage::snapshots::refused;
-use crate::durable::{Progress, Worker};
+use crate::durable::{Progress, Worker, is_same_node};
 use crate::env::Env;
 use crate::host::Machine;
 use crate::log::Recovered;
@@ -132,10 +132,4 @@ pub(super) async fn cover<D: Disk>(
     let written = checkpoint.await.map_err(|why| error("checkpointing", why.to_string()))?;
     *newest = Some(written);
     Ok(())
-}
-
-/// Returns true for two logs of one data directory. Their ids differ only in the last two bytes,
-/// and a shard moves between them when the number of cores changes.
-fn is_same_node(one: [u8; 16], other: [u8; 16]) -> bool {
-    one[..14] == other[..14]
 }

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use crate::Term;
+use crate::{HistoryId, Term};
 
 /// The payload of a no-op entry. Leaders append markers only once all nodes support them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,13 +22,17 @@ pub enum Marker {
     Fire(u64),
     /// The shard has a feed from here on.
     Feed,
+    /// A restore or a recovery begins this history.
+    History(HistoryId),
 }
 
 impl Marker {
     /// The first peer protocol version with markers.
     pub(crate) const SINCE: u8 = 8;
 
-    pub(crate) fn encode(self) -> Bytes {
+    /// Returns the payload of the no-op.
+    #[must_use]
+    pub fn encode(self) -> Bytes {
         match self {
             Self::Checked => Bytes::from_static(&[1]),
             Self::Switch(version) => [&[2], &version.to_le_bytes()[..]].concat().into(),
@@ -36,6 +40,7 @@ impl Marker {
             Self::Time(now_ms) => [&[4], &now_ms.to_le_bytes()[..]].concat().into(),
             Self::Fire(now_ms) => [&[5], &now_ms.to_le_bytes()[..]].concat().into(),
             Self::Feed => Bytes::from_static(&[6]),
+            Self::History(id) => [&[7], &id.0.to_le_bytes()[..]].concat().into(),
         }
     }
 
@@ -49,6 +54,9 @@ impl Marker {
             [4, ref time @ ..] => Some(Self::Time(u64::from_le_bytes(time.try_into().ok()?))),
             [5, ref time @ ..] => Some(Self::Fire(u64::from_le_bytes(time.try_into().ok()?))),
             [6] => Some(Self::Feed),
+            [7, ref id @ ..] => {
+                Some(Self::History(HistoryId(u64::from_le_bytes(id.try_into().ok()?))))
+            }
             _ => None,
         }
     }
@@ -107,10 +115,11 @@ mod tests {
 
     #[test]
     fn the_formats_are_stable() {
-        let markers: [(_, &[u8]); 3] = [
+        let markers: [(_, &[u8]); 4] = [
             (Marker::Checked, b"\x01"),
             (Marker::Switch(0x0102), b"\x02\x02\x01\0\0"),
             (Marker::Verify, b"\x03"),
+            (Marker::History(HistoryId(9)), b"\x07\x09\0\0\0\0\0\0\0"),
         ];
         for (marker, bytes) in markers {
             assert_eq!((&marker.encode()[..], Marker::decode(bytes)), (bytes, Some(marker)));

@@ -40,6 +40,15 @@ impl FileDisk {
     }
 }
 
+/// Hides that `error` is a lack of space. A log would wait for some, but nothing frees any in a tool.
+fn permanent(error: io::Error) -> io::Error {
+    use io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull};
+    match error.kind() {
+        StorageFull | QuotaExceeded | OutOfMemory => io::Error::other(error),
+        _ => error,
+    }
+}
+
 /// An open file of a [`FileDisk`].
 #[derive(Clone, Debug)]
 pub struct OpenFile {
@@ -56,7 +65,7 @@ impl Disk for FileDisk {
         // Do not block if the name refers to a FIFO.
         options.custom_flags(OFlags::NONBLOCK.bits().cast_signed());
         options.create_new(mode == OpenMode::CreateNew);
-        let file = options.open(self.dir.join(name))?;
+        let file = options.open(self.dir.join(name)).map_err(permanent)?;
         if !file.metadata()?.is_file() {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "not a regular file"));
         }
@@ -81,11 +90,11 @@ impl Disk for FileDisk {
     }
 
     async fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        fs::rename(self.dir.join(from), self.dir.join(to))
+        fs::rename(self.dir.join(from), self.dir.join(to)).map_err(permanent)
     }
 
     async fn sync_dir(&self) -> io::Result<()> {
-        self.latch.sync(async { File::open(&*self.dir)?.sync_all() }).await
+        self.latch.sync(async { File::open(&*self.dir)?.sync_all() }).await.map_err(permanent)
     }
 }
 
@@ -96,7 +105,7 @@ impl DiskFile for OpenFile {
 
     async fn allocate(&self, size: u64) -> io::Result<()> {
         let flags = rustix::fs::FallocateFlags::empty();
-        Ok(rustix::fs::fallocate(&self.file, flags, 0, size)?)
+        rustix::fs::fallocate(&self.file, flags, 0, size).map_err(|error| permanent(error.into()))
     }
 
     async fn read_at(
@@ -115,7 +124,7 @@ impl DiskFile for OpenFile {
         buf: AlignedBuf,
         len: usize,
     ) -> (io::Result<usize>, AlignedBuf) {
-        (self.file.write_at(&buf[..len], position), buf)
+        (self.file.write_at(&buf[..len], position).map_err(permanent), buf)
     }
 
     async fn write_durable(
@@ -129,11 +138,11 @@ impl DiskFile for OpenFile {
             self.file.sync_data()?;
             Ok(len)
         });
-        (written.await, buf)
+        (written.await.map_err(permanent), buf)
     }
 
     async fn sync(&self) -> io::Result<()> {
-        self.latch.sync(async { self.file.sync_all() }).await
+        self.latch.sync(async { self.file.sync_all() }).await.map_err(permanent)
     }
 }
 

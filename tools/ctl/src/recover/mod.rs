@@ -2,47 +2,44 @@
 //! of the surviving nodes.
 //!
 //! ```text
-//! data directories of the survivors, locked -> plan: the newest replica of each shard -> shown, confirmed
-//!    -> a new data directory beside the old one: one node, alone in a new cluster -> both change places in one step
+//! a survey of each survivor -> plan: the newest replica of each shard -> shown, confirmed
+//!    -> a new data directory beside the old one -> both change places in one step
 //! ```
 //!
-//! Only **one node** is recovered: the survivor whose directory is listed first. It takes the
-//! newest replica of each shard, including from copies of other survivors' directories. All other
-//! nodes join as new nodes (`coraclectl add`). This yields a single history and needs no agreement
-//! between machines that have lost quorum. Durable shards come from the first directory only,
-//! because their files may be shared and must match the log.
+//! One run writes the directory of one node.
 //!
-//! The new cluster has a new identity, so it rejects nodes of the old cluster that come back.
+//! | the other survivors are given as | members of the new cluster | the node gets |
+//! |---|---|---|
+//! | data directories | this node alone | the newest replica of every shard |
+//! | surveys | all survivors, which each run the command | its replicas of healthy shards, unchanged, and the other shards whose newest replica it has |
 //!
-//! # Crash safety
-//! The old directories are never written to. The new directory's identity file is written last, and
-//! the two directories are then swapped with an atomic rename. After a power failure at any point,
-//! the path therefore holds either all of the old data or all of the new, and the old data still
-//! exists unmodified. Unfinished work is left in a directory `NAME.recovering-*`, which may be
-//! deleted.
+//! A recovered shard has a single voter, and begins a new history. The catalog is always written anew.
+//! The new cluster has a new identity, so it rejects the old cluster's clients with their sessions, the
+//! lost nodes if they come back, and the survivors that have not run the command yet.
 
+mod place;
 mod plan;
 mod report;
+mod survey;
 mod write;
 
-use std::collections::BTreeMap;
-use std::io::{self, BufRead as _, IsTerminal as _, Write};
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read as _, Write};
+use std::path::{Path, PathBuf};
 
-use coracle::stored_node::{StoredNode, StoredNodeLock};
-use coracle::{ClusterUuid, LogIndex, NodeId, ShardId};
-use coracle_engine::stored::{Depth, StoredEntry};
-use coracle_wal::mem::run_to_end;
-use serde_json::json;
+use coracle::stored_node::StoredNode;
+use coracle::{NodeId, ShardId};
+use serde_json::{Value, json};
 
 use super::CtlError;
-use super::inspect::entry;
+use super::show::shard_list;
 use super::stdio::directory;
-use super::stored::Stored;
-use plan::{Candidate, ShardPlan};
+use place::Places;
+use plan::{Plan, ShardPlan};
+use survey::{Cluster, Survey, Survivor};
 
-/// Number of entries at the end of a log that are searched for the latest timestamp.
-const TIMED_ENTRIES: u64 = 64;
+/// Maximum size of a survey. A shard takes less than 1 KiB, besides its parameters.
+const SURVEY_BYTES_MAX: u64 = 1 << 30;
 
 /// The arguments of `recover`.
 #[derive(Debug, clap::Args)]
@@ -50,7 +47,7 @@ pub struct RecoverArgs {
     /// Data directory of the surviving node, which must be stopped.
     #[arg(value_name = "DIR", value_parser = directory())]
     pub dir: PathBuf,
-    /// Copies of the data directories of other survivors; read-only.
+    /// Copies of the data directories of other survivors; read-only. DIR takes over their shards.
     #[arg(value_name = "COPY", value_parser = directory())]
     pub copies: Vec<PathBuf>,
     /// Write the new data directory here and leave the old one in place: to clone a cluster, or if
@@ -65,37 +62,73 @@ pub struct RecoverArgs {
     pub yes: bool,
 }
 
-/// A surviving node's data directory, locked against other processes.
-struct Survivor {
-    stored: Stored,
-    _lock: StoredNodeLock,
+/// The flags for which [`RecoverArgs`] cannot gain fields.
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct MoreArgs {
+    /// Only print a survey of DIR, for --with.
+    #[arg(long, conflicts_with_all = ["copies", "to", "with", "name", "yes"])]
+    describe: bool,
+    /// Keep all survivors as members, and leave healthy shards alone. Pass the surveys of all
+    /// survivors, and run the same command on each of them.
+    #[arg(long, value_name = "SURVEY", num_args = 1.., conflicts_with = "copies")]
+    with: Vec<PathBuf>,
+    /// Continue even if only the remains of a moved replica are left of some shards, or a part of a
+    /// new one. Implied by --empty-shards.
+    #[arg(long)]
+    outdated_shards: bool,
+    /// Name a shard whose name was lost with the catalog; may be repeated.
+    #[arg(long, value_name = "ID=NAME", value_parser = parse_name)]
+    name: Vec<(ShardId, String)>,
 }
 
-/// The recovery plan, which is complete before anything is written.
+impl MoreArgs {
+    pub(crate) fn definitions() -> Vec<clap::Arg> {
+        let command = <Self as clap::Args>::augment_args(clap::Command::default());
+        command.get_arguments().cloned().collect()
+    }
+}
+
+fn parse_name(text: &str) -> Result<(ShardId, String), &'static str> {
+    let parse = |(id, name): (&str, &str)| Some((ShardId(id.parse().ok()?), name.to_owned()));
+    text.split_once('=').and_then(parse).ok_or("expected the id of a shard, `=` and a name")
+}
+
+/// A recovery of one node, which is planned completely before anything is written.
 struct Recovery {
+    /// The directories at hand. The first is that of the node.
     survivors: Vec<Survivor>,
-    shards: Vec<ShardPlan>,
-    /// Time of each shard's latest write, in milliseconds since the Unix epoch.
-    newest_ms: BTreeMap<ShardId, u64>,
-    /// Members that are not among the survivors.
-    lost: Vec<NodeId>,
-    /// Final path of the new directory.
-    target: PathBuf,
-    /// Final path of the old directory.
-    aside: PathBuf,
+    surveys: Vec<Survey>,
+    /// Whether all survivors stay members.
+    is_shared: bool,
+    plan: Plan,
+    places: Places,
 }
 
 impl Recovery {
-    /// Returns whether the survivors form a majority of every shard, in which case no recovery is
-    /// needed.
-    fn has_quorum(&self) -> bool {
-        self.shards.iter().all(|plan| plan.has_quorum)
-    }
-
     /// Returns the survivor that is being recovered.
     fn first(&self) -> &StoredNode {
         &self.survivors[0].stored.node
     }
+
+    /// Returns the surveys of the members of the new cluster.
+    fn members(&self) -> &[Survey] {
+        if self.is_shared { &self.surveys } else { &self.surveys[..1] }
+    }
+
+    fn member_ids(&self) -> Vec<NodeId> {
+        self.members().iter().map(|it| NodeId(it.contents.node)).collect()
+    }
+
+    fn leaves_alone(&self, shard: &ShardPlan) -> bool {
+        self.is_shared && shard.has_quorum
+    }
+}
+
+/// The result of reading the survivors.
+enum Found {
+    Work(Box<Recovery>),
+    /// An earlier run of the same command has finished with this report.
+    Done(Value),
 }
 
 fn unfit(error: impl std::fmt::Display) -> CtlError {
@@ -108,155 +141,185 @@ fn unfit(error: impl std::fmt::Display) -> CtlError {
 /// # Errors
 /// The recovery did not complete. The old data is unchanged.
 pub fn run(args: &RecoverArgs, as_json: bool, out: &mut dyn Write) -> Result<(), CtlError> {
-    let recovery = match look(args) {
-        Ok(recovery) => recovery,
+    run_with(args, &MoreArgs::default(), as_json, out)
+}
+
+pub(crate) fn run_with(
+    args: &RecoverArgs,
+    more: &MoreArgs,
+    as_json: bool,
+    out: &mut dyn Write,
+) -> Result<(), CtlError> {
+    if more.describe {
+        let (_, survey) = Survivor::read(&read_node(&args.dir)?)?;
+        let written = writeln!(out, "{}", serde_json::to_string(&survey).map_err(unfit)?);
+        return written.map_err(|error| unfit(format!("cannot write the survey: {error}")));
+    }
+    let mut say = |text: String| drop(out.write_all(text.as_bytes()).and_then(|()| out.flush()));
+    let (mut document, done) = match prepare(args, more) {
         Err(error) => {
             if as_json {
-                let _ = out.write_all(error.json().as_bytes());
+                say(error.json());
             }
             return Err(error);
         }
-    };
-    let mut document = report::json(&recovery);
-    if !as_json {
-        let _ = out.write_all(report::text(&recovery).as_bytes());
-        let _ = out.flush();
-    }
-    let done = check(&recovery, args)
-        .and_then(|()| confirm(args, as_json))
-        .and_then(|()| write::carry_out(&recovery));
-    match &done {
-        Ok(cluster) => {
-            document["cluster_uuid"] = json!(cluster.to_string());
-            document["done"] = json!(true);
+        Ok(Found::Done(document)) => (document, Ok(())),
+        Ok(Found::Work(recovery)) => {
+            if !as_json {
+                say(report::text(&recovery));
+            }
+            let planned = report::json(&recovery);
+            let mut finished = planned.clone();
+            finished["cluster_uuid"] = json!(recovery.plan.cluster.to_string());
+            let done = check(&recovery.plan, args, more)
+                .and_then(|()| confirm(args, as_json))
+                .and_then(|()| recovery.places.fill(&finished, |dir| write::node(&recovery, dir)));
+            (if done.is_ok() { finished } else { planned }, done)
         }
-        Err(error) => {
-            document["error"] = json!(error.to_string());
-            document["done"] = json!(false);
-        }
-    }
-    let end = match (&done, as_json) {
-        (_, true) => format!("{document:#}\n"),
-        (Ok(cluster), false) => report::done(&recovery, *cluster),
-        (Err(_), false) => String::new(),
     };
-    let _ = out.write_all(end.as_bytes());
-    done.map(|_: ClusterUuid| ())
+    document["done"] = json!(done.is_ok());
+    if let Err(error) = &done {
+        document["error"] = json!(error.to_string());
+    }
+    if as_json {
+        say(format!("{document:#}\n"));
+    } else if done.is_ok() {
+        say(report::done(&document));
+    }
+    done
 }
 
 /// Reads and locks all directories, and plans the recovery.
-fn look(args: &RecoverArgs) -> Result<Recovery, CtlError> {
-    let mut survivors: Vec<Survivor> = Vec::new();
-    for dir in std::iter::once(&args.dir).chain(&args.copies) {
-        let dir = match dir.canonicalize() {
-            Ok(dir) => dir,
-            Err(_) => dir.clone(), // the read below reports the error
-        };
-        let node = StoredNode::read(&dir).map_err(unfit)?;
-        if node.is_durable() && !args.copies.is_empty() {
+fn prepare(args: &RecoverArgs, more: &MoreArgs) -> Result<Found, CtlError> {
+    let dirs = std::iter::once(&args.dir).chain(&args.copies);
+    let nodes = dirs.map(|dir| read_node(dir)).collect::<Result<Vec<_>, _>>()?;
+    let mut given = more.with.iter().map(|it| read_survey(it)).collect::<Result<Vec<_>, _>>()?;
+    check_together(
+        more.with
+            .iter()
+            .zip(&given)
+            .map(|(file, it)| (&**file, it.contents.node, it.contents.cluster.clone())),
+    )?;
+    given.sort_by_key(|survey| survey.contents.node);
+
+    let paths = Vec::from_iter(nodes.iter().map(StoredNode::path));
+    let command = format!("{paths:?} {given:?} {:?}", more.name);
+    if args.to.is_none()
+        && let Some(document) = place::finished(paths[0], &command)?
+    {
+        return Ok(Found::Done(document));
+    }
+    check_together(nodes.iter().map(|it| (it.path(), it.node().0, Cluster::of(it))))?;
+    let (survivors, read): (Vec<_>, Vec<_>) =
+        nodes.iter().map(Survivor::read).collect::<Result<_, _>>()?;
+    // With `--to`, the sources stay in place, and may have run since an earlier command.
+    let sources = read.iter().filter(|_| args.to.is_some()).map(|it| format!("{:?}", it.contents));
+    let command = command + &String::from_iter(sources);
+    if let Some(to) = &args.to
+        && let Some(document) = place::finished(to, &command)?
+    {
+        return Ok(Found::Done(document));
+    }
+
+    let is_shared = !given.is_empty();
+    let plan = Plan::new(if is_shared { &given } else { &read }, &more.name).map_err(unfit)?;
+    if is_shared {
+        check_surveys(&read[0], &given, &plan)?;
+    }
+    let surveys = if is_shared { given } else { read };
+    let places = Places::new(&nodes[0], args.to.as_deref(), &command)?;
+    Ok(Found::Work(Box::new(Recovery { survivors, surveys, is_shared, plan, places })))
+}
+
+fn read_node(dir: &Path) -> Result<StoredNode, CtlError> {
+    // If the path cannot be resolved, the read reports why.
+    StoredNode::read(dir.canonicalize().as_deref().unwrap_or(dir)).map_err(unfit)
+}
+
+fn read_survey(path: &Path) -> Result<Survey, CtlError> {
+    let unusable = |why: &dyn std::fmt::Display| {
+        unfit(format!(
+            "{} is not a usable survey ({why}); write it with coraclectl recover DIR --describe",
+            path.display()
+        ))
+    };
+    let file = File::open(path).map_err(|error| unusable(&error))?.take(SURVEY_BYTES_MAX);
+    let survey: Survey =
+        serde_json::from_reader(BufReader::new(file)).map_err(|it| unusable(&it))?;
+    if survey.version != env!("CARGO_PKG_VERSION") {
+        return Err(unusable(&"it is from another version of coraclectl"));
+    } else if survey.contents.cluster.shards > coracle::limits::SHARDS_MAX {
+        return Err(unusable(&"it has too many shards"));
+    }
+    Ok(survey)
+}
+
+/// Checks that the paths belong to different nodes of one cluster.
+fn check_together<'a>(
+    nodes: impl Iterator<Item = (&'a Path, u64, Cluster)>,
+) -> Result<(), CtlError> {
+    let nodes = Vec::from_iter(nodes.map(|(path, id, cluster)| (path.display(), id, cluster)));
+    for (at, (other, id, cluster)) in nodes.iter().enumerate() {
+        if let Some((one, ..)) = nodes[..at].iter().find(|it| !it.2.is_same(cluster)) {
             return Err(unfit(format!(
-                "the shards of {} keep their state on disk, and the files of different nodes \
-                 cannot be combined; specify only one data directory. Use coraclectl inspect to \
-                 find the node with the latest entries",
-                dir.display()
+                "{one} and {other} belong to different clusters; check them with coraclectl inspect"
             )));
-        }
-        if let Some(first) = survivors.first() {
-            fits(&first.stored.node, &node)?;
-        }
-        if let Some(twice) = survivors.iter().find(|it| it.stored.node.node() == node.node()) {
-            let (one, other) = (twice.stored.node.path().display(), dir.display());
-            let id = node.node();
+        } else if let Some((one, ..)) = nodes[..at].iter().find(|it| it.1 == *id) {
             return Err(unfit(format!(
                 "{one} and {other} both belong to node {id}; specify only one of them"
             )));
         }
-        if let created @ 1.. = node.directory().iter().len() {
-            return Err(unfit(format!(
-                "the cluster of {} has shards that were created at run time ({created}), which \
-                 cannot be recovered this way; nothing was changed: bring back a majority of the \
-                 nodes instead",
-                dir.display()
-            )));
-        }
-        if node.shards() == 0 {
-            return Err(unfit(format!("{} has no shards to recover", dir.display())));
-        }
-        let lock = node.lock().map_err(unfit)?;
-        let stored = Stored::read(&dir, Depth::Whole).map_err(unfit)?;
-        survivors.push(Survivor { stored, _lock: lock });
     }
-    let first = &survivors[0].stored.node;
-    let mut shards = Vec::new();
-    for shard in (0..first.shards()).map(ShardId) {
-        let candidate = |survivor: &Survivor| {
-            let found = survivor.stored.core_of(shard)?.found.as_ref().ok()?;
-            found.shards.get(&shard).cloned()
-        };
-        let found: Vec<_> = survivors.iter().map(candidate).collect();
-        let nodes = survivors.iter().map(|survivor| survivor.stored.node.node());
-        let candidates: Vec<Candidate<'_>> =
-            nodes.zip(&found).map(|(node, it)| Candidate { node, stored: it.as_ref() }).collect();
-        shards.push(plan::choose(shard, &candidates, first.first_voters()).map_err(unfit)?);
-    }
-    let is_here = |id: NodeId| survivors.iter().any(|it| it.stored.node.node() == id);
-    let lost =
-        first.member_table().members().map(|record| record.id).filter(|id| !is_here(*id)).collect();
-    let newest_ms =
-        shards.iter().filter_map(|plan| Some((plan.shard, newest_ms(&survivors, plan)?))).collect();
-    let (target, aside) = write::places(first.path(), args.to.as_deref())?;
-    Ok(Recovery { survivors, shards, newest_ms, lost, target, aside })
+    Ok(())
 }
 
-/// Checks that two nodes belonged to the same cluster.
-fn fits(first: &StoredNode, other: &StoredNode) -> Result<(), CtlError> {
-    let settled = |node: &StoredNode| node.cluster().filter(|own| own.settled).map(|own| own.uuid);
-    let uuids = settled(first).zip(settled(other));
-    if first.cluster_id() == other.cluster_id()
-        && first.shards() == other.shards()
-        && uuids.is_none_or(|(one, other)| one == other)
-    {
-        return Ok(());
-    }
-    let (one, other) = (first.path().display(), other.path().display());
-    Err(unfit(format!(
-        "{one} and {other} belong to different clusters; check them with coraclectl inspect"
-    )))
-}
-
-/// Returns the time of a shard's last surviving write, according to the server that proposed it.
-fn newest_ms(survivors: &[Survivor], plan: &ShardPlan) -> Option<u64> {
-    let survivor = survivors.iter().find(|it| Some(it.stored.node.node()) == plan.from)?;
-    let found = survivor.stored.core_of(plan.shard)?.found.as_ref().ok()?;
-    let first = LogIndex(plan.last.0.saturating_sub(TIMED_ENTRIES - 1).max(1));
-    let mut newest = None;
-    let mut visit = |it: StoredEntry<'_>| {
-        newest = newest.max(entry::time_ms(&it));
-        true
-    };
-    run_to_end(found.entries(plan.shard, (first, plan.last), &mut visit)).ok()?;
-    newest
+/// Checks that the `given` surveys are those of members, and describe this node as it is now.
+fn check_surveys(own: &Survey, given: &[Survey], plan: &Plan) -> Result<(), CtlError> {
+    let (nodes, dir) = (|| given.iter().map(|it| &it.contents), own.directory.display());
+    let outsider = nodes().find(|it| !nodes().all(|other| other.members.contains(&it.node)));
+    Err(unfit(match (nodes().find(|it| it.node == own.contents.node), outsider) {
+        _ if own.contents.cluster.uuid == Some(plan.cluster.to_bits()) => {
+            format!("{dir} has been recovered already; start its node")
+        }
+        (None, _) => format!("--with also needs the survey of {dir} itself"),
+        (Some(then), _) if *then != own.contents => format!(
+            "{dir} has changed since its survey. Put back the old directories of any nodes that \
+             were recovered already, and start again with new surveys"
+        ),
+        (_, Some(outsider)) => format!(
+            "not all survivors know node {} as a member; leave out its survey, or run the survivors \
+             until they agree",
+            outsider.node
+        ),
+        _ => return Ok(()),
+    }))
 }
 
 /// Checks that recovery is both necessary and possible.
-fn check(recovery: &Recovery, args: &RecoverArgs) -> Result<(), CtlError> {
-    if recovery.has_quorum() && args.to.is_none() {
+fn check(plan: &Plan, args: &RecoverArgs, more: &MoreArgs) -> Result<(), CtlError> {
+    if plan.has_quorum() && args.to.is_none() {
         return Err(unfit(
             "these nodes are a majority of the voters of every shard; start them instead, and no \
              data is lost. To create a separate cluster from their data, add --to NEW_DIR",
         ));
     }
-    if recovery.shards.iter().all(|plan| plan.from.is_none()) {
+    if plan.catalog.is_none() && plan.shards.iter().all(|plan| plan.from.is_none()) {
         return Err(unfit("nothing is left of any shard, so there is nothing to recover"));
     }
-    if !args.empty_shards && recovery.shards.iter().any(|plan| plan.from.is_none()) {
-        let remedy = match recovery.first().is_durable() {
-            true => "recover another node",
-            false => "specify copies of other nodes' data directories",
-        };
+    let (mut lost, outdated) = (plan.select(ShardPlan::is_lost), plan.select(|it| it.is_outdated));
+    lost.extend(&plan.undefined);
+    if !args.empty_shards && !lost.is_empty() {
         return Err(unfit(format!(
-            "nothing is left of some shards; {remedy}, or use --empty-shards to start these \
-             shards empty"
+            "nothing is left of some shards ({}); include other survivors, or use --empty-shards to \
+             start these shards empty",
+            shard_list(lost)
+        )));
+    }
+    if !(args.empty_shards || more.outdated_shards || outdated.is_empty()) {
+        return Err(unfit(format!(
+            "only outdated replicas are left of some shards ({}); include other survivors, or use \
+             --outdated-shards to continue from these replicas",
+            shard_list(outdated)
         )));
     }
     Ok(())

@@ -7,22 +7,98 @@
 //! Entries that only the lost nodes had cannot be detected. A majority of a shard's voters can
 //! acknowledge an entry, so if the missing voters form a majority, they may have acknowledged
 //! entries after the newest surviving one.
+//!
+//! A replica that was moved away stays on its disk for a while, and lacks all later writes. A shard is
+//! *outdated* unless a survivor that was keeping up with it is a member according to the newest
+//! replica. The same holds for a replica that was still arriving.
 
 use std::collections::BTreeSet;
 
-use coracle::membership::Configuration;
-use coracle::{LogIndex, NodeId, ShardId, Term};
+use coracle::logs::HistoryId;
+use coracle::stored_node::Listing;
+use coracle::{ClusterUuid, LogIndex, NodeId, ShardId, Term};
 use coracle_engine::limits::{REBUILT_TERM_STEP, TERM_MAX};
-use coracle_engine::raft::VotingStatus;
-use coracle_engine::stored::StoredShard;
 
-/// A survivor's replica of a shard.
-#[derive(Clone, Copy, Debug)]
-pub struct Candidate<'a> {
-    /// The survivor.
-    pub node: NodeId,
-    /// The stored replica, or `None` if nothing is readable.
-    pub stored: Option<&'a StoredShard>,
+use super::survey::{Basis, Members, Replica, Survey};
+
+/// The recovery of all shards. It depends only on the surveys and the names, in their order.
+pub struct Plan {
+    pub cluster: ClusterUuid,
+    /// The history that the recovered shards begin, unless they are those of the key-value server.
+    pub history: Option<HistoryId>,
+    /// All shards except the catalog.
+    pub shards: Vec<ShardPlan>,
+    /// What is left of the catalog, if the cluster has one.
+    pub catalog: Option<ShardPlan>,
+    /// The contents of the new catalog.
+    pub created: Listing,
+    /// The shards that have lost their names, and were not given any.
+    pub renamed: Vec<ShardId>,
+    /// The shards that have data, but whose kind no survivor knows.
+    pub undefined: BTreeSet<ShardId>,
+}
+
+impl Plan {
+    /// Plans the recovery from at least one survey. `names` are for the shards that have lost theirs.
+    pub fn new(surveys: &[Survey], names: &[(ShardId, String)]) -> Result<Self, String> {
+        let nodes = || surveys.iter().map(|survey| &survey.contents);
+        let choose = |shard: ShardId, first_voters| {
+            let found = nodes().filter_map(|it| Some((it.node, it.replicas.get(&shard.0)?)));
+            choose(shard, &Vec::from_iter(found), first_voters)
+        };
+        // A node that has joined does not know the initial voters.
+        let first_voters = || nodes().flat_map(|it| it.first_voters.iter().copied()).collect();
+        let fixed = (0..surveys[0].contents.cluster.shards).map(ShardId);
+        let mut shards =
+            fixed.map(|id| choose(id, first_voters())).collect::<Result<Vec<_>, _>>()?;
+
+        // The member with the lowest id begins the catalog alone.
+        let founder = nodes().filter_map(|it| it.members.first().copied()).min();
+        let catalog = choose(ShardId::CATALOG, founder.into_iter().collect())?;
+        let newest = nodes().find(|it| Some(NodeId(it.node)) == catalog.from);
+        let mut created = newest.map(|it| it.catalog.clone()).unwrap_or_default();
+        created.catch_up(&Vec::from_iter(nodes().map(|it| &it.created)));
+        for (id, listed) in created.clone().iter() {
+            let plan = choose(id, listed.founders().iter().map(|node| node.0).collect())?;
+            // An unfinished shard has no data, but lost entries may have finished it.
+            match listed.is_ready || plan.from.is_some() || catalog.may_lack {
+                true => shards.push(plan),
+                false => created.remove(id),
+            }
+        }
+        let stored = nodes().flat_map(|it| &it.replicas).filter(|(_, it)| it.last.1 > 0);
+        let stored = stored.map(|(id, _)| ShardId(*id));
+        let undefined =
+            BTreeSet::from_iter(stored.filter(|id| *id > ShardId::CATALOG && !created.knows(*id)));
+        if created.is_open() && catalog.may_lack || !undefined.is_empty() {
+            created.skip_lost_ids(undefined.last().copied().unwrap_or_default());
+        }
+        let renamed = created.name(names)?;
+
+        // Nodes that were given other surveys or names must refuse each other.
+        let names = crc32fast::hash(format!("{:?}", BTreeSet::from_iter(names)).as_bytes());
+        let random = surveys.iter().fold(names.into(), |bits: u128, it| bits ^ it.random);
+        let history = surveys.iter().map(|survey| HistoryId(survey.history)).max();
+        Ok(Self {
+            cluster: ClusterUuid::from_random(random),
+            history: history.filter(|_| nodes().all(|it| it.has_histories)),
+            catalog: created.is_open().then_some(catalog),
+            shards,
+            created,
+            renamed,
+            undefined,
+        })
+    }
+
+    /// Returns whether the survivors can elect a leader of every shard, so that no recovery is needed.
+    pub fn has_quorum(&self) -> bool {
+        self.shards.iter().chain(&self.catalog).all(|plan| plan.has_quorum)
+    }
+
+    /// Returns the shards whose plans are `wanted`.
+    pub fn select(&self, wanted: impl Fn(&ShardPlan) -> bool) -> Vec<ShardId> {
+        self.shards.iter().filter(|plan| wanted(plan)).map(|plan| plan.shard).collect()
+    }
 }
 
 /// The recovery plan for a shard.
@@ -33,8 +109,10 @@ pub struct ShardPlan {
     /// The node with the newest replica. If `None`, no survivor has a replica and the shard starts
     /// empty.
     pub from: Option<NodeId>,
-    /// Whether the log is damaged, so that the shard is recovered from its newest snapshot.
-    pub by_snapshot: bool,
+    /// That replica.
+    pub replica: Replica,
+    /// Whether only the remains of a moved replica are left, or a part of a new one.
+    pub is_outdated: bool,
     /// Highest index known to be committed.
     pub committed: LogIndex,
     /// Index of the last surviving entry.
@@ -50,6 +128,11 @@ pub struct ShardPlan {
 }
 
 impl ShardPlan {
+    /// Returns true if nothing is left of a shard that may have had data.
+    pub fn is_lost(&self) -> bool {
+        self.from.is_none() && !self.has_quorum
+    }
+
     /// Returns the range of entries that are kept but may never have been acknowledged.
     #[must_use]
     pub fn unconfirmed(&self) -> Option<(LogIndex, LogIndex)> {
@@ -67,53 +150,47 @@ impl ShardPlan {
 ///
 /// # Errors
 /// The shard's term is implausibly close to the end of its range.
-pub fn choose(
+fn choose(
     shard: ShardId,
-    candidates: &[Candidate<'_>],
-    first_voters: &[NodeId],
+    found: &[(u64, &Replica)],
+    first_voters: BTreeSet<u64>,
 ) -> Result<ShardPlan, String> {
-    let found = || candidates.iter().filter_map(|it| Some((it.node, it.stored?)));
-    let rank = |stored: &StoredShard| {
-        let (index, term) = stored.last();
-        (term, index, stored.replica.is_ok())
-    };
-    let some = found().filter(|(_, stored)| stored.last().0 > LogIndex(0));
-    // Ties go to the first candidate, which is usually the node being recovered.
-    let newest = some.rev().max_by_key(|(_, stored)| rank(stored));
-    let known = found().map(|(_, stored)| stored.hard_state().commit.max(stored.committed()));
-    let terms = found().map(|(_, stored)| stored.hard_state().term.max(stored.last().1));
-    let term = terms.max().unwrap_or_default().0 + REBUILT_TERM_STEP;
+    let initial = Members { voters: first_voters, ..Members::default() };
+    let with_data = || found.iter().filter(|(_, it)| it.last.1 > 0);
+    // Opaque files may not open with what is left of their log, so they are the last resort. Ties go to
+    // the first survivor.
+    let newest =
+        with_data().rev().max_by_key(|(_, it)| (it.basis != Basis::OpaqueFiles, it.last, it.basis));
+    let highest = |of: fn(&Replica) -> u64| found.iter().map(|(_, it)| of(it)).max().unwrap_or(0);
+    let term = highest(|it| it.term).saturating_add(REBUILT_TERM_STEP);
     if term > TERM_MAX / 2 {
         return Err(format!("shard {shard} has an implausibly high term: {term}"));
     }
-    let configuration = newest.and_then(|(_, stored)| stored.configuration().cloned());
-    let configuration = configuration
-        .or_else(|| Configuration::of_voters(first_voters.iter().copied()).ok())
-        .unwrap_or_default();
-    let parts = configuration.into_parts();
-    // Nodes that can vote and still have every entry that they acknowledged.
-    let counts: BTreeSet<NodeId> = found()
-        .filter(|(_, stored)| {
-            stored.replica.is_ok() && stored.hard_state().voting_status() == VotingStatus::Member
-        })
-        .map(|(node, _)| node)
-        .collect();
-    let halves = [&parts.incoming, &parts.outgoing];
-    let halves = || halves.iter().filter(|half| !half.is_empty());
-    let majority_of = |half: &coracle::membership::NodeSet, here: bool| {
-        let count = half.iter().filter(|node| counts.contains(node) == here).count();
-        count > half.len() / 2
-    };
+    let replica = newest.map(|(_, it)| Replica::clone(it)).unwrap_or_default();
+    let members = replica.members.as_ref().unwrap_or(&initial);
+    let voter = |id: u64| found.iter().find(|(node, it)| *node == id && it.votes()).map(|it| it.1);
+    let has_quorum = found.iter().any(|(node, own)| {
+        let members = own.members.as_ref().unwrap_or(&initial);
+        own.votes()
+            && (members.voters.contains(node) || members.outgoing.contains(node))
+            && members.has_quorum(|id| voter(id).is_some_and(|it| it.last <= own.last))
+    });
+    let stays = |node| members.voters.contains(node) || members.learners.contains(node);
+    let has_member = with_data().any(|(node, it)| stays(node) && !it.is_rebuilding);
+    let is_outdated = newest.is_some() && !has_member && !has_quorum;
+    // A change may have been completed since, so the outgoing voters prove nothing.
+    let missing = members.voters.iter().filter(|id| voter(**id).is_none()).count();
     Ok(ShardPlan {
         shard,
-        from: newest.map(|(node, _)| node),
-        by_snapshot: newest.is_some_and(|(_, stored)| stored.replica.is_err()),
-        committed: known.max().unwrap_or_default(),
-        last: newest.map_or(LogIndex(0), |(_, stored)| stored.last().0),
+        from: newest.map(|(node, _)| NodeId(*node)),
+        is_outdated,
+        committed: LogIndex(highest(|it| it.committed)),
+        last: LogIndex(replica.last.1),
         term: Term(term),
-        voters: halves().flat_map(|half| half.iter()).collect(),
-        may_lack: halves().all(|half| majority_of(half, false)),
-        has_quorum: halves().count() > 0 && halves().all(|half| majority_of(half, true)),
+        voters: members.voters.union(&members.outgoing).copied().map(NodeId).collect(),
+        may_lack: !has_quorum && (!has_member || missing > members.voters.len() / 2),
+        has_quorum,
+        replica,
     })
 }
 
@@ -121,40 +198,48 @@ pub fn choose(
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use coracle_engine::raft::HardState;
-    use coracle_engine::tier::{RecoveredShard, ShardError, Unusable};
-
     use super::*;
 
-    const SHARD: ShardId = ShardId(3);
-
-    fn stored(last: u64, term: u64, commit: u64) -> StoredShard {
-        let hard_state =
-            HardState { term: Term(term), commit: LogIndex(commit), ..HardState::default() };
-        let replica = RecoveredShard {
-            hard_state,
-            recorded: hard_state,
-            terms: vec![(LogIndex(1), Term(term))],
-            last: LogIndex(last),
-            ..RecoveredShard::default()
-        };
-        StoredShard { replica: Ok(replica), snapshot: None, problems: Vec::new() }
+    fn stored(last: u64, term: u64, committed: u64) -> Replica {
+        Replica { basis: Basis::Intact, last: (term, last), term, committed, ..Replica::default() }
     }
 
-    fn damaged(commit: u64) -> StoredShard {
-        let hard_state = stored(0, 9, commit).hard_state();
-        let error = ShardError::FoundBefore { shard: SHARD };
-        StoredShard { replica: Err(Unusable { error, hard_state }), ..stored(0, 0, 0) }
+    fn damaged(committed: u64) -> Replica {
+        Replica { term: 9, committed, ..Replica::default() }
     }
 
-    fn plan(all: &[(u64, &StoredShard)], voters: u64) -> ShardPlan {
-        let candidate =
-            |(node, stored): &(u64, &'_ StoredShard)| (NodeId(*node), Some((*stored).clone()));
-        let owned: Vec<_> = all.iter().map(candidate).collect();
-        let candidates: Vec<_> =
-            owned.iter().map(|(node, it)| Candidate { node: *node, stored: it.as_ref() }).collect();
-        let first: Vec<NodeId> = (1..=voters).map(NodeId).collect();
-        choose(SHARD, &candidates, &first).unwrap()
+    fn among(last: u64, voters: [u64; 3], outgoing: &[u64]) -> Replica {
+        let outgoing = outgoing.iter().copied().collect();
+        let members = Some(Members { voters: voters.into(), outgoing, ..Members::default() });
+        Replica { members, ..stored(last, 1, 1) }
+    }
+
+    fn plan(all: &[(u64, &Replica)], voters: u64) -> ShardPlan {
+        choose(ShardId(3), all, (1..=voters).collect()).unwrap()
+    }
+
+    #[test]
+    fn a_replica_that_is_leaving_or_arriving_is_no_copy() {
+        let (member, removed) = (among(5, [1, 2, 3], &[]), among(9, [2, 3, 4], &[]));
+        let (leaving, rebuilding) =
+            (among(8, [2, 3, 4], &[1, 2, 3]), Replica { is_rebuilding: true, ..member.clone() });
+        for alone in [(1, &removed), (1, &leaving), (1, &rebuilding), (4, &member)] {
+            assert!(plan(&[alone], 3).is_outdated, "{alone:?}");
+        }
+        assert!(plan(&[(1, &member), (5, &removed)], 3).is_outdated, "it has missed its removal");
+        let found = plan(&[(1, &removed), (2, &member)], 3);
+        assert_eq!((found.from, found.is_outdated), (Some(NodeId(1)), false));
+    }
+
+    #[test]
+    fn a_shard_in_the_middle_of_a_move_needs_both_majorities() {
+        let joint = among(8, [2, 3, 4], &[1, 2, 3]);
+        for (nodes, has_quorum, may_lack) in
+            [([2, 3], true, false), ([1, 2], false, true), ([3, 4], false, false)]
+        {
+            let found = plan(&nodes.map(|node| (node, &joint)), 3);
+            assert_eq!((found.has_quorum, found.may_lack), (has_quorum, may_lack), "{nodes:?}");
+        }
     }
 
     #[test]

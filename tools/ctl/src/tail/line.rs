@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use coracle::ShardId;
-use coracle::logs::Entry;
+use coracle::logs::{Entry, HistoryId};
 use serde_json::{Value, json};
 
 /// Returns `payload` as text that cannot affect a terminal. Backslashes, characters that are not
@@ -23,8 +23,12 @@ pub(super) fn escape(payload: &[u8]) -> String {
     text
 }
 
-pub(super) fn json(shard: ShardId, entry: &Entry) -> Value {
+pub(super) fn json(shard: ShardId, history: HistoryId, entry: &Entry) -> Value {
     let mut line = json!({"shard": shard.0, "index": entry.index.0, "bytes": entry.payload.len()});
+    if history != HistoryId::default() {
+        // A string, because many parsers round numbers of this size.
+        line["history"] = history.0.to_string().into();
+    }
     match str::from_utf8(&entry.payload) {
         Ok(text) => line["text"] = text.into(),
         Err(_) => line["hex"] = hex(&entry.payload).into(),

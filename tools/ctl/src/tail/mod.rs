@@ -7,7 +7,7 @@ use std::thread;
 
 use coracle::logs::limits::READ_BYTES;
 use coracle::logs::{self, Entries, LogClient, Start};
-use coracle::{Client, LogIndex, ShardId};
+use coracle::{Client, FeedPosition, LogIndex, ShardId};
 use rustix::event::{PollFd, PollFlags, poll};
 use serde_json::json;
 
@@ -20,7 +20,8 @@ pub(super) struct TailArgs {
     /// The shard.
     #[arg(value_name = "SHARD")]
     shard: u32,
-    /// Start at the oldest command, at the newest, after the newest, or at an index.
+    /// Start at the oldest command, at the newest, after the newest, at an index, or at a
+    /// position HISTORY:INDEX, which fails if the log was rolled back before it.
     #[arg(long, default_value = "last", value_name = "first|last|end|INDEX")]
     #[arg(value_parser = parse_start)]
     from: Start,
@@ -39,7 +40,10 @@ fn parse_start(text: &str) -> Result<Start, &'static str> {
         "end" => Ok(Start::End),
         _ => match text.parse() {
             Ok(index) => Ok(Start::Index(LogIndex(index))),
-            Err(_) => Err("expected first, last, end or an index"),
+            Err(_) => text
+                .parse()
+                .map(Start::Position)
+                .or(Err("expected first, last, end, an index or a position")),
         },
     }
 }
@@ -94,8 +98,8 @@ struct Tail<'a> {
     shard: ShardId,
     as_json: bool,
     out: BufWriter<&'a mut dyn Write>,
-    /// The index after the commands that were printed.
-    next: Option<LogIndex>,
+    /// The position after the commands that were printed.
+    next: Option<FeedPosition>,
 }
 
 impl Tail<'_> {
@@ -125,11 +129,15 @@ impl Tail<'_> {
     fn print(&mut self, entries: &Entries) -> io::Result<()> {
         for entry in entries {
             match self.as_json {
-                true => writeln!(self.out, "{}", line::json(self.shard, &entry))?,
+                true => writeln!(
+                    self.out,
+                    "{}",
+                    line::json(self.shard, entries.position().history, &entry)
+                )?,
                 false => writeln!(self.out, "{}  {}", entry.index, line::escape(&entry.payload))?,
             }
         }
-        self.next = Some(entries.next_index());
+        self.next = Some(entries.position());
         self.out.flush()
     }
 

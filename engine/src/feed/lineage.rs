@@ -1,0 +1,139 @@
+//! [`Lineage`]: the histories of a shard, and whether a reader's [`FeedPosition`] has survived them.
+//!
+//! ```text
+//! history 0   1 2 3 4 5 6      events 5 and 6 were lost in a recovery
+//! history A           5 6 7    0:5 is still valid, but 0:6 and 0:7 are rolled back to 5
+//! ```
+//!
+//! A new history always comes with a new cluster or a new shard, and a reader never changes either.
+//! A position is therefore checked only when a reader starts.
+
+use std::fmt;
+use std::num::ParseIntError;
+use std::str::FromStr;
+
+use bytes::{Buf, BufMut};
+
+use super::limits::HISTORIES_MAX;
+use crate::{HistoryId, LogIndex};
+
+/// How far a reader has read a feed. Unlike a number alone, it lets the reader learn that a restore
+/// or a recovery has undone events that it has seen.
+///
+/// Save its two numbers, or its text `HISTORY:NEXT`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub struct FeedPosition {
+    /// The history in which the events were read.
+    pub history: HistoryId,
+    /// The lowest number that was not read yet.
+    pub next: u64,
+}
+
+impl FeedPosition {
+    /// Creates a position from its saved parts.
+    #[must_use]
+    pub fn new(history: HistoryId, next: u64) -> Self {
+        Self { history, next }
+    }
+}
+
+impl fmt::Display for FeedPosition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.history.0, self.next)
+    }
+}
+
+impl FromStr for FeedPosition {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (history, next) = text.split_once(':').unwrap_or((text, ""));
+        Ok(Self::new(HistoryId(history.parse()?), next.parse()?))
+    }
+}
+
+/// The current history of a shard, and the earlier ones that led to it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Lineage {
+    current: HistoryId,
+    /// The end of the feed in each earlier history, oldest first.
+    ends: Vec<FeedPosition>,
+}
+
+impl Lineage {
+    /// Returns the current history.
+    #[must_use]
+    pub fn current(&self) -> HistoryId {
+        self.current
+    }
+
+    /// Returns the number from which the events that a reader has seen may have been undone, or `None`
+    /// if the shard has them all. An unknown history may have diverged anywhere.
+    #[must_use]
+    pub fn rollback(&self, position: FeedPosition) -> Option<u64> {
+        let known = self.ends.iter().find(|end| end.history == position.history);
+        let end = known.map_or(1, |end| end.next);
+        (position.history != self.current && position.next > end).then_some(end)
+    }
+
+    /// Ends the current history at the feed's `end`, unless it is `history`.
+    pub(crate) fn begin(&mut self, history: HistoryId, end: LogIndex) {
+        if history != self.current {
+            self.ends.drain(..self.ends.len().saturating_sub(HISTORIES_MAX - 1));
+            self.ends.push(FeedPosition::new(self.current, end.0));
+            self.current = history;
+        }
+    }
+
+    pub(crate) fn is_first(&self) -> bool {
+        self.ends.is_empty()
+    }
+
+    /// Appends the encoding, which is empty in a shard's first history.
+    pub(crate) fn put(&self, out: &mut impl BufMut) {
+        let current = (!self.is_first()).then_some(self.current.0);
+        let ends = self.ends.iter().flat_map(|end| [end.history.0, end.next]);
+        current.into_iter().chain(ends).for_each(|number| out.put_u64_le(number));
+    }
+
+    pub(crate) fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let mut this = Self::default();
+        if !bytes.is_empty() {
+            this.current = HistoryId(bytes.try_get_u64_le().ok()?);
+        }
+        while !bytes.is_empty() && this.ends.len() < HISTORIES_MAX {
+            let history = HistoryId(bytes.try_get_u64_le().ok()?);
+            this.ends.push(FeedPosition::new(history, bytes.try_get_u64_le().ok()?));
+        }
+        bytes.is_empty().then_some(this)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_position_is_valid_up_to_the_end_of_its_history() {
+        let mut lineage = Lineage::default();
+        for (history, end) in [(7, 5), (7, 6), (9, 20)] {
+            lineage.begin(HistoryId(history), LogIndex(end));
+        }
+        let rollback = |lineage: &Lineage, text: &str| text.parse().map(|it| lineage.rollback(it));
+        for text in ["0:5", "7:20", "9:99", "8:1"] {
+            assert_eq!(rollback(&lineage, text), Ok(None), "{text}");
+        }
+        for (text, from) in [("0:6", 5), ("7:21", 20), ("8:2", 1)] {
+            assert_eq!(rollback(&lineage, text), Ok(Some(from)), "{text}");
+        }
+        let mut bytes = Vec::new();
+        lineage.put(&mut bytes);
+        assert_eq!(bytes, [9, 0, 5, 7, 20].map(u64::to_le_bytes).as_flattened());
+        assert_eq!(Lineage::decode(&bytes).as_ref(), Some(&lineage));
+
+        (10..).take(HISTORIES_MAX).for_each(|id| lineage.begin(HistoryId(id), LogIndex(30)));
+        assert_eq!(rollback(&lineage, "9:31"), Ok(Some(30)));
+        assert_eq!(rollback(&lineage, "7:20"), Ok(Some(1)), "it is forgotten");
+    }
+}

@@ -1,0 +1,157 @@
+//! [`StoredState`]: the files of a stopped node's state machines, which a recovery examines and
+//! copies shard by shard. All functions block.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::path::PathBuf;
+
+use coracle_engine::directory::Directory;
+use coracle_engine::durable::{Applied, MachineError};
+use coracle_engine::layers::{Layer, LayerMap};
+use coracle_engine::{CoreId, ShardId};
+
+use super::{Listing, StoredNode, Successor};
+use crate::durable::salvage::{self, OwnFiles};
+use crate::durable::{STATE_DIR, shards_with_files};
+use crate::node::data_dir::catalog_copy::CatalogCopy;
+use crate::node::data_dir::created_layers::{self, Recorder};
+use crate::node::data_dir::{DataDirError, balancer_record, io_error, layer_record};
+use crate::store::salvage::{StoredTrees, copy_keys};
+
+/// The state that a replica has outside its log and snapshots.
+#[derive(Clone, Debug)]
+pub enum StateFiles {
+    /// Its machine is in memory.
+    Unused,
+    /// Only the application can read the files.
+    Opaque,
+    /// The files end at this entry, which is 0 if they are missing.
+    EndAt(Applied),
+    /// The files are damaged in this way.
+    Damaged(String),
+}
+
+/// Read-only access to the `state/` of a data directory.
+#[allow(missing_debug_implementations)]
+pub struct StoredState {
+    root: PathBuf,
+    trees: StoredTrees,
+    layers: [LayerMap; 2],
+    with_files: BTreeMap<ShardId, bool>,
+}
+
+impl StoredState {
+    /// Opens the files of `node`, which must be locked.
+    ///
+    /// # Errors
+    /// They cannot be read. Damage is not an error.
+    pub fn open(node: &StoredNode) -> Result<Self, DataDirError> {
+        let (dir, root) = (node.path(), node.path().join(STATE_DIR));
+        let trees = StoredTrees::open(&root, dir.parent().unwrap_or(dir));
+        let trees = trees.map_err(io::Error::other).map_err(io_error(dir, "read its store"))?;
+        let layers = [layer_record::read(dir)?.0, created_layers::read(dir)?];
+        Ok(Self { root, trees, layers, with_files: shards_with_files(dir) })
+    }
+
+    /// Describes the damage that affects more than one shard.
+    #[must_use]
+    pub fn problems(&self) -> &[String] {
+        &self.trees.problems
+    }
+
+    /// Returns the shards that have files of their own. That includes all durable created shards.
+    pub fn shards(&self) -> impl Iterator<Item = ShardId> {
+        self.with_files.keys().copied()
+    }
+
+    /// Returns the layers with which the replica of `shard` last ran, if they are recorded.
+    #[must_use]
+    pub fn layers(&self, shard: ShardId) -> Option<&[Layer]> {
+        self.layers.iter().find_map(|map| map.get(shard))
+    }
+
+    /// Reads the files of `shard`, except its feed.
+    ///
+    /// # Errors
+    /// They cannot be read, or are from a newer version.
+    pub fn examine(&self, shard: ShardId) -> Result<StateFiles, MachineError> {
+        let read = || {
+            let records = match salvage::examine(&self.root, shard)? {
+                OwnFiles::Opaque => return Ok(StateFiles::Opaque),
+                OwnFiles::Records(records) => records,
+                OwnFiles::Missing => self.trees.records(shard)?,
+            };
+            let is_durable = !records.is_empty()
+                || self.with_files.contains_key(&shard)
+                || self.layers(shard).is_some_and(|layers| layers.contains(&Layer::Durable));
+            if is_durable {
+                Applied::decode(records).map(StateFiles::EndAt)
+            } else {
+                Ok(StateFiles::Unused)
+            }
+        };
+        match read() {
+            Err(error) if error.is_damage() => Ok(StateFiles::Damaged(error.to_string())),
+            found => found,
+        }
+    }
+}
+
+/// A replica that a [`Successor`] takes over.
+#[derive(Clone, Copy)]
+#[allow(missing_debug_implementations)]
+pub struct Inherited<'a> {
+    /// Its shard.
+    pub shard: ShardId,
+    /// The node that had it.
+    pub from: &'a StoredState,
+    /// Whether its files are copied. Otherwise, its log or its snapshot rebuilds them.
+    pub has_files: bool,
+}
+
+impl Successor {
+    /// Like [`finish`](Self::finish), but with the state of these `replicas`, and a new `catalog`.
+    ///
+    /// # Errors
+    /// [`DataDirError::Io`].
+    pub fn finish_with(
+        self,
+        replicas: &[Inherited<'_>],
+        catalog: &Listing,
+    ) -> Result<(), DataDirError> {
+        let StoredNode { path, identity, .. } = &self.node;
+        let copied = self.copy_files(replicas).map_err(io::Error::other);
+        copied.map_err(io_error(path, "copy the state of the shards into it"))?;
+        if catalog.is_open() {
+            let stored = CatalogCopy::new(path, Directory::default()).store(&catalog.to_update());
+            stored.map_err(io_error(path, "write its copy of the catalog"))?;
+            let created = replicas.iter().filter(|it| !it.shard.is_fixed());
+            let stacks =
+                created.filter_map(|it| Some((it.shard, it.from.layers(it.shard)?.to_vec())));
+            Recorder::default().store(path, stacks.collect(), |_| false)?;
+        }
+        if self.node.member_table().members().count() > 1 {
+            let written =
+                balancer_record::write(path, identity, &balancer_record::read(&self.model)?);
+            written.map_err(io_error(path, "write the balancer's settings"))?;
+        }
+        self.seal().map(drop)
+    }
+
+    fn copy_files(&self, replicas: &[Inherited<'_>]) -> Result<(), MachineError> {
+        let (node, root) = (&self.node, self.node.path.join(STATE_DIR));
+        let copied = || replicas.iter().filter(|it| it.has_files);
+        if copied().next().is_none() {
+            return Ok(());
+        }
+        fs::create_dir(&root)?;
+        copied().try_for_each(|it| salvage::copy_shard(&it.from.root, &root, it.shard))?;
+        for core in (0..node.cores()).map(CoreId) {
+            let own = copied()
+                .filter(|it| CoreId::hosting(it.shard, node.shards(), node.cores()) == core);
+            copy_keys(own.map(|it| (it.shard, &it.from.trees)), &root, core)?;
+        }
+        Ok(File::open(root)?.sync_all()?)
+    }
+}

@@ -1,0 +1,239 @@
+//! Recovery of an application with more nodes than replicas, and with every kind of shard.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use coracle::membership::{Change, Reconfiguration, Transition};
+use coracle::store::{KeyRange, WatchPosition, WriteBatch};
+use coracle::{
+    App, Client, Config, Consistency, Error, LocalClusterConfig, Log, Node, NodeId, Pin, ShardId,
+    Start, Store,
+};
+use serde_json::json;
+use tempfile::TempDir;
+
+use super::tool::{self, digest, fails, text};
+use super::{by_shard, tally};
+use crate::support::ports::Ports;
+use crate::support::scratch;
+use crate::support::wait::{self, SOON};
+
+/// A cluster whose fixed shards 0 and 1 are stores.
+pub struct Embedded {
+    pub running: BTreeMap<u64, Node>,
+    pub configs: BTreeMap<u64, Config>,
+    pub root: TempDir,
+    _ports: Ports,
+}
+
+impl Embedded {
+    pub fn new(nodes: u16, cores: u16) -> Self {
+        let (ports, root) = (Ports::reserve(), scratch::directory());
+        let layout = LocalClusterConfig {
+            nodes,
+            cores,
+            shards: 2,
+            port: ports.base,
+            data_dir: root.path().into(),
+        };
+        let configs = (1..).zip(layout.nodes()).collect();
+        let mut this = Self { running: BTreeMap::new(), configs, root, _ports: ports };
+        (1..=nodes.into()).for_each(|id| this.start(id));
+        this
+    }
+
+    pub fn start(&mut self, id: u64) {
+        let app = App::new().fixed("keys", Store::new(), 2).kind("store", Store::new());
+        let app = app.kind("topic", Log::new()).kind("tally", tally::tallies(|_| Ok(())));
+        let mut config = self.configs[&id].clone();
+        (config.segment_mib, config.pin) = (16, Pin::Never);
+        self.running.insert(id, Node::for_app(config, &app).start().unwrap());
+    }
+
+    pub fn dir(&self, id: u64) -> String {
+        text(&self.configs[&id].data_dir).to_owned()
+    }
+
+    pub fn client(&self, id: u64) -> Client {
+        let own = self.configs[&id].members.iter().filter(|it| it.id.0 == id);
+        let address = own.map(|it| format!("{}:{}", it.peer_host, it.peer_port));
+        Client::builder(address).timeout(SOON).connect().wait().unwrap()
+    }
+
+    /// Makes `voters` the members of `shard`, and waits until they have all its writes.
+    pub fn place(&self, shard: ShardId, voters: &[u64]) {
+        wait::until("the shard's new voters", SOON, || {
+            let status =
+                |node: &Node| Some((node.handle(), node.handle().shard_status(shard).wait().ok()?));
+            let (leader, status) = self.running.values().find_map(status).ok_or("no leader")?;
+            let members = status.configuration;
+            let change = match voters.iter().copied().map(NodeId).find(|it| !members.is_voter(*it))
+            {
+                Some(new) if members.is_member(new) => Change::AddVoter(new),
+                Some(new) => Change::AddLearner(new),
+                None => match members.members().iter().find(|it| !voters.contains(&it.0)) {
+                    Some(old) => Change::Remove(old),
+                    None => return self.catch_up(shard, voters),
+                },
+            };
+            let change =
+                Reconfiguration::Change { changes: vec![change], transition: Transition::Auto };
+            Err(format!("{:?}", leader.reconfigure(shard, change).wait()))
+        });
+    }
+
+    fn catch_up(&self, shard: ShardId, nodes: &[u64]) -> Result<(), String> {
+        let current = Consistency::Bounded { staleness: Duration::ZERO };
+        let query = |id| self.running[id].handle().query(shard, "", current).wait().map(drop);
+        nodes.iter().try_for_each(query).map_err(|error| error.to_string())
+    }
+}
+
+pub fn records(client: &Client, name: &str, start: impl Into<Start>) -> Result<Vec<Bytes>, Error> {
+    let events = client.shard::<Log>(name).wait()?.read_feed(start).wait()?;
+    Ok(events.into_iter().map(|event| event.value).collect())
+}
+
+pub fn put(client: &Client, shard: u32, value: &str) -> u64 {
+    let store = client.shard::<Store>(shard).wait().unwrap();
+    store.commit(WriteBatch::new().put("key", value)).wait().unwrap().unwrap()
+}
+
+pub fn get(client: &Client, shard: u32) -> Bytes {
+    client.shard::<Store>(shard).wait().unwrap().get("key").wait().unwrap().unwrap_or_default()
+}
+
+/// Nodes 3 and 4 are lost. Node 1 had stopped earlier, and has the last replica of the catalog.
+#[test]
+fn survivors_recover_together_and_then_as_one_node() {
+    let mut nodes = Embedded::new(4, 2);
+    let client = nodes.client(2);
+    let create = |name: &str, kind: &str| client.create::<Bytes>(name, kind).wait().unwrap().id();
+    let kinds = [("orders", "topic"), ("files", "store"), ("votes", "tally"), ("old", "topic")];
+    let [orders, files, votes, _] = kinds.map(|(name, kind)| create(name, kind));
+    let append = |client: &Client, name: &str, record: &'static str| {
+        client.shard::<Log>(name).wait().unwrap().write(record).wait().unwrap()
+    };
+    let vote =
+        |client: &Client| client.propose_once(votes, "").wait().unwrap().reply.unwrap().get_u64();
+    let (log, store) =
+        (client.shard::<Log>(orders.0).wait().unwrap(), client.shard::<Store>(0).wait().unwrap());
+    log.store_position("mailer", append(&client, "orders", "kept") + 1).wait().unwrap();
+    let within = log.feed_end().wait().unwrap();
+    let _ = ([0, 1, files.0].map(|shard| put(&client, shard, "kept")), vote(&client));
+    [ShardId::CATALOG, ShardId(0), orders].into_iter().for_each(|it| nodes.place(it, &[1, 3, 4]));
+    nodes.place(ShardId(1), &[1, 2, 3]);
+    for shard in [files, votes] {
+        nodes.place(shard, &[2, 3, 4]);
+        nodes.running[&2].handle().snapshot(shard).wait().unwrap();
+    }
+
+    nodes.running.remove(&1);
+    client.delete_shard("old").wait().unwrap();
+    let late = create("late", "topic");
+    append(&client, "late", "kept");
+    nodes.place(late, &[2, 3, 4]);
+    append(&client, "orders", "lost");
+    let mut reader = log.follow(within).wait().unwrap().blocking();
+    let beyond = reader.next().unwrap().unwrap().position();
+    log.store_position("mailer", beyond.next).wait().unwrap();
+    let mut watch = store.watch(KeyRange::all()).wait().unwrap();
+    let token = put(&client, 0, "lost");
+    watch.blocking().next().unwrap().unwrap();
+    let watched = WatchPosition::from_bytes(&watch.position().to_bytes()).unwrap();
+    nodes.running.clear();
+
+    let [one, two] = [1, 2].map(|id| nodes.dir(id));
+    fails(&["recover", &one, "--yes"], "left of some shards");
+    let [first, second] = [&one, &two].map(|dir| {
+        let file = format!("{dir}.json");
+        fs::write(&file, tool::ctl(&["recover", dir, "--describe"]).stdout).unwrap();
+        file
+    });
+    fails(&["recover", &one, "--with", &second], "also needs the survey");
+    let shown = fails(&["recover", &one, "--with", &first, &second], "nothing was changed");
+    println!("{shown}");
+    assert!(shown.contains(&format!("--name {late}=NAME")));
+    let name = format!("{late}=late");
+    let plan = tool::json(&["recover", &one, "--with", &first, &second, "--name", &name, "--yes"]);
+    tool::json(&["recover", &two, "--with", &second, &first, "--name", &name, "--yes"]);
+    let mut shards = by_shard(&plan);
+    shards.retain(|_, shard| shard["left_alone"] == true);
+    assert_eq!((Vec::from_iter(shards.into_keys()), &plan["given_up"]), (vec![1], &json!([3, 4])));
+
+    // The lost nodes come back too, with a majority of the old shards.
+    (1..=4).for_each(|id| nodes.start(id));
+    let client = nodes.client(1);
+    let check = |client: &Client, count: u64| {
+        let names = client.list_shards().wait().unwrap().into_iter().map(|it| it.name);
+        assert_eq!(Vec::from_iter(names), ["files", "late", "orders", "votes"]);
+        assert_eq!([0, 1, files.0].map(|shard| get(client, shard)), ["kept"; 3]);
+        assert_eq!(records(client, "late", Start::First).unwrap(), ["kept"]);
+        assert_eq!(vote(client), count);
+        for start in [within.into(), Start::Stored("mailer".into())] {
+            assert_eq!(records(client, "orders", start).unwrap(), ["new"]);
+        }
+        let read = records(client, "orders", beyond);
+        assert!(
+            matches!(read, Err(Error::RolledBack { from, .. }) if from == within.next),
+            "{read:?}"
+        );
+        let resumed = client.shard::<Store>(0).wait().unwrap().resume_watch(watched.clone()).wait();
+        assert!(matches!(resumed, Err(Error::RolledBack { .. })), "{resumed:?}");
+    };
+    append(&client, "orders", "new");
+    check(&client, 2);
+    assert!(put(&client, 0, "kept") > token);
+    assert_eq!(client.shard::<Bytes>(1).wait().unwrap().feed_end().wait().unwrap().history.0, 0);
+    assert!(client.create::<Log>("next", "topic").wait().unwrap().id().0 > late.0 + 1);
+    client.delete_shard("next").wait().unwrap();
+    let newest = client.shard::<Log>(orders.0).wait().unwrap().follow(within.next).wait().unwrap();
+    let newest = newest.blocking().next().unwrap().unwrap().position();
+    nodes.running.retain(|id, _| *id <= 2);
+    wait::until("the end of a reader of the old cluster", SOON, || {
+        let error =
+            log.with_timeout(Duration::from_millis(200)).read_feed(within).wait().unwrap_err();
+        if error.is_retryable() { Err(error.to_string()) } else { Ok(()) }
+    });
+    [ShardId(0), ShardId(1), orders].into_iter().for_each(|shard| nodes.place(shard, &[1, 2]));
+    nodes.running.clear();
+
+    let (clone, before) = (nodes.root.path().join("clone"), digest(two.as_ref()));
+    tool::json(&["recover", &one, &two, "--to", text(&clone), "--yes"]);
+    assert_eq!(digest(two.as_ref()), before);
+    nodes.configs.get_mut(&1).unwrap().data_dir = clone;
+    nodes.start(1);
+    check(&nodes.client(1), 3);
+    assert_eq!(records(&nodes.client(1), "orders", newest), Ok(Vec::new()));
+}
+
+#[test]
+fn files_outlive_their_log_and_a_checkpoint_alone_is_no_copy() {
+    let mut nodes = Embedded::new(1, 1);
+    let (client, dir) = (nodes.client(1), nodes.configs[&1].data_dir.clone());
+    let log = client.create::<Log>("orders", "topic").wait().unwrap();
+    put(&client, 0, "kept");
+    log.write("lost").wait().unwrap();
+    let position = log.feed_end().wait().unwrap();
+    put(&client, 1, "kept");
+    // Shard 0 gets no checkpoint, but shares the flush of shard 1.
+    for shard in [ShardId(1), log.id(), ShardId::CATALOG] {
+        nodes.running[&1].handle().snapshot(shard).wait().unwrap();
+    }
+    nodes.running.clear();
+    fs::remove_dir_all(dir.join(format!("state/shard-{}", log.id()))).unwrap();
+    let segment = dir.join("core-000/seg-0000000000000001");
+    let at = fs::read(&segment).unwrap().windows(4).position(|it| it == b"lost").unwrap();
+    super::refusals::harm(&segment, at as u64);
+
+    let shown = fails(&["recover", text(&dir), "--yes"], &format!("some shards ({})", log.id()));
+    println!("{shown}");
+    let plan = tool::json(&["recover", text(&dir), "--yes", "--empty-shards"]);
+    assert_eq!(by_shard(&plan)[&0]["by_snapshot"], true);
+    nodes.start(1);
+    let client = nodes.client(1);
+    assert_eq!([0, 1].map(|shard| get(&client, shard)), ["kept"; 2]);
+    assert!(matches!(records(&client, "orders", position), Err(Error::RolledBack { from: 1, .. })));
+}
