@@ -61,8 +61,12 @@ impl LogFiles {
     /// Opens the directory, and creates it if necessary.
     pub(super) fn open(dir: PathBuf) -> io::Result<Self> {
         create(&dir).map_err(cannot("create", &dir))?;
+        Ok(Self::at(dir))
+    }
+
+    pub(super) fn at(dir: PathBuf) -> Self {
         let (unsynced, closed_below, dropped_below) = Default::default();
-        Ok(Self { dir, unsynced, closed_below, dropped_below })
+        Self { dir, unsynced, closed_below, dropped_below }
     }
 
     /// Must be called before a file with unsynced writes is closed.

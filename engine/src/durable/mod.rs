@@ -51,6 +51,8 @@ pub(crate) use export::Export;
 pub(crate) use frozen::Frozen;
 pub(crate) use host::ReadQueue;
 pub use host::{DurableShards, KeptLog, MachineFiles, Workers};
+#[doc(hidden)]
+pub use parts::verify_feed;
 pub(crate) use readers::{HistorySource, Lanes};
 #[doc(hidden)]
 pub use records::{Applied, applied_in, version_in};

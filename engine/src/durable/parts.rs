@@ -1,11 +1,12 @@
 //! [`Parts`]: an application's machine together with its [`Services`].
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
 use super::records::{seal, unseal};
-use crate::feed::{Durability, History, is_reserved};
+use crate::feed::{self, Durability, History, HistoryFiles, Retention, is_reserved};
 use crate::machine::digests::Digest;
 use crate::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 use crate::machine::gauges::Gauges;
@@ -55,10 +56,7 @@ impl DurableMachine for Parts {
         let mut records = self.machine.records()?;
         if !records.is_empty() {
             let own = records.extract_if(.., |(number, _)| *number >= services::RECORDS_FROM);
-            let own: Option<BTreeMap<_, _>> =
-                own.map(|(number, record)| Some((number, unseal(record)?))).collect();
-            let corrupt = || MachineError::damaged("a record of its timers or its feed is corrupt");
-            self.services.open(&own.ok_or_else(corrupt)?)?;
+            self.services.open(&unseal_all(own)?)?;
         }
         Ok(records)
     }
@@ -147,4 +145,25 @@ impl DurableMachine for Parts {
     fn check(&self) -> Result<(), MachineError> {
         self.machine.check()
     }
+}
+
+/// Opens the feed that a machine's `records` describe, if they describe one, and reads all of it.
+///
+/// # Errors
+/// The feed is damaged, or cannot be read.
+pub fn verify_feed(
+    records: &[(u64, Vec<u8>)],
+    files: Arc<dyn HistoryFiles>,
+) -> Result<(), MachineError> {
+    let own =
+        unseal_all(records.iter().filter(|(number, _)| *number >= feed::RECORDS_FROM).cloned())?;
+    let mut feed = History::new(files, Retention::new(), Durability::AtFlush);
+    if own.is_empty() { Ok(()) } else { feed.open(&own).and_then(|()| feed.verify()) }
+}
+
+fn unseal_all(
+    records: impl Iterator<Item = (u64, Vec<u8>)>,
+) -> Result<BTreeMap<u64, Vec<u8>>, MachineError> {
+    let corrupt = || MachineError::damaged("a record of its timers or its feed is corrupt");
+    records.map(|(number, record)| Ok((number, unseal(record).ok_or_else(corrupt)?))).collect()
 }

@@ -7,9 +7,9 @@ use bytes::{Bytes, BytesMut};
 
 use super::clock::Clock;
 use super::files::HistoryFiles;
-use super::format::{HEADER_BYTES, Place, Record};
+use super::format::{Entries, HEADER_BYTES, Place, Record};
 use super::limits::{
-    AGE_STEPS, BATCH_BYTES_MAX, CHEAP_FLUSH_BYTES, CLOCK_CHECK_INTERVAL, POSITIONS_MAX,
+    AGE_STEPS, BATCH_BYTES_MAX, CHEAP_FLUSH_BYTES, CLOCK_CHECK_INTERVAL, POSITIONS_MAX, READ_BYTES,
     SEGMENTS_PER_LIMIT, SHARED_FLUSH_BYTES, TIME_STEP, TRIMMED_BYTES_MAX,
 };
 use super::lineage::Lineage;
@@ -81,6 +81,18 @@ impl History {
         let positions = records.get(&POSITIONS).map_or(&[][..], Vec::as_slice);
         self.positions = decode_positions(positions).ok_or_else(corrupt)?;
         self.segments.open(bounds, records)
+    }
+
+    /// Reads all commands that are kept, to find any damage.
+    pub(crate) fn verify(&self) -> Result<(), MachineError> {
+        let mut next = self.retained().first.last.next();
+        while next < self.end() {
+            let read =
+                self.retained().read(next, READ_BYTES)?.and_then(|it| Entries::decode(it, next));
+            let corrupt = || MachineError::damaged(format!("its feed is corrupt at index {next}"));
+            next = read.filter(|it| !it.is_empty()).ok_or_else(corrupt)?.next_index();
+        }
+        Ok(())
     }
 
     /// Removes all commands and all settings.

@@ -274,6 +274,14 @@ impl Recovery {
         self.index.shards().map(|(shard, _)| shard)
     }
 
+    /// Returns true if a rebuild has started `shard` empty. A leader never begins a log with a
+    /// configuration.
+    pub(crate) fn was_started_empty(&self, shard: ShardId) -> bool {
+        let mut configurations =
+            self.shards.get(&shard).into_iter().flat_map(|it| &it.configurations);
+        configurations.any(|((index, _), _)| *index == LogIndex(1))
+    }
+
     /// Returns true if the log has a hard state or an entry of `shard`.
     pub(crate) fn has_data(&self, shard: ShardId) -> bool {
         let index = self.index.shard(shard);

@@ -28,6 +28,8 @@ pub enum StateFiles {
     Opaque,
     /// The files end at this entry, which is 0 if they are missing.
     EndAt(Applied),
+    /// Like `EndAt`, but the feed is damaged in this way.
+    DamagedFeed(Applied, String),
     /// The files are damaged in this way.
     Damaged(String),
 }
@@ -71,7 +73,7 @@ impl StoredState {
         self.layers.iter().find_map(|map| map.get(shard))
     }
 
-    /// Reads the files of `shard`, except its feed.
+    /// Reads the files of `shard` in full.
     ///
     /// # Errors
     /// They cannot be read, or are from a newer version.
@@ -85,10 +87,14 @@ impl StoredState {
             let is_durable = !records.is_empty()
                 || self.with_files.contains_key(&shard)
                 || self.layers(shard).is_some_and(|layers| layers.contains(&Layer::Durable));
-            if is_durable {
-                Applied::decode(records).map(StateFiles::EndAt)
-            } else {
-                Ok(StateFiles::Unused)
+            if !is_durable {
+                return Ok(StateFiles::Unused);
+            }
+            match (salvage::examine_feed(&self.root, shard, &records), Applied::decode(records)?) {
+                (Err(error), at) if error.is_damage() => {
+                    Ok(StateFiles::DamagedFeed(at, error.to_string()))
+                }
+                (feed, at) => feed.map(|()| StateFiles::EndAt(at)),
             }
         };
         match read() {
@@ -142,11 +148,13 @@ impl Successor {
     fn copy_files(&self, replicas: &[Inherited<'_>]) -> Result<(), MachineError> {
         let (node, root) = (&self.node, self.node.path.join(STATE_DIR));
         let copied = || replicas.iter().filter(|it| it.has_files);
-        if copied().next().is_none() {
+        if !replicas.iter().any(|it| it.has_files || it.from.with_files.contains_key(&it.shard)) {
             return Ok(());
         }
         fs::create_dir(&root)?;
-        copied().try_for_each(|it| salvage::copy_shard(&it.from.root, &root, it.shard))?;
+        for it in replicas {
+            salvage::copy_shard(&it.from.root, &root, it.shard, it.has_files)?;
+        }
         for core in (0..node.cores()).map(CoreId) {
             let own = copied()
                 .filter(|it| CoreId::hosting(it.shard, node.shards(), node.cores()) == core);

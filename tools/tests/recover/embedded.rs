@@ -198,10 +198,16 @@ fn survivors_recover_together_and_then_as_one_node() {
         if error.is_retryable() { Err(error.to_string()) } else { Ok(()) }
     });
     [ShardId(0), ShardId(1), orders].into_iter().for_each(|shard| nodes.place(shard, &[1, 2]));
+    nodes.running.values().for_each(|it| {
+        it.handle().snapshot(orders).wait().unwrap();
+    });
     nodes.running.clear();
 
+    // This feed has to come from the other node.
+    fs::remove_dir_all(format!("{one}/state/log-{orders}")).unwrap();
     let (clone, before) = (nodes.root.path().join("clone"), digest(two.as_ref()));
-    tool::json(&["recover", &one, &two, "--to", text(&clone), "--yes"]);
+    let plan = tool::json(&["recover", &one, &two, "--to", text(&clone), "--yes"]);
+    assert_eq!(by_shard(&plan)[&orders.0.into()]["from_node"], 2);
     assert_eq!(digest(two.as_ref()), before);
     nodes.configs.get_mut(&1).unwrap().data_dir = clone;
     nodes.start(1);

@@ -80,14 +80,14 @@ impl LayerCheck {
     }
 
     /// Compares a state machine that is not open yet with its record, or else with its files. Must
-    /// be called in order of shard id.
+    /// be called in order of shard id. `has_files` is `None` for a replica that has never run.
     pub(crate) async fn check_machine(
         &mut self,
         config: &CoreConfig,
         directory: &Directory,
         shard: ShardId,
         made: &Made,
-        has_files: bool,
+        has_files: Option<bool>,
     ) -> Result<(), OpenError> {
         let Some(host) = self.host.as_ref().filter(|_| shard != ShardId::CATALOG) else {
             return Ok(());
@@ -99,6 +99,7 @@ impl LayerCheck {
             Some(old) => Some(format!("its data was written with {}", stack::describe(old))),
             None => {
                 self.unrecorded.insert(shard, layers.to_vec());
+                let Some(has_files) = has_files else { return Ok(()) };
                 evidence_in_files(made, has_files, host.has_log(shard)).await
             }
         };

@@ -96,7 +96,8 @@ impl<E: Env> Startup<'_, '_, E> {
         let with_files = self.created.kinds.iter().flat_map(|it| it.with_files()).collect();
         let mut candidates = BTreeMap::new();
         for shards in self.find_created(replay, &with_files).chunks(CREATED_OPENS_MAX) {
-            for (&shard, made) in shards.iter().zip(self.open_created(shards, &with_files).await?) {
+            let made = self.open_created(shards, &with_files, replay).await?;
+            for (&shard, made) in shards.iter().zip(made) {
                 candidates.insert(shard, self.restore_one(shard, made, replay).await?);
             }
         }
@@ -139,12 +140,14 @@ impl<E: Env> Startup<'_, '_, E> {
         &mut self,
         shards: &[ShardId],
         with_files: &BTreeSet<ShardId>,
+        replay: &log::Recovery,
     ) -> Result<Vec<Result<Made, String>>, OpenError> {
         let made: Vec<_> = shards.iter().map(|it| self.created.make(self.config, *it)).collect();
         let CreatedShards { layers, directory, .. } = &mut *self.created;
         for (shard, made) in shards.iter().zip(&made) {
             let Ok(made) = made else { continue };
-            let has_files = with_files.contains(shard);
+            let has_files = Some(with_files.contains(shard))
+                .filter(|has| *has || !replay.was_started_empty(*shard));
             layers.check_machine(self.config, directory, *shard, made, has_files).await?;
         }
         let opened = shards.iter().zip(made).map(|(shard, made)| async move {

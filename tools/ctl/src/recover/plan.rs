@@ -19,7 +19,7 @@ use coracle::stored_node::Listing;
 use coracle::{ClusterUuid, LogIndex, NodeId, ShardId, Term};
 use coracle_engine::limits::{REBUILT_TERM_STEP, TERM_MAX};
 
-use super::survey::{Basis, Members, Replica, Survey};
+use super::survey::{Members, Replica, Survey};
 
 /// The recovery of all shards. It depends only on the surveys and the names, in their order.
 pub struct Plan {
@@ -157,10 +157,12 @@ fn choose(
 ) -> Result<ShardPlan, String> {
     let initial = Members { voters: first_voters, ..Members::default() };
     let with_data = || found.iter().filter(|(_, it)| it.last.1 > 0);
-    // Opaque files may not open with what is left of their log, so they are the last resort. Ties go to
-    // the first survivor.
-    let newest =
-        with_data().rev().max_by_key(|(_, it)| (it.basis != Basis::OpaqueFiles, it.last, it.basis));
+    let is_voter =
+        |node, it: &Replica| it.members.as_ref().unwrap_or(&initial).voters.contains(node);
+    // Ties go to the first survivor.
+    let newest = with_data()
+        .rev()
+        .max_by_key(|(node, it)| (!it.is_last_resort(), it.last, it.basis, is_voter(node, it)));
     let highest = |of: fn(&Replica) -> u64| found.iter().map(|(_, it)| of(it)).max().unwrap_or(0);
     let term = highest(|it| it.term).saturating_add(REBUILT_TERM_STEP);
     if term > TERM_MAX / 2 {
@@ -199,6 +201,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
+    use crate::recover::survey::Basis;
 
     fn stored(last: u64, term: u64, committed: u64) -> Replica {
         Replica { basis: Basis::Intact, last: (term, last), term, committed, ..Replica::default() }
@@ -216,6 +219,14 @@ mod tests {
 
     fn plan(all: &[(u64, &Replica)], voters: u64) -> ShardPlan {
         choose(ShardId(3), all, (1..=voters).collect()).unwrap()
+    }
+
+    #[test]
+    fn a_replica_with_a_damaged_feed_is_the_last_resort() {
+        let damaged = Replica { has_damaged_feed: true, ..stored(9, 1, 9) };
+        let found = plan(&[(1, &damaged), (2, &stored(8, 1, 8))], 3);
+        assert_eq!((found.from, found.may_lack), (Some(NodeId(2)), true));
+        assert_eq!(plan(&[(1, &damaged)], 3).from, Some(NodeId(1)));
     }
 
     #[test]

@@ -148,6 +148,10 @@ fn warnings(all: &Plan, shards: &[&ShardPlan]) -> String {
     };
     let notes = [
         (
+            select(|it| it.replica.has_damaged_feed),
+            "their feeds are DAMAGED, and they will stop when that is noticed; restore them from a backup",
+        ),
+        (
             select(|it| it.is_outdated),
             "their replicas were moved away or were still arriving, and may lack any number of writes",
         ),

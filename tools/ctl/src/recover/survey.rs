@@ -84,6 +84,7 @@ pub(super) struct Replica {
     pub basis: Basis,
     /// Whether the files of its machine are part of its state.
     pub has_files: bool,
+    pub has_damaged_feed: bool,
     /// The term and the index of the last entry that can be recovered, so that later ones compare
     /// higher.
     pub last: (u64, u64),
@@ -144,7 +145,16 @@ impl Members {
 impl Replica {
     /// Returns true if the replica can take part in an election.
     pub fn votes(&self) -> bool {
-        self.basis == Basis::Intact && !self.is_rebuilding
+        self.is_intact() && !self.is_rebuilding
+    }
+
+    pub fn is_intact(&self) -> bool {
+        self.basis == Basis::Intact && !self.has_damaged_feed
+    }
+
+    /// Returns true if a node may be unable to run the replica.
+    pub fn is_last_resort(&self) -> bool {
+        self.basis == Basis::OpaqueFiles || self.has_damaged_feed
     }
 
     fn of_log(stored: &StoredShard) -> Self {
@@ -191,6 +201,15 @@ impl Replica {
                 members: Some(Members::of(&at.configuration)),
                 ..found
             },
+            StateFiles::DamagedFeed(at, _) => {
+                let [with, without] = [at.clone(), Applied::default()]
+                    .map(|at| Self::of(stored, &StateFiles::EndAt(at), log_id));
+                if without.last >= with.last {
+                    without
+                } else {
+                    Self { has_damaged_feed: true, ..with }
+                }
+            }
             // Only a checkpoint depends on the files.
             _ if snapshot.is_none_or(|it| !it.chunks.is_empty()) => found,
             _ if log.is_some_and(|it| it.base.0 == LogIndex(0)) => {
@@ -241,8 +260,8 @@ impl Survivor {
             let files = self.state.examine(shard)?;
             let stored = self.core_of(shard).and_then(|core| core.shards.get(&shard));
             let replica = Replica::of(stored, &files, node.log_id(CoreId(0)));
-            if let StateFiles::Damaged(why) = files {
-                problems.push(format!("shard {shard}: its files are unusable: {why}"));
+            if let StateFiles::Damaged(why) | StateFiles::DamagedFeed(_, why) = files {
+                problems.push(format!("shard {shard}: its files are damaged: {why}"));
             } else if replica.basis == Basis::Nothing && replica.committed > 0 {
                 problems
                     .push(format!("shard {shard}: its files are missing or do not match its log"));

@@ -43,7 +43,7 @@ fn fate<'r>(recovery: &'r Recovery, shard: &ShardPlan) -> Fate<'r> {
     let own = own.and_then(|it| it.contents.replicas.get(&shard.shard.0));
     let absent = Fate::Absent(Term(own.map_or(0, |it| it.term)));
     if recovery.leaves_alone(shard) {
-        return own.filter(|it| it.basis == Basis::Intact).map_or(absent, Fate::Kept);
+        return own.filter(|it| it.is_intact()).map_or(absent, Fate::Kept);
     }
     let any = NodeId(members[shard.shard.0 as usize % members.len()].contents.node);
     if shard.from.filter(|_| recovery.is_shared).unwrap_or(any) == node {
