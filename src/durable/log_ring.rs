@@ -24,6 +24,7 @@ use crate::io::executor;
 use crate::io::uring::{CachedFile, CoreRing, UringDisk};
 use crate::limits::{
     FEED_FILE_IDLE, FEED_JOBS_MAX, FEED_READS_MAX, FEED_SYNCS_MAX, FEED_WRITES_MAX,
+    LOG_CACHED_BYTES,
 };
 
 thread_local! {
@@ -157,6 +158,16 @@ impl Access {
         Some(buffers::share_blocks(read.await?).slice(before..before + length))
     }
 
+    /// Starts to remove a file from the page cache, if it still exists.
+    fn forget_pages(&self, file: u64) {
+        let this = self.clone();
+        self.feeds.syncs.push(Box::pin(async move {
+            if let Ok(segment) = this.open(file, false).await {
+                segment.file.forget_pages().await;
+            }
+        }));
+    }
+
     /// Starts an operation on a file, and adds the path to its error.
     fn start<T: 'static>(
         &self,
@@ -212,6 +223,9 @@ impl CoreFiles for Access {
                 let write_back =
                     async move { segment.file.write_back(from, length.get() as u32).await };
                 this.feeds.syncs.push(Box::pin(write_back));
+                if (from + 1..=from + length.get()).contains(&LOG_CACHED_BYTES) && file > 0 {
+                    this.forget_pages(file - 1);
+                }
             }
             Ok(())
         })
@@ -239,9 +253,13 @@ impl Queue {
         Rc::new(Self { room: running_max.into(), waiting: RefCell::default() })
     }
 
-    fn push(self: &Rc<Self>, operation: LocalBoxFuture<'static, ()>) {
+    fn push(self: &Rc<Self>, mut operation: LocalBoxFuture<'static, ()>) {
         if self.room.get() == 0 {
             return self.waiting.borrow_mut().push_back(operation);
+        }
+        // A new task runs only after the core's sends. The disk can work during those.
+        if (&mut operation).now_or_never().is_some() {
+            return;
         }
         self.room.update(|room| room - 1);
         let (runner, mut next) = (Runner(self.clone()), Some(operation));

@@ -111,12 +111,10 @@ impl StateMachine for Inner {
 
     /// Takes all entries, but applies none after an error.
     fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
-        while let Some((_, payload)) = run.next() {
-            if let (Some(machine), None) = (&mut self.machine, &self.error) {
-                self.error = machine.apply_borrowed(run, payload, scratch).err();
-                scratch.clear();
-            }
+        if let (Some(machine), None) = (&mut self.machine, &self.error) {
+            self.error = machine.apply_run(run, scratch).err();
         }
+        run.for_each(drop);
     }
 
     /// Unused: queries go to the machine directly, because the layers do not change them.

@@ -40,6 +40,23 @@ impl Parts {
         self.services.feed().is_some_and(|it| it.wants_flush(flushed, self.machine.disk_use()))
     }
 
+    /// Applies all entries of `run`, and drops their replies.
+    pub(super) fn apply_run(
+        &mut self,
+        run: &mut ApplyRun<'_>,
+        scratch: &mut BytesMut,
+    ) -> Result<(), MachineError> {
+        let mut commands = (run.next_index().0..).map(LogIndex).zip(run.peek());
+        self.services.run(|| {
+            while let Some((_, payload)) = run.next() {
+                self.machine.apply_borrowed(run, payload, scratch)?;
+                scratch.clear();
+            }
+            Ok(())
+        })?;
+        commands.try_for_each(|(index, command)| self.services.keep(index, command))
+    }
+
     /// Applies a no-op to the services, and then any timer that it fires.
     pub(super) fn apply_noop(&mut self, entry: Apply<'_>) -> Result<(), MachineError> {
         let Some(marker) = Marker::decode(entry.payload) else { return Ok(()) };
@@ -64,16 +81,6 @@ impl DurableMachine for Parts {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) -> Result<(), MachineError> {
         self.services.run(|| self.machine.apply(entry, reply))?;
         self.services.keep(entry.index, entry.payload)
-    }
-
-    fn apply_borrowed(
-        &mut self,
-        run: &ApplyRun<'_>,
-        payload: &[u8],
-        reply: &mut BytesMut,
-    ) -> Result<(), MachineError> {
-        self.services.run(|| self.machine.apply_borrowed(run, payload, reply))?;
-        self.services.keep(run.next_index().prev(), payload)
     }
 
     /// A machine may sync here, so its errors count as those of a flush.

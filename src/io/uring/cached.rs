@@ -136,6 +136,11 @@ impl CachedFile {
         drop(self.op(Payload::None, Request::WriteBack { position, len }).await);
     }
 
+    /// Removes the pages that are on the device from the page cache.
+    pub(crate) async fn forget_pages(&self) {
+        drop(self.op(Payload::None, Request::ForgetPages).await);
+    }
+
     /// Makes the file's data or the directory's entries durable. Every error is final.
     pub(crate) async fn sync(&self, data_only: bool) -> io::Result<()> {
         check(self.op(Payload::None, Request::Sync { data_only }).await?.0).map(drop)
