@@ -203,7 +203,7 @@ impl CoreFiles for Access {
     fn read_once(&self, file: u64, offset: u64, length: usize) -> Started<Bytes> {
         self.start((&self.feeds.reads, "read", file), async move |this| {
             let segment = this.open(file, false).await?;
-            if segment.file.is_cold(offset, length)
+            if segment.file.is_uncached(offset, length)
                 && let Some(bytes) = this.read_direct(&segment, offset, length).await
             {
                 return Ok(bytes);

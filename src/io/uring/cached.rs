@@ -84,7 +84,7 @@ impl CachedFile {
     /// Returns true if most of a range is missing from the page cache, and none of it is waiting to be
     /// written. It is always false before Linux 6.5, and under a seccomp filter, which may end the
     /// process for a system call that it does not know.
-    pub(crate) fn is_cold(&self, position: u64, length: usize) -> bool {
+    pub(crate) fn is_uncached(&self, position: u64, length: usize) -> bool {
         const SYS_CACHESTAT: libc::c_long = 451;
         // SAFETY: this option takes no arguments.
         let is_filtered = unsafe { libc::prctl(libc::PR_GET_SECCOMP) } != 0;
