@@ -88,7 +88,9 @@ def _start(start: Start) -> tuple[str, object]:
         case FeedPosition(history, number):
             return "position", (_unsigned("a history", history), _unsigned("an index", number))
     error = ValueError if isinstance(start, str) else TypeError
-    raise error(f'start must be "first", "last", "end", a number, a FeedPosition, a datetime or Stored(name), not {start!r}')
+    raise error(
+        f'start must be "first", "last", "end", a number, a FeedPosition, a datetime or Stored(name), not {start!r}'
+    )
 
 
 class Event(NamedTuple):

@@ -28,7 +28,7 @@ pub struct Plan {
     pub history: Option<HistoryId>,
     /// All shards except the catalog.
     pub shards: Vec<ShardPlan>,
-    /// What is left of the catalog, if the cluster has one.
+    /// The surviving replicas of the catalog, if the cluster has one.
     pub catalog: Option<ShardPlan>,
     /// The contents of the new catalog.
     pub created: Listing,

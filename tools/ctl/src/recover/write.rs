@@ -26,7 +26,7 @@ const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 16 << 20..=64 << 20;
 /// The most voters that a new catalog starts with. It adds more itself if the cluster needs them.
 const CATALOG_VOTERS: usize = 3;
 
-/// What becomes of a shard on this node.
+/// The outcome for a shard on this node.
 #[derive(Clone, Copy)]
 enum Fate<'r> {
     /// Its replica stays as it is.
