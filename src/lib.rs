@@ -68,6 +68,7 @@
 )]
 
 mod app;
+pub mod backup;
 mod call;
 mod catalog;
 mod client;

@@ -8,8 +8,8 @@ use coracle::manual::Generate;
 
 use crate::page::{self, PageArgs};
 use crate::{
-    compare, embedded, follow, handover, heartbeat, idle, load, pauses, reads, recovery, shards,
-    store, suite, tiers, transfer, wal,
+    backup, compare, embedded, follow, handover, heartbeat, idle, load, pauses, reads, recovery,
+    shards, store, suite, tiers, transfer, wal,
 };
 
 /// Benchmarks Coracle and the baselines that it is compared with.
@@ -38,6 +38,10 @@ enum Command {
     Follow(follow::FollowArgs),
     #[command(name = follow::node::SUBCOMMAND, hide = true)]
     FollowNode(follow::node::NodeArgs),
+    /// Back up and restore a node, compared with a durable copy of as many bytes
+    Backup(backup::BackupArgs),
+    #[command(name = backup::node::SUBCOMMAND, hide = true)]
+    BackupNode(crate::nodes::ChildArgs),
     /// Compare ReadIndex reads and lease reads on an in-process cluster
     Reads(reads::ReadsArgs),
     /// Transfer leadership under load, and measure how long commits stall
@@ -79,6 +83,8 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
         Command::StoreNode(args) => store::node::run(&args),
         Command::Follow(args) => follow::run(&args).map_err(Into::into),
         Command::FollowNode(args) => follow::node::run(&args),
+        Command::Backup(args) => backup::run(&args),
+        Command::BackupNode(args) => backup::node::run(&args),
         Command::Reads(args) => reads::run(&args).map_err(Into::into),
         Command::Handover(args) => handover::run(&args).map_err(Into::into),
         Command::Wal(args) => wal::run(&args).map_err(Into::into),

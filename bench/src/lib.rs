@@ -39,6 +39,7 @@
 //! Child processes run your `main` again with other arguments, so do nothing before the call that
 //! must happen only once.
 
+mod backup;
 mod busy;
 mod cli;
 mod compare;

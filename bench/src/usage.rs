@@ -16,8 +16,18 @@ pub fn cpu_seconds(pid: u32) -> Option<f64> {
 
 /// Returns the `VmRSS` of a process in bytes, or `None` if the process has exited.
 pub fn rss_bytes(pid: u32) -> Option<u64> {
+    status_bytes(pid, "VmRSS:")
+}
+
+/// Returns the highest `VmRSS` of a process since its start or the last call.
+pub fn take_peak_rss_bytes(pid: u32) -> Option<u64> {
+    let peak = status_bytes(pid, "VmHWM:");
+    fs::write(format!("/proc/{pid}/clear_refs"), "5").ok().and(peak)
+}
+
+fn status_bytes(pid: u32, field: &str) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix(field))?;
     let kib: u64 = line.trim().strip_suffix(" kB")?.trim().parse().ok()?;
     Some(kib << 10)
 }

@@ -12,6 +12,9 @@
 //! elect a second leader. So a [`Definition`] names the *process* that may begin each replica. That
 //! process does so when it learns of the shard, which happens once. Any other replica is created
 //! when a leader contacts its node, and does not vote until the shard has admitted it.
+//!
+//! A shard that is restored from a backup names a *ticket* instead: a random number with a prefix
+//! that no process has. The client that drew it begins each replica, by sending it the state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,6 +42,20 @@ impl Founder {
     #[must_use]
     pub fn new(node: NodeId, instance: Option<u128>) -> Self {
         Self { node, instance }
+    }
+
+    /// Returns the instance that stands for the ticket with this number.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ticket(number: u64) -> u128 {
+        u128::from(u64::from_be_bytes(*b"RESTORED")) << 64 | u128::from(number)
+    }
+
+    /// Returns true if `instance` is a ticket, and not a process.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_ticket(instance: u128) -> bool {
+        instance == Self::ticket(instance as u64)
     }
 }
 

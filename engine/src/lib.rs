@@ -36,6 +36,8 @@ mod types;
 pub use call::batch::{Batch, BatchError, CommittedBatch, Replies, SealedBatch};
 #[doc(hidden)]
 pub use call::round;
+#[doc(hidden)]
+pub use client::backup;
 pub use collections::payloads::{PayloadIter, Payloads};
 #[allow(deprecated)]
 pub use compat::{Fold, ImageBuffer, WholeImage};

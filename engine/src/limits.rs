@@ -1248,6 +1248,17 @@ pub const EXPORT_STALL_MAX: Duration = Duration::from_secs(64);
 /// loads the chunks. Starting over would read the whole state again.
 pub(crate) const EXPORT_WAIT_MAX: Duration = Duration::from_secs(900);
 
+/// Maximum number of states that a core holds for backups, enough for two backups at a time.
+pub(crate) const COPIES_MAX: usize = 256;
+
+/// Interval at which a backup is told that a snapshot is still being taken. It is below the shortest
+/// timeout of `coraclectl`.
+pub(crate) const COPY_SIGN_OF_LIFE: Duration = Duration::from_millis(500);
+
+/// Time after which a backup client that neither reads nor writes is disconnected. It may have a low
+/// rate limit, or write to a slow pipe.
+pub(crate) const BACKUP_STALL_MAX: Duration = Duration::from_secs(600);
+
 /// Chunks that one job reads for a manifest. Each job queues behind those of the clients,
 /// which can take far longer than a chunk does.
 pub(crate) const JOB_CHUNKS_MAX: usize = 8;

@@ -1,10 +1,12 @@
 """Replicated shards: define an `App`, run a `Node` in each process, and get a `Shard` from a `Client`."""
 
 from .app import App, Kind, Log, Store
+from .backups import BackupInfo, Backups
 from .client import AsyncClient, Client
 from .compat import StateMachine
 from .entries import Committed, CommittedBatch, Entry, current_entry
 from .errors import (
+    BackupDamaged,
     CoracleError,
     EffectError,
     Gone,
@@ -46,6 +48,9 @@ __all__ = [
     "AsyncShard",
     "AsyncStoreClient",
     "AsyncWatch",
+    "BackupDamaged",
+    "BackupInfo",
+    "Backups",
     "Change",
     "Client",
     "Committed",

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from . import _native, compat
 from ._asyncio import result
 from ._buffer import Buffer
+from .backups import BackupInfo, BackupsOrPath, _open
 from .entries import Committed, CommittedBatch
 from .errors import NotApplied
 from .shards import AsyncShard, Protocol, Shard, ShardInfo
@@ -102,6 +103,19 @@ class Client(compat._ClientMethods):
         """
         return self._client.catalog().delete(name).wait()
 
+    def backup(self, backups: BackupsOrPath, *, full: bool = False) -> BackupInfo:
+        """Add a backup of the cluster to a directory. Unless it is `full`, it copies only what the directory lacks.
+
+        It has every write that was acknowledged before the call. After an error, the next call resumes it.
+        """
+        return BackupInfo(*_open(backups).take(self._client.catalog(), full).wait())
+
+    def restore_shard(
+        self, backups: BackupsOrPath, name: str, new_name: str | None = None, *, number: int | None = None
+    ) -> int:
+        """Create a shard with the state that `name` has in a backup, and return its id. The new name must be free."""
+        return _open(backups).restore_shard(self._client.catalog(), number, name, new_name or name).wait()
+
     def close(self) -> None:
         """Refuse new requests, and disconnect once the requests in flight and the open producers have finished.
 
@@ -169,6 +183,16 @@ class AsyncClient(compat._AsyncClientMethods):
     async def delete_shard(self, name: str) -> bool:
         """As `Client.delete_shard`."""
         return await result(self._client.catalog().delete(name))
+
+    async def backup(self, backups: BackupsOrPath, *, full: bool = False) -> BackupInfo:
+        """As `Client.backup`."""
+        return BackupInfo(*await result(_open(backups).take(self._client.catalog(), full)))
+
+    async def restore_shard(
+        self, backups: BackupsOrPath, name: str, new_name: str | None = None, *, number: int | None = None
+    ) -> int:
+        """As `Client.restore_shard`."""
+        return await result(_open(backups).restore_shard(self._client.catalog(), number, name, new_name or name))
 
     async def close(self) -> None:
         """As `Client.close`."""

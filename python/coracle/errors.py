@@ -45,6 +45,10 @@ class ShardDeleted(NotApplied):
     """The shard was deleted. One that is created with the same name has another number."""
 
 
+class BackupDamaged(NotApplied):
+    """A file of a backup is damaged or missing. The message names it."""
+
+
 class Unknown(CoracleError):
     """The write may or may not be applied. Read before you repeat it."""
 

@@ -23,6 +23,9 @@ pub(crate) type Limits = (Option<u64>, Option<f64>, bool);
 /// The id, name, kind, parameters and replication factor of a shard.
 type ShardFields = (u32, String, String, Vec<u8>, Option<usize>);
 
+/// The fields of `coracle.BackupInfo`.
+pub(crate) type BackupFields = (u32, String, String, f64, usize, u64, u64);
+
 /// The result of a call.
 #[derive(IntoPyObject)]
 pub(crate) enum Value {
@@ -34,6 +37,7 @@ pub(crate) enum Value {
     /// The voters and the learners.
     Replicas(Vec<u64>, Vec<u64>),
     Shards(Vec<ShardFields>),
+    Backup(BackupFields),
     List(Vec<Vec<u8>>),
     Options(Vec<Option<Vec<u8>>>),
     /// A value, its revision, and the Unix time at which it expires.

@@ -1,6 +1,7 @@
 //! The native module `coracle._native`. The public Python classes in `coracle/` are built on it.
 
 mod app;
+mod backup;
 mod batch;
 mod buffer;
 mod call;
@@ -321,6 +322,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<Commands>()?;
     module.add_class::<Membership>()?;
     module.add_class::<Node>()?;
+    module.add_class::<backup::Backups>()?;
     module.add_class::<batch::Producer>()?;
     module.add_class::<follower::Follower>()?;
     module.add_class::<feed::Feed>()?;

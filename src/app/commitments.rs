@@ -8,7 +8,7 @@ use super::App;
 
 /// Properties that give the stored data its meaning, although the data does not show them. Their
 /// names and values are part of the format, and of messages.
-#[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Commitments(BTreeMap<String, String>);
 
 impl Commitments {

@@ -35,6 +35,11 @@ impl Plan {
         Self { kind, parameters, replicas: spec.replicas, founders }
     }
 
+    /// Returns true if the founders wait for the state from a backup.
+    pub(crate) fn is_restored(&self) -> bool {
+        self.founders.iter().any(|(_, instance)| instance.is_some_and(Founder::is_ticket))
+    }
+
     pub(crate) fn spec(&self) -> ShardSpec {
         let (kind, parameters) = (self.kind.clone(), self.parameters.clone().into());
         ShardSpec { kind, parameters, replicas: self.replicas }

@@ -20,6 +20,8 @@ mod state;
 
 use coracle_engine::StateMachine;
 
+pub(crate) use self::snapshot::Listing;
+
 /// Returns the state machine of an empty catalog.
 #[must_use]
 pub fn machine() -> Box<dyn StateMachine> {

@@ -24,14 +24,33 @@ struct Part {
     shards: Vec<(u32, String, bool, usize)>,
 }
 
-impl Machine {
-    fn restore_part(&mut self, chunk: &mut &[u8]) -> Option<()> {
-        let Part { next, plans, shards } = ciborium::from_reader(chunk).ok()?;
-        self.0.next = next;
-        for (id, name, is_ready, at) in shards {
-            self.0.insert(Record { id, name, is_ready, plan: plans.get(at)?.clone() });
+/// The contents of a snapshot, or of some of its chunks.
+#[derive(Default)]
+pub(crate) struct Listing {
+    pub(crate) next: u32,
+    pub(crate) records: Vec<Record>,
+}
+
+impl Listing {
+    /// Adds the shards in `chunk`. Returns `None` if it is malformed.
+    pub(crate) fn read_chunk(&mut self, mut chunk: &[u8]) -> Option<()> {
+        while !chunk.is_empty() {
+            let Part { next, plans, shards } = ciborium::from_reader(&mut chunk).ok()?;
+            self.next = next;
+            for (id, name, is_ready, at) in shards {
+                self.records.push(Record { id, name, is_ready, plan: plans.get(at)?.clone() });
+            }
         }
         Some(())
+    }
+
+    /// Returns the chunks of a snapshot with these contents.
+    pub(crate) fn chunks(&self) -> Vec<Bytes> {
+        let entry = |it: &Record| (it.id, it.name[..].into(), it.is_ready, it.plan.clone().into());
+        let shards = Vec::from_iter(self.records.iter().map(entry)).into_iter();
+        let count = shards.len().div_ceil(CATALOG_PART_SHARDS).max(1);
+        let mut stream = Stream { next: self.next, shards };
+        (0..count).map(|_| stream.next_part()).collect()
     }
 }
 
@@ -62,11 +81,13 @@ impl StateMachine for Machine {
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         match part {
             Restore::Begin => self.0 = Catalog::default(),
-            Restore::Chunk(mut chunk) => {
-                while !chunk.is_empty() {
-                    let damaged = || SnapshotError::Damaged("it is not that of a catalog".into());
-                    self.restore_part(&mut chunk).ok_or_else(damaged)?;
-                }
+            Restore::Chunk([]) => {}
+            Restore::Chunk(chunk) => {
+                let damaged = || SnapshotError::Damaged("it is not that of a catalog".into());
+                let mut listing = Listing::default();
+                listing.read_chunk(chunk).ok_or_else(damaged)?;
+                self.0.next = listing.next;
+                listing.records.into_iter().for_each(|record| self.0.insert(record));
             }
             Restore::End => {}
         }
@@ -79,15 +100,21 @@ struct Stream {
     shards: std::vec::IntoIter<(u32, Arc<str>, bool, Arc<Plan>)>,
 }
 
+impl Stream {
+    fn next_part(&mut self) -> Bytes {
+        let mut part = Part { next: self.next, ..Part::default() };
+        for (id, name, is_ready, plan) in self.shards.by_ref().take(CATALOG_PART_SHARDS) {
+            let at = position_in(&mut part.plans, &plan);
+            part.shards.push((id, name.to_string(), is_ready, at));
+        }
+        encode(&part)
+    }
+}
+
 impl SnapshotStream for Stream {
     fn fill(&mut self, chunk: &mut ChunkSink<'_>) -> Result<bool, SnapshotError> {
         loop {
-            let mut part = Part { next: self.next, ..Part::default() };
-            for (id, name, is_ready, plan) in self.shards.by_ref().take(CATALOG_PART_SHARDS) {
-                let at = position_in(&mut part.plans, &plan);
-                part.shards.push((id, name.to_string(), is_ready, at));
-            }
-            chunk.put(&encode(&part))?;
+            chunk.put(&self.next_part())?;
             if self.shards.len() == 0 || chunk.is_full() {
                 return Ok(self.shards.len() > 0);
             }

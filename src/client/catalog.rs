@@ -14,6 +14,7 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use coracle_engine::core::Consistency;
+use coracle_engine::directory::Founder;
 use coracle_engine::{NodeId, ShardId};
 use futures_util::StreamExt;
 use futures_util::future::{join, join_all};
@@ -30,6 +31,8 @@ use crate::catalog::messages::{
 };
 use crate::limits::{CATALOG_PAGE_SHARDS, FOUNDING_TIMEOUTS, SILENT_MEMBER_TIMEOUTS};
 use crate::shards::{ShardInfo, ShardSpec};
+
+const TOO_FEW: &str = "too few of the nodes that could hold the shard respond";
 
 /// A client's access to the catalog.
 pub(crate) struct CatalogClient<E: ClientEnv> {
@@ -306,12 +309,12 @@ impl<E: ClientEnv> CatalogClient<E> {
         let (mut rejected, mut backoff) = (None, Backoff::default());
         loop {
             let survey = self.survey(rejected, deadline).await;
-            let setback = match self.begin(name, spec, &survey, deadline).await? {
+            let setback = match self.begin(name, (spec, None), &survey, deadline).await? {
                 Some(record) => match self.finish(record, spec, deadline).await? {
                     Some(shard) => return Ok(shard),
                     None => "the new shard elected no leader",
                 },
-                None => "too few of the nodes that could hold the shard respond",
+                None => TOO_FEW,
             };
             rejected = Some(survey);
             backoff.pause(self.router.env(), deadline).await;
@@ -321,19 +324,51 @@ impl<E: ClientEnv> CatalogClient<E> {
         }
     }
 
+    /// Adds an unfinished shard whose founders wait for the holder of `ticket`. It replaces the shard
+    /// of an earlier restore that has not finished.
+    pub(super) async fn reserve(
+        &self,
+        name: &str,
+        (spec, ticket): (&ShardSpec, u64),
+        deadline: Instant,
+    ) -> Result<Record, ClientError> {
+        self.wait_until_open(deadline).await?;
+        let (mut rejected, ticket) = (None, Some(Founder::ticket(ticket)));
+        let mut backoff = Backoff::default();
+        while self.now() < deadline {
+            let survey = self.survey(rejected, deadline).await;
+            match self.begin(name, (spec, ticket), &survey, deadline).await? {
+                Some(own) if own.plan.founders.iter().any(|it| it.1 == ticket) => return Ok(own),
+                Some(Record { id, is_ready: false, plan, .. }) if plan.is_restored() => {
+                    self.change(&Command::Abandon(id), deadline).await?;
+                }
+                Some(Record { name, plan, .. }) => {
+                    return Err(ClientError::NameInUse { name, existing: Box::new(plan.spec()) });
+                }
+                None => backoff.pause(self.router.env(), deadline).await,
+            }
+            rejected = Some(survey);
+        }
+        Err(ClientError::Unavailable(TOO_FEW.to_owned()))
+    }
+
     /// Returns the shard of this name, which is added if necessary. Returns `None` if that has to
     /// wait for more nodes to respond.
     async fn begin(
         &self,
         name: &str,
-        spec: &ShardSpec,
+        (spec, ticket): (&ShardSpec, Option<u128>),
         survey: &Survey,
         deadline: Instant,
     ) -> Result<Option<Record>, ClientError> {
         let nth = self.placed.get().unwrap_or_else(|| self.router.env().random() as usize);
         self.placed.set(Some(nth.wrapping_add(1)));
         let shortage = match founders::choose(survey, spec, nth) {
-            Ok(founders) => {
+            Ok(mut founders) => {
+                founders
+                    .iter_mut()
+                    .flat_map(|it| &mut it.1)
+                    .for_each(|it| *it = ticket.unwrap_or(*it));
                 let (name, plan) = (name.to_owned(), Plan::new(spec, founders));
                 return self.change(&Command::Create { name, plan }, deadline).await;
             }
@@ -362,6 +397,12 @@ impl<E: ClientEnv> CatalogClient<E> {
             return Err(ClientError::NameInUse { name: record.name, existing: Box::new(existing) });
         } else if record.is_ready {
             return Ok(Some(ShardId(record.id)));
+        } else if record.plan.is_restored() {
+            return Err(ClientError::Unavailable(format!(
+                "the shard {:?} is being restored; if that was interrupted, repeat it or delete \
+                 the shard",
+                record.name
+            )));
         }
         let founding = self.await_leader(&record, self.soon(FOUNDING_TIMEOUTS, deadline)).await;
         let command = match founding {

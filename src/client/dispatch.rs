@@ -86,6 +86,7 @@ pub(super) async fn run<E: ClientEnv>(
                     router.env().spawn(work_on_names(names.clone(), working.clone()));
                 }
             }
+            Kind::Contacts(answer) => drop(answer.send(Ok(router.contacts()))),
             Kind::Produce(rounds, timeout) => {
                 let (shard, working) = (shard.clone(), working.clone());
                 router.env().spawn(async move {
@@ -146,6 +147,12 @@ async fn work_on_names<E: ClientEnv>(names: Rc<Names<E>>, _working: mpsc::Sender
             }
             CatalogCall::Identify(ids, answer) => {
                 drop(answer.send(catalog.identify(ids, deadline).await));
+            }
+            CatalogCall::Reserve(name, spec, ticket, answer) => {
+                drop(answer.send(catalog.reserve(&name, (&spec, ticket), deadline).await));
+            }
+            CatalogCall::Change(command, answer) => {
+                drop(answer.send(catalog.change(&command, deadline).await));
             }
             CatalogCall::Delete(name, answer) => {
                 let result = catalog.delete(&name, deadline).await;

@@ -26,9 +26,18 @@ pub trait ClientEnv: Env {
     fn sleep_to_deadline(&self, left: Duration) -> impl Future<Output = ()> {
         self.sleep(left)
     }
+
+    /// Returns the environment of production, unless the network is simulated.
+    fn real(&self) -> Option<&GlommioEnv> {
+        None
+    }
 }
 
 impl ClientEnv for GlommioEnv {
+    fn real(&self) -> Option<&GlommioEnv> {
+        Some(self)
+    }
+
     fn instant(&self) -> Instant {
         Instant::now()
     }

@@ -60,7 +60,9 @@ use self::room::Permit;
 #[cfg(feature = "store")]
 pub(crate) use self::round::Grouping;
 use self::round::Round;
+pub(crate) use self::router::Contacts;
 use self::router::Router;
+use crate::catalog::messages::{Command, Record};
 use crate::limits::{CLIENT_LOG_CALL_BYTES, CLIENT_TIMEOUT_MAX};
 use crate::shards::{ShardInfo, ShardSpec};
 
@@ -92,7 +94,7 @@ pub struct Client {
     jobs: mpsc::UnboundedSender<(ShardId, Job)>,
     gathered: Arc<gather::Shards>,
     shards: u32,
-    timeout: Duration,
+    pub(crate) timeout: Duration,
     /// The clock of the deadlines, which only the simulator replaces.
     clock: fn() -> Instant,
 }
@@ -243,6 +245,12 @@ impl Client {
         self.submit(shard, |answer| Kind::Unordered(Request::Layers(answer)))
     }
 
+    /// Returns the way to reach the nodes without this client, unless their network is simulated.
+    pub(crate) fn contacts(&self) -> Pending<Option<Contacts>, ClientError> {
+        let shard = ShardId::CATALOG;
+        self.submit_at(self.now(), shard, self.reserve(shard, 0), Kind::Contacts)
+    }
+
     /// Sends a request to the log of `shard`, and resolves to the encoded reply.
     pub(crate) fn call_log(
         &self,
@@ -315,6 +323,7 @@ enum Kind {
     /// read waits for commands.
     Log(Box<(LogRequest, Client)>, Reply<Bytes>),
     Catalog(Box<CatalogCall>),
+    Contacts(Reply<Option<Contacts>>),
 }
 
 /// A call that concerns a shard's name.
@@ -326,6 +335,8 @@ enum CatalogCall {
     List(String, usize, Reply<Vec<ShardInfo>>),
     Identify(Vec<u32>, Reply<Vec<ShardInfo>>),
     Delete(String, Reply<bool>),
+    Reserve(String, ShardSpec, u64, Reply<Record>),
+    Change(Command, Reply<Option<Record>>),
 }
 
 /// A request that needs no ordering relative to other requests.

@@ -35,6 +35,7 @@ use super::connection::Connection;
 use super::env::{ClientEnv, before};
 use super::route::Backoff;
 use crate::catalog::messages::{Question, ReplicaReport, decode, encode};
+use crate::io::tls::Connector;
 use crate::limits::{
     CLIENT_PAUSE_MAX, CLIENT_RELAY_DELAY, CLIENT_SEARCH_DELAY, CLIENT_SEARCH_DIALS_MAX,
     CLIENT_SEARCH_DIALS_MIN, CLIENT_SEARCH_DIALS_PER_MEMBER, CLIENT_SEARCH_PAUSE_MAX, SHARDS_MAX,
@@ -61,6 +62,14 @@ struct Entrance {
     searched_at: Duration,
     /// The time that must pass before the next search.
     pause: Duration,
+}
+
+/// The peer address of each node, and the settings for connecting to it.
+#[derive(Debug)]
+pub(crate) struct Contacts {
+    pub(crate) addresses: BTreeMap<u64, String>,
+    pub(crate) cluster: Option<ClusterUuid>,
+    pub(crate) tls: Option<Connector>,
 }
 
 /// The members of the cluster, and the connections to their cores.
@@ -117,6 +126,22 @@ impl<E: ClientEnv> Router<E> {
 
     pub(super) fn env(&self) -> &E {
         &self.env
+    }
+
+    pub(super) fn contacts(&self) -> Option<Contacts> {
+        let (members, entrances) = (self.members.borrow(), self.entrances.borrow());
+        let listed = members.members().map(|it| (it.id, &it.peer_host, it.peer_port));
+        // A seed may be the only way to reach its node.
+        let seeds = entrances.iter().filter(|(_, entrance)| !entrance.is_balanced);
+        let seeds = seeds.filter_map(|((host, port), it)| Some((it.peer?.0, host, *port)));
+        let addresses =
+            listed.chain(seeds).map(|(id, host, port)| (id.0, format!("{host}:{port}")));
+        let cluster = self.identity.get().filter(|own| own.settled).map(|own| own.uuid);
+        Some(Contacts {
+            addresses: addresses.collect(),
+            cluster,
+            tls: self.env.real()?.connector(),
+        })
     }
 
     /// Waits until one of the seeds answers, and returns the number of shards.

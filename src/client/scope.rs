@@ -120,6 +120,10 @@ impl<E: Env> Env for Scoped<E> {
 }
 
 impl<E: ClientEnv> ClientEnv for Scoped<E> {
+    fn real(&self) -> Option<&crate::io::runtime::GlommioEnv> {
+        self.env.real()
+    }
+
     fn instant(&self) -> Instant {
         self.env.instant()
     }

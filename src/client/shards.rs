@@ -6,6 +6,7 @@ use coracle_engine::ShardId;
 use coracle_engine::core::Pending;
 
 use super::{CatalogCall, Client, ClientError, Kind, Reply};
+use crate::catalog::messages::{Command, Record};
 use crate::shards::{ShardInfo, ShardSpec, check_name};
 
 impl Client {
@@ -86,6 +87,20 @@ impl Client {
     pub(super) fn delete_shard_at(&self, now: Instant, name: String) -> Pending<bool, ClientError> {
         let check = check_name("shard", &name);
         self.call_catalog(now, check, |answer| CatalogCall::Delete(name, answer))
+    }
+
+    /// Adds an unfinished shard for a restore. Its name and settings must be valid.
+    pub(crate) fn reserve_shard(
+        &self,
+        name: String,
+        spec: ShardSpec,
+        ticket: u64,
+    ) -> Pending<Record, ClientError> {
+        self.call_catalog(self.now(), Ok(()), |it| CatalogCall::Reserve(name, spec, ticket, it))
+    }
+
+    pub(crate) fn change_catalog(&self, command: Command) -> Pending<Option<Record>, ClientError> {
+        self.call_catalog(self.now(), Ok(()), |answer| CatalogCall::Change(command, answer))
     }
 
     fn call_catalog<T>(

@@ -309,6 +309,7 @@ impl NodeBuilder {
             data_dir,
             kinds,
             service,
+            is_redis_server: service_metrics.is_some(),
             detectors,
             folds_snapshots,
             zone,

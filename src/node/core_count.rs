@@ -91,7 +91,7 @@ async fn copy(
 }
 
 /// Returns once a log has lacked space for several retries in a row.
-async fn until_disk_is_full(env: &GlommioEnv, logs: Vec<Wal<UringDisk>>) {
+pub(super) async fn until_disk_is_full(env: &GlommioEnv, logs: Vec<Wal<UringDisk>>) {
     let mut retries = 0;
     while retries < CORE_COPY_SPACE_RETRIES {
         env.sleep(CORE_COPY_SPACE_PAUSE).await;

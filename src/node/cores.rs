@@ -17,6 +17,7 @@ use coracle_engine::{CoreId, MemoryLimit};
 use futures_channel::oneshot;
 use futures_util::future::select;
 
+use super::backup::{BackupService, PeerPort};
 use super::balancer::NodeHost;
 use super::catalog::{Admission, CatalogHost, NodeKinds, run_catalog};
 use super::config::{Config, Pin};
@@ -60,6 +61,7 @@ pub(super) struct CoreStart {
     pub(super) directives: Directives,
     pub(super) zone: Option<Zone>,
     pub(super) service: Option<Service>,
+    pub(super) is_redis_server: bool,
     pub(super) detectors: Option<DetectorFactory>,
     pub(super) folds_snapshots: bool,
     pub(super) before_serving: Option<Box<dyn Fn() + Send + Sync>>,
@@ -159,6 +161,7 @@ pub(super) fn start_cores(
             memory: shared.memory_limit.clone(),
             page: shared.page.clone(),
         },
+        backups: BackupService::new(&shared.kinds.host().app, shared.is_redis_server),
         layers: OnceLock::new(),
         id: shared.config.id,
         cluster_id: shared.config.cluster_id.clone(),
@@ -256,6 +259,7 @@ async fn run_core(
     };
     shared.before_serving.iter().for_each(|notify| notify());
     drop(shared);
+    opened.serve_backups_with(PeerPort(node.clone()));
     opened.report_health_with(monitor::reporter(node));
     let (recorded, may_run) = oneshot::channel();
     let _ = ready.send(Ok(OpenedCore { layers, recorded }));

@@ -25,6 +25,7 @@ use coracle_engine::{
 use futures_util::Stream;
 
 use super::Balancer;
+use super::backup::BackupService;
 use super::monitor::Vitals;
 use crate::client::{ClientBuilder, slots};
 use crate::digests::{Verification, VerifyError};
@@ -44,6 +45,7 @@ pub(super) struct HandleInner {
     pub(super) client: ClientBuilder,
     pub(super) core_dirs: Vec<PathBuf>,
     pub(super) vitals: Vitals,
+    pub(super) backups: BackupService,
     /// Set once the cores have created their state machines.
     pub(super) layers: OnceLock<LayerMap>,
     /// Each subscription holds a clone, so the reference count tracks the number of subscriptions.
@@ -494,7 +496,7 @@ impl NodeHandle {
     }
 
     #[inline]
-    fn core_of(&self, shard: ShardId) -> Option<&RemoteCore> {
+    pub(super) fn core_of(&self, shard: ShardId) -> Option<&RemoteCore> {
         let cores = u16::try_from(self.0.cores.len()).ok()?;
         if shard.0 >= self.0.shards && shard.is_fixed() {
             return None;

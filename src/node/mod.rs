@@ -8,6 +8,7 @@
 #![warn(missing_docs)]
 
 pub mod admin;
+mod backup;
 mod balancer;
 mod builder;
 pub(crate) mod catalog;
@@ -24,6 +25,7 @@ pub mod memory;
 mod monitor;
 pub(crate) mod panics;
 mod ports;
+mod restore;
 mod running;
 mod security;
 mod service;

@@ -44,6 +44,20 @@ impl Security {
         self.tls.rejected().into_iter().chain(others).collect()
     }
 
+    /// Checks that a client of the peer port has credentials as strong as the admin port requires.
+    pub(crate) fn admit_operator(&self, token: Option<&Secret>) -> Result<(), &'static str> {
+        match (&self.admin_token, token) {
+            // The client has shown a certificate from the cluster's authority.
+            _ if !takes_plain_text(self.tls.peers.as_ref()) => Ok(()),
+            (Some(ours), Some(theirs)) if **ours.load() == *theirs => Ok(()),
+            (Some(_), Some(_)) => Err("the admin token is wrong"),
+            (Some(_), None) => Err("backups and restores need the admin token"),
+            (None, _) if takes_plain_text(self.tls.admin.as_ref()) => Ok(()),
+            (None, _) => Err("backups and restores need a certificate: use coraclectl, or \
+                require TLS on the peer port"),
+        }
+    }
+
     pub(crate) fn warn_of_peer_port(&self, address: &str) {
         if !is_loopback(address) && takes_plain_text(self.tls.peers.as_ref()) {
             tracing::warn!(

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_channel::oneshot;
+use futures_channel::{mpsc, oneshot};
 
 pub use crate::call::committed::Committed;
 use crate::call::round::Responder;
+use crate::client::backup::{Import, ImportAnswer, Part};
 use crate::client::balancer::{BalancerCall, CorePlacement};
 use crate::client::created::{Capacity, Presence};
 use crate::client::events::Source;
@@ -135,6 +136,8 @@ pub(crate) enum Command {
     },
     /// Takes a snapshot of the shard's current or a later state, and returns its index.
     Snapshot { shard: ShardId, answer: oneshot::Sender<Result<LogIndex, SnapshotRequestError>> },
+    /// Sends the shard's current or a later state.
+    Copy { shard: ShardId, parts: mpsc::Sender<Part> },
     /// Reports that the files of a snapshot are damaged.
     SnapshotDamaged(SnapshotId),
     /// Transfers leadership to node `to`, or to any node if `None`, and returns the new leader.
@@ -186,6 +189,7 @@ pub(crate) enum CreatedCommand {
     Update(Arc<Update>, oneshot::Sender<()>),
     /// Begins the catalog, with this node as its only voter.
     FoundCatalog(oneshot::Sender<()>),
+    Import(Box<Import>, ImportAnswer),
     Presence(ShardId, oneshot::Sender<Presence>),
     Capacity(oneshot::Sender<Capacity>),
 }
@@ -228,6 +232,7 @@ impl Command {
             Self::CoreStatus { .. }
             | Self::Metrics { .. }
             | Self::Trace { .. }
+            | Self::Copy { .. }
             | Self::SnapshotDamaged(_)
             | Self::CheckMachines
             | Self::Members(_)

@@ -12,6 +12,7 @@ use futures_util::future::LocalBoxFuture;
 
 use crate::call::answer::{Answer, ReplyPool, Sender};
 use crate::call::round::Responder;
+use crate::client::backup::BackupPort;
 use crate::client::balancer::BalancerPort;
 use crate::client::command::{Command, Committed, Consistency, Refused};
 use crate::client::created::CatalogPort;
@@ -163,6 +164,7 @@ pub(crate) struct CommandQueue {
     /// The node's memory limit, for use by services.
     pub(crate) memory_limit: RefCell<Option<crate::MemoryLimit>>,
     pub(crate) health_reporter: RefCell<Option<HealthReporter>>,
+    pub(crate) backups: RefCell<Option<Rc<dyn BackupPort>>>,
     /// The node's balancer, if it runs on this core.
     pub(crate) balancer: RefCell<Option<Weak<dyn BalancerPort>>>,
     /// The node's side of the catalog, if it runs on this core.
@@ -196,6 +198,7 @@ impl CommandQueue {
             replica_read_staleness: Cell::new(None),
             memory_limit: RefCell::default(),
             health_reporter: RefCell::default(),
+            backups: RefCell::default(),
             balancer: RefCell::default(),
             catalog: RefCell::default(),
             created_shards: Cell::default(),

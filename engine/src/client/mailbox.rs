@@ -14,10 +14,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crossbeam_queue::ArrayQueue;
-use futures_channel::oneshot;
+use futures_channel::{mpsc, oneshot};
 use futures_util::task::AtomicWaker;
 
 use crate::call::pending::Pending;
+use crate::client::backup::{Import, Part};
 use crate::client::balancer::{BalancerCall, CorePlacement};
 use crate::client::command::{
     Command, Committed, Consistency, CreatedCommand, Position, Refused, check_size,
@@ -426,6 +427,22 @@ impl RemoteCore {
     /// highest replication factor that any of them has of its own.
     pub(crate) async fn known_created(&self) -> Option<(Vec<ShardId>, Option<usize>)> {
         self.ask(|answer| Command::Created(CreatedCommand::Known(answer))).await
+    }
+
+    /// Streams the state that the replica of `shard` has applied, or a later one.
+    #[doc(hidden)]
+    pub fn copy(&self, shard: ShardId) -> mpsc::Receiver<Part> {
+        let (parts, receiver) = mpsc::channel(0);
+        let _ = self.0.post(Command::Copy { shard, parts }); // a refusal ends the stream
+        receiver
+    }
+
+    /// Begins to found a replica with a given state; [`Self::presence`] reports the outcome. Returns
+    /// false if nothing was done, and the call should be repeated.
+    #[doc(hidden)]
+    pub async fn import(&self, import: Import) -> Result<bool, String> {
+        let command = |answer| Command::Created(CreatedCommand::Import(Box::new(import), answer));
+        self.ask(command).await.unwrap_or(Ok(false))
     }
 
     /// Returns whether this core can take new shards.

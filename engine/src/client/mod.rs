@@ -1,6 +1,7 @@
 //! Requests to a core. Other threads send a [`Command`](command::Command). Tasks on the core send a
 //! [`Request`](command_queue::Request), which can wrap a `Command`.
 
+pub mod backup;
 pub(crate) mod balancer;
 pub(crate) mod command;
 pub(crate) mod command_queue;

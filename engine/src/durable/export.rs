@@ -21,7 +21,7 @@ use crate::snapshot::transfer::serve::ChunkSource;
 use crate::snapshot::{Chunk, Manifest, ReadError, SnapshotId};
 
 /// Reads a [`Frozen`] state on other threads, and drops it there.
-struct Reader {
+pub(super) struct Reader {
     worker: Rc<Worker>,
     /// `None` only while it is dropped.
     frozen: Option<Arc<Frozen>>,
@@ -29,8 +29,12 @@ struct Reader {
 }
 
 impl Reader {
+    pub(super) fn new(worker: Rc<Worker>, frozen: Frozen) -> Self {
+        Self { _files: worker.use_files(), worker, frozen: Some(Arc::new(frozen)) }
+    }
+
     /// Runs `code` on another thread. An error stops the replica.
-    async fn read<T: Send + 'static>(
+    pub(super) async fn read<T: Send + 'static>(
         &self,
         code: impl FnOnce(&Frozen) -> Result<T, MachineError> + Send + 'static,
     ) -> Option<T> {
@@ -68,7 +72,7 @@ impl Export {
     ) -> Option<Self> {
         let Progress { index, term, configuration, .. } = frozen.progress.clone();
         let id = SnapshotId { shard: worker.shard(), index, term };
-        let reader = Reader { _files: worker.use_files(), worker, frozen: Some(Arc::new(frozen)) };
+        let reader = Reader::new(worker, frozen);
         let leading = |it: &Frozen| Ok(it.leading.iter().map(|bytes| describe(bytes)).collect());
         let mut chunks: Vec<Chunk> = reader.read(leading).await?;
         let (mut positions, mut next) = (Vec::new(), Some(Vec::new()));

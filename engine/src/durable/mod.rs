@@ -11,6 +11,7 @@
 //! | `parts.rs`, `readers.rs` | storing the timers and the feed, and serving readers |
 //! | `feed_io.rs` | the jobs and the file operations of a feed that the core runs itself |
 //! | `frozen.rs`, `export.rs` | the whole state, served to a follower like a snapshot |
+//! | `scan.rs` | the same chunks in one pass, for a backup |
 //!
 //! # Checkpoints
 //! A machine's files are self-contained: they also hold the applied index, the membership and the
@@ -39,6 +40,7 @@ mod layered;
 mod parts;
 mod readers;
 mod records;
+mod scan;
 mod stack;
 mod stored_layers;
 #[cfg(test)]
@@ -57,6 +59,7 @@ pub(crate) use readers::{HistorySource, Lanes};
 #[doc(hidden)]
 pub use records::{Applied, applied_in, version_in};
 pub(crate) use records::{Progress, is_same_node};
+pub(crate) use scan::Scan;
 pub(crate) use stack::{Job, Outcome};
 pub(crate) use worker::{Failure, Worker};
 

@@ -437,7 +437,7 @@ impl RaftLog {
     }
 
     /// Appends entries at the end.
-    pub(super) fn append(&mut self, run: impl Into<EntryRun>) {
+    pub(crate) fn append(&mut self, run: impl Into<EntryRun>) {
         let run = run.into();
         assert_eq!(run.first(), self.last.next(), "entries are appended in order");
         assert!(run.term() >= self.last_term(), "terms never decrease along the log");

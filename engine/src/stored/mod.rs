@@ -14,6 +14,7 @@
 
 mod rebuild;
 mod redistribute;
+mod seed;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -55,6 +55,11 @@ impl GlommioEnv {
         }))
     }
 
+    /// Returns the TLS settings of outgoing connections.
+    pub(crate) fn connector(&self) -> Option<Connector> {
+        self.0.connector.clone()
+    }
+
     /// Prepares this core for your own [`glommio`] tasks, timers and I/O. Call it before
     /// `glommio::spawn_local`.
     ///

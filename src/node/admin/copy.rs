@@ -1,4 +1,5 @@
-//! Sends a new snapshot of a shard over the admin port, for backups.
+//! Sends a new snapshot of a shard over the admin port, for the backups of `coraclectl` 0.2 and
+//! earlier. Later releases use `node/backup.rs`.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom, Write};

@@ -9,11 +9,14 @@
 //! | no certificate or token within [`LOGIN_MAX`] | close |
 //! | a connection over the limit | send an error and close |
 
-use std::io::{self, Write};
+use std::io::{self, Read as _, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
+use bytes::{Bytes, BytesMut};
+use coracle_engine::backup::Channel;
+use futures_util::future::LocalBoxFuture;
 use serde::Deserialize;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -28,8 +31,9 @@ use crate::ShardId;
 use crate::io::acceptor::{Acceptor, Timed, receive};
 use crate::io::refusals::Refusals;
 use crate::io::tls::{HANDSHAKE, Stream};
-use crate::node::NodeHandle;
+use crate::io::wait::wait;
 use crate::node::security::Security;
+use crate::node::{NodeHandle, backup};
 
 /// Serves admin requests for `handle` on `listener` until the returned value is dropped.
 pub(crate) fn start(
@@ -114,6 +118,7 @@ fn serve(
         let reply = match extension {
             None => node.answer(envelope, &mut follows),
             Some(request) => {
+                let is_backup = matches!(request, Extension::Backup {});
                 let answer = node.admit(&envelope).and_then(|end| match request {
                     Extension::Balancer(it) => Ok(json!({"balancer": node.balance(&it, end)?})),
                     Extension::Catalog(it) => Ok(json!({"catalog": node.use_catalog(it, end)?})),
@@ -125,12 +130,18 @@ fn serve(
                         let ids = Vec::from_iter((0..node.handle.shards()).chain(ids).map(ShardId));
                         Ok(json!({"replicas": node.replicas(Some(&ids), end)?}))
                     }
+                    Extension::Backup {} => Ok(json!({"backup": null})),
                     Extension::Undrain {} => node.undrain(end).map(|()| json!({"undrain": null})),
                 });
                 match answer {
                     Err(failure) => Reply::Error(failure),
                     Ok(answer) => {
                         connection.reply(&Value::from_iter([("ok", answer)]))?;
+                        if is_backup {
+                            // The client may have a rate limit, or write to a slow pipe.
+                            connection.stream.socket().stream.set_write_timeout(Some(WAIT_MAX))?;
+                            return wait(backup::serve(&node.handle, connection, |_| Ok(())));
+                        }
                         continue;
                     }
                 }
@@ -157,6 +168,8 @@ enum Extension {
     Catalog(CatalogRequest),
     Verify(Vec<u32>),
     Undrain {},
+    /// Switches the connection to the protocol of backups.
+    Backup {},
     /// Like [`Request::Overview`], with a limited list of shards.
     Summary {
         ms: u64,
@@ -173,7 +186,7 @@ fn parse(line: &[u8]) -> serde_json::Result<(Envelope, Option<Extension>)> {
     };
     let Ok(mut document) = serde_json::from_slice::<Value>(line) else { return Err(error) };
     let is_extension = |it: &&mut Value| {
-        ["balancer", "catalog", "verify", "undrain", "summary", "replicas"]
+        ["balancer", "catalog", "verify", "undrain", "summary", "replicas", "backup"]
             .iter()
             .any(|name| it.get(name).is_some())
     };
@@ -244,6 +257,25 @@ impl<'a> Connection<'a> {
     fn reply(&mut self, reply: &impl Serialize) -> io::Result<()> {
         self.stream.write_all(&encode(reply)?)?;
         self.stream.flush()
+    }
+}
+
+impl Channel for Connection<'_> {
+    fn read<'a>(&'a mut self, buffer: &'a mut BytesMut) -> LocalBoxFuture<'a, io::Result<usize>> {
+        Box::pin(async {
+            self.stream.socket().deadline = Instant::now() + WAIT_MAX;
+            self.buffer.resize(REQUEST_BYTES_MAX, 0);
+            let bytes = self.stream.read(&mut self.buffer)?;
+            buffer.extend_from_slice(&self.buffer[..bytes]);
+            Ok(bytes)
+        })
+    }
+
+    fn write(&mut self, parts: Vec<Bytes>) -> LocalBoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            parts.iter().try_for_each(|part| self.stream.write_all(part))?;
+            self.stream.flush()
+        })
     }
 }
 

@@ -86,8 +86,9 @@ impl Upkeep {
         let Ok(Reply::Shards(records)) = client.query(&Query::Unfinished, deadline).await else {
             return;
         };
-        let before =
-            std::mem::replace(&mut self.unfinished, records.iter().map(|it| it.id).collect());
+        // A restore may take any time. The next one of that name abandons an interrupted one.
+        let ids = records.iter().filter(|it| !it.plan.is_restored()).map(|it| it.id);
+        let before = std::mem::replace(&mut self.unfinished, ids.collect());
         let abandon = async |id: &u32| client.change(&Command::Abandon(*id), deadline).await;
         join_all(before.intersection(&self.unfinished).map(abandon)).await;
     }

@@ -49,7 +49,7 @@ fn load(dir: &Path) -> io::Result<(Stacks, End)> {
     Ok((stacks, end))
 }
 
-fn map_of(stacks: Stacks) -> LayerMap {
+pub(crate) fn map_of(stacks: Stacks) -> LayerMap {
     let runs = stacks.into_iter().map(|(shard, layers)| (shard.0..=shard.0, layers));
     LayerMap::new(runs).expect("the keys of a map are distinct")
 }

@@ -1,6 +1,8 @@
 //! Runs every kind of state, fixed and created, with every feature that has a meaning for it. All of
 //! them share one cluster: first one of real nodes, and then one in memory.
 
+mod backups;
+
 use coracle::bytes::{Buf, Bytes};
 use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::store::WriteBatch;
@@ -121,18 +123,20 @@ impl Row {
         events.take(self.feed.len()).flatten().map(|mut it| (it.number, it.value.get_u64())).unzip()
     }
 
+    fn stored_total(&self) -> u64 {
+        match self.calls {
+            Calls::Typed => self.shard::<Typed>().read(&()).wait().unwrap(),
+            Calls::Bytes => self.shard::<Bytes>().read("").wait().unwrap().get_u64(),
+            Calls::Store => self.shard::<Store>().read("total").wait().unwrap().unwrap().get_u64(),
+            Calls::Log => {
+                self.shard::<Log>().read_feed(Start::Last).wait().unwrap()[0].value.get_u64()
+            }
+        }
+    }
+
     fn check(&self) {
         wait::until("the total", SOON, || {
-            let total = match self.calls {
-                Calls::Typed => self.shard::<Typed>().read(&()).wait().unwrap(),
-                Calls::Bytes => self.shard::<Bytes>().read("").wait().unwrap().get_u64(),
-                Calls::Store => {
-                    self.shard::<Store>().read("total").wait().unwrap().unwrap().get_u64()
-                }
-                Calls::Log => {
-                    self.shard::<Log>().read_feed(Start::Last).wait().unwrap()[0].value.get_u64()
-                }
-            };
+            let total = self.stored_total();
             (total == self.total).then_some(()).ok_or_else(|| format!("{total} in {self:?}"))
         });
         let shard = self.shard::<Bytes>();

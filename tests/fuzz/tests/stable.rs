@@ -84,6 +84,7 @@ each!(
     bundles,
     client_messages,
     hello,
+    backup,
     manifest,
     transfer,
     session,

@@ -70,14 +70,46 @@ impl<C: Subcommand> CommandLine<C> {
 /// Returns the definition of the command line.
 pub(super) fn command() -> clap::Command {
     let command = CommandLine::<AnyCommand>::command();
-    let order = command.find_subcommand("drain").map_or(0, clap::Command::get_display_order);
-    command.mut_subcommand("undrain", |it| it.display_order(order))
+    let neighbours = [("undrain", "drain"), ("backups", "backup"), ("prune", "backup")];
+    neighbours.into_iter().fold(command, |command, (name, after)| {
+        let order = command.find_subcommand(after).map_or(0, clap::Command::get_display_order);
+        command.mut_subcommand(name, |it| it.display_order(order))
+    })
 }
 
 /// Returns the flag `shards --all`, for which [`Command`] cannot gain a field.
 fn all_shards() -> Arg {
     let help = "List all created shards, and not only 100, of which those with problems come first";
     Arg::new("all").long("all").action(ArgAction::SetTrue).help(help)
+}
+
+/// Returns the flags of `backup`, for which [`Command`] cannot gain fields.
+fn backup_flags() -> [Arg; 2] {
+    let rate = Arg::new("rate_mib").long("rate-mib").value_name("MIB");
+    let full = Arg::new("full").long("full").action(ArgAction::SetTrue);
+    [
+        rate.value_parser(clap::value_parser!(u32)).help("Copy at most this many MiB per second"),
+        full.help("Copy everything, and share no file with earlier backups"),
+    ]
+}
+
+/// The values of the flags that [`Command`] has no fields for.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Extras {
+    pub(super) lists_all: bool,
+    pub(super) rate_mib: Option<u32>,
+    pub(super) is_full: bool,
+}
+
+impl Extras {
+    pub(super) fn of(matches: &clap::ArgMatches) -> Self {
+        let backup = matches.subcommand_matches("backup");
+        Self {
+            lists_all: matches.subcommand_matches("shards").is_some_and(|it| it.get_flag("all")),
+            rate_mib: backup.and_then(|it| it.get_one("rate_mib").copied()),
+            is_full: backup.is_some_and(|it| it.get_flag("full")),
+        }
+    }
 }
 
 // `Command` cannot grow, because programs may match on it exhaustively. New commands go here.
@@ -109,6 +141,21 @@ pub(super) enum AnyCommand {
     Catalog(CatalogArgs),
     #[command(flatten)]
     Basic(Command),
+    /// List the backups of embedded state machines in a directory.
+    Backups {
+        /// The directory.
+        #[arg(value_parser = stdio::directory())]
+        dir: PathBuf,
+    },
+    /// Remove old backups of embedded state machines, after verifying the newest.
+    Prune {
+        /// The directory.
+        #[arg(value_parser = stdio::directory())]
+        dir: PathBuf,
+        /// The number of backups to keep.
+        #[arg(long, value_name = "N")]
+        keep: usize,
+    },
     /// Let a drained node lead again; `transfer --spread` then gives it its share of the leaders.
     Undrain {
         /// The node.
@@ -216,13 +263,14 @@ pub enum Command {
         #[arg(long)]
         all: bool,
     },
-    /// Back up all keys and users of the running cluster, with a point-in-time copy of each shard.
+    /// Back up the running cluster, with a point-in-time copy of each shard.
+    #[command(args = backup_flags())]
     Backup {
-        /// A new directory for the backup.
+        /// The directory of the cluster's backups. The Redis server needs a new one each time.
         #[arg(value_parser = stdio::directory())]
         dir: PathBuf,
     },
-    /// Restore a backup to an empty, running cluster of any size.
+    /// Verify a backup, or restore it to a new cluster of any size, or restore one shard.
     Restore(RestoreArgs),
     /// Write all keys to an RDB file, which Redis can load.
     Export {

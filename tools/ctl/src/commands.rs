@@ -11,7 +11,7 @@ use coracle::admin::protocol::{Answer, FailureKind, Request};
 use coracle::{NodeId, Secret, ShardId};
 use serde_json::{Value, json};
 
-use super::args::{AnyCommand, Args, Command, CommandLine, Newcomer, OnNodes, Shards};
+use super::args::{AnyCommand, Args, Command, CommandLine, Extras, Newcomer, OnNodes, Shards};
 use super::client::{CallError, Credentials, unexpected};
 use super::cluster::{Cluster, Shard};
 use super::drive::{Goals, Progress, carry_out, reach};
@@ -46,8 +46,7 @@ pub fn main() -> ExitCode {
         let done = recover::run_with(what, &more, args.json, &mut std::io::stdout().lock());
         return done.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
     }
-    let lists_all = matches.subcommand_matches("shards").is_some_and(|it| it.get_flag("all"));
-    run_any(args, session, lists_all)
+    run_any(args, session, Extras::of(&matches))
 }
 
 /// Runs a command and prints its result.
@@ -55,14 +54,14 @@ pub fn main() -> ExitCode {
 pub fn run(args: Args) -> ExitCode {
     let args = args.map(AnyCommand::Basic);
     let session = open(&args);
-    run_any(args, session, true)
+    run_any(args, session, Extras { lists_all: true, ..Extras::default() })
 }
 
 /// Runs a command. An error in `session` matters only if the command contacts a node.
 fn run_any(
     args: CommandLine<AnyCommand>,
     session: Result<Session, CtlError>,
-    lists_all: bool,
+    extras: Extras,
 ) -> ExitCode {
     let stdout = || std::io::stdout().lock();
     let done = match &args.command {
@@ -75,7 +74,7 @@ fn run_any(
             session.and_then(|session| top::run(session, what, args.json))
         }
         AnyCommand::Tail(what) => tail::run(session, what, args.json, &mut stdout()),
-        _ => return run_and_print(args, session, lists_all),
+        _ => return run_and_print(args, session, extras),
     };
     done.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)
 }
@@ -84,7 +83,7 @@ fn run_any(
 fn run_and_print(
     args: CommandLine<AnyCommand>,
     session: Result<Session, CtlError>,
-    lists_all: bool,
+    extras: Extras,
 ) -> ExitCode {
     let has_data = matches!(&args.command, AnyCommand::Basic(it) if it.writes_data_to_stdout());
     let say = if has_data { |text: &str| eprint!("{text}") } else { say };
@@ -98,8 +97,13 @@ fn run_and_print(
         AnyCommand::Undrain { node } => Ok((undrain(&mut session, NodeId(node))?, 0)),
         AnyCommand::Tail(_) => unreachable!("this command prints its own output"),
         AnyCommand::Basic(Command::Shards { shards }) => {
-            Ok((shards::run(&mut session, shards.as_ref(), lists_all, args.json)?, 0))
+            Ok((shards::run(&mut session, shards.as_ref(), extras.lists_all, args.json)?, 0))
         }
+        AnyCommand::Basic(Command::Backup { dir }) => {
+            Ok((backup::backup(&mut session, &dir, (extras.rate_mib, extras.is_full))?, 0))
+        }
+        AnyCommand::Backups { dir } => Ok((backup::list(&dir)?, 0)),
+        AnyCommand::Prune { dir, keep } => Ok((backup::prune(&dir, keep)?, 0)),
         AnyCommand::Basic(command) => Ok((carry_out_command(&mut session, command)?, 0)),
     });
     match outcome {
@@ -185,7 +189,6 @@ fn carry_out_command(session: &mut Session, command: Command) -> Result<Done, Ct
                 None => settings(session, &nodes),
             }
         }
-        Command::Backup { dir } => backup::backup(session, &dir),
         Command::Restore(what) => backup::restore(session, &what),
         Command::Export { file } => backup::export(session, &file),
         Command::Import(what) => backup::import(session, &what),
@@ -194,6 +197,7 @@ fn carry_out_command(session: &mut Session, command: Command) -> Result<Done, Ct
         | Command::Recover(_)
         | Command::Generate(_)
         | Command::Top(_)
+        | Command::Backup { .. }
         | Command::Shards { .. } => {
             unreachable!("the callers run these commands")
         }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use coracle::NodeId;
 use coracle::admin::limits::ADMIN_PORT_OFFSET;
 use coracle::admin::protocol::{Answer, FailureKind, MemberInfo, NodeStatus, ReplicaInfo, Request};
+use coracle::backup::internals::{Nodes, Port};
 
 use super::CtlError;
 use super::client::{AdminClient, CallError, Credentials, Recipient, unexpected};
@@ -330,6 +331,21 @@ impl Session {
             return Err(CallError::Unreached { address: format!("node {node}"), reason });
         };
         AdminClient::connect_until(address, self.recipient(node), end)
+    }
+
+    /// Polls the nodes once, and returns the way for a backup to reach them.
+    pub(super) fn backup_nodes(&mut self) -> Result<(Cluster, Nodes), CtlError> {
+        let cluster = self.poll(Listing::Nothing, None)?;
+        let Credentials { tls, token } = self.credentials.clone();
+        let nodes = Nodes {
+            port: Port::Admin,
+            addresses: self.reached.iter().map(|(node, at)| (node.0, at.clone())).collect(),
+            cluster_uuid: self.uuids.values().next().cloned(),
+            tls,
+            token,
+            timeout: self.timeout,
+        };
+        Ok((cluster, nodes))
     }
 
     fn recipient(&self, node: NodeId) -> Recipient {

@@ -155,11 +155,20 @@ fn one_node_of_893dc4a0() {
 
 #[test]
 fn a_backup_of_cb73e9d() {
+    restores_whole(CB73E9D);
+}
+
+#[test]
+fn a_backup_of_893dc4a0() {
+    restores_whole("893dc4a0");
+}
+
+fn restores_whole(release: &str) {
     let mut nodes = Nodes::prepare(SHARDS);
-    let backup = unpack(CB73E9D, "backup", &nodes).join("backup");
+    let backup = unpack(release, "backup", &nodes).join("backup");
     nodes.start_with(1, &arguments(&nodes, 1, 1));
     nodes.wait_until_whole(1);
     nodes.ctl(&format!("restore {}", backup.display()));
-    check_keys(&nodes, 1, CB73E9D);
+    check_keys(&nodes, 1, release);
     check_users(&[nodes.address(1)]);
 }

@@ -88,6 +88,14 @@ impl Upgrade {
         self.start(id, false);
     }
 
+    /// Takes a backup while the new node 1 and the old node 3 lead shards.
+    fn back_up_from_both_releases(&self) {
+        self.nodes.ctl("transfer 1 --to 3");
+        let dir = self.nodes.path("backup");
+        self.nodes.ctl(&format!("backup {}", dir.display()));
+        self.nodes.ctl(&format!("restore {} --check", dir.display()));
+    }
+
     /// Transfers leadership of a shard from every node to every other node.
     fn transfer_between_all(&self) {
         for to in [1, 2, 3, 1, 3, 2, 1] {
@@ -177,6 +185,9 @@ fn upgrade_with_a_rollback(release: &str, floor: Option<u8>) {
         upgrade.transfer_between_all();
     }
     upgrade.wait_for_stored_floor(floor);
+    if release != "f53d008" {
+        upgrade.back_up_from_both_releases();
+    }
     upgrade.roll_back(2);
     upgrade.replace(2);
     upgrade.wait_for_stored_floor(floor);

@@ -6,6 +6,7 @@
 mod authority;
 mod backup;
 mod catalog;
+mod embedded_backups;
 mod exchanges;
 mod health;
 mod machines;

@@ -82,7 +82,8 @@ fn data_survives_other_core_counts_and_the_loss_of_the_founder() {
     until_has("coracle_health_status 0", || get(&site, "/metrics"));
     until_has("healthy", || get(&site, "/overview.json"));
     assert_has(site.ctl("transfer 0").unwrap_err(), "there is no shard 0");
-    assert_has(site.ctl("backup copy").unwrap_err(), "only created shards");
+    assert_has(site.ctl("export copy").unwrap_err(), "only created shards");
+    assert_has(site.ctl("backup copy").unwrap(), "6 shards");
 
     drop(nodes);
     assert_has(site.ctl("inspect node-3").unwrap(), "1000006");

@@ -5,6 +5,7 @@
 //! they become ready. The task stops reading while its window is full or the client is not reading
 //! responses, so TCP applies backpressure.
 
+mod backup;
 mod relay;
 mod responses;
 mod rounds;
@@ -38,6 +39,7 @@ use crate::limits::{
 use crate::machine::layers::LayerMap;
 use crate::transport::manager::ServeClients;
 use crate::transport::members::MemberList;
+use crate::transport::wire::HEADER_BYTES;
 use crate::transport::wire::client::{
     AnyRequest, AnyResponse, Cause, Description, RECEIVING_ID, Request, Response, reserve_for_read,
 };
@@ -114,13 +116,24 @@ impl ClientService {
         writer: &mut E::Writer,
         mut received: BytesMut,
     ) -> io::Result<()> {
-        match relay::take_request(&mut reader, &mut received).await? {
-            None => self.exchange(env, reader, writer, received).await,
-            Some(core) => {
+        while received.len() < HEADER_BYTES {
+            reserve_for_read(&mut received);
+            if reader.read(&mut received).await? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+        let is_alone = received.len() == HEADER_BYTES;
+        match AnyRequest::decode(&mut received[..HEADER_BYTES].into()) {
+            Ok(Some((_, AnyRequest::Backup))) => {
+                let port = self.core.commands().backups.borrow().clone().filter(|_| is_alone);
+                backup::run(env, &*port.ok_or(io::ErrorKind::InvalidInput)?, reader, writer).await
+            }
+            Ok(Some((_, AnyRequest::Relay(core)))) => {
                 let address = self.core.commands().cluster.address(self.core.view().node, core);
-                let address = address.filter(|_| core.0 < self.cores && received.is_empty());
+                let address = address.filter(|_| core.0 < self.cores && is_alone);
                 relay::run(env, &address.ok_or(io::ErrorKind::InvalidInput)?, reader, writer).await
             }
+            _ => self.exchange(env, reader, writer, received).await,
         }
     }
 
@@ -201,8 +214,8 @@ impl ClientService {
                 return self.propose_round(id, shard, calls, true, window);
             }
             AnyRequest::Cancel => return window.cancel(id),
-            AnyRequest::Relay(_) => {
-                return failed(Cause::Elsewhere, None, &"a relay must begin its connection")
+            AnyRequest::Relay(_) | AnyRequest::Backup => {
+                return failed(Cause::Elsewhere, None, &"this request must begin its connection")
                     .encode(id, out);
             }
             AnyRequest::HasRounds => {

@@ -7,28 +7,9 @@ use bytes::BytesMut;
 use futures_util::future::select;
 
 use super::send;
-use crate::CoreId;
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::limits::{CONNECT_TIMEOUT, RECEIVE_CHUNK_BYTES};
-use crate::transport::wire::HEADER_BYTES;
-use crate::transport::wire::client::{AnyRequest, Request, reserve_for_read};
-
-/// Consumes the first message of a connection if it asks for a relay, and returns the core.
-pub(super) async fn take_request(
-    reader: &mut impl StreamReader,
-    received: &mut BytesMut,
-) -> io::Result<Option<CoreId>> {
-    while received.len() < HEADER_BYTES {
-        reserve_for_read(received);
-        if reader.read(received).await? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-    }
-    let first = AnyRequest::decode(&mut received[..HEADER_BYTES].into());
-    let Ok(Some((_, AnyRequest::Relay(core)))) = first else { return Ok(None) };
-    drop(received.split_to(HEADER_BYTES));
-    Ok(Some(core))
-}
+use crate::transport::wire::client::Request;
 
 /// Copies bytes between the client and the core at `address`, until either side closes.
 pub(super) async fn run<E: Env>(

@@ -75,7 +75,8 @@ impl<E: Env> Core<E> {
                     Err(error) => drop(answer.send(Err(error.into()))),
                 }
             }
-            Command::SnapshotDamaged(_) if self.log.failed => {}
+            Command::Copy { .. } | Command::SnapshotDamaged(_) if self.log.failed => {}
+            Command::Copy { shard, parts } => self.snapshots.copy(shard, parts, &mut self.replicas),
             Command::SnapshotDamaged(id) => self.snapshots.on_damaged(id, &mut self.replicas),
             Command::CheckMachines => self.healing().check_machines(),
             Command::CoreStatus { only, answer } => {
@@ -147,6 +148,10 @@ impl<E: Env> Core<E> {
                     self.lifecycle().found_catalog();
                 }
                 let _ = answer.send(());
+            }
+            CreatedCommand::Import(..) if self.membership.is_fenced() => {}
+            CreatedCommand::Import(import, answer) => {
+                drop(answer.send(self.lifecycle().import(*import)));
             }
             CreatedCommand::Presence(shard, answer) => {
                 drop(answer.send(self.lifecycle().presence(shard)));

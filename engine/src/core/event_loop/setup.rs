@@ -1,8 +1,10 @@
 //! Opens a [`Core`], and configures it before it runs.
 
 use coracle_wal::Recovery;
+use std::rc::Rc;
 
 use crate::balancer::{self, Balancer};
+use crate::client::backup::BackupPort;
 use crate::client::command_queue::HealthReporter;
 use crate::client::created::CatalogPort;
 use crate::client::handle::CoreHandle;
@@ -274,6 +276,12 @@ impl<E: Env> Core<E> {
     {
         let reporter = HealthReporter(Box::new(move |relay| Box::pin(reports(relay))));
         self.commands.health_reporter.replace(Some(reporter));
+    }
+
+    /// Sets the service for the backup clients that connect to the peer port.
+    #[doc(hidden)]
+    pub fn serve_backups_with(&mut self, port: impl BackupPort + 'static) {
+        self.commands.backups.replace(Some(Rc::new(port)));
     }
 
     /// Runs the node's [balancer](crate::balancer) on this core, which must be the node's first.

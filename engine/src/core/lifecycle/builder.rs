@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use crate::client::backup::Seed;
 use crate::core::config::CoreConfig;
 use crate::core::lifecycle::blueprint::Made;
 use crate::core::lifecycle::kinds::CreatedShards;
@@ -10,7 +11,7 @@ use crate::identity::Phase;
 use crate::limits::Limits;
 use crate::log::RecoveredShard;
 use crate::raft::membership::Configuration;
-use crate::raft::{self, HardState, Raft, RaftLog, Ready, StartError, VotingStatus};
+use crate::raft::{self, Base, HardState, Raft, RaftLog, Ready, StartError, VotingStatus};
 use crate::replica::{Replica, Scratch};
 use crate::snapshot::{Manifest, SnapshotId};
 use crate::{LogIndex, NodeId, ShardId, Term};
@@ -22,6 +23,8 @@ pub(super) enum Start {
     Found { campaigns: bool },
     /// A leader has contacted it.
     Join,
+    /// It is an initial voter, and its machine has loaded a snapshot from a backup.
+    Import(Seed),
 }
 
 /// The data that a replica starts from.
@@ -42,7 +45,7 @@ impl ShardData {
     /// Returns true if the replica is damaged or freed, and so is idle until a leader contacts it.
     fn awaits_leader(&self) -> bool {
         match self {
-            Self::Blank | Self::New(Start::Found { .. }) => false,
+            Self::Blank | Self::New(Start::Found { .. } | Start::Import(_)) => false,
             Self::Intact(found) => found.recorded.voting_status() == VotingStatus::FREED,
             Self::Damaged { .. } | Self::New(Start::Join) => true,
         }
@@ -86,6 +89,11 @@ impl<E: Env> ReplicaBuilder<'_, E> {
                 (empty_log(mark_damaged(hard_state), snapshot.as_ref().map(|it| it.id)), None)
             }
             ShardData::New(start @ Start::Found { .. }) => (RecoveredShard::default(), Some(start)),
+            ShardData::New(start @ Start::Import(seed)) => {
+                let mut log = empty_log(seed.hard_state(), Some(seed.id));
+                log.unstored = Some(Base { index: seed.id.index, term: seed.id.term, reset: true });
+                (log, Some(start))
+            }
             // This node may have had a replica before, whose votes are forgotten.
             ShardData::New(start @ Start::Join) => {
                 let freed = HardState::default().with_voting_status(VotingStatus::FREED);
@@ -98,30 +106,37 @@ impl<E: Env> ReplicaBuilder<'_, E> {
             Some(newest) => (newest.id.index, newest.configuration.clone()),
             None => (base, Configuration::default()),
         };
-        let log = log.with_configurations(applied, configuration, found.configurations);
+        let mut log = log.with_configurations(applied, configuration, found.configurations);
+        if let Some(Start::Import(seed)) = start {
+            log.append(seed.entry());
+        }
         let mut raft = Raft::new(settings, found.hard_state, log, self.env.now())?;
         let mut ready = Ready { base: found.unstored, hard_state: mark, ..Ready::default() };
         if let Some(newest) = snapshot {
             let SnapshotId { index, term, .. } = newest.id;
             let configuration = newest.configuration.clone();
-            raft.step(raft::Event::Snapshot { index, term, configuration }, &mut ready);
+            raft.handle(raft::Event::Snapshot { index, term, configuration }, &mut ready);
         }
         match start {
             Some(Start::Found { campaigns }) => raft.found(campaigns),
             Some(Start::Join) => raft.finish_freeing(),
+            // Raft takes the term for durable. It is stored before the first vote or acknowledgement,
+            // because either needs a later term.
+            Some(Start::Import(seed)) => ready.hard_state = Some(seed.hard_state()),
             None => {}
         }
+        let has_data = matches!(start, None | Some(Start::Import(_)));
         self.scratch.wall_clock.get_or_init(|| {
             let env = self.env.clone();
             Box::new(move || env.unix_ms())
         });
         let mut replica = Replica::new(shard, raft, machine, applied, self.scratch, self.limits);
         // A new replica has no output yet, and borrows its buffers when it needs them.
-        if start.is_none() {
+        if has_data {
             *replica.ready = ready;
         }
         if let Some(worker) = worker {
-            let applied = if start.is_some() { LogIndex(0) } else { worker.progress().index };
+            let applied = if has_data { worker.progress().index } else { LogIndex(0) };
             replica.make_durable(worker, applied);
         }
         Ok(replica)

@@ -7,6 +7,7 @@
 //! | event | result |
 //! |---|---|
 //! | the directory gets a shard that names this process | a voter starts; see [founding](crate::directory) |
+//! | a client imports a state with the shard's ticket | a voter starts once it has loaded that state (`import.rs`) |
 //! | a leader contacts a node that has no replica | a replica starts as one that lost its data |
 //! | a message arrives before its replica can start | the shard's last message waits, because a quiescent leader may send no other |
 //! | the shard is deleted | its replica halts at once |
@@ -23,6 +24,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, join_all, select};
 
+use crate::client::backup::Import;
 use crate::client::created::{DELETED, Presence, REMOVED};
 use crate::core::cluster::peers::Peers;
 use crate::core::config::CoreConfig;
@@ -31,16 +33,18 @@ use crate::core::inspect::metrics::Meter;
 use crate::core::lifecycle::blueprint::Made;
 use crate::core::lifecycle::builder::{ReplicaBuilder, ShardData, Start};
 use crate::core::lifecycle::created_layers::NewReplica;
+use crate::core::lifecycle::import;
 use crate::core::lifecycle::kinds::{CreatedShards, NO_KINDS, not_made};
 use crate::core::memory_guard::MemoryGuard;
 use crate::core::replicas::ReplicaSet;
 use crate::core::storage::log::CoreLog;
 use crate::core::storage::snapshots::Snapshots;
-use crate::directory::Update;
+use crate::directory::{Founder, Update};
 use crate::durable::Worker;
 use crate::env::Env;
 use crate::limits::{CREATED_SHARDS_MAX, DELETIONS_MAX, Limits};
 use crate::raft::Message;
+use crate::raft::membership::Configuration;
 use crate::{CoreId, LogIndex, NodeId, ShardId};
 
 /// The replicas of a core that are starting or ending.
@@ -125,6 +129,23 @@ impl<E: Env> Lifecycle<'_, E> {
         }
     }
 
+    /// Starts a replica from a backup. Returns false if the shard is not known yet.
+    pub(crate) fn import(&mut self, import: Import) -> Result<bool, String> {
+        let (shard, directory) = (import.seed.id.shard, &self.state.shards.directory);
+        if !self.replicas.scratch().allows_markers.get() {
+            return Err("some nodes run an older release: finish the upgrade first".to_owned());
+        } else if shard >= directory.next() {
+            return Ok(false);
+        }
+        let own = Founder::new(self.config.node, Some(Founder::ticket(import.ticket)));
+        let definition = directory.get(shard).filter(|it| it.founders.contains(&own));
+        let voters = definition.and_then(|it| Configuration::of_voters(it.voters()).ok());
+        let voters = voters.filter(|_| self.is_vacant(shard) && !self.log.failed);
+        let voters = voters.ok_or("the new shard was deleted, or cannot start on this node")?;
+        self.start_with(shard, Start::Import(import.seed), Some((import, voters)));
+        Ok(true)
+    }
+
     /// Handles a message for a shard that is not fixed, and has no running replica here.
     pub(crate) fn on_stray_message(&mut self, shard: ShardId, from: NodeId, mut message: Message) {
         if self.state.shards.kinds.is_none() {
@@ -177,6 +198,10 @@ impl<E: Env> Lifecycle<'_, E> {
     }
 
     fn start(&mut self, shard: ShardId, start: Start) {
+        self.start_with(shard, start, None);
+    }
+
+    fn start_with(&mut self, shard: ShardId, start: Start, state: Option<(Import, Configuration)>) {
         let Some(kinds) = self.state.shards.kinds.clone() else { return };
         if self.log.failed || !self.is_vacant(shard) {
             return;
@@ -186,9 +211,14 @@ impl<E: Env> Lifecycle<'_, E> {
             Err(reason) => return self.fail(shard, &reason),
         };
         let (admission, worker) = (self.admission(shard, &made, start), made.worker.clone());
-        if admission.is_none() && worker.is_none() {
+        if admission.is_none() && worker.is_none() && state.is_none() {
             return self.add(shard, made, start);
         }
+        let load = state.map(|state| {
+            let (env, store) = (self.env.clone(), self.snapshots.store.clone());
+            let made = Made { machine: made.machine.clone(), worker: worker.clone() };
+            Box::pin(async move { import::run(&env, &store, made, state).await })
+        });
         self.state.opening.insert(shard, (made, start));
         let open = async move {
             if let Some(admission) = admission {
@@ -205,7 +235,13 @@ impl<E: Env> Lifecycle<'_, E> {
             }
         };
         let done = self.events.report(Event::MachineOpened);
-        self.env.spawn(async move { done.send((shard, open.await)) });
+        self.env.spawn(async move {
+            let result = match (open.await, load) {
+                (Ok(()), Some(load)) => load.await.map_err(|error| error.to_string()),
+                (result, _) => result,
+            };
+            done.send((shard, result));
+        });
     }
 
     /// Returns the check that the layers of a new replica must pass, if there is one.
@@ -250,7 +286,9 @@ impl<E: Env> Lifecycle<'_, E> {
         let (scratch, limits) = (self.replicas.scratch(), self.state.limits.clone());
         let (env, config, created) = (self.env, self.config, &self.state.shards);
         let builder = ReplicaBuilder { env, config, created, scratch, limits };
-        let mut replica = match builder.build(shard, made, ShardData::New(start), None) {
+        let snapshot =
+            self.snapshots.store.newest(shard).filter(|_| matches!(start, Start::Import(_)));
+        let mut replica = match builder.build(shard, made, ShardData::New(start), snapshot) {
             Ok(replica) => replica,
             Err(error) => return self.fail(shard, &error.to_string()),
         };

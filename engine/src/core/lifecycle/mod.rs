@@ -7,6 +7,7 @@ pub(crate) mod builder;
 pub(crate) mod created;
 pub(crate) mod created_layers;
 pub(crate) mod healing;
+mod import;
 pub(crate) mod kinds;
 pub(crate) mod machines;
 pub(crate) mod open;

@@ -13,6 +13,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::core::event_queue::{Event, EventQueue};
+use crate::core::storage::copies::Copies;
 use crate::durable::{Export, Frozen};
 use crate::env::Env;
 use crate::identity::ClusterUuid;
@@ -29,6 +30,8 @@ pub(crate) struct Exports<E: Env> {
     shards: BTreeMap<ShardId, Entry>,
     /// The shards whose downloads stalled, and until when they let other shards go first.
     paused: BTreeMap<ShardId, Duration>,
+    /// The copies for backups, which need views too, and end for the same reasons.
+    pub(super) copies: Copies,
 }
 
 struct Entry {
@@ -48,11 +51,22 @@ impl<E: Env> Exports<E> {
         service: &Rc<SnapshotService<E::Disk>>,
     ) -> Self {
         let (env, events, service) = (env.clone(), events.clone(), service.clone());
-        Self { env, events, service, shards: BTreeMap::new(), paused: BTreeMap::new() }
+        let (shards, paused, copies) = Default::default();
+        Self { env, events, service, shards, paused, copies }
+    }
+
+    /// Requests and releases the views of a durable replica.
+    pub(crate) fn visit(&mut self, replica: &mut Replica) {
+        self.serve_followers(replica);
+        if !replica.has_state() {
+            self.copies.end(replica.id);
+        } else if let Some(durable) = &mut replica.durable {
+            durable.wants_view |= self.copies.wants_view(replica.id);
+        }
     }
 
     /// Starts, offers or ends the export of a replica, as its followers need it.
-    pub(crate) fn visit(&mut self, replica: &mut Replica) {
+    fn serve_followers(&mut self, replica: &mut Replica) {
         let (shard, has_state) = (replica.id, replica.has_state());
         let Replica { raft, ready, durable: Some(durable), .. } = replica else { return };
         let (is_awaited, is_offered) = (raft.is_offer_awaited(), raft.offered().next().is_some());
@@ -70,7 +84,7 @@ impl<E: Env> Exports<E> {
         let is_useful = is_awaited && entry.index >= raft.log().base_index();
         if !has_state || !(is_useful || is_offered) {
             durable.wants_view = false;
-            return self.end(shard);
+            return self.withdraw(shard);
         }
         let Some(export) = entry.export.as_ref().and_then(|cell| cell.get()) else { return };
         let (manifest, now) = (export.manifest(), self.env.now());
@@ -90,7 +104,7 @@ impl<E: Env> Exports<E> {
             let followers: Vec<_> = raft.offered().map(|(node, _)| node).collect();
             followers.into_iter().for_each(|node| raft.withdraw_offer(node));
             self.paused.insert(shard, now + PULL_RETRY_PAUSE);
-            self.end(shard);
+            self.withdraw(shard);
         }
     }
 
@@ -103,7 +117,7 @@ impl<E: Env> Exports<E> {
     ) {
         let Some(worker) = replica.durable.as_ref().map(|it| it.worker.clone()) else { return };
         let Some(entry) = self.shards.get_mut(&replica.id).filter(|it| it.export.is_none()) else {
-            return worker.drop_elsewhere(view);
+            return self.copies.on_view(worker, view);
         };
         entry.index = view.index();
         let cell = Rc::downgrade(entry.export.insert(Rc::default()));
@@ -120,8 +134,13 @@ impl<E: Env> Exports<E> {
         });
     }
 
-    /// Ends the export of a shard, if it has one.
+    /// Ends the export and the copies of a shard, if it has any.
     pub(crate) fn end(&mut self, shard: ShardId) {
+        self.copies.end(shard);
+        self.withdraw(shard);
+    }
+
+    fn withdraw(&mut self, shard: ShardId) {
         if self.shards.remove(&shard).is_some() {
             self.service.serve_export(shard, None);
         }

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use coracle_wal::Wal;
 use coracle_wal::limits::BLOCK_BYTES;
+use futures_channel::mpsc;
 
+use crate::client::backup::Part;
 use crate::client::events::ClusterEvent;
 use crate::client::status::CoreCounters;
 use crate::core::cluster::publisher::Publisher;
@@ -182,6 +184,20 @@ impl<E: Env> Snapshots<E> {
         match refusal {
             Some(error) => drop(answer.send(Err(error))),
             None => self.scheduler.ask(shard, answer),
+        }
+    }
+
+    /// Starts to send the state of a shard to a backup, if its replica has one.
+    pub(crate) fn copy(
+        &mut self,
+        shard: ShardId,
+        parts: mpsc::Sender<Part>,
+        replicas: &mut ReplicaSet<E>,
+    ) {
+        if let Some(slot) = replicas.running(shard).filter(|slot| replicas[*slot].has_state()) {
+            let Self { env, store, scheduler, exports, .. } = self;
+            exports.copies.begin(env, (store, scheduler), &replicas[slot], parts);
+            replicas.touch(slot);
         }
     }
 
@@ -609,6 +625,7 @@ impl<E: Env> Snapshots<E> {
     fn begin_restore(&mut self, replica: &mut Replica, manifest: Rc<Manifest>) {
         if let Some(machine) = replica.begin_restore() {
             self.installer.restoring(replica.id);
+            self.exports.copies.end(replica.id);
             let (env, store) = (self.env.clone(), self.store.clone());
             let done = self.events.report(Event::SnapshotRestored);
             let worker = replica.durable.as_ref().map(|durable| durable.worker.clone());

@@ -1,5 +1,6 @@
 //! The targets, one file each.
 
+mod backup;
 mod bundles;
 mod client_messages;
 mod commands;
@@ -33,6 +34,7 @@ pub const TARGETS: &[Target] = &[
     bundles::TARGET,
     client_messages::TARGET,
     hello::TARGET,
+    backup::TARGET,
     manifest::TARGET,
     transfer::TARGET,
     session::TARGET,

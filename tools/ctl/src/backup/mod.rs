@@ -1,4 +1,5 @@
 //! `backup`, `export`, `restore` and `import`: copy all keys out of or into a running cluster.
+//! `embedded.rs` has the commands for all clusters other than the Redis server.
 //!
 //! `export` fetches a new snapshot of each shard from its leader's admin port and writes the keys
 //! to one RDB file. `import` validates a whole source and then writes its keys as a client, so
@@ -13,6 +14,7 @@
 //! | a leader is lost while keys are written | the writes are repeated, which is harmless |
 //! | a restore is interrupted | the target has some of the keys; `--merge` completes it |
 
+mod embedded;
 mod export;
 mod import;
 mod redis;
@@ -24,9 +26,12 @@ use std::fs::File;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
+use coracle::backup::internals::{Fetcher, Meter};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use self::embedded::EmbeddedArgs;
+pub(super) use self::embedded::{list, prune};
 pub use self::import::ImportArgs;
 pub(super) use self::import::import;
 use self::source::Source;
@@ -95,17 +100,36 @@ fn checksum_of(users: &[String]) -> u32 {
 pub(super) fn export(session: &mut Session, path: &Path) -> Result<Done, CtlError> {
     let output = Output::binary(path)?;
     let name = output.name().to_owned();
-    let Manifest { keys, .. } = export::write(session, output)?;
+    let (found, meter) = (session.backup_nodes()?, Meter::new(&embedded::open(path, None)));
+    let Manifest { keys, .. } = export::write(session, found, &meter, output)?;
     Ok(Done::new(
         format!("exported {} to {}", count_of(keys, "key"), name.display()),
         json!({"keys": keys}),
     ))
 }
 
-pub(super) fn backup(session: &mut Session, dir: &Path) -> Result<Done, CtlError> {
+pub(super) fn backup(
+    session: &mut Session,
+    dir: &Path,
+    (rate_mib, is_full): (Option<u32>, bool),
+) -> Result<Done, CtlError> {
+    let ((cluster, nodes), backups) = (session.backup_nodes()?, embedded::open(dir, rate_mib));
+    let meter = Meter::new(&backups);
+    // An older release does not say what it runs, and can be backed up only if it is the server.
+    let is_server = Fetcher::new(nodes.clone(), &meter).is_redis_server()?;
+    if !is_server.unwrap_or(cluster.shard_count > 0) {
+        if dir.join(MANIFEST).exists() {
+            return Err(CtlError::file(
+                dir,
+                "it has a backup of a Redis server: use a new directory",
+            ));
+        }
+        return embedded::backup(nodes, &backups.full(is_full));
+    }
     create_dir(dir).map_err(|error| CtlError::file(dir, error))?;
     let file = NewFile::create(&dir.join(MANIFEST))?;
-    let manifest = export::write(session, Output::binary(&dir.join(KEYS))?)?;
+    let manifest =
+        export::write(session, (cluster, nodes), &meter, Output::binary(&dir.join(KEYS))?)?;
     file.finish(format!("{:#}\n", json!(manifest)).as_bytes())?;
     Ok(summary("backed up", &manifest, 0))
 }
@@ -125,9 +149,18 @@ pub struct RestoreArgs {
     skip_users: bool,
     #[command(flatten)]
     target: TargetArgs,
+    #[command(flatten)]
+    embedded: EmbeddedArgs,
 }
 
 pub(super) fn restore(session: &mut Session, args: &RestoreArgs) -> Result<Done, CtlError> {
+    if ![MANIFEST, KEYS].iter().any(|name| args.dir.join(name).exists())
+        && embedded::is_in(&args.dir)
+    {
+        return embedded::restore(session, &args.dir, args.check, &args.embedded);
+    } else if args.embedded != EmbeddedArgs::default() {
+        return Err(CtlError::file(&args.dir, "it has no backups of embedded state machines"));
+    }
     let (mut manifest, path) = (Manifest::read(&args.dir)?, args.dir.join(KEYS));
     let source = Source::open(&path).map_err(|error| {
         // Drop the advice after the cause, which is meant for files from Redis.

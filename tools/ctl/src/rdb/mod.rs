@@ -14,7 +14,7 @@ mod write;
 mod tests;
 
 pub(super) use read::{Key, LONG_NAMES, LONG_VALUES, Marker, Reader, Record};
-pub(super) use write::Writer;
+pub(super) use write::{Mark, Writer};
 
 use crc::{CRC_64_REDIS, Crc, Table};
 

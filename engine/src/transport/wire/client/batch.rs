@@ -38,6 +38,9 @@ const HAS_ROUNDS_BIT: u64 = 1 << 59;
 /// The id of an [`AnyRequest::Relay`], without the core in its lowest 16 bits.
 const CORE_RELAY_ID: u64 = IS_UPGRADED_BIT | 1 << 58;
 
+/// The id of an [`AnyRequest::Backup`].
+const BACKUP_ID: u64 = IS_UPGRADED_BIT | 1 << 57;
+
 /// The id of the responses with which a node reports that requests are arriving slowly. It sends them
 /// only after an [`AnyRequest::HasRounds`].
 #[doc(hidden)]
@@ -99,6 +102,10 @@ pub enum AnyRequest {
     /// responds with something other than a description of that core.
     #[doc(hidden)]
     Relay(CoreId),
+    /// Replaces the handshake, and switches to the protocol of backups. An older node responds with
+    /// something other than [`AnyResponse::SERVES_BACKUPS`].
+    #[doc(hidden)]
+    Backup,
 }
 
 /// A response from a node of any version.
@@ -127,6 +134,7 @@ impl AnyRequest {
             Self::IsUpgraded => number | IS_UPGRADED_BIT,
             Self::CanVerify => number | IS_UPGRADED_BIT | CAN_VERIFY_BIT,
             Self::HasRounds => number | IS_UPGRADED_BIT | HAS_ROUNDS_BIT,
+            Self::Backup => BACKUP_ID,
             Self::Relay(core) => CORE_RELAY_ID | u64::from(core.0),
             Self::HealthReports { relay: false } => number | HEALTH_BIT,
             Self::HealthReports { relay: true } => number | HEALTH_BIT | RELAY_BIT,
@@ -171,6 +179,7 @@ impl AnyRequest {
             | Self::CanVerify
             | Self::HasRounds
             | Self::Relay(_)
+            | Self::Backup
             | Self::HealthReports { .. } => Request::Describe.encode(id, out),
             Self::Batch(shard, batch) => {
                 return put_up_to(header, batch.commands(), id, out, &|out| {
@@ -254,6 +263,7 @@ impl AnyRequest {
             Self::Verify(ShardId(shard), Duration::from_micros(wait))
         } else {
             match Request::from_body(kind, body)? {
+                Request::Describe if id == BACKUP_ID => Self::Backup,
                 Request::Describe if id >> 16 == CORE_RELAY_ID >> 16 => {
                     Self::Relay(CoreId(id as u16))
                 }
@@ -273,6 +283,10 @@ impl AnyRequest {
 }
 
 impl AnyResponse {
+    /// The response of a node that accepts an [`AnyRequest::Backup`].
+    #[doc(hidden)]
+    pub const SERVES_BACKUPS: Self = Self::Basic(Response::Answer(Bytes::from_static(&[4])));
+
     /// The response to [`AnyRequest::CanVerify`].
     pub const CAN_VERIFY: Self = Self::Basic(Response::Answer(Bytes::from_static(&[2])));
 

@@ -1,0 +1,49 @@
+//! Hands the connection of a backup client to the node's [`BackupPort`].
+
+use std::io;
+use std::pin::pin;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::future::{Either, LocalBoxFuture, select};
+
+use super::send;
+use crate::client::backup::{BackupPort, Channel};
+use crate::env::{Env, StreamReader, StreamWriter};
+use crate::limits::BACKUP_STALL_MAX;
+use crate::transport::wire::client::AnyResponse;
+
+pub(super) async fn run<E: Env>(
+    env: &E,
+    port: &dyn BackupPort,
+    reader: E::Reader,
+    writer: &mut E::Writer,
+) -> io::Result<()> {
+    let mut consent = BytesMut::new();
+    AnyResponse::SERVES_BACKUPS.encode(0, &mut consent);
+    send(env, writer, &mut consent).await?;
+    port.serve(&mut Connection { env, reader, writer }).await
+}
+
+struct Connection<'a, E: Env> {
+    env: &'a E,
+    reader: E::Reader,
+    writer: &'a mut E::Writer,
+}
+
+impl<E: Env> Channel for Connection<'_, E> {
+    fn read<'a>(&'a mut self, buffer: &'a mut BytesMut) -> LocalBoxFuture<'a, io::Result<usize>> {
+        Box::pin(in_time(self.env, self.reader.read(buffer)))
+    }
+
+    fn write(&mut self, mut parts: Vec<Bytes>) -> LocalBoxFuture<'_, io::Result<()>> {
+        Box::pin(async move { in_time(self.env, self.writer.write_all(&mut parts)).await })
+    }
+}
+
+async fn in_time<T>(env: &impl Env, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    env.yield_now().await;
+    match select(pin!(work), pin!(env.sleep(BACKUP_STALL_MAX))).await {
+        Either::Left((result, _)) => result,
+        Either::Right(_) => Err(io::ErrorKind::TimedOut.into()),
+    }
+}

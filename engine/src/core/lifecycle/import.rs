@@ -1,0 +1,45 @@
+//! Gives a new replica the state from a backup, before the replica is built.
+//!
+//! The state is stored as a snapshot first. After a crash, a replica with that snapshot but no
+//! records in the log counts as damaged, and does not vote.
+
+use futures_util::StreamExt;
+
+use crate::client::backup::Import;
+use crate::core::lifecycle::blueprint::Made;
+use crate::env::Env;
+use crate::machine::layers::stack;
+use crate::raft::membership::Configuration;
+use crate::snapshot::{SnapshotStore, installer};
+
+/// Stores the chunks of `import`, and loads them into a machine that is open and empty.
+pub(super) async fn run<E: Env>(
+    env: &E,
+    store: &SnapshotStore<E::Disk>,
+    Made { machine, worker }: Made,
+    (mut import, voters): (Import, Configuration),
+) -> Result<(), Box<dyn std::error::Error>> {
+    if !stack::can_replace(&import.layers, machine.layers()) {
+        let [old, new] = [&import.layers, machine.layers()].map(stack::describe);
+        return Err(format!("the backup was written with {old}, but its kind now has {new}").into());
+    }
+    let mut writer = store.create(import.seed.id).await?;
+    loop {
+        let mut buf = writer.buffer();
+        let Some(chunk) = import.chunks.next().await.filter(|it| it.len() <= buf.len()) else {
+            writer.abandon().await;
+            return Err("its restore was interrupted: repeat it, or delete the shard".into());
+        };
+        if chunk.is_empty() {
+            break;
+        }
+        buf[..chunk.len()].copy_from_slice(&chunk);
+        writer.put(buf, chunk.len()).await?;
+    }
+    let manifest = writer.finish(voters).await?;
+    match worker {
+        Some(worker) => worker.restore(store, &manifest).await?,
+        None => installer::restore(env, store, &manifest, &machine).await?,
+    }
+    Ok(machine.check_running()?)
+}

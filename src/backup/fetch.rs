@@ -1,0 +1,224 @@
+//! [`Fetcher`]: gets the states of shards from their leaders.
+//!
+//! It asks each node in turn for all shards that are left, and a node sends those that it leads. This
+//! needs no knowledge of the placement, so it follows elections and moves.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use super::BackupError;
+use super::connection::{Connection, Nodes, Setback};
+use super::format::{Chunk, Head};
+use super::limits::{KNOWN_CHUNKS_MAX, RETRY_PAUSE};
+use super::progress::Meter;
+use super::protocol::{Description, Known, Reply, Request, Wanted, malformed};
+
+/// A step in the copy of a shard.
+pub enum Event<'a> {
+    /// A copy begins, and replaces any unfinished one.
+    Begin(Head),
+    /// The next chunk, of which the sink has the listed pieces. The rest follows, with its checksum.
+    Chunk(Chunk, &'a [u8], u32),
+    /// The copy is complete.
+    End,
+    /// The sink already has the state.
+    Unchanged,
+    /// The shard no longer exists.
+    Deleted,
+}
+
+/// The receiver of a [`Fetcher`].
+pub trait Sink {
+    /// Returns the index and term of the state that the sink has of `shard`, and all its chunks. The
+    /// list may only grow.
+    fn known(&self, _shard: u32) -> (Option<(u64, u64)>, &[Chunk]) {
+        (None, &[])
+    }
+
+    /// Handles a step.
+    fn accept(&mut self, shard: u32, event: Event<'_>) -> Result<(), Setback>;
+
+    /// Copies `shard` from a node that has no backup service.
+    fn copy_from_old_release(&mut self, _node: u64, _shard: u32) -> Result<(), Setback> {
+        Err(Setback::OldRelease)
+    }
+}
+
+/// One thread's connections to the nodes.
+pub struct Fetcher<'a> {
+    pub(super) nodes: Nodes,
+    meter: &'a Meter,
+    connections: BTreeMap<u64, Connection>,
+    /// The nodes that have failed. They are asked last, because each may take long to fail again.
+    failed: BTreeSet<u64>,
+    buffer: Vec<u8>,
+    /// When the current call gives up. The time in which chunks arrive does not count.
+    deadline: Option<Instant>,
+    /// The failures of the current round.
+    reasons: BTreeMap<u64, String>,
+}
+
+impl<'a> Fetcher<'a> {
+    /// Creates a fetcher that connects on demand.
+    #[must_use]
+    pub fn new(nodes: Nodes, meter: &'a Meter) -> Self {
+        let (connections, failed, buffer, deadline, reasons) = Default::default();
+        Self { nodes, meter, connections, failed, buffer, deadline, reasons }
+    }
+
+    /// Returns whether the cluster is a Redis server, or `None` if its release is too old to say.
+    #[cfg(feature = "internals")]
+    pub fn is_redis_server(&mut self) -> Result<Option<bool>, BackupError> {
+        Ok(self.describe()?.map(|(_, description)| description.is_redis_server))
+    }
+
+    /// Like [`Self::describe`], for a cluster that must have the backup service.
+    pub(super) fn require_service(&mut self) -> Result<(u64, Description), BackupError> {
+        let old = "the nodes run a release without online backups: upgrade them first";
+        self.describe()?.ok_or_else(|| BackupError::Refused(old.to_owned()))
+    }
+
+    /// Returns a node and its description. Returns `None` if only older releases respond.
+    fn describe(&mut self) -> Result<Option<(u64, Description)>, BackupError> {
+        self.deadline = None;
+        loop {
+            let (mut found, mut has_old) = (None, false);
+            for node in self.order() {
+                match self.nodes.connect(node) {
+                    Ok((_, it)) if it.has_catalog || it.is_redis_server => {
+                        return Ok(Some((node, it)));
+                    }
+                    // Another node may have kinds that this one lacks.
+                    Ok((_, description)) => found = Some((node, description)),
+                    Err(Setback::OldRelease) => has_old = true,
+                    Err(setback) => self.note(node, setback)?,
+                }
+            }
+            if found.is_some() || has_old {
+                return Ok(found);
+            }
+            self.pause("no node responded")?;
+        }
+    }
+
+    /// Passes each of `shards` to `sink`, with every write that was acknowledged before the call.
+    pub fn fetch(&mut self, shards: &[u32], sink: &mut impl Sink) -> Result<(), BackupError> {
+        let mut left = shards.to_vec();
+        self.deadline = None;
+        loop {
+            for node in self.order() {
+                match self.ask(node, &mut left, sink) {
+                    Ok(()) => drop(self.failed.remove(&node)),
+                    Err(setback) => self.note(node, setback)?,
+                }
+                if left.is_empty() {
+                    self.reasons.clear();
+                    return Ok(());
+                }
+            }
+            self.pause(&format!("shard {} could not be copied from a leader", left[0]))?;
+            // The leader may be a new member, of which only a new connection reports.
+            self.connections.clear();
+        }
+    }
+
+    fn order(&self) -> Vec<u64> {
+        let mut nodes = Vec::from_iter(self.nodes.addresses.keys().copied());
+        nodes.sort_by_key(|node| self.failed.contains(node));
+        nodes
+    }
+
+    fn note(&mut self, node: u64, setback: Setback) -> Result<(), BackupError> {
+        self.failed.insert(node);
+        self.reasons.insert(node, setback.reason(node)?);
+        Ok(())
+    }
+
+    /// Waits for the next round, or fails with `problem` if the time is up.
+    fn pause(&mut self, problem: &str) -> Result<(), BackupError> {
+        let (reasons, timeout) = (std::mem::take(&mut self.reasons), self.nodes.timeout);
+        if Instant::now() < *self.deadline.get_or_insert(Instant::now() + timeout) {
+            return self.meter.pause(RETRY_PAUSE);
+        }
+        let problem = format!("{problem} within {timeout:?}");
+        let text = reasons.values().fold(problem, |text, reason| text + "; " + reason);
+        Err(BackupError::Unavailable(text))
+    }
+
+    /// Removes the shards that `node` sends from `left`.
+    fn ask(&mut self, node: u64, left: &mut Vec<u32>, sink: &mut impl Sink) -> Result<(), Setback> {
+        let open = self.connections.remove(&node);
+        let mut connection = match open.map_or_else(|| Ok(self.nodes.connect(node)?.0), Ok) {
+            Err(Setback::OldRelease) => {
+                while let Some(&shard) = left.last() {
+                    sink.copy_from_old_release(node, shard)?;
+                    left.pop();
+                }
+                return Ok(());
+            }
+            connected => connected?,
+        };
+        let (mut list, mut room) = (Vec::new(), KNOWN_CHUNKS_MAX);
+        let wanted = left.iter().map(|&shard| {
+            let (unless, chunks) = sink.known(shard);
+            let known = chunks.len().min(room);
+            chunks[..known].iter().for_each(|chunk| Known::put(&mut list, chunk));
+            room -= known;
+            Wanted { shard, unless, known }
+        });
+        connection.send(&Request::Copy(wanted.collect()), &list)?;
+        for shard in left.clone() {
+            if let Some(last) = self.receive((node, &mut connection), shard, sink)? {
+                sink.accept(shard, last)?;
+                left.retain(|other| *other != shard);
+                self.deadline = None;
+            }
+        }
+        self.connections.insert(node, connection);
+        Ok(())
+    }
+
+    /// Reads the replies for one shard. Returns the event that completes the shard, if there is one.
+    fn receive(
+        &mut self,
+        (node, connection): (u64, &mut Connection),
+        shard: u32,
+        sink: &mut impl Sink,
+    ) -> Result<Option<Event<'static>>, Setback> {
+        let mut has_begun = false;
+        loop {
+            let since = Instant::now();
+            let (reply, data, crc) = connection.receive(&mut self.buffer)?;
+            self.meter.pause(std::time::Duration::ZERO)?;
+            match reply {
+                Reply::Waiting => {}
+                Reply::Begin(head) if head.shard == shard && head.is_valid() => {
+                    has_begun = true;
+                    sink.accept(shard, Event::Begin(head))?;
+                }
+                Reply::Chunk(print, start) if has_begun => {
+                    let start = start.map(|at| sink.known(shard).1.get(at).ok_or_else(malformed));
+                    let pieces = start.transpose()?.map_or(Vec::new(), |known| known.1.clone());
+                    sink.accept(shard, Event::Chunk(Chunk(print, pieces), data, crc))?;
+                    if !data.is_empty() {
+                        self.meter.add_bytes(data.len())?;
+                        self.deadline.iter_mut().for_each(|it| *it += since.elapsed());
+                    }
+                }
+                Reply::Done if has_begun => return Ok(Some(Event::End)),
+                Reply::Unchanged if sink.known(shard).0.is_some() => {
+                    return Ok(Some(Event::Unchanged));
+                }
+                Reply::Deleted if shard > coracle_engine::ShardId::CATALOG.0 => {
+                    return Ok(Some(Event::Deleted));
+                }
+                Reply::Elsewhere => return Ok(None),
+                Reply::NotYet(reason) => {
+                    self.reasons.entry(node).or_insert(format!("node {node}: {reason}"));
+                    return Ok(None);
+                }
+                other => return Err(other.into_setback()),
+            }
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Limits of backups and their rationale.
+
+use std::time::Duration;
+
+/// Number of threads of a backup. While one waits for its disk, the others receive. They take a quarter
+/// of the connections of an admin port.
+pub(crate) const WORKERS: usize = 4;
+
+/// Maximum number of shards in a request. Their snapshots share flushes, and all are held until they
+/// are sent.
+pub(crate) const BATCH_SHARDS_MAX: usize = 32;
+
+/// Maximum number of backup connections on the peer ports of a node. Each holds a few chunks.
+pub(crate) const CONNECTIONS_MAX: usize = 16;
+
+/// Maximum size of the first frame, which a node reads before it has checked any credentials.
+pub(crate) const HELLO_BYTES_MAX: usize = 16 << 10;
+
+/// Maximum size of a message without its data. The largest lists the addresses of all members.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 1 << 20;
+
+/// Maximum number of known chunks in a request, which stand for about 256 GiB. The rest of a larger
+/// shard is copied again.
+pub(crate) const KNOWN_CHUNKS_MAX: usize = 1 << 18;
+
+/// Maximum size of a frame, enough for the known chunks of a request.
+pub(crate) const FRAME_BYTES_MAX: usize = 8 << 20;
+
+/// Maximum number of known chunks that a node tries as the start of one chunk. Each costs a hash.
+pub(crate) const PREFIX_TRIES_MAX: usize = 2;
+
+/// Maximum number of pieces of a chunk. One that has grown this often is copied again.
+pub(crate) const PIECES_MAX: usize = 16;
+
+/// A pack is finished at this size or age. An interruption loses only the unfinished packs.
+pub(crate) const PACK_BYTES: u64 = 32 << 20;
+pub(crate) const PACK_AGE: Duration = Duration::from_secs(10);
+
+/// A backup does not reuse a pack if the previous one used less than one part in this many, so that
+/// a few old bytes cannot keep a large file from being pruned.
+pub(crate) const SPARSE_PACK_PARTS: u64 = 4;
+
+/// Size up to which a pack is reused however little of it is needed.
+pub(crate) const SPARSE_PACK_BYTES_MIN: u64 = 1 << 20;
+
+/// Maximum size of a manifest or of a pack's index, enough for a shard with the most chunks.
+pub(crate) const INDEX_BYTES_MAX: usize = 256 << 20;
+
+/// Lowest rate limit. At this rate, a node waits a few minutes at most for a worker to read on.
+pub(crate) const BYTES_PER_S_MIN: u64 = 64 << 10;
+
+/// Time for a node to accept a connection, and to answer each step of the handshake.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Lowest timeout of a [`Client`](crate::Client)'s backup, which should outlast a node's restart.
+pub(crate) const CLIENT_TIMEOUT_MIN: Duration = Duration::from_secs(60);
+
+/// Pause before the nodes are asked again.
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// Numbers of small and of large replicas that a restore writes at a time. The small ones share their
+/// flushes, and each large one has about 10 MiB of buffers.
+pub(crate) const SMALL_SEEDS_MAX: usize = 96;
+pub(crate) const LARGE_SEEDS_MAX: usize = 4;

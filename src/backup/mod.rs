@@ -1,0 +1,199 @@
+//! Online backups of a cluster, and ways to restore them.
+//!
+//! A directory holds any number of backups of one cluster, which share their unchanged data. Each
+//! shard is copied at one point in time, with every write that was acknowledged before the backup
+//! began. Different shards are copied at different times.
+//!
+//! ```no_run
+//! use coracle::backup::{BackupError, Backups, NewCluster};
+//!
+//! # fn nightly(client: &coracle::Client) -> Result<(), BackupError> {
+//! let backups = Backups::new("backups").rate_limit(50 << 20);
+//! client.backup(&backups).wait()?;
+//! backups.prune(7)?;
+//!
+//! client.restore_shard(&backups, "tenant-42", "tenant-42-restored").wait()?;
+//! backups.restore(&NewCluster::new("restored", 3))?;
+//! # Ok(())
+//! # }
+//! ```
+
+// `format` and `protocol` define the bytes, `repository` and `pack` handle the files, and
+// `connection` and `fetch` talk to the nodes. Everything here blocks, and runs on threads of its own.
+// The node's side is `node/backup.rs`, and `node/restore.rs` writes new data directories.
+
+mod base;
+mod calls;
+mod connection;
+mod error;
+mod fetch;
+pub(crate) mod format;
+pub(crate) mod limits;
+mod new_cluster;
+mod one_shard;
+mod pack;
+pub(crate) mod progress;
+pub(crate) mod protocol;
+pub(crate) mod repository;
+mod take;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+pub use self::error::BackupError;
+pub use self::new_cluster::NewCluster;
+pub use self::progress::Progress;
+use self::progress::{Meter, Observer};
+use self::repository::Repository;
+use crate::io::credentials::Secret;
+
+/// The parts that `coraclectl` and the fuzz targets use.
+#[cfg(feature = "internals")]
+#[doc(hidden)]
+pub mod internals {
+    pub use super::connection::{Nodes, Port, Setback};
+    pub use super::fetch::{Event, Fetcher, Sink};
+    pub use super::one_shard::restore_shard;
+    pub use super::progress::Meter;
+    pub use super::protocol::decode_any;
+    pub use super::take::take;
+}
+
+/// A directory of backups, and the options for working with it.
+///
+/// [`Client::backup`](crate::Client::backup) adds a backup. The methods here need no cluster, and
+/// block.
+#[derive(Clone)]
+#[must_use]
+pub struct Backups {
+    dir: PathBuf,
+    number: Option<u32>,
+    bytes_per_s: u64,
+    is_full: bool,
+    token: Option<Secret>,
+    observer: Option<Observer>,
+}
+
+impl Backups {
+    /// Refers to the directory `dir`. The first backup creates it.
+    pub fn new(dir: impl Into<PathBuf>) -> Self {
+        let (number, token, observer) = (None, None, None);
+        Self { dir: dir.into(), number, bytes_per_s: 0, is_full: false, token, observer }
+    }
+
+    /// Selects the backup to verify or restore. The default is the newest.
+    pub fn number(mut self, number: impl Into<Option<u32>>) -> Self {
+        self.number = number.into();
+        self
+    }
+
+    /// Limits the rate at which data is copied. The lowest limit is 64 KiB/s, and 0 means none.
+    pub fn rate_limit(mut self, bytes_per_s: u64) -> Self {
+        self.bytes_per_s = bytes_per_s;
+        self
+    }
+
+    /// Sets whether a new backup copies everything, so that it shares no file with earlier backups.
+    pub fn full(mut self, is_full: bool) -> Self {
+        self.is_full = is_full;
+        self
+    }
+
+    /// Sets the admin token, for nodes that have one.
+    pub fn token(mut self, token: impl Into<String>) -> Self {
+        self.token = Some(token.into().into());
+        self
+    }
+
+    /// Calls `report` after each chunk and each shard, on any thread. The work waits for the call.
+    pub fn on_progress(mut self, report: impl Fn(Progress) + Send + Sync + 'static) -> Self {
+        self.observer = Some(Arc::new(report));
+        self
+    }
+
+    /// Describes the finished backups, oldest first.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be read, or the description of a backup is damaged.
+    pub fn list(&self) -> Result<Vec<BackupInfo>, BackupError> {
+        let repository = Repository::read(&self.dir)?;
+        repository.numbers()?.into_iter().map(|it| Ok(repository.manifest(it)?.info())).collect()
+    }
+
+    /// Reads all data of a backup, and compares it with its checksums.
+    ///
+    /// # Errors
+    /// [`BackupError::Damaged`] names the first file that is damaged or missing.
+    pub fn verify(&self) -> Result<BackupInfo, BackupError> {
+        let (repository, backup) = self.open()?;
+        repository.verify(&backup.shards, &Meter::new(self))?;
+        Ok(backup.manifest.info())
+    }
+
+    /// Removes all backups except the newest `keep`, and the files that only those used.
+    ///
+    /// # Errors
+    /// Fails without removing anything if `keep` is 0, if the newest backup does not pass
+    /// [`verify`](Self::verify), or if another backup to keep lacks a file.
+    pub fn prune(&self, keep: usize) -> Result<Pruned, BackupError> {
+        Repository::prune(&self.dir, keep, &Meter::new(self))
+    }
+
+    /// Reads the list of shards of the selected backup.
+    pub(crate) fn open(&self) -> Result<(Repository, repository::Backup), BackupError> {
+        let repository = Repository::read(&self.dir)?;
+        let backup = repository.load(repository.select(self.number)?)?;
+        Ok((repository, backup))
+    }
+}
+
+impl<P: AsRef<Path>> From<P> for Backups {
+    fn from(dir: P) -> Self {
+        Self::new(dir.as_ref())
+    }
+}
+
+impl From<&Backups> for Backups {
+    fn from(backups: &Backups) -> Self {
+        backups.clone()
+    }
+}
+
+impl fmt::Debug for Backups {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Backups").field("dir", &self.dir).finish_non_exhaustive()
+    }
+}
+
+/// The description of a finished backup.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+#[non_exhaustive]
+pub struct BackupInfo {
+    /// Its number in the directory, from 1.
+    pub number: u32,
+    /// The name of the cluster.
+    pub cluster: String,
+    /// The UUID of the cluster.
+    pub cluster_uuid: String,
+    /// When it began, in milliseconds since the Unix epoch.
+    pub began_unix_ms: u64,
+    /// The number of fixed and created shards.
+    pub shards: usize,
+    /// The size of their states.
+    pub bytes: u64,
+    /// The size of its data files that no earlier backup has.
+    pub added_bytes: u64,
+}
+
+/// The result of [`Backups::prune`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
+#[non_exhaustive]
+pub struct Pruned {
+    /// The number of backups that were removed.
+    pub backups: usize,
+    /// The size of the data files that were removed.
+    pub bytes: u64,
+}

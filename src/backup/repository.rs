@@ -1,0 +1,288 @@
+//! [`Repository`]: the files in a directory of backups.
+//!
+//! A file gets its name only when it is durable, and never changes afterwards. A manifest is written
+//! after its packs and removed before them, so every manifest describes a whole backup.
+//!
+//! | operation | lock on the directory | lock on `packs/` |
+//! |---|---|---|
+//! | backup | exclusive | |
+//! | list, verify, restore | | shared |
+//! | prune | exclusive | exclusive |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File, TryLockError};
+use std::io::{self, Write as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
+use serde::de::DeserializeOwned;
+use tempfile::NamedTempFile;
+
+use super::format::{self, Chunk, Flaw, Index, Manifest, PackId, State, TRAILER_BYTES};
+use super::progress::Meter;
+use super::{BackupError, Pruned};
+use crate::io::fork::LockedFile;
+
+const PACKS: &str = "packs";
+const UNFINISHED: &str = "unfinished-";
+
+/// A locked directory of backups.
+pub(crate) struct Repository {
+    dir: PathBuf,
+    packs: PathBuf,
+    _lock: Option<LockedFile>,
+}
+
+/// A backup whose manifest and indexes are intact.
+pub(crate) struct Backup {
+    pub(crate) manifest: Manifest,
+    /// Ordered by id.
+    pub(crate) shards: Vec<State>,
+    pub(super) places: BTreeMap<u32, Place>,
+}
+
+/// The pack whose index has a state, and the state's position in it.
+pub(super) type Place = (PackId, usize);
+
+impl Repository {
+    pub(super) fn read(dir: &Path) -> Result<Self, BackupError> {
+        let packs = dir.join(PACKS);
+        // Tools that copy files may leave out an empty directory.
+        let lock = packs.exists().then(|| lock(&packs, File::try_lock_shared)).transpose()?;
+        Ok(Self { dir: dir.to_owned(), packs, _lock: lock })
+    }
+
+    /// Opens or creates the directory for changes, and removes the unfinished files in it.
+    pub(super) fn write(dir: &Path) -> Result<Self, BackupError> {
+        let packs = dir.join(PACKS);
+        create_dir(&packs).map_err(BackupError::io(dir))?;
+        let lock = lock(dir, File::try_lock)?;
+        for name in names(&packs)?.iter().filter(|name| name.starts_with(UNFINISHED)) {
+            remove(&packs.join(name))?;
+        }
+        Ok(Self { dir: dir.to_owned(), packs, _lock: Some(lock) })
+    }
+
+    /// Returns the numbers of the finished backups, in order.
+    pub(super) fn numbers(&self) -> Result<Vec<u32>, BackupError> {
+        let number = |name: &String| {
+            let number = name.strip_suffix(".backup")?.parse().ok()?;
+            self.manifest_path(number).ends_with(name).then_some(number)
+        };
+        let numbers: BTreeSet<u32> = names(&self.dir)?.iter().filter_map(number).collect();
+        Ok(numbers.into_iter().collect())
+    }
+
+    /// Returns `number` if there is such a backup, or that of the newest for `None`.
+    pub(super) fn select(&self, number: Option<u32>) -> Result<u32, BackupError> {
+        let mut numbers = self.numbers()?.into_iter();
+        numbers.rfind(|it| number.is_none_or(|number| number == *it)).ok_or_else(|| {
+            let file = number.map_or(self.dir.join("*.backup"), |it| self.manifest_path(it));
+            BackupError::Refused(format!(
+                "{} does not exist: this is not a finished backup",
+                file.display()
+            ))
+        })
+    }
+
+    pub(super) fn pack_ids(&self) -> Result<BTreeSet<PackId>, BackupError> {
+        Ok(names(&self.packs)?.iter().filter_map(|name| PackId::parse(name)).collect())
+    }
+
+    fn manifest_path(&self, number: u32) -> PathBuf {
+        self.dir.join(format!("{number:08}.backup"))
+    }
+
+    pub(super) fn pack_path(&self, id: PackId) -> PathBuf {
+        self.packs.join(id.file_name())
+    }
+
+    pub(super) fn manifest(&self, number: u32) -> Result<Manifest, BackupError> {
+        let path = self.manifest_path(number);
+        match read_sealed::<Manifest>(&path)? {
+            (manifest, 0) if manifest.number == number => Ok(manifest),
+            _ => Err(BackupError::damaged(&path, "it has the contents of another file")),
+        }
+    }
+
+    /// Returns the index of a pack, and the size of the data before it.
+    pub(super) fn index(&self, id: PackId) -> Result<(Index, u64), BackupError> {
+        let path = self.pack_path(id);
+        match read_sealed::<Index>(&path)? {
+            (index, _) if index.id != id => {
+                Err(BackupError::damaged(&path, "it has the contents of another file"))
+            }
+            (index, _) if !index.is_valid() => Err(BackupError::damaged(&path, "it is malformed")),
+            found => Ok(found),
+        }
+    }
+
+    pub(super) fn pack_bytes(&self, id: PackId) -> Result<u64, BackupError> {
+        let path = self.pack_path(id);
+        Ok(fs::metadata(&path).map_err(BackupError::reading(&path))?.len())
+    }
+
+    /// Reads and checks everything of a backup except its chunks.
+    pub(super) fn load(&self, number: u32) -> Result<Backup, BackupError> {
+        let manifest = self.manifest(number)?;
+        let misfit = || BackupError::damaged(&self.manifest_path(number), "it is malformed");
+        let (mut shards, mut places) = (Vec::new(), BTreeMap::new());
+        for (&id, used) in &manifest.packs {
+            let bytes = self.pack_bytes(id)?;
+            if bytes != used.bytes {
+                let reason = format!("it has {bytes} bytes instead of {}", used.bytes);
+                return Err(BackupError::damaged(&self.pack_path(id), reason));
+            }
+            let mut states: Vec<_> = self.index(id)?.0.states.into_iter().map(Some).collect();
+            for at in used.states.iter().flat_map(|&(start, end)| start..end) {
+                let state = states.get_mut(at).and_then(Option::take).ok_or_else(misfit)?;
+                places.insert(state.head.shard, (id, at));
+                shards.push(state);
+            }
+        }
+        shards.sort_by_key(|state| state.head.shard);
+        let is_complete = manifest.is_complete_with(&shards);
+        is_complete.then_some(Backup { manifest, shards, places }).ok_or_else(misfit)
+    }
+
+    /// Reads a chunk into the start of `buffer`, and checks it.
+    pub(crate) fn read_chunk(
+        &self,
+        chunk: &Chunk,
+        mut buffer: &mut [u8],
+    ) -> Result<(), BackupError> {
+        for piece in &chunk.1 {
+            let path = self.pack_path(piece.pack);
+            let bytes = buffer.split_off_mut(..piece.len as usize).expect("the chunk fits");
+            let read = File::open(&path).and_then(|it| it.read_exact_at(bytes, piece.at.into()));
+            read.map_err(BackupError::reading(&path))?;
+            if crc32fast::hash(bytes) != piece.crc {
+                let reason = format!("the checksum of the data at byte {} is wrong", piece.at);
+                return Err(BackupError::damaged(&path, reason));
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn verify(&self, shards: &[State], meter: &Meter) -> Result<(), BackupError> {
+        meter.expect(shards.len());
+        let mut buffer = vec![0; SNAPSHOT_CHUNK_BYTES_MAX];
+        for shard in shards {
+            for chunk in &shard.chunks {
+                self.read_chunk(chunk, &mut buffer)?;
+                meter.add_bytes(chunk.len())?;
+            }
+            meter.add_shard();
+        }
+        Ok(())
+    }
+
+    /// Creates a file that only its owner can read, and that is removed unless it is [published](publish).
+    pub(super) fn begin_file(&self) -> Result<NamedTempFile, BackupError> {
+        NamedTempFile::with_prefix_in(UNFINISHED, &self.packs).map_err(BackupError::io(&self.packs))
+    }
+
+    /// Finishes a backup whose packs are published.
+    pub(super) fn commit(&self, manifest: &Manifest) -> Result<(), BackupError> {
+        sync_dir(&self.packs)?;
+        let (mut file, path) = (self.begin_file()?, self.manifest_path(manifest.number));
+        file.as_file_mut().write_all(&format::seal(manifest)).map_err(BackupError::io(&path))?;
+        publish(file, &path)?;
+        sync_dir(&self.dir)
+    }
+
+    pub(super) fn prune(dir: &Path, keep: usize, meter: &Meter) -> Result<Pruned, BackupError> {
+        if keep == 0 {
+            return Err(BackupError::Refused("a prune must keep at least one backup".to_owned()));
+        }
+        Self::read(dir)?.select(None)?;
+        let repository = Self::write(dir)?;
+        let _readers = lock(&repository.packs, File::try_lock)?;
+        let (numbers, newest) = (repository.numbers()?, repository.select(None)?);
+        let (old, kept) = numbers.split_at(numbers.len().saturating_sub(keep));
+        // Later packs belong to a backup that can be resumed.
+        let mut unused = repository.pack_ids()?;
+        unused.retain(|id| id.0 <= newest);
+        for &number in kept {
+            let backup = repository.load(number)?;
+            unused.retain(|id| !backup.manifest.packs.contains_key(id));
+            if number == newest && !old.is_empty() {
+                repository.verify(&backup.shards, meter)?;
+            }
+        }
+        // A backup that was killed may have left the name of its manifest only in a cache.
+        sync_dir(dir)?;
+        old.iter().try_for_each(|number| remove(&repository.manifest_path(*number)))?;
+        sync_dir(dir)?;
+        let mut bytes = 0;
+        for id in unused {
+            bytes += repository.pack_bytes(id)?;
+            remove(&repository.pack_path(id))?;
+        }
+        Ok(Pruned { backups: old.len(), bytes })
+    }
+}
+
+/// Makes the contents of `file` durable, and then names it.
+pub(super) fn publish(file: NamedTempFile, path: &Path) -> Result<(), BackupError> {
+    let failed = BackupError::io(path);
+    file.as_file().sync_all().map_err(failed)?;
+    file.persist_noclobber(path).map(drop).map_err(|error| failed(error.error))
+}
+
+/// Decodes the value at the end of a file, and returns it with its offset.
+fn read_sealed<T: DeserializeOwned>(path: &Path) -> Result<(T, u64), BackupError> {
+    let failed = BackupError::reading(path);
+    let flawed = |flaw| match flaw {
+        Flaw::Damaged(reason) => BackupError::damaged(path, reason),
+        Flaw::Version(version) => BackupError::Refused(format!(
+            "{} has format {version}; use the newer version of Coracle that wrote it",
+            path.display()
+        )),
+    };
+    let file = File::open(path).map_err(failed)?;
+    let size = file.metadata().map_err(failed)?.len();
+    let start_of = |last: usize| {
+        size.checked_sub(last as u64).ok_or_else(|| failed(io::ErrorKind::UnexpectedEof.into()))
+    };
+    let mut trailer = [0; TRAILER_BYTES];
+    file.read_exact_at(&mut trailer, start_of(TRAILER_BYTES)?).map_err(failed)?;
+    let start = start_of(format::sealed_bytes(&trailer).map_err(flawed)?)?;
+    let mut bytes = vec![0; (size - start) as usize];
+    file.read_exact_at(&mut bytes, start).map_err(failed)?;
+    Ok((format::unseal(&bytes).map_err(flawed)?, start))
+}
+
+pub(crate) fn lock(
+    dir: &Path,
+    try_lock: fn(&File) -> Result<(), TryLockError>,
+) -> Result<LockedFile, BackupError> {
+    let file = File::open(dir).map_err(BackupError::io(dir))?;
+    match try_lock(&file) {
+        Ok(()) => Ok(LockedFile::new(file)),
+        Err(TryLockError::WouldBlock) => Err(BackupError::InUse(dir.to_owned())),
+        Err(TryLockError::Error(error)) => Err(BackupError::io(dir)(error)),
+    }
+}
+
+pub(crate) fn names(dir: &Path) -> Result<Vec<String>, BackupError> {
+    let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into());
+    fs::read_dir(dir).and_then(|entries| entries.map(name).collect()).map_err(BackupError::io(dir))
+}
+
+fn remove(path: &Path) -> Result<(), BackupError> {
+    fs::remove_file(path).map_err(BackupError::io(path))
+}
+
+pub(crate) fn sync_dir(dir: &Path) -> Result<(), BackupError> {
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(BackupError::io(dir))
+}
+
+/// Creates a directory and its parents, durably.
+pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
+    let dir = std::path::absolute(dir)?;
+    let missing = dir.ancestors().take_while(|it| !it.exists()).count();
+    fs::create_dir_all(&dir)?;
+    dir.ancestors().skip(1).take(missing).try_for_each(|parent| File::open(parent)?.sync_all())
+}
