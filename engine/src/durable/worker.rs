@@ -345,8 +345,11 @@ impl Worker {
         self.feed.publish(None, None);
         self.lend(move |stack| stack.begin_load(in_effect)).await.map_err(stop)?;
         while let Some(piece) = chunks.next().await.transpose()? {
-            // One chunk at a time, because all shards of the core may be waiting here.
-            self.lend(move |stack| stack.load(piece.bytes())).await.map_err(stop)?;
+            // One chunk at a time, because all shards of the core may be waiting here. The buffer
+            // comes back, or each thread would keep spare buffers that it never uses.
+            self.lend(move |stack| stack.load(piece.bytes()).map(|()| piece))
+                .await
+                .map_err(stop)?;
         }
         let (SnapshotId { index, term, .. }, configuration) =
             (manifest.id, manifest.configuration.clone());
