@@ -333,7 +333,7 @@ proptest! {
         shard.append(10);
         shard.history.change(&request, &mut BytesMut::new()).unwrap();
         shard.commit();
-        shard.history.answer(&request, &mut BytesMut::new()).unwrap();
+        shard.history.answer(&request, &Default::default(), &mut BytesMut::new()).unwrap();
         shard.check(100).unwrap();
     }
 }
