@@ -542,6 +542,11 @@ impl Raft {
         }
         if m.empty {
             self.recovery.record_empty_peer(from, m.term);
+            if let Some(probe) = self.recovery.begin_second_round(self.peers.len()) {
+                self.peers
+                    .iter()
+                    .for_each(|peer| ready.send(peer.id, BootstrapProbeMessage(probe)));
+            }
             self.bootstrap_if_all_empty(ready);
         } else {
             self.become_recovering(ready);

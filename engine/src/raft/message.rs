@@ -328,7 +328,7 @@ pub struct TimeoutNow {
 /// term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BootstrapProbe {
-    /// The random id that the sender chose when it found its disk empty.
+    /// The random id that the sender chose when it found its disk empty, inverted in a second round.
     pub incarnation: u64,
 }
 

@@ -13,7 +13,8 @@
 //! everything except these replies and messages from a leader.
 //!
 //! - If all other voters are empty, it becomes a **member**. It enters the newest term among the
-//!   replies as if it had voted in it, and stores that.
+//!   replies as if it had voted in it, and stores that. Unless that term is 0, all voters must first
+//!   report empty logs again, in a second round of probes.
 //! - If any voter is not empty, or a leader contacts it, it becomes **recovering** (`Returning`)
 //!   under its *incarnation*, a random number chosen at this start. It stores that before anything
 //!   else.
@@ -101,11 +102,15 @@
 //! already excluded.
 //!
 //! *A new cluster.* V' becomes a member because all other voters reported empty logs after the
-//! loss. No leader was elected with V's help, because a leader's log is not empty, and no replica
-//! depends on an acknowledgement from V. V may still have voted for a candidate that will win. That
-//! candidate was in the term when it asked V, so its reply names that term or a later one, and V'
-//! does not vote up to that term. Replies from a majority would not be enough: the only replica
-//! with an entry that V helped to commit might be the one that did not reply.
+//! loss. A leader's log is not empty, so any leader that V acknowledged has crashed before its reply,
+//! with no entry on its disk. It may still have committed an entry, with the help of a follower that
+//! had replied earlier. That follower reports the entry in the second round. If all terms are 0, there
+//! has been no leader, and one round is enough.
+//!
+//! V may still have voted for a candidate that will win. That candidate was in the term when it asked
+//! V, so its reply names that term or a later one, and V' does not vote up to that term. Replies from
+//! a majority would not be enough: the only replica with an entry that V helped to commit might be
+//! the one that did not reply.
 
 use std::time::Duration;
 
@@ -157,6 +162,22 @@ struct Probing {
     due: Duration,
     /// The peers that reported an empty log, with their terms.
     empty: Vec<(NodeId, Term)>,
+    is_second_round: bool,
+}
+
+impl Probing {
+    /// Returns this round's probe. Its id keeps replies to the first round out of the second.
+    fn probe(&self, incarnation: u64) -> BootstrapProbe {
+        BootstrapProbe {
+            incarnation: if self.is_second_round { !incarnation } else { incarnation },
+        }
+    }
+
+    /// Returns the newest term of all `peers`, once each has reported an empty log in this round.
+    fn newest_term(&self, peers: usize) -> Option<Term> {
+        let newest = self.empty.iter().map(|(_, term)| *term).max().unwrap_or_default();
+        (self.empty.len() >= peers).then_some(newest)
+    }
 }
 
 impl Recovery {
@@ -171,7 +192,12 @@ impl Recovery {
                 _ => recovery.mark_damaged(incarnation),
             }
         } else if let Some(incarnation) = config.blank.filter(|_| !founds_alone) {
-            let probing = Some(Probing { founding: config.founding, due: now, empty: Vec::new() });
+            let probing = Some(Probing {
+                founding: config.founding,
+                due: now,
+                empty: Vec::new(),
+                is_second_round: false,
+            });
             recovery.undetermined = Some(Undetermined::new(incarnation, probing));
         }
         recovery
@@ -239,14 +265,25 @@ impl Recovery {
         let state = self.undetermined.as_mut()?;
         let probing = state.probing.as_mut().filter(|probing| now >= probing.due)?;
         probing.due = now + config.heartbeat_interval;
-        Some(BootstrapProbe { incarnation: state.incarnation })
+        Some(probing.probe(state.incarnation))
+    }
+
+    /// Starts the second round of probes if the first is complete, and there may have been a leader.
+    pub(super) fn begin_second_round(&mut self, peers: usize) -> Option<BootstrapProbe> {
+        let state = self.undetermined.as_mut()?;
+        let probing = state.probing.as_mut().filter(|probing| !probing.is_second_round)?;
+        probing.newest_term(peers).filter(|newest| *newest > Term(0))?;
+        probing.is_second_round = true;
+        probing.empty.clear();
+        Some(probing.probe(state.incarnation))
     }
 
     /// Returns true if the replica is waiting for replies to bootstrap probes that carry the id
     /// `incarnation`.
     pub(super) fn is_probing_as(&self, incarnation: u64) -> bool {
         let state = self.undetermined.as_ref();
-        state.is_some_and(|state| state.incarnation == incarnation && state.probing.is_some())
+        let probe = state.and_then(|state| Some(state.probing.as_ref()?.probe(state.incarnation)));
+        probe == Some(BootstrapProbe { incarnation })
     }
 
     /// Records that `peer` has an empty log and is in `term`.
@@ -270,10 +307,7 @@ impl Recovery {
         let probing = self.probing()?;
         // Only initial voters bootstrap a cluster. A replica that joins later waits for a leader.
         let is_founder = probing.founding && config.voters.contains(&config.id);
-        if !is_founder || probing.empty.len() < peers {
-            return None;
-        }
-        let newest = probing.empty.iter().map(|(_, term)| *term).max().unwrap_or_default();
+        let newest = probing.newest_term(peers).filter(|_| is_founder)?;
         self.undetermined = None;
         Some(newest)
     }

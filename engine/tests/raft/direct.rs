@@ -55,6 +55,25 @@ fn stored_state_that_contradicts_itself_is_refused() {
     assert!(start(hard_state(2, 2), &[1, 2]).is_ok());
 }
 
+/// Between two replies, a leader committed an entry and lost it in a crash, so the shard looked new.
+#[test]
+fn a_blank_replica_probes_twice_if_there_may_have_been_a_leader() {
+    let reply = |term, empty, incarnation| {
+        BootstrapProbeReplyMessage(BootstrapProbeReply { term: Term(term), empty, incarnation })
+    };
+    for (is_empty, status) in [(true, VotingStatus::Member), (false, VotingStatus::Returning(7))] {
+        let mut raft = start_empty(Config { blank: Some(7), ..config() });
+        tell(&mut raft, 3, reply(0, true, 7));
+        let sent = tell(&mut raft, 2, reply(1, true, 7)).messages;
+        let [_, (_, BootstrapProbeMessage(second))] = sent[..] else { panic!("{sent:?}") };
+        tell(&mut raft, 2, reply(1, true, second.incarnation));
+        tell(&mut raft, 3, reply(0, true, 7));
+        assert_eq!(raft.voting_status(), None, "a repeated reply does not count");
+        tell(&mut raft, 3, reply(1, is_empty, second.incarnation));
+        assert_eq!(raft.voting_status(), Some(status));
+    }
+}
+
 #[test]
 fn bad_settings_are_refused() {
     let good = Config::new(NodeId(1), vec![NodeId(1), NodeId(2)], 0);
