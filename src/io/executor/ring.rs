@@ -101,7 +101,7 @@ impl Pool {
     /// Makes a buffer available to the kernel.
     fn offer(&mut self, buffer: u16) {
         let first = self.offered.as_mut_ptr().cast::<BufRingEntry>();
-        let data = self.data[usize::from(buffer) * BUFFER_BYTES..].as_ptr();
+        let data = self.data[usize::from(buffer) * BUFFER_BYTES..].as_mut_ptr();
         // SAFETY: the ring has `BUFFERS` entries, and the kernel reads none of them beyond the
         // tail, which is published after the entry is written. The tail is stored in a reserved
         // field of the first entry, which the setters do not touch.
@@ -478,21 +478,12 @@ impl Drop for Inner {
     /// Waits until the kernel is done with the memory of the streams and the pool before freeing
     /// it.
     fn drop(&mut self) {
-        let uring = self.uring.get_mut();
-        let cancelled = uring
-            .submit()
-            .and_then(|_| uring.submitter().register_sync_cancel(None, CancelBuilder::any()));
-        if let Err(error) = &cancelled
-            && error.raw_os_error() != Some(libc::ENOENT)
-        {
-            tracing::warn!(%error, "cannot cancel socket requests");
-        }
         while self.in_flight.get() > 0 {
             let uring = self.uring.get_mut();
             let done = uring.completion().filter(|entry| !cqueue::more(entry.flags())).count();
             self.in_flight.set(self.in_flight.get() - done);
             if self.in_flight.get() > 0
-                && let Err(error) = uring.submit_and_wait(1)
+                && let Err(error) = cancel_and_wait(uring)
                 && error.kind() != io::ErrorKind::Interrupted
             {
                 tracing::error!(%error, "abandoning in-flight requests and leaking their memory");
@@ -502,6 +493,17 @@ impl Drop for Inner {
         }
         // SAFETY: no request is in flight, and the pool is not used again.
         unsafe { ManuallyDrop::drop(&mut self.pool) };
+    }
+}
+
+/// Cancels all requests, and waits for a completion. It waits only after the cancellation has reached
+/// every request, because a receive or a poll might otherwise never complete.
+fn cancel_and_wait(uring: &mut IoUring) -> io::Result<()> {
+    uring.submit()?;
+    match uring.submitter().register_sync_cancel(None, CancelBuilder::any()) {
+        Err(error) if error.raw_os_error() != Some(libc::ENOENT) => Err(error),
+        _ if uring.submission().is_empty() => uring.submit_and_wait(1).map(drop),
+        _ => Ok(()),
     }
 }
 

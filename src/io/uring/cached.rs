@@ -2,7 +2,7 @@
 
 use std::ffi::{CString, c_int};
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 use std::rc::{Rc, Weak};
@@ -31,10 +31,7 @@ impl CoreRing {
     /// Opens a file or a directory with the flags of `open(2)`.
     pub(crate) async fn open(&self, path: &Path, flags: c_int) -> io::Result<CachedFile> {
         let name = CString::new(std::path::absolute(path)?.into_os_string().into_vec())?;
-        let request = Request::Open(flags | libc::O_CLOEXEC);
-        let fd = check(self.disk()?.op(Payload::Name(name), request).await)?;
-        // SAFETY: the kernel has just created this descriptor, and it has no other owner.
-        let fd = unsafe { OwnedFd::from_raw_fd(fd as RawFd) };
+        let fd = self.disk()?.open(name, flags | libc::O_CLOEXEC).await?;
         Ok(CachedFile { ring: self.clone(), fd: Some(Arc::new(fd)) })
     }
 }

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::ffi::CString;
-use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, IntoRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -151,7 +151,7 @@ impl Operations {
         }
     }
 
-    fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         match self {
             Self::Ring(ring) => ring.0.is_idle(),
             Self::Threads(threads) => threads.is_idle(),
@@ -320,8 +320,16 @@ impl Directory {
     }
 
     /// Runs an operation on the directory and returns its raw result.
-    pub(super) async fn op(&self, payload: Payload, request: Request) -> i32 {
+    async fn op(&self, payload: Payload, request: Request) -> i32 {
         self.operations.run(payload, &self.fd, request).await.0.result
+    }
+
+    /// Opens a file with the flags of `open(2)`.
+    pub(super) async fn open(&self, name: CString, flags: libc::c_int) -> io::Result<OwnedFd> {
+        match self.operations.run(Payload::Name(name), &self.fd, Request::Open(flags)).await {
+            (_, Payload::Opened(fd)) => Ok(fd),
+            (outcome, _) => Err(io::Error::from_raw_os_error(-outcome.result)),
+        }
     }
 
     fn named(&self, error: io::Error, what: &'static str, name: &str) -> io::Error {
@@ -341,10 +349,8 @@ impl Disk for UringDisk {
         if directory.direct {
             flags |= libc::O_DIRECT;
         }
-        let result = directory.op(Payload::Name(file_name(name)?), Request::Open(flags)).await;
-        let fd = check(result).map_err(|e| directory.named(e, "open", name))?;
-        // SAFETY: the kernel has just created this descriptor, and it has no other owner.
-        let fd = unsafe { OwnedFd::from_raw_fd(fd as RawFd) };
+        let opened = directory.open(file_name(name)?, flags).await;
+        let fd = opened.map_err(|e| directory.named(e, "open", name))?;
         if mode == OpenMode::CreateNew
             && directory.copies_on_write
             && let Err(error) = files::overwrite_in_place(&fd)

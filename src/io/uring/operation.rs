@@ -4,7 +4,7 @@
 use std::ffi::{CString, c_int};
 use std::io;
 use std::mem;
-use std::os::fd::RawFd;
+use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 
 use bytes::Bytes;
 use coracle_wal::AlignedBuf;
@@ -20,7 +20,7 @@ const INLINE_READ_BYTES_MAX: u32 = 512 << 10;
 /// An operation on a file or directory. The descriptor and the payload are passed separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Request {
-    /// Opens the named file in the directory with these flags. The result is its descriptor.
+    /// Opens the named file in the directory with these flags. The result is [`Payload::Opened`].
     Open(c_int),
     /// Removes the named file from the directory.
     Remove,
@@ -82,6 +82,21 @@ pub(super) enum Payload {
     Name(CString),
     Names(CString, CString),
     Stat(Box<libc::statx>),
+    /// A file that was opened. It is closed if the caller has dropped the future.
+    Opened(OwnedFd),
+}
+
+impl Payload {
+    /// Takes ownership of the new descriptor, if the operation was a successful open.
+    ///
+    /// # Safety
+    /// `result` must come from an operation of this `kind`, and must be passed only once.
+    pub(super) unsafe fn adopt(&mut self, kind: Kind, result: i32) {
+        if kind == Kind::Opens && result >= 0 {
+            // SAFETY: the kernel has just created this descriptor, and it has no other owner.
+            *self = Self::Opened(unsafe { OwnedFd::from_raw_fd(result) });
+        }
+    }
 }
 
 /// The raw results of an operation: counts, or negated error numbers.
@@ -100,7 +115,7 @@ pub(super) enum Kind {
     Log,
     /// A non-durable transfer of this many bytes.
     Transfer(usize),
-    /// An open. Its new descriptor must be closed if the caller has dropped the future.
+    /// An open, whose result is a new descriptor.
     Opens,
     #[default]
     Other,

@@ -416,13 +416,14 @@ impl Inner {
                 }
                 let done = std::mem::replace(&mut self.slots[index], Slot::Vacant);
                 let Slot::Busy(busy) = done else { unreachable!("matched above") };
-                let busy = busy.part_from_write();
+                let mut busy = busy.part_from_write();
+                let outcome = busy.outcome();
+                // SAFETY: this was the operation's last completion.
+                unsafe { busy.payload.adopt(busy.kind, outcome.result) };
                 if busy.abandoned {
-                    busy.discard();
                     release(&mut self.generations, &mut self.vacant, index);
                     self.to_wake.extend(self.waiting_for_room.drain(..));
                 } else {
-                    let outcome = busy.outcome();
                     self.to_wake.extend(busy.waker);
                     self.slots[index] = Slot::Done(busy.payload, outcome);
                 }
@@ -491,14 +492,6 @@ impl Busy {
     fn outcome(&self) -> Outcome {
         let result = self.result.or(self.silent_result).unwrap_or(-libc::EIO);
         Outcome { result, sync: self.sync }
-    }
-
-    /// Releases the resources of an abandoned operation.
-    fn discard(self) {
-        if let Some(fd) = self.result.filter(|fd| self.kind == Kind::Opens && *fd >= 0) {
-            // SAFETY: the kernel created this descriptor for an operation whose future was dropped.
-            unsafe { libc::close(fd) };
-        }
     }
 }
 

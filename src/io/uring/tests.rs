@@ -152,6 +152,31 @@ fn dropped_futures_leave_the_kernel_its_buffers_and_the_ring_usable() {
     });
 }
 
+/// A future that was dropped between its completion and its next poll leaked the descriptor.
+#[test]
+fn an_open_that_is_dropped_after_its_completion_closes_the_file() {
+    on_core(|dir| async move {
+        let disk = UringDisk::open(&dir, SyncMethod::Auto).await.unwrap();
+        let path = dir.canonicalize().unwrap().join("f");
+        let is_open = || {
+            let mut descriptors = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
+            descriptors.any(|fd| fd.path().read_link().is_ok_and(|target| target == path))
+        };
+        let until = async |condition: &dyn Fn() -> bool| {
+            let start = std::time::Instant::now();
+            while !condition() {
+                assert!(start.elapsed() < Duration::from_secs(60), "timed out");
+                crate::io::executor::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        let mut open = Box::pin(disk.open("f", OpenMode::CreateNew));
+        drop(open.as_mut().now_or_never());
+        until(&|| disk.0.operations.is_idle()).await;
+        drop(open);
+        until(&|| !is_open()).await;
+    });
+}
+
 /// The kernel resolves a directory's descriptor only when it starts the request. An abandoned
 /// create must not land in another directory that has reused the descriptor number.
 #[test]

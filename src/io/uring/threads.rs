@@ -5,7 +5,7 @@
 //! dropped. There is no [pacing](super::pace), so the threads compete freely for the disk.
 
 use std::future::poll_fn;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering, fence};
 use std::task::{Poll, Waker};
@@ -56,16 +56,13 @@ impl Threads {
         let (sender, receiver) = oneshot::channel();
         let carry_out = move || {
             let outcome = request.carry_out(descriptor.as_raw_fd(), &mut payload);
+            // SAFETY: the request has just returned this result.
+            unsafe { payload.adopt(request.kind(), outcome.result) };
             drop((descriptor, lock));
             in_flight.fetch_sub(1, Ordering::SeqCst);
             fence(Ordering::SeqCst);
             std::iter::from_fn(|| waiting.pop()).for_each(Waker::wake);
-            let unwanted = sender.send((outcome, payload)).is_err();
-            if unwanted && matches!(request, Request::Open(_)) && outcome.result >= 0 {
-                // SAFETY: the kernel created this descriptor for an operation whose future was
-                // dropped.
-                drop(unsafe { OwnedFd::from_raw_fd(outcome.result) });
-            }
+            drop(sender.send((outcome, payload)));
         };
         crate::io::executor::spawn_blocking(carry_out);
         receiver.await.expect("a thread replies before it exits")
