@@ -17,6 +17,8 @@ pub mod durable;
 pub mod env;
 mod error;
 mod feed;
+#[doc(hidden)]
+pub mod fuzzing;
 mod host;
 pub mod identity;
 pub mod limits;

@@ -123,6 +123,9 @@ pub use self::logic::{Logic, Reader, Transaction};
 use self::machine::Machine;
 use self::rules::Rules;
 pub use self::scan::Scan;
+#[cfg(feature = "internals")]
+#[doc(hidden)]
+pub use self::stand_in::in_memory;
 use self::trees::Home;
 pub(crate) use self::trees::{Trees, metrics};
 use self::typed::Typed;

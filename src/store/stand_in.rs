@@ -22,6 +22,13 @@ pub(super) fn of<R: Rules>(rules: Arc<impl Fn() -> R + Send + Sync + 'static>) -
     })
 }
 
+/// Returns an empty shard with the built-in commands, for the fuzz targets.
+#[must_use]
+pub fn in_memory() -> Box<dyn DurableMachine> {
+    let rules: Arc<dyn super::Logic> = Arc::new(super::Commands);
+    Box::new(Machine { rules, keys: Transaction::new(Reader::new(None)), is_loading: false })
+}
+
 struct Machine<R> {
     rules: R,
     keys: Transaction,

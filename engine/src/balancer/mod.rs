@@ -29,7 +29,7 @@ mod orders;
 mod pace;
 mod round;
 mod survey;
-mod wire;
+pub(crate) mod wire;
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;

@@ -158,6 +158,12 @@ impl Shared {
     }
 }
 
+/// Decodes a request or a reply, and encodes it again.
+pub fn reencode(message: Bytes) -> Option<Bytes> {
+    let request = Request::decode(message.clone()).map(|request| request.encode());
+    request.or_else(|| Some(Shared::decode(NodeId(1), message)?.encode()))
+}
+
 #[derive(Default)]
 struct Writer(BytesMut);
 

@@ -25,6 +25,9 @@ pub mod verify;
 use std::fmt;
 use std::sync::Arc;
 
+#[cfg(feature = "internals")]
+#[doc(hidden)]
+pub use server::parse_request;
 pub(crate) use server::start;
 pub use settings::SETTINGS;
 

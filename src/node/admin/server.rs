@@ -195,6 +195,13 @@ fn parse(line: &[u8]) -> serde_json::Result<(Envelope, Option<Extension>)> {
     Ok((serde_json::from_value(document)?, Some(serde_json::from_value(request)?)))
 }
 
+/// Parses a request for the fuzz targets.
+#[cfg(feature = "internals")]
+#[must_use]
+pub fn parse_request(line: &[u8]) -> Option<Envelope> {
+    parse(line).ok().map(|(envelope, _)| envelope)
+}
+
 enum Line {
     Whole(Vec<u8>),
     TooLong,

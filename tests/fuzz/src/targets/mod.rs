@@ -1,19 +1,28 @@
 //! The targets, one file each.
 
+mod admin;
 mod backup;
+mod balancer;
 mod bundles;
+mod catalog;
 mod client_messages;
 mod commands;
 mod config;
 mod echo;
+mod feed_files;
 mod frames;
 mod hello;
 mod kv_payload;
 mod manifest;
+mod rdb;
 mod reply;
 mod resp;
+mod script;
 mod session;
 mod snapshot;
+mod store;
+mod store_shard;
+mod store_state;
 mod timers;
 mod transfer;
 mod wal_batch;
@@ -39,6 +48,13 @@ pub const TARGETS: &[Target] = &[
     transfer::TARGET,
     session::TARGET,
     timers::TARGET,
+    admin::TARGET,
+    balancer::TARGET,
+    catalog::TARGET,
+    feed_files::TARGET,
+    rdb::TARGET,
+    store::TARGET,
+    store_state::TARGET,
     wal_batch::TARGET,
     wal_recovery::TARGET,
     wal_records::TARGET,

@@ -77,7 +77,7 @@ pub const CRATES: &[Crate] = &[
     Crate {
         dir: "tests/fuzz",
         package: "coracle-fuzz",
-        may_use: &["coracle-wal", "coracle-engine", "coracle"],
+        may_use: &["coracle-wal", "coracle-engine", "coracle", "coracle-ctl"],
     },
 ];
 

@@ -25,3 +25,15 @@ const STRING: u8 = 0;
 const EXPIRY_MS: u8 = 0xfc;
 const DATABASE: u8 = 0xfe;
 const END: u8 = 0xff;
+
+/// Returns a file with the supported keys of `input`, unless that is invalid. For the fuzz targets.
+pub fn rewrite(input: impl std::io::BufRead) -> Option<Vec<u8>> {
+    let (mut reader, mut writer) = (Reader::new(input, None).ok()?, Writer::new(Vec::new()).ok()?);
+    loop {
+        match reader.next().ok()? {
+            Record::Key(key) => writer.key(&key.name, &key.value, key.deadline_ms).ok()?,
+            Record::Unsupported(_) => {}
+            Record::End(_) => return Some(writer.finish().ok()?.0),
+        }
+    }
+}
