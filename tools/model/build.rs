@@ -1,0 +1,93 @@
+//! Copies the engine's Raft code into this crate.
+//!
+//! The checker must hash and inspect private state, and switch guards off. The product should
+//! contain none of that, and is slow to build with optimisation. So the copy differs from the
+//! original in three ways: types derive `Hash`, their fields are visible, and guards have switches.
+
+use std::path::{Path, PathBuf};
+use std::{env, fs, io};
+
+#[allow(dead_code)]
+#[path = "src/guards.rs"]
+mod guards;
+
+const ENGINE: &str = "../../engine/src";
+
+fn main() -> io::Result<()> {
+    let mut raft = String::new();
+    for line in read("raft/mod.rs")?.lines() {
+        match line.trim_start_matches("pub ").strip_prefix("mod ") {
+            Some(name) => raft += &state_module(&format!("raft/{}", name.replace(';', ".rs")))?,
+            None if line.contains("deprecated") || line.contains("crate::compat") => {}
+            None => raft += &format!("{line}\n"),
+        }
+    }
+    let limits = read("limits.rs")?;
+    let is_standalone = |it: &&str| !it.contains("coracle_wal::") && !it.contains("crate::compat");
+    let limits: String = limits.split_inclusive(";\n").filter(is_standalone).collect();
+    let collections = state_module("collections/on_demand.rs")?
+        + &module("collections/payloads.rs", &read("collections/payloads.rs")?)?;
+    let root = [
+        module("raft.rs", &raft)?,
+        module("limits.rs", &limits)?,
+        module("collections.rs", &collections)?,
+        module("types.rs", &read("types.rs")?)?,
+        state_module("transport/acks.rs")?,
+    ];
+    fs::write(output("engine.rs"), root.concat())
+}
+
+fn read(file: &str) -> io::Result<String> {
+    println!("cargo::rerun-if-changed={ENGINE}/{file}");
+    fs::read_to_string(Path::new(ENGINE).join(file))
+}
+
+fn output(file: &str) -> PathBuf {
+    Path::new(&env::var_os("OUT_DIR").expect("Cargo sets it")).join(file.replace('/', "-"))
+}
+
+/// Writes a module, and returns its declaration.
+fn module(file: &str, text: &str) -> io::Result<String> {
+    let (path, name) = (output(file), Path::new(file).file_stem().unwrap_or_default().display());
+    fs::write(&path, text)?;
+    Ok(format!("#[allow(warnings, clippy::all)] #[path = {path:?}] pub mod {name};\n"))
+}
+
+/// Copies a module whose types are part of the model's state, and returns its declaration.
+fn state_module(file: &str) -> io::Result<String> {
+    module(file, &expose(&add_switches(file, read(file)?)))
+}
+
+fn add_switches(file: &str, mut text: String) -> String {
+    for guard in guards::ALL.iter().filter(|guard| guard.file == file) {
+        let guards::Guard { name, code, without, .. } = guard;
+        let count = text.matches(code).count();
+        assert!(count == 1, "{file} has `{code}` {count} times; update `{name}` in guards.rs");
+        let is_removed = format!("crate::guards::is_removed({name:?})");
+        text = text.replace(code, &format!("(if {is_removed} {{ {without} }} else {{ {code} }})"));
+    }
+    text
+}
+
+/// Makes types hashable and their fields visible. Relies on the layout that rustfmt produces.
+fn expose(text: &str) -> String {
+    let mut is_in_struct = false;
+    let text = text.replace("pub(super)", "pub(crate)");
+    let lines = text.lines().map(|line| {
+        let item = line.trim_start_matches("pub(crate) ").trim_start_matches("pub ");
+        is_in_struct &= line != "}";
+        let is_private_field = is_in_struct
+            && line.trim_start().starts_with(char::is_lowercase)
+            && !line.trim_start().starts_with("pub");
+        is_in_struct |= item.starts_with("struct ") && line.ends_with('{');
+        if let Some(derived) = line.strip_prefix("#[derive(") {
+            let missing = ["Clone", "Hash"].into_iter().filter(|name| !derived.contains(name));
+            format!("#[derive({}{derived}\n", missing.flat_map(|it| [it, ", "]).collect::<String>())
+        } else if is_private_field || line.starts_with("struct ") || line.starts_with("enum ") {
+            format!("pub(crate) {line}\n")
+        } else {
+            format!("{line}\n")
+        }
+    });
+    lines.collect()
+}
