@@ -78,6 +78,10 @@ impl History {
         }
         while !rest.is_empty() {
             let record = Record::unverified(rest).ok_or_else(invalid)?;
+            let last = self.retained().end.last;
+            if matches!(record, Record::Command(index, _) if index <= last || index.0 == u64::MAX) {
+                return Err(invalid());
+            }
             self.segments.append(&record);
             rest = &rest[record.len()..];
         }
