@@ -95,7 +95,8 @@ fn set_timer(keys: &mut Transaction, due_ms: Option<u64>) -> Result<(), Refusal>
         effects::cancel(timer);
     }
     if let Some(due_ms) = due_ms {
-        let delay_ms = due_ms.next_multiple_of(EXPIRY_STEP_MS).saturating_sub(now_ms()?);
+        let delay_ms =
+            due_ms.min(DEADLINE_MS_MAX).next_multiple_of(EXPIRY_STEP_MS).saturating_sub(now_ms()?);
         let timer = effects::after(Duration::from_millis(delay_ms), EXPIRE);
         (head.timer, head.due_ms) = (Some(timer.map_err(|_| Refusal::TooManyTimers)?), due_ms);
     }

@@ -327,7 +327,7 @@ impl Transaction {
         if self.metadata().has_revisions() && !mem::replace(&mut self.has_revision, true) {
             // Revisions are fencing tokens, so they must exceed those that a rollback has undone.
             let head = self.head_mut();
-            head.revision = (head.revision + 1).max(crate::effects::history().0);
+            head.revision = head.revision.saturating_add(1).max(crate::effects::history().0);
         }
         self.metadata().head.revision
     }

@@ -46,8 +46,9 @@ impl Head {
         let (&flags, mut rest) = bytes.strip_prefix(MAGIC)?.split_first()?;
         let mut number = || rest.try_get_u64_le().ok();
         let (now_ms, last_id, timers) = (number()?, number()?, number()?);
+        let is_in_range = timers <= TIMERS_MAX && last_id < super::RECORDS_FROM;
         let lineage = Lineage::decode(rest)?;
-        (rest.is_empty() == (flags & HAS_LINEAGE == 0) && timers <= TIMERS_MAX).then(|| Self {
+        (rest.is_empty() == (flags & HAS_LINEAGE == 0) && is_in_range).then(|| Self {
             clock: (flags & HAS_CLOCK != 0).then(|| Clock::new(now_ms, last_id)),
             timers: timers as usize,
             has_events: flags & HAS_EVENTS != 0,
