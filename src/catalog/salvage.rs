@@ -8,6 +8,8 @@
 //! |---|---|
 //! | deleted according to any directory | it stays deleted |
 //! | only in a directory that is newer than the catalog | it is kept, without a name |
+//! | deleted only by an entry that may have been replaced, and has data | the same |
+//! | unfinished by such an entry, and has data | the same, because the id may have gone to another name |
 //! | known only to lost nodes | its id is skipped |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -126,13 +128,18 @@ impl Listing {
         self.shards.remove(&shard.0);
     }
 
-    /// Adds the changes that only the nodes' `directories` have.
-    pub fn catch_up(&mut self, directories: &[&Self]) {
+    /// Adds the changes that only the nodes' `directories` have. A shard `is_doubtful` if it has data,
+    /// and lost entries may have replaced the catalog's last ones.
+    pub fn catch_up(&mut self, directories: &[&Self], is_doubtful: impl Fn(ShardId) -> bool) {
+        for (id, listed) in &mut self.shards {
+            listed.name.take_if(|_| !listed.is_ready && is_doubtful(ShardId(*id)));
+        }
         for directory in directories {
             for (id, listed) in &directory.shards {
                 // Another plan shows that the catalog's entry was never committed.
                 let own = self.shards.get(id);
-                if own.map_or(directory.next > self.next, |own| own.plan != listed.plan) {
+                let may_exist = directory.next > self.next || is_doubtful(ShardId(*id));
+                if own.map_or(may_exist, |own| own.plan != listed.plan) {
                     self.shards.insert(*id, listed.clone());
                 }
             }
@@ -211,10 +218,21 @@ mod tests {
     }
 
     #[test]
+    fn a_doubtful_entry_neither_deletes_a_shard_nor_names_it() {
+        let mut merged = listing(3, &[1, 2], true);
+        merged.shards.entry(id(2).0).and_modify(|it| it.is_ready = false);
+        merged.catch_up(&[&listing(3, &[0, 1, 2], false)], |_| true);
+        assert_eq!(merged.name(&[]), Ok(vec![id(0), id(2)]));
+    }
+
+    #[test]
     fn a_catalog_that_was_rolled_back_keeps_new_shards_and_revives_no_deleted_ones() {
         let mut merged = listing(3, &[1, 2], true);
         let directories = [(2, &[0, 1][..]), (6, &[2, 4, 5]), (4, &[1, 2, 3])];
-        merged.catch_up(&directories.map(|(next, shards)| listing(next, shards, false)).each_ref());
+        merged.catch_up(
+            &directories.map(|(next, shards)| listing(next, shards, false)).each_ref(),
+            |_| false,
+        );
         merged.skip_lost_ids(id(5));
         for refused in [(id(2), "other"), (id(4), "name-2"), (id(4), "")] {
             assert!(merged.clone().name(&[(refused.0, refused.1.into())]).is_err());

@@ -119,21 +119,26 @@ impl Feed {
                     log.fetch(Read::new(LogIndex(u64::MAX), 0, Duration::ZERO)).await?;
                 }
             }
-            Ok((from, log.history().await))
+            Ok((from, log.history().await?))
         })
     }
 
     /// Returns the shard's history, or perhaps an earlier one if no leader answers. A position in that
     /// may count as rolled back although it is not, but never the reverse.
-    async fn history(mut self) -> HistoryId {
-        if let Source::Cluster(client) = &mut self.source {
+    async fn history(self) -> Result<HistoryId, Error> {
+        let mut leader = Self { consistency: Consistency::Linearizable, ..self.clone() };
+        if let Source::Cluster(client) = &mut leader.source {
             *client = client.with_timeout(LOG_LEADER_WAIT);
-            if let Ok((_, history)) = self.locate(Start::End).await {
-                return history;
-            }
         }
-        self.consistency = Consistency::Stale;
-        self.locate(Start::End).await.map(|(_, history)| history).unwrap_or_default()
+        if let Ok((_, history)) = leader.locate(Start::End).await {
+            return Ok(history);
+        }
+        let any = Self { consistency: Consistency::Stale, ..self };
+        match any.locate(Start::End).await {
+            // A node's own replica can be followed before it has any state.
+            Err(Error::Query(_)) => Ok(HistoryId::default()),
+            found => Ok(found?.1),
+        }
     }
 
     /// Sends a read at once.

@@ -147,11 +147,12 @@ fn survivors_recover_together_and_then_as_one_node() {
 
     let [one, two] = [1, 2].map(|id| nodes.dir(id));
     fails(&["recover", &one, "--yes"], "left of some shards");
-    let [first, second] = [&one, &two].map(|dir| {
+    let describe = |dir: &String| {
         let file = format!("{dir}.json");
         fs::write(&file, tool::ctl(&["recover", dir, "--describe"]).stdout).unwrap();
         file
-    });
+    };
+    let [first, second] = [&one, &two].map(describe);
     fails(&["recover", &one, "--with", &second], "also needs the survey");
     let shown = fails(&["recover", &one, "--with", &first, &second], "nothing was changed");
     println!("{shown}");
@@ -202,6 +203,11 @@ fn survivors_recover_together_and_then_as_one_node() {
         it.handle().snapshot(orders).wait().unwrap();
     });
     nodes.running.clear();
+
+    // A healthy cluster may be an old copy, so all its shards need a new history.
+    let ([first, second], to) = ([&one, &two].map(describe), format!("{one}.copy"));
+    let plan = tool::json(&["recover", &one, "--with", &first, &second, "--to", &to, "--yes"]);
+    assert!(by_shard(&plan).values().all(|shard| shard["left_alone"] == false));
 
     // This feed has to come from the other node.
     fs::remove_dir_all(format!("{one}/state/log-{orders}")).unwrap();

@@ -100,6 +100,9 @@ struct Recovery {
     surveys: Vec<Survey>,
     /// Whether all survivors stay members.
     is_shared: bool,
+    /// Whether healthy shards are left alone. If all are healthy, the run makes a clone or restores
+    /// old copies, and they need a new history too.
+    keeps_healthy: bool,
     plan: Plan,
     places: Places,
 }
@@ -120,7 +123,7 @@ impl Recovery {
     }
 
     fn leaves_alone(&self, shard: &ShardPlan) -> bool {
-        self.is_shared && shard.has_quorum
+        self.keeps_healthy && shard.has_quorum
     }
 }
 
@@ -227,8 +230,16 @@ fn prepare(args: &RecoverArgs, more: &MoreArgs) -> Result<Found, CtlError> {
         check_surveys(&read[0], &given, &plan)?;
     }
     let surveys = if is_shared { given } else { read };
+    let keeps_healthy = is_shared && !plan.has_quorum();
     let places = Places::new(&nodes[0], args.to.as_deref(), &command)?;
-    Ok(Found::Work(Box::new(Recovery { survivors, surveys, is_shared, plan, places })))
+    Ok(Found::Work(Box::new(Recovery {
+        survivors,
+        surveys,
+        is_shared,
+        keeps_healthy,
+        plan,
+        places,
+    })))
 }
 
 fn read_node(dir: &Path) -> Result<StoredNode, CtlError> {
@@ -306,8 +317,14 @@ fn check(plan: &Plan, args: &RecoverArgs, more: &MoreArgs) -> Result<(), CtlErro
     if plan.catalog.is_none() && plan.shards.iter().all(|plan| plan.from.is_none()) {
         return Err(unfit("nothing is left of any shard, so there is nothing to recover"));
     }
-    let (mut lost, outdated) = (plan.select(ShardPlan::is_lost), plan.select(|it| it.is_outdated));
-    lost.extend(&plan.undefined);
+    let (lost, outdated) = (plan.select(ShardPlan::is_lost), plan.select(|it| it.is_outdated));
+    if !args.empty_shards && !plan.undefined.is_empty() {
+        return Err(unfit(format!(
+            "no survivor knows the kinds of some shards ({}); include other survivors, or use \
+             --empty-shards to continue without these shards",
+            shard_list(plan.undefined.iter().copied())
+        )));
+    }
     if !args.empty_shards && !lost.is_empty() {
         return Err(unfit(format!(
             "nothing is left of some shards ({}); include other survivors, or use --empty-shards to \

@@ -57,7 +57,10 @@ impl Plan {
         let catalog = choose(ShardId::CATALOG, founder.into_iter().collect())?;
         let newest = nodes().find(|it| Some(NodeId(it.node)) == catalog.from);
         let mut created = newest.map(|it| it.catalog.clone()).unwrap_or_default();
-        created.catch_up(&Vec::from_iter(nodes().map(|it| &it.created)));
+        let stored = nodes().flat_map(|it| &it.replicas).filter(|(_, it)| it.last.1 > 0);
+        let stored = BTreeSet::from_iter(stored.map(|(id, _)| ShardId(*id)));
+        let is_doubtful = |id| catalog.may_lack && stored.contains(&id);
+        created.catch_up(&Vec::from_iter(nodes().map(|it| &it.created)), is_doubtful);
         for (id, listed) in created.clone().iter() {
             let plan = choose(id, listed.founders().iter().map(|node| node.0).collect())?;
             // An unfinished shard has no data, but lost entries may have finished it.
@@ -66,10 +69,9 @@ impl Plan {
                 false => created.remove(id),
             }
         }
-        let stored = nodes().flat_map(|it| &it.replicas).filter(|(_, it)| it.last.1 > 0);
-        let stored = stored.map(|(id, _)| ShardId(*id));
-        let undefined =
-            BTreeSet::from_iter(stored.filter(|id| *id > ShardId::CATALOG && !created.knows(*id)));
+        let undefined = BTreeSet::from_iter(
+            stored.into_iter().filter(|id| *id > ShardId::CATALOG && !created.knows(*id)),
+        );
         if created.is_open() && catalog.may_lack || !undefined.is_empty() {
             created.skip_lost_ids(undefined.last().copied().unwrap_or_default());
         }
@@ -111,7 +113,8 @@ pub struct ShardPlan {
     pub from: Option<NodeId>,
     /// That replica.
     pub replica: Replica,
-    /// Whether only the remains of a moved replica are left, or a part of a new one.
+    /// Whether only the remains of a moved replica are left, or a part of a new one, or a replica
+    /// that is behind an unusable one.
     pub is_outdated: bool,
     /// Highest index known to be committed.
     pub committed: LogIndex,
@@ -178,8 +181,12 @@ fn choose(
             && members.has_quorum(|id| voter(id).is_some_and(|it| it.last <= own.last))
     });
     let stays = |node| members.voters.contains(node) || members.learners.contains(node);
-    let has_member = with_data().any(|(node, it)| stays(node) && !it.is_rebuilding);
-    let is_outdated = newest.is_some() && !has_member && !has_quorum;
+    // A damaged member does not show how much another replica lacks.
+    let is_witness = |it: &Replica| it.is_intact() || *it == replica;
+    let has_member =
+        with_data().any(|(node, it)| stays(node) && !it.is_rebuilding && is_witness(it));
+    let is_behind = with_data().any(|(_, it)| it.last > replica.last);
+    let is_outdated = newest.is_some() && (!has_member || is_behind) && !has_quorum;
     // A change may have been completed since, so the outgoing voters prove nothing.
     let missing = members.voters.iter().filter(|id| voter(**id).is_none()).count();
     Ok(ShardPlan {
@@ -225,7 +232,7 @@ mod tests {
     fn a_replica_with_a_damaged_feed_is_the_last_resort() {
         let damaged = Replica { has_damaged_feed: true, ..stored(9, 1, 9) };
         let found = plan(&[(1, &damaged), (2, &stored(8, 1, 8))], 3);
-        assert_eq!((found.from, found.may_lack), (Some(NodeId(2)), true));
+        assert_eq!((found.from, found.may_lack, found.is_outdated), (Some(NodeId(2)), true, true));
         assert_eq!(plan(&[(1, &damaged)], 3).from, Some(NodeId(1)));
     }
 
@@ -238,6 +245,8 @@ mod tests {
             assert!(plan(&[alone], 3).is_outdated, "{alone:?}");
         }
         assert!(plan(&[(1, &member), (5, &removed)], 3).is_outdated, "it has missed its removal");
+        let damaged = Replica { basis: Basis::Snapshot, ..member.clone() };
+        assert!(plan(&[(1, &removed), (2, &damaged)], 3).is_outdated);
         let found = plan(&[(1, &removed), (2, &member)], 3);
         assert_eq!((found.from, found.is_outdated), (Some(NodeId(1)), false));
     }

@@ -153,7 +153,8 @@ fn warnings(all: &Plan, shards: &[&ShardPlan]) -> String {
         ),
         (
             select(|it| it.is_outdated),
-            "their replicas were moved away or were still arriving, and may lack any number of writes",
+            "their replicas were moved away, were still arriving or are behind a damaged one, and \
+             may lack any number of writes",
         ),
         (
             select(is_by_snapshot),
@@ -187,9 +188,11 @@ pub(super) fn done(report: &Value) -> String {
     let [cluster, target, aside] = ["cluster_uuid", "directory", "old_directory"]
         .map(|key| report[key].as_str().unwrap_or("?"));
     let (role, others) = match report["members"].get(1) {
-        Some(_) => {
-            ("a", "Run the same command on the other survivors; all must report this cluster.\n")
-        }
+        Some(_) => (
+            "a",
+            "Run the same command on the other survivors; all must report this cluster.\nThen \
+             delete the surveys: another recovery needs new ones.\n",
+        ),
         None => ("the only", ""),
     };
     format!(
