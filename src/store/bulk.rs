@@ -97,12 +97,11 @@ impl Bulk {
             return Ok(Placed::No(self));
         }
         let _compactions = tree.pause_compactions();
-        let top = tree.tables().top_level().min(LAST_LEVEL - 1);
-        let [level_0, level_1] = [0, top].map(|level| tree.tables().level_bytes(level));
-        // Flushes would wait too long for a large level 0, so it is compacted as usual first.
-        if tree.check().is_err()
-            || level_0 > PARKED_TABLES_MAX * tree.table_bytes()
-                && levels::run(tree, PullDown(0, top as u8), level_0 + level_1)? != Step::Taken
+        if tree.check().is_err() {
+            return Ok(Placed::No(self));
+        }
+        if let Some((top, bytes)) = first_compaction(tree)
+            && levels::run(tree, PullDown(0, top), bytes)? != Step::Taken
         {
             return Ok(Placed::No(self));
         }
@@ -162,22 +161,32 @@ impl Bulk {
         let (all, unit) = (tree.tables(), tree.table_bytes());
         let inside = |range: &Range<Slice>| all.select(range, |it| lies_in(it, range)).bytes();
         let evacuated: u64 = self.obstacles(&all).iter().map(inside).sum();
+        let merged = first_compaction(tree).map_or(all.level_bytes(0), |(_, bytes)| bytes);
         // Many small tables would slow down reads and compactions.
         (self.bytes >= unit / 4 || self.bytes > 0 && all.bytes() == 0)
-            && 2 * evacuated + all.level_bytes(0) <= 3 * self.bytes
+            && 2 * evacuated + merged <= 3 * self.bytes
             && evacuated <= EVACUATED_TABLES_MAX * unit
             && all.level_0_runs() < LEVEL_0_RUNS_WITHOUT_ROOM / 2
             && all.top_level() > 1
-            && tree.has_room(evacuated + all.level_bytes(0)).unwrap_or(false)
+            && tree.has_room(evacuated + merged).unwrap_or(false)
     }
+}
+
+/// Flushes would wait too long for a large level 0, so it is compacted as usual first. Returns the
+/// level for the result, and the size of the input.
+fn first_compaction(tree: &Tree) -> Option<(u8, u64)> {
+    let all = tree.tables();
+    let (level_0, top) = (all.level_bytes(0), all.top_level().min(LAST_LEVEL - 1));
+    let is_large = level_0 > PARKED_TABLES_MAX * tree.table_bytes();
+    is_large.then(|| (top as u8, level_0 + all.level_bytes(top)))
 }
 
 /// Fails unless a table fits beside a flush, now or once the running compactions have ended.
 fn wait_for_room(tree: &Tree) -> io::Result<()> {
-    let began = Instant::now();
-    while tree.claim_room(tree.table_bytes() + tree.generation_bytes())?.is_none() {
+    let (began, bytes) = (Instant::now(), tree.table_bytes() + tree.generation_bytes());
+    while tree.claim_room(bytes)?.is_none() {
         if !tree.is_room_claimed() || began.elapsed() > tree.options.wait_max {
-            return Err(io::ErrorKind::StorageFull.into());
+            return tree.has_room(bytes)?.then_some(()).ok_or(io::ErrorKind::StorageFull.into());
         }
         thread::sleep(POLL_INTERVAL);
     }
