@@ -1251,7 +1251,7 @@ pub(crate) const EXPORT_WAIT_MAX: Duration = Duration::from_secs(900);
 /// Maximum number of states that a core holds for backups, enough for two backups at a time.
 pub(crate) const COPIES_MAX: usize = 256;
 
-/// Interval at which a backup is told that a snapshot is still being taken. It is below the shortest
+/// Interval at which a copy reports that its snapshot is still being taken. It is below the shortest
 /// timeout of `coraclectl`.
 pub(crate) const COPY_SIGN_OF_LIFE: Duration = Duration::from_millis(500);
 

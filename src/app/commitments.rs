@@ -27,12 +27,17 @@ impl Commitments {
         }
         for (name, kind) in &app.kinds {
             let since = kind.first_version_with_sessions().map(|it| it.to_string());
-            all.extend(since.map(|it| (format!("sessions in \"{name}\" since version"), it)));
+            all.extend(since.map(|it| (sessions_in(name), it)));
         }
         if !ranges.is_empty() {
             all.insert("the fixed shards".to_owned(), ranges.join(" and "));
         }
         Self(all)
+    }
+
+    /// Returns the properties of the kind of created shards with this name.
+    pub(crate) fn of_kind(&self, name: &str) -> Self {
+        Self(self.0.clone().remove_entry(&sessions_in(name)).into_iter().collect())
     }
 
     /// Describes a property that `new` changes, and returns its new value.
@@ -42,4 +47,8 @@ impl Commitments {
             Some((format!("{name} {old}"), new.clone()))
         })
     }
+}
+
+fn sessions_in(kind: &str) -> String {
+    format!("sessions in \"{kind}\" since version")
 }

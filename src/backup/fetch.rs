@@ -38,8 +38,8 @@ pub trait Sink {
     /// Handles a step.
     fn accept(&mut self, shard: u32, event: Event<'_>) -> Result<(), Setback>;
 
-    /// Copies `shard` from a node that has no backup service.
-    fn copy_from_old_release(&mut self, _node: u64, _shard: u32) -> Result<(), Setback> {
+    /// Copies `shard` from the node with this id and address, which has no backup service.
+    fn copy_from_old_release(&mut self, _node: (u64, &str), _shard: u32) -> Result<(), Setback> {
         Err(Setback::OldRelease)
     }
 }
@@ -82,7 +82,7 @@ impl<'a> Fetcher<'a> {
     fn describe(&mut self) -> Result<Option<(u64, Description)>, BackupError> {
         self.deadline = None;
         loop {
-            let (mut found, mut has_old) = (None, false);
+            let (mut found, mut has_old, mut denial) = (None, false, None);
             for node in self.order() {
                 match self.nodes.connect(node) {
                     Ok((_, it)) if it.has_catalog || it.is_redis_server => {
@@ -91,12 +91,14 @@ impl<'a> Fetcher<'a> {
                     // Another node may have kinds that this one lacks.
                     Ok((_, description)) => found = Some((node, description)),
                     Err(Setback::OldRelease) => has_old = true,
+                    Err(Setback::Final(error @ BackupError::Denied(_))) => denial = Some(error),
                     Err(setback) => self.note(node, setback)?,
                 }
             }
             if found.is_some() || has_old {
                 return Ok(found);
             }
+            denial.map_or(Ok(()), Err)?;
             self.pause("no node responded")?;
         }
     }
@@ -129,6 +131,11 @@ impl<'a> Fetcher<'a> {
     }
 
     fn note(&mut self, node: u64, setback: Setback) -> Result<(), BackupError> {
+        let setback = match setback {
+            // Other nodes have accepted the credentials, and this one may lead nothing.
+            Setback::Final(BackupError::Denied(reason)) => Setback::Passing(reason),
+            other => other,
+        };
         self.failed.insert(node);
         self.reasons.insert(node, setback.reason(node)?);
         Ok(())
@@ -151,7 +158,7 @@ impl<'a> Fetcher<'a> {
         let mut connection = match open.map_or_else(|| Ok(self.nodes.connect(node)?.0), Ok) {
             Err(Setback::OldRelease) => {
                 while let Some(&shard) = left.last() {
-                    sink.copy_from_old_release(node, shard)?;
+                    sink.copy_from_old_release((node, &self.nodes.addresses[&node]), shard)?;
                     left.pop();
                 }
                 return Ok(());
@@ -192,6 +199,10 @@ impl<'a> Fetcher<'a> {
             self.meter.pause(std::time::Duration::ZERO)?;
             match reply {
                 Reply::Waiting => {}
+                Reply::Skipped(bytes) => {
+                    self.meter.pace(bytes as usize, 0)?;
+                    connection.send(&Request::Continue, &[])?;
+                }
                 Reply::Begin(head) if head.shard == shard && head.is_valid() => {
                     has_begun = true;
                     sink.accept(shard, Event::Begin(head))?;

@@ -62,3 +62,12 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// flushes, and each large one has about 10 MiB of buffers.
 pub(crate) const SMALL_SEEDS_MAX: usize = 96;
 pub(crate) const LARGE_SEEDS_MAX: usize = 4;
+
+/// The known bytes after which a node waits for the client's rate limit, at the cost of a round trip.
+pub(crate) const SKIPPED_BYTES_MAX: usize = 2 << 20;
+
+/// Age at which a prune removes the packs of an unfinished backup, so that failures cannot fill the disk.
+pub(crate) const UNFINISHED_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// Number of shard ids that a restored cluster skips. The old one may have used them after the backup.
+pub(crate) const SKIPPED_IDS: u32 = 1_000_000;

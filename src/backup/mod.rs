@@ -90,7 +90,7 @@ impl Backups {
         self
     }
 
-    /// Limits the rate at which data is copied. The lowest limit is 64 KiB/s, and 0 means none.
+    /// Limits the rate at which data is read. The lowest limit is 64 KiB/s, and 0 means none.
     pub fn rate_limit(mut self, bytes_per_s: u64) -> Self {
         self.bytes_per_s = bytes_per_s;
         self

@@ -19,7 +19,7 @@ pub struct NewCluster {
     pub(crate) dir: PathBuf,
     nodes: u16,
     pub(crate) cores: u16,
-    only: Option<NodeId>,
+    pub(crate) only: Option<NodeId>,
     uuid: Option<ClusterUuid>,
 }
 

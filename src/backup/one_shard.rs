@@ -40,7 +40,13 @@ pub fn restore_shard(
     repository.verify(std::slice::from_ref(state), &Meter::new(&Backups::new("")))?;
 
     let mut fetcher = Fetcher::new(nodes, meter);
-    let (contact, _) = fetcher.require_service()?;
+    let (contact, target) = fetcher.require_service()?;
+    let kind = backup.manifest.cluster.kinds.of_kind(&shard.kind);
+    if let Some((old, new)) = kind.conflict(&target.cluster.kinds) {
+        return Err(BackupError::Refused(format!(
+            "the backup needs an application with {old}, not {new}"
+        )));
+    }
     let mut restore = Restore { nodes: fetcher.nodes, meter, ticket: fastrand::u64(..) };
     let reserve = Request::Reserve { shard, ticket: restore.ticket };
     let (id, founders) = match restore.call(contact, &reserve)? {

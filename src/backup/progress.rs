@@ -57,8 +57,13 @@ impl Meter {
     /// # Errors
     /// Fails once the operation is stopped.
     pub fn add_bytes(&self, bytes: usize) -> Result<(), BackupError> {
+        self.pace(bytes, bytes)
+    }
+
+    /// Like [`Self::add_bytes`], for `bytes` that were read, of which only some were `copied`.
+    pub(super) fn pace(&self, bytes: usize, copied: usize) -> Result<(), BackupError> {
         let due = self.update(|progress, due| {
-            progress.bytes += bytes as u64;
+            progress.bytes += copied as u64;
             if self.bytes_per_s > 0 {
                 let seconds = bytes as f64 / self.bytes_per_s.max(BYTES_PER_S_MIN) as f64;
                 // Only a short delay is made up for, so that no burst follows a stall.

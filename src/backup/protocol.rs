@@ -28,6 +28,7 @@ pub(crate) enum Request {
     },
     /// Asks for the states of shards. The data lists the known chunks of each in turn.
     Copy(Vec<Wanted>),
+    Continue,
     /// Adds an unfinished shard to the catalog, whose founders wait for an `Import`.
     Reserve {
         shard: Created,
@@ -67,6 +68,8 @@ pub(crate) enum Reply {
     Begin(Head),
     /// A chunk that consists of the known chunk with this number, if any, and then the data.
     Chunk(Fingerprint, Option<usize>),
+    /// The node has read this many known bytes, and waits for `Continue`.
+    Skipped(u32),
     Reserved {
         shard: u32,
         nodes: Vec<u64>,

@@ -20,6 +20,7 @@ use serde::de::DeserializeOwned;
 use tempfile::NamedTempFile;
 
 use super::format::{self, Chunk, Flaw, Index, Manifest, PackId, State, TRAILER_BYTES};
+use super::limits::UNFINISHED_AGE_MAX;
 use super::progress::Meter;
 use super::{BackupError, Pruned};
 use crate::io::fork::LockedFile;
@@ -203,7 +204,8 @@ impl Repository {
         let (old, kept) = numbers.split_at(numbers.len().saturating_sub(keep));
         // Later packs belong to a backup that can be resumed.
         let mut unused = repository.pack_ids()?;
-        unused.retain(|id| id.0 <= newest);
+        let age = |id| repository.pack_path(id).metadata().ok()?.modified().ok()?.elapsed().ok();
+        unused.retain(|id| id.0 <= newest || age(*id) > Some(UNFINISHED_AGE_MAX));
         for &number in kept {
             let backup = repository.load(number)?;
             unused.retain(|id| !backup.manifest.packs.contains_key(id));

@@ -39,9 +39,9 @@ pub fn take(nodes: Nodes, backups: &Backups, meter: &Meter) -> Result<BackupInfo
         return Err(BackupError::Refused(advice.to_owned()));
     }
     let (cluster, repository) = (description.cluster, Repository::write(&backups.dir)?);
-    let (number, mut stored) = prepare(&repository, backups, &cluster)?;
+    let (number, had_catalog, mut stored) = prepare(&repository, backups, &cluster)?;
     let mut catalog = Listing::default();
-    if description.has_catalog {
+    if description.has_catalog || had_catalog {
         fetcher.fetch(&[ShardId::CATALOG.0], &mut catalog)?;
     }
     let created = catalog.records.into_iter().filter(|it| it.is_ready).map(|record| {
@@ -66,19 +66,21 @@ pub fn take(nodes: Nodes, backups: &Backups, meter: &Meter) -> Result<BackupInfo
     Ok(manifest.info())
 }
 
-/// Returns the number of the new backup, and the data that it can reuse.
+/// Returns the number of the new backup, whether the last had a catalog, and the reusable data.
 fn prepare(
     repository: &Repository,
     backups: &Backups,
     cluster: &Cluster,
-) -> Result<(u32, BTreeMap<u32, Stored>), BackupError> {
+) -> Result<(u32, bool, BTreeMap<u32, Stored>), BackupError> {
     let refused = |why: &str| {
         BackupError::Refused(format!("{} {why}: use a new directory", backups.dir.display()))
     };
     let numbers = repository.numbers()?;
     let number = numbers.last().unwrap_or(&0).checked_add(1).ok_or_else(|| refused("is full"))?;
     let mut manifests = numbers.iter().rev().map(|it| unless_damaged(repository.manifest(*it)));
-    let previous = match manifests.find_map(Result::transpose).transpose()? {
+    let last = manifests.find_map(Result::transpose).transpose()?;
+    let had_catalog = last.as_ref().is_some_and(|last| last.next_shard != 0);
+    let previous = match last {
         // A prune would otherwise replace the backups of a lost cluster with those of an empty one.
         Some(Manifest { cluster: Cluster { uuid, .. }, .. }) if uuid != cluster.uuid => {
             return Err(refused(&format!("has the backups of another cluster, {uuid}")));
@@ -86,7 +88,7 @@ fn prepare(
         Some(newest) if !backups.is_full => unless_damaged(repository.load(newest.number))?,
         _ => None,
     };
-    Ok((number, base::find(repository, previous, (number, &cluster.uuid))?))
+    Ok((number, had_catalog, base::find(repository, previous, (number, &cluster.uuid))?))
 }
 
 /// Copies `shards` on several threads. The first error stops them all.

@@ -109,6 +109,10 @@ fn a_prune_spares_readers_writers_and_an_unfinished_backup() {
     assert_eq!(backups.prune(1).unwrap().backups, 1);
     let left = Repository::read(dir.path()).unwrap().pack_ids().unwrap();
     assert_eq!(left, [2, 3].map(|number| PackId(number, 0xab)).into());
+    let stale = dir.path().join("packs").join(PackId(3, 0xab).file_name());
+    fs::File::open(&stale).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    backups.prune(1).unwrap();
+    assert!(!stale.exists());
 }
 
 #[test]

@@ -5,6 +5,7 @@
 //! has reached. Nothing here blocks.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -16,9 +17,12 @@ use futures_util::StreamExt;
 use futures_util::future::{LocalBoxFuture, join_all, poll_fn};
 
 use super::NodeHandle;
+use super::data_dir::catalog_copy;
 use crate::app::{App, Commitments};
 use crate::backup::format::{Cluster, Fingerprint, Head};
-use crate::backup::limits::{BATCH_SHARDS_MAX, CONNECTIONS_MAX, FRAME_BYTES_MAX, HELLO_BYTES_MAX};
+use crate::backup::limits::{
+    BATCH_SHARDS_MAX, CONNECTIONS_MAX, FRAME_BYTES_MAX, HELLO_BYTES_MAX, SKIPPED_BYTES_MAX,
+};
 use crate::backup::protocol::{
     Description, HEADER_BYTES, Header, KNOWN_BYTES, Known, Reply, Request, Wanted, frame, malformed,
 };
@@ -37,8 +41,11 @@ pub(super) struct BackupService {
 }
 
 impl BackupService {
-    pub(super) fn new(app: &App, is_redis_server: bool) -> Self {
-        let (kinds, has_catalog) = (Commitments::of(app), !app.kinds().is_empty());
+    /// Blocking.
+    pub(super) fn new(app: &App, dir: &Path, is_redis_server: bool) -> Self {
+        // A program that has dropped its kinds must not hide the created shards.
+        let has_catalog = !app.kinds().is_empty() || catalog_copy::exists(dir);
+        let kinds = Commitments::of(app);
         Self { kinds, has_catalog, is_redis_server, connections: Arc::default() }
     }
 }
@@ -68,7 +75,7 @@ pub(super) async fn serve<T>(
     channel: &mut dyn Channel,
     admit: impl FnOnce(Option<&Secret>) -> Result<T, Reply>,
 ) -> io::Result<()> {
-    let mut session = Session { node, channel, received: BytesMut::new() };
+    let mut session = Session { node, channel, received: BytesMut::new(), skipped: 0 };
     let (hello, _) = session.receive(HELLO_BYTES_MAX).await?;
     let Request::Hello { node, cluster_uuid, token } = hello else { return Err(malformed()) };
     let admitted =
@@ -106,6 +113,8 @@ struct Session<'a> {
     node: &'a NodeHandle,
     channel: &'a mut dyn Channel,
     received: BytesMut,
+    /// The bytes that were read but not sent, and that the client has not counted yet.
+    skipped: usize,
 }
 
 impl Session<'_> {
@@ -198,6 +207,7 @@ impl Session<'_> {
                     let mut parts = vec![frame(&Reply::Chunk(print, start), data.len(), crc)];
                     parts.extend(Some(data).filter(|data| !data.is_empty()));
                     self.channel.write(parts).await?;
+                    self.pace(skipped.unwrap_or(0)).await?;
                 }
                 Part::End => return Ok(Reply::Done),
                 Part::Failed(reason) => return Ok(Reply::NotYet(reason)),
@@ -210,6 +220,20 @@ impl Session<'_> {
             }
         }
         Ok(not_yet(format!("its replica of shard {shard} has stopped, or is busy")))
+    }
+
+    /// Applies the client's rate limit to bytes that do not pass through the connection.
+    async fn pace(&mut self, skipped: usize) -> io::Result<()> {
+        self.skipped += skipped;
+        if self.skipped < SKIPPED_BYTES_MAX {
+            return Ok(());
+        }
+        let bytes = std::mem::take(&mut self.skipped) as u32;
+        self.send(&Reply::Skipped(bytes)).await?;
+        match self.receive(HELLO_BYTES_MAX).await? {
+            (Request::Continue, _) => Ok(()),
+            _ => Err(malformed()),
+        }
     }
 
     async fn import(&mut self, head: &Head, ticket: u64, history: u64) -> io::Result<Reply> {

@@ -161,7 +161,11 @@ pub(super) fn start_cores(
             memory: shared.memory_limit.clone(),
             page: shared.page.clone(),
         },
-        backups: BackupService::new(&shared.kinds.host().app, shared.is_redis_server),
+        backups: BackupService::new(
+            &shared.kinds.host().app,
+            shared.data_dir.path(),
+            shared.is_redis_server,
+        ),
         layers: OnceLock::new(),
         id: shared.config.id,
         cluster_id: shared.config.cluster_id.clone(),

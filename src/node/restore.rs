@@ -37,7 +37,7 @@ use super::data_dir::{
 };
 use super::members::stored as members;
 use crate::backup::format::{Chunk, State};
-use crate::backup::limits::{LARGE_SEEDS_MAX, SMALL_SEEDS_MAX};
+use crate::backup::limits::{LARGE_SEEDS_MAX, SKIPPED_IDS, SMALL_SEEDS_MAX};
 use crate::backup::progress::Meter;
 use crate::backup::repository::{Backup, Repository, create_dir, lock, names, sync_dir};
 use crate::backup::{BackupError, Backups, NewCluster};
@@ -64,6 +64,10 @@ impl Backups {
         let (repository, backup) = self.open()?;
         let uuid = cluster.identity(&backup.manifest)?;
         let (dir, draft) = places(&cluster.dir)?;
+        if cluster.only == Some(NodeId(1)) {
+            // The other hosts need shards that this node does not get.
+            repository.verify(&backup.shards, &Meter::new(self))?;
+        }
         create_dir(&draft).map_err(BackupError::io(&draft))?;
         let _lock = lock(&draft, File::try_lock)?;
         clear(&draft)?;
@@ -116,7 +120,11 @@ fn catalog_of(backup: &Backup, cluster: &NewCluster) -> Listing {
         Some(Record { id: state.head.shard, name: created.name.clone(), is_ready: true, plan })
     };
     let records = backup.shards.iter().enumerate().filter_map(record).collect();
-    Listing { next: backup.manifest.next_shard, records }
+    let next = match backup.manifest.next_shard {
+        next @ 1..=0x7fff_ffff => next + SKIPPED_IDS,
+        none_or_scarce => none_or_scarce,
+    };
+    Listing { next, records }
 }
 
 struct Restore {

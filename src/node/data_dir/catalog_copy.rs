@@ -24,6 +24,11 @@ const RECORD_WEIGHT: usize = 16;
 /// The weight up to which the file is not worth replacing.
 const WEIGHT_MIN: usize = 4096;
 
+/// Returns true if the node in `dir` has ever known a catalog.
+pub(crate) fn exists(dir: &Path) -> bool {
+    dir.join(FILE).exists()
+}
+
 /// Reads the directory in `dir`. It is empty if there is no file.
 pub(crate) fn read(dir: &Path) -> Result<Directory, DataDirError> {
     let path = dir.join(FILE);

@@ -348,7 +348,7 @@ impl Session {
         Ok((cluster, nodes))
     }
 
-    fn recipient(&self, node: NodeId) -> Recipient {
+    pub(super) fn recipient(&self, node: NodeId) -> Recipient {
         let cluster_uuid = self.uuids.get(&node).cloned();
         Recipient {
             cluster: self.cluster.clone(),

@@ -406,12 +406,20 @@ impl<E: Env> Lifecycle<'_, E> {
         }
         let slot = self.replicas.slot_of(shard).filter(|_| !self.state.ending.contains(&shard));
         let Some(replica) = slot.map(|slot| &self.replicas[slot]) else { return Presence::Absent };
+        let founders = self.state.shards.definition(shard).map_or(&[][..], |it| &it.founders);
+        let commit = replica.raft.commit();
+        let is_restored = commit > LogIndex(0)
+            && founders.iter().filter_map(|it| it.instance).any(Founder::is_ticket);
         match replica.halted() {
             Some(reason) => Presence::Failed(reason.to_owned()),
             None => Presence::Running {
                 layers: replica.machine().layers().to_vec(),
                 leader: replica.raft.leader(),
-                is_established: replica.raft.commit() > LogIndex(0),
+                is_established: match is_restored {
+                    // Its snapshot counts as committed from the start, but has an earlier term.
+                    true => replica.raft.log().term_at(commit) == Some(replica.raft.term()),
+                    false => commit > LogIndex(0),
+                },
             },
         }
     }

@@ -14,7 +14,7 @@ use coracle::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Calls, MIGRATED, Row, app};
+use super::{Calls, MIGRATED, Row, Typed, TypedV1, app};
 use crate::embedding::cluster::{Cluster, until};
 use crate::support::child;
 use crate::support::process::Process;
@@ -232,4 +232,21 @@ fn a_backup_copies_only_what_the_directory_lacks() {
 
     let in_memory = MemoryCluster::for_app(&app).unwrap();
     assert!(matches!(in_memory.client().backup(&dir).wait(), Err(BackupError::Refused(_))));
+}
+
+/// A restored replica once counted as committed as soon as it had loaded its state.
+#[test]
+fn a_shard_that_only_a_minority_can_load_is_not_restored() {
+    let mut cluster = Cluster::new(2, 0);
+    let with =
+        |kind: Kind| move |config| Node::for_app(config, &App::new().kind("it", kind.clone()));
+    let (client, dir) =
+        (cluster.start_all(with(Kind::of::<Typed>())), cluster.dir.path().join("b"));
+    let shard = client.create::<Typed>("old", "it").wait().unwrap();
+    until("version 2", || shard.write(&"later".into()).wait().ok());
+    client.backup(&dir).wait().unwrap();
+    cluster.start(1, with(Kind::of::<TypedV1>()));
+    let error = cluster.client().restore_shard(&dir, "old", "new").wait().unwrap_err();
+    assert!(error.to_string().contains("cannot be restored on node 2"), "{error}");
+    assert_eq!(client.find_shard("new").wait(), Ok(None));
 }

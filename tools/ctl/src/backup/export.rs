@@ -10,7 +10,7 @@ use coracle::backup::internals::{Event, Fetcher, Meter, Nodes, Setback, Sink};
 use coracle::server::dump::Dump;
 
 use super::{FORMAT, Manifest, checksum_of};
-use crate::client::{CallError, unexpected};
+use crate::client::{AdminClient, CallError, unexpected};
 use crate::cluster::Cluster;
 use crate::date::unix_ms;
 use crate::session::Session;
@@ -111,8 +111,12 @@ impl Sink for Export<'_, '_> {
         }
     }
 
-    fn copy_from_old_release(&mut self, node: u64, shard: u32) -> Result<(), Setback> {
-        let mut client = self.session.connect(NodeId(node))?;
+    fn copy_from_old_release(
+        &mut self,
+        (node, address): (u64, &str),
+        shard: u32,
+    ) -> Result<(), Setback> {
+        let mut client = AdminClient::connect(address, self.session.recipient(NodeId(node)))?;
         let answer = client.call(Request::Copy { shard }, self.session.timeout())?;
         let Answer::Copy { index, chunks } = answer else {
             return Err(unexpected(&format!("node {node}")).into());
