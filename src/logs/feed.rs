@@ -7,7 +7,7 @@ use coracle_engine::QueryError;
 use coracle_engine::durable::history::{Change, Located, Question, Read, Reply};
 
 use super::limits::NAME_BYTES_MAX;
-use super::{Entries, Error, Follower, HistoryId, Info, Retention, Start};
+use super::{Entries, Error, Follower, HistoryId, Info, Retention, Start, histories};
 use crate::call::Call;
 use crate::client::LogRequest;
 use crate::limits::{LOG_CATCH_UP_TRIES, LOG_CATCH_UP_WAIT, LOG_LEADER_WAIT};
@@ -94,8 +94,10 @@ impl Feed {
             (self.clone(), self.ask(&Question::Locate(start), Located::with_lineage));
         Call::new(async move {
             let (located, lineage) = reply.await?;
-            let Some(position) = position else { return Ok((located, lineage.current())) };
-            let (rollback, consistency) = (lineage.rollback(position), Consistency::Linearizable);
+            let history = histories::current(&lineage, log.shard);
+            let Some(position) = position else { return Ok((located, history)) };
+            let (rollback, consistency) =
+                (histories::rollback(&lineage, log.shard, position), Consistency::Linearizable);
             // A replica that is behind may not have reached the newest history.
             if log.consistency != consistency && (rollback.is_some() || located.from > located.end)
             {
@@ -103,7 +105,7 @@ impl Feed {
             }
             match rollback {
                 Some(from) => Err(Error::RolledBack { shard: log.shard, from: LogIndex(from) }),
-                None => Ok((located, lineage.current())),
+                None => Ok((located, history)),
             }
         })
     }

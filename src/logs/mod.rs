@@ -28,6 +28,7 @@
 mod error;
 mod feed;
 mod follower;
+mod histories;
 mod pure;
 
 pub use coracle_engine::HistoryId;

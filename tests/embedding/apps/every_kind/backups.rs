@@ -214,6 +214,11 @@ fn a_backup_copies_only_what_the_directory_lacks() {
     client.restore_shard(&dir, "log", "again").wait().unwrap();
     check_readers(&client, "again");
     client.delete_shard("again").wait().unwrap();
+    let create_late = |client: &Client| {
+        let late = client.create::<Log>("late", "log").wait().unwrap();
+        late.write("event").wait().map(|_| late).unwrap()
+    };
+    let in_late = create_late(&client).feed_end().wait().unwrap();
 
     let mut new = Cluster::new(1, 0);
     Backups::new(&dir).prune(1).unwrap();
@@ -225,6 +230,8 @@ fn a_backup_copies_only_what_the_directory_lacks() {
     let events = client.shard::<Log>("log").wait().unwrap().follow(Start::First).wait().unwrap();
     assert!(events.blocking().take(31).map(|it| it.unwrap().value[0]).eq((0..30).chain([7])));
     check_readers(&client, "log");
+    let resumed = create_late(&client).read_feed(in_late).wait();
+    assert!(matches!(resumed, Err(Error::RolledBack { from: 1, .. })), "{resumed:?}");
     let keys = StoreClient::open(client.clone()).wait().unwrap();
     assert_eq!(["a", "h", "p"].map(|key| keys.shard_of(key).0), [0, 1, 2]);
     assert_eq!(keys.get("zebra").wait().unwrap().unwrap(), "striped");
