@@ -21,7 +21,8 @@ def test_a_backup_restores_a_shard_and_a_cluster(alone: dict[str, Any], tmp_path
     with coracle.Node(app, **alone) as node, node.client(timeout=120) as client:
         client.create("shop", "store").put(b"order", b"paid")
         first = client.backup(backups)
-        assert reports[-1] == (1, 1, first.bytes)
+        assert reports[-1][:2] == (1, 1)
+        assert reports[-1][2] > first.bytes  # the list of shards is copied too
         with pytest.raises(coracle.NotApplied, match="exists"):
             client.restore_shard(backups, "shop")
         asyncio.run(restore_and_back_up(node.address))

@@ -3,6 +3,9 @@
 //! The first founder determines the layers. Every other replica waits until it has compared its own
 //! with those of a running replica, which has passed the same check. If the first founder's process
 //! is gone before the shard has begun, the next founder takes its place.
+//!
+//! The founders of a restored shard compare their layers with those of the backup instead. They receive
+//! its state in step, so none can wait for another to run.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -69,6 +72,9 @@ impl<E: ClientEnv> Admission<E> {
     async fn compare(&self, replica: &NewReplica) -> Result<(), String> {
         let founders = &replica.definition.founders;
         let rank = founders.iter().position(|it| it.node == self.node && replica.leader.is_none());
+        if rank.and_then(|rank| founders[rank].instance).is_some_and(Founder::is_ticket) {
+            return Ok(());
+        }
         let (begun, (mut pause, _)) = (self.env.instant(), FOUNDING_PAUSES);
         while !rank.is_some_and(|rank| rank == 0 || self.is_agreed(&replica.definition)) {
             let waited = self.env.instant() - begun;

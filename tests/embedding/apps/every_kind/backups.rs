@@ -241,6 +241,22 @@ fn a_backup_copies_only_what_the_directory_lacks() {
     assert!(matches!(in_memory.client().backup(&dir).wait(), Err(BackupError::Refused(_))));
 }
 
+#[test]
+fn a_shard_that_exceeds_the_buffers_of_sockets_is_restored_on_several_nodes() {
+    let app = App::new().kind("store", Store::new());
+    let mut cluster = Cluster::new(2, 0);
+    let client = cluster.start_all(|config| Node::for_app(config, &app));
+    let (old, dir) =
+        (client.create::<Store>("old", "store").wait().unwrap(), cluster.dir.path().join("b"));
+    (0..24).for_each(|nth| old.put([nth], vec![nth; 1 << 20]).wait().unwrap());
+    client.backup(&dir).wait().unwrap();
+    client.restore_shard(&dir, "old", "new").wait().unwrap();
+    let pairs =
+        client.shard::<Store>("new").wait().unwrap().scan(coracle::store::KeyRange::all(), 99);
+    let expected = (0..24).map(|nth| (vec![nth].into(), vec![nth; 1 << 20].into()));
+    assert!(pairs.wait().unwrap().into_iter().eq(expected));
+}
+
 /// A restored replica once counted as committed as soon as it had loaded its state.
 #[test]
 fn a_shard_that_only_a_minority_can_load_is_not_restored() {
