@@ -11,7 +11,7 @@ use thiserror::Error;
 #[non_exhaustive]
 pub enum BackupError {
     /// A file of a backup is damaged or missing.
-    #[error("{}: {reason}; replace this file from a copy, or use another backup", path.display())]
+    #[error("{}: {reason}; replace this file from a copy, use another backup, or take a full one", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,

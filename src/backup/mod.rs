@@ -117,10 +117,24 @@ impl Backups {
     /// Describes the finished backups, oldest first.
     ///
     /// # Errors
-    /// Fails if the directory cannot be read, or the description of a backup is damaged.
+    /// Fails if the directory cannot be read, or the description of a backup is damaged. That error
+    /// also names the other backups.
     pub fn list(&self) -> Result<Vec<BackupInfo>, BackupError> {
         let repository = Repository::read(&self.dir)?;
-        repository.numbers()?.into_iter().map(|it| Ok(repository.manifest(it)?.info())).collect()
+        let all =
+            Vec::from_iter(repository.numbers()?.into_iter().map(|it| repository.manifest(it)));
+        let others =
+            Vec::from_iter(all.iter().flatten().map(|it| it.number.to_string())).join(", ");
+        let describe = |manifest: Result<format::Manifest, _>| match manifest {
+            Err(BackupError::Damaged { path, reason }) if !others.is_empty() => {
+                Err(BackupError::Damaged {
+                    path,
+                    reason: format!("{reason} (other backups: {others})"),
+                })
+            }
+            manifest => Ok(manifest?.info()),
+        };
+        all.into_iter().map(describe).collect()
     }
 
     /// Reads all data of a backup, and compares it with its checksums.

@@ -33,7 +33,9 @@ pub fn restore_shard(
     let mut named = backup.shards.iter().filter_map(|it| Some((it, it.created.as_ref()?)));
     let (state, created) = named.find(|(_, created)| created.name == name).ok_or_else(|| {
         let number = backup.manifest.number;
-        BackupError::Refused(format!("backup {number} has no shard {name:?}; try an earlier one"))
+        BackupError::Refused(format!(
+            "backup {number} has no created shard {name:?}; try an earlier one"
+        ))
     })?;
     let shard = Created { name: new_name.to_owned(), ..created.clone() };
     shard.check().map_err(BackupError::Refused)?;

@@ -272,14 +272,15 @@ impl StoredNode {
             incarnation: format!("{incarnation:032x}"),
             ..self.identity.clone()
         };
-        let mut table = self.member_table().clone();
+        // All members get new directories, and a node discards a table that names its old one.
+        let renew = |record: &MemberRecord| MemberRecord { incarnation: None, ..record.clone() };
+        let mut table = MemberTable::default();
+        table.merge(self.member_table().records().map(renew));
         table.set_floor(Floor::NEWEST);
-        let others: Vec<MemberRecord> =
-            table.members().filter(|record| !members.contains(&record.id)).cloned().collect();
-        for record in others {
+        for record in self.member_table().members().filter(|it| !members.contains(&it.id)) {
             // Ignore the result: the record is already in the table, so it is valid and needs no
             // extra room.
-            let _ = table.put(MemberRecord { removed: true, ..record });
+            let _ = table.put(MemberRecord { removed: true, ..renew(record) });
         }
         let own = ClusterIdentity { uuid: cluster, phase: Phase::Formed, settled: true };
         let voters = self.knowledge.voters.clone();

@@ -69,9 +69,11 @@ async fn record(
     shard: u32,
     range: KeyRange,
 ) -> Result<(u32, FeedPosition), Error> {
-    // In the other order, a stop between the two steps would go unnoticed.
+    // The position follows the start of the recording, so that a rollback of that is noticed.
+    control(client, shard, &Control::Watch(range.clone())).await?;
     let end = async { client.shard::<Bytes>(shard).await?.feed_end().await };
     let end = end.await.map_err(|error| of_feed(shard, error))?;
+    // A stop before that position would go unnoticed.
     control(client, shard, &Control::Watch(range)).await?;
     Ok((shard, end))
 }

@@ -140,6 +140,7 @@ fn survivors_recover_together_and_then_as_one_node() {
     let beyond = reader.next().unwrap().unwrap().position();
     log.store_position("mailer", beyond.next).wait().unwrap();
     let mut watch = store.watch(KeyRange::all()).wait().unwrap();
+    let unread = watch.position();
     let token = put(&client, 0, "lost");
     watch.blocking().next().unwrap().unwrap();
     let watched = WatchPosition::from_bytes(&watch.position().to_bytes()).unwrap();
@@ -166,6 +167,8 @@ fn survivors_recover_together_and_then_as_one_node() {
 
     // The lost nodes come back too, with a majority of the old shards.
     (1..=4).for_each(|id| nodes.start(id));
+    let stored = coracle::stored_node::StoredNode::read(one.as_ref()).unwrap();
+    assert_eq!(Vec::from_iter(stored.member_table().members().map(|it| it.id.0)), [1, 2]);
     let client = nodes.client(1);
     let check = |client: &Client, count: u64| {
         let names = client.list_shards().wait().unwrap().into_iter().map(|it| it.name);
@@ -181,8 +184,11 @@ fn survivors_recover_together_and_then_as_one_node() {
             matches!(read, Err(Error::RolledBack { from, .. }) if from == within.next),
             "{read:?}"
         );
-        let resumed = client.shard::<Store>(0).wait().unwrap().resume_watch(watched.clone()).wait();
-        assert!(matches!(resumed, Err(Error::RolledBack { .. })), "{resumed:?}");
+        for position in [&unread, &watched] {
+            let resumed =
+                client.shard::<Store>(0).wait().unwrap().resume_watch(position.clone()).wait();
+            assert!(matches!(resumed, Err(Error::RolledBack { .. })), "{resumed:?}");
+        }
     };
     append(&client, "orders", "new");
     check(&client, 2);
