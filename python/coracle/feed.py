@@ -6,7 +6,7 @@ import asyncio
 import operator
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Generic, Literal, NamedTuple, TypeVar
 
@@ -93,13 +93,15 @@ def _start(start: Start) -> tuple[str, object]:
     )
 
 
-class Event(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Event:
     """An event in the feed of a shard, or a record in a `Log`."""
 
     number: int
     """A machine's events count from 1. The numbers in a log have gaps."""
     value: bytes
-    history: int = 0
+    history: int = field(default=0, compare=False)
+    """An event that has survived a restore is the same in both histories."""
 
     @property
     def position(self) -> FeedPosition:
