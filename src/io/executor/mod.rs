@@ -308,15 +308,22 @@ impl Core {
 
     /// Cancels all tasks, newest first, and drops their resources.
     fn end(&self) {
+        let next_runnable = || self.runnable.borrow_mut().pop_front().or_else(|| self.shared.pop());
         loop {
             let running = std::mem::take(&mut self.tasks.borrow_mut().running);
             if running.is_empty() {
                 break;
             }
-            running.into_values().rev().for_each(drop);
-            // A cancelled task drops its future on its final run, which may spawn more tasks.
-            while let Some(next) = { self.runnable.borrow_mut().pop_front() } {
-                next.run();
+            let cancel = |task: Task<()>| Box::pin(task.cancel());
+            let mut rest = Vec::from_iter(running.into_values().rev().map(cancel));
+            while !rest.is_empty() {
+                rest.retain_mut(|cancelled| cancelled.now_or_never().is_none());
+                // A cancelled task drops its future on its final run, which may spawn more tasks.
+                // If another thread has woken it, it is in the shared queue, or about to be.
+                while let Some(next) = next_runnable() {
+                    next.run();
+                }
+                std::thread::yield_now();
             }
         }
         let (yielded, completions) = (self.yielded.take(), self.completions.take());
@@ -435,4 +442,25 @@ pub(crate) fn look_for(completions: Box<dyn Completions>, signal: RawFd) -> io::
 /// Returns this core's socket poller.
 pub(crate) fn poller() -> Poller {
     with_core(|core| core.poller.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use futures_channel::oneshot;
+
+    use super::*;
+
+    #[test]
+    fn a_task_that_another_thread_wakes_during_the_stop_is_dropped() {
+        start(Duration::ZERO, Sockets::Epoll).unwrap();
+        let (resource, (wake, woken)) = (Rc::new(()), oneshot::channel::<()>());
+        let held = resource.clone();
+        spawn(async move { drop((woken.await, held)) });
+        with_core(Core::work);
+        std::thread::spawn(move || drop(wake)).join().unwrap();
+        with_core(Core::end);
+        assert_eq!(Rc::strong_count(&resource), 1);
+    }
 }
