@@ -1,12 +1,11 @@
 //! The `coracle-bench` command: load tests, disk measurements, and tests of the tiered log.
 
-use std::error::Error;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use coracle::manual::Generate;
 
-use crate::page::{self, PageArgs};
+use crate::frame::{self, Fallible, ReportArgs};
 use crate::{
     backup, compare, embedded, follow, handover, heartbeat, idle, load, pauses, reads, recovery,
     shards, store, suite, tiers, transfer, wal,
@@ -19,7 +18,7 @@ struct Cli {
     #[command(subcommand)]
     command: Command,
     #[command(flatten)]
-    page: PageArgs,
+    report: ReportArgs,
 }
 
 #[derive(Subcommand)]
@@ -74,14 +73,14 @@ enum Command {
     Generate(Generate),
 }
 
-fn run(command: Command) -> Result<(), Box<dyn Error>> {
+fn run(command: Command) -> Fallible {
     match command {
         Command::Load(args) => load::run(&args).map_err(Into::into),
         Command::Embedded(args) => embedded::run(&args).map_err(Into::into),
         Command::EmbeddedChild(args) => embedded::remote::run_child(&args),
         Command::Store(args) => store::run(&args).map_err(Into::into),
         Command::StoreNode(args) => store::node::run(&args),
-        Command::Follow(args) => follow::run(&args).map_err(Into::into),
+        Command::Follow(args) => follow::run(&args),
         Command::FollowNode(args) => follow::node::run(&args),
         Command::Backup(args) => backup::run(&args),
         Command::BackupNode(args) => backup::node::run(&args),
@@ -106,9 +105,10 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
 pub fn main() -> ExitCode {
     coracle::abort_on_panic();
     coracle::tune_process();
-    let Cli { command, mut page } = Cli::parse();
+    let Cli { command, mut report } = Cli::parse();
     if matches!(command, Command::Suite(_)) {
-        page.html.get_or_insert_with(|| suite::PAGE.into());
+        report.html.get_or_insert_with(|| suite::PAGE.into());
+        report.json.get_or_insert_with(|| "coracle-suite.json".into());
     }
-    page::run_command("coracle-bench", &page, || run(command))
+    frame::run("coracle-bench", &report, || run(command))
 }

@@ -65,17 +65,54 @@ impl Profile {
         self.write_graph(&format!("Processor time of {name}"), |_| "benchmark")
     }
 
-    fn write_graph(self, title: &str, root_of: fn(&str) -> &'static str) -> Result<(), FlameError> {
-        let failed = |error: &dyn Display| failed(&self.path, error);
-        let stacks = symbols::stacks(self.guard).map_err(|error| failed(&error))?;
-        let mut graph = draw::Graph::new();
-        for Stack { thread, frames, samples } in stacks {
+    /// Like [`Profile::start`], for a profile that ends with [`Profile::finish`].
+    pub(crate) fn begin() -> Result<Self, FlameError> {
+        Self::start(Path::new("its file"))
+    }
+
+    /// Stops sampling.
+    pub(crate) fn finish(self) -> Result<Samples, FlameError> {
+        self.samples(fold::root_of)
+    }
+
+    fn samples(self, root_of: fn(&str) -> &'static str) -> Result<Samples, FlameError> {
+        let stacks = symbols::stacks(self.guard).map_err(|error| failed(&self.path, &error))?;
+        let folded = stacks.into_iter().map(|Stack { thread, frames, samples }| {
             let mut names = fold::fold(&frames);
             names.insert(0, root_of(&thread).to_owned());
+            (names, samples)
+        });
+        Ok(Samples(folded.collect()))
+    }
+
+    fn write_graph(self, title: &str, root_of: fn(&str) -> &'static str) -> Result<(), FlameError> {
+        let path = self.path.clone();
+        self.samples(root_of)?.draw(title, &path)
+    }
+}
+
+/// The stacks of one or more processes, and how often each was sampled.
+#[derive(Default, serde::Deserialize, serde::Serialize)]
+pub struct Samples(Vec<(Vec<String>, u64)>);
+
+impl Samples {
+    /// Adds the samples of another profile.
+    pub fn add(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
+    /// Writes the flame graph.
+    pub fn write(self, path: &Path) -> Result<(), FlameError> {
+        self.draw("Processor time", path)
+    }
+
+    fn draw(self, title: &str, path: &Path) -> Result<(), FlameError> {
+        let mut graph = draw::Graph::new();
+        for (names, samples) in self.0 {
             *graph.entry(names).or_default() += samples;
         }
-        let svg = draw::svg(title, &graph).map_err(|error| failed(&error))?;
-        std::fs::write(&self.path, svg).map_err(|error| failed(&error))
+        let svg = draw::svg(title, &graph).map_err(|error| failed(path, &error))?;
+        std::fs::write(path, svg).map_err(|error| failed(path, &error))
     }
 }
 

@@ -25,7 +25,6 @@ use serde::Serialize;
 
 use crate::embedded::baseline::{Baseline, BaselineSummary};
 use crate::embedded::error::{RunError, check_no_failures};
-use crate::ending::conclude;
 use crate::harness::cluster::Cluster;
 use crate::harness::drive::{Demand, Target, drive};
 use crate::harness::error::HarnessError;
@@ -33,7 +32,7 @@ use crate::harness::wait::block_on;
 use crate::latency::{LatencySummary, latency_histogram};
 use crate::report::{self, Progress, Table, grouped, micros};
 use crate::scratch::{FileArgs, scratch};
-use crate::{interrupt, page};
+use crate::{frame, interrupt, page};
 
 /// How long to keep measuring the time between commits after a leadership transfer completes.
 const WINDOW: Duration = Duration::from_millis(5);
@@ -204,8 +203,7 @@ fn run_with(
     args: &HandoverArgs,
     start: impl FnOnce(&Path) -> Result<Cluster, HarnessError>,
 ) -> Result<(), RunError> {
-    let json = args.files.json.as_deref();
-    report::begin_run(json)?;
+    frame::begin_in(&args.files.dir)?;
     let dir = scratch(&args.files.dir)?;
     let mut moves = Moves {
         with: latency_histogram(),
@@ -227,13 +225,13 @@ fn run_with(
     });
     let Some(raw) = raw.filter(|_| !moves.with.is_empty()) else {
         report::print("no transfer was measured\n");
-        return conclude(json, &serde_json::Map::new(), ending);
+        return frame::conclude(&serde_json::Map::new(), ending);
     };
     let outcome = Outcome::new(args, &totals, &moves, &raw);
     page::distribution(page::DISTRIBUTION, "gap with a transfer", &moves.with);
     page::distribution(page::DISTRIBUTION, "gap without", &moves.without);
     outcome.print();
-    conclude(json, &outcome, ending)
+    frame::conclude(&outcome, ending)
 }
 
 /// Loads the cluster until all transfers are measured. A load has a fixed length, so slow transfers

@@ -12,7 +12,6 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -25,10 +24,10 @@ use coracle_engine::{LogIndex, ShardId, Term};
 use serde::Serialize;
 use thiserror::Error;
 
-use crate::ending::{check_interrupt, conclude};
+use crate::interrupt::{self, check_interrupt};
 use crate::latency::{LatencySummary, latency_histogram};
 use crate::report::{self, JsonError};
-use crate::{interrupt, page};
+use crate::{frame, page};
 
 /// Payload of each bulk frame.
 const BULK_BYTES: usize = 1 << 20;
@@ -50,9 +49,6 @@ pub struct HeartbeatArgs {
     /// Interval between heartbeats in the latency measurements, in microseconds
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(0..=60_000_000))]
     pause_us: u64,
-    /// Also write the results to this file
-    #[arg(long, value_name = "FILE")]
-    json: Option<PathBuf>,
 }
 
 impl HeartbeatArgs {
@@ -117,10 +113,10 @@ struct Times {
 /// # Errors
 /// [`HeartbeatError`].
 pub fn run(args: &HeartbeatArgs) -> Result<(), HeartbeatError> {
-    report::begin_run(args.json.as_deref())?;
+    frame::begin();
     let mut summary = Summary::default();
     let ending = measure(args, &mut summary);
-    conclude(args.json.as_deref(), &summary, ending)
+    frame::conclude(&summary, ending)
 }
 
 fn measure(args: &HeartbeatArgs, summary: &mut Summary) -> Result<(), HeartbeatError> {
@@ -361,9 +357,8 @@ mod tests {
 
     #[test]
     fn the_warm_up_leaves_all_heartbeats_to_the_measurement() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        run(&parse(["test", "--count", "10", "--json", file.path().to_str().unwrap()])).unwrap();
-        let found: serde_json::Value = serde_json::from_reader(file).unwrap();
+        run(&parse(["test", "--count", "10"])).unwrap();
+        let found = frame::recorded();
         let counts = found["ways"].as_array().unwrap().iter().map(|way| &way["latency"]["count"]);
         assert_eq!(Vec::from_iter(counts), [10; 4], "{found}");
     }

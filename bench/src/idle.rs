@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde::Serialize;
 
-use crate::ending::conclude;
+use crate::frame;
 use crate::load::access::Access;
 use crate::load::topology::ask_cluster;
 use crate::report::{self, Table};
@@ -60,9 +60,6 @@ pub struct IdleArgs {
     /// The `coracle` executable; default: the one next to this program
     #[arg(long)]
     server: Option<PathBuf>,
-    /// Also write the results to this file
-    #[arg(long, value_name = "FILE")]
-    json: Option<PathBuf>,
     /// Extra arguments for `coracle serve`, after `--`
     #[arg(last = true)]
     settings: Vec<String>,
@@ -110,7 +107,7 @@ struct Failover {
 /// # Errors
 /// [`TiersError`].
 pub fn run(args: &IdleArgs) -> Result<(), TiersError> {
-    report::begin_run(args.json.as_deref())?;
+    frame::begin_in(&args.dir)?;
     let mut baseline = Found { shards: args.cores.into(), ..Found::default() };
     let mut found = Found { shards: args.shards, ..Found::default() };
     let ending =
@@ -122,7 +119,7 @@ pub fn run(args: &IdleArgs) -> Result<(), TiersError> {
     let (nodes, cores) = (args.nodes, args.cores);
     let summary = Summary { nodes, cores, baseline, found, bytes_per_replica };
     summary.print();
-    conclude(args.json.as_deref(), &summary, ending)
+    frame::conclude(&summary, ending)
 }
 
 impl Summary {

@@ -7,8 +7,11 @@
 
 #![allow(unsafe_code, reason = "the signal mask")]
 
+use std::future::poll_fn;
 use std::io;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use thiserror::Error;
@@ -56,6 +59,24 @@ pub fn is_requested() -> bool {
 /// Fails if the program has been asked to stop.
 pub fn check() -> Result<(), Interrupted> {
     if is_requested() { Err(Interrupted) } else { Ok(()) }
+}
+
+/// Like [`check`], with an I/O error.
+pub fn check_interrupt() -> io::Result<()> {
+    check().map_err(io::Error::other)
+}
+
+/// Runs `work`, and cancels it at its next wake-up after an interrupt. Needs no timer, which would
+/// disturb the measurement of an idle core.
+pub async fn interruptible<T, E: From<io::Error>>(
+    work: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    let mut work = pin!(work);
+    poll_fn(|cx| match check_interrupt() {
+        Ok(()) => work.as_mut().poll(cx),
+        Err(error) => Poll::Ready(Err(error.into())),
+    })
+    .await
 }
 
 /// Sleeps for `time`. Fails early if the program is asked to stop.

@@ -4,26 +4,19 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use serde::Serialize;
 use serde_json::{Value, json};
 use thiserror::Error;
 
 use crate::environment::Environment;
 use crate::interrupt;
-
-/// Whether a command has accepted its options and begun its run.
-static HAS_BEGUN: AtomicBool = AtomicBool::new(false);
-
-/// The JSON file of the run, and the results that it has so far.
-static WRITTEN: Mutex<Option<(PathBuf, Value)>> = Mutex::new(None);
+use crate::scratch::ScratchError;
 
 /// The output files that have been checked for the run that is about to begin.
 static CLAIMED: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
-/// The results could not be written to a file.
+/// A file of the run cannot be written.
 #[derive(Debug, Error)]
 pub enum JsonError {
     /// The file cannot be created or written.
@@ -34,6 +27,9 @@ pub enum JsonError {
         /// The operating system error.
         source: io::Error,
     },
+    /// The directory for temporary data is unusable.
+    #[error(transparent)]
+    Dir(#[from] ScratchError),
 }
 
 impl JsonError {
@@ -44,7 +40,7 @@ impl JsonError {
 }
 
 /// Checks that a file can be written, and that no other output of the run goes to it. Call this
-/// once for each output, before [`begin_run`]. Neither changes an existing file nor leaves a new
+/// once for each output, before the run begins. Neither changes an existing file nor leaves a new
 /// one.
 ///
 /// # Errors
@@ -78,56 +74,25 @@ fn claim(path: &Path, claimed: &mut Vec<PathBuf>) -> io::Result<()> {
     Ok(())
 }
 
-/// Checks the path of the JSON results, and notes that the run begins. From now on, a failure
-/// replaces the results of an earlier run.
-///
-/// # Errors
-/// [`JsonError::Write`].
-pub fn begin_run(json: Option<&Path>) -> Result<(), JsonError> {
-    check_output(json)?;
+/// Forgets the files that [`check_output`] has seen.
+pub fn release_outputs() {
     CLAIMED.lock().unwrap_or_else(PoisonError::into_inner).clear();
-    HAS_BEGUN.store(true, Ordering::Relaxed);
-    let empty = |path: &Path| (path.to_owned(), json!({"environment": Environment::current()}));
-    *WRITTEN.lock().unwrap_or_else(PoisonError::into_inner) = json.map(empty);
-    Ok(())
 }
 
-/// Returns whether [`begin_run`] has succeeded.
-pub fn has_begun() -> bool {
-    HAS_BEGUN.load(Ordering::Relaxed)
-}
-
-/// Writes `value` as JSON, with a line feed at the end. Does nothing without a `path`.
-///
-/// Adds the key `environment`, and `interrupted` after an interrupt. If `value` is a list, each of
-/// its objects gets these keys.
+/// Writes `results`, with the keys `environment` and, if they apply, `interrupted` and `error`. If
+/// `results` is a list, each of its objects gets these keys.
 ///
 /// # Errors
 /// [`JsonError::Write`].
-pub fn write_json(path: Option<&Path>, value: &impl Serialize) -> Result<(), JsonError> {
-    let Some(path) = path else { return Ok(()) };
-    let mut value =
-        serde_json::to_value(value).map_err(|error| JsonError::at(path, error.into()))?;
-    add(&mut value, "environment", &json!(Environment::current()));
+pub fn write_json(path: &Path, mut results: Value, error: Option<&str>) -> Result<(), JsonError> {
+    add(&mut results, "environment", &json!(Environment::current()));
     if interrupt::is_requested() {
-        add(&mut value, "interrupted", &json!(true));
+        add(&mut results, "interrupted", &json!(true));
     }
-    write(path, &value)?;
-    *WRITTEN.lock().unwrap_or_else(PoisonError::into_inner) = Some((path.to_owned(), value));
-    Ok(())
-}
-
-/// Adds the key `error` to the JSON of the run, so that the file of a failed run is not taken for a
-/// result. Pipes and devices cannot be rewritten, and are skipped.
-///
-/// # Errors
-/// [`JsonError::Write`].
-pub fn record_failure(reason: &str) -> Result<(), JsonError> {
-    let written = WRITTEN.lock().unwrap_or_else(PoisonError::into_inner).take();
-    let written = written.filter(|(path, _)| path.is_file() || !path.exists());
-    let Some((path, mut value)) = written else { return Ok(()) };
-    add(&mut value, "error", &json!(reason));
-    write(&path, &value)
+    if let Some(error) = error {
+        add(&mut results, "error", &json!(error));
+    }
+    fs::write(path, format!("{results:#}\n")).map_err(|source| JsonError::at(path, source))
 }
 
 fn add(results: &mut Value, key: &str, value: &Value) {
@@ -136,10 +101,6 @@ fn add(results: &mut Value, key: &str, value: &Value) {
         Value::Array(list) => list.iter_mut().for_each(|item| add(item, key, value)),
         _ => {}
     }
-}
-
-fn write(path: &Path, value: &Value) -> Result<(), JsonError> {
-    fs::write(path, format!("{value:#}\n")).map_err(|source| JsonError::at(path, source))
 }
 
 #[cfg(test)]
@@ -151,10 +112,10 @@ mod tests {
     fn json_that_cannot_be_written_names_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("out.json");
-        write_json(Some(&path), &vec![1, 2]).unwrap();
+        write_json(&path, json!([1, 2]), None).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "[\n  1,\n  2\n]\n");
         let missing = dir.path().join("no/such/dir.json");
-        let error = write_json(Some(&missing), &1).unwrap_err().to_string();
+        let error = write_json(&missing, json!(1), None).unwrap_err().to_string();
         assert!(error.contains("no/such/dir.json"), "{error}");
     }
 
@@ -162,7 +123,7 @@ mod tests {
     fn objects_and_lists_keep_their_shape_and_get_the_environment() {
         let file = tempfile::NamedTempFile::new().unwrap();
         for (value, object) in [(json!({"ok": 1}), ""), (json!([{"ok": 1}]), "/0")] {
-            write_json(Some(file.path()), &value).unwrap();
+            write_json(file.path(), value, None).unwrap();
             let found: Value = serde_json::from_slice(&fs::read(file.path()).unwrap()).unwrap();
             let found = found.pointer(object).unwrap();
             assert_eq!(found["ok"], 1);

@@ -10,7 +10,6 @@ mod link;
 
 use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::net::{SocketAddr, ToSocketAddrs as _};
-use std::path::PathBuf;
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -23,7 +22,7 @@ use serde::Serialize;
 use thiserror::Error;
 
 use self::link::{Link, REPLY_WITHIN, STEP};
-use crate::ending::conclude;
+use crate::frame;
 use crate::interrupt::{self, Interrupted};
 use crate::report::{self, JsonError, Table, grouped, micros};
 
@@ -52,9 +51,6 @@ pub struct PausesArgs {
     /// Number of keys that one `DEL` removes
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     deleted: u32,
-    /// Also write the results to this file
-    #[arg(long, value_name = "FILE")]
-    json: Option<PathBuf>,
 }
 
 /// The reason that a run has no result.
@@ -128,7 +124,7 @@ struct Summary {
 /// # Errors
 /// See [`PausesError`].
 pub fn run(args: &PausesArgs) -> Result<(), PausesError> {
-    report::begin_run(args.json.as_deref())?;
+    frame::begin();
     let failed = |source| PausesError::Io { address: args.addr.clone(), source };
     let mut addresses = args.addr.to_socket_addrs().map_err(failed)?;
     let none = || failed(io::Error::new(io::ErrorKind::NotFound, "the name has no address"));
@@ -147,7 +143,7 @@ pub fn run(args: &PausesArgs) -> Result<(), PausesError> {
         Failure::Io(source) => failed(source),
         Failure::Other(error) => error,
     });
-    conclude(args.json.as_deref(), &summary, ending)
+    frame::conclude(&summary, ending)
 }
 
 impl Summary {
@@ -439,9 +435,7 @@ mod tests {
                 });
             }
         });
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let json = file.path().to_str().unwrap();
-        let args = parse(["test", "--addr", &address, "--keys", "1000", "--json", json]);
+        let args = parse(["test", "--addr", &address, "--keys", "1000"]);
         let error = run(&args).unwrap_err().to_string();
         // A failed run does not wait long for the reply to its last request.
         let ended = Instant::now();
@@ -449,7 +443,7 @@ mod tests {
             assert!(ended.elapsed() < REPLY_WITHIN, "the last request was {last:?}");
             thread::sleep(Duration::from_millis(10));
         }
-        (error, serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap())
+        (error, frame::recorded())
     }
 
     #[test]

@@ -18,14 +18,13 @@ use thiserror::Error;
 
 use crate::embedded::cluster::Reads;
 use crate::embedded::error::{RunError, check_no_failures};
-use crate::ending::conclude;
 use crate::harness::cluster::Cluster;
 use crate::harness::drive::{Demand, drive};
 use crate::harness::meter::Driven;
 use crate::latency::{LatencySummary, latency_histogram};
-use crate::report::{self, JsonError, Progress, Table, begin_run, grouped};
+use crate::report::{self, JsonError, Progress, Table, grouped};
 use crate::scratch::{FileArgs, scratch};
-use crate::{interrupt, page};
+use crate::{frame, interrupt, page};
 
 /// Maximum number of reads in flight. A shard refuses more.
 const IN_FLIGHT_MAX: i64 = 4096;
@@ -123,7 +122,7 @@ struct Sum {
 /// # Errors
 /// [`ReadsError`].
 pub fn run(args: &ReadsArgs) -> Result<(), ReadsError> {
-    begin_run(args.files.json.as_deref())?;
+    frame::begin_in(&args.files.dir)?;
     let dir = scratch(&args.files.dir).map_err(RunError::from)?;
     let mut sums = plan(args);
     let with = start(args, &dir.path().join("with"), Some(args.drift_ppm))?;
@@ -144,7 +143,7 @@ pub fn run(args: &ReadsArgs) -> Result<(), ReadsError> {
         );
     }
     print(args, &figures);
-    conclude(args.files.json.as_deref(), &figures, ending)
+    frame::conclude(&figures, ending)
 }
 
 /// Returns an empty sum for each measurement. A single node has no follower to read from.

@@ -19,7 +19,8 @@ use coracle_wal::limits::BATCH_BYTES_MAX;
 use coracle_wal::{AppendError, Options, Record, RecordView, Replay, SegmentInfo, Wal};
 use serde::Serialize;
 
-use crate::ending::{conclude, interruptible};
+use crate::frame;
+use crate::interrupt::interruptible;
 use crate::report::{self, Progress, Table};
 use crate::scratch::scratch;
 use crate::wal::{WalBenchError, raw};
@@ -42,9 +43,6 @@ pub struct RecoveryArgs {
     /// Pin the core to this CPU
     #[arg(long)]
     cpu: Option<usize>,
-    /// Write all results to this file, as JSON
-    #[arg(long)]
-    json: Option<PathBuf>,
 }
 
 impl RecoveryArgs {
@@ -99,7 +97,7 @@ impl Replay for Visitor {
 /// # Errors
 /// See [`WalBenchError`].
 pub fn run(args: &RecoveryArgs) -> Result<(), WalBenchError> {
-    report::begin_run(args.json.as_deref())?;
+    frame::begin_in(&args.dir)?;
     preflight::prepare(1, coracle::runtime::IO_MEMORY_BYTES).map_err(RuntimeError::from)?;
     let scratch = scratch(&args.dir)?;
     let spec = || CoreSpec::new("bench").pinned_to(args.cpu);
@@ -113,7 +111,7 @@ pub fn run(args: &RecoveryArgs) -> Result<(), WalBenchError> {
         Err(error) => (Vec::new(), Err(error)),
     };
     print(&layers);
-    conclude(args.json.as_deref(), &layers, ending)
+    frame::conclude(&layers, ending)
 }
 
 /// Writes the log and leaves it as a killed process would.

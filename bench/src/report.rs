@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-pub use crate::output::{JsonError, begin_run, check_output, write_json};
+pub use crate::output::{JsonError, check_output};
 
 /// A progress display: a bar on a terminal, one line per message elsewhere.
 #[derive(Debug)]
@@ -173,6 +173,27 @@ pub fn micros(us: f64) -> String {
 /// Formats a duration like [`micros`].
 pub fn duration(duration: Duration) -> String {
     micros(duration.as_secs_f64() * 1e6)
+}
+
+/// Formats a number, with two decimals if it is small, or as a dash if it was not measured.
+pub fn short(value: f64) -> String {
+    if value.abs() < 100.0 { format!("{value:.2}") } else { whole(value) }
+}
+
+/// Formats a number without decimals, or as a dash if it was not measured.
+pub fn whole(value: f64) -> String {
+    if value.is_finite() { format!("{value:.0}") } else { "-".to_owned() }
+}
+
+/// Returns the largest figure, or NaN if there is none or one was not measured.
+pub fn peak(figures: impl IntoIterator<Item = f64>) -> f64 {
+    let larger = |a: f64, b: f64| if a.is_nan() || a > b { a } else { b };
+    figures.into_iter().reduce(larger).unwrap_or(f64::NAN)
+}
+
+/// Converts bytes to MiB.
+pub fn mib(bytes: u64) -> f64 {
+    bytes as f64 / (1 << 20) as f64
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::os::fd::AsRawFd;
 use coracle::uring::bare::{IoUring, opcode, types};
 use coracle_wal::AlignedBuf;
 
-use crate::ending::check_interrupt;
+use crate::interrupt::check_interrupt;
 
 /// Size of one read or write, the same as a chunk of a snapshot.
 pub const BLOCK_BYTES: usize = 1 << 20;

@@ -15,9 +15,6 @@ pub struct FileArgs {
     /// Parent of the nodes' temporary data directory
     #[arg(long, default_value = ".")]
     pub dir: PathBuf,
-    /// Also write the results to this file
-    #[arg(long, value_name = "FILE")]
-    pub json: Option<PathBuf>,
 }
 
 /// The directory cannot be created.

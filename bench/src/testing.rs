@@ -12,14 +12,13 @@ pub fn parse<'a, A: Args>(words: impl IntoIterator<Item = &'a str>) -> A {
     A::from_arg_matches(&matches.unwrap()).unwrap()
 }
 
-/// Runs a command in a temporary directory, and returns the JSON that it writes.
+/// Runs a command in a temporary directory, and returns its results.
 pub fn run_to_json<A: Args, E: Debug>(
     run: fn(&A) -> Result<(), E>,
     options: &str,
 ) -> serde_json::Value {
     let dir = tempfile::tempdir().unwrap();
-    let json = dir.path().join("out.json");
-    let start = ["test", "--dir", dir.path().to_str().unwrap(), "--json", json.to_str().unwrap()];
+    let start = ["test", "--dir", dir.path().to_str().unwrap()];
     run(&parse(start.into_iter().chain(options.split_whitespace()))).unwrap();
-    serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap()
+    crate::frame::recorded()
 }

@@ -27,10 +27,10 @@ use thiserror::Error;
 use self::log::Log;
 use self::raw::RawDevice;
 use self::verdict::{MethodFigures, verdict};
-use crate::ending::{conclude, interruptible};
-use crate::page;
+use crate::interrupt::interruptible;
 use crate::report::{self, Progress, Table};
 use crate::scratch::{ScratchError, scratch};
+use crate::{frame, page};
 
 /// How long a busy core computes between I/O polls.
 const COMPUTE: Duration = Duration::from_micros(200);
@@ -56,9 +56,6 @@ pub struct WalArgs {
     /// Run for a few seconds instead of about a minute
     #[arg(long)]
     quick: bool,
-    /// Write all results to this file, as JSON
-    #[arg(long)]
-    json: Option<PathBuf>,
 }
 
 fn parse_only(part: &str) -> Result<String, String> {
@@ -265,7 +262,7 @@ struct Measured {
 /// # Errors
 /// See [`WalBenchError`].
 pub fn run(args: &WalArgs) -> Result<(), WalBenchError> {
-    report::begin_run(args.json.as_deref())?;
+    frame::begin_in(&args.dir)?;
     preflight::prepare(1, coracle::runtime::IO_MEMORY_BYTES).map_err(RuntimeError::from)?;
     let scratch = scratch(&args.dir)?;
     let device = DeviceFacts::of(scratch.path())?;
@@ -289,7 +286,7 @@ pub fn run(args: &WalArgs) -> Result<(), WalBenchError> {
     };
     let report = Report { device, sync, o_direct, rows, methods, verdict };
     print(&report);
-    conclude(args.json.as_deref(), &report, ending)
+    frame::conclude(&report, ending)
 }
 
 async fn measure(

@@ -164,7 +164,7 @@ fn output_paths_are_checked_before_the_run() {
         &format!("pauses --addr {}", frozen.local_addr().unwrap()),
     ] {
         let mut run = Run::start(&format!("{line} --json missing/out"));
-        assert_eq!(run.end().code(), Some(1));
+        assert_eq!(run.end().code(), Some(2));
         let output = run.process.output();
         assert!(output.contains("missing/out") && output.lines().count() == 1, "{output}");
     }

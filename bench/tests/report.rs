@@ -39,19 +39,17 @@ fn compare_fails_on_regressions_and_on_bad_files() {
     let out: Value = serde_json::from_str(&read(dir, "out")).unwrap();
     let change = out["changes"].as_array().unwrap().iter().find(|it| it["name"] == "per_second");
     assert_eq!(change.unwrap()["change_percent"], -20.0);
-    expect(dir, "compare fast page", 1, "page is not JSON");
-    expect(dir, "compare missing fast", 1, "missing cannot be read");
+    expect(dir, "compare fast page", 2, "page is not JSON");
+    expect(dir, "compare missing fast", 2, "missing cannot be read");
 }
 
 #[test]
 fn the_page_of_a_failed_run_has_the_error_but_no_password() {
     let dir = tempfile::tempdir().unwrap();
-    expect(dir.path(), "compare me:hunter2@a b --html out", 1, "cannot be read");
+    expect(dir.path(), "load --addr me:hunter2@a --html out", 1, "@a");
     let page = read(dir.path(), "out");
-    assert!(
-        page.contains("Failed: me:***@a cannot be read") && !page.contains("hunter2"),
-        "{page}"
-    );
+    assert!(page.contains("Failed: ") && page.contains("me:***@a"), "{page}");
+    assert!(!page.contains("hunter2"), "{page}");
 }
 
 #[test]
@@ -61,14 +59,14 @@ fn a_failed_run_replaces_earlier_results_but_a_wrong_path_does_not() {
     for name in ["coracle-suite.html", "coracle-suite.json"] {
         fs::write(dir.join(name), "earlier").unwrap();
     }
-    expect(dir, "suite --dir coracle-suite.json/data", 1, "coracle-suite.json/data");
+    expect(dir, "suite --dir coracle-suite.json/data", 2, "coracle-suite.json/data");
     assert_eq!(
         read(dir, "coracle-suite.html") + &read(dir, "coracle-suite.json"),
         "earlierearlier"
     );
-    let line = "recovery --dir coracle-suite.json/data --json coracle-suite.json";
-    expect(dir, line, 1, "coracle-suite.json/data");
-    expect(dir, "compare coracle-suite.json coracle-suite.json", 1, "from a failed run");
+    let line = "idle --server /bin/false --json coracle-suite.json";
+    expect(dir, line, 1, "node ");
+    expect(dir, "compare coracle-suite.json coracle-suite.json", 2, "from a failed run");
 }
 
 #[test]
@@ -79,10 +77,11 @@ fn a_failed_load_replaces_earlier_results_but_wrong_options_do_not() {
         fs::write(dir.join(name), "earlier").unwrap();
     }
     let line = "embedded --json json --html html";
-    expect(dir, &format!("{line} --batch 7"), 1, "multiple of --batch");
-    expect(dir, &format!("{line} --hdr-log no/log"), 1, "no/log");
+    expect(dir, &format!("{line} --batch 7"), 2, "multiple of --batch");
+    expect(dir, &format!("{line} --hdr-log no/log"), 2, "no/log");
+    expect(dir, &format!("{line} --dir json/data"), 2, "json/data");
     assert_eq!(read(dir, "json") + &read(dir, "html"), "earlierearlier");
-    expect(dir, &format!("{line} --dir json/data"), 1, "json/data");
+    expect(dir, &format!("{line} --addr nonsense --timeout-ms 100"), 1, "nonsense");
     assert!(read(dir, "json").contains("\"error\"") && read(dir, "html").contains("Failed: "));
 }
 
@@ -94,7 +93,7 @@ fn two_outputs_cannot_share_a_file_but_a_page_can_replace_the_one_beside_it() {
     expect(dir, "compare a a --html same", 0, "no regression");
     let page = read(dir, "same");
     for other in ["--html", "--hdr-log", "--flamegraph"] {
-        expect(dir, &format!("embedded --json same {other} ./same"), 1, "the same file");
+        expect(dir, &format!("embedded --json same {other} ./same"), 2, "the same file");
     }
     assert_eq!(read(dir, "same"), page);
     expect(dir, "compare a a --beside same --html same", 0, "no regression");
@@ -127,16 +126,16 @@ fn a_failed_part_fails_the_suite() {
     let (code, output) = run(dir, "ulimit -c 0; ulimit -f 512; \"$0\" suite --quick --only log");
     assert!(code == Some(1) && output.contains("2 part(s) of the suite have no"), "{output}");
     assert!(read(dir, "coracle-suite.html").contains("<td>log: 4 KiB</td><td>FAILED</td>"));
-    expect(dir, "compare coracle-suite.json coracle-suite.json", 1, "from a failed run");
+    expect(dir, "compare coracle-suite.json coracle-suite.json", 2, "from a failed run");
 }
 
 #[test]
 fn the_suite_checks_its_paths_first() {
     let dir = tempfile::tempdir().unwrap();
-    expect(dir.path(), "suite --html no/page", 1, "no/page");
+    expect(dir.path(), "suite --html no/page", 2, "no/page");
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
-    expect(dir.path(), "suite --json no/results", 1, "no/results");
-    assert!(!read(dir.path(), "coracle-suite.html").contains("<table>"));
+    expect(dir.path(), "suite --json no/results", 2, "no/results");
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
 }
 
 #[test]
@@ -152,5 +151,16 @@ fn an_interrupted_suite_writes_its_files_and_removes_its_data() {
     assert_eq!(suite.wait().unwrap().code(), Some(130));
     assert_eq!(fs::read_dir(dir).unwrap().count(), 2, "only the results are left");
     assert!(read(dir, "coracle-suite.html").contains("<td>not run</td>"));
-    expect(dir, "compare coracle-suite.json coracle-suite.json", 1, "from an interrupted run");
+    expect(dir, "compare coracle-suite.json coracle-suite.json", 2, "from an interrupted run");
+}
+
+#[test]
+fn a_server_in_this_process_is_loaded_and_drawn() {
+    let dir = tempfile::tempdir().unwrap();
+    let load = "load --requests 5000 --keys 10 --clients 2 --pipeline 100 --timeout-ms 60000";
+    expect(dir.path(), &format!("{load} --seconds 120 --flamegraph out"), 0, "");
+    let drawn = read(dir.path(), "out");
+    for text in ["<svg", "coracle::server", "<title>coracle_engine::"] {
+        assert!(drawn.contains(text), "no {text} in {} bytes", drawn.len());
+    }
 }

@@ -17,13 +17,12 @@ use coracle::{Client, Log, Shard, Store};
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 
 use self::node::Note;
-use crate::ending::conclude;
 use crate::nodes::{Cluster, Spec, finish};
-use crate::report::{self, Table};
+use crate::report::Table;
 use crate::scratch::{FileArgs, scratch};
-use crate::{interrupt, usage};
+use crate::{frame, interrupt, usage};
 
-type Fallible<T = ()> = Result<T, Box<dyn std::error::Error>>;
+type Fallible<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 const MIB: f64 = (1 << 20) as f64;
 /// The number of shards that hold the data, and the size of their values.
@@ -75,15 +74,14 @@ impl Outcome {
 /// # Errors
 /// A step has failed. The results so far are still reported.
 pub fn run(args: &BackupArgs) -> Fallible {
-    let json = args.files.json.as_deref();
-    report::begin_run(json)?;
+    frame::begin_in(&args.files.dir)?;
     let BackupArgs { data_mib, kind, shards, .. } = args;
     let title = format!("backups: {data_mib} MiB in {kind}s, and {shards} small shards");
     let mut out =
         Outcome(Table::new(title, &["", "measured", "baseline", "ratio"]), BTreeMap::new());
     let ending = large(args, &mut out).and_then(|()| incremental(args, &mut out));
     out.0.print();
-    conclude(json, &out.1, ending)
+    frame::conclude(&out.1, ending)
 }
 
 fn start(dir: &Path) -> Fallible<(Cluster, Client)> {
@@ -166,7 +164,7 @@ fn value(shard: u64, number: u64) -> Vec<u8> {
 }
 
 /// Makes a call for each item, many at a time.
-fn call_all<T, U, E: std::error::Error + 'static>(
+fn call_all<T, U, E: std::error::Error + Send + Sync + 'static>(
     items: impl Iterator<Item = T>,
     call: impl AsyncFn(T) -> Result<U, E>,
 ) -> Fallible<Vec<U>> {

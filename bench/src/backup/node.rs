@@ -34,7 +34,7 @@ impl Machine for Note {
 ///
 /// # Errors
 /// The node cannot start.
-pub fn run(args: &ChildArgs) -> Result<(), Box<dyn Error>> {
+pub fn run(args: &ChildArgs) -> Result<(), Box<dyn Error + Send + Sync>> {
     let app = App::new()
         .kind("log", Log::new())
         .kind("store", Store::new())

@@ -20,6 +20,7 @@ use thiserror::Error;
 use self::figures::Figure;
 use self::results::{Results, Unusable};
 use crate::environment::Environment;
+use crate::frame;
 use crate::report::{self, JsonError, Table, grouped};
 
 /// Options of `coracle-bench compare`.
@@ -34,9 +35,6 @@ pub struct CompareArgs {
     /// Fail if a figure of B is worse by more than this percentage, and by more than its noise
     #[arg(long, value_name = "PERCENT", default_value_t = 10.0, value_parser = parse_percent)]
     threshold: f64,
-    /// Write the differences to this file
-    #[arg(long, value_name = "FILE")]
-    json: Option<PathBuf>,
 }
 
 fn parse_percent(text: &str) -> Result<f64, String> {
@@ -78,21 +76,21 @@ pub enum CompareError {
 /// # Errors
 /// [`CompareError`].
 pub fn run(args: &CompareArgs) -> Result<(), CompareError> {
-    report::begin_run(args.json.as_deref())?;
     let read = |path: &Path| {
         Results::read(path)
             .map_err(|source| CompareError::File { path: path.display().to_string(), source })
     };
     let (a, b) = (read(&args.a)?, read(&args.b)?);
     let changes = changes(&a, &b, args.threshold)?;
+    frame::begin();
     let title = format!("A is {}, B is {}", args.a.display(), args.b.display());
     let mut table = Table::new(title, &["", "A", "B", "change", "noise", ""]);
     changes.iter().for_each(|change| table.row(change.row()));
     table.print();
     let warnings = warnings(&a, &b, &changes);
-    warnings.iter().for_each(|warning| report::print(&format!("warning: {warning}\n")));
+    warnings.iter().for_each(|warning| frame::warn(warning));
     let rows = Vec::from_iter(changes.iter().map(Change::to_json));
-    report::write_json(args.json.as_deref(), &json!({"changes": rows, "warnings": warnings}))?;
+    frame::record(&json!({"changes": rows, "warnings": warnings}));
     let regressed = changes.iter().filter(|change| change.verdict == Verdict::Regression);
     let figures = Vec::from_iter(regressed.map(|change| change.name.to_owned()));
     if !figures.is_empty() {

@@ -24,9 +24,8 @@ use thiserror::Error;
 
 use super::baseline::connected_pair;
 use crate::busy::processor_time;
-use crate::ending::check_interrupt;
 use crate::harness::meter::Rate;
-use crate::interrupt;
+use crate::interrupt::{self, check_interrupt};
 
 /// Number of leader-and-follower groups that run concurrently and share the commands in flight.
 const GROUPS: usize = 2;

@@ -36,9 +36,8 @@ use crate::harness::sender::Load;
 use crate::harness::serve::{self, ServeArgs};
 use crate::harness::site::Site;
 use crate::harness::workload::plain_prefix;
-use crate::interrupt;
-use crate::report::write_json;
 use crate::scratch::scratch;
+use crate::{frame, interrupt};
 use baseline::Baseline;
 use error::RunError;
 use machine::{FILLER, SEQUENCE_BYTES};
@@ -197,7 +196,7 @@ fn measure_and_report(args: &EmbeddedArgs) -> Result<(), RunError> {
     let cores = (args.via() == Via::Cores).then(|| Cores::new(args.run.cores));
     let site = start(args, dir, cores.as_ref())?;
     let measured = measure_site(args, &site, cores.as_ref());
-    let stopped = site.stop(&args.run);
+    let stopped = site.stop();
     let Ok((results, growth)) = measured else { return Ok(stopped.and(measured.map(drop))?) };
     let dir = dir.filter(|_| !interrupt::is_requested());
     let mut second_baseline = Ok(());
@@ -211,7 +210,7 @@ fn measure_and_report(args: &EmbeddedArgs) -> Result<(), RunError> {
     let floor = dir.and_then(|dir| run_floor(args, dir));
     let mut outcome = Outcome::new(args, results, growth, raw.as_ref(), floor);
     outcome.print();
-    write_json(args.run.json.as_deref(), &outcome)?;
+    frame::record(&outcome);
     stopped?;
     outcome.results.error.take().map_or(Ok(()), Err)?;
     let counts = outcome.check();
@@ -334,7 +333,6 @@ fn run_floor(args: &EmbeddedArgs, dir: &Path) -> Option<Rate> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use std::fs::File;
 
     use super::*;
     use crate::testing::parse;
@@ -348,13 +346,11 @@ mod tests {
     #[test]
     fn a_real_cluster_commits_and_applies_all_that_it_acknowledges() {
         let dir = tempfile::tempdir().unwrap();
-        let json = dir.path().join("out.json");
         let options =
             "--nodes 1 --shards 3 --rate 100 --in-flight 20 --batch 5 --seconds 3 --warmup 0";
-        let mut args = arguments(dir.path(), options);
-        args.run.json = Some(json.clone());
+        let args = arguments(dir.path(), options);
         run(&args).unwrap();
-        let found: serde_json::Value = serde_json::from_reader(File::open(&json).unwrap()).unwrap();
+        let found = frame::recorded();
         assert!(found["committed"] != 0 && found["failed"] == 0, "{found}");
         let seconds = found["progress"].as_array().unwrap().iter();
         let progress: u64 = seconds.map(|second| second["ok"].as_u64().unwrap()).sum();
@@ -363,20 +359,18 @@ mod tests {
         assert!(found["cpu_us_per_commit"].as_f64() > Some(0.0), "{found}");
         assert_eq!(found["committed"].as_u64().unwrap() % 5, 0, "{found}");
         assert!(found["raw"]["commit_bound_us"].as_f64().unwrap() > 0.0, "{found}");
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "only the results are left");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "the data is removed");
     }
 
     /// Runs a brief load, checks that all commands were applied, and returns the JSON.
     fn run_briefly(options: &str) -> serde_json::Value {
         let dir = tempfile::tempdir().unwrap();
-        let mut args =
-            arguments(dir.path(), &format!("{options} --seconds 2 --warmup 0 --no-floor"));
-        let json = args.run.json.insert(dir.path().join("out.json")).clone();
+        let args = arguments(dir.path(), &format!("{options} --seconds 2 --warmup 0 --no-floor"));
         // A slow machine may commit nothing in the measured time.
         let result = run(&args);
         let is_slow = matches!(result, Err(RunError::Harness(HarnessError::NothingMeasured)));
         assert!(result.is_ok() || is_slow, "{result:?}");
-        let found: serde_json::Value = serde_json::from_reader(File::open(json).unwrap()).unwrap();
+        let found = frame::recorded();
         assert_eq!(found["applied"], found["committed_ever"], "{found}");
         // Each shard commits a probe before the load begins.
         assert!(found["applied"].as_u64() > found["shards"].as_u64(), "{found}");
@@ -435,11 +429,9 @@ mod tests {
 
     #[test]
     fn output_paths_are_checked_before_anything_else_is_done() {
-        for option in ["--json", "--hdr-log", "--flamegraph"] {
-            let args = arguments(Path::new("/no/such/place"), &format!("{option} /no/such/file"));
-            let error = run(&args).unwrap_err().to_string();
-            assert!(error.contains("/no/such/file"), "{error}");
-        }
+        let args = arguments(Path::new("/no/such/place"), "--hdr-log /no/such/file");
+        let error = run(&args).unwrap_err().to_string();
+        assert!(error.contains("/no/such/file"), "{error}");
     }
 
     #[test]

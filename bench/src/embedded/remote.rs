@@ -28,7 +28,7 @@ pub fn subcommand(is_for_producers: bool) -> &'static [&'static str] {
 ///
 /// # Errors
 /// Fails if a node cannot start, or a file cannot be written.
-pub fn run_child(args: &ChildArgs) -> Result<(), Box<dyn std::error::Error>> {
+pub fn run_child(args: &ChildArgs) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let app = app_of(if args.ordered { machine::ordered } else { machine::plain });
     Ok(child::run(&args.nodes, &app)?)
 }

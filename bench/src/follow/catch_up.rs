@@ -13,8 +13,9 @@ use super::outcome::PhaseResult;
 use super::readers::read_until;
 use super::site::Site;
 use super::writers::{ENDLESS, Plan};
+use crate::frame::Limit;
 use crate::nodes::finish;
-use crate::target::{Target, mib};
+use crate::report::mib;
 use crate::usage::read_bytes;
 
 /// The shard with the backlog. A [`Plan`] for one shard writes to it.
@@ -130,13 +131,8 @@ impl Passes {
             .figure("raw_mib_per_second", "raw sequential read, MiB/s", raw_rate)
             .figure("writers_before_per_second", "writers before, messages/s", before)
             .figure("writers_meanwhile_per_second", "writers meanwhile, messages/s", meanwhile)
-            .target(Target::at_most(
-                "bytes read / delivered",
-                amplification,
-                AMPLIFICATION_MAX,
-                "x",
-            ))
-            .target(Target::at_least("catch-up / raw read rate", share, RATE_PERCENT_MIN, "%"))
-            .target(Target::at_least("writers meanwhile / before", kept, WRITERS_PERCENT_MIN, "%"))
+            .target(Limit::at_most("bytes read / delivered", amplification, AMPLIFICATION_MAX, "x"))
+            .target(Limit::at_least("catch-up / raw read rate", share, RATE_PERCENT_MIN, "%"))
+            .target(Limit::at_least("writers meanwhile / before", kept, WRITERS_PERCENT_MIN, "%"))
     }
 }

@@ -8,8 +8,8 @@ use super::outcome::PhaseResult;
 use super::readers::Followers;
 use super::site::Site;
 use super::writers::Plan;
+use crate::frame::Limit;
 use crate::nodes::Cluster;
-use crate::target::Target;
 use crate::usage::cpu_seconds;
 
 /// The limit on the cost of the followers, in percent of one core.
@@ -35,7 +35,7 @@ pub fn run(args: &FollowArgs) -> Result<PhaseResult, FollowError> {
     Ok(PhaseResult::new(Phase::Idle, consumed.count)
         .figure("cpu_percent_without", "all nodes without followers, % of a core", without)
         .figure("cpu_percent_with", "all nodes with followers, % of a core", with)
-        .target(Target::at_most(what, with - without, COST_PERCENT_MAX, "% of a core")))
+        .target(Limit::at_most(what, with - without, COST_PERCENT_MAX, "% of a core")))
 }
 
 /// Returns the CPU time of all nodes in percent of one core, or NaN if the kernel reports none.

@@ -13,8 +13,8 @@ use super::outcome::PhaseResult;
 use super::readers::Followers;
 use super::site::{CALLS_MAX, Site};
 use super::writers::{ENDLESS, Plan};
+use crate::frame::Limit;
 use crate::nodes::finish;
-use crate::target::Target;
 use crate::usage::{open_files, threads};
 
 /// The limit on the threads of a node with one core.
@@ -60,8 +60,8 @@ pub fn run(args: &FollowArgs) -> Result<PhaseResult, FollowError> {
     let (files, files_max) = (most_files.get() as f64, settings.open_files as f64 / 2.0);
     Ok(PhaseResult::new(Phase::Many, consumed.count + quiet.len() as u64)
         .figure("appended_per_second", "appended, messages/s", written.per_second())
-        .target(Target::at_most("open files of a node", files, files_max, "files"))
-        .target(Target::at_most(
+        .target(Limit::at_most("open files of a node", files, files_max, "files"))
+        .target(Limit::at_most(
             "threads of a node",
             most_threads.get() as f64,
             THREADS_MAX,

@@ -30,20 +30,19 @@ use self::error::FollowError;
 pub use self::options::FollowArgs;
 use self::options::Phase;
 use self::outcome::Outcome;
-use crate::ending::conclude;
-use crate::report::{self, Progress};
+use crate::frame;
+use crate::report::Progress;
 
 /// Runs the command: runs each phase on a new cluster, and reports the results.
 ///
 /// # Errors
 /// [`FollowError`]. The results of the completed phases are still reported.
-pub fn run(args: &FollowArgs) -> Result<(), FollowError> {
-    let json = args.files.json.as_deref();
-    report::begin_run(json)?;
+pub fn run(args: &FollowArgs) -> frame::Fallible {
+    frame::begin_in(&args.files.dir)?;
     let mut outcome = Outcome::new(args.settings);
     let ending = run_phases(args, &mut outcome);
-    outcome.print();
-    conclude(json, &outcome, ending)
+    let ending = ending.map_err(Into::into).and(outcome.report());
+    frame::conclude(&outcome, ending)
 }
 
 fn run_phases(args: &FollowArgs, outcome: &mut Outcome) -> Result<(), FollowError> {
@@ -65,7 +64,7 @@ fn run_phases(args: &FollowArgs, outcome: &mut Outcome) -> Result<(), FollowErro
             Phase::Many => many::run(args)?,
             Phase::Retention => retention::run(args)?,
         };
-        progress.step(done, &result.summary());
+        progress.step(done, phase.title());
         outcome.phases.push(result);
     }
     Ok(())

@@ -35,7 +35,7 @@ pub struct NodeArgs {
 ///
 /// # Errors
 /// The node cannot start.
-pub fn run(args: &NodeArgs) -> Result<(), Box<dyn Error>> {
+pub fn run(args: &NodeArgs) -> Result<(), Box<dyn Error + Send + Sync>> {
     if let limit @ Some(_) = args.open_files {
         setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit })?;
     }

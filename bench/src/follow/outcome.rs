@@ -4,8 +4,8 @@ use serde::{Serialize, Serializer};
 
 use super::message::MESSAGE_BYTES;
 use super::options::{Phase, Settings};
-use crate::report::{Table, grouped};
-use crate::target::{self, Target, short};
+use crate::frame::{self, Limit};
+use crate::report::{Table, grouped, short};
 
 /// The settings of a run, and the results of its completed phases.
 #[derive(Debug, Serialize)]
@@ -21,7 +21,7 @@ pub struct PhaseResult {
     name: Phase,
     #[serde(serialize_with = "by_key")]
     figures: Vec<Figure>,
-    targets: Vec<Target>,
+    targets: Vec<Limit>,
 }
 
 #[derive(Debug)]
@@ -47,15 +47,9 @@ impl PhaseResult {
     }
 
     /// Adds a target.
-    pub fn target(mut self, target: Target) -> Self {
+    pub fn target(mut self, target: Limit) -> Self {
         self.targets.push(target);
         self
-    }
-
-    /// Returns one line for the progress display.
-    pub fn summary(&self) -> String {
-        let met = self.targets.iter().filter(|target| target.met).count();
-        format!("{}: {met} of {} targets met", self.name.title(), self.targets.len())
     }
 }
 
@@ -64,11 +58,8 @@ impl Outcome {
         Self { settings, phases: Vec::new() }
     }
 
-    /// Prints the tables, unless no phase was completed.
-    pub fn print(&self) {
-        if self.phases.is_empty() {
-            return;
-        }
+    /// Prints the tables. Fails as [`frame::judge`] does.
+    pub fn report(&self) -> frame::Fallible {
         let nodes = self.settings.nodes;
         for phase in &self.phases {
             let name = phase.name.title();
@@ -80,7 +71,7 @@ impl Outcome {
             }
             table.print();
         }
-        target::table(self.phases.iter().flat_map(|phase| &phase.targets)).print_as_summary();
+        frame::judge(&Vec::from_iter(self.phases.iter().flat_map(|phase| phase.targets.clone())))
     }
 }
 

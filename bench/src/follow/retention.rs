@@ -11,8 +11,9 @@ use super::outcome::PhaseResult;
 use super::readers::read_until;
 use super::site::Site;
 use super::writers::{Plan, Written};
+use crate::frame::Limit;
 use crate::nodes::{Activity, TIMEOUT, finish};
-use crate::target::{Target, mib, peak};
+use crate::report::{mib, peak};
 use crate::usage::rss_bytes;
 
 /// The amount that is written, as a multiple of the limit.
@@ -74,9 +75,9 @@ pub fn run(args: &FollowArgs) -> Result<PhaseResult, FollowError> {
         .figure("resident_late_mib", "resident memory late, MiB", late)
         .figure("limited_per_second", "with retention, messages/s", with)
         .figure("unlimited_per_second", "without retention, messages/s", without)
-        .target(Target::at_most("peak disk use of a node", highest(|it| it.disk), allowed, "MiB"))
-        .target(Target::at_most("memory late / early", late / early, MEMORY_RATIO_MAX, "x"))
-        .target(Target::at_least("with / without retention", kept, THROUGHPUT_PERCENT_MIN, "%")))
+        .target(Limit::at_most("peak disk use of a node", highest(|it| it.disk), allowed, "MiB"))
+        .target(Limit::at_most("memory late / early", late / early, MEMORY_RATIO_MAX, "x"))
+        .target(Limit::at_least("with / without retention", kept, THROUGHPUT_PERCENT_MIN, "%")))
 }
 
 /// Appends `messages` to each shard, and samples the nodes meanwhile and at the end.

@@ -7,9 +7,9 @@ use super::probes;
 use super::readers::Followers;
 use super::site::Site;
 use super::writers::{ENDLESS, Plan};
+use crate::frame::Limit;
 use crate::latency::LatencySummary;
 use crate::page;
-use crate::target::Target;
 
 /// The limit on the median time until a reader has a message, in median commit latencies.
 const DELIVERY_RATIO_MAX: f64 = 1.5;
@@ -32,7 +32,7 @@ pub fn throughput(args: &FollowArgs) -> Result<(PhaseResult, f64), FollowError> 
     let result = PhaseResult::new(Phase::Stream, consumed.count)
         .figure("appended_per_second", "appended, messages/s", written.per_second())
         .figure("consumed_per_second", "consumed, messages/s", rate)
-        .target(Target::at_least("consumed in order", verified, appended, "messages"));
+        .target(Limit::at_least("consumed in order", verified, appended, "messages"));
     Ok((result, rate))
 }
 
@@ -67,5 +67,5 @@ pub fn latency(args: &FollowArgs, full_rate: f64) -> Result<PhaseResult, FollowE
         .figure("commit_p99_us", "commit p99, us", commit.p99_us)
         .figure("delivery_p50_us", "delivery p50, us", delivery.p50_us)
         .figure("delivery_p99_us", "delivery p99, us", delivery.p99_us)
-        .target(Target::at_most("delivery / commit latency, p50", ratio, DELIVERY_RATIO_MAX, "x")))
+        .target(Limit::at_most("delivery / commit latency, p50", ratio, DELIVERY_RATIO_MAX, "x")))
 }

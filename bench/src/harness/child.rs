@@ -69,7 +69,9 @@ pub fn run(args: &NodesArgs, app: Define<'_>) -> Result<(), HarnessError> {
             .and_then(|()| std::fs::rename(&new_file, &leader_file))
             .map_err(|source| HarnessError::File { path: leader_file.clone(), source })
     })?;
-    Ok(profile.map_or(Ok(()), Profile::write)?)
+    let samples = serde_json::json!(profile.map(Profile::finish).transpose()?).to_string();
+    std::fs::write(&flame_file, samples)
+        .map_err(|source| HarnessError::File { path: flame_file, source })
 }
 
 /// Calls `report` with each new leader of `watched`, or of the `chosen` shard once there is one,

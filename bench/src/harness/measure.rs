@@ -10,10 +10,9 @@ use super::options::RunArgs;
 use super::processes::Processes;
 use super::results::{Results, Second};
 use super::site::Site;
-use crate::flame::Profile;
 use crate::interval_log::LatencyLog;
 use crate::report::{Progress, grouped, micros};
-use crate::{interrupt, page, sweep};
+use crate::{frame, interrupt, page, sweep};
 
 /// Receives the marks of a load.
 pub type OnMark<'a> = &'a mut dyn FnMut(Mark<'_>);
@@ -38,16 +37,14 @@ pub fn measure_shards(
     shards: u32,
     mut load: impl FnMut(Plan, OnMark<'_>) -> Result<Driven, HarnessError>,
 ) -> Result<Results, HarnessError> {
-    let own_profile = args.flamegraph.as_deref().filter(|_| site.processes().is_none());
-    let profile = own_profile.map(Profile::start).transpose()?;
     let plan = args.plan(shards);
-    let mut results = if args.sweep.is_on() {
-        run_sweep(args, site, plan, &mut load)?
-    } else {
-        measure_once(args, site, plan, &mut load)?
-    };
-    results.defer(profile.map_or(Ok(()), Profile::write));
-    Ok(results)
+    frame::profiled(|| {
+        if args.sweep.is_on() {
+            run_sweep(args, site, plan, &mut load)
+        } else {
+            measure_once(args, site, plan, &mut load)
+        }
+    })
 }
 
 /// Returns the results of the sweep's first load, with all steps attached.

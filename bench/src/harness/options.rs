@@ -10,7 +10,8 @@ use coracle::tls::ConnectorArgs;
 use super::drive::{Demand, Plan};
 use super::error::HarnessError;
 use super::fault::FaultArgs;
-use crate::report::{begin_run, check_output};
+use crate::frame;
+use crate::report::check_output;
 use crate::sweep::SweepArgs;
 
 /// Maximum number of proposals in flight. More would be refused as overloaded.
@@ -61,14 +62,8 @@ pub struct RunArgs {
     pub processes: bool,
     /// Load a running cluster through a client, given the peer address of one or more nodes
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', help_heading = "Cluster")]
-    #[arg(conflicts_with_all = ["nodes", "cores", "shards", "dir", "processes", "flamegraph"])]
+    #[arg(conflicts_with_all = ["nodes", "cores", "shards", "dir", "processes"])]
     pub addr: Vec<String>,
-    /// Write a flame graph (SVG) of the process that runs the leader of the first shard
-    #[arg(long, value_name = "FILE", help_heading = "Report")]
-    pub flamegraph: Option<PathBuf>,
-    /// Also write the results to this file
-    #[arg(long, value_name = "FILE", help_heading = "Report")]
-    pub json: Option<PathBuf>,
     /// Write the latencies of each second to this HdrHistogram interval log
     #[arg(long, value_name = "FILE", help_heading = "Report")]
     pub hdr_log: Option<PathBuf>,
@@ -118,10 +113,13 @@ impl RunArgs {
     /// # Errors
     /// [`HarnessError::Output`].
     pub fn check_outputs(&self) -> Result<(), HarnessError> {
-        for path in [&self.hdr_log, &self.flamegraph] {
-            check_output(path.as_deref())?;
+        check_output(self.hdr_log.as_deref())?;
+        if self.addr.is_empty() {
+            frame::begin_in(&self.dir)?;
+        } else {
+            frame::begin();
         }
-        Ok(begin_run(self.json.as_deref())?)
+        Ok(())
     }
 
     /// Returns the time after which a command has failed.

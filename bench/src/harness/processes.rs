@@ -1,7 +1,7 @@
 //! A cluster whose nodes run in [child](super::child) processes.
 
 use std::cell::Cell;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::child::{FLAME_FILE, LEADER_FILE, SHARD_FILE};
 use super::drive::LEADERS_WITHIN;
 use super::error::HarnessError;
 use super::wait::PARK_MAX;
-use crate::interrupt;
+use crate::{frame, interrupt};
 
 /// How long a child may take to write its flame graph.
 const FLAME_WITHIN: Duration = Duration::from_secs(120);
@@ -119,9 +119,11 @@ impl Processes {
     ///
     /// # Errors
     /// Fails if a child has exited or panicked, or the flame graph cannot be written.
-    pub fn stop(mut self, flamegraph: Option<&Path>) -> Result<(), HarnessError> {
+    pub fn stop(mut self) -> Result<(), HarnessError> {
         self.check()?;
-        let Some(path) = flamegraph else { return Ok(()) };
+        if !frame::is_profiled() {
+            return Ok(());
+        }
         let mut index = self.index(self.leader().unwrap_or(1));
         if self.killed.get() == Some(index) {
             index = (index + 1) % self.children.len();
@@ -131,9 +133,9 @@ impl Processes {
         for _ in 0..FLAME_WITHIN.as_millis() / PARK_MAX.as_millis() {
             match child.ended() {
                 Some(status) if status.code() == Some(interrupt::EXIT_CODE.into()) => {
-                    let copied = std::fs::copy(self.dir.join(FLAME_FILE), path).map(drop);
-                    return copied
-                        .map_err(|source| HarnessError::File { path: path.into(), source });
+                    let text = std::fs::read(self.dir.join(FLAME_FILE)).unwrap_or_default();
+                    serde_json::from_slice(&text).map_or_else(frame::defer, frame::add_samples);
+                    return Ok(());
                 }
                 Some(_) => break,
                 None => std::thread::sleep(PARK_MAX),

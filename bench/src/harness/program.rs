@@ -1,6 +1,5 @@
 //! The command line that a library user gets for their state machine.
 
-use std::error::Error;
 use std::fmt::Debug;
 use std::path::Path;
 use std::process::ExitCode;
@@ -17,8 +16,7 @@ use super::serve::{self, ServeArgs};
 use super::site::Site;
 use super::workload::{Next, NotInlined, measure_handles, measure_raw, open};
 use crate::compare::{self, CompareArgs};
-use crate::page::{self, PageArgs};
-use crate::report::write_json;
+use crate::frame::{self, ReportArgs};
 use crate::scratch::scratch;
 
 /// The subcommand that child processes run.
@@ -27,7 +25,6 @@ const CHILD: &str = "child-nodes";
 /// Loads a replicated state machine, and measures throughput and latency.
 #[derive(Parser)]
 #[command(name = "load test", args_conflicts_with_subcommands = true)]
-#[command(mut_args = |arg| arg.global(false))]
 struct Cli {
     #[command(subcommand)]
     command: Option<Command>,
@@ -38,7 +35,7 @@ struct Cli {
     #[command(flatten)]
     run: RunArgs,
     #[command(flatten)]
-    page: PageArgs,
+    report: ReportArgs,
 }
 
 impl Cli {
@@ -176,7 +173,7 @@ fn run_cli(
     coracle::process::tune_process();
     let path = std::env::args_os().next().unwrap_or_default();
     let program = Path::new(&path).file_name().unwrap_or_default().display().to_string();
-    page::run_command(&program, &cli.page, || -> Result<(), Box<dyn Error>> {
+    frame::run(&program, &cli.report, || {
         match &cli.command {
             None => match load(&cli.run, app, measure) {
                 Err(HarnessError::Interrupted) => {}
@@ -205,12 +202,12 @@ fn load(
         None => Site::remote(args)?,
     };
     let results = measure(args, &site);
-    let stopped = site.stop(args);
+    let stopped = site.stop();
     let Ok(results) = results else { return stopped.and(results.map(drop)) };
     results.table("").print();
     results.latency_table().print();
     results.print_warnings();
-    write_json(args.json.as_deref(), &results)?;
+    frame::record(&results);
     let verdict = results.check();
     stopped.and(results.error.map_or(verdict, Err))
 }
@@ -385,17 +382,14 @@ mod tests {
     }
 
     #[test]
-    fn a_log_or_flame_graph_that_cannot_be_written_keeps_the_results() {
-        let _alone = crate::flame::ALONE.lock();
+    fn a_log_that_cannot_be_written_keeps_the_results() {
         let dir = tempfile::tempdir().unwrap();
         let (site, _) = start(dir.path(), false);
-        for option in ["--hdr-log", "--flamegraph"] {
-            let mut args = arguments(&format!("--in-flight 1 {option} /dev/full"));
-            args.seconds = 0;
-            let results = measure_raw(&args, &site, |_, _| {}).unwrap();
-            assert!(results.committed_ever > 0);
-            assert!(results.error.unwrap().to_string().contains("/dev/full"), "{option}");
-        }
+        let mut args = arguments("--in-flight 1 --hdr-log /dev/full");
+        args.seconds = 0;
+        let results = measure_raw(&args, &site, |_, _| {}).unwrap();
+        assert!(results.committed_ever > 0);
+        assert!(results.error.unwrap().to_string().contains("/dev/full"));
     }
 
     #[test]

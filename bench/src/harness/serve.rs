@@ -11,9 +11,7 @@ use tracing_subscriber::EnvFilter;
 
 use super::cluster::{Define, StartError};
 use super::error::HarnessError;
-use crate::flame::Profile;
-use crate::interrupt;
-use crate::report::{begin_run, check_output};
+use crate::{frame, interrupt};
 
 /// Options of `serve`.
 #[derive(Args, Clone, Debug)]
@@ -21,18 +19,13 @@ pub struct ServeArgs {
     /// The node's configuration, in the TOML format of `coracle serve --config`
     #[arg(value_name = "FILE")]
     config: PathBuf,
-    /// Write a flame graph (SVG) of the node to this file when it stops
-    #[arg(long, value_name = "FILE")]
-    flamegraph: Option<PathBuf>,
 }
 
 /// Runs the node until Ctrl-C.
 ///
 /// # Errors
-/// Fails if the node cannot start, or the flame graph cannot be written.
+/// Fails if the node cannot start.
 pub fn run(args: &ServeArgs, app: Define<'_>) -> Result<(), HarnessError> {
-    check_output(args.flamegraph.as_deref())?;
-    begin_run(None)?;
     let start = || -> Result<Node, StartError> {
         let builder = ConfigFile::read(&args.config)
             .and_then(|mut file| {
@@ -44,16 +37,18 @@ pub fn run(args: &ServeArgs, app: Define<'_>) -> Result<(), HarnessError> {
                 error.path = None;
                 error
             });
-        Ok(builder?.start()?)
+        let builder = builder?;
+        frame::begin();
+        Ok(builder.start()?)
     };
     let node =
         start().map_err(|reason| HarnessError::Serve { path: args.config.clone(), reason })?;
-    let profile = args.flamegraph.as_deref().map(Profile::start).transpose()?;
-    eprintln!("node {} is running; stop it with Ctrl-C", node.handle().id());
-    while interrupt::sleep(Duration::from_secs(60)).is_ok() {}
-    let written = profile.map_or(Ok(()), Profile::write);
+    frame::profiled(|| {
+        eprintln!("node {} is running; stop it with Ctrl-C", node.handle().id());
+        while interrupt::sleep(Duration::from_secs(60)).is_ok() {}
+    });
     node.stop();
-    Ok(written?)
+    Ok(())
 }
 
 /// Takes the log settings out of `file`, unless the caller has set up logging already.

@@ -14,6 +14,7 @@ use super::error::HarnessError;
 use super::options::RunArgs;
 use super::processes::Processes;
 use super::wait::block_on;
+use crate::frame;
 
 /// How long a remote cluster may take to answer, unless `--timeout-ms` is shorter.
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
@@ -77,7 +78,7 @@ impl Site {
         let free = free.map_err(|error| HarnessError::Start(error.into()))?;
         let config = LocalClusterConfig { nodes, cores, shards, ..free };
         let processes =
-            Processes::start(&config, subcommand, args.processes, args.flamegraph.is_some())?;
+            Processes::start(&config, subcommand, args.processes, frame::is_profiled())?;
         let address = |member: Member| format!("{}:{}", member.peer_host, member.peer_port);
         let builder = Client::builder(config.members().into_iter().map(address));
         let client = connect(builder, LEADERS_WITHIN)?;
@@ -139,10 +140,10 @@ impl Site {
     ///
     /// # Errors
     /// Fails if a child has exited by itself, or the flame graph cannot be written.
-    pub fn stop(self, args: &RunArgs) -> Result<(), HarnessError> {
+    pub fn stop(self) -> Result<(), HarnessError> {
         match self {
             Self::InProcess(cluster) => cluster.stop(),
-            Self::Children(processes, _) => processes.stop(args.flamegraph.as_deref())?,
+            Self::Children(processes, _) => processes.stop()?,
             Self::Remote(_) => {}
         }
         Ok(())

@@ -15,15 +15,13 @@ use crate::sweep::SweepArgs;
 /// Options of `coracle-bench load`.
 #[derive(Args, Clone, Debug)]
 pub struct LoadArgs {
-    /// Seed servers as host:port; one member of a cluster is enough
-    #[arg(long, default_value = "127.0.0.1:7001", value_delimiter = ',')]
+    /// Seed servers as host:port; one member of a cluster is enough [default: 127.0.0.1:7001, or
+    /// with --flamegraph a server in this process]
+    #[arg(long, value_delimiter = ',')]
     pub(super) addr: Vec<String>,
     /// Treat the address as a single RESP server, not a cluster
     #[arg(long)]
     pub(super) single: bool,
-    /// Run a single-core server in this process, and write a flame graph of server and load
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["addr", "single"])]
-    pub(super) flamegraph: Option<PathBuf>,
     /// End each batch that has writes with `WAITAOF 1 N 0`, so that they count only when they are
     /// also on disk on N replicas (Redis 7.2 or newer)
     #[arg(long, value_name = "N", conflicts_with = "rate")]
@@ -45,9 +43,6 @@ pub struct LoadArgs {
     #[arg(long, default_value_t = 10_000)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=600_000))]
     pub(super) retry_ms: u64,
-    /// Also write the results to this file
-    #[arg(long, value_name = "FILE")]
-    pub(super) json: Option<PathBuf>,
     /// Write the latencies of each second to this file, as an HdrHistogram interval log
     #[arg(long, value_name = "FILE")]
     pub(super) hdr_log: Option<PathBuf>,

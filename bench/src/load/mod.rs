@@ -69,11 +69,10 @@ use serde::Serialize;
 use spec::Spec;
 use timeline::Second;
 
-use crate::flame::Profile;
-use crate::interrupt;
 use crate::interval_log::LatencyLog;
 use crate::report::{self, Progress, grouped};
 use crate::sweep::{self, Sweep};
+use crate::{frame, interrupt};
 
 pub use args::LoadArgs;
 pub use error::LoadError;
@@ -90,18 +89,18 @@ const PRELOAD_PIPELINE_MAX: usize = 16;
 /// [`LoadError`]. The module documentation says when a run counts as failed.
 pub fn run(args: &LoadArgs) -> Result<(), LoadError> {
     let spec = args.resolve()?;
-    for path in [&args.hdr_log, &args.flamegraph] {
-        report::check_output(path.as_deref())?;
+    report::check_output(args.hdr_log.as_deref())?;
+    frame::begin();
+    if !args.addr.is_empty() {
+        return frame::profiled(|| load(args, &spec));
+    } else if !frame::is_profiled() {
+        return load(&LoadArgs { addr: vec!["127.0.0.1:7001".to_owned()], ..args.clone() }, &spec);
     }
-    report::begin_run(args.json.as_deref())?;
-    let Some(path) = &args.flamegraph else { return load(args, &spec) };
     let server = OwnServer::start()?;
     let args = LoadArgs { addr: vec![server.address.clone()], ..args.clone() };
-    let profile = Profile::start(path)?;
-    let result = load(&args, &spec);
-    let written = profile.write();
+    let result = frame::profiled(|| load(&args, &spec));
     server.cluster.stop();
-    result.and(written.map_err(Into::into))
+    result
 }
 
 fn load(args: &LoadArgs, spec: &Spec) -> Result<(), LoadError> {
@@ -113,14 +112,14 @@ fn load(args: &LoadArgs, spec: &Spec) -> Result<(), LoadError> {
     let verdict = if args.sweep.is_on() {
         let (outcome, ending) = run_sweep(args, &plan, &mut log);
         report::print(&outcome.findings.render());
-        report::write_json(args.json.as_deref(), &outcome)?;
+        frame::record(&outcome);
         outcome.findings.verdict().and(ending).and(outcome.sweep.check().map_err(Into::into))
     } else {
         let mut outcome = execute(&plan, &mut log)?;
         outcome.print();
         outcome.examine(&plan);
         report::print(&outcome.findings.render());
-        report::write_json(args.json.as_deref(), &outcome)?;
+        frame::record(&outcome);
         outcome.verdict()
     };
     verdict.and(log.finish().map_err(Into::into))

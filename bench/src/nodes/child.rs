@@ -45,7 +45,7 @@ impl ChildArgs {
     pub fn run<M: Into<Durable>>(
         &self,
         machines: impl FnOnce(&mut Config) -> M,
-    ) -> Result<(), Box<dyn Error>> {
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
         self.run_with(|mut config| {
             let machines: Durable = machines(&mut config).into();
             Ok(Node::durable_builder(config, machines).start()?)
@@ -58,8 +58,8 @@ impl ChildArgs {
     /// The node cannot start.
     pub fn run_with(
         &self,
-        start: impl FnOnce(Config) -> Result<Node, Box<dyn Error>>,
-    ) -> Result<(), Box<dyn Error>> {
+        start: impl FnOnce(Config) -> Result<Node, Box<dyn Error + Send + Sync>>,
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
         if let Some(cgroup) = &self.cgroup {
             fs::write(cgroup.join("cgroup.procs"), std::process::id().to_string())?;
         }

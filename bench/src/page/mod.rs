@@ -1,7 +1,7 @@
 //! `--html`: reports a run as one self-contained page that needs no scripts or network.
 //!
 //! Like standard output, the page is global to the process: commands add tables and curves as they
-//! report, and [`run_command`] writes it. The page embeds its data, so that a later run can be
+//! report, and [`Page`] writes it. The page embeds its data, so that a later run can be
 //! compared with it.
 
 mod chart;
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use self::chart::{Axes, Mark, Point};
 pub use self::chart::{BEST_STEP, REJECTED_STEPS};
-pub use self::command::{PageArgs, run_command};
+pub use self::command::Page;
 
 /// The chart title for commands that have only one distribution chart.
 pub const DISTRIBUTION: &str = "Latency distribution";

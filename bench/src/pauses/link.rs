@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use coracle_resp::connection::Connection;
 use coracle_resp::resp::{Reply, encode};
 
-use crate::ending::check_interrupt;
+use crate::interrupt::check_interrupt;
 
 /// Timeout for a reply.
 pub const REPLY_WITHIN: Duration = Duration::from_secs(120);

@@ -16,10 +16,10 @@ use coracle::{Client, ClientError, Consistency, Pending, ShardId};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::{Map, Value};
 
-use crate::ending::conclude;
+use crate::frame;
 use crate::harness::wait::Deadline;
 use crate::nodes::{Cluster, Spec, Status, finish};
-use crate::report::{self, Progress, Table, median};
+use crate::report::{Progress, Table, median};
 use crate::scratch::{FileArgs, scratch};
 use crate::usage::{cpu_seconds, rss_bytes};
 
@@ -35,7 +35,7 @@ const PHASE_WITHIN: Duration = Duration::from_secs(1800);
 /// The nodes, of which the last is killed.
 const NODES: usize = 3;
 
-type Outcome<T = ()> = Result<T, Box<dyn Error>>;
+type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 
 /// Options of `coracle-bench shards`.
 #[derive(Args, Clone, Debug)]
@@ -73,8 +73,7 @@ struct Run<'a> {
 /// # Errors
 /// A node or a call fails, or a shard loses its write. The results so far are still reported.
 pub fn run(args: &ShardsArgs) -> Outcome {
-    let json = args.files.json.as_deref();
-    report::begin_run(json)?;
+    frame::begin_in(&args.files.dir)?;
     let (dir, mut figures) = (scratch(&args.files.dir)?, Vec::new());
     let spec = Spec {
         command: node::SUBCOMMAND.to_owned(),
@@ -97,7 +96,7 @@ pub fn run(args: &ShardsArgs) -> Outcome {
     table.print();
     let figures: Map<_, _> =
         figures.into_iter().map(|(name, it)| (name, Value::from(it))).collect();
-    conclude(json, &figures, ending)
+    frame::conclude(&figures, ending)
 }
 
 impl Run<'_> {

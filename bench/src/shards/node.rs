@@ -49,7 +49,7 @@ impl StateMachine for Counter {
 ///
 /// # Errors
 /// The node cannot start.
-pub fn run(args: &ChildArgs) -> Result<(), Box<dyn Error>> {
+pub fn run(args: &ChildArgs) -> Result<(), Box<dyn Error + Send + Sync>> {
     args.run_with(|config| {
         let port = config.own_member().ok_or("no such node")?.client_port + 1;
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
@@ -67,7 +67,7 @@ pub fn run(args: &ChildArgs) -> Result<(), Box<dyn Error>> {
     })
 }
 
-fn snapshot_all(node: &NodeHandle) -> Result<(), Box<dyn Error>> {
+fn snapshot_all(node: &NodeHandle) -> Result<(), Box<dyn Error + Send + Sync>> {
     let shards = finish(node.status())?.into_iter().flat_map(|core| core.shards);
     let snapshots = stream::iter(shards).map(|status| node.snapshot(status.shard));
     Ok(finish(snapshots.buffer_unordered(super::IN_FLIGHT).try_for_each(async |_| Ok(())))??)

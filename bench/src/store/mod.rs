@@ -25,9 +25,9 @@ use self::error::StoreError;
 use self::outcome::Outcome;
 use self::phases::{Phase, Run};
 use self::ycsb::{Distribution, Placement};
-use crate::ending::conclude;
+use crate::frame;
 use crate::nodes::{Cluster, Spec};
-use crate::report::{self, Progress, grouped};
+use crate::report::{Progress, grouped};
 use crate::scratch::{FileArgs, scratch};
 
 /// Options of `coracle-bench store`.
@@ -110,8 +110,7 @@ pub fn run(args: &StoreArgs) -> Result<(), StoreError> {
     if args.phases.contains(&Phase::Rebuild) && args.node.nodes < 3 {
         return Err(StoreError::TooFewNodes);
     }
-    let json = args.files.json.as_deref();
-    report::begin_run(json)?;
+    frame::begin_in(&args.files.dir)?;
     let dir = scratch(&args.files.dir)?;
     let mut outcome = Outcome::new(args);
     let ending =
@@ -129,5 +128,5 @@ pub fn run(args: &StoreArgs) -> Result<(), StoreError> {
             Ok(())
         });
     outcome.print();
-    conclude(json, &outcome, ending)
+    frame::conclude(&outcome, ending)
 }

@@ -65,6 +65,6 @@ impl Logic for Blocking {
 ///
 /// # Errors
 /// The node cannot start.
-pub fn run(args: &NodeArgs) -> Result<(), Box<dyn Error>> {
+pub fn run(args: &NodeArgs) -> Result<(), Box<dyn Error + Send + Sync>> {
     args.child.run(|_| Store::with_logic(Blocking).with_sessions().memory_mib(args.memory_mib))
 }

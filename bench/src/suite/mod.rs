@@ -20,6 +20,7 @@ use thiserror::Error;
 use self::parts::{PARTS, Part, Topic};
 use self::summary::{Line, Round};
 use crate::environment::Environment;
+use crate::frame;
 use crate::interrupt::{self, Interrupted};
 use crate::report::{self, JsonError, Progress, Table};
 use crate::scratch::{ScratchError, scratch};
@@ -48,9 +49,6 @@ pub struct SuiteArgs {
     /// Run only the parts on these topics
     #[arg(long, value_enum, value_name = "TOPIC", value_delimiter = ',')]
     only: Vec<Topic>,
-    /// Write the results to this file, for `compare`
-    #[arg(long, value_name = "FILE", default_value = "coracle-suite.json")]
-    json: PathBuf,
 }
 
 /// The reason why the suite failed.
@@ -109,14 +107,14 @@ struct Report<'a> {
 /// [`SuiteError`]. The other parts still run after one has failed.
 pub fn run(args: &SuiteArgs) -> Result<(), SuiteError> {
     let dir = scratch(&args.dir)?;
-    report::begin_run(Some(&args.json))?;
+    frame::begin();
     let outcomes = measure(args, dir.path());
     let lines =
         Vec::from_iter(outcomes.iter().flat_map(|Outcome { part, runs, error, .. }| {
             part.rows.iter().map(move |row| Line::new(part.topic, row, runs, error.is_some()))
         }));
     show(&lines, &outcomes);
-    report::write_json(Some(&args.json), &Report { summary: &lines, parts: &outcomes })?;
+    frame::record(&Report { summary: &lines, parts: &outcomes });
     let failures =
         Vec::from_iter(outcomes.iter().filter_map(|Outcome { command, error, .. }| {
             error.as_ref().map(|error| format!("{command}: {error}"))

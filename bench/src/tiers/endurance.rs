@@ -11,10 +11,10 @@ use super::spans::{latency_text, latency_us, writes_per_second};
 use super::stage::{Stage, complete};
 use super::targets::Report;
 use super::{Needs, TiersError};
+use crate::frame::Limit;
 use crate::load::background::{Background, Settings, Span};
 use crate::load::workload::KEYS_MAX;
-use crate::report::{Table, grouped};
-use crate::target::{Target, mib, peak, short, whole};
+use crate::report::{Table, grouped, mib, peak, short, whole};
 
 /// Number of nodes.
 const NODES: u64 = 3;
@@ -213,18 +213,18 @@ fn judge(args: &EnduranceArgs, parts: &[Part], report: &mut Report) {
         let budget = args.common.tier.log_disk_mib.unwrap_or(LOG_DISK_MIB) as f64;
         let disk =
             peak(parts.iter().flat_map(|part| part.disk_mib.clone()).filter(|mib| !mib.is_nan()));
-        report.targets.push(Target::at_most("disk of the fullest node", disk, budget, "MiB"));
+        report.targets.push(Limit::at_most("disk of the fullest node", disk, budget, "MiB"));
     }
     let what = "throughput of the last part to that of the first";
     // A run that is over within a few polls has fewer parts, or even only one.
     let ([first, second, .., last], PARTS) = (parts, parts.len() as u64) else {
-        return report.targets.push(Target::at_least(what, f64::NAN, THROUGHPUT_KEPT, ""));
+        return report.targets.push(Limit::at_least(what, f64::NAN, THROUGHPUT_KEPT, ""));
     };
     let kept = writes_per_second(&last.span) / writes_per_second(&first.span);
-    report.targets.push(Target::at_least(what, kept, THROUGHPUT_KEPT, ""));
+    report.targets.push(Limit::at_least(what, kept, THROUGHPUT_KEPT, ""));
     for (nth, (last, second)) in last.rss_mib.iter().zip(&second.rss_mib).enumerate() {
         let what = format!("resident memory of node {}, last part to second", nth + 1);
-        report.targets.push(Target::at_most(what, last / second, MEMORY_GROWTH, ""));
+        report.targets.push(Limit::at_most(what, last / second, MEMORY_GROWTH, ""));
     }
 }
 
@@ -243,7 +243,7 @@ mod tests {
             };
             let mut report = Report::new("test", Vec::new());
             judge(&parse(["test"]), &Vec::from_iter((0..parts).map(part)), &mut report);
-            report.verdict(true)
+            report.verdict()
         };
         assert!(verdict(PARTS, &[1000]).is_ok());
         assert!(matches!(verdict(PARTS, &[]), Err(TiersError::NoSamples(_))));

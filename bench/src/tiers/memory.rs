@@ -11,10 +11,10 @@ use super::settings::{Common, NEVER_MIB, NEVER_S, Tier};
 use super::stage::{Stage, around};
 use super::targets::Report;
 use super::{Needs, TiersError};
+use crate::frame::Limit;
 use crate::load::background::{Background, Settings};
 use crate::load::workload::VALUE_BYTES_MAX;
-use crate::report::Table;
-use crate::target::{Target, peak, whole};
+use crate::report::{Table, peak, whole};
 
 /// Number of nodes. The last one is down while the entries are written.
 const NODES: u64 = 3;
@@ -137,11 +137,11 @@ pub fn run(args: &MemoryArgs, stage: &mut Stage, report: &mut Report) -> Result<
         let most = if id == NODES { catching } else { peak([writing, catching]) };
         let role = if id == NODES { "the node that catches up" } else { "a node that was up" };
         let what = format!("resident memory of node {id}, {role}");
-        report.targets.push(Target::at_most(what, most, budget_mib as f64 * OVER_BUDGET, "MiB"));
+        report.targets.push(Limit::at_most(what, most, budget_mib as f64 * OVER_BUDGET, "MiB"));
         report.figure(format!("node_{id}_rss_mib"), [start, writing, catching]);
         report.figure(format!("node_{id}_disk_mib"), disk);
     }
-    report.targets.push(Target::holds("all nodes have the same values", same));
+    report.targets.push(Limit::holds("all nodes have the same values", same));
     report.tables.push(table);
     Ok(())
 }

@@ -36,10 +36,10 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use thiserror::Error;
 
-use crate::ending::conclude;
+use crate::frame;
 use crate::interrupt::Interrupted;
 use crate::load::LoadError;
-use crate::report::{self, JsonError};
+use crate::report::JsonError;
 use crate::scratch::ScratchError;
 use settings::Common;
 use stage::Stage;
@@ -166,11 +166,8 @@ pub enum TiersError {
     /// The load failed.
     #[error(transparent)]
     Load(#[from] LoadError),
-    /// The run completed, but missed this many targets.
-    #[error("{0} of the targets were missed")]
-    Missed(usize),
     /// The nodes lost data or stopped serving.
-    #[error("this check failed: {0}")]
+    #[error("{0}")]
     Check(String),
     /// A figure has no samples.
     #[error("too few samples to measure \"{0}\"; use larger sizes or more time")]
@@ -217,13 +214,13 @@ fn play<A>(
     needs: Needs,
     scenario: fn(&A, &mut Stage, &mut Report) -> Result<(), TiersError>,
 ) -> Result<(), TiersError> {
-    report::begin_run(common.json.as_deref())?;
+    frame::begin_in(&common.dir)?;
     let mut stage = Stage::set_up(common, &needs)?;
     let mut report = Report::new(name, common.node_settings(&needs.defaults));
     let ending = scenario(args, &mut stage, &mut report).and_then(|()| stage.cluster.check_nodes());
     drop(stage);
-    report.print();
-    conclude(common.json.as_deref(), &report, ending.and_then(|()| report.verdict(common.strict)))
+    report.tables.iter().for_each(crate::report::Table::print);
+    frame::conclude(&report, ending.and(report.verdict()))
 }
 
 /// Parses a directory path, which must not be empty.

@@ -15,7 +15,7 @@ use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 use serde::Serialize;
 
-use crate::target::{mib, peak};
+use crate::report::{mib, peak};
 use crate::usage::rss_bytes;
 
 /// Extension of snapshot chunk files.

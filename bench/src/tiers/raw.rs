@@ -16,7 +16,7 @@ use coracle_wal::AlignedBuf;
 use serde::Serialize;
 use tempfile::TempDir;
 
-use crate::ending::check_interrupt;
+use crate::interrupt::check_interrupt;
 use crate::ring::fill_with_pattern;
 
 /// Size of one I/O request. This size gave the highest rate for uncached reads.

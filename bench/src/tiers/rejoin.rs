@@ -31,10 +31,10 @@ use super::spans::{latency_us, no_failures, report_spans};
 use super::stage::{Stage, around};
 use super::targets::Report;
 use super::{Needs, TiersError};
+use crate::frame::Limit;
 use crate::load::background::{Background, Settings, Span};
 use crate::load::workload::KEYS_MAX;
-use crate::report::{Table, duration};
-use crate::target::{Target, mib, short, whole};
+use crate::report::{Table, duration, mib, short, whole};
 
 /// Number of nodes.
 const NODES: u64 = 3;
@@ -155,7 +155,7 @@ pub fn run(args: &RejoinArgs, stage: &mut Stage, report: &mut Report) -> Result<
     judge(&spans, report);
 
     let same = stage.replicas_agree(keys.min(COMPARED_MAX))?;
-    report.targets.push(Target::holds("all replicas have the same values", same));
+    report.targets.push(Limit::holds("all replicas have the same values", same));
     stage.say(&format!("killing node {OTHER}: the quorum now depends on node {VICTIM}"));
     stage.cluster.kill(OTHER);
     let failover = Instant::now();
@@ -169,7 +169,7 @@ pub fn run(args: &RejoinArgs, stage: &mut Stage, report: &mut Report) -> Result<
         Err(error) => return Err(error),
     };
     let what = format!("writes go on after node {OTHER} is killed");
-    report.targets.push(Target::holds(what, goes_on.is_some()));
+    report.targets.push(Limit::holds(what, goes_on.is_some()));
     report.figure("failover_seconds", goes_on.map(|time| time.as_secs_f64()));
     Ok(())
 }
@@ -317,7 +317,7 @@ fn transfer(
     table.row(["to what is possible beside the load".to_owned(), short(share)]);
     report.figure("transfer_mib_per_s", rate);
     let what = "transfer to the least of raw read, raw write, loopback";
-    report.targets.push(Target::at_least(what, rate / raw.bound(), OF_RAW, ""));
+    report.targets.push(Limit::at_least(what, rate / raw.bound(), OF_RAW, ""));
     if let Some(resumed) = &comeback.resumed {
         let state = (args.state_mib << 20) as f64;
         let missing = (state - resumed.had as f64).max(1.0);
@@ -325,7 +325,7 @@ fn transfer(
         table.row(["had when it was killed".to_owned(), format!("{:.0} MiB", mib(resumed.had))]);
         report.figure("had_when_killed_mib", mib(resumed.had));
         let what = "received after the restart, to what was missing";
-        report.targets.push(Target::at_most(what, received / missing, RESUMED_MAX, ""));
+        report.targets.push(Limit::at_most(what, received / missing, RESUMED_MAX, ""));
     }
     report.tables.push(table);
 }
@@ -359,7 +359,7 @@ fn judge(spans: &[Span], report: &mut Report) {
     let [before, away, meanwhile, _] = spans else { unreachable!("a span for each phase") };
     let ratio = |calm: &Span| latency_us(meanwhile, 0.99) / latency_us(calm, 0.99);
     let what = "p99 while it comes back, to before";
-    report.targets.push(Target::at_most(what, ratio(before), P99_RATIO_MAX, ""));
+    report.targets.push(Limit::at_most(what, ratio(before), P99_RATIO_MAX, ""));
     report.figure("p99_to_away", ratio(away));
     report.targets.push(no_failures(spans));
 }
@@ -375,11 +375,10 @@ mod tests {
         let verdict = |meanwhile| {
             let mut report = Report::new("test", Vec::new());
             judge(&[calm(), calm(), meanwhile, calm()], &mut report);
-            report.verdict(true)
+            report.targets.iter().all(|limit| limit.met)
         };
-        assert!(verdict(calm()).is_ok());
-        assert!(matches!(verdict(span_of(&[])), Err(TiersError::NoSamples(_))));
-        assert!(matches!(verdict(Span { errors: 1, ..calm() }), Err(TiersError::Missed(1))));
+        assert!(verdict(calm()));
+        assert!(!verdict(span_of(&[])) && !verdict(Span { errors: 1, ..calm() }));
     }
 
     #[test]

@@ -16,10 +16,10 @@ use super::settings::{Common, NEVER_MIB, NEVER_S, Tier};
 use super::stage::Stage;
 use super::targets::Report;
 use super::{Needs, TiersError};
+use crate::frame::Limit;
 use crate::load::background::Settings;
 use crate::load::workload::KEYS_MAX;
-use crate::report::Table;
-use crate::target::{Target, mib, whole};
+use crate::report::{Table, mib, whole};
 
 /// File name prefix of log segments.
 const SEGMENT: &str = "seg-";
@@ -141,9 +141,9 @@ pub fn run(args: &RestartArgs, stage: &mut Stage, report: &mut Report) -> Result
     report.figure("first_write_seconds", (first - started).as_secs_f64());
     report.figure("all_shards_write_seconds", (last - started).as_secs_f64());
     let what = "recovery (less the start with an empty log) to raw reads, median";
-    report.targets.push(Target::at_least(what, median(ratios), OF_RAW, ""));
+    report.targets.push(Limit::at_least(what, median(ratios), OF_RAW, ""));
     let kept = stage.replicas_agree(u64::from(args.keys.min(COMPARED_MAX)).min(writes) as u32)?;
-    report.targets.push(Target::holds("all nodes still have the written keys", kept));
+    report.targets.push(Limit::holds("all nodes still have the written keys", kept));
     Ok(())
 }
 

@@ -91,12 +91,6 @@ pub struct Common {
     /// Commands that a client sends before it waits [default: the scenario's]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub pipeline: Option<u32>,
-    /// Fail when a target is missed; a failed check or a target without samples always fails
-    #[arg(long)]
-    pub strict: bool,
-    /// Also write the results to this file
-    #[arg(long, value_name = "FILE")]
-    pub json: Option<PathBuf>,
 }
 
 impl Common {

@@ -15,10 +15,10 @@ use super::settings::{Common, NEVER_MIB, NEVER_S, Tier};
 use super::spans::{latency_us, no_failures, report_spans};
 use super::stage::{Stage, around};
 use super::targets::Report;
+use crate::frame::Limit;
 use crate::load::background::{Background, Settings, Span};
 use crate::load::workload::KEYS_MAX;
-use crate::report::{Table, grouped};
-use crate::target::{Target, mib, peak, whole};
+use crate::report::{Table, grouped, mib, peak, whole};
 
 /// Number of nodes.
 const NODES: u64 = 3;
@@ -223,12 +223,12 @@ fn judge(args: &SnapshotArgs, stage: &Stage, phases: &[Phase], report: &mut Repo
         }
         let what = format!("p99, {} to {}", busy.name, calm.name);
         let ratio = latency_us(&busy.span, 0.99) / latency_us(&calm.span, 0.99);
-        report.targets.push(Target::at_most(what, ratio, P99_RATIO_MAX, ""));
+        report.targets.push(Limit::at_most(what, ratio, P99_RATIO_MAX, ""));
         let (before, while_busy) = (rss_of(stage, calm), rss_of(stage, busy));
         let extra = before.iter().zip(&while_busy).map(|(before, most)| most - before);
         let what = format!("extra memory of a node, {}", busy.name);
         let most = peak(extra.chain([0.0]));
-        report.targets.push(Target::at_most(what, most, state_mib * MEMORY_SHARE_MAX, "MiB"));
+        report.targets.push(Limit::at_most(what, most, state_mib * MEMORY_SHARE_MAX, "MiB"));
     }
     report.targets.push(no_failures(phases.iter().map(|phase| &phase.span)));
 }

@@ -3,10 +3,10 @@
 use serde::Serialize;
 
 use super::targets::Report;
+use crate::frame::Limit;
 use crate::load::Outcome;
 use crate::load::background::Span;
 use crate::report::{Table, grouped, micros};
-use crate::target::Target;
 
 /// The statistics of a phase. Figures without samples are NaN, which is `null` in JSON.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -76,9 +76,9 @@ pub fn report_spans(title: &str, spans: &[(&str, &Span)], report: &mut Report) {
 }
 
 /// Returns the target that no write fails in `spans`.
-pub fn no_failures<'a>(spans: impl IntoIterator<Item = &'a Span>) -> Target {
+pub fn no_failures<'a>(spans: impl IntoIterator<Item = &'a Span>) -> Limit {
     let failed: u64 = spans.into_iter().map(|span| span.errors).sum();
-    Target::at_most("failed writes", failed as f64, 0.0, "")
+    Limit::at_most("failed writes", failed as f64, 0.0, "")
 }
 
 /// Returns a table with a row for each of the named `phases`.

@@ -29,7 +29,8 @@ use futures_util::StreamExt;
 use serde::Serialize;
 use thiserror::Error;
 
-use crate::ending::{conclude, interruptible};
+use crate::frame;
+use crate::interrupt::interruptible;
 use crate::report::{self, Progress, Table};
 use crate::ring::Way;
 use crate::scratch::{ScratchError, scratch};
@@ -65,9 +66,6 @@ pub struct TransferArgs {
     /// Pin sender and receiver to these CPUs
     #[arg(long, num_args = 2)]
     cpus: Option<Vec<usize>>,
-    /// Write all results to this file, as JSON
-    #[arg(long)]
-    json: Option<PathBuf>,
 }
 
 /// Why the measurement ended early.
@@ -127,7 +125,7 @@ struct Report {
 /// # Errors
 /// See [`TransferBenchError`].
 pub fn run(args: &TransferArgs) -> Result<(), TransferBenchError> {
-    report::begin_run(args.json.as_deref())?;
+    frame::begin_in(&args.dir)?;
     preflight::prepare(2, coracle::runtime::IO_MEMORY_BYTES).map_err(RuntimeError::from)?;
     let from = scratch(&args.dir)?;
     let to = scratch(args.to.as_ref().unwrap_or(&args.dir))?;
@@ -135,7 +133,7 @@ pub fn run(args: &TransferArgs) -> Result<(), TransferBenchError> {
     let ending = measure(args, from.path(), to.path(), &mut rounds);
     let report = summary(args.mib, rounds);
     show(&report);
-    conclude(args.json.as_deref(), &report, ending)
+    frame::conclude(&report, ending)
 }
 
 /// Transfers from the directory `from` to `to`, and adds each completed round to `rounds`.

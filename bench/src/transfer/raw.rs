@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use coracle_wal::AlignedBuf;
 
-use crate::ending::check_interrupt;
+use crate::interrupt::check_interrupt;
 use crate::ring::{BLOCK_BYTES, Way, fill_with_pattern, transfer_blocks};
 
 /// Requests in flight, enough to saturate a fast device.

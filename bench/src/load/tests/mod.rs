@@ -47,10 +47,7 @@ fn measure(addresses: &[SocketAddr], options: &str) -> Outcome {
 
 /// Runs the whole command, and returns its result and its JSON.
 fn command(addresses: &[SocketAddr], options: &str) -> (Result<(), LoadError>, serde_json::Value) {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let args = LoadArgs { json: Some(file.path().to_owned()), ..arguments(addresses, options) };
-    let result = run(&args);
-    (result, serde_json::from_slice(&std::fs::read(file.path()).unwrap()).unwrap_or_default())
+    (run(&arguments(addresses, options)), crate::frame::recorded())
 }
 
 /// Starts a server that serves all commands except those with the listed numbers.
@@ -339,27 +336,10 @@ fn a_server_without_cluster_mode_is_told_apart() {
 fn the_table_shows_what_went_wrong() {
     let server = scripted(vec![(2, Act::Say("-OOM no\r\n".into())), (3, Act::Drop)]);
     let outcome = measure(&[server.address], "--single --clients 1 --requests 10");
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("out.json");
-    report::write_json(Some(&path), &outcome).unwrap();
-    let json: serde_json::Value =
-        serde_json::from_reader(std::fs::File::open(&path).unwrap()).unwrap();
+    let json = serde_json::to_value(outcome).unwrap();
     assert_eq!(json["ok"], 8);
     assert_eq!(json["errors"]["OOM no"], 1);
     assert_eq!(json["unknown_writes"], 1);
-}
-
-#[test]
-fn a_server_in_this_process_is_loaded_and_drawn() {
-    let _alone = crate::flame::ALONE.lock();
-    let svg = tempfile::NamedTempFile::new().unwrap();
-    let path = svg.path().to_str().unwrap();
-    let load = "load --requests 5000 --keys 10 --clients 2 --pipeline 100 --timeout-ms 60000";
-    run(&parse(load.split(' ').chain(["--seconds", SECONDS_MAX, "--flamegraph", path]))).unwrap();
-    let drawn = std::fs::read_to_string(path).unwrap();
-    for text in ["<svg", "coracle::server", "<title>coracle_engine::"] {
-        assert!(drawn.contains(text), "no {text} in {} bytes", drawn.len());
-    }
 }
 
 #[test]

@@ -118,11 +118,9 @@ fn the_generator_is_the_bottleneck_only_if_it_is_busy() {
 #[test]
 fn output_paths_are_checked_before_the_first_request() {
     let (server, dir) = (Fake::store(), tempfile::tempdir().unwrap());
-    for flag in ["--json", "--hdr-log"] {
-        let options = format!("--preload --requests 1 {flag} {}/no/such", dir.path().display());
-        let error = run(&arguments(&[server.address], &options)).unwrap_err();
-        assert!(matches!(error, LoadError::Json(_)), "{error}");
-    }
+    let options = format!("--preload --requests 1 --hdr-log {}/no/such", dir.path().display());
+    let error = run(&arguments(&[server.address], &options)).unwrap_err();
+    assert!(matches!(error, LoadError::Json(_)), "{error}");
     assert_eq!(server.commands(), 0);
 }
 
