@@ -1,21 +1,22 @@
 //! Flame graphs of this process during a measurement.
 //!
-//! `symbols` names the frames of each sample, `fold` reduces them to those that a reader needs, and
-//! `draw` writes the graph.
+//! `signal` copies the stack of the running thread, `unwind` finds its frames, `symbols` names
+//! them, `fold` reduces them to those that a reader needs, and `draw` writes the graph.
 
 mod draw;
 mod fold;
+mod signal;
 mod symbols;
+mod unwind;
 
+use std::collections::HashMap;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-use self::symbols::Stack;
-
-/// Samples per second of CPU time, chosen not to synchronize with periodic work.
-const SAMPLES_PER_SECOND: i32 = 997;
+use self::symbols::{Binary, Functions};
+use self::unwind::Sampler;
 
 /// An error while producing a flame graph.
 #[derive(Debug, Error)]
@@ -28,7 +29,8 @@ pub struct FlameError {
 /// A running profile.
 pub struct Profile {
     path: PathBuf,
-    guard: pprof::ProfilerGuard<'static>,
+    binaries: Vec<Binary>,
+    sampler: Sampler,
 }
 
 impl Profile {
@@ -37,14 +39,9 @@ impl Profile {
     /// # Errors
     /// [`FlameError`] if the process is already being profiled.
     pub fn start(path: &Path) -> Result<Self, FlameError> {
-        let guard = pprof::ProfilerGuardBuilder::default()
-            .frequency(SAMPLES_PER_SECOND)
-            // Taking a sample inside the unwinder could deadlock. libc is not on the blocklist,
-            // because the time spent in system calls and copies should be sampled.
-            .blocklist(&["libgcc", "vdso"])
-            .build();
-        let guard = guard.map_err(|error| failed(path, &error))?;
-        Ok(Self { path: path.to_owned(), guard })
+        let binaries = Binary::loaded();
+        let sampler = Sampler::start(&binaries).map_err(|error| failed(path, &error))?;
+        Ok(Self { path: path.to_owned(), binaries, sampler })
     }
 
     /// Stops sampling and writes the flame graph of a load test. Its two roots are the nodes and
@@ -75,11 +72,16 @@ impl Profile {
         self.samples(fold::root_of)
     }
 
-    fn samples(self, root_of: fn(&str) -> &'static str) -> Result<Samples, FlameError> {
-        let stacks = symbols::stacks(self.guard).map_err(|error| failed(&self.path, &error))?;
-        let folded = stacks.into_iter().map(|Stack { thread, frames, samples }| {
-            let mut names = fold::fold(&frames);
-            names.insert(0, root_of(&thread).to_owned());
+    fn samples(mut self, root_of: fn(&str) -> &'static str) -> Result<Samples, FlameError> {
+        let stacks = self.sampler.finish().map_err(|error| failed(&self.path, &error))?;
+        let (functions, mut known) = (Functions::of(&self.binaries), HashMap::new());
+        let folded = stacks.into_iter().map(|((thread, addresses), samples)| {
+            let frames = addresses.into_iter().rev().filter_map(|address| {
+                known.entry(address).or_insert_with(|| functions.frame(address)).clone()
+            });
+            let mut names = fold::fold(&Vec::from_iter(frames));
+            let root = root_of(String::from_utf8_lossy(&thread).trim_end_matches('\0'));
+            names.insert(0, root.to_owned());
             (names, samples)
         });
         Ok(Samples(folded.collect()))
@@ -166,5 +168,38 @@ mod tests {
         assert!(svg.contains("<title>nodes ("));
         assert!(svg.contains("::Busy::apply ("));
         assert!(!svg.contains("thread_start") && !svg.contains("start_thread"));
+    }
+
+    /// Samples in the assembly code of TLS handshakes used to crash the process.
+    #[test]
+    #[cfg(target_arch = "x86_64")]
+    #[allow(unsafe_code)] // Only assembly code can contradict its unwind tables.
+    fn code_with_an_invalid_stack_is_sampled() {
+        #[inline(never)]
+        fn spin_with_stack_at(address: u64) {
+            // SAFETY: The code uses no memory, and restores the registers.
+            unsafe {
+                std::arch::asm!(
+                    "xchg rsp, rsi", "xchg rbp, rdi", "2:", "dec rcx", "jnz 2b",
+                    "mov rbp, rdi", "mov rsp, rsi",
+                    inout("rsi") address => _, inout("rdi") address => _,
+                    inout("rcx") 1_000_000_u64 => _,
+                );
+            }
+        }
+
+        let _alone = ALONE.lock();
+        let profile = Profile::begin().unwrap();
+        assert!(Profile::begin().is_err());
+        let garbage = vec![0x1234_5678_u64; 1 << 16];
+        let used = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
+        for address in [&raw const garbage[1 << 15] as u64, 0, 4096, u64::MAX] {
+            let end = used() + Duration::from_millis(75);
+            while used() < end {
+                spin_with_stack_at(address);
+            }
+        }
+        let mut names = profile.finish().unwrap().0.into_iter().flat_map(|(names, _)| names);
+        assert!(names.any(|name| name.ends_with("::spin_with_stack_at")));
     }
 }

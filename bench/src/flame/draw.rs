@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 
-use pprof::flamegraph::color::{BackgroundColor, Color, PaletteMap, StrokeColor};
-use pprof::flamegraph::{self, Direction, Options, TextTruncateDirection};
+use inferno::flamegraph::color::{BackgroundColor, Color, PaletteMap, StrokeColor};
+use inferno::flamegraph::{self, Direction, Options, TextTruncateDirection};
 
 use super::fold::{LOAD_GENERATOR, NODES, is_state_machine, path_of};
 
@@ -113,6 +113,14 @@ mod tests {
         ] {
             assert!(svg.contains(text), "{text}");
         }
+    }
+
+    #[test]
+    fn names_stay_text() {
+        let markup = r#""]]></title><img src="x">&"#;
+        let svg = svg(markup, &Graph::from([(vec![markup.to_owned()], 1)])).unwrap();
+        let svg = String::from_utf8(svg).unwrap();
+        assert!(svg.contains("&lt;img") && !svg.contains("<img"));
     }
 
     #[test]

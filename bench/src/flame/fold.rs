@@ -11,7 +11,7 @@ pub const LOAD_GENERATOR: &str = "load generator";
 
 /// Functions of libc and the compiler that start a thread or catch a panic.
 const RUNTIME_FUNCTIONS: &[&str] =
-    &["clone", "clone3", "start", "start_thread", "main", "rust_try", "restore_rt"];
+    &["clone", "clone3", "start", "start_thread", "main", "rust_try"];
 
 /// The beginnings of the paths of functions that only run other code.
 const RUNTIME_PATHS: &[&str] = &[
@@ -28,7 +28,7 @@ const RUNTIME_PATHS: &[&str] = &[
     "std::panic::",
     "std::panicking::",
     "core::panic::unwind_safe::",
-    "coracle_engine::state_machine::machine::contain_panic",
+    "coracle_engine::machine::panics::contain_panic",
     // Closures, iterator adapters and futures.
     "core::iter::",
     "core::ops::function::",
@@ -52,14 +52,12 @@ const RUNTIME_PATHS: &[&str] = &[
     "coracle::io::executor::with_core",
     "coracle::testing::executor::",
     "coracle::testing::world::World::round",
-    // The profiler and the benchmark harness.
+    // The benchmark harness.
     "alloca::",
     "c_with_alloca",
-    "backtrace::",
     "coracle_bench::harness::workload::NotInlined",
     "src/harness/workload.rs::apply",
     "criterion::",
-    "pprof::",
 ];
 
 /// Returns the root for the thread named `thread`, of which only 15 bytes are known. A thread

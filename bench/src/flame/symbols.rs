@@ -1,86 +1,92 @@
-//! Gives the frames of a profile their full paths.
+//! Finds the program and its libraries in memory, and names the functions at their addresses.
 //!
 //! Line tables, the only debug information in our builds, name a function without its module. The
 //! symbol table has the full path of every function that was not inlined.
 
-use std::error::Error;
+// Programs are mapped, because they are too large to read during a measurement.
+#![allow(unsafe_code)]
+
+use std::fs::File;
+use std::ops::Range;
 use std::path::PathBuf;
 
-use object::{Object, ObjectSymbol, SymbolKind};
-use pprof::{Frames, ProfilerGuard, Symbol};
+use backtrace::SymbolName;
+use findshlibs::{SharedLibrary as _, TargetSharedLibrary};
+use memmap2::Mmap;
+use object::{Object as _, ObjectSymbol as _, SymbolKind};
 
-/// The samples that found one thread in the same functions.
-pub struct Stack {
-    /// The first 15 bytes of the thread's name.
-    pub thread: String,
-    /// The outermost frame comes first.
-    pub frames: Vec<Frame>,
-    pub samples: u64,
+/// The program or a shared library.
+pub struct Binary {
+    pub addresses: Range<u64>,
+    /// The difference between an address in memory and in the file.
+    pub bias: u64,
+    file: Mmap,
+}
+
+impl Binary {
+    /// Returns the binaries of this process whose files can be read.
+    pub fn loaded() -> Vec<Self> {
+        // The program comes first. This path works even after a new build has replaced its file.
+        let (mut binaries, mut program) = (Vec::new(), Some("/proc/self/exe"));
+        TargetSharedLibrary::each(|library| {
+            let file = program.take().map_or_else(|| File::open(library.name()), File::open);
+            // SAFETY: The process already runs from a mapping of this file, which must not change.
+            if let Ok(file) = file.and_then(|file| unsafe { Mmap::map(&file) }) {
+                let start = library.actual_load_addr().0 as u64;
+                let bias = library.virtual_memory_bias().0 as u64;
+                binaries.push(Self { addresses: start..start + library.len() as u64, bias, file });
+            }
+        });
+        binaries
+    }
+
+    pub fn parse(&self) -> Option<object::File<'_>> {
+        object::File::parse(&self.file[..]).ok()
+    }
 }
 
 /// A function on a stack.
+#[derive(Clone)]
 pub struct Frame {
     /// The full path of the function.
     pub function: String,
-    /// The name and source file of each inlined function that was running, outermost first. This
-    /// describes only the first sample of a stack, because pprof merges samples by function.
+    /// The name and source file of each inlined function that was running, outermost first.
     pub inlined: Vec<(String, PathBuf)>,
 }
 
-/// Stops sampling, and returns the samples.
-///
-/// # Errors
-/// If the profile or the program's own file cannot be read.
-pub fn stacks(guard: ProfilerGuard<'_>) -> Result<Vec<Stack>, Box<dyn Error>> {
-    let report = guard.report().build_unresolved()?;
-    // Looking up the names takes processor time that must not be sampled.
-    drop(guard);
-    let functions = Functions::of_this_program()?;
-    let stacks = report.data.into_iter().map(|(addresses, samples)| {
-        let Frames { frames, thread_name: thread, .. } = addresses.into();
-        let frames = frames.into_iter().rev().filter_map(|frame| functions.frame(frame)).collect();
-        Stack { thread, frames, samples: samples.unsigned_abs() as u64 }
-    });
-    Ok(stacks.collect())
-}
-
 /// The address range and the mangled name of each function, sorted by address.
-struct Functions(Vec<(u64, u64, Vec<u8>)>);
+pub struct Functions<'a>(Vec<(u64, u64, &'a [u8])>);
 
-impl Functions {
-    fn of_this_program() -> Result<Self, Box<dyn Error>> {
-        let program = std::fs::read("/proc/self/exe")?;
-        let file = object::File::parse(&program[..]).map_err(|error| error.to_string())?;
+impl<'a> Functions<'a> {
+    pub fn of(binaries: &'a [Binary]) -> Self {
         let mut functions = Vec::new();
-        for symbol in file.symbols().filter(|symbol| symbol.kind() == SymbolKind::Text) {
-            let (start, name) = (symbol.address(), symbol.name_bytes().unwrap_or_default());
-            functions.push((start, start + symbol.size(), name.to_vec()));
+        for (file, bias) in binaries.iter().filter_map(|it| Some((it.parse()?, it.bias))) {
+            for symbol in file.symbols().filter(|symbol| symbol.kind() == SymbolKind::Text) {
+                let (start, name) = (bias + symbol.address(), symbol.name_bytes());
+                functions.push((start, start + symbol.size(), name.unwrap_or_default()));
+            }
         }
         functions.sort_unstable();
-        Ok(Self(functions))
+        Self(functions)
     }
 
-    fn name_at(&self, address: u64) -> Option<&[u8]> {
+    fn name_at(&self, address: u64) -> Option<String> {
         let after = self.0.partition_point(|&(start, ..)| start <= address);
         let (_, end, name) = self.0[..after].last()?;
-        (address < *end).then_some(name)
+        (address < *end).then(|| format!("{:#}", SymbolName::new(name)))
     }
 
-    fn frame(&self, mut symbols: Vec<Symbol>) -> Option<Frame> {
+    /// Describes the code at `address`, if it has a name.
+    pub fn frame(&self, address: u64) -> Option<Frame> {
+        let mut inlined = Vec::new();
+        // `resolve` expects a return address, and looks up the byte before it.
+        backtrace::resolve(address.wrapping_add(1) as *mut _, |symbol| {
+            let file = symbol.filename().map(PathBuf::from).unwrap_or_default();
+            inlined.extend(symbol.name().map(|name| (format!("{name:#}"), file)));
+        });
         // The last symbol is the function into which the others were inlined.
-        let mut outer = symbols.pop()?;
-        if is_rust(&outer)
-            && let Some(name) = outer.addr.and_then(|address| self.name_at(address as u64))
-        {
-            outer.name = Some(name.to_vec());
-        }
-        let inlined = symbols.into_iter().rev().filter_map(|it| Some((it.name(), it.filename?)));
-        Some(Frame { function: outer.name(), inlined: inlined.collect() })
+        let outer = inlined.pop().map(|(name, _)| name);
+        inlined.reverse();
+        Some(Frame { function: self.name_at(address).or(outer)?, inlined })
     }
-}
-
-/// Returns whether `symbol` is from Rust source. Other symbols may be in shared libraries, whose
-/// addresses are relative to the library and must not be looked up in this program's symbol table.
-fn is_rust(symbol: &Symbol) -> bool {
-    symbol.filename.as_ref().is_some_and(|file| file.extension().is_some_and(|end| end == "rs"))
 }
