@@ -95,7 +95,7 @@ fn run(command: Command) -> Fallible {
         Command::Heartbeat(args) => heartbeat::run(&args).map_err(Into::into),
         Command::Pauses(args) => pauses::run(&args).map_err(Into::into),
         Command::Tiers(args) => tiers::run(&args).map_err(Into::into),
-        Command::Suite(args) => suite::run(&args).map_err(Into::into),
+        Command::Suite(args) => suite::run(&args),
         Command::Compare(args) => compare::run(&args).map_err(Into::into),
         Command::Generate(what) => what.run::<Cli>().map_err(Into::into),
     }

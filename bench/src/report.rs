@@ -118,23 +118,28 @@ impl Table {
         text
     }
 
-    /// Prints the table to standard output.
+    /// Prints the table, and adds it to the page.
     pub fn print(&self) {
-        print(&self.render());
+        crate::page::summary(&self.title, self.has_heads, &self.rows);
+        print_only(&self.render());
     }
 
-    /// Prints the table, and also puts it at the top of the page. A table without column headers
-    /// holds text rather than numbers.
+    /// Like [`Table::print`], but a table without column headers holds text rather than numbers.
     pub fn print_as_summary(&self) {
         crate::page::summary(&self.title, self.has_heads, &self.rows);
-        print(&self.render_aligned(if self.has_heads { 1 } else { usize::MAX }));
+        print_only(&self.render_aligned(if self.has_heads { 1 } else { usize::MAX }));
     }
+}
+
+/// Prints text, and adds it to the page.
+pub fn print(text: &str) {
+    crate::page::text(text);
+    print_only(text);
 }
 
 /// Prints to standard output. Ignores a closed pipe (`| head`), because the program may still have
 /// to write results to a file and stop the processes that it started.
-pub fn print(text: &str) {
-    crate::page::text(text);
+pub fn print_only(text: &str) {
     let mut stdout = io::stdout().lock();
     let _ = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());
 }

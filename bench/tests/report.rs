@@ -103,10 +103,10 @@ fn two_outputs_cannot_share_a_file_but_a_page_can_replace_the_one_beside_it() {
 fn the_suite_writes_a_page_and_json_that_compare_reads() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    expect(dir, "suite --quick --only log", 0, "% of the device");
+    expect(dir, "suite --quick --only log", 0, "share of the floor");
     assert_eq!(fs::read_dir(dir).unwrap().count(), 2, "only the results are left");
     let page = read(dir, "coracle-suite.html");
-    assert!(page.contains("<td>log: 4 KiB</td>") && page.contains("<polyline"), "{page}");
+    assert!(page.contains("<td>log: 4 KiB</td>") && page.contains(" MiB/s</td>"), "{page}");
 
     let mut results: Value = serde_json::from_str(&read(dir, "coracle-suite.json")).unwrap();
     assert!(results["environment"]["disk"].is_string(), "{results}");
@@ -125,7 +125,7 @@ fn a_failed_part_fails_the_suite() {
     // The limit on the size of files leaves room for the page, but not for a log.
     let (code, output) = run(dir, "ulimit -c 0; ulimit -f 512; \"$0\" suite --quick --only log");
     assert!(code == Some(1) && output.contains("2 part(s) of the suite have no"), "{output}");
-    assert!(read(dir, "coracle-suite.html").contains("<td>log: 4 KiB</td><td>FAILED</td>"));
+    assert!(read(dir, "coracle-suite.html").contains(">FAILED</td>"));
     expect(dir, "compare coracle-suite.json coracle-suite.json", 2, "from a failed run");
 }
 
@@ -150,7 +150,7 @@ fn an_interrupted_suite_writes_its_files_and_removes_its_data() {
     kill_process(Pid::from_child(&suite), Signal::INT).unwrap();
     assert_eq!(suite.wait().unwrap().code(), Some(130));
     assert_eq!(fs::read_dir(dir).unwrap().count(), 2, "only the results are left");
-    assert!(read(dir, "coracle-suite.html").contains("<td>not run</td>"));
+    assert!(read(dir, "coracle-suite.html").contains(">not run</td>"));
     expect(dir, "compare coracle-suite.json coracle-suite.json", 2, "from an interrupted run");
 }
 

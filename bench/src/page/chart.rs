@@ -1,4 +1,4 @@
-//! Draws curves as SVG, with axes and a legend.
+//! Draws curves and bars, with their axes and legends.
 
 use std::collections::BTreeMap;
 
@@ -15,6 +15,14 @@ pub(super) struct Mark {
     pub(super) label: String,
 }
 
+/// A throughput beside that of its floor.
+#[derive(Debug, PartialEq, Deserialize, Serialize)]
+pub(super) struct Bar {
+    pub(super) name: String,
+    pub(super) per_second: f64,
+    pub(super) floor_per_second: f64,
+}
+
 /// Pixel positions of the lowest and the highest value on each axis.
 const X: [f64; 2] = [56.0, 450.0];
 const Y: [f64; 2] = [234.0, 10.0];
@@ -27,13 +35,13 @@ pub const BEST_STEP: &str = "step with the highest sustained rate";
 pub const REJECTED_STEPS: &str = "steps that did not count";
 
 /// The kind of chart. Latencies are in microseconds and times in seconds. A percentile is given as
-/// its number of nines, so 3 means 99.9%.
+/// its number of nines, so 3 means 99.9%. A page shows the kinds in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]
 pub(super) enum Axes {
-    LatencyByPercentile,
     LatencyByRate,
-    LatencyOverTime,
     RateOverTime,
+    LatencyOverTime,
+    LatencyByPercentile,
 }
 
 /// The tick marks of an axis: at least two values with their labels, in ascending order.
@@ -95,6 +103,42 @@ fn count(value: f64) -> String {
     }
 }
 
+/// Formats a figure with two significant digits, as in `1.3M`, `670k` or `0.42`.
+pub fn rounded(value: f64) -> String {
+    let (value, suffix) = match format!("{value:.1e}").parse().unwrap_or(value) {
+        value @ 1e6.. => (value / 1e6, "M"),
+        value @ 1e3.. => (value / 1e3, "k"),
+        value => (value, ""),
+    };
+    let decimals = if value > 0.0 { (1.0 - value.log10().floor()) as usize } else { 0 };
+    format!("{value:.decimals$}{suffix}")
+}
+
+/// Draws each throughput above its floor. Rates differ a hundredfold, so each has its own scale.
+pub(super) fn bars(bars: &[Bar], earlier: &[Bar]) -> String {
+    let series = [("Coracle", COLOURS[0]), ("floor", COLOURS[5]), ("earlier run", COLOURS[1])];
+    let group = |bar: &Bar| {
+        let mut rates = vec![bar.per_second, bar.floor_per_second];
+        rates.extend(earlier.iter().find(|it| it.name == bar.name).map(|it| it.per_second));
+        let highest = rates.iter().copied().fold(1.0, f64::max);
+        let lines = rates.into_iter().zip(series).map(|(rate, (_, colour))| {
+            let (width, label) = (100.0 * rate / highest, rounded(rate));
+            format!(r#"<i style="background:{colour};width:{width:.0}%"></i>{label}<br>"#)
+        });
+        format!("<dt>{}</dt><dd>{}</dd>", escape(&bar.name), String::from_iter(lines))
+    };
+    let groups: String = bars.iter().map(group).collect();
+    let used = &series[..if earlier.is_empty() { 2 } else { 3 }];
+    let legend: String = used.iter().map(|(name, colour)| key(name, colour)).collect();
+    let note = "The floor only copies, sends and writes. Each load has its own scale.";
+    format!("<dl>{groups}</dl><p>{legend}</p><small>{note}</small>")
+}
+
+/// Returns one entry of a legend.
+fn key(name: &str, colour: &str) -> String {
+    format!(r#"<span style="border-color:{colour}">{}</span> "#, escape(name))
+}
+
 /// Draws a chart. The curves of `earlier` are dashed. Only charts over time show the `marks`.
 pub(super) fn draw(
     axes: Axes,
@@ -122,7 +166,7 @@ pub(super) fn draw(
         _ => Ticks::decades(all().map(|(_, y)| y).fold(highest, f64::min), highest).subdivided(),
     };
     let (mut svg, mut legend) = (grid(&xs, &ys), String::new());
-    svg.extend(marks.iter().enumerate().map(|(number, mark)| band(mark, number, &xs)));
+    svg.extend(marks.iter().zip(1..).map(|(mark, number)| band(mark, number, &xs)));
     for ((name, points), colour) in curves.iter().zip(COLOURS.iter().cycle()) {
         let before =
             earlier.and_then(|earlier| earlier.get(name)).map(|points| (points, "earlier"));
@@ -148,20 +192,21 @@ pub(super) fn draw(
             let (x, y) = (xs.pixel(x, X), ys.pixel(y, Y));
             svg += &format!(r#"<circle cx="{x}" cy="{y}" r="2.5" fill="{colour}"/>"#);
         }
-        legend += &format!(r#"<span style="border-color:{colour}">{}</span> "#, escape(name));
+        legend += &key(name, colour);
+    }
+    for (mark, number) in marks.iter().zip(1..) {
+        legend += &key(&format!("{number}: {}", mark.label), "#d6455d33");
     }
     format!(r#"<svg viewBox="0 0 480 260">{svg}</svg><p>{legend}</p>"#)
 }
 
-/// Draws a mark. Its `number` selects the line of the label, so that labels do not overlap.
+/// Draws a mark. Its label can be long, so the chart has only its `number` in the legend.
 fn band(mark: &Mark, number: usize, xs: &Ticks) -> String {
     let [bottom, top] = Y;
     let [left, right] = [mark.from, mark.to].map(|second| xs.pixel(second.max(0.0), X));
     let (width, height) = ((right - left).max(2.0), bottom - top);
-    let (anchor, dx) = if left < X[0].midpoint(X[1]) { ("start", 4) } else { ("end", -4) };
-    let (y, label) = (top + 14.0 * (1 + number % 8) as f64, escape(&mark.label));
     format!(
-        r#"<rect x="{left}" y="{top}" width="{width}" height="{height}"/><text x="{left}" y="{y}" dx="{dx}" text-anchor="{anchor}">{label}</text>"#
+        r#"<rect x="{left}" y="{top}" width="{width}" height="{height}"/><text x="{left}" y="{top}" dx="4" dy="14">{number}</text>"#
     )
 }
 
@@ -178,9 +223,9 @@ fn grid(xs: &Ticks, ys: &Ticks) -> String {
     columns.chain(rows).collect()
 }
 
-/// Escapes `text` for use as element content.
+/// Escapes `text` for use as element content, or as an attribute in double quotes.
 pub(super) fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;")
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('"', "&quot;")
 }
 
 #[cfg(test)]
@@ -198,6 +243,12 @@ mod tests {
         assert_eq!(labels(Ticks::linear(3.4, percentile)), "p0, p90, p99, p99.9, p99.99");
         assert_eq!(labels(Ticks::decades(2.5, 3.1)), "100 µs, 1 ms, 10 ms");
         assert_eq!(labels(Ticks::decades(2.5, 2.6).subdivided()), "100 µs, 200 µs, 500 µs, 1 ms");
+    }
+
+    #[test]
+    fn figures_have_two_significant_digits() {
+        let figures = [0.0, 0.0456, 0.999, 12.4, 674.0, 9_960.0, 999_999.0, 1_260_000.0];
+        assert_eq!(figures.map(rounded).join(" "), "0 0.046 1.0 12 670 10k 1.0M 1.3M");
     }
 
     #[test]

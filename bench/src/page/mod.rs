@@ -14,8 +14,8 @@ use std::sync::{Mutex, PoisonError};
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-use self::chart::{Axes, Mark, Point};
-pub use self::chart::{BEST_STEP, REJECTED_STEPS};
+use self::chart::{Axes, Bar, Mark, Point};
+pub use self::chart::{BEST_STEP, REJECTED_STEPS, rounded};
 pub use self::command::Page;
 
 /// The chart title for commands that have only one distribution chart.
@@ -30,10 +30,12 @@ static RUN: Mutex<Option<Run>> = Mutex::new(None);
 struct Run {
     name: String,
     command: String,
-    /// The printed output.
+    /// The printed output, except for the tables.
     text: String,
     /// The charts, by title.
     charts: BTreeMap<String, Chart>,
+    #[serde(default)]
+    bars: Vec<Bar>,
     #[serde(default)]
     marks: Vec<Mark>,
     #[serde(default)]
@@ -54,7 +56,7 @@ struct Chart {
     curves: BTreeMap<String, Vec<Point>>,
 }
 
-/// A table at the top of the page.
+/// A table.
 #[derive(Debug, PartialEq, Deserialize, Serialize)]
 struct Summary {
     title: String,
@@ -83,17 +85,15 @@ pub fn text(text: &str) {
     record(|run| run.text += text);
 }
 
-/// Adds a table at the top of the page.
+/// Adds a table.
 pub fn summary(title: &str, has_heads: bool, rows: &[Vec<String>]) {
     let summary = Summary { title: title.to_owned(), has_heads, rows: rows.to_vec() };
     record(|run| run.summaries.push(summary));
 }
 
-/// Adds one point of a distribution. `quantile` must be less than 1.
-pub fn percentile(title: &str, curve: &str, quantile: f64, us: f64) {
-    // Rounding keeps 0.999 from exceeding three nines, which would extend the axis.
-    let nines = (-100.0 * (1.0 - quantile).log10()).round() / 100.0;
-    record(|run| run.plot(title, Axes::LatencyByPercentile, curve, &[(nines, us)]));
+/// Adds a throughput and that of its floor to the first chart.
+pub fn throughput(name: &str, per_second: f64, floor_per_second: f64) {
+    record(|run| run.bars.push(Bar { name: name.to_owned(), per_second, floor_per_second }));
 }
 
 /// Adds a distribution of latencies in nanoseconds, up to the highest percentile that the sample

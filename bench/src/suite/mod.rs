@@ -6,7 +6,6 @@
 mod parts;
 mod summary;
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -14,16 +13,15 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use coracle_process::Process;
 use serde::Serialize;
-use serde_json::Value;
-use thiserror::Error;
+use serde_json::{Value, json};
 
 use self::parts::{PARTS, Part, Topic};
 use self::summary::{Line, Round};
 use crate::environment::Environment;
-use crate::frame;
-use crate::interrupt::{self, Interrupted};
-use crate::report::{self, JsonError, Progress, Table};
-use crate::scratch::{ScratchError, scratch};
+use crate::frame::{self, Fallible};
+use crate::interrupt;
+use crate::report::{Progress, Table};
+use crate::scratch::scratch;
 
 /// The page that is written if `--html` is not given.
 pub const PAGE: &str = "coracle-suite.html";
@@ -39,7 +37,7 @@ pub struct SuiteArgs {
     /// Directory on the disk to measure; temporary files are created in it
     #[arg(long, default_value = ".")]
     dir: PathBuf,
-    /// Run shorter measurements, which take about a minute in all
+    /// Run shorter measurements
     #[arg(long)]
     quick: bool,
     /// Number of times to run each part, at about three minutes each; `compare` needs 3 to know the
@@ -49,85 +47,75 @@ pub struct SuiteArgs {
     /// Run only the parts on these topics
     #[arg(long, value_enum, value_name = "TOPIC", value_delimiter = ',')]
     only: Vec<Topic>,
+    /// Seconds of each load, except for the topics log, reads and failover
+    #[arg(long, default_value_t = 2, default_value_if("quick", "true", "1"))]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=60))]
+    seconds: u32,
+    /// Seconds of warm-up for commits and shards; a new log is slower until it reuses its files
+    #[arg(long, default_value_t = 3, default_value_if("quick", "true", "1"))]
+    #[arg(value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(0..=60))]
+    warmup: u32,
+    /// Also run the proposals and batches on this build of bench/peers/openraft
+    #[arg(long, value_name = "PROGRAM")]
+    openraft: Option<PathBuf>,
+    /// Print the tables as Markdown, with the command of each row
+    #[arg(long)]
+    markdown: bool,
 }
 
-/// The reason why the suite failed.
-#[derive(Debug, Error)]
-pub enum SuiteError {
-    /// The data directory cannot be created.
-    #[error(transparent)]
-    Dir(#[from] ScratchError),
-    /// The results cannot be written.
-    #[error(transparent)]
-    Json(#[from] JsonError),
-    /// Some parts failed. Holds the command and the reason for each.
-    #[error("{} part(s) of the suite have no results:\n  {}", .0.len(), .0.join("\n  "))]
-    Parts(Vec<String>),
-}
-
-/// The reason why a part has no results.
-#[derive(Debug, Error)]
-enum PartError {
-    #[error("cannot run it: {0}")]
-    Io(#[from] io::Error),
-    #[error(transparent)]
-    Dir(#[from] ScratchError),
-    #[error(transparent)]
-    Interrupted(#[from] Interrupted),
-    #[error("it did not finish in {} s", PART_TIME_MAX.as_secs())]
-    TimedOut,
-    #[error("{0}")]
-    Failed(String),
-    #[error("its results cannot be read: {0}")]
-    Json(#[from] serde_json::Error),
-    #[error("it has no result for \"{0}\"; run it alone to see why")]
-    Missing(&'static str),
+impl SuiteArgs {
+    /// Returns the options that set the duration of a part, each after a space.
+    fn duration(&self, topic: Topic) -> String {
+        let Self { seconds, warmup, .. } = self;
+        match topic {
+            Topic::Commits | Topic::Shards => format!(" --warmup {warmup} --seconds {seconds}"),
+            Topic::Latency | Topic::Store | Topic::Feeds => format!(" --seconds {seconds}"),
+            Topic::Log if self.quick => " --quick".to_owned(),
+            Topic::Log | Topic::Reads | Topic::Failover => String::new(),
+        }
+    }
 }
 
 /// The runs of one part.
 #[derive(Serialize)]
-struct Outcome {
+pub struct Outcome {
     #[serde(skip)]
     part: &'static Part,
     command: String,
     /// The complete JSON of each round.
     runs: Vec<Value>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    openraft: Vec<Value>,
     error: Option<String>,
 }
 
-#[derive(Serialize)]
-struct Report<'a> {
-    summary: &'a [Line],
-    parts: &'a [Outcome],
+/// Runs the command. If a part fails, the others still run.
+pub fn run(args: &SuiteArgs) -> Fallible {
+    if frame::is_profiled() {
+        return Err("the suite has no flame graph: add --flamegraph to one of its commands".into());
+    }
+    if let Some(path) = args.openraft.as_ref().filter(|path| !path.is_file()) {
+        return Err(format!("{} is not a file: build bench/peers/openraft", path.display()).into());
+    }
+    frame::begin_in(&args.dir)?;
+    let outcomes = measure(args);
+    let lines = Vec::from_iter(outcomes.iter().flat_map(Line::all_of));
+    show(&lines, &outcomes, args.markdown);
+    frame::record(&json!({"summary": lines, "parts": outcomes}));
+    let failure = |it: &Outcome| Some(format!("\n  {}: {}", it.command, it.error.as_ref()?));
+    let failures = Vec::from_iter(outcomes.iter().filter_map(failure));
+    match (failures.len(), failures.concat()) {
+        (0, _) => Ok(()),
+        (count, list) => Err(format!("{count} part(s) of the suite have no results:{list}").into()),
+    }
 }
 
-/// Runs the command.
-///
-/// # Errors
-/// [`SuiteError`]. The other parts still run after one has failed.
-pub fn run(args: &SuiteArgs) -> Result<(), SuiteError> {
-    let dir = scratch(&args.dir)?;
-    frame::begin();
-    let outcomes = measure(args, dir.path());
-    let lines =
-        Vec::from_iter(outcomes.iter().flat_map(|Outcome { part, runs, error, .. }| {
-            part.rows.iter().map(move |row| Line::new(part.topic, row, runs, error.is_some()))
-        }));
-    show(&lines, &outcomes);
-    frame::record(&Report { summary: &lines, parts: &outcomes });
-    let failures =
-        Vec::from_iter(outcomes.iter().filter_map(|Outcome { command, error, .. }| {
-            error.as_ref().map(|error| format!("{command}: {error}"))
-        }));
-    if failures.is_empty() { Ok(()) } else { Err(SuiteError::Parts(failures)) }
-}
-
-fn measure(args: &SuiteArgs, dir: &Path) -> Vec<Outcome> {
+fn measure(args: &SuiteArgs) -> Vec<Outcome> {
     let parts = PARTS.iter().filter(|part| args.only.is_empty() || args.only.contains(&part.topic));
+    let strict = if frame::is_strict() { " --strict" } else { "" };
     let mut outcomes = Vec::from_iter(parts.map(|part| {
-        let quote = |word: &str| if word.contains(' ') { format!("'{word}'") } else { word.into() };
-        let words = Vec::from_iter(part.arguments(args.quick).into_iter().map(quote));
-        Outcome { part, command: words.join(" "), runs: Vec::new(), error: None }
+        let command = [part.arguments, &args.duration(part.topic), strict].concat();
+        Outcome { part, command, runs: Vec::new(), openraft: Vec::new(), error: None }
     }));
     let (rounds, count) = (args.rounds, outcomes.len() as u64);
     let progress = Progress::new("suite", rounds * count);
@@ -137,28 +125,45 @@ fn measure(args: &SuiteArgs, dir: &Path) -> Vec<Outcome> {
             continue;
         }
         progress.step(step + 1, &outcome.command);
-        match run_part(outcome.part, args.quick, dir) {
-            Ok(json) => outcome.runs.push(json),
+        match add_round(args, outcome) {
             Err(_) if interrupt::is_requested() => break,
-            Err(error) => outcome.error = Some(error.to_string()),
+            result => outcome.error = result.err().map(|error| error.to_string()),
         }
     }
     outcomes
 }
 
-/// Runs a part once, and returns its JSON. An interrupt kills the part and removes its data.
-fn run_part(part: &Part, is_quick: bool, parent: &Path) -> Result<Value, PartError> {
+fn add_round(args: &SuiteArgs, outcome: &mut Outcome) -> Fallible {
+    let part = outcome.part;
+    let json = run_program(&std::env::current_exe()?, &outcome.command, &args.dir)?;
+    if let Some(row) = part.rows.iter().find(|row| Round::new(row, &json).is_none()) {
+        return Err(format!("no result for \"{}\"; run it alone to see why", row.name).into());
+    }
+    outcome.runs.push(json);
+    if let Some((program, options)) = args.openraft.as_ref().zip(part.openraft_options()) {
+        let options = options.to_owned() + &args.duration(part.topic);
+        let json = run_program(&std::path::absolute(program)?, &options, &args.dir);
+        outcome.openraft.push(json.map_err(|error| format!("openraft: {error}"))?);
+    }
+    Ok(())
+}
+
+/// Runs a program, and returns its JSON. An interrupt kills the program and removes its data.
+fn run_program(program: &Path, arguments: &str, parent: &Path) -> Fallible<Value> {
     let dir = scratch(parent)?;
     let path = dir.path().join("results.json");
-    let mut command = Command::new(std::env::current_exe()?);
-    command.args(part.arguments(is_quick)).arg("--dir").arg(dir.path()).arg("--json").arg(&path);
+    let mut command = Command::new(program);
+    for (text, is_quoted) in arguments.split('\'').zip([false, true].into_iter().cycle()) {
+        command.args(text.split(|c| c == ' ' && !is_quoted).filter(|word| !word.is_empty()));
+    }
+    command.arg("--dir").arg(dir.path()).arg("--json").arg(&path);
     let mut child = Process::start("part", command, &dir.path().join("output"))?;
     let start = Instant::now();
     let status = loop {
         match child.ended() {
             Some(status) => break status,
-            None if start.elapsed() > PART_TIME_MAX => return Err(PartError::TimedOut),
-            None => interrupt::sleep(POLL)?,
+            None if start.elapsed() < PART_TIME_MAX => interrupt::sleep(POLL)?,
+            None => return Err(format!("it did not finish in {PART_TIME_MAX:?}").into()),
         }
     };
     if !status.success() {
@@ -167,38 +172,34 @@ fn run_part(part: &Part, is_quick: bool, parent: &Path) -> Result<Value, PartErr
             Some((_, error)) => error.to_owned(),
             None => format!("{status} {}", output.lines().last().unwrap_or_default()),
         };
-        return Err(PartError::Failed(reason.trim().to_owned()));
+        return Err(reason.trim().into());
     }
-    let json = serde_json::from_slice(&std::fs::read(path)?)?;
-    match part.rows.iter().find(|row| Round::new(row, &json).is_none()) {
-        Some(row) => Err(PartError::Missing(row.name)),
-        None => Ok(json),
-    }
+    Ok(serde_json::from_slice(&std::fs::read(path)?)?)
 }
 
-fn show(lines: &[Line], outcomes: &[Outcome]) {
-    let environment = Environment::current();
-    let mut machine = Table::new("Machine", &[]);
-    for (name, text) in environment.facts() {
-        machine.row([name.to_owned(), text]);
+fn show(lines: &[Line<'_>], outcomes: &[Outcome], as_markdown: bool) {
+    summary::print(lines, as_markdown);
+    for line in lines {
+        line.plot(lines);
     }
-    machine.row(["version".to_owned(), environment.version]);
-    machine.print_as_summary();
-    summary::table(lines).print_as_summary();
-    lines.iter().for_each(Line::plot);
+    let environment = Environment::current();
+    let mut notes = Table::new("Machine and terms", &[]);
+    for (name, text) in environment.facts() {
+        notes.row([name, &text]);
+    }
+    notes.row(["version", &environment.version]);
+    notes.row(["rounds", &outcomes.iter().map(|it| it.runs.len()).max().unwrap_or(0).to_string()]);
+    notes.row(["spread", "the largest deviation of a round's throughput from the median"]);
+    notes
+        .row(["floor", "the unavoidable work of a commit, without Raft; for logs, the raw device"]);
+    notes.row(["CPU", "processor time per commit, of all nodes and the load generator"]);
+    notes.print_as_summary();
 
-    let mut terms = Table::new("Terms", &[]);
-    terms.row(["device", "durable writes with plain io_uring, one at a time"]);
-    terms.row(["log", "durable appends to the write-ahead log of one core"]);
-    terms.row(["floor", "the unavoidable work of a replicated commit, without Raft"]);
-    terms.row(["batches, single proposals", "commits of one shard, on three nodes in one process"]);
-    terms.row(["producer", "the same, sent in order and exactly once from another process"]);
-    terms.row(["shards", "single proposals, spread over that many shards"]);
-    terms.row(["ReadIndex, lease, follower", "three kinds of linearizable read"]);
-    terms.row(["CPU", "processor time per commit, of all nodes and the load generator"]);
-    terms.row(["spread", "the largest deviation of a round's throughput from the median"]);
-    terms.print_as_summary();
-
-    report::print("Commands\n");
-    outcomes.iter().for_each(|outcome| report::print(&format!("  {}\n", outcome.command)));
+    let mut commands = Table::new("Commands", &[]);
+    for Outcome { part, command, .. } in outcomes {
+        let names = Vec::from_iter(part.rows.iter().filter(|row| !row.is_baseline()));
+        let more = if names.len() > 1 { ", ..." } else { "" };
+        commands.row([&format!("{}{more}", names[0].name), command]);
+    }
+    commands.print_as_summary();
 }

@@ -6,23 +6,29 @@ use serde_json::Value;
 /// A topic of the suite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Topic {
-    /// The device and the write-ahead log
-    Log,
-    /// The floor and the commits of one shard
+    /// Commits of one shard on three nodes
     Commits,
-    /// Commits on many shards
+    /// Single proposals on many shards
     Shards,
+    /// Latency of typed calls at a rising rate
+    Latency,
+    /// Failover of three processes
+    Failover,
+    /// The write-ahead log beside the device
+    Log,
     /// Linearizable reads
     Reads,
+    /// The store on one node, with data that fits in memory
+    Store,
+    /// Logs with readers on three nodes
+    Feeds,
 }
 
 /// One command of the suite.
 pub struct Part {
-    /// The topic that `--only` selects it by.
     pub topic: Topic,
-    /// The subcommand and its arguments, except for those that set its duration and its files.
-    arguments: &'static [&'static str],
-    /// The results to show.
+    /// The command line, except for the options that set its duration and its files.
+    pub arguments: &'static str,
     pub rows: &'static [Row],
 }
 
@@ -30,166 +36,191 @@ pub struct Part {
 pub struct Row {
     /// The name, by which `compare` also matches the rows of two runs.
     pub name: &'static str,
-    /// Whether the row measures the machine rather than Coracle.
-    pub is_baseline: bool,
     /// The name of the baseline that the row is compared with, if any.
     pub against: Option<&'static str>,
-    /// The title of the chart that shows the latency, if any.
-    pub chart: Option<&'static str>,
-    /// Selects the object with the rate and the latency from the JSON of the command.
+    /// Selects the rate, or the object with the rate and the latency, from the JSON of the command.
     pub select: fn(&Value) -> &Value,
+    pub unit: &'static str,
 }
 
 impl Part {
-    /// Returns the subcommand and its arguments, except for the files.
-    pub fn arguments(&self, is_quick: bool) -> Vec<&'static str> {
-        let duration: &[&str] = match (self.topic, is_quick) {
-            (Topic::Log, true) => &["--quick"],
-            (Topic::Log, false) => &[],
-            (Topic::Reads, _) => &["--seconds", "1", "--rounds", "1"],
-            (Topic::Commits | Topic::Shards, true) => &["--warmup", "1", "--seconds", "1"],
-            // A new log is slower until it reuses its segments.
-            (Topic::Commits | Topic::Shards, false) => &["--warmup", "3", "--seconds", "3"],
-        };
-        [self.arguments, duration].concat()
+    /// Returns the options of the same load for the openraft benchmark, if it has that load.
+    pub fn openraft_options(&self) -> Option<&'static str> {
+        let options = self.arguments.strip_prefix("embedded ")?.trim_end_matches(" --no-floor");
+        (self.topic != Topic::Failover && !options.contains("--via")).then_some(options)
     }
 }
 
 impl Row {
-    const fn new(name: &'static str, select: fn(&Value) -> &Value) -> Self {
-        Self { name, is_baseline: false, against: None, chart: None, select }
-    }
-
-    const fn baseline(name: &'static str, select: fn(&Value) -> &Value) -> Self {
-        Self { is_baseline: true, ..Self::new(name, select) }
+    /// Returns true if the row measures the machine rather than Coracle.
+    pub fn is_baseline(&self) -> bool {
+        PARTS.iter().flat_map(|part| part.rows).any(|row| row.against == Some(self.name))
     }
 
     const fn against(self, baseline: &'static str) -> Self {
         Self { against: Some(baseline), ..self }
     }
-
-    const fn in_chart(self, title: &'static str) -> Self {
-        Self { chart: Some(title), ..self }
-    }
 }
 
-fn find(list: &Value, is_wanted: impl Fn(&Value) -> bool) -> &Value {
-    list.as_array().and_then(|rows| rows.iter().find(|row| is_wanted(row))).unwrap_or(&Value::Null)
+const fn row(name: &'static str, unit: &'static str, select: fn(&Value) -> &Value) -> Row {
+    Row { name, against: None, select, unit }
 }
 
-fn layer<'a>(json: &'a Value, case: &str, layer: &str) -> &'a Value {
-    &find(&json["rows"], |row| row["case"] == case)[layer]
+const fn commits(name: &'static str) -> Row {
+    row(name, COMMITS, |json| json)
+}
+
+const fn floor(name: &'static str) -> Row {
+    row(name, COMMITS, |json| &json["floor"])
 }
 
 fn reads<'a>(json: &'a Value, mode: &str, in_flight: u32) -> &'a Value {
-    find(json, |row| row["way"] == mode && row["in_flight"] == in_flight)
+    let mut rows = json.as_array().into_iter().flatten();
+    rows.find(|row| row["way"] == mode && row["in_flight"] == in_flight).unwrap_or(&Value::Null)
 }
 
-const WRITE: &str = "Latency of one write at a time";
-const LOADED: &str = "Latency of commits under full load";
-const READ: &str = "Latency of one read at a time";
+fn case<'a>(json: &'a Value, name: &str) -> &'a Value {
+    let mut rows = json["rows"].as_array().into_iter().flatten();
+    rows.find(|row| row["case"] == name).unwrap_or(&Value::Null)
+}
+
+fn figure<'a>(json: &'a Value, key: &str) -> &'a Value {
+    &json["phases"][0]["figures"][key]
+}
+
+const COMMITS: &str = "commits/s";
+const MIB: &str = "MiB/s";
+const READS: &str = "reads/s";
+const OPERATIONS: &str = "operations/s";
 
 const SMALL: &str = "4 KiB, depth 1";
 const LARGE: &str = "64 KiB, depth 1";
-const MANY: &str = "1 KiB x 1024 in flight";
 const FOLLOWER: &str = "on a follower, 0 ms old";
 
-const DEVICE_SMALL: &str = "device: 4 KiB";
-const DEVICE_LARGE: &str = "device: 64 KiB";
-const DEVICE_BULK: &str = "device: 1 MiB";
 const FLOOR_16: &str = "floor: 16 B";
-const FLOOR_256: &str = "floor: 256 B";
-const FLOOR_4096: &str = "floor: 4 KiB";
+const FLOOR_OF_SHARDS: &str = "floor: 256 B, for shards";
 
-/// The standard suite. Commits are made on three nodes.
-pub static PARTS: [Part; 11] = [
+/// The standard suite. Loads of one topic with the same floor share its measurement.
+pub static PARTS: &[Part] = &[
     Part {
-        topic: Topic::Log,
-        arguments: &["wal", "--only", "depth 1"],
-        rows: &[
-            Row::baseline(DEVICE_SMALL, |json| layer(json, SMALL, "raw")).in_chart(WRITE),
-            Row::new("log: 4 KiB", |json| layer(json, SMALL, "wal"))
-                .against(DEVICE_SMALL)
-                .in_chart(WRITE),
-            Row::baseline(DEVICE_LARGE, |json| layer(json, LARGE, "raw")),
-            Row::new("log: 64 KiB", |json| layer(json, LARGE, "wal")).against(DEVICE_LARGE),
-        ],
-    },
-    Part {
-        topic: Topic::Log,
-        arguments: &["wal", "--only", MANY],
-        rows: &[
-            Row::baseline(DEVICE_BULK, |json| layer(json, MANY, "raw")),
-            Row::new("log: 1 KiB, 1,024 in flight", |json| layer(json, MANY, "wal"))
-                .against(DEVICE_BULK),
-        ],
+        topic: Topic::Commits,
+        arguments: "embedded --via typed --value-bytes 16 --in-flight 4096 --no-floor",
+        rows: &[commits("typed calls").against(FLOOR_16)],
     },
     Part {
         topic: Topic::Commits,
-        arguments: &["embedded", "--in-flight=1", "--no-floor"],
-        rows: &[Row::new("one commit at a time: 256 B", |json| json).in_chart(WRITE)],
+        arguments: "embedded --value-bytes 16 --in-flight 4096",
+        rows: &[floor(FLOOR_16), commits("single proposals: 16 B").against(FLOOR_16)],
     },
     Part {
         topic: Topic::Commits,
-        arguments: &["embedded", "--value-bytes=16", "--in-flight=4096", "--batch=2048"],
-        rows: &[
-            Row::baseline(FLOOR_16, |json| &json["floor"]),
-            Row::new("batches: 16 B", |json| json).against(FLOOR_16).in_chart(LOADED),
-        ],
+        arguments: "embedded --via client --value-bytes 16 --in-flight 4096 --no-floor",
+        rows: &[commits("producer: 16 B").against(FLOOR_16)],
     },
     Part {
         topic: Topic::Commits,
-        arguments: &["embedded", "--value-bytes=16", "--in-flight=4096", "--no-floor"],
-        rows: &[Row::new("single proposals: 16 B", |json| json).against(FLOOR_16).in_chart(LOADED)],
+        arguments: "embedded --value-bytes 16 --in-flight 4096 --batch 2048 --no-floor",
+        rows: &[commits("batches: 16 B").against(FLOOR_16)],
     },
     Part {
         topic: Topic::Commits,
-        arguments: &[
-            "embedded",
-            "--value-bytes=16",
-            "--in-flight=4096",
-            "--via=client",
-            "--no-floor",
-        ],
-        rows: &[Row::new("producer: 16 B", |json| json).against(FLOOR_16)],
+        arguments: "embedded --in-flight 4096 --batch 2048",
+        rows: &[floor("floor: 256 B"), commits("batches: 256 B").against("floor: 256 B")],
     },
     Part {
         topic: Topic::Commits,
-        arguments: &["embedded", "--value-bytes=4096", "--in-flight=1024", "--batch=512"],
-        rows: &[
-            Row::baseline(FLOOR_4096, |json| &json["floor"]),
-            Row::new("batches: 4 KiB", |json| json).against(FLOOR_4096),
-        ],
+        arguments: "embedded --value-bytes 4096 --in-flight 1024 --batch 512",
+        rows: &[floor("floor: 4 KiB"), commits("batches: 4 KiB").against("floor: 4 KiB")],
     },
     Part {
         topic: Topic::Commits,
-        arguments: &["embedded", "--in-flight=4096", "--batch=2048"],
-        rows: &[
-            Row::baseline(FLOOR_256, |json| &json["floor"]),
-            Row::new("batches: 256 B", |json| json).against(FLOOR_256).in_chart(LOADED),
-        ],
+        arguments: "embedded --in-flight 1 --no-floor",
+        rows: &[commits("one commit at a time: 256 B")],
     },
     Part {
         topic: Topic::Shards,
-        arguments: &["embedded", "--shards=100", "--in-flight=4096", "--no-floor"],
-        rows: &[Row::new("100 shards: 256 B", |json| json).against(FLOOR_256).in_chart(LOADED)],
+        arguments: "embedded --in-flight 4096",
+        rows: &[floor(FLOOR_OF_SHARDS), commits("1 shard: 256 B").against(FLOOR_OF_SHARDS)],
     },
     Part {
         topic: Topic::Shards,
-        arguments: &["embedded", "--shards=1000", "--in-flight=4096", "--no-floor"],
-        rows: &[Row::new("1,000 shards: 256 B", |json| json).against(FLOOR_256).in_chart(LOADED)],
+        arguments: "embedded --shards 100 --in-flight 4096 --no-floor",
+        rows: &[commits("100 shards: 256 B").against(FLOOR_OF_SHARDS)],
+    },
+    Part {
+        topic: Topic::Shards,
+        arguments: "embedded --shards 1000 --in-flight 4096 --no-floor",
+        rows: &[commits("1,000 shards: 256 B").against(FLOOR_OF_SHARDS)],
+    },
+    Part {
+        topic: Topic::Latency,
+        arguments: "embedded --via typed --in-flight 4096 --sweep --sweep-steps 5 --warmup 1",
+        rows: &[
+            row("20 % of capacity", COMMITS, |json| &json["sweep"]["steps"][0]),
+            row("40 % of capacity", COMMITS, |json| &json["sweep"]["steps"][1]),
+            row("60 % of capacity", COMMITS, |json| &json["sweep"]["steps"][2]),
+            row("80 % of capacity", COMMITS, |json| &json["sweep"]["steps"][3]),
+            row("100 % of capacity", COMMITS, |json| &json["sweep"]["steps"][4]),
+        ],
+    },
+    Part {
+        topic: Topic::Failover,
+        arguments: "embedded --processes --rate 1000 --kill-leader 2 --seconds 6",
+        rows: &[commits("leader killed")],
+    },
+    Part {
+        topic: Topic::Log,
+        arguments: "wal --only 'depth 1'",
+        rows: &[
+            row("device: 4 KiB", MIB, |json| &case(json, SMALL)["raw"]),
+            row("log: 4 KiB", MIB, |json| &case(json, SMALL)["wal"]).against("device: 4 KiB"),
+            row("device: 64 KiB", MIB, |json| &case(json, LARGE)["raw"]),
+            row("log: 64 KiB", MIB, |json| &case(json, LARGE)["wal"]).against("device: 64 KiB"),
+        ],
+    },
+    Part {
+        topic: Topic::Log,
+        arguments: "wal --only '1 KiB x 1024 in flight'",
+        rows: &[
+            row("device: 1 MiB", MIB, |json| &json["rows"][0]["raw"]),
+            row("log: 1 KiB, 1,024 in flight", MIB, |json| &json["rows"][0]["wal"])
+                .against("device: 1 MiB"),
+        ],
     },
     Part {
         topic: Topic::Reads,
-        arguments: &["reads", "--in-flight=512"],
+        arguments: "reads --seconds 1 --rounds 1",
         rows: &[
-            Row::new("ReadIndex: 1 in flight", |json| reads(json, "by ReadIndex", 1))
-                .in_chart(READ),
-            Row::new("lease: 1 in flight", |json| reads(json, "by lease", 1)).in_chart(READ),
-            Row::new("follower: 1 in flight", |json| reads(json, FOLLOWER, 1)).in_chart(READ),
-            Row::new("ReadIndex: 512 in flight", |json| reads(json, "by ReadIndex", 512)),
-            Row::new("lease: 512 in flight", |json| reads(json, "by lease", 512)),
-            Row::new("follower: 512 in flight", |json| reads(json, FOLLOWER, 512)),
+            row("ReadIndex: 1 in flight", READS, |json| reads(json, "by ReadIndex", 1)),
+            row("lease: 1 in flight", READS, |json| reads(json, "by lease", 1)),
+            row("follower: 1 in flight", READS, |json| reads(json, FOLLOWER, 1)),
+            row("ReadIndex: 512 in flight", READS, |json| reads(json, "by ReadIndex", 512)),
+            row("lease: 512 in flight", READS, |json| reads(json, "by lease", 512)),
+            row("follower: 512 in flight", READS, |json| reads(json, FOLLOWER, 512)),
+        ],
+    },
+    Part {
+        topic: Topic::Store,
+        arguments: "store --nodes 1 --records 200000 --placement range --phases a,c,e",
+        rows: &[
+            row("store: load", OPERATIONS, |json| &json["phases"][0]),
+            row("YCSB A: half updates", OPERATIONS, |json| &json["phases"][1]),
+            row("YCSB C: reads", OPERATIONS, |json| &json["phases"][2]),
+            row("YCSB E: scans", OPERATIONS, |json| &json["phases"][3]),
+        ],
+    },
+    Part {
+        topic: Topic::Feeds,
+        arguments: "follow --phases stream",
+        rows: &[row("appended and read", "messages/s", |json| figure(json, "consumed_per_second"))],
+    },
+    Part {
+        topic: Topic::Feeds,
+        arguments: "follow --phases catch-up --backlog-mib 128 --busy-shards 4",
+        rows: &[
+            row("device: reading", MIB, |json| figure(json, "raw_mib_per_second")),
+            row("reading a backlog", MIB, |json| figure(json, "idle_reader_mib_per_second"))
+                .against("device: reading"),
         ],
     },
 ];

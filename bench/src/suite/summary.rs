@@ -1,14 +1,30 @@
-//! Condenses the results of the parts into one table and its charts.
+//! Condenses the results of the parts into one table for each topic, and into charts.
 
+use clap::ValueEnum as _;
 use serde::Serialize;
 use serde_json::Value;
 
+use super::Outcome;
 use super::parts::{Row, Topic};
-use crate::page;
-use crate::report::{Table, grouped, median, micros};
+use crate::page::{self, rounded};
+use crate::report::{self, Table, median};
+
+const HEADS: [&str; 11] = [
+    "load",
+    "throughput",
+    "spread",
+    "floor",
+    "share of the floor",
+    "multiple of openraft",
+    "outage",
+    "p50",
+    "p99",
+    "CPU",
+    "command",
+];
 
 /// The results of one row in one round.
-#[derive(Debug, Serialize)]
+#[derive(Serialize)]
 pub struct Round {
     /// The throughput, in the unit of the row.
     per_second: f64,
@@ -16,28 +32,31 @@ pub struct Round {
     p99_us: Option<f64>,
     p999_us: Option<f64>,
     cpu_us_per_commit: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    outage_seconds: Option<f64>,
 }
 
 impl Round {
     /// Takes the results of `row` from the JSON of its part. Returns `None` if there are none.
     pub fn new(row: &Row, json: &Value) -> Option<Self> {
         let found = (row.select)(json);
-        let keys = ["mib_per_s", "commits_per_second", "reads_per_second"];
-        let per_second = keys.into_iter().find_map(|key| found[key].as_f64());
+        let keys = ["mib_per_s", "commits_per_second", "reads_per_second", "per_second"];
+        let per_second = keys.into_iter().find_map(|key| found.get(key)).unwrap_or(found);
         let us = |key: &str| found.get("latency").unwrap_or(found)[key].as_f64();
         Some(Self {
-            per_second: per_second.filter(|rate| *rate > 0.0)?,
+            per_second: per_second.as_f64().filter(|rate| *rate > 0.0)?,
             p50_us: us("p50_us"),
             p99_us: us("p99_us"),
             p999_us: us("p999_us"),
             cpu_us_per_commit: found["cpu_us_per_commit"].as_f64(),
+            outage_seconds: found["fault"]["outage_seconds"].as_f64(),
         })
     }
 }
 
 /// The results of one row in all rounds.
-#[derive(Debug, Serialize)]
-pub struct Line {
+#[derive(Serialize)]
+pub struct Line<'a> {
     name: &'static str,
     unit: &'static str,
     baseline: bool,
@@ -46,20 +65,18 @@ pub struct Line {
     #[serde(skip)]
     against: Option<&'static str>,
     #[serde(skip)]
-    chart: Option<&'static str>,
+    outcome: &'a Outcome,
 }
 
-impl Line {
-    /// Collects the results of `row` from the JSON of each round.
-    pub fn new(topic: Topic, row: &Row, runs: &[Value], failed: bool) -> Self {
-        let unit = match topic {
-            Topic::Log => "MiB/s",
-            Topic::Commits | Topic::Shards => "commits/s",
-            Topic::Reads => "reads/s",
-        };
-        let rounds = runs.iter().filter(|_| !failed).filter_map(|json| Round::new(row, json));
-        let Row { name, is_baseline: baseline, against, chart, .. } = *row;
-        Self { name, unit, baseline, failed, rounds: rounds.collect(), against, chart }
+impl<'a> Line<'a> {
+    /// Collects the results of each row of a part.
+    pub fn all_of(outcome: &'a Outcome) -> impl Iterator<Item = Self> {
+        let failed = outcome.error.is_some();
+        outcome.part.rows.iter().map(move |row @ &Row { name, unit, against, .. }| {
+            let runs = outcome.runs.iter().filter(|_| !failed);
+            let rounds = runs.filter_map(|json| Round::new(row, json)).collect();
+            Self { name, unit, baseline: row.is_baseline(), failed, rounds, against, outcome }
+        })
     }
 
     fn median(&self, figure: fn(&Round) -> Option<f64>) -> Option<f64> {
@@ -70,58 +87,99 @@ impl Line {
         self.median(|round| Some(round.per_second))
     }
 
-    fn cells(&self, baseline: Option<&Self>) -> Vec<String> {
-        let Some(rate) = self.rate() else {
-            return vec![
-                self.name.into(),
-                if self.failed { page::FAILED } else { "not run" }.into(),
-            ];
+    fn floor(&self, lines: &[Self]) -> Option<f64> {
+        lines.iter().find(|other| Some(other.name) == self.against)?.rate()
+    }
+
+    /// Returns a cell for each of [`HEADS`].
+    fn cells(&self, lines: &[Self]) -> [Option<String>; HEADS.len()] {
+        let (rate, floor) = (self.rate(), self.floor(lines));
+        let ratio = |other: Option<f64>| Some(rounded(rate? / other?));
+        let missing = if self.failed { page::FAILED } else { "not run" };
+        let spread = |rate: f64| {
+            let deviations = self.rounds.iter().map(|round| (round.per_second / rate - 1.0).abs());
+            format!("±{:.0} %", 100.0 * deviations.fold(0.0, f64::max))
         };
-        let number = if rate < 100.0 { format!("{rate:.1}") } else { grouped(rate.round() as u64) };
-        let deviations = self.rounds.iter().map(|round| (round.per_second / rate - 1.0).abs());
-        let spread = format!("±{:.0} %", 100.0 * deviations.fold(0.0, f64::max));
-        let share = baseline.and_then(|line| {
-            let kind = line.name.split(':').next()?;
-            Some(format!("{:.0} % of the {kind}", 100.0 * rate / line.rate()?))
-        });
-        vec![
-            self.name.into(),
-            format!("{number} {}", self.unit),
-            if self.rounds.len() > 1 { spread } else { "-".into() },
-            self.median(|round| round.p50_us).map_or("-".into(), micros),
-            self.median(|round| round.p99_us).map_or("-".into(), micros),
-            self.median(|round| round.cpu_us_per_commit)
-                .map_or("-".into(), |us| format!("{us:.2} us")),
-            share.unwrap_or_default(),
+        let openraft = self.outcome.openraft.iter().map(|run| run["commits_per_second"].as_f64());
+        [
+            Some(self.name.into()),
+            Some(rate.map_or(missing.into(), |rate| format!("{} {}", rounded(rate), self.unit))),
+            rate.filter(|_| self.rounds.len() > 1).map(spread),
+            floor.map(rounded),
+            ratio(floor),
+            ratio(median(openraft.flatten())),
+            self.median(|round| Some(round.outage_seconds? * 1e6)).map(time),
+            self.median(|round| round.p50_us).map(time),
+            self.median(|round| round.p99_us).map(time),
+            self.median(|round| round.cpu_us_per_commit).map(time),
+            Some(format!("`{}`", self.outcome.command)),
         ]
     }
 
-    /// Adds the latency to its chart.
-    pub fn plot(&self) {
-        let points = [
-            (0.5, self.median(|round| round.p50_us)),
-            (0.99, self.median(|round| round.p99_us)),
-            (0.999, self.median(|round| round.p999_us)),
-        ];
-        for (quantile, us) in points {
-            if let (Some(title), Some(us)) = (self.chart, us) {
-                page::percentile(title, self.name, quantile, us);
+    /// Adds the row to the charts.
+    pub fn plot(&self, lines: &[Self]) -> Option<()> {
+        let rate = self.rate()?;
+        match self.outcome.part.topic {
+            Topic::Commits | Topic::Shards => page::throughput(self.name, rate, self.floor(lines)?),
+            Topic::Latency => {
+                page::latency_at_rate("p50", rate, self.median(|round| round.p50_us)?);
+                page::latency_at_rate("p99", rate, self.median(|round| round.p99_us)?);
             }
+            Topic::Failover => {
+                let run = self.outcome.runs.first()?;
+                for (second, counts) in (1..).zip(run["progress"].as_array()?) {
+                    page::rate("commits", second, counts["ok"].as_u64()?);
+                }
+                let time = |key| run["fault"][key].as_f64();
+                page::mark(time("outage_from")?, time("outage_to")?, self.name);
+            }
+            Topic::Log | Topic::Reads | Topic::Store | Topic::Feeds => {}
         }
+        Some(())
     }
 }
 
-/// Returns the summary table.
-pub fn table(lines: &[Line]) -> Table {
-    let title = match lines.iter().map(|line| line.rounds.len()).max() {
-        Some(rounds @ 2..) => format!("Summary: medians of {rounds} rounds"),
-        _ => "Summary: one round".to_owned(),
-    };
-    let mut table = Table::new(title, &["", "throughput", "spread", "p50", "p99", "CPU", "share"]);
-    for line in lines {
-        table.row(line.cells(lines.iter().find(|other| Some(other.name) == line.against)));
+fn time(us: f64) -> String {
+    match us {
+        995e3.. => format!("{} s", rounded(us / 1e6)),
+        995.0.. => format!("{} ms", rounded(us / 1e3)),
+        _ => format!("{} us", rounded(us)),
     }
-    table
+}
+
+/// Returns the heads and the rows of a topic, without empty columns. The last is the command.
+fn rows(topic: Topic, lines: &[Line<'_>]) -> Vec<Vec<String>> {
+    let shown = lines.iter().filter(|line| line.outcome.part.topic == topic && !line.baseline);
+    let rows = Vec::from_iter(shown.map(|line| line.cells(lines)));
+    let columns = (0..HEADS.len()).filter(|&column| rows.iter().any(|row| row[column].is_some()));
+    let heads = HEADS.map(|head| Some(head.to_owned()));
+    let all = [&heads].into_iter().chain(&rows);
+    all.map(|row| columns.clone().map(|at| row[at].clone().unwrap_or_default()).collect()).collect()
+}
+
+fn markdown(rows: &[Vec<String>]) -> String {
+    let mut lines = Vec::from_iter(rows.iter().map(|row| format!("| {} |\n", row.join(" | "))));
+    lines.insert(1, "|---".repeat(rows[0].len()) + "|\n");
+    lines.concat()
+}
+
+/// Prints the table of each topic that has one, and adds it to the page.
+pub fn print(lines: &[Line<'_>], as_markdown: bool) {
+    for &topic in Topic::value_variants() {
+        let mut rows = rows(topic, lines);
+        let title = topic.to_possible_value().and_then(|it| Some(it.get_help()?.to_string()));
+        let Some(title) = title.filter(|_| rows.len() > 1) else { continue };
+        let with_commands = markdown(&rows);
+        rows.iter_mut().for_each(|row| drop(row.pop()));
+        if as_markdown {
+            page::summary(&title, true, &rows);
+            report::print_only(&format!("### {title}\n\n{with_commands}\n"));
+        } else {
+            let mut table = Table::new(title, &Vec::from_iter(rows[0].iter().map(String::as_str)));
+            rows.drain(1..).for_each(|row| table.row(row));
+            table.print();
+        }
+    }
 }
 
 #[cfg(test)]
@@ -132,20 +190,25 @@ mod tests {
     use crate::suite::parts::PARTS;
 
     #[test]
-    fn a_row_shows_medians_and_the_share_of_its_baseline() {
-        let runs = [3000, 1800, 2000].map(|rate| {
+    fn a_row_shows_rounded_medians_beside_its_baselines_and_its_command() {
+        let runs = [3018, 1800, 2012].map(|rate| {
             let floor = json!({"commits_per_second": 8000});
-            json!({"commits_per_second": rate, "cpu_us_per_commit": 0.5, "floor": floor,
-                "latency": {"p50_us": rate}})
+            json!({"commits_per_second": rate, "floor": floor, "latency": {"p50_us": rate}})
         });
-        let part = &PARTS[3];
-        let lines = part.rows.iter().map(|row| Line::new(part.topic, row, &runs, false));
-        let text = table(&Vec::from_iter(lines)).render();
-        let words = Vec::from_iter(text.split_whitespace()).join(" ");
-        assert!(
-            words.ends_with("2,000 commits/s ±50 % 2.00 ms - 0.50 us 25 % of the floor"),
-            "{text}"
-        );
+        let (part, openraft) = (&PARTS[1], vec![json!({"commits_per_second": 1000})]);
+        let outcome =
+            Outcome { part, command: "run".into(), runs: runs.into(), openraft, error: None };
+        let text = markdown(&rows(part.topic, &Vec::from_iter(Line::all_of(&outcome))));
+        let row = "16 B | 2.0k commits/s | ±50 % | 8.0k | 0.25 | 2.0 | 2.0 ms | `run` |\n";
+        assert!(text.ends_with(row) && text.lines().count() == 3, "{text}");
         assert!(Round::new(&part.rows[0], &json!({"floor": null})).is_none());
+    }
+
+    #[test]
+    fn each_baseline_is_in_the_topic_that_needs_it() {
+        let rows = || PARTS.iter().flat_map(|part| part.rows.iter().map(|row| (part.topic, row)));
+        for (topic, name) in rows().filter_map(|(topic, row)| Some((topic, row.against?))) {
+            assert!(rows().any(|(other, row)| other == topic && row.name == name), "{name}");
+        }
     }
 }
