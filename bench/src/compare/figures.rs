@@ -10,8 +10,10 @@ use serde_json::{Map, Value};
 use crate::report::{grouped, median, micros};
 
 /// Keys that are not compared: options, details, duplicates, and extremes that are mostly noise.
-const SKIPPED: [&str; 15] = [
+const SKIPPED: [&str; 17] = [
     "asked",
+    "settings",
+    "log_memory_mib",
     "environment",
     "progress",
     "steps",
@@ -29,6 +31,9 @@ const SKIPPED: [&str; 15] = [
 ];
 /// Keys that identify a row of a list.
 const LABELS: [&str; 6] = ["name", "case", "way", "beside", "what", "in_flight"];
+/// The ends of the keys of other figures of which less is better.
+const COSTS: [&str; 5] =
+    ["cpu_percent", "bytes_per_replica", "_replica_kib", "_backup_kib", "_memory_mib"];
 /// The raw rates in a round of `transfer`.
 const RAW_RATES: [&str; 4] = ["read", "write", "read_and_write", "loopback"];
 
@@ -57,9 +62,9 @@ impl Unit {
             Some(Self::Time(1.0))
         } else if key.ends_with("_ms") {
             Some(Self::Time(1e3))
-        } else if key.ends_with("_seconds") {
+        } else if key.ends_with("_seconds") || key.ends_with("_s") {
             Some(Self::Time(1e6))
-        } else if key.ends_with("cpu_percent") || has("rss") || key == "bytes_per_replica" {
+        } else if COSTS.iter().any(|end| key.ends_with(end)) || has("rss") {
             Some(Self::Cost)
         } else {
             None
@@ -133,7 +138,7 @@ impl Place {
     fn enter(&self, key: &str) -> Self {
         let name = if self.name.is_empty() { key.into() } else { format!("{}.{key}", self.name) };
         let is_raw = key.split(['_', ' ', ',']).next() == Some("raw") || RAW_RATES.contains(&key);
-        let is_baseline = self.is_baseline || is_raw || matches!(key, "floor" | "baseline");
+        let is_baseline = self.is_baseline || is_raw || key == "floor" || key.ends_with("baseline");
         Self { name, is_baseline }
     }
 
@@ -163,6 +168,9 @@ fn visit(value: &Value, place: &Place, figures: &mut Figures) {
     let Some(object) = value.as_object().filter(|_| value["count"] != 0) else { return };
     for (key, item) in object.iter().filter(|(key, _)| !SKIPPED.contains(&key.as_str())) {
         match (key.as_str(), item) {
+            // These repeat figures that earlier releases have only under the other name.
+            ("per_second", _) if object.contains_key("commits_per_second") => {}
+            ("latency", _) if object.contains_key("service") => {}
             ("rounds", Value::Array(rounds)) => visit_rounds(rounds, place, figures),
             ("seconds", Value::Array(times)) => {
                 let samples = times.iter().filter_map(Value::as_f64).collect();
@@ -194,7 +202,7 @@ fn unit_in(object: &Value, key: &str) -> Option<Unit> {
         // Elsewhere, `seconds` is the length of a run. Here it is the time of a failover.
         ("seconds", _) if object.get("terms").is_some() => Some(Unit::Time(1e6)),
         _ if RAW_RATES.contains(&key) && object.get("pull").is_some() => Some(Unit::Rate),
-        _ => Unit::of(key),
+        _ => Unit::of(key.trim_end_matches("_baseline")),
     }
 }
 

@@ -126,7 +126,7 @@ fn failure(run: &Value) -> Option<String> {
     }
     let mut targets = run["targets"].as_array().into_iter().flatten();
     let unmeasured = targets.find(|target| target["figure"].is_null())?;
-    Some(format!("the target {} was not measured", unmeasured["what"]))
+    Some(format!("{} was not measured", unmeasured["what"]))
 }
 
 fn options(run: &Value, environment: Option<&Environment>) -> BTreeMap<String, String> {
@@ -152,7 +152,7 @@ fn arguments(command_line: &[String]) -> String {
         } else if word.starts_with("--") {
             let value = words.next_if(|next| !next.starts_with("--"));
             groups.push(value.map_or(word.to_owned(), |value| format!("{word} {value}")));
-        } else {
+        } else if !["scenario", "tiers"].contains(&word) {
             groups[0] += &format!(" {word}");
         }
     }

@@ -51,6 +51,12 @@ fn a_regression_exceeds_the_threshold_and_the_noise() {
 }
 
 #[test]
+fn times_and_memory_are_judged_but_not_options_or_baselines() {
+    let run = |x: u32| json!({"failover_s": x, "idle_memory_mib": x, "log_memory_mib": x, "backup_s_baseline": x});
+    assert_eq!(regressions(&run(1), &run(2)), ["failover_s", "idle_memory_mib"]);
+}
+
+#[test]
 fn a_partial_last_second_is_not_noise() {
     let mut b = with(load(&[800, 800, 800, 8], 500.0), "seconds", json!(3.01));
     b["per_second"] = json!(800);
