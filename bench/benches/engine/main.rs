@@ -1,9 +1,10 @@
-//! Benchmarks the engine above Raft and the log: batches, a core, apply, sessions and snapshots.
+//! Benchmarks the engine above Raft and the log: from batches and apply to whole calls.
 
 #![allow(missing_docs)] // criterion's macros make public items
 
 mod apply;
 mod batches;
+mod calls;
 mod machines;
 #[path = "../profiler/mod.rs"]
 mod profiler;
@@ -17,6 +18,6 @@ criterion_group! {
     name = benches;
     config = profiler::criterion();
     targets = batches::encode, batches::decode, turns::commit, apply::apply, sessions::requests,
-        sessions::producer, snapshots::write_and_restore
+        sessions::producer, snapshots::write_and_restore, calls::typed, calls::store, calls::feed
 }
 criterion_main!(benches);

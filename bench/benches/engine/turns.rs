@@ -10,38 +10,50 @@ use std::time::{Duration, Instant};
 use bytes::Buf;
 use coracle::testing::MemoryCluster;
 use coracle::{Client, ShardId};
-use criterion::{BenchmarkId, Criterion, Throughput};
+use criterion::measurement::WallTime;
+use criterion::{BenchmarkGroup, BenchmarkId, Criterion, Throughput};
 
 use crate::machines::{Counter, VALUE};
 
 /// Measures committing one command while any other shards are idle, and 1,000 concurrent commands
 /// that are spread evenly over the shards. The client keeps at most 512 in flight to one shard.
 pub fn commit(criterion: &mut Criterion) {
-    let mut benchmarks = criterion.benchmark_group("core/round_trip_in_memory");
+    let group = &mut criterion.benchmark_group("core/round_trip_in_memory");
     for (name, shards) in [("1_shard", 1), ("1000_shards", 1000)] {
-        for (commands, round_trips_max) in [(1, 10_000), (1000, 250)] {
-            benchmarks.throughput(Throughput::Elements(commands.into()));
-            let (mut cluster, mut left) = (None, 0);
-            benchmarks.bench_function(BenchmarkId::new(name, commands), |bencher| {
-                bencher.iter_custom(|iterations| {
-                    let mut spent = Duration::ZERO;
-                    for _ in 0..iterations {
-                        // The log is never trimmed, so replace the cluster to limit its memory.
-                        if left == 0 {
-                            (cluster, left) = (None, round_trips_max);
-                        }
-                        left -= 1;
-                        let (_, client) = cluster.get_or_insert_with(|| start(shards, commands));
-                        let before = Instant::now();
-                        round_trip(client, commands);
-                        spent += before.elapsed();
-                    }
-                    spent
-                });
-            });
+        for commands in [1, 1000] {
+            let start = || start(shards, commands);
+            measure(group, name, commands, start, |client| round_trip(client, commands));
         }
     }
-    benchmarks.finish();
+}
+
+/// Measures `work`, which handles `elements` commands or records on a cluster from `start`.
+pub fn measure<H, R>(
+    group: &mut BenchmarkGroup<'_, WallTime>,
+    name: &str,
+    elements: u32,
+    start: impl Fn() -> (MemoryCluster, H),
+    work: impl Fn(&H) -> R,
+) {
+    group.throughput(Throughput::Elements(elements.into()));
+    let (mut cluster, mut left) = (None, 0);
+    group.bench_function(BenchmarkId::new(name, elements), |bencher| {
+        bencher.iter_custom(|iterations| {
+            let mut spent = Duration::ZERO;
+            for _ in 0..iterations {
+                // The log is never trimmed, so replace the cluster to limit its memory.
+                if left == 0 {
+                    (cluster, left) = (None, (250_000 / elements).min(10_000));
+                }
+                left -= 1;
+                let (_, handle) = cluster.get_or_insert_with(&start);
+                let before = Instant::now();
+                work(handle);
+                spent += before.elapsed();
+            }
+            spent
+        });
+    });
 }
 
 /// Starts a cluster, and asserts that a round trip spreads its commands over the shards.
