@@ -20,14 +20,9 @@ if command -v memtier_benchmark >/dev/null; then
 else
   echo "leaving out memtier_benchmark, because it is not installed" >&2
 fi
-dir=$(mktemp -d)
+scratch
 taskset -c 0 redis-server --bind 127.0.0.1 --port "$port" --dir "$dir" --save '' "${settings[@]}" >"$dir/redis.log" &
-redis=$!
-trap 'kill $redis 2>/dev/null || true; wait; rm -rf "$dir"' EXIT
-until grep -qs 'Ready to accept' "$dir/redis.log"; do
-  running $redis
-  sleep 0.1
-done
+await_line 'Ready to accept' "$dir/redis.log"
 
 # Runs a tool, and keeps the user and system time of its whole process in $dir/time.
 timed() {

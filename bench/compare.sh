@@ -1,8 +1,6 @@
 #!/usr/bin/env bash
-# Coracle beside Redis, which syncs every write, with the same load tool and in turn: one node beside one Redis, and three
-# nodes beside a Redis with two replicas, for one of whose disks each batch waits (`WAITAOF 1 1`, from Redis 7.2 on). Each
-# figure is the median of ROUNDS runs, for this machine's speed may drift. Table and picture are those of
-# docs/performance.md.
+# Loads Coracle and a Redis that syncs every write in turn, and prints medians. One node is compared with one Redis, and
+# three nodes with a Redis that has two replicas and waits for one of them (`WAITAOF 1 1`, from Redis 7.2 on).
 # Usage: bench/compare.sh [ROUNDS [SECONDS per run [picture.svg]]]
 # Needs: cargo build --release --workspace; jq; redis-server, or another one in REDIS_SERVER
 # BIN chooses another build, and READS, CLIENTS and PIPELINES other rows, as in READS=0 CLIENTS="64 512" PIPELINES=16.
@@ -13,53 +11,37 @@ redis=${REDIS_SERVER:-redis-server}
 positive "$rounds"
 need "$bin/coracle" "$bin/coracle-bench" "$redis" jq
 version=$("$redis" --version | sed 's/.* v=\([0-9.]*\).*/\1/')
-dir=$(mktemp -d "${TMPDIR:-/tmp}/coracle-compare-XXXXXX")
-declare -A pids=() address=()
-stop() {
-  # shellcheck disable=SC2086 # a list of processes
-  [ -z "${pids[*]}" ] || kill ${pids[*]} 2>/dev/null || true
-  wait
-  rm -rf "$dir"
-}
-trap stop EXIT
+scratch
+declare -A pids=() address=([one]=27010 [three]=27110 [redis]=27099 [redis3]=27091)
 
-member() { echo "$1=127.0.0.1:$2,127.0.0.1:$(($2 + 1000))"; }
-serve() { # data directory, then arguments
-  "$bin"/coracle serve --data-dir "$dir/$1" --shards 16 "${@:2}" >"$dir/$1.log" 2>&1 &
-}
-serve one --id 1 --member "$(member 1 27001)"
-pids[one]=$! address[one]=27001
-three=()
-for i in 1 2 3; do three+=(--member "$(member $i $((27000 + 100 * i)))"); done
-for i in 1 2 3; do
-  serve "three-$i" --id $i --cores 1 "${three[@]}"
+serve 27000 1 1 --shards 16
+pids[one]=$!
+for id in 1 2 3; do
+  serve 27100 3 $id --shards 16
   pids[three]+=" $!"
 done
-address[three]=27100
-start_redis() { # whose, port, then arguments
+start_redis() { # system, port, then arguments
   mkdir "$dir/redis-$2"
-  "$redis" --port "$2" --dir "$dir/redis-$2" --save '' --appendonly yes --appendfsync always "${@:3}" >"$dir/redis-$2.log" 2>&1 &
+  "$redis" --bind 127.0.0.1 --port "$2" --dir "$dir/redis-$2" --save '' --appendonly yes --appendfsync always "${@:3}" >"$dir/redis-$2.log" 2>&1 &
   pids[$1]+=" $!"
 }
 start_redis redis 27099
-address[redis]=27099
 all=(one three redis)
 if [ "$(printf '7.2\n%s\n' "$version" | sort -V | head -1)" = 7.2 ]; then
   start_redis redis3 27091
   for port in 27092 27093; do start_redis redis3 $port --replicaof 127.0.0.1 27091; done
-  address[redis3]=27091
   all+=(redis3)
 else
   echo "Redis $version has no WAITAOF: nothing is compared with a Redis that has two replicas"
 fi
 
-load() { # who, then arguments of the tool
+load() { # system, then arguments of the tool
   local more=()
   [[ $1 != redis* ]] || more=(--single)
   [ "$1" != redis3 ] || more+=(--waitaof 1)
   checked_load --value-bytes 128 --addr "127.0.0.1:${address[$1]}" "${more[@]}" "${@:2}"
 }
-cpu_ticks() { # of the processes of somebody
+cpu_ticks() { # system
   local pid ticks=0
   for pid in ${pids[$1]}; do ticks=$((ticks + $(awk '{ print $14 + $15 }' "/proc/$pid/stat"))); done
   echo $ticks
@@ -75,8 +57,8 @@ for who in "${all[@]}"; do
   done
 done
 sleep 5 # the first segments of the logs are being filled
-checked '.errors == {}' "$bin/coracle-bench" embedded --in-flight 1 --seconds 1 >/dev/null
-grep '  raw' "$dir/run.log"
+checked '.errors == {}' "$bin/coracle-bench" embedded --in-flight 1 --seconds 1 --no-floor --dir "$dir" |
+  jq -r '"raw durable write and round trip: \(.raw.commit_bound_us | round) us"'
 
 echo "Redis $version. Requests/s (p50, p99, processor time of the server per request); one node to one Redis, three to two replicas or one"
 for reads in ${READS:-0 50 100}; do
@@ -86,7 +68,7 @@ for reads in ${READS:-0 50 100}; do
         for who in "${all[@]}"; do
           [ "$who $reads" != "redis3 100" ] || continue # reads wait for no disk
           time=$seconds
-          [ "$who $clients" != "redis3 1" ] || time=3 # replicas may tell once a second what they have
+          [ "$who $clients" != "redis3 1" ] || time=3 # replicas may report only once a second
           before=$(cpu_ticks "$who")
           result=$(load "$who" --seconds "$time" --read-percent $reads --clients $clients --pipeline $pipeline)
           # shellcheck disable=SC2086 # a list of processes
@@ -99,7 +81,7 @@ for reads in ${READS:-0 50 100}; do
         done
       done
       for who in redis redis3 one three; do
-        { grep "^$who	" "$dir/runs.txt" || true; } | sort -t$'\t' -k2 -n | sed -n "$(((rounds + 1) / 2))p"
+        { grep "^$who	" "$dir/runs.txt" || true; } | median -k2
       done | awk -F'\t' -v reads=$reads -v clients=$clients -v pipeline=$pipeline -v rows="$dir/rows.tsv" '
         BEGIN { printf "%3d %% reads, %3d clients, pipeline %2d", reads, clients, pipeline }
         { rate[$1] = $2; printf " | %s %d (%s, %s, %s)", $1, $2, $3, $4, $5 }

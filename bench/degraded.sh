@@ -9,24 +9,19 @@ source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 rate=${1:-12000} rounds=${2:-5}
 positive "$rounds"
 need "$bin/coracle" "$bin/coracle-bench" jq
-dir=$(mktemp -d) pids=()
-trap 'kill -9 "${pids[@]}" 2>/dev/null || true; wait 2>/dev/null; rm -rf "$dir"' EXIT
+scratch
 
-serve() { # id, then arguments
-  "$bin/coracle" serve --id "$@" --data-dir "$dir/$1" --no-admin --log error \
-    --member={1=127.0.0.1:27100\,127.0.0.1:28100,2=127.0.0.1:27200\,127.0.0.1:28200,3=127.0.0.1:27300\,127.0.0.1:28300} &
-  pids[$1]=$!
-}
+start() { serve 27100 3 "$@" && pids[$1]=$!; }
 measure() { # state
-  checked_load --addr 127.0.0.1:27100 --rate "$rate" --warmup 1 --seconds 3 |
+  checked_load --addr 127.0.0.1:27110 --rate "$rate" --warmup 1 --seconds 3 |
     jq -r --arg state "$1" '"\($state) \(.intended.p999_us | round / 1000) ms"' >>"$dir/runs"
   running "${pids[@]}"
 }
 
-serve 1
-serve 2
+start 1
+start 2
 for _ in $(seq "$rounds"); do
-  serve 3 --priority -8
+  start 3 --priority -8
   sleep 4 # it catches up
   running "${pids[@]}"
   measure healthy
@@ -38,4 +33,4 @@ for _ in $(seq "$rounds"); do
   sleep 2 # an election, in case it has come to lead a shard
   measure dead
 done
-for state in healthy slow dead; do grep $state "$dir/runs" | sort -k2 -n | sed -n "$(((rounds + 1) / 2))p"; done
+for state in healthy slow dead; do grep $state "$dir/runs" | median -k2; done

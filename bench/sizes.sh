@@ -7,27 +7,26 @@
 source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 need "$bin/coracle" redis-cli
 [ $# -gt 0 ] || set -- 1000:100000 10000:1000000 16:500000 16:5000000
-dir=$(mktemp -d) port=27001 pid=
-trap '{ [ -z "$pid" ] || kill -9 "$pid" || true; wait; } 2>/dev/null; rm -rf "$dir"' EXIT
+scratch
+port=27010
 
 ask() { redis-cli -p $port "$@" | tr -d '\r'; }
 await() { # a line of the reply, then the command
   local end=$((SECONDS + 600))
   until grep -qx "$1" <(ask "${@:2}" 2>/dev/null); do # the server may not listen yet
-    (running "$pid") || { tail "$dir/log" >&2; exit 1; }
+    running "$pid"
     [ $SECONDS -lt $end ] || fail "the reply to ${*:2} never had the line $1"
     sleep 0.1
   done
   running "$pid"
 }
 start() { # until it serves so many keys
-  "$bin/coracle" serve --id 1 --data-dir "$dir/data" --shards "$shards" --no-admin \
-    --client 127.0.0.1:$port --peer 127.0.0.1:$((port + 1000)) 2>"$dir/log" &
+  serve 27000 1 1 --shards "$shards"
   pid=$!
   await cluster_state:ok cluster info
   await "$1" dbsize
 }
-stop() { running "$pid"; kill -9 "$pid"; wait "$pid" 2>/dev/null || true; pid=; }
+stop() { running "$pid"; kill -9 "$pid"; wait "$pid" 2>/dev/null || true; }
 save() {
   local reply
   reply=$(ask bgsave)
@@ -54,6 +53,5 @@ for size in "$@"; do
   stop
   timed 'restart from snapshots' start "$keys"
   awk '/VmRSS/ { printf ", %d MiB resident\n", $2 / 1024 }' "/proc/$pid/status"
-  stop
-  rm -rf "$dir/data"
+  stop_servers
 done

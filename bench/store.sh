@@ -21,17 +21,10 @@ slow_load_seconds=60
 
 positive "$records" "$seconds" "$limit_mib"
 need jq
-dir=$(mktemp -d "${DIR:-.}/coracle-bench-XXXXXX")
+scratch "${DIR:-.}"
 results=${RESULTS:-$dir}
-servers=()
-stop_servers() {
-  [ ${#servers[@]} -eq 0 ] || kill -9 "${servers[@]}" 2>/dev/null || true
-  wait 2>/dev/null
-  servers=()
-  rmdir "$parent/store-$$-"* 2>/dev/null || true
-  rm -rf "$dir/data"
-}
-trap 'stop_servers; rm -rf "$dir"' EXIT
+clean() { stop_servers; rmdir "$parent/store-$$-"* 2>/dev/null || true; }
+trap 'clean; rm -rf "$dir"' EXIT
 mkdir -p "$results"
 
 # Replaces the current shell, so call it in a subshell.
@@ -80,7 +73,7 @@ rocksdb() {
 }
 
 etcd_cluster() {
-  local url=http://127.0.0.1:2710 id
+  local url=http://127.0.0.1:2710 id servers=()
   for id in 1 2 3; do
     limited "etcd-$id" etcd --name "$id" --data-dir "$dir/data/etcd-$id" --quota-backend-bytes $((8 << 30)) \
       --listen-client-urls "$url$id" --advertise-client-urls "$url$id" --listen-peer-urls "$url$((id + 3))" \
@@ -109,7 +102,7 @@ for engine in "${engines[@]}"; do
     etcd-3) etcd_cluster ;;
     *) fail "there is no engine \"$engine\"" ;;
   esac >"$results/$engine.json"
-  stop_servers
+  clean
   sync
 done
 

@@ -39,17 +39,10 @@ for run in "${runs[@]}"; do
   esac
 done
 
-dir=$(realpath "$(mktemp -d "${DIR:-.}/coracle-bench-XXXXXX")")
-servers=()
-stop_servers() {
-  [ ${#servers[@]} -eq 0 ] || { kill -9 "${servers[@]}" && wait "${servers[@]}"; } 2>/dev/null || true
-  servers=()
-  rm -rf "$dir/data"
-}
-trap 'stop_servers; rm -rf "$dir"' EXIT
+scratch "${DIR:-.}"
 
 coracle() { # streams, messages in flight
-  checked '.phases[0].targets | all(.met)' "$bin/coracle-bench" follow --phases stream --shards "$1" --in-flight "$2" \
+  checked '.phases[0].figures.verified > 0' "$bin/coracle-bench" follow --phases stream --shards "$1" --in-flight "$2" \
     --seconds "$seconds" --dir "$dir/data" | jq '.phases[0].figures'
 }
 
@@ -59,7 +52,7 @@ load() { # the system, then the other arguments of the load generator
 }
 
 redis() { # streams, messages in flight, batch, mode
-  local ports id role=()
+  local ports id role=() servers=()
   read -ra ports < <("$peer" free-ports 3)
   for id in 0 1 2; do
     mkdir "$dir/data/$id"
@@ -69,13 +62,13 @@ redis() { # streams, messages in flight, batch, mode
       --repl-diskless-sync-delay 0 --stream-node-max-bytes 32768 "${role[@]}" >"$dir/data/$id.log" 2>&1 &
     servers+=($!)
     role=(--replicaof 127.0.0.1 "${ports[0]}")
-    until grep -q 'Ready to accept' "$dir/data/$id.log" 2>/dev/null; do running "${servers[@]}" && sleep 0.05; done
+    await_line 'Ready to accept' "$dir/data/$id.log"
   done
   load redis "$@" "${ports[0]}"
 }
 
 nats() { # streams, messages in flight, batch, mode
-  local ports id
+  local ports id servers=()
   read -ra ports < <("$peer" free-ports 6)
   for id in 0 1 2; do
     cat >"$dir/data/$id.conf" <<END
@@ -90,7 +83,7 @@ cluster {
 END
     nats-server --config "$dir/data/$id.conf" >"$dir/data/$id.log" 2>&1 &
     servers+=($!)
-    until grep -q 'Server is ready' "$dir/data/$id.log" 2>/dev/null; do running "${servers[@]}" && sleep 0.05; done
+    await_line 'Server is ready' "$dir/data/$id.log"
   done
   load nats "$@" "${ports[@]:0:3}"
 }

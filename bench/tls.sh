@@ -8,8 +8,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 rounds=${1:-5} seconds=${2:-2}
 positive "$rounds"
 need "$bin/coracle" "$bin/coracle-bench" jq openssl
-dir=$(mktemp -d) pids=()
-trap 'kill "${pids[@]}" 2>/dev/null || true; wait; rm -rf "$dir"' EXIT
+scratch
 cd "$dir"
 
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -keyout key -out cert -subj /CN=bench \
@@ -17,29 +16,20 @@ openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -keyout key
 openssl rand -hex 16 >password
 echo "user bench on >$(cat password) ~?* +@all -@dangerous" >users
 
-cluster() { # port before those of its nodes, then arguments
-  local id members=()
-  for id in 1 2 3; do members+=(--member "$id=127.0.0.1:$(($1 + id)),127.0.0.1:$(($1 + id + 1000))"); done
-  for id in 1 2 3; do
-    "$bin/coracle" serve --id $id --data-dir "$1/$id" --no-admin --log error "${members[@]}" "${@:2}" &
-    pids+=($!)
-  done
-}
+cluster() { for id in 1 2 3; do serve "$1" 3 $id "${@:2}" && pids+=($!); done; }
 load() {
   running "${pids[@]}"
   checked_load --warmup 0.5 --seconds "$seconds" --keys 10000 "$@" | jq .per_second
   running "${pids[@]}"
 }
-median() { sort -n "$1" | sed -n "$(((rounds + 1) / 2))p" && rm "$1"; }
 row() {
   for _ in $(seq "$rounds"); do
-    load --addr 127.0.0.1:27101 "$@" >>plain
-    load --addr 127.0.0.1:27201 --tls-ca cert --user bench --password-file password "$@" >>tls
+    load --addr 127.0.0.1:27110 "$@" >>plain
+    load --addr 127.0.0.1:27210 --tls-ca cert --user bench --password-file password "$@" >>tls
   done
-  plain=$(median plain)
-  tls=$(median tls)
-  awk -v row="$*" -v plain="$plain" -v tls="$tls" \
+  awk -v row="$*" -v plain="$(median plain)" -v tls="$(median tls)" \
     'BEGIN { printf "%-48s plain %7d/s  TLS %7d/s  %.2f\n", row, plain, tls, tls / plain }'
+  rm plain tls
 }
 
 cluster 27100
