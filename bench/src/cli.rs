@@ -1,4 +1,4 @@
-//! The `coracle-bench` command: load tests, disk measurements, and tests of the tiered log.
+//! The command line of `coracle-bench`.
 
 use std::process::ExitCode;
 
@@ -6,14 +6,15 @@ use clap::{Parser, Subcommand};
 use coracle::manual::Generate;
 
 use crate::frame::{self, Fallible, ReportArgs};
-use crate::{
-    backup, compare, embedded, follow, handover, heartbeat, idle, load, pauses, reads, recovery,
-    shards, store, suite, tiers, transfer, wal,
-};
+use crate::scenarios::{Child, Scenario};
+use crate::{compare, compat, embedded, load, suite};
 
-/// Benchmarks Coracle and the baselines that it is compared with.
+const EXIT_CODES: &str =
+    "Exit codes: 0 success, 1 failed run or check, 2 usage error, 130 interrupted";
+
+/// Measures Coracle, any Redis server, and the machine that they run on.
 #[derive(Parser)]
-#[command(version, about)]
+#[command(version, after_help = EXIT_CODES)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -29,41 +30,11 @@ enum Command {
     Embedded(embedded::EmbeddedArgs),
     #[command(name = embedded::remote::SUBCOMMAND, hide = true)]
     EmbeddedChild(embedded::remote::ChildArgs),
-    /// Run the YCSB workloads and faults on the store, which keeps its data on disk
-    Store(store::StoreArgs),
-    #[command(name = store::node::SUBCOMMAND, hide = true)]
-    StoreNode(store::node::NodeArgs),
-    /// Append to the logs of shards and follow them: throughput, latency, catch-up and retention
-    Follow(follow::FollowArgs),
-    #[command(name = follow::node::SUBCOMMAND, hide = true)]
-    FollowNode(follow::node::NodeArgs),
-    /// Back up and restore a node, compared with a durable copy of as many bytes
-    Backup(backup::BackupArgs),
-    #[command(name = backup::node::SUBCOMMAND, hide = true)]
-    BackupNode(crate::nodes::ChildArgs),
-    /// Compare ReadIndex reads and lease reads on an in-process cluster
-    Reads(reads::ReadsArgs),
-    /// Transfer leadership under load, and measure how long commits stall
-    Handover(handover::HandoverArgs),
-    /// Compare the log with the raw disk, and find the best sync method
-    Wal(wal::WalArgs),
-    /// Transfer a snapshot between two cores, compared with the raw disk and network
-    Transfer(transfer::TransferArgs),
-    /// Measure how fast a log is opened and replayed, compared with the raw disk
-    Recovery(recovery::RecoveryArgs),
-    /// Measure the cost of idle shards, and their failover time when a node dies
-    Idle(idle::IdleArgs),
-    /// Create, use and delete many shards, and measure their cost and their recovery
-    Shards(shards::ShardsArgs),
-    #[command(name = shards::node::SUBCOMMAND, hide = true)]
-    ShardsNode(crate::nodes::ChildArgs),
-    /// Compare heartbeats between two cores over their existing connection and over datagrams
-    #[command(alias = "pulse")]
-    Heartbeat(heartbeat::HeartbeatArgs),
-    /// Measure how long other clients wait while one command affects many keys
-    Pauses(pauses::PausesArgs),
-    /// Test the tiered log, snapshots and snapshot transfer on a cluster of real processes
-    Tiers(Box<tiers::TiersArgs>),
+    /// Run a prepared measurement; without a name, list them
+    #[command(subcommand, subcommand_value_name = "NAME", subcommand_help_heading = "Scenarios")]
+    Scenario(Box<Scenario>),
+    #[command(subcommand, hide = true)]
+    Node(Box<Child>),
     /// Run a standard suite of a few minutes, and write coracle-suite.html and coracle-suite.json
     Suite(suite::SuiteArgs),
     /// Compare two JSON results, and fail on a regression
@@ -78,23 +49,9 @@ fn run(command: Command) -> Fallible {
         Command::Load(args) => load::run(&args).map_err(Into::into),
         Command::Embedded(args) => embedded::run(&args).map_err(Into::into),
         Command::EmbeddedChild(args) => embedded::remote::run_child(&args),
-        Command::Store(args) => store::run(&args).map_err(Into::into),
-        Command::StoreNode(args) => store::node::run(&args),
-        Command::Follow(args) => follow::run(&args),
-        Command::FollowNode(args) => follow::node::run(&args),
-        Command::Backup(args) => backup::run(&args),
-        Command::BackupNode(args) => backup::node::run(&args),
-        Command::Reads(args) => reads::run(&args).map_err(Into::into),
-        Command::Handover(args) => handover::run(&args).map_err(Into::into),
-        Command::Wal(args) => wal::run(&args).map_err(Into::into),
-        Command::Transfer(args) => transfer::run(&args).map_err(Into::into),
-        Command::Recovery(args) => recovery::run(&args).map_err(Into::into),
-        Command::Shards(args) => shards::run(&args),
-        Command::ShardsNode(args) => shards::node::run(&args),
-        Command::Idle(args) => idle::run(&args).map_err(Into::into),
-        Command::Heartbeat(args) => heartbeat::run(&args).map_err(Into::into),
-        Command::Pauses(args) => pauses::run(&args).map_err(Into::into),
-        Command::Tiers(args) => tiers::run(&args).map_err(Into::into),
+        Command::Scenario(scenario) => scenario.run(),
+        Command::Node(child) => child.run(),
+        _ if frame::is_profiled() => Err("--flamegraph needs a single load or scenario".into()),
         Command::Suite(args) => suite::run(&args),
         Command::Compare(args) => compare::run(&args).map_err(Into::into),
         Command::Generate(what) => what.run::<Cli>().map_err(Into::into),
@@ -105,10 +62,70 @@ fn run(command: Command) -> Fallible {
 pub fn main() -> ExitCode {
     coracle::abort_on_panic();
     coracle::tune_process();
-    let Cli { command, mut report } = Cli::parse();
+    let Cli { command, mut report } =
+        Cli::parse_from(compat::current_arguments(std::env::args_os()));
     if matches!(command, Command::Suite(_)) {
         report.html.get_or_insert_with(|| suite::PAGE.into());
         report.json.get_or_insert_with(|| "coracle-suite.json".into());
     }
     frame::run("coracle-bench", &report, || run(command))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The command lines in the manual of 0.2, and one with an option before the command.
+    const RELEASED: &str = "\
+        suite
+        suite --quick --only log,commits
+        suite --rounds 3
+        load --addr 127.0.0.1:7001 --clients 64
+        load --addr 127.0.0.1:7001 --rate 10000
+        load --addr 127.0.0.1:7001 --ycsb a --check
+        load --addr 127.0.0.1:7001 --workload sessions.toml --sweep --p99-ms 10 --hdr-log run.hlog
+        load --single
+        load --flamegraph out.svg
+        load --html before.html
+        load --pipeline 16 --html after.html --beside before.html
+        embedded --batch 8 --via client
+        embedded --flamegraph out.svg
+        embedded --rate 100 --json b.json
+        embedded --processes --sweep --html out.html --flamegraph out.svg
+        embedded --processes --rate 50 --kill-leader 1 --hdr-log out.hlog
+        embedded --processes --pause-leader 1 --pause-seconds 1
+        embedded --no-floor --sweep --sweep-steps 6 --p99-ms 150 --html sweep.html
+        embedded serve node.toml
+        embedded serve node.toml --flamegraph out.svg
+        embedded --addr 127.0.0.1:8001 --tls-ca tls.pem --tls-cert tls.pem --rate 200
+        compare a.json b.json --threshold 25
+        store --records 1000000
+        store --records 15800000 --cgroup-mib 512 --phases a,c,block,restart,rebuild
+        follow
+        follow --phases catch-up --backlog-mib 1024
+        shards --count 10000 --no-faults --no-snapshots
+        reads
+        handover --in-flight 64
+        wal --dir .
+        recovery --dir .
+        transfer --dir .
+        heartbeat
+        pauses --addr 127.0.0.1:7001
+        pauses --deleted 100000
+        idle --shards 1000
+        tiers memory --entries 10000 --log-memory-mib 256
+        tiers endurance --gib 50
+        tiers rejoin --interrupt
+        tiers restart --strict --json out.json --dir . --server coracle
+        tiers snapshot --seconds 6 --load-percent 30
+        --html wal pulse";
+
+    #[test]
+    fn released_command_lines_still_parse() {
+        for line in RELEASED.lines() {
+            let words = ["coracle-bench"].into_iter().chain(line.split_whitespace());
+            let parsed = Cli::try_parse_from(compat::current_arguments(words.map(Into::into)));
+            assert_eq!(parsed.err().map(|error| error.to_string()), None, "{line}");
+        }
+    }
 }

@@ -39,20 +39,17 @@
 //! Child processes run your `main` again with other arguments, so do nothing before the call that
 //! must happen only once.
 
-mod backup;
 mod busy;
 mod cli;
 mod compare;
 mod compat;
 mod embedded;
 mod environment;
+mod files;
 mod flame;
-mod follow;
 mod frame;
 mod handover;
 mod harness;
-mod heartbeat;
-mod idle;
 mod interrupt;
 mod interval_log;
 mod latency;
@@ -60,23 +57,18 @@ mod load;
 mod nodes;
 mod output;
 mod page;
-mod pauses;
 mod reads;
-mod recovery;
 mod report;
-mod ring;
+mod scenarios;
 mod scratch;
-mod shards;
 mod store;
 mod suite;
 mod sweep;
 #[cfg(test)]
 mod testing;
-mod tiers;
-mod transfer;
 mod trend;
 mod usage;
-mod wal;
+mod wait;
 
 #[doc(hidden)]
 pub use cli::main as run_tool;

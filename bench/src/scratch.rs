@@ -9,10 +9,10 @@ use thiserror::Error;
 
 use crate::environment;
 
-/// The options that say where a benchmark of a cluster puts its files.
+/// The option that says where a scenario puts its files.
 #[derive(Args, Clone, Debug)]
 pub struct FileArgs {
-    /// Parent of the nodes' temporary data directory
+    /// Directory for the temporary data; choose one on the disk to measure
     #[arg(long, default_value = ".")]
     pub dir: PathBuf,
 }

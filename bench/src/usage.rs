@@ -1,6 +1,22 @@
 //! The resources that another process has used, from `/proc`.
 
 use std::fs;
+use std::time::Duration;
+
+/// The unit of the times in `/proc/PID/stat`.
+const CLOCK_TICK: Duration = Duration::from_millis(10);
+
+/// Returns the CPU time of a process. Coarser than [`cpu_seconds`], but includes ended threads.
+pub fn processor_time(pid: u32) -> Option<Duration> {
+    Some(CLOCK_TICK * used_ticks(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)?)
+}
+
+/// Returns the sum of the user and system times in the text of `/proc/PID/stat`.
+fn used_ticks(stat: &str) -> Option<u32> {
+    // The second field is the program's name in parentheses, which may contain anything.
+    let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
+    times.map(|ticks| ticks.parse::<u32>().ok()).sum()
+}
 
 /// Returns the CPU time used by the threads of a process, or `None` if the kernel reports none.
 pub fn cpu_seconds(pid: u32) -> Option<f64> {
@@ -19,9 +35,14 @@ pub fn rss_bytes(pid: u32) -> Option<u64> {
     status_bytes(pid, "VmRSS:")
 }
 
-/// Returns the highest `VmRSS` of a process since its start or the last call.
+/// Returns the highest `VmRSS` of a process.
+pub fn peak_rss_bytes(pid: u32) -> Option<u64> {
+    status_bytes(pid, "VmHWM:")
+}
+
+/// Returns [`peak_rss_bytes`], and resets it.
 pub fn take_peak_rss_bytes(pid: u32) -> Option<u64> {
-    let peak = status_bytes(pid, "VmHWM:");
+    let peak = peak_rss_bytes(pid);
     fs::write(format!("/proc/{pid}/clear_refs"), "5").ok().and(peak)
 }
 
@@ -48,4 +69,15 @@ pub fn threads(pid: u32) -> usize {
     let tasks = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let names = tasks.filter_map(|task| fs::read_to_string(task.path().join("comm")).ok());
     names.filter(|name| !name.starts_with("iou-")).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_processor_time_of_a_child_is_its_user_and_system_time() {
+        let stat = "71 (a b) c) S 1 71 71 0 -1 4194304 500 0 2 0 300 40 9 9 20 0 4 0 8000";
+        assert_eq!((used_ticks(stat), used_ticks("")), (Some(340), None));
+    }
 }

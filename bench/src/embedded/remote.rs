@@ -3,8 +3,8 @@
 use clap::Args;
 
 use super::machine;
-use crate::harness::child::{self, NodesArgs};
 use crate::harness::cluster::app_of;
+use crate::nodes;
 
 /// The name of the child's subcommand.
 pub const SUBCOMMAND: &str = "embedded-nodes";
@@ -16,7 +16,7 @@ pub struct ChildArgs {
     #[arg(long)]
     ordered: bool,
     #[command(flatten)]
-    nodes: NodesArgs,
+    nodes: nodes::ChildArgs,
 }
 
 /// Returns the first arguments of a child.
@@ -30,5 +30,5 @@ pub fn subcommand(is_for_producers: bool) -> &'static [&'static str] {
 /// Fails if a node cannot start, or a file cannot be written.
 pub fn run_child(args: &ChildArgs) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let app = app_of(if args.ordered { machine::ordered } else { machine::plain });
-    Ok(child::run(&args.nodes, &app)?)
+    args.nodes.run(|node| coracle::Node::for_app(node.clone(), &app(node.shards)))
 }

@@ -1,6 +1,5 @@
 //! The errors of a load test of a state machine.
 
-use std::io;
 use std::path::PathBuf;
 
 use coracle::{ClientError, CredentialsError};
@@ -9,6 +8,7 @@ use thiserror::Error;
 use super::cluster::StartError;
 use super::drive::DriveError;
 use crate::flame::FlameError;
+use crate::nodes::ClusterError;
 use crate::report::JsonError;
 use crate::scratch::ScratchError;
 use crate::sweep::NoRate;
@@ -33,24 +33,9 @@ pub enum HarnessError {
         /// The cause.
         reason: StartError,
     },
-    /// A child process has exited, or does not do what it was asked to.
-    #[error("the process of {name} {problem}. From its output:\n{output}")]
-    Child {
-        /// The nodes that the process runs.
-        name: String,
-        /// The problem.
-        problem: String,
-        /// The first panic of the process, or else the last lines that it printed.
-        output: String,
-    },
-    /// A file that is shared with the child processes cannot be read or written.
-    #[error("cannot use {}: {source}", path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// The operating system error.
-        source: io::Error,
-    },
+    /// A child process cannot start, or has failed.
+    #[error(transparent)]
+    Nodes(ClusterError),
     /// The TLS files are unusable.
     #[error(transparent)]
     Tls(#[from] CredentialsError),
@@ -102,4 +87,13 @@ pub enum HarnessError {
     /// The results cannot be written.
     #[error(transparent)]
     Output(#[from] JsonError),
+}
+
+impl From<ClusterError> for HarnessError {
+    fn from(error: ClusterError) -> Self {
+        match error {
+            ClusterError::Interrupted(_) => Self::Interrupted,
+            error => Self::Nodes(error),
+        }
+    }
 }

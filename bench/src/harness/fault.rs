@@ -6,8 +6,8 @@ use clap::{Args, value_parser};
 use serde::Serialize;
 
 use super::meter::{Driven, Mark};
-use super::processes::Processes;
 use super::stall::Stall;
+use crate::nodes::Cluster as Processes;
 use crate::report::median;
 
 /// How long a leader is paused by default.
@@ -110,6 +110,7 @@ impl Fault {
 pub struct Injector<'a> {
     args: &'a FaultArgs,
     processes: &'a Processes,
+    shard: coracle::ShardId,
     /// The node and the second of the fault, once it is injected.
     injected: Option<(u16, u64)>,
     is_paused: bool,
@@ -120,10 +121,11 @@ pub struct Injector<'a> {
 
 impl<'a> Injector<'a> {
     /// Creates the injector for one run.
-    pub fn new(args: &'a FaultArgs, processes: &'a Processes) -> Self {
+    pub fn new(args: &'a FaultArgs, processes: &'a Processes, shard: coracle::ShardId) -> Self {
         Self {
             args,
             processes,
+            shard,
             injected: None,
             is_paused: false,
             longest: Stall::default(),
@@ -156,7 +158,7 @@ impl<'a> Injector<'a> {
     /// Injects the fault in the first second, from the requested one on, that has a known leader.
     fn inject_if_due(&mut self, number: u64) -> Option<Fault> {
         self.args.second().filter(|&second| number >= second.into())?;
-        let node = self.processes.leader()?;
+        let node = self.processes.leader(self.shard)?;
         self.is_paused = self.args.pause_leader.is_some();
         self.processes.signal(node, if self.is_paused { libc::SIGSTOP } else { libc::SIGKILL });
         self.injected = Some((node, number));

@@ -7,10 +7,10 @@ use super::error::HarnessError;
 use super::fault::Injector;
 use super::meter::{Driven, Mark};
 use super::options::RunArgs;
-use super::processes::Processes;
 use super::results::{Results, Second};
 use super::site::Site;
 use crate::interval_log::LatencyLog;
+use crate::nodes::Cluster as Processes;
 use crate::report::{Progress, grouped, micros};
 use crate::{frame, interrupt, page, sweep};
 
@@ -27,14 +27,14 @@ pub fn measure(
     site: &Site,
     load: impl FnMut(Plan, OnMark<'_>) -> Result<Driven, HarnessError>,
 ) -> Result<Results, HarnessError> {
-    measure_shards(args, site, site.shards(), load)
+    measure_shards(args, site, (coracle::ShardId(0), site.shards()), load)
 }
 
 /// Like [`measure`], for a load that chooses its own `shards`.
 pub fn measure_shards(
     args: &RunArgs,
     site: &Site,
-    shards: u32,
+    (first, shards): (coracle::ShardId, u32),
     mut load: impl FnMut(Plan, OnMark<'_>) -> Result<Driven, HarnessError>,
 ) -> Result<Results, HarnessError> {
     let plan = args.plan(shards);
@@ -42,7 +42,7 @@ pub fn measure_shards(
         if args.sweep.is_on() {
             run_sweep(args, site, plan, &mut load)
         } else {
-            measure_once(args, site, plan, &mut load)
+            measure_once(args, site, first, plan, &mut load)
         }
     })
 }
@@ -56,7 +56,7 @@ fn run_sweep(
 ) -> Result<Results, HarnessError> {
     let (mut first, mut has_failures) = (None::<Results>, false);
     let (sweep, ending) = sweep::run(&args.sweep, |rate| {
-        let results = measure_once(args, site, Plan { rate, ..plan }, load)?;
+        let results = measure_once(args, site, coracle::ShardId(0), Plan { rate, ..plan }, load)?;
         let step = results.step();
         has_failures = step.failed > 0;
         match &mut first {
@@ -93,11 +93,13 @@ fn run_sweep(
 fn measure_once(
     args: &RunArgs,
     site: &Site,
+    first: coracle::ShardId,
     plan: Plan,
     load: &mut impl FnMut(Plan, OnMark<'_>) -> Result<Driven, HarnessError>,
 ) -> Result<Results, HarnessError> {
     let mut log = LatencyLog::create(args.hdr_log.as_deref())?;
-    let mut injector = site.processes().map(|processes| Injector::new(&args.faults, processes));
+    let mut injector =
+        site.processes().map(|processes| Injector::new(&args.faults, processes, first));
     let children_time = || site.processes().map_or(Duration::ZERO, Processes::processor_time);
     let (mut children_used, mut timeline) = (Duration::ZERO, Vec::new());
     let progress = Progress::new("load", args.seconds.into());

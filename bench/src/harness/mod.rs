@@ -4,7 +4,6 @@
 //! counts them. [`measure`] runs one load or a sweep, and returns the [`results::Results`].
 //! [`program`] is the command line around the [`workload`] of a library user.
 
-pub mod child;
 pub mod cluster;
 pub mod drive;
 pub mod error;
@@ -13,7 +12,6 @@ mod fault;
 pub mod measure;
 pub mod meter;
 pub mod options;
-mod processes;
 pub mod program;
 pub mod results;
 pub mod schedule;
@@ -21,5 +19,6 @@ pub mod sender;
 pub mod serve;
 pub mod site;
 mod stall;
-pub mod wait;
 pub mod workload;
+
+pub(crate) use crate::wait;

@@ -7,7 +7,6 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use coracle::{App, Call, Protocol, Shard, ShardId, StateMachine, typed};
 
-use super::child::{self, NodesArgs};
 use super::cluster::{Define, app_of};
 use super::error::HarnessError;
 use super::options::RunArgs;
@@ -17,6 +16,7 @@ use super::site::Site;
 use super::workload::{Next, NotInlined, measure_handles, measure_raw, open};
 use crate::compare::{self, CompareArgs};
 use crate::frame::{self, ReportArgs};
+use crate::nodes::ChildArgs;
 use crate::scratch::scratch;
 
 /// The subcommand that child processes run.
@@ -60,7 +60,7 @@ enum Command {
     /// Compare two JSON results, and fail on a regression
     Compare(CompareArgs),
     #[command(name = CHILD, hide = true)]
-    Child(NodesArgs),
+    Child(ChildArgs),
 }
 
 /// Runs a load test of a [`StateMachine`], as the command line asks. Call it from `main`, before
@@ -181,7 +181,9 @@ fn run_cli(
             },
             Some(Command::Serve(args)) => serve::run(args, app)?,
             Some(Command::Compare(args)) => compare::run(args)?,
-            Some(Command::Child(args)) => child::run(args, app)?,
+            Some(Command::Child(args)) => {
+                args.run(|node| coracle::Node::for_app(node.clone(), &app(node.shards)))?
+            }
         }
         Ok(())
     })

@@ -3,18 +3,14 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use coracle::{
-    Client, ClientBuilder, ClientError, Config, LocalClusterConfig, Member, Node, NodeBuilder,
-    ShardId,
-};
+use coracle::{Client, ClientBuilder, ClientError, Config, Node, NodeBuilder, ShardId};
 
 use super::cluster::{Cluster, Define};
 use super::drive::{LEADERS_WITHIN, Target};
 use super::error::HarnessError;
 use super::options::RunArgs;
-use super::processes::Processes;
 use super::wait::block_on;
-use crate::frame;
+use crate::nodes::{Cluster as Processes, Spec};
 
 /// How long a remote cluster may take to answer, unless `--timeout-ms` is shorter.
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
@@ -73,15 +69,9 @@ impl Site {
     /// Fails if the nodes do not start or cannot be reached.
     pub fn children(args: &RunArgs, dir: &Path, subcommand: &[&str]) -> Result<Self, HarnessError> {
         warn_of_unused_tls(args);
-        let RunArgs { nodes, cores, shards, .. } = *args;
-        let free = LocalClusterConfig::on_free_ports(dir);
-        let free = free.map_err(|error| HarnessError::Start(error.into()))?;
-        let config = LocalClusterConfig { nodes, cores, shards, ..free };
-        let processes =
-            Processes::start(&config, subcommand, args.processes, frame::is_profiled())?;
-        let address = |member: Member| format!("{}:{}", member.peer_host, member.peer_port);
-        let builder = Client::builder(config.members().into_iter().map(address));
-        let client = connect(builder, LEADERS_WITHIN)?;
+        let spec = Spec::own(&subcommand.join(" "), args.nodes, args.cores, args.shards);
+        let processes = Processes::start(&Spec { is_one_process: !args.processes, ..spec }, dir)?;
+        let client = connect(processes.client(), LEADERS_WITHIN)?;
         Ok(Self::Children(processes, client.with_timeout(args.timeout())))
     }
 
@@ -136,14 +126,14 @@ impl Site {
         if let Self::Children(processes, _) = self { Some(processes) } else { None }
     }
 
-    /// Stops the nodes that this program has started. Child processes write their flame graph now.
+    /// Stops the nodes that this program has started.
     ///
     /// # Errors
-    /// Fails if a child has exited by itself, or the flame graph cannot be written.
+    /// Fails if a child has exited by itself, or has panicked.
     pub fn stop(self) -> Result<(), HarnessError> {
         match self {
             Self::InProcess(cluster) => cluster.stop(),
-            Self::Children(processes, _) => processes.stop()?,
+            Self::Children(processes, _) => processes.check()?,
             Self::Remote(_) => {}
         }
         Ok(())

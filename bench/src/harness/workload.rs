@@ -113,9 +113,8 @@ pub fn measure_handles<K: Protocol<Refusal: Debug>, T>(
     mut call: impl FnMut(&Shard<K>, Next) -> Call<T, Error<K::Refusal>>,
 ) -> Result<Results, HarnessError> {
     let first = handles.first().ok_or_else(|| HarnessError::Shards("there are none".to_owned()))?;
-    site.processes().map_or(Ok(()), |processes| processes.watch(first.id()))?;
     let mut generated = 0;
-    measure_shards(args, site, handles.len() as u32, |plan, mark| {
+    measure_shards(args, site, (first.id(), handles.len() as u32), |plan, mark| {
         Load { site, plan, mark, commands: 1 }
             .drive_handles(handles, |shard| call(shard, Next::take(&mut generated, shard.id())))
     })

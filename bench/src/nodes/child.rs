@@ -1,80 +1,93 @@
-//! The child process that runs one node.
+//! This program as the process of a node.
 
-use std::error::Error;
-use std::fs;
 use std::io::Write;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::TcpListener;
 use std::path::PathBuf;
+use std::{fs, io};
 
-use clap::{Args, value_parser};
-use coracle::durable::Durable;
-use coracle::{Config, LocalClusterConfig, Node};
+use clap::Args;
+use coracle::{Config, Member, NodeBuilder, NodeHandle, NodeId, ShardId};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use serde_json::{Value, json};
 
-use super::status::{STATUS_WITHIN, Status};
-use crate::harness::wait::Deadline;
+use super::calls::finish;
+use super::status::{Request, Status, request_address};
+use crate::flame::Profile;
+use crate::frame::{self, Fallible};
+
+/// The snapshots that are requested at the same time.
+const SNAPSHOTS_IN_FLIGHT: usize = 1024;
 
 /// The options that a [`Cluster`](super::Cluster) passes to each of its processes.
 #[derive(Args, Clone, Debug)]
 pub struct ChildArgs {
     #[arg(long)]
-    dir: PathBuf,
-    #[arg(long, value_parser = value_parser!(u16).range(1..=60_000))]
-    port: u16,
+    data_dir: PathBuf,
     #[arg(long)]
     id: u64,
-    #[arg(long, value_parser = value_parser!(u16).range(1..=9))]
-    nodes: u16,
+    #[arg(long)]
+    member: Vec<Member>,
     #[arg(long)]
     cores: u16,
     #[arg(long)]
     shards: u32,
+    /// Also run the other members
     #[arg(long)]
-    log_memory_mib: u64,
+    all: bool,
     /// The cgroup to move into
     #[arg(long)]
     cgroup: Option<PathBuf>,
+    /// Take samples for a flame graph
+    #[arg(long)]
+    profile: bool,
 }
 
 impl ChildArgs {
-    /// Runs the node until the process is killed. `machines` may change the configuration, and
-    /// returns the state machines. The node's client port, which is otherwise unused, answers each
-    /// connection with the node's [`Status`].
-    ///
-    /// # Errors
-    /// The node cannot start.
-    pub fn run<M: Into<Durable>>(
-        &self,
-        machines: impl FnOnce(&mut Config) -> M,
-    ) -> Result<(), Box<dyn Error + Send + Sync>> {
-        self.run_with(|mut config| {
-            let machines: Durable = machines(&mut config).into();
-            Ok(Node::durable_builder(config, machines).start()?)
-        })
-    }
-
-    /// Like [`ChildArgs::run`], for the node that `start` returns.
-    ///
-    /// # Errors
-    /// The node cannot start.
-    pub fn run_with(
-        &self,
-        start: impl FnOnce(Config) -> Result<Node, Box<dyn Error + Send + Sync>>,
-    ) -> Result<(), Box<dyn Error + Send + Sync>> {
+    /// Runs the node that `build` describes, and answers each [`Request`] until it is killed.
+    pub fn run(&self, build: impl Fn(Config) -> NodeBuilder) -> Fallible {
+        let own = self.member.iter().find(|it| it.id.0 == self.id).ok_or("no such node")?;
+        frame::begin();
         if let Some(cgroup) = &self.cgroup {
             fs::write(cgroup.join("cgroup.procs"), std::process::id().to_string())?;
         }
-        tracing_subscriber::fmt().init();
-        let Self { port, id, nodes, cores, shards, log_memory_mib, .. } = *self;
-        let cluster = LocalClusterConfig { nodes, cores, shards, port, data_dir: self.dir.clone() };
-        let mut own = cluster.nodes().into_iter().zip(cluster.members());
-        let (mut config, member) = own.find(|(it, _)| it.id.0 == id).ok_or("no such node")?;
-        config.log_memory_mib = log_memory_mib;
-        let node = start(config)?;
-        for stream in TcpListener::bind((Ipv4Addr::LOCALHOST, member.client_port))?.incoming() {
-            let cores = Deadline::after(STATUS_WITHIN).wait(node.handle().metrics());
-            let status = Status::of(&cores.ok_or("the node's cores do not answer")?)?;
-            stream?.write_all(&serde_json::to_vec(&status)?)?;
+        // A program that uses the library may have set up its own logging.
+        let _ = tracing_subscriber::fmt().try_init();
+        let mut profile = self.profile.then(Profile::begin).transpose()?;
+        let start = |id: NodeId| {
+            let dir = self.data_dir.with_file_name(format!("node-{id}"));
+            let mut config = Config::new(id, dir, self.member.clone());
+            (config.cores, config.shards) = (self.cores, self.shards);
+            build(config).start()
+        };
+        let ids = self.member.iter().map(|it| it.id).filter(|id| self.all || *id == own.id);
+        let nodes = ids.map(start).collect::<Result<Vec<_>, _>>()?;
+        eprintln!("node {} serves on {} core(s)", self.id, self.cores);
+        for stream in TcpListener::bind(request_address(own))?.incoming() {
+            let mut stream = stream?;
+            let reply = answer(&stream, &nodes[0].handle(), &mut profile);
+            // The parent may have stopped waiting.
+            let _ = stream.write_all(&serde_json::to_vec(&reply.map_err(|it| it.to_string()))?);
         }
         Ok(())
     }
+}
+
+fn answer(
+    request: impl io::Read,
+    node: &NodeHandle,
+    profile: &mut Option<Profile>,
+) -> Fallible<Value> {
+    Ok(match serde_json::from_reader(io::BufReader::new(request))? {
+        Request::Status => json!(Status::of(&finish(node.metrics())?)),
+        Request::Leader(shard) => json!(finish(node.leader(ShardId(shard)))?.map(|id| id.0)),
+        Request::Samples => json!(profile.take().ok_or("the node is not profiled")?.finish()?),
+        Request::Snapshots => {
+            let shards = finish(node.status())?.into_iter().flat_map(|core| core.shards);
+            let snapshots = stream::iter(shards).map(|status| node.snapshot(status.shard));
+            finish(
+                snapshots.buffer_unordered(SNAPSHOTS_IN_FLIGHT).try_for_each(async |_| Ok(())),
+            )??;
+            Value::Null
+        }
+    })
 }

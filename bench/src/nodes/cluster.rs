@@ -1,259 +1,284 @@
 //! [`Cluster`]: starts, kills and observes the processes of the nodes.
 
-use std::os::unix::fs::MetadataExt;
+use std::fs;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use std::{fs, io};
 
-use coracle::status::Histogram;
-use coracle::{Client, ClientBuilder, LocalClusterConfig, Member};
-use coracle_process::Process;
-use serde::Serialize;
+use coracle::{Client, ClientBuilder, Member, ShardId};
+use serde::de::DeserializeOwned;
 
 use super::calls::TIMEOUT;
 use super::cgroup::Cgroup;
 use super::error::{ClusterError, cannot};
-use super::status::Status;
-use crate::harness::wait::PARK_MAX;
-use crate::interrupt;
+use super::process::{Activity, NodeProcess, STATE_DIR};
+use super::spec::Spec;
+use super::status::{Request, Status};
+use crate::files::disk_bytes;
+use crate::usage::cpu_seconds;
+use crate::wait::PARK_MAX;
+use crate::{frame, interrupt};
 
-/// The directory of the state machines' files, within a data directory.
-const STATE_DIR: &str = "state";
 /// How long replicas may take to catch up, which can include the transfer of all data.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(3600);
+/// The pause between two polls of a condition.
+const POLL_PAUSE: Duration = Duration::from_millis(5);
+/// The interval between the messages of a long wait.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The description of a cluster.
-#[derive(Clone, Debug)]
-pub struct Spec {
-    /// The subcommand that runs a node and its options, separated by spaces. The options of
-    /// [`ChildArgs`](super::ChildArgs) are added.
-    pub command: String,
-    pub nodes: u16,
-    pub cores: u16,
-    pub shards: u32,
-    pub log_memory_mib: u64,
-    /// The memory limit of each node, including its page cache.
-    pub cgroup_mib: Option<u64>,
-    pub cgroup_parent: Option<PathBuf>,
-}
+type Result<T = ()> = std::result::Result<T, ClusterError>;
 
-/// The nodes. Dropping it kills them.
+/// The nodes, numbered from 1. Dropping it adds their samples to the flame graph, and kills them.
+///
+/// Every wait fails if a node exits by itself, or after an interrupt.
 pub struct Cluster {
-    config: LocalClusterConfig,
     spec: Spec,
-    nodes: Vec<Node>,
-}
-
-struct Node {
-    id: u16,
-    /// The port that reports the node's status.
-    port: u16,
-    dir: PathBuf,
-    process: Option<Process>,
-    /// Declared after the process, which has to end first.
-    cgroup: Option<Cgroup>,
-    /// The status at the last call of [`Cluster::take_activity`].
-    seen: Status,
-}
-
-/// The activity of one node during a phase, and its size at the end.
-#[derive(Debug, Serialize)]
-pub struct Activity {
-    pub elections_won: u64,
-    /// An upper bound of its cores' turns at the 99.9th percentile: a power of two.
-    pub turn_p999_us: f64,
-    /// The highest resident memory since the node's last start.
-    pub peak_resident_bytes: u64,
-    /// The disk space of the files in `state/`.
-    #[serde(rename = "store_bytes")]
-    pub state_bytes: u64,
-    /// The disk space of all other files.
-    pub log_bytes: u64,
+    members: Vec<Member>,
+    nodes: Vec<Mutex<NodeProcess>>,
 }
 
 impl Cluster {
-    /// Starts the nodes with their data in `dir`, and waits until they serve.
-    ///
-    /// # Errors
-    /// A node cannot start.
-    pub fn start(spec: &Spec, dir: &Path) -> Result<Self, ClusterError> {
-        let Spec { nodes, cores, shards, .. } = *spec;
-        let free = LocalClusterConfig::on_free_ports(dir).map_err(cannot("find free ports"))?;
-        let config = LocalClusterConfig { nodes, cores, shards, ..free };
-        let places = config.members().into_iter().zip(config.nodes());
-        let mut cluster = Self { config, spec: spec.clone(), nodes: Vec::new() };
-        for (id, (member, node)) in (1..).zip(places) {
+    /// Prepares nodes with their data and logs in `dir`, without starting them.
+    pub fn prepare(spec: &Spec, dir: &Path) -> Result<Self> {
+        let node = |id| {
             let limit = |mib| Cgroup::create(spec.cgroup_parent.as_deref(), id, mib);
-            let (port, cgroup) = (member.client_port, spec.cgroup_mib.map(limit).transpose()?);
-            let (dir, seen) = (node.data_dir, Status::default());
-            cluster.nodes.push(Node { id, port, dir, process: None, cgroup, seen });
-            cluster.start_last()?;
-        }
+            let cgroup = spec.cgroup_mib.map(limit).transpose()?;
+            Ok(Mutex::new(NodeProcess::new(id, dir.join(format!("node-{id}")), cgroup)))
+        };
+        let processes = if spec.is_one_process { 1 } else { spec.nodes };
+        let nodes = (1..=processes).map(node).collect::<Result<_>>()?;
+        let members = spec.members().map_err(cannot("find free ports"))?;
+        Ok(Self { spec: spec.clone(), members, nodes })
+    }
+
+    /// Starts nodes that run this program, and waits until they serve.
+    pub fn start(spec: &Spec, dir: &Path) -> Result<Self> {
+        let cluster = Self::prepare(spec, dir)?;
+        cluster.start_stopped()?;
         cluster.wait_until_caught_up(|| false)?;
         Ok(cluster)
     }
 
+    fn node(&self, id: u16) -> MutexGuard<'_, NodeProcess> {
+        self.nodes[usize::from(id) - 1].lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn spec(&self) -> &Spec {
+        &self.spec
+    }
+
+    /// Returns the ids of the nodes that have a process of their own.
+    pub fn ids(&self) -> RangeInclusive<u16> {
+        1..=self.last()
+    }
+
+    /// Returns the last of [`Cluster::ids`].
+    pub fn last(&self) -> u16 {
+        self.nodes.len() as u16
+    }
+
+    /// Returns the RESP address of a node's first core.
+    pub fn address(&self, id: u16) -> SocketAddr {
+        (Ipv4Addr::LOCALHOST, self.members[usize::from(id) - 1].client_port).into()
+    }
+
     /// Returns a builder for a client of the cluster.
     pub fn client(&self) -> ClientBuilder {
-        client_of(&self.config.members())
+        client_of(&self.members)
     }
 
     /// Returns a builder for a client that connects to the first node.
     pub fn client_of_first(&self) -> ClientBuilder {
-        client_of(&self.config.members()[..1])
+        client_of(&self.members[..1])
     }
 
-    /// Returns the directory of the first node's state machines.
-    pub fn state_dir_of_first(&self) -> PathBuf {
-        self.nodes[0].dir.join(STATE_DIR)
+    pub fn data_dir(&self, id: u16) -> PathBuf {
+        self.node(id).dir.clone()
+    }
+
+    /// Returns the directory of a node's state machines.
+    pub fn state_dir(&self, id: u16) -> PathBuf {
+        self.data_dir(id).join(STATE_DIR)
+    }
+
+    /// Returns the output of a node since its last start.
+    pub fn output(&self, id: u16) -> String {
+        self.node(id).output()
+    }
+
+    /// Returns the process id of a node, unless it is paused or down.
+    pub fn pid(&self, id: u16) -> Option<u32> {
+        self.node(id).pid()
     }
 
     /// Returns the process ids of the running nodes, in order.
     pub fn pids(&self) -> impl Iterator<Item = u32> {
-        self.nodes.iter().filter_map(|node| node.process.as_ref().map(Process::id))
+        self.ids().filter_map(|id| self.pid(id))
+    }
+
+    fn running(&self) -> impl Iterator<Item = u16> {
+        self.ids().filter(|&id| self.pid(id).is_some())
+    }
+
+    /// Starts or restarts a node, without waiting for it. Returns the time of the start.
+    pub fn start_node(&self, id: u16) -> Result<Instant> {
+        let command = self.spec.command(id, &self.data_dir(id), &self.members);
+        let began = Instant::now();
+        command.and_then(|it| self.node(id).start(it)).map_err(cannot("start a node"))?;
+        Ok(began)
+    }
+
+    /// Starts the nodes that are not running, without waiting for them.
+    pub fn start_stopped(&self) -> Result {
+        let mut stopped = self.ids().filter(|&id| self.pid(id).is_none());
+        stopped.try_for_each(|id| self.start_node(id).map(drop))
+    }
+
+    /// Sends SIGKILL, SIGSTOP or SIGCONT to a node, without waiting.
+    pub fn signal(&self, id: u16, signal: libc::c_int) {
+        self.node(id).signal(signal);
+    }
+
+    /// Kills a node, like `kill -9`, and waits until its process has ended.
+    pub fn kill(&self, id: u16) {
+        self.node(id).kill();
+    }
+
+    /// Kills a node, and deletes its data.
+    pub fn wipe(&self, id: u16) -> Result {
+        self.kill(id);
+        fs::remove_dir_all(self.data_dir(id)).map_err(cannot("delete a node's data"))
+    }
+
+    /// Fails if a node has exited by itself, or has panicked.
+    pub fn check(&self) -> Result {
+        self.ids().try_for_each(|id| self.node(id).check())
+    }
+
+    /// Waits for `time`, or until `is_over` returns true.
+    pub fn watch(&self, time: Duration, is_over: impl Fn() -> bool) -> Result {
+        let began = Instant::now();
+        while began.elapsed() < time && !is_over() {
+            interrupt::sleep(time.saturating_sub(began.elapsed()).min(PARK_MAX))?;
+            self.ids().try_for_each(|id| self.node(id).check_running())?;
+        }
+        Ok(())
+    }
+
+    /// Waits for `time`. Returns the start and the end of the wait.
+    pub fn pass(&self, time: Duration) -> Result<(Instant, Instant)> {
+        let from = Instant::now();
+        self.watch(time, || false)?;
+        Ok((from, Instant::now()))
+    }
+
+    /// Calls `poll` until it succeeds, for at most `bound`. Its errors describe the progress.
+    pub fn until<T>(
+        &self,
+        what: &str,
+        bound: Duration,
+        mut poll: impl FnMut() -> std::result::Result<T, String>,
+    ) -> Result<T> {
+        let (began, mut report_at) = (Instant::now(), REPORT_INTERVAL);
+        loop {
+            interrupt::check()?;
+            match poll() {
+                Ok(found) => return Ok(found),
+                Err(last) if began.elapsed() > bound => {
+                    return Err(ClusterError::Timeout { what: what.to_owned(), bound, last });
+                }
+                Err(last) if began.elapsed() > report_at => {
+                    eprintln!("  after {report_at:?} still waiting for {what}: {last}");
+                    report_at += REPORT_INTERVAL;
+                }
+                Err(_) => {}
+            }
+            self.pass(POLL_PAUSE)?;
+        }
+    }
+
+    /// Returns the processor time that the nodes have used, including those that were killed.
+    pub fn processor_time(&self) -> Duration {
+        self.ids().map(|id| self.node(id).processor_time()).sum()
+    }
+
+    /// Waits for `time`, and returns the percentage of a core that each node has used meanwhile.
+    /// It is NaN if the kernel does not report it.
+    pub fn cpu_percent(&self, time: Duration) -> Result<Vec<f64>> {
+        let used = || self.pids().map(|pid| cpu_seconds(pid).unwrap_or(f64::NAN));
+        let before = Vec::from_iter(used());
+        let (from, to) = self.pass(time)?;
+        let percent = |(after, before)| (after - before) * 100.0 / (to - from).as_secs_f64();
+        Ok(used().zip(before).map(percent).collect())
     }
 
     /// Returns the most disk space that any node uses for `state/`, and for all its files.
     pub fn most_state_and_disk_bytes(&self) -> (u64, u64) {
-        let most = |name| self.nodes.iter().map(|it| disk_bytes(&it.dir.join(name))).max();
+        let most = |name| self.ids().map(|id| disk_bytes(&self.data_dir(id).join(name))).max();
         most(STATE_DIR).zip(most("")).unwrap_or_default()
-    }
-
-    /// Starts the last node, without waiting for it.
-    ///
-    /// # Errors
-    /// The process cannot be started.
-    pub fn start_last(&mut self) -> Result<(), ClusterError> {
-        let Spec { command, nodes, cores, shards, log_memory_mib, .. } = &self.spec;
-        let LocalClusterConfig { port, data_dir, .. } = &self.config;
-        let Some(node @ &mut Node { id, .. }) = self.nodes.last_mut() else { return Ok(()) };
-        let options = format!(
-            "{command} --port {port} --id {id} --nodes {nodes} --cores {cores} --shards {shards} \
-             --log-memory-mib {log_memory_mib}"
-        );
-        let mut command = Command::new(std::env::current_exe().map_err(cannot("start a node"))?);
-        command.args(options.split(' ')).arg("--dir").arg(data_dir);
-        if let Some(cgroup) = &node.cgroup {
-            command.arg("--cgroup").arg(cgroup.path());
-        }
-        let process =
-            Process::start(&format!("node {id}"), command, &node.dir.with_extension("log"));
-        node.process = Some(process.map_err(cannot("start a node"))?);
-        node.seen = Status::default();
-        Ok(())
-    }
-
-    /// Kills the last node, like `kill -9`.
-    pub fn kill_last(&mut self) {
-        drop(self.nodes.last_mut().map(|node| node.process.take()));
-    }
-
-    /// Kills the last node, and deletes its data.
-    ///
-    /// # Errors
-    /// The directory cannot be removed.
-    pub fn wipe_last(&mut self) -> Result<(), ClusterError> {
-        self.kill_last();
-        let removed = self.nodes.last().map_or(Ok(()), |node| fs::remove_dir_all(&node.dir));
-        removed.map_err(cannot("delete a node's data"))
-    }
-
-    /// Waits for `time`, or until `is_over` returns true.
-    ///
-    /// # Errors
-    /// A node has exited, or the program was interrupted.
-    pub fn watch(
-        &mut self,
-        time: Duration,
-        is_over: impl Fn() -> bool,
-    ) -> Result<(), ClusterError> {
-        let began = Instant::now();
-        while began.elapsed() < time && !is_over() {
-            self.nodes.iter_mut().try_for_each(Node::check_running)?;
-            interrupt::sleep(PARK_MAX)?;
-        }
-        Ok(())
-    }
-
-    /// Waits until each node has caught up, or until `has_failed` returns true.
-    ///
-    /// # Errors
-    /// A node or a replica has stopped, or the wait was too long.
-    pub fn wait_until_caught_up(
-        &mut self,
-        has_failed: impl Fn() -> bool,
-    ) -> Result<(), ClusterError> {
-        let began = Instant::now();
-        for at in 0..self.nodes.len() {
-            while !self.nodes[at].status()?.is_some_and(|it| it.is_caught_up) && !has_failed() {
-                if began.elapsed() > CATCH_UP_WITHIN {
-                    return Err(ClusterError::Timeout(CATCH_UP_WITHIN));
-                }
-                self.watch(PARK_MAX / 2, &has_failed)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the status of the node at this position, or `None` while it is starting.
-    ///
-    /// # Errors
-    /// The node or one of its replicas has stopped.
-    pub fn status(&mut self, at: usize) -> Result<Option<Status>, ClusterError> {
-        self.nodes[at].status()
-    }
-
-    /// Returns the client port of the first node.
-    pub fn port_of_first(&self) -> u16 {
-        self.nodes[0].port
-    }
-
-    /// Returns the activity of each node since the last call, or since it started.
-    ///
-    /// # Errors
-    /// A node or a replica has stopped.
-    pub fn take_activity(&mut self) -> Result<Vec<Activity>, ClusterError> {
-        self.nodes.iter_mut().map(Node::take_activity).collect()
     }
 }
 
-impl Node {
-    fn failure(&self, problem: String) -> ClusterError {
-        let output = self.process.as_ref().map(Process::last_lines).unwrap_or_default();
-        ClusterError::Node { id: self.id, problem, output }
+/// These methods need nodes that run this program.
+impl Cluster {
+    /// Returns a node's answer to `request`.
+    pub fn ask<T: DeserializeOwned>(&self, id: u16, request: Request) -> Result<T> {
+        request.send(&self.members[usize::from(id) - 1]).map_err(|source| {
+            self.node(id).check_running().err().unwrap_or(ClusterError::Request { id, source })
+        })
     }
 
-    fn check_running(&mut self) -> Result<(), ClusterError> {
-        let Some(status) = self.process.as_mut().and_then(Process::ended) else { return Ok(()) };
-        let is_out_of_memory = self.cgroup.is_some() && status.code().is_none();
-        let hint = if is_out_of_memory { ", perhaps because it exceeded --cgroup-mib" } else { "" };
-        Err(self.failure(format!("has ended ({status}){hint}")))
+    /// Returns the leader of `shard`, if a running node knows one that is running.
+    pub fn leader(&self, shard: ShardId) -> Option<u16> {
+        let mut named =
+            self.running().filter_map(|id| self.ask(id, Request::Leader(shard.0)).ok()?);
+        named.find(|leader| self.running().any(|id| id == *leader))
     }
 
-    /// Returns `None` while the node is starting.
-    fn status(&mut self) -> Result<Option<Status>, ClusterError> {
-        let status = Status::fetch(self.port).ok();
-        self.check_running()?;
-        match status.as_ref().and_then(|status| status.failure.as_ref()) {
-            Some(reason) => Err(self.failure(format!("has stopped a replica: {reason}"))),
+    /// Returns the status of a node. Fails if one of its replicas has stopped.
+    fn status(&self, id: u16) -> Result<Status> {
+        let status: Status = self.ask(id, Request::Status)?;
+        match &status.failure {
+            Some(reason) => Err(self.node(id).failure(format!("has stopped a replica: {reason}"))),
             None => Ok(status),
         }
     }
 
-    fn take_activity(&mut self) -> Result<Activity, ClusterError> {
-        let now = self.status()?.ok_or_else(|| self.failure("does not answer".to_owned()))?;
-        let before = std::mem::replace(&mut self.seen, now.clone());
-        let turns = |status: &Status| Histogram { buckets: status.turns, sum_us: 0 };
-        let turn_p999 = turns(&now).since(&turns(&before)).quantile(0.999).unwrap_or_default();
-        let state_bytes = disk_bytes(&self.dir.join(STATE_DIR));
-        Ok(Activity {
-            elections_won: now.elections_won - before.elections_won,
-            turn_p999_us: (turn_p999.as_micros() as u64).next_power_of_two() as f64,
-            peak_resident_bytes: now.peak_resident_bytes,
-            state_bytes,
-            log_bytes: disk_bytes(&self.dir).saturating_sub(state_bytes),
-        })
+    /// Asks a node for its status, with a `pause` in between, until `is_done` accepts it.
+    pub fn wait_for(&self, id: u16, pause: Duration, is_done: impl Fn(&Status) -> bool) -> Result {
+        self.until(&format!("node {id}"), CATCH_UP_WITHIN, || {
+            let progress = match self.status(id) {
+                Ok(status) if !is_done(&status) => "its replicas are not ready",
+                Err(ClusterError::Request { .. }) => "it is starting",
+                ending => return Ok(ending.map(drop)),
+            };
+            std::thread::sleep(pause.saturating_sub(POLL_PAUSE));
+            Err(progress.to_owned())
+        })?
+    }
+
+    /// Waits until each node has caught up, or until `has_failed` returns true.
+    pub fn wait_until_caught_up(&self, has_failed: impl Fn() -> bool) -> Result {
+        let is_done = |status: &Status| status.is_caught_up || has_failed();
+        self.ids().try_for_each(|id| self.wait_for(id, PARK_MAX, is_done))
+    }
+
+    /// Returns the activity of each node since the last call, or since it started.
+    pub fn take_activity(&self) -> Result<Vec<Activity>> {
+        self.ids().map(|id| self.status(id).map(|now| self.node(id).take_activity(now))).collect()
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        for id in self.running().filter(|_| frame::is_profiled()) {
+            match self.ask(id, Request::Samples) {
+                Ok(samples) => frame::add_samples(samples),
+                Err(error) => frame::warn(&format!("the flame graph lacks a node: {error}")),
+            }
+        }
     }
 }
 
@@ -262,11 +287,18 @@ fn client_of(members: &[Member]) -> ClientBuilder {
     Client::builder(members.iter().map(address)).timeout(TIMEOUT)
 }
 
-/// Returns the disk space of a directory tree. Skips the files that are deleted meanwhile.
-fn disk_bytes(dir: &Path) -> u64 {
-    let size = |entry: io::Result<fs::DirEntry>| {
-        let (path, found) = entry.and_then(|entry| Ok((entry.path(), entry.metadata()?))).ok()?;
-        Some(if found.is_dir() { disk_bytes(&path) } else { found.blocks() * 512 })
-    };
-    fs::read_dir(dir).into_iter().flatten().filter_map(size).sum()
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_dead_node_is_not_reported_as_idle() {
+        let dir = tempfile::tempdir().unwrap();
+        let spec = Spec { server: Some("true".into()), ..Spec::own("", 1, 1, 1) };
+        let cluster = Cluster::prepare(&spec, dir.path()).unwrap();
+        cluster.start_stopped().unwrap();
+        let ending = cluster.cpu_percent(Duration::from_secs(60));
+        assert!(matches!(ending, Err(ClusterError::Node { id: 1, .. })), "{ending:?}");
+    }
 }

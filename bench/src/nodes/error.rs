@@ -18,10 +18,12 @@ pub enum ClusterError {
     Cgroup { path: PathBuf, source: io::Error },
     #[error("cannot {action}: {source}")]
     Io { action: &'static str, source: io::Error },
-    #[error("node {id} {problem}; its last output:\n{output}")]
+    #[error("node {id} {problem}; from its output:\n{output}")]
     Node { id: u16, problem: String, output: String },
-    #[error("the nodes did not catch up within {0:?}")]
-    Timeout(Duration),
+    #[error("a request to node {id} failed: {source}")]
+    Request { id: u16, source: io::Error },
+    #[error("waited {bound:?} for {what}; last: {last}")]
+    Timeout { what: String, bound: Duration, last: String },
     #[error(transparent)]
     Interrupted(#[from] Interrupted),
 }

@@ -1,15 +1,49 @@
-//! [`Status`]: the state that a node's process reports to its parent.
+//! The requests that a node's process answers for its parent, in JSON, one for each connection.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, TcpStream};
+use std::io::{self, Write as _};
+use std::net::{Ipv4Addr, Shutdown, TcpStream};
 use std::time::Duration;
-use std::{fs, io};
 
+use coracle::Member;
 use coracle::status::{CoreMetrics, Histogram, ReplicaState};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// How long a node may take to report its status.
-pub const STATUS_WITHIN: Duration = Duration::from_secs(60);
+use super::calls::TIMEOUT;
+
+/// How long a node may take to name a leader. The load waits meanwhile.
+const LEADER_WITHIN: Duration = Duration::from_secs(2);
+
+/// A request to a node's process.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub enum Request {
+    /// Returns the [`Status`].
+    Status,
+    /// Returns the leader of this shard, if the node knows it.
+    Leader(u32),
+    /// Takes a snapshot of every shard.
+    Snapshots,
+    /// Ends the profile, and returns its samples.
+    Samples,
+}
+
+/// Returns the address for requests. It has the port that a server would use for its admin API.
+pub fn request_address(member: &Member) -> (Ipv4Addr, u16) {
+    (Ipv4Addr::LOCALHOST, member.peer_port + 1000)
+}
+
+impl Request {
+    pub(super) fn send<T: DeserializeOwned>(self, to: &Member) -> io::Result<T> {
+        let mut stream = TcpStream::connect(request_address(to))?;
+        let timeout = if matches!(self, Self::Leader(_)) { LEADER_WITHIN } else { 2 * TIMEOUT };
+        stream.set_read_timeout(Some(timeout))?;
+        stream.write_all(&serde_json::to_vec(&self)?)?;
+        stream.shutdown(Shutdown::Write)?;
+        let reply: Result<T, String> = serde_json::from_str(&io::read_to_string(stream)?)?;
+        reply.map_err(io::Error::other)
+    }
+}
 
 /// The state of a node. Counts are totals since its start.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -23,40 +57,22 @@ pub struct Status {
     pub elections_won: u64,
     /// The buckets of [`CoreMetrics::turn`].
     pub turns: [u64; Histogram::BUCKETS],
-    pub peak_resident_bytes: u64,
 }
 
 impl Status {
-    /// Asks the node that has this client port.
-    ///
-    /// # Errors
-    /// The node is not serving.
-    pub fn fetch(port: u16) -> io::Result<Self> {
-        let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
-        stream.set_read_timeout(Some(STATUS_WITHIN))?;
-        Ok(serde_json::from_str(&io::read_to_string(stream)?)?)
-    }
-
-    /// Returns the status of this process, whose node has these cores.
-    ///
-    /// # Errors
-    /// `/proc` cannot be read.
-    pub fn of(cores: &[CoreMetrics]) -> io::Result<Self> {
+    /// Returns the status of a node with these cores.
+    pub fn of(cores: &[CoreMetrics]) -> Self {
         let groups = || cores.iter().flat_map(|core| &core.replica_groups);
-        let process = fs::read_to_string("/proc/self/status")?;
-        let peak = process.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-        let peak_kib = peak.and_then(|peak| peak.split_whitespace().next()?.parse::<u64>().ok());
         let mut leaders = BTreeMap::new();
         for group in groups() {
             *leaders.entry(group.leader.map_or(0, |id| id.0)).or_default() += group.shards.len();
         }
-        Ok(Self {
+        Self {
             leaders,
             is_caught_up: groups().all(|group| group.state == ReplicaState::CaughtUp),
             failure: groups().find_map(|group| group.reason.clone()),
             elections_won: cores.iter().map(|core| core.elections_won).sum(),
             turns: cores.iter().map(|core| core.turn).sum::<Histogram>().buckets,
-            peak_resident_bytes: peak_kib.unwrap_or(0) << 10,
-        })
+        }
     }
 }

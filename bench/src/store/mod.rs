@@ -53,9 +53,12 @@ pub struct StoreArgs {
 impl StoreArgs {
     fn spec(&self) -> Spec {
         let NodeSettings { nodes, cores, shards, memory_mib, log_memory_mib } = self.node;
-        let command = format!("{} --memory-mib {memory_mib}", node::SUBCOMMAND);
+        let command = format!(
+            "{} --memory-mib {memory_mib} --log-memory-mib {log_memory_mib}",
+            node::SUBCOMMAND
+        );
         let (cgroup_mib, cgroup_parent) = (self.cgroup_mib, self.cgroup_parent.clone());
-        Spec { command, nodes, cores, shards, log_memory_mib, cgroup_mib, cgroup_parent }
+        Spec { cgroup_mib, cgroup_parent, ..Spec::own(&command, nodes, cores, shards) }
     }
 }
 

@@ -12,7 +12,7 @@ use coracle::store::{Commands, Logic, LogicError, Reader, Refusal, Store, Transa
 use crate::nodes::ChildArgs;
 
 /// The hidden subcommand that runs a node.
-pub const SUBCOMMAND: &str = "store-node";
+pub const SUBCOMMAND: &str = "node store";
 /// A command whose `apply` blocks for [`BLOCK_TIME`].
 pub const BLOCK: &[u8] = b"block";
 /// A command without an effect.
@@ -27,6 +27,8 @@ pub struct NodeArgs {
     child: ChildArgs,
     #[arg(long)]
     memory_mib: u64,
+    #[arg(long)]
+    log_memory_mib: u64,
 }
 
 /// The store's own commands, and [`BLOCK`] and [`NOTHING`].
@@ -66,5 +68,9 @@ impl Logic for Blocking {
 /// # Errors
 /// The node cannot start.
 pub fn run(args: &NodeArgs) -> Result<(), Box<dyn Error + Send + Sync>> {
-    args.child.run(|_| Store::with_logic(Blocking).with_sessions().memory_mib(args.memory_mib))
+    args.child.run(|mut config| {
+        config.log_memory_mib = args.log_memory_mib;
+        let store = Store::with_logic(Blocking).with_sessions().memory_mib(args.memory_mib);
+        coracle::Node::durable_builder(config, store)
+    })
 }

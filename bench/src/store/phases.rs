@@ -190,13 +190,13 @@ impl Events<'_> {
             }
             Phase::Restart => {
                 self.cluster.watch(BEFORE_FAULT, self.is_over)?;
-                self.cluster.kill_last();
+                self.cluster.kill(self.cluster.last());
                 self.stop.store(true, Ordering::Relaxed);
                 return self.time_return(&|| false).map(Some);
             }
             Phase::Rebuild => {
                 self.cluster.watch(BEFORE_FAULT, self.is_over)?;
-                self.cluster.wipe_last()?;
+                self.cluster.wipe(self.cluster.last())?;
                 return self.time_return(self.is_over).map(Some);
             }
             Phase::Churn => {
@@ -215,7 +215,7 @@ impl Events<'_> {
     /// Starts the last node. Returns the time until it has caught up and all shards take writes.
     fn time_return(&mut self, has_failed: &dyn Fn() -> bool) -> Result<Duration, StoreError> {
         let began = Instant::now();
-        self.cluster.start_last()?;
+        self.cluster.start_node(self.cluster.last())?;
         self.cluster.wait_until_caught_up(has_failed)?;
         write_to_all_shards(self.client)?;
         Ok(began.elapsed())

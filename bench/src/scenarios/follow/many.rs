@@ -1,0 +1,66 @@
+//! The phase `many`: thousands of logs with a limit on open files. A tenth of them are busy.
+
+use std::cell::Cell;
+
+use coracle::ShardId;
+use coracle::logs::Start;
+use futures_util::future::try_join_all;
+
+use super::message::{Verifier, message};
+use super::options::{FollowArgs, Phase};
+use super::outcome::PhaseResult;
+use super::readers::Followers;
+use super::site::{CALLS_MAX, Site};
+use super::writers::{ENDLESS, Plan};
+use crate::frame::{Fallible, Limit};
+use crate::nodes::finish;
+use crate::usage::{open_files, threads};
+
+/// The limit on the threads of a node with one core.
+const THREADS_MAX: f64 = 32.0;
+
+/// Runs the phase.
+pub fn run(args: &FollowArgs) -> Fallible<PhaseResult> {
+    let (settings, busy) = (&args.settings, args.settings.logs.div_ceil(10));
+    let limit = format!("--open-files {}", settings.open_files);
+    let site = Site::start(args, settings.logs, &limit)?;
+    let (client, pids) = (site.connect()?, Vec::from_iter(site.cluster.pids()));
+    let (most_files, most_threads) = (Cell::new(0), Cell::new(0));
+    let sample = || {
+        for &pid in &pids {
+            most_files.update(|most| open_files(pid).max(most));
+            most_threads.update(|most| threads(pid).max(most));
+        }
+    };
+
+    let (log, quiet) = (client.log(), Vec::from_iter((busy..settings.logs).map(ShardId)));
+    let write_and_read = async |&shard: &ShardId| {
+        log.append(shard, message(shard, 0, None).to_vec()).await?;
+        let entry = log.read(shard, Start::First, 0).await?.into_iter().next();
+        Verifier::new(shard).verify(&entry.ok_or("a log has lost its message")?.payload)
+    };
+    for shards in quiet.chunks(CALLS_MAX) {
+        finish(try_join_all(shards.iter().map(&write_and_read)))??;
+        sample();
+    }
+
+    let followers = Followers::start(&client, busy)?;
+    let writers = Plan::new(busy, ENDLESS, settings.in_flight).start(&client);
+    site.cluster.watch(settings.length(), || {
+        sample();
+        writers.has_ended() || followers.have_failed()
+    })?;
+    let written = writers.stop()?;
+    let consumed = followers.drain(written.count, &site.cluster)?;
+
+    let (files, files_max) = (most_files.get() as f64, settings.open_files as f64 / 2.0);
+    Ok(PhaseResult::new(Phase::Many, consumed.count + quiet.len() as u64)
+        .figure("appended_per_second", "appended, messages/s", written.per_second())
+        .limit(Limit::at_most("open files of a node", files, files_max, "files"))
+        .limit(Limit::at_most(
+            "threads of a node",
+            most_threads.get() as f64,
+            THREADS_MAX,
+            "threads",
+        )))
+}

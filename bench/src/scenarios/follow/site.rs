@@ -1,0 +1,38 @@
+//! [`Site`]: the cluster of one measurement, and its directory.
+
+use coracle::{Client, ShardId};
+use tempfile::TempDir;
+
+use super::options::{FollowArgs, Settings};
+use crate::frame::Fallible;
+use crate::nodes::{Cluster, Spec, call_all, finish};
+use crate::scratch::scratch;
+
+/// The most shards that get a single call at once.
+pub const CALLS_MAX: usize = 1024;
+
+/// A running cluster. Dropping it kills the nodes and deletes their data.
+pub struct Site {
+    pub cluster: Cluster,
+    /// Declared after the cluster, which has to end first.
+    _dir: TempDir,
+}
+
+impl Site {
+    /// Starts nodes with further `options`.
+    pub fn start(args: &FollowArgs, shards: u32, options: &str) -> Fallible<Self> {
+        let Settings { nodes, log_disk_mib, log_memory_mib, .. } = args.settings;
+        let budgets = format!("--log-disk-mib {log_disk_mib} --log-memory-mib {log_memory_mib}");
+        let spec = Spec::own(&format!("node follow {budgets} {options}"), nodes, 1, shards);
+        let dir = scratch(&args.files.dir)?;
+        Ok(Self { cluster: Cluster::start(&spec, dir.path())?, _dir: dir })
+    }
+
+    /// Returns a client with connections of its own, which has found the leader of every shard.
+    pub fn connect(&self) -> Fallible<Client> {
+        let client = finish(self.cluster.client().connect())??;
+        let log = client.log();
+        call_all(CALLS_MAX, (0..client.shards()).map(|shard| log.info(ShardId(shard))))?;
+        Ok(client)
+    }
+}

@@ -1,0 +1,127 @@
+//! Appends numbered messages from one thread, with one producer per shard.
+
+use std::ops::Range;
+use std::task::{Context, Poll};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use coracle::{Client, Producer, ShardId};
+use futures_util::future::try_join_all;
+
+use super::message::message;
+use super::worker::{Control, Worker};
+use crate::frame::Fallible;
+use crate::nodes::{Cluster, finish};
+use crate::wait::{PARK_MAX, thread_waker};
+
+/// The numbers of a producer that writes until it is stopped.
+pub const ENDLESS: Range<u64> = 0..u64::MAX;
+
+/// The most messages that a producer gets before it is the next one's turn.
+const TURN_MESSAGES: usize = 256;
+/// The pause between the sends of a load with a fixed rate.
+const PACE: Duration = Duration::from_micros(250);
+
+/// The messages to append.
+pub struct Plan {
+    /// The numbers of the messages for each shard, from shard 0 on.
+    pub numbers: Vec<Range<u64>>,
+    /// The limit on unacknowledged messages, for all shards together.
+    pub in_flight: u32,
+    /// Messages per second for all shards together, or `None` for as many as possible.
+    pub rate: Option<f64>,
+}
+
+/// The messages that were appended and acknowledged.
+pub struct Written {
+    pub count: u64,
+    pub began: Instant,
+    pub elapsed: Duration,
+}
+
+struct Writer {
+    shard: ShardId,
+    producer: Producer,
+    numbers: Range<u64>,
+    sent: u64,
+}
+
+impl Plan {
+    /// Plans the same messages for each of the first `shards`, without a limit on the rate.
+    pub fn new(shards: u32, numbers: Range<u64>, in_flight: u32) -> Self {
+        Self { numbers: vec![numbers; shards as usize], in_flight, rate: None }
+    }
+
+    /// Starts the thread, which counts the acknowledged messages. It sends at least one message to
+    /// each shard, and waits for all acknowledgements before it ends.
+    pub fn start(self, client: &Client) -> Worker<Written> {
+        let shards = self.numbers.len();
+        let writer = |(shard, numbers)| {
+            let shard = ShardId(shard);
+            let producer = client.producer(shard).max_in_flight(self.in_flight as usize / shards);
+            Writer { shard, producer, numbers, sent: 0 }
+        };
+        let writers = Vec::from_iter((0..).zip(self.numbers).map(writer));
+        let shard_rate = self.rate.map(|rate| rate / shards as f64);
+        Worker::spawn(move |control| write(writers, shard_rate, control))
+    }
+
+    /// Appends all messages.
+    pub fn complete(self, client: &Client, cluster: &Cluster) -> Fallible<Written> {
+        let writers = self.start(client);
+        cluster.watch(Duration::MAX, || writers.has_ended())?;
+        writers.stop()
+    }
+}
+
+impl Written {
+    pub fn per_second(&self) -> f64 {
+        self.count as f64 / self.elapsed.as_secs_f64()
+    }
+}
+
+impl Writer {
+    /// Sends messages until `due` have been sent in all. Returns true if more can be sent at once.
+    fn take_turn(&mut self, due: u64, cx: &mut Context<'_>) -> Fallible<bool> {
+        for _ in 0..TURN_MESSAGES {
+            if self.sent >= due || self.numbers.is_empty() {
+                return Ok(false);
+            }
+            match self.producer.poll_send(cx, &message(self.shard, self.numbers.start, None)) {
+                Poll::Ready(sent) => sent?,
+                Poll::Pending => return Ok(false),
+            }
+            self.numbers.start += 1;
+            self.sent += 1;
+        }
+        Ok(true)
+    }
+}
+
+fn write(
+    mut writers: Vec<Writer>,
+    shard_rate: Option<f64>,
+    control: &Control,
+) -> Fallible<Written> {
+    let (began, waker) = (Instant::now(), thread_waker());
+    let cx = &mut Context::from_waker(&waker);
+    loop {
+        let seconds = began.elapsed().as_secs_f64();
+        let due = shard_rate.map_or(u64::MAX, |rate| (rate * seconds) as u64 + 1);
+        let mut has_more = false;
+        for writer in &mut writers {
+            has_more |= writer.take_turn(due, cx)?;
+        }
+        control.set_count(writers.iter().map(|writer| writer.producer.acknowledged()).sum());
+        if control.should_stop() || writers.iter().all(|writer| writer.numbers.is_empty()) {
+            break;
+        }
+        if !has_more {
+            thread::park_timeout(if shard_rate.is_some() { PACE } else { PARK_MAX });
+        }
+    }
+    finish(try_join_all(writers.iter_mut().map(|writer| writer.producer.flush())))??;
+    let count = writers.iter().map(|writer| writer.sent).sum();
+    control.set_count(count);
+    Ok(Written { count, began, elapsed: began.elapsed() })
+}
