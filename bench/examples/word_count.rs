@@ -29,7 +29,10 @@ impl Machine for WordCount {
 fn main() -> std::process::ExitCode {
     let text = "To be or not to be that is the question ".repeat(10);
     let app = App::new().kind("words", Kind::of::<WordCount>());
-    coracle_bench::run_app(&app, "words", |shard: &Shard<WordCount>, next| {
-        shard.write(&format!("{text}{}", next.number % 1000))
-    })
+    coracle_bench::run_app(
+        &app,
+        "words",
+        |shard: &Shard<WordCount>, next| shard.write(&format!("{text}{}", next.number % 1000)),
+        |shard, next| shard.read(&(next.number % 1000).to_string()),
+    )
 }

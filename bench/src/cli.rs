@@ -7,7 +7,7 @@ use coracle::manual::Generate;
 
 use crate::frame::{self, Fallible, ReportArgs};
 use crate::scenarios::{Child, Scenario};
-use crate::{compare, compat, embedded, load, suite};
+use crate::{compare, compat, embedded, load, log, suite};
 
 const EXIT_CODES: &str =
     "Exit codes: 0 success, 1 failed run or check, 2 usage error, 130 interrupted";
@@ -30,6 +30,8 @@ enum Command {
     Embedded(embedded::EmbeddedArgs),
     #[command(name = embedded::remote::SUBCOMMAND, hide = true)]
     EmbeddedChild(embedded::remote::ChildArgs),
+    /// Load the write-ahead log alone
+    Log(Box<log::LogArgs>),
     /// Run a prepared measurement; without a name, list them
     #[command(subcommand, subcommand_value_name = "NAME", subcommand_help_heading = "Scenarios")]
     Scenario(Box<Scenario>),
@@ -46,8 +48,9 @@ enum Command {
 
 fn run(command: Command) -> Fallible {
     match command {
-        Command::Load(args) => load::run(&args).map_err(Into::into),
-        Command::Embedded(args) => embedded::run(&args).map_err(Into::into),
+        Command::Load(args) => load::run(&args),
+        Command::Embedded(args) => embedded::run(&args),
+        Command::Log(args) => log::run(&args),
         Command::EmbeddedChild(args) => embedded::remote::run_child(&args),
         Command::Scenario(scenario) => scenario.run(),
         Command::Node(child) => child.run(),

@@ -1,12 +1,14 @@
 //! Blocks a thread on a future, with a time limit.
 
+use std::fmt::Display;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-use crate::interrupt;
+use crate::frame::Fallible;
+use crate::interrupt::{self, Interrupted};
 
 /// Longest time that a thread parks, so that it notices an interrupt or the end of the run.
 pub const PARK_MAX: Duration = Duration::from_millis(20);
@@ -51,6 +53,12 @@ impl Deadline {
 /// Blocks this thread on `future`. Returns `None` at `deadline`, or shortly after an interrupt.
 pub fn block_on<F: Future>(future: F, deadline: Instant) -> Option<F::Output> {
     Deadline(deadline).wait(future)
+}
+
+/// Waits for a call of a client, which has its own timeout. Its error names the `action`.
+pub fn answer<T>(action: &str, call: impl Future<Output = Result<T, impl Display>>) -> Fallible<T> {
+    let answer = Deadline::after(Duration::from_secs(86_400)).wait(call).ok_or(Interrupted)?;
+    Ok(answer.map_err(|error| format!("cannot {action}: {error}"))?)
 }
 
 /// Returns a waker that unparks this thread.

@@ -47,8 +47,8 @@ impl<'a> Run<'a> {
     /// Waits for a progress line that has commits, of `second` or a later one.
     fn wait_for_commits(&mut self, second: u64) {
         let has_commits = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
-            [number, commits, "commits/s", ..] => {
-                number.parse().is_ok_and(|number: u64| number >= second) && commits != "0"
+            [number, commits, "p50", ..] => {
+                number.parse().is_ok_and(|number: u64| number >= second) && commits != "0/s"
             }
             _ => false,
         };
@@ -95,13 +95,15 @@ fn a_sweep_on_three_processes_has_a_chart_and_a_flame_graph_that_names_apply() {
     let dir = tempfile::tempdir().unwrap();
     // All 1,000 commands are sent even if they are late, so a slow machine samples `apply` too.
     let line = "--processes --sweep --sweep-steps 1 --sweep-max 1000 --seconds 1 --warmup 0 \
-                --json out.json --html out.html --flamegraph out.svg";
+                --read-percent 10 --check --json out.json --html out.html --flamegraph out.svg";
     let mut run = Run::start(example(), dir.path(), line);
     let (code, found) = (run.exit_code(), run.json());
     // Whether a step is sustained depends on the machine.
     assert_eq!(code == 0, found["sweep"]["best_per_second"].is_u64(), "{found}");
     assert_eq!((&found["cluster"], &found["nodes"]), (&"processes".into(), &3.into()));
     assert!(found["sweep"]["steps"][0]["latency"]["count"].as_u64() > Some(0), "{found}");
+    assert!(found["sweep"]["steps"][0]["read_latency"]["count"].as_u64() > Some(50), "{found}");
+    assert!(found["copies_min"].as_u64() > Some(0), "{found}");
     assert!(run.read("out.html").contains("<svg"));
     let graph = run.read("out.svg");
     let mut titles = graph.split("<title>").filter_map(|rest| rest.split_once("</title>"));
@@ -121,7 +123,7 @@ fn batches_of_a_typed_machine_are_refused_with_the_cause_and_the_alternatives() 
 
 #[test]
 fn a_killed_leader_is_marked_with_its_outage() {
-    outage_is_marked("--kill-leader 1", "killed", 'Z');
+    outage_is_marked("--fault kill-leader@1", "killed", 'Z');
 }
 
 #[test]
@@ -139,7 +141,7 @@ fn outage_is_marked(options: &str, action: &str, state: char) {
     let mut run = Run::start(example(), dir.path(), &line);
     run.wait_until(|process| states_of_children(process).contains(state).then_some(()));
     // The fault may come late, and the second after it may still count answers of the old leader.
-    let passed = run.process.output().matches("commits/s").count().max(1);
+    let passed = run.process.output().matches("/s  p50").count().max(1);
     run.wait_for_commits(passed as u64 + 2);
     let found = run.interrupt();
     let (fault, seconds) = (&found["fault"], found["progress"].as_array().unwrap());
@@ -165,7 +167,7 @@ fn ctrl_c_reports_the_producers_results_so_far() {
     let found = run.interrupt();
     let committed = found["committed"].as_f64().unwrap();
     assert!(committed > 0.0 && committed <= 201.0 * found["seconds"].as_f64().unwrap(), "{found}");
-    assert!(run.process.output().contains("applied / acknowledged"));
+    assert!(run.process.output().contains("writes applied"));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::process::{Command, Output};
 use serde_json::Value;
 
 fn run(options: &str) -> (Output, Value) {
-    let store = "store --records 50 --shards 2 --in-flight 2 --seconds 1 --memory-mib 1";
+    let store = "store --records 50 --shards 2 --in-flight 2 --memory-mib 1";
     run_line(&format!("{store} {options}"))
 }
 
@@ -24,7 +24,8 @@ fn run_line(line: &str) -> (Output, Value) {
 
 /// Runs the load and the phases `names`, checks that each has operations, and returns them.
 fn run_phases(nodes: u16, names: &str) -> Vec<Value> {
-    let (output, found) = run(&format!("--nodes {nodes} --phases {names}"));
+    let (output, found) =
+        run(&format!("--nodes {nodes} --requests 100 --seconds 600 --phases {names}"));
     assert!(output.status.success(), "{output:?}");
     let phases = found["phases"].as_array().unwrap();
     let each = |key: &'static str| phases.iter().map(move |phase| &phase[key]);
@@ -50,7 +51,7 @@ fn a_restart_and_a_rebuild_are_timed() {
 
 #[test]
 fn churn_on_ranges_reports_each_third() {
-    let (output, found) = run("--nodes 1 --placement range --phases churn");
+    let (output, found) = run("--nodes 1 --placement range --phases churn --seconds 1 --rate 500");
     assert!(output.status.success(), "{output:?}");
     for third in 1..=3 {
         let part = &found["phases"][third];

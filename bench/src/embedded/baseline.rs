@@ -75,6 +75,17 @@ pub enum BaselineError {
     Network(io::Error),
 }
 
+impl BaselineSummary {
+    /// Returns the latencies with their names.
+    pub fn rows(&self) -> [(&str, &LatencySummary); 3] {
+        [
+            ("raw write + fdatasync, 3 at once", &self.flush),
+            ("raw RWF_DSYNC, 3 at once", &self.dsync),
+            ("raw loopback round trip", &self.round_trip),
+        ]
+    }
+}
+
 impl Baseline {
     /// Measures the baseline, which takes about 1.5 seconds. Returns `None` after an interrupt.
     ///

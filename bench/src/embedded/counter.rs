@@ -1,10 +1,10 @@
 //! The typed counter of the README, for `--via typed`.
 
-use coracle::{App, Context, Kind, Machine, Shard, ShardId, Tables};
+use coracle::{App, Context, Kind, Machine, Shard, Tables};
 
 use super::tallies::Growth;
-use crate::harness::drive::LEADERS_WITHIN;
-use crate::harness::error::HarnessError;
+use crate::driver::calls::LEADERS_WITHIN;
+use crate::frame::Fallible;
 use crate::harness::options::RunArgs;
 use crate::harness::site::Site;
 use crate::harness::workload;
@@ -34,8 +34,8 @@ pub fn app(shards: u32) -> App {
 }
 
 /// Returns a handle to each counter.
-pub fn open(args: &RunArgs, site: &Site) -> Result<Vec<Shard<Counter>>, HarnessError> {
-    workload::open(args, site, (0..site.shards()).map(ShardId).collect(), ("", 0))
+pub fn open(args: &RunArgs, site: &Site) -> Fallible<Vec<Shard<Counter>>> {
+    workload::open(args, site, site.shape().shards, ("", 0))
 }
 
 /// Adds up the counters of a new cluster, if all shards answer.

@@ -24,7 +24,7 @@ use thiserror::Error;
 
 use super::baseline::connected_pair;
 use crate::busy::processor_time;
-use crate::harness::meter::Rate;
+use crate::harness::measure::Rate;
 use crate::interrupt::{self, check_interrupt};
 
 /// Number of leader-and-follower groups that run concurrently and share the commands in flight.

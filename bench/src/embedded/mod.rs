@@ -1,17 +1,14 @@
 //! `coracle-bench embedded`: measures commits through the embedding API, without RESP, and compares
 //! them with the limits of the machine.
 //!
-//! By default, the cluster and the load run in one process, so `--flamegraph FILE` shows both. With
-//! `--via client` or `--processes`, the nodes run in child processes, and the flame graph omits the
-//! load. The [harness](crate::harness) runs the load; this module adds the state machine, the check
-//! of the applied commands, and the baselines.
+//! The [harness](crate::harness) runs the load; this module adds the state machine, the check of the
+//! applied commands, and the baselines.
 
 pub mod baseline;
-pub mod cluster;
+mod cores;
 pub mod counter;
-pub mod error;
 mod floor;
-mod machine;
+pub mod machine;
 mod outcome;
 mod produce;
 pub mod remote;
@@ -20,30 +17,27 @@ mod tallies;
 use std::path::Path;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
 use coracle::shards::Kind;
 use coracle::{BATCH_BYTES_MAX, Batch, Node, PAYLOAD_BYTES_MAX};
 use serde::Serialize;
 
+use self::baseline::Baseline;
+use self::cores::Cores;
+use self::machine::{FILLER, SEQUENCE_BYTES};
+use self::outcome::{Mismatch, Outcome};
+use self::produce::produce;
+use self::tallies::Growth;
+use crate::driver::{self, Plan, calls};
+use crate::frame::{self, Fallible};
 use crate::harness::cluster::app_of;
-use crate::harness::drive::{Cores, Demand, Plan, drive_with_marks};
-use crate::harness::error::HarnessError;
-use crate::harness::measure::{OnMark, measure};
-use crate::harness::meter::{Driven, Rate};
+use crate::harness::measure::{self, Rate, measure};
 use crate::harness::options::RunArgs;
-use crate::harness::results::Results;
-use crate::harness::sender::Load;
 use crate::harness::serve::{self, ServeArgs};
 use crate::harness::site::Site;
-use crate::harness::workload::plain_prefix;
-use crate::scratch::scratch;
-use crate::{frame, interrupt};
-use baseline::Baseline;
-use error::RunError;
-use machine::{FILLER, SEQUENCE_BYTES};
-use outcome::{Mismatch, Outcome};
-use produce::produce;
-use tallies::Growth;
+use crate::harness::workload::{measure_batches, measure_handles, plain_prefix};
+use crate::interrupt;
 
 /// Warm-up time for measuring the floor, the minimum cost of a durable commit on this machine.
 const FLOOR_WARMUP: Duration = Duration::from_millis(500);
@@ -125,6 +119,9 @@ impl EmbeddedArgs {
         if self.via() == Via::Typed && self.run.batch.is_some() {
             return Err("typed calls are batched automatically: omit --batch".to_owned());
         }
+        if self.via() != Via::Typed && self.run.read_percent > 0 {
+            return Err("--read-percent needs --via typed".to_owned());
+        }
         if self.via() == Via::Cores {
             self.check_cores()?;
         }
@@ -139,7 +136,7 @@ impl EmbeddedArgs {
                  most {most} commands of {value_bytes} bytes"
             ));
         }
-        self.run.check()
+        Ok(())
     }
 
     fn check_cores(&self) -> Result<(), String> {
@@ -174,67 +171,52 @@ fn parse_bytes(text: &str) -> Result<usize, String> {
 }
 
 /// Runs the command: measures, prints the table, writes the JSON.
-///
-/// # Errors
-/// [`RunError`].
-pub fn run(args: &EmbeddedArgs) -> Result<(), RunError> {
+pub fn run(args: &EmbeddedArgs) -> Fallible {
     if let Some(Command::Serve(args)) = &args.command {
-        return Ok(serve::run(args, &app_of(machine::ordered))?);
+        return serve::run(args, &app_of(machine::ordered));
     }
-    args.check().map_err(HarnessError::Options)?;
-    args.run.check_outputs()?;
-    match measure_and_report(args) {
-        Err(RunError::Harness(HarnessError::Interrupted)) => Ok(()),
-        result => result,
-    }
-}
-
-fn measure_and_report(args: &EmbeddedArgs) -> Result<(), RunError> {
-    let scratch = args.run.addr.is_empty().then(|| scratch(&args.run.dir)).transpose()?;
+    args.check()?;
+    let scratch = args.run.begin()?;
     let dir = scratch.as_ref().map(|dir| dir.path());
     let mut raw = dir.map(measure_baseline).transpose()?.flatten();
     let cores = (args.via() == Via::Cores).then(|| Cores::new(args.run.cores));
     let site = start(args, dir, cores.as_ref())?;
     let measured = measure_site(args, &site, cores.as_ref());
     let stopped = site.stop();
-    let Ok((results, growth)) = measured else { return Ok(stopped.and(measured.map(drop))?) };
+    let Ok((results, growth)) = measured else { return stopped.and(measured.map(drop)) };
     let dir = dir.filter(|_| !interrupt::is_requested());
     let mut second_baseline = Ok(());
     if let Some((raw, dir)) = raw.as_mut().zip(dir) {
         second_baseline =
             measure_baseline(dir).map(|after| after.iter().for_each(|it| raw.add(it)));
     }
-    // The floor is a closed loop, so it says nothing about a run at a given rate.
-    let wants_floor = !args.no_floor && args.run.rate.is_none() && !args.run.sweep.is_on();
+    // The floor is a closed loop of writes, so it says nothing about other loads.
+    let is_closed_loop = args.run.pace.rate.is_none() && !args.run.driver.sweep.is_on();
+    let wants_floor = !args.no_floor && is_closed_loop && args.run.read_percent == 0;
     let dir = dir.filter(|_| wants_floor && !interrupt::is_requested());
     let floor = dir.and_then(|dir| run_floor(args, dir));
-    let mut outcome = Outcome::new(args, results, growth, raw.as_ref(), floor);
+    let outcome = Outcome::new(args, results, growth, raw.as_ref(), floor);
     outcome.print();
     frame::record(&outcome);
     stopped?;
-    outcome.results.error.take().map_or(Ok(()), Err)?;
     let counts = outcome.check();
     // Failed commands explain why a cluster does not report its tallies.
     if matches!(counts, Ok(()) | Err(Mismatch::Unchecked)) {
-        outcome.results.check()?;
+        outcome.common.results.check_no_failures()?;
     }
     counts?;
     second_baseline
 }
 
-fn measure_baseline(dir: &Path) -> Result<Option<Baseline>, RunError> {
+fn measure_baseline(dir: &Path) -> Fallible<Option<Baseline>> {
     eprintln!("measuring the disk and the loopback interface");
     Ok(Baseline::measure(dir)?)
 }
 
 /// Starts a cluster in `dir`, or connects to the remote one.
-fn start(
-    args: &EmbeddedArgs,
-    dir: Option<&Path>,
-    cores: Option<&Cores>,
-) -> Result<Site, HarnessError> {
+fn start(args: &EmbeddedArgs, dir: Option<&Path>, cores: Option<&Cores>) -> Fallible<Site> {
     let Some(dir) = dir else { return Site::remote(&args.run) };
-    interrupt::check().map_err(|_| HarnessError::Interrupted)?;
+    interrupt::check()?;
     eprintln!("starting the cluster");
     match args.via() {
         Via::Handle | Via::Cores => {
@@ -260,54 +242,37 @@ fn measure_site(
     args: &EmbeddedArgs,
     site: &Site,
     cores: Option<&Cores>,
-) -> Result<(Results, Option<Growth>), HarnessError> {
-    args.check_shards(site.shards()).map_err(HarnessError::Options)?;
+) -> Fallible<(measure::Outcome, Option<Growth>)> {
+    args.check_shards(site.shards())?;
+    if args.via() == Via::Typed {
+        let counters = counter::open(&args.run, site)?;
+        let outcome = measure_handles(&args.run, site, &counters, |it, kind, _| match kind {
+            driver::Kind::Write => it.write(&1),
+            driver::Kind::Read => it.read(&()),
+        })?;
+        return Ok((outcome, counter::growth(&args.run, site)));
+    }
     let before = match site {
         Site::Remote(_) => tallies::read(site)?,
         Site::InProcess(_) | Site::Children(..) => Vec::new(),
     };
-    let results = measure(&args.run, site, |plan, mark| load(args, site, cores, plan, mark))?;
-    if args.via() == Via::Typed {
-        return Ok((results, counter::growth(&args.run, site)));
-    }
-    let after = tallies::read(site);
-    Ok((results, after.ok().map(|after| Growth::between(&before, &after))))
-}
-
-fn load(
-    args: &EmbeddedArgs,
-    site: &Site,
-    cores: Option<&Cores>,
-    mut plan: Plan,
-    mark: OnMark<'_>,
-) -> Result<Driven, HarnessError> {
-    plan.demand.value_bytes = args.value_bytes;
-    if args.via() == Via::Typed {
-        let counters = counter::open(&args.run, site)?;
-        return Load { site, plan, mark, commands: 1 }.drive_handles(&counters, |it| it.write(&1));
-    }
-    let Some(commands) = args.run.batch else {
-        return Ok(match site {
-            Site::InProcess(cluster) => match cores {
-                Some(cores) => cores.drive(cluster, plan, mark)?,
-                None => drive_with_marks(cluster, plan, mark)?,
-            },
-            Site::Children(_, client) | Site::Remote(client) => {
-                produce(client, plan, &tallies::read(site)?, mark)?
+    // A static command has no reference count that threads would share.
+    let (command, shape) = (&*vec![FILLER; args.value_bytes].leak(), &site.shape());
+    let outcome = if args.run.batch.is_some() {
+        let command = [&plain_prefix(site.has_sessions()?), command].concat();
+        measure_batches(&args.run, site, |it| fill_batch(it.commands, &command))
+    } else {
+        measure(&args.run, site, &shape.shards, |plan, mark| match (site, cores) {
+            (Site::InProcess(cluster), Some(cores)) => cores.load(cluster, command, plan, mark),
+            (Site::InProcess(cluster), None) => calls::run(shape, plan, mark, |it| {
+                cluster.handles()[it.node].propose(it.shard, Bytes::from_static(command))
+            }),
+            (Site::Children(_, client) | Site::Remote(client), _) => {
+                produce(client, command, &tallies::read(site)?, plan, mark)
             }
-        });
+        })
     };
-    let load = Load { site, plan, mark, commands: commands.into() };
-    let mut command = vec![FILLER; args.value_bytes];
-    match site {
-        Site::InProcess(cluster) => load.drive(|node, shard, count| {
-            cluster.handles()[node].propose_batch(shard, fill_batch(count, &command))
-        }),
-        Site::Children(_, client) | Site::Remote(client) => {
-            command.splice(..0, plain_prefix(site.has_sessions()?));
-            load.drive(|_, shard, count| client.propose_batch(shard, fill_batch(count, &command)))
-        }
-    }
+    Ok((outcome?, tallies::read(site).ok().map(|after| Growth::between(&before, &after))))
 }
 
 /// Fills a batch with `commands` copies of `payload`, one by one as an application would.
@@ -322,7 +287,7 @@ fn fill_batch(commands: usize, payload: &[u8]) -> Batch {
 /// Measures the floor. Returns `None` after an interrupt, or after it has printed an error.
 fn run_floor(args: &EmbeddedArgs, dir: &Path) -> Option<Rate> {
     eprintln!("measuring the floor");
-    let Demand { in_flight, warmup, duration, .. } = args.run.plan(1).demand;
+    let (Plan { warmup, duration, .. }, in_flight) = (args.run.plan(), args.run.in_flight as usize);
     let (warmup, duration) = (warmup.min(FLOOR_WARMUP), duration.min(FLOOR_DURATION_MAX));
     let (nodes, value_bytes) = (args.run.nodes.into(), args.value_bytes);
     let load = floor::Load { nodes, value_bytes, in_flight, warmup, duration };
@@ -335,7 +300,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use crate::testing::parse;
+    use crate::testing::{parse, run_to_json};
 
     fn arguments(dir: &Path, options: &str) -> EmbeddedArgs {
         let dir = dir.to_str().unwrap();
@@ -344,53 +309,20 @@ mod tests {
     }
 
     #[test]
-    fn a_real_cluster_commits_and_applies_all_that_it_acknowledges() {
-        let dir = tempfile::tempdir().unwrap();
-        let options =
-            "--nodes 1 --shards 3 --rate 100 --in-flight 20 --batch 5 --seconds 3 --warmup 0";
-        let args = arguments(dir.path(), options);
-        run(&args).unwrap();
-        let found = frame::recorded();
-        assert!(found["committed"] != 0 && found["failed"] == 0, "{found}");
-        let seconds = found["progress"].as_array().unwrap().iter();
-        let progress: u64 = seconds.map(|second| second["ok"].as_u64().unwrap()).sum();
-        assert_eq!(progress, found["committed"], "{found}");
-        assert_eq!(found["applied"], found["committed_ever"], "{found}");
-        assert!(found["cpu_us_per_commit"].as_f64() > Some(0.0), "{found}");
-        assert_eq!(found["committed"].as_u64().unwrap() % 5, 0, "{found}");
-        assert!(found["raw"]["commit_bound_us"].as_f64().unwrap() > 0.0, "{found}");
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "the data is removed");
-    }
-
-    /// Runs a brief load, checks that all commands were applied, and returns the JSON.
-    fn run_briefly(options: &str) -> serde_json::Value {
-        let dir = tempfile::tempdir().unwrap();
-        let args = arguments(dir.path(), &format!("{options} --seconds 2 --warmup 0 --no-floor"));
-        // A slow machine may commit nothing in the measured time.
-        let result = run(&args);
-        let is_slow = matches!(result, Err(RunError::Harness(HarnessError::NothingMeasured)));
-        assert!(result.is_ok() || is_slow, "{result:?}");
-        let found = frame::recorded();
-        assert_eq!(found["applied"], found["committed_ever"], "{found}");
-        // Each shard commits a probe before the load begins.
-        assert!(found["applied"].as_u64() > found["shards"].as_u64(), "{found}");
-        found
-    }
-
-    #[test]
-    fn created_shards_take_the_load() {
-        let found = run_briefly("--created --nodes 1 --shards 3 --in-flight 6");
-        assert!(found["created"] == true && found["shards"] == 3, "{found}");
-    }
-
-    #[test]
-    fn the_loads_of_all_cores_are_added_up() {
-        for shards in ["--shards 3", "--shards 3 --created --rate 200"] {
-            let found =
-                run_briefly(&format!("--via cores --nodes 1 --cores 2 --in-flight 5 {shards}"));
-            let seconds = found["progress"].as_array().unwrap().iter();
-            let progress: u64 = seconds.map(|second| second["ok"].as_u64().unwrap()).sum();
-            assert!(found["via"] == "cores" && found["committed"] == progress, "{found}");
+    fn every_way_to_propose_applies_all_that_it_acknowledges() {
+        for (options, key, value) in [
+            ("--rate 1000 --batch 5", "batch", "5"),
+            ("--created", "created", "true"),
+            ("--via typed --read-percent 50", "read_latency", "p99_us"),
+            ("--via cores --cores 2 --created --rate 1000", "via", "cores"),
+        ] {
+            let load = "--nodes 1 --shards 3 --in-flight 10 --requests 40 --seconds 600 --warmup 0";
+            let found = run_to_json(run, &format!("{load} --no-floor {options}"));
+            assert!(found["committed"] == 40 && found[key].to_string().contains(value), "{found}");
+            // Each shard commits a probe before the load begins.
+            assert_eq!(found["applied"], 43 - found["reads"].as_u64().unwrap(), "{found}");
+            assert!(found["cpu_us_per_commit"].as_f64() > Some(0.0), "{found}");
+            assert!(found["raw"]["commit_bound_us"].as_f64() > Some(0.0), "{found}");
         }
     }
 
@@ -406,12 +338,13 @@ mod tests {
             ("--via cores", "use --nodes 1"),
             ("--via cores --nodes 1 --batch 2", "omit --batch"),
             ("--via cores --nodes 1 --cores 16 --in-flight 8", "use --in-flight 16"),
+            ("--read-percent 5", "--via typed"),
             ("--cores 11", "need --nodes 1"),
             ("--batch 2048", "try --in-flight 2048"),
             ("--batch 300 --in-flight 1000", "try --in-flight 1200"),
             ("--batch 1000 --in-flight 65536", "try --in-flight 65000"),
         ] {
-            let error = check(options).unwrap_err();
+            let error = run(&arguments(Path::new("."), options)).unwrap_err().to_string();
             assert!(error.contains(advice), "{error}");
         }
     }

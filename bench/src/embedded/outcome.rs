@@ -7,10 +7,9 @@ use super::baseline::{Baseline, BaselineSummary};
 use super::floor::Comparison;
 use super::tallies::Growth;
 use super::{EmbeddedArgs, Via};
-use crate::harness::meter::Rate;
-use crate::harness::results::{Results, rate_rows};
-use crate::interrupt;
+use crate::harness::measure::{self, Rate};
 use crate::report::{grouped, micros};
+use crate::{interrupt, page};
 
 /// The reason why a run is not valid.
 #[derive(Debug, Error, PartialEq, Eq)]
@@ -53,7 +52,7 @@ pub struct Outcome {
     created: bool,
     /// The figures that every load test has.
     #[serde(flatten)]
-    pub results: Results,
+    pub common: measure::Outcome,
     /// Comparison with the minimum cost of a commit on this machine. Absent if that was not
     /// measured.
     floor: Option<Comparison>,
@@ -72,14 +71,14 @@ impl Outcome {
     /// Combines the measurements of a run.
     pub fn new(
         args: &EmbeddedArgs,
-        results: Results,
+        common: measure::Outcome,
         growth: Option<Growth>,
         raw: Option<&Baseline>,
         floor: Option<Rate>,
     ) -> Self {
         let compare = |floor: Rate| Comparison {
             rate: floor,
-            share: results.rate.commits_per_second / floor.commits_per_second,
+            share: common.rate.commits_per_second / floor.commits_per_second,
         };
         let raw = raw.map(Baseline::summary);
         Self {
@@ -87,11 +86,11 @@ impl Outcome {
             via: args.via(),
             created: args.created,
             floor: floor.map(compare),
-            p50_to_raw: raw.as_ref().map(|raw| results.latency.p50_us / raw.commit_bound_us),
+            p50_to_raw: raw.as_ref().map(|raw| common.results.latency.p50_us / raw.commit_bound_us),
             raw,
             applied: growth.map(|growth| growth.applied),
             misplaced: growth.map_or(0, |growth| growth.misplaced),
-            results,
+            common,
         }
     }
 
@@ -106,31 +105,27 @@ impl Outcome {
         if self.applied.is_none() && interrupt::is_requested() {
             return Ok(());
         }
-        check_counts(self.results.committed_ever, self.results.unknown_outcomes, self.applied)
+        check_counts(self.common.committed_ever, self.common.unknown_outcomes, self.applied)
     }
 
     /// Prints the tables.
     pub fn print(&self) {
         let created = if self.created { "created at run time, " } else { "" };
-        let mut table = self.results.table(&format!("{created}{} B, ", self.value_bytes));
-        let mut latencies = self.results.latency_table();
-        if let Some(floor) = self.floor {
-            rate_rows(&mut table, "floor: ", floor.rate);
-            table.row(["share of the floor".to_owned(), format!("{:.2}", floor.share)]);
+        let (mut rows, mut latencies) = (Vec::new(), Vec::new());
+        if let Some(Comparison { rate, share }) = self.floor {
+            page::throughput("commits", self.common.results.per_second, rate.commits_per_second);
+            rows.push(("floor: commits/s", grouped(rate.commits_per_second.round() as u64)));
+            rows.push(("floor: processor time per commit", rate.cost()));
+            rows.push(("share of the floor", format!("{share:.2}")));
         }
-        let applied = self.applied.map_or("unknown".to_owned(), grouped);
-        let acknowledged = grouped(self.results.committed_ever);
-        table.row(["applied / acknowledged".to_owned(), applied, acknowledged]);
+        rows.push(("writes acknowledged", grouped(self.common.committed_ever)));
+        rows.push(("writes applied", self.applied.map_or("unknown".to_owned(), grouped)));
         if let Some((raw, ratio)) = self.raw.as_ref().zip(self.p50_to_raw) {
-            table.row(["raw durable write + round trip".to_owned(), micros(raw.commit_bound_us)]);
-            table.row(["p50 / raw".to_owned(), format!("{ratio:.2}")]);
-            latencies.row(raw.flush.row("raw write + fdatasync, 3 at once"));
-            latencies.row(raw.dsync.row("raw RWF_DSYNC, 3 at once"));
-            latencies.row(raw.round_trip.row("raw loopback round trip"));
+            rows.push(("raw durable write + round trip", micros(raw.commit_bound_us)));
+            rows.push(("p50 / raw", format!("{ratio:.2}")));
+            latencies.extend(raw.rows());
         }
-        table.print();
-        latencies.print();
-        self.results.print_warnings();
+        self.common.print(&format!("{created}{} B, ", self.value_bytes), &rows, &latencies);
     }
 }
 

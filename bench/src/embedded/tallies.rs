@@ -1,29 +1,28 @@
 //! Reads from each shard how many commands it has applied.
 
 use bytes::Bytes;
-use coracle::Consistency;
+use coracle::{ClientError, Consistency, Pending};
 
 use super::machine::Tally;
-use crate::harness::error::HarnessError;
-use crate::harness::site::{Site, answer};
+use crate::frame::Fallible;
+use crate::harness::site::Site;
+use crate::wait::answer;
 
 /// Reads the tally of every shard under load from its leader.
 ///
 /// # Errors
 /// Fails if a shard does not answer within the client's timeout, or has another state machine.
-pub fn read(site: &Site) -> Result<Vec<Tally>, HarnessError> {
+pub fn read(site: &Site) -> Fallible<Vec<Tally>> {
     let client = site.client()?;
-    let ask = |index| client.query(site.shard(index), Bytes::new(), Consistency::Linearizable);
-    let asked = Vec::from_iter((0..site.shards() as usize).map(ask));
-    let foreign = || {
-        let advice = "start its nodes with `coracle-bench embedded serve`";
-        HarnessError::Options(format!("the cluster runs another state machine: {advice}"))
+    let ask = |shard| client.query(shard, Bytes::new(), Consistency::Linearizable);
+    let decode = async |call: Pending<_, _>| match call.await {
+        Err(ClientError::Rejected(_)) => Ok(None),
+        reply => reply.map(|bytes: Bytes| Tally::decode(&bytes)),
     };
-    let decode = |reply| match reply {
-        Err(HarnessError::Connect(coracle::ClientError::Rejected(_))) => Err(foreign()),
-        reply => reply.and_then(|bytes: Bytes| Tally::decode(&bytes).ok_or_else(foreign)),
-    };
-    asked.into_iter().map(answer).map(decode).collect()
+    let foreign = "the cluster runs another state machine: start its nodes with `coracle-bench \
+                   embedded serve`";
+    let asked = Vec::from_iter(site.shape().shards.into_iter().map(ask));
+    asked.into_iter().map(|it| Ok(answer("read a shard", decode(it))?.ok_or(foreign)?)).collect()
 }
 
 /// The change of the tallies of all shards during a run.

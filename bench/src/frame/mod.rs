@@ -80,6 +80,7 @@ pub fn run(program: &str, args: &ReportArgs, command: impl FnOnce() -> Fallible)
         Err(error) => (None, Err(error)),
     };
     let (state, mut errors) = (STATE.take(), Vec::from_iter(ending.err()));
+    errors.retain(|error| !error.is::<interrupt::Interrupted>());
     let has_begun = state.has_begun;
     if has_begun {
         state.write_files(page, &mut errors);

@@ -4,25 +4,20 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use bytes::Bytes;
 use coracle::shards::ShardSpec;
 use coracle::{
-    App, ClientBuilder, Committed, Config, Consistency, Kind, LocalCluster, LocalClusterConfig,
-    Node, NodeBuilder, NodeHandle, NodeId, Pending, ProposeError, ShardId, StateMachine,
+    App, ClientBuilder, Config, Consistency, Kind, LocalCluster, LocalClusterConfig, Node,
+    NodeBuilder, NodeHandle, ShardId, StateMachine,
 };
 
-use super::drive::{LEADERS_WITHIN, Target};
-use super::error::HarnessError;
-use super::site::answer;
-use super::wait::Deadline;
+use crate::driver::calls::{LEADERS_WITHIN, Shape};
+use crate::frame::Fallible;
+use crate::wait::{Deadline, answer};
 
 /// Shards that are created together. The time of each creation counts from its call.
 pub const CREATIONS_MAX: usize = 256;
 /// Pause between two checks of a replica that has not started yet.
 const REPLICA_PAUSE: Duration = Duration::from_millis(5);
-
-/// The reason that a cluster does not start.
-pub type StartError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Creates the state machine of each shard.
 pub trait Machines: Fn(ShardId) -> Box<dyn StateMachine> + Clone + Send + Sync + 'static {}
@@ -57,7 +52,7 @@ impl Cluster {
         size: (u16, u16, u32),
         adjust: impl Fn(&mut Config),
         machines: impl Machines,
-    ) -> Result<Self, StartError> {
+    ) -> Fallible<Self> {
         Self::build(dir, size, |mut node| {
             adjust(&mut node);
             Node::builder(node, machines.clone())
@@ -72,10 +67,11 @@ impl Cluster {
         dir: &Path,
         (nodes, cores, shards): (u16, u16, u32),
         builder: impl Fn(Config) -> NodeBuilder,
-    ) -> Result<Self, StartError> {
+    ) -> Fallible<Self> {
         let free = LocalClusterConfig::on_free_ports(dir)?;
         let config = LocalClusterConfig { nodes, cores, shards, ..free };
-        let nodes = LocalCluster::start_with(&config, builder)?;
+        let nodes = LocalCluster::start_with(&config, builder)
+            .map_err(|error| format!("cannot start the cluster: {error}"))?;
         Ok(Self { handles: nodes.handles(), nodes, shards: (0..shards).map(ShardId).collect() })
     }
 
@@ -83,17 +79,14 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if a shard cannot be created, or after an interrupt.
-    pub fn create_shards(&mut self, kind: &str, count: u32) -> Result<(), HarnessError> {
-        let client = answer(self.client().timeout(LEADERS_WITHIN).connect())?;
+    pub fn create_shards(&mut self, kind: &str, count: u32) -> Fallible {
+        let client = answer("connect", self.client().timeout(LEADERS_WITHIN).connect())?;
         let spec = ShardSpec::new(kind).replicas(self.handles.len());
         let create = |number: &u32| client.create_shard(number.to_string(), spec.clone());
         self.shards.clear();
         for numbers in Vec::from_iter(0..count).chunks(CREATIONS_MAX) {
             for creation in Vec::from_iter(numbers.iter().map(create)) {
-                let shard = answer(creation).map_err(|error| match error {
-                    HarnessError::Connect(error) => HarnessError::Start(error.into()),
-                    other => other,
-                })?;
+                let shard = answer("create a shard", creation)?;
                 self.wait_for_replicas(shard)?;
                 self.shards.push(shard);
             }
@@ -102,12 +95,12 @@ impl Cluster {
     }
 
     /// A creation may end before all replicas run, and a node without one refuses the load.
-    fn wait_for_replicas(&self, shard: ShardId) -> Result<(), HarnessError> {
+    fn wait_for_replicas(&self, shard: ShardId) -> Fallible {
         let mut deadline = Deadline::after(LEADERS_WITHIN);
         for node in &self.handles {
             while let Some(Err(error)) = deadline.wait(node.query(shard, "", Consistency::Stale)) {
                 if deadline.has_passed() {
-                    return Err(HarnessError::Start(error.into()));
+                    return Err(format!("a replica of shard {shard} did not start: {error}").into());
                 }
                 thread::sleep(REPLICA_PAUSE);
             }
@@ -115,9 +108,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the shards under load.
-    pub fn shards(&self) -> &[ShardId] {
-        &self.shards
+    /// Returns the shape of single writes to the shards under load, through the nodes' handles.
+    pub fn shape(&self) -> Shape {
+        Shape { nodes: self.handles.len(), ..Shape::new(self.shards.clone()) }
     }
 
     /// Returns the node handles, ordered by node id.
@@ -133,29 +126,5 @@ impl Cluster {
     /// Stops all nodes.
     pub fn stop(self) {
         self.nodes.stop();
-    }
-}
-
-impl Target for Cluster {
-    type Reply = Committed;
-    type Error = ProposeError;
-    type Answer = Pending<Committed, ProposeError>;
-
-    #[inline]
-    fn request(&self, node: usize, shard: ShardId, payload: Bytes) -> Self::Answer {
-        self.handles[node].propose(shard, payload)
-    }
-
-    #[inline]
-    fn shard(&self, index: usize) -> ShardId {
-        self.shards[index]
-    }
-
-    fn place(&self, id: NodeId) -> Option<usize> {
-        self.handles.iter().position(|handle| handle.id() == id)
-    }
-
-    fn nodes(&self) -> usize {
-        self.handles.len()
     }
 }

@@ -1,151 +1,187 @@
-//! Runs one load or a sweep against a [`Site`], and records the timeline.
+//! Runs the driver against a [`Site`], and adds the figures of an application to its results.
 
 use std::time::Duration;
 
-use super::drive::{Demand, Plan};
-use super::error::HarnessError;
-use super::fault::Injector;
-use super::meter::{Driven, Mark};
+use coracle::ShardId;
+use serde::Serialize;
+
 use super::options::RunArgs;
-use super::results::{Results, Second};
 use super::site::Site;
-use crate::interval_log::LatencyLog;
-use crate::nodes::Cluster as Processes;
-use crate::report::{Progress, grouped, micros};
-use crate::{frame, interrupt, page, sweep};
+use crate::driver::{Driver, Injected, Mark, OnMark, Plan, Results, total};
+use crate::frame::{self, Fallible};
+use crate::interrupt;
+use crate::latency::LatencySummary;
+use crate::report::grouped;
+use crate::wait::answer;
 
-/// Receives the marks of a load.
-pub type OnMark<'a> = &'a mut dyn FnMut(Mark<'_>);
+/// Throughput and its cost.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Rate {
+    pub commits_per_second: f64,
+    /// Processor time per command, summed over all nodes and the load generator.
+    pub cpu_us_per_commit: Option<f64>,
+}
 
-/// Measures `load` as `args` ask: once, or once per step of a sweep.
-///
-/// # Errors
-/// Fails if nothing could be measured. Later errors are in [`Results::error`], and
-/// [`Results::check`] reports the commands that failed.
+impl Rate {
+    /// Computes the rate of `commits` that took `elapsed` and used `processor_time`.
+    pub fn new(commits: u64, elapsed: Duration, processor_time: Duration) -> Self {
+        let cost = processor_time.as_secs_f64() * 1e6 / commits as f64;
+        let commits_per_second = commits as f64 / elapsed.as_secs_f64().max(1e-9);
+        Self { commits_per_second, cpu_us_per_commit: (commits > 0).then_some(cost) }
+    }
+
+    /// Returns the cost as text.
+    pub fn cost(self) -> String {
+        self.cpu_us_per_commit.map_or("unknown".to_owned(), |us| format!("{us:.3} us"))
+    }
+}
+
+/// The results of an application's run.
+#[derive(Debug, Serialize)]
+pub struct Outcome {
+    /// `in-process`, `child process`, `processes` or `remote`.
+    cluster: &'static str,
+    /// Absent for a remote cluster, as is `cores`.
+    nodes: Option<u16>,
+    cores: Option<u16>,
+    shards: usize,
+    #[serde(skip)]
+    ids: Vec<ShardId>,
+    in_flight: u32,
+    batch: Option<u32>,
+    read_percent: u8,
+    #[serde(flatten)]
+    pub results: Results,
+    /// The earlier name of `ok`. It includes reads, as `rate` does.
+    committed: u64,
+    #[serde(flatten)]
+    pub rate: Rate,
+    /// The part of `ok` for which a typed machine returned `Err`.
+    machine_errors: u64,
+    /// Writes that were acknowledged during the whole run.
+    pub committed_ever: u64,
+    /// Writes that were not acknowledged, but may have been applied.
+    pub unknown_outcomes: u64,
+    /// The first of the faults.
+    fault: Option<Injected>,
+    /// With `--check`, the lowest number of equal replicas of a shard.
+    copies_min: Option<usize>,
+}
+
+/// Measures `load`, which goes to `shards`, as `args` ask. Fails only if nothing was measured.
 pub fn measure(
     args: &RunArgs,
     site: &Site,
-    load: impl FnMut(Plan, OnMark<'_>) -> Result<Driven, HarnessError>,
-) -> Result<Results, HarnessError> {
-    measure_shards(args, site, (coracle::ShardId(0), site.shards()), load)
-}
-
-/// Like [`measure`], for a load that chooses its own `shards`.
-pub fn measure_shards(
-    args: &RunArgs,
-    site: &Site,
-    (first, shards): (coracle::ShardId, u32),
-    mut load: impl FnMut(Plan, OnMark<'_>) -> Result<Driven, HarnessError>,
-) -> Result<Results, HarnessError> {
-    let plan = args.plan(shards);
-    frame::profiled(|| {
-        if args.sweep.is_on() {
-            run_sweep(args, site, plan, &mut load)
-        } else {
-            measure_once(args, site, first, plan, &mut load)
-        }
-    })
-}
-
-/// Returns the results of the sweep's first load, with all steps attached.
-fn run_sweep(
-    args: &RunArgs,
-    site: &Site,
-    plan: Plan,
-    load: &mut impl FnMut(Plan, OnMark<'_>) -> Result<Driven, HarnessError>,
-) -> Result<Results, HarnessError> {
-    let (mut first, mut has_failures) = (None::<Results>, false);
-    let (sweep, ending) = sweep::run(&args.sweep, |rate| {
-        let results = measure_once(args, site, coracle::ShardId(0), Plan { rate, ..plan }, load)?;
-        let step = results.step();
-        has_failures = step.failed > 0;
-        match &mut first {
-            Some(first) => first.add_totals(&results),
-            None => first = Some(results),
-        }
-        Ok(step)
-    });
-    let Some(mut results) = first else {
-        return Err(ending.err().unwrap_or(HarnessError::Interrupted));
-    };
-    results.sweep = Some(sweep);
-    // A sweep overloads the cluster on purpose, so failures alone are no outage.
-    if has_failures && ending.is_ok() && !interrupt::is_requested() {
-        eprintln!("sweep: checking that the cluster still commits");
-        let demand = Demand { warmup: Duration::ZERO, duration: Duration::ZERO, ..plan.demand };
-        let plan = Plan { demand, rate: Some(1.0), ..plan };
-        // Every load begins with one commit in each shard.
-        let outage = match load(plan, &mut |_| {}) {
-            Ok(driven) => {
-                let outage = (driven.committed_ever == 0).then(|| "no answer".to_owned());
-                let probe = (driven, Duration::ZERO);
-                results.add_totals(&Results::new(args, site, plan, probe, Vec::new(), None));
-                outage
-            }
-            Err(error) => Some(error.to_string()),
-        };
-        results.error = outage.filter(|_| !interrupt::is_requested()).map(HarnessError::Outage);
-    }
-    results.defer(ending);
-    Ok(results)
-}
-
-fn measure_once(
-    args: &RunArgs,
-    site: &Site,
-    first: coracle::ShardId,
-    plan: Plan,
-    load: &mut impl FnMut(Plan, OnMark<'_>) -> Result<Driven, HarnessError>,
-) -> Result<Results, HarnessError> {
-    let mut log = LatencyLog::create(args.hdr_log.as_deref())?;
-    let mut injector =
-        site.processes().map(|processes| Injector::new(&args.faults, processes, first));
-    let children_time = || site.processes().map_or(Duration::ZERO, Processes::processor_time);
-    let (mut children_used, mut timeline) = (Duration::ZERO, Vec::new());
-    let progress = Progress::new("load", args.seconds.into());
-    let driven = load(plan, &mut |mark| {
-        let fault = injector.as_mut().and_then(|injector| injector.follow(mark));
-        match mark {
-            Mark::Begin => children_used = children_time(),
-            Mark::End => children_used = children_time().saturating_sub(children_used),
-            Mark::Second(number, interval) => {
-                log.write(Duration::from_secs(1), &interval.latency);
-                let second = Second::new(number, interval, fault.map(|fault| fault.action()));
-                show(&second, &progress);
-                timeline.push(second);
-            }
-            Mark::Drained(length, interval) => log.write(length, &interval.latency),
-        }
+    shards: &[ShardId],
+    mut load: impl FnMut(&Plan, OnMark<'_>) -> Fallible,
+) -> Fallible<Outcome> {
+    let first = *shards.first().ok_or("the cluster has no shards to load")?;
+    let nodes = site.processes().map(|processes| (processes, first));
+    let mut results = Driver::new(&args.driver)?.run(&args.plan(), nodes, &mut |plan, mark| {
+        let mut used = Duration::ZERO;
+        load(plan, &mut |next| mark(add_other_processes(site, &mut used, next)))
     })?;
-    drop(progress);
-    let fault = injector.and_then(|injector| injector.finish(&driven));
-    if let Some(fault) = &fault {
-        let label = format!("{}: outage of {}", fault.action(), fault.outage());
-        page::mark(fault.outage_from, fault.outage_to, &label);
+    // A sweep overloads the cluster on purpose, so failures alone are no outage.
+    if results.sweep.is_some() && !results.last.errors.is_empty() && !interrupt::is_requested() {
+        eprintln!("sweep: checking that the cluster still answers");
+        let (timeout, requests) = (args.timeout(), Some(1));
+        let plan = Plan { timeout, requests, ..Plan::unlimited(args.in_flight) };
+        let probe = total(|mark| load(&plan, mark), |_| {}).inspect(|it| results.whole.add(it));
+        let answered = probe.and_then(|stats| Ok(stats.check_no_failures()?));
+        results.defer(answered.map_err(|it| format!("the cluster is down after the sweep: {it}")));
     }
-    if timeline.iter().any(|second| second.failed > 0) {
-        timeline.iter().for_each(|second| page::rate("failed", second.second, second.failed));
-    }
-    page::distribution(page::DISTRIBUTION, "commit", &driven.latency);
-    let mut results = Results::new(args, site, plan, (driven, children_used), timeline, fault);
-    results.defer(log.finish());
-    Ok(results)
+    Ok(Outcome::new(args, site, shards, results))
 }
 
-/// Shows one second on the terminal and in the charts.
-fn show(second: &Second, progress: &Progress) {
-    let mut line = format!("{:>9} commits/s", grouped(second.ok));
-    page::rate("commits", second.second, second.ok);
-    if let Some((p50, p99)) = second.p50_us.zip(second.p99_us) {
-        page::latency("p50", second.second, p50);
-        page::latency("p99", second.second, p99);
-        line += &format!("  p99 {:>9}", micros(p99));
+/// Completes the processor times of a load whose nodes run in other processes.
+fn add_other_processes(site: &Site, used: &mut Duration, mut mark: Mark) -> Mark {
+    match (&mut mark, site) {
+        (Mark::Begin | Mark::End, Site::Children(processes, _)) => {
+            *used = processes.processor_time().saturating_sub(*used);
+        }
+        (Mark::Rest(stats), Site::Children(..) | Site::Remote(_)) => {
+            // The only other busy thread of this process is that of the client.
+            stats.busy = stats.busy.max(stats.processor_time.saturating_sub(stats.sender_time));
+            stats.processor_time += *used;
+        }
+        _ => {}
     }
-    if second.failed > 0 {
-        line += &format!("  {} failed", grouped(second.failed));
+    mark
+}
+
+impl Outcome {
+    fn new(args: &RunArgs, site: &Site, shards: &[ShardId], results: Results) -> Self {
+        let is_own = !matches!(site, Site::Remote(_));
+        let mut rate = Rate::new(results.ok, results.stats.elapsed, results.stats.processor_time);
+        rate.cpu_us_per_commit = rate.cpu_us_per_commit.filter(|_| is_own);
+        Self {
+            cluster: match site {
+                Site::InProcess(_) => "in-process",
+                Site::Children(..) if args.processes => "processes",
+                Site::Children(..) => "child process",
+                Site::Remote(_) => "remote",
+            },
+            nodes: is_own.then_some(args.nodes),
+            cores: is_own.then_some(args.cores),
+            shards: shards.len(),
+            ids: shards.to_vec(),
+            in_flight: args.in_flight,
+            batch: args.batch,
+            read_percent: args.read_percent,
+            committed: results.ok,
+            rate,
+            machine_errors: results.stats.negative,
+            committed_ever: results.whole.acknowledged,
+            unknown_outcomes: results.whole.unknown,
+            fault: results.faults.first().cloned(),
+            copies_min: None,
+            results,
+        }
     }
-    progress.step(second.second, &line);
-    if let Some(fault) = &second.fault {
-        progress.note(fault);
+
+    /// Fails if the replicas of a shard under load have different states.
+    pub fn compare_replicas(&mut self, site: &Site) -> Fallible {
+        let client = site.client()?;
+        for shards in self.ids.chunks(64) {
+            for call in Vec::from_iter(shards.iter().map(|&shard| client.verify(shard))) {
+                let found = answer("compare the replicas", call)?;
+                if let Some(node) = found.odd.first() {
+                    Err(format!(
+                        "the check failed: node {node} has another state of shard {} than its \
+                         peers; make sure that `apply` is deterministic",
+                        found.shard
+                    ))?;
+                }
+                self.copies_min = self.copies_min.into_iter().chain([found.equal.len()]).min();
+            }
+        }
+        if self.copies_min < Some(2) {
+            frame::warn("a shard has no second replica that could be compared");
+        }
+        Ok(())
+    }
+
+    /// Like [`Results::print`]. `commands` describes the commands in the title.
+    pub fn print(
+        &self,
+        commands: &str,
+        more: &[(&str, String)],
+        latencies: &[(&str, &LatencySummary)],
+    ) {
+        let Self { cluster, shards, in_flight, .. } = self;
+        let size = |(nodes, cores)| format!("{nodes} node(s) of {cores} core(s)");
+        let nodes = self.nodes.zip(self.cores).map_or("a cluster".to_owned(), size);
+        let batches = self.batch.map_or(String::new(), |batch| format!(" in batches of {batch}"));
+        let load = format!("{shards} shard(s), {commands}{in_flight} in flight{batches}");
+        let mut rows = vec![("processor time per request", self.rate.cost())];
+        if self.machine_errors > 0 {
+            rows.push((
+                "answered with an error of the state machine",
+                grouped(self.machine_errors),
+            ));
+        }
+        rows.extend(self.copies_min.map(|it| ("equal replicas, at least", it.to_string())));
+        rows.extend_from_slice(more);
+        self.results.print(&format!("{nodes} ({cluster}), {load}"), &rows, latencies);
     }
 }

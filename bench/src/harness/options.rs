@@ -6,40 +6,36 @@ use std::time::Duration;
 use clap::{Args, value_parser};
 use coracle::BATCH_COMMANDS_MAX;
 use coracle::tls::ConnectorArgs;
+use tempfile::TempDir;
 
-use super::drive::{Demand, Plan};
-use super::error::HarnessError;
-use super::fault::FaultArgs;
-use crate::frame;
-use crate::report::check_output;
-use crate::sweep::SweepArgs;
+use crate::driver::{DriverArgs, PaceArgs, Plan};
+use crate::frame::{self, Fallible};
+use crate::scratch::scratch;
 
 /// Maximum number of proposals in flight. More would be refused as overloaded.
 const IN_FLIGHT_MAX: i64 = 64 << 10;
 /// Maximum number of cores if there are several nodes, whose ports are this far apart.
 const CLUSTER_CORES_MAX: u16 = 10;
 
-/// The cluster, the load and the output files of a run.
+/// The cluster and the load of a run.
 #[derive(Args, Clone, Debug)]
 pub struct RunArgs {
-    /// Commands in flight at the same time; with --rate, the upper limit
+    #[command(flatten)]
+    pub pace: PaceArgs,
+    /// Percentage of requests that are reads (queries); the others are writes
+    #[arg(long, value_name = "N", default_value_t = 0, help_heading = "Workload")]
+    #[arg(value_parser = value_parser!(u8).range(0..=100))]
+    pub read_percent: u8,
+    /// Requests in flight at the same time; with --rate or --sweep, the upper limit
+    #[arg(help_heading = "Workload")]
     #[arg(long, default_value_t = 512, value_parser = value_parser!(u32).range(1..=IN_FLIGHT_MAX))]
     pub in_flight: u32,
     /// Propose batches of N commands instead of single commands; N must divide --in-flight
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", help_heading = "Workload")]
     #[arg(value_parser = value_parser!(u32).range(1..=BATCH_COMMANDS_MAX as i64))]
     pub batch: Option<u32>,
-    /// Commands per second; selects an open loop, which measures from the time a command is due
-    #[arg(long, value_parser = parse_rate)]
-    pub rate: Option<f64>,
-    /// Seconds to measure
-    #[arg(long, default_value_t = 10, value_parser = value_parser!(u32).range(1..=86_400))]
-    pub seconds: u32,
-    /// Seconds of warm-up before the measurement
-    #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(0..=3_600))]
-    pub warmup: u32,
-    /// Milliseconds after which a command without an answer has failed
-    #[arg(long, value_name = "MS", default_value_t = 30_000)]
+    /// Milliseconds after which a request without an answer has failed
+    #[arg(long, value_name = "MS", default_value_t = 30_000, help_heading = "Workload")]
     #[arg(value_parser = value_parser!(u64).range(1..=600_000))]
     pub timeout_ms: u64,
     /// Number of nodes
@@ -64,62 +60,32 @@ pub struct RunArgs {
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', help_heading = "Cluster")]
     #[arg(conflicts_with_all = ["nodes", "cores", "shards", "dir", "processes"])]
     pub addr: Vec<String>,
-    /// Write the latencies of each second to this HdrHistogram interval log
-    #[arg(long, value_name = "FILE", help_heading = "Report")]
-    pub hdr_log: Option<PathBuf>,
     #[command(flatten)]
-    pub faults: FaultArgs,
+    pub driver: DriverArgs,
     #[command(flatten)]
     pub tls: ConnectorArgs,
-    #[command(flatten)]
-    pub sweep: SweepArgs,
-}
-
-fn parse_rate(text: &str) -> Result<f64, String> {
-    match text.parse::<f64>() {
-        Ok(rate) if (1.0..=1e9).contains(&rate) => Ok(rate),
-        _ => Err("expected commands per second, from 1 to 1000000000".to_owned()),
-    }
 }
 
 impl RunArgs {
-    /// Rejects incompatible options.
-    ///
-    /// # Errors
-    /// A message that suggests other options.
-    pub fn check(&self) -> Result<(), String> {
+    /// Rejects incompatible options, and begins the run. Returns the directory for the nodes,
+    /// unless they are remote.
+    pub fn begin(&self) -> Fallible<Option<TempDir>> {
         let in_flight = self.in_flight;
         if let Some(batch) = self.batch.filter(|&batch| !in_flight.is_multiple_of(batch)) {
             let next = in_flight.next_multiple_of(batch);
             let fitting = if i64::from(next) <= IN_FLIGHT_MAX { next } else { next - batch };
-            return Err(format!(
+            Err(format!(
                 "--in-flight {in_flight} counts commands, so it must be a multiple of --batch \
                  {batch}: try --in-flight {fitting}"
-            ));
+            ))?;
         }
         if self.nodes > 1 && self.cores > CLUSTER_CORES_MAX {
-            return Err(format!("more than {CLUSTER_CORES_MAX} cores need --nodes 1"));
+            Err(format!("more than {CLUSTER_CORES_MAX} cores need --nodes 1"))?;
         }
-        let is_one_load = self.rate.is_some() || self.hdr_log.is_some() || self.faults.is_on();
-        if self.sweep.is_on() && is_one_load {
-            return Err("--sweep cannot be combined with --rate, --hdr-log or a fault".to_owned());
-        }
-        self.faults.check(self.nodes, self.seconds)
-    }
-
-    /// Checks that the output files can be written, and begins the run. Call this after all other
-    /// checks of the options, because a later failure replaces the results of an earlier run.
-    ///
-    /// # Errors
-    /// [`HarnessError::Output`].
-    pub fn check_outputs(&self) -> Result<(), HarnessError> {
-        check_output(self.hdr_log.as_deref())?;
-        if self.addr.is_empty() {
-            frame::begin_in(&self.dir)?;
-        } else {
-            frame::begin();
-        }
-        Ok(())
+        self.driver.check(&self.plan(), if self.processes { self.nodes } else { 0 })?;
+        let dir = self.addr.is_empty().then(|| scratch(&self.dir)).transpose()?;
+        frame::begin();
+        Ok(dir)
     }
 
     /// Returns the time after which a command has failed.
@@ -127,15 +93,7 @@ impl RunArgs {
         Duration::from_millis(self.timeout_ms)
     }
 
-    /// Returns the plan for a cluster of `shards` shards. The payloads are empty.
-    pub fn plan(&self, shards: u32) -> Plan {
-        let demand = Demand {
-            shards,
-            value_bytes: 0,
-            in_flight: self.in_flight as usize,
-            warmup: Duration::from_secs(self.warmup.into()),
-            duration: Duration::from_secs(self.seconds.into()),
-        };
-        Plan { demand, rate: self.rate, timeout: self.timeout() }
+    pub fn plan(&self) -> Plan {
+        Plan { timeout: self.timeout(), ..self.pace.plan(self.in_flight, 1.0) }
     }
 }

@@ -6,25 +6,32 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use coracle::{App, Call, Protocol, Shard, ShardId, StateMachine, typed};
+use futures_util::{FutureExt, TryFutureExt};
 
 use super::cluster::{Define, app_of};
-use super::error::HarnessError;
+use super::measure::Outcome;
 use super::options::RunArgs;
-use super::results::Results;
 use super::serve::{self, ServeArgs};
 use super::site::Site;
 use super::workload::{Next, NotInlined, measure_handles, measure_raw, open};
 use crate::compare::{self, CompareArgs};
-use crate::frame::{self, ReportArgs};
+use crate::driver::Kind;
+use crate::driver::calls::Answer;
+use crate::frame::{self, Fallible, ReportArgs};
+use crate::interrupt;
 use crate::nodes::ChildArgs;
-use crate::scratch::scratch;
 
 /// The subcommand that child processes run.
 const CHILD: &str = "child-nodes";
 
+const EXAMPLE: &str =
+    "To find the highest rate within a p99 bound, and what a killed leader does to it:
+  --processes --read-percent 80 --sweep --p99-ms 20 --fault kill-leader@3 \\
+  --html report.html --flamegraph flame.svg";
+
 /// Loads a replicated state machine, and measures throughput and latency.
 #[derive(Parser)]
-#[command(name = "load test", args_conflicts_with_subcommands = true)]
+#[command(name = "load test", args_conflicts_with_subcommands = true, after_help = EXAMPLE)]
 struct Cli {
     #[command(subcommand)]
     command: Option<Command>,
@@ -32,6 +39,9 @@ struct Cli {
     #[arg(long, value_name = "N", conflicts_with = "shards", help_heading = "Cluster")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=16_384))]
     created: Option<u32>,
+    /// After the run, check that the replicas of each shard have the same state
+    #[arg(long, help_heading = "Cluster")]
+    check: bool,
     #[command(flatten)]
     run: RunArgs,
     #[command(flatten)]
@@ -39,6 +49,15 @@ struct Cli {
 }
 
 impl Cli {
+    /// Parses the command line of a program that has no function for reads.
+    fn without_reads() -> Self {
+        let cli = Self::parse();
+        if cli.run.read_percent > 0 {
+            refuse("--read-percent needs a function for reads: call coracle_bench::run_app");
+        }
+        cli
+    }
+
     /// Returns the number of shards of `kind` to create, which is 0 for a load of its fixed shards.
     fn created(&self, app: &App, kind: &str) -> Result<u32, String> {
         let (fixed, kinds) = (app.fixed_shards_of(kind).len(), app.kinds());
@@ -97,7 +116,7 @@ pub fn run(
     machine: impl Fn(ShardId) -> Box<dyn StateMachine> + Clone + Send + Sync + 'static,
     generate: impl FnMut(Next, &mut Vec<u8>),
 ) -> ExitCode {
-    let cli = Cli::parse();
+    let cli = Cli::without_reads();
     if cli.created.is_some() {
         refuse("--created needs an App: call coracle_bench::run_app");
     }
@@ -110,26 +129,19 @@ pub fn run(
 /// The load goes to the kind's fixed shards, or with `--created N` to that many created ones. A
 /// kind without fixed shards gets one created shard by default.
 ///
-/// `call` makes the next call of a shard, usually a write. A command that the machine refuses counts
-/// as committed, and the report says how many there were. Mark your `apply` `#[inline(never)]` to
-/// see it in flame graphs.
-///
-/// ```no_run
-/// use coracle::{App, Shard, Store};
-///
-/// fn main() -> std::process::ExitCode {
-///     let app = App::new().kind("store", Store::new());
-///     coracle_bench::run_app(&app, "store", |store: &Shard<Store>, next| {
-///         store.put(next.number.to_be_bytes(), "value")
-///     })
-/// }
-/// ```
-pub fn run_app<K: Protocol<Refusal: Debug>, T>(
+/// `write` and `read` each make one call of a shard, and `--read-percent` sets their mix. A call that
+/// the machine refuses counts as answered, and the report says how many there were. The
+/// [crate's documentation](crate) has an example.
+pub fn run_app<K: Protocol<Refusal: Debug>, W, R>(
     app: &App,
     kind: &str,
-    call: impl FnMut(&Shard<K>, Next) -> Call<T, coracle::Error<K::Refusal>>,
+    mut write: impl FnMut(&Shard<K>, Next) -> Call<W, coracle::Error<K::Refusal>>,
+    mut read: impl FnMut(&Shard<K>, Next) -> Call<R, coracle::Error<K::Refusal>>,
 ) -> ExitCode {
-    run_handles(&|_| app.clone(), kind, call)
+    run_handles(Cli::parse(), &|_| app.clone(), kind, |shard, call, next| match call {
+        Kind::Write => write(shard, next).map_ok(drop).left_future(),
+        Kind::Read => read(shard, next).map_ok(drop).right_future(),
+    })
 }
 
 /// Like [`run_app`], for `--shards` fixed shards of a [`typed::Machine`]. `generate` returns the next
@@ -138,15 +150,17 @@ pub fn run_typed<M: typed::Machine<Error: Debug>>(
     mut generate: impl FnMut(Next) -> M::Command,
 ) -> ExitCode {
     let app = app_of(typed::machine::<NotInlined<M>>);
-    run_handles(&app, "", |shard: &Shard<M>, next| shard.write(&generate(next)))
+    run_handles(Cli::without_reads(), &app, "", |shard: &Shard<M>, _, next| {
+        shard.write(&generate(next))
+    })
 }
 
-fn run_handles<K: Protocol<Refusal: Debug>, T>(
+fn run_handles<K: Protocol<Refusal: Debug>, A: Answer>(
+    cli: Cli,
     app: Define<'_>,
     kind: &str,
-    call: impl FnMut(&Shard<K>, Next) -> Call<T, coracle::Error<K::Refusal>>,
+    call: impl FnMut(&Shard<K>, Kind, Next) -> A,
 ) -> ExitCode {
-    let cli = Cli::parse();
     if cli.run.batch.is_some() {
         refuse(
             "--batch does not work here, because a Shard writes only single commands: raise \
@@ -168,17 +182,14 @@ fn refuse(advice: &str) -> ! {
 fn run_cli(
     cli: Cli,
     app: Define<'_>,
-    measure: impl FnOnce(&RunArgs, &Site) -> Result<Results, HarnessError>,
+    measure: impl FnOnce(&RunArgs, &Site) -> Fallible<Outcome>,
 ) -> ExitCode {
     coracle::process::tune_process();
     let path = std::env::args_os().next().unwrap_or_default();
     let program = Path::new(&path).file_name().unwrap_or_default().display().to_string();
     frame::run(&program, &cli.report, || {
         match &cli.command {
-            None => match load(&cli.run, app, measure) {
-                Err(HarnessError::Interrupted) => {}
-                result => result?,
-            },
+            None => load(&cli, app, measure)?,
             Some(Command::Serve(args)) => serve::run(args, app)?,
             Some(Command::Compare(args)) => compare::run(args)?,
             Some(Command::Child(args)) => {
@@ -189,29 +200,32 @@ fn run_cli(
     })
 }
 
-/// Starts or connects to the cluster, measures it, prints the tables and writes the JSON.
+/// Starts or connects to the cluster, measures it, and reports the results.
 fn load(
-    args: &RunArgs,
+    Cli { run: args, check, .. }: &Cli,
     app: Define<'_>,
-    measure: impl FnOnce(&RunArgs, &Site) -> Result<Results, HarnessError>,
-) -> Result<(), HarnessError> {
-    args.check().map_err(HarnessError::Options)?;
-    args.check_outputs()?;
-    let dir = args.addr.is_empty().then(|| scratch(&args.dir)).transpose()?;
+    measure: impl FnOnce(&RunArgs, &Site) -> Fallible<Outcome>,
+) -> Fallible {
+    let dir = args.begin()?;
     let site = match &dir {
         Some(dir) if args.processes => Site::children(args, dir.path(), &[CHILD])?,
         Some(dir) => Site::in_process(args, dir.path(), app)?,
         None => Site::remote(args)?,
     };
-    let results = measure(args, &site);
-    let stopped = site.stop();
-    let Ok(results) = results else { return stopped.and(results.map(drop)) };
-    results.table("").print();
-    results.latency_table().print();
-    results.print_warnings();
-    frame::record(&results);
-    let verdict = results.check();
-    stopped.and(results.error.map_or(verdict, Err))
+    let mut measured = measure(args, &site);
+    if let Ok(outcome) = &mut measured
+        && *check
+        && !interrupt::is_requested()
+    {
+        let compared = outcome.compare_replicas(&site);
+        outcome.results.defer(compared);
+    }
+    // A node that has failed is the likely cause of other errors, so report it first.
+    site.stop().and(measured.and_then(|outcome| {
+        outcome.print("", &[], &[]);
+        frame::record(&outcome);
+        outcome.results.check_no_failures()
+    }))
 }
 
 #[cfg(test)]
@@ -223,10 +237,9 @@ mod tests {
     use coracle::{Apply, Kind, Log, PAYLOAD_BYTES_MAX, Sessions, Store};
 
     use super::*;
+    use crate::driver::{Mark, Stats};
     use crate::embedded::counter::Counter;
-    use crate::harness::drive::DriveError;
     use crate::harness::measure::measure;
-    use crate::harness::meter::Driven;
     use crate::testing::parse;
 
     type Applied = Arc<Mutex<Vec<Bytes>>>;
@@ -253,7 +266,7 @@ mod tests {
     }
 
     fn arguments(options: &str) -> RunArgs {
-        parse("test --nodes 1 --warmup 0".split(' ').chain(options.split(' ')))
+        parse("test --nodes 1 --warmup 0 --seconds 600".split(' ').chain(options.split(' ')))
     }
 
     #[test]
@@ -268,9 +281,7 @@ mod tests {
                 (&remote, "--in-flight 8"),
                 (&remote, "--batch 4"),
             ] {
-                let mut args = arguments(&format!("--rate 500 --seconds 1 {options}"));
-                // The run ends after one turn, which sends the first request.
-                args.seconds = 0;
+                let args = arguments(&format!("--requests 8 {options}"));
                 let generate =
                     |next: Next, out: &mut Vec<u8>| out.extend(next.number.to_be_bytes());
                 let results = measure_raw(&args, site, generate).unwrap();
@@ -294,10 +305,10 @@ mod tests {
             kind: &str,
             call: impl Fn(&Shard<K>) -> Call<T, coracle::Error<K::Refusal>>,
         ) {
-            let args = RunArgs { seconds: 0, ..arguments("--in-flight 6") };
+            let args = arguments("--requests 6");
             let handles = open(&args, site, app.fixed_shards_of(kind), (kind, 2)).unwrap();
             let mut used = std::collections::BTreeSet::new();
-            let results = measure_handles(&args, site, &handles, |shard, next| {
+            let results = measure_handles(&args, site, &handles, |shard, _, next| {
                 used.insert(next.shard);
                 call(shard)
             });
@@ -337,7 +348,7 @@ mod tests {
 
     #[test]
     fn failed_commands_fail_the_run_and_unusable_ones_prevent_it() {
-        let (dir, args) = (tempfile::tempdir().unwrap(), arguments("--seconds 1 --rate 20"));
+        let (dir, args) = (tempfile::tempdir().unwrap(), arguments("--requests 20"));
         let (site, _) = start(dir.path(), false);
         let too_large = |out: &mut Vec<u8>| out.resize(PAYLOAD_BYTES_MAX + 1, 0);
         let sometimes = |next: Next, out: &mut Vec<u8>| {
@@ -346,70 +357,28 @@ mod tests {
             }
         };
         let error = measure_raw(&args, &site, |_, out| too_large(out)).unwrap_err().to_string();
-        assert!(error.contains("shard 0 refuses the commands"), "{error}");
+        assert!(error.contains("shard 0 refuses the requests"), "{error}");
         // Wait for the election, so that no refused probe uses up the number.
         site.client().unwrap().propose(ShardId(0), "").wait().unwrap();
-        let results = measure_raw(&args, &site, sometimes).unwrap();
-        assert_eq!(results.check().unwrap_err().to_string(), "1 commands failed: too large");
-        assert_eq!(
-            results.latency.count, results.committed_ever,
-            "with the failure, not the probe"
-        );
+        let results = measure_raw(&args, &site, sometimes).unwrap().results;
+        let error = results.check_no_failures().unwrap_err();
+        assert_eq!((&*error.to_string(), results.ok), ("1 requests failed: too large (1)", 19));
     }
 
     #[test]
-    fn a_sweep_keeps_its_steps_and_fails_if_the_cluster_is_gone() {
-        let dir = tempfile::tempdir().unwrap();
-        let args = arguments("--sweep --sweep-steps 2 --sweep-max 2");
+    fn failures_in_a_sweep_fail_it_only_if_the_cluster_is_down_afterwards() {
+        let (dir, args) = (tempfile::tempdir().unwrap(), arguments("--sweep --sweep-max 1"));
         let (site, _) = start(dir.path(), false);
-        let load = |committed_ever, failed| {
-            let mut driven = Driven { committed_ever, ..Driven::default() };
-            driven.errors.insert("timed out".to_owned(), failed);
-            Ok(driven)
-        };
-        let gone = || Err(DriveError::ShutDown.into());
-        let sweep = |later: Vec<Result<Driven, HarnessError>>| {
-            let mut loads = [load(1, 0)].into_iter().chain(later);
-            let results = measure(&args, &site, |_, _| loads.next().unwrap()).unwrap();
-            assert!(results.sweep.is_some() && loads.next().is_none());
-            assert!(results.table("").render().starts_with("the first load of the sweep (its"));
-            (results.committed_ever, results.error)
-        };
-        assert!(matches!(sweep(vec![load(2, 0)]), (3, None)));
-        assert!(matches!(sweep(vec![load(2, 9), load(4, 0)]), (7, None)), "only overloaded");
-        for probe in [load(0, 1), gone()] {
-            assert!(matches!(sweep(vec![load(2, 9), probe]), (3, Some(HarnessError::Outage(_)))));
-        }
-        assert!(matches!(sweep(vec![gone()]), (1, Some(HarnessError::Drive(_)))));
-    }
-
-    #[test]
-    fn a_log_that_cannot_be_written_keeps_the_results() {
-        let dir = tempfile::tempdir().unwrap();
-        let (site, _) = start(dir.path(), false);
-        let mut args = arguments("--in-flight 1 --hdr-log /dev/full");
-        args.seconds = 0;
-        let results = measure_raw(&args, &site, |_, _| {}).unwrap();
-        assert!(results.committed_ever > 0);
-        assert!(results.error.unwrap().to_string().contains("/dev/full"));
-    }
-
-    #[test]
-    fn options_that_cannot_work_are_refused() {
-        for (options, advice) in [
-            ("--processes --kill-leader 3", "--nodes 3"),
-            ("--processes --pause-leader 10", "--seconds 10"),
-            ("--processes --pause-leader 5", "--pause-seconds"),
-            ("--sweep --rate 10", "--sweep cannot"),
-        ] {
-            let error = arguments(options).check().unwrap_err();
-            assert!(error.contains(advice), "{error}");
-        }
-        arguments("--processes --pause-leader 5 --pause-seconds 4").check().unwrap();
-        RunArgs { nodes: 3, ..arguments("--processes --pause-leader 5") }.check().unwrap();
-        for options in ["--kill-leader 3", "--addr a:1 --shards 2", "--addr a:1 --pause-leader 1"] {
-            let error = Cli::try_parse_from(["test"].into_iter().chain(options.split(' '))).err();
-            assert_eq!(error.map(|error| error.exit_code()), Some(2), "{options}");
+        for is_down in [false, true] {
+            let outcome = measure(&args, &site, &[ShardId(0)], |plan, mark| {
+                let error = (is_down || plan.rate.is_some()).then(|| ("timed out".to_owned(), 1));
+                let errors = error.into_iter().collect();
+                mark(Mark::Rest(Box::new(Stats { acknowledged: 1, errors, ..Stats::default() })));
+                Ok(())
+            });
+            let Outcome { results, committed_ever, .. } = outcome.unwrap();
+            let error = results.check().unwrap_err().to_string();
+            assert_eq!((error.contains("is down"), committed_ever), (is_down, 2), "{error}");
         }
     }
 }

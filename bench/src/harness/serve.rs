@@ -9,9 +9,9 @@ use coracle::config::{ConfigFileError, LogFormat};
 use coracle::{ConfigFile, Node};
 use tracing_subscriber::EnvFilter;
 
-use super::cluster::{Define, StartError};
-use super::error::HarnessError;
-use crate::{frame, interrupt};
+use super::cluster::Define;
+use crate::frame::{self, Fallible};
+use crate::interrupt;
 
 /// Options of `serve`.
 #[derive(Args, Clone, Debug)]
@@ -25,15 +25,15 @@ pub struct ServeArgs {
 ///
 /// # Errors
 /// Fails if the node cannot start.
-pub fn run(args: &ServeArgs, app: Define<'_>) -> Result<(), HarnessError> {
-    let start = || -> Result<Node, StartError> {
+pub fn run(args: &ServeArgs, app: Define<'_>) -> Fallible {
+    let start = || -> Fallible<Node> {
         let builder = ConfigFile::read(&args.config)
             .and_then(|mut file| {
                 start_logging(&mut file)?;
                 file.apply_to(Node::for_app(file.config.clone(), &app(file.config.shards)))
             })
             .map_err(|mut error| {
-                // `HarnessError` names the file.
+                // The message below names the file.
                 error.path = None;
                 error
             });
@@ -41,8 +41,9 @@ pub fn run(args: &ServeArgs, app: Define<'_>) -> Result<(), HarnessError> {
         frame::begin();
         Ok(builder.start()?)
     };
-    let node =
-        start().map_err(|reason| HarnessError::Serve { path: args.config.clone(), reason })?;
+    let node = start().map_err(|reason| {
+        format!("cannot start the node that {} describes: {reason}", args.config.display())
+    })?;
     frame::profiled(|| {
         eprintln!("node {} is running; stop it with Ctrl-C", node.handle().id());
         while interrupt::sleep(Duration::from_secs(60)).is_ok() {}

@@ -1,16 +1,17 @@
 //! [`Site`], the cluster under load: in this process, in child processes, or remote.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use coracle::{Client, ClientBuilder, ClientError, Config, Node, NodeBuilder, ShardId};
+use coracle::{Client, ClientBuilder, Config, Node, NodeBuilder, ShardId};
 
 use super::cluster::{Cluster, Define};
-use super::drive::{LEADERS_WITHIN, Target};
-use super::error::HarnessError;
 use super::options::RunArgs;
-use super::wait::block_on;
+use crate::driver::calls::{LEADERS_WITHIN, Shape};
+use crate::frame::Fallible;
+use crate::interrupt;
 use crate::nodes::{Cluster as Processes, Spec};
+use crate::wait::answer;
 
 /// How long a remote cluster may take to answer, unless `--timeout-ms` is shorter.
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
@@ -27,10 +28,7 @@ pub enum Site {
 
 impl Site {
     /// Starts the nodes in this process, with their data in `dir`.
-    ///
-    /// # Errors
-    /// [`HarnessError::Start`].
-    pub fn in_process(args: &RunArgs, dir: &Path, app: Define<'_>) -> Result<Self, HarnessError> {
+    pub fn in_process(args: &RunArgs, dir: &Path, app: Define<'_>) -> Fallible<Self> {
         Self::build(args, dir, None, |node| Node::for_app(node, &app(args.shards)))
     }
 
@@ -44,11 +42,11 @@ impl Site {
         dir: &Path,
         kind: Option<&str>,
         builder: impl Fn(Config) -> NodeBuilder,
-    ) -> Result<Self, HarnessError> {
+    ) -> Fallible<Self> {
         warn_of_unused_tls(args);
         let fixed = if kind.is_some() { args.cores.into() } else { args.shards };
         let size = (args.nodes, args.cores, fixed);
-        let mut cluster = Cluster::build(dir, size, builder).map_err(HarnessError::Start)?;
+        let mut cluster = Cluster::build(dir, size, builder)?;
         if let Some(kind) = kind {
             cluster.create_shards(kind, args.shards)?;
         }
@@ -67,10 +65,12 @@ impl Site {
     ///
     /// # Errors
     /// Fails if the nodes do not start or cannot be reached.
-    pub fn children(args: &RunArgs, dir: &Path, subcommand: &[&str]) -> Result<Self, HarnessError> {
+    pub fn children(args: &RunArgs, dir: &Path, subcommand: &[&str]) -> Fallible<Self> {
         warn_of_unused_tls(args);
         let spec = Spec::own(&subcommand.join(" "), args.nodes, args.cores, args.shards);
-        let processes = Processes::start(&Spec { is_one_process: !args.processes, ..spec }, dir)?;
+        let started = Processes::start(&Spec { is_one_process: !args.processes, ..spec }, dir);
+        interrupt::check()?;
+        let processes = started?;
         let client = connect(processes.client(), LEADERS_WITHIN)?;
         Ok(Self::Children(processes, client.with_timeout(args.timeout())))
     }
@@ -79,7 +79,7 @@ impl Site {
     ///
     /// # Errors
     /// Fails if the TLS files are unusable, or no node answers.
-    pub fn remote(args: &RunArgs) -> Result<Self, HarnessError> {
+    pub fn remote(args: &RunArgs) -> Fallible<Self> {
         let builder = Client::builder(&args.addr).tls(args.tls.connector()?);
         let client = connect(builder, args.timeout().min(CONNECT_WITHIN))?;
         Ok(Self::Remote(client.with_timeout(args.timeout())))
@@ -87,17 +87,16 @@ impl Site {
 
     /// Returns the number of shards under load.
     pub fn shards(&self) -> u32 {
-        match self {
-            Self::InProcess(cluster) => cluster.shards().len() as u32,
-            Self::Children(_, client) | Self::Remote(client) => client.shards(),
-        }
+        self.shape().shards.len() as u32
     }
 
-    /// Returns the id of the shard that has the zero-based `index` among those under load.
-    pub fn shard(&self, index: usize) -> ShardId {
+    /// Returns the shape of single writes to the shards under load.
+    pub fn shape(&self) -> Shape {
         match self {
-            Self::InProcess(cluster) => cluster.shard(index),
-            Self::Children(..) | Self::Remote(_) => ShardId(index as u32),
+            Self::InProcess(cluster) => cluster.shape(),
+            Self::Children(_, client) | Self::Remote(client) => {
+                Shape::new((0..client.shards()).map(ShardId))
+            }
         }
     }
 
@@ -105,7 +104,7 @@ impl Site {
     ///
     /// # Errors
     /// Fails if no node answers.
-    pub fn client(&self) -> Result<Client, HarnessError> {
+    pub fn client(&self) -> Fallible<Client> {
         match self {
             Self::InProcess(cluster) => connect(cluster.client(), LEADERS_WITHIN),
             Self::Children(_, client) | Self::Remote(client) => Ok(client.clone()),
@@ -116,8 +115,9 @@ impl Site {
     ///
     /// # Errors
     /// Fails if no node answers.
-    pub fn has_sessions(&self) -> Result<bool, HarnessError> {
-        let layers = answer(self.client()?.with_timeout(LEADERS_WITHIN).layers(ShardId(0)))?;
+    pub fn has_sessions(&self) -> Fallible<bool> {
+        let layers =
+            answer("read a shard", self.client()?.with_timeout(LEADERS_WITHIN).layers(ShardId(0)))?;
         Ok(layers.unwrap_or_default().first().is_some_and(|layer| layer.is_sessions()))
     }
 
@@ -130,7 +130,7 @@ impl Site {
     ///
     /// # Errors
     /// Fails if a child has exited by itself, or has panicked.
-    pub fn stop(self) -> Result<(), HarnessError> {
+    pub fn stop(self) -> Fallible {
         match self {
             Self::InProcess(cluster) => cluster.stop(),
             Self::Children(processes, _) => processes.check()?,
@@ -147,15 +147,8 @@ fn warn_of_unused_tls(args: &RunArgs) {
     }
 }
 
-fn connect(builder: ClientBuilder, timeout: Duration) -> Result<Client, HarnessError> {
-    answer(builder.timeout(timeout).connect())
-}
-
-/// Waits for a call of a client, which has its own timeout.
-///
-/// # Errors
-/// The error of the call, or [`HarnessError::Interrupted`].
-pub fn answer<T>(call: impl Future<Output = Result<T, ClientError>>) -> Result<T, HarnessError> {
-    let answer = block_on(call, Instant::now() + Duration::from_secs(86_400));
-    answer.ok_or(HarnessError::Interrupted)?.map_err(HarnessError::Connect)
+fn connect(builder: ClientBuilder, timeout: Duration) -> Fallible<Client> {
+    let advise =
+        |error| format!("{error}; check that the nodes run, their peer addresses, and TLS");
+    answer("connect", async { builder.timeout(timeout).connect().await.map_err(advise) })
 }

@@ -4,29 +4,29 @@ use std::fmt::Debug;
 
 use bytes::{Bytes, BytesMut};
 use coracle::sessions::Entry;
-use coracle::{Batch, Call, Error, Protocol, Shard, ShardId, typed};
-use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use coracle::{Batch, Protocol, Shard, ShardId, typed};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 
 use super::cluster::CREATIONS_MAX;
-use super::drive::LEADERS_WITHIN;
-use super::error::HarnessError;
-use super::measure::{measure, measure_shards};
+use super::measure::{Outcome, measure};
 use super::options::RunArgs;
-use super::results::Results;
-use super::sender::Load;
-use super::site::{Site, answer};
+use super::site::Site;
+use crate::driver::Kind;
+use crate::driver::calls::{self, Answer, LEADERS_WITHIN, Request, Shape};
+use crate::frame::Fallible;
+use crate::wait::answer;
 
 /// Size of the buffers from which single commands are sliced, to avoid an allocation for each.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// The command that a generator is asked for.
+/// The request that a generator is asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Next {
-    /// The number of commands that were generated before this one, over all shards.
+    /// The number of requests that were generated before this one, over all shards.
     pub number: u64,
-    /// The shard to which the command is sent.
+    /// The shard to which the request is sent.
     pub shard: ShardId,
 }
 
@@ -43,14 +43,11 @@ pub fn plain_prefix(has_sessions: bool) -> Bytes {
 }
 
 /// Measures a state machine whose commands are the bytes that `generate` writes.
-///
-/// # Errors
-/// As [`measure`].
 pub fn measure_raw(
     args: &RunArgs,
     site: &Site,
     generate: impl FnMut(Next, &mut Vec<u8>),
-) -> Result<Results, HarnessError> {
+) -> Fallible<Outcome> {
     let has_sessions = site.has_sessions()?;
     let is_once = has_sessions && args.batch.is_none() && !matches!(site, Site::InProcess(_));
     let mut commands = Commands {
@@ -60,28 +57,41 @@ pub fn measure_raw(
         command: Vec::new(),
         buffer: BytesMut::new(),
     };
-    measure(args, site, |plan, mark| {
-        let load = Load { site, plan, mark, commands: args.batch.unwrap_or(1).into() };
-        match (site, args.batch) {
-            (Site::InProcess(cluster), None) => load.drive(|node, shard, _| {
-                cluster.handles()[node].propose(shard, commands.single(shard))
-            }),
-            (Site::InProcess(cluster), Some(_)) => load.drive(|node, shard, count| {
-                cluster.handles()[node].propose_batch(shard, commands.batch(shard, count))
-            }),
-            (Site::Children(_, client) | Site::Remote(client), None) if is_once => {
-                load.drive(|_, shard, _| client.propose_once(shard, commands.single(shard)))
-            }
-            (Site::Children(_, client) | Site::Remote(client), None) => {
-                load.drive(|_, shard, _| client.propose(shard, commands.single(shard)))
-            }
-            (Site::Children(_, client) | Site::Remote(client), Some(_)) => load
-                .drive(|_, shard, count| client.propose_batch(shard, commands.batch(shard, count))),
+    if args.batch.is_some() {
+        return measure_batches(args, site, |it| commands.batch(it.shard, it.commands));
+    }
+    let (shape, mut next) = (&site.shape(), |it: Request| commands.single(it.shard));
+    measure(args, site, &shape.shards, |plan, mark| match site {
+        Site::InProcess(cluster) => calls::run(shape, plan, mark, |it| {
+            cluster.handles()[it.node].propose(it.shard, next(it))
+        }),
+        Site::Children(_, client) | Site::Remote(client) if is_once => {
+            calls::run(shape, plan, mark, |it| client.propose_once(it.shard, next(it)))
+        }
+        Site::Children(_, client) | Site::Remote(client) => {
+            calls::run(shape, plan, mark, |it| client.propose(it.shard, next(it)))
         }
     })
 }
 
-/// Returns handles to the `fixed` shards, and to `created` shards of `kind`, ordered by their ids.
+/// Measures the batches that `fill` returns.
+pub fn measure_batches(
+    args: &RunArgs,
+    site: &Site,
+    mut fill: impl FnMut(Request) -> Batch,
+) -> Fallible<Outcome> {
+    let shape = &Shape { commands: args.batch.unwrap_or(1).into(), ..site.shape() };
+    measure(args, site, &shape.shards, |plan, mark| match site {
+        Site::InProcess(cluster) => calls::run(shape, plan, mark, |it| {
+            cluster.handles()[it.node].propose_batch(it.shard, fill(it))
+        }),
+        Site::Children(_, client) | Site::Remote(client) => {
+            calls::run(shape, plan, mark, |it| client.propose_batch(it.shard, fill(it)))
+        }
+    })
+}
+
+/// Returns handles to the `fixed` shards, and to `created` shards of `kind`.
 ///
 /// # Errors
 /// Fails if a shard does not exist and cannot be created.
@@ -90,34 +100,27 @@ pub fn open<K: Protocol<Refusal: Debug>>(
     site: &Site,
     fixed: Vec<ShardId>,
     (kind, created): (&str, u32),
-) -> Result<Vec<Shard<K>>, HarnessError> {
+) -> Fallible<Vec<Shard<K>>> {
     let client = site.client()?.with_timeout(LEADERS_WITHIN);
     let creations = (0..created).map(|it| client.create::<K>(format!("load-{kind}-{it}"), kind));
     let calls = fixed.into_iter().map(|id| client.shard(id)).chain(creations);
     let opened =
         stream::iter(calls).buffered(CREATIONS_MAX).map_ok(|it| it.with_timeout(args.timeout()));
-    let mut handles: Vec<_> = answer(opened.try_collect().map(Ok))?
-        .map_err(|error| HarnessError::Shards(error.to_string()))?;
-    handles.sort_by_key(Shard::id);
-    Ok(handles)
+    answer("open the shards", opened.try_collect())
 }
 
-/// Measures the calls that `call` makes through `handles`.
-///
-/// # Errors
-/// As [`measure`].
-pub fn measure_handles<K: Protocol<Refusal: Debug>, T>(
+/// Measures the writes and reads that `call` makes through `handles`.
+pub fn measure_handles<K: Protocol, A: Answer>(
     args: &RunArgs,
     site: &Site,
     handles: &[Shard<K>],
-    mut call: impl FnMut(&Shard<K>, Next) -> Call<T, Error<K::Refusal>>,
-) -> Result<Results, HarnessError> {
-    let first = handles.first().ok_or_else(|| HarnessError::Shards("there are none".to_owned()))?;
-    let mut generated = 0;
-    measure_shards(args, site, (first.id(), handles.len() as u32), |plan, mark| {
-        Load { site, plan, mark, commands: 1 }
-            .drive_handles(handles, |shard| call(shard, Next::take(&mut generated, shard.id())))
-    })
+    mut call: impl FnMut(&Shard<K>, Kind, Next) -> A,
+) -> Fallible<Outcome> {
+    let (read_percent, mut generated) = (args.read_percent, 0);
+    let shape = Shape { read_percent, ..Shape::new(handles.iter().map(Shard::id)) };
+    let mut send =
+        |it: Request| call(&handles[it.index], it.kind, Next::take(&mut generated, it.shard));
+    measure(args, site, &shape.shards, |plan, mark| calls::run(&shape, plan, mark, &mut send))
 }
 
 /// The typed machine `M`, with an `apply` that is never inlined, so that flame graphs name it.

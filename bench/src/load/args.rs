@@ -10,7 +10,7 @@ use super::mix::Shares;
 use super::spec::{Spec, SpecArgs};
 use super::spec_file;
 use super::workload::STAMP_BYTES;
-use crate::sweep::SweepArgs;
+use crate::driver::DriverArgs;
 
 /// Options of `coracle-bench load`.
 #[derive(Args, Clone, Debug)]
@@ -43,16 +43,13 @@ pub struct LoadArgs {
     #[arg(long, default_value_t = 10_000)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=600_000))]
     pub(super) retry_ms: u64,
-    /// Write the latencies of each second to this file, as an HdrHistogram interval log
-    #[arg(long, value_name = "FILE")]
-    pub(super) hdr_log: Option<PathBuf>,
     /// Read the workload options from a TOML file, as in `read_percent = 50`; flags override it
     #[arg(long, value_name = "FILE", help_heading = "Workload")]
     pub(super) workload: Option<PathBuf>,
     #[command(flatten)]
     pub(super) spec: SpecArgs,
     #[command(flatten)]
-    pub(super) sweep: SweepArgs,
+    pub(super) driver: DriverArgs,
     #[command(flatten)]
     pub(super) access: AccessArgs,
 }
@@ -62,17 +59,15 @@ impl LoadArgs {
     pub(super) fn resolve(&self) -> Result<Spec, LoadError> {
         let file = self.workload.as_deref().map(spec_file::read).transpose()?;
         let mut spec = Spec::new(self.spec.clone(), file.unwrap_or_default());
-        if self.sweep.is_on() {
-            if self.spec.rate.is_some() || self.spec.requests.is_some() || self.waitaof.is_some() {
-                return Err(LoadError::SweepConflict);
-            }
-            (spec.rate, spec.requests) = (None, None);
+        if self.driver.sweep.is_on() {
+            // A sweep overrides the file, but contradicts these flags.
+            (spec.pace.rate, spec.pace.requests) = (self.spec.pace.rate, self.spec.pace.requests);
         }
         let Shares { read_percent, insert_percent, rmw_percent } = spec.shares;
         if read_percent + insert_percent + rmw_percent > 100 {
             return Err(LoadError::Shares { read_percent, insert_percent, rmw_percent });
         }
-        if self.waitaof.is_some() && spec.rate.is_some() {
+        if self.waitaof.is_some() && (spec.pace.rate.is_some() || self.driver.sweep.is_on()) {
             return Err(LoadError::WaitAofWithRate);
         }
         if self.check && spec.sizes.iter().any(|bytes| bytes < STAMP_BYTES) {

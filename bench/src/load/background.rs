@@ -6,7 +6,6 @@
 //! it ended.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -14,13 +13,15 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 
 use super::access::Access;
-use super::drive::drive;
+use super::error::LoadError;
 use super::mix::Mix;
-use super::plan::{Plan, UNLIMITED};
 use super::prepare::{new_run_id, raise_open_files};
+use super::setup::Setup;
 use super::topology::Topology;
+use super::worker;
 use super::workload::{Codec, KeySpace};
-use super::{LoadError, Outcome};
+use crate::driver::{Mark, Plan, Results, Stop, total};
+use crate::frame::Fallible;
 use crate::latency::latency_histogram;
 
 /// How long a temporarily refused request is retried before it counts as failed. Longer than an
@@ -95,9 +96,9 @@ impl Span {
 pub struct Background {
     start: Instant,
     interval: Duration,
-    stop_at: Arc<AtomicU64>,
+    stop: Stop,
     slices: Arc<Mutex<Vec<Slice>>>,
-    thread: Option<JoinHandle<Result<Outcome, LoadError>>>,
+    thread: Option<JoinHandle<Fallible<Results>>>,
 }
 
 impl Background {
@@ -105,19 +106,14 @@ impl Background {
     ///
     /// # Errors
     /// [`LoadError`] if no server can be reached, or the open file limit is too low.
-    pub fn start(settings: &Settings) -> Result<Self, LoadError> {
+    pub fn start(settings: &Settings) -> Fallible<Self> {
         raise_open_files(settings.clients, settings.addresses.len() as u64, 1)?;
         let topology = Topology::discover(settings.addresses.clone(), false, Access::default())
             .map_err(LoadError::Unreachable)?;
-        let mut plan = Plan {
-            start: Instant::now(),
-            warmup: Duration::ZERO,
-            duration: UNLIMITED,
-            requests: settings.requests,
+        let setup = Setup {
             clients: settings.clients,
             pipeline: settings.pipeline,
             threads: 1,
-            rate: settings.rate,
             mix: Arc::new(Mix::updates(settings.keys)),
             waitaof: None,
             ledger: None,
@@ -125,19 +121,16 @@ impl Background {
             give_up: GIVE_UP.max(settings.timeout),
             seed: settings.seed,
             in_turn: settings.in_turn,
-            interval: settings.interval,
-            stop_at: Arc::new(AtomicU64::new(u64::MAX)),
             keys: Arc::new(KeySpace::new(settings.keys)),
             codec: Codec::new(new_run_id(), settings.value_bytes.into()),
             topology,
         };
-        // Restart the clock, because building a large key space takes a while.
-        plan.start = Instant::now();
-        let slices = Arc::new(Mutex::new(Vec::new()));
-        let (start, interval, stop_at) = (plan.start, plan.interval, Arc::clone(&plan.stop_at));
+        let Settings { rate, requests, interval, .. } = *settings;
+        let plan = Plan { rate, requests, interval, ..Plan::unlimited(setup.clients) };
+        let (start, stop, slices) = (Instant::now(), plan.stop.clone(), Arc::default());
         let taken = Arc::clone(&slices);
-        let thread = std::thread::spawn(move || run(&plan, &taken));
-        Ok(Self { start, interval, stop_at, slices, thread: Some(thread) })
+        let thread = std::thread::spawn(move || run(&setup, &plan, &taken));
+        Ok(Self { start, interval, stop, slices, thread: Some(thread) })
     }
 
     /// Returns the number of writes acknowledged up to the end of the last interval.
@@ -176,18 +169,9 @@ impl Background {
     }
 
     /// Stops the load and returns the result of the whole run.
-    ///
-    /// # Errors
-    /// [`LoadError`] if the load thread failed.
-    pub fn finish(mut self) -> Result<Outcome, LoadError> {
-        self.stop();
-        let Some(thread) = self.thread.take() else { return Err(LoadError::WorkerPanicked) };
-        thread.join().map_err(|_| LoadError::WorkerPanicked)?
-    }
-
-    fn stop(&self) {
-        let now = super::plan::nanos(self.start.elapsed());
-        self.stop_at.fetch_min(now, Ordering::Relaxed);
+    pub fn finish(mut self) -> Fallible<Results> {
+        self.stop.request();
+        self.thread.take().and_then(|it| it.join().ok()).ok_or("the load thread has panicked")?
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Slice>> {
@@ -197,7 +181,7 @@ impl Background {
 
 impl Drop for Background {
     fn drop(&mut self) {
-        self.stop();
+        self.stop.request();
         if let Some(thread) = self.thread.take() {
             // The result is no longer needed.
             let _ = thread.join();
@@ -205,20 +189,15 @@ impl Drop for Background {
     }
 }
 
-fn run(plan: &Plan, slices: &Mutex<Vec<Slice>>) -> Result<Outcome, LoadError> {
-    let totals = drive(
-        plan,
-        || false,
-        |_, stats| {
-            let latencies = stats.latency().iter_recorded();
-            let latencies = latencies
-                .map(|value| (value.value_iterated_to(), value.count_at_value()))
-                .collect();
-            let slice = Slice { ok: stats.ok, errors: stats.errors_total(), latencies };
-            slices.lock().unwrap_or_else(PoisonError::into_inner).push(slice);
-        },
-    )?;
-    Ok(Outcome::new(plan, totals, Vec::new()))
+fn run(setup: &Setup, plan: &Plan, slices: &Mutex<Vec<Slice>>) -> Fallible<Results> {
+    let each = |mark: &Mark| {
+        let Mark::Interval(stats) = mark else { return };
+        let latencies = stats.latencies.by_kind.iter().flat_map(Histogram::iter_recorded);
+        let latencies = latencies.map(|it| (it.value_iterated_to(), it.count_at_value())).collect();
+        let slice = Slice { ok: stats.ok, errors: stats.failed, latencies };
+        slices.lock().unwrap_or_else(PoisonError::into_inner).push(slice);
+    };
+    Ok(Results::new(plan.rate, total(|mark| worker::run(setup, plan, mark), each)?))
 }
 
 #[cfg(test)]
@@ -283,6 +262,6 @@ mod tests {
         let settings = settings(&server);
         drop(server);
         let error = Background::start(&settings).unwrap_err();
-        assert!(matches!(error, LoadError::Unreachable(_)), "{error}");
+        assert!(matches!(error.downcast_ref(), Some(LoadError::Unreachable(_))), "{error}");
     }
 }

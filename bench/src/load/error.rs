@@ -1,6 +1,5 @@
 //! The errors of `coracle-bench load`.
 
-use std::collections::BTreeMap;
 use std::io;
 
 use coracle::CredentialsError;
@@ -9,9 +8,6 @@ use thiserror::Error;
 use super::spec_file::SpecFileError;
 use super::topology::ReachError;
 use super::workload::STAMP_BYTES;
-use crate::flame::FlameError;
-use crate::report::JsonError;
-use crate::sweep::NoRate;
 
 /// The reason that a run failed or is invalid.
 #[derive(Debug, Error)]
@@ -52,15 +48,9 @@ pub enum LoadError {
         /// Percentage of read-modify-writes.
         rmw_percent: u32,
     },
-    /// A flag contradicts `--sweep`.
-    #[error("--sweep cannot be combined with --rate, --requests or --waitaof")]
-    SweepConflict,
-    /// The workload file selects an open loop, which `--waitaof` does not support.
-    #[error("--waitaof needs a closed loop; remove `rate` from the workload file")]
+    /// The options select an open loop, which `--waitaof` does not support.
+    #[error("--waitaof needs a closed loop; omit --sweep, and `rate` in the workload file")]
     WaitAofWithRate,
-    /// A load thread cannot get a resource from the operating system.
-    #[error("cannot start a load thread: {0}")]
-    Worker(io::Error),
     /// The connections would exceed the open file limit.
     #[error(
         "{needed} open files are needed for {clients} clients, but only {limit} are allowed; \
@@ -74,12 +64,6 @@ pub enum LoadError {
         /// The hard limit.
         limit: u64,
     },
-    /// A load thread panicked.
-    #[error("a load thread failed; this is a bug in coracle-bench")]
-    WorkerPanicked,
-    /// The run completed, but no request succeeded.
-    #[error("no request succeeded: {0}")]
-    NothingSucceeded(String),
     /// A write of the preload phase failed.
     #[error("the preload failed, so nothing was measured: {0}")]
     Preload(String),
@@ -97,26 +81,11 @@ pub enum LoadError {
         /// The error of the last read.
         reason: String,
     },
-    /// No step of a sweep was sustained.
-    #[error(transparent)]
-    NoRate(#[from] NoRate),
-    /// The results cannot be written.
-    #[error(transparent)]
-    Json(#[from] JsonError),
     /// The in-process server for `--flamegraph` does not start.
     #[error("cannot start the in-process server: {0}")]
     OwnServer(Box<dyn std::error::Error + Send + Sync>),
-    /// The flame graph cannot be produced.
-    #[error(transparent)]
-    FlameGraph(#[from] FlameError),
 }
 
 fn list(errors: &[ReachError]) -> String {
     errors.iter().map(|error| format!("\n  {error}")).collect()
-}
-
-/// Lists the errors and notices of a run with their counts, for an error message.
-pub fn reasons(errors: &BTreeMap<String, u64>, notices: &BTreeMap<String, u64>) -> String {
-    let reasons = errors.iter().chain(notices).map(|(kind, count)| format!("{kind} ({count})"));
-    Vec::from_iter(reasons).join(", ")
 }

@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 
 use super::error::LoadError;
-use super::plan::Plan;
 use super::read_back::{ReadBack, read_back};
 use super::reader::{ReadError, Reader};
+use super::setup::Setup;
+use crate::driver::{Counts, Results, count};
 use crate::interrupt;
-use crate::report::{Table, grouped};
+use crate::report::{self, Table, grouped};
 
 /// How long the reads that test the availability are repeated.
 const PROBE_TIME: Duration = Duration::from_secs(1);
@@ -21,7 +22,7 @@ const PROBE_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Findings {
     /// Incorrect values during and after the run, by kind. Absent without `--check`.
-    pub violations: Option<BTreeMap<&'static str, u64>>,
+    pub violations: Option<Counts>,
     /// The result of reading back the acknowledged writes. Absent without `--check`.
     pub read_back: Option<ReadBack>,
     /// The evidence that the servers had not recovered from a failure at the end of the run.
@@ -29,29 +30,32 @@ pub struct Findings {
 }
 
 impl Findings {
-    /// Adds incorrect values.
-    pub fn add_violations(&mut self, more: &BTreeMap<&'static str, u64>) {
-        for (kind, count) in more {
-            *self.violations.get_or_insert_default().entry(kind).or_default() += count;
-        }
+    /// Returns the faults that the load itself has found.
+    pub fn new(setup: &Setup, Results { whole, last, .. }: &Results) -> Self {
+        let outage =
+            last.still_failing().map(|it| format!("{it} kept failing: {}", last.reasons()));
+        let violations = setup.ledger.as_ref().map(|_| whole.violations.clone());
+        Self { violations, read_back: None, outage }
     }
 
-    /// Reads back the acknowledged writes, if the plan has a check.
-    pub fn read_back(&mut self, plan: &Plan) {
-        let Some(ledger) = &plan.ledger else { return };
-        let result = read_back(plan, ledger);
-        self.violations.get_or_insert_default();
-        self.add_violations(&result.violations);
-        self.read_back = Some(result);
+    /// Tests that the servers have recovered from any failures, and completes the check.
+    pub fn examine(&mut self, setup: &Setup, results: &Results) {
+        if !results.last.errors.is_empty() && self.outage.is_none() {
+            self.outage = probe(setup);
+        }
+        self.read_back = setup.ledger.as_ref().map(|ledger| read_back(setup, ledger));
+        for (kind, &more) in self.read_back.iter().flat_map(|found| &found.violations) {
+            count(self.violations.get_or_insert_default(), kind, more);
+        }
     }
 
     fn violations_total(&self) -> u64 {
         self.violations.iter().flat_map(BTreeMap::values).sum()
     }
 
-    /// Renders the result of the check, or nothing if there was none.
-    pub fn render(&self) -> String {
-        let Some(read_back) = &self.read_back else { return String::new() };
+    /// Prints the result of the check, if there was one.
+    pub fn print(&self) {
+        let Some(read_back) = &self.read_back else { return };
         let mut table = Table::new("check", &[]);
         table.row(["wrong values (--check)".to_owned(), grouped(self.violations_total())]);
         for (kind, &count) in self.violations.iter().flatten() {
@@ -73,7 +77,8 @@ impl Findings {
         if read_back.copies_min == Some(1) {
             notes.push("some keys have no replica that could be compared".to_owned());
         }
-        notes.iter().fold(table.render(), |text, note| format!("{text}  {note}\n"))
+        table.print();
+        notes.iter().for_each(|note| report::print(&format!("  {note}\n")));
     }
 
     /// Fails if a value was incorrect. Unless the run was interrupted, also fails if the servers
@@ -94,10 +99,10 @@ impl Findings {
 }
 
 /// Reads one key from each slot range. Returns the reason if some range has no leader that answers.
-pub fn probe(plan: &Plan) -> Option<String> {
+fn probe(setup: &Setup) -> Option<String> {
     interrupt::check().ok()?;
-    let (mut reader, start) = (Reader::new(plan), Instant::now());
-    let by_slot = BTreeMap::from_iter((0..plan.keys.len()).map(|key| (plan.keys.slot(key), key)));
+    let (mut reader, start) = (Reader::new(setup), Instant::now());
+    let by_slot = BTreeMap::from_iter((0..setup.keys.len()).map(|key| (setup.keys.slot(key), key)));
     loop {
         reader.refresh();
         let mut keys = Vec::from_iter(by_slot.values().copied());

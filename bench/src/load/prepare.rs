@@ -1,9 +1,8 @@
-//! Discovers the servers and builds the plan of a run.
+//! Discovers the servers and builds the setup of a run.
 
 use std::net::ToSocketAddrs;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use coracle::config::host_port;
 
@@ -12,31 +11,25 @@ use super::args::LoadArgs;
 use super::error::LoadError;
 use super::ledger::Ledger;
 use super::mix::{Distribution, Mix};
-use super::plan::Plan;
+use super::setup::Setup;
 use super::spec::Spec;
 use super::topology::Topology;
 use super::workload::{Codec, KeySpace};
 
-/// Interval between progress lines.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// File descriptors that the tool needs besides its connections.
 const DESCRIPTORS_SPARE: u64 = 64;
 
-/// Builds the plan for loading the servers in `args` with `spec`.
-pub fn prepare(args: &LoadArgs, spec: &Spec) -> Result<Plan, LoadError> {
+/// Builds the setup for loading the servers in `args` with `spec`.
+pub fn prepare(args: &LoadArgs, spec: &Spec) -> Result<Setup, LoadError> {
     let topology = find_servers(&args.addr, args.single, Access::new(&args.access)?)?;
     let servers = topology.first_owners.len() as u64;
     let servers_min = if spec.distribution == Distribution::Uniform { 1 } else { servers };
     raise_open_files(spec.clients, servers, servers_min)?;
     let mix = Mix::new(spec.shares, spec.distribution, spec.keys);
-    Ok(Plan {
-        warmup: Duration::from_secs_f64(spec.warmup),
-        duration: Duration::from_secs_f64(spec.seconds),
-        requests: spec.requests,
+    Ok(Setup {
         clients: spec.clients,
         pipeline: spec.pipeline as usize,
         threads: args.threads.min(spec.clients),
-        rate: spec.rate,
         waitaof: args.waitaof,
         ledger: args.check.then(|| Arc::new(Ledger::new(mix.capacity()))),
         mix: Arc::new(mix),
@@ -44,12 +37,9 @@ pub fn prepare(args: &LoadArgs, spec: &Spec) -> Result<Plan, LoadError> {
         give_up: Duration::from_millis(args.retry_ms),
         seed: spec.seed,
         in_turn: false,
-        interval: PROGRESS_INTERVAL,
-        stop_at: Arc::new(AtomicU64::new(u64::MAX)),
         keys: Arc::new(KeySpace::new(spec.keys)),
         codec: Codec::new(new_run_id(), spec.sizes.clone()),
         topology,
-        start: Instant::now(),
     })
 }
 

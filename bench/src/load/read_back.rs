@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 
 use super::ledger::Ledger;
-use super::plan::Plan;
 use super::reader::{ReadError, Reader, Role, Value};
+use super::setup::Setup;
 use super::workload::{Violation, key_bytes};
 use crate::interrupt;
 
@@ -74,7 +74,7 @@ struct Comparison {
 }
 
 struct Checker<'a> {
-    plan: &'a Plan,
+    setup: &'a Setup,
     ledger: &'a Ledger,
     reader: Reader<'a>,
     /// The members that can be read.
@@ -85,19 +85,19 @@ struct Checker<'a> {
 }
 
 /// Verifies the keys that have an acknowledged write in `ledger`.
-pub fn read_back(plan: &Plan, ledger: &Ledger) -> ReadBack {
+pub fn read_back(setup: &Setup, ledger: &Ledger) -> ReadBack {
     let mut pending: Vec<Pending> = ledger.acknowledged().map(|key| (key, None)).collect();
     let mut checker = Checker {
-        plan,
+        setup,
         ledger,
-        reader: Reader::new(plan),
+        reader: Reader::new(setup),
         members: BTreeMap::new(),
         elsewhere: HashSet::new(),
         result: ReadBack { keys: pending.len() as u64, ..ReadBack::default() },
     };
     let mut last_progress = Instant::now();
     while !pending.is_empty() && !interrupt::is_requested() {
-        let is_last = last_progress.elapsed() > plan.give_up;
+        let is_last = last_progress.elapsed() > setup.give_up;
         let before = pending.len();
         pending = checker.pass(&pending);
         if pending.len() < before {
@@ -127,14 +127,14 @@ impl Checker<'_> {
     fn pass(&mut self, pending: &[Pending]) -> Vec<Pending> {
         self.reader.refresh();
         let unreadable = &mut self.result.unreadable_replicas;
-        for (name, address) in self.plan.topology.members() {
+        for (name, address) in self.setup.topology.members() {
             match address {
                 _ if unreadable.contains_key(&name) => {}
                 Some(address) => drop(self.members.insert(address, name)),
                 None => drop(unreadable.insert(name.clone(), format!("{name}: unknown host"))),
             }
         }
-        let batch_keys = (BATCH_BYTES_MAX / self.plan.codec.sizes().max()).min(BATCH_KEYS_MAX);
+        let batch_keys = (BATCH_BYTES_MAX / self.setup.codec.sizes().max()).min(BATCH_KEYS_MAX);
         let mut left = Vec::new();
         for batch in pending.chunks(batch_keys) {
             if interrupt::is_requested() {
@@ -163,7 +163,7 @@ impl Checker<'_> {
             };
             // No write is acknowledged any more, so the ticket is the same as before the read.
             let ticket = self.ledger.begin_read(key);
-            match self.ledger.verify(&self.plan.codec, key, ticket, value.as_deref()) {
+            match self.ledger.verify(&self.setup.codec, key, ticket, value.as_deref()) {
                 Ok(()) => comparisons.push(Comparison { key, value, copies: 1, differing }),
                 Err(violation) => self.result.count(key, violation, self.reader.leader(key)),
             }
@@ -174,7 +174,7 @@ impl Checker<'_> {
         for Comparison { key, copies, differing, .. } in comparisons {
             if differing.is_some() {
                 left.push((key, differing));
-            } else if self.plan.topology.is_cluster() {
+            } else if self.setup.topology.is_cluster() {
                 self.result.copies_min = Some(copies.min(self.result.copies_min.unwrap_or(copies)));
             }
         }
@@ -182,7 +182,7 @@ impl Checker<'_> {
 
     /// Compares the copies that `member` has with the leaders' values.
     fn compare(&mut self, member: SocketAddr, comparisons: &mut [Comparison]) {
-        let place = |key| (member, self.plan.keys.slot(key));
+        let place = |key| (member, self.setup.keys.slot(key));
         let asked = Vec::from_iter(comparisons.iter_mut().filter(|Comparison { key, .. }| {
             self.reader.leader(*key) != Some(member) && !self.elsewhere.contains(&place(*key))
         }));
@@ -220,7 +220,7 @@ impl Checker<'_> {
             let (keys, failed): (Vec<u32>, Vec<_>) =
                 keys.iter().zip(&mut copies).filter(|(_, copy)| is_temporary(copy)).unzip();
             if keys.is_empty()
-                || last_progress.elapsed() >= self.plan.give_up
+                || last_progress.elapsed() >= self.setup.give_up
                 || interrupt::sleep(RETRY_PAUSE).is_err()
             {
                 return copies;

@@ -9,8 +9,8 @@ use coracle_resp::connection::Connection;
 use coracle_resp::resp::Reply;
 use coracle_resp::slots::parse_moved;
 
-use super::plan::Plan;
 use super::request::{TEMPORARY_ERRORS, error_kind, shortened};
+use super::setup::Setup;
 use super::slots::SlotMap;
 use super::workload::Op;
 
@@ -42,7 +42,7 @@ pub enum Role {
 
 /// Connections to the servers of a run.
 pub struct Reader<'a> {
-    plan: &'a Plan,
+    setup: &'a Setup,
     map: SlotMap,
     /// The connections, or the reason that one failed since the last refresh.
     connections: HashMap<(SocketAddr, Role), Result<Connection, ReadError>>,
@@ -52,14 +52,14 @@ pub struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// Creates a reader that knows no leaders until [`Reader::refresh`] is called.
-    pub fn new(plan: &'a Plan) -> Self {
-        Self { plan, map: SlotMap::new(), connections: HashMap::new(), hint: None }
+    pub fn new(setup: &'a Setup) -> Self {
+        Self { setup, map: SlotMap::new(), connections: HashMap::new(), hint: None }
     }
 
     /// Looks up the leaders, and allows new connections to the servers that have failed.
     pub fn refresh(&mut self) {
-        self.plan.topology.refresh(self.hint.take());
-        self.map.replace(&self.plan.topology.ranges());
+        self.setup.topology.refresh(self.hint.take());
+        self.map.replace(&self.setup.topology.ranges());
         self.connections.retain(|_, connection| connection.is_ok());
     }
 
@@ -70,7 +70,7 @@ impl<'a> Reader<'a> {
 
     /// Returns the leader of `key`.
     pub fn leader(&self, key: u32) -> Option<SocketAddr> {
-        self.map.owner(self.plan.keys.slot(key)).map(|owner| self.map.address(owner))
+        self.map.owner(self.setup.keys.slot(key)).map(|owner| self.map.address(owner))
     }
 
     /// Reads each key from its leader.
@@ -100,10 +100,10 @@ impl<'a> Reader<'a> {
         let failed = |error: io::Error| ReadError::Unavailable(format!("{server}: {error}"));
         let state = match self.connections.entry((server, role)) {
             Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => entry.insert(open(self.plan, server, role).map_err(failed)),
+            Entry::Vacant(entry) => entry.insert(open(self.setup, server, role).map_err(failed)),
         };
         let mut commands = Vec::new();
-        keys.iter().for_each(|&key| self.plan.codec.encode(&mut commands, Op::Read, key, 0));
+        keys.iter().for_each(|&key| self.setup.codec.encode(&mut commands, Op::Read, key, 0));
         if let Ok(connection) = state
             && let Err(error) = connection.send_raw(&commands)
         {
@@ -133,8 +133,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-fn open(plan: &Plan, server: SocketAddr, role: Role) -> io::Result<Connection> {
-    let mut connection = plan.topology.access.open(server, plan.timeout)?;
+fn open(setup: &Setup, server: SocketAddr, role: Role) -> io::Result<Connection> {
+    let mut connection = setup.topology.access.open(server, setup.timeout)?;
     if role == Role::Replica {
         connection.command("READONLY")?.into_result()?;
     }

@@ -1,17 +1,15 @@
 //! Creates requests, interprets their replies and records their outcomes.
 
-use std::time::Duration;
-
 use coracle_resp::resp::Reply;
 use coracle_resp::slots::{SlotRange, parse_moved};
 use mio::Registry;
 
 use super::ledger::{Ending, Ticket};
 use super::mix::{Distribution, Kind, Random};
-use super::plan::Plan;
+use super::setup::Setup;
 use super::slots::{ServerId, SlotMap};
-use super::stats::Stats;
 use super::workload::Op;
+use crate::driver::{self, Meter, Plan, count};
 
 /// Redirects that a request follows immediately. After that it backs off, in case two servers
 /// redirect to each other.
@@ -20,14 +18,14 @@ const MOVED_AT_ONCE_MAX: u16 = 3;
 const DRAWS_MAX: usize = 64;
 /// Length of the prefix of an error text that identifies its kind.
 const ERROR_TEXT_BYTES_MAX: usize = 80;
-/// Time without a success after which failures at the end of a run count as an outage.
-const OUTAGE_NS_MIN: u64 = 1_000_000_000;
 /// The errors with which a server declines a command temporarily, without executing it.
 pub const TEMPORARY_ERRORS: [&str; 4] = ["TRYAGAIN", "CLUSTERDOWN", "LOADING", "MASTERDOWN"];
 
 /// The state of one request.
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
+    /// The index of the request's session in its thread.
+    pub place: u32,
     pub key: u32,
     pub kind: Kind,
     /// The command that is queued or in flight.
@@ -56,50 +54,21 @@ pub enum Verdict {
     SendLater,
 }
 
-/// The times of the last success and the last failure, first of reads and then of writes.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Recovery {
-    succeeded: [Option<u64>; 2],
-    /// The time of the last failure, or the end of the measurement if that is earlier.
-    failed: [Option<u64>; 2],
-}
-
-impl Recovery {
-    /// Combines the times of two threads.
-    pub fn merge(self, other: Self) -> Self {
-        Self {
-            succeeded: [0, 1].map(|index| self.succeeded[index].max(other.succeeded[index])),
-            failed: [0, 1].map(|index| self.failed[index].max(other.failed[index])),
-        }
-    }
-
-    /// Returns "reads" or "writes" if those requests kept failing until the end of the run.
-    pub fn still_failing(&self) -> Option<&'static str> {
-        let fails = |index: usize| {
-            let recovered_by = self.succeeded[index].map(|time| time + OUTAGE_NS_MIN);
-            self.failed[index] > recovered_by
-        };
-        (0..2).find(|&index| fails(index)).map(|index| ["reads", "writes"][index])
-    }
-}
-
 /// State shared by the sessions of one thread.
 #[derive(Debug)]
 pub struct Shared<'a> {
     /// The run.
-    pub plan: &'a Plan,
+    pub setup: &'a Setup,
     /// Registers connections.
     pub registry: Registry,
     /// This thread's view of the slot owners.
     pub map: SlotMap,
-    /// Counts since the last interval.
-    pub stats: Stats,
+    /// The clock, the schedule and the statistics.
+    pub meter: Meter,
     /// Buffer for encoding outgoing commands.
     pub out: Vec<u8>,
     /// Whether the measurement has ended, so that no new requests are created.
     pub closing: bool,
-    /// The times of the last successes and failures.
-    pub recovery: Recovery,
     random: Random,
     /// Whether each client stays with the owner of its home slot.
     has_fixed_homes: bool,
@@ -107,80 +76,59 @@ pub struct Shared<'a> {
     serial: u32,
     /// This thread's next key, if keys are used sequentially.
     next_key: u64,
-    /// Number of requests that this thread may still measure.
-    quota: u64,
-    /// The end of the warm-up.
-    measure_from: u64,
-    /// When the last successful reply of the measurement arrived.
-    last_ok: u64,
-    longest_pause: u64,
 }
 
 impl<'a> Shared<'a> {
     /// Creates the state of thread number `thread`.
-    pub fn new(plan: &'a Plan, thread: u32, registry: Registry) -> Self {
-        let share = |all: u64| {
-            let (threads, thread) = (u64::from(plan.threads), u64::from(thread));
-            all / threads + u64::from(thread < all % threads)
-        };
+    pub fn new(setup: &'a Setup, plan: &Plan, thread: u32, registry: Registry) -> Self {
         Self {
-            plan,
+            setup,
             registry,
             map: SlotMap::new(),
-            stats: Stats::new(),
+            meter: Meter::start(plan, 1),
             out: Vec::new(),
             closing: false,
-            recovery: Recovery::default(),
-            random: Random::new(plan.seed.wrapping_add(u64::from(thread))),
+            random: Random::new(setup.seed.wrapping_add(u64::from(thread))),
             has_fixed_homes: false,
             serial: thread << 24,
             next_key: u64::from(thread),
-            quota: plan.requests.map_or(u64::MAX, share),
-            measure_from: plan.measure_from(),
-            last_ok: plan.measure_from(),
-            longest_pause: 0,
         }
     }
 
     /// Replaces the slot owners.
     pub fn follow(&mut self, ranges: &[SlotRange]) {
         self.map.replace(ranges);
-        let homes = (0..self.plan.clients).map(|client| self.plan.home_slot(client));
+        let homes = (0..self.setup.clients).map(|client| self.setup.home_slot(client));
         self.has_fixed_homes =
-            self.plan.mix.distribution == Distribution::Uniform && self.map.is_covered_by(homes);
+            self.setup.mix.distribution == Distribution::Uniform && self.map.is_covered_by(homes);
     }
 
     /// Returns the server for the next batch of `client`, or `None` if its first key decides.
     pub fn home_of(&self, client: u32) -> Option<ServerId> {
-        self.map.owner(self.plan.home_slot(client)).filter(|_| self.has_fixed_homes)
+        self.map.owner(self.setup.home_slot(client)).filter(|_| self.has_fixed_homes)
     }
 
-    /// Returns whether this thread has yet to reach its share of `--requests`.
-    pub fn has_quota(&self) -> bool {
-        self.quota > 0
-    }
-
-    /// Accounts for a request that is due at `due`. Returns false if the quota is used up.
-    pub fn take_quota(&mut self, due: u64) -> bool {
-        let has_quota = self.has_quota();
-        self.quota -= u64::from(has_quota && due >= self.measure_from);
-        has_quota
-    }
-
-    /// Returns the longest time without a successful reply in a measurement that ends at `end`.
-    pub fn longest_pause(&self, end: u64) -> u64 {
-        self.longest_pause.max(end.saturating_sub(self.last_ok))
+    /// Counts a problem that a client recovers from.
+    pub fn count_retry(&mut self, reason: &str) {
+        count(&mut self.meter.stats.retries, reason, 1);
     }
 
     /// Creates a request of a batch for the server `home`. Sets `home` if it is `None`.
-    pub fn new_request(&mut self, home: &mut Option<ServerId>, intended: u64, now: u64) -> Request {
-        let kind = self.plan.mix.kind(&mut self.random);
+    pub fn new_request(
+        &mut self,
+        place: usize,
+        home: &mut Option<ServerId>,
+        intended: u64,
+        now: u64,
+    ) -> Request {
+        let kind = self.setup.mix.kind(&mut self.random);
         let key = match kind {
-            Kind::Insert => self.plan.mix.begin_insert(),
-            _ if self.plan.in_turn => self.key_in_turn(),
+            Kind::Insert => self.setup.mix.begin_insert(),
+            _ if self.setup.in_turn => self.key_in_turn(),
             _ => self.random_key(home),
         };
         Request {
+            place: place as u32,
             key,
             kind,
             op: if matches!(kind, Kind::Update | Kind::Insert) { Op::Write } else { Op::Read },
@@ -195,95 +143,81 @@ impl<'a> Shared<'a> {
 
     /// Returns a random key, owned by `home` if a bounded number of attempts finds one.
     fn random_key(&mut self, home: &mut Option<ServerId>) -> u32 {
-        let mut key = self.plan.mix.key(&mut self.random);
+        let mut key = self.setup.mix.key(&mut self.random);
         for _ in 0..DRAWS_MAX {
-            let owner = self.map.owner(self.plan.keys.slot(key));
+            let owner = self.map.owner(self.setup.keys.slot(key));
             if home.is_none() || owner == *home {
                 *home = owner;
                 break;
             }
-            key = self.plan.mix.key(&mut self.random);
+            key = self.setup.mix.key(&mut self.random);
         }
         key
     }
 
     /// Returns this thread's next sequential key. The threads partition the keys.
     fn key_in_turn(&mut self) -> u32 {
-        let keys = u64::from(self.plan.keys.len());
+        let keys = u64::from(self.setup.keys.len());
         let key = self.next_key % keys;
-        self.next_key += u64::from(self.plan.threads);
+        self.next_key += u64::from(self.setup.threads);
         u32::try_from(key).expect("less than the number of keys")
     }
 
     /// Begins an attempt to send `request`, and appends its command to `out`.
     pub fn encode(&mut self, out: &mut Vec<u8>, request: &mut Request) {
-        if let Some(ledger) = &self.plan.ledger {
+        if let Some(ledger) = &self.setup.ledger {
             request.ticket = match request.op {
                 Op::Write => ledger.begin_write(request.key),
                 _ => ledger.begin_read(request.key),
             };
         }
         self.serial = self.serial.wrapping_add(1);
-        self.plan.codec.encode(out, request.op, request.key, request.ticket.sequence(self.serial));
+        self.setup.codec.encode(out, request.op, request.key, request.ticket.sequence(self.serial));
     }
 
     /// Ends the attempt that is in flight.
     fn end_attempt(&self, request: &Request, ending: Ending) {
-        if let (Some(ledger), Op::Write) = (&self.plan.ledger, request.op) {
+        if let (Some(ledger), Op::Write) = (&self.setup.ledger, request.op) {
             ledger.end_write(request.key, request.ticket, ending);
         }
     }
 
-    /// Returns whether a request that ends at `now` is part of the results. A request from the
-    /// warm-up counts if it ends during the measurement, unless the number of requests is fixed.
-    fn is_measured(&self, request: &Request, now: u64) -> bool {
-        self.measure_from <= if self.plan.requests.is_some() { request.intended } else { now }
+    /// Ends a request. Returns its kind for the meter if it is part of the results.
+    fn end(&mut self, request: &Request, now: u64, is_success: bool) -> Option<driver::Kind> {
+        if request.kind == Kind::Insert {
+            self.setup.mix.end_insert(request.key);
+        }
+        if !self.meter.is_measured(request.intended, now) {
+            return None;
+        }
+        if self.meter.schedule.is_open_loop() {
+            let started = if request.started == 0 { request.born } else { request.started };
+            self.meter.stats.latencies.service.saturating_record(now.saturating_sub(started));
+        }
+        self.meter.note_wait(request.place as usize, request.intended, now, is_success);
+        Some(if request.kind == Kind::Read { driver::Kind::Read } else { driver::Kind::Write })
     }
 
-    /// Ends a request and records its latency. Returns whether it is part of the results.
-    fn end(&mut self, request: &Request, now: u64) -> bool {
-        if request.kind == Kind::Insert {
-            self.plan.mix.end_insert(request.key);
-        }
-        if !self.is_measured(request, now) {
-            return false;
-        }
-        let started = if request.started == 0 { request.born } else { request.started };
-        self.stats.service.saturating_record(now.saturating_sub(started));
-        if self.plan.rate.is_some() {
-            self.stats.intended.saturating_record(now.saturating_sub(request.intended));
-        }
-        true
+    /// Returns the start of a request's latency. A closed loop leaves out the initial connect.
+    fn due(&self, request: &Request) -> u64 {
+        let is_scheduled = self.meter.schedule.is_open_loop();
+        if is_scheduled { request.intended } else { request.intended.max(request.started) }
     }
 
     /// Records a success. `is_miss` says that a read found no value.
     fn finish(&mut self, request: &Request, is_miss: bool, now: u64) {
         self.end_attempt(request, Ending::Acknowledged);
-        if !self.end(request, now) {
-            return;
+        if let Some(kind) = self.end(request, now, true)
+            && self.meter.succeed(kind, 1, self.due(request), now)
+        {
+            self.meter.stats.negative += u64::from(is_miss);
         }
-        let is_read = request.kind == Kind::Read;
-        self.recovery.succeeded[usize::from(!is_read)] = Some(now);
-        if now >= self.plan.measure_to() {
-            self.stats.late += 1;
-            return;
-        }
-        self.stats.ok += 1;
-        if self.plan.rate.is_some() {
-            self.stats.trend.record(1, Duration::from_nanos(now.saturating_sub(self.measure_from)));
-        }
-        self.stats.reads += u64::from(is_read);
-        self.stats.misses += u64::from(is_miss);
-        self.longest_pause = self.longest_pause(now);
-        self.last_ok = now;
     }
 
     /// Records the failure of a request that is not in flight.
     pub fn fail(&mut self, request: &Request, why: &str, now: u64) {
-        if self.end(request, now) {
-            let failed = &mut self.recovery.failed[usize::from(request.kind != Kind::Read)];
-            *failed = Some(now.min(self.plan.measure_to())).max(*failed);
-            self.stats.count_error(why);
+        if let Some(kind) = self.end(request, now, false) {
+            self.meter.fail(kind, why, 1, self.due(request), now);
         }
     }
 
@@ -300,8 +234,8 @@ impl<'a> Shared<'a> {
     }
 
     fn count_unknown(&mut self, request: &Request, now: u64) {
-        let counts = request.op == Op::Write && self.is_measured(request, now);
-        self.stats.unknown_writes += u64::from(counts);
+        let counts = request.op == Op::Write && self.meter.is_measured(request.intended, now);
+        self.meter.stats.unknown += u64::from(counts);
     }
 
     /// Ends the writes that await the `WAITAOF` reply of `server`.
@@ -344,17 +278,17 @@ impl<'a> Shared<'a> {
                 self.settle_unflushed(unflushed, server, result, now);
             }
             (_, Reply::Error(text)) => return self.judge_error(request, text, server, now),
-            (Op::Write, Reply::Simple(text)) if text == "OK" => match self.plan.waitaof {
+            (Op::Write, Reply::Simple(text)) if text == "OK" => match self.setup.waitaof {
                 Some(_) => unflushed.push((server, *request)),
                 None => self.finish(request, false, now),
             },
             (Op::Read, Reply::Bulk(_) | Reply::Nil) => {
                 let value = if let Reply::Bulk(value) = reply { Some(&value[..]) } else { None };
-                if let Some(ledger) = &self.plan.ledger
+                if let Some(ledger) = &self.setup.ledger
                     && let Err(violation) =
-                        ledger.verify(&self.plan.codec, request.key, request.ticket, value)
+                        ledger.verify(&self.setup.codec, request.key, request.ticket, value)
                 {
-                    self.stats.count_violation(violation);
+                    count(&mut self.meter.stats.violations, violation.name(), 1);
                 }
                 if request.kind == Kind::ReadModifyWrite {
                     request.op = Op::Write;
@@ -379,17 +313,17 @@ impl<'a> Shared<'a> {
     ) -> Verdict {
         let kind = error_kind(text);
         let verdict = if kind == "MOVED" {
-            self.stats.count_notice("MOVED, followed");
+            self.count_retry("MOVED, followed");
             let to = parse_moved(text, self.map.address(server));
             if let Some((slot, owner)) = to {
                 self.map.note_moved(slot, owner);
             }
-            self.plan.topology.request_refresh(to.map(|(_, owner)| owner));
+            self.setup.topology.request_refresh(to.map(|(_, owner)| owner));
             let at_once = to.is_some() && request.retries < MOVED_AT_ONCE_MAX;
             if at_once { Verdict::SendNow } else { Verdict::SendLater }
         } else if TEMPORARY_ERRORS.contains(&kind) {
-            self.stats.count_notice(&format!("{kind}, retried"));
-            self.plan.topology.request_refresh(None);
+            self.count_retry(&format!("{kind}, retried"));
+            self.setup.topology.request_refresh(None);
             Verdict::SendLater
         } else {
             // Coracle sends this reply if it lost leadership while the write was in flight.

@@ -23,10 +23,10 @@ use mio::Token;
 use mio::event::Event;
 
 use super::client::{Connection, ConnectionError};
-use super::plan::nanos;
 use super::request::{Request, Shared, Unflushed, Verdict};
 use super::slots::ServerId;
 use super::workload::Op;
+use crate::driver::{Schedule, nanos};
 
 /// Initial backoff after a failure. It doubles up to the maximum.
 const PAUSE_NS_MIN: u64 = 5_000_000;
@@ -40,6 +40,8 @@ pub struct Session {
     number: u32,
     /// The session's index in its thread, which is encoded in the poll tokens of its connections.
     place: usize,
+    /// The number of sessions in its thread, which take turns in an open loop.
+    places: usize,
     queue: VecDeque<Request>,
     connections: Vec<Option<Connection<Request>>>,
     in_flight: usize,
@@ -57,10 +59,11 @@ pub struct Session {
 
 impl Session {
     /// Creates the session of client `number`, which has index `place` in its thread.
-    pub fn new(number: u32, place: usize) -> Self {
+    pub fn new(number: u32, place: usize, places: usize) -> Self {
         Self {
             number,
             place,
+            places,
             queue: VecDeque::new(),
             connections: Vec::new(),
             in_flight: 0,
@@ -99,10 +102,9 @@ impl Session {
     }
 
     /// Returns when the oldest request without an outcome was due.
-    pub fn oldest_due(&self, shared: &Shared<'_>) -> Option<u64> {
+    pub fn oldest_due(&self, schedule: &Schedule) -> Option<u64> {
         let in_flight = self.connections.iter().flatten().flat_map(Connection::in_flight);
-        let unsent = shared.plan.rate.filter(|_| self.arrivals_left() > 0);
-        let unsent = unsent.map(|rate| shared.plan.due(rate, self.number, self.arrivals_taken));
+        let unsent = self.next_arrival(schedule);
         in_flight.chain(&self.queue).map(|request| request.intended).chain(unsent).min()
     }
 
@@ -111,21 +113,10 @@ impl Session {
         self.arrivals_due - self.arrivals_taken
     }
 
-    /// Discards the scheduled requests that were due but never created because the server could not
-    /// keep up, and returns their number. Records the time from when each was due until `end` as a
-    /// lower bound on its latency, because omitting these requests would hide the overload.
-    pub fn give_up_arrivals(&mut self, shared: &mut Shared<'_>, end: u64) -> u64 {
-        let Some(rate) = shared.plan.rate else { return 0 };
-        let mut unsent = 0;
-        for round in self.arrivals_taken..self.arrivals_due {
-            let due = shared.plan.due(rate, self.number, round);
-            if due >= shared.plan.measure_from() {
-                shared.stats.intended.saturating_record(end.saturating_sub(due));
-                unsent += 1;
-            }
-        }
-        self.arrivals_taken = self.arrivals_due;
-        unsent
+    /// Returns when the first of those requests was due.
+    fn next_arrival(&self, schedule: &Schedule) -> Option<u64> {
+        let number = self.arrivals_taken * self.places as u64 + self.place as u64;
+        schedule.due(number).filter(|_| self.arrivals_left() > 0)
     }
 
     /// Creates as many requests as the pipeline depth and the schedule allow, and sends those that
@@ -139,34 +130,26 @@ impl Session {
     }
 
     fn refill(&mut self, shared: &mut Shared<'_>, now: u64) {
-        if shared.closing {
+        let is_open_loop = shared.meter.schedule.is_open_loop();
+        if shared.closing || !is_open_loop && !self.is_idle() {
             return;
         }
-        let pipeline = shared.plan.pipeline;
         let mut home = shared.home_of(self.number);
-        match shared.plan.rate {
-            None if self.is_idle() => {
-                while self.queue.len() < pipeline && shared.take_quota(now) {
-                    self.queue.push_back(shared.new_request(&mut home, now, now));
-                }
-            }
-            None => {}
-            Some(rate) => {
-                while self.queue.len() + self.in_flight < pipeline && self.arrivals_left() > 0 {
-                    let due = shared.plan.due(rate, self.number, self.arrivals_taken);
-                    self.queue.push_back(shared.new_request(&mut home, due, now));
-                    self.arrivals_taken += 1;
-                }
-            }
+        while self.queue.len() + self.in_flight < shared.setup.pipeline {
+            let schedule = &mut shared.meter.schedule;
+            let due = if is_open_loop { self.next_arrival(schedule) } else { schedule.take(now) };
+            let Some(due) = due else { break };
+            self.arrivals_taken += u64::from(is_open_loop);
+            self.queue.push_back(shared.new_request(self.place, &mut home, due, now));
         }
     }
 
     fn flush(&mut self, shared: &mut Shared<'_>, now: u64) {
         while let Some(front) = self.queue.front() {
-            let slot = shared.plan.keys.slot(front.key);
+            let slot = shared.setup.keys.slot(front.key);
             let Some(owner) = shared.map.owner(slot) else {
-                shared.stats.count_notice("waited: slot without owner");
-                shared.plan.topology.request_refresh(None);
+                shared.count_retry("waited: slot without owner");
+                shared.setup.topology.request_refresh(None);
                 return self.pause(now);
             };
             match self.connection(owner, shared) {
@@ -196,7 +179,7 @@ impl Session {
         let address = shared.map.address(server);
         let connection = Connection::connect(
             address,
-            &shared.plan.topology.access,
+            &shared.setup.topology.access,
             &shared.registry,
             self.token(server),
         )?;
@@ -210,7 +193,7 @@ impl Session {
         out.clear();
         let mut count = 0;
         for request in &mut self.queue {
-            if shared.map.owner(shared.plan.keys.slot(request.key)) != Some(server) {
+            if shared.map.owner(shared.setup.keys.slot(request.key)) != Some(server) {
                 break;
             }
             if request.started == 0 {
@@ -223,11 +206,11 @@ impl Session {
             count += 1;
         }
         self.has_sent = true;
-        let wait = shared.plan.waitaof.and_then(|replicas| {
+        let wait = shared.setup.waitaof.and_then(|replicas| {
             let mut batch = self.queue.iter().take(count);
             let write = batch.find(|request| request.op == Op::Write)?;
             let op = Op::WaitAof { replicas };
-            shared.plan.codec.encode(&mut out, op, 0, 0);
+            shared.setup.codec.encode(&mut out, op, 0, 0);
             Some(Request { op, ..*write })
         });
         self.in_flight += count + usize::from(wait.is_some());
@@ -252,7 +235,7 @@ impl Session {
     ) {
         let outcome = self.handle(server, event, scratch, shared);
         if let Err(error) = outcome {
-            self.lose_connection(server, &error, shared, shared.plan.now());
+            self.lose_connection(server, &error, shared, shared.meter.now());
         }
     }
 
@@ -277,7 +260,7 @@ impl Session {
         let mut retry_later = false;
         let Self { queue, in_flight, unflushed, pause_ns, .. } = self;
         let received = connection.receive(scratch, event.is_read_closed(), |mut request, reply| {
-            let now = *arrived.get_or_insert_with(|| shared.plan.now());
+            let now = *arrived.get_or_insert_with(|| shared.meter.now());
             *in_flight -= 1;
             match shared.judge(&mut request, &reply, server, unflushed, now) {
                 Verdict::Done => *pause_ns = PAUSE_NS_MIN,
@@ -289,14 +272,14 @@ impl Session {
             }
         });
         if retry_later {
-            self.pause(shared.plan.now());
+            self.pause(shared.meter.now());
         }
         received
     }
 
     /// Closes connections that have timed out, and fails requests that were retried for too long.
     pub fn check_times(&mut self, shared: &mut Shared<'_>, now: u64) {
-        let limit = nanos(shared.plan.timeout);
+        let limit = nanos(shared.setup.timeout);
         for index in 0..self.connections.len() {
             let Some(connection) = &self.connections[index] else { continue };
             let since = match connection.in_flight().front() {
@@ -309,7 +292,7 @@ impl Session {
                 self.lose_connection(ServerId(index as u32), &late, shared, now);
             }
         }
-        let give_up = nanos(shared.plan.give_up);
+        let give_up = nanos(shared.setup.give_up);
         self.queue.retain(|request| {
             let is_over = now.saturating_sub(request.born) > give_up;
             if is_over {
@@ -319,9 +302,9 @@ impl Session {
         });
     }
 
-    /// Fails the requests that have no outcome at the end of the run, and returns their number.
-    pub fn abandon(&mut self, shared: &mut Shared<'_>, now: u64) -> u64 {
-        let before = shared.stats.errors_total();
+    /// Fails the requests that have no outcome at the end of the run.
+    pub fn abandon(&mut self, shared: &mut Shared<'_>, now: u64) {
+        let before = shared.meter.stats.failed;
         let in_flight = self.connections.drain(..).flatten().flat_map(Connection::into_in_flight);
         for request in in_flight.chain(self.unflushed.drain(..).map(|(_, write)| write)) {
             shared.lose(&request, "no reply before the end of the run", now);
@@ -329,8 +312,15 @@ impl Session {
         for request in self.queue.drain(..) {
             shared.fail(&request, "refused or unreachable until the end of the run", now);
         }
-        self.in_flight = 0;
-        shared.stats.errors_total() - before
+        let (stats, schedule) = (&mut shared.meter.stats, &shared.meter.schedule);
+        stats.unfinished += stats.failed - before;
+        // Omitting the requests that were never made would hide an overload.
+        while let Some(due) = self.next_arrival(schedule) {
+            self.arrivals_taken += 1;
+            if due >= schedule.from {
+                stats.latencies.unsent.saturating_record(schedule.to.saturating_sub(due));
+            }
+        }
     }
 
     fn lose_connection(
@@ -343,7 +333,7 @@ impl Session {
         let connection = self.connections.get_mut(server.0 as usize).and_then(Option::take);
         let was_open = connection.as_ref().is_some_and(Connection::is_open);
         let reason = describe(error);
-        shared.stats.count_notice(&if was_open {
+        shared.count_retry(&if was_open {
             format!("connection lost: {reason}")
         } else {
             format!("cannot connect: {reason}")
@@ -353,7 +343,7 @@ impl Session {
             shared.lose(&request, reason, now);
         }
         shared.settle_unflushed(&mut self.unflushed, server, Err(reason), now);
-        shared.plan.topology.request_refresh(None);
+        shared.setup.topology.request_refresh(None);
         self.pause(now);
     }
 

@@ -5,6 +5,7 @@ use clap::{Args, ValueEnum, value_parser};
 use super::mix::{Distribution, Shares};
 use super::sizes::Sizes;
 use super::workload::KEYS_MAX;
+use crate::driver::{PaceArgs, Plan};
 
 /// Maximum number of clients. Each has at least one connection.
 const CLIENTS_MAX: i64 = 100_000;
@@ -42,18 +43,8 @@ pub struct SpecArgs {
     /// Commands that a client sends before it waits for the replies [default: 1]
     #[arg(long, help_heading = HEADING, value_parser = value_parser!(u32).range(1..=PIPELINE_MAX))]
     pipeline: Option<u32>,
-    /// Seconds to measure [default: 10]
-    #[arg(long, help_heading = HEADING, value_parser = parse_seconds)]
-    pub seconds: Option<f64>,
-    /// Seconds of warm-up before the measurement [default: 0]
-    #[arg(long, value_name = "SECONDS", help_heading = HEADING, value_parser = parse_seconds)]
-    warmup: Option<f64>,
-    /// Stop after measuring this many requests, unless the time runs out first
-    #[arg(long, help_heading = HEADING)]
-    pub requests: Option<u64>,
-    /// Requests per second over all clients; selects an open loop
-    #[arg(long, help_heading = HEADING, value_parser = parse_rate)]
-    pub rate: Option<f64>,
+    #[command(flatten)]
+    pub pace: PaceArgs,
     /// Number of distinct keys [default: 100000]
     #[arg(long, help_heading = HEADING)]
     #[arg(value_parser = value_parser!(u32).range(1..=i64::from(KEYS_MAX)))]
@@ -82,20 +73,6 @@ pub struct SpecArgs {
     seed: Option<u64>,
 }
 
-fn parse_seconds(text: &str) -> Result<f64, String> {
-    match text.parse::<f64>() {
-        Ok(seconds) if (0.0..=1e6).contains(&seconds) => Ok(seconds),
-        _ => Err("expected a number of seconds from 0 to 1000000".to_owned()),
-    }
-}
-
-fn parse_rate(text: &str) -> Result<f64, String> {
-    match text.parse::<f64>() {
-        Ok(rate) if (0.001..=1e8).contains(&rate) => Ok(rate),
-        _ => Err("expected requests per second, from 0.001 to 100000000".to_owned()),
-    }
-}
-
 impl SpecArgs {
     /// Fills in the requests and the distribution of the YCSB workload that these settings name.
     fn expanded(self) -> Self {
@@ -122,10 +99,7 @@ impl SpecArgs {
 pub struct Spec {
     pub clients: u32,
     pub pipeline: u32,
-    pub seconds: f64,
-    pub warmup: f64,
-    pub requests: Option<u64>,
-    pub rate: Option<f64>,
+    pub pace: PaceArgs,
     pub keys: u32,
     pub distribution: Distribution,
     pub sizes: Sizes,
@@ -135,6 +109,10 @@ pub struct Spec {
 }
 
 impl Spec {
+    pub fn plan(&self) -> Plan {
+        self.pace.plan(self.clients.saturating_mul(self.pipeline), 0.0)
+    }
+
     /// Takes each setting from the `flags`, or else from the `file`, or else from the defaults.
     pub fn new(flags: SpecArgs, file: SpecArgs) -> Self {
         let (flags, file) = (flags.expanded(), file.expanded());
@@ -143,10 +121,7 @@ impl Spec {
         Self {
             clients: flags.clients.or(file.clients).unwrap_or(64),
             pipeline: flags.pipeline.or(file.pipeline).unwrap_or(1),
-            seconds: flags.seconds.or(file.seconds).unwrap_or(10.0),
-            warmup: flags.warmup.or(file.warmup).unwrap_or(0.0),
-            requests: flags.requests.or(file.requests),
-            rate: flags.rate.or(file.rate),
+            pace: flags.pace.or(file.pace),
             keys: flags.keys.or(file.keys).unwrap_or(100_000),
             distribution: flags.distribution.or(file.distribution).unwrap_or(Distribution::Uniform),
             sizes: flags.value_bytes.or(file.value_bytes).unwrap_or(value_bytes.into()),

@@ -80,7 +80,11 @@ fn answer(
     Ok(match serde_json::from_reader(io::BufReader::new(request))? {
         Request::Status => json!(Status::of(&finish(node.metrics())?)),
         Request::Leader(shard) => json!(finish(node.leader(ShardId(shard)))?.map(|id| id.0)),
-        Request::Samples => json!(profile.take().ok_or("the node is not profiled")?.finish()?),
+        Request::Samples => {
+            let samples = profile.take().ok_or("the node is not profiled")?.finish()?;
+            *profile = Some(Profile::begin()?);
+            json!(samples)
+        }
         Request::Snapshots => {
             let shards = finish(node.status())?.into_iter().flat_map(|core| core.shards);
             let snapshots = stream::iter(shards).map(|status| node.snapshot(status.shard));

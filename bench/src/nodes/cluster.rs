@@ -269,16 +269,21 @@ impl Cluster {
     pub fn take_activity(&self) -> Result<Vec<Activity>> {
         self.ids().map(|id| self.status(id).map(|now| self.node(id).take_activity(now))).collect()
     }
-}
 
-impl Drop for Cluster {
-    fn drop(&mut self) {
+    /// Adds the samples so far to the flame graph. A killed node loses those that it still has.
+    pub fn take_samples(&self) {
         for id in self.running().filter(|_| frame::is_profiled()) {
             match self.ask(id, Request::Samples) {
                 Ok(samples) => frame::add_samples(samples),
                 Err(error) => frame::warn(&format!("the flame graph lacks a node: {error}")),
             }
         }
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        self.take_samples();
     }
 }
 

@@ -45,9 +45,6 @@ struct Run {
     machine: String,
     /// The reason why the results are incomplete or invalid.
     alert: Option<String>,
-    /// Whether curves and marks are discarded.
-    #[serde(skip)]
-    is_muted: bool,
 }
 
 #[derive(Debug, PartialEq, Deserialize, Serialize)]
@@ -67,9 +64,6 @@ struct Summary {
 
 impl Run {
     fn plot(&mut self, title: &str, axes: Axes, curve: &str, points: &[Point]) {
-        if self.is_muted {
-            return;
-        }
         let chart =
             self.charts.entry(title.to_owned()).or_insert(Chart { axes, curves: BTreeMap::new() });
         chart.curves.entry(curve.to_owned()).or_default().extend(points);
@@ -129,18 +123,6 @@ pub fn latency_at_rate(curve: &str, per_second: f64, us: f64) {
 
 /// Adds a labelled band to the charts over time.
 pub fn mark(from_second: f64, to_second: f64, label: &str) {
-    record(|run| {
-        if !run.is_muted {
-            run.marks.push(Mark { from: from_second, to: to_second, label: label.to_owned() });
-        }
-    });
-}
-
-/// Runs `work`, and discards the curves and marks that any thread adds in the meantime.
-pub fn muted<T>(work: impl FnOnce() -> T) -> T {
-    let mut was_muted = false;
-    record(|run| was_muted = std::mem::replace(&mut run.is_muted, true));
-    let result = work();
-    record(|run| run.is_muted = was_muted);
-    result
+    let mark = Mark { from: from_second, to: to_second, label: label.to_owned() };
+    record(|run| run.marks.push(mark));
 }

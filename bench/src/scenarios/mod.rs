@@ -3,12 +3,15 @@
 mod backup;
 mod figures;
 mod follow;
+mod handover;
 mod heartbeat;
 mod pauses;
+mod reads;
 mod recovery;
 mod ring;
 mod server;
 mod shards;
+mod store;
 mod transfer;
 pub mod wal;
 
@@ -17,7 +20,6 @@ use clap::Subcommand;
 use self::server::{endurance, idle, memory, rejoin, restart, snapshot};
 use crate::frame::{self, Fallible};
 use crate::nodes::ChildArgs;
-use crate::{handover, reads, store};
 
 /// The scenarios, from the machine up to the Redis server.
 #[derive(Subcommand)]
@@ -67,9 +69,9 @@ impl Scenario {
             Self::Recovery(args) => recovery::run(args),
             Self::Transfer(args) => transfer::run(args),
             Self::Heartbeat(args) => Ok(heartbeat::run(args)?),
-            Self::Reads(args) => Ok(reads::run(args)?),
-            Self::Handover(args) => Ok(handover::run(args)?),
-            Self::Store(args) => Ok(store::run(args)?),
+            Self::Reads(args) => reads::run(args),
+            Self::Handover(args) => handover::run(args),
+            Self::Store(args) => store::run(args),
             Self::Follow(args) => follow::run(args),
             Self::Shards(args) => shards::run(args),
             Self::Backup(args) => backup::run(args),

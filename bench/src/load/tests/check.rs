@@ -25,7 +25,7 @@ fn keeping_first_values() -> Fake {
 fn dropped_writes_are_found_without_any_read_in_the_load() {
     let server = Fake::start(|_, words| if is_write(words) { acknowledge() } else { Act::Serve });
     let (result, json) = command(&[server.address], "--single --check --keys 10 --requests 300");
-    assert!(matches!(result, Err(LoadError::Violations(10))), "{result:?}");
+    assert!(matches!(cause(result), LoadError::Violations(10)));
     assert_eq!(json["violations"]["acknowledged write lost"], 10);
     assert!(json["read_back"]["examples"][0].as_str().unwrap().starts_with("load:00000000000 on"));
 }
@@ -51,7 +51,7 @@ fn a_wrong_value_during_the_warm_up_counts() {
     let server = scripted(vec![(1, Act::Say("$5\r\nhello\r\n".into()))]);
     let options = "--check --clients 1 --read-percent 100 --rate 50 --warmup 0.1 --requests 1";
     let (result, _) = command(&[server.address], options);
-    assert!(matches!(result, Err(LoadError::Violations(1))), "{result:?}");
+    assert!(matches!(cause(result), LoadError::Violations(1)));
 }
 
 #[test]
@@ -134,10 +134,9 @@ fn a_dead_replica_is_named_and_delays_the_check_only_once() {
     let dead = Fake::start(|_, _| Act::Drop);
     leader.set_replicas(&[replica.address, dead.address]);
     let options = "--check --clients 2 --pipeline 50 --keys 2000 --requests 2000";
-    let mut plan = plan_of(&arguments(&[leader.address], options)).unwrap();
-    let mut outcome = execute_plan(&plan);
-    plan.give_up = Duration::from_millis(100);
-    outcome.examine(&plan);
+    let (mut setup, mut outcome) = execute_args(&arguments(&[leader.address], options));
+    setup.give_up = Duration::from_millis(100);
+    outcome.findings.examine(&setup, &outcome.results);
     outcome.verdict().unwrap();
     let read_back = outcome.findings.read_back.unwrap();
     assert!(read_back.keys > 1024, "the keys must fill several pipelines: {read_back:?}");
@@ -154,14 +153,12 @@ fn a_dead_replica_is_named_and_delays_the_check_only_once() {
 fn a_replica_that_never_catches_up_fails_the_check() {
     let (leader, empty) = (Fake::store(), Fake::store());
     leader.set_replicas(&[empty.address]);
-    let mut plan =
-        plan_of(&arguments(&[leader.address], "--check --clients 2 --keys 5 --requests 100"))
-            .unwrap();
-    let mut outcome = execute_plan(&plan);
-    plan.give_up = Duration::from_millis(100);
-    outcome.examine(&plan);
-    assert!(matches!(outcome.verdict(), Err(LoadError::Violations(5))), "{outcome:?}");
-    let text = outcome.findings.render();
+    let (mut setup, mut outcome) =
+        execute_args(&arguments(&[leader.address], "--check --clients 2 --keys 5 --requests 100"));
+    setup.give_up = Duration::from_millis(100);
+    outcome.findings.examine(&setup, &outcome.results);
+    assert!(matches!(cause(outcome.verdict()), LoadError::Violations(5)), "{outcome:?}");
+    let text = outcome.findings.read_back.unwrap().examples.concat();
     assert!(text.contains(&format!("on {}: replicas differ", empty.address)), "{text}");
 }
 
@@ -176,6 +173,6 @@ fn writes_count_as_acknowledged_only_after_waitaof() {
     let options =
         "--single --check --waitaof 1 --clients 1 --keys 1 --requests 40 --read-percent 50";
     let (result, json) = command(&[server.address], options);
-    assert!(matches!(result, Err(LoadError::Outage(_))), "{result:?}");
+    assert!(matches!(cause(result), LoadError::Outage(_)));
     assert_eq!(json["unknown_writes"].as_u64().unwrap() + json["reads"].as_u64().unwrap(), 40);
 }

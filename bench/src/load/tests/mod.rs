@@ -24,29 +24,36 @@ const SECONDS_MAX: &str = "120";
 fn arguments(addresses: &[SocketAddr], options: &str) -> LoadArgs {
     let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
     let start = ["load", "--addr", &addresses.join(",")];
-    // A plan computes the slot of every key, and there are many by default.
+    // A setup computes the slot of every key, and there are many by default.
     let keys = if options.contains("--keys") { "" } else { "--keys 1000" };
     let options = format!("{keys} {options}");
     let mut args: LoadArgs = parse(start.into_iter().chain(options.split_whitespace()));
-    args.spec.seconds.get_or_insert(SECONDS_MAX.parse().unwrap());
+    args.spec.pace.seconds.get_or_insert(SECONDS_MAX.parse().unwrap());
     args
 }
 
-fn plan_of(args: &LoadArgs) -> Result<Plan, LoadError> {
+fn setup_of(args: &LoadArgs) -> Result<Setup, LoadError> {
     prepare(args, &args.resolve()?)
 }
 
-fn execute_plan(plan: &Plan) -> Outcome {
-    execute(plan, &mut LatencyLog::create(None).unwrap()).unwrap()
+fn execute_args(args: &LoadArgs) -> (Setup, Outcome) {
+    let setup = setup_of(args).unwrap();
+    let outcome = execute(args, &setup, &args.resolve().unwrap().plan()).unwrap();
+    (setup, outcome)
+}
+
+/// Returns the error of a run that must have failed with a [`LoadError`].
+fn cause(result: Fallible) -> LoadError {
+    *result.unwrap_err().downcast().unwrap()
 }
 
 /// Runs only the measurement, so that the servers receive no other commands.
 fn measure(addresses: &[SocketAddr], options: &str) -> Outcome {
-    execute_plan(&plan_of(&arguments(addresses, options)).unwrap())
+    execute_args(&arguments(addresses, options)).1
 }
 
 /// Runs the whole command, and returns its result and its JSON.
-fn command(addresses: &[SocketAddr], options: &str) -> (Result<(), LoadError>, serde_json::Value) {
+fn command(addresses: &[SocketAddr], options: &str) -> (Fallible, serde_json::Value) {
     (run(&arguments(addresses, options)), crate::frame::recorded())
 }
 
@@ -61,11 +68,11 @@ fn a_closed_loop_does_exactly_what_is_asked() {
     let server = Fake::store();
     let options = "--single --clients 7 --pipeline 5 --requests 1001 --keys 10 --threads 2";
     let outcome = measure(&[server.address], options);
-    assert_eq!(outcome.ok, 1001, "{outcome:?}");
+    assert_eq!(outcome.results.ok, 1001, "{outcome:?}");
     assert_eq!(server.commands(), 1001);
     assert_eq!(outcome.service.count, 1001);
-    assert_eq!((outcome.reads, outcome.unknown_writes, outcome.unfinished), (0, 0, 0));
-    assert!(outcome.errors.is_empty(), "{outcome:?}");
+    assert_eq!((outcome.results.reads, outcome.unknown_writes, outcome.unfinished), (0, 0, 0));
+    assert!(outcome.results.errors.is_empty(), "{outcome:?}");
     outcome.verdict().unwrap();
 }
 
@@ -75,8 +82,8 @@ fn values_larger_than_any_buffer_come_back_whole() {
     let options = "--single --clients 3 --pipeline 4 --requests 200 --keys 5 --read-percent 50 \
                    --value-bytes 300000 --check";
     let outcome = measure(&[server.address], options);
-    assert_eq!(outcome.ok, 200, "{outcome:?}");
-    assert!(outcome.reads > outcome.misses, "{outcome:?}");
+    assert_eq!(outcome.results.ok, 200, "{outcome:?}");
+    assert!(outcome.results.reads > outcome.misses, "{outcome:?}");
     outcome.verdict().unwrap();
 }
 
@@ -88,7 +95,7 @@ fn check_finds_a_store_that_forgets() {
     });
     let options = "--single --clients 2 --requests 400 --keys 3 --read-percent 50 --check";
     let outcome = measure(&[server.address], options);
-    assert!(matches!(outcome.verdict(), Err(LoadError::Violations(1..))), "{outcome:?}");
+    assert!(matches!(cause(outcome.verdict()), LoadError::Violations(1..)), "{outcome:?}");
 }
 
 #[test]
@@ -136,8 +143,8 @@ fn moved_is_followed_and_the_map_is_refreshed() {
     b.set_slots(&[(0, 8191, a.address), (8192, 16383, b.address)]);
     let options = "--clients 8 --pipeline 4 --requests 20000 --keys 1000 --check --read-percent 20";
     let outcome = measure(&[a.address], options);
-    assert_eq!(outcome.ok, 20_000, "{outcome:?}");
-    assert!(outcome.errors.is_empty(), "{outcome:?}");
+    assert_eq!(outcome.results.ok, 20_000, "{outcome:?}");
+    assert!(outcome.results.errors.is_empty(), "{outcome:?}");
     let moved = outcome.notices["MOVED, followed"];
     assert!(moved > 0 && moved < 2_000, "each slot moves once, not each request: {outcome:?}");
     assert!(b.commands() > 5_000, "half of the clients belong to B: {}", b.commands());
@@ -152,11 +159,11 @@ fn two_servers_that_point_at_each_other_are_given_up() {
     a_knows.set(b.address).unwrap();
     b_knows.set(a.address).unwrap();
     let outcome = measure(&[a.address], "--clients 1 --requests 1 --retry-ms 300");
-    assert_eq!(outcome.ok, 0);
-    let errors: Vec<_> = outcome.errors.iter().collect();
+    assert_eq!(outcome.results.ok, 0);
+    let errors: Vec<_> = outcome.results.errors.iter().collect();
     assert_eq!(errors, [(&"gave up: refused or unreachable for too long".to_owned(), &1)]);
     assert!(outcome.notices["MOVED, followed"] < 1_000, "{outcome:?}");
-    assert!(matches!(outcome.verdict(), Err(LoadError::NothingSucceeded(_))));
+    assert!(matches!(cause(outcome.verdict()), LoadError::Outage(_)));
 }
 
 #[test]
@@ -166,7 +173,7 @@ fn refused_for_now_is_tried_again() {
         (2, Act::Say("-TRYAGAIN no leader yet\r\n".into())),
     ]);
     let outcome = measure(&[server.address], "--clients 1 --requests 10");
-    assert_eq!(outcome.ok, 10, "{outcome:?}");
+    assert_eq!(outcome.results.ok, 10, "{outcome:?}");
     assert_eq!(outcome.notices["CLUSTERDOWN, retried"], 1);
     assert_eq!(outcome.notices["TRYAGAIN, retried"], 1);
     assert_eq!(server.commands(), 12);
@@ -179,8 +186,8 @@ fn other_errors_are_counted_by_their_text_and_not_tried_again() {
         _ => Act::Serve,
     });
     let outcome = measure(&[server.address], "--single --clients 1 --requests 10");
-    assert_eq!(outcome.ok, 5, "{outcome:?}");
-    assert_eq!(outcome.errors["OOM command not allowed"], 5);
+    assert_eq!(outcome.results.ok, 5, "{outcome:?}");
+    assert_eq!(outcome.results.errors["OOM command not allowed"], 5);
     assert_eq!((outcome.unknown_writes, server.commands()), (0, 10));
 }
 
@@ -189,8 +196,8 @@ fn a_server_that_does_not_know_itself_makes_writes_unknown() {
     let server =
         scripted(vec![(3, Act::Say("-UNKNOWN outcome unknown: leadership was lost\r\n".into()))]);
     let outcome = measure(&[server.address], "--single --clients 1 --requests 10");
-    assert_eq!((outcome.ok, outcome.unknown_writes), (9, 1), "{outcome:?}");
-    assert_eq!(outcome.errors["UNKNOWN outcome unknown: leadership was lost"], 1);
+    assert_eq!((outcome.results.ok, outcome.unknown_writes), (9, 1), "{outcome:?}");
+    assert_eq!(outcome.results.errors["UNKNOWN outcome unknown: leadership was lost"], 1);
     assert_eq!(server.commands(), 10, "never repeated");
 }
 
@@ -200,8 +207,8 @@ fn a_dropped_connection_makes_writes_unknown_and_the_run_goes_on() {
     let outcome = measure(&[server.address], "--single --clients 1 --pipeline 10 --requests 200");
     // Command 50 is the last of its batch of ten; the nine before it were answered.
     assert_eq!(outcome.unknown_writes, 1, "{outcome:?}");
-    assert_eq!(outcome.ok, 199);
-    assert_eq!(outcome.errors.values().sum::<u64>(), 1);
+    assert_eq!(outcome.results.ok, 199);
+    assert_eq!(outcome.results.errors.values().sum::<u64>(), 1);
     assert_eq!(outcome.unfinished, 0);
     outcome.verdict().unwrap();
 }
@@ -211,17 +218,17 @@ fn a_stalled_server_times_out_and_the_run_goes_on() {
     let server = scripted(vec![(5, Act::Stall)]);
     let options = "--single --clients 1 --requests 20 --timeout-ms 2500";
     let outcome = measure(&[server.address], options);
-    assert_eq!(outcome.errors["write: no reply in time"], 1, "{outcome:?}");
-    assert_eq!((outcome.ok, outcome.unknown_writes), (19, 1));
-    assert!(outcome.longest_pause_ms >= 2500.0, "{outcome:?}");
+    assert_eq!(outcome.results.errors["write: no reply in time"], 1, "{outcome:?}");
+    assert_eq!((outcome.results.ok, outcome.unknown_writes), (19, 1));
+    assert!(outcome.results.longest_pause_ms >= 2500.0, "{outcome:?}");
 }
 
 #[test]
 fn a_server_that_speaks_something_else_is_not_believed() {
     let server = scripted(vec![(3, Act::Say("HTTP/1.1 400 Bad Request\r\n\r\n".into()))]);
     let outcome = measure(&[server.address], "--single --clients 1 --requests 10");
-    assert_eq!(outcome.errors["write: not RESP"], 1, "{outcome:?}");
-    assert_eq!(outcome.ok, 9);
+    assert_eq!(outcome.results.errors["write: not RESP"], 1, "{outcome:?}");
+    assert_eq!(outcome.results.ok, 9);
 }
 
 #[test]
@@ -261,8 +268,8 @@ fn when_a_server_dies_its_clients_move_to_the_one_that_takes_over() {
     drop(b);
     let outcome = run.join().unwrap();
     assert_eq!(outcome.asked.servers.len(), 2);
-    let failed: u64 = outcome.errors.values().sum();
-    assert_eq!(outcome.ok + failed, 2_000, "{outcome:?}");
+    let failed: u64 = outcome.results.errors.values().sum();
+    assert_eq!(outcome.results.ok + failed, 2_000, "{outcome:?}");
     assert!(failed > 0 && failed < 200, "only what the dying server had: {outcome:?}");
 }
 
@@ -277,8 +284,8 @@ fn an_open_loop_keeps_its_schedule_and_counts_the_wait_for_a_stalled_server() {
     });
     let options = "--single --clients 1 --rate 1000 --requests 300";
     let outcome = measure(&[server.address], options);
-    assert_eq!(outcome.ok, 300, "{outcome:?}");
-    assert!(outcome.seconds >= 0.299, "the schedule spans 299 intervals: {outcome:?}");
+    assert_eq!(outcome.results.ok, 300, "{outcome:?}");
+    assert!(outcome.results.seconds >= 0.299, "the schedule spans 299 intervals: {outcome:?}");
     let intended = outcome.intended.as_ref().unwrap();
     // Only one request in 300 is slow to serve, but every request that was due during its 200 ms
     // was delayed.
@@ -293,7 +300,7 @@ fn an_overloaded_open_loop_says_what_it_could_not_send() {
         Act::Serve
     });
     let outcome = measure(&[server.address], "--single --clients 1 --rate 10000 --seconds 0.5");
-    assert!(outcome.ok <= 26, "{outcome:?}");
+    assert!(outcome.results.ok <= 26, "{outcome:?}");
     assert!(outcome.unsent >= 4_900, "{outcome:?}");
     let intended = outcome.intended.as_ref().unwrap();
     assert!(intended.count >= 4_900 && intended.p50_us > 100_000.0, "{outcome:?}");
@@ -305,15 +312,15 @@ fn nothing_to_measure_is_an_error_that_says_why() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.local_addr().unwrap()
     };
-    let error = plan_of(&arguments(&[closed], "")).unwrap_err().to_string();
+    let error = setup_of(&arguments(&[closed], "")).unwrap_err().to_string();
     assert!(error.contains(&closed.to_string()) && error.contains("refused"), "{error}");
 
     let server = Fake::store();
     server.set_slots(&[]);
-    let error = plan_of(&arguments(&[server.address], "")).unwrap_err().to_string();
+    let error = setup_of(&arguments(&[server.address], "")).unwrap_err().to_string();
     assert!(error.contains("no slot"), "{error}");
 
-    let error = plan_of(&arguments(&[server.address], "--check --value-bytes 39")).unwrap_err();
+    let error = setup_of(&arguments(&[server.address], "--check --value-bytes 39")).unwrap_err();
     assert!(matches!(error, LoadError::ValueTooSmall), "{error}");
 }
 
@@ -327,7 +334,7 @@ fn a_server_without_cluster_mode_is_told_apart() {
         let _ = stream.read(&mut [0; 256]).unwrap();
         stream.write_all(b"-ERR This instance has cluster support disabled\r\n").unwrap();
     });
-    let error = plan_of(&arguments(&[address], "")).unwrap_err().to_string();
+    let error = setup_of(&arguments(&[address], "")).unwrap_err().to_string();
     assert!(error.contains("--single") && error.contains("disabled"), "{error}");
     server.join().unwrap();
 }
@@ -362,24 +369,25 @@ fn a_server_with_tls_and_a_password_is_measured() {
         coracle::server::builder(node)
     })
     .unwrap();
-    let plan = |options: &str| {
+    let setup = |options: &str| {
         let line = format!(
             "load --single --addr localhost:{} --seconds {SECONDS_MAX} {options}",
             config.port
         );
-        plan_of(&parse(line.split_whitespace())).map_err(|error| error.to_string())
+        setup_of(&parse(line.split_whitespace())).map_err(|error| error.to_string())
     };
     // Retry, because the first request to a server has a short timeout.
-    let attempts = |options: String| (0..100).map(move |_| plan(&options));
+    let attempts = |options: String| (0..100).map(move |_| setup(&options));
     let tls = format!("--tls-ca {}", pem.display());
     for (options, advice) in [(String::new(), "--tls-ca"), (tls.clone(), "--password-file")] {
-        assert!(attempts(options).any(|plan| plan.unwrap_err().contains(advice)), "{advice}");
+        assert!(attempts(options).any(|setup| setup.unwrap_err().contains(advice)), "{advice}");
     }
-    let load = "--clients 3 --pipeline 8 --requests 200 --keys 5 --value-bytes 100000 --read-percent 50 --check --timeout-ms 60000";
-    let plan = attempts(format!("{tls} --password-file {} {load}", password.display()))
+    let load = "--clients 3 --pipeline 8 --keys 5 --value-bytes 100000 --read-percent 50 --check --timeout-ms 60000";
+    let setup = attempts(format!("{tls} --password-file {} {load}", password.display()))
         .find_map(Result::ok)
         .unwrap();
-    let outcome = execute_plan(&plan);
-    assert_eq!(outcome.ok, 200, "{outcome:?}");
+    let plan = Plan { requests: Some(200), ..Plan::unlimited(1) };
+    let outcome = execute(&parse(["load"]), &setup, &plan).unwrap();
+    assert_eq!(outcome.results.ok, 200, "{outcome:?}");
     outcome.verdict().unwrap();
 }

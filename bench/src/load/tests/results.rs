@@ -14,12 +14,15 @@ fn a_request_that_times_out_is_in_the_latencies() {
 fn a_frozen_server_fails_the_run_and_every_due_request_is_counted() {
     let server = Fake::start(|number, _| if number == 1 { Act::Serve } else { Act::Stall });
     let options = "--clients 2 --pipeline 5 --rate 200 --seconds 0.5 --timeout-ms 200";
-    let plan = plan_of(&arguments(&[server.address], options)).unwrap();
-    let mut outcome = execute_plan(&plan);
-    let failed: u64 = outcome.errors.values().sum();
-    assert_eq!(outcome.ok + outcome.late + failed + outcome.unsent, 100, "{outcome:?}");
+    let (setup, mut outcome) = execute_args(&arguments(&[server.address], options));
+    let failed: u64 = outcome.results.errors.values().sum();
+    assert_eq!(
+        outcome.results.ok + outcome.results.late + failed + outcome.unsent,
+        100,
+        "{outcome:?}"
+    );
     assert_eq!(outcome.intended.as_ref().unwrap().count, 100);
-    outcome.examine(&plan);
+    outcome.findings.examine(&setup, &outcome.results);
     assert!(outcome.findings.outage.is_some() && outcome.verdict().is_err(), "{outcome:?}");
 }
 
@@ -31,7 +34,7 @@ fn one_dead_leader_fails_the_run() {
         server.set_slots(&[(0, 8191, alive.address), (8192, 16383, dying.address)]);
     }
     let (result, _) = command(&[alive.address], "--clients 1 --keys 100 --requests 30");
-    assert!(matches!(result, Err(LoadError::Outage(_))), "{result:?}");
+    assert!(matches!(cause(result), LoadError::Outage(_)));
 }
 
 #[test]
@@ -61,12 +64,13 @@ fn the_timeline_of_an_open_loop_counts_from_the_due_time() {
         Act::Serve
     });
     let args = arguments(&[server.address], "--clients 1 --rate 1000 --requests 600");
-    let plan = Plan { interval: Duration::from_millis(100), ..plan_of(&args).unwrap() };
-    let seconds = execute_plan(&plan).progress;
+    let plan = Plan { interval: Duration::from_millis(100), ..args.resolve().unwrap().plan() };
+    let mut seconds = execute(&args, &setup_of(&args).unwrap(), &plan).unwrap().results.progress;
     assert!(seconds[0].waiting_us >= 90_000.0, "{seconds:?}");
-    assert!(Second { max_us: 0.0, ..seconds[0] }.line().contains("waiting for"));
+    seconds[0].max_us = None;
+    assert!(seconds[0].line().contains("waiting for"));
     // Only one request is slow to serve, so no median would be high without the waits.
-    let delayed = seconds.iter().filter(|second| second.ok > 2 && second.p50_us > 50_000.0);
+    let delayed = seconds.iter().filter(|second| second.ok > 2 && second.p50_us > Some(50_000.0));
     assert!(delayed.count() > 0, "{seconds:?}");
 }
 
@@ -76,8 +80,12 @@ fn the_warm_up_does_not_use_up_the_requests() {
         let server = Fake::store();
         let options = format!("--clients 2 --warmup 0.2 --requests 21 {options}");
         let outcome = measure(&[server.address], &options);
-        assert_eq!((outcome.ok, outcome.service.count, outcome.unsent), (21, 21, 0), "{outcome:?}");
-        assert!(outcome.seconds > 0.0);
+        assert_eq!(
+            (outcome.results.ok, outcome.service.count, outcome.unsent),
+            (21, 21, 0),
+            "{outcome:?}"
+        );
+        assert!(outcome.results.seconds > 0.0);
         if outcome.asked.rate.is_some() {
             assert_eq!(server.commands(), 121);
         }
@@ -104,15 +112,8 @@ fn the_generator_is_the_bottleneck_only_if_it_is_busy() {
         std::thread::sleep(Duration::from_millis(200));
         Act::Serve
     });
-    let plan = plan_of(&arguments(&[server.address], "--clients 1 --requests 2")).unwrap();
-    let outcome = execute_plan(&plan);
+    let (_, outcome) = execute_args(&arguments(&[server.address], "--clients 1 --requests 2"));
     assert!(outcome.generator_busy > 0.0 && !outcome.is_generator_bound, "{outcome:?}");
-
-    let mut totals =
-        drive(&Plan { requests: Some(1), ..plan.restarted() }, || false, |_, _| {}).unwrap();
-    totals.reports[0].busy = 0.95;
-    let text = Outcome::new(&plan, totals, Vec::new()).render();
-    assert!(text.contains("the load generator was the bottleneck"), "{text}");
 }
 
 #[test]
@@ -120,7 +121,7 @@ fn output_paths_are_checked_before_the_first_request() {
     let (server, dir) = (Fake::store(), tempfile::tempdir().unwrap());
     let options = format!("--preload --requests 1 --hdr-log {}/no/such", dir.path().display());
     let error = run(&arguments(&[server.address], &options)).unwrap_err();
-    assert!(matches!(error, LoadError::Json(_)), "{error}");
+    assert!(error.to_string().contains("no/such"), "{error}");
     assert_eq!(server.commands(), 0);
 }
 
@@ -134,7 +135,7 @@ fn a_sweep_checks_and_logs_all_its_steps() {
         log.path().display()
     );
     let (result, json) = command(&[server.address], &options);
-    assert!(matches!(result, Err(LoadError::Violations(1))), "{result:?}");
+    assert!(matches!(cause(result), LoadError::Violations(1)));
     for (step, due) in [20, 40].into_iter().enumerate() {
         assert_eq!(json["sweep"]["steps"][step]["latency"]["count"], due, "{json}");
     }
@@ -151,24 +152,5 @@ fn a_sweep_fails_if_its_last_step_cannot_write() {
     let options = "--single --sweep --sweep-max 200 --sweep-steps 2 --seconds 0.2 --clients 2 \
                    --pipeline 20";
     let (result, _) = command(&[server.address], options);
-    assert!(matches!(result, Err(LoadError::Outage(_))), "{result:?}");
-}
-
-#[test]
-fn a_short_step_reaches_its_rate_unless_the_backlog_grows() {
-    let server = Fake::store();
-    let options = "--clients 2 --threads 2 --rate 1000 --requests 4";
-    let plan = plan_of(&arguments(&[server.address], options)).unwrap();
-    let achieved = |reply_at: fn(u64) -> u64| {
-        let mut totals = drive(&plan.restarted(), || false, |_, _| {}).unwrap();
-        let recorded = std::mem::take(&mut totals.stats.trend);
-        assert_eq!(recorded.served_per_second(Duration::from_secs(1), 0.0), 4.0);
-        totals.reports.iter_mut().for_each(|report| report.measured_ns = 1_000_000_000);
-        for ms in (0..1000).map(reply_at).filter(|&ms| ms < 1000) {
-            totals.stats.trend.record(1, Duration::from_millis(ms));
-        }
-        Outcome::new(&plan, totals, Vec::new()).into_step().per_second.round()
-    };
-    assert_eq!(achieved(|due| due + 200), 1000.0);
-    assert_eq!(achieved(|due| due * 2 + 200), 500.0);
+    assert!(matches!(cause(result), LoadError::Outage(_)));
 }

@@ -26,7 +26,7 @@ fn the_preload_writes_every_key_with_the_sizes_of_the_file_and_is_not_measured()
 fn a_preload_that_fails_ends_the_run() {
     let server = scripted(vec![(3, Act::Say("-OOM no\r\n".into()))]);
     let (result, _) = command(&[server.address], "--preload --keys 9 --clients 1 --requests 5");
-    assert!(matches!(result, Err(LoadError::Preload(text)) if text == "OOM no (1)"));
+    assert!(matches!(cause(result), LoadError::Preload(text) if text == "OOM no (1)"));
     assert_eq!(server.commands(), 9);
 }
 
@@ -54,7 +54,7 @@ fn contradicting_options_are_refused() {
         ("--sweep --rate 5", "cannot be combined"),
         ("--check --value-bytes 100,39", "--value-bytes 40 or more"),
     ] {
-        let error = plan_of(&arguments(&[server.address], options)).unwrap_err().to_string();
+        let error = run(&arguments(&[server.address], options)).unwrap_err().to_string();
         assert!(error.contains(advice), "{error}");
     }
 }

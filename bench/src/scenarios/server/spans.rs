@@ -3,8 +3,8 @@
 use serde::Serialize;
 
 use super::outcome::Report;
+use crate::driver::Results;
 use crate::frame::Limit;
-use crate::load::Outcome;
 use crate::load::background::Span;
 use crate::report::{Table, grouped, micros};
 
@@ -35,9 +35,9 @@ impl From<&Span> for Figures {
 }
 
 /// Covers a whole closed-loop load, including the last interval, which no span contains.
-impl From<&Outcome> for Figures {
-    fn from(outcome: &Outcome) -> Self {
-        let latency = &outcome.service;
+impl From<&Results> for Figures {
+    fn from(outcome: &Results) -> Self {
+        let latency = &outcome.latency;
         let sampled = |us| if latency.count > 0 { us } else { f64::NAN };
         Self {
             seconds: outcome.seconds,

@@ -11,8 +11,8 @@ use super::node;
 use super::outcome::Report;
 use super::settings::{Common, Tier};
 use super::spans::{self, Figures, latency_text, latency_us};
+use crate::driver::Results;
 use crate::frame::{self, Fallible};
-use crate::load::Outcome;
 use crate::load::background::{Background, Settings};
 use crate::load::workload::key_bytes;
 use crate::nodes::{Cluster, ClusterError};
@@ -242,7 +242,7 @@ impl Stage {
 }
 
 /// Checks that all writes of a load succeeded.
-pub fn complete(outcome: &Outcome, wanted: u64) -> Fallible {
+pub fn complete(outcome: &Results, wanted: u64) -> Fallible {
     let (ok, errors) = (outcome.ok, &outcome.errors);
     if ok != wanted {
         return Err(format!("{ok} of {wanted} writes were acknowledged; errors: {errors:?}").into());

@@ -1,0 +1,100 @@
+//! Reports a load second by second: as progress lines, in a table and in the charts.
+
+use serde::Serialize;
+
+use super::stats::Stats;
+use crate::page;
+use crate::report::{Table, grouped, micros};
+
+/// The requests that ended in one second. The latencies are absent if there were none.
+#[derive(Clone, Debug, Serialize)]
+pub struct Second {
+    /// The number of the second, starting at 1 after the warm-up.
+    pub second: u64,
+    pub ok: u64,
+    /// The reads among the successful requests.
+    pub reads: u64,
+    pub failed: u64,
+    /// The name of `failed` in earlier results of `load`.
+    errors: u64,
+    pub p50_us: Option<f64>,
+    pub p99_us: Option<f64>,
+    pub max_us: Option<f64>,
+    /// Age of the oldest request that had no outcome at the end of the second.
+    pub waiting_us: f64,
+    /// The faults that were injected at the end of the second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fault: Option<String>,
+}
+
+impl Second {
+    pub fn new(second: u64, stats: &Stats, fault: Option<String>) -> Self {
+        let (&Stats { ok, reads, failed, .. }, all) = (stats, stats.latencies.all());
+        let us = |share| (!all.is_empty()).then(|| all.value_at_quantile(share) as f64 / 1e3);
+        let [p50_us, p99_us, max_us] = [0.5, 0.99, 1.0].map(us);
+        let waiting_us = stats.waiting.as_secs_f64() * 1e6;
+        Self {
+            second,
+            ok,
+            reads,
+            failed,
+            errors: failed,
+            p50_us,
+            p99_us,
+            max_us,
+            waiting_us,
+            fault,
+        }
+    }
+
+    fn latencies(&self) -> [String; 3] {
+        [self.p50_us, self.p99_us, self.max_us].map(|us| us.map_or("-".to_owned(), micros))
+    }
+
+    fn notes(&self) -> String {
+        let failed = (self.failed > 0).then(|| format!("{} failed", grouped(self.failed)));
+        let is_stalled = self.waiting_us > self.max_us.unwrap_or(0.0);
+        let waiting = is_stalled.then(|| format!("waiting for {}", micros(self.waiting_us)));
+        let fault = self.fault.as_ref().map(|fault| format!("then {fault}"));
+        Vec::from_iter([failed, waiting, fault].into_iter().flatten()).join(", ")
+    }
+
+    /// Returns the progress line.
+    pub fn line(&self) -> String {
+        let (ok, [p50, p99, max], notes) = (grouped(self.ok), self.latencies(), self.notes());
+        let line = format!("{ok:>9}/s  p50 {p50:>9}  p99 {p99:>9}  max {max:>9}  {notes}");
+        line.trim_end().to_owned()
+    }
+}
+
+/// Returns `seconds` as a table.
+pub fn table<'a>(seconds: impl Iterator<Item = &'a Second>) -> Table {
+    let heads = ["second", "writes", "reads", "p50", "p99", "max", ""];
+    let mut table = Table::new("timeline around the faults", &heads);
+    for it in seconds {
+        let counts = [it.second, it.ok - it.reads, it.reads].map(grouped);
+        table.row(counts.into_iter().chain(it.latencies()).chain([it.notes()]));
+    }
+    table
+}
+
+/// Adds `seconds` to the charts, after the `earlier` seconds of other loads.
+pub fn plot(seconds: &[Second], earlier: u64) {
+    let has_failures = seconds.iter().any(|it| it.failed > 0);
+    let is_mixed = seconds.iter().any(|it| (1..it.ok).contains(&it.reads));
+    for it in seconds {
+        let second = earlier + it.second;
+        page::rate("answered", second, it.ok);
+        if is_mixed {
+            page::rate("reads", second, it.reads);
+        }
+        if has_failures {
+            page::rate("failed", second, it.failed);
+        }
+        // A request that is still waiting will take at least as long as it has waited.
+        let worst = Some(it.max_us.unwrap_or(0.0).max(it.waiting_us)).filter(|&us| us > 0.0);
+        for (curve, us) in [("p50", it.p50_us), ("p99", it.p99_us), ("worst", worst)] {
+            us.into_iter().for_each(|us| page::latency(curve, second, us));
+        }
+    }
+}
