@@ -48,7 +48,7 @@ const RUNTIME_PATHS: &[&str] = &[
     "coracle::io::executor::drive",
     "coracle::io::executor::host::",
     "coracle::io::executor::run",
-    "coracle::io::executor::spawn_as",
+    "coracle::io::executor::spawn_",
     "coracle::io::executor::with_core",
     "coracle::testing::executor::",
     "coracle::testing::world::World::round",

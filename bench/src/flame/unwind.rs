@@ -18,6 +18,8 @@ use object::{Object as _, ObjectSection as _};
 use super::signal::Timer;
 use super::symbols::Binary;
 
+/// The name of the thread, whose own samples are left out.
+const THREAD: &str = "flame-sampler";
 const DRAIN_INTERVAL: Duration = Duration::from_millis(10);
 /// The most frames of one stack.
 const DEPTH_MAX: usize = 256;
@@ -38,11 +40,14 @@ impl Sampler {
         let mut unwinder = UnwinderNative::<_, MayAllocateDuringUnwind>::new();
         binaries.iter().filter_map(module).for_each(|module| unwinder.add_module(module));
         let (timer, (stop, stopped)) = (Timer::start()?, mpsc::channel());
-        let thread = thread::Builder::new().name("profiler".to_owned()).spawn(move || {
+        let thread = thread::Builder::new().name(THREAD.to_owned()).spawn(move || {
             let (mut stacks, mut cache, mut goes_on) = (Stacks::new(), CacheNative::new(), true);
             while goes_on {
                 goes_on = stopped.recv_timeout(DRAIN_INTERVAL) == Err(RecvTimeoutError::Timeout);
                 timer.drain(|sample, counter, registers| {
+                    if sample.thread.starts_with(THREAD.as_bytes()) {
+                        return;
+                    }
                     let read = &mut |address| sample.word_at(address).ok_or(());
                     let mut frames = unwinder.iter_frames(counter, registers, &mut cache, read);
                     let next = || Some(frames.next().ok()??.address_for_lookup());
