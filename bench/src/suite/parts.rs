@@ -170,7 +170,7 @@ pub static PARTS: &[Part] = &[
     },
     Part {
         topic: Topic::Log,
-        arguments: "wal --only 'depth 1'",
+        arguments: "scenario wal --only 'depth 1'",
         rows: &[
             row("device: 4 KiB", MIB, |json| &case(json, SMALL)["raw"]),
             row("log: 4 KiB", MIB, |json| &case(json, SMALL)["wal"]).against("device: 4 KiB"),
@@ -180,7 +180,7 @@ pub static PARTS: &[Part] = &[
     },
     Part {
         topic: Topic::Log,
-        arguments: "wal --only '1 KiB x 1024 in flight'",
+        arguments: "scenario wal --only '1 KiB x 1024 in flight'",
         rows: &[
             row("device: 1 MiB", MIB, |json| &json["rows"][0]["raw"]),
             row("log: 1 KiB, 1,024 in flight", MIB, |json| &json["rows"][0]["wal"])
@@ -189,7 +189,7 @@ pub static PARTS: &[Part] = &[
     },
     Part {
         topic: Topic::Reads,
-        arguments: "reads --seconds 1 --rounds 1",
+        arguments: "scenario reads --seconds 1 --rounds 1",
         rows: &[
             row("ReadIndex: 1 in flight", READS, |json| reads(json, "by ReadIndex", 1)),
             row("lease: 1 in flight", READS, |json| reads(json, "by lease", 1)),
@@ -201,7 +201,7 @@ pub static PARTS: &[Part] = &[
     },
     Part {
         topic: Topic::Store,
-        arguments: "store --nodes 1 --records 200000 --placement range --phases a,c,e",
+        arguments: "scenario store --nodes 1 --records 200000 --placement range --phases a,c,e",
         rows: &[
             row("store: load", OPERATIONS, |json| &json["phases"][0]),
             row("YCSB A: half updates", OPERATIONS, |json| &json["phases"][1]),
@@ -211,12 +211,12 @@ pub static PARTS: &[Part] = &[
     },
     Part {
         topic: Topic::Feeds,
-        arguments: "follow --phases stream",
+        arguments: "scenario follow --phases stream",
         rows: &[row("appended and read", "messages/s", |json| figure(json, "consumed_per_second"))],
     },
     Part {
         topic: Topic::Feeds,
-        arguments: "follow --phases catch-up --backlog-mib 128 --busy-shards 4",
+        arguments: "scenario follow --phases catch-up --backlog-mib 128 --busy-shards 4",
         rows: &[
             row("device: reading", MIB, |json| figure(json, "raw_mib_per_second")),
             row("reading a backlog", MIB, |json| figure(json, "idle_reader_mib_per_second"))

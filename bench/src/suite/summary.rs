@@ -129,6 +129,9 @@ impl<'a> Line<'a> {
                 let run = self.outcome.runs.first()?;
                 for (second, counts) in (1..).zip(run["progress"].as_array()?) {
                     page::rate("commits", second, counts["ok"].as_u64()?);
+                    if let Some(us) = counts["p99_us"].as_f64().filter(|us| *us > 0.0) {
+                        page::latency("p99", second, us);
+                    }
                 }
                 let time = |key| run["fault"][key].as_f64();
                 page::mark(time("outage_from")?, time("outage_to")?, self.name);
