@@ -165,13 +165,21 @@ pub fn grouped(number: u64) -> String {
     text
 }
 
+/// Formats a measurement with three significant digits: `0.701`, `23.3`, `484,000`.
+pub fn three_digits(value: f64) -> String {
+    match format!("{value:.2e}").parse().unwrap_or(value) {
+        value @ 0.001..100.0 => format!("{value:.*}", (2.0 - value.log10().floor()) as usize),
+        value => grouped(value as u64),
+    }
+}
+
 /// Formats microseconds in the most readable unit: `87.4 us`, `4.12 ms`, `1.50 s`.
 pub fn micros(us: f64) -> String {
     match us {
         us if us < 100.0 => format!("{us:.1} us"),
         us if us < 1_000.0 => format!("{us:.0} us"),
-        us if us < 1_000_000.0 => format!("{:.2} ms", us / 1e3),
-        us => format!("{:.2} s", us / 1e6),
+        us if us < 1_000_000.0 => three_digits(us / 1e3) + " ms",
+        us => three_digits(us / 1e6) + " s",
     }
 }
 
@@ -229,6 +237,8 @@ mod tests {
         for (number, text) in cases {
             assert_eq!(grouped(number), text);
         }
+        let figures = [0.0, 0.7012, 23.262, 99.99, 484_289.0].map(three_digits);
+        assert_eq!(figures, ["0", "0.701", "23.3", "100", "484,000"]);
         assert_eq!(micros(87.44), "87.4 us");
         assert_eq!(micros(874.4), "874 us");
         assert_eq!(micros(4_120.0), "4.12 ms");

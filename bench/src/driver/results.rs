@@ -9,7 +9,7 @@ use super::timeline::{self, Second};
 use crate::frame::{self, Fallible};
 use crate::interrupt;
 use crate::latency::LatencySummary;
-use crate::report::{Table, grouped, micros};
+use crate::report::{Table, grouped, micros, three_digits};
 
 /// The share of the time from which a busy load generator counts as the bottleneck.
 const BOTTLENECK_SHARE: f64 = 0.9;
@@ -173,7 +173,7 @@ impl Results {
         };
         let pace = self.rate.map_or("closed loop".to_owned(), |it| format!("open loop at {it}/s"));
         let mut table = Table::new(format!("{part}{pace}: {target}"), &[]);
-        let rate = |count: u64| grouped((count as f64 / self.seconds).round() as u64);
+        let rate = |count: u64| three_digits(count as f64 / self.seconds);
         table.row(["requests", &grouped(self.ok)]);
         table.row(["seconds", &format!("{:.2}", self.seconds)]);
         table.row(["requests/s", &rate(self.ok)]);

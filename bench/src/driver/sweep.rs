@@ -5,7 +5,7 @@ use serde::Serialize;
 use thiserror::Error;
 
 use crate::latency::LatencySummary;
-use crate::report::{self, Table, grouped, micros};
+use crate::report::{self, Table, grouped, micros, three_digits};
 use crate::{interrupt, page};
 
 /// The share of its rate that a step must achieve.
@@ -242,7 +242,7 @@ impl Sweep {
             let latencies = all.iter().chain(&each[..kinds.len()]);
             let bound = step.is_generator_bound.then_some("generator at its limit");
             let notes = Vec::from_iter(verdict.map(Verdict::text).into_iter().chain(bound));
-            let mut cells = vec![rate, grouped(step.per_second.round() as u64)];
+            let mut cells = vec![rate, three_digits(step.per_second)];
             cells.extend(latencies.map(|us| us.map_or("-".to_owned(), micros)));
             table.row(cells.into_iter().chain([grouped(step.failed), notes.join(", ")]));
         };

@@ -8,7 +8,7 @@ use super::floor::Comparison;
 use super::tallies::Growth;
 use super::{EmbeddedArgs, Via};
 use crate::harness::measure::{self, Rate};
-use crate::report::{grouped, micros};
+use crate::report::{grouped, micros, three_digits};
 use crate::{interrupt, page};
 
 /// The reason why a run is not valid.
@@ -114,7 +114,7 @@ impl Outcome {
         let (mut rows, mut latencies) = (Vec::new(), Vec::new());
         if let Some(Comparison { rate, share }) = self.floor {
             page::throughput("commits", self.common.results.per_second, rate.commits_per_second);
-            rows.push(("floor: commits/s", grouped(rate.commits_per_second.round() as u64)));
+            rows.push(("floor: commits/s", three_digits(rate.commits_per_second)));
             rows.push(("floor: processor time per commit", rate.cost()));
             rows.push(("share of the floor", format!("{share:.2}")));
         }

@@ -32,7 +32,8 @@ impl Rate {
 
     /// Returns the cost as text.
     pub fn cost(self) -> String {
-        self.cpu_us_per_commit.map_or("unknown".to_owned(), |us| format!("{us:.3} us"))
+        self.cpu_us_per_commit
+            .map_or("unknown".to_owned(), |us| crate::report::three_digits(us) + " us")
     }
 }
 

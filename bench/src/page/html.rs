@@ -55,7 +55,10 @@ fn charts(run: &Run, earlier: Option<&Run>) -> String {
 }
 
 fn results(run: &Run) -> String {
-    let tables: String = run.summaries.iter().map(summary).collect();
+    // A terminal shows the summary last, where the reader looks first.
+    let mut tables = Vec::from_iter(&run.summaries);
+    tables.sort_by_key(|table| table.title != "summary");
+    let tables: String = tables.into_iter().map(summary).collect();
     format!("<pre>{}</pre><div>{tables}</div>", escape(run.text.trim_end()))
 }
 

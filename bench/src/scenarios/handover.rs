@@ -25,7 +25,7 @@ use crate::embedded::machine;
 use crate::frame::{self, Fallible};
 use crate::harness::cluster::Cluster;
 use crate::latency::{LatencySummary, latency_histogram};
-use crate::report::{self, Progress, Table, grouped, micros};
+use crate::report::{self, Progress, Table, grouped, micros, three_digits};
 use crate::scratch::{FileArgs, scratch};
 use crate::wait::block_on;
 use crate::{interrupt, page};
@@ -214,7 +214,7 @@ impl Outcome {
             self.nodes, self.in_flight, self.gap.count
         );
         let mut table = Table::new(title, &[]);
-        table.row(["commits/s".to_owned(), grouped(self.commits_per_second.round() as u64)]);
+        table.row(["commits/s".to_owned(), three_digits(self.commits_per_second)]);
         table.row(["redirected proposals".to_owned(), grouped(self.redirected)]);
         table.row(["failed proposals".to_owned(), grouped(self.failed)]);
         table.row(["two raw round trips + a durable write".to_owned(), micros(self.bound_us)]);

@@ -20,7 +20,7 @@ use crate::embedded::machine;
 use crate::frame::{self, Fallible};
 use crate::harness::cluster::Cluster;
 use crate::latency::LatencySummary;
-use crate::report::{Progress, Table, grouped, micros};
+use crate::report::{Progress, Table, micros, three_digits};
 use crate::scratch::{FileArgs, scratch};
 use crate::{interrupt, page};
 
@@ -124,7 +124,7 @@ pub fn run(args: &ReadsArgs) -> Fallible {
         page::distribution(&format!("Latency with {in_flight} in flight"), way, &all);
         let (latency, failed) = (LatencySummary::from(&all), stats.errors.values().sum());
         let times = [latency.p50_us, latency.p99_us, latency.p999_us, latency.max_us].map(micros);
-        let cells = [format!("{in_flight} {way}"), grouped(reads_per_second.round() as u64)];
+        let cells = [format!("{in_flight} {way}"), three_digits(reads_per_second)];
         table.row(cells.into_iter().chain(times));
         figures.push(Figure { way, in_flight, reads_per_second, failed, latency });
     }
@@ -160,7 +160,7 @@ fn measure(args: &ReadsArgs, dir: &Path, rows: &mut [Row]) -> Fallible {
         if stats.ok == 0 {
             Err(format!("no read {:?} was answered; try more --seconds", way.name))?;
         }
-        let speed = grouped(stats.per_second().round() as u64);
+        let speed = three_digits(stats.per_second());
         progress.step(step as u64 + 1, &format!("{in_flight} {}: {speed} reads/s", way.name));
     }
     Ok(())

@@ -165,7 +165,7 @@ pub static PARTS: &[Part] = &[
     },
     Part {
         topic: Topic::Failover,
-        arguments: "embedded --processes --rate 1000 --kill-leader 2 --seconds 6",
+        arguments: "embedded --processes --rate 1000 --fault kill-leader@2 --seconds 6",
         rows: &[commits("leader killed")],
     },
     Part {

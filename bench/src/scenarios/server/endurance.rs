@@ -13,7 +13,7 @@ use super::stage::{Needs, Stage, complete, play};
 use crate::frame::{Fallible, Limit};
 use crate::load::background::{Background, Settings, Span};
 use crate::load::workload::KEYS_MAX;
-use crate::report::{Table, grouped, mib, peak, short, whole};
+use crate::report::{Table, grouped, mib, peak, short, three_digits, whole};
 
 /// Number of nodes.
 const NODES: u16 = 3;
@@ -116,7 +116,7 @@ fn measure(args: &EnduranceArgs, stage: &Stage, report: &mut Report) -> Fallible
     for (nth, part) in parts.iter().enumerate() {
         let mut row = vec![
             (nth + 1).to_string(),
-            grouped(part.span.per_second().round() as u64),
+            three_digits(part.span.per_second()),
             latency_text(latency_us(&part.span, 0.99)),
             latency_text(latency_us(&part.span, 1.0)),
         ];

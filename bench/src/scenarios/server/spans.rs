@@ -6,7 +6,7 @@ use super::outcome::Report;
 use crate::driver::Results;
 use crate::frame::Limit;
 use crate::load::background::Span;
-use crate::report::{Table, grouped, micros};
+use crate::report::{Table, grouped, micros, three_digits};
 
 /// The statistics of a phase. Figures without samples are NaN, which is `null` in JSON.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -87,7 +87,7 @@ pub fn table(title: &str, phases: &[(&str, Figures)]) -> Table {
         Table::new(title, &["", "seconds", "writes/s", "failed", "p50", "p99", "p99.9", "max"]);
     for &(name, phase) in phases {
         let rate = phase.writes_per_second;
-        let rate = if rate.is_finite() { grouped(rate.round() as u64) } else { "-".to_owned() };
+        let rate = if rate.is_finite() { three_digits(rate) } else { "-".to_owned() };
         let counts =
             [name.to_owned(), format!("{:.1}", phase.seconds), rate, grouped(phase.failed)];
         let latencies = [phase.p50_us, phase.p99_us, phase.p999_us, phase.max_us];

@@ -8,7 +8,7 @@ use super::phases::Part;
 use super::{LoadArgs, NodeSettings, StoreArgs};
 use crate::driver::Results;
 use crate::nodes::{Activity, Cluster};
-use crate::report::{Table, grouped, micros};
+use crate::report::{Table, grouped, micros, three_digits};
 use crate::usage::rss_bytes;
 
 /// The settings of a run, and the results of its completed phases.
@@ -93,7 +93,7 @@ impl PhaseResult {
     fn load_row(&self) -> [String; 6] {
         [
             self.part.title(),
-            grouped(self.results.per_second as u64),
+            three_digits(self.results.per_second),
             micros(self.results.latency.p50_us),
             micros(self.results.latency.p99_us),
             micros(self.results.latency.max_us),

@@ -408,7 +408,7 @@ fn print(report: &Report) {
                 report::micros(figures.p999_us),
                 report::micros(figures.max_us),
                 format!("{:.1}", figures.mib_per_s),
-                report::grouped(figures.per_s.round() as u64),
+                report::three_digits(figures.per_s),
                 format!("{:.0} %", 100.0 * figures.mib_per_s / row.raw.mib_per_s),
             ]);
         }
