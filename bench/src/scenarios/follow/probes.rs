@@ -3,55 +3,37 @@
 //! A producer does not report when each message is committed. A probe does, and it carries the time
 //! at which it was sent, so that a reader can time the delivery of the same message.
 
-use std::task::{Context, Poll};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::cell::{Cell, RefCell};
 
 use coracle::{Client, ShardId};
-use futures_util::stream::FuturesUnordered;
-use futures_util::{StreamExt, TryFutureExt};
 use hdrhistogram::Histogram;
 
 use super::message::{message, now_ns};
-use super::worker::{Control, Worker};
+use super::worker::Worker;
+use crate::driver::{Kind, Plan, clients};
 use crate::frame::Fallible;
-use crate::interrupt;
 use crate::latency::latency_histogram;
-use crate::wait::thread_waker;
+use crate::nodes::TIMEOUT;
 
-/// The time between two probes. The next one does not wait for the reply to the previous one.
-const INTERVAL: Duration = Duration::from_millis(2);
+const PER_SECOND: f64 = 500.0;
+/// So many that a probe does not wait for the reply to an earlier one.
+const IN_FLIGHT_MAX: u32 = 16_384;
 
-/// Starts a thread that probes the shards in turn, at least once. It returns the commit latencies
-/// in nanoseconds.
+/// Starts a thread that probes the shards in turn. It returns the commit latencies in nanoseconds,
+/// which count from the same moment as the deliveries.
 pub fn start(client: &Client) -> Worker<Histogram<u64>> {
-    let client = client.clone();
-    Worker::spawn(move |control| probe(&client, control))
-}
-
-fn probe(client: &Client, control: &Control) -> Fallible<Histogram<u64>> {
     let (log, shards) = (client.log(), u64::from(client.shards()));
-    let (mut latency, mut pending) = (latency_histogram(), FuturesUnordered::new());
-    let (mut sent, mut due, waker) = (0, Instant::now(), thread_waker());
-    loop {
-        let is_sending = sent == 0 || !control.should_stop();
-        if Instant::now() >= due {
-            due = Instant::now() + INTERVAL;
-            if is_sending {
-                let (shard, sent_ns) = (ShardId((sent % shards) as u32), now_ns());
-                let probe = message(shard, sent / shards, Some(sent_ns)).to_vec();
-                pending.push(log.append(shard, probe).map_ok(move |_| now_ns() - sent_ns));
-                sent += 1;
-            }
-        }
-        let cx = &mut Context::from_waker(&waker);
-        while let Poll::Ready(Some(nanos)) = pending.poll_next_unpin(cx) {
-            latency.saturating_record(nanos?);
-        }
-        if !is_sending && pending.is_empty() {
-            return Ok(latency);
-        }
-        interrupt::check()?;
-        thread::park_timeout(due.saturating_duration_since(Instant::now()));
-    }
+    Worker::spawn(move |control| {
+        let (rate, stop) = (Some(PER_SECOND), control.stop.clone());
+        let plan = Plan { rate, stop, timeout: TIMEOUT, ..Plan::unlimited(IN_FLIGHT_MAX) };
+        let (sent, latency) = (Cell::new(0), RefCell::new(latency_histogram()));
+        clients::run(&plan, &mut drop, async |_| {
+            let (nth, sent_ns) = (sent.replace(sent.get() + 1), now_ns());
+            let shard = ShardId((nth % shards) as u32);
+            log.append(shard, message(shard, nth / shards, Some(sent_ns)).to_vec()).await?;
+            latency.borrow_mut().saturating_record(now_ns() - sent_ns);
+            Fallible::Ok(Kind::Write)
+        })?;
+        Ok(latency.into_inner())
+    })
 }

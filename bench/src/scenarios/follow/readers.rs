@@ -42,7 +42,7 @@ impl Followers {
             let mut batches = select_all(numbered.map(|(at, it)| it.map(move |batch| (at, batch))));
             let (mut count, mut ended, mut latency) = (0, Instant::now(), latency_histogram());
             let waker = thread_waker();
-            while !control.should_stop() {
+            while !control.stop.is_requested() {
                 let polled = batches.poll_next_unpin(&mut Context::from_waker(&waker));
                 let Poll::Ready(Some((at, batch))) = polled else {
                     thread::park_timeout(PARK_MAX);

@@ -1,9 +1,10 @@
 //! [`Worker`]: a thread that runs a part of the load until it is asked to stop.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 
+use crate::driver::Stop;
 use crate::frame::Fallible;
 
 /// A thread that counts messages. Dropping it asks the thread to stop, without waiting.
@@ -15,7 +16,7 @@ pub struct Worker<T> {
 /// The state that a thread shares with its [`Worker`].
 #[derive(Default)]
 pub struct Control {
-    stop: AtomicBool,
+    pub stop: Stop,
     count: AtomicU64,
 }
 
@@ -46,10 +47,6 @@ impl<T: Send + 'static> Worker<T> {
 }
 
 impl Control {
-    pub fn should_stop(&self) -> bool {
-        self.stop.load(Ordering::Relaxed)
-    }
-
     /// Sets the number of messages that the thread has completed.
     pub fn set_count(&self, count: u64) {
         self.count.store(count, Ordering::Relaxed);
@@ -58,6 +55,6 @@ impl Control {
 
 impl Drop for StopOnDrop {
     fn drop(&mut self) {
-        self.0.stop.store(true, Ordering::Relaxed);
+        self.0.stop.request();
     }
 }

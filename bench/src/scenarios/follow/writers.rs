@@ -10,6 +10,7 @@ use futures_util::future::try_join_all;
 
 use super::message::message;
 use super::worker::{Control, Worker};
+use crate::driver::{self, Nanos, Schedule, nanos};
 use crate::frame::Fallible;
 use crate::nodes::{Cluster, finish};
 use crate::wait::{PARK_MAX, thread_waker};
@@ -43,6 +44,7 @@ struct Writer {
     shard: ShardId,
     producer: Producer,
     numbers: Range<u64>,
+    schedule: Schedule,
     sent: u64,
 }
 
@@ -56,14 +58,16 @@ impl Plan {
     /// each shard, and waits for all acknowledgements before it ends.
     pub fn start(self, client: &Client) -> Worker<Written> {
         let shards = self.numbers.len();
+        let rate = self.rate.map(|rate| rate / shards as f64);
+        let pace = driver::Plan { rate, ..driver::Plan::unlimited(self.in_flight) };
         let writer = |(shard, numbers)| {
             let shard = ShardId(shard);
             let producer = client.producer(shard).max_in_flight(self.in_flight as usize / shards);
-            Writer { shard, producer, numbers, sent: 0 }
+            Writer { shard, producer, numbers, schedule: Schedule::new(&pace, 1), sent: 0 }
         };
         let writers = Vec::from_iter((0..).zip(self.numbers).map(writer));
-        let shard_rate = self.rate.map(|rate| rate / shards as f64);
-        Worker::spawn(move |control| write(writers, shard_rate, control))
+        let pause = if rate.is_some() { PACE } else { PARK_MAX };
+        Worker::spawn(move |control| write(writers, pause, control))
     }
 
     /// Appends all messages.
@@ -81,10 +85,10 @@ impl Written {
 }
 
 impl Writer {
-    /// Sends messages until `due` have been sent in all. Returns true if more can be sent at once.
-    fn take_turn(&mut self, due: u64, cx: &mut Context<'_>) -> Fallible<bool> {
+    /// Sends the messages that are due. Returns true if more can be sent at once.
+    fn take_turn(&mut self, now: Nanos, cx: &mut Context<'_>) -> Fallible<bool> {
         for _ in 0..TURN_MESSAGES {
-            if self.sent >= due || self.numbers.is_empty() {
+            if self.schedule.peek(now).is_none() || self.numbers.is_empty() {
                 return Ok(false);
             }
             match self.producer.poll_send(cx, &message(self.shard, self.numbers.start, None)) {
@@ -93,31 +97,26 @@ impl Writer {
             }
             self.numbers.start += 1;
             self.sent += 1;
+            self.schedule.take(now);
         }
         Ok(true)
     }
 }
 
-fn write(
-    mut writers: Vec<Writer>,
-    shard_rate: Option<f64>,
-    control: &Control,
-) -> Fallible<Written> {
+fn write(mut writers: Vec<Writer>, pause: Duration, control: &Control) -> Fallible<Written> {
     let (began, waker) = (Instant::now(), thread_waker());
     let cx = &mut Context::from_waker(&waker);
     loop {
-        let seconds = began.elapsed().as_secs_f64();
-        let due = shard_rate.map_or(u64::MAX, |rate| (rate * seconds) as u64 + 1);
-        let mut has_more = false;
+        let (now, mut has_more) = (nanos(began.elapsed()), false);
         for writer in &mut writers {
-            has_more |= writer.take_turn(due, cx)?;
+            has_more |= writer.take_turn(now, cx)?;
         }
         control.set_count(writers.iter().map(|writer| writer.producer.acknowledged()).sum());
-        if control.should_stop() || writers.iter().all(|writer| writer.numbers.is_empty()) {
+        if control.stop.is_requested() || writers.iter().all(|writer| writer.numbers.is_empty()) {
             break;
         }
         if !has_more {
-            thread::park_timeout(if shard_rate.is_some() { PACE } else { PARK_MAX });
+            thread::park_timeout(pause);
         }
     }
     finish(try_join_all(writers.iter_mut().map(|writer| writer.producer.flush())))??;
