@@ -7,13 +7,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Buf;
 use clap::{Args, value_parser};
-use coracle::limits::CLIENT_TIMEOUT;
 use coracle::shards::{CREATED_SHARDS_MAX, ShardSpec};
 use coracle::{Client, ClientError, Consistency, Pending, ShardId};
 
 use super::figures::Figures;
 use crate::frame::{self, Fallible};
-use crate::nodes::{Cluster, Request, Spec, Status, call_all, finish};
+use crate::nodes::{Cluster, Request, Spec, Status, TIMEOUT, call_all, finish};
 use crate::report::{median, mib, peak};
 use crate::scratch::{FileArgs, scratch};
 use crate::usage::rss_bytes;
@@ -59,7 +58,7 @@ pub fn run(args: &ShardsArgs) -> Fallible {
     let spec = Spec::own("node shards", NODES, 1, 1);
     let ending = Cluster::start(&spec, dir.path()).map_err(Into::into).and_then(|cluster| {
         // A call may have to wait for all others that are in flight.
-        let timeout = CLIENT_TIMEOUT + Duration::from_millis(args.in_flight.into());
+        let timeout = TIMEOUT + Duration::from_millis(args.in_flight.into());
         let client = finish(cluster.client().timeout(timeout).connect())??;
         Run { args, cluster, client, figures: &mut figures }.all_phases()
     });
