@@ -32,7 +32,7 @@ enum Command {
     EmbeddedChild(embedded::remote::ChildArgs),
     /// Load the write-ahead log alone
     Log(Box<log::LogArgs>),
-    /// Run a prepared measurement; without a name, list them
+    /// Run a prepared measurement; `scenario --help` lists them
     #[command(subcommand, subcommand_value_name = "NAME", subcommand_help_heading = "Scenarios")]
     Scenario(Box<Scenario>),
     #[command(subcommand, hide = true)]

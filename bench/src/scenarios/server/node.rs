@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use clap::Args;
+use coracle::admin::AdminAddress;
 
 use super::settings::Tier;
 use crate::frame::{self, Fallible};
@@ -47,6 +48,7 @@ pub fn spec(
 pub fn run(NodeArgs { child, tier }: &NodeArgs) -> Fallible {
     child.run(|mut config| {
         config.segment_mib = tier.segment_mib.unwrap_or(config.segment_mib);
+        config.admin = AdminAddress::Off;
         config.archive = tier.archive;
         for (setting, value) in [
             (&mut config.log_memory_mib, tier.log_memory_mib),
