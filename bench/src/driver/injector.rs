@@ -2,11 +2,13 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use coracle::ShardId;
+use coracle_process::Process;
 use serde::Serialize;
+use tempfile::NamedTempFile;
 
 use super::fault::{Action, Fault, FaultArgs};
 use super::stall::Stall;
@@ -19,6 +21,8 @@ use crate::wait::{Deadline, PARK_MAX};
 
 /// How long the command of a fault may run on after the load.
 const COMMAND_WITHIN: Duration = Duration::from_secs(30);
+/// How much of a command the tables and charts show.
+const LABEL_CHARS_MAX: usize = 24;
 /// The shortest stall at the end of a load that counts as a new outage, in seconds.
 const RELAPSE_SECONDS_MIN: f64 = 2.0;
 /// How many times longer than a normal stall that stall must also be.
@@ -66,7 +70,8 @@ pub struct Injector<'a> {
     killed: Vec<u16>,
     /// The paused nodes, each with the second after which it continues.
     paused: Vec<(u16, u64)>,
-    commands: Vec<(String, Child)>,
+    /// The commands of faults, each with the file for its output.
+    commands: Vec<(Process, NamedTempFile)>,
     errors: Vec<String>,
     /// The longest stall of each second.
     stalls: Vec<Stall>,
@@ -112,12 +117,12 @@ impl<'a> Injector<'a> {
     fn inject(&mut self, action: Action, second: u64) -> Option<Injected> {
         let done = |action| Injected { action, second, ..Injected::default() };
         if let Action::Run(line) = action {
-            let mut command = Command::new("sh");
-            match command.args(["-c", &line]).stdin(Stdio::null()).stdout(io::stderr()).spawn() {
-                Ok(child) => self.commands.push((line.clone(), child)),
+            match start(&line) {
+                Ok(command) => self.commands.push(command),
                 Err(error) => self.errors.push(format!("cannot run `{line}`: {error}")),
             }
-            return Some(done(format!("ran `{line}`")));
+            let cut = if line.chars().count() > LABEL_CHARS_MAX { "..." } else { "" };
+            return Some(done(format!("ran `{line:.LABEL_CHARS_MAX$}{cut}`")));
         }
         let (cluster, shard) = self.nodes?;
         if action == Action::Restart {
@@ -164,19 +169,26 @@ impl<'a> Injector<'a> {
             format!("the load ended before the fault of second {second} could be injected")
         }));
         let mut deadline = Deadline::after(COMMAND_WITHIN);
-        for (line, mut child) in self.commands {
-            while matches!(child.try_wait(), Ok(None)) && !deadline.has_passed() {
+        for (mut command, _output) in self.commands {
+            while command.ended().is_none() && !deadline.has_passed() {
                 std::thread::sleep(PARK_MAX);
             }
-            match child.kill().and_then(|()| child.wait()) {
-                Ok(status) if status.success() => {}
-                Ok(status) => self.errors.push(format!("`{line}` failed or hung ({status})")),
-                Err(error) => self.errors.push(format!("cannot end `{line}`: {error}")),
-            }
+            let problem = match command.ended() {
+                Some(status) if status.success() => continue,
+                Some(status) => format!("failed ({status})"),
+                None => format!("still ran {COMMAND_WITHIN:?} after the load"),
+            };
+            self.errors.push(format!("`{}` {problem}:\n{}", command.name(), command.last_lines()));
         }
         let is_fine = self.errors.is_empty() || interrupt::is_requested();
         (self.injected, if is_fine { Ok(()) } else { Err(self.errors.join("; ").into()) })
     }
+}
+
+fn start(line: &str) -> io::Result<(Process, NamedTempFile)> {
+    let (mut shell, output) = (Command::new("sh"), NamedTempFile::new()?);
+    shell.args(["-c", line]);
+    Ok((Process::start(line, shell, output.path())?, output))
 }
 
 /// Returns true if the `outage` after the fault at `time` is over, and requests were neither failing

@@ -26,7 +26,7 @@ pub struct PaceArgs {
     /// Seconds to measure [default: 10]
     #[arg(long, value_parser = parse_seconds, help_heading = "Workload")]
     pub seconds: Option<f64>,
-    /// Seconds of warm-up before the measurement [default: 1, but 0 for `load` and `store`]
+    /// Seconds of warm-up before the measurement [default: 1, but 0 over RESP and in scenarios]
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, help_heading = "Workload")]
     pub warmup: Option<f64>,
     /// Stop after measuring this many requests, unless the time runs out first

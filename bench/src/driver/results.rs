@@ -162,7 +162,7 @@ impl Results {
         self.read_latency.iter().for_each(|it| table.row(it.row("reads")));
         latencies.iter().for_each(|(name, it)| table.row(it.row(name)));
         table.print();
-        self.print_conclusions();
+        self.print_conclusions("summary");
     }
 
     fn table(&self, target: &str) -> Table {
@@ -193,8 +193,8 @@ impl Results {
     }
 
     /// Prints the answers of a sweep and of faults, or else the reasons why figures may mislead.
-    pub fn print_conclusions(&self) {
-        let mut summary = Table::new("summary", &[]);
+    pub fn print_conclusions(&self, title: &str) {
+        let mut summary = Table::new(title, &[]);
         self.sweep.iter().for_each(|sweep| summary.row(sweep.answer()));
         let has_bound = self.sweep.as_ref().is_some_and(|sweep| sweep.asked.p99_ms.is_some());
         for fault in &self.faults {

@@ -100,7 +100,7 @@ pub struct Stats {
     pub trend: Trend,
     /// The reads among them.
     pub reads: u64,
-    /// Those that got a negative answer: an error of the state machine, or no value for a key.
+    /// The negative answers among them: an error of the state machine, or no value for a key.
     pub negative: u64,
     /// Requests that succeeded after the measurement.
     pub late: u64,

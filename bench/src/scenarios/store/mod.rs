@@ -122,7 +122,7 @@ pub fn run(args: &StoreArgs) -> Fallible {
         let mut run = Run::new(Cluster::start(&args.spec(), dir.path())?, args)?;
         for part in [Phase::Load].iter().chain(&args.phases).flat_map(|it| it.parts()) {
             let result = run.part(part)?;
-            result.results.print_conclusions();
+            result.results.print_conclusions(&part.title());
             let verdict = if part.name.is_ycsb() {
                 result.results.check()
             } else {
