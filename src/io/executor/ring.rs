@@ -220,9 +220,7 @@ impl Ring {
     pub(super) fn look(&self, sleep_max: Duration) -> bool {
         let inner = &self.0;
         if let Err(error) = inner.enter(sleep_max) {
-            let passes = [libc::ETIME, libc::EINTR, libc::EBUSY, libc::EAGAIN];
-            let passes = error.raw_os_error().is_some_and(|code| passes.contains(&code));
-            assert!(passes, "cannot enter the core's io_uring: {error}");
+            assert!(is_transient(&error), "cannot enter the core's io_uring: {error}");
         }
         inner.take_completed()
     }
@@ -484,7 +482,7 @@ impl Drop for Inner {
             self.in_flight.set(self.in_flight.get() - done);
             if self.in_flight.get() > 0
                 && let Err(error) = cancel_and_wait(uring)
-                && error.kind() != io::ErrorKind::Interrupted
+                && !is_transient(&error)
             {
                 tracing::error!(%error, "abandoning in-flight requests and leaking their memory");
                 std::mem::forget(self.streams.take());
@@ -494,6 +492,10 @@ impl Drop for Inner {
         // SAFETY: no request is in flight, and the pool is not used again.
         unsafe { ManuallyDrop::drop(&mut self.pool) };
     }
+}
+
+fn is_transient(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::ETIME | libc::EINTR | libc::EBUSY | libc::EAGAIN))
 }
 
 /// Cancels all requests, and waits for a completion. It waits only after the cancellation has reached
