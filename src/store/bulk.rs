@@ -5,7 +5,8 @@
 //!
 //! 1. It [evacuates](evacuate) the tables of the last level that are in the way.
 //! 2. It merges level 0 into an unused level.
-//! 3. It adds the new tables to level 0, and moves them to the last level.
+//! 3. It adds the new tables to level 0, and moves them to the last level. After a crash in between,
+//!    the next start [moves them](finish_placing).
 //! 4. It moves the former level 0 back.
 
 use std::ops::Range;
@@ -29,6 +30,10 @@ use super::limits::{
 };
 use super::tables::{self, LAST_LEVEL, Tables};
 use super::tree::{Tree, Unlisted};
+use crate::durable::sync_name;
+
+/// The file that lists the tables which are on their way through level 0.
+const PLACING: &str = "placing";
 
 /// Durable tables that the tree does not list yet. Dropping them removes their files, and so does the
 /// next start after a crash.
@@ -124,6 +129,7 @@ impl Bulk {
         let opened = self.drafts.iter().map(|draft| open(tree, draft, descriptors.clone()));
         let added = opened.collect::<lsm_tree::Result<Vec<_>>>()?;
         let before = tree.tables().select(&self.keys, |_| true);
+        note_placing(tree, &added)?;
         // The list on disk may name the files even if the next step fails.
         self.drafts.iter_mut().for_each(|(draft, ..)| drop(mem::take(&mut draft.0)));
         tree.lsm.register_tables(&added, None, None, &[], SeqNo::MAX)?;
@@ -131,6 +137,7 @@ impl Bulk {
             tree.lsm.compact(Arc::new(MoveDown(from, to)), SeqNo::MAX)?;
         }
         tree.note_tables();
+        fs::remove_file(tree.path.join(PLACING))?;
         Ok(Placed::Yes { keys: self.keys, before, added: Tables::of_run(added) })
     }
 
@@ -170,6 +177,33 @@ impl Bulk {
             && all.top_level() > 1
             && tree.has_room(evacuated + merged).unwrap_or(false)
     }
+}
+
+fn ids<'a>(tables: impl IntoIterator<Item = &'a Table>) -> Vec<u8> {
+    tables.into_iter().flat_map(|table| table.id().to_le_bytes()).collect()
+}
+
+pub(super) fn note_placing(tree: &Tree, tables: &[Table]) -> io::Result<()> {
+    let path = tree.path.join(PLACING);
+    fs::write(&path, ids(tables))?;
+    fs::File::open(&path)?.sync_all()?;
+    sync_name(&path)
+}
+
+/// Moves down the tables that a crash has left in level 0. They may lie above newer tombstones there,
+/// and compacting them would need room for a second copy.
+pub(super) fn finish_placing(tree: &Tree) -> lsm_tree::Result<()> {
+    let path = tree.path.join(PLACING);
+    if path.try_exists()? {
+        if fs::read(&path)? == ids(tree.tables().level(0)) {
+            tree.lsm.compact(Arc::new(MoveDown(0, LAST_LEVEL as u8)), SeqNo::MAX)?;
+            tree.note_tables();
+        }
+        // The ids of tables that were never added will be used again.
+        fs::remove_file(&path)?;
+        sync_name(&path)?;
+    }
+    Ok(())
 }
 
 /// Flushes would wait too long for a large level 0, so it is compacted as usual first. Returns the

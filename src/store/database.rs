@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use super::bulk;
 use super::error::StorageError;
 use super::files;
 use super::garbage::{Collector, Urgency};
@@ -28,6 +29,7 @@ impl Database {
     /// Opens a tree, which adds the size of its files to `totals`.
     pub fn start(path: &Path, options: Options, totals: Arc<Totals>) -> Result<Self, StorageError> {
         let mut database = Self::load(path, options, totals)?;
+        bulk::finish_placing(&database).map_err(|error| database.error(error))?;
         database.spawn("store-flush", flush)?;
         database.spawn("store-collect", collect)?;
         for _ in 0..COMPACTION_THREADS {

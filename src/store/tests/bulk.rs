@@ -3,6 +3,7 @@
 use lsm_tree::Slice;
 
 use super::*;
+use crate::store::bulk::{finish_placing, note_placing};
 use crate::store::limits::LOAD_BATCH_BYTES;
 use crate::store::loader::Loader;
 use crate::store::shard::Shard;
@@ -119,4 +120,23 @@ fn chunks_out_of_order_and_a_full_disk_are_refused() {
     add(2).unwrap();
     assert!(add(2).unwrap_err().to_string().contains("not in order"));
     assert!(loader.finish().unwrap_err().to_string().contains("disk is full"));
+}
+
+#[test]
+fn a_start_moves_level_0_down_only_if_a_load_was_being_placed() {
+    for is_listed in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let database = Arc::new(Database::without_threads(dir.path(), SMALL).unwrap());
+        let shard = Shard::new(database, ShardId(0));
+        shard.write([(numbered(1), Some([1].into()))].into()).unwrap();
+        store(&shard);
+        let placed =
+            Vec::from_iter(shard.database.tables().level(0).filter(|_| is_listed).cloned());
+        note_placing(&shard.database, &placed).unwrap();
+        drop((shard, placed));
+        let database = Database::without_threads(dir.path(), SMALL).unwrap();
+        finish_placing(&database).unwrap();
+        assert_eq!(database.tables().level(LAST_LEVEL).count(), usize::from(is_listed));
+        assert!(!dir.path().join("placing").exists());
+    }
 }
