@@ -36,27 +36,44 @@ pub(crate) fn open_shared<T>(
     copy: impl Fn(&Path) -> Result<(), MachineError>,
     open: impl Fn() -> Result<T, MachineError>,
 ) -> Result<T, MachineError> {
-    use rustix::fs::{CWD, RenameFlags, renameat_with};
     let aside = dir.with_added_extension(DAMAGED);
-    let exchange = || -> Result<(), MachineError> {
-        // A start that crashed may have set it aside already.
-        fs::metadata(dir)?;
+    let fill = || {
         unless_missing(fs::remove_dir_all(&aside)).and_then(|()| create(&aside))?;
-        copy(&aside)?;
-        // After a crash, the mark would be taken for that of the copy.
-        unmark(dir)?;
-        Ok(renameat_with(CWD, dir, CWD, &aside, RenameFlags::EXCHANGE)
-            .map_err(std::io::Error::from)?)
+        copy(&aside)
     };
     let replace = |cause: &dyn fmt::Display| {
-        if let Err(error) = exchange() {
-            tracing::warn!("none of the shards in {} can be kept: {error}", dir.display());
-            return set_aside(dir, cause);
+        // A start that crashed may have set it aside already.
+        if !dir.try_exists().map_err(cannot("read", dir))? {
+            return Ok(());
         }
+        match fill() {
+            Err(error) if error.is_damage() || error.is_disk_full() => {
+                tracing::warn!("none of the shards in {} can be kept: {error}", dir.display());
+                return set_aside(dir, cause);
+            }
+            copied => copied?,
+        }
+        // After a crash, the mark would be taken for that of the copy.
+        unmark(dir)?;
+        exchange(dir, &aside).map_err(cannot("rename", dir))?;
         report(dir, &aside, cause);
         sync_name(dir).map_err(cannot("rename", dir))
     };
     open_with(dir, can_rebuild, replace, open)
+}
+
+/// Swaps two directories, atomically if the file system can. Otherwise a crash may leave `dir` missing,
+/// and it is rebuilt.
+#[cfg(feature = "store")]
+fn exchange(dir: &Path, other: &Path) -> std::io::Result<()> {
+    use rustix::fs::{CWD, RenameFlags, renameat_with};
+    renameat_with(CWD, dir, CWD, other, RenameFlags::EXCHANGE).or_else(|_| {
+        let between = other.with_added_extension(DAMAGED);
+        unless_missing(fs::remove_dir_all(&between))?;
+        fs::rename(dir, &between)?;
+        fs::rename(other, dir)?;
+        fs::rename(between, other)
+    })
 }
 
 fn open_with<T>(
@@ -154,7 +171,7 @@ fn report(dir: &Path, aside: &Path, cause: &dyn fmt::Display) {
 
 fn only_copy(dir: &Path, error: &MachineError) -> MachineError {
     MachineError::damaged(format!(
-        "the files in {} are damaged ({error}), and the cluster has no other member to rebuild \
+        "the files in {} are damaged ({error}), and there is no other replica to rebuild \
          them from: repair them, or restore the whole data directory from a backup",
         dir.display()
     ))

@@ -66,6 +66,11 @@ fn sort(node: &Trees, found: u16, count: u16, memory_mib: Option<u64>) -> Result
         node.open_or_replace(number, can_rebuild, || {
             let tree = Arc::new(node.start(number, shares, memory_mib)?);
             let strays = strays(&tree, |shard| node.home(shard, count) != number)?;
+            // Once the move has begun, damage would cost all trees, and not only one shard.
+            for id in strays.iter().filter(|_| !was_moving) {
+                let shard = Shard::new(Arc::clone(&tree), *id);
+                shard.range(&keys_from(&[])).try_for_each(|pair| pair.map(drop))?;
+            }
             Ok((tree, strays))
         })
     };

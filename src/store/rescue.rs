@@ -1,6 +1,7 @@
 //! Copies the intact shards out of a damaged tree. Their other replicas may be damaged too, and a
 //! local copy is faster than a download.
 
+use std::io;
 use std::ops::Range;
 use std::path::Path;
 
@@ -24,16 +25,33 @@ pub(super) fn copy(
 ) -> Result<(), StorageError> {
     let old = Database::without_threads(from, options)?;
     let all = old.tables();
-    if !old.has_room(all.bytes() + old.disk_use().reserve_bytes).map_err(|it| old.error(it))? {
+    let (mut intact, mut bytes) = (Vec::new(), 0);
+    for id in shards(&all).filter(|id| !is_damaged(*id)) {
+        let sizes = all.range(&keys(id)).map(|it| it.map(|(key, value)| key.len() + value.len()));
+        match sizes.sum::<lsm_tree::Result<usize>>() {
+            Ok(size) => {
+                intact.push(id);
+                bytes += size as u64;
+            }
+            Err(lsm_tree::Error::Io(error)) if is_shortage(&error) => return Err(old.error(error)),
+            Err(_) => {}
+        }
+    }
+    let needed = bytes.min(all.bytes()) + old.disk_use().reserve_bytes;
+    if !old.has_room(needed).map_err(|it| old.error(it))? {
         return Err(StorageError::full(from));
     }
-    let is_intact = |id: &ShardId| !is_damaged(*id) && all.range(&keys(*id)).all(|it| it.is_ok());
-    let pairs = shards(&all).filter(is_intact).flat_map(|id| all.range(&keys(id)));
+    let pairs = intact.into_iter().flat_map(|id| all.range(&keys(id)));
     let new = Database::without_threads(to, options)?;
     match Bulk::write(&new, pairs).and_then(|it| it.place(&new)).map_err(|it| new.error(it))? {
         Placed::Yes { .. } => Ok(()),
         Placed::No(_) => Err(StorageError::damaged(from, "none of its shards is intact")),
     }
+}
+
+/// Returns true for a lack of memory or descriptors, which says nothing about the files.
+fn is_shortage(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
 }
 
 /// No key space has the last number.

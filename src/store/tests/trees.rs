@@ -166,6 +166,21 @@ fn a_damaged_block_at_a_start_empties_only_its_shard() {
 }
 
 #[test]
+fn damage_in_a_shard_that_must_move_empties_only_that_shard() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(machines(&node(dir.path(), facts(1, true))));
+    // The search for shards does not read this far into one.
+    let mut moving = machine(&node(dir.path(), facts(1, true)), 4).unwrap();
+    let puts = (40..50).fold(WriteBatch::new(), |all, key| all.put([key], [key; 5000]));
+    write(&mut moving, puts).unwrap();
+    commit(&mut moving, 10).unwrap();
+    moving.flush().unwrap();
+    drop(moving);
+    damage_values(dir.path(), 45);
+    assert_eq!(whole(&node(dir.path(), facts(2, true))), [true, true, true, true, false, true]);
+}
+
+#[test]
 fn an_only_copy_that_has_not_moved_to_its_tree_yet_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     fill(machines(&node(
