@@ -80,6 +80,7 @@ impl Repository {
         let mut numbers = self.numbers()?.into_iter();
         numbers.rfind(|it| number.is_none_or(|number| number == *it)).ok_or_else(|| {
             let file = number.map_or(self.dir.join("*.backup"), |it| self.manifest_path(it));
+            let file = if self.dir.exists() { &file } else { &self.dir };
             BackupError::Refused(format!(
                 "{} does not exist: this is not a finished backup",
                 file.display()

@@ -1,5 +1,6 @@
 //! A point-in-time view of a node, from the cores that respond in time.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use coracle_engine::NodeId;
@@ -8,9 +9,11 @@ use coracle_engine::members::Waiting;
 use coracle_engine::placement::Activity;
 use futures_util::FutureExt as _;
 
+use crate::catalog::messages::{Query, Reply, decode, encode};
 use crate::io::wait::wait_until;
 use crate::limits::MONITOR_ANSWER_TIMEOUT;
 use crate::node::NodeHandle;
+use crate::{Consistency, ShardId};
 
 #[derive(Clone)]
 pub(super) struct Sample {
@@ -39,7 +42,8 @@ impl Sample {
         let cores: Vec<_> =
             node.cores().iter().map(|core| ask(core.metrics(with_sizes), deadline)).collect();
         let (members, waiting) = (ask(node.members(), deadline), ask(node.waits_for(), deadline));
-        let answers = cores.into_iter().map(|answer| answer().flatten()).collect();
+        let mut answers = Vec::from_iter(cores.into_iter().map(|answer| answer().flatten()));
+        omit_unfinished(node, &mut answers, deadline);
         let (removed, members): (Vec<_>, Vec<_>) =
             members().into_iter().flatten().partition(|member| member.record.removed);
         Self {
@@ -58,6 +62,23 @@ impl Sample {
 
     pub(super) fn shards(&self) -> impl Iterator<Item = &ShardMetrics> + Clone {
         self.cores().flat_map(|core| &core.shards)
+    }
+}
+
+/// On the catalog's leader, removes the shards that are still being created or restored from the absent
+/// ones. A shard that all nodes report as absent counts as lost.
+fn omit_unfinished(node: &NodeHandle, cores: &mut [Option<CoreMetrics>], deadline: Instant) {
+    let mut shards = cores.iter().flatten().flat_map(|core| &core.shards);
+    if cores.iter().flatten().any(|core| !core.absent_shards.is_empty())
+        && shards.any(|it| it.shard == ShardId::CATALOG && it.leader == Some(node.id()))
+        && let query = node.query(ShardId::CATALOG, encode(&Query::Unfinished), Consistency::Stale)
+        && let Some(Ok(reply)) = wait_until(deadline, query)
+        && let Some(Reply::Shards(records)) = decode(&reply)
+    {
+        let unfinished = BTreeSet::from_iter(records.iter().map(|it| ShardId(it.id)));
+        for core in cores.iter_mut().flatten() {
+            core.absent_shards.retain(|shard| !unfinished.contains(shard));
+        }
     }
 }
 

@@ -10,6 +10,7 @@ use super::assert_has;
 use super::no_fixed_shards::connect;
 use super::site::{Site, run};
 use crate::support::small_disk::SmallDisk;
+use crate::support::wait::{self, SOON};
 
 fn start(site: &Site, dir: &Path, settings: &str) -> Node {
     let member = site.member(1);
@@ -112,6 +113,7 @@ fn a_command_that_fails_at_any_step_can_be_repeated() {
     // Each request is one call, so this covers every step of the protocol.
     let restore = "restore copy --shard orders --as again";
     at_each_step(&site, restore, &["sendto:signal=KILL"], || {
+        wait::until("a healthy cluster", SOON, || site.ctl("health"));
         if let Err(error) = site.ctl(restore) {
             assert_has(error, "exists");
         }
