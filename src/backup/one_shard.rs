@@ -91,7 +91,8 @@ impl Restore<'_> {
     ) -> Result<(), BackupError> {
         let head = Head { shard: id, ..state.head.clone() };
         let HistoryId(history) = HistoryId::new(unix_ms(), fastrand::u64(..));
-        let import = Request::Import { head, ticket: self.ticket, history };
+        let import =
+            Request::Import { head, ticket: self.ticket, history, origin: state.head.shard };
         let (mut all, deadline) = (Vec::new(), Instant::now() + self.nodes.timeout);
         for &node in founders {
             let mut connection = self.connect(node)?;

@@ -39,6 +39,8 @@ pub(crate) enum Request {
         head: Head,
         ticket: u64,
         history: u64,
+        /// The id of the shard in the backup.
+        origin: u32,
     },
     Chunk,
     /// Asks whether an imported replica has committed an entry.

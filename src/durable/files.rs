@@ -7,6 +7,7 @@
 //! | `log-N/` | the commands that shard N keeps for readers (`log_files.rs`) |
 //! | `events-N/` | the events of shard N, in the same format |
 //! | `keys-N` | an empty file, which says that the created shard N may have keys in the store |
+//! | `recovered/` | see `recovered.rs` |
 //! | `NAME.rebuild`, `NAME.damaged/` | see `damage.rs` |
 
 use std::collections::BTreeMap;

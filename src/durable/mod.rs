@@ -11,6 +11,7 @@ mod in_memory;
 mod log_files;
 mod log_ring;
 mod pool;
+mod recovered;
 #[cfg(all(feature = "internals", feature = "store"))]
 pub(crate) mod salvage;
 mod site;
@@ -35,6 +36,7 @@ pub(crate) use self::files::{sync_name, unless_missing};
 use self::in_memory::InMemory;
 pub(crate) use self::log_ring::share_ring_with_feeds;
 pub(crate) use self::pool::{Pool, Queue};
+pub(crate) use self::recovered::Recovered;
 pub(crate) use self::site::{NodeFacts, OpenFiles, SharedFiles, Site};
 #[cfg(all(feature = "internals", feature = "store"))]
 pub(crate) use self::{in_memory::Chunks, stand_in::StandIn};

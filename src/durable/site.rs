@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use coracle_engine::ShardId;
 use coracle_engine::durable::history::HistoryFiles;
 use coracle_engine::durable::{DurableShards, KeptLog, MachineError, MachineFiles, Workers};
+use coracle_engine::{ShardId, Term};
 
 use super::files::{self, Opened, STATE_DIR, is_in_store, remove_shards};
 use super::log_files::LogFiles;
-use super::{Durable, Open, damage};
+use super::{Durable, Open, Recovered, damage};
 
 /// Answers a question about the node as it is now. It may block.
 type Question = Arc<dyn Fn() -> bool + Send + Sync>;
@@ -31,7 +31,7 @@ pub(crate) struct NodeFacts {
 
 /// The files of the store, which several kinds of shards share. All methods block.
 pub(crate) trait SharedFiles: Any + Send + Sync {
-    /// Records whether this node holds the only replica of a created shard.
+    /// Records whether this node holds the only replica of a shard.
     fn set_only_copy(&self, shard: ShardId, is_only_copy: bool);
 
     /// Like [`MachineFiles::mark_damaged`].
@@ -48,6 +48,7 @@ pub(crate) trait SharedFiles: Any + Send + Sync {
 pub(crate) struct Site {
     data_dir: Arc<Path>,
     has_peers: Question,
+    recovered: Arc<Recovered>,
     /// `None` if the program has no store.
     store: Option<Arc<dyn SharedFiles>>,
 }
@@ -72,19 +73,20 @@ struct Files {
 impl MachineFiles for Files {
     fn open(&self, shard: ShardId) -> Opened {
         let root = self.site.root();
+        let is_only_copy = self.is_only_copy || self.site.recovered.contains(shard);
         match &self.open {
             Open::InDirectory(open) => {
                 files::claim(&root, shard, false)?;
                 let dir = files::directory(&root, shard);
                 damage::open(
                     &dir,
-                    || !self.is_only_copy && (self.site.has_peers)(),
+                    || !is_only_copy && (self.site.has_peers)(),
                     || open(shard, &dir),
                 )
             }
             Open::InStore(open) => {
                 files::claim(&root, shard, true)?;
-                self.site.store()?.set_only_copy(shard, self.is_only_copy);
+                self.site.store()?.set_only_copy(shard, is_only_copy);
                 open(shard, self.site.store()?)
             }
         }
@@ -94,6 +96,12 @@ impl MachineFiles for Files {
         match self.open {
             Open::InDirectory(_) => damage::mark(&files::directory(&self.site.root(), shard)),
             Open::InStore(_) => self.site.store.iter().for_each(|it| it.mark_damaged(shard)),
+        }
+    }
+
+    fn note_other_voters(&self, shard: ShardId, term: Term) {
+        if self.site.recovered.remove(shard, term) && matches!(self.open, Open::InStore(_)) {
+            self.site.store.iter().for_each(|it| it.set_only_copy(shard, self.is_only_copy));
         }
     }
 }
@@ -121,7 +129,12 @@ impl Site {
         node: &NodeFacts,
         store: Option<Arc<dyn SharedFiles>>,
     ) -> Self {
-        Self { data_dir: data_dir.into(), has_peers: node.has_peers.clone(), store }
+        let root = data_dir.join(STATE_DIR);
+        let recovered = Arc::new(Recovered::read(root.clone()));
+        for shard in recovered.shards().filter(|it| !files::directory(&root, *it).exists()) {
+            store.iter().for_each(|store| store.set_only_copy(shard, true));
+        }
+        Self { data_dir: data_dir.into(), has_peers: node.has_peers.clone(), recovered, store }
     }
 
     fn store(&self) -> Result<&Arc<dyn SharedFiles>, MachineError> {
@@ -158,6 +171,9 @@ impl Site {
         let in_store = Vec::from_iter(in_store);
         if !in_store.is_empty() {
             self.store()?.remove(&in_store)?;
+        }
+        for shard in &shards {
+            self.recovered.remove(*shard, Term(u64::MAX));
         }
         Ok(remove_shards(&self.data_dir, shards)?)
     }

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_engine::QueryError;
-use coracle_engine::durable::history::{Change, Located, Question, Read, Reply};
+use coracle_engine::durable::history::{Change, Lineage, Located, Question, Read, Reply};
 
 use super::limits::NAME_BYTES_MAX;
-use super::{Entries, Error, Follower, HistoryId, Info, Retention, Start, histories};
+use super::{Entries, Error, Follower, HistoryId, Info, Retention, Start};
 use crate::call::Call;
 use crate::client::LogRequest;
 use crate::limits::{LOG_CATCH_UP_TRIES, LOG_CATCH_UP_WAIT, LOG_LEADER_WAIT};
@@ -94,10 +94,10 @@ impl Feed {
             (self.clone(), self.ask(&Question::Locate(start), Located::with_lineage));
         Call::new(async move {
             let (located, lineage) = reply.await?;
-            let history = histories::current(&lineage, log.shard);
+            let history = lineage.current(log.shard);
             let Some(position) = position else { return Ok((located, history)) };
             let (rollback, consistency) =
-                (histories::rollback(&lineage, log.shard, position), Consistency::Linearizable);
+                (lineage.rollback(log.shard, position), Consistency::Linearizable);
             // A replica that is behind may not have reached the newest history.
             if log.consistency != consistency && (rollback.is_some() || located.from > located.end)
             {
@@ -138,7 +138,7 @@ impl Feed {
         let any = Self { consistency: Consistency::Stale, ..self };
         match any.locate(Start::End).await {
             // A node's own replica can be followed before it has any state.
-            Err(Error::Query(_)) => Ok(HistoryId::default()),
+            Err(Error::Query(_)) => Ok(Lineage::default().current(any.shard)),
             found => Ok(found?.1),
         }
     }

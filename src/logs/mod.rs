@@ -28,7 +28,6 @@
 mod error;
 mod feed;
 mod follower;
-mod histories;
 mod pure;
 
 pub use coracle_engine::HistoryId;

@@ -91,8 +91,8 @@ pub(super) async fn serve<T>(
                 session.copy(&shards, &known).await?;
                 continue;
             }
-            (Request::Import { head, ticket, history }, _) if head.is_valid() => {
-                session.import(&head, ticket, history).await?
+            (Request::Import { head, ticket, history, origin }, _) if head.is_valid() => {
+                session.import(&head, ticket, (HistoryId(history), ShardId(origin))).await?
             }
             (Request::Inspect(shard), _) => session.inspect(ShardId(shard)).await,
             (request, _) => match session.change_catalog(request).await {
@@ -236,8 +236,13 @@ impl Session<'_> {
         }
     }
 
-    async fn import(&mut self, head: &Head, ticket: u64, history: u64) -> io::Result<Reply> {
-        let seed = Seed { id: head.id(), history: Some(HistoryId(history)) };
+    async fn import(
+        &mut self,
+        head: &Head,
+        ticket: u64,
+        history: (HistoryId, ShardId),
+    ) -> io::Result<Reply> {
+        let seed = Seed { id: head.id(), history: Some(history) };
         let core = self.node.core_of(seed.id.shard).ok_or_else(malformed)?;
         let (mut sender, chunks) = mpsc::channel(0);
         match core.import(Import { seed, ticket, layers: head.layers(), chunks }).await {

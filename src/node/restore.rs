@@ -264,7 +264,10 @@ impl Restore {
         nth: usize,
     ) -> Result<(), Failure> {
         let state = &self.backup.shards[nth];
-        let seed = Seed { id: state.head.id(), history: Some(NewCluster::history(self.uuid)) };
+        let seed = Seed {
+            id: state.head.id(),
+            history: Some((NewCluster::history(self.uuid), state.head.id().shard)),
+        };
         let voters = Configuration::of_voters(self.cluster.voters(nth, state))?;
         let read = async |at: usize, mut buf: AlignedBuf| {
             let restore = self.clone();

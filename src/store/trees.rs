@@ -219,7 +219,7 @@ impl Trees {
         !lock(&self.only_copies).iter().copied().any(affected) && (self.node.has_peers)()
     }
 
-    /// Records whether this node holds the only replica of a created shard.
+    /// Records whether this node holds the only replica of a shard.
     pub(super) fn set_only_copy(&self, shard: ShardId, is_only_copy: bool) {
         let mut shards = lock(&self.only_copies);
         if is_only_copy {

@@ -10,7 +10,7 @@ use crate::machine::layers::Layer;
 use crate::machine::versions::Marker;
 use crate::raft::{Entry, EntryKind, HardState, VotingStatus};
 use crate::snapshot::SnapshotId;
-use crate::{HistoryId, Term};
+use crate::{HistoryId, ShardId, Term};
 
 /// A part of the copy of a replica's state. A copy that lacks [`Part::End`] was interrupted.
 #[derive(Debug)]
@@ -34,14 +34,17 @@ pub enum Part {
 pub struct Seed {
     /// The snapshot that holds the restored state.
     pub id: SnapshotId,
-    /// The history that begins after the snapshot. The catalog has none.
-    pub history: Option<HistoryId>,
+    /// The history that begins after the snapshot, and the shard that was backed up. The catalog has none.
+    pub history: Option<(HistoryId, ShardId)>,
 }
 
 impl Seed {
     /// Returns the entry that follows the snapshot.
     pub(crate) fn entry(&self) -> Entry {
-        let payload = self.history.map(|id| Marker::History(id).encode()).unwrap_or_default();
+        let payload = self
+            .history
+            .map(|(id, origin)| Marker::History(id, origin).encode())
+            .unwrap_or_default();
         Entry { term: self.term(), index: self.id.index.next(), kind: EntryKind::Noop, payload }
     }
 

@@ -38,6 +38,11 @@ pub trait MachineFiles: Send + Sync + 'static {
     /// Records that a shard's files are [damaged](MachineError::damaged), so that the next
     /// [`open`](Self::open) does not use them.
     fn mark_damaged(&self, shard: ShardId);
+
+    /// Reports, after a job, that the shard had several voters at its last applied entry, which is
+    /// from `term`.
+    #[doc(hidden)]
+    fn note_other_voters(&self, _shard: ShardId, _term: crate::Term) {}
 }
 
 /// The durable state machines of a core. See [`Core::open_with`](crate::core::Core::open_with).

@@ -42,6 +42,13 @@ pub(crate) enum Failure {
 pub(super) struct FilesInUse(Arc<(Arc<dyn MachineFiles>, ShardId)>);
 
 impl FilesInUse {
+    fn note_voters(&self, progress: &Progress) {
+        let (files, shard) = &*self.0;
+        if progress.configuration.incoming().len() > 1 {
+            files.note_other_voters(*shard, progress.term);
+        }
+    }
+
     fn mark_if_damaged<T>(&self, result: &Result<T, MachineError>) {
         let (files, shard) = &*self.0;
         if result.as_ref().is_err_and(MachineError::is_damage) {
@@ -371,6 +378,7 @@ impl Worker {
             let mut stack = stack.ok_or_else(|| MachineError::failed("it has stopped"))?;
             let run = || Scope::new(stack.progress().in_effect).run(|| job(&mut stack));
             let result = contain_panic(run).unwrap_or_else(panicked);
+            files.note_voters(stack.progress());
             // Unreadable data is not damage, whatever the machine returned afterwards. Once the
             // machine is dropped, another shard may replace shared files, so the mark comes first.
             if !scope::has_unreadable() && stack.has_machine() {

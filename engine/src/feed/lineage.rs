@@ -15,7 +15,7 @@ use std::str::FromStr;
 use bytes::{Buf, BufMut};
 
 use super::limits::HISTORIES_MAX;
-use crate::{HistoryId, LogIndex};
+use crate::{HistoryId, LogIndex, ShardId};
 
 /// How far a reader has read a feed. Unlike a number alone, it lets the reader learn that a restore
 /// or a recovery has undone events that it has seen.
@@ -56,32 +56,35 @@ impl FromStr for FeedPosition {
 /// The current history of a shard, and the earlier ones that led to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lineage {
-    current: HistoryId,
+    /// It is 0 in the first history.
+    pub(crate) current: HistoryId,
     /// The end of the feed in each earlier history, oldest first.
     ends: Vec<FeedPosition>,
 }
 
 impl Lineage {
-    /// Returns the current history.
+    /// Returns the current history of `shard`. The first one of a created shard has the shard's id, so
+    /// that readers notice if it is lost or deleted, and another one is created with its name.
     #[must_use]
-    pub fn current(&self) -> HistoryId {
-        self.current
+    pub fn current(&self, shard: ShardId) -> HistoryId {
+        if self.is_first() && !shard.is_fixed() { HistoryId(shard.0.into()) } else { self.current }
     }
 
     /// Returns the number from which the events that a reader has seen may have been undone, or `None`
     /// if the shard has them all. An unknown history may have diverged anywhere.
     #[must_use]
-    pub fn rollback(&self, position: FeedPosition) -> Option<u64> {
+    pub fn rollback(&self, shard: ShardId, position: FeedPosition) -> Option<u64> {
         let known = self.ends.iter().find(|end| end.history == position.history);
         let end = known.map_or(1, |end| end.next);
-        (position.history != self.current && position.next > end).then_some(end)
+        let is_current = [self.current, self.current(shard)].contains(&position.history);
+        (!is_current && position.next > end).then_some(end)
     }
 
-    /// Ends the current history at the feed's `end`, unless it is `history`.
-    pub(crate) fn begin(&mut self, history: HistoryId, end: LogIndex) {
+    /// Ends the current history of `origin` at the feed's `end`, unless it is `history`.
+    pub(crate) fn begin(&mut self, history: HistoryId, origin: ShardId, end: LogIndex) {
         if history != self.current {
             self.ends.drain(..self.ends.len().saturating_sub(HISTORIES_MAX - 1));
-            self.ends.push(FeedPosition::new(self.current, end.0));
+            self.ends.push(FeedPosition::new(self.current(origin), end.0));
             self.current = history;
         }
     }
@@ -115,12 +118,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_position_in_a_deleted_shard_is_invalid_in_its_successor_and_in_copies_of_that() {
+        let [deleted, successor, copy] = [1, 2, 3].map(|it| ShardId(ShardId::CATALOG.0 + it));
+        let mut lineage = Lineage::default();
+        let saved = [deleted, successor].map(|it| FeedPosition::new(lineage.current(it), 100));
+        assert_eq!(saved.map(|it| lineage.rollback(successor, it)), [Some(1), None]);
+        lineage.begin(HistoryId(u64::MAX), successor, LogIndex(500));
+        assert_eq!(saved.map(|it| lineage.rollback(copy, it)), [Some(1), None]);
+    }
+
+    #[test]
     fn a_position_is_valid_up_to_the_end_of_its_history() {
         let mut lineage = Lineage::default();
         for (history, end) in [(7, 5), (7, 6), (9, 20)] {
-            lineage.begin(HistoryId(history), LogIndex(end));
+            lineage.begin(HistoryId(history), ShardId(0), LogIndex(end));
         }
-        let rollback = |lineage: &Lineage, text: &str| text.parse().map(|it| lineage.rollback(it));
+        let rollback =
+            |lineage: &Lineage, text: &str| text.parse().map(|it| lineage.rollback(ShardId(0), it));
         for text in ["0:5", "7:20", "9:99", "8:1"] {
             assert_eq!(rollback(&lineage, text), Ok(None), "{text}");
         }
@@ -132,7 +146,9 @@ mod tests {
         assert_eq!(bytes, [9, 0, 5, 7, 20].map(u64::to_le_bytes).as_flattened());
         assert_eq!(Lineage::decode(&bytes).as_ref(), Some(&lineage));
 
-        (10..).take(HISTORIES_MAX).for_each(|id| lineage.begin(HistoryId(id), LogIndex(30)));
+        (10..)
+            .take(HISTORIES_MAX)
+            .for_each(|id| lineage.begin(HistoryId(id), ShardId(0), LogIndex(30)));
         assert_eq!(rollback(&lineage, "9:31"), Ok(Some(30)));
         assert_eq!(rollback(&lineage, "7:20"), Ok(Some(1)), "it is forgotten");
     }

@@ -172,7 +172,7 @@ impl Services {
 
     /// Returns the argument for [`effects::collect`].
     pub(crate) fn lend(&mut self) -> (Option<Box<Clock>>, HistoryId) {
-        (self.clock.take(), self.lineage.current())
+        (self.clock.take(), self.lineage.current)
     }
 
     /// Takes the result of [`effects::collect`].
@@ -196,8 +196,8 @@ impl Services {
                 Ok(matches!(marker, Marker::Fire(_)).then(|| clock.fire()).flatten())
             }
             Marker::Feed => self.start_feed().map(|_| None),
-            Marker::History(id) => {
-                self.lineage.begin(id, self.feed().map_or(LogIndex(1), History::end));
+            Marker::History(id, origin) => {
+                self.lineage.begin(id, origin, self.feed().map_or(LogIndex(1), History::end));
                 Ok(None)
             }
             _ => Ok(None),

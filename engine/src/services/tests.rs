@@ -155,7 +155,7 @@ fn the_encoding_does_not_change() {
 fn a_history_is_stored_and_sent_even_if_the_feed_has_not_started() {
     let [mut services, mut opened, mut loaded] =
         [(); 3].map(|()| Services::in_memory(Retention::new()));
-    services.apply_marker(Marker::History(HistoryId(7))).unwrap();
+    services.apply_marker(Marker::History(HistoryId(7), crate::ShardId(0))).unwrap();
     let records = services.commit(LogIndex(1)).unwrap().into_iter();
     opened.open(&records.map(|(number, it)| (number, it.unwrap())).collect()).unwrap();
     loaded.clear().unwrap();

@@ -169,6 +169,19 @@ impl<D: Disk> StoredCore<D> {
         shards: u32,
         depth: Depth,
     ) -> Result<Self, StoredError> {
+        Self::read_with(disk, log_id, shards, depth, Vec::new()).await
+    }
+
+    /// Like [`read`](Self::read), with `checkpoints` in place of the stored snapshots of their shards.
+    /// They describe where the files of durable machines end.
+    #[doc(hidden)]
+    pub async fn read_with(
+        disk: D,
+        log_id: [u8; 16],
+        shards: u32,
+        depth: Depth,
+        checkpoints: Vec<Manifest>,
+    ) -> Result<Self, StoredError> {
         let opened = SnapshotStore::open(ReadOnly(disk.clone()), log_id).await;
         let (store, inventory) = opened.map_err(StoredError::Snapshots)?;
         let mut reading = Reading::new(shards, depth);
@@ -205,6 +218,7 @@ impl<D: Disk> StoredCore<D> {
                 let _ = store.discard(manifest.id).await;
             }
         }
+        newest.extend(checkpoints.into_iter().map(|it| (it.id.shard, Rc::new(it))));
         let ids = newest.iter().map(|(shard, it)| (*shard, (it.id.index, it.id.term))).collect();
         let found = recovery.finish(&ids)?;
         let of = |(shard, replica)| {

@@ -297,11 +297,13 @@ impl<D: Disk> Rebuild<D> {
         manifest: &Manifest,
         configuration: &Configuration,
     ) -> Result<(), RebuildError> {
-        let mut chunks = from.store.reader(manifest.id).await?.sequential(0);
         let mut writer = self.store.create(manifest.id).await?;
-        while let Some(piece) = chunks.next().await {
-            let piece = piece?;
-            writer.put(piece.buf, piece.len).await?;
+        // A checkpoint has no chunks, and may have no file either.
+        if !manifest.chunks.is_empty() {
+            let mut chunks = from.store.reader(manifest.id).await?.sequential(0);
+            while let Some(piece) = chunks.next().await.transpose()? {
+                writer.put(piece.buf, piece.len).await?;
+            }
         }
         writer.finish(configuration.clone()).await?;
         Ok(())

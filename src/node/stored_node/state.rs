@@ -13,7 +13,7 @@ use coracle_engine::{CoreId, ShardId};
 
 use super::{Listing, StoredNode, Successor};
 use crate::durable::salvage::{self, OwnFiles};
-use crate::durable::{STATE_DIR, shards_with_files};
+use crate::durable::{Recovered, STATE_DIR, shards_with_files};
 use crate::node::data_dir::catalog_copy::CatalogCopy;
 use crate::node::data_dir::created_layers::{self, Recorder};
 use crate::node::data_dir::{DataDirError, balancer_record, io_error, layer_record};
@@ -114,6 +114,8 @@ pub struct Inherited<'a> {
     pub from: &'a StoredState,
     /// Whether its files are copied. Otherwise, its log or its snapshot rebuilds them.
     pub has_files: bool,
+    /// The term in which it becomes the only voter, unless it keeps its members.
+    pub alone_from: Option<crate::Term>,
 }
 
 impl Successor {
@@ -160,6 +162,8 @@ impl Successor {
                 .filter(|it| CoreId::hosting(it.shard, node.shards(), node.cores()) == core);
             copy_keys(own.map(|it| (it.shard, &it.from.trees)), &root, core)?;
         }
+        let alone = copied().filter_map(|it| Some((it.shard, it.alone_from?)));
+        Recovered::write(&root, &Vec::from_iter(alone))?;
         Ok(File::open(root)?.sync_all()?)
     }
 }

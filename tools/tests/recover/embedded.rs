@@ -165,6 +165,12 @@ fn survivors_recover_together_and_then_as_one_node() {
     shards.retain(|_, shard| shard["left_alone"] == true);
     assert_eq!((Vec::from_iter(shards.into_keys()), &plan["given_up"]), (vec![1], &json!([3, 4])));
 
+    let old = format!("{one}.before-recovery");
+    fails(&["recover", &old, "--with", &first, &second, "--yes"], "moved since its survey");
+
+    // The only copy of a shard is not set aside after damage.
+    fs::write(format!("{two}/state/shard-{votes}.rebuild"), "").unwrap();
+
     // The lost nodes come back too, with a majority of the old shards.
     (1..=4).for_each(|id| nodes.start(id));
     let stored = coracle::stored_node::StoredNode::read(one.as_ref()).unwrap();
@@ -210,6 +216,8 @@ fn survivors_recover_together_and_then_as_one_node() {
     });
     nodes.running.clear();
 
+    assert_eq!(fs::read_dir(format!("{one}/state/recovered")).unwrap().count(), 0);
+
     // A healthy cluster may be an old copy, so all its shards need a new history.
     let ([first, second], to) = ([&one, &two].map(describe), format!("{one}.copy"));
     let plan = tool::json(&["recover", &one, "--with", &first, &second, "--to", &to, "--yes"]);
@@ -225,6 +233,35 @@ fn survivors_recover_together_and_then_as_one_node() {
     nodes.start(1);
     check(&nodes.client(1), 3);
     assert_eq!(records(&nodes.client(1), "orders", newest), Ok(Vec::new()));
+}
+
+#[test]
+fn a_log_outlives_its_checkpoint() {
+    let mut nodes = Embedded::new(1, 1);
+    let dir = nodes.configs[&1].data_dir.clone();
+    let client = nodes.client(1);
+    let log = client.create::<Log>("orders", "topic").wait().unwrap();
+    log.write("flushed").wait().unwrap();
+    // The log of a restored shard begins at its checkpoint.
+    let backups = nodes.root.path().join("backups");
+    client.backup(&*backups).wait().unwrap();
+    client.restore_shard(&*backups, "orders", "copy").wait().unwrap();
+    let copy = client.shard::<Log>("copy").wait().unwrap();
+    nodes.running[&1].handle().snapshot(copy.id()).wait().unwrap();
+    let checkpoint = dir.join(format!("state/shard-{}/checkpoint", copy.id()));
+    let flushed = fs::read(&checkpoint).unwrap();
+    copy.write("logged").wait().unwrap();
+    nodes.running.clear();
+    fs::write(checkpoint, flushed).unwrap();
+    let prefix = format!("core-000/snap-{:08x}", copy.id().0);
+    let lost = digest(&dir).into_keys().filter(|name| text(name).starts_with(&prefix));
+    assert_ne!(lost.inspect(|name| fs::remove_file(dir.join(name)).unwrap()).count(), 0);
+
+    let clone = nodes.root.path().join("clone");
+    tool::json(&["recover", text(&dir), "--to", text(&clone), "--yes"]);
+    nodes.configs.get_mut(&1).unwrap().data_dir = clone;
+    nodes.start(1);
+    assert_eq!(records(&nodes.client(1), "copy", Start::First).unwrap(), ["flushed", "logged"]);
 }
 
 #[test]

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use crate::{HistoryId, Term};
+use crate::{HistoryId, ShardId, Term};
 
 /// The payload of a no-op entry. Leaders append markers only once all nodes support them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,8 +22,8 @@ pub enum Marker {
     Fire(u64),
     /// The shard has a feed from here on.
     Feed,
-    /// A restore or a recovery begins this history.
-    History(HistoryId),
+    /// A restore or a recovery begins this history, with the state of this shard.
+    History(HistoryId, ShardId),
 }
 
 impl Marker {
@@ -40,7 +40,9 @@ impl Marker {
             Self::Time(now_ms) => [&[4], &now_ms.to_le_bytes()[..]].concat().into(),
             Self::Fire(now_ms) => [&[5], &now_ms.to_le_bytes()[..]].concat().into(),
             Self::Feed => Bytes::from_static(&[6]),
-            Self::History(id) => [&[7], &id.0.to_le_bytes()[..]].concat().into(),
+            Self::History(id, origin) => {
+                [&[7], &id.0.to_le_bytes()[..], &origin.0.to_le_bytes()].concat().into()
+            }
         }
     }
 
@@ -54,8 +56,9 @@ impl Marker {
             [4, ref time @ ..] => Some(Self::Time(u64::from_le_bytes(time.try_into().ok()?))),
             [5, ref time @ ..] => Some(Self::Fire(u64::from_le_bytes(time.try_into().ok()?))),
             [6] => Some(Self::Feed),
-            [7, ref id @ ..] => {
-                Some(Self::History(HistoryId(u64::from_le_bytes(id.try_into().ok()?))))
+            [7, ref id @ .., a, b, c, d] => {
+                let id = HistoryId(u64::from_le_bytes(id.try_into().ok()?));
+                Some(Self::History(id, ShardId(u32::from_le_bytes([a, b, c, d]))))
             }
             _ => None,
         }
@@ -119,7 +122,7 @@ mod tests {
             (Marker::Checked, b"\x01"),
             (Marker::Switch(0x0102), b"\x02\x02\x01\0\0"),
             (Marker::Verify, b"\x03"),
-            (Marker::History(HistoryId(9)), b"\x07\x09\0\0\0\0\0\0\0"),
+            (Marker::History(HistoryId(9), ShardId(3)), b"\x07\x09\0\0\0\0\0\0\0\x03\0\0\0"),
         ];
         for (marker, bytes) in markers {
             assert_eq!((&marker.encode()[..], Marker::decode(bytes)), (bytes, Some(marker)));

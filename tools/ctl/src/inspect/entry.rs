@@ -45,7 +45,7 @@ pub fn text(shard: ShardId, entry: &StoredEntry<'_>) -> String {
             Some(Marker::Fire(now_ms)) => {
                 format!("a timer that is due at {now_ms} ms since 1970 fires")
             }
-            Some(Marker::History(id)) => format!("history {} begins", id.0),
+            Some(Marker::History(id, _)) => format!("history {} begins", id.0),
             Some(Marker::Feed) => "the shard has a feed".to_owned(),
             _ => "a leader began its term".to_owned(),
         },

@@ -294,7 +294,7 @@ fn check_surveys(own: &Survey, given: &[Survey], plan: &Plan) -> Result<(), CtlE
         }
         (None, _) => format!("--with also needs the survey of {dir} itself"),
         (Some(then), _) if *then != own.contents => format!(
-            "{dir} has changed since its survey. Put back the old directories of any nodes that \
+            "{dir} was changed or moved since its survey. Put back the old directories of any nodes that \
              were recovered already, and start again with new surveys"
         ),
         (_, Some(outsider)) => format!(

@@ -2,6 +2,7 @@
 //! so that each node can make the same plan without the data of the others.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
 
@@ -13,7 +14,9 @@ use coracle::stored_node::{
 };
 use coracle::{CoreId, Layer, LogIndex, ShardId};
 use coracle_engine::durable::Applied;
+use coracle_engine::log::ShardError;
 use coracle_engine::raft::{EntryKind, VotingStatus};
+use coracle_engine::snapshot::{Manifest, SnapshotId};
 use coracle_engine::stored::{Depth, StoredCore, StoredEntry, StoredShard};
 use coracle_wal::mem::run_to_end;
 use serde::{Deserialize, Serialize};
@@ -48,6 +51,9 @@ pub(super) struct Survey {
 pub(super) struct Contents {
     pub cluster: Cluster,
     pub node: u64,
+    /// The status change time of its directory, in seconds and nanoseconds. A recovery renames the
+    /// directory, so that the survey cannot give its identity to a second one.
+    pub changed_at: (i64, i64),
     pub members: BTreeSet<u64>,
     pub first_voters: BTreeSet<u64>,
     /// False for the key-value server, whose snapshots hold nothing but its keys.
@@ -234,7 +240,8 @@ impl Survivor {
         let stored = Stored::read(node.path(), Depth::Whole).map_err(unfit)?;
         let mut this = Self { stored, state: StoredState::open(node).map_err(unfit)?, _lock: lock };
         let survey = this
-            .survey()
+            .replace_lost_checkpoints()
+            .and_then(|()| this.survey())
             .map_err(|error| unfit(format!("cannot read {}: {error}", node.path().display())))?;
         // A checkpoint without its files must not be copied.
         for core in this.stored.logs.iter_mut().flat_map(|logs| &mut logs.found) {
@@ -244,6 +251,36 @@ impl Survivor {
             }
         }
         Ok((this, survey))
+    }
+
+    /// Continues each log that lacks only its checkpoint from the files of its machine, as a node does.
+    fn replace_lost_checkpoints(&mut self) -> Result<(), Box<dyn std::error::Error>> {
+        let node = &self.stored.node;
+        for logs in &mut self.stored.logs {
+            let Ok(core) = &mut logs.found else { continue };
+            let mut checkpoints = Vec::new();
+            for (&shard, stored) in &core.shards {
+                if let Err(unusable) = &stored.replica
+                    && let ShardError::SnapshotMissing { base, .. } = unusable.error
+                    && let StateFiles::EndAt(at) | StateFiles::DamagedFeed(at, _) =
+                        self.state.examine(shard)?
+                    && at.index >= base
+                    && at.is_from(node.log_id(CoreId(0)))
+                {
+                    let id = SnapshotId { shard, index: at.index, term: at.term };
+                    checkpoints.push(Manifest::new(id, at.configuration, Vec::new())?);
+                }
+            }
+            if !checkpoints.is_empty() {
+                let (disk, id) =
+                    (FileDisk::reading(&node.core_dir(logs.core)), node.log_id(logs.core));
+                let read =
+                    StoredCore::read_with(disk, id, node.shards(), Depth::Whole, checkpoints);
+                *core = run_to_end(read)?;
+                core.shards.retain(|id, _| !node.directory().is_deleted(*id));
+            }
+        }
+        Ok(())
     }
 
     fn core_of(&self, shard: ShardId) -> Option<&StoredCore<FileDisk>> {
@@ -279,6 +316,7 @@ impl Survivor {
         let contents = Contents {
             cluster: Cluster::of(node),
             node: node.node().0,
+            changed_at: node.path().metadata().map(|it| (it.ctime(), it.ctime_nsec()))?,
             members: node.member_table().members().map(|record| record.id.0).collect(),
             first_voters: node.first_voters().iter().map(|node| node.0).collect(),
             has_histories,

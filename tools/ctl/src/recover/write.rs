@@ -73,7 +73,13 @@ pub(super) fn node(recovery: &Recovery, dir: &Path) -> Result<(), String> {
             ),
             Fate::Absent(_) => return None,
         };
-        Some(Inherited { shard: shard.shard, from: &from.state, has_files: replica.has_files })
+        let alone_from = (!recovery.leaves_alone(shard)).then_some(shard.term);
+        Some(Inherited {
+            shard: shard.shard,
+            from: &from.state,
+            has_files: replica.has_files,
+            alone_from,
+        })
     });
     successor.finish_with(&Vec::from_iter(inherited), &plan.created).map_err(|it| it.to_string())
 }
@@ -142,13 +148,14 @@ async fn write_shards(
                 .await?;
         }
     }
-    let marker = recovery.plan.history.map(|id| (EntryKind::Noop, Marker::History(id).encode()));
     for plan in recovered {
         let (shard, index, term) = (plan.shard, plan.last, Term(plan.replica.last.0));
         if !has_log(plan) {
             to.start_after(SnapshotId { shard, index, term }, &start(plan, &alone)).await?;
         }
-        to.extend(shard, (index.next(), plan.term), Vec::from_iter(marker.clone())).await?;
+        let marker =
+            recovery.plan.history.map(|id| (EntryKind::Noop, Marker::History(id, shard).encode()));
+        to.extend(shard, (index.next(), plan.term), Vec::from_iter(marker)).await?;
     }
     Ok(())
 }
