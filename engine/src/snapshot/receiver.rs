@@ -190,6 +190,7 @@ async fn begin<D: Disk>(
     Ok(file)
 }
 
+/// Creates the chunk file at its full size, so that a full disk is noticed before the download.
 async fn new_chunks<D: Disk>(
     shared: &Shared<D>,
     manifest: &Manifest,

@@ -1,5 +1,5 @@
 //! [`AnnouncedLeaders`]: the leaders and members of the shards that this node is not a member of,
-//! as their leaders have announced them (`leader_announcer.rs`).
+//! as their leaders have announced them (`announcer.rs`).
 //!
 //! The announcement with the latest term takes precedence over the local replica, which may be
 //! blank or may have missed its own removal. Its leader counts only while that core responds and

@@ -3,7 +3,7 @@
 //! sees them.
 //!
 //! # Shards that this node is not a member of
-//! Their leaders announce themselves (`leader_announcer.rs`, `announced_leaders.rs`).
+//! Their leaders announce themselves (`announcer.rs`, `announced.rs`).
 //!
 //! # Unreachable leaders
 //! While a core cannot reach a member, it asks its other peers about that member twice per election
