@@ -14,7 +14,8 @@
 //! catalog (`balancer`). Without it, this crate depends only on the engine and the log.
 //!
 //! # Probes that runs do not reach
-//! - `own_vote_awaited`: votes are requested only once the candidate's own vote is durable.
+//! - `own_vote_awaited`: in a transfer, a majority would have to vote before the candidate's own vote
+//!   is durable. The model checker covers this.
 //! - `completed_after_failure`: a write would have to complete at the instant that another fails.
 //! - `recovery_unlinked_batch`: only a mix of two copies of a log breaks the link.
 //! - `ack_waited_for_term`: a leader's first append carries its no-op, which covers the term.
