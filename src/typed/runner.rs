@@ -2,6 +2,7 @@
 
 use std::any::type_name;
 use std::cell::{Cell, OnceCell};
+use std::hint::black_box;
 use std::marker::PhantomData;
 
 use bytes::BytesMut;
@@ -71,7 +72,9 @@ impl<M: Machine> Runner<M> {
             self.decode_unchecked(entry)
         };
         let command = command.ok()?;
-        let result = Context::run(rows, &self.checked, entry.index, |cx| state.apply(cx, command));
+        // An indirect call is never inlined, so profiles name the method even without debug information.
+        let apply = black_box(M::apply as fn(&mut M, &mut Context<M>, _) -> _);
+        let result = Context::run(rows, &self.checked, entry.index, |cx| apply(state, cx, command));
         digests::sample(entry.index, || format::digest(&result).unwrap_or(0).into());
         Some(result)
     }
@@ -132,7 +135,8 @@ impl<M: Machine> Runner<M> {
     pub(crate) fn query(&self, state: &M, rows: &dyn Rows, request: &[u8], reply: &mut BytesMut) {
         let failure = OnceCell::new();
         let tables = Tables { access: Access::Query(rows, &failure), checked: &self.checked };
-        let result = format::decode_request(request).map(|query| state.query(&tables, query));
+        let answer = black_box(M::query as fn(&M, &Tables, _) -> _);
+        let result = format::decode_request(request).map(|query| answer(state, &tables, query));
         match failure.into_inner().map_or(result, Err) {
             Ok(result) => format::put_result(&result, reply),
             Err(reason) => format::put_undecodable(&reason, reply),
