@@ -10,6 +10,9 @@ use std::{env, fs, io};
 #[allow(dead_code)]
 #[path = "src/guards.rs"]
 mod guards;
+#[allow(dead_code)]
+#[path = "src/violation.rs"]
+mod violation;
 
 const ENGINE: &str = "../../engine/src";
 
@@ -64,7 +67,9 @@ fn add_switches(file: &str, mut text: String) -> String {
         let count = text.matches(code).count();
         assert!(count == 1, "{file} has `{code}` {count} times; update `{name}` in guards.rs");
         let is_removed = format!("crate::guards::is_removed({name:?})");
-        text = text.replace(code, &format!("(if {is_removed} {{ {without} }} else {{ {code} }})"));
+        let value = code.trim_start_matches("=> ");
+        let switch = format!("(if {is_removed} {{ {without} }} else {{ {value} }})");
+        text = text.replace(code, &code.replace(value, &switch));
     }
     text
 }

@@ -2,6 +2,7 @@
 
 use crate::NodeId;
 use crate::cluster::Fate;
+use crate::limits::LEAVING_BEATS;
 use crate::node::Input::{
     self, AskIfRemoved, Crash, Forget, Heartbeat, LoseDisk, Propose, Reconfigure, Timeout, Transfer,
 };
@@ -10,20 +11,32 @@ use crate::raft::Message;
 use crate::raft::membership::Change;
 use crate::scenario::{Ids, Scenario};
 
-/// The scenarios that `--quick` runs, with at most one late delivery.
-pub const QUICK: &[&str] = &[
-    "figure-8",
-    "known-commit",
-    "reads",
-    "lost-disk",
-    "lost-vote",
-    "first-commit",
-    "early-vote",
-    "competing-changes",
-    "non-voter",
-    "rollback-inherited",
-    "late-notice",
-    "shared-ack-lost-vote",
+/// The scenarios that `--quick` runs, each with its limit on late deliveries.
+pub const QUICK: &[(&str, usize)] = &[
+    ("figure-8", 0),
+    ("known-commit", 1),
+    ("reads", 1),
+    ("new-leader-read", 1),
+    ("read-after-restart", 1),
+    ("leader-write", 1),
+    ("refused-rivals", 1),
+    ("lost-disk", 1),
+    ("lost-vote", 1),
+    ("first-commit", 1),
+    ("early-vote", 1),
+    ("repeated-transfer", 1),
+    ("competing-changes", 0),
+    ("two-changes", 1),
+    ("joint-shrink", 0),
+    ("joint-grow", 0),
+    ("non-voter", 1),
+    ("rollback", 0),
+    ("rollback-lost-disk", 0),
+    ("rollback-inherited", 0),
+    ("rollback-freeing", 0),
+    ("notice-lost-disk", 0),
+    ("late-notice", 1),
+    ("shared-ack-lost-vote", 1),
 ];
 
 const ALL: Ids = &[1, 2, 3, 4];
@@ -57,6 +70,25 @@ fn basics() -> Vec<Scenario> {
         led(voters(3))
             .explore("reads", 2, &[(&[1], READ), (ALL, READ), (&[2], Timeout)])
             .reaching(&["leader_read", "follower_read", "read_waited_for_commit"]),
+        // Node 2 leads, unaware that node 1 has committed entry 2.
+        led(voters(3))
+            .then(1, Propose, &[2])
+            .then_with(2, Timeout, &[3], lose_appends)
+            .explore("new-leader-read", 1, &[(&[2], Heartbeat), (ALL, READ)])
+            .reaching(&["read_waited_for_commit", "leader_read", "follower_read"]),
+        led(voters(3))
+            .explore(
+                "read-after-restart",
+                1,
+                &[(&[2], READ), (&[2], Crash), (&[1], Propose), (&[2], READ)],
+            )
+            .reaching(&["follower_read"]),
+        led(voters(3))
+            .explore("leader-write", 1, &[(&[1], Propose), (&[1], Crash)])
+            .reaching(&["leader_durable_last"]),
+        led(Settings { refuses_rivals: true, ..voters(3) })
+            .explore("refused-rivals", 1, &[(&[2], Timeout), (&[3], Timeout), (&[1], Crash)])
+            .reaching(&["follower_ignored_rival", "pre_vote_asked_at_once", "leader_elected"]),
     ]
 }
 
@@ -86,10 +118,7 @@ fn lost_data() -> Vec<Scenario> {
         // Node 1 is the first leader. Its entry is durable only on node 2.
         founded()
             .then_with(1, Timeout, &[2], delay_votes)
-            .then_late_arrives(&[2], |to, input| match (to, input) {
-                (1, Input::Written) => Fate::Delay,
-                _ => Fate::Arrive,
-            })
+            .then_late_arrives(&[2], delay_writes_of_first)
             .then(2, LoseDisk, NONE)
             .explore(
                 "first-commit",
@@ -104,6 +133,13 @@ fn lost_data() -> Vec<Scenario> {
                 &[(&[1], Timeout), (&[2], LoseDisk), (&[2], Timeout), (&[3], Timeout)],
             )
             .reaching(&["blank_gives_up_vote"]),
+        founded()
+            .explore(
+                "first-leader-lost-disk",
+                1,
+                &[(&[1], Timeout), (&[1], LoseDisk), (&[1], Timeout), (&[1, 2], Timeout)],
+            )
+            .reaching(&["blank_gives_up_vote", "readmission_appended"]),
     ]
 }
 
@@ -130,10 +166,23 @@ fn early_votes() -> Vec<Scenario> {
             .then(1, Crash, NONE)
             .explore("early-vote-lost-disk", 1, &[(ALL, Timeout), (ALL, Timeout)])
             .reaching(&["vote_for_earlier_candidacy"]),
+        // Node 2 has all votes but its own. Late copies of a heartbeat and of `TimeoutNow` can make it
+        // campaign in the same term after a crash.
+        led(voters(3))
+            .then_with(1, Heartbeat, &[2], |_, _| Fate::Delay)
+            .then_with(1, Transfer(NodeId(2)), ALL, |to, input| match (to, input) {
+                (2, Input::Message(_, Message::TimeoutNow(_), _)) => Fate::Repeat,
+                (2, Input::Written) => Fate::Delay,
+                _ => lose_appends(to, input),
+            })
+            .explore("repeated-transfer", 1, &[(&[2], Crash)])
+            .reaching(&["vote_repeated", "leader_elected"]),
     ]
 }
 
 fn membership() -> Vec<Scenario> {
+    let shrink = Reconfigure(vec![Change::Remove(NodeId(2)), Change::Remove(NodeId(3))]);
+    let grow = Reconfigure(vec![Change::AddVoter(NodeId(2)), Change::AddVoter(NodeId(3))]);
     let replace = Reconfigure(vec![Change::AddVoter(NodeId(4)), Change::Remove(NodeId(1))]);
     vec![
         // The fault of 2015: node 2 leads without knowing of a change that node 1 has begun.
@@ -176,6 +225,26 @@ fn membership() -> Vec<Scenario> {
         led(voters(3))
             .explore("change-lost-disk", 1, &[(&[1], remove(3)), (&[2], LoseDisk), (ALL, Timeout)])
             .reaching(&["readmission_appended", "change_rolled_back"]),
+        led(voters(3))
+            .explore("two-changes", 1, &[(&[1], remove(2)), (&[1], remove(3))])
+            .reaching(&["reconfigured_while_under_way"]),
+        led(voters(3))
+            .explore(
+                "joint-shrink",
+                0,
+                &[(&[1], shrink), (&[1], Crash), (&[1], Timeout), (&[2], Timeout)],
+            )
+            .reaching(&["joint_left_by_leader", "leader_elected"]),
+        // Node 1 was the only voter. Only node 2 has the entry that ends the joint configuration.
+        led(Settings { nodes: 3, ..voters(1) })
+            .then(1, add_learner(2), ALL)
+            .then(1, add_learner(3), ALL)
+            .then(1, Heartbeat, ALL)
+            .then_with(1, grow, ALL, delay_writes_of_first)
+            .then_late_arrives(&[2], delay_writes_of_first)
+            .then(1, Crash, NONE)
+            .explore("joint-grow", 0, &[(&[1], Timeout), (&[2], Timeout)])
+            .reaching(&["joint_left_by_leader", "leader_elected"]),
     ]
 }
 
@@ -263,6 +332,55 @@ fn freeing() -> Vec<Scenario> {
                 ],
             )
             .reaching(&["vote_forgotten", "vote_withheld", "readmitted"]),
+        // Node 3 knows no leader, so it may ask while its removal is uncommitted.
+        led(voters(3))
+            .then(3, Timeout, NONE)
+            .explore(
+                "rollback-freeing",
+                0,
+                &[
+                    (&[1], remove(3)),
+                    (&[3], AskIfRemoved),
+                    (&[1, 3], Crash),
+                    (&[1, 2], Timeout),
+                    (&[1], Heartbeat),
+                ],
+            )
+            .reaching(&["removal_queried_during_change", "change_rolled_back", "replica_freed"]),
+        // A notice for node 3 is in flight, but node 3 is a voter again.
+        led(voters(3))
+            .then(1, remove(3), ALL)
+            .then(1, Heartbeat, ALL)
+            .then(3, Timeout, NONE)
+            .then_with(
+                3,
+                AskIfRemoved,
+                &[1],
+                |to, _| if to == 3 { Fate::Delay } else { Fate::Arrive },
+            )
+            .then(1, add_learner(3), ALL)
+            .then(1, promote(3), ALL)
+            .explore(
+                "notice-lost-disk",
+                1,
+                &[(&[3], LoseDisk), (&[2], Timeout), (&[1], Crash), (&[3], Timeout)],
+            )
+            .reaching(&["recovering_replica_freed", "freed_replica_returned"]),
+        // A vote of node 4 for node 3 is in flight, as is the request for the deciding vote of node 2.
+        // Node 4 has since been freed, has forgotten its vote, and has been added again.
+        led(voters(4))
+            .then_with(3, Timeout, &[2, 4], |to, input| match (to, input) {
+                (2, Input::Message(_, Message::Vote(_), _)) => Fate::Delay,
+                _ => delay_votes(to, input),
+            })
+            .then(1, remove(4), &[2])
+            .then_repeat(LEAVING_BEATS, 1, Heartbeat, &[2])
+            .then(4, AskIfRemoved, &[1])
+            .then(4, Forget, NONE)
+            .then(1, add_learner(4), &[2, 4])
+            .then(1, Heartbeat, &[2, 4])
+            .explore("forgotten-vote", 0, &[(&[1], promote(4)), (&[1], Crash), (&[1, 2], Timeout)])
+            .reaching(&["voted_twice_in_term", "leader_elected"]),
     ]
 }
 
@@ -275,6 +393,13 @@ fn shared_acks() -> Vec<Scenario> {
         late_vote(settings)
             .explore("shared-ack-lost-vote", 1, &[(&[2], LoseDisk), (&[1], Propose)])
             .reaching(&["ack_expanded", "readmission_appended"]),
+        led(settings)
+            .explore(
+                "shared-ack-change",
+                1,
+                &[(&[1], remove(3)), (&[1], add_learner(3)), (&[1], Timeout)],
+            )
+            .reaching(&["ack_expanded", "change_rolled_back"]),
     ]
 }
 
@@ -313,6 +438,10 @@ fn delay_votes(_: u64, input: &Input) -> Fate {
     } else {
         Fate::Arrive
     }
+}
+
+fn delay_writes_of_first(to: u64, input: &Input) -> Fate {
+    if (to, input) == (1, &Input::Written) { Fate::Delay } else { Fate::Arrive }
 }
 
 fn add_learner(id: u64) -> Input {

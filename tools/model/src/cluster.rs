@@ -7,7 +7,9 @@ use smallvec::SmallVec;
 
 use crate::history::History;
 use crate::node::{Input, Node, Settings};
+use crate::raft::Message;
 use crate::shared::Shared;
+use crate::violation::{Kind, Violation};
 use crate::{NodeId, probe, render};
 
 /// An input, and the node that it is for.
@@ -18,10 +20,11 @@ pub struct Cluster {
     pub nodes: SmallVec<[Shared<Node>; 4]>,
     /// The messages and writes that are on time, in order. Only a node's oldest write is listed.
     pub queue: SmallVec<[Delivery; 4]>,
-    /// The messages and writes that may arrive at any later time.
+    /// The messages and writes that may arrive whenever the queue is empty.
     pub late: SmallVec<[Delivery; 2]>,
     pub history: Shared<History>,
-    pub has_lost_disk: bool,
+    /// One bit for each node that has ever lost its disk.
+    lost_disks: u8,
 }
 
 /// The outcome of a message or a write in flight.
@@ -45,7 +48,7 @@ struct Step {
 /// Runs the steps of nodes. Many states of a cluster share the state of a node, so it caches them.
 #[derive(Default)]
 pub struct Runner {
-    steps: FxHashMap<(u64, u64), Result<Step, String>>,
+    steps: FxHashMap<(u64, u64), Result<Step, Violation>>,
     nodes: FxHashSet<Shared<Node>>,
     /// The probes that have yet to be hit.
     pub unreached: Vec<&'static str>,
@@ -60,20 +63,21 @@ impl Runner {
         }
     }
 
-    fn step(&mut self, node: &Shared<Node>, delivery: &Delivery) -> Result<&Step, String> {
+    fn step(&mut self, node: &Shared<Node>, delivery: &Delivery) -> Result<&Step, Violation> {
         let key = (node.fingerprint(), delivery.fingerprint());
         let step = self.steps.entry(key).or_insert_with(|| {
             let mut node = Node::clone(node);
             let sent = catch_unwind(AssertUnwindSafe(|| node.handle(&delivery.1)));
             let probes = probe::HITS.take();
-            let sent = sent.map_err(|_| "the node panics")??.into_iter().map(Shared::new).collect();
+            let sent = sent.map_err(|_| Kind::Fault.because("the node panics"))??;
+            let sent = sent.into_iter().map(Shared::new).collect();
             let write = node.writes.front().map(|_| Shared::new((node.id(), Input::Written)));
             let node = Shared::new(node);
             let node = self.nodes.get(&node).cloned().unwrap_or(node);
             self.nodes.insert(node.clone());
             Ok(Step { node, sent, write, probes })
         });
-        let step = step.as_ref().map_err(String::clone)?;
+        let step = step.as_ref().map_err(Violation::clone)?;
         self.unreached.retain(|probe| !step.probes.contains(probe));
         Ok(step)
     }
@@ -88,7 +92,7 @@ impl Cluster {
             queue: SmallVec::new(),
             late: SmallVec::new(),
             history: Shared::new(History::default()),
-            has_lost_disk: false,
+            lost_disks: 0,
         }
     }
 
@@ -96,14 +100,25 @@ impl Cluster {
         &self.nodes[id.0 as usize - 1]
     }
 
+    /// Returns true if the node has lost its disk, and may not vote yet.
+    pub fn lacks_data(&self, id: NodeId) -> bool {
+        self.lost_disks & 1 << id.0 != 0 && !self.node(id).may_vote()
+    }
+
     /// Passes an input to its node, and checks the safety properties.
-    pub fn deliver(&mut self, delivery: &Delivery, runner: &mut Runner) -> Result<(), String> {
+    pub fn deliver(&mut self, delivery: &Delivery, runner: &mut Runner) -> Result<(), Violation> {
         let id = delivery.0;
         runner.note(|| format!("  {}", render::input(id, &delivery.1)));
         let before = runner.trace.as_ref().map(|_| render::node(self.node(id)));
         let step = runner.step(self.node(id), delivery)?;
+        if let Input::Message(_, Message::ReadIndexReply(notice), _) = &delivery.1
+            && step.node.raft.is_freed()
+            && !self.node(id).raft.is_freed()
+        {
+            self.history.check_freeing(self.node(id), notice.term, &self.nodes)?;
+        }
         self.nodes[id.0 as usize - 1] = step.node.clone();
-        self.has_lost_disk |= matches!(delivery.1, Input::LoseDisk);
+        self.lost_disks |= u8::from(matches!(delivery.1, Input::LoseDisk)) << id.0;
         self.queue.extend(step.sent.iter().cloned());
         match &step.write {
             Some(write) if self.late.contains(write) => {}
@@ -121,7 +136,12 @@ impl Cluster {
     }
 
     /// Applies `fate` to a delivery that was taken from `queue` or `late`.
-    pub fn decide(&mut self, it: &Delivery, fate: Fate, runner: &mut Runner) -> Result<(), String> {
+    pub fn decide(
+        &mut self,
+        it: &Delivery,
+        fate: Fate,
+        runner: &mut Runner,
+    ) -> Result<(), Violation> {
         if matches!(fate, Fate::Delay | Fate::Repeat)
             && let Err(at) = self.late.binary_search_by_key(&it.fingerprint(), Shared::fingerprint)
         {
@@ -140,7 +160,7 @@ impl Cluster {
         input: (NodeId, Input),
         fate: &dyn Fn(&Delivery) -> Fate,
         runner: &mut Runner,
-    ) -> Result<(), String> {
+    ) -> Result<(), Violation> {
         const DELIVERIES_MAX: usize = 1000;
         self.deliver(&Shared::new(input), runner)?;
         for _ in 0..DELIVERIES_MAX {
@@ -150,6 +170,6 @@ impl Cluster {
             let next = self.queue.remove(0);
             self.decide(&next, fate(&next), runner)?;
         }
-        Err("the nodes never stop sending".to_owned())
+        Err(Kind::Fault.because("the nodes never stop sending"))
     }
 }

@@ -2,13 +2,17 @@
 
 use std::sync::Mutex;
 
+use crate::violation::Kind;
+
 /// An expression in the engine, which `build.rs` puts behind a switch in its copy.
 pub struct Guard {
     pub name: &'static str,
     /// The scenario that must fail without the guard.
     pub scenario: &'static str,
+    /// The violation that the search must then find.
+    pub prevents: Kind,
     pub file: &'static str,
-    /// The expression. It must occur once in the file.
+    /// The expression. It must occur once in the file. A leading `=> ` selects a match arm's value.
     pub code: &'static str,
     /// Its replacement.
     pub without: &'static str,
@@ -29,13 +33,23 @@ pub const ALL: &[Guard] = &[
     Guard {
         name: "durable-vote",
         scenario: "election",
+        prevents: Kind::TwoLeaders,
         file: "raft/election.rs",
         code: "self.send_after_durable(from, Message::VoteReply(reply), ready)",
         without: "ready.send(from, Message::VoteReply(reply))",
     },
     Guard {
+        name: "durable-on-leader",
+        scenario: "leader-write",
+        prevents: Kind::LostEntry,
+        file: "raft/leader.rs",
+        code: "=> self.log.durable()",
+        without: "self.log.last_index()",
+    },
+    Guard {
         name: "commit-in-own-term",
         scenario: "figure-8",
+        prevents: Kind::LostEntry,
         file: "raft/leader.rs",
         code: "index >= self.term_start",
         without: "true",
@@ -43,6 +57,7 @@ pub const ALL: &[Guard] = &[
     Guard {
         name: "commit-before-change",
         scenario: "competing-changes",
+        prevents: Kind::LostEntry,
         file: "raft/reconfigure.rs",
         code: "return Err(ReconfigureRefusal::TermNotCommitted)",
         without: "()",
@@ -50,6 +65,7 @@ pub const ALL: &[Guard] = &[
     Guard {
         name: "term-of-known-commit",
         scenario: "known-commit",
+        prevents: Kind::LostEntry,
         file: "raft/election.rs",
         code: "self.log.term_at(mark.index) == Some(mark.term)",
         without: "mark.index <= self.log.last_index()",
@@ -57,13 +73,47 @@ pub const ALL: &[Guard] = &[
     Guard {
         name: "round-of-read",
         scenario: "reads",
+        prevents: Kind::StaleRead,
         file: "raft/leader.rs",
         code: "progress.round.max(m.round)",
         without: "self.reads.round()",
     },
     Guard {
+        name: "commit-before-read",
+        scenario: "new-leader-read",
+        prevents: Kind::StaleRead,
+        file: "raft/leader.rs",
+        code: "!self.has_committed_in_term() || !self.reads.begin(self.log.committed())",
+        without: "!self.reads.begin(self.log.committed())",
+    },
+    Guard {
+        name: "commit-before-follower-read",
+        scenario: "new-leader-read",
+        prevents: Kind::StaleRead,
+        file: "raft/leader.rs",
+        code: "self.has_committed_in_term() && self.quorum_config().has_quorum(confirms)",
+        without: "self.quorum_config().has_quorum(confirms)",
+    },
+    Guard {
+        name: "id-of-read",
+        scenario: "read-after-restart",
+        prevents: Kind::StaleRead,
+        file: "raft/reads.rs",
+        code: "request.id == id",
+        without: "true",
+    },
+    Guard {
+        name: "random-read-ids",
+        scenario: "read-after-restart",
+        prevents: Kind::StaleRead,
+        file: "raft/reads.rs",
+        code: "seed.rotate_left(17)",
+        without: "0_u64",
+    },
+    Guard {
         name: "no-vote-after-loss",
         scenario: "lost-disk",
+        prevents: Kind::LostEntry,
         file: "raft/recovery.rs",
         code: "config.blank.filter(|_| !founds_alone)",
         without: "None",
@@ -71,6 +121,7 @@ pub const ALL: &[Guard] = &[
     Guard {
         name: "no-ack-after-loss",
         scenario: "lost-vote",
+        prevents: Kind::LostEntry,
         file: "raft/leader.rs",
         code: "self.peers[slot].progress.counted",
         without: "self.peers[slot].progress.matched",
@@ -78,6 +129,7 @@ pub const ALL: &[Guard] = &[
     Guard {
         name: "no-read-after-loss",
         scenario: "lost-vote",
+        prevents: Kind::StaleRead,
         file: "raft/leader.rs",
         code: "(node == from && m.voting_status() == VotingStatus::Member)",
         without: "node == from",
@@ -85,6 +137,7 @@ pub const ALL: &[Guard] = &[
     Guard {
         name: "committed-readmission",
         scenario: "lost-vote",
+        prevents: Kind::LostEntry,
         file: "raft/recovery.rs",
         code: "at <= committed",
         without: "true",
@@ -92,6 +145,7 @@ pub const ALL: &[Guard] = &[
     Guard {
         name: "durable-readmission",
         scenario: "joining",
+        prevents: Kind::NoProgress,
         file: "raft/recovery.rs",
         code: "durable <= last",
         without: "false",
@@ -99,6 +153,7 @@ pub const ALL: &[Guard] = &[
     Guard {
         name: "probe-all-voters",
         scenario: "bootstrap-lost-disk",
+        prevents: Kind::LostEntry,
         file: "raft/recovery.rs",
         code: "(self.empty.len() >= peers)",
         without: "self.empty.len() >= peers / 2",
@@ -106,6 +161,7 @@ pub const ALL: &[Guard] = &[
     Guard {
         name: "skip-probed-term",
         scenario: "bootstrap-lost-disk",
+        prevents: Kind::TwoLeaders,
         file: "raft/follower.rs",
         code: "newest > self.term",
         without: "false",
@@ -113,20 +169,71 @@ pub const ALL: &[Guard] = &[
     Guard {
         name: "second-probe",
         scenario: "first-commit",
+        prevents: Kind::LostEntry,
         file: "raft/recovery.rs",
         code: "*newest > Term(0)",
         without: "false",
     },
     Guard {
+        name: "durable-own-vote",
+        scenario: "repeated-transfer",
+        prevents: Kind::TwoLeaders,
+        file: "raft/election.rs",
+        code: "self.own_vote.is_none()",
+        without: "false",
+    },
+    Guard {
         name: "candidacy-id",
         scenario: "early-vote-lost-disk",
+        prevents: Kind::TwoLeaders,
         file: "raft/election.rs",
         code: "m.candidacy == self.candidacy",
         without: "true",
     },
     Guard {
+        name: "one-change-at-a-time",
+        scenario: "two-changes",
+        prevents: Kind::LostEntry,
+        file: "raft/reconfigure.rs",
+        code: "return Err(ReconfigureRefusal::UnderWay { index })",
+        without: "()",
+    },
+    Guard {
+        name: "old-voters-commit",
+        scenario: "joint-shrink",
+        prevents: Kind::LostEntry,
+        file: "raft/quorum.rs",
+        code: "majority_committed(outgoing)",
+        without: "LogIndex(u64::MAX)",
+    },
+    Guard {
+        name: "old-voters-elect",
+        scenario: "joint-shrink",
+        prevents: Kind::TwoLeaders,
+        file: "raft/quorum.rs",
+        code: "majority_vote(outgoing)",
+        without: "VoteResult::Won",
+    },
+    Guard {
+        name: "new-voters-commit",
+        scenario: "joint-grow",
+        prevents: Kind::LostEntry,
+        file: "raft/quorum.rs",
+        code: "majority_committed(incoming)",
+        without: "majority_committed(if outgoing.is_empty() { incoming } else { &mut [] })",
+    },
+    Guard {
+        name: "new-voters-elect",
+        scenario: "joint-grow",
+        prevents: Kind::TwoLeaders,
+        file: "raft/membership.rs",
+        code: "self.incoming.iter().map(&answer)",
+        without: "(if self.is_joint() { &self.outgoing } else { &self.incoming }).iter().map(&answer)",
+    },
+    Guard {
         name: "non-voter-campaigns",
         scenario: "non-voter",
+        prevents: Kind::NoProgress,
         file: "raft/election.rs",
         code: "(self.needed && !configuration.incoming().is_empty())",
         without: "false",
@@ -134,6 +241,7 @@ pub const ALL: &[Guard] = &[
     Guard {
         name: "non-voter-has-no-vote",
         scenario: "non-voter",
+        prevents: Kind::TwoLeaders,
         file: "raft/election.rs",
         code: "self.peer(other).and_then(|slot| self.peers[slot].vote)",
         without: "if !self.quorum_config().is_voter(self.config.id) && other == self.peers[0].id { \
@@ -142,20 +250,74 @@ pub const ALL: &[Guard] = &[
     Guard {
         name: "roll-back-own-change",
         scenario: "rollback-inherited",
+        prevents: Kind::LostEntry,
         file: "raft/rollback.rs",
         code: "index > self.term_start",
         without: "true",
     },
     Guard {
+        name: "roll-back-stored-change",
+        scenario: "rollback",
+        prevents: Kind::TwoChanges,
+        file: "raft/rollback.rs",
+        code: "previous.has_quorum(has_stored)",
+        without: "true",
+    },
+    Guard {
+        name: "roll-back",
+        scenario: "rollback-lost-disk",
+        prevents: Kind::NoProgress,
+        file: "raft/rollback.rs",
+        code: "is_stalled.then_some(index)",
+        without: "None",
+    },
+    Guard {
+        name: "no-contact-after-loss",
+        scenario: "rollback-lost-disk",
+        prevents: Kind::NoProgress,
+        file: "raft/leader.rs",
+        code: "peer.progress.member_contact >= since",
+        without: "peer.progress.contact >= since",
+    },
+    // A removed node stays a peer until its removal is committed. Either of the two checks is
+    // therefore enough, and this removes both.
+    Guard {
+        name: "committed-removal",
+        scenario: "rollback-freeing",
+        prevents: Kind::FreedVoter,
+        file: "raft/removal.rs",
+        code: "(is_settled && is_out)",
+        without: "self.role == Role::Leader && self.has_committed_in_term() \
+                  && !self.configuration().is_member(node)",
+    },
+    Guard {
+        name: "committed-inherited-removal",
+        scenario: "rollback-freeing",
+        prevents: Kind::FreedVoter,
+        file: "raft/removal.rs",
+        code: "is_settled && is_out",
+        without: "self.role == Role::Leader && is_out",
+    },
+    Guard {
         name: "current-notice",
         scenario: "late-notice",
+        prevents: Kind::FreedVoter,
         file: "raft/removal.rs",
         code: "own <= (committed.term, committed.index)",
         without: "true",
     },
     Guard {
+        name: "term-of-notice",
+        scenario: "notice-lost-disk",
+        prevents: Kind::FreedVoter,
+        file: "raft/removal.rs",
+        code: "committed.term >= self.term",
+        without: "true",
+    },
+    Guard {
         name: "no-vote-after-freeing",
         scenario: "freed-voter",
+        prevents: Kind::LostEntry,
         file: "raft/recovery.rs",
         code: "VotingStatus::Returning(state.incarnation)",
         without: "if self.status == VotingStatus::FREED { VotingStatus::Member } \
@@ -164,6 +326,7 @@ pub const ALL: &[Guard] = &[
     Guard {
         name: "shared-ack-of-member",
         scenario: "shared-ack-lost-vote",
+        prevents: Kind::LostEntry,
         file: "transport/acks.rs",
         code: "*reply == self.reply()",
         without: "reply.outcome == self.reply().outcome",
@@ -171,6 +334,7 @@ pub const ALL: &[Guard] = &[
     Guard {
         name: "random-ack-numbers",
         scenario: "shared-ack",
+        prevents: Kind::LostEntry,
         file: "transport/acks.rs",
         code: "random / 2",
         without: "0",

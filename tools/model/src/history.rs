@@ -1,8 +1,10 @@
 //! Raft's safety properties, and the facts about the past that they need.
 
 use crate::node::Node;
+use crate::quorum::has_quorum;
 use crate::shared::Shared;
-use crate::{NodeId, Term};
+use crate::violation::{Kind, Violation};
+use crate::{LogIndex, NodeId, Term};
 
 #[derive(Clone, Debug, Default, Hash)]
 pub struct History {
@@ -31,47 +33,85 @@ impl History {
         })
     }
 
+    /// Returns true if `node` has all committed entries.
+    fn is_in_log_of(&self, node: &Node) -> bool {
+        self.committed.last().is_none_or(|(_, prefix)| {
+            node.prefixes.get(self.committed.len() - 1).is_some_and(|it| it.1 == *prefix)
+        })
+    }
+
     /// Checks that no voter without all committed entries could get a majority. This finds a loss
     /// even if the scenario has no timeout left for that election.
-    pub fn check_candidates(&self, nodes: &[Shared<Node>]) -> Result<(), String> {
-        let Some((_, prefix)) = self.committed.last() else { return Ok(()) };
-        let index = self.committed.len();
-        for node in
-            nodes.iter().filter(|it| it.prefixes.get(index - 1).is_none_or(|it| it.1 != *prefix))
-        {
+    pub fn check_candidates(&self, nodes: &[Shared<Node>]) -> Result<(), Violation> {
+        let index = self.commit_index();
+        for node in nodes.iter().filter(|node| !self.is_in_log_of(node)) {
             let (id, configuration) = (node.id(), node.raft.configuration());
             let grants = |id| {
                 nodes.iter().any(|it| it.id() == id && it.may_vote() && it.last() <= node.last())
             };
-            if node.may_vote() && configuration.is_voter(id) && configuration.has_quorum(grants) {
-                return Err(format!("node {id} can be elected without committed entry {index}"));
+            if node.may_vote() && configuration.is_voter(id) && has_quorum(configuration, grants) {
+                let what = format!("node {id} can be elected without committed entry {index}");
+                return Err(Kind::LostEntry.because(what));
             }
         }
         Ok(())
     }
 
+    /// Checks that no log has two uncommitted configurations. The engine's argument that a majority
+    /// can always elect a leader relies on this.
+    pub fn check_changes(&self, nodes: &[Shared<Node>]) -> Result<(), Violation> {
+        for node in nodes {
+            let entries = node.raft.entries(LogIndex(1), node.raft.last_index());
+            let uncommitted = entries.skip(self.committed.len());
+            if uncommitted.filter_map(|entry| entry.configuration()).count() > 1 {
+                let what = format!("node {} has two uncommitted configurations", node.id());
+                return Err(Kind::TwoChanges.because(what));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that `node`, which a notice from `term` frees, is not a voter. A voter that has lost its
+    /// data is exempt unless it knows a later term, because nothing shows that the notice is old.
+    pub fn check_freeing(
+        &self,
+        node: &Node,
+        term: Term,
+        nodes: &[Shared<Node>],
+    ) -> Result<(), Violation> {
+        let (id, commit) = (node.id(), LogIndex(self.commit_index()));
+        let mut complete = nodes.iter().filter(|it| self.is_in_log_of(it));
+        let is_voter = complete.any(|it| it.raft.log().configuration_at(commit).is_voter(id));
+        if is_voter && (node.may_vote() || node.raft.term() > term) {
+            return Err(Kind::FreedVoter.because(format!("node {id} is freed while it is a voter")));
+        }
+        Ok(())
+    }
+
     /// Checks `node` against the past and against the other `nodes`.
-    pub fn check(&self, node: &Node, nodes: &[Shared<Node>]) -> Result<(), String> {
+    pub fn check(&self, node: &Node, nodes: &[Shared<Node>]) -> Result<(), Violation> {
         let (id, term) = (node.id(), node.raft.term());
         if node.leads() && !self.leaders.contains(&(term, id, node.life)) {
-            return Err(format!("node {id} is the second leader of term {term}"));
+            let what = format!("node {id} is the second leader of term {term}");
+            return Err(Kind::TwoLeaders.because(what));
         }
         for (at, (since, prefix)) in self.committed.iter().enumerate() {
             let (index, has_it) =
                 (at as u64 + 1, node.prefixes.get(at).is_some_and(|it| it.1 == *prefix));
             if !has_it && index <= node.raft.commit().0 {
-                return Err(format!("node {id} commits a different entry {index}"));
+                let what = format!("node {id} commits a different entry {index}");
+                return Err(Kind::LostEntry.because(what));
             }
             if !has_it && node.leads() && term >= *since {
-                return Err(format!("node {id} leads term {term} without committed entry {index}"));
+                let what = format!("node {id} leads term {term} without committed entry {index}");
+                return Err(Kind::LostEntry.because(what));
             }
         }
         for other in nodes {
             if node.prefixes.iter().zip(&other.prefixes).any(|(a, b)| a.0 == b.0 && a.1 != b.1) {
                 let other = other.id();
-                return Err(format!(
-                    "nodes {id} and {other} have different logs up to one position"
-                ));
+                let what = format!("nodes {id} and {other} have different logs up to one position");
+                return Err(Kind::DifferentLogs.because(what));
             }
         }
         Ok(())

@@ -11,10 +11,12 @@ mod guards;
 mod history;
 mod node;
 mod progress;
+mod quorum;
 mod render;
 mod scenario;
 mod search;
 mod shared;
+mod violation;
 
 // Declares `raft`, `acks` and the modules that they need.
 include!(concat!(env!("OUT_DIR"), "/engine.rs"));
@@ -26,6 +28,7 @@ use guards::Guard;
 use scenario::Scenario;
 use search::{Counterexample, Report};
 use types::{LogIndex, NodeId, ShardId, Term};
+use violation::Kind;
 
 const USAGE: &str = "\
 usage: cargo model                       check all scenarios, with and without their guards
@@ -54,32 +57,30 @@ fn main() -> ExitCode {
 /// Returns whether all checks have passed, or `None` if the arguments are invalid.
 fn run(arguments: &[&str], scenarios: &[Scenario]) -> Option<bool> {
     let find = |name: &str| scenarios.iter().find(|scenario| scenario.name == name).cloned();
-    for name in guards::ALL.iter().map(|guard| &guard.scenario).chain(catalog::QUICK) {
+    let quick = catalog::QUICK.iter().map(|(name, _)| name);
+    for name in guards::ALL.iter().map(|guard| &guard.scenario).chain(quick) {
         assert!(find(name).is_some(), "the catalog has no scenario `{name}`");
     }
     let selected: Vec<_> = match *arguments {
         [] => scenarios.to_vec(),
         ["--quick"] => {
-            let mut quick: Vec<_> = catalog::QUICK.iter().filter_map(|name| find(name)).collect();
-            quick.iter_mut().for_each(|scenario| scenario.late_max = scenario.late_max.min(1));
-            quick
+            let limited = |&(name, late_max)| Some(find(name)?.with_late_max(late_max));
+            catalog::QUICK.iter().filter_map(limited).collect()
         }
         ["--without", name] => {
             let guard = guards::ALL.iter().find(|guard| guard.name == name)?;
             guards::remove(Some(guard));
-            return Some(check(&find(guard.scenario)?));
+            return Some(check(&find(guard.scenario)?, Some(guard.prevents)));
         }
         [name] => vec![find(name)?],
         [name, "--late", count] => {
-            let mut scenario = find(name)?;
-            scenario.late_max = count.parse().ok()?;
-            return Some(check(&scenario));
+            return Some(check(&find(name)?.with_late_max(count.parse().ok()?), None));
         }
         _ => return None,
     };
     let mut has_passed = true;
     for scenario in &selected {
-        has_passed &= check(scenario);
+        has_passed &= check(scenario, None);
         for guard in guards_of(scenario) {
             has_passed &= fails_without(guard, scenario);
         }
@@ -91,9 +92,9 @@ fn guards_of(scenario: &Scenario) -> impl Iterator<Item = &'static Guard> {
     guards::ALL.iter().filter(|guard| guard.scenario == scenario.name)
 }
 
-fn check(scenario: &Scenario) -> bool {
+fn check(scenario: &Scenario, wanted: Option<Kind>) -> bool {
     let start = Instant::now();
-    let Report { states, depth, unreached, counterexample } = search::explore(scenario);
+    let Report { states, depth, unreached, counterexample } = search::explore(scenario, wanted);
     println!(
         "{:22} {} nodes, {} events, {} late: {states:8} states, depth {depth:3}, {:4.1} s",
         scenario.name,
@@ -103,7 +104,9 @@ fn check(scenario: &Scenario) -> bool {
         start.elapsed().as_secs_f64()
     );
     match counterexample {
-        Some(Counterexample { violation, trace }) => println!("{trace}FAILED: {violation}"),
+        Some(Counterexample { violation, trace }) => {
+            println!("{trace}FAILED: {}", violation.description)
+        }
         None if unreached.is_empty() => return true,
         None => println!("FAILED: never reached {}", unreached.join(", ")),
     }
@@ -112,12 +115,18 @@ fn check(scenario: &Scenario) -> bool {
 
 fn fails_without(guard: &Guard, scenario: &Scenario) -> bool {
     guards::remove(Some(guard));
-    let found = search::explore(scenario).counterexample;
+    let Guard { name, prevents, file, code, without, .. } = guard;
+    let found = search::explore(scenario, Some(*prevents)).counterexample.map(|it| it.violation);
     guards::remove(None);
-    let Guard { name, file, code, without, .. } = guard;
-    match &found {
-        Some(found) => println!("    without {name}: {}", found.violation),
-        None => println!("FAILED: no violation with `{without}` for `{code}` in {file} ({name})"),
+    match found {
+        Some(found) if found.kind == *prevents => {
+            println!("    without {name}: {}", found.description);
+            return true;
+        }
+        Some(found) => println!("FAILED: in the preparation without {name}, {}", found.description),
+        None => {
+            println!("FAILED: no {prevents:?} with `{without}` for `{code}` in {file} ({name})")
+        }
     }
-    found.is_some()
+    false
 }

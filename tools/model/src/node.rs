@@ -12,6 +12,7 @@ use crate::raft::{
     VotingStatus, WriteMark,
 };
 use crate::shared::fingerprint;
+use crate::violation::{Kind, Violation};
 use crate::{LogIndex, NodeId, ShardId, Term};
 
 /// The clock stands still. Timers expire when the checker chooses.
@@ -30,6 +31,9 @@ pub struct Settings {
     pub is_new: bool,
     pub sends_single_entries: bool,
     pub shares_acks: bool,
+    /// Whether leader contact and a node's own pre-vote stay recent until its next timeout, so that
+    /// it refuses rivals. Otherwise they are never recent.
+    pub refuses_rivals: bool,
 }
 
 /// Something that happens to a node.
@@ -46,6 +50,8 @@ pub enum Input {
     Heartbeat,
     /// An election timeout passes on a leader, without replies from these peers.
     Silence(Vec<NodeId>),
+    /// An election timeout passes on a leader. Only later replies count for its next check-quorum.
+    ExpireContact,
     Propose,
     /// A read, which must see the entries up to this index.
     Read(u64),
@@ -83,6 +89,8 @@ pub struct Node {
     pub writes: VecDeque<Write>,
     /// How often the replica was started or freed. Seeds its random ids.
     pub life: u64,
+    /// The term and the vote that [`Input::Forget`] has dropped.
+    forgotten_vote: Option<(Term, NodeId)>,
     settings: Settings,
     disk: Disk,
     /// The numbered appends to each peer, and how many more get a number.
@@ -110,8 +118,9 @@ impl Node {
         let raft = RaftLog::in_memory(LogIndex(0), Term(0), disk.entries.clone())
             .and_then(|log| Raft::new(config, hard_state, log, NOW))
             .expect("a replica can start from its disk");
-        let (prefixes, writes, connections) = Default::default();
-        let mut node = Self { raft, prefixes, writes, life, settings, disk, connections };
+        let (prefixes, writes, forgotten_vote, connections) = Default::default();
+        let mut node =
+            Self { raft, prefixes, writes, life, forgotten_vote, settings, disk, connections };
         node.normalize();
         node
     }
@@ -134,20 +143,31 @@ impl Node {
     }
 
     /// Handles `input`. Returns the messages to send, or describes a violation.
-    pub fn handle(&mut self, input: &Input) -> Result<Sent, String> {
+    pub fn handle(&mut self, input: &Input) -> Result<Sent, Violation> {
         let (mut ready, led) = (Ready::default(), self.leads());
         let mut sent = self.dispatch(input, &mut ready);
         if let Some(fault) = ready.fault {
-            return Err(format!("Raft reports a fault: {fault}"));
+            let what = format!("Raft reports a fault: {fault}");
+            return Err(Kind::Fault.because(what));
         }
         if let Some((due, index)) = ready.read_states.iter().find(|(due, index)| index.0 < *due) {
-            return Err(format!("a read at index {index} misses committed entry {due}"));
+            let what = format!("a read at index {index} misses committed entry {due}");
+            return Err(Kind::StaleRead.because(what));
         }
         let is_voter = self.raft.configuration().is_voter(self.id());
         sometimes!(non_voter_elected, self.leads() && !led && !is_voter);
         sometimes!(leader_elected, self.leads() && !led);
         sometimes!(leader_read, led && !ready.read_states.is_empty());
         sometimes!(follower_read, !led && !ready.read_states.is_empty());
+        if let Input::Message(_, Message::PreVote(_), _) = input {
+            sometimes!(
+                follower_ignored_rival,
+                !led && self.may_vote() && ready.messages.is_empty()
+            );
+        }
+        if let (Some((term, first)), Some(second)) = (self.forgotten_vote, self.raft.vote) {
+            sometimes!(voted_twice_in_term, term == self.raft.term() && first != second);
+        }
 
         for (to, message) in std::mem::take(&mut ready.messages) {
             let number = self.number(to, &message);
@@ -178,7 +198,9 @@ impl Node {
             Input::Written => {
                 let mut write = self.writes.pop_front().expect("a write is in progress");
                 self.disk = write.disk;
-                raft.step(Event::Durable(write.mark), ready);
+                if !raft.follow_durable(write.mark) {
+                    raft.step(Event::Durable(write.mark), ready);
+                }
                 for (_, own_vote) in write.releases.extract_if(.., |(to, _)| *to == id) {
                     self.dispatch(&own_vote, ready);
                 }
@@ -187,6 +209,10 @@ impl Node {
             Input::Timeout => self.time_out(&[], ready),
             Input::Silence(peers) => self.time_out(&peers, ready),
             Input::Heartbeat => self.tick(ready),
+            Input::ExpireContact => {
+                self.time_out(&[], ready);
+                self.set_contact(Duration::ZERO);
+            }
             Input::Propose => {
                 let payloads = vec![Bytes::from(vec![id.0 as u8, self.life as u8])];
                 raft.step(Event::Propose { payloads }, ready);
@@ -206,9 +232,11 @@ impl Node {
             Input::Crash => self.restart(self.disk.clone()),
             Input::LoseDisk => self.restart(Disk::default()),
             Input::Forget if raft.is_freed() && self.writes.is_empty() => {
-                sometimes!(vote_forgotten);
+                let vote = raft.vote.map(|vote| (raft.term(), vote));
+                sometimes!(vote_forgotten, vote.is_some());
                 let freed = HardState::default().with_voting_status(VotingStatus::FREED);
                 self.restart(Disk { hard_state: Some(freed), entries: Vec::new() });
+                self.forgotten_vote = vote;
             }
             Input::Forget => {}
         }
@@ -222,11 +250,14 @@ impl Node {
     fn receive(&mut self, from: NodeId, message: Message, ready: &mut Ready) {
         match message {
             Message::ReadIndex(query) if query.id == REMOVAL_ID => {
+                let is_changing = self.leads() && !self.raft.is_configuration_committed();
+                sometimes!(removal_queried_during_change, is_changing);
                 ready.messages.extend(self.raft.removal_notice(from).map(|notice| (from, notice)));
             }
             Message::ReadIndexReply(notice) if notice.id == REMOVAL_ID => {
                 if self.raft.may_free(notice.committed) {
                     sometimes!(replica_freed);
+                    sometimes!(recovering_replica_freed, !self.may_vote());
                     self.life += 1;
                     self.raft.free(self.life, ready);
                 }
@@ -244,6 +275,14 @@ impl Node {
             transfer.due = NOW;
         }
         self.tick(ready);
+        // The search chooses the silent peers anew for each timeout.
+        self.set_contact(NOW);
+    }
+
+    fn set_contact(&mut self, time: Duration) {
+        for progress in self.raft.peers.iter_mut().map(|peer| &mut *peer.progress) {
+            (progress.contact, progress.member_contact) = (time, time);
+        }
     }
 
     /// Makes the same calls as `Replica::tick`.
@@ -291,9 +330,9 @@ impl Node {
     fn normalize(&mut self) {
         let raft = &mut self.raft;
         raft.random = fingerprint(&(raft.config.id, self.life, raft.term));
-        (raft.election_due, raft.election_timeout, raft.heartbeat_due) = (NEVER, NEVER, NOW);
-        // Ignoring a candidate because of recent contact has the same effect as losing its request.
-        raft.leader_contact = Duration::ZERO;
+        let timer_start = if self.settings.refuses_rivals { NOW } else { Duration::ZERO };
+        (raft.election_due, raft.election_timeout) = (NEVER, NEVER - timer_start);
+        (raft.heartbeat_due, raft.leader_contact) = (NOW, timer_start);
         if let Some(probing) =
             raft.recovery.undetermined.as_mut().and_then(|it| it.probing.as_mut())
         {
@@ -305,7 +344,6 @@ impl Node {
             raft.peers.iter_mut().for_each(|peer| peer.vote = None);
         }
         for progress in raft.peers.iter_mut().map(|peer| &mut *peer.progress) {
-            (progress.contact, progress.member_contact) = (NOW, NOW);
             // Each heartbeat then checks for lost appends, as if the previous one had been lost.
             progress.answered = false;
             // These only serve to skip heartbeats and to announce commits, which the model never does.

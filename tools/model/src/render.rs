@@ -31,6 +31,7 @@ pub fn input(id: NodeId, input: &Input) -> String {
         Input::Timeout => "times out".into(),
         Input::Heartbeat => "sends heartbeats".into(),
         Input::Silence(peers) => format!("times out on peers ({})", list(peers.iter())),
+        Input::ExpireContact => "sends heartbeats, and earlier replies expire".into(),
         Input::Propose => "gets a proposal".into(),
         Input::Read(_) => "gets a read".into(),
         Input::Reconfigure(changes) => format!("is asked for {changes:?}"),

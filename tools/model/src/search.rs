@@ -2,8 +2,8 @@
 //!
 //! The first message in the queue arrives, is lost, or becomes late. A write completes or becomes
 //! late. When the queue is empty, one of the scenario's events happens, or a late delivery arrives.
-//! A late message may arrive any number of times. With no limit on late deliveries, these rules
-//! would produce every possible order, so that limit is the only restriction on the network.
+//! A late message may arrive any number of times. It overtakes a message in the queue only if that
+//! becomes late too, so only an unlimited number of late deliveries would produce every order.
 
 use std::sync::Mutex;
 
@@ -15,6 +15,7 @@ use crate::node::Input;
 use crate::progress::Progress;
 use crate::scenario::Scenario;
 use crate::shared::Shared;
+use crate::violation::{Kind, Violation};
 
 // Repeated messages could make each of these grow forever.
 const NEW_ENTRIES_MAX: usize = 5;
@@ -32,21 +33,24 @@ pub struct Report {
 }
 
 pub struct Counterexample {
-    pub violation: String,
+    pub violation: Violation,
     pub trace: String,
 }
 
-/// Searches breadth first, so that a counterexample is as short as possible.
-pub fn explore(scenario: &Scenario) -> Report {
+/// Searches breadth first, so that a counterexample is as short as possible. If a kind of
+/// violation is `wanted`, any other only ends its path.
+pub fn explore(scenario: &Scenario, wanted: Option<Kind>) -> Report {
     let mut tracer = Runner::default();
     tracer.trace = Some("Preparation:\n".to_owned());
     let start = scenario.prepare(&mut tracer).map(|cluster| State { cluster, happened: 0 });
+    let start = start.map_err(|it| Kind::Preparation.because(it.description));
     let entries = start.iter().flat_map(|it| &it.cluster.nodes).map(|node| node.prefixes.len());
     let entries_max = entries.max().unwrap_or(0) + NEW_ENTRIES_MAX;
     let mut runner = Runner::default();
     runner.unreached = scenario.probes.to_vec();
     let caches = Mutex::new((runner, Progress::default()));
-    let search = Search { scenario: scenario.clone(), start: start.clone(), entries_max, caches };
+    let search =
+        Search { scenario: scenario.clone(), start: start.clone(), wanted, entries_max, caches };
     let checker = search.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
 
     let counterexample = checker.discovery(PROPERTY).map(|path| {
@@ -88,7 +92,7 @@ impl State {
         action: &Action,
         runner: &mut Runner,
         progress: &mut Progress,
-    ) -> Result<(), String> {
+    ) -> Result<(), Violation> {
         let cluster = &mut self.cluster;
         let (delivery, fate) = match action {
             Action::Next(fate) => (cluster.queue.remove(0), *fate),
@@ -99,6 +103,7 @@ impl State {
             }
             Action::EndFaults => {
                 cluster.history.check_candidates(&cluster.nodes)?;
+                cluster.history.check_changes(&cluster.nodes)?;
                 runner.note(|| "Without further faults:".to_owned());
                 // A probe counts only if it is hit while faults can happen.
                 let unreached = std::mem::take(&mut runner.unreached);
@@ -113,7 +118,8 @@ impl State {
 
 struct Search {
     scenario: Scenario,
-    start: Result<State, String>,
+    start: Result<State, Violation>,
+    wanted: Option<Kind>,
     entries_max: usize,
     caches: Mutex<(Runner, Progress)>,
 }
@@ -152,8 +158,7 @@ fn subsets(ids: &[NodeId]) -> impl Iterator<Item = Vec<NodeId>> {
 }
 
 impl Model for Search {
-    /// An error describes a violation.
-    type State = Result<State, String>;
+    type State = Result<State, Violation>;
     type Action = Action;
 
     fn init_states(&self) -> Vec<Self::State> {
@@ -192,6 +197,7 @@ impl Model for Search {
         let mut next = state.clone();
         match next.apply(&action, runner, progress) {
             Ok(()) => (next.cluster != state.cluster).then_some(Ok(next)),
+            Err(violation) if self.wanted.is_some_and(|kind| kind != violation.kind) => None,
             Err(violation) => Some(Err(violation)),
         }
     }
