@@ -337,7 +337,7 @@ fn freeing() -> Vec<Scenario> {
             .then(3, Timeout, NONE)
             .explore(
                 "rollback-freeing",
-                0,
+                1,
                 &[
                     (&[1], remove(3)),
                     (&[3], AskIfRemoved),

@@ -105,6 +105,13 @@ impl Cluster {
         self.lost_disks & 1 << id.0 != 0 && !self.node(id).may_vote()
     }
 
+    /// Describes the state of each node, under a heading.
+    pub fn describe(&self, heading: &str) -> String {
+        let lines =
+            self.nodes.iter().map(|it| format!("\n  node {}: {}", it.id(), render::node(it)));
+        format!("\n{heading}:{}\n", String::from_iter(lines))
+    }
+
     /// Passes an input to its node, and checks the safety properties.
     pub fn deliver(&mut self, delivery: &Delivery, runner: &mut Runner) -> Result<(), Violation> {
         let id = delivery.0;

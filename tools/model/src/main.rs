@@ -34,49 +34,67 @@ const USAGE: &str = "\
 usage: cargo model                       check all scenarios, with and without their guards
        cargo model --quick               check the small ones
        cargo model SCENARIO [--late N]   check one, with up to N late messages or disks
-       cargo model --without GUARD       print the counterexample that a guard prevents";
+       cargo model --without GUARD       print the counterexample that a guard prevents
+
+A scenario prepares a shard, and tries all orders of a few events, such as timeouts and crashes.
+A guard is a safety condition in the Raft code. Its scenario must fail without it.
+docs/raft.md lists the properties and the bounds.";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let scenarios = catalog::all();
     match run(&arguments, &scenarios) {
-        Some(true) => ExitCode::SUCCESS,
-        Some(false) => ExitCode::FAILURE,
-        None => {
-            eprintln!("{USAGE}\n\nscenarios and their guards:");
-            for scenario in &scenarios {
-                let guards: Vec<_> = guards_of(scenario).map(|guard| guard.name).collect();
-                eprintln!("  {:22} {}", scenario.name, guards.join(", "));
-            }
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            eprintln!("error: {error}; see `cargo model --help`");
             ExitCode::from(2)
         }
     }
 }
 
-/// Returns whether all checks have passed, or `None` if the arguments are invalid.
-fn run(arguments: &[&str], scenarios: &[Scenario]) -> Option<bool> {
-    let find = |name: &str| scenarios.iter().find(|scenario| scenario.name == name).cloned();
-    let quick = catalog::QUICK.iter().map(|(name, _)| name);
-    for name in guards::ALL.iter().map(|guard| &guard.scenario).chain(quick) {
-        assert!(find(name).is_some(), "the catalog has no scenario `{name}`");
+fn print_help(scenarios: &[Scenario]) {
+    println!("{USAGE}\n\nscenarios and their guards:");
+    for scenario in scenarios {
+        let guards: Vec<_> = guards_of(scenario).map(|guard| guard.name).collect();
+        println!("  {:22} {}", scenario.name, guards.join(", "));
+    }
+}
+
+/// Returns whether all checks have passed, or what is wrong with the arguments.
+fn run(arguments: &[&str], scenarios: &[Scenario]) -> Result<bool, String> {
+    let find = |name: &str| {
+        let found = scenarios.iter().find(|scenario| scenario.name == name);
+        found.cloned().ok_or_else(|| format!("there is no scenario `{name}`"))
+    };
+    for name in guards::ALL.iter().map(|guard| &guard.scenario) {
+        find(name)?;
     }
     let selected: Vec<_> = match *arguments {
         [] => scenarios.to_vec(),
+        ["--help" | "-h"] => {
+            print_help(scenarios);
+            return Ok(true);
+        }
         ["--quick"] => {
-            let limited = |&(name, late_max)| Some(find(name)?.with_late_max(late_max));
-            catalog::QUICK.iter().filter_map(limited).collect()
+            let limited = |&(name, late_max)| find(name).map(|it| it.with_late_max(late_max));
+            catalog::QUICK.iter().map(limited).collect::<Result<_, _>>()?
         }
         ["--without", name] => {
-            let guard = guards::ALL.iter().find(|guard| guard.name == name)?;
+            let guard = guards::ALL.iter().find(|guard| guard.name == name);
+            let guard = guard.ok_or_else(|| format!("there is no guard `{name}`"))?;
+            let Guard { file, code, without, .. } = guard;
+            println!("In engine/src/{file}, `{code}` becomes `{without}`. This should fail.");
             guards::remove(Some(guard));
-            return Some(check(&find(guard.scenario)?, Some(guard.prevents)));
+            return Ok(check(&find(guard.scenario)?, Some(guard.prevents)));
         }
-        [name] => vec![find(name)?],
+        [name] if !name.starts_with('-') => vec![find(name)?],
         [name, "--late", count] => {
-            return Some(check(&find(name)?.with_late_max(count.parse().ok()?), None));
+            let count = count.parse().map_err(|_| format!("`{count}` is not a count"))?;
+            return Ok(check(&find(name)?.with_late_max(count), None));
         }
-        _ => return None,
+        _ => return Err(format!("invalid arguments `{}`", arguments.join(" "))),
     };
     let mut has_passed = true;
     for scenario in &selected {
@@ -85,7 +103,8 @@ fn run(arguments: &[&str], scenarios: &[Scenario]) -> Option<bool> {
             has_passed &= fails_without(guard, scenario);
         }
     }
-    Some(has_passed)
+    println!("{}", if has_passed { "All checks passed." } else { "Some checks FAILED." });
+    Ok(has_passed)
 }
 
 fn guards_of(scenario: &Scenario) -> impl Iterator<Item = &'static Guard> {
@@ -120,7 +139,7 @@ fn fails_without(guard: &Guard, scenario: &Scenario) -> bool {
     guards::remove(None);
     match found {
         Some(found) if found.kind == *prevents => {
-            println!("    without {name}: {}", found.description);
+            println!("    fails as it should without {name}: {}", found.description);
             return true;
         }
         Some(found) => println!("FAILED: in the preparation without {name}, {}", found.description),

@@ -1,4 +1,4 @@
-//! Describes the steps of a counterexample. An entry is written as `index@term`.
+//! Describes the steps of a counterexample.
 
 use crate::NodeId;
 use crate::node::{Input, Node};
@@ -7,6 +7,11 @@ use crate::raft::{
     AppendOutcome, BootstrapProbeMessage, BootstrapProbeReplyMessage, Entry, EntryKind, Message,
     REMOVAL_ID, VotingStatus,
 };
+
+pub const LEGEND: &str = "\
+An entry is written as index@term, and `=>` shows the new state of a node.
+A late step is held back, and may happen further down. Messages that are not shown never arrive.
+";
 
 pub fn node(node: &Node) -> String {
     let raft = &node.raft;

@@ -9,13 +9,13 @@ use std::sync::Mutex;
 
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
-use crate::NodeId;
 use crate::cluster::{Cluster, Delivery, Fate, Runner};
 use crate::node::Input;
 use crate::progress::Progress;
 use crate::scenario::Scenario;
 use crate::shared::Shared;
 use crate::violation::{Kind, Violation};
+use crate::{NodeId, render};
 
 // Repeated messages could make each of these grow forever.
 const NEW_ENTRIES_MAX: usize = 5;
@@ -41,7 +41,7 @@ pub struct Counterexample {
 /// violation is `wanted`, any other only ends its path.
 pub fn explore(scenario: &Scenario, wanted: Option<Kind>) -> Report {
     let mut tracer = Runner::default();
-    tracer.trace = Some("Preparation:\n".to_owned());
+    tracer.trace = Some(format!("\n{}\nPreparation:\n", render::LEGEND));
     let start = scenario.prepare(&mut tracer).map(|cluster| State { cluster, happened: 0 });
     let start = start.map_err(|it| Kind::Preparation.because(it.description));
     let entries = start.iter().flat_map(|it| &it.cluster.nodes).map(|node| node.prefixes.len());
@@ -54,10 +54,13 @@ pub fn explore(scenario: &Scenario, wanted: Option<Kind>) -> Report {
     let checker = search.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
 
     let counterexample = checker.discovery(PROPERTY).map(|path| {
-        tracer.note(|| "Search (messages that are not shown are lost):".to_owned());
         let end = start.and_then(|mut state| {
+            tracer.note(|| state.cluster.describe("Prepared state") + "\nSearch:");
             let mut actions = path.into_actions().into_iter();
-            actions.try_for_each(|it| state.apply(&it, &mut tracer, &mut Progress::default()))
+            actions.try_for_each(|it| {
+                let result = state.apply(&it, &mut tracer, &mut Progress::default());
+                result.inspect_err(|_| tracer.note(|| state.cluster.describe("End of the search")))
+            })
         });
         let violation = end.expect_err("steps are deterministic");
         Counterexample { violation, trace: tracer.trace.unwrap_or_default() }
