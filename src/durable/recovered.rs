@@ -4,8 +4,7 @@
 //! empty file `state/recovered/SHARD.TERM`, with the term of the recovery, until it has more voters.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -21,12 +20,13 @@ pub(crate) struct Recovered {
 
 impl Recovered {
     /// Records `shards` in a new state directory, which the caller must sync.
-    pub(crate) fn write(root: &Path, shards: &[(ShardId, Term)]) -> io::Result<()> {
+    #[cfg(all(feature = "internals", feature = "store"))]
+    pub(crate) fn write(root: &Path, shards: &[(ShardId, Term)]) -> std::io::Result<()> {
         fs::create_dir(root.join(DIR))?;
         for (shard, term) in shards {
-            File::create(path(root, *shard, *term))?;
+            fs::File::create(path(root, *shard, *term))?;
         }
-        File::open(root.join(DIR))?.sync_all()
+        fs::File::open(root.join(DIR))?.sync_all()
     }
 
     pub(super) fn read(root: PathBuf) -> Self {

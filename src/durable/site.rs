@@ -131,7 +131,11 @@ impl Site {
     ) -> Self {
         let root = data_dir.join(STATE_DIR);
         let recovered = Arc::new(Recovered::read(root.clone()));
-        for shard in recovered.shards().filter(|it| !files::directory(&root, *it).exists()) {
+        let has_keys = |shard: &ShardId| match shard.is_fixed() {
+            true => !files::directory(&root, *shard).exists(),
+            false => is_in_store(data_dir, *shard),
+        };
+        for shard in recovered.shards().filter(has_keys) {
             store.iter().for_each(|store| store.set_only_copy(shard, true));
         }
         Self { data_dir: data_dir.into(), has_peers: node.has_peers.clone(), recovered, store }

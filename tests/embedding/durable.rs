@@ -204,7 +204,7 @@ fn a_failing_open_fails_the_start_with_its_cause() {
         assert!(error.contains(cause), "{error}");
     };
     fs::write(&file, "not JSON").unwrap();
-    fails_with("no other member");
+    fails_with("no other replica");
 
     fs::remove_file(&file).unwrap();
     fs::create_dir(&file).unwrap();

@@ -12,6 +12,7 @@ use coracle_engine::layers::{Layer, LayerMap};
 use coracle_engine::{CoreId, ShardId};
 
 use super::{Listing, StoredNode, Successor};
+use crate::Term;
 use crate::durable::salvage::{self, OwnFiles};
 use crate::durable::{Recovered, STATE_DIR, shards_with_files};
 use crate::node::data_dir::catalog_copy::CatalogCopy;
@@ -114,22 +115,22 @@ pub struct Inherited<'a> {
     pub from: &'a StoredState,
     /// Whether its files are copied. Otherwise, its log or its snapshot rebuilds them.
     pub has_files: bool,
-    /// The term in which it becomes the only voter, unless it keeps its members.
-    pub alone_from: Option<crate::Term>,
 }
 
 impl Successor {
     /// Like [`finish`](Self::finish), but with the state of these `replicas`, and a new `catalog`.
+    /// `alone` has the durable shards whose only voter is this node, each with a term in which it is.
     ///
     /// # Errors
     /// [`DataDirError::Io`].
     pub fn finish_with(
         self,
         replicas: &[Inherited<'_>],
+        alone: &[(ShardId, Term)],
         catalog: &Listing,
     ) -> Result<(), DataDirError> {
         let StoredNode { path, identity, .. } = &self.node;
-        let copied = self.copy_files(replicas).map_err(io::Error::other);
+        let copied = self.copy_files(replicas, alone).map_err(io::Error::other);
         copied.map_err(io_error(path, "copy the state of the shards into it"))?;
         if catalog.is_open() {
             let stored = CatalogCopy::new(path, Directory::default()).store(&catalog.to_update());
@@ -147,10 +148,16 @@ impl Successor {
         self.seal().map(drop)
     }
 
-    fn copy_files(&self, replicas: &[Inherited<'_>]) -> Result<(), MachineError> {
+    fn copy_files(
+        &self,
+        replicas: &[Inherited<'_>],
+        alone: &[(ShardId, Term)],
+    ) -> Result<(), MachineError> {
         let (node, root) = (&self.node, self.node.path.join(STATE_DIR));
         let copied = || replicas.iter().filter(|it| it.has_files);
-        if !replicas.iter().any(|it| it.has_files || it.from.with_files.contains_key(&it.shard)) {
+        if alone.is_empty()
+            && !replicas.iter().any(|it| it.has_files || it.from.with_files.contains_key(&it.shard))
+        {
             return Ok(());
         }
         fs::create_dir(&root)?;
@@ -162,8 +169,7 @@ impl Successor {
                 .filter(|it| CoreId::hosting(it.shard, node.shards(), node.cores()) == core);
             copy_keys(own.map(|it| (it.shard, &it.from.trees)), &root, core)?;
         }
-        let alone = copied().filter_map(|it| Some((it.shard, it.alone_from?)));
-        Recovered::write(&root, &Vec::from_iter(alone))?;
+        Recovered::write(&root, alone)?;
         Ok(File::open(root)?.sync_all()?)
     }
 }

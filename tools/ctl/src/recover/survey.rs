@@ -258,27 +258,32 @@ impl Survivor {
         let node = &self.stored.node;
         for logs in &mut self.stored.logs {
             let Ok(core) = &mut logs.found else { continue };
-            let mut checkpoints = Vec::new();
+            let (mut checkpoints, mut inherited) = (Vec::new(), BTreeSet::new());
             for (&shard, stored) in &core.shards {
                 if let Err(unusable) = &stored.replica
                     && let ShardError::SnapshotMissing { base, .. } = unusable.error
                     && let StateFiles::EndAt(at) | StateFiles::DamagedFeed(at, _) =
                         self.state.examine(shard)?
                     && at.index >= base
-                    && at.is_from(node.log_id(CoreId(0)))
                 {
+                    inherited.extend((!at.is_from(node.log_id(CoreId(0)))).then_some(shard));
                     let id = SnapshotId { shard, index: at.index, term: at.term };
                     checkpoints.push(Manifest::new(id, at.configuration, Vec::new())?);
                 }
             }
-            if !checkpoints.is_empty() {
-                let (disk, id) =
-                    (FileDisk::reading(&node.core_dir(logs.core)), node.log_id(logs.core));
-                let read =
-                    StoredCore::read_with(disk, id, node.shards(), Depth::Whole, checkpoints);
-                *core = run_to_end(read)?;
-                core.shards.retain(|id, _| !node.directory().is_deleted(*id));
+            if checkpoints.is_empty() {
+                continue;
             }
+            let (disk, id) = (FileDisk::reading(&node.core_dir(logs.core)), node.log_id(logs.core));
+            let read = StoredCore::read_with(disk, id, node.shards(), Depth::Whole, checkpoints);
+            let mut before = std::mem::replace(core, run_to_end(read)?).shards;
+            core.shards.retain(|id, _| before.contains_key(id));
+            // Files from another data directory count only if the log has their last entry.
+            inherited.retain(|shard| {
+                let log = core.shards.get(shard).and_then(|it| it.replica.as_ref().ok());
+                log.is_none_or(|it| it.unstored.is_some_and(|base| base.reset))
+            });
+            core.shards.extend(inherited.iter().filter_map(|shard| before.remove_entry(shard)));
         }
         Ok(())
     }

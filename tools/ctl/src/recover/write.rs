@@ -6,7 +6,7 @@ use std::pin::pin;
 
 use coracle::membership::Configuration;
 use coracle::stored_node::{Inherited, StoredNode};
-use coracle::{CoreId, LogIndex, NodeId, ShardId, Term};
+use coracle::{CoreId, Layer, LogIndex, NodeId, ShardId, Term};
 use coracle_engine::raft::EntryKind;
 use coracle_engine::snapshot::SnapshotId;
 use coracle_engine::stored::{Rebuild, RebuildError, Start};
@@ -73,15 +73,27 @@ pub(super) fn node(recovery: &Recovery, dir: &Path) -> Result<(), String> {
             ),
             Fate::Absent(_) => return None,
         };
-        let alone_from = (!recovery.leaves_alone(shard)).then_some(shard.term);
-        Some(Inherited {
-            shard: shard.shard,
-            from: &from.state,
-            has_files: replica.has_files,
-            alone_from,
-        })
+        Some(Inherited { shard: shard.shard, from: &from.state, has_files: replica.has_files })
     });
-    successor.finish_with(&Vec::from_iter(inherited), &plan.created).map_err(|it| it.to_string())
+    let alone = Vec::from_iter(plan.shards.iter().filter_map(|shard| only_copy(recovery, shard)));
+    successor
+        .finish_with(&Vec::from_iter(inherited), &alone, &plan.created)
+        .map_err(|it| it.to_string())
+}
+
+/// Returns `shard` and a term in which this node is its only voter, if it is, and if the shard may
+/// have files.
+fn only_copy(recovery: &Recovery, shard: &ShardPlan) -> Option<(ShardId, Term)> {
+    let term = match fate(recovery, shard) {
+        Fate::Recovered => shard.term,
+        Fate::Kept(replica) if shard.voters == [recovery.first().node()].into() => {
+            Term(replica.last.0)
+        }
+        Fate::Kept(_) | Fate::Absent(_) => return None,
+    };
+    let layers = recovery.survivors.iter().find_map(|it| it.state.layers(shard.shard));
+    let is_durable = layers.map_or(!shard.shard.is_fixed(), |it| it.contains(&Layer::Durable));
+    (is_durable || shard.replica.has_files).then_some((shard.shard, term))
 }
 
 fn write_core(recovery: &Recovery, node: &StoredNode, core: CoreId) -> Result<(), RebuildError> {
