@@ -1,5 +1,6 @@
 //! Gives the fuzz targets access to private parsers. This may change in any release.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -7,8 +8,16 @@ use bytes::{Bytes, BytesMut};
 pub use crate::balancer::wire::reencode as reencode_balancer_message;
 use crate::feed::{HistoryFiles, Read, Retention, is_reserved};
 use crate::machine::durable::{MachineError, StateView};
-use crate::machine::versions::{Marker, scope};
+use crate::machine::versions::{InEffect, Marker, scope};
 use crate::services::Services;
+
+/// Returns true if `bytes` are the label of a snapshot, or a header that precedes a machine's chunks.
+#[must_use]
+pub fn is_snapshot_header(bytes: &[u8]) -> bool {
+    crate::snapshot::label::decode(bytes).is_some()
+        || crate::durable::decode_header(bytes).is_some()
+        || InEffect::from_chunk(bytes).is_some()
+}
 
 /// The timers and the feed of one shard, in memory.
 pub struct ShardServices(Services);
@@ -73,6 +82,12 @@ impl ShardServices {
     /// Returns a view of the services, followed by that of their `machine`.
     pub fn view(&mut self, machine: Box<dyn StateView>) -> Box<dyn StateView> {
         self.0.view(machine)
+    }
+
+    /// Restores the services from the records of a durable machine. The feed starts without files.
+    pub fn open(records: &BTreeMap<u64, Vec<u8>>) -> Result<Self, MachineError> {
+        let Self(mut services) = Self::default();
+        services.open(records).map(|()| Self(services))
     }
 
     /// Loads the chunks of a view, and passes on those of the machine.

@@ -18,6 +18,9 @@ mod cores;
 pub mod data_dir;
 mod dry_run;
 mod error;
+#[cfg(feature = "internals")]
+#[doc(hidden)]
+pub mod fuzzing;
 mod handle;
 pub(crate) mod local_cluster;
 pub(crate) mod members;

@@ -46,6 +46,9 @@ mod connection;
 pub mod dump;
 mod expiry;
 mod fan_out;
+#[cfg(feature = "internals")]
+#[doc(hidden)]
+pub mod fuzzing;
 mod housekeeping;
 #[doc(hidden)]
 pub mod kv;

@@ -55,7 +55,7 @@ fn decode_list(list: &[u8]) -> Option<Vec<u64>> {
     decode_levels(section(b"tables")?).ok()
 }
 
-fn decode_levels(mut bytes: &[u8]) -> Result<Vec<u64>, TryGetError> {
+pub(super) fn decode_levels(mut bytes: &[u8]) -> Result<Vec<u64>, TryGetError> {
     let mut tables = Vec::new();
     for _level in 0..bytes.try_get_u8()? {
         for _run in 0..bytes.try_get_u8()? {
@@ -71,7 +71,7 @@ fn decode_levels(mut bytes: &[u8]) -> Result<Vec<u64>, TryGetError> {
 
 /// A table ends with a list of its sections, and a trailer that points to that list. `lsm-tree` reports
 /// a bad pointer as an I/O error, and aborts the process if it cannot allocate all the sections.
-fn has_plausible_end(table: &Path) -> io::Result<bool> {
+pub(super) fn has_plausible_end(table: &Path) -> io::Result<bool> {
     const TRAILER_BYTES: u64 = 38;
     const POINTER_OFFSET: u64 = 22;
     const SECTIONS_MAX: u32 = 1 << 10;

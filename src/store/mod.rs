@@ -78,6 +78,9 @@ mod expiry;
 mod files;
 #[cfg(test)]
 mod format_tests;
+#[cfg(feature = "internals")]
+#[doc(hidden)]
+pub mod fuzzing;
 mod gaps;
 mod garbage;
 mod handle;

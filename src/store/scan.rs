@@ -193,7 +193,7 @@ impl<E: From<Error> + Send + 'static> Scan<E> {
 }
 
 #[inline]
-fn take_pair(page: &mut Bytes) -> Result<Option<Pair>, Error> {
+pub(super) fn take_pair(page: &mut Bytes) -> Result<Option<Pair>, Error> {
     if page.is_empty() {
         return Ok(None);
     }

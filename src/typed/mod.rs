@@ -28,6 +28,9 @@
 
 mod context;
 pub(crate) mod format;
+#[cfg(feature = "internals")]
+#[doc(hidden)]
+pub mod fuzzing;
 mod in_memory;
 mod key;
 pub(crate) mod machine;

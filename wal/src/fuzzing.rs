@@ -91,3 +91,10 @@ pub fn encode_batch(
     let sealed = batch.seal(chain, Lsn(claims.durable), Lsn(claims.trimmed), claims.flags);
     sealed.buf[..sealed.header.padded_bytes()].to_vec()
 }
+
+/// Returns true if `body` is a valid summary of `segment`, once it has a checksum in front.
+#[must_use]
+pub fn is_summary(segment: &Segment, body: &[u8]) -> bool {
+    let checksum = format::checksum(segment.0.seed, body).to_le_bytes();
+    crate::summary::decode(&[&checksum, body].concat(), &segment.0).is_some()
+}

@@ -16,7 +16,7 @@ const MAGIC: &[u8; 4] = b"CDU1";
 const MAGIC_MARKED: &[u8; 4] = b"CDU2";
 
 /// Decodes the header. The number is that of the layers' chunks.
-pub(super) fn decode_header(header: &[u8]) -> Option<(InEffect, u32)> {
+pub(crate) fn decode_header(header: &[u8]) -> Option<(InEffect, u32)> {
     let (in_effect, count) = match header.strip_prefix(MAGIC_MARKED) {
         Some(rest) => InEffect::decode(rest)?,
         None => (InEffect::INITIAL, header.strip_prefix(MAGIC)?),

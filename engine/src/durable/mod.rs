@@ -50,7 +50,7 @@ mod worker;
 pub use crate::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};
 pub use crate::machine::feed_sync::FeedSync;
 pub(crate) use export::Export;
-pub(crate) use frozen::Frozen;
+pub(crate) use frozen::{Frozen, decode_header};
 pub(crate) use host::ReadQueue;
 pub use host::{DurableShards, KeptLog, MachineFiles, Workers};
 #[doc(hidden)]

@@ -32,7 +32,7 @@ pub(super) fn encode(id: SnapshotId, log_id: &[u8; 16], mut block: AlignedBuf) -
 }
 
 /// Decodes the snapshot id and the log id. Returns `None` if the block is not a valid label.
-fn decode(block: &[u8]) -> Option<(SnapshotId, [u8; 16])> {
+pub(crate) fn decode(block: &[u8]) -> Option<(SnapshotId, [u8; 16])> {
     let label = block.first_chunk::<BYTES>()?;
     let u64_at =
         |at: usize| label[at..].first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));

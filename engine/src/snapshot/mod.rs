@@ -67,7 +67,7 @@
 mod error;
 pub(crate) mod fold;
 pub(crate) mod installer;
-mod label;
+pub(crate) mod label;
 mod manifest;
 mod name;
 mod open;

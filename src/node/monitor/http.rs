@@ -10,14 +10,17 @@ use crate::limits::{MONITOR_HEADERS_MAX, MONITOR_REQUEST_BYTES_MAX, MONITOR_REQU
 
 pub(super) const UNAVAILABLE: &str = "503 Service Unavailable";
 
-pub(super) struct Response {
+pub(in crate::node) struct Response {
     status: &'static str,
     media_type: &'static str,
     body: Cow<'static, str>,
 }
 
 impl Response {
-    pub(super) fn ok(media_type: &'static str, body: impl Into<Cow<'static, str>>) -> Self {
+    pub(in crate::node) fn ok(
+        media_type: &'static str,
+        body: impl Into<Cow<'static, str>>,
+    ) -> Self {
         Self { status: "200 OK", media_type, body: body.into() }
     }
 
@@ -41,20 +44,27 @@ impl Response {
 pub(super) fn serve(mut stream: TcpStream, get: impl Fn(&str) -> Response) -> io::Result<()> {
     let (mut received, deadline) = (Vec::new(), Instant::now() + MONITOR_REQUEST_TIMEOUT);
     while receive(&mut Timed { stream: &stream, deadline }, &mut received)? {
-        let mut headers = [httparse::EMPTY_HEADER; MONITOR_HEADERS_MAX];
-        let mut request = httparse::Request::new(&mut headers);
-        let response = match request.parse(&received) {
-            Ok(httparse::Status::Partial) if received.len() < MONITOR_REQUEST_BYTES_MAX => continue,
-            Ok(httparse::Status::Partial) => {
-                Response::text("431 Request Header Fields Too Large", "the request is too long\n")
-            }
-            Err(error) => Response::text("400 Bad Request", format!("{error}\n")),
-            Ok(_) if matches!(request.method, Some("GET" | "HEAD")) => {
-                get(request.path.and_then(|target| target.split('?').next()).unwrap_or_default())
-            }
-            Ok(_) => Response::text("405 Method Not Allowed", "this port is read-only\n"),
-        };
-        return stream.write_all(&response.encode(request.method != Some("HEAD")));
+        if let Some(response) = respond(&received, &get) {
+            return stream.write_all(&response);
+        }
     }
     Ok(())
+}
+
+/// Returns the response to a request, or `None` if more of the request is needed.
+pub(in crate::node) fn respond(received: &[u8], get: impl Fn(&str) -> Response) -> Option<Vec<u8>> {
+    let mut headers = [httparse::EMPTY_HEADER; MONITOR_HEADERS_MAX];
+    let mut request = httparse::Request::new(&mut headers);
+    let response = match request.parse(received) {
+        Ok(httparse::Status::Partial) if received.len() < MONITOR_REQUEST_BYTES_MAX => return None,
+        Ok(httparse::Status::Partial) => {
+            Response::text("431 Request Header Fields Too Large", "the request is too long\n")
+        }
+        Err(error) => Response::text("400 Bad Request", format!("{error}\n")),
+        Ok(_) if matches!(request.method, Some("GET" | "HEAD")) => {
+            get(request.path.and_then(|target| target.split('?').next()).unwrap_or_default())
+        }
+        Ok(_) => Response::text("405 Method Not Allowed", "this port is read-only\n"),
+    };
+    Some(response.encode(request.method != Some("HEAD")))
 }

@@ -7,7 +7,7 @@
 //! other nodes. The port is read-only.
 
 mod exchange;
-mod http;
+pub(super) mod http;
 mod overview;
 mod prometheus;
 mod report;

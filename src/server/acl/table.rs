@@ -63,7 +63,7 @@ impl Table {
         Ok(table)
     }
 
-    pub(super) fn encode(&self) -> Result<String, AclError> {
+    pub(in crate::server) fn encode(&self) -> Result<String, AclError> {
         let text: String = self.iter().map(|user| format!("{} {user}\n", user.created)).collect();
         if text.len() <= USERS_BYTES_MAX { Ok(text) } else { Err(AclError::TooManyUsers) }
     }

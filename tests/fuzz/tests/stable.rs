@@ -100,6 +100,7 @@ each!(
     wal_recovery,
     wal_records,
     config,
+    formats,
 );
 
 #[test]

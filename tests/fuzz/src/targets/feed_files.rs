@@ -1,7 +1,9 @@
 //! Fuzzes the files of logs and feeds. The input overwrites a segment: first the one used slot of its
 //! table, and then its records. A read may fail, but returns only records with a correct checksum.
 
-use super::store_shard::{MEMORY, Shard, read_from, watched_writes};
+use super::store_shard::{
+    MEMORY, SLOT_BYTES, Shard, TABLE_BYTES, mend_places, read_from, watched_writes,
+};
 use super::u32_at;
 use crate::{Seed, Target};
 
@@ -9,8 +11,6 @@ pub(super) const TARGET: Target =
     Target { name: "feed_files", run, mend: Some(mend), seeds, memory: MEMORY };
 
 // From `docs/feed-format.md`.
-const SLOT_BYTES: usize = 32;
-const TABLE_BYTES: u64 = 20 << 10;
 const HEADER_BYTES: usize = 16;
 
 fn run(data: &[u8]) {
@@ -46,6 +46,7 @@ fn segment(shard: &Shard) -> Vec<u8> {
 }
 
 fn mend(data: &mut [u8]) {
+    mend_places(data, 1);
     let mut rest = data.get_mut(SLOT_BYTES..).unwrap_or_default();
     while let Some(length) = u32_at(rest, 4).map(|it| if it == u32::MAX { 0 } else { it as usize })
         && let Some(record) = rest.split_off_mut(..HEADER_BYTES + length)

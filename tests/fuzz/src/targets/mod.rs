@@ -10,6 +10,7 @@ mod commands;
 mod config;
 mod echo;
 mod feed_files;
+mod formats;
 mod frames;
 mod hello;
 mod kv_payload;
@@ -59,6 +60,7 @@ pub const TARGETS: &[Target] = &[
     wal_recovery::TARGET,
     wal_records::TARGET,
     config::TARGET,
+    formats::TARGET,
 ];
 
 /// Returns the sizes of the pieces in which an input arrives. The input's hash decides whether they

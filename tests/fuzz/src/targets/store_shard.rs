@@ -18,6 +18,10 @@ pub(super) const NOOP: u8 = 1;
 pub(super) const QUERY: u8 = 2;
 pub(super) const READ: u8 = 3;
 
+// From `docs/feed-format.md`.
+pub(super) const SLOT_BYTES: usize = 32;
+pub(super) const TABLE_BYTES: u64 = 20 << 10;
+
 pub(super) const MEMORY: Memory = Memory {
     constant: 8 << 20,
     factor: 1000,
@@ -85,6 +89,14 @@ impl Shard {
             chunks.push(chunk.bytes().to_vec());
         }
         Ok(chunks)
+    }
+}
+
+/// Corrects the checksums of the first `count` places in `bytes`, which take one slot each.
+pub(super) fn mend_places(bytes: &mut [u8], count: usize) {
+    for place in bytes.as_chunks_mut::<SLOT_BYTES>().0.iter_mut().take(count) {
+        let (fields, checksum) = place.split_at_mut(SLOT_BYTES - size_of::<u32>());
+        checksum.copy_from_slice(&crc32fast::hash(fields).to_le_bytes());
     }
 }
 

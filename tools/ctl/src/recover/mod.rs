@@ -255,14 +255,27 @@ fn read_survey(path: &Path) -> Result<Survey, CtlError> {
         ))
     };
     let file = File::open(path).map_err(|error| unusable(&error))?.take(SURVEY_BYTES_MAX);
-    let survey: Survey =
-        serde_json::from_reader(BufReader::new(file)).map_err(|it| unusable(&it))?;
+    parse_survey(BufReader::new(file)).map_err(|why| unusable(&why))
+}
+
+fn parse_survey(input: impl io::Read) -> Result<Survey, String> {
+    let survey: Survey = serde_json::from_reader(input).map_err(|error| error.to_string())?;
     if survey.version != env!("CARGO_PKG_VERSION") {
-        return Err(unusable(&"it is from another version of coraclectl"));
+        return Err("it is from another version of coraclectl".to_owned());
     } else if survey.contents.cluster.shards > coracle::limits::SHARDS_MAX {
-        return Err(unusable(&"it has too many shards"));
+        return Err("it has too many shards".to_owned());
     }
     Ok(survey)
+}
+
+/// Describes the recovery from the surveys in `lines`, if they are valid. For the fuzz targets.
+#[doc(hidden)]
+#[must_use]
+pub fn describe_plan(lines: &str) -> Option<String> {
+    let surveys = lines.split('\n').map(|line| parse_survey(line.as_bytes()).ok());
+    let plan = Plan::new(&surveys.collect::<Option<Vec<_>>>()?, &[]).ok()?;
+    let shards = Vec::from_iter(plan.catalog.iter().chain(&plan.shards));
+    Some(report::shard_table(&plan, &shards) + &report::warnings(&plan, &shards))
 }
 
 /// Checks that the paths belong to different nodes of one cluster.

@@ -94,7 +94,7 @@ pub(super) fn text(recovery: &Recovery) -> String {
     text
 }
 
-fn shard_table(all: &Plan, shards: &[&ShardPlan]) -> String {
+pub(super) fn shard_table(all: &Plan, shards: &[&ShardPlan]) -> String {
     let heads = [
         "shard",
         "voters",
@@ -124,7 +124,7 @@ fn shard_table(all: &Plan, shards: &[&ShardPlan]) -> String {
 }
 
 /// Explains the table of `shards`.
-fn warnings(all: &Plan, shards: &[&ShardPlan]) -> String {
+pub(super) fn warnings(all: &Plan, shards: &[&ShardPlan]) -> String {
     let mut text = String::new();
     if shards.iter().any(|plan| plan.unconfirmed().is_some()) {
         text += "Nodes persist the commit index only periodically, so most of the kept entries \
