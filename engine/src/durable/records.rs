@@ -112,16 +112,18 @@ impl Records {
         };
         let mut stored = Stored { base: take(base.clone())?, journal: Vec::new() };
         let journal = [&take(base.end..next)?.concat(), *rest].concat();
-        let mut items = &journal[..];
+        let (mut items, mut journal_cost) = (&journal[..], 0);
         while !items.is_empty() {
-            stored.journal.push(Item::decode(&mut items)?);
+            let item = Item::decode(&mut items)?;
+            journal_cost = item.cost()?.checked_add(journal_cost)?;
+            stored.journal.push(item);
         }
         let records = Self {
             progress: Progress { index, term, configuration, log_id: *log_id, in_effect },
             base,
             next,
             base_bytes: stored.base.iter().map(Vec::len).sum(),
-            journal_cost: stored.journal.iter().map(Item::cost).sum(),
+            journal_cost,
             tail: rest.to_vec(),
             last: Item::default(),
         };
@@ -186,9 +188,9 @@ impl Item {
         Bytes::copy_from_slice(&self.header)
     }
 
-    fn cost(&self) -> usize {
+    fn cost(&self) -> Option<usize> {
         let count = (self.indexes.end - self.indexes.start) as usize;
-        count * ENTRY_COST + self.header.len() + self.reply.len()
+        count.checked_mul(ENTRY_COST)?.checked_add(self.header.len() + self.reply.len())
     }
 
     fn encode(&self, out: &mut Vec<u8>) {

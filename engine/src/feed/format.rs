@@ -13,7 +13,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use super::limits::SEGMENT_BYTES_MAX;
 use super::lineage::FeedPosition;
-use crate::limits::PAYLOAD_BYTES_MAX;
+use crate::limits::{PAYLOAD_BYTES_MAX, SNAPSHOT_INDEX_MAX};
 use crate::{HistoryId, LogIndex};
 
 pub(super) const HEADER_BYTES: usize = 16;
@@ -129,12 +129,14 @@ impl Place {
     pub(super) fn take(rest: &mut &[u8]) -> Option<Self> {
         let slot = rest.split_off(..SLOT_BYTES)?;
         let (mut fields, checksum) = slot.split_at(SLOT_BYTES - CHECKSUM_BYTES);
-        (checksum == crc32fast::hash(fields).to_le_bytes()).then(|| Self {
+        let place = (checksum == crc32fast::hash(fields).to_le_bytes()).then(|| Self {
             offset: fields.get_u64_le(),
             last: LogIndex(fields.get_u64_le()),
             time_ms: fields.get_u64_le(),
             is_unmarked: fields.get_u32_le() != 0,
-        })
+        })?;
+        // Later records add to both numbers.
+        (place.offset.max(place.last.0) <= SNAPSHOT_INDEX_MAX).then_some(place)
     }
 }
 

@@ -76,6 +76,16 @@ impl Retained {
         self.end.offset - self.first.offset
     }
 
+    /// Returns true if the segments are in order, and `first` is within them.
+    pub(super) fn can_start_at(&self, first: Place) -> bool {
+        let Some(oldest) = self.segments.first() else {
+            return first == self.end && !first.is_unmarked;
+        };
+        let in_order = |a: &Place, b: &Place| a.offset <= b.offset && a.last <= b.last;
+        self.segments.iter().map(|it| it.start).chain([self.end]).is_sorted_by(in_order)
+            && [oldest.start, first, self.end].is_sorted_by(in_order)
+    }
+
     /// Returns the size of the records in the segment at position `at`.
     pub(super) fn segment_bytes(&self, at: usize) -> u64 {
         let end = self.segments.get(at + 1).map_or(self.end, |next| next.start);
@@ -140,6 +150,9 @@ impl Retained {
                 "segment {file} in its `state/log-*` directory is corrupt at byte {offset}"
             ))
         };
+        if is_reached(&start) {
+            return Err(damaged(start));
+        }
         let table = self.read_file(file, 0, self.table_bytes(at))?;
         let (before, distance) = self.narrow(at, &table, &is_reached)?;
         let (offset, length) = self.span(at, before.offset, distance + max_bytes);
@@ -161,7 +174,7 @@ impl Retained {
     }
 
     pub(super) fn segment_of(&self, is_reached: impl Fn(&Place) -> bool) -> usize {
-        self.segments.partition_point(|segment| !is_reached(&segment.start)) - 1
+        self.segments.partition_point(|segment| !is_reached(&segment.start)).saturating_sub(1)
     }
 
     /// Searches the table of a segment. Returns a place that is not reached, and the distance to

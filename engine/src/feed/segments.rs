@@ -98,25 +98,23 @@ impl Segments {
         let segments: Option<Vec<_>> = records.range(Self::RECORDS_FROM..).map(segment).collect();
         let segments = segments.ok_or_else(corrupt)?;
         self.next_file = segments.last().map_or(0, |newest| newest.file + 1);
-        let starts = segments.iter().map(|segment| segment.start.offset);
-        let oldest = starts.clone().next().unwrap_or(end.offset);
-        if !starts.chain([end.offset]).is_sorted()
-            || ![oldest, first.offset, end.offset].is_sorted()
-        {
-            return Err(corrupt());
-        }
         let copies: Vec<_> = records.range(Writer::RECORDS_FROM..Self::RECORDS_FROM).collect();
         let writes: Option<Vec<_>> = copies.iter().map(|(_, it)| Write::decode_all(it)).collect();
         let mut writes: Vec<_> = writes.ok_or_else(corrupt)?.into_iter().flatten().collect();
         writes.retain(|write| segments.binary_search_by_key(&write.file, |it| it.file).is_ok());
         self.retained =
             Retained { segments: Arc::new(segments), first, end, ..self.retained.clone() };
+        if !self.retained.can_start_at(first) {
+            return Err(corrupt());
+        }
         let mut sizes = self.writer.files.list()?;
         for (at, Segment { file, .. }) in self.retained.segments.iter().enumerate() {
-            let copied = writes.iter().filter(|it| it.file == *file && it.offset >= TABLE_BYTES);
-            let size = TABLE_BYTES + self.retained.segment_bytes(at);
-            let synced = copied.map(|write| write.offset).fold(size, u64::min);
-            if sizes.remove(file).unwrap_or(0).max(TABLE_BYTES) < synced {
+            // Each copy starts within what the file and the earlier copies hold.
+            let stored = sizes.remove(file).unwrap_or(0).max(TABLE_BYTES);
+            let size = writes.iter().filter(|it| it.file == *file).try_fold(stored, |size, it| {
+                (it.offset <= size).then(|| size.max(it.offset + it.bytes.len() as u64))
+            });
+            if size.is_none_or(|size| size < TABLE_BYTES + self.retained.segment_bytes(at)) {
                 return Err(MachineError::damaged(format!(
                     "segment {file} in its `state/log-*` directory is missing or too short"
                 )));

@@ -262,7 +262,7 @@ impl History {
                     Some(found.after).filter(keeps_newest).unwrap_or(found.before)
                 }
             };
-            if place == first {
+            if place.offset <= first.offset {
                 break;
             }
             self.trim(place, TRIMMED_BYTES_MAX)?;

@@ -67,7 +67,7 @@ impl History {
             RECORDS if is_started => {}
             END => {
                 let (first, end) = self.restore_head(&mut rest)?;
-                if end != self.retained().end || first.offset > end.offset {
+                if end != self.retained().end || !self.retained().can_start_at(first) {
                     return Err(invalid());
                 }
                 self.set_positions(decode_positions(rest).ok_or_else(invalid)?);

@@ -101,7 +101,7 @@ impl<M: StateMachine> StateMachine for Register<M> {
         let Some(Content { version, value }) = Content::of_entry(entry.payload) else {
             return self.machine.apply(entry, reply);
         };
-        let is_expected = version == self.content.version;
+        let is_expected = version == self.content.version && version < u64::MAX;
         if is_expected {
             self.content = Content { version: version + 1, value: Bytes::copy_from_slice(&value) };
         }
