@@ -72,7 +72,10 @@ fn seeds() -> Vec<Seed> {
     .concat();
     let snapshot = snapshot_after(&creation).expect("it restores nothing").concat();
     assert!(snapshot.windows(5).any(|name| name == b"users"), "the commands are valid");
+    let adopt = |id, shard| cbor(COMMAND, &json!({"Adopt": {"id": id, "shard": shard}}));
+    let adoption = [adopt(id, json!(["old", plan])), adopt(u32::MAX - 1, Value::Null)].concat();
     vec![
+        Seed::new("recovered", [&adoption[..], &creation, &requests].concat()),
         Seed::new("snapshot", [step(RESTORE, snapshot), requests.clone()].concat()),
         Seed::new("commands", [creation, requests].concat()),
     ]

@@ -60,9 +60,9 @@ fn survey(node: u64, shard: &str, last: u64) -> String {
     let listing =
         json!({"next": 1_000_002, "shards": {"1000001": {"is_ready": true, "plan": plan}}});
     let contents = json!({
-        "catalog": listing, "cluster": {"name": "c", "shards": 1}, "created": listing,
-        "first_voters": [1], "has_histories": true, "members": [1, 2, 3], "node": node,
-        "replicas": {shard: replica},
+        "catalog": listing, "changed_at": [1, 0], "cluster": {"name": "c", "shards": 1},
+        "created": listing, "first_voters": [1], "has_histories": true, "members": [1, 2, 3],
+        "node": node, "replicas": {shard: replica},
     });
     let survey = json!({
         "contents": contents, "directory": "d", "history": 1, "problems": [], "random": node,
