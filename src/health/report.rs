@@ -34,6 +34,9 @@ pub struct Report {
     /// The created shards that it knows, and has no replica of. `None` in a relayed report.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub absent_shards: Option<Vec<u32>>,
+    /// The shards that are still being created or restored, if it leads the catalog.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unfinished_shards: Vec<u32>,
     /// The committed entries that each follower lacks, in all shards that this node leads.
     pub lag: BTreeMap<u64, u64>,
     /// The memory of its state machines.

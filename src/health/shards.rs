@@ -78,6 +78,10 @@ impl<'a> Shards<'a> {
         // A shard without replicas that only some nodes know is being created or deleted.
         let lists = all.len() - held;
         created.retain(|_, at| at[0] < held || at.len() == lists);
+        // No client can use these yet.
+        for shard in network.witnesses().flat_map(|report| &report.unfinished_shards) {
+            created.remove(shard);
+        }
         // Without fixed shards, a cluster serves nothing until its catalog has started.
         if positions.is_empty() && network.is_known() {
             created.entry(ShardId::CATALOG.0).or_default();

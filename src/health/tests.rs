@@ -189,6 +189,7 @@ fn situations() -> Vec<Row> {
         (lacking(three(), &[1, 2, 3]), Unavailable, &[NoQuorum], Some(0), &[], &[1, 2, 3], "bring back a lost disk, or delete these shards"),
         (lacking(three(), &[1, 2]).node(3, |it| it.absent_shards = None), Unavailable, &[NoQuorum], Some(0), &[], &[1, 2, 3], "writes fail in shard 1000001"),
         (lacking(three().down(3), &[1, 2]), Unavailable, &[NoQuorum, NodeDown], Some(0), &[], &[3], "writes fail in shard 1000001. Start node 3"),
+        (held(&[1, 2], None).node(3, |it| it.unfinished_shards = vec![CREATED]), Healthy, &[], Some(1), &[], &[1, 2, 3], "All voters"),
         (held(&[1, 2], None), Unavailable, &[NoQuorum, ReplicasRecovering], Some(0), &[1, 2], &[3], "Node 2 is new or has lost data in shard 1000001"),
         // State machines.
         (suspended(three(), &[3]), Degraded, &[ReplicasSuspended], Some(1), &[3], &[1, 2, 3], "Node 3 is suspended in shards 0-2: it cannot read entry 7."),

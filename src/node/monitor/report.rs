@@ -81,6 +81,7 @@ fn report(node: &NodeHandle, sample: &Sample) -> Report {
         absent_shards: Some(
             sample.cores().flat_map(|core| &core.absent_shards).map(|it| it.0).collect(),
         ),
+        unfinished_shards: sample.unfinished.clone(),
         lag,
         memory: memory.as_ref().map(usage).unwrap_or_default(),
         certificates: certificates.collect(),

@@ -1,6 +1,5 @@
 //! A point-in-time view of a node, from the cores that respond in time.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use coracle_engine::NodeId;
@@ -21,6 +20,8 @@ pub(super) struct Sample {
     pub(super) node: NodeId,
     /// Metrics by core index, or `None` for a core that did not respond.
     pub(super) answers: Vec<Option<CoreMetrics>>,
+    /// The shards that are still being created or restored, if this node leads the catalog.
+    pub(super) unfinished: Vec<u32>,
     pub(super) members: Vec<MemberStatus>,
     pub(super) is_removed: bool,
     pub(super) waiting: Option<Waiting>,
@@ -42,14 +43,15 @@ impl Sample {
         let cores: Vec<_> =
             node.cores().iter().map(|core| ask(core.metrics(with_sizes), deadline)).collect();
         let (members, waiting) = (ask(node.members(), deadline), ask(node.waits_for(), deadline));
-        let mut answers = Vec::from_iter(cores.into_iter().map(|answer| answer().flatten()));
-        omit_unfinished(node, &mut answers, deadline);
+        let answers = Vec::from_iter(cores.into_iter().map(|answer| answer().flatten()));
+        let unfinished = unfinished(node, &answers, deadline).unwrap_or_default();
         let (removed, members): (Vec<_>, Vec<_>) =
             members().into_iter().flatten().partition(|member| member.record.removed);
         Self {
             taken,
             node: node.id(),
             answers,
+            unfinished,
             members,
             is_removed: removed.iter().any(|member| member.record.id == node.id()),
             waiting: waiting().flatten(),
@@ -65,21 +67,18 @@ impl Sample {
     }
 }
 
-/// On the catalog's leader, removes the shards that are still being created or restored from the absent
-/// ones. A shard that all nodes report as absent counts as lost.
-fn omit_unfinished(node: &NodeHandle, cores: &mut [Option<CoreMetrics>], deadline: Instant) {
+fn unfinished(
+    node: &NodeHandle,
+    cores: &[Option<CoreMetrics>],
+    deadline: Instant,
+) -> Option<Vec<u32>> {
     let mut shards = cores.iter().flatten().flat_map(|core| &core.shards);
-    if cores.iter().flatten().any(|core| !core.absent_shards.is_empty())
-        && shards.any(|it| it.shard == ShardId::CATALOG && it.leader == Some(node.id()))
-        && let query = node.query(ShardId::CATALOG, encode(&Query::Unfinished), Consistency::Stale)
-        && let Some(Ok(reply)) = wait_until(deadline, query)
-        && let Some(Reply::Shards(records)) = decode(&reply)
-    {
-        let unfinished = BTreeSet::from_iter(records.iter().map(|it| ShardId(it.id)));
-        for core in cores.iter_mut().flatten() {
-            core.absent_shards.retain(|shard| !unfinished.contains(shard));
-        }
-    }
+    shards.find(|it| it.shard == ShardId::CATALOG && it.leader == Some(node.id()))?;
+    // Such a shard matters only while it has no leader, or no replica here.
+    cores.iter().flatten().find(|core| !core.absent_shards.is_empty() || led_by(core, None) > 0)?;
+    let query = node.query(ShardId::CATALOG, encode(&Query::Unfinished), Consistency::Stale);
+    let Reply::Shards(records) = decode(&wait_until(deadline, query)?.ok()?)? else { return None };
+    Some(records.iter().map(|record| record.id).collect())
 }
 
 /// Starts a query and returns a closure that waits for its result. The caller starts all queries
