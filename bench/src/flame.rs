@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
+pub use self::fold::CORE_THREAD;
 use self::symbols::{Binary, Functions};
 use self::unwind::Sampler;
 

@@ -16,6 +16,7 @@ use serde::Serialize;
 use crate::driver::calls::{self, Cause, Failure, Shape};
 use crate::driver::parallel::{Job, spread};
 use crate::driver::{Driver, DriverArgs, PaceArgs, Results};
+use crate::flame::CORE_THREAD;
 use crate::frame::{self, Fallible};
 use crate::report::grouped;
 use crate::scratch::scratch;
@@ -64,7 +65,7 @@ pub fn run(args: &LogArgs) -> Fallible {
     preflight::prepare(1, IO_MEMORY_BYTES)?;
     let (dir, mut driver) = (scratch(&args.dir)?, Driver::new(&args.driver)?);
     let ((jobs, queue), path) = (unbounded(), dir.path().to_owned());
-    let core = spawn_core(CoreSpec::new("log"), move |env| async move {
+    let core = spawn_core(CoreSpec::new(CORE_THREAD), move |env| async move {
         let appended =
             append(&env, open(&env, &path, sync_method, |_| {}).await?, value_bytes, queue).await?;
         verify(&env, &path, sync_method, appended).await

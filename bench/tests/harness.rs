@@ -123,7 +123,7 @@ fn batches_of_a_typed_machine_are_refused_with_the_cause_and_the_alternatives() 
 
 #[test]
 fn a_killed_leader_is_marked_with_its_outage() {
-    outage_is_marked("--fault kill-leader@1", "killed", 'Z');
+    outage_is_marked("--fault kill-leader@1 --flamegraph out.svg", "killed", 'Z');
 }
 
 #[test]
@@ -153,6 +153,7 @@ fn outage_is_marked(options: &str, action: &str, state: char) {
     let label = format!("{action} node {}", fault["node"]);
     assert!(seconds.iter().any(|second| second["fault"] == label), "{found}");
     assert!(run.read("out.html").contains(&format!("{label}: outage of")));
+    assert_eq!(run.process.output().contains("the flame graph lacks node"), action == "killed");
     let log = run.read("out.hlog");
     assert_eq!(log.matches(",HIST").count(), seconds.len() + 1, "{log}");
 }

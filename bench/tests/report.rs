@@ -46,7 +46,9 @@ fn compare_fails_on_regressions_and_on_bad_files() {
 #[test]
 fn the_page_of_a_failed_run_has_the_error_but_no_password() {
     let dir = tempfile::tempdir().unwrap();
-    expect(dir.path(), "load --addr me:hunter2@a --html out", 1, "@a");
+    expect(dir.path(), "load --addr me:hunter2@a", 2, "me:***@a");
+    let line = "log --rate 10 --warmup 0 --seconds 1.1 --fault 'run@1:false me:hunter2@a'";
+    expect(dir.path(), &format!("{line} --html out"), 1, "@a");
     let page = read(dir.path(), "out");
     assert!(page.contains("Failed: ") && page.contains("me:***@a"), "{page}");
     assert!(!page.contains("hunter2"), "{page}");
@@ -80,8 +82,14 @@ fn a_failed_load_replaces_earlier_results_but_wrong_options_do_not() {
     expect(dir, &format!("{line} --batch 7"), 2, "multiple of --batch");
     expect(dir, &format!("{line} --hdr-log no/log"), 2, "no/log");
     expect(dir, &format!("{line} --dir json/data"), 2, "json/data");
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = silent.local_addr().unwrap();
+    for line in [line, "load --json json --html html"] {
+        expect(dir, &format!("{line} --addr 127.0.0.1:port"), 2, "HOST:PORT");
+        expect(dir, &format!("{line} --addr {address} --tls-ca no.pem"), 2, "no.pem");
+    }
     assert_eq!(read(dir, "json") + &read(dir, "html"), "earlierearlier");
-    expect(dir, &format!("{line} --addr nonsense --timeout-ms 100"), 1, "nonsense");
+    expect(dir, &format!("{line} --addr {address} --timeout-ms 100"), 1, "cannot connect");
     assert!(read(dir, "json").contains("\"error\"") && read(dir, "html").contains("Failed: "));
 }
 
@@ -163,4 +171,13 @@ fn a_server_in_this_process_is_loaded_and_drawn() {
     for text in ["<svg", "coracle::server", "<title>coracle_engine::"] {
         assert!(drawn.contains(text), "no {text} in {} bytes", drawn.len());
     }
+}
+
+#[test]
+fn an_unwritable_flame_graph_fails_the_run_and_keeps_its_results() {
+    let dir = tempfile::tempdir().unwrap();
+    let line = "log --requests 10 --warmup 0 --seconds 600 --json out --flamegraph /dev/full";
+    expect(dir.path(), line, 1, "cannot write the flame graph to /dev/full");
+    let found: Value = serde_json::from_str(&read(dir.path(), "out")).unwrap();
+    assert!(found["ok"] == 10 && found["error"].is_string(), "{found}");
 }

@@ -64,6 +64,8 @@ fn churn_on_ranges_reports_each_third() {
 fn impossible_runs_are_refused_with_the_cause() {
     for (options, cause) in [
         ("--nodes 1 --phases rebuild", "needs --nodes 3"),
+        ("--phases churn --sweep", "phases a to f"),
+        ("--phases churn --fault run@1:true", "phases a to f"),
         ("--cgroup-mib 512 --cgroup-parent .", "cannot limit memory"),
     ] {
         let (output, _) = run(options);

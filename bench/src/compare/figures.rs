@@ -36,6 +36,8 @@ const COSTS: [&str; 5] =
     ["cpu_percent", "bytes_per_replica", "_replica_kib", "_backup_kib", "_memory_mib"];
 /// The raw rates in a round of `transfer`.
 const RAW_RATES: [&str; 4] = ["read", "write", "read_and_write", "loopback"];
+/// Outages that differ by less are equal, because a harmless fault has one of a few milliseconds.
+const OUTAGE_RESOLUTION_SECONDS: f64 = 0.05;
 
 /// The figures of a run, by name.
 pub type Figures = BTreeMap<String, Figure>;
@@ -105,17 +107,7 @@ pub struct Figure {
 /// Returns the figures in `results`.
 pub fn find(results: &Value) -> Figures {
     let mut figures = Figures::new();
-    let sweep = &results["sweep"];
-    if sweep.is_object() {
-        // The other figures of a sweep describe only one of its steps.
-        visit(sweep, &Place::default().enter("sweep"), &mut figures);
-        if let Some(best) = figures.get_mut("sweep.best_per_second") {
-            // Rates are rounded down, so a step can be larger than the first one.
-            best.resolution = sweep["steps"][0]["rate"].as_f64().map(|step| step + 1.0);
-        }
-    } else {
-        visit(results, &Place::default(), &mut figures);
-    }
+    visit(results, &Place::default(), &mut figures);
     figures
 }
 
@@ -166,11 +158,17 @@ fn visit(value: &Value, place: &Place, figures: &mut Figures) {
     }
     // The percentiles of an empty histogram are zeros, which would look like an improvement.
     let Some(object) = value.as_object().filter(|_| value["count"] != 0) else { return };
+    add_outages(value, place, figures);
+    if value["sweep"].is_object() {
+        // The other figures describe only one of the sweep's loads.
+        return visit_sweep(&value["sweep"], &place.enter("sweep"), figures);
+    }
     for (key, item) in object.iter().filter(|(key, _)| !SKIPPED.contains(&key.as_str())) {
         match (key.as_str(), item) {
             // These repeat figures that earlier releases have only under the other name.
             ("per_second", _) if object.contains_key("commits_per_second") => {}
             ("latency", _) if object.contains_key("service") => {}
+            ("fault", _) if object.contains_key("faults") => {}
             ("rounds", Value::Array(rounds)) => visit_rounds(rounds, place, figures),
             ("seconds", Value::Array(times)) => {
                 let samples = times.iter().filter_map(Value::as_f64).collect();
@@ -189,6 +187,29 @@ fn visit(value: &Value, place: &Place, figures: &mut Figures) {
         place.enter("successful_percent").add(percent, Vec::new(), Unit::Score, figures);
     }
     add_timeline(value, place, figures);
+}
+
+fn visit_sweep(sweep: &Value, place: &Place, figures: &mut Figures) {
+    visit(sweep, place, figures);
+    if let Some(best) = figures.get_mut(&place.enter("best_per_second").name) {
+        let steps = sweep["steps"].as_array().into_iter().flatten();
+        let gap =
+            steps.filter_map(|it| Some(it["rate"].as_f64()? - best.value)).find(|it| *it > 0.0);
+        // Rates are rounded down, so equal steps can differ by one.
+        best.resolution = gap.or(sweep["steps"][0]["rate"].as_f64()).map(|step| step + 1.0);
+    }
+}
+
+/// Adds the outage of each fault. The first has the name of the only fault of earlier releases.
+fn add_outages(run: &Value, place: &Place, figures: &mut Figures) {
+    for (number, fault) in (1..).zip(run["faults"].as_array().into_iter().flatten()) {
+        let name = if number == 1 { "fault".to_owned() } else { format!("fault {number}") };
+        let place = place.enter(&name);
+        visit(fault, &place, figures);
+        if let Some(outage) = figures.get_mut(&place.enter("outage_seconds").name) {
+            outage.resolution = Some(OUTAGE_RESOLUTION_SECONDS);
+        }
+    }
 }
 
 /// Returns the unit of `key`, including the keys whose meaning depends on their `object`.

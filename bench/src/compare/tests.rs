@@ -170,3 +170,24 @@ fn other_options_and_machines_cause_warnings() {
     assert!(released.contains("clients is 1 in A, 64 in B"), "{released}");
     assert!(released.contains("A does not record its machine"), "{released}");
 }
+
+#[test]
+fn the_noise_of_a_search_is_its_last_gap() {
+    let run = |best: u32| {
+        let steps = [500, best, best + 60].map(|rate| json!({"rate": rate}));
+        json!([{"name": "a", "sweep": {"steps": steps, "best_per_second": best}}])
+    };
+    assert_eq!(regressions(&run(1000), &run(800)), ["a.sweep.best_per_second"]);
+}
+
+#[test]
+fn outages_are_compared_by_position_with_or_without_a_sweep() {
+    for base in [steady(), with(steady(), "sweep", json!({"best_per_second": 9}))] {
+        let run = |outages: [f64; 3]| {
+            let faults = outages.map(|it| json!({"outage_seconds": it}));
+            with(base.clone(), "faults", json!(faults))
+        };
+        let found = regressions(&run([0.01, 0.002, 1.0]), &run([0.72, 0.004, 2.0]));
+        assert_eq!(found, ["fault 3.outage_seconds", "fault.outage_seconds"]);
+    }
+}

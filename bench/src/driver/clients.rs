@@ -54,7 +54,9 @@ pub fn run<E>(
     }
     drop(busy);
     let mut meter = meter.into_inner();
-    for due in dues.iter().filter_map(Cell::get) {
+    for (number, due) in dues.iter().enumerate() {
+        let Some(due) = due.get() else { continue };
+        meter.note_wait(number, due, now, false);
         meter.fail(Kind::Write, TIMED_OUT, 1, due, now);
     }
     meter.finish(mark);

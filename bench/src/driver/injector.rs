@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use coracle::ShardId;
 use coracle_process::Process;
+use rustix::process::{Pid, Signal, kill_process_group};
 use serde::Serialize;
 use tempfile::NamedTempFile;
 
 use super::fault::{Action, Fault, FaultArgs};
 use super::stall::Stall;
 use super::stats::Stats;
+use crate::environment::hide_logins;
 use crate::frame::Fallible;
 use crate::interrupt;
 use crate::nodes::Cluster;
@@ -48,11 +50,17 @@ pub struct Injected {
     outage_seconds: f64,
     /// Whether the outage has ended, and the target still worked at the end of the load.
     pub recovered: bool,
-    /// With `--p99-ms`, the first whole second after the outage whose p99 was within that bound.
+    /// With `--p99-ms`, the second in which p99 was within that bound again. If it never left the
+    /// bound, the first second after the fault.
     pub within_bound_from: Option<u64>,
 }
 
 impl Injected {
+    /// Returns the node that the fault has killed.
+    pub fn killed(&self) -> Option<u16> {
+        self.node.filter(|_| self.leader == Some("killed"))
+    }
+
     /// Returns the outage in words.
     pub fn outage(&self) -> String {
         let bound = if self.recovered { "" } else { "at least " };
@@ -70,8 +78,7 @@ pub struct Injector<'a> {
     killed: Vec<u16>,
     /// The paused nodes, each with the second after which it continues.
     paused: Vec<(u16, u64)>,
-    /// The commands of faults, each with the file for its output.
-    commands: Vec<(Process, NamedTempFile)>,
+    commands: Vec<Shell>,
     errors: Vec<String>,
     /// The longest stall of each second.
     stalls: Vec<Stall>,
@@ -89,7 +96,7 @@ impl<'a> Injector<'a> {
 
     /// Notes the longest stall of an interval.
     pub fn observe(&mut self, stats: &Stats) {
-        self.stalls.extend(Some(stats.stall).filter(|stall| !stall.length.is_zero()));
+        self.stalls.extend(Some(stats.stall).filter(|stall| !stall.length().is_zero()));
     }
 
     /// Resumes the nodes whose pause is over after `second`.
@@ -117,10 +124,11 @@ impl<'a> Injector<'a> {
     fn inject(&mut self, action: Action, second: u64) -> Option<Injected> {
         let done = |action| Injected { action, second, ..Injected::default() };
         if let Action::Run(line) = action {
-            match start(&line) {
+            match Shell::start(&line) {
                 Ok(command) => self.commands.push(command),
                 Err(error) => self.errors.push(format!("cannot run `{line}`: {error}")),
             }
+            let line = hide_logins(&line);
             let cut = if line.chars().count() > LABEL_CHARS_MAX { "..." } else { "" };
             return Some(done(format!("ran `{line:.LABEL_CHARS_MAX$}{cut}`")));
         }
@@ -158,18 +166,20 @@ impl<'a> Injector<'a> {
             let next = times.iter().find(|&&next| next > time).unwrap_or(&Duration::MAX);
             let mut outage = Stall::at(time);
             // A stall that the next fault causes begins at the last answer before that fault.
-            let earlier =
-                self.stalls.iter().filter(|it| it.to <= *next || it.from + it.length / 10 < *next);
+            let earlier = self
+                .stalls
+                .iter()
+                .filter(|it| it.to <= *next || it.from + it.length() / 10 < *next);
             earlier.for_each(|stall| outage.keep_longer(stall.after(time)));
             [fault.outage_from, fault.outage_to, fault.outage_seconds] =
-                [outage.from, outage.to, outage.length].map(|time| time.as_secs_f64());
+                [outage.from, outage.to, outage.length()].map(|time| time.as_secs_f64());
             fault.recovered = has_recovered(time, outage, &self.stalls, load);
         }
         self.errors.extend(self.pending.front().map(|Fault { second, .. }| {
             format!("the load ended before the fault of second {second} could be injected")
         }));
         let mut deadline = Deadline::after(COMMAND_WITHIN);
-        for (mut command, _output) in self.commands {
+        for Shell { command, .. } in &mut self.commands {
             while command.ended().is_none() && !deadline.has_passed() {
                 std::thread::sleep(PARK_MAX);
             }
@@ -185,21 +195,43 @@ impl<'a> Injector<'a> {
     }
 }
 
-fn start(line: &str) -> io::Result<(Process, NamedTempFile)> {
-    let (mut shell, output) = (Command::new("sh"), NamedTempFile::new()?);
-    shell.args(["-c", line]);
-    Ok((Process::start(line, shell, output.path())?, output))
+/// The command of a fault. If it still runs on drop, it is killed with its children. A command that
+/// has ended may leave processes behind, such as a server that it has restarted.
+struct Shell {
+    command: Process,
+    _output: NamedTempFile,
+}
+
+impl Shell {
+    fn start(line: &str) -> io::Result<Self> {
+        let (mut shell, output) = (Command::new("sh"), NamedTempFile::new()?);
+        shell.args(["-c", line]);
+        Ok(Self { command: Process::start(line, shell, output.path())?, _output: output })
+    }
+}
+
+impl Drop for Shell {
+    fn drop(&mut self) {
+        if self.command.ended().is_none()
+            && let Some(group) = Pid::from_raw(self.command.id().cast_signed())
+        {
+            let _ = kill_process_group(group, Signal::KILL);
+        }
+    }
 }
 
 /// Returns true if the `outage` after the fault at `time` is over, and requests were neither failing
 /// nor stalled at the end. The median of the other `stalls` is normal, so a slow cluster passes.
 fn has_recovered(time: Duration, outage: Stall, stalls: &[Stall], load: &Stats) -> bool {
     // After a harmless fault, the longest stall may by chance be that of the last requests.
-    let continues = outage.is_open && outage.length * 2 >= load.elapsed.saturating_sub(time);
-    let others = stalls.iter().filter(|stall| stall.length < outage.length);
-    let normal = median(others.map(|stall| stall.length.as_secs_f64())).unwrap_or(0.0);
+    let continues = outage.is_open && outage.length() * 2 >= load.elapsed.saturating_sub(time);
+    let others = stalls.iter().filter(|stall| stall.length() < outage.length());
+    let normal = median(others.map(|stall| stall.length().as_secs_f64())).unwrap_or(0.0);
     let limit = RELAPSE_SECONDS_MIN.max(normal * RELAPSE_FACTOR);
-    let has_relapsed = load.still_failing().is_some() || load.last_stall.as_secs_f64() >= limit;
+    let ends_in_failure = (0..2).any(|kind| load.last_failure[kind] > load.last_success[kind]);
+    let has_relapsed = (outage.is_open && ends_in_failure)
+        || load.still_failing().is_some()
+        || load.last_stall.as_secs_f64() >= limit;
     // An interrupt abandons the last requests.
     !continues && (!has_relapsed || interrupt::is_requested())
 }
@@ -217,7 +249,7 @@ mod tests {
         let (elapsed, last_failure) = (Duration::from_secs(10), [last_failure, None]);
         let mut load = Stats { elapsed, last_failure, ..Stats::default() };
         for [from, to] in stalls.iter().map(|it| [it.0, it.1].map(Duration::from_millis)) {
-            load.stall = Stall { from, to, length: to - from, is_open: to == elapsed };
+            load.stall = Stall { from, to, is_open: to == elapsed };
             load.last_stall = to - from;
             injector.observe(&load);
         }
@@ -238,5 +270,30 @@ mod tests {
         assert!(!recovered(&[(0, 10), (4000, 7000), (7000, 10_000)], None), "a second outage");
         assert!(!recovered(&[(4000, 5000), (9990, 10_000)], Some(1)), "failing requests");
         assert!(!recovered(&[(0, 2000), (4000, 10_000)], None), "the outage continues");
+    }
+
+    #[test]
+    fn a_short_outage_that_ends_in_failures_is_not_over() {
+        let [time, from, to] = [1000, 1800, 2000].map(Duration::from_millis);
+        let [last_success, last_failure] = [from, to].map(|it| [Some(it.as_nanos() as u64), None]);
+        let load = Stats { elapsed: to, last_success, last_failure, ..Stats::default() };
+        assert!(!has_recovered(time, Stall { from, to, is_open: true }, &[], &load));
+    }
+
+    #[test]
+    fn an_unfinished_command_is_killed_with_its_children() -> Fallible {
+        let mut deadline = Deadline::after(Duration::from_secs(60));
+        let mut wait_until = |is_done: &dyn Fn() -> bool| {
+            while !is_done() {
+                assert!(!deadline.has_passed());
+                std::thread::sleep(PARK_MAX);
+            }
+        };
+        let shell = Shell::start("sleep 120 & echo $!; wait")?;
+        wait_until(&|| shell.command.output().ends_with('\n'));
+        let stat = format!("/proc/{}/stat", shell.command.output().trim());
+        drop(shell);
+        wait_until(&|| std::fs::read_to_string(&stat).ok().is_none_or(|it| it.contains(") Z")));
+        Ok(())
     }
 }

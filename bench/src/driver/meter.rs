@@ -225,7 +225,7 @@ impl Meter {
         let (mut stats, Schedule { from, to, .. }) = (self.stats, self.schedule);
         for stall in self.waits.iter().map(Waits::open) {
             stats.stall.keep_longer(stall);
-            stats.last_stall = stats.last_stall.max(stall.length);
+            stats.last_stall = stats.last_stall.max(stall.length());
         }
         stats.elapsed = Duration::from_nanos(to.saturating_sub(from));
         stats.busy = stats.elapsed.saturating_sub(Duration::from_nanos(self.idle));
@@ -282,7 +282,7 @@ mod tests {
         ] {
             let ([from, to, last], stats) =
                 ([from, to, last].map(Duration::from_nanos), replay(writes).0);
-            assert_eq!(stats.stall, Stall { from, to, length: to - from, is_open });
+            assert_eq!(stats.stall, Stall { from, to, is_open });
             assert_eq!(stats.last_stall, last);
         }
     }

@@ -38,7 +38,7 @@ use self::injector::Injector;
 pub use self::injector::{Injected, Nodes};
 use self::interval_log::LatencyLog;
 pub use self::meter::{Meter, TIMED_OUT};
-pub use self::plan::{Nanos, PaceArgs, Plan, Stop, UNLIMITED, nanos};
+pub use self::plan::{Nanos, PaceArgs, Plan, Stop, UNLIMITED, nanos, parse_rate};
 pub use self::results::Results;
 pub use self::schedule::Schedule;
 pub use self::stats::{Counts, Kind, Mark, OnMark, Stats, count, total};
@@ -65,6 +65,10 @@ pub struct DriverArgs {
 }
 
 impl DriverArgs {
+    pub fn has_sweep_or_faults(&self) -> bool {
+        self.sweep.is_on() || !self.faults.list().is_empty()
+    }
+
     /// Rejects options that contradict `plan`, and a log that cannot be written. `processes` is the
     /// number of nodes that run in child processes of their own.
     pub fn check(&self, plan: &Plan, processes: u16) -> Fallible {
@@ -98,7 +102,10 @@ impl<'a> Driver<'a> {
         let injector = Injector::new(&self.args.faults, nodes);
         frame::profiled(|| match self.args.sweep.is_on() {
             true => self.sweep(plan, injector, load),
-            false => self.measure(plan, injector, load).inspect(|it| self.plot(it)),
+            false => self.measure(plan, injector, load).inspect(|results| {
+                self.plot(results);
+                warn_of_lost_samples(results);
+            }),
         })
     }
 
@@ -122,7 +129,6 @@ impl<'a> Driver<'a> {
         let Some(mut results) = first else { return ending.and(Err(Interrupted.into())) };
         let goes_on = injector.has_faults() && ending.is_ok() && !interrupt::is_requested();
         if let Some(rate) = sweep.best_per_second.filter(|_| goes_on) {
-            injector.nodes.iter().for_each(|(cluster, _)| cluster.take_samples());
             eprintln!("injecting the faults at {} requests/s", grouped(rate));
             ending = self.measure(&at(Some(rate as f64)), injector, load).map(|faulty| {
                 self.plot(&faulty);
@@ -143,6 +149,9 @@ impl<'a> Driver<'a> {
         load: Load<'_>,
     ) -> Fallible<Results> {
         let plan = Plan { has_faults: injector.has_faults(), ..plan.clone() };
+        if plan.has_faults {
+            injector.nodes.iter().for_each(|(cluster, _)| cluster.take_samples());
+        }
         let length = (plan.duration < UNLIMITED).then(|| plan.duration.as_secs_f64().ceil() as u64);
         let progress = Progress::new(&self.name, length.unwrap_or(0));
         let (mut seconds, mut logged_at) = (Vec::<Second>::new(), None::<Instant>);
@@ -166,13 +175,13 @@ impl<'a> Driver<'a> {
         };
         let mut results = Results::new(plan.rate, total(|mark| load(&plan, mark), each)?);
         let (mut faults, injected) = injector.finish(&results.stats);
-        let is_within = |it: &&Second| {
-            it.failed == 0
-                && it.p99_us.zip(self.args.sweep.p99_ms).is_some_and(|(us, ms)| us <= ms * 1e3)
-        };
+        let times = Vec::from_iter(faults.iter().map(|it| it.second));
         for fault in &mut faults {
-            let mut later = seconds.iter().skip(fault.outage_to.ceil() as usize);
-            fault.within_bound_from = later.find(is_within).map(|it| it.second);
+            let next = times.iter().find(|&&it| it > fault.second).unwrap_or(&u64::MAX);
+            let affected = fault.second + 1..=(fault.outage_to.ceil() as u64).max(*next);
+            let bound = self.args.sweep.p99_ms;
+            fault.within_bound_from =
+                bound.and_then(|ms| timeline::within_bound_from(&seconds, affected, ms * 1e3));
         }
         (results.progress, results.faults) = (seconds, faults);
         results.defer(injected);
@@ -189,6 +198,17 @@ impl<'a> Driver<'a> {
             page::mark(from, to, &format!("{}: {}", fault.action, fault.outage()));
         }
         self.plotted += results.progress.len() as u64;
+    }
+}
+
+/// A node is not asked for its samples just before a kill, because that would distort the outage.
+fn warn_of_lost_samples(results: &Results) {
+    for node in results.faults.iter().filter_map(Injected::killed).filter(|_| frame::is_profiled())
+    {
+        frame::warn(&format!(
+            "the flame graph lacks node {node} until it was killed: add --sweep, or profile a run \
+             without kill-leader"
+        ));
     }
 }
 

@@ -39,7 +39,8 @@ fn parse_seconds(text: &str) -> Result<f64, &'static str> {
     seconds.ok_or("expected a number of seconds from 0 to 1000000")
 }
 
-fn parse_rate(text: &str) -> Result<f64, &'static str> {
+/// Parses the value of `--rate`.
+pub fn parse_rate(text: &str) -> Result<f64, &'static str> {
     let rate = text.parse().ok().filter(|rate| (0.001..=1e9).contains(rate));
     rate.ok_or("expected requests per second, from 0.001 to 1000000000")
 }

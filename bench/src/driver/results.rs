@@ -199,8 +199,13 @@ impl Results {
         let has_bound = self.sweep.as_ref().is_some_and(|sweep| sweep.asked.p99_ms.is_some());
         for fault in &self.faults {
             let after = match fault.within_bound_from {
+                Some(second) if second == fault.second + 1 => {
+                    "; p99 stayed within the bound".to_owned()
+                }
                 Some(second) => format!("; p99 within the bound again in second {second}"),
-                None if has_bound => "; p99 above the bound until the end".to_owned(),
+                None if has_bound && fault.second < self.progress.len() as u64 => {
+                    "; p99 above the bound until the end".to_owned()
+                }
                 None => String::new(),
             };
             let action = format!("{} after second {}", fault.action, fault.second);

@@ -1,5 +1,7 @@
 //! Reports a load second by second: as progress lines, in a table and in the charts.
 
+use std::ops::RangeInclusive;
+
 use serde::Serialize;
 
 use super::stats::Stats;
@@ -67,6 +69,24 @@ impl Second {
     }
 }
 
+/// Returns the first second with a p99 within `bound_us` after the worst of those that a fault has
+/// `affected`. If even the worst is within the bound, returns the first of them.
+pub fn within_bound_from(
+    seconds: &[Second],
+    affected: RangeInclusive<u64>,
+    bound_us: f64,
+) -> Option<u64> {
+    let p99 = |it: &Second| match it.p99_us {
+        Some(us) if it.failed == 0 => us,
+        None if it.waiting_us <= bound_us => 0.0,
+        _ => f64::INFINITY,
+    };
+    let candidates = seconds.iter().filter(|it| affected.contains(&it.second));
+    let worst = candidates.max_by(|a, b| p99(a).total_cmp(&p99(b)))?;
+    let from = if p99(worst) <= bound_us { *affected.start() } else { worst.second };
+    seconds.iter().find(|it| it.second >= from && p99(it) <= bound_us).map(|it| it.second)
+}
+
 /// Returns `seconds` as a table.
 pub fn table<'a>(seconds: impl Iterator<Item = &'a Second>) -> Table {
     let heads = ["second", "writes", "reads", "p50", "p99", "max", ""];
@@ -95,6 +115,28 @@ pub fn plot(seconds: &[Second], earlier: u64) {
         let worst = Some(it.max_us.unwrap_or(0.0).max(it.waiting_us)).filter(|&us| us > 0.0);
         for (curve, us) in [("p50", it.p50_us), ("p99", it.p99_us), ("worst", worst)] {
             us.into_iter().for_each(|us| page::latency(curve, second, us));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn p99_is_back_within_the_bound_after_the_worst_second() {
+        for (p99s, expected) in [
+            ([9.0, 1.0, 1.0, 2.0], Some(2)),
+            ([1.0, 1.0, 9.0, 1.0], Some(4)),
+            ([1.0, 9.0, 1.0, 6.0], Some(3)),
+            ([1.0, 9.0, 7.0, 6.0], None),
+        ] {
+            let second = |(number, us)| Second {
+                p99_us: Some(us),
+                ..Second::new(number, &Stats::default(), None)
+            };
+            let seconds = Vec::from_iter((1..).zip(p99s).map(second));
+            assert_eq!(within_bound_from(&seconds, 2..=u64::MAX, 5.0), expected, "{p99s:?}");
         }
     }
 }

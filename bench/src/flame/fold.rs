@@ -8,6 +8,22 @@ use super::symbols::Frame;
 pub const NODES: &str = "nodes";
 /// The root of all other threads, including those of a `Client`.
 pub const LOAD_GENERATOR: &str = "load generator";
+/// The name for a core that runs a part of a node, such as the log, on its own.
+pub const CORE_THREAD: &str = "coracle-core";
+
+/// The threads of nodes whose names have no node id.
+const NODE_THREADS: &[&str] = &[
+    CORE_THREAD,
+    "blocking",
+    "coracle-restore",
+    "coracle-state",
+    "credentials",
+    "free-memory",
+    "store-collect",
+    "store-compact",
+    "store-flush",
+    "store-load",
+];
 
 /// Functions of libc and the compiler that start a thread or catch a panic.
 const RUNTIME_FUNCTIONS: &[&str] =
@@ -67,7 +83,7 @@ pub fn root_of(thread: &str) -> &'static str {
         thread.strip_prefix(prefix).is_some_and(|id| id.starts_with(|c: char| c.is_ascii_digit()))
     };
     let is_of_node = ["coracle-", "admin-", "monitor-", "users-"].into_iter().any(has_node_id)
-        || ["blocking", "credentials", "free-memory"].contains(&thread);
+        || NODE_THREADS.contains(&thread);
     if is_of_node { NODES } else { LOAD_GENERATOR }
 }
 
@@ -156,7 +172,8 @@ mod tests {
 
     #[test]
     fn threads_are_told_apart_by_their_truncated_names() {
-        for thread in ["coracle-1-0", "coracle-1000-ta", "coracle-1234567", "admin-2", "blocking"] {
+        for thread in ["coracle-1-0", "coracle-1000-ta", "coracle-1234567", "admin-2", CORE_THREAD]
+        {
             assert_eq!(root_of(thread), NODES, "{thread}");
         }
         for thread in ["coracle-bench", "coracle-client", "monitor-load", "bank", ""] {

@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
+use coracle::config::host_port;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -123,6 +124,14 @@ impl State {
             None => interrupt::is_requested().then(|| "Interrupted: partial results".to_owned()),
         };
         errors.extend(page.and_then(|page| page.finish(alert).err()).map(Into::into));
+    }
+}
+
+/// Rejects malformed values of `--addr`, without looking up any name.
+pub fn check_addresses(addresses: &[String]) -> Fallible {
+    match addresses.iter().find(|it| host_port(it).is_none()) {
+        Some(it) => Err(format!("--addr {} is not HOST:PORT", environment::hide_logins(it)).into()),
+        None => Ok(()),
     }
 }
 

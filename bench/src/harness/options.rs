@@ -1,11 +1,12 @@
 //! The options that `coracle-bench embedded` and the library's command line have in common.
 
 use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::{Args, value_parser};
 use coracle::BATCH_COMMANDS_MAX;
-use coracle::tls::ConnectorArgs;
+use coracle::tls::{Connector, ConnectorArgs};
 use tempfile::TempDir;
 
 use crate::driver::{DriverArgs, PaceArgs, Plan};
@@ -63,7 +64,9 @@ pub struct RunArgs {
     #[command(flatten)]
     pub driver: DriverArgs,
     #[command(flatten)]
-    pub tls: ConnectorArgs,
+    tls: ConnectorArgs,
+    #[arg(skip)]
+    connector: OnceLock<Option<Connector>>,
 }
 
 impl RunArgs {
@@ -83,9 +86,19 @@ impl RunArgs {
             Err(format!("more than {CLUSTER_CORES_MAX} cores need --nodes 1"))?;
         }
         self.driver.check(&self.plan(), if self.processes { self.nodes } else { 0 })?;
+        if !self.addr.is_empty() {
+            frame::check_addresses(&self.addr)?;
+            self.connector()?;
+        }
         let dir = self.addr.is_empty().then(|| scratch(&self.dir)).transpose()?;
         frame::begin();
         Ok(dir)
+    }
+
+    /// Returns the TLS settings. Their files are read only once, because they may be pipes.
+    pub fn connector(&self) -> Fallible<Option<Connector>> {
+        let connector = self.connector.get().cloned().map_or_else(|| self.tls.connector(), Ok)?;
+        Ok(self.connector.get_or_init(|| connector).clone())
     }
 
     /// Returns the time after which a command has failed.

@@ -80,7 +80,7 @@ impl Site {
     /// # Errors
     /// Fails if the TLS files are unusable, or no node answers.
     pub fn remote(args: &RunArgs) -> Fallible<Self> {
-        let builder = Client::builder(&args.addr).tls(args.tls.connector()?);
+        let builder = Client::builder(&args.addr).tls(args.connector()?);
         let client = connect(builder, args.timeout().min(CONNECT_WITHIN))?;
         Ok(Self::Remote(client.with_timeout(args.timeout())))
     }
@@ -142,7 +142,7 @@ impl Site {
 
 /// Prints a warning rather than fails, because the TLS options may come from the environment.
 fn warn_of_unused_tls(args: &RunArgs) {
-    if !matches!(args.tls.connector(), Ok(None)) {
+    if !matches!(args.connector(), Ok(None)) {
         eprintln!("this run does not use TLS: the TLS options apply only with --addr");
     }
 }

@@ -2,7 +2,6 @@
 
 use std::io;
 
-use coracle::CredentialsError;
 use thiserror::Error;
 
 use super::spec_file::SpecFileError;
@@ -20,9 +19,6 @@ pub enum LoadError {
         /// The resolver's error.
         source: io::Error,
     },
-    /// A certificate or the password cannot be read.
-    #[error(transparent)]
-    Credentials(#[from] CredentialsError),
     /// None of the servers can be reached.
     #[error("no server can be reached:{}", list(.0))]
     Unreachable(Vec<ReachError>),

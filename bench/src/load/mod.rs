@@ -41,6 +41,7 @@ mod tests;
 
 use std::sync::Arc;
 
+use self::access::Access;
 pub use self::args::LoadArgs;
 use self::error::LoadError;
 use self::mix::Mix;
@@ -63,22 +64,25 @@ const PRELOAD_PIPELINE_MAX: usize = 16;
 pub fn run(args: &LoadArgs) -> Fallible {
     let spec = args.resolve()?;
     args.driver.check(&spec.plan(), 0)?;
+    frame::check_addresses(&args.addr)?;
+    let access = Access::new(&args.access)?;
     frame::begin();
-    let load_at =
-        |address: &str| load(&LoadArgs { addr: vec![address.into()], ..args.clone() }, &spec);
+    let load_at = |address: &str, access| {
+        load(&LoadArgs { addr: vec![address.into()], ..args.clone() }, &spec, access)
+    };
     if !args.addr.is_empty() {
-        return load(args, &spec);
+        return load(args, &spec, access);
     } else if !frame::is_profiled() {
-        return load_at("127.0.0.1:7001");
+        return load_at("127.0.0.1:7001", access);
     }
     let server = OwnServer::start()?;
-    let result = load_at(&server.address);
+    let result = load_at(&server.address, access);
     server.cluster.stop();
     result
 }
 
-fn load(args: &LoadArgs, spec: &Spec) -> Fallible {
-    let setup = prepare(args, spec)?;
+fn load(args: &LoadArgs, spec: &Spec, access: Access) -> Fallible {
+    let setup = prepare(args, spec, access)?;
     if spec.preload {
         preload(&setup)?;
     }

@@ -20,8 +20,8 @@ use super::workload::{Codec, KeySpace};
 const DESCRIPTORS_SPARE: u64 = 64;
 
 /// Builds the setup for loading the servers in `args` with `spec`.
-pub fn prepare(args: &LoadArgs, spec: &Spec) -> Result<Setup, LoadError> {
-    let topology = find_servers(&args.addr, args.single, Access::new(&args.access)?)?;
+pub fn prepare(args: &LoadArgs, spec: &Spec, access: Access) -> Result<Setup, LoadError> {
+    let topology = find_servers(&args.addr, args.single, access)?;
     let servers = topology.first_owners.len() as u64;
     let servers_min = if spec.distribution == Distribution::Uniform { 1 } else { servers };
     raise_open_files(spec.clients, servers, servers_min)?;

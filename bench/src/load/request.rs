@@ -194,8 +194,11 @@ impl<'a> Shared<'a> {
             let started = if request.started == 0 { request.born } else { request.started };
             self.meter.stats.latencies.service.saturating_record(now.saturating_sub(started));
         }
-        self.meter.note_wait(request.place as usize, request.intended, now, is_success);
-        Some(if request.kind == Kind::Read { driver::Kind::Read } else { driver::Kind::Write })
+        let kind =
+            if request.kind == Kind::Read { driver::Kind::Read } else { driver::Kind::Write };
+        let stream = request.place as usize * 2 + kind as usize;
+        self.meter.note_wait(stream, request.intended, now, is_success);
+        Some(kind)
     }
 
     /// Returns the start of a request's latency. A closed loop leaves out the initial connect.

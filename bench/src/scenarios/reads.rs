@@ -15,7 +15,7 @@ use coracle::{Config, Consistency};
 use serde::Serialize;
 
 use crate::driver::calls::{self, Leaders, Request, Shape};
-use crate::driver::{Plan, Stats, total};
+use crate::driver::{Plan, Results, Stats, parse_rate, total};
 use crate::embedded::machine;
 use crate::frame::{self, Fallible};
 use crate::harness::cluster::Cluster;
@@ -39,6 +39,9 @@ pub struct ReadsArgs {
     /// Reads in flight in the throughput measurements
     #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u32).range(1..=IN_FLIGHT_MAX))]
     in_flight: u32,
+    /// Reads per second; compares the ways in an open loop, with --in-flight as the upper limit
+    #[arg(long, value_parser = parse_rate)]
+    rate: Option<f64>,
     /// Seconds per measurement
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=3_600))]
     seconds: u32,
@@ -134,7 +137,8 @@ pub fn run(args: &ReadsArgs) -> Fallible {
 
 /// Returns an empty row for each measurement. A single node has no follower to read from.
 fn rows(args: &ReadsArgs) -> Vec<Row> {
-    let in_flights = if args.in_flight == 1 { vec![1] } else { vec![1, args.in_flight] };
+    let has_one_load = args.in_flight == 1 || args.rate.is_some();
+    let in_flights = if has_one_load { vec![args.in_flight] } else { vec![1, args.in_flight] };
     let all = in_flights.iter().flat_map(|&count| WAYS.map(|way| (way, count, Stats::default())));
     all.filter(|(way, ..)| args.nodes > 1 || !way.on_follower).collect()
 }
@@ -152,7 +156,7 @@ fn measure(args: &ReadsArgs, dir: &Path, rows: &mut [Row]) -> Fallible {
     for step in 0..steps {
         interrupt::check()?;
         let (way, in_flight, sum) = &mut rows[step % rows.len()];
-        let plan = Plan { warmup, duration, ..Plan::unlimited(*in_flight) };
+        let plan = Plan { rate: args.rate, warmup, duration, ..Plan::unlimited(*in_flight) };
         let stats = way.measure(if way.leases { &with } else { &without }, &plan)?;
         sum.elapsed += stats.elapsed;
         sum.add(&stats);
@@ -162,6 +166,9 @@ fn measure(args: &ReadsArgs, dir: &Path, rows: &mut [Row]) -> Fallible {
         }
         let speed = three_digits(stats.per_second());
         progress.step(step as u64 + 1, &format!("{in_flight} {}: {speed} reads/s", way.name));
+        if args.rate.is_some() {
+            Results::new(args.rate, stats).print_conclusions(way.name);
+        }
     }
     Ok(())
 }

@@ -20,6 +20,7 @@ use serde::Serialize;
 
 use super::wal::raw;
 use crate::files;
+use crate::flame::CORE_THREAD;
 use crate::frame::{self, Fallible};
 use crate::interrupt::interruptible;
 use crate::report::{self, Progress, Table};
@@ -96,7 +97,7 @@ pub fn run(args: &RecoveryArgs) -> Fallible {
     frame::begin_in(&args.files.dir)?;
     preflight::prepare(1, coracle::runtime::IO_MEMORY_BYTES)?;
     let scratch = scratch(&args.files.dir)?;
-    let spec = || CoreSpec::new("bench").pinned_to(args.cpu);
+    let spec = || CoreSpec::new(CORE_THREAD).pinned_to(args.cpu);
     let (path, arguments) = (scratch.path().to_owned(), args.clone());
     let writing = spawn_core(spec(), move |env| async move {
         interruptible(write(env, &path, &arguments)).await

@@ -33,7 +33,7 @@ fn arguments(addresses: &[SocketAddr], options: &str) -> LoadArgs {
 }
 
 fn setup_of(args: &LoadArgs) -> Result<Setup, LoadError> {
-    prepare(args, &args.resolve()?)
+    prepare(args, &args.resolve()?, Access::new(&args.access).unwrap())
 }
 
 fn execute_args(args: &LoadArgs) -> (Setup, Outcome) {

@@ -154,3 +154,16 @@ fn a_sweep_fails_if_its_last_step_cannot_write() {
     let (result, _) = command(&[server.address], options);
     assert!(matches!(cause(result), LoadError::Outage(_)));
 }
+
+#[test]
+fn reads_do_not_end_the_stall_of_refused_writes() {
+    let server = Fake::start(|_, command| {
+        if command[0] == b"SET" { Act::Say("-ERR no\r\n".to_owned()) } else { Act::Serve }
+    });
+    let options = "--single --clients 1 --read-percent 50 --requests 200 --fault run@100:true";
+    let stats = measure(&[server.address], options).results.stats;
+    assert!(stats.reads > 0 && stats.last_stall.as_nanos() > 0);
+    let writes = &stats.latencies.by_kind[0];
+    let waited = writes.min() * writes.len() / 2;
+    assert!(stats.last_stall.as_nanos() > waited.into(), "the stall spans all writes");
+}

@@ -114,6 +114,9 @@ pub fn run(args: &StoreArgs) -> Fallible {
     if args.phases.contains(&Phase::Rebuild) && args.node.nodes < 3 {
         return Err("the phase `rebuild` needs --nodes 3 or more".into());
     }
+    if args.driver.has_sweep_or_faults() && !args.phases.iter().any(|it| it.is_ycsb()) {
+        return Err("--sweep and --fault need one of the phases a to f".into());
+    }
     args.driver.check(&args.plan(), args.node.nodes)?;
     frame::begin_in(&args.files.dir)?;
     let dir = scratch(&args.files.dir)?;
@@ -123,11 +126,7 @@ pub fn run(args: &StoreArgs) -> Fallible {
         for part in [Phase::Load].iter().chain(&args.phases).flat_map(|it| it.parts()) {
             let result = run.part(part)?;
             result.results.print_conclusions(&part.title());
-            let verdict = if part.name.is_ycsb() {
-                result.results.check()
-            } else {
-                result.results.check_error()
-            };
+            let verdict = result.check();
             outcome.phases.push(result);
             verdict?;
         }

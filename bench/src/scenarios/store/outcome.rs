@@ -7,6 +7,7 @@ use serde::Serialize;
 use super::phases::Part;
 use super::{LoadArgs, NodeSettings, StoreArgs};
 use crate::driver::Results;
+use crate::frame::Fallible;
 use crate::nodes::{Activity, Cluster};
 use crate::report::{Table, grouped, micros, three_digits};
 use crate::usage::rss_bytes;
@@ -90,6 +91,15 @@ impl PhaseResult {
         }
     }
 
+    /// Fails after an error, or if operations failed outside a sweep and without injected faults.
+    pub fn check(&self) -> Fallible {
+        if self.part.name.is_ycsb() {
+            return self.results.check_no_failures();
+        }
+        self.results.check_error()?;
+        Ok(self.results.stats.check_no_failures()?)
+    }
+
     fn load_row(&self) -> [String; 6] {
         [
             self.part.title(),
@@ -170,6 +180,22 @@ impl Outcome {
                 means.row(row);
             }
             means.print();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::phases::Phase;
+    use super::*;
+    use crate::driver::Stats;
+
+    #[test]
+    fn a_dropped_operation_fails_its_phase() {
+        for part in [Phase::A, Phase::Rebuild].into_iter().flat_map(Phase::parts) {
+            let stats = Stats { ok: 9, errors: [("late".into(), 1)].into(), ..Stats::default() };
+            let result = PhaseResult::new(part, Results::new(None, stats), None, Vec::new(), &[]);
+            assert!(result.check().is_err_and(|it| it.to_string().contains("late (1)")));
         }
     }
 }

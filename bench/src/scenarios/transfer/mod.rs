@@ -27,6 +27,7 @@ use futures_channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
 use futures_util::StreamExt;
 use serde::Serialize;
 
+use crate::flame::CORE_THREAD;
 use crate::frame::{self, Fallible};
 use crate::interrupt::interruptible;
 use crate::report::{self, Progress, Table};
@@ -193,7 +194,7 @@ fn start_sender(
     cpu: Option<usize>,
 ) -> Fallible<(String, CoreHandle<Fallible>)> {
     let (told, address) = mpsc::channel();
-    let core = spawn_core(CoreSpec::new("sender").pinned_to(cpu), move |env| {
+    let core = spawn_core(CoreSpec::new(CORE_THREAD).pinned_to(cpu), move |env| {
         interruptible(send(env, dir, mib, told))
     })?;
     match address.recv() {
@@ -264,7 +265,7 @@ fn start_receiver(
         sync_every_bytes: args.sync_mib << 20,
         ..PullLimits::default()
     };
-    let core = spawn_core(CoreSpec::new("receiver").pinned_to(cpu), move |env| {
+    let core = spawn_core(CoreSpec::new(CORE_THREAD).pinned_to(cpu), move |env| {
         interruptible(receive(env, dir, address, limits, started, told))
     })?;
     Ok(ReceiverCore { core, start, took })

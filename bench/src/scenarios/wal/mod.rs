@@ -26,6 +26,7 @@ use serde::Serialize;
 use self::log::Log;
 use self::raw::RawDevice;
 use self::verdict::{MethodFigures, verdict};
+use crate::flame::CORE_THREAD;
 use crate::frame::{self, Fallible};
 use crate::interrupt::interruptible;
 use crate::page;
@@ -225,7 +226,7 @@ pub fn run(args: &WalArgs) -> Fallible {
     preflight::prepare(1, coracle::runtime::IO_MEMORY_BYTES)?;
     let scratch = scratch(&args.files.dir)?;
     let device = DeviceFacts::of(scratch.path())?;
-    let (spec, path) = (CoreSpec::new("bench").pinned_to(args.cpu), scratch.path().to_owned());
+    let (spec, path) = (CoreSpec::new(CORE_THREAD).pinned_to(args.cpu), scratch.path().to_owned());
     let arguments = args.clone();
     let core = spawn_core(spec, move |env| async move {
         let mut measured = Measured::default();

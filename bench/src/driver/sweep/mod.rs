@@ -6,12 +6,18 @@ use thiserror::Error;
 
 use crate::latency::LatencySummary;
 use crate::report::{self, Table, grouped, micros, three_digits};
-use crate::{interrupt, page};
+use crate::{frame, interrupt, page};
 
 /// The share of its rate that a step must achieve.
 const REACHED_SHARE: f64 = 0.95;
 /// The highest rate of a step, in requests per second.
 const RATE_MAX: u64 = 100_000_000;
+/// The default number of steps, and the most that a search takes.
+const STEPS: u64 = 10;
+/// The steps of a search that halve the gap above the best rate.
+const HALVINGS: u64 = 3;
+/// The steps in a row that must miss for a search to stop rising.
+const MISSES_MAX: u64 = 2;
 
 /// The options of a sweep.
 #[derive(Args, Clone, Debug, Serialize)]
@@ -20,16 +26,10 @@ pub struct SweepArgs {
     #[arg(long, help_heading = "Sweep")]
     #[serde(skip)]
     sweep: bool,
-    /// Number of equal steps
-    #[arg(
-        long,
-        value_name = "N",
-        default_value_t = 10,
-        requires = "sweep",
-        help_heading = "Sweep"
-    )]
+    /// Run this many equal steps instead of a search [default with --sweep-max: 10]
+    #[arg(long, value_name = "N", requires = "sweep", help_heading = "Sweep")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=100))]
-    sweep_steps: u64,
+    sweep_steps: Option<u64>,
     /// Requests per second of the last step; default: the throughput of a closed loop
     #[arg(long, value_name = "RATE", requires = "sweep", help_heading = "Sweep")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=RATE_MAX))]
@@ -130,9 +130,13 @@ pub struct Sweep {
     pub asked: SweepArgs,
     /// The closed loop. Absent with `--sweep-max`.
     capacity: Option<Step>,
+    /// Ordered by rate.
     steps: Vec<RatedStep>,
     /// The highest rate of a step that counts.
     pub best_per_second: Option<u64>,
+    /// Whether the results so far choose the next rate.
+    #[serde(skip)]
+    is_search: bool,
     #[serde(skip)]
     is_interrupted: bool,
     /// Whether an error has ended the sweep early.
@@ -159,7 +163,8 @@ pub fn run<E>(
     let result = sweep.climb(measure, interrupt::is_requested);
     if sweep.capacity.is_some() || !sweep.steps.is_empty() {
         sweep.table().print();
-        report::print(&sweep.doubts());
+        sweep.doubts().into_iter().for_each(frame::warn);
+        report::print(sweep.ending());
         sweep.plot();
     }
     (sweep, result)
@@ -167,9 +172,12 @@ pub fn run<E>(
 
 impl Sweep {
     fn new(args: &SweepArgs) -> Self {
-        let (asked, steps) = (args.clone(), Vec::new());
+        let (mut asked, steps) = (args.clone(), Vec::new());
+        let is_search = args.sweep_steps.is_none() && args.sweep_max.is_none();
+        asked.sweep_steps.get_or_insert(if is_search { STEPS - HALVINGS } else { STEPS });
         Self {
             asked,
+            is_search,
             capacity: None,
             steps,
             best_per_second: None,
@@ -183,32 +191,58 @@ impl Sweep {
         mut measure: impl FnMut(Option<f64>) -> Result<Step, E>,
         is_interrupted: impl Fn() -> bool,
     ) -> Result<(), E> {
-        let mut measure = |rate: Option<u64>| {
+        let mut measure = |sweep: &mut Self, rate: Option<u64>| {
             let step = measure(rate.map(|rate| rate as f64));
-            self.is_interrupted = is_interrupted();
-            self.has_failed = step.is_err();
-            if self.is_interrupted { Ok(None) } else { step.map(Some) }
+            sweep.is_interrupted = is_interrupted();
+            sweep.has_failed = step.is_err();
+            if sweep.is_interrupted { Ok(None) } else { step.map(Some) }
         };
         let highest = match self.asked.sweep_max {
             Some(rate) => rate,
             None => {
                 eprintln!("sweep: measuring the capacity in a closed loop");
-                let Some(step) = measure(None)? else { return Ok(()) };
+                let Some(step) = measure(self, None)? else { return Ok(()) };
                 (self.capacity.insert(step).per_second as u64).min(RATE_MAX)
             }
         };
-        let count = self.asked.sweep_steps.min(highest);
+        let (count, mut misses) = (self.asked.sweep_steps.unwrap_or(STEPS).min(highest), 0);
         for number in 1..=count {
             let rate = highest * number / count;
             eprintln!("sweep: step {number} of {count}, {} requests/s", grouped(rate));
-            let Some(step) = measure(Some(rate))? else { break };
-            let verdict = Verdict::of(&step, rate, self.asked.p99_ms);
-            if verdict == Verdict::Sustained {
-                self.best_per_second = Some(rate);
+            let Some(step) = measure(self, Some(rate))? else { return Ok(()) };
+            misses = if self.add(rate, step) == Verdict::Sustained { 0 } else { misses + 1 };
+            if self.is_search && misses == MISSES_MAX {
+                break;
             }
-            self.steps.push(RatedStep { rate, step, verdict });
+        }
+        for _ in 0..HALVINGS {
+            let Some(rate) = self.halfway().filter(|_| self.is_search) else { break };
+            eprintln!("sweep: refining, {} requests/s", grouped(rate));
+            let Some(step) = measure(self, Some(rate))? else { break };
+            self.add(rate, step);
         }
         Ok(())
+    }
+
+    fn add(&mut self, rate: u64, step: Step) -> Verdict {
+        let verdict = Verdict::of(&step, rate, self.asked.p99_ms);
+        if verdict == Verdict::Sustained {
+            self.best_per_second = Some(rate);
+        }
+        let place = self.steps.partition_point(|it| it.rate < rate);
+        self.steps.insert(place, RatedStep { rate, step, verdict });
+        verdict
+    }
+
+    /// Returns the lowest step above the best rate.
+    fn above_best(&self) -> Option<&RatedStep> {
+        self.steps.iter().find(|it| Some(it.rate) > self.best_per_second)
+    }
+
+    /// Returns the middle between the best rate, or zero, and the next step, if there is a gap.
+    fn halfway(&self) -> Option<u64> {
+        let best = self.best_per_second.unwrap_or(0);
+        Some(best.midpoint(self.above_best()?.rate)).filter(|&rate| rate > best)
     }
 
     /// Checks that the sweep has found a rate, unless it was interrupted.
@@ -221,7 +255,7 @@ impl Sweep {
         }
         Err(NoRate(match self.steps.first() {
             Some(RatedStep { rate, verdict, .. }) => format!(
-                "even the first step, at {} requests/s, ended with \"{}\"; try a lower --sweep-max",
+                "even the lowest step, at {} requests/s, ended with \"{}\"; try a lower --sweep-max",
                 grouped(*rate),
                 verdict.text()
             ),
@@ -263,30 +297,34 @@ impl Sweep {
         [question, best.unwrap_or("none".to_owned())]
     }
 
-    /// Returns a line for each reason why the answer may be wrong.
-    fn doubts(&self) -> String {
-        let mut text = String::new();
-        let is_below_best = |rated: &RatedStep| Some(rated.rate) < self.best_per_second;
-        if self
-            .steps
-            .iter()
-            .any(|rated| is_below_best(rated) && rated.verdict != Verdict::Sustained)
-        {
-            text += "a lower rate was not sustained, so the result is uncertain; raise --seconds\n";
+    /// Returns the reasons why the answer may be wrong.
+    fn doubts(&self) -> Vec<&'static str> {
+        let mut doubts = Vec::new();
+        let mut lower = self.steps.iter().filter(|it| Some(it.rate) < self.best_per_second);
+        if lower.any(|it| it.verdict != Verdict::Sustained) {
+            doubts.push(
+                "a lower rate was not sustained, so the result is uncertain; raise --seconds",
+            );
         }
-        let upper = self.steps.iter().filter(|rated| !is_below_best(rated));
-        if upper.map(|rated| &rated.step).chain(&self.capacity).any(|step| step.is_generator_bound)
-        {
-            text += "the load generator was the bottleneck, so the system may sustain more\n";
+        let best = self.steps.iter().filter(|it| Some(it.rate) == self.best_per_second);
+        let limit = self.above_best().map(|it| &it.step).or(self.capacity.as_ref());
+        if best.map(|it| &it.step).chain(limit).any(|step| step.is_generator_bound) {
+            doubts.push("the load generator was the bottleneck, so the system may sustain more");
         }
+        doubts
+    }
+
+    /// Returns a line if the sweep has ended before it found the limit.
+    fn ending(&self) -> &'static str {
         if self.is_interrupted {
-            text += "the sweep was interrupted, so the higher rates were not measured\n";
+            "the sweep was interrupted, so some rates were not measured\n"
         } else if self.has_failed {
-            text += "an error ended the sweep, so the higher rates were not measured\n";
+            "an error ended the sweep, so some rates were not measured\n"
         } else if self.steps.last().is_some_and(|last| last.verdict == Verdict::Sustained) {
-            text += "the last step was sustained; try a higher --sweep-max\n";
+            "the last step was sustained; try a higher --sweep-max\n"
+        } else {
+            ""
         }
-        text
     }
 
     /// Returns the series that marks a step in the chart, if there is one.
@@ -315,101 +353,4 @@ impl Sweep {
 }
 
 #[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use std::cell::Cell;
-
-    use super::*;
-    use crate::latency::latency_histogram;
-    use crate::testing::parse;
-
-    fn arguments(options: &str) -> SweepArgs {
-        parse(["test", "--sweep"].into_iter().chain(options.split_whitespace()))
-    }
-
-    /// Models a system that serves 1,000 requests/s, with 1 ms of latency per 100 requests/s.
-    fn model(rate: Option<f64>) -> Step {
-        let per_second = rate.unwrap_or(f64::MAX).min(1000.0);
-        let mut latencies = latency_histogram();
-        latencies.record(per_second as u64 * 10_000).unwrap();
-        Step {
-            per_second,
-            failed: 0,
-            latency: (&latencies).into(),
-            write_latency: None,
-            read_latency: None,
-            is_generator_bound: false,
-        }
-    }
-
-    fn sweep(options: &str, change: fn(&mut Step)) -> Sweep {
-        let measure = |rate| {
-            let mut step = model(rate);
-            change(&mut step);
-            Ok::<_, ()>(step)
-        };
-        let mut found = Sweep::new(&arguments(options));
-        found.climb(measure, || false).unwrap();
-        found
-    }
-
-    #[test]
-    fn the_highest_rate_within_the_limit_is_named() {
-        let found = sweep("--sweep-steps 4 --p99-ms 8", |_| {});
-        assert_eq!(Vec::from_iter(found.steps.iter().map(|step| step.rate)), [250, 500, 750, 1000]);
-        let expected = "highest sustained rate with a p99 of at most 8 ms: 750 requests/s";
-        assert_eq!(found.answer().join(": ") + &found.doubts(), expected);
-        found.check().unwrap();
-    }
-
-    #[test]
-    fn a_rate_that_is_not_reached_does_not_count() {
-        let found = sweep("--sweep-steps 4 --sweep-max 2000", |_| {});
-        assert!(found.capacity.is_none());
-        assert_eq!(found.best_per_second, Some(1000));
-    }
-
-    #[test]
-    fn a_sweep_without_a_good_step_fails() {
-        let reason = |options, change| sweep(options, change).check().unwrap_err().to_string();
-        assert!(reason("", |step| step.failed = 1).contains("requests failed"));
-        assert!(reason("", |step| step.latency.count = 0).contains("no samples"));
-        assert!(reason("", |step| step.per_second = 0.0).contains("closed loop"));
-        assert!(reason("--p99-ms 0.5", |_| {}).contains("p99 too high"));
-    }
-
-    #[test]
-    fn doubts_about_the_result_are_reported() {
-        let bound = sweep("", |step| step.is_generator_bound = step.per_second > 900.0);
-        assert!(bound.doubts().contains("the load generator was the bottleneck"));
-        let uneven = sweep("", |step| step.failed = u64::from(step.per_second < 200.0));
-        assert!(uneven.doubts().contains("a lower rate was not sustained"));
-    }
-
-    #[test]
-    fn an_interrupt_keeps_the_complete_steps() {
-        let (mut found, calls) = (Sweep::new(&arguments("--p99-ms 0.5")), Cell::new(0));
-        let measure = |rate| {
-            calls.set(calls.get() + 1);
-            if calls.get() < 4 { Ok(model(rate)) } else { Err("cut short") }
-        };
-        found.climb(measure, || calls.get() == 4).unwrap();
-        assert_eq!((found.steps.len(), calls.get()), (2, 4));
-        found.check().unwrap();
-    }
-
-    #[test]
-    fn an_error_keeps_the_complete_steps() {
-        let measure = |rate| if rate < Some(250.0) { Ok(model(rate)) } else { Err("broken") };
-        let (found, ending) = run(&arguments(""), measure);
-        assert_eq!((found.steps.len(), ending), (2, Err("broken")));
-        assert!(found.doubts().contains("an error ended the sweep"));
-    }
-
-    #[test]
-    fn the_chart_marks_the_best_step_and_those_that_do_not_count() {
-        let found = sweep("--sweep-steps 3 --sweep-max 1500", |_| {});
-        let markers = Vec::from_iter(found.steps.iter().map(|step| found.marker(step)));
-        assert_eq!(markers, [None, Some(page::BEST_STEP), Some(page::REJECTED_STEPS)]);
-    }
-}
+mod tests;
