@@ -113,6 +113,16 @@ fn field(path: &str, name: &str) -> Option<String> {
     fields.find(|(key, _)| key.trim() == name).map(|(_, value)| value.trim().to_owned())
 }
 
+/// Returns a word of a command line as one would type it into a shell.
+pub fn quoted(word: &str) -> String {
+    let is_plain = |it: char| it.is_alphanumeric() || "-_./:,=@%+".contains(it);
+    if !word.is_empty() && word.replace(HIDDEN, "").chars().all(is_plain) {
+        word.to_owned()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
+    }
+}
+
 /// Hides the values of options such as `--password`, and the passwords in addresses.
 fn hide_secrets(words: impl Iterator<Item = String>) -> Vec<String> {
     let is_secret = |option: &str| {
@@ -166,6 +176,12 @@ mod tests {
             assert_eq!(hide_secrets(line.split(' ').map(str::to_owned)).join(" "), expected);
         }
         assert_eq!(hide_logins("bad: me:x@host: no"), "bad: me:***@host: no");
+    }
+
+    #[test]
+    fn words_are_quoted_for_a_shell() {
+        let words = ["--fault", "run@1:kill -9 7", "it's", ""].map(quoted);
+        assert_eq!(words.join(" "), r"--fault 'run@1:kill -9 7' 'it'\''s' ''");
     }
 
     #[test]

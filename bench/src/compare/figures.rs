@@ -242,7 +242,7 @@ fn visit_rounds(rounds: &[Value], place: &Place, figures: &mut Figures) {
     }
 }
 
-/// Uses the whole seconds of the timeline of `run` as the samples of its rate and latency.
+/// Uses the whole seconds of the timeline of `run` as the samples of its rate, latency and cost.
 fn add_timeline(run: &Value, place: &Place, figures: &mut Figures) {
     let Some(timeline) = run["progress"].as_array() else { return };
     let whole = run["seconds"].as_f64().map_or(usize::MAX, |seconds| (seconds + 0.01) as usize);
@@ -260,5 +260,18 @@ fn add_timeline(run: &Value, place: &Place, figures: &mut Figures) {
     for key in ["p50_us", "p99_us"] {
         let samples = seconds().filter_map(|second| second[key].as_f64()).filter(|us| *us > 0.0);
         set(place.enter(latency).enter(key), samples.collect());
+        for kind in ["write_latency", "read_latency"] {
+            let samples = seconds().filter_map(|second| second[kind][key].as_f64());
+            set(place.enter(kind).enter(key), samples.collect());
+        }
+    }
+    // The timeline has no processor times, so the cost gets the relative noise of the rate. An open
+    // loop has a fixed rate, and there it gets that of p50.
+    let key = if run["rate"].is_number() { "p50_us" } else { "ok" };
+    let like = || seconds().filter_map(|second| second[key].as_f64());
+    if let Some(cost) = run["cpu_us_per_commit"].as_f64()
+        && let Some(usual) = median(like()).filter(|usual| *usual > 0.0)
+    {
+        set(place.enter("cpu_us_per_commit"), like().map(|it| cost * it / usual).collect());
     }
 }

@@ -227,10 +227,13 @@ fn warnings(a: &Results, b: &Results, changes: &[Change<'_>]) -> Vec<String> {
     }
     let is_decided =
         |change: &&Change<'_>| matches!(change.verdict, Verdict::Regression | Verdict::Improvement);
-    if changes.iter().filter(is_decided).any(|change| change.noise.is_none()) {
-        let text = "where the noise is unknown, the threshold alone decides; an estimate needs a \
-                    timeline of three seconds, or three rounds";
-        warnings.push(text.to_owned());
+    let unknown = changes.iter().filter(is_decided).filter(|change| change.noise.is_none());
+    let names = Vec::from_iter(unknown.map(|change| change.name)).join("; ");
+    if !names.is_empty() {
+        warnings.push(format!(
+            "the noise is unknown, so the threshold alone decides, where a file has fewer than \
+             three samples of a figure: {names}"
+        ));
     }
     warnings
 }

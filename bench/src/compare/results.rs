@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use thiserror::Error;
 
 use super::figures::{self, Figures, Unit, request_counts};
-use crate::environment::Environment;
+use crate::environment::{Environment, quoted};
 
 /// The size of the largest file that is read.
 const FILE_BYTES_MAX: u64 = 256 << 20;
@@ -144,16 +144,17 @@ fn options(run: &Value, environment: Option<&Environment>) -> BTreeMap<String, S
 
 /// Returns the arguments that can affect the results, with the flags in alphabetical order.
 fn arguments(command_line: &[String]) -> String {
-    let words = command_line.iter().skip(1).flat_map(|word| word.splitn(2, '='));
+    let parts = |word: &str| if word.starts_with("--") { 2 } else { 1 };
+    let words = command_line.iter().skip(1).flat_map(|word| word.splitn(parts(word), '='));
     let (mut groups, mut words) = (vec![String::new()], words.peekable());
     while let Some(word) = words.next() {
         if OUTPUT_FLAGS.contains(&word) {
             words.next();
         } else if word.starts_with("--") {
             let value = words.next_if(|next| !next.starts_with("--"));
-            groups.push(value.map_or(word.to_owned(), |value| format!("{word} {value}")));
+            groups.push(value.map_or(word.to_owned(), |value| format!("{word} {}", quoted(value))));
         } else if !["scenario", "tiers"].contains(&word) {
-            groups[0] += &format!(" {word}");
+            groups[0] += &format!(" {}", quoted(word));
         }
     }
     groups.sort();

@@ -113,6 +113,23 @@ fn each_format_is_understood_and_baselines_are_not_judged() {
 }
 
 #[test]
+fn reads_writes_and_the_cost_have_a_noise() {
+    let run = |x: f64| {
+        let second = |it: f64| {
+            let kind = json!({"p99_us": it * x});
+            json!({"ok": it, "write_latency": kind, "read_latency": kind})
+        };
+        let kind = json!({"p99_us": 100.0 * x});
+        json!({
+            "latency": {}, "write_latency": kind, "read_latency": kind, "cpu_us_per_commit": x,
+            "progress": ([60.0, 140.0, 70.0, 130.0].map(second)),
+        })
+    };
+    assert_eq!(regressions(&run(1.0), &run(1.4)), [""; 0]);
+    assert_eq!(regressions(&run(1.0), &run(3.0)).len(), 3);
+}
+
+#[test]
 fn rounds_give_the_noise() {
     let rounds = |rates: [u32; 3]| json!({"rounds": rates.map(|pull| json!({"pull": pull}))});
     assert_eq!(regressions(&rounds([99, 100, 101]), &rounds([79, 80, 81])), ["pull"]);

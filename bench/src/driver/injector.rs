@@ -188,7 +188,9 @@ impl<'a> Injector<'a> {
                 Some(status) => format!("failed ({status})"),
                 None => format!("still ran {COMMAND_WITHIN:?} after the load"),
             };
-            self.errors.push(format!("`{}` {problem}:\n{}", command.name(), command.last_lines()));
+            let output = command.last_lines();
+            let colon = if output.trim().is_empty() { "" } else { ":\n" };
+            self.errors.push(format!("`{}` {problem}{colon}{}", command.name(), output.trim_end()));
         }
         let is_fine = self.errors.is_empty() || interrupt::is_requested();
         (self.injected, if is_fine { Ok(()) } else { Err(self.errors.join("; ").into()) })

@@ -187,7 +187,7 @@ impl Results {
         if self.whole.unknown > 0 {
             table.row(["writes with an unknown outcome", &grouped(self.whole.unknown)]);
         }
-        table.row(["longest pause", &micros(self.longest_pause_ms * 1e3)]);
+        table.row(["longest pause of the whole load", &micros(self.longest_pause_ms * 1e3)]);
         table.row(["load generator busy", &format!("{:.0} %", self.generator.busy * 100.0)]);
         table
     }

@@ -22,6 +22,11 @@ pub struct Second {
     pub p50_us: Option<f64>,
     pub p99_us: Option<f64>,
     pub max_us: Option<f64>,
+    /// Absent, as is `read_latency`, unless the second has both writes and reads.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    write_latency: Option<Percentiles>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    read_latency: Option<Percentiles>,
     /// Age of the oldest request that had no outcome at the end of the second.
     pub waiting_us: f64,
     /// The faults that were injected at the end of the second.
@@ -29,11 +34,23 @@ pub struct Second {
     pub fault: Option<String>,
 }
 
+#[derive(Clone, Debug, Serialize)]
+struct Percentiles {
+    p50_us: f64,
+    p99_us: f64,
+}
+
 impl Second {
     pub fn new(second: u64, stats: &Stats, fault: Option<String>) -> Self {
         let (&Stats { ok, reads, failed, .. }, all) = (stats, stats.latencies.all());
         let us = |share| (!all.is_empty()).then(|| all.value_at_quantile(share) as f64 / 1e3);
         let [p50_us, p99_us, max_us] = [0.5, 0.99, 1.0].map(us);
+        let kinds = stats.latencies.by_kind.each_ref();
+        let is_mixed = kinds.iter().all(|latencies| !latencies.is_empty());
+        let [write_latency, read_latency] = kinds.map(|latencies| {
+            let us = |share| latencies.value_at_quantile(share) as f64 / 1e3;
+            is_mixed.then(|| Percentiles { p50_us: us(0.5), p99_us: us(0.99) })
+        });
         let waiting_us = stats.waiting.as_secs_f64() * 1e6;
         Self {
             second,
@@ -44,6 +61,8 @@ impl Second {
             p50_us,
             p99_us,
             max_us,
+            write_latency,
+            read_latency,
             waiting_us,
             fault,
         }

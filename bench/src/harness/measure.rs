@@ -5,14 +5,14 @@ use std::time::Duration;
 use coracle::ShardId;
 use serde::Serialize;
 
+use super::check;
 use super::options::RunArgs;
 use super::site::Site;
 use crate::driver::{Driver, Injected, Mark, OnMark, Plan, Results, total};
-use crate::frame::{self, Fallible};
+use crate::frame::Fallible;
 use crate::interrupt;
 use crate::latency::LatencySummary;
 use crate::report::grouped;
-use crate::wait::answer;
 
 /// Throughput and its cost.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -48,6 +48,12 @@ pub struct Outcome {
     shards: usize,
     #[serde(skip)]
     ids: Vec<ShardId>,
+    /// The names of the shards, if they were created.
+    #[serde(skip)]
+    pub names: Vec<String>,
+    /// The kind of the shards, if an `App` names it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kind: Option<String>,
     in_flight: u32,
     batch: Option<u32>,
     read_percent: u8,
@@ -126,6 +132,8 @@ impl Outcome {
             cores: is_own.then_some(args.cores),
             shards: shards.len(),
             ids: shards.to_vec(),
+            names: Vec::new(),
+            kind: None,
             in_flight: args.in_flight,
             batch: args.batch,
             read_percent: args.read_percent,
@@ -142,24 +150,17 @@ impl Outcome {
 
     /// Fails if the replicas of a shard under load have different states.
     pub fn compare_replicas(&mut self, site: &Site) -> Fallible {
-        let client = site.client()?;
-        for shards in self.ids.chunks(64) {
-            for call in Vec::from_iter(shards.iter().map(|&shard| client.verify(shard))) {
-                let found = answer("compare the replicas", call)?;
-                if let Some(node) = found.odd.first() {
-                    Err(format!(
-                        "the check failed: node {node} has another state of shard {} than its \
-                         peers; make sure that `apply` is deterministic",
-                        found.shard
-                    ))?;
-                }
-                self.copies_min = self.copies_min.into_iter().chain([found.equal.len()]).min();
-            }
-        }
-        if self.copies_min < Some(2) {
-            frame::warn("a shard has no second replica that could be compared");
-        }
+        let name = |at: usize| match self.names.get(at) {
+            Some(name) => format!("shard {} ({name})", self.ids[at]),
+            None => format!("shard {}{}", self.ids[at], self.of_kind()),
+        };
+        self.copies_min =
+            Some(check::compare_replicas(site, &self.ids, &self.results.faults, name)?);
         Ok(())
+    }
+
+    fn of_kind(&self) -> String {
+        self.kind.as_ref().map_or(String::new(), |kind| format!(" of the kind {kind:?}"))
     }
 
     /// Like [`Results::print`]. `commands` describes the commands in the title.
@@ -173,7 +174,8 @@ impl Outcome {
         let size = |(nodes, cores)| format!("{nodes} node(s) of {cores} core(s)");
         let nodes = self.nodes.zip(self.cores).map_or("a cluster".to_owned(), size);
         let batches = self.batch.map_or(String::new(), |batch| format!(" in batches of {batch}"));
-        let load = format!("{shards} shard(s), {commands}{in_flight} in flight{batches}");
+        let kind = self.of_kind();
+        let load = format!("{shards} shard(s){kind}, {commands}{in_flight} in flight{batches}");
         let mut rows = vec![("processor time per request", self.rate.cost())];
         if self.machine_errors > 0 {
             rows.push((

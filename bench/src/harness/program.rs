@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use coracle::{App, Call, Protocol, Shard, ShardId, StateMachine, typed};
 use futures_util::{FutureExt, TryFutureExt};
 
@@ -13,7 +13,7 @@ use super::measure::Outcome;
 use super::options::RunArgs;
 use super::serve::{self, ServeArgs};
 use super::site::Site;
-use super::workload::{Next, NotInlined, measure_handles, measure_raw, open};
+use super::workload::{Next, NotInlined, measure_handles, measure_raw, open, shard_name};
 use crate::compare::{self, CompareArgs};
 use crate::driver::Kind;
 use crate::driver::calls::Answer;
@@ -49,6 +49,13 @@ struct Cli {
 }
 
 impl Cli {
+    /// Parses the command line. The help leaves out the options that the program has `refused`.
+    fn hiding(refused: &[&str]) -> Self {
+        let hide = |command: clap::Command, id| command.mut_arg(id, |arg| arg.hide(true));
+        let matches = refused.iter().fold(Self::command(), hide).get_matches();
+        Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+    }
+
     /// Parses the command line of a program that has no function for reads.
     fn without_reads() -> Self {
         let cli = Self::parse();
@@ -62,9 +69,19 @@ impl Cli {
     fn created(&self, app: &App, kind: &str) -> Result<u32, String> {
         let (fixed, kinds) = (app.fixed_shards_of(kind).len(), app.kinds());
         let created = self.created.unwrap_or((fixed == 0).into());
-        if created > 0 && !kinds.iter().any(|name| name == kind) {
-            Err(format!("the App cannot create shards of the kind {kind:?}, only of {kinds:?}"))
-        } else if ![1, fixed].contains(&(self.run.shards as usize)) {
+        let can_create = kinds.iter().any(|name| name == kind);
+        let is_resized = ![1, fixed].contains(&(self.run.shards as usize));
+        if !can_create && fixed == 0 {
+            Err(format!(
+                "the App has no kind {kind:?}: pass a name that you gave to `App::fixed`, or one \
+                 of those from `App::kind`, which are {kinds:?}"
+            ))
+        } else if !can_create && (created > 0 || is_resized) {
+            Err(format!(
+                "the kind {kind:?} has only its {fixed} fixed shard(s): change that number in \
+                 `App::fixed`, or register the kind with `App::kind` too and use --created"
+            ))
+        } else if is_resized {
             Err("the App sets the number of fixed shards: use --created instead of --shards".into())
         } else {
             Ok(created)
@@ -138,9 +155,11 @@ pub fn run_app<K: Protocol<Refusal: Debug>, W, R>(
     mut write: impl FnMut(&Shard<K>, Next) -> Call<W, coracle::Error<K::Refusal>>,
     mut read: impl FnMut(&Shard<K>, Next) -> Call<R, coracle::Error<K::Refusal>>,
 ) -> ExitCode {
-    run_handles(Cli::parse(), &|_| app.clone(), kind, |shard, call, next| match call {
-        Kind::Write => write(shard, next).map_ok(drop).left_future(),
-        Kind::Read => read(shard, next).map_ok(drop).right_future(),
+    run_handles(Cli::hiding(&["shards", "batch"]), &|_| app.clone(), kind, |shard, call, next| {
+        match call {
+            Kind::Write => write(shard, next).map_ok(drop).left_future(),
+            Kind::Read => read(shard, next).map_ok(drop).right_future(),
+        }
     })
 }
 
@@ -171,7 +190,11 @@ fn run_handles<K: Protocol<Refusal: Debug>, A: Answer>(
     let created = cli.created(&app(cli.run.shards), kind).unwrap_or_else(|it| refuse(&it));
     run_cli(cli, app, |args, site| {
         let fixed = if created == 0 { app(site.shards()).fixed_shards_of(kind) } else { vec![] };
-        measure_handles(args, site, &open(args, site, fixed, (kind, created))?, call)
+        let handles = open(args, site, fixed, (kind, created))?;
+        let mut outcome = measure_handles(args, site, &handles, call)?;
+        outcome.kind = (!kind.is_empty()).then(|| kind.to_owned());
+        outcome.names = (0..created).map(|number| shard_name(kind, number)).collect();
+        Ok(outcome)
     })
 }
 
@@ -342,8 +365,10 @@ mod tests {
         assert_eq!(created("audit", "test"), Ok(0));
         assert_eq!(created("topic", "test"), Ok(1));
         assert_eq!(created("topic", "test --created 5"), Ok(5));
-        assert!(created("audit", "test --created 5").unwrap_err().contains("topic"));
-        assert!(created("audit", "test --shards 5").unwrap_err().contains("--created"));
+        assert!(created("audit", "test --created 5").unwrap_err().contains("App::kind"));
+        assert!(created("audit", "test --shards 5").unwrap_err().contains("App::kind"));
+        assert!(created("typo", "test").unwrap_err().contains("topic"));
+        assert!(created("topic", "test --shards 5").unwrap_err().contains("--created"));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! `serve`: runs one node of a cluster that another machine loads with `--addr`.
 
-use std::io;
+use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -57,6 +57,7 @@ fn start_logging(file: &mut ConfigFile) -> Result<(), ConfigFileError> {
     let filter = EnvFilter::try_new(file.log.as_deref().unwrap_or("warn"))
         .map_err(|error| file.error_at("log", error))?;
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr);
+    let lines = if io::stderr().is_terminal() { lines } else { lines.with_ansi(false) };
     let started = match file.log_format {
         Some(LogFormat::Json) => lines.json().flatten_event(true).try_init(),
         _ => lines.try_init(),

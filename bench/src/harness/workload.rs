@@ -91,6 +91,11 @@ pub fn measure_batches(
     })
 }
 
+/// Returns the name of a shard that is created for a load.
+pub fn shard_name(kind: &str, number: u32) -> String {
+    format!("load-{kind}-{number}")
+}
+
 /// Returns handles to the `fixed` shards, and to `created` shards of `kind`.
 ///
 /// # Errors
@@ -102,7 +107,7 @@ pub fn open<K: Protocol<Refusal: Debug>>(
     (kind, created): (&str, u32),
 ) -> Fallible<Vec<Shard<K>>> {
     let client = site.client()?.with_timeout(LEADERS_WITHIN);
-    let creations = (0..created).map(|it| client.create::<K>(format!("load-{kind}-{it}"), kind));
+    let creations = (0..created).map(|it| client.create::<K>(shard_name(kind, it), kind));
     let calls = fixed.into_iter().map(|id| client.shard(id)).chain(creations);
     let opened =
         stream::iter(calls).buffered(CREATIONS_MAX).map_ok(|it| it.with_timeout(args.timeout()));

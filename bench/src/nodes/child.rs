@@ -51,7 +51,7 @@ impl ChildArgs {
             fs::write(cgroup.join("cgroup.procs"), std::process::id().to_string())?;
         }
         // A program that uses the library may have set up its own logging.
-        let _ = tracing_subscriber::fmt().try_init();
+        let _ = tracing_subscriber::fmt().with_ansi(false).try_init();
         let mut profile = self.profile.then(Profile::begin).transpose()?;
         let start = |id: NodeId| {
             let dir = self.data_dir.with_file_name(format!("node-{id}"));

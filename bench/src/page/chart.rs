@@ -153,7 +153,7 @@ pub(super) fn draw(
     let all = || [curves].into_iter().chain(earlier).flat_map(Curves::values).flatten().map(scaled);
     let (widest, highest) =
         all().fold((0.0, 0.0), |most: Point, (x, y)| (most.0.max(x), most.1.max(y)));
-    let xs = Ticks::linear(
+    let mut xs = Ticks::linear(
         marks.iter().map(|mark| mark.to).fold(widest, f64::max),
         match axes {
             Axes::LatencyByPercentile => percentile,
@@ -161,13 +161,20 @@ pub(super) fn draw(
             Axes::LatencyOverTime | Axes::RateOverTime => |seconds| format!("{seconds} s"),
         },
     );
+    if axes == Axes::LatencyByPercentile && xs.0.len() > 6 {
+        // On a narrow screen, the last two labels would run together.
+        xs.0[5].1.clear();
+    }
     let ys = match axes {
         Axes::RateOverTime => Ticks::linear(highest, count),
         _ => Ticks::decades(all().map(|(_, y)| y).fold(highest, f64::min), highest).subdivided(),
     };
     let (mut svg, mut legend) = (grid(&xs, &ys), String::new());
     svg.extend(marks.iter().zip(1..).map(|(mark, number)| band(mark, number, &xs)));
-    for ((name, points), colour) in curves.iter().zip(COLOURS.iter().cycle()) {
+    // These come first, so that they have the same colours in every chart.
+    let mut curves = Vec::from_iter(curves);
+    curves.sort_by_key(|(name, _)| !["p50", "p99"].contains(&name.as_str()));
+    for ((name, points), colour) in curves.into_iter().zip(COLOURS.iter().cycle()) {
         let before =
             earlier.and_then(|earlier| earlier.get(name)).map(|points| (points, "earlier"));
         let is_rings = [BEST_STEP, REJECTED_STEPS].contains(&name.as_str());
@@ -249,6 +256,14 @@ mod tests {
     fn figures_have_two_significant_digits() {
         let figures = [0.0, 0.0456, 0.999, 12.4, 674.0, 9_960.0, 999_999.0, 1_260_000.0];
         assert_eq!(figures.map(rounded).join(" "), "0 0.046 1.0 12 670 10k 1.0M 1.3M");
+    }
+
+    #[test]
+    fn percentiles_keep_their_colours_and_their_labels_have_room() {
+        let curves = ["limit", "p50", "p99"].map(|it| (it.to_owned(), vec![(6.0, 1.0)]));
+        let svg = draw(Axes::LatencyByPercentile, &curves.into(), None, &[]);
+        assert!(svg.contains(&(key("p50", COLOURS[0]) + &key("p99", COLOURS[1]))), "{svg}");
+        assert!(svg.contains(">p99.9999<") && !svg.contains(">p99.999<"), "{svg}");
     }
 
     #[test]

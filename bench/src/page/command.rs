@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::PoisonError;
 
 use super::{RUN, Run, html};
-use crate::environment::Environment;
+use crate::environment::{Environment, quoted};
 
 /// A page that is being recorded.
 pub struct Page {
@@ -31,7 +31,8 @@ impl Page {
     pub fn finish(self, alert: Option<String>) -> io::Result<()> {
         let run = RUN.lock().unwrap_or_else(PoisonError::into_inner).take().unwrap_or_default();
         let environment = Environment::current();
-        let (command, machine) = (environment.command_line.join(" "), environment.summary());
+        let words = Vec::from_iter(environment.command_line.iter().map(|word| quoted(word)));
+        let (command, machine) = (words.join(" "), environment.summary());
         let run = Run { name: name_of(&self.path), command, machine, alert, ..run };
         std::fs::write(&self.path, html::render(&run, self.earlier.as_ref()))
             .map_err(|error| about(&self.path, error))

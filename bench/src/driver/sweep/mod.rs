@@ -292,7 +292,8 @@ impl Sweep {
     /// Returns the question of the sweep, and its answer.
     pub fn answer(&self) -> [String; 2] {
         let limit = self.asked.p99_ms.map(|ms| format!(" with a p99 of at most {ms} ms"));
-        let best = self.best_per_second.map(|rate| format!("{} requests/s", grouped(rate)));
+        let bound = if self.above_best().is_none() { "at least " } else { "" };
+        let best = self.best_per_second.map(|rate| format!("{bound}{} requests/s", grouped(rate)));
         let question = format!("highest sustained rate{}", limit.unwrap_or_default());
         [question, best.unwrap_or("none".to_owned())]
     }
@@ -321,7 +322,12 @@ impl Sweep {
         } else if self.has_failed {
             "an error ended the sweep, so some rates were not measured\n"
         } else if self.steps.last().is_some_and(|last| last.verdict == Verdict::Sustained) {
-            "the last step was sustained; try a higher --sweep-max\n"
+            if self.asked.sweep_max.is_some() {
+                "the last step was sustained; try a higher --sweep-max\n"
+            } else {
+                "the last step was sustained; raise --in-flight (for `load`, --clients), or pass \
+                 --sweep-max with a higher rate\n"
+            }
         } else {
             ""
         }

@@ -47,6 +47,15 @@ fn the_highest_rate_within_the_limit_is_named() {
 }
 
 #[test]
+fn a_sweep_that_finds_no_limit_gives_a_lower_bound() {
+    for (options, hint) in [("", "--in-flight"), ("--sweep-max 1000", "a higher --sweep-max")] {
+        let found = sweep(options, |_| {});
+        assert_eq!(found.answer()[1], "at least 1,000 requests/s");
+        assert!(found.ending().contains(hint));
+    }
+}
+
+#[test]
 fn a_rate_that_is_not_reached_does_not_count() {
     let found = sweep("--sweep-steps 4 --sweep-max 2000", |_| {});
     assert!(found.capacity.is_none());
