@@ -75,7 +75,9 @@ fn unfinished(
     let mut shards = cores.iter().flatten().flat_map(|core| &core.shards);
     shards.find(|it| it.shard == ShardId::CATALOG && it.leader == Some(node.id()))?;
     // Such a shard matters only while it has no leader, or no replica here.
-    cores.iter().flatten().find(|core| !core.absent_shards.is_empty() || led_by(core, None) > 0)?;
+    cores.iter().flatten().find(|core| {
+        !core.absent_shards.is_empty() || core.replica_groups.iter().any(|it| it.leader.is_none())
+    })?;
     let query = node.query(ShardId::CATALOG, encode(&Query::Unfinished), Consistency::Stale);
     let Reply::Shards(records) = decode(&wait_until(deadline, query)?.ok()?)? else { return None };
     Some(records.iter().map(|record| record.id).collect())
