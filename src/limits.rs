@@ -194,8 +194,8 @@ pub(crate) const PRODUCER_INDEXED_BATCHES: usize = 4096;
 /// Size of the parts in which a log for readers goes to the disk before it is synced.
 pub(crate) const LOG_WRITEBACK_BYTES: u64 = 2 << 20;
 
-/// Size of a log's newest segment at which the one before it leaves the page cache. Most readers
-/// have passed it by then. Writes reuse its pages, which costs far less than getting fresh ones.
+/// Size of the end of a log that stays in the page cache. Most readers have passed the older records.
+/// Writes reuse their pages, which costs far less than getting fresh ones.
 pub(crate) const LOG_CACHED_BYTES: u64 = 8 << 20;
 
 /// Maximum unread bytes in one direction of a [`MemoryCluster`](crate::testing::MemoryCluster)'s

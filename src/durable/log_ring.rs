@@ -163,7 +163,7 @@ impl Access {
         let this = self.clone();
         self.feeds.syncs.push(Box::pin(async move {
             if let Ok(segment) = this.open(file, false).await {
-                segment.file.forget_pages().await;
+                segment.file.forget_pages(0).await;
             }
         }));
     }
@@ -220,9 +220,12 @@ impl CoreFiles for Access {
             let writes = parts.into_iter().map(|(offset, bytes)| segment.file.write(offset, bytes));
             join_all(writes).await.into_iter().collect::<io::Result<()>>()?;
             if let Some((from, length)) = completed.filter(|_| this.feeds.syncs.room.get() > 0) {
-                let write_back =
-                    async move { segment.file.write_back(from, length.get() as u32).await };
-                this.feeds.syncs.push(Box::pin(write_back));
+                this.feeds.syncs.push(Box::pin(async move {
+                    segment.file.write_back(from, length.get() as u32).await;
+                    if let old @ 1.. = (from + length.get()).saturating_sub(LOG_CACHED_BYTES) {
+                        segment.file.forget_pages(old as u32).await;
+                    }
+                }));
                 if (from + 1..=from + length.get()).contains(&LOG_CACHED_BYTES) && file > 0 {
                     this.forget_pages(file - 1);
                 }

@@ -133,9 +133,10 @@ impl CachedFile {
         drop(self.op(Payload::None, Request::WriteBack { position, len }).await);
     }
 
-    /// Removes the pages that are on the device from the page cache.
-    pub(crate) async fn forget_pages(&self) {
-        drop(self.op(Payload::None, Request::ForgetPages).await);
+    /// Removes the pages that are on the device from the page cache: those in the first `len` bytes,
+    /// or all if that is 0.
+    pub(crate) async fn forget_pages(&self, len: u32) {
+        drop(self.op(Payload::None, Request::ForgetPages { len }).await);
     }
 
     /// Makes the file's data or the directory's entries durable. Every error is final.

@@ -472,7 +472,7 @@ impl UringFile {
     /// After a failed flush, the kernel marks pages as clean that never reached the disk. Dirty
     /// pages are kept.
     async fn forget_clean_pages(&self) -> io::Result<()> {
-        let (outcome, _) = self.0.op(Payload::None, Request::ForgetPages).await;
+        let (outcome, _) = self.0.op(Payload::None, Request::ForgetPages { len: 0 }).await;
         check(outcome.result).map_err(|e| self.0.named(e, "drop cached pages of"))?;
         Ok(())
     }

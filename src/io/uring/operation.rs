@@ -31,8 +31,11 @@ pub(super) enum Request {
     Allocate {
         bytes: u64,
     },
-    /// Drops the file's clean pages from the page cache.
-    ForgetPages,
+    /// Drops the file's clean pages from the page cache: those in its first `len` bytes, or all
+    /// if that is 0.
+    ForgetPages {
+        len: u32,
+    },
     /// Makes a directory's entries or a file's data durable.
     Sync {
         data_only: bool,
@@ -169,8 +172,8 @@ impl Request {
                     .build()
             }
             (Self::Allocate { bytes }, _) => opcode::Fallocate::new(fd, bytes).build(),
-            (Self::ForgetPages, _) => {
-                opcode::Fadvise::new(fd, 0, libc::POSIX_FADV_DONTNEED).build()
+            (Self::ForgetPages { len }, _) => {
+                opcode::Fadvise::new(fd, len.into(), libc::POSIX_FADV_DONTNEED).build()
             }
             (Self::Sync { data_only }, _) => sync(fd, data_only),
             (Self::Read { position, len }, Payload::Buf(buf)) => {
@@ -227,8 +230,8 @@ impl Request {
                 (Self::Allocate { bytes }, _) => {
                     done(libc::fallocate(fd, 0, 0, bytes.cast_signed()).into())
                 }
-                (Self::ForgetPages, _) => {
-                    let result = libc::posix_fadvise(fd, 0, 0, libc::POSIX_FADV_DONTNEED);
+                (Self::ForgetPages { len }, _) => {
+                    let result = libc::posix_fadvise(fd, 0, len.into(), libc::POSIX_FADV_DONTNEED);
                     Outcome { result: -result, sync: None }
                 }
                 (Self::Sync { data_only: true }, _) => done(libc::fdatasync(fd).into()),
