@@ -13,7 +13,9 @@ use super::error::StorageError;
 use super::files;
 use super::garbage::{Collector, Urgency};
 use super::levels::{self, Step};
-use super::limits::{COMPACTION_DELAY, COMPACTION_THREADS, POLL_INTERVAL};
+use super::limits::{
+    COMPACTION_DELAY, COMPACTION_REST_FACTOR, COMPACTION_THREADS, GENERATION_AGE_MAX, POLL_INTERVAL,
+};
 use super::tree::{Options, State, Totals, Tree};
 use crate::io::fork::LockedFile;
 
@@ -121,11 +123,20 @@ fn compact(tree: &Tree) -> lsm_tree::Result<()> {
     sleep(tree, COMPACTION_DELAY);
     while wait_for(tree, |state| compacted != situation(state)) {
         compacted = situation(&tree.state());
-        let has_no_room = levels::balance(tree)? == Step::NoRoom;
+        let (began, flushed) = (Instant::now(), tree.state().flushed);
+        let step = levels::balance(tree)?;
+        let has_no_room = step == Step::NoRoom;
         tree.update(|state| state.cannot_compact = has_no_room && !tree.is_room_claimed());
         if has_no_room {
             compacted = None;
             sleep(tree, POLL_INTERVAL);
+        } else if step == Step::Taken {
+            // Further steps only make room for later flushes, so they keep pace with those. After a
+            // burst of writes, they would otherwise take the disk and the page cache from the reads.
+            let rest = (began.elapsed() * COMPACTION_REST_FACTOR).min(GENERATION_AGE_MAX);
+            sleep_unless(tree, rest, |state| {
+                state.flushed > flushed || state.slows_writers() || tree.do_reads_need_merge(state)
+            });
         }
     }
     Ok(())
@@ -137,7 +148,7 @@ fn collect(tree: &Tree) -> lsm_tree::Result<()> {
     while sleep(tree, pause) {
         let urgency = Urgency::of(tree)?;
         if collector.is_survey_due(tree, urgency) {
-            collector.survey(tree);
+            collector.survey(tree, urgency);
         }
         let began = Instant::now();
         pause = match tree.is_running() && collector.collect(tree, urgency)? {
@@ -151,11 +162,17 @@ fn collect(tree: &Tree) -> lsm_tree::Result<()> {
 
 /// Returns true after `time`, or false when the thread should end.
 fn sleep(tree: &Tree, time: Duration) -> bool {
+    sleep_unless(tree, time, |_| false)
+}
+
+/// Like [`sleep`], and returns early when `is_needed` is true.
+fn sleep_unless(tree: &Tree, time: Duration, is_needed: impl Fn(&State) -> bool) -> bool {
     let (end, mut state) = (Instant::now() + time, tree.state());
     while !state.is_closing
+        && !is_needed(&state)
         && let Some(rest) = end.checked_duration_since(Instant::now())
     {
-        state = tree.pause(state, rest);
+        state = tree.pause(state, rest.min(POLL_INTERVAL));
     }
     !state.is_closing && tree.check().is_ok()
 }

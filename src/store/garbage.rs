@@ -88,6 +88,8 @@ pub(super) struct Collector {
 
 struct Survey {
     version: u64,
+    /// Whether writers were busy, so that a little garbage did not matter.
+    is_rough: bool,
     ended: Instant,
     took: Duration,
     /// The count of flushed writes at which much may have changed.
@@ -95,17 +97,19 @@ struct Survey {
 }
 
 impl Collector {
-    /// Returns true if the tables have changed, and surveys have taken little enough of the time.
+    /// Returns true if the last survey is outdated, and surveys have taken little enough of the time.
     pub fn is_survey_due(&self, tree: &Tree, urgency: Urgency) -> bool {
         self.last.as_ref().is_none_or(|last| {
             let is_urgent =
                 urgency == Urgency::Tight || tree.state().flushed_writes >= last.stale_at;
             let rest = last.took * if is_urgent { 10 } else { 100 };
-            last.version != tree.tables().version && last.ended.elapsed() >= rest
+            let is_too_rough = last.is_rough && urgency != Urgency::Busy;
+            (is_too_rough || last.version != tree.tables().version) && last.ended.elapsed() >= rest
         })
     }
 
-    pub fn survey(&mut self, tree: &Tree) {
+    pub fn survey(&mut self, tree: &Tree, urgency: Urgency) {
+        let is_rough = urgency == Urgency::Busy;
         let (began, writes, all) = (Instant::now(), tree.state().flushed_writes, tree.tables());
         let (version, items) = (all.version, all.iter().map(|it| it.metadata.item_count));
         let stale_at = writes + items.sum::<u64>() / 4;
@@ -117,11 +121,16 @@ impl Collector {
             let near = tree.tables().select(&range, |_| true);
             if let Some(table) = near.iter().find(|table| table.id() == id) {
                 // Damage is left to the reads, so that it does not stop shards that can do without the table.
-                self.garbage.insert(id, survey::garbage_bytes(table, &near).unwrap_or(0));
+                self.garbage.insert(id, survey::garbage_bytes(table, &near, is_rough).unwrap_or(0));
             }
         }
-        self.last =
-            Some(Survey { version, ended: Instant::now(), took: began.elapsed(), stale_at });
+        self.last = Some(Survey {
+            version,
+            is_rough,
+            ended: Instant::now(),
+            took: began.elapsed(),
+            stale_at,
+        });
     }
 
     /// Frees some of the known garbage. Returns false if none can be freed, or is worth it.

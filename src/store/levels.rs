@@ -28,7 +28,7 @@ pub(super) fn balance(tree: &Tree) -> lsm_tree::Result<Step> {
     drop(tables);
     // A few small flushes are not worth rewriting level 1.
     let is_small = is_due && level_0 <= tree.table_bytes() && level_1 > 2 * tree.table_bytes();
-    if is_small || !is_due && tree.do_reads_need_merge(&tree.state()) {
+    if is_small || tree.do_reads_need_merge(&tree.state()) {
         // The result becomes the newest run.
         let _flushes = tree.pause_flushes();
         if tree.tables().level_0_runs() >= runs

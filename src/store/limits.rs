@@ -93,6 +93,9 @@ pub(super) const STREAM_READ_BYTES: usize = 64 << 10;
 /// Number of compaction threads. With two, a long compaction does not keep level 0 waiting.
 pub(super) const COMPACTION_THREADS: usize = 2;
 
+/// Length of a thread's rest after a compaction, relative to that compaction. A flush ends it.
+pub(super) const COMPACTION_REST_FACTOR: u32 = 8;
+
 /// Number of tables in level 0 at which it is compacted. More of them at once rewrite level 1 less
 /// often, but a read searches every one.
 pub(super) const LEVEL_0_TABLES: u8 = 10;
@@ -148,6 +151,9 @@ pub(super) const ROOM_MARGIN_BYTES: u64 = 1 << 20;
 
 /// Number of blocks from which a table's garbage is estimated, to about a tenth of its size.
 pub(super) const SAMPLE_BLOCKS: u64 = 32;
+
+/// Number of blocks that suffice while writers are busy, if none of them has garbage.
+pub(super) const ROUGH_SAMPLE_BLOCKS: u64 = 6;
 
 /// Number of items in each such block that are looked up in the other tables.
 pub(super) const SAMPLE_ITEMS: usize = 16;

@@ -3,10 +3,11 @@
 
 use std::ops::Bound;
 
+use lsm_tree::table::KeyedBlockHandle;
 use lsm_tree::{InternalValue, Slice, Table};
 
 use super::blocks;
-use super::limits::{SAMPLE_BLOCKS, SAMPLE_ITEMS};
+use super::limits::{ROUGH_SAMPLE_BLOCKS, SAMPLE_BLOCKS, SAMPLE_ITEMS};
 use super::tables::{self, Tables};
 
 /// Returns false if the tree reads the same without `item`. `others` are the tables that remain.
@@ -18,42 +19,55 @@ pub(super) fn is_needed(item: &InternalValue, others: &Tables) -> lsm_tree::Resu
     })
 }
 
-/// Returns the bytes of garbage in `table`, which is one of `all`.
-pub(super) fn garbage_bytes(table: &Table, all: &Tables) -> lsm_tree::Result<u64> {
+/// Returns the bytes of garbage in `table`, which is one of `all`. A rough estimate is cheaper, and
+/// may overlook garbage in up to a third of the table.
+pub(super) fn garbage_bytes(table: &Table, all: &Tables, is_rough: bool) -> lsm_tree::Result<u64> {
     let others = all.select(&tables::span(table), |other| other.id() != table.id());
     if others.iter().next().is_none() && table.tombstone_count() == 0 {
         return Ok(0);
     }
+    let blocks = blocks::all(table)?;
+    let share = |picks| garbage_share(table, &others, sample(table, &blocks, picks));
+    if is_rough && share(ROUGH_SAMPLE_BLOCKS)? == 0.0 {
+        return Ok(0);
+    }
+    Ok((share(SAMPLE_BLOCKS)? * tables::bytes(table) as f64) as u64)
+}
+
+fn garbage_share(
+    table: &Table,
+    others: &Tables,
+    sample: Vec<(Keys, f64)>,
+) -> lsm_tree::Result<f64> {
     let mut shares = 0.0;
-    for (keys, weight) in sample(table)? {
+    for (keys, weight) in sample {
         let (mut bytes, mut garbage) = (0, 0);
         // A large value always ends its block.
         for item in table.range(keys).rev().take(SAMPLE_ITEMS) {
             let item = item?;
             let size = item.key.user_key.len() + item.value.len();
             bytes += size;
-            garbage += if is_needed(&item, &others)? { 0 } else { size };
+            garbage += if is_needed(&item, others)? { 0 } else { size };
         }
         shares += weight * garbage as f64 / bytes.max(1) as f64;
     }
-    Ok((shares.min(1.0) * tables::bytes(table) as f64) as u64)
+    Ok(shares.min(1.0))
 }
 
 type Keys = (Bound<Slice>, Bound<Slice>);
 
 /// Picks blocks in proportion to their size. Returns the keys of each, and its share of the picks.
-fn sample(table: &Table) -> lsm_tree::Result<Vec<(Keys, f64)>> {
-    let blocks = blocks::all(table)?;
+fn sample(table: &Table, blocks: &[KeyedBlockHandle], count: u64) -> Vec<(Keys, f64)> {
     // Always the same picks, or repeated surveys would sooner or later overrate every table.
     let mut random = fastrand::Rng::with_seed(table.id());
-    let stride = table.metadata.file_size.div_ceil(SAMPLE_BLOCKS).max(1);
-    let offsets = (0..SAMPLE_BLOCKS).map(|nth| nth * stride + random.u64(..stride));
+    let stride = table.metadata.file_size.div_ceil(count).max(1);
+    let offsets = (0..count).map(|nth| nth * stride + random.u64(..stride));
     let picks = Vec::from_iter(offsets.map(|at| blocks.partition_point(|it| *it.offset() <= at)));
     let end_of = |at: Option<usize>| Some(blocks.get(at?)?.end_key().clone());
     let picked = |same: &[usize]| {
         let start = end_of(same[0].checked_sub(2)).map_or(Bound::Unbounded, Bound::Excluded);
         let end = end_of(same[0].checked_sub(1)).map_or(Bound::Unbounded, Bound::Included);
-        ((start, end), same.len() as f64 / SAMPLE_BLOCKS as f64)
+        ((start, end), same.len() as f64 / count as f64)
     };
-    Ok(picks.chunk_by(PartialEq::eq).map(picked).collect())
+    picks.chunk_by(PartialEq::eq).map(picked).collect()
 }

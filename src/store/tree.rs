@@ -7,7 +7,6 @@
 //! Only one job at a time uses a shard's keys. Reads therefore always want the newest version of a
 //! key, and older versions can be dropped at once.
 
-use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -126,6 +125,11 @@ impl State {
         self.last_large.is_some_and(|time| time.elapsed() < GENERATION_AGE_MAX)
     }
 
+    /// Returns true if writers are slowed down until level 0 is compacted.
+    pub fn slows_writers(&self) -> bool {
+        self.level_0_runs + SLOW_RUNS >= self.level_0_runs_max
+    }
+
     fn is_stuck(&self) -> bool {
         self.cannot_flush || self.cannot_compact && self.is_level_0_full()
     }
@@ -133,10 +137,10 @@ impl State {
     /// Returns how long a write of `bytes` has to wait. Writers slow down as level 0 nears its limit,
     /// where they would stop for a whole compaction.
     fn pace(&mut self, bytes: usize) -> Duration {
-        let spare_runs = self.level_0_runs_max.saturating_sub(self.level_0_runs).max(1);
-        if spare_runs > SLOW_RUNS || self.cannot_compact {
+        if !self.slows_writers() || self.cannot_compact {
             return Duration::ZERO;
         }
+        let spare_runs = self.level_0_runs_max.saturating_sub(self.level_0_runs).max(1);
         let (now, rate) = (Instant::now(), spare_runs * SLOW_BYTES_PER_SECOND);
         let turn = self.next_write.clamp(now, now + SLOW_WAIT_MAX);
         self.next_write = turn + Duration::from_secs_f64(bytes as f64 / rate as f64);
@@ -438,20 +442,19 @@ impl Tree {
     pub fn store(&self, sealed: Sealed) -> lsm_tree::Result<()> {
         let _flushes = self.pause_flushes();
         // Each buffer is sorted just before it is written, which finds it in the processor's cache.
-        let sorted = vec![OnceCell::new(); sealed.shards.len()];
-        let items = sealed.shards.iter().zip(&sorted).flat_map(|((shard, _, buffer), sorted)| {
-            sorted.get_or_init(|| buffer.sorted()).iter().map(move |(key, value)| {
+        let items = sealed.shards.iter().flat_map(|(shard, _, buffer)| {
+            buffer.items().into_iter().map(move |(key, value)| {
                 let kind = if value.is_some() { ValueType::Value } else { ValueType::Tombstone };
-                let (key, value) = (in_tree(*shard, key), value.clone().unwrap_or_default());
+                let (key, value) = (in_tree(*shard, &key), value.unwrap_or_default());
                 Ok(InternalValue::from_components(key, value, 0, kind))
             })
         });
-        self.add_run(items)?;
+        let mut writes = 0;
+        self.add_run(items.inspect(|_| writes += 1))?;
         sealed.shards.iter().for_each(|(_, buffers, _)| buffers.release());
-        let writes: usize = sorted.iter().filter_map(OnceCell::get).map(|it| it.len()).sum();
         self.update(|state| {
             state.flushed = sealed.generation;
-            state.flushed_writes += writes as u64;
+            state.flushed_writes += writes;
         });
         Ok(())
     }

@@ -27,7 +27,7 @@ const DELETED: u32 = u32::MAX;
 #[derive(Default)]
 pub(super) struct WriteBuffer(Mutex<Parts>);
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Parts {
     sorted: Arc<Writes>,
     /// The later commits, from the oldest.
@@ -43,11 +43,7 @@ impl WriteBuffer {
     pub fn sorted(&self) -> Arc<Writes> {
         let Parts { sorted, packed } = &mut *self.lock();
         if !packed.is_empty() && sorted.is_empty() {
-            let mut items = Vec::from_iter(packed.drain(..).rev().flat_map(unpack));
-            // The sort is stable, so the newest write of each key stays first.
-            items.sort_by(|(a, _), (b, _)| a.cmp(b));
-            items.dedup_by(|(a, _), (b, _)| a == b);
-            *sorted = Arc::new(Writes::from_iter(items));
+            *sorted = Arc::new(Writes::from_iter(newest(packed.drain(..))));
         } else if !packed.is_empty() {
             // No copy is made, because a shard's scans have ended when it writes.
             Arc::make_mut(sorted).extend(packed.drain(..).flat_map(unpack));
@@ -55,9 +51,28 @@ impl WriteBuffer {
         Arc::clone(sorted)
     }
 
+    /// Like [`sorted`](Self::sorted), but builds no map for a buffer that was never read.
+    pub fn items(&self) -> Vec<Item> {
+        let Parts { sorted, packed } = self.lock().clone();
+        if sorted.is_empty() {
+            return newest(packed.into_iter());
+        }
+        drop(sorted);
+        self.sorted().iter().map(|(key, value)| (key.clone(), value.clone())).collect()
+    }
+
     fn lock(&self) -> MutexGuard<'_, Parts> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Returns the last write of each key in `commits`, in the order of the keys.
+fn newest(commits: impl DoubleEndedIterator<Item = ByteView>) -> Vec<Item> {
+    let mut items = Vec::from_iter(commits.rev().flat_map(unpack));
+    // The sort is stable, so the newest write of each key stays first.
+    items.sort_by(|(a, _), (b, _)| a.cmp(b));
+    items.dedup_by(|(a, _), (b, _)| a == b);
+    items
 }
 
 /// Puts all keys before the values, so that sorting touches little memory.

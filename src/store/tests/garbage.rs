@@ -27,7 +27,7 @@ fn flush(shard: &Shard, numbers: impl Iterator<Item = u32>, value: Option<&[u8]>
 fn collect_all(tree: &Database, urgency: Urgency) {
     let (mut collector, mut surveyed) = (Collector::default(), None);
     while surveyed.replace(tree.tables().version) != surveyed {
-        collector.survey(tree);
+        collector.survey(tree, urgency);
         while collector.collect(tree, urgency).unwrap() {
             while balance(tree).unwrap() == Step::Taken {}
         }
