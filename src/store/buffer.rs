@@ -13,12 +13,15 @@ use lsm_tree::Slice;
 use super::gaps::Gaps;
 use super::keys::Order;
 use super::limits::WRITE_OVERHEAD_BYTES;
+use super::values::Owner;
 use super::write_buffer::WriteBuffer;
 pub(super) use super::write_buffer::{Item, Writes};
 
-/// The two write buffers of a shard, and its gaps, which every write must keep up to date.
+/// The two write buffers of a shard, and what it remembers from its reads. Every write must keep that
+/// up to date.
 #[derive(Default)]
 pub(super) struct Buffers {
+    cached: Mutex<Owner>,
     layers: Mutex<Layers>,
     gaps: Mutex<Gaps>,
 }
@@ -70,6 +73,10 @@ impl Buffers {
     /// Forgets the sealed buffer, once the tree has its writes.
     pub fn release(&self) {
         self.lock().sealed = None;
+    }
+
+    pub fn cached(&self) -> MutexGuard<'_, Owner> {
+        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn gaps(&self) -> MutexGuard<'_, Gaps> {

@@ -26,7 +26,7 @@ use super::garbage::{evacuate, lies_in};
 use super::keys::join;
 use super::levels::{self, Step};
 use super::limits::{
-    EVACUATED_TABLES_MAX, LEVEL_0_RUNS_WITHOUT_ROOM, PARKED_TABLES_MAX, POLL_INTERVAL,
+    BLOCK_BYTES, EVACUATED_TABLES_MAX, LEVEL_0_RUNS_WITHOUT_ROOM, PARKED_TABLES_MAX, POLL_INTERVAL,
 };
 use super::tables::{self, LAST_LEVEL, Tables};
 use super::tree::{Tree, Unlisted};
@@ -75,7 +75,8 @@ impl Bulk {
             wait_for_room(tree)?;
             let id = tree.lsm.get_next_table_id();
             let path = tree.path.join(TABLES_FOLDER).join(id.to_string());
-            let table = Writer::new(path.clone(), id, LAST_LEVEL as u8)?;
+            let table =
+                Writer::new(path.clone(), id, LAST_LEVEL as u8)?.use_data_block_size(BLOCK_BYTES);
             let (draft, mut table) =
                 (Draft(path), table.use_partitioned_index().use_partitioned_filter());
             let (mut bytes, mut last) = (0, Slice::default());

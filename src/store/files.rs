@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
-use lsm_tree::config::PinningPolicy;
+use lsm_tree::config::{BlockSizePolicy, PinningPolicy};
 use lsm_tree::file::{CURRENT_VERSION_FILE, TABLES_FOLDER};
 use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, SequenceNumberCounter};
 use rustix::fs::Advice;
@@ -16,7 +16,8 @@ use rustix::fs::Advice;
 use super::error::StorageError;
 use super::integrity;
 use super::limits::{
-    DESCRIPTORS, POLL_INTERVAL, PREFETCH_BYTES_MAX, PREFETCH_ONE_IN, TREE_DESCRIPTORS_MIN, WAIT_MAX,
+    BLOCK_BYTES, DESCRIPTORS, POLL_INTERVAL, PREFETCH_BYTES_MAX, PREFETCH_ONE_IN,
+    TREE_DESCRIPTORS_MIN, WAIT_MAX,
 };
 use super::tree::Options;
 use crate::io::fork::LockedFile;
@@ -95,7 +96,8 @@ pub(super) fn open(
     let descriptors = (DESCRIPTORS / options.trees).max(TREE_DESCRIPTORS_MIN);
     // Below level 0, indexes and filters are only cached, so memory does not grow with the data.
     let tree = Config::new(path, seqno.clone(), SequenceNumberCounter::default())
-        .use_cache(Arc::new(Cache::with_capacity_bytes(options.memory_bytes / 2)))
+        .use_cache(Arc::new(Cache::with_capacity_bytes(options.block_cache_bytes())))
+        .data_block_size_policy(BlockSizePolicy::all(BLOCK_BYTES))
         .use_descriptor_table(Some(Arc::new(DescriptorTable::new(descriptors as usize))))
         .index_block_pinning_policy(PinningPolicy::new([true, false]))
         .filter_block_pinning_policy(PinningPolicy::new([true, false]))

@@ -28,6 +28,19 @@ pub const MEMORY_MIB: u64 = 128;
 /// Default memory for each core of a larger node, in MiB. Less would make its tables small.
 pub(super) const CORE_MEMORY_MIB: u64 = 32;
 
+/// Part of the memory that caches single values. The cache of blocks has the rest of one half.
+pub(super) const VALUE_CACHE_ONE_IN: u64 = 8;
+
+/// Largest key and value in that cache. Larger ones fill enough of a block.
+pub(super) const CACHED_PAIR_BYTES_MAX: usize = 2 << 10;
+
+/// Memory that a cached pair takes beside its bytes, including its share of the evicted keys.
+pub(super) const CACHED_PAIR_OVERHEAD_BYTES: usize = 160;
+
+/// Size of the blocks of a table. Smaller ones are barely faster to read, and their indexes fill the
+/// cache.
+pub(super) const BLOCK_BYTES: u32 = 8 << 10;
+
 /// Number of tables that the trees of a node keep open together.
 pub(super) const DESCRIPTORS: u64 = 256;
 

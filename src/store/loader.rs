@@ -68,7 +68,7 @@ impl Loader {
         match bulk.place(tree).map_err(error).inspect_err(|it| tree.fail(it.clone()))? {
             Placed::No(bulk) => bulk.drain(tree, error, |pair| batch.add(pair))?,
             Placed::Yes { keys, before, added } => {
-                shard.forget_gaps();
+                shard.forget_reads();
                 for tombstone in before.items(&keys) {
                     let hidden = tombstone.and_then(|it| added.find(&it.key.user_key));
                     hidden

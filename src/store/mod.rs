@@ -109,6 +109,7 @@ mod tests;
 mod tree;
 mod trees;
 mod typed;
+mod values;
 mod watch;
 mod write_buffer;
 

@@ -12,6 +12,7 @@ use super::error::StorageError;
 use super::gaps::Gaps;
 use super::keys::{Order, in_tree, range_in_tree, shared_from_tree};
 use super::limits::GAP_KEYS_MIN;
+use super::values::Owner;
 use crate::ShardId;
 
 /// Reads and writes keys that were made by [`Space`](super::keys::Space).
@@ -28,7 +29,12 @@ impl Shard {
     }
 
     pub fn get(&self, key: &Slice) -> Result<Option<Slice>, StorageError> {
-        self.buffers.get(key).map_or_else(|| self.database.get(&in_tree(self.id, key)), Ok)
+        let (values, mut owner) = (&self.database.values, self.buffers.cached());
+        if let Some(known) = values.get(&owner, key).map(Some).or_else(|| self.buffers.get(key)) {
+            return Ok(known);
+        }
+        let stored = self.database.get(&in_tree(self.id, key))?;
+        Ok(stored.inspect(|value| values.add(&mut owner, key, value)))
     }
 
     /// Returns the pairs in `range`, in ascending order, up to the first error. The shard must not be
@@ -68,14 +74,15 @@ impl Shard {
         self.database.write(self.id, &self.buffers, writes)
     }
 
-    /// Must be called if keys appear without a write.
-    pub fn forget_gaps(&self) {
+    /// Must be called if keys change without a write.
+    pub fn forget_reads(&self) {
+        *self.buffers.cached() = Owner::default();
         *self.buffers.gaps() = Gaps::default();
     }
 
     /// Removes the tables that lie wholly in `range`. This may uncover older values in the range.
     pub fn drop_tables(&self, range: &Range<Slice>) -> Result<(), StorageError> {
-        self.forget_gaps();
+        self.forget_reads();
         self.database.drop_tables(range_in_tree(self.id, range))
     }
 }

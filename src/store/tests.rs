@@ -5,6 +5,7 @@
 mod bulk;
 mod garbage;
 mod trees;
+mod values;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

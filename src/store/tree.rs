@@ -30,8 +30,10 @@ use super::limits::{
     COMPACTION_GENERATIONS, GENERATION_AGE_MAX, IDLE_TIME, LEVEL_0_RUNS_AT_START, LEVEL_0_RUNS_MAX,
     LEVEL_0_RUNS_WITHOUT_ROOM, LEVEL_0_TABLES, LOOKUP_COST_BYTES, POLL_INTERVAL, ROOM_MARGIN_BYTES,
     SEEK_COST_BYTES, SLOW_BYTES_PER_SECOND, SLOW_RUNS, SLOW_WAIT_MAX, TABLE_BYTES_MAX,
+    VALUE_CACHE_ONE_IN,
 };
 use super::tables::{self, Tables};
+use super::values::ValueCache;
 use super::write_buffer::WriteBuffer;
 use crate::ShardId;
 use crate::durable::DiskUse;
@@ -45,6 +47,16 @@ pub(super) struct Options {
     pub free_bytes: fn(&Path) -> io::Result<u64>,
     /// How long writers wait for disk space.
     pub wait_max: Duration,
+}
+
+impl Options {
+    fn value_cache_bytes(self) -> u64 {
+        self.memory_bytes / VALUE_CACHE_ONE_IN
+    }
+
+    pub fn block_cache_bytes(self) -> u64 {
+        self.memory_bytes / 2 - self.value_cache_bytes()
+    }
 }
 
 /// The disk use of all trees in a node. Only writing or removing a table changes it.
@@ -64,6 +76,7 @@ pub(super) struct Tree {
     pub feeds: FeedSync,
     /// Each [loader](super::loader) holds a clone.
     pub loaders: Arc<()>,
+    pub values: ValueCache,
     seqno: SequenceNumberCounter,
     /// The tables that reads use.
     tables: ArcSwap<Tables>,
@@ -211,6 +224,7 @@ impl Tree {
             options,
             feeds: FeedSync::default(),
             loaders: Arc::default(),
+            values: ValueCache::new(options.value_cache_bytes()),
             seqno,
             tables: ArcSwap::default(),
             read_cost: AtomicU64::new(0),
@@ -326,6 +340,7 @@ impl Tree {
         if buffers.add(&writes) {
             self.state().written.insert(shard, Arc::clone(buffers));
         }
+        self.values.remove(&buffers.cached(), writes.into_keys());
         Ok(generation)
     }
 
@@ -567,7 +582,7 @@ impl Tree {
         }
     }
 
-    /// Two generations are in memory at once, and the cache has the other half.
+    /// Two generations are in memory at once, and the caches have the other half.
     pub fn generation_bytes(&self) -> u64 {
         self.options.memory_bytes / 4
     }

@@ -131,3 +131,16 @@ fn frequent_scans_merge_the_runs_of_level_0() {
     assert_eq!(runs, [4, 1]);
     assert_eq!(shard.get(&numbered(1)).unwrap().unwrap(), [4]);
 }
+
+#[test]
+fn a_rough_survey_is_repeated_once_the_writers_are_quiet() {
+    let dir = tempfile::tempdir().unwrap();
+    let (shard, mut collector) = (shard(dir.path(), TINY), Collector::default());
+    collector.survey(&shard.database, Urgency::Busy);
+    let began = Instant::now();
+    while !collector.is_survey_due(&shard.database, Urgency::Quiet) {
+        assert!(began.elapsed() < WAIT_MAX);
+        thread::yield_now();
+    }
+    assert!(!collector.is_survey_due(&shard.database, Urgency::Busy));
+}

@@ -1,4 +1,4 @@
-//! `lsm-tree` without a log, configured and compacted as in `coracle::store`.
+//! `lsm-tree` without a log, with the memory and the compaction of `coracle::store`.
 
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
