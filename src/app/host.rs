@@ -27,7 +27,7 @@ impl AppHost {
     /// Looks at the files in `data_dir`. `created` is the node's stored directory. Blocking.
     pub(crate) fn open(app: App, data_dir: &Path, node: NodeFacts, created: &Directory) -> Self {
         let only_copies =
-            created.iter().filter(|(id, it)| !has_copies(it) && is_in_store(data_dir, *id));
+            created.iter().filter(|(id, it)| !began_with_copies(it) && is_in_store(data_dir, *id));
         let of_kinds = app.all_kinds().filter_map(|kind| kind.store_memory_mib()).max();
         let memory_mib = app.store_memory_mib.or(of_kinds);
         let store = store(data_dir, &node, memory_mib)
@@ -53,8 +53,8 @@ impl AppHost {
         }
         let (name, parameters) = definition.map_or(("", &[][..]), |it| (&it.kind, &it.parameters));
         let place = |durable: &Durable| {
-            let is_only_copy = !definition.is_none_or(has_copies);
-            Ok(self.site.place(durable, is_only_copy, workers().ok_or(ON_DISK)?))
+            let began_alone = !definition.is_none_or(began_with_copies);
+            Ok(self.site.place(durable, began_alone, workers().ok_or(ON_DISK)?))
         };
         self.app
             .kind_of(shard, name)?
@@ -94,7 +94,7 @@ fn store(_: &Path, _: &NodeFacts, _: Option<u64>) -> Option<Arc<dyn SharedFiles>
 
 const ON_DISK: &str = "its state is on disk";
 
-fn has_copies(definition: &Definition) -> bool {
+fn began_with_copies(definition: &Definition) -> bool {
     definition.replicas.unwrap_or(definition.founders.len()) > 1
 }
 

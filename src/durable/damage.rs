@@ -24,18 +24,23 @@ pub(crate) fn open<T>(
     can_rebuild: impl Fn() -> bool,
     open: impl Fn() -> Result<T, MachineError>,
 ) -> Result<T, MachineError> {
-    open_with(dir, can_rebuild, |cause| set_aside(dir, cause), open)
+    open_with(dir, can_rebuild, |cause| set_aside(dir, cause).map(|()| true), open)
 }
 
 /// Like [`open`], for files that shards share. If they are damaged, `copy` fills the empty directory
 /// that it is given with what is intact, durably, and that takes their place.
+///
+/// If the directory `has_only_copy` of a shard, `copy` must fail unless it keeps that shard. The files
+/// then stay as they are.
 #[cfg(feature = "store")]
 pub(crate) fn open_shared<T>(
     dir: &Path,
     can_rebuild: impl Fn() -> bool,
+    has_only_copy: impl Fn() -> bool,
     copy: impl Fn(&Path) -> Result<(), MachineError>,
     open: impl Fn() -> Result<T, MachineError>,
 ) -> Result<T, MachineError> {
+    use rustix::fs::{CWD, RenameFlags, renameat_with};
     let aside = dir.with_added_extension(DAMAGED);
     let fill = || {
         unless_missing(fs::remove_dir_all(&aside)).and_then(|()| create(&aside))?;
@@ -44,42 +49,55 @@ pub(crate) fn open_shared<T>(
     let replace = |cause: &dyn fmt::Display| {
         // A start that crashed may have set it aside already.
         if !dir.try_exists().map_err(cannot("read", dir))? {
-            return Ok(());
+            return Ok(true);
         }
+        let keep = |why: &dyn fmt::Display| {
+            tracing::error!(
+                "the damaged files in {} stay in place, because they hold the only copy of a shard, \
+                 which cannot be moved to new files: {why}",
+                dir.display()
+            );
+            unless_missing(fs::remove_dir_all(&aside)).map_err(cannot("remove", &aside))?;
+            Ok(false)
+        };
         match fill() {
+            Err(error) if has_only_copy() => return keep(&error),
             Err(error) if error.is_damage() || error.is_disk_full() => {
                 tracing::warn!("none of the shards in {} can be kept: {error}", dir.display());
-                return set_aside(dir, cause);
+                return set_aside(dir, cause).map(|()| true);
             }
             copied => copied?,
         }
         // After a crash, the mark would be taken for that of the copy.
         unmark(dir)?;
-        exchange(dir, &aside).map_err(cannot("rename", dir))?;
+        match renameat_with(CWD, dir, CWD, &aside, RenameFlags::EXCHANGE) {
+            Ok(()) => {}
+            Err(error) if has_only_copy() => {
+                return keep(&format_args!("directories cannot be swapped atomically: {error}"));
+            }
+            Err(_) => swap_in_steps(dir, &aside).map_err(cannot("rename", dir))?,
+        }
         report(dir, &aside, cause);
-        sync_name(dir).map_err(cannot("rename", dir))
+        sync_name(dir).map(|()| true).map_err(cannot("rename", dir))
     };
     open_with(dir, can_rebuild, replace, open)
 }
 
-/// Swaps two directories, atomically if the file system can. Otherwise a crash may leave `dir` missing,
-/// and it is rebuilt.
+/// Swaps two directories. A crash may leave `dir` missing, and it is then rebuilt.
 #[cfg(feature = "store")]
-fn exchange(dir: &Path, other: &Path) -> std::io::Result<()> {
-    use rustix::fs::{CWD, RenameFlags, renameat_with};
-    renameat_with(CWD, dir, CWD, other, RenameFlags::EXCHANGE).or_else(|_| {
-        let between = other.with_added_extension(DAMAGED);
-        unless_missing(fs::remove_dir_all(&between))?;
-        fs::rename(dir, &between)?;
-        fs::rename(other, dir)?;
-        fs::rename(between, other)
-    })
+fn swap_in_steps(dir: &Path, other: &Path) -> std::io::Result<()> {
+    let between = other.with_added_extension(DAMAGED);
+    unless_missing(fs::remove_dir_all(&between))?;
+    fs::rename(dir, &between)?;
+    fs::rename(other, dir)?;
+    fs::rename(between, other)
 }
 
+/// `replace` returns false if it has left the files in place.
 fn open_with<T>(
     dir: &Path,
     can_rebuild: impl Fn() -> bool,
-    replace: impl Fn(&dyn fmt::Display) -> Result<(), MachineError>,
+    replace: impl Fn(&dyn fmt::Display) -> Result<bool, MachineError>,
     open: impl Fn() -> Result<T, MachineError>,
 ) -> Result<T, MachineError> {
     dir.parent().map_or(Ok(()), |root| create(root).map_err(cannot("create", root)))?;
@@ -92,8 +110,7 @@ fn open_with<T>(
     }
     create(dir).map_err(cannot("create", dir))?;
     match open() {
-        Err(error) if error.is_damage() && can_rebuild() => {
-            replace(&error)?;
+        Err(error) if error.is_damage() && can_rebuild() && replace(&error)? => {
             create(dir).map_err(cannot("create", dir))?;
             open()
         }
@@ -106,7 +123,7 @@ pub(super) fn marker(dir: &Path) -> PathBuf {
     dir.with_added_extension("rebuild")
 }
 
-fn unmark(dir: &Path) -> Result<(), MachineError> {
+pub(crate) fn unmark(dir: &Path) -> Result<(), MachineError> {
     let removed = unless_missing(fs::remove_file(marker(dir))).and_then(|()| sync_name(dir));
     removed.map_err(cannot("remove", &marker(dir)))
 }
@@ -119,10 +136,11 @@ pub(crate) fn mark(dir: &Path) {
 /// Like [`mark`], for shared files in which `shard` has found the damage.
 #[cfg(feature = "store")]
 pub(crate) fn mark_shard(dir: &Path, shard: crate::ShardId) {
-    append_to_marker(dir, &format!("{}\n", shard.0));
+    if !marked(dir).contains(&shard) {
+        append_to_marker(dir, &format!("{}\n", shard.0));
+    }
 }
 
-#[cfg(feature = "store")]
 pub(crate) fn is_marked(dir: &Path) -> bool {
     marker(dir).exists()
 }

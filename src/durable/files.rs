@@ -7,7 +7,8 @@
 //! | `log-N/` | the commands that shard N keeps for readers (`log_files.rs`) |
 //! | `events-N/` | the events of shard N, in the same format |
 //! | `keys-N` | an empty file, which says that the created shard N may have keys in the store |
-//! | `recovered/` | see `recovered.rs` |
+//! | `keys-N.rebuild` | shard N is in the store, and has found damage in its feed; it counts as empty |
+//! | `voters/` | see `voters.rs` |
 //! | `NAME.rebuild`, `NAME.damaged/` | see `damage.rs` |
 
 use std::collections::BTreeMap;
@@ -65,6 +66,7 @@ pub(super) fn remove_shards(data_dir: &Path, shards: Vec<ShardId>) -> io::Result
             unless_missing(fs::remove_dir_all(dir))?;
         }
         unless_missing(fs::remove_file(marker(&dir)))?;
+        unless_missing(fs::remove_file(marker(&keys_file(&root, shard))))?;
         unless_missing(fs::remove_file(keys_file(&root, shard)))?;
     }
     File::open(root)?.sync_all()
@@ -88,7 +90,7 @@ pub(crate) fn is_in_store(data_dir: &Path, shard: ShardId) -> bool {
     keys_file(&data_dir.join(STATE_DIR), shard).try_exists().unwrap_or(true)
 }
 
-fn keys_file(root: &Path, shard: ShardId) -> PathBuf {
+pub(super) fn keys_file(root: &Path, shard: ShardId) -> PathBuf {
     root.join(format!("keys-{}", shard.0))
 }
 

@@ -11,12 +11,12 @@ mod in_memory;
 mod log_files;
 mod log_ring;
 mod pool;
-mod recovered;
 #[cfg(all(feature = "internals", feature = "store"))]
 pub(crate) mod salvage;
 mod site;
 #[cfg(feature = "internals")]
 pub(crate) mod stand_in;
+mod voters;
 
 use std::fmt;
 use std::path::Path;
@@ -36,8 +36,8 @@ pub(crate) use self::files::{sync_name, unless_missing};
 use self::in_memory::InMemory;
 pub(crate) use self::log_ring::share_ring_with_feeds;
 pub(crate) use self::pool::{Pool, Queue};
-pub(crate) use self::recovered::Recovered;
 pub(crate) use self::site::{NodeFacts, OpenFiles, SharedFiles, Site};
+pub(crate) use self::voters::Voters;
 #[cfg(all(feature = "internals", feature = "store"))]
 pub(crate) use self::{in_memory::Chunks, stand_in::StandIn};
 
@@ -79,7 +79,7 @@ impl Durable {
     ///
     /// If it returns [`MachineError::damaged`], the node renames the directory to
     /// `shard-N.damaged`, calls `open` again, and rebuilds the state from the other replicas. Any
-    /// other error fails the start, and so does damage in a cluster with one member.
+    /// other error fails the start, and so does damage to a shard's only replica.
     pub fn new<M: DurableMachine>(
         open: impl Fn(ShardId, &Path) -> Result<M, MachineError> + Send + Sync + 'static,
     ) -> Self {

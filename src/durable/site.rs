@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use coracle_engine::ShardId;
 use coracle_engine::durable::history::HistoryFiles;
 use coracle_engine::durable::{DurableShards, KeptLog, MachineError, MachineFiles, Workers};
-use coracle_engine::{ShardId, Term};
 
 use super::files::{self, Opened, STATE_DIR, is_in_store, remove_shards};
 use super::log_files::LogFiles;
-use super::{Durable, Open, Recovered, damage};
+use super::{Durable, Open, Voters, damage};
 
 /// Answers a question about the node as it is now. It may block.
 type Question = Arc<dyn Fn() -> bool + Send + Sync>;
@@ -34,8 +34,11 @@ pub(crate) trait SharedFiles: Any + Send + Sync {
     /// Records whether this node holds the only replica of a shard.
     fn set_only_copy(&self, shard: ShardId, is_only_copy: bool);
 
-    /// Like [`MachineFiles::mark_damaged`].
+    /// Like [`MachineFiles::mark_shared_damage`].
     fn mark_damaged(&self, shard: ShardId);
+
+    /// Like [`MachineFiles::can_resume`].
+    fn can_resume(&self, shard: ShardId) -> bool;
 
     /// Removes the keys of closed `shards` of any kind, durably.
     fn remove(&self, shards: &[ShardId]) -> Result<(), MachineError>;
@@ -48,7 +51,7 @@ pub(crate) trait SharedFiles: Any + Send + Sync {
 pub(crate) struct Site {
     data_dir: Arc<Path>,
     has_peers: Question,
-    recovered: Arc<Recovered>,
+    voters: Arc<Voters>,
     /// `None` if the program has no store.
     store: Option<Arc<dyn SharedFiles>>,
 }
@@ -66,26 +69,39 @@ impl Drop for OpenFiles {
 struct Files {
     site: Site,
     open: Open,
-    /// Whether the shard has a single replica, however many members there are.
-    is_only_copy: bool,
+    /// Whether the shard was created with a single replica.
+    began_alone: bool,
+}
+
+impl Files {
+    /// Returns the name that is marked after damage that affects no other shard.
+    fn own_name(&self, shard: ShardId) -> PathBuf {
+        match self.open {
+            Open::InDirectory(_) => files::directory(&self.site.root(), shard),
+            Open::InStore(_) => files::keys_file(&self.site.root(), shard),
+        }
+    }
+
+    fn store(&self) -> Option<&Arc<dyn SharedFiles>> {
+        self.site.store.as_ref().filter(|_| matches!(self.open, Open::InStore(_)))
+    }
 }
 
 impl MachineFiles for Files {
     fn open(&self, shard: ShardId) -> Opened {
-        let root = self.site.root();
-        let is_only_copy = self.is_only_copy || self.site.recovered.contains(shard);
+        let (root, own) = (self.site.root(), self.own_name(shard));
+        let is_only_copy = *self.site.voters.records().get(&shard).unwrap_or(&self.began_alone);
+        let can_rebuild = || !is_only_copy && (self.site.has_peers)();
         match &self.open {
             Open::InDirectory(open) => {
                 files::claim(&root, shard, false)?;
-                let dir = files::directory(&root, shard);
-                damage::open(
-                    &dir,
-                    || !is_only_copy && (self.site.has_peers)(),
-                    || open(shard, &dir),
-                )
+                damage::open(&own, can_rebuild, || open(shard, &own))
             }
             Open::InStore(open) => {
                 files::claim(&root, shard, true)?;
+                if damage::is_marked(&own) && !can_rebuild() {
+                    damage::unmark(&own)?;
+                }
                 self.site.store()?.set_only_copy(shard, is_only_copy);
                 open(shard, self.site.store()?)
             }
@@ -93,16 +109,28 @@ impl MachineFiles for Files {
     }
 
     fn mark_damaged(&self, shard: ShardId) {
-        match self.open {
-            Open::InDirectory(_) => damage::mark(&files::directory(&self.site.root(), shard)),
-            Open::InStore(_) => self.site.store.iter().for_each(|it| it.mark_damaged(shard)),
-        }
+        damage::mark(&self.own_name(shard));
     }
 
-    fn note_other_voters(&self, shard: ShardId, term: Term) {
-        if self.site.recovered.remove(shard, term) && matches!(self.open, Open::InStore(_)) {
-            self.site.store.iter().for_each(|it| it.set_only_copy(shard, self.is_only_copy));
-        }
+    fn mark_shared_damage(&self, shard: ShardId) {
+        self.store().map_or_else(|| self.mark_damaged(shard), |it| it.mark_damaged(shard));
+    }
+
+    fn is_marked(&self, shard: ShardId) -> bool {
+        damage::is_marked(&self.own_name(shard))
+    }
+
+    fn unmark(&self, shard: ShardId) -> Result<(), MachineError> {
+        damage::unmark(&self.own_name(shard))
+    }
+
+    fn can_resume(&self, shard: ShardId) -> bool {
+        self.store().is_some_and(|it| it.can_resume(shard))
+    }
+
+    fn set_only_voter(&self, shard: ShardId, is_alone: bool) -> io::Result<()> {
+        self.store().inspect(|it| it.set_only_copy(shard, is_alone));
+        self.site.voters.set(shard, (is_alone != self.began_alone).then_some(is_alone))
     }
 }
 
@@ -130,15 +158,15 @@ impl Site {
         store: Option<Arc<dyn SharedFiles>>,
     ) -> Self {
         let root = data_dir.join(STATE_DIR);
-        let recovered = Arc::new(Recovered::read(root.clone()));
+        let voters = Arc::new(Voters::read(root.clone()));
         let has_keys = |shard: &ShardId| match shard.is_fixed() {
             true => !files::directory(&root, *shard).exists(),
             false => is_in_store(data_dir, *shard),
         };
-        for shard in recovered.shards().filter(has_keys) {
-            store.iter().for_each(|store| store.set_only_copy(shard, true));
+        for (shard, is_alone) in voters.records().iter().filter(|(shard, _)| has_keys(shard)) {
+            store.iter().for_each(|store| store.set_only_copy(*shard, *is_alone));
         }
-        Self { data_dir: data_dir.into(), has_peers: node.has_peers.clone(), recovered, store }
+        Self { data_dir: data_dir.into(), has_peers: node.has_peers.clone(), voters, store }
     }
 
     fn store(&self) -> Result<&Arc<dyn SharedFiles>, MachineError> {
@@ -151,11 +179,11 @@ impl Site {
         self.data_dir.join(STATE_DIR)
     }
 
-    /// Describes a machine for its core. Damaged files are kept if this replica `is_only_copy`.
+    /// Describes a machine for its core. A shard that `began_alone` was created with one replica.
     pub(crate) fn place(
         &self,
         durable: &Durable,
-        is_only_copy: bool,
+        began_alone: bool,
         workers: Rc<dyn Workers>,
     ) -> DurableShards {
         let name = if durable.keeps_commands { "log" } else { "events" };
@@ -163,7 +191,7 @@ impl Site {
         let open = move |shard: ShardId| {
             Ok(Arc::new(LogFiles::open(root.join(format!("{name}-{}", shard.0)))?) as _)
         };
-        let files = Files { site: self.clone(), open: durable.open.clone(), is_only_copy };
+        let files = Files { site: self.clone(), open: durable.open.clone(), began_alone };
         let mut shards = durable.on_files(Arc::new(files), open, workers);
         shards.shares_files = durable.is_in_store();
         shards
@@ -177,7 +205,7 @@ impl Site {
             self.store()?.remove(&in_store)?;
         }
         for shard in &shards {
-            self.recovered.remove(*shard, Term(u64::MAX));
+            self.voters.set(*shard, None)?;
         }
         Ok(remove_shards(&self.data_dir, shards)?)
     }

@@ -1,7 +1,7 @@
 //! The errors of the store.
 
-use std::io;
 use std::path::Path;
+use std::{fmt, io};
 
 use thiserror::Error;
 
@@ -81,7 +81,7 @@ impl Error {
 }
 
 /// The reason why a request is invalid. Every replica refuses it alike, and it changes nothing.
-#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+#[derive(Clone, Copy, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Refusal {
     /// A key has this many bytes, which is more than [`KEY_BYTES_MAX`].
@@ -128,6 +128,13 @@ pub enum Refusal {
     InvalidPosition,
 }
 
+/// Prints the message, because [`Error::Refused`](crate::Error::Refused) shows a refusal in this form.
+impl fmt::Debug for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
 impl Refusal {
     pub(super) fn check(key: &[u8], value: Option<&[u8]>) -> Result<(), Self> {
         match value {
@@ -167,12 +174,12 @@ enum Cause {
 }
 
 impl StorageError {
-    pub(super) fn failed(path: &Path, cause: impl std::fmt::Display) -> Self {
+    pub(super) fn failed(path: &Path, cause: impl fmt::Display) -> Self {
         let message = format!("the store in {} failed: {cause}", path.display());
         Self { message, cause: Cause::Other }
     }
 
-    pub(super) fn damaged(path: &Path, cause: impl std::fmt::Display) -> Self {
+    pub(super) fn damaged(path: &Path, cause: impl fmt::Display) -> Self {
         let message = format!("the store in {} is damaged: {cause}", path.display());
         Self { message, cause: Cause::Damage }
     }
@@ -213,7 +220,7 @@ impl StorageError {
 impl From<StorageError> for MachineError {
     fn from(error: StorageError) -> Self {
         match error.cause {
-            Cause::Damage => Self::damaged(error),
+            Cause::Damage => Self::damaged(error).in_shared_files(),
             Cause::DiskFull => io::Error::new(io::ErrorKind::StorageFull, error).into(),
             Cause::Other => Self::failed(error),
         }

@@ -59,3 +59,15 @@ impl From<error::Error> for Error<Refusal> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_shows_its_message() {
+        let refusal = Refusal::KeyTooLong(70_000);
+        let shown = Error::<Refusal>::from(error::Error::from(refusal)).to_string();
+        assert_eq!(shown, format!("the shard refused the request: {refusal}"));
+    }
+}

@@ -62,8 +62,7 @@ fn sort(node: &Trees, found: u16, count: u16, memory_mib: Option<u64>) -> Result
                 old != number && files::is_empty(&node.path(old)).is_ok_and(|is| !is);
             found > count || !is_elsewhere || new == number
         };
-        let can_rebuild = || !was_moving && node.can_rebuild(is_affected);
-        node.open_or_replace(number, can_rebuild, || {
+        node.open_or_replace(number, !was_moving, is_affected, || {
             let tree = Arc::new(node.start(number, shares, memory_mib)?);
             let strays = strays(&tree, |shard| node.home(shard, count) != number)?;
             // Once the move has begun, damage would cost all trees, and not only one shard.

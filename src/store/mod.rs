@@ -235,6 +235,10 @@ impl SharedFiles for Trees {
         Self::mark_damaged(self, shard);
     }
 
+    fn can_resume(&self, shard: ShardId) -> bool {
+        Self::can_resume(self, shard)
+    }
+
     fn remove(&self, shards: &[ShardId]) -> Result<(), MachineError> {
         let mut cleared = Vec::new();
         for &shard in shards {

@@ -1,6 +1,7 @@
 //! Copies the intact shards out of a damaged tree. Their other replicas may be damaged too, and a
 //! local copy is faster than a download.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -16,17 +17,23 @@ use super::tables::{self, Tables};
 use super::tree::Options;
 use crate::ShardId;
 
-/// Creates a durable tree in `to` with each shard that can be read completely, unless it `is_damaged`.
+/// Creates a durable tree in `to` with each shard that can be read completely, unless it is `marked`.
+/// Fails if one of the `required` shards would be left out.
 pub(super) fn copy(
     from: &Path,
     to: &Path,
     options: Options,
-    is_damaged: impl Fn(ShardId) -> bool,
+    marked: &[ShardId],
+    required: &BTreeSet<ShardId>,
 ) -> Result<(), StorageError> {
+    let lost = |id| StorageError::damaged(from, format_args!("shard {id} cannot be read"));
+    if let Some(id) = marked.iter().find(|id| required.contains(id)) {
+        return Err(lost(*id));
+    }
     let old = Database::without_threads(from, options)?;
     let all = old.tables();
     let (mut intact, mut bytes) = (Vec::new(), 0);
-    for id in shards(&all).filter(|id| !is_damaged(*id)) {
+    for id in &shards(&all).filter(|id| !marked.contains(id)).collect::<BTreeSet<_>>() | required {
         let sizes = all.range(&keys(id)).map(|it| it.map(|(key, value)| key.len() + value.len()));
         match sizes.sum::<lsm_tree::Result<usize>>() {
             Ok(size) => {
@@ -34,8 +41,12 @@ pub(super) fn copy(
                 bytes += size as u64;
             }
             Err(lsm_tree::Error::Io(error)) if is_shortage(&error) => return Err(old.error(error)),
+            Err(_) if required.contains(&id) => return Err(lost(id)),
             Err(_) => {}
         }
+    }
+    if bytes == 0 {
+        return Ok(());
     }
     let needed = bytes.min(all.bytes()) + old.disk_use().reserve_bytes;
     if !old.has_room(needed).map_err(|it| old.error(it))? {
@@ -45,7 +56,7 @@ pub(super) fn copy(
     let new = Database::without_threads(to, options)?;
     match Bulk::write(&new, pairs).and_then(|it| it.place(&new)).map_err(|it| new.error(it))? {
         Placed::Yes { .. } => Ok(()),
-        Placed::No(_) => Err(StorageError::damaged(from, "none of its shards is intact")),
+        Placed::No(_) => Err(StorageError::full(from)),
     }
 }
 

@@ -3,9 +3,13 @@
 //! Core 0 has `state/store`, and core N has `state/store.N`. Older releases know only the first, so
 //! all cores share it while the node can still go back to one of them.
 //!
-//! A tree that has failed is opened again once all its machines are closed. If it is damaged, and
-//! other nodes have all its shards, it is first replaced by a [copy](rescue) of the intact ones.
+//! A shard that finds damage only marks its tree, which keeps serving the others. The tree fails when
+//! that shard may be rebuilt.
+//!
+//! A tree that has failed is opened again once all its machines are closed. If it is damaged, it is
+//! first replaced by a [copy](rescue) of its intact shards, provided that other nodes have the rest.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, TryLockError, Weak};
@@ -29,7 +33,8 @@ pub(crate) struct Trees {
     memory_mib: Option<u64>,
     layout: Mutex<Layout>,
     slots: Vec<Mutex<Option<Arc<Database>>>>,
-    /// The shards that have asked for their tree. The engine asks again only when it may rebuild one.
+    /// The shards that have asked for their tree. After damage, a shard asks again only when it may be
+    /// rebuilt, or after [`can_resume`](Self::can_resume) has removed it.
     opened: Mutex<BTreeSet<ShardId>>,
     /// The shards that have no other replica.
     only_copies: Mutex<BTreeSet<ShardId>>,
@@ -88,7 +93,7 @@ impl Trees {
         };
         drop(layout);
         if !lock(&self.opened).insert(shard) {
-            self.close_if_failed(number)?;
+            self.close_to_heal(number, shard)?;
         }
         Ok(Found { tree: self.tree(number, count, memory_mib)?, is_final })
     }
@@ -120,14 +125,21 @@ impl Trees {
         self.root.join(files::name(number))
     }
 
-    /// Closes a tree that can heal, unless a machine still uses it.
-    fn close_if_failed(&self, number: u16) -> Result<(), StorageError> {
+    /// Closes a tree that can heal, unless a machine still uses it. If `shard` has marked the tree,
+    /// it fails first, which closes those machines.
+    fn close_to_heal(&self, number: u16, shard: ShardId) -> Result<(), MachineError> {
         let (slot, path) = (&self.slots[usize::from(number)], self.path(number));
         // Waiting for a large copy would occupy all of the core's threads.
         if matches!(slot.try_lock(), Err(TryLockError::WouldBlock)) && damage::is_marked(&path) {
-            return Err(StorageError::damaged(&path, "its intact shards are being copied"));
+            return Err(StorageError::damaged(&path, "its intact shards are being copied").into());
         }
-        let mut slot = lock(slot);
+        let (mut slot, marked) = (lock(slot), damage::marked(&path));
+        if let Some(tree) = &*slot
+            && marked.contains(&shard)
+            && self.can_rebuild(|shard| marked.contains(&shard))
+        {
+            tree.fail(StorageError::damaged(&path, format_args!("shard {shard} cannot be read")));
+        }
         if let Some(tree) = slot.as_ref().filter(|tree| Arc::strong_count(tree) == 1)
             && let Some(error) = tree.check().err().filter(StorageError::can_heal)
         {
@@ -137,7 +149,11 @@ impl Trees {
                 return Err(StorageError::failed(
                     &tree.path,
                     "its list of tables could not be synced",
-                ));
+                )
+                .into());
+            } else if !marked.is_empty() {
+                // A full disk permits no rebuild. The damage is found again.
+                damage::unmark(&path)?;
             }
             *slot = None;
         }
@@ -165,25 +181,31 @@ impl Trees {
             tree.check()?;
             return Ok(Arc::clone(tree));
         }
-        let can_rebuild = || self.can_rebuild(|shard| self.home(shard, count) == number);
+        let may_hold = |shard| self.home(shard, count) == number;
         let tree =
-            self.open_or_replace(number, can_rebuild, || self.start(number, count, memory_mib))?;
+            self.open_or_replace(number, true, may_hold, || self.start(number, count, memory_mib))?;
         Ok(Arc::clone(slot.insert(Arc::new(tree))))
     }
 
-    /// Like [`damage::open`], and keeps the intact shards of a damaged tree.
+    /// Like [`damage::open`], and keeps the intact shards of a damaged tree. It is replaced only if
+    /// that keeps each only copy that it `may_hold`.
     pub(super) fn open_or_replace<T>(
         &self,
         number: u16,
-        can_rebuild: impl Fn() -> bool,
+        may_replace: bool,
+        may_hold: impl Fn(ShardId) -> bool,
         open: impl Fn() -> Result<T, MachineError>,
     ) -> Result<T, MachineError> {
         let path = self.path(number);
+        let required = LazyCell::new(|| {
+            BTreeSet::from_iter(lock(&self.only_copies).iter().copied().filter(|it| may_hold(*it)))
+        });
+        let can_rebuild = || may_replace && (self.node.has_peers)();
         let copy = |to: &Path| {
             let (options, marked) = (self.options(self.node.cores, None), damage::marked(&path));
-            Ok(rescue::copy(&path, to, options, |shard| marked.contains(&shard))?)
+            Ok(rescue::copy(&path, to, options, &marked, &required)?)
         };
-        damage::open_shared(&path, can_rebuild, copy, open)
+        damage::open_shared(&path, can_rebuild, || !required.is_empty(), copy, open)
     }
 
     /// Opens the existing directory of a tree, with its share of the memory.
@@ -229,21 +251,28 @@ impl Trees {
         };
     }
 
-    /// Fails the tree of a damaged shard, so that it is rebuilt. If that is impossible, the tree keeps
-    /// serving its other shards.
+    /// Records that `shard` has found damage. A tree that has failed reports damage to all its shards,
+    /// so then only the copy can tell which are intact.
     pub(super) fn mark_damaged(&self, shard: ShardId) {
         let Layout::Trees(count) = *lock(&self.layout) else { return };
-        let number = self.home(shard, count);
-        let slot = lock(&self.slots[usize::from(number)]);
-        if let Some(tree) = slot.as_ref().filter(|tree| tree.check().is_ok())
-            && self.can_rebuild(|shard| self.home(shard, count) == number)
-        {
+        let slot = lock(&self.slots[usize::from(self.home(shard, count))]);
+        if let Some(tree) = slot.as_ref().filter(|tree| tree.check().is_ok()) {
             damage::mark_shard(&tree.path, shard);
-            tree.fail(StorageError::damaged(
-                &tree.path,
-                format_args!("shard {} cannot be read", shard.0),
-            ));
         }
+    }
+
+    /// Returns true if the tree of `shard` runs, and the shard has not marked it. The shard's next
+    /// request for the tree then starts no rebuild.
+    pub(super) fn can_resume(&self, shard: ShardId) -> bool {
+        let Layout::Trees(count) = *lock(&self.layout) else { return false };
+        let number = self.home(shard, count);
+        let runs = |slot: &Option<Arc<Database>>| slot.iter().any(|tree| tree.check().is_ok());
+        let can_resume = !damage::marked(&self.path(number)).contains(&shard)
+            && self.slots[usize::from(number)].try_lock().is_ok_and(|slot| runs(&slot));
+        if can_resume {
+            lock(&self.opened).remove(&shard);
+        }
+        can_resume
     }
 }
 

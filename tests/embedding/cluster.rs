@@ -1,6 +1,7 @@
 //! The harness for clusters whose nodes run in the test's process.
 
 use coracle::error::StartError;
+use coracle::membership::{Change, Reconfiguration, Transition};
 use coracle::{
     Client, Config, Consistency, LocalClusterConfig, Node, NodeBuilder, NodeHandle, Pin, ShardId,
     StateMachine,
@@ -106,6 +107,15 @@ impl Cluster {
     pub fn leader(&self, shard: ShardId) -> usize {
         let leads = |node: &Node| node.handle().shard_status(shard).wait().is_ok();
         until("a leader", || self.nodes.iter().position(|it| it.as_ref().is_some_and(leads)))
+    }
+
+    /// Changes the members of `shard`.
+    #[track_caller]
+    pub fn reconfigure(&self, shard: ShardId, change: Change) {
+        let change =
+            Reconfiguration::Change { changes: vec![change], transition: Transition::Auto };
+        let leader = || self.node(self.leader(shard));
+        until("a change", || leader().reconfigure(shard, change.clone()).wait().ok());
     }
 }
 

@@ -13,6 +13,7 @@ use std::{fs, io};
 use bytes::{Buf, Bytes};
 use coracle::durable::{Durable, MachineError};
 use coracle::logs::Log;
+use coracle::membership::Change;
 use coracle::sessions::{Entry, RequestId, SessionReply};
 use coracle::{
     Apply, Client, Config, Consistency, LogIndex, Node, NodeBuilder, NodeHandle, NodeId, ShardId,
@@ -175,6 +176,22 @@ fn damage_suspends_only_its_replicas_which_are_rebuilt_one_after_the_other() {
     nodes.iter().for_each(|node| reaches(node, SHARD, 3));
     let is_set_aside = |name: &str| state(&cluster, 2).join(format!("{name}.damaged")).is_dir();
     assert!(is_set_aside("shard-1") && !is_set_aside("shard-0"));
+}
+
+#[test]
+fn damaged_files_are_kept_once_the_shard_has_lost_its_other_voters() {
+    let mut cluster = prepare(2);
+    let client = cluster.start_all(on_disk(plain));
+    add(&client, SHARD);
+    let at = cluster.leader(SHARD);
+    cluster.reconfigure(SHARD, Change::Remove(cluster.configs[1 - at].id));
+    add(&client, SHARD);
+    checkpoint(&cluster.node(at));
+    cluster.stop(at);
+    fs::write(state(&cluster, at).join("shard-1.rebuild"), "").unwrap();
+    cluster.start(at, on_disk(plain));
+    assert!(!state(&cluster, at).join("shard-1.damaged").exists());
+    reaches(&cluster.node(at), SHARD, 2);
 }
 
 #[test]

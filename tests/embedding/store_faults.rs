@@ -13,5 +13,6 @@ mod kills;
 mod load;
 mod logic;
 mod model;
+mod neighbours;
 mod node;
 mod rebuilds;

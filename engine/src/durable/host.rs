@@ -39,10 +39,36 @@ pub trait MachineFiles: Send + Sync + 'static {
     /// [`open`](Self::open) does not use them.
     fn mark_damaged(&self, shard: ShardId);
 
-    /// Reports, after a job, that the shard had several voters at its last applied entry, which is
-    /// from `term`.
+    /// Like [`mark_damaged`](Self::mark_damaged), for [shared files](MachineError::in_shared_files).
     #[doc(hidden)]
-    fn note_other_voters(&self, _shard: ShardId, _term: crate::Term) {}
+    fn mark_shared_damage(&self, shard: ShardId) {
+        self.mark_damaged(shard);
+    }
+
+    /// Returns true if [`open`](Self::open) has left a damaged state in place, because it cannot be
+    /// set aside alone. The machine then counts as empty.
+    #[doc(hidden)]
+    fn is_marked(&self, _shard: ShardId) -> bool {
+        false
+    }
+
+    /// Records, durably, that a [marked](Self::is_marked) machine has been cleared.
+    #[doc(hidden)]
+    fn unmark(&self, _shard: ShardId) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    /// Returns true if shared files work again, so that the next [`open`](Self::open) discards nothing.
+    #[doc(hidden)]
+    fn can_resume(&self, _shard: ShardId) -> bool {
+        false
+    }
+
+    /// Records whether this replica is its shard's only voter. The call is repeated after an error.
+    #[doc(hidden)]
+    fn set_only_voter(&self, _shard: ShardId, _is_alone: bool) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// The durable state machines of a core. See [`Core::open_with`](crate::core::Core::open_with).

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
+use super::host::MachineFiles;
 use super::records::{seal, unseal};
 use crate::feed::{self, Durability, History, HistoryFiles, Retention, is_reserved};
 use crate::machine::digests::Digest;
@@ -12,7 +13,7 @@ use crate::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, Sta
 use crate::machine::gauges::Gauges;
 use crate::machine::versions::{Marker, Schema, scope};
 use crate::services::{self, Services};
-use crate::{Apply, ApplyRun, LogIndex};
+use crate::{Apply, ApplyRun, LogIndex, ShardId};
 
 /// The application's state, and the digest of the services at the same entry.
 pub(crate) type Compared = (Box<dyn StateView>, Digest);
@@ -23,11 +24,13 @@ pub(super) struct Parts {
     pub(super) services: Services,
     /// Whether questions about the feed are answered before it has started.
     pub(super) offers_feed: bool,
+    /// Set while the state is [marked](MachineFiles::is_marked) as damaged.
+    pub(super) mark: Option<(Arc<dyn MachineFiles>, ShardId)>,
 }
 
 impl Parts {
     pub(super) fn new(machine: Box<dyn DurableMachine>, services: Services) -> Self {
-        Self { machine, services, offers_feed: false }
+        Self { machine, services, offers_feed: false, mark: None }
     }
 
     /// Returns the state that the replicas compare.
@@ -70,6 +73,9 @@ impl Parts {
 
 impl DurableMachine for Parts {
     fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, MachineError> {
+        if self.mark.is_some() {
+            return Err(MachineError::damaged("damage was found while it was in use"));
+        }
         let mut records = self.machine.records()?;
         if !records.is_empty() {
             let own = records.extract_if(.., |(number, _)| *number >= services::RECORDS_FROM);
@@ -113,7 +119,8 @@ impl DurableMachine for Parts {
     fn clear(&mut self) -> Result<(), MachineError> {
         self.machine.clear()?;
         self.services.set_durability(Durability::of(&*self.machine));
-        self.services.clear()
+        self.services.clear()?;
+        self.mark.take().map_or(Ok(()), |(files, shard)| files.unmark(shard))
     }
 
     fn load(&mut self, chunk: &[u8]) -> Result<(), MachineError> {

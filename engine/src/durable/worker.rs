@@ -6,6 +6,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use coracle_wal::Disk;
 use futures_channel::oneshot;
@@ -24,6 +25,7 @@ use crate::machine::hook::{HookCall, HookTimes};
 use crate::machine::panics::contain_panic;
 use crate::machine::versions::scope::{self, Scope};
 use crate::machine::versions::with_version;
+use crate::raft::Raft;
 use crate::services::{DueTimers, FeedPlan, Services};
 use crate::snapshot::installer::RestoreError;
 use crate::snapshot::{Manifest, SnapshotId, SnapshotStore};
@@ -42,17 +44,18 @@ pub(crate) enum Failure {
 pub(super) struct FilesInUse(Arc<(Arc<dyn MachineFiles>, ShardId)>);
 
 impl FilesInUse {
-    fn note_voters(&self, progress: &Progress) {
+    /// Returns `is_alone` if it was recorded.
+    fn set_only_voter(&self, is_alone: Option<bool>) -> Option<bool> {
         let (files, shard) = &*self.0;
-        if progress.configuration.incoming().len() > 1 {
-            files.note_other_voters(*shard, progress.term);
-        }
+        is_alone.filter(|is_alone| files.set_only_voter(*shard, *is_alone).is_ok())
     }
 
     fn mark_if_damaged<T>(&self, result: &Result<T, MachineError>) {
         let (files, shard) = &*self.0;
-        if result.as_ref().is_err_and(MachineError::is_damage) {
-            files.mark_damaged(*shard);
+        match result.as_ref().err().filter(|error| error.is_damage()) {
+            Some(error) if error.is_in_shared_files => files.mark_shared_damage(*shard),
+            Some(_) => files.mark_damaged(*shard),
+            None => {}
         }
     }
 }
@@ -67,6 +70,13 @@ pub(crate) struct Worker {
     stack: RefCell<Option<Box<Stack>>>,
     files: FilesInUse,
     failure: Cell<Option<Failure>>,
+    /// Whether damage was found outside of shared files.
+    has_own_damage: Cell<bool>,
+    can_resume: Arc<AtomicBool>,
+    /// Whether the replica is the only voter, once that is known.
+    is_alone: Cell<Option<bool>>,
+    /// The value of `is_alone` that the files have recorded.
+    was_alone: Cell<Option<bool>>,
     is_lent: Cell<bool>,
     /// Set when a job ends.
     returned: Signal,
@@ -99,6 +109,10 @@ impl Worker {
             )))),
             files: FilesInUse(Arc::new((host.files.clone(), shard))),
             failure: Cell::default(),
+            has_own_damage: Cell::default(),
+            can_resume: Arc::default(),
+            is_alone: Cell::default(),
+            was_alone: Cell::default(),
             is_lent: Cell::default(),
             returned: Signal::default(),
             status: Cell::default(),
@@ -114,6 +128,7 @@ impl Worker {
     pub(crate) fn successor(&self, log_id: [u8; 16]) -> Rc<Self> {
         let next = Self::new(&self.host, self.shard, log_id);
         next.status.set(self.status());
+        next.is_alone.set(self.is_alone.get());
         next.stack.borrow_mut().iter_mut().for_each(|stack| stack.inherit(self.status()));
         next
     }
@@ -133,6 +148,7 @@ impl Worker {
             });
             let mut parts = Parts::new(machine, Services::new(plan)?);
             parts.offers_feed = offers_feed;
+            parts.mark = files.is_marked(shard).then_some((files, shard));
             stack.open(parts)
         };
         self.lend(open)
@@ -144,6 +160,41 @@ impl Worker {
     /// Returns why the machine must be opened again, if it must.
     pub(crate) fn failure(&self) -> Option<Failure> {
         self.failure.get()
+    }
+
+    /// Notes whether the replica is the only voter, which the next job records. Other voters count
+    /// only once a leader has committed them.
+    pub(crate) fn note_voters(&self, raft: &Raft) {
+        let voters = raft.configuration();
+        let is_settled = raft.leader().is_some()
+            && raft.is_configuration_committed()
+            && !(voters.is_joint() || voters.incoming().is_empty());
+        if is_settled || raft.is_only_voter() {
+            self.is_alone.set(Some(raft.is_only_voter()));
+        }
+    }
+
+    fn unrecorded_voters(&self) -> Option<bool> {
+        self.is_alone.get().filter(|is| self.was_alone.get() != Some(*is))
+    }
+
+    /// Starts to check whether a closed machine [can resume](Worker::can_resume).
+    pub(crate) fn check_shared_files(&self) {
+        if self.has_own_damage.get() {
+            return;
+        }
+        let (files, shard, answer) = (self.host.files.clone(), self.shard, self.can_resume.clone());
+        let (in_use, is_alone) = (self.use_files(), self.unrecorded_voters());
+        drop(self.run(move || {
+            in_use.set_only_voter(is_alone);
+            answer.store(files.can_resume(shard), Ordering::Release);
+            Ok(())
+        }));
+    }
+
+    /// Returns true if the machine has failed only with its shared files, and those work again.
+    pub(crate) fn can_resume(&self) -> bool {
+        self.can_resume.load(Ordering::Acquire)
     }
 
     /// Returns true if a job has the stack.
@@ -237,7 +288,10 @@ impl Worker {
         (mut stack, _files): (Box<Stack>, FilesInUse),
         mut job: Job,
     ) -> Result<Outcome, MachineError> {
-        if !feed_io::begin_job(&mut stack, &job) {
+        let must_record = self
+            .unrecorded_voters()
+            .is_some_and(|is_alone| is_alone || self.was_alone.get().is_some());
+        if must_record || !feed_io::begin_job(&mut stack, &job) {
             self.stack.replace(Some(stack));
             return self.lend(move |stack| stack.run(job)).await;
         }
@@ -374,23 +428,25 @@ impl Worker {
     {
         let (worker, stack, files) = (self.clone(), self.stack.take(), self.use_files());
         self.is_lent.set(true);
+        let is_alone = self.unrecorded_voters();
         let result = self.run(move || {
             let mut stack = stack.ok_or_else(|| MachineError::failed("it has stopped"))?;
+            let recorded = files.set_only_voter(is_alone);
             let run = || Scope::new(stack.progress().in_effect).run(|| job(&mut stack));
             let result = contain_panic(run).unwrap_or_else(panicked);
-            files.note_voters(stack.progress());
             // Unreadable data is not damage, whatever the machine returned afterwards. Once the
             // machine is dropped, another shard may replace shared files, so the mark comes first.
             if !scope::has_unreadable() && stack.has_machine() {
                 files.mark_if_damaged(&result);
             }
-            Ok((scope::take_findings(), result.map(|result| (stack, result))))
+            Ok((scope::take_findings(), recorded, result.map(|result| (stack, result))))
         });
         async move {
             let result = result.await;
             worker.is_lent.set(false);
             worker.returned.set();
-            let (findings, result) = result?;
+            let (findings, recorded, result) = result?;
+            worker.was_alone.update(|before| recorded.or(before));
             let _ = worker.machine.note(findings); // the next visit handles a suspension
             let (stack, result) = result.inspect_err(|error| {
                 let has_failed_flush = error.is_from_flush || worker.status().has_failed_flush;
@@ -467,6 +523,7 @@ impl Worker {
             true => Some(Failure::Damage),
             false => error.is_disk_full().then_some(Failure::DiskFull),
         };
+        self.has_own_damage.update(|has| has || error.is_damage() && !error.is_in_shared_files);
         if let Err(stopped) = self.machine.check_running() {
             self.failure.update(|first| first.and(first.max(failure)));
             return stopped;

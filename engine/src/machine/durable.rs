@@ -250,13 +250,19 @@ pub struct MachineError {
     is_damage: bool,
     /// Whether a flush returned it, so that the files may show data that is not durable.
     pub(crate) is_from_flush: bool,
+    pub(crate) is_in_shared_files: bool,
 }
 
 impl MachineError {
     /// Creates an error that leaves the files usable once the cause is removed, such as a full disk
     /// or a missing permission.
     pub fn failed(cause: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
-        Self { cause: cause.into(), is_damage: false, is_from_flush: false }
+        Self {
+            cause: cause.into(),
+            is_damage: false,
+            is_from_flush: false,
+            is_in_shared_files: false,
+        }
     }
 
     /// Creates an error for files that are damaged, such as a wrong checksum. The node sets them
@@ -279,6 +285,13 @@ impl MachineError {
         std::iter::successors(Some(cause), |&error| error.source())
             .filter_map(|error| error.downcast_ref().map(io::Error::kind))
             .any(|kind| matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+    }
+
+    /// Says that the damage is in files that other shards use too, so this shard may be intact.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_shared_files(self) -> Self {
+        Self { is_in_shared_files: true, ..self }
     }
 
     pub(crate) fn in_flush(self) -> Self {

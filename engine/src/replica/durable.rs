@@ -254,6 +254,7 @@ impl Replica {
             return None;
         }
         durable.running = Some(running);
+        durable.worker.note_voters(&self.raft);
         let (shard, result) = (self.id, durable.worker.start(job));
         Some(async move { JobDone { shard, result: result.await } })
     }

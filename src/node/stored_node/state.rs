@@ -12,9 +12,8 @@ use coracle_engine::layers::{Layer, LayerMap};
 use coracle_engine::{CoreId, ShardId};
 
 use super::{Listing, StoredNode, Successor};
-use crate::Term;
 use crate::durable::salvage::{self, OwnFiles};
-use crate::durable::{Recovered, STATE_DIR, shards_with_files};
+use crate::durable::{STATE_DIR, Voters, shards_with_files};
 use crate::node::data_dir::catalog_copy::CatalogCopy;
 use crate::node::data_dir::created_layers::{self, Recorder};
 use crate::node::data_dir::{DataDirError, balancer_record, io_error, layer_record};
@@ -119,14 +118,14 @@ pub struct Inherited<'a> {
 
 impl Successor {
     /// Like [`finish`](Self::finish), but with the state of these `replicas`, and a new `catalog`.
-    /// `alone` has the durable shards whose only voter is this node, each with a term in which it is.
+    /// `alone` has the durable shards whose only voter is this node.
     ///
     /// # Errors
     /// [`DataDirError::Io`].
     pub fn finish_with(
         self,
         replicas: &[Inherited<'_>],
-        alone: &[(ShardId, Term)],
+        alone: &[ShardId],
         catalog: &Listing,
     ) -> Result<(), DataDirError> {
         let StoredNode { path, identity, .. } = &self.node;
@@ -151,7 +150,7 @@ impl Successor {
     fn copy_files(
         &self,
         replicas: &[Inherited<'_>],
-        alone: &[(ShardId, Term)],
+        alone: &[ShardId],
     ) -> Result<(), MachineError> {
         let (node, root) = (&self.node, self.node.path.join(STATE_DIR));
         let copied = || replicas.iter().filter(|it| it.has_files);
@@ -169,7 +168,8 @@ impl Successor {
                 .filter(|it| CoreId::hosting(it.shard, node.shards(), node.cores()) == core);
             copy_keys(own.map(|it| (it.shard, &it.from.trees)), &root, core)?;
         }
-        Recovered::write(&root, alone)?;
+        let voters = Voters::read(root.clone());
+        alone.iter().try_for_each(|shard| voters.set(*shard, Some(true)))?;
         Ok(File::open(root)?.sync_all()?)
     }
 }

@@ -126,21 +126,26 @@ fn a_part_of_a_shard_is_never_taken_for_all_of_it() {
 }
 
 #[test]
-fn damage_empties_a_shard_once_its_neighbours_are_closed_unless_one_is_an_only_copy() {
+fn damage_empties_the_shards_that_found_it_once_their_neighbours_are_closed() {
     let dir = tempfile::tempdir().unwrap();
     let trees = node(dir.path(), facts(2, true));
     fill(machines(&trees));
-    trees.set_only_copy(ShardId(1), true);
+    [0, 4].into_iter().for_each(|shard| trees.set_only_copy(ShardId(shard), true));
     let mut neighbour = machine(&trees, 4).unwrap();
-    [0, 5].map(ShardId).into_iter().for_each(|shard| trees.mark_damaged(shard));
-    assert!(commit(&mut neighbour, 10).unwrap_err().is_damage());
+    [0, 3, 5].map(ShardId).into_iter().for_each(|shard| trees.mark_damaged(shard));
+    neighbour.check().unwrap();
+    assert!(!trees.can_resume(ShardId(5)));
     assert!(machine(&trees, 5).err().unwrap().is_damage());
+    assert!(commit(&mut neighbour, 10).unwrap_err().is_damage());
+    trees.mark_damaged(ShardId(4));
+    assert!(!trees.can_resume(ShardId(4)));
     drop(neighbour);
     // Neither a new shard nor a deleted one decides that for the others.
     let new = (1..).map(|nth| ShardId(ShardId::CATALOG.0 + nth)).find(|it| trees.home(*it, 2) == 1);
     assert!(machine(&trees, new.unwrap().0).err().unwrap().is_damage());
     assert!(trees.remove(new.as_slice()).unwrap_err().is_damage());
-    assert_eq!(whole(&trees), [true, true, true, true, true, false]);
+    assert_eq!(whole(&trees), [true, true, true, false, true, false]);
+    assert!(trees.can_resume(ShardId(4)));
 }
 
 /// Damages a value of `shard` in each table of the first tree.
@@ -152,6 +157,27 @@ fn damage_values(dir: &Path, shard: u8) {
             bytes[at + 100] ^= 1;
             fs::write(path, bytes).unwrap();
         }
+    }
+}
+
+#[test]
+fn a_tree_stays_in_place_if_a_copy_would_lack_an_only_copy() {
+    for is_marked in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let trees = node(dir.path(), facts(1, true));
+        fill(machines(&trees));
+        trees.mark_damaged(ShardId(5));
+        if is_marked {
+            trees.mark_damaged(ShardId(2));
+        }
+        drop(trees);
+        if !is_marked {
+            damage_values(dir.path(), 2);
+        }
+        let trees = node(dir.path(), facts(1, true));
+        trees.set_only_copy(ShardId(2), true);
+        assert_eq!(contents(&machine(&trees, 5).unwrap()), model(5));
+        assert!(!dir.path().join("state/store.damaged").exists());
     }
 }
 

@@ -39,9 +39,7 @@ fn a_recovery_keeps_the_files_of_durable_shards() {
     assert!(shown.contains("checkpoints"), "{shown}");
 
     tool::json(&["recover", text(&dir), "--to", text(&clone), "--yes"]);
-    let mut copied = digest(&clone.join("state"));
-    copied.retain(|path, _| !path.starts_with("recovered"));
-    assert_eq!(copied, files);
+    assert_eq!(digest(&clone.join("state")), files);
     config.data_dir = clone;
     assert_eq!(add_one(&config), 2);
 }

@@ -216,7 +216,7 @@ fn survivors_recover_together_and_then_as_one_node() {
     });
     nodes.running.clear();
 
-    assert_eq!(fs::read_dir(format!("{one}/state/recovered")).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(format!("{one}/state/voters")).unwrap().count(), 0);
 
     // A healthy cluster may be an old copy, so all its shards need a new history.
     let ([first, second], to) = ([&one, &two].map(describe), format!("{one}.copy"));

@@ -17,7 +17,8 @@
 //!
 //! A replica does not vote during a rebuild, and only a quorum of the others can readmit it. A voter
 //! therefore needs a *permit* before its damaged files are set aside. The leader gives it to one
-//! replica at a time, and only while it has an intact state and a quorum without that replica.
+//! replica at a time, and only while it has an intact state and a quorum without that replica. A
+//! machine that has only failed with its shared files needs no permit once those work again.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -67,6 +68,8 @@ struct BackOff {
     failures: u32,
     /// How often the machine was opened successfully after damage.
     rebuilds: u32,
+    /// Whether the last attempt failed. Other shards may be waiting for the next one.
+    is_unfinished: bool,
     last: Duration,
 }
 
@@ -80,8 +83,10 @@ impl BackOff {
         let pause = grown(2, self.failures).min(REOPEN_PAUSE_MAX);
         (self.failures, self.last) = (self.failures.saturating_add(1), now);
         match failure {
-            Failure::DiskFull => pause,
-            Failure::Damage => grown(4, self.rebuilds).clamp(pause, REBUILD_PAUSE_MAX),
+            Failure::Damage if !self.is_unfinished => {
+                grown(4, self.rebuilds).clamp(pause, REBUILD_PAUSE_MAX)
+            }
+            _ => pause,
         }
     }
 }
@@ -149,10 +154,12 @@ impl<E: Env> Healing<'_, E> {
         let Some(worker) = replica.worker().filter(|it| it.failure().is_some()) else { return };
         worker.release();
         let is_busy = replica.awaits_task() || self.snapshots.is_busy(replica.id);
-        if now < attempt.due || is_busy || !worker.is_closed() {
+        if now < attempt.due && !worker.can_resume() || is_busy || !worker.is_closed() {
             return;
         }
-        if worker.failure() == Some(Failure::Damage) && !self.may_lose_state(slot, attempt) {
+        worker.note_voters(&replica.raft);
+        if is_damaged(worker) && !self.may_lose_state(slot, attempt) {
+            worker.check_shared_files();
             attempt.due = now + self.config.election_timeout;
             if let Some(leader) = replica.raft.leader() {
                 self.peers.send_note(leader, replica, Topic::RebuildRequest);
@@ -228,8 +235,11 @@ impl<E: Env> Healing<'_, E> {
         if worker.machine().check_running().is_ok() {
             self.reconcile(slot, &worker, &attempt);
         }
-        if worker.failure().is_none() && self.replicas[slot].failure() == Some(Failure::Damage) {
-            self.state.back_offs.entry(shard).or_default().rebuilds += 1;
+        let back_off = self.state.back_offs.entry(shard).or_default();
+        back_off.is_unfinished = worker.failure().is_some();
+        if !back_off.is_unfinished && self.replicas[slot].worker().is_some_and(|it| is_damaged(it))
+        {
+            back_off.rebuilds += 1;
         }
         self.log.fetcher.forget(shard);
         self.replicas[slot].replace_worker(worker);
@@ -270,6 +280,11 @@ impl<E: Env> Healing<'_, E> {
     }
 }
 
+/// Returns true if opening the machine again may discard its state.
+fn is_damaged(worker: &Worker) -> bool {
+    worker.failure() == Some(Failure::Damage) && !worker.can_resume()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -283,6 +298,8 @@ mod tests {
         back_off.rebuilds = 100;
         assert_eq!(back_off.pause(Failure::DiskFull, now), REOPEN_PAUSE_MAX);
         assert_eq!(back_off.pause(Failure::Damage, now), REBUILD_PAUSE_MAX);
+        back_off.is_unfinished = true;
+        assert_eq!(back_off.pause(Failure::Damage, now), REOPEN_PAUSE_MAX);
         assert_eq!(back_off.pause(Failure::Damage, now + FAILURES_KEPT), REOPEN_PAUSE_MIN);
     }
 }

@@ -81,19 +81,16 @@ pub(super) fn node(recovery: &Recovery, dir: &Path) -> Result<(), String> {
         .map_err(|it| it.to_string())
 }
 
-/// Returns `shard` and a term in which this node is its only voter, if it is, and if the shard may
-/// have files.
-fn only_copy(recovery: &Recovery, shard: &ShardPlan) -> Option<(ShardId, Term)> {
-    let term = match fate(recovery, shard) {
-        Fate::Recovered => shard.term,
-        Fate::Kept(replica) if shard.voters == [recovery.first().node()].into() => {
-            Term(replica.last.0)
-        }
-        Fate::Kept(_) | Fate::Absent(_) => return None,
+/// Returns `shard` if this node is its only voter, and the shard may have files.
+fn only_copy(recovery: &Recovery, shard: &ShardPlan) -> Option<ShardId> {
+    let is_alone = match fate(recovery, shard) {
+        Fate::Recovered => true,
+        Fate::Kept(_) => shard.voters == [recovery.first().node()].into(),
+        Fate::Absent(_) => false,
     };
     let layers = recovery.survivors.iter().find_map(|it| it.state.layers(shard.shard));
     let is_durable = layers.map_or(!shard.shard.is_fixed(), |it| it.contains(&Layer::Durable));
-    (is_durable || shard.replica.has_files).then_some((shard.shard, term))
+    (is_alone && (is_durable || shard.replica.has_files)).then_some(shard.shard)
 }
 
 fn write_core(recovery: &Recovery, node: &StoredNode, core: CoreId) -> Result<(), RebuildError> {

@@ -1,0 +1,68 @@
+//! [`Voters`]: remembers whether this node is the only voter of a shard.
+//!
+//! Such a replica's files must not be set aside after damage, and they are opened before the log is
+//! read. A shard that differs in this from its creation therefore has an empty file
+//! `state/voters/SHARD.one` or `state/voters/SHARD.many`. If a crash leaves both, the first counts.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::{fs, io};
+
+use coracle_engine::ShardId;
+
+use super::files::{create, sync_name};
+
+const DIR: &str = "voters";
+
+/// All methods block.
+pub(crate) struct Voters {
+    root: PathBuf,
+    is_alone: Mutex<BTreeMap<ShardId, bool>>,
+}
+
+impl Voters {
+    pub(crate) fn read(root: PathBuf) -> Self {
+        let parse = |entry: fs::DirEntry| {
+            let name = entry.file_name();
+            let (shard, count) = name.to_str()?.split_once('.')?;
+            Some((ShardId(shard.parse().ok()?), count != "many"))
+        };
+        let entries = fs::read_dir(root.join(DIR)).into_iter().flatten().flatten();
+        let mut is_alone = BTreeMap::new();
+        entries.filter_map(parse).for_each(|(id, is)| *is_alone.entry(id).or_default() |= is);
+        Self { root, is_alone: is_alone.into() }
+    }
+
+    /// Returns the shards that have a record, and whether this node is the only voter of each.
+    pub(super) fn records(&self) -> MutexGuard<'_, BTreeMap<ShardId, bool>> {
+        self.is_alone.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets or removes the record of `shard`, durably. After an error, it holds until the node stops.
+    pub(crate) fn set(&self, shard: ShardId, is_alone: Option<bool>) -> io::Result<()> {
+        match is_alone {
+            Some(is_alone) => self.records().insert(shard, is_alone),
+            None => self.records().remove(&shard),
+        };
+        if let Some(new) = is_alone.map(|it| path(&self.root, shard, it))
+            && !new.try_exists()?
+        {
+            create(&self.root.join(DIR))?;
+            fs::File::create(&new)?;
+            sync_name(&new)?;
+        }
+        for outdated in [false, true].into_iter().filter(|it| Some(*it) != is_alone) {
+            let old = path(&self.root, shard, outdated);
+            if old.try_exists()? {
+                fs::remove_file(&old)?;
+                sync_name(&old)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn path(root: &Path, shard: ShardId, is_alone: bool) -> PathBuf {
+    root.join(DIR).join(format!("{}.{}", shard.0, if is_alone { "one" } else { "many" }))
+}

@@ -1,0 +1,84 @@
+//! Tests of how damage to one shard affects the others in its tree.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use coracle::membership::Change;
+use coracle::shards::ShardSpec;
+use coracle::store::KeyRange;
+use coracle::{App, Config, Consistency, Node, Shard, Store};
+
+use crate::embedding::cluster::{Cluster, quick_elections, short_log, until};
+use crate::support::snapshots::try_to_damage;
+
+const VALUE: [u8; 5000] = [b'v'; 5000];
+
+/// Returns the files in `dir` that contain [`VALUE`], each with its position.
+fn with_value(dir: &Path) -> Vec<(PathBuf, u64)> {
+    let find = |file: fs::DirEntry| {
+        let at = fs::read(file.path()).ok()?.windows(VALUE.len()).position(|it| it == VALUE)?;
+        Some((file.path(), at as u64))
+    };
+    fs::read_dir(dir).into_iter().flatten().flatten().filter_map(find).collect()
+}
+
+#[test]
+fn a_shard_that_has_gained_replicas_heals_beside_an_only_copy() {
+    let app = App::new().kind("store", Store::new());
+    let program = |config: Config| Node::for_app(config, &app);
+    let mut cluster = Cluster::new(3, 1).with(quick_elections).with(short_log);
+    let client = cluster.start_all(program);
+    let mut created = (0..).map(|nth| -> Shard<Store> {
+        client.create(format!("s{nth}"), ShardSpec::new("store").replicas(1)).wait().unwrap()
+    });
+    let alone = created.next().unwrap();
+    let at = cluster.leader(alone.id());
+    let grown = created.take(20).find(|it| cluster.leader(it.id()) == at).unwrap();
+    for other in [1, 2].map(|step| cluster.configs[(at + step) % 3].id) {
+        cluster.reconfigure(grown.id(), Change::AddLearner(other));
+        cluster.reconfigure(grown.id(), Change::AddVoter(other));
+    }
+    let start = grown.watch(KeyRange::all()).wait().unwrap().position();
+    // These keep the value out of the blocks that opening a shard reads.
+    for key in ["a", "b", "y", "z"] {
+        grown.put(key, [0; 5000]).wait().unwrap();
+    }
+    grown.put("key", VALUE).wait().unwrap();
+    grown.put("last", "").wait().unwrap();
+    let state = cluster.configs[at].data_dir.join("state");
+
+    for (dir, is_shared) in
+        [(format!("events-{}", grown.id()), false), ("store/tables".into(), true)]
+    {
+        alone.put("flushed", &dir).wait().unwrap();
+        until("the value to be stored", || {
+            [&alone, &grown]
+                .iter()
+                .try_for_each(|it| cluster.node(at).snapshot(it.id()).wait().map(drop))
+                .ok()?;
+            with_value(&state.join(&dir)).pop()
+        });
+        // A restart empties the caches.
+        cluster.stop(at);
+        cluster.start(at, program);
+        alone.put("buffered", &dir).wait().unwrap();
+        for (file, offset) in with_value(&state.join(&dir)) {
+            try_to_damage(&file, offset + 100).unwrap();
+        }
+        let local = cluster.node(at).client().connect().wait().unwrap();
+        let local =
+            local.shard::<Store>(grown.id()).wait().unwrap().with_consistency(Consistency::Stale);
+        until("the repair", || {
+            local.get("key").wait().ok()?.filter(|value| value[..] == VALUE)?;
+            let mut watch = local.resume_watch(start.clone()).wait().ok()?;
+            watch.blocking().map_while(Result::ok).find(|change| change.key == "key")?;
+            cluster.node(at).snapshot(grown.id()).wait().ok()?;
+            with_value(&state.join(&dir)).pop()
+        });
+        assert_eq!(state.join("store.damaged").exists(), is_shared);
+        assert!(!state.join(format!("keys-{}.rebuild", grown.id())).exists());
+        for key in ["flushed", "buffered"] {
+            assert_eq!(until("the only copy", || alone.get(key).wait().ok()).unwrap(), dir);
+        }
+    }
+}
