@@ -178,16 +178,20 @@ impl Worker {
         self.is_alone.get().filter(|is| self.was_alone.get() != Some(*is))
     }
 
-    /// Starts to check whether a closed machine [can resume](Worker::can_resume).
-    pub(crate) fn check_shared_files(&self) {
-        if self.has_own_damage.get() {
+    /// Starts to record the voters of a closed machine, and to check whether it
+    /// [can resume](Worker::can_resume).
+    pub(crate) fn check_files(&self) {
+        let (has_own_damage, is_alone) = (self.has_own_damage.get(), self.unrecorded_voters());
+        if has_own_damage && is_alone.is_none() {
             return;
         }
         let (files, shard, answer) = (self.host.files.clone(), self.shard, self.can_resume.clone());
-        let (in_use, is_alone) = (self.use_files(), self.unrecorded_voters());
+        let in_use = self.use_files();
+        // The result of this write is not reported, so each later check repeats it.
+        self.was_alone.update(|was| was.filter(|_| is_alone.is_none()));
         drop(self.run(move || {
             in_use.set_only_voter(is_alone);
-            answer.store(files.can_resume(shard), Ordering::Release);
+            answer.store(!has_own_damage && files.can_resume(shard), Ordering::Release);
             Ok(())
         }));
     }

@@ -159,7 +159,7 @@ impl<E: Env> Healing<'_, E> {
         }
         worker.note_voters(&replica.raft);
         if is_damaged(worker) && !self.may_lose_state(slot, attempt) {
-            worker.check_shared_files();
+            worker.check_files();
             attempt.due = now + self.config.election_timeout;
             if let Some(leader) = replica.raft.leader() {
                 self.peers.send_note(leader, replica, Topic::RebuildRequest);
