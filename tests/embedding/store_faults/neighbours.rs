@@ -10,6 +10,7 @@ use coracle::{App, Config, Consistency, Node, Shard, Store};
 
 use crate::embedding::cluster::{Cluster, quick_elections, short_log, until};
 use crate::support::snapshots::try_to_damage;
+use crate::support::wait::{self, SOON};
 
 const VALUE: [u8; 5000] = [b'v'; 5000];
 
@@ -68,12 +69,14 @@ fn a_shard_that_has_gained_replicas_heals_beside_an_only_copy() {
         let local = cluster.node(at).client().connect().wait().unwrap();
         let local =
             local.shard::<Store>(grown.id()).wait().unwrap().with_consistency(Consistency::Stale);
-        until("the repair", || {
-            local.get("key").wait().ok()?.filter(|value| value[..] == VALUE)?;
-            let mut watch = local.resume_watch(start.clone()).wait().ok()?;
-            watch.blocking().map_while(Result::ok).find(|change| change.key == "key")?;
-            cluster.node(at).snapshot(grown.id()).wait().ok()?;
-            with_value(&state.join(&dir)).pop()
+        wait::until(&format!("the repair of {dir}"), SOON, || {
+            let value = local.get("key").wait().map_err(|it| it.to_string())?;
+            value.filter(|value| value[..] == VALUE).ok_or("the key is missing")?;
+            let mut watch =
+                local.resume_watch(start.clone()).wait().map_err(|it| it.to_string())?;
+            while watch.blocking().next().unwrap().map_err(|it| it.to_string())?.key != "key" {}
+            cluster.node(at).snapshot(grown.id()).wait().map_err(|it| it.to_string())?;
+            with_value(&state.join(&dir)).pop().ok_or("the files lack the value".to_owned())
         });
         assert_eq!(state.join("store.damaged").exists(), is_shared);
         assert!(!state.join(format!("keys-{}.rebuild", grown.id())).exists());
