@@ -46,6 +46,12 @@ fn a_shard_that_has_gained_replicas_heals_beside_an_only_copy() {
     }
     grown.put("key", VALUE).wait().unwrap();
     grown.put("last", "").wait().unwrap();
+    let local = |cluster: &Cluster| {
+        let client = cluster.node(at).client().connect().wait().unwrap();
+        client.shard::<Store>(grown.id()).wait().unwrap().with_consistency(Consistency::Stale)
+    };
+    // Entries after the snapshot would be replayed, and then be read from memory.
+    until("the last write", || local(&cluster).get("last").wait().ok()?);
     let state = cluster.configs[at].data_dir.join("state");
 
     for (dir, is_shared) in
@@ -66,9 +72,7 @@ fn a_shard_that_has_gained_replicas_heals_beside_an_only_copy() {
         for (file, offset) in with_value(&state.join(&dir)) {
             try_to_damage(&file, offset + 100).unwrap();
         }
-        let local = cluster.node(at).client().connect().wait().unwrap();
-        let local =
-            local.shard::<Store>(grown.id()).wait().unwrap().with_consistency(Consistency::Stale);
+        let local = local(&cluster);
         wait::until(&format!("the repair of {dir}"), SOON, || {
             let value = local.get("key").wait().map_err(|it| it.to_string())?;
             value.filter(|value| value[..] == VALUE).ok_or("the key is missing")?;
