@@ -192,11 +192,11 @@ pub(crate) const CATCH_UP_BYTES_MAX: usize = (4 << 20) - (4 << 10);
 pub(crate) const PRODUCER_INDEXED_BATCHES: usize = 4096;
 
 /// Size of the parts in which a log for readers goes to the disk before it is synced.
-pub(crate) const LOG_WRITEBACK_BYTES: u64 = 2 << 20;
+pub(crate) const LOG_WRITEBACK_BYTES: u64 = 512 << 10;
 
-/// Size of the end of a log that stays in the page cache. Most readers have passed the older records.
-/// Writes reuse their pages, which costs far less than getting fresh ones.
-pub(crate) const LOG_CACHED_BYTES: u64 = 8 << 20;
+/// Size of the newest records of a core's logs that stay in the page cache. Most readers have passed
+/// the older ones. Writes reuse their pages, which costs far less than getting fresh ones.
+pub(crate) const LOG_CACHED_BYTES: u64 = 32 << 20;
 
 /// Maximum unread bytes in one direction of a [`MemoryCluster`](crate::testing::MemoryCluster)'s
 /// connection before the sender waits.

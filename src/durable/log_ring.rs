@@ -7,10 +7,11 @@
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
-use std::io;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
+use std::{io, iter};
 
 use bytes::Bytes;
 use coracle_engine::durable::history::{CoreFiles, Started, buffers};
@@ -34,8 +35,8 @@ thread_local! {
 /// Lets the feeds of the calling core use the ring of its log.
 pub(crate) fn share_ring_with_feeds(disk: &UringDisk) {
     let [reads, writes, syncs] = [FEED_READS_MAX, FEED_WRITES_MAX, FEED_SYNCS_MAX].map(Queue::new);
-    let (ring, (open, is_short, jobs)) = (CoreRing::of(disk), Default::default());
-    FEEDS.set(Some(Rc::new(Feeds { ring, open, is_short, jobs, reads, writes, syncs })));
+    let (ring, (open, is_short, jobs, cached)) = (CoreRing::of(disk), Default::default());
+    FEEDS.set(Some(Rc::new(Feeds { ring, open, is_short, jobs, cached, reads, writes, syncs })));
 }
 
 /// Returns the calling core's access to `files`, if it has a ring.
@@ -52,6 +53,8 @@ struct Feeds {
     is_short: Cell<bool>,
     /// The jobs that wait for their turn. A task releases them while there are any.
     jobs: RefCell<VecDeque<oneshot::Sender<()>>>,
+    /// The parts of files that stay in the page cache, from the oldest.
+    cached: RefCell<VecDeque<Part>>,
     reads: Rc<Queue>,
     writes: Rc<Queue>,
     syncs: Rc<Queue>,
@@ -59,6 +62,13 @@ struct Feeds {
 
 /// The address of a [`LogFiles`], and the number of a file. Neither is reused while the file is open.
 type Key = (usize, u64);
+
+/// Bytes of a file that are on their way to the disk.
+struct Part {
+    owner: Weak<LogFiles>,
+    file: u64,
+    bytes: Range<u64>,
+}
 
 struct Segment {
     file: CachedFile,
@@ -89,6 +99,23 @@ impl Feeds {
         }
         cx.waker().wake_by_ref();
         Poll::Pending
+    }
+
+    /// Removes the oldest parts from the page cache, until the rest fit [`LOG_CACHED_BYTES`].
+    async fn trim_cache(self: Rc<Self>) {
+        let take_excess = || {
+            let mut cached = self.cached.borrow_mut();
+            let bytes: u64 = cached.iter().map(|part| part.bytes.end - part.bytes.start).sum();
+            if bytes > LOG_CACHED_BYTES { cached.pop_front() } else { None }
+        };
+        for Part { owner, file, bytes } in Vec::from_iter(iter::from_fn(take_excess)) {
+            if let Some(files) = owner.upgrade().filter(|it| !it.may_be_dropped(file))
+                && let Ok(segment) = (Access { feeds: self.clone(), files }).open(file, false).await
+            {
+                // Earlier pages may have been read again, or were still being written last time.
+                segment.file.forget_pages(bytes.end as u32).await;
+            }
+        }
     }
 
     /// Closes idle files. Those with unsynced writes stay open unless others need their descriptors.
@@ -158,16 +185,6 @@ impl Access {
         Some(buffers::share_blocks(read.await?).slice(before..before + length))
     }
 
-    /// Starts to remove a file from the page cache, if it still exists.
-    fn forget_pages(&self, file: u64) {
-        let this = self.clone();
-        self.feeds.syncs.push(Box::pin(async move {
-            if let Ok(segment) = this.open(file, false).await {
-                segment.file.forget_pages(0).await;
-            }
-        }));
-    }
-
     /// Starts an operation on a file, and adds the path to its error.
     fn start<T: 'static>(
         &self,
@@ -220,15 +237,14 @@ impl CoreFiles for Access {
             let writes = parts.into_iter().map(|(offset, bytes)| segment.file.write(offset, bytes));
             join_all(writes).await.into_iter().collect::<io::Result<()>>()?;
             if let Some((from, length)) = completed.filter(|_| this.feeds.syncs.room.get() > 0) {
+                let (feeds, owner) = (this.feeds.clone(), segment.owner.clone());
+                let part = Part { owner, file, bytes: from..from + length.get() };
+                feeds.cached.borrow_mut().push_back(part);
                 this.feeds.syncs.push(Box::pin(async move {
                     segment.file.write_back(from, length.get() as u32).await;
-                    if let old @ 1.. = (from + length.get()).saturating_sub(LOG_CACHED_BYTES) {
-                        segment.file.forget_pages(old as u32).await;
-                    }
+                    drop(segment);
+                    feeds.trim_cache().await;
                 }));
-                if (from + 1..=from + length.get()).contains(&LOG_CACHED_BYTES) && file > 0 {
-                    this.forget_pages(file - 1);
-                }
             }
             Ok(())
         })

@@ -133,8 +133,7 @@ impl CachedFile {
         drop(self.op(Payload::None, Request::WriteBack { position, len }).await);
     }
 
-    /// Removes the pages that are on the device from the page cache: those in the first `len` bytes,
-    /// or all if that is 0.
+    /// Removes the first `len` bytes from the page cache, as far as they are on the device.
     pub(crate) async fn forget_pages(&self, len: u32) {
         drop(self.op(Payload::None, Request::ForgetPages { len }).await);
     }
