@@ -16,7 +16,8 @@ use super::levels::{self, Step};
 use super::limits::{
     COMPACTION_DELAY, COMPACTION_REST_FACTOR, COMPACTION_THREADS, GENERATION_AGE_MAX, POLL_INTERVAL,
 };
-use super::tree::{Options, State, Totals, Tree};
+use super::options::Options;
+use super::tree::{State, Totals, Tree};
 use crate::io::fork::LockedFile;
 
 /// Dropping it waits for the threads, and does not flush: the Raft log has the recent writes.

@@ -19,7 +19,7 @@ use super::limits::{
     BLOCK_BYTES, DESCRIPTORS, POLL_INTERVAL, PREFETCH_BYTES_MAX, PREFETCH_ONE_IN,
     TREE_DESCRIPTORS_MIN, WAIT_MAX,
 };
-use super::tree::Options;
+use super::options::Options;
 use crate::io::fork::LockedFile;
 use crate::limits::CORES_MAX;
 

@@ -13,8 +13,8 @@ use super::bulk::{Bulk, Placed};
 use super::database::Database;
 use super::error::StorageError;
 use super::keys::{in_tree, shard_of};
+use super::options::Options;
 use super::tables::{self, Tables};
-use super::tree::Options;
 use crate::ShardId;
 
 /// Creates a durable tree in `to` with each shard that can be read completely, unless it is `marked`.

@@ -20,8 +20,9 @@ use super::error::StorageError;
 use super::files;
 use super::keys::{KeyRange, Space, from_tree, range_in_tree};
 use super::limits::CORE_MEMORY_MIB;
+use super::options::Options;
 use super::shard::Shard;
-use super::tree::{Options, Tree};
+use super::tree::Tree;
 use crate::durable::{MachineError, sync_name};
 use crate::{CoreId, ShardId};
 

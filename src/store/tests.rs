@@ -27,7 +27,7 @@ use super::database::Database;
 use super::keys::Order::Ascending;
 use super::keys::Space;
 use super::limits::{GAP_KEYS_MIN, KEY_BYTES_MAX, VALUE_BYTES_MAX, WAIT_MAX};
-use super::tree::Options;
+use super::options::Options;
 use super::*;
 use crate::durable::{Commit, DurableMachine, MachineError, StateView};
 use crate::{Apply, ChunkSink, LogIndex, ShardId, Term};

@@ -30,34 +30,13 @@ use super::limits::{
     COMPACTION_GENERATIONS, GENERATION_AGE_MAX, IDLE_TIME, LEVEL_0_RUNS_AT_START, LEVEL_0_RUNS_MAX,
     LEVEL_0_RUNS_WITHOUT_ROOM, LEVEL_0_TABLES, LOOKUP_COST_BYTES, POLL_INTERVAL, ROOM_MARGIN_BYTES,
     SEEK_COST_BYTES, SLOW_BYTES_PER_SECOND, SLOW_RUNS, SLOW_WAIT_MAX, TABLE_BYTES_MAX,
-    VALUE_CACHE_ONE_IN,
 };
+use super::options::Options;
 use super::tables::{self, Tables};
 use super::values::ValueCache;
 use super::write_buffer::WriteBuffer;
 use crate::ShardId;
 use crate::durable::DiskUse;
-
-/// The resources of a tree.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Options {
-    pub memory_bytes: u64,
-    /// The number of trees in the node.
-    pub trees: u64,
-    pub free_bytes: fn(&Path) -> io::Result<u64>,
-    /// How long writers wait for disk space.
-    pub wait_max: Duration,
-}
-
-impl Options {
-    fn value_cache_bytes(self) -> u64 {
-        self.memory_bytes / VALUE_CACHE_ONE_IN
-    }
-
-    pub fn block_cache_bytes(self) -> u64 {
-        self.memory_bytes / 2 - self.value_cache_bytes()
-    }
-}
 
 /// The disk use of all trees in a node. Only writing or removing a table changes it.
 #[derive(Default)]
