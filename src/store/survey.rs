@@ -39,17 +39,21 @@ fn garbage_share(
     others: &Tables,
     sample: Vec<(Keys, f64)>,
 ) -> lsm_tree::Result<f64> {
-    let mut shares = 0.0;
+    let (mut shares, mut random) = (0.0, fastrand::Rng::with_seed(table.id()));
     for (keys, weight) in sample {
-        let (mut bytes, mut garbage) = (0, 0);
-        // A large value always ends its block.
-        for item in table.range(keys).rev().take(SAMPLE_ITEMS) {
-            let item = item?;
-            let size = item.key.user_key.len() + item.value.len();
-            bytes += size;
-            garbage += if is_needed(&item, others)? { 0 } else { size };
+        let items = table.range(keys).collect::<lsm_tree::Result<Vec<_>>>()?;
+        let size = |item: &InternalValue| item.key.user_key.len() + item.value.len();
+        let bytes = items.iter().map(size).sum::<usize>().max(1);
+        // Items are picked in proportion to their size too.
+        let (mut passed, offset) = (0, random.usize(..bytes));
+        let picks_within = |passed| (passed * SAMPLE_ITEMS + offset) / bytes;
+        for item in &items {
+            let picks = picks_within(passed + size(item)) - picks_within(passed);
+            passed += size(item);
+            if picks > 0 && !is_needed(item, others)? {
+                shares += weight * picks as f64 / SAMPLE_ITEMS as f64;
+            }
         }
-        shares += weight * garbage as f64 / bytes.max(1) as f64;
     }
     Ok(shares.min(1.0))
 }

@@ -144,3 +144,17 @@ fn a_rough_survey_is_repeated_once_the_writers_are_quiet() {
     }
     assert!(!collector.is_survey_due(&shard.database, Urgency::Busy));
 }
+
+#[test]
+fn the_estimate_of_garbage_holds_for_values_of_mixed_sizes() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard = shard(dir.path(), ROOMY);
+    // Each block has 6,000 bytes of small pairs, and ends with one of 3,000.
+    set(&shard, 0..1010, Some(&[1; 51]));
+    flush(&shard, (100..1010).step_by(101), Some(&[1; 2991]));
+    flush(&shard, (0..1010).filter(|it| it % 101 < 100), None);
+    let all = shard.database.tables();
+    let table = all.iter().find(|table| table.id() == 0).unwrap();
+    let percent = 100 * survey::garbage_bytes(table, &all, false).unwrap() / tables::bytes(table);
+    assert!((60..72).contains(&percent), "{percent}");
+}
