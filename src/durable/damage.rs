@@ -30,13 +30,13 @@ pub(crate) fn open<T>(
 /// Like [`open`], for files that shards share. If they are damaged, `copy` fills the empty directory
 /// that it is given with what is intact, durably, and that takes their place.
 ///
-/// If the directory `has_only_copy` of a shard, `copy` must fail unless it keeps that shard. The files
-/// then stay as they are.
+/// `copy` must fail unless it keeps each shard that has no other replica. After a failure, the files
+/// are left as they are if they `must_stay` for such a shard.
 #[cfg(feature = "store")]
 pub(crate) fn open_shared<T>(
     dir: &Path,
     can_rebuild: impl Fn() -> bool,
-    has_only_copy: impl Fn() -> bool,
+    must_stay: impl Fn() -> bool,
     copy: impl Fn(&Path) -> Result<(), MachineError>,
     open: impl Fn() -> Result<T, MachineError>,
 ) -> Result<T, MachineError> {
@@ -61,7 +61,7 @@ pub(crate) fn open_shared<T>(
             Ok(false)
         };
         match fill() {
-            Err(error) if has_only_copy() => return keep(&error),
+            Err(error) if must_stay() => return keep(&error),
             Err(error) if error.is_damage() || error.is_disk_full() => {
                 tracing::warn!("none of the shards in {} can be kept: {error}", dir.display());
                 return set_aside(dir, cause).map(|()| true);
@@ -72,7 +72,7 @@ pub(crate) fn open_shared<T>(
         unmark(dir)?;
         match renameat_with(CWD, dir, CWD, &aside, RenameFlags::EXCHANGE) {
             Ok(()) => {}
-            Err(error) if has_only_copy() => {
+            Err(error) if must_stay() => {
                 return keep(&format_args!("directories cannot be swapped atomically: {error}"));
             }
             Err(_) => swap_in_steps(dir, &aside).map_err(cannot("rename", dir))?,

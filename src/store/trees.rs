@@ -13,10 +13,11 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, TryLockError, Weak};
+use std::time::Instant;
 
 use super::database::Database;
 use super::error::StorageError;
-use super::limits::{CORE_MEMORY_MIB, MEMORY_MIB, MEMORY_MIB_MAX, WAIT_MAX};
+use super::limits::{CORE_MEMORY_MIB, FAILED_REPAIR_PAUSE, MEMORY_MIB, MEMORY_MIB_MAX, WAIT_MAX};
 use super::options::Options;
 use super::tree::{State, Totals, lock};
 use super::{files, migration, rescue};
@@ -39,7 +40,17 @@ pub(crate) struct Trees {
     opened: Mutex<BTreeSet<ShardId>>,
     /// The shards that have no other replica.
     only_copies: Mutex<BTreeSet<ShardId>>,
+    /// By the number of the tree.
+    repairs: Mutex<BTreeMap<u16, Repair>>,
     totals: Arc<Totals>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Repair {
+    /// The tree was stopped for a shard that may be rebuilt. Any of its shards can start the copy.
+    Begun,
+    /// The files had to stay in place at this time, for the sake of an only copy.
+    Failed(Instant),
 }
 
 #[derive(Clone, Copy)]
@@ -59,6 +70,7 @@ impl Trees {
             slots: (0..node.cores).map(|_| Mutex::default()).collect(),
             opened: Mutex::default(),
             only_copies: Mutex::default(),
+            repairs: Mutex::default(),
             totals: Arc::default(),
             node,
             memory_mib,
@@ -138,7 +150,9 @@ impl Trees {
         if let Some(tree) = &*slot
             && marked.contains(&shard)
             && self.can_rebuild(|shard| marked.contains(&shard))
+            && !self.has_repair_failed(number)
         {
+            lock(&self.repairs).insert(number, Repair::Begun);
             tree.fail(StorageError::damaged(&path, format_args!("shard {shard} cannot be read")));
         }
         if let Some(tree) = slot.as_ref().filter(|tree| Arc::strong_count(tree) == 1)
@@ -156,9 +170,15 @@ impl Trees {
                 // A full disk permits no rebuild. The damage is found again.
                 damage::unmark(&path)?;
             }
+            lock(&self.repairs).remove(&number);
             *slot = None;
         }
         Ok(())
+    }
+
+    fn has_repair_failed(&self, number: u16) -> bool {
+        let repair = lock(&self.repairs).get(&number).copied();
+        matches!(repair, Some(Repair::Failed(time)) if time.elapsed() < FAILED_REPAIR_PAUSE)
     }
 
     /// Returns the tree of a shard that is being deleted, which is no reason to rebuild the others.
@@ -206,7 +226,13 @@ impl Trees {
             let (options, marked) = (self.options(self.node.cores, None), damage::marked(&path));
             Ok(rescue::copy(&path, to, options, &marked, &required)?)
         };
-        damage::open_shared(&path, can_rebuild, || !required.is_empty(), copy, open)
+        let must_stay = || {
+            if !required.is_empty() {
+                lock(&self.repairs).insert(number, Repair::Failed(Instant::now()));
+            }
+            !required.is_empty()
+        };
+        damage::open_shared(&path, can_rebuild, must_stay, copy, open)
     }
 
     /// Opens the existing directory of a tree, with its share of the memory.
@@ -244,12 +270,11 @@ impl Trees {
 
     /// Records whether this node holds the only replica of a shard.
     pub(super) fn set_only_copy(&self, shard: ShardId, is_only_copy: bool) {
-        let mut shards = lock(&self.only_copies);
         if is_only_copy {
-            shards.insert(shard)
-        } else {
-            shards.remove(&shard)
-        };
+            lock(&self.only_copies).insert(shard);
+        } else if lock(&self.only_copies).remove(&shard) {
+            lock(&self.repairs).retain(|_, repair| *repair == Repair::Begun);
+        }
     }
 
     /// Records that `shard` has found damage. A tree that has failed reports damage to all its shards,
@@ -262,18 +287,19 @@ impl Trees {
         }
     }
 
-    /// Returns true if the tree of `shard` runs, and the shard has not marked it. The shard's next
-    /// request for the tree then starts no rebuild.
+    /// Returns true if `shard` has not marked its tree, and that runs or is ready for a repair that
+    /// has begun. The shard's next request for the tree then starts no other repair.
     pub(super) fn can_resume(&self, shard: ShardId) -> bool {
         let Layout::Trees(count) = *lock(&self.layout) else { return false };
         let number = self.home(shard, count);
-        let runs = |slot: &Option<Arc<Database>>| slot.iter().any(|tree| tree.check().is_ok());
-        let can_resume = !damage::marked(&self.path(number)).contains(&shard)
-            && self.slots[usize::from(number)].try_lock().is_ok_and(|slot| runs(&slot));
-        if can_resume {
+        let is_marked = damage::marked(&self.path(number)).contains(&shard);
+        let slot = self.slots[usize::from(number)].try_lock().ok().filter(|_| !is_marked);
+        let Some(Some(tree)) = slot.as_deref() else { return false };
+        if tree.check().is_ok() {
             lock(&self.opened).remove(&shard);
+            return true;
         }
-        can_resume
+        Arc::strong_count(tree) == 1 && lock(&self.repairs).get(&number) == Some(&Repair::Begun)
     }
 }
 

@@ -124,6 +124,10 @@ impl Stack {
     pub(super) fn open(&mut self, mut machine: Parts) -> Result<(), MachineError> {
         let (records, stored) = match machine.records().and_then(Records::decode) {
             Err(error) if error.is_damage() => {
+                if error.is_in_shared_files {
+                    // If those have failed as a whole, this state may be intact.
+                    machine.check()?;
+                }
                 tracing::error!(shard = %self.shard, "the state machine is unusable: {error}");
                 Default::default()
             }

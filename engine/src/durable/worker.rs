@@ -25,7 +25,7 @@ use crate::machine::hook::{HookCall, HookTimes};
 use crate::machine::panics::contain_panic;
 use crate::machine::versions::scope::{self, Scope};
 use crate::machine::versions::with_version;
-use crate::raft::Raft;
+use crate::raft::{Raft, VotingStatus};
 use crate::services::{DueTimers, FeedPlan, Services};
 use crate::snapshot::installer::RestoreError;
 use crate::snapshot::{Manifest, SnapshotId, SnapshotStore};
@@ -163,15 +163,17 @@ impl Worker {
     }
 
     /// Notes whether the replica is the only voter, which the next job records. Other voters count
-    /// only once a leader has committed them.
-    pub(crate) fn note_voters(&self, raft: &Raft) {
+    /// only once a leader has committed them. Returns true if the answer has changed.
+    pub(crate) fn note_voters(&self, raft: &Raft) -> bool {
         let voters = raft.configuration();
         let is_settled = raft.leader().is_some()
             && raft.is_configuration_committed()
             && !(voters.is_joint() || voters.incoming().is_empty());
-        if is_settled || raft.is_only_voter() {
-            self.is_alone.set(Some(raft.is_only_voter()));
-        }
+        // A replica that is being rebuilt starts again from the shard's first voters.
+        let is_alone = raft.is_only_voter();
+        let is_known =
+            if is_alone { raft.voting_status() == Some(VotingStatus::Member) } else { is_settled };
+        is_known && self.is_alone.replace(Some(is_alone)) != Some(is_alone)
     }
 
     fn unrecorded_voters(&self) -> Option<bool> {

@@ -140,6 +140,8 @@ fn damage_empties_the_shards_that_found_it_once_their_neighbours_are_closed() {
     trees.mark_damaged(ShardId(4));
     assert!(!trees.can_resume(ShardId(4)));
     drop(neighbour);
+    // The repair goes on even if the damaged shard gets no second permit.
+    assert!(trees.can_resume(ShardId(4)));
     // Neither a new shard nor a deleted one decides that for the others.
     let new = (1..).map(|nth| ShardId(ShardId::CATALOG.0 + nth)).find(|it| trees.home(*it, 2) == 1);
     assert!(machine(&trees, new.unwrap().0).err().unwrap().is_damage());
@@ -178,6 +180,13 @@ fn a_tree_stays_in_place_if_a_copy_would_lack_an_only_copy() {
         trees.set_only_copy(ShardId(2), true);
         assert_eq!(contents(&machine(&trees, 5).unwrap()), model(5));
         assert!(!dir.path().join("state/store.damaged").exists());
+        // The other shards are not paused again for the same result.
+        let neighbour = machine(&trees, 0).unwrap();
+        trees.mark_damaged(ShardId(5));
+        machine(&trees, 5).unwrap();
+        neighbour.check().unwrap();
+        trees.set_only_copy(ShardId(2), false);
+        assert!(machine(&trees, 5).err().unwrap().is_damage());
     }
 }
 

@@ -42,7 +42,7 @@ fn a_shard_that_has_gained_replicas_heals_beside_an_only_copy() {
     let start = grown.watch(KeyRange::all()).wait().unwrap().position();
     // These keep the value out of the blocks that opening a shard reads.
     for key in ["a", "b", "y", "z"] {
-        grown.put(key, [0; 5000]).wait().unwrap();
+        grown.put(key, [0; 10_000]).wait().unwrap();
     }
     grown.put("key", VALUE).wait().unwrap();
     grown.put("last", "").wait().unwrap();
@@ -67,11 +67,11 @@ fn a_shard_that_has_gained_replicas_heals_beside_an_only_copy() {
         });
         // A restart empties the caches.
         cluster.stop(at);
-        cluster.start(at, program);
-        alone.put("buffered", &dir).wait().unwrap();
         for (file, offset) in with_value(&state.join(&dir)) {
             try_to_damage(&file, offset + 100).unwrap();
         }
+        cluster.start(at, program);
+        alone.put("buffered", &dir).wait().unwrap();
         let local = local(&cluster);
         wait::until(&format!("the repair of {dir}"), SOON, || {
             let value = local.get("key").wait().map_err(|it| it.to_string())?;

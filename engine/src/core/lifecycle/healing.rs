@@ -154,10 +154,16 @@ impl<E: Env> Healing<'_, E> {
         let Some(worker) = replica.worker().filter(|it| it.failure().is_some()) else { return };
         worker.release();
         let is_busy = replica.awaits_task() || self.snapshots.is_busy(replica.id);
-        if now < attempt.due && !worker.can_resume() || is_busy || !worker.is_closed() {
+        if is_busy || !worker.is_closed() {
             return;
         }
-        worker.note_voters(&replica.raft);
+        if worker.note_voters(&replica.raft) {
+            // The node may restart before the attempt is due.
+            return worker.check_files();
+        }
+        if now < attempt.due && !worker.can_resume() {
+            return;
+        }
         if is_damaged(worker) && !self.may_lose_state(slot, attempt) {
             worker.check_files();
             attempt.due = now + self.config.election_timeout;
