@@ -5,6 +5,8 @@ use std::error::Error;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
 
 use coracle_engine::core::Blueprint;
 use coracle_engine::directory::{Definition, Directory};
@@ -19,6 +21,8 @@ use crate::{ShardId, StateMachine};
 pub(crate) struct AppHost {
     pub(crate) app: App,
     site: Site,
+    /// The shard of the last warning about a removal. Removals are retried often.
+    last_unremoved: AtomicU32,
     /// The shards that had files at the start, and whether each had a log.
     pub(crate) with_files: BTreeMap<ShardId, bool>,
 }
@@ -33,7 +37,8 @@ impl AppHost {
         let store = store(data_dir, &node, memory_mib)
             .inspect(|store| only_copies.for_each(|(id, _)| store.set_only_copy(id, true)));
         let with_files = shards_with_files(data_dir);
-        Self { app, site: Site::new(data_dir, &node, store), with_files }
+        let last_unremoved = u32::MAX.into();
+        Self { app, site: Site::new(data_dir, &node, store), last_unremoved, with_files }
     }
 
     pub(crate) fn open_files(&self) -> OpenFiles {
@@ -72,9 +77,13 @@ impl AppHost {
 
     /// Removes all data of the closed `shards`, durably. Returns false if some remains. Blocking.
     pub(crate) fn remove_files(&self, shards: Vec<ShardId>) -> bool {
-        let warn =
-            |it: &MachineError| tracing::warn!("the files of a shard cannot be removed: {it}");
-        self.site.remove(shards).inspect_err(warn).is_ok()
+        let Some(&first) = shards.first() else { return true };
+        let Err(error) = self.site.remove(shards) else { return true };
+        if self.last_unremoved.swap(first.0, Relaxed) != first.0 {
+            let advice = if error.is_damage() { "; restart this node to repair them" } else { "" };
+            tracing::warn!(shard = %first, "the files of a shard cannot be removed: {error}{advice}");
+        }
+        false
     }
 }
 

@@ -190,7 +190,7 @@ fn report(dir: &Path, aside: &Path, cause: &dyn fmt::Display) {
 fn only_copy(dir: &Path, error: &MachineError) -> MachineError {
     MachineError::damaged(format!(
         "the files in {} are damaged ({error}), and there is no other replica to rebuild \
-         them from: repair them, or restore the whole data directory from a backup",
+         them from: repair them, or restore a backup",
         dir.display()
     ))
 }

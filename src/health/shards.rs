@@ -246,13 +246,14 @@ impl<'a> Shards<'a> {
             }
             Finding::AllSuspended => {
                 let text = format!("No leader in {shards}: all reachable voters are suspended.");
-                let advice = "Start one of them with a program that can read the data.";
+                let advice = "Remove the cause on one of them. If its program cannot read the \
+                    data, start one that can.";
                 Problem::new(Kind::NoLeader, holders, text, advice)
             }
             Finding::Suspended(node, reason) => {
                 let text = format!("Node {node} is suspended in {shards}{}.", cause(reason));
                 let advice = "It stores entries and votes there, but serves nothing, and its log \
-                    grows. Do not start its program on other nodes.";
+                    grows. If its program is the cause, do not start that on other nodes.";
                 Problem::new(Kind::ReplicasSuspended, [node], text, advice)
             }
             Finding::NoContact(node) => {

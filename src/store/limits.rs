@@ -202,6 +202,6 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Time in which a tree is not copied again after a copy has failed. Each attempt pauses its shards.
-pub(super) const FAILED_REPAIR_PAUSE: Duration = Duration::from_secs(600);
+pub(super) const FAILED_REPAIR_PAUSE: Duration = Duration::from_secs(3600);
 
 const _: () = assert!(KEY_BYTES_MAX + VALUE_BYTES_MAX + 64 <= BATCH_BYTES_MAX);

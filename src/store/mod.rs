@@ -244,7 +244,12 @@ impl SharedFiles for Trees {
         let mut cleared = Vec::new();
         for &shard in shards {
             let mut machine = <Machine>::new(self.forget(shard)?, shard, Arc::new(Commands));
-            machine.clear()?;
+            machine.clear().inspect_err(|error| {
+                if error.is_damage() {
+                    // The next repair or start then leaves its keys behind.
+                    self.mark_damaged(shard);
+                }
+            })?;
             cleared.push(machine);
         }
         cleared.iter_mut().try_for_each(|machine| machine.flush())

@@ -105,10 +105,21 @@ impl Trees {
             _ => (self.home(shard, cores).max(1), cores, false),
         };
         drop(layout);
-        if !lock(&self.opened).insert(shard) {
+        let is_marked = || damage::marked(&self.path(number)).contains(&shard);
+        let is_repeated = !lock(&self.opened).insert(shard);
+        let needs_repair = is_repeated && is_marked();
+        if is_repeated {
             self.close_to_heal(number, shard)?;
         }
-        Ok(Found { tree: self.tree(number, count, memory_mib)?, is_final })
+        let tree = self.tree(number, count, memory_mib)?;
+        if needs_repair && (is_marked() || self.has_repair_failed(number)) {
+            // The replica stays suspended, so that it does not count as healthy.
+            self.mark_damaged(shard);
+            let kept = self.only_copies(|shard| self.home(shard, count) == number);
+            let cause = format_args!("a repair would lose {}", describe(&kept));
+            return Err(StorageError::damaged(&tree.path, cause).into());
+        }
+        Ok(Found { tree, is_final })
     }
 
     /// Fixes the number of trees before the first write.
@@ -218,9 +229,7 @@ impl Trees {
         open: impl Fn() -> Result<T, MachineError>,
     ) -> Result<T, MachineError> {
         let path = self.path(number);
-        let required = LazyCell::new(|| {
-            BTreeSet::from_iter(lock(&self.only_copies).iter().copied().filter(|it| may_hold(*it)))
-        });
+        let required = LazyCell::new(|| self.only_copies(may_hold));
         let can_rebuild = || may_replace && (self.node.has_peers)();
         let copy = |to: &Path| {
             let (options, marked) = (self.options(self.node.cores, None), damage::marked(&path));
@@ -232,7 +241,22 @@ impl Trees {
             }
             !required.is_empty()
         };
-        damage::open_shared(&path, can_rebuild, must_stay, copy, open)
+        damage::open_shared(&path, can_rebuild, must_stay, copy, open).map_err(|error| {
+            if !(error.is_damage() && can_rebuild()) || required.is_empty() {
+                return error;
+            }
+            let cause = format!(
+                "a repair would lose {}; the log has the details. If you have changed the number of \
+                 cores, go back to the old one. Otherwise, move that directory away to have its other \
+                 shards rebuilt, and restore the lost ones with `coraclectl restore --shard`",
+                describe(&required)
+            );
+            StorageError::damaged(&path, cause).into()
+        })
+    }
+
+    fn only_copies(&self, is_wanted: impl Fn(ShardId) -> bool) -> BTreeSet<ShardId> {
+        lock(&self.only_copies).iter().copied().filter(|shard| is_wanted(*shard)).collect()
     }
 
     /// Opens the existing directory of a tree, with its share of the memory.
@@ -265,7 +289,7 @@ impl Trees {
 
     /// Returns true if other nodes have all the shards that are `affected`.
     pub(super) fn can_rebuild(&self, affected: impl Fn(ShardId) -> bool) -> bool {
-        !lock(&self.only_copies).iter().copied().any(affected) && (self.node.has_peers)()
+        self.only_copies(affected).is_empty() && (self.node.has_peers)()
     }
 
     /// Records whether this node holds the only replica of a shard.
@@ -300,6 +324,16 @@ impl Trees {
             return true;
         }
         Arc::strong_count(tree) == 1 && lock(&self.repairs).get(&number) == Some(&Repair::Begun)
+    }
+}
+
+fn describe(only_copies: &BTreeSet<ShardId>) -> String {
+    match (only_copies.first(), only_copies.len()) {
+        (None, _) => "data that no other node has".to_owned(),
+        (Some(shard), 1) => format!("the only replica of shard {shard}"),
+        (Some(shard), count) => {
+            format!("the only replicas of up to {count} shards, such as {shard}")
+        }
     }
 }
 

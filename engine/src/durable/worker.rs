@@ -538,7 +538,8 @@ impl Worker {
         match failure {
             Some(Failure::Damage) => self.machine.suspend(&format!(
                 "the files of its state machine are damaged: {error}; they are rebuilt once the \
-                 other replicas form a majority; if there are none, restore a backup"
+                 other replicas form a majority; if there are none and this persists, restore a \
+                 backup"
             )),
             Some(Failure::DiskFull) => self.machine.suspend(&format!(
                 "its state machine has no disk space: {error}; it continues once there is room"

@@ -147,7 +147,7 @@ impl Retained {
         let damaged = |place: Place| {
             let offset = TABLE_BYTES + place.offset - start.offset;
             MachineError::damaged(format!(
-                "segment {file} in its `state/log-*` directory is corrupt at byte {offset}"
+                "segment {file} in its `state/log-*` or `events-*` directory is corrupt at byte {offset}"
             ))
         };
         if is_reached(&start) {
@@ -189,7 +189,7 @@ impl Retained {
         let count = self.table_bytes(at) / SLOT_BYTES;
         let damaged = || {
             MachineError::damaged(format!(
-                "segment {file} in its `state/log-*` directory has a corrupt table"
+                "segment {file} in its `state/log-*` or `events-*` directory has a corrupt table"
             ))
         };
         let slot = |number: usize| Place::take(&mut &table[number * SLOT_BYTES..]);

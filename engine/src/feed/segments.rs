@@ -116,7 +116,7 @@ impl Segments {
             });
             if size.is_none_or(|size| size < TABLE_BYTES + self.retained.segment_bytes(at)) {
                 return Err(MachineError::damaged(format!(
-                    "segment {file} in its `state/log-*` directory is missing or too short"
+                    "segment {file} in its `state/log-*` or `events-*` directory is missing or too short"
                 )));
             }
         }

@@ -183,11 +183,24 @@ fn a_tree_stays_in_place_if_a_copy_would_lack_an_only_copy() {
         // The other shards are not paused again for the same result.
         let neighbour = machine(&trees, 0).unwrap();
         trees.mark_damaged(ShardId(5));
-        machine(&trees, 5).unwrap();
+        let error = machine(&trees, 5).err().unwrap().to_string();
+        assert!(error.ends_with("would lose the only replica of shard 2"), "{error}");
         neighbour.check().unwrap();
         trees.set_only_copy(ShardId(2), false);
-        assert!(machine(&trees, 5).err().unwrap().is_damage());
+        drop(neighbour);
+        assert_eq!(contents(&machine(&trees, 5).unwrap()), Model::new());
     }
+}
+
+#[test]
+fn a_damaged_shard_that_is_deleted_is_gone_after_the_next_start() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(machines(&node(dir.path(), facts(1, true))));
+    damage_values(dir.path(), 2);
+    let remove = || node(dir.path(), facts(1, true)).remove(&[ShardId(2)]);
+    assert!(remove().unwrap_err().is_damage());
+    remove().unwrap();
+    assert_eq!(whole(&node(dir.path(), facts(1, true))), [true, true, false, true, true, true]);
 }
 
 #[test]
@@ -225,6 +238,7 @@ fn an_only_copy_that_has_not_moved_to_its_tree_yet_is_kept() {
     fs::remove_file(dir.path().join("state/store/current")).unwrap();
     let trees = node(dir.path(), facts(2, true));
     trees.set_only_copy(ShardId(5), true);
-    assert!(machine(&trees, 5).err().unwrap().is_damage());
+    let error = machine(&trees, 5).err().unwrap();
+    assert!(error.is_damage() && error.to_string().contains("only replica of shard 5"), "{error}");
     assert_eq!(with_tables(dir.path()), [0]);
 }
