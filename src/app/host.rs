@@ -14,7 +14,7 @@ use coracle_engine::durable::Workers;
 
 use super::App;
 use crate::durable::{
-    Durable, MachineError, NodeFacts, OpenFiles, SharedFiles, Site, is_in_store, shards_with_files,
+    Durable, NodeFacts, OpenFiles, SharedFiles, Site, is_in_store, shards_with_files,
 };
 use crate::{ShardId, StateMachine};
 

@@ -105,16 +105,13 @@ impl Trees {
             _ => (self.home(shard, cores).max(1), cores, false),
         };
         drop(layout);
-        let is_marked = || damage::marked(&self.path(number)).contains(&shard);
         let is_repeated = !lock(&self.opened).insert(shard);
-        let needs_repair = is_repeated && is_marked();
         if is_repeated {
             self.close_to_heal(number, shard)?;
         }
         let tree = self.tree(number, count, memory_mib)?;
-        if needs_repair && (is_marked() || self.has_repair_failed(number)) {
+        if is_repeated && damage::marked(&tree.path).contains(&shard) {
             // The replica stays suspended, so that it does not count as healthy.
-            self.mark_damaged(shard);
             let kept = self.only_copies(|shard| self.home(shard, count) == number);
             let cause = format_args!("a repair would lose {}", describe(&kept));
             return Err(StorageError::damaged(&tree.path, cause).into());
@@ -214,8 +211,14 @@ impl Trees {
             return Ok(Arc::clone(tree));
         }
         let may_hold = |shard| self.home(shard, count) == number;
+        let mut marked = damage::marked(&self.path(number));
         let tree =
             self.open_or_replace(number, true, may_hold, || self.start(number, count, memory_mib))?;
+        if self.has_repair_failed(number) {
+            // These still need it. An only copy may have been repaired by hand.
+            marked.retain(|shard| !lock(&self.only_copies).contains(shard));
+            marked.into_iter().for_each(|shard| damage::mark_shard(&tree.path, shard));
+        }
         Ok(Arc::clone(slot.insert(Arc::new(tree))))
     }
 
@@ -316,9 +319,11 @@ impl Trees {
     pub(super) fn can_resume(&self, shard: ShardId) -> bool {
         let Layout::Trees(count) = *lock(&self.layout) else { return false };
         let number = self.home(shard, count);
-        let is_marked = damage::marked(&self.path(number)).contains(&shard);
-        let slot = self.slots[usize::from(number)].try_lock().ok().filter(|_| !is_marked);
-        let Some(Some(tree)) = slot.as_deref() else { return false };
+        let slot = self.slots[usize::from(number)].try_lock();
+        let Ok(Some(tree)) = slot.as_deref() else { return false };
+        if damage::marked(&tree.path).contains(&shard) {
+            return false;
+        }
         if tree.check().is_ok() {
             lock(&self.opened).remove(&shard);
             return true;

@@ -182,7 +182,7 @@ fn a_tree_stays_in_place_if_a_copy_would_lack_an_only_copy() {
         assert!(!dir.path().join("state/store.damaged").exists());
         // The other shards are not paused again for the same result.
         let neighbour = machine(&trees, 0).unwrap();
-        trees.mark_damaged(ShardId(5));
+        assert!(!trees.can_resume(ShardId(5)));
         let error = machine(&trees, 5).err().unwrap().to_string();
         assert!(error.ends_with("would lose the only replica of shard 2"), "{error}");
         neighbour.check().unwrap();
