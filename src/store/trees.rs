@@ -110,7 +110,10 @@ impl Trees {
             self.close_to_heal(number, shard)?;
         }
         let tree = self.tree(number, count, memory_mib)?;
-        if is_repeated && damage::marked(&tree.path).contains(&shard) {
+        if is_repeated
+            && damage::marked(&tree.path).contains(&shard)
+            && !lock(&self.only_copies).contains(&shard)
+        {
             // The replica stays suspended, so that it does not count as healthy.
             let kept = self.only_copies(|shard| self.home(shard, count) == number);
             let cause = format_args!("a repair would lose {}", describe(&kept));
