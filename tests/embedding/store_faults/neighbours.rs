@@ -72,8 +72,9 @@ fn a_shard_that_has_gained_replicas_heals_beside_an_only_copy() {
         }
         cluster.start(at, program);
         alone.put("buffered", &dir).wait().unwrap();
-        let local = local(&cluster);
         wait::until(&format!("the repair of {dir}"), SOON, || {
+            // A client that this node refuses while it starts keeps reading from another one.
+            let local = local(&cluster);
             let value = local.get("key").wait().map_err(|it| it.to_string())?;
             value.filter(|value| value[..] == VALUE).ok_or("the key is missing")?;
             let mut watch =
