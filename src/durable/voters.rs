@@ -3,6 +3,7 @@
 //! Such a replica's files must not be set aside after damage, and they are opened before the log is
 //! read. A shard that differs in this from its creation therefore has an empty file
 //! `state/voters/SHARD.one` or `state/voters/SHARD.many`. If a crash leaves both, the first counts.
+//! The replicas that were removed from the shard keep their data until the first is durable.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -44,7 +44,7 @@ mod scan;
 mod stack;
 mod stored_layers;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod worker;
 
 pub use crate::machine::durable::{Commit, DiskUse, DurableMachine, MachineError, StateView};

@@ -312,7 +312,7 @@ impl MachineFiles for Cached {
 
 /// Jobs that run only when the test says so.
 #[derive(Default)]
-struct Jobs(RefCell<Vec<Box<dyn FnOnce() + Send>>>);
+pub(crate) struct Jobs(RefCell<Vec<Box<dyn FnOnce() + Send>>>);
 
 impl Workers for Jobs {
     fn run(&self, job: Box<dyn FnOnce() + Send>) {
@@ -325,7 +325,7 @@ impl Jobs {
         self.0.take().into_iter().for_each(|job| job());
     }
 
-    fn finish<T>(&self, future: impl Future<Output = T>) -> T {
+    pub(crate) fn finish<T>(&self, future: impl Future<Output = T>) -> T {
         let mut future = std::pin::pin!(future);
         assert!(future.as_mut().now_or_never().is_none());
         self.run_all();
@@ -333,7 +333,7 @@ impl Jobs {
     }
 }
 
-fn open_worker() -> (Rc<Worker>, Rc<Jobs>) {
+pub(crate) fn open_worker() -> (Rc<Worker>, Rc<Jobs>) {
     let jobs = Rc::<Jobs>::default();
     let host = Rc::new(DurableShards::new(Arc::new(Cached::default()), jobs.clone()));
     let worker = Worker::new(&host, ShardId(0), [7; 16]);

@@ -176,6 +176,11 @@ impl Worker {
         is_known && self.is_alone.replace(Some(is_alone)) != Some(is_alone)
     }
 
+    /// Returns true once the files have recorded that they are the only copy.
+    pub(crate) fn is_recorded_as_alone(&self) -> bool {
+        self.is_alone.get() == Some(true) && self.unrecorded_voters().is_none()
+    }
+
     fn unrecorded_voters(&self) -> Option<bool> {
         self.is_alone.get().filter(|is| self.was_alone.get() != Some(*is))
     }

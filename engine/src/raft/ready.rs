@@ -387,10 +387,11 @@ pub enum ReconfigureRefusal {
         /// The reason why the node is not ready.
         readiness: Readiness,
     },
-    /// The currently responsive voters would not be a majority after the change.
+    /// The currently responsive voters would not be a majority after the change, or all of them are
+    /// suspended or decline to lead.
     #[error(
-        "too few of the remaining voters are responding, so nothing could be committed; bring them \
-         back first, or make a smaller change"
+        "too few of the remaining voters are responding, or all of them are suspended or draining; \
+         bring them back first, or make a smaller change"
     )]
     NoQuorum,
     /// See [`CONFIGURATIONS_MAX`](crate::limits::CONFIGURATIONS_MAX).

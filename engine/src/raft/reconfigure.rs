@@ -90,6 +90,7 @@ use crate::limits::{
 };
 use crate::raft::membership::{Configuration, Reconfiguration};
 use crate::raft::message::{EntryKind, Readmission, VotingStatus};
+use crate::raft::priority::DECLINED;
 use crate::raft::progress::{Membership, Progress, Readiness, Readmitting, State};
 use crate::raft::ready::{Ready, ReconfigureRefusal, Reconfigured, Role};
 use crate::raft::replica::{Leaving, Peer, Raft};
@@ -218,7 +219,20 @@ impl Raft {
         if only_if_ready && !after.has_quorum(|node| self.can_count_on(node)) {
             return Err(ReconfigureRefusal::NoQuorum);
         }
+        if only_if_ready && self.has_serving_voter(before) && !self.has_serving_voter(&after) {
+            // The remaining voters may be suspended because their states are damaged.
+            return Err(ReconfigureRefusal::NoQuorum);
+        }
         Ok(after)
+    }
+
+    /// Returns true if one of the incoming voters is known to apply entries.
+    fn has_serving_voter(&self, configuration: &Configuration) -> bool {
+        let mut voters = configuration.incoming().iter().filter(|node| self.can_count_on(*node));
+        voters.any(|node| match self.peer(node) {
+            Some(slot) => self.peers[slot].progress.priority != DECLINED,
+            None => !self.priority.is_suspended,
+        })
     }
 
     /// Returns true if `node` is this leader, or has acknowledged entries in this term and has

@@ -1,11 +1,11 @@
 //! Replicas that cannot serve because they are halted, suspended, damaged or removed, or lack a
 //! state or a log. Their pending requests fail.
 
-use crate::raft::VotingStatus;
+use crate::raft::{Message, VotingStatus};
 use crate::replica::Replica;
 use crate::replica::lag::Lag;
 use crate::replica::reads::Query;
-use crate::{LogIndex, ProposeError, QueryError, TransferError};
+use crate::{LogIndex, NodeId, ProposeError, QueryError, TransferError};
 
 /// The reason why a replica takes no requests.
 pub(super) enum Outage {
@@ -154,6 +154,21 @@ impl Replica {
 
 /// Emptying a replica that was removed from its shard. See `raft/removal.rs` for the protocol.
 impl Replica {
+    /// Returns the message that lets `node` free its replica, if it may. Its data is needed while
+    /// this state does not work, or is the only one and could be set aside after a restart.
+    pub(crate) fn removal_notice(&mut self, node: NodeId) -> Option<Message> {
+        let notice = self.raft.removal_notice(node).filter(|_| self.has_state())?;
+        if let Some(durable) = &mut self.durable
+            && self.raft.is_only_voter()
+            && !durable.worker.is_recorded_as_alone()
+        {
+            // Any job writes the record.
+            durable.wants_status = true;
+            return None;
+        }
+        Some(notice)
+    }
+
     /// Returns true if no request, job, log read or output of Raft is pending.
     pub(crate) fn is_idle(&self) -> bool {
         let has_output = !self.ready.is_empty() || self.raft.has_unstored();

@@ -127,10 +127,12 @@ impl<E: Env> Removals<'_, E> {
     pub(crate) fn on_message(&mut self, slot: usize, from: NodeId, message: &Message) {
         if let Message::ReadIndexReply(notice) = message {
             self.on_notice(slot, notice.committed);
-        } else if let Some(notice) = self.replicas[slot].raft.removal_notice(from)
+        } else if let Some(notice) = self.replicas[slot].removal_notice(from)
             && !self.log.failed
         {
             self.peers.send(slot, from, notice, self.replicas, self.counters);
+        } else if self.replicas[slot].durable.as_ref().is_some_and(|it| it.wants_status) {
+            self.replicas.touch(slot);
         }
     }
 

@@ -1,6 +1,8 @@
-//! Tests of membership changes that wait for a quorum probe or are rolled back.
+//! Tests of membership changes that are refused, wait for a quorum probe, or are rolled back.
 
 use super::*;
+use crate::durable::MachineError;
+use crate::durable::tests::open_worker;
 use crate::raft::Readiness;
 use crate::raft::membership::{Reconfiguration, Transition};
 
@@ -208,4 +210,35 @@ fn a_voter_whose_removal_is_rolled_back_is_never_told_to_free_its_replica() {
     assert_eq!(shard.raft.removal_notice(RIVAL), None);
     hear_only(&mut shard, &[RIVAL], ELECTED_AT);
     assert_eq!((shard.raft.commit(), shard.raft.removal_notice(RIVAL)), (removal, None));
+}
+
+#[test]
+fn a_shard_is_not_left_to_suspended_voters() {
+    let mut shard = leader_of(&[OWN, FRIEND]);
+    shard.raft.set_suspended(true, &mut shard.ready);
+    let removal = reconfigure(&mut shard, Change::Remove(FRIEND));
+    assert_eq!(refusal(removal), ReconfigureRefusal::NoQuorum);
+
+    let reply = HeartbeatReply::new(Term(1), 0, VotingStatus::Member);
+    let suspended = HeartbeatReply { priority: shard.raft.priority(), ..reply };
+    shard.end_suspension();
+    shard.message(FRIEND, Message::HeartbeatReply(suspended));
+    assert_eq!(refusal(reconfigure(&mut shard, Change::Remove(OWN))), ReconfigureRefusal::NoQuorum);
+    drop(reconfigure(&mut shard, Change::Remove(FRIEND)));
+    assert!(shard.raft.is_only_voter());
+}
+
+#[test]
+fn a_removed_replica_is_kept_until_the_only_copy_is_recorded_and_works() {
+    let (mut shard, (worker, jobs)) = (sole_leader(Nothing), open_worker());
+    shard.machine = worker.machine().clone();
+    shard.make_durable(worker.clone(), LogIndex(0));
+    assert_eq!(shard.removal_notice(FRIEND), None);
+    let job = shard.start_job(&|| 0).unwrap();
+    assert_eq!(shard.removal_notice(FRIEND), None);
+    shard.end_job(jobs.finish(job), &mut CoreCounters::default());
+    assert!(shard.removal_notice(FRIEND).is_some());
+
+    worker.stop(&MachineError::damaged("a wrong checksum"));
+    assert_eq!(shard.removal_notice(FRIEND), None);
 }
