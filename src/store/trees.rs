@@ -2,26 +2,20 @@
 //!
 //! Core 0 has `state/store`, and core N has `state/store.N`. Older releases know only the first, so
 //! all cores share it while the node can still go back to one of them.
-//!
-//! A shard that finds damage only marks its tree, which keeps serving the others. The tree fails when
-//! that shard may be rebuilt.
-//!
-//! A tree that has failed is opened again once all its machines are closed. If it is damaged, it is
-//! first replaced by a [copy](rescue) of its intact shards, provided that other nodes have the rest.
 
-use std::cell::LazyCell;
-use std::collections::{BTreeMap, BTreeSet};
+mod repair;
+
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, TryLockError, Weak};
-use std::time::Instant;
+use std::sync::{Arc, Mutex, Weak};
 
+use self::repair::Repairs;
 use super::database::Database;
-use super::error::StorageError;
-use super::limits::{CORE_MEMORY_MIB, FAILED_REPAIR_PAUSE, MEMORY_MIB, MEMORY_MIB_MAX, WAIT_MAX};
+use super::limits::{CORE_MEMORY_MIB, MEMORY_MIB, MEMORY_MIB_MAX, WAIT_MAX};
 use super::options::Options;
 use super::tree::{State, Totals, lock};
-use super::{files, migration, rescue};
-use crate::durable::{MachineError, NodeFacts, STATE_DIR, damage};
+use super::{files, migration};
+use crate::durable::{MachineError, NodeFacts, STATE_DIR};
 use crate::{CoreId, ShardId};
 
 /// The stores of this process by their data directories, for the metrics.
@@ -35,22 +29,8 @@ pub(crate) struct Trees {
     memory_mib: Option<u64>,
     layout: Mutex<Layout>,
     slots: Vec<Mutex<Option<Arc<Database>>>>,
-    /// The shards that have asked for their tree. After damage, a shard asks again only when it may be
-    /// rebuilt, or after [`can_resume`](Self::can_resume) has removed it.
-    opened: Mutex<BTreeSet<ShardId>>,
-    /// The shards that have no other replica.
-    only_copies: Mutex<BTreeSet<ShardId>>,
-    /// By the number of the tree.
-    repairs: Mutex<BTreeMap<u16, Repair>>,
+    repairs: Repairs,
     totals: Arc<Totals>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Repair {
-    /// The tree was stopped for a shard that may be rebuilt. Any of its shards can start the copy.
-    Begun,
-    /// The files had to stay in place at this time, for the sake of an only copy.
-    Failed(Instant),
 }
 
 #[derive(Clone, Copy)]
@@ -68,9 +48,7 @@ impl Trees {
             root: data_dir.join(STATE_DIR),
             layout: Mutex::new(Layout::Unchecked),
             slots: (0..node.cores).map(|_| Mutex::default()).collect(),
-            opened: Mutex::default(),
-            only_copies: Mutex::default(),
-            repairs: Mutex::default(),
+            repairs: Repairs::default(),
             totals: Arc::default(),
             node,
             memory_mib,
@@ -105,21 +83,7 @@ impl Trees {
             _ => (self.home(shard, cores).max(1), cores, false),
         };
         drop(layout);
-        let is_repeated = !lock(&self.opened).insert(shard);
-        if is_repeated {
-            self.close_to_heal(number, shard)?;
-        }
-        let tree = self.tree(number, count, memory_mib)?;
-        if is_repeated
-            && damage::marked(&tree.path).contains(&shard)
-            && !lock(&self.only_copies).contains(&shard)
-        {
-            // The replica stays suspended, so that it does not count as healthy.
-            let kept = self.only_copies(|shard| self.home(shard, count) == number);
-            let cause = format_args!("a repair would lose {}", describe(&kept));
-            return Err(StorageError::damaged(&tree.path, cause).into());
-        }
-        Ok(Found { tree, is_final })
+        Ok(Found { tree: self.open_for(shard, number, count, memory_mib)?, is_final })
     }
 
     /// Fixes the number of trees before the first write.
@@ -149,122 +113,6 @@ impl Trees {
         self.root.join(files::name(number))
     }
 
-    /// Closes a tree that can heal, unless a machine still uses it. If `shard` has marked the tree,
-    /// it fails first, which closes those machines.
-    fn close_to_heal(&self, number: u16, shard: ShardId) -> Result<(), MachineError> {
-        let (slot, path) = (&self.slots[usize::from(number)], self.path(number));
-        // Waiting for a large copy would occupy all of the core's threads.
-        if matches!(slot.try_lock(), Err(TryLockError::WouldBlock)) && damage::is_marked(&path) {
-            return Err(StorageError::damaged(&path, "its intact shards are being copied").into());
-        }
-        let (mut slot, marked) = (lock(slot), damage::marked(&path));
-        if let Some(tree) = &*slot
-            && marked.contains(&shard)
-            && self.can_rebuild(|shard| marked.contains(&shard))
-            && !self.has_repair_failed(number)
-        {
-            lock(&self.repairs).insert(number, Repair::Begun);
-            tree.fail(StorageError::damaged(&path, format_args!("shard {shard} cannot be read")));
-        }
-        if let Some(tree) = slot.as_ref().filter(|tree| Arc::strong_count(tree) == 1)
-            && let Some(error) = tree.check().err().filter(StorageError::can_heal)
-        {
-            if error.is_damage() {
-                damage::mark(&tree.path);
-            } else if !tree.is_list_synced() {
-                return Err(StorageError::failed(
-                    &tree.path,
-                    "its list of tables could not be synced",
-                )
-                .into());
-            } else if !marked.is_empty() {
-                // A full disk permits no rebuild. The damage is found again.
-                damage::unmark(&path)?;
-            }
-            lock(&self.repairs).remove(&number);
-            *slot = None;
-        }
-        Ok(())
-    }
-
-    fn has_repair_failed(&self, number: u16) -> bool {
-        let repair = lock(&self.repairs).get(&number).copied();
-        matches!(repair, Some(Repair::Failed(time)) if time.elapsed() < FAILED_REPAIR_PAUSE)
-    }
-
-    /// Returns the tree of a shard that is being deleted, which is no reason to rebuild the others.
-    pub(super) fn forget(&self, shard: ShardId) -> Result<Arc<Database>, MachineError> {
-        self.set_only_copy(shard, false);
-        lock(&self.opened).remove(&shard);
-        let found = self.of(shard, None);
-        lock(&self.opened).remove(&shard);
-        Ok(found?.tree)
-    }
-
-    /// Returns one of `count` trees, and opens it if necessary.
-    fn tree(
-        &self,
-        number: u16,
-        count: u16,
-        memory_mib: Option<u64>,
-    ) -> Result<Arc<Database>, MachineError> {
-        let mut slot = lock(&self.slots[usize::from(number)]);
-        if let Some(tree) = &*slot {
-            tree.check()?;
-            return Ok(Arc::clone(tree));
-        }
-        let may_hold = |shard| self.home(shard, count) == number;
-        let mut marked = damage::marked(&self.path(number));
-        let tree =
-            self.open_or_replace(number, true, may_hold, || self.start(number, count, memory_mib))?;
-        if self.has_repair_failed(number) {
-            // These still need it. An only copy may have been repaired by hand.
-            marked.retain(|shard| !lock(&self.only_copies).contains(shard));
-            marked.into_iter().for_each(|shard| damage::mark_shard(&tree.path, shard));
-        }
-        Ok(Arc::clone(slot.insert(Arc::new(tree))))
-    }
-
-    /// Like [`damage::open`], and keeps the intact shards of a damaged tree. It is replaced only if
-    /// that keeps each only copy that it `may_hold`.
-    pub(super) fn open_or_replace<T>(
-        &self,
-        number: u16,
-        may_replace: bool,
-        may_hold: impl Fn(ShardId) -> bool,
-        open: impl Fn() -> Result<T, MachineError>,
-    ) -> Result<T, MachineError> {
-        let path = self.path(number);
-        let required = LazyCell::new(|| self.only_copies(may_hold));
-        let can_rebuild = || may_replace && (self.node.has_peers)();
-        let copy = |to: &Path| {
-            let (options, marked) = (self.options(self.node.cores, None), damage::marked(&path));
-            Ok(rescue::copy(&path, to, options, &marked, &required)?)
-        };
-        let must_stay = || {
-            if !required.is_empty() {
-                lock(&self.repairs).insert(number, Repair::Failed(Instant::now()));
-            }
-            !required.is_empty()
-        };
-        damage::open_shared(&path, can_rebuild, must_stay, copy, open).map_err(|error| {
-            if !(error.is_damage() && can_rebuild()) || required.is_empty() {
-                return error;
-            }
-            let cause = format!(
-                "a repair would lose {}; the log has the details. If you have changed the number of \
-                 cores, go back to the old one. Otherwise, move that directory away to have its other \
-                 shards rebuilt, and restore the lost ones with `coraclectl restore --shard`",
-                describe(&required)
-            );
-            StorageError::damaged(&path, cause).into()
-        })
-    }
-
-    fn only_copies(&self, is_wanted: impl Fn(ShardId) -> bool) -> BTreeSet<ShardId> {
-        lock(&self.only_copies).iter().copied().filter(|shard| is_wanted(*shard)).collect()
-    }
-
     /// Opens the existing directory of a tree, with its share of the memory.
     pub(super) fn start(
         &self,
@@ -291,57 +139,6 @@ impl Trees {
     /// Keeps a tree that the migration has opened.
     pub(super) fn keep(&self, number: u16, tree: Arc<Database>) {
         *lock(&self.slots[usize::from(number)]) = Some(tree);
-    }
-
-    /// Returns true if other nodes have all the shards that are `affected`.
-    pub(super) fn can_rebuild(&self, affected: impl Fn(ShardId) -> bool) -> bool {
-        self.only_copies(affected).is_empty() && (self.node.has_peers)()
-    }
-
-    /// Records whether this node holds the only replica of a shard.
-    pub(super) fn set_only_copy(&self, shard: ShardId, is_only_copy: bool) {
-        if is_only_copy {
-            lock(&self.only_copies).insert(shard);
-        } else if lock(&self.only_copies).remove(&shard) {
-            lock(&self.repairs).retain(|_, repair| *repair == Repair::Begun);
-        }
-    }
-
-    /// Records that `shard` has found damage. A tree that has failed reports damage to all its shards,
-    /// so then only the copy can tell which are intact.
-    pub(super) fn mark_damaged(&self, shard: ShardId) {
-        let Layout::Trees(count) = *lock(&self.layout) else { return };
-        let slot = lock(&self.slots[usize::from(self.home(shard, count))]);
-        if let Some(tree) = slot.as_ref().filter(|tree| tree.check().is_ok()) {
-            damage::mark_shard(&tree.path, shard);
-        }
-    }
-
-    /// Returns true if `shard` has not marked its tree, and that runs or is ready for a repair that
-    /// has begun. The shard's next request for the tree then starts no other repair.
-    pub(super) fn can_resume(&self, shard: ShardId) -> bool {
-        let Layout::Trees(count) = *lock(&self.layout) else { return false };
-        let number = self.home(shard, count);
-        let slot = self.slots[usize::from(number)].try_lock();
-        let Ok(Some(tree)) = slot.as_deref() else { return false };
-        if damage::marked(&tree.path).contains(&shard) {
-            return false;
-        }
-        if tree.check().is_ok() {
-            lock(&self.opened).remove(&shard);
-            return true;
-        }
-        Arc::strong_count(tree) == 1 && lock(&self.repairs).get(&number) == Some(&Repair::Begun)
-    }
-}
-
-fn describe(only_copies: &BTreeSet<ShardId>) -> String {
-    match (only_copies.first(), only_copies.len()) {
-        (None, _) => "data that no other node has".to_owned(),
-        (Some(shard), 1) => format!("the only replica of shard {shard}"),
-        (Some(shard), count) => {
-            format!("the only replicas of up to {count} shards, such as {shard}")
-        }
     }
 }
 
