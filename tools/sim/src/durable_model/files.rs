@@ -19,6 +19,17 @@ pub(crate) struct Image {
     pub(crate) applied: LogIndex,
 }
 
+/// How damaged files are replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mark {
+    /// Opening the machine sets them aside.
+    Own,
+    /// They stay until the machine is cleared.
+    InPlace,
+    /// Opening the machine fails all others of the node. The files go once those are closed.
+    Shared,
+}
+
 /// The files of one shard on one node.
 #[derive(Debug, Default)]
 pub(crate) struct Files {
@@ -31,8 +42,8 @@ pub(crate) struct Files {
     highest: LogIndex,
     /// The value of `highest` when the files last lost durable data.
     lost: Option<LogIndex>,
-    /// Whether the files were reported as damaged, and have not been set aside yet.
-    pub(crate) is_marked: bool,
+    /// Set if the files were reported as damaged, and have not been replaced yet.
+    pub(crate) mark: Option<Mark>,
     /// Whether the shard's log has lost data, and the machine has not been flushed since.
     pub(crate) has_damaged_log: bool,
     /// Whether the running process has failed to flush commits that the files still show.
@@ -109,7 +120,7 @@ impl Files {
         self.durable = image;
         self.unflushed.clear();
         self.lost = Some(self.highest);
-        (self.is_marked, self.has_failed_flush) = (false, false);
+        (self.mark, self.has_failed_flush) = (None, false);
     }
 
     pub(crate) fn has_ever_lost_data(&self) -> bool {
@@ -118,7 +129,7 @@ impl Files {
 
     /// Returns true unless the files have lost data, or are about to, and have not made up for it.
     pub(crate) fn is_intact(&self) -> bool {
-        !self.is_marked
+        self.mark.is_none()
             && !self.has_damaged_log
             && self.lost.is_none_or(|lost| self.durable.applied >= lost)
     }

@@ -13,7 +13,8 @@ use coracle_engine::{LogIndex, NodeId, ShardId};
 use super::ledger::Wrong;
 use super::log::Logs;
 use super::log_files::LogFiles;
-use super::machine::{Call, Harm, Model, NodeFiles, Shared, Trap};
+use super::model::{Call, Harm, Model, Shared, Trap};
+use super::node_files::NodeFiles;
 use crate::program::Programs;
 use crate::releases::Rollout;
 use crate::settings::{Settings, log_uniform, one_of};
@@ -108,8 +109,9 @@ impl Host {
     pub(crate) fn crash(&self, node: NodeId, power_cut: bool) {
         self.processes.borrow_mut().remove(&node);
         let keeps_commits = self.model.lock().stores_unflushed_commits();
-        let Model { files, logs, rng, full, users, .. } = &mut *self.model.lock();
+        let Model { files, logs, rng, full, repairing, users, .. } = &mut *self.model.lock();
         full.remove(&node);
+        repairing.remove(&node);
         users.retain(|(owner, _), _| *owner != node);
         for (_, files) in files.iter_mut().filter(|((owner, _), _)| *owner == node) {
             if keeps_commits && files.crash(power_cut, rng) {

@@ -7,7 +7,7 @@ use coracle_engine::durable::history::HistoryFiles;
 use coracle_engine::{NodeId, ShardId};
 
 use super::log_directory::Directory;
-use super::machine::{Call, INJECTED, Model, Shared, disk_full};
+use super::model::{Call, INJECTED, Model, Shared, disk_full};
 
 /// An offset at which only a read that has searched the table of its segment starts.
 const LONG_SEGMENT_BYTES: u64 = 84 << 10;

@@ -3,7 +3,9 @@
 //! | file | contents |
 //! |---|---|
 //! | `files.rs` | a model of a machine's files, which loses unflushed commits |
-//! | `machine.rs` | the state machine on those files, and its errors |
+//! | `machine.rs` | the state machine on those files |
+//! | `node_files.rs` | opens a node's machines, and replaces their damaged files |
+//! | `model.rs` | the state that all machines share, and their errors |
 //! | `log.rs` | the settings of the logs that the shards keep for readers, and their directories |
 //! | `log_directory.rs` | a model of one log's files, which loses unsynced writes and names |
 //! | `log_files.rs` | the engine's access to those files, and its errors |
@@ -20,6 +22,8 @@ mod log;
 mod log_directory;
 mod log_files;
 mod machine;
+mod model;
+mod node_files;
 
 #[cfg(feature = "server")]
 pub(crate) use app_files::AppFiles;
@@ -27,4 +31,4 @@ pub(crate) use host::Host;
 pub(crate) use ledger::WriteId;
 #[cfg(feature = "server")]
 pub(crate) use log::draw_retention;
-pub(crate) use machine::{INJECTED, Shared};
+pub(crate) use model::{INJECTED, Shared};
