@@ -282,7 +282,7 @@ impl DurableMachine for Machine {
         // Only the jobs on threads have flaws, and record damage at once.
         let is_damaged =
             self.model.lock().traps.get(&self.place.0).is_some_and(|it| it.harm == Harm::Damage);
-        !self.is_flawed && !is_damaged
+        !self.is_flawed && !is_damaged && !self.model.lock().may_block
     }
 
     fn durable_index(&self) -> LogIndex {

@@ -91,6 +91,8 @@ pub(crate) struct Model {
     pub(crate) founders: BTreeSet<NodeId>,
     /// The flaw of the program whose job is running.
     pub(crate) flaw: Option<Flaw>,
+    /// Whether the machines may block, so that none of their jobs runs on a core.
+    pub(crate) may_block: bool,
     /// The calls of the running job.
     pub(crate) calls: Vec<Call>,
     /// The notable events of the running job, with the applied index of the machine.
@@ -122,6 +124,7 @@ impl Shared {
             users: BTreeMap::new(),
             founders: settings.initial_voters().collect(),
             flaw: None,
+            may_block: false,
             calls: Vec::new(),
             events: Vec::new(),
             wrong: None,

@@ -29,7 +29,8 @@ impl<W: Workload> Driver<W> {
         let Some(at) = self.first_leader().filter(|_| has_successor) else { return Ok(()) };
         let Some(handle) = self.cluster.borrow().handle_of(at, SHARD) else { return Ok(()) };
         self.hang_machines(at, self.time_limit());
-        // An idle machine has no job that could hang.
+        // An idle machine has no job that could hang, and neither has a query on the core.
+        self.host().inspect(|host| host.model().lock().may_block = true);
         let _query = handle.query(SHARD, Bytes::new(), Consistency::Linearizable);
         let deadline = self.world.now() + self.time_limit();
         if self.advance(deadline, &|driver| driver.first_leader().is_some_and(|it| it != at))? {
