@@ -26,7 +26,7 @@ pub(crate) struct QuorumProbe {
 
 impl Raft {
     /// Starts a probe if `change` is allowed, and makes the shard depend on a single peer that it
-    /// can do without now.
+    /// can do without now, or leaves that peer as the only voter.
     pub(crate) fn probe_quorum(
         &mut self,
         change: &Reconfiguration,
@@ -41,7 +41,9 @@ impl Raft {
             let others = |node| node != peer && self.can_count_on(node);
             before.has_quorum(others) && !after.has_quorum(others)
         };
-        if !self.peers.iter().any(|peer| becomes_essential(peer.id)) {
+        // Only the reply to a heartbeat shows whether a peer is suspended.
+        let leaves_one = after.incoming().len() == 1 && !after.incoming().contains(self.config.id);
+        if !leaves_one && !self.peers.iter().any(|peer| becomes_essential(peer.id)) {
             return None;
         }
         sometimes!(quorum_probed);

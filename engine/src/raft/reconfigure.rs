@@ -219,7 +219,8 @@ impl Raft {
         if only_if_ready && !after.has_quorum(|node| self.can_count_on(node)) {
             return Err(ReconfigureRefusal::NoQuorum);
         }
-        if only_if_ready && self.has_serving_voter(before) && !self.has_serving_voter(&after) {
+        let drops_voter = before.voters().iter().any(|node| !after.incoming().contains(node));
+        if only_if_ready && drops_voter && !self.has_serving_voter(&after) {
             // The remaining voters may be suspended because their states are damaged.
             return Err(ReconfigureRefusal::NoQuorum);
         }

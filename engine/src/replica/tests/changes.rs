@@ -222,8 +222,10 @@ fn a_shard_is_not_left_to_suspended_voters() {
     let reply = HeartbeatReply::new(Term(1), 0, VotingStatus::Member);
     let suspended = HeartbeatReply { priority: shard.raft.priority(), ..reply };
     shard.end_suspension();
+    let removal = reconfigure(&mut shard, Change::Remove(OWN));
     shard.message(FRIEND, Message::HeartbeatReply(suspended));
-    assert_eq!(refusal(reconfigure(&mut shard, Change::Remove(OWN))), ReconfigureRefusal::NoQuorum);
+    turn(&mut shard, ELECTED_AT);
+    assert_eq!(refusal(removal), ReconfigureRefusal::NoQuorum);
     drop(reconfigure(&mut shard, Change::Remove(FRIEND)));
     assert!(shard.raft.is_only_voter());
 }
