@@ -30,13 +30,17 @@ pub(crate) struct AppHost {
 impl AppHost {
     /// Looks at the files in `data_dir`. `created` is the node's stored directory. Blocking.
     pub(crate) fn open(app: App, data_dir: &Path, node: NodeFacts, created: &Directory) -> Self {
-        let only_copies =
-            created.iter().filter(|(id, it)| !began_with_copies(it) && is_in_store(data_dir, *id));
+        let with_files = shards_with_files(data_dir);
+        // A shard that this program does not know may have no other replica either.
+        let only_copies = with_files.keys().copied().filter(|id| {
+            !created.get(*id).is_some_and(|it| began_with_copies(it))
+                && !created.is_deleted(*id)
+                && is_in_store(data_dir, *id)
+        });
         let of_kinds = app.all_kinds().filter_map(|kind| kind.store_memory_mib()).max();
         let memory_mib = app.store_memory_mib.or(of_kinds);
         let store = store(data_dir, &node, memory_mib)
-            .inspect(|store| only_copies.for_each(|(id, _)| store.set_only_copy(id, true)));
-        let with_files = shards_with_files(data_dir);
+            .inspect(|store| only_copies.for_each(|id| store.set_only_copy(id, true)));
         let last_unremoved = u32::MAX.into();
         Self { app, site: Site::new(data_dir, &node, store), last_unremoved, with_files }
     }
@@ -78,10 +82,9 @@ impl AppHost {
     /// Removes all data of the closed `shards`, durably. Returns false if some remains. Blocking.
     pub(crate) fn remove_files(&self, shards: Vec<ShardId>) -> bool {
         let Some(&first) = shards.first() else { return true };
-        let Err(error) = self.site.remove(shards) else { return true };
+        let Err(error) = self.site.remove(&shards) else { return true };
         if self.last_unremoved.swap(first.0, Relaxed) != first.0 {
-            let advice = if error.is_damage() { "; restart this node to repair them" } else { "" };
-            tracing::warn!(shard = %first, "the files of a shard cannot be removed: {error}{advice}");
+            tracing::warn!(shard = %first, "the files of a shard cannot be removed yet: {error}");
         }
         false
     }

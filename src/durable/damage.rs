@@ -31,12 +31,12 @@ pub(crate) fn open<T>(
 /// that it is given with what is intact, durably, and that takes their place.
 ///
 /// `copy` must fail unless it keeps each shard that has no other replica. After a failure, the files
-/// are left as they are if they `must_stay` for such a shard.
+/// are left as they are if they `must_stay`, which is told whether the disk was full.
 #[cfg(feature = "store")]
 pub(crate) fn open_shared<T>(
     dir: &Path,
     can_rebuild: impl Fn() -> bool,
-    must_stay: impl Fn() -> bool,
+    must_stay: impl Fn(bool) -> bool,
     copy: impl Fn(&Path) -> Result<(), MachineError>,
     open: impl Fn() -> Result<T, MachineError>,
 ) -> Result<T, MachineError> {
@@ -53,15 +53,15 @@ pub(crate) fn open_shared<T>(
         }
         let keep = |why: &dyn fmt::Display| {
             tracing::error!(
-                "the damaged files in {} stay in place, because they hold the only copy of a shard, \
-                 which cannot be moved to new files: {why}",
+                "the damaged files in {} stay in place, because shards that this node must keep \
+                 cannot be moved to new files: {why}",
                 dir.display()
             );
             unless_missing(fs::remove_dir_all(&aside)).map_err(cannot("remove", &aside))?;
             Ok(false)
         };
         match fill() {
-            Err(error) if must_stay() => return keep(&error),
+            Err(error) if must_stay(error.is_disk_full()) => return keep(&error),
             Err(error) if error.is_damage() || error.is_disk_full() => {
                 tracing::warn!("none of the shards in {} can be kept: {error}", dir.display());
                 return set_aside(dir, cause).map(|()| true);
@@ -72,7 +72,7 @@ pub(crate) fn open_shared<T>(
         unmark(dir)?;
         match renameat_with(CWD, dir, CWD, &aside, RenameFlags::EXCHANGE) {
             Ok(()) => {}
-            Err(error) if must_stay() => {
+            Err(error) if must_stay(false) => {
                 return keep(&format_args!("directories cannot be swapped atomically: {error}"));
             }
             Err(_) => swap_in_steps(dir, &aside).map_err(cannot("rename", dir))?,

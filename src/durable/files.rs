@@ -50,12 +50,12 @@ pub(super) fn directory(root: &Path, shard: ShardId) -> PathBuf {
 }
 
 /// Removes all files of `shards` from `data_dir`, durably.
-pub(super) fn remove_shards(data_dir: &Path, shards: Vec<ShardId>) -> io::Result<()> {
+pub(super) fn remove_shards(data_dir: &Path, shards: &[ShardId]) -> io::Result<()> {
     let root = data_dir.join(STATE_DIR);
     if !root.try_exists()? {
         return Ok(());
     }
-    for shard in shards {
+    for &shard in shards {
         let dir = directory(&root, shard);
         // Rename the directory first, so that a crash leaves no partial state under its name.
         let aside = dir.with_added_extension(DAMAGED);
@@ -137,7 +137,19 @@ pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
 }
 
 pub(super) fn cannot(what: &str, path: &Path) -> impl FnOnce(io::Error) -> MachineError {
-    move |error| {
-        io::Error::new(error.kind(), format!("cannot {what} {}: {error}", path.display())).into()
+    move |error| in_context(what, path, error).into()
+}
+
+/// Adds the operation and the path to an error, and keeps its system code.
+pub(super) fn in_context(what: &str, path: &Path, source: io::Error) -> io::Error {
+    #[derive(Debug, thiserror::Error)]
+    #[error("cannot {operation}: {source}")]
+    struct Failed {
+        operation: String,
+        source: io::Error,
     }
+    io::Error::new(
+        source.kind(),
+        Failed { operation: format!("{what} {}", path.display()), source },
+    )
 }

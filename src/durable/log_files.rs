@@ -186,5 +186,5 @@ impl HistoryFiles for LogFiles {
 
 /// Adds the path to an error, and keeps its kind.
 pub(super) fn cannot(what: &str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {
-    move |error| io::Error::new(error.kind(), format!("cannot {what} {}: {error}", path.display()))
+    move |error| super::files::in_context(what, path, error)
 }

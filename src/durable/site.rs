@@ -89,6 +89,7 @@ impl Files {
 
 impl MachineFiles for Files {
     fn open(&self, shard: ShardId) -> Opened {
+        self.site.voters.check()?;
         let (root, own) = (self.site.root(), self.own_name(shard));
         let is_only_copy = *self.site.voters.records().get(&shard).unwrap_or(&self.began_alone);
         let can_rebuild = || !is_only_copy && (self.site.has_peers)();
@@ -197,14 +198,25 @@ impl Site {
         shards
     }
 
-    /// Removes all data of `shards`, durably.
-    pub(crate) fn remove(&self, shards: Vec<ShardId>) -> Result<(), MachineError> {
+    /// Removes all data of `shards`, durably. One that is damaged does not keep the others.
+    pub(crate) fn remove(&self, shards: &[ShardId]) -> Result<(), MachineError> {
+        self.voters.check()?;
+        match self.remove_together(shards) {
+            Err(error) if error.is_damage() => {
+                let results = Vec::from_iter(shards.chunks(1).map(|it| self.remove_together(it)));
+                results.into_iter().collect()
+            }
+            result => result,
+        }
+    }
+
+    fn remove_together(&self, shards: &[ShardId]) -> Result<(), MachineError> {
         let in_store = shards.iter().copied().filter(|shard| is_in_store(&self.data_dir, *shard));
         let in_store = Vec::from_iter(in_store);
         if !in_store.is_empty() {
             self.store()?.remove(&in_store)?;
         }
-        for shard in &shards {
+        for shard in shards {
             self.voters.set(*shard, None)?;
         }
         Ok(remove_shards(&self.data_dir, shards)?)

@@ -12,7 +12,7 @@ use std::{fs, io};
 
 use coracle_engine::ShardId;
 
-use super::files::{create, sync_name};
+use super::files::{create, sync_name, unless_missing};
 
 const DIR: &str = "voters";
 
@@ -20,6 +20,8 @@ const DIR: &str = "voters";
 pub(crate) struct Voters {
     root: PathBuf,
     is_alone: Mutex<BTreeMap<ShardId, bool>>,
+    /// Why the records could not be read.
+    failure: Option<io::Error>,
 }
 
 impl Voters {
@@ -29,10 +31,20 @@ impl Voters {
             let (shard, count) = name.to_str()?.split_once('.')?;
             Some((ShardId(shard.parse().ok()?), count != "many"))
         };
-        let entries = fs::read_dir(root.join(DIR)).into_iter().flatten().flatten();
         let mut is_alone = BTreeMap::new();
-        entries.filter_map(parse).for_each(|(id, is)| *is_alone.entry(id).or_default() |= is);
-        Self { root, is_alone: is_alone.into() }
+        let read = fs::read_dir(root.join(DIR)).and_then(|mut entries| {
+            entries.try_for_each(|entry| {
+                parse(entry?).inspect(|(id, is)| *is_alone.entry(*id).or_default() |= *is);
+                Ok(())
+            })
+        });
+        Self { root, is_alone: is_alone.into(), failure: unless_missing(read).err() }
+    }
+
+    /// Fails unless all records are known. No files may be opened without them.
+    pub(super) fn check(&self) -> io::Result<()> {
+        let Some(error) = &self.failure else { return Ok(()) };
+        Err(io::Error::other(format!("cannot read {}: {error}", self.root.join(DIR).display())))
     }
 
     /// Returns the shards that have a record, and whether this node is the only voter of each.
@@ -46,12 +58,14 @@ impl Voters {
             Some(is_alone) => self.records().insert(shard, is_alone),
             None => self.records().remove(&shard),
         };
-        if let Some(new) = is_alone.map(|it| path(&self.root, shard, it))
-            && !new.try_exists()?
-        {
-            create(&self.root.join(DIR))?;
-            fs::File::create(&new)?;
-            sync_name(&new)?;
+        if let Some(new) = is_alone.map(|it| path(&self.root, shard, it)) {
+            let is_new = !new.try_exists()?;
+            if is_new {
+                create(&self.root.join(DIR))?;
+                fs::File::create(&new)?;
+            }
+            // After a failure, the next call must not take the file for durable.
+            sync_name(&new).inspect_err(|_| drop(is_new.then(|| fs::remove_file(&new))))?;
         }
         for outdated in [false, true].into_iter().filter(|it| Some(*it) != is_alone) {
             let old = path(&self.root, shard, outdated);

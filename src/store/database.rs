@@ -1,12 +1,15 @@
 //! An open tree, with the threads that flush and compact it.
 
-use std::mem;
+use std::fs::File;
 use std::ops::Deref;
 use std::panic::{self, AssertUnwindSafe};
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
+use std::{io, mem};
+
+use coracle_wal::is_unreadable;
 
 use super::bulk;
 use super::error::StorageError;
@@ -69,7 +72,7 @@ impl Database {
         let run = move || {
             let error = match panic::catch_unwind(AssertUnwindSafe(|| work(&tree))) {
                 Ok(Ok(())) => return,
-                Ok(Err(error)) => tree.error(error),
+                Ok(Err(error)) => diagnose(&tree, error),
                 Err(_) => StorageError::failed(&tree.path, "a flush or a compaction panicked"),
             };
             tracing::error!(%error, "the store has stopped");
@@ -97,6 +100,15 @@ impl Drop for Database {
             drop(thread.join());
         }
     }
+}
+
+/// Tells a bad sector from a failed write, which has the same code and must not be retried.
+pub(super) fn diagnose(tree: &Tree, error: lsm_tree::Error) -> StorageError {
+    let read = |table: &lsm_tree::Table| io::copy(&mut File::open(&*table.path)?, &mut io::sink());
+    let has_bad_sector = matches!(&error, lsm_tree::Error::Io(error) if is_unreadable(error))
+        && tree.tables().iter().any(|table| read(table).is_err_and(|it| is_unreadable(&it)))
+        && tree.is_list_synced();
+    if has_bad_sector { tree.read_error(error) } else { tree.error(error) }
 }
 
 /// Writes each generation to disk when it is due.

@@ -170,6 +170,8 @@ pub struct StorageError {
 enum Cause {
     Damage,
     DiskFull,
+    /// With the system's code.
+    NoDescriptor(i32),
     Other,
 }
 
@@ -197,6 +199,26 @@ impl StorageError {
         self.cause != Cause::Other
     }
 
+    /// Like [`of`](Self::of), for a read. The same code from a write says nothing about stored data.
+    pub(super) fn of_read(path: &Path, error: lsm_tree::Error) -> Self {
+        match error {
+            lsm_tree::Error::Io(error) if coracle_wal::is_unreadable(&error) => {
+                Self::damaged(path, error)
+            }
+            error => Self::of(path, error),
+        }
+    }
+
+    /// Returns an error with the same text, that is damage or a full disk if `error` is.
+    pub(super) fn copy_of(error: &MachineError) -> Self {
+        let cause = match error {
+            _ if error.is_damage() => Cause::Damage,
+            _ if error.is_disk_full() => Cause::DiskFull,
+            _ => Cause::Other,
+        };
+        Self { message: error.to_string(), cause }
+    }
+
     /// Tells damage from failures that leave the files usable.
     pub(super) fn of(path: &Path, error: impl Into<lsm_tree::Error>) -> Self {
         use io::ErrorKind::{InvalidData, NotFound, QuotaExceeded, StorageFull, UnexpectedEof};
@@ -204,7 +226,12 @@ impl StorageError {
             lsm_tree::Error::Io(error) => match error.kind() {
                 InvalidData | NotFound | UnexpectedEof => Self::damaged(path, error),
                 StorageFull | QuotaExceeded => Self::full(path),
-                _ => Self::failed(path, error),
+                _ => match error.raw_os_error() {
+                    Some(code @ (libc::EMFILE | libc::ENFILE)) => {
+                        Self { cause: Cause::NoDescriptor(code), ..Self::failed(path, error) }
+                    }
+                    _ => Self::failed(path, error),
+                },
             },
             lsm_tree::Error::InvalidVersion(version) => {
                 Self::failed(path, format_args!("this release cannot read format {version}"))
@@ -222,6 +249,7 @@ impl From<StorageError> for MachineError {
         match error.cause {
             Cause::Damage => Self::damaged(error).in_shared_files(),
             Cause::DiskFull => io::Error::new(io::ErrorKind::StorageFull, error).into(),
+            Cause::NoDescriptor(code) => io::Error::from_raw_os_error(code).into(),
             Cause::Other => Self::failed(error),
         }
     }

@@ -254,7 +254,7 @@ impl StateView for View {
         let (mut digest, ref keys) = self.compared;
         let range = range_in_tree(self.shard.id, keys);
         for pair in self.tables.range(&range) {
-            let (key, value) = pair.map_err(|error| self.shard.database.error(error))?;
+            let (key, value) = pair.map_err(|error| self.shard.database.read_error(error))?;
             digest = digest.and(Space::strip(from_tree(&key))).and(value);
         }
         Ok(Some(digest))
@@ -269,7 +269,7 @@ impl StateView for View {
         let Range { start, end } = contents();
         let range = Slice::from(from).clamp(start, end.clone())..end;
         for pair in self.tables.range(&range_in_tree(self.shard.id, &range)) {
-            let (key, value) = pair.map_err(|error| self.shard.database.error(error))?;
+            let (key, value) = pair.map_err(|error| self.shard.database.read_error(error))?;
             let key = from_tree(&key);
             encoded.clear();
             codec::encode_chunk_pair(

@@ -26,11 +26,11 @@ use lsm_tree::Slice;
 use super::buffer::{Writes, cost};
 use super::database::Database;
 use super::error::StorageError;
-use super::files;
 use super::keys::{in_tree, shard_of};
 use super::limits::POLL_INTERVAL;
 use super::shard::Shard;
 use super::trees::Trees;
+use super::{files, rescue};
 use crate::ShardId;
 use crate::durable::{MachineError, damage, sync_name, unless_missing};
 
@@ -62,16 +62,30 @@ fn sort(node: &Trees, found: u16, count: u16, memory_mib: Option<u64>) -> Result
                 old != number && files::is_empty(&node.path(old)).is_ok_and(|is| !is);
             found > count || !is_elsewhere || new == number
         };
-        node.open_or_replace(number, !was_moving, is_affected, || {
+        let is_stray = |shard| node.home(shard, count) != number;
+        let opened = node.open_or_replace(number, !was_moving, is_affected, || {
             let tree = Arc::new(node.start(number, shares, memory_mib)?);
-            let strays = strays(&tree, |shard| node.home(shard, count) != number)?;
+            let strays = strays(&tree, is_stray)?;
             // Once the move has begun, damage would cost all trees, and not only one shard.
             for id in strays.iter().filter(|_| !was_moving) {
                 let shard = Shard::new(Arc::clone(&tree), *id);
                 shard.range(&keys_from(&[])).try_for_each(|pair| pair.map(drop))?;
             }
             Ok((tree, strays))
-        })
+        });
+        match opened {
+            // A bad block that has to stay matters to the other shards only if one of them must move.
+            Err(error) if error.is_damage() && found == count && !was_moving => {
+                let tree = node.start(number, shares, memory_mib).ok().map(Arc::new);
+                let is_sorted = |tree: &Arc<Database>| {
+                    let is_empty =
+                        |id| matches!(has_keys(&Shard::new(Arc::clone(tree), id)), Ok(false));
+                    rescue::shards(&tree.tables()).filter(|id| is_stray(*id)).all(is_empty)
+                };
+                Ok((tree.filter(is_sorted).ok_or(error)?, Vec::new()))
+            }
+            opened => opened,
+        }
     };
     let (mut trees, strays) = thread::scope(|scope| {
         let start = |number| thread::Builder::new().spawn_scoped(scope, move || open(number));

@@ -246,7 +246,7 @@ impl SharedFiles for Trees {
             let mut machine = <Machine>::new(self.forget(shard)?, shard, Arc::new(Commands));
             machine.clear().inspect_err(|error| {
                 if error.is_damage() {
-                    // The next repair or start then leaves its keys behind.
+                    // The next attempt then repairs the tree.
                     self.mark_damaged(shard);
                 }
             })?;

@@ -71,7 +71,7 @@ fn keys(shard: ShardId) -> Range<Slice> {
 }
 
 /// Returns the shards that have items, in order. It may omit those that cannot be read.
-fn shards(all: &Tables) -> impl Iterator<Item = ShardId> {
+pub(super) fn shards(all: &Tables) -> impl Iterator<Item = ShardId> {
     let first_from = |id| {
         let start = in_tree(ShardId(id), &[]);
         Some(shard_of(&all.iter().filter_map(|table| first_key_from(table, &start)).min()?))

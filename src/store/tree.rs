@@ -262,7 +262,8 @@ impl Tree {
 
     /// Returns the value of a key as of the last flush.
     pub fn get(&self, key: &[u8]) -> Result<Option<Slice>, StorageError> {
-        let item = self.read(LOOKUP_COST_BYTES).find(key).map_err(|error| self.error(error))?;
+        let item =
+            self.read(LOOKUP_COST_BYTES).find(key).map_err(|error| self.read_error(error))?;
         Ok(item.filter(|item| !item.is_tombstone()).map(|item| item.value))
     }
 
@@ -272,7 +273,7 @@ impl Tree {
         range: Range<Slice>,
     ) -> impl DoubleEndedIterator<Item = Result<Item, StorageError>> {
         self.read(SEEK_COST_BYTES).items(&range).map(|item| {
-            let InternalValue { key, value } = item.map_err(|error| self.error(error))?;
+            let InternalValue { key, value } = item.map_err(|error| self.read_error(error))?;
             let value = (!key.is_tombstone()).then_some(value);
             Ok((key.user_key, value))
         })
@@ -413,6 +414,10 @@ impl Tree {
 
     pub fn error(&self, error: impl Into<lsm_tree::Error>) -> StorageError {
         StorageError::of(&self.path, error)
+    }
+
+    pub fn read_error(&self, error: lsm_tree::Error) -> StorageError {
+        StorageError::of_read(&self.path, error)
     }
 
     /// Ends the active generation. The previous one must have been [stored](Self::store).

@@ -6,11 +6,14 @@
 mod repair;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::Instant;
 
 use self::repair::Repairs;
 use super::database::Database;
+use super::error::StorageError;
 use super::limits::{CORE_MEMORY_MIB, MEMORY_MIB, MEMORY_MIB_MAX, WAIT_MAX};
 use super::options::Options;
 use super::tree::{State, Totals, lock};
@@ -31,12 +34,15 @@ pub(crate) struct Trees {
     slots: Vec<Mutex<Option<Arc<Database>>>>,
     repairs: Repairs,
     totals: Arc<Totals>,
+    /// Tests replace it.
+    pub(super) free_bytes: OnceLock<fn(&Path) -> io::Result<u64>>,
 }
 
-#[derive(Clone, Copy)]
 enum Layout {
     /// The shards may not be in the trees of their cores yet.
     Unchecked,
+    /// Moving them has failed at this time. An attempt is too slow to be repeated for each shard.
+    Failed(Instant, StorageError),
     /// The store is empty. By its first write, the node knows whether it has older peers.
     Undecided,
     Trees(u16),
@@ -50,6 +56,7 @@ impl Trees {
             slots: (0..node.cores).map(|_| Mutex::default()).collect(),
             repairs: Repairs::default(),
             totals: Arc::default(),
+            free_bytes: OnceLock::new(),
             node,
             memory_mib,
         });
@@ -65,10 +72,29 @@ impl Trees {
         shard: ShardId,
         memory_mib: Option<u64>,
     ) -> Result<Found, MachineError> {
+        let (number, count, is_final) = self.locate(shard, memory_mib)?;
+        Ok(Found { tree: self.open_for(shard, number, count, memory_mib)?, is_final })
+    }
+
+    /// Returns the number of the shard's tree, the number of trees, and whether those are final.
+    fn locate(
+        &self,
+        shard: ShardId,
+        memory_mib: Option<u64>,
+    ) -> Result<(u16, u16, bool), MachineError> {
         let (mut layout, cores) = (lock(&self.layout), self.node.cores);
-        if let Layout::Unchecked = *layout {
+        if let Layout::Failed(time, error) = &*layout
+            && time.elapsed() < WAIT_MAX
+        {
+            return Err(error.clone().into());
+        }
+        if let Layout::Unchecked | Layout::Failed(..) = *layout {
             let count = self.allowed();
-            migration::run(self, count, memory_mib)?;
+            migration::run(self, count, memory_mib).inspect_err(|error| {
+                if error.is_damage() || error.is_disk_full() {
+                    *layout = Layout::Failed(Instant::now(), StorageError::copy_of(error));
+                }
+            })?;
             if count < cores && files::is_empty(&self.path(0))? {
                 // It may have been opened with the memory of all cores.
                 *lock(&self.slots[0]) = None;
@@ -77,13 +103,11 @@ impl Trees {
                 *layout = Layout::Trees(count);
             }
         }
-        let (number, count, is_final) = match *layout {
+        Ok(match *layout {
             Layout::Trees(count) => (self.home(shard, count), count, true),
             // The first tree stays closed until its share of the memory is known.
             _ => (self.home(shard, cores).max(1), cores, false),
-        };
-        drop(layout);
-        Ok(Found { tree: self.open_for(shard, number, count, memory_mib)?, is_final })
+        })
     }
 
     /// Fixes the number of trees before the first write.
@@ -128,7 +152,12 @@ impl Trees {
         let trees = u64::from(count);
         let mib = self.memory_mib.or(memory_mib).unwrap_or(MEMORY_MIB.max(trees * CORE_MEMORY_MIB));
         let memory_bytes = (mib.clamp(1, MEMORY_MIB_MAX) << 20) / trees;
-        Options { memory_bytes, trees, free_bytes: files::free_bytes, wait_max: WAIT_MAX }
+        Options {
+            memory_bytes,
+            trees,
+            free_bytes: *self.free_bytes.get_or_init(|| files::free_bytes),
+            wait_max: WAIT_MAX,
+        }
     }
 
     /// Closes the trees once no machine uses them. Until then, they free space even without one.

@@ -348,11 +348,20 @@ fn commits_whose_flush_failed_are_not_trusted() {
         Entry { term: Term(1), index: LogIndex(1), kind: EntryKind::Normal, payload: "x".into() };
     let job = Job { runs: vec![entry.into()], flushes: true, ..Job::default() };
     assert!(jobs.finish(worker.start(job)).is_err());
-    assert_eq!(worker.failure(), Some(Failure::DiskFull));
+    assert_eq!(worker.failure(), Some(Failure::Shortage));
 
     let next = worker.successor([7; 16]);
     let cause = jobs.finish(next.open()).unwrap_err();
     assert!(cause.contains("a flush failed") && next.failure().is_none(), "{cause}");
+}
+
+#[test]
+fn a_machine_is_opened_again_after_a_lack_of_descriptors_but_not_after_a_failed_write() {
+    for (code, failure) in [(24, Some(Failure::Shortage)), (5, None)] {
+        let (worker, _jobs) = open_worker();
+        worker.stop(&io::Error::from_raw_os_error(code).into());
+        assert_eq!(worker.failure(), failure);
+    }
 }
 
 #[test]

@@ -35,7 +35,8 @@ use crate::{Gauges, LogIndex, ShardId, SnapshotError};
 /// An error after which the machine is opened again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Failure {
-    DiskFull,
+    /// The disk is full, or there are no file descriptors.
+    Shortage,
     Damage,
 }
 
@@ -532,7 +533,9 @@ impl Worker {
     pub(crate) fn stop(&self, error: &MachineError) -> Stopped {
         let failure = match error.is_damage() {
             true => Some(Failure::Damage),
-            false => error.is_disk_full().then_some(Failure::DiskFull),
+            false => {
+                (error.is_disk_full() || error.lacks_descriptors()).then_some(Failure::Shortage)
+            }
         };
         self.has_own_damage.update(|has| has || error.is_damage() && !error.is_in_shared_files);
         if let Err(stopped) = self.machine.check_running() {
@@ -546,7 +549,10 @@ impl Worker {
                  other replicas form a majority; if there are none and this persists, restore a \
                  backup"
             )),
-            Some(Failure::DiskFull) => self.machine.suspend(&format!(
+            Some(Failure::Shortage) if error.lacks_descriptors() => self.machine.suspend(&format!(
+                "its state machine has no file descriptor: {error}; it continues once there is one"
+            )),
+            Some(Failure::Shortage) => self.machine.suspend(&format!(
                 "its state machine has no disk space: {error}; it continues once there is room"
             )),
             None => self.machine.stop_because(&format!(

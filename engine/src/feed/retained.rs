@@ -213,6 +213,7 @@ impl Retained {
         buffer.resize(length, 0);
         self.files.read(file, offset, &mut buffer).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof => MachineError::damaged(error),
+            _ if coracle_wal::is_unreadable(&error) => MachineError::damaged(error),
             _ => MachineError::failed(error),
         })?;
         Ok(buffers::share(buffer))

@@ -281,10 +281,22 @@ impl MachineError {
     /// exceeded quota. The replica then continues once there is room.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
+        self.io_errors().any(|it| {
+            matches!(it.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+        })
+    }
+
+    /// Returns true if the process or the system has run out of file descriptors.
+    pub(crate) fn lacks_descriptors(&self) -> bool {
+        const ENFILE: i32 = 23;
+        const EMFILE: i32 = 24;
+        self.io_errors().any(|it| matches!(it.raw_os_error(), Some(ENFILE | EMFILE)))
+    }
+
+    fn io_errors(&self) -> impl Iterator<Item = &io::Error> {
         let cause: &(dyn StdError + 'static) = &*self.cause;
         std::iter::successors(Some(cause), |&error| error.source())
-            .filter_map(|error| error.downcast_ref().map(io::Error::kind))
-            .any(|kind| matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+            .filter_map(|it| it.downcast_ref())
     }
 
     /// Says that the damage is in files that other shards use too, so this shard may be intact.

@@ -193,14 +193,63 @@ fn a_tree_stays_in_place_if_a_copy_would_lack_an_only_copy() {
 }
 
 #[test]
-fn a_damaged_shard_that_is_deleted_is_gone_after_the_next_start() {
+fn deleting_a_damaged_shard_repairs_its_tree() {
+    for has_peers in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        fill(machines(&node(dir.path(), facts(1, has_peers))));
+        damage_values(dir.path(), 2);
+        let trees = node(dir.path(), facts(1, has_peers));
+        let neighbour = machine(&trees, 0).unwrap();
+        (0..2).for_each(|_| assert!(trees.remove(&[ShardId(2)]).unwrap_err().is_damage()));
+        assert!(neighbour.check().unwrap_err().is_damage());
+        drop(neighbour);
+        trees.remove(&[ShardId(2)]).unwrap();
+        assert_eq!(whole(&trees), [true, true, false, true, true, true]);
+    }
+}
+
+#[test]
+fn a_running_node_keeps_its_intact_shards_until_there_is_room_to_copy_them() {
+    static FREE: AtomicU64 = AtomicU64::new(1 << 40);
+    let dir = tempfile::tempdir().unwrap();
+    let trees = node(dir.path(), facts(1, true));
+    trees.free_bytes.set(|_| Ok(FREE.load(Ordering::SeqCst))).unwrap();
+    fill(machines(&trees));
+    FREE.store(0, Ordering::SeqCst);
+    trees.mark_damaged(ShardId(5));
+    let error = machine(&trees, 5).err().unwrap().to_string();
+    assert!(error.ends_with("MiB of free disk space"), "{error}");
+    assert_eq!(contents(&machine(&trees, 0).unwrap()), model(0));
+    FREE.store(1 << 40, Ordering::SeqCst);
+    machine(&trees, 5).unwrap();
+    assert_eq!(whole(&trees), [true, true, true, true, true, false]);
+}
+
+#[test]
+fn a_bad_block_in_an_only_copy_does_not_keep_the_other_shards_from_starting() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(machines(&node(dir.path(), facts(2, false))));
+    damage_values(dir.path(), 0);
+    let trees = node(dir.path(), facts(2, false));
+    for shard in [2, 5] {
+        assert_eq!(contents(&machine(&trees, shard).unwrap()), model(shard as u8));
+    }
+    assert!(machine(&trees, 0).unwrap().records().unwrap_err().is_damage());
+}
+
+#[test]
+fn an_io_error_in_a_compaction_is_damage_only_if_a_table_cannot_be_read() {
     let dir = tempfile::tempdir().unwrap();
     fill(machines(&node(dir.path(), facts(1, true))));
-    damage_values(dir.path(), 2);
-    let remove = || node(dir.path(), facts(1, true)).remove(&[ShardId(2)]);
-    assert!(remove().unwrap_err().is_damage());
-    remove().unwrap();
-    assert_eq!(whole(&node(dir.path(), facts(1, true))), [true, true, false, true, true, true]);
+    let tree = Database::without_threads(&dir.path().join("state/store"), ROOMY).unwrap();
+    let diagnose =
+        || database::diagnose(&tree, std::io::Error::from_raw_os_error(libc::EIO).into());
+    assert!(!diagnose().can_heal());
+    // Nothing is mapped at the start of this file, so a read fails like that of a bad sector.
+    let table = tree.tables().iter().next().unwrap().path.clone();
+    fs::remove_file(&*table).unwrap();
+    std::os::unix::fs::symlink("/proc/self/mem", &*table).unwrap();
+    assert!(diagnose().is_damage());
 }
 
 #[test]

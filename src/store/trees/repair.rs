@@ -1,12 +1,12 @@
 //! Opens the trees of a node, and repairs them after damage or a full disk.
 //!
 //! A shard that finds damage only marks its tree, which keeps serving the others. The tree fails when
-//! that shard may be rebuilt.
+//! that shard may be rebuilt, or is deleted.
 //!
 //! A tree that has failed is opened again once all its machines are closed. If it is damaged, it is
 //! first replaced by a [copy](rescue) of its intact shards, provided that other nodes have the rest.
 
-use std::cell::LazyCell;
+use std::cell::{Cell, LazyCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex, TryLockError};
@@ -29,6 +29,8 @@ pub(super) struct Repairs {
     opened: Mutex<BTreeSet<ShardId>>,
     /// The shards that have no other replica.
     only_copies: Mutex<BTreeSet<ShardId>>,
+    /// The trees that have been closed since the node started.
+    reopened: Mutex<BTreeSet<u16>>,
     /// By the number of the tree.
     trees: Mutex<BTreeMap<u16, Repair>>,
 }
@@ -39,6 +41,8 @@ enum Repair {
     Begun,
     /// The files had to stay in place at this time, for the sake of an only copy.
     Failed(Instant),
+    /// The disk had no room for the copy at this time.
+    NoRoom(Instant),
 }
 
 impl Trees {
@@ -60,7 +64,12 @@ impl Trees {
         {
             // The replica stays suspended, so that it does not count as healthy.
             let kept = self.only_copies(|shard| self.home(shard, count) == number);
-            let cause = format_args!("a repair would lose {}", describe(&kept));
+            let cause = match self.repair(number) {
+                Some(Repair::NoRoom(_)) => {
+                    format!("a repair needs {} MiB of free disk space", room_for_copy(&tree) >> 20)
+                }
+                _ => format!("a repair would lose {}", describe(&kept)),
+            };
             return Err(StorageError::damaged(&tree.path, cause).into());
         }
         Ok(tree)
@@ -77,8 +86,8 @@ impl Trees {
         let (mut slot, marked) = (lock(slot), damage::marked(&path));
         if let Some(tree) = &*slot
             && marked.contains(&shard)
-            && self.can_rebuild(|shard| marked.contains(&shard))
-            && !self.has_repair_failed(number)
+            && self.only_copies(|shard| marked.contains(&shard)).is_empty()
+            && !self.would_fail_again(number, tree)
         {
             lock(&self.repairs.trees).insert(number, Repair::Begun);
             tree.fail(StorageError::damaged(&path, format_args!("shard {shard} cannot be read")));
@@ -99,23 +108,36 @@ impl Trees {
                 damage::unmark(&path)?;
             }
             lock(&self.repairs.trees).remove(&number);
+            lock(&self.repairs.reopened).insert(number);
             *slot = None;
         }
         Ok(())
     }
 
-    fn has_repair_failed(&self, number: u16) -> bool {
-        let repair = lock(&self.repairs.trees).get(&number).copied();
-        matches!(repair, Some(Repair::Failed(time)) if time.elapsed() < FAILED_REPAIR_PAUSE)
+    fn repair(&self, number: u16) -> Option<Repair> {
+        lock(&self.repairs.trees).get(&number).copied()
     }
 
-    /// Returns the tree of a shard that is being deleted, which is no reason to rebuild the others.
+    fn would_fail_again(&self, number: u16, tree: &Database) -> bool {
+        match self.repair(number) {
+            Some(Repair::NoRoom(_)) if tree.has_room(room_for_copy(tree)).unwrap_or(false) => false,
+            Some(Repair::Failed(time) | Repair::NoRoom(time)) => {
+                time.elapsed() < FAILED_REPAIR_PAUSE
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns the tree of a shard that is being deleted. If the shard has marked it, its keys cannot
+    /// be deleted one by one, so a repair leaves them behind.
     pub(in crate::store) fn forget(&self, shard: ShardId) -> Result<Arc<Database>, MachineError> {
         self.set_only_copy(shard, false);
         lock(&self.repairs.opened).remove(&shard);
-        let found = self.of(shard, None);
-        lock(&self.repairs.opened).remove(&shard);
-        Ok(found?.tree)
+        let (number, count, _) = self.locate(shard, None)?;
+        if damage::marked(&self.path(number)).contains(&shard) {
+            self.close_to_heal(number, shard)?;
+        }
+        self.tree(number, count, None)
     }
 
     /// Returns one of `count` trees, and opens it if necessary.
@@ -131,14 +153,8 @@ impl Trees {
             return Ok(Arc::clone(tree));
         }
         let may_hold = |shard| self.home(shard, count) == number;
-        let mut marked = damage::marked(&self.path(number));
         let tree =
             self.open_or_replace(number, true, may_hold, || self.start(number, count, memory_mib))?;
-        if self.has_repair_failed(number) {
-            // These still need it. An only copy may have been repaired by hand.
-            marked.retain(|shard| !lock(&self.repairs.only_copies).contains(shard));
-            marked.into_iter().for_each(|shard| damage::mark_shard(&tree.path, shard));
-        }
         Ok(Arc::clone(slot.insert(Arc::new(tree))))
     }
 
@@ -152,19 +168,33 @@ impl Trees {
         open: impl Fn() -> Result<T, MachineError>,
     ) -> Result<T, MachineError> {
         let path = self.path(number);
+        let (marked, is_start) =
+            (damage::marked(&path), !lock(&self.repairs.reopened).contains(&number));
         let required = LazyCell::new(|| self.only_copies(may_hold));
-        let can_rebuild = || may_replace && (self.node.has_peers)();
+        let has_peers = LazyCell::new(&*self.node.has_peers);
+        // Without peers, only a deleted shard is not required.
+        let is_unwanted = |shard: &ShardId| !required.contains(shard);
+        let can_rebuild =
+            || may_replace && (*has_peers || !is_start && marked.iter().any(is_unwanted));
         let copy = |to: &Path| {
-            let (options, marked) = (self.options(self.node.cores, None), damage::marked(&path));
-            Ok(rescue::copy(&path, to, options, &marked, &required)?)
+            Ok(rescue::copy(&path, to, self.options(self.node.cores, None), &marked, &required)?)
         };
-        let must_stay = || {
-            if !required.is_empty() {
-                lock(&self.repairs.trees).insert(number, Repair::Failed(Instant::now()));
+        let has_stayed = Cell::new(false);
+        let must_stay = |lacks_room: bool| {
+            // The intact shards have no permit for a rebuild. A start cannot wait for room.
+            has_stayed.set(!required.is_empty() || !*has_peers || lacks_room && !is_start);
+            if has_stayed.get() {
+                let repair = if lacks_room { Repair::NoRoom } else { Repair::Failed };
+                lock(&self.repairs.trees).insert(number, repair(Instant::now()));
             }
-            !required.is_empty()
+            has_stayed.get()
         };
-        damage::open_shared(&path, can_rebuild, must_stay, copy, open).map_err(|error| {
+        let opened = damage::open_shared(&path, can_rebuild, must_stay, copy, open);
+        // These still need the repair. An only copy may have been repaired by hand.
+        for shard in marked.iter().filter(|shard| has_stayed.get() && is_unwanted(shard)) {
+            damage::mark_shard(&path, *shard);
+        }
+        opened.map_err(|error| {
             if !(error.is_damage() && can_rebuild()) || required.is_empty() {
                 return error;
             }
@@ -179,7 +209,17 @@ impl Trees {
     }
 
     fn only_copies(&self, is_wanted: impl Fn(ShardId) -> bool) -> BTreeSet<ShardId> {
-        lock(&self.repairs.only_copies).iter().copied().filter(|shard| is_wanted(*shard)).collect()
+        let mut shards = lock(&self.repairs.only_copies).clone();
+        if !(self.node.has_peers)() {
+            shards.extend(&*lock(&self.repairs.opened));
+        }
+        shards.retain(|shard| is_wanted(*shard));
+        shards
+    }
+
+    fn number_of(&self, shard: ShardId) -> Option<u16> {
+        let Layout::Trees(count) = *lock(&self.layout) else { return None };
+        Some(self.home(shard, count))
     }
 
     /// Returns true if other nodes have all the shards that are `affected`.
@@ -199,8 +239,8 @@ impl Trees {
     /// Records that `shard` has found damage. A tree that has failed reports damage to all its shards,
     /// so then only the copy can tell which are intact.
     pub(in crate::store) fn mark_damaged(&self, shard: ShardId) {
-        let Layout::Trees(count) = *lock(&self.layout) else { return };
-        let slot = lock(&self.slots[usize::from(self.home(shard, count))]);
+        let Some(number) = self.number_of(shard) else { return };
+        let slot = lock(&self.slots[usize::from(number)]);
         if let Some(tree) = slot.as_ref().filter(|tree| tree.check().is_ok()) {
             damage::mark_shard(&tree.path, shard);
         }
@@ -209,8 +249,7 @@ impl Trees {
     /// Returns true if `shard` has not marked its tree, and that runs or is ready for a repair that
     /// has begun. The shard's next request for the tree then starts no other repair.
     pub(in crate::store) fn can_resume(&self, shard: ShardId) -> bool {
-        let Layout::Trees(count) = *lock(&self.layout) else { return false };
-        let number = self.home(shard, count);
+        let Some(number) = self.number_of(shard) else { return false };
         let slot = self.slots[usize::from(number)].try_lock();
         let Ok(Some(tree)) = slot.as_deref() else { return false };
         if damage::marked(&tree.path).contains(&shard) {
@@ -220,9 +259,12 @@ impl Trees {
             lock(&self.repairs.opened).remove(&shard);
             return true;
         }
-        Arc::strong_count(tree) == 1
-            && lock(&self.repairs.trees).get(&number) == Some(&Repair::Begun)
+        Arc::strong_count(tree) == 1 && self.repair(number) == Some(Repair::Begun)
     }
+}
+
+fn room_for_copy(tree: &Database) -> u64 {
+    tree.tables().bytes() + tree.disk_use().reserve_bytes
 }
 
 fn describe(only_copies: &BTreeSet<ShardId>) -> String {

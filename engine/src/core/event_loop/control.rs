@@ -227,7 +227,10 @@ impl<E: Env> Core<E> {
             }
             Event::MachineOpened(opened) => self.lifecycle().on_opened(*opened),
             Event::MachineReopened(shard) => self.healing().on_reopened(*shard),
-            Event::FilesDeleted(is_done) => self.lifecycle().on_files_deleted(*is_done),
+            Event::FilesDeleted(is_done) => {
+                self.lifecycle().on_files_deleted(*is_done);
+                self.healing().state.note_deletion(*is_done);
+            }
         }
     }
 

@@ -52,6 +52,8 @@ pub(crate) struct HealingState {
     permits: BTreeMap<ShardId, (NodeId, Duration)>,
     /// Whether a machine has failed since the others were asked to check their files.
     wants_check: bool,
+    /// The number of attempts in a row that have failed to delete the files of dropped replicas.
+    failed_deletions: u64,
 }
 
 /// The next attempt to open a machine.
@@ -92,6 +94,12 @@ impl BackOff {
 }
 
 impl HealingState {
+    /// A failed deletion may have begun a repair of shared files, for which idle machines must close.
+    pub(crate) fn note_deletion(&mut self, is_done: bool) {
+        self.failed_deletions = if is_done { 0 } else { self.failed_deletions + 1 };
+        self.wants_check |= self.failed_deletions.is_power_of_two();
+    }
+
     /// Schedules an attempt for a machine that has failed, unless there is one.
     pub(crate) fn note(&mut self, shard: ShardId, failure: Failure, now: Duration) {
         self.failed.entry(shard).or_insert_with(|| {
@@ -302,7 +310,7 @@ mod tests {
         assert!(pauses.is_sorted());
         assert_eq!((pauses[0], pauses[99]), (REOPEN_PAUSE_MIN, REOPEN_PAUSE_MAX));
         back_off.rebuilds = 100;
-        assert_eq!(back_off.pause(Failure::DiskFull, now), REOPEN_PAUSE_MAX);
+        assert_eq!(back_off.pause(Failure::Shortage, now), REOPEN_PAUSE_MAX);
         assert_eq!(back_off.pause(Failure::Damage, now), REBUILD_PAUSE_MAX);
         back_off.is_unfinished = true;
         assert_eq!(back_off.pause(Failure::Damage, now), REOPEN_PAUSE_MAX);

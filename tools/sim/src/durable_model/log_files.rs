@@ -29,9 +29,11 @@ impl LogFiles {
 
     /// Records a call, and fails it if it is trapped.
     fn call(&self, model: &mut Model, call: Call) -> io::Result<()> {
+        const EIO: i32 = 5;
         model.call(self.place, call).map_err(|error| {
             model.note(self.place, "durable.log.error");
             match error.is_damage() {
+                true if model.rng.bool() => io::Error::from_raw_os_error(EIO),
                 true => io::Error::new(io::ErrorKind::UnexpectedEof, INJECTED),
                 false if error.is_disk_full() => disk_full(),
                 false => io::Error::other(INJECTED),
