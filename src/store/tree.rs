@@ -439,6 +439,8 @@ impl Tree {
 
     /// Writes a generation to disk, as one new run of level 0.
     pub fn store(&self, sealed: Sealed) -> lsm_tree::Result<()> {
+        // The generation has the records that say where the feeds end.
+        self.feeds.sync()?;
         let _flushes = self.pause_flushes();
         // Each buffer is sorted just before it is written, which finds it in the processor's cache.
         let items = sealed.shards.iter().flat_map(|(shard, _, buffer)| {

@@ -109,7 +109,8 @@ impl DurableMachine for Parts {
 
     fn flush(&mut self) -> Result<(), MachineError> {
         self.services.feed_mut().map_or(Ok(()), History::sync)?;
-        self.machine.flush()
+        self.machine.flush()?;
+        self.services.feed().map_or(Ok(()), History::check_synced)
     }
 
     fn view(&mut self) -> Result<Box<dyn StateView>, MachineError> {

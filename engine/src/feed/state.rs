@@ -315,6 +315,16 @@ impl History {
         Ok(self.segments.sync()?)
     }
 
+    /// Fails if a machine that has just been flushed has left the files unsynced.
+    pub(crate) fn check_synced(&self) -> Result<(), MachineError> {
+        match self.segments.writer.unsynced.awaits_machine() {
+            true => Err(MachineError::failed(
+                "it has a `feed_sync`, but its `flush` has not called `FeedSync::sync`",
+            )),
+            false => Ok(()),
+        }
+    }
+
     /// Returns true if another flush of a machine that is durable up to `flushed` would let enough
     /// files be removed.
     pub(crate) fn wants_flush(&self, flushed: LogIndex, machine: DiskUse) -> bool {

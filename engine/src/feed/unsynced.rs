@@ -63,6 +63,11 @@ impl Unsynced {
         by_file(&mut std::mem::take(&mut self.extents)).try_for_each(|it| sync_file(files, it))
     }
 
+    /// Returns true if the machine has not begun to sync all writes that were handed over.
+    pub(super) fn awaits_machine(&self) -> bool {
+        self.handed_over.as_ref().is_some_and(|it| !it.extents.is_empty())
+    }
+
     /// Leaves the writes to the machine's next sync.
     pub(super) fn hand_over(&mut self, files: &Arc<dyn HistoryFiles>, machine: &FeedSync) {
         if self.extents.is_empty() {

@@ -127,8 +127,10 @@ pub trait DurableMachine: Send + 'static {
     }
 
     /// Returns a handle whose [`sync`](FeedSync::sync) the machine calls between a commit and the
-    /// moment at which that commit can survive a crash, also in [`flush`](Self::flush). It is called
-    /// when the machine is opened, and after each [`clear`](Self::clear).
+    /// moment at which that commit can survive a crash, also in [`flush`](Self::flush). A flush that
+    /// omits the call stops the replica. This method is called when the machine is opened, and after
+    /// each [`clear`](Self::clear).
+    ///
     /// With the default, `None`, the records of a machine that
     /// [stores unflushed commits](Self::stores_unflushed_commits) hold copies of its newest events.
     fn feed_sync(&self) -> Option<FeedSync> {
