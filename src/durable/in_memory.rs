@@ -218,7 +218,8 @@ fn read_item(file: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
 /// Syncs the name of `path`. Even a full disk stops the replica, because opening it again would repeat
 /// the sync.
 fn sync_once(path: &Path) -> Result<(), MachineError> {
-    sync_name(path).map_err(|error| MachineError::failed(cannot("sync", path)(error).to_string()))
+    let dir = File::open(path.parent().unwrap_or(path)).map_err(cannot("open", path))?;
+    dir.sync_all().map_err(|error| MachineError::failed(cannot("sync", path)(error).to_string()))
 }
 
 impl<M: StateMachine + Send> DurableMachine for InMemory<M> {

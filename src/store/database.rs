@@ -1,19 +1,17 @@
 //! An open tree, with the threads that flush and compact it.
 
-use std::fs::File;
+use std::mem;
 use std::ops::Deref;
 use std::panic::{self, AssertUnwindSafe};
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
-use std::{io, mem};
 
 use coracle_wal::is_unreadable;
 
 use super::bulk;
 use super::error::StorageError;
-use super::files;
 use super::garbage::{Collector, Urgency};
 use super::levels::{self, Step};
 use super::limits::{
@@ -21,6 +19,7 @@ use super::limits::{
 };
 use super::options::Options;
 use super::tree::{State, Totals, Tree};
+use super::{files, integrity};
 use crate::io::fork::LockedFile;
 
 /// Dropping it waits for the threads, and does not flush: the Raft log has the recent writes.
@@ -102,13 +101,12 @@ impl Drop for Database {
     }
 }
 
-/// Tells a bad sector from a failed write, which has the same code and must not be retried.
+/// Finds the cause of an error in a thread. The other threads end first, because that can take long.
 pub(super) fn diagnose(tree: &Tree, error: lsm_tree::Error) -> StorageError {
-    let read = |table: &lsm_tree::Table| io::copy(&mut File::open(&*table.path)?, &mut io::sink());
-    let has_bad_sector = matches!(&error, lsm_tree::Error::Io(error) if is_unreadable(error))
-        && tree.tables().iter().any(|table| read(table).is_err_and(|it| is_unreadable(&it)))
-        && tree.is_list_synced();
-    if has_bad_sector { tree.read_error(error) } else { tree.error(error) }
+    tree.update(|state| state.is_closing = true);
+    let may_be_read = matches!(&error, lsm_tree::Error::Io(error) if is_unreadable(error))
+        && tree.is_list_synced().unwrap_or(false);
+    if may_be_read { integrity::diagnose(&tree.path, error) } else { tree.error(error) }
 }
 
 /// Writes each generation to disk when it is due.

@@ -226,7 +226,7 @@ impl StorageError {
             lsm_tree::Error::Io(error) => match error.kind() {
                 InvalidData | NotFound | UnexpectedEof => Self::damaged(path, error),
                 StorageFull | QuotaExceeded => Self::full(path),
-                _ => match error.raw_os_error() {
+                _ => match coracle_wal::system_code(&error) {
                     Some(code @ (libc::EMFILE | libc::ENFILE)) => {
                         Self { cause: Cause::NoDescriptor(code), ..Self::failed(path, error) }
                     }

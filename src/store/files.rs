@@ -48,8 +48,8 @@ pub(super) fn exists(path: &Path) -> io::Result<bool> {
 }
 
 /// Returns true if the tree in `path` would open with this version of its list of tables.
-pub(super) fn names_version(path: &Path, version: u64) -> bool {
-    fs::read(path.join(CURRENT_VERSION_FILE)).is_ok_and(|it| it.starts_with(&version.to_le_bytes()))
+pub(super) fn names_version(path: &Path, version: u64) -> io::Result<bool> {
+    fs::read(path.join(CURRENT_VERSION_FILE)).map(|it| it.starts_with(&version.to_le_bytes()))
 }
 
 pub(super) fn is_empty(path: &Path) -> io::Result<bool> {
@@ -64,7 +64,10 @@ fn entries(dir: &Path) -> io::Result<impl Iterator<Item = io::Result<fs::DirEntr
 /// Locks the directory until the result is dropped. After a restart within one process, the
 /// previous tree may still be finishing a compaction.
 pub(super) fn lock(path: &Path) -> Result<LockedFile, StorageError> {
-    let directory = File::open(path).map_err(|error| StorageError::failed(path, error))?;
+    let directory = File::open(path).map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => StorageError::failed(path, error),
+        _ => StorageError::of(path, error),
+    })?;
     let start = Instant::now();
     loop {
         match directory.try_lock() {
@@ -104,7 +107,7 @@ pub(super) fn open(
         .index_block_partitioning_policy(PinningPolicy::new([false, true]))
         .filter_block_partitioning_policy(PinningPolicy::new([false, true]))
         .open()
-        .map_err(|error| StorageError::of(path, error))?;
+        .map_err(|error| integrity::diagnose(path, error))?;
     seqno.set(tree.get_highest_persisted_seqno().map_or(0, |highest| highest + 1));
     Ok((tree, seqno))
 }

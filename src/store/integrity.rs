@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use bytes::{Buf, TryGetError};
+use coracle_wal::is_unreadable;
 use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::file::{CURRENT_VERSION_FILE, TABLES_FOLDER};
 
@@ -13,7 +14,7 @@ use super::error::StorageError;
 
 /// Fails unless the tree in `path` is safe to open. Ignores the unlisted tables that a crash leaves.
 pub(super) fn check(path: &Path) -> Result<(), StorageError> {
-    let failed = |error| StorageError::of(path, error);
+    let failed = |error: io::Error| diagnose(path, error.into());
     let Some(tables) = listed_tables(path).map_err(failed)? else {
         return Err(StorageError::damaged(path, "its list of tables is missing or corrupt"));
     };
@@ -26,6 +27,16 @@ pub(super) fn check(path: &Path) -> Result<(), StorageError> {
         }
     }
     Ok(())
+}
+
+/// Like [`StorageError::of`], but reads the files to tell a bad sector from a failed write, which has
+/// the same code and must not be retried.
+pub(super) fn diagnose(path: &Path, error: lsm_tree::Error) -> StorageError {
+    let read = |file: fs::DirEntry| io::copy(&mut File::open(file.path())?, &mut io::sink());
+    let dirs = [path.to_owned(), path.join(TABLES_FOLDER)].into_iter().flat_map(fs::read_dir);
+    let has_bad_sector = matches!(&error, lsm_tree::Error::Io(error) if is_unreadable(error))
+        && dirs.flatten().flatten().any(|file| read(file).is_err_and(|it| is_unreadable(&it)));
+    if has_bad_sector { StorageError::of_read(path, error) } else { StorageError::of(path, error) }
 }
 
 /// Returns the tables in use, or `None` if their list is damaged. `lsm-tree` writes a checksum of the

@@ -374,7 +374,7 @@ impl Tree {
     }
 
     /// Returns false if a newer list of tables is in place than the last one that was synced.
-    pub fn is_list_synced(&self) -> bool {
+    pub fn is_list_synced(&self) -> io::Result<bool> {
         let (_compactions, _flushes) = (self.pause_compactions(), self.pause_flushes());
         files::names_version(&self.path, self.lsm.current_version().id())
     }

@@ -209,6 +209,38 @@ fn deleting_a_damaged_shard_repairs_its_tree() {
 }
 
 #[test]
+fn a_single_node_whose_compaction_has_found_damage_continues_once_that_shard_is_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let trees = node(dir.path(), facts(1, false));
+    fill(machines(&trees));
+    damage_values(dir.path(), 2);
+    fail_compaction(&trees);
+    assert!(!trees.can_resume(ShardId(0)));
+    trees.remove(&[ShardId(2)]).unwrap();
+    assert!(trees.can_resume(ShardId(0)));
+    assert_eq!(whole(&trees), [true, true, false, true, true, true]);
+}
+
+fn fail_compaction(trees: &Trees) {
+    let tree = trees.of(ShardId(0), None).unwrap().tree;
+    tree.fail(StorageError::damaged(&tree.path, "a block has a wrong checksum"));
+}
+
+#[test]
+fn only_a_restart_rebuilds_all_shards_if_there_is_no_room_for_a_copy() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(machines(&node(dir.path(), facts(1, true))));
+    for is_restart in [false, true] {
+        let trees = node(dir.path(), facts(1, true));
+        trees.free_bytes.set(|_| Ok(0)).unwrap();
+        if !is_restart {
+            fail_compaction(&trees);
+        }
+        assert_eq!(whole(&trees), [!is_restart; 6]);
+    }
+}
+
+#[test]
 fn a_running_node_keeps_its_intact_shards_until_there_is_room_to_copy_them() {
     static FREE: AtomicU64 = AtomicU64::new(1 << 40);
     let dir = tempfile::tempdir().unwrap();

@@ -17,7 +17,7 @@ use crate::ShardId;
 use crate::durable::{MachineError, damage};
 use crate::store::database::Database;
 use crate::store::error::StorageError;
-use crate::store::limits::FAILED_REPAIR_PAUSE;
+use crate::store::limits::{FAILED_REPAIR_PAUSE, ROOM_MARGIN_BYTES};
 use crate::store::rescue;
 use crate::store::tree::lock;
 
@@ -41,8 +41,8 @@ enum Repair {
     Begun,
     /// The files had to stay in place at this time, for the sake of an only copy.
     Failed(Instant),
-    /// The disk had no room for the copy at this time.
-    NoRoom(Instant),
+    /// The disk had no room for the copy at this time, with this many bytes free.
+    NoRoom(Instant, u64),
 }
 
 impl Trees {
@@ -65,7 +65,7 @@ impl Trees {
             // The replica stays suspended, so that it does not count as healthy.
             let kept = self.only_copies(|shard| self.home(shard, count) == number);
             let cause = match self.repair(number) {
-                Some(Repair::NoRoom(_)) => {
+                Some(Repair::NoRoom(..)) => {
                     format!("a repair needs {} MiB of free disk space", room_for_copy(&tree) >> 20)
                 }
                 _ => format!("a repair would lose {}", describe(&kept)),
@@ -97,13 +97,13 @@ impl Trees {
         {
             if error.is_damage() {
                 damage::mark(&tree.path);
-            } else if !tree.is_list_synced() {
+            } else if !tree.is_list_synced().map_err(|error| tree.error(error))? {
                 return Err(StorageError::failed(
                     &tree.path,
                     "its list of tables could not be synced",
                 )
                 .into());
-            } else if !marked.is_empty() {
+            } else if damage::is_marked(&path) {
                 // A full disk permits no rebuild. The damage is found again.
                 damage::unmark(&path)?;
             }
@@ -119,9 +119,15 @@ impl Trees {
     }
 
     fn would_fail_again(&self, number: u16, tree: &Database) -> bool {
+        let needed = room_for_copy(tree);
         match self.repair(number) {
-            Some(Repair::NoRoom(_)) if tree.has_room(room_for_copy(tree)).unwrap_or(false) => false,
-            Some(Repair::Failed(time) | Repair::NoRoom(time)) => {
+            // Under a quota, the disk seems to have room all along.
+            Some(Repair::NoRoom(_, free))
+                if free < needed && tree.free_bytes().is_ok_and(|now| now >= needed) =>
+            {
+                false
+            }
+            Some(Repair::Failed(time) | Repair::NoRoom(time, _)) => {
                 time.elapsed() < FAILED_REPAIR_PAUSE
             }
             _ => false,
@@ -134,10 +140,30 @@ impl Trees {
         self.set_only_copy(shard, false);
         lock(&self.repairs.opened).remove(&shard);
         let (number, count, _) = self.locate(shard, None)?;
-        if damage::marked(&self.path(number)).contains(&shard) {
+        if self.has_stopped_for_good(number, count) {
+            damage::mark_shard(&self.path(number), shard);
+        }
+        // A repair would drop the other marked shards too, so it waits for their permits.
+        let marked = damage::marked(&self.path(number));
+        if marked.contains(&shard)
+            && !marked.iter().any(|other| lock(&self.repairs.opened).contains(other))
+        {
             self.close_to_heal(number, shard)?;
         }
         self.tree(number, count, None)
+    }
+
+    /// Returns true if a compaction has found damage, and none of the tree's shards can get a permit.
+    fn has_stopped_for_good(&self, number: u16, count: u16) -> bool {
+        let slot = self.slots[usize::from(number)].try_lock();
+        let Ok(Some(tree)) = slot.as_deref() else { return false };
+        if !tree.check().is_err_and(|it| it.is_damage()) || self.would_fail_again(number, tree) {
+            return false;
+        }
+        let only_copies = self.only_copies(|_| true);
+        lock(&self.repairs.opened)
+            .difference(&only_copies)
+            .all(|it| self.home(*it, count) != number)
     }
 
     /// Returns one of `count` trees, and opens it if necessary.
@@ -176,20 +202,28 @@ impl Trees {
         let is_unwanted = |shard: &ShardId| !required.contains(shard);
         let can_rebuild =
             || may_replace && (*has_peers || !is_start && marked.iter().any(is_unwanted));
-        let copy = |to: &Path| {
-            Ok(rescue::copy(&path, to, self.options(self.node.cores, None), &marked, &required)?)
-        };
+        let options = self.options(self.node.cores, None);
+        let copy = |to: &Path| Ok(rescue::copy(&path, to, options, &marked, &required)?);
         let has_stayed = Cell::new(false);
         let must_stay = |lacks_room: bool| {
             // The intact shards have no permit for a rebuild. A start cannot wait for room.
             has_stayed.set(!required.is_empty() || !*has_peers || lacks_room && !is_start);
             if has_stayed.get() {
-                let repair = if lacks_room { Repair::NoRoom } else { Repair::Failed };
-                lock(&self.repairs.trees).insert(number, repair(Instant::now()));
+                let repair = match lacks_room {
+                    true => {
+                        Repair::NoRoom(Instant::now(), (options.free_bytes)(&path).unwrap_or(0))
+                    }
+                    false => Repair::Failed(Instant::now()),
+                };
+                lock(&self.repairs.trees).insert(number, repair);
             }
             has_stayed.get()
         };
         let opened = damage::open_shared(&path, can_rebuild, must_stay, copy, open);
+        if has_stayed.get() && required.is_empty() {
+            // For the next start, even if a compaction has found the damage.
+            damage::mark(&path);
+        }
         // These still need the repair. An only copy may have been repaired by hand.
         for shard in marked.iter().filter(|shard| has_stayed.get() && is_unwanted(shard)) {
             damage::mark_shard(&path, *shard);
@@ -264,7 +298,7 @@ impl Trees {
 }
 
 fn room_for_copy(tree: &Database) -> u64 {
-    tree.tables().bytes() + tree.disk_use().reserve_bytes
+    tree.tables().bytes() + tree.disk_use().reserve_bytes + ROOM_MARGIN_BYTES
 }
 
 fn describe(only_copies: &BTreeSet<ShardId>) -> String {
