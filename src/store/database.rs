@@ -9,6 +9,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use coracle_wal::is_unreadable;
+use lsm_tree::AbstractTree;
 
 use super::bulk;
 use super::error::StorageError;
@@ -62,6 +63,23 @@ impl Database {
         Ok(Self { tree, threads: Vec::new(), _lock: lock })
     }
 
+    /// Ends the threads, and undoes an update of the list of tables that has run out of descriptors.
+    /// The new list may be in use already, and another thread may then have overwritten it.
+    pub fn stop(&mut self) -> Result<(), StorageError> {
+        // A running compaction is not interrupted: `lsm-tree` would install its partial output.
+        self.tree.update(|state| state.is_closing = true);
+        for thread in self.threads.drain(..) {
+            drop(thread.join());
+        }
+        let failed = |error| self.error(error);
+        if self.check().is_err_and(|it| it.lacks_descriptors())
+            && !self.is_list_synced().map_err(failed)?
+        {
+            files::name_version(&self.path, self.lsm.current_version().id()).map_err(failed)?;
+        }
+        Ok(())
+    }
+
     fn spawn(
         &mut self,
         name: &str,
@@ -93,10 +111,8 @@ impl Deref for Database {
 
 impl Drop for Database {
     fn drop(&mut self) {
-        // A running compaction is not interrupted: `lsm-tree` would install its partial output.
-        self.tree.update(|state| state.is_closing = true);
-        for thread in self.threads.drain(..) {
-            drop(thread.join());
+        if let Err(error) = self.stop() {
+            tracing::error!(%error, "the store could not be closed cleanly");
         }
     }
 }

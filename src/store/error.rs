@@ -194,6 +194,10 @@ impl StorageError {
         self.cause == Cause::Damage
     }
 
+    pub(super) fn lacks_descriptors(&self) -> bool {
+        matches!(self.cause, Cause::NoDescriptor(_))
+    }
+
     /// Returns true if the tree may be opened again without a restart.
     pub(super) fn can_heal(&self) -> bool {
         self.cause != Cause::Other
@@ -226,8 +230,8 @@ impl StorageError {
             lsm_tree::Error::Io(error) => match error.kind() {
                 InvalidData | NotFound | UnexpectedEof => Self::damaged(path, error),
                 StorageFull | QuotaExceeded => Self::full(path),
-                _ => match coracle_wal::system_code(&error) {
-                    Some(code @ (libc::EMFILE | libc::ENFILE)) => {
+                _ => match lack_of_descriptors(&error) {
+                    Some(code) => {
                         Self { cause: Cause::NoDescriptor(code), ..Self::failed(path, error) }
                     }
                     _ => Self::failed(path, error),
@@ -242,6 +246,14 @@ impl StorageError {
             error => Self::damaged(path, format_args!("{error:?}")),
         }
     }
+}
+
+/// Returns the system's code. Some errors of `lsm-tree` have it only in their text.
+fn lack_of_descriptors(error: &io::Error) -> Option<i32> {
+    let text = error.to_string();
+    [libc::EMFILE, libc::ENFILE]
+        .into_iter()
+        .find(|code| text.contains(&io::Error::from_raw_os_error(*code).to_string()))
 }
 
 impl From<StorageError> for MachineError {

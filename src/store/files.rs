@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Instant;
 
 use lsm_tree::config::{BlockSizePolicy, PinningPolicy};
-use lsm_tree::file::{CURRENT_VERSION_FILE, TABLES_FOLDER};
+use lsm_tree::file::{CURRENT_VERSION_FILE, TABLES_FOLDER, rewrite_atomic};
 use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, SequenceNumberCounter};
 use rustix::fs::Advice;
 
@@ -50,6 +50,14 @@ pub(super) fn exists(path: &Path) -> io::Result<bool> {
 /// Returns true if the tree in `path` would open with this version of its list of tables.
 pub(super) fn names_version(path: &Path, version: u64) -> io::Result<bool> {
     fs::read(path.join(CURRENT_VERSION_FILE)).map(|it| it.starts_with(&version.to_le_bytes()))
+}
+
+/// Makes the tree in `path` open with this version of its list of tables, durably.
+pub(super) fn name_version(path: &Path, version: u64) -> io::Result<()> {
+    const CHECKSUM_TYPE: u8 = 0;
+    let checksum = integrity::checksum_of(&fs::read(path.join(format!("v{version}")))?)?;
+    let content = [&version.to_le_bytes()[..], &checksum, &[CHECKSUM_TYPE]].concat();
+    rewrite_atomic(&path.join(CURRENT_VERSION_FILE), &content)
 }
 
 pub(super) fn is_empty(path: &Path) -> io::Result<bool> {

@@ -50,13 +50,17 @@ fn listed_tables(path: &Path) -> io::Result<Option<Vec<u64>>> {
     };
     let Some((version, checksum)) = current.split_first_chunk() else { return Ok(None) };
     let list = fs::read(path.join(format!("v{}", u64::from_le_bytes(*version))))?;
-    let mut hasher = ChecksummedWriter::new(io::sink());
-    hasher.write_all(&list)?;
-    if !checksum.starts_with(&hasher.checksum().into_u128().to_le_bytes()) {
+    if !checksum.starts_with(&checksum_of(&list)?) {
         return Ok(None);
     }
     // An intact list in another format is not damage. Opening the tree refuses it.
     Ok(Some(decode_list(&list).unwrap_or_default()))
+}
+
+pub(super) fn checksum_of(list: &[u8]) -> io::Result<[u8; 16]> {
+    let mut hasher = ChecksummedWriter::new(io::sink());
+    hasher.write_all(list)?;
+    Ok(hasher.checksum().into_u128().to_le_bytes())
 }
 
 fn decode_list(list: &[u8]) -> Option<Vec<u64>> {

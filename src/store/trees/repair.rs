@@ -92,9 +92,10 @@ impl Trees {
             lock(&self.repairs.trees).insert(number, Repair::Begun);
             tree.fail(StorageError::damaged(&path, format_args!("shard {shard} cannot be read")));
         }
-        if let Some(tree) = slot.as_ref().filter(|tree| Arc::strong_count(tree) == 1)
+        if let Some(tree) = slot.as_mut().and_then(Arc::get_mut)
             && let Some(error) = tree.check().err().filter(StorageError::can_heal)
         {
+            tree.stop()?;
             if error.is_damage() {
                 damage::mark(&tree.path);
             } else if !tree.is_list_synced().map_err(|error| tree.error(error))? {
