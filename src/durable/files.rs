@@ -39,7 +39,9 @@ pub(super) fn claim(root: &Path, shard: ShardId, is_in_store: bool) -> Result<()
     }
     if is_in_store && !shard.is_fixed() && !exists(&keys)? {
         let created = create(root).and_then(|()| File::create(&keys));
-        created.and_then(|_| sync_name(&keys)).map_err(cannot("create", &keys))?;
+        let synced = created.and_then(|_| sync_name(&keys));
+        // The next call would take the file for durable.
+        synced.inspect_err(|_| drop(fs::remove_file(&keys))).map_err(cannot("create", &keys))?;
     }
     Ok(())
 }
@@ -55,17 +57,23 @@ pub(super) fn remove_shards(data_dir: &Path, shards: &[ShardId]) -> io::Result<(
     if !root.try_exists()? {
         return Ok(());
     }
+    let aside = |shard| directory(&root, shard).with_added_extension(DAMAGED);
+    // Rename the directories first, so that a crash leaves no partial state under their names.
+    let mut has_renamed = false;
     for &shard in shards {
-        let dir = directory(&root, shard);
-        // Rename the directory first, so that a crash leaves no partial state under its name.
-        let aside = dir.with_added_extension(DAMAGED);
-        unless_missing(fs::remove_dir_all(&aside))?;
-        unless_missing(fs::rename(&dir, &aside))?;
+        unless_missing(fs::remove_dir_all(aside(shard)))?;
+        let renamed = fs::rename(directory(&root, shard), aside(shard));
+        unless_missing(renamed.inspect(|()| has_renamed = true))?;
+    }
+    if has_renamed {
+        File::open(&root)?.sync_all()?;
+    }
+    for &shard in shards {
         let [log, events] = ["log", "events"].map(|name| root.join(format!("{name}-{}", shard.0)));
-        for dir in [aside, log, events] {
+        for dir in [aside(shard), log, events] {
             unless_missing(fs::remove_dir_all(dir))?;
         }
-        unless_missing(fs::remove_file(marker(&dir)))?;
+        unless_missing(fs::remove_file(marker(&directory(&root, shard))))?;
         unless_missing(fs::remove_file(marker(&keys_file(&root, shard))))?;
         unless_missing(fs::remove_file(keys_file(&root, shard)))?;
     }

@@ -68,13 +68,10 @@ impl Voters {
             sync_name(&new).inspect_err(|_| drop(is_new.then(|| fs::remove_file(&new))))?;
         }
         for outdated in [false, true].into_iter().filter(|it| Some(*it) != is_alone) {
-            let old = path(&self.root, shard, outdated);
-            if old.try_exists()? {
-                fs::remove_file(&old)?;
-                sync_name(&old)?;
-            }
+            unless_missing(fs::remove_file(path(&self.root, shard, outdated)))?;
         }
-        Ok(())
+        // An earlier call may have removed a file without syncing that.
+        unless_missing(sync_name(&path(&self.root, shard, true)))
     }
 }
 
