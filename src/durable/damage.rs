@@ -180,8 +180,8 @@ pub(crate) fn set_aside(dir: &Path, cause: &dyn fmt::Display) -> Result<(), Mach
 
 fn report(dir: &Path, aside: &Path, cause: &dyn fmt::Display) {
     tracing::error!(
-        "the files in {} are damaged ({cause}), and will be rebuilt from the other replicas; they \
-         were moved to {}, which can be deleted after the rebuild",
+        "the files in {} are damaged ({cause}), and were moved to {}; delete that once any shards \
+         that have lost their state are rebuilt from the other replicas",
         dir.display(),
         aside.display()
     );

@@ -11,6 +11,7 @@
 //! | that file, and a damaged or missing tree | shards may be incomplete, so all trees are damaged |
 //! | no such file, and a shard in two trees | one is an old copy, so all trees are damaged |
 //! | no such file, and a damaged tree | only its shards are rebuilt |
+//! | no such file, and a damaged only copy that would move | the old number of trees stays |
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -34,20 +35,37 @@ use super::{files, rescue};
 use crate::ShardId;
 use crate::durable::{MachineError, damage, sync_name, unless_missing};
 
-/// Leaves `count` trees, with each shard in the one of its core.
-pub(super) fn run(node: &Trees, count: u16, memory_mib: Option<u64>) -> Result<(), MachineError> {
+/// Puts each shard into the tree of its core, and returns the number of trees. That is `count`,
+/// unless a damaged only copy would have to move.
+pub(super) fn run(node: &Trees, count: u16, memory_mib: Option<u64>) -> Result<u16, MachineError> {
     let found = files::count(&node.root)?;
     if !marker(node).try_exists()? && (found == 0 || found == 1 && count == 1) {
-        return Ok(());
+        return Ok(count);
     }
     match sort(node, found, count, memory_mib) {
         Err(error) if error.is_damage() && node.can_rebuild(|_| true) => {
             // No start accepts this number, so a crash cannot leave some of the trees in use.
             write_marker(node, u16::MAX)?;
             (0..found.max(count)).try_for_each(|it| damage::set_aside(&node.path(it), &error))?;
-            Ok(remove_marker(node)?)
+            remove_marker(node)?;
+            Ok(count)
         }
-        sorted => sorted,
+        Err(error) if error.is_damage() && !marker(node).try_exists()? => {
+            // An earlier attempt may have added empty trees.
+            let is_used = |number: &u16| !files::is_empty(&node.path(*number)).unwrap_or(false);
+            let least = (0..found).rfind(is_used).unwrap_or(0) + 1;
+            for old in (least..=found).rev().filter(|old| *old != count) {
+                if sort(node, files::count(&node.root)?, old, memory_mib).is_ok() {
+                    tracing::error!(
+                        trees = old,
+                        "the cores share the store's trees until the damaged shard is deleted and the node is restarted: {error}"
+                    );
+                    return Ok(old);
+                }
+            }
+            Err(error)
+        }
+        sorted => sorted.map(|()| count),
     }
 }
 
@@ -75,7 +93,7 @@ fn sort(node: &Trees, found: u16, count: u16, memory_mib: Option<u64>) -> Result
         });
         match opened {
             // A bad block that has to stay matters to the other shards only if one of them must move.
-            Err(error) if error.is_damage() && found == count && !was_moving => {
+            Err(error) if error.is_damage() && number < count && !was_moving => {
                 let tree = node.start(number, shares, memory_mib).ok().map(Arc::new);
                 let is_sorted = |tree: &Arc<Database>| {
                     let is_empty =

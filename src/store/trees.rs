@@ -19,6 +19,7 @@ use super::options::Options;
 use super::tree::{State, Totals, lock};
 use super::{files, migration};
 use crate::durable::{MachineError, NodeFacts, STATE_DIR};
+use crate::limits::CORES_MAX;
 use crate::{CoreId, ShardId};
 
 /// The stores of this process by their data directories, for the metrics.
@@ -53,7 +54,7 @@ impl Trees {
         let trees = Arc::new(Self {
             root: data_dir.join(STATE_DIR),
             layout: Mutex::new(Layout::Unchecked),
-            slots: (0..node.cores).map(|_| Mutex::default()).collect(),
+            slots: (0..CORES_MAX).map(|_| Mutex::default()).collect(),
             repairs: Repairs::default(),
             totals: Arc::default(),
             free_bytes: OnceLock::new(),
@@ -89,13 +90,12 @@ impl Trees {
             return Err(error.clone().into());
         }
         if let Layout::Unchecked | Layout::Failed(..) = *layout {
-            let count = self.allowed();
-            migration::run(self, count, memory_mib).inspect_err(|error| {
+            let count = migration::run(self, self.allowed(), memory_mib).inspect_err(|error| {
                 if error.is_damage() || error.is_disk_full() {
                     *layout = Layout::Failed(Instant::now(), StorageError::copy_of(error));
                 }
             })?;
-            if count < cores && files::is_empty(&self.path(0))? {
+            if count == 1 && cores > 1 && files::is_empty(&self.path(0))? {
                 // It may have been opened with the memory of all cores.
                 *lock(&self.slots[0]) = None;
                 *layout = Layout::Undecided;

@@ -546,8 +546,8 @@ impl Worker {
         match failure {
             Some(Failure::Damage) => self.machine.suspend(&format!(
                 "the files of its state machine are damaged: {error}; they are rebuilt once the \
-                 other replicas form a majority; if there are none and this persists, restore a \
-                 backup"
+                 other replicas form a majority, which takes three voters; if there is no other and \
+                 this persists, delete the damaged shard and restore it from a backup"
             )),
             Some(Failure::Shortage) if error.lacks_descriptors() => self.machine.suspend(&format!(
                 "its state machine has no file descriptor: {error}; it continues once there is one"

@@ -150,9 +150,10 @@ fn damage_empties_the_shards_that_found_it_once_their_neighbours_are_closed() {
     assert!(trees.can_resume(ShardId(4)));
 }
 
-/// Damages a value of `shard` in each table of the first tree.
+/// Damages a value of `shard` in each table.
 fn damage_values(dir: &Path, shard: u8) {
-    for table in fs::read_dir(dir.join("state/store/tables")).unwrap() {
+    let trees = with_tables(dir).into_iter().map(|it| dir.join("state").join(files::name(it)));
+    for table in trees.flat_map(|tree| fs::read_dir(tree.join("tables")).unwrap()) {
         let path = table.unwrap().path();
         let mut bytes = fs::read(&path).unwrap();
         if let Some(at) = bytes.windows(5000).position(|value| value == [shard; 5000]) {
@@ -234,6 +235,24 @@ fn an_update_of_the_list_that_runs_out_of_descriptors_is_undone() {
     drop(paused);
     drop(tree);
     assert_eq!(whole(&trees), [true; 6]);
+}
+
+#[test]
+fn the_number_of_trees_stays_while_a_damaged_only_copy_would_have_to_move() {
+    for (before, after, has_peers) in [(1, 2, false), (3, 2, true)] {
+        let dir = tempfile::tempdir().unwrap();
+        fill(machines(&node(dir.path(), facts(before, has_peers))));
+        damage_values(dir.path(), 5);
+        let trees = node(dir.path(), facts(after, has_peers));
+        trees.set_only_copy(ShardId(5), true);
+        assert_eq!(contents(&machine(&trees, 3).unwrap()), model(3));
+        assert_eq!(with_tables(dir.path()), Vec::from_iter(0..before));
+        assert!(trees.remove(&[ShardId(5)]).unwrap_err().is_damage());
+        trees.remove(&[ShardId(5)]).unwrap();
+        drop(trees);
+        assert_eq!(whole(&node(dir.path(), facts(after, has_peers)))[..4], [true; 4]);
+        assert_eq!(with_tables(dir.path()), [0, 1]);
+    }
 }
 
 fn fail_compaction(trees: &Trees) {

@@ -234,9 +234,9 @@ impl Trees {
                 return error;
             }
             let cause = format!(
-                "a repair would lose {}; the log has the details. If you have changed the number of \
-                 cores, go back to the old one. Otherwise, move that directory away to have its other \
-                 shards rebuilt, and restore the lost ones with `coraclectl restore --shard`",
+                "a repair would lose {}; the log has the details. If the files cannot be opened, \
+                 move that directory away to have its other shards rebuilt, and restore the lost ones \
+                 with `coraclectl restore --shard`",
                 describe(&required)
             );
             StorageError::damaged(&path, cause).into()
