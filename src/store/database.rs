@@ -20,7 +20,7 @@ use super::limits::{
 };
 use super::options::Options;
 use super::tree::{State, Totals, Tree};
-use super::{files, integrity};
+use super::{files, integrity, rescue};
 use crate::io::fork::LockedFile;
 
 /// Dropping it waits for the threads, and does not flush: the Raft log has the recent writes.
@@ -67,7 +67,7 @@ impl Database {
     /// The new list may be in use already, and another thread may then have overwritten it.
     pub fn stop(&mut self) -> Result<(), StorageError> {
         // A running compaction is not interrupted: `lsm-tree` would install its partial output.
-        self.tree.update(|state| state.is_closing = true);
+        self.tree.update(|state| (state.is_closing, state.is_awaited) = (true, true));
         for thread in self.threads.drain(..) {
             drop(thread.join());
         }
@@ -93,7 +93,13 @@ impl Database {
                 Err(_) => StorageError::failed(&tree.path, "a flush or a compaction panicked"),
             };
             tracing::error!(%error, "the store has stopped");
-            tree.fail(error);
+            tree.fail(error.clone());
+            // All shards report the error, and the operator may have to delete or restore these.
+            if error.is_damage() {
+                for shard in rescue::unreadable(&tree.tables(), || !tree.state().is_awaited) {
+                    tracing::error!(%shard, "the damage is in the keys of this shard");
+                }
+            }
         };
         let thread = thread::Builder::new().name(name.into()).spawn(run);
         self.threads.push(thread.map_err(|error| StorageError::failed(&self.tree.path, error))?);

@@ -60,6 +60,13 @@ pub(super) fn copy(
     }
 }
 
+/// Returns the shards that cannot be read. It searches only while the result `is_wanted`.
+pub(super) fn unreadable(all: &Tables, is_wanted: impl Fn() -> bool) -> Vec<ShardId> {
+    let fails =
+        |id: &ShardId| all.range(&keys(*id)).take_while(|_| is_wanted()).any(|it| it.is_err());
+    shards(all).take_while(|_| is_wanted()).filter(fails).collect()
+}
+
 /// Returns true for a lack of memory or descriptors, which says nothing about the files.
 fn is_shortage(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))

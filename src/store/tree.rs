@@ -110,6 +110,8 @@ pub(super) struct State {
     /// Since when either has held up writers.
     stuck_since: Option<Instant>,
     pub is_closing: bool,
+    /// Whether someone waits for the threads to end.
+    pub is_awaited: bool,
 }
 
 impl State {
@@ -196,6 +198,7 @@ impl Tree {
             cannot_compact: false,
             stuck_since: None,
             is_closing: false,
+            is_awaited: false,
         };
         let tree = Self {
             lsm,

@@ -215,6 +215,9 @@ fn a_single_node_whose_compaction_has_found_damage_continues_once_that_shard_is_
     let trees = node(dir.path(), facts(1, false));
     fill(machines(&trees));
     damage_values(dir.path(), 2);
+    let tables = trees.of(ShardId(0), None).unwrap().tree.tables();
+    assert_eq!(rescue::unreadable(&tables, || true), [ShardId(2)]);
+    drop(tables);
     fail_compaction(&trees);
     assert!(!trees.can_resume(ShardId(0)));
     trees.remove(&[ShardId(2)]).unwrap();
