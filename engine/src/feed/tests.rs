@@ -32,6 +32,7 @@ struct Files {
     /// The files with writes that are neither synced nor given up.
     open: Mutex<BTreeSet<u64>>,
     refuses_reads: AtomicBool,
+    has_bad_sector: AtomicBool,
     read_by_core: AtomicUsize,
 }
 
@@ -84,6 +85,10 @@ impl HistoryFiles for Files {
     }
 
     fn read(&self, file: u64, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        const EIO: i32 = 5;
+        if self.has_bad_sector.load(Ordering::SeqCst) {
+            return Err(io::Error::from_raw_os_error(EIO));
+        }
         if self.refuses_reads.load(Ordering::SeqCst) {
             return Err(io::Error::other("too many open files"));
         }
@@ -498,7 +503,7 @@ fn a_view_keeps_its_files_until_it_is_dropped() {
 }
 
 #[test]
-fn changed_short_and_missing_files_are_damage() {
+fn changed_unreadable_short_and_missing_files_are_damage() {
     let mut shard = Shard::new();
     (0..20).for_each(|_| _ = shard.append(100_000));
     shard.commit();
@@ -509,6 +514,9 @@ fn changed_short_and_missing_files_are_damage() {
         assert!(shard.check(1).unwrap_err().is_damage(), "byte {offset}");
         flip();
     }
+    shard.files.has_bad_sector.store(true, Ordering::SeqCst);
+    assert!(shard.check(1).unwrap_err().is_damage());
+    shard.files.has_bad_sector.store(false, Ordering::SeqCst);
     shard.files.synced.lock().unwrap().get_mut(&0).unwrap().pop();
     assert!(shard.cut_power().unwrap_err().is_damage());
     shard.files.remove(0).unwrap();
