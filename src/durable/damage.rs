@@ -31,7 +31,7 @@ pub(crate) fn open<T>(
 /// that it is given with what is intact, durably, and that takes their place.
 ///
 /// `copy` must fail unless it keeps each shard that has no other replica. After a failure, the files
-/// are left as they are if they `must_stay`, which is told whether the disk was full.
+/// are left as they are if they `must_stay`, whose argument is true for a full disk.
 #[cfg(feature = "store")]
 pub(crate) fn open_shared<T>(
     dir: &Path,
