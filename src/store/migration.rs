@@ -11,7 +11,7 @@
 //! | that file, and a damaged or missing tree | shards may be incomplete, so all trees are damaged |
 //! | no such file, and a shard in two trees | one is an old copy, so all trees are damaged |
 //! | no such file, and a damaged tree | only its shards are rebuilt |
-//! | no such file, and a damaged only copy that would move | the old number of trees stays |
+//! | no such file, and damage in an only copy | the old number of trees stays |
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -36,13 +36,13 @@ use crate::ShardId;
 use crate::durable::{MachineError, damage, sync_name, unless_missing};
 
 /// Puts each shard into the tree of its core, and returns the number of trees. That is `count`,
-/// unless a damaged only copy would have to move.
+/// unless an only copy is found to be damaged.
 pub(super) fn run(node: &Trees, count: u16, memory_mib: Option<u64>) -> Result<u16, MachineError> {
     let found = files::count(&node.root)?;
     if !marker(node).try_exists()? && (found == 0 || found == 1 && count == 1) {
         return Ok(count);
     }
-    match sort(node, found, count, memory_mib) {
+    match sort(node, count, memory_mib, Damage::Refuse) {
         Err(error) if error.is_damage() && node.can_rebuild(|_| true) => {
             // No start accepts this number, so a crash cannot leave some of the trees in use.
             write_marker(node, u16::MAX)?;
@@ -54,22 +54,39 @@ pub(super) fn run(node: &Trees, count: u16, memory_mib: Option<u64>) -> Result<u
             // An earlier attempt may have added empty trees.
             let is_used = |number: &u16| !files::is_empty(&node.path(*number)).unwrap_or(false);
             let least = (0..found).rfind(is_used).unwrap_or(0) + 1;
-            for old in (least..=found).rev().filter(|old| *old != count) {
-                if sort(node, files::count(&node.root)?, old, memory_mib).is_ok() {
-                    tracing::error!(
-                        trees = old,
-                        "the cores share the store's trees until the damaged shard is deleted and the node is restarted: {error}"
-                    );
-                    return Ok(old);
-                }
+            let mut counts = (least..=found).rev();
+            let Some(old) = counts.find(|old| sort(node, *old, memory_mib, Damage::Keep).is_ok())
+            else {
+                return Err(error);
+            };
+            if old != count {
+                tracing::error!(
+                    trees = old,
+                    "the cores share the store's trees until the damaged shard is deleted and the \
+                     node is restarted: {error}"
+                );
             }
-            Err(error)
+            Ok(old)
         }
         sorted => sorted.map(|()| count),
     }
 }
 
-fn sort(node: &Trees, found: u16, count: u16, memory_mib: Option<u64>) -> Result<(), MachineError> {
+/// What to do with a bad block that no repair can remove.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Damage {
+    Refuse,
+    /// Open its tree, but move no shard, because a move could not be finished.
+    Keep,
+}
+
+fn sort(
+    node: &Trees,
+    count: u16,
+    memory_mib: Option<u64>,
+    damage: Damage,
+) -> Result<(), MachineError> {
+    let found = files::count(&node.root)?;
     let (was_moving, all) = (was_moving(node)?, found.max(count));
     let open = |number| {
         let shares = if number < count { count } else { all };
@@ -92,8 +109,7 @@ fn sort(node: &Trees, found: u16, count: u16, memory_mib: Option<u64>) -> Result
             Ok((tree, strays))
         });
         match opened {
-            // A bad block that has to stay matters to the other shards only if one of them must move.
-            Err(error) if error.is_damage() && number < count && !was_moving => {
+            Err(error) if error.is_damage() && number < count && damage == Damage::Keep => {
                 let tree = node.start(number, shares, memory_mib).ok().map(Arc::new);
                 let is_sorted = |tree: &Arc<Database>| {
                     let is_empty =
@@ -124,6 +140,9 @@ fn sort(node: &Trees, found: u16, count: u16, memory_mib: Option<u64>) -> Result
         }
     }
     if !moves.is_empty() {
+        if damage == Damage::Keep {
+            return Err(StorageError::damaged(&node.root, "its shards cannot be moved").into());
+        }
         tracing::info!(
             shards = moves.len(),
             "moving the store's shards to the files of their cores"

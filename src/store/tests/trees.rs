@@ -241,7 +241,7 @@ fn an_update_of_the_list_that_runs_out_of_descriptors_is_undone() {
 }
 
 #[test]
-fn the_number_of_trees_stays_while_a_damaged_only_copy_would_have_to_move() {
+fn the_number_of_trees_stays_while_an_only_copy_is_damaged() {
     for (before, after, has_peers) in [(1, 2, false), (3, 2, true)] {
         let dir = tempfile::tempdir().unwrap();
         fill(machines(&node(dir.path(), facts(before, has_peers))));
@@ -299,11 +299,14 @@ fn a_bad_block_in_an_only_copy_does_not_keep_the_other_shards_from_starting() {
     let dir = tempfile::tempdir().unwrap();
     fill(machines(&node(dir.path(), facts(2, false))));
     damage_values(dir.path(), 0);
-    let trees = node(dir.path(), facts(2, false));
-    for shard in [2, 5] {
-        assert_eq!(contents(&machine(&trees, shard).unwrap()), model(shard as u8));
+    for cores in [2, 1] {
+        let trees = node(dir.path(), facts(cores, false));
+        for shard in [2, 5] {
+            assert_eq!(contents(&machine(&trees, shard).unwrap()), model(shard as u8));
+        }
+        assert!(machine(&trees, 0).unwrap().records().unwrap_err().is_damage());
+        assert_eq!(with_tables(dir.path()), [0, 1], "no shard moves into the damaged tree");
     }
-    assert!(machine(&trees, 0).unwrap().records().unwrap_err().is_damage());
 }
 
 #[test]
