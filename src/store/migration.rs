@@ -72,7 +72,7 @@ pub(super) fn run(node: &Trees, count: u16, memory_mib: Option<u64>) -> Result<u
     }
 }
 
-/// What to do with a bad block that no repair can remove.
+/// The handling of a bad block that no repair can remove.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Damage {
     Refuse,
