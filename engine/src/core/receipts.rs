@@ -73,6 +73,14 @@ impl Receipts {
         }
     }
 
+    /// Drops the unsent replies of a replica that has discarded its log. A range does not name its
+    /// shards, so all ranges are dropped, and the other shards recover as from lost replies.
+    pub(crate) fn withdraw<D: Disk>(&mut self, shard: ShardId, storage: &mut Storage<D>) {
+        self.new.retain(|receipt| receipt.shard != shard);
+        self.waiting.clear();
+        storage.drop_messages(shard);
+    }
+
     /// Sends the acknowledgements whose entries are `durable`.
     pub(crate) fn release(&mut self, durable: Lsn, counters: &mut CoreCounters) {
         while self.waiting.front().is_some_and(|ack| ack.end <= durable)

@@ -246,6 +246,13 @@ impl<D: Disk> Storage<D> {
         Some(&mut group.promise.messages)
     }
 
+    /// Drops the messages of `shard` that wait for the log.
+    pub(crate) fn drop_messages(&mut self, shard: ShardId) {
+        let refused = self.refused.iter_mut().map(|group| &mut group.promise);
+        let all = self.pending_syncs.iter_mut().map(|(_, promise)| promise).chain(refused);
+        all.filter(|promise| promise.shard == shard).for_each(|promise| promise.messages.clear());
+    }
+
     /// Splits `runs` as needed, so that each item becomes one record.
     #[inline]
     fn make_writable(&self, runs: &mut Runs) {

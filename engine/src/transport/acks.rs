@@ -15,6 +15,7 @@
 //! | the append is lost, dropped or rejected, or its replica is recovering | its number is never sent; any reply travels in full |
 //! | the log has no room for the entries yet | the reply travels in full, after them; other shards may overtake it |
 //! | the replica halts or is dropped before its entries reach the log | its number is never sent |
+//! | the replica discards its log to be rebuilt | the numbers that still wait are never sent |
 //! | a term changes, or a replica is removed | the reply names its own shard and term, like any late one |
 //! | the connection ends | its numbers end too; the next one starts at a random number |
 //! | a range arrives twice, or after the leader has forgotten it | it is ignored, and Raft recovers as from a lost reply |

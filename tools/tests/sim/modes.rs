@@ -101,6 +101,12 @@ fn durable_machines() {
 }
 
 #[test]
+fn a_replica_is_rebuilt_while_the_disk_of_its_log_stalls() {
+    let (report, _) = run_seed(&durable::draw(590_100_011), &durable::run);
+    assert!(report.failure.is_none(), "{:?}", report.failure);
+}
+
+#[test]
 fn the_balancer() {
     assert_reaches(&[5, 1, 3, 4, 8], (&balancer::draw, &balancer::run), "balancer", BALANCER_STEPS);
 }

@@ -527,7 +527,8 @@ impl<E: Env> Core<E> {
     fn healing(&mut self) -> Healing<'_, E> {
         let Self { healing: state, env, config, events, replicas, log, snapshots, peers, .. } =
             self;
-        Healing { state, env, config, events, replicas, log, snapshots, peers }
+        let receipts = &mut self.receipts;
+        Healing { state, env, config, events, replicas, log, receipts, snapshots, peers }
     }
 
     fn surveys(&mut self) -> Surveys<'_, E> {

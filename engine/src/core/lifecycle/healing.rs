@@ -31,6 +31,7 @@ use crate::core::event_queue::{Event, EventQueue};
 use crate::core::lifecycle::blueprint::Made;
 use crate::core::lifecycle::builder::incarnation;
 use crate::core::lifecycle::restore::{Restored, restore};
+use crate::core::receipts::Receipts;
 use crate::core::replicas::ReplicaSet;
 use crate::core::storage::log::CoreLog;
 use crate::core::storage::snapshots::{Snapshots, installed};
@@ -118,6 +119,7 @@ pub(crate) struct Healing<'a, E: Env> {
     pub(crate) events: &'a Rc<EventQueue>,
     pub(crate) replicas: &'a mut ReplicaSet<E>,
     pub(crate) log: &'a mut CoreLog<E>,
+    pub(crate) receipts: &'a mut Receipts,
     pub(crate) snapshots: &'a mut Snapshots<E>,
     pub(crate) peers: &'a Peers<E>,
 }
@@ -290,6 +292,7 @@ impl<E: Env> Healing<'_, E> {
             sometimes!(healed_from_peers);
             tracing::warn!(%shard, "rebuilding the state machine from the other replicas");
             replica.start_over(incarnation(self.env));
+            self.receipts.withdraw(shard, &mut self.log.storage);
         }
     }
 }

@@ -412,10 +412,11 @@ impl<E: Env> Snapshots<E> {
     /// logs.
     pub(crate) fn repair(&mut self, replicas: &mut ReplicaSet<E>) {
         // A damaged replica keeps its snapshot until a leader contacts it, because its data may be
-        // the last copy.
+        // the last copy. The log on disk needs the snapshot until the damage is recorded there.
         for (shard, id) in std::mem::take(&mut self.unreadable) {
             let Some(slot) = replicas.slot_of(shard) else { continue };
-            if replicas[slot].raft.is_damaged() {
+            let raft = &replicas[slot].raft;
+            if raft.is_damaged() || raft.log().is_being_replaced() {
                 self.unreadable.insert(shard, id);
                 continue;
             }
