@@ -129,9 +129,10 @@ impl Load {
 }
 
 impl Drop for Load {
-    /// Stops the clients if the test failed before verification.
+    /// Stops the clients if the test failed before verification. Another test may get the ports next.
     fn drop(&mut self) {
         self.seen.stop.store(true, Ordering::Relaxed);
+        self.threads.drain(..).for_each(|thread| drop(thread.join()));
     }
 }
 

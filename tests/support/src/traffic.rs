@@ -275,9 +275,10 @@ impl Traffic {
 }
 
 impl Drop for Traffic {
-    /// Stops the clients if the test failed before the checks.
+    /// Stops the clients if the test failed before the checks. Another test may get the ports next.
     fn drop(&mut self) {
         self.seen.stop.store(true, Ordering::Relaxed);
+        self.threads.drain(..).for_each(|thread| drop(thread.join()));
     }
 }
 
