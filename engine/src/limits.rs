@@ -370,8 +370,8 @@ pub const DIAL_PAUSE_MIN: Duration = Duration::from_millis(50);
 pub const DIAL_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Longest pause between two attempts to reach a peer on the same machine, where attempts are
-/// almost free.
-pub const DIAL_PAUSE_LOCAL_MAX: Duration = Duration::from_millis(200);
+/// almost free. A peer that lost its disk waits three times as long before it creates a cluster.
+pub const DIAL_PAUSE_LOCAL_MAX: Duration = Duration::from_millis(100);
 
 /// Time for which connections to a removed member stay open, so that it learns of its removal.
 pub const GOODBYE_TIME: Duration = Duration::from_millis(200);

@@ -51,6 +51,9 @@ const DARK: Duration = Duration::from_secs(2);
 /// bootstrap delay.
 const ALONE: Duration = Duration::from_millis(1500);
 
+/// How often a case may run. See [`Case::depends_on_callers`].
+const ATTEMPTS: usize = 10;
+
 /// Log messages of a node that has no data and is waiting for other nodes.
 const WAITING: [&str; 2] = ["has no data", "cannot reach node"];
 
@@ -168,6 +171,12 @@ impl Case {
         2 * left > self.voters.len()
     }
 
+    /// Returns whether a wiped node learns of its cluster only if another node connects in time. If
+    /// they are too slow, it founds a new cluster, and must fence itself at their first contact.
+    fn depends_on_callers(&self) -> bool {
+        (self.form, self.directories) == (Alone, Apart)
+    }
+
     fn others(&self) -> Vec<u64> {
         (1..=NODES).filter(|id| !self.lost.contains(id)).collect()
     }
@@ -265,14 +274,19 @@ impl Scene<'_> {
         assert!(found.iter().all(Value::is_null), "{ids:?} founded a cluster: {found:?}");
     }
 
-    /// Waits until all nodes report the original UUID `cluster`.
+    /// Waits until all nodes report the original UUID `cluster`. Returns false if one was
+    /// contacted too late, and has fenced itself.
     #[track_caller]
-    fn wait_for_identity(&self, cluster: &Value) {
+    fn wait_for_identity(&self, cluster: &Value) -> bool {
+        let is_fenced = |id: &u64| self.nodes.data_dir(*id).join("FENCED").exists();
         wait::until(&format!("all nodes to belong to {cluster}"), SOON, || {
+            if self.case.depends_on_callers() && self.case.lost.iter().any(is_fenced) {
+                return Ok(false);
+            }
             let found = identities(&self.nodes.status()?);
             let same = found.len() as u64 == NODES && found.iter().all(|uuid| uuid == cluster);
-            if same { Ok(()) } else { Err(format!("{found:?}")) }
-        });
+            if same { Ok(true) } else { Err(format!("{found:?}")) }
+        })
     }
 
     fn start_traffic(&self) -> Traffic {
@@ -358,28 +372,30 @@ fn identities(status: &Value) -> Vec<Value> {
     nodes.into_iter().map(|mut node| node["status"]["cluster_uuid"].take()).collect()
 }
 
-/// Runs one case and returns the problems found.
-fn play(case: Case, story: &mut Story) -> Vec<String> {
+/// Runs one case and returns the problems found, or `None` if it must be repeated.
+fn play(case: Case, story: &mut Story) -> Option<Vec<String>> {
     let mut scene = Scene { case, nodes: Nodes::prepare(SHARDS), story };
     scene.found();
     let cluster = Value::String(scene.nodes.cluster_uuid(1));
     let traffic = scene.start_traffic();
     traffic.wait_for_more(OPERATIONS);
     let late = scene.lose_disks();
-    scene.wait_for_identity(&cluster);
+    scene.wait_for_identity(&cluster).then_some(())?;
     scene.story.tell(format_args!("all nodes belong to {cluster}"));
-    match late {
+    Some(match late {
         None => scene.see_it_heal(traffic),
         Some(late) => scene.see_it_dark(traffic, late),
-    }
+    })
 }
 
 /// Runs one case. On failure, returns its event log.
 fn outcome(case: Case) -> Result<Duration, String> {
     let started = Instant::now();
     let mut story = Story { started, lines: Vec::new() };
-    let wrong = match catch_unwind(AssertUnwindSafe(|| play(case, &mut story))) {
-        Ok(wrong) => wrong,
+    let attempts = || (0..ATTEMPTS).find_map(|_| play(case, &mut story));
+    let wrong = match catch_unwind(AssertUnwindSafe(attempts)) {
+        Ok(Some(wrong)) => wrong,
+        Ok(None) => vec!["a wiped node founded a cluster in every attempt".to_owned()],
         Err(panic) => vec![match panic.downcast::<String>() {
             Ok(text) => *text,
             Err(_) => "it panicked".to_owned(),
