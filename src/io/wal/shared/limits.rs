@@ -39,7 +39,7 @@ pub(super) const PAGE_BYTES: usize = 256 << 10;
 /// Number of idle cursors at which further readers get none. Each holds a few MiB of read buffers.
 pub(super) const CURSORS_MAX: usize = 8;
 
-/// Size of the results that are kept for other readers at the same positions.
+/// Size of the results that are kept for other readers.
 pub(super) const SHARED_BYTES_MAX: usize = 2 * BATCH_BYTES_MAX;
 
 /// Maximum number of those results, which each read searches.

@@ -2,7 +2,8 @@
 //!
 //! A batch can only be read and verified as a whole. A few readers get a cursor, which keeps the rest
 //! of a batch and reads ahead. The others get whole batches up to a start in the index, so their next
-//! read needs no state. Readers at the same position share the result of one read.
+//! read needs no state. All readers share the results of recent reads, and wait for one that is
+//! already under way at their position.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -10,7 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use coracle_wal::{Disk, DurableRecord, LogReader, Lsn, ReadError, Wal};
+use coracle_wal::{Disk, DurableRecord, LogReader, Lsn, Notifier, ReadError, Wal};
 
 use super::index::Index;
 use super::limits::{CURSORS_MAX, PAGE_BYTES, SHARED_BYTES_MAX, SHARED_PAGES_MAX};
@@ -46,13 +47,19 @@ impl<D: Disk> Cursor<D> {
     }
 }
 
-/// The result of a read.
+/// The result of a read from the disk.
 struct Page {
     from: Lsn,
-    /// The end of the log, if the read stopped there.
-    log_end: Option<Lsn>,
     bytes: usize,
     records: Vec<StoredRecord>,
+}
+
+impl Page {
+    /// Returns the records that follow `position`, if there are any.
+    fn after(&self, position: Lsn) -> Option<&[StoredRecord]> {
+        let at = self.records.binary_search_by_key(&position, |record| record.start).ok()?;
+        Some(&self.records[at..])
+    }
 }
 
 pub(super) struct Readers<D: Disk> {
@@ -63,12 +70,15 @@ pub(super) struct Readers<D: Disk> {
     cursors: RefCell<VecDeque<Cursor<D>>>,
     /// The results of recent reads, oldest first.
     pages: RefCell<VecDeque<Page>>,
+    /// The positions from which pages are being read.
+    reading: RefCell<Vec<Lsn>>,
+    read_ended: Notifier,
 }
 
 impl<D: Disk> Readers<D> {
     pub(super) fn new(wal: Wal<D>, link: Arc<Link>, index: Rc<RefCell<Index>>) -> Self {
-        let readers =
-            Self { wal, link, index, cursors: RefCell::default(), pages: RefCell::default() };
+        let (cursors, pages, reading, read_ended) = Default::default();
+        let readers = Self { wal, link, index, cursors, pages, reading, read_ended };
         readers.publish_trim();
         readers
     }
@@ -102,28 +112,55 @@ impl<D: Disk> Readers<D> {
         if from < self.link.first() {
             return Err(self.trimmed(from));
         }
-        let is_current =
-            |page: &&Page| page.from == from && page.log_end.is_none_or(|it| it == end);
-        if let Some(page) = self.pages.borrow().iter().rfind(is_current) {
-            return Ok(page.records.clone());
+        let (mut records, mut bytes, mut position) = (Vec::new(), 0, from);
+        loop {
+            let page = match self.shared_page(position).await {
+                Ok(page) => page,
+                Err(error) if records.is_empty() => return Err(error),
+                // The next read reports an error that persists.
+                Err(_) => return Ok(records),
+            };
+            bytes += page.iter().map(|record| cost(&record.payload)).sum::<usize>();
+            position = page.last().map_or(end, |last| last.end);
+            records.extend(page);
+            if bytes >= PAGE_BYTES || position >= end {
+                return Ok(records);
+            }
         }
+    }
+
+    /// Returns at least one of the records that follow `from`.
+    async fn shared_page(&self, from: Lsn) -> Result<Vec<StoredRecord>, SharedLogError> {
+        self.read_ended.until(|| !self.reading.borrow().contains(&from)).await;
+        if let Some(records) = self.pages.borrow().iter().rev().find_map(|page| page.after(from)) {
+            return Ok(records.to_vec());
+        }
+        self.reading.borrow_mut().push(from);
+        let page = self.read_page(from).await;
+        self.reading.borrow_mut().retain(|it| *it != from);
+        self.read_ended.notify();
+        let page = page?;
+        let records = page.records.clone();
+        self.share(page);
+        Ok(records)
+    }
+
+    async fn read_page(&self, from: Lsn) -> Result<Page, SharedLogError> {
+        let end = self.link.end();
         let mut cursor = self.take_cursor(from);
         if cursor.is_none() && self.cursors.borrow().len() < CURSORS_MAX {
             cursor = Some(self.seek(from, Lsn(u64::MAX)).await?);
         }
-        let page = if let Some(mut cursor) = cursor {
+        if let Some(mut cursor) = cursor {
             let page = self.fill(&mut cursor, from, end, PAGE_BYTES).await?;
             self.cursors.borrow_mut().push_back(cursor);
-            page
+            Ok(page)
         } else {
             let (_, next) =
                 self.index.borrow().around(Lsn(from.0.saturating_add(PAGE_BYTES as u64)));
             let limit = next.map_or(end, |start| start.after.min(end));
-            self.fill(&mut self.seek(from, limit).await?, from, limit, usize::MAX).await?
-        };
-        let (records, last) = (page.records.clone(), page.records.last().map(|last| last.end));
-        self.share(Page { log_end: last.filter(|last| *last == end), ..page });
-        Ok(records)
+            self.fill(&mut self.seek(from, limit).await?, from, limit, usize::MAX).await
+        }
     }
 
     /// Reads the records between `from` and `limit`, until they take `bytes_max`.
@@ -138,7 +175,7 @@ impl<D: Disk> Readers<D> {
         while bytes < bytes_max {
             match cursor.next(limit).await {
                 Ok(Some(record)) => {
-                    bytes += size_of::<StoredRecord>() + record.payload.len();
+                    bytes += cost(&record.payload);
                     found.push(record);
                 }
                 Err(error) if found.is_empty() => return Err(self.read_error(from, error)),
@@ -149,7 +186,7 @@ impl<D: Disk> Readers<D> {
         if found.is_empty() {
             return Err(self.unknown(from));
         }
-        Ok(Page { from, log_end: None, bytes, records: copy(from, &found) })
+        Ok(Page { from, bytes, records: copy(from, &found) })
     }
 
     fn share(&self, page: Page) {
@@ -242,6 +279,11 @@ impl<D: Disk> Readers<D> {
         let (dir, end) = (self.link.dir.to_path_buf(), self.link.end());
         SharedLogError::UnknownPosition { dir, position, end }
     }
+}
+
+/// Returns the memory that a record takes in a page.
+fn cost(payload: &[u8]) -> usize {
+    size_of::<StoredRecord>() + payload.len()
 }
 
 /// Copies the records that follow `from` into one new buffer, so that a caller who keeps a record

@@ -243,3 +243,21 @@ fn many_readers_read_each_batch_from_the_disk_once() {
     let reads = rig.reads.load(Ordering::SeqCst) - before;
     assert!(reads < 4 * batches, "{reads} reads");
 }
+
+#[test]
+fn followers_at_different_distances_from_the_end_share_what_was_read() {
+    let (rig, records) = (Rig::open(), 100);
+    let mut positions = [rig.log.end(); 2 * CURSORS_MAX];
+    let before = rig.reads.load(Ordering::SeqCst);
+    for count in 1..=records {
+        soon(rig.log.append("record")).unwrap();
+        for (position, step) in positions.iter_mut().zip(1..).filter(|(_, step)| count % step == 0)
+        {
+            let page = soon(rig.log.read(*position)).unwrap();
+            assert_eq!((page[0].start, page.len()), (*position, step));
+            *position = page[step - 1].end;
+        }
+    }
+    let reads = rig.reads.load(Ordering::SeqCst) - before;
+    assert!(reads < 2 * records, "{reads} reads");
+}
