@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::error::Error;
+use std::io;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -29,8 +30,13 @@ pub(crate) struct AppHost {
 
 impl AppHost {
     /// Looks at the files in `data_dir`. `created` is the node's stored directory. Blocking.
-    pub(crate) fn open(app: App, data_dir: &Path, node: NodeFacts, created: &Directory) -> Self {
-        let with_files = shards_with_files(data_dir);
+    pub(crate) fn open(
+        app: App,
+        data_dir: &Path,
+        node: NodeFacts,
+        created: &Directory,
+    ) -> io::Result<Self> {
+        let with_files = shards_with_files(data_dir)?;
         // A shard that this program does not know may have no other replica either.
         let only_copies = with_files.keys().copied().filter(|id| {
             !created.get(*id).is_some_and(|it| began_with_copies(it))
@@ -42,7 +48,7 @@ impl AppHost {
         let store = store(data_dir, &node, memory_mib)
             .inspect(|store| only_copies.for_each(|id| store.set_only_copy(id, true)));
         let last_unremoved = u32::MAX.into();
-        Self { app, site: Site::new(data_dir, &node, store), last_unremoved, with_files }
+        Ok(Self { app, site: Site::new(data_dir, &node, store), last_unremoved, with_files })
     }
 
     pub(crate) fn open_files(&self) -> OpenFiles {

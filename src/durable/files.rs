@@ -81,16 +81,24 @@ pub(super) fn remove_shards(data_dir: &Path, shards: &[ShardId]) -> io::Result<(
 }
 
 /// Returns the shards that have files of their own in `data_dir`, and whether each has a log.
-pub(crate) fn shards_with_files(data_dir: &Path) -> BTreeMap<ShardId, bool> {
+pub(crate) fn shards_with_files(data_dir: &Path) -> io::Result<BTreeMap<ShardId, bool>> {
+    use io::ErrorKind::{NotADirectory, NotFound};
     let shard_of = |entry: fs::DirEntry| {
         let path = entry.path();
         let (name, id) = path.file_stem()?.to_str()?.split_once('-')?;
         Some((ShardId(id.parse().ok()?), name == "log"))
     };
-    let entries = fs::read_dir(data_dir.join(STATE_DIR)).into_iter().flatten().flatten();
     let mut shards = BTreeMap::new();
-    entries.filter_map(shard_of).for_each(|(id, is_log)| *shards.entry(id).or_default() |= is_log);
-    shards
+    let entries = match fs::read_dir(data_dir.join(STATE_DIR)) {
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory) => return Ok(shards),
+        entries => entries?,
+    };
+    for entry in entries {
+        if let Some((id, is_log)) = shard_of(entry?) {
+            *shards.entry(id).or_default() |= is_log;
+        }
+    }
+    Ok(shards)
 }
 
 /// Returns false if the created `shard` is known to have no keys in the store of `data_dir`.

@@ -312,7 +312,8 @@ impl World {
             has_peers: Arc::new(move || has_peers),
             is_upgraded: Arc::new(|| true),
         };
-        let machines = AppHost::open(node.app.clone(), dir, facts, &node.stored.borrow().directory);
+        let machines = AppHost::open(node.app.clone(), dir, facts, &node.stored.borrow().directory)
+            .map_err(|error| failed(format!("cannot list its files: {error}")))?;
         let files = machines.open_files();
         let host = NodeHost {
             machines: Rc::new(machines),

@@ -19,7 +19,7 @@ use crate::io::tuning::release_freed_memory;
 use crate::node::config::Config;
 use crate::node::data_dir::catalog_copy::{self, CatalogCopy};
 use crate::node::data_dir::created_layers::{Recorder, Stacks};
-use crate::node::data_dir::{DataDir, DataDirError, read_identity};
+use crate::node::data_dir::{DataDir, DataDirError, io_error, read_identity};
 use crate::node::members::stored;
 
 /// Everything that a node needs to start and remove replicas.
@@ -53,12 +53,8 @@ impl NodeKinds {
             false => catalog_copy::read(data_dir.path())?,
         };
         let copy = CatalogCopy::new(data_dir.path(), stored);
-        let host = Arc::new(AppHost::open(
-            app,
-            data_dir.path(),
-            facts(config, &data_dir),
-            copy.directory(),
-        ));
+        let host = AppHost::open(app, data_dir.path(), facts(config, &data_dir), copy.directory());
+        let host = Arc::new(host.map_err(io_error(data_dir.path(), "list its state files"))?);
         let address = config.own_member().map(|own| (own.peer_host.clone(), own.peer_port));
         let (address, copy, layers) = (address.unwrap_or_default(), copy.into(), Mutex::default());
         Ok(Self(Arc::new(Shared { host, zone, address, workers, copy, layers, data_dir })))

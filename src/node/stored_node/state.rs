@@ -53,7 +53,8 @@ impl StoredState {
         let trees = StoredTrees::open(&root, dir.parent().unwrap_or(dir));
         let trees = trees.map_err(io::Error::other).map_err(io_error(dir, "read its store"))?;
         let layers = [layer_record::read(dir)?.0, created_layers::read(dir)?];
-        Ok(Self { root, trees, layers, with_files: shards_with_files(dir) })
+        let with_files = shards_with_files(dir).map_err(io_error(dir, "list its state files"))?;
+        Ok(Self { root, trees, layers, with_files })
     }
 
     /// Describes the damage that affects more than one shard.
