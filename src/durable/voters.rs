@@ -68,9 +68,14 @@ impl Voters {
             sync_name(&new).inspect_err(|_| drop(is_new.then(|| fs::remove_file(&new))))?;
         }
         for outdated in [false, true].into_iter().filter(|it| Some(*it) != is_alone) {
-            unless_missing(fs::remove_file(path(&self.root, shard, outdated)))?;
+            let old = path(&self.root, shard, outdated);
+            if old.try_exists()? {
+                fs::remove_file(&old)?;
+                // A failed sync is never repeated, so the next call must remove the file again.
+                sync_name(&old).inspect_err(|_| drop(fs::File::create(&old)))?;
+            }
         }
-        // An earlier call may have removed a file without syncing that.
+        // An earlier call may have been interrupted before its sync.
         unless_missing(sync_name(&path(&self.root, shard, true)))
     }
 }
