@@ -249,7 +249,7 @@ impl StorageError {
 }
 
 /// Returns the system's code. Some errors of `lsm-tree` have it only in their text.
-fn lack_of_descriptors(error: &io::Error) -> Option<i32> {
+pub(super) fn lack_of_descriptors(error: &io::Error) -> Option<i32> {
     let text = error.to_string();
     [libc::EMFILE, libc::ENFILE]
         .into_iter()

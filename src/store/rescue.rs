@@ -69,7 +69,7 @@ pub(super) fn unreadable(all: &Tables, is_wanted: impl Fn() -> bool) -> Vec<Shar
 
 /// Returns true for a lack of memory or descriptors, which says nothing about the files.
 fn is_shortage(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
+    error.kind() == io::ErrorKind::OutOfMemory || super::error::lack_of_descriptors(error).is_some()
 }
 
 /// No key space has the last number.
