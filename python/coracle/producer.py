@@ -34,7 +34,7 @@ class _BaseProducer:
         """Return the log index of an acknowledged command, which in a log is the number of the record.
 
         The first command sent has position 0. The result is `None` if the command is not in the last 4,096 acknowledged
-        batches, or if its batch was sent again because a reply was lost. The producer must be open.
+        batches, or if a reply was lost and the shard could not be asked again. The producer must be open.
         """
         return self._producer.index_of(position)
 

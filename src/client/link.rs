@@ -77,6 +77,12 @@ impl<'a, E: ClientEnv> Link<'a, E> {
         }
         self.backoff.pause(route.env(), deadline).await;
         self.connection = Some(route.connect_to_leader(deadline).await?);
+        if self.is_producer
+            && self.has_rounds()
+            && let Some(session) = self.session.as_mut().filter(|it| !it.has_positions)
+        {
+            session.has_positions = session.positions(route, deadline).await?.is_some();
+        }
         let is_expired = std::mem::take(&mut self.is_expired);
         self.session.take_if(|session| is_expired || !session.is_valid(route));
         Ok(self.session.is_some())

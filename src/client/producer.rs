@@ -235,10 +235,13 @@ impl<K> Producer<K> {
             .clone();
         self.forget_finished();
         self.starts.push_back(self.sent);
-        let mut progress = Some(self.progress.clone());
-        // The round is never split, so its first report is its result.
-        let responder =
-            Responder::new(move |part| drop(progress.take().inspect(|it| it.note(part))));
+        let (progress, mut is_reported) = (self.progress.clone(), false);
+        // The parts of a round are reported together and in order.
+        let responder = Responder::new(move |part| {
+            if !std::mem::replace(&mut is_reported, true) || part.is_some() {
+                progress.note(part);
+            }
+        });
         let round =
             Round { buffer, method: Method::ProposeOnce, grouping: None, times: None, responder };
         drop(self.rounds.unbounded_send(round));
@@ -254,7 +257,11 @@ impl<K> Producer<K> {
 
     fn forget_finished(&mut self) {
         let acknowledged = self.acknowledged();
-        self.starts.drain(..self.starts.partition_point(|start| start.commands < acknowledged));
+        while !self.starts.is_empty()
+            && self.starts.get(1).unwrap_or(&self.sent).commands <= acknowledged
+        {
+            self.starts.pop_front();
+        }
     }
 
     fn poll_room(&mut self, cx: &Context<'_>, window: usize) -> Poll<Result<(), ProducerError>> {
@@ -286,8 +293,9 @@ impl<K> Producer<K> {
     /// Returns the log index of an [acknowledged](Self::acknowledged) command, which in a
     /// [`Log`](crate::Log) is the number of the record. The first command sent has `position` 0.
     ///
-    /// Returns `None` if the command is not in the last 4,096 acknowledged batches, or if its batch
-    /// was sent again because a reply was lost. The `write` of a log returns the number even then.
+    /// Returns `None` if the command is not in the last 4,096 acknowledged batches. If a reply
+    /// is lost, the producer asks the shard for the indexes. They are also `None` if the shard does not
+    /// answer that within the timeout, or if an upgrade from 0.2 is unfinished.
     #[must_use]
     pub fn index_of(&self, position: u64) -> Option<u64> {
         if self.origin.is_inherited() {

@@ -5,7 +5,9 @@ use std::time::Instant;
 use coracle_engine::identity::ClusterUuid;
 use coracle_engine::layers::Layer;
 use coracle_engine::limits::PAYLOAD_BYTES_MAX;
-use coracle_engine::session::{Entry, RequestId, SessionId, SessionLimits, SessionReply};
+use coracle_engine::session::{
+    Entry, Positions, RequestId, SessionId, SessionLimits, SessionReply,
+};
 
 use super::ClientError;
 use super::env::ClientEnv;
@@ -48,6 +50,8 @@ pub(super) struct Session {
     pub(super) limits: SessionLimits,
     /// Whether the shard has a layer of timers that drops commands without its header.
     pub(super) has_timers: bool,
+    /// Whether the shard records where the session's commands are applied.
+    pub(super) has_positions: bool,
     /// The cluster that issued `id`. Another cluster may give the same ID to a different client.
     cluster: Option<ClusterUuid>,
 }
@@ -72,7 +76,7 @@ impl Session {
             };
             return match SessionReply::decode(&reply) {
                 Ok(SessionReply::Opened { session, limits }) => {
-                    Ok(Self { id: session, limits, has_timers, cluster })
+                    Ok(Self { id: session, limits, has_timers, has_positions: false, cluster })
                 }
                 _ => Err(ClientError::NoSessions(route.shard())),
             };
@@ -82,6 +86,24 @@ impl Session {
     /// Returns true if the session belongs to the cluster that `route` currently reaches.
     pub(super) fn is_valid(&self, route: &Route<impl ClientEnv>) -> bool {
         self.cluster == route.cluster()
+    }
+
+    /// Asks where the commands since the first such call were applied. Returns `None` if the session
+    /// has ended.
+    pub(super) async fn positions(
+        self,
+        route: &Route<impl ClientEnv>,
+        deadline: Instant,
+    ) -> Result<Option<Positions>, ClientError> {
+        loop {
+            let entry = Positions::request(self.id);
+            let reply = match route.propose(self.cluster, entry, deadline).await {
+                Err(_) if !self.is_valid(route) => return Ok(None),
+                Err(error) if error.outcome_is_unknown() => continue,
+                answered => answered?.reply,
+            };
+            return Ok(SessionReply::strip_applied(&reply).and_then(Positions::decode));
+        }
     }
 
     /// Returns the size of the replies that an idle session may leave on the shard. All idle

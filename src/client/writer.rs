@@ -13,6 +13,7 @@
 //! |---|---|---|
 //! | replies | one each, which the session keeps | only that to the last command of a round |
 //! | timeout | from each call | from the last acknowledgement |
+//! | index after a retry | only from the reply | from the session, during a halt |
 //! | after a failure | later calls go on | nothing later is applied |
 
 use std::collections::VecDeque;
@@ -63,6 +64,7 @@ pub(super) async fn run(
         producer,
         producer_deadline: now,
         refusal: None,
+        unlocated_end: None,
         applied_end: 0,
         doubt_end: 0,
         reply_cost: SESSION_REPLY_COST_BYTES,
@@ -92,6 +94,8 @@ struct Writer<'a, E: ClientEnv> {
     producer_deadline: Instant,
     /// An error that fails a producer once nothing is in flight.
     refusal: Option<ClientError>,
+    /// A producer's commands before this number are applied, but their indexes are not known yet.
+    unlocated_end: Option<u64>,
     /// No call of the session at or after this number may be applied.
     applied_end: u64,
     /// No attempt at or after this number has had an unknown outcome.
@@ -124,6 +128,9 @@ impl<E: ClientEnv> Writer<'_, E> {
                     Box::pin(self.resume()).await?;
                 }
                 poll_fn(|cx| self.poll_exchange(cx)).await;
+                if let Some(end) = self.unlocated_end.take() {
+                    Box::pin(self.locate(end)).await;
+                }
                 // A lack of space does not settle the outcome of an earlier attempt.
                 match self.refusal.take() {
                     Some(error) if !(self.is_in_doubt() && error.is_retryable()) => {
@@ -384,10 +391,7 @@ impl<E: ClientEnv> Writer<'_, E> {
                     // A reply is missing only if it was too large to send. Only the state machine
                     // produces such replies, so the command was applied.
                     None | Some(Ok(SessionReply::Applied(_) | SessionReply::ReplyGone)) => {
-                        // An earlier attempt may have applied some of the commands.
-                        let index =
-                            if piece.is_in_doubt { LogIndex(0) } else { applied.first_index };
-                        return self.acknowledge(piece, index);
+                        return self.acknowledge(piece, applied.first_index);
                     }
                     Some(Ok(SessionReply::WindowFull)) => {}
                     Some(Ok(SessionReply::UnknownSession)) => self.link.is_expired = true,
@@ -407,23 +411,36 @@ impl<E: ClientEnv> Writer<'_, E> {
         self.retry(piece);
     }
 
-    /// Reports a producer's commands as applied. The session allows no gaps, so the earlier ones are
-    /// applied too.
+    /// Handles a producer's commands that are applied, by the attempt at `index` or an earlier one. The
+    /// session allows no gaps, so the commands before them are applied too.
     fn acknowledge(&mut self, piece: Piece, index: LogIndex) {
-        let end = piece.end();
-        self.backlog.put_back(piece);
         // A round with a dropped command must not count as applied just because a later one was.
         if matches!(self.refusal, Some(ClientError::Rejected(_))) {
-            return;
+            return self.backlog.put_back(piece);
         }
         self.refusal = None;
-        while self.backlog.first() < end
-            && let Some(piece) = self.backlog.pieces.pop_front()
-        {
-            let index = if piece.end() == end { index } else { LogIndex(0) };
+        self.restart_timeout();
+        if piece.is_in_doubt || self.backlog.first() < piece.number {
+            self.unlocated_end = self.unlocated_end.max(Some(piece.end()));
+            self.retry(piece);
+        } else {
             self.succeed(piece, index, Payloads::default());
         }
-        self.restart_timeout();
+    }
+
+    /// Reports a producer's commands before `end` as applied, with the indexes that the session knows.
+    async fn locate(&mut self, end: u64) {
+        let answer = match self.link.session.filter(|it| it.has_positions) {
+            Some(session) => session.positions(self.route, self.producer_deadline).await,
+            None => Ok(None),
+        };
+        let positions = answer.ok().flatten().unwrap_or_default();
+        while let Some(mut piece) = self.backlog.pieces.pop_front_if(|it| it.number < end) {
+            while !piece.payloads.is_empty() {
+                let (index, count) = positions.locate(piece.number);
+                self.succeed(piece.split_to(count), index.unwrap_or_default(), Payloads::default());
+            }
+        }
     }
 }
 

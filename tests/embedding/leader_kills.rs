@@ -131,6 +131,9 @@ fn commands_are_applied_once_and_in_order_although_five_leaders_are_killed() {
         // commands.
         send(&mut producer, sent..kill_at + 2 * IN_FLIGHT);
         sent = kill_at + 2 * IN_FLIGHT;
+        let resent = kill_at - IN_FLIGHT..kill_at + 1;
+        let indexes = Vec::from_iter(resent.map(|position| producer.index_of(position).unwrap()));
+        assert!(indexes.is_sorted_by(|one, next| one < next), "{indexes:?}");
         start(&mut nodes, leader);
     }
     send(&mut producer, sent..total);

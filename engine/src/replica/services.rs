@@ -8,7 +8,7 @@ use crate::client::metrics::KindMetrics;
 use crate::durable::HistorySource;
 use crate::feed::{Read, is_reserved};
 use crate::machine::layers::Layer;
-use crate::machine::layers::session::{Cancellation, OrderedEntry};
+use crate::machine::layers::session::{OrderedEntry, settles_outcome};
 use crate::machine::versions::Marker;
 use crate::machine::versions::scope::NEEDS_TIME;
 use crate::raft::Role;
@@ -156,7 +156,7 @@ impl Replica {
         let (room, coming) = self.history_room().filter(|_| !self.changes_history(incoming))?;
         if let Incoming::Proposal { payload, .. } = incoming
             && self.machine.layers().first().is_some_and(|layer| layer.is_sessions())
-            && Cancellation::decode(payload).is_some()
+            && settles_outcome(payload)
         {
             return None;
         }

@@ -122,7 +122,7 @@ fn meaning(layer: Layer, payload: &Bytes) -> Meaning {
                 Meaning::Refers(session.0, Some(payload))
             }
             Ok(_) => Meaning::Other,
-            Err(_) if session::Cancellation::decode(payload).is_some() => Meaning::Other,
+            Err(_) if session::settles_outcome(payload) => Meaning::Other,
             Err(_) => {
                 match (session::OrderedEntry::decode(payload), session::RoundHeader::split(payload))
                 {

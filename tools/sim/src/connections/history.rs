@@ -55,6 +55,8 @@ struct Write {
     refused: u32,
     /// The position and replies of the write, once it is applied.
     applied: Option<(usize, Vec<Reply>)>,
+    /// The index of the entry that applied it.
+    index: Option<LogIndex>,
 }
 
 struct Shard {
@@ -110,7 +112,15 @@ impl History {
     ) -> WriteId {
         let id = WriteId(self.writes.len() + 1);
         let steps = steps(id);
-        self.writes.push(Write { shard, steps, origin: None, sent: 0, refused: 0, applied: None });
+        self.writes.push(Write {
+            shard,
+            steps,
+            origin: None,
+            sent: 0,
+            refused: 0,
+            applied: None,
+            index: None,
+        });
         id
     }
 
@@ -200,6 +210,7 @@ impl History {
             return self.fail("effect", message);
         }
         let position = self.shards[write.shard.0 as usize].states.len() - 1;
+        write.index = Some(self.shards[write.shard.0 as usize].index);
         if let Some((first, _)) = write.applied.replace((position, replies)) {
             return self.fail("once", format!("{id} was applied at {first} and at {position}"));
         }
@@ -220,6 +231,14 @@ impl History {
     pub fn acknowledged(&mut self, id: WriteId) {
         if self.writes[id.0 - 1].applied.is_none() {
             self.fail("effect", format!("{id} was acknowledged, but not applied"));
+        }
+    }
+
+    /// Checks the log index that a client has learned for a write.
+    pub fn located(&mut self, id: WriteId, index: LogIndex) {
+        let actual = self.writes[id.0 - 1].index;
+        if actual != Some(index) {
+            self.fail("reply", format!("{id} was reported at {index}, but applied at {actual:?}"));
         }
     }
 

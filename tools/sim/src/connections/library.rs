@@ -146,7 +146,14 @@ async fn produce(
     }
     let result = producer.flush().await;
     let (applied, rest) = ids.split_at(producer.acknowledged() as usize);
-    applied.iter().for_each(|id| users.history.borrow_mut().acknowledged(*id));
+    for (id, position) in applied.iter().zip(0..) {
+        let mut history = users.history.borrow_mut();
+        history.acknowledged(*id);
+        match producer.index_of(position) {
+            Some(index) => history.located(*id, coracle_engine::LogIndex(index)),
+            None => users.world.count("client.producer_index_unknown"),
+        }
+    }
     match result {
         Ok(()) => users.world.count("client.producer"),
         Err(error) => failed(users, rest.iter().copied(), &error.cause),

@@ -14,9 +14,10 @@ use crate::machine::layers::session::codec::{APPLIED_BYTE, Entry, SessionReply, 
 use crate::machine::layers::session::ordered::{
     CommandHeader, Header, OrderedEntry, RequestHeader,
 };
-use crate::machine::layers::session::table::{Admission, Table};
+use crate::machine::layers::session::table::{Admission, InUse, Table};
 use crate::machine::layers::session::{
-    Cancellation, Owner, RequestId, RoundHeader, SessionId, SessionLimits,
+    Cancellation, Owner, Positions, RequestId, RoundHeader, SessionId, SessionLimits,
+    settles_outcome,
 };
 use crate::machine::layers::snapshots::Snapshots;
 use crate::machine::layers::stack::why_dropped;
@@ -204,11 +205,11 @@ impl<M: StateMachine> Sessions<M> {
             return SessionReply::UnknownSession.encode(reply);
         }
         let admission = self.table.check_command(session, sequence);
-        let next = if admission == Admission::Apply { sequence + 1 } else { 1 };
-        self.table.keep_alive(entry.index, session, RequestId(next));
         if admission != Admission::Apply {
+            self.table.keep_alive(entry.index, session, RequestId(1));
             return refusal(admission).encode(reply);
         }
+        self.table.applied_commands(entry.index, header, 1);
         apply_inner(&mut self.machine, entry, &entry.payload.slice(bytes..), APPLIED_BYTE, reply);
     }
 
@@ -342,9 +343,9 @@ impl<M: StateMachine> Sessions<M> {
         };
         let taken = run.narrow(count, header_bytes, |run| self.machine.apply_run(run, scratch));
         scratch.clear();
-        if let Some(CommandHeader { session, sequence, .. }) = command.filter(|_| taken > 0) {
-            let last = LogIndex(run.next_index().0 - 1);
-            self.table.keep_alive(last, session, RequestId(sequence + taken as u64));
+        if let Some(first) = command.filter(|_| taken > 0) {
+            let index = LogIndex(run.next_index().0 - taken as u64);
+            self.table.applied_commands(index, first, taken as u64);
             self.table.round.advance(members.min(taken));
         }
         self.table.sweep_after(taken);
@@ -381,6 +382,9 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
             }
         } else if let Some(cancellation) = Cancellation::decode(entry.payload) {
             self.cancel(entry.index, cancellation).encode(reply);
+        } else if let Some(session) = Positions::decode_request(entry.payload) {
+            let positions = self.table.use_ordered(entry.index, session).map(InUse::positions);
+            positions.map_or(SessionReply::UnknownSession, SessionReply::Applied).encode(reply);
         } else {
             match Entry::decode_owned(entry.payload) {
                 Ok(decoded) => self.apply_entry(entry, decoded, reply),
@@ -457,7 +461,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
             Ok(Entry::Close { .. } | Entry::Tick { .. }) => true,
             Ok(Entry::Open | Entry::KeepAlive { .. } | Entry::Configure(_)) => false,
             // Deletes may be waiting behind the call.
-            Err(_) => Cancellation::decode(payload).is_some(),
+            Err(_) => settles_outcome(payload),
         }
     }
 
@@ -511,7 +515,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
                         | Entry::RequestInTurn { payload, .. },
                     ) => Ok(Some(payload)),
                     Ok(_) => Ok(None),
-                    Err(_) if Cancellation::decode(entry).is_some() => Ok(None),
+                    Err(_) if settles_outcome(entry) => Ok(None),
                     Err(_) if framing.passes_through => Err(why_dropped(Layer::SessionsOverOldLog)),
                     Err(_) => Err(why_dropped(Layer::Sessions)),
                 },

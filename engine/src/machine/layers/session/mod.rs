@@ -139,6 +139,7 @@ mod ordered;
 #[cfg(test)]
 mod ordered_tests;
 mod owner;
+mod positions;
 mod replies;
 mod round;
 mod round_header;
@@ -149,12 +150,14 @@ use std::fmt;
 
 pub use bounds::SessionLimits;
 pub use cancel::Cancellation;
+pub(crate) use cancel::settles_outcome;
 pub use client::{Answer, BeginError, ClientSession, OpenError, RequestError};
 pub use codec::{Entry, Malformed, SessionReply};
 pub(crate) use codec::{MALFORMED_BYTE, may_keep_reply};
 pub use machine::Sessions;
 pub use ordered::OrderedEntry;
 pub use owner::Owner;
+pub use positions::Positions;
 pub(crate) use round::{SEPARATE_BYTES_MAX, find_stray, separate};
 #[doc(hidden)]
 pub use round_header::RoundHeader;

@@ -8,11 +8,12 @@ use super::SessionReply::{
     Acknowledged, Applied, Duplicate, Malformed, ReplyGone, UnknownSession, WindowFull,
 };
 use super::{
-    Entry, OrderedEntry, Owner, RequestId, RoundHeader, SessionId, SessionLimits, SessionReply,
-    Sessions, separate,
+    Entry, OrderedEntry, Owner, Positions, RequestId, RoundHeader, SessionId, SessionLimits,
+    SessionReply, Sessions, separate,
 };
 use crate::limits::{
-    SESSION_CALLS_MAX, SESSION_REPLY_COST_BYTES, SESSION_WINDOW_MAX, SESSIONS_SWEPT_MAX,
+    SESSION_CALLS_MAX, SESSION_POSITIONS_MAX, SESSION_REPLY_COST_BYTES, SESSION_WINDOW_MAX,
+    SESSIONS_SWEPT_MAX,
 };
 use crate::machine::layers::testing;
 use crate::machine::replies::RunReplies;
@@ -159,6 +160,29 @@ fn commands_are_applied_once_and_without_gaps() {
     assert_eq!(shard.apply(command(SESSION, 2, "b")), Applied("b".into()));
     assert_eq!(shard.apply(command(SessionId(2), 1, "c")), UnknownSession);
     assert_eq!(shard.machine.machine().applied, [(5, b"b".to_vec())]);
+}
+
+#[test]
+fn a_session_knows_where_its_latest_commands_were_applied() {
+    let ask = |shard: &mut Shard| match shard.apply(Positions::request(SESSION)) {
+        Applied(reply) => Positions::decode(&reply).unwrap(),
+        other => panic!("{other:?}"),
+    };
+    let mut shard = Shard::with_session();
+    shard.apply(command(SESSION, 1, "x"));
+    assert_eq!(ask(&mut shard), Positions::default());
+    // Each batch repeats a command of the one before it.
+    for first in (1..).step_by(2).take(SESSION_POSITIONS_MAX + 1) {
+        shard.apply_run(&(first..first + 3).map(|it| command(SESSION, it, "x")).collect());
+    }
+    let applied = shard.machine.machine().applied.clone();
+    shard.restart();
+    let positions = ask(&mut shard);
+    for ((index, _), sequence) in applied.into_iter().zip(1..) {
+        assert_eq!(positions.locate(sequence).0, (sequence > 3).then_some(LogIndex(index)));
+    }
+    assert_eq!([1, 4, 5].map(|sequence| positions.locate(sequence).1), [3, 2, 1]);
+    assert_eq!(shard.apply(Positions::request(SessionId(2))), UnknownSession);
 }
 
 #[test]
@@ -309,6 +333,7 @@ fn stretch() -> impl Strategy<Value = Vec<Bytes>> {
         1 => (1..4_usize).prop_map(|count| vec![Entry::Plain("p".into()).encode(); count]),
         1 => (1..4_usize).prop_map(|count| vec![Bytes::from("bare"); count]),
         1 => Just(vec![Entry::Open.encode(), Bytes::from_static(b"\xe9\x02"), Bytes::new()]),
+        4 => session().prop_map(|session| vec![Positions::request(session)]),
         1 => session().prop_map(|session| vec![Entry::Close { session }.encode()]),
     ]
 }

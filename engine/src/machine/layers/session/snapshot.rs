@@ -3,7 +3,7 @@
 //! ```text
 //! section = "CSE1" | six limits | wall clock | session clock | records | [round] | session ... | crc
 //! round   = 0 | next index | entries | session | number | number - first    inside a round only
-//! session = id | last use - id | idle time | first | replies | reply ...
+//! session = id | last use - id | idle time | [0 | positions] | first | replies | reply ...
 //!         | id | last use | idle time | first | replies | owner | reply ...    if id >= 2^62
 //! reply   = id - first | 0, or length + 1 followed by the bytes
 //! ```
@@ -21,7 +21,9 @@ use crate::machine::layers::section::{
 };
 use crate::machine::layers::session::replies::Replies;
 use crate::machine::layers::session::table::{Session, Table};
-use crate::machine::layers::session::{Owner, RequestId, RoundHeader, SessionId, SessionLimits};
+use crate::machine::layers::session::{
+    Owner, Positions, RequestId, RoundHeader, SessionId, SessionLimits,
+};
 use crate::machine::layers::varint;
 
 /// The decoder's state between two records.
@@ -68,8 +70,12 @@ impl Section for Table {
             }
             let Some((id, session)) = sessions.next() else { return false };
             let (used, idle_ms) = (session.used.0 - base_index(id), clock_ms - session.used_ms);
-            let first = session.first;
-            varint::put_all(out, [id.0, used, idle_ms, first.0, session.replies.len() as u64]);
+            varint::put_all(out, [id.0, used, idle_ms]);
+            if let Some(positions) = &session.positions {
+                out.push(0);
+                positions.put(out);
+            }
+            varint::put_all(out, [session.first.0, session.replies.len() as u64]);
             if let Some(owner) = session.owner {
                 varint::put(out, owner.0);
             }
@@ -122,7 +128,13 @@ fn decode_session(
     clock_ms: u64,
     rest: &mut &[u8],
 ) -> Result<u64, DecodeError> {
-    let [id, used, idle_ms, first, replies] = take_numbers(rest)?;
+    let [id, used, idle_ms] = take_numbers(rest)?;
+    let mut positions = None;
+    if let Some(after_marker) = rest.strip_prefix(&[0]) {
+        *rest = after_marker;
+        positions = Some(Positions::take(rest)?);
+    }
+    let [first, replies] = take_numbers(rest)?;
     let is_owned = SessionId(id).is_owned();
     let owner = if is_owned { Some(Owner(take_numbers::<1>(rest)?[0])) } else { None };
     let used = base_index(SessionId(id)).checked_add(used);
@@ -134,7 +146,7 @@ fn decode_session(
         );
     }
     let first = RequestId(first);
-    let session = Session { owner, used, used_ms, first, replies: Replies::default() };
+    let session = Session { owner, used, used_ms, first, replies: Replies::default(), positions };
     *cursor = Cursor { id, open: Some((session, replies)) };
     Ok(replies)
 }
@@ -161,6 +173,7 @@ mod tests {
 
     use super::*;
     use crate::machine::layers::section::SectionWriter;
+    use crate::machine::layers::session::ordered::CommandHeader;
     use crate::machine::layers::session::table::Admission;
     use crate::machine::layers::testing::{
         assert_damage_is_detected, chunks_with, encode, round_trip,
@@ -182,6 +195,9 @@ mod tests {
             table.tick(5000 + at);
         }
         table.applied(SessionId(3), RequestId(2), &[0; 20_000]);
+        let session = table.open(LogIndex(14));
+        table.use_ordered(LogIndex(15), session).unwrap().positions();
+        table.applied_commands(LogIndex(20), CommandHeader { session, sequence: 1, bytes: 0 }, 2);
         table.assert_whole();
         table
     }

@@ -18,10 +18,10 @@ use crate::limits::{
     SESSIONS_SWEPT_MAX,
 };
 use crate::machine::layers::session::bounds::SessionLimits;
-use crate::machine::layers::session::ordered::RequestHeader;
+use crate::machine::layers::session::ordered::{CommandHeader, RequestHeader};
 use crate::machine::layers::session::replies::Replies;
 use crate::machine::layers::session::round::OpenRound;
-use crate::machine::layers::session::{Owner, RequestId, SessionId};
+use crate::machine::layers::session::{Owner, Positions, RequestId, SessionId};
 
 /// One session.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,6 +37,8 @@ pub(crate) struct Session {
     pub(crate) first: RequestId,
     /// Replies of the applied requests from `first` on.
     pub(crate) replies: Replies,
+    /// Where the latest commands were applied, once the client has asked for that.
+    pub(crate) positions: Option<Positions>,
 }
 
 impl Session {
@@ -105,6 +107,13 @@ impl InUse<'_> {
             *self.kept_bytes -= SESSION_REPLY_COST_BYTES;
         }
         self.keep(request, reply);
+    }
+
+    /// Returns the encoded positions of the latest commands, and records those of later ones.
+    pub(super) fn positions(self) -> Bytes {
+        let mut reply = Vec::new();
+        self.session.positions.get_or_insert_default().put(&mut reply);
+        reply.into()
     }
 
     /// Caches a reply if the shard has room for it.
@@ -228,6 +237,7 @@ impl Table {
             used_ms: self.clock_ms,
             first: RequestId(1),
             replies: Replies::default(),
+            positions: None,
         };
         let is_new = self.insert(id, session);
         assert!(is_new, "the entry at {index} was already applied");
@@ -288,6 +298,16 @@ impl Table {
             Some(Ordering::Less) => Admission::Duplicate(None),
             Some(Ordering::Equal) => Admission::Apply,
             Some(Ordering::Greater) => Admission::WindowFull,
+        }
+    }
+
+    /// Records `count` commands, at least one, in the entries from `index` on.
+    pub(super) fn applied_commands(&mut self, index: LogIndex, first: CommandHeader, count: u64) {
+        let last = LogIndex(index.0 + (count - 1));
+        let Some(mut found) = self.use_at(last, first.session) else { return };
+        found.acknowledge(last, RequestId(first.sequence + count));
+        if let Some(positions) = &mut found.session.positions {
+            positions.note(first.sequence, index);
         }
     }
 

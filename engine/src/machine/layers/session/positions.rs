@@ -1,0 +1,85 @@
+//! [`Positions`]: the log indexes of a producer's latest commands.
+//!
+//! ```text
+//! request   = 0xEF | session
+//! positions = count | (sequence | index) ...      the reply, and a part of the snapshot
+//! ```
+//!
+//! A producer cannot tell which attempt applied a batch that it sent more than once, so it asks its
+//! session. A session records positions only after the first request, because older releases cannot
+//! read them in a snapshot.
+
+use bytes::Bytes;
+
+use super::SessionId;
+use super::codec::CANCEL_BYTE;
+use crate::LogIndex;
+use crate::limits::SESSION_POSITIONS_MAX;
+use crate::machine::layers::fields::positive;
+use crate::machine::layers::section::{DecodeError, take_numbers};
+use crate::machine::layers::varint;
+
+/// The sequence number and index at which each run of consecutive entries starts, from the oldest.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Positions(Vec<[u64; 2]>);
+
+impl Positions {
+    /// Returns the entry that asks for the positions. All nodes must have peer protocol 8.
+    #[must_use]
+    pub fn request(session: SessionId) -> Bytes {
+        let mut out = vec![CANCEL_BYTE];
+        varint::put(&mut out, session.0);
+        out.into()
+    }
+
+    /// Returns the session of a request, or `None` for any other entry.
+    #[must_use]
+    pub fn decode_request(entry: &[u8]) -> Option<SessionId> {
+        let mut rest = entry.strip_prefix(&[CANCEL_BYTE])?;
+        positive(&mut rest).ok().filter(|_| rest.is_empty()).map(SessionId)
+    }
+
+    /// Decodes the reply to a request.
+    #[must_use]
+    pub fn decode(mut reply: &[u8]) -> Option<Self> {
+        Self::take(&mut reply).ok()
+    }
+
+    /// Returns the index of an applied command if it is known, and the number of commands from that
+    /// one up to the next run.
+    #[must_use]
+    pub fn locate(&self, sequence: u64) -> (Option<LogIndex>, usize) {
+        let (earlier, later) = self.0.split_at(self.0.partition_point(|[it, _]| *it <= sequence));
+        let index = earlier.last().and_then(|[first, index]| index.checked_add(sequence - first));
+        let count = later.first().map_or(usize::MAX, |[next, _]| (next - sequence) as usize);
+        (index.map(LogIndex), count)
+    }
+
+    /// Records that the newest command was applied at `index`.
+    pub(super) fn note(&mut self, sequence: u64, index: LogIndex) {
+        if self.locate(sequence).0 != Some(index) {
+            if self.0.len() == SESSION_POSITIONS_MAX {
+                self.0.remove(0);
+            }
+            self.0.push([sequence, index.0]);
+        }
+    }
+
+    pub(super) fn put(&self, out: &mut Vec<u8>) {
+        varint::put(out, self.0.len() as u64);
+        self.0.iter().for_each(|run| varint::put_all(out, *run));
+    }
+
+    pub(super) fn take(rest: &mut &[u8]) -> Result<Self, DecodeError> {
+        let [count] = take_numbers(rest)?;
+        if count > SESSION_POSITIONS_MAX as u64 {
+            return Err("a session has too many positions".into());
+        }
+        let runs: Vec<_> = (0..count).map(|_| take_numbers(rest)).collect::<Result<_, _>>()?;
+        if !runs.is_sorted_by(|[one, _], [next, _]| one < next) {
+            return Err("positions are out of order".into());
+        }
+        Ok(Self(runs))
+    }
+}
