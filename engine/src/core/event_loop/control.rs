@@ -514,8 +514,8 @@ impl<E: Env> Core<E> {
     }
 
     pub(super) fn old_entries(&mut self) -> OldEntries<'_, E> {
-        let Self { env, config, replicas, log, snapshots, .. } = self;
-        OldEntries { env, config, replicas, log, snapshots }
+        let Self { env, config, replicas, log, receipts, snapshots, .. } = self;
+        OldEntries { env, config, replicas, log, receipts, snapshots }
     }
 
     pub(super) fn removals(&mut self) -> Removals<'_, E> {

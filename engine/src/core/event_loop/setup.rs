@@ -205,8 +205,10 @@ impl<E: Env> Core<E> {
 
     /// Applies the entries that are known to be committed.
     async fn finish_open(&mut self) {
-        let Self { env, config, replicas, log, snapshots, counters, .. } = self;
-        OldEntries { env, config, replicas, log, snapshots }.apply_at_start(counters).await;
+        let Self { env, config, replicas, log, receipts, snapshots, counters, .. } = self;
+        OldEntries { env, config, replicas, log, receipts, snapshots }
+            .apply_at_start(counters)
+            .await;
         // Determine the free space before accepting any write.
         self.maintain_log(self.env.now());
         // Store the writes that startup left pending. Replicas whose state machine panicked halt

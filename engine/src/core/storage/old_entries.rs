@@ -9,6 +9,7 @@ use coracle_wal::limits::READS_IN_FLIGHT_MAX;
 use crate::client::status::CoreCounters;
 use crate::core::config::CoreConfig;
 use crate::core::lifecycle::builder::incarnation;
+use crate::core::receipts::Receipts;
 use crate::core::replicas::{Halt, ReplicaSet};
 use crate::core::storage::log::CoreLog;
 use crate::core::storage::snapshots::Snapshots;
@@ -27,6 +28,7 @@ pub(crate) struct OldEntries<'a, E: Env> {
     pub(crate) config: &'a CoreConfig,
     pub(crate) replicas: &'a mut ReplicaSet<E>,
     pub(crate) log: &'a mut CoreLog<E>,
+    pub(crate) receipts: &'a mut Receipts,
     pub(crate) snapshots: &'a mut Snapshots<E>,
 }
 
@@ -273,6 +275,7 @@ impl<E: Env> OldEntries<'_, E> {
         let incarnation = incarnation(self.env);
         let shard = &mut self.replicas[slot];
         shard.become_damaged(incarnation, reason);
+        self.receipts.withdraw(shard.id, &mut self.log.storage);
         self.log.fetcher.forget(shard.id);
         self.snapshots.request_if_damaged(shard);
         self.replicas.touch(slot);
