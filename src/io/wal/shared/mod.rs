@@ -159,7 +159,7 @@ impl SharedLog {
         Append::many(&self.0.link, records)
     }
 
-    /// Reads the durable records that follow the position `from`, usually up to about 256 KiB of
+    /// Reads the durable records that follow the position `from`, usually 256 to 512 KiB of
     /// them. If the log has many readers, a read also returns the rest of its last batch, which has
     /// up to 4 MiB, so that the batch is read from the disk only once.
     ///

@@ -52,6 +52,8 @@ struct Page {
     from: Lsn,
     bytes: usize,
     records: Vec<StoredRecord>,
+    /// Whether it has grown since the last tick.
+    is_recent: bool,
 }
 
 impl Page {
@@ -97,9 +99,9 @@ impl<D: Disk> Readers<D> {
         }
     }
 
-    /// Drops the shared results, and the oldest cursor with its buffers and open files.
+    /// Drops the older shared results, and the oldest cursor with its buffers and open files.
     pub(super) fn shrink(&self) {
-        self.pages.take();
+        self.pages.borrow_mut().retain_mut(|page| std::mem::take(&mut page.is_recent));
         self.cursors.borrow_mut().pop_front();
     }
 
@@ -186,12 +188,22 @@ impl<D: Disk> Readers<D> {
         if found.is_empty() {
             return Err(self.unknown(from));
         }
-        Ok(Page { from, bytes, records: copy(from, &found) })
+        Ok(Page { from, bytes, records: copy(from, &found), is_recent: true })
     }
 
     fn share(&self, page: Page) {
         let mut pages = self.pages.borrow_mut();
-        pages.push_back(page);
+        // Followers at the end of the log read many small pages.
+        let continues = |it: &&mut Page| {
+            it.bytes + page.bytes <= PAGE_BYTES
+                && it.records.last().is_some_and(|last| last.end == page.from)
+        };
+        if let Some(earlier) = pages.iter_mut().rfind(continues) {
+            (earlier.bytes, earlier.is_recent) = (earlier.bytes + page.bytes, true);
+            earlier.records.extend(page.records);
+        } else {
+            pages.push_back(page);
+        }
         while pages.len() > SHARED_PAGES_MAX
             || pages.iter().map(|page| page.bytes).sum::<usize>() > SHARED_BYTES_MAX
         {
