@@ -5,8 +5,8 @@
 //! would miss the processor's cache at every level of the map.
 
 use std::collections::BTreeMap;
-use std::iter;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{iter, mem};
 
 use bytes::{Buf, BufMut};
 use byteview::ByteView;
@@ -68,11 +68,26 @@ impl WriteBuffer {
 
 /// Returns the last write of each key in `commits`, in the order of the keys.
 fn newest(commits: impl DoubleEndedIterator<Item = ByteView>) -> Vec<Item> {
-    let mut items = Vec::from_iter(commits.rev().flat_map(unpack));
-    // The sort is stable, so the newest write of each key stays first.
-    items.sort_by(|(a, _), (b, _)| a.cmp(b));
-    items.dedup_by(|(a, _), (b, _)| a == b);
-    items
+    let mut items = Vec::from_iter(commits.rev().inspect(|it| prefetch(it)).flat_map(unpack));
+    // Most comparisons need only these numbers. The newest write of each key comes first.
+    let mut order = Vec::from_iter(items.iter().map(|(key, _)| prefix(key)).zip(0_usize..));
+    let key = |at: usize| &items[at].0;
+    order
+        .sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| (key(a.1), a.1).cmp(&(key(b.1), b.1))));
+    order.dedup_by(|a, b| a.0 == b.0 && key(a.1) == key(b.1));
+    order.into_iter().map(|(_, at)| mem::take(&mut items[at])).collect()
+}
+
+/// Returns a number that never decreases with the order of the keys.
+fn prefix(key: &[u8]) -> u64 {
+    let (mut first, length) = ([0; 8], key.len().min(8));
+    first[..length].copy_from_slice(&key[..length]);
+    u64::from_be_bytes(first)
+}
+
+/// Loads `bytes` into the processor's cache, which is slower once the values are visited by key.
+fn prefetch(bytes: &[u8]) {
+    std::hint::black_box(bytes.iter().step_by(64).fold(0, |all, byte| all | byte));
 }
 
 /// Puts all keys before the values, so that sorting touches little memory.
