@@ -8,6 +8,8 @@ pub(crate) mod affinity;
 pub(crate) mod credentials;
 pub(crate) mod executor;
 pub(crate) mod fork;
+#[cfg(feature = "store")]
+pub(crate) mod page_cache;
 pub(crate) mod refusals;
 pub mod runtime;
 pub mod tls;

@@ -71,6 +71,7 @@ impl Bulk {
         if let Some(Ok((first, _))) = pairs.peek() {
             bulk.keys.start = Slice::new(first);
         }
+        let mut write_back = tree.write_back.clone();
         while pairs.peek().is_some() {
             wait_for_room(tree)?;
             let id = tree.lsm.get_next_table_id();
@@ -84,6 +85,7 @@ impl Bulk {
                 pairs.next_if(|_| bytes < tree.table_bytes()).transpose()?
             {
                 bytes += (key.len() + value.len()) as u64;
+                write_back.note(key.len() + value.len());
                 last = key.clone();
                 table.write(InternalValue::from_components(key, value, seqno, ValueType::Value))?;
             }

@@ -149,9 +149,11 @@ fn flush(tree: &Tree) -> lsm_tree::Result<()> {
     Ok(())
 }
 
-/// Compacts whenever the tables have changed, or reads need it.
+/// Compacts whenever the tables or the needs of reads have changed.
 fn compact(tree: &Tree) -> lsm_tree::Result<()> {
-    let situation = |state: &State| Some((tree.tables().version, tree.do_reads_need_merge(state)));
+    let situation = |state: &State| {
+        Some((tree.tables().version, tree.do_reads_need_merge(state), tree.is_mostly_read(state)))
+    };
     let mut compacted = None;
     sleep(tree, COMPACTION_DELAY);
     while wait_for(tree, |state| compacted != situation(state)) {

@@ -20,6 +20,7 @@ use super::limits::{
     TREE_DESCRIPTORS_MIN, WAIT_MAX,
 };
 use super::options::Options;
+use super::write_back::WriteBack;
 use crate::io::fork::LockedFile;
 use crate::limits::CORES_MAX;
 
@@ -95,6 +96,7 @@ pub(super) fn lock(path: &Path) -> Result<LockedFile, StorageError> {
 pub(super) fn open(
     path: &Path,
     options: Options,
+    write_back: &WriteBack,
 ) -> Result<(AnyTree, SequenceNumberCounter), StorageError> {
     // Opening the tree reports the errors that matter.
     let _ = prefetch_tables(path, PREFETCH_BYTES_MAX / options.trees);
@@ -114,8 +116,10 @@ pub(super) fn open(
         .filter_block_pinning_policy(PinningPolicy::new([true, false]))
         .index_block_partitioning_policy(PinningPolicy::new([false, true]))
         .filter_block_partitioning_policy(PinningPolicy::new([false, true]))
+        .with_compaction_filter_factory(Some(Arc::new(write_back.clone())))
         .open()
         .map_err(|error| integrity::diagnose(path, error))?;
+    write_back.attach(&tree);
     seqno.set(tree.get_highest_persisted_seqno().map_or(0, |highest| highest + 1));
     Ok((tree, seqno))
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use lsm_tree::compaction::{CompactionStrategy, Leveled, PullDown};
 use lsm_tree::{AbstractTree, SeqNo};
 
-use super::limits::{LEVEL_0_RUNS_MAX, LEVEL_0_TABLES, LEVEL_RATIO_MAX};
+use super::limits::{EARLY_MERGE_RATIO_MAX, LEVEL_0_RUNS_MAX, LEVEL_0_TABLES, LEVEL_RATIO_MAX};
 use super::tables::{self, LAST_LEVEL, Tables};
 use super::tree::Tree;
 
@@ -19,6 +19,12 @@ pub(super) enum Step {
 
 /// Takes one step that brings the levels closer to their usual sizes.
 pub(super) fn balance(tree: &Tree) -> lsm_tree::Result<Step> {
+    if is_early_merge_due(tree) {
+        let _compactions = tree.pause_compactions();
+        if is_early_merge_due(tree) && empty_level_0(tree)? == Step::Taken {
+            return Ok(Step::Taken);
+        }
+    }
     let compacting = tree.share_compactions();
     let tables = tree.tables();
     let [level_0, level_1] = [0, tables.top_level()].map(|level| tables.level_bytes(level));
@@ -28,7 +34,8 @@ pub(super) fn balance(tree: &Tree) -> lsm_tree::Result<Step> {
     drop(tables);
     // A few small flushes are not worth rewriting level 1.
     let is_small = is_due && level_0 <= tree.table_bytes() && level_1 > 2 * tree.table_bytes();
-    if is_small || tree.do_reads_need_merge(&tree.state()) {
+    let is_brief = level_0 <= tree.table_bytes() * u64::from(LEVEL_0_TABLES);
+    if is_small || is_brief && tree.do_reads_need_merge(&tree.state()) {
         // The result becomes the newest run.
         let _flushes = tree.pause_flushes();
         if tree.tables().level_0_runs() >= runs
@@ -37,6 +44,10 @@ pub(super) fn balance(tree: &Tree) -> lsm_tree::Result<Step> {
             return Ok(Step::Taken);
         }
     }
+    // Other steps only make room for later flushes, and would take the disk and the caches from reads.
+    if !is_due && tree.is_mostly_read(&tree.state()) {
+        return Ok(Step::NotNeeded);
+    }
     let step = shape.step(tree)?;
     drop(compacting);
     if step != Step::NotNeeded || tree.tables().level_0_runs() < LEVEL_0_RUNS_MAX {
@@ -44,12 +55,30 @@ pub(super) fn balance(tree: &Tree) -> lsm_tree::Result<Step> {
     }
     // The strategy only looks at the fullest level, and may find no step there while writers wait.
     let _compactions = tree.pause_compactions();
-    let (step, tables) = (shape.step(tree)?, tree.tables());
-    if step != Step::NotNeeded || tables.level_0_runs() < LEVEL_0_RUNS_MAX {
+    let step = shape.step(tree)?;
+    if step != Step::NotNeeded || tree.tables().level_0_runs() < LEVEL_0_RUNS_MAX {
         return Ok(step);
     }
+    empty_level_0(tree)
+}
+
+/// Returns true if reads need level 0 merged, and it is so large that it would soon join level 1 anyway.
+fn is_early_merge_due(tree: &Tree) -> bool {
+    let tables = tree.tables();
+    let [level_0, level_1] = [0, tables.top_level()].map(|level| tables.level_bytes(level));
+    level_1 <= EARLY_MERGE_RATIO_MAX * level_0
+        && level_1 <= 2 * tree.table_bytes() * u64::from(LEVEL_0_TABLES)
+        && level_0 > tree.table_bytes()
+        && tree.do_reads_need_merge(&tree.state())
+}
+
+/// Merges level 0 into level 1. Compactions must be paused.
+fn empty_level_0(tree: &Tree) -> lsm_tree::Result<Step> {
+    let tables = tree.tables();
     let top = tables.top_level();
-    run(tree, PullDown(0, top as u8), tables.level_bytes(0) + tables.level_bytes(top))
+    let bytes = tables.level_bytes(0) + tables.level_bytes(top);
+    drop(tables);
+    run(tree, PullDown(0, top as u8), bytes)
 }
 
 /// Takes one step that moves data towards the last level.

@@ -22,6 +22,9 @@ pub const TRANSACTION_BYTES_MAX: usize = 8 << 20;
 /// headers of its allocations. It decides which entries are refused, so it must never change.
 pub const WRITE_OVERHEAD_BYTES: usize = 128;
 
+/// Number of writes for whose undo records a shard keeps the memory between commits.
+pub(super) const UNDO_WRITES_KEPT: usize = 32;
+
 /// Default memory budget of a node's store, in MiB, with up to four cores.
 pub const MEMORY_MIB: u64 = 128;
 
@@ -103,6 +106,15 @@ pub(super) const PARKED_TABLES_MAX: u64 = 4;
 /// Size of each read from a table while a whole shard is read. The allocator reuses such a buffer.
 pub(super) const STREAM_READ_BYTES: usize = 64 << 10;
 
+/// Size of the parts in which a table goes to the disk. A write of the log may wait for one.
+pub(super) const WRITE_BACK_BYTES: u64 = 1 << 20;
+
+/// Number of the newest tables that may still be written to: by a flush, compactions and loaders.
+pub(super) const WRITE_BACK_TABLES: u64 = 6;
+
+/// A compaction measures one in this many items to tell when it has written such a part.
+pub(super) const WRITE_BACK_SAMPLE_ONE_IN: usize = 7;
+
 /// Number of compaction threads. With two, a long compaction does not keep level 0 waiting.
 pub(super) const COMPACTION_THREADS: usize = 2;
 
@@ -117,7 +129,13 @@ pub(super) const LEVEL_0_TABLES: u8 = 10;
 pub(super) const SEEK_COST_BYTES: u64 = 8 << 10;
 
 /// The same for a get, which usually only consults the run's filter.
-pub(super) const LOOKUP_COST_BYTES: u64 = 128;
+pub(super) const LOOKUP_COST_BYTES: u64 = 256;
+
+/// How many times cheaper both are in a run that is small enough to stay in the cache.
+pub(super) const CACHED_RUN_SPEEDUP: u64 = 8;
+
+/// Largest size of level 1, relative to level 0, at which reads have the two merged early.
+pub(super) const EARLY_MERGE_RATIO_MAX: u64 = 5;
 
 /// Number of runs in level 0 at which writers wait for a compaction.
 pub(super) const LEVEL_0_RUNS_MAX: usize = 26;

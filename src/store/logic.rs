@@ -12,7 +12,7 @@ use super::buffer::{self, Writes};
 use super::changes;
 use super::error::{LogicError, Refusal, StorageError};
 use super::keys::{KeyRange, Order, Space};
-use super::limits::TRANSACTION_BYTES_MAX;
+use super::limits::{TRANSACTION_BYTES_MAX, UNDO_WRITES_KEPT};
 use super::metadata::{self, Head, Metadata, Stamp};
 use super::shard::Shard;
 use crate::Apply;
@@ -414,7 +414,9 @@ impl Transaction {
 
     /// Removes and returns the writes of all entries since the last call.
     pub(super) fn take_writes(&mut self) -> Writes {
-        (self.undo, self.bytes, self.batch_bytes) = (Vec::new(), 0, 0);
+        self.undo.clear();
+        self.undo.shrink_to(UNDO_WRITES_KEPT);
+        (self.bytes, self.batch_bytes) = (0, 0);
         mem::take(&mut self.reader.pending)
     }
 }

@@ -112,6 +112,7 @@ mod trees;
 mod typed;
 mod values;
 mod watch;
+mod write_back;
 mod write_buffer;
 
 use std::fmt;

@@ -4,6 +4,7 @@
 //! tables. A snapshot of `lsm-tree` would also keep the old tables of all shards on disk.
 
 use std::iter::FlatMap;
+use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -83,6 +84,12 @@ impl Tables {
         self.runs.partition_point(|run| run.level == 0)
     }
 
+    /// Returns the size of level 0 without its oldest run.
+    pub fn newer_level_0_bytes(&self) -> u64 {
+        let newer = &self.runs[..self.level_0_runs().saturating_sub(1)];
+        newer.iter().flat_map(|run| &*run.tables).map(bytes).sum()
+    }
+
     /// Returns the level that serves as level 1.
     pub fn top_level(&self) -> usize {
         self.runs.get(self.level_0_runs()).map_or(LAST_LEVEL, |run| run.level)
@@ -107,7 +114,14 @@ impl Tables {
         &self,
         range: &Range<Slice>,
     ) -> impl DoubleEndedIterator<Item = lsm_tree::Result<InternalValue>> + use<> {
-        MvccStream::new(self.merge(range, |table, range| table.range(range)))
+        // Each bound costs a search in the index and in every block that is read.
+        let read = |table: &Table, Range { start, end }| {
+            let start = if *first_key(table) < start { Included(start) } else { Unbounded };
+            let end = if *last_key(table) >= end { Excluded(end) } else { Unbounded };
+            // The iterator is large, and the merge has room for two of them in each run.
+            Box::new(table.range((start, end)))
+        };
+        MvccStream::new(self.merge(range, read))
     }
 
     /// Returns the live pairs in a large `range`, mostly without using the cache. Stop at the first error.

@@ -27,13 +27,15 @@ use super::error::StorageError;
 use super::files;
 use super::keys::in_tree;
 use super::limits::{
-    COMPACTION_GENERATIONS, GENERATION_AGE_MAX, IDLE_TIME, LEVEL_0_RUNS_AT_START, LEVEL_0_RUNS_MAX,
-    LEVEL_0_RUNS_WITHOUT_ROOM, LEVEL_0_TABLES, LOOKUP_COST_BYTES, POLL_INTERVAL, ROOM_MARGIN_BYTES,
-    SEEK_COST_BYTES, SLOW_BYTES_PER_SECOND, SLOW_RUNS, SLOW_WAIT_MAX, TABLE_BYTES_MAX,
+    CACHED_RUN_SPEEDUP, COMPACTION_GENERATIONS, GENERATION_AGE_MAX, IDLE_TIME,
+    LEVEL_0_RUNS_AT_START, LEVEL_0_RUNS_MAX, LEVEL_0_RUNS_WITHOUT_ROOM, LOOKUP_COST_BYTES,
+    POLL_INTERVAL, ROOM_MARGIN_BYTES, SEEK_COST_BYTES, SLOW_BYTES_PER_SECOND, SLOW_RUNS,
+    SLOW_WAIT_MAX, TABLE_BYTES_MAX,
 };
 use super::options::Options;
 use super::tables::{self, Tables};
 use super::values::ValueCache;
+use super::write_back::WriteBack;
 use super::write_buffer::WriteBuffer;
 use crate::ShardId;
 use crate::durable::DiskUse;
@@ -56,11 +58,15 @@ pub(super) struct Tree {
     /// Each [loader](super::loader) holds a clone.
     pub loaders: Arc<()>,
     pub values: ValueCache,
+    pub write_back: WriteBack,
     seqno: SequenceNumberCounter,
     /// The tables that reads use.
     tables: ArcSwap<Tables>,
     /// The bytes that could have been merged in the time that reads have lost to the runs of level 0.
     read_cost: AtomicU64,
+    /// The whole seconds after `opened` until which the tree counts as being read.
+    read_until: AtomicU64,
+    opened: Instant,
     totals: Arc<Totals>,
     /// Shared by compactions.
     compactions: RwLock<()>,
@@ -95,6 +101,8 @@ pub(super) struct State {
     last_write: Instant,
     /// When the last large generation ended.
     last_large: Option<Instant>,
+    /// The same for one that was written fast enough to fill up before it grew old.
+    last_fast: Option<Instant>,
     pub level_0_runs: usize,
     /// The number of runs in level 0 at which writers wait.
     level_0_runs_max: usize,
@@ -117,6 +125,10 @@ pub(super) struct State {
 impl State {
     pub fn is_busy(&self) -> bool {
         self.last_large.is_some_and(|time| time.elapsed() < GENERATION_AGE_MAX)
+    }
+
+    fn has_few_writes(&self) -> bool {
+        self.last_fast.is_none_or(|time| time.elapsed() >= IDLE_TIME)
     }
 
     /// Returns true if writers are slowed down until level 0 is compacted.
@@ -177,7 +189,8 @@ pub(super) struct Sealed {
 
 impl Tree {
     pub fn open(path: &Path, options: Options, totals: Arc<Totals>) -> Result<Self, StorageError> {
-        let (lsm, seqno) = files::open(path, options)?;
+        let write_back = WriteBack::new(path);
+        let (lsm, seqno) = files::open(path, options, &write_back)?;
         let state = State {
             buffers: HashMap::new(),
             active: 1,
@@ -188,6 +201,7 @@ impl Tree {
             last_write: Instant::now(),
             first_write: Instant::now(),
             last_large: None,
+            last_fast: None,
             flushed_writes: 0,
             level_0_runs: 0,
             level_0_runs_max: LEVEL_0_RUNS_MAX + LEVEL_0_RUNS_AT_START,
@@ -207,9 +221,12 @@ impl Tree {
             feeds: FeedSync::default(),
             loaders: Arc::default(),
             values: ValueCache::new(options.value_cache_bytes()),
+            write_back,
             seqno,
             tables: ArcSwap::default(),
             read_cost: AtomicU64::new(0),
+            read_until: AtomicU64::new(0),
+            opened: Instant::now(),
             totals,
             compactions: RwLock::new(()),
             flushes: Mutex::new(()),
@@ -245,22 +262,30 @@ impl Tree {
 
     /// Returns the tables for a read that has this `cost` for each run.
     fn read(&self, cost: u64) -> Guard<Arc<Tables>> {
-        let tables = self.tables.load();
+        let (tables, until) = (self.tables.load(), (self.opened.elapsed() + IDLE_TIME).as_secs());
+        if self.read_until.load(Relaxed) < until {
+            self.read_until.store(until, Relaxed);
+        }
         if let runs @ 2.. = tables.level_0_runs() {
             self.read_cost.fetch_add(cost * (runs as u64 - 1), Relaxed);
         }
         tables
     }
 
+    /// Returns true if there are reads, and writers can spare the time for them.
+    pub fn is_mostly_read(&self, state: &State) -> bool {
+        self.opened.elapsed().as_secs() < self.read_until.load(Relaxed) && state.has_few_writes()
+    }
+
     /// Returns true if merging the runs of level 0 would have paid for itself in the recent reads, and
     /// writers can spare the time.
     pub fn do_reads_need_merge(&self, state: &State) -> bool {
-        let bytes = self.tables.load().level_bytes(0);
-        let cost = bytes.max(self.table_bytes());
+        let tables = self.tables.load();
+        let is_cached = tables.newer_level_0_bytes() < self.table_bytes() / 4;
+        let cost = tables.level_bytes(0) * if is_cached { CACHED_RUN_SPEEDUP } else { 1 };
         state.level_0_runs > 1
-            && bytes <= self.table_bytes() * u64::from(LEVEL_0_TABLES)
-            && self.read_cost.load(Relaxed) >= cost
-            && state.last_large.is_none_or(|time| time.elapsed() >= IDLE_TIME)
+            && self.read_cost.load(Relaxed) >= cost.max(self.table_bytes())
+            && state.has_few_writes()
     }
 
     /// Returns the value of a key as of the last flush.
@@ -435,6 +460,10 @@ impl Tree {
             let bytes = mem::take(&mut state.active_bytes);
             if bytes >= self.generation_bytes() / 4 {
                 state.last_large = Some(Instant::now());
+                let filled = bytes as f64 / self.generation_bytes() as f64;
+                if state.first_write.elapsed() < GENERATION_AGE_MAX.mul_f64(filled.min(1.0)) {
+                    state.last_fast = state.last_large;
+                }
             }
             Sealed { generation: state.active - 1, bytes, shards }
         })
@@ -473,12 +502,13 @@ impl Tree {
         &self,
         items: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
     ) -> lsm_tree::Result<()> {
-        let seqno = self.next_seqno();
-        let renew = |mut item: InternalValue| {
+        let (seqno, mut write_back) = (self.next_seqno(), self.write_back.clone());
+        let mut renew = |mut item: InternalValue| {
+            write_back.note(item.key.user_key.len() + item.value.len());
             item.key.seqno = seqno;
             item
         };
-        let tables = self.lsm.flush_to_tables(items.map(|item| item.map(renew)))?;
+        let tables = self.lsm.flush_to_tables(items.map(|item| item.map(&mut renew)))?;
         if let Some((tables, _)) = tables.filter(|(tables, _)| !tables.is_empty()) {
             self.lsm.register_tables(&tables, None, None, &[], SeqNo::MAX)?;
         }

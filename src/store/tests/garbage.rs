@@ -133,6 +133,26 @@ fn frequent_scans_merge_the_runs_of_level_0() {
 }
 
 #[test]
+fn scans_merge_a_large_level_0_into_the_next_level() {
+    let (dir, options) =
+        (tempfile::tempdir().unwrap(), Options { memory_bytes: 256 << 10, ..TINY });
+    let writer = shard(dir.path(), options);
+    flush(&writer, 0..30, Some(&[0; 4000]));
+    (1..=2).for_each(|round| flush(&writer, 0..12, Some(&[round; 4000])));
+    flush(&writer, 20..30, None);
+    // A tree that is opened again has no recent writes to wait for.
+    drop(writer);
+    let shard = shard(dir.path(), options);
+    let runs = [1, 20, 1].map(|scans| {
+        (0..scans).for_each(|_| assert_eq!(keys(&shard).len(), 20));
+        balance(&shard.database).unwrap();
+        shard.database.tables().level_0_runs()
+    });
+    assert_eq!(runs, [3, 0, 0]);
+    assert_eq!([11, 12].map(|key| shard.get(&numbered(key)).unwrap().unwrap()[0]), [2, 0]);
+}
+
+#[test]
 fn a_rough_survey_is_repeated_once_the_writers_are_quiet() {
     let dir = tempfile::tempdir().unwrap();
     let (shard, mut collector) = (shard(dir.path(), TINY), Collector::default());

@@ -1,4 +1,4 @@
-//! `lsm-tree` without a log, with the memory and the compaction of `coracle::store`.
+//! `lsm-tree` without a log, with the memory and the levels of `coracle::store`.
 
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};

@@ -1,0 +1,85 @@
+//! [`WriteBack`]: sends tables to the disk in small parts while they are written.
+//!
+//! `lsm-tree` leaves a table in the page cache until it is complete. Its sync would then fill the
+//! disk's queue, and the writes of the Raft log would wait behind it.
+
+use std::fs::File;
+use std::io;
+use std::num::NonZeroU64;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+
+use lsm_tree::compaction::filter::Context;
+use lsm_tree::compaction::{CompactionFilter, Factory, ItemAccessor, Verdict};
+use lsm_tree::file::TABLES_FOLDER;
+use lsm_tree::{AnyTree, SequenceNumberCounter};
+
+use super::limits::{WRITE_BACK_BYTES, WRITE_BACK_SAMPLE_ONE_IN, WRITE_BACK_TABLES};
+use crate::io::page_cache;
+
+/// Each writer of tables uses its own clone. Compactions get one as a filter that keeps every item.
+#[derive(Clone)]
+pub(super) struct WriteBack {
+    folder: Arc<Path>,
+    next_table: Arc<OnceLock<SequenceNumberCounter>>,
+    /// The size of the items since the last part.
+    bytes: u64,
+    items: usize,
+}
+
+impl WriteBack {
+    /// Creates one for the tree in `path`. It does nothing until it is [attached](Self::attach).
+    pub fn new(path: &Path) -> Self {
+        let folder = path.join(TABLES_FOLDER).into();
+        Self { folder, next_table: Arc::default(), bytes: 0, items: 0 }
+    }
+
+    pub fn attach(&self, tree: &AnyTree) {
+        if let AnyTree::Standard(tree) = tree {
+            self.next_table.get_or_init(|| tree.table_id_counter.clone());
+        }
+    }
+
+    /// Counts `bytes` that go into a table. `lsm-tree` does not say which, but it is one of the newest.
+    #[inline]
+    pub fn note(&mut self, bytes: usize) {
+        self.bytes += bytes as u64;
+        if self.bytes >= WRITE_BACK_BYTES {
+            self.bytes = 0;
+            let next = self.next_table.get().map_or(0, SequenceNumberCounter::get);
+            // A table may be gone already, and no error here affects what is durable.
+            (next.saturating_sub(WRITE_BACK_TABLES)..next)
+                .for_each(|table| drop(self.start(table)));
+        }
+    }
+
+    /// Leaves out the incomplete part at the end, whose last page would be written twice.
+    fn start(&self, table: u64) -> io::Result<()> {
+        let file = File::open(self.folder.join(table.to_string()))?;
+        let size = file.metadata()?.len();
+        if let Some(complete) = NonZeroU64::new(size - size % WRITE_BACK_BYTES) {
+            page_cache::start_writing(&file, complete);
+        }
+        Ok(())
+    }
+}
+
+impl CompactionFilter for WriteBack {
+    fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
+        self.items += 1;
+        if self.items.is_multiple_of(WRITE_BACK_SAMPLE_ONE_IN) {
+            self.note(WRITE_BACK_SAMPLE_ONE_IN * (item.key().len() + item.value()?.len()));
+        }
+        Ok(Verdict::Keep)
+    }
+}
+
+impl Factory for WriteBack {
+    fn name(&self) -> &'static str {
+        "write-back"
+    }
+
+    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
+        Box::new(self.clone())
+    }
+}
