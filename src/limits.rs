@@ -79,6 +79,9 @@ pub const CLIENT_REQUEST_BYTES: usize = 1 << 10;
 /// ones are queued.
 pub const CLIENT_REQUESTS_PER_SHARD_MAX: usize = 512;
 
+/// The same for writes to a log, whose session must remember the indexes of all of them.
+pub(crate) const CLIENT_REQUESTS_PER_LOG_MAX: usize = 32;
+
 /// Maximum unsent bytes on one client connection before further requests back off.
 pub const CLIENT_UNSENT_BYTES_MAX: usize = 16 << 20;
 

@@ -34,6 +34,8 @@ pub(super) struct Link<'a, E: ClientEnv> {
     pub(super) unordered_until: Option<Instant>,
     /// When the shard last had no room for more replies. The window then stays small for a while.
     pub(super) crowded_at: Option<Instant>,
+    /// Whether the session should record positions as soon as all nodes support that.
+    awaits_rounds: bool,
 }
 
 impl<'a, E: ClientEnv> Link<'a, E> {
@@ -49,6 +51,7 @@ impl<'a, E: ClientEnv> Link<'a, E> {
             backoff,
             unordered_until,
             crowded_at,
+            awaits_rounds: false,
         }
     }
 
@@ -77,15 +80,35 @@ impl<'a, E: ClientEnv> Link<'a, E> {
         }
         self.backoff.pause(route.env(), deadline).await;
         self.connection = Some(route.connect_to_leader(deadline).await?);
-        if self.is_producer
-            && self.has_rounds()
-            && let Some(session) = self.session.as_mut().filter(|it| !it.has_positions)
-        {
-            session.has_positions = session.positions(route, deadline).await?.is_some();
-        }
+        self.start_positions(deadline).await?;
         let is_expired = std::mem::take(&mut self.is_expired);
         self.session.take_if(|session| is_expired || !session.is_valid(route));
         Ok(self.session.is_some())
+    }
+
+    /// Makes the session record the indexes of its entries, if the callers need them.
+    async fn start_positions(&mut self, deadline: Instant) -> Result<(), ClientError> {
+        let (&session, connection) = self.resumed();
+        let is_wanted = (self.is_producer || session.has_log) && !session.has_positions;
+        if is_wanted {
+            connection.requests.ask_for_rounds();
+        }
+        self.awaits_rounds = is_wanted && !self.has_rounds();
+        if is_wanted && !self.awaits_rounds {
+            let has_positions = match session.positions(self.route, deadline).await {
+                Err(error) if self.route.env().instant() >= deadline => return Err(error),
+                // After a refusal, the writes get their own answer, and the next halt tries again.
+                answer => answer.is_ok_and(|positions| positions.is_some()),
+            };
+            self.session.iter_mut().for_each(|it| it.has_positions = has_positions);
+        }
+        Ok(())
+    }
+
+    /// Returns true if the link should resume again, to use what the cluster may support by now.
+    pub(super) fn is_outdated(&self) -> bool {
+        self.unordered_until.is_some_and(|until| self.route.env().instant() > until)
+            || self.awaits_rounds && self.has_rounds()
     }
 
     fn resumed(&self) -> (&Session, &Connection<E>) {

@@ -70,7 +70,7 @@ impl Requests {
         self.has_rounds.get()
     }
 
-    fn ask_for_rounds(&self) {
+    pub(super) fn ask_for_rounds(&self) {
         if !self.has_rounds() && !self.is_asking_for_rounds.replace(true) {
             self.push(AnyRequest::HasRounds.id(0), &AnyRequest::HasRounds);
         }

@@ -11,7 +11,7 @@ use coracle_engine::session::{
 
 use super::ClientError;
 use super::env::ClientEnv;
-use super::route::Route;
+use super::route::{Backoff, Route};
 use crate::limits::{
     CLIENT_ACKNOWLEDGE_DELAY, CLIENT_ACKNOWLEDGE_TRIES, CLIENT_CLOSE_TIMEOUT, CLIENT_TIMEOUT,
 };
@@ -50,6 +50,8 @@ pub(super) struct Session {
     pub(super) limits: SessionLimits,
     /// Whether the shard has a layer of timers that drops commands without its header.
     pub(super) has_timers: bool,
+    /// Whether the shard keeps its commands for readers.
+    pub(super) has_log: bool,
     /// Whether the shard records where the session's commands are applied.
     pub(super) has_positions: bool,
     /// The cluster that issued `id`. Another cluster may give the same ID to a different client.
@@ -63,7 +65,8 @@ impl Session {
     ) -> Result<Self, ClientError> {
         loop {
             let layers = route.layers(deadline).await?;
-            let has_timers = layers.as_ref().is_some_and(|it| it.contains(&Layer::Timers));
+            let has = |layer| layers.as_ref().is_some_and(|it| it.contains(&layer));
+            let (has_timers, has_log) = (has(Layer::Timers), has(Layer::Log));
             if layers.is_some_and(|layers| !layers.iter().any(|layer| layer.is_sessions())) {
                 return Err(ClientError::NoSessions(route.shard()));
             }
@@ -75,9 +78,14 @@ impl Session {
                 opened => opened?.reply,
             };
             return match SessionReply::decode(&reply) {
-                Ok(SessionReply::Opened { session, limits }) => {
-                    Ok(Self { id: session, limits, has_timers, has_positions: false, cluster })
-                }
+                Ok(SessionReply::Opened { session, limits }) => Ok(Self {
+                    id: session,
+                    limits,
+                    has_timers,
+                    has_log,
+                    has_positions: false,
+                    cluster,
+                }),
                 _ => Err(ClientError::NoSessions(route.shard())),
             };
         }
@@ -88,7 +96,7 @@ impl Session {
         self.cluster == route.cluster()
     }
 
-    /// Asks where the commands since the first such call were applied. Returns `None` if the session
+    /// Asks where the commands since the first such request were applied. Returns `None` if the session
     /// has ended.
     pub(super) async fn positions(
         self,
@@ -104,6 +112,22 @@ impl Session {
             };
             return Ok(SessionReply::strip_applied(&reply).and_then(Positions::decode));
         }
+    }
+
+    /// Tries to get the recorded [positions](Self::positions) until the deadline.
+    pub(super) async fn locate(
+        self,
+        route: &Route<impl ClientEnv>,
+        deadline: Instant,
+    ) -> Option<Positions> {
+        let mut backoff = Backoff::default();
+        while self.has_positions && route.env().instant() < deadline {
+            match self.positions(route, deadline).await {
+                Err(error) if error.is_retryable() => backoff.pause(route.env(), deadline).await,
+                answer => return answer.ok()?,
+            }
+        }
+        None
     }
 
     /// Returns the size of the replies that an idle session may leave on the shard. All idle

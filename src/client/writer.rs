@@ -9,11 +9,13 @@
 //! If the leader has no room for the retry of a call whose outcome is unknown, the writer cancels the
 //! call. That settles its outcome, and lets later calls pass, which may free room.
 //!
+//! The index of an entry that an earlier attempt has applied comes from the session's [`Positions`].
+//! The writer halts meanwhile, because the session keeps only the latest ones.
+//!
 //! | | calls | a producer |
 //! |---|---|---|
 //! | replies | one each, which the session keeps | only that to the last command of a round |
 //! | timeout | from each call | from the last acknowledgement |
-//! | index after a retry | only from the reply | from the session, during a halt |
 //! | after a failure | later calls go on | nothing later is applied |
 
 use std::collections::VecDeque;
@@ -23,12 +25,12 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use coracle_engine::limits::SESSION_REPLY_COST_BYTES;
-use coracle_engine::session::{RequestId, SessionReply};
+use coracle_engine::session::{Positions, RequestId, SessionReply};
 use coracle_engine::wire::client::AnyResponse;
 use coracle_engine::{CommittedBatch, LogIndex, NodeId, Payloads, Term};
 use futures_channel::mpsc;
 use futures_util::FutureExt;
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, LocalBoxFuture, select};
 
 use super::ClientError;
 use super::backlog::Backlog;
@@ -40,8 +42,8 @@ use super::round::Round;
 use super::route::{Backoff, MISMATCH, Route};
 use super::session::{EXPIRED, in_doubt};
 use crate::limits::{
-    CLIENT_HOLD_FACTOR, CLIENT_ORDERED_BYTES_MAX, CLIENT_REQUESTS_PER_SHARD_MAX,
-    PRODUCER_BATCHES_MAX, PRODUCER_SMALL_BATCHES_MAX,
+    CLIENT_HOLD_FACTOR, CLIENT_ORDERED_BYTES_MAX, CLIENT_REQUESTS_PER_LOG_MAX,
+    CLIENT_REQUESTS_PER_SHARD_MAX, PRODUCER_BATCHES_MAX, PRODUCER_SMALL_BATCHES_MAX,
 };
 
 /// Runs until the sender of `rounds` is dropped and all proposals are finished. If they are those of
@@ -65,6 +67,7 @@ pub(super) async fn run(
         producer_deadline: now,
         refusal: None,
         unlocated_end: None,
+        unlocated_calls: Vec::new(),
         applied_end: 0,
         doubt_end: 0,
         reply_cost: SESSION_REPLY_COST_BYTES,
@@ -96,6 +99,8 @@ struct Writer<'a, E: ClientEnv> {
     refusal: Option<ClientError>,
     /// A producer's commands before this number are applied, but their indexes are not known yet.
     unlocated_end: Option<u64>,
+    /// Calls that have their replies, and wait for their indexes.
+    unlocated_calls: Vec<LocalBoxFuture<'a, (Piece, Payloads, Option<Positions>)>>,
     /// No call of the session at or after this number may be applied.
     applied_end: u64,
     /// No attempt at or after this number has had an unknown outcome.
@@ -129,7 +134,7 @@ impl<E: ClientEnv> Writer<'_, E> {
                 }
                 poll_fn(|cx| self.poll_exchange(cx)).await;
                 if let Some(end) = self.unlocated_end.take() {
-                    Box::pin(self.locate(end)).await;
+                    Box::pin(self.locate_commands(end)).await;
                 }
                 // A lack of space does not settle the outcome of an earlier attempt.
                 match self.refusal.take() {
@@ -212,7 +217,8 @@ impl<E: ClientEnv> Writer<'_, E> {
         loop {
             self.backlog.poll(cx, None);
             while self.send_next(cx).is_some() {}
-            let Some(oldest) = self.in_flight.front_mut() else { return Poll::Ready(()) };
+            let located = self.poll_located(cx);
+            let Some(oldest) = self.in_flight.front_mut() else { return located };
             if oldest.call.poll_unpin(cx).is_ready() {
                 self.in_flight.pop_front().into_iter().for_each(|attempt| self.finish(attempt));
             } else if self.expires_at.is_some_and(|at| self.alarm.poll_until(cx, at).is_ready()) {
@@ -223,9 +229,25 @@ impl<E: ClientEnv> Writer<'_, E> {
         }
     }
 
+    /// Finishes the calls whose indexes have arrived. It is ready if no call waits for them.
+    fn poll_located(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        for mut calls in std::mem::take(&mut self.unlocated_calls) {
+            match calls.poll_unpin(cx) {
+                Poll::Ready((piece, replies, positions)) => {
+                    self.succeed_at(piece, &positions.unwrap_or_default(), replies);
+                }
+                Poll::Pending => self.unlocated_calls.push(calls),
+            }
+        }
+        if self.unlocated_calls.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
     /// Sends the oldest calls of the backlog, if the window has room and enough have gathered.
     fn send_next(&mut self, cx: &mut Context<'_>) -> Option<()> {
         let (attempts_max, enough) = match self.producer {
+            None if self.link.session.is_some_and(|it| it.has_positions) => {
+                (CLIENT_REQUESTS_PER_LOG_MAX, self.load.calls / CLIENT_HOLD_FACTOR)
+            }
             None => (CLIENT_REQUESTS_PER_SHARD_MAX, self.load.calls / CLIENT_HOLD_FACTOR),
             Some(_) if self.in_flight.len() < PRODUCER_SMALL_BATCHES_MAX => {
                 (PRODUCER_BATCHES_MAX, self.load.calls)
@@ -233,7 +255,7 @@ impl<E: ClientEnv> Writer<'_, E> {
             Some(_) => (PRODUCER_BATCHES_MAX, usize::MAX),
         };
         let unordered_until = self.link.unordered_until;
-        self.is_halted |= unordered_until.is_some_and(|until| self.route.env().instant() > until);
+        self.is_halted = self.is_halted || self.link.is_outdated();
         if self.is_halted
             || self.in_flight.len() >= attempts_max
             || self.load.bytes >= CLIENT_ORDERED_BYTES_MAX
@@ -333,13 +355,18 @@ impl<E: ClientEnv> Writer<'_, E> {
             };
         // Each cancellation has its own outcome.
         let together = if piece.cancel.is_some() { 1 } else { usize::MAX };
+        let is_new = |reply: &[u8]| SessionReply::strip_applied(reply).is_some();
         while !replies.is_empty() {
-            if let count @ 1.. =
-                replies.iter().take(together).take_while(|it| SessionReply::is_applied(it)).count()
-            {
+            let are_new = replies.iter().next().is_some_and(is_new);
+            let is_alike = |it: &&[u8]| SessionReply::is_applied(it) && is_new(it) == are_new;
+            if let count @ 1.. = replies.iter().take(together).take_while(is_alike).count() {
                 self.acknowledged_bytes = self.acknowledged_bytes.max(acknowledged_bytes);
                 let index = LogIndex(end.wrapping_sub(replies.len() as u64));
-                self.succeed(piece.split_to(count), index, replies.split_to(count));
+                let (calls, replies) = (piece.split_to(count), replies.split_to(count));
+                match are_new {
+                    true => self.succeed(calls, index, replies),
+                    false => self.locate_calls(calls, replies),
+                }
                 continue;
             }
             let reply = replies.iter_shared().next().unwrap_or_default();
@@ -357,6 +384,24 @@ impl<E: ClientEnv> Writer<'_, E> {
                 }
                 _ => refused.fail(mismatch()),
             }
+        }
+    }
+
+    /// Finishes calls that an earlier attempt has applied, once their indexes are known.
+    fn locate_calls(&mut self, piece: Piece, replies: Payloads) {
+        let session = self.link.session.filter(|it| it.has_positions);
+        let (Some(session), Some(deadline), route) = (session, piece.deadline, self.route) else {
+            return self.succeed(piece, LogIndex(0), replies);
+        };
+        self.is_halted = true;
+        let located = async move { (piece, replies, session.locate(route, deadline).await) };
+        self.unlocated_calls.push(located.boxed_local());
+    }
+
+    fn succeed_at(&mut self, mut piece: Piece, positions: &Positions, mut replies: Payloads) {
+        while !piece.payloads.is_empty() {
+            let (index, count) = positions.locate(piece.number);
+            self.succeed(piece.split_to(count), index.unwrap_or_default(), replies.split_to(count));
         }
     }
 
@@ -429,17 +474,16 @@ impl<E: ClientEnv> Writer<'_, E> {
     }
 
     /// Reports a producer's commands before `end` as applied, with the indexes that the session knows.
-    async fn locate(&mut self, end: u64) {
-        let answer = match self.link.session.filter(|it| it.has_positions) {
-            Some(session) => session.positions(self.route, self.producer_deadline).await,
-            None => Ok(None),
-        };
-        let positions = answer.ok().flatten().unwrap_or_default();
-        while let Some(mut piece) = self.backlog.pieces.pop_front_if(|it| it.number < end) {
-            while !piece.payloads.is_empty() {
-                let (index, count) = positions.locate(piece.number);
-                self.succeed(piece.split_to(count), index.unwrap_or_default(), Payloads::default());
-            }
+    async fn locate_commands(&mut self, end: u64) {
+        let mut positions = Positions::default();
+        if let Some(session) = self.link.session
+            && let Some(answer) = session.locate(self.route, self.producer_deadline).await
+        {
+            positions = answer;
+            self.restart_timeout();
+        }
+        while let Some(piece) = self.backlog.pieces.pop_front_if(|it| it.number < end) {
+            self.succeed_at(piece, &positions, Payloads::default());
         }
     }
 }

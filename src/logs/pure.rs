@@ -15,10 +15,10 @@ const TAG: &[u8] = b"CLI1";
 pub(crate) struct Pure;
 
 impl Pure {
-    /// Returns the index of an appended command, given that of the `entry` that was answered. The
-    /// entry of a retry is not the command's, so only the reply of a pure log can tell then.
+    /// Returns the index of an appended command, given that of its `entry` if the client knows it.
+    /// Otherwise, only the reply of a pure log can tell.
     pub(crate) fn index_of(answer: &Answer, entry: Option<LogIndex>) -> Option<LogIndex> {
-        entry.filter(|_| !answer.is_duplicate).or_else(|| {
+        entry.or_else(|| {
             let index = answer.reply.as_ref()?.strip_prefix(TAG)?;
             index.try_into().ok().map(u64::from_le_bytes).map(LogIndex)
         })

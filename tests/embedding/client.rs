@@ -11,6 +11,7 @@ use coracle::{
     Apply, Client, ClientError, ClusterIdentity, ClusterPhase, ClusterUuid, Consistency, CoreId,
     LogIndex, MemberRecord, Node, NodeId, PAYLOAD_BYTES_MAX, Sessions, ShardId, StateMachine, Term,
 };
+use coracle_engine::layers::{Layer, LayerMap};
 use coracle_engine::session::{Cancellation, OrderedEntry};
 use coracle_engine::wire::MemberList;
 use coracle_engine::wire::client::{
@@ -172,6 +173,8 @@ enum Formats {
     Ordered,
     /// The node still answers only single calls.
     Rounds,
+    /// As before, and its shard keeps a log.
+    Log,
 }
 
 /// Starts the fake node for [`scripted_as`].
@@ -211,8 +214,17 @@ fn scripted_node(
                         AnyRequest::IsUpgraded if formats != Formats::Plain => {
                             AnyResponse::upgraded(true)
                         }
-                        AnyRequest::HasRounds if formats == Formats::Rounds => {
+                        AnyRequest::HasRounds
+                            if matches!(formats, Formats::Rounds | Formats::Log) =>
+                        {
                             AnyResponse::HAS_ROUNDS
+                        }
+                        AnyRequest::Basic(Request::Describe)
+                            if id != 0 && formats == Formats::Log =>
+                        {
+                            let layers =
+                                LayerMap::new([(0..=0, vec![Layer::Sessions, Layer::Log])]);
+                            AnyResponse::Basic(Response::Answer(layers.unwrap().encode()))
                         }
                         _ => AnyResponse::Basic(description(connection)),
                     };
@@ -378,6 +390,23 @@ fn a_call_in_doubt_is_cancelled_if_its_retry_finds_no_room() {
     assert_eq!(cancel(4, false, |_| ReplyGone), Ok(None));
     // Either may have taken it.
     assert!(cancel(5, true, |_| ReplyGone).unwrap_err().outcome_is_unknown());
+}
+
+#[test]
+fn a_write_to_a_log_learns_the_index_of_the_attempt_that_was_applied() {
+    let positions = |runs| session_reply(SessionReply::Applied(Bytes::from_static(runs)));
+    let duplicate = || session_reply(SessionReply::Duplicate("of another machine".into()));
+    let script = [
+        [opened(), positions(&[0]), None],
+        [duplicate(), failed(Cause::NoSpace), positions(&[1, 1, 77])],
+        [None, duplicate(), session_reply(SessionReply::UnknownSession)],
+    ];
+    let identity = |_| ClusterIdentity::founded(ClusterUuid::from_random(1));
+    let (address, _) = scripted_node(script.into_iter().flatten(), identity, Formats::Log);
+    let log = Client::builder([address]).timeout(SOON).connect().wait().unwrap().log();
+    assert_eq!(log.append(SHARD, "x").wait().unwrap(), LogIndex(77));
+    let lost = log.append(SHARD, "y").wait();
+    assert!(matches!(lost, Err(coracle::logs::Error::HasMachine(_))), "{lost:?}");
 }
 
 /// A pending connection attempt must not outlive its client.

@@ -145,7 +145,8 @@ impl<T, E> Ticket<T, E> {
     /// Returns the index of the call's entry, if the call has succeeded.
     pub(crate) fn index(&self) -> Option<LogIndex> {
         let (Outcome::Replies(applied, _), offset) = self.find()? else { return None };
-        Some(LogIndex(applied.first_index.0.wrapping_add(offset as u64)))
+        let first = Some(applied.first_index.0).filter(|first| *first > 0)?;
+        Some(LogIndex(first.wrapping_add(offset as u64)))
     }
 
     #[inline]

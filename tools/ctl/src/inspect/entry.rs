@@ -107,7 +107,7 @@ fn command(shard: ShardId, payload: &[u8]) -> String {
         return format!("cancellation of request {request} in session {shard}-{session}");
     }
     if let Some(session) = Positions::decode_request(payload) {
-        return format!("request for the indexes of producer {shard}-{session}");
+        return format!("request for the indexes of session {shard}-{session}");
     }
     match in_session(payload) {
         None => match in_order(payload) {

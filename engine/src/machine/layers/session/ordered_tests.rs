@@ -183,6 +183,17 @@ fn a_session_knows_where_its_latest_commands_were_applied() {
     }
     assert_eq!([1, 4, 5].map(|sequence| positions.locate(sequence).1), [3, 2, 1]);
     assert_eq!(shard.apply(Positions::request(SessionId(2))), UnknownSession);
+
+    let mut shard = Shard::with_session();
+    for (request, first) in [(1, 1), (3, 1), (5, 4)] {
+        ask(&mut shard);
+        shard.apply_run(&calls(SESSION, request, first, 2));
+    }
+    let positions = ask(&mut shard);
+    let indexes = [2, 4, 5, 6].map(|request| positions.locate(request).0.map(|it| it.0));
+    assert_eq!(indexes, [None, Some(7), Some(9), Some(10)]);
+    shard.apply(command(SESSION, 4, "a number that goes back"));
+    shard.restart();
 }
 
 #[test]

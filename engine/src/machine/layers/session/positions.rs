@@ -1,11 +1,11 @@
-//! [`Positions`]: the log indexes of a producer's latest commands.
+//! [`Positions`]: the log indexes of a session's latest commands or calls.
 //!
 //! ```text
 //! request   = 0xEF | session
 //! positions = count | (sequence | index) ...      the reply, and a part of the snapshot
 //! ```
 //!
-//! A producer cannot tell which attempt applied a batch that it sent more than once, so it asks its
+//! A client cannot tell which attempt applied a batch that it sent more than once, so it asks its
 //! session. A session records positions only after the first request, because older releases cannot
 //! read them in a snapshot.
 
@@ -56,14 +56,20 @@ impl Positions {
         (index.map(LogIndex), count)
     }
 
-    /// Records that the newest command was applied at `index`.
-    pub(super) fn note(&mut self, sequence: u64, index: LogIndex) {
-        if self.locate(sequence).0 != Some(index) {
-            if self.0.len() == SESSION_POSITIONS_MAX {
-                self.0.remove(0);
-            }
-            self.0.push([sequence, index.0]);
+    /// Records that the newest command was applied at `index`. Those before `needed` may be forgotten.
+    #[inline(never)]
+    pub(super) fn note(&mut self, sequence: u64, index: LogIndex, needed: u64) {
+        let predict = |[first, at]: &[u64; 2]| sequence.checked_sub(*first)?.checked_add(*at);
+        if self.0.last().and_then(predict) == Some(index.0) {
+            return;
         }
+        // The numbers go back only if a client mixes commands and calls.
+        self.0.truncate(self.0.partition_point(|[first, _]| *first < sequence));
+        if self.0.len() == SESSION_POSITIONS_MAX {
+            self.0.remove(0);
+        }
+        self.0.push([sequence, index.0]);
+        self.0.drain(..self.0[1..].partition_point(|[first, _]| *first <= needed));
     }
 
     pub(super) fn put(&self, out: &mut Vec<u8>) {

@@ -103,6 +103,9 @@ impl InUse<'_> {
     /// Records the reply to an ordered request that was admitted.
     #[inline(always)]
     pub(super) fn applied(&mut self, request: RequestId, reply: &[u8]) {
+        if let Session { positions: Some(positions), used, first, .. } = self.session {
+            positions.note(request.0, *used, first.0);
+        }
         if self.session.replies.pop_uncached() {
             *self.kept_bytes -= SESSION_REPLY_COST_BYTES;
         }
@@ -307,7 +310,8 @@ impl Table {
         let Some(mut found) = self.use_at(last, first.session) else { return };
         found.acknowledge(last, RequestId(first.sequence + count));
         if let Some(positions) = &mut found.session.positions {
-            positions.note(first.sequence, index);
+            // A producer does not say which results it has.
+            positions.note(first.sequence, index, 0);
         }
     }
 
