@@ -85,11 +85,14 @@ impl Relayed {
         pending
     }
 
-    /// Appends a command, loses its reply, and returns the result of the retry.
-    fn append_with_lost_reply(&self) -> Result<LogIndex, Error> {
-        let end = || self.local().info(SHARD).wait().unwrap().end;
-        let (before, append) = (end(), |client: Client| client.log().append(SHARD, "order"));
-        self.interrupt((b"order", true), append, || until(|| end() > before)).wait()
+    /// Appends the command "order" with `append`, and loses the reply.
+    fn lose_reply<T>(&self, append: impl FnOnce(Client) -> T) -> T {
+        let before = self.end();
+        self.interrupt((b"order", true), append, || until(|| self.end() > before))
+    }
+
+    fn end(&self) -> LogIndex {
+        self.local().info(SHARD).wait().unwrap().end
     }
 
     fn position(&self) -> Option<u64> {
@@ -230,14 +233,29 @@ fn retries_neither_bring_back_a_deleted_shard_nor_delete_a_new_one() {
 #[test]
 fn idle_clients_leave_room_for_the_reply_to_a_retry() {
     let node = Relayed::start();
+    let retry = || node.lose_reply(|it| it.propose_once(SHARD, "order")).wait().unwrap().reply;
     node.limit_replies(0);
-    assert_eq!(node.append_with_lost_reply(), Err(Error::IndexLost(SHARD)));
+    assert_eq!(retry(), None);
 
     node.limit_replies(100); // room for one reply
     let idle = node.client().log();
-    idle.append(SHARD, "event").wait().unwrap();
-    let append = || node.append_with_lost_reply().map_err(|error| error.to_string());
-    let index = wait::until("the idle client to free its reply", SOON, append);
-    assert_eq!(node.local().info(SHARD).wait().unwrap().end, index.next());
+    let index = idle.append(SHARD, "event").wait().unwrap();
+    wait::until("the idle client to free its reply", SOON, || retry().ok_or_else(String::new));
     assert!(idle.append(SHARD, "event").wait().unwrap() > index);
+}
+
+#[test]
+fn a_retry_learns_its_index_without_a_stored_reply() {
+    let node = Relayed::start();
+    node.limit_replies(0);
+    let index = node.lose_reply(|client| client.log().append(SHARD, "order")).wait().unwrap();
+    assert_eq!(index.next(), node.end());
+
+    let mut producer = node.lose_reply(|client| {
+        let mut producer = client.producer(SHARD);
+        producer.blocking_send("order").unwrap();
+        producer
+    });
+    producer.blocking_flush().unwrap();
+    assert_eq!(producer.index_of(0), Some(node.end().prev().0));
 }

@@ -148,7 +148,7 @@ fn scans_merge_a_large_level_0_into_the_next_level() {
         balance(&shard.database).unwrap();
         shard.database.tables().level_0_runs()
     });
-    assert_eq!(runs, [3, 0, 0]);
+    assert_eq!(runs, [2, 0, 0]);
     assert_eq!([11, 12].map(|key| shard.get(&numbered(key)).unwrap().unwrap()[0]), [2, 0]);
 }
 
