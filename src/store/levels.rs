@@ -9,6 +9,9 @@ use super::limits::{EARLY_MERGE_RATIO_MAX, LEVEL_0_RUNS_MAX, LEVEL_0_TABLES, LEV
 use super::tables::{self, LAST_LEVEL, Tables};
 use super::tree::Tree;
 
+/// The size of the tables that [`PullDown`] writes, which cannot be set.
+const PULLED_TABLE_BYTES: u64 = 64_000_000;
+
 /// The result of an attempt to compact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
@@ -55,6 +58,9 @@ pub(super) fn balance(tree: &Tree) -> lsm_tree::Result<Step> {
     }
     // The strategy only looks at the fullest level, and may find no step there while writers wait.
     let _compactions = tree.pause_compactions();
+    if !tree.is_running() {
+        return Ok(Step::NotNeeded);
+    }
     let step = shape.step(tree)?;
     if step != Step::NotNeeded || tree.tables().level_0_runs() < LEVEL_0_RUNS_MAX {
         return Ok(step);
@@ -69,6 +75,9 @@ fn is_early_merge_due(tree: &Tree) -> bool {
     level_1 <= EARLY_MERGE_RATIO_MAX * level_0
         && level_1 <= 2 * tree.table_bytes() * u64::from(LEVEL_0_TABLES)
         && level_0 > tree.table_bytes()
+        // Much larger tables than usual could be neither moved down nor evacuated.
+        && (level_0 + level_1).min(PULLED_TABLE_BYTES) <= 4 * tree.table_bytes()
+        && tree.is_running()
         && tree.do_reads_need_merge(&tree.state())
 }
 
