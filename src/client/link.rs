@@ -34,8 +34,8 @@ pub(super) struct Link<'a, E: ClientEnv> {
     pub(super) unordered_until: Option<Instant>,
     /// When the shard last had no room for more replies. The window then stays small for a while.
     pub(super) crowded_at: Option<Instant>,
-    /// Whether the session should record positions as soon as all nodes support that.
-    awaits_rounds: bool,
+    /// When the session should be asked to record positions, provided that all nodes support that.
+    positions_due: Option<Instant>,
 }
 
 impl<'a, E: ClientEnv> Link<'a, E> {
@@ -51,7 +51,7 @@ impl<'a, E: ClientEnv> Link<'a, E> {
             backoff,
             unordered_until,
             crowded_at,
-            awaits_rounds: false,
+            positions_due: None,
         }
     }
 
@@ -89,18 +89,22 @@ impl<'a, E: ClientEnv> Link<'a, E> {
     /// Makes the session record the indexes of its entries, if the callers need them.
     async fn start_positions(&mut self, deadline: Instant) -> Result<(), ClientError> {
         let (&session, connection) = self.resumed();
-        let is_wanted = (self.is_producer || session.has_log) && !session.has_positions;
-        if is_wanted {
-            connection.requests.ask_for_rounds();
+        if session.has_positions || !(self.is_producer || session.has_log) {
+            self.positions_due = None;
+            return Ok(());
         }
-        self.awaits_rounds = is_wanted && !self.has_rounds();
-        if is_wanted && !self.awaits_rounds {
+        connection.requests.ask_for_rounds();
+        let now = self.route.env().instant();
+        self.positions_due = Some(now);
+        if self.has_rounds() {
             let has_positions = match session.positions(self.route, deadline).await {
                 Err(error) if self.route.env().instant() >= deadline => return Err(error),
-                // After a refusal, the writes get their own answer, and the next halt tries again.
+                // A refusal must not fail the writes, which get their own answer.
                 answer => answer.is_ok_and(|positions| positions.is_some()),
             };
             self.session.iter_mut().for_each(|it| it.has_positions = has_positions);
+            self.positions_due = (!has_positions)
+                .then(|| self.route.env().instant() + CLIENT_UPGRADE_CHECK_INTERVAL);
         }
         Ok(())
     }
@@ -108,7 +112,9 @@ impl<'a, E: ClientEnv> Link<'a, E> {
     /// Returns true if the link should resume again, to use what the cluster may support by now.
     pub(super) fn is_outdated(&self) -> bool {
         self.unordered_until.is_some_and(|until| self.route.env().instant() > until)
-            || self.awaits_rounds && self.has_rounds()
+            || self
+                .positions_due
+                .is_some_and(|due| self.has_rounds() && self.route.env().instant() >= due)
     }
 
     fn resumed(&self) -> (&Session, &Connection<E>) {

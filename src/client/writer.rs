@@ -100,7 +100,7 @@ struct Writer<'a, E: ClientEnv> {
     /// A producer's commands before this number are applied, but their indexes are not known yet.
     unlocated_end: Option<u64>,
     /// Calls that have their replies, and wait for their indexes.
-    unlocated_calls: Vec<LocalBoxFuture<'a, (Piece, Payloads, Option<Positions>)>>,
+    unlocated_calls: Vec<LocalBoxFuture<'a, (Vec<Answered>, Option<Positions>)>>,
     /// No call of the session at or after this number may be applied.
     applied_end: u64,
     /// No attempt at or after this number has had an unknown outcome.
@@ -119,6 +119,9 @@ struct Attempt {
     /// The value of [`Writer::replied_bytes`] when it was sent. It acknowledges those replies.
     replied_bytes: u64,
 }
+
+/// Calls with their replies.
+type Answered = (Piece, Payloads);
 
 /// `Ok(None)` means that an attempt had no effect, and should be repeated.
 type Outcome = Result<Option<AnyResponse>, ClientError>;
@@ -233,8 +236,9 @@ impl<E: ClientEnv> Writer<'_, E> {
     fn poll_located(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         for mut calls in std::mem::take(&mut self.unlocated_calls) {
             match calls.poll_unpin(cx) {
-                Poll::Ready((piece, replies, positions)) => {
-                    self.succeed_at(piece, &positions.unwrap_or_default(), replies);
+                Poll::Ready((calls, positions)) => {
+                    let positions = positions.unwrap_or_default();
+                    calls.into_iter().for_each(|calls| self.succeed_at(calls, &positions));
                 }
                 Poll::Pending => self.unlocated_calls.push(calls),
             }
@@ -355,6 +359,7 @@ impl<E: ClientEnv> Writer<'_, E> {
             };
         // Each cancellation has its own outcome.
         let together = if piece.cancel.is_some() { 1 } else { usize::MAX };
+        let mut duplicates = Vec::new();
         let is_new = |reply: &[u8]| SessionReply::strip_applied(reply).is_some();
         while !replies.is_empty() {
             let are_new = replies.iter().next().is_some_and(is_new);
@@ -365,7 +370,7 @@ impl<E: ClientEnv> Writer<'_, E> {
                 let (calls, replies) = (piece.split_to(count), replies.split_to(count));
                 match are_new {
                     true => self.succeed(calls, index, replies),
-                    false => self.locate_calls(calls, replies),
+                    false => duplicates.push((calls, replies)),
                 }
                 continue;
             }
@@ -385,20 +390,23 @@ impl<E: ClientEnv> Writer<'_, E> {
                 _ => refused.fail(mismatch()),
             }
         }
+        if !duplicates.is_empty() {
+            self.locate_calls(duplicates, piece.deadline);
+        }
     }
 
     /// Finishes calls that an earlier attempt has applied, once their indexes are known.
-    fn locate_calls(&mut self, piece: Piece, replies: Payloads) {
+    fn locate_calls(&mut self, calls: Vec<Answered>, deadline: Option<Instant>) {
         let session = self.link.session.filter(|it| it.has_positions);
-        let (Some(session), Some(deadline), route) = (session, piece.deadline, self.route) else {
-            return self.succeed(piece, LogIndex(0), replies);
+        let (Some(session), Some(deadline), route) = (session, deadline, self.route) else {
+            return calls.into_iter().for_each(|it| self.succeed_at(it, &Positions::default()));
         };
         self.is_halted = true;
-        let located = async move { (piece, replies, session.locate(route, deadline).await) };
+        let located = async move { (calls, session.locate(route, deadline).await) };
         self.unlocated_calls.push(located.boxed_local());
     }
 
-    fn succeed_at(&mut self, mut piece: Piece, positions: &Positions, mut replies: Payloads) {
+    fn succeed_at(&mut self, (mut piece, mut replies): Answered, positions: &Positions) {
         while !piece.payloads.is_empty() {
             let (index, count) = positions.locate(piece.number);
             self.succeed(piece.split_to(count), index.unwrap_or_default(), replies.split_to(count));
@@ -483,7 +491,7 @@ impl<E: ClientEnv> Writer<'_, E> {
             self.restart_timeout();
         }
         while let Some(piece) = self.backlog.pieces.pop_front_if(|it| it.number < end) {
-            self.succeed_at(piece, &positions, Payloads::default());
+            self.succeed_at((piece, Payloads::default()), &positions);
         }
     }
 }
