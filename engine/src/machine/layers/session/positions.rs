@@ -1,7 +1,7 @@
 //! [`Positions`]: the log indexes of a session's latest commands or calls.
 //!
 //! ```text
-//! request   = 0xEF | session
+//! request   = 0xEF | 0 | session
 //! positions = count | (sequence | index) ...      the reply, and a part of the snapshot
 //! ```
 //!
@@ -19,6 +19,9 @@ use crate::machine::layers::fields::positive;
 use crate::machine::layers::section::{DecodeError, take_numbers};
 use crate::machine::layers::varint;
 
+/// Neither a cancellation nor any UTF-8 text starts with these bytes.
+const PREFIX: [u8; 2] = [CANCEL_BYTE, 0];
+
 /// The sequence number and index at which each run of consecutive entries starts, from the oldest.
 #[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,7 +31,7 @@ impl Positions {
     /// Returns the entry that asks for the positions. All nodes must have peer protocol 8.
     #[must_use]
     pub fn request(session: SessionId) -> Bytes {
-        let mut out = vec![CANCEL_BYTE];
+        let mut out = PREFIX.to_vec();
         varint::put(&mut out, session.0);
         out.into()
     }
@@ -36,7 +39,7 @@ impl Positions {
     /// Returns the session of a request, or `None` for any other entry.
     #[must_use]
     pub fn decode_request(entry: &[u8]) -> Option<SessionId> {
-        let mut rest = entry.strip_prefix(&[CANCEL_BYTE])?;
+        let mut rest = entry.strip_prefix(&PREFIX)?;
         positive(&mut rest).ok().filter(|_| rest.is_empty()).map(SessionId)
     }
 
