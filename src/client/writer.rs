@@ -490,7 +490,9 @@ impl<E: ClientEnv> Writer<'_, E> {
             positions = answer;
             self.restart_timeout();
         }
-        while let Some(piece) = self.backlog.pieces.pop_front_if(|it| it.number < end) {
+        while self.backlog.first() < end
+            && let Some(piece) = self.backlog.pieces.pop_front()
+        {
             self.succeed_at((piece, Payloads::default()), &positions);
         }
     }

@@ -37,7 +37,8 @@ fn a_recovery_can_be_repeated_after_a_kill_or_a_full_disk() {
         strace.args(["-f", "-o", text(&trace), "-e", &expression]).env("TMPDIR", temp.path());
         strace.arg(env!("CARGO_BIN_EXE_coraclectl")).args(recover).output().unwrap()
     };
-    assert!(traced(format!("trace={WRITES}")).status.success());
+    let undisturbed = traced(format!("trace={WRITES}"));
+    assert!(undisturbed.status.success(), "{undisturbed:?}");
 
     // `strace` counts each kind of call, in each thread.
     let (calls, mut counts) = (fs::read_to_string(&trace).unwrap(), BTreeMap::new());
