@@ -41,6 +41,11 @@ impl Embedded {
         let configs = (1..).zip(layout.nodes()).collect();
         let mut this = Self { running: BTreeMap::new(), configs, root, _ports: ports };
         (1..=nodes.into()).for_each(|id| this.start(id));
+        // A recovery refuses a shard that has never had a leader.
+        let all = Vec::from_iter(1..=nodes.into());
+        for shard in [0, 1].map(ShardId) {
+            wait::until("the fixed shards to start", SOON, || this.catch_up(shard, &all));
+        }
         this
     }
 
