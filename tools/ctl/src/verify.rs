@@ -139,8 +139,8 @@ fn output(
 fn describe(result: &Comparison) -> String {
     let Comparison { verdict, index, odd, missing, error, .. } = result;
     if *verdict == Verdict::NoDigest {
-        let text = "not compared: the state machine provides no digest. The Redis server and \
-            logs have none; a machine of your own can implement `digest`";
+        let text = "not compared: the state machine provides no digest. The Redis server \
+            has none; a machine of your own can implement `digest`";
         return text.to_owned();
     }
     let odd =
