@@ -50,13 +50,14 @@ pub enum Error {
     #[error("shard {0} already stores {POSITIONS_MAX} positions; remove one that is not used")]
     TooManyPositions(ShardId),
     /// The command **was** appended, but its reply was lost, and the session kept only that of the
-    /// shard's state machine.
+    /// shard's state machine. The shard could not be asked for the index either.
     #[error(
         "the command was applied, so do not send it again; its index was lost in a retry, because \
          the sessions of shard {0} keep the replies of its state machine"
     )]
     HasMachine(ShardId),
     /// The command **was** appended, but its reply was lost, and the session had no room for a copy.
+    /// The shard could not be asked for the index either.
     #[error(
         "the command was appended, so do not send it again; its index was lost, because the \
          sessions of shard {0} had no room for the reply"

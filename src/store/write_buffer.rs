@@ -85,7 +85,7 @@ fn prefix(key: &[u8]) -> u64 {
     u64::from_be_bytes(first)
 }
 
-/// Loads `bytes` into the processor's cache, which is slower once the values are visited by key.
+/// Loads `bytes` into the processor's cache. Visiting the values by key would miss it for each one.
 fn prefetch(bytes: &[u8]) {
     std::hint::black_box(bytes.iter().step_by(64).fold(0, |all, byte| all | byte));
 }

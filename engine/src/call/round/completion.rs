@@ -142,7 +142,7 @@ impl<T, E> Ticket<T, E> {
         Some(&applied.replies.buffer()[spans[offset].clone()])
     }
 
-    /// Returns the index of the call's entry, if the call has succeeded.
+    /// Returns the index of the call's entry, if the call has succeeded and the index is known.
     pub(crate) fn index(&self) -> Option<LogIndex> {
         let (Outcome::Replies(applied, _), offset) = self.find()? else { return None };
         let first = Some(applied.first_index.0).filter(|first| *first > 0)?;
