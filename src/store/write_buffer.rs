@@ -10,6 +10,7 @@ use std::{iter, mem};
 
 use bytes::{Buf, BufMut};
 use byteview::ByteView;
+use coracle_wal::prefetch;
 use lsm_tree::Slice;
 
 /// Keys of a shard with their new values. `None` deletes a key.
@@ -68,7 +69,7 @@ impl WriteBuffer {
 
 /// Returns the last write of each key in `commits`, in the order of the keys.
 fn newest(commits: impl DoubleEndedIterator<Item = ByteView>) -> Vec<Item> {
-    let mut items = Vec::from_iter(commits.rev().inspect(|it| prefetch(it)).flat_map(unpack));
+    let mut items = Vec::from_iter(commits.rev().inspect(|it| prefetch::all(it)).flat_map(unpack));
     // Most comparisons need only these numbers. The newest write of each key comes first.
     let mut order = Vec::from_iter(items.iter().map(|(key, _)| prefix(key)).zip(0_usize..));
     let key = |at: usize| &items[at].0;
@@ -83,11 +84,6 @@ fn prefix(key: &[u8]) -> u64 {
     let (mut first, length) = ([0; 8], key.len().min(8));
     first[..length].copy_from_slice(&key[..length]);
     u64::from_be_bytes(first)
-}
-
-/// Loads `bytes` into the processor's cache. Visiting the values by key would miss it for each one.
-fn prefetch(bytes: &[u8]) {
-    std::hint::black_box(bytes.iter().step_by(64).fold(0, |all, byte| all | byte));
 }
 
 /// Puts all keys before the values, so that sorting touches little memory.

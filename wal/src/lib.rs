@@ -70,6 +70,8 @@ pub mod limits;
 mod log_reader;
 pub mod mem;
 mod notifier;
+#[doc(hidden)]
+pub mod prefetch;
 mod read_only;
 mod reader;
 pub mod recovery;

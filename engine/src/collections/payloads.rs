@@ -5,6 +5,7 @@
 //! A single payload is held without its length, which lets a proposal become a run without a copy.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use coracle_wal::prefetch;
 
 use crate::limits::ENTRY_COST_BYTES;
 
@@ -201,6 +202,7 @@ pub(crate) fn pack(payload: &[u8], out: &mut BytesMut) {
 fn unpack<'a>(packed: &mut &'a [u8]) -> Option<&'a [u8]> {
     let (length, rest) = packed.split_first_chunk()?;
     let (payload, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+    prefetch::later_header(rest, LENGTH_BYTES + payload.len());
     *packed = rest;
     Some(payload)
 }

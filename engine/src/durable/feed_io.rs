@@ -28,15 +28,9 @@ use crate::raft::EntryRun;
 pub(super) fn begin_job(stack: &mut Stack, job: &Job) -> bool {
     let history = stack.parts_on_core().and_then(|parts| parts.services.feed_mut());
     let Some((history, now_ms)) = history.zip(job.unix_ms) else { return false };
-    let entries =
-        job.runs.iter().inspect(|run| prefetch(run.buffer())).flat_map(EntryRun::payloads);
+    let entries = job.runs.iter().flat_map(EntryRun::payloads);
     !(job.freezes || job.keeps_files || job.digests_at.is_some())
         && history.begin_on_core(entries, &job.queries, now_ms)
-}
-
-/// Loads `bytes` into the CPU cache. A pass from entry to entry would wait for memory at each one.
-fn prefetch(bytes: &[u8]) {
-    std::hint::black_box(bytes.as_chunks::<64>().0.iter().fold(0, |all, line| all | line[0]));
 }
 
 /// Returns the wait for the turn of the next job, if that may run on the core.

@@ -10,6 +10,7 @@
 //! are stored.
 
 use bytes::{Buf, BufMut, Bytes};
+use coracle_wal::prefetch;
 
 use super::limits::SEGMENT_BYTES_MAX;
 use super::lineage::FeedPosition;
@@ -56,6 +57,8 @@ impl<'a> Record<'a> {
         };
         out.extend_from_slice(&(u128::from(number) << 64 | u128::from(length) << 32).to_le_bytes());
         out.extend_from_slice(payload);
+        prefetch::ahead_of(payload);
+        prefetch::ahead_of(&out[out.len() - self.len()..]);
     }
 
     /// Sets the checksums of `records`.
@@ -68,18 +71,11 @@ impl<'a> Record<'a> {
         }
     }
 
-    /// Loads the likely place of a later header into the CPU cache. `bytes` starts with this record.
-    /// Each header leads to the next, so a pass over them would otherwise wait for memory each time.
-    #[inline]
-    fn prefetch_later(&self, bytes: &[u8]) {
-        const RECORDS_AHEAD: usize = 16;
-        std::hint::black_box(bytes.get(RECORDS_AHEAD * self.len() + CHECKSUM_BYTES).copied());
-    }
-
     /// Returns the record at the start of `bytes`, unless it is incomplete or damaged.
     pub(super) fn verified(bytes: &'a [u8]) -> Option<Self> {
         let record = Self::unverified(bytes)?;
         let (checksum, checked) = bytes[..record.len()].split_at(CHECKSUM_BYTES);
+        prefetch::ahead_of(checked);
         (checksum == crc32fast::hash(checked).to_le_bytes()).then_some(record)
     }
 
@@ -178,7 +174,7 @@ impl Entries {
                 next = LogIndex(index.0.checked_add(1).filter(|_| index >= next)?);
                 len += 1;
             }
-            record.prefetch_later(rest);
+            prefetch::later_header(rest, record.len());
             rest = &rest[record.len()..];
         }
         Some(Self { records, len, ..Self::none(next) })
@@ -205,7 +201,7 @@ impl Entries {
             if let Record::Command(index, _) = record {
                 (len, next) = (len + 1, index.next());
             }
-            record.prefetch_later(&self.records[bytes..]);
+            prefetch::later_header(&self.records[bytes..], record.len());
             bytes += record.len();
         }
         self.len -= len;
@@ -283,6 +279,7 @@ impl Iterator for IntoIter {
             let record = Record::unverified(records)?;
             let bytes = record.len();
             if let Record::Command(index, _) = record {
+                prefetch::ahead_of(&records[..bytes]);
                 records.advance(HEADER_BYTES);
                 *len -= 1;
                 return Some(Entry { index, payload: records.split_to(bytes - HEADER_BYTES) });

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::{Bytes, BytesMut};
 use coracle_wal::limits::LARGE_BUFFER_BYTES;
+use coracle_wal::prefetch;
 use crossbeam_utils::atomic::AtomicCell;
 
 use crate::collections::payloads::LENGTH_BYTES;
@@ -65,6 +66,7 @@ impl Buffer {
             self.0.push(tag);
         }
         self.0.extend_from_slice(command);
+        prefetch::ahead_of(&self.0[self.0.len() - bytes..]);
     }
 
     /// Appends a part of a command, for which the buffer should have room.

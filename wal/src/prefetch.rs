@@ -1,0 +1,53 @@
+//! Hints that load memory into the CPU cache before it is used.
+//!
+//! The CPU does this by itself for a plain copy. It does not keep up with a pass from record to
+//! record, which then waits for memory at each one. A hint may point beyond its buffer.
+
+#![allow(unsafe_code, reason = "the standard library has no safe, stable prefetch")]
+
+const LINE_BYTES: usize = 64;
+
+/// How far a pass gets while a line is loaded, with a margin.
+const BYTES_AHEAD: usize = 2 << 10;
+
+/// The same for a pass that reads only headers.
+const HEADERS_AHEAD: usize = 16;
+
+/// Loads all of `bytes`.
+#[inline]
+pub fn all(bytes: &[u8]) {
+    lines(bytes.as_ptr(), bytes.len());
+}
+
+/// Keeps ahead of a pass that reads or writes every byte, and has reached `record`.
+#[inline]
+pub fn ahead_of(record: &[u8]) {
+    lines(record.as_ptr().wrapping_add(BYTES_AHEAD), record.len().min(BYTES_AHEAD));
+}
+
+/// Keeps ahead of a pass that skips from header to header, and has reached the start of `rest`. It
+/// assumes that the next records also have `record_bytes` each.
+#[inline]
+pub fn later_header(rest: &[u8], record_bytes: usize) {
+    line(rest.as_ptr().wrapping_add(record_bytes.wrapping_mul(HEADERS_AHEAD)));
+}
+
+#[inline]
+fn lines(start: *const u8, bytes: usize) {
+    let mut offset = 0;
+    while offset < bytes {
+        line(start.wrapping_add(offset));
+        offset += LINE_BYTES;
+    }
+}
+
+#[inline]
+fn line(address: *const u8) {
+    #[cfg(target_arch = "x86_64")]
+    // SAFETY: every such CPU has the instruction, which changes nothing and accepts any address.
+    unsafe {
+        std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(address.cast());
+    }
+    #[cfg(not(target_arch = "x86_64"))]
+    let _ = address;
+}
