@@ -121,7 +121,7 @@ impl SnapshotBuffer {
 /// # Errors
 /// Returns the stream's error.
 pub fn snapshot_chunks(mut stream: Box<dyn SnapshotStream>) -> Result<Vec<Vec<u8>>, SnapshotError> {
-    let mut buf = AlignedBuf::zeroed(SNAPSHOT_CHUNK_BYTES_MAX);
+    let mut buf = AlignedBuf::arbitrary(SNAPSHOT_CHUNK_BYTES_MAX);
     let mut chunks = Vec::new();
     loop {
         let mut chunk = ChunkSink::new(&mut buf);
