@@ -174,6 +174,11 @@ impl AnyRequest {
     #[must_use]
     pub fn encode_start(&self, id: u64, header: &[u8], out: &mut BytesMut) -> Bytes {
         match self {
+            Self::Basic(Request::Propose(shard, payload)) => {
+                let fields = Request::Propose(*shard, Bytes::new());
+                put_start(id, out, |out| fields.put_body(out), payload);
+                return payload.clone();
+            }
             Self::Basic(request) => request.encode(id, out),
             Self::IsUpgraded
             | Self::CanVerify
