@@ -149,10 +149,11 @@ fn flush(tree: &Tree) -> lsm_tree::Result<()> {
     Ok(())
 }
 
-/// Compacts whenever the tables or the needs of reads have changed.
+/// Compacts whenever the tables or their use have changed.
 fn compact(tree: &Tree) -> lsm_tree::Result<()> {
     let situation = |state: &State| {
-        Some((tree.tables().version, tree.do_reads_need_merge(state), tree.is_mostly_read(state)))
+        let (version, plan) = (tree.tables().version, tree.plan(state));
+        Some((version, plan.do_reads_need_merge(), plan.defers_steps(), plan.top_tables()))
     };
     let mut compacted = None;
     sleep(tree, COMPACTION_DELAY);
@@ -170,7 +171,9 @@ fn compact(tree: &Tree) -> lsm_tree::Result<()> {
             // burst of writes, they would otherwise take the disk and the page cache from the reads.
             let rest = (began.elapsed() * COMPACTION_REST_FACTOR).min(GENERATION_AGE_MAX);
             sleep_unless(tree, rest, |state| {
-                state.flushed > flushed || state.slows_writers() || tree.do_reads_need_merge(state)
+                state.flushed > flushed
+                    || state.slows_writers()
+                    || tree.plan(state).do_reads_need_merge()
             });
         }
     }

@@ -19,8 +19,7 @@ use lsm_tree::{AbstractTree, InternalValue, SeqNo, Slice, Table, TableId};
 use super::buffer::cost;
 use super::levels::{self, Step};
 use super::limits::{
-    COMPACTION_GENERATIONS, EVACUATED_TABLES_MAX, LEVEL_0_RUNS_WITHOUT_ROOM, LEVEL_0_TABLES,
-    TABLE_BYTES_MAX, TIGHT_DISK_BYTES,
+    COMPACTION_GENERATIONS, EVACUATED_TABLES_MAX, LEVEL_0_RUNS_WITHOUT_ROOM, TABLE_BYTES_MAX,
 };
 use super::survey;
 use super::tables::{self, Tables};
@@ -38,8 +37,7 @@ pub(super) enum Urgency {
 
 impl Urgency {
     pub fn of(tree: &Tree) -> lsm_tree::Result<Self> {
-        let reserves = tree.disk_use().reserve_bytes * tree.options.trees;
-        Ok(match tree.free_bytes()? < 2 * reserves + TIGHT_DISK_BYTES {
+        Ok(match tree.free_bytes()? < tree.tight_bytes() {
             true => Self::Tight,
             false if tree.state().is_busy() => Self::Busy,
             false => Self::Quiet,
@@ -169,9 +167,10 @@ impl Collector {
             let drains = is_excessive && urgency != Urgency::Busy;
             return if drains { levels::drain(tree) } else { Ok(Step::NotNeeded) };
         }
+        let plan = tree.plan(&tree.state());
         let is_crowded = match tree.state().cannot_compact {
-            true => tree.tables().level_0_runs() >= LEVEL_0_RUNS_WITHOUT_ROOM,
-            false => tree.tables().level(0).count() > LEVEL_0_TABLES.into(),
+            true => plan.level_0_runs >= LEVEL_0_RUNS_WITHOUT_ROOM,
+            false => plan.level_0_tables > plan.top_tables().into(),
         };
         if is_crowded {
             return Ok(Step::NoRoom);

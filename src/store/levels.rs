@@ -5,12 +5,9 @@ use std::sync::Arc;
 use lsm_tree::compaction::{CompactionStrategy, Leveled, PullDown};
 use lsm_tree::{AbstractTree, SeqNo};
 
-use super::limits::{EARLY_MERGE_RATIO_MAX, LEVEL_0_RUNS_MAX, LEVEL_0_TABLES, LEVEL_RATIO_MAX};
+use super::limits::{AMPLE_ROOM_FACTOR, LEVEL_0_TABLES, LEVEL_RATIO_MAX};
 use super::tables::{self, LAST_LEVEL, Tables};
 use super::tree::Tree;
-
-/// The size of the tables that [`PullDown`] writes, which cannot be set.
-const PULLED_TABLE_BYTES: u64 = 64_000_000;
 
 /// The result of an attempt to compact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,38 +19,37 @@ pub(super) enum Step {
 
 /// Takes one step that brings the levels closer to their usual sizes.
 pub(super) fn balance(tree: &Tree) -> lsm_tree::Result<Step> {
-    if is_early_merge_due(tree) {
+    let has_ample_room = tree.free_bytes()? >= AMPLE_ROOM_FACTOR * tree.tight_bytes();
+    tree.state().has_ample_room = has_ample_room;
+    let is_early = || tree.is_running() && tree.plan(&tree.state()).empties_level_0_early();
+    if is_early() {
         let _compactions = tree.pause_compactions();
-        if is_early_merge_due(tree) && empty_level_0(tree)? == Step::Taken {
+        if is_early() && empty_level_0(tree)? == Step::Taken {
             return Ok(Step::Taken);
         }
     }
     let compacting = tree.share_compactions();
-    let tables = tree.tables();
-    let [level_0, level_1] = [0, tables.top_level()].map(|level| tables.level_bytes(level));
-    let is_due = tables.level(0).count() >= LEVEL_0_TABLES.into();
-    let shape = Shape::usual(&tables, tree.table_bytes());
-    let runs = tables.level_0_runs();
-    drop(tables);
-    // A few small flushes are not worth rewriting level 1.
-    let is_small = is_due && level_0 <= tree.table_bytes() && level_1 > 2 * tree.table_bytes();
-    let is_brief = level_0 <= tree.table_bytes() * u64::from(LEVEL_0_TABLES);
-    if is_small || is_brief && tree.do_reads_need_merge(&tree.state()) {
+    let plan = tree.plan(&tree.state());
+    if plan.level_0_tables >= LEVEL_0_TABLES.into() {
+        // The compaction starts later, and takes longer.
+        tree.state().allow_runs(2 * usize::from(plan.top_tables() - LEVEL_0_TABLES));
+    }
+    if plan.joins_level_0() {
         // The result becomes the newest run.
         let _flushes = tree.pause_flushes();
-        if tree.tables().level_0_runs() >= runs
-            && run(tree, PullDown(0, 0), level_0)? == Step::Taken
+        if tree.tables().level_0_runs() >= plan.level_0_runs
+            && run(tree, PullDown(0, 0), plan.level_0_bytes)? == Step::Taken
         {
             return Ok(Step::Taken);
         }
     }
-    // Other steps only make room for later flushes, and would take the disk and the caches from reads.
-    if !is_due && tree.is_mostly_read(&tree.state()) {
+    if plan.defers_steps() {
         return Ok(Step::NotNeeded);
     }
+    let shape = Shape::usual(&tree.tables(), plan.table_bytes, plan.top_tables());
     let step = shape.step(tree)?;
     drop(compacting);
-    if step != Step::NotNeeded || tree.tables().level_0_runs() < LEVEL_0_RUNS_MAX {
+    if step != Step::NotNeeded || !tree.state().is_level_0_at_limit() {
         return Ok(step);
     }
     // The strategy only looks at the fullest level, and may find no step there while writers wait.
@@ -62,23 +58,10 @@ pub(super) fn balance(tree: &Tree) -> lsm_tree::Result<Step> {
         return Ok(Step::NotNeeded);
     }
     let step = shape.step(tree)?;
-    if step != Step::NotNeeded || tree.tables().level_0_runs() < LEVEL_0_RUNS_MAX {
+    if step != Step::NotNeeded || !tree.state().is_level_0_at_limit() {
         return Ok(step);
     }
     empty_level_0(tree)
-}
-
-/// Returns true if reads need level 0 merged, and it is so large that it would soon join level 1 anyway.
-fn is_early_merge_due(tree: &Tree) -> bool {
-    let tables = tree.tables();
-    let [level_0, level_1] = [0, tables.top_level()].map(|level| tables.level_bytes(level));
-    level_1 <= EARLY_MERGE_RATIO_MAX * level_0
-        && level_1 <= 2 * tree.table_bytes() * u64::from(LEVEL_0_TABLES)
-        && level_0 > tree.table_bytes()
-        // Much larger tables than usual could be neither moved down nor evacuated.
-        && (level_0 + level_1).min(PULLED_TABLE_BYTES) <= 4 * tree.table_bytes()
-        && tree.is_running()
-        && tree.do_reads_need_merge(&tree.state())
 }
 
 /// Merges level 0 into level 1. Compactions must be paused.
@@ -122,14 +105,14 @@ struct Shape {
 impl Shape {
     /// The levels grow by equal ratios up to the size of the tree. With a fixed ratio, the last two
     /// levels can be equally large, which doubles the disk use.
-    fn usual(tables: &Tables, table_bytes: u64) -> Self {
-        let all_bytes = tables.bytes();
-        let growth = (all_bytes as f64 / (table_bytes * u64::from(LEVEL_0_TABLES)) as f64).max(2.0);
-        // A tree that has shrunk still has its levels.
-        let steps =
-            growth.log(LEVEL_RATIO_MAX).ceil().max((LAST_LEVEL - tables.top_level()) as f64);
-        let ratios = [growth.powf(steps.recip()) as f32; LAST_LEVEL];
-        Self { table_bytes, top_tables: LEVEL_0_TABLES, ratios }
+    fn usual(tables: &Tables, table_bytes: u64, top_tables: u8) -> Self {
+        let all_tables = tables.bytes() as f64 / table_bytes as f64;
+        let growth = |top_tables: u8| (all_tables / f64::from(top_tables)).max(2.0);
+        // The number of levels does not depend on a load, and a tree that has shrunk still has its own.
+        let steps = growth(LEVEL_0_TABLES).log(LEVEL_RATIO_MAX).ceil();
+        let steps = steps.max((LAST_LEVEL - tables.top_level()) as f64);
+        let ratios = [growth(top_tables).powf(steps.recip()) as f32; LAST_LEVEL];
+        Self { table_bytes, top_tables, ratios }
     }
 
     /// Only the last level is large. The others keep up to three tables, because the strategy may be

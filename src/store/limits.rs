@@ -22,9 +22,6 @@ pub const TRANSACTION_BYTES_MAX: usize = 8 << 20;
 /// headers of its allocations. It decides which entries are refused, so it must never change.
 pub const WRITE_OVERHEAD_BYTES: usize = 128;
 
-/// Number of writes for whose undo records a shard keeps the memory between commits.
-pub(super) const UNDO_WRITES_KEPT: usize = 32;
-
 /// Default memory budget of a node's store, in MiB, with up to four cores.
 pub const MEMORY_MIB: u64 = 128;
 
@@ -124,6 +121,16 @@ pub(super) const COMPACTION_REST_FACTOR: u32 = 8;
 /// Number of tables in level 0 at which it is compacted. More of them at once rewrite level 1 less
 /// often, but a read searches every one.
 pub(super) const LEVEL_0_TABLES: u8 = 10;
+
+/// The same for a tree that is written fast and hardly read.
+pub(super) const LEVEL_0_TABLES_WHILE_LOADING: u8 = 16;
+
+/// Size of such a tree, in tables, from which that applies. A smaller one is cheap to rewrite, and
+/// level 0 would be much of its disk use.
+pub(super) const LOADING_TREE_TABLES_MIN: u64 = 32;
+
+/// Free space that this takes, as a multiple of the space at which the disk counts as nearly full.
+pub(super) const AMPLE_ROOM_FACTOR: u64 = 3;
 
 /// Estimate of the bytes that a compaction merges in the time in which a scan seeks in one run.
 pub(super) const SEEK_COST_BYTES: u64 = 8 << 10;

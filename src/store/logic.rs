@@ -12,7 +12,7 @@ use super::buffer::{self, Writes};
 use super::changes;
 use super::error::{LogicError, Refusal, StorageError};
 use super::keys::{KeyRange, Order, Space};
-use super::limits::{TRANSACTION_BYTES_MAX, UNDO_WRITES_KEPT};
+use super::limits::TRANSACTION_BYTES_MAX;
 use super::metadata::{self, Head, Metadata, Stamp};
 use super::shard::Shard;
 use crate::Apply;
@@ -206,6 +206,8 @@ pub struct Transaction {
     reader: Reader,
     /// The values in `pending` that the current entry has replaced.
     undo: Vec<(Slice, Option<Option<Slice>>)>,
+    /// The length of `undo` at the last commit, which frees it.
+    usual_writes: usize,
     /// The size of the writes that the current entry has asked for.
     bytes: usize,
     /// The size of all writes since the last commit, including the store's own.
@@ -221,6 +223,7 @@ impl Transaction {
         Self {
             reader,
             undo: Vec::new(),
+            usual_writes: 0,
             bytes: 0,
             batch_bytes: 0,
             has_revision: false,
@@ -372,6 +375,7 @@ impl Transaction {
     /// Starts the next entry.
     pub(super) fn begin(&mut self) {
         self.undo.clear();
+        self.undo.reserve(self.usual_writes.next_power_of_two());
         (self.bytes, self.has_revision) = (0, false);
     }
 
@@ -414,8 +418,7 @@ impl Transaction {
 
     /// Removes and returns the writes of all entries since the last call.
     pub(super) fn take_writes(&mut self) -> Writes {
-        self.undo.clear();
-        self.undo.shrink_to(UNDO_WRITES_KEPT);
+        self.usual_writes = mem::take(&mut self.undo).len();
         (self.bytes, self.batch_bytes) = (0, 0);
         mem::take(&mut self.reader.pending)
     }

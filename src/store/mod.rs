@@ -95,6 +95,8 @@ mod metadata;
 mod migration;
 mod options;
 mod placement;
+mod plan;
+mod reads;
 mod rescue;
 mod rules;
 #[cfg(feature = "internals")]

@@ -27,12 +27,14 @@ use super::error::StorageError;
 use super::files;
 use super::keys::in_tree;
 use super::limits::{
-    CACHED_RUN_SPEEDUP, COMPACTION_GENERATIONS, GENERATION_AGE_MAX, IDLE_TIME,
-    LEVEL_0_RUNS_AT_START, LEVEL_0_RUNS_MAX, LEVEL_0_RUNS_WITHOUT_ROOM, LOOKUP_COST_BYTES,
-    POLL_INTERVAL, ROOM_MARGIN_BYTES, SEEK_COST_BYTES, SLOW_BYTES_PER_SECOND, SLOW_RUNS,
-    SLOW_WAIT_MAX, TABLE_BYTES_MAX,
+    COMPACTION_GENERATIONS, GENERATION_AGE_MAX, IDLE_TIME, LEVEL_0_RUNS_AT_START, LEVEL_0_RUNS_MAX,
+    LEVEL_0_RUNS_WITHOUT_ROOM, LOOKUP_COST_BYTES, POLL_INTERVAL, ROOM_MARGIN_BYTES,
+    SEEK_COST_BYTES, SLOW_BYTES_PER_SECOND, SLOW_RUNS, SLOW_WAIT_MAX, TABLE_BYTES_MAX,
+    TIGHT_DISK_BYTES,
 };
 use super::options::Options;
+use super::plan::Plan;
+use super::reads::Reads;
 use super::tables::{self, Tables};
 use super::values::ValueCache;
 use super::write_back::WriteBack;
@@ -62,11 +64,7 @@ pub(super) struct Tree {
     seqno: SequenceNumberCounter,
     /// The tables that reads use.
     tables: ArcSwap<Tables>,
-    /// The bytes that could have been merged in the time that reads have lost to the runs of level 0.
-    read_cost: AtomicU64,
-    /// The whole seconds after `opened` until which the tree counts as being read.
-    read_until: AtomicU64,
-    opened: Instant,
+    reads: Reads,
     totals: Arc<Totals>,
     /// Shared by compactions.
     compactions: RwLock<()>,
@@ -111,6 +109,8 @@ pub(super) struct State {
     pub disk_bytes: u64,
     /// The size of the tables that are on disk only because views hold them.
     frozen_bytes: u64,
+    /// See [`Plan::has_ample_room`].
+    pub has_ample_room: bool,
     /// Whether a flush waits for disk space.
     pub cannot_flush: bool,
     /// Whether a compaction does.
@@ -134,6 +134,15 @@ impl State {
     /// Returns true if writers are slowed down until level 0 is compacted.
     pub fn slows_writers(&self) -> bool {
         self.level_0_runs + SLOW_RUNS >= self.level_0_runs_max
+    }
+
+    /// Lets level 0 take `extra` runs beyond its usual limit, until it is compacted.
+    pub fn allow_runs(&mut self, extra: usize) {
+        self.level_0_runs_max = self.level_0_runs_max.max(LEVEL_0_RUNS_MAX + extra);
+    }
+
+    pub fn is_level_0_at_limit(&self) -> bool {
+        self.level_0_runs >= self.level_0_runs_max
     }
 
     fn is_stuck(&self) -> bool {
@@ -208,6 +217,7 @@ impl Tree {
             next_write: Instant::now(),
             disk_bytes: 0,
             frozen_bytes: 0,
+            has_ample_room: false,
             cannot_flush: false,
             cannot_compact: false,
             stuck_since: None,
@@ -224,9 +234,7 @@ impl Tree {
             write_back,
             seqno,
             tables: ArcSwap::default(),
-            read_cost: AtomicU64::new(0),
-            read_until: AtomicU64::new(0),
-            opened: Instant::now(),
+            reads: Reads::new(),
             totals,
             compactions: RwLock::new(()),
             flushes: Mutex::new(()),
@@ -262,30 +270,26 @@ impl Tree {
 
     /// Returns the tables for a read that has this `cost` for each run.
     fn read(&self, cost: u64) -> Guard<Arc<Tables>> {
-        let (tables, until) = (self.tables.load(), (self.opened.elapsed() + IDLE_TIME).as_secs());
-        if self.read_until.load(Relaxed) < until {
-            self.read_until.store(until, Relaxed);
-        }
-        if let runs @ 2.. = tables.level_0_runs() {
-            self.read_cost.fetch_add(cost * (runs as u64 - 1), Relaxed);
-        }
+        let tables = self.tables.load();
+        self.reads.note(cost, tables.level_0_runs());
         tables
     }
 
-    /// Returns true if there are reads, and writers can spare the time for them.
-    pub fn is_mostly_read(&self, state: &State) -> bool {
-        self.opened.elapsed().as_secs() < self.read_until.load(Relaxed) && state.has_few_writes()
-    }
-
-    /// Returns true if merging the runs of level 0 would have paid for itself in the recent reads, and
-    /// writers can spare the time.
-    pub fn do_reads_need_merge(&self, state: &State) -> bool {
+    pub fn plan(&self, state: &State) -> Plan {
         let tables = self.tables.load();
-        let is_cached = tables.newer_level_0_bytes() < self.table_bytes() / 4;
-        let cost = tables.level_bytes(0) * if is_cached { CACHED_RUN_SPEEDUP } else { 1 };
-        state.level_0_runs > 1
-            && self.read_cost.load(Relaxed) >= cost.max(self.table_bytes())
-            && state.has_few_writes()
+        Plan {
+            table_bytes: self.table_bytes(),
+            tree_bytes: state.disk_bytes,
+            level_0_bytes: tables.level_bytes(0),
+            newer_level_0_bytes: tables.newer_level_0_bytes(),
+            level_0_tables: tables.level(0).count(),
+            level_0_runs: tables.level_0_runs(),
+            level_1_bytes: tables.level_bytes(tables.top_level()),
+            read_cost: self.reads.cost(),
+            has_reads: self.reads.are_recent(),
+            has_few_writes: state.has_few_writes(),
+            has_ample_room: state.has_ample_room,
+        }
     }
 
     /// Returns the value of a key as of the last flush.
@@ -426,6 +430,11 @@ impl Tree {
         DiskUse::shared(self.totals.bytes.load(Relaxed), flush + compaction + ROOM_MARGIN_BYTES)
     }
 
+    /// Returns the free space below which the disk counts as nearly full.
+    pub fn tight_bytes(&self) -> u64 {
+        2 * self.disk_use().reserve_bytes * self.options.trees + TIGHT_DISK_BYTES
+    }
+
     pub fn is_running(&self) -> bool {
         !self.state().is_closing && self.check().is_ok()
     }
@@ -533,7 +542,7 @@ impl Tree {
         self.update(|state| {
             if runs < mem::replace(&mut state.level_0_runs, runs) {
                 state.level_0_runs_max = LEVEL_0_RUNS_MAX;
-                self.read_cost.store(0, Relaxed);
+                self.reads.note_merge();
             }
             self.set_bytes(state, bytes, sizes.values().sum());
         });

@@ -1,0 +1,136 @@
+//! [`Plan`]: decides which compactions a tree needs. [`levels`](super::levels) carries them out.
+
+use super::limits::{
+    CACHED_RUN_SPEEDUP, EARLY_MERGE_RATIO_MAX, LEVEL_0_TABLES, LEVEL_0_TABLES_WHILE_LOADING,
+    LOADING_TREE_TABLES_MIN,
+};
+
+/// The size of the tables that `PullDown` writes, which cannot be set.
+const PULLED_TABLE_BYTES: u64 = 64_000_000;
+
+/// The sizes and the recent use of a tree.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Plan {
+    /// The usual size of a table.
+    pub table_bytes: u64,
+    pub tree_bytes: u64,
+    pub level_0_bytes: u64,
+    /// The same without the oldest run.
+    pub newer_level_0_bytes: u64,
+    pub level_0_tables: usize,
+    pub level_0_runs: usize,
+    pub level_1_bytes: u64,
+    /// See [`Reads::cost`](super::reads::Reads::cost).
+    pub read_cost: u64,
+    pub has_reads: bool,
+    pub has_few_writes: bool,
+    /// Whether the disk has room for far larger compactions than the tree reserves.
+    pub has_ample_room: bool,
+}
+
+impl Plan {
+    /// Returns the number of tables in each of the levels 0 and 1 at which it is compacted.
+    pub fn top_tables(&self) -> u8 {
+        let is_loading = !self.has_few_writes && self.read_cost < self.table_bytes;
+        let is_large = self.tree_bytes >= LOADING_TREE_TABLES_MIN * self.table_bytes;
+        match is_loading && is_large && self.has_ample_room {
+            true => LEVEL_0_TABLES_WHILE_LOADING,
+            false => LEVEL_0_TABLES,
+        }
+    }
+
+    /// Returns true if merging the runs of level 0 would have paid for itself in the recent reads, and
+    /// writers can spare the time.
+    pub fn do_reads_need_merge(&self) -> bool {
+        let is_cached = self.newer_level_0_bytes < self.table_bytes / 4;
+        let cost = self.level_0_bytes * if is_cached { CACHED_RUN_SPEEDUP } else { 1 };
+        self.level_0_runs > 1 && self.read_cost >= cost.max(self.table_bytes) && self.has_few_writes
+    }
+
+    /// Returns true if reads need level 0 merged, and it is so large that it would soon join level 1 anyway.
+    pub fn empties_level_0_early(&self) -> bool {
+        let Self { level_0_bytes: level_0, level_1_bytes: level_1, table_bytes: table, .. } = *self;
+        level_1 <= EARLY_MERGE_RATIO_MAX * level_0
+            && level_1 <= 2 * table * u64::from(LEVEL_0_TABLES)
+            && level_0 > table
+            // Much larger tables than usual could be neither moved down nor evacuated.
+            && (level_0 + level_1).min(PULLED_TABLE_BYTES) <= 4 * table
+            && self.do_reads_need_merge()
+    }
+
+    /// Returns true if the runs of level 0 should become one, which stays there.
+    pub fn joins_level_0(&self) -> bool {
+        let Self { level_0_bytes: level_0, level_1_bytes: level_1, table_bytes: table, .. } = *self;
+        // A few small flushes are not worth rewriting level 1.
+        let is_small = self.is_level_0_due() && level_0 <= table && level_1 > 2 * table;
+        let is_brief = level_0 <= table * u64::from(LEVEL_0_TABLES);
+        is_small || is_brief && self.do_reads_need_merge()
+    }
+
+    /// Returns true if other steps should wait. They only make room for later flushes, and would take
+    /// the disk and the caches from reads.
+    pub fn defers_steps(&self) -> bool {
+        self.has_reads && self.has_few_writes && !self.is_level_0_due()
+    }
+
+    fn is_level_0_due(&self) -> bool {
+        self.level_0_tables >= self.top_tables().into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TABLE: u64 = 32 << 20;
+
+    /// Returns a large tree that is only written.
+    fn loading(runs: usize) -> Plan {
+        Plan {
+            table_bytes: TABLE,
+            tree_bytes: 200 * TABLE,
+            level_0_bytes: runs as u64 * TABLE,
+            newer_level_0_bytes: (runs as u64 - 1) * TABLE,
+            level_0_tables: runs,
+            level_0_runs: runs,
+            level_1_bytes: 10 * TABLE,
+            has_ample_room: true,
+            ..Plan::default()
+        }
+    }
+
+    #[test]
+    fn level_0_grows_further_only_while_a_large_tree_is_loaded_on_a_roomy_disk() {
+        let plan = loading(LEVEL_0_TABLES.into());
+        assert!(!plan.is_level_0_due());
+        assert!(!Plan { has_reads: true, read_cost: 1000, ..plan }.is_level_0_due());
+        for due in [
+            loading(LEVEL_0_TABLES_WHILE_LOADING.into()),
+            Plan { has_few_writes: true, ..plan },
+            Plan { read_cost: TABLE, ..plan },
+            Plan { has_ample_room: false, ..plan },
+            Plan { tree_bytes: 20 * TABLE, ..plan },
+        ] {
+            assert!(due.is_level_0_due(), "{due:?}");
+        }
+    }
+
+    #[test]
+    fn reads_defer_steps_until_writers_need_them() {
+        let read = |runs| Plan { has_reads: true, has_few_writes: true, ..loading(runs) };
+        assert!(read(3).defers_steps());
+        assert!(!read(LEVEL_0_TABLES.into()).defers_steps());
+        assert!(!Plan { has_few_writes: false, ..read(3) }.defers_steps());
+        assert!(!Plan { has_reads: false, ..read(3) }.defers_steps());
+    }
+
+    #[test]
+    fn reads_merge_level_0_once_they_have_paid_for_it_and_spare_a_large_level_1() {
+        let merges = |plan: Plan| (plan.empties_level_0_early(), plan.joins_level_0());
+        let paid = Plan { has_few_writes: true, read_cost: 3 * TABLE, ..loading(3) };
+        assert_eq!(merges(paid), (true, true));
+        assert_eq!(merges(Plan { level_1_bytes: 18 * TABLE, ..paid }), (false, true));
+        assert_eq!(merges(Plan { read_cost: 2 * TABLE, ..paid }), (false, false));
+        assert_eq!(merges(Plan { has_few_writes: false, ..paid }), (false, false));
+    }
+}
