@@ -157,6 +157,10 @@ impl ClientService {
         loop {
             window.now = env.now();
             while has_room(&out, &window) && window.respond(&mut out).now_or_never().is_some() {}
+            // The core can work on the next requests while a large reply is sent.
+            let large = take(&mut window.large_reply);
+            let before_large =
+                if large.is_empty() { Bytes::new() } else { take(&mut out).freeze() };
             while has_room(&out, &window)
                 && let Some((id, request)) = requests.pop_front()
             {
@@ -170,10 +174,14 @@ impl ClientService {
                     }
                 }
             }
-            if !out.is_empty() {
-                let parts = [take(&mut out).freeze(), take(&mut window.large_reply)];
-                send_parts(env, writer, parts, &mut write_bytes).await?;
-                env.yield_now().await;
+            if !out.is_empty() || !large.is_empty() {
+                let parts = [before_large, large, take(&mut out).freeze()];
+                let mut sending = pin!(send_parts(env, writer, parts, &mut write_bytes));
+                // If the send has to wait, the other tasks have had their turn.
+                match sending.as_mut().now_or_never().transpose()? {
+                    Some(()) => env.yield_now().await,
+                    None => sending.await?,
+                }
                 if !requests.is_empty() {
                     continue;
                 }
@@ -399,14 +407,17 @@ async fn send<E: Env>(
     writer: &mut impl StreamWriter,
     out: &mut BytesMut,
 ) -> io::Result<()> {
-    send_parts(env, writer, [take(out).freeze(), Bytes::new()], &mut { WRITE_BYTES_MIN }).await
+    send_parts(env, writer, [take(out).freeze(), Bytes::new(), Bytes::new()], &mut {
+        WRITE_BYTES_MIN
+    })
+    .await
 }
 
 /// Sends `parts` in writes of `write_bytes`, which it adapts to the speed of the client.
 async fn send_parts<E: Env>(
     env: &E,
     writer: &mut impl StreamWriter,
-    mut parts: [Bytes; 2],
+    mut parts: [Bytes; 3],
     write_bytes: &mut usize,
 ) -> io::Result<()> {
     while parts.iter().any(|part| !part.is_empty()) {
