@@ -1,9 +1,10 @@
 //! [`Follower`]: a stream of a shard's commands.
 //!
 //! Only a reply tells where the next read starts. To keep the node busy meanwhile, a follower that
-//! catches up also requests the *sequel* of the read in flight. It uses that reply only if it starts
-//! with exactly the next index, and otherwise reads again.
+//! catches up also requests the *sequels* of the read in flight. It uses such a reply only if it
+//! starts with exactly the next index, and otherwise reads again.
 
+use std::collections::VecDeque;
 use std::mem;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -21,7 +22,7 @@ use crate::limits::{CATCH_UP_BATCHES, CATCH_UP_BYTES_MAX, SEQUEL_PAUSE_READS};
 /// A stream of the commands of one shard, in batches that are never empty.
 ///
 /// It continues across failures of nodes without a gap or a duplicate. It reads one batch ahead, so
-/// a slow consumer holds up nothing else, and up to eleven for one that has to wait for a backlog.
+/// a slow consumer holds up nothing else, and up to 20 MiB for one that has to wait for a backlog.
 ///
 /// After a [retryable](Error::is_retryable) error, such as a cluster that is down for longer than the
 /// client's timeout, poll it again to continue. After any other error, the stream ends.
@@ -36,8 +37,8 @@ pub struct Follower {
     reading: Option<Pending<Entries>>,
     /// Whether `reading` was requested as a sequel.
     reads_sequel: bool,
-    /// The sequel of `reading`.
-    sequel: Option<Pending<Entries>>,
+    /// The reads that follow `reading`.
+    sequels: VecDeque<Pending<Entries>>,
     /// The number of reads that get no sequel.
     sequel_pause: u8,
     /// Whether the consumer has waited for one of the full reads that led up to `reading`.
@@ -57,7 +58,7 @@ impl Follower {
             received,
             reading: None,
             reads_sequel: false,
-            sequel: None,
+            sequels: VecDeque::new(),
             sequel_pause: 0,
             is_catching_up: false,
             was_full: false,
@@ -88,7 +89,7 @@ impl Follower {
     }
 
     fn read(&mut self, from: LogIndex) -> Pending<Entries> {
-        (self.reads_sequel, self.sequel) = (false, None);
+        (self.reads_sequel, self.sequels) = (false, VecDeque::new());
         let wait = mem::replace(&mut self.wait, READ_WAIT_MAX);
         self.log.fetch(Read::new(from, self.read_bytes(), wait))
     }
@@ -102,18 +103,19 @@ impl Follower {
         let is_full = entries.bytes() > self.max_bytes / 2;
         self.is_catching_up &= mem::replace(&mut self.was_full, is_full) || is_full;
         let next = entries.next_index();
-        self.reads_sequel = self.sequel.is_some();
-        self.reading = Some(self.sequel.take().unwrap_or_else(|| self.read(next)));
+        self.reads_sequel = !self.sequels.is_empty();
+        self.reading = Some(self.sequels.pop_front().unwrap_or_else(|| self.read(next)));
         self.sequel_pause = self.sequel_pause.saturating_sub(1);
         let is_remote = matches!(self.log.source, Source::Cluster(_));
-        if is_remote
+        while is_remote
+            && self.sequels.len() < Read::SEQUELS_MAX.into()
             && self.is_catching_up
             && entries.bytes() > READ_BYTES
             && self.sequel_pause == 0
         {
             let mut sequel = Read::new(next, self.read_bytes(), Duration::ZERO);
-            sequel.is_sequel = true;
-            self.sequel = Some(self.log.fetch(sequel));
+            sequel.skipped_reads = self.sequels.len() as u8 + 1;
+            self.sequels.push_back(self.log.fetch(sequel));
         }
         self.received = Some(entries);
     }

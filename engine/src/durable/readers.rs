@@ -48,7 +48,7 @@ impl HistorySource {
         lanes: &Lanes,
     ) -> Result<Bytes, QueryError> {
         let (mut read, max_bytes) = (*read, read.max_bytes);
-        if read.is_sequel {
+        for _ in 0..read.skipped_reads {
             let end = match self {
                 Self::InMemory(_) => None,
                 Self::OnDisk(worker) => lanes.end_of((worker.shard(), read.from)).await,

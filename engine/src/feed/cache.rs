@@ -2,10 +2,12 @@
 //!
 //! A read leaves a *cursor* at the place where it ends. A read from the next index finds it, and
 //! needs no table. That reader is likely to go on, so its next records are read while it receives
-//! these. Records never change, so nothing here can become stale.
+//! these. A reader with a backlog gets several such reads, which keep the disk working during the
+//! long turns of a busy core. Records never change, so nothing here can become stale.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -18,7 +20,8 @@ use super::buffers;
 use super::files::{CoreFiles, Started};
 use super::format::{Place, STRIDE};
 use super::limits::{
-    CACHE_SWEEP_INTERVAL, CACHED_TABLES_MAX, CURSORS_MAX, READ_AHEAD_BYTES_MAX, READ_BYTES_MAX,
+    CACHE_SWEEP_INTERVAL, CACHED_TABLES_MAX, CURSORS_MAX, FURTHER_READ_AHEAD_BYTES_MAX,
+    READ_AHEAD_BYTES_MAX, READ_BYTES_MAX, READ_OVERLAP_BYTES,
 };
 use super::retained::{Found, Retained};
 use crate::LogIndex;
@@ -60,65 +63,111 @@ impl<T> Cached<T> {
 
 struct Cursor {
     place: Place,
-    /// The size and the result of the read from there.
-    ahead: Option<(usize, Run)>,
+    /// The reads from there on.
+    ahead: VecDeque<Run>,
 }
 
 impl Cursor {
     fn ahead_bytes(&self) -> usize {
-        self.ahead.as_ref().map_or(0, |(bytes, _)| *bytes)
+        self.ahead.iter().map(|run| (run.offsets.end - run.offsets.start) as usize).sum()
+    }
+
+    /// Skips a mark at the end of a segment, and drops reads that miss the place. A command must follow.
+    fn align(&mut self, retained: &Retained) {
+        let segment = retained.segments[retained.segment_of(|it| it.last > self.place.last)];
+        self.place = std::cmp::max_by_key(segment.start, self.place, |it| it.offset);
+        if self.ahead.front().is_some_and(|run| !run.offsets.contains(&self.place.offset)) {
+            self.ahead.clear();
+        }
     }
 }
 
-/// Stored bytes from a place on, which may end within a record.
-struct Run(Place, Started<Bytes>);
+/// Stored bytes of one segment, which may start and end within a record.
+struct Run {
+    offsets: Range<u64>,
+    bytes: Started<Bytes>,
+}
 
-impl Run {
-    /// Reads up to `bytes` from `place` on, of which the first are `known`. A command must follow.
-    fn start(
-        files: &dyn CoreFiles,
-        retained: &Retained,
-        (place, known): (Place, &[u8]),
-        bytes: usize,
-    ) -> Self {
-        let at = retained.segment_of(|it| it.last > place.last);
-        let segment = retained.segments[at];
-        // The previous segment may end with a mark.
-        let (place, known) = match place.offset < segment.start.offset {
-            true => (segment.start, &[][..]),
-            false => (place, known),
-        };
-        let (offset, length) = retained.span(at, place.offset, bytes.max(known.len()));
-        let mut buffer = buffers::take(length);
+/// Starts reads of up to `max_bytes` from one history.
+struct Reader<'a> {
+    files: &'a dyn CoreFiles,
+    retained: &'a Retained,
+    max_bytes: usize,
+}
+
+impl Reader<'_> {
+    /// Reads from `start` on. The first bytes there are `known`.
+    fn start(&self, start: u64, known: &[u8]) -> Run {
+        let at = self.retained.segment_of(|it| it.offset > start);
+        let (offset, length) = self.retained.span(at, start, self.max_bytes);
+        // A small read must not copy all that a large one has read ahead.
+        let (mut buffer, known) = (buffers::take(length), &known[..known.len().min(length)]);
         buffer.extend_from_slice(known);
-        let read =
-            files.read(segment.file, offset + known.len() as u64, length - known.len(), buffer);
-        Self(place, Box::pin(read.map_ok(buffers::share)))
+        let file = self.retained.segments[at].file;
+        let read = self.files.read(file, offset + known.len() as u64, length - known.len(), buffer);
+        Run { offsets: start..start + length as u64, bytes: Box::pin(read.map_ok(buffers::share)) }
     }
 
-    /// Like [`Run::start`], for a reader that is working through a backlog.
-    fn start_ahead(
-        files: &dyn CoreFiles,
-        retained: &Retained,
-        (place, known): (Place, &[u8]),
-        bytes: usize,
-    ) -> Self {
-        let at = retained.segment_of(|it| it.last > place.last);
+    /// Like [`Reader::start`], for a reader that is working through a backlog.
+    fn start_ahead(&self, start: u64, known: &[u8]) -> Run {
+        let Self { files, retained, max_bytes } = *self;
+        let at = retained.segment_of(|it| it.offset > start);
         let segment = retained.segments[at];
-        let start = std::cmp::max_by_key(place, segment.start, |it| it.offset);
-        let left = (segment.start.offset + retained.segment_bytes(at) - start.offset) as usize;
-        if bytes.min(left) <= READ_BYTES_MAX / 2 {
-            return Self::start(files, retained, (place, known), bytes);
+        let left = (segment.start.offset + retained.segment_bytes(at) - start) as usize;
+        if !is_large(max_bytes.min(left)) {
+            return self.start(start, known);
         }
         // The disk would be idle after a short last read of the segment.
-        let even = left / left.div_ceil(bytes) + STRIDE as usize;
-        let (offset, length) = retained.span(at, start.offset, even.min(bytes));
-        Self(start, files.read_once(segment.file, offset, length))
+        let even = left / left.div_ceil(max_bytes) + STRIDE as usize;
+        let (offset, length) = retained.span(at, start, even.min(max_bytes));
+        let bytes = files.read_once(segment.file, offset, length);
+        Run { offsets: start..start + length as u64, bytes }
     }
 
-    /// Returns the records from `from` on, and the bytes after them.
-    async fn search(self, from: LogIndex, max_bytes: usize) -> Option<(Found, Bytes)> {
-        let (place, buffer) = (self.0, self.1.await.ok()?);
+    /// Reads what follows `run`. Where its last whole record ends is not known yet, so the two overlap.
+    fn start_after(&self, run: &Run) -> Run {
+        let end = run.offsets.end;
+        let segment = self.retained.segments[self.retained.segment_of(|it| it.offset > end)];
+        self.start_ahead(end.saturating_sub(READ_OVERLAP_BYTES).max(segment.start.offset), &[])
+    }
+
+    /// Prepares the reads after `found`, which was followed by the bytes `rest`. Other readers have
+    /// `taken` bytes of the core's limit.
+    fn prepare(&self, cursor: &mut Cursor, (found, rest): (&Found, &[u8]), taken: usize) {
+        let Self { retained, max_bytes, .. } = *self;
+        // Near the end, a later read gets more.
+        let is_behind = |offset| offset + max_bytes as u64 <= retained.end.offset;
+        cursor.align(retained);
+        let start = cursor.place.offset;
+        if cursor.ahead.is_empty() && is_behind(start) && taken + max_bytes <= READ_AHEAD_BYTES_MAX
+        {
+            let known = if start == found.end.offset { rest } else { &[] };
+            cursor.ahead.push_back(self.start_ahead(start, known));
+        }
+        let record_bytes = (found.after.offset - found.before.offset).max(rest.len() as u64);
+        while is_large(max_bytes)
+            && record_bytes <= READ_OVERLAP_BYTES
+            && taken + cursor.ahead_bytes() + max_bytes <= FURTHER_READ_AHEAD_BYTES_MAX
+            && let Some(last) = cursor.ahead.back().filter(|run| is_behind(run.offsets.end))
+        {
+            cursor.ahead.push_back(self.start_after(last));
+        }
+    }
+}
+
+fn is_large(bytes: usize) -> bool {
+    bytes > READ_BYTES_MAX / 2
+}
+
+impl Run {
+    /// Searches from `place` on. Returns the records from `from` on, and the bytes after them.
+    async fn search(
+        self,
+        place: Place,
+        from: LogIndex,
+        max_bytes: usize,
+    ) -> Option<(Found, Bytes)> {
+        let buffer = self.bytes.await.ok()?.slice((place.offset - self.offsets.start) as usize..);
         let found = Found::search(&buffer, place, |it| it.last >= from, max_bytes).ok()?;
         let rest = buffer.slice((found.end.offset - place.offset) as usize..);
         Some((found, rest))
@@ -135,36 +184,39 @@ impl ReadCache {
         from: LogIndex,
         max_bytes: usize,
     ) -> Option<(Bytes, LogIndex)> {
-        let (cursor, mut found) = (self.0.borrow_mut().take(key(retained, from.0)), None);
-        if let Some(Cursor { place, ahead }) = cursor {
-            let start = || Run::start(files, retained, (place, &[]), max_bytes);
-            found = ahead.map_or_else(start, |(_, run)| run).search(from, max_bytes).await;
+        let reader = Reader { files, retained, max_bytes };
+        let (mut cursor, mut found) = (self.0.borrow_mut().take(key(retained, from.0)), None);
+        if let Some(cursor) = &mut cursor {
+            cursor.align(retained);
+            let start = || reader.start(cursor.place.offset, &[]);
+            let run = cursor.ahead.pop_front().unwrap_or_else(start);
+            found = run.search(cursor.place, from, max_bytes).await;
         }
-        let is_sequential = found.is_some();
-        if !is_sequential {
+        if found.is_none() {
+            cursor = None;
             let is_reached = |place: &Place| place.last >= from;
             let at = retained.segment_of(is_reached);
             let table = self.table(files, retained, at).await?;
             let (place, distance) = retained.narrow(at, &table, is_reached).ok()?;
-            let run = Run::start(files, retained, (place, &[]), distance + max_bytes);
-            found = run.search(from, max_bytes).await;
+            let run = Reader { max_bytes: distance + max_bytes, ..reader }.start(place.offset, &[]);
+            found = run.search(place, from, max_bytes).await;
         }
-        let (Found { records, end: place, .. }, rest) = found?;
-        let (state, next) = (&mut *self.0.borrow_mut(), key(retained, place.last.next().0));
+        let (found, rest) = found?;
+        let (state, place) = (&mut *self.0.borrow_mut(), found.end);
+        let next = key(retained, place.last.next().0);
         if state.cursors.len() < CURSORS_MAX && !state.cursors.contains_key(&next) {
-            // Near the end, a later read gets more.
-            let is_behind = place.last < retained.end.last
-                && place.offset + max_bytes.max(rest.len()) as u64 <= retained.end.offset;
-            let has_room = state.ahead_bytes + max_bytes <= READ_AHEAD_BYTES_MAX;
-            // A small read must not copy all that a large one has read ahead.
-            let known = &rest[..rest.len().min(max_bytes)];
-            let ahead = (is_sequential && is_behind && has_room)
-                .then(|| (max_bytes, Run::start_ahead(files, retained, (place, known), max_bytes)));
-            let cursor = Cursor { place, ahead };
+            let previous = cursor.filter(|_| place.last < retained.end.last);
+            let mut cursor = Cursor { place, ahead: VecDeque::new() };
+            if let Some(previous) = previous {
+                if state.ahead_bytes + previous.ahead_bytes() <= READ_AHEAD_BYTES_MAX {
+                    cursor.ahead = previous.ahead;
+                }
+                reader.prepare(&mut cursor, (&found, &rest), state.ahead_bytes);
+            }
             state.ahead_bytes += cursor.ahead_bytes();
             state.cursors.insert(next, Cached::new(retained, cursor));
         }
-        Some((records, place.last.next()))
+        Some((found.records, place.last.next()))
     }
 
     async fn table(&self, files: &dyn CoreFiles, retained: &Retained, at: usize) -> Option<Bytes> {

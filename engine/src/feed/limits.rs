@@ -20,7 +20,7 @@ pub const READ_WAIT_MIN: Duration = Duration::from_secs(1);
 pub(crate) const READ_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Maximum reads that a follower is ahead of its consumer: one that has arrived, and one in flight.
-/// While it catches up, that one may have a sequel.
+/// While it catches up, that one may have three sequels.
 pub const READS_AHEAD_MAX: usize = 2;
 
 /// Maximum reads of one connection, most of which only wait. Further ones are refused.
@@ -113,6 +113,12 @@ pub(super) const CURSORS_MAX: usize = 4096;
 
 /// Maximum bytes that a core reads ahead for all its readers.
 pub(super) const READ_AHEAD_BYTES_MAX: usize = 4 * READ_BYTES_MAX;
+
+/// The part of those up to which a reader gets more than one read ahead.
+pub(super) const FURTHER_READ_AHEAD_BYTES_MAX: usize = READ_AHEAD_BYTES_MAX - READ_BYTES_MAX;
+
+/// Bytes that two consecutive reads ahead have in common. Readers of larger records get only one.
+pub(super) const READ_OVERLAP_BYTES: u64 = 32 << 10;
 
 /// Interval at which a core frees the cursors, tables and buffers that were not used.
 pub(super) const CACHE_SWEEP_INTERVAL: Duration = Duration::from_secs(1);

@@ -260,13 +260,17 @@ pub struct Read {
     pub wait: Duration,
     /// Whether a follower that knows its leader redirects the request there.
     pub prefers_leader: bool,
-    /// Whether it asks for the commands that follow the reply to this connection's read from `from`.
-    /// The node may have forgotten that read or confuse it, so check where the commands start.
+    /// For a sequel, the number of this connection's consecutive reads from `from` that it follows.
+    /// The node may have forgotten those or confuse them, so check where the commands start.
     #[doc(hidden)]
-    pub is_sequel: bool,
+    pub skipped_reads: u8,
 }
 
 impl Read {
+    /// The largest `skipped_reads`.
+    #[doc(hidden)]
+    pub const SEQUELS_MAX: u8 = 3;
+
     /// Stands for the oldest command that is kept.
     pub const FIRST: LogIndex = LogIndex(0);
 
@@ -274,7 +278,7 @@ impl Read {
     #[must_use]
     pub fn new(from: LogIndex, max_bytes: usize, wait: Duration) -> Self {
         let (max_bytes, wait) = (max_bytes.min(READ_BYTES_MAX), wait.min(READ_WAIT_MAX));
-        Self { from, max_bytes, wait, prefers_leader: false, is_sequel: false }
+        Self { from, max_bytes, wait, prefers_leader: false, skipped_reads: 0 }
     }
 
     /// Returns the body of the request.
@@ -283,7 +287,7 @@ impl Read {
         let mut out = self.from.0.to_le_bytes().to_vec();
         out.put_u32_le(self.max_bytes as u32);
         out.put_u32_le(self.wait.as_millis() as u32);
-        out.put_u8(u8::from(self.prefers_leader) | u8::from(self.is_sequel) << 1);
+        out.put_u8(u8::from(self.prefers_leader) | self.skipped_reads << 1);
         out.into()
     }
 
@@ -291,8 +295,8 @@ impl Read {
         let (from, max_bytes) = (take_index(&mut body)?, body.try_get_u32_le().ok()?);
         let wait = Duration::from_millis(body.try_get_u32_le().ok()?.into());
         let read = Self::new(from, max_bytes as usize, wait);
-        let &[flags @ 0..4] = body else { return None };
-        Some(Self { prefers_leader: flags & 1 != 0, is_sequel: flags & 2 != 0, ..read })
+        let &[flags @ 0..8] = body else { return None };
+        Some(Self { prefers_leader: flags & 1 != 0, skipped_reads: flags >> 1, ..read })
     }
 }
 

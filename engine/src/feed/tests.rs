@@ -574,6 +574,38 @@ fn a_reader_that_catches_up_reads_each_byte_once() {
 }
 
 #[test]
+fn several_reads_ahead_cross_segments_and_large_records_with_little_overlap() {
+    let mut shard = Shard::new();
+    shard.change(&Change::SetRetention(Some(Retention::new().max_bytes(96 << 20))));
+    for (count, bytes) in [(1200, 20_000), (100, 100_000), (600, 20_000)] {
+        (0..count).for_each(|_| _ = shard.append(bytes));
+        shard.tick(shard.commands.len() as u64);
+        shard.commit();
+    }
+    let (cache, files, mut from) = (ReadCache::default(), OnCore(shard.files.clone()), LogIndex(1));
+    let mut delivered = 0;
+    for _ in 0..2 {
+        let read = cache.read(&files, shard.history.retained(), from, 3 << 20);
+        let (records, next) = read.now_or_never().flatten().unwrap();
+        (from, delivered) = (next, delivered + records.len());
+    }
+    let ahead = shard.files.read_by_core.swap(0, Ordering::SeqCst) - delivered;
+    assert!((6 << 20..13 << 20).contains(&ahead), "{ahead}");
+    shard.check(3 << 20).unwrap();
+    let excess = shard.files.read_by_core.load(Ordering::SeqCst) as u64 - shard.info().bytes;
+    assert!(excess < 14 << 20, "only the first large record wastes reads: {excess}");
+}
+
+#[test]
+fn a_read_keeps_its_flags_on_the_wire() {
+    for skipped_reads in 0..=super::Read::SEQUELS_MAX {
+        let plain = super::Read::new(LogIndex(7), 100, Duration::ZERO);
+        let read = super::Read { skipped_reads, prefers_leader: skipped_reads == 2, ..plain };
+        assert_eq!(super::Read::decode(&read.encode()), Some(read));
+    }
+}
+
+#[test]
 fn a_machine_that_syncs_its_feed_stores_no_copies() {
     let feed_sync = FeedSync::default();
     let mut shard = Shard::with(Durability::ByMachine(feed_sync.clone()));
