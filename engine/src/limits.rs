@@ -830,7 +830,7 @@ pub const SESSION_WINDOW_MAX: u64 = 1024;
 pub const SESSION_CALLS_MAX: u64 = 4096;
 
 /// Runs of commands whose log indexes a session keeps: 1 KiB, and twice the rounds in flight.
-pub(crate) const SESSION_POSITIONS_MAX: usize = 64;
+pub(crate) const SESSION_INDEXES_MAX: usize = 64;
 
 /// Highest configurable product of the session limit and the window size. It bounds the number of
 /// applied requests that a shard remembers, including those whose replies are not cached.

@@ -34,8 +34,8 @@ pub(super) struct Link<'a, E: ClientEnv> {
     pub(super) unordered_until: Option<Instant>,
     /// When the shard last had no room for more replies. The window then stays small for a while.
     pub(super) crowded_at: Option<Instant>,
-    /// When the session should be asked to record positions, provided that all nodes support that.
-    positions_due: Option<Instant>,
+    /// When the session should be asked to record indexes, provided that all nodes support that.
+    indexes_due: Option<Instant>,
 }
 
 impl<'a, E: ClientEnv> Link<'a, E> {
@@ -51,7 +51,7 @@ impl<'a, E: ClientEnv> Link<'a, E> {
             backoff,
             unordered_until,
             crowded_at,
-            positions_due: None,
+            indexes_due: None,
         }
     }
 
@@ -80,31 +80,31 @@ impl<'a, E: ClientEnv> Link<'a, E> {
         }
         self.backoff.pause(route.env(), deadline).await;
         self.connection = Some(route.connect_to_leader(deadline).await?);
-        self.start_positions(deadline).await?;
+        self.start_indexes(deadline).await?;
         let is_expired = std::mem::take(&mut self.is_expired);
         self.session.take_if(|session| is_expired || !session.is_valid(route));
         Ok(self.session.is_some())
     }
 
     /// Makes the session record the indexes of its entries, if the callers need them.
-    async fn start_positions(&mut self, deadline: Instant) -> Result<(), ClientError> {
+    async fn start_indexes(&mut self, deadline: Instant) -> Result<(), ClientError> {
         let (&session, connection) = self.resumed();
-        if session.has_positions || !(self.is_producer || session.has_log) {
-            self.positions_due = None;
+        if session.has_indexes || !(self.is_producer || session.has_log) {
+            self.indexes_due = None;
             return Ok(());
         }
         connection.requests.ask_for_rounds();
         let now = self.route.env().instant();
-        self.positions_due = Some(now);
+        self.indexes_due = Some(now);
         if self.has_rounds() {
-            let has_positions = match session.positions(self.route, deadline).await {
+            let has_indexes = match session.indexes(self.route, deadline).await {
                 Err(error) if self.route.env().instant() >= deadline => return Err(error),
                 // A refusal must not fail the writes, which get their own answer.
-                answer => answer.is_ok_and(|positions| positions.is_some()),
+                answer => answer.is_ok_and(|indexes| indexes.is_some()),
             };
-            self.session.iter_mut().for_each(|it| it.has_positions = has_positions);
-            self.positions_due = (!has_positions)
-                .then(|| self.route.env().instant() + CLIENT_UPGRADE_CHECK_INTERVAL);
+            self.session.iter_mut().for_each(|it| it.has_indexes = has_indexes);
+            self.indexes_due =
+                (!has_indexes).then(|| self.route.env().instant() + CLIENT_UPGRADE_CHECK_INTERVAL);
         }
         Ok(())
     }
@@ -113,7 +113,7 @@ impl<'a, E: ClientEnv> Link<'a, E> {
     pub(super) fn is_outdated(&self) -> bool {
         self.unordered_until.is_some_and(|until| self.route.env().instant() > until)
             || self
-                .positions_due
+                .indexes_due
                 .is_some_and(|due| self.has_rounds() && self.route.env().instant() >= due)
     }
 

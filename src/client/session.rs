@@ -6,7 +6,7 @@ use coracle_engine::identity::ClusterUuid;
 use coracle_engine::layers::Layer;
 use coracle_engine::limits::PAYLOAD_BYTES_MAX;
 use coracle_engine::session::{
-    Entry, Positions, RequestId, SessionId, SessionLimits, SessionReply,
+    Entry, KnownIndexes, RequestId, SessionId, SessionLimits, SessionReply,
 };
 
 use super::ClientError;
@@ -53,7 +53,7 @@ pub(super) struct Session {
     /// Whether the shard keeps its commands for readers.
     pub(super) has_log: bool,
     /// Whether the shard records where the session's commands are applied.
-    pub(super) has_positions: bool,
+    pub(super) has_indexes: bool,
     /// The cluster that issued `id`. Another cluster may give the same ID to a different client.
     cluster: Option<ClusterUuid>,
 }
@@ -83,7 +83,7 @@ impl Session {
                     limits,
                     has_timers,
                     has_log,
-                    has_positions: false,
+                    has_indexes: false,
                     cluster,
                 }),
                 _ => Err(ClientError::NoSessions(route.shard())),
@@ -98,31 +98,31 @@ impl Session {
 
     /// Asks where the commands since the first such request were applied. Returns `None` if the session
     /// has ended.
-    pub(super) async fn positions(
+    pub(super) async fn indexes(
         self,
         route: &Route<impl ClientEnv>,
         deadline: Instant,
-    ) -> Result<Option<Positions>, ClientError> {
+    ) -> Result<Option<KnownIndexes>, ClientError> {
         loop {
-            let entry = Positions::request(self.id);
+            let entry = KnownIndexes::request(self.id);
             let reply = match route.propose(self.cluster, entry, deadline).await {
                 Err(_) if !self.is_valid(route) => return Ok(None),
                 Err(error) if error.outcome_is_unknown() => continue,
                 answered => answered?.reply,
             };
-            return Ok(SessionReply::strip_applied(&reply).and_then(Positions::decode));
+            return Ok(SessionReply::strip_applied(&reply).and_then(KnownIndexes::decode));
         }
     }
 
-    /// Tries to get the recorded [positions](Self::positions) until the deadline.
+    /// Tries to get the recorded [indexes](Self::indexes) until the deadline.
     pub(super) async fn locate(
         self,
         route: &Route<impl ClientEnv>,
         deadline: Instant,
-    ) -> Option<Positions> {
+    ) -> Option<KnownIndexes> {
         let mut backoff = Backoff::default();
-        while self.has_positions && route.env().instant() < deadline {
-            match self.positions(route, deadline).await {
+        while self.has_indexes && route.env().instant() < deadline {
+            match self.indexes(route, deadline).await {
                 Err(error) if error.is_retryable() => backoff.pause(route.env(), deadline).await,
                 answer => return answer.ok()?,
             }

@@ -9,7 +9,7 @@
 //! If the leader has no room for the retry of a call whose outcome is unknown, the writer cancels the
 //! call. That settles its outcome, and lets later calls pass, which may free room.
 //!
-//! The index of an entry that an earlier attempt has applied comes from the session's [`Positions`].
+//! The index of an entry that an earlier attempt has applied comes from the session's [`KnownIndexes`].
 //! The writer halts meanwhile, because the session keeps only the latest ones.
 //!
 //! | | calls | a producer |
@@ -25,7 +25,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use coracle_engine::limits::SESSION_REPLY_COST_BYTES;
-use coracle_engine::session::{Positions, RequestId, SessionReply};
+use coracle_engine::session::{KnownIndexes, RequestId, SessionReply};
 use coracle_engine::wire::client::AnyResponse;
 use coracle_engine::{CommittedBatch, LogIndex, NodeId, Payloads, Term};
 use futures_channel::mpsc;
@@ -100,7 +100,7 @@ struct Writer<'a, E: ClientEnv> {
     /// A producer's commands before this number are applied, but their indexes are not known yet.
     unlocated_end: Option<u64>,
     /// Calls that have their replies, and wait for their indexes.
-    unlocated_calls: Vec<LocalBoxFuture<'a, (Vec<Answered>, Option<Positions>)>>,
+    unlocated_calls: Vec<LocalBoxFuture<'a, (Vec<Answered>, Option<KnownIndexes>)>>,
     /// No call of the session at or after this number may be applied.
     applied_end: u64,
     /// No attempt at or after this number has had an unknown outcome.
@@ -236,9 +236,9 @@ impl<E: ClientEnv> Writer<'_, E> {
     fn poll_located(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         for mut calls in std::mem::take(&mut self.unlocated_calls) {
             match calls.poll_unpin(cx) {
-                Poll::Ready((calls, positions)) => {
-                    let positions = positions.unwrap_or_default();
-                    calls.into_iter().for_each(|calls| self.succeed_at(calls, &positions));
+                Poll::Ready((calls, indexes)) => {
+                    let indexes = indexes.unwrap_or_default();
+                    calls.into_iter().for_each(|calls| self.succeed_at(calls, &indexes));
                 }
                 Poll::Pending => self.unlocated_calls.push(calls),
             }
@@ -249,7 +249,7 @@ impl<E: ClientEnv> Writer<'_, E> {
     /// Sends the oldest calls of the backlog, if the window has room and enough have gathered.
     fn send_next(&mut self, cx: &mut Context<'_>) -> Option<()> {
         let (attempts_max, enough) = match self.producer {
-            None if self.link.session.is_some_and(|it| it.has_positions) => {
+            None if self.link.session.is_some_and(|it| it.has_indexes) => {
                 (CLIENT_REQUESTS_PER_LOG_MAX, self.load.calls / CLIENT_HOLD_FACTOR)
             }
             None => (CLIENT_REQUESTS_PER_SHARD_MAX, self.load.calls / CLIENT_HOLD_FACTOR),
@@ -397,18 +397,18 @@ impl<E: ClientEnv> Writer<'_, E> {
 
     /// Finishes calls that an earlier attempt has applied, once their indexes are known.
     fn locate_calls(&mut self, calls: Vec<Answered>, deadline: Option<Instant>) {
-        let session = self.link.session.filter(|it| it.has_positions);
+        let session = self.link.session.filter(|it| it.has_indexes);
         let (Some(session), Some(deadline), route) = (session, deadline, self.route) else {
-            return calls.into_iter().for_each(|it| self.succeed_at(it, &Positions::default()));
+            return calls.into_iter().for_each(|it| self.succeed_at(it, &KnownIndexes::default()));
         };
         self.is_halted = true;
         let located = async move { (calls, session.locate(route, deadline).await) };
         self.unlocated_calls.push(located.boxed_local());
     }
 
-    fn succeed_at(&mut self, (mut piece, mut replies): Answered, positions: &Positions) {
+    fn succeed_at(&mut self, (mut piece, mut replies): Answered, indexes: &KnownIndexes) {
         while !piece.payloads.is_empty() {
-            let (index, count) = positions.locate(piece.number);
+            let (index, count) = indexes.locate(piece.number);
             self.succeed(piece.split_to(count), index.unwrap_or_default(), replies.split_to(count));
         }
     }
@@ -483,17 +483,17 @@ impl<E: ClientEnv> Writer<'_, E> {
 
     /// Reports a producer's commands before `end` as applied, with the indexes that the session knows.
     async fn locate_commands(&mut self, end: u64) {
-        let mut positions = Positions::default();
+        let mut indexes = KnownIndexes::default();
         if let Some(session) = self.link.session
             && let Some(answer) = session.locate(self.route, self.producer_deadline).await
         {
-            positions = answer;
+            indexes = answer;
             self.restart_timeout();
         }
         while self.backlog.first() < end
             && let Some(piece) = self.backlog.pieces.pop_front()
         {
-            self.succeed_at((piece, Payloads::default()), &positions);
+            self.succeed_at((piece, Payloads::default()), &indexes);
         }
     }
 }

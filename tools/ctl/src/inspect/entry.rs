@@ -11,7 +11,7 @@ use coracle_engine::layers::{long, register};
 use coracle_engine::raft::membership::Configuration;
 use coracle_engine::raft::{EntryKind, Readmission};
 use coracle_engine::session::RoundHeader;
-use coracle_engine::session::{Cancellation, Positions};
+use coracle_engine::session::{Cancellation, KnownIndexes};
 use coracle_engine::stored::StoredEntry;
 use coracle_engine::versions::Marker;
 
@@ -106,7 +106,7 @@ fn command(shard: ShardId, payload: &[u8]) -> String {
     if let Some(Cancellation { session, request, .. }) = Cancellation::decode(payload) {
         return format!("cancellation of request {request} in session {shard}-{session}");
     }
-    if let Some(session) = Positions::decode_request(payload) {
+    if let Some(session) = KnownIndexes::decode_request(payload) {
         return format!("request for the indexes of session {shard}-{session}");
     }
     match in_session(payload) {

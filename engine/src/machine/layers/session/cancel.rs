@@ -11,12 +11,12 @@
 use bytes::{Bytes, BytesMut};
 
 use super::codec::{CANCEL_BYTE, put_request, take_request};
-use super::{Positions, RequestId, SessionId};
+use super::{KnownIndexes, RequestId, SessionId};
 
 /// Returns true for the entries with which a client learns the outcome of earlier ones. They do not
 /// reach the state machine.
 pub(crate) fn settles_outcome(entry: &[u8]) -> bool {
-    Cancellation::decode(entry).is_some() || Positions::decode_request(entry).is_some()
+    Cancellation::decode(entry).is_some() || KnownIndexes::decode_request(entry).is_some()
 }
 
 /// Takes the place of a call. All nodes must have peer protocol 8.

@@ -13,7 +13,7 @@
 //!   8 owned                       | owner u64 LE | entry of kind 2, 3, 4 or 7, or of kind 1 followed by its session
 //!   9 command, 10 ordered request, 11 call: see `ordered.rs`
 //!   12 header of a round, 13 and 14 its members: see `round.rs`
-//!   15 cancellation: see `cancel.rs`; followed by 0, see `positions.rs`
+//!   15 cancellation: see `cancel.rs`; followed by 0, see `indexes.rs`
 //! reply    = 0xE0 | status
 //!   0 applied                     | reply of the machine
 //!   1 applied before              | reply of the machine

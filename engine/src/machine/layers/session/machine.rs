@@ -16,7 +16,7 @@ use crate::machine::layers::session::ordered::{
 };
 use crate::machine::layers::session::table::{Admission, InUse, Table};
 use crate::machine::layers::session::{
-    Cancellation, Owner, Positions, RequestId, RoundHeader, SessionId, SessionLimits,
+    Cancellation, KnownIndexes, Owner, RequestId, RoundHeader, SessionId, SessionLimits,
     settles_outcome,
 };
 use crate::machine::layers::snapshots::Snapshots;
@@ -382,9 +382,9 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
             }
         } else if let Some(cancellation) = Cancellation::decode(entry.payload) {
             self.cancel(entry.index, cancellation).encode(reply);
-        } else if let Some(session) = Positions::decode_request(entry.payload) {
-            let positions = self.table.use_ordered(entry.index, session).map(InUse::positions);
-            positions.map_or(SessionReply::UnknownSession, SessionReply::Applied).encode(reply);
+        } else if let Some(session) = KnownIndexes::decode_request(entry.payload) {
+            let indexes = self.table.use_ordered(entry.index, session).map(InUse::indexes);
+            indexes.map_or(SessionReply::UnknownSession, SessionReply::Applied).encode(reply);
         } else {
             match Entry::decode_owned(entry.payload) {
                 Ok(decoded) => self.apply_entry(entry, decoded, reply),

@@ -132,6 +132,7 @@ mod bounds;
 mod cancel;
 mod client;
 mod codec;
+mod indexes;
 mod machine;
 #[cfg(test)]
 mod model_tests;
@@ -139,7 +140,6 @@ mod ordered;
 #[cfg(test)]
 mod ordered_tests;
 mod owner;
-mod positions;
 mod replies;
 mod round;
 mod round_header;
@@ -154,10 +154,10 @@ pub(crate) use cancel::settles_outcome;
 pub use client::{Answer, BeginError, ClientSession, OpenError, RequestError};
 pub use codec::{Entry, Malformed, SessionReply};
 pub(crate) use codec::{MALFORMED_BYTE, may_keep_reply};
+pub use indexes::KnownIndexes;
 pub use machine::Sessions;
 pub use ordered::OrderedEntry;
 pub use owner::Owner;
-pub use positions::Positions;
 pub(crate) use round::{SEPARATE_BYTES_MAX, find_stray, separate};
 #[doc(hidden)]
 pub use round_header::RoundHeader;

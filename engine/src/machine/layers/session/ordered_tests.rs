@@ -8,11 +8,11 @@ use super::SessionReply::{
     Acknowledged, Applied, Duplicate, Malformed, ReplyGone, UnknownSession, WindowFull,
 };
 use super::{
-    Entry, OrderedEntry, Owner, Positions, RequestId, RoundHeader, SessionId, SessionLimits,
+    Entry, KnownIndexes, OrderedEntry, Owner, RequestId, RoundHeader, SessionId, SessionLimits,
     SessionReply, Sessions, separate,
 };
 use crate::limits::{
-    SESSION_CALLS_MAX, SESSION_POSITIONS_MAX, SESSION_REPLY_COST_BYTES, SESSION_WINDOW_MAX,
+    SESSION_CALLS_MAX, SESSION_INDEXES_MAX, SESSION_REPLY_COST_BYTES, SESSION_WINDOW_MAX,
     SESSIONS_SWEPT_MAX,
 };
 use crate::machine::layers::testing;
@@ -164,34 +164,34 @@ fn commands_are_applied_once_and_without_gaps() {
 
 #[test]
 fn a_session_knows_where_its_latest_commands_were_applied() {
-    let ask = |shard: &mut Shard| match shard.apply(Positions::request(SESSION)) {
-        Applied(reply) => Positions::decode(&reply).unwrap(),
+    let ask = |shard: &mut Shard| match shard.apply(KnownIndexes::request(SESSION)) {
+        Applied(reply) => KnownIndexes::decode(&reply).unwrap(),
         other => panic!("{other:?}"),
     };
     let mut shard = Shard::with_session();
     shard.apply(command(SESSION, 1, "x"));
-    assert_eq!(ask(&mut shard), Positions::default());
+    assert_eq!(ask(&mut shard), KnownIndexes::default());
     // Each batch repeats a command of the one before it.
-    for first in (1..).step_by(2).take(SESSION_POSITIONS_MAX + 1) {
+    for first in (1..).step_by(2).take(SESSION_INDEXES_MAX + 1) {
         shard.apply_run(&(first..first + 3).map(|it| command(SESSION, it, "x")).collect());
     }
     let applied = shard.machine.machine().applied.clone();
     shard.restart();
-    let positions = ask(&mut shard);
+    let indexes = ask(&mut shard);
     for ((index, _), sequence) in applied.into_iter().zip(1..) {
-        assert_eq!(positions.locate(sequence).0, (sequence > 3).then_some(LogIndex(index)));
+        assert_eq!(indexes.locate(sequence).0, (sequence > 3).then_some(LogIndex(index)));
     }
-    assert_eq!([1, 4, 5].map(|sequence| positions.locate(sequence).1), [3, 2, 1]);
-    assert_eq!(shard.apply(Positions::request(SessionId(2))), UnknownSession);
+    assert_eq!([1, 4, 5].map(|sequence| indexes.locate(sequence).1), [3, 2, 1]);
+    assert_eq!(shard.apply(KnownIndexes::request(SessionId(2))), UnknownSession);
 
     let mut shard = Shard::with_session();
     for (request, first) in [(1, 1), (3, 1), (5, 4)] {
         ask(&mut shard);
         shard.apply_run(&calls(SESSION, request, first, 2));
     }
-    let positions = ask(&mut shard);
-    let indexes = [2, 4, 5, 6].map(|request| positions.locate(request).0.map(|it| it.0));
-    assert_eq!(indexes, [None, Some(7), Some(9), Some(10)]);
+    let indexes = ask(&mut shard);
+    let found = [2, 4, 5, 6].map(|request| indexes.locate(request).0.map(|it| it.0));
+    assert_eq!(found, [None, Some(7), Some(9), Some(10)]);
     shard.apply(command(SESSION, 4, "a number that goes back"));
     shard.restart();
 }
@@ -344,7 +344,7 @@ fn stretch() -> impl Strategy<Value = Vec<Bytes>> {
         1 => (1..4_usize).prop_map(|count| vec![Entry::Plain("p".into()).encode(); count]),
         1 => (1..4_usize).prop_map(|count| vec![Bytes::from("bare"); count]),
         1 => Just(vec![Entry::Open.encode(), Bytes::from_static(b"\xe9\x02"), Bytes::new()]),
-        4 => session().prop_map(|session| vec![Positions::request(session)]),
+        4 => session().prop_map(|session| vec![KnownIndexes::request(session)]),
         1 => session().prop_map(|session| vec![Entry::Close { session }.encode()]),
     ]
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! section = "CSE1" | six limits | wall clock | session clock | records | [round] | session ... | crc
 //! round   = 0 | next index | entries | session | number | number - first    inside a round only
-//! session = id | last use - id | idle time | [0 | positions] | first | replies | reply ...
+//! session = id | last use - id | idle time | [0 | indexes] | first | replies | reply ...
 //!         | id | last use | idle time | first | replies | owner | reply ...    if id >= 2^62
 //! reply   = id - first | 0, or length + 1 followed by the bytes
 //! ```
@@ -22,7 +22,7 @@ use crate::machine::layers::section::{
 use crate::machine::layers::session::replies::Replies;
 use crate::machine::layers::session::table::{Session, Table};
 use crate::machine::layers::session::{
-    Owner, Positions, RequestId, RoundHeader, SessionId, SessionLimits,
+    KnownIndexes, Owner, RequestId, RoundHeader, SessionId, SessionLimits,
 };
 use crate::machine::layers::varint;
 
@@ -71,9 +71,9 @@ impl Section for Table {
             let Some((id, session)) = sessions.next() else { return false };
             let (used, idle_ms) = (session.used.0 - base_index(id), clock_ms - session.used_ms);
             varint::put_all(out, [id.0, used, idle_ms]);
-            if let Some(positions) = &session.positions {
+            if let Some(indexes) = &session.indexes {
                 out.push(0);
-                positions.put(out);
+                indexes.put(out);
             }
             varint::put_all(out, [session.first.0, session.replies.len() as u64]);
             if let Some(owner) = session.owner {
@@ -129,10 +129,10 @@ fn decode_session(
     rest: &mut &[u8],
 ) -> Result<u64, DecodeError> {
     let [id, used, idle_ms] = take_numbers(rest)?;
-    let mut positions = None;
+    let mut indexes = None;
     if let Some(after_marker) = rest.strip_prefix(&[0]) {
         *rest = after_marker;
-        positions = Some(Positions::take(rest)?);
+        indexes = Some(KnownIndexes::take(rest)?);
     }
     let [first, replies] = take_numbers(rest)?;
     let is_owned = SessionId(id).is_owned();
@@ -146,7 +146,7 @@ fn decode_session(
         );
     }
     let first = RequestId(first);
-    let session = Session { owner, used, used_ms, first, replies: Replies::default(), positions };
+    let session = Session { owner, used, used_ms, first, replies: Replies::default(), indexes };
     *cursor = Cursor { id, open: Some((session, replies)) };
     Ok(replies)
 }
@@ -196,7 +196,7 @@ mod tests {
         }
         table.applied(SessionId(3), RequestId(2), &[0; 20_000]);
         let session = table.open(LogIndex(14));
-        table.use_ordered(LogIndex(15), session).unwrap().positions();
+        table.use_ordered(LogIndex(15), session).unwrap().indexes();
         table.applied_commands(LogIndex(20), CommandHeader { session, sequence: 1, bytes: 0 }, 2);
         table.assert_whole();
         table

@@ -21,7 +21,7 @@ use crate::machine::layers::session::bounds::SessionLimits;
 use crate::machine::layers::session::ordered::{CommandHeader, RequestHeader};
 use crate::machine::layers::session::replies::Replies;
 use crate::machine::layers::session::round::OpenRound;
-use crate::machine::layers::session::{Owner, Positions, RequestId, SessionId};
+use crate::machine::layers::session::{KnownIndexes, Owner, RequestId, SessionId};
 
 /// One session.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub(crate) struct Session {
     /// Replies of the applied requests from `first` on.
     pub(crate) replies: Replies,
     /// Where the latest commands were applied, once the client has asked for that.
-    pub(crate) positions: Option<Positions>,
+    pub(crate) indexes: Option<KnownIndexes>,
 }
 
 impl Session {
@@ -103,8 +103,8 @@ impl InUse<'_> {
     /// Records the reply to an ordered request that was admitted.
     #[inline(always)]
     pub(super) fn applied(&mut self, request: RequestId, reply: &[u8]) {
-        if let Session { positions: Some(positions), used, first, .. } = self.session {
-            positions.note(request.0, *used, first.0);
+        if let Session { indexes: Some(indexes), used, first, .. } = self.session {
+            indexes.note(request.0, *used, first.0);
         }
         if self.session.replies.pop_uncached() {
             *self.kept_bytes -= SESSION_REPLY_COST_BYTES;
@@ -112,10 +112,10 @@ impl InUse<'_> {
         self.keep(request, reply);
     }
 
-    /// Returns the encoded positions of the latest commands, and records those of later ones.
-    pub(super) fn positions(self) -> Bytes {
+    /// Returns the encoded indexes of the latest commands, and records those of later ones.
+    pub(super) fn indexes(self) -> Bytes {
         let mut reply = Vec::new();
-        self.session.positions.get_or_insert_default().put(&mut reply);
+        self.session.indexes.get_or_insert_default().put(&mut reply);
         reply.into()
     }
 
@@ -240,7 +240,7 @@ impl Table {
             used_ms: self.clock_ms,
             first: RequestId(1),
             replies: Replies::default(),
-            positions: None,
+            indexes: None,
         };
         let is_new = self.insert(id, session);
         assert!(is_new, "the entry at {index} was already applied");
@@ -309,9 +309,9 @@ impl Table {
         let last = LogIndex(index.0 + (count - 1));
         let Some(mut found) = self.use_at(last, first.session) else { return };
         found.acknowledge(last, RequestId(first.sequence + count));
-        if let Some(positions) = &mut found.session.positions {
+        if let Some(indexes) = &mut found.session.indexes {
             // A producer does not say which results it has.
-            positions.note(first.sequence, index, 0);
+            indexes.note(first.sequence, index, 0);
         }
     }
 

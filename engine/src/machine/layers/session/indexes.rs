@@ -1,12 +1,12 @@
-//! [`Positions`]: the log indexes of a session's latest commands or calls.
+//! [`KnownIndexes`]: the log indexes of a session's latest commands or calls.
 //!
 //! ```text
 //! request   = 0xEF | 0 | session
-//! positions = count | (sequence | index) ...      the reply, and a part of the snapshot
+//! indexes = count | (sequence | index) ...      the reply, and a part of the snapshot
 //! ```
 //!
 //! A client cannot tell which attempt applied a batch that it sent more than once, so it asks its
-//! session. A session records positions only after the first request, because older releases cannot
+//! session. A session records indexes only after the first request, because older releases cannot
 //! read them in a snapshot.
 
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use super::SessionId;
 use super::codec::CANCEL_BYTE;
 use crate::LogIndex;
-use crate::limits::SESSION_POSITIONS_MAX;
+use crate::limits::SESSION_INDEXES_MAX;
 use crate::machine::layers::fields::positive;
 use crate::machine::layers::section::{DecodeError, take_numbers};
 use crate::machine::layers::varint;
@@ -26,10 +26,10 @@ const PREFIX: [u8; 2] = [CANCEL_BYTE, 0];
 #[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Positions(Vec<[u64; 2]>);
+pub struct KnownIndexes(Vec<[u64; 2]>);
 
-impl Positions {
-    /// Returns the entry that asks for the positions. All nodes must have peer protocol 8.
+impl KnownIndexes {
+    /// Returns the entry that asks for the indexes. All nodes must have peer protocol 8.
     #[must_use]
     pub fn request(session: SessionId) -> Bytes {
         let mut out = PREFIX.to_vec();
@@ -69,7 +69,7 @@ impl Positions {
         }
         // The numbers go back only if a client mixes commands and calls.
         self.0.truncate(self.0.partition_point(|[first, _]| *first < sequence));
-        if self.0.len() == SESSION_POSITIONS_MAX {
+        if self.0.len() == SESSION_INDEXES_MAX {
             self.0.remove(0);
         }
         self.0.push([sequence, index.0]);
@@ -83,12 +83,12 @@ impl Positions {
 
     pub(super) fn take(rest: &mut &[u8]) -> Result<Self, DecodeError> {
         let [count] = take_numbers(rest)?;
-        if count > SESSION_POSITIONS_MAX as u64 {
-            return Err("a session has too many positions".into());
+        if count > SESSION_INDEXES_MAX as u64 {
+            return Err("a session has too many indexes".into());
         }
         let runs: Vec<_> = (0..count).map(|_| take_numbers(rest)).collect::<Result<_, _>>()?;
         if !runs.is_sorted_by(|[one, _], [next, _]| one < next) {
-            return Err("positions are out of order".into());
+            return Err("indexes are out of order".into());
         }
         Ok(Self(runs))
     }
