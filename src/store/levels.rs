@@ -5,9 +5,15 @@ use std::sync::Arc;
 use lsm_tree::compaction::{CompactionStrategy, Leveled, PullDown};
 use lsm_tree::{AbstractTree, SeqNo};
 
-use super::limits::{AMPLE_ROOM_FACTOR, LEVEL_0_TABLES, LEVEL_RATIO_MAX};
+use super::limits::{
+    AMPLE_ROOM_FACTOR, LEVEL_0_RUNS_WHILE_LOADING, LEVEL_0_TABLES, LEVEL_RATIO_MAX,
+    SQUEEZED_TABLE_DIVISORS,
+};
 use super::tables::{self, LAST_LEVEL, Tables};
 use super::tree::Tree;
+
+/// A ratio that no level exceeds.
+const UNLIMITED_RATIO: f32 = 1e9;
 
 /// The result of an attempt to compact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,9 +36,8 @@ pub(super) fn balance(tree: &Tree) -> lsm_tree::Result<Step> {
     }
     let compacting = tree.share_compactions();
     let plan = tree.plan(&tree.state());
-    if plan.level_0_tables >= LEVEL_0_TABLES.into() {
-        // The compaction starts later, and takes longer.
-        tree.state().allow_runs(2 * usize::from(plan.top_tables() - LEVEL_0_TABLES));
+    if plan.is_loading() && plan.level_0_tables >= LEVEL_0_TABLES.into() {
+        tree.state().allow_runs(LEVEL_0_RUNS_WHILE_LOADING);
     }
     if plan.joins_level_0() {
         // The result becomes the newest run.
@@ -120,11 +125,36 @@ impl Shape {
     fn drained(tables: &Tables, table_bytes: u64) -> Self {
         let mut ratios = [1.0; LAST_LEVEL];
         ratios[0] = 3.0;
-        ratios[(LAST_LEVEL - 1).saturating_sub(tables.top_level())] = 1e9;
+        ratios[(LAST_LEVEL - 1).saturating_sub(tables.top_level())] = UNLIMITED_RATIO;
         Self { table_bytes, top_tables: 1, ratios }
     }
 
+    /// Level 0 stays as it is, and level 1 moves down. The strategy ties the size of level 1 to the
+    /// number of tables in level 0, so only smaller tables can make it small.
+    fn squeezed(&self, level_0_tables: usize, divisor: u64) -> Self {
+        let mut ratios = [1.0; LAST_LEVEL];
+        ratios[0] = UNLIMITED_RATIO;
+        // A flush may add a table meanwhile.
+        let top_tables = u8::try_from(level_0_tables + 2).unwrap_or(u8::MAX);
+        Self { table_bytes: self.table_bytes / divisor, top_tables, ratios }
+    }
+
+    /// If there is no room to merge the levels 0 and 1, this makes level 1 smaller instead.
     fn step(&self, tree: &Tree) -> lsm_tree::Result<Step> {
+        let step = self.try_step(tree)?;
+        let level_0_tables = tree.tables().level(0).count();
+        let is_due = level_0_tables >= self.top_tables.into();
+        if step == Step::NoRoom && is_due && !tree.is_room_claimed() {
+            for divisor in SQUEEZED_TABLE_DIVISORS {
+                if self.squeezed(level_0_tables, divisor).try_step(tree)? == Step::Taken {
+                    return Ok(Step::Taken);
+                }
+            }
+        }
+        Ok(step)
+    }
+
+    fn try_step(&self, tree: &Tree) -> lsm_tree::Result<Step> {
         let strategy = Leveled::default()
             .with_l0_threshold(self.top_tables)
             .with_table_target_size(self.table_bytes)

@@ -147,6 +147,9 @@ pub(super) const EARLY_MERGE_RATIO_MAX: u64 = 5;
 /// Number of runs in level 0 at which writers wait for a compaction.
 pub(super) const LEVEL_0_RUNS_MAX: usize = 26;
 
+/// The same for a tree that is being loaded, whose compaction starts later and takes longer.
+pub(super) const LEVEL_0_RUNS_WHILE_LOADING: usize = 38;
+
 /// Number of runs before that limit from which writers are slowed down.
 pub(super) const SLOW_RUNS: usize = 7;
 
@@ -179,6 +182,9 @@ pub(super) const LEVEL_RATIO_MAX: f64 = 10.0;
 
 /// Largest target size of a table. Larger tables make each compaction need more room.
 pub(super) const TABLE_BYTES_MAX: u64 = 32 << 20;
+
+/// How many times smaller tables may be if level 1 has to shrink for lack of room, in order of preference.
+pub(super) const SQUEEZED_TABLE_DIVISORS: [u64; 3] = [1, 2, 4];
 
 /// Estimate of what compactions rewrite at once, in generations: a full level 0, and what it
 /// overlaps.

@@ -26,17 +26,23 @@ pub(super) struct Plan {
     pub has_few_writes: bool,
     /// Whether the disk has room for far larger compactions than the tree reserves.
     pub has_ample_room: bool,
+    /// Whether the tables of another replica are arriving, for which the top levels have to make way.
+    pub receives_shards: bool,
 }
 
 impl Plan {
     /// Returns the number of tables in each of the levels 0 and 1 at which it is compacted.
     pub fn top_tables(&self) -> u8 {
-        let is_loading = !self.has_few_writes && self.read_cost < self.table_bytes;
-        let is_large = self.tree_bytes >= LOADING_TREE_TABLES_MIN * self.table_bytes;
-        match is_loading && is_large && self.has_ample_room {
-            true => LEVEL_0_TABLES_WHILE_LOADING,
-            false => LEVEL_0_TABLES,
-        }
+        if self.is_loading() { LEVEL_0_TABLES_WHILE_LOADING } else { LEVEL_0_TABLES }
+    }
+
+    /// Returns true if fewer and larger compactions help the writers, and cost nobody else much.
+    pub fn is_loading(&self) -> bool {
+        !self.has_few_writes
+            && self.read_cost < self.table_bytes
+            && self.tree_bytes >= LOADING_TREE_TABLES_MIN * self.table_bytes
+            && self.has_ample_room
+            && !self.receives_shards
     }
 
     /// Returns true if merging the runs of level 0 would have paid for itself in the recent reads, and
@@ -108,6 +114,7 @@ mod tests {
             loading(LEVEL_0_TABLES_WHILE_LOADING.into()),
             Plan { has_few_writes: true, ..plan },
             Plan { read_cost: TABLE, ..plan },
+            Plan { receives_shards: true, ..plan },
             Plan { has_ample_room: false, ..plan },
             Plan { tree_bytes: 20 * TABLE, ..plan },
         ] {

@@ -28,9 +28,9 @@ use super::files;
 use super::keys::in_tree;
 use super::limits::{
     COMPACTION_GENERATIONS, GENERATION_AGE_MAX, IDLE_TIME, LEVEL_0_RUNS_AT_START, LEVEL_0_RUNS_MAX,
-    LEVEL_0_RUNS_WITHOUT_ROOM, LOOKUP_COST_BYTES, POLL_INTERVAL, ROOM_MARGIN_BYTES,
-    SEEK_COST_BYTES, SLOW_BYTES_PER_SECOND, SLOW_RUNS, SLOW_WAIT_MAX, TABLE_BYTES_MAX,
-    TIGHT_DISK_BYTES,
+    LEVEL_0_RUNS_WHILE_LOADING, LEVEL_0_RUNS_WITHOUT_ROOM, LOOKUP_COST_BYTES, POLL_INTERVAL,
+    ROOM_MARGIN_BYTES, SEEK_COST_BYTES, SLOW_BYTES_PER_SECOND, SLOW_RUNS, SLOW_WAIT_MAX,
+    TABLE_BYTES_MAX, TIGHT_DISK_BYTES,
 };
 use super::options::Options;
 use super::plan::Plan;
@@ -136,9 +136,9 @@ impl State {
         self.level_0_runs + SLOW_RUNS >= self.level_0_runs_max
     }
 
-    /// Lets level 0 take `extra` runs beyond its usual limit, until it is compacted.
-    pub fn allow_runs(&mut self, extra: usize) {
-        self.level_0_runs_max = self.level_0_runs_max.max(LEVEL_0_RUNS_MAX + extra);
+    /// Lets level 0 grow to `runs`, until it is compacted.
+    pub fn allow_runs(&mut self, runs: usize) {
+        self.level_0_runs_max = self.level_0_runs_max.max(runs);
     }
 
     pub fn is_level_0_at_limit(&self) -> bool {
@@ -213,7 +213,7 @@ impl Tree {
             last_fast: None,
             flushed_writes: 0,
             level_0_runs: 0,
-            level_0_runs_max: LEVEL_0_RUNS_MAX + LEVEL_0_RUNS_AT_START,
+            level_0_runs_max: LEVEL_0_RUNS_MAX,
             next_write: Instant::now(),
             disk_bytes: 0,
             frozen_bytes: 0,
@@ -245,6 +245,8 @@ impl Tree {
             failure: OnceLock::new(),
         };
         tree.note_tables();
+        let runs = tree.tables().level_0_runs().clamp(LEVEL_0_RUNS_MAX, LEVEL_0_RUNS_WHILE_LOADING);
+        tree.state().allow_runs(runs + LEVEL_0_RUNS_AT_START);
         Ok(tree)
     }
 
@@ -289,6 +291,7 @@ impl Tree {
             has_reads: self.reads.are_recent(),
             has_few_writes: state.has_few_writes(),
             has_ample_room: state.has_ample_room,
+            receives_shards: Arc::strong_count(&self.loaders) > 1,
         }
     }
 

@@ -5,7 +5,7 @@ use lsm_tree::Slice;
 use super::*;
 use crate::store::garbage::{Collector, Urgency, evacuate};
 use crate::store::levels::{Step, balance, drain};
-use crate::store::limits::ROOM_MARGIN_BYTES;
+use crate::store::limits::{LEVEL_0_RUNS_WHILE_LOADING, ROOM_MARGIN_BYTES};
 use crate::store::shard::Shard;
 
 fn shard(path: &Path, options: Options) -> Shard {
@@ -94,6 +94,19 @@ fn a_nearly_full_disk_gets_back_the_space_of_scattered_deletes_and_overwrites() 
     DISK.store(file_bytes(dir.path()), Ordering::Relaxed);
     collect_all(&shard.database, Urgency::Tight);
     assert_eq!((file_bytes(dir.path()), keys(&shard)), (0, vec![]));
+}
+
+#[test]
+fn a_tree_that_stops_with_the_full_level_0_of_a_load_takes_writes_at_its_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let loaded = shard(dir.path(), TINY);
+    let item = |_| lsm_tree::InternalValue::new_tombstone("key", 0);
+    for item in (0..LEVEL_0_RUNS_WHILE_LOADING).map(item) {
+        loaded.database.add_run([Ok(item)].into_iter()).unwrap();
+    }
+    assert!(loaded.database.state().is_level_0_at_limit());
+    drop(loaded);
+    assert!(!shard(dir.path(), TINY).database.state().is_level_0_at_limit());
 }
 
 #[test]
