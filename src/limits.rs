@@ -186,7 +186,7 @@ pub(crate) const FEED_FILE_IDLE: Duration = Duration::from_millis(500);
 pub(crate) const CATCH_UP_BATCHES: usize = 4;
 
 /// Reads for which a follower requests no sequel after one that was of no use.
-pub(crate) const SEQUEL_PAUSE_READS: u8 = 16;
+pub(crate) const SEQUEL_PAUSE_READS: u8 = 8;
 
 /// Largest read of a follower that catches up. With its header, the reply fits into a spare buffer.
 pub(crate) const CATCH_UP_BYTES_MAX: usize = (4 << 20) - (4 << 10);

@@ -39,6 +39,8 @@ pub struct Follower {
     reads_sequel: bool,
     /// The reads that follow `reading`.
     sequels: VecDeque<Pending<Entries>>,
+    /// Grows while sequels are used, because one that misses wastes those after it too.
+    sequels_max: u8,
     /// The number of reads that get no sequel.
     sequel_pause: u8,
     /// Whether the consumer has waited for one of the full reads that led up to `reading`.
@@ -59,6 +61,7 @@ impl Follower {
             reading: None,
             reads_sequel: false,
             sequels: VecDeque::new(),
+            sequels_max: 1,
             sequel_pause: 0,
             is_catching_up: false,
             was_full: false,
@@ -103,12 +106,13 @@ impl Follower {
         let is_full = entries.bytes() > self.max_bytes / 2;
         self.is_catching_up &= mem::replace(&mut self.was_full, is_full) || is_full;
         let next = entries.next_index();
+        self.sequels_max = Read::SEQUELS_MAX.min(self.sequels_max + u8::from(self.reads_sequel));
         self.reads_sequel = !self.sequels.is_empty();
         self.reading = Some(self.sequels.pop_front().unwrap_or_else(|| self.read(next)));
         self.sequel_pause = self.sequel_pause.saturating_sub(1);
         let is_remote = matches!(self.log.source, Source::Cluster(_));
         while is_remote
-            && self.sequels.len() < Read::SEQUELS_MAX.into()
+            && self.sequels.len() < self.sequels_max.into()
             && self.is_catching_up
             && entries.bytes() > READ_BYTES
             && self.sequel_pause == 0
@@ -138,7 +142,7 @@ impl Stream for Follower {
             match reading.poll_unpin(cx) {
                 // This includes the refusal of a node that knows no sequels.
                 Poll::Ready(read) if this.reads_sequel && !read.as_ref().is_ok_and(follows) => {
-                    this.sequel_pause = SEQUEL_PAUSE_READS;
+                    (this.sequels_max, this.sequel_pause) = (1, SEQUEL_PAUSE_READS);
                 }
                 Poll::Ready(Ok(entries)) => this.receive(entries),
                 Poll::Ready(Err(error)) => {

@@ -191,7 +191,7 @@ fn a_replica_that_is_behind_downloads_only_the_end_of_the_log() {
 #[test]
 fn followers_with_different_batches_catch_up_on_one_connection_from_an_empty_cache() {
     let cluster = started(1, serving(Log::new()));
-    let (client, count, bytes) = (cluster.client(), 800, 50_001);
+    let (client, count, bytes) = (cluster.client(), 2000, 20_001);
     produce(&client, 0..count, bytes);
     for file in log_files(&cluster, 0).iter().map(|path| fs::File::open(path).unwrap()) {
         file.sync_data().unwrap();

@@ -61,10 +61,13 @@ impl<T> Cached<T> {
     }
 }
 
+#[derive(Default)]
 struct Cursor {
     place: Place,
     /// The reads from there on.
     ahead: VecDeque<Run>,
+    /// Whether such reads have missed the place. The reader then gets only one at a time.
+    has_missed: bool,
 }
 
 impl Cursor {
@@ -78,6 +81,7 @@ impl Cursor {
         self.place = std::cmp::max_by_key(segment.start, self.place, |it| it.offset);
         if self.ahead.front().is_some_and(|run| !run.offsets.contains(&self.place.offset)) {
             self.ahead.clear();
+            self.has_missed = true;
         }
     }
 }
@@ -146,6 +150,7 @@ impl Reader<'_> {
         }
         let record_bytes = (found.after.offset - found.before.offset).max(rest.len() as u64);
         while is_large(max_bytes)
+            && !cursor.has_missed
             && record_bytes <= READ_OVERLAP_BYTES
             && taken + cursor.ahead_bytes() + max_bytes <= FURTHER_READ_AHEAD_BYTES_MAX
             && let Some(last) = cursor.ahead.back().filter(|run| is_behind(run.offsets.end))
@@ -206,8 +211,9 @@ impl ReadCache {
         let next = key(retained, place.last.next().0);
         if state.cursors.len() < CURSORS_MAX && !state.cursors.contains_key(&next) {
             let previous = cursor.filter(|_| place.last < retained.end.last);
-            let mut cursor = Cursor { place, ahead: VecDeque::new() };
+            let mut cursor = Cursor { place, ..Cursor::default() };
             if let Some(previous) = previous {
+                cursor.has_missed = previous.has_missed;
                 if state.ahead_bytes + previous.ahead_bytes() <= READ_AHEAD_BYTES_MAX {
                     cursor.ahead = previous.ahead;
                 }

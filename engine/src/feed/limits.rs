@@ -45,7 +45,7 @@ pub(super) const BATCH_BYTES_MAX: usize = 8 << 20;
 pub(super) const UNSUMMED_BYTES_MAX: usize = 8 << 10;
 
 /// Large reads of one connection for which a sequel can be requested.
-pub(crate) const SEQUELS_PER_CONNECTION_MAX: usize = 16;
+pub(crate) const SEQUELS_PER_CONNECTION_MAX: usize = 64;
 
 /// Maximum number of earlier histories that a shard remembers. They are stored with every batch. A
 /// position in an older one counts as rolled back.

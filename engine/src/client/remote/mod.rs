@@ -20,7 +20,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, poll_immediate, select};
 use futures_util::stream::{self, Stream};
 use futures_util::{FutureExt, StreamExt};
 
@@ -178,7 +178,7 @@ impl ClientService {
                 let parts = [before_large, large, take(&mut out).freeze()];
                 let mut sending = pin!(send_parts(env, writer, parts, &mut write_bytes));
                 // If the send has to wait, the other tasks have had their turn.
-                match sending.as_mut().now_or_never().transpose()? {
+                match poll_immediate(&mut sending).await.transpose()? {
                     Some(()) => env.yield_now().await,
                     None => sending.await?,
                 }
