@@ -27,26 +27,14 @@ pub(super) enum Step {
 pub(super) fn balance(tree: &Tree) -> lsm_tree::Result<Step> {
     let has_ample_room = tree.free_bytes()? >= AMPLE_ROOM_FACTOR * tree.tight_bytes();
     tree.state().has_ample_room = has_ample_room;
-    let is_early = || tree.is_running() && tree.plan(&tree.state()).empties_level_0_early();
-    if is_early() {
-        let _compactions = tree.pause_compactions();
-        if is_early() && empty_level_0(tree)? == Step::Taken {
-            return Ok(Step::Taken);
-        }
+    let plan = tree.plan(&tree.state());
+    if (plan.empties_level_0_early() || plan.joins_level_0()) && merge_runs(tree)? == Step::Taken {
+        return Ok(Step::Taken);
     }
     let compacting = tree.share_compactions();
     let plan = tree.plan(&tree.state());
     if plan.is_loading() && plan.level_0_tables >= LEVEL_0_TABLES.into() {
         tree.state().allow_runs(LEVEL_0_RUNS_WHILE_LOADING);
-    }
-    if plan.joins_level_0() {
-        // The result becomes the newest run.
-        let _flushes = tree.pause_flushes();
-        if tree.tables().level_0_runs() >= plan.level_0_runs
-            && run(tree, PullDown(0, 0), plan.level_0_bytes)? == Step::Taken
-        {
-            return Ok(Step::Taken);
-        }
     }
     if plan.defers_steps() {
         return Ok(Step::NotNeeded);
@@ -67,6 +55,25 @@ pub(super) fn balance(tree: &Tree) -> lsm_tree::Result<Step> {
         return Ok(step);
     }
     empty_level_0(tree)
+}
+
+/// Merges the runs of level 0, unless a running compaction turns out to have done so.
+fn merge_runs(tree: &Tree) -> lsm_tree::Result<Step> {
+    let _compactions = tree.pause_compactions();
+    if !tree.is_running() {
+        return Ok(Step::NotNeeded);
+    }
+    let plan = tree.plan(&tree.state());
+    if plan.empties_level_0_early() && empty_level_0(tree)? == Step::Taken {
+        return Ok(Step::Taken);
+    }
+    // The result becomes the newest run.
+    let _flushes = tree.pause_flushes();
+    let plan = tree.plan(&tree.state());
+    match plan.joins_level_0() {
+        true => run(tree, PullDown(0, 0), plan.level_0_bytes),
+        false => Ok(Step::NotNeeded),
+    }
 }
 
 /// Merges level 0 into level 1. Compactions must be paused.
