@@ -36,10 +36,10 @@ impl Plan {
         if self.is_loading() { LEVEL_0_TABLES_WHILE_LOADING } else { LEVEL_0_TABLES }
     }
 
-    /// Returns true if fewer and larger compactions help the writers, and cost nobody else much.
+    /// Returns true if fewer and larger compactions save the writers more than they cost the reads.
     pub fn is_loading(&self) -> bool {
         !self.has_few_writes
-            && self.read_cost < self.table_bytes
+            && self.read_cost < self.level_0_bytes + self.level_1_bytes
             && self.tree_bytes >= LOADING_TREE_TABLES_MIN * self.table_bytes
             && self.has_ample_room
             && !self.receives_shards
@@ -57,7 +57,7 @@ impl Plan {
     pub fn empties_level_0_early(&self) -> bool {
         let Self { level_0_bytes: level_0, level_1_bytes: level_1, table_bytes: table, .. } = *self;
         level_1 <= EARLY_MERGE_RATIO_MAX * level_0
-            && level_1 <= 2 * table * u64::from(LEVEL_0_TABLES)
+            && level_0 + level_1 <= 2 * table * u64::from(LEVEL_0_TABLES)
             && level_0 > table
             // Much larger tables than usual could be neither moved down nor evacuated.
             && (level_0 + level_1).min(PULLED_TABLE_BYTES) <= 4 * table
@@ -69,14 +69,20 @@ impl Plan {
         let Self { level_0_bytes: level_0, level_1_bytes: level_1, table_bytes: table, .. } = *self;
         // A few small flushes are not worth rewriting level 1.
         let is_small = self.is_level_0_due() && level_0 <= table && level_1 > 2 * table;
-        let is_brief = level_0 <= table * u64::from(LEVEL_0_TABLES);
-        is_small || is_brief && self.do_reads_need_merge()
+        let is_brief = level_0 <= table * u64::from(LEVEL_0_TABLES_WHILE_LOADING);
+        // After a burst of writes, this disturbs the reads far less than rewriting level 1.
+        let is_left_over = self.is_mostly_read() && self.level_0_runs >= LEVEL_0_TABLES.into();
+        is_small || is_brief && (is_left_over || self.do_reads_need_merge())
     }
 
     /// Returns true if other steps should wait. They only make room for later flushes, and would take
     /// the disk and the caches from reads.
     pub fn defers_steps(&self) -> bool {
-        self.has_reads && self.has_few_writes && !self.is_level_0_due()
+        self.is_mostly_read() && !self.is_level_0_due()
+    }
+
+    fn is_mostly_read(&self) -> bool {
+        self.has_reads && self.has_few_writes
     }
 
     fn is_level_0_due(&self) -> bool {
@@ -109,11 +115,11 @@ mod tests {
     fn level_0_grows_further_only_while_a_large_tree_is_loaded_on_a_roomy_disk() {
         let plan = loading(LEVEL_0_TABLES.into());
         assert!(!plan.is_level_0_due());
-        assert!(!Plan { has_reads: true, read_cost: 1000, ..plan }.is_level_0_due());
+        assert!(!Plan { has_reads: true, read_cost: 19 * TABLE, ..plan }.is_level_0_due());
         for due in [
             loading(LEVEL_0_TABLES_WHILE_LOADING.into()),
             Plan { has_few_writes: true, ..plan },
-            Plan { read_cost: TABLE, ..plan },
+            Plan { read_cost: 20 * TABLE, ..plan },
             Plan { receives_shards: true, ..plan },
             Plan { has_ample_room: false, ..plan },
             Plan { tree_bytes: 20 * TABLE, ..plan },
@@ -125,7 +131,8 @@ mod tests {
     #[test]
     fn reads_defer_steps_until_writers_need_them() {
         let read = |runs| Plan { has_reads: true, has_few_writes: true, ..loading(runs) };
-        assert!(read(3).defers_steps());
+        assert!(read(3).defers_steps() && !read(3).joins_level_0());
+        assert!(read(12).joins_level_0() && !read(20).joins_level_0());
         assert!(!read(LEVEL_0_TABLES.into()).defers_steps());
         assert!(!Plan { has_few_writes: false, ..read(3) }.defers_steps());
         assert!(!Plan { has_reads: false, ..read(3) }.defers_steps());
