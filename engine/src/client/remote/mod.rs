@@ -407,10 +407,8 @@ async fn send<E: Env>(
     writer: &mut impl StreamWriter,
     out: &mut BytesMut,
 ) -> io::Result<()> {
-    send_parts(env, writer, [take(out).freeze(), Bytes::new(), Bytes::new()], &mut {
-        WRITE_BYTES_MIN
-    })
-    .await
+    let parts = [take(out).freeze(), Bytes::new(), Bytes::new()];
+    send_parts(env, writer, parts, &mut { WRITE_BYTES_MIN }).await
 }
 
 /// Sends `parts` in writes of `write_bytes`, which it adapts to the speed of the client.
