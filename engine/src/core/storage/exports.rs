@@ -18,6 +18,7 @@ use crate::durable::{Export, Frozen};
 use crate::env::Env;
 use crate::identity::ClusterUuid;
 use crate::limits::{EXPORT_STALL_MAX, EXPORT_WAIT_MAX, EXPORTS_MAX, PULL_RETRY_PAUSE};
+use crate::raft::Raft;
 use crate::replica::Replica;
 use crate::snapshot::transfer::serve::{ChunkSource, SnapshotService};
 use crate::{LogIndex, ShardId};
@@ -71,7 +72,9 @@ impl<E: Env> Exports<E> {
         let Replica { raft, ready, durable: Some(durable), .. } = replica else { return };
         let (is_awaited, is_offered) = (raft.is_offer_awaited(), raft.offered().next().is_some());
         let Some(entry) = self.shards.get_mut(&shard) else {
-            if is_awaited && has_state && self.shards.len() < EXPORTS_MAX {
+            // A suspension ends the export, but a single voter remains the leader.
+            withdraw_offers(raft);
+            if raft.is_offer_awaited() && has_state && self.shards.len() < EXPORTS_MAX {
                 self.paused.retain(|_, until| self.env.now() < *until);
                 if !self.paused.contains_key(&shard) {
                     durable.wants_view = true;
@@ -101,8 +104,7 @@ impl<E: Env> Exports<E> {
         // A follower that has all chunks is loading them, which may take any time.
         if served < Some(manifest.chunks.len()) && now >= since + timeout {
             tracing::warn!(%shard, "a follower does not download the state; is its disk full?");
-            let followers: Vec<_> = raft.offered().map(|(node, _)| node).collect();
-            followers.into_iter().for_each(|node| raft.withdraw_offer(node));
+            withdraw_offers(raft);
             self.paused.insert(shard, now + PULL_RETRY_PAUSE);
             self.withdraw(shard);
         }
@@ -153,4 +155,9 @@ impl<E: Env> Exports<E> {
             entry.served.is_none_or(|(_, since)| self.env.now() < since + EXPORT_WAIT_MAX);
         is_recent.then(|| entry.index.next())
     }
+}
+
+fn withdraw_offers(raft: &mut Raft) {
+    let followers: Vec<_> = raft.offered().map(|(node, _)| node).collect();
+    followers.into_iter().for_each(|node| raft.withdraw_offer(node));
 }
