@@ -122,7 +122,7 @@ pub(super) const COMPACTION_REST_FACTOR: u32 = 8;
 /// often, but a read searches every one.
 pub(super) const LEVEL_0_TABLES: u8 = 10;
 
-/// The same for a tree that is written fast and hardly read.
+/// The same for a tree that is written fast, as long as its reads lose less than that saves.
 pub(super) const LEVEL_0_TABLES_WHILE_LOADING: u8 = 16;
 
 /// Size of such a tree, in tables, from which that applies. A smaller one is cheap to rewrite, and

@@ -1,7 +1,7 @@
 //! [`KnownIndexes`]: the log indexes of a session's latest commands or calls.
 //!
 //! ```text
-//! request   = 0xEF | 0 | session
+//! request = 0xEF | 0 | session
 //! indexes = count | (sequence | index) ...      the reply, and a part of the snapshot
 //! ```
 //!
