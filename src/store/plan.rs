@@ -71,7 +71,9 @@ impl Plan {
         let is_small = self.is_level_0_due() && level_0 <= table && level_1 > 2 * table;
         let is_brief = level_0 <= table * u64::from(LEVEL_0_TABLES_WHILE_LOADING);
         // After a burst of writes, this disturbs the reads far less than rewriting level 1.
-        let is_left_over = self.is_mostly_read() && self.level_0_runs >= LEVEL_0_TABLES.into();
+        let is_left_over = self.is_mostly_read()
+            && self.level_0_runs >= LEVEL_0_TABLES.into()
+            && self.newer_level_0_bytes > table;
         is_small || is_brief && (is_left_over || self.do_reads_need_merge())
     }
 
@@ -136,6 +138,18 @@ mod tests {
         assert!(!read(LEVEL_0_TABLES.into()).defers_steps());
         assert!(!Plan { has_few_writes: false, ..read(3) }.defers_steps());
         assert!(!Plan { has_reads: false, ..read(3) }.defers_steps());
+    }
+
+    #[test]
+    fn a_trickle_of_writes_does_not_keep_rewriting_a_large_run() {
+        let plan = Plan {
+            level_0_bytes: 2 * TABLE,
+            newer_level_0_bytes: 100_000,
+            has_reads: true,
+            has_few_writes: true,
+            ..loading(LEVEL_0_TABLES.into())
+        };
+        assert!(!plan.joins_level_0() && !plan.defers_steps());
     }
 
     #[test]
