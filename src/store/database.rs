@@ -9,7 +9,6 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use coracle_wal::is_unreadable;
-use lsm_tree::AbstractTree;
 
 use super::bulk;
 use super::error::StorageError;
@@ -63,19 +62,16 @@ impl Database {
         Ok(Self { tree, threads: Vec::new(), _lock: lock })
     }
 
-    /// Ends the threads, and undoes an update of the list of tables that has run out of descriptors.
-    /// The new list may be in use already, and another thread may then have overwritten it.
+    /// Ends the threads, and [undoes](Tree::undo_failed_update) a failed update if they lacked the
+    /// descriptors or the space for that.
     pub fn stop(&mut self) -> Result<(), StorageError> {
         // A running compaction is not interrupted: `lsm-tree` would install its partial output.
         self.tree.update(|state| (state.is_closing, state.is_awaited) = (true, true));
         for thread in self.threads.drain(..) {
             drop(thread.join());
         }
-        let failed = |error| self.error(error);
-        if self.check().is_err_and(|it| it.lacks_descriptors())
-            && !self.is_list_synced().map_err(failed)?
-        {
-            files::name_version(&self.path, self.lsm.current_version().id()).map_err(failed)?;
+        if self.check().is_err_and(|it| it.can_heal() && !it.is_damage()) {
+            self.undo_failed_update().map_err(|error| self.error(error))?;
         }
         Ok(())
     }
@@ -86,22 +82,7 @@ impl Database {
         work: impl FnOnce(&Tree) -> lsm_tree::Result<()> + Send + 'static,
     ) -> Result<(), StorageError> {
         let tree = Arc::clone(&self.tree);
-        let run = move || {
-            let error = match panic::catch_unwind(AssertUnwindSafe(|| work(&tree))) {
-                Ok(Ok(())) => return,
-                Ok(Err(error)) => diagnose(&tree, error),
-                Err(_) => StorageError::failed(&tree.path, "a flush or a compaction panicked"),
-            };
-            tracing::error!(%error, "the store has stopped");
-            tree.fail(error.clone());
-            // All shards report the error, and the operator may have to delete or restore these.
-            if error.is_damage() {
-                for shard in rescue::unreadable(&tree.tables(), || !tree.state().is_awaited) {
-                    tracing::error!(%shard, "the damage is in the keys of this shard");
-                }
-            }
-        };
-        let thread = thread::Builder::new().name(name.into()).spawn(run);
+        let thread = thread::Builder::new().name(name.into()).spawn(move || run(&tree, work));
         self.threads.push(thread.map_err(|error| StorageError::failed(&self.tree.path, error))?);
         Ok(())
     }
@@ -119,6 +100,28 @@ impl Drop for Database {
     fn drop(&mut self) {
         if let Err(error) = self.stop() {
             tracing::error!(%error, "the store could not be closed cleanly");
+        }
+    }
+}
+
+/// Runs the `work` of a thread, and stops the tree if it fails.
+fn run(tree: &Tree, work: impl FnOnce(&Tree) -> lsm_tree::Result<()>) {
+    let error = match panic::catch_unwind(AssertUnwindSafe(|| work(tree))) {
+        Ok(result) => result.err().map(|error| diagnose(tree, error)),
+        Err(_) => Some(StorageError::failed(&tree.path, "a flush or a compaction panicked")),
+    };
+    if let Some(error) = &error {
+        tracing::error!(%error, "the store has stopped");
+        tree.fail(error.clone());
+    }
+    // The process may be killed before the tree is closed.
+    if let Err(error) = tree.undo_failed_update() {
+        tracing::debug!(%error, "cannot go back to the store's last list of tables");
+    }
+    // All shards report the error, and the operator may have to delete or restore these.
+    if error.is_some_and(|it| it.is_damage()) {
+        for shard in rescue::unreadable(&tree.tables(), || !tree.state().is_awaited) {
+            tracing::error!(%shard, "the damage is in the keys of this shard");
         }
     }
 }

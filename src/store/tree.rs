@@ -117,6 +117,8 @@ pub(super) struct State {
     pub cannot_compact: bool,
     /// Since when either has held up writers.
     stuck_since: Option<Instant>,
+    /// Whether an update of the list of tables was undone because a sync had failed.
+    has_failed_sync: bool,
     pub is_closing: bool,
     /// Whether someone waits for the threads to end.
     pub is_awaited: bool,
@@ -221,6 +223,7 @@ impl Tree {
             cannot_flush: false,
             cannot_compact: false,
             stuck_since: None,
+            has_failed_sync: false,
             is_closing: false,
             is_awaited: false,
         };
@@ -408,10 +411,24 @@ impl Tree {
         self.totals.claimed.load(Relaxed) > 0
     }
 
-    /// Returns false if a newer list of tables is in place than the last one that was synced.
+    /// Returns false if a list of tables was put in place, and could not be synced.
     pub fn is_list_synced(&self) -> io::Result<bool> {
         let (_compactions, _flushes) = (self.pause_compactions(), self.pause_flushes());
-        files::names_version(&self.path, self.lsm.current_version().id())
+        let is_named = files::names_version(&self.path, self.lsm.current_version().id())?;
+        Ok(is_named && !self.state().has_failed_sync)
+    }
+
+    /// After a failure, goes back to the last list of tables that was synced. A newer one may be in
+    /// place without `lsm-tree` knowing it, so another thread may have overwritten it.
+    pub fn undo_failed_update(&self) -> io::Result<()> {
+        let Err(failure) = self.check() else { return Ok(()) };
+        let (_compactions, _flushes) = (self.pause_compactions(), self.pause_flushes());
+        let synced = self.lsm.current_version().id();
+        if files::names_version(&self.path, synced + 1)? {
+            self.state().has_failed_sync |= !failure.lacks_descriptors();
+            files::name_version(&self.path, synced)?;
+        }
+        Ok(())
     }
 
     /// Claims disk space for a compaction, if there is enough.

@@ -226,18 +226,26 @@ fn a_single_node_whose_compaction_has_found_damage_continues_once_that_shard_is_
 }
 
 #[test]
-fn an_update_of_the_list_that_runs_out_of_descriptors_is_undone() {
-    let dir = tempfile::tempdir().unwrap();
-    let trees = node(dir.path(), facts(1, false));
-    fill(machines(&trees));
-    let tree = trees.of(ShardId(0), None).unwrap().tree;
-    tree.fail(tree.error(std::io::Error::from_raw_os_error(libc::EMFILE)));
-    let (paused, next) = (tree.pause_compactions(), tree.lsm.current_version().id() + 1);
-    fs::write(tree.path.join(format!("v{next}")), "half a list").unwrap();
-    fs::write(tree.path.join("current"), [&next.to_le_bytes()[..], &[0; 17]].concat()).unwrap();
-    drop(paused);
-    drop(tree);
-    assert_eq!(whole(&trees), [true; 6]);
+fn a_failed_update_of_the_list_is_undone_and_a_failed_sync_takes_a_restart() {
+    for code in [libc::EMFILE, libc::ENOSPC, libc::EIO] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut trees = node(dir.path(), facts(1, false));
+        fill(machines(&trees));
+        let tree = trees.of(ShardId(0), None).unwrap().tree;
+        let paused = (tree.pause_compactions(), tree.pause_flushes());
+        tree.fail(tree.error(std::io::Error::from_raw_os_error(code)));
+        let next = tree.lsm.current_version().id() + 1;
+        fs::write(tree.path.join(format!("v{next}")), "half a list").unwrap();
+        fs::write(tree.path.join("current"), [&next.to_le_bytes()[..], &[0; 17]].concat()).unwrap();
+        drop(paused);
+        drop(tree);
+        if code != libc::EMFILE {
+            assert!((0..2).all(|shard| machine(&trees, shard).is_err()), "error {code}");
+            drop(trees);
+            trees = node(dir.path(), facts(1, false));
+        }
+        assert_eq!(whole(&trees), [true; 6], "error {code}");
+    }
 }
 
 #[test]
