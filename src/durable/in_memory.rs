@@ -215,10 +215,15 @@ fn read_item(file: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
     Ok((!crc32fast::hash(&item) == checksum).then_some(item))
 }
 
+/// Opens the directory of `path`. Call it before changing a name there, so that a lack of descriptors
+/// cannot leave the change unsynced.
+fn directory_of(path: &Path) -> Result<File, MachineError> {
+    File::open(path.parent().unwrap_or(path)).map_err(cannot("open", path))
+}
+
 /// Syncs the name of `path`. Even a full disk stops the replica, because opening it again would repeat
 /// the sync.
-fn sync_once(path: &Path) -> Result<(), MachineError> {
-    let dir = File::open(path.parent().unwrap_or(path)).map_err(cannot("open", path))?;
+fn sync_once(dir: &File, path: &Path) -> Result<(), MachineError> {
     dir.sync_all().map_err(|error| MachineError::failed(cannot("sync", path)(error).to_string()))
 }
 
@@ -265,8 +270,9 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
         if self.flushed < self.applied {
             let new = self.path.with_extension("new");
             self.file_bytes = self.write(&new).map_err(cannot("write", &new))?;
+            let dir = directory_of(&self.path)?;
             fs::rename(&new, &self.path).map_err(cannot("rename", &new))?;
-            sync_once(&self.path)?;
+            sync_once(&dir, &self.path)?;
             self.flushed = self.applied;
         }
         Ok(())
@@ -282,11 +288,10 @@ impl<M: StateMachine + Send> DurableMachine for InMemory<M> {
     fn clear(&mut self) -> Result<(), MachineError> {
         // A crash during a flush may have left a second copy of the state.
         for path in [&self.path.with_extension("new"), &self.path] {
-            match fs::remove_file(path) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                removed => {
-                    removed.map_err(cannot("remove", path)).and_then(|()| sync_once(path))?
-                }
+            if path.try_exists().map_err(cannot("remove", path))? {
+                let dir = directory_of(path)?;
+                fs::remove_file(path).map_err(cannot("remove", path))?;
+                sync_once(&dir, path)?;
             }
         }
         self.machine = (self.make)();
