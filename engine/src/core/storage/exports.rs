@@ -70,11 +70,15 @@ impl<E: Env> Exports<E> {
     fn serve_followers(&mut self, replica: &mut Replica) {
         let (shard, has_state) = (replica.id, replica.has_state());
         let Replica { raft, ready, durable: Some(durable), .. } = replica else { return };
-        let (is_awaited, is_offered) = (raft.is_offer_awaited(), raft.offered().next().is_some());
+        let mut is_awaited = raft.is_offer_awaited();
+        let is_offered = raft.offered().next().is_some();
         let Some(entry) = self.shards.get_mut(&shard) else {
-            // A suspension ends the export, but a single voter remains the leader.
-            withdraw_offers(raft);
-            if raft.is_offer_awaited() && has_state && self.shards.len() < EXPORTS_MAX {
+            if is_offered {
+                // A suspension has ended the export, but a single voter remains the leader.
+                withdraw_offers(raft);
+                is_awaited = raft.is_offer_awaited();
+            }
+            if is_awaited && has_state && self.shards.len() < EXPORTS_MAX {
                 self.paused.retain(|_, until| self.env.now() < *until);
                 if !self.paused.contains_key(&shard) {
                     durable.wants_view = true;
