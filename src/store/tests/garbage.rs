@@ -97,6 +97,26 @@ fn a_nearly_full_disk_gets_back_the_space_of_scattered_deletes_and_overwrites() 
 }
 
 #[test]
+fn level_1_shrinks_if_there_is_no_room_to_merge_level_0_with_all_of_it() {
+    static FREE: AtomicU64 = AtomicU64::new(u64::MAX);
+    let free_bytes = |_: &Path| Ok(FREE.load(Ordering::Relaxed));
+    let dir = tempfile::tempdir().unwrap();
+    let shard = shard(dir.path(), Options { memory_bytes: 256 << 10, free_bytes, ..TINY });
+    let load = |first| flush(&shard, (first..900).step_by(60), Some(&[1; 4000]));
+    (0..40).for_each(load);
+    FREE.store(0, Ordering::Relaxed);
+    (40..50).for_each(load);
+    assert_eq!(balance(&shard.database).unwrap(), Step::NoRoom);
+
+    let plan = shard.database.plan(&shard.database.state());
+    let room = plan.level_0_bytes + plan.level_1_bytes * 3 / 4;
+    FREE.store(room + ROOM_MARGIN_BYTES, Ordering::Relaxed);
+    while balance(&shard.database).unwrap() == Step::Taken {}
+    assert_eq!(shard.database.tables().level_0_runs(), 0, "{plan:?}");
+    assert!(keys(&shard).into_iter().eq((0..900).filter(|it| it % 60 < 50).map(numbered)));
+}
+
+#[test]
 fn a_tree_that_stops_with_the_full_level_0_of_a_load_takes_writes_at_its_start() {
     let dir = tempfile::tempdir().unwrap();
     let loaded = shard(dir.path(), TINY);
