@@ -3,7 +3,6 @@
 //! The checker must hash and inspect private state, and switch guards off. The product should
 //! contain none of that, and is slow to build with optimisation. So the copy differs from the
 //! original in three ways: types derive `Hash`, their fields are visible, and guards have switches.
-//! It also lacks the hints for the CPU cache.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
@@ -30,8 +29,6 @@ fn main() -> io::Result<()> {
     let is_standalone = |it: &&str| !it.contains("coracle_wal::") && !it.contains("crate::compat");
     let limits: String = limits.split_inclusive(";\n").filter(is_standalone).collect();
     let payloads = read("collections/payloads.rs")?;
-    let payloads: String =
-        payloads.split_inclusive('\n').filter(|line| !line.contains("prefetch")).collect();
     let collections =
         state_module("collections/on_demand.rs")? + &module("collections/payloads.rs", &payloads)?;
     let root = [

@@ -18,6 +18,12 @@ mod search;
 mod shared;
 mod violation;
 
+// The copied code needs only a hint for the CPU cache from that crate.
+extern crate self as coracle_wal;
+mod prefetch {
+    pub fn later_header(_rest: &[u8], _record_bytes: usize) {}
+}
+
 // Declares `raft`, `acks` and the modules that they need.
 include!(concat!(env!("OUT_DIR"), "/engine.rs"));
 
