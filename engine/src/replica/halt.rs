@@ -157,7 +157,8 @@ impl Replica {
     /// Returns the message that lets `node` free its replica, if it may. Its data is needed while
     /// this state does not work, or is the only one and could be set aside after a restart.
     pub(crate) fn removal_notice(&mut self, node: NodeId) -> Option<Message> {
-        let notice = self.raft.removal_notice(node).filter(|_| self.has_state())?;
+        let works = self.has_state() && self.suspended().is_none();
+        let notice = self.raft.removal_notice(node).filter(|_| works)?;
         if let Some(durable) = &mut self.durable
             && self.raft.is_only_voter()
             && !durable.worker.is_recorded_as_alone()

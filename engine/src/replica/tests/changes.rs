@@ -239,6 +239,9 @@ fn a_removed_replica_is_kept_until_the_only_copy_is_recorded_and_works() {
     let job = shard.start_job(&|| 0).unwrap();
     assert_eq!(shard.removal_notice(FRIEND), None);
     shard.end_job(jobs.finish(job), &mut CoreCounters::default());
+    shard.suspend("its machine is open again, and replays the log");
+    assert_eq!(shard.removal_notice(FRIEND), None);
+    shard.end_suspension();
     assert!(shard.removal_notice(FRIEND).is_some());
 
     worker.stop(&MachineError::damaged("a wrong checksum"));
