@@ -62,8 +62,8 @@ impl Database {
         Ok(Self { tree, threads: Vec::new(), _lock: lock })
     }
 
-    /// Ends the threads, and [undoes](Tree::undo_failed_update) a failed update if they lacked the
-    /// descriptors or the space for that.
+    /// Ends the threads. If the tree has run out of descriptors or space, they may have been unable to
+    /// [undo](Tree::undo_failed_update) an update, so this tries again.
     pub fn stop(&mut self) -> Result<(), StorageError> {
         // A running compaction is not interrupted: `lsm-tree` would install its partial output.
         self.tree.update(|state| (state.is_closing, state.is_awaited) = (true, true));

@@ -1,5 +1,6 @@
 //! Locks and opens the files of the tree.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::num::NonZeroU64;
@@ -10,7 +11,9 @@ use std::time::Instant;
 
 use lsm_tree::config::{BlockSizePolicy, PinningPolicy};
 use lsm_tree::file::{CURRENT_VERSION_FILE, TABLES_FOLDER, rewrite_atomic};
-use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, SequenceNumberCounter};
+use lsm_tree::{
+    AbstractTree, AnyTree, Cache, Config, DescriptorTable, SequenceNumberCounter, Table,
+};
 use rustix::fs::Advice;
 
 use super::error::StorageError;
@@ -20,6 +23,7 @@ use super::limits::{
     TREE_DESCRIPTORS_MIN, WAIT_MAX,
 };
 use super::options::Options;
+use super::tables::Tables;
 use super::write_back::WriteBack;
 use crate::io::fork::LockedFile;
 use crate::limits::CORES_MAX;
@@ -53,10 +57,17 @@ pub(super) fn names_version(path: &Path, version: u64) -> io::Result<bool> {
     fs::read(path.join(CURRENT_VERSION_FILE)).map(|it| it.starts_with(&version.to_le_bytes()))
 }
 
-/// Makes the tree in `path` open with this version of its list of tables, durably.
-pub(super) fn name_version(path: &Path, version: u64) -> io::Result<()> {
+/// Makes the tree in `path` open with the stored list of these `tables`, durably.
+pub(super) fn name_version(path: &Path, tables: &Tables) -> io::Result<()> {
     const CHECKSUM_TYPE: u8 = 0;
-    let checksum = integrity::checksum_of(&fs::read(path.join(format!("v{version}")))?)?;
+    let version = tables.version;
+    let list = fs::read(path.join(format!("v{version}")))?;
+    // The new checksum would hide any damage to the list.
+    let ids = BTreeSet::from_iter(tables.iter().map(Table::id));
+    if integrity::decode_list(&list).map(BTreeSet::from_iter) != Some(ids) {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "its list of tables is corrupt"));
+    }
+    let checksum = integrity::checksum_of(&list)?;
     let content = [&version.to_le_bytes()[..], &checksum, &[CHECKSUM_TYPE]].concat();
     rewrite_atomic(&path.join(CURRENT_VERSION_FILE), &content)
 }

@@ -152,8 +152,8 @@ impl Collector {
         if is_excessive && all.room() <= small && all.bytes <= 2 * small {
             let _compactions = tree.pause_compactions();
             let all = self.estimate(&tree.tables());
-            if all.share() < urgency.tolerance() {
-                return Ok(Step::NotNeeded); // a compaction has done it meanwhile
+            if all.share() < urgency.tolerance() || !tree.is_running() {
+                return Ok(Step::NotNeeded); // a compaction has done it meanwhile, or has failed
             }
             if let Some(_room) = tree.claim_room(all.room())? {
                 tree.lsm.major_compact(table_bytes, SeqNo::MAX)?;
@@ -176,7 +176,9 @@ impl Collector {
             return Ok(Step::NoRoom);
         }
         let (_compactions, _flushes) = (tree.pause_compactions(), tree.pause_flushes());
-        best().map_or(Ok(Step::NotNeeded), |range| evacuate(tree, range))
+        best()
+            .filter(|_| tree.is_running())
+            .map_or(Ok(Step::NotNeeded), |range| evacuate(tree, range))
     }
 
     fn estimate(&self, tables: &Tables) -> Estimate {

@@ -63,7 +63,7 @@ pub(super) fn checksum_of(list: &[u8]) -> io::Result<[u8; 16]> {
     Ok(hasher.checksum().into_u128().to_le_bytes())
 }
 
-fn decode_list(list: &[u8]) -> Option<Vec<u64>> {
+pub(super) fn decode_list(list: &[u8]) -> Option<Vec<u64>> {
     let archive = sfa::Reader::from_reader(&mut io::Cursor::new(list)).ok()?;
     let section = |name: &[u8]| list.get(archive.toc().section(name)?.pos() as usize..);
     section(b"format_version").filter(|version| version.starts_with(&[3]))?;

@@ -23,7 +23,7 @@ use lsm_tree::{
 };
 
 use super::buffer::{self, Buffers, Item, Writes};
-use super::error::StorageError;
+use super::error::{StorageError, lack_of_descriptors};
 use super::files;
 use super::keys::in_tree;
 use super::limits::{
@@ -117,7 +117,7 @@ pub(super) struct State {
     pub cannot_compact: bool,
     /// Since when either has held up writers.
     stuck_since: Option<Instant>,
-    /// Whether an update of the list of tables was undone because a sync had failed.
+    /// Whether a sync may have failed while a list of tables was put in place.
     has_failed_sync: bool,
     pub is_closing: bool,
     /// Whether someone waits for the threads to end.
@@ -423,12 +423,14 @@ impl Tree {
     pub fn undo_failed_update(&self) -> io::Result<()> {
         let Err(failure) = self.check() else { return Ok(()) };
         let (_compactions, _flushes) = (self.pause_compactions(), self.pause_flushes());
-        let synced = self.lsm.current_version().id();
-        if files::names_version(&self.path, synced + 1)? {
-            self.state().has_failed_sync |= !failure.lacks_descriptors();
-            files::name_version(&self.path, synced)?;
+        let synced = Tables::of(&self.lsm);
+        if !files::names_version(&self.path, synced.version + 1)? {
+            return Ok(());
         }
-        Ok(())
+        let undone = files::name_version(&self.path, &synced);
+        self.state().has_failed_sync |= !failure.lacks_descriptors()
+            || undone.as_ref().is_err_and(|error| lack_of_descriptors(error).is_none());
+        undone
     }
 
     /// Claims disk space for a compaction, if there is enough.
@@ -498,11 +500,14 @@ impl Tree {
         })
     }
 
-    /// Writes a generation to disk, as one new run of level 0.
+    /// Writes a generation to disk, as one new run of level 0, unless the tree has stopped meanwhile.
     pub fn store(&self, sealed: Sealed) -> lsm_tree::Result<()> {
         // The generation has the records that say where the feeds end.
         self.feeds.sync()?;
         let _flushes = self.pause_flushes();
+        if !self.is_running() {
+            return Ok(());
+        }
         // Each buffer is sorted just before it is written, which finds it in the processor's cache.
         let items = sealed.shards.iter().flat_map(|(shard, _, buffer)| {
             buffer.items().into_iter().map(move |(key, value)| {

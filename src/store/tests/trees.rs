@@ -249,6 +249,23 @@ fn a_failed_update_of_the_list_is_undone_and_a_failed_sync_takes_a_restart() {
 }
 
 #[test]
+fn a_corrupt_list_does_not_replace_a_newer_one() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(machines(&node(dir.path(), facts(1, false))));
+    let mut tree = Database::without_threads(&dir.path().join("state/store"), ROOMY).unwrap();
+    let mut newer = tables::Tables::of(&tree.lsm);
+    let [old, new] = [0, 1].map(|later| tree.path.join(format!("v{}", newer.version + later)));
+    fs::copy(&old, new).unwrap();
+    newer.version += 1;
+    files::name_version(&tree.path, &newer).unwrap();
+    fs::write(old, [0; 100]).unwrap();
+    tree.fail(tree.error(std::io::Error::from_raw_os_error(libc::EMFILE)));
+    assert!(tree.stop().unwrap_err().is_damage());
+    drop((newer, tree));
+    assert_eq!(whole(&node(dir.path(), facts(1, false))), [true; 6]);
+}
+
+#[test]
 fn the_number_of_trees_stays_while_an_only_copy_is_damaged() {
     for (before, after, has_peers) in [(1, 2, false), (3, 2, true)] {
         let dir = tempfile::tempdir().unwrap();
