@@ -82,7 +82,8 @@ fn a_full_disk_refuses_puts_but_serves_reads_and_deletes_until_it_has_room() {
         assert!(store.get(key(number)).wait().unwrap().unwrap() == value(number), "{number}");
     }
     let deleted = refused - kept;
-    (0..deleted).for_each(|number| store.delete(key(number)).wait().unwrap());
+    let new_client = StoreClient::new(cluster.connect());
+    (0..deleted).for_each(|number| new_client.delete(key(number)).wait().unwrap());
 
     fillers.into_iter().for_each(|filler| fs::remove_file(filler).unwrap());
     cluster.wait("puts to resume", |_| put(&store, refused).map_err(|error| error.to_string()));

@@ -459,7 +459,9 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
             ) => self.machine.frees_space(&payload),
             // A tick expires idle sessions.
             Ok(Entry::Close { .. } | Entry::Tick { .. }) => true,
-            Ok(Entry::Open | Entry::KeepAlive { .. } | Entry::Configure(_)) => false,
+            // A client needs a session in order to delete data.
+            Ok(Entry::Open | Entry::KeepAlive { .. }) => true,
+            Ok(Entry::Configure(_)) => false,
             // Deletes may be waiting behind the call.
             Err(_) => settles_outcome(payload),
         }

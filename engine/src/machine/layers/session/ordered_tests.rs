@@ -148,6 +148,11 @@ fn the_format_is_stable() {
 }
 
 #[test]
+fn a_session_can_be_opened_on_a_full_disk() {
+    assert!(Shard::with_session().machine.frees_space(&Entry::Open.encode()));
+}
+
+#[test]
 fn commands_are_applied_once_and_without_gaps() {
     let mut shard = Shard::with_session();
     assert_eq!(shard.apply(command(SESSION, 2, "b")), WindowFull);
