@@ -11,6 +11,7 @@ use std::pin::pin;
 use std::time::Instant;
 
 use coracle_engine::CoreId;
+use coracle_engine::core::DISK_SEGMENTS_MIN;
 use coracle_engine::directory::Directory;
 use coracle_engine::env::Env;
 use coracle_engine::stored::Redistribution;
@@ -52,12 +53,30 @@ fn replace_cores(dir: &DataDir, config: &Config) -> Result<(), Failure> {
     let logs = |parent: &Path, cores: u16| -> Logs {
         (0..cores).map(CoreId).map(|core| (core_dir(parent, core), dir.log_id(core))).collect()
     };
+    let disk = rustix::fs::statvfs(dir.path())?;
+    // Some file systems report no size.
+    if disk.f_blocks > 0 {
+        check_room(config, dir.identity().cores, disk.f_bavail.saturating_mul(disk.f_frsize))?;
+    }
     let draft = new_cores::begin(dir.path(), dir.identity().cores, config.cores)?;
     let (old, new) = (logs(dir.path(), dir.identity().cores), logs(&draft, config.cores));
     let (spec, own) = (CoreSpec::new(format!("coracle-{}-copy", config.id)), config.clone());
     let directory = catalog_copy::read(dir.path())?;
     runtime::spawn_core(spec, move |env| copy(env, own, directory, (old, new)))?.join()??;
     Ok(new_cores::commit(dir.path(), config.cores)?)
+}
+
+/// Refuses to add cores whose logs would take the room that the node needs to free space.
+fn check_room(config: &Config, old: u16, free_bytes: u64) -> Result<(), String> {
+    let added = u64::from(config.cores.saturating_sub(old));
+    let (needed, free) =
+        (added * DISK_SEGMENTS_MIN * u64::from(config.segment_mib), free_bytes >> 20);
+    if free < needed {
+        return Err(format!(
+            "the added cores need {needed} MiB of disk space, but {free} MiB are free"
+        ));
+    }
+    Ok(())
 }
 
 async fn copy(
@@ -97,5 +116,20 @@ pub(super) async fn until_disk_is_full(env: &GlommioEnv, logs: Vec<Wal<UringDisk
         env.sleep(CORE_COPY_SPACE_PAUSE).await;
         retries = if logs.iter().any(Wal::is_waiting_for_space) { retries + 1 } else { 0 };
         logs.iter().for_each(Wal::retry_space);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::NodeId;
+
+    #[test]
+    fn only_added_cores_need_room_for_their_logs() {
+        let config =
+            Config { cores: 3, segment_mib: 16, ..Config::new(NodeId(1), "data", Vec::new()) };
+        assert!(check_room(&config, 1, 255 << 20).is_err_and(|it| it.contains("need 256 MiB")));
+        assert_eq!(check_room(&config, 1, 256 << 20), Ok(()));
+        assert_eq!(check_room(&config, 4, 0), Ok(()));
     }
 }
