@@ -15,7 +15,7 @@ use coracle_engine::core::DISK_SEGMENTS_MIN;
 use coracle_engine::directory::Directory;
 use coracle_engine::env::Env;
 use coracle_engine::stored::Redistribution;
-use coracle_wal::{Driver, Wal};
+use coracle_wal::{Disk, Driver, Wal};
 use futures_util::future::{Either, select};
 
 use super::config::Config;
@@ -53,11 +53,6 @@ fn replace_cores(dir: &DataDir, config: &Config) -> Result<(), Failure> {
     let logs = |parent: &Path, cores: u16| -> Logs {
         (0..cores).map(CoreId).map(|core| (core_dir(parent, core), dir.log_id(core))).collect()
     };
-    let disk = rustix::fs::statvfs(dir.path())?;
-    // Some file systems report no size.
-    if disk.f_blocks > 0 {
-        check_room(config, dir.identity().cores, disk.f_bavail.saturating_mul(disk.f_frsize))?;
-    }
     let draft = new_cores::begin(dir.path(), dir.identity().cores, config.cores)?;
     let (old, new) = (logs(dir.path(), dir.identity().cores), logs(&draft, config.cores));
     let (spec, own) = (CoreSpec::new(format!("coracle-{}-copy", config.id)), config.clone());
@@ -90,6 +85,11 @@ async fn copy(
         let mut options = wal_options(&config);
         options.log_id = log_id;
         cores.push((open_disk(&dir, config.sync_method, &[]).await?, options));
+    }
+    if let Some((disk, _)) = cores.first()
+        && let Some(free_bytes) = disk.free_bytes().await?
+    {
+        check_room(&config, old.len() as u16, free_bytes)?;
     }
     // A log records the failure of its driver, and reports it when it is closed.
     let spawn = |driver: Driver<_>| env.spawn(async move { drop(driver.run().await) });
