@@ -17,7 +17,7 @@ use super::error::{Error, Refusal};
 use super::keys::KeyRange;
 use crate::call::Call;
 use crate::logs::HistoryId;
-use crate::{Client, Consistency, FeedPosition, ShardId, handle};
+use crate::{Client, Consistency, FeedPosition, Retention, ShardId, handle};
 
 /// An item of a feed, with the number of its shard.
 type Received = (u32, Result<handle::Event<Bytes>, handle::Error>);
@@ -93,6 +93,19 @@ async fn follow<E>(
     let feeds =
         feeds.await?.into_iter().map(|(shard, it)| it.map(move |event| (shard, event)).boxed());
     Ok(Watch { feeds: feeds.collect(), position, error: PhantomData })
+}
+
+/// Sets the retention of each shard's changes.
+pub(super) fn keep_changes(target: &Target<'_>, retention: Option<Retention>) -> Call<(), Error> {
+    let client = target.client.clone();
+    let set = in_turns(target.placement.shards_of(&client, &KeyRange::all()), move |shard| {
+        let handle = client.shard::<Bytes>(shard);
+        call(async move {
+            let set = async { handle.await?.set_retention(retention).await };
+            set.await.map_err(|error| of_feed(shard, error))
+        })
+    });
+    call(async move { set.await.map(drop) })
 }
 
 fn of_feed(shard: u32, error: handle::Error) -> Error {

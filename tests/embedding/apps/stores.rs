@@ -9,7 +9,7 @@ use coracle::store::{
     WriteBatch,
 };
 use coracle::testing::MemoryCluster;
-use coracle::{App, Apply, Kind, Log, NodeId, ShardId, Store, effects};
+use coracle::{App, Apply, Kind, Log, NodeId, Retention, ShardId, Store, effects};
 
 use crate::support::wait::{self, SOON};
 
@@ -114,6 +114,19 @@ fn a_watch_has_only_its_keys_and_reports_any_gap() {
     feed.trim(before).wait().unwrap();
     let rest = Vec::from_iter(store.resume_watch(start).wait().unwrap().blocking());
     assert!(matches!(rest[..], [Err(Error::Gone { .. })]));
+}
+
+#[test]
+fn a_client_sets_the_retention_of_changes_in_all_shards() {
+    let (cluster, store) = start(Store::new(), 2);
+    let feeds = [0, 1].map(|shard| cluster.client().shard::<Bytes>(shard).wait().unwrap());
+    let retentions = || feeds.each_ref().map(|it| it.feed_info().wait().unwrap().retention);
+    let short = Retention::new().max_bytes(1 << 20);
+    store.keep_changes(short).wait().unwrap();
+    drop(store.watch(KeyRange::all()).wait().unwrap());
+    assert_eq!(retentions(), [short; 2]);
+    store.keep_changes(None).wait().unwrap();
+    assert!(!retentions().contains(&short));
 }
 
 #[test]
