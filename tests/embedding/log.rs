@@ -1,6 +1,7 @@
 //! Tests of shards that keep a log for readers: reading, following, retention, and failures.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
@@ -202,6 +203,25 @@ fn followers_with_different_batches_catch_up_on_one_connection_from_an_empty_cac
             let follower = client.log().follow(SHARD, Start::First).wait().unwrap();
             threads
                 .spawn(move || assert_follows(&mut follower.max_bytes(max_bytes), 0..count, bytes));
+        }
+    });
+}
+
+#[test]
+fn a_follower_that_catches_up_gets_every_command_before_damage_and_none_after_it() {
+    let cluster = started(1, serving(Log::new()));
+    let (count, bytes, damaged) = (1400, 20_000, 1200);
+    produce(&cluster.client(), 0..count, bytes);
+    let file = fs::File::options().write(true).open(&log_files(&cluster, 0)[0]).unwrap();
+    let offset = (20 << 10) + damaged * (bytes + 16) + bytes / 2;
+    file.write_all_at(b"damage", offset as u64).unwrap();
+    let mut follower = cluster.client().log().follow(SHARD, Start::First).wait().unwrap();
+    assert_follows(&mut follower, 0..damaged, bytes);
+    wait::until("the node to find the damage", SOON, || {
+        assert!(follower.next().now_or_never().flatten().is_none_or(|it| it.is_err()));
+        match cluster.node(0).log().info(SHARD).wait() {
+            Err(error) if error.to_string().contains("damaged") => Ok(()),
+            other => Err(format!("{other:?}")),
         }
     });
 }

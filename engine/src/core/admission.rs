@@ -19,8 +19,8 @@ use crate::core::replicas::ReplicaSet;
 use crate::core::storage::log::CoreLog;
 use crate::durable::{HistorySource, Lanes};
 use crate::env::Env;
-use crate::feed::Read;
 use crate::feed::limits::READ_RETRY_PAUSE;
+use crate::feed::{Read, Verify};
 use crate::limits::PAYLOAD_BYTES_MAX;
 use crate::machine::layers::session::SEPARATE_BYTES_MAX;
 use crate::raft::membership::Reconfiguration;
@@ -198,7 +198,7 @@ impl<E: Env> Admission<'_, E> {
                     let timeout = async {
                         _ = select(pin!(env.sleep(read.wait)), answer.cancellation()).await;
                     };
-                    source.read(&read, timeout, &lanes).await
+                    source.read(&read, timeout, &lanes, Verify::All).await
                 }
                 Err(error) => Err(error),
             };

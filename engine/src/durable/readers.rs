@@ -15,7 +15,7 @@ use super::feed_io::core_files;
 use super::host::ReadThreads;
 use super::worker::Worker;
 use crate::feed::limits::{DISK_READS_PER_CONNECTION_MAX, READ_BYTES, SEQUELS_PER_CONNECTION_MAX};
-use crate::feed::{Feed, Next, Read, ReadCache, Reply};
+use crate::feed::{Feed, Next, Read, ReadCache, Reply, Verify};
 use crate::host::Machine;
 use crate::task::fifo_lock::FifoLock;
 use crate::{LogIndex, QueryError, ShardId};
@@ -46,6 +46,7 @@ impl HistorySource {
         read: &Read,
         timeout: impl Future,
         lanes: &Lanes,
+        verify: Verify,
     ) -> Result<Bytes, QueryError> {
         let (mut read, max_bytes) = (*read, read.max_bytes);
         for _ in 0..read.skipped_reads {
@@ -69,7 +70,7 @@ impl HistorySource {
         let host = worker.host();
         let files = core_files(host, &retained);
         // Most reads only wait, and should not take the memory of this future.
-        let cached = Box::pin(lanes.cache.read(&*files, &retained, from, max_bytes));
+        let cached = Box::pin(lanes.cache.read(&*files, &retained, from, max_bytes, verify));
         if let Some((records, end)) = cached.await {
             if records.len() > READ_BYTES {
                 lanes.note_end(start, end);

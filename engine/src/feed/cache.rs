@@ -23,7 +23,7 @@ use super::limits::{
     CACHE_SWEEP_INTERVAL, CACHED_TABLES_MAX, CURSORS_MAX, FURTHER_READ_AHEAD_BYTES_MAX,
     READ_AHEAD_BYTES_MAX, READ_BYTES_MAX, READ_OVERLAP_BYTES,
 };
-use super::retained::{Found, Retained};
+use super::retained::{Found, Retained, Verify};
 use crate::LogIndex;
 
 /// The cursors and the tables of one core.
@@ -171,9 +171,10 @@ impl Run {
         place: Place,
         from: LogIndex,
         max_bytes: usize,
+        verify: Verify,
     ) -> Option<(Found, Bytes)> {
         let buffer = self.bytes.await.ok()?.slice((place.offset - self.offsets.start) as usize..);
-        let found = Found::search(&buffer, place, |it| it.last >= from, max_bytes).ok()?;
+        let found = Found::search(&buffer, place, |it| it.last >= from, max_bytes, verify).ok()?;
         let rest = buffer.slice((found.end.offset - place.offset) as usize..);
         Some((found, rest))
     }
@@ -188,6 +189,7 @@ impl ReadCache {
         retained: &Retained,
         from: LogIndex,
         max_bytes: usize,
+        verify: Verify,
     ) -> Option<(Bytes, LogIndex)> {
         let reader = Reader { files, retained, max_bytes };
         let (mut cursor, mut found) = (self.0.borrow_mut().take(key(retained, from.0)), None);
@@ -195,7 +197,7 @@ impl ReadCache {
             cursor.align(retained);
             let start = || reader.start(cursor.place.offset, &[]);
             let run = cursor.ahead.pop_front().unwrap_or_else(start);
-            found = run.search(cursor.place, from, max_bytes).await;
+            found = run.search(cursor.place, from, max_bytes, verify).await;
         }
         if found.is_none() {
             cursor = None;
@@ -204,7 +206,7 @@ impl ReadCache {
             let table = self.table(files, retained, at).await?;
             let (place, distance) = retained.narrow(at, &table, is_reached).ok()?;
             let run = Reader { max_bytes: distance + max_bytes, ..reader }.start(place.offset, &[]);
-            found = run.search(place, from, max_bytes).await;
+            found = run.search(place, from, max_bytes, verify).await;
         }
         let (found, rest) = found?;
         let (state, place) = (&mut *self.0.borrow_mut(), found.end);

@@ -92,6 +92,15 @@ impl<'a> Record<'a> {
     }
 }
 
+/// Returns the size of the records at the start of `bytes` that are whole and undamaged.
+pub(crate) fn intact_bytes(bytes: &[u8]) -> usize {
+    let mut rest = bytes;
+    while let Some(record) = Record::verified(rest) {
+        rest = &rest[record.len()..];
+    }
+    bytes.len() - rest.len()
+}
+
 /// A place between two records. `offset`, `last` and `time_ms` never decrease along a history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Place {
@@ -164,8 +173,8 @@ impl Entries {
         Self { records: Bytes::new(), len: 0, next, history: HistoryId::default() }
     }
 
-    /// Checks that `records` are whole and in order, from `from` on. The node that read them has
-    /// verified their checksums.
+    /// Checks that `records` are whole and in order, from `from` on. Their checksums have been
+    /// verified.
     pub(super) fn decode(records: Bytes, from: LogIndex) -> Option<Self> {
         let (mut rest, mut len, mut next) = (&records[..], 0, from);
         while !rest.is_empty() {

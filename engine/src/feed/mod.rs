@@ -55,12 +55,13 @@ mod writer;
 
 pub(crate) use cache::ReadCache;
 pub use files::{CoreFiles, HistoryFiles, Started};
+pub(crate) use format::intact_bytes;
 pub use format::{Entries, Entry, IntoIter};
 pub use lineage::{FeedPosition, Lineage};
 pub(crate) use memory::MemoryFiles;
 pub(crate) use protocol::is_reserved;
 pub use protocol::{Change, Info, Located, Question, Read, Reply, Start};
-pub(crate) use retained::Retained;
+pub(crate) use retained::{Retained, Verify};
 pub use retention::{Retention, WhenFull};
 pub(crate) use segments::Appended;
 pub(crate) use state::{History, RECORDS_FROM};

@@ -329,10 +329,14 @@ impl Reply {
         out.into()
     }
 
+    pub(crate) fn has_records(reply: &[u8]) -> bool {
+        reply.len() >= HEADER_BYTES
+    }
+
     /// Decodes the reply to a read from `from`.
     #[must_use]
     pub fn decode(reply: Bytes, from: LogIndex) -> Option<Self> {
-        if reply.len() >= HEADER_BYTES {
+        if Self::has_records(&reply) {
             return Entries::decode(reply, from).map(Self::Entries);
         }
         let (tag, index) = reply.split_first()?;

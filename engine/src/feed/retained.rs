@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use coracle_wal::prefetch;
 
 use super::buffers;
 use super::files::HistoryFiles;
@@ -33,6 +34,15 @@ pub(crate) struct Retained {
     pub(super) end: Place,
 }
 
+/// The records of a read whose checksums are verified.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verify {
+    All,
+    /// The first and the last command, which say where the read starts and ends. The receiver must
+    /// verify the others.
+    Ends,
+}
+
 /// The record at which a condition becomes true.
 pub(super) struct Found {
     pub(super) before: Place,
@@ -51,6 +61,7 @@ impl Found {
         mut before: Place,
         is_reached: impl Fn(&Place) -> bool,
         max_bytes: usize,
+        verify: Verify,
     ) -> Result<Self, Place> {
         let mut from = 0;
         let (after, mut to) = loop {
@@ -63,11 +74,32 @@ impl Found {
         };
         // Damage only ends the result. The next read starts there, and reports it.
         let (limit, mut end) = (buffer.len().min(from + max_bytes), after);
+        if verify == Verify::Ends
+            && let Some(last) = buffer.get(to..limit).and_then(|rest| skim(rest, end))
+        {
+            (to, end) = (to + (last.offset - end.offset) as usize, last);
+        }
         while let Some(record) = buffer.get(to..limit).and_then(Record::verified) {
             (to, end) = (to + record.len(), end.after(&record));
         }
         Ok(Self { before, after, records: buffer.slice(from..to), end })
     }
+}
+
+/// Returns the place after the last whole command in `records`, which start at `place`. Returns `None` if
+/// that command or a mark is damaged, or if the commands are out of order.
+fn skim(mut records: &[u8], mut place: Place) -> Option<Place> {
+    let mut last = None;
+    while let Some(record) = Record::unverified(records) {
+        match record {
+            Record::Command(index, _) if index <= place.last => return None,
+            Record::Command(..) => last = Some((records, place)),
+            Record::Mark(_) => _ = Record::verified(records)?,
+        }
+        prefetch::later_header(records, record.len());
+        (records, place) = (&records[record.len()..], place.after(&record));
+    }
+    last.and_then(|(records, before)| Some(before.after(&Record::verified(records)?)))
 }
 
 impl Retained {
@@ -157,7 +189,7 @@ impl Retained {
         let (before, distance) = self.narrow(at, &table, &is_reached)?;
         let (offset, length) = self.span(at, before.offset, distance + max_bytes);
         let buffer = self.read_file(file, offset, length)?;
-        Found::search(&buffer, before, is_reached, max_bytes).map_err(damaged)
+        Found::search(&buffer, before, is_reached, max_bytes, Verify::All).map_err(damaged)
     }
 
     /// Returns the file offset and the length for a read of up to `bytes` from the segment at `at`.

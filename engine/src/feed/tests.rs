@@ -22,6 +22,7 @@ use crate::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use crate::machine::durable::{MachineError, StateView};
 use crate::machine::feed_sync::FeedSync;
 use crate::machine::sink::ChunkSink;
+use crate::transport::wire::client::{AnyResponse, Response};
 
 type Contents = BTreeMap<u64, Vec<u8>>;
 
@@ -216,7 +217,8 @@ impl Shard {
         let (mut from, cache, files) = (first, ReadCache::default(), OnCore(self.files.clone()));
         while from < end {
             let records = self.history.retained().read(from, max_bytes)?.unwrap();
-            let cached = cache.read(&files, self.history.retained(), from, max_bytes);
+            let verify = [Verify::All, Verify::Ends][found.len() % 2];
+            let cached = cache.read(&files, self.history.retained(), from, max_bytes, verify);
             let (cached, next) = cached.now_or_never().flatten().unwrap();
             assert!(records.starts_with(&cached));
             let (bytes, records) = (cached.len(), cached);
@@ -585,7 +587,7 @@ fn several_reads_ahead_cross_segments_and_large_records_with_little_overlap() {
     let (cache, files, mut from) = (ReadCache::default(), OnCore(shard.files.clone()), LogIndex(1));
     let mut delivered = 0;
     for _ in 0..2 {
-        let read = cache.read(&files, shard.history.retained(), from, 3 << 20);
+        let read = cache.read(&files, shard.history.retained(), from, 3 << 20, Verify::Ends);
         let (records, next) = read.now_or_never().flatten().unwrap();
         (from, delivered) = (next, delivered + records.len());
     }
@@ -594,6 +596,49 @@ fn several_reads_ahead_cross_segments_and_large_records_with_little_overlap() {
     shard.check(3 << 20).unwrap();
     let excess = shard.files.read_by_core.load(Ordering::SeqCst) as u64 - shard.info().bytes;
     assert!(excess < 14 << 20, "only the first large record wastes reads: {excess}");
+}
+
+#[test]
+fn damage_in_records_that_are_sent_as_stored_misleads_no_reader() {
+    let mut shard = Shard::new();
+    for now_ms in [1000, 2000, 3000, 4000] {
+        // With this size, a damaged length can skip whole records.
+        (0..3).for_each(|_| _ = shard.append(16));
+        shard.tick(now_ms);
+    }
+    shard.commit();
+    let (files, retained) = (OnCore(shard.files.clone()), shard.history.retained());
+    let mut truncated = 0;
+    for bit in 0..8 * shard.info().bytes as usize {
+        let flip = || {
+            let mut contents = shard.files.current.lock().unwrap();
+            contents.get_mut(&0).unwrap()[TABLE_BYTES as usize + bit / 8] ^= 1 << (bit % 8);
+        };
+        flip();
+        // Later reads use the cursors of earlier ones.
+        let cache = ReadCache::default();
+        for from in (1..shard.info().end.0).map(LogIndex) {
+            let read = cache.read(&files, retained, from, 230, Verify::Ends);
+            let Some((sent, _)) = read.now_or_never().unwrap() else { continue };
+            let mut wire = BytesMut::new();
+            AnyResponse::Records(sent.clone()).encode(1, &mut wire);
+            let Ok(Some((1, AnyResponse::Basic(Response::Answer(received))))) =
+                AnyResponse::decode(&mut wire)
+            else {
+                panic!("bit {bit} is not decoded");
+            };
+            truncated += usize::from(received != sent);
+            let entries = Entries::decode(received, from).unwrap();
+            let found = Vec::from_iter(entries.iter().map(|it| (it.index, it.payload.to_vec())));
+            let skipped = shard.commands.partition_point(|(index, _)| *index < from);
+            assert!(
+                !found.is_empty() && shard.commands[skipped..].starts_with(&found),
+                "bit {bit}"
+            );
+        }
+        flip();
+    }
+    assert!(truncated > 0, "some damage is left to the receiver");
 }
 
 #[test]

@@ -22,7 +22,7 @@ use crate::call::pending::{CorePending, Pending};
 use crate::client::command::Committed;
 use crate::durable::{HistorySource, Lanes};
 use crate::env::Env;
-use crate::feed::Read;
+use crate::feed::{Read, Reply, Verify};
 use crate::limits::{
     RECEIVE_CHUNK_BYTES, REMOTE_ANSWERED_BATCHES_MAX, REMOTE_BATCH_BYTES_MAX, REMOTE_CALLS_MAX,
     REMOTE_QUERIES_MAX, REMOTE_REPLY_BYTES_MAX, REMOTE_REQUESTS_MAX, REMOTE_SHARD_REQUESTS,
@@ -203,7 +203,17 @@ impl Window {
         self.wanted_reads.insert(id, wanted);
         let timeout =
             async move { _ = select(std::pin::pin!(env.sleep(read.wait)), cancelled).await };
-        self.push_read(id, async move { source.await?.read(&read, timeout, &lanes).await });
+        // After damage in a sequel, the client goes on with a plain read, so the node finds it too.
+        let verify = if read.skipped_reads > 0 { Verify::Ends } else { Verify::All };
+        let (node, reply) =
+            (self.node, async move { source.await?.read(&read, timeout, &lanes, verify).await });
+        let response = reply.map(move |reply| match reply {
+            Ok(reply) if verify == Verify::Ends && Reply::has_records(&reply) => {
+                (id, AnyResponse::Records(reply))
+            }
+            reply => (id, AnyResponse::Basic(of_query(reply, node))),
+        });
+        self.reads.push(response.boxed_local());
     }
 
     /// Adds a round of queries.
@@ -244,6 +254,10 @@ impl Window {
             AnyResponse::Basic(Response::Answer(reply)) if reply.len() >= RECEIVE_CHUNK_BYTES => {
                 Response::encode_answer_start(reply, id, out);
                 self.large_reply = reply.clone();
+            }
+            AnyResponse::Records(records) if records.len() >= RECEIVE_CHUNK_BYTES => {
+                AnyResponse::encode_records_start(records, id, out);
+                self.large_reply = records.clone();
             }
             _ => response.encode(id, out),
         }

@@ -57,6 +57,7 @@ mod kind {
     pub(super) const BATCH_INTERRUPTED: u8 = 134;
     pub(super) const BATCH_DROPPED: u8 = 135;
     pub(super) const VERIFIED: u8 = 136;
+    pub(super) const RECORDS: u8 = 137;
 }
 
 /// A client request.
@@ -368,11 +369,18 @@ fn put_start(id: u64, out: &mut BytesMut, put_body: impl FnOnce(&mut BytesMut) -
         u32::try_from(body.len() + rest.len()).expect("bodies are limited to megabytes"),
     );
     fields.put_u64_le(id);
-    let mut hasher = crc32fast::Hasher::new();
-    hasher.update(body);
-    hasher.update(rest);
-    fields.put_u32_le(hasher.finalize());
+    fields.put_u32_le(checksum_of(kind, body, rest));
     checksum.copy_from_slice(&crc32fast::hash(checked).to_le_bytes());
+}
+
+/// Returns the checksum of a body in two parts. It is 0 for records, which have their own.
+fn checksum_of(kind: u8, start: &[u8], rest: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    if kind != kind::RECORDS {
+        hasher.update(start);
+        hasher.update(rest);
+    }
+    hasher.finalize()
 }
 
 /// Reserves space in `received` for the next read, after `decode` has returned `None`.
@@ -418,13 +426,14 @@ fn take_message(
     let has_own_buffer = received.capacity() == HEADER_BYTES + length;
     let Some(body) = rest.get(..length) else {
         if is_large(received) && !has_own_buffer {
-            let room = Buffer::lend(HEADER_BYTES + length, kind != kind::ANSWER);
+            let room =
+                Buffer::lend(HEADER_BYTES + length, !matches!(kind, kind::ANSWER | kind::RECORDS));
             let start = std::mem::replace(received, room);
             received.extend_from_slice(&start);
         }
         return Ok(None);
     };
-    if crc32fast::hash(body) != body_checksum {
+    if checksum_of(kind, body, &[]) != body_checksum {
         return Err(InvalidMessage("body checksum mismatch"));
     }
     if has_own_buffer && is_large(received) {

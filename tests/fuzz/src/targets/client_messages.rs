@@ -17,7 +17,7 @@ use crate::{Memory, Seed, Target};
 pub(super) const TARGET: Target = Target {
     name: "client_messages",
     run,
-    mend: Some(|data| frames::mend_with_length_at(4, data)),
+    mend: Some(mend),
     seeds,
     memory: Memory {
         constant: REMOTE_REPLY_BYTES_MAX + (64 << 10),
@@ -26,6 +26,19 @@ pub(super) const TARGET: Target = Target {
                  and encoded again",
     },
 };
+
+/// The kind of [`AnyResponse::Records`], which has no checksum of its body and is decoded as an answer.
+const RECORDS: u8 = 137;
+const KIND_OFFSET: usize = 3;
+
+fn mend(data: &mut [u8]) {
+    frames::mend_with_length_at(4, data);
+    if let Some(head) = data.first_chunk_mut::<24>().filter(|it| it[KIND_OFFSET] == RECORDS) {
+        head[16..20].fill(0);
+        let checksum = crc32fast::hash(&head[..20]);
+        head[20..].copy_from_slice(&checksum.to_le_bytes());
+    }
+}
 
 type Decode<T> = fn(&mut BytesMut) -> Result<Option<(u64, T)>, InvalidMessage>;
 
@@ -58,7 +71,12 @@ fn check<T: Debug + PartialEq>(data: &[u8], decode: Decode<T>, encode: fn(&T, u6
         "splitting the input does not change the result"
     );
     let mut encoded = BytesMut::new();
-    whole.0.iter().for_each(|(id, message)| encode(message, *id, &mut encoded));
+    for (id, message) in &whole.0 {
+        if data.get(encoded.len() + KIND_OFFSET) == Some(&RECORDS) {
+            break;
+        }
+        encode(message, *id, &mut encoded);
+    }
     assert!(data.starts_with(&encoded), "every message can be written in one way only");
 }
 
@@ -94,7 +112,10 @@ fn responses() -> Vec<(&'static str, AnyResponse)> {
     let failed =
         Response::Failed { cause: Cause::Elsewhere, leader: Some(NodeId(2)), text: text() };
     let applied = CommittedBatch::new(term, index, 3, ["one", "", "three"].into_iter().collect());
+    let command = [&5_u32.to_le_bytes()[..], &index.0.to_le_bytes(), b"hello"].concat();
+    let record = [&crc32fast::hash(&command).to_le_bytes()[..], &command].concat();
     vec![
+        ("records", AnyResponse::Records(record.repeat(2).into())),
         ("description", AnyResponse::Basic(Response::Description(Box::new(description)))),
         ("committed", AnyResponse::Basic(Response::Committed(term, index, "reply".into()))),
         ("answer", AnyResponse::Basic(Response::Answer("reply".into()))),

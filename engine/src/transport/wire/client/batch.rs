@@ -17,7 +17,7 @@ use crate::machine::digests::Verification;
 use crate::transport::wire::body::{finish, get_u16, get_u32, get_u64};
 use crate::transport::wire::hello::{decode_text, encode_text};
 use crate::{
-    CommittedBatch, CoreId, LogIndex, NodeId, Payloads, Replies, SealedBatch, ShardId, Term,
+    CommittedBatch, CoreId, LogIndex, NodeId, Payloads, Replies, SealedBatch, ShardId, Term, feed,
 };
 
 /// Set in the id of a Describe message that is an [`AnyRequest::IsUpgraded`].
@@ -124,6 +124,10 @@ pub enum AnyResponse {
     Dropped(u32, String),
     /// The response to [`AnyRequest::Verify`].
     Verified(Box<Verification>),
+    /// Records of a feed as they are stored. Decoding verifies them, and returns those before any
+    /// damage as a [`Response::Answer`].
+    #[doc(hidden)]
+    Records(Bytes),
 }
 
 impl AnyRequest {
@@ -336,7 +340,16 @@ impl AnyResponse {
                 put_verification(result, out);
                 kind::VERIFIED
             }),
+            Self::Records(records) => {
+                Self::encode_records_start(records, id, out);
+                out.put_slice(records);
+            }
         }
+    }
+
+    /// Appends an [`AnyResponse::Records`] without the `records`, which the caller sends next.
+    pub(crate) fn encode_records_start(records: &[u8], id: u64, out: &mut BytesMut) {
+        put_start(id, out, |_| kind::RECORDS, records);
     }
 
     /// Consumes the next response and its id from `received`. Returns `None` if the response is
@@ -367,6 +380,10 @@ impl AnyResponse {
                 Self::Dropped(position, text)
             }
             kind::VERIFIED => Self::Verified(Box::new(take_verification(body)?)),
+            kind::RECORDS => match feed::intact_bytes(&body) {
+                0 => return Err(InvalidMessage("record checksum mismatch")),
+                bytes => Self::Basic(Response::Answer(body.split_to(bytes))),
+            },
             _ => Self::Basic(Response::from_body(kind, body)?),
         };
         Ok(Some((id, response)))
