@@ -66,14 +66,14 @@ impl Verifier {
     /// Verifies the next message. Returns the time at which it was sent, if it is a probe.
     pub fn verify(&mut self, payload: &[u8]) -> Fallible<Option<u64>> {
         let shard = self.shard;
-        let foreign = || format!("shard {shard} has a message that was not appended to it").into();
-        if payload.len() != MESSAGE_BYTES {
-            return Err(foreign());
-        }
-        let mut head = &payload[size_of::<u32>()..];
-        let (found, sent_ns) = (head.get_u64_le(), Some(head.get_u64_le()).filter(|&ns| ns > 0));
-        if payload != message(shard, found, sent_ns) {
-            return Err(foreign());
+        let foreign = || format!("shard {shard} has a message that was not appended to it");
+        let mut rest = &<&[u8; MESSAGE_BYTES]>::try_from(payload).map_err(|_| foreign())?[..];
+        let (owner, found) = (rest.get_u32_le(), rest.get_u64_le());
+        let sent_ns = Some(rest.get_u64_le()).filter(|&ns| ns > 0);
+        // Without an early exit, the compiler compares many bytes at once.
+        let wrong_bits = rest.iter().fold(0, |bits, byte| bits | byte ^ found as u8);
+        if owner != shard.0 || wrong_bits != 0 {
+            return Err(foreign().into());
         }
         let next = if sent_ns.is_some() { &mut self.next_probe } else { &mut self.next };
         match next.replace(found.wrapping_add(1)) {
