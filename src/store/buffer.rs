@@ -12,7 +12,7 @@ use lsm_tree::Slice;
 
 use super::gaps::Gaps;
 use super::keys::Order;
-use super::limits::WRITE_OVERHEAD_BYTES;
+use super::limits::{UNREAD_WRITE_OVERHEAD_BYTES, WRITE_OVERHEAD_BYTES};
 use super::values::Owner;
 use super::write_buffer::WriteBuffer;
 pub(super) use super::write_buffer::{Item, Writes};
@@ -34,6 +34,17 @@ struct Layers {
 }
 
 impl Buffers {
+    /// Returns the memory to count for adding `writes`. Writes count less until the active buffer is
+    /// read, and the next ones then make up for that.
+    pub fn charge(&self, writes: &Writes) -> usize {
+        const SAVED_BYTES: usize = WRITE_OVERHEAD_BYTES - UNREAD_WRITE_OVERHEAD_BYTES;
+        let bytes: usize = writes.iter().map(|(key, value)| cost(key, value.as_deref())).sum();
+        match self.lock().active.as_ref().and_then(|buffer| buffer.take_early_writes()) {
+            None => bytes - writes.len() * SAVED_BYTES,
+            Some(early) => bytes + early * SAVED_BYTES,
+        }
+    }
+
     /// Adds `writes` to the active buffer. Returns true if they are its first ones.
     pub fn add(&self, writes: &Writes) -> bool {
         let mut gaps = self.gaps();
@@ -126,4 +137,24 @@ pub(super) fn overlay<E, W: Deref<Target = Writes>, I: Iterator<Item = Result<It
 /// Returns the memory that a buffered write takes.
 pub(super) fn cost(key: &[u8], value: Option<&[u8]>) -> usize {
     key.len() + value.map_or(0, <[u8]>::len) + WRITE_OVERHEAD_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writes_count_in_full_once_their_buffer_is_read_and_written_again() {
+        let buffers = Buffers::default();
+        let write = |key: u8| {
+            let writes = Writes::from([([key].into(), None)]);
+            let bytes = buffers.charge(&writes);
+            buffers.add(&writes);
+            bytes
+        };
+        let (unread, full) = (write(1) + write(2), cost(&[0], None));
+        assert!(unread < 2 * full);
+        assert_eq!(buffers.get(&[1].into()), Some(None));
+        assert_eq!((unread + write(3), write(4)), (3 * full, full));
+    }
 }

@@ -15,7 +15,8 @@ use super::error::StorageError;
 use super::garbage::{Collector, Urgency};
 use super::levels::{self, Step};
 use super::limits::{
-    COMPACTION_DELAY, COMPACTION_REST_FACTOR, COMPACTION_THREADS, GENERATION_AGE_MAX, POLL_INTERVAL,
+    COMPACTION_DELAY, COMPACTION_REST_FACTOR, COMPACTION_THREADS, GENERATION_AGE_MAX,
+    POLL_INTERVAL, SURVEY_REST_FACTOR, SURVEY_REST_MAX,
 };
 use super::options::Options;
 use super::tree::{State, Totals, Tree};
@@ -189,7 +190,7 @@ fn collect(tree: &Tree) -> lsm_tree::Result<()> {
     while sleep(tree, pause) {
         let urgency = Urgency::of(tree)?;
         if collector.is_survey_due(tree, urgency) {
-            collector.survey(tree, urgency);
+            collector.survey(tree, urgency, |took| yield_to_reads(tree, took));
         }
         let began = Instant::now();
         pause = match tree.is_running() && collector.collect(tree, urgency)? {
@@ -199,6 +200,14 @@ fn collect(tree: &Tree) -> lsm_tree::Result<()> {
         };
     }
     Ok(())
+}
+
+/// Rests after a part of a survey that `took` this long, unless writers may need the space.
+fn yield_to_reads(tree: &Tree, took: Duration) {
+    if Urgency::of(tree).is_ok_and(|it| it != Urgency::Tight) {
+        let rest = (took * SURVEY_REST_FACTOR).min(SURVEY_REST_MAX);
+        sleep_unless(tree, rest, |state| !tree.plan(state).is_mostly_read());
+    }
 }
 
 /// Returns true after `time`, or false when the thread should end.

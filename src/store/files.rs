@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
-use lsm_tree::config::{BlockSizePolicy, PinningPolicy};
+use lsm_tree::config::{
+    BlockSizePolicy, BloomConstructionPolicy, FilterPolicy, FilterPolicyEntry, PinningPolicy,
+};
 use lsm_tree::file::{CURRENT_VERSION_FILE, TABLES_FOLDER, rewrite_atomic};
 use lsm_tree::{
     AbstractTree, AnyTree, Cache, Config, DescriptorTable, SequenceNumberCounter, Table,
@@ -19,7 +21,7 @@ use rustix::fs::Advice;
 use super::error::StorageError;
 use super::integrity;
 use super::limits::{
-    BLOCK_BYTES, DESCRIPTORS, POLL_INTERVAL, PREFETCH_BYTES_MAX, PREFETCH_ONE_IN,
+    BLOCK_BYTES, DESCRIPTORS, FILTER_BITS, POLL_INTERVAL, PREFETCH_BYTES_MAX, PREFETCH_ONE_IN,
     TREE_DESCRIPTORS_MIN, WAIT_MAX,
 };
 use super::options::Options;
@@ -118,10 +120,13 @@ pub(super) fn open(
         .map_err(|error| StorageError::of(path, error))?;
     let seqno = SequenceNumberCounter::default();
     let descriptors = (DESCRIPTORS / options.trees).max(TREE_DESCRIPTORS_MIN);
+    let filters =
+        FILTER_BITS.map(BloomConstructionPolicy::BitsPerKey).map(FilterPolicyEntry::Bloom);
     // Below level 0, indexes and filters are only cached, so memory does not grow with the data.
     let tree = Config::new(path, seqno.clone(), SequenceNumberCounter::default())
         .use_cache(Arc::new(Cache::with_capacity_bytes(options.block_cache_bytes())))
         .data_block_size_policy(BlockSizePolicy::all(BLOCK_BYTES))
+        .filter_policy(FilterPolicy::new(filters))
         .use_descriptor_table(Some(Arc::new(DescriptorTable::new(descriptors as usize))))
         .index_block_pinning_policy(PinningPolicy::new([true, false]))
         .filter_block_pinning_policy(PinningPolicy::new([true, false]))

@@ -89,6 +89,7 @@ struct Survey {
     /// Whether writers were busy, so that a little garbage did not matter.
     is_rough: bool,
     ended: Instant,
+    /// The time that it took, without its rests.
     took: Duration,
     /// The count of flushed writes at which much may have changed.
     stale_at: u64,
@@ -106,9 +107,11 @@ impl Collector {
         })
     }
 
-    pub fn survey(&mut self, tree: &Tree, urgency: Urgency) {
+    /// Calls `rest` after each table with the time that it took.
+    pub fn survey(&mut self, tree: &Tree, urgency: Urgency, mut rest: impl FnMut(Duration)) {
         let is_rough = urgency == Urgency::Busy;
-        let (began, writes, all) = (Instant::now(), tree.state().flushed_writes, tree.tables());
+        let mut took = Duration::ZERO;
+        let (writes, all) = (tree.state().flushed_writes, tree.tables());
         let (version, items) = (all.version, all.iter().map(|it| it.metadata.item_count));
         let stale_at = writes + items.sum::<u64>() / 4;
         let places = Vec::from_iter(all.iter().map(|table| (table.id(), tables::span(table))));
@@ -116,19 +119,16 @@ impl Collector {
         drop(all);
         *self = Self::default();
         for (id, range) in places.into_iter().take_while(|_| tree.is_running()) {
-            let near = tree.tables().select(&range, |_| true);
+            let (began, near) = (Instant::now(), tree.tables().select(&range, |_| true));
             if let Some(table) = near.iter().find(|table| table.id() == id) {
                 // Damage is left to the reads, so that it does not stop shards that can do without the table.
                 self.garbage.insert(id, survey::garbage_bytes(table, &near, is_rough).unwrap_or(0));
             }
+            drop(near);
+            took += began.elapsed();
+            rest(began.elapsed());
         }
-        self.last = Some(Survey {
-            version,
-            is_rough,
-            ended: Instant::now(),
-            took: began.elapsed(),
-            stale_at,
-        });
+        self.last = Some(Survey { version, is_rough, ended: Instant::now(), took, stale_at });
     }
 
     /// Frees some of the known garbage. Returns false if none can be freed, or is worth it.

@@ -22,6 +22,9 @@ pub const TRANSACTION_BYTES_MAX: usize = 8 << 20;
 /// headers of its allocations. It decides which entries are refused, so it must never change.
 pub const WRITE_OVERHEAD_BYTES: usize = 128;
 
+/// The same in a buffer that has not been read yet. Its first read builds a map with full nodes.
+pub(super) const UNREAD_WRITE_OVERHEAD_BYTES: usize = 64;
+
 /// Default memory budget of a node's store, in MiB, with up to four cores.
 pub const MEMORY_MIB: u64 = 128;
 
@@ -40,6 +43,10 @@ pub(super) const CACHED_PAIR_OVERHEAD_BYTES: usize = 160;
 /// Size of the blocks of a table. Smaller ones are barely faster to read, and their indexes fill the
 /// cache.
 pub(super) const BLOCK_BYTES: u32 = 8 << 10;
+
+/// Bits for each key in the filters of level 0, and of the other levels. A get consults every run of
+/// level 0, and reads a block in vain from about one in 800 of them, instead of one in 120.
+pub(super) const FILTER_BITS: [f32; 2] = [14.0, 10.0];
 
 /// Number of tables that the trees of a node keep open together.
 pub(super) const DESCRIPTORS: u64 = 256;
@@ -201,6 +208,13 @@ pub(super) const ROUGH_SAMPLE_BLOCKS: u64 = 6;
 
 /// Number of items in each such block that are looked up in the other tables.
 pub(super) const SAMPLE_ITEMS: usize = 16;
+
+/// Length of a survey's rest after each table, relative to its time for that table, while the tree is
+/// mostly read and the disk has room.
+pub(super) const SURVEY_REST_FACTOR: u32 = 8;
+
+/// Longest such rest.
+pub(super) const SURVEY_REST_MAX: Duration = Duration::from_secs(1);
 
 /// Most tables that are read to free one range, while flushes wait.
 pub(super) const EVACUATED_TABLES_MAX: u64 = 8;

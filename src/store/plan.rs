@@ -83,7 +83,7 @@ impl Plan {
         self.is_mostly_read() && !self.is_level_0_due()
     }
 
-    fn is_mostly_read(&self) -> bool {
+    pub fn is_mostly_read(&self) -> bool {
         self.has_reads && self.has_few_writes
     }
 

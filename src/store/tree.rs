@@ -22,7 +22,7 @@ use lsm_tree::{
     AbstractTree, AnyTree, InternalValue, SeqNo, SequenceNumberCounter, Slice, ValueType,
 };
 
-use super::buffer::{self, Buffers, Item, Writes};
+use super::buffer::{Buffers, Item, Writes};
 use super::error::{StorageError, lack_of_descriptors};
 use super::files;
 use super::keys::in_tree;
@@ -334,8 +334,7 @@ impl Tree {
         buffers: &Arc<Buffers>,
         writes: Writes,
     ) -> Result<u64, StorageError> {
-        let costs = writes.iter().map(|(key, value)| buffer::cost(key, value.as_deref()));
-        let bytes: usize = costs.sum();
+        let bytes = buffers.charge(&writes);
         let pause = self.state().pace(bytes);
         thread::sleep(pause);
         let has_room = |state: &State| !self.is_full(state) && !state.is_level_0_full();

@@ -33,16 +33,28 @@ struct Parts {
     sorted: Arc<Writes>,
     /// The later commits, from the oldest.
     packed: Vec<ByteView>,
+    /// The number of writes before the first read.
+    early_writes: usize,
 }
 
 impl WriteBuffer {
     pub fn add(&self, writes: &Writes) {
-        self.lock().packed.push(pack(writes));
+        let parts = &mut *self.lock();
+        parts.packed.push(pack(writes));
+        if parts.sorted.is_empty() {
+            parts.early_writes += writes.len();
+        }
+    }
+
+    /// Returns and resets the number of writes before the first read, or `None` until that read.
+    pub fn take_early_writes(&self) -> Option<usize> {
+        let parts = &mut *self.lock();
+        (!parts.sorted.is_empty()).then(|| mem::take(&mut parts.early_writes))
     }
 
     /// Returns the newest write of each key.
     pub fn sorted(&self) -> Arc<Writes> {
-        let Parts { sorted, packed } = &mut *self.lock();
+        let Parts { sorted, packed, .. } = &mut *self.lock();
         if !packed.is_empty() && sorted.is_empty() {
             *sorted = Arc::new(Writes::from_iter(newest(packed.drain(..))));
         } else if !packed.is_empty() {
@@ -54,7 +66,7 @@ impl WriteBuffer {
 
     /// Like [`sorted`](Self::sorted), but builds no map for a buffer that was never read.
     pub fn items(&self) -> Vec<Item> {
-        let Parts { sorted, packed } = self.lock().clone();
+        let Parts { sorted, packed, .. } = self.lock().clone();
         if sorted.is_empty() {
             return newest(packed.into_iter());
         }

@@ -27,7 +27,7 @@ fn flush(shard: &Shard, numbers: impl Iterator<Item = u32>, value: Option<&[u8]>
 fn collect_all(tree: &Database, urgency: Urgency) {
     let (mut collector, mut surveyed) = (Collector::default(), None);
     while surveyed.replace(tree.tables().version) != surveyed {
-        collector.survey(tree, urgency);
+        collector.survey(tree, urgency, drop);
         while collector.collect(tree, urgency).unwrap() {
             while balance(tree).unwrap() == Step::Taken {}
         }
@@ -189,7 +189,7 @@ fn scans_merge_a_large_level_0_into_the_next_level() {
 fn a_rough_survey_is_repeated_once_the_writers_are_quiet() {
     let dir = tempfile::tempdir().unwrap();
     let (shard, mut collector) = (shard(dir.path(), TINY), Collector::default());
-    collector.survey(&shard.database, Urgency::Busy);
+    collector.survey(&shard.database, Urgency::Busy, drop);
     let began = Instant::now();
     while !collector.is_survey_due(&shard.database, Urgency::Quiet) {
         assert!(began.elapsed() < WAIT_MAX);
