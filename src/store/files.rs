@@ -1,6 +1,5 @@
 //! Locks and opens the files of the tree.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::num::NonZeroU64;
@@ -13,13 +12,11 @@ use lsm_tree::config::{
     BlockSizePolicy, BloomConstructionPolicy, FilterPolicy, FilterPolicyEntry, PinningPolicy,
 };
 use lsm_tree::file::{CURRENT_VERSION_FILE, TABLES_FOLDER, rewrite_atomic};
-use lsm_tree::{
-    AbstractTree, AnyTree, Cache, Config, DescriptorTable, SequenceNumberCounter, Table,
-};
+use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, SequenceNumberCounter};
 use rustix::fs::Advice;
 
 use super::error::StorageError;
-use super::integrity;
+use super::integrity::{self, CHECKSUM_TYPE, Listed};
 use super::limits::{
     BLOCK_BYTES, DESCRIPTORS, FILTER_BITS, POLL_INTERVAL, PREFETCH_BYTES_MAX, PREFETCH_ONE_IN,
     TREE_DESCRIPTORS_MIN, WAIT_MAX,
@@ -61,12 +58,10 @@ pub(super) fn names_version(path: &Path, version: u64) -> io::Result<bool> {
 
 /// Makes the tree in `path` open with the stored list of these `tables`, durably.
 pub(super) fn name_version(path: &Path, tables: &Tables) -> io::Result<()> {
-    const CHECKSUM_TYPE: u8 = 0;
     let version = tables.version;
     let list = fs::read(path.join(format!("v{version}")))?;
     // The new checksum would hide any damage to the list.
-    let ids = BTreeSet::from_iter(tables.iter().map(Table::id));
-    if integrity::decode_list(&list).map(BTreeSet::from_iter) != Some(ids) {
+    if integrity::decode_list(&list) != Some(tables.iter().map(Listed::of).collect()) {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "its list of tables is corrupt"));
     }
     let checksum = integrity::checksum_of(&list)?;

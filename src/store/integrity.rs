@@ -7,10 +7,14 @@ use std::path::Path;
 
 use bytes::{Buf, TryGetError};
 use coracle_wal::is_unreadable;
+use lsm_tree::Table;
 use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::file::{CURRENT_VERSION_FILE, TABLES_FOLDER};
 
 use super::error::StorageError;
+
+/// The only type of checksum that `lsm-tree` has.
+pub(super) const CHECKSUM_TYPE: u8 = 0;
 
 /// Fails unless the tree in `path` is safe to open. Ignores the unlisted tables that a crash leaves.
 pub(super) fn check(path: &Path) -> Result<(), StorageError> {
@@ -54,7 +58,7 @@ fn listed_tables(path: &Path) -> io::Result<Option<Vec<u64>>> {
         return Ok(None);
     }
     // An intact list in another format is not damage. Opening the tree refuses it.
-    Ok(Some(decode_list(&list).unwrap_or_default()))
+    Ok(Some(decode_list(&list).into_iter().flatten().map(|table| table.id).collect()))
 }
 
 pub(super) fn checksum_of(list: &[u8]) -> io::Result<[u8; 16]> {
@@ -63,21 +67,41 @@ pub(super) fn checksum_of(list: &[u8]) -> io::Result<[u8; 16]> {
     Ok(hasher.checksum().into_u128().to_le_bytes())
 }
 
-pub(super) fn decode_list(list: &[u8]) -> Option<Vec<u64>> {
+/// An entry in the list of tables.
+#[derive(PartialEq, Eq)]
+pub(super) struct Listed {
+    id: u64,
+    checksum_type: u8,
+    checksum: u128,
+    /// Added to the sequence number of each item.
+    seqno: u64,
+}
+
+impl Listed {
+    pub fn of(table: &Table) -> Self {
+        let (checksum, seqno) = (table.checksum().into_u128(), table.global_seqno());
+        Self { id: table.id(), checksum_type: CHECKSUM_TYPE, checksum, seqno }
+    }
+}
+
+pub(super) fn decode_list(list: &[u8]) -> Option<Vec<Listed>> {
     let archive = sfa::Reader::from_reader(&mut io::Cursor::new(list)).ok()?;
     let section = |name: &[u8]| list.get(archive.toc().section(name)?.pos() as usize..);
     section(b"format_version").filter(|version| version.starts_with(&[3]))?;
     decode_levels(section(b"tables")?).ok()
 }
 
-pub(super) fn decode_levels(mut bytes: &[u8]) -> Result<Vec<u64>, TryGetError> {
+pub(super) fn decode_levels(mut bytes: &[u8]) -> Result<Vec<Listed>, TryGetError> {
     let mut tables = Vec::new();
     for _level in 0..bytes.try_get_u8()? {
         for _run in 0..bytes.try_get_u8()? {
             for _table in 0..bytes.try_get_u32_le()? {
-                tables.push(bytes.try_get_u64_le()?);
-                // The type of its checksum, the checksum, and a sequence number.
-                bytes.try_copy_to_slice(&mut [0; 1 + 16 + 8])?;
+                tables.push(Listed {
+                    id: bytes.try_get_u64_le()?,
+                    checksum_type: bytes.try_get_u8()?,
+                    checksum: bytes.try_get_u128_le()?,
+                    seqno: bytes.try_get_u64_le()?,
+                });
             }
         }
     }
