@@ -89,13 +89,7 @@ impl<K: HasEvents> Shard<K> {
     /// Gives the shard a retention of its own. With `None`, it returns to
     /// [that of its kind](crate::Kind::retention). The call is not retried if its outcome is unknown.
     pub fn set_retention(&self, retention: impl Into<Option<Retention>>) -> Call<(), ErrorOf<K>> {
-        self.change_retention(retention.into())
-    }
-}
-
-impl<K: Protocol> Shard<K> {
-    pub(crate) fn change_retention(&self, retention: Option<Retention>) -> Call<(), ErrorOf<K>> {
-        converted(self.feed().set_retention(retention))
+        converted(self.feed().set_retention(retention.into()))
     }
 
     fn feed(&self) -> Feed {

@@ -385,6 +385,16 @@ macro_rules! common_calls {
             super::watch::resume(&self.target(), position)
         }
 
+        /// Sets which changes each shard keeps for watches. With `None`, it returns to the
+        /// [retention of its kind](crate::Kind::retention). Await the call, and repeat it after an
+        /// error, because only some shards may have the new setting.
+        pub fn keep_changes(
+            &self,
+            retention: impl Into<Option<crate::Retention>>,
+        ) -> Call<(), $error> {
+            super::watch::keep_changes(&self.target(), retention.into())
+        }
+
         /// Stops recording changes. The watches of **all** clients end with the error `Gone`.
         pub fn stop_watches(&self) -> Call<(), $error> {
             self.target().stop_watches()

@@ -11,7 +11,7 @@ use super::keys::KeyRange;
 use super::placement::Placement;
 use super::scan::Scan;
 use crate::call::Call;
-use crate::{Client, Consistency, Retention, ShardId};
+use crate::{Client, Consistency, ShardId};
 
 /// Spreads keys over the fixed shards, which must all be [stores](super::Store::new), by their hash
 /// or [by range](Self::create_ranged). It works from any process, thread or async runtime, finds the
@@ -76,13 +76,6 @@ impl StoreClient {
     }
 
     common_calls!(Error);
-
-    /// Sets which changes each shard keeps for watches. With `None`, they return to the
-    /// [retention of their kind](crate::Kind::retention). Await the call, and repeat it after an error,
-    /// because only some shards may have the new setting.
-    pub fn keep_changes(&self, retention: impl Into<Option<Retention>>) -> Pending<()> {
-        super::watch::keep_changes(&self.target(), retention.into())
-    }
 
     /// Like [`scan`](Self::scan), but reads only one shard. Use it for keys with the same `{tag}`.
     pub fn scan_shard(

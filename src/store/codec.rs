@@ -140,6 +140,7 @@ pub(super) fn has_extended(payload: &[u8]) -> bool {
 #[derive(Debug)]
 pub(super) enum Control<'a> {
     DeleteRange(KeyRange),
+    /// With an empty range, it only checks that the shard can be watched.
     Watch(KeyRange),
     StopWatches,
     /// Gives the shard its range. The first shard also gets a field for each of the store's boundaries.

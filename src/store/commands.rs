@@ -133,6 +133,8 @@ fn run_control(
     match control {
         Control::DeleteRange(range) => delete_range(&range, keys, reply)?,
         Control::Place(range, boundaries) => place(range, boundaries, keys)?,
+        Control::Watch(_) if !crate::effects::takes_events() => return Err(Refusal::NoFeed.into()),
+        Control::Watch(range) if range.is_empty() => {}
         Control::Watch(range) => {
             keys.start_revisions(entry)?;
             let watched = changes::with_range(&keys.metadata().watched, range);

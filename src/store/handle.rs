@@ -9,7 +9,6 @@ use super::codec::{NO, Query};
 use super::error::{self, Refusal};
 use super::placement::Placement;
 use super::{KeyRange, Store, WriteBatch};
-use crate::Retention;
 use crate::call::Call;
 use crate::handle::{Error, Protocol, Shard};
 use crate::{Client, ClientError, Consistency, ShardId};
@@ -31,15 +30,6 @@ impl Shard<Store> {
     }
 
     common_calls!(Error<Refusal>);
-
-    /// Sets which changes the shard keeps for watches. With `None`, it returns to the
-    /// [retention of its kind](crate::Kind::retention). The call is not retried if its outcome is unknown.
-    pub fn keep_changes(
-        &self,
-        retention: impl Into<Option<Retention>>,
-    ) -> Call<(), Error<Refusal>> {
-        self.change_retention(retention.into())
-    }
 
     fn target(&self) -> Target<'_> {
         let placement = Cow::Owned(Placement::One(self.id()));

@@ -96,11 +96,17 @@ async fn follow<E>(
 }
 
 /// Sets the retention of each shard's changes.
-pub(super) fn keep_changes(target: &Target<'_>, retention: Option<Retention>) -> Call<(), Error> {
+pub(super) fn keep_changes<E: CallError>(
+    target: &Target<'_>,
+    retention: Option<Retention>,
+) -> Call<(), E> {
     let client = target.client.clone();
     let set = in_turns(target.placement.shards_of(&client, &KeyRange::all()), move |shard| {
         let handle = client.shard::<Bytes>(shard);
+        // Inside a log, the feed holds the commands, which must not be dropped.
+        let has_changes = control(&client, shard, &Control::Watch(KeyRange::all().before([])));
         call(async move {
+            has_changes.await?;
             let set = async { handle.await?.set_retention(retention).await };
             set.await.map_err(|error| of_feed(shard, error))
         })

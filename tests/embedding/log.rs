@@ -378,7 +378,7 @@ fn a_shard_without_a_log_says_so_and_gets_no_request() {
 #[cfg(feature = "store")]
 #[test]
 fn the_commands_of_a_store_can_be_followed_across_a_restart() {
-    use coracle::store::{Store, StoreClient};
+    use coracle::store::{Refusal, Store, StoreClient};
     let program = serving(Log::around(Store::new().memory_mib(4)));
     let mut cluster = started(1, &program);
     let client = cluster.client();
@@ -387,6 +387,8 @@ fn the_commands_of_a_store_can_be_followed_across_a_restart() {
     store.put("key", "old").wait().unwrap();
     cluster.node(0).snapshot(shard).wait().unwrap();
     store.put("key", "new").wait().unwrap();
+    let shortened = store.keep_changes(Retention::new().max_bytes(1 << 20)).wait();
+    assert_eq!(shortened, Err(Refusal::NoFeed.into()));
     cluster.stop(0);
     cluster.start(0, &program);
     let entries = take(&mut client.log().follow(shard, Start::First).wait().unwrap(), 2);

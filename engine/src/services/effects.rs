@@ -165,11 +165,18 @@ pub fn emit(event: impl Into<Vec<u8>>) -> Result<(), EffectError> {
     emit_large(event)
 }
 
+/// Returns false if [`emit`] fails with [`EffectError::NoFeed`].
+#[doc(hidden)]
+#[must_use]
+pub fn takes_events() -> bool {
+    STATE.get().takes_events
+}
+
 /// Like [`emit`], but the event may be as large as a record of a log.
 #[doc(hidden)]
 pub fn emit_large(event: Vec<u8>) -> Result<(), EffectError> {
     EffectError::check_size("an event", event.len(), PAYLOAD_BYTES_MAX)?;
-    if !STATE.get().takes_events {
+    if !takes_events() {
         return Err(EffectError::NoFeed);
     }
     STATE.set(State { is_lent: true, ..STATE.get() });
