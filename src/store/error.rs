@@ -116,7 +116,9 @@ pub enum Refusal {
     )]
     AlreadyPlaced,
     /// The shard is inside a log, whose feed cannot hold changes for a watch.
-    #[error("a store inside a `Log` cannot be watched; follow the log instead")]
+    #[error(
+        "a store inside a `Log` keeps no changes for watches; use the log's `follow` and `set_retention` instead"
+    )]
     NoFeed,
     /// The shard's own logic has left no room for the timer that expires keys.
     #[error(

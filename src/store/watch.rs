@@ -10,14 +10,14 @@ use bytes::{Buf, BufMut, Bytes};
 use futures_util::stream::{BoxStream, SelectAll};
 use futures_util::{Stream, StreamExt};
 
-use super::calls::{CallError, Target, call, control, in_turns};
+use super::calls::{CallError, Target, call, control, in_turns, query};
 use super::changes::{Change, Event};
-use super::codec::{self, Control, VERSION};
+use super::codec::{self, Control, Query, VERSION};
 use super::error::{Error, Refusal};
 use super::keys::KeyRange;
 use crate::call::Call;
 use crate::logs::HistoryId;
-use crate::{Client, Consistency, FeedPosition, Retention, ShardId, handle};
+use crate::{Client, Consistency, FeedPosition, Layer, Retention, ShardId, handle};
 
 /// An item of a feed, with the number of its shard.
 type Received = (u32, Result<handle::Event<Bytes>, handle::Error>);
@@ -103,10 +103,16 @@ pub(super) fn keep_changes<E: CallError>(
     let client = target.client.clone();
     let set = in_turns(target.placement.shards_of(&client, &KeyRange::all()), move |shard| {
         let handle = client.shard::<Bytes>(shard);
-        // Inside a log, the feed holds the commands, which must not be dropped.
-        let has_changes = control(&client, shard, &Control::Watch(KeyRange::all().before([])));
+        let layers = client.layers(ShardId(shard));
+        // A full feed would refuse a command.
+        let is_store =
+            query(&client, ShardId(shard), &Query::Boundaries, Consistency::Linearizable);
         call(async move {
-            has_changes.await?;
+            codec::decode_reply(is_store.await?)?;
+            // Inside a log, the feed holds the commands, which must not be dropped.
+            if layers.await?.is_some_and(|it| it.contains(&Layer::Log)) {
+                return Err(Refusal::NoFeed.into());
+            }
             let set = async { handle.await?.set_retention(retention).await };
             set.await.map_err(|error| of_feed(shard, error))
         })

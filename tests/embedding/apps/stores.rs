@@ -130,6 +130,18 @@ fn a_client_sets_the_retention_of_changes_in_all_shards() {
 }
 
 #[test]
+fn a_store_that_is_full_of_changes_accepts_a_higher_limit() {
+    let (_cluster, store) = start(Store::new(), 1);
+    drop(store.watch(KeyRange::all()).wait().unwrap());
+    let small = Retention::new().max_bytes(50_000).when_full(coracle::logs::WhenFull::Refuse);
+    store.keep_changes(small).wait().unwrap();
+    let put = || store.put("key", [0; 20_000]).wait();
+    assert_eq!((0..9).find_map(|_| put().err()), Some(coracle::ClientError::LogFull.into()));
+    store.keep_changes(None).wait().unwrap();
+    put().unwrap();
+}
+
+#[test]
 fn a_store_inside_a_log_refuses_a_watch() {
     let (_cluster, store) = start(Log::around(Store::new()), 1);
     assert_eq!(store.watch(KeyRange::all()).wait().err(), Some(Refusal::NoFeed.into()));
