@@ -298,8 +298,8 @@ pub const TLS_RECEIVE_BYTES_MIN: usize = 4 << 10;
 pub const WORKERS_MAX: usize = 16;
 
 /// Amount by which such a thread raises its nice value, so that a core that shares its CPU runs
-/// first. A larger amount would starve the state machines on a busy host.
-pub(crate) const WORKER_NICENESS: i32 = 5;
+/// first. With a larger amount, a busy host runs the core for every few results, which costs throughput.
+pub(crate) const WORKER_NICENESS: i32 = 2;
 
 /// Maximum calls of a client that create, delete or look up shards at once. Others wait.
 pub(crate) const CLIENT_CATALOG_CALLS_MAX: usize = 256;
