@@ -15,8 +15,8 @@ use super::error::StorageError;
 use super::garbage::{Collector, Urgency};
 use super::levels::{self, Step};
 use super::limits::{
-    COMPACTION_DELAY, COMPACTION_REST_FACTOR, COMPACTION_THREADS, GENERATION_AGE_MAX,
-    POLL_INTERVAL, SURVEY_REST_FACTOR, SURVEY_REST_MAX,
+    COMPACTION_DELAY, COMPACTION_REST_FACTOR, COMPACTION_THREADS, FREEING_REST_FACTOR,
+    GENERATION_AGE_MAX, POLL_INTERVAL, SURVEY_REST_FACTOR, SURVEY_REST_MAX,
 };
 use super::options::Options;
 use super::tree::{State, Totals, Tree};
@@ -38,6 +38,7 @@ impl Database {
         bulk::finish_placing(&database).map_err(|error| database.error(error))?;
         database.spawn("store-flush", flush)?;
         database.spawn("store-collect", collect)?;
+        database.spawn("store-remove", remove)?;
         for _ in 0..COMPACTION_THREADS {
             database.spawn("store-compact", compact)?;
         }
@@ -184,6 +185,20 @@ fn compact(tree: &Tree) -> lsm_tree::Result<()> {
     Ok(())
 }
 
+/// Frees the space of obsolete tables: gradually, unless it is needed.
+fn remove(tree: &Tree) -> lsm_tree::Result<()> {
+    let rest = |took: Duration| {
+        tree.has_ample_room().unwrap_or(false)
+            && sleep(tree, (took * FREEING_REST_FACTOR).min(POLL_INTERVAL))
+    };
+    tree.obsolete.keep_during(|| {
+        while sleep(tree, POLL_INTERVAL) {
+            tree.obsolete.remove_in_parts(rest);
+        }
+    });
+    Ok(())
+}
+
 /// Looks for garbage, and frees it.
 fn collect(tree: &Tree) -> lsm_tree::Result<()> {
     let (mut collector, mut pause) = (Collector::default(), COMPACTION_DELAY);
@@ -204,7 +219,8 @@ fn collect(tree: &Tree) -> lsm_tree::Result<()> {
 
 /// Rests after a part of a survey that `took` this long, unless writers may need the space.
 fn yield_to_reads(tree: &Tree, took: Duration) {
-    if Urgency::of(tree).is_ok_and(|it| it != Urgency::Tight) {
+    let is_mostly_read = tree.plan(&tree.state()).is_mostly_read();
+    if is_mostly_read && Urgency::of(tree).is_ok_and(|it| it != Urgency::Tight) {
         let rest = (took * SURVEY_REST_FACTOR).min(SURVEY_REST_MAX);
         sleep_unless(tree, rest, |state| !tree.plan(state).is_mostly_read());
     }

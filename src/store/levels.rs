@@ -6,8 +6,7 @@ use lsm_tree::compaction::{CompactionStrategy, Leveled, PullDown};
 use lsm_tree::{AbstractTree, SeqNo};
 
 use super::limits::{
-    AMPLE_ROOM_FACTOR, LEVEL_0_RUNS_WHILE_LOADING, LEVEL_0_TABLES, LEVEL_RATIO_MAX,
-    SQUEEZED_TABLE_DIVISORS,
+    LEVEL_0_RUNS_WHILE_LOADING, LEVEL_0_TABLES, LEVEL_RATIO_MAX, SQUEEZED_TABLE_DIVISORS,
 };
 use super::tables::{self, LAST_LEVEL, Tables};
 use super::tree::Tree;
@@ -25,7 +24,7 @@ pub(super) enum Step {
 
 /// Takes one step that brings the levels closer to their usual sizes.
 pub(super) fn balance(tree: &Tree) -> lsm_tree::Result<Step> {
-    let has_ample_room = tree.free_bytes()? >= AMPLE_ROOM_FACTOR * tree.tight_bytes();
+    let has_ample_room = tree.has_ample_room()?;
     tree.state().has_ample_room = has_ample_room;
     let plan = tree.plan(&tree.state());
     if (plan.empties_level_0_early() || plan.joins_level_0()) && merge_runs(tree)? == Step::Taken {

@@ -119,6 +119,15 @@ pub(super) const WRITE_BACK_TABLES: u64 = 6;
 /// A compaction measures one in this many items to tell when it has written such a part.
 pub(super) const WRITE_BACK_SAMPLE_ONE_IN: usize = 7;
 
+/// Size of the parts in which an obsolete table is freed. A write of the log may wait for one.
+pub(super) const FREED_PART_BYTES: u64 = 1 << 20;
+
+/// Length of the rest after each such part, relative to the time that it took.
+pub(super) const FREEING_REST_FACTOR: u32 = 2;
+
+/// Number of tables that may wait for that, which covers the largest usual compaction.
+pub(super) const OBSOLETE_TABLES_MAX: usize = 64;
+
 /// Number of compaction threads. With two, a long compaction does not keep level 0 waiting.
 pub(super) const COMPACTION_THREADS: usize = 2;
 

@@ -93,6 +93,7 @@ mod logic;
 mod machine;
 mod metadata;
 mod migration;
+mod obsolete;
 mod options;
 mod placement;
 mod plan;

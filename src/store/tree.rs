@@ -7,7 +7,7 @@
 //! Only one job at a time uses a shard's keys. Reads therefore always want the newest version of a
 //! key, and older versions can be dropped at once.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
@@ -19,7 +19,7 @@ use std::{io, mem, thread};
 use arc_swap::{ArcSwap, Guard};
 use coracle_engine::durable::FeedSync;
 use lsm_tree::{
-    AbstractTree, AnyTree, InternalValue, SeqNo, SequenceNumberCounter, Slice, ValueType,
+    AbstractTree, AnyTree, InternalValue, SeqNo, SequenceNumberCounter, Slice, Table, ValueType,
 };
 
 use super::buffer::{Buffers, Item, Writes};
@@ -27,11 +27,12 @@ use super::error::{StorageError, lack_of_descriptors};
 use super::files;
 use super::keys::in_tree;
 use super::limits::{
-    COMPACTION_GENERATIONS, GENERATION_AGE_MAX, IDLE_TIME, LEVEL_0_RUNS_AT_START, LEVEL_0_RUNS_MAX,
-    LEVEL_0_RUNS_WHILE_LOADING, LEVEL_0_RUNS_WITHOUT_ROOM, LOOKUP_COST_BYTES, POLL_INTERVAL,
-    ROOM_MARGIN_BYTES, SEEK_COST_BYTES, SLOW_BYTES_PER_SECOND, SLOW_RUNS, SLOW_WAIT_MAX,
-    TABLE_BYTES_MAX, TIGHT_DISK_BYTES,
+    AMPLE_ROOM_FACTOR, COMPACTION_GENERATIONS, GENERATION_AGE_MAX, IDLE_TIME,
+    LEVEL_0_RUNS_AT_START, LEVEL_0_RUNS_MAX, LEVEL_0_RUNS_WHILE_LOADING, LEVEL_0_RUNS_WITHOUT_ROOM,
+    LOOKUP_COST_BYTES, POLL_INTERVAL, ROOM_MARGIN_BYTES, SEEK_COST_BYTES, SLOW_BYTES_PER_SECOND,
+    SLOW_RUNS, SLOW_WAIT_MAX, TABLE_BYTES_MAX, TIGHT_DISK_BYTES,
 };
+use super::obsolete::Obsolete;
 use super::options::Options;
 use super::plan::Plan;
 use super::reads::Reads;
@@ -61,6 +62,7 @@ pub(super) struct Tree {
     pub loaders: Arc<()>,
     pub values: ValueCache,
     pub write_back: WriteBack,
+    pub obsolete: Obsolete,
     seqno: SequenceNumberCounter,
     /// The tables that reads use.
     tables: ArcSwap<Tables>,
@@ -235,6 +237,7 @@ impl Tree {
             loaders: Arc::default(),
             values: ValueCache::new(options.value_cache_bytes()),
             write_back,
+            obsolete: Obsolete::default(),
             seqno,
             tables: ArcSwap::default(),
             reads: Reads::new(),
@@ -401,8 +404,10 @@ impl Tree {
         (self.options.free_bytes)(&self.path)
     }
 
+    /// Removes the obsolete tables if their space is needed.
     pub fn has_room(&self, bytes: u64) -> io::Result<bool> {
-        Ok(self.free_bytes()? >= bytes + ROOM_MARGIN_BYTES)
+        let fits = || self.free_bytes().map(|free| free >= bytes + ROOM_MARGIN_BYTES);
+        Ok(fits()? || self.obsolete.remove_now() && fits()?)
     }
 
     /// Returns true if a running compaction of the node is going to give its room back.
@@ -454,6 +459,10 @@ impl Tree {
     /// Returns the free space below which the disk counts as nearly full.
     pub fn tight_bytes(&self) -> u64 {
         2 * self.disk_use().reserve_bytes * self.options.trees + TIGHT_DISK_BYTES
+    }
+
+    pub fn has_ample_room(&self) -> io::Result<bool> {
+        Ok(self.free_bytes()? >= AMPLE_ROOM_FACTOR * self.tight_bytes())
     }
 
     pub fn is_running(&self) -> bool {
@@ -562,7 +571,14 @@ impl Tree {
             sizes.remove(&table.id());
         }
         let (runs, bytes) = (current.level_0_runs(), current.bytes());
+        let listed: HashSet<_> = current.iter().map(Table::id).collect();
         let previous = self.tables.swap(current);
+        if self.state().has_ample_room {
+            let is_unused = |id| !listed.contains(&id) && !sizes.contains_key(&id);
+            let unused = previous.iter().filter(|table| is_unused(table.id()));
+            self.obsolete
+                .add(unused.map(|it| (it.clone(), self.count_unlisted(tables::bytes(it)))));
+        }
         self.update(|state| {
             if runs < mem::replace(&mut state.level_0_runs, runs) {
                 state.level_0_runs_max = LEVEL_0_RUNS_MAX;

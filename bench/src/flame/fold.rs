@@ -23,6 +23,7 @@ const NODE_THREADS: &[&str] = &[
     "store-compact",
     "store-flush",
     "store-load",
+    "store-remove",
 ];
 
 /// Functions of libc and the compiler that start a thread or catch a panic.
