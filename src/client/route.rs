@@ -288,6 +288,8 @@ impl<E: ClientEnv> Route<E> {
             match self.review(target, node, response, false)? {
                 Some(AnyResponse::Basic(Response::Answer(reply))) => return Ok(reply),
                 Some(_) => return Err(ClientError::Unavailable(MISMATCH.into())),
+                // An older node refuses every sequel, and another one lacks the reads before it.
+                None if read.skipped_reads > 0 => return Err(self.unavailable()),
                 None => backoff.pause(self.env(), deadline).await,
             }
         }

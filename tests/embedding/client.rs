@@ -175,6 +175,8 @@ enum Formats {
     Rounds,
     /// As before, and its shard keeps a log.
     Log,
+    /// As before, and the script also answers queries and reads. Sequels are reported and refused.
+    PlainReads,
 }
 
 /// Starts the fake node for [`scripted_as`].
@@ -211,6 +213,15 @@ fn scripted_node(
                             let Some(response) = response else { continue 'accept };
                             AnyResponse::Basic(response)
                         }
+                        AnyRequest::ReadLog(_, read) if read.last() > Some(&1) => {
+                            drop(seen.send(read));
+                            AnyResponse::Basic(failed(Cause::Overloaded).unwrap())
+                        }
+                        AnyRequest::ReadLog(..) | AnyRequest::Basic(Request::Query(..))
+                            if formats == Formats::PlainReads =>
+                        {
+                            AnyResponse::Basic(script.next().flatten().unwrap())
+                        }
                         AnyRequest::IsUpgraded if formats != Formats::Plain => {
                             AnyResponse::upgraded(true)
                         }
@@ -220,7 +231,7 @@ fn scripted_node(
                             AnyResponse::HAS_ROUNDS
                         }
                         AnyRequest::Basic(Request::Describe)
-                            if id != 0 && formats == Formats::Log =>
+                            if id != 0 && matches!(formats, Formats::Log | Formats::PlainReads) =>
                         {
                             let layers =
                                 LayerMap::new([(0..=0, vec![Layer::Sessions, Layer::Log])]);
@@ -249,6 +260,31 @@ fn a_plain_proposal_is_repeated_only_after_refusals() {
     let error = client.propose(SHARD, "x").wait().unwrap_err();
     assert!(error.outcome_is_unknown() && !error.is_retryable(), "{error}");
     assert_eq!(payloads.try_iter().count(), 3);
+}
+
+#[test]
+fn a_follower_does_not_repeat_the_sequels_that_an_older_node_refuses() {
+    let located = [1_u64; 3].map(u64::to_le_bytes).concat();
+    let record = |index: u64| {
+        let command = vec![7; 1 << 20];
+        [&[0; 4][..], &(command.len() as u32).to_le_bytes(), &index.to_le_bytes(), &command]
+            .concat()
+    };
+    let script = [located].into_iter().chain((1..).map(record));
+    let identity = |_| ClusterIdentity::founded(ClusterUuid::from_random(1));
+    let answers = script.map(|answer| Some(Response::Answer(answer.into())));
+    let (address, sequels) = scripted_node(answers, identity, Formats::PlainReads);
+    let client = impatient(&address.to_string()).with_timeout(SOON);
+    let mut follower = client.log().follow(SHARD, coracle::logs::Start::End).wait().unwrap();
+    let mut refused = std::collections::BTreeSet::new();
+    for next in (2..1000).map(LogIndex) {
+        assert_eq!(follower.blocking_next().unwrap().unwrap().next_index(), next);
+        assert!(sequels.try_iter().all(|sequel| refused.insert(sequel)));
+        if refused.len() > 4 {
+            return;
+        }
+    }
+    panic!("the follower requested too few sequels");
 }
 
 /// Returns the response to opening session 1.
