@@ -8,6 +8,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::fmt;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -17,7 +18,7 @@ use super::worker::Worker;
 use crate::feed::limits::{DISK_READS_PER_CONNECTION_MAX, READ_BYTES, SEQUELS_PER_CONNECTION_MAX};
 use crate::feed::{Feed, Next, Read, ReadCache, Reply, Verify};
 use crate::host::Machine;
-use crate::task::fifo_lock::FifoLock;
+use crate::task::fifo_lock::{FifoLock, Turn};
 use crate::{LogIndex, QueryError, ShardId};
 
 /// Access to the history of one replica.
@@ -49,13 +50,16 @@ impl HistorySource {
         verify: Verify,
     ) -> Result<Bytes, QueryError> {
         let (mut read, max_bytes) = (*read, read.max_bytes);
-        for _ in 0..read.skipped_reads {
-            let end = match self {
+        let mut _turn = None;
+        if read.skipped_reads > 0 {
+            let found = match self {
                 Self::InMemory(_) => None,
-                Self::OnDisk(worker) => lanes.end_of((worker.shard(), read.from)).await,
+                Self::OnDisk(worker) => {
+                    lanes.skip((worker.shard(), read.from), read.skipped_reads).await
+                }
             };
-            let Some(end) = end else { return Ok(Reply::none(read.from)) };
-            read.from = end;
+            let Some((from, turn)) = found else { return Ok(Reply::none(read.from)) };
+            (read.from, read.wait, _turn) = (from, Duration::ZERO, Some(turn));
         }
         let (retained, from) = match self.feed().next(&read, timeout).await {
             Next::Reply(reply) => return Ok(reply),
@@ -98,10 +102,18 @@ impl HistorySource {
 
 type ReadStart = (ShardId, LogIndex);
 
+fn lane_of((shard, from): ReadStart) -> usize {
+    let hash = crc32fast::hash([shard.0.into(), from.0].map(u64::to_le_bytes).as_flattened());
+    hash as usize % DISK_READS_PER_CONNECTION_MAX
+}
+
 /// Limits how many reads of one client hold data from the disk, and puts a sequel after its read.
 #[derive(Debug, Default)]
 pub(crate) struct Lanes {
     locks: [FifoLock; DISK_READS_PER_CONNECTION_MAX],
+    /// Keeps the sequels of a shard in order. They wait in different lanes, and one that overtook another
+    /// would not find its start.
+    sequels: [FifoLock; DISK_READS_PER_CONNECTION_MAX],
     /// The index after each of the latest large reads, newest first.
     ends: RefCell<VecDeque<(ReadStart, LogIndex)>>,
     /// All clients of a core share it.
@@ -114,9 +126,8 @@ impl Lanes {
         Rc::new(Self { cache: self.cache.clone(), ..Self::default() })
     }
 
-    fn lane(&self, (shard, from): ReadStart) -> &FifoLock {
-        let hash = crc32fast::hash([shard.0.into(), from.0].map(u64::to_le_bytes).as_flattened());
-        &self.locks[hash as usize % self.locks.len()]
+    fn lane(&self, start: ReadStart) -> &FifoLock {
+        &self.locks[lane_of(start)]
     }
 
     fn note_end(&self, start: ReadStart, end: LogIndex) {
@@ -125,9 +136,50 @@ impl Lanes {
         ends.push_front((start, end));
     }
 
+    /// Returns the index after this many consecutive `reads`. Later sequels wait until the turn is dropped.
+    async fn skip(&self, (shard, mut from): ReadStart, reads: u8) -> Option<(LogIndex, Turn<'_>)> {
+        let turn = self.sequels[lane_of((shard, LogIndex(0)))].enter().await;
+        for _ in 0..reads {
+            from = self.end_of((shard, from)).await?;
+        }
+        Some((from, turn))
+    }
+
     /// Waits for the read from `start` if it is in progress, and returns the index after it.
     async fn end_of(&self, start: ReadStart) -> Option<LogIndex> {
         let _lane = self.lane(start).enter().await;
         self.ends.borrow().iter().find(|(found, _)| *found == start).map(|(_, end)| *end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::stream::FuturesUnordered;
+    use futures_util::{FutureExt, StreamExt};
+
+    use super::*;
+
+    /// The shards differ in which of their reads share a lane.
+    #[test]
+    fn sequels_do_not_overtake_each_other() {
+        for shard in (0..64).map(ShardId) {
+            let lanes = Lanes::default();
+            let starts = [1, 2, 3, 4, 5].map(|read| LogIndex(read * (7919 + u64::from(shard.0))));
+            let finish = |read: usize| lanes.note_end((shard, starts[read]), starts[read + 1]);
+            let sequel = async |first: usize| {
+                let (from, _turn) = lanes.skip((shard, starts[first]), 2).await?;
+                let _lane = lanes.lane((shard, from)).enter().await;
+                finish(first + 2);
+                Some(from)
+            };
+            finish(0);
+            let reading = lanes.lane((shard, starts[1])).enter().now_or_never();
+            let mut sequels = FuturesUnordered::from_iter([sequel(0), sequel(1)]);
+            assert_eq!(sequels.next().now_or_never(), None);
+            finish(1);
+            drop(reading);
+            let found = Vec::from_iter((0..9).filter_map(|_| sequels.next().now_or_never()?));
+            assert_eq!(found, [Some(starts[2]), Some(starts[3])], "shard {shard}");
+        }
     }
 }

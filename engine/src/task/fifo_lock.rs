@@ -78,7 +78,7 @@ impl Drop for Enter<'_> {
     }
 }
 
-/// A guard that permits changing directory entries. Dropping it releases the lock.
+/// Holds the lock until it is dropped.
 pub(crate) struct Turn<'a>(&'a FifoLock);
 
 impl Drop for Turn<'_> {
