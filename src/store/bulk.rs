@@ -178,7 +178,7 @@ impl Bulk {
             && evacuated <= EVACUATED_TABLES_MAX * unit
             && all.level_0_runs() < LEVEL_0_RUNS_WITHOUT_ROOM / 2
             && all.top_level() > 1
-            && tree.has_room(evacuated + merged).unwrap_or(false)
+            && tree.make_room(evacuated + merged).unwrap_or(false)
     }
 }
 
@@ -223,7 +223,7 @@ fn wait_for_room(tree: &Tree) -> io::Result<()> {
     let (began, bytes) = (Instant::now(), tree.table_bytes() + tree.generation_bytes());
     while tree.claim_room(bytes)?.is_none() {
         if !tree.is_room_claimed() || began.elapsed() > tree.options.wait_max {
-            return tree.has_room(bytes)?.then_some(()).ok_or(io::ErrorKind::StorageFull.into());
+            return tree.make_room(bytes)?.then_some(()).ok_or(io::ErrorKind::StorageFull.into());
         }
         thread::sleep(POLL_INTERVAL);
     }

@@ -140,7 +140,7 @@ pub(super) fn diagnose(tree: &Tree, error: lsm_tree::Error) -> StorageError {
 fn flush(tree: &Tree) -> lsm_tree::Result<()> {
     while wait_for(tree, |state| tree.needs_flush(state)) {
         let sealed = tree.seal();
-        while !tree.has_room(sealed.bytes)? {
+        while !tree.make_room(sealed.bytes)? {
             if !tree.update(|state| mem::replace(&mut state.cannot_flush, true)) {
                 tracing::warn!(path = %tree.path.display(), "the store is waiting for disk space");
             }

@@ -48,6 +48,16 @@ pub(super) const BLOCK_BYTES: u32 = 8 << 10;
 /// level 0, and reads a block in vain from about one in 800 of them, instead of one in 120.
 pub(super) const FILTER_BITS: [f32; 2] = [14.0, 10.0];
 
+/// Number of consecutive keys that the last level must have before gets skip its filters. At worst, one
+/// block is read in vain for that many keys.
+pub(super) const HITS_WITHOUT_FILTER: u32 = 64;
+
+/// Largest top level of an index that gets read through the cache. With long keys, it may not fit there.
+pub(super) const TOP_INDEX_BYTES_MAX: u32 = 16 << 10;
+
+/// Most blocks of which a tree remembers that they were read once. Each takes four bytes.
+pub(super) const SEEN_BLOCKS_MAX: u64 = 1 << 20;
+
 /// Number of tables that the trees of a node keep open together.
 pub(super) const DESCRIPTORS: u64 = 256;
 

@@ -213,7 +213,7 @@ fn move_batch(batch: Vec<(&Shard, &Shard, Writes)>, bytes: u64) -> Result<(), St
     let Some(tree) = batch.first().map(|(from, ..)| &from.database) else { return Ok(()) };
     // The deletions need room too, and so does freeing the keys that have moved already.
     let began = Instant::now();
-    while !tree.has_room(4 * bytes).map_err(|error| tree.error(error))? {
+    while !tree.make_room(4 * bytes).map_err(|error| tree.error(error))? {
         if began.elapsed() > tree.options.wait_max {
             return Err(StorageError::full(&tree.path));
         }

@@ -90,6 +90,7 @@ mod levels;
 pub mod limits;
 mod loader;
 mod logic;
+mod lookup;
 mod machine;
 mod metadata;
 mod migration;

@@ -49,7 +49,7 @@ pub(super) fn copy(
         return Ok(());
     }
     let needed = bytes.min(all.bytes()) + old.disk_use().reserve_bytes;
-    if !old.has_room(needed).map_err(|it| old.error(it))? {
+    if !old.make_room(needed).map_err(|it| old.error(it))? {
         return Err(StorageError::full(from));
     }
     let pairs = intact.into_iter().flat_map(|id| all.range(&keys(id)));

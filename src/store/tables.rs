@@ -98,15 +98,16 @@ impl Tables {
     /// Returns the newest item of `key`, which may be a tombstone.
     pub fn find(&self, key: &[u8]) -> lsm_tree::Result<Option<InternalValue>> {
         let hash = standard_bloom::Builder::get_hash(key);
-        for Run { tables, .. } in &self.runs {
-            if let Some(table) = tables.get(tables.partition_point(|it| last_key(it)[..] < *key))
-                && first_key(table)[..] <= *key
-                && let Some(item) = table.get(key, SeqNo::MAX, hash)?
-            {
-                return Ok(Some(item));
-            }
-        }
-        Ok(None)
+        let get = |(_, table): (_, &Table)| table.get(key, SeqNo::MAX, hash).transpose();
+        self.around(key).find_map(get).transpose()
+    }
+
+    /// Returns the tables whose ranges include `key`, from the newest and with their levels.
+    pub fn around(&self, key: &[u8]) -> impl Iterator<Item = (usize, &Table)> {
+        self.runs.iter().filter_map(|Run { level, tables }| {
+            let table = tables.get(tables.partition_point(|it| last_key(it)[..] < *key))?;
+            (first_key(table)[..] <= *key).then_some((*level, table))
+        })
     }
 
     /// Returns the newest item of each key in `range`, including tombstones.

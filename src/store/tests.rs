@@ -4,6 +4,7 @@
 
 mod bulk;
 mod garbage;
+mod lookup;
 mod obsolete;
 mod trees;
 mod values;

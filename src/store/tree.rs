@@ -32,6 +32,7 @@ use super::limits::{
     LOOKUP_COST_BYTES, POLL_INTERVAL, ROOM_MARGIN_BYTES, SEEK_COST_BYTES, SLOW_BYTES_PER_SECOND,
     SLOW_RUNS, SLOW_WAIT_MAX, TABLE_BYTES_MAX, TIGHT_DISK_BYTES,
 };
+use super::lookup::Lookup;
 use super::obsolete::Obsolete;
 use super::options::Options;
 use super::plan::Plan;
@@ -66,6 +67,7 @@ pub(super) struct Tree {
     seqno: SequenceNumberCounter,
     /// The tables that reads use.
     tables: ArcSwap<Tables>,
+    lookup: Lookup,
     reads: Reads,
     totals: Arc<Totals>,
     /// Shared by compactions.
@@ -230,6 +232,7 @@ impl Tree {
             is_awaited: false,
         };
         let tree = Self {
+            lookup: Lookup::new(&lsm),
             lsm,
             path: path.into(),
             options,
@@ -303,9 +306,7 @@ impl Tree {
 
     /// Returns the value of a key as of the last flush.
     pub fn get(&self, key: &[u8]) -> Result<Option<Slice>, StorageError> {
-        let item =
-            self.read(LOOKUP_COST_BYTES).find(key).map_err(|error| self.read_error(error))?;
-        Ok(item.filter(|item| !item.is_tombstone()).map(|item| item.value))
+        self.lookup.get(&self.read(LOOKUP_COST_BYTES), key).map_err(|error| self.read_error(error))
     }
 
     /// Returns the items in `range` as of the last flush.
@@ -404,8 +405,8 @@ impl Tree {
         (self.options.free_bytes)(&self.path)
     }
 
-    /// Removes the obsolete tables if their space is needed.
-    pub fn has_room(&self, bytes: u64) -> io::Result<bool> {
+    /// Returns true if `bytes` fit on the disk, after removing the obsolete tables if necessary.
+    pub fn make_room(&self, bytes: u64) -> io::Result<bool> {
         let fits = || self.free_bytes().map(|free| free >= bytes + ROOM_MARGIN_BYTES);
         Ok(fits()? || self.obsolete.remove_now() && fits()?)
     }
@@ -441,7 +442,7 @@ impl Tree {
     pub fn claim_room(&self, bytes: u64) -> io::Result<Option<Room<'_>>> {
         let claimed = self.totals.claimed.fetch_add(bytes, Relaxed) + bytes;
         let room = Room(self, bytes);
-        Ok(self.has_room(claimed)?.then_some(room))
+        Ok(self.make_room(claimed)?.then_some(room))
     }
 
     pub fn count_unlisted(&self, bytes: u64) -> Unlisted {

@@ -74,7 +74,7 @@ fn obsolete_tables_are_removed_at_once_if_their_space_is_needed() {
     let (shard, table) = shard_with_table(dir.path());
     shard.database.obsolete.keep_during(|| {
         compact(&shard);
-        assert!(shard.database.has_room(0).unwrap() && table.exists());
-        assert!(!shard.database.has_room(1 << 62).unwrap() && !table.exists());
+        assert!(shard.database.make_room(0).unwrap() && table.exists());
+        assert!(!shard.database.make_room(1 << 62).unwrap() && !table.exists());
     });
 }

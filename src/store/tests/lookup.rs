@@ -1,0 +1,93 @@
+//! Tests of gets in compacted tables, below the cache of values.
+
+use lsm_tree::compaction::PullDown;
+
+use super::*;
+use crate::store::limits::{BLOCK_BYTES, HITS_WITHOUT_FILTER};
+use crate::store::shard::Shard;
+
+/// Enough keys for several parts of an index and of a filter.
+const KEYS: u32 = 8000;
+
+fn get(shard: &Shard, number: u32) -> Result<Option<lsm_tree::Slice>, StorageError> {
+    shard.database.get(&keys::in_tree(shard.id, &numbered(number)))
+}
+
+/// Moves the writes into a `level`, and keeps all versions of their keys.
+fn compact(shard: &Shard, level: u8) {
+    store(shard);
+    shard.database.lsm.compact(Arc::new(PullDown(0, level)), 0).unwrap();
+    shard.database.note_tables();
+}
+
+/// Overwrites a region of each table with zeros.
+fn erase(shard: &Shard, region: fn(&lsm_tree::Table) -> lsm_tree::table::BlockHandle) {
+    for table in shard.database.tables().iter() {
+        let file = fs::File::options().write(true).open(&*table.path).unwrap();
+        file.write_all_at(&vec![0; region(table).size() as usize], *region(table).offset())
+            .unwrap();
+    }
+}
+
+/// Returns a shard whose last level has all keys but those from 100 to 199.
+fn compacted(path: &Path) -> Shard {
+    let shard = shard_without_threads(path);
+    set(&shard, 0..100, Some(&[1; 300]));
+    set(&shard, 200..KEYS, Some(&[1; 300]));
+    compact(&shard, 6);
+    shard
+}
+
+#[test]
+fn a_get_finds_the_newest_version_in_any_level() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard = shard_without_threads(dir.path());
+    let (mut model, mut random) = (BTreeMap::new(), fastrand::Rng::with_seed(1));
+    for (round, level) in (0..).zip([0, 6, 0, 5, 0]) {
+        for number in 1..KEYS {
+            if random.bool() {
+                let value = (random.u8(..4) > 0).then_some([round; 300]);
+                set(&shard, number..number + 1, value.as_ref().map(|it| &it[..]));
+                model.insert(number, value.map(lsm_tree::Slice::from));
+            }
+        }
+        if level == 0 { store(&shard) } else { compact(&shard, level) }
+    }
+    for number in 0..=KEYS {
+        assert_eq!(get(&shard, number).unwrap(), model.remove(&number).flatten(), "{number}");
+    }
+}
+
+#[test]
+fn a_block_is_cached_at_its_second_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard = compacted(dir.path());
+    let [first, second, third] = [0, 1, 2].map(|number| {
+        assert!(get(&shard, number).unwrap().is_some());
+        shard.database.lsm.tree_config().cache.size()
+    });
+    assert!(second > first + u64::from(BLOCK_BYTES / 2) && third == second);
+}
+
+#[test]
+fn filters_are_skipped_only_until_a_key_is_missing() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard = compacted(dir.path());
+    (0..HITS_WITHOUT_FILTER).for_each(|number| assert!(get(&shard, number).unwrap().is_some()));
+    // The last part of the filter has not been read yet.
+    erase(&shard, |table| table.regions.filter.unwrap());
+    assert!(get(&shard, KEYS - 1).unwrap().is_some());
+    assert_eq!(get(&shard, 150).unwrap(), None);
+    assert!(get(&shard, KEYS - 1).unwrap_err().is_damage());
+}
+
+#[test]
+fn the_top_of_an_index_of_long_keys_is_not_read_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let shard = shard_without_threads(dir.path());
+    let key = |byte| Space::Data.key(&[byte; KEY_BYTES_MAX]);
+    shard.write((0..100).map(|byte| (key(byte), Some("value".into()))).collect()).unwrap();
+    compact(&shard, 6);
+    erase(&shard, |table| table.regions.tli);
+    assert!(shard.get(&key(50)).unwrap().is_some());
+}
