@@ -254,6 +254,21 @@ impl Entries {
     pub fn iter(&self) -> IntoIter {
         self.clone().into_iter()
     }
+
+    /// Like [`iter`](Self::iter), but borrows each command, which is faster than sharing it.
+    #[inline]
+    pub fn slices(&self) -> impl Iterator<Item = (LogIndex, &[u8])> {
+        let mut rest = &self.records[..];
+        std::iter::from_fn(move || {
+            loop {
+                let record = Record::unverified(rest)?;
+                prefetch::ahead_of(rest.split_off(..record.len())?);
+                if let Record::Command(index, payload) = record {
+                    return Some((index, payload));
+                }
+            }
+        })
+    }
 }
 
 impl IntoIterator for Entries {

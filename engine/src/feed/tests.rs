@@ -630,6 +630,7 @@ fn damage_in_records_that_are_sent_as_stored_misleads_no_reader() {
             truncated += usize::from(received != sent);
             let entries = Entries::decode(received, from).unwrap();
             let found = Vec::from_iter(entries.iter().map(|it| (it.index, it.payload.to_vec())));
+            assert!(entries.slices().eq(found.iter().map(|(index, it)| (*index, &it[..]))));
             let skipped = shard.commands.partition_point(|(index, _)| *index < from);
             assert!(
                 !found.is_empty() && shard.commands[skipped..].starts_with(&found),

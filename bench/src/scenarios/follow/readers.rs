@@ -96,8 +96,8 @@ pub fn read_until(log: &LogClient, mut verifier: Verifier, end: u64) -> Fallible
         let batch = Deadline::after(TIMEOUT).wait(follower.next()).flatten();
         interrupt::check()?;
         let missing = || format!("the reader got {} of {end} messages", verifier.end());
-        for entry in batch.ok_or_else(missing)?? {
-            verifier.verify(&entry.payload)?;
+        for (_, message) in batch.ok_or_else(missing)??.slices() {
+            verifier.verify(message)?;
             count += 1;
         }
     }
