@@ -286,10 +286,13 @@ impl Listener for SocketListener {
         let mut pause = ACCEPT_PAUSE_MIN;
         loop {
             let error = match self.watched.until(Way::In, || self.listener.accept()).await {
-                Ok((stream, peer)) => match Socket::halves(&self.poller, stream) {
-                    Ok((reader, writer)) => return Ok((reader, writer, peer.to_string())),
-                    Err(_) => continue, // already closed by the peer
-                },
+                Ok((stream, peer)) => {
+                    choose_congestion_control(&stream, peer);
+                    match Socket::halves(&self.poller, stream) {
+                        Ok((reader, writer)) => return Ok((reader, writer, peer.to_string())),
+                        Err(_) => continue, // already closed by the peer
+                    }
+                }
                 Err(error) => error,
             };
             match Refusal::of(&error) {
@@ -302,6 +305,17 @@ impl Listener for SocketListener {
                 Refusal::Listener => return Err(error),
             }
         }
+    }
+}
+
+/// Uses Reno for replies over loopback. If BBR is the default, it mistakes a receiver that waits for a
+/// CPU for a slow link. Every kernel has Reno, and a refusal affects only the speed.
+fn choose_congestion_control(stream: &TcpStream, peer: SocketAddr) {
+    if peer.ip().to_canonical().is_loopback() {
+        let (fd, name) = (stream.as_raw_fd(), "reno");
+        let (start, length) = (name.as_ptr().cast(), name.len() as libc::socklen_t);
+        // SAFETY: `fd` stays open as long as `stream`, and the kernel reads only the bytes of `name`.
+        unsafe { libc::setsockopt(fd, libc::IPPROTO_TCP, libc::TCP_CONGESTION, start, length) };
     }
 }
 
