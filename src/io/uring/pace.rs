@@ -7,6 +7,7 @@
 //! | log state | bulk in flight |
 //! |---|---|
 //! | a durable write is in flight or has just completed | up to [`BULK_BESIDE_LOG_BYTES_MAX`], or a single larger transfer |
+//! | the same, on a disk whose last large transfer was [quick](QUICK_TRANSFER) | larger transfers, up to [`LARGE_BESIDE_LOG_BYTES_MAX`] |
 //! | idle, as during recovery or without commits | unlimited |
 //!
 //! A transfer is **bulk** if it is larger than [`FILL_BYTES`], such as a snapshot chunk or an old
@@ -25,10 +26,17 @@ use coracle_wal::limits::{FILL_BYTES, READ_BYTES_MAX};
 
 use super::operation::Kind;
 
-/// Maximum bytes of bulk I/O in flight per core while the log is writing. Two 1 MiB transfers keep
+/// Usual limit on the bulk I/O in flight per core while the log is writing. Two 1 MiB transfers keep
 /// the disk busy while one of them is being processed. More would only lengthen the queue ahead of
 /// log writes.
 pub(super) const BULK_BESIDE_LOG_BYTES_MAX: usize = 2 * READ_BYTES_MAX;
+
+/// The same for larger transfers on a quick disk, which would otherwise be idle until a busy core
+/// starts the next one. It fits two reads of a reader that catches up.
+const LARGE_BESIDE_LOG_BYTES_MAX: usize = 8 << 20;
+
+/// Longest time that such a transfer takes on a quick disk, including its wait behind another.
+const QUICK_TRANSFER: Duration = Duration::from_millis(30);
 
 /// Time after its last write during which the log still counts as active, since commits come in
 /// bursts.
@@ -41,6 +49,10 @@ pub(super) struct Pace {
     /// When the last durable write ended.
     log_wrote_at: Option<Instant>,
     bulk_bytes: usize,
+    /// When each large transfer in flight started. They are assumed to end in this order.
+    large_since: VecDeque<Instant>,
+    /// Whether the last large transfer was quick.
+    is_quick: bool,
     /// The slot and the size in bytes of each waiting bulk transfer, in arrival order.
     line: VecDeque<(u32, usize)>,
 }
@@ -53,6 +65,10 @@ fn bulk(kind: Kind) -> Option<usize> {
     }
 }
 
+fn is_large(bytes: usize) -> bool {
+    bytes > BULK_BESIDE_LOG_BYTES_MAX
+}
+
 impl Pace {
     /// Requests to start an operation. Returns false if it must wait until [`Pace::next`] returns
     /// its slot.
@@ -62,7 +78,7 @@ impl Pace {
         }
         let Some(bytes) = bulk(kind) else { return true };
         if self.line.is_empty() && self.admits(bytes, now) {
-            self.bulk_bytes += bytes;
+            self.start(bytes, now);
             return true;
         }
         self.line.push_back((slot, bytes));
@@ -75,7 +91,13 @@ impl Pace {
             self.log_writes -= 1;
             self.log_wrote_at = Some(now);
         }
-        self.bulk_bytes -= bulk(kind).unwrap_or(0);
+        let Some(bytes) = bulk(kind) else { return };
+        self.bulk_bytes -= bytes;
+        if is_large(bytes)
+            && let Some(since) = self.large_since.pop_front()
+        {
+            self.is_quick = now.saturating_duration_since(since) <= QUICK_TRANSFER;
+        }
     }
 
     /// Returns the next waiting operation, if it may start now.
@@ -85,7 +107,7 @@ impl Pace {
             return None;
         }
         self.line.pop_front();
-        self.bulk_bytes += bytes;
+        self.start(bytes, now);
         Some(slot)
     }
 
@@ -94,11 +116,19 @@ impl Pace {
         !self.line.is_empty()
     }
 
+    fn start(&mut self, bytes: usize, now: Instant) {
+        self.bulk_bytes += bytes;
+        self.large_since.extend(is_large(bytes).then_some(now));
+    }
+
     fn admits(&self, bytes: usize, now: Instant) -> bool {
         let just_now = |at: Instant| now.saturating_duration_since(at) < LOG_AT_REST_AFTER;
         let log_writes = self.log_writes > 0 || self.log_wrote_at.is_some_and(just_now);
-        let fits = self.bulk_bytes + bytes <= BULK_BESIDE_LOG_BYTES_MAX;
-        !log_writes || self.bulk_bytes == 0 || fits
+        let limit = match self.is_quick && is_large(bytes) {
+            true => LARGE_BESIDE_LOG_BYTES_MAX,
+            false => BULK_BESIDE_LOG_BYTES_MAX,
+        };
+        !log_writes || self.bulk_bytes == 0 || self.bulk_bytes + bytes <= limit
     }
 }
 
@@ -136,6 +166,20 @@ mod tests {
         assert_eq!(pace.next(now), None);
         pace.end(large, now);
         assert_eq!(pace.next(now), Some(2));
+    }
+
+    #[test]
+    fn two_large_transfers_run_together_only_while_the_disk_is_quick() {
+        let (mut pace, mut now) = (Pace::default(), Instant::now());
+        let large = Kind::Transfer(LARGE_BESIDE_LOG_BYTES_MAX / 2);
+        assert!(pace.begin(0, Kind::Log, now) && pace.begin(1, large, now));
+        assert!((2..9).all(|slot| !pace.begin(slot, large, now)));
+        let (quick, slow) = (QUICK_TRANSFER / 2, 2 * QUICK_TRANSFER);
+        for (took, started) in [(slow, 1), (quick, 2), (quick, 1), (slow, 0), (Duration::ZERO, 1)] {
+            now += took;
+            pace.end(large, now);
+            assert_eq!(std::iter::from_fn(|| pace.next(now)).count(), started);
+        }
     }
 
     #[test]
